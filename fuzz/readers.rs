@@ -5,11 +5,11 @@
 
 use std::path::Path;
 
-use forest_core::cluster_record::ClusterDocument;
+use forest_core::cluster_record::ClusterRecordDocument;
 use forest_core::id::{ForestId, NodeId};
-use forest_core::registry::{LeaseHolder, Registry, SharedDocument};
+use forest_core::registry::{Registry, RegistryLeaseHolder, SharedDocument};
 use morpheus::testing::config::CliConfig;
-use morpheus::testing::environment::Environment;
+use morpheus::testing::environment::EnvironmentVariables;
 use morpheus::testing::webdav::propfind;
 use url::Url;
 
@@ -44,7 +44,7 @@ fn fuzz_registry(bytes: &[u8]) {
 
 /// Fuzzes the parser of the cluster record, `secrets/FOREST.json`.
 fn fuzz_cluster_record(bytes: &[u8]) {
-    let Ok(document) = ClusterDocument::parse(bytes) else { return };
+    let Ok(document) = ClusterRecordDocument::parse(bytes) else { return };
     let (_, node) = ids();
     let now = jiff::Timestamp::UNIX_EPOCH;
     for next in
@@ -59,13 +59,13 @@ fn fuzz_cluster_record(bytes: &[u8]) {
 
 /// Fuzzes the parser of the lease holder's record.
 fn fuzz_lease(bytes: &[u8]) {
-    assert!(LeaseHolder::parse(bytes).to_string().len() < 32 << 10);
+    assert!(RegistryLeaseHolder::parse(bytes).to_string().len() < 32 << 10);
 }
 
 /// Fuzzes the parser of config.yaml. agent.yaml uses the same YAML reader.
 fn fuzz_config(bytes: &[u8]) {
     let Ok(text) = std::str::from_utf8(bytes) else { return };
-    if let Err(err) = CliConfig::parse(text, Path::new("config.yaml"), &Environment::default()) {
+    if let Err(err) = CliConfig::parse(text, Path::new("config.yaml"), &EnvironmentVariables::default()) {
         assert!(!err.to_string().contains('\n'));
     }
 }

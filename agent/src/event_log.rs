@@ -11,7 +11,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::atomic_file::write_atomic_unsynced;
 use crate::fault::format_chain;
-use crate::node::{EventLog, EventRecord, NodeSnapshot};
+use crate::node::{AgentEventLog, AgentEventLogEntry, NodeSnapshot};
 
 /// Name of the event log file in `state_dir`.
 pub const FILE_NAME: &str = "events.json";
@@ -20,9 +20,10 @@ const WRITE_DEBOUNCE_DELAY: Duration = Duration::from_secs(2);
 
 /// Loads the events of previous agent runs. Returns an empty log if the file is missing or damaged.
 #[must_use]
-pub fn load_events(state_dir: &Path) -> EventLog {
+pub fn load_events(state_dir: &Path) -> AgentEventLog {
     let text = std::fs::read(state_dir.join(FILE_NAME));
-    let records: Option<Vec<EventRecord>> = text.ok().and_then(|text| serde_json::from_slice(&text).ok());
+    let records: Option<Vec<AgentEventLogEntry>> =
+        text.ok().and_then(|text| serde_json::from_slice(&text).ok());
     records.unwrap_or_default().into()
 }
 
@@ -33,7 +34,7 @@ pub async fn run_event_writer(
     stop: CancellationToken,
 ) {
     let path = state_dir.join(FILE_NAME);
-    let mut last_written = EventLog::default();
+    let mut last_written = AgentEventLog::default();
     let mut last_write_failed = false;
     loop {
         let is_stopping = tokio::select! {
@@ -73,12 +74,12 @@ mod tests {
     #[test]
     fn missing_or_damaged_event_file_loads_as_empty() {
         let dir = tempfile::tempdir().unwrap();
-        assert_eq!(load_events(dir.path()), EventLog::default());
+        assert_eq!(load_events(dir.path()), AgentEventLog::default());
         for text in ["", "[{", "{}", "[1]"] {
             std::fs::write(dir.path().join(FILE_NAME), text).unwrap();
-            assert_eq!(load_events(dir.path()), EventLog::default());
+            assert_eq!(load_events(dir.path()), AgentEventLog::default());
         }
-        let mut events = EventLog::default();
+        let mut events = AgentEventLog::default();
         events.push("share", "pass", None, "share mounted");
         std::fs::write(dir.path().join(FILE_NAME), serde_json::to_vec(&events.all()).unwrap()).unwrap();
         assert_eq!(load_events(dir.path()), events);

@@ -2,7 +2,7 @@
 
 pub use forest_core::error::{format_chain, root_cause_message};
 use forest_core::reason::Reason;
-use forest_core::version::UnsupportedVersion;
+use forest_core::version::UnsupportedNatsVersion;
 
 /// Remedy for errors caused by missing privileges.
 pub const SUDO_REMEDY: &str = "run with sudo";
@@ -56,8 +56,8 @@ impl Fault {
     }
 }
 
-impl From<UnsupportedVersion> for Fault {
-    fn from(error: UnsupportedVersion) -> Self {
+impl From<UnsupportedNatsVersion> for Fault {
+    fn from(error: UnsupportedNatsVersion) -> Self {
         Self::new(Reason::EngineUnsupported, error.to_string())
     }
 }

@@ -9,7 +9,7 @@ use tracing_subscriber::util::SubscriberInitExt;
 
 /// Environment variables that configure logging. Only `main` reads them.
 #[derive(Debug, Clone, Default)]
-pub struct LogEnv {
+pub struct LoggingEnvVars {
     /// `FOREST_AGENT_LOG`: a comma-separated list of levels or `target=level` pairs. The default is `info`.
     pub filter: Option<String>,
     /// `JOURNAL_STREAM`: `device:inode` of the stream that systemd connected to journald.
@@ -17,7 +17,7 @@ pub struct LogEnv {
 }
 
 /// Initializes logging for the process. Further calls have no effect.
-pub fn init(env: &LogEnv) {
+pub fn init(env: &LoggingEnvVars) {
     let parsed = env.filter.as_deref().map(str::parse::<Targets>).transpose();
     let (filter, parse_error) = match parsed {
         Ok(filter) => (filter, None),

@@ -13,12 +13,12 @@ const MAX_IDLE_POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Tracks the time of the last activity and of the last poll, so that an idle node polls less often.
 #[derive(Debug, Clone, Copy)]
-pub struct IdleTracker {
+pub struct IdlePollingTracker {
     last_activity: Instant,
     last_poll: Option<Instant>,
 }
 
-impl IdleTracker {
+impl IdlePollingTracker {
     /// Creates an idle tracker whose last activity is `now`.
     pub fn new(now: Instant) -> Self {
         Self { last_activity: now, last_poll: None }
@@ -67,7 +67,7 @@ mod tests {
     #[test]
     fn idle_node_skips_most_polls_until_there_is_activity() {
         let start = Instant::now();
-        let mut tracker = IdleTracker::new(start);
+        let mut tracker = IdlePollingTracker::new(start);
         let poll_seconds: Vec<u32> = (0..60)
             .filter(|second| {
                 let now = start + SECOND * *second;

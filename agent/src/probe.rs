@@ -10,7 +10,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use forest_core::registry::{NodeEntry, PeerNode};
+use forest_core::registry::{PeerNode, RegistryNodeEntry};
 use futures::future::join_all;
 use tokio::net::TcpStream;
 use tokio::sync::{mpsc, watch};
@@ -18,16 +18,19 @@ use tokio::sync::{mpsc, watch};
 use crate::cluster::membership::witness_assignment_for;
 use crate::cluster::observe;
 use crate::config::{AgentSettings, EngineKind};
-use crate::engine::probe::{EngineProbe, ProbeTarget};
-use crate::nats::client::CachedClient;
-use crate::nats::liveness::{Liveness, PortStatus, probe_client_port};
+use crate::engine::probe::{EngineProbe, EngineProbeAddresses};
+use crate::nats::client::CachedNatsClient;
+use crate::nats::liveness::{LivenessProbeResult, PortProbeResult, probe_client_port};
 use crate::nats::monitor::{MonitoringClient, Routez, RoutezEntry, dial_address};
 use crate::nimsforest::proxy::ProxyErrorReceiver;
-use crate::node::{ClusterView, EngineProbeResult, ObservedState, PeerProbe, ProbeResult, SystemEndpoint};
+use crate::node::{
+    ClusterView, EngineProbeResult, NodeHealthProbeResult, ObservedNodeState, PeerReachabilityResult,
+    SystemAccountEndpoint,
+};
 use crate::poll_schedule::idle_poll_interval;
-use crate::supervisor::ChildStatus;
-use schedule::{MIN_PROBE_INTERVAL, ProbeTriggerState, fast_probe_interval};
-use usage::UsageProber;
+use crate::supervisor::ChildProcessStatus;
+use schedule::{ClusterMembershipFingerprint, MIN_PROBE_INTERVAL, fast_probe_interval};
+use usage::JetStreamUsageProber;
 
 /// Timeout of a single request in a health probe.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
@@ -39,9 +42,9 @@ const LOG_TRIGGER_DELAY: Duration = Duration::from_secs(1);
 pub async fn run(
     settings: Arc<AgentSettings>,
     mut engine_pid: watch::Receiver<Option<u32>>,
-    mut status: watch::Receiver<ChildStatus>,
-    mut observed: watch::Receiver<ObservedState>,
-    results: mpsc::Sender<ProbeResult>,
+    mut status: watch::Receiver<ChildProcessStatus>,
+    mut observed: watch::Receiver<ObservedNodeState>,
+    results: mpsc::Sender<NodeHealthProbeResult>,
     proxy_errors: Option<ProxyErrorReceiver>,
 ) {
     let (mut probe, monitor) =
@@ -53,10 +56,10 @@ pub async fn run(
             }
         };
     let target = engine_target(&settings);
-    let mut client = CachedClient::default();
-    let mut usage = UsageProber::default();
+    let mut client = CachedNatsClient::default();
+    let mut usage = JetStreamUsageProber::default();
     let mut fast_probes = 0;
-    let mut previous_trigger = ProbeTriggerState::default();
+    let mut previous_trigger = ClusterMembershipFingerprint::default();
     // Peers that had a route at the previous probe.
     let mut routed_peers: BTreeSet<String> = BTreeSet::new();
     loop {
@@ -65,7 +68,7 @@ pub async fn run(
         status.mark_unchanged();
         let state = observed.borrow().clone();
         let targets = state.peers().peers.clone();
-        let system_endpoint = SystemEndpoint::select(&settings, &state);
+        let system_endpoint = SystemAccountEndpoint::select(&settings, &state);
         let startup = state.nimsforest_runs.startup().filter(|_| state.nimsforest_runs.pid() == pid);
         probe.set_pid(pid);
         let servers = async {
@@ -110,7 +113,7 @@ pub async fn run(
         routed_peers = peers.iter().filter(|peer| peer.has_route).map(|peer| peer.node.clone()).collect();
         let proxy_error = proxy_errors.as_ref().and_then(|proxy_errors| proxy_errors.borrow().clone());
         let finished_at = Instant::now();
-        let result = ProbeResult {
+        let result = NodeHealthProbeResult {
             pid,
             engine,
             witness,
@@ -127,7 +130,7 @@ pub async fn run(
                 .pid()
                 .is_some_and(|_| state.nimsforest_runs.not_ready_fault(started_at).is_none());
         let is_engine_ok = result.is_engine_healthy() && result.is_jetstream_healthy() && is_nimsforest_ok;
-        let trigger = ProbeTriggerState::from_observed(&state);
+        let trigger = ClusterMembershipFingerprint::from_observed(&state);
         // Probe faster during transitions that finish within seconds, because something is waiting for them.
         let is_transitioning =
             (result.engine.is_some() && !is_engine_ok) || trigger.is_membership_changing(&result);
@@ -154,7 +157,7 @@ pub async fn run(
         tokio::select! {
             () = tokio::time::sleep(delay.max(MIN_PROBE_INTERVAL.min(settings.poll_interval))) => {}
             changed = engine_pid.changed() => if changed.is_err() { return },
-            () = wait_for_state(&mut observed, |observed| ProbeTriggerState::from_observed(observed) != previous_trigger || (is_idle && !observed.is_idle)) => {}
+            () = wait_for_state(&mut observed, |observed| ClusterMembershipFingerprint::from_observed(observed) != previous_trigger || (is_idle && !observed.is_idle)) => {}
             // An unhealthy engine may log endlessly and is already probed often enough.
             () = wait_for_log_line(&mut status), if is_healthy => {}
         }
@@ -163,15 +166,15 @@ pub async fn run(
 
 /// Waits until the observed state satisfies `predicate`.
 async fn wait_for_state(
-    observed: &mut watch::Receiver<ObservedState>,
-    predicate: impl FnMut(&ObservedState) -> bool,
+    observed: &mut watch::Receiver<ObservedNodeState>,
+    predicate: impl FnMut(&ObservedNodeState) -> bool,
 ) {
     // An error means that the sender is gone and the prober is about to stop.
     let _ = observed.wait_for(predicate).await;
 }
 
 /// Waits until the engine logs a line, as it does when a route closes or the leader changes.
-async fn wait_for_log_line(status: &mut watch::Receiver<ChildStatus>) {
+async fn wait_for_log_line(status: &mut watch::Receiver<ChildProcessStatus>) {
     tokio::time::sleep(LOG_TRIGGER_DELAY).await;
     let _ = status.changed().await;
 }
@@ -179,10 +182,10 @@ async fn wait_for_log_line(status: &mut watch::Receiver<ChildStatus>) {
 /// Probes the local witness. Its port is probed only if the meta group does not list it as current.
 async fn probe_witness(
     settings: &AgentSettings,
-    observed: &ObservedState,
+    observed: &ObservedNodeState,
     engine: Option<&EngineProbeResult>,
     view: &ClusterView,
-) -> Option<(u32, Liveness)> {
+) -> Option<(u32, LivenessProbeResult)> {
     let pid = observed.witness.pid?;
     let assignment = witness_assignment_for(observed.cluster_record()?, settings.node.as_str())?;
     let jetstream_available = match &view.meta_group {
@@ -194,19 +197,19 @@ async fn probe_witness(
             .map(|_| false),
     };
     let port_status = match jetstream_available {
-        Some(true) => PortStatus::Responding,
+        Some(true) => PortProbeResult::Responding,
         _ => probe_client_port(dial_address(settings.witness_listen().client), REQUEST_TIMEOUT).await,
     };
-    Some((pid, Liveness { port_status, jetstream_available }))
+    Some((pid, LivenessProbeResult { port_status, jetstream_available }))
 }
 
-fn engine_target(settings: &AgentSettings) -> ProbeTarget {
+fn engine_target(settings: &AgentSettings) -> EngineProbeAddresses {
     let client = match settings.engine.kind {
         EngineKind::NatsServer => Some(settings.listen.client),
         // NimsForest picks a random client port and reports it in `/varz`.
         EngineKind::Nimsforest => None,
     };
-    ProbeTarget { node: settings.node.clone(), monitor: settings.listen.monitor, client }
+    EngineProbeAddresses { node: settings.node.clone(), monitor: settings.listen.monitor, client }
 }
 
 /// Checks that the peer's cluster port is reachable. If a route to the peer exists, reaching its monitoring port is
@@ -231,8 +234,8 @@ async fn evaluate_peer(
     target: PeerNode,
     connect_result: Result<(), String>,
     routes: Option<&Routez>,
-    own_entry: Option<&NodeEntry>,
-) -> PeerProbe {
+    own_entry: Option<&RegistryNodeEntry>,
+) -> PeerReachabilityResult {
     let reachable = connect_result.is_ok();
     let error = connect_result.err();
     let routes = routes.filter(|_| reachable).map_or(&[][..], |routez| &routez.routes);
@@ -253,7 +256,7 @@ async fn evaluate_peer(
         None if !has_route => Some("the peer is reachable but has no route to this node".to_owned()),
         error => error,
     };
-    PeerProbe {
+    PeerReachabilityResult {
         node: target.id.into(),
         address: target.address.to_string(),
         reachable,

@@ -32,21 +32,21 @@ const FULL_POLL_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Intervals at which the registry files are polled for changes.
 #[derive(Debug, Clone, Copy)]
-struct PollIntervals {
+struct RegistryPollIntervals {
     active: Duration,
     idle: Duration,
     /// Maximum time for which polling the registry directory's timestamp replaces polling the files.
     full_poll: Duration,
 }
 
-const LOCAL_DISK_INTERVALS: PollIntervals = PollIntervals {
+const LOCAL_DISK_INTERVALS: RegistryPollIntervals = RegistryPollIntervals {
     active: Duration::from_millis(25),
     idle: Duration::from_secs(1),
     full_poll: Duration::ZERO,
 };
 /// Poll intervals for a registry on the share. The kernel queries the file server at most once a second, however often
 /// we poll.
-const SHARE_INTERVALS: PollIntervals = PollIntervals {
+const SHARE_INTERVALS: RegistryPollIntervals = RegistryPollIntervals {
     active: Duration::from_millis(250),
     idle: Duration::from_secs(2),
     full_poll: FULL_POLL_INTERVAL,
@@ -65,13 +65,13 @@ pub struct RegistryWatcher {
 
 /// Receiver of notifications that the registry or the secrets file changed.
 #[derive(Debug)]
-pub struct RegistryChanges {
+pub struct RegistryChangeReceiver {
     notifications: mpsc::Receiver<()>,
     /// Deadline by which the next poll of the registry files should have completed.
     poll_deadline: watch::Receiver<Instant>,
 }
 
-impl RegistryChanges {
+impl RegistryChangeReceiver {
     /// Waits for a change to the registry or the secrets file. Returns `None` if the watcher has stopped. Cancel safe.
     pub async fn next(&mut self) -> Option<()> {
         self.notifications.recv().await
@@ -87,7 +87,7 @@ impl RegistryChanges {
 impl RegistryWatcher {
     /// Starts the registry watcher on its own thread, which may block on the share indefinitely. Notifications do not
     /// identify the file that changed.
-    pub fn start(settings: &AgentSettings) -> io::Result<(Self, RegistryChanges)> {
+    pub fn start(settings: &AgentSettings) -> io::Result<(Self, RegistryChangeReceiver)> {
         let dir = settings.registry.parent().unwrap_or(Path::new("/"));
         let files =
             [settings.registry.clone(), dir.join(cluster_record::document_paths(&settings.forest).file)];
@@ -101,27 +101,27 @@ impl RegistryWatcher {
     fn for_paths(
         dir: PathBuf,
         files: [PathBuf; 2],
-        intervals: PollIntervals,
-    ) -> io::Result<(Self, RegistryChanges)> {
+        intervals: RegistryPollIntervals,
+    ) -> io::Result<(Self, RegistryChangeReceiver)> {
         let (notify_tx, notifications) = mpsc::channel(1);
         let (deadline_tx, poll_deadline) = watch::channel(Instant::now());
         let (stop_tx, stop_rx) = thread_mpsc::channel();
         let work = move || run_watch_loop(&dir, files, intervals, &notify_tx, &deadline_tx, &stop_rx);
         std::thread::Builder::new().name("registry-watch".to_owned()).spawn(work)?;
-        Ok((Self { _stop_on_drop: stop_tx }, RegistryChanges { notifications, poll_deadline }))
+        Ok((Self { _stop_on_drop: stop_tx }, RegistryChangeReceiver { notifications, poll_deadline }))
     }
 }
 
 fn run_watch_loop(
     dir: &Path,
     files: [PathBuf; 2],
-    intervals: PollIntervals,
+    intervals: RegistryPollIntervals,
     notify_tx: &mpsc::Sender<()>,
     deadline_tx: &watch::Sender<Instant>,
     stop_rx: &thread_mpsc::Receiver<()>,
 ) {
     let (change_tx, changes) = thread_mpsc::channel();
-    let Some(mut watched) = WatchedFiles::new(files, change_tx) else { return };
+    let Some(mut watched) = WatchedRegistryFiles::new(files, change_tx) else { return };
     let mut last_identity = None;
     let mut last_change = Instant::now();
     let mut last_poll = Instant::now();
@@ -154,7 +154,7 @@ fn run_watch_loop(
 }
 
 /// The watched paths of the registry and the secrets file. Each is watched only while it is a regular file.
-struct WatchedFiles {
+struct WatchedRegistryFiles {
     files: [PathBuf; 2],
     /// Identities (device, inode, ctime) of the registry and the secrets file at the last poll.
     identities: [Option<FileIdentity>; 2],
@@ -164,7 +164,7 @@ struct WatchedFiles {
     watcher: PollWatcher,
 }
 
-impl WatchedFiles {
+impl WatchedRegistryFiles {
     fn new(files: [PathBuf; 2], change_tx: thread_mpsc::Sender<()>) -> Option<Self> {
         let watched_paths = Arc::<Mutex<BTreeSet<PathBuf>>>::default();
         let scanned_paths = Arc::clone(&watched_paths);
@@ -233,7 +233,7 @@ mod tests {
 
     /// Applies `change` until the registry watcher detects it. It repeats because a change made while the watch is
     /// starting can be missed.
-    async fn repeat_until_detected(changes: &mut RegistryChanges, change: impl Fn(&str)) {
+    async fn repeat_until_detected(changes: &mut RegistryChangeReceiver, change: impl Fn(&str)) {
         for number in 10..70 {
             // The new contents have the same length and are usually written within the same second.
             change(&number.to_string());

@@ -6,17 +6,17 @@ use serde::{Deserialize, Serialize};
 
 use crate::config::AgentSettings;
 use crate::fault::Fault;
-use crate::state_file::{Persisted, StateFile, StateFileKind};
+use crate::state_file::{StateFile, StateFileContents, StateFileKind};
 
 /// Contents of the marker file that says that this node was removed from its forest.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct RemovalRecord {
+pub struct NodeRemovedMarkerFile {
     forest_id: String,
     node_id: String,
     time: String,
 }
 
-impl Persisted for RemovalRecord {
+impl StateFileContents for NodeRemovedMarkerFile {
     const KIND: StateFileKind = StateFileKind::RemovalMarker;
 
     fn owner_ids(&self) -> Option<(&str, &str)> {
@@ -24,7 +24,7 @@ impl Persisted for RemovalRecord {
     }
 }
 
-pub type RemovalMarker = StateFile<RemovalRecord>;
+pub type RemovalMarker = StateFile<NodeRemovedMarkerFile>;
 
 impl RemovalMarker {
     pub fn removed_at(&self) -> Option<String> {
@@ -34,7 +34,7 @@ impl RemovalMarker {
     /// Writes the node's removal marker file durably, with `removed_at` as the time of removal.
     pub fn record(&self, removed_at: &str) -> Result<(), Fault> {
         let (forest_id, node_id) = self.owner_ids();
-        self.write(&RemovalRecord { forest_id, node_id, time: removed_at.to_owned() })
+        self.write(&NodeRemovedMarkerFile { forest_id, node_id, time: removed_at.to_owned() })
     }
 }
 

@@ -26,7 +26,7 @@ use tokio::task::JoinHandle;
 
 /// A request to the reconciler, triggered by a signal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum SignalRequest {
+pub enum StopOrReloadSignal {
     /// Stop the child processes and exit.
     Stop,
     /// Replace this process with a new agent binary and leave the child processes running.
@@ -55,7 +55,7 @@ impl BlockedSignals {
         deprecated,
         reason = "the replacement API is unsafe, which this workspace forbids; SignalFd meets its contract"
     )]
-    pub fn listen(&self, requests: mpsc::UnboundedSender<SignalRequest>) -> io::Result<SignalListener> {
+    pub fn listen(&self, requests: mpsc::UnboundedSender<StopOrReloadSignal>) -> io::Result<SignalListener> {
         let flags = SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC;
         let queue = AsyncFd::new(SignalFd::with_flags(&self.mask, flags)?)?;
         let mut handlers = SignalHandlers::install()?;
@@ -112,16 +112,16 @@ impl SignalHandlers {
     }
 
     /// Waits for the next signal. Cancel safe, because each `recv` is.
-    async fn next_request(&mut self) -> SignalRequest {
+    async fn next_request(&mut self) -> StopOrReloadSignal {
         tokio::select! {
-            _ = self.term.recv() => SignalRequest::Stop,
-            _ = self.int.recv() => SignalRequest::Stop,
-            _ = self.hup.recv() => SignalRequest::Reload,
+            _ = self.term.recv() => StopOrReloadSignal::Stop,
+            _ = self.int.recv() => StopOrReloadSignal::Stop,
+            _ = self.hup.recv() => StopOrReloadSignal::Reload,
         }
     }
 }
 
-async fn next_request(queue: &AsyncFd<SignalFd>) -> io::Result<SignalRequest> {
+async fn next_request(queue: &AsyncFd<SignalFd>) -> io::Result<StopOrReloadSignal> {
     loop {
         let mut ready = queue.readable().await?;
         let Some(info) = queue.get_ref().read_signal()? else {
@@ -129,8 +129,8 @@ async fn next_request(queue: &AsyncFd<SignalFd>) -> io::Result<SignalRequest> {
             continue;
         };
         return Ok(match i32::try_from(info.ssi_signo).map(Signal::try_from) {
-            Ok(Ok(Signal::SIGHUP)) => SignalRequest::Reload,
-            _ => SignalRequest::Stop,
+            Ok(Ok(Signal::SIGHUP)) => StopOrReloadSignal::Reload,
+            _ => StopOrReloadSignal::Stop,
         });
     }
 }
@@ -139,14 +139,14 @@ async fn forward_signals(
     queue: &AsyncFd<SignalFd>,
     handlers: &mut SignalHandlers,
     stop: &AtomicBool,
-    requests: &mpsc::UnboundedSender<SignalRequest>,
+    requests: &mpsc::UnboundedSender<StopOrReloadSignal>,
 ) -> io::Result<Infallible> {
     loop {
         let request = tokio::select! {
             request = next_request(queue) => request?,
             request = handlers.next_request() => request,
         };
-        if request == SignalRequest::Stop {
+        if request == StopOrReloadSignal::Stop {
             stop.store(true, Ordering::Release);
         }
         // Sending fails once the reconciler has exited. A stop request is still recorded above.

@@ -91,7 +91,7 @@ pub fn request_file_identities(settings: &AgentSettings) -> RequestFileIdentitie
 }
 
 /// A value that is persisted in a state file.
-pub trait Persisted: Serialize + DeserializeOwned {
+pub trait StateFileContents: Serialize + DeserializeOwned {
     const KIND: StateFileKind;
 
     /// Returns the forest and node ids in the value, if it has them. A file left in `state_dir` by another node is
@@ -109,7 +109,7 @@ pub struct StateFile<T> {
     value_type: PhantomData<T>,
 }
 
-impl<T: Persisted> StateFile<T> {
+impl<T: StateFileContents> StateFile<T> {
     pub fn new(settings: &AgentSettings) -> Self {
         let forest = settings.forest.clone();
         let node = settings.node.clone();

@@ -7,33 +7,33 @@ pub fn command_line() -> clap::Command {
 
 pub mod supervisor {
     pub use crate::supervisor::{
-        ChildCommand, ChildPhase, ChildStatus, DesiredRun, LaunchOptions, SpawnErrorKind, SupervisorFactory,
-        SupervisorHandle, SupervisorLimits,
+        ChildCommand, ChildProcessPhase, ChildProcessRunRequest, ChildProcessStatus, LaunchOptions,
+        SpawnErrorKind, SupervisorFactory, SupervisorHandle, SupervisorLimits,
     };
 }
 pub mod engine {
     pub mod diagnose {
-        pub use crate::engine::diagnose::{ExitEvidence, diagnose, find_address_in_use};
+        pub use crate::engine::diagnose::{EngineExitEvidence, diagnose, find_address_in_use};
     }
     pub mod lame_duck {
         pub use crate::engine::lame_duck::shut_down;
     }
     pub mod nats_config {
-        pub use crate::engine::nats_config::{NatsConfig, ServerRole};
+        pub use crate::engine::nats_config::{NatsServerConfigInputs, NatsServerKind};
     }
     pub mod nats_server {
         pub use crate::engine::nats_server::{CONFIG_FILE_NAME, check_config, command};
     }
     pub mod nimsforest {
         pub use crate::engine::nimsforest::{
-            NimsforestPaths, SingleNodeMode, command, own_ipv6, render_registry_view,
+            NimsforestPaths, SingleNodeClusterPortMode, command, own_ipv6, render_registry_view,
         };
     }
     pub mod ports {
         pub use crate::engine::ports::{PortOwner, find_owner};
     }
     pub mod probe {
-        pub use crate::engine::probe::{EngineProbe, ProbeTarget};
+        pub use crate::engine::probe::{EngineProbe, EngineProbeAddresses};
     }
 }
 pub mod fault {
@@ -41,7 +41,7 @@ pub mod fault {
 }
 pub mod nats {
     pub mod client {
-        pub use crate::nats::client::{CachedClient, NatsClient};
+        pub use crate::nats::client::{CachedNatsClient, NatsClient};
     }
     pub mod monitor {
         pub use crate::nats::monitor::{check_all_caught_up, install_crypto_provider};
@@ -58,9 +58,9 @@ pub mod nats {
 }
 pub mod nimsforest {
     pub mod lease {
-        pub use crate::nimsforest::lease::{LeaderLease, LeaderLeaseState, LeaseTracker};
+        pub use crate::nimsforest::lease::{LeaderLease, LeaderLeaseState, LeaderLeaseTracker};
         pub mod stream {
-            pub use crate::nimsforest::lease::stream::{LEASE_STREAM, LeaseStream};
+            pub use crate::nimsforest::lease::stream::{LEASE_STREAM, LeaderLeaseStreamClient};
         }
     }
     pub mod streams {
@@ -79,11 +79,11 @@ pub mod node {
 }
 pub mod config {
     pub use crate::config::{
-        AddressSetting, AgentSettings, AllowedSources, ConfigError, EngineKind, ShareSettings,
+        AgentSettings, ConfigError, EngineKind, FirewallAllowedSources, NodeAddressSetting, ShareSettings,
     };
 }
 pub mod share {
-    pub use crate::share::{ShareProbe, ShareStep, ShareTimeouts};
+    pub use crate::share::{ShareMountStep, ShareProbeResult, ShareTimeouts};
     pub mod dir {
         pub use crate::share::dir::ShareDir;
     }

@@ -12,8 +12,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode, Stdio};
 
 use forest_core::registry::{
-    FsBackend, InstanceLock, NodePorts, ProbeResults, ProcessIdentity, Registration, Registry,
-    RegistryTimeouts, SystemClock, UpdateOptions, register, update,
+    DocumentUpdateOptions, FsRegistryBackend, NodeLivenessResults, NodePorts, NodeRegistration,
+    ProcessIdentity, Registry, RegistryTimeouts, SingleInstanceLock, SystemClock, register, update,
 };
 use forest_core::yaml::raw::{self, YamlValue};
 use rustix::process::{Pid, Signal, kill_process, test_kill_process};
@@ -71,7 +71,7 @@ async fn run() -> AnyResult<ExitCode> {
     let runtime_dir = PathBuf::from(config.string_at("runtime_dir"));
     std::fs::create_dir_all(state_dir.join("log"))?;
     std::fs::create_dir_all(&runtime_dir)?;
-    let _lock = InstanceLock::acquire(&state_dir.join("agent.lock"))?;
+    let _lock = SingleInstanceLock::acquire(&state_dir.join("agent.lock"))?;
     let engine_pid = ensure_engine(&state_dir, &runtime_dir)?;
     register_node(&config)?;
     serve(&config.string_at("listen.monitor"), varz_body(&config))?;
@@ -115,9 +115,9 @@ fn ensure_engine(state_dir: &Path, runtime_dir: &Path) -> AnyResult<i32> {
 
 fn register_node(config: &AgentConfigFile) -> AnyResult<()> {
     let path = PathBuf::from(config.string_at("registry"));
-    let backend = FsBackend::open(path.parent().expect("the path has no parent directory"), None)?;
+    let backend = FsRegistryBackend::open(path.parent().expect("the path has no parent directory"), None)?;
     let owner = ProcessIdentity::current("fake-agent");
-    let registration = Registration {
+    let registration = NodeRegistration {
         forest: config.string_at("forest_id").parse()?,
         node: config.string_at("node_id").parse()?,
         address: config.string_at("address").parse()?,
@@ -127,10 +127,17 @@ fn register_node(config: &AgentConfigFile) -> AnyResult<()> {
         engine_version: None,
         accepted_downgrade: None,
         now: jiff::Timestamp::now(),
-        probes: ProbeResults::default(),
+        probes: NodeLivenessResults::default(),
     };
     let change = |registry: &Registry| register(registry, &registration).map(|change| change.registry);
-    update(&backend, &SystemClock, &owner, &RegistryTimeouts::default(), &UpdateOptions::default(), change)?;
+    update(
+        &backend,
+        &SystemClock,
+        &owner,
+        &RegistryTimeouts::default(),
+        &DocumentUpdateOptions::default(),
+        change,
+    )?;
     Ok(())
 }
 

@@ -48,7 +48,7 @@ pub struct GlobalArgs {
 /// The access policy for the NATS monitoring port (8222) of new machines.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum MonitoringAccess {
+pub enum MonitoringPortAccess {
     /// Reachable from any address
     #[default]
     Open,
@@ -59,7 +59,7 @@ pub enum MonitoringAccess {
 /// Environment variables and files for the engines. Values are never passed as arguments, because every local
 /// user can read those.
 #[derive(Debug, Clone, Default, Args)]
-pub struct LaunchOptionArgs {
+pub struct EngineLaunchOptionArgs {
     /// Pass this variable from your environment to the engines; repeatable
     #[arg(long, value_name = "NAME")]
     pub env: Vec<String>,
@@ -81,7 +81,7 @@ impl GlobalArgs {
     }
 }
 
-impl LaunchOptionArgs {
+impl EngineLaunchOptionArgs {
     /// Renders the `--env`, `--env-file` and `--file` options as command-line arguments, each with a leading space, for
     /// a suggested retry command.
     #[must_use]
@@ -120,7 +120,7 @@ impl TimeoutArg {
 
 /// The binaries that nodes run, and the existing machines to run them on.
 #[derive(Debug, Clone, Default, Args)]
-pub struct BinaryArgs {
+pub struct NodeBinaryArgs {
     /// Path of forest-agent (default: next to morpheus, then in PATH)
     #[arg(long, value_name = "FILE")]
     pub agent_binary: Option<PathBuf>,
@@ -137,7 +137,7 @@ pub struct BinaryArgs {
     pub machines: Vec<String>,
 }
 
-impl BinaryArgs {
+impl NodeBinaryArgs {
     /// Returns whether any binary was named on the command line.
     #[must_use]
     pub fn has_binary_path(&self) -> bool {
@@ -150,7 +150,7 @@ const MAX_FOREST_NAME_LEN: usize = 40;
 
 /// Parses a forest name and enforces the length limit.
 pub(crate) fn parse_forest_name(text: &str) -> Result<ForestId, String> {
-    let name: ForestId = text.parse().map_err(|err: forest_core::id::IdError| err.to_string())?;
+    let name: ForestId = text.parse().map_err(|err: forest_core::id::InvalidIdError| err.to_string())?;
     if text.len() > MAX_FOREST_NAME_LEN {
         return Err(format!(
             "a forest name may have at most {MAX_FOREST_NAME_LEN} characters, but this one has {}",

@@ -10,12 +10,12 @@ use forest_core::reason::Reason;
 use serde_json::json;
 
 use crate::commands::{Cli, Command};
-use crate::error::{CliError, ExitKind};
+use crate::error::{CliError, CliExitCode};
 use crate::ui;
 
 /// A command line that runs no command: a request for help or the version, or a usage error.
 #[derive(Debug)]
-pub struct ParseExit {
+pub struct CliParseEarlyExit {
     error: clap::Error,
     json: bool,
 }
@@ -26,11 +26,11 @@ pub struct ParseExit {
 /// `shrink` destroy data, so they always require an explicit name.
 ///
 /// # Errors
-/// Returns a [`ParseExit`] for a usage error, and also if help or the version was requested.
+/// Returns a [`CliParseEarlyExit`] for a usage error, and also if help or the version was requested.
 pub fn parse(
     arguments: impl IntoIterator<Item = OsString>,
     default_forest: impl FnOnce() -> Option<String>,
-) -> Result<(Cli, Vec<OsString>), Box<ParseExit>> {
+) -> Result<(Cli, Vec<OsString>), Box<CliParseEarlyExit>> {
     let mut arguments: Vec<OsString> = arguments.into_iter().collect();
     let parsed = Cli::try_parse_from(&arguments);
     if parsed.as_ref().is_err_and(is_missing_forest_error)
@@ -46,7 +46,9 @@ pub fn parse(
     }
     match parsed {
         Ok(cli) => Ok((cli, arguments)),
-        Err(error) => Err(Box::new(ParseExit { error, json: requests_structured_output(&arguments) })),
+        Err(error) => {
+            Err(Box::new(CliParseEarlyExit { error, json: requests_structured_output(&arguments) }))
+        }
     }
 }
 
@@ -69,7 +71,7 @@ fn is_missing_forest_error(err: &clap::Error) -> bool {
         && matches!(missing, Some(ContextValue::Strings(names)) if names.as_slice() == ["<FOREST>"])
 }
 
-impl ParseExit {
+impl CliParseEarlyExit {
     /// Prints help to stdout or a usage error to stderr, and returns the exit code. If machine-readable output was
     /// requested, the error goes to stdout as JSON.
     pub fn print(&self) -> ExitCode {
@@ -78,20 +80,20 @@ impl ParseExit {
             let text = json!({"error": error.to_json()});
             // The exit code reports the failure even if printing fails.
             let _ = ui::print_stdout(&format!("{text:#}"));
-            return ExitCode::from(ExitKind::Usage as u8);
+            return ExitCode::from(CliExitCode::Usage as u8);
         }
         let exit = match self.error.print() {
             _ if self.error.use_stderr() => {
                 if is_missing_forest_error(&self.error) {
                     ui::print_stderr("\nto see the existing forests, run `morpheus list`", "\n");
                 }
-                ExitKind::Usage
+                CliExitCode::Usage
             }
             Err(err) if err.kind() != io::ErrorKind::BrokenPipe => {
                 ui::print_stderr(&format!("error: failed to write to standard output: {err}"), "\n");
-                ExitKind::Failed
+                CliExitCode::Failed
             }
-            _ => ExitKind::Success,
+            _ => CliExitCode::Success,
         };
         ExitCode::from(exit as u8)
     }
@@ -101,7 +103,7 @@ impl ParseExit {
 mod tests {
     use super::*;
 
-    fn parse_line(line: &str) -> Result<Cli, Box<ParseExit>> {
+    fn parse_line(line: &str) -> Result<Cli, Box<CliParseEarlyExit>> {
         parse(line.split(' ').map(OsString::from), || Some("grove".to_owned())).map(|(cli, _)| cli)
     }
 

@@ -31,14 +31,14 @@ impl From<reqwest::Error> for DownloadError {
 
 /// How well a connection is protected against tampering, from least to most.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum TransportSecurity {
+pub enum DownloadSecurityLevel {
     Unprotected,
     /// Plain HTTP that does not leave this machine.
     Loopback,
     Tls,
 }
 
-impl TransportSecurity {
+impl DownloadSecurityLevel {
     /// Returns the protection of a connection to `url`.
     pub fn for_url(url: &Url) -> Self {
         match (url.scheme(), url.host()) {
@@ -69,7 +69,7 @@ pub async fn get(
     });
     let mut client =
         reqwest::Client::builder().connect_timeout(timeout).read_timeout(timeout).redirect(redirects);
-    if TransportSecurity::for_url(url) == TransportSecurity::Loopback {
+    if DownloadSecurityLevel::for_url(url) == DownloadSecurityLevel::Loopback {
         // A proxy would carry the unencrypted request off this machine.
         client = client.no_proxy();
     }
@@ -94,7 +94,7 @@ fn check_redirect(visited: &[Url], next: &Url) -> Result<(), &'static str> {
     if visited.len() > MAX_REDIRECTS {
         return Err("too many redirects");
     }
-    if visited.iter().any(|url| TransportSecurity::for_url(url) > TransportSecurity::for_url(next)) {
+    if visited.iter().any(|url| DownloadSecurityLevel::for_url(url) > DownloadSecurityLevel::for_url(next)) {
         return Err("refused a redirect to an unencrypted connection");
     }
     Ok(())

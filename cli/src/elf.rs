@@ -57,7 +57,7 @@ impl fmt::Display for GlibcVersion {
 
 /// Platform requirements of an executable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct PlatformRequirements {
+pub(crate) struct BinaryPlatformRequirements {
     /// The CPU architecture that the executable requires.
     pub architecture: CpuArchitecture,
     /// Minimum glibc version, or `None` if the executable does not need glibc.
@@ -82,7 +82,7 @@ impl From<object::read::Error> for ElfError {
 }
 
 /// Parses an ELF executable and returns the CPU architecture and glibc version that it requires.
-pub(crate) fn parse_requirements(bytes: &[u8]) -> Result<PlatformRequirements, ElfError> {
+pub(crate) fn parse_requirements(bytes: &[u8]) -> Result<BinaryPlatformRequirements, ElfError> {
     let header = FileHeader64::<Endianness>::parse(bytes)?;
     let endian = header.endian()?;
     let kind = header.e_type(endian);
@@ -106,7 +106,7 @@ pub(crate) fn parse_requirements(bytes: &[u8]) -> Result<PlatformRequirements, E
             }
         }
     }
-    Ok(PlatformRequirements { architecture, glibc })
+    Ok(BinaryPlatformRequirements { architecture, glibc })
 }
 
 /// Returns whether `bytes` is an ELF file that contains all of its segments, which a truncated executable does not.

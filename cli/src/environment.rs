@@ -14,9 +14,9 @@ pub fn is_reserved(name: &str) -> bool {
 
 /// Environment variables by name. Every value is treated as a secret.
 #[derive(Clone, Default)]
-pub struct Environment(HashMap<String, Secret>);
+pub struct EnvironmentVariables(HashMap<String, Secret>);
 
-impl Environment {
+impl EnvironmentVariables {
     /// Reads the environment of this process. Variables that are not valid UTF-8 are ignored.
     pub fn from_process() -> Self {
         let to_utf8 = |(name, value): (std::ffi::OsString, std::ffi::OsString)| {
@@ -60,7 +60,7 @@ impl Environment {
     }
 }
 
-impl<const N: usize> From<[(&str, &str); N]> for Environment {
+impl<const N: usize> From<[(&str, &str); N]> for EnvironmentVariables {
     fn from(pairs: [(&str, &str); N]) -> Self {
         let to_owned = |(name, value): (&str, &str)| (name.to_owned(), value.into());
         Self(pairs.into_iter().map(to_owned).collect())
@@ -73,14 +73,15 @@ mod tests {
 
     #[test]
     fn binary_directories_skip_relative_entries_and_add_sbin() {
-        let env = Environment::from([("PATH", ".:/opt/bin::relative:/usr/bin")]);
+        let env = EnvironmentVariables::from([("PATH", ".:/opt/bin::relative:/usr/bin")]);
         assert_eq!(env.binary_directories(), ["/opt/bin", "/usr/bin", "/usr/sbin"].map(PathBuf::from));
     }
 
     #[test]
     fn xdg_directory_ignores_relative_paths() {
-        let dir =
-            |pairs: [(&str, &str); 2]| Environment::from(pairs).xdg_dir("XDG_STATE_HOME", ".local/state");
+        let dir = |pairs: [(&str, &str); 2]| {
+            EnvironmentVariables::from(pairs).xdg_dir("XDG_STATE_HOME", ".local/state")
+        };
         assert_eq!(dir([("HOME", "/h"), ("XDG_STATE_HOME", "/s")]), Some("/s".into()));
         assert_eq!(dir([("HOME", "/h"), ("XDG_STATE_HOME", "s")]), Some("/h/.local/state".into()));
         assert_eq!(dir([("HOME", ""), ("XDG_STATE_HOME", "")]), None);

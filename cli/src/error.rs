@@ -4,7 +4,7 @@ use std::io;
 use std::path::Path;
 
 use forest_core::reason::Reason;
-use forest_core::version::UnsupportedVersion;
+use forest_core::version::UnsupportedNatsVersion;
 use forest_core::yaml::ConfigError;
 use serde_json::{Value, json};
 
@@ -17,7 +17,7 @@ pub fn format_error_chain(err: &dyn std::error::Error) -> String {
 
 /// The exit code of the process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ExitKind {
+pub enum CliExitCode {
     /// The command succeeded, or the forest is healthy.
     Success = 0,
     Failed = 1,
@@ -39,8 +39,8 @@ pub struct CliError {
     pub message: String,
 }
 
-impl From<UnsupportedVersion> for CliError {
-    fn from(error: UnsupportedVersion) -> Self {
+impl From<UnsupportedNatsVersion> for CliError {
+    fn from(error: UnsupportedNatsVersion) -> Self {
         let reason = Reason::EngineUnsupported;
         Self::new(reason, format!("{error}; {}", reason.remedy()))
     }
@@ -89,13 +89,13 @@ impl CliError {
     }
 
     /// Returns the exit code that corresponds to the error's reason code.
-    pub fn exit_kind(&self) -> ExitKind {
+    pub fn exit_kind(&self) -> CliExitCode {
         match self.reason {
-            Reason::Usage | Reason::ConfirmationNeeded => ExitKind::Usage,
-            Reason::ForestUnknown | Reason::NodeUnknown | Reason::UserUnknown => ExitKind::NotFound,
-            Reason::NotHealthy | Reason::RotationUnfinished => ExitKind::Unhealthy,
-            Reason::ConfigInvalid | Reason::ConfigUnreadable => ExitKind::Config,
-            _ => ExitKind::Failed,
+            Reason::Usage | Reason::ConfirmationNeeded => CliExitCode::Usage,
+            Reason::ForestUnknown | Reason::NodeUnknown | Reason::UserUnknown => CliExitCode::NotFound,
+            Reason::NotHealthy | Reason::RotationUnfinished => CliExitCode::Unhealthy,
+            Reason::ConfigInvalid | Reason::ConfigUnreadable => CliExitCode::Config,
+            _ => CliExitCode::Failed,
         }
     }
 

@@ -38,7 +38,7 @@ use std::ffi::OsString;
 use std::process::ExitCode;
 
 use commands::completions;
-use environment::Environment;
+use environment::EnvironmentVariables;
 use provider::local::launch;
 
 /// Parses the command line, runs the command, prints its outcome and returns the exit code.
@@ -48,7 +48,7 @@ pub fn main() -> ExitCode {
     if let Some(code) = launch::exec_if_detach_invocation(&args) {
         return code;
     }
-    let environment = Environment::from_process();
+    let environment = EnvironmentVariables::from_process();
     if let Some(code) = completions::handle_request(&environment, &args) {
         return code;
     }

@@ -24,7 +24,7 @@ use forest_core::version::NatsVersion;
 use tempfile::NamedTempFile;
 use url::Url;
 
-use crate::download::{self, DownloadError, MAX_DOWNLOAD_BYTES, TransportSecurity};
+use crate::download::{self, DownloadError, DownloadSecurityLevel, MAX_DOWNLOAD_BYTES};
 
 /// The nats-server version that morpheus downloads as the engine, and the default of the tests.
 pub const DEFAULT_VERSION: NatsVersion = NatsVersion::new(2, 15, 1);
@@ -39,7 +39,7 @@ const CHECKSUMS_FILE: &str = "SHA256SUMS";
 
 /// The reason that a nats-server release could not be downloaded.
 #[derive(Debug, thiserror::Error)]
-pub enum ReleaseError {
+pub enum NatsReleaseDownloadError {
     /// The base URL for nats-server releases is invalid. The message omits the URL, which may hold a password.
     #[error(
         "{BASE_URL_VARIABLE} must be an https URL (or an http URL on loopback) without credentials or a query"
@@ -72,21 +72,21 @@ impl NatsRelease {
     /// `base_url` is the value of [`BASE_URL_VARIABLE`], or `None` for GitHub. `architecture` is `x86_64` or `aarch64`.
     ///
     /// # Errors
-    /// [`ReleaseError::InvalidBaseUrl`] or [`ReleaseError::UnsupportedArchitecture`].
+    /// [`NatsReleaseDownloadError::InvalidBaseUrl`] or [`NatsReleaseDownloadError::UnsupportedArchitecture`].
     pub fn new(
         base_url: Option<&str>,
         version: NatsVersion,
         architecture: &str,
-    ) -> Result<Self, ReleaseError> {
+    ) -> Result<Self, NatsReleaseDownloadError> {
         let go_architecture = match architecture {
             "x86_64" => "amd64",
             "aarch64" => "arm64",
-            other => return Err(ReleaseError::UnsupportedArchitecture(other.to_owned())),
+            other => return Err(NatsReleaseDownloadError::UnsupportedArchitecture(other.to_owned())),
         };
         let base_url = base_url.unwrap_or(OFFICIAL_BASE_URL).trim_end_matches('/');
         let file_url = |file: &str| {
             let url = Url::parse(&format!("{base_url}/v{version}/{file}")).ok();
-            url.filter(is_safe_url).ok_or(ReleaseError::InvalidBaseUrl)
+            url.filter(is_safe_url).ok_or(NatsReleaseDownloadError::InvalidBaseUrl)
         };
         let name = format!("nats-server-v{version}-linux-{go_architecture}");
         Ok(Self {
@@ -107,33 +107,33 @@ impl NatsRelease {
     /// the total, which is 0 if unknown. Call [`install_tls`](crate::install_tls) first.
     ///
     /// # Errors
-    /// [`ReleaseError`] if a file is unavailable, the checksum is missing or wrong, or the archive has no binary.
+    /// [`NatsReleaseDownloadError`] if a file is unavailable, the checksum is missing or wrong, or the archive has no binary.
     pub async fn download(
         &self,
         timeout: Duration,
         on_progress: impl FnMut(u64, u64),
-    ) -> Result<Vec<u8>, ReleaseError> {
+    ) -> Result<Vec<u8>, NatsReleaseDownloadError> {
         let expected = self.download_checksum(timeout).await?;
         let url = self.archive_url.to_string();
         let archive = download::get(&self.archive_url, timeout, on_progress)
             .await
-            .map_err(|source| ReleaseError::Download { url: url.clone(), source })?;
+            .map_err(|source| NatsReleaseDownloadError::Download { url: url.clone(), source })?;
         let actual = Sha256::digest(&archive);
         if actual != expected {
-            return Err(ReleaseError::ChecksumMismatch { url, expected, actual });
+            return Err(NatsReleaseDownloadError::ChecksumMismatch { url, expected, actual });
         }
         extract(&archive, &format!("{}/nats-server", self.name))
-            .map_err(|source| ReleaseError::InvalidArchive { url, source })
+            .map_err(|source| NatsReleaseDownloadError::InvalidArchive { url, source })
     }
 
-    async fn download_checksum(&self, timeout: Duration) -> Result<Sha256, ReleaseError> {
+    async fn download_checksum(&self, timeout: Duration) -> Result<Sha256, NatsReleaseDownloadError> {
         let url = self.checksums_url.to_string();
         let checksums = download::get(&self.checksums_url, timeout, |_, _| ())
             .await
-            .map_err(|source| ReleaseError::Download { url: url.clone(), source })?;
+            .map_err(|source| NatsReleaseDownloadError::Download { url: url.clone(), source })?;
         let archive = format!("{}.tar.gz", self.name);
         find_checksum(&String::from_utf8_lossy(&checksums), &archive)
-            .ok_or(ReleaseError::MissingChecksum { url, archive })
+            .ok_or(NatsReleaseDownloadError::MissingChecksum { url, archive })
     }
 }
 
@@ -153,7 +153,7 @@ pub fn write_executable(path: &Path, contents: &[u8]) -> io::Result<()> {
 }
 
 fn is_safe_url(url: &Url) -> bool {
-    TransportSecurity::for_url(url) != TransportSecurity::Unprotected
+    DownloadSecurityLevel::for_url(url) != DownloadSecurityLevel::Unprotected
         && url.username().is_empty()
         && url.password().is_none()
         && url.query().is_none()
@@ -207,7 +207,7 @@ mod tests {
             );
         }
         let err = NatsRelease::new(None, version, "riscv64").unwrap_err();
-        assert!(matches!(err, ReleaseError::UnsupportedArchitecture(_)), "{err}");
+        assert!(matches!(err, NatsReleaseDownloadError::UnsupportedArchitecture(_)), "{err}");
     }
 
     #[test]
@@ -221,7 +221,7 @@ mod tests {
             "https://mirror.example/nats#hunter2",
         ] {
             let err = NatsRelease::new(Some(base_url), DEFAULT_VERSION, "x86_64").unwrap_err();
-            assert!(matches!(err, ReleaseError::InvalidBaseUrl), "{base_url}: {err}");
+            assert!(matches!(err, NatsReleaseDownloadError::InvalidBaseUrl), "{base_url}: {err}");
         }
     }
 

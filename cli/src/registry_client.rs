@@ -6,13 +6,14 @@ use std::str::FromStr as _;
 use std::sync::Arc;
 use std::time::Duration;
 
-use forest_core::cluster_record::{self, ClusterDocument};
+use forest_core::cluster_record::{self, ClusterRecordDocument};
 use forest_core::id::ForestId;
 use forest_core::reason::Reason;
 use forest_core::registry::{
-    Backend, BackendError, BackendErrorKind, Clock as _, DocumentPaths, DocumentReadError, FsBackend,
-    ProcessIdentity, Registry, RegistryTimeouts, SharedDocument, SystemClock, UpdateError, UpdateOptions,
-    UpdateOutcome, UpdateQueue, edit_forest, read, repair_from_last_good, update,
+    Clock as _, DocumentReadError, DocumentUpdateError, DocumentUpdateOptions, DocumentUpdateOutcome,
+    FsRegistryBackend, ProcessIdentity, Registry, RegistryBackend, RegistryBackendError,
+    RegistryBackendErrorKind, RegistryTimeouts, RegistryUpdateQueue, SharedDocument, SharedDocumentPaths,
+    SystemClock, edit_forest, read, repair_from_last_good, update,
 };
 use forest_core::secret::Secret;
 use serde_json::{Map, Value};
@@ -28,8 +29,8 @@ const TRIAL_LEASE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A client for the directory that holds the registry and the secrets.
 pub struct RegistryClient {
-    backend: Box<dyn Backend>,
-    files: DocumentPaths,
+    backend: Box<dyn RegistryBackend>,
+    files: SharedDocumentPaths,
     /// The copies of the registry that local nodes have cached.
     node_caches: Vec<Registry>,
 }
@@ -41,7 +42,7 @@ impl RegistryClient {
     pub fn open_local(registry: &Path, queue: &Path, node_caches: Vec<Registry>) -> Result<Self, CliError> {
         atomic_file::create_private_dir(registry.parent().unwrap_or(Path::new("/")))?;
         let registry_client =
-            Self::open_directory(registry, Some(Arc::new(UpdateQueue::new(queue.to_owned()))))?;
+            Self::open_directory(registry, Some(Arc::new(RegistryUpdateQueue::new(queue.to_owned()))))?;
         Ok(Self { node_caches, ..registry_client })
     }
 
@@ -54,7 +55,7 @@ impl RegistryClient {
             RegistryConfig::Directory(path) => Self::open_directory(&path, None),
             RegistryConfig::Storagebox(webdav_location, credentials) => {
                 let client = WebDavClient::new(&webdav_location, credentials)?;
-                let files = DocumentPaths::new(webdav_location.file());
+                let files = SharedDocumentPaths::new(webdav_location.file());
                 Ok(Self {
                     backend: Box::new(WebDavBackend::new(webdav_location, Box::new(client))),
                     files,
@@ -64,11 +65,15 @@ impl RegistryClient {
         }
     }
 
-    fn open_directory(file: &Path, queue: Option<Arc<UpdateQueue>>) -> Result<Self, CliError> {
+    fn open_directory(file: &Path, queue: Option<Arc<RegistryUpdateQueue>>) -> Result<Self, CliError> {
         let dir = file.parent().unwrap_or(Path::new("/"));
         let name = file.file_name().unwrap_or_default().to_string_lossy();
-        let backend = FsBackend::open(dir, queue).map_err(|err| backend_error(&err))?;
-        Ok(Self { backend: Box::new(backend), files: DocumentPaths::new(&name), node_caches: Vec::new() })
+        let backend = FsRegistryBackend::open(dir, queue).map_err(|err| backend_error(&err))?;
+        Ok(Self {
+            backend: Box::new(backend),
+            files: SharedDocumentPaths::new(&name),
+            node_caches: Vec::new(),
+        })
     }
 
     /// Returns the registry with lost data restored from the local nodes' caches, or `None` if nothing was lost.
@@ -104,7 +109,7 @@ impl RegistryClient {
         &self,
         mut change: impl FnMut(&Registry) -> Result<Option<Registry>, CliError>,
     ) -> Result<(), CliError> {
-        let options = UpdateOptions { create_missing: true, files: self.files.clone(), intent: None };
+        let options = DocumentUpdateOptions { create_missing: true, files: self.files.clone(), intent: None };
         self.update_document(&options, |current| {
             let repaired = self.repair_from_caches(current);
             Ok(change(repaired.as_ref().unwrap_or(current))?.or(repaired))
@@ -115,9 +120,14 @@ impl RegistryClient {
     ///
     /// # Errors
     /// Returns a [`CliError`] if they are missing or unreadable.
-    pub fn read_secrets(&self, forest: &ForestId) -> Result<ClusterDocument, CliError> {
+    pub fn read_secrets(&self, forest: &ForestId) -> Result<ClusterRecordDocument, CliError> {
         let files = cluster_record::document_paths(forest);
-        match read::<ClusterDocument>(&*self.backend, &SystemClock, &RegistryTimeouts::default(), &files) {
+        match read::<ClusterRecordDocument>(
+            &*self.backend,
+            &SystemClock,
+            &RegistryTimeouts::default(),
+            &files,
+        ) {
             Ok(snapshot) => Ok(snapshot.doc),
             Err(DocumentReadError::Unreadable(err)) => Err(backend_error(&err)),
             Err(err) => {
@@ -137,10 +147,13 @@ impl RegistryClient {
     pub fn update_secrets(
         &self,
         forest: &ForestId,
-        change: impl FnMut(&ClusterDocument) -> Result<Option<ClusterDocument>, CliError>,
+        change: impl FnMut(&ClusterRecordDocument) -> Result<Option<ClusterRecordDocument>, CliError>,
     ) -> Result<(), CliError> {
         self.update_document(
-            &UpdateOptions { files: cluster_record::document_paths(forest), ..UpdateOptions::default() },
+            &DocumentUpdateOptions {
+                files: cluster_record::document_paths(forest),
+                ..DocumentUpdateOptions::default()
+            },
             change,
         )
     }
@@ -148,22 +161,22 @@ impl RegistryClient {
     /// Stores environment variables for the engines of `forest`, creating its secrets file if needed.
     pub fn set_variables(&self, forest: &ForestId, values: &[(String, Secret)]) -> Result<(), CliError> {
         match self.backend.mkdir(cluster_record::RECORD_DIR) {
-            Err(err) if err.kind != BackendErrorKind::Exists => return Err(backend_error(&err)),
+            Err(err) if err.kind != RegistryBackendErrorKind::Exists => return Err(backend_error(&err)),
             _ => {}
         }
         let to_update = |(name, value): &(String, Secret)| (name.clone(), Some(value.clone()));
         let values: Vec<_> = values.iter().map(to_update).collect();
-        let options = UpdateOptions {
+        let options = DocumentUpdateOptions {
             create_missing: true,
             files: cluster_record::document_paths(forest),
             intent: None,
         };
-        self.update_document(&options, |current: &ClusterDocument| Ok(current.with_env_vars(&values)))
+        self.update_document(&options, |current: &ClusterRecordDocument| Ok(current.with_env_vars(&values)))
     }
 
     fn update_document<D: SharedDocument>(
         &self,
-        options: &UpdateOptions,
+        options: &DocumentUpdateOptions,
         change: impl FnMut(&D) -> Result<Option<D>, CliError>,
     ) -> Result<(), CliError> {
         run_update(&*self.backend, &RegistryTimeouts::default(), options, change)
@@ -178,7 +191,7 @@ impl RegistryClient {
         let quarantine_prefix = format!("{}.corrupt-", files.file);
         let names = match self.backend.list(cluster_record::RECORD_DIR) {
             Ok(names) => names,
-            Err(err) if err.kind == BackendErrorKind::NotFound => return Ok(()),
+            Err(err) if err.kind == RegistryBackendErrorKind::NotFound => return Ok(()),
             Err(err) => return Err(backend_error(&err)),
         };
         let paths = names.into_iter().map(|name| format!("{}/{name}", cluster_record::RECORD_DIR));
@@ -187,7 +200,9 @@ impl RegistryClient {
         };
         for path in paths.filter(belongs_to_forest) {
             match self.backend.remove(&path) {
-                Err(err) if err.kind != BackendErrorKind::NotFound => return Err(backend_error(&err)),
+                Err(err) if err.kind != RegistryBackendErrorKind::NotFound => {
+                    return Err(backend_error(&err));
+                }
                 _ => {}
             }
         }
@@ -207,13 +222,13 @@ impl RegistryClient {
 /// # Errors
 /// Returns the [`CliError`] that a real update would return. If the lease stays held for several seconds, the error
 /// names its holder.
-pub fn run_trial_update(backend: &dyn Backend) -> Result<(), CliError> {
+pub fn run_trial_update(backend: &dyn RegistryBackend) -> Result<(), CliError> {
     // Delay an interruption until the scratch files are deleted.
     let _update_guard = interrupt::RegistryUpdateGuard::new();
     // Later lease holders clean up files with this prefix.
     let file = format!(".registry.gone.{:032x}.json", rand::random::<u128>());
-    let files = DocumentPaths { last_good: format!("{file}.good"), file };
-    let options = UpdateOptions { create_missing: true, files, intent: None };
+    let files = SharedDocumentPaths { last_good: format!("{file}.good"), file };
+    let options = DocumentUpdateOptions { create_missing: true, files, intent: None };
     let timeouts = RegistryTimeouts { overall: TRIAL_LEASE_TIMEOUT, ..RegistryTimeouts::default() };
     let result = ["first", "second"].into_iter().try_for_each(|status| {
         run_update(backend, &timeouts, &options, |registry: &Registry| {
@@ -226,7 +241,7 @@ pub fn run_trial_update(backend: &dyn Backend) -> Result<(), CliError> {
     });
     for path in [&options.files.file, &options.files.last_good] {
         match backend.remove(path) {
-            Err(err) if err.kind != BackendErrorKind::NotFound => {
+            Err(err) if err.kind != RegistryBackendErrorKind::NotFound => {
                 tracing::warn!(
                     err = format_error_chain(&err),
                     "failed to delete a scratch file from the share"
@@ -239,16 +254,16 @@ pub fn run_trial_update(backend: &dyn Backend) -> Result<(), CliError> {
 }
 
 fn run_update<D: SharedDocument>(
-    backend: &dyn Backend,
+    backend: &dyn RegistryBackend,
     timeouts: &RegistryTimeouts,
-    options: &UpdateOptions,
+    options: &DocumentUpdateOptions,
     change: impl FnMut(&D) -> Result<Option<D>, CliError>,
 ) -> Result<(), CliError> {
     let _update_guard = interrupt::RegistryUpdateGuard::new();
     match update(backend, &SystemClock, &ProcessIdentity::current("morpheus"), timeouts, options, change) {
-        Ok(UpdateOutcome::Unchanged | UpdateOutcome::Committed { .. }) => Ok(()),
-        Err(UpdateError::Change(error)) => Err(error),
-        Err(UpdateError::Backend(err)) => Err(backend_error(&err)),
+        Ok(DocumentUpdateOutcome::Unchanged | DocumentUpdateOutcome::Committed { .. }) => Ok(()),
+        Err(DocumentUpdateError::Change(error)) => Err(error),
+        Err(DocumentUpdateError::Backend(err)) => Err(backend_error(&err)),
         Err(err) => {
             let message =
                 format!("{}: {}", backend.display_path(&options.files.file), format_error_chain(&err));
@@ -258,7 +273,7 @@ fn run_update<D: SharedDocument>(
 }
 
 /// Converts an error of the registry's storage backend, which already names its path or URL, to a command error.
-pub fn backend_error(err: &BackendError) -> CliError {
+pub fn backend_error(err: &RegistryBackendError) -> CliError {
     let reason = err.reason();
     let message = format_error_chain(err);
     match reason {

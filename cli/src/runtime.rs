@@ -13,7 +13,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::oneshot;
 
 use crate::commands::Cli;
-use crate::environment::Environment;
+use crate::environment::EnvironmentVariables;
 use crate::error::CliError;
 use crate::ui::interrupt::wait_for_registry_updates;
 use crate::ui::{CommandOutput, Ui};
@@ -24,14 +24,14 @@ const COMMAND_STACK_SIZE: usize = 8 << 20;
 type CommandResult = Result<CommandOutput, CliError>;
 
 /// Runs the morpheus command until it completes or is interrupted, and returns the exit code.
-pub fn run(cli: Cli, env: Environment, ui: &Ui) -> ExitCode {
+pub fn run(cli: Cli, env: EnvironmentVariables, ui: &Ui) -> ExitCode {
     match run_with_runtime(cli, env, ui) {
         Ok(output) => ui.print_result(&output),
         Err(error) => ui.report_error(&error),
     }
 }
 
-fn run_with_runtime(cli: Cli, env: Environment, ui: &Ui) -> CommandResult {
+fn run_with_runtime(cli: Cli, env: EnvironmentVariables, ui: &Ui) -> CommandResult {
     crate::install_tls();
     let runtime = Builder::new_multi_thread()
         .worker_threads(1)
@@ -47,7 +47,7 @@ fn run_with_runtime(cli: Cli, env: Environment, ui: &Ui) -> CommandResult {
 
 fn spawn_command(
     cli: Cli,
-    env: Environment,
+    env: EnvironmentVariables,
     ui: &Ui,
     runtime: &Runtime,
 ) -> Result<oneshot::Receiver<CommandResult>, CliError> {

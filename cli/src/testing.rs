@@ -6,32 +6,32 @@ pub fn command_line() -> clap::Command {
 }
 
 pub mod args {
-    pub use crate::args::MonitoringAccess;
+    pub use crate::args::MonitoringPortAccess;
 }
 pub mod config {
-    pub use crate::config::{CliConfig, MachineConfig};
+    pub use crate::config::{CliConfig, CloudMachineConfig};
 }
 pub mod environment {
-    pub use crate::environment::Environment;
+    pub use crate::environment::EnvironmentVariables;
 }
 pub mod error {
     pub use crate::error::CliError;
 }
 pub mod forest {
     pub mod launch_options {
-        pub use crate::forest::launch_options::LaunchOptions;
+        pub use crate::forest::launch_options::StoredEngineLaunchOptions;
     }
     pub mod probe {
-        pub use crate::forest::probe::{ProbeClient, ProbeTarget};
+        pub use crate::forest::probe::{NodeProbeAddress, NodeProbeHttpClient};
     }
     pub mod provider {
         pub use crate::forest::provider::{RegistryAccess, RegistryEdit, update_record};
     }
     pub mod record {
-        pub use crate::forest::record::{PlantRequest, RecordWriter, grow, plant};
+        pub use crate::forest::record::{NewForestSettings, RegistryChangeAuthor, grow, plant};
     }
     pub mod artifacts {
-        pub use crate::forest::artifacts::{Artifact, Binaries};
+        pub use crate::forest::artifacts::{NodeBinariesOnShare, ShareArtifactFile};
     }
     pub mod teardown {
         pub use crate::forest::teardown::teardown;
@@ -41,12 +41,12 @@ pub mod provider {
     pub mod hetzner {
         pub mod api {
             pub use crate::provider::hetzner::api::{
-                ApiCredentials, ApiError, ApiErrorCode, ApiTiming, HetznerClient,
+                HetznerApiCredentials, HetznerApiError, HetznerApiTiming, HetznerClient, HetznerErrorCode,
             };
             pub mod types {
                 pub use crate::provider::hetzner::api::types::{
-                    ApiAction, FirewallRef, FirewallRule, NewPublicNet, NewServer, ResourceLabels,
-                    ServerStatus,
+                    CloudFirewallRef, CloudServerStatus, CreateServerRequest, FirewallRule, HetznerAction,
+                    NewServerIpFamilies, ResourceLabels,
                 };
             }
         }
@@ -56,22 +56,24 @@ pub mod provider {
             };
         }
         pub mod servers {
-            pub use crate::provider::hetzner::servers::{ServerProvisioner, ServerTemplate};
+            pub use crate::provider::hetzner::servers::{CloudServerProvisioner, CloudServerTemplate};
         }
         pub mod labels {
-            pub use crate::provider::hetzner::labels::{ForestLabels, firewall_rules};
+            pub use crate::provider::hetzner::labels::{ForestCloudLabels, firewall_rules};
         }
         pub mod offers {
-            pub use crate::provider::hetzner::offers::{ServerCatalogue, ServerOffer, rank_offers};
+            pub use crate::provider::hetzner::offers::{
+                HetznerServerCatalogue, HetznerServerOffer, rank_offers,
+            };
         }
         pub mod create {
             pub mod plan {
-                pub use crate::provider::hetzner::create::plan::{DesiredServers, SshPublicKey};
+                pub use crate::provider::hetzner::create::plan::{DesiredCloudResources, SshPublicKey};
             }
-            pub use crate::provider::hetzner::create::ServerCreation;
+            pub use crate::provider::hetzner::create::CloudServerCreation;
         }
         pub mod record {
-            pub use crate::provider::hetzner::record::{HetznerForestRecord, MembershipStatus};
+            pub use crate::provider::hetzner::record::{HetznerForestRecord, NewNodesMembershipStatus};
         }
     }
 }
@@ -83,7 +85,7 @@ pub mod ui {
 pub mod webdav {
     pub use crate::webdav::{
         HttpError, HttpRequest, HttpResponse, HttpTransport, WebDavBackend, WebDavClient, WebDavCredentials,
-        WebDavLocation, dirs,
+        WebDavRegistryUrl, dirs,
     };
     pub mod propfind {
         pub use crate::webdav::propfind::{parse_modified, parse_names};

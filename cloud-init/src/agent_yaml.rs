@@ -3,10 +3,10 @@
 use forest_core::agent_yaml::{AgentYaml, EngineSection, ShareSection};
 use forest_core::yaml::YamlWriteError;
 
-use crate::plan::UserData;
+use crate::plan::CloudInitInputs;
 
 /// Returns the content of agent.yaml.
-pub(crate) fn render(inputs: &UserData) -> Result<String, YamlWriteError> {
+pub(crate) fn render(inputs: &CloudInitInputs) -> Result<String, YamlWriteError> {
     let engine = EngineSection::new(inputs.engine.kind)
         .with_launch_options(&inputs.launch_options.secrets, &inputs.launch_options.files);
     let engine = EngineSection { download: inputs.engine.download.clone(), ..engine };

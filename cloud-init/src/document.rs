@@ -6,7 +6,7 @@ use forest_core::yaml::to_yaml;
 use serde::Serialize;
 use serde_saphyr::{DoubleQuoted, FlowSeq, LitStr};
 
-use crate::plan::{RenderError, UserData};
+use crate::plan::{CloudInitInputs, CloudInitRenderError};
 use crate::{agent_yaml, curl};
 
 const AGENT_YAML_PATH: &str = "/etc/morpheus/agent.yaml";
@@ -51,30 +51,30 @@ const COMMANDS: [&[&str]; 7] = [
 
 #[derive(Serialize)]
 struct CloudConfig<'a> {
-    write_files: [WriteFileEntry<'a>; 4],
+    write_files: [CloudInitWriteFile<'a>; 4],
     runcmd: Vec<FlowSeq<&'static [&'static str]>>,
 }
 
 #[derive(Serialize)]
-struct WriteFileEntry<'a> {
+struct CloudInitWriteFile<'a> {
     path: &'static str,
     permissions: DoubleQuoted<&'static str>,
-    content: FileContent<'a>,
+    content: CloudInitFileContent<'a>,
 }
 
 /// File content, always quoted or a block scalar. cloud-init uses YAML 1.1, which would parse a plain `yes` or
 /// `2026-11-22` as another type.
 #[derive(Serialize)]
 #[serde(untagged)]
-enum FileContent<'a> {
+enum CloudInitFileContent<'a> {
     Block(LitStr<'a>),
     Quoted(DoubleQuoted<&'a str>),
 }
 
 /// Renders the cloud-init user data for `inputs`.
-pub(crate) fn render(inputs: &UserData) -> Result<Secret, RenderError> {
-    let file = |path, content| WriteFileEntry { path, permissions: DoubleQuoted("0600"), content };
-    let lines = |text| FileContent::Block(LitStr(text));
+pub(crate) fn render(inputs: &CloudInitInputs) -> Result<Secret, CloudInitRenderError> {
+    let file = |path, content| CloudInitWriteFile { path, permissions: DoubleQuoted("0600"), content };
+    let lines = |text| CloudInitFileContent::Block(LitStr(text));
     let agent = agent_yaml::render(inputs)?;
     let curl = curl::render_config(inputs);
     let checksum = format!("{}  {DOWNLOAD_PATH}\n", inputs.agent.download.sha256);
@@ -83,7 +83,7 @@ pub(crate) fn render(inputs: &UserData) -> Result<Secret, RenderError> {
             file(AGENT_YAML_PATH, lines(&agent)),
             file(
                 DEFAULT_SHARE_PASSWORD_FILE,
-                FileContent::Quoted(DoubleQuoted(inputs.share.password.expose())),
+                CloudInitFileContent::Quoted(DoubleQuoted(inputs.share.password.expose())),
             ),
             file(CURL_CONFIG_PATH, lines(curl.expose())),
             file(CHECKSUM_PATH, lines(&checksum)),

@@ -13,4 +13,7 @@ mod curl;
 mod document;
 mod plan;
 
-pub use plan::{AgentDownload, EngineSource, LaunchOptionRefs, RenderError, ShareAccess, UserData};
+pub use plan::{
+    AgentDownload, CloudInitInputs, CloudInitRenderError, EngineInstallSource, EngineSecretAndFileRefs,
+    ShareLogin,
+};

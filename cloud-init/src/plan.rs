@@ -17,28 +17,28 @@ const MAX_USER_DATA_CHARS: usize = 32_768;
 
 /// The inputs for the cloud-init user data of a new machine.
 #[derive(Debug, Clone)]
-pub struct UserData {
+pub struct CloudInitInputs {
     /// The forest id.
     pub forest: ForestId,
     /// The node id.
     pub node: NodeId,
     /// The share that contains the registry.
-    pub share: ShareAccess,
+    pub share: ShareLogin,
     /// Download source of the agent.
     pub agent: AgentDownload,
     /// The engine that the agent runs.
-    pub engine: EngineSource,
+    pub engine: EngineInstallSource,
     /// Download source of the witness's nats-server, if the engine is not nats-server itself.
     pub witness: Option<DownloadSource>,
     /// The engine's launch options.
-    pub launch_options: LaunchOptionRefs,
+    pub launch_options: EngineSecretAndFileRefs,
     /// Whether only the forest's nodes may reach the engine's monitoring port.
     pub monitoring_peers_only: bool,
 }
 
 /// The CIFS share, as the agent mounts it.
 #[derive(Debug, Clone)]
-pub struct ShareAccess {
+pub struct ShareLogin {
     /// `//host/share` or `//host/share/directory`.
     pub source: String,
     /// SMB user.
@@ -59,7 +59,7 @@ pub struct AgentDownload {
 
 /// The engine, which provides the NATS server.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct EngineSource {
+pub struct EngineInstallSource {
     /// The kind of engine.
     pub kind: EngineKind,
     /// Download source of the engine, or `None` if the machine image includes it.
@@ -68,7 +68,7 @@ pub struct EngineSource {
 
 /// The engine's launch options. These are only secret names and file references, and the values are on the share.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct LaunchOptionRefs {
+pub struct EngineSecretAndFileRefs {
     /// Names of environment variables whose values come from the forest's secrets.
     pub secrets: Vec<String>,
     /// NimsForest's configuration files.
@@ -78,7 +78,7 @@ pub struct LaunchOptionRefs {
 /// Error returned when the cloud-init user data cannot be rendered. Messages never show the value, because it may
 /// contain a secret.
 #[derive(Debug, thiserror::Error)]
-pub enum RenderError {
+pub enum CloudInitRenderError {
     /// The agent would reject the share's password.
     #[error("the share's password {0}")]
     Password(&'static str),
@@ -104,12 +104,12 @@ pub enum RenderError {
     Yaml(#[from] YamlWriteError),
 }
 
-impl UserData {
+impl CloudInitInputs {
     /// Renders the cloud-init user data. The result contains the share's password and must be kept secret.
     ///
     /// # Errors
-    /// Returns [`RenderError`] if the machine could not use one of the values, or if the result is too long.
-    pub fn render(&self) -> Result<Secret, RenderError> {
+    /// Returns [`CloudInitRenderError`] if the machine could not use one of the values, or if the result is too long.
+    pub fn render(&self) -> Result<Secret, CloudInitRenderError> {
         validate_password(self.share.password.expose())?;
         validate_username(&self.share.username)?;
         validate_source(&self.share.source)?;
@@ -120,13 +120,13 @@ impl UserData {
         }
         let text = document::render(self)?;
         match text.expose().chars().count() {
-            length if length > MAX_USER_DATA_CHARS => Err(RenderError::TooLong(length)),
+            length if length > MAX_USER_DATA_CHARS => Err(CloudInitRenderError::TooLong(length)),
             _ => Ok(text),
         }
     }
 }
 
-fn validate_password(text: &str) -> Result<(), RenderError> {
+fn validate_password(text: &str) -> Result<(), CloudInitRenderError> {
     let problem = if text.is_empty() {
         "is empty"
     } else if text.len() > MAX_PASSWORD_BYTES {
@@ -136,10 +136,10 @@ fn validate_password(text: &str) -> Result<(), RenderError> {
     } else {
         return Ok(());
     };
-    Err(RenderError::Password(problem))
+    Err(CloudInitRenderError::Password(problem))
 }
 
-fn validate_username(text: &str) -> Result<(), RenderError> {
+fn validate_username(text: &str) -> Result<(), CloudInitRenderError> {
     let problem = if text.is_empty() {
         "is empty"
     } else if text.contains([',', '%', ':']) {
@@ -149,10 +149,10 @@ fn validate_username(text: &str) -> Result<(), RenderError> {
     } else {
         return Ok(());
     };
-    Err(RenderError::Username(problem))
+    Err(CloudInitRenderError::Username(problem))
 }
 
-fn validate_source(text: &str) -> Result<(), RenderError> {
+fn validate_source(text: &str) -> Result<(), CloudInitRenderError> {
     let problem = if !text.starts_with("//") {
         "must start with two slashes"
     } else if text.chars().any(char::is_control) {
@@ -160,20 +160,23 @@ fn validate_source(text: &str) -> Result<(), RenderError> {
     } else {
         return Ok(());
     };
-    Err(RenderError::Source(problem))
+    Err(CloudInitRenderError::Source(problem))
 }
 
 /// Requires HTTPS for the agent's download URL, because the agent verifies all other downloads.
-fn validate_agent_url(url: &Url) -> Result<(), RenderError> {
+fn validate_agent_url(url: &Url) -> Result<(), CloudInitRenderError> {
     if url.scheme() != "https" {
-        return Err(RenderError::Url { binary: "agent", problem: "must use https" });
+        return Err(CloudInitRenderError::Url { binary: "agent", problem: "must use https" });
     }
     reject_url_credentials("agent", url)
 }
 
-fn reject_url_credentials(binary: &'static str, url: &Url) -> Result<(), RenderError> {
+fn reject_url_credentials(binary: &'static str, url: &Url) -> Result<(), CloudInitRenderError> {
     if !url.username().is_empty() || url.password().is_some() {
-        return Err(RenderError::Url { binary, problem: "must not contain a user name or password" });
+        return Err(CloudInitRenderError::Url {
+            binary,
+            problem: "must not contain a user name or password",
+        });
     }
     Ok(())
 }

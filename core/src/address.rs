@@ -16,7 +16,7 @@ pub struct NodeAddress(IpAddr);
 
 /// Error returned for a string that is not a valid node address.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum AddressError {
+pub enum ParseNodeAddressError {
     /// The string is not an IP address.
     #[error("`{text}` is not an IP address{hint}")]
     Syntax {
@@ -33,7 +33,7 @@ pub enum AddressError {
 /// The scope from which an address is reachable. Among the addresses of one interface, `address: auto` prefers earlier
 /// variants.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum AddressClass {
+pub enum IpAddressScope {
     /// Global unicast IPv6.
     GlobalV6,
     /// Unique-local IPv6, `fc00::/7`.
@@ -49,7 +49,7 @@ pub enum AddressClass {
     Loopback,
 }
 
-impl AddressClass {
+impl IpAddressScope {
     /// Returns the description of the address scope that `forest-agent check` prints.
     #[must_use]
     pub fn as_str(self) -> &'static str {
@@ -73,7 +73,7 @@ impl NodeAddress {
 
     /// Returns the scope from which the address is reachable.
     #[must_use]
-    pub fn class(self) -> AddressClass {
+    pub fn class(self) -> IpAddressScope {
         match self.0 {
             IpAddr::V6(ip) => classify_v6(ip),
             IpAddr::V4(ip) => classify_v4(ip),
@@ -87,36 +87,36 @@ impl NodeAddress {
     }
 }
 
-fn classify_v6(ip: Ipv6Addr) -> AddressClass {
+fn classify_v6(ip: Ipv6Addr) -> IpAddressScope {
     if ip.is_loopback() {
-        AddressClass::Loopback
+        IpAddressScope::Loopback
     } else if ip.is_unicast_link_local() || ip.segments()[0] & 0xffc0 == 0xfec0 {
-        AddressClass::LinkLocal
+        IpAddressScope::LinkLocal
     } else if ip.is_unique_local() {
-        AddressClass::UniqueLocalV6
+        IpAddressScope::UniqueLocalV6
     } else {
-        AddressClass::GlobalV6
+        IpAddressScope::GlobalV6
     }
 }
 
-fn classify_v4(ip: Ipv4Addr) -> AddressClass {
+fn classify_v4(ip: Ipv4Addr) -> IpAddressScope {
     let [a, b, c, _] = ip.octets();
     let is_shared = a == 100 && (64..128).contains(&b);
     let is_special = (a, b, c) == (192, 0, 0) || (a == 198 && (b == 18 || b == 19));
     if ip.is_loopback() {
-        AddressClass::Loopback
+        IpAddressScope::Loopback
     } else if ip.is_link_local() {
-        AddressClass::LinkLocal
+        IpAddressScope::LinkLocal
     } else if ip.is_private() || is_shared || is_special {
-        AddressClass::PrivateV4
+        IpAddressScope::PrivateV4
     } else {
-        AddressClass::PublicV4
+        IpAddressScope::PublicV4
     }
 }
 
 impl TryFrom<IpAddr> for NodeAddress {
-    type Error = AddressError;
-    fn try_from(ip: IpAddr) -> Result<Self, AddressError> {
+    type Error = ParseNodeAddressError;
+    fn try_from(ip: IpAddr) -> Result<Self, ParseNodeAddressError> {
         let ip = ip.to_canonical();
         let description = match ip {
             _ if ip.is_unspecified() => "the unspecified address",
@@ -124,16 +124,16 @@ impl TryFrom<IpAddr> for NodeAddress {
             IpAddr::V4(ip) if ip.is_broadcast() => "the broadcast address",
             _ => return Ok(Self(ip)),
         };
-        Err(AddressError::NotUnicast(ip, description))
+        Err(ParseNodeAddressError::NotUnicast(ip, description))
     }
 }
 
 impl FromStr for NodeAddress {
-    type Err = AddressError;
-    fn from_str(text: &str) -> Result<Self, AddressError> {
+    type Err = ParseNodeAddressError;
+    fn from_str(text: &str) -> Result<Self, ParseNodeAddressError> {
         let ip: IpAddr = text
             .parse()
-            .map_err(|_| AddressError::Syntax { text: text.to_owned(), hint: syntax_hint(text) })?;
+            .map_err(|_| ParseNodeAddressError::Syntax { text: text.to_owned(), hint: syntax_hint(text) })?;
         Self::try_from(ip)
     }
 }
@@ -153,8 +153,8 @@ fn syntax_hint(text: &str) -> &'static str {
 }
 
 impl TryFrom<String> for NodeAddress {
-    type Error = AddressError;
-    fn try_from(text: String) -> Result<Self, AddressError> {
+    type Error = ParseNodeAddressError;
+    fn try_from(text: String) -> Result<Self, ParseNodeAddressError> {
         text.parse()
     }
 }
@@ -191,20 +191,20 @@ mod tests {
     #[test]
     fn address_class_follows_the_ip_range() {
         for (text, class) in [
-            ("2a01:4f8::1", AddressClass::GlobalV6),
-            ("fd00::2", AddressClass::UniqueLocalV6),
-            ("203.0.113.7", AddressClass::PublicV4),
-            ("10.0.0.7", AddressClass::PrivateV4),
-            ("100.64.1.1", AddressClass::PrivateV4),
-            ("192.0.0.4", AddressClass::PrivateV4),
-            ("198.19.0.1", AddressClass::PrivateV4),
-            ("192.0.1.4", AddressClass::PublicV4),
-            ("fec0::15", AddressClass::LinkLocal),
-            ("feff::15", AddressClass::LinkLocal),
-            ("169.254.1.1", AddressClass::LinkLocal),
-            ("fe80::1", AddressClass::LinkLocal),
-            ("127.3.2.1", AddressClass::Loopback),
-            ("::1", AddressClass::Loopback),
+            ("2a01:4f8::1", IpAddressScope::GlobalV6),
+            ("fd00::2", IpAddressScope::UniqueLocalV6),
+            ("203.0.113.7", IpAddressScope::PublicV4),
+            ("10.0.0.7", IpAddressScope::PrivateV4),
+            ("100.64.1.1", IpAddressScope::PrivateV4),
+            ("192.0.0.4", IpAddressScope::PrivateV4),
+            ("198.19.0.1", IpAddressScope::PrivateV4),
+            ("192.0.1.4", IpAddressScope::PublicV4),
+            ("fec0::15", IpAddressScope::LinkLocal),
+            ("feff::15", IpAddressScope::LinkLocal),
+            ("169.254.1.1", IpAddressScope::LinkLocal),
+            ("fe80::1", IpAddressScope::LinkLocal),
+            ("127.3.2.1", IpAddressScope::Loopback),
+            ("::1", IpAddressScope::Loopback),
         ] {
             assert_eq!(address(text).class(), class, "{text}");
         }

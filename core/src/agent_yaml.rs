@@ -12,13 +12,13 @@ use serde_saphyr::FlowMap;
 
 use crate::binary::{DownloadSource, EngineKind, Sha256};
 use crate::id::{ForestId, NodeId};
-use crate::yaml::{KeySchema, YamlWriteError, to_yaml};
+use crate::yaml::{ConfigKeySchema, YamlWriteError, to_yaml};
 
 /// Default path of the file that contains the share's password.
 pub const DEFAULT_SHARE_PASSWORD_FILE: &str = "/etc/morpheus/storagebox.password";
 
 /// All valid keys of agent.yaml.
-pub const KEY_SCHEMA: KeySchema = KeySchema {
+pub const KEY_SCHEMA: ConfigKeySchema = ConfigKeySchema {
     tables: &[
         ("", AgentYaml::KEYS),
         ("share", ShareSection::KEYS),

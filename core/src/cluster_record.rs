@@ -2,8 +2,8 @@
 //! which its servers authenticate each other. It is updated with the same algorithm and under the same lease as the
 //! registry.
 //!
-//! Unknown keys are preserved. Neither `Debug` output nor errors contain passwords. [`LeaveRecord`] records a node that
-//! is leaving, [`JoinSlot`] the join slots, [`rotation`] a credential rotation, and [`ExternalClients`] the external
+//! Unknown keys are preserved. Neither `Debug` output nor errors contain passwords. [`LeavingNode`] records a node that
+//! is leaving, [`ClusterJoinSlot`] the join slots, [`rotation`] a credential rotation, and [`ExternalClientSettings`] the external
 //! clients.
 
 use std::fmt;
@@ -16,16 +16,16 @@ use crate::id::{ForestId, NodeId};
 use crate::node_info::json_type_name;
 use crate::registry::document::check_size;
 use crate::registry::revision::{DocumentRevision, increment_revision};
-use crate::registry::{CorruptDocument, DocumentPaths, SharedDocument};
+use crate::registry::{CorruptDocument, SharedDocument, SharedDocumentPaths};
 use crate::secret::{Secret, URL_SAFE_CHARS};
 use crate::time::rfc3339;
 
-pub use join_slots::{JoinSlot, may_join};
-pub use leave::{LeaveRecord, LeaveStage};
-pub use rotation::{ActiveCredentials, CredentialRotation, RotationProgress, TrustedCas};
+pub use join_slots::{ClusterJoinSlot, may_join};
+pub use leave::{LeavingNode, NodeLeaveStage};
+pub use rotation::{ActiveCredentials, CredentialRotation, CredentialRotationProgress, TrustedCas};
 pub use users::{
-    AllowLists, ExternalClients, ExternalUser, InboxPrefix, InvalidUserField, NatsSubject, PublicNkey,
-    UserName, UserPermissions,
+    ExternalClientSettings, ExternalUser, InboxPrefix, InvalidUserField, NatsSubject, PublicNkey,
+    SubjectAllowLists, UserName, UserPermissions,
 };
 
 mod bootstrap_pair;
@@ -40,8 +40,8 @@ pub const RECORD_DIR: &str = "secrets";
 
 /// Returns the paths of a forest's cluster record, relative to the registry's directory.
 #[must_use]
-pub fn document_paths(forest: &ForestId) -> DocumentPaths {
-    DocumentPaths::new(&format!("{RECORD_DIR}/{forest}.json"))
+pub fn document_paths(forest: &ForestId) -> SharedDocumentPaths {
+    SharedDocumentPaths::new(&format!("{RECORD_DIR}/{forest}.json"))
 }
 
 /// A user name and password.
@@ -87,7 +87,7 @@ impl WitnessAssignment {
 
 /// The typed content of the cluster record of a bootstrapped forest: its credentials and membership state on the share.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ClusterRecord {
+pub struct SharedClusterRecord {
     /// The id of the founder, the node that bootstrapped the forest.
     pub founder: String,
     /// The bootstrap id, which distinguishes this forest from any other with the same name.
@@ -100,9 +100,9 @@ pub struct ClusterRecord {
     /// The witness assignment, or `None` if the forest has enough nodes without a witness.
     pub witness: Option<WitnessAssignment>,
     /// The join slots, oldest first. A slot lets a node join the meta group with an empty store, or replace its server.
-    pub join_slots: Vec<JoinSlot>,
+    pub join_slots: Vec<ClusterJoinSlot>,
     /// The node that is leaving permanently. Only one node leaves at a time.
-    pub leaving: Option<LeaveRecord>,
+    pub leaving: Option<LeavingNode>,
     /// The credentials for routes.
     pub route: Credentials,
     /// The CA that issues the servers' certificates, or `None` if routes are unencrypted.
@@ -120,21 +120,21 @@ pub struct ClusterRecord {
 /// The cluster record (a forest's credentials and membership state) as a file on the share. It has no typed content
 /// until the forest is bootstrapped.
 #[derive(Clone, PartialEq)]
-pub struct ClusterDocument {
+pub struct ClusterRecordDocument {
     json: Map<String, Value>,
-    record: Option<ClusterRecord>,
+    record: Option<SharedClusterRecord>,
 }
 
-impl fmt::Debug for ClusterDocument {
+impl fmt::Debug for ClusterRecordDocument {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("ClusterDocument").field(&self.record).finish()
+        f.debug_tuple("ClusterRecordDocument").field(&self.record).finish()
     }
 }
 
-impl ClusterDocument {
+impl ClusterRecordDocument {
     /// Returns the typed content of the cluster record, or `None` if the forest is not bootstrapped.
     #[must_use]
-    pub fn record(&self) -> Option<&ClusterRecord> {
+    pub fn record(&self) -> Option<&SharedClusterRecord> {
         self.record.as_ref()
     }
 
@@ -213,7 +213,7 @@ impl ClusterDocument {
             if leaving.node != assignment.node || leaving.node == node.as_str() || leaving.witness.is_some() {
                 return None;
             }
-            let leaving = LeaveRecord { witness: Some(assignment.clone()), ..leaving };
+            let leaving = LeavingNode { witness: Some(assignment.clone()), ..leaving };
             json.insert("leaving".to_owned(), leaving.to_json());
         }
         let epoch = self.witness_epoch().saturating_add(1);
@@ -273,7 +273,7 @@ impl ClusterDocument {
     }
 }
 
-impl SharedDocument for ClusterDocument {
+impl SharedDocument for ClusterRecordDocument {
     fn parse(bytes: &[u8]) -> Result<Self, CorruptDocument> {
         check_size(bytes)?;
         // Report only the position, so that the error never contains a value from the file.
@@ -333,14 +333,14 @@ fn witness_to_json(assignment: Option<&WitnessAssignment>) -> Value {
     })
 }
 
-fn parse_record(json: &Map<String, Value>) -> Result<ClusterRecord, CorruptDocument> {
+fn parse_record(json: &Map<String, Value>) -> Result<SharedClusterRecord, CorruptDocument> {
     let witness = match json.get("witness") {
         None | Some(Value::Null) => None,
         Some(assignment) => Some(parse_witness(assignment)?),
     };
     let (rotations, rotation, is_rotating) = rotation::parse_rotation(json)?;
     let join_slots = join_slots::parse_slots(json)?;
-    Ok(ClusterRecord {
+    Ok(SharedClusterRecord {
         rotations,
         rotation,
         is_rotating,
@@ -352,7 +352,7 @@ fn parse_record(json: &Map<String, Value>) -> Result<ClusterRecord, CorruptDocum
         join_slots,
         leaving: match json.get("leaving") {
             None | Some(Value::Null) => None,
-            Some(leaving) => Some(LeaveRecord::from_json(leaving)?),
+            Some(leaving) => Some(LeavingNode::from_json(leaving)?),
         },
         route: parse_credentials(json.get("route"), "route")?,
         ca: parse_ca(json.get("ca"), "ca")?,

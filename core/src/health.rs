@@ -14,8 +14,8 @@ use serde::de::{DeserializeOwned, Error as _};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::Value;
 
-use crate::cluster_record::RotationProgress;
-use crate::reason::{Reason, ReasonCode};
+use crate::cluster_record::CredentialRotationProgress;
+use crate::reason::{Reason, ReceivedReasonCode};
 
 pub use aggregate::{forest_status, role_labels};
 pub use jetstream::{JetStreamReport, ReplicaReport, StreamReport, merge_streams};
@@ -96,7 +96,7 @@ pub struct HealthReport {
     pub cpu_history: Vec<u16>,
     /// The credential rotation stage that this node has completed. `null` while the node is behind the stage in the
     /// cluster record, and in NimsForest forests.
-    pub rotation: Option<RotationProgress>,
+    pub rotation: Option<CredentialRotationProgress>,
     /// Whether the server's routes use TLS.
     pub routes_encrypted: bool,
     /// The meta leader according to this node's server, or `null` if there is none.
@@ -110,10 +110,10 @@ pub struct HealthReport {
     /// The certificate of this node's servers, or `null` if they do not use TLS.
     pub certificate: Option<CertificateReport>,
     /// The ingress server for external clients, or `null` if there is none.
-    pub ingress: Option<IngressReport>,
+    pub ingress: Option<IngressServerReport>,
     /// Informational notes for the operator. They indicate neither a fault nor pending work, and do not affect
     /// `status`.
-    pub notes: Vec<HealthNote>,
+    pub notes: Vec<InformationalHealthNotice>,
     /// The results of the health checks, by key.
     pub checks: HealthChecks,
 }
@@ -131,7 +131,7 @@ pub struct CertificateReport {
 
 /// State of the ingress server, which accepts external clients.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct IngressReport {
+pub struct IngressServerReport {
     /// The port on which the ingress server accepts external NATS clients.
     pub port: u16,
     /// Hash of the set of users that the ingress server for external clients accepts.
@@ -140,9 +140,9 @@ pub struct IngressReport {
 
 /// An informational note in the health report about a permanent property of the node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct HealthNote {
+pub struct InformationalHealthNotice {
     /// The stable reason code of the health note.
-    pub reason: ReasonCode,
+    pub reason: ReceivedReasonCode,
     /// The health note as a human-readable sentence. It never contains a secret, a host or a path.
     pub output: String,
 }
@@ -160,7 +160,7 @@ pub struct EngineReport {
     /// Number of restarts since the agent began to supervise the engine.
     pub restarts: u64,
     /// The engine's most recent exit, if any.
-    pub last_exit: Option<LastExit>,
+    pub last_exit: Option<LastEngineExit>,
     /// The engine's last log lines, oldest first. Empty for callers that are neither local nor peers.
     pub log_tail: Vec<String>,
 }
@@ -178,7 +178,7 @@ pub struct EngineLoad {
 
 /// The engine's most recent exit. For a process that an earlier agent started, only the time may be known.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LastExit {
+pub struct LastEngineExit {
     /// The exit code.
     pub code: Option<i32>,
     /// The signal that terminated the process.
@@ -189,7 +189,7 @@ pub struct LastExit {
 
 /// The health checks, in the order of the report.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum CheckName {
+pub enum HealthCheckName {
     /// Checks that the engine is running. The observed value is its pid, for callers that may see it.
     EngineProcess,
     /// Checks that the NATS server responds. The observed value is the round-trip time.
@@ -206,7 +206,7 @@ pub enum CheckName {
     FirewallRules,
 }
 
-impl CheckName {
+impl HealthCheckName {
     /// All health checks, in the order of the report.
     pub const ALL: [Self; 7] = [
         Self::EngineProcess,
@@ -250,7 +250,7 @@ impl CheckName {
     }
 }
 
-impl fmt::Display for CheckName {
+impl fmt::Display for HealthCheckName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.as_str())
     }
@@ -259,21 +259,21 @@ impl fmt::Display for CheckName {
 /// One value per health check. It serializes as an object that maps each key to a one-element list, because the IETF
 /// health check draft uses lists.
 #[derive(Debug, Clone, PartialEq)]
-pub struct PerCheck<T>([T; CheckName::ALL.len()]);
+pub struct PerHealthCheck<T>([T; HealthCheckName::ALL.len()]);
 
 /// The results of all health checks.
-pub type HealthChecks = PerCheck<HealthCheck>;
+pub type HealthChecks = PerHealthCheck<HealthCheck>;
 
-impl<T> PerCheck<T> {
+impl<T> PerHealthCheck<T> {
     /// Creates the values by calling `value_for` for each health check.
-    pub fn new(value_for: impl FnMut(CheckName) -> T) -> Self {
-        Self(CheckName::ALL.map(value_for))
+    pub fn new(value_for: impl FnMut(HealthCheckName) -> T) -> Self {
+        Self(HealthCheckName::ALL.map(value_for))
     }
 
     /// Returns each health check's name and value, in the order of the report.
     #[must_use]
-    pub fn iter(&self) -> [(CheckName, &T); CheckName::ALL.len()] {
-        CheckName::ALL.map(|name| (name, &self[name]))
+    pub fn iter(&self) -> [(HealthCheckName, &T); HealthCheckName::ALL.len()] {
+        HealthCheckName::ALL.map(|name| (name, &self[name]))
     }
 
     /// Iterates mutably over the value of each health check, in the order of the report.
@@ -282,32 +282,32 @@ impl<T> PerCheck<T> {
     }
 }
 
-impl<T> Index<CheckName> for PerCheck<T> {
+impl<T> Index<HealthCheckName> for PerHealthCheck<T> {
     type Output = T;
 
-    fn index(&self, name: CheckName) -> &T {
+    fn index(&self, name: HealthCheckName) -> &T {
         &self.0[name as usize]
     }
 }
 
-impl<T> IndexMut<CheckName> for PerCheck<T> {
-    fn index_mut(&mut self, name: CheckName) -> &mut T {
+impl<T> IndexMut<HealthCheckName> for PerHealthCheck<T> {
+    fn index_mut(&mut self, name: HealthCheckName) -> &mut T {
         &mut self.0[name as usize]
     }
 }
 
-impl<T: Serialize> Serialize for PerCheck<T> {
+impl<T: Serialize> Serialize for PerHealthCheck<T> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.collect_map(self.iter().map(|(name, result)| (name.as_str(), [result])))
     }
 }
 
-impl<'de, T: DeserializeOwned> Deserialize<'de> for PerCheck<T> {
+impl<'de, T: DeserializeOwned> Deserialize<'de> for PerHealthCheck<T> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         // Ignore unknown checks, which a newer agent may report.
         let mut by_name = BTreeMap::<String, Value>::deserialize(deserializer)?;
         let mut results = Vec::new();
-        for name in CheckName::ALL {
+        for name in HealthCheckName::ALL {
             let result = by_name
                 .remove(name.as_str())
                 .ok_or_else(|| D::Error::custom(format!("missing check {name}")))?;
@@ -324,7 +324,7 @@ impl HealthChecks {
     #[must_use]
     pub fn overall_status(&self) -> HealthStatus {
         let not_passing = self.iter().into_iter().filter(|(_, check)| check.status != HealthStatus::Pass);
-        let node_status = |(name, check): (CheckName, &HealthCheck)| {
+        let node_status = |(name, check): (HealthCheckName, &HealthCheck)| {
             if name.is_fatal() && check.status == HealthStatus::Fail {
                 HealthStatus::Fail
             } else {
@@ -353,10 +353,10 @@ pub struct HealthCheck {
     pub output: String,
     /// The reason code of the health check. Only set if the status is not `pass`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub reason: Option<ReasonCode>,
+    pub reason: Option<ReceivedReasonCode>,
     /// The state of each peer. Only set for `peers:reachable`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub peers: Option<Vec<PeerReport>>,
+    pub peers: Option<Vec<PeerConnectivityReport>>,
     /// Members that the meta leader reports as not current. Only set for `nats:jetstream`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub not_current: Vec<String>,
@@ -364,7 +364,7 @@ pub struct HealthCheck {
 
 /// Connectivity from this node to one peer.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct PeerReport {
+pub struct PeerConnectivityReport {
     /// The peer's node id.
     pub node_id: String,
     /// The peer's address. `null` for callers that are neither local nor peers.
@@ -400,7 +400,7 @@ impl HealthReport {
     /// improve the report.
     #[must_use]
     pub fn is_settled(&self) -> bool {
-        let is_check_settled = |(_, check): (CheckName, &HealthCheck)| check.is_settled();
+        let is_check_settled = |(_, check): (HealthCheckName, &HealthCheck)| check.is_settled();
         self.status == HealthStatus::Pass
             || (self.status == HealthStatus::Warn && self.checks.iter().into_iter().all(is_check_settled))
     }
@@ -426,7 +426,7 @@ mod tests {
     #[test]
     fn only_engine_and_server_are_fatal() {
         assert_eq!(HealthChecks::new(|_| check(HealthStatus::Pass)).overall_status(), HealthStatus::Pass);
-        for failing in CheckName::ALL {
+        for failing in HealthCheckName::ALL {
             let check_for =
                 |name| check(if name == failing { HealthStatus::Fail } else { HealthStatus::Pass });
             let is_fatal = ["engine:process", "nats:server"].contains(&failing.as_str());
@@ -454,7 +454,7 @@ mod tests {
             HealthChecks::new(|name| HealthCheck { output: name.to_string(), ..check(HealthStatus::Warn) });
         let mut json = serde_json::to_value(&checks).unwrap();
         let keys: Vec<_> = json.as_object().unwrap().keys().map(String::as_str).collect();
-        assert_eq!(keys, CheckName::ALL.map(CheckName::as_str));
+        assert_eq!(keys, HealthCheckName::ALL.map(HealthCheckName::as_str));
         assert_eq!(json["nats:server"][0]["output"], "nats:server");
         json["moon:phase"] = "full".into();
         assert_eq!(serde_json::from_value::<HealthChecks>(json.clone()).unwrap(), checks);

@@ -13,7 +13,7 @@ pub(crate) const MAX_ID_LEN: usize = 63;
 
 /// Error returned for a string that is not a valid forest or node id.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum IdError {
+pub enum InvalidIdError {
     /// The id is empty.
     #[error("an id cannot be empty")]
     Empty,
@@ -32,9 +32,9 @@ pub enum IdError {
     },
 }
 
-fn validate_id(text: &str) -> Result<(), IdError> {
+fn validate_id(text: &str) -> Result<(), InvalidIdError> {
     if text.is_empty() {
-        return Err(IdError::Empty);
+        return Err(InvalidIdError::Empty);
     }
     let length = text.chars().count();
     for (index, c) in text.chars().enumerate() {
@@ -47,10 +47,10 @@ fn validate_id(text: &str) -> Result<(), IdError> {
             'A'..='Z' => format!("the capital letter `{c}`"),
             c => format!("the character {c:?}"),
         };
-        return Err(IdError::InvalidCharacter { id: text.to_owned(), found, position });
+        return Err(InvalidIdError::InvalidCharacter { id: text.to_owned(), found, position });
     }
     if text.len() > MAX_ID_LEN {
-        return Err(IdError::TooLong(text.to_owned()));
+        return Err(InvalidIdError::TooLong(text.to_owned()));
     }
     Ok(())
 }
@@ -71,15 +71,15 @@ macro_rules! id {
         }
 
         impl FromStr for $name {
-            type Err = IdError;
-            fn from_str(text: &str) -> Result<Self, IdError> {
+            type Err = InvalidIdError;
+            fn from_str(text: &str) -> Result<Self, InvalidIdError> {
                 validate_id(text).map(|()| Self(text.to_owned()))
             }
         }
 
         impl TryFrom<String> for $name {
-            type Error = IdError;
-            fn try_from(text: String) -> Result<Self, IdError> {
+            type Error = InvalidIdError;
+            fn try_from(text: String) -> Result<Self, InvalidIdError> {
                 text.parse()
             }
         }

@@ -2,7 +2,7 @@
 //! health report and configuration parsing.
 //!
 //! This crate uses neither tokio nor HTTP. The registry algorithm accesses files only through the storage backend
-//! ([`registry::Backend`]) that it is given.
+//! ([`registry::RegistryBackend`]) that it is given.
 
 pub mod address;
 pub mod agent_yaml;

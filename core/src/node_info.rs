@@ -7,7 +7,7 @@ use crate::id::{ForestId, NodeId};
 
 /// Error returned when an existing node-info.json is unusable and must be replaced.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum NodeInfoError {
+pub enum NodeInfoFileError {
     /// node-info.json is not valid JSON, or is truncated.
     #[error("invalid JSON: {0}")]
     Syntax(String),
@@ -20,17 +20,17 @@ pub enum NodeInfoError {
 /// preserved in their order.
 ///
 /// # Errors
-/// Returns [`NodeInfoError`] if `existing` is not a JSON object. The caller should then log the error and write
+/// Returns [`NodeInfoFileError`] if `existing` is not a JSON object. The caller should then log the error and write
 /// [`render_new`] instead.
 pub fn render_updated(
     existing: &str,
     forest: &ForestId,
     node: &NodeId,
-) -> Result<Option<String>, NodeInfoError> {
+) -> Result<Option<String>, NodeInfoFileError> {
     let mut object = match serde_json::from_str(existing) {
         Ok(Value::Object(object)) => object,
-        Ok(other) => return Err(NodeInfoError::NotAnObject(json_type_name(&other))),
-        Err(err) => return Err(NodeInfoError::Syntax(err.to_string())),
+        Ok(other) => return Err(NodeInfoFileError::NotAnObject(json_type_name(&other))),
+        Err(err) => return Err(NodeInfoFileError::Syntax(err.to_string())),
     };
     let desired = [("forest_id", forest.as_str()), ("node_id", node.as_str())];
     if desired.iter().all(|(key, value)| object.get(*key).and_then(Value::as_str) == Some(value)) {
@@ -95,7 +95,7 @@ mod tests {
     #[test]
     fn file_that_is_not_a_json_object_is_rejected() {
         let (forest, node) = ids();
-        assert_eq!(render_updated("[]", &forest, &node), Err(NodeInfoError::NotAnObject("a list")));
-        assert!(matches!(render_updated("{\"forest", &forest, &node), Err(NodeInfoError::Syntax(_))));
+        assert_eq!(render_updated("[]", &forest, &node), Err(NodeInfoFileError::NotAnObject("a list")));
+        assert!(matches!(render_updated("{\"forest", &forest, &node), Err(NodeInfoFileError::Syntax(_))));
     }
 }

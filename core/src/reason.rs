@@ -500,14 +500,14 @@ impl Serialize for Reason {
 /// A reason code received from another program, which may be newer and use codes that this build does not know.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "String", into = "String")]
-pub enum ReasonCode {
+pub enum ReceivedReasonCode {
     /// A known reason code, one of [`Reason::ALL`].
     Known(Reason),
     /// A reason code that this build does not know, preserved verbatim.
     Unknown(String),
 }
 
-impl ReasonCode {
+impl ReceivedReasonCode {
     /// Returns the failure reason, or `None` if this build does not know the code.
     #[must_use]
     pub fn known(&self) -> Option<Reason> {
@@ -527,25 +527,25 @@ impl ReasonCode {
     }
 }
 
-impl From<Reason> for ReasonCode {
+impl From<Reason> for ReceivedReasonCode {
     fn from(reason: Reason) -> Self {
         Self::Known(reason)
     }
 }
 
-impl From<String> for ReasonCode {
+impl From<String> for ReceivedReasonCode {
     fn from(code: String) -> Self {
         Reason::from_code(&code).map_or(Self::Unknown(code), Self::Known)
     }
 }
 
-impl From<ReasonCode> for String {
-    fn from(code: ReasonCode) -> Self {
+impl From<ReceivedReasonCode> for String {
+    fn from(code: ReceivedReasonCode) -> Self {
         code.as_str().to_owned()
     }
 }
 
-impl fmt::Display for ReasonCode {
+impl fmt::Display for ReceivedReasonCode {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.as_str())
     }
@@ -572,7 +572,7 @@ mod tests {
     #[test]
     fn unknown_reason_code_survives_a_round_trip() {
         for (text, known) in [("removed", Some(Reason::Removed)), ("moon_too_full", None)] {
-            let code: ReasonCode = serde_json::from_value(text.into()).unwrap();
+            let code: ReceivedReasonCode = serde_json::from_value(text.into()).unwrap();
             assert_eq!((code.known(), serde_json::to_value(&code).unwrap()), (known, text.into()));
         }
     }

@@ -9,19 +9,19 @@ use jiff::Timestamp;
 
 use crate::address::NodeAddress;
 use crate::id::ForestId;
-use crate::registry::{Clock, FsBackend, NodePorts, ProbeResults, Registration};
+use crate::registry::{Clock, FsRegistryBackend, NodeLivenessResults, NodePorts, NodeRegistration};
 
 /// Returns a registration for the node `name`, with a unique address and instance derived from the name.
 ///
 /// # Panics
 /// Panics if `name` is not a valid node id.
 #[must_use]
-pub fn unique_registration(forest: &ForestId, name: &str, now: Timestamp) -> Registration {
+pub fn unique_registration(forest: &ForestId, name: &str, now: Timestamp) -> NodeRegistration {
     let mut hasher = DefaultHasher::new();
     name.hash(&mut hasher);
     let ip = Ipv6Addr::from((0xfd00 << 112) | u128::from(hasher.finish()));
     let address: NodeAddress = ip.to_string().parse().expect("a unique-local address");
-    Registration {
+    NodeRegistration {
         forest: forest.clone(),
         node: name.parse().expect("a valid node id"),
         address,
@@ -31,7 +31,7 @@ pub fn unique_registration(forest: &ForestId, name: &str, now: Timestamp) -> Reg
         engine_version: None,
         accepted_downgrade: None,
         now,
-        probes: ProbeResults::default(),
+        probes: NodeLivenessResults::default(),
     }
 }
 
@@ -73,7 +73,7 @@ impl Clock for VirtualClock {
     }
 }
 
-impl FsBackend {
+impl FsRegistryBackend {
     /// Makes the backend replace files as it does on CIFS, whatever the actual file system is.
     #[must_use]
     pub fn simulate_cifs(mut self) -> Self {

@@ -25,7 +25,7 @@ const GO_PLACEHOLDER: NatsVersion = NatsVersion::new(2, 0, 0);
     .version.map_or_else(|| "an old nats-server".to_owned(), |version| format!("nats-server {version}")),
     MIN_SUPPORTED_VERSION.minor()
 )]
-pub struct UnsupportedVersion {
+pub struct UnsupportedNatsVersion {
     /// The path or URL of the binary whose nats-server is too old.
     pub binary: String,
     /// The nats-server version, or `None` if the binary is known to be too old but does not record its version.
@@ -84,7 +84,7 @@ impl fmt::Display for NatsVersion {
 
 /// The compatibility of a nats-server with a JetStream store that another version wrote.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum StoreCompatibility {
+pub enum StoreVersionCompatibility {
     /// The server is at least as new as the newest version that wrote the store.
     SameOrNewer,
     /// The nats-server is older than the version that wrote the store. It cannot load streams and consumers that
@@ -135,12 +135,12 @@ impl NatsVersion {
     /// Checks this version against [`MIN_SUPPORTED_VERSION`]. `binary` is the path or URL that the error names.
     ///
     /// # Errors
-    /// Returns [`UnsupportedVersion`] if this version is older.
-    pub fn require_supported(self, binary: impl fmt::Display) -> Result<(), UnsupportedVersion> {
+    /// Returns [`UnsupportedNatsVersion`] if this version is older.
+    pub fn require_supported(self, binary: impl fmt::Display) -> Result<(), UnsupportedNatsVersion> {
         if self >= MIN_SUPPORTED_VERSION {
             return Ok(());
         }
-        Err(UnsupportedVersion { binary: binary.to_string(), version: Some(self) })
+        Err(UnsupportedNatsVersion { binary: binary.to_string(), version: Some(self) })
     }
 
     /// Returns whether both versions have the same major and minor number.
@@ -164,11 +164,11 @@ impl NatsVersion {
 
     /// Returns the compatibility of `next` with a store whose newest writer was this version.
     #[must_use]
-    pub fn compatibility_of(self, next: Self) -> StoreCompatibility {
+    pub fn compatibility_of(self, next: Self) -> StoreVersionCompatibility {
         if next >= self {
-            StoreCompatibility::SameOrNewer
+            StoreVersionCompatibility::SameOrNewer
         } else {
-            StoreCompatibility::Downgrade(next.api_level())
+            StoreVersionCompatibility::Downgrade(next.api_level())
         }
     }
 }
@@ -201,10 +201,10 @@ mod tests {
     fn older_version_is_a_downgrade_limited_to_its_api_level() {
         let compatibility = |writer: &str, next: &str| version(writer).compatibility_of(version(next));
         for (writer, next) in [("2.12.8", "2.12.8"), ("2.12.8", "2.15.1"), ("2.15.0", "2.15.1")] {
-            assert_eq!(compatibility(writer, next), StoreCompatibility::SameOrNewer);
+            assert_eq!(compatibility(writer, next), StoreVersionCompatibility::SameOrNewer);
         }
         for (next, level) in [("2.14.6", 4), ("2.12.8", 3), ("2.12.0", 2)] {
-            assert_eq!(compatibility("2.15.1", next), StoreCompatibility::Downgrade(level), "{next}");
+            assert_eq!(compatibility("2.15.1", next), StoreVersionCompatibility::Downgrade(level), "{next}");
         }
     }
 

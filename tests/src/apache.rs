@@ -13,7 +13,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use morpheus::testing::webdav::{
-    HttpTransport, WebDavBackend, WebDavClient, WebDavCredentials, WebDavLocation,
+    HttpTransport, WebDavBackend, WebDavClient, WebDavCredentials, WebDavRegistryUrl,
 };
 use rustix::process::{Pid, Signal, kill_process_group};
 use tempfile::TempDir;
@@ -170,8 +170,8 @@ impl ApacheServer {
     /// # Panics
     /// Panics if `path` does not name a document.
     #[must_use]
-    pub fn location(&self, path: &str) -> WebDavLocation {
-        WebDavLocation::parse(&self.url(path)).expect("invalid WebDAV URL")
+    pub fn location(&self, path: &str) -> WebDavRegistryUrl {
+        WebDavRegistryUrl::parse(&self.url(path)).expect("invalid WebDAV URL")
     }
 
     /// Returns the production WebDAV client, with the main Storage Box account's credentials.

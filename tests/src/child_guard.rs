@@ -8,7 +8,7 @@ use std::process::{Child, Stdio};
 use std::time::Duration;
 
 use forest_agent::testing::supervisor::ChildCommand;
-use forest_core::health::LastExit;
+use forest_core::health::LastEngineExit;
 use rustix::process::{Pid, Signal};
 use tokio::time::{Instant, sleep};
 
@@ -70,11 +70,11 @@ impl ChildGuard {
     ///
     /// # Panics
     /// Panics if the process does not exit within [`EXIT_TIMEOUT`].
-    pub async fn wait_for_exit(&mut self) -> LastExit {
+    pub async fn wait_for_exit(&mut self) -> LastEngineExit {
         let start = Instant::now();
         loop {
             if let Some(status) = self.child.try_wait().expect("failed to query the child's exit status") {
-                return LastExit { code: status.code(), signal: status.signal(), time: String::new() };
+                return LastEngineExit { code: status.code(), signal: status.signal(), time: String::new() };
             }
             assert!(
                 start.elapsed() < EXIT_TIMEOUT,

@@ -4,8 +4,8 @@ use std::time::{Duration, Instant};
 
 use forest_core::id::ForestId;
 use forest_core::registry::{
-    Backend, Clock as _, ProcessIdentity, Registry, RegistryTimeouts, SystemClock, UpdateOptions, register,
-    update,
+    Clock as _, DocumentUpdateOptions, ProcessIdentity, Registry, RegistryBackend, RegistryTimeouts,
+    SystemClock, register, update,
 };
 use forest_core::testing::unique_registration;
 
@@ -20,7 +20,7 @@ pub const CONCURRENT_FOREST_ID: &str = "concurrent";
 ///
 /// # Panics
 /// Panics if a node cannot register within ten minutes.
-pub fn register_concurrently<B: Backend>(
+pub fn register_concurrently<B: RegistryBackend>(
     open: impl Fn() -> B + Sync,
     label: &str,
     count: usize,
@@ -32,7 +32,8 @@ pub fn register_concurrently<B: Backend>(
         let name = format!("{label}-{number}");
         let registration = unique_registration(&forest, &name, SystemClock.now());
         let intent = group_commit.then(|| registration.to_intent());
-        let options = UpdateOptions { create_missing: true, intent, ..UpdateOptions::default() };
+        let options =
+            DocumentUpdateOptions { create_missing: true, intent, ..DocumentUpdateOptions::default() };
         let change = |registry: &Registry| register(registry, &registration).map(|change| change.registry);
         let result =
             update(&open(), &SystemClock, &ProcessIdentity::current(&name), &timeouts, &options, change);

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use morpheus::testing::webdav::{WebDavBackend, WebDavClient, WebDavCredentials, WebDavLocation};
+use morpheus::testing::webdav::{WebDavBackend, WebDavClient, WebDavCredentials, WebDavRegistryUrl};
 use rustix::process::{Pid, Signal, kill_process_group};
 use tempfile::TempDir;
 
@@ -110,7 +110,7 @@ impl WebDavServer {
     #[must_use]
     pub fn backend(&self, path: &str) -> WebDavBackend {
         morpheus::install_tls();
-        let location = WebDavLocation::parse(&self.url(path)).expect("invalid WebDAV URL");
+        let location = WebDavRegistryUrl::parse(&self.url(path)).expect("invalid WebDAV URL");
         let login = WebDavCredentials { username: USER.to_owned(), password: PASSWORD.into() };
         let client = WebDavClient::new(&location, login).expect("failed to create the WebDAV client");
         WebDavBackend::new(location, Box::new(client))

@@ -13,12 +13,12 @@ const SIZE_MIB: usize = 96;
 
 /// A mounted tmpfs, which is unmounted on drop.
 #[derive(Debug)]
-pub struct SmallDisk {
+pub struct SizeLimitedTmpfs {
     mounts: Vec<PathBuf>,
     filler: PathBuf,
 }
 
-impl SmallDisk {
+impl SizeLimitedTmpfs {
     /// Mounts a small tmpfs that holds the directories `dirs` of `node`. The node must not have been started yet.
     ///
     /// # Panics
@@ -80,7 +80,7 @@ impl SmallDisk {
     }
 }
 
-impl Drop for SmallDisk {
+impl Drop for SizeLimitedTmpfs {
     fn drop(&mut self) {
         for mountpoint in self.mounts.iter().rev() {
             unmount(mountpoint);

@@ -24,21 +24,21 @@ use fuser::{BackgroundSession, Config, Session, SessionACL};
 use rustix::fs::{CWD, Mode, OFlags};
 use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
 
-use gate::{FaultGate, FaultMode};
-use mirror::MirrorFs;
+use gate::{FilesystemFaultMode, FilesystemFaultSwitch};
+use mirror::PassthroughFuseFilesystem;
 
 /// A mounted FUSE file system that tests can make hang or fail. On drop, all blocked requests fail with EIO and it is
 /// unmounted.
-pub struct HangFs {
+pub struct HangingFuseFilesystem {
     mountpoint: PathBuf,
-    gate: Arc<FaultGate>,
+    gate: Arc<FilesystemFaultSwitch>,
     /// A descriptor of the root directory, which stays usable if the file system is unmounted externally.
     root: Arc<OwnedFd>,
     hold_thread: Mutex<Option<JoinHandle<()>>>,
     _session: BackgroundSession,
 }
 
-impl HangFs {
+impl HangingFuseFilesystem {
     /// Mounts a mirror of the directory `backing` at the directory `mountpoint`.
     ///
     /// # Errors
@@ -47,8 +47,8 @@ impl HangFs {
         let mountpoint = mountpoint
             .canonicalize()
             .with_context(|| format!("failed to resolve mountpoint {}", mountpoint.display()))?;
-        let gate = Arc::new(FaultGate::default());
-        let mirror = MirrorFs::new(backing, Arc::clone(&gate))
+        let gate = Arc::new(FilesystemFaultSwitch::default());
+        let mirror = PassthroughFuseFilesystem::new(backing, Arc::clone(&gate))
             .with_context(|| format!("failed to open {}", backing.display()))?;
         let mut config = Config::default();
         config.acl = SessionACL::All;
@@ -76,14 +76,14 @@ impl HangFs {
 
     /// Blocks all requests to the FUSE file system from now on.
     pub fn hang(&self) {
-        if self.gate.state() == FaultMode::Hanging {
+        if self.gate.state() == FilesystemFaultMode::Hanging {
             return;
         }
-        self.set_state(FaultMode::Serving);
+        self.set_state(FilesystemFaultMode::Serving);
         let gate = Arc::clone(&self.gate);
         let root = Arc::clone(&self.root);
         let hold = thread::spawn(move || {
-            gate.set(FaultMode::Holding(rustix::thread::gettid()));
+            gate.set(FilesystemFaultMode::Holding(rustix::thread::gettid()));
             // This call blocks until the state changes again. Its result is irrelevant.
             let _ = rustix::fs::fstatfs(&root);
         });
@@ -93,20 +93,20 @@ impl HangFs {
 
     /// Fails all requests to the FUSE file system with `errno` from now on, including blocked ones.
     pub fn fail_with(&self, errno: i32) {
-        self.set_state(FaultMode::Failing(errno));
+        self.set_state(FilesystemFaultMode::Failing(errno));
     }
 
     /// Makes creating a directory whose name starts with a dot fail with ENOENT, like Samba with `veto files = /.*/`.
     pub fn veto_dot_names(&self) {
-        self.set_state(FaultMode::Vetoing);
+        self.set_state(FilesystemFaultMode::Vetoing);
     }
 
     /// Resumes serving file system requests, including blocked ones.
     pub fn resume(&self) {
-        self.set_state(FaultMode::Serving);
+        self.set_state(FilesystemFaultMode::Serving);
     }
 
-    fn set_state(&self, state: FaultMode) {
+    fn set_state(&self, state: FilesystemFaultMode) {
         self.gate.set(state);
         let hold = self.lock().take();
         if let Some(hold) = hold {
@@ -120,7 +120,7 @@ impl HangFs {
     }
 }
 
-impl Drop for HangFs {
+impl Drop for HangingFuseFilesystem {
     fn drop(&mut self) {
         self.fail_with(rustix::io::Errno::IO.raw_os_error());
         // Unmount lazily, so that an open file does not keep the mount. An error means that it is already unmounted.

@@ -22,7 +22,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_millis(700);
 
 /// The result of a connection attempt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ConnectOutcome {
+pub enum TcpConnectOutcome {
     /// The connection was accepted.
     Open,
     /// The connection was refused, because nothing listens on the port.
@@ -123,12 +123,12 @@ impl TestNetwork {
     /// # Panics
     /// Panics if the host does not exist, or on an error other than a refusal or a timeout.
     #[must_use]
-    pub fn try_connect(&self, n: usize, target: impl Into<SocketAddr>) -> ConnectOutcome {
+    pub fn try_connect(&self, n: usize, target: impl Into<SocketAddr>) -> TcpConnectOutcome {
         let target = target.into();
         match self.in_namespace(n, move || TcpStream::connect_timeout(&target, CONNECT_TIMEOUT)) {
-            Ok(_) => ConnectOutcome::Open,
-            Err(err) if err.kind() == io::ErrorKind::ConnectionRefused => ConnectOutcome::Refused,
-            Err(err) if err.kind() == io::ErrorKind::TimedOut => ConnectOutcome::Dropped,
+            Ok(_) => TcpConnectOutcome::Open,
+            Err(err) if err.kind() == io::ErrorKind::ConnectionRefused => TcpConnectOutcome::Refused,
+            Err(err) if err.kind() == io::ErrorKind::TimedOut => TcpConnectOutcome::Dropped,
             Err(err) => panic!("failed to connect to {target} from host {n}: {err}"),
         }
     }

@@ -15,9 +15,9 @@ use crate::http::{self, HttpResponse};
 use crate::wait::{wait_for_value, wait_until};
 use crate::{command, netns, process};
 
-/// A builder for a test node. [`NodeBuilder::start`] creates and starts the node.
+/// A builder for a test node. [`TestNodeBuilder::start`] creates and starts the node.
 #[derive(Debug)]
-pub struct NodeBuilder {
+pub struct TestNodeBuilder {
     id: String,
     engine: PathBuf,
     engine_kind: &'static str,
@@ -56,8 +56,8 @@ const RESERVATION_PORT: u16 = 8224;
 
 /// Returns a builder for the node `id` of the forest `grove`, with the engine binary `engine`.
 #[must_use]
-pub fn node_builder(id: &str, engine: &Path) -> NodeBuilder {
-    NodeBuilder {
+pub fn node_builder(id: &str, engine: &Path) -> TestNodeBuilder {
+    TestNodeBuilder {
         id: id.to_owned(),
         engine: engine.to_owned(),
         engine_kind: "nats-server",
@@ -74,7 +74,7 @@ pub fn node_builder(id: &str, engine: &Path) -> NodeBuilder {
     }
 }
 
-impl NodeBuilder {
+impl TestNodeBuilder {
     /// Sets `engine.kind`. The default is `nats-server`.
     #[must_use]
     pub fn engine_kind(mut self, kind: &'static str) -> Self {

@@ -1,13 +1,13 @@
 //! Reads a registry while other processes write it, and counts the outcomes.
 
 use forest_core::registry::{
-    Backend, DocumentPaths, DocumentReadError, Registry, RegistryTimeouts, SystemClock, read,
+    DocumentReadError, Registry, RegistryBackend, RegistryTimeouts, SharedDocumentPaths, SystemClock, read,
 };
 use serde::{Deserialize, Serialize};
 
 /// The number of registry reads with each outcome.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ReadStats {
+pub struct RegistryReadStats {
     /// Reads that returned a complete registry.
     pub complete: u32,
     /// The number of reads that returned a corrupt registry even after retries.
@@ -22,7 +22,7 @@ pub struct ReadStats {
 
 /// The outcome of one read of the registry.
 #[derive(Debug)]
-pub enum ReadOutcome {
+pub enum RegistryReadOutcome {
     /// The read returned a complete registry.
     Complete,
     /// The registry file was corrupt. Holds the error message.
@@ -33,17 +33,17 @@ pub enum ReadOutcome {
     Failed(String),
 }
 
-impl ReadStats {
+impl RegistryReadStats {
     /// Counts the outcome of one read of the registry.
-    pub fn record(&mut self, outcome: ReadOutcome) {
+    pub fn record(&mut self, outcome: RegistryReadOutcome) {
         match outcome {
-            ReadOutcome::Complete => self.complete += 1,
-            ReadOutcome::Missing => self.missing += 1,
-            ReadOutcome::Torn(message) => {
+            RegistryReadOutcome::Complete => self.complete += 1,
+            RegistryReadOutcome::Missing => self.missing += 1,
+            RegistryReadOutcome::Torn(message) => {
                 self.torn += 1;
                 self.last_error = Some(message);
             }
-            ReadOutcome::Failed(message) => {
+            RegistryReadOutcome::Failed(message) => {
                 self.failed += 1;
                 self.last_error = Some(message);
             }
@@ -52,17 +52,24 @@ impl ReadStats {
 }
 
 /// Reads the registry once, with the same algorithm as the agent and the CLI.
-pub fn read_once<B: Backend, E: std::fmt::Display>(open: impl Fn() -> Result<B, E>) -> ReadOutcome {
+pub fn read_once<B: RegistryBackend, E: std::fmt::Display>(
+    open: impl Fn() -> Result<B, E>,
+) -> RegistryReadOutcome {
     let backend = match open() {
         Ok(backend) => backend,
-        Err(err) => return ReadOutcome::Failed(err.to_string()),
+        Err(err) => return RegistryReadOutcome::Failed(err.to_string()),
     };
-    match read::<Registry>(&backend, &SystemClock, &RegistryTimeouts::default(), &DocumentPaths::default()) {
-        Ok(_) => ReadOutcome::Complete,
-        Err(DocumentReadError::Missing(_)) => ReadOutcome::Missing,
+    match read::<Registry>(
+        &backend,
+        &SystemClock,
+        &RegistryTimeouts::default(),
+        &SharedDocumentPaths::default(),
+    ) {
+        Ok(_) => RegistryReadOutcome::Complete,
+        Err(DocumentReadError::Missing(_)) => RegistryReadOutcome::Missing,
         Err(err @ DocumentReadError::Corrupt { .. }) => {
-            ReadOutcome::Torn(forest_core::error::format_chain(&err))
+            RegistryReadOutcome::Torn(forest_core::error::format_chain(&err))
         }
-        Err(err) => ReadOutcome::Failed(forest_core::error::format_chain(&err)),
+        Err(err) => RegistryReadOutcome::Failed(forest_core::error::format_chain(&err)),
     }
 }

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use forest_core::ca::{CertificateAuthority, DEFAULT_CERTIFICATE_TTL, ServerCertificate};
-use forest_core::cluster_record::ClusterRecord;
+use forest_core::cluster_record::SharedClusterRecord;
 use jiff::Timestamp;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
@@ -54,7 +54,7 @@ pub fn tls_config(server_cert: &ServerCertificate, trusted_ca: &CertificateAutho
 /// # Panics
 /// Panics if [`tls_config`] does, or if the forest has no CA.
 #[must_use]
-pub fn trusted_tls_config(record: &ClusterRecord, ip: IpAddr, dir: &Path) -> String {
+pub fn trusted_tls_config(record: &SharedClusterRecord, ip: IpAddr, dir: &Path) -> String {
     let ca = record.ca.as_ref().expect("the cluster record has no CA");
     tls_config(&issue_certificate(ca, ip, Timestamp::now(), DEFAULT_CERTIFICATE_TTL), ca, dir)
 }
@@ -72,7 +72,7 @@ impl<T: Read + Write> ReadWrite for T {}
 /// Panics if the forest's certificates are invalid.
 pub fn connect_to_cluster_port(
     address: SocketAddr,
-    record: &ClusterRecord,
+    record: &SharedClusterRecord,
     read_timeout: Duration,
 ) -> io::Result<Box<dyn ReadWrite>> {
     let stream = TcpStream::connect(address)?;

@@ -11,7 +11,7 @@ use std::process::{Command, Stdio};
 use tempfile::TempDir;
 
 use crate::cloud::cli_host::run_command;
-use crate::cloud::{CapturedOutput, SimulatedMachine};
+use crate::cloud::{CapturedCommandOutput, SimulatedMachine};
 use crate::executables::write_script;
 use crate::netns::TestNetwork;
 use crate::node::built_binary;
@@ -71,14 +71,14 @@ exec sed 's/["\]/\&/g; s/[[:cntrl:]]/ /g; s/.*/{"MESSAGE":"&"}/' /run/journal
 "#;
 
 /// A set of simulated machines, numbered from 1, and the operator's host, which reaches them as `m1`, `m2` and so on.
-pub struct SshMachines {
+pub struct SimulatedSshMachines {
     machines: Vec<SimulatedMachine>,
     /// The operator's home directory.
     pub home: TempDir,
     network: TestNetwork,
 }
 
-impl SshMachines {
+impl SimulatedSshMachines {
     /// Starts `count` simulated SSH machines with nothing installed.
     ///
     /// # Panics
@@ -161,7 +161,7 @@ impl SshMachines {
 
     /// Runs a shell command on machine `n` over ssh.
     #[must_use]
-    pub fn run(&self, n: usize, line: &str) -> CapturedOutput {
+    pub fn run(&self, n: usize, line: &str) -> CapturedCommandOutput {
         let mut command = self.command("ssh");
         run_command(command.args(["-o", "BatchMode=yes", &format!("m{n}"), line]))
     }
@@ -195,7 +195,7 @@ fn generate_key(path: &std::path::Path) -> String {
     fs::read_to_string(path.with_extension("pub")).expect("failed to read the public key").trim().to_owned()
 }
 
-impl Drop for SshMachines {
+impl Drop for SimulatedSshMachines {
     #[expect(clippy::print_stderr, reason = "diagnostics that are shown only when the test fails")]
     fn drop(&mut self) {
         for machine in self.machines.iter().filter(|_| std::thread::panicking()) {

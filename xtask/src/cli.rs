@@ -1,11 +1,11 @@
 //! The subcommands of `xtask`.
 
-use crate::nats_server::{self, PinnedServer};
+use crate::nats_server::{self, PinnedNatsServerVersion};
 
 /// Development tasks for forest-agent and morpheus.
 #[derive(clap::Parser)]
 #[command(name = "xtask")]
-pub(crate) enum Task {
+pub(crate) enum XtaskSubcommand {
     /// Show a three-node forest and a single agent, using the two programs next to this executable.
     Demo,
     /// Run a test tier, after installing what it needs.
@@ -28,7 +28,7 @@ pub(crate) enum Task {
     },
 }
 
-impl Task {
+impl XtaskSubcommand {
     /// Runs the task to completion.
     pub(crate) fn run(self) -> anyhow::Result<()> {
         match self {
@@ -45,7 +45,7 @@ impl Task {
 }
 
 fn install_servers() -> anyhow::Result<()> {
-    for server in [PinnedServer::Newest, PinnedServer::OldestSupported] {
+    for server in [PinnedNatsServerVersion::Newest, PinnedNatsServerVersion::OldestSupported] {
         println!("{}", nats_server::install(server)?.display());
     }
     Ok(())

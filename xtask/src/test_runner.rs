@@ -14,7 +14,7 @@ use anyhow::{bail, ensure};
 
 use self::report::TestReport;
 use self::tier::{TestSuite, TestTier};
-use crate::nats_server::{self, PinnedServer};
+use crate::nats_server::{self, PinnedNatsServerVersion};
 use crate::{interrupt, system_packages, vm_runner, workspace};
 
 /// Arguments of `xtask test`.
@@ -90,14 +90,14 @@ fn prepare(tier: TestTier, with_vms: bool) -> anyhow::Result<()> {
         !tier.needs_root() || rustix::process::geteuid().is_root(),
         "these tests create namespaces and mounts, so they need root; `make test` runs without it"
     );
-    nats_server::install(PinnedServer::Newest)?;
-    nats_server::install(PinnedServer::OldestSupported)?;
+    nats_server::install(PinnedNatsServerVersion::Newest)?;
+    nats_server::install(PinnedNatsServerVersion::OldestSupported)?;
     if !tier.needs_root() {
         return Ok(());
     }
     let vm_packages = if with_vms { vm_runner::PACKAGES } else { &[] };
     system_packages::install(&[&tier.packages(), vm_packages].concat())?;
-    nats_server::install(PinnedServer::Legacy)?;
+    nats_server::install(PinnedNatsServerVersion::Legacy)?;
     if tier == TestTier::Full {
         workspace::run("tools/install.sh", &["webdav"])?;
     }

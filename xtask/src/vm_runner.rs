@@ -2,7 +2,7 @@
 
 use anyhow::ensure;
 
-use crate::nats_server::{self, PinnedServer};
+use crate::nats_server::{self, PinnedNatsServerVersion};
 use crate::{system_packages, workspace};
 
 /// Whether VM tests can run on this architecture. Debian builds User-Mode Linux, which runs the virtual machines, only
@@ -37,8 +37,8 @@ pub(crate) fn build_image() -> anyhow::Result<()> {
 pub(crate) fn run(scenarios: &[String]) -> anyhow::Result<()> {
     ensure!(IS_SUPPORTED, "the virtual machines need User-Mode Linux, which exists only for x86-64");
     system_packages::install(PACKAGES)?;
-    nats_server::install(PinnedServer::Newest)?;
-    nats_server::install(PinnedServer::OldestSupported)?;
+    nats_server::install(PinnedNatsServerVersion::Newest)?;
+    nats_server::install(PinnedNatsServerVersion::OldestSupported)?;
     workspace::run("cargo", &["build", "--locked", "--workspace", "--bins", "--tests", "--all-features"])?;
     let scenarios: Vec<&str> = scenarios.iter().map(String::as_str).collect();
     workspace::run("tools/vm.sh", &scenarios)

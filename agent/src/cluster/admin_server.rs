@@ -9,20 +9,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use forest_core::address::NodeAddress;
-use forest_core::cluster_record::ClusterRecord;
+use forest_core::cluster_record::SharedClusterRecord;
 use forest_core::reason::Reason;
 use futures::future::BoxFuture;
 use tokio::time::{Instant, sleep};
 
 use crate::config::AgentSettings;
-use crate::engine::launch_spec::LaunchSpec;
-use crate::engine::nats_config::{ClusterConfig, NatsConfig, ServerRole};
+use crate::engine::launch_spec::ServerLaunchSpec;
+use crate::engine::nats_config::{NatsClusterConfig, NatsServerConfigInputs, NatsServerKind};
 use crate::engine::nats_server;
 use crate::fault::Fault;
-use crate::nats::client::{CachedClient, NatsClient};
+use crate::nats::client::{CachedNatsClient, NatsClient};
 use crate::nats::monitor::RequestError;
-use crate::node::{ChildName, DesiredRunSender, JetStreamLimits};
-use crate::supervisor::DesiredRun;
+use crate::node::{ChildProcessName, DesiredRunSender, JetStreamLimits};
+use crate::supervisor::ChildProcessRunRequest;
 
 /// Name of the admin server's configuration file in `runtime_dir`.
 const CONFIG_FILE_NAME: &str = "admin-server.conf";
@@ -33,7 +33,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Handle for starting a temporary nats-server that joins the cluster to send one system account request.
 #[derive(Debug, Clone)]
-pub struct AdminServer {
+pub struct TempSystemAccountServer {
     settings: Arc<AgentSettings>,
     binary: Result<PathBuf, Fault>,
     supervisor_tx: DesiredRunSender,
@@ -41,19 +41,19 @@ pub struct AdminServer {
 
 /// The cluster that the temporary admin nats-server joins to send a system account request.
 #[derive(Debug, Clone, Copy)]
-pub struct TargetCluster<'a> {
+pub struct ClusterToJoin<'a> {
     /// The cluster name that NimsForest uses.
     pub cluster: &'a str,
     /// Route addresses of the servers on all nodes.
     pub routes: &'a [SocketAddr],
     pub address: NodeAddress,
-    pub record: &'a ClusterRecord,
+    pub record: &'a SharedClusterRecord,
 }
 
 /// Guard that stops the temporary admin nats-server when dropped.
-struct AdminServerGuard<'a>(&'a DesiredRunSender);
+struct TempServerStopGuard<'a>(&'a DesiredRunSender);
 
-impl Drop for AdminServerGuard<'_> {
+impl Drop for TempServerStopGuard<'_> {
     fn drop(&mut self) {
         stop_admin_server(self.0, "the system account request has finished");
     }
@@ -61,10 +61,11 @@ impl Drop for AdminServerGuard<'_> {
 
 fn stop_admin_server(supervisor_tx: &DesiredRunSender, reason: &str) {
     // Sending fails only while the agent is shutting down.
-    let _ = supervisor_tx.send((ChildName::AdminServer, DesiredRun::Stop { reason: reason.to_owned() }));
+    let _ = supervisor_tx
+        .send((ChildProcessName::AdminServer, ChildProcessRunRequest::Stop { reason: reason.to_owned() }));
 }
 
-impl AdminServer {
+impl TempSystemAccountServer {
     /// Creates the handle for temporary admin servers and stops any that was left by a previous agent run. `binary` is
     /// a nats-server.
     pub fn new(
@@ -83,16 +84,18 @@ impl AdminServer {
     /// Fails if the server cannot be started. After the timeout, fails with the last connection or request error.
     pub async fn run_request(
         &self,
-        target: TargetCluster<'_>,
+        target: ClusterToJoin<'_>,
         request: impl Fn(NatsClient) -> BoxFuture<'static, Result<(), RequestError>> + Send,
     ) -> Result<(), Fault> {
         let spec = self.launch_spec(target)?;
         spec.write()?;
         nats_server::check_config(&spec.command, &spec.config_path).await?;
-        let _guard = AdminServerGuard(&self.supervisor_tx);
+        let _guard = TempServerStopGuard(&self.supervisor_tx);
         // Sending fails only while the agent is shutting down.
-        let _ = self.supervisor_tx.send((ChildName::AdminServer, DesiredRun::Run(spec.command)));
-        let mut cached_client = CachedClient::default();
+        let _ = self
+            .supervisor_tx
+            .send((ChildProcessName::AdminServer, ChildProcessRunRequest::Run(spec.command)));
+        let mut cached_client = CachedNatsClient::default();
         let deadline = Instant::now() + ADMIN_REQUEST_TIMEOUT;
         loop {
             // Retry, because the server has no routes just after it starts and the request then has no responders.
@@ -115,18 +118,18 @@ impl AdminServer {
         }
     }
 
-    fn launch_spec(&self, target: TargetCluster<'_>) -> Result<LaunchSpec, Fault> {
+    fn launch_spec(&self, target: ClusterToJoin<'_>) -> Result<ServerLaunchSpec, Fault> {
         let settings = &self.settings;
         let binary = self.binary.clone()?;
         let listen = settings.witness_listen();
         let name = format!("a-{}", settings.node);
-        let config = NatsConfig {
+        let config = NatsServerConfigInputs {
             name: &name,
-            role: ServerRole::Admin,
+            role: NatsServerKind::Admin,
             client_listen: listen.client,
             store_dir: &settings.state_dir,
             limits: JetStreamLimits { max_memory: 0, max_file: 0 },
-            cluster: Some(ClusterConfig {
+            cluster: Some(NatsClusterConfig {
                 name: target.cluster,
                 listen: listen.cluster,
                 advertise: SocketAddr::new(target.address.ip(), listen.cluster.port()),
@@ -142,6 +145,6 @@ impl AdminServer {
         // The admin server has no store and needs no writable directory.
         let command = nats_server::command(&binary, &config_path, Path::new("/"));
         let command = command.run_as(settings.engine.user.as_deref(), None);
-        Ok(LaunchSpec { command, config: config.render(), config_path, extra_files: Vec::new() })
+        Ok(ServerLaunchSpec { command, config: config.render(), config_path, extra_files: Vec::new() })
     }
 }

@@ -24,10 +24,10 @@ use crate::cluster::reload::reload_server;
 use crate::config::AgentSettings;
 use crate::engine::launch_spec::write_for_user;
 use crate::engine::nats_server::CLIENT_GATE_FILE_NAME;
-use crate::engine::store::{self, StoreKind};
+use crate::engine::store::{self, JetStreamStoreKind};
 use crate::fault::Fault;
 use crate::nats::monitor::{MonitoringClient, Varz};
-use crate::node::ObservedState;
+use crate::node::ObservedNodeState;
 
 const GATE_CLOSED_CONFIG: &str = "max_connections: -1\n";
 const GATE_OPEN_CONFIG: &str = "# open\n";
@@ -46,13 +46,13 @@ const QUORUM_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(90);
 /// The include file that keeps clients out of a restarted nats-server until it has caught up, and the user that must be
 /// able to read it.
 #[derive(Debug, Clone)]
-pub struct ClientGate {
+pub struct ClientAdmissionGate {
     file: PathBuf,
     user: Option<String>,
     data_dir: PathBuf,
 }
 
-impl ClientGate {
+impl ClientAdmissionGate {
     /// Returns the client gate of this node's engine, which keeps clients out until the server has caught up.
     pub fn new(settings: &AgentSettings) -> Self {
         let file = settings.runtime_dir.join(CLIENT_GATE_FILE_NAME);
@@ -66,7 +66,7 @@ impl ClientGate {
     /// # Errors
     /// Fails with `state_dir` if the file cannot be written, and with `data_dir` if the store cannot be inspected.
     pub fn close(&self) -> Result<(), Fault> {
-        self.write_file(if store::classify(&self.data_dir)? == StoreKind::Clustered {
+        self.write_file(if store::classify(&self.data_dir)? == JetStreamStoreKind::Clustered {
             GATE_CLOSED_CONFIG
         } else {
             GATE_OPEN_CONFIG
@@ -93,9 +93,9 @@ impl ClientGate {
 }
 
 /// Admits clients (opens the client gate) to each new server process once it has caught up. Runs until the agent exits.
-pub async fn run_client_gate(settings: Arc<AgentSettings>, mut observed: watch::Receiver<ObservedState>) {
+pub async fn run_client_gate(settings: Arc<AgentSettings>, mut observed: watch::Receiver<ObservedNodeState>) {
     let server_pid =
-        |observed: &ObservedState| observed.engine.pid.filter(|_| observed.runs_nats_server(&settings));
+        |observed: &ObservedNodeState| observed.engine.pid.filter(|_| observed.runs_nats_server(&settings));
     loop {
         let result = observed
             .wait_for(|observed| server_pid(observed).is_some())
@@ -114,9 +114,13 @@ pub async fn run_client_gate(settings: Arc<AgentSettings>, mut observed: watch::
 }
 
 /// Admits clients to the server `pid` once it has caught up with the meta group. The client gate may already be open.
-async fn open_when_caught_up(settings: &AgentSettings, pid: u32, observed: &watch::Receiver<ObservedState>) {
+async fn open_when_caught_up(
+    settings: &AgentSettings,
+    pid: u32,
+    observed: &watch::Receiver<ObservedNodeState>,
+) {
     let Ok(monitor) = MonitoringClient::new(REQUEST_TIMEOUT) else { return };
-    let gate = ClientGate::new(settings);
+    let gate = ClientAdmissionGate::new(settings);
     let addr = settings.listen.monitor;
     let log = settings.state_dir.join("log/engine.log");
     let mut first_response_at = None;
@@ -139,7 +143,9 @@ async fn open_when_caught_up(settings: &AgentSettings, pid: u32, observed: &watc
                 };
                 match result {
                     Ok(()) if is_open => return,
-                    Ok(()) => return tracing::info!(pid, after = ?since.elapsed(), "the server now admits clients"),
+                    Ok(()) => {
+                        return tracing::info!(pid, after = ?since.elapsed(), "the server now admits clients");
+                    }
                     Err(fault) => {
                         tracing::warn!(%fault, "failed to make the server admit clients; retrying");
                         sleep(RETRY_DELAY).await;
@@ -209,7 +215,7 @@ mod tests {
             path_of("run")
         );
         let settings = AgentSettings::parse(&text, Path::new("agent.yaml")).unwrap();
-        let gate = ClientGate::new(&settings);
+        let gate = ClientAdmissionGate::new(&settings);
         let contents = || fs::read_to_string(dir.path().join("run/client-gate.conf"));
         gate.ensure_file().unwrap();
         assert_eq!(contents().unwrap(), GATE_OPEN_CONFIG);

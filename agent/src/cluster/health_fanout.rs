@@ -19,10 +19,10 @@ use tokio::sync::{Mutex, watch};
 use tokio::time::{timeout, timeout_at};
 
 use crate::config::{AgentSettings, EngineKind};
-use crate::health::{CallerTrust, ForestHealthSource, NodeHealth, build_report, client};
-use crate::nats::client::{CachedClient, NatsClient};
+use crate::health::{ForestHealthSource, HttpCallerTrustLevel, NodeHealth, build_report, client};
+use crate::nats::client::{CachedNatsClient, NatsClient};
 use crate::nats::monitor::RequestError;
-use crate::node::{EventRecord, NodeSnapshot, ObservedState, SystemEndpoint};
+use crate::node::{AgentEventLogEntry, NodeSnapshot, ObservedNodeState, SystemAccountEndpoint};
 
 /// Timeout for collecting the health reports of all nodes.
 const FANOUT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -35,15 +35,15 @@ const RECONNECT_DELAY: Duration = Duration::from_secs(1);
 #[derive(Debug, Clone)]
 pub struct HealthFanout {
     settings: Arc<AgentSettings>,
-    observed: watch::Receiver<ObservedState>,
+    observed: watch::Receiver<ObservedNodeState>,
     snapshots: watch::Receiver<Arc<NodeSnapshot>>,
-    cached_client: Arc<Mutex<CachedClient>>,
+    cached_client: Arc<Mutex<CachedNatsClient>>,
 }
 
 impl HealthFanout {
     pub fn new(
         settings: Arc<AgentSettings>,
-        observed: watch::Receiver<ObservedState>,
+        observed: watch::Receiver<ObservedNodeState>,
         snapshots: watch::Receiver<Arc<NodeSnapshot>>,
     ) -> Self {
         Self { settings, observed, snapshots, cached_client: Arc::default() }
@@ -84,14 +84,14 @@ impl HealthFanout {
 
     fn local_health(&self) -> NodeHealth {
         let snapshot = Arc::clone(&self.snapshots.borrow());
-        let report = build_report(&snapshot, CallerTrust::Trusted, Instant::now(), Timestamp::now());
+        let report = build_report(&snapshot, HttpCallerTrustLevel::Trusted, Instant::now(), Timestamp::now());
         let skip_count = snapshot.events.count().saturating_sub(MAX_RECENT_EVENTS);
         NodeHealth { report, events: snapshot.events.after(skip_count) }
     }
 
     async fn system_client(&self) -> Result<NatsClient, RequestError> {
-        let sys = SystemEndpoint::select(&self.settings, &self.observed.borrow());
-        let SystemEndpoint { address, credentials, .. } = sys.ok_or_else(|| RequestError {
+        let sys = SystemAccountEndpoint::select(&self.settings, &self.observed.borrow());
+        let SystemAccountEndpoint { address, credentials, .. } = sys.ok_or_else(|| RequestError {
             request: "failed to connect to the system account".to_owned(),
             cause: "no local server accepts system requests yet".to_owned(),
         })?;
@@ -130,8 +130,8 @@ impl HealthFanout {
     }
 }
 
-fn system_credentials(settings: &AgentSettings, observed: &ObservedState) -> Option<Credentials> {
-    SystemEndpoint::select(settings, observed).map(|endpoint| endpoint.credentials)
+fn system_credentials(settings: &AgentSettings, observed: &ObservedNodeState) -> Option<Credentials> {
+    SystemAccountEndpoint::select(settings, observed).map(|endpoint| endpoint.credentials)
 }
 
 /// Serializes the health report with the recent events under the extra key `events`.
@@ -143,11 +143,11 @@ fn encode_response(node_health: &NodeHealth) -> Vec<u8> {
 
 fn decode_response(body: &[u8]) -> Option<NodeHealth> {
     #[derive(Deserialize)]
-    struct EventsField {
-        events: Vec<EventRecord>,
+    struct HealthResponseEvents {
+        events: Vec<AgentEventLogEntry>,
     }
     let report = serde_json::from_slice(body).ok()?;
-    let EventsField { events } = serde_json::from_slice(body).ok()?;
+    let HealthResponseEvents { events } = serde_json::from_slice(body).ok()?;
     Some(NodeHealth { report, events })
 }
 

@@ -6,13 +6,13 @@ use std::net::SocketAddr;
 use std::path::Path;
 
 use forest_core::address::NodeAddress;
-use forest_core::cluster_record::{ClusterRecord, ExternalUser};
+use forest_core::cluster_record::{ExternalUser, SharedClusterRecord};
 use forest_core::id::NodeId;
 
 use crate::config::AgentSettings;
 use crate::engine::certificate::TlsFiles;
-use crate::engine::launch_spec::LaunchSpec;
-use crate::engine::nats_config::{ClusterConfig, NatsConfig, ServerRole};
+use crate::engine::launch_spec::ServerLaunchSpec;
+use crate::engine::nats_config::{NatsClusterConfig, NatsServerConfigInputs, NatsServerKind};
 use crate::engine::{nats_server, routes};
 use crate::node::JetStreamLimits;
 
@@ -26,10 +26,10 @@ pub fn ingress_server_name(node: &NodeId) -> String {
 
 /// Inputs for the command line and configuration of the ingress nats-server, which accepts external clients.
 #[derive(Debug, Clone, Copy)]
-pub struct IngressLaunchInputs<'a> {
+pub struct IngressServerLaunchInputs<'a> {
     pub settings: &'a AgentSettings,
     pub binary: &'a Path,
-    pub record: &'a ClusterRecord,
+    pub record: &'a SharedClusterRecord,
     pub address: NodeAddress,
     /// Route addresses of the engines on all nodes.
     pub routes: &'a [SocketAddr],
@@ -37,20 +37,20 @@ pub struct IngressLaunchInputs<'a> {
     pub tls: &'a TlsFiles,
 }
 
-impl IngressLaunchInputs<'_> {
-    pub fn launch_spec(&self) -> LaunchSpec {
+impl IngressServerLaunchInputs<'_> {
+    pub fn launch_spec(&self) -> ServerLaunchSpec {
         let Self { settings, users, tls, .. } = *self;
         let listen = settings.ingress_listen();
         let credentials = self.record.active_credentials();
         let dial = routes::witness_dial_credentials(self.record);
         let name = ingress_server_name(&settings.node);
-        let config = NatsConfig {
+        let config = NatsServerConfigInputs {
             name: &name,
-            role: ServerRole::Ingress { users, tls },
+            role: NatsServerKind::Ingress { users, tls },
             client_listen: listen.client,
             store_dir: &settings.state_dir,
             limits: JetStreamLimits { max_memory: 0, max_file: 0 },
-            cluster: Some(ClusterConfig {
+            cluster: Some(NatsClusterConfig {
                 name: settings.forest.as_str(),
                 listen: listen.cluster,
                 advertise: SocketAddr::new(self.address.ip(), listen.cluster.port()),
@@ -66,6 +66,6 @@ impl IngressLaunchInputs<'_> {
         // The ingress server has no store and needs no writable directory.
         let command = nats_server::command(self.binary, &config_path, Path::new("/"));
         let command = command.run_as(settings.engine.user.as_deref(), None);
-        LaunchSpec { command, config: config.render(), config_path, extra_files: tls.files() }
+        ServerLaunchSpec { command, config: config.render(), config_path, extra_files: tls.files() }
     }
 }

@@ -5,20 +5,20 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use forest_core::address::NodeAddress;
-use forest_core::cluster_record::ClusterRecord;
+use forest_core::cluster_record::SharedClusterRecord;
 use forest_core::registry::PeerNode;
 use jiff::Timestamp;
 
 use crate::cluster::join_marker::JoinMarkerFile;
 use crate::cluster::membership::{
-    LocalWitnessState, MembershipPlan, MembershipPlanInputs, WitnessPlan, plan_membership,
+    LocalWitnessState, MembershipPlan, MembershipPlanInputs, WitnessLifecyclePlan, plan_membership,
     witness_assignment_for,
 };
 use crate::cluster::witness;
 use crate::config::{AgentSettings, EngineKind};
-use crate::engine::store::{self, StoreKind};
+use crate::engine::store::{self, JetStreamStoreKind};
 use crate::fault::Fault;
-use crate::node::ObservedState;
+use crate::node::ObservedNodeState;
 
 /// Data from the share is stale once it is older than this many poll intervals plus a fixed slack.
 const MAX_FRESH_POLL_INTERVALS: u32 = 3;
@@ -29,28 +29,28 @@ const BOOTSTRAP_PEER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// This node's plan for joining the meta group, and the inputs that the plan was derived from.
 #[derive(Debug, Clone)]
-pub struct MembershipInputs {
+pub struct MembershipPlanWithInputs {
     /// The planned actions for this node's engine, witness and meta group membership.
     pub plan: MembershipPlan,
     /// The cluster record (the forest's credentials and membership state on the share), if it is known.
-    pub record: Option<ClusterRecord>,
+    pub record: Option<SharedClusterRecord>,
     /// The nodes of the forest, except those that were deliberately removed.
     pub nodes: BTreeSet<String>,
     /// Route addresses to put in the server configuration, including this node's own.
     pub routes: Vec<SocketAddr>,
     /// The founder's route address, if this node bootstraps the meta group together with the founder.
     pub founder_route: Option<SocketAddr>,
-    store: StoreKind,
+    store: JetStreamStoreKind,
     has_peers: bool,
 }
 
-impl MembershipInputs {
+impl MembershipPlanWithInputs {
     /// Computes the current plan for meta group membership. Reads this node's join progress file and inspects its
     /// stores.
     ///
     /// # Errors
     /// Fails if a store or that file cannot be read, because no decision is safe without them.
-    pub fn collect(settings: &AgentSettings, observed: &ObservedState) -> Result<Self, Fault> {
+    pub fn collect(settings: &AgentSettings, observed: &ObservedNodeState) -> Result<Self, Fault> {
         let stale = observed.join_slot_tracker.expired(Instant::now());
         let record = observed.secrets.as_ref().and_then(|read| read.secrets.record().cloned());
         let marker = JoinMarkerFile::new(settings).try_read()?;
@@ -60,7 +60,7 @@ impl MembershipInputs {
             record.as_ref().and_then(|record| witness_assignment_for(record, settings.node.as_str()));
         let has_store = match assignment {
             Some(assignment) => {
-                store::classify(&witness::store_dir(settings, &assignment.name))? != StoreKind::Empty
+                store::classify(&witness::store_dir(settings, &assignment.name))? != JetStreamStoreKind::Empty
             }
             None => false,
         };
@@ -84,13 +84,13 @@ impl MembershipInputs {
         });
         let has_peers = !peer_set.peers.is_empty();
         let is_nimsforest_cluster = has_peers && settings.engine.kind == EngineKind::Nimsforest;
-        if plan.witness == WitnessPlan::AssignHere
+        if plan.witness == WitnessLifecyclePlan::AssignHere
             && is_nimsforest_cluster
             && !observed.is_active_node(settings)
         {
             // With fewer than three nodes, all data is on the node that runs NimsForest, so the witness belongs there
             // too.
-            plan.witness = WitnessPlan::NoChange;
+            plan.witness = WitnessLifecyclePlan::NoChange;
         }
         let founder =
             peer_set.peers.iter().find(|node| plan.bootstrap_founder.as_deref() == Some(node.id.as_str()));
@@ -107,27 +107,27 @@ impl MembershipInputs {
     /// Returns whether the engine will bootstrap a meta group. Otherwise an engine with an empty store joins one.
     #[must_use]
     pub fn will_bootstrap(&self) -> bool {
-        self.store == StoreKind::Empty && self.plan.is_bootstrapping
+        self.store == JetStreamStoreKind::Empty && self.plan.is_bootstrapping
     }
 
     /// Returns whether the engine is a NimsForest that started standalone and has no peers. It keeps running
     /// standalone.
     #[must_use]
     pub fn is_permanently_standalone(&self, settings: &AgentSettings) -> bool {
-        let started_standalone = self.store == StoreKind::Standalone && !self.has_peers;
+        let started_standalone = self.store == JetStreamStoreKind::Standalone && !self.has_peers;
         started_standalone && settings.engine.kind == EngineKind::Nimsforest
     }
 
     /// Returns whether the engine's store is empty.
     #[must_use]
     pub fn has_empty_store(&self) -> bool {
-        self.store == StoreKind::Empty
+        self.store == JetStreamStoreKind::Empty
     }
 }
 
 /// Returns whether the founder's wait for a second node to bootstrap with has timed out. A new machine's clock may jump
 /// in either direction, which also ends the wait.
-fn is_bootstrap_peer_overdue(record: &ClusterRecord) -> bool {
+fn is_bootstrap_peer_overdue(record: &SharedClusterRecord) -> bool {
     record
         .bootstrapped_at
         .is_none_or(|time| Timestamp::now().duration_since(time).unsigned_abs() >= BOOTSTRAP_PEER_TIMEOUT)
@@ -147,7 +147,7 @@ pub(crate) fn route_addresses(
 }
 
 /// Returns whether both the registry and the cluster record were read recently.
-pub(crate) fn is_share_data_fresh(settings: &AgentSettings, observed: &ObservedState) -> bool {
+pub(crate) fn is_share_data_fresh(settings: &AgentSettings, observed: &ObservedNodeState) -> bool {
     let limit = settings.poll_interval * MAX_FRESH_POLL_INTERVALS + FRESHNESS_MARGIN;
     let is_recent = |time: Option<Instant>| time.is_some_and(|time| time.elapsed() <= limit);
     is_recent(observed.registry.as_ref().and_then(|read| read.read_at))

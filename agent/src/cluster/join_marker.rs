@@ -10,12 +10,12 @@
 use serde::{Deserialize, Serialize};
 
 use crate::fault::Fault;
-use crate::state_file::{Persisted, StateFile, StateFileKind};
+use crate::state_file::{StateFile, StateFileContents, StateFileKind};
 
 /// This node's progress towards meta group membership.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum JoinPhase {
+pub enum MetaGroupJoinPhase {
     /// The node is bootstrapping the meta group, or is about to.
     Bootstrapping,
     /// The server was started to join an existing meta group.
@@ -24,22 +24,22 @@ pub enum JoinPhase {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct JoinMarker {
+pub struct MetaGroupJoinProgress {
     /// The id of the forest's bootstrap, copied from the cluster record on the share.
     pub bootstrap_id: String,
-    pub phase: JoinPhase,
+    pub phase: MetaGroupJoinPhase,
 }
 
-impl Persisted for JoinMarker {
+impl StateFileContents for MetaGroupJoinProgress {
     const KIND: StateFileKind = StateFileKind::JoinMarker;
 }
 
-pub type JoinMarkerFile = StateFile<JoinMarker>;
+pub type JoinMarkerFile = StateFile<MetaGroupJoinProgress>;
 
 impl JoinMarkerFile {
     /// Writes this node's progress towards meta group membership to its state file. The write is durable when this
     /// returns.
-    pub fn write_phase(&self, bootstrap_id: &str, phase: JoinPhase) -> Result<(), Fault> {
-        self.write(&JoinMarker { bootstrap_id: bootstrap_id.to_owned(), phase })
+    pub fn write_phase(&self, bootstrap_id: &str, phase: MetaGroupJoinPhase) -> Result<(), Fault> {
+        self.write(&MetaGroupJoinProgress { bootstrap_id: bootstrap_id.to_owned(), phase })
     }
 }

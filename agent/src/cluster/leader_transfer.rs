@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use forest_core::cluster_record::ClusterDocument;
+use forest_core::cluster_record::ClusterRecordDocument;
 use forest_core::version::NatsVersion;
 use tokio::time::{Instant, sleep};
 
@@ -36,12 +36,12 @@ pub enum LeaderTransferOutcome {
 /// again.
 pub async fn transfer_from_older_leader(
     settings: &AgentSettings,
-    document: Option<&ClusterDocument>,
+    document: Option<&ClusterRecordDocument>,
 ) -> Result<LeaderTransferOutcome, RequestError> {
     if settings.engine.kind != EngineKind::NatsServer {
         return Ok(LeaderTransferOutcome::NotNeeded);
     }
-    let Some(record) = document.and_then(ClusterDocument::record) else {
+    let Some(record) = document.and_then(ClusterRecordDocument::record) else {
         return Ok(LeaderTransferOutcome::NotNeeded);
     };
     let nats = NatsClient::connect_as(

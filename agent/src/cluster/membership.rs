@@ -21,11 +21,11 @@
 
 use std::collections::BTreeSet;
 
-use forest_core::cluster_record::{ClusterRecord, JoinSlot, WitnessAssignment, may_join};
+use forest_core::cluster_record::{ClusterJoinSlot, SharedClusterRecord, WitnessAssignment, may_join};
 use forest_core::reason::Reason;
 
-use crate::cluster::join_marker::{JoinMarker, JoinPhase};
-use crate::engine::store::StoreKind;
+use crate::cluster::join_marker::{MetaGroupJoinPhase, MetaGroupJoinProgress};
+use crate::engine::store::JetStreamStoreKind;
 use crate::fault::Fault;
 use crate::nats::system::MetaGroup;
 
@@ -38,12 +38,12 @@ pub struct MembershipPlanInputs<'a> {
     /// The nodes of the forest: its registry entries, except those that were deliberately removed.
     pub nodes: &'a BTreeSet<String>,
     /// The cluster record from the share, or `None` if it has never been read and is not cached.
-    pub record: Option<&'a ClusterRecord>,
+    pub record: Option<&'a SharedClusterRecord>,
     /// Whether `record` and `nodes` were read from the share recently. Otherwise they come from the cache.
     pub is_fresh: bool,
     /// This node's join marker, the file that records its progress towards meta group membership.
-    pub marker: Option<&'a JoinMarker>,
-    pub store: StoreKind,
+    pub marker: Option<&'a MetaGroupJoinProgress>,
+    pub store: JetStreamStoreKind,
     pub engine_running: bool,
     pub witness: LocalWitnessState,
     /// Whether another node reports a meta leader.
@@ -68,10 +68,10 @@ pub struct LocalWitnessState {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MembershipPlan {
-    pub engine: EnginePlan,
-    pub witness: WitnessPlan,
+    pub engine: EngineJoinPlan,
+    pub witness: WitnessLifecyclePlan,
     /// The join progress to write to this node's state file before any server is started.
-    pub phase: Option<JoinPhase>,
+    pub phase: Option<MetaGroupJoinPhase>,
     /// Whether this node has joined the meta group and must release its join slot (its turn to join).
     pub releases_join_slot: bool,
     /// Whether this node is bootstrapping the meta group. Its servers then list no other nodes, except the one in
@@ -84,7 +84,7 @@ pub struct MembershipPlan {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum EnginePlan {
+pub enum EngineJoinPlan {
     Run,
     /// Acquire a join slot (a turn to join the meta group) before starting the engine, and revoke the slots of the
     /// listed nodes.
@@ -95,18 +95,18 @@ pub enum EnginePlan {
     /// turn to join the meta group).
     YieldJoinSlot(String),
     /// Do not start the engine. A running engine is left alone.
-    Wait(MembershipWait),
+    Wait(ClusterJoinWaitReason),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum WitnessPlan {
+pub enum WitnessLifecyclePlan {
     /// Leave the witness unchanged, because it is unknown which node hosts the witness or whether it is still needed.
     NoChange,
     /// Stop any witness on this node and delete its store.
     Absent,
     Run(WitnessAssignment),
     /// The witness is assigned to this node but cannot be started yet.
-    Wait(MembershipWait),
+    Wait(ClusterJoinWaitReason),
     /// Assign the witness to this node.
     AssignHere,
     /// Bootstrap with a witness on this node, because no second node arrived to bootstrap with or the named one is
@@ -128,7 +128,7 @@ pub enum WitnessPlan {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum MembershipWait {
+pub enum ClusterJoinWaitReason {
     /// The forest's credentials have never been read.
     CredentialsMissing,
     /// The store was written by a standalone server.
@@ -147,7 +147,7 @@ pub enum MembershipWait {
     WitnessStoreLost(String),
 }
 
-impl MembershipWait {
+impl ClusterJoinWaitReason {
     pub fn to_fault(&self) -> Fault {
         let (reason, message) = match self {
             Self::CredentialsMissing => (
@@ -195,11 +195,11 @@ impl MembershipWait {
 pub fn plan_membership(inputs: &MembershipPlanInputs<'_>) -> MembershipPlan {
     let Some(record) = inputs.record else {
         let engine = if inputs.engine_running {
-            EnginePlan::Run
+            EngineJoinPlan::Run
         } else {
-            EnginePlan::Wait(MembershipWait::CredentialsMissing)
+            EngineJoinPlan::Wait(ClusterJoinWaitReason::CredentialsMissing)
         };
-        let witness = WitnessPlan::NoChange;
+        let witness = WitnessLifecyclePlan::NoChange;
         return MembershipPlan {
             engine,
             witness,
@@ -248,24 +248,28 @@ pub fn expected_voter_count(nodes: usize, is_new: bool) -> Option<usize> {
 }
 
 /// Returns this node's recorded join progress, if it was recorded for the forest's current bootstrap.
-fn marker_phase(inputs: &MembershipPlanInputs<'_>, record: &ClusterRecord) -> Option<JoinPhase> {
+fn marker_phase(
+    inputs: &MembershipPlanInputs<'_>,
+    record: &SharedClusterRecord,
+) -> Option<MetaGroupJoinPhase> {
     inputs.marker.filter(|marker| marker.bootstrap_id == record.bootstrap_id).map(|marker| marker.phase)
 }
 
 /// Returns whether this node may start servers on empty stores to bootstrap the meta group.
-fn is_bootstrapping_founder(inputs: &MembershipPlanInputs<'_>, record: &ClusterRecord) -> bool {
-    record.founder == inputs.local_node && marker_phase(inputs, record) == Some(JoinPhase::Bootstrapping)
+fn is_bootstrapping_founder(inputs: &MembershipPlanInputs<'_>, record: &SharedClusterRecord) -> bool {
+    record.founder == inputs.local_node
+        && marker_phase(inputs, record) == Some(MetaGroupJoinPhase::Bootstrapping)
 }
 
 /// Returns whether this node bootstraps the meta group with the founder and has not been observed as a member yet.
-fn is_bootstrap_peer(inputs: &MembershipPlanInputs<'_>, record: &ClusterRecord) -> bool {
+fn is_bootstrap_peer(inputs: &MembershipPlanInputs<'_>, record: &SharedClusterRecord) -> bool {
     record.bootstrap_peer() == Some(inputs.local_node)
-        && marker_phase(inputs, record) != Some(JoinPhase::Member)
+        && marker_phase(inputs, record) != Some(MetaGroupJoinPhase::Member)
 }
 
 /// Returns whether this node may bootstrap the meta group together with the founder. That takes three nodes, because
 /// two would need a witness anyway.
-fn may_become_bootstrap_peer(inputs: &MembershipPlanInputs<'_>, record: &ClusterRecord) -> bool {
+fn may_become_bootstrap_peer(inputs: &MembershipPlanInputs<'_>, record: &SharedClusterRecord) -> bool {
     let both_registered = inputs.nodes.contains(&record.founder) && inputs.nodes.contains(inputs.local_node);
     let is_new = inputs.marker.is_none();
     inputs.is_fresh
@@ -277,46 +281,51 @@ fn may_become_bootstrap_peer(inputs: &MembershipPlanInputs<'_>, record: &Cluster
 
 /// Returns whether this founder should give up on a second node to bootstrap with and start a witness. A peer that has
 /// voted is a member of the meta group, and a witness cannot replace it.
-fn should_fall_back_to_witness(inputs: &MembershipPlanInputs<'_>, record: &ClusterRecord) -> bool {
+fn should_fall_back_to_witness(inputs: &MembershipPlanInputs<'_>, record: &SharedClusterRecord) -> bool {
     let is_late = record
         .bootstrap_peer()
         .map_or(inputs.bootstrap_peer_overdue, |peer| inputs.stale_slot_holders.contains(peer));
-    let has_voted = inputs.store == StoreKind::Clustered || inputs.local_reports_leader;
+    let has_voted = inputs.store == JetStreamStoreKind::Clustered || inputs.local_reports_leader;
     record.is_pair_bootstrap && is_bootstrapping_founder(inputs, record) && is_late && !has_voted
 }
 
-fn plan_engine(inputs: &MembershipPlanInputs<'_>, record: &ClusterRecord) -> EnginePlan {
+fn plan_engine(inputs: &MembershipPlanInputs<'_>, record: &SharedClusterRecord) -> EngineJoinPlan {
     let is_previous_forest = inputs.marker.is_some_and(|marker| marker.bootstrap_id != record.bootstrap_id);
     let member = match inputs.store {
-        StoreKind::Clustered => true,
-        StoreKind::NeverJoined => marker_phase(inputs, record) != Some(JoinPhase::Joining),
-        StoreKind::Empty | StoreKind::Standalone => false,
+        JetStreamStoreKind::Clustered => true,
+        JetStreamStoreKind::NeverJoined => marker_phase(inputs, record) != Some(MetaGroupJoinPhase::Joining),
+        JetStreamStoreKind::Empty | JetStreamStoreKind::Standalone => false,
     };
     match inputs.store {
-        StoreKind::Standalone => EnginePlan::Wait(MembershipWait::StandaloneStore),
-        StoreKind::Clustered | StoreKind::NeverJoined if is_previous_forest => {
-            EnginePlan::Wait(MembershipWait::BootstrapIdMismatch)
+        JetStreamStoreKind::Standalone => EngineJoinPlan::Wait(ClusterJoinWaitReason::StandaloneStore),
+        JetStreamStoreKind::Clustered | JetStreamStoreKind::NeverJoined if is_previous_forest => {
+            EngineJoinPlan::Wait(ClusterJoinWaitReason::BootstrapIdMismatch)
         }
         // If started alone, the server would hold a failed election, and the next one follows 4 to 9 s later.
-        StoreKind::Empty if is_bootstrapping_founder(inputs, record) && record.needs_bootstrap_peer() => {
-            EnginePlan::Wait(MembershipWait::BootstrapPeer)
+        JetStreamStoreKind::Empty
+            if is_bootstrapping_founder(inputs, record) && record.needs_bootstrap_peer() =>
+        {
+            EngineJoinPlan::Wait(ClusterJoinWaitReason::BootstrapPeer)
         }
-        _ if member || is_bootstrapping_founder(inputs, record) => EnginePlan::Run,
-        _ if inputs.is_fresh && is_bootstrap_peer(inputs, record) => EnginePlan::Run,
+        _ if member || is_bootstrapping_founder(inputs, record) => EngineJoinPlan::Run,
+        _ if inputs.is_fresh && is_bootstrap_peer(inputs, record) => EngineJoinPlan::Run,
         _ if inputs.engine_running => {
-            competing_slot_holder(inputs, record).map_or(EnginePlan::Run, EnginePlan::YieldJoinSlot)
+            competing_slot_holder(inputs, record).map_or(EngineJoinPlan::Run, EngineJoinPlan::YieldJoinSlot)
         }
         _ if inputs.peer_reports_leader && inputs.is_fresh => plan_join(inputs, record),
-        _ if record.founder == inputs.local_node => EnginePlan::Wait(MembershipWait::FounderStoreLost),
-        _ if may_become_bootstrap_peer(inputs, record) => EnginePlan::BecomeBootstrapPeer,
-        _ => EnginePlan::Wait(MembershipWait::NoMetaLeader(record.founder.clone())),
+        _ if record.founder == inputs.local_node => {
+            EngineJoinPlan::Wait(ClusterJoinWaitReason::FounderStoreLost)
+        }
+        _ if may_become_bootstrap_peer(inputs, record) => EngineJoinPlan::BecomeBootstrapPeer,
+        _ => EngineJoinPlan::Wait(ClusterJoinWaitReason::NoMetaLeader(record.founder.clone())),
     }
 }
 
 /// Returns the node that holds the join slot (the turn to join the meta group) if this node's server is still trying to
 /// join without one. Two such servers could form a meta group of their own.
-fn competing_slot_holder(inputs: &MembershipPlanInputs<'_>, record: &ClusterRecord) -> Option<String> {
-    let joining = marker_phase(inputs, record) == Some(JoinPhase::Joining) && !inputs.local_reports_leader;
+fn competing_slot_holder(inputs: &MembershipPlanInputs<'_>, record: &SharedClusterRecord) -> Option<String> {
+    let joining =
+        marker_phase(inputs, record) == Some(MetaGroupJoinPhase::Joining) && !inputs.local_reports_leader;
     let holds_slot = record.join_slots.iter().any(|slot| slot.node == inputs.local_node);
     let other = record.join_slots.first().filter(|_| inputs.is_fresh && joining && !holds_slot);
     other.map(|slot| slot.node.clone())
@@ -324,43 +333,43 @@ fn competing_slot_holder(inputs: &MembershipPlanInputs<'_>, record: &ClusterReco
 
 /// Plans the start of a server on an empty store when a meta leader exists, based on who holds a join slot (a turn to
 /// join).
-fn plan_join(inputs: &MembershipPlanInputs<'_>, record: &ClusterRecord) -> EnginePlan {
-    let is_expired = |slot: &JoinSlot| {
+fn plan_join(inputs: &MembershipPlanInputs<'_>, record: &SharedClusterRecord) -> EngineJoinPlan {
+    let is_expired = |slot: &ClusterJoinSlot| {
         inputs.stale_slot_holders.contains(&slot.node) || !inputs.nodes.contains(&slot.node)
     };
     if record.join_slots.iter().any(|slot| slot.node == inputs.local_node) {
-        return EnginePlan::Run;
+        return EngineJoinPlan::Run;
     }
     let (expired, active): (Vec<_>, Vec<_>) = record.join_slots.iter().cloned().partition(is_expired);
     match active.first() {
         Some(slot)
             if !may_join(
-                expected_voter_count(inputs.nodes.len(), inputs.store == StoreKind::Empty),
+                expected_voter_count(inputs.nodes.len(), inputs.store == JetStreamStoreKind::Empty),
                 &active,
             ) =>
         {
-            EnginePlan::Wait(MembershipWait::JoinSlotHeld(slot.node.clone()))
+            EngineJoinPlan::Wait(ClusterJoinWaitReason::JoinSlotHeld(slot.node.clone()))
         }
-        _ => EnginePlan::AcquireJoinSlot(expired.into_iter().map(|slot| slot.node).collect()),
+        _ => EngineJoinPlan::AcquireJoinSlot(expired.into_iter().map(|slot| slot.node).collect()),
     }
 }
 
 fn next_marker_phase(
     inputs: &MembershipPlanInputs<'_>,
-    record: &ClusterRecord,
-    engine: &EnginePlan,
-) -> Option<JoinPhase> {
+    record: &SharedClusterRecord,
+    engine: &EngineJoinPlan,
+) -> Option<MetaGroupJoinPhase> {
     let previous = marker_phase(inputs, record);
-    if *engine != EnginePlan::Run {
+    if *engine != EngineJoinPlan::Run {
         return None;
     }
     let desired = if inputs.engine_running && inputs.local_reports_leader {
-        JoinPhase::Member
-    } else if inputs.store == StoreKind::Empty
+        MetaGroupJoinPhase::Member
+    } else if inputs.store == JetStreamStoreKind::Empty
         && !inputs.engine_running
         && !is_bootstrapping_founder(inputs, record)
     {
-        JoinPhase::Joining
+        MetaGroupJoinPhase::Joining
     } else {
         return None;
     };
@@ -369,11 +378,11 @@ fn next_marker_phase(
 
 fn plan_witness(
     inputs: &MembershipPlanInputs<'_>,
-    record: &ClusterRecord,
-    engine: &EnginePlan,
-) -> WitnessPlan {
+    record: &SharedClusterRecord,
+    engine: &EngineJoinPlan,
+) -> WitnessLifecyclePlan {
     if let Some(orphan) = orphaned_witness(inputs, record) {
-        return WitnessPlan::PeerRemoveOrphan(orphan);
+        return WitnessLifecyclePlan::PeerRemoveOrphan(orphan);
     }
     let remaining = remaining_nodes(inputs.nodes, record);
     let needs_witness = remaining.len() < MIN_NODES_WITHOUT_WITNESS && remaining.contains(inputs.local_node);
@@ -385,11 +394,11 @@ fn plan_witness(
     let Some(assignment) = record.witness.clone() else {
         return match inputs.is_fresh {
             true if should_fall_back_to_witness(inputs, record) => {
-                WitnessPlan::BootstrapWithWitness(record.bootstrap_peer().map(str::to_owned))
+                WitnessLifecyclePlan::BootstrapWithWitness(record.bootstrap_peer().map(str::to_owned))
             }
-            true if needs_witness && inputs.group.is_some() => WitnessPlan::AssignHere,
-            true => WitnessPlan::Absent,
-            false => WitnessPlan::NoChange,
+            true if needs_witness && inputs.group.is_some() => WitnessLifecyclePlan::AssignHere,
+            true => WitnessLifecyclePlan::Absent,
+            false => WitnessLifecyclePlan::NoChange,
         };
     };
     let host_is_leaving = record
@@ -397,15 +406,15 @@ fn plan_witness(
         .as_ref()
         .is_some_and(|leaving| leaving.node == assignment.node && leaving.witness.is_none());
     if needs_witness && host_is_leaving && inputs.is_fresh && inputs.group.is_some() {
-        return WitnessPlan::AssignHere;
+        return WitnessLifecyclePlan::AssignHere;
     }
     if assignment.node != inputs.local_node {
-        return if inputs.is_fresh { WitnessPlan::Absent } else { WitnessPlan::NoChange };
+        return if inputs.is_fresh { WitnessLifecyclePlan::Absent } else { WitnessLifecyclePlan::NoChange };
     }
     if let Some(group) = inputs.group.filter(|_| inputs.is_fresh) {
         let is_peer_removed = assignment.retiring && !group.has_member(&assignment.name);
         match has_enough_current_nodes(&remaining, group) {
-            true if !assignment.retiring => return WitnessPlan::MarkRetiring(assignment),
+            true if !assignment.retiring => return WitnessLifecyclePlan::MarkRetiring(assignment),
             // A witness that is already peer-removed is useless even if the forest has shrunk again. A new one replaces
             // it.
             has_enough if has_enough || is_peer_removed => {
@@ -415,31 +424,31 @@ fn plan_witness(
         }
     }
     if inputs.witness.running {
-        return WitnessPlan::Run(assignment);
+        return WitnessLifecyclePlan::Run(assignment);
     }
     let has_leader = inputs.peer_reports_leader || inputs.local_reports_leader;
     let active = record.join_slots.iter().find(|slot| !inputs.stale_slot_holders.contains(&slot.node));
     match engine {
-        EnginePlan::Wait(wait @ (MembershipWait::StandaloneStore | MembershipWait::BootstrapIdMismatch)) => {
-            WitnessPlan::Wait(wait.clone())
-        }
+        EngineJoinPlan::Wait(
+            wait @ (ClusterJoinWaitReason::StandaloneStore | ClusterJoinWaitReason::BootstrapIdMismatch),
+        ) => WitnessLifecyclePlan::Wait(wait.clone()),
         _ if inputs.witness.has_store
             || is_bootstrapping_founder(inputs, record)
             || (inputs.is_fresh && has_leader && active.is_none()) =>
         {
-            WitnessPlan::Run(assignment)
+            WitnessLifecyclePlan::Run(assignment)
         }
         // The meta group works without the witness, which may have been removed since the record was last read.
-        _ if has_leader && !inputs.is_fresh => WitnessPlan::NoChange,
+        _ if has_leader && !inputs.is_fresh => WitnessLifecyclePlan::NoChange,
         _ => match active.filter(|_| has_leader) {
-            Some(slot) => WitnessPlan::Wait(MembershipWait::JoinSlotHeld(slot.node.clone())),
-            None => WitnessPlan::Wait(MembershipWait::WitnessStoreLost(assignment.name)),
+            Some(slot) => WitnessLifecyclePlan::Wait(ClusterJoinWaitReason::JoinSlotHeld(slot.node.clone())),
+            None => WitnessLifecyclePlan::Wait(ClusterJoinWaitReason::WitnessStoreLost(assignment.name)),
         },
     }
 }
 
 /// Returns a previous witness that the meta group still counts as a voter.
-fn orphaned_witness(inputs: &MembershipPlanInputs<'_>, record: &ClusterRecord) -> Option<String> {
+fn orphaned_witness(inputs: &MembershipPlanInputs<'_>, record: &SharedClusterRecord) -> Option<String> {
     let group = inputs.group.filter(|group| inputs.is_fresh && group.leader == inputs.local_node)?;
     let recorded = |name: &str| record.witness.as_ref().is_some_and(|assignment| assignment.name == name);
     let is_leftover = |name: &str| name.starts_with("w-") && !recorded(name) && !inputs.nodes.contains(name);
@@ -447,7 +456,7 @@ fn orphaned_witness(inputs: &MembershipPlanInputs<'_>, record: &ClusterRecord) -
     has_enough_current_nodes(&remaining_nodes(inputs.nodes, record), group).then(|| orphan.name.clone())
 }
 
-pub fn remaining_nodes(nodes: &BTreeSet<String>, record: &ClusterRecord) -> BTreeSet<String> {
+pub fn remaining_nodes(nodes: &BTreeSet<String>, record: &SharedClusterRecord) -> BTreeSet<String> {
     let is_leaving = |node: &&String| record.leaving.as_ref().is_some_and(|leaving| leaving.node == **node);
     nodes.iter().filter(|node| !is_leaving(node)).cloned().collect()
 }
@@ -455,7 +464,7 @@ pub fn remaining_nodes(nodes: &BTreeSet<String>, record: &ClusterRecord) -> BTre
 /// Returns the witness assignment that concerns `local_node`: its previous one while it is leaving, and otherwise the
 /// current one.
 pub fn witness_assignment_for<'a>(
-    record: &'a ClusterRecord,
+    record: &'a SharedClusterRecord,
     local_node: &str,
 ) -> Option<&'a WitnessAssignment> {
     let leaving = record.leaving.as_ref().filter(|leaving| leaving.node == local_node);
@@ -465,7 +474,7 @@ pub fn witness_assignment_for<'a>(
 /// Returns whether the witness `name` can be removed, because enough nodes remain or another witness has replaced it.
 pub fn can_remove_witness(
     remaining: &BTreeSet<String>,
-    record: &ClusterRecord,
+    record: &SharedClusterRecord,
     group: &MetaGroup,
     name: &str,
 ) -> bool {
@@ -487,21 +496,21 @@ fn keeps_quorum_without(group: &MetaGroup, name: &str) -> bool {
 /// group.
 fn plan_leaving_witness(
     inputs: &MembershipPlanInputs<'_>,
-    record: &ClusterRecord,
+    record: &SharedClusterRecord,
     assignment: WitnessAssignment,
     remaining: &BTreeSet<String>,
-) -> WitnessPlan {
+) -> WitnessLifecyclePlan {
     let Some(group) = inputs.group.filter(|_| inputs.is_fresh) else {
         let exists = inputs.witness.running || inputs.witness.has_store;
-        return if exists { WitnessPlan::Run(assignment) } else { WitnessPlan::NoChange };
+        return if exists { WitnessLifecyclePlan::Run(assignment) } else { WitnessLifecyclePlan::NoChange };
     };
     if can_remove_witness(remaining, record, group, &assignment.name) {
         return plan_witness_retirement(assignment, group, inputs.witness);
     }
     if inputs.witness.running || inputs.witness.has_store {
-        WitnessPlan::Run(assignment)
+        WitnessLifecyclePlan::Run(assignment)
     } else {
-        WitnessPlan::NoChange
+        WitnessLifecyclePlan::NoChange
     }
 }
 
@@ -514,21 +523,21 @@ fn plan_witness_retirement(
     assignment: WitnessAssignment,
     group: &MetaGroup,
     witness: LocalWitnessState,
-) -> WitnessPlan {
+) -> WitnessLifecyclePlan {
     if group.leader == assignment.name {
-        WitnessPlan::StepDown(assignment)
+        WitnessLifecyclePlan::StepDown(assignment)
     } else if group.has_member(&assignment.name) {
-        WitnessPlan::PeerRemove(assignment)
+        WitnessLifecyclePlan::PeerRemove(assignment)
     } else if witness.running {
-        WitnessPlan::Stop(assignment)
+        WitnessLifecyclePlan::Stop(assignment)
     } else {
-        WitnessPlan::Unassign(assignment)
+        WitnessLifecyclePlan::Unassign(assignment)
     }
 }
 
 /// The action to take on the cluster record on the share.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ClusterRecordAction {
+pub enum ClusterRecordSetupAction {
     /// Do nothing, because the cluster record exists on the share.
     Nothing,
     /// Restore the cluster record on the share from the local cache.
@@ -542,12 +551,16 @@ pub enum ClusterRecordAction {
 
 /// Decides what to do about the cluster record, which holds the forest's credentials. `on_share` and `in_cache` say
 /// whether the share and the local cache have one. `has_other_nodes` says whether other nodes are registered.
-pub fn plan_cluster_record(on_share: bool, in_cache: bool, has_other_nodes: bool) -> ClusterRecordAction {
+pub fn plan_cluster_record(
+    on_share: bool,
+    in_cache: bool,
+    has_other_nodes: bool,
+) -> ClusterRecordSetupAction {
     match (on_share, in_cache, has_other_nodes) {
-        (true, _, _) => ClusterRecordAction::Nothing,
-        (false, true, _) => ClusterRecordAction::RestoreFromCache,
-        (false, false, false) => ClusterRecordAction::Bootstrap,
-        (false, false, true) => ClusterRecordAction::Refuse,
+        (true, _, _) => ClusterRecordSetupAction::Nothing,
+        (false, true, _) => ClusterRecordSetupAction::RestoreFromCache,
+        (false, false, false) => ClusterRecordSetupAction::Bootstrap,
+        (false, false, true) => ClusterRecordSetupAction::Refuse,
     }
 }
 

@@ -5,18 +5,18 @@ use std::time::Duration;
 use forest_core::registry::PeerNode;
 use futures::future::join_all;
 
-use crate::nats::client::CachedClient;
+use crate::nats::client::CachedNatsClient;
 use crate::nats::monitor::{Jsz, MonitoringClient};
 use crate::nats::system::{self, MetaGroup};
-use crate::nats::witness_replicas::{self, WitnessReplica};
-use crate::node::{ClusterView, EngineProbeResult, JetStreamLimits, SystemEndpoint};
+use crate::nats::witness_replicas::{self, StreamReplicaOnWitness};
+use crate::node::{ClusterView, EngineProbeResult, JetStreamLimits, SystemAccountEndpoint};
 
 /// Probes the cluster. `engine` is the latest probe result of the local engine, with its pid at that time.
 pub async fn observe_cluster(
-    cached_client: &mut CachedClient,
+    cached_client: &mut CachedNatsClient,
     monitor: &MonitoringClient,
     engine: Option<(&EngineProbeResult, u32)>,
-    sys: Option<SystemEndpoint>,
+    sys: Option<SystemAccountEndpoint>,
     peers: &[PeerNode],
 ) -> ClusterView {
     let local_engine = engine
@@ -90,11 +90,11 @@ async fn fetch_group_from_leader(
 }
 
 async fn query_system_account(
-    cached_client: &mut CachedClient,
-    endpoint: SystemEndpoint,
+    cached_client: &mut CachedNatsClient,
+    endpoint: SystemAccountEndpoint,
     request_timeout: Duration,
-) -> (Option<MetaGroup>, Vec<WitnessReplica>) {
-    let SystemEndpoint { address, credentials, witness } = endpoint;
+) -> (Option<MetaGroup>, Vec<StreamReplicaOnWitness>) {
+    let SystemAccountEndpoint { address, credentials, witness } = endpoint;
     let log_failure = |err| tracing::debug!(%err, "system account query failed");
     let nats = match cached_client.get_or_connect(address, Some(&credentials), request_timeout).await {
         Ok(nats) => nats,

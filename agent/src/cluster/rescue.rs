@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use forest_core::cluster_record::ClusterRecord;
+use forest_core::cluster_record::SharedClusterRecord;
 use forest_core::reason::Reason;
 use serde_json::{Value, json};
 use tokio::time::Instant;
@@ -27,7 +27,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(300);
 /// sent it. See `findings/nats-server-blames-the-account-for-an-unknown-request.sh`.
 const NOT_ENABLED_FOR_ACCOUNT: u64 = 10039;
 
-async fn system_client(settings: &AgentSettings, record: &ClusterRecord) -> Result<NatsClient, Fault> {
+async fn system_client(settings: &AgentSettings, record: &SharedClusterRecord) -> Result<NatsClient, Fault> {
     if settings.engine.kind == EngineKind::Nimsforest {
         let message = "cannot restore the quorum: NimsForest's server has no system account user";
         return Err(Fault::new(Reason::NotSupported, message));
@@ -45,7 +45,7 @@ async fn system_client(settings: &AgentSettings, record: &ClusterRecord) -> Resu
 /// Fails if the local server does not respond.
 pub async fn wait_for_meta_leader(
     settings: &AgentSettings,
-    record: &ClusterRecord,
+    record: &SharedClusterRecord,
     dead_node: &str,
 ) -> Result<Option<String>, Fault> {
     poll_for_leader(async || {
@@ -94,7 +94,7 @@ async fn leader_from_jsz(settings: &AgentSettings) -> Result<Option<String>, Fau
 ///
 /// # Errors
 /// Fails if the server is older than 2.15, if it refuses, or if no leader is elected in time.
-pub async fn restore_quorum(settings: &AgentSettings, record: &ClusterRecord) -> Result<(), Fault> {
+pub async fn restore_quorum(settings: &AgentSettings, record: &SharedClusterRecord) -> Result<(), Fault> {
     let nats = system_client(settings, record).await?;
     let subject = "$JS.API.META.RESCUE";
     let to_fault = |cause: String| Fault::new(Reason::QuorumLost, format!("{subject} failed: {cause}"));

@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use forest_core::cluster_record::JoinSlot;
+use forest_core::cluster_record::ClusterJoinSlot;
 
 use crate::nats::system::MetaGroup;
 
@@ -24,11 +24,11 @@ const TIME_SLOT_SECS: u64 = 30;
 const RESTART_WINDOW_SECS: u64 = 10;
 
 #[derive(Debug, Clone, Copy)]
-pub struct RestartOrderInputs<'a> {
+pub struct RollingRestartInputs<'a> {
     pub local_node: &'a str,
     pub nodes: &'a BTreeSet<String>,
     /// The join slots that are held. Each is one node's turn to join the meta group or to restart.
-    pub join_slots: &'a [JoinSlot],
+    pub join_slots: &'a [ClusterJoinSlot],
     /// Nodes that have held their join slot (their turn to join or restart) for too long.
     pub stale_slot_holders: &'a BTreeSet<String>,
     /// Whether `join_slots` and `nodes` were read from the share recently.
@@ -48,7 +48,7 @@ pub struct RestartOrderInputs<'a> {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum RestartOrderAction {
+pub enum RollingRestartAction {
     /// Restart this node's engine now.
     Restart,
     /// Acquire a join slot (this node's turn to restart) before restarting the engine, and revoke the slots of the
@@ -58,31 +58,37 @@ pub enum RestartOrderAction {
     Wait(String),
 }
 
-pub fn next_restart_action(inputs: &RestartOrderInputs<'_>) -> RestartOrderAction {
-    let RestartOrderInputs { local_node, nodes, join_slots, is_fresh, .. } = *inputs;
+pub fn next_restart_action(inputs: &RollingRestartInputs<'_>) -> RollingRestartAction {
+    let RollingRestartInputs { local_node, nodes, join_slots, is_fresh, .. } = *inputs;
     if join_slots.iter().any(|slot| slot.node == local_node) || nodes.iter().all(|node| node == local_node) {
-        return RestartOrderAction::Restart;
+        return RollingRestartAction::Restart;
     }
     let node_index = nodes.iter().take_while(|node| node.as_str() < local_node).count();
     let timed_out = inputs.waited
         >= RESTART_WAIT_TIMEOUT + PER_NODE_STAGGER_DELAY * u32::try_from(node_index).unwrap_or(u32::MAX);
-    let is_expired =
-        |slot: &&JoinSlot| inputs.stale_slot_holders.contains(&slot.node) || !nodes.contains(&slot.node);
+    let is_expired = |slot: &&ClusterJoinSlot| {
+        inputs.stale_slot_holders.contains(&slot.node) || !nodes.contains(&slot.node)
+    };
     match join_slots.iter().find(|slot| !is_expired(slot)) {
-        _ if !is_fresh && timed_out => RestartOrderAction::Restart,
+        _ if !is_fresh && timed_out => RollingRestartAction::Restart,
         None if !is_fresh
             && inputs.api_unreachable
             && can_restart_safely(inputs)
             && is_in_time_slot(node_index, nodes.len(), inputs.unix_time) =>
         {
-            RestartOrderAction::Restart
+            RollingRestartAction::Restart
         }
-        _ if !is_fresh => RestartOrderAction::Wait("the restart is waiting for the registry, which coordinates restarts".to_owned()),
-        Some(slot) => RestartOrderAction::Wait(format!("the restart is waiting for {} to finish joining or restarting", slot.node)),
-        _ if !timed_out && !can_restart_safely(inputs) => {
-            RestartOrderAction::Wait("the restart is waiting for missing meta group members to return".to_owned())
-        }
-        None => RestartOrderAction::AcquireSlot(join_slots.iter().map(|slot| slot.node.clone()).collect()),
+        _ if !is_fresh => RollingRestartAction::Wait(
+            "the restart is waiting for the registry, which coordinates restarts".to_owned(),
+        ),
+        Some(slot) => RollingRestartAction::Wait(format!(
+            "the restart is waiting for {} to finish joining or restarting",
+            slot.node
+        )),
+        _ if !timed_out && !can_restart_safely(inputs) => RollingRestartAction::Wait(
+            "the restart is waiting for missing meta group members to return".to_owned(),
+        ),
+        None => RollingRestartAction::AcquireSlot(join_slots.iter().map(|slot| slot.node.clone()).collect()),
     }
 }
 
@@ -93,7 +99,7 @@ fn is_in_time_slot(node_index: usize, nodes: usize, unix_time: u64) -> bool {
 }
 
 /// Returns whether the other meta group members keep a quorum without this node, or there is no quorum to break.
-fn can_restart_safely(inputs: &RestartOrderInputs<'_>) -> bool {
+fn can_restart_safely(inputs: &RollingRestartInputs<'_>) -> bool {
     if !inputs.follows_leader {
         return true;
     }

@@ -20,25 +20,25 @@ use rustix::fs::OFlags;
 use serde::{Deserialize, Serialize};
 
 use crate::atomic_file;
-use crate::cluster::client_gate::ClientGate;
-use crate::cluster::join_marker::{JoinMarkerFile, JoinPhase};
+use crate::cluster::client_gate::ClientAdmissionGate;
+use crate::cluster::join_marker::{JoinMarkerFile, MetaGroupJoinPhase};
 use crate::config::{AgentSettings, EngineKind};
 use crate::engine::nats_server;
-use crate::engine::nimsforest::standby::EmbeddedVersion;
-use crate::engine::store::downgrade_guard::DowngradeGuard;
-use crate::engine::store::{self, StoreKind};
-use crate::engine::version::VersionCache;
+use crate::engine::nimsforest::standby::EmbeddedNatsVersionLookup;
+use crate::engine::store::downgrade_guard::StoreDowngradeGuard;
+use crate::engine::store::{self, JetStreamStoreKind};
+use crate::engine::version::BinaryVersionCache;
 use crate::fault::{Fault, format_chain};
 use crate::nats::quirks::needs_client_gate;
 use crate::nats::system::peer_id;
 use crate::share::mountinfo;
-use crate::state_file::{self, Persisted, StateFile};
+use crate::state_file::{self, StateFile, StateFileContents};
 use crate::supervisor::PreStartHook;
 
 mod verify;
 
-pub use verify::StoreMismatch;
-use verify::{StoreEvidence, verify_store};
+pub use verify::StoreIdentityMismatch;
+use verify::{StoreOwnershipEvidence, verify_store};
 
 /// Name of the marker file in `engine.data_dir` that says which node the JetStream store belongs to.
 const STORE_MARKER_FILE: &str = "forest-store.json";
@@ -49,7 +49,7 @@ const MAX_MARKER_BYTES: u64 = 64 << 10;
 
 /// The file inside a JetStream store that says which node the store belongs to.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-struct StoreMarker {
+struct StoreOwnerMarker {
     id: String,
     forest_id: String,
     node_id: String,
@@ -58,7 +58,7 @@ struct StoreMarker {
 
 /// The node's record of which JetStream store it uses, kept in `state_dir`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct StoreRecord {
+pub(crate) struct ExpectedStoreIdentity {
     id: String,
     /// Number of engine starts. It is 0 after the operator has accepted an empty store and before the next start.
     starts: u64,
@@ -71,7 +71,7 @@ pub(crate) struct StoreRecord {
     loss_accepted_at: Option<Timestamp>,
 }
 
-impl Persisted for StoreRecord {
+impl StateFileContents for ExpectedStoreIdentity {
     const KIND: state_file::StateFileKind = state_file::StateFileKind::StoreIdentity;
 }
 
@@ -84,9 +84,9 @@ struct StoreVolume {
 
 /// Verifies and records that the JetStream store in the data directory belongs to this node.
 #[derive(Debug, Clone)]
-pub struct StoreIdentity {
+pub struct StoreOwnershipChecker {
     data_dir: PathBuf,
-    record_file: StateFile<StoreRecord>,
+    record_file: StateFile<ExpectedStoreIdentity>,
     join_marker: JoinMarkerFile,
     forest: ForestId,
     node: NodeId,
@@ -97,13 +97,13 @@ pub struct StoreIdentity {
 ///
 /// The hook checks that the store belongs to this node and that the binary may use it, including as NimsForest's
 /// standby server. It then closes the client gate if the version needs that, and counts the start.
-pub fn engine_pre_start_hook(settings: &AgentSettings, versions: &VersionCache) -> PreStartHook {
-    let identity = StoreIdentity::new(settings);
-    let downgrade_guard = DowngradeGuard::for_engine(settings, versions);
-    let embedded_version =
-        (settings.engine.kind == EngineKind::Nimsforest).then(|| EmbeddedVersion::new(settings, versions));
+pub fn engine_pre_start_hook(settings: &AgentSettings, versions: &BinaryVersionCache) -> PreStartHook {
+    let identity = StoreOwnershipChecker::new(settings);
+    let downgrade_guard = StoreDowngradeGuard::for_engine(settings, versions);
+    let embedded_version = (settings.engine.kind == EngineKind::Nimsforest)
+        .then(|| EmbeddedNatsVersionLookup::new(settings, versions));
     let config = settings.runtime_dir.join(nats_server::CONFIG_FILE_NAME);
-    let gate = ClientGate::new(settings);
+    let gate = ClientAdmissionGate::new(settings);
     let versions = versions.clone();
     PreStartHook::new(move |command| {
         identity.check()?;
@@ -123,7 +123,7 @@ pub fn engine_pre_start_hook(settings: &AgentSettings, versions: &VersionCache) 
     })
 }
 
-impl StoreIdentity {
+impl StoreOwnershipChecker {
     pub fn new(settings: &AgentSettings) -> Self {
         Self {
             data_dir: settings.engine.data_dir.clone(),
@@ -150,16 +150,22 @@ impl StoreIdentity {
         Err(self.mismatch_fault(&mismatch, record.as_ref()))
     }
 
-    fn verify(&self, record: Option<&StoreRecord>) -> Result<Result<bool, StoreMismatch>, Fault> {
+    fn verify(
+        &self,
+        record: Option<&ExpectedStoreIdentity>,
+    ) -> Result<Result<bool, StoreIdentityMismatch>, Fault> {
         let store_marker = self.read_marker()?;
         let store = store::classify(&self.data_dir)?;
-        Ok(verify_store(&StoreEvidence {
+        Ok(verify_store(&StoreOwnershipEvidence {
             record,
             marker: store_marker.as_ref(),
             store,
             local_ids: (self.forest.as_str(), self.node.as_str()),
-            was_member: self.join_marker.read().is_some_and(|marker| marker.phase == JoinPhase::Member),
-            listed_in_meta_group: store == StoreKind::Empty || self.is_listed_in_meta_group(),
+            was_member: self
+                .join_marker
+                .read()
+                .is_some_and(|marker| marker.phase == MetaGroupJoinPhase::Member),
+            listed_in_meta_group: store == JetStreamStoreKind::Empty || self.is_listed_in_meta_group(),
             on_separate_volume: separate_volume(&self.data_dir).is_some(),
         }))
     }
@@ -189,13 +195,13 @@ impl StoreIdentity {
         let (id, starts) =
             candidates.max_by_key(|(_, starts)| *starts).unwrap_or_else(|| (new_store_id(), 0));
         let starts = starts.saturating_add(new_starts).max(1);
-        let marker = StoreMarker {
+        let marker = StoreOwnerMarker {
             id: id.clone(),
             forest_id: self.forest.to_string(),
             node_id: self.node.to_string(),
             starts,
         };
-        let record = StoreRecord {
+        let record = ExpectedStoreIdentity {
             id,
             starts,
             data_dir: self.data_dir.clone(),
@@ -209,7 +215,7 @@ impl StoreIdentity {
 
     /// Records that the operator has accepted the permanent loss of the store. The node then joins like a new one.
     pub fn accept_loss(&self) -> Result<(), Fault> {
-        let record = StoreRecord {
+        let record = ExpectedStoreIdentity {
             id: new_store_id(),
             starts: 0,
             data_dir: self.data_dir.clone(),
@@ -230,7 +236,7 @@ impl StoreIdentity {
     /// Records that the data lost with the previous store has been reported to the operator.
     pub fn mark_loss_reported(&self) -> Result<(), Fault> {
         let Some(record) = self.record_file.read() else { return Ok(()) };
-        self.record_file.write(&StoreRecord { loss_accepted_at: None, ..record })
+        self.record_file.write(&ExpectedStoreIdentity { loss_accepted_at: None, ..record })
     }
 
     /// Deletes `store.json`, the node's record of which store it uses, after the store was removed on purpose.
@@ -238,13 +244,13 @@ impl StoreIdentity {
         self.record_file.remove()
     }
 
-    fn read_marker(&self) -> Result<Option<StoreMarker>, Fault> {
+    fn read_marker(&self) -> Result<Option<StoreOwnerMarker>, Fault> {
         let path = self.data_dir.join(STORE_MARKER_FILE);
         read_marker_file(&path)
             .map_err(|err| Fault::new(Reason::DataDir, format!("failed to read {}: {err}", path.display())))
     }
 
-    fn is_own_marker(&self, marker: &StoreMarker) -> bool {
+    fn is_own_marker(&self, marker: &StoreOwnerMarker) -> bool {
         (marker.forest_id.as_str(), marker.node_id.as_str()) == (self.forest.as_str(), self.node.as_str())
     }
 
@@ -258,7 +264,11 @@ impl StoreIdentity {
             || ids.into_iter().any(|id| id == peer_id(self.node.as_str()).as_bytes())
     }
 
-    fn mismatch_fault(&self, mismatch: &StoreMismatch, record: Option<&StoreRecord>) -> Fault {
+    fn mismatch_fault(
+        &self,
+        mismatch: &StoreIdentityMismatch,
+        record: Option<&ExpectedStoreIdentity>,
+    ) -> Fault {
         let dir = self.data_dir.display();
         let moved_record = record.filter(|record| record.data_dir != self.data_dir);
         let volume_note = record.and_then(|record| record.volume.as_ref()).map_or(String::new(), |volume| {
@@ -274,7 +284,7 @@ impl StoreIdentity {
             self.record_file.path().display()
         );
         match (mismatch, moved_record) {
-            (StoreMismatch::Missing | StoreMismatch::Emptied, Some(record)) => {
+            (StoreIdentityMismatch::Missing | StoreIdentityMismatch::Emptied, Some(record)) => {
                 let old = record.data_dir.display();
                 let message = format!(
                     "no store in {dir}, which agent.yaml now specifies; this node's store was in {old}"
@@ -282,26 +292,26 @@ impl StoreIdentity {
                 Fault::new(Reason::StoreMissing, message)
                     .with_remedy(format!("move the contents of {old} to {dir}; {LOST_STORE_REMEDY}"))
             }
-            (StoreMismatch::Missing, None) => {
+            (StoreIdentityMismatch::Missing, None) => {
                 let message = format!("this node's store is missing from {dir}{volume_note}");
                 Fault::new(Reason::StoreMissing, message)
             }
-            (StoreMismatch::Emptied, None) => {
+            (StoreIdentityMismatch::Emptied, None) => {
                 let message = format!("this node's store in {dir} was emptied: only its marker file remains");
                 Fault::new(Reason::StoreMissing, message)
                     .with_remedy(format!("restore the jetstream/ directory in {dir}; {LOST_STORE_REMEDY}"))
             }
-            (StoreMismatch::OtherNode { node, forest }, _) => {
+            (StoreIdentityMismatch::OtherNode { node, forest }, _) => {
                 let message =
                     format!("the store in {dir} belongs to node {node} of forest {forest}{volume_note}");
                 Fault::new(Reason::StoreMismatch, message)
             }
-            (StoreMismatch::OutdatedCopy, _) => {
+            (StoreIdentityMismatch::OutdatedCopy, _) => {
                 let message =
                     format!("the store in {dir} is an outdated copy of this node's store{volume_note}");
                 Fault::new(Reason::StoreMismatch, message).with_remedy(remedy)
             }
-            (StoreMismatch::Unrecognized, _) => {
+            (StoreIdentityMismatch::Unrecognized, _) => {
                 let message = format!("the store in {dir} is not the one this node used before{volume_note}");
                 Fault::new(Reason::StoreMismatch, message).with_remedy(remedy)
             }
@@ -317,7 +327,7 @@ fn new_store_id() -> String {
     format!("{:016x}", rand::random::<u64>())
 }
 
-fn write_marker_file(path: &Path, marker: &StoreMarker) -> Result<(), Fault> {
+fn write_marker_file(path: &Path, marker: &StoreOwnerMarker) -> Result<(), Fault> {
     let to_fault = |err: &dyn std::error::Error| Fault::new(Reason::DataDir, format_chain(err));
     let text = serde_json::to_string(marker).map_err(|err| to_fault(&err))?;
     atomic_file::write_atomic(path, text.as_bytes(), 0o600).map_err(|err| to_fault(&err))
@@ -325,7 +335,7 @@ fn write_marker_file(path: &Path, marker: &StoreMarker) -> Result<(), Fault> {
 
 /// Reads the store's identity marker file, or returns `None` if it is missing or damaged. The engine's user can write
 /// to the directory, so this neither follows symlinks nor blocks on special files.
-fn read_marker_file(path: &Path) -> io::Result<Option<StoreMarker>> {
+fn read_marker_file(path: &Path) -> io::Result<Option<StoreOwnerMarker>> {
     let flags = (OFlags::NOFOLLOW | OFlags::NONBLOCK).bits().cast_signed();
     let file: File = match OpenOptions::new().read(true).custom_flags(flags).open(path) {
         Ok(file) => file,

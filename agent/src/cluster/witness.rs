@@ -4,14 +4,16 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use forest_core::address::NodeAddress;
-use forest_core::cluster_record::{ClusterRecord, Credentials};
+use forest_core::cluster_record::{Credentials, SharedClusterRecord};
 use forest_core::reason::Reason;
 
 use crate::atomic_file::{FileError, allow_traversal};
-use crate::config::{AgentSettings, BinarySettings, EngineKind};
+use crate::config::{AgentSettings, EngineKind, ServerBinarySettings};
 use crate::engine::certificate::TlsFiles;
-use crate::engine::launch_spec::LaunchSpec;
-use crate::engine::nats_config::{ClusterConfig, NatsConfig, RouteDialCredentials, ServerRole};
+use crate::engine::launch_spec::ServerLaunchSpec;
+use crate::engine::nats_config::{
+    NatsClusterConfig, NatsServerConfigInputs, NatsServerKind, RouteDialCredentials,
+};
 use crate::engine::store::downgrade_guard::witness_stores_dir;
 use crate::engine::{nats_server, routes};
 use crate::fault::{Fault, format_chain};
@@ -73,10 +75,10 @@ pub fn allow_store_traversal(settings: &AgentSettings) -> Result<(), FileError> 
 pub fn witness_binary(
     settings: &AgentSettings,
     path: Option<&std::ffi::OsStr>,
-) -> Result<BinarySettings, Fault> {
+) -> Result<ServerBinarySettings, Fault> {
     if settings.engine.kind == EngineKind::NatsServer {
         let binary = settings.witness.binary.clone().unwrap_or_else(|| settings.engine.binary.clone());
-        return Ok(BinarySettings { path: binary, download: settings.witness.download.clone() });
+        return Ok(ServerBinarySettings { path: binary, download: settings.witness.download.clone() });
     }
     let configured = settings.witness.configured_binary().or_else(|| settings.engine.server.clone());
     configured.map_or_else(|| find_nats_server_in_path(path), Ok)
@@ -90,15 +92,15 @@ pub fn witness_binary(
 pub fn standby_binary(
     settings: &AgentSettings,
     path: Option<&std::ffi::OsStr>,
-) -> Result<BinarySettings, Fault> {
+) -> Result<ServerBinarySettings, Fault> {
     let configured = settings.engine.server.clone().or_else(|| settings.witness.configured_binary());
     configured.map_or_else(|| find_nats_server_in_path(path), Ok)
 }
 
-fn find_nats_server_in_path(path: Option<&std::ffi::OsStr>) -> Result<BinarySettings, Fault> {
+fn find_nats_server_in_path(path: Option<&std::ffi::OsStr>) -> Result<ServerBinarySettings, Fault> {
     let dirs = path.map(|path| std::env::split_paths(path).collect::<Vec<_>>()).unwrap_or_default();
     let binary = dirs.iter().map(|dir| dir.join("nats-server")).find(|file| file.is_file());
-    binary.map(|path| BinarySettings { path, download: None }).ok_or_else(|| {
+    binary.map(|path| ServerBinarySettings { path, download: None }).ok_or_else(|| {
         Fault::new(Reason::NoWitness, "no nats-server found in PATH; NimsForest needs one for the witness")
             .with_remedy(
                 "install nats-server in PATH or set witness.binary; it must have the same minor version as \
@@ -113,7 +115,7 @@ pub struct WitnessLaunchInputs<'a> {
     pub settings: &'a AgentSettings,
     pub binary: &'a Path,
     pub name: &'a str,
-    pub record: &'a ClusterRecord,
+    pub record: &'a SharedClusterRecord,
     pub address: NodeAddress,
     /// TLS material for encrypting the routes.
     pub tls: Option<&'a TlsFiles>,
@@ -121,14 +123,14 @@ pub struct WitnessLaunchInputs<'a> {
 
 impl WitnessLaunchInputs<'_> {
     /// Returns the launch spec for a nats-server cluster, where routes require the forest's password.
-    pub fn launch_spec_for_nats_server(&self, routes: &[SocketAddr]) -> LaunchSpec {
+    pub fn launch_spec_for_nats_server(&self, routes: &[SocketAddr]) -> ServerLaunchSpec {
         let dial = routes::witness_dial_credentials(self.record);
         self.launch_spec(routes, Some((self.record.active_credentials().accept, &dial)))
     }
 
     /// Returns the launch spec for a NimsForest cluster, which is also named after the forest but has no route
     /// password.
-    pub fn launch_spec_for_nimsforest(&self, routes: &[SocketAddr]) -> LaunchSpec {
+    pub fn launch_spec_for_nimsforest(&self, routes: &[SocketAddr]) -> ServerLaunchSpec {
         self.launch_spec(routes, None)
     }
 
@@ -136,16 +138,16 @@ impl WitnessLaunchInputs<'_> {
         &self,
         routes: &[SocketAddr],
         route: Option<(&Credentials, &[RouteDialCredentials<'_>])>,
-    ) -> LaunchSpec {
+    ) -> ServerLaunchSpec {
         let listen = self.settings.witness_listen();
         let store_dir = store_dir(self.settings, self.name);
-        let config = NatsConfig {
+        let config = NatsServerConfigInputs {
             name: self.name,
-            role: ServerRole::Witness,
+            role: NatsServerKind::Witness,
             client_listen: listen.client,
             store_dir: &store_dir,
             limits: WITNESS_JETSTREAM_LIMITS,
-            cluster: Some(ClusterConfig {
+            cluster: Some(NatsClusterConfig {
                 name: self.settings.forest.as_str(),
                 listen: listen.cluster,
                 advertise: SocketAddr::new(self.address.ip(), listen.cluster.port()),
@@ -161,6 +163,6 @@ impl WitnessLaunchInputs<'_> {
         let command = nats_server::command(self.binary, &config_path, &store_dir)
             .run_as(self.settings.engine.user.as_deref(), Some(&store_dir));
         let extra_files = self.tls.map(TlsFiles::files).unwrap_or_default();
-        LaunchSpec { command, config: config.render(), config_path, extra_files }
+        ServerLaunchSpec { command, config: config.render(), config_path, extra_files }
     }
 }

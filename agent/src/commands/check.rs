@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use comfy_table::presets::NOTHING;
 use comfy_table::{Cell, Color, Table};
-use forest_core::health::{CheckName, HealthCheck, HealthReport, HealthStatus};
-use forest_core::reason::{Reason, ReasonCode};
+use forest_core::health::{HealthCheck, HealthCheckName, HealthReport, HealthStatus};
+use forest_core::reason::{Reason, ReceivedReasonCode};
 use serde::Serialize;
 use serde_json::json;
 
@@ -15,20 +15,20 @@ use super::preflight;
 use super::{CommandResult, ProcessEnv, block_on, status};
 use crate::cli::CommonArgs;
 use crate::config::{AgentSettings, EngineKind};
-use crate::engine::launch_spec::LaunchSpec;
-use crate::engine::nats_config::{NatsConfig, ServerRole};
+use crate::engine::launch_spec::ServerLaunchSpec;
+use crate::engine::nats_config::{NatsServerConfigInputs, NatsServerKind};
 use crate::engine::nats_server;
-use crate::engine::store::downgrade_guard::DowngradeGuard;
-use crate::engine::version::VersionCache;
+use crate::engine::store::downgrade_guard::StoreDowngradeGuard;
+use crate::engine::version::BinaryVersionCache;
 use crate::fault::{Fault, format_chain};
-use crate::node::{JetStreamLimits, ObservedState, RegistrySnapshot};
-use crate::steps::{self, RegistryCache, Step, StepCheck, StepName};
+use crate::node::{JetStreamLimits, ObservedNodeState, RegistrySnapshot};
+use crate::steps::{self, ReconcileStep, ReconcileStepName, ReconcileStepSyncStatus, RegistryCache};
 use crate::supervisor::ChildCommand;
 
 /// Predicted outcome of a reconcile step in the `check` dry run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
-enum PredictedOutcome {
+enum DryRunStepOutcome {
     Ok,
     WouldChange,
     WouldFail,
@@ -36,42 +36,42 @@ enum PredictedOutcome {
 
 /// One line of `forest-agent check` output: a reconcile step and its predicted outcome.
 #[derive(Debug, Serialize)]
-struct StepPrediction {
+struct DryRunStepPrediction {
     name: &'static str,
-    status: PredictedOutcome,
+    status: DryRunStepOutcome,
     detail: String,
     #[serde(skip_serializing_if = "Option::is_none")]
-    reason: Option<ReasonCode>,
+    reason: Option<ReceivedReasonCode>,
 }
 
-impl StepPrediction {
-    fn new(name: &'static str, result: Result<StepCheck, Fault>) -> Self {
+impl DryRunStepPrediction {
+    fn new(name: &'static str, result: Result<ReconcileStepSyncStatus, Fault>) -> Self {
         match result {
-            Ok(StepCheck::InSync(detail)) => {
-                Self { name, status: PredictedOutcome::Ok, detail, reason: None }
+            Ok(ReconcileStepSyncStatus::InSync(detail)) => {
+                Self { name, status: DryRunStepOutcome::Ok, detail, reason: None }
             }
-            Ok(StepCheck::Drifted(fault)) => {
+            Ok(ReconcileStepSyncStatus::Drifted(fault)) => {
                 let reason = Some(fault.reason.into());
-                Self { name, status: PredictedOutcome::WouldChange, detail: fault.message, reason }
+                Self { name, status: DryRunStepOutcome::WouldChange, detail: fault.message, reason }
             }
             Err(fault) => {
                 let detail = format!("{}; {}", fault.message, fault.remedy());
-                Self { name, status: PredictedOutcome::WouldFail, detail, reason: Some(fault.reason.into()) }
+                Self { name, status: DryRunStepOutcome::WouldFail, detail, reason: Some(fault.reason.into()) }
             }
         }
     }
 }
 
-impl StepPrediction {
+impl DryRunStepPrediction {
     /// Downgrades a predicted failure to "would change" if an earlier pending reconcile step would provide what is
     /// missing.
     fn account_for_pending_steps(self, earlier: &[Self]) -> Self {
         let provides_missing =
-            |line: &&Self| line.status == PredictedOutcome::WouldChange && line.reason == self.reason;
+            |line: &&Self| line.status == DryRunStepOutcome::WouldChange && line.reason == self.reason;
         match earlier.iter().find(provides_missing).filter(|_| self.reason.is_some()) {
-            Some(line) if self.status == PredictedOutcome::WouldFail => {
+            Some(line) if self.status == DryRunStepOutcome::WouldFail => {
                 let detail = format!("this step can be checked only after step `{}` is applied", line.name);
-                Self { status: PredictedOutcome::WouldChange, detail, reason: None, ..self }
+                Self { status: DryRunStepOutcome::WouldChange, detail, reason: None, ..self }
             }
             _ => self,
         }
@@ -86,9 +86,9 @@ impl StepPrediction {
                 (!is_inconclusive && self.reason != check.reason).then_some(check)
             });
         match failing_check {
-            Some(check) if self.status == PredictedOutcome::WouldChange => Self {
+            Some(check) if self.status == DryRunStepOutcome::WouldChange => Self {
                 name: self.name,
-                status: PredictedOutcome::WouldFail,
+                status: DryRunStepOutcome::WouldFail,
                 detail: format!("the running agent reports: {}", check.output),
                 reason: check.reason.clone(),
             },
@@ -118,40 +118,46 @@ pub(super) fn run(
         .iter()
         .map(|line| line.status)
         .max_by_key(|status| *status as u8)
-        .unwrap_or(PredictedOutcome::Ok);
+        .unwrap_or(DryRunStepOutcome::Ok);
     if common.json {
         let value = json!({"status": worst, "steps": lines});
         print_json(&value);
     } else {
         print(&render(&lines, should_use_colour(environment)));
     }
-    Ok(if worst == PredictedOutcome::WouldFail { ExitCode::FAILURE } else { ExitCode::SUCCESS })
+    Ok(if worst == DryRunStepOutcome::WouldFail { ExitCode::FAILURE } else { ExitCode::SUCCESS })
 }
 
 async fn predict_steps(
     settings: &Arc<AgentSettings>,
     common: &CommonArgs,
     environment: &ProcessEnv,
-) -> Vec<StepPrediction> {
+) -> Vec<DryRunStepPrediction> {
     let cache = RegistryCache::new(settings);
-    let versions = VersionCache::default();
+    let versions = BinaryVersionCache::default();
     // Like `run`, fall back to the cached registry if the registry cannot be read.
     let registry =
         cache.registry().map(|registry| Arc::new(RegistrySnapshot::new(settings, (*registry).clone(), None)));
-    let mut observed = ObservedState { registry, ..ObservedState::default() };
+    let mut observed = ObservedNodeState { registry, ..ObservedNodeState::default() };
     let agent_report = fetch_agent_report(settings).await;
     let mut lines = vec![
-        StepPrediction::new("config", Ok(StepCheck::InSync(common.config.display().to_string()))),
-        StepPrediction::new("state_dir", preflight::check_agent_dirs(settings)),
+        DryRunStepPrediction::new(
+            "config",
+            Ok(ReconcileStepSyncStatus::InSync(common.config.display().to_string())),
+        ),
+        DryRunStepPrediction::new("state_dir", preflight::check_agent_dirs(settings)),
     ];
     for (name, step) in steps::for_one_shot_check(settings, environment.step_deps(cache, &versions)) {
         let line = match (name, &agent_report) {
-            (StepName::Engine, agent_report) => {
+            (ReconcileStepName::Engine, agent_report) => {
                 predict_engine(settings, environment, agent_report.as_ref(), &lines).await
             }
-            (StepName::Leave | StepName::StoreImport | StepName::Witness, Some(_)) => StepPrediction::new(
+            (
+                ReconcileStepName::Leave | ReconcileStepName::StoreImport | ReconcileStepName::Witness,
+                Some(_),
+            ) => DryRunStepPrediction::new(
                 name.as_str(),
-                Ok(StepCheck::InSync("this step is handled by the running agent".to_owned())),
+                Ok(ReconcileStepSyncStatus::InSync("this step is handled by the running agent".to_owned())),
             ),
             _ => match blocked_prediction(name, &lines) {
                 Some(line) => line,
@@ -166,67 +172,74 @@ async fn predict_steps(
 }
 
 /// Returns the predicted outcome of `step` from the dry run's predictions so far.
-fn outcome_of_step(step: StepName, lines: &[StepPrediction]) -> PredictedOutcome {
-    lines.iter().find(|line| line.name == step.as_str()).map_or(PredictedOutcome::Ok, |line| line.status)
+fn outcome_of_step(step: ReconcileStepName, lines: &[DryRunStepPrediction]) -> DryRunStepOutcome {
+    lines.iter().find(|line| line.name == step.as_str()).map_or(DryRunStepOutcome::Ok, |line| line.status)
 }
 
 /// Returns the dry-run prediction for a reconcile step that cannot be checked because one of its dependencies is not in
 /// sync, or `None` if it can be checked.
-fn blocked_prediction(name: StepName, lines: &[StepPrediction]) -> Option<StepPrediction> {
+fn blocked_prediction(
+    name: ReconcileStepName,
+    lines: &[DryRunStepPrediction],
+) -> Option<DryRunStepPrediction> {
     let dependency =
         name.dependencies().iter().max_by_key(|dependency| outcome_of_step(**dependency, lines) as u8)?;
     match outcome_of_step(*dependency, lines) {
-        PredictedOutcome::Ok => None,
-        PredictedOutcome::WouldChange => Some(would_change(
+        DryRunStepOutcome::Ok => None,
+        DryRunStepOutcome::WouldChange => Some(would_change(
             name,
             &format!("this step can be checked only after step `{}` is applied", dependency.as_str()),
         )),
-        PredictedOutcome::WouldFail => {
+        DryRunStepOutcome::WouldFail => {
             Some(would_fail(name, &format!("blocked because step `{}` would fail", dependency.as_str())))
         }
     }
 }
 
 /// Returns the running agent's health check that corresponds to a reconcile step, if there is one.
-fn health_check_for_step(name: StepName, report: &HealthReport) -> Option<&HealthCheck> {
+fn health_check_for_step(name: ReconcileStepName, report: &HealthReport) -> Option<&HealthCheck> {
     let checks = &report.checks;
     match name {
-        StepName::Share => Some(&checks[CheckName::ShareMounted]),
-        StepName::Registry => Some(&checks[CheckName::RegistryEntry]),
-        StepName::Firewall => Some(&checks[CheckName::FirewallRules]),
-        StepName::Binaries => {
-            Some(&checks[CheckName::EngineProcess]).filter(|check| is_binary_problem(check))
+        ReconcileStepName::Share => Some(&checks[HealthCheckName::ShareMounted]),
+        ReconcileStepName::Registry => Some(&checks[HealthCheckName::RegistryEntry]),
+        ReconcileStepName::Firewall => Some(&checks[HealthCheckName::FirewallRules]),
+        ReconcileStepName::Binaries => {
+            Some(&checks[HealthCheckName::EngineProcess]).filter(|check| is_binary_problem(check))
         }
         _ => None,
     }
 }
 
-async fn predict_step(name: StepName, step: &dyn Step, observed: &mut ObservedState) -> StepPrediction {
+async fn predict_step(
+    name: ReconcileStepName,
+    step: &dyn ReconcileStep,
+    observed: &mut ObservedNodeState,
+) -> DryRunStepPrediction {
     let outcome = step.check(observed.clone()).await;
     for update in outcome.updates {
         observed.apply_update(update);
     }
-    let is_drifted = matches!(outcome.result, Ok(StepCheck::Drifted(_)));
+    let is_drifted = matches!(outcome.result, Ok(ReconcileStepSyncStatus::Drifted(_)));
     let result = match outcome.result {
         Ok(step_check) => step.preflight(observed.clone(), is_drifted).await.map(|()| step_check),
         Err(fault) => Err(fault),
     };
-    StepPrediction::new(name.as_str(), result)
+    DryRunStepPrediction::new(name.as_str(), result)
 }
 
-fn would_change(name: StepName, detail: &str) -> StepPrediction {
-    StepPrediction {
+fn would_change(name: ReconcileStepName, detail: &str) -> DryRunStepPrediction {
+    DryRunStepPrediction {
         name: name.as_str(),
-        status: PredictedOutcome::WouldChange,
+        status: DryRunStepOutcome::WouldChange,
         detail: detail.to_owned(),
         reason: None,
     }
 }
 
-fn would_fail(name: StepName, detail: &str) -> StepPrediction {
-    StepPrediction {
+fn would_fail(name: ReconcileStepName, detail: &str) -> DryRunStepPrediction {
+    DryRunStepPrediction {
         name: name.as_str(),
-        status: PredictedOutcome::WouldFail,
+        status: DryRunStepOutcome::WouldFail,
         detail: detail.to_owned(),
         reason: None,
     }
@@ -238,49 +251,52 @@ async fn predict_engine(
     settings: &AgentSettings,
     environment: &ProcessEnv,
     agent_report: Option<&HealthReport>,
-    lines: &[StepPrediction],
-) -> StepPrediction {
-    let name = StepName::Engine;
-    let downgrade_guard = DowngradeGuard::for_engine(settings, &VersionCache::default());
+    lines: &[DryRunStepPrediction],
+) -> DryRunStepPrediction {
+    let name = ReconcileStepName::Engine;
+    let downgrade_guard = StoreDowngradeGuard::for_engine(settings, &BinaryVersionCache::default());
     if let Err(fault) = preflight::check_binary_versions(settings, environment.search_path())
         && fault.reason == Reason::EngineUnsupported
     {
-        return StepPrediction::new(name.as_str(), Err(fault));
+        return DryRunStepPrediction::new(name.as_str(), Err(fault));
     }
     // An old binary that a pending download will replace is not a failure.
-    let is_binary_in_sync = outcome_of_step(StepName::Binaries, lines) == PredictedOutcome::Ok;
+    let is_binary_in_sync = outcome_of_step(ReconcileStepName::Binaries, lines) == DryRunStepOutcome::Ok;
     if let Err(fault) = downgrade_guard.check_binary(&settings.engine.binary)
         && (fault.reason == Reason::EngineDowngrade
             || (fault.reason == Reason::EngineUnsupported && is_binary_in_sync))
     {
-        return StepPrediction::new(name.as_str(), Err(fault));
+        return DryRunStepPrediction::new(name.as_str(), Err(fault));
     }
     if let Some(report) = agent_report {
-        let fatal = [CheckName::EngineProcess, CheckName::NatsServer].map(|name| &report.checks[name]);
+        let fatal =
+            [HealthCheckName::EngineProcess, HealthCheckName::NatsServer].map(|name| &report.checks[name]);
         let worst = if fatal[1].status > fatal[0].status { fatal[1] } else { fatal[0] };
         let status = if worst.status == HealthStatus::Fail {
-            PredictedOutcome::WouldFail
+            DryRunStepOutcome::WouldFail
         } else {
-            PredictedOutcome::Ok
+            DryRunStepOutcome::Ok
         };
         let detail = format!("the running agent reports: {}", worst.output);
-        return StepPrediction { name: name.as_str(), status, detail, reason: worst.reason.clone() };
+        return DryRunStepPrediction { name: name.as_str(), status, detail, reason: worst.reason.clone() };
     }
     if let Err(fault) = preflight::check_ports(settings) {
-        return StepPrediction::new(name.as_str(), Err(fault));
+        return DryRunStepPrediction::new(name.as_str(), Err(fault));
     }
-    match outcome_of_step(StepName::Binaries, lines) {
-        PredictedOutcome::WouldFail => return would_fail(name, "the engine cannot start without its binary"),
-        PredictedOutcome::WouldChange => {
+    match outcome_of_step(ReconcileStepName::Binaries, lines) {
+        DryRunStepOutcome::WouldFail => {
+            return would_fail(name, "the engine cannot start without its binary");
+        }
+        DryRunStepOutcome::WouldChange => {
             return would_change(name, "the engine would start after its binary is downloaded");
         }
-        PredictedOutcome::Ok => {}
+        DryRunStepOutcome::Ok => {}
     }
     let binary = settings.engine.binary.display();
     if settings.engine.kind == EngineKind::NatsServer
         && let Err(fault) = validate_server_config(settings).await
     {
-        return StepPrediction::new(name.as_str(), Err(fault));
+        return DryRunStepPrediction::new(name.as_str(), Err(fault));
     }
     would_change(name, &format!("no agent is running; `forest-agent run` would start {binary}"))
 }
@@ -289,9 +305,9 @@ async fn predict_engine(
 async fn validate_server_config(settings: &AgentSettings) -> Result<(), Fault> {
     let to_fault = |err: &dyn std::error::Error| Fault::new(Reason::StateDir, format_chain(err));
     let dir = tempfile::tempdir().map_err(|err| to_fault(&err))?;
-    let config = NatsConfig {
+    let config = NatsServerConfigInputs {
         name: settings.node.as_str(),
-        role: ServerRole::Engine {
+        role: NatsServerKind::Engine {
             monitor: settings.listen.monitor,
             accepts_streams: true,
             has_client_gate: false,
@@ -303,12 +319,13 @@ async fn validate_server_config(settings: &AgentSettings) -> Result<(), Fault> {
     };
     let command = ChildCommand::new(&settings.engine.binary);
     let config_path = dir.path().join(nats_server::CONFIG_FILE_NAME);
-    let launch_spec = LaunchSpec { command, config_path, config: config.render(), extra_files: Vec::new() };
+    let launch_spec =
+        ServerLaunchSpec { command, config_path, config: config.render(), extra_files: Vec::new() };
     launch_spec.write()?;
     nats_server::check_config(&launch_spec.command, &launch_spec.config_path).await
 }
 
-fn render(lines: &[StepPrediction], colour: bool) -> String {
+fn render(lines: &[DryRunStepPrediction], colour: bool) -> String {
     let mut table = Table::new();
     table.load_preset(NOTHING);
     if colour {
@@ -318,9 +335,9 @@ fn render(lines: &[StepPrediction], colour: bool) -> String {
     }
     for line in lines {
         let (label, status_colour) = match line.status {
-            PredictedOutcome::Ok => ("ok", Color::Green),
-            PredictedOutcome::WouldChange => ("would change", Color::Yellow),
-            PredictedOutcome::WouldFail => ("WOULD FAIL", Color::Red),
+            DryRunStepOutcome::Ok => ("ok", Color::Green),
+            DryRunStepOutcome::WouldChange => ("would change", Color::Yellow),
+            DryRunStepOutcome::WouldFail => ("WOULD FAIL", Color::Red),
         };
         let reason = line.reason.as_ref().map(|reason| format!("[{reason}] ")).unwrap_or_default();
         table.add_row([
@@ -338,8 +355,8 @@ mod tests {
 
     #[test]
     fn outcomes_are_ordered_by_severity() {
-        assert!((PredictedOutcome::Ok as u8) < (PredictedOutcome::WouldChange as u8));
-        assert!((PredictedOutcome::WouldChange as u8) < (PredictedOutcome::WouldFail as u8));
+        assert!((DryRunStepOutcome::Ok as u8) < (DryRunStepOutcome::WouldChange as u8));
+        assert!((DryRunStepOutcome::WouldChange as u8) < (DryRunStepOutcome::WouldFail as u8));
     }
 
     #[test]
@@ -355,52 +372,55 @@ mod tests {
             not_current: Vec::new(),
         };
         let drifted = || {
-            StepPrediction::new(
+            DryRunStepPrediction::new(
                 "share",
-                Ok(StepCheck::Drifted(Fault::new(Reason::ShareNotMounted, "not mounted"))),
+                Ok(ReconcileStepSyncStatus::Drifted(Fault::new(Reason::ShareNotMounted, "not mounted"))),
             )
         };
         let line = drifted().account_for_agent_report(Some(&check(Some(Reason::ShareWrongPassword))));
         assert_eq!(
             (line.status, line.reason),
-            (PredictedOutcome::WouldFail, Some(Reason::ShareWrongPassword.into()))
+            (DryRunStepOutcome::WouldFail, Some(Reason::ShareWrongPassword.into()))
         );
         assert_eq!(line.detail, "the running agent reports: the server rejected the password");
         for reason in [None, Some(Reason::ShareNotMounted), Some(Reason::Starting), Some(Reason::Stale)] {
             assert_eq!(
                 drifted().account_for_agent_report(Some(&check(reason))).status,
-                PredictedOutcome::WouldChange,
+                DryRunStepOutcome::WouldChange,
                 "{reason:?}"
             );
         }
-        assert_eq!(drifted().account_for_agent_report(None).status, PredictedOutcome::WouldChange);
-        let in_sync = StepPrediction::new("share", Ok(StepCheck::InSync(String::new())));
+        assert_eq!(drifted().account_for_agent_report(None).status, DryRunStepOutcome::WouldChange);
+        let in_sync = DryRunStepPrediction::new("share", Ok(ReconcileStepSyncStatus::InSync(String::new())));
         assert_eq!(
             in_sync.account_for_agent_report(Some(&check(Some(Reason::ShareDead)))).status,
-            PredictedOutcome::Ok
+            DryRunStepOutcome::Ok
         );
     }
 
     #[test]
     fn step_does_not_fail_if_an_earlier_step_provides_what_is_missing() {
         let drifted = |reason| {
-            StepPrediction::new("secrets", Ok(StepCheck::Drifted(Fault::new(reason, "not created yet"))))
+            DryRunStepPrediction::new(
+                "secrets",
+                Ok(ReconcileStepSyncStatus::Drifted(Fault::new(reason, "not created yet"))),
+            )
         };
         let blocked = || {
-            StepPrediction::new(
+            DryRunStepPrediction::new(
                 "registry",
                 Err(Fault::new(Reason::SecretsMissing, "waiting for the secrets")),
             )
         };
         let line = blocked().account_for_pending_steps(&[drifted(Reason::SecretsMissing)]);
-        assert_eq!((line.status, line.reason), (PredictedOutcome::WouldChange, None));
+        assert_eq!((line.status, line.reason), (DryRunStepOutcome::WouldChange, None));
         assert_eq!(
             blocked().account_for_pending_steps(&[drifted(Reason::DataDir)]).status,
-            PredictedOutcome::WouldFail
+            DryRunStepOutcome::WouldFail
         );
         assert_eq!(
             blocked().account_for_pending_steps(&[blocked()]).status,
-            PredictedOutcome::WouldFail,
+            DryRunStepOutcome::WouldFail,
             "no earlier step provides the secrets"
         );
     }
@@ -408,7 +428,7 @@ mod tests {
     #[test]
     fn failure_line_includes_the_remedy() {
         let fault = Fault::new(Reason::EngineMissing, "/opt/x does not exist");
-        let text = render(&[StepPrediction::new("binaries", Err(fault))], false);
+        let text = render(&[DryRunStepPrediction::new("binaries", Err(fault))], false);
         assert!(
             text.contains("WOULD FAIL")
                 && text.contains("[engine_missing] /opt/x does not exist; install the binary")

@@ -8,10 +8,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::anyhow;
-use forest_core::cluster_record::{ClusterRecord, LeaveStage};
+use forest_core::cluster_record::{NodeLeaveStage, SharedClusterRecord};
 use forest_core::id::NodeId;
 use forest_core::reason::Reason;
-use forest_core::registry::{NodeEntry, Registry};
+use forest_core::registry::{Registry, RegistryNodeEntry};
 use jiff::Timestamp;
 use serde_json::{Value, json};
 use tokio::time::Instant;
@@ -25,7 +25,7 @@ use crate::config::{AgentSettings, EngineKind};
 use crate::fault::Fault;
 use crate::health::client;
 use crate::nats::client::NatsClient;
-use crate::nats::evacuation::{EvacuationStep, StreamStatus};
+use crate::nats::evacuation::{StreamEvacuationStep, StreamStatus};
 use crate::nats::jetstream::StreamListing;
 use crate::nats::monitor::{MonitoringClient, RequestError};
 use crate::nimsforest::streams::HOLDER_MANAGED_STREAMS;
@@ -58,7 +58,7 @@ pub(super) fn run(
         Arc::clone(&io_worker),
     );
     let cluster_records = SecretsStore::new(registrar.clone());
-    let command = ForgetCommand { settings, registrar, cluster_records, node, rescue };
+    let command = ForgetDeadNodeCommand { settings, registrar, cluster_records, node, rescue };
     let output = block_on(command.run(io_worker))??;
     if common.json {
         print_json(&output.to_json(settings, node));
@@ -68,7 +68,7 @@ pub(super) fn run(
     Ok(ExitCode::SUCCESS)
 }
 
-struct ForgetCommand<'a> {
+struct ForgetDeadNodeCommand<'a> {
     settings: &'a Arc<AgentSettings>,
     registrar: NodeRegistrar,
     cluster_records: SecretsStore,
@@ -78,14 +78,14 @@ struct ForgetCommand<'a> {
 
 /// Result of `forest-agent forget`, which removes a dead node.
 #[derive(Default)]
-struct ForgetOutput {
+struct ForgetDeadNodeOutput {
     already_removed: bool,
     rescued: bool,
     scaled_down: BTreeSet<String>,
     leaderless_streams: Vec<String>,
 }
 
-impl ForgetOutput {
+impl ForgetDeadNodeOutput {
     fn to_json(&self, settings: &AgentSettings, node: &NodeId) -> Value {
         json!({
             "forest_id": settings.forest.as_str(), "node_id": node.as_str(), "status": "forgotten",
@@ -120,14 +120,14 @@ impl ForgetOutput {
     }
 }
 
-impl ForgetCommand<'_> {
-    async fn run(self, io_worker: Arc<IoWorker>) -> Result<ForgetOutput, CommandError> {
+impl ForgetDeadNodeCommand<'_> {
+    async fn run(self, io_worker: Arc<IoWorker>) -> Result<ForgetDeadNodeOutput, CommandError> {
         let dir = register::open_registry_dir(self.settings, io_worker, false).await?;
         let dir = dir
             .ok_or_else(|| Fault::new(Reason::RegistryMissing, "the registry directory no longer exists"))?;
         let (registry, record) = self.read_cluster_state(&dir).await?;
         if self.is_removed(&registry, &record) {
-            return Ok(ForgetOutput { already_removed: true, ..ForgetOutput::default() });
+            return Ok(ForgetDeadNodeOutput { already_removed: true, ..ForgetDeadNodeOutput::default() });
         }
         self.check_removable(&registry, &record).await?;
         status::fetch_report(self.settings).await?;
@@ -157,7 +157,7 @@ impl ForgetCommand<'_> {
             .update(&dir, move |secrets| Ok(secrets.mark_dead(&node, Timestamp::now())))
             .await?;
         let scaled_down = self.wait_for_removal(&dir).await?;
-        Ok(ForgetOutput {
+        Ok(ForgetDeadNodeOutput {
             already_removed: false,
             rescued,
             scaled_down,
@@ -165,7 +165,10 @@ impl ForgetCommand<'_> {
         })
     }
 
-    async fn read_cluster_state(&self, dir: &ShareDir) -> Result<(Registry, ClusterRecord), CommandError> {
+    async fn read_cluster_state(
+        &self,
+        dir: &ShareDir,
+    ) -> Result<(Registry, SharedClusterRecord), CommandError> {
         let snapshot = self.registrar.read(dir).await?.0;
         let registry = snapshot.map_err(|err| steps::read_fault(self.settings, &err))?.doc;
         let secrets = self.cluster_records.read_current(dir).await?;
@@ -178,25 +181,30 @@ impl ForgetCommand<'_> {
         Ok((registry, record))
     }
 
-    fn registry_entry(&self, registry: &Registry) -> Option<NodeEntry> {
+    fn registry_entry(&self, registry: &Registry) -> Option<RegistryNodeEntry> {
         registry.entries(&self.settings.forest).into_iter().find(|entry| entry.id == self.node.as_str())
     }
 
-    fn is_removed(&self, registry: &Registry, record: &ClusterRecord) -> bool {
+    fn is_removed(&self, registry: &Registry, record: &SharedClusterRecord) -> bool {
         let is_leaving = record.leaving.as_ref().is_some_and(|leaving| leaving.node == self.node.as_str());
         let has_tombstone = registry.tombstone(&self.settings.forest, self.node).is_some();
         has_tombstone && !is_leaving && self.registry_entry(registry).is_none()
     }
 
     /// Fails if the supposedly dead node must not be removed from the forest now.
-    async fn check_removable(&self, registry: &Registry, record: &ClusterRecord) -> Result<(), CommandError> {
+    async fn check_removable(
+        &self,
+        registry: &Registry,
+        record: &SharedClusterRecord,
+    ) -> Result<(), CommandError> {
         let Self { settings, node, .. } = self;
         if **node == settings.node {
             let message = format!("cannot forget {node}: it is the node that this command is running on");
             return Err(Fault::new(Reason::NodeAlive, message).into());
         }
         if let Some(leaving) = record.leaving.as_ref().filter(|leaving| leaving.node != node.as_str()) {
-            let stage = if leaving.stage == LeaveStage::Stopped { "is being removed" } else { "is leaving" };
+            let stage =
+                if leaving.stage == NodeLeaveStage::Stopped { "is being removed" } else { "is leaving" };
             let error = anyhow!(
                 "{} {stage}, and only one node can be removed at a time; retry when it has finished",
                 leaving.node
@@ -227,7 +235,7 @@ impl ForgetCommand<'_> {
     }
 
     /// Returns which of the supposedly dead node's processes still responds, if any: its agent or its server.
-    async fn find_live_process(&self, entry: &NodeEntry) -> Option<&'static str> {
+    async fn find_live_process(&self, entry: &RegistryNodeEntry) -> Option<&'static str> {
         let ip = entry.address()?.ip();
         let agent = client::fetch_identity((ip, entry.health_port()).into()).await;
         if agent.is_ok_and(|identity| {
@@ -307,9 +315,9 @@ impl ForgetCommand<'_> {
             }
             let is_led_by_node = stream.leader.as_deref() == Some(self.node.as_str());
             let step = if is_led_by_node {
-                EvacuationStep::StepDown
+                StreamEvacuationStep::StepDown
             } else {
-                EvacuationStep::ScaleDown(max_replicas)
+                StreamEvacuationStep::ScaleDown(max_replicas)
             };
             // An old server may return an error and still apply the change. The next listing shows the real state.
             if nats.apply_evacuation_step(stream, &step, self.node.as_str(), &Value::Null).await.is_ok()

@@ -9,9 +9,9 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::anyhow;
-use forest_core::health::CheckName;
+use forest_core::health::HealthCheckName;
 use forest_core::reason::Reason;
-use forest_core::registry::{InstanceLock, InstanceLockError};
+use forest_core::registry::{SingleInstanceLock, SingleInstanceLockError};
 use jiff::Timestamp;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{Instant, sleep};
@@ -26,10 +26,10 @@ use crate::fault::{Fault, format_chain};
 use crate::nats::client::NatsClient;
 use crate::nats::monitor::RequestError;
 use crate::store_import::journal::{
-    ImportJournal, ImportJournalFile, ImportStage, ImportedStream, MessageRange, RestoreProgress,
-    SNAPSHOT_DIR_NAME,
+    ImportedStream, MessageRange, SNAPSHOT_DIR_NAME, StoreImportJournal, StoreImportJournalFile,
+    StoreImportStage, StreamRestoreProgress,
 };
-use crate::store_import::plan::{ImportAction, ImportInputs, ObservedStream, next_import_action};
+use crate::store_import::plan::{ObservedStream, StoreImportAction, StoreImportInputs, next_import_action};
 use crate::store_import::snapshot;
 
 mod consumers;
@@ -52,9 +52,9 @@ pub(super) fn run(settings: &AgentSettings, common: &CommonArgs, leave_behind: &
     create_trusted_dir(&settings.state_dir)?;
     let _lock = acquire_import_lock(settings)?;
     let excluded: BTreeSet<String> = leave_behind.iter().cloned().collect();
-    let command = ImportCommand {
+    let command = ImportStoreCommand {
         settings,
-        journal_file: ImportJournalFile::new(settings),
+        journal_file: StoreImportJournalFile::new(settings),
         excluded,
         retry_count: Cell::default(),
     };
@@ -73,13 +73,13 @@ pub(super) fn run(settings: &AgentSettings, common: &CommonArgs, leave_behind: &
 }
 
 /// Takes the lock that allows only one import at a time.
-fn acquire_import_lock(settings: &AgentSettings) -> Result<InstanceLock, CommandError> {
-    InstanceLock::acquire(&settings.state_dir.join("store-import.lock")).map_err(|err| match err {
-        InstanceLockError::Held { .. } => CommandError::new(
+fn acquire_import_lock(settings: &AgentSettings) -> Result<SingleInstanceLock, CommandError> {
+    SingleInstanceLock::acquire(&settings.state_dir.join("store-import.lock")).map_err(|err| match err {
+        SingleInstanceLockError::Held { .. } => CommandError::new(
             Reason::Busy.code(),
             anyhow!("another `forest-agent import-store` is already running: {err}"),
         ),
-        InstanceLockError::Io { .. } => Fault::new(Reason::StateDir, format_chain(&err)).into(),
+        SingleInstanceLockError::Io { .. } => Fault::new(Reason::StateDir, format_chain(&err)).into(),
     })
 }
 
@@ -98,22 +98,22 @@ async fn wait_for_interrupt() -> CommandError {
     CommandError::new(Reason::Interrupted.code(), cause)
 }
 
-struct ImportCommand<'a> {
+struct ImportStoreCommand<'a> {
     settings: &'a AgentSettings,
-    journal_file: ImportJournalFile,
+    journal_file: StoreImportJournalFile,
     /// Streams that the operator excluded from the store import.
     excluded: BTreeSet<String>,
     /// Number of stream restores that have been undone for a retry.
     retry_count: Cell<u32>,
 }
 
-impl ImportCommand<'_> {
+impl ImportStoreCommand<'_> {
     fn snapshot_dir(&self) -> PathBuf {
         self.settings.engine.data_dir.join(SNAPSHOT_DIR_NAME)
     }
 
     /// Runs the import of a standalone server's store to completion. Returns `None` if there is nothing to import.
-    async fn run(&self) -> Result<Option<ImportJournal>, CommandError> {
+    async fn run(&self) -> Result<Option<StoreImportJournal>, CommandError> {
         let mut journal = self.journal_file.read()?;
         let streams = journal.iter().flat_map(|journal| &journal.streams);
         let mut unconfirmed: BTreeSet<_> =
@@ -125,7 +125,7 @@ impl ImportCommand<'_> {
         let mut forest: Option<(NatsClient, BTreeMap<String, ObservedStream>)> = None;
         loop {
             let old_store = journal.as_ref().map(|journal| &journal.old_store_path);
-            let inputs = ImportInputs {
+            let inputs = StoreImportInputs {
                 journal: journal.as_ref(),
                 store: store::classify(&self.settings.engine.data_dir)?,
                 old_store_path_exists: old_store
@@ -134,55 +134,55 @@ impl ImportCommand<'_> {
             };
             let action = next_import_action(&inputs);
             match (action, &mut journal, &mut forest) {
-                (ImportAction::Nothing, ..) => return Ok(None),
-                (ImportAction::TakeSnapshots, journal, _) => *journal = Some(self.export_store().await?),
-                (ImportAction::AlreadyDone, Some(journal), _) => {
+                (StoreImportAction::Nothing, ..) => return Ok(None),
+                (StoreImportAction::TakeSnapshots, journal, _) => *journal = Some(self.export_store().await?),
+                (StoreImportAction::AlreadyDone, Some(journal), _) => {
                     self.delete_snapshots();
                     return Ok(Some(journal.clone()));
                 }
-                (ImportAction::RecordMoved, Some(journal), _) => {
+                (StoreImportAction::RecordMoved, Some(journal), _) => {
                     print_diagnostic(&format!(
                         "moved the old store to {}; the node now joins the forest with an empty store",
                         journal.old_store_path.display()
                     ));
-                    journal.stage = ImportStage::Restoring;
+                    journal.stage = StoreImportStage::Restoring;
                     self.journal_file.write(journal)?;
                 }
-                (ImportAction::QueryStreams, Some(journal), forest) => {
+                (StoreImportAction::QueryStreams, Some(journal), forest) => {
                     *forest = Some(self.wait_for_forest(journal).await?)
                 }
-                (ImportAction::Restore(name), Some(journal), Some((nats, observed))) => {
+                (StoreImportAction::Restore(name), Some(journal), Some((nats, observed))) => {
                     observed.extend(self.restore(nats, journal, &name).await?);
                 }
-                (ImportAction::Replace(name), Some(journal), Some((nats, observed))) => {
+                (StoreImportAction::Replace(name), Some(journal), Some((nats, observed))) => {
                     self.recover_interrupted_restore(nats, journal, observed, &name).await?;
                 }
-                (ImportAction::RecordRestored(name), Some(journal), Some((_, observed)))
+                (StoreImportAction::RecordRestored(name), Some(journal), Some((_, observed)))
                     if has_new_messages(journal, observed, &name) =>
                 {
                     // Skip verifying the consumers, because clients that already write to the stream may have changed
                     // them.
-                    self.record_progress(journal, &name, RestoreProgress::Restored)?;
+                    self.record_progress(journal, &name, StreamRestoreProgress::Restored)?;
                 }
-                (ImportAction::RecordRestored(name), Some(journal), Some((_, observed)))
+                (StoreImportAction::RecordRestored(name), Some(journal), Some((_, observed)))
                     if unconfirmed.contains(&name) && has_no_consumers(observed, &name) =>
                 {
                     unconfirmed.remove(&name);
-                    self.record_progress(journal, &name, RestoreProgress::RollingBack)?;
+                    self.record_progress(journal, &name, StreamRestoreProgress::RollingBack)?;
                 }
-                (ImportAction::RecordRestored(name), Some(journal), Some((nats, _))) => {
+                (StoreImportAction::RecordRestored(name), Some(journal), Some((nats, _))) => {
                     self.verify_consumers(nats, journal, &name).await?;
                 }
-                (ImportAction::RollBack(name), Some(journal), forest) => {
+                (StoreImportAction::RollBack(name), Some(journal), forest) => {
                     if let Some((nats, _)) = forest.take() {
                         self.undo_restore(&nats, journal, &name).await?;
                     }
                 }
-                (ImportAction::Finish, Some(journal), _) => {
+                (StoreImportAction::Finish, Some(journal), _) => {
                     // Servers do not sync their files immediately.
                     self.sync_data_dir()?;
                     journal.finished_at = Some(Timestamp::now());
-                    journal.stage = ImportStage::Done;
+                    journal.stage = StoreImportStage::Done;
                     self.journal_file.write(journal)?;
                 }
                 (action, journal, _) => return Err(self.conflict_error(&action, journal.as_ref())),
@@ -191,8 +191,8 @@ impl ImportCommand<'_> {
     }
 
     /// Removes the excluded streams from a store import that is already restoring streams.
-    fn drop_excluded_streams(&self, journal: Option<&mut ImportJournal>) -> Result<(), CommandError> {
-        let Some(journal) = journal.filter(|journal| journal.stage == ImportStage::Restoring) else {
+    fn drop_excluded_streams(&self, journal: Option<&mut StoreImportJournal>) -> Result<(), CommandError> {
+        let Some(journal) = journal.filter(|journal| journal.stage == StoreImportStage::Restoring) else {
             return Ok(());
         };
         let is_excluded = |stream: &ImportedStream| self.excluded.contains(&stream.name);
@@ -211,11 +211,15 @@ impl ImportCommand<'_> {
     }
 
     /// Builds the error for a store import conflict that the operator must resolve.
-    fn conflict_error(&self, action: &ImportAction, journal: Option<&ImportJournal>) -> CommandError {
+    fn conflict_error(
+        &self,
+        action: &StoreImportAction,
+        journal: Option<&StoreImportJournal>,
+    ) -> CommandError {
         let store = self.settings.engine.data_dir.join("jetstream");
         let store = store.display();
         let fault = match action {
-            ImportAction::Conflict(streams) => {
+            StoreImportAction::Conflict(streams) => {
                 let text: Vec<_> = streams
                     .iter()
                     .map(|(name, last_seq)| format!("{name} (last sequence {last_seq})"))
@@ -226,7 +230,7 @@ impl ImportCommand<'_> {
                 );
                 Fault::new(Reason::StoreImportConflict, message)
             }
-            ImportAction::UnexpectedStore => Fault::new(
+            StoreImportAction::UnexpectedStore => Fault::new(
                 Reason::StoreImportFailed,
                 format!("a standalone server created a new store at {store} during the import"),
             )
@@ -274,7 +278,7 @@ impl ImportCommand<'_> {
     /// Waits until the node has joined its forest, then queries the state of the imported streams.
     async fn wait_for_forest(
         &self,
-        journal: &ImportJournal,
+        journal: &StoreImportJournal,
     ) -> Result<(NatsClient, BTreeMap<String, ObservedStream>), CommandError> {
         let names = journal.streams.iter().map(|stream| stream.name.clone()).collect();
         let deadline = Instant::now() + JOIN_TIMEOUT;
@@ -305,7 +309,7 @@ impl ImportCommand<'_> {
     ) -> Result<(NatsClient, BTreeMap<String, ObservedStream>), String> {
         let health =
             status::fetch_report(self.settings).await.map_err(|failure| format!("{:#}", failure.error))?;
-        let jetstream = &health.checks[CheckName::NatsJetstream];
+        let jetstream = &health.checks[HealthCheckName::NatsJetstream];
         let is_ready = jetstream.reason.is_none() || jetstream.has_reason(Reason::StoreImporting);
         if health.engine.pid.is_none() || !is_ready {
             // Drop the remedy after the semicolon, which does not apply while this command is waiting.
@@ -329,10 +333,10 @@ impl ImportCommand<'_> {
     async fn restore(
         &self,
         nats: &NatsClient,
-        journal: &mut ImportJournal,
+        journal: &mut StoreImportJournal,
         name: &str,
     ) -> Result<Option<(String, ObservedStream)>, CommandError> {
-        self.record_progress(journal, name, RestoreProgress::Started)?;
+        self.record_progress(journal, name, StreamRestoreProgress::Started)?;
         let Some(stream) = journal.streams.iter().find(|stream| stream.name == name) else { return Ok(None) };
         print_diagnostic(&format!("restoring stream {name}: {} messages", stream.range.messages));
         let restored = snapshot::restore_stream(nats, stream, &self.snapshot_dir()).await?;
@@ -343,9 +347,9 @@ impl ImportCommand<'_> {
 
     fn record_progress(
         &self,
-        journal: &mut ImportJournal,
+        journal: &mut StoreImportJournal,
         name: &str,
-        progress: RestoreProgress,
+        progress: StreamRestoreProgress,
     ) -> Result<(), CommandError> {
         for stream in journal.streams.iter_mut().filter(|stream| stream.name == name) {
             stream.progress = progress;
@@ -358,7 +362,7 @@ impl ImportCommand<'_> {
     async fn recover_interrupted_restore(
         &self,
         nats: &NatsClient,
-        journal: &ImportJournal,
+        journal: &StoreImportJournal,
         observed: &mut BTreeMap<String, ObservedStream>,
         name: &str,
     ) -> Result<(), CommandError> {
@@ -370,13 +374,13 @@ impl ImportCommand<'_> {
             observed.remove(name);
             observed.extend(current);
             let store = store::classify(&self.settings.engine.data_dir)?;
-            let inputs = ImportInputs {
+            let inputs = StoreImportInputs {
                 journal: Some(journal),
                 store,
                 old_store_path_exists: true,
                 streams: Some(observed),
             };
-            if next_import_action(&inputs) != ImportAction::Replace(name.to_owned()) {
+            if next_import_action(&inputs) != StoreImportAction::Replace(name.to_owned()) {
                 return Ok(());
             }
             sleep(POLL_INTERVAL).await;
@@ -398,7 +402,7 @@ fn has_no_consumers(observed: &BTreeMap<String, ObservedStream>, name: &str) -> 
 
 /// Returns whether messages were written to the stream after it was restored.
 fn has_new_messages(
-    journal: &ImportJournal,
+    journal: &StoreImportJournal,
     observed: &BTreeMap<String, ObservedStream>,
     name: &str,
 ) -> bool {

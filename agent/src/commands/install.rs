@@ -34,13 +34,13 @@ pub(super) fn run(settings: &AgentSettings, common: &CommonArgs, environment: &P
     let path = format!("{UNIT_DIR}/{UNIT_NAME}");
     if common.json {
         print_json(
-            &json!({"unit": path, "action": if outcome == InstallOutcome::Unchanged { "none" } else { "written" }}),
+            &json!({"unit": path, "action": if outcome == SystemdInstallOutcome::Unchanged { "none" } else { "written" }}),
         );
     } else {
         let summary = match outcome {
-            InstallOutcome::Unchanged => "the systemd units are up to date, enabled and started",
-            InstallOutcome::Started => "the systemd units were written, enabled and started",
-            InstallOutcome::Updated => {
+            SystemdInstallOutcome::Unchanged => "the systemd units are up to date, enabled and started",
+            SystemdInstallOutcome::Started => "the systemd units were written, enabled and started",
+            SystemdInstallOutcome::Updated => {
                 "the systemd units were updated; the agent is restarting with the new unit, and the engine keeps running"
             }
         };
@@ -50,7 +50,7 @@ pub(super) fn run(settings: &AgentSettings, common: &CommonArgs, environment: &P
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum InstallOutcome {
+enum SystemdInstallOutcome {
     /// The systemd units were already up to date.
     Unchanged,
     Started,
@@ -62,28 +62,28 @@ fn install(
     settings: &AgentSettings,
     common: &CommonArgs,
     environment: &ProcessEnv,
-) -> anyhow::Result<InstallOutcome> {
+) -> anyhow::Result<SystemdInstallOutcome> {
     let executable =
         environment.executable.as_deref().context("failed to determine the path of this executable")?;
     let config = std::path::absolute(&common.config)
         .with_context(|| format!("failed to resolve the absolute path of {}", common.config.display()))?;
     let units = unit::render_all(settings, executable, &config)?;
     prerequisites::prepare(settings)?;
-    let mut outcome = InstallOutcome::Unchanged;
+    let mut outcome = SystemdInstallOutcome::Unchanged;
     for (name, text) in units {
         let path = Path::new(UNIT_DIR).join(name);
         if std::fs::read_to_string(&path).ok().as_deref() != Some(text.as_str()) {
             crate::atomic_file::write_atomic(&path, text.as_bytes(), 0o644)?;
-            outcome = InstallOutcome::Started;
+            outcome = SystemdInstallOutcome::Started;
         }
     }
-    if outcome != InstallOutcome::Unchanged {
+    if outcome != SystemdInstallOutcome::Unchanged {
         // systemd loads new units on demand. Reload only for changed ones, because a reload takes seconds during boot.
         if needs_daemon_reload()? {
             systemctl(&["daemon-reload"])?;
         }
         if systemctl(&["is-active", "--quiet", UNIT_NAME]).is_ok() {
-            outcome = InstallOutcome::Updated;
+            outcome = SystemdInstallOutcome::Updated;
         }
     }
     systemctl(&["enable", "--quiet", "--no-reload", UNIT_NAME])?;
@@ -91,7 +91,7 @@ fn install(
     // so that they survive a power cut.
     rustix::fs::sync();
     systemctl(&["start", UNIT_NAME])?;
-    if outcome == InstallOutcome::Updated {
+    if outcome == SystemdInstallOutcome::Updated {
         // A stop would also stop the engine, and a reload would keep the old unit settings. Kill only the agent, so
         // that the next one adopts the engine.
         systemctl(&["kill", "--kill-who=main", "--signal=KILL", UNIT_NAME])?;

@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::anyhow;
-use forest_core::health::CheckName;
+use forest_core::health::HealthCheckName;
 use forest_core::reason::Reason;
 use serde_json::{Value, json};
 use tokio::time::Instant;
@@ -13,9 +13,9 @@ use tokio::time::Instant;
 use super::output::{print, print_diagnostic, print_json};
 use super::{CommandError, CommandResult, block_on, status};
 use crate::cli::CommonArgs;
-use crate::cluster::leave::request::{LeaveRequest, LeaveRequestFile, LeaveStatus};
+use crate::cluster::leave::request::{LeaveRequestFile, NodeLeaveRequest, NodeLeaveStatus};
 use crate::config::AgentSettings;
-use crate::engine::store::{self, StoreKind};
+use crate::engine::store::{self, JetStreamStoreKind};
 use crate::removal_marker::RemovalMarker;
 
 /// Interval between polls of this node's progress in leaving the forest.
@@ -29,7 +29,7 @@ pub(super) fn run(settings: &AgentSettings, common: &CommonArgs, force: bool) ->
         return Ok(report_success(settings, common, &already_left_result(settings, &file)));
     };
     let request = block_on(wait_for_completion(settings, &file, &request_id))??;
-    if request.state == LeaveStatus::Refused {
+    if request.state == NodeLeaveStatus::Refused {
         return Ok(report_refusal(common, &request));
     }
     Ok(report_success(settings, common, &request))
@@ -43,33 +43,35 @@ fn submit_request(
     force: bool,
 ) -> Result<Option<String>, CommandError> {
     let existing = file.read();
-    let in_progress = existing.filter(|request| request.state == LeaveStatus::Requested);
+    let in_progress = existing.filter(|request| request.state == NodeLeaveStatus::Requested);
     if RemovalMarker::new(settings).read().is_some() && in_progress.is_none() {
         return Ok(None);
     }
     block_on(status::fetch_report(settings))??;
     let request = match in_progress {
         Some(request) if request.force || !force => return Ok(Some(request.request)),
-        Some(request) => LeaveRequest { force, ..request },
+        Some(request) => NodeLeaveRequest { force, ..request },
         None => file.new_request(force),
     };
     file.write(&request)?;
     Ok(Some(request.request))
 }
 
-fn already_left_result(settings: &AgentSettings, file: &LeaveRequestFile) -> LeaveRequest {
+fn already_left_result(settings: &AgentSettings, file: &LeaveRequestFile) -> NodeLeaveRequest {
     let mut message = format!("{} has already left forest {}", settings.node, settings.forest);
     let request = file.read().unwrap_or_else(|| file.new_request(false));
-    if store::classify(&settings.engine.data_dir) != Ok(StoreKind::Empty) {
+    if store::classify(&settings.engine.data_dir) != Ok(JetStreamStoreKind::Empty) {
         let dir = settings.engine.data_dir.display();
-        message.push_str(&format!("; the node was removed by other nodes, so the data in {dir} was not evacuated"));
+        message.push_str(&format!(
+            "; the node was removed by other nodes, so the data in {dir} was not evacuated"
+        ));
     }
-    LeaveRequest { message, state: LeaveStatus::Left, ..request }
+    NodeLeaveRequest { message, state: NodeLeaveStatus::Left, ..request }
 }
 
 /// Returns whether the node was evacuated and its store is still empty. If so, deleting the machine loses no data.
-fn is_evacuated(settings: &AgentSettings, request: &LeaveRequest) -> bool {
-    request.evacuated && store::classify(&settings.engine.data_dir) == Ok(StoreKind::Empty)
+fn is_evacuated(settings: &AgentSettings, request: &NodeLeaveRequest) -> bool {
+    request.evacuated && store::classify(&settings.engine.data_dir) == Ok(JetStreamStoreKind::Empty)
 }
 
 /// Waits until the request to leave the forest has completed or been refused, and prints progress to stderr.
@@ -77,7 +79,7 @@ async fn wait_for_completion(
     settings: &AgentSettings,
     file: &LeaveRequestFile,
     request_id: &str,
-) -> Result<LeaveRequest, CommandError> {
+) -> Result<NodeLeaveRequest, CommandError> {
     let mut last_response_at = Instant::now();
     let mut last_progress = String::new();
     loop {
@@ -87,13 +89,13 @@ async fn wait_for_completion(
                     anyhow!("the leave request in {} was replaced by another one", file.path().display());
                 return Err(CommandError::new(Reason::Busy.code(), error));
             }
-            Some(request) if request.state != LeaveStatus::Requested => return Ok(request),
+            Some(request) if request.state != NodeLeaveStatus::Requested => return Ok(request),
             _ => {}
         }
         match status::fetch_report_once(settings).await {
             Ok(report) => {
                 last_response_at = Instant::now();
-                let check = &report.checks[CheckName::NatsJetstream];
+                let check = &report.checks[HealthCheckName::NatsJetstream];
                 if check.has_reason(Reason::Leaving) && check.output != last_progress {
                     last_progress.clone_from(&check.output);
                     print_diagnostic(&last_progress);
@@ -106,14 +108,14 @@ async fn wait_for_completion(
     }
 }
 
-fn to_json(request: &LeaveRequest, status: &str, evacuated: bool, error: &Value) -> Value {
+fn to_json(request: &NodeLeaveRequest, status: &str, evacuated: bool, error: &Value) -> Value {
     json!({
         "forest_id": request.forest_id, "node_id": request.node_id, "status": status,
         "moved": request.moved, "scaled_down": request.scaled_down, "lost": request.lost, "evacuated": evacuated, "error": error,
     })
 }
 
-fn report_refusal(common: &CommonArgs, request: &LeaveRequest) -> ExitCode {
+fn report_refusal(common: &CommonArgs, request: &NodeLeaveRequest) -> ExitCode {
     let code = request.reason.clone().unwrap_or_default();
     let remedy = Reason::from_code(&code).map_or("", Reason::remedy);
     if common.json {
@@ -123,7 +125,7 @@ fn report_refusal(common: &CommonArgs, request: &LeaveRequest) -> ExitCode {
     ExitCode::FAILURE
 }
 
-fn report_success(settings: &AgentSettings, common: &CommonArgs, request: &LeaveRequest) -> ExitCode {
+fn report_success(settings: &AgentSettings, common: &CommonArgs, request: &NodeLeaveRequest) -> ExitCode {
     if common.json {
         print_json(&to_json(request, "left", is_evacuated(settings, request), &Value::Null));
         return ExitCode::SUCCESS;

@@ -36,11 +36,11 @@ use serde_json::json;
 use crate::cli::{AgentCli, AgentCommand};
 use crate::completion;
 use crate::config::{AgentSettings, ConfigError};
-use crate::engine::version::VersionCache;
+use crate::engine::version::BinaryVersionCache;
 use crate::fault::{Fault, SUDO_REMEDY, format_chain};
-use crate::logging::LogEnv;
+use crate::logging::LoggingEnvVars;
 use crate::state_file::format;
-use crate::steps::{RegistryCache, StepDeps};
+use crate::steps::{ReconcileStepDeps, RegistryCache};
 use output::{print_diagnostic, print_json};
 
 /// `EX_CONFIG` from sysexits: the configuration is invalid. The systemd unit does not restart the agent after this
@@ -53,7 +53,7 @@ pub struct ProcessEnv {
     /// Path by which this executable was started. A newer binary may be installed there later.
     pub executable: Option<PathBuf>,
     /// Logging settings.
-    pub log: LogEnv,
+    pub log: LoggingEnvVars,
     /// Whether `NO_COLOR` disables coloured output.
     pub no_colour: bool,
     /// Variables that child processes inherit.
@@ -75,7 +75,7 @@ impl ProcessEnv {
     pub fn from_process() -> Self {
         Self {
             executable: resolve_executable(std::env::args_os().next(), std::env::current_exe().ok()),
-            log: LogEnv {
+            log: LoggingEnvVars {
                 filter: std::env::var("FOREST_AGENT_LOG").ok(),
                 journal_stream: std::env::var("JOURNAL_STREAM").ok(),
             },
@@ -108,11 +108,15 @@ impl ProcessEnv {
     }
 
     /// Returns the dependencies needed to construct the reconcile steps.
-    fn step_deps<'a>(&'a self, registry_cache: RegistryCache, versions: &'a VersionCache) -> StepDeps<'a> {
+    fn step_deps<'a>(
+        &'a self,
+        registry_cache: RegistryCache,
+        versions: &'a BinaryVersionCache,
+    ) -> ReconcileStepDeps<'a> {
         let timeouts = self.registry_timeouts.clone();
         let search_path = self.search_path();
         let share_socket = self.share_socket.as_deref();
-        StepDeps { timeouts, registry_cache, search_path, versions, share_socket }
+        ReconcileStepDeps { timeouts, registry_cache, search_path, versions, share_socket }
     }
 }
 

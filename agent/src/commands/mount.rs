@@ -17,7 +17,7 @@ use crate::cli::CommonArgs;
 use crate::config::{AgentSettings, ShareSettings};
 use crate::fault::Fault;
 use crate::logging;
-use crate::share::{ShareStep, mount_helper};
+use crate::share::{ShareMountStep, mount_helper};
 
 /// Idle time after which the helper process that mounts the share exits. An agent whose mount failed retries sooner
 /// than this.
@@ -68,11 +68,11 @@ fn load_share_settings(common: &CommonArgs) -> Result<ShareSettings, Fault> {
 /// still be blocked and must not be duplicated.
 fn mount(
     share: ShareSettings,
-    cached_step: &mut Option<(ShareSettings, ShareStep)>,
+    cached_step: &mut Option<(ShareSettings, ShareMountStep)>,
 ) -> Result<String, Fault> {
     let (_, step) = match cached_step.take().filter(|(cached, _)| *cached == share) {
         Some(cached) => cached_step.insert(cached),
-        None => cached_step.insert((share.clone(), ShareStep::new(share))),
+        None => cached_step.insert((share.clone(), ShareMountStep::new(share))),
     };
     let probe = block_on(step.apply())
         .map_err(|err| Fault::new(Reason::ShareMountFailed, err.error.to_string()))??;

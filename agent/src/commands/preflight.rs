@@ -11,21 +11,21 @@ use crate::atomic_file;
 use crate::cluster::witness;
 use crate::config::{AgentSettings, EngineKind};
 use crate::engine::ports::{PortOwner, find_owner};
-use crate::engine::version::VersionCache;
+use crate::engine::version::BinaryVersionCache;
 use crate::fault::{Fault, format_chain};
 use crate::state_file::format;
-use crate::steps::{StepCheck, ensure_dir_creatable};
+use crate::steps::{ReconcileStepSyncStatus, ensure_dir_creatable};
 
 /// Checks that `state_dir` and `runtime_dir` can be created or belong to this user, and that the state format is
 /// readable.
-pub(super) fn check_agent_dirs(settings: &AgentSettings) -> Result<StepCheck, Fault> {
+pub(super) fn check_agent_dirs(settings: &AgentSettings) -> Result<ReconcileStepSyncStatus, Fault> {
     for dir in [&settings.state_dir, &settings.runtime_dir] {
         ensure_dir_creatable(dir, Reason::StateDir)?;
         atomic_file::check_trusted_dir(dir)
             .map_err(|err| Fault::new(Reason::StateDir, format_chain(&err)))?;
     }
     format::check(&settings.state_dir)?;
-    Ok(StepCheck::InSync(settings.state_dir.display().to_string()))
+    Ok(ReconcileStepSyncStatus::InSync(settings.state_dir.display().to_string()))
 }
 
 /// Checks the versions of the engine, the witness and NimsForest's standby server. `path` is the value of PATH.
@@ -35,7 +35,7 @@ pub(super) fn check_agent_dirs(settings: &AgentSettings) -> Result<StepCheck, Fa
 /// # Errors
 /// `engine_unsupported` if a binary is too old, and `engine_not_executable` if it does not answer `--version`.
 pub(super) fn check_binary_versions(settings: &AgentSettings, path: Option<&OsStr>) -> Result<(), Fault> {
-    let versions = VersionCache::default();
+    let versions = BinaryVersionCache::default();
     let engine = &settings.engine;
     if engine.download.is_none() {
         versions.require_supported(&engine.binary, engine.kind)?;

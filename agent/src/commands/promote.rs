@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::anyhow;
-use forest_core::health::{CheckName, HealthReport, HealthStatus, NimsforestRole};
+use forest_core::health::{HealthCheckName, HealthReport, HealthStatus, NimsforestRole};
 use forest_core::reason::Reason;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
@@ -19,7 +19,7 @@ use crate::fault::Fault;
 use crate::nats::client::NatsClient;
 use crate::nats::evacuation::StreamStatus;
 use crate::nats::monitor::RequestError;
-use crate::nimsforest::lease::stream::{LeaseStream, PromoteRequest};
+use crate::nimsforest::lease::stream::{LeaderLeaseStreamClient, NimsforestSwitchoverRequest};
 use crate::nimsforest::plan::MIN_NODES_FOR_FAILOVER;
 use crate::nimsforest::streams;
 
@@ -55,7 +55,7 @@ async fn promote(settings: &AgentSettings, timeout: Duration) -> Result<Option<D
     if is_nimsforest_active(&report) {
         return Ok(None);
     }
-    let nodes = 1 + report.checks[CheckName::PeersReachable].peers.as_ref().map_or(0, Vec::len);
+    let nodes = 1 + report.checks[HealthCheckName::PeersReachable].peers.as_ref().map_or(0, Vec::len);
     if nodes < MIN_NODES_FOR_FAILOVER && report.role != NimsforestRole::Active {
         return Err(too_few_nodes_fault().into());
     }
@@ -71,7 +71,7 @@ async fn promote(settings: &AgentSettings, timeout: Duration) -> Result<Option<D
             Err(_) => sleep(POLL_INTERVAL).await,
         }
     };
-    let mut request = PromoteRequest::new(&lease_stream, settings.node.as_str());
+    let mut request = NimsforestSwitchoverRequest::new(&lease_stream, settings.node.as_str());
     let mut cause = None;
     while start.elapsed() < timeout {
         if let Ok(report) = status::fetch_report_once(settings).await {
@@ -81,7 +81,7 @@ async fn promote(settings: &AgentSettings, timeout: Duration) -> Result<Option<D
             if report.role != NimsforestRole::Active {
                 request.refresh().await;
             }
-            let check = &report.checks[CheckName::EngineProcess];
+            let check = &report.checks[HealthCheckName::EngineProcess];
             cause = (report.role == NimsforestRole::Active).then(|| check.output.clone()).or(cause);
         }
         sleep(POLL_INTERVAL).await;
@@ -93,14 +93,14 @@ async fn promote(settings: &AgentSettings, timeout: Duration) -> Result<Option<D
 /// Returns whether NimsForest is active and working on the reporting node. Warnings are ignored, except
 /// `nimsforest_runtime`.
 pub(super) fn is_nimsforest_active(report: &HealthReport) -> bool {
-    let check = &report.checks[CheckName::EngineProcess];
+    let check = &report.checks[HealthCheckName::EngineProcess];
     let is_degraded = check.has_reason(Reason::NimsforestRuntime);
     report.role == NimsforestRole::Active && check.status != HealthStatus::Fail && !is_degraded
 }
 
 /// Checks that this node can take over NimsForest, and returns the leader lease's stream, to which the promote request
 /// is written.
-async fn check_promotable(settings: &AgentSettings) -> Result<LeaseStream, Fault> {
+async fn check_promotable(settings: &AgentSettings) -> Result<LeaderLeaseStreamClient, Fault> {
     let local_node = settings.node.as_str();
     let to_fault = |err: RequestError| {
         let message = format!("failed to query NimsForest's streams, which may have lost quorum: {err}");
@@ -109,7 +109,7 @@ async fn check_promotable(settings: &AgentSettings) -> Result<LeaseStream, Fault
     let nats = NatsClient::connect(settings.listen.client, CONNECT_TIMEOUT).await.map_err(|err| {
         Fault::new(Reason::NatsUnreachable, format!("failed to connect to this node's NATS server: {err}"))
     })?;
-    let lease_stream = LeaseStream::new(nats.clone());
+    let lease_stream = LeaderLeaseStreamClient::new(nats.clone());
     let Some(current) = lease_stream.read_lease().await.map_err(to_fault)? else {
         return Err(Fault::new(Reason::EngineStarting, "no node has started NimsForest yet"));
     };
@@ -124,7 +124,9 @@ async fn check_promotable(settings: &AgentSettings) -> Result<LeaseStream, Fault
     let is_lagging = |stream: &&_| has_lagging_replica(stream, local_node);
     if let Some(stream) = stream_state.streams.iter().find(is_lagging) {
         let message = format!("the replica of stream {} on {local_node} is not current", stream.name);
-        return Err(Fault::new(Reason::MemberNotCurrent, message).with_remedy("retry when the replica has caught up"));
+        return Err(
+            Fault::new(Reason::MemberNotCurrent, message).with_remedy("retry when the replica has caught up")
+        );
     }
     if !current.lease.holder.is_empty() {
         print_diagnostic(&format!(
@@ -147,7 +149,7 @@ fn too_few_nodes_fault() -> Fault {
 /// Builds the error for a move of NimsForest to this node that timed out.
 async fn timeout_error(
     settings: &AgentSettings,
-    lease_stream: &LeaseStream,
+    lease_stream: &LeaderLeaseStreamClient,
     timeout: Duration,
     cause: Option<String>,
 ) -> CommandError {

@@ -4,7 +4,7 @@ use std::process::ExitCode;
 use std::sync::Arc;
 
 use forest_core::reason::Reason;
-use forest_core::registry::{DocumentReadError, RegistrationChange, Registry, SharedDocument, diff};
+use forest_core::registry::{DocumentReadError, NodeRegistrationResult, Registry, SharedDocument, diff};
 use serde_json::{Value, json};
 
 use super::output::{print, print_json};
@@ -13,11 +13,12 @@ use crate::atomic_file::create_trusted_dir;
 use crate::cli::CommonArgs;
 use crate::config::AgentSettings;
 use crate::fault::{Fault, SUDO_REMEDY};
-use crate::node::StateUpdate;
+use crate::node::ObservedStateUpdate;
 use crate::share::ShareDir;
 use crate::share::io_worker::IoWorker;
 use crate::steps::{
-    self, AddressStep, NodeRegistrar, RegistryCache, RegistryDirStep, SecretsStore, Step, StepCheck,
+    self, NodeAddressSelectionStep, NodeRegistrar, ReconcileStep, ReconcileStepSyncStatus, RegistryCache,
+    RegistryDirReconcileStep, SecretsStore,
 };
 
 pub(super) fn run(
@@ -49,7 +50,7 @@ pub(super) fn run(
 }
 
 /// The change that `register` made to this node's registry entry, or that a dry run would make.
-struct RegisterOutput {
+struct RegisterNodeOutput {
     action: &'static str,
     entry: Value,
     diff: String,
@@ -59,7 +60,7 @@ struct RegisterOutput {
     dry_run: bool,
 }
 
-impl RegisterOutput {
+impl RegisterNodeOutput {
     fn to_json(&self, settings: &AgentSettings) -> Value {
         json!({
             "registry": settings.registry,
@@ -102,20 +103,22 @@ pub(super) async fn open_registry_dir(
     io_worker: Arc<IoWorker>,
     dry_run: bool,
 ) -> Result<Option<Arc<ShareDir>>, CommandError> {
-    let step = RegistryDirStep::new(settings, io_worker);
+    let step = RegistryDirReconcileStep::new(settings, io_worker);
     for attempt in 0..2 {
-        let outcome = step.check(crate::node::ObservedState::default()).await;
+        let outcome = step.check(crate::node::ObservedNodeState::default()).await;
         let dir = outcome.updates.into_iter().find_map(|update| match update {
-            StateUpdate::ShareDir(dir, _) => Some(dir),
+            ObservedStateUpdate::ShareDir(dir, _) => Some(dir),
             _ => None,
         });
         match outcome.result {
-            Ok(StepCheck::InSync(_)) => return Ok(dir),
-            Ok(StepCheck::Drifted(_)) if dry_run && settings.share.is_none() => return Ok(None),
-            Ok(StepCheck::Drifted(_)) if attempt == 0 && settings.share.is_none() => {
-                step.apply(crate::node::ObservedState::default()).await?;
+            Ok(ReconcileStepSyncStatus::InSync(_)) => return Ok(dir),
+            Ok(ReconcileStepSyncStatus::Drifted(_)) if dry_run && settings.share.is_none() => {
+                return Ok(None);
             }
-            Ok(StepCheck::Drifted(fault)) | Err(fault) => return Err(to_command_error(fault)),
+            Ok(ReconcileStepSyncStatus::Drifted(_)) if attempt == 0 && settings.share.is_none() => {
+                step.apply(crate::node::ObservedNodeState::default()).await?;
+            }
+            Ok(ReconcileStepSyncStatus::Drifted(fault)) | Err(fault) => return Err(to_command_error(fault)),
         }
     }
     Ok(None)
@@ -125,14 +128,14 @@ async fn register(
     settings: &Arc<AgentSettings>,
     registrar: &NodeRegistrar,
     dir: Option<Arc<ShareDir>>,
-) -> Result<RegisterOutput, CommandError> {
+) -> Result<RegisterNodeOutput, CommandError> {
     let dir =
         dir.ok_or_else(|| Fault::new(Reason::RegistryMissing, "the registry directory no longer exists"))?;
     // This directory holds the lock that queues this host's registry writers.
     create_trusted_dir(&settings.runtime_dir)?;
     let registry = registrar.read(&dir).await?.0.ok().map(|snapshot| snapshot.doc);
     let (addresses, address_explanation) =
-        AddressStep::one_shot(settings, registry.as_ref()).resolve(registry.as_ref())?;
+        NodeAddressSelectionStep::one_shot(settings, registry.as_ref()).resolve(registry.as_ref())?;
     // Bootstrap the cluster record before the first entry is written, because any node that sees an entry relies on
     // that record.
     create_trusted_dir(&settings.state_dir)?;
@@ -142,7 +145,7 @@ async fn register(
     }
     let registration =
         registrar.register(&dir, &addresses, RegistryCache::new(settings).registry_with_own_entry()).await?;
-    Ok(RegisterOutput {
+    Ok(RegisterNodeOutput {
         action: registration.action.as_str(),
         entry: registration.entry,
         diff: String::new(),
@@ -156,13 +159,13 @@ async fn preview(
     settings: &Arc<AgentSettings>,
     registrar: &NodeRegistrar,
     dir: Option<&ShareDir>,
-) -> Result<RegisterOutput, CommandError> {
+) -> Result<RegisterNodeOutput, CommandError> {
     let (before, bytes) = match dir {
         Some(dir) => registry_or_empty(settings, registrar.read(dir).await?.0)?,
         None => (<Registry as SharedDocument>::empty(), Vec::new()),
     };
     let (addresses, address_explanation) =
-        AddressStep::one_shot(settings, Some(&before)).resolve(Some(&before))?;
+        NodeAddressSelectionStep::one_shot(settings, Some(&before)).resolve(Some(&before))?;
     let (change, _) = registrar.plan(&before, &addresses).await?;
     Ok(preview_output(settings, &bytes, change, address_explanation))
 }
@@ -170,16 +173,16 @@ async fn preview(
 fn preview_output(
     settings: &AgentSettings,
     bytes: &[u8],
-    change: RegistrationChange,
+    change: NodeRegistrationResult,
     address_explanation: String,
-) -> RegisterOutput {
+) -> RegisterNodeOutput {
     let after = change.registry.as_ref().map(SharedDocument::render);
     let diff = after.map(|after| {
         let path = settings.registry.display().to_string();
         diff::unified(&path, &String::from_utf8_lossy(bytes), &after)
     });
     let note = bytes.is_empty().then(|| "the registry does not exist yet and would be created".to_owned());
-    RegisterOutput {
+    RegisterNodeOutput {
         action: change.action.as_str(),
         entry: change.entry,
         diff: diff.unwrap_or_default(),

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::anyhow;
-use forest_core::health::CheckName;
+use forest_core::health::HealthCheckName;
 use forest_core::reason::Reason;
 use forest_core::registry::{Registry, remove_tombstone};
 use jiff::Timestamp;
@@ -17,8 +17,8 @@ use super::output::{print, print_json};
 use super::{CommandError, CommandResult, ProcessEnv, block_on, register, status};
 use crate::cli::CommonArgs;
 use crate::cluster::join_marker::JoinMarkerFile;
-use crate::cluster::leave::request::{LeaveRequestFile, LeaveStatus};
-use crate::cluster::store_identity::StoreIdentity;
+use crate::cluster::leave::request::{LeaveRequestFile, NodeLeaveStatus};
+use crate::cluster::store_identity::StoreOwnershipChecker;
 use crate::config::AgentSettings;
 use crate::engine::store;
 use crate::fault::Fault;
@@ -90,7 +90,7 @@ async fn rejoin(settings: &Arc<AgentSettings>, environment: &ProcessEnv) -> Resu
         )
         .await?;
     }
-    StoreIdentity::new(settings).delete_record()?;
+    StoreOwnershipChecker::new(settings).delete_record()?;
     store::move_aside(&settings.engine.data_dir, "left")?;
     JoinMarkerFile::new(settings).remove()?;
     registrar
@@ -100,7 +100,7 @@ async fn rejoin(settings: &Arc<AgentSettings>, environment: &ProcessEnv) -> Resu
         // Remove the marker on every pass, because an agent that was reading the old registry may write it again.
         marker.remove()?;
         let report = status::fetch_report(settings).await?;
-        if !report.checks[CheckName::EngineProcess].has_reason(Reason::Removed) {
+        if !report.checks[HealthCheckName::EngineProcess].has_reason(Reason::Removed) {
             return Ok(true);
         }
         sleep_or_time_out(
@@ -138,7 +138,7 @@ async fn is_removal_in_progress(
 async fn wait_for_engine_stop(settings: &AgentSettings, deadline: Instant) -> Result<(), CommandError> {
     let file = LeaveRequestFile::new(settings);
     loop {
-        let is_leaving = file.read().is_some_and(|request| request.state == LeaveStatus::Requested);
+        let is_leaving = file.read().is_some_and(|request| request.state == NodeLeaveStatus::Requested);
         if status::fetch_report(settings).await?.engine.pid.is_none() && !is_leaving {
             return Ok(());
         }

@@ -23,7 +23,7 @@ use super::{CommandError, CommandResult, block_on, upgrade};
 use crate::atomic_file;
 use crate::cli::CommonArgs;
 use crate::config::{AgentSettings, ShareSettings};
-use crate::share::ShareStep;
+use crate::share::ShareMountStep;
 
 /// Maximum number of bytes read from standard input.
 const MAX_INPUT_BYTES: u64 = 4 << 10;
@@ -60,7 +60,7 @@ pub(super) fn run(settings: &AgentSettings, common: &CommonArgs) -> CommandResul
                  directory";
             command_error(Reason::NotSupported, message)
         })?;
-        let new = RemountCommand { settings: &reloaded, config: &common.config, share: &share }
+        let new = RemountShareCommand { settings: &reloaded, config: &common.config, share: &share }
             .run(&account)
             .await?;
         Ok::<_, CommandError>((share, new))
@@ -97,13 +97,13 @@ fn read_account() -> Result<ShareAccount, CommandError> {
     })
 }
 
-struct RemountCommand<'a> {
+struct RemountShareCommand<'a> {
     settings: &'a AgentSettings,
     config: &'a Path,
     share: &'a ShareSettings,
 }
 
-impl RemountCommand<'_> {
+impl RemountShareCommand<'_> {
     async fn run(&self, account: &ShareAccount) -> Result<ShareSettings, CommandError> {
         let password_file = self.password_file(&account.username)?;
         let text = fs::read_to_string(self.config)
@@ -176,7 +176,7 @@ impl RemountCommand<'_> {
             password_file: password_file.clone(),
             ..new.clone()
         };
-        let step = ShareStep::new(share);
+        let step = ShareMountStep::new(share);
         step.detach_all().await?;
         let result = match step.apply().await {
             Ok(_) => self.check_registry_has_forest(&mountpoint).await,
@@ -220,7 +220,7 @@ impl RemountCommand<'_> {
 /// Replaces the share's mount. The old one is detached even if it hangs, and files that are open on it stay open.
 /// Retries, because the mount helper may just have read the old `agent.yaml` and mounted the old share again.
 async fn replace_mount(new: &ShareSettings) -> Result<(), CommandError> {
-    let step = ShareStep::new(new.clone());
+    let step = ShareMountStep::new(new.clone());
     for _ in 0..MAX_MOUNT_ATTEMPTS {
         step.detach_all().await?;
         if step.is_configured_share(&step.apply().await?.mount) {

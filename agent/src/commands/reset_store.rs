@@ -5,7 +5,7 @@
 use std::process::ExitCode;
 use std::time::Duration;
 
-use forest_core::health::{CheckName, HealthReport};
+use forest_core::health::{HealthCheckName, HealthReport};
 use forest_core::reason::Reason;
 use jiff::Timestamp;
 use serde_json::json;
@@ -15,7 +15,7 @@ use super::output::{print, print_diagnostic, print_json};
 use super::restart::{format_json, format_text, wait_until_healthy};
 use super::{CommandError, CommandResult, block_on, status};
 use crate::cli::CommonArgs;
-use crate::cluster::store_identity::StoreIdentity;
+use crate::cluster::store_identity::StoreOwnershipChecker;
 use crate::config::AgentSettings;
 use crate::fault::Fault;
 use crate::nats::monitor::MonitoringClient;
@@ -50,7 +50,7 @@ async fn reset_store(
     settings: &AgentSettings,
     timeout: Duration,
 ) -> Result<(HealthReport, Vec<String>), CommandError> {
-    let store_identity = StoreIdentity::new(settings);
+    let store_identity = StoreOwnershipChecker::new(settings);
     let deadline = Instant::now() + timeout;
     let report = status::fetch_report(settings).await?;
     match store_identity.check() {
@@ -92,7 +92,7 @@ async fn is_any_peer_reachable(
     report: &HealthReport,
 ) -> Result<bool, CommandError> {
     let has_reachable_peer = |report: &HealthReport| {
-        report.checks[CheckName::PeersReachable].peers.iter().flatten().any(|peer| peer.tcp)
+        report.checks[HealthCheckName::PeersReachable].peers.iter().flatten().any(|peer| peer.tcp)
     };
     let mut is_reachable = has_reachable_peer(report);
     let deadline = Instant::now() + PEER_WAIT_TIMEOUT;

@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::anyhow;
-use forest_core::health::{CheckName, HealthReport, HealthStatus, NimsforestRole};
+use forest_core::health::{HealthCheckName, HealthReport, HealthStatus, NimsforestRole};
 use forest_core::reason::Reason;
 use serde_json::{Value, json};
 use tokio::time::Instant;
@@ -16,9 +16,9 @@ use super::{CommandError, CommandResult, block_on, status};
 use crate::cli::CommonArgs;
 use crate::cluster::leader_transfer::{self, LeaderTransferOutcome};
 use crate::config::{AgentSettings, EngineKind};
-use crate::engine::restart_request::{RestartRequest, RestartRequestFile};
-use crate::engine::store::downgrade_guard::DowngradeGuard;
-use crate::engine::version::VersionCache;
+use crate::engine::restart_request::{EngineRestartRequest, RestartRequestFile};
+use crate::engine::store::downgrade_guard::StoreDowngradeGuard;
+use crate::engine::version::BinaryVersionCache;
 use crate::steps;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -75,7 +75,7 @@ pub(super) async fn restart(
             )
         };
         let pid = previous.engine.pid.ok_or_else(not_running)?;
-        let downgrade_guard = DowngradeGuard::for_engine(settings, &VersionCache::default());
+        let downgrade_guard = StoreDowngradeGuard::for_engine(settings, &BinaryVersionCache::default());
         let binary = &settings.engine.binary;
         if downgrade {
             downgrade_guard.accept_downgrade(binary)?;
@@ -87,7 +87,7 @@ pub(super) async fn restart(
             let report = status::fetch_report(settings).await?;
             return wait_until_healthy(settings, &report, deadline, || true).await;
         }
-        file.write(&RestartRequest { engine: pid, witness: None })?;
+        file.write(&EngineRestartRequest { engine: pid, witness: None })?;
         print_diagnostic("draining clients and restarting the engine");
     }
     wait_until_healthy(settings, &previous, deadline, || file.read().is_none()).await
@@ -109,7 +109,8 @@ pub(super) async fn wait_until_healthy(
     };
     // Pid of the healthy process, and the time since which it has been healthy.
     let mut healthy_since: Option<(Option<u32>, Instant)> = None;
-    let mut cause = first_failing_check(previous).map(|(_, message)| (CauseRank::Transient, message));
+    let mut cause =
+        first_failing_check(previous).map(|(_, message)| (UnhealthyEngineCauseRank::Transient, message));
     while Instant::now() < deadline {
         // Evaluate this before fetching the report, because an older report could describe the previous process.
         let is_restarted = has_restarted();
@@ -139,13 +140,14 @@ pub(super) async fn wait_until_healthy(
 }
 
 fn is_engine_healthy(report: &HealthReport) -> bool {
-    let required_checks = [CheckName::EngineProcess, CheckName::NatsServer, CheckName::NatsJetstream];
+    let required_checks =
+        [HealthCheckName::EngineProcess, HealthCheckName::NatsServer, HealthCheckName::NatsJetstream];
     required_checks.iter().all(|name| report.checks[*name].is_settled())
 }
 
 /// Rank of a failing health check by how well it explains why the engine is not healthy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum CauseRank {
+enum UnhealthyEngineCauseRank {
     /// The failing health check's problem is transient, or existed before the restart.
     Transient,
     /// The failing health check concerns the running engine process.
@@ -156,14 +158,14 @@ enum CauseRank {
 
 /// Returns the first health check that does not pass, ranked by how well it explains the unhealthy engine. Returns
 /// `None` if that check only reports the expected stop or start.
-fn first_failing_check(report: &HealthReport) -> Option<(CauseRank, String)> {
+fn first_failing_check(report: &HealthReport) -> Option<(UnhealthyEngineCauseRank, String)> {
     let (key, check) =
         report.checks.iter().into_iter().find(|(_, check)| check.status != HealthStatus::Pass)?;
     let expected_reasons = [Reason::Starting, Reason::EngineStarting, Reason::EngineStopped];
     let rank = match report.engine.pid {
-        _ if check.has_reason(Reason::NimsforestPreparingStore) => CauseRank::Transient,
-        None => CauseRank::EngineExit,
-        _ => CauseRank::RunningProcess,
+        _ if check.has_reason(Reason::NimsforestPreparingStore) => UnhealthyEngineCauseRank::Transient,
+        None => UnhealthyEngineCauseRank::EngineExit,
+        _ => UnhealthyEngineCauseRank::RunningProcess,
     };
     (!expected_reasons.iter().any(|reason| check.has_reason(*reason)))
         .then(|| (rank, format!("{key}: {}", check.output)))

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use forest_core::health::NimsforestRole;
 use forest_core::reason::Reason;
-use forest_core::registry::{InstanceLock, InstanceLockError};
+use forest_core::registry::{SingleInstanceLock, SingleInstanceLockError};
 use futures::FutureExt;
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
@@ -18,7 +18,7 @@ use crate::cli::CommonArgs;
 use crate::cluster::health_fanout::HealthFanout;
 use crate::cluster::{client_gate, store_identity, witness};
 use crate::config::{AgentSettings, EngineKind};
-use crate::engine::version::VersionCache;
+use crate::engine::version::BinaryVersionCache;
 use crate::engine::{certificate, diagnose, launch_options, store::downgrade_guard};
 use crate::event_log;
 use crate::fault::{Fault, SUDO_REMEDY, format_chain};
@@ -26,16 +26,16 @@ use crate::health::HealthServer;
 use crate::nimsforest::controller;
 use crate::nimsforest::proxy::ClientProxy;
 use crate::node::{
-    CheckResult, CheckResults, EngineSnapshot, FailoverStatus, FailoverStatusReceiver, NodeSnapshot,
-    ObservedState, RegistrySnapshot, SecretsSnapshot, StepStats,
+    CheckResults, EngineSnapshot, FailoverStatusReceiver, HealthCheckResult, NimsforestFailoverStatus,
+    NodeSnapshot, ObservedNodeState, ReconcileStatsByStep, RegistrySnapshot, SecretsSnapshot,
 };
 use crate::poll_schedule::idle_poll_interval;
 use crate::reconciler::{ChildSupervisors, Reconciler, ReconcilerDeps, ReloadCheck, ShutdownMode};
 use crate::registry_watcher::RegistryWatcher;
-use crate::signals::{BlockedSignals, SignalRequest, exec_replace};
+use crate::signals::{BlockedSignals, StopOrReloadSignal, exec_replace};
 use crate::state_file::format;
 use crate::steps::{self, RegistryCache};
-use crate::supervisor::{LogFilter, Redactor, SupervisorFactory, SupervisorLimits};
+use crate::supervisor::{ChildLogFilter, Redactor, SupervisorFactory, SupervisorLimits};
 use crate::{logging, probe, systemd};
 
 /// Timeout for a new agent binary to print its version. Ten seconds proved too short on a machine with a slow disk and
@@ -95,8 +95,8 @@ pub(super) fn run(
     }
 }
 
-fn acquire_instance_lock(path: &Path) -> Result<InstanceLock, CommandError> {
-    let result = match InstanceLock::from_inherited(path) {
+fn acquire_instance_lock(path: &Path) -> Result<SingleInstanceLock, CommandError> {
+    let result = match SingleInstanceLock::from_inherited(path) {
         Ok(Some(lock)) => {
             tracing::info!(
                 version = env!("CARGO_PKG_VERSION"),
@@ -104,11 +104,11 @@ fn acquire_instance_lock(path: &Path) -> Result<InstanceLock, CommandError> {
             );
             return Ok(lock);
         }
-        Ok(None) => InstanceLock::acquire(path),
+        Ok(None) => SingleInstanceLock::acquire(path),
         Err(err) => Err(err),
     };
     result.map_err(|err| {
-        if let InstanceLockError::Io { source, .. } = &err {
+        if let SingleInstanceLockError::Io { source, .. } = &err {
             let fault = Fault::new(Reason::StateDir, format_chain(&err));
             let is_denied = source.kind() == std::io::ErrorKind::PermissionDenied;
             return if is_denied { fault.with_remedy(SUDO_REMEDY).into() } else { fault.into() };
@@ -121,7 +121,7 @@ fn acquire_instance_lock(path: &Path) -> Result<InstanceLock, CommandError> {
 
 /// Execs the binary that is now at this executable's path, passing on the instance lock. Returns an error message if
 /// that fails.
-fn reexec(lock: &InstanceLock, environment: &ProcessEnv) -> String {
+fn reexec(lock: &SingleInstanceLock, environment: &ProcessEnv) -> String {
     let Some(executable) = &environment.executable else {
         return "failed to determine the path of this executable".to_owned();
     };
@@ -142,7 +142,7 @@ async fn serve(
     let (signal_tx, signal_requests) = mpsc::unbounded_channel();
     if signals.is_stop_requested() {
         // The send cannot fail, because the receiver is still in scope.
-        let _ = signal_tx.send(SignalRequest::Stop);
+        let _ = signal_tx.send(StopOrReloadSignal::Stop);
     }
     let listener = signals.listen(signal_tx).map_err(|err| CommandError::new("no_signals", err))?;
     let stop = CancellationToken::new();
@@ -152,7 +152,7 @@ async fn serve(
     let factory = factory.with_log_filter(build_log_filter(&settings));
     let (snapshots, snapshot_rx) = watch::channel(Arc::new(initial_snapshot(&settings)));
     let proxy = start_client_proxy(&settings, &snapshot_rx, &stop)?;
-    let versions = VersionCache::default();
+    let versions = BinaryVersionCache::default();
     let mut engine_hook = store_identity::engine_pre_start_hook(&settings, &versions);
     if let Some(proxy) = &proxy {
         // The new engine may need to listen on the proxy's port itself.
@@ -167,8 +167,8 @@ async fn serve(
         ingress: supervise("ingress", versions.supported_version_hook()),
     };
     let cache = RegistryCache::new(&settings);
-    let (failover_tx, failover_rx) = watch::channel(FailoverStatus::default());
-    let observed = ObservedState {
+    let (failover_tx, failover_rx) = watch::channel(NimsforestFailoverStatus::default());
+    let observed = ObservedNodeState {
         failover_status: FailoverStatusReceiver(failover_rx),
         ..restore_observed_state(&settings, &cache)
     };
@@ -262,26 +262,26 @@ fn start_client_proxy(
 
 /// Builds the log filter. The redactions are set up before any line is read, so that secrets passed to an adopted
 /// engine are hidden too.
-fn build_log_filter(settings: &AgentSettings) -> LogFilter {
+fn build_log_filter(settings: &AgentSettings) -> ChildLogFilter {
     let redactor = Redactor::default();
     let secrets = steps::cached_secrets(&settings.state_dir);
     // An error here is reported later, when the engine is started.
     let variables = launch_options::resolve_env(settings, secrets.as_ref()).unwrap_or_default();
     redactor.add_secrets(variables.iter().map(|(_, value)| value));
-    LogFilter { redactor, classify: diagnose::classify_line }
+    ChildLogFilter { redactor, classify: diagnose::classify_line }
 }
 
 /// Restores the observed state that a previous run cached: the registry, the cluster secrets and the marker that says
 /// that this node was removed.
-fn restore_observed_state(settings: &AgentSettings, cache: &RegistryCache) -> ObservedState {
-    ObservedState {
+fn restore_observed_state(settings: &AgentSettings, cache: &RegistryCache) -> ObservedNodeState {
+    ObservedNodeState {
         registry: cache
             .registry()
             .map(|registry| Arc::new(RegistrySnapshot::new(settings, (*registry).clone(), None))),
         secrets: steps::cached_secrets(&settings.state_dir)
             .map(|secrets| Arc::new(SecretsSnapshot { secrets, read_at: None, is_cached: true })),
         removed_at: cache.cached_removal_time().map(Into::into),
-        ..ObservedState::default()
+        ..ObservedNodeState::default()
     }
 }
 
@@ -301,7 +301,7 @@ fn initial_snapshot(settings: &AgentSettings) -> NodeSnapshot {
         engine: EngineSnapshot { kind: settings.engine.kind.as_str(), ..EngineSnapshot::default() },
         role: NimsforestRole::None,
         proxy_target: None,
-        checks: CheckResults::new(|_| CheckResult::starting()),
+        checks: CheckResults::new(|_| HealthCheckResult::starting()),
         peer_ips: Arc::default(),
         routes_encrypted: None,
         leader: None,
@@ -313,7 +313,7 @@ fn initial_snapshot(settings: &AgentSettings) -> NodeSnapshot {
         ingress: None,
         rotation: None,
         events,
-        step_stats: StepStats::default(),
+        step_stats: ReconcileStatsByStep::default(),
     }
 }
 

@@ -9,7 +9,7 @@ use comfy_table::presets::NOTHING;
 use comfy_table::{Attribute, Cell, Color, Table};
 use forest_core::health::{CertificateReport, HealthCheck, HealthReport, HealthStatus, NimsforestRole};
 use forest_core::reason::Reason;
-use forest_core::registry::InstanceLock;
+use forest_core::registry::SingleInstanceLock;
 use serde_json::Value;
 use tokio::time::Instant;
 
@@ -48,7 +48,7 @@ async fn wait_for_passing_report(
     settings: &AgentSettings,
     wait: Duration,
 ) -> Result<HealthReport, CommandError> {
-    let mut progress = ProgressTracker { last_progress_at: Instant::now(), most_passing: 0 };
+    let mut progress = HealthWaitProgressTracker { last_progress_at: Instant::now(), most_passing: 0 };
     loop {
         let result = fetch_report_once(settings).await;
         let is_healthy = result.as_ref().is_ok_and(|report| report.status == HealthStatus::Pass);
@@ -62,12 +62,12 @@ async fn wait_for_passing_report(
 }
 
 /// Progress of `status --wait`: the highest number of passing health checks so far, and when it was reached.
-struct ProgressTracker {
+struct HealthWaitProgressTracker {
     last_progress_at: Instant,
     most_passing: usize,
 }
 
-impl ProgressTracker {
+impl HealthWaitProgressTracker {
     /// Records the current number of passing health checks, and returns whether there has been no improvement for
     /// `wait`.
     fn has_stalled(&mut self, passing: usize, wait: Duration, now: Instant) -> bool {
@@ -93,7 +93,7 @@ pub(super) async fn fetch_report(settings: &AgentSettings) -> Result<HealthRepor
             Err(failure)
                 if failure.reason == Reason::NoAgent.code()
                     && start.elapsed() < AGENT_RESPONSE_TIMEOUT
-                    && InstanceLock::holder(&lock).is_some() =>
+                    && SingleInstanceLock::holder(&lock).is_some() =>
             {
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
@@ -262,7 +262,7 @@ mod tests {
     fn wait_continues_while_checks_improve_and_times_out_otherwise() {
         let start = Instant::now();
         let minute = Duration::from_secs(60);
-        let mut progress = ProgressTracker { last_progress_at: start, most_passing: 0 };
+        let mut progress = HealthWaitProgressTracker { last_progress_at: start, most_passing: 0 };
         let mut has_stalled =
             |seconds, passing| progress.has_stalled(passing, minute, start + Duration::from_secs(seconds));
         assert!(!has_stalled(50, 3));
@@ -270,7 +270,7 @@ mod tests {
         assert!(!has_stalled(150, 4), "fewer passing checks should not count as progress");
         assert!(has_stalled(160, 5));
         assert!(
-            ProgressTracker { last_progress_at: start, most_passing: 0 }.has_stalled(
+            HealthWaitProgressTracker { last_progress_at: start, most_passing: 0 }.has_stalled(
                 0,
                 Duration::ZERO,
                 start

@@ -13,7 +13,7 @@ use super::status;
 use crate::config::AgentSettings;
 use crate::health::client;
 use crate::nats::client::NatsClient;
-use crate::nimsforest::lease::stream::{LeaseStream, PromoteRequest};
+use crate::nimsforest::lease::stream::{LeaderLeaseStreamClient, NimsforestSwitchoverRequest};
 use crate::nimsforest::streams::{self, HOLDER_MANAGED_STREAMS, NimsforestStreams};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -31,18 +31,22 @@ pub(super) async fn switch_over(settings: &AgentSettings, timeout: Duration) -> 
     let search_start = Instant::now();
     let (lease_stream, successor) = loop {
         match find_successor(settings).await {
-            SuccessorSearch::Ready(lease_stream, successor) => break (lease_stream, successor),
-            SuccessorSearch::NotReady if search_start.elapsed() < timeout.min(SUCCESSOR_TIMEOUT) => {
+            SwitchoverTargetSearchResult::Ready(lease_stream, successor) => break (lease_stream, successor),
+            SwitchoverTargetSearchResult::NotReady
+                if search_start.elapsed() < timeout.min(SUCCESSOR_TIMEOUT) =>
+            {
                 sleep(POLL_INTERVAL).await
             }
-            SuccessorSearch::NotReady | SuccessorSearch::NotApplicable => return false,
+            SwitchoverTargetSearchResult::NotReady | SwitchoverTargetSearchResult::NotApplicable => {
+                return false;
+            }
         }
     };
     print_diagnostic(&format!(
         "moving NimsForest to {successor} first; it will be unavailable for a few seconds"
     ));
     let switchover_start = Instant::now();
-    let mut request = PromoteRequest::new(&lease_stream, &successor);
+    let mut request = NimsforestSwitchoverRequest::new(&lease_stream, &successor);
     while switchover_start.elapsed() < timeout.min(SWITCHOVER_TIMEOUT) {
         let has_moved =
             status::fetch_report(settings).await.is_ok_and(|report| report.role != NimsforestRole::Active);
@@ -62,31 +66,31 @@ pub(super) async fn switch_over(settings: &AgentSettings, timeout: Duration) -> 
     !is_still_active
 }
 
-enum SuccessorSearch {
+enum SwitchoverTargetSearchResult {
     /// The named node can take over NimsForest.
-    Ready(Box<LeaseStream>, String),
+    Ready(Box<LeaderLeaseStreamClient>, String),
     /// No node has a current replica of every NimsForest stream, or the streams do not respond.
     NotReady,
     /// NimsForest does not run on this node, or this is the only node.
     NotApplicable,
 }
 
-async fn find_successor(settings: &AgentSettings) -> SuccessorSearch {
+async fn find_successor(settings: &AgentSettings) -> SwitchoverTargetSearchResult {
     let Ok(nats) = NatsClient::connect(settings.listen.client, CONNECT_TIMEOUT).await else {
-        return SuccessorSearch::NotReady;
+        return SwitchoverTargetSearchResult::NotReady;
     };
-    let lease_stream = LeaseStream::new(nats.clone());
+    let lease_stream = LeaderLeaseStreamClient::new(nats.clone());
     match lease_stream.read_lease().await {
-        Err(_) => return SuccessorSearch::NotReady,
+        Err(_) => return SwitchoverTargetSearchResult::NotReady,
         Ok(Some(current))
             if current.lease.holder == settings.node.as_str() && !current.lease.failover_disabled => {}
-        Ok(_) => return SuccessorSearch::NotApplicable,
+        Ok(_) => return SwitchoverTargetSearchResult::NotApplicable,
     }
     let stream_state = streams::fetch_state(&nats, &HOLDER_MANAGED_STREAMS).await;
     let successor =
         stream_state.ok().and_then(|stream_state| select_successor(&stream_state, settings.node.as_str()));
-    successor.map_or(SuccessorSearch::NotReady, |successor| {
-        SuccessorSearch::Ready(Box::new(lease_stream), successor)
+    successor.map_or(SwitchoverTargetSearchResult::NotReady, |successor| {
+        SwitchoverTargetSearchResult::Ready(Box::new(lease_stream), successor)
     })
 }
 

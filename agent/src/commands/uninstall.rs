@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use anyhow::anyhow;
 use forest_core::reason::Reason;
-use forest_core::registry::InstanceLock;
+use forest_core::registry::SingleInstanceLock;
 use serde_json::json;
 
 use super::install::{HOME_PARENT_DIR, SYSTEMD_RUNTIME_DIR, SYSUSERS_CONFIG_PATH, UNIT_DIR, systemctl, unit};
@@ -19,7 +19,7 @@ use crate::cli::CommonArgs;
 use crate::config::AgentSettings;
 use crate::fault::{Fault, SUDO_REMEDY, format_chain};
 use crate::firewall::tools::SystemFirewallTools;
-use crate::share::ShareStep;
+use crate::share::ShareMountStep;
 use crate::steps::remove_firewall_rules;
 use crate::supervisor::{SupervisorFactory, SupervisorLimits};
 
@@ -99,8 +99,10 @@ pub(super) fn run(
     report.record("the firewall rules", firewall);
     if let Some(share) = &settings.share {
         let mountpoint = share.mountpoint.display().to_string();
-        report
-            .record(&format!("the mount at {mountpoint}"), block_on(ShareStep::new(share.clone()).detach())?);
+        report.record(
+            &format!("the mount at {mountpoint}"),
+            block_on(ShareMountStep::new(share.clone()).detach())?,
+        );
     }
     delete_downloaded_binaries(settings, &mut report);
     report.delete_agent_files(&settings.runtime_dir, RUNTIME_DIR_FILES);
@@ -146,7 +148,7 @@ async fn stop_orphaned_children(
     if !lock.exists() {
         return Ok(());
     }
-    let _lock = InstanceLock::acquire(&lock).map_err(|err| {
+    let _lock = SingleInstanceLock::acquire(&lock).map_err(|err| {
         let message = "an agent is running outside systemd";
         CommandError::new(
             "already_running",

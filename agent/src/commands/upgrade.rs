@@ -9,10 +9,10 @@ use std::time::Duration;
 
 use anyhow::anyhow;
 use forest_core::binary::redact_url;
-use forest_core::health::{CheckName, HealthReport, NimsforestRole};
+use forest_core::health::{HealthCheckName, HealthReport, NimsforestRole};
 use forest_core::reason::Reason;
 use forest_core::registry::safe_open::open_configured;
-use forest_core::registry::{InstanceLock, InstanceLockError};
+use forest_core::registry::{SingleInstanceLock, SingleInstanceLockError};
 use jiff::{SignedDuration, Timestamp};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
@@ -25,13 +25,13 @@ use super::{CommandError, CommandResult, ProcessEnv, block_on, restart, status};
 use crate::atomic_file;
 use crate::cli::{CommonArgs, UpgradeArgs};
 use crate::config::{AgentSettings, DownloadSource};
-use crate::engine::binary::{BinaryInspector, BinaryState};
+use crate::engine::binary::{BinaryInspectionResult, BinaryInspector};
 use crate::engine::download::{DownloadLimits, copy, fetch_http, file_path};
-use crate::engine::store::downgrade_guard::DowngradeGuard;
-use crate::engine::version::VersionCache;
+use crate::engine::store::downgrade_guard::StoreDowngradeGuard;
+use crate::engine::version::BinaryVersionCache;
 use crate::fault::{Fault, SUDO_REMEDY, format_chain};
 use crate::health::client;
-use crate::node::{EventRecord, RELOAD_REFUSED_PREFIX};
+use crate::node::{AgentEventLogEntry, RELOAD_REFUSED_PREFIX};
 use crate::state_file::format;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -75,17 +75,19 @@ pub(super) fn run(
 pub(super) async fn acquire_upgrade_lock(
     settings: &AgentSettings,
     wait: Duration,
-) -> Result<InstanceLock, CommandError> {
+) -> Result<SingleInstanceLock, CommandError> {
     let deadline = Instant::now() + wait;
     loop {
-        match InstanceLock::acquire(&settings.state_dir.join("upgrade.lock")) {
+        match SingleInstanceLock::acquire(&settings.state_dir.join("upgrade.lock")) {
             Ok(lock) => return Ok(lock),
-            Err(InstanceLockError::Held { .. }) if Instant::now() < deadline => sleep(POLL_INTERVAL).await,
-            Err(err @ InstanceLockError::Held { .. }) => {
+            Err(SingleInstanceLockError::Held { .. }) if Instant::now() < deadline => {
+                sleep(POLL_INTERVAL).await
+            }
+            Err(err @ SingleInstanceLockError::Held { .. }) => {
                 let error = anyhow!("another forest-agent upgrade or remount is in progress: {err}");
                 return Err(CommandError::new(Reason::Busy.code(), error));
             }
-            Err(err @ InstanceLockError::Io { .. }) => {
+            Err(err @ SingleInstanceLockError::Io { .. }) => {
                 return Err(Fault::new(Reason::StateDir, format_chain(&err)).into());
             }
         }
@@ -146,7 +148,7 @@ impl UpgradeCommand<'_> {
         let start = Instant::now();
         loop {
             let report = status::fetch_report(self.settings).await?;
-            let engine = &report.checks[CheckName::EngineProcess];
+            let engine = &report.checks[HealthCheckName::EngineProcess];
             let is_known = !engine.has_reason(Reason::Starting) && !engine.has_reason(Reason::EngineStarting);
             if is_known || start.elapsed() >= RESPONSE_TIMEOUT {
                 return Ok(report);
@@ -164,7 +166,7 @@ impl UpgradeCommand<'_> {
     ) -> Result<(), CommandError> {
         let UpgradeArgs { downgrade, dry_run, .. } = *args;
         let binary = &self.settings.engine.binary;
-        let downgrade_guard = DowngradeGuard::for_engine(self.settings, &VersionCache::default());
+        let downgrade_guard = StoreDowngradeGuard::for_engine(self.settings, &BinaryVersionCache::default());
         let display_url = redact_url(&engine.url);
         let is_installed = has_digest(binary, engine).await?;
         let path = if is_installed { binary.clone() } else { with_suffix(binary, "candidate") };
@@ -328,7 +330,7 @@ impl UpgradeCommand<'_> {
         while !has_digest(binary, engine).await? {
             if Instant::now() >= deadline {
                 let report = status::fetch_report(self.settings).await?;
-                let engine_status = &report.checks[CheckName::EngineProcess].output;
+                let engine_status = &report.checks[HealthCheckName::EngineProcess].output;
                 let message = format!(
                     "the agent did not install {} within {} s: {engine_status}",
                     binary.display(),
@@ -352,11 +354,11 @@ impl UpgradeCommand<'_> {
 /// Returns the pid of the daemon.
 fn daemon_pid(settings: &AgentSettings) -> Result<Pid, CommandError> {
     let lock = settings.state_dir.join("agent.lock");
-    let pid = match InstanceLock::acquire(&lock) {
-        Err(InstanceLockError::Held { pid, .. }) => {
+    let pid = match SingleInstanceLock::acquire(&lock) {
+        Err(SingleInstanceLockError::Held { pid, .. }) => {
             pid.and_then(|pid| Pid::from_raw(i32::try_from(pid).ok()?))
         }
-        Err(err @ InstanceLockError::Io { .. }) => return Err(agent_update_error(&format_chain(&err))),
+        Err(err @ SingleInstanceLockError::Io { .. }) => return Err(agent_update_error(&format_chain(&err))),
         Ok(_) => None,
     };
     pid.ok_or_else(|| Fault::new(Reason::NoAgent, "no agent is running on this node").into())
@@ -400,7 +402,7 @@ async fn signal_reload_and_wait(settings: &AgentSettings) -> Result<bool, Comman
 async fn has_refused_reload(settings: &AgentSettings, since: Timestamp) -> bool {
     let events =
         client::fetch_events(client::local_address(settings.listen.health)).await.unwrap_or_default();
-    let is_new = |event: &EventRecord| event.time.parse::<Timestamp>().is_ok_and(|time| time >= since);
+    let is_new = |event: &AgentEventLogEntry| event.time.parse::<Timestamp>().is_ok_and(|time| time >= since);
     events.iter().any(|event| event.message.starts_with(RELOAD_REFUSED_PREFIX) && is_new(event))
 }
 
@@ -422,7 +424,7 @@ async fn has_digest(path: &Path, download: &DownloadSource) -> Result<bool, Comm
     let path = path.to_owned();
     let sha256 = download.sha256;
     let task = spawn_blocking(move || {
-        BinaryInspector::default().inspect(&path, Some(sha256)) == BinaryState::Present
+        BinaryInspector::default().inspect(&path, Some(sha256)) == BinaryInspectionResult::Present
     });
     task.await.map_err(|err| agent_update_error(&err.to_string()))
 }

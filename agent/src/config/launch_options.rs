@@ -8,7 +8,7 @@ use forest_core::secret::Secret;
 use forest_core::yaml::{ConfigField, ConfigProblem, ConfigTable};
 
 use super::value;
-use super::{EngineFileEntry, EngineKind, LaunchSettings};
+use super::{EngineFileEntry, EngineKind, EngineLaunchSettings};
 
 /// NimsForest's main configuration file, which references all its other files.
 pub(super) const FOREST_YAML: &str = "forest.yaml";
@@ -21,8 +21,8 @@ const ALLOWED_NATS_SERVER_ARGS: [&str; 7] = ["-D", "-V", "-VV", "-DV", "-DVV", "
 pub(super) fn parse_launch_options(
     table: &ConfigTable<'_>,
     kind: EngineKind,
-) -> Result<LaunchSettings, ConfigProblem> {
-    let options = LaunchSettings {
+) -> Result<EngineLaunchSettings, ConfigProblem> {
+    let options = EngineLaunchSettings {
         env: table.get("env").map_or(Ok(Vec::new()), |field| parse_env(&field))?,
         env_file: table.get("env_file").map(|field| value::parse_absolute_path(&field)).transpose()?,
         secrets: table.get("secrets").map_or(Ok(Vec::new()), |field| parse_secret_names(&field))?,
@@ -92,9 +92,10 @@ fn parse_files(field: &ConfigField<'_>, kind: EngineKind) -> Result<Vec<EngineFi
         };
         if files.iter().any(|other| other.path.starts_with(&file.path) || file.path.starts_with(&other.path))
         {
-            return Err(
-                path.problem("the path conflicts with that of another engine file", "give each file a distinct path")
-            );
+            return Err(path.problem(
+                "the path conflicts with that of another engine file",
+                "give each file a distinct path",
+            ));
         }
         files.push(file);
     }

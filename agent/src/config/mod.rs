@@ -32,7 +32,7 @@ pub struct AgentSettings {
     /// This node's id, also its NATS server_name.
     pub node: NodeId,
     /// The node's address, or how to find it.
-    pub address: AddressSetting,
+    pub address: NodeAddressSetting,
     /// Path of registry.json. With a share, it is below the mountpoint.
     pub registry: PathBuf,
     /// Interval between reconcile passes of the agent.
@@ -50,7 +50,7 @@ pub struct AgentSettings {
     /// Addresses on which the node's NATS server and agent listen.
     pub listen: ListenAddresses,
     /// Listen addresses of the ingress server for external clients, or `None` for the default ports.
-    pub ingress: Option<AuxServerAddresses>,
+    pub ingress: Option<AuxServerListenAddresses>,
     /// Host firewall settings.
     pub firewall: FirewallSettings,
     /// Directory for state that survives a reboot.
@@ -64,7 +64,7 @@ pub struct AgentSettings {
 /// Default path of a nats-server that is downloaded for a NimsForest node.
 const DEFAULT_NATS_SERVER_PATH: &str = "/opt/nimsforest/bin/nats-server";
 
-impl BinarySettings {
+impl ServerBinarySettings {
     /// Builds a server binary's settings from the `binary` and `download` keys. Returns `None` if neither is set.
     #[must_use]
     fn from_keys(binary: Option<PathBuf>, download: Option<DownloadSource>) -> Option<Self> {
@@ -77,16 +77,16 @@ impl BinarySettings {
 impl WitnessSettings {
     /// Returns the witness's own binary, if one is configured.
     #[must_use]
-    pub fn configured_binary(&self) -> Option<BinarySettings> {
-        BinarySettings::from_keys(self.binary.clone(), self.download.clone())
+    pub fn configured_binary(&self) -> Option<ServerBinarySettings> {
+        ServerBinarySettings::from_keys(self.binary.clone(), self.download.clone())
     }
 }
 
 impl AgentSettings {
     /// Returns the witness's configured listen addresses, or its default ports on the hosts of `listen`.
     #[must_use]
-    pub fn witness_listen(&self) -> AuxServerAddresses {
-        self.witness.listen.unwrap_or(AuxServerAddresses {
+    pub fn witness_listen(&self) -> AuxServerListenAddresses {
+        self.witness.listen.unwrap_or(AuxServerListenAddresses {
             client: SocketAddr::new(self.listen.client.ip(), 4223),
             cluster: SocketAddr::new(self.listen.cluster.ip(), 6223),
         })
@@ -94,9 +94,9 @@ impl AgentSettings {
 
     /// Returns the ingress server's configured listen addresses, or its default ports on the host of `listen.cluster`.
     #[must_use]
-    pub fn ingress_listen(&self) -> AuxServerAddresses {
+    pub fn ingress_listen(&self) -> AuxServerListenAddresses {
         let address_with_port = |port| SocketAddr::new(self.listen.cluster.ip(), port);
-        self.ingress.unwrap_or(AuxServerAddresses {
+        self.ingress.unwrap_or(AuxServerListenAddresses {
             client: address_with_port(4224),
             cluster: address_with_port(6224),
         })
@@ -105,7 +105,7 @@ impl AgentSettings {
 
 /// `address:` of agent.yaml.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum AddressSetting {
+pub enum NodeAddressSetting {
     /// The agent selects the best address of this machine's interfaces.
     Auto,
     /// An explicitly configured address.
@@ -140,20 +140,20 @@ pub struct EngineSettings {
     /// Download source of the engine, used if the binary is missing.
     pub download: Option<DownloadSource>,
     /// Binary of the standby nats-server for NimsForest, or `None` to use the witness's binary.
-    pub server: Option<BinarySettings>,
+    pub server: Option<ServerBinarySettings>,
     /// The JetStream store directory.
     pub data_dir: PathBuf,
     /// The user that the engine and witness run as. Defaults to the user named in the systemd unit, or else the agent's
     /// own user.
     pub user: Option<String>,
     /// The engine's launch options.
-    pub launch_options: LaunchSettings,
+    pub launch_options: EngineLaunchSettings,
 }
 
 /// The engine's launch options from agent.yaml, in addition to those that it needs to run. In a NimsForest forest they
 /// are never passed to a nats-server.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct LaunchSettings {
+pub struct EngineLaunchSettings {
     /// `env`: environment variables for the engine.
     pub env: Vec<(String, Secret)>,
     /// `env_file`: a file with more environment variables for the engine, mode 0600.
@@ -168,7 +168,7 @@ pub struct LaunchSettings {
 
 /// A binary for which a path or a download source is configured.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct BinarySettings {
+pub struct ServerBinarySettings {
     /// Path of the server binary.
     pub path: PathBuf,
     /// Download source of the server binary, used if the binary is missing.
@@ -184,12 +184,12 @@ pub struct WitnessSettings {
     /// Download source of the witness's nats-server, used if the binary is missing.
     pub download: Option<DownloadSource>,
     /// Client and cluster listen addresses of the witness. Defaults to ports 4223 and 6223 on the hosts of `listen`.
-    pub listen: Option<AuxServerAddresses>,
+    pub listen: Option<AuxServerListenAddresses>,
 }
 
 /// Listen addresses of an auxiliary server: the witness (`witness.listen`) or the ingress server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct AuxServerAddresses {
+pub struct AuxServerListenAddresses {
     /// Listen address for NATS client connections.
     pub client: SocketAddr,
     /// Listen address for NATS routes.
@@ -215,13 +215,13 @@ pub struct FirewallSettings {
     /// Whether the agent may write firewall rules.
     pub manage: bool,
     /// Sources, in addition to the forest's nodes, that may reach the monitoring port. They also apply to the health
-    /// port, except for [`AllowedSources::Peers`].
-    pub monitoring_from: AllowedSources,
+    /// port, except for [`FirewallAllowedSources::Peers`].
+    pub monitoring_from: FirewallAllowedSources,
 }
 
 /// The sources from which the firewall allows connections to a port.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum AllowedSources {
+pub enum FirewallAllowedSources {
     /// The firewall allows any source address.
     Any,
     /// The firewall allows only these networks. A single address is a network with one host.

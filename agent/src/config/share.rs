@@ -67,7 +67,10 @@ fn parse_mountpoint(field: &ConfigField<'_>) -> Result<PathBuf, ConfigProblem> {
     let path = value::parse_absolute_path(field)?;
     match path.parent() {
         Some(_) => Ok(path),
-        None => Err(field.problem("the mountpoint is the root directory", "use a dedicated directory, such as /mnt/forest")),
+        None => Err(field.problem(
+            "the mountpoint is the root directory",
+            "use a dedicated directory, such as /mnt/forest",
+        )),
     }
 }
 
@@ -80,7 +83,8 @@ fn parse_source(field: &ConfigField<'_>) -> Result<(String, String), ConfigProbl
     if text.contains('\\') {
         return Err(invalid("the share path contains backslashes"));
     }
-    let rest = text.strip_prefix("//").ok_or_else(|| invalid("the share path does not begin with two slashes"))?;
+    let rest =
+        text.strip_prefix("//").ok_or_else(|| invalid("the share path does not begin with two slashes"))?;
     let (host, path) = rest.split_once('/').unwrap_or((rest, ""));
     let path = path.strip_suffix('/').unwrap_or(path);
     if host.contains('@') {
@@ -92,7 +96,8 @@ fn parse_source(field: &ConfigField<'_>) -> Result<(String, String), ConfigProbl
     if path.split('/').any(|part| matches!(part, "" | "." | "..")) {
         return Err(invalid("the share path has an empty component, `.` or `..`"));
     }
-    let host = parse_host(host).ok_or_else(|| invalid("the share path has no valid host name or IP address"))?;
+    let host =
+        parse_host(host).ok_or_else(|| invalid("the share path has no valid host name or IP address"))?;
     Ok((host, path.to_owned()))
 }
 

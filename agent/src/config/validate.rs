@@ -9,8 +9,9 @@ use forest_core::yaml::raw::YamlNode;
 use forest_core::yaml::{ConfigField, ConfigProblem, ConfigTable};
 
 use super::{
-    AddressSetting, AgentSettings, AllowedSources, AuxServerAddresses, BinarySettings, DownloadSource,
-    EngineKind, EngineSettings, FirewallSettings, ListenAddresses, ShareSettings, WitnessSettings,
+    AgentSettings, AuxServerListenAddresses, DownloadSource, EngineKind, EngineSettings,
+    FirewallAllowedSources, FirewallSettings, ListenAddresses, NodeAddressSetting, ServerBinarySettings,
+    ShareSettings, WitnessSettings,
 };
 use super::{launch_options, reserved_ports, share, value};
 
@@ -26,7 +27,7 @@ pub(super) fn parse_settings(node: &YamlNode) -> Result<AgentSettings, ConfigPro
     let mut settings = AgentSettings {
         forest: root.require("forest_id", "grove")?.parse("")?,
         node: root.require("node_id", "grove-node-1")?.parse("")?,
-        address: root.get("address").map_or(Ok(AddressSetting::Auto), |field| parse_address(&field))?,
+        address: root.get("address").map_or(Ok(NodeAddressSetting::Auto), |field| parse_address(&field))?,
         registry: path_or(&root, "registry", registry)?,
         poll_interval: root
             .get("poll_interval")
@@ -72,10 +73,10 @@ pub(super) fn path_or(
     table.get(key).map_or_else(|| Ok(default.into()), |field| value::parse_absolute_path(&field))
 }
 
-fn parse_address(field: &ConfigField<'_>) -> Result<AddressSetting, ConfigProblem> {
+fn parse_address(field: &ConfigField<'_>) -> Result<NodeAddressSetting, ConfigProblem> {
     match field.text()? {
-        "auto" => Ok(AddressSetting::Auto),
-        _ => field.parse("use an IP address of this machine, or `auto`").map(AddressSetting::Explicit),
+        "auto" => Ok(NodeAddressSetting::Auto),
+        _ => field.parse("use an IP address of this machine, or `auto`").map(NodeAddressSetting::Explicit),
     }
 }
 
@@ -97,10 +98,10 @@ fn parse_engine(table: &ConfigTable<'_>) -> Result<EngineSettings, ConfigProblem
     })
 }
 
-fn parse_standby_server(field: ConfigField<'_>) -> Result<Option<BinarySettings>, ConfigProblem> {
+fn parse_standby_server(field: ConfigField<'_>) -> Result<Option<ServerBinarySettings>, ConfigProblem> {
     let table = field.table()?;
     let binary = table.get("binary").map(|field| value::parse_absolute_path(&field)).transpose()?;
-    Ok(BinarySettings::from_keys(binary, table.get("download").map(parse_download).transpose()?))
+    Ok(ServerBinarySettings::from_keys(binary, table.get("download").map(parse_download).transpose()?))
 }
 
 fn parse_user(field: &ConfigField<'_>) -> Result<String, ConfigProblem> {
@@ -191,9 +192,9 @@ fn check_standby_server(root: &ConfigTable<'_>, settings: &AgentSettings) -> Res
 }
 
 /// Parses the listen addresses of the witness or the ingress server.
-fn parse_aux_addresses(field: ConfigField<'_>) -> Result<AuxServerAddresses, ConfigProblem> {
+fn parse_aux_addresses(field: ConfigField<'_>) -> Result<AuxServerListenAddresses, ConfigProblem> {
     let table = field.table()?;
-    Ok(AuxServerAddresses {
+    Ok(AuxServerListenAddresses {
         client: value::parse_listen_address(&table.require("client", "\"127.0.0.1:4223\"")?)?,
         cluster: value::parse_listen_address(&table.require("cluster", "\"[::]:6223\"")?)?,
     })
@@ -220,18 +221,18 @@ fn parse_firewall(table: &ConfigTable<'_>) -> Result<FirewallSettings, ConfigPro
         manage: table.get("manage").map_or(Ok(true), |field| field.as_bool())?,
         monitoring_from: table
             .get("monitoring_from")
-            .map_or(Ok(AllowedSources::Any), |field| parse_allowed_sources(&field))?,
+            .map_or(Ok(FirewallAllowedSources::Any), |field| parse_allowed_sources(&field))?,
     })
 }
 
-fn parse_allowed_sources(field: &ConfigField<'_>) -> Result<AllowedSources, ConfigProblem> {
+fn parse_allowed_sources(field: &ConfigField<'_>) -> Result<FirewallAllowedSources, ConfigProblem> {
     let items = field.list()?;
     let (peers, items): (Vec<_>, Vec<_>) =
         items.iter().partition(|item| item.text().is_ok_and(|text| text == "peers"));
     let items: Vec<_> = items.into_iter().map(value::parse_network).collect::<Result<_, _>>()?;
-    let nets = if peers.is_empty() { AllowedSources::Nets } else { AllowedSources::Peers };
+    let nets = if peers.is_empty() { FirewallAllowedSources::Nets } else { FirewallAllowedSources::Peers };
     // A `None` item means `any`, which allows every source regardless of the other items.
-    Ok(items.into_iter().collect::<Option<Vec<_>>>().map_or(AllowedSources::Any, nets))
+    Ok(items.into_iter().collect::<Option<Vec<_>>>().map_or(FirewallAllowedSources::Any, nets))
 }
 
 /// Checks that no two listen addresses conflict. The error names a key that agent.yaml sets in preference to a default.

@@ -13,7 +13,7 @@ use crate::fault::Fault;
 
 /// Result of inspecting a binary.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum BinaryState {
+pub enum BinaryInspectionResult {
     Present,
     /// The binary's path does not exist.
     Missing,
@@ -30,7 +30,7 @@ pub enum BinaryState {
     Unreadable(String),
 }
 
-impl BinaryState {
+impl BinaryInspectionResult {
     /// Returns the fault for the binary at `path`, or `None` if it can run.
     pub fn fault(&self, path: &Path) -> Option<Fault> {
         let path = path.display();
@@ -90,39 +90,43 @@ impl FileFingerprint {
 impl BinaryInspector {
     /// Inspects the binary at `path` and compares its SHA-256 with `expected`, if given. Blocks while a changed file is
     /// hashed.
-    pub fn inspect(&mut self, path: &Path, expected: Option<Sha256>) -> BinaryState {
+    pub fn inspect(&mut self, path: &Path, expected: Option<Sha256>) -> BinaryInspectionResult {
         match self.try_inspect(path, expected) {
             Ok(state) => state,
-            Err(err) if err.kind() == io::ErrorKind::NotFound => BinaryState::Missing,
-            Err(err) => BinaryState::Unreadable(err.to_string()),
+            Err(err) if err.kind() == io::ErrorKind::NotFound => BinaryInspectionResult::Missing,
+            Err(err) => BinaryInspectionResult::Unreadable(err.to_string()),
         }
     }
 
-    fn try_inspect(&mut self, path: &Path, expected: Option<Sha256>) -> io::Result<BinaryState> {
+    fn try_inspect(&mut self, path: &Path, expected: Option<Sha256>) -> io::Result<BinaryInspectionResult> {
         let metadata = fs::metadata(path)?;
         if metadata.is_dir() {
-            return Ok(BinaryState::NotAFile("a directory"));
+            return Ok(BinaryInspectionResult::NotAFile("a directory"));
         }
         if !metadata.is_file() {
-            return Ok(BinaryState::NotAFile("a device, socket or pipe"));
+            return Ok(BinaryInspectionResult::NotAFile("a device, socket or pipe"));
         }
         if rustix::fs::access(path, Access::EXEC_OK).is_err() {
-            return Ok(BinaryState::NotExecutable);
+            return Ok(BinaryInspectionResult::NotExecutable);
         }
         let mut header = Vec::with_capacity(HEADER_BYTES);
         File::open(path)?.take(HEADER_BYTES as u64).read_to_end(&mut header)?;
         match detect_format(&header) {
-            ExecutableFormat::Unknown => return Ok(BinaryState::UnknownFormat),
+            ExecutableFormat::Unknown => return Ok(BinaryInspectionResult::UnknownFormat),
             ExecutableFormat::Elf(machine) if Some(machine) != NATIVE_ELF_MACHINE => {
-                return Ok(BinaryState::WrongArchitecture(architecture_name(machine)));
+                return Ok(BinaryInspectionResult::WrongArchitecture(architecture_name(machine)));
             }
             ExecutableFormat::Elf(_) | ExecutableFormat::Script => {}
         }
         let Some(expected) = expected else {
-            return Ok(BinaryState::Present);
+            return Ok(BinaryInspectionResult::Present);
         };
         let actual = self.digest(path, &metadata)?;
-        Ok(if actual == expected { BinaryState::Present } else { BinaryState::DigestMismatch(actual) })
+        Ok(if actual == expected {
+            BinaryInspectionResult::Present
+        } else {
+            BinaryInspectionResult::DigestMismatch(actual)
+        })
     }
 
     fn digest(&mut self, path: &Path, metadata: &Metadata) -> io::Result<Sha256> {
@@ -197,7 +201,7 @@ mod tests {
         header
     }
 
-    fn inspect_content(content: &[u8], mode: u32, expected: Option<Sha256>) -> BinaryState {
+    fn inspect_content(content: &[u8], mode: u32, expected: Option<Sha256>) -> BinaryInspectionResult {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("engine");
         fs::write(&path, content).unwrap();
@@ -208,35 +212,44 @@ mod tests {
     #[test]
     fn inspector_classifies_missing_invalid_and_runnable_binaries() {
         let mut inspector = BinaryInspector::default();
-        assert_eq!(inspector.inspect(Path::new("/nowhere"), None), BinaryState::Missing);
-        assert_eq!(inspector.inspect(Path::new("/"), None), BinaryState::NotAFile("a directory"));
-        assert!(matches!(inspector.inspect(Path::new("/dev/null"), None), BinaryState::NotAFile(_)));
-        assert_eq!(inspector.inspect(&std::env::current_exe().unwrap(), None), BinaryState::Present);
-        assert_eq!(inspect_content(b"#!/bin/sh\n", 0o644, None), BinaryState::NotExecutable);
-        assert_eq!(inspect_content(b"#!/bin/sh\n", 0o755, None), BinaryState::Present);
-        assert_eq!(inspect_content(b"\x1f\x8b a tarball", 0o755, None), BinaryState::UnknownFormat);
-        assert_eq!(inspect_content(b"", 0o755, None), BinaryState::UnknownFormat);
+        assert_eq!(inspector.inspect(Path::new("/nowhere"), None), BinaryInspectionResult::Missing);
+        assert_eq!(inspector.inspect(Path::new("/"), None), BinaryInspectionResult::NotAFile("a directory"));
+        assert!(matches!(
+            inspector.inspect(Path::new("/dev/null"), None),
+            BinaryInspectionResult::NotAFile(_)
+        ));
+        assert_eq!(
+            inspector.inspect(&std::env::current_exe().unwrap(), None),
+            BinaryInspectionResult::Present
+        );
+        assert_eq!(inspect_content(b"#!/bin/sh\n", 0o644, None), BinaryInspectionResult::NotExecutable);
+        assert_eq!(inspect_content(b"#!/bin/sh\n", 0o755, None), BinaryInspectionResult::Present);
+        assert_eq!(
+            inspect_content(b"\x1f\x8b a tarball", 0o755, None),
+            BinaryInspectionResult::UnknownFormat
+        );
+        assert_eq!(inspect_content(b"", 0o755, None), BinaryInspectionResult::UnknownFormat);
         assert_eq!(
             inspect_content(&elf(8), 0o755, None),
-            BinaryState::WrongArchitecture("ELF machine type 8".to_owned())
+            BinaryInspectionResult::WrongArchitecture("ELF machine type 8".to_owned())
         );
     }
 
     #[test]
     fn every_state_but_present_names_the_path() {
         for state in [
-            BinaryState::Missing,
-            BinaryState::NotAFile("a directory"),
-            BinaryState::NotExecutable,
-            BinaryState::UnknownFormat,
-            BinaryState::WrongArchitecture("arm".to_owned()),
-            BinaryState::DigestMismatch(Sha256([7; 32])),
-            BinaryState::Unreadable("input/output error".to_owned()),
+            BinaryInspectionResult::Missing,
+            BinaryInspectionResult::NotAFile("a directory"),
+            BinaryInspectionResult::NotExecutable,
+            BinaryInspectionResult::UnknownFormat,
+            BinaryInspectionResult::WrongArchitecture("arm".to_owned()),
+            BinaryInspectionResult::DigestMismatch(Sha256([7; 32])),
+            BinaryInspectionResult::Unreadable("input/output error".to_owned()),
         ] {
             let fault = state.fault(Path::new("/opt/forest")).unwrap();
             assert!(fault.message.contains("/opt/forest"), "{fault}");
         }
-        assert_eq!(BinaryState::Present.fault(Path::new("/opt/forest")), None);
+        assert_eq!(BinaryInspectionResult::Present.fault(Path::new("/opt/forest")), None);
     }
 
     #[test]
@@ -248,8 +261,11 @@ mod tests {
             fs::write(&path, content).unwrap();
             fs::set_permissions(&path, fs::Permissions::from_mode(0o755)).unwrap();
             let digest = Sha256::digest(content);
-            assert_eq!(inspector.inspect(&path, Some(digest)), BinaryState::Present);
-            assert_eq!(inspector.inspect(&path, Some(Sha256([0; 32]))), BinaryState::DigestMismatch(digest));
+            assert_eq!(inspector.inspect(&path, Some(digest)), BinaryInspectionResult::Present);
+            assert_eq!(
+                inspector.inspect(&path, Some(Sha256([0; 32]))),
+                BinaryInspectionResult::DigestMismatch(digest)
+            );
         }
     }
 

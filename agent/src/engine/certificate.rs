@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use forest_core::address::NodeAddress;
 use forest_core::binary::Sha256;
 use forest_core::ca::{CertificateAuthority, ValidityPeriod};
-use forest_core::cluster_record::{ClusterRecord, TrustedCas};
+use forest_core::cluster_record::{SharedClusterRecord, TrustedCas};
 use forest_core::health::CertificateReport;
 use forest_core::reason::Reason;
 use forest_core::registry::MAX_SOURCE_ADDRESSES;
@@ -21,7 +21,7 @@ use serde::{Deserialize, Serialize};
 use crate::config::{AgentSettings, EngineKind};
 use crate::fault::Fault;
 use crate::node::NodeAddresses;
-use crate::state_file::{Persisted, StateFile, StateFileKind};
+use crate::state_file::{StateFile, StateFileContents, StateFileKind};
 
 /// Names of the TLS PEM files in `runtime_dir` that the servers read.
 const CERT_FILE_NAME: &str = "routes.pem";
@@ -48,7 +48,7 @@ pub struct StoredCertificate {
     key: Secret,
 }
 
-impl Persisted for StoredCertificate {
+impl StateFileContents for StoredCertificate {
     const KIND: StateFileKind = StateFileKind::Certificate;
 }
 
@@ -104,7 +104,11 @@ impl CertificateManager {
     ///
     /// # Errors
     /// Fails with `secrets_missing` if the CA is damaged.
-    pub fn current(&self, record: &ClusterRecord, address: NodeAddress) -> Result<Option<TlsFiles>, Fault> {
+    pub fn current(
+        &self,
+        record: &SharedClusterRecord,
+        address: NodeAddress,
+    ) -> Result<Option<TlsFiles>, Fault> {
         self.ensure_valid(record, address, None)
     }
 
@@ -112,7 +116,7 @@ impl CertificateManager {
     /// this node.
     pub fn for_clients(
         &self,
-        record: &ClusterRecord,
+        record: &SharedClusterRecord,
         addresses: &NodeAddresses,
     ) -> Result<Option<TlsFiles>, Fault> {
         let extra_addresses = addresses
@@ -141,7 +145,7 @@ impl CertificateManager {
     /// additional addresses are kept.
     fn ensure_valid(
         &self,
-        record: &ClusterRecord,
+        record: &SharedClusterRecord,
         address: NodeAddress,
         extra_addresses: Option<Vec<IpAddr>>,
     ) -> Result<Option<TlsFiles>, Fault> {
@@ -233,14 +237,15 @@ impl CertificateManager {
 mod tests {
     use std::time::Duration;
 
-    use forest_core::cluster_record::ClusterDocument;
+    use forest_core::cluster_record::ClusterRecordDocument;
     use forest_core::registry::SharedDocument;
 
     use super::*;
 
-    fn record_with_ca(ca: &CertificateAuthority) -> ClusterRecord {
-        let bootstrapped =
-            ClusterDocument::empty().bootstrap(&"n1".parse().unwrap(), "f1", Timestamp::UNIX_EPOCH).unwrap();
+    fn record_with_ca(ca: &CertificateAuthority) -> SharedClusterRecord {
+        let bootstrapped = ClusterRecordDocument::empty()
+            .bootstrap(&"n1".parse().unwrap(), "f1", Timestamp::UNIX_EPOCH)
+            .unwrap();
         bootstrapped.with_ca(ca).unwrap().record().unwrap().clone()
     }
 
@@ -311,8 +316,9 @@ mod tests {
         let settings = Arc::new(crate::state_file::tests::settings(dir.path()));
         let [old, new] =
             [1, 2].map(|_| CertificateAuthority::generate(&settings.forest, Timestamp::now()).unwrap());
-        let bootstrapped =
-            ClusterDocument::empty().bootstrap(&"n1".parse().unwrap(), "f1", Timestamp::UNIX_EPOCH).unwrap();
+        let bootstrapped = ClusterRecordDocument::empty()
+            .bootstrap(&"n1".parse().unwrap(), "f1", Timestamp::UNIX_EPOCH)
+            .unwrap();
         let mut secrets = bootstrapped.with_ca(&old).unwrap();
         let certificates = CertificateManager::new(settings);
         let mut stages = Vec::new();
@@ -337,7 +343,7 @@ mod tests {
         let with_ca =
             record_with_ca(&CertificateAuthority::generate(&settings.forest, Timestamp::now()).unwrap());
         let address = "fd00::1".parse().unwrap();
-        let without_ca = ClusterRecord { ca: None, ..with_ca.clone() };
+        let without_ca = SharedClusterRecord { ca: None, ..with_ca.clone() };
         let tls_for = |settings: &AgentSettings, record| {
             CertificateManager::new(Arc::new(settings.clone())).current(record, address)
         };

@@ -6,28 +6,28 @@ use serde::{Deserialize, Serialize};
 
 use crate::config::AgentSettings;
 use crate::fault::Fault;
-use crate::state_file::{Persisted, StateFile, StateFileKind};
+use crate::state_file::{StateFile, StateFileContents, StateFileKind};
 use crate::supervisor::ChildCommand;
 
 /// A hash of the configured engine settings that a reload cannot change, and the file that records the same hash for
 /// the running engine.
 #[derive(Debug, Clone)]
-pub struct LaunchDigest {
-    file: StateFile<LaunchDigestRecord>,
+pub struct EngineLaunchConfigHash {
+    file: StateFile<RunningEngineConfigHash>,
     digest: String,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct LaunchDigestRecord {
+pub(crate) struct RunningEngineConfigHash {
     pid: u32,
     digest: String,
 }
 
-impl Persisted for LaunchDigestRecord {
+impl StateFileContents for RunningEngineConfigHash {
     const KIND: StateFileKind = StateFileKind::LaunchDigest;
 }
 
-impl LaunchDigest {
+impl EngineLaunchConfigHash {
     pub fn new(settings: &AgentSettings, command: &ChildCommand) -> Self {
         let AgentSettings { forest, node, listen, engine, .. } = settings;
         let mut text = format!(
@@ -53,7 +53,7 @@ impl LaunchDigest {
 
     /// Records that the engine process `pid` was started with the current configuration.
     pub fn record(&self, pid: u32) -> Result<(), Fault> {
-        self.file.write(&LaunchDigestRecord { pid, digest: self.digest.clone() })
+        self.file.write(&RunningEngineConfigHash { pid, digest: self.digest.clone() })
     }
 }
 
@@ -75,7 +75,7 @@ mod tests {
             let binary = Path::new("/opt/nats-server");
             let command =
                 super::super::nats_server::command(binary, Path::new("/run/x"), Path::new("/var/x"));
-            LaunchDigest::new(&settings, &command)
+            EngineLaunchConfigHash::new(&settings, &command)
         };
         assert_eq!(
             digest_for(5222).matches_process(7),

@@ -3,7 +3,7 @@
 
 use std::path::PathBuf;
 
-use forest_core::cluster_record::ClusterDocument;
+use forest_core::cluster_record::ClusterRecordDocument;
 use forest_core::env_var;
 use forest_core::reason::Reason;
 use forest_core::secret::Secret;
@@ -30,7 +30,7 @@ pub fn files_dir(settings: &AgentSettings) -> PathBuf {
 pub fn apply_launch_options(
     command: ChildCommand,
     settings: &AgentSettings,
-    secrets: Option<&ClusterDocument>,
+    secrets: Option<&ClusterRecordDocument>,
 ) -> Result<ChildCommand, Fault> {
     let options = &settings.engine.launch_options;
     let file_digests = options.files.iter().map(|file| file.sha256).collect();
@@ -51,7 +51,7 @@ pub fn apply_launch_options(
 /// others.
 pub fn resolve_env(
     settings: &AgentSettings,
-    secrets: Option<&ClusterDocument>,
+    secrets: Option<&ClusterRecordDocument>,
 ) -> Result<Vec<(String, Secret)>, Fault> {
     let options = &settings.engine.launch_options;
     let mut env: Vec<(String, Secret)> = Vec::new();
@@ -111,7 +111,7 @@ mod tests {
         let file = dir.path().join("env");
         let shared = [("A", "shared-a"), ("B", "shared-b"), ("C", "shared-c")];
         let shared = shared.map(|(name, value)| (name.to_owned(), Some(value.into())));
-        let secrets = ClusterDocument::empty().with_env_vars(&shared).unwrap();
+        let secrets = ClusterRecordDocument::empty().with_env_vars(&shared).unwrap();
         let settings = settings(
             dir.path(),
             &format!("secrets: [A, B], env_file: {}, env: {{ A: own-a }}", file.display()),

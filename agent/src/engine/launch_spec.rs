@@ -8,24 +8,24 @@ use forest_core::secret::Secret;
 use jiff::Timestamp;
 
 use crate::atomic_file::create_private_dir;
-use crate::engine::nats_config::RenderedConfig;
+use crate::engine::nats_config::RenderedNatsConfig;
 use crate::fault::{Fault, format_chain};
 use crate::service_user::ServiceUser;
 use crate::supervisor::ChildCommand;
 
 /// Desired command and files of a server. The type has no `Debug`, because the files may contain passwords.
 #[derive(Clone, PartialEq, Eq)]
-pub struct LaunchSpec {
+pub struct ServerLaunchSpec {
     pub command: ChildCommand,
     /// Path of nats-server's config file or of NimsForest's registry view.
     pub config_path: PathBuf,
     /// Desired contents of the server's config file.
-    pub config: RenderedConfig,
+    pub config: RenderedNatsConfig,
     /// Paths and contents of the additional files that the config refers to.
     pub extra_files: Vec<(PathBuf, Secret)>,
 }
 
-impl LaunchSpec {
+impl ServerLaunchSpec {
     /// Returns whether all of the server's config files have the desired contents and are readable by the server's
     /// user.
     pub fn is_written(&self) -> bool {
@@ -45,7 +45,7 @@ impl LaunchSpec {
                 .is_ok_and(|account| account.iter().all(is_readable_by))
     }
 
-    /// Returns whether a [`DraftConfig`] exists, which means that the server may not have loaded the latest config yet.
+    /// Returns whether a [`DraftServerConfigFile`] exists, which means that the server may not have loaded the latest config yet.
     pub fn has_draft(&self) -> bool {
         draft_path(&self.config_path).exists()
     }
@@ -69,9 +69,9 @@ impl LaunchSpec {
 
     /// Writes the config to a draft file next to the real one, so that it can be validated first. The additional files
     /// are written in place.
-    pub fn write_draft(&self) -> Result<DraftConfig, Fault> {
+    pub fn write_draft(&self) -> Result<DraftServerConfigFile, Fault> {
         self.write_extra_files()?;
-        let draft = DraftConfig(draft_path(&self.config_path));
+        let draft = DraftServerConfigFile(draft_path(&self.config_path));
         self.write_if_changed(&draft.0, &self.config.text())?;
         Ok(draft)
     }
@@ -92,7 +92,7 @@ impl LaunchSpec {
 /// Writes a file for a server that runs as `user`, with mode 0600, or 0640 for that user's group.
 ///
 /// # Errors
-/// Fails like [`LaunchSpec::write`].
+/// Fails like [`ServerLaunchSpec::write`].
 pub fn write_for_user(user: Option<&str>, file: &Path, text: &str) -> Result<(), Fault> {
     let dir = file.parent().unwrap_or(Path::new("/"));
     let fault = |err: &dyn std::error::Error| Fault::new(Reason::StateDir, format_chain(err));
@@ -111,15 +111,15 @@ fn draft_path(file: &Path) -> PathBuf {
 
 /// A draft config file, which is deleted on drop.
 #[derive(Debug)]
-pub struct DraftConfig(PathBuf);
+pub struct DraftServerConfigFile(PathBuf);
 
-impl DraftConfig {
+impl DraftServerConfigFile {
     pub fn path(&self) -> &Path {
         &self.0
     }
 }
 
-impl Drop for DraftConfig {
+impl Drop for DraftServerConfigFile {
     fn drop(&mut self) {
         // If the removal fails, the next draft overwrites the file.
         let _ = std::fs::remove_file(&self.0);

@@ -19,21 +19,21 @@ use crate::node::JetStreamLimits;
 
 /// Inputs from which a server's configuration is rendered.
 #[derive(Debug, Clone, Copy)]
-pub struct NatsConfig<'a> {
+pub struct NatsServerConfigInputs<'a> {
     pub name: &'a str,
-    pub role: ServerRole<'a>,
+    pub role: NatsServerKind<'a>,
     /// Listen address for clients.
     pub client_listen: SocketAddr,
     /// JetStream's store directory. nats-server creates `jetstream` inside it.
     pub store_dir: &'a Path,
     pub limits: JetStreamLimits,
     /// Cluster settings, or `None` for a standalone server.
-    pub cluster: Option<ClusterConfig<'a>>,
+    pub cluster: Option<NatsClusterConfig<'a>>,
 }
 
 /// Role of a server in the forest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ServerRole<'a> {
+pub enum NatsServerKind<'a> {
     /// A node's engine, tagged for stream placement.
     Engine {
         monitor: SocketAddr,
@@ -62,7 +62,7 @@ pub struct RouteDialCredentials<'a> {
 
 /// Cluster settings of a server.
 #[derive(Debug, Clone, Copy)]
-pub struct ClusterConfig<'a> {
+pub struct NatsClusterConfig<'a> {
     /// The cluster name, which is the forest's name.
     pub name: &'a str,
     /// Listen address for routes.
@@ -87,7 +87,7 @@ pub struct ClusterConfig<'a> {
 /// A rendered nats-server configuration. The routes are kept separately, because a server handles each one individually
 /// on reload. The type has no `Debug`, because it contains passwords.
 #[derive(Clone, PartialEq, Eq)]
-pub struct RenderedConfig {
+pub struct RenderedNatsConfig {
     /// The nats-server config text before and after the route list.
     pub(crate) without_routes: (String, String),
     /// The routes, in the order in which the nats-server config lists them.
@@ -101,7 +101,7 @@ pub struct RouteUrl {
     pub url: String,
 }
 
-impl RenderedConfig {
+impl RenderedNatsConfig {
     /// Returns the full text of the config file.
     pub fn text(&self) -> String {
         let (before, after) = &self.without_routes;
@@ -116,20 +116,20 @@ impl RenderedConfig {
 }
 
 /// Wraps a config text that has no routes.
-impl From<String> for RenderedConfig {
+impl From<String> for RenderedNatsConfig {
     fn from(text: String) -> Self {
         Self { without_routes: (text, String::new()), routes: Vec::new() }
     }
 }
 
-impl NatsConfig<'_> {
+impl NatsServerConfigInputs<'_> {
     /// Renders the nats-server configuration. The output is deterministic.
-    pub fn render(&self) -> RenderedConfig {
-        let mut text = ConfigWriter::default();
+    pub fn render(&self) -> RenderedNatsConfig {
+        let mut text = NatsConfigTextBuilder::default();
         text.comment("written by forest-agent; changes are overwritten");
         text.value("server_name", &quote(self.name.as_bytes()));
         text.value("listen", &quote(self.client_listen.to_string().as_bytes()));
-        if let ServerRole::Engine { monitor, accepts_streams, has_client_gate } = self.role {
+        if let NatsServerKind::Engine { monitor, accepts_streams, has_client_gate } = self.role {
             if has_client_gate {
                 text.line(&format!("include {}", quote(CLIENT_GATE_FILE_NAME.as_bytes())));
             }
@@ -139,7 +139,7 @@ impl NatsConfig<'_> {
             text.value("lame_duck_duration", "\"30s\"");
             text.value("lame_duck_grace_period", "\"3s\"");
         }
-        if matches!(self.role, ServerRole::Engine { .. } | ServerRole::Witness) {
+        if matches!(self.role, NatsServerKind::Engine { .. } | NatsServerKind::Witness) {
             text.block("jetstream", |block| {
                 block.value("store_dir", &quote(self.store_dir.as_os_str().as_bytes()));
                 block.value("max_memory_store", &self.limits.max_memory.to_string());
@@ -151,7 +151,7 @@ impl NatsConfig<'_> {
             });
         }
         if let Some(cluster) = &self.cluster {
-            let is_ingress = if let ServerRole::Ingress { users, tls } = self.role {
+            let is_ingress = if let NatsServerKind::Ingress { users, tls } = self.role {
                 render_external_clients(&mut text, users, tls);
                 true
             } else {
@@ -169,13 +169,13 @@ impl NatsConfig<'_> {
             });
         }
         let after = text.text.split_off(text.routes_offset.unwrap_or(text.text.len()));
-        let routes = self.cluster.iter().flat_map(ClusterConfig::routes).collect();
-        RenderedConfig { without_routes: (text.text, after), routes }
+        let routes = self.cluster.iter().flat_map(NatsClusterConfig::routes).collect();
+        RenderedNatsConfig { without_routes: (text.text, after), routes }
     }
 }
 
-impl ClusterConfig<'_> {
-    fn render(&self, block: &mut ConfigWriter, client_ip: IpAddr) {
+impl NatsClusterConfig<'_> {
+    fn render(&self, block: &mut NatsConfigTextBuilder, client_ip: IpAddr) {
         block.value("name", &quote(self.name.as_bytes()));
         block.value("listen", &quote(self.listen.to_string().as_bytes()));
         block.value("advertise", &quote(self.advertise.to_string().as_bytes()));
@@ -220,13 +220,13 @@ impl ClusterConfig<'_> {
     }
 }
 
-fn render_route_tls(block: &mut ConfigWriter, tls: &TlsFiles) {
+fn render_route_tls(block: &mut NatsConfigTextBuilder, tls: &TlsFiles) {
     render_certificate(block, tls);
     block.value("ca_file", &quoted_path(&tls.ca_bundle));
     block.value("verify", "true");
 }
 
-fn render_certificate(block: &mut ConfigWriter, tls: &TlsFiles) {
+fn render_certificate(block: &mut NatsConfigTextBuilder, tls: &TlsFiles) {
     // The digest makes the config text change with the certificate, which triggers a reload.
     block.comment(&format!("certificate {}", tls.digest));
     for key in ["cert_file", "key_file"] {
@@ -242,7 +242,7 @@ fn quoted_path((path, _): &(PathBuf, Secret)) -> String {
 
 /// Renders the users and TLS settings for external clients. There are no other users, because nothing else sends
 /// requests to the ingress server.
-fn render_external_clients(text: &mut ConfigWriter, users: &[ExternalUser], tls: &TlsFiles) {
+fn render_external_clients(text: &mut NatsConfigTextBuilder, users: &[ExternalUser], tls: &TlsFiles) {
     text.block("authorization", |block| {
         block.line("users: [");
         for user in users {
@@ -284,14 +284,14 @@ fn render_credentials(credentials: &Credentials) -> String {
 
 /// Builder for the config text that indents nested blocks.
 #[derive(Default)]
-struct ConfigWriter {
+struct NatsConfigTextBuilder {
     text: String,
     depth: usize,
     /// Byte offset in the config text at which the routes are inserted.
     routes_offset: Option<usize>,
 }
 
-impl ConfigWriter {
+impl NatsConfigTextBuilder {
     fn line(&mut self, line: &str) {
         // Writing to a String cannot fail.
         let _ = writeln!(self.text, "{:indent$}{line}", "", indent = self.depth * 2);

@@ -11,7 +11,7 @@ use tokio::process::Command as Process;
 use tokio::time::timeout;
 
 use crate::config::EngineKind;
-use crate::engine::version::VersionCache;
+use crate::engine::version::BinaryVersionCache;
 use crate::fault::Fault;
 use crate::service_user::ServiceUser;
 use crate::supervisor::ChildCommand;
@@ -65,7 +65,7 @@ pub async fn check_config(command: &ChildCommand, path: &Path) -> Result<(), Fau
     // An old server may reject a valid configuration. Its version is then the cause to report.
     let binary_path = binary.clone();
     let version_check =
-        move || VersionCache::default().require_supported(&binary_path, EngineKind::NatsServer);
+        move || BinaryVersionCache::default().require_supported(&binary_path, EngineKind::NatsServer);
     if let Ok(Err(fault)) = tokio::task::spawn_blocking(version_check).await
         && fault.reason == Reason::EngineUnsupported
     {

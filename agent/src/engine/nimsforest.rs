@@ -47,7 +47,7 @@ pub fn command(paths: NimsforestPaths<'_>) -> ChildCommand {
 
 /// Whether a NimsForest node without peers opens its cluster port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum SingleNodeMode {
+pub enum SingleNodeClusterPortMode {
     /// Start without the cluster port. This is required while no other server can form a quorum with it, because a
     /// single server that expects a cluster never elects a meta leader.
     Standalone,
@@ -66,14 +66,14 @@ pub fn render_registry_view(
     own_address: NodeAddress,
     first_address: Ipv6Addr,
     peers: &[PeerNode],
-    mode: SingleNodeMode,
+    mode: SingleNodeClusterPortMode,
 ) -> String {
     let mut nodes = vec![view_entry(node.as_str(), forest, &first_address.to_string())];
     let has_own_address =
         |peer: &&PeerNode| peer.address == own_address || peer.address.ip() == IpAddr::V6(first_address);
     let peers = peers.iter().filter(|peer| !has_own_address(peer));
     nodes.extend(peers.map(|peer| view_entry(peer.id.as_str(), forest, &peer.address.to_string())));
-    if nodes.len() == 1 && mode == SingleNodeMode::OpenClusterPort {
+    if nodes.len() == 1 && mode == SingleNodeClusterPortMode::OpenClusterPort {
         nodes.push(view_entry("loopback", forest, &Ipv6Addr::LOCALHOST.to_string()));
     }
     let mut by_forest = serde_json::Map::new();
@@ -115,7 +115,7 @@ mod tests {
 
     const FIRST_IPV6: &str = "fe80::1";
 
-    fn view_of(entries: &[(&str, &str)], mode: SingleNodeMode) -> Vec<(String, String)> {
+    fn view_of(entries: &[(&str, &str)], mode: SingleNodeClusterPortMode) -> Vec<(String, String)> {
         let peer = |(id, ip): &(&str, &str)| PeerNode {
             id: id.parse().unwrap(),
             address: ip.parse().unwrap(),
@@ -142,7 +142,7 @@ mod tests {
     fn view_lists_this_node_under_its_first_ipv6_and_normalizes_peer_addresses() {
         let view = view_of(
             &[("grove-node-2", "FD00::0003"), ("grove-node-3", "10.0.0.7")],
-            SingleNodeMode::OpenClusterPort,
+            SingleNodeClusterPortMode::OpenClusterPort,
         );
         let expected =
             [("grove-node-1", FIRST_IPV6), ("grove-node-2", "fd00::3"), ("grove-node-3", "10.0.0.7")];
@@ -151,16 +151,22 @@ mod tests {
 
     #[test]
     fn single_node_view_lists_loopback_only_to_open_the_cluster_port() {
-        assert_eq!(view_of(&[], SingleNodeMode::Standalone), pairs(&[("grove-node-1", FIRST_IPV6)]));
         assert_eq!(
-            view_of(&[], SingleNodeMode::OpenClusterPort),
+            view_of(&[], SingleNodeClusterPortMode::Standalone),
+            pairs(&[("grove-node-1", FIRST_IPV6)])
+        );
+        assert_eq!(
+            view_of(&[], SingleNodeClusterPortMode::OpenClusterPort),
             pairs(&[("grove-node-1", FIRST_IPV6), ("loopback", "::1")])
         );
     }
 
     #[test]
     fn view_omits_stale_entries_with_an_address_of_this_node() {
-        let view = view_of(&[("stale", "fd00::2"), ("stale-too", FIRST_IPV6)], SingleNodeMode::Standalone);
+        let view = view_of(
+            &[("stale", "fd00::2"), ("stale-too", FIRST_IPV6)],
+            SingleNodeClusterPortMode::Standalone,
+        );
         assert_eq!(view, pairs(&[("grove-node-1", FIRST_IPV6)]));
     }
 

@@ -7,13 +7,13 @@ use std::time::Duration;
 use forest_core::id::NodeId;
 
 use crate::engine::nimsforest::client_port;
-use crate::nats::client::{CachedClient, RoundTripResult};
-use crate::nats::liveness::{self, PortStatus};
+use crate::nats::client::{CachedNatsClient, RoundTripResult};
+use crate::nats::liveness::{self, PortProbeResult};
 use crate::nats::monitor::{MonitoringClient, RequestError, Varz, dial_address};
 use crate::node::EngineProbeResult;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ProbeTarget {
+pub struct EngineProbeAddresses {
     pub node: NodeId,
     /// The engine's HTTP monitoring address. An unspecified address is probed on loopback.
     pub monitor: SocketAddr,
@@ -25,7 +25,7 @@ pub struct ProbeTarget {
 #[derive(Debug)]
 pub struct EngineProbe {
     monitor: MonitoringClient,
-    nats_client: CachedClient,
+    nats_client: CachedNatsClient,
     /// Last known client address of the engine.
     client_address: Option<SocketAddr>,
     /// Pid of the probed process.
@@ -39,7 +39,7 @@ impl EngineProbe {
     /// that.
     pub fn new(request_timeout: Duration) -> Result<Self, reqwest::Error> {
         let monitor = MonitoringClient::new(request_timeout)?;
-        let nats_client = CachedClient::default();
+        let nats_client = CachedNatsClient::default();
         Ok(Self { monitor, nats_client, client_address: None, pid: None, discovered_port: None })
     }
 
@@ -52,7 +52,7 @@ impl EngineProbe {
     ///
     /// `/varz` is requested only once the server listens, because the server caches the client port of its first
     /// response. Other callers may still have requested it too early.
-    pub async fn run(&mut self, target: &ProbeTarget) -> EngineProbeResult {
+    pub async fn run(&mut self, target: &EngineProbeAddresses) -> EngineProbeResult {
         let monitor_address = target.monitor;
         let healthz = self.monitor.healthz(monitor_address).await;
         let varz = async {
@@ -69,7 +69,7 @@ impl EngineProbe {
         let client = target.client.or(self.client_address).map(dial_address);
         let port_status = async {
             match &healthz {
-                Ok(_) => PortStatus::Responding,
+                Ok(_) => PortProbeResult::Responding,
                 Err(_) => {
                     liveness::probe_ports(
                         dial_address(monitor_address),
@@ -106,7 +106,7 @@ impl EngineProbe {
     }
 
     /// Finds the client port among the process's sockets, for when `/varz` reports 0.
-    async fn discover_client_port(&mut self, target: &ProbeTarget) -> Option<u16> {
+    async fn discover_client_port(&mut self, target: &EngineProbeAddresses) -> Option<u16> {
         let pid = self.pid?;
         if self.discovered_port.is_none_or(|(cached_pid, _)| cached_pid != pid) {
             let name = target.node.as_str();
@@ -140,7 +140,10 @@ impl EngineProbe {
 
 /// Returns the engine's client address. Returns `None` unless the expected server responded, because the port is
 /// otherwise unknown or belongs to another server.
-fn resolve_client_address(target: &ProbeTarget, varz: &Result<Varz, RequestError>) -> Option<SocketAddr> {
+fn resolve_client_address(
+    target: &EngineProbeAddresses,
+    varz: &Result<Varz, RequestError>,
+) -> Option<SocketAddr> {
     let varz = varz.as_ref().ok().filter(|varz| varz.server_name == target.node.as_str())?;
     Some(target.client.unwrap_or_else(|| {
         let host = varz.host.parse().unwrap_or(target.monitor.ip());

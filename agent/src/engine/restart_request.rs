@@ -4,19 +4,19 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::state_file::{Persisted, StateFile, StateFileKind};
+use crate::state_file::{StateFile, StateFileContents, StateFileKind};
 
 /// The engine and witness processes that the operator has asked to restart.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RestartRequest {
+pub struct EngineRestartRequest {
     /// Pid of the engine process to restart.
     pub engine: u32,
     /// Pid of the witness, which is restarted once the new engine is healthy.
     pub witness: Option<u32>,
 }
 
-impl Persisted for RestartRequest {
+impl StateFileContents for EngineRestartRequest {
     const KIND: StateFileKind = StateFileKind::RestartRequest;
 }
 
-pub type RestartRequestFile = StateFile<RestartRequest>;
+pub type RestartRequestFile = StateFile<EngineRestartRequest>;

@@ -18,9 +18,9 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
 use forest_core::binary::Sha256;
-use forest_core::cluster_record::{ClusterRecord, Credentials};
+use forest_core::cluster_record::{Credentials, SharedClusterRecord};
 
-use crate::engine::nats_config::{RenderedConfig, RouteDialCredentials, RouteUrl};
+use crate::engine::nats_config::{RenderedNatsConfig, RouteDialCredentials, RouteUrl};
 
 /// Suffix of route URLs with the new credentials during a password rotation, while the old ones are still listed. It is
 /// an empty path and has no other effect.
@@ -29,7 +29,7 @@ const NEW_URL_SUFFIX: &str = "/";
 /// Returns the credentials for an engine's routes. `new_password_only` means that a route was missing after the old
 /// password had stopped being accepted.
 pub fn engine_dial_credentials(
-    record: &ClusterRecord,
+    record: &SharedClusterRecord,
     new_password_only: bool,
 ) -> Vec<RouteDialCredentials<'_>> {
     let dial = |credentials, url_suffix| RouteDialCredentials { credentials, url_suffix };
@@ -43,7 +43,7 @@ pub fn engine_dial_credentials(
 
 /// Returns the credentials for a witness's routes. A witness is restarted when the password changes, and retries if its
 /// peers are not ready yet.
-pub fn witness_dial_credentials(record: &ClusterRecord) -> Vec<RouteDialCredentials<'_>> {
+pub fn witness_dial_credentials(record: &SharedClusterRecord) -> Vec<RouteDialCredentials<'_>> {
     let accept = record.active_credentials().accept;
     let offered = record.rotation.as_ref().map(|rotation| &rotation.route).filter(|new| *new != accept);
     let both = std::iter::once(accept).chain(offered);
@@ -51,13 +51,13 @@ pub fn witness_dial_credentials(record: &ClusterRecord) -> Vec<RouteDialCredenti
 }
 
 /// Returns the target addresses of the routes in `config`.
-fn route_targets(config: &RenderedConfig) -> BTreeSet<SocketAddr> {
+fn route_targets(config: &RenderedNatsConfig) -> BTreeSet<SocketAddr> {
     config.routes.iter().map(|route| route.target).collect()
 }
 
 /// Returns whether a server that has loaded the config `loaded` must reload to get the config `desired`.
 /// `all_routes_up` is whether it has a route to every node.
-pub fn needs_reload(loaded: &RenderedConfig, desired: &RenderedConfig, all_routes_up: bool) -> bool {
+pub fn needs_reload(loaded: &RenderedNatsConfig, desired: &RenderedNatsConfig, all_routes_up: bool) -> bool {
     let differs_only_in_urls = loaded.without_routes() == desired.without_routes()
         && route_targets(loaded) == route_targets(desired);
     loaded != desired && !(differs_only_in_urls && all_routes_up)
@@ -66,10 +66,10 @@ pub fn needs_reload(loaded: &RenderedConfig, desired: &RenderedConfig, all_route
 /// Returns a transitional config to load instead of `desired`, which keeps the URLs from `loaded` so that no connected
 /// route is closed. It is on disk only for the duration of the reload.
 pub fn transitional_config(
-    loaded: &RenderedConfig,
-    desired: &RenderedConfig,
+    loaded: &RenderedNatsConfig,
+    desired: &RenderedNatsConfig,
     all_routes_up: bool,
-) -> RenderedConfig {
+) -> RenderedNatsConfig {
     // Find the routes whose target stays but whose URL changes.
     let desired_targets = route_targets(desired);
     let is_replaced =
@@ -81,11 +81,11 @@ pub fn transitional_config(
     }
     let retained_routes = loaded.routes.iter().filter(|route| retained_targets.contains(&route.target));
     let others = desired.routes.iter().filter(|route| !retained_targets.contains(&route.target));
-    RenderedConfig { routes: retained_routes.chain(others).cloned().collect(), ..desired.clone() }
+    RenderedNatsConfig { routes: retained_routes.chain(others).cloned().collect(), ..desired.clone() }
 }
 
 /// Returns whether a reload from `loaded` to `desired` keeps all routes to the remaining nodes.
-pub fn reload_keeps_routes(loaded: &RenderedConfig, desired: &RenderedConfig) -> bool {
+pub fn reload_keeps_routes(loaded: &RenderedNatsConfig, desired: &RenderedNatsConfig) -> bool {
     let desired_targets = route_targets(desired);
     loaded
         .routes

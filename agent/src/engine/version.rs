@@ -27,11 +27,11 @@ const MAX_VERSION_LINE_BYTES: u64 = 200;
 
 /// Cache of binary versions. An entry is valid until its file changes. Clones share the cache.
 #[derive(Debug, Clone, Default)]
-pub struct VersionCache(Arc<Mutex<HashMap<PathBuf, CachedVersion>>>);
+pub struct BinaryVersionCache(Arc<Mutex<HashMap<PathBuf, CachedVersion>>>);
 
 type CachedVersion = (FileFingerprint, Option<NatsVersion>);
 
-impl VersionCache {
+impl BinaryVersionCache {
     /// Returns the version of `binary`, or `None` if it is missing or reports no version. This call blocks.
     ///
     /// # Errors
@@ -154,7 +154,7 @@ mod tests {
     fn version_is_read_from_version_output_or_go_build_info() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("engine");
-        let versions = VersionCache::default();
+        let versions = BinaryVersionCache::default();
         let version_of_content = |content: &str, kind| {
             let next = dir.path().join("next");
             std::fs::write(&next, content).unwrap();

@@ -7,13 +7,13 @@ use std::net::IpAddr;
 
 use serde_json::Value;
 
-use super::policy::{FirewallPolicy, PortAccess};
-use super::simulate::{BaseChain, NftRuleset, PacketVerdict, SimulatedPacket};
+use super::policy::{FirewallPolicy, PortAllowedSources};
+use super::simulate::{FirewallPacketVerdict, NftBaseChain, NftRuleset, SimulatedPacket};
 use super::table;
 
 /// A third-party nftables chain that drops traffic which the agent's firewall policy allows.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct BlockingChain {
+pub struct ConflictingNftChain {
     pub family: String,
     pub table: String,
     pub chain: String,
@@ -31,7 +31,7 @@ pub fn find_blocking_chain(
     own_table: &str,
     policy: &FirewallPolicy,
     own_ip: Option<IpAddr>,
-) -> Result<Option<BlockingChain>, serde_json::Error> {
+) -> Result<Option<ConflictingNftChain>, serde_json::Error> {
     let listing: Value = serde_json::from_str(listing)?;
     let ruleset = NftRuleset::from_objects(listing["nftables"].as_array().into_iter().flatten());
     let packets = required_packets(policy, own_ip);
@@ -45,11 +45,12 @@ pub fn find_blocking_chain(
 
 fn blocked_ports_of(
     ruleset: &NftRuleset<'_>,
-    chain: &BaseChain<'_>,
+    chain: &NftBaseChain<'_>,
     packets: &[SimulatedPacket],
-) -> BlockingChain {
-    let dropped = packets.iter().filter(|packet| ruleset.evaluate(chain, packet) == PacketVerdict::DROPPED);
-    BlockingChain {
+) -> ConflictingNftChain {
+    let dropped =
+        packets.iter().filter(|packet| ruleset.evaluate(chain, packet) == FirewallPacketVerdict::DROPPED);
+    ConflictingNftChain {
         family: chain.family.to_owned(),
         table: chain.table.to_owned(),
         chain: chain.name.to_owned(),
@@ -65,13 +66,13 @@ fn required_packets(policy: &FirewallPolicy, own_ip: Option<IpAddr>) -> Vec<Simu
     let mut packets = Vec::new();
     for rule in &policy.rules {
         let sources: Vec<_> = match &rule.sources {
-            PortAccess::LoopbackOnly => continue,
-            PortAccess::Any => unknown_source.into_iter().collect(),
+            PortAllowedSources::LoopbackOnly => continue,
+            PortAllowedSources::Any => unknown_source.into_iter().collect(),
             // Check a node without peers too, so that the conflict is reported before peers join.
-            PortAccess::PeersAndNetworks(_) if policy.peers.is_empty() => {
+            PortAllowedSources::PeersAndNetworks(_) if policy.peers.is_empty() => {
                 unknown_source.into_iter().collect()
             }
-            PortAccess::PeersAndNetworks(_) => from_peers.clone().collect(),
+            PortAllowedSources::PeersAndNetworks(_) => from_peers.clone().collect(),
         };
         for (v6, from) in sources {
             packets.extend(rule.ports.iter().map(|port| SimulatedPacket { port: *port, v6, from }));

@@ -7,7 +7,7 @@ use std::net::{IpAddr, SocketAddr};
 use forest_core::registry::{PeerSet, Registry};
 use ipnet::IpNet;
 
-use crate::config::{AgentSettings, AllowedSources, AuxServerAddresses, EngineKind};
+use crate::config::{AgentSettings, AuxServerListenAddresses, EngineKind, FirewallAllowedSources};
 
 /// Maximum total number of additional peer addresses, beyond each node's primary address. The limit exists because
 /// anyone with access to the share can add addresses.
@@ -15,7 +15,7 @@ const MAX_EXTRA_PEER_ADDRESSES: usize = 1024;
 
 /// The sources that may connect to a port. Loopback is always allowed.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum PortAccess {
+pub enum PortAllowedSources {
     Any,
     /// The firewall admits the forest's other nodes, plus these networks.
     PeersAndNetworks(Vec<IpNet>),
@@ -24,17 +24,17 @@ pub enum PortAccess {
 
 /// A set of ports and the sources that may connect to them. Each port is in at most one set.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct PortRule {
+pub struct FirewallPortRule {
     /// The purpose of the ports, used as the comment on the generated firewall rules.
     pub name: &'static str,
     pub ports: BTreeSet<u16>,
-    pub sources: PortAccess,
+    pub sources: PortAllowedSources,
 }
 
 /// The complete policy that the firewall enforces.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FirewallPolicy {
-    pub rules: Vec<PortRule>,
+    pub rules: Vec<FirewallPortRule>,
     /// All source addresses that the forest's other nodes may use.
     pub peers: BTreeSet<IpAddr>,
 }
@@ -46,12 +46,14 @@ impl FirewallPolicy {
         let listen = settings.listen;
         let witness = settings.witness_listen();
         let (monitoring_sources, monitoring_addrs) = match &settings.firewall.monitoring_from {
-            AllowedSources::Any => (PortAccess::Any, vec![listen.monitor, listen.health]),
-            AllowedSources::Nets(nets) => {
-                (PortAccess::PeersAndNetworks(nets.clone()), vec![listen.monitor, listen.health])
+            FirewallAllowedSources::Any => (PortAllowedSources::Any, vec![listen.monitor, listen.health]),
+            FirewallAllowedSources::Nets(nets) => {
+                (PortAllowedSources::PeersAndNetworks(nets.clone()), vec![listen.monitor, listen.health])
             }
             // The health port stays open, so callers that cannot query the engine still get the agent's report.
-            AllowedSources::Peers(nets) => (PortAccess::PeersAndNetworks(nets.clone()), vec![listen.monitor]),
+            FirewallAllowedSources::Peers(nets) => {
+                (PortAllowedSources::PeersAndNetworks(nets.clone()), vec![listen.monitor])
+            }
         };
         // NimsForest chooses its own client port, listens on all addresses and requires no password. That port
         // therefore gets the same access as the configured client port.
@@ -65,13 +67,13 @@ impl FirewallPolicy {
             (
                 "routes",
                 [listen.cluster, witness.cluster].iter().map(port).collect(),
-                PortAccess::PeersAndNetworks(Vec::new()),
+                PortAllowedSources::PeersAndNetworks(Vec::new()),
             ),
             ("monitoring", ports(&monitoring_addrs), monitoring_sources),
             // If the monitoring rule above includes the health port, that rule takes precedence.
-            ("health", ports(&[listen.health]), PortAccess::Any),
-            ("clients", ports(&closed), PortAccess::LoopbackOnly),
-            ("clients", ports(&open), PortAccess::Any),
+            ("health", ports(&[listen.health]), PortAllowedSources::Any),
+            ("clients", ports(&closed), PortAllowedSources::LoopbackOnly),
+            ("clients", ports(&open), PortAllowedSources::Any),
         ];
         Self {
             rules: dedup_ports(rules),
@@ -83,19 +85,19 @@ impl FirewallPolicy {
 
     /// Adds the ports of the ingress server to the firewall policy. External clients may connect from the networks in
     /// `from`, or from anywhere if it is `None`.
-    pub fn with_ingress(mut self, ingress: AuxServerAddresses, from: Option<&[String]>) -> Self {
+    pub fn with_ingress(mut self, ingress: AuxServerListenAddresses, from: Option<&[String]>) -> Self {
         let network =
             |text: &String| text.parse().ok().or_else(|| Some(IpNet::from(text.parse::<IpAddr>().ok()?)));
-        let sources = from.map_or(PortAccess::Any, |from| {
-            PortAccess::PeersAndNetworks(from.iter().filter_map(network).collect())
+        let sources = from.map_or(PortAllowedSources::Any, |from| {
+            PortAllowedSources::PeersAndNetworks(from.iter().filter_map(network).collect())
         });
         let rules = [
-            ("routes", ingress.cluster, PortAccess::PeersAndNetworks(Vec::new())),
+            ("routes", ingress.cluster, PortAllowedSources::PeersAndNetworks(Vec::new())),
             ("clients", ingress.client, sources),
         ];
         for (name, addr, sources) in rules {
             if !self.rules.iter().any(|rule| rule.ports.contains(&addr.port())) {
-                self.rules.push(PortRule { name, ports: [addr.port()].into(), sources });
+                self.rules.push(FirewallPortRule { name, ports: [addr.port()].into(), sources });
             }
         }
         self
@@ -109,11 +111,13 @@ impl FirewallPolicy {
 }
 
 /// Assigns each port to the first firewall rule that lists it, because servers on different addresses may share a port.
-fn dedup_ports<const N: usize>(rules: [(&'static str, BTreeSet<u16>, PortAccess); N]) -> Vec<PortRule> {
+fn dedup_ports<const N: usize>(
+    rules: [(&'static str, BTreeSet<u16>, PortAllowedSources); N],
+) -> Vec<FirewallPortRule> {
     let mut taken = BTreeSet::new();
     let keep_unassigned = |(name, mut ports, sources): (_, BTreeSet<u16>, _)| {
         ports.retain(|port| taken.insert(*port));
-        (!ports.is_empty()).then_some(PortRule { name, ports, sources })
+        (!ports.is_empty()).then_some(FirewallPortRule { name, ports, sources })
     };
     rules.into_iter().filter_map(keep_unassigned).collect()
 }
@@ -150,7 +154,7 @@ pub(crate) mod tests {
         Registry::parse(text.as_bytes()).unwrap()
     }
 
-    fn sources_for_port(policy: &FirewallPolicy, port: u16) -> PortAccess {
+    fn sources_for_port(policy: &FirewallPolicy, port: u16) -> PortAllowedSources {
         policy.rules.iter().find(|rule| rule.ports.contains(&port)).unwrap().sources.clone()
     }
 
@@ -162,9 +166,9 @@ pub(crate) mod tests {
         assert_eq!(policy.peers, BTreeSet::from(["fd00::2".parse().unwrap()]));
         assert_eq!(policy.ports(), BTreeSet::from([4222, 4223, 6222, 6223, 8222, 8223]));
         for (ports, sources) in [
-            ([6222, 6223], PortAccess::PeersAndNetworks(Vec::new())),
-            ([8222, 8223], PortAccess::Any),
-            ([4222, 4223], PortAccess::LoopbackOnly),
+            ([6222, 6223], PortAllowedSources::PeersAndNetworks(Vec::new())),
+            ([8222, 8223], PortAllowedSources::Any),
+            ([4222, 4223], PortAllowedSources::LoopbackOnly),
         ] {
             assert_eq!(ports.map(|port| sources_for_port(&policy, port)), [sources.clone(), sources]);
         }
@@ -197,9 +201,12 @@ pub(crate) mod tests {
             let policy = FirewallPolicy::for_node(&settings(&text), None, None);
             [8222, 8223].map(|port| sources_for_port(&policy, port))
         };
-        let net = PortAccess::PeersAndNetworks(vec!["10.0.0.0/8".parse().unwrap()]);
-        assert_eq!(sources_with("peers"), [PortAccess::PeersAndNetworks(Vec::new()), PortAccess::Any]);
-        assert_eq!(sources_with("peers, 10.0.0.0/8"), [net.clone(), PortAccess::Any]);
+        let net = PortAllowedSources::PeersAndNetworks(vec!["10.0.0.0/8".parse().unwrap()]);
+        assert_eq!(
+            sources_with("peers"),
+            [PortAllowedSources::PeersAndNetworks(Vec::new()), PortAllowedSources::Any]
+        );
+        assert_eq!(sources_with("peers, 10.0.0.0/8"), [net.clone(), PortAllowedSources::Any]);
         assert_eq!(sources_with("10.0.0.0/8"), [net.clone(), net]);
     }
 
@@ -209,7 +216,7 @@ pub(crate) mod tests {
             FirewallPolicy::for_node(&settings("listen: { client: \"[::]:4222\" }\n"), None, Some(40001));
         assert_eq!(
             [4222, 4223].map(|port| sources_for_port(&policy, port)),
-            [PortAccess::Any, PortAccess::Any]
+            [PortAllowedSources::Any, PortAllowedSources::Any]
         );
         assert!(!policy.ports().contains(&40001));
     }
@@ -221,31 +228,31 @@ pub(crate) mod tests {
         let policy = |from| {
             FirewallPolicy::for_node(&settings, None, None).with_ingress(settings.ingress_listen(), from)
         };
-        assert_eq!(sources_for_port(&policy(None), 4224), PortAccess::Any);
+        assert_eq!(sources_for_port(&policy(None), 4224), PortAllowedSources::Any);
         let networks = ["10.0.0.0/8", "192.0.2.1/32"].map(|net| net.parse().unwrap());
         assert_eq!(
             sources_for_port(&policy(Some(&nets)), 4224),
-            PortAccess::PeersAndNetworks(networks.to_vec())
+            PortAllowedSources::PeersAndNetworks(networks.to_vec())
         );
         assert_eq!(
             sources_for_port(&policy(Some(&[])), 4224),
-            PortAccess::PeersAndNetworks(Vec::new()),
+            PortAllowedSources::PeersAndNetworks(Vec::new()),
             "peers only"
         );
-        assert_eq!(sources_for_port(&policy(None), 6224), PortAccess::PeersAndNetworks(Vec::new()));
+        assert_eq!(sources_for_port(&policy(None), 6224), PortAllowedSources::PeersAndNetworks(Vec::new()));
     }
 
     #[test]
     fn port_chosen_by_nimsforest_is_treated_as_a_client_port() {
         let policy = FirewallPolicy::for_node(&settings("engine: { kind: nimsforest }\n"), None, Some(40001));
-        assert_eq!(sources_for_port(&policy, 40001), PortAccess::LoopbackOnly);
+        assert_eq!(sources_for_port(&policy, 40001), PortAllowedSources::LoopbackOnly);
     }
 
     #[test]
     fn port_shared_by_two_listeners_gets_only_the_first_rule() {
         let text = "listen: { client: \"127.0.0.1:6222\", cluster: \"10.0.0.1:6222\" }\n";
         let policy = FirewallPolicy::for_node(&settings(text), None, None);
-        assert_eq!(sources_for_port(&policy, 6222), PortAccess::PeersAndNetworks(Vec::new()));
+        assert_eq!(sources_for_port(&policy, 6222), PortAllowedSources::PeersAndNetworks(Vec::new()));
         assert_eq!(policy.rules.iter().filter(|rule| rule.ports.contains(&6222)).count(), 1);
     }
 }

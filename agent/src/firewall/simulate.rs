@@ -26,7 +26,7 @@ pub struct SimulatedPacket {
 
 /// The set of possible firewall verdicts for a packet. More than one flag is set if the outcome is uncertain.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct PacketVerdict {
+pub struct FirewallPacketVerdict {
     /// The firewall may accept the packet.
     pub accepted: bool,
     /// The firewall may drop or reject the packet.
@@ -37,7 +37,7 @@ pub struct PacketVerdict {
     returned: bool,
 }
 
-impl PacketVerdict {
+impl FirewallPacketVerdict {
     const NONE: Self = Self { accepted: false, dropped: false, passed: false, returned: false };
     /// The firewall is certain to drop the packet.
     pub const DROPPED: Self = Self { dropped: true, ..Self::NONE };
@@ -72,7 +72,7 @@ type MatchResult = Option<bool>;
 
 /// An nftables chain that is attached to a netfilter hook.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct BaseChain<'a> {
+pub struct NftBaseChain<'a> {
     /// The nftables chain's address family: `inet`, `ip` or `ip6`.
     pub family: &'a str,
     pub table: &'a str,
@@ -87,7 +87,7 @@ type ObjectKey<'a> = (&'a str, &'a str, &'a str);
 pub struct NftRuleset<'a> {
     rules: HashMap<ObjectKey<'a>, Vec<&'a Value>>,
     sets: HashMap<ObjectKey<'a>, &'a Value>,
-    input_chains: Vec<BaseChain<'a>>,
+    input_chains: Vec<NftBaseChain<'a>>,
 }
 
 impl<'a> NftRuleset<'a> {
@@ -110,7 +110,7 @@ impl<'a> NftRuleset<'a> {
                     ruleset.sets.insert((family, table, name), &inner["elem"]);
                 }
                 "chain" if text("hook") == "input" && text("type") == "filter" => {
-                    ruleset.input_chains.push(BaseChain { family, table, name, policy: text("policy") });
+                    ruleset.input_chains.push(NftBaseChain { family, table, name, policy: text("policy") });
                 }
                 _ => {}
             }
@@ -119,11 +119,11 @@ impl<'a> NftRuleset<'a> {
     }
 
     /// Returns the nftables filter chains on the input hook.
-    pub fn input_chains(&self) -> &[BaseChain<'a>] {
+    pub fn input_chains(&self) -> &[NftBaseChain<'a>] {
         &self.input_chains
     }
 
-    pub fn evaluate(&self, chain: &BaseChain<'a>, packet: &SimulatedPacket) -> PacketVerdict {
+    pub fn evaluate(&self, chain: &NftBaseChain<'a>, packet: &SimulatedPacket) -> FirewallPacketVerdict {
         let applies = match chain.family {
             "inet" => true,
             "ip" => !packet.v6,
@@ -131,10 +131,13 @@ impl<'a> NftRuleset<'a> {
             _ => false,
         };
         if !applies {
-            return PacketVerdict::ACCEPTED;
+            return FirewallPacketVerdict::ACCEPTED;
         }
-        let default_verdict =
-            if chain.policy == "drop" { PacketVerdict::DROPPED } else { PacketVerdict::ACCEPTED };
+        let default_verdict = if chain.policy == "drop" {
+            FirewallPacketVerdict::DROPPED
+        } else {
+            FirewallPacketVerdict::ACCEPTED
+        };
         self.evaluate_chain((chain.family, chain.table, chain.name), packet, 0).then(default_verdict)
     }
 
@@ -143,12 +146,12 @@ impl<'a> NftRuleset<'a> {
         chain_key: ObjectKey<'a>,
         packet: &SimulatedPacket,
         depth: usize,
-    ) -> PacketVerdict {
+    ) -> FirewallPacketVerdict {
         if depth > MAX_JUMP_DEPTH {
-            return PacketVerdict::UNKNOWN;
+            return FirewallPacketVerdict::UNKNOWN;
         }
         let rules = self.rules.get(&chain_key).into_iter().flatten();
-        let result = rules.fold(PacketVerdict::PASSED, |result, expr| {
+        let result = rules.fold(FirewallPacketVerdict::PASSED, |result, expr| {
             if result.passed {
                 result.then(self.evaluate_rule(chain_key, expr, packet, depth))
             } else {
@@ -165,13 +168,13 @@ impl<'a> NftRuleset<'a> {
         expr: &'a Value,
         packet: &SimulatedPacket,
         depth: usize,
-    ) -> PacketVerdict {
+    ) -> FirewallPacketVerdict {
         let statements = expr.as_array().map_or(&[][..], Vec::as_slice);
         let is_only_condition = statements.iter().filter(|statement| is_condition(statement)).count() == 1;
         let mut matched = Some(true);
         for statement in statements {
             let Some((kind, inner)) = statement.as_object().and_then(|object| object.iter().next()) else {
-                return PacketVerdict::UNKNOWN;
+                return FirewallPacketVerdict::UNKNOWN;
             };
             let jump = || {
                 let target = inner["target"].as_str().unwrap_or_default();
@@ -187,15 +190,15 @@ impl<'a> NftRuleset<'a> {
                 {
                     Some(false)
                 }
-                "accept" => return verdict_if(matched, PacketVerdict::ACCEPTED),
-                "drop" | "reject" => return verdict_if(matched, PacketVerdict::DROPPED),
-                "return" => return verdict_if(matched, PacketVerdict::RETURNED),
+                "accept" => return verdict_if(matched, FirewallPacketVerdict::ACCEPTED),
+                "drop" | "reject" => return verdict_if(matched, FirewallPacketVerdict::DROPPED),
+                "return" => return verdict_if(matched, FirewallPacketVerdict::RETURNED),
                 "jump" => return verdict_if(matched, jump()),
                 "goto" => {
                     let result = jump();
                     return verdict_if(
                         matched,
-                        PacketVerdict { passed: false, returned: result.passed, ..result },
+                        FirewallPacketVerdict { passed: false, returned: result.passed, ..result },
                     );
                 }
                 "vmap" => {
@@ -204,12 +207,12 @@ impl<'a> NftRuleset<'a> {
                 _ => None,
             };
             match statement_matches {
-                Some(false) => return PacketVerdict::PASSED,
+                Some(false) => return FirewallPacketVerdict::PASSED,
                 Some(true) => {}
                 None => matched = None,
             }
         }
-        PacketVerdict::PASSED
+        FirewallPacketVerdict::PASSED
     }
 
     /// Evaluates an nftables verdict map for a simulated packet.
@@ -219,20 +222,20 @@ impl<'a> NftRuleset<'a> {
         map: &'a Value,
         packet: &SimulatedPacket,
         depth: usize,
-    ) -> PacketVerdict {
-        let Some(pairs) = map["data"]["set"].as_array() else { return PacketVerdict::UNKNOWN };
-        let mut result = PacketVerdict::PASSED;
+    ) -> FirewallPacketVerdict {
+        let Some(pairs) = map["data"]["set"].as_array() else { return FirewallPacketVerdict::UNKNOWN };
+        let mut result = FirewallPacketVerdict::PASSED;
         for pair in pairs {
             let value = &pair[0];
             let verdict = &pair[1];
             let outcome = match verdict.as_object().and_then(|object| object.iter().next()) {
-                Some((kind, _)) if kind == "accept" => PacketVerdict::ACCEPTED,
-                Some((kind, _)) if kind == "drop" => PacketVerdict::DROPPED,
+                Some((kind, _)) if kind == "accept" => FirewallPacketVerdict::ACCEPTED,
+                Some((kind, _)) if kind == "drop" => FirewallPacketVerdict::DROPPED,
                 Some((kind, inner)) if kind == "jump" => {
                     let target = (chain_key.0, chain_key.1, inner["target"].as_str().unwrap_or_default());
                     self.evaluate_chain(target, packet, depth + 1)
                 }
-                _ => PacketVerdict::UNKNOWN,
+                _ => FirewallPacketVerdict::UNKNOWN,
             };
             let matched = self.equals(chain_key, &map["key"], value, packet);
             result = result.then(verdict_if(matched, outcome));
@@ -321,11 +324,11 @@ impl<'a> NftRuleset<'a> {
     }
 }
 
-fn verdict_if(matched: MatchResult, result: PacketVerdict) -> PacketVerdict {
+fn verdict_if(matched: MatchResult, result: FirewallPacketVerdict) -> FirewallPacketVerdict {
     match matched {
         Some(true) => result,
-        Some(false) => PacketVerdict::PASSED,
-        None => result.union(PacketVerdict::PASSED),
+        Some(false) => FirewallPacketVerdict::PASSED,
+        None => result.union(FirewallPacketVerdict::PASSED),
     }
 }
 

@@ -18,7 +18,7 @@ use crate::fault::Fault;
 pub struct FirewallSync {
     tag: Arc<str>,
     tools: Arc<dyn FirewallTools>,
-    listing_mismatch: Arc<Mutex<Option<ListingMismatch>>>,
+    listing_mismatch: Arc<Mutex<Option<NftTableReadbackMismatch>>>,
 }
 
 /// A mismatch between the nftables table that was written and how nft then listed it. Other nft versions may list it
@@ -27,13 +27,13 @@ pub struct FirewallSync {
 /// A single mismatch could also be a concurrent change by another process. If the next write gives the same mismatch,
 /// it is accepted as nft's normal output.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct ListingMismatch {
+struct NftTableReadbackMismatch {
     written: NftTable,
     listed: NftTable,
     repeated: bool,
 }
 
-impl ListingMismatch {
+impl NftTableReadbackMismatch {
     /// Returns the mismatch after the nftables table `written` was written and then listed as `listed`, or `None` if
     /// the two are equal.
     fn detect(last: Option<&Self>, written: NftTable, listed: NftTable) -> Option<Self> {
@@ -134,7 +134,11 @@ impl FirewallSync {
             self.nft(&["-j", "-f", "-"], diff.desired.replace_transaction()).await?;
             let listed = self.read_table().await?;
             let mismatch = listed.and_then(|listed| {
-                ListingMismatch::detect(self.listing_mismatch().as_ref(), diff.desired.clone(), listed)
+                NftTableReadbackMismatch::detect(
+                    self.listing_mismatch().as_ref(),
+                    diff.desired.clone(),
+                    listed,
+                )
             });
             *self.listing_mismatch.lock().unwrap_or_else(PoisonError::into_inner) = mismatch;
         }
@@ -176,7 +180,7 @@ impl FirewallSync {
             return Ok(());
         };
         let ports: Vec<_> = conflict.ports.iter().map(ToString::to_string).collect();
-        let conflicts::BlockingChain { family, table, chain, .. } = conflict;
+        let conflicts::ConflictingNftChain { family, table, chain, .. } = conflict;
         let message = format!(
             "third-party chain {chain} in table {family} {table} drops inbound traffic to TCP {}",
             ports.join(", ")
@@ -184,7 +188,7 @@ impl FirewallSync {
         Err(Fault::new(Reason::FirewallBlockedByOther, message))
     }
 
-    fn listing_mismatch(&self) -> Option<ListingMismatch> {
+    fn listing_mismatch(&self) -> Option<NftTableReadbackMismatch> {
         self.listing_mismatch.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 

@@ -9,7 +9,7 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 use serde_json::{Value, json};
 
-use super::policy::{FirewallPolicy, PortAccess, PortRule};
+use super::policy::{FirewallPolicy, FirewallPortRule, PortAllowedSources};
 
 /// The address family of the agent's nftables table: both IPv4 and IPv6.
 pub const TABLE_FAMILY: &str = "inet";
@@ -116,16 +116,16 @@ fn peer_set(table: &str, name: &str, policy: &FirewallPolicy, v6: bool) -> Value
 
 /// Returns the nftables rules for one set of ports: accept the allowed sources, then drop the rest. Ports that are open
 /// to all get no rules.
-fn render_port_rule(table: &str, port_rule: &PortRule) -> Vec<Value> {
+fn render_port_rule(table: &str, port_rule: &FirewallPortRule) -> Vec<Value> {
     let ports = || match_expr("==", &payload("tcp", "dport"), &json!({"set": port_rule.ports}));
     let rule = |source: Option<Value>, verdict| {
         let expr = [Some(ports()), source].into_iter().flatten().collect();
         rule(table, "input", port_rule.name, expr, verdict)
     };
     let nets = match &port_rule.sources {
-        PortAccess::Any => return Vec::new(),
-        PortAccess::LoopbackOnly => return vec![rule(None, "drop")],
-        PortAccess::PeersAndNetworks(nets) => nets,
+        PortAllowedSources::Any => return Vec::new(),
+        PortAllowedSources::LoopbackOnly => return vec![rule(None, "drop")],
+        PortAllowedSources::PeersAndNetworks(nets) => nets,
     };
     let peers = [("ip", "@peers4"), ("ip6", "@peers6")];
     let peers = peers.map(|(protocol, set)| match_expr("==", &payload(protocol, "saddr"), &json!(set)));

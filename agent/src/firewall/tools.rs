@@ -186,7 +186,11 @@ fn read_optional(path: &Path) -> Result<Option<String>, Fault> {
 /// Returns the first non-empty line of `stderr`, without nft's location and `Error:` prefixes.
 fn first_error_line(stderr: &[u8]) -> String {
     let text = String::from_utf8_lossy(stderr);
-    let line = text.lines().map(str::trim).find(|line| !line.is_empty()).unwrap_or("the command printed no error output");
+    let line = text
+        .lines()
+        .map(str::trim)
+        .find(|line| !line.is_empty())
+        .unwrap_or("the command printed no error output");
     line.trim_start_matches("internal:0:0-0: ").trim_start_matches("Error: ").to_owned()
 }
 

@@ -9,7 +9,7 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 
-use super::policy::{FirewallPolicy, PortAccess};
+use super::policy::{FirewallPolicy, PortAllowedSources};
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct UfwRule {
@@ -90,9 +90,9 @@ pub fn desired_rules(policy: &FirewallPolicy) -> BTreeSet<UfwRule> {
     let mut rules = BTreeSet::new();
     for port_rule in &policy.rules {
         let from: Vec<_> = match &port_rule.sources {
-            PortAccess::Any => vec![None],
-            PortAccess::LoopbackOnly => Vec::new(),
-            PortAccess::PeersAndNetworks(nets) => {
+            PortAllowedSources::Any => vec![None],
+            PortAllowedSources::LoopbackOnly => Vec::new(),
+            PortAllowedSources::PeersAndNetworks(nets) => {
                 policy.peers.iter().map(|ip| IpNet::from(*ip)).chain(nets.iter().copied()).map(Some).collect()
             }
         };

@@ -21,7 +21,7 @@ use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::task::{AbortHandle, Id, JoinError, JoinSet};
 use tokio::time::timeout;
 
-use super::conn_limit::{AdmitDecision, ConnLimiter, ConnLimits};
+use super::conn_limit::{ConnLimiter, ConnLimits, ConnectionAdmitDecision};
 use super::timeout::{ConnTimeouts, TimeoutStream};
 use super::tls::{TLS_HANDSHAKE_BYTE, TlsAcceptorCache};
 
@@ -36,12 +36,12 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Connection limits and timeouts of the health endpoint's HTTP port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct ListenerLimits {
+pub(super) struct HealthListenerLimits {
     connections: ConnLimits,
     timeouts: ConnTimeouts,
 }
 
-impl ListenerLimits {
+impl HealthListenerLimits {
     /// Returns the health port's connection limits for a process that may open `descriptors` descriptors. At least half
     /// are reserved for the engine, the share and the registry, however many clients request `/health`.
     fn for_descriptor_limit(descriptors: u64) -> Self {
@@ -73,9 +73,9 @@ pub(super) async fn accept(
     listener: TcpListener,
     app: Router,
     tls: TlsAcceptorCache,
-    limits: ListenerLimits,
+    limits: HealthListenerLimits,
 ) -> Infallible {
-    let mut connections = ConnectionTasks::new(limits, app, tls);
+    let mut connections = HealthConnectionTasks::new(limits, app, tls);
     loop {
         tokio::select! {
             accepted = listener.accept() => match accepted {
@@ -98,17 +98,17 @@ fn is_client_disconnect(err: &io::Error) -> bool {
 }
 
 /// The open connections to the health port and the tasks that serve them.
-struct ConnectionTasks {
+struct HealthConnectionTasks {
     limiter: ConnLimiter<Id>,
     handles: HashMap<Id, AbortHandle>,
     tasks: JoinSet<()>,
-    limits: ListenerLimits,
+    limits: HealthListenerLimits,
     app: Router,
     tls: TlsAcceptorCache,
 }
 
-impl ConnectionTasks {
-    fn new(limits: ListenerLimits, app: Router, tls: TlsAcceptorCache) -> Self {
+impl HealthConnectionTasks {
+    fn new(limits: HealthListenerLimits, app: Router, tls: TlsAcceptorCache) -> Self {
         let limiter = ConnLimiter::new(limits.connections);
         Self { limiter, handles: HashMap::new(), tasks: JoinSet::new(), limits, app, tls }
     }
@@ -119,8 +119,8 @@ impl ConnectionTasks {
             self.remove_finished(finished);
         }
         match self.limiter.decide(peer.ip()) {
-            AdmitDecision::Admit => {}
-            AdmitDecision::Evict(evicted) => {
+            ConnectionAdmitDecision::Admit => {}
+            ConnectionAdmitDecision::Evict(evicted) => {
                 if let Some(handle) = self.handles.get(&evicted) {
                     handle.abort();
                 }

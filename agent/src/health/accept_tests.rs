@@ -15,12 +15,12 @@ const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 const GET_REQUEST: &[u8] = b"GET / HTTP/1.1\r\nHost: x\r\n\r\n";
 
 /// A HTTP server for health port tests, with configurable connection limits and timeouts.
-struct TestServer {
+struct HealthPortTestServer {
     address: SocketAddr,
     task: tokio::task::JoinHandle<Infallible>,
 }
 
-impl TestServer {
+impl HealthPortTestServer {
     async fn new(max_total: usize, max_per_address: usize, timeouts: ConnTimeouts) -> Self {
         Self::with_certificate(max_total, max_per_address, timeouts, "/nowhere".into()).await
     }
@@ -36,7 +36,8 @@ impl TestServer {
         let address = listener.local_addr().unwrap();
         let app = Router::new()
             .route("/", get(async |ConnectInfo(from): ConnectInfo<SocketAddr>| from.to_string()));
-        let limits = ListenerLimits { connections: ConnLimits { max_total, max_per_address }, timeouts };
+        let limits =
+            HealthListenerLimits { connections: ConnLimits { max_total, max_per_address }, timeouts };
         Self {
             address,
             task: tokio::spawn(accept(listener, app, TlsAcceptorCache::new(certificate), limits)),
@@ -50,7 +51,7 @@ impl TestServer {
     }
 }
 
-impl Drop for TestServer {
+impl Drop for HealthPortTestServer {
     fn drop(&mut self) {
         self.task.abort();
     }
@@ -80,7 +81,7 @@ async fn send_request(stream: &mut TcpStream) -> String {
 
 #[tokio::test]
 async fn connection_serves_multiple_requests_and_exposes_the_client_address() {
-    let server = TestServer::new(4, 4, connection_timeouts(TEST_TIMEOUT, TEST_TIMEOUT)).await;
+    let server = HealthPortTestServer::new(4, 4, connection_timeouts(TEST_TIMEOUT, TEST_TIMEOUT)).await;
     let mut stream = server.connect_from(7).await;
     for _ in 0..3 {
         let response = send_request(&mut stream).await;
@@ -96,9 +97,13 @@ async fn port_serves_both_plain_http_and_tls_with_the_node_certificate() {
     let forest = "grove".parse().unwrap();
     let now = Timestamp::now();
     let [forest_ca, foreign_ca] = [1, 2].map(|_| CertificateAuthority::generate(&forest, now).unwrap());
-    let server =
-        TestServer::with_certificate(9, 9, connection_timeouts(TEST_TIMEOUT, TEST_TIMEOUT), file.clone())
-            .await;
+    let server = HealthPortTestServer::with_certificate(
+        9,
+        9,
+        connection_timeouts(TEST_TIMEOUT, TEST_TIMEOUT),
+        file.clone(),
+    )
+    .await;
     let get_with_ca = async |ca: &CertificateAuthority| {
         let root = reqwest::Certificate::from_pem(ca.certificate.as_bytes()).unwrap();
         let client =
@@ -118,7 +123,7 @@ async fn port_serves_both_plain_http_and_tls_with_the_node_certificate() {
 
 #[tokio::test]
 async fn connection_over_the_limit_evicts_an_older_one() {
-    let server = TestServer::new(3, 2, connection_timeouts(TEST_TIMEOUT, TEST_TIMEOUT)).await;
+    let server = HealthPortTestServer::new(3, 2, connection_timeouts(TEST_TIMEOUT, TEST_TIMEOUT)).await;
     let mut first = server.connect_from(1).await;
     let mut second = server.connect_from(1).await;
     assert!(
@@ -145,7 +150,7 @@ async fn partial_requests_and_idle_connections_have_separate_timeouts() {
     // Long enough for a response on a busy machine.
     let request_timeout = Duration::from_secs(1);
     let idle_timeout = Duration::from_millis(400);
-    let server = TestServer::new(9, 9, connection_timeouts(request_timeout, TEST_TIMEOUT)).await;
+    let server = HealthPortTestServer::new(9, 9, connection_timeouts(request_timeout, TEST_TIMEOUT)).await;
     let mut partial = server.connect_from(1).await;
     partial.write_all(&GET_REQUEST[..20]).await.unwrap();
     assert_eq!(read_until_closed(partial).await, "");
@@ -164,13 +169,13 @@ async fn partial_requests_and_idle_connections_have_separate_timeouts() {
         "an idle connection should outlast the request timeout"
     );
 
-    let server = TestServer::new(9, 9, connection_timeouts(TEST_TIMEOUT, idle_timeout)).await;
+    let server = HealthPortTestServer::new(9, 9, connection_timeouts(TEST_TIMEOUT, idle_timeout)).await;
     assert_eq!(read_until_closed(server.connect_from(1).await).await, "");
 }
 
 #[tokio::test]
 async fn oversized_request_head_and_http_2_are_rejected() {
-    let server = TestServer::new(4, 4, connection_timeouts(TEST_TIMEOUT, TEST_TIMEOUT)).await;
+    let server = HealthPortTestServer::new(4, 4, connection_timeouts(TEST_TIMEOUT, TEST_TIMEOUT)).await;
     let mut large = server.connect_from(1).await;
     let head = format!("GET / HTTP/1.1\r\nX: {}", "x".repeat(MAX_REQUEST_HEAD_BYTES));
     large.write_all(head.as_bytes()).await.unwrap();
@@ -184,7 +189,8 @@ async fn oversized_request_head_and_http_2_are_rejected() {
 
 #[test]
 fn connection_limit_reserves_half_of_the_descriptors() {
-    let max_total_for = |descriptors| ListenerLimits::for_descriptor_limit(descriptors).connections.max_total;
+    let max_total_for =
+        |descriptors| HealthListenerLimits::for_descriptor_limit(descriptors).connections.max_total;
     assert_eq!([65_536, 1024, 256, 64, 0].map(max_total_for), [256, 256, 128, 32, 1]);
     assert_eq!(max_total_for(u64::MAX), 256);
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use forest_core::health::HealthReport;
 use serde::Deserialize;
 
-use crate::node::EventRecord;
+use crate::node::AgentEventLogEntry;
 
 /// Timeout of an HTTP request to an agent. It is short because the agent responds from memory.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
@@ -53,12 +53,12 @@ pub async fn fetch_health(address: SocketAddr) -> Result<HealthReport, AgentRequ
 ///
 /// # Errors
 /// Returns [`AgentRequestError`] if no agent responds in time.
-pub async fn fetch_events(address: SocketAddr) -> Result<Vec<EventRecord>, AgentRequestError> {
+pub async fn fetch_events(address: SocketAddr) -> Result<Vec<AgentEventLogEntry>, AgentRequestError> {
     #[derive(Deserialize)]
-    struct EventsResponse {
-        events: Vec<EventRecord>,
+    struct AgentEventsResponse {
+        events: Vec<AgentEventLogEntry>,
     }
-    get(address, "events", MAX_RESPONSE_BYTES).await.map(|response: EventsResponse| response.events)
+    get(address, "events", MAX_RESPONSE_BYTES).await.map(|response: AgentEventsResponse| response.events)
 }
 
 /// Returns the health reports of all reachable nodes, as collected by the agent at `address`.
@@ -67,14 +67,14 @@ pub async fn fetch_events(address: SocketAddr) -> Result<Vec<EventRecord>, Agent
 /// Returns [`AgentRequestError`] if no agent responds in time.
 pub async fn fetch_forest_health(address: SocketAddr) -> Result<Vec<HealthReport>, AgentRequestError> {
     #[derive(Deserialize)]
-    struct ForestResponse {
-        nodes: Vec<ForestNode>,
+    struct ForestHealthResponse {
+        nodes: Vec<ForestHealthResponseNode>,
     }
     #[derive(Deserialize)]
-    struct ForestNode {
+    struct ForestHealthResponseNode {
         health: Option<HealthReport>,
     }
-    let response: ForestResponse = get(address, "forest", MAX_FOREST_RESPONSE_BYTES).await?;
+    let response: ForestHealthResponse = get(address, "forest", MAX_FOREST_RESPONSE_BYTES).await?;
     Ok(response.nodes.into_iter().filter_map(|member| member.health).collect())
 }
 

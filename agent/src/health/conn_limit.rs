@@ -26,7 +26,7 @@ pub(super) struct ConnLimiter<K> {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum AdmitDecision<K> {
+pub(super) enum ConnectionAdmitDecision<K> {
     /// The new connection is admitted, because no connection limit is reached.
     Admit,
     /// The given connection must be closed to make room for the new one.
@@ -39,11 +39,11 @@ impl<K: Copy + PartialEq> ConnLimiter<K> {
     }
 
     /// Decides how to admit a new connection from `ip`.
-    pub(super) fn decide(&self, ip: IpAddr) -> AdmitDecision<K> {
+    pub(super) fn decide(&self, ip: IpAddr) -> ConnectionAdmitDecision<K> {
         let ip = ip.to_canonical();
         let address_count = self.connections.iter().filter(|(_, other)| *other == ip).count();
         if address_count < self.limits.max_per_address && self.connections.len() < self.limits.max_total {
-            return AdmitDecision::Admit;
+            return ConnectionAdmitDecision::Admit;
         }
         let network_count = self.networks.get(&customer_network(ip)).copied().unwrap_or_default();
         let busiest_count = self.networks.values().copied().max().unwrap_or_default();
@@ -54,7 +54,7 @@ impl<K: Copy + PartialEq> ConnLimiter<K> {
             false => self.networks[&customer_network(other)] == busiest_count,
         };
         let oldest = self.connections.iter().find(|(_, other)| is_evictable(*other));
-        oldest.map_or(AdmitDecision::Admit, |(key, _)| AdmitDecision::Evict(*key))
+        oldest.map_or(ConnectionAdmitDecision::Admit, |(key, _)| ConnectionAdmitDecision::Evict(*key))
     }
 
     /// Records a new connection.
@@ -102,19 +102,19 @@ mod tests {
         let full = limiter_with(9, 2, &["10.0.0.1", "::ffff:10.0.0.1", "10.0.0.2"]);
         assert_eq!(
             full.decide("10.0.0.1".parse().unwrap()),
-            AdmitDecision::Evict(0),
+            ConnectionAdmitDecision::Evict(0),
             "should evict its oldest connection"
         );
-        assert_eq!(full.decide("10.0.0.2".parse().unwrap()), AdmitDecision::Admit);
+        assert_eq!(full.decide("10.0.0.2".parse().unwrap()), ConnectionAdmitDecision::Admit);
     }
 
     #[test]
     fn full_port_evicts_from_the_busiest_network() {
         let full = limiter_with(5, 4, &["10.0.0.1", "2001:db8::1", "2001:db8::2", "10.0.0.1", "2001:db8::3"]);
-        assert_eq!(full.decide("10.0.0.2".parse().unwrap()), AdmitDecision::Evict(1));
+        assert_eq!(full.decide("10.0.0.2".parse().unwrap()), ConnectionAdmitDecision::Evict(1));
         let equal = limiter_with(2, 4, &["10.0.0.1", "10.0.0.2"]);
-        assert_eq!(equal.decide("10.0.0.3".parse().unwrap()), AdmitDecision::Evict(0));
-        assert_eq!(equal.decide("10.0.0.2".parse().unwrap()), AdmitDecision::Evict(1));
+        assert_eq!(equal.decide("10.0.0.3".parse().unwrap()), ConnectionAdmitDecision::Evict(0));
+        assert_eq!(equal.decide("10.0.0.2".parse().unwrap()), ConnectionAdmitDecision::Evict(1));
     }
 
     proptest! {
@@ -125,8 +125,8 @@ mod tests {
                 let key = n + 1;
                 let ip = IpAddr::from([10, 0, 0, last_octet]);
                 match limiter.decide(ip) {
-                    AdmitDecision::Admit => {}
-                    AdmitDecision::Evict(other) => limiter.remove(other),
+                    ConnectionAdmitDecision::Admit => {}
+                    ConnectionAdmitDecision::Evict(other) => limiter.remove(other),
                 }
                 limiter.insert(key, ip);
                 prop_assert!(limiter.connections.len() <= 16);

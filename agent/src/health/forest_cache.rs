@@ -10,7 +10,7 @@ use futures::future::{BoxFuture, Shared};
 use tokio::time::Instant;
 
 use crate::health::ForestHealthSource;
-use crate::node::EventRecord;
+use crate::node::AgentEventLogEntry;
 
 /// Time for which the result of querying every node's health is reused.
 const CACHE_TTL: Duration = Duration::from_secs(1);
@@ -20,7 +20,7 @@ const CACHE_TTL: Duration = Duration::from_secs(1);
 pub struct NodeHealth {
     pub report: HealthReport,
     /// The node's recent events, oldest first.
-    pub events: Vec<EventRecord>,
+    pub events: Vec<AgentEventLogEntry>,
 }
 
 /// The response of each node by name, as returned by [`ForestHealthSource::query_all_nodes`].
@@ -87,9 +87,9 @@ mod tests {
     use super::*;
 
     #[derive(Default)]
-    struct CountingSource(AtomicU32);
+    struct QueryCountingHealthSource(AtomicU32);
 
-    impl ForestHealthSource for CountingSource {
+    impl ForestHealthSource for QueryCountingHealthSource {
         fn query_all_nodes(&self) -> BoxFuture<'static, BTreeMap<String, Option<NodeHealth>>> {
             let count = self.0.fetch_add(1, Ordering::Relaxed) + 1;
             async move {
@@ -102,7 +102,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn concurrent_callers_share_one_forest_query() {
-        let cache = ForestHealthCache::new(Arc::new(CountingSource::default()));
+        let cache = ForestHealthCache::new(Arc::new(QueryCountingHealthSource::default()));
         // A caller that gives up leaves its query running for the others.
         assert!(timeout(Duration::from_secs(1), cache.get()).await.is_err());
         let results = join_all((0..500).map(|_| cache.get())).await;
@@ -114,7 +114,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn abandoned_forest_query_is_not_served_from_cache() {
-        let cache = ForestHealthCache::new(Arc::new(CountingSource::default()));
+        let cache = ForestHealthCache::new(Arc::new(QueryCountingHealthSource::default()));
         assert!(timeout(Duration::from_secs(1), cache.get()).await.is_err());
         sleep(Duration::from_secs(20)).await;
         assert!(cache.get().await.contains_key("2"));

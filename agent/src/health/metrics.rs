@@ -6,7 +6,8 @@ use std::fmt;
 use std::sync::atomic::AtomicU64;
 
 use forest_core::health::{
-    CheckName, EngineLoad, HealthReport, HealthStatus, JetStreamReport, NimsforestRole, PeerReport,
+    EngineLoad, HealthCheckName, HealthReport, HealthStatus, JetStreamReport, NimsforestRole,
+    PeerConnectivityReport,
 };
 use jiff::Timestamp;
 use prometheus_client::encoding::{EncodeLabelSet, text::encode};
@@ -16,7 +17,7 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::info::Info;
 use prometheus_client::registry::{Registry, Unit};
 
-use crate::node::StepStats;
+use crate::node::ReconcileStatsByStep;
 
 /// Media type of the OpenMetrics format.
 pub const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
@@ -28,7 +29,7 @@ pub const PROMETHEUS_CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=ut
 const PREFIX: &str = "forest_agent";
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct NodeLabels {
+struct NodeMetricLabels {
     forest_id: String,
     node_id: String,
     version: String,
@@ -37,39 +38,43 @@ struct NodeLabels {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct RoleLabels {
+struct NimsforestRoleMetricLabels {
     role: &'static str,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct CheckLabels {
+struct HealthCheckMetricLabels {
     check: &'static str,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct CheckReasonLabels {
+struct HealthReasonMetricLabels {
     check: &'static str,
     reason: String,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct PeerLabels {
+struct PeerMetricLabels {
     peer: String,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct StepLabels {
+struct ReconcileStepMetricLabels {
     step: &'static str,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct StepOutcomeLabels {
+struct ReconcileOutcomeMetricLabels {
     step: &'static str,
     outcome: &'static str,
 }
 
 /// Renders all metrics. `up` is whether the engine process is running.
-pub fn render_metrics(report: &HealthReport, up: bool, step_stats: &StepStats) -> Result<String, fmt::Error> {
+pub fn render_metrics(
+    report: &HealthReport,
+    up: bool,
+    step_stats: &ReconcileStatsByStep,
+) -> Result<String, fmt::Error> {
     let mut registry = Registry::with_prefix(PREFIX);
     register_agent_metrics(&mut registry, report);
     register_check_metrics(&mut registry, report);
@@ -107,7 +112,7 @@ pub fn to_prometheus_text(text: &str) -> String {
 }
 
 fn register_agent_metrics(registry: &mut Registry, report: &HealthReport) {
-    let identity = NodeLabels {
+    let identity = NodeMetricLabels {
         forest_id: report.forest_id.clone(),
         node_id: report.node_id.clone(),
         version: report.release_id.clone(),
@@ -117,9 +122,11 @@ fn register_agent_metrics(registry: &mut Registry, report: &HealthReport) {
     registry.register("node", "Forest, node id, agent version and engine of this node", Info::new(identity));
     let uptime = Some(count_to_f64(report.uptime_seconds));
     register_seconds_gauge(registry, "uptime", "Time since the agent started", uptime);
-    let roles = Family::<RoleLabels, Gauge>::default();
+    let roles = Family::<NimsforestRoleMetricLabels, Gauge>::default();
     for role in [NimsforestRole::Active, NimsforestRole::Standby, NimsforestRole::None] {
-        roles.get_or_create(&RoleLabels { role: role.as_str() }).set(i64::from(role == report.role));
+        roles
+            .get_or_create(&NimsforestRoleMetricLabels { role: role.as_str() })
+            .set(i64::from(role == report.role));
     }
     registry.register("role", "1 for this node's current NimsForest role, 0 for the other roles", roles);
     let status = Some(status_value(report.status));
@@ -127,13 +134,13 @@ fn register_agent_metrics(registry: &mut Registry, report: &HealthReport) {
 }
 
 fn register_check_metrics(registry: &mut Registry, report: &HealthReport) {
-    let statuses = Family::<CheckLabels, Gauge>::default();
-    let reasons = Family::<CheckReasonLabels, Gauge>::default();
+    let statuses = Family::<HealthCheckMetricLabels, Gauge>::default();
+    let reasons = Family::<HealthReasonMetricLabels, Gauge>::default();
     for (name, result) in report.checks.iter() {
         let check = name.as_str();
-        statuses.get_or_create(&CheckLabels { check }).set(i64::from(result.status as u8));
+        statuses.get_or_create(&HealthCheckMetricLabels { check }).set(i64::from(result.status as u8));
         if let Some(reason) = &result.reason {
-            reasons.get_or_create(&CheckReasonLabels { check, reason: reason.to_string() }).set(1);
+            reasons.get_or_create(&HealthReasonMetricLabels { check, reason: reason.to_string() }).set(1);
         }
     }
     registry.register("check_status", "Status of each /health check: 0 pass, 1 warn, 2 fail", statuses);
@@ -168,7 +175,7 @@ fn register_engine_metrics(registry: &mut Registry, report: &HealthReport, up: b
         "Client connections to the engine",
         connections.map(count_to_f64),
     );
-    let rtt = observed_value(report, CheckName::NatsServer).map(|ms| ms / 1e3);
+    let rtt = observed_value(report, HealthCheckName::NatsServer).map(|ms| ms / 1e3);
     register_seconds_gauge(registry, "nats_rtt", "Client round-trip time to the local NATS server", rtt);
 }
 
@@ -178,7 +185,7 @@ fn register_jetstream_metrics(registry: &mut Registry, report: &HealthReport) {
         registry,
         "jetstream_meta_members",
         help,
-        observed_value(report, CheckName::NatsJetstream),
+        observed_value(report, HealthCheckName::NatsJetstream),
     );
     let is_leader = report.leader.as_ref().map(|leader| f64::from(u8::from(*leader == report.node_id)));
     register_gauge(
@@ -220,7 +227,7 @@ fn register_jetstream_metrics(registry: &mut Registry, report: &HealthReport) {
 }
 
 fn register_peer_metrics(registry: &mut Registry, report: &HealthReport) {
-    let peers = report.checks[CheckName::PeersReachable].peers.as_deref();
+    let peers = report.checks[HealthCheckName::PeersReachable].peers.as_deref();
     #[expect(clippy::cast_precision_loss, reason = "the node count is small")]
     let known = peers.map(|peers| peers.len() as f64);
     register_gauge(
@@ -229,12 +236,12 @@ fn register_peer_metrics(registry: &mut Registry, report: &HealthReport) {
         "Other nodes of the forest that are listed in the registry",
         known,
     );
-    let reachable = observed_value(report, CheckName::PeersReachable);
+    let reachable = observed_value(report, HealthCheckName::PeersReachable);
     register_gauge(registry, "peers_reachable", "Peers whose cluster port accepts connections", reachable);
-    let routes = Family::<PeerLabels, Gauge>::default();
-    let latencies = Family::<PeerLabels, FloatGauge>::default();
-    for PeerReport { node_id, route, rtt_ms, .. } in peers.unwrap_or_default() {
-        let peer = PeerLabels { peer: node_id.clone() };
+    let routes = Family::<PeerMetricLabels, Gauge>::default();
+    let latencies = Family::<PeerMetricLabels, FloatGauge>::default();
+    for PeerConnectivityReport { node_id, route, rtt_ms, .. } in peers.unwrap_or_default() {
+        let peer = PeerMetricLabels { peer: node_id.clone() };
         routes.get_or_create(&peer).set(i64::from(*route));
         if let Some(rtt) = rtt_ms {
             latencies.get_or_create(&peer).set(rtt / 1e3);
@@ -245,13 +252,17 @@ fn register_peer_metrics(registry: &mut Registry, report: &HealthReport) {
     registry.register_with_unit("peer_rtt", help, Unit::Seconds, latencies);
 }
 
-fn register_step_metrics(registry: &mut Registry, step_stats: &StepStats) {
-    let applies = Family::<StepOutcomeLabels, Counter>::default();
-    let durations = Family::<StepLabels, Counter<f64, AtomicU64>>::default();
+fn register_step_metrics(registry: &mut Registry, step_stats: &ReconcileStatsByStep) {
+    let applies = Family::<ReconcileOutcomeMetricLabels, Counter>::default();
+    let durations = Family::<ReconcileStepMetricLabels, Counter<f64, AtomicU64>>::default();
     for (step, stats) in step_stats.iter() {
-        applies.get_or_create(&StepOutcomeLabels { step, outcome: "done" }).inc_by(stats.succeeded);
-        applies.get_or_create(&StepOutcomeLabels { step, outcome: "failed" }).inc_by(stats.failed);
-        durations.get_or_create(&StepLabels { step }).inc_by(stats.total_duration.as_secs_f64());
+        applies
+            .get_or_create(&ReconcileOutcomeMetricLabels { step, outcome: "done" })
+            .inc_by(stats.succeeded);
+        applies.get_or_create(&ReconcileOutcomeMetricLabels { step, outcome: "failed" }).inc_by(stats.failed);
+        durations
+            .get_or_create(&ReconcileStepMetricLabels { step })
+            .inc_by(stats.total_duration.as_secs_f64());
     }
     let help = "Times that the reconciler applied a step, by step and outcome";
     registry.register("step_applies", help, applies);
@@ -260,16 +271,16 @@ fn register_step_metrics(registry: &mut Registry, step_stats: &StepStats) {
 }
 
 fn register_host_metrics(registry: &mut Registry, report: &HealthReport) {
-    let age = observed_value(report, CheckName::RegistryEntry);
+    let age = observed_value(report, HealthCheckName::RegistryEntry);
     register_seconds_gauge(
         registry,
         "registry_age",
         "Time since the last successful read of the registry",
         age,
     );
-    let latency = observed_value(report, CheckName::ShareMounted).map(|ms| ms / 1e3);
+    let latency = observed_value(report, HealthCheckName::ShareMounted).map(|ms| ms / 1e3);
     register_seconds_gauge(registry, "share_latency", "Duration of the last probe of the share", latency);
-    let rules = observed_value(report, CheckName::FirewallRules);
+    let rules = observed_value(report, HealthCheckName::FirewallRules);
     register_gauge(registry, "firewall_rules", "Active firewall rules managed by the agent", rules);
     let not_after: Option<Timestamp> =
         report.certificate.as_ref().and_then(|certificate| certificate.not_after.parse().ok());
@@ -286,7 +297,7 @@ fn register_host_metrics(registry: &mut Registry, report: &HealthReport) {
     register_gauge(registry, "rotation_stage", help, stage);
 }
 
-fn observed_value(report: &HealthReport, check: CheckName) -> Option<f64> {
+fn observed_value(report: &HealthReport, check: HealthCheckName) -> Option<f64> {
     report.checks[check].observed_value.as_f64()
 }
 

@@ -14,7 +14,7 @@ mod timeout;
 mod tls;
 
 pub use forest_cache::NodeHealth;
-pub use report::{CallerTrust, build_report, redact_peer_report};
+pub use report::{HttpCallerTrustLevel, build_report, redact_peer_report};
 pub use server::{ForestHealthSource, HealthServer};
 
 #[cfg(test)]

@@ -7,10 +7,10 @@ mod streams;
 
 use std::collections::BTreeMap;
 
-use forest_core::health::{self, HealthReport, HealthStatus, JetStreamReport, PeerReport};
+use forest_core::health::{self, HealthReport, HealthStatus, JetStreamReport, PeerConnectivityReport};
 use maud::{DOCTYPE, Markup, PreEscaped, html};
 
-use crate::node::EventRecord;
+use crate::node::AgentEventLogEntry;
 
 const STYLE: &str = include_str!("page/style.css");
 const SCRIPT: &str = include_str!("page/live.js");
@@ -47,7 +47,7 @@ pub(super) struct StatusPage<'a> {
     /// Health report of each node, or `None` if the node did not respond in time.
     pub(super) nodes: &'a BTreeMap<String, Option<HealthReport>>,
     /// Recent events, each with the name of its node.
-    pub(super) events: &'a [(&'a str, EventRecord)],
+    pub(super) events: &'a [(&'a str, AgentEventLogEntry)],
 }
 
 impl StatusPage<'_> {
@@ -129,7 +129,7 @@ impl StatusPage<'_> {
 
     /// Returns one route per pair of nodes, for the status page's diagram. A route is up unless either node reports it
     /// down.
-    fn routes(&self) -> Vec<RouteEdge<'_>> {
+    fn routes(&self) -> Vec<RouteDiagramEdge<'_>> {
         let mut routes = BTreeMap::new();
         for (node, report) in self.nodes {
             let peers = report
@@ -139,7 +139,7 @@ impl StatusPage<'_> {
             for peer in peers.flatten() {
                 let first = node.as_str().min(&peer.node_id);
                 let second = node.as_str().max(&peer.node_id);
-                let new_route = RouteEdge { first, second, is_up: true, rtt_ms: None };
+                let new_route = RouteDiagramEdge { first, second, is_up: true, rtt_ms: None };
                 let route = routes.entry((first, second)).or_insert(new_route);
                 route.is_up &= peer.route;
                 route.rtt_ms = route.rtt_ms.or(peer.rtt_ms);
@@ -229,7 +229,7 @@ impl StatusPage<'_> {
 }
 
 /// A route between two nodes, which are ordered by name.
-struct RouteEdge<'a> {
+struct RouteDiagramEdge<'a> {
     first: &'a str,
     second: &'a str,
     is_up: bool,
@@ -244,7 +244,7 @@ fn render_roles(report: Option<&HealthReport>, is_leader: bool) -> Markup {
 }
 
 /// Renders the round-trip times to the peers, highest first.
-fn render_latencies(peers: &[PeerReport], forest: &str) -> Markup {
+fn render_latencies(peers: &[PeerConnectivityReport], forest: &str) -> Markup {
     let mut measured: Vec<_> = peers.iter().filter_map(|peer| Some((peer.rtt_ms?, &peer.node_id))).collect();
     measured.sort_by(|first, second| second.0.total_cmp(&first.0));
     let labels: Vec<_> = measured
@@ -320,9 +320,12 @@ mod tests {
     use jiff::Timestamp;
 
     use super::*;
-    use crate::health::{CallerTrust, build_report, test_snapshot};
+    use crate::health::{HttpCallerTrustLevel, build_report, test_snapshot};
 
-    fn render_page(nodes: &BTreeMap<String, Option<HealthReport>>, events: &[(&str, EventRecord)]) -> String {
+    fn render_page(
+        nodes: &BTreeMap<String, Option<HealthReport>>,
+        events: &[(&str, AgentEventLogEntry)],
+    ) -> String {
         let page =
             StatusPage { forest: "grove", node: "grove-node-1", status: HealthStatus::Warn, nodes, events };
         page.render("n0nce").into_string()
@@ -330,7 +333,8 @@ mod tests {
 
     fn healthy_report() -> HealthReport {
         let now = Instant::now();
-        let report = build_report(&test_snapshot(now), CallerTrust::Trusted, now, Timestamp::UNIX_EPOCH);
+        let report =
+            build_report(&test_snapshot(now), HttpCallerTrustLevel::Trusted, now, Timestamp::UNIX_EPOCH);
         HealthReport { cpu_history: vec![0, 130, 50], ..report }
     }
 
@@ -371,14 +375,14 @@ mod tests {
     fn page_escapes_all_text_from_nodes() {
         let injection = "</style><script>alert(1)</script>\" onload=\"x";
         let mut report = healthy_report();
-        report.notes.push(health::HealthNote {
+        report.notes.push(health::InformationalHealthNotice {
             reason: forest_core::reason::Reason::RoutesUnencrypted.into(),
             output: injection.to_owned(),
         });
         report.engine.version = Some(injection.to_owned());
         let details = vec![stream_report(injection, Some(injection))];
         report.jetstream = Some(JetStreamReport { details, ..JetStreamReport::default() });
-        let event = EventRecord {
+        let event = AgentEventLogEntry {
             time: injection.to_owned(),
             step: injection.to_owned(),
             status: injection.to_owned(),

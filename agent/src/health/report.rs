@@ -4,15 +4,16 @@ use std::net::IpAddr;
 use std::time::Instant;
 
 use forest_core::health::{
-    CheckName, EngineReport, HealthCheck, HealthChecks, HealthNote, HealthReport, HealthStatus, PeerReport,
+    EngineReport, HealthCheck, HealthCheckName, HealthChecks, HealthReport, HealthStatus,
+    InformationalHealthNotice, PeerConnectivityReport,
 };
-use forest_core::reason::{Reason, ReasonCode};
+use forest_core::reason::{Reason, ReceivedReasonCode};
 use forest_core::time::rfc3339;
 use jiff::{SignedDuration, Timestamp};
 use serde_json::Value;
 
 use crate::config::EngineKind;
-use crate::node::{MAX_PROBE_DURATION, NodeSnapshot, ObservedValue};
+use crate::node::{HealthCheckMeasurement, MAX_PROBE_DURATION, NodeSnapshot};
 
 /// Remaining validity below which a certificate is reported as expiring. Renewal is due a month before expiry, so by
 /// this point it has failed. For a lifetime shorter than the usual three months, the threshold is a sixth of the
@@ -25,7 +26,7 @@ const STALE_INTERVALS_THRESHOLD: u32 = 3;
 
 /// Trust level of an HTTP caller of the health endpoints.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum CallerTrust {
+pub enum HttpCallerTrustLevel {
     /// The caller is this host or a peer, and sees the full health report.
     Trusted,
     /// A caller that is neither this host nor a peer. It sees no log lines, pids, paths or hosts, and only the names of
@@ -33,7 +34,7 @@ pub enum CallerTrust {
     Untrusted,
 }
 
-impl CallerTrust {
+impl HttpCallerTrustLevel {
     /// Classifies the caller's `ip` as trusted or untrusted, using the node's own address and the peers in `snapshot`.
     #[must_use]
     pub fn for_address(ip: IpAddr, snapshot: &NodeSnapshot) -> Self {
@@ -48,7 +49,7 @@ impl CallerTrust {
 #[must_use]
 pub fn build_report(
     snapshot: &NodeSnapshot,
-    trust: CallerTrust,
+    trust: HttpCallerTrustLevel,
     now: Instant,
     wall_clock: Timestamp,
 ) -> HealthReport {
@@ -79,12 +80,12 @@ pub fn build_report(
         checks,
     };
     match trust {
-        CallerTrust::Trusted => report,
-        CallerTrust::Untrusted => strip_private_fields(report),
+        HttpCallerTrustLevel::Trusted => report,
+        HttpCallerTrustLevel::Untrusted => strip_private_fields(report),
     }
 }
 
-fn build_notes(snapshot: &NodeSnapshot) -> Vec<HealthNote> {
+fn build_notes(snapshot: &NodeSnapshot) -> Vec<InformationalHealthNotice> {
     if snapshot.peer_ips.is_empty() {
         return Vec::new();
     }
@@ -96,19 +97,19 @@ fn build_notes(snapshot: &NodeSnapshot) -> Vec<HealthNote> {
     } else {
         return Vec::new();
     };
-    vec![HealthNote { reason: Reason::RoutesUnencrypted.into(), output: output.to_owned() }]
+    vec![InformationalHealthNotice { reason: Reason::RoutesUnencrypted.into(), output: output.to_owned() }]
 }
 
 /// Redacts another node's full health report for a caller. An untrusted caller gets the generic description of each
 /// reason code, because only the originating node knows which parts of its messages are public.
 #[must_use]
-pub fn redact_peer_report(report: HealthReport, trust: CallerTrust) -> HealthReport {
-    if trust == CallerTrust::Trusted {
+pub fn redact_peer_report(report: HealthReport, trust: HttpCallerTrustLevel) -> HealthReport {
+    if trust == HttpCallerTrustLevel::Trusted {
         return report;
     }
     let mut report = strip_private_fields(report);
     for check in report.checks.iter_mut() {
-        let reason = check.reason.as_ref().and_then(ReasonCode::known);
+        let reason = check.reason.as_ref().and_then(ReceivedReasonCode::known);
         check.output = reason.map_or("", Reason::meaning).trim().to_owned();
     }
     report
@@ -118,9 +119,9 @@ pub fn redact_peer_report(report: HealthReport, trust: CallerTrust) -> HealthRep
 fn strip_private_fields(mut report: HealthReport) -> HealthReport {
     report.engine.log_tail.clear();
     report.engine.pid = None;
-    report.checks[CheckName::EngineProcess].observed_value = Value::Null;
+    report.checks[HealthCheckName::EngineProcess].observed_value = Value::Null;
     report.jetstream.iter_mut().for_each(|jetstream| jetstream.details.clear());
-    let peers = report.checks[CheckName::PeersReachable].peers.iter_mut();
+    let peers = report.checks[HealthCheckName::PeersReachable].peers.iter_mut();
     peers.flatten().for_each(|peer| peer.address = None);
     report
 }
@@ -139,7 +140,7 @@ fn build_engine_report(snapshot: &NodeSnapshot) -> EngineReport {
 
 fn build_checks(
     snapshot: &NodeSnapshot,
-    trust: CallerTrust,
+    trust: HttpCallerTrustLevel,
     now: Instant,
     wall_clock: Timestamp,
 ) -> HealthChecks {
@@ -150,8 +151,8 @@ fn build_checks(
         let time =
             age.and_then(|age| SignedDuration::try_from(age).ok()).map_or(wall_clock, |age| wall_clock - age);
         let output = match trust {
-            CallerTrust::Untrusted => &result.public_output,
-            CallerTrust::Trusted => &result.output,
+            HttpCallerTrustLevel::Untrusted => &result.public_output,
+            HttpCallerTrustLevel::Trusted => &result.output,
         };
         let mut check = HealthCheck {
             status: result.status,
@@ -163,7 +164,7 @@ fn build_checks(
             peers: result.peers.as_ref().map(|peers| peer_reports(peers)),
             not_current: result.not_current.clone(),
         };
-        if name == CheckName::PeersReachable
+        if name == HealthCheckName::PeersReachable
             && check.status == HealthStatus::Pass
             && let Some(remaining) = days_until_expiry(snapshot, wall_clock)
         {
@@ -195,12 +196,12 @@ fn days_until_expiry(snapshot: &NodeSnapshot, wall_clock: Timestamp) -> Option<i
     (remaining < CERTIFICATE_EXPIRY_THRESHOLD.min(sixth)).then(|| remaining.as_hours() / 24)
 }
 
-fn observed_to_json(observed: ObservedValue, now: Instant) -> Value {
+fn observed_to_json(observed: HealthCheckMeasurement, now: Instant) -> Value {
     match observed {
-        ObservedValue::Absent => Value::Null,
-        ObservedValue::Count(count) => count.into(),
-        ObservedValue::Millis(ms) => round_to_thousandths(ms).into(),
-        ObservedValue::Since(at) => now.saturating_duration_since(at).as_secs().into(),
+        HealthCheckMeasurement::Absent => Value::Null,
+        HealthCheckMeasurement::Count(count) => count.into(),
+        HealthCheckMeasurement::Millis(ms) => round_to_thousandths(ms).into(),
+        HealthCheckMeasurement::Since(at) => now.saturating_duration_since(at).as_secs().into(),
     }
 }
 
@@ -208,10 +209,10 @@ fn round_to_thousandths(value: f64) -> f64 {
     (value * 1000.0).round() / 1000.0
 }
 
-fn peer_reports(peers: &[crate::node::PeerProbe]) -> Vec<PeerReport> {
+fn peer_reports(peers: &[crate::node::PeerReachabilityResult]) -> Vec<PeerConnectivityReport> {
     peers
         .iter()
-        .map(|peer| PeerReport {
+        .map(|peer| PeerConnectivityReport {
             node_id: peer.node.clone(),
             address: Some(peer.address.clone()),
             tcp: peer.reachable,

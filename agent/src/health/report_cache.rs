@@ -7,7 +7,7 @@ use bytes::Bytes;
 use forest_core::health::HealthStatus;
 use jiff::Timestamp;
 
-use crate::health::{CallerTrust, build_report};
+use crate::health::{HttpCallerTrustLevel, build_report};
 use crate::node::NodeSnapshot;
 
 /// Lifetime of a cached `/health` body. For a given node snapshot only the ages change, and they are reported in whole
@@ -16,29 +16,29 @@ const CACHE_TTL: Duration = Duration::from_millis(100);
 
 /// The most recent `/health` response for trusted and for untrusted callers.
 #[derive(Default)]
-pub(super) struct ReportCache {
-    trusted: Mutex<Option<CachedReport>>,
-    untrusted: Mutex<Option<CachedReport>>,
+pub(super) struct HealthReportCache {
+    trusted: Mutex<Option<CachedHealthReport>>,
+    untrusted: Mutex<Option<CachedHealthReport>>,
 }
 
-struct CachedReport {
+struct CachedHealthReport {
     snapshot: Arc<NodeSnapshot>,
     rendered_at: Instant,
     response: (HealthStatus, Bytes),
 }
 
-impl ReportCache {
+impl HealthReportCache {
     /// Returns the overall status and the JSON health report. A cached response is used only while the node's snapshot
     /// is unchanged.
     pub(super) fn get_or_render(
         &self,
         snapshot: &Arc<NodeSnapshot>,
-        trust: CallerTrust,
+        trust: HttpCallerTrustLevel,
         now: Instant,
     ) -> (HealthStatus, Bytes) {
         let slot = match trust {
-            CallerTrust::Trusted => &self.trusted,
-            CallerTrust::Untrusted => &self.untrusted,
+            HttpCallerTrustLevel::Trusted => &self.trusted,
+            HttpCallerTrustLevel::Untrusted => &self.untrusted,
         };
         let mut slot = slot.lock().unwrap_or_else(PoisonError::into_inner);
         slot.take_if(|cached| {
@@ -47,7 +47,7 @@ impl ReportCache {
         let render = || {
             let report = build_report(snapshot, trust, now, Timestamp::now());
             let body = serde_json::to_vec(&report).unwrap_or_default();
-            CachedReport {
+            CachedHealthReport {
                 snapshot: Arc::clone(snapshot),
                 rendered_at: now,
                 response: (report.status, body.into()),

@@ -5,11 +5,14 @@ use forest_core::health::CertificateReport;
 
 use super::*;
 use crate::fault::Fault;
-use crate::health::report_cache::ReportCache;
-use crate::node::{CheckResult, CheckResults, EngineSnapshot, EventLog, PeerProbe, StepStats};
+use crate::health::report_cache::HealthReportCache;
+use crate::node::{
+    AgentEventLog, CheckResults, EngineSnapshot, HealthCheckResult, PeerReachabilityResult,
+    ReconcileStatsByStep,
+};
 
 pub(crate) fn healthy_snapshot(now: Instant) -> NodeSnapshot {
-    let pass = |observed| CheckResult::pass(observed, "fine", now);
+    let pass = |observed| HealthCheckResult::pass(observed, "fine", now);
     NodeSnapshot {
         forest: "grove".parse().unwrap(),
         node: "grove-node-1".parse().unwrap(),
@@ -27,10 +30,10 @@ pub(crate) fn healthy_snapshot(now: Instant) -> NodeSnapshot {
             ..EngineSnapshot::default()
         },
         checks: CheckResults::new(|name| match name {
-            CheckName::EngineProcess => pass(ObservedValue::Count(4711)),
-            CheckName::NatsServer => pass(ObservedValue::Millis(0.512_345)),
-            CheckName::PeersReachable => CheckResult {
-                peers: Some(vec![PeerProbe {
+            HealthCheckName::EngineProcess => pass(HealthCheckMeasurement::Count(4711)),
+            HealthCheckName::NatsServer => pass(HealthCheckMeasurement::Millis(0.512_345)),
+            HealthCheckName::PeersReachable => HealthCheckResult {
+                peers: Some(vec![PeerReachabilityResult {
                     node: "grove-node-2".to_owned(),
                     address: "fd00::3".to_owned(),
                     reachable: true,
@@ -39,10 +42,10 @@ pub(crate) fn healthy_snapshot(now: Instant) -> NodeSnapshot {
                     error: None,
                     unlisted_source: None,
                 }]),
-                ..pass(ObservedValue::Count(1))
+                ..pass(HealthCheckMeasurement::Count(1))
             },
-            CheckName::RegistryEntry => pass(ObservedValue::Since(now)),
-            _ => pass(ObservedValue::Absent),
+            HealthCheckName::RegistryEntry => pass(HealthCheckMeasurement::Since(now)),
+            _ => pass(HealthCheckMeasurement::Absent),
         }),
         routes_encrypted: None,
         leader: None,
@@ -54,8 +57,8 @@ pub(crate) fn healthy_snapshot(now: Instant) -> NodeSnapshot {
         ingress: None,
         peer_ips: Arc::from(vec!["fd00::3".parse().unwrap()]),
         rotation: None,
-        events: EventLog::default(),
-        step_stats: StepStats::default(),
+        events: AgentEventLog::default(),
+        step_stats: ReconcileStatsByStep::default(),
     }
 }
 
@@ -68,32 +71,32 @@ fn fresh_snapshot_passes() {
     let now = Instant::now();
     let report = build_report(
         &healthy_snapshot(now),
-        CallerTrust::Trusted,
+        HttpCallerTrustLevel::Trusted,
         now + Duration::from_secs(2),
         wall_clock(),
     );
     assert_eq!(report.status, HealthStatus::Pass);
-    assert_eq!(report.checks[CheckName::EngineProcess].observed_value, 4711);
-    assert_eq!(report.checks[CheckName::NatsServer].observed_value, 0.512);
-    assert_eq!(report.checks[CheckName::RegistryEntry].observed_value, 2);
-    assert_eq!(report.checks[CheckName::RegistryEntry].time, "2026-11-22T20:16:53Z");
+    assert_eq!(report.checks[HealthCheckName::EngineProcess].observed_value, 4711);
+    assert_eq!(report.checks[HealthCheckName::NatsServer].observed_value, 0.512);
+    assert_eq!(report.checks[HealthCheckName::RegistryEntry].observed_value, 2);
+    assert_eq!(report.checks[HealthCheckName::RegistryEntry].time, "2026-11-22T20:16:53Z");
     assert!(report.checks.iter().iter().all(|(_, check)| check.reason.is_none()));
 }
 
 #[test]
 fn cached_response_is_reused_only_briefly_for_the_same_trust_level_and_snapshot() {
     let now = Instant::now();
-    let cache = ReportCache::default();
+    let cache = HealthReportCache::default();
     let first = Arc::new(healthy_snapshot(now));
     let body_contains = |snapshot, trust, text| {
         String::from_utf8_lossy(&cache.get_or_render(snapshot, trust, now).1).contains(text)
     };
-    assert!(body_contains(&first, CallerTrust::Trusted, "10.0.0.7"));
-    assert!(!body_contains(&first, CallerTrust::Untrusted, "10.0.0.7"));
+    assert!(body_contains(&first, HttpCallerTrustLevel::Trusted, "10.0.0.7"));
+    assert!(!body_contains(&first, HttpCallerTrustLevel::Untrusted, "10.0.0.7"));
     let next = Arc::new(NodeSnapshot { step: "stopping", ..healthy_snapshot(now) });
-    assert!(body_contains(&next, CallerTrust::Trusted, "stopping"));
+    assert!(body_contains(&next, HttpCallerTrustLevel::Trusted, "stopping"));
     assert_eq!(
-        cache.get_or_render(&next, CallerTrust::Trusted, now + Duration::from_secs(60)).0,
+        cache.get_or_render(&next, HttpCallerTrustLevel::Trusted, now + Duration::from_secs(60)).0,
         HealthStatus::Fail
     );
 }
@@ -104,7 +107,7 @@ fn stale_checks_warn_and_stale_fatal_checks_fail() {
     let report_after = |seconds| {
         build_report(
             &healthy_snapshot(now),
-            CallerTrust::Trusted,
+            HttpCallerTrustLevel::Trusted,
             now + Duration::from_secs(seconds),
             wall_clock(),
         )
@@ -131,7 +134,8 @@ fn certificate_warning_starts_14_days_before_expiry() {
         let certificate =
             CertificateReport { fingerprint: "f".to_owned(), ca_fingerprint: "a".to_owned(), not_after };
         let snapshot = NodeSnapshot { certificate: Some(certificate), ..healthy_snapshot(now) };
-        build_report(&snapshot, CallerTrust::Trusted, now, wall_clock()).checks[CheckName::PeersReachable]
+        build_report(&snapshot, HttpCallerTrustLevel::Trusted, now, wall_clock()).checks
+            [HealthCheckName::PeersReachable]
             .clone()
     };
     assert_eq!(peers_check(14).status, HealthStatus::Pass);
@@ -149,13 +153,13 @@ fn untrusted_callers_see_no_log_lines_or_peer_addresses() {
     let visible_to = |ip: &str| {
         let report = build_report(
             &snapshot,
-            CallerTrust::for_address(ip.parse().unwrap(), &snapshot),
+            HttpCallerTrustLevel::for_address(ip.parse().unwrap(), &snapshot),
             now,
             wall_clock(),
         );
         (
             report.engine.log_tail.len(),
-            report.checks[CheckName::PeersReachable].peers.as_ref().unwrap()[0].address.is_some(),
+            report.checks[HealthCheckName::PeersReachable].peers.as_ref().unwrap()[0].address.is_some(),
         )
     };
     assert_eq!(visible_to("127.3.2.1"), (1, true));
@@ -172,37 +176,37 @@ fn untrusted_callers_see_no_paths_hosts_users_or_pids() {
     let mut snapshot = healthy_snapshot(now);
     let secrets = ["4711", "u12345", "your-storagebox", "/mnt", "12.5 GB", "10.0.0.7"];
     snapshot.engine.pid = Some(4711);
-    let pass = |output: &str| CheckResult::pass(ObservedValue::Absent, output, now);
-    snapshot.checks[CheckName::EngineProcess] = pass("nats-server is running (pid 4711)");
-    snapshot.checks[CheckName::ShareMounted] =
+    let pass = |output: &str| HealthCheckResult::pass(HealthCheckMeasurement::Absent, output, now);
+    snapshot.checks[HealthCheckName::EngineProcess] = pass("nats-server is running (pid 4711)");
+    snapshot.checks[HealthCheckName::ShareMounted] =
         pass("//u12345.your-storagebox.de/backup is mounted at /mnt/forest");
     let fault = Fault::new(Reason::RegistryFull, "/mnt/forest is full: 12.5 GB of 12.5 GB");
     let fault = fault.with_remedy("delete something below /mnt/forest");
-    snapshot.checks[CheckName::RegistryEntry] =
-        CheckResult::from_fault(HealthStatus::Warn, &fault, ObservedValue::Absent, now);
+    snapshot.checks[HealthCheckName::RegistryEntry] =
+        HealthCheckResult::from_fault(HealthStatus::Warn, &fault, HealthCheckMeasurement::Absent, now);
     let fault = Fault::new(Reason::PeerUnreachable, "unreachable: grove-node-2").mark_public();
-    snapshot.checks[CheckName::PeersReachable] =
-        CheckResult::from_fault(HealthStatus::Warn, &fault, ObservedValue::Absent, now);
-    let full_report = build_report(&snapshot, CallerTrust::Trusted, now, wall_clock());
+    snapshot.checks[HealthCheckName::PeersReachable] =
+        HealthCheckResult::from_fault(HealthStatus::Warn, &fault, HealthCheckMeasurement::Absent, now);
+    let full_report = build_report(&snapshot, HttpCallerTrustLevel::Trusted, now, wall_clock());
     let text = serde_json::to_string(&full_report).unwrap();
     assert!(secrets.iter().all(|secret| text.contains(secret)), "{text}");
 
     let late = now + Duration::from_secs(60);
     for redacted in [
-        build_report(&snapshot, CallerTrust::Untrusted, now, wall_clock()),
-        build_report(&snapshot, CallerTrust::Untrusted, late, wall_clock()),
-        redact_peer_report(full_report, CallerTrust::Untrusted),
+        build_report(&snapshot, HttpCallerTrustLevel::Untrusted, now, wall_clock()),
+        build_report(&snapshot, HttpCallerTrustLevel::Untrusted, late, wall_clock()),
+        redact_peer_report(full_report, HttpCallerTrustLevel::Untrusted),
     ] {
         let text = serde_json::to_string(&redacted).unwrap();
         assert!(secrets.iter().all(|secret| !text.contains(secret)), "{text}");
     }
-    let redacted = build_report(&snapshot, CallerTrust::Untrusted, now, wall_clock());
+    let redacted = build_report(&snapshot, HttpCallerTrustLevel::Untrusted, now, wall_clock());
     assert!(
-        redacted.checks[CheckName::PeersReachable].output.contains("grove-node-2"),
+        redacted.checks[HealthCheckName::PeersReachable].output.contains("grove-node-2"),
         "node names should be public"
     );
     assert!(
-        redacted.checks[CheckName::RegistryEntry].output.contains("free up space"),
+        redacted.checks[HealthCheckName::RegistryEntry].output.contains("free up space"),
         "the remedy should be public"
     );
 }
@@ -211,8 +215,9 @@ fn untrusted_callers_see_no_paths_hosts_users_or_pids() {
 fn all_checks_fail_as_starting_before_the_first_probe() {
     let now = Instant::now();
     let mut snapshot = healthy_snapshot(now);
-    snapshot.checks = CheckResults::new(|_| CheckResult::starting());
-    let report = build_report(&snapshot, CallerTrust::Trusted, now + Duration::from_secs(60), wall_clock());
+    snapshot.checks = CheckResults::new(|_| HealthCheckResult::starting());
+    let report =
+        build_report(&snapshot, HttpCallerTrustLevel::Trusted, now + Duration::from_secs(60), wall_clock());
     assert_eq!(report.status, HealthStatus::Fail);
     for (key, check) in report.checks.iter() {
         assert!(check.status == HealthStatus::Fail && check.has_reason(Reason::Starting), "{key}");
@@ -224,11 +229,11 @@ fn warning_includes_the_remedy() {
     let now = Instant::now();
     let mut snapshot = healthy_snapshot(now);
     let fault = Fault::new(Reason::RegistryFull, "failed to write /mnt/forest/registry.json: no space left");
-    snapshot.checks[CheckName::RegistryEntry] =
-        CheckResult::from_fault(HealthStatus::Warn, &fault, ObservedValue::Absent, now);
-    let report = build_report(&snapshot, CallerTrust::Trusted, now, wall_clock());
+    snapshot.checks[HealthCheckName::RegistryEntry] =
+        HealthCheckResult::from_fault(HealthStatus::Warn, &fault, HealthCheckMeasurement::Absent, now);
+    let report = build_report(&snapshot, HttpCallerTrustLevel::Trusted, now, wall_clock());
     assert_eq!(report.status, HealthStatus::Warn);
-    let check = &report.checks[CheckName::RegistryEntry];
+    let check = &report.checks[HealthCheckName::RegistryEntry];
     assert!(check.has_reason(Reason::RegistryFull));
     assert!(check.output.contains("/mnt/forest/registry.json") && check.output.contains("free up space"));
 }
@@ -239,13 +244,18 @@ fn untrusted_callers_get_the_public_message_of_a_fault() {
     let mut snapshot = healthy_snapshot(now);
     let fault = Fault::new(Reason::EngineExited, "engine exited; last log line: \"hunter2\"")
         .with_public_message("engine exited");
-    snapshot.checks[CheckName::EngineProcess] =
-        CheckResult::from_fault(HealthStatus::Fail, &fault, ObservedValue::Absent, now);
+    snapshot.checks[HealthCheckName::EngineProcess] =
+        HealthCheckResult::from_fault(HealthStatus::Fail, &fault, HealthCheckMeasurement::Absent, now);
     let output = |trust| {
-        build_report(&snapshot, trust, now, wall_clock()).checks[CheckName::EngineProcess].output.clone()
+        build_report(&snapshot, trust, now, wall_clock()).checks[HealthCheckName::EngineProcess]
+            .output
+            .clone()
     };
-    assert!(output(CallerTrust::Trusted).contains("hunter2"));
-    assert_eq!(output(CallerTrust::Untrusted), format!("engine exited; {}", Reason::EngineExited.remedy()));
+    assert!(output(HttpCallerTrustLevel::Trusted).contains("hunter2"));
+    assert_eq!(
+        output(HttpCallerTrustLevel::Untrusted),
+        format!("engine exited; {}", Reason::EngineExited.remedy())
+    );
 }
 
 #[test]
@@ -262,7 +272,7 @@ fn unencrypted_routes_are_reported_for_either_engine() {
     for (kind, routes_encrypted, expected) in cases {
         let mut snapshot = NodeSnapshot { routes_encrypted, ..healthy_snapshot(now) };
         snapshot.engine.kind = kind;
-        let notes = build_report(&snapshot, CallerTrust::Trusted, now, wall_clock()).notes;
+        let notes = build_report(&snapshot, HttpCallerTrustLevel::Trusted, now, wall_clock()).notes;
         assert_eq!(notes.len(), usize::from(expected.is_some()), "{kind}, {routes_encrypted:?}: {notes:?}");
         if let Some(cause) = expected {
             assert_eq!(notes[0].reason.known(), Some(Reason::RoutesUnencrypted));

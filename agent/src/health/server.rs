@@ -16,7 +16,7 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use axum::{Json, Router};
 use backon::{BackoffBuilder, ExponentialBuilder};
-use forest_core::health::{CONTENT_TYPE, CheckName, HealthReport, HealthStatus};
+use forest_core::health::{CONTENT_TYPE, HealthCheckName, HealthReport, HealthStatus};
 use futures::future::BoxFuture;
 use futures::{Stream, StreamExt as _, stream};
 use jiff::Timestamp;
@@ -24,14 +24,14 @@ use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use crate::health::accept::{ListenerLimits, accept, listen};
+use crate::health::accept::{HealthListenerLimits, accept, listen};
 use crate::health::forest_cache::{ForestHealthCache, NodeHealth};
 use crate::health::metrics::{self, render_metrics};
 use crate::health::page::StatusPage;
-use crate::health::report_cache::ReportCache;
+use crate::health::report_cache::HealthReportCache;
 use crate::health::tls::TlsAcceptorCache;
-use crate::health::{CallerTrust, build_report, redact_peer_report};
-use crate::node::{EventRecord, NodeSnapshot};
+use crate::health::{HttpCallerTrustLevel, build_report, redact_peer_report};
+use crate::node::{AgentEventLogEntry, NodeSnapshot};
 
 type SnapshotReceiver = watch::Receiver<Arc<NodeSnapshot>>;
 
@@ -43,14 +43,14 @@ pub trait ForestHealthSource: Send + Sync {
 
 /// State shared by the health server's request handlers.
 #[derive(Clone)]
-struct HandlerState {
+struct HealthHandlerState {
     snapshots: SnapshotReceiver,
     forest_cache: Arc<ForestHealthCache>,
-    report_cache: Arc<ReportCache>,
+    report_cache: Arc<HealthReportCache>,
 }
 
-impl FromRef<HandlerState> for SnapshotReceiver {
-    fn from_ref(state: &HandlerState) -> Self {
+impl FromRef<HealthHandlerState> for SnapshotReceiver {
+    fn from_ref(state: &HealthHandlerState) -> Self {
         state.snapshots.clone()
     }
 }
@@ -103,7 +103,7 @@ async fn serve(address: SocketAddr, app: Router, tls: TlsAcceptorCache) {
         match listen(address) {
             Ok(listener) => {
                 tracing::info!(url = %format_args!("http://{address}/health"), "serving the health endpoint");
-                match accept(listener, app, tls, ListenerLimits::for_process()).await {}
+                match accept(listener, app, tls, HealthListenerLimits::for_process()).await {}
             }
             Err(err) => tracing::warn!(%address, %err, "failed to listen on the health port; retrying"),
         }
@@ -124,7 +124,7 @@ pub fn router(snapshots: SnapshotReceiver, forest: Arc<dyn ForestHealthSource>) 
         .route("/metrics", get(get_metrics))
         .fallback(not_found)
         .layer(middleware::map_request(guard_against_dns_rebinding))
-        .with_state(HandlerState { snapshots, forest_cache, report_cache: Arc::default() })
+        .with_state(HealthHandlerState { snapshots, forest_cache, report_cache: Arc::default() })
 }
 
 /// Treats a request as untrusted if its `Host` header is a name other than `localhost`. This prevents DNS rebinding: a
@@ -149,19 +149,19 @@ fn is_trusted_host_header(host: &str) -> bool {
 
 fn current_report(snapshots: &SnapshotReceiver, caller: SocketAddr) -> (Arc<NodeSnapshot>, HealthReport) {
     let snapshot = Arc::clone(&snapshots.borrow());
-    let trust = CallerTrust::for_address(caller.ip(), &snapshot);
+    let trust = HttpCallerTrustLevel::for_address(caller.ip(), &snapshot);
     let report = build_report(&snapshot, trust, Instant::now(), Timestamp::now());
     (snapshot, report)
 }
 
 async fn get_health(
-    State(state): State<HandlerState>,
+    State(state): State<HealthHandlerState>,
     ConnectInfo(caller): ConnectInfo<SocketAddr>,
 ) -> Response {
     let snapshot = Arc::clone(&state.snapshots.borrow());
     let (status, body) = state.report_cache.get_or_render(
         &snapshot,
-        CallerTrust::for_address(caller.ip(), &snapshot),
+        HttpCallerTrustLevel::for_address(caller.ip(), &snapshot),
         Instant::now(),
     );
     let code = if status == HealthStatus::Fail { StatusCode::SERVICE_UNAVAILABLE } else { StatusCode::OK };
@@ -218,7 +218,8 @@ async fn get_readyz(
     ConnectInfo(caller): ConnectInfo<SocketAddr>,
 ) -> Response {
     let (_, report) = current_report(&snapshots, caller);
-    let required_checks = [CheckName::EngineProcess, CheckName::NatsServer, CheckName::NatsJetstream];
+    let required_checks =
+        [HealthCheckName::EngineProcess, HealthCheckName::NatsServer, HealthCheckName::NatsJetstream];
     let required_checks = required_checks.map(|name| (name, &report.checks[name]));
     let missing: Vec<_> = required_checks
         .iter()
@@ -231,11 +232,11 @@ async fn get_readyz(
 
 /// `GET /`: the status page. Its Content Security Policy allows only its own script, and requests only to this server.
 async fn get_page(
-    State(state): State<HandlerState>,
+    State(state): State<HealthHandlerState>,
     ConnectInfo(caller): ConnectInfo<SocketAddr>,
 ) -> Response {
     let snapshot = Arc::clone(&state.snapshots.borrow());
-    let trust = CallerTrust::for_address(caller.ip(), &snapshot);
+    let trust = HttpCallerTrustLevel::for_address(caller.ip(), &snapshot);
     let health_by_node = state.forest_cache.get().await;
     let redact = |health: &NodeHealth| redact_peer_report(health.report.clone(), trust);
     let nodes =
@@ -275,11 +276,11 @@ fn forest_status(health_by_node: &BTreeMap<String, Option<NodeHealth>>) -> Healt
 
 /// `GET /forest`: the health of every node, and the names of the unreachable ones. Concurrent callers share one query.
 async fn get_forest(
-    State(state): State<HandlerState>,
+    State(state): State<HealthHandlerState>,
     ConnectInfo(caller): ConnectInfo<SocketAddr>,
 ) -> Json<Value> {
     let snapshot = Arc::clone(&state.snapshots.borrow());
-    let trust = CallerTrust::for_address(caller.ip(), &snapshot);
+    let trust = HttpCallerTrustLevel::for_address(caller.ip(), &snapshot);
     let health_by_node = state.forest_cache.get().await;
     let unreachable: Vec<_> =
         health_by_node.iter().filter(|(_, health)| health.is_none()).map(|(node, _)| node).collect();
@@ -307,7 +308,7 @@ async fn get_events(
         return stream_events(snapshots, caller.ip()).into_response();
     }
     let snapshot = Arc::clone(&snapshots.borrow());
-    let trust = CallerTrust::for_address(caller.ip(), &snapshot);
+    let trust = HttpCallerTrustLevel::for_address(caller.ip(), &snapshot);
     Json(json!({"events": redact_events(trust, snapshot.events.all())})).into_response()
 }
 
@@ -319,8 +320,10 @@ fn stream_events(
     let changes = stream::unfold((snapshots, event_count), move |(mut snapshots, event_count)| async move {
         let has_new_events = |snapshot: &Arc<NodeSnapshot>| snapshot.events.count() != event_count;
         let snapshot = Arc::clone(&*snapshots.wait_for(has_new_events).await.ok()?);
-        let new_events =
-            redact_events(CallerTrust::for_address(caller, &snapshot), snapshot.events.after(event_count));
+        let new_events = redact_events(
+            HttpCallerTrustLevel::for_address(caller, &snapshot),
+            snapshot.events.after(event_count),
+        );
         let new_events =
             new_events.into_iter().filter_map(|event| sse::Event::default().json_data(event).ok());
         Some((stream::iter(new_events.map(Ok).collect::<Vec<_>>()), (snapshots, snapshot.events.count())))
@@ -330,8 +333,11 @@ fn stream_events(
     Sse::new(greeting.chain(changes.flatten())).keep_alive(KeepAlive::new().interval(SSE_KEEP_ALIVE_INTERVAL))
 }
 
-fn redact_events(trust: CallerTrust, mut events: Vec<EventRecord>) -> Vec<EventRecord> {
-    if trust == CallerTrust::Untrusted {
+fn redact_events(
+    trust: HttpCallerTrustLevel,
+    mut events: Vec<AgentEventLogEntry>,
+) -> Vec<AgentEventLogEntry> {
+    if trust == HttpCallerTrustLevel::Untrusted {
         events.iter_mut().for_each(|event| event.message.clear());
     }
     events

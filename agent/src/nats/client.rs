@@ -24,7 +24,7 @@ const RECONNECT_DELAY: Duration = Duration::from_millis(250);
 const ABANDONED_RECONNECT_DELAY: Duration = Duration::from_hours(24 * 365);
 /// Timeout and retry interval for a subscription on another server to propagate to this one.
 const INTEREST_PROPAGATION_RETRY: (Duration, Duration) = (Duration::from_secs(10), Duration::from_millis(20));
-/// Minimum interval between reconnects of a [`CachedClient`] after timeouts, because every request times out while
+/// Minimum interval between reconnects of a [`CachedNatsClient`] after timeouts, because every request times out while
 /// there is no leader.
 const MIN_RECONNECT_INTERVAL: Duration = Duration::from_secs(10);
 const NO_RESPONDERS_ERROR: &str = "no responders";
@@ -223,13 +223,13 @@ impl NatsClient {
 ///
 /// It is also replaced after a request times out, because a new connection restores interest that a route has lost.
 #[derive(Debug, Default)]
-pub struct CachedClient {
+pub struct CachedNatsClient {
     cached: Option<(SocketAddr, Option<Credentials>, NatsClient)>,
     /// Time of the last attempt to reconnect after a timeout.
     last_reconnect: Option<Instant>,
 }
 
-impl CachedClient {
+impl CachedNatsClient {
     /// Drops the cached connection if it uses credentials other than `user`, because it would retry with them forever.
     pub fn drop_if_credentials_differ(&mut self, user: &Credentials) {
         self.cached.take_if(|(_, cached, _)| cached.as_ref() != Some(user));

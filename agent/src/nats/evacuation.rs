@@ -90,7 +90,7 @@ impl StreamStatus {
 
 /// The next step in moving a stream off a leaving node.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum EvacuationStep {
+pub enum StreamEvacuationStep {
     /// Nothing is left to do: the stream no longer depends on the leaving node.
     Done,
     /// Wait, because a change of the stream or an election of its leader is in progress or a replica is catching up.
@@ -113,7 +113,7 @@ pub enum EvacuationStep {
 
 /// The context in which a stream's next evacuation step is planned.
 #[derive(Debug, Clone, Copy)]
-pub struct EvacuationContext<'a> {
+pub struct StreamEvacuationContext<'a> {
     pub leaving_node: &'a str,
     /// Number of nodes that remain after the leaving node has left.
     pub remaining_count: usize,
@@ -128,27 +128,30 @@ pub struct EvacuationContext<'a> {
 }
 
 /// Returns the next step in evacuating `stream`.
-pub fn next_evacuation_step(stream: &StreamStatus, context: EvacuationContext<'_>) -> EvacuationStep {
+pub fn next_evacuation_step(
+    stream: &StreamStatus,
+    context: StreamEvacuationContext<'_>,
+) -> StreamEvacuationStep {
     let Some(leader) = stream.leader.as_deref() else {
-        return EvacuationStep::Wait;
+        return StreamEvacuationStep::Wait;
     };
     let leaving_node_leads = leader == context.leaving_node;
     let is_current_elsewhere = |(name, current): &(String, bool)| name != context.leaving_node && *current;
     if stream.replicas > context.remaining_count && context.remaining_count > 0 {
         return match leaving_node_leads {
             // During a change, replicas may be reported as current before they have caught up.
-            _ if stream.is_reconfiguring => EvacuationStep::Wait,
-            true if stream.followers.iter().any(is_current_elsewhere) => EvacuationStep::StepDown,
+            _ if stream.is_reconfiguring => StreamEvacuationStep::Wait,
+            true if stream.followers.iter().any(is_current_elsewhere) => StreamEvacuationStep::StepDown,
             // Scaling down keeps the leader, which is still the leaving node.
-            true if !stream.followers.is_empty() => EvacuationStep::Wait,
+            true if !stream.followers.is_empty() => StreamEvacuationStep::Wait,
             // If several replicas remain after scaling down, the server chooses which to drop. So peer-remove first.
             _ if context.remaining_count > 1
                 && stream.has_replica_on(context.leaving_node)
                 && !context.last_refused =>
             {
-                EvacuationStep::PeerRemove
+                StreamEvacuationStep::PeerRemove
             }
-            _ => EvacuationStep::ScaleDown(context.remaining_count),
+            _ => StreamEvacuationStep::ScaleDown(context.remaining_count),
         };
     }
     if !stream.has_replica_on(context.leaving_node) {
@@ -157,32 +160,32 @@ pub fn next_evacuation_step(stream: &StreamStatus, context: EvacuationContext<'_
             |(name, current): &(String, bool)| !current && context.current_nodes.contains(name);
         return match context.pinned {
             _ if stream.is_reconfiguring || stream.followers.iter().any(is_catching_up) => {
-                EvacuationStep::Wait
+                StreamEvacuationStep::Wait
             }
-            true => EvacuationStep::RestoreConfig,
-            false => EvacuationStep::Done,
+            true => StreamEvacuationStep::RestoreConfig,
+            false => StreamEvacuationStep::Done,
         };
     }
     if stream.replicas <= 1 {
         // During a move, both the source and the target are listed as replicas.
         if stream.is_reconfiguring || !stream.followers.is_empty() || context.current_nodes.is_empty() {
-            return EvacuationStep::Wait;
+            return StreamEvacuationStep::Wait;
         }
-        return EvacuationStep::PinToNode(
+        return StreamEvacuationStep::PinToNode(
             context.current_nodes[context.spread_index % context.current_nodes.len()].clone(),
         );
     }
     if stream.is_reconfiguring || (leaving_node_leads && !stream.followers.iter().any(is_current_elsewhere)) {
-        return EvacuationStep::Wait;
+        return StreamEvacuationStep::Wait;
     }
     let all_current = stream
         .followers
         .iter()
         .all(|other| other.1 || other.0 == context.leaving_node || !context.current_nodes.contains(&other.0));
     match leaving_node_leads {
-        _ if !all_current => EvacuationStep::Wait,
-        true => EvacuationStep::StepDown,
-        false => EvacuationStep::PeerRemove,
+        _ if !all_current => StreamEvacuationStep::Wait,
+        true => StreamEvacuationStep::StepDown,
+        false => StreamEvacuationStep::PeerRemove,
     }
 }
 

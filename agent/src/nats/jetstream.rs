@@ -5,7 +5,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 use crate::nats::client::NatsClient;
-use crate::nats::evacuation::{EvacuationStep, StreamStatus};
+use crate::nats::evacuation::{StreamEvacuationStep, StreamStatus};
 use crate::nats::hedge::hedge_request;
 use crate::nats::monitor::RequestError;
 
@@ -78,28 +78,28 @@ impl NatsClient {
     pub async fn apply_evacuation_step(
         &self,
         stream: &StreamStatus,
-        step: &EvacuationStep,
+        step: &StreamEvacuationStep,
         leaving_node: &str,
         original_config: &Value,
     ) -> Result<(), RequestError> {
         let name = &stream.name;
         let update = format!("STREAM.UPDATE.{name}");
         let (subject, body) = match step {
-            EvacuationStep::Done | EvacuationStep::Wait => return Ok(()),
-            EvacuationStep::StepDown => (format!("STREAM.LEADER.STEPDOWN.{name}"), Value::Null),
-            EvacuationStep::TransferLeader(node) => {
+            StreamEvacuationStep::Done | StreamEvacuationStep::Wait => return Ok(()),
+            StreamEvacuationStep::StepDown => (format!("STREAM.LEADER.STEPDOWN.{name}"), Value::Null),
+            StreamEvacuationStep::TransferLeader(node) => {
                 (format!("STREAM.LEADER.STEPDOWN.{name}"), json!({"placement": {"preferred": node}}))
             }
-            EvacuationStep::ScaleDown(count) | EvacuationStep::ScaleUp(count) => {
+            StreamEvacuationStep::ScaleDown(count) | StreamEvacuationStep::ScaleUp(count) => {
                 (update, stream.config_with("num_replicas", (*count).into()))
             }
-            EvacuationStep::PeerRemove => {
+            StreamEvacuationStep::PeerRemove => {
                 (format!("STREAM.PEER.REMOVE.{name}"), json!({"peer": leaving_node}))
             }
-            EvacuationStep::PinToNode(node) => {
+            StreamEvacuationStep::PinToNode(node) => {
                 (update, stream.config_with("placement", json!({"tags": [node_tag(node)]})))
             }
-            EvacuationStep::RestoreConfig => (update, original_config.clone()),
+            StreamEvacuationStep::RestoreConfig => (update, original_config.clone()),
         };
         self.jetstream_request(&subject, &body).await.map(drop)
     }

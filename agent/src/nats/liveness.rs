@@ -11,7 +11,7 @@ use tokio::time::timeout;
 
 /// The result of probing a server's ports, ordered from least to most evidence that the server is alive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum PortStatus {
+pub enum PortProbeResult {
     /// The connection was neither established nor refused. The cause may be in the network, such as a firewall.
     Unreachable,
     /// TCP connections to the server are refused.
@@ -24,9 +24,9 @@ pub enum PortStatus {
 
 /// The result of one liveness probe of a NATS server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Liveness {
+pub struct LivenessProbeResult {
     /// Status of the server's ports.
-    pub port_status: PortStatus,
+    pub port_status: PortProbeResult,
     /// Whether JetStream is available, or `None` if that is unknown.
     pub jetstream_available: Option<bool>,
 }
@@ -37,11 +37,11 @@ pub async fn probe_ports(
     monitor: SocketAddr,
     client: Option<SocketAddr>,
     request_timeout: Duration,
-) -> PortStatus {
+) -> PortProbeResult {
     let client = async {
         match client {
             Some(addr) => probe_client_port(addr, request_timeout).await,
-            None => PortStatus::Unreachable,
+            None => PortProbeResult::Unreachable,
         }
     };
     let request = "GET /healthz HTTP/1.0\r\n\r\n";
@@ -50,25 +50,25 @@ pub async fn probe_ports(
 }
 
 /// Probes the client port at `addr`, where the server sends its greeting without being asked.
-pub async fn probe_client_port(addr: SocketAddr, request_timeout: Duration) -> PortStatus {
+pub async fn probe_client_port(addr: SocketAddr, request_timeout: Duration) -> PortProbeResult {
     probe_port(addr, "", request_timeout).await
 }
 
-async fn probe_port(addr: SocketAddr, request: &str, request_timeout: Duration) -> PortStatus {
+async fn probe_port(addr: SocketAddr, request: &str, request_timeout: Duration) -> PortProbeResult {
     let mut stream = match timeout(request_timeout, TcpStream::connect(addr)).await {
         Ok(Ok(stream)) => stream,
-        Ok(Err(err)) if err.kind() == io::ErrorKind::ConnectionRefused => return PortStatus::Refused,
-        Ok(Err(_)) | Err(_) => return PortStatus::Unreachable,
+        Ok(Err(err)) if err.kind() == io::ErrorKind::ConnectionRefused => return PortProbeResult::Refused,
+        Ok(Err(_)) | Err(_) => return PortProbeResult::Unreachable,
     };
     let first_byte = async {
         stream.write_all(request.as_bytes()).await?;
         stream.read_u8().await
     };
     match timeout(request_timeout, first_byte).await {
-        Ok(Ok(_)) => PortStatus::Responding,
+        Ok(Ok(_)) => PortProbeResult::Responding,
         // Treat a connection that is closed without any data as refused.
-        Ok(Err(_)) => PortStatus::Refused,
-        Err(_) => PortStatus::Unresponsive,
+        Ok(Err(_)) => PortProbeResult::Refused,
+        Err(_) => PortProbeResult::Unresponsive,
     }
 }
 
@@ -84,8 +84,8 @@ mod tests {
     async fn probe_distinguishes_silent_responding_and_closed_ports() {
         let silent_listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let addr = silent_listener.local_addr().unwrap();
-        assert_eq!(probe_ports(addr, None, PROBE_TIMEOUT).await, PortStatus::Unresponsive);
-        assert_eq!(probe_ports(addr, Some(addr), PROBE_TIMEOUT).await, PortStatus::Unresponsive);
+        assert_eq!(probe_ports(addr, None, PROBE_TIMEOUT).await, PortProbeResult::Unresponsive);
+        assert_eq!(probe_ports(addr, Some(addr), PROBE_TIMEOUT).await, PortProbeResult::Unresponsive);
         let greeting_listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let greeting_addr = greeting_listener.local_addr().unwrap();
         let send_greeting = async {
@@ -93,8 +93,8 @@ mod tests {
             stream.write_all(b"INFO").await.unwrap();
         };
         let (status, ()) = tokio::join!(probe_ports(addr, Some(greeting_addr), PROBE_TIMEOUT), send_greeting);
-        assert_eq!(status, PortStatus::Responding);
+        assert_eq!(status, PortProbeResult::Responding);
         drop((silent_listener, greeting_listener));
-        assert_eq!(probe_ports(addr, Some(greeting_addr), PROBE_TIMEOUT).await, PortStatus::Refused);
+        assert_eq!(probe_ports(addr, Some(greeting_addr), PROBE_TIMEOUT).await, PortProbeResult::Refused);
     }
 }

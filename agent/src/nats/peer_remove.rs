@@ -24,7 +24,7 @@ const REFUSAL_TTL: Duration = Duration::from_secs(120);
 #[derive(Debug, Clone)]
 pub struct PeerRemover {
     stuck_timeout: Duration,
-    refusals: Arc<Mutex<RefusalTracker>>,
+    refusals: Arc<Mutex<PeerRemoveRefusalTracker>>,
 }
 
 impl Default for PeerRemover {
@@ -79,9 +79,9 @@ impl PeerRemover {
 
 /// The meta leader that has refused every recent peer-remove, and the time of its first refusal.
 #[derive(Debug, Default)]
-struct RefusalTracker(Option<(String, Instant)>);
+struct PeerRemoveRefusalTracker(Option<(String, Instant)>);
 
-impl RefusalTracker {
+impl PeerRemoveRefusalTracker {
     /// Records a peer-remove attempt and returns whether the meta leader is stuck, which resets the timer.
     /// `refusing_leader` is the leader that refused because of a pending membership change, if any. Pure.
     fn record_and_check_stuck(
@@ -113,7 +113,7 @@ mod tests {
     /// Returns the times, in seconds, of the peer-remove attempts after which the meta leader is asked to step down.
     fn step_down_times(attempts: &[(u64, Option<&str>)]) -> Vec<u64> {
         let started_at = Instant::now();
-        let mut refusals = RefusalTracker::default();
+        let mut refusals = PeerRemoveRefusalTracker::default();
         let is_stuck = |(second, refusing_leader): &&(u64, Option<&str>)| {
             refusals.record_and_check_stuck(
                 *refusing_leader,

@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep};
 use crate::fault::Fault;
 use crate::nats::client::NatsClient;
 use crate::nats::evacuation::untagged;
-use crate::nats::evacuation::{self, EvacuationContext, EvacuationStep, StreamStatus};
+use crate::nats::evacuation::{self, StreamEvacuationContext, StreamEvacuationStep, StreamStatus};
 use crate::nats::monitor::RequestError;
 
 /// The global account, used by clients without credentials, including NimsForest's. The agent can change only its
@@ -24,7 +24,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// A stream with a replica on the witness.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct WitnessReplica {
+pub struct StreamReplicaOnWitness {
     pub account: String,
     pub stream: String,
 }
@@ -34,7 +34,7 @@ pub async fn list_replicas_on(
     nats: &NatsClient,
     name: &str,
     request_timeout: Duration,
-) -> Result<Vec<WitnessReplica>, RequestError> {
+) -> Result<Vec<StreamReplicaOnWitness>, RequestError> {
     #[derive(Deserialize)]
     struct JszReply {
         data: JszReplyData,
@@ -42,16 +42,16 @@ pub async fn list_replicas_on(
     #[derive(Deserialize)]
     struct JszReplyData {
         #[serde(default)]
-        account_details: Vec<AccountStreams>,
+        account_details: Vec<JszAccountStreams>,
     }
     #[derive(Deserialize)]
-    struct AccountStreams {
+    struct JszAccountStreams {
         name: String,
         #[serde(default)]
-        stream_detail: Vec<NamedStream>,
+        stream_detail: Vec<JszStreamName>,
     }
     #[derive(Deserialize)]
-    struct NamedStream {
+    struct JszStreamName {
         name: String,
     }
     let subject = "$SYS.REQ.SERVER.PING.JSZ";
@@ -59,8 +59,9 @@ pub async fn list_replicas_on(
     let reply = nats.request_allowing_api_error(subject, request.into(), request_timeout).await?;
     let reply: JszReply =
         serde_json::from_value(reply).map_err(|err| nats.request_error(subject, err.to_string()))?;
-    let to_replicas = |AccountStreams { name: account, stream_detail }| {
-        let replica = move |NamedStream { name: stream }| WitnessReplica { account: account.clone(), stream };
+    let to_replicas = |JszAccountStreams { name: account, stream_detail }| {
+        let replica =
+            move |JszStreamName { name: stream }| StreamReplicaOnWitness { account: account.clone(), stream };
         stream_detail.into_iter().map(replica)
     };
     let mut replicas: Vec<_> = reply.data.account_details.into_iter().flat_map(to_replicas).collect();
@@ -76,11 +77,11 @@ pub async fn list_replicas_on(
 /// times out.
 pub async fn move_off_witness(
     nats: &NatsClient,
-    replica: &WitnessReplica,
+    replica: &StreamReplicaOnWitness,
     witness: &str,
     nodes: &[String],
 ) -> Result<String, Fault> {
-    let WitnessReplica { account, stream } = replica;
+    let StreamReplicaOnWitness { account, stream } = replica;
     let to_fault = |cause: String| {
         Fault::new(
             Reason::StreamOnWitness,
@@ -99,7 +100,7 @@ pub async fn move_off_witness(
         let result = match info.map(|response| StreamStatus::from_json(&response)) {
             Ok(Some(info)) => {
                 let step = next_step_off_witness(&info, witness, nodes, original_config.is_some(), refused);
-                if step == EvacuationStep::Done {
+                if step == StreamEvacuationStep::Done {
                     let summary = if completed_steps.is_empty() {
                         "the stream needed no change".to_owned()
                     } else {
@@ -107,7 +108,7 @@ pub async fn move_off_witness(
                     };
                     return Ok(format!("moved stream {stream} off the witness: {summary}"));
                 }
-                if matches!(step, EvacuationStep::ScaleUp(_)) {
+                if matches!(step, StreamEvacuationStep::ScaleUp(_)) {
                     original_config.get_or_insert(info.config.clone());
                 }
                 let result = nats
@@ -119,7 +120,7 @@ pub async fn move_off_witness(
                     )
                     .await;
                 refused = result.is_err();
-                if step == EvacuationStep::RestoreConfig && !refused {
+                if step == StreamEvacuationStep::RestoreConfig && !refused {
                     original_config = None;
                 }
                 completed_steps.extend(describe_step(&info, &step).filter(|_| !refused));
@@ -144,9 +145,9 @@ fn next_step_off_witness(
     nodes: &[String],
     scaled_up: bool,
     last_refused: bool,
-) -> EvacuationStep {
+) -> StreamEvacuationStep {
     let remaining_count = nodes.len().max(1);
-    let context = EvacuationContext {
+    let context = StreamEvacuationContext {
         leaving_node: witness,
         remaining_count,
         current_nodes: nodes,
@@ -161,17 +162,17 @@ fn next_step_off_witness(
     }
 }
 
-fn describe_step(stream: &StreamStatus, step: &EvacuationStep) -> Option<String> {
+fn describe_step(stream: &StreamStatus, step: &StreamEvacuationStep) -> Option<String> {
     match step {
-        EvacuationStep::StepDown | EvacuationStep::TransferLeader(_) => {
+        StreamEvacuationStep::StepDown | StreamEvacuationStep::TransferLeader(_) => {
             Some("transferred stream leadership from the witness to a node".to_owned())
         }
-        EvacuationStep::PeerRemove => Some("peer-removed the witness from the stream".to_owned()),
-        EvacuationStep::ScaleDown(count) | EvacuationStep::ScaleUp(count) => {
+        StreamEvacuationStep::PeerRemove => Some("peer-removed the witness from the stream".to_owned()),
+        StreamEvacuationStep::ScaleDown(count) | StreamEvacuationStep::ScaleUp(count) => {
             Some(format!("changed num_replicas from {} to {count}", stream.replicas))
         }
-        EvacuationStep::RestoreConfig => Some("restored the original replica count".to_owned()),
-        EvacuationStep::Done | EvacuationStep::Wait | EvacuationStep::PinToNode(_) => None,
+        StreamEvacuationStep::RestoreConfig => Some("restored the original replica count".to_owned()),
+        StreamEvacuationStep::Done | StreamEvacuationStep::Wait | StreamEvacuationStep::PinToNode(_) => None,
     }
 }
 
@@ -188,18 +189,18 @@ mod tests {
             ..StreamStatus::default()
         };
         for (replicas, leader, others, nodes, scaled_up, next) in [
-            (2, "n1", &[("n2", true)][..], 2, false, EvacuationStep::Done),
-            (2, "", &[("w", true)], 2, false, EvacuationStep::Wait),
-            (2, "n1", &[("w", true)], 2, false, EvacuationStep::PeerRemove),
-            (2, "n1", &[("w", true)], 1, false, EvacuationStep::ScaleDown(1)),
-            (2, "w", &[("n1", true)], 1, false, EvacuationStep::StepDown),
-            (2, "w", &[("n1", false)], 1, false, EvacuationStep::Wait),
-            (1, "n1", &[], 1, false, EvacuationStep::Done),
+            (2, "n1", &[("n2", true)][..], 2, false, StreamEvacuationStep::Done),
+            (2, "", &[("w", true)], 2, false, StreamEvacuationStep::Wait),
+            (2, "n1", &[("w", true)], 2, false, StreamEvacuationStep::PeerRemove),
+            (2, "n1", &[("w", true)], 1, false, StreamEvacuationStep::ScaleDown(1)),
+            (2, "w", &[("n1", true)], 1, false, StreamEvacuationStep::StepDown),
+            (2, "w", &[("n1", false)], 1, false, StreamEvacuationStep::Wait),
+            (1, "n1", &[], 1, false, StreamEvacuationStep::Done),
             // A stream whose only replica is on the witness is first scaled up to two replicas.
-            (1, "w", &[], 1, false, EvacuationStep::ScaleUp(2)),
-            (2, "w", &[("n1", false)], 1, true, EvacuationStep::Wait),
-            (2, "w", &[("n1", true)], 1, true, EvacuationStep::TransferLeader("n1".to_owned())),
-            (2, "n1", &[("w", true)], 1, true, EvacuationStep::RestoreConfig),
+            (1, "w", &[], 1, false, StreamEvacuationStep::ScaleUp(2)),
+            (2, "w", &[("n1", false)], 1, true, StreamEvacuationStep::Wait),
+            (2, "w", &[("n1", true)], 1, true, StreamEvacuationStep::TransferLeader("n1".to_owned())),
+            (2, "n1", &[("w", true)], 1, true, StreamEvacuationStep::RestoreConfig),
         ] {
             let nodes: Vec<String> = (1..=nodes).map(|n| format!("n{n}")).collect();
             let info = stream(replicas, leader, others);

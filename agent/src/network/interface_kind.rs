@@ -1,12 +1,12 @@
 //! Classifies interfaces by the attributes that the kernel reports. Interface names are ignored because they are
 //! arbitrary.
 
-use super::select::AddressRejection;
+use super::select::AddressRejectionReason;
 use super::{HostNetwork, InterfaceAddress, NetworkInterface};
 
 /// Class of the interface that an address is on, ordered best first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum InterfaceClass {
+pub(super) enum NetworkInterfacePreference {
     /// The interface of the default route for the address's family.
     Uplink,
     /// An interface that is attached to a network but does not carry the default route.
@@ -18,7 +18,7 @@ pub(super) enum InterfaceClass {
     Tunnel,
 }
 
-impl InterfaceClass {
+impl NetworkInterfacePreference {
     pub(super) fn as_str(self) -> &'static str {
         match self {
             Self::Uplink => "the default route's interface",
@@ -30,7 +30,7 @@ impl InterfaceClass {
 }
 
 /// Type of a network interface, regardless of routing.
-enum InterfaceKind {
+enum NetworkInterfaceKind {
     /// Hardware, or a virtual interface on top of hardware.
     Physical,
     VethPair,
@@ -44,51 +44,55 @@ pub(super) fn classify_interface(
     network: &HostNetwork,
     assigned: &InterfaceAddress,
     link: &NetworkInterface,
-) -> Result<InterfaceClass, AddressRejection> {
+) -> Result<NetworkInterfacePreference, AddressRejectionReason> {
     let is_same_family =
         |route: &&super::KernelRoute| route.source.ip().is_ipv6() == assigned.address.ip().is_ipv6();
     let mut routes = network.uplinks.iter().filter(|route| route.link == link.index);
     let has_default_route = routes.clone().next().is_some();
     let is_uplink = routes.any(|route| is_same_family(&route));
     match interface_kind(network, link) {
-        InterfaceKind::Tunnel if has_default_route => Ok(InterfaceClass::Tunnel),
-        InterfaceKind::Tunnel => Err(AddressRejection::TunnelOnly("tunnel or overlay")),
-        _ if is_uplink => Ok(InterfaceClass::Uplink),
-        InterfaceKind::Physical => Ok(InterfaceClass::Attached),
+        NetworkInterfaceKind::Tunnel if has_default_route => Ok(NetworkInterfacePreference::Tunnel),
+        NetworkInterfaceKind::Tunnel => Err(AddressRejectionReason::TunnelOnly("tunnel or overlay")),
+        _ if is_uplink => Ok(NetworkInterfacePreference::Uplink),
+        NetworkInterfaceKind::Physical => Ok(NetworkInterfacePreference::Attached),
         // The interface appears to be internal (an unusual bridge, or one without ports), but it carries the default
         // route.
-        InterfaceKind::HostInternal(_) if has_default_route => Ok(InterfaceClass::Attached),
-        InterfaceKind::VethPair => Ok(InterfaceClass::VethPair),
+        NetworkInterfaceKind::HostInternal(_) if has_default_route => {
+            Ok(NetworkInterfacePreference::Attached)
+        }
+        NetworkInterfaceKind::VethPair => Ok(NetworkInterfacePreference::VethPair),
         // An address on `lo` can be the source address for unnumbered interfaces.
-        InterfaceKind::HostInternal(_)
+        NetworkInterfaceKind::HostInternal(_)
             if network.uplinks.iter().any(|route| route.source == assigned.address) =>
         {
-            Ok(InterfaceClass::Uplink)
+            Ok(NetworkInterfacePreference::Uplink)
         }
-        InterfaceKind::HostInternal(description) => Err(AddressRejection::Permanent(description)),
+        NetworkInterfaceKind::HostInternal(description) => {
+            Err(AddressRejectionReason::Permanent(description))
+        }
     }
 }
 
-fn interface_kind(network: &HostNetwork, link: &NetworkInterface) -> InterfaceKind {
+fn interface_kind(network: &HostNetwork, link: &NetworkInterface) -> NetworkInterfaceKind {
     match link.kind.as_deref() {
-        _ if link.loopback => InterfaceKind::HostInternal("loopback"),
-        _ if is_physical(link) => InterfaceKind::Physical,
+        _ if link.loopback => NetworkInterfaceKind::HostInternal("loopback"),
+        _ if is_physical(link) => NetworkInterfaceKind::Physical,
         Some("veth" | "netkit") if link.peer.is_some_and(|peer| network.find_link(peer).is_some()) => {
-            InterfaceKind::HostInternal("host-internal veth pair")
+            NetworkInterfaceKind::HostInternal("host-internal veth pair")
         }
-        Some("veth" | "netkit") => InterfaceKind::VethPair,
+        Some("veth" | "netkit") => NetworkInterfaceKind::VethPair,
         Some("bridge" | "openvswitch") => {
             let mut ports = network.links.iter().filter(|port| port.master == Some(link.index));
             if ports.any(is_physical) {
-                InterfaceKind::Physical
+                NetworkInterfaceKind::Physical
             } else {
-                InterfaceKind::HostInternal("host-internal bridge")
+                NetworkInterfaceKind::HostInternal("host-internal bridge")
             }
         }
         Some("dummy" | "ifb" | "nlmon" | "vrf") => {
-            InterfaceKind::HostInternal("host-internal virtual interface")
+            NetworkInterfaceKind::HostInternal("host-internal virtual interface")
         }
-        _ => InterfaceKind::Tunnel,
+        _ => NetworkInterfaceKind::Tunnel,
     }
 }
 

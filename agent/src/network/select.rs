@@ -3,9 +3,9 @@
 
 use std::fmt;
 
-use forest_core::address::{AddressClass, NodeAddress};
+use forest_core::address::{IpAddressScope, NodeAddress};
 
-use super::interface_kind::{InterfaceClass, classify_interface};
+use super::interface_kind::{NetworkInterfacePreference, classify_interface};
 use super::{HostNetwork, InterfaceAddress};
 
 /// Maximum number of rejected addresses that the explanation of the node's address selection lists.
@@ -21,11 +21,11 @@ pub struct SelectedAddress {
 
 /// Sort key of a usable address. The smallest key is the best.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct AddressRank {
+pub(super) struct AddressSelectionRank {
     /// Whether the address is a last resort, because it is deprecated or its interface has no carrier.
     pub(super) is_last_resort: bool,
-    interface_class: InterfaceClass,
-    class: AddressClass,
+    interface_class: NetworkInterfacePreference,
+    class: IpAddressScope,
     /// Creation time of the IP address. Older addresses win because later ones, such as floating IPs, may disappear
     /// again.
     created_at: u32,
@@ -34,7 +34,7 @@ pub(super) struct AddressRank {
 
 /// Reason why an address is not selected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum AddressRejection {
+pub(super) enum AddressRejectionReason {
     /// Duplicate address detection is still running.
     Tentative,
     /// The address is unusable because of a transient condition that may clear soon.
@@ -46,7 +46,7 @@ pub(super) enum AddressRejection {
     Permanent(&'static str),
 }
 
-impl AddressRejection {
+impl AddressRejectionReason {
     fn as_str(self) -> &'static str {
         match self {
             Self::Tentative => "tentative",
@@ -87,26 +87,29 @@ impl fmt::Display for NoUsableAddress {
 pub(super) fn rank_address(
     network: &HostNetwork,
     assigned: &InterfaceAddress,
-) -> Result<AddressRank, AddressRejection> {
+) -> Result<AddressSelectionRank, AddressRejectionReason> {
     let InterfaceAddress { address, created_at, .. } = *assigned;
     let class = address.class();
-    if class >= AddressClass::LinkLocal {
-        return Err(AddressRejection::Permanent(class.as_str()));
+    if class >= IpAddressScope::LinkLocal {
+        return Err(AddressRejectionReason::Permanent(class.as_str()));
     }
-    let link =
-        network.find_link(assigned.link).ok_or(AddressRejection::Transient("interface no longer exists"))?;
+    let link = network
+        .find_link(assigned.link)
+        .ok_or(AddressRejectionReason::Transient("interface no longer exists"))?;
     if !link.up {
-        return Err(AddressRejection::Transient("interface is down"));
+        return Err(AddressRejectionReason::Transient("interface is down"));
     }
     let interface_class = classify_interface(network, assigned, link)?;
     match assigned {
-        InterfaceAddress { duplicate: true, .. } => Err(AddressRejection::Permanent("duplicate address")),
-        InterfaceAddress { temporary: true, .. } => Err(AddressRejection::Permanent("temporary")),
-        InterfaceAddress { tentative: true, .. } if !link.carrier => {
-            Err(AddressRejection::Transient("no carrier"))
+        InterfaceAddress { duplicate: true, .. } => {
+            Err(AddressRejectionReason::Permanent("duplicate address"))
         }
-        InterfaceAddress { tentative: true, .. } => Err(AddressRejection::Tentative),
-        _ => Ok(AddressRank {
+        InterfaceAddress { temporary: true, .. } => Err(AddressRejectionReason::Permanent("temporary")),
+        InterfaceAddress { tentative: true, .. } if !link.carrier => {
+            Err(AddressRejectionReason::Transient("no carrier"))
+        }
+        InterfaceAddress { tentative: true, .. } => Err(AddressRejectionReason::Tentative),
+        _ => Ok(AddressSelectionRank {
             is_last_resort: assigned.deprecated || !link.carrier,
             interface_class,
             class,
@@ -129,7 +132,7 @@ pub(super) fn explain_selection(network: &HostNetwork, address: NodeAddress, rat
 fn describe_others(network: &HostNetwork, selected: Option<NodeAddress>) -> String {
     let expected = |assigned: &&InterfaceAddress| {
         Some(assigned.address) != selected
-            && (selected.is_none() || assigned.address.class() < AddressClass::LinkLocal)
+            && (selected.is_none() || assigned.address.class() < IpAddressScope::LinkLocal)
     };
     let others: Vec<_> = network.addresses.iter().filter(expected).collect();
     let describe = |assigned: &&InterfaceAddress| {

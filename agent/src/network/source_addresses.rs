@@ -3,7 +3,7 @@
 
 use std::cmp::Reverse;
 
-use forest_core::address::{AddressClass, NodeAddress};
+use forest_core::address::{IpAddressScope, NodeAddress};
 
 use super::interface_kind::classify_interface;
 use super::{HostNetwork, InterfaceAddress};
@@ -11,7 +11,7 @@ use super::{HostNetwork, InterfaceAddress};
 /// Returns every source address that a node with `own_address` may use, most important first. The result may include
 /// `own_address`.
 pub fn source_addresses(network: &HostNetwork, own_address: NodeAddress) -> Vec<NodeAddress> {
-    if own_address.class() >= AddressClass::LinkLocal {
+    if own_address.class() >= IpAddressScope::LinkLocal {
         // The peers are on this host or on the same link.
         return Vec::new();
     }
@@ -19,7 +19,7 @@ pub fn source_addresses(network: &HostNetwork, own_address: NodeAddress) -> Vec<
         let link = network.find_link(assigned.link);
         let is_outward =
             link.is_some_and(|link| link.up && classify_interface(network, assigned, link).is_ok());
-        is_outward && !assigned.duplicate && assigned.address.class() < AddressClass::LinkLocal
+        is_outward && !assigned.duplicate && assigned.address.class() < IpAddressScope::LinkLocal
     };
     let mut others: Vec<_> = network.addresses.iter().filter(is_possible_source).collect();
     // Deprecated addresses sort last but stay, because established connections keep using them.

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use forest_core::address::NodeAddress;
 
 use super::select::{
-    AddressRejection, NoUsableAddress, SelectedAddress, explain_selection, rank_address, select_best,
+    AddressRejectionReason, NoUsableAddress, SelectedAddress, explain_selection, rank_address, select_best,
 };
 use super::{HostNetwork, InterfaceAddress};
 
@@ -20,7 +20,7 @@ const ORIGINAL_ADDRESS_TTL: Duration = Duration::from_secs(3600);
 
 /// In-memory state of the address selection: the node's address and any temporary fallback.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct StickyAddress {
+pub struct StickyAddressSelector {
     return_timeout: Duration,
     address: Option<NodeAddress>,
     missing_since: Option<Instant>,
@@ -28,7 +28,7 @@ pub struct StickyAddress {
 }
 
 /// State of the IP address that the node currently advertises.
-enum AddressStatus {
+enum CurrentAddressStatus {
     Valid,
     /// The node's IP address is missing, superseded or disconnected, and may return.
     Unavailable,
@@ -36,7 +36,7 @@ enum AddressStatus {
     Unsuitable,
 }
 
-impl StickyAddress {
+impl StickyAddressSelector {
     /// Creates the address selector from the node's previous address, if it had one.
     pub fn new(address: Option<NodeAddress>) -> Self {
         Self { return_timeout: ADDRESS_RETURN_TIMEOUT, address, missing_since: None, fallback: None }
@@ -68,15 +68,19 @@ impl StickyAddress {
             return Ok(choice);
         };
         match address_status(network, current) {
-            AddressStatus::Valid => {
+            CurrentAddressStatus::Valid => {
                 self.reset_to(Some(current));
-                Ok(keep_address(network, current, "the node already uses this address, and it is still valid"))
+                Ok(keep_address(
+                    network,
+                    current,
+                    "the node already uses this address, and it is still valid",
+                ))
             }
-            AddressStatus::Unsuitable => {
+            CurrentAddressStatus::Unsuitable => {
                 self.reset_to(None);
                 self.select(network, now, is_booting)
             }
-            AddressStatus::Unavailable => self.select_fallback(current, network, now),
+            CurrentAddressStatus::Unavailable => self.select_fallback(current, network, now),
         }
     }
 
@@ -95,7 +99,7 @@ impl StickyAddress {
             ));
         }
         if let Some(fallback) = self.fallback
-            && matches!(address_status(network, fallback), AddressStatus::Valid)
+            && matches!(address_status(network, fallback), CurrentAddressStatus::Valid)
         {
             if missing_for >= ORIGINAL_ADDRESS_TTL {
                 self.reset_to(Some(fallback));
@@ -116,15 +120,17 @@ fn keep_address(network: &HostNetwork, address: NodeAddress, rationale: &str) ->
     SelectedAddress { address, explanation: explain_selection(network, address, rationale) }
 }
 
-fn address_status(network: &HostNetwork, address: NodeAddress) -> AddressStatus {
-    let Some(assigned) = network.find_address(address) else { return AddressStatus::Unavailable };
+fn address_status(network: &HostNetwork, address: NodeAddress) -> CurrentAddressStatus {
+    let Some(assigned) = network.find_address(address) else { return CurrentAddressStatus::Unavailable };
     match rank_address(network, assigned) {
-        Ok(rank) if !rank.is_last_resort => AddressStatus::Valid,
-        Ok(_) if assigned.deprecated && !is_superseded(network, assigned) => AddressStatus::Valid,
+        Ok(rank) if !rank.is_last_resort => CurrentAddressStatus::Valid,
+        Ok(_) if assigned.deprecated && !is_superseded(network, assigned) => CurrentAddressStatus::Valid,
         // An address is tentative for about a second after each boot.
-        Err(AddressRejection::Tentative | AddressRejection::TunnelOnly(_)) => AddressStatus::Valid,
-        Ok(_) | Err(AddressRejection::Transient(_)) => AddressStatus::Unavailable,
-        Err(AddressRejection::Permanent(_)) => AddressStatus::Unsuitable,
+        Err(AddressRejectionReason::Tentative | AddressRejectionReason::TunnelOnly(_)) => {
+            CurrentAddressStatus::Valid
+        }
+        Ok(_) | Err(AddressRejectionReason::Transient(_)) => CurrentAddressStatus::Unavailable,
+        Err(AddressRejectionReason::Permanent(_)) => CurrentAddressStatus::Unsuitable,
     }
 }
 

@@ -1,13 +1,13 @@
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use forest_core::address::{AddressClass, NodeAddress};
+use forest_core::address::{IpAddressScope, NodeAddress};
 use proptest::prelude::*;
 use proptest::sample::{select, subsequence};
 
 use super::select::select_best;
 use super::source_addresses::source_addresses;
-use super::sticky::StickyAddress;
+use super::sticky::StickyAddressSelector;
 use super::*;
 
 /// Builds a fake host network from one line per interface: its name, its properties and its addresses. A `!` adds a
@@ -170,7 +170,7 @@ fn explanation_lists_the_selected_and_rejected_addresses() {
 const MAIN_INTERFACE: &str = "eth0 uplink=192.0.2.1 192.0.2.1";
 
 /// Returns the node's address after each step. A step is a time in seconds and the host's interfaces at that time.
-fn addresses_over_time(selector: &mut StickyAddress, steps: &[(u64, &[&str])]) -> Vec<String> {
+fn addresses_over_time(selector: &mut StickyAddressSelector, steps: &[(u64, &[&str])]) -> Vec<String> {
     let start = Instant::now();
     let select_at = |(seconds, lines): &(u64, &[&str])| {
         let choice = selector.select(&host_network(lines), start + Duration::from_secs(*seconds), false);
@@ -182,12 +182,12 @@ fn addresses_over_time(selector: &mut StickyAddress, steps: &[(u64, &[&str])]) -
 #[test]
 fn better_addresses_that_come_later_do_not_move_the_node() {
     let extra = "eth0 uplink=192.0.2.9 uplink=2001:db8::1 192.0.2.9 2001:db8::1 192.0.2.1";
-    let mut selector = StickyAddress::new(None);
+    let mut selector = StickyAddressSelector::new(None);
     assert_eq!(
         addresses_over_time(&mut selector, &[(0, &[MAIN_INTERFACE]), (5, &[extra]), (9000, &[extra])]),
         ["192.0.2.1"; 3]
     );
-    let mut selector = StickyAddress::new("192.0.2.1".parse().ok());
+    let mut selector = StickyAddressSelector::new("192.0.2.1".parse().ok());
     assert_eq!(
         addresses_over_time(&mut selector, &[(0, &[extra])]),
         ["192.0.2.1"],
@@ -199,7 +199,7 @@ fn better_addresses_that_come_later_do_not_move_the_node() {
 fn missing_address_is_awaited_then_replaced_and_restored_within_an_hour() {
     let private = "eth1 10.0.0.7";
     let later = ["eth0", private, "eth2 10.0.0.5"];
-    let mut selector = StickyAddress::new("192.0.2.1".parse().ok());
+    let mut selector = StickyAddressSelector::new("192.0.2.1".parse().ok());
     let unplugged = "eth0 unplugged 192.0.2.1";
     let steps: [(u64, &[&str]); 7] = [
         (0, &["eth0", private]),
@@ -223,7 +223,7 @@ fn missing_address_is_awaited_then_replaced_and_restored_within_an_hour() {
 
 #[test]
 fn tunnel_address_in_use_is_kept() {
-    let mut selector = StickyAddress::new("fd7a:115c::1".parse().ok());
+    let mut selector = StickyAddressSelector::new("fd7a:115c::1".parse().ok());
     let tunnel = "tailscale0 tun fd7a:115c::1";
     assert_eq!(
         addresses_over_time(
@@ -236,7 +236,7 @@ fn tunnel_address_in_use_is_kept() {
 
 #[test]
 fn deprecated_address_is_kept_until_another_supersedes_it() {
-    let mut selector = StickyAddress::new("2001:db8::1".parse().ok());
+    let mut selector = StickyAddressSelector::new("2001:db8::1".parse().ok());
     let old = "eth0 uplink=192.0.2.1 192.0.2.1 2001:db8::1!deprecated";
     let new = "eth0 uplink=2001:db8:1::1 uplink=192.0.2.1 192.0.2.1 2001:db8::1!deprecated 2001:db8:1::1";
     let steps: [(u64, &[&str]); 4] = [(0, &[old]), (99, &[old]), (100, &[new]), (115, &[new])];
@@ -252,7 +252,7 @@ fn unsuitable_previous_address_is_replaced_immediately() {
         ["incusbr0 bridge 10.5.5.1", "eth1 2001:db8::5!temporary", "eth1 fec0::15", "lo lo 127.0.0.1"]
     {
         let address = unsuitable.split(' ').next_back().unwrap().split('!').next().unwrap();
-        let mut selector = StickyAddress::new(address.parse().ok());
+        let mut selector = StickyAddressSelector::new(address.parse().ok());
         assert_eq!(
             addresses_over_time(&mut selector, &[(0, &[MAIN_INTERFACE, unsuitable])]),
             ["192.0.2.1"],
@@ -263,11 +263,11 @@ fn unsuitable_previous_address_is_replaced_immediately() {
 
 #[test]
 fn one_shot_selection_does_not_wait_and_selection_during_boot_is_provisional() {
-    let mut once = StickyAddress::one_shot("192.0.2.1".parse().ok());
+    let mut once = StickyAddressSelector::one_shot("192.0.2.1".parse().ok());
     assert_eq!(addresses_over_time(&mut once, &[(0, &["eth1 10.0.0.7"])]), ["10.0.0.7"]);
-    let mut selector = StickyAddress::new(None);
+    let mut selector = StickyAddressSelector::new(None);
     let both = host_network(&["eth0 uplink=192.0.2.1 uplink=2001:db8::1 192.0.2.1 2001:db8::1"]);
-    let select_on = |selector: &mut StickyAddress, network: &HostNetwork, is_booting| {
+    let select_on = |selector: &mut StickyAddressSelector, network: &HostNetwork, is_booting| {
         selector.select(network, Instant::now(), is_booting).unwrap().address.to_string()
     };
     assert_eq!(select_on(&mut selector, &host_network(&[MAIN_INTERFACE]), true), "192.0.2.1");
@@ -344,7 +344,7 @@ proptest! {
         if let Some(selected) = selected {
             let entry = network.find_address(selected).unwrap();
             prop_assert!(!entry.temporary && !entry.tentative && !entry.duplicate);
-            prop_assert!(selected.class() < AddressClass::LinkLocal && network.find_link(entry.link).unwrap().up);
+            prop_assert!(selected.class() < IpAddressScope::LinkLocal && network.find_link(entry.link).unwrap().up);
         }
     }
 
@@ -352,7 +352,7 @@ proptest! {
     fn valid_address_in_use_is_kept_when_addresses_are_added(
         network in any_network(), extra in prop::collection::vec(any_address(), 0..5), elapsed_secs in 0u64..9000,
     ) {
-        let mut selector = StickyAddress::new(None);
+        let mut selector = StickyAddressSelector::new(None);
         let now = Instant::now();
         let Ok(first) = selector.select(&network, now, false) else { return Ok(()) };
         let mut grown = network.clone();
@@ -371,7 +371,7 @@ proptest! {
     #[test]
     fn source_addresses_are_assigned_and_never_link_local(network in any_network(), own in any_address()) {
         for address in source_addresses(&network, own.address) {
-            prop_assert!(address.class() < AddressClass::LinkLocal && network.has_address(address));
+            prop_assert!(address.class() < IpAddressScope::LinkLocal && network.has_address(address));
             prop_assert!(!matches!(address.ip(), IpAddr::V4(ip) if ip.is_unspecified()));
         }
     }

@@ -1,34 +1,38 @@
 //! The failover controller: maintains the leader lease on each node of a forest that has or had three nodes, and
 //! performs the actions that [`plan`](super::plan) chooses until NimsForest can replace the standby server. The
-//! engine step makes that swap, based on the [`DesiredRole`].
+//! engine step makes that swap, based on the [`DesiredNimsforestRole`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use forest_core::cluster_record::{ClusterRecord, LeaveStage};
+use forest_core::cluster_record::{NodeLeaveStage, SharedClusterRecord};
 use forest_core::registry::{Clock, PeerNode, SystemClock};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use super::fence::{self, KILL_DELAY, nimsforest_pid, stop_nimsforest};
-use super::lease::stream::LeaseStream;
-use super::lease::{HeldLease, LEASE_RENEWAL_INTERVAL, LeaderLease, LeaderLeaseState, LeaseTracker};
-use super::pending_leaders::PendingLeaders;
+use super::lease::stream::LeaderLeaseStreamClient;
+use super::lease::{
+    HeldLeaderLease, LEASE_RENEWAL_INTERVAL, LeaderLease, LeaderLeaseState, LeaderLeaseTracker,
+};
+use super::pending_leaders::PendingMetaLeaderTransfers;
 use super::plan::{
-    EngineProcess, FailoverAction, FailoverInputs, FailoverWait, MIN_NODES_FOR_FAILOVER,
-    NimsforestStopReason, RaftGroupKind, next_failover_action,
+    FailoverAction, FailoverInputs, FailoverWaitReason, MIN_NODES_FOR_FAILOVER, NimsforestStopReason,
+    RaftGroupKind, RunningEngineKind, next_failover_action,
 };
 use super::streams::{self, NimsforestStreams, StreamChange};
 use crate::atomic_file;
 use crate::cluster::inputs::is_share_data_fresh;
 use crate::config::{AgentSettings, EngineKind};
-use crate::nats::client::{CachedClient, NatsClient};
+use crate::nats::client::{CachedNatsClient, NatsClient};
 use crate::nats::evacuation::StreamStatus;
 use crate::nats::monitor::{Jsz, MonitoringClient, RequestError, check_all_caught_up};
 use crate::nats::system::MetaGroup;
-use crate::node::{ClusterView, DesiredRole, DesiredRunSender, FailoverStatus, ObservedState};
+use crate::node::{
+    ClusterView, DesiredNimsforestRole, DesiredRunSender, NimsforestFailoverStatus, ObservedNodeState,
+};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Poll interval while this node prepares to start NimsForest, when the next failover action may be due immediately.
@@ -56,12 +60,12 @@ const HELD_LEASE_FILE_NAME: &str = "lease.json";
 struct FailoverController {
     settings: Arc<AgentSettings>,
     supervisor_tx: DesiredRunSender,
-    role_tx: watch::Sender<FailoverStatus>,
+    role_tx: watch::Sender<NimsforestFailoverStatus>,
     /// Sends the leader lease's expiry time to the task that stops NimsForest if the lease is not renewed.
     lease_expiry_tx: watch::Sender<Option<Duration>>,
-    tracker: LeaseTracker,
-    cached_client: CachedClient,
-    cached_system_client: CachedClient,
+    tracker: LeaderLeaseTracker,
+    cached_client: CachedNatsClient,
+    cached_system_client: CachedNatsClient,
     last_renewal: Duration,
     /// Nodes that are down, each with the time since when and whether the local routes to it have been closed.
     down_nodes: BTreeMap<String, (Duration, bool)>,
@@ -69,7 +73,7 @@ struct FailoverController {
     last_promote_request: Option<(u64, Duration)>,
     /// Nodes that must become meta leader once, so that they snapshot the meta group's state. See
     /// [`LeaderLease::requested_meta_leader`].
-    pending_leaders: PendingLeaders,
+    pending_leaders: PendingMetaLeaderTransfers,
     /// Whether every stream had three or more replicas at the last check.
     is_fully_replicated: bool,
     monitor: Option<MonitoringClient>,
@@ -94,7 +98,7 @@ impl ForestMembers {
     fn new(
         settings: &AgentSettings,
         mut remaining: BTreeSet<String>,
-        record: Option<&ClusterRecord>,
+        record: Option<&SharedClusterRecord>,
     ) -> Self {
         let has_founder =
             record.is_none_or(|record| remaining.is_empty() || remaining.contains(&record.founder));
@@ -105,7 +109,7 @@ impl ForestMembers {
         let too_few_nodes = remaining.len() < MIN_NODES_FOR_FAILOVER;
         Self {
             leaving_node: leaving
-                .filter(|it| it.stage == LeaveStage::Moving)
+                .filter(|it| it.stage == NodeLeaveStage::Moving)
                 .map(|leaving| leaving.node.clone()),
             failover_disabled: too_few_nodes && remaining.contains(settings.node.as_str()),
             founder_runs_by_default: too_few_nodes && leaving.is_none() && has_founder,
@@ -118,17 +122,17 @@ impl ForestMembers {
 /// agent. Returns immediately unless the engine is NimsForest.
 pub async fn run_failover_controller(
     settings: Arc<AgentSettings>,
-    observed: watch::Receiver<ObservedState>,
+    observed: watch::Receiver<ObservedNodeState>,
     supervisor_tx: DesiredRunSender,
-    role_tx: watch::Sender<FailoverStatus>,
+    role_tx: watch::Sender<NimsforestFailoverStatus>,
 ) {
     if settings.engine.kind != EngineKind::Nimsforest {
         return;
     }
     let held = std::fs::read(settings.runtime_dir.join(HELD_LEASE_FILE_NAME)).ok();
-    let held: Option<(String, HeldLease)> = held.and_then(|bytes| serde_json::from_slice(&bytes).ok());
+    let held: Option<(String, HeldLeaderLease)> = held.and_then(|bytes| serde_json::from_slice(&bytes).ok());
     let held = held.filter(|(boot, _)| *boot == boot_id()).map(|(_, held)| held);
-    let tracker = LeaseTracker::new(settings.node.as_str(), held);
+    let tracker = LeaderLeaseTracker::new(settings.node.as_str(), held);
     let monitor = MonitoringClient::new(CONNECT_TIMEOUT).ok();
     let (lease_expiry_tx, lease_expiry_rx) = watch::channel(None);
     let fence = fence::run_fence(lease_expiry_rx, observed.clone(), supervisor_tx.clone());
@@ -138,12 +142,12 @@ pub async fn run_failover_controller(
         role_tx,
         lease_expiry_tx,
         tracker,
-        cached_client: CachedClient::default(),
-        cached_system_client: CachedClient::default(),
+        cached_client: CachedNatsClient::default(),
+        cached_system_client: CachedNatsClient::default(),
         last_renewal: Duration::ZERO,
         down_nodes: BTreeMap::new(),
         last_promote_request: None,
-        pending_leaders: PendingLeaders::default(),
+        pending_leaders: PendingMetaLeaderTransfers::default(),
         is_fully_replicated: false,
         monitor,
         leader_transfer_since: None,
@@ -158,7 +162,7 @@ pub async fn run_failover_controller(
                 // Abandon the iteration if the engine exits, because each remaining request would time out.
                 () = wait_for_engine_change(observed.clone(), current.engine.pid) => {}
             }
-            let is_preparing = controller.role_tx.borrow().role == DesiredRole::Preparing;
+            let is_preparing = controller.role_tx.borrow().role == DesiredNimsforestRole::Preparing;
             sleep(if is_preparing { FAST_POLL_INTERVAL } else { POLL_INTERVAL }).await;
         }
     };
@@ -166,7 +170,7 @@ pub async fn run_failover_controller(
 }
 
 /// Waits until the engine's pid differs from `pid`.
-async fn wait_for_engine_change(mut observed: watch::Receiver<ObservedState>, pid: Option<u32>) {
+async fn wait_for_engine_change(mut observed: watch::Receiver<ObservedNodeState>, pid: Option<u32>) {
     if observed.wait_for(|observed| observed.engine.pid != pid).await.is_err() {
         // The agent is shutting down.
         std::future::pending::<()>().await;
@@ -177,26 +181,26 @@ fn boot_id() -> String {
     std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default()
 }
 
-fn running_process(settings: &AgentSettings, observed: &ObservedState) -> EngineProcess {
+fn running_process(settings: &AgentSettings, observed: &ObservedNodeState) -> RunningEngineKind {
     match nimsforest_pid(observed) {
-        Some(_) => EngineProcess::Nimsforest,
+        Some(_) => RunningEngineKind::Nimsforest,
         None if observed.runs_nats_server(settings)
             && observed.view.responding_pid == observed.engine.pid =>
         {
-            EngineProcess::Standby
+            RunningEngineKind::Standby
         }
-        None => EngineProcess::Nothing,
+        None => RunningEngineKind::Nothing,
     }
 }
 
 impl FailoverController {
     fn publish_lease_expiry(&self) {
         self.lease_expiry_tx.send_replace(
-            self.tracker.held().filter(|held| !held.failover_disabled).map(HeldLease::expires_at),
+            self.tracker.held().filter(|held| !held.failover_disabled).map(HeldLeaderLease::expires_at),
         );
     }
 
-    async fn reconcile(&mut self, observed: &ObservedState, latest: &watch::Receiver<ObservedState>) {
+    async fn reconcile(&mut self, observed: &ObservedNodeState, latest: &watch::Receiver<ObservedNodeState>) {
         if observed.registry.is_none() {
             return;
         }
@@ -205,7 +209,7 @@ impl FailoverController {
         let nodes = ForestMembers::new(&self.settings, observed.peers().node_ids(), record);
         let lease_exists = self.tracker.held().is_some() || self.tracker.last_lease().is_some();
         if nodes.remaining.len() < 2 && nodes.founder_runs_by_default && !lease_exists {
-            return self.publish_role(DesiredRole::Founder);
+            return self.publish_role(DesiredNimsforestRole::Founder);
         }
         let Some(record) = record else { return };
         let Ok(nats) =
@@ -213,7 +217,7 @@ impl FailoverController {
         else {
             return self.decide_role(observed, &nodes, None, None);
         };
-        let lease_stream = LeaseStream::new(nats.clone());
+        let lease_stream = LeaderLeaseStreamClient::new(nats.clone());
         self.renew_lease(&lease_stream, nodes.failover_disabled).await;
         if let Ok(stored) = lease_stream.read_lease().await {
             self.tracker.record_read(stored, SystemClock.boottime());
@@ -223,7 +227,7 @@ impl FailoverController {
             && self.tracker.last_lease().is_none()
             && lease_state == LeaderLeaseState::Available
         {
-            return self.publish_role(DesiredRole::Founder);
+            return self.publish_role(DesiredNimsforestRole::Founder);
         }
         let nimsforest_running = nimsforest_pid(observed).is_some();
         let holds_lease =
@@ -284,7 +288,7 @@ impl FailoverController {
     /// expired request.
     async fn active_promote_request(
         &mut self,
-        lease_stream: &LeaseStream,
+        lease_stream: &LeaderLeaseStreamClient,
         holds_lease: bool,
     ) -> Option<String> {
         let (node, sequence) = lease_stream.read_promote_request().await.ok().flatten()?;
@@ -307,7 +311,7 @@ impl FailoverController {
 
     /// Refreshes the meta leader in `observed` if the next failover decision depends on it. The observed value may be a
     /// poll interval old.
-    async fn refresh_meta_leader(&self, observed: &mut ObservedState) {
+    async fn refresh_meta_leader(&self, observed: &mut ObservedNodeState) {
         let (Some(group), Some(monitor)) = (&observed.view.meta_group, &self.monitor) else { return };
         let lease = self.tracker.last_lease().map(|stored| &stored.lease);
         let depends_on_leader =
@@ -325,13 +329,13 @@ impl FailoverController {
     /// stops NimsForest if it has lost the lease.
     fn decide_role(
         &mut self,
-        observed: &ObservedState,
+        observed: &ObservedNodeState,
         nodes: &ForestMembers,
         contents: Option<&NimsforestStreams>,
         promote_target: Option<&str>,
     ) {
         let process = running_process(&self.settings, observed);
-        let nimsforest_running = process == EngineProcess::Nimsforest;
+        let nimsforest_running = process == RunningEngineKind::Nimsforest;
         let lease_state = self.tracker.state(SystemClock.boottime(), nimsforest_running);
         if let Some(group) = &observed.view.meta_group {
             self.pending_leaders.observe(group, &nodes.remaining);
@@ -340,8 +344,8 @@ impl FailoverController {
         if lease_state == LeaderLeaseState::Unknown && lease.is_none() && self.tracker.held().is_none() {
             // It is not known yet whether a lease exists.
             self.last_action = None;
-            if process != EngineProcess::Nimsforest {
-                self.publish_role(DesiredRole::Standby);
+            if process != RunningEngineKind::Nimsforest {
+                self.publish_role(DesiredNimsforestRole::Standby);
             }
             return;
         }
@@ -364,7 +368,7 @@ impl FailoverController {
                 .is_none_or(|since| SystemClock.boottime().saturating_sub(since) < LEADER_TRANSFER_TIMEOUT),
         });
         self.leader_transfer_since = match action {
-            FailoverAction::Wait(FailoverWait::MetaLeaderTransfer) => {
+            FailoverAction::Wait(FailoverWaitReason::MetaLeaderTransfer) => {
                 self.leader_transfer_since.or(Some(SystemClock.boottime()))
             }
             // Keep the timer if the streams could not be read, because the decision is then inconclusive.
@@ -379,19 +383,23 @@ impl FailoverController {
         let previous_role = self.role_tx.borrow().role;
         let pid = observed.engine.pid.unwrap_or_default();
         let role = match (&action, process) {
-            (FailoverAction::Stop(NimsforestStopReason::ReplicaRemoval), _) => DesiredRole::Preparing,
-            (FailoverAction::Stop(_) | FailoverAction::ReleaseLease(_), _) => DesiredRole::Standby,
-            (FailoverAction::Start, _) => DesiredRole::Active(pid),
-            (_, EngineProcess::Nimsforest) if lease_state == LeaderLeaseState::Held => {
-                DesiredRole::Active(pid)
+            (FailoverAction::Stop(NimsforestStopReason::ReplicaRemoval), _) => {
+                DesiredNimsforestRole::Preparing
+            }
+            (FailoverAction::Stop(_) | FailoverAction::ReleaseLease(_), _) => DesiredNimsforestRole::Standby,
+            (FailoverAction::Start, _) => DesiredNimsforestRole::Active(pid),
+            (_, RunningEngineKind::Nimsforest) if lease_state == LeaderLeaseState::Held => {
+                DesiredNimsforestRole::Active(pid)
             }
             // Keep the role while one process replaces the other.
-            (_, EngineProcess::Nothing) if lease_state == LeaderLeaseState::Held => previous_role,
-            (FailoverAction::AcquireLease | FailoverAction::Wait(_), EngineProcess::Nimsforest) => {
+            (_, RunningEngineKind::Nothing) if lease_state == LeaderLeaseState::Held => previous_role,
+            (FailoverAction::AcquireLease | FailoverAction::Wait(_), RunningEngineKind::Nimsforest) => {
                 previous_role
             }
-            (_, EngineProcess::Standby) if lease_state == LeaderLeaseState::Held => DesiredRole::Preparing,
-            _ => DesiredRole::Standby,
+            (_, RunningEngineKind::Standby) if lease_state == LeaderLeaseState::Held => {
+                DesiredNimsforestRole::Preparing
+            }
+            _ => DesiredNimsforestRole::Standby,
         };
         self.publish_role(role);
         if self.last_action.as_ref() != Some(&action) {
@@ -405,7 +413,7 @@ impl FailoverController {
         self.last_action = Some(action);
     }
 
-    fn publish_role(&self, role: DesiredRole) {
+    fn publish_role(&self, role: DesiredNimsforestRole) {
         self.role_tx.send_if_modified(|published| std::mem::replace(&mut published.role, role) != role);
     }
 
@@ -425,9 +433,9 @@ impl FailoverController {
 
     async fn apply_action(
         &mut self,
-        observed: &ObservedState,
+        observed: &ObservedNodeState,
         nats: &NatsClient,
-        lease_stream: &LeaseStream,
+        lease_stream: &LeaderLeaseStreamClient,
         action: &FailoverAction,
         failover_disabled: bool,
     ) -> Result<(), RequestError> {
@@ -498,7 +506,7 @@ impl FailoverController {
         }
     }
 
-    async fn renew_lease(&mut self, lease_stream: &LeaseStream, failover_disabled: bool) {
+    async fn renew_lease(&mut self, lease_stream: &LeaderLeaseStreamClient, failover_disabled: bool) {
         let now = SystemClock.boottime();
         // Do not request a leader change while preparing a start, when this server must not lead anything.
         let is_idle = self.is_fully_replicated && self.last_action == Some(FailoverAction::Idle);
@@ -527,7 +535,7 @@ impl FailoverController {
 
     async fn write_lease(
         &mut self,
-        lease_stream: &LeaseStream,
+        lease_stream: &LeaderLeaseStreamClient,
         (lease, expected_sequence): (LeaderLease, u64),
     ) -> Result<(), RequestError> {
         let sent_at = SystemClock.boottime();
@@ -540,7 +548,7 @@ impl FailoverController {
 
     /// Closes leftover routes to the current or previous holder of NimsForest's leader lease if that node is down. They
     /// would keep it from reconnecting, and would keep its consumer bound for more than a minute.
-    async fn close_routes_to_dead_holders(&mut self, observed: &ObservedState) {
+    async fn close_routes_to_dead_holders(&mut self, observed: &ObservedNodeState) {
         let (Some(stored), Some(group)) = (self.tracker.last_lease(), &observed.view.meta_group) else {
             return;
         };

@@ -8,8 +8,8 @@ use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-use crate::node::{ChildName, DesiredRunSender, ObservedState};
-use crate::supervisor::DesiredRun;
+use crate::node::{ChildProcessName, DesiredRunSender, ObservedNodeState};
+use crate::supervisor::ChildProcessRunRequest;
 
 /// Interval for checking whether NimsForest's leader lease has expired, far shorter than the lease's safety margin. The
 /// boot-time clock is polled because timers do not advance while the host is suspended.
@@ -21,7 +21,7 @@ pub(super) const KILL_DELAY: Duration = Duration::from_secs(2);
 /// which NimsForest must stop, if there is one.
 pub(super) async fn run_fence(
     lease_expiry: watch::Receiver<Option<Duration>>,
-    observed: watch::Receiver<ObservedState>,
+    observed: watch::Receiver<ObservedNodeState>,
     supervisor_tx: DesiredRunSender,
 ) {
     let mut stopped_pid = None;
@@ -38,7 +38,7 @@ pub(super) async fn run_fence(
 }
 
 /// Returns the engine's pid if that process is NimsForest.
-pub(super) fn nimsforest_pid(observed: &ObservedState) -> Option<u32> {
+pub(super) fn nimsforest_pid(observed: &ObservedNodeState) -> Option<u32> {
     observed.nimsforest_runs.pid().filter(|pid| observed.engine.pid == Some(*pid))
 }
 
@@ -49,7 +49,7 @@ pub(super) fn stop_nimsforest(supervisor_tx: &DesiredRunSender, pid: u32, kill_d
     let process = i32::try_from(pid).ok().and_then(Pid::from_raw);
     let process = process.and_then(|pid| pidfd_open(pid, PidfdFlags::empty()).ok());
     // Sending fails only while the agent shuts down.
-    let _ = supervisor_tx.send((ChildName::Engine, DesiredRun::Replace { pid }));
+    let _ = supervisor_tx.send((ChildProcessName::Engine, ChildProcessRunRequest::Replace { pid }));
     tokio::spawn(async move {
         sleep(kill_delay).await;
         if let Some(process) = process {

@@ -11,7 +11,7 @@
 //! NimsForest five seconds before another node may start it. That margin is needed because NimsForest itself is unaware
 //! of the lease.
 //!
-//! [`LeaseTracker`] does no I/O. [`stream`] reads and writes the stream.
+//! [`LeaderLeaseTracker`] does no I/O. [`stream`] reads and writes the stream.
 
 use std::time::Duration;
 
@@ -53,7 +53,7 @@ pub struct LeaderLease {
 
 /// NimsForest's leader lease as read from its stream, with its stream sequence number.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct StoredLease {
+pub struct StoredLeaderLease {
     pub lease: LeaderLease,
     /// Stream sequence number of the leader lease message, which increases with every write.
     pub sequence: u64,
@@ -80,16 +80,16 @@ pub enum LeaderLeaseState {
 /// Tracks NimsForest's leader lease during one run of the agent. Every `now` is the time since boot, as from
 /// [`forest_core::registry::SystemClock`].
 #[derive(Debug, Clone)]
-pub struct LeaseTracker {
+pub struct LeaderLeaseTracker {
     local_node: String,
-    held: Option<HeldLease>,
+    held: Option<HeldLeaderLease>,
     /// The leader lease as last read, the time at which that value was first seen, and the time of the last read.
-    last_read: Option<(Option<StoredLease>, Duration, Duration)>,
+    last_read: Option<(Option<StoredLeaderLease>, Duration, Duration)>,
 }
 
 /// This node's record of the NimsForest leader lease that it holds.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct HeldLease {
+pub struct HeldLeaderLease {
     /// Term of the leader lease, which increases with each acquisition.
     pub term: u64,
     /// Stream sequence number that the next lease renewal expects to follow.
@@ -103,41 +103,43 @@ pub struct HeldLease {
     write_rejected: bool,
 }
 
-impl LeaseTracker {
+impl LeaderLeaseTracker {
     /// Creates a leader lease tracker for the node `local_node`. `held` is the held lease that a previous run of the
     /// agent persisted during the same boot.
     #[must_use]
-    pub fn new(local_node: &str, held: Option<HeldLease>) -> Self {
+    pub fn new(local_node: &str, held: Option<HeldLeaderLease>) -> Self {
         Self { local_node: local_node.to_owned(), held, last_read: None }
     }
 
     /// Returns the leader lease that this node holds, if any, to persist for the next run of the agent.
     #[must_use]
-    pub fn held(&self) -> Option<&HeldLease> {
+    pub fn held(&self) -> Option<&HeldLeaderLease> {
         self.held.as_ref()
     }
 
     /// Returns NimsForest's leader lease as it was last read.
     #[must_use]
-    pub fn last_lease(&self) -> Option<&StoredLease> {
+    pub fn last_lease(&self) -> Option<&StoredLeaderLease> {
         self.last_read.as_ref()?.0.as_ref()
     }
 
     /// Records the leader lease that was read at `now`, or `None` if none has been written. The value may be stale,
     /// because a deposed stream leader can still respond.
-    pub fn record_read(&mut self, stored: Option<StoredLease>, now: Duration) {
+    pub fn record_read(&mut self, stored: Option<StoredLeaderLease>, now: Duration) {
         if let Some(held) = &mut self.held {
             match &stored {
                 // An unacknowledged renewal was written after all. Adopt its sequence number, but do not extend the
                 // lease.
-                Some(StoredLease { lease, sequence })
+                Some(StoredLeaderLease { lease, sequence })
                     if lease.holder == self.local_node
                         && lease.term == held.term
                         && (held.write_rejected || *sequence > held.sequence) =>
                 {
                     (held.sequence, held.write_rejected) = (*sequence, false);
                 }
-                Some(StoredLease { sequence, .. }) if held.write_rejected || *sequence > held.sequence => {
+                Some(StoredLeaderLease { sequence, .. })
+                    if held.write_rejected || *sequence > held.sequence =>
+                {
                     self.held = None
                 }
                 // The stream was recreated after its only replica was lost.
@@ -164,7 +166,7 @@ impl LeaseTracker {
         let recent_read =
             self.last_read.as_ref().filter(|(.., read_at)| now.saturating_sub(*read_at) < LEASE_READ_TTL);
         let Some((stored, since, _)) = recent_read else { return LeaderLeaseState::Unknown };
-        let Some(StoredLease { lease, .. }) = stored else { return LeaderLeaseState::Available };
+        let Some(StoredLeaderLease { lease, .. }) = stored else { return LeaderLeaseState::Available };
         let holder = if lease.holder.is_empty() { &lease.successor } else { &lease.holder };
         let is_expired = now.saturating_sub(*since) >= LEASE_TTL;
         match holder.is_empty() || *holder == self.local_node {
@@ -178,7 +180,7 @@ impl LeaseTracker {
     }
 
     /// Returns the leader lease to write in order to acquire it, and the expected last sequence number. Pass the result
-    /// of the write to [`LeaseTracker::record_write`].
+    /// of the write to [`LeaderLeaseTracker::record_write`].
     #[must_use]
     pub fn prepare_acquire(&self, failover_disabled: bool) -> (LeaderLease, u64) {
         let previous = self.last_lease().map(|stored| &stored.lease);
@@ -241,7 +243,7 @@ impl LeaseTracker {
         match sequence {
             Some(_) if lease.holder != self.local_node => self.held = None,
             Some(sequence) => {
-                self.held = Some(HeldLease {
+                self.held = Some(HeldLeaderLease {
                     term: lease.term,
                     sequence,
                     sent_at,
@@ -256,12 +258,13 @@ impl LeaseTracker {
             }
         }
         if let Some(sequence) = sequence {
-            self.last_read = Some((Some(StoredLease { lease: lease.clone(), sequence }), sent_at, sent_at));
+            self.last_read =
+                Some((Some(StoredLeaderLease { lease: lease.clone(), sequence }), sent_at, sent_at));
         }
     }
 }
 
-impl HeldLease {
+impl HeldLeaderLease {
     /// Returns whether the held leader lease still allows NimsForest to run at `now`.
     #[must_use]
     pub fn is_valid_at(&self, now: Duration) -> bool {

@@ -9,12 +9,12 @@ use crate::nats::system::MetaGroup;
 /// The nodes that must become meta leader once to take a snapshot, each with whether another node has been meta leader
 /// since it was added.
 #[derive(Debug, Clone, Default)]
-pub struct PendingLeaders {
+pub struct PendingMetaLeaderTransfers {
     nodes: BTreeMap<String, bool>,
     next_leader: Option<String>,
 }
 
-impl PendingLeaders {
+impl PendingMetaLeaderTransfers {
     /// Notes that `node` must become meta leader once, because it holds the only replica of a stream that is being
     /// scaled up.
     pub fn add(&mut self, node: String) {
@@ -55,8 +55,8 @@ mod tests {
     #[test]
     fn node_is_pending_until_it_newly_becomes_meta_leader() {
         let nodes: BTreeSet<String> = ["n1", "n2", "n3"].map(str::to_owned).into();
-        let mut pending = PendingLeaders::default();
-        let next = |pending: &mut PendingLeaders, leader: &str, down_node: &str| {
+        let mut pending = PendingMetaLeaderTransfers::default();
+        let next = |pending: &mut PendingMetaLeaderTransfers, leader: &str, down_node: &str| {
             let member = |name: &String| MetaGroupMember { name: name.clone(), current: name != down_node };
             let members = nodes.iter().map(member).collect();
             pending.observe(&MetaGroup { leader: leader.to_owned(), members }, &nodes);

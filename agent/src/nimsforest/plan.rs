@@ -28,7 +28,7 @@ pub const MAX_FAILED_STARTS: u32 = 6;
 
 /// Which process serves the node's JetStream store: NimsForest, the standby nats-server, or none.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum EngineProcess {
+pub enum RunningEngineKind {
     /// Neither NimsForest nor the standby nats-server responds on this node.
     Nothing,
     /// The standby server: a plain nats-server that runs while NimsForest is on another node.
@@ -47,7 +47,7 @@ pub struct FailoverInputs<'a> {
     /// The leaving node, while it may still hold data that must be moved.
     pub leaving_node: Option<&'a str>,
     /// Whether NimsForest or the standby nats-server is running on this node.
-    pub process: EngineProcess,
+    pub process: RunningEngineKind,
     /// State of the leader lease, which says which node may run NimsForest.
     pub lease_state: &'a LeaderLeaseState,
     /// NimsForest's leader lease as it was last read.
@@ -72,7 +72,7 @@ pub enum FailoverAction {
     /// No failover action is needed.
     Idle,
     /// Wait for a condition that resolves on its own or depends on another node.
-    Wait(FailoverWait),
+    Wait(FailoverWaitReason),
     /// Acquire the leader lease, which allows this node to run NimsForest.
     AcquireLease,
     /// Stop NimsForest and replace it with the standby server.
@@ -111,7 +111,7 @@ pub enum RaftGroupKind {
 
 /// The reason that NimsForest failover is waiting.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum FailoverWait {
+pub enum FailoverWaitReason {
     /// NimsForest's leader lease or the state of its streams cannot be read.
     StateUnknown,
     /// The named node runs NimsForest or is about to.
@@ -162,14 +162,14 @@ pub fn next_failover_action(inputs: &FailoverInputs<'_>) -> FailoverAction {
         FailoverAction::Stop(NimsforestStopReason::Switchover(_) | NimsforestStopReason::ReplicaRemoval)
             if is_leader && inputs.awaits_leader_transfer =>
         {
-            FailoverAction::Wait(FailoverWait::MetaLeaderTransfer)
+            FailoverAction::Wait(FailoverWaitReason::MetaLeaderTransfer)
         }
         action => action,
     }
 }
 
 fn plan_for_lease_state(inputs: &FailoverInputs<'_>) -> FailoverAction {
-    let nimsforest_running = inputs.process == EngineProcess::Nimsforest;
+    let nimsforest_running = inputs.process == RunningEngineKind::Nimsforest;
     match inputs.lease_state {
         LeaderLeaseState::Held => plan_as_holder(inputs, nimsforest_running),
         LeaderLeaseState::Expired => FailoverAction::Stop(NimsforestStopReason::LeaseExpired),
@@ -177,7 +177,7 @@ fn plan_for_lease_state(inputs: &FailoverInputs<'_>) -> FailoverAction {
         LeaderLeaseState::Unknown if nimsforest_running && inputs.nodes.len() >= MIN_NODES_FOR_FAILOVER => {
             FailoverAction::Stop(NimsforestStopReason::LeaseNotHeld)
         }
-        LeaderLeaseState::Unknown => FailoverAction::Wait(FailoverWait::StateUnknown),
+        LeaderLeaseState::Unknown => FailoverAction::Wait(FailoverWaitReason::StateUnknown),
         LeaderLeaseState::HeldByOther(node) | LeaderLeaseState::HolderUnresponsive(node)
             if nimsforest_running =>
         {
@@ -189,7 +189,7 @@ fn plan_for_lease_state(inputs: &FailoverInputs<'_>) -> FailoverAction {
         LeaderLeaseState::HolderUnresponsive(node)
             if inputs.nodes.contains(node) || inputs.leaving_node == Some(node.as_str()) =>
         {
-            FailoverAction::Wait(FailoverWait::HolderUnresponsive(node.clone()))
+            FailoverAction::Wait(FailoverWaitReason::HolderUnresponsive(node.clone()))
         }
         // NimsForest runs, but its agent has lost the record of its lease.
         LeaderLeaseState::Available
@@ -198,7 +198,7 @@ fn plan_for_lease_state(inputs: &FailoverInputs<'_>) -> FailoverAction {
                 && inputs.nodes.len() >= MIN_NODES_FOR_FAILOVER
                 && has_witness(inputs) =>
         {
-            FailoverAction::Wait(FailoverWait::WitnessRemoval)
+            FailoverAction::Wait(FailoverWaitReason::WitnessRemoval)
         }
         LeaderLeaseState::Available
             if nimsforest_running && inputs.lease.is_none_or(|lease| lease.holder == inputs.local_node) =>
@@ -223,8 +223,8 @@ fn plan_for_lease_state(inputs: &FailoverInputs<'_>) -> FailoverAction {
 /// its own replica without the ones that it has missed. Acknowledged messages are lost if that replica is used later
 /// (seen with nats-server 2.12.8).
 fn plan_standby(inputs: &FailoverInputs<'_>, holder: &str) -> FailoverAction {
-    let standby_wait = FailoverAction::Wait(FailoverWait::ActiveElsewhere(holder.to_owned()));
-    let Some(group) = inputs.group.filter(|_| inputs.process == EngineProcess::Standby) else {
+    let standby_wait = FailoverAction::Wait(FailoverWaitReason::ActiveElsewhere(holder.to_owned()));
+    let Some(group) = inputs.group.filter(|_| inputs.process == RunningEngineKind::Standby) else {
         return standby_wait;
     };
     let mut others = inputs.nodes.iter().filter(|node| *node != holder && group.has_current_member(node));
@@ -250,19 +250,19 @@ fn current_peers<'a>(inputs: &'a FailoverInputs<'_>) -> impl Iterator<Item = &'a
     inputs.nodes.iter().filter(|node| *node != inputs.local_node).filter(current)
 }
 
-fn check_may_acquire(inputs: &FailoverInputs<'_>) -> Result<(), FailoverWait> {
-    if inputs.process != EngineProcess::Standby {
-        return Err(FailoverWait::StandbyStarting);
+fn check_may_acquire(inputs: &FailoverInputs<'_>) -> Result<(), FailoverWaitReason> {
+    if inputs.process != RunningEngineKind::Standby {
+        return Err(FailoverWaitReason::StandbyStarting);
     }
     let Some(group) = inputs.group.filter(|group| group.has_current_member(inputs.local_node)) else {
-        return Err(FailoverWait::MetaGroup);
+        return Err(FailoverWaitReason::MetaGroup);
     };
     // The first lease goes to the founder, even if it is leaving.
     let founder = inputs
         .promote_target
         .filter(|promote_target| inputs.lease.is_none() && *promote_target != inputs.local_node);
     if let Some(founder) = founder.filter(|founder| group.has_current_member(founder)) {
-        return Err(FailoverWait::PreferredNode(founder.to_owned()));
+        return Err(FailoverWaitReason::PreferredNode(founder.to_owned()));
     }
     let other = match inputs.promote_target {
         Some(promote_target) if promote_target != inputs.local_node => {
@@ -272,7 +272,7 @@ fn check_may_acquire(inputs: &FailoverInputs<'_>) -> Result<(), FailoverWait> {
         None => current_peers(inputs).next(),
     };
     if inputs.lease.is_none() && inputs.nodes.len() >= MIN_NODES_FOR_FAILOVER && has_witness(inputs) {
-        return Err(FailoverWait::WitnessRemoval);
+        return Err(FailoverWaitReason::WitnessRemoval);
     }
     let is_unsuitable =
         !inputs.nodes.contains(inputs.local_node) || inputs.failed_starts >= MAX_FAILED_STARTS;
@@ -282,7 +282,7 @@ fn check_may_acquire(inputs: &FailoverInputs<'_>) -> Result<(), FailoverWait> {
     let is_own = inputs.lease.is_some_and(|lease| lease.holder == inputs.local_node);
     match other {
         Some(node) if (is_unsuitable || other_promoted) && !is_own => {
-            Err(FailoverWait::PreferredNode(node.clone()))
+            Err(FailoverWaitReason::PreferredNode(node.clone()))
         }
         _ => Ok(()),
     }
@@ -307,9 +307,9 @@ fn plan_as_holder(inputs: &FailoverInputs<'_>, nimsforest_running: bool) -> Fail
         };
     }
     match inputs.process {
-        EngineProcess::Nothing => FailoverAction::Wait(FailoverWait::StandbyStarting),
-        EngineProcess::Nimsforest => plan_while_running(inputs),
-        EngineProcess::Standby => plan_start(inputs).unwrap_or_else(|action| action),
+        RunningEngineKind::Nothing => FailoverAction::Wait(FailoverWaitReason::StandbyStarting),
+        RunningEngineKind::Nimsforest => plan_while_running(inputs),
+        RunningEngineKind::Standby => plan_start(inputs).unwrap_or_else(|action| action),
     }
 }
 
@@ -367,7 +367,7 @@ fn plan_scale_up(contents: &NimsforestStreams) -> Option<FailoverAction> {
     let stream = names.filter_map(|name| contents.stream(name)).find(is_under_replicated)?;
     let unsettled = contents.streams.iter().find(|stream| stream.is_reconfiguring || stream.leader.is_none());
     Some(match unsettled {
-        Some(unsettled) => FailoverAction::Wait(FailoverWait::StreamUnsettled(unsettled.name.clone())),
+        Some(unsettled) => FailoverAction::Wait(FailoverWaitReason::StreamUnsettled(unsettled.name.clone())),
         None => FailoverAction::ScaleUp(stream.name.clone(), MIN_NODES_FOR_FAILOVER),
     })
 }
@@ -378,15 +378,15 @@ fn plan_start(inputs: &FailoverInputs<'_>) -> Result<FailoverAction, FailoverAct
     let group = inputs
         .group
         .filter(|group| group.has_current_member(inputs.local_node))
-        .ok_or(FailoverAction::Wait(FailoverWait::MetaGroup))?;
-    let contents = inputs.contents.ok_or(FailoverAction::Wait(FailoverWait::StateUnknown))?;
+        .ok_or(FailoverAction::Wait(FailoverWaitReason::MetaGroup))?;
+    let contents = inputs.contents.ok_or(FailoverAction::Wait(FailoverWaitReason::StateUnknown))?;
     let has_failover = inputs.nodes.len() >= MIN_NODES_FOR_FAILOVER;
     let peer_count = current_peers(inputs).count();
     if has_failover && peer_count == 0 {
-        return Err(FailoverAction::Wait(FailoverWait::NoPeerAvailable));
+        return Err(FailoverAction::Wait(FailoverWaitReason::NoPeerAvailable));
     }
     if has_failover && peer_count + 1 >= MIN_NODES_FOR_FAILOVER && has_witness(inputs) {
-        return Err(FailoverAction::Wait(FailoverWait::WitnessRemoval));
+        return Err(FailoverAction::Wait(FailoverWaitReason::WitnessRemoval));
     }
     if NIMSFOREST_STREAMS.iter().any(|name| contents.stream(name).is_none()) {
         return Err(FailoverAction::CreateStreams(if peer_count + 1 >= MIN_NODES_FOR_FAILOVER {
@@ -398,7 +398,7 @@ fn plan_start(inputs: &FailoverInputs<'_>) -> Result<FailoverAction, FailoverAct
     let leaderless =
         contents.streams.iter().find(|stream| stream.leader.is_none() || stream.is_reconfiguring);
     if let Some(stream) = leaderless {
-        return Err(FailoverAction::Wait(FailoverWait::StreamUnsettled(stream.name.clone())));
+        return Err(FailoverAction::Wait(FailoverWaitReason::StreamUnsettled(stream.name.clone())));
     }
     if !contents.observers.is_empty() {
         return Err(FailoverAction::DeleteOldConsumers);
@@ -409,7 +409,7 @@ fn plan_start(inputs: &FailoverInputs<'_>) -> Result<FailoverAction, FailoverAct
         return Err(if is_gone && !inputs.previous_holder_disconnected {
             FailoverAction::CloseRoutes(previous_holder.to_owned())
         } else {
-            FailoverAction::Wait(FailoverWait::DecomposerBound)
+            FailoverAction::Wait(FailoverWaitReason::DecomposerBound)
         });
     }
     if !has_failover {
@@ -440,14 +440,14 @@ fn consolidate_locally(inputs: &FailoverInputs<'_>, stream: &StreamStatus) -> Re
     let local_replica = stream.followers.iter().find(|(node, _)| node == inputs.local_node);
     match local_replica {
         _ if stream.is_reconfiguring || stream.leader.is_none() => {
-            Err(FailoverAction::Wait(FailoverWait::StreamUnsettled(name)))
+            Err(FailoverAction::Wait(FailoverWaitReason::StreamUnsettled(name)))
         }
         _ if is_leader && stream.replicas <= 1 => Ok(()),
         _ if is_leader => Err(FailoverAction::ScaleDown(name)),
         Some((_, true)) => {
             Err(FailoverAction::TransferLeader(RaftGroupKind::Stream(name), inputs.local_node.to_owned()))
         }
-        Some((_, false)) => Err(FailoverAction::Wait(FailoverWait::StreamUnsettled(name))),
+        Some((_, false)) => Err(FailoverAction::Wait(FailoverWaitReason::StreamUnsettled(name))),
         None => Err(FailoverAction::ScaleUp(name, stream.replicas + 1)),
     }
 }
@@ -468,7 +468,7 @@ fn move_off_leaving_node(
     let all_current = stream.followers.iter().filter(is_remaining).all(|(_, current)| *current);
     Err(match successor {
         _ if stream.is_reconfiguring || stream.leader.is_none() => {
-            FailoverAction::Wait(FailoverWait::StreamUnsettled(name))
+            FailoverAction::Wait(FailoverWaitReason::StreamUnsettled(name))
         }
         Some((successor, _)) if is_leader => {
             FailoverAction::TransferLeader(RaftGroupKind::Stream(name), successor.clone())
@@ -476,7 +476,7 @@ fn move_off_leaving_node(
         None if is_leader && !stream.followers.iter().any(|other| is_remaining(&other)) => {
             FailoverAction::ScaleUp(name, stream.replicas + 1)
         }
-        _ if is_leader || !all_current => FailoverAction::Wait(FailoverWait::StreamUnsettled(name)),
+        _ if is_leader || !all_current => FailoverAction::Wait(FailoverWaitReason::StreamUnsettled(name)),
         _ => FailoverAction::PeerRemove(name, leaving_node.to_owned()),
     })
 }
@@ -497,7 +497,7 @@ fn transfer_leaderships(
     let Some(target) =
         current_peers(inputs).find(|node| river.contains(*node)).or_else(|| current_peers(inputs).next())
     else {
-        return Err(FailoverAction::Wait(FailoverWait::NoPeerAvailable));
+        return Err(FailoverAction::Wait(FailoverWaitReason::NoPeerAvailable));
     };
     let transfer = |raft_group| Err(FailoverAction::TransferLeader(raft_group, target.clone()));
     if group.leader == inputs.local_node {
@@ -509,12 +509,12 @@ fn transfer_leaderships(
         match stream.followers.iter().find(|(node, _)| node == target) {
             Some((_, true)) => return transfer(RaftGroupKind::Stream(stream.name.clone())),
             Some((_, false)) => {
-                return Err(FailoverAction::Wait(FailoverWait::StreamUnsettled(stream.name.clone())));
+                return Err(FailoverAction::Wait(FailoverWaitReason::StreamUnsettled(stream.name.clone())));
             }
             None => {}
         }
     }
-    let is_leader = |decomposer: &super::streams::DecomposerState| {
+    let is_leader = |decomposer: &super::streams::DecomposerConsumerState| {
         decomposer.leader.as_deref() == Some(inputs.local_node)
     };
     let is_replicated = contents.stream(super::streams::HUMUS).is_some_and(|humus| humus.replicas > 1);

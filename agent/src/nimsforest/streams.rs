@@ -47,7 +47,7 @@ const CONSUMER_NOT_FOUND_CODE: u64 = 10014;
 
 /// State of NimsForest's `decomposer` consumer.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct DecomposerState {
+pub struct DecomposerConsumerState {
     /// The server that leads the consumer.
     pub leader: Option<String>,
     /// Whether a subscriber is bound: a running NimsForest, or one that the server still considers connected. No other
@@ -63,7 +63,7 @@ pub struct NimsforestStreams {
     /// Names of NimsForest's consumers on `RIVER`, from the current run or previous ones.
     pub observers: Vec<String>,
     /// NimsForest's `decomposer` consumer, or `None` if it does not exist yet.
-    pub decomposer: Option<DecomposerState>,
+    pub decomposer: Option<DecomposerConsumerState>,
 }
 
 impl NimsforestStreams {
@@ -147,7 +147,7 @@ pub async fn fetch_observer_names(nats: &NatsClient) -> Result<Vec<String>, Requ
     }
 }
 
-async fn fetch_decomposer(nats: &NatsClient) -> Result<Option<DecomposerState>, RequestError> {
+async fn fetch_decomposer(nats: &NatsClient) -> Result<Option<DecomposerConsumerState>, RequestError> {
     let subject = format!("CONSUMER.INFO.{HUMUS}.{DECOMPOSER}");
     // An error is expected if the stream does not exist, and means that there is no consumer.
     let response =
@@ -156,7 +156,7 @@ async fn fetch_decomposer(nats: &NatsClient) -> Result<Option<DecomposerState>, 
             Err(_) => None,
             Ok(response) => response,
         };
-    Ok(response.map(|response| DecomposerState {
+    Ok(response.map(|response| DecomposerConsumerState {
         leader: response.pointer("/cluster/leader").and_then(Value::as_str).map(str::to_owned),
         bound: response.get("push_bound").and_then(Value::as_bool).unwrap_or_default(),
     }))

@@ -9,8 +9,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::config::{AgentSettings, EngineKind};
 use crate::nats::system::MetaGroup;
-use crate::nats::witness_replicas::WitnessReplica;
-use crate::node::ObservedState;
+use crate::nats::witness_replicas::StreamReplicaOnWitness;
+use crate::node::ObservedNodeState;
 
 /// The state of the cluster as one health probe of the servers observed it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -35,12 +35,12 @@ pub struct ClusterView {
     pub meta_group: Option<MetaGroup>,
     /// Streams with a replica on the local witness. They are queried only with NimsForest, which may place replicas
     /// there.
-    pub witness_replicas: Vec<WitnessReplica>,
+    pub witness_replicas: Vec<StreamReplicaOnWitness>,
 }
 
 /// Endpoint and credentials for system account requests.
 #[derive(Debug, Clone)]
-pub struct SystemEndpoint {
+pub struct SystemAccountEndpoint {
     /// Client address of the server to query.
     pub address: SocketAddr,
     /// Credentials of the system account user.
@@ -49,12 +49,12 @@ pub struct SystemEndpoint {
     pub witness: Option<String>,
 }
 
-impl SystemEndpoint {
+impl SystemAccountEndpoint {
     /// Returns the endpoint for system account requests, which is normally the engine. NimsForest has no system user,
     /// so its nodes use the local witness or the standby server. Returns `None` if neither is available or there is no
     /// cluster record yet.
     #[must_use]
-    pub fn select(settings: &AgentSettings, observed: &ObservedState) -> Option<Self> {
+    pub fn select(settings: &AgentSettings, observed: &ObservedNodeState) -> Option<Self> {
         let record = observed.cluster_record()?;
         let (address, witness) = match settings.engine.kind {
             EngineKind::NatsServer => (settings.listen.client, None),

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use forest_core::reason::{Reason, ReasonCode};
+use forest_core::reason::{Reason, ReceivedReasonCode};
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 const MAX_EVENTS: usize = 500;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct EventRecord {
+pub struct AgentEventLogEntry {
     /// Time of the event in RFC 3339 format.
     pub time: String,
     /// Name of the reconcile step or health check that the event is about.
@@ -19,7 +19,7 @@ pub struct EventRecord {
     /// Status of the event: `pass`, `warn` or `fail`, or `info` for progress and for the agent's own actions.
     pub status: String,
     /// Stable reason code, if there is one.
-    pub reason: Option<ReasonCode>,
+    pub reason: Option<ReceivedReasonCode>,
     pub message: String,
 }
 
@@ -28,13 +28,13 @@ pub const RELOAD_REFUSED_PREFIX: &str = "not reloading";
 
 /// Ring buffer of recent events, oldest first. Clones share it until one is modified.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct EventLog {
-    ring: Arc<VecDeque<EventRecord>>,
+pub struct AgentEventLog {
+    ring: Arc<VecDeque<AgentEventLogEntry>>,
     /// Total number of events, including evicted ones.
     count: usize,
 }
 
-impl EventLog {
+impl AgentEventLog {
     /// Appends an event with the current time, evicting the oldest if the buffer is full.
     pub fn push(&mut self, step: &str, status: &str, reason: Option<Reason>, message: &str) {
         self.count += 1;
@@ -42,7 +42,7 @@ impl EventLog {
         while ring.len() >= MAX_EVENTS {
             ring.pop_front();
         }
-        ring.push_back(EventRecord {
+        ring.push_back(AgentEventLogEntry {
             time: forest_core::time::rfc3339(Timestamp::now()),
             step: step.to_owned(),
             status: status.to_owned(),
@@ -52,7 +52,7 @@ impl EventLog {
     }
 
     /// Returns all retained events, oldest first.
-    pub fn all(&self) -> Vec<EventRecord> {
+    pub fn all(&self) -> Vec<AgentEventLogEntry> {
         self.ring.iter().cloned().collect()
     }
 
@@ -62,14 +62,14 @@ impl EventLog {
     }
 
     /// Returns the retained events that came after the first `count`.
-    pub fn after(&self, count: usize) -> Vec<EventRecord> {
+    pub fn after(&self, count: usize) -> Vec<AgentEventLogEntry> {
         let skip_count = self.ring.len().saturating_sub(self.count.saturating_sub(count));
         self.ring.iter().skip(skip_count).cloned().collect()
     }
 }
 
-impl From<Vec<EventRecord>> for EventLog {
-    fn from(records: Vec<EventRecord>) -> Self {
+impl From<Vec<AgentEventLogEntry>> for AgentEventLog {
+    fn from(records: Vec<AgentEventLogEntry>) -> Self {
         Self { count: records.len(), ring: Arc::new(records.into()) }
     }
 }
@@ -80,7 +80,7 @@ mod tests {
 
     #[test]
     fn oldest_event_is_evicted_when_the_buffer_is_full() {
-        let mut events = EventLog::default();
+        let mut events = AgentEventLog::default();
         for n in 0..=MAX_EVENTS {
             events.push("share", "pass", None, &n.to_string());
         }

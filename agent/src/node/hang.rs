@@ -8,7 +8,7 @@ use crate::fault::Fault;
 
 /// The way in which a server process is hung. Each kind lasts until the process is restarted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum HangKind {
+pub enum ServerHangKind {
     /// Neither the monitoring port nor the client port responds.
     Unresponsive,
     /// The server is running, but its JetStream is no longer available.
@@ -21,30 +21,30 @@ pub enum HangKind {
 
 /// A hung process that must be restarted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Hang {
+pub struct DetectedServerHang {
     pub pid: u32,
-    pub kind: HangKind,
+    pub kind: ServerHangKind,
     /// Time at which the hang was detected.
     pub since: Instant,
 }
 
-impl Hang {
+impl DetectedServerHang {
     /// Returns the fault to report for the hung server. `timeout` is the time for which a server may be unresponsive.
     pub fn fault(&self, timeout: Duration) -> Fault {
         let message = match self.kind {
-            HangKind::Unresponsive => format!(
+            ServerHangKind::Unresponsive => format!(
                 "the server is hung: its monitoring and client ports have not responded for over {} s",
                 timeout.as_secs()
             ),
-            HangKind::JetStreamUnavailable => {
+            ServerHangKind::JetStreamUnavailable => {
                 "the server is running but JetStream is unavailable, although the disk has free space"
                     .to_owned()
             }
-            HangKind::StoreFailed => {
+            ServerHangKind::StoreFailed => {
                 "streams are still unusable after failed store writes, although the disk has free space"
                     .to_owned()
             }
-            HangKind::ApiUnreachable => {
+            ServerHangKind::ApiUnreachable => {
                 "the server has a meta leader, but JetStream API requests get no response even after a reload"
                     .to_owned()
             }

@@ -13,15 +13,15 @@ const JOIN_SLOT_TTL: Duration = Duration::from_secs(300);
 
 /// The join slots (turns to join the cluster) that this node has observed, by node name.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct JoinSlotTracker(BTreeMap<String, JoinSlotTimes>);
+pub struct ClusterJoinSlotTracker(BTreeMap<String, ClusterJoinSlotTimes>);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct JoinSlotTimes {
+struct ClusterJoinSlotTimes {
     first_observed: Instant,
     unreachable_since: Option<Instant>,
 }
 
-impl JoinSlotTracker {
+impl ClusterJoinSlotTracker {
     /// Returns the updated tracker, given the nodes that hold a join slot (a turn to join the cluster) at `now` and
     /// whether each is reachable.
     #[must_use]
@@ -32,7 +32,10 @@ impl JoinSlotTracker {
             let unreachable = previous.and_then(|slot| slot.unreachable_since).unwrap_or(now);
             (
                 node,
-                JoinSlotTimes { first_observed, unreachable_since: (!is_reachable).then_some(unreachable) },
+                ClusterJoinSlotTimes {
+                    first_observed,
+                    unreachable_since: (!is_reachable).then_some(unreachable),
+                },
             )
         };
         Self(holders.map(track).collect())
@@ -42,7 +45,7 @@ impl JoinSlotTracker {
     #[must_use]
     pub fn expired(&self, now: Instant) -> BTreeSet<String> {
         let has_elapsed = |since: Instant, limit| now.saturating_duration_since(since) >= limit;
-        let is_expired = |slot: &JoinSlotTimes| {
+        let is_expired = |slot: &ClusterJoinSlotTimes| {
             slot.unreachable_since.is_some_and(|since| has_elapsed(since, UNREACHABLE_TIMEOUT))
                 || has_elapsed(slot.first_observed, JOIN_SLOT_TTL)
         };
@@ -54,7 +57,11 @@ impl JoinSlotTracker {
 mod tests {
     use super::*;
 
-    fn update(previous: &JoinSlotTracker, holders: &[(&str, bool)], now: Instant) -> JoinSlotTracker {
+    fn update(
+        previous: &ClusterJoinSlotTracker,
+        holders: &[(&str, bool)],
+        now: Instant,
+    ) -> ClusterJoinSlotTracker {
         previous.updated(holders.iter().map(|(node, is_reachable)| ((*node).to_owned(), *is_reachable)), now)
     }
 
@@ -62,8 +69,8 @@ mod tests {
     fn join_slot_expires_when_its_node_is_unreachable_or_holds_it_too_long() {
         let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
-        let is_expired = |slots: &JoinSlotTracker, seconds| slots.expired(at(seconds)).contains("n2");
-        let slots = update(&JoinSlotTracker::default(), &[("n2", false)], start);
+        let is_expired = |slots: &ClusterJoinSlotTracker, seconds| slots.expired(at(seconds)).contains("n2");
+        let slots = update(&ClusterJoinSlotTracker::default(), &[("n2", false)], start);
         let unreachable = update(&slots, &[("n2", false)], at(29));
         assert!(!is_expired(&unreachable, 29) && is_expired(&unreachable, 30));
         let recovered = update(&unreachable, &[("n2", true)], at(29));
@@ -72,6 +79,6 @@ mod tests {
         assert!(!is_expired(&unreachable_again, 129) && is_expired(&unreachable_again, 130));
         let two_holders = update(&recovered, &[("n2", true), ("n3", true)], at(290));
         assert_eq!(two_holders.expired(at(310)), ["n2".to_owned()].into());
-        assert_eq!(update(&two_holders, &[], at(311)), JoinSlotTracker::default());
+        assert_eq!(update(&two_holders, &[], at(311)), ClusterJoinSlotTracker::default());
     }
 }

@@ -1,6 +1,6 @@
 //! The known state of this node and its forest: plain data and pure functions of it.
 //!
-//! Only the reconciler updates [`ObservedState`] and publishes a [`NodeSnapshot`]. All other code gets copies. This
+//! Only the reconciler updates [`ObservedNodeState`] and publishes a [`NodeSnapshot`]. All other code gets copies. This
 //! module does not depend on the code that probes, decides or applies.
 
 mod cluster_view;
@@ -15,20 +15,21 @@ mod probe_result;
 mod snapshot;
 mod step_stats;
 
-pub use cluster_view::{ClusterView, JetStreamLimits, SystemEndpoint};
+pub use cluster_view::{ClusterView, JetStreamLimits, SystemAccountEndpoint};
 pub use cpu_history::CpuHistory;
-pub use events::{EventLog, EventRecord, RELOAD_REFUSED_PREFIX};
-pub use hang::{Hang, HangKind};
-pub use join_slots::JoinSlotTracker;
-pub use nimsforest::role::{DesiredRole, FailoverStatus, FailoverStatusReceiver};
-pub use nimsforest::runs::RunHistory;
-pub use nimsforest::startup::NimsforestStartup;
+pub use events::{AgentEventLog, AgentEventLogEntry, RELOAD_REFUSED_PREFIX};
+pub use hang::{DetectedServerHang, ServerHangKind};
+pub use join_slots::ClusterJoinSlotTracker;
+pub use nimsforest::role::{DesiredNimsforestRole, FailoverStatusReceiver, NimsforestFailoverStatus};
+pub use nimsforest::runs::NimsforestRunHistory;
+pub use nimsforest::startup::NimsforestStartupState;
 pub use observed::{
-    ChildName, ChildSummary, DesiredRunSender, NodeAddresses, ObservedState, RegistrySnapshot,
-    SecretsSnapshot, StateUpdate,
+    ChildProcessName, ChildProcessSummary, DesiredRunSender, NodeAddresses, ObservedNodeState,
+    ObservedStateUpdate, RegistrySnapshot, SecretsSnapshot,
 };
-pub use probe_result::{EngineProbeResult, MAX_PROBE_DURATION, ProbeResult};
+pub use probe_result::{EngineProbeResult, MAX_PROBE_DURATION, NodeHealthProbeResult};
 pub use snapshot::{
-    CheckResult, CheckResults, EngineSnapshot, NodeSnapshot, ObservedValue, PeerProbe, ProxyTarget,
+    CheckResults, ClientProxyTarget, EngineSnapshot, HealthCheckMeasurement, HealthCheckResult, NodeSnapshot,
+    PeerReachabilityResult,
 };
-pub use step_stats::StepStats;
+pub use step_stats::ReconcileStatsByStep;

@@ -9,7 +9,7 @@ use crate::node::EngineProbeResult;
 
 /// The outcome of one health check of the NATS server.
 #[derive(Debug, Clone, PartialEq)]
-pub struct NatsCheckResult {
+pub struct NatsHealthCheckResult {
     pub status: HealthStatus,
     /// Reason code, unless the status is `pass`.
     pub reason: Option<Reason>,
@@ -19,7 +19,7 @@ pub struct NatsCheckResult {
     pub message: String,
 }
 
-impl NatsCheckResult {
+impl NatsHealthCheckResult {
     fn pass(value: Value, message: String) -> Self {
         Self { status: HealthStatus::Pass, reason: None, value, message }
     }
@@ -31,17 +31,17 @@ impl NatsCheckResult {
 
 /// Computes `nats:server`: whether the expected server responds on its monitoring and client ports. The value is the
 /// round-trip time in milliseconds.
-pub fn check_server(probe: &EngineProbeResult) -> NatsCheckResult {
+pub fn check_server(probe: &EngineProbeResult) -> NatsHealthCheckResult {
     let (health, varz) = match (&probe.healthz, &probe.varz) {
         (Ok(health), _) if health.is_starting() => return unhealthy(health),
         (Err(err), _) | (_, Err(err)) => {
-            return NatsCheckResult::fail(Reason::NatsUnreachable, err.to_string());
+            return NatsHealthCheckResult::fail(Reason::NatsUnreachable, err.to_string());
         }
         (Ok(health), Ok(varz)) => (health, varz),
     };
     let wrong_server = |port: &str, name: &str| {
         let text = format!("the server on the {port} port is `{name}`, expected `{}`", probe.node);
-        NatsCheckResult::fail(Reason::NatsWrongServer, text)
+        NatsHealthCheckResult::fail(Reason::NatsWrongServer, text)
     };
     if varz.server_name != probe.node.as_str() {
         return wrong_server("monitoring", &varz.server_name);
@@ -51,54 +51,58 @@ pub fn check_server(probe: &EngineProbeResult) -> NatsCheckResult {
     }
     if varz.max_connections < 0 {
         let text = "the server rejects clients until it has caught up with its peers".to_owned();
-        return NatsCheckResult::fail(Reason::NatsUnhealthy, text);
+        return NatsHealthCheckResult::fail(Reason::NatsUnhealthy, text);
     }
     match &probe.round_trip {
-        Err(err) => NatsCheckResult::fail(Reason::NatsNoRoundTrip, err.to_string()),
+        Err(err) => NatsHealthCheckResult::fail(Reason::NatsNoRoundTrip, err.to_string()),
         Ok(trip) if trip.server_name != probe.node.as_str() => wrong_server("client", &trip.server_name),
         Ok(trip) => {
             let micros = u32::try_from(trip.rtt.as_micros()).unwrap_or(u32::MAX);
             let text = format!("nats-server {} is responding on port {}", varz.version, varz.port);
-            NatsCheckResult::pass((f64::from(micros) / 1000.0).into(), text)
+            NatsHealthCheckResult::pass((f64::from(micros) / 1000.0).into(), text)
         }
     }
 }
 
-fn unhealthy(health: &Healthz) -> NatsCheckResult {
+fn unhealthy(health: &Healthz) -> NatsHealthCheckResult {
     let text = format!("/healthz reports {}: {}", health.status, health.error);
-    NatsCheckResult::fail(Reason::NatsUnhealthy, text)
+    NatsHealthCheckResult::fail(Reason::NatsUnhealthy, text)
 }
 
 /// Computes `nats:jetstream`: whether streams can be used. The value is the size of the meta group, or `null` on a
 /// standalone server.
-pub fn check_jetstream(probe: &EngineProbeResult) -> NatsCheckResult {
+pub fn check_jetstream(probe: &EngineProbeResult) -> NatsHealthCheckResult {
     let jsz = match &probe.jsz {
         Ok(jsz) => jsz,
-        Err(err) => return NatsCheckResult::fail(Reason::JetstreamApiUnreachable, err.to_string()),
+        Err(err) => return NatsHealthCheckResult::fail(Reason::JetstreamApiUnreachable, err.to_string()),
     };
     if jsz.disabled {
         // The monitoring port responds before JetStream has started.
         if let Some(health) = probe.healthz.as_ref().ok().filter(|health| health.is_starting()) {
             return unhealthy(health);
         }
-        return NatsCheckResult::fail(Reason::JetstreamDisabled, "JetStream is not enabled".to_owned());
+        return NatsHealthCheckResult::fail(Reason::JetstreamDisabled, "JetStream is not enabled".to_owned());
     }
     if let Some(meta) = &jsz.meta_cluster
         && meta.leader.is_empty()
     {
-        return NatsCheckResult::fail(Reason::JetstreamNoLeader, "the meta group has no leader".to_owned());
+        return NatsHealthCheckResult::fail(
+            Reason::JetstreamNoLeader,
+            "the meta group has no leader".to_owned(),
+        );
     }
     if let Err(err) = &probe.api {
-        return NatsCheckResult::fail(Reason::JetstreamApiUnreachable, err.to_string());
+        return NatsHealthCheckResult::fail(Reason::JetstreamApiUnreachable, err.to_string());
     }
     match &jsz.meta_cluster {
-        None => {
-            NatsCheckResult::pass(Value::Null, format!("standalone, no meta group; {}", format_usage(jsz)))
-        }
+        None => NatsHealthCheckResult::pass(
+            Value::Null,
+            format!("standalone, no meta group; {}", format_usage(jsz)),
+        ),
         Some(meta) => {
             let text =
                 format!("meta leader {}, {} members; {}", meta.leader, meta.cluster_size, format_usage(jsz));
-            NatsCheckResult::pass(meta.cluster_size.into(), text)
+            NatsHealthCheckResult::pass(meta.cluster_size.into(), text)
         }
     }
 }
@@ -121,7 +125,7 @@ pub(crate) mod tests {
 
     use super::*;
     use crate::nats::client::RoundTripResult;
-    use crate::nats::liveness::PortStatus;
+    use crate::nats::liveness::PortProbeResult;
     use crate::nats::monitor::{MetaCluster, RequestError, Routez};
 
     pub(crate) fn healthy_probe() -> EngineProbeResult {
@@ -139,7 +143,7 @@ pub(crate) mod tests {
                 server_name: "grove-node-1".to_owned(),
             }),
             api: Ok(()),
-            port_status: PortStatus::Responding,
+            port_status: PortProbeResult::Responding,
         }
     }
 

@@ -7,18 +7,21 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use forest_core::address::NodeAddress;
-use forest_core::cluster_record::{ClusterDocument, ClusterRecord, JoinSlot, RotationProgress};
-use forest_core::health::{CertificateReport, IngressReport};
+use forest_core::cluster_record::{
+    ClusterJoinSlot, ClusterRecordDocument, CredentialRotationProgress, SharedClusterRecord,
+};
+use forest_core::health::{CertificateReport, IngressServerReport};
 use forest_core::registry::{PeerNode, PeerSet, Registry};
 use tokio::sync::mpsc;
 
 use crate::atomic_file::FileIdentity;
 use crate::config::{AgentSettings, EngineKind};
 use crate::node::{
-    ClusterView, DesiredRole, FailoverStatusReceiver, Hang, JoinSlotTracker, ProbeResult, RunHistory,
+    ClusterJoinSlotTracker, ClusterView, DesiredNimsforestRole, DetectedServerHang, FailoverStatusReceiver,
+    NimsforestRunHistory, NodeHealthProbeResult,
 };
 use crate::share::ShareDir;
-use crate::supervisor::{ChildPhase, ChildStatus, DesiredRun};
+use crate::supervisor::{ChildProcessPhase, ChildProcessRunRequest, ChildProcessStatus};
 
 /// Limit on the number of witness names to generate, because the witness count is written by other nodes.
 const MAX_WITNESS_NAMES: usize = 10_000;
@@ -27,7 +30,7 @@ const ROUTE_REDIAL_INTERVAL: Duration = Duration::from_millis(900);
 
 /// The observed state that all reconcile steps share. Cloning is cheap.
 #[derive(Debug, Clone, Default)]
-pub struct ObservedState {
+pub struct ObservedNodeState {
     /// The node's address.
     pub address: Option<NodeAddress>,
     /// Other source addresses from which the node may connect.
@@ -41,25 +44,25 @@ pub struct ObservedState {
     /// The forest's secrets, read from the share or cached by a previous run.
     pub secrets: Option<Arc<SecretsSnapshot>>,
     /// State of the engine process.
-    pub engine: ChildSummary,
+    pub engine: ChildProcessSummary,
     /// Pid and kind of the engine process. A NimsForest node sometimes runs a standby server instead.
     pub running_engine: Option<(u32, EngineKind)>,
     /// Desired NimsForest role, from the failover controller.
     pub failover_status: FailoverStatusReceiver,
     /// Run history of NimsForest on this node.
-    pub nimsforest_runs: RunHistory,
+    pub nimsforest_runs: NimsforestRunHistory,
     /// State of the witness process.
-    pub witness: ChildSummary,
+    pub witness: ChildProcessSummary,
     /// State of the ingress server process.
-    pub ingress_server: ChildSummary,
+    pub ingress_server: ChildProcessSummary,
     /// Endpoint for external clients, once the ingress server accepts them.
-    pub ingress: Option<IngressReport>,
+    pub ingress: Option<IngressServerReport>,
     /// Details of this node's certificate.
     pub certificate: Option<CertificateReport>,
     /// The engine's hang, if the watchdog has detected one.
-    pub engine_hang: Option<Hang>,
+    pub engine_hang: Option<DetectedServerHang>,
     /// The witness's hang, if the watchdog has detected one.
-    pub witness_hang: Option<Hang>,
+    pub witness_hang: Option<DetectedServerHang>,
     /// The cluster as the servers last reported it.
     pub view: Arc<ClusterView>,
     /// Pid of an engine that has not had a meta leader yet, and the time of its first probe.
@@ -67,7 +70,7 @@ pub struct ObservedState {
     /// Pid of the last engine process that has had a meta leader.
     pub last_pid_with_leader: Option<u32>,
     /// Join slots (turns to join the cluster) as observed by this node.
-    pub join_slot_tracker: JoinSlotTracker,
+    pub join_slot_tracker: ClusterJoinSlotTracker,
     /// Number of consecutive probes in which the JetStream API was unreachable despite a meta leader.
     pub api_failures: u32,
     /// Number of consecutive probes in which a route to a reachable peer was missing, and the time of the last one
@@ -76,12 +79,12 @@ pub struct ObservedState {
     /// Whether this node's server has a route to every peer.
     pub has_all_routes: bool,
     /// Stage of the credential rotation that the engine has applied.
-    pub engine_rotation: Option<RotationProgress>,
+    pub engine_rotation: Option<CredentialRotationProgress>,
     /// Stage of the credential rotation that the witness has applied. It is also set if there is no witness.
-    pub witness_rotation: Option<RotationProgress>,
+    pub witness_rotation: Option<CredentialRotationProgress>,
     /// Stage of the credential rotation that the ingress server has applied. It is also set if there is no ingress
     /// server.
-    pub ingress_rotation: Option<RotationProgress>,
+    pub ingress_rotation: Option<CredentialRotationProgress>,
     /// Whether the engine's routes use TLS, or `None` if no running engine has been checked.
     pub routes_encrypted: Option<bool>,
     /// Names of the quarantined corrupt registry files next to the registry.
@@ -123,7 +126,7 @@ impl RegistrySnapshot {
 #[derive(Debug, Clone)]
 pub struct SecretsSnapshot {
     /// The contents of the secrets file.
-    pub secrets: ClusterDocument,
+    pub secrets: ClusterRecordDocument,
     /// Time at which the forest's secrets were read from the share, or `None` for the cached copy in `state_dir`.
     pub read_at: Option<Instant>,
     /// Whether the cached copy of the forest's secrets in `state_dir` is up to date.
@@ -132,7 +135,7 @@ pub struct SecretsSnapshot {
 
 /// The part of a child process's status that reconcile steps need.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct ChildSummary {
+pub struct ChildProcessSummary {
     /// Pid of the child process while it is running and has not been asked to stop.
     pub pid: Option<u32>,
     /// Whether the child process is running or its supervisor will start it.
@@ -141,17 +144,17 @@ pub struct ChildSummary {
     pub stopped: bool,
 }
 
-impl From<&ChildStatus> for ChildSummary {
-    fn from(status: &ChildStatus) -> Self {
-        let stopped = matches!(status.phase, ChildPhase::Stopped { .. });
-        let active = !stopped && status.phase != ChildPhase::Idle;
+impl From<&ChildProcessStatus> for ChildProcessSummary {
+    fn from(status: &ChildProcessStatus) -> Self {
+        let stopped = matches!(status.phase, ChildProcessPhase::Stopped { .. });
+        let active = !stopped && status.phase != ChildProcessPhase::Idle;
         Self { pid: status.pid(), active, stopped }
     }
 }
 
 /// Identifies a child process of the agent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ChildName {
+pub enum ChildProcessName {
     /// The engine process: the node's main nats-server, or NimsForest.
     Engine,
     /// The witness process: an extra nats-server that provides a vote in the meta group.
@@ -163,7 +166,7 @@ pub enum ChildName {
 }
 
 /// Channel on which reconcile steps send the desired state of a child process.
-pub type DesiredRunSender = mpsc::UnboundedSender<(ChildName, DesiredRun)>;
+pub type DesiredRunSender = mpsc::UnboundedSender<(ChildProcessName, ChildProcessRunRequest)>;
 
 /// The addresses under which peers see a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -176,7 +179,7 @@ pub struct NodeAddresses {
 
 /// An update to the observed state, produced by a reconcile step's check.
 #[derive(Debug, Clone)]
-pub enum StateUpdate {
+pub enum ObservedStateUpdate {
     /// The node's advertised address and its other source addresses.
     Address(NodeAddresses),
     /// The share directory, and its latency if a share is configured.
@@ -196,19 +199,19 @@ pub enum StateUpdate {
     /// Whether the engine's routes use TLS, or `None` if no engine is running.
     RoutesEncrypted(Option<bool>),
     /// Endpoint for external clients.
-    Ingress(Option<IngressReport>),
+    Ingress(Option<IngressServerReport>),
     /// Details of this node's certificate.
     Certificate(Option<CertificateReport>),
     /// Stage of the credential rotation that a child process has applied.
-    RotationApplied(ChildName, Option<RotationProgress>),
+    RotationApplied(ChildProcessName, Option<CredentialRotationProgress>),
     /// Time at which the node was removed on purpose, or `None` if it is not removed.
     Removed(Option<String>),
 }
 
-impl ObservedState {
+impl ObservedNodeState {
     /// Merges a probe result. Returns `true` if the cluster view or the client port has changed, which the reconcile
     /// steps must see.
-    pub(crate) fn merge_probe(&mut self, probe: &ProbeResult) -> bool {
+    pub(crate) fn merge_probe(&mut self, probe: &NodeHealthProbeResult) -> bool {
         let is_reachable = |node: &str| probe.peers.iter().any(|peer| peer.node == node && peer.reachable);
         let holders = self.join_slots().iter().map(|slot| (slot.node.clone(), is_reachable(&slot.node)));
         self.join_slot_tracker = self.join_slot_tracker.updated(holders, probe.finished_at);
@@ -253,15 +256,15 @@ impl ObservedState {
         let is_founder = || record.is_none_or(|record| record.founder == settings.node.as_str());
         settings.engine.kind == EngineKind::Nimsforest
             && match self.failover_status.desired_role() {
-                DesiredRole::Unknown | DesiredRole::Founder => is_founder(),
-                DesiredRole::Standby => false,
-                DesiredRole::Preparing | DesiredRole::Active(_) => true,
+                DesiredNimsforestRole::Unknown | DesiredNimsforestRole::Founder => is_founder(),
+                DesiredNimsforestRole::Standby => false,
+                DesiredNimsforestRole::Preparing | DesiredNimsforestRole::Active(_) => true,
             }
     }
 
     /// Returns the cluster's bootstrap record from the secrets that were last read.
     #[must_use]
-    pub fn cluster_record(&self) -> Option<&ClusterRecord> {
+    pub fn cluster_record(&self) -> Option<&SharedClusterRecord> {
         self.secrets.as_ref()?.secrets.record()
     }
 
@@ -307,21 +310,21 @@ impl ObservedState {
     }
 
     /// Returns the join slots (turns to join the cluster) from the secrets that were last read.
-    pub(crate) fn join_slots(&self) -> &[JoinSlot] {
+    pub(crate) fn join_slots(&self) -> &[ClusterJoinSlot] {
         let record = self.cluster_record();
         record.map_or(&[], |record| &record.join_slots)
     }
 
     /// Returns the stage of the credential rotation from the secrets that were last read.
     #[must_use]
-    pub fn rotation_progress(&self) -> Option<RotationProgress> {
+    pub fn rotation_progress(&self) -> Option<CredentialRotationProgress> {
         Some(self.cluster_record()?.rotation_progress())
     }
 
     /// Returns the current stage of the credential rotation if all of this node's servers and its cached secrets have
     /// reached it.
     #[must_use]
-    pub fn applied_rotation(&self) -> Option<RotationProgress> {
+    pub fn applied_rotation(&self) -> Option<CredentialRotationProgress> {
         let progress = self
             .rotation_progress()
             .filter(|_| self.secrets.as_ref().is_some_and(|snapshot| snapshot.is_cached));
@@ -330,29 +333,33 @@ impl ObservedState {
     }
 
     /// Applies an update to the observed state.
-    pub fn apply_update(&mut self, update: StateUpdate) {
+    pub fn apply_update(&mut self, update: ObservedStateUpdate) {
         match update {
-            StateUpdate::Address(addresses) => {
+            ObservedStateUpdate::Address(addresses) => {
                 self.address = Some(addresses.address);
                 self.source_addresses = addresses.source_addresses;
             }
-            StateUpdate::ShareDir(dir, latency) => {
+            ObservedStateUpdate::ShareDir(dir, latency) => {
                 self.share_dir = Some(dir);
                 self.share_latency = latency;
             }
-            StateUpdate::ShareDirUnavailable => self.share_dir = None,
-            StateUpdate::Registry(snapshot) => self.registry = Some(snapshot),
-            StateUpdate::Secrets(snapshot) => self.secrets = Some(snapshot),
-            StateUpdate::QuarantinedFiles(names) => self.quarantined_files = names.into(),
-            StateUpdate::Binary(identity) => self.binary_identity = Some(identity),
-            StateUpdate::FirewallRules(count) => self.firewall_rules = count,
-            StateUpdate::RoutesEncrypted(encrypted) => self.routes_encrypted = encrypted,
-            StateUpdate::Ingress(ingress) => self.ingress = ingress,
-            StateUpdate::Certificate(certificate) => self.certificate = certificate,
-            StateUpdate::RotationApplied(ChildName::Engine, progress) => self.engine_rotation = progress,
-            StateUpdate::RotationApplied(ChildName::Ingress, progress) => self.ingress_rotation = progress,
-            StateUpdate::RotationApplied(_, progress) => self.witness_rotation = progress,
-            StateUpdate::Removed(removed_at) => self.removed_at = removed_at.map(Into::into),
+            ObservedStateUpdate::ShareDirUnavailable => self.share_dir = None,
+            ObservedStateUpdate::Registry(snapshot) => self.registry = Some(snapshot),
+            ObservedStateUpdate::Secrets(snapshot) => self.secrets = Some(snapshot),
+            ObservedStateUpdate::QuarantinedFiles(names) => self.quarantined_files = names.into(),
+            ObservedStateUpdate::Binary(identity) => self.binary_identity = Some(identity),
+            ObservedStateUpdate::FirewallRules(count) => self.firewall_rules = count,
+            ObservedStateUpdate::RoutesEncrypted(encrypted) => self.routes_encrypted = encrypted,
+            ObservedStateUpdate::Ingress(ingress) => self.ingress = ingress,
+            ObservedStateUpdate::Certificate(certificate) => self.certificate = certificate,
+            ObservedStateUpdate::RotationApplied(ChildProcessName::Engine, progress) => {
+                self.engine_rotation = progress
+            }
+            ObservedStateUpdate::RotationApplied(ChildProcessName::Ingress, progress) => {
+                self.ingress_rotation = progress
+            }
+            ObservedStateUpdate::RotationApplied(_, progress) => self.witness_rotation = progress,
+            ObservedStateUpdate::Removed(removed_at) => self.removed_at = removed_at.map(Into::into),
         }
     }
 }

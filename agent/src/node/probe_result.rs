@@ -8,23 +8,23 @@ use forest_core::health::{EngineLoad, JetStreamReport};
 use forest_core::id::NodeId;
 
 use crate::nats::client::RoundTripResult;
-use crate::nats::liveness::{Liveness, PortStatus};
+use crate::nats::liveness::{LivenessProbeResult, PortProbeResult};
 use crate::nats::monitor::{Healthz, Jsz, RequestError, Routez, Varz, dial_address};
 use crate::node::nats_checks::{check_jetstream, check_server};
-use crate::node::{ClusterView, PeerProbe};
+use crate::node::{ClusterView, PeerReachabilityResult};
 
 /// Maximum duration of a health probe of the local servers: five sequential requests that each take almost their full
 /// timeout.
 pub const MAX_PROBE_DURATION: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Clone)]
-pub struct ProbeResult {
+pub struct NodeHealthProbeResult {
     /// Pid of the engine when the probe began.
     pub pid: Option<u32>,
     pub engine: Option<EngineProbeResult>,
     /// Pid and liveness of the witness, if it runs on this node.
-    pub witness: Option<(u32, Liveness)>,
-    pub peers: Vec<PeerProbe>,
+    pub witness: Option<(u32, LivenessProbeResult)>,
+    pub peers: Vec<PeerReachabilityResult>,
     /// Result of NimsForest's own `/health`, if it has one.
     pub nimsforest_health: Option<Result<(), String>>,
     pub view: ClusterView,
@@ -36,7 +36,7 @@ pub struct ProbeResult {
     pub finished_at: Instant,
 }
 
-impl ProbeResult {
+impl NodeHealthProbeResult {
     /// Returns the version from `/varz`, if the expected server responded.
     pub fn version(&self) -> Option<String> {
         let varz = self.engine.as_ref()?.varz.as_ref().ok()?;
@@ -124,14 +124,14 @@ pub struct EngineProbeResult {
     /// Result of a JetStream API request over the probe's client connection.
     pub api: Result<(), RequestError>,
     /// Whether the engine's ports respond at all.
-    pub port_status: PortStatus,
+    pub port_status: PortProbeResult,
 }
 
 impl EngineProbeResult {
     /// Returns the liveness signals that the watchdog evaluates to detect a hung server.
-    pub fn liveness(&self) -> Liveness {
+    pub fn liveness(&self) -> LivenessProbeResult {
         let is_serving = self.healthz.as_ref().is_ok_and(|health| !health.is_starting());
         let jetstream_available = is_serving.then(|| self.jsz.as_ref().is_ok_and(|jsz| !jsz.disabled));
-        Liveness { port_status: self.port_status, jetstream_available }
+        LivenessProbeResult { port_status: self.port_status, jetstream_available }
     }
 }

@@ -5,16 +5,16 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use forest_core::address::NodeAddress;
-use forest_core::cluster_record::RotationProgress;
+use forest_core::cluster_record::CredentialRotationProgress;
 use forest_core::health::{
-    CertificateReport, EngineLoad, HealthStatus, IngressReport, JetStreamReport, LastExit, NimsforestRole,
-    PerCheck,
+    CertificateReport, EngineLoad, HealthStatus, IngressServerReport, JetStreamReport, LastEngineExit,
+    NimsforestRole, PerHealthCheck,
 };
 use forest_core::id::{ForestId, NodeId};
 use forest_core::reason::Reason;
 
 use crate::fault::Fault;
-use crate::node::{CpuHistory, EventLog, StepStats};
+use crate::node::{AgentEventLog, CpuHistory, ReconcileStatsByStep};
 
 /// A published state of the node. Cloning is cheap, because large fields are shared.
 #[derive(Debug, Clone)]
@@ -36,7 +36,7 @@ pub struct NodeSnapshot {
     /// This node's NimsForest role.
     pub role: NimsforestRole,
     /// Target of the client proxy. It is `None` if the engine listens on the client port itself or is not running.
-    pub proxy_target: Option<ProxyTarget>,
+    pub proxy_target: Option<ClientProxyTarget>,
     /// Results of the seven health checks.
     pub checks: CheckResults,
     /// Addresses of the peers, which may see more detail than untrusted callers.
@@ -56,18 +56,18 @@ pub struct NodeSnapshot {
     /// Configured lifetime of a certificate.
     pub certificate_lifetime: Duration,
     /// Endpoint for external clients.
-    pub ingress: Option<IngressReport>,
+    pub ingress: Option<IngressServerReport>,
     /// Stage of the credential rotation that this node has applied, or `None` if it lags behind the secrets.
-    pub rotation: Option<RotationProgress>,
+    pub rotation: Option<CredentialRotationProgress>,
     /// Recent state changes of the node.
-    pub events: EventLog,
+    pub events: AgentEventLog,
     /// Counts and durations of the reconcile steps applied so far.
-    pub step_stats: StepStats,
+    pub step_stats: ReconcileStatsByStep,
 }
 
 /// NimsForest process and port to which the client proxy relays clients.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct ProxyTarget {
+pub struct ClientProxyTarget {
     /// Pid of the NimsForest process that accepts the proxied clients.
     pub pid: u32,
     pub address: SocketAddr,
@@ -83,7 +83,7 @@ pub struct EngineSnapshot {
     pub pid: Option<u32>,
     /// Number of engine starts after the first.
     pub restarts: u64,
-    pub last_exit: Option<LastExit>,
+    pub last_exit: Option<LastEngineExit>,
     pub log_tail: Arc<[String]>,
     /// The load that the engine last reported.
     pub load: EngineLoad,
@@ -92,7 +92,7 @@ pub struct EngineSnapshot {
 }
 
 #[derive(Debug, Clone, PartialEq)]
-pub struct CheckResult {
+pub struct HealthCheckResult {
     /// Outcome of the health check.
     pub status: HealthStatus,
     pub reason: Option<Reason>,
@@ -102,18 +102,18 @@ pub struct CheckResult {
     pub public_output: String,
     /// Whether the health check does not pass but the agent is about to fix the cause.
     pub in_progress: bool,
-    pub observed_value: ObservedValue,
+    pub observed_value: HealthCheckMeasurement,
     /// Time of the health check, or `None` if it has never run.
     pub checked_at: Option<Instant>,
     /// Details of each peer, set only for `peers:reachable`.
-    pub peers: Option<Vec<PeerProbe>>,
+    pub peers: Option<Vec<PeerReachabilityResult>>,
     /// Members that the meta leader reports as not current, set only for `nats:jetstream`.
     pub not_current: Vec<String>,
 }
 
 /// A value that a health check measured.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub enum ObservedValue {
+pub enum HealthCheckMeasurement {
     /// The health check has nothing to measure.
     Absent,
     Count(u64),
@@ -124,7 +124,7 @@ pub enum ObservedValue {
 
 /// Probe result for one peer, unredacted.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct PeerProbe {
+pub struct PeerReachabilityResult {
     pub node: String,
     pub address: String,
     /// Whether the peer's cluster port is reachable.
@@ -140,10 +140,10 @@ pub struct PeerProbe {
 }
 
 /// Results of the seven health checks.
-pub type CheckResults = PerCheck<CheckResult>;
+pub type CheckResults = PerHealthCheck<HealthCheckResult>;
 
-impl CheckResult {
-    pub fn pass(observed_value: ObservedValue, output: impl Into<String>, at: Instant) -> Self {
+impl HealthCheckResult {
+    pub fn pass(observed_value: HealthCheckMeasurement, output: impl Into<String>, at: Instant) -> Self {
         Self {
             status: HealthStatus::Pass,
             reason: None,
@@ -161,7 +161,7 @@ impl CheckResult {
     pub fn from_fault(
         status: HealthStatus,
         fault: &Fault,
-        observed_value: ObservedValue,
+        observed_value: HealthCheckMeasurement,
         at: Instant,
     ) -> Self {
         Self {
@@ -191,7 +191,7 @@ impl CheckResult {
             output: "not checked yet".to_owned(),
             public_output: "not checked yet".to_owned(),
             in_progress: true,
-            observed_value: ObservedValue::Absent,
+            observed_value: HealthCheckMeasurement::Absent,
             checked_at: None,
             peers: None,
             not_current: Vec::new(),

@@ -6,18 +6,18 @@ use std::time::Duration;
 
 /// Counts and durations of applied reconcile steps, by step name. Cloning is cheap.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct StepStats(Arc<BTreeMap<&'static str, ApplyStats>>);
+pub struct ReconcileStatsByStep(Arc<BTreeMap<&'static str, ReconcileStepStats>>);
 
 /// How often and for how long one reconcile step was applied.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct ApplyStats {
+pub struct ReconcileStepStats {
     pub succeeded: u64,
     pub failed: u64,
     /// Total time spent applying the reconcile step, including time spent waiting.
     pub total_duration: Duration,
 }
 
-impl StepStats {
+impl ReconcileStatsByStep {
     /// Records the outcome and duration of applying a reconcile step.
     pub fn record(&mut self, step: &'static str, succeeded: bool, duration: Duration) {
         let entry = Arc::make_mut(&mut self.0).entry(step).or_default();
@@ -27,7 +27,7 @@ impl StepStats {
     }
 
     /// Returns the statistics of every reconcile step that has been applied.
-    pub fn iter(&self) -> impl Iterator<Item = (&'static str, ApplyStats)> {
+    pub fn iter(&self) -> impl Iterator<Item = (&'static str, ReconcileStepStats)> {
         self.0.iter().map(|(step, entry)| (*step, *entry))
     }
 }
@@ -38,11 +38,11 @@ mod tests {
 
     #[test]
     fn each_apply_is_counted_once_and_clones_are_unaffected() {
-        let mut stats = StepStats::default();
+        let mut stats = ReconcileStatsByStep::default();
         stats.record("registry", true, Duration::from_secs(2));
         let before = stats.clone();
         stats.record("registry", false, Duration::from_secs(3));
-        let entry = ApplyStats { succeeded: 1, failed: 1, total_duration: Duration::from_secs(5) };
+        let entry = ReconcileStepStats { succeeded: 1, failed: 1, total_duration: Duration::from_secs(5) };
         assert_eq!(stats.iter().collect::<Vec<_>>(), [("registry", entry)]);
         assert_eq!(before.iter().next().map(|(_, entry)| entry.failed), Some(0));
     }

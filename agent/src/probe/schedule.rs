@@ -4,9 +4,9 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use forest_core::cluster_record::ClusterRecord;
+use forest_core::cluster_record::SharedClusterRecord;
 
-use crate::node::{ObservedState, ProbeResult};
+use crate::node::{NodeHealthProbeResult, ObservedNodeState};
 
 /// The shortest interval between two health probes of the servers.
 pub(super) const MIN_PROBE_INTERVAL: Duration = Duration::from_millis(50);
@@ -18,21 +18,21 @@ const MAX_COUNTED_PROBE_DURATION: Duration = Duration::from_millis(100);
 
 /// The cluster record, node ids and server pids. Any change to them triggers an immediate health probe.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct ProbeTriggerState {
-    record: Option<ClusterRecord>,
+pub(super) struct ClusterMembershipFingerprint {
+    record: Option<SharedClusterRecord>,
     nodes: BTreeSet<String>,
     server_pids: [Option<u32>; 2],
 }
 
-impl ProbeTriggerState {
-    pub(super) fn from_observed(observed: &ObservedState) -> Self {
+impl ClusterMembershipFingerprint {
+    pub(super) fn from_observed(observed: &ObservedNodeState) -> Self {
         let server_pids = [observed.engine.pid, observed.witness.pid];
         Self { record: observed.cluster_record().cloned(), nodes: observed.peers().node_ids(), server_pids }
     }
 
     /// Returns whether a server is joining, leaving or catching up. Always false on a node without an engine, because
     /// its probes would only fill its peers' logs.
-    pub(super) fn is_membership_changing(&self, probe: &ProbeResult) -> bool {
+    pub(super) fn is_membership_changing(&self, probe: &NodeHealthProbeResult) -> bool {
         let Some(record) = self.record.as_ref().filter(|_| probe.engine.is_some()) else {
             return false;
         };

@@ -4,21 +4,24 @@
 use std::net::{IpAddr, SocketAddr};
 
 use forest_core::address::NodeAddress;
-use forest_core::registry::NodeEntry;
+use forest_core::registry::RegistryNodeEntry;
 
 use crate::config::AgentSettings;
 use crate::health::client;
-use crate::node::ObservedState;
+use crate::node::ObservedNodeState;
 
 /// Returns this node's registry entry, which is also what the peers know about it.
-pub(super) fn own_entry(settings: &AgentSettings, observed: &ObservedState) -> Option<NodeEntry> {
+pub(super) fn own_entry(settings: &AgentSettings, observed: &ObservedNodeState) -> Option<RegistryNodeEntry> {
     let entries = observed.registry.as_ref()?.registry.entries(&settings.forest);
     entries.into_iter().find(|entry| entry.id == settings.node.as_str())
 }
 
 /// Returns this node's source address as observed by the agent at `agent`, if `own_entry` does not list it. Returns
 /// `None` if the entry lists it or that agent does not respond.
-pub(super) async fn unlisted_source_address(agent: SocketAddr, own_entry: &NodeEntry) -> Option<IpAddr> {
+pub(super) async fn unlisted_source_address(
+    agent: SocketAddr,
+    own_entry: &RegistryNodeEntry,
+) -> Option<IpAddr> {
     let identity = client::fetch_identity(agent).await.ok()?;
     let source_ip = identity.caller.to_canonical();
     (!own_entry.addresses().into_iter().map(NodeAddress::ip).any(|ip| ip == source_ip)).then_some(source_ip)
@@ -49,7 +52,7 @@ mod tests {
             stream.write_all((head + &body).as_bytes()).await.unwrap();
         };
         let metadata = [("addresses".to_owned(), addresses.to_owned())].into();
-        let own_entry = NodeEntry { ip: ip.to_owned(), metadata, ..NodeEntry::default() };
+        let own_entry = RegistryNodeEntry { ip: ip.to_owned(), metadata, ..RegistryNodeEntry::default() };
         let (unlisted, ()) = tokio::join!(unlisted_source_address(agent, &own_entry), server);
         unlisted.map(|ip| ip.to_string())
     }
@@ -68,6 +71,6 @@ mod tests {
     async fn source_address_is_unknown_when_the_peer_does_not_respond() {
         install_crypto_provider();
         let closed = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
-        assert_eq!(unlisted_source_address(closed, &NodeEntry::default()).await, None);
+        assert_eq!(unlisted_source_address(closed, &RegistryNodeEntry::default()).await, None);
     }
 }

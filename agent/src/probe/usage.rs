@@ -16,20 +16,20 @@ const STREAM_REFRESH_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Collector of JetStream usage, with a cached stream list.
 #[derive(Debug, Default)]
-pub(super) struct UsageProber {
+pub(super) struct JetStreamUsageProber {
     streams: Vec<HostedStream>,
     /// Time of the last stream list query, with the server's pid, stream count and meta leader at that time.
-    last_query: Option<(Instant, StreamCacheKey)>,
+    last_query: Option<(Instant, StreamListCacheKey)>,
 }
 
 #[derive(Debug, PartialEq, Eq)]
-struct StreamCacheKey {
+struct StreamListCacheKey {
     pid: Option<u32>,
     streams: u64,
     leader: Option<String>,
 }
 
-impl UsageProber {
+impl JetStreamUsageProber {
     /// Returns the usage report for the latest probe of the local server. Returns `None` if the probe failed, JetStream
     /// is disabled, or the server is not this node's.
     pub(super) async fn probe(
@@ -48,7 +48,7 @@ impl UsageProber {
         // it.
         let has_leader =
             |stream: &HostedStream| stream.group.as_ref().is_none_or(|group| !group.leader.is_empty());
-        let is_fresh = |(queried_at, cached_key): &(Instant, StreamCacheKey)| {
+        let is_fresh = |(queried_at, cached_key): &(Instant, StreamListCacheKey)| {
             queried_at.elapsed() < STREAM_REFRESH_INTERVAL && *cached_key == key
         };
         if !self.last_query.as_ref().is_some_and(is_fresh) || !self.streams.iter().all(has_leader) {
@@ -64,7 +64,7 @@ impl UsageProber {
     }
 }
 
-fn cache_key(pid: Option<u32>, jsz: &Jsz) -> StreamCacheKey {
+fn cache_key(pid: Option<u32>, jsz: &Jsz) -> StreamListCacheKey {
     let leader = jsz.meta_cluster.as_ref().map(|meta| meta.leader.clone());
-    StreamCacheKey { pid, streams: jsz.streams, leader }
+    StreamListCacheKey { pid, streams: jsz.streams, leader }
 }

@@ -4,18 +4,20 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use forest_core::cluster_record::WitnessAssignment;
-use forest_core::health::{CheckName, HealthStatus};
+use forest_core::health::{HealthCheckName, HealthStatus};
 use forest_core::reason::Reason;
 
 use crate::config::{AgentSettings, EngineKind};
 use crate::engine::diagnose::find_nimsforest_warning;
 use crate::fault::Fault;
-use crate::node::nats_checks::{NatsCheckResult, check_jetstream, check_server};
-use crate::node::{CheckResult, CheckResults, ObservedState, ObservedValue, ProbeResult};
-use crate::reconciler::state_machine::{ReconcileStateMachine, StepState};
+use crate::node::nats_checks::{NatsHealthCheckResult, check_jetstream, check_server};
+use crate::node::{
+    CheckResults, HealthCheckMeasurement, HealthCheckResult, NodeHealthProbeResult, ObservedNodeState,
+};
+use crate::reconciler::state_machine::{ReconcileStateMachine, ReconcileStepState};
 use crate::removal_marker;
-use crate::steps::StepName;
-use crate::supervisor::{ChildPhase, ChildStatus, SpawnError, SpawnErrorKind};
+use crate::steps::ReconcileStepName;
+use crate::supervisor::{ChildProcessPhase, ChildProcessStatus, SpawnError, SpawnErrorKind};
 
 mod nimsforest;
 
@@ -30,18 +32,18 @@ pub struct HealthCheckInputs<'a> {
     /// State of each reconcile step.
     pub machine: &'a ReconcileStateMachine,
     /// Observed state of the node and the forest.
-    pub observed: &'a ObservedState,
+    pub observed: &'a ObservedNodeState,
     /// Status of the engine process.
-    pub engine: &'a ChildStatus,
+    pub engine: &'a ChildProcessStatus,
     /// Status of the witness process.
-    pub witness: &'a ChildStatus,
+    pub witness: &'a ChildProcessStatus,
     /// Cause of the engine's last exit. The caller computes it, because that may involve looking up the owner of a
     /// port.
     pub diagnosis: Option<&'a Fault>,
     /// Current error from the running engine's log.
     pub log_error: Option<&'a Fault>,
     /// Latest probe result. Its engine data always refers to the running process.
-    pub probe: Option<&'a ProbeResult>,
+    pub probe: Option<&'a NodeHealthProbeResult>,
     /// The current time.
     pub now: Instant,
 }
@@ -50,25 +52,26 @@ pub struct HealthCheckInputs<'a> {
 #[must_use]
 pub fn compute_checks(inputs: &HealthCheckInputs<'_>) -> CheckResults {
     CheckResults::new(|name| match name {
-        CheckName::EngineProcess => check_engine_process(inputs),
-        CheckName::NatsServer => check_nats_server(inputs),
-        CheckName::NatsJetstream => check_nats_jetstream(inputs),
-        CheckName::PeersReachable => check_peers(inputs),
-        CheckName::RegistryEntry => check_registry(inputs),
-        CheckName::ShareMounted => check_share(inputs),
-        CheckName::FirewallRules => check_firewall(inputs),
+        HealthCheckName::EngineProcess => check_engine_process(inputs),
+        HealthCheckName::NatsServer => check_nats_server(inputs),
+        HealthCheckName::NatsJetstream => check_nats_jetstream(inputs),
+        HealthCheckName::PeersReachable => check_peers(inputs),
+        HealthCheckName::RegistryEntry => check_registry(inputs),
+        HealthCheckName::ShareMounted => check_share(inputs),
+        HealthCheckName::FirewallRules => check_firewall(inputs),
     })
 }
 
-fn check_engine_process(inputs: &HealthCheckInputs<'_>) -> CheckResult {
+fn check_engine_process(inputs: &HealthCheckInputs<'_>) -> HealthCheckResult {
     let status = inputs.engine;
-    let pid = status.pid().map_or(ObservedValue::Absent, |pid| ObservedValue::Count(pid.into()));
+    let pid =
+        status.pid().map_or(HealthCheckMeasurement::Absent, |pid| HealthCheckMeasurement::Count(pid.into()));
     if let Some(result) = nimsforest::check_not_ready(inputs) {
         return result;
     }
     if let Some(fault) = engine_process_fault(inputs) {
         let severity = if status.pid().is_some() { HealthStatus::Warn } else { HealthStatus::Fail };
-        let result = CheckResult::from_fault(severity, &fault, pid, inputs.now);
+        let result = HealthCheckResult::from_fault(severity, &fault, pid, inputs.now);
         return if is_pending_fault(inputs, &fault) { result.in_progress() } else { result };
     }
     match status.pid() {
@@ -87,15 +90,24 @@ fn check_engine_process(inputs: &HealthCheckInputs<'_>) -> CheckResult {
             } else {
                 format!("{} is running (pid {pid}, {detail})", kind.as_str())
             };
-            CheckResult::pass(ObservedValue::Count(pid.into()), text, inputs.now)
+            HealthCheckResult::pass(HealthCheckMeasurement::Count(pid.into()), text, inputs.now)
         }
-        None if inputs.machine.record(StepName::Engine).is_none_or(|record| record.checked_at.is_none()) => {
-            CheckResult::starting()
+        None if inputs
+            .machine
+            .record(ReconcileStepName::Engine)
+            .is_none_or(|record| record.checked_at.is_none()) =>
+        {
+            HealthCheckResult::starting()
         }
         None => {
             let fault = Fault::new(Reason::EngineStarting, "the engine has not started yet");
-            CheckResult::from_fault(HealthStatus::Fail, &fault, ObservedValue::Absent, inputs.now)
-                .in_progress()
+            HealthCheckResult::from_fault(
+                HealthStatus::Fail,
+                &fault,
+                HealthCheckMeasurement::Absent,
+                inputs.now,
+            )
+            .in_progress()
         }
     }
 }
@@ -103,7 +115,7 @@ fn check_engine_process(inputs: &HealthCheckInputs<'_>) -> CheckResult {
 /// Returns the fault of the engine process, preferring the most direct cause.
 fn engine_process_fault(inputs: &HealthCheckInputs<'_>) -> Option<Fault> {
     let status = inputs.engine;
-    if status.ignores_sigterm && matches!(status.phase, ChildPhase::Stopping { .. }) {
+    if status.ignores_sigterm && matches!(status.phase, ChildProcessPhase::Stopping { .. }) {
         let message = "the engine is still running after SIGTERM";
         return Some(Fault::new(Reason::EngineIgnoresTerm, message));
     }
@@ -113,8 +125,13 @@ fn engine_process_fault(inputs: &HealthCheckInputs<'_>) -> Option<Fault> {
             return Some(Fault::new(Reason::EngineLogFlood, message));
         }
         // The engine keeps running, but the steps that it depends on may have failed since it started.
-        let steps =
-            [StepName::Address, StepName::NodeInfo, StepName::DataDir, StepName::Binaries, StepName::Engine];
+        let steps = [
+            ReconcileStepName::Address,
+            ReconcileStepName::NodeInfo,
+            ReconcileStepName::DataDir,
+            ReconcileStepName::Binaries,
+            ReconcileStepName::Engine,
+        ];
         let dependency_fault = || steps.into_iter().find_map(|step| failed_step_fault(inputs, step));
         let warning = || {
             find_nimsforest_warning(&status.significant_lines)
@@ -128,7 +145,7 @@ fn engine_process_fault(inputs: &HealthCheckInputs<'_>) -> Option<Fault> {
     if let Some(removed_at) = &inputs.observed.removed_at {
         return Some(removal_marker::removed_fault(inputs.settings, removed_at));
     }
-    if let ChildPhase::Stopping { reason, .. } = &status.phase {
+    if let ChildProcessPhase::Stopping { reason, .. } = &status.phase {
         return Some(match reason {
             Some(reason) => {
                 Fault::new(Reason::EngineStopped, format!("the engine is being stopped: {reason}"))
@@ -137,53 +154,55 @@ fn engine_process_fault(inputs: &HealthCheckInputs<'_>) -> Option<Fault> {
         });
     }
     let fault_from_step = |step| step_fault(inputs, step);
-    fault_from_step(StepName::DataDir)
-        .or_else(|| fault_from_step(StepName::Binaries))
+    fault_from_step(ReconcileStepName::DataDir)
+        .or_else(|| fault_from_step(ReconcileStepName::Binaries))
         .or_else(|| inputs.diagnosis.cloned())
-        .or_else(|| fault_from_step(StepName::Engine).map(|fault| underlying_fault(inputs, &fault)))
-        .or_else(|| failed_step_fault(inputs, StepName::NodeInfo))
-        .or_else(|| fault_from_step(StepName::Address))
+        .or_else(|| fault_from_step(ReconcileStepName::Engine).map(|fault| underlying_fault(inputs, &fault)))
+        .or_else(|| failed_step_fault(inputs, ReconcileStepName::NodeInfo))
+        .or_else(|| fault_from_step(ReconcileStepName::Address))
 }
 
 /// Returns the fault of a hung engine. If something prevents its restart, that is reported instead.
 fn hang_fault(inputs: &HealthCheckInputs<'_>) -> Option<Fault> {
     let hang = inputs.observed.engine_hang?;
-    let restart_blocker =
-        failed_step_fault(inputs, StepName::Engine).filter(|fault| fault.reason == Reason::EngineHung);
+    let restart_blocker = failed_step_fault(inputs, ReconcileStepName::Engine)
+        .filter(|fault| fault.reason == Reason::EngineHung);
     Some(restart_blocker.unwrap_or_else(|| hang.fault(inputs.settings.hung_after)))
 }
 
 /// Returns the fault of a reconcile step that is drifted or pending.
-fn step_fault(inputs: &HealthCheckInputs<'_>, step: StepName) -> Option<Fault> {
+fn step_fault(inputs: &HealthCheckInputs<'_>, step: ReconcileStepName) -> Option<Fault> {
     match &inputs.machine.record(step)?.state {
-        StepState::Drifted(fault) | StepState::Pending(fault) => Some(fault.clone()),
+        ReconcileStepState::Drifted(fault) | ReconcileStepState::Pending(fault) => Some(fault.clone()),
         _ => None,
     }
 }
 
 /// Returns whether `fault` belongs to a pending reconcile step, which the agent is about to fix.
 fn is_pending_fault(inputs: &HealthCheckInputs<'_>, fault: &Fault) -> bool {
-    let records = StepName::ALL.into_iter().filter_map(|step| inputs.machine.record(step));
-    records.into_iter().any(|record| matches!(&record.state, StepState::Pending(pending) if pending == fault))
+    let records = ReconcileStepName::ALL.into_iter().filter_map(|step| inputs.machine.record(step));
+    records
+        .into_iter()
+        .any(|record| matches!(&record.state, ReconcileStepState::Pending(pending) if pending == fault))
 }
 
 /// Returns the fault of a reconcile step that the agent cannot fix right now. Pending steps are excluded.
-fn failed_step_fault(inputs: &HealthCheckInputs<'_>, step: StepName) -> Option<Fault> {
+fn failed_step_fault(inputs: &HealthCheckInputs<'_>, step: ReconcileStepName) -> Option<Fault> {
     match &inputs.machine.record(step)?.state {
-        StepState::Drifted(fault) => Some(fault.clone()),
+        ReconcileStepState::Drifted(fault) => Some(fault.clone()),
         _ => None,
     }
 }
 
 /// Checks the server, and whether clients can reach it on the ports that they use.
-fn check_nats_server(inputs: &HealthCheckInputs<'_>) -> CheckResult {
+fn check_nats_server(inputs: &HealthCheckInputs<'_>) -> HealthCheckResult {
     let base_result = check_from_probe(inputs, check_server);
     let base_result = nimsforest::check_monitor_port(inputs, &base_result).unwrap_or(base_result);
     match inputs.probe.and_then(|probe| probe.proxy_error.as_ref()) {
         Some(cause) if base_result.status == HealthStatus::Pass => {
             let message = format!("cannot listen for clients on {cause}");
             let fault = Fault::new(Reason::EnginePortTaken, message);
-            CheckResult::from_fault(
+            HealthCheckResult::from_fault(
                 HealthStatus::Warn,
                 &fault,
                 base_result.observed_value,
@@ -195,9 +214,13 @@ fn check_nats_server(inputs: &HealthCheckInputs<'_>) -> CheckResult {
 }
 
 /// Returns a warning if the server is healthy but external clients cannot connect.
-fn ingress_warning(inputs: &HealthCheckInputs<'_>, base_result: &CheckResult) -> Option<CheckResult> {
-    let fault = step_fault(inputs, StepName::Ingress).filter(|_| base_result.status == HealthStatus::Pass)?;
-    let result = CheckResult::from_fault(
+fn ingress_warning(
+    inputs: &HealthCheckInputs<'_>,
+    base_result: &HealthCheckResult,
+) -> Option<HealthCheckResult> {
+    let fault = step_fault(inputs, ReconcileStepName::Ingress)
+        .filter(|_| base_result.status == HealthStatus::Pass)?;
+    let result = HealthCheckResult::from_fault(
         HealthStatus::Warn,
         &fault,
         base_result.observed_value,
@@ -207,11 +230,16 @@ fn ingress_warning(inputs: &HealthCheckInputs<'_>, base_result: &CheckResult) ->
 }
 
 /// Checks JetStream and the state of the meta group.
-fn check_nats_jetstream(inputs: &HealthCheckInputs<'_>) -> CheckResult {
+fn check_nats_jetstream(inputs: &HealthCheckInputs<'_>) -> HealthCheckResult {
     if inputs.engine.pid().is_some() && inputs.probe.is_some_and(|probe| probe.engine.is_none()) {
         let fault = Fault::new(Reason::EngineStarting, "the engine has started but has not been probed yet");
-        return CheckResult::from_fault(HealthStatus::Warn, &fault, ObservedValue::Absent, inputs.now)
-            .in_progress();
+        return HealthCheckResult::from_fault(
+            HealthStatus::Warn,
+            &fault,
+            HealthCheckMeasurement::Absent,
+            inputs.now,
+        )
+        .in_progress();
     }
     let base_result = check_from_probe(inputs, check_jetstream).cap_at_warn_unless_starting();
     let fault = match base_result.reason {
@@ -220,7 +248,7 @@ fn check_nats_jetstream(inputs: &HealthCheckInputs<'_>) -> CheckResult {
             .filter(|fault| fault.reason != Reason::WitnessDown)
             .or_else(|| quorum_lost_fault(inputs)),
         None => leave_fault(inputs)
-            .or_else(|| step_fault(inputs, StepName::StoreImport))
+            .or_else(|| step_fault(inputs, ReconcileStepName::StoreImport))
             .or_else(|| nimsforest::under_replicated_fault(inputs))
             .or_else(|| not_member_fault(inputs))
             .or_else(|| lagging_members_fault(inputs))
@@ -230,27 +258,27 @@ fn check_nats_jetstream(inputs: &HealthCheckInputs<'_>) -> CheckResult {
     // Use the leader's member count, because a stale follower may still count removed members.
     let group = inputs.observed.view.meta_group.as_ref().filter(|_| base_result.status != HealthStatus::Fail);
     let members = group.and_then(|group| u64::try_from(group.members.len()).ok());
-    let observed_value = members.map_or(base_result.observed_value, ObservedValue::Count);
+    let observed_value = members.map_or(base_result.observed_value, HealthCheckMeasurement::Count);
     match fault {
         Some(fault) => {
             let has_lagging_members = fault.reason == Reason::MemberNotCurrent;
             let not_current = if has_lagging_members { members_not_current(inputs) } else { Vec::new() };
-            let result = CheckResult::from_fault(
+            let result = HealthCheckResult::from_fault(
                 HealthStatus::Warn,
                 &fault,
                 observed_value,
                 base_result.checked_at.unwrap_or(inputs.now),
             );
-            CheckResult { not_current, ..result }
+            HealthCheckResult { not_current, ..result }
         }
-        None => CheckResult { observed_value, ..base_result },
+        None => HealthCheckResult { observed_value, ..base_result },
     }
 }
 
 /// Returns the fault of the reconcile step for leaving the forest, which is set while this node is involved in a node's
 /// departure.
 fn leave_fault(inputs: &HealthCheckInputs<'_>) -> Option<Fault> {
-    step_fault(inputs, StepName::Leave)
+    step_fault(inputs, ReconcileStepName::Leave)
 }
 
 /// Returns a fault if too few members are reachable to elect a meta leader. Call this only when there is no leader.
@@ -312,11 +340,11 @@ fn members_not_current(inputs: &HealthCheckInputs<'_>) -> Vec<String> {
 fn witness_fault(inputs: &HealthCheckInputs<'_>) -> Option<Fault> {
     let assignment =
         witness_assignment(inputs).filter(|assignment| assignment.node == inputs.settings.node.as_str())?;
-    let fault_from_step = step_fault(inputs, StepName::Witness);
+    let fault_from_step = step_fault(inputs, ReconcileStepName::Witness);
     if inputs.witness.pid().is_some() {
         return fault_from_step.filter(|fault| fault.reason == Reason::StreamOnWitness);
     }
-    let should_run = inputs.machine.is_in_sync(StepName::Witness);
+    let should_run = inputs.machine.is_in_sync(ReconcileStepName::Witness);
     if let Some(SpawnError { kind: SpawnErrorKind::Rejected(reason), message }) = &inputs.witness.spawn_error
     {
         return Some(Fault::new(*reason, format!("cannot start witness {}: {message}", assignment.name)));
@@ -340,44 +368,52 @@ fn witness_assignment<'a>(inputs: &HealthCheckInputs<'a>) -> Option<&'a WitnessA
 
 fn check_from_probe(
     inputs: &HealthCheckInputs<'_>,
-    evaluate: fn(&crate::node::EngineProbeResult) -> NatsCheckResult,
-) -> CheckResult {
+    evaluate: fn(&crate::node::EngineProbeResult) -> NatsHealthCheckResult,
+) -> HealthCheckResult {
     let engine_probe = inputs.probe.and_then(|probe| Some((probe.engine.as_ref()?, probe.finished_at)));
     match engine_probe {
         Some((engine, at)) => {
             let outcome = evaluate(engine);
             let value = to_observed_value(&outcome);
             match outcome.reason {
-                None => CheckResult::pass(value, outcome.message, at),
-                Some(reason) => {
-                    CheckResult::from_fault(outcome.status, &Fault::new(reason, outcome.message), value, at)
-                }
+                None => HealthCheckResult::pass(value, outcome.message, at),
+                Some(reason) => HealthCheckResult::from_fault(
+                    outcome.status,
+                    &Fault::new(reason, outcome.message),
+                    value,
+                    at,
+                ),
             }
         }
         None if inputs.engine.pid().is_none() => {
             let fault = Fault::new(Reason::NatsUnreachable, "the engine is not running");
-            CheckResult::from_fault(HealthStatus::Fail, &fault, ObservedValue::Absent, inputs.now)
+            HealthCheckResult::from_fault(
+                HealthStatus::Fail,
+                &fault,
+                HealthCheckMeasurement::Absent,
+                inputs.now,
+            )
         }
-        None => CheckResult::starting(),
+        None => HealthCheckResult::starting(),
     }
 }
 
-fn to_observed_value(outcome: &NatsCheckResult) -> ObservedValue {
+fn to_observed_value(outcome: &NatsHealthCheckResult) -> HealthCheckMeasurement {
     match (outcome.value.as_u64(), outcome.value.as_f64()) {
-        (Some(count), _) => ObservedValue::Count(count),
-        (None, Some(ms)) => ObservedValue::Millis(ms),
-        (None, None) => ObservedValue::Absent,
+        (Some(count), _) => HealthCheckMeasurement::Count(count),
+        (None, Some(ms)) => HealthCheckMeasurement::Millis(ms),
+        (None, None) => HealthCheckMeasurement::Absent,
     }
 }
 
-fn check_peers(inputs: &HealthCheckInputs<'_>) -> CheckResult {
+fn check_peers(inputs: &HealthCheckInputs<'_>) -> HealthCheckResult {
     let Some(probe) = inputs.probe else {
-        return CheckResult::starting();
+        return HealthCheckResult::starting();
     };
     let peers = &probe.peers;
     let reachable = peers.iter().filter(|peer| peer.reachable).count();
-    let observed_value = ObservedValue::Count(u64::try_from(reachable).unwrap_or(u64::MAX));
-    let list = |predicate: fn(&crate::node::PeerProbe) -> bool| {
+    let observed_value = HealthCheckMeasurement::Count(u64::try_from(reachable).unwrap_or(u64::MAX));
+    let list = |predicate: fn(&crate::node::PeerReachabilityResult) -> bool| {
         let names: Vec<_> =
             peers.iter().filter(|peer| predicate(peer)).map(|peer| peer.node.as_str()).collect();
         names.join(", ")
@@ -387,7 +423,7 @@ fn check_peers(inputs: &HealthCheckInputs<'_>) -> CheckResult {
     let ignored = describe_ignored_entries(inputs);
     let ignored_note = ignored.as_ref().map_or(String::new(), |ignored| format!("; {ignored}"));
     let warn = |reason, message| {
-        CheckResult::from_fault(
+        HealthCheckResult::from_fault(
             HealthStatus::Warn,
             &Fault::new(reason, message).mark_public(),
             observed_value,
@@ -397,25 +433,25 @@ fn check_peers(inputs: &HealthCheckInputs<'_>) -> CheckResult {
     let result = if !unreachable.is_empty() {
         warn(Reason::PeerUnreachable, format!("unreachable peers: {unreachable}{ignored_note}"))
     } else if let Some(fault) = source_mismatch_fault(peers) {
-        CheckResult::from_fault(HealthStatus::Warn, &fault, observed_value, probe.finished_at)
+        HealthCheckResult::from_fault(HealthStatus::Warn, &fault, observed_value, probe.finished_at)
     } else if !unrouted.is_empty() {
         warn(Reason::PeerNoRoute, format!("no route to {unrouted}{ignored_note}"))
     } else if let Some(ignored) = ignored {
         warn(Reason::PeersIgnored, ignored)
     } else if peers.is_empty() {
-        CheckResult::pass(observed_value, "no other nodes in this forest", probe.finished_at)
+        HealthCheckResult::pass(observed_value, "no other nodes in this forest", probe.finished_at)
     } else {
         let text = match peers.len() {
             1 => "the only peer is reachable".to_owned(),
             count => format!("all {count} peers are reachable"),
         };
-        CheckResult::pass(observed_value, text, probe.finished_at)
+        HealthCheckResult::pass(observed_value, text, probe.finished_at)
     };
-    CheckResult { peers: Some(peers.clone()), ..result }
+    HealthCheckResult { peers: Some(peers.clone()), ..result }
 }
 
 /// Returns a fault if peers see this node connect from an address that is not in its registry entry.
-fn source_mismatch_fault(peers: &[crate::node::PeerProbe]) -> Option<Fault> {
+fn source_mismatch_fault(peers: &[crate::node::PeerReachabilityResult]) -> Option<Fault> {
     let rejecting =
         peers.iter().filter_map(|peer| Some((peer.node.as_str(), peer.unlisted_source?.to_string())));
     let (names, source_ips): (Vec<_>, BTreeSet<_>) = rejecting.unzip();
@@ -437,16 +473,16 @@ fn describe_ignored_entries(inputs: &HealthCheckInputs<'_>) -> Option<String> {
     (ignored.count > 0).then(|| format!("some registry entries are ignored: {ignored}"))
 }
 
-fn check_registry(inputs: &HealthCheckInputs<'_>) -> CheckResult {
+fn check_registry(inputs: &HealthCheckInputs<'_>) -> HealthCheckResult {
     let last_read = inputs.observed.registry.as_ref().and_then(|snapshot| snapshot.read_at);
-    let observed_value = last_read.map_or(ObservedValue::Absent, ObservedValue::Since);
-    let Some(record) = inputs.machine.record(StepName::Registry) else {
-        return CheckResult::starting();
+    let observed_value = last_read.map_or(HealthCheckMeasurement::Absent, HealthCheckMeasurement::Since);
+    let Some(record) = inputs.machine.record(ReconcileStepName::Registry) else {
+        return HealthCheckResult::starting();
     };
     let at = record.checked_at.unwrap_or(inputs.now);
     match &record.state {
-        StepState::Unknown => CheckResult::starting(),
-        StepState::InSync(_) if !inputs.observed.quarantined_files.is_empty() => {
+        ReconcileStepState::Unknown => HealthCheckResult::starting(),
+        ReconcileStepState::InSync(_) if !inputs.observed.quarantined_files.is_empty() => {
             let quarantined = &inputs.observed.quarantined_files;
             let last = quarantined.last().map_or("", String::as_str);
             let others = match quarantined.len() - 1 {
@@ -456,26 +492,29 @@ fn check_registry(inputs: &HealthCheckInputs<'_>) -> CheckResult {
             let message = format!(
                 "the registry was corrupt and has been repaired; the corrupt file was saved as {last}{others}"
             );
-            CheckResult::from_fault(
+            HealthCheckResult::from_fault(
                 HealthStatus::Warn,
                 &Fault::new(Reason::RegistryQuarantined, message),
                 observed_value,
                 at,
             )
         }
-        StepState::InSync(detail) => match step_fault(inputs, StepName::Secrets) {
-            Some(fault) => CheckResult::from_fault(HealthStatus::Warn, &fault, observed_value, at),
-            None => CheckResult::pass(observed_value, detail.clone(), at),
+        ReconcileStepState::InSync(detail) => match step_fault(inputs, ReconcileStepName::Secrets) {
+            Some(fault) => HealthCheckResult::from_fault(HealthStatus::Warn, &fault, observed_value, at),
+            None => HealthCheckResult::pass(observed_value, detail.clone(), at),
         },
-        StepState::Pending(fault) => {
-            CheckResult::from_fault(HealthStatus::Warn, fault, observed_value, at).in_progress()
+        ReconcileStepState::Pending(fault) => {
+            HealthCheckResult::from_fault(HealthStatus::Warn, fault, observed_value, at).in_progress()
         }
-        StepState::Drifted(fault) => {
-            CheckResult::from_fault(HealthStatus::Warn, &underlying_fault(inputs, fault), observed_value, at)
-        }
-        StepState::Blocked(blocker) => match blocking_step_fault(inputs, *blocker) {
-            Some(fault) => CheckResult::from_fault(HealthStatus::Warn, &fault, observed_value, at),
-            None => CheckResult::starting(),
+        ReconcileStepState::Drifted(fault) => HealthCheckResult::from_fault(
+            HealthStatus::Warn,
+            &underlying_fault(inputs, fault),
+            observed_value,
+            at,
+        ),
+        ReconcileStepState::Blocked(blocker) => match blocking_step_fault(inputs, *blocker) {
+            Some(fault) => HealthCheckResult::from_fault(HealthStatus::Warn, &fault, observed_value, at),
+            None => HealthCheckResult::starting(),
         },
     }
 }
@@ -484,15 +523,15 @@ fn check_registry(inputs: &HealthCheckInputs<'_>) -> CheckResult {
 /// `fault`.
 fn underlying_fault(inputs: &HealthCheckInputs<'_>, fault: &Fault) -> Fault {
     let is_missing_secrets = fault.reason == Reason::SecretsMissing;
-    let cause = is_missing_secrets.then(|| failed_step_fault(inputs, StepName::Secrets)).flatten();
+    let cause = is_missing_secrets.then(|| failed_step_fault(inputs, ReconcileStepName::Secrets)).flatten();
     cause.unwrap_or_else(|| fault.clone())
 }
 
 /// Returns the fault of the reconcile step `blocker`, which blocks another step. Returns `None` if it has not been
 /// checked yet.
-fn blocking_step_fault(inputs: &HealthCheckInputs<'_>, blocker: StepName) -> Option<Fault> {
+fn blocking_step_fault(inputs: &HealthCheckInputs<'_>, blocker: ReconcileStepName) -> Option<Fault> {
     match &inputs.machine.record(blocker)?.state {
-        StepState::Drifted(fault) | StepState::Pending(fault) => {
+        ReconcileStepState::Drifted(fault) | ReconcileStepState::Pending(fault) => {
             let message = format!("blocked by step {}: {}", blocker.as_str(), fault.message);
             Some(Fault { message, public_override: None, ..fault.clone() })
         }
@@ -500,48 +539,52 @@ fn blocking_step_fault(inputs: &HealthCheckInputs<'_>, blocker: StepName) -> Opt
     }
 }
 
-fn check_share(inputs: &HealthCheckInputs<'_>) -> CheckResult {
-    let Some(record) = inputs.machine.record(StepName::Share) else {
-        return CheckResult::starting();
+fn check_share(inputs: &HealthCheckInputs<'_>) -> HealthCheckResult {
+    let Some(record) = inputs.machine.record(ReconcileStepName::Share) else {
+        return HealthCheckResult::starting();
     };
     let latency = inputs
         .observed
         .share_latency
-        .map_or(ObservedValue::Absent, |t| ObservedValue::Millis(t.as_secs_f64() * 1e3));
+        .map_or(HealthCheckMeasurement::Absent, |t| HealthCheckMeasurement::Millis(t.as_secs_f64() * 1e3));
     let at = record.checked_at.unwrap_or(inputs.now);
     if inputs.settings.share.is_none() {
         // The registry check covers a plain directory. There is no share that could fail.
-        return CheckResult::pass(ObservedValue::Absent, "no share configured", inputs.now);
+        return HealthCheckResult::pass(HealthCheckMeasurement::Absent, "no share configured", inputs.now);
     }
     match &record.state {
-        StepState::Unknown | StepState::Blocked(_) => CheckResult::starting(),
-        StepState::InSync(detail) => CheckResult::pass(latency, detail.clone(), at),
-        StepState::Pending(fault) => {
-            CheckResult::from_fault(HealthStatus::Warn, fault, ObservedValue::Absent, at).in_progress()
+        ReconcileStepState::Unknown | ReconcileStepState::Blocked(_) => HealthCheckResult::starting(),
+        ReconcileStepState::InSync(detail) => HealthCheckResult::pass(latency, detail.clone(), at),
+        ReconcileStepState::Pending(fault) => {
+            HealthCheckResult::from_fault(HealthStatus::Warn, fault, HealthCheckMeasurement::Absent, at)
+                .in_progress()
         }
-        StepState::Drifted(fault) => {
-            CheckResult::from_fault(HealthStatus::Warn, fault, ObservedValue::Absent, at)
+        ReconcileStepState::Drifted(fault) => {
+            HealthCheckResult::from_fault(HealthStatus::Warn, fault, HealthCheckMeasurement::Absent, at)
         }
     }
 }
 
-fn check_firewall(inputs: &HealthCheckInputs<'_>) -> CheckResult {
-    let Some(record) = inputs.machine.record(StepName::Firewall) else {
-        return CheckResult::starting();
+fn check_firewall(inputs: &HealthCheckInputs<'_>) -> HealthCheckResult {
+    let Some(record) = inputs.machine.record(ReconcileStepName::Firewall) else {
+        return HealthCheckResult::starting();
     };
     let at = record.checked_at.unwrap_or(inputs.now);
-    let rules = inputs.observed.firewall_rules.map_or(ObservedValue::Absent, ObservedValue::Count);
+    let rules =
+        inputs.observed.firewall_rules.map_or(HealthCheckMeasurement::Absent, HealthCheckMeasurement::Count);
     match &record.state {
-        StepState::Unknown | StepState::Blocked(_) => CheckResult::starting(),
-        StepState::InSync(detail) => CheckResult::pass(rules, detail.clone(), at),
-        StepState::Pending(fault) => {
-            CheckResult::from_fault(HealthStatus::Warn, fault, rules, at).in_progress()
+        ReconcileStepState::Unknown | ReconcileStepState::Blocked(_) => HealthCheckResult::starting(),
+        ReconcileStepState::InSync(detail) => HealthCheckResult::pass(rules, detail.clone(), at),
+        ReconcileStepState::Pending(fault) => {
+            HealthCheckResult::from_fault(HealthStatus::Warn, fault, rules, at).in_progress()
         }
-        StepState::Drifted(fault) => CheckResult::from_fault(HealthStatus::Warn, fault, rules, at),
+        ReconcileStepState::Drifted(fault) => {
+            HealthCheckResult::from_fault(HealthStatus::Warn, fault, rules, at)
+        }
     }
 }
 
-impl CheckResult {
+impl HealthCheckResult {
     /// Caps a health check's status at a warning, because only two health checks may fail. The exception is startup,
     /// when all checks fail until they have run.
     fn cap_at_warn_unless_starting(self) -> Self {

@@ -13,9 +13,9 @@ const CAUSE_TTL: Duration = Duration::from_secs(180);
 
 /// The most recent specific cause of an engine exit, and when it last applied.
 #[derive(Debug, Default)]
-pub(super) struct CrashCause(Option<(Fault, Instant)>);
+pub(super) struct LastEngineCrashCause(Option<(Fault, Instant)>);
 
-impl CrashCause {
+impl LastEngineCrashCause {
     /// Returns the fault to report for an engine exit that was diagnosed as `fault`. In a crash loop, a recent specific
     /// cause replaces a generic one.
     pub(super) fn resolve(&mut self, fault: Fault, is_crash_loop: bool, now: Instant) -> Fault {
@@ -49,7 +49,7 @@ mod tests {
 
     #[test]
     fn generic_exit_does_not_replace_a_specific_cause_in_a_crash_loop() {
-        let mut cause = CrashCause::default();
+        let mut cause = LastEngineCrashCause::default();
         let now = Instant::now();
         let queue = Reason::NimsforestWorkQueue;
         let killed = Reason::EngineExited;

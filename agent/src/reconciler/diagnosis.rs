@@ -7,17 +7,17 @@ use forest_core::reason::Reason;
 
 use crate::config::EngineKind;
 use crate::engine::diagnose::{
-    ExitEvidence, SpawnFailureKind, diagnose as diagnose_evidence, find_address_in_use,
+    EngineExitEvidence, SpawnFailureKind, diagnose as diagnose_evidence, find_address_in_use,
 };
 use crate::engine::ports;
 use crate::fault::Fault;
-use crate::reconciler::watchdog::DiskSpace;
-use crate::supervisor::{ChildPhase, ChildStatus, SpawnError, SpawnErrorKind};
+use crate::reconciler::watchdog::FreeDiskSpaceLevel;
+use crate::supervisor::{ChildProcessPhase, ChildProcessStatus, SpawnError, SpawnErrorKind};
 
 /// Returns why the engine is not running, based on its spawn error, exit status and log tail. Returns `None` unless it
 /// is waiting to start after an exit or a failed spawn.
-pub(super) fn diagnose(kind: EngineKind, status: &ChildStatus) -> Option<Fault> {
-    let is_waiting = matches!(status.phase, ChildPhase::Backoff { .. } | ChildPhase::Starting);
+pub(super) fn diagnose(kind: EngineKind, status: &ChildProcessStatus) -> Option<Fault> {
+    let is_waiting = matches!(status.phase, ChildProcessPhase::Backoff { .. } | ChildProcessPhase::Starting);
     if !is_waiting || (status.last_exit.is_none() && status.spawn_error.is_none()) {
         return None;
     }
@@ -43,7 +43,7 @@ pub(super) fn diagnose(kind: EngineKind, status: &ChildStatus) -> Option<Fault> 
         (kind, err.message.as_str())
     });
     let exit = status.last_exit.as_ref();
-    let fault = diagnose_evidence(&ExitEvidence {
+    let fault = diagnose_evidence(&EngineExitEvidence {
         kind,
         exit,
         log_tail: &status.log_tail,
@@ -68,11 +68,11 @@ pub(super) fn is_port_free(tail: &[String]) -> bool {
 const DISK_FULL_THRESHOLD: u64 = 32 << 20;
 
 /// Classifies the free space on the file system of `dir`.
-pub(super) fn disk_space(dir: &Path) -> DiskSpace {
+pub(super) fn disk_space(dir: &Path) -> FreeDiskSpaceLevel {
     match rustix::fs::statvfs(dir).map(|stat| stat.f_bavail.saturating_mul(stat.f_frsize)) {
-        Ok(free) if free < DISK_FULL_THRESHOLD => DiskSpace::Full,
-        Ok(free) if free < 2 * DISK_FULL_THRESHOLD => DiskSpace::Low,
-        _ => DiskSpace::Sufficient,
+        Ok(free) if free < DISK_FULL_THRESHOLD => FreeDiskSpaceLevel::Full,
+        Ok(free) if free < 2 * DISK_FULL_THRESHOLD => FreeDiskSpaceLevel::Low,
+        _ => FreeDiskSpaceLevel::Sufficient,
     }
 }
 

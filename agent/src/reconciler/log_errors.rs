@@ -15,24 +15,24 @@ const LOG_ERROR_TTL: Duration = Duration::from_secs(300);
 
 /// The most recent error in the engine's log, and whether the store's file system is full.
 #[derive(Debug, Default)]
-pub(super) struct LogErrors {
-    latest: Option<LoggedError>,
+pub(super) struct EngineLogErrorTracker {
+    latest: Option<EngineLogError>,
     is_store_full: bool,
 }
 
 #[derive(Debug)]
-struct LoggedError {
+struct EngineLogError {
     line: String,
     first_seen: Instant,
     fault: Fault,
 }
 
-impl LogErrors {
+impl EngineLogErrorTracker {
     /// Updates the latest error from the engine's log tail. A line that was already seen keeps its original time.
     pub(super) fn update(&mut self, kind: EngineKind, tail: &[String], now: Instant) {
         self.latest = find_store_error(kind, tail).map(|(fault, line)| match self.latest.take() {
             Some(previous) if previous.line == line => previous,
-            _ => LoggedError { line: line.to_owned(), first_seen: now, fault },
+            _ => EngineLogError { line: line.to_owned(), first_seen: now, fault },
         });
     }
 
@@ -43,7 +43,7 @@ impl LogErrors {
 
     /// Returns the error to report at `now`. A store error does not expire while the file system is full.
     pub(super) fn fault(&self, now: Instant) -> Option<&Fault> {
-        let LoggedError { first_seen, fault, .. } = self.latest.as_ref()?;
+        let EngineLogError { first_seen, fault, .. } = self.latest.as_ref()?;
         let persists = self.is_store_full && fault.reason == Reason::EngineStore;
         (persists || now.saturating_duration_since(*first_seen) < LOG_ERROR_TTL).then_some(fault)
     }
@@ -66,7 +66,7 @@ mod tests {
     fn log_error_expires_unless_the_store_is_still_full() {
         let start = Instant::now();
         let tail = vec!["[7] 2026/11/22 20:00:00.000000 [ERR] write: no space left on device".to_owned()];
-        let mut errors = LogErrors::default();
+        let mut errors = EngineLogErrorTracker::default();
         errors.update(EngineKind::NatsServer, &tail, start);
         assert_eq!(store_write_error_line(EngineKind::NatsServer, &tail), Some(tail[0].as_str()));
         assert_eq!(errors.fault(start).unwrap().reason, Reason::EngineStore);

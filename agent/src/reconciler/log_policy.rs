@@ -7,17 +7,17 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use forest_core::health::CheckName;
+use forest_core::health::HealthCheckName;
 use forest_core::reason::Reason;
 
-use crate::node::CheckResult;
+use crate::node::HealthCheckResult;
 
 /// Time within which a transient health check problem is expected to clear, after which a warning is logged.
 const WARNING_DELAY: Duration = Duration::from_secs(20);
 
 /// The kind of message to log when a health check's result changes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum CheckLogAction {
+pub(super) enum HealthChangeLogAction {
     /// The health check passes again.
     Recovered,
     /// The health check does not pass, but the condition is expected to be transient. Logged at info level.
@@ -28,41 +28,42 @@ pub(super) enum CheckLogAction {
 
 /// The health checks whose problem was logged at info level only, each with the time at which the problem began.
 #[derive(Debug, Default)]
-pub(super) struct LogPolicy(BTreeMap<CheckName, Instant>);
+pub(super) struct HealthChangeLogPolicy(BTreeMap<HealthCheckName, Instant>);
 
-impl LogPolicy {
+impl HealthChangeLogPolicy {
     /// Returns the message to log for a health check whose result went from `old` to `new`, if any.
     pub(super) fn decide(
         &mut self,
-        key: CheckName,
-        old: &CheckResult,
-        new: &CheckResult,
+        key: HealthCheckName,
+        old: &HealthCheckResult,
+        new: &HealthCheckResult,
         now: Instant,
-    ) -> Option<CheckLogAction> {
+    ) -> Option<HealthChangeLogAction> {
         let since = self.0.get(&key).copied();
         let Some(reason) = new.reason else {
             self.0.remove(&key);
-            return (old.reason.is_some() || old.status != new.status).then_some(CheckLogAction::Recovered);
+            return (old.reason.is_some() || old.status != new.status)
+                .then_some(HealthChangeLogAction::Recovered);
         };
         let is_transient = new.in_progress || is_expected_during_startup(reason);
         if !is_transient {
             self.0.remove(&key);
             // Also warn if the same reason was previously logged at info level only.
             let changed = (old.status, old.reason) != (new.status, new.reason);
-            return (changed || since.is_some()).then_some(CheckLogAction::Warning(reason));
+            return (changed || since.is_some()).then_some(HealthChangeLogAction::Warning(reason));
         }
         let changed = (old.status, old.reason) != (new.status, new.reason);
         match since {
             // Successive transient reasons share one timer.
             Some(since) if now.saturating_duration_since(since) >= WARNING_DELAY => {
                 self.0.remove(&key);
-                Some(CheckLogAction::Warning(reason))
+                Some(HealthChangeLogAction::Warning(reason))
             }
             None if changed => {
                 self.0.insert(key, now);
-                Some(CheckLogAction::Info(reason))
+                Some(HealthChangeLogAction::Info(reason))
             }
-            _ => changed.then_some(CheckLogAction::Info(reason)),
+            _ => changed.then_some(HealthChangeLogAction::Info(reason)),
         }
     }
 }
@@ -101,18 +102,18 @@ mod tests {
 
     use super::*;
     use crate::fault::Fault;
-    use crate::node::ObservedValue;
+    use crate::node::HealthCheckMeasurement;
 
     const SECOND: Duration = Duration::from_secs(1);
 
-    fn check_result(reason: Option<Reason>) -> CheckResult {
+    fn check_result(reason: Option<Reason>) -> HealthCheckResult {
         let now = Instant::now();
         match reason {
-            None => CheckResult::pass(ObservedValue::Absent, "healthy", now),
-            Some(reason) => CheckResult::from_fault(
+            None => HealthCheckResult::pass(HealthCheckMeasurement::Absent, "healthy", now),
+            Some(reason) => HealthCheckResult::from_fault(
                 HealthStatus::Warn,
                 &Fault::new(reason, "unhealthy"),
-                ObservedValue::Absent,
+                HealthCheckMeasurement::Absent,
                 now,
             ),
         }
@@ -120,15 +121,15 @@ mod tests {
 
     /// Feeds in each health check reason once a second for the given number of seconds, and returns the logged
     /// messages.
-    fn logged_actions(timeline: &[(Option<Reason>, u32)]) -> Vec<CheckLogAction> {
-        let mut policy = LogPolicy::default();
+    fn logged_actions(timeline: &[(Option<Reason>, u32)]) -> Vec<HealthChangeLogAction> {
+        let mut policy = HealthChangeLogPolicy::default();
         let mut now = Instant::now();
         let mut old = check_result(None);
         let mut actions = Vec::new();
         for (reason, seconds) in timeline {
             for _ in 0..*seconds {
                 let new = check_result(*reason);
-                actions.extend(policy.decide(CheckName::NatsServer, &old, &new, now));
+                actions.extend(policy.decide(HealthCheckName::NatsServer, &old, &new, now));
                 old = new;
                 now += SECOND;
             }
@@ -143,7 +144,11 @@ mod tests {
         let timeline = [(Some(unreachable), 5), (Some(leaderless), 10), (None, 60)];
         assert_eq!(
             logged_actions(&timeline),
-            [CheckLogAction::Info(unreachable), CheckLogAction::Info(leaderless), CheckLogAction::Recovered]
+            [
+                HealthChangeLogAction::Info(unreachable),
+                HealthChangeLogAction::Info(leaderless),
+                HealthChangeLogAction::Recovered
+            ]
         );
     }
 
@@ -153,15 +158,15 @@ mod tests {
         let leaderless = Reason::JetstreamNoLeader;
         assert_eq!(
             logged_actions(&[(Some(unreachable), 100)]),
-            [CheckLogAction::Info(unreachable), CheckLogAction::Warning(unreachable)]
+            [HealthChangeLogAction::Info(unreachable), HealthChangeLogAction::Warning(unreachable)]
         );
         let chain = logged_actions(&[(Some(unreachable), 15), (Some(leaderless), 15)]);
         assert_eq!(
             chain,
             [
-                CheckLogAction::Info(unreachable),
-                CheckLogAction::Info(leaderless),
-                CheckLogAction::Warning(leaderless)
+                HealthChangeLogAction::Info(unreachable),
+                HealthChangeLogAction::Info(leaderless),
+                HealthChangeLogAction::Warning(leaderless)
             ]
         );
     }
@@ -170,11 +175,15 @@ mod tests {
     fn non_transient_fault_logs_a_warning_immediately() {
         let refused = Reason::ShareWrongPassword;
         let starting = Reason::EngineStarting;
-        assert_eq!(logged_actions(&[(Some(refused), 50)]), [CheckLogAction::Warning(refused)]);
+        assert_eq!(logged_actions(&[(Some(refused), 50)]), [HealthChangeLogAction::Warning(refused)]);
         let after = logged_actions(&[(Some(starting), 2), (Some(refused), 50), (None, 2)]);
         assert_eq!(
             after,
-            [CheckLogAction::Info(starting), CheckLogAction::Warning(refused), CheckLogAction::Recovered]
+            [
+                HealthChangeLogAction::Info(starting),
+                HealthChangeLogAction::Warning(refused),
+                HealthChangeLogAction::Recovered
+            ]
         );
     }
 }

@@ -3,33 +3,34 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use forest_core::health::{CheckName, HealthStatus, NimsforestRole};
+use forest_core::health::{HealthCheckName, HealthStatus, NimsforestRole};
 use tokio::sync::watch;
 
 use crate::config::EngineKind;
 use crate::firewall::policy::peer_addresses;
 use crate::node::{
-    CheckResult, CheckResults, EngineSnapshot, EventLog, NodeSnapshot, ProbeResult, ProxyTarget,
+    AgentEventLog, CheckResults, ClientProxyTarget, EngineSnapshot, HealthCheckResult, NodeHealthProbeResult,
+    NodeSnapshot,
 };
 use crate::reconciler::checks::{HealthCheckInputs, compute_checks};
-use crate::reconciler::log_policy::{CheckLogAction, LogPolicy};
-use crate::steps::StepName;
+use crate::reconciler::log_policy::{HealthChangeLogAction, HealthChangeLogPolicy};
+use crate::steps::ReconcileStepName;
 use crate::systemd;
 
 /// Step name that `/health` shows while the child processes are being stopped.
 pub(super) const STOPPING_STEP: &str = "stopping";
 
 /// Publisher of the reconciler's state. It emits events, log messages and status lines only for changes.
-pub(super) struct StatusPublisher {
+pub(super) struct NodeStatusPublisher {
     snapshots: watch::Sender<Arc<NodeSnapshot>>,
     systemd: systemd::SystemdNotifier,
     status_line: String,
-    log_policy: LogPolicy,
+    log_policy: HealthChangeLogPolicy,
     /// Whether, at the previous publish, the founder was waiting for the nodes that were planted with it.
     was_awaiting_bootstrap_peers: bool,
 }
 
-impl StatusPublisher {
+impl NodeStatusPublisher {
     pub(super) fn new(
         snapshots: watch::Sender<Arc<NodeSnapshot>>,
         systemd: systemd::SystemdNotifier,
@@ -38,7 +39,7 @@ impl StatusPublisher {
             snapshots,
             systemd,
             status_line: String::new(),
-            log_policy: LogPolicy::default(),
+            log_policy: HealthChangeLogPolicy::default(),
             was_awaiting_bootstrap_peers: false,
         }
     }
@@ -61,8 +62,8 @@ impl StatusPublisher {
             self.status_line = status;
         }
         let engine = inputs.engine;
-        let version = inputs.probe.and_then(ProbeResult::version);
-        let load = inputs.probe.map(ProbeResult::load).unwrap_or_default();
+        let version = inputs.probe.and_then(NodeHealthProbeResult::version);
+        let load = inputs.probe.map(NodeHealthProbeResult::load).unwrap_or_default();
         let mut cpu_history = previous.engine.cpu_history.clone();
         cpu_history.record(load.cpu_percent, inputs.now);
         let snapshot = NodeSnapshot {
@@ -101,7 +102,7 @@ impl StatusPublisher {
         &mut self,
         previous: &CheckResults,
         checks: &CheckResults,
-        events: &mut EventLog,
+        events: &mut AgentEventLog,
         now: Instant,
     ) {
         for ((key, old), (_, new)) in previous.iter().into_iter().zip(checks.iter()) {
@@ -114,7 +115,7 @@ impl StatusPublisher {
         }
     }
 
-    fn report_witness_fallback(&mut self, inputs: &HealthCheckInputs<'_>, events: &mut EventLog) {
+    fn report_witness_fallback(&mut self, inputs: &HealthCheckInputs<'_>, events: &mut AgentEventLog) {
         let Some(record) = inputs.observed.cluster_record() else { return };
         if std::mem::replace(&mut self.was_awaiting_bootstrap_peers, record.is_pair_bootstrap)
             && record.witness.is_some()
@@ -123,12 +124,12 @@ impl StatusPublisher {
                 "timed out waiting for the other initial nodes; {} bootstraps the meta group with a witness",
                 record.founder
             );
-            events.push(StepName::Witness.as_str(), "info", None, &message);
+            events.push(ReconcileStepName::Witness.as_str(), "info", None, &message);
         }
     }
 
     /// Records the outcome and duration of applying a reconcile step in the statistics.
-    pub(super) fn record_apply(&self, step: StepName, succeeded: bool, duration: Duration) {
+    pub(super) fn record_apply(&self, step: ReconcileStepName, succeeded: bool, duration: Duration) {
         self.snapshots.send_modify(|snapshot| {
             Arc::make_mut(snapshot).step_stats.record(step.as_str(), succeeded, duration)
         });
@@ -149,18 +150,18 @@ fn current_step(inputs: &HealthCheckInputs<'_>, checks: &CheckResults) -> &'stat
     match inputs.machine.first_out_of_sync() {
         Some(step) => step.as_str(),
         None if is_serving => "ready",
-        None => StepName::Engine.as_str(),
+        None => ReconcileStepName::Engine.as_str(),
     }
 }
 
 /// Returns the proxy target: the random client port of a running NimsForest. Returns `None` for a standby server, which
 /// listens on the configured port.
-fn proxy_target(inputs: &HealthCheckInputs<'_>) -> Option<ProxyTarget> {
+fn proxy_target(inputs: &HealthCheckInputs<'_>) -> Option<ClientProxyTarget> {
     let is_nimsforest = inputs.settings.engine.kind == EngineKind::Nimsforest;
     let pid = inputs.engine.pid().filter(|_| is_nimsforest)?;
     let probe = inputs.probe.filter(|probe| probe.pid == Some(pid))?;
     let address = probe.client_address()?;
-    (address.port() != inputs.settings.listen.client.port()).then_some(ProxyTarget { pid, address })
+    (address.port() != inputs.settings.listen.client.port()).then_some(ClientProxyTarget { pid, address })
 }
 
 /// Returns this node's NimsForest role. A node that runs NimsForest is active, even if a newly started agent has not
@@ -184,15 +185,19 @@ fn is_founder(inputs: &HealthCheckInputs<'_>) -> bool {
     record.is_some_and(|record| record.founder == inputs.settings.node.as_str())
 }
 
-fn log_check(key: CheckName, check: &CheckResult, action: CheckLogAction) {
+fn log_check(key: HealthCheckName, check: &HealthCheckResult, action: HealthChangeLogAction) {
     match action {
-        CheckLogAction::Recovered => tracing::info!("{key} passes: {}", check.output),
-        CheckLogAction::Info(reason) => tracing::info!(reason = reason.code(), "{key}: {}", check.output),
-        CheckLogAction::Warning(reason) => tracing::warn!(reason = reason.code(), "{key}: {}", check.output),
+        HealthChangeLogAction::Recovered => tracing::info!("{key} passes: {}", check.output),
+        HealthChangeLogAction::Info(reason) => {
+            tracing::info!(reason = reason.code(), "{key}: {}", check.output)
+        }
+        HealthChangeLogAction::Warning(reason) => {
+            tracing::warn!(reason = reason.code(), "{key}: {}", check.output)
+        }
     }
 }
 
-fn status_str(check: &CheckResult) -> &'static str {
+fn status_str(check: &HealthCheckResult) -> &'static str {
     match check.status {
         HealthStatus::Pass => "pass",
         HealthStatus::Warn => "warn",

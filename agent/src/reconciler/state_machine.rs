@@ -15,7 +15,7 @@
 use std::time::{Duration, Instant};
 
 use crate::fault::Fault;
-use crate::steps::{StepCheck, StepName};
+use crate::steps::{ReconcileStepName, ReconcileStepSyncStatus};
 
 /// Maximum delay between retries of a failing reconcile step.
 pub const MAX_RETRY_DELAY: Duration = Duration::from_secs(60);
@@ -28,22 +28,22 @@ pub enum ReconcileEvent {
     /// The poll timer fired, or a change calls for a reconcile pass.
     PassRequested,
     /// A reconcile step's check has finished.
-    Checked(StepName, Result<StepCheck, Fault>),
+    Checked(ReconcileStepName, Result<ReconcileStepSyncStatus, Fault>),
     /// Applying a reconcile step has finished.
-    Applied(StepName, Result<String, Fault>),
+    Applied(ReconcileStepName, Result<String, Fault>),
 }
 
 /// Work for the reconciler task to perform.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ReconcileAction {
     /// Check the reconcile step: compare the observed state with the desired state.
-    Check(StepName),
+    Check(ReconcileStepName),
     /// Apply the reconcile step: bring about the desired state.
-    Apply(StepName),
+    Apply(ReconcileStepName),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum StepState {
+pub enum ReconcileStepState {
     /// The reconcile step has not been checked yet.
     Unknown,
     /// The reconcile step is in sync. The string describes the state.
@@ -55,12 +55,12 @@ pub enum StepState {
     /// failed.
     Drifted(Fault),
     /// The reconcile step was not checked, because it depends on the named step, which is not in sync.
-    Blocked(StepName),
+    Blocked(ReconcileStepName),
 }
 
 #[derive(Debug, Clone)]
-pub struct StepRecord {
-    pub state: StepState,
+pub struct TrackedReconcileStep {
+    pub state: ReconcileStepState,
     /// Time at which the reconcile step's state was last determined.
     pub checked_at: Option<Instant>,
     pub is_applying: bool,
@@ -73,7 +73,7 @@ pub struct StepRecord {
     retry_at: Option<Instant>,
 }
 
-impl StepRecord {
+impl TrackedReconcileStep {
     /// Records a stage (a drift message or apply result) of a reconcile step. A new stage counts as progress and resets
     /// the backoff, so that only a step that repeats itself is delayed.
     fn record_stage(&mut self, stage: &str) {
@@ -87,7 +87,7 @@ impl StepRecord {
 
 #[derive(Debug, Clone)]
 pub struct ReconcileStateMachine {
-    records: Vec<(StepName, StepRecord)>,
+    records: Vec<(ReconcileStepName, TrackedReconcileStep)>,
     cursor: Option<usize>,
     pass_requested: bool,
     initial_retry_delay: Duration,
@@ -96,9 +96,9 @@ pub struct ReconcileStateMachine {
 impl ReconcileStateMachine {
     /// Creates a state machine for `steps`, which are checked in the given order. A failed apply is retried after
     /// `initial_retry_delay`, and the delay doubles up to [`MAX_RETRY_DELAY`].
-    pub fn new(steps: &[StepName], initial_retry_delay: Duration) -> Self {
-        let record = StepRecord {
-            state: StepState::Unknown,
+    pub fn new(steps: &[ReconcileStepName], initial_retry_delay: Duration) -> Self {
+        let record = TrackedReconcileStep {
+            state: ReconcileStepState::Unknown,
             checked_at: None,
             is_applying: false,
             apply_failed: false,
@@ -131,32 +131,32 @@ impl ReconcileStateMachine {
 
     /// Returns the state and retry history of `step`, or `None` if this state machine does not include the reconcile
     /// step.
-    pub fn record(&self, step: StepName) -> Option<&StepRecord> {
+    pub fn record(&self, step: ReconcileStepName) -> Option<&TrackedReconcileStep> {
         self.records.iter().find(|(name, _)| *name == step).map(|(_, record)| record)
     }
 
     /// Returns whether `step` is in sync. A reconcile step that is not included counts as in sync, so it blocks
     /// nothing.
-    pub fn is_in_sync(&self, step: StepName) -> bool {
-        self.record(step).is_none_or(|record| matches!(record.state, StepState::InSync(_)))
+    pub fn is_in_sync(&self, step: ReconcileStepName) -> bool {
+        self.record(step).is_none_or(|record| matches!(record.state, ReconcileStepState::InSync(_)))
     }
 
     /// Returns the first reconcile step that is not in sync, or `None` if the node is fully reconciled.
-    pub fn first_out_of_sync(&self) -> Option<StepName> {
+    pub fn first_out_of_sync(&self) -> Option<ReconcileStepName> {
         self.records
             .iter()
-            .find(|(_, record)| !matches!(record.state, StepState::InSync(_)))
+            .find(|(_, record)| !matches!(record.state, ReconcileStepState::InSync(_)))
             .map(|(step, _)| *step)
     }
 
-    fn index(&self, step: StepName) -> Option<usize> {
+    fn index(&self, step: ReconcileStepName) -> Option<usize> {
         self.records.iter().position(|(name, _)| *name == step)
     }
 
     fn handle_checked(
         &mut self,
-        step: StepName,
-        result: Result<StepCheck, Fault>,
+        step: ReconcileStepName,
+        result: Result<ReconcileStepSyncStatus, Fault>,
         now: Instant,
     ) -> Vec<ReconcileAction> {
         let Some(index) = self.index(step) else {
@@ -166,17 +166,17 @@ impl ReconcileStateMachine {
         record.checked_at = Some(now);
         let mut actions = Vec::new();
         match result {
-            Ok(StepCheck::InSync(detail)) => {
-                record.state = StepState::InSync(detail);
+            Ok(ReconcileStepSyncStatus::InSync(detail)) => {
+                record.state = ReconcileStepState::InSync(detail);
                 record.apply_failed = false;
                 record.failures = 0;
                 record.stages.clear();
                 record.retry_at = None;
             }
-            Ok(StepCheck::Drifted(fault)) => {
+            Ok(ReconcileStepSyncStatus::Drifted(fault)) => {
                 if !record.apply_failed {
                     record.record_stage(&fault.message);
-                    record.state = StepState::Pending(fault);
+                    record.state = ReconcileStepState::Pending(fault);
                 }
                 if record.retry_at.is_none_or(|at| now >= at) && !record.is_applying {
                     record.is_applying = true;
@@ -184,7 +184,7 @@ impl ReconcileStateMachine {
                 }
             }
             Err(fault) => {
-                record.state = StepState::Drifted(fault);
+                record.state = ReconcileStepState::Drifted(fault);
                 record.apply_failed = false;
             }
         }
@@ -196,7 +196,7 @@ impl ReconcileStateMachine {
 
     fn handle_applied(
         &mut self,
-        step: StepName,
+        step: ReconcileStepName,
         result: Result<String, Fault>,
         now: Instant,
         jitter: f64,
@@ -218,7 +218,7 @@ impl ReconcileStateMachine {
                     Some(now + if record.failures > 3 { initial_retry_delay } else { Duration::ZERO });
             }
             Err(fault) => {
-                record.state = StepState::Drifted(fault);
+                record.state = ReconcileStepState::Drifted(fault);
                 record.apply_failed = true;
                 record.checked_at = Some(now);
                 record.failures = record.failures.saturating_add(1);
@@ -240,7 +240,7 @@ impl ReconcileStateMachine {
                 return vec![ReconcileAction::Check(step)];
             };
             let record = &mut self.records[index].1;
-            record.state = StepState::Blocked(blocker);
+            record.state = ReconcileStepState::Blocked(blocker);
             // Reset the backoff, so that the step is tried as soon as it is unblocked.
             record.apply_failed = false;
             record.failures = 0;
@@ -267,8 +267,8 @@ mod tests {
 
     use super::*;
 
-    fn drifted() -> StepCheck {
-        StepCheck::Drifted(Fault::new(Reason::EntryMissing, "entry is missing"))
+    fn drifted() -> ReconcileStepSyncStatus {
+        ReconcileStepSyncStatus::Drifted(Fault::new(Reason::EntryMissing, "entry is missing"))
     }
 
     fn fault() -> Fault {
@@ -276,15 +276,15 @@ mod tests {
     }
 
     fn machine() -> ReconcileStateMachine {
-        ReconcileStateMachine::new(&StepName::ALL, Duration::from_secs(5))
+        ReconcileStateMachine::new(&ReconcileStepName::ALL, Duration::from_secs(5))
     }
 
     /// Runs a pass in which `check` supplies the check results. Returns the reconcile steps to apply.
     fn run_pass(
         machine: &mut ReconcileStateMachine,
         now: Instant,
-        mut check: impl FnMut(StepName) -> Result<StepCheck, Fault>,
-    ) -> Vec<StepName> {
+        mut check: impl FnMut(ReconcileStepName) -> Result<ReconcileStepSyncStatus, Fault>,
+    ) -> Vec<ReconcileStepName> {
         let mut actions = machine.handle_event(ReconcileEvent::PassRequested, now, 0.0);
         let mut applies = Vec::new();
         while let Some(action) = actions.pop() {
@@ -305,12 +305,19 @@ mod tests {
         let mut machine = machine();
         let now = Instant::now();
         let applies = run_pass(&mut machine, now, |step| {
-            if step == StepName::Share { Err(fault()) } else { Ok(StepCheck::InSync(String::new())) }
+            if step == ReconcileStepName::Share {
+                Err(fault())
+            } else {
+                Ok(ReconcileStepSyncStatus::InSync(String::new()))
+            }
         });
         assert_eq!(applies, []);
-        assert_eq!(machine.record(StepName::Registry).unwrap().state, StepState::Blocked(StepName::Share));
-        assert!(machine.is_in_sync(StepName::Engine));
-        assert_eq!(machine.first_out_of_sync(), Some(StepName::Share));
+        assert_eq!(
+            machine.record(ReconcileStepName::Registry).unwrap().state,
+            ReconcileStepState::Blocked(ReconcileStepName::Share)
+        );
+        assert!(machine.is_in_sync(ReconcileStepName::Engine));
+        assert_eq!(machine.first_out_of_sync(), Some(ReconcileStepName::Share));
     }
 
     #[test]
@@ -318,28 +325,35 @@ mod tests {
         let mut machine = machine();
         let start = Instant::now();
         let check = |step| {
-            if step == StepName::Share { Ok(drifted()) } else { Ok(StepCheck::InSync(String::new())) }
+            if step == ReconcileStepName::Share {
+                Ok(drifted())
+            } else {
+                Ok(ReconcileStepSyncStatus::InSync(String::new()))
+            }
         };
-        assert_eq!(run_pass(&mut machine, start, check), [StepName::Share]);
-        machine.handle_event(ReconcileEvent::Applied(StepName::Share, Err(fault())), start, 0.0);
+        assert_eq!(run_pass(&mut machine, start, check), [ReconcileStepName::Share]);
+        machine.handle_event(ReconcileEvent::Applied(ReconcileStepName::Share, Err(fault())), start, 0.0);
         assert_eq!(run_pass(&mut machine, start + Duration::from_secs(4), check), []);
-        assert_eq!(machine.record(StepName::Share).unwrap().state, StepState::Drifted(fault()));
+        assert_eq!(
+            machine.record(ReconcileStepName::Share).unwrap().state,
+            ReconcileStepState::Drifted(fault())
+        );
         // The fault stays while the retry runs, and is cleared only when it finishes.
-        assert_eq!(run_pass(&mut machine, start + Duration::from_secs(5), check), [StepName::Share]);
+        assert_eq!(run_pass(&mut machine, start + Duration::from_secs(5), check), [ReconcileStepName::Share]);
         let step_state =
-            |machine: &ReconcileStateMachine| machine.record(StepName::Share).unwrap().state.clone();
-        assert_eq!(step_state(&machine), StepState::Drifted(fault()));
+            |machine: &ReconcileStateMachine| machine.record(ReconcileStepName::Share).unwrap().state.clone();
+        assert_eq!(step_state(&machine), ReconcileStepState::Drifted(fault()));
         assert_eq!(run_pass(&mut machine, start + Duration::from_secs(6), check), []);
-        assert_eq!(step_state(&machine), StepState::Drifted(fault()));
+        assert_eq!(step_state(&machine), ReconcileStepState::Drifted(fault()));
         machine.handle_event(
-            ReconcileEvent::Applied(StepName::Share, Ok(String::new())),
+            ReconcileEvent::Applied(ReconcileStepName::Share, Ok(String::new())),
             start + Duration::from_secs(7),
             0.0,
         );
         assert!(machine.cursor.is_some());
-        machine.handle_event(ReconcileEvent::Checked(StepName::Address, Err(fault())), start, 0.0);
-        machine.handle_event(ReconcileEvent::Checked(StepName::Share, Ok(drifted())), start, 0.0);
-        assert!(matches!(step_state(&machine), StepState::Pending(_)), "{:?}", step_state(&machine));
+        machine.handle_event(ReconcileEvent::Checked(ReconcileStepName::Address, Err(fault())), start, 0.0);
+        machine.handle_event(ReconcileEvent::Checked(ReconcileStepName::Share, Ok(drifted())), start, 0.0);
+        assert!(matches!(step_state(&machine), ReconcileStepState::Pending(_)), "{:?}", step_state(&machine));
     }
 
     #[test]
@@ -347,16 +361,20 @@ mod tests {
         let mut machine = machine();
         let now = Instant::now();
         let check = |step| {
-            if step == StepName::Registry { Ok(drifted()) } else { Ok(StepCheck::InSync(String::new())) }
+            if step == ReconcileStepName::Registry {
+                Ok(drifted())
+            } else {
+                Ok(ReconcileStepSyncStatus::InSync(String::new()))
+            }
         };
-        assert_eq!(run_pass(&mut machine, now, check), [StepName::Registry]);
+        assert_eq!(run_pass(&mut machine, now, check), [ReconcileStepName::Registry]);
         assert_eq!(run_pass(&mut machine, now, check), []);
     }
 
     #[test]
     fn applies_run_without_delay_only_while_they_make_progress() {
         let undelayed_applies = |outcome: fn(usize) -> usize| {
-            let step = StepName::Leave;
+            let step = ReconcileStepName::Leave;
             let now = Instant::now();
             let mut machine = ReconcileStateMachine::new(&[step], Duration::from_secs(5));
             machine.handle_event(ReconcileEvent::PassRequested, now, 0.0);
@@ -386,15 +404,19 @@ mod tests {
     }
 
     #[derive(Debug, Clone)]
-    enum FakeCheck {
+    enum FakeReconcileCheckResult {
         InSync,
         Drifted,
         Fails,
     }
 
-    fn fake_checks() -> impl Strategy<Value = Vec<FakeCheck>> {
-        let one = prop_oneof![Just(FakeCheck::InSync), Just(FakeCheck::Drifted), Just(FakeCheck::Fails)];
-        proptest::collection::vec(one, StepName::ALL.len())
+    fn fake_checks() -> impl Strategy<Value = Vec<FakeReconcileCheckResult>> {
+        let one = prop_oneof![
+            Just(FakeReconcileCheckResult::InSync),
+            Just(FakeReconcileCheckResult::Drifted),
+            Just(FakeReconcileCheckResult::Fails)
+        ];
+        proptest::collection::vec(one, ReconcileStepName::ALL.len())
     }
 
     proptest! {
@@ -406,18 +428,18 @@ mod tests {
         ) {
             let mut machine = machine();
             let mut now = Instant::now();
-            let mut running: Vec<StepName> = Vec::new();
+            let mut running: Vec<ReconcileStepName> = Vec::new();
             for (checks, apply_mode, wait) in rounds {
                 now += Duration::from_secs(wait);
-                let mut in_sync: Vec<StepName> = Vec::new();
+                let mut in_sync: Vec<ReconcileStepName> = Vec::new();
                 let applies = run_pass(&mut machine, now, |step| {
                     for dependency in step.dependencies() {
                         assert!(in_sync.contains(dependency), "{step:?} was checked before {dependency:?} was in sync");
                     }
-                    match checks[StepName::ALL.iter().position(|s| *s == step).unwrap()] {
-                        FakeCheck::InSync => { in_sync.push(step); Ok(StepCheck::InSync(String::new())) }
-                        FakeCheck::Drifted => Ok(drifted()),
-                        FakeCheck::Fails => Err(fault()),
+                    match checks[ReconcileStepName::ALL.iter().position(|s| *s == step).unwrap()] {
+                        FakeReconcileCheckResult::InSync => { in_sync.push(step); Ok(ReconcileStepSyncStatus::InSync(String::new())) }
+                        FakeReconcileCheckResult::Drifted => Ok(drifted()),
+                        FakeReconcileCheckResult::Fails => Err(fault()),
                     }
                 });
                 for applied_step in applies {

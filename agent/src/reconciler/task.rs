@@ -12,20 +12,22 @@ use tokio::time::MissedTickBehavior;
 
 use crate::config::AgentSettings;
 use crate::fault::Fault;
-use crate::node::{ChildName, ChildSummary, NodeSnapshot, ObservedState, ProbeResult};
-use crate::poll_schedule::IdleTracker;
+use crate::node::{
+    ChildProcessName, ChildProcessSummary, NodeHealthProbeResult, NodeSnapshot, ObservedNodeState,
+};
+use crate::poll_schedule::IdlePollingTracker;
 use crate::reconciler::checks::HealthCheckInputs;
-use crate::reconciler::crash_cause::CrashCause;
+use crate::reconciler::crash_cause::LastEngineCrashCause;
 use crate::reconciler::diagnosis::diagnose;
-use crate::reconciler::log_errors::LogErrors;
-use crate::reconciler::publish::StatusPublisher;
+use crate::reconciler::log_errors::EngineLogErrorTracker;
+use crate::reconciler::publish::NodeStatusPublisher;
 use crate::reconciler::state_machine::{ReconcileAction, ReconcileEvent, ReconcileStateMachine};
-use crate::reconciler::watchdog::{DiskSpace, Watchdog};
-use crate::registry_watcher::RegistryChanges;
-use crate::signals::SignalRequest;
+use crate::reconciler::watchdog::{FreeDiskSpaceLevel, ServerHangWatchdog};
+use crate::registry_watcher::RegistryChangeReceiver;
+use crate::signals::StopOrReloadSignal;
 use crate::state_file::RequestFileIdentities;
-use crate::steps::{CheckOutcome, Step, StepCheck, StepName};
-use crate::supervisor::{ChildPhase, ChildStatus, DesiredRun, SupervisorHandle};
+use crate::steps::{ReconcileCheckOutcome, ReconcileStep, ReconcileStepName, ReconcileStepSyncStatus};
+use crate::supervisor::{ChildProcessPhase, ChildProcessRunRequest, ChildProcessStatus, SupervisorHandle};
 use crate::systemd;
 
 mod nimsforest;
@@ -64,24 +66,24 @@ pub enum ShutdownMode {
 
 pub struct ReconcilerDeps {
     pub settings: Arc<AgentSettings>,
-    pub steps: Vec<(StepName, Arc<dyn Step>)>,
+    pub steps: Vec<(ReconcileStepName, Arc<dyn ReconcileStep>)>,
     /// Initial observed state, such as the cached registry and a removal marker.
-    pub observed: ObservedState,
+    pub observed: ObservedNodeState,
     pub children: ChildSupervisors,
     /// Probe results from the prober.
-    pub probe_results: mpsc::Receiver<ProbeResult>,
+    pub probe_results: mpsc::Receiver<NodeHealthProbeResult>,
     /// Notifications of writes to the registry or the secrets.
-    pub registry_changes: RegistryChanges,
+    pub registry_changes: RegistryChangeReceiver,
     /// Sends the observed state to the prober, which takes its targets from it.
-    pub observed_tx: watch::Sender<ObservedState>,
+    pub observed_tx: watch::Sender<ObservedNodeState>,
     /// Channel on which snapshots are published.
     pub snapshots: watch::Sender<Arc<NodeSnapshot>>,
     /// Channel on which the engine's pid is published.
     pub engine_pid_tx: watch::Sender<Option<u32>>,
     /// Desired states of the child processes, sent by the reconcile steps.
-    pub desired_runs: mpsc::UnboundedReceiver<(ChildName, DesiredRun)>,
+    pub desired_runs: mpsc::UnboundedReceiver<(ChildProcessName, ChildProcessRunRequest)>,
     /// Stop and reload requests from signals.
-    pub signal_requests: mpsc::UnboundedReceiver<SignalRequest>,
+    pub signal_requests: mpsc::UnboundedReceiver<StopOrReloadSignal>,
     /// Check that must pass before the agent reloads by re-executing itself.
     pub reload_check: Arc<ReloadCheck>,
 }
@@ -89,16 +91,16 @@ pub struct ReconcilerDeps {
 /// Checks whether an agent reload (re-exec) may proceed. The error gives the reason for a refusal.
 pub type ReloadCheck = dyn Fn() -> BoxFuture<'static, Result<(), String>> + Send + Sync;
 
-enum JobResult {
-    Checked(StepName, CheckOutcome),
-    Applied(StepName, Result<String, Fault>, Duration),
+enum ReconcilerJobResult {
+    Checked(ReconcileStepName, ReconcileCheckOutcome),
+    Applied(ReconcileStepName, Result<String, Fault>, Duration),
     Diagnosed(Option<Fault>),
     PortChecked {
         free: bool,
     },
     DisksChecked {
-        engine: DiskSpace,
-        witness: DiskSpace,
+        engine: FreeDiskSpaceLevel,
+        witness: FreeDiskSpaceLevel,
         log_and_store_full: bool,
         request_files: RequestFileIdentities,
     },
@@ -109,36 +111,36 @@ enum JobResult {
 pub struct Reconciler {
     settings: Arc<AgentSettings>,
     children: ChildSupervisors,
-    probe_results: mpsc::Receiver<ProbeResult>,
-    registry_changes: RegistryChanges,
-    observed_tx: watch::Sender<ObservedState>,
+    probe_results: mpsc::Receiver<NodeHealthProbeResult>,
+    registry_changes: RegistryChangeReceiver,
+    observed_tx: watch::Sender<ObservedNodeState>,
     engine_pid_tx: watch::Sender<Option<u32>>,
-    desired_runs: mpsc::UnboundedReceiver<(ChildName, DesiredRun)>,
-    signal_requests: mpsc::UnboundedReceiver<SignalRequest>,
+    desired_runs: mpsc::UnboundedReceiver<(ChildProcessName, ChildProcessRunRequest)>,
+    signal_requests: mpsc::UnboundedReceiver<StopOrReloadSignal>,
     reload_check: Arc<ReloadCheck>,
-    steps: HashMap<StepName, Arc<dyn Step>>,
+    steps: HashMap<ReconcileStepName, Arc<dyn ReconcileStep>>,
     machine: ReconcileStateMachine,
-    observed: ObservedState,
-    engine: watch::Receiver<ChildStatus>,
-    witness: watch::Receiver<ChildStatus>,
-    ingress: watch::Receiver<ChildStatus>,
-    last_probe: Option<ProbeResult>,
+    observed: ObservedNodeState,
+    engine: watch::Receiver<ChildProcessStatus>,
+    witness: watch::Receiver<ChildProcessStatus>,
+    ingress: watch::Receiver<ChildProcessStatus>,
+    last_probe: Option<NodeHealthProbeResult>,
     diagnosis: Option<Fault>,
-    crash_cause: CrashCause,
-    log_errors: LogErrors,
-    engine_watchdog: Watchdog,
-    witness_watchdog: Watchdog,
+    crash_cause: LastEngineCrashCause,
+    log_errors: EngineLogErrorTracker,
+    engine_watchdog: ServerHangWatchdog,
+    witness_watchdog: ServerHangWatchdog,
     /// Whether a background check of free disk space is in progress.
     disk_check_running: bool,
     /// Whether the file systems of both the engine's log and its store are completely full.
     log_and_store_full: bool,
     /// Last error of each reconcile step whose apply has not succeeded since, used to avoid logging the same error
     /// twice.
-    last_apply_errors: HashMap<StepName, String>,
-    jobs: FuturesUnordered<BoxFuture<'static, JobResult>>,
-    publisher: StatusPublisher,
+    last_apply_errors: HashMap<ReconcileStepName, String>,
+    jobs: FuturesUnordered<BoxFuture<'static, ReconcilerJobResult>>,
+    publisher: NodeStatusPublisher,
     systemd: systemd::SystemdNotifier,
-    idle_tracker: IdleTracker,
+    idle_tracker: IdlePollingTracker,
     /// Start time of the last scheduled reconcile pass that read the share.
     last_share_read: Instant,
     /// Whether the current reconcile pass assumes that the share is unchanged and skips reading it.
@@ -162,16 +164,16 @@ impl Reconciler {
         } = deps;
         let ReconcilerDeps { snapshots, engine_pid_tx, desired_runs, signal_requests, reload_check, .. } =
             deps;
-        let names: Vec<StepName> = steps.iter().map(|(name, _)| *name).collect();
+        let names: Vec<ReconcileStepName> = steps.iter().map(|(name, _)| *name).collect();
         Self {
             machine: ReconcileStateMachine::new(&names, settings.poll_interval.max(Duration::from_secs(1))),
             engine: children.engine.status(),
             witness: children.witness.status(),
             ingress: children.ingress.status(),
             steps: steps.into_iter().collect(),
-            publisher: StatusPublisher::new(snapshots, systemd),
-            engine_watchdog: Watchdog::new(settings.hung_after),
-            witness_watchdog: Watchdog::new(settings.hung_after),
+            publisher: NodeStatusPublisher::new(snapshots, systemd),
+            engine_watchdog: ServerHangWatchdog::new(settings.hung_after),
+            witness_watchdog: ServerHangWatchdog::new(settings.hung_after),
             disk_check_running: false,
             log_and_store_full: false,
             settings,
@@ -186,12 +188,12 @@ impl Reconciler {
             observed,
             last_probe: None,
             diagnosis: None,
-            crash_cause: CrashCause::default(),
-            log_errors: LogErrors::default(),
+            crash_cause: LastEngineCrashCause::default(),
+            log_errors: EngineLogErrorTracker::default(),
             last_apply_errors: HashMap::new(),
             jobs: FuturesUnordered::new(),
             systemd,
-            idle_tracker: IdleTracker::new(Instant::now()),
+            idle_tracker: IdlePollingTracker::new(Instant::now()),
             last_share_read: Instant::now(),
             skip_share_read: false,
             request_files: RequestFileIdentities::default(),
@@ -207,7 +209,7 @@ impl Reconciler {
         poll_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut heartbeat = tokio::time::interval(HEARTBEAT_INTERVAL.min(self.settings.poll_interval));
         heartbeat.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let request_watch = request_watch::RequestWatch::new(&self.settings.state_dir);
+        let request_watch = request_watch::RequestFileWatcher::new(&self.settings.state_dir);
         self.systemd.notify_ready();
         self.stop_engine_if_removed();
         loop {
@@ -224,7 +226,7 @@ impl Reconciler {
                 Some(job) = self.jobs.next() => {
                     // Do not publish in the middle of a pass. The next check starts at once, and the heartbeat
                     // publishes if one hangs.
-                    let is_check = matches!(job, JobResult::Checked(..));
+                    let is_check = matches!(job, ReconcilerJobResult::Checked(..));
                     shutdown = self.handle_job_result(job);
                     skip_publish = is_check && self.machine.is_in_pass();
                 }
@@ -236,8 +238,8 @@ impl Reconciler {
                 Some(probe) = self.probe_results.recv() => self.handle_probe(probe),
                 Some((child, desired)) = self.desired_runs.recv() => self.set_desired_run(child, desired),
                 request = self.signal_requests.recv() => match request {
-                    Some(SignalRequest::Reload) => self.check_reload(),
-                    Some(SignalRequest::Stop) | None => shutdown = Some(ShutdownMode::Stop),
+                    Some(StopOrReloadSignal::Reload) => self.check_reload(),
+                    Some(StopOrReloadSignal::Stop) | None => shutdown = Some(ShutdownMode::Stop),
                 },
             }
             if let Some(shutdown) = shutdown {
@@ -259,22 +261,23 @@ impl Reconciler {
         }
     }
 
-    fn start_check(&mut self, name: StepName) {
+    fn start_check(&mut self, name: ReconcileStepName) {
         let Some(step) = self.steps.get(&name) else { return };
         let check = match self.cached_check(name) {
             Some(outcome) => std::future::ready(outcome).boxed(),
             None => step.check(self.observed.clone()),
         };
         self.jobs.push(Box::pin(async move {
-            let outcome = tokio::time::timeout(CHECK_TIMEOUT, check.then(CheckOutcome::persist)).await;
-            JobResult::Checked(
+            let outcome =
+                tokio::time::timeout(CHECK_TIMEOUT, check.then(ReconcileCheckOutcome::persist)).await;
+            ReconcilerJobResult::Checked(
                 name,
                 outcome.unwrap_or_else(|_| Err(step_timeout_fault(name, CHECK_TIMEOUT)).into()),
             )
         }));
     }
 
-    fn start_apply(&mut self, name: StepName) {
+    fn start_apply(&mut self, name: ReconcileStepName) {
         let Some(step) = self.steps.get(&name) else { return };
         tracing::debug!(step = name.as_str(), "applying step");
         let apply = step.apply(self.observed.clone());
@@ -282,34 +285,34 @@ impl Reconciler {
             let started_at = Instant::now();
             let result = tokio::time::timeout(APPLY_TIMEOUT, apply).await;
             let result = result.unwrap_or_else(|_| Err(step_timeout_fault(name, APPLY_TIMEOUT)));
-            JobResult::Applied(name, result, started_at.elapsed())
+            ReconcilerJobResult::Applied(name, result, started_at.elapsed())
         }));
     }
 
-    fn handle_job_result(&mut self, job: JobResult) -> Option<ShutdownMode> {
+    fn handle_job_result(&mut self, job: ReconcilerJobResult) -> Option<ShutdownMode> {
         match job {
-            JobResult::Checked(name, outcome) => self.handle_checked(name, outcome),
-            JobResult::Applied(name, result, duration) => {
+            ReconcilerJobResult::Checked(name, outcome) => self.handle_checked(name, outcome),
+            ReconcilerJobResult::Applied(name, result, duration) => {
                 self.publisher.record_apply(name, result.is_ok(), duration);
                 self.handle_applied(name, result);
             }
-            JobResult::Diagnosed(fault) => {
+            ReconcilerJobResult::Diagnosed(fault) => {
                 let is_crash_loop = self.engine.borrow().crash_loop;
                 self.diagnosis =
                     fault.map(|fault| self.crash_cause.resolve(fault, is_crash_loop, Instant::now()));
             }
-            JobResult::PortChecked { free: true } => self.children.engine.retry_now(),
-            JobResult::PortChecked { free: false } => {}
-            JobResult::DisksChecked { engine, witness, log_and_store_full, request_files } => {
+            ReconcilerJobResult::PortChecked { free: true } => self.children.engine.retry_now(),
+            ReconcilerJobResult::PortChecked { free: false } => {}
+            ReconcilerJobResult::DisksChecked { engine, witness, log_and_store_full, request_files } => {
                 self.handle_disk_check(engine, witness, log_and_store_full);
                 self.handle_request_files(request_files);
             }
-            JobResult::ReloadChecked(allowed) => return self.handle_reload_check(allowed),
+            ReconcilerJobResult::ReloadChecked(allowed) => return self.handle_reload_check(allowed),
         }
         None
     }
 
-    fn handle_checked(&mut self, name: StepName, outcome: CheckOutcome) {
+    fn handle_checked(&mut self, name: ReconcileStepName, outcome: ReconcileCheckOutcome) {
         let binary = self.observed.binary_identity;
         let addresses = self.observed.addresses();
         for update in outcome.updates {
@@ -323,8 +326,8 @@ impl Reconciler {
         }
         let is_store_fault =
             |fault: &Fault| [Reason::StoreMissing, Reason::StoreMismatch].contains(&fault.reason);
-        if name == StepName::DataDir
-            && matches!(outcome.result, Ok(StepCheck::InSync(_)))
+        if name == ReconcileStepName::DataDir
+            && matches!(outcome.result, Ok(ReconcileStepSyncStatus::InSync(_)))
             && self.diagnosis.as_ref().is_some_and(is_store_fault)
         {
             // The store is available again.
@@ -335,7 +338,7 @@ impl Reconciler {
         self.handle_event(ReconcileEvent::Checked(name, outcome.result));
     }
 
-    fn handle_applied(&mut self, name: StepName, result: Result<String, Fault>) {
+    fn handle_applied(&mut self, name: ReconcileStepName, result: Result<String, Fault>) {
         let step = name.as_str();
         match &result {
             Ok(summary) => {
@@ -357,13 +360,13 @@ impl Reconciler {
     fn stop_engine_if_removed(&self) {
         if let Some(removed_at) = &self.observed.removed_at {
             let reason = format!("the node was removed from the forest at {removed_at}");
-            self.children.engine.set_desired(DesiredRun::Stop { reason });
+            self.children.engine.set_desired(ChildProcessRunRequest::Stop { reason });
         }
     }
 
     fn handle_engine_status(&mut self) {
         let status = self.engine.borrow_and_update().clone();
-        let previous = std::mem::replace(&mut self.observed.engine, ChildSummary::from(&status));
+        let previous = std::mem::replace(&mut self.observed.engine, ChildProcessSummary::from(&status));
         let previous_engine = self.observed.running_engine;
         self.track_nimsforest_runs(&status);
         let pid = status.pid();
@@ -384,18 +387,20 @@ impl Reconciler {
             return;
         }
         let kind = self.running_kind();
-        if status.phase == ChildPhase::Starting {
+        if status.phase == ChildProcessPhase::Starting {
             // The process is being replaced, or its exit was already diagnosed. One that cannot be restarted enters
             // backoff instead.
             return;
         }
         // The diagnosis may scan `/proc` for the owner of a port, which blocks.
         let diagnosis = tokio::task::spawn_blocking(move || diagnose(kind, &status));
-        self.jobs.push(Box::pin(async move { JobResult::Diagnosed(diagnosis.await.unwrap_or_default()) }));
+        self.jobs.push(Box::pin(async move {
+            ReconcilerJobResult::Diagnosed(diagnosis.await.unwrap_or_default())
+        }));
     }
 
     fn handle_witness_status(&mut self) {
-        let summary = ChildSummary::from(&*self.witness.borrow_and_update());
+        let summary = ChildProcessSummary::from(&*self.witness.borrow_and_update());
         self.update_watchdog_processes();
         if std::mem::replace(&mut self.observed.witness, summary) != summary {
             self.reconcile_now();
@@ -403,13 +408,13 @@ impl Reconciler {
     }
 
     fn handle_ingress_status(&mut self) {
-        let summary = ChildSummary::from(&*self.ingress.borrow_and_update());
+        let summary = ChildProcessSummary::from(&*self.ingress.borrow_and_update());
         if std::mem::replace(&mut self.observed.ingress_server, summary) != summary {
             self.reconcile_now();
         }
     }
 
-    fn handle_probe(&mut self, probe: ProbeResult) {
+    fn handle_probe(&mut self, probe: NodeHealthProbeResult) {
         if self.unidentified_engine_pid().is_some() {
             // Determine the kind of process before any step learns that it responds.
             self.handle_engine_status();
@@ -425,23 +430,26 @@ impl Reconciler {
         self.last_probe = Some(probe);
         if changed {
             self.reconcile_now();
-        } else if !is_healthy || self.last_probe.as_ref().is_some_and(ProbeResult::has_connectivity_problem) {
+        } else if !is_healthy
+            || self.last_probe.as_ref().is_some_and(NodeHealthProbeResult::has_connectivity_problem)
+        {
             self.idle_tracker.record_activity(Instant::now());
         }
     }
 
-    fn set_desired_run(&self, child: ChildName, desired: DesiredRun) {
-        if let DesiredRun::RunOnce { reason, .. } = &desired {
-            self.publisher.record_event(StepName::Engine.as_str(), reason);
+    fn set_desired_run(&self, child: ChildProcessName, desired: ChildProcessRunRequest) {
+        if let ChildProcessRunRequest::RunOnce { reason, .. } = &desired {
+            self.publisher.record_event(ReconcileStepName::Engine.as_str(), reason);
         }
         match child {
             // Ignore a request that was made before the node was removed.
-            ChildName::Engine
-                if self.observed.removed_at.is_some() && !matches!(desired, DesiredRun::Stop { .. }) => {}
-            ChildName::Engine => self.children.engine.set_desired(desired),
-            ChildName::Witness => self.children.witness.set_desired(desired),
-            ChildName::AdminServer => self.children.admin_server.set_desired(desired),
-            ChildName::Ingress => self.children.ingress.set_desired(desired),
+            ChildProcessName::Engine
+                if self.observed.removed_at.is_some()
+                    && !matches!(desired, ChildProcessRunRequest::Stop { .. }) => {}
+            ChildProcessName::Engine => self.children.engine.set_desired(desired),
+            ChildProcessName::Witness => self.children.witness.set_desired(desired),
+            ChildProcessName::AdminServer => self.children.admin_server.set_desired(desired),
+            ChildProcessName::Ingress => self.children.ingress.set_desired(desired),
         }
     }
 
@@ -462,7 +470,7 @@ impl Reconciler {
     }
 }
 
-fn step_timeout_fault(name: StepName, timeout: Duration) -> Fault {
+fn step_timeout_fault(name: ReconcileStepName, timeout: Duration) -> Fault {
     let message = format!("step {} timed out after {} s", name.as_str(), timeout.as_secs());
     Fault::new(Reason::Stale, message)
 }

@@ -13,8 +13,8 @@
 
 use std::time::{Duration, Instant};
 
-use crate::nats::liveness::{Liveness, PortStatus};
-use crate::node::{Hang, HangKind, MAX_PROBE_DURATION};
+use crate::nats::liveness::{LivenessProbeResult, PortProbeResult};
+use crate::node::{DetectedServerHang, MAX_PROBE_DURATION, ServerHangKind};
 
 /// Minimum number of consecutive failed probes before a server counts as hung.
 const PROBE_FAILURE_THRESHOLD: u32 = 5;
@@ -43,7 +43,7 @@ const MAX_RESTART_DELAY: Duration = Duration::from_hours(1);
 
 /// Free space on a disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum DiskSpace {
+pub(super) enum FreeDiskSpaceLevel {
     /// The disk is full, so the next write may fail.
     Full,
     /// There is too little free disk space to restart the server.
@@ -54,7 +54,7 @@ pub(super) enum DiskSpace {
 
 /// Tracks consecutive failed probes and their total duration.
 #[derive(Debug, Default)]
-struct FailureStreak {
+struct ProbeFailureStreak {
     /// Whether a probe has ever succeeded.
     ever_succeeded: bool,
     failures: u32,
@@ -63,7 +63,7 @@ struct FailureStreak {
     last_probe: Option<Instant>,
 }
 
-impl FailureStreak {
+impl ProbeFailureStreak {
     fn record(&mut self, succeeded: bool, at: Instant) {
         let gap =
             self.last_probe.replace(at).map_or(Duration::ZERO, |last| at.saturating_duration_since(last));
@@ -85,18 +85,18 @@ impl FailureStreak {
 
 /// State of the server process that the watchdog monitors for hangs.
 #[derive(Debug, Default)]
-struct WatchedProcess {
+struct WatchdogProcessState {
     pid: u32,
     /// Whether the process was adopted from a previous agent, in which case its earlier responses are unknown.
     adopted: bool,
     /// Time of the first health probe of the server process, if this agent started it.
     first_probe: Option<Instant>,
-    ports: FailureStreak,
+    ports: ProbeFailureStreak,
     /// Whether the failed probes are certainly caused by the process and not by the network or a firewall.
     is_process_at_fault: bool,
-    jetstream: FailureStreak,
+    jetstream: ProbeFailureStreak,
     /// Probes of the JetStream API, which must reach the meta leader.
-    api: FailureStreak,
+    api: ProbeFailureStreak,
     disk_was_full: bool,
     /// Time at which the server first logged a failed store write.
     write_failed_at: Option<Instant>,
@@ -104,10 +104,10 @@ struct WatchedProcess {
 
 /// Watchdog that detects when one child process hangs.
 #[derive(Debug, Default)]
-pub(super) struct Watchdog {
+pub(super) struct ServerHangWatchdog {
     /// Time for which a server may be unresponsive before it counts as hung (the `hung_after` setting).
     timeout: Duration,
-    process: Option<WatchedProcess>,
+    process: Option<WatchdogProcessState>,
     /// Most recent write error in the log, kept so that a line from a previous process is not attributed to a new one.
     last_write_error: Option<String>,
     /// Whether the server's log has been read before. Lines found on the first read predate this agent.
@@ -116,10 +116,10 @@ pub(super) struct Watchdog {
     /// Number of consecutive restarts for store or JetStream failures.
     restarts: u32,
     healthy_since: Option<Instant>,
-    hang: Option<Hang>,
+    hang: Option<DetectedServerHang>,
 }
 
-impl Watchdog {
+impl ServerHangWatchdog {
     /// Creates a watchdog for a process that may be unresponsive for `timeout`. Zero means no limit.
     pub(super) fn new(timeout: Duration) -> Self {
         Self { timeout, ..Self::default() }
@@ -130,25 +130,26 @@ impl Watchdog {
         if self.process.as_ref().map(|process| process.pid) == pid {
             return;
         }
-        if self.hang.take().is_some_and(|hang| hang.kind != HangKind::Unresponsive) {
+        if self.hang.take().is_some_and(|hang| hang.kind != ServerHangKind::Unresponsive) {
             self.restarts = self.restarts.saturating_add(1);
         }
-        self.process = pid.map(|pid| WatchedProcess { pid, adopted, ..WatchedProcess::default() });
+        self.process =
+            pid.map(|pid| WatchdogProcessState { pid, adopted, ..WatchdogProcessState::default() });
     }
 
     /// Records a probe result for the process `pid`.
-    pub(super) fn record_probe(&mut self, pid: u32, liveness: Liveness, at: Instant) {
+    pub(super) fn record_probe(&mut self, pid: u32, liveness: LivenessProbeResult, at: Instant) {
         let Some(process) = self.process.as_mut().filter(|process| process.pid == pid) else { return };
         if !process.adopted {
             process.first_probe.get_or_insert(at);
         }
-        process.ports.record(liveness.port_status == PortStatus::Responding, at);
+        process.ports.record(liveness.port_status == PortProbeResult::Responding, at);
         process.is_process_at_fault = match liveness.port_status {
-            PortStatus::Responding => false,
-            PortStatus::Unresponsive => true,
+            PortProbeResult::Responding => false,
+            PortProbeResult::Unresponsive => true,
             // A process that has never responded may be listening on another port.
-            PortStatus::Refused => process.is_process_at_fault || process.ports.ever_succeeded,
-            PortStatus::Unreachable => process.is_process_at_fault,
+            PortProbeResult::Refused => process.is_process_at_fault || process.ports.ever_succeeded,
+            PortProbeResult::Unreachable => process.is_process_at_fault,
         };
         if let Some(is_jetstream_up) = liveness.jetstream_available {
             process.jetstream.record(is_jetstream_up, at);
@@ -180,26 +181,26 @@ impl Watchdog {
     }
 
     /// Records the free disk space at `now`.
-    pub(super) fn record_disk_space(&mut self, space: DiskSpace, now: Instant) {
+    pub(super) fn record_disk_space(&mut self, space: FreeDiskSpaceLevel, now: Instant) {
         match (space, &mut self.process) {
-            (DiskSpace::Full, Some(process)) => process.disk_was_full = true,
-            (DiskSpace::Sufficient, _) => drop(self.space_available_since.get_or_insert(now)),
+            (FreeDiskSpaceLevel::Full, Some(process)) => process.disk_was_full = true,
+            (FreeDiskSpaceLevel::Sufficient, _) => drop(self.space_available_since.get_or_insert(now)),
             _ => {}
         }
-        if space != DiskSpace::Sufficient {
+        if space != FreeDiskSpaceLevel::Sufficient {
             self.space_available_since = None;
         }
     }
 
     /// Returns the hang, if the process is hung and a restart would help. Repeated calls report the same start time for
     /// the same hang.
-    pub(super) fn detect_hang(&mut self, now: Instant) -> Option<Hang> {
+    pub(super) fn detect_hang(&mut self, now: Instant) -> Option<DetectedServerHang> {
         let hang_kind = self.process.as_ref().and_then(|process| self.hang_kind(process, now));
         self.hang = match (hang_kind, &self.process) {
-            (Some(kind), Some(WatchedProcess { pid, .. })) => {
+            (Some(kind), Some(WatchdogProcessState { pid, .. })) => {
                 self.healthy_since = None;
                 let since = self.hang.map_or(now, |hang| hang.since);
-                Some(Hang { pid: *pid, kind, since })
+                Some(DetectedServerHang { pid: *pid, kind, since })
             }
             _ => None,
         };
@@ -215,15 +216,16 @@ impl Watchdog {
 
     /// Returns whether JetStream became unavailable on a full disk that still has too little space.
     pub(super) fn is_stuck_on_full_disk(&self) -> bool {
-        let is_stuck = |process: &WatchedProcess| process.disk_was_full && process.jetstream.failures > 1;
+        let is_stuck =
+            |process: &WatchdogProcessState| process.disk_was_full && process.jetstream.failures > 1;
         self.space_available_since.is_none() && self.process.as_ref().is_some_and(is_stuck)
     }
 
-    fn hang_kind(&self, process: &WatchedProcess, now: Instant) -> Option<HangKind> {
+    fn hang_kind(&self, process: &WatchdogProcessState, now: Instant) -> Option<ServerHangKind> {
         let has_responded = process.ports.ever_succeeded || process.adopted;
         let timeout = if has_responded { self.timeout } else { self.timeout * STARTUP_TIMEOUT_FACTOR };
         if !self.timeout.is_zero() && process.is_process_at_fault && process.ports.exceeds(timeout) {
-            return Some(HangKind::Unresponsive);
+            return Some(ServerHangKind::Unresponsive);
         }
         let restart_delay =
             INITIAL_RESTART_DELAY.saturating_mul(2u32.saturating_pow(self.restarts)).min(MAX_RESTART_DELAY);
@@ -243,7 +245,7 @@ impl Watchdog {
         if exceeded_long_timeout
             || (process.disk_was_full && is_jetstream_down_for(JETSTREAM_AFTER_FULL_DISK_TIMEOUT))
         {
-            return Some(HangKind::JetStreamUnavailable);
+            return Some(ServerHangKind::JetStreamUnavailable);
         }
         let age = |since: Instant| Some(since.saturating_duration_since(process.first_probe?));
         let is_new_server = process.api.since.and_then(age).is_some_and(|age| age < NEW_SERVER_MAX_AGE);
@@ -252,10 +254,11 @@ impl Watchdog {
             && self.restarts < MAX_INEFFECTIVE_RESTARTS
             && process.api.exceeds(api_timeout)
         {
-            return Some(HangKind::ApiUnreachable);
+            return Some(ServerHangKind::ApiUnreachable);
         }
         let restart_may_help = self.restarts < MAX_INEFFECTIVE_RESTARTS || process.disk_was_full;
-        (restart_may_help && has_delay_elapsed(process.write_failed_at)).then_some(HangKind::StoreFailed)
+        (restart_may_help && has_delay_elapsed(process.write_failed_at))
+            .then_some(ServerHangKind::StoreFailed)
     }
 }
 

@@ -7,33 +7,33 @@ use std::time::Instant;
 use forest_core::reason::Reason;
 use rustix::io::Errno;
 
-use super::cifs::MountRequest;
-use super::dir::DirError;
+use super::cifs::CifsMountArgs;
+use super::dir::ShareDirError;
 use super::errno;
-use super::mount::ShareProbe;
+use super::mount::ShareProbeResult;
 use super::mounter::MountSyscalls;
-use super::mountinfo::MountEntry;
+use super::mountinfo::MountinfoEntry;
 use crate::config::ShareSettings;
 use crate::fault::{Fault, format_chain};
 
-pub(super) enum MountState {
+pub(super) enum ShareMountState {
     Absent,
     /// A file system is mounted and responds.
-    Alive(ShareProbe),
+    Alive(ShareProbeResult),
     /// A file system is mounted but returns an error.
-    Failing(MountEntry, Errno),
+    Failing(MountinfoEntry, Errno),
 }
 
 /// Finds the mount at `mountpoint` and probes it.
-pub(super) fn probe_mount(mounter: &dyn MountSyscalls, mountpoint: &Path) -> Result<MountState, Fault> {
+pub(super) fn probe_mount(mounter: &dyn MountSyscalls, mountpoint: &Path) -> Result<ShareMountState, Fault> {
     let Some(mount) = current_mount(mounter, mountpoint)? else {
-        return Ok(MountState::Absent);
+        return Ok(ShareMountState::Absent);
     };
     let start = Instant::now();
     Ok(match mounter.probe(mountpoint, &mount) {
-        Ok(()) => MountState::Alive(ShareProbe { mount, latency: start.elapsed() }),
-        Err(DirError::NotMounted { .. }) => MountState::Absent,
-        Err(DirError::Io { source, .. }) => MountState::Failing(mount, source),
+        Ok(()) => ShareMountState::Alive(ShareProbeResult { mount, latency: start.elapsed() }),
+        Err(ShareDirError::NotMounted { .. }) => ShareMountState::Absent,
+        Err(ShareDirError::Io { source, .. }) => ShareMountState::Failing(mount, source),
     })
 }
 
@@ -43,8 +43,8 @@ pub(super) fn mount(
     mounter: &dyn MountSyscalls,
     share: &ShareSettings,
     address: SocketAddr,
-    request: &MountRequest,
-    dead_mount: Option<&MountEntry>,
+    request: &CifsMountArgs,
+    dead_mount: Option<&MountinfoEntry>,
 ) -> Result<(), Fault> {
     let mountpoint = &share.mountpoint;
     if let Some(existing) = current_mount(mounter, mountpoint)? {
@@ -76,10 +76,10 @@ pub(super) fn mount(
     Ok(())
 }
 
-fn current_mount(mounter: &dyn MountSyscalls, mountpoint: &Path) -> Result<Option<MountEntry>, Fault> {
+fn current_mount(mounter: &dyn MountSyscalls, mountpoint: &Path) -> Result<Option<MountinfoEntry>, Fault> {
     match mounter.mount_at(mountpoint) {
         Ok(mount) => Ok(Some(mount)),
-        Err(DirError::NotMounted { .. }) => Ok(None),
+        Err(ShareDirError::NotMounted { .. }) => Ok(None),
         Err(err) => Err(err.into_fault()),
     }
 }

@@ -23,7 +23,7 @@ const MAX_MOUNT_DATA_BYTES: usize = 4096;
 
 /// The arguments of one `mount(2)` call for the `cifs` file system.
 #[derive(Clone)]
-pub struct MountRequest {
+pub struct CifsMountArgs {
     /// The mount source, as `//host/share/directory`.
     pub source: String,
     pub target: PathBuf,
@@ -33,9 +33,9 @@ pub struct MountRequest {
     data: Secret,
 }
 
-impl fmt::Debug for MountRequest {
+impl fmt::Debug for CifsMountArgs {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("MountRequest")
+        f.debug_struct("CifsMountArgs")
             .field("source", &self.source)
             .field("target", &self.target)
             .field("flags", &self.flags)
@@ -43,7 +43,7 @@ impl fmt::Debug for MountRequest {
     }
 }
 
-impl MountRequest {
+impl CifsMountArgs {
     /// Builds the request to mount `share` from `address`.
     ///
     /// # Errors

@@ -15,14 +15,14 @@ use rustix::fs::{AtFlags, CWD, Dir, Mode, OFlags, ResolveFlags, StatxFlags};
 use rustix::io::Errno;
 
 use super::errno;
-use super::mountinfo::{self, MountEntry};
+use super::mountinfo::{self, MountinfoEntry};
 use crate::fault::Fault;
 
 const OPEN_DIR_FLAGS: OFlags = OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::CLOEXEC);
 
 /// Error from finding, opening or probing a directory.
 #[derive(Debug, thiserror::Error)]
-pub enum DirError {
+pub enum ShareDirError {
     /// Nothing is mounted at the path, or another mount hides it.
     #[error("nothing is mounted at {path}")]
     NotMounted { path: PathBuf },
@@ -36,7 +36,7 @@ pub enum DirError {
     },
 }
 
-impl DirError {
+impl ShareDirError {
     pub fn into_fault(self) -> Fault {
         let reason = match &self {
             Self::NotMounted { .. } => Reason::ShareNotMounted,
@@ -67,7 +67,7 @@ impl ShareDir {
     ///
     /// # Errors
     /// Fails if nothing is mounted there or the directory cannot be opened.
-    pub fn open_mountpoint(mountpoint: &Path) -> Result<Self, DirError> {
+    pub fn open_mountpoint(mountpoint: &Path) -> Result<Self, ShareDirError> {
         let mount = mount_at(mountpoint)?;
         Self::open_mount(mountpoint, &mount)
     }
@@ -76,7 +76,7 @@ impl ShareDir {
     ///
     /// # Errors
     /// Fails if that mount is no longer there or the directory cannot be opened.
-    pub fn open_mount(mountpoint: &Path, mount: &MountEntry) -> Result<Self, DirError> {
+    pub fn open_mount(mountpoint: &Path, mount: &MountinfoEntry) -> Result<Self, ShareDirError> {
         let fd = rustix::fs::openat(CWD, mountpoint, OPEN_DIR_FLAGS, Mode::empty())
             .map_err(|source| io_error("open", mountpoint, source))?;
         // The mount id is local to the kernel, so this does not contact the share's server.
@@ -85,14 +85,14 @@ impl ShareDir {
                 .map_err(|source| io_error("find the mount of", mountpoint, source))?;
         if stat.stx_mask & StatxFlags::MNT_ID.bits() == 0 || stat.stx_mnt_id != mount.id {
             let path = mountpoint.to_owned();
-            return Err(DirError::NotMounted { path });
+            return Err(ShareDirError::NotMounted { path });
         }
         let path = mountpoint.to_owned();
         Ok(Self { fd, path })
     }
 
     /// Opens the local directory `path`. Creates it and its parents with mode 0700 if they are missing.
-    pub fn open_local(path: &Path) -> Result<Self, DirError> {
+    pub fn open_local(path: &Path) -> Result<Self, ShareDirError> {
         create(path)?;
         let fd = rustix::fs::openat(CWD, path, OPEN_DIR_FLAGS, Mode::empty())
             .map_err(|source| io_error("open", path, source))?;
@@ -104,7 +104,7 @@ impl ShareDir {
     ///
     /// # Errors
     /// Fails if it cannot be opened, and with `EXDEV` if the path would escape.
-    pub fn open_subdir(&self, relative: &Path) -> Result<Self, DirError> {
+    pub fn open_subdir(&self, relative: &Path) -> Result<Self, ShareDirError> {
         let path = self.path.join(relative);
         let name = if relative.as_os_str().is_empty() { Path::new(".") } else { relative };
         let resolve_flags = ResolveFlags::BENEATH | ResolveFlags::NO_XDEV | ResolveFlags::NO_MAGICLINKS;
@@ -119,7 +119,7 @@ impl ShareDir {
     }
 
     /// Checks that the file system responds, with a `statfs` and one directory read.
-    pub fn probe(&self) -> Result<(), DirError> {
+    pub fn probe(&self) -> Result<(), ShareDirError> {
         rustix::fs::fstatfs(&self.fd).map_err(|source| io_error("statfs", &self.path, source))?;
         let list_error = |source| io_error("list", &self.path, source);
         let mut entries = Dir::read_from(&self.fd).map_err(list_error)?;
@@ -144,17 +144,17 @@ impl From<ShareDir> for OwnedFd {
 ///
 /// # Errors
 /// Fails if there is none or `/proc` cannot be read.
-pub fn mount_at(mountpoint: &Path) -> Result<MountEntry, DirError> {
+pub fn mount_at(mountpoint: &Path) -> Result<MountinfoEntry, ShareDirError> {
     let table = "/proc/self/mountinfo";
     let text = fs::read(table).map_err(|err| io_error("read", Path::new(table), to_errno(&err)))?;
     let mounts = mountinfo::parse(&text);
     mountinfo::topmost(&mounts, &canonical_path(mountpoint))
         .cloned()
-        .ok_or_else(|| DirError::NotMounted { path: mountpoint.to_owned() })
+        .ok_or_else(|| ShareDirError::NotMounted { path: mountpoint.to_owned() })
 }
 
 /// Creates `path` with mode 0700 if it is missing.
-pub fn create(path: &Path) -> Result<(), DirError> {
+pub fn create(path: &Path) -> Result<(), ShareDirError> {
     fs::DirBuilder::new()
         .recursive(true)
         .mode(0o700)
@@ -172,9 +172,9 @@ fn to_errno(err: &io::Error) -> Errno {
     Errno::from_io_error(err).unwrap_or(Errno::IO)
 }
 
-fn io_error(operation: &'static str, path: &Path, source: Errno) -> DirError {
+fn io_error(operation: &'static str, path: &Path, source: Errno) -> ShareDirError {
     let path = path.to_owned();
-    DirError::Io { operation, path, source }
+    ShareDirError::Io { operation, path, source }
 }
 
 #[cfg(test)]
@@ -197,7 +197,7 @@ mod tests {
     fn directory_without_a_mount_is_rejected() {
         let dir = tempfile::tempdir().unwrap();
         let err = ShareDir::open_mountpoint(dir.path()).unwrap_err();
-        assert!(matches!(&err, DirError::NotMounted { path } if path == dir.path()));
+        assert!(matches!(&err, ShareDirError::NotMounted { path } if path == dir.path()));
         assert_eq!(err.into_fault().reason, Reason::ShareNotMounted);
     }
 
@@ -208,7 +208,7 @@ mod tests {
         dir.probe().unwrap();
         proc.id += 1;
         let other = ShareDir::open_mount(Path::new("/proc"), &proc);
-        assert!(matches!(other, Err(DirError::NotMounted { .. })));
+        assert!(matches!(other, Err(ShareDirError::NotMounted { .. })));
     }
 
     #[test]
@@ -229,7 +229,7 @@ mod tests {
         inside.open_subdir(Path::new("")).unwrap().probe().unwrap();
         for escaping_path in ["..", "out", "/"] {
             let err = inside.open_subdir(Path::new(escaping_path)).unwrap_err();
-            assert!(matches!(err, DirError::Io { source: Errno::XDEV, .. }), "{escaping_path}: {err:?}");
+            assert!(matches!(err, ShareDirError::Io { source: Errno::XDEV, .. }), "{escaping_path}: {err:?}");
         }
         let root = ShareDir::open_local(Path::new("/")).unwrap();
         assert!(root.open_subdir(Path::new("proc")).is_err(), "should not cross into another mount");

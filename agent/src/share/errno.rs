@@ -6,7 +6,7 @@ use forest_core::reason::Reason;
 use rustix::io::Errno;
 
 use super::cifs;
-use super::mountinfo::MountEntry;
+use super::mountinfo::MountinfoEntry;
 use crate::config::ShareSettings;
 use crate::fault::Fault;
 
@@ -81,8 +81,9 @@ fn cause_and_remedy(reason: Reason, errno: Errno, share: &ShareSettings) -> (&'s
         Reason::ShareUnreachable => ("the connection to the server failed", None),
         _ if errno == Errno::INVAL => {
             let options = share.options.join(", ");
-            let remedy =
-                format!("run `dmesg` to see which of the mount options [{options}] was rejected (closetimeo needs Linux 6.0)");
+            let remedy = format!(
+                "run `dmesg` to see which of the mount options [{options}] was rejected (closetimeo needs Linux 6.0)"
+            );
             ("the kernel rejected a mount option", Some(remedy))
         }
         _ => ("unexpected error from the kernel", None),
@@ -106,7 +107,7 @@ pub fn is_dead(errno: Errno) -> bool {
 }
 
 /// Returns the fault for an existing `mount` whose probe failed with `errno`.
-pub fn probe_fault(mount: &MountEntry, errno: Errno) -> Fault {
+pub fn probe_fault(mount: &MountinfoEntry, errno: Errno) -> Fault {
     let reason = match errno {
         Errno::ACCESS | Errno::PERM => Reason::SharePermission,
         _ => Reason::ShareDead,
@@ -211,7 +212,7 @@ mod tests {
 
     #[test]
     fn probe_errno_distinguishes_a_dead_share_from_denied_access() {
-        let mount = MountEntry {
+        let mount = MountinfoEntry {
             id: 1,
             parent: 0,
             mountpoint: "/mnt/forest".into(),

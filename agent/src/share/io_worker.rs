@@ -48,19 +48,19 @@ pub struct IoWorker {
     name: String,
     /// Lock held by the running I/O job. Callers queue on it, each until its own deadline.
     queue_lock: Arc<tokio::sync::Mutex<()>>,
-    running: Arc<Mutex<Option<RunningJob>>>,
+    running: Arc<Mutex<Option<RunningIoJob>>>,
     thread: JobSender,
 }
 
 /// The job that the I/O worker is currently running.
 #[derive(Debug, Clone)]
-struct RunningJob {
+struct RunningIoJob {
     description: String,
     since: Instant,
     deadline: Instant,
 }
 
-impl RunningJob {
+impl RunningIoJob {
     fn into_hung_error(self) -> IoWorkerError {
         IoWorkerError::Hung { description: self.description, since: self.since }
     }
@@ -96,7 +96,7 @@ impl IoWorker {
         F: FnOnce() -> T + Send + 'static,
     {
         let since = Instant::now();
-        let running = RunningJob { description: description.to_owned(), since, deadline: since + max_wait };
+        let running = RunningIoJob { description: description.to_owned(), since, deadline: since + max_wait };
         let queue_guard = self.acquire_queue_lock(&running).await?;
         let (sender, result) = oneshot::channel();
         let slot = Arc::clone(&self.running);
@@ -119,7 +119,7 @@ impl IoWorker {
 
     /// Waits for the I/O worker to become free, until the deadline of the running job or of `next`, whichever is
     /// earlier.
-    async fn acquire_queue_lock(&self, next: &RunningJob) -> Result<OwnedMutexGuard<()>, IoWorkerError> {
+    async fn acquire_queue_lock(&self, next: &RunningIoJob) -> Result<OwnedMutexGuard<()>, IoWorkerError> {
         loop {
             let current_job = lock(&self.running).clone();
             let wake_at = current_job.map_or(next.deadline, |job| job.deadline.min(next.deadline));

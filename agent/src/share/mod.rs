@@ -1,6 +1,6 @@
 //! The share: a StorageBox or any other CIFS server, which the agent mounts itself.
 //!
-//! The reconciler uses [`ShareStep`] to check, mount and open the share. The step calls `mount(2)` directly, without
+//! The reconciler uses [`ShareMountStep`] to check, mount and open the share. The step calls `mount(2)` directly, without
 //! `mount.cifs`: it resolves the host name, tests the port, and passes the password only in the system call's data.
 //! When reconciling, it never mounts over another mount and detaches only its own dead mount. It never blocks its
 //! caller, because every call that may hang runs with a deadline on an I/O worker ([`io_worker`]). An agent that is not
@@ -25,4 +25,4 @@ pub mod password;
 pub mod resolve;
 
 pub use dir::ShareDir;
-pub use mount::{ShareProbe, ShareStep, ShareTimeouts};
+pub use mount::{ShareMountStep, ShareProbeResult, ShareTimeouts};

@@ -11,12 +11,12 @@ use rustix::io::Errno;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use super::blocking::{self, MountState};
-use super::cifs::{self, MountRequest};
-use super::dir::{DirError, ShareDir};
+use super::blocking::{self, ShareMountState};
+use super::cifs::{self, CifsMountArgs};
+use super::dir::{ShareDir, ShareDirError};
 use super::io_worker::{IoWorker, IoWorkerError};
 use super::mounter::{KernelMounter, MountSyscalls};
-use super::mountinfo::MountEntry;
+use super::mountinfo::MountinfoEntry;
 use super::resolve::{self, HostResolver, SystemResolver};
 use super::{errno, password};
 use crate::config::ShareSettings;
@@ -46,12 +46,12 @@ impl Default for ShareTimeouts {
 
 /// Result of a successful probe of the mounted share.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ShareProbe {
-    pub mount: MountEntry,
+pub struct ShareProbeResult {
+    pub mount: MountinfoEntry,
     pub latency: Duration,
 }
 
-impl ShareProbe {
+impl ShareProbeResult {
     /// Describes the mounted share's source and the mountpoint.
     pub fn describe(&self) -> String {
         format!("{} is mounted at {}", self.mount.source, self.mount.mountpoint.display())
@@ -60,7 +60,7 @@ impl ShareProbe {
 
 /// The reconcile step that keeps the share mounted. Probes, name lookups and mounts each have their own I/O worker,
 /// which runs one call at a time.
-pub struct ShareStep {
+pub struct ShareMountStep {
     share: Arc<ShareSettings>,
     mounter: Arc<dyn MountSyscalls>,
     resolver: Arc<dyn HostResolver>,
@@ -70,7 +70,7 @@ pub struct ShareStep {
     mount_worker: IoWorker,
 }
 
-impl ShareStep {
+impl ShareMountStep {
     pub fn new(share: ShareSettings) -> Self {
         Self::with_deps(share, Arc::new(KernelMounter), Arc::new(SystemResolver), ShareTimeouts::default())
     }
@@ -98,11 +98,11 @@ impl ShareStep {
     /// # Errors
     /// Fails with `share_not_mounted`, `share_hung`, `share_dead` or `share_permission`. If the mount hangs because its
     /// server cannot be reached, fails with `share_unreachable` or `share_name_not_resolved`.
-    pub async fn check(&self) -> Result<ShareProbe, Fault> {
+    pub async fn check(&self) -> Result<ShareProbeResult, Fault> {
         match self.observe_mount().await {
-            Ok(MountState::Alive(probe)) => Ok(probe),
-            Ok(MountState::Absent) => Err(self.not_mounted_fault()),
-            Ok(MountState::Failing(mount, errno)) => Err(errno::probe_fault(&mount, errno)),
+            Ok(ShareMountState::Alive(probe)) => Ok(probe),
+            Ok(ShareMountState::Absent) => Err(self.not_mounted_fault()),
+            Ok(ShareMountState::Failing(mount, errno)) => Err(errno::probe_fault(&mount, errno)),
             Err(fault) if fault.reason == Reason::ShareHung => Err(self.diagnose_hang(fault).await),
             Err(fault) => Err(fault),
         }
@@ -194,16 +194,16 @@ impl ShareStep {
     ///
     /// # Errors
     /// Each kind of failure has its own reason code (see [`errno::mount_reason`]).
-    pub async fn apply(&self) -> Result<ShareProbe, Fault> {
+    pub async fn apply(&self) -> Result<ShareProbeResult, Fault> {
         let dead_mount = match self.observe_mount().await? {
-            MountState::Alive(probe) => return Ok(probe),
-            MountState::Absent => None,
-            MountState::Failing(mount, errno)
+            ShareMountState::Alive(probe) => return Ok(probe),
+            ShareMountState::Absent => None,
+            ShareMountState::Failing(mount, errno)
                 if errno::is_dead(errno) && self.is_configured_share(&mount) =>
             {
                 Some(mount)
             }
-            MountState::Failing(mount, errno) => return Err(self.manual_fix_fault(&mount, errno)),
+            ShareMountState::Failing(mount, errno) => return Err(self.manual_fix_fault(&mount, errno)),
         };
         self.mount(dead_mount).await?;
         self.check().await
@@ -251,15 +251,15 @@ impl ShareStep {
             }
             root.open_subdir(&subdir)
         };
-        let result: Result<_, DirError> = self
+        let result: Result<_, ShareDirError> = self
             .probe_worker
             .run(&description, self.timeouts.probe, open)
             .await
             .map_err(|err| self.worker_fault(&err))?;
-        result.map_err(DirError::into_fault)
+        result.map_err(ShareDirError::into_fault)
     }
 
-    async fn observe_mount(&self) -> Result<MountState, Fault> {
+    async fn observe_mount(&self) -> Result<ShareMountState, Fault> {
         let mounter = Arc::clone(&self.mounter);
         let share = Arc::clone(&self.share);
         let description = format!("probing {}", self.share.mountpoint.display());
@@ -273,7 +273,7 @@ impl ShareStep {
 
     /// Tries to mount the share from each address of the SMB server in turn. `dead_mount` is the agent's own mount,
     /// which is detached only once the server accepts a connection.
-    async fn mount(&self, dead_mount: Option<MountEntry>) -> Result<(), Fault> {
+    async fn mount(&self, dead_mount: Option<MountinfoEntry>) -> Result<(), Fault> {
         let password = self.read_password().await?;
         let mut failures = Vec::new();
         for address in self.resolve_addresses().await? {
@@ -293,9 +293,9 @@ impl ShareStep {
         &self,
         address: SocketAddr,
         password: &Secret,
-        dead_mount: Option<MountEntry>,
+        dead_mount: Option<MountinfoEntry>,
     ) -> Result<(), Fault> {
-        let request = MountRequest::new(&self.share, address, password)?;
+        let request = CifsMountArgs::new(&self.share, address, password)?;
         let mounter = Arc::clone(&self.mounter);
         let share = Arc::clone(&self.share);
         let description = format!("mounting {} at {}", request.source, share.mountpoint.display());
@@ -342,7 +342,7 @@ impl ShareStep {
     }
 
     /// Returns whether `mount` is the configured share.
-    pub fn is_configured_share(&self, mount: &MountEntry) -> bool {
+    pub fn is_configured_share(&self, mount: &MountinfoEntry) -> bool {
         let source = cifs::mount_source(&self.share);
         is_cifs(mount) && mount.source.trim_end_matches('/') == source.trim_end_matches('/')
     }
@@ -354,7 +354,7 @@ impl ShareStep {
         Fault::new(Reason::ShareNotMounted, message)
     }
 
-    fn manual_fix_fault(&self, mount: &MountEntry, errno: Errno) -> Fault {
+    fn manual_fix_fault(&self, mount: &MountinfoEntry, errno: Errno) -> Fault {
         let fault = errno::probe_fault(mount, errno);
         let advice = if self.is_configured_share(mount) {
             format!("grant user {} read and write access to the share", self.share.username)
@@ -381,7 +381,7 @@ impl ShareStep {
     }
 }
 
-fn is_cifs(mount: &MountEntry) -> bool {
+fn is_cifs(mount: &MountinfoEntry) -> bool {
     matches!(mount.fstype.as_str(), "cifs" | "smb3")
 }
 

@@ -23,7 +23,7 @@ const MAX_RESPONSE_BYTES: u64 = 64 << 10;
 /// The response of the mount helper, the service that mounts the share for the agent.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-enum MountResponse {
+enum MountHelperResponse {
     Mounted(String),
     Failed { reason: String, message: String, advice: Option<String>, public: Option<String> },
 }
@@ -50,8 +50,13 @@ pub async fn request_mount(socket: &Path) -> Result<String, Fault> {
         Err(_) => return Err(helper_fault(format!("timed out after {} s", REQUEST_TIMEOUT.as_secs()))),
     };
     match serde_json::from_slice(&text) {
-        Ok(MountResponse::Mounted(description)) => Ok(description),
-        Ok(MountResponse::Failed { reason, message, advice: remedy_override, public: public_override }) => {
+        Ok(MountHelperResponse::Mounted(description)) => Ok(description),
+        Ok(MountHelperResponse::Failed {
+            reason,
+            message,
+            advice: remedy_override,
+            public: public_override,
+        }) => {
             let reason = Reason::from_code(&reason).unwrap_or(Reason::ShareMountFailed);
             Err(Fault { reason, message, remedy_override, public_override })
         }
@@ -65,8 +70,8 @@ pub async fn request_mount(socket: &Path) -> Result<String, Fault> {
 /// Fails if the requester has disconnected.
 pub fn send_response(connection: &mut impl Write, result: Result<String, Fault>) -> std::io::Result<()> {
     let response = match result {
-        Ok(description) => MountResponse::Mounted(description),
-        Err(Fault { reason, message, remedy_override, public_override }) => MountResponse::Failed {
+        Ok(description) => MountHelperResponse::Mounted(description),
+        Err(Fault { reason, message, remedy_override, public_override }) => MountHelperResponse::Failed {
             reason: reason.code().to_owned(),
             message,
             advice: remedy_override,

@@ -7,9 +7,9 @@ use std::path::Path;
 use rustix::io::Errno;
 use rustix::mount::UnmountFlags;
 
-use super::cifs::MountRequest;
-use super::dir::{self, DirError, ShareDir};
-use super::mountinfo::MountEntry;
+use super::cifs::CifsMountArgs;
+use super::dir::{self, ShareDir, ShareDirError};
+use super::mountinfo::MountinfoEntry;
 
 /// The kernel operations needed to mount and probe the share.
 pub trait MountSyscalls: Send + Sync {
@@ -17,16 +17,16 @@ pub trait MountSyscalls: Send + Sync {
     ///
     /// # Errors
     /// Fails if there is none or the mount table cannot be read.
-    fn mount_at(&self, mountpoint: &Path) -> Result<MountEntry, DirError>;
+    fn mount_at(&self, mountpoint: &Path) -> Result<MountinfoEntry, ShareDirError>;
 
     /// Checks that `mount`, which was observed at `mountpoint`, responds.
-    fn probe(&self, mountpoint: &Path, mount: &MountEntry) -> Result<(), DirError>;
+    fn probe(&self, mountpoint: &Path, mount: &MountinfoEntry) -> Result<(), ShareDirError>;
 
     /// Creates the mountpoint directory if it is missing.
-    fn create_mountpoint(&self, mountpoint: &Path) -> Result<(), DirError>;
+    fn create_mountpoint(&self, mountpoint: &Path) -> Result<(), ShareDirError>;
 
     /// Calls `mount(2)`.
-    fn mount(&self, request: &MountRequest) -> Result<(), Errno>;
+    fn mount(&self, request: &CifsMountArgs) -> Result<(), Errno>;
 
     /// Unmounts lazily with `umount2(2)`, which does not wait for a dead server.
     fn detach(&self, mountpoint: &Path) -> Result<(), Errno>;
@@ -41,19 +41,19 @@ pub trait MountSyscalls: Send + Sync {
 pub struct KernelMounter;
 
 impl MountSyscalls for KernelMounter {
-    fn mount_at(&self, mountpoint: &Path) -> Result<MountEntry, DirError> {
+    fn mount_at(&self, mountpoint: &Path) -> Result<MountinfoEntry, ShareDirError> {
         dir::mount_at(mountpoint)
     }
 
-    fn probe(&self, mountpoint: &Path, mount: &MountEntry) -> Result<(), DirError> {
+    fn probe(&self, mountpoint: &Path, mount: &MountinfoEntry) -> Result<(), ShareDirError> {
         ShareDir::open_mount(mountpoint, mount)?.probe()
     }
 
-    fn create_mountpoint(&self, mountpoint: &Path) -> Result<(), DirError> {
+    fn create_mountpoint(&self, mountpoint: &Path) -> Result<(), ShareDirError> {
         dir::create(mountpoint)
     }
 
-    fn mount(&self, request: &MountRequest) -> Result<(), Errno> {
+    fn mount(&self, request: &CifsMountArgs) -> Result<(), Errno> {
         // The kernel loads the cifs module automatically.
         rustix::mount::mount(
             request.source.as_str(),

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 /// One line of `/proc/self/mountinfo`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct MountEntry {
+pub struct MountinfoEntry {
     /// Mount id, as `statx(2)` reports it for a descriptor on this mount. It may be reused after an unmount.
     pub id: u64,
     /// Id of the parent mount.
@@ -23,7 +23,7 @@ pub struct MountEntry {
 }
 
 /// Parses the contents of a mountinfo file. Malformed lines are skipped.
-pub fn parse(text: &[u8]) -> Vec<MountEntry> {
+pub fn parse(text: &[u8]) -> Vec<MountinfoEntry> {
     text.split(|&byte| byte == b'\n').filter_map(parse_line).collect()
 }
 
@@ -31,16 +31,16 @@ pub fn parse(text: &[u8]) -> Vec<MountEntry> {
 ///
 /// The lookup follows the mounts along the path, as the kernel does. A mount at `path` can be hidden by a mount on a
 /// parent directory, which happens in the namespace that systemd creates for a service.
-pub fn topmost<'a>(mounts: &'a [MountEntry], path: &Path) -> Option<&'a MountEntry> {
+pub fn topmost<'a>(mounts: &'a [MountinfoEntry], path: &Path) -> Option<&'a MountinfoEntry> {
     let is_root =
-        |mount: &MountEntry| !mounts.iter().any(|other| other.id == mount.parent && other.id != mount.id);
-    let mut current: Option<&MountEntry> = None;
+        |mount: &MountinfoEntry| !mounts.iter().any(|other| other.id == mount.parent && other.id != mount.id);
+    let mut current: Option<&MountinfoEntry> = None;
     let mut ancestors: Vec<_> = path.ancestors().collect();
     ancestors.reverse();
     for ancestor in ancestors {
         // Limit the loop to the number of mounts, in case the input contains a cycle.
         for _ in mounts {
-            let is_child = |mount: &&MountEntry| match current {
+            let is_child = |mount: &&MountinfoEntry| match current {
                 Some(current) => mount.parent == current.id && mount.id != current.id,
                 None => is_root(mount),
             };
@@ -54,7 +54,7 @@ pub fn topmost<'a>(mounts: &'a [MountEntry], path: &Path) -> Option<&'a MountEnt
 }
 
 /// Parses a mountinfo line such as `36 35 98:0 /root /mountpoint options [tags…] - type source super_options`.
-fn parse_line(line: &[u8]) -> Option<MountEntry> {
+fn parse_line(line: &[u8]) -> Option<MountinfoEntry> {
     let mut fields = line.split(|&byte| byte == b' ');
     let id = parse_number(fields.next()?)?;
     let parent = parse_number(fields.next()?)?;
@@ -62,7 +62,7 @@ fn parse_line(line: &[u8]) -> Option<MountEntry> {
     let mountpoint = PathBuf::from(OsString::from_vec(unescape(fields.next()?)));
     let options = parse_text(fields.next()?);
     fields.find(|&field| field == b"-")?;
-    Some(MountEntry {
+    Some(MountinfoEntry {
         id,
         parent,
         mountpoint,
@@ -130,7 +130,7 @@ nonsense\n\
         assert_eq!(mounts.len(), 5);
         assert_eq!(
             mounts[1],
-            MountEntry {
+            MountinfoEntry {
                 id: 40,
                 parent: 22,
                 mountpoint: "/mnt/my forest".into(),

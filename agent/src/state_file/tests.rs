@@ -1,18 +1,18 @@
 use std::os::unix::fs::PermissionsExt as _;
 
 use super::*;
-use crate::cluster::join_marker::JoinMarker;
-use crate::cluster::leave::request::LeaveRequest;
-use crate::cluster::store_identity::StoreRecord;
+use crate::cluster::join_marker::MetaGroupJoinProgress;
+use crate::cluster::leave::request::NodeLeaveRequest;
+use crate::cluster::store_identity::ExpectedStoreIdentity;
 use crate::cluster::witness::loaded_config::LoadedWitnessConfig;
 use crate::engine::launch_digest;
-use crate::engine::nimsforest::standby::ReportedVersion;
-use crate::engine::restart_request::RestartRequest;
-use crate::engine::routes::pending::PendingRoutes;
-use crate::engine::store::downgrade_guard::StoreVersionRecord;
+use crate::engine::nimsforest::standby::ReportedEmbeddedNatsVersion;
+use crate::engine::restart_request::EngineRestartRequest;
+use crate::engine::routes::pending::EngineWithOutdatedRoutes;
+use crate::engine::store::downgrade_guard::StoreWriterVersions;
 use crate::node::JetStreamLimits;
-use crate::removal_marker::{RemovalMarker, RemovalRecord};
-use crate::store_import::journal::ImportJournal;
+use crate::removal_marker::{NodeRemovedMarkerFile, RemovalMarker};
+use crate::store_import::journal::StoreImportJournal;
 
 /// Returns settings for `grove-node-1` that use `dir` for the state, runtime and data directories.
 pub(crate) fn settings(dir: &Path) -> AgentSettings {
@@ -23,7 +23,7 @@ pub(crate) fn settings(dir: &Path) -> AgentSettings {
 }
 
 /// Checks that `text` parses, is written back byte for byte, and counts as damaged when truncated.
-fn assert_round_trip<T: Persisted>(name: &str, text: &str) {
+fn assert_round_trip<T: StateFileContents>(name: &str, text: &str) {
     let dir = tempfile::tempdir().unwrap();
     let file = StateFile::<T>::new(&settings(dir.path()));
     let path = dir.path().join(name);
@@ -40,46 +40,52 @@ fn assert_round_trip<T: Persisted>(name: &str, text: &str) {
 
 #[test]
 fn state_files_match_the_current_format_version() {
-    assert_round_trip::<JoinMarker>("cluster.json", r#"{"bootstrap_id":"NKhIHEz8XFfU","phase":"member"}"#);
+    assert_round_trip::<MetaGroupJoinProgress>(
+        "cluster.json",
+        r#"{"bootstrap_id":"NKhIHEz8XFfU","phase":"member"}"#,
+    );
     assert_round_trip::<JetStreamLimits>(
         "limits.json",
         r#"{"max_memory":4294967296,"max_file":52159315968}"#,
     );
-    assert_round_trip::<StoreRecord>(
+    assert_round_trip::<ExpectedStoreIdentity>(
         "store.json",
         r#"{"id":"967bf7ab08e3ca95","starts":1,"data_dir":"/var/jetstream"}"#,
     );
-    assert_round_trip::<StoreRecord>(
+    assert_round_trip::<ExpectedStoreIdentity>(
         "store.json",
         r#"{"id":"967bf7ab08e3ca95","starts":0,"data_dir":"/data","volume":{"mountpoint":"/data","source":"/dev/sdb"},"loss_accepted_at":"2026-11-22T20:16:55Z"}"#,
     );
-    assert_round_trip::<StoreVersionRecord>("engine-version.json", r#"{"newest":"2.15.1"}"#);
-    assert_round_trip::<StoreVersionRecord>(
+    assert_round_trip::<StoreWriterVersions>("engine-version.json", r#"{"newest":"2.15.1"}"#);
+    assert_round_trip::<StoreWriterVersions>(
         "engine-version.json",
         r#"{"newest":"2.15.1","accepted":"2.12.8"}"#,
     );
-    assert_round_trip::<ReportedVersion>(
+    assert_round_trip::<ReportedEmbeddedNatsVersion>(
         "nimsforest-version.json",
         r#"{"version":"2.12.8","file":"12 4096 1763842615.7"}"#,
     );
-    assert_round_trip::<RemovalRecord>(
+    assert_round_trip::<NodeRemovedMarkerFile>(
         "removed",
         r#"{"forest_id":"grove","node_id":"grove-node-1","time":"2026-11-22T20:16:55Z"}"#,
     );
-    assert_round_trip::<LeaveRequest>(
+    assert_round_trip::<NodeLeaveRequest>(
         "leave.json",
         r#"{"forest_id":"grove","node_id":"grove-node-1","request":"fcdca58d18917963","force":false,"state":"refused","reason":"leave_last_node","message":"grove-node-1 is the forest's only node","pinned":{},"moved":[],"scaled_down":[],"lost":[],"evacuated":false}"#,
     );
-    assert_round_trip::<RestartRequest>("restart.json", r#"{"engine":750,"witness":null}"#);
-    assert_round_trip::<ImportJournal>(
+    assert_round_trip::<EngineRestartRequest>("restart.json", r#"{"engine":750,"witness":null}"#);
+    assert_round_trip::<StoreImportJournal>(
         "store-import.json",
         r#"{"forest_id":"grove","node_id":"grove-node-1","started_at":"2026-11-22T20:16:55Z","finished_at":null,"stage":"reading","old_store_path":"","streams":[],"left_behind":["old"]}"#,
     );
-    assert_round_trip::<launch_digest::LaunchDigestRecord>(
+    assert_round_trip::<launch_digest::RunningEngineConfigHash>(
         "launch-digest.json",
         r#"{"pid":750,"digest":"07f1c2397b27cc73"}"#,
     );
-    assert_round_trip::<PendingRoutes>("pending-routes.json", r#"{"pid":750,"digest":"07f1c2397b27cc73"}"#);
+    assert_round_trip::<EngineWithOutdatedRoutes>(
+        "pending-routes.json",
+        r#"{"pid":750,"digest":"07f1c2397b27cc73"}"#,
+    );
     assert_round_trip::<LoadedWitnessConfig>(
         "witness-credentials.json",
         r#"{"digest":"bf49678599c3ad34","stale_pid":null}"#,

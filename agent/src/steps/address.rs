@@ -11,30 +11,30 @@ use forest_core::registry::Registry;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 
-use crate::config::{AddressSetting, AgentSettings};
+use crate::config::{AgentSettings, NodeAddressSetting};
 use crate::fault::Fault;
 use crate::network::select::SelectedAddress;
 use crate::network::source_addresses::source_addresses;
-use crate::network::sticky::StickyAddress;
+use crate::network::sticky::StickyAddressSelector;
 use crate::network::{HostNetwork, netlink};
-use crate::node::{NodeAddresses, ObservedState, StateUpdate};
-use crate::steps::{CheckOutcome, Step, StepCheck};
+use crate::node::{NodeAddresses, ObservedNodeState, ObservedStateUpdate};
+use crate::steps::{ReconcileCheckOutcome, ReconcileStep, ReconcileStepSyncStatus};
 
 /// Time after boot during which the machine's IP addresses may still appear, one address family after another.
 const BOOT_SETTLE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The reconcile step that takes the node's IP address from the settings or from this machine's interfaces.
 #[derive(Debug, Clone)]
-pub struct AddressStep {
+pub struct NodeAddressSelectionStep {
     settings: Arc<AgentSettings>,
-    selector: Arc<Mutex<StickyAddress>>,
+    selector: Arc<Mutex<StickyAddressSelector>>,
 }
 
-impl AddressStep {
+impl NodeAddressSelectionStep {
     /// Creates the reconcile step that selects the node's address. It prefers the address in this node's registry entry
     /// in `cached_registry`, if there is one.
     pub fn new(settings: &Arc<AgentSettings>, cached_registry: Option<&Registry>) -> Self {
-        let selector = StickyAddress::new(
+        let selector = StickyAddressSelector::new(
             cached_registry.and_then(|cached_registry| registered_address(settings, cached_registry)),
         );
         Self { settings: Arc::clone(settings), selector: Arc::new(Mutex::new(selector)) }
@@ -42,7 +42,7 @@ impl AddressStep {
 
     /// Creates the address selection step for a command that checks only once.
     pub fn one_shot(settings: &Arc<AgentSettings>, cached_registry: Option<&Registry>) -> Self {
-        let selector = StickyAddress::one_shot(
+        let selector = StickyAddressSelector::one_shot(
             cached_registry.and_then(|cached_registry| registered_address(settings, cached_registry)),
         );
         Self { settings: Arc::clone(settings), selector: Arc::new(Mutex::new(selector)) }
@@ -56,8 +56,8 @@ impl AddressStep {
     pub fn resolve(&self, registry: Option<&Registry>) -> Result<(NodeAddresses, String), Fault> {
         let peers = registry.map(|registry| peer_ips(&self.settings, registry)).unwrap_or_default();
         match self.settings.address {
-            AddressSetting::Explicit(address) => Ok(use_configured_address(address, peers)),
-            AddressSetting::Auto => {
+            NodeAddressSetting::Explicit(address) => Ok(use_configured_address(address, peers)),
+            NodeAddressSetting::Auto => {
                 let network = netlink::query_network(peers).map_err(|err| netlink_fault(&err))?;
                 let mut selector = self.selector.lock().unwrap_or_else(PoisonError::into_inner);
                 let choice =
@@ -88,7 +88,8 @@ fn use_configured_address(address: NodeAddress, peers: Vec<IpAddr>) -> (NodeAddr
         Ok(network) => {
             // All of 127.0.0.0/8 is local, whichever addresses the interfaces have.
             let is_local = address.ip().is_loopback() || network.has_address(address);
-            let warning = if is_local { "" } else { ", but the address is not assigned to any local interface" };
+            let warning =
+                if is_local { "" } else { ", but the address is not assigned to any local interface" };
             to_node_addresses(&network, SelectedAddress { address, explanation: explanation + warning })
         }
         Err(err) => {
@@ -128,19 +129,20 @@ fn is_host_booting() -> bool {
     Duration::from_secs(uptime) < BOOT_SETTLE_TIMEOUT
 }
 
-impl Step for AddressStep {
-    fn check(&self, observed: ObservedState) -> BoxFuture<'static, CheckOutcome> {
+impl ReconcileStep for NodeAddressSelectionStep {
+    fn check(&self, observed: ObservedNodeState) -> BoxFuture<'static, ReconcileCheckOutcome> {
         let registry = observed.registry.as_ref().map(|last_read| &last_read.registry);
         let outcome = match self.resolve(registry) {
-            Ok((addresses, explanation)) => {
-                CheckOutcome::new(Ok(StepCheck::InSync(explanation)), vec![StateUpdate::Address(addresses)])
-            }
+            Ok((addresses, explanation)) => ReconcileCheckOutcome::new(
+                Ok(ReconcileStepSyncStatus::InSync(explanation)),
+                vec![ObservedStateUpdate::Address(addresses)],
+            ),
             Err(fault) => Err(fault).into(),
         };
         std::future::ready(outcome).boxed()
     }
 
-    fn apply(&self, _observed: ObservedState) -> BoxFuture<'static, Result<String, Fault>> {
+    fn apply(&self, _observed: ObservedNodeState) -> BoxFuture<'static, Result<String, Fault>> {
         std::future::ready(Ok(String::new())).boxed()
     }
 }

@@ -11,37 +11,37 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 
 use super::blocking::run_blocking;
-use super::engine_files::EngineFiles;
+use super::engine_files::EngineExtraFilesSync;
 
 use crate::atomic_file::{FileIdentity, file_identity};
 use crate::config::{AgentSettings, DownloadSource};
 use crate::engine::binary::BinaryInspector;
 use crate::engine::download::{DownloadLimits, copy, fetch_http, file_path};
 use crate::fault::{Fault, format_chain};
-use crate::node::{ObservedState, StateUpdate};
+use crate::node::{ObservedNodeState, ObservedStateUpdate};
 use crate::share::io_worker::IoWorker;
-use crate::steps::{CheckOutcome, Step, StepCheck};
+use crate::steps::{ReconcileCheckOutcome, ReconcileStep, ReconcileStepSyncStatus};
 
 /// Timeout for copying a file. It is long because the source may be on the share.
 const COPY_TIMEOUT: Duration = Duration::from_secs(240);
 
 #[derive(Clone)]
-pub struct BinariesStep {
+pub struct BinaryDownloadStep {
     binary: PathBuf,
     download: Option<DownloadSource>,
     /// The share's mount point, if the download source is on the share.
     share: Option<PathBuf>,
     /// The extra files to copy for the engine. `None` when this reconcile step fetches another binary, such as the
     /// witness's.
-    files: Option<EngineFiles>,
+    files: Option<EngineExtraFilesSync>,
     inspector: Arc<Mutex<BinaryInspector>>,
     copy_worker: Arc<IoWorker>,
 }
 
-impl BinariesStep {
+impl BinaryDownloadStep {
     pub fn new(settings: &AgentSettings) -> Self {
         let engine = &settings.engine;
-        let files = EngineFiles::new(settings);
+        let files = EngineExtraFilesSync::new(settings);
         Self {
             files: Some(files),
             ..Self::for_binary(settings, engine.binary.clone(), engine.download.clone())
@@ -67,11 +67,11 @@ impl BinariesStep {
 
     /// Makes the binary download step assume that the share is mounted, for a dry run.
     pub fn assume_share_mounted(self) -> Self {
-        Self { share: None, files: self.files.map(EngineFiles::assume_share_mounted), ..self }
+        Self { share: None, files: self.files.map(EngineExtraFilesSync::assume_share_mounted), ..self }
     }
 }
 
-impl BinariesStep {
+impl BinaryDownloadStep {
     fn is_installed(&self) -> bool {
         let sha256 = self.download.as_ref().map(|download| download.sha256);
         let mut inspector = self.inspector.lock().unwrap_or_else(PoisonError::into_inner);
@@ -82,8 +82,8 @@ impl BinariesStep {
     /// while a changed file is hashed.
     pub(super) fn compare(
         &self,
-        observed: &ObservedState,
-    ) -> (Result<StepCheck, Fault>, Option<FileIdentity>) {
+        observed: &ObservedNodeState,
+    ) -> (Result<ReconcileStepSyncStatus, Fault>, Option<FileIdentity>) {
         let sha256 = self.download.as_ref().map(|download| download.sha256);
         let state =
             self.inspector.lock().unwrap_or_else(PoisonError::into_inner).inspect(&self.binary, sha256);
@@ -93,22 +93,25 @@ impl BinariesStep {
                 let files =
                     self.files.as_ref().map_or(Ok(None), |files| files.compare(observed.share_dir.is_some()));
                 files.map(|drift| {
-                    drift.map_or(StepCheck::InSync(self.binary.display().to_string()), StepCheck::Drifted)
+                    drift.map_or(
+                        ReconcileStepSyncStatus::InSync(self.binary.display().to_string()),
+                        ReconcileStepSyncStatus::Drifted,
+                    )
                 })
             }
             Some(fault) if let Some(share) = unavailable_share => {
                 Err(fault.with_remedy(share_unavailable_remedy(share)))
             }
             // Downloading the correct file fixes any problem with the existing one.
-            Some(fault) if self.download.is_some() => Ok(StepCheck::Drifted(fault)),
+            Some(fault) if self.download.is_some() => Ok(ReconcileStepSyncStatus::Drifted(fault)),
             Some(fault) => Err(fault),
         };
         (result, file_identity(&self.binary))
     }
 }
 
-impl Step for BinariesStep {
-    fn check(&self, observed: ObservedState) -> BoxFuture<'static, CheckOutcome> {
+impl ReconcileStep for BinaryDownloadStep {
+    fn check(&self, observed: ObservedNodeState) -> BoxFuture<'static, ReconcileCheckOutcome> {
         let step = self.clone();
         async move {
             let (result, identity) = match tokio::task::spawn_blocking(move || step.compare(&observed)).await
@@ -116,12 +119,15 @@ impl Step for BinariesStep {
                 Ok(comparison) => comparison,
                 Err(err) => (Err(Fault::new(Reason::EngineNotExecutable, err.to_string())), None),
             };
-            CheckOutcome::new(result, identity.map(StateUpdate::Binary).into_iter().collect())
+            ReconcileCheckOutcome::new(
+                result,
+                identity.map(ObservedStateUpdate::Binary).into_iter().collect(),
+            )
         }
         .boxed()
     }
 
-    fn apply(&self, _observed: ObservedState) -> BoxFuture<'static, Result<String, Fault>> {
+    fn apply(&self, _observed: ObservedNodeState) -> BoxFuture<'static, Result<String, Fault>> {
         let step = self.clone();
         async move {
             let blocking_step = step.clone();
@@ -181,36 +187,36 @@ mod tests {
     use super::*;
     use crate::share::ShareDir;
 
-    fn binaries_step(url: &str) -> BinariesStep {
+    fn binaries_step(url: &str) -> BinaryDownloadStep {
         let text = format!(
             "{{forest_id: f, node_id: n, share: {{source: //h/s, username: u}}, \
              engine: {{binary: /no/such/engine, download: {{url: '{url}', sha256: '{}'}}}}}}",
             "0".repeat(64)
         );
-        BinariesStep::new(&AgentSettings::parse(&text, Path::new("agent.yaml")).unwrap())
+        BinaryDownloadStep::new(&AgentSettings::parse(&text, Path::new("agent.yaml")).unwrap())
     }
 
     #[tokio::test]
     async fn download_from_the_share_waits_until_the_share_is_mounted() {
-        let without_share = ObservedState::default();
+        let without_share = ObservedNodeState::default();
         let dir = tempfile::tempdir().unwrap();
-        let with_share = ObservedState {
+        let with_share = ObservedNodeState {
             share_dir: Some(Arc::new(ShareDir::open_local(dir.path()).unwrap())),
-            ..ObservedState::default()
+            ..ObservedNodeState::default()
         };
         let on_share = || binaries_step("file:///mnt/forest/bin/nats-server");
         let fault = on_share().check(without_share.clone()).await.result.unwrap_err();
         assert!(fault.remedy().contains("/mnt/forest"), "{fault}");
-        assert!(matches!(on_share().check(with_share).await.result, Ok(StepCheck::Drifted(_))));
+        assert!(matches!(on_share().check(with_share).await.result, Ok(ReconcileStepSyncStatus::Drifted(_))));
         assert!(matches!(
             on_share().assume_share_mounted().check(without_share.clone()).await.result,
-            Ok(StepCheck::Drifted(_))
+            Ok(ReconcileStepSyncStatus::Drifted(_))
         ));
         for other_url in ["https://x.example/nats-server", "file:///mnt/forest2/nats-server"] {
             assert!(
                 matches!(
                     binaries_step(other_url).check(without_share.clone()).await.result,
-                    Ok(StepCheck::Drifted(_))
+                    Ok(ReconcileStepSyncStatus::Drifted(_))
                 ),
                 "{other_url}"
             );

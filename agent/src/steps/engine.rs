@@ -14,17 +14,17 @@ use super::server_binary::AuxiliaryServerBinary;
 use crate::cluster::join_marker::JoinMarkerFile;
 use crate::config::{AgentSettings, EngineKind};
 use crate::engine::certificate::CertificateManager;
-use crate::engine::nimsforest::standby::EmbeddedVersion;
+use crate::engine::nimsforest::standby::EmbeddedNatsVersionLookup;
 use crate::engine::restart_request::RestartRequestFile;
 use crate::engine::routes::pending::PendingRoutesFile;
 use crate::engine::routes::tls_state::routes_use_tls;
-use crate::engine::store::downgrade_guard::DowngradeGuard;
-use crate::engine::version::VersionCache;
+use crate::engine::store::downgrade_guard::StoreDowngradeGuard;
+use crate::engine::version::BinaryVersionCache;
 use crate::fault::Fault;
-use crate::node::{ChildName, DesiredRunSender, ObservedState, StateUpdate};
-use crate::steps::{CheckOutcome, Decision, Step, StepCheck};
-use crate::supervisor::DesiredRun;
-use decide::{EngineAction, EngineStateUpdate, EngineStepState, decide};
+use crate::node::{ChildProcessName, DesiredRunSender, ObservedNodeState, ObservedStateUpdate};
+use crate::steps::{ReconcileCheckOutcome, ReconcileDecision, ReconcileStep, ReconcileStepSyncStatus};
+use crate::supervisor::ChildProcessRunRequest;
+use decide::{EngineProcessAction, EngineReconcileState, EngineStateUpdate, decide};
 use desired::DesiredEngine;
 
 mod actual;
@@ -38,29 +38,29 @@ mod swap;
 /// The reconcile step that keeps the engine configured and running. It sends the desired run state to the reconciler,
 /// which forwards it to the supervisor.
 #[derive(Clone)]
-pub struct EngineStep {
+pub struct EngineReconcileStep {
     settings: Arc<AgentSettings>,
     /// The binary of NimsForest's standby server, or of the witness if the engine is a nats-server.
     server_binary: AuxiliaryServerBinary,
-    embedded_version: EmbeddedVersion,
+    embedded_version: EmbeddedNatsVersionLookup,
     secrets_store: SecretsStore,
     certificates: CertificateManager,
     supervisor_tx: DesiredRunSender,
-    downgrade_guard: DowngradeGuard,
-    versions: VersionCache,
-    state: Arc<Mutex<EngineStepState>>,
+    downgrade_guard: StoreDowngradeGuard,
+    versions: BinaryVersionCache,
+    state: Arc<Mutex<EngineReconcileState>>,
 }
 
-impl EngineStep {
+impl EngineReconcileStep {
     pub fn new(
         settings: Arc<AgentSettings>,
         server_binary: AuxiliaryServerBinary,
         (secrets_store, certificates): (SecretsStore, CertificateManager),
         supervisor_tx: DesiredRunSender,
-        versions: &VersionCache,
+        versions: &BinaryVersionCache,
     ) -> Self {
-        let downgrade_guard = DowngradeGuard::for_engine(&settings, versions);
-        let embedded_version = EmbeddedVersion::new(&settings, versions);
+        let downgrade_guard = StoreDowngradeGuard::for_engine(&settings, versions);
+        let embedded_version = EmbeddedNatsVersionLookup::new(&settings, versions);
         let versions = versions.clone();
         Self {
             settings,
@@ -75,22 +75,22 @@ impl EngineStep {
         }
     }
 
-    fn state(&self) -> MutexGuard<'_, EngineStepState> {
+    fn state(&self) -> MutexGuard<'_, EngineReconcileState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn request_run(&self, request: DesiredRun) {
+    fn request_run(&self, request: ChildProcessRunRequest) {
         // Sending fails only while the agent is shutting down.
-        let _ = self.supervisor_tx.send((ChildName::Engine, request));
+        let _ = self.supervisor_tx.send((ChildProcessName::Engine, request));
     }
 
     /// Returns the engine's desired state, the action needed to reach it and the state updates to persist. Blocks, but
     /// writes nothing.
     fn compare(
         &self,
-        observed: &ObservedState,
+        observed: &ObservedNodeState,
         id_conflict: Option<Fault>,
-    ) -> Result<(DesiredEngine, Decision<EngineAction>, Vec<EngineStateUpdate>), Fault> {
+    ) -> Result<(DesiredEngine, ReconcileDecision<EngineProcessAction>, Vec<EngineStateUpdate>), Fault> {
         let desired = id_conflict
             .map_or_else(|| self.desired_state(observed), |fault| Ok(DesiredEngine::IdConflict(fault)))?;
         let inputs = self.collect_inputs(observed, &desired)?;
@@ -98,7 +98,7 @@ impl EngineStep {
         Ok((desired, decision, updates))
     }
 
-    async fn run_check(self, observed: ObservedState) -> CheckOutcome {
+    async fn run_check(self, observed: ObservedNodeState) -> ReconcileCheckOutcome {
         let id_conflict = self.secrets_store.id_conflict(&observed).await;
         let step = self.clone();
         let snapshot = observed.clone();
@@ -115,15 +115,15 @@ impl EngineStep {
         );
         let is_responding =
             observed.engine.pid.is_some() && observed.view.responding_pid == observed.engine.pid;
-        let is_config_loaded = is_responding && matches!(result, Ok(StepCheck::InSync(_)));
+        let is_config_loaded = is_responding && matches!(result, Ok(ReconcileStepSyncStatus::InSync(_)));
         let rotation_progress = is_config_loaded.then(|| observed.rotation_progress()).flatten();
-        let certificate = StateUpdate::Certificate(self.certificates.report());
+        let certificate = ObservedStateUpdate::Certificate(self.certificates.report());
         let observed_updates = vec![
-            StateUpdate::RotationApplied(ChildName::Engine, rotation_progress),
-            StateUpdate::RoutesEncrypted(routes_encrypted),
+            ObservedStateUpdate::RotationApplied(ChildProcessName::Engine, rotation_progress),
+            ObservedStateUpdate::RoutesEncrypted(routes_encrypted),
             certificate,
         ];
-        let outcome = CheckOutcome::new(result, observed_updates);
+        let outcome = ReconcileCheckOutcome::new(result, observed_updates);
         outcome.with_persist(move || {
             updates.into_iter().try_for_each(|update| self.persist(update)).map(|()| Vec::new())
         })
@@ -155,12 +155,12 @@ impl EngineStep {
     }
 }
 
-impl Step for EngineStep {
-    fn check(&self, observed: ObservedState) -> BoxFuture<'static, CheckOutcome> {
+impl ReconcileStep for EngineReconcileStep {
+    fn check(&self, observed: ObservedNodeState) -> BoxFuture<'static, ReconcileCheckOutcome> {
         self.clone().run_check(observed).boxed()
     }
 
-    fn apply(&self, observed: ObservedState) -> BoxFuture<'static, Result<String, Fault>> {
+    fn apply(&self, observed: ObservedNodeState) -> BoxFuture<'static, Result<String, Fault>> {
         self.clone().run_apply(observed).boxed()
     }
 }

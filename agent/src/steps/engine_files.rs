@@ -22,7 +22,7 @@ use crate::service_user::ServiceUser;
 const MAX_FILE_BYTES: u64 = 4 << 20;
 
 #[derive(Debug, Clone)]
-pub(super) struct EngineFiles {
+pub(super) struct EngineExtraFilesSync {
     files: Vec<EngineFileEntry>,
     dir: PathBuf,
     user: Option<String>,
@@ -30,7 +30,7 @@ pub(super) struct EngineFiles {
     share: Option<PathBuf>,
 }
 
-impl EngineFiles {
+impl EngineExtraFilesSync {
     pub(super) fn new(settings: &AgentSettings) -> Self {
         let engine = &settings.engine;
         let files = settings.engine.launch_options.files.clone();
@@ -193,7 +193,7 @@ mod tests {
                 dir.path().join("state").display(),
                 desired.iter().map(to_yaml).collect::<Vec<_>>().join(", ")
             );
-            EngineFiles::new(&AgentSettings::parse(&text, Path::new("agent.yaml")).unwrap())
+            EngineExtraFilesSync::new(&AgentSettings::parse(&text, Path::new("agent.yaml")).unwrap())
         };
         let installed_path = |name: &str| dir.path().join("state/files").join(name);
         let desired = files(&[("forest.yaml", "one"), ("scripts/a.lua", "one")]);

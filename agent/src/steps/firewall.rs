@@ -14,11 +14,11 @@ use crate::fault::Fault;
 use crate::firewall::policy::FirewallPolicy;
 use crate::firewall::sync::FirewallSync;
 use crate::firewall::tools::FirewallTools;
-use crate::node::{ObservedState, StateUpdate};
-use crate::steps::{CheckOutcome, Step, StepCheck};
+use crate::node::{ObservedNodeState, ObservedStateUpdate};
+use crate::steps::{ReconcileCheckOutcome, ReconcileStep, ReconcileStepSyncStatus};
 
 #[derive(Clone)]
-pub struct FirewallStep {
+pub struct FirewallReconcileStep {
     settings: Arc<AgentSettings>,
     sync: FirewallSync,
     /// Set once the agent's firewall rules are known to be absent. Only the firewall step adds them, so no further
@@ -33,18 +33,20 @@ enum DesiredFirewall {
     NoRules(&'static str),
 }
 
-impl FirewallStep {
+impl FirewallReconcileStep {
     pub fn new(settings: Arc<AgentSettings>, tools: Arc<dyn FirewallTools>) -> Self {
         let sync = firewall_sync(&settings, tools);
         Self { settings, sync, rules_absent: Arc::default() }
     }
 
-    fn desired_state(&self, observed: &ObservedState) -> DesiredFirewall {
+    fn desired_state(&self, observed: &ObservedNodeState) -> DesiredFirewall {
         if !self.settings.firewall.manage {
             return DesiredFirewall::NoRules("not managed: firewall.manage is false");
         }
         if observed.removed_at.is_some() {
-            return DesiredFirewall::NoRules("no firewall rules needed: the node was removed from the forest");
+            return DesiredFirewall::NoRules(
+                "no firewall rules needed: the node was removed from the forest",
+            );
         }
         let registry = observed.registry.as_ref().map(|last_read| &last_read.registry);
         let policy = FirewallPolicy::for_node(&self.settings, registry, observed.client_port);
@@ -55,38 +57,41 @@ impl FirewallStep {
         })
     }
 
-    async fn run_check(self, observed: ObservedState) -> CheckOutcome {
+    async fn run_check(self, observed: ObservedNodeState) -> ReconcileCheckOutcome {
         match self.desired_state(&observed) {
             DesiredFirewall::Rules(policy) => {
                 self.rules_absent.store(false, Ordering::Relaxed);
                 let own_ip = observed.address.map(NodeAddress::ip);
                 self.check_rules(&policy, own_ip).await
             }
-            DesiredFirewall::NoRules(cause) => {
-                CheckOutcome::new(self.check_no_rules(cause).await, vec![StateUpdate::FirewallRules(None)])
-            }
+            DesiredFirewall::NoRules(cause) => ReconcileCheckOutcome::new(
+                self.check_no_rules(cause).await,
+                vec![ObservedStateUpdate::FirewallRules(None)],
+            ),
         }
     }
 
-    async fn check_rules(&self, policy: &FirewallPolicy, own_ip: Option<IpAddr>) -> CheckOutcome {
+    async fn check_rules(&self, policy: &FirewallPolicy, own_ip: Option<IpAddr>) -> ReconcileCheckOutcome {
         let comparison = match self.sync.compare(policy).await {
             Ok(comparison) => comparison,
-            Err(fault) => return CheckOutcome::new(Err(fault), vec![StateUpdate::FirewallRules(None)]),
+            Err(fault) => {
+                return ReconcileCheckOutcome::new(Err(fault), vec![ObservedStateUpdate::FirewallRules(None)]);
+            }
         };
-        let updates = vec![StateUpdate::FirewallRules(u64::try_from(comparison.rule_count()).ok())];
+        let updates = vec![ObservedStateUpdate::FirewallRules(u64::try_from(comparison.rule_count()).ok())];
         if !comparison.is_in_sync() {
             let fault = Fault::new(Reason::FirewallDrifted, comparison.describe_changes(self.sync.tag()));
             // Hide the message from untrusted callers, because it contains the addresses of other nodes.
             let fault = fault.with_public_message(Reason::FirewallDrifted.meaning().trim());
-            return CheckOutcome::new(Ok(StepCheck::Drifted(fault)), updates);
+            return ReconcileCheckOutcome::new(Ok(ReconcileStepSyncStatus::Drifted(fault)), updates);
         }
         let status = format!("{} firewall rules installed as {}", comparison.rule_count(), self.sync.tag());
         let result = self.sync.check_conflicts(policy, own_ip).await;
-        CheckOutcome::new(result.map(|()| StepCheck::InSync(status)), updates)
+        ReconcileCheckOutcome::new(result.map(|()| ReconcileStepSyncStatus::InSync(status)), updates)
     }
 
-    async fn check_no_rules(&self, cause: &str) -> Result<StepCheck, Fault> {
-        let in_sync = || Ok(StepCheck::InSync(cause.to_owned()));
+    async fn check_no_rules(&self, cause: &str) -> Result<ReconcileStepSyncStatus, Fault> {
+        let in_sync = || Ok(ReconcileStepSyncStatus::InSync(cause.to_owned()));
         if self.rules_absent.load(Ordering::Relaxed) {
             return in_sync();
         }
@@ -96,7 +101,7 @@ impl FirewallStep {
                     "this node's firewall rules are still installed as {} ({cause})",
                     self.sync.tag()
                 );
-                Ok(StepCheck::Drifted(Fault::new(Reason::FirewallDrifted, message)))
+                Ok(ReconcileStepSyncStatus::Drifted(Fault::new(Reason::FirewallDrifted, message)))
             }
             Ok(false) => {
                 self.rules_absent.store(true, Ordering::Relaxed);
@@ -108,7 +113,7 @@ impl FirewallStep {
         }
     }
 
-    async fn run_apply(self, observed: ObservedState) -> Result<String, Fault> {
+    async fn run_apply(self, observed: ObservedNodeState) -> Result<String, Fault> {
         match self.desired_state(&observed) {
             DesiredFirewall::Rules(policy) => self.sync.apply(&policy).await,
             DesiredFirewall::NoRules(_) => {
@@ -138,12 +143,12 @@ fn is_firewall_inaccessible(fault: &Fault) -> bool {
     matches!(fault.reason, Reason::NftMissing | Reason::NftUnsupported | Reason::FirewallNotPermitted)
 }
 
-impl Step for FirewallStep {
-    fn check(&self, observed: ObservedState) -> BoxFuture<'static, CheckOutcome> {
+impl ReconcileStep for FirewallReconcileStep {
+    fn check(&self, observed: ObservedNodeState) -> BoxFuture<'static, ReconcileCheckOutcome> {
         self.clone().run_check(observed).boxed()
     }
 
-    fn apply(&self, observed: ObservedState) -> BoxFuture<'static, Result<String, Fault>> {
+    fn apply(&self, observed: ObservedNodeState) -> BoxFuture<'static, Result<String, Fault>> {
         self.clone().run_apply(observed).boxed()
     }
 }

@@ -7,8 +7,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use forest_core::ca::NO_CA_REMEDY;
-use forest_core::cluster_record::ExternalClients;
-use forest_core::health::IngressReport;
+use forest_core::cluster_record::ExternalClientSettings;
+use forest_core::health::IngressServerReport;
 use forest_core::reason::Reason;
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -17,32 +17,34 @@ use super::blocking::run_blocking;
 use super::secrets::SecretsStore;
 use super::server_binary::AuxiliaryServerBinary;
 use crate::cluster;
-use crate::cluster::ingress::IngressLaunchInputs;
+use crate::cluster::ingress::IngressServerLaunchInputs;
 use crate::cluster::inputs::route_addresses;
 use crate::cluster::reload::reload_server;
 use crate::config::{AgentSettings, EngineKind};
 use crate::engine::certificate::CertificateManager;
-use crate::engine::launch_spec::LaunchSpec;
-use crate::engine::nats_config::RenderedConfig;
+use crate::engine::launch_spec::ServerLaunchSpec;
+use crate::engine::nats_config::RenderedNatsConfig;
 use crate::engine::nimsforest::client_port;
-use crate::engine::version::{VersionCache, runs_different_binary};
+use crate::engine::version::{BinaryVersionCache, runs_different_binary};
 use crate::engine::{nats_server, routes};
 use crate::fault::Fault;
-use crate::node::{ChildName, ChildSummary, DesiredRunSender, ObservedState, StateUpdate};
-use crate::steps::{CheckOutcome, Decision, Step, StepCheck};
-use crate::supervisor::DesiredRun;
+use crate::node::{
+    ChildProcessName, ChildProcessSummary, DesiredRunSender, ObservedNodeState, ObservedStateUpdate,
+};
+use crate::steps::{ReconcileCheckOutcome, ReconcileDecision, ReconcileStep, ReconcileStepSyncStatus};
+use crate::supervisor::ChildProcessRunRequest;
 
 /// The reconcile step that runs the ingress server, the nats-server for external clients. It sends the desired run
 /// state to the reconciler, which forwards it to the supervisor.
 #[derive(Clone)]
-pub struct IngressStep {
+pub struct IngressServerReconcileStep {
     settings: Arc<AgentSettings>,
     binary: AuxiliaryServerBinary,
     secrets_store: SecretsStore,
     certificates: CertificateManager,
     supervisor_tx: DesiredRunSender,
-    versions: VersionCache,
-    state: Arc<Mutex<IngressStepState>>,
+    versions: BinaryVersionCache,
+    state: Arc<Mutex<IngressServerReconcileState>>,
 }
 
 /// Timeout for the ingress server's `INFO` greeting. It takes milliseconds on a healthy machine.
@@ -54,19 +56,19 @@ const LOG_TAIL_BYTES: u64 = 8192;
 
 /// In-memory record of the reconciler's previous actions on the ingress server, and its observations.
 #[derive(Default)]
-struct IngressStepState {
-    last_request: Option<DesiredRun>,
+struct IngressServerReconcileState {
+    last_request: Option<ChildProcessRunRequest>,
     /// The configuration that the running ingress server has loaded, or that it will load at its start.
-    loaded_config: Option<RenderedConfig>,
+    loaded_config: Option<RenderedNatsConfig>,
     /// Pid of an unresponsive ingress server, and the time of its first failed probe.
     unresponsive_since: Option<(u32, Instant)>,
     /// An ingress server configuration that requires a restart, and the time since which it has been pending.
-    pending_restart: Option<(RenderedConfig, Instant)>,
+    pending_restart: Option<(RenderedNatsConfig, Instant)>,
 }
 
 /// The way to apply a new configuration to the running ingress server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum ConfigUpdateMethod {
+enum ServerConfigUpdateMethod {
     /// No update is needed, because the ingress server already has the configuration or none is running.
     None,
     Reload,
@@ -74,57 +76,57 @@ enum ConfigUpdateMethod {
 }
 
 /// The ingress server's desired state.
-enum DesiredIngress {
+enum DesiredIngressServer {
     /// The ingress server's desired state is not known yet. A running server is left alone.
     Unknown,
     /// No ingress server should run, for this reason.
     Stopped(&'static str),
-    Run(Box<LaunchSpec>, ExternalClients),
+    Run(Box<ServerLaunchSpec>, ExternalClientSettings),
 }
 
 /// The action to apply to the ingress server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum IngressAction {
+enum IngressServerAction {
     Stop,
     /// Run the ingress server and make it load the desired configuration.
     Run,
 }
 
-impl IngressStep {
+impl IngressServerReconcileStep {
     /// Creates the reconcile step for the ingress server. `binary` is the same nats-server that the witness uses.
     pub fn new(
         settings: Arc<AgentSettings>,
         binary: AuxiliaryServerBinary,
         (secrets_store, certificates): (SecretsStore, CertificateManager),
         supervisor_tx: DesiredRunSender,
-        versions: &VersionCache,
+        versions: &BinaryVersionCache,
     ) -> Self {
         let versions = versions.clone();
         let state = Arc::default();
         Self { settings, binary, secrets_store, certificates, supervisor_tx, versions, state }
     }
 
-    fn state(&self) -> MutexGuard<'_, IngressStepState> {
+    fn state(&self) -> MutexGuard<'_, IngressServerReconcileState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn request_run(&self, request: DesiredRun) {
+    fn request_run(&self, request: ChildProcessRunRequest) {
         self.state().last_request = Some(request.clone());
         // Sending fails only while the agent is shutting down.
-        let _ = self.supervisor_tx.send((ChildName::Ingress, request));
+        let _ = self.supervisor_tx.send((ChildProcessName::Ingress, request));
     }
 
     /// Computes the ingress server's desired state from the observed state. Blocks, but writes nothing.
-    fn desired_state(&self, observed: &ObservedState) -> Result<DesiredIngress, Fault> {
+    fn desired_state(&self, observed: &ObservedNodeState) -> Result<DesiredIngressServer, Fault> {
         let Some(secrets) = observed.secrets.as_ref().map(|last_read| &last_read.secrets) else {
-            return Ok(DesiredIngress::Unknown);
+            return Ok(DesiredIngressServer::Unknown);
         };
         let clients = secrets.clients();
         if observed.removed_at.is_some() {
-            return Ok(DesiredIngress::Stopped("the node was removed from the forest"));
+            return Ok(DesiredIngressServer::Stopped("the node was removed from the forest"));
         }
         if clients.users.is_empty() {
-            return Ok(DesiredIngress::Stopped("no external users are configured"));
+            return Ok(DesiredIngressServer::Stopped("no external users are configured"));
         }
         if self.settings.engine.kind == EngineKind::Nimsforest {
             let fault = ingress_fault(
@@ -147,7 +149,7 @@ impl IngressStep {
             );
             return Err(fault.with_remedy(NO_CA_REMEDY));
         };
-        let inputs = IngressLaunchInputs {
+        let inputs = IngressServerLaunchInputs {
             settings: &self.settings,
             binary: &self.binary.path.clone()?,
             record,
@@ -156,31 +158,35 @@ impl IngressStep {
             users: &clients.users,
             tls: &tls,
         };
-        Ok(DesiredIngress::Run(Box::new(inputs.launch_spec()), clients))
+        Ok(DesiredIngressServer::Run(Box::new(inputs.launch_spec()), clients))
     }
 
     /// Compares the ingress server's actual state with its desired state. Blocks, but writes nothing.
-    fn compare(&self, observed: &ObservedState) -> Result<(DesiredIngress, Decision<IngressAction>), Fault> {
+    fn compare(
+        &self,
+        observed: &ObservedNodeState,
+    ) -> Result<(DesiredIngressServer, ReconcileDecision<IngressServerAction>), Fault> {
         let desired = self.desired_state(observed)?;
         let decision = match &desired {
-            DesiredIngress::Unknown => {
-                Decision::InSync("the forest's secrets have not been read yet".to_owned())
+            DesiredIngressServer::Unknown => {
+                ReconcileDecision::InSync("the forest's secrets have not been read yet".to_owned())
             }
-            DesiredIngress::Stopped(cause) => {
-                let is_stop_requested = matches!(self.state().last_request, Some(DesiredRun::Stop { .. }));
+            DesiredIngressServer::Stopped(cause) => {
+                let is_stop_requested =
+                    matches!(self.state().last_request, Some(ChildProcessRunRequest::Stop { .. }));
                 decide_stop(observed.ingress_server, is_stop_requested, cause)
             }
-            DesiredIngress::Run(spec, clients) => {
+            DesiredIngressServer::Run(spec, clients) => {
                 let binary_problem = self.binary.pending_download(observed)?;
                 let method = self.update_method(spec, observed.ingress_server.pid)?;
-                let is_requested =
-                    self.state().last_request.as_ref() == Some(&DesiredRun::Run(spec.command.clone()));
+                let is_requested = self.state().last_request.as_ref()
+                    == Some(&ChildProcessRunRequest::Run(spec.command.clone()));
                 let is_configured = binary_problem.is_none()
                     && is_requested
-                    && method == ConfigUpdateMethod::None
+                    && method == ServerConfigUpdateMethod::None
                     && spec.is_written();
-                if method == ConfigUpdateMethod::Restart && !self.has_stagger_elapsed(spec, observed) {
-                    Decision::Waiting(ingress_fault(
+                if method == ServerConfigUpdateMethod::Restart && !self.has_stagger_elapsed(spec, observed) {
+                    ReconcileDecision::Waiting(ingress_fault(
                         "the ingress server restart is delayed so that the preceding nodes restart theirs \
                          first",
                     ))
@@ -193,10 +199,14 @@ impl IngressStep {
     }
 
     /// Returns how to apply the desired configuration to the ingress server process `pid`.
-    fn update_method(&self, spec: &LaunchSpec, pid: Option<u32>) -> Result<ConfigUpdateMethod, Fault> {
+    fn update_method(
+        &self,
+        spec: &ServerLaunchSpec,
+        pid: Option<u32>,
+    ) -> Result<ServerConfigUpdateMethod, Fault> {
         let binary = &spec.command.binary;
         self.versions.require_supported(binary, EngineKind::NatsServer)?;
-        let Some(pid) = pid else { return Ok(ConfigUpdateMethod::None) };
+        let Some(pid) = pid else { return Ok(ServerConfigUpdateMethod::None) };
         let (unresponsive, is_first_check, loaded) = {
             let state = self.state();
             (state.unresponsive_since, state.last_request.is_none(), state.loaded_config.clone())
@@ -206,21 +216,21 @@ impl IngressStep {
             unresponsive_pid == pid && !hang_timeout.is_zero() && since.elapsed() >= hang_timeout
         };
         if unresponsive.is_some_and(is_hung) || runs_different_binary(pid, binary) {
-            return Ok(ConfigUpdateMethod::Restart);
+            return Ok(ServerConfigUpdateMethod::Restart);
         }
         // A server started by a previous agent run has loaded the file, unless a leftover draft shows that the agent
         // died during a reload.
         let loaded_by_previous_agent = is_first_check && spec.is_written() && !spec.has_draft();
         if loaded_by_previous_agent || loaded.as_ref() == Some(&spec.config) {
-            return Ok(ConfigUpdateMethod::None);
+            return Ok(ServerConfigUpdateMethod::None);
         }
         let keeps_routes = loaded.is_some_and(|loaded| routes::reload_keeps_routes(&loaded, &spec.config));
-        Ok(if keeps_routes { ConfigUpdateMethod::Reload } else { ConfigUpdateMethod::Restart })
+        Ok(if keeps_routes { ServerConfigUpdateMethod::Reload } else { ServerConfigUpdateMethod::Restart })
     }
 
     /// Returns whether this node may restart its ingress server now. Restarts are staggered, so it first waits for the
     /// nodes that precede it.
-    fn has_stagger_elapsed(&self, spec: &LaunchSpec, observed: &ObservedState) -> bool {
+    fn has_stagger_elapsed(&self, spec: &ServerLaunchSpec, observed: &ObservedNodeState) -> bool {
         let mut state = self.state();
         if state.pending_restart.as_ref().is_none_or(|(config, _)| *config != spec.config) {
             state.pending_restart = Some((spec.config.clone(), Instant::now()));
@@ -232,36 +242,38 @@ impl IngressStep {
         state.pending_restart.as_ref().is_some_and(|(_, since)| since.elapsed() >= delay)
     }
 
-    async fn run_check(self, observed: ObservedState) -> CheckOutcome {
+    async fn run_check(self, observed: ObservedNodeState) -> ReconcileCheckOutcome {
         let step = self.clone();
         let snapshot = observed.clone();
         let comparison = run_blocking(move || step.compare(&snapshot)).await;
         let (result, report) = match comparison {
-            Ok((DesiredIngress::Run(_, clients), Decision::InSync(detail))) => {
+            Ok((DesiredIngressServer::Run(_, clients), ReconcileDecision::InSync(detail))) => {
                 let probe_result = self.probe_client_port(observed.ingress_server).await;
                 let port = self.settings.ingress_listen().client.port();
-                let report =
-                    probe_result.is_ok().then(|| IngressReport { port, users_digest: clients.digest() });
-                let result =
-                    probe_result.and_then(|()| validate_users(&clients)).map(|()| StepCheck::InSync(detail));
+                let report = probe_result
+                    .is_ok()
+                    .then(|| IngressServerReport { port, users_digest: clients.digest() });
+                let result = probe_result
+                    .and_then(|()| validate_users(&clients))
+                    .map(|()| ReconcileStepSyncStatus::InSync(detail));
                 (result, report)
             }
             Ok((_, decision)) => (decision.into(), None),
             Err(fault) => (Err(fault), None),
         };
         let rotation_progress =
-            observed.rotation_progress().filter(|_| matches!(result, Ok(StepCheck::InSync(_))));
-        CheckOutcome::new(
+            observed.rotation_progress().filter(|_| matches!(result, Ok(ReconcileStepSyncStatus::InSync(_))));
+        ReconcileCheckOutcome::new(
             result,
             vec![
-                StateUpdate::Ingress(report),
-                StateUpdate::RotationApplied(ChildName::Ingress, rotation_progress),
+                ObservedStateUpdate::Ingress(report),
+                ObservedStateUpdate::RotationApplied(ChildProcessName::Ingress, rotation_progress),
             ],
         )
     }
 
     /// Checks that the ingress server accepts client connections.
-    async fn probe_client_port(&self, child: ChildSummary) -> Result<(), Fault> {
+    async fn probe_client_port(&self, child: ChildProcessSummary) -> Result<(), Fault> {
         let address = self.settings.ingress_listen().client;
         let name = cluster::ingress::ingress_server_name(&self.settings.node);
         let is_responding = client_port::accepts_clients(address, &name, GREETING_TIMEOUT).await;
@@ -284,23 +296,25 @@ impl IngressStep {
         Err(ingress_fault(&message).with_remedy(format!("check the log {}", log.display())))
     }
 
-    async fn run_apply(self, observed: ObservedState) -> Result<String, Fault> {
+    async fn run_apply(self, observed: ObservedNodeState) -> Result<String, Fault> {
         if let Some(fault) = self.secrets_store.id_conflict(&observed).await {
-            self.request_run(DesiredRun::Stop { reason: fault.message.clone() });
+            self.request_run(ChildProcessRunRequest::Stop { reason: fault.message.clone() });
             return Err(fault);
         }
         let step = self.clone();
         let snapshot = observed.clone();
         let (desired, decision) = run_blocking(move || step.compare(&snapshot)).await?;
         match (desired, decision) {
-            (_, Decision::InSync(detail)) => Ok(detail),
-            (_, Decision::Waiting(fault)) => Err(fault),
-            (DesiredIngress::Unknown, Decision::Pending(..)) => Ok("the ingress server needs no change".to_owned()),
-            (DesiredIngress::Stopped(cause), Decision::Pending(..)) => {
-                self.request_run(DesiredRun::Stop { reason: cause.to_owned() });
+            (_, ReconcileDecision::InSync(detail)) => Ok(detail),
+            (_, ReconcileDecision::Waiting(fault)) => Err(fault),
+            (DesiredIngressServer::Unknown, ReconcileDecision::Pending(..)) => {
+                Ok("the ingress server needs no change".to_owned())
+            }
+            (DesiredIngressServer::Stopped(cause), ReconcileDecision::Pending(..)) => {
+                self.request_run(ChildProcessRunRequest::Stop { reason: cause.to_owned() });
                 Ok(format!("stopping the ingress server: {cause}"))
             }
-            (DesiredIngress::Run(spec, clients), Decision::Pending(..)) => {
+            (DesiredIngressServer::Run(spec, clients), ReconcileDecision::Pending(..)) => {
                 self.configure_and_run(*spec, &clients, &observed).await
             }
         }
@@ -308,9 +322,9 @@ impl IngressStep {
 
     async fn configure_and_run(
         &self,
-        spec: LaunchSpec,
-        clients: &ExternalClients,
-        observed: &ObservedState,
+        spec: ServerLaunchSpec,
+        clients: &ExternalClientSettings,
+        observed: &ObservedNodeState,
     ) -> Result<String, Fault> {
         if observed.ingress_server.active && observed.ingress_server.pid.is_none() {
             // Wait for the pid, because it would be unclear which configuration a starting process has loaded.
@@ -334,16 +348,18 @@ impl IngressStep {
         nats_server::check_config(&spec.command, draft.path()).await?;
         let spec_to_write = spec.clone();
         run_blocking(move || spec_to_write.write()).await?;
-        self.request_run(DesiredRun::Run(spec.command.clone()));
+        self.request_run(ChildProcessRunRequest::Run(spec.command.clone()));
         match (method, observed.ingress_server.pid) {
-            (ConfigUpdateMethod::Reload, Some(pid)) => {
+            (ServerConfigUpdateMethod::Reload, Some(pid)) => {
                 reload_server(pid, &self.settings.state_dir.join("log/ingress.log")).await?;
             }
-            (ConfigUpdateMethod::Restart, Some(pid)) => {
+            (ServerConfigUpdateMethod::Restart, Some(pid)) => {
                 // These are one-off requests, so they are not remembered as the desired state. The next process starts
                 // immediately.
-                for request in [DesiredRun::ExpectExit { pid }, DesiredRun::Replace { pid }] {
-                    let _ = self.supervisor_tx.send((ChildName::Ingress, request));
+                for request in
+                    [ChildProcessRunRequest::ExpectExit { pid }, ChildProcessRunRequest::Replace { pid }]
+                {
+                    let _ = self.supervisor_tx.send((ChildProcessName::Ingress, request));
                 }
             }
             _ => {}
@@ -360,7 +376,7 @@ fn ingress_fault(message: &str) -> Fault {
 }
 
 /// Fails with the names of any external user entries that could not be parsed.
-fn validate_users(clients: &ExternalClients) -> Result<(), Fault> {
+fn validate_users(clients: &ExternalClientSettings) -> Result<(), Fault> {
     if clients.invalid_entries.is_empty() {
         return Ok(());
     }
@@ -386,25 +402,33 @@ fn last_logged_error(log: &Path) -> Option<String> {
     text.lines().rev().find_map(extract_error)
 }
 
-fn decide_stop(child: ChildSummary, is_stop_requested: bool, cause: &str) -> Decision<IngressAction> {
-    if child == ChildSummary::default() || is_stop_requested && child.stopped {
-        return Decision::InSync(cause.to_owned());
+fn decide_stop(
+    child: ChildProcessSummary,
+    is_stop_requested: bool,
+    cause: &str,
+) -> ReconcileDecision<IngressServerAction> {
+    if child == ChildProcessSummary::default() || is_stop_requested && child.stopped {
+        return ReconcileDecision::InSync(cause.to_owned());
     }
-    Decision::Pending(
+    ReconcileDecision::Pending(
         Fault::new(Reason::IngressUnavailable, format!("stopping the ingress server: {cause}")),
-        IngressAction::Stop,
+        IngressServerAction::Stop,
     )
 }
 
-fn decide_run(child: ChildSummary, is_configured: bool, count: usize) -> Decision<IngressAction> {
+fn decide_run(
+    child: ChildProcessSummary,
+    is_configured: bool,
+    count: usize,
+) -> ReconcileDecision<IngressServerAction> {
     let fault = |message| Fault::new(Reason::IngressUnavailable, message);
     match child.pid {
-        _ if !is_configured || child.stopped => Decision::Pending(
+        _ if !is_configured || child.stopped => ReconcileDecision::Pending(
             fault("the ingress server has not loaded the current users and configuration yet"),
-            IngressAction::Run,
+            IngressServerAction::Run,
         ),
         // The caller checks next whether the server responds.
-        _ => Decision::InSync(format!("the ingress server accepts {}", format_user_count(count))),
+        _ => ReconcileDecision::InSync(format!("the ingress server accepts {}", format_user_count(count))),
     }
 }
 
@@ -412,12 +436,12 @@ fn format_user_count(count: usize) -> String {
     if count == 1 { "1 user".to_owned() } else { format!("{count} users") }
 }
 
-impl Step for IngressStep {
-    fn check(&self, observed: ObservedState) -> BoxFuture<'static, CheckOutcome> {
+impl ReconcileStep for IngressServerReconcileStep {
+    fn check(&self, observed: ObservedNodeState) -> BoxFuture<'static, ReconcileCheckOutcome> {
         self.clone().run_check(observed).boxed()
     }
 
-    fn apply(&self, observed: ObservedState) -> BoxFuture<'static, Result<String, Fault>> {
+    fn apply(&self, observed: ObservedNodeState) -> BoxFuture<'static, Result<String, Fault>> {
         self.clone().run_apply(observed).boxed()
     }
 }
@@ -426,23 +450,23 @@ impl Step for IngressStep {
 mod tests {
     use super::*;
 
-    const RUNNING: ChildSummary = ChildSummary { pid: Some(7), active: true, stopped: false };
-    const EXITED: ChildSummary = ChildSummary { pid: None, active: false, stopped: true };
+    const RUNNING: ChildProcessSummary = ChildProcessSummary { pid: Some(7), active: true, stopped: false };
+    const EXITED: ChildProcessSummary = ChildProcessSummary { pid: None, active: false, stopped: true };
 
-    fn action_of(decision: &Decision<IngressAction>) -> Option<IngressAction> {
+    fn action_of(decision: &ReconcileDecision<IngressServerAction>) -> Option<IngressServerAction> {
         match decision {
-            Decision::Pending(_, action) => Some(*action),
-            Decision::InSync(_) | Decision::Waiting(_) => None,
+            ReconcileDecision::Pending(_, action) => Some(*action),
+            ReconcileDecision::InSync(_) | ReconcileDecision::Waiting(_) => None,
         }
     }
 
     #[test]
     fn unneeded_ingress_server_is_stopped_even_if_a_previous_agent_started_it() {
-        assert_eq!(action_of(&decide_stop(ChildSummary::default(), false, "")), None);
-        assert_eq!(action_of(&decide_stop(RUNNING, false, "")), Some(IngressAction::Stop));
+        assert_eq!(action_of(&decide_stop(ChildProcessSummary::default(), false, "")), None);
+        assert_eq!(action_of(&decide_stop(RUNNING, false, "")), Some(IngressServerAction::Stop));
         assert_eq!(
             action_of(&decide_stop(RUNNING, true, "")),
-            Some(IngressAction::Stop),
+            Some(IngressServerAction::Stop),
             "the server has not exited yet"
         );
         assert_eq!(action_of(&decide_stop(EXITED, true, "")), None);
@@ -450,12 +474,12 @@ mod tests {
 
     #[test]
     fn ingress_server_is_in_sync_once_it_has_loaded_its_configuration() {
-        assert_eq!(action_of(&decide_run(RUNNING, false, 1)), Some(IngressAction::Run));
+        assert_eq!(action_of(&decide_run(RUNNING, false, 1)), Some(IngressServerAction::Run));
         assert_eq!(
             action_of(&decide_run(EXITED, true, 1)),
-            Some(IngressAction::Run),
+            Some(IngressServerAction::Run),
             "a stopped server must be started again"
         );
-        assert!(matches!(decide_run(RUNNING, true, 1), Decision::InSync(_)));
+        assert!(matches!(decide_run(RUNNING, true, 1), ReconcileDecision::InSync(_)));
     }
 }

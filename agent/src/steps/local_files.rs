@@ -4,29 +4,29 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use forest_core::id::{ForestId, NodeId};
-use forest_core::node_info::{self, NodeInfoError};
+use forest_core::node_info::{self, NodeInfoFileError};
 use forest_core::reason::Reason;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 
 use super::blocking::{ensure_dir_creatable, run_blocking};
 use crate::atomic_file::{create_parent_dirs, create_private_dir, write_atomic};
-use crate::cluster::store_identity::StoreIdentity;
+use crate::cluster::store_identity::StoreOwnershipChecker;
 use crate::config::AgentSettings;
 use crate::fault::{Fault, format_chain};
-use crate::node::ObservedState;
-use crate::steps::{CheckOutcome, Step, StepCheck};
+use crate::node::ObservedNodeState;
+use crate::steps::{ReconcileCheckOutcome, ReconcileStep, ReconcileStepSyncStatus};
 
 /// Step `node_info`: keeps this node's identity in `node-info.json`. The file has mode 0644 because NimsForest and
 /// operators read it.
 #[derive(Debug, Clone)]
-pub struct NodeInfoStep {
+pub struct NodeInfoFileReconcileStep {
     path: PathBuf,
     forest: ForestId,
     node: NodeId,
 }
 
-impl NodeInfoStep {
+impl NodeInfoFileReconcileStep {
     /// Creates the reconcile step that maintains the `node-info.json` file at `path`.
     pub fn new(path: PathBuf, forest: ForestId, node: NodeId) -> Self {
         Self { path, forest, node }
@@ -34,7 +34,7 @@ impl NodeInfoStep {
 
     /// Returns the text to write to `node-info.json`, with the parse error if the existing file is unusable. Returns
     /// `None` if the file is in sync.
-    fn pending_content(&self) -> Result<Option<(String, Option<NodeInfoError>)>, Fault> {
+    fn pending_content(&self) -> Result<Option<(String, Option<NodeInfoFileError>)>, Fault> {
         let fresh = |parse_error| Ok(Some((node_info::render_new(&self.forest, &self.node), parse_error)));
         match std::fs::read(&self.path) {
             Ok(bytes) => {
@@ -51,14 +51,14 @@ impl NodeInfoStep {
         }
     }
 
-    fn compare(&self) -> Result<StepCheck, Fault> {
+    fn compare(&self) -> Result<ReconcileStepSyncStatus, Fault> {
         let path = self.path.display();
         let message = match self.pending_content()? {
-            None => return Ok(StepCheck::InSync(path.to_string())),
+            None => return Ok(ReconcileStepSyncStatus::InSync(path.to_string())),
             Some((_, Some(err))) => format!("{path} is invalid and must be rewritten: {err}"),
             Some((_, None)) => format!("{path} is missing or does not identify this node as {}", self.node),
         };
-        Ok(StepCheck::Drifted(Fault::new(Reason::NodeInfoWrite, message)))
+        Ok(ReconcileStepSyncStatus::Drifted(Fault::new(Reason::NodeInfoWrite, message)))
     }
 
     fn write(&self) -> Result<String, Fault> {
@@ -79,18 +79,22 @@ impl NodeInfoStep {
     }
 }
 
-impl Step for NodeInfoStep {
-    fn check(&self, _observed: ObservedState) -> BoxFuture<'static, CheckOutcome> {
+impl ReconcileStep for NodeInfoFileReconcileStep {
+    fn check(&self, _observed: ObservedNodeState) -> BoxFuture<'static, ReconcileCheckOutcome> {
         let step = self.clone();
-        run_blocking(move || step.compare()).map(CheckOutcome::from).boxed()
+        run_blocking(move || step.compare()).map(ReconcileCheckOutcome::from).boxed()
     }
 
-    fn apply(&self, _observed: ObservedState) -> BoxFuture<'static, Result<String, Fault>> {
+    fn apply(&self, _observed: ObservedNodeState) -> BoxFuture<'static, Result<String, Fault>> {
         let step = self.clone();
         run_blocking(move || step.write()).boxed()
     }
 
-    fn preflight(&self, _observed: ObservedState, is_drifted: bool) -> BoxFuture<'static, Result<(), Fault>> {
+    fn preflight(
+        &self,
+        _observed: ObservedNodeState,
+        is_drifted: bool,
+    ) -> BoxFuture<'static, Result<(), Fault>> {
         let parent = self.path.parent().filter(|_| is_drifted).map(Path::to_owned);
         run_blocking(move || parent.map_or(Ok(()), |dir| ensure_dir_creatable(&dir, Reason::NodeInfoWrite)))
             .boxed()
@@ -100,39 +104,39 @@ impl Step for NodeInfoStep {
 /// Step `data_dir`: ensures that the JetStream directory exists, is writable, and holds no store other than this
 /// node's.
 #[derive(Debug, Clone)]
-pub struct DataDirStep {
+pub struct DataDirReconcileStep {
     path: PathBuf,
-    store: StoreIdentity,
+    store: StoreOwnershipChecker,
 }
 
-impl DataDirStep {
+impl DataDirReconcileStep {
     pub fn new(settings: &AgentSettings) -> Self {
-        Self { path: settings.engine.data_dir.clone(), store: StoreIdentity::new(settings) }
+        Self { path: settings.engine.data_dir.clone(), store: StoreOwnershipChecker::new(settings) }
     }
 
     /// Checks that the JetStream directory is usable and that its store belongs to this node.
-    fn compare(&self, is_engine_running: bool) -> Result<StepCheck, Fault> {
+    fn compare(&self, is_engine_running: bool) -> Result<ReconcileStepSyncStatus, Fault> {
         let dir_check = self.compare_directory()?;
         // Check even if the directory is missing, because one created under an empty mount point would be mistaken for
         // the store.
         let has_marker = self.store.check()?;
         Ok(match dir_check {
-            StepCheck::InSync(_) if is_engine_running && !has_marker => {
+            ReconcileStepSyncStatus::InSync(_) if is_engine_running && !has_marker => {
                 let message = format!("the store in {} has no identity marker yet", self.path.display());
-                StepCheck::Drifted(Fault::new(Reason::DataDir, message))
+                ReconcileStepSyncStatus::Drifted(Fault::new(Reason::DataDir, message))
             }
             dir_check => dir_check,
         })
     }
 
-    fn compare_directory(&self) -> Result<StepCheck, Fault> {
+    fn compare_directory(&self) -> Result<ReconcileStepSyncStatus, Fault> {
         let path = self.path.display();
         match std::fs::metadata(&self.path) {
             Ok(meta) if !meta.is_dir() => {
                 Err(Fault::new(Reason::DataDir, format!("the JetStream data path {path} is not a directory")))
             }
             Ok(_) => match rustix::fs::access(&self.path, rustix::fs::Access::WRITE_OK) {
-                Ok(()) => Ok(StepCheck::InSync(path.to_string())),
+                Ok(()) => Ok(ReconcileStepSyncStatus::InSync(path.to_string())),
                 Err(err) => {
                     let fault = Fault::new(Reason::DataDir, format!("{path} is not writable: {err}"));
                     // The systemd unit allows writes only to the paths that `agent.yaml` had at install time.
@@ -144,21 +148,23 @@ impl DataDirStep {
                     })
                 }
             },
-            Err(err) if err.kind() == io::ErrorKind::NotFound => {
-                Ok(StepCheck::Drifted(Fault::new(Reason::DataDir, format!("{path} does not exist yet"))))
-            }
+            Err(err) if err.kind() == io::ErrorKind::NotFound => Ok(ReconcileStepSyncStatus::Drifted(
+                Fault::new(Reason::DataDir, format!("{path} does not exist yet")),
+            )),
             Err(err) => Err(Fault::new(Reason::DataDir, format!("failed to stat {path}: {err}"))),
         }
     }
 }
 
-impl Step for DataDirStep {
-    fn check(&self, observed: ObservedState) -> BoxFuture<'static, CheckOutcome> {
+impl ReconcileStep for DataDirReconcileStep {
+    fn check(&self, observed: ObservedNodeState) -> BoxFuture<'static, ReconcileCheckOutcome> {
         let step = self.clone();
-        run_blocking(move || step.compare(observed.engine.pid.is_some())).map(CheckOutcome::from).boxed()
+        run_blocking(move || step.compare(observed.engine.pid.is_some()))
+            .map(ReconcileCheckOutcome::from)
+            .boxed()
     }
 
-    fn apply(&self, observed: ObservedState) -> BoxFuture<'static, Result<String, Fault>> {
+    fn apply(&self, observed: ObservedNodeState) -> BoxFuture<'static, Result<String, Fault>> {
         let path = self.path.clone();
         let store = self.store.clone();
         let create = move || {
@@ -175,7 +181,11 @@ impl Step for DataDirStep {
         run_blocking(create).boxed()
     }
 
-    fn preflight(&self, _observed: ObservedState, is_drifted: bool) -> BoxFuture<'static, Result<(), Fault>> {
+    fn preflight(
+        &self,
+        _observed: ObservedNodeState,
+        is_drifted: bool,
+    ) -> BoxFuture<'static, Result<(), Fault>> {
         let path = Some(self.path.clone()).filter(|_| is_drifted);
         run_blocking(move || path.map_or(Ok(()), |dir| ensure_dir_creatable(&dir, Reason::DataDir))).boxed()
     }
@@ -185,24 +195,28 @@ impl Step for DataDirStep {
 mod tests {
     use super::*;
 
-    async fn check_step(step: &impl Step) -> Result<StepCheck, Fault> {
-        step.check(ObservedState::default()).await.result
+    async fn check_step(step: &impl ReconcileStep) -> Result<ReconcileStepSyncStatus, Fault> {
+        step.check(ObservedNodeState::default()).await.result
     }
 
     #[tokio::test]
     async fn node_info_is_written_and_updates_preserve_unknown_keys() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("etc/node-info.json");
-        let step = NodeInfoStep::new(path.clone(), "grove".parse().unwrap(), "grove-node-1".parse().unwrap());
-        assert!(matches!(check_step(&step).await, Ok(StepCheck::Drifted(_))));
-        step.apply(ObservedState::default()).await.unwrap();
-        assert!(matches!(check_step(&step).await, Ok(StepCheck::InSync(_))));
+        let step = NodeInfoFileReconcileStep::new(
+            path.clone(),
+            "grove".parse().unwrap(),
+            "grove-node-1".parse().unwrap(),
+        );
+        assert!(matches!(check_step(&step).await, Ok(ReconcileStepSyncStatus::Drifted(_))));
+        step.apply(ObservedNodeState::default()).await.unwrap();
+        assert!(matches!(check_step(&step).await, Ok(ReconcileStepSyncStatus::InSync(_))));
         std::fs::write(&path, r#"{"node_id":"other","zone":"fsn1"}"#).unwrap();
-        step.apply(ObservedState::default()).await.unwrap();
+        step.apply(ObservedNodeState::default()).await.unwrap();
         let text = std::fs::read_to_string(&path).unwrap();
         assert!(text.contains("\"zone\": \"fsn1\"") && text.contains("\"node_id\": \"grove-node-1\""));
         std::fs::write(&path, "[]").unwrap();
-        let summary = step.apply(ObservedState::default()).await.unwrap();
+        let summary = step.apply(ObservedNodeState::default()).await.unwrap();
         assert!(
             summary.ends_with("because it was invalid: expected a JSON object, found a list"),
             "{summary}"
@@ -218,10 +232,10 @@ mod tests {
             path.display(),
             dir.path().join("state").display()
         );
-        let step = DataDirStep::new(&AgentSettings::parse(&text, Path::new("agent.yaml")).unwrap());
-        assert!(matches!(check_step(&step).await, Ok(StepCheck::Drifted(_))));
-        step.apply(ObservedState::default()).await.unwrap();
-        assert!(matches!(check_step(&step).await, Ok(StepCheck::InSync(_))));
+        let step = DataDirReconcileStep::new(&AgentSettings::parse(&text, Path::new("agent.yaml")).unwrap());
+        assert!(matches!(check_step(&step).await, Ok(ReconcileStepSyncStatus::Drifted(_))));
+        step.apply(ObservedNodeState::default()).await.unwrap();
+        assert!(matches!(check_step(&step).await, Ok(ReconcileStepSyncStatus::InSync(_))));
         std::fs::remove_dir(&path).unwrap();
         std::fs::write(&path, "").unwrap();
         let fault = check_step(&step).await.unwrap_err();

@@ -27,40 +27,42 @@ use sha2::{Digest, Sha256};
 
 use crate::config::{AgentSettings, EngineKind};
 use crate::engine::certificate::CertificateManager;
-use crate::engine::version::VersionCache;
+use crate::engine::version::BinaryVersionCache;
 use crate::firewall::tools::SystemFirewallTools;
 use crate::node::DesiredRunSender;
 use crate::share::io_worker::IoWorker;
 
-pub use address::AddressStep;
-pub use binaries::BinariesStep;
+pub use address::NodeAddressSelectionStep;
+pub use binaries::BinaryDownloadStep;
 pub use blocking::ensure_dir_creatable;
-pub use engine::EngineStep;
-pub use firewall::{FirewallStep, remove_rules as remove_firewall_rules};
-pub use ingress::IngressStep;
-pub use leave::LeaveStep;
-pub use local_files::{DataDirStep, NodeInfoStep};
+pub use engine::EngineReconcileStep;
+pub use firewall::{FirewallReconcileStep, remove_rules as remove_firewall_rules};
+pub use ingress::IngressServerReconcileStep;
+pub use leave::NodeLeaveReconcileStep;
+pub use local_files::{DataDirReconcileStep, NodeInfoFileReconcileStep};
 pub use registry::cache::RegistryCache;
 pub use registry::queue_lock::lock_path as queue_lock_path;
-pub use registry::{NodeRegistrar, RegistryStep, read_fault};
-pub use secrets::{SecretsStep, SecretsStore, read_cached_secrets as cached_secrets};
+pub use registry::{NodeRegistrar, RegistryEntryReconcileStep, read_fault};
+pub use secrets::{SecretsReconcileStep, SecretsStore, read_cached_secrets as cached_secrets};
 pub use server_binary::AuxiliaryServerBinary;
-pub use share::RegistryDirStep;
-pub use step::{CheckOutcome, Decision, Step, StepCheck, StepName};
-pub use store_import::StoreImportStep;
-pub use witness::WitnessStep;
+pub use share::RegistryDirReconcileStep;
+pub use step::{
+    ReconcileCheckOutcome, ReconcileDecision, ReconcileStep, ReconcileStepName, ReconcileStepSyncStatus,
+};
+pub use store_import::StoreImportReconcileStep;
+pub use witness::WitnessReconcileStep;
 
 /// The reconcile steps in execution order.
-pub type OrderedSteps = Vec<(StepName, Arc<dyn Step>)>;
+pub type OrderedSteps = Vec<(ReconcileStepName, Arc<dyn ReconcileStep>)>;
 
 /// The dependencies of the reconcile steps, other than the settings.
-pub struct StepDeps<'a> {
+pub struct ReconcileStepDeps<'a> {
     pub timeouts: RegistryTimeouts,
     /// The registry cache from previous agent runs.
     pub registry_cache: RegistryCache,
     /// The `PATH` in which binaries are searched.
     pub search_path: Option<&'a OsStr>,
-    pub versions: &'a VersionCache,
+    pub versions: &'a BinaryVersionCache,
     /// Socket of the mount helper, if this process is not allowed to mount the share itself.
     pub share_socket: Option<&'a Path>,
 }
@@ -69,29 +71,30 @@ pub struct StepDeps<'a> {
 /// steps send the desired state of child processes to `supervisor_tx`.
 pub fn for_daemon(
     settings: &Arc<AgentSettings>,
-    deps: StepDeps<'_>,
+    deps: ReconcileStepDeps<'_>,
     supervisor_tx: &DesiredRunSender,
 ) -> (OrderedSteps, Arc<IoWorker>) {
-    let address = AddressStep::new(settings, deps.registry_cache.registry().as_deref());
-    build_steps(settings, deps, supervisor_tx, address, BinariesStep::new(settings))
+    let address = NodeAddressSelectionStep::new(settings, deps.registry_cache.registry().as_deref());
+    build_steps(settings, deps, supervisor_tx, address, BinaryDownloadStep::new(settings))
 }
 
 /// Builds all reconcile steps for a command that checks only once. These steps do not wait, and assume that the share
 /// is mounted.
-pub fn for_one_shot_check(settings: &Arc<AgentSettings>, deps: StepDeps<'_>) -> OrderedSteps {
-    let address = AddressStep::one_shot(settings, deps.registry_cache.registry().as_deref());
+pub fn for_one_shot_check(settings: &Arc<AgentSettings>, deps: ReconcileStepDeps<'_>) -> OrderedSteps {
+    let address = NodeAddressSelectionStep::one_shot(settings, deps.registry_cache.registry().as_deref());
     let closed_tx = tokio::sync::mpsc::unbounded_channel().0;
-    build_steps(settings, deps, &closed_tx, address, BinariesStep::new(settings).assume_share_mounted()).0
+    build_steps(settings, deps, &closed_tx, address, BinaryDownloadStep::new(settings).assume_share_mounted())
+        .0
 }
 
 fn build_steps(
     settings: &Arc<AgentSettings>,
-    deps: StepDeps<'_>,
+    deps: ReconcileStepDeps<'_>,
     supervisor_tx: &DesiredRunSender,
-    address: AddressStep,
-    binaries: BinariesStep,
+    address: NodeAddressSelectionStep,
+    binaries: BinaryDownloadStep,
 ) -> (OrderedSteps, Arc<IoWorker>) {
-    let StepDeps { timeouts, registry_cache, search_path, versions, share_socket } = deps;
+    let ReconcileStepDeps { timeouts, registry_cache, search_path, versions, share_socket } = deps;
     let read_worker = Arc::new(IoWorker::new("registry-read"));
     let registrar = NodeRegistrar::new(Arc::clone(settings), timeouts, Arc::clone(&read_worker));
     let secrets_store = SecretsStore::new(registrar.clone());
@@ -106,44 +109,53 @@ fn build_steps(
         ),
     };
     let stores = || (secrets_store.clone(), certificates.clone());
-    let witness = WitnessStep::new(
+    let witness = WitnessReconcileStep::new(
         Arc::clone(settings),
         auxiliary_binary.clone(),
         stores(),
         supervisor_tx.clone(),
         versions,
     );
-    let engine = EngineStep::new(
+    let engine = EngineReconcileStep::new(
         Arc::clone(settings),
         engine_server_binary,
         stores(),
         supervisor_tx.clone(),
         versions,
     );
-    let ingress =
-        IngressStep::new(Arc::clone(settings), auxiliary_binary, stores(), supervisor_tx.clone(), versions);
-    let leave = LeaveStep::new(Arc::clone(settings), registrar.clone(), secrets_store.clone());
-    let firewall = FirewallStep::new(Arc::clone(settings), Arc::new(SystemFirewallTools::new(search_path)));
+    let ingress = IngressServerReconcileStep::new(
+        Arc::clone(settings),
+        auxiliary_binary,
+        stores(),
+        supervisor_tx.clone(),
+        versions,
+    );
+    let leave = NodeLeaveReconcileStep::new(Arc::clone(settings), registrar.clone(), secrets_store.clone());
+    let firewall =
+        FirewallReconcileStep::new(Arc::clone(settings), Arc::new(SystemFirewallTools::new(search_path)));
     let forest = settings.forest.clone();
     let node = settings.node.clone();
     let update_worker = Arc::clone(&registrar.update_worker);
     let steps: OrderedSteps = vec![
-        (StepName::Address, Arc::new(address)),
+        (ReconcileStepName::Address, Arc::new(address)),
         (
-            StepName::Share,
-            Arc::new(RegistryDirStep::new(settings, read_worker).with_mount_helper(share_socket)),
+            ReconcileStepName::Share,
+            Arc::new(RegistryDirReconcileStep::new(settings, read_worker).with_mount_helper(share_socket)),
         ),
-        (StepName::NodeInfo, Arc::new(NodeInfoStep::new(settings.node_info.clone(), forest, node))),
-        (StepName::DataDir, Arc::new(DataDirStep::new(settings))),
-        (StepName::Binaries, Arc::new(binaries)),
-        (StepName::Secrets, Arc::new(SecretsStep::new(secrets_store))),
-        (StepName::Registry, Arc::new(RegistryStep::new(registrar, registry_cache))),
-        (StepName::Firewall, Arc::new(firewall)),
-        (StepName::Leave, Arc::new(leave)),
-        (StepName::StoreImport, Arc::new(StoreImportStep::new(settings))),
-        (StepName::Witness, Arc::new(witness)),
-        (StepName::Engine, Arc::new(engine)),
-        (StepName::Ingress, Arc::new(ingress)),
+        (
+            ReconcileStepName::NodeInfo,
+            Arc::new(NodeInfoFileReconcileStep::new(settings.node_info.clone(), forest, node)),
+        ),
+        (ReconcileStepName::DataDir, Arc::new(DataDirReconcileStep::new(settings))),
+        (ReconcileStepName::Binaries, Arc::new(binaries)),
+        (ReconcileStepName::Secrets, Arc::new(SecretsReconcileStep::new(secrets_store))),
+        (ReconcileStepName::Registry, Arc::new(RegistryEntryReconcileStep::new(registrar, registry_cache))),
+        (ReconcileStepName::Firewall, Arc::new(firewall)),
+        (ReconcileStepName::Leave, Arc::new(leave)),
+        (ReconcileStepName::StoreImport, Arc::new(StoreImportReconcileStep::new(settings))),
+        (ReconcileStepName::Witness, Arc::new(witness)),
+        (ReconcileStepName::Engine, Arc::new(engine)),
+        (ReconcileStepName::Ingress, Arc::new(ingress)),
     ];
     (steps, update_worker)
 }

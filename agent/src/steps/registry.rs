@@ -9,12 +9,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use forest_core::cluster_record::{self, ClusterDocument};
+use forest_core::cluster_record::{self, ClusterRecordDocument};
 use forest_core::reason::Reason;
 use forest_core::registry::{
-    self, DocumentPaths, DocumentReadError, DocumentSnapshot, FsBackend, NodeEntry, NodePorts, ProbeResults,
-    ProcessIdentity, Registration, RegistrationAction, RegistrationChange, RegistrationError, Registry,
-    RegistryTimeouts, SystemClock, UpdateError, UpdateOptions, UpdateOutcome, UpdateQueue, register,
+    self, DocumentReadError, DocumentSnapshot, DocumentUpdateError, DocumentUpdateOptions,
+    DocumentUpdateOutcome, FsRegistryBackend, NodeLivenessResults, NodePorts, NodeRegistration,
+    NodeRegistrationResult, ProcessIdentity, RegistrationError, Registry, RegistryEntryAction,
+    RegistryNodeEntry, RegistryTimeouts, RegistryUpdateQueue, SharedDocumentPaths, SystemClock, register,
 };
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -27,12 +28,12 @@ use super::share::hung_fault;
 use crate::config::AgentSettings;
 use crate::engine::{certificate, store::downgrade_guard};
 use crate::fault::{Fault, SUDO_REMEDY, format_chain};
-use crate::node::{NodeAddresses, ObservedState, RegistrySnapshot, StateUpdate};
+use crate::node::{NodeAddresses, ObservedNodeState, ObservedStateUpdate, RegistrySnapshot};
 use crate::removal_marker;
 use crate::share::ShareDir;
 use crate::share::io_worker::IoWorker;
-use crate::steps::{CheckOutcome, Step, StepCheck};
-use duplicate_id::DuplicateIdDetector;
+use crate::steps::{ReconcileCheckOutcome, ReconcileStep, ReconcileStepSyncStatus};
+use duplicate_id::DuplicateNodeIdDetector;
 
 mod conflicts;
 mod duplicate_id;
@@ -50,10 +51,10 @@ pub struct NodeRegistrar {
     pub(super) settings: Arc<AgentSettings>,
     instance: Arc<str>,
     pub(super) timeouts: RegistryTimeouts,
-    queue: Arc<UpdateQueue>,
+    queue: Arc<RegistryUpdateQueue>,
     pub(super) read_worker: Arc<IoWorker>,
     pub(super) update_worker: Arc<IoWorker>,
-    duplicate_detector: Arc<Mutex<DuplicateIdDetector>>,
+    duplicate_detector: Arc<Mutex<DuplicateNodeIdDetector>>,
     /// Whether this node's registry entry has been in sync at any time since this process started.
     was_in_sync: Arc<AtomicBool>,
 }
@@ -61,7 +62,7 @@ pub struct NodeRegistrar {
 /// The result of registering this node in the registry.
 #[derive(Debug, Clone)]
 pub struct RegistrationResult {
-    pub action: RegistrationAction,
+    pub action: RegistryEntryAction,
     pub entry: Value,
     /// Description of any repair that was made to the registry.
     pub repair: Option<String>,
@@ -71,7 +72,7 @@ impl NodeRegistrar {
     /// Creates this node's registry client. `read_worker` is the I/O worker shared by all checks, so a hung share
     /// blocks only one thread.
     pub fn new(settings: Arc<AgentSettings>, timeouts: RegistryTimeouts, read_worker: Arc<IoWorker>) -> Self {
-        let queue = Arc::new(UpdateQueue::new(queue_lock::lock_path(&settings)));
+        let queue = Arc::new(RegistryUpdateQueue::new(queue_lock::lock_path(&settings)));
         let instance = super::instance_digest(&settings.state_dir).into();
         let update_worker = Arc::new(IoWorker::new("registry-update"));
         let duplicate_detector = Arc::default();
@@ -88,15 +89,15 @@ impl NodeRegistrar {
         }
     }
 
-    pub(super) fn files(&self) -> DocumentPaths {
-        DocumentPaths::new(&self.settings.registry.file_name().unwrap_or_default().to_string_lossy())
+    pub(super) fn files(&self) -> SharedDocumentPaths {
+        SharedDocumentPaths::new(&self.settings.registry.file_name().unwrap_or_default().to_string_lossy())
     }
 
-    pub(super) fn backend(&self, dir: &ShareDir) -> Result<FsBackend, Fault> {
+    pub(super) fn backend(&self, dir: &ShareDir) -> Result<FsRegistryBackend, Fault> {
         let fd = dir.as_fd().try_clone_to_owned().map_err(|err| {
             Fault::new(Reason::RegistryUnreadable, format!("failed to open {}: {err}", dir.path().display()))
         })?;
-        Ok(FsBackend::new(fd, dir.path(), Some(Arc::clone(&self.queue))))
+        Ok(FsRegistryBackend::new(fd, dir.path(), Some(Arc::clone(&self.queue))))
     }
 
     /// Reads the registry and lists the quarantined corrupt copies next to it.
@@ -128,8 +129,8 @@ impl NodeRegistrar {
         &self,
         registry: &Registry,
         addresses: &NodeAddresses,
-    ) -> Result<(RegistrationChange, ProbeResults), Fault> {
-        let mut probes = ProbeResults::default();
+    ) -> Result<(NodeRegistrationResult, NodeLivenessResults), Fault> {
+        let mut probes = NodeLivenessResults::default();
         for _ in 0..MAX_PROBE_ROUNDS {
             match register(registry, &self.registration(addresses, probes.clone())) {
                 Err(RegistrationError::NeedsProbe(entries)) => self.probe_entries(entries, &mut probes).await,
@@ -150,7 +151,7 @@ impl NodeRegistrar {
         addresses: &NodeAddresses,
         cached: Option<Arc<Registry>>,
     ) -> Result<RegistrationResult, Fault> {
-        let mut probes = ProbeResults::default();
+        let mut probes = NodeLivenessResults::default();
         let mut unresponsive = Vec::new();
         for _ in 0..MAX_PROBE_ROUNDS {
             match self.try_register(dir, self.registration(addresses, probes.clone()), cached.clone()).await?
@@ -187,10 +188,10 @@ impl NodeRegistrar {
         &self,
         dir: &ShareDir,
         change: impl Fn(&Registry) -> Option<Registry> + Send + 'static,
-    ) -> Result<UpdateOutcome, Fault> {
+    ) -> Result<DocumentUpdateOutcome, Fault> {
         let backend = self.backend(dir)?;
         let timeouts = self.timeouts.clone();
-        let options = UpdateOptions { files: self.files(), ..UpdateOptions::default() };
+        let options = DocumentUpdateOptions { files: self.files(), ..DocumentUpdateOptions::default() };
         let owner = ProcessIdentity::current(&format!("forest-agent {}", self.settings.node));
         let operation = format!("updating {}", self.settings.registry.display());
         let job_timeout = timeouts.overall + timeouts.overall / 2;
@@ -209,9 +210,9 @@ impl NodeRegistrar {
     async fn try_register(
         &self,
         dir: &ShareDir,
-        registration: Registration,
+        registration: NodeRegistration,
         cached: Option<Arc<Registry>>,
-    ) -> Result<Result<RegistrationResult, Vec<NodeEntry>>, Fault> {
+    ) -> Result<Result<RegistrationResult, Vec<RegistryNodeEntry>>, Fault> {
         let backend = self.backend(dir)?;
         let timeouts = self.timeouts.clone();
         let files = self.files();
@@ -221,16 +222,17 @@ impl NodeRegistrar {
         // The update has its own timeout, and handling corrupt content takes additional time.
         let job_timeout = 2 * timeouts.overall + 4 * timeouts.stale_after;
         let job = move || {
-            let mut action = RegistrationAction::None;
+            let mut action = RegistryEntryAction::None;
             let mut entry = Value::Null;
             let create_missing = settings.share.is_none()
                 || (cached.is_some() && is_forest_directory(&backend, &settings, &timeouts));
-            let options = UpdateOptions { create_missing, files, intent: Some(registration.to_intent()) };
+            let options =
+                DocumentUpdateOptions { create_missing, files, intent: Some(registration.to_intent()) };
             let change = |registry: &Registry| {
                 let change = register(registry, &registration)?;
                 // Keep the earlier action if a retry finds nothing to do, because the change was then made by or for
                 // this update.
-                if change.action != RegistrationAction::None || action == RegistrationAction::None {
+                if change.action != RegistryEntryAction::None || action == RegistryEntryAction::None {
                     action = change.action;
                 }
                 entry = change.entry;
@@ -246,7 +248,8 @@ impl NodeRegistrar {
                 cached,
                 change,
             )?;
-            let was_repaired = action == RegistrationAction::None && outcome != UpdateOutcome::Unchanged;
+            let was_repaired =
+                action == RegistryEntryAction::None && outcome != DocumentUpdateOutcome::Unchanged;
             let repair = repair_summary(&outcome).or_else(|| {
                 was_repaired.then(|| "restored lost registry data from this node's cache".to_owned())
             });
@@ -254,16 +257,16 @@ impl NodeRegistrar {
         };
         match self.update_worker.run(&operation, job_timeout, job).await.map_err(|err| hung_fault(&err))? {
             Ok(registered) => Ok(Ok(registered)),
-            Err(UpdateError::Change(RegistrationError::NeedsProbe(entries))) => Ok(Err(entries)),
-            Err(UpdateError::Change(err)) => Err(registration_fault(&err)),
+            Err(DocumentUpdateError::Change(RegistrationError::NeedsProbe(entries))) => Ok(Err(entries)),
+            Err(DocumentUpdateError::Change(err)) => Err(registration_fault(&err)),
             Err(err) => Err(Fault::new(err.reason().unwrap_or(Reason::RegistryWrite), format_chain(&err))),
         }
     }
 
-    fn registration(&self, addresses: &NodeAddresses, probes: ProbeResults) -> Registration {
+    fn registration(&self, addresses: &NodeAddresses, probes: NodeLivenessResults) -> NodeRegistration {
         let listen = self.settings.listen;
         let version_record = downgrade_guard::read_version_record(&self.settings);
-        Registration {
+        NodeRegistration {
             forest: self.settings.forest.clone(),
             node: self.settings.node.clone(),
             address: addresses.address,
@@ -288,16 +291,21 @@ impl NodeRegistrar {
 
 /// Returns whether the registry directory has the same bootstrap id as this node's cached secrets, which proves that it
 /// is the forest's.
-fn is_forest_directory(backend: &FsBackend, settings: &AgentSettings, timeouts: &RegistryTimeouts) -> bool {
+fn is_forest_directory(
+    backend: &FsRegistryBackend,
+    settings: &AgentSettings,
+    timeouts: &RegistryTimeouts,
+) -> bool {
     let files = cluster_record::document_paths(&settings.forest);
-    let bootstrap_id = |secrets: &ClusterDocument| secrets.record().map(|record| record.bootstrap_id.clone());
-    let shared = registry::read::<ClusterDocument>(backend, &SystemClock, timeouts, &files);
+    let bootstrap_id =
+        |secrets: &ClusterRecordDocument| secrets.record().map(|record| record.bootstrap_id.clone());
+    let shared = registry::read::<ClusterRecordDocument>(backend, &SystemClock, timeouts, &files);
     let shared = shared.ok().and_then(|snapshot| bootstrap_id(&snapshot.doc));
     shared.is_some() && shared == read_cached_secrets(&settings.state_dir).as_ref().and_then(bootstrap_id)
 }
 
-fn repair_summary(outcome: &UpdateOutcome) -> Option<String> {
-    let UpdateOutcome::Committed { restored: Some(restored) } = outcome else {
+fn repair_summary(outcome: &DocumentUpdateOutcome) -> Option<String> {
+    let DocumentUpdateOutcome::Committed { restored: Some(restored) } = outcome else {
         return None;
     };
     Some(match &restored.quarantined {
@@ -328,12 +336,12 @@ fn probe_limit_fault() -> Fault {
     Fault::new(Reason::EntryDrifted, message)
 }
 
-pub struct RegistryStep {
+pub struct RegistryEntryReconcileStep {
     registrar: NodeRegistrar,
     cache: RegistryCache,
 }
 
-impl RegistryStep {
+impl RegistryEntryReconcileStep {
     /// Creates the reconcile step that keeps this node's registry entry up to date. The last good registry is cached in
     /// `cache`.
     pub fn new(registrar: NodeRegistrar, cache: RegistryCache) -> Self {
@@ -341,12 +349,12 @@ impl RegistryStep {
     }
 }
 
-impl Step for RegistryStep {
-    fn check(&self, observed: ObservedState) -> BoxFuture<'static, CheckOutcome> {
+impl ReconcileStep for RegistryEntryReconcileStep {
+    fn check(&self, observed: ObservedNodeState) -> BoxFuture<'static, ReconcileCheckOutcome> {
         check_registry(self.registrar.clone(), self.cache.clone(), observed).boxed()
     }
 
-    fn apply(&self, observed: ObservedState) -> BoxFuture<'static, Result<String, Fault>> {
+    fn apply(&self, observed: ObservedNodeState) -> BoxFuture<'static, Result<String, Fault>> {
         let registrar = self.registrar.clone();
         let cached = self.cache.registry_with_own_entry();
         async move {
@@ -380,8 +388,8 @@ impl Step for RegistryStep {
 async fn check_registry(
     registrar: NodeRegistrar,
     cache: RegistryCache,
-    observed: ObservedState,
-) -> CheckOutcome {
+    observed: ObservedNodeState,
+) -> ReconcileCheckOutcome {
     let (Some(dir), Some(addresses)) = (&observed.share_dir, observed.addresses()) else {
         return Err(Fault::new(
             Reason::EntryMissing,
@@ -393,7 +401,7 @@ async fn check_registry(
         Ok(read_result) => read_result,
         Err(fault) => return Err(fault).into(),
     };
-    let mut updates = vec![StateUpdate::QuarantinedFiles(corrupt_copies)];
+    let mut updates = vec![ObservedStateUpdate::QuarantinedFiles(corrupt_copies)];
     let snapshot = match snapshot {
         Ok(snapshot) => snapshot,
         // The forest's secrets are written before a new registry is created.
@@ -401,15 +409,15 @@ async fn check_registry(
             if observed.secrets.is_none() && registrar.settings.share.is_none() =>
         {
             let message = "waiting for the forest's secrets before creating the registry";
-            return CheckOutcome::new(Err(Fault::new(Reason::SecretsMissing, message)), updates);
+            return ReconcileCheckOutcome::new(Err(Fault::new(Reason::SecretsMissing, message)), updates);
         }
         Err(err) => {
             let result = match check_from_read_error(&registrar, &err) {
                 // The secrets come first, and an apply would only report that they are missing.
-                Ok(StepCheck::Drifted(fault)) if observed.secrets.is_none() => Err(fault),
+                Ok(ReconcileStepSyncStatus::Drifted(fault)) if observed.secrets.is_none() => Err(fault),
                 result => result,
             };
-            return CheckOutcome::new(result, updates);
+            return ReconcileCheckOutcome::new(result, updates);
         }
     };
     let DocumentSnapshot { doc, bytes, .. } = snapshot;
@@ -423,8 +431,8 @@ async fn check_registry(
     let tombstone = registry.tombstone(&registrar.settings.forest, &registrar.settings.node);
     let removed_at = cache.removal_time(tombstone.clone()).await;
     let last_read = RegistrySnapshot::new(&registrar.settings, registry.clone(), Some(Instant::now()));
-    updates.push(StateUpdate::Registry(Arc::new(last_read)));
-    updates.push(StateUpdate::Removed(removed_at.clone()));
+    updates.push(ObservedStateUpdate::Registry(Arc::new(last_read)));
+    updates.push(ObservedStateUpdate::Removed(removed_at.clone()));
     let result = match removed_at {
         Some(since) => Err(removal_marker::removed_fault(&registrar.settings, &since)),
         None if has_lost_data && observed.secrets.is_some() => {
@@ -433,11 +441,11 @@ async fn check_registry(
                 "{path} has lost data: another program dropped keys it does not know, or an old copy was \
                  restored"
             );
-            Ok(StepCheck::Drifted(Fault::new(Reason::RegistryRolledBack, message)))
+            Ok(ReconcileStepSyncStatus::Drifted(Fault::new(Reason::RegistryRolledBack, message)))
         }
         None => check_entry(&registrar, &registry, &addresses, observed.secrets.is_some()).await,
     };
-    CheckOutcome::new(result, updates).with_persist(move || {
+    ReconcileCheckOutcome::new(result, updates).with_persist(move || {
         cache.persist((!has_lost_data).then_some(&bytes), tombstone.as_deref());
         Ok(Vec::new())
     })
@@ -449,16 +457,16 @@ async fn check_entry(
     registry: &Registry,
     addresses: &NodeAddresses,
     is_bootstrapped: bool,
-) -> Result<StepCheck, Fault> {
+) -> Result<ReconcileStepSyncStatus, Fault> {
     let settings = &registrar.settings;
     let step_check = match registrar.plan(registry, addresses).await {
         // Bootstrap first, because other nodes that see an entry assume that the forest's secrets exist.
-        Ok((change, _)) if change.action == RegistrationAction::Add && !is_bootstrapped => {
+        Ok((change, _)) if change.action == RegistryEntryAction::Add && !is_bootstrapped => {
             let message = "waiting for the forest's secrets before registering this node";
             return Err(Fault::new(Reason::SecretsMissing, message));
         }
         Ok((change, _)) => {
-            registrar.was_in_sync.fetch_or(change.action == RegistrationAction::None, Ordering::Relaxed);
+            registrar.was_in_sync.fetch_or(change.action == RegistryEntryAction::None, Ordering::Relaxed);
             check_from_change(settings, registry, &change)
         }
         // Report drift so that the apply notifies the other machine of the conflict too.
@@ -466,15 +474,15 @@ async fn check_entry(
             if fault.reason == Reason::IdConflict
                 && registry::record_clone_address(
                     registry,
-                    &registrar.registration(addresses, ProbeResults::default()),
+                    &registrar.registration(addresses, NodeLivenessResults::default()),
                 )
                 .is_some() =>
         {
-            StepCheck::Drifted(fault)
+            ReconcileStepSyncStatus::Drifted(fault)
         }
         Err(fault) => return Err(fault),
     };
-    if matches!(step_check, StepCheck::InSync(_))
+    if matches!(step_check, ReconcileStepSyncStatus::InSync(_))
         && settings.share.is_some()
         && registry.forest(&settings.forest).is_none()
     {
@@ -488,14 +496,21 @@ async fn check_entry(
 
 /// Maps a registry read error to a reconcile check result. A missing or corrupt registry counts as drift, because the
 /// update algorithm knows when to create a new one and when to restore the last good copy.
-fn check_from_read_error(registrar: &NodeRegistrar, err: &DocumentReadError) -> Result<StepCheck, Fault> {
+fn check_from_read_error(
+    registrar: &NodeRegistrar,
+    err: &DocumentReadError,
+) -> Result<ReconcileStepSyncStatus, Fault> {
     let fault = read_fault(&registrar.settings, err);
     match err {
         DocumentReadError::Unreadable(_) => Err(fault),
-        DocumentReadError::Missing(_) if registrar.settings.share.is_none() => Ok(StepCheck::Drifted(
-            fault.with_remedy("wait for the agent to create the registry or restore its last good copy"),
-        )),
-        DocumentReadError::Missing(_) | DocumentReadError::Corrupt { .. } => Ok(StepCheck::Drifted(fault)),
+        DocumentReadError::Missing(_) if registrar.settings.share.is_none() => {
+            Ok(ReconcileStepSyncStatus::Drifted(
+                fault.with_remedy("wait for the agent to create the registry or restore its last good copy"),
+            ))
+        }
+        DocumentReadError::Missing(_) | DocumentReadError::Corrupt { .. } => {
+            Ok(ReconcileStepSyncStatus::Drifted(fault))
+        }
     }
 }
 
@@ -507,31 +522,30 @@ pub fn read_fault(settings: &AgentSettings, err: &DocumentReadError) -> Fault {
         message = format!("{path}: {message}");
     }
     let fault = Fault::new(err.reason(), message);
-    let denied =
-        matches!(err, DocumentReadError::Unreadable(err) if err.kind == registry::BackendErrorKind::Denied);
+    let denied = matches!(err, DocumentReadError::Unreadable(err) if err.kind == registry::RegistryBackendErrorKind::Denied);
     if denied { fault.with_remedy(SUDO_REMEDY) } else { fault }
 }
 
 fn check_from_change(
     settings: &AgentSettings,
     registry: &Registry,
-    change: &RegistrationChange,
-) -> StepCheck {
+    change: &NodeRegistrationResult,
+) -> ReconcileStepSyncStatus {
     let path = settings.registry.display();
     let others = registry.entries(&settings.forest).len().saturating_sub(1);
     match &change.action {
-        RegistrationAction::None => StepCheck::InSync(match others {
+        RegistryEntryAction::None => ReconcileStepSyncStatus::InSync(match others {
             0 => format!("registered in {path} as the forest's only node"),
             1 => format!("registered in {path} with 1 other node"),
             others => format!("registered in {path} with {others} other nodes"),
         }),
-        RegistrationAction::Add => StepCheck::Drifted(Fault::new(
+        RegistryEntryAction::Add => ReconcileStepSyncStatus::Drifted(Fault::new(
             Reason::EntryMissing,
             format!("{path} has no entry for {}", settings.node),
         )),
-        RegistrationAction::Update | RegistrationAction::Replace(_) => {
+        RegistryEntryAction::Update | RegistryEntryAction::Replace(_) => {
             let message = format!("the entry for {} in {path} is out of date", settings.node);
-            StepCheck::Drifted(Fault::new(Reason::EntryDrifted, message))
+            ReconcileStepSyncStatus::Drifted(Fault::new(Reason::EntryDrifted, message))
         }
     }
 }

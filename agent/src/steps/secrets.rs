@@ -6,11 +6,12 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use forest_core::ca::CertificateAuthority;
-use forest_core::cluster_record::{self, ClusterDocument};
+use forest_core::cluster_record::{self, ClusterRecordDocument};
 use forest_core::reason::Reason;
 use forest_core::registry::{
-    self, Backend, BackendErrorKind, DocumentReadError, FsBackend, ProcessIdentity, Registry, SharedDocument,
-    SystemClock, UpdateError, UpdateOptions, UpdateOutcome,
+    self, DocumentReadError, DocumentUpdateError, DocumentUpdateOptions, DocumentUpdateOutcome,
+    FsRegistryBackend, ProcessIdentity, Registry, RegistryBackend, RegistryBackendErrorKind, SharedDocument,
+    SystemClock,
 };
 use forest_core::secret::Secret;
 use futures::FutureExt;
@@ -21,13 +22,13 @@ use super::blocking::run_blocking;
 use super::registry::{NodeRegistrar, READ_TIMEOUT};
 use super::share::hung_fault;
 use crate::atomic_file::write_atomic;
-use crate::cluster::join_marker::{JoinMarkerFile, JoinPhase};
-use crate::cluster::membership::{ClusterRecordAction, MIN_NODES_WITHOUT_WITNESS, plan_cluster_record};
+use crate::cluster::join_marker::{JoinMarkerFile, MetaGroupJoinPhase};
+use crate::cluster::membership::{ClusterRecordSetupAction, MIN_NODES_WITHOUT_WITNESS, plan_cluster_record};
 use crate::config::EngineKind;
 use crate::fault::{Fault, format_chain};
-use crate::node::{ObservedState, SecretsSnapshot, StateUpdate};
+use crate::node::{ObservedNodeState, ObservedStateUpdate, SecretsSnapshot};
 use crate::share::ShareDir;
-use crate::steps::{CheckOutcome, Step, StepCheck};
+use crate::steps::{ReconcileCheckOutcome, ReconcileStep, ReconcileStepSyncStatus};
 
 /// One node's access to the forest's secrets, on the share and in the local cache.
 #[derive(Debug, Clone)]
@@ -43,7 +44,7 @@ impl SecretsStore {
     }
 
     /// Returns a fault if another live machine holds this node's registry entry. See [`NodeRegistrar::id_conflict`].
-    pub async fn id_conflict(&self, observed: &ObservedState) -> Option<Fault> {
+    pub async fn id_conflict(&self, observed: &ObservedNodeState) -> Option<Fault> {
         self.registrar.id_conflict(observed).await
     }
 
@@ -65,7 +66,7 @@ impl SecretsStore {
         let backend = self.registrar.backend(dir)?;
         let timeouts = self.registrar.timeouts.clone();
         let files = self.registrar.files();
-        let change = move |shared: &ClusterDocument| {
+        let change = move |shared: &ClusterRecordDocument| {
             let registry = match registry::read::<Registry>(&backend, &SystemClock, &timeouts, &files) {
                 Ok(snapshot) => snapshot.doc,
                 // On a share the CLI creates the registry, so a missing one there means that the directory is wrong.
@@ -81,9 +82,9 @@ impl SecretsStore {
             let has_other_agents =
                 entries.iter().any(|entry| entry.id != settings.node.as_str() && entry.instance().is_some());
             match plan_cluster_record(shared.record().is_some(), cached.is_some(), has_other_agents) {
-                ClusterRecordAction::Nothing => Ok(None),
-                ClusterRecordAction::RestoreFromCache => Ok(cached.clone()),
-                ClusterRecordAction::Refuse => {
+                ClusterRecordSetupAction::Nothing => Ok(None),
+                ClusterRecordSetupAction::RestoreFromCache => Ok(cached.clone()),
+                ClusterRecordSetupAction::Refuse => {
                     let message = format!(
                         "{} is missing and this node has no cached copy; it cannot be regenerated because \
                          other nodes use its credentials",
@@ -91,10 +92,10 @@ impl SecretsStore {
                     );
                     Err(Fault::new(Reason::SecretsLost, message))
                 }
-                ClusterRecordAction::Bootstrap => {
+                ClusterRecordSetupAction::Bootstrap => {
                     let bootstrap_id = Secret::generate().expose().to_owned();
                     // Write the marker first, because without it no node would be allowed to start the first server.
-                    marker.write_phase(&bootstrap_id, JoinPhase::Bootstrapping)?;
+                    marker.write_phase(&bootstrap_id, MetaGroupJoinPhase::Bootstrapping)?;
                     let node = &settings.node;
                     let now = Timestamp::now();
                     let bootstrapped = shared.bootstrap(node, &bootstrap_id, now);
@@ -125,7 +126,9 @@ impl SecretsStore {
     pub async fn update(
         &self,
         dir: &ShareDir,
-        change: impl FnMut(&ClusterDocument) -> Result<Option<ClusterDocument>, Fault> + Send + 'static,
+        change: impl FnMut(&ClusterRecordDocument) -> Result<Option<ClusterRecordDocument>, Fault>
+        + Send
+        + 'static,
     ) -> Result<bool, Fault> {
         self.update_with_cached(dir, None, change).await
     }
@@ -133,8 +136,10 @@ impl SecretsStore {
     async fn update_with_cached(
         &self,
         dir: &ShareDir,
-        cached: Option<ClusterDocument>,
-        change: impl FnMut(&ClusterDocument) -> Result<Option<ClusterDocument>, Fault> + Send + 'static,
+        cached: Option<ClusterRecordDocument>,
+        change: impl FnMut(&ClusterRecordDocument) -> Result<Option<ClusterRecordDocument>, Fault>
+        + Send
+        + 'static,
     ) -> Result<bool, Fault> {
         let registrar = &self.registrar;
         let backend = registrar.backend(dir)?;
@@ -143,13 +148,13 @@ impl SecretsStore {
         let owner = ProcessIdentity::current(&format!("forest-agent {}", registrar.settings.node));
         let operation = format!("updating {}", dir.path().join(&files.file).display());
         let job_timeout = timeouts.overall + timeouts.overall / 2;
-        let options = UpdateOptions { files, create_missing: true, intent: None };
+        let options = DocumentUpdateOptions { files, create_missing: true, intent: None };
         let job = move || {
             create_secrets_dir(&backend)?;
             let cached = cached.as_ref();
             registry::update_with_cache(&backend, &SystemClock, &owner, &timeouts, &options, cached, change)
                 .map_err(|err| match err {
-                    UpdateError::Change(fault) => fault,
+                    DocumentUpdateError::Change(fault) => fault,
                     err => Fault::new(err.reason().unwrap_or(Reason::RegistryWrite), format_chain(&err)),
                 })
         };
@@ -158,18 +163,18 @@ impl SecretsStore {
             .run(&operation, job_timeout, job)
             .await
             .map_err(|err| hung_fault(&err))??;
-        Ok(matches!(outcome, UpdateOutcome::Committed { .. }))
+        Ok(matches!(outcome, DocumentUpdateOutcome::Committed { .. }))
     }
 
     /// Reads the secrets from the share.
-    pub async fn read_current(&self, dir: &ShareDir) -> Result<ClusterDocument, Fault> {
+    pub async fn read_current(&self, dir: &ShareDir) -> Result<ClusterRecordDocument, Fault> {
         self.read(dir).await.map_err(|result| match result {
-            Ok(StepCheck::Drifted(fault)) | Err(fault) => fault,
-            Ok(StepCheck::InSync(detail)) => Fault::new(Reason::SecretsMissing, detail),
+            Ok(ReconcileStepSyncStatus::Drifted(fault)) | Err(fault) => fault,
+            Ok(ReconcileStepSyncStatus::InSync(detail)) => Fault::new(Reason::SecretsMissing, detail),
         })
     }
 
-    async fn run_check(self, observed: ObservedState) -> CheckOutcome {
+    async fn run_check(self, observed: ObservedNodeState) -> ReconcileCheckOutcome {
         let settings = &self.registrar.settings;
         if let Some(since) = &observed.removed_at {
             let message = format!("{} was removed from the forest at {since}", settings.node);
@@ -187,31 +192,36 @@ impl SecretsStore {
     }
 
     /// Reads the secrets from the share. `Err` holds the check result to report if that fails.
-    async fn read(&self, dir: &ShareDir) -> Result<ClusterDocument, Result<StepCheck, Fault>> {
+    async fn read(
+        &self,
+        dir: &ShareDir,
+    ) -> Result<ClusterRecordDocument, Result<ReconcileStepSyncStatus, Fault>> {
         let registrar = &self.registrar;
         let backend = registrar.backend(dir).map_err(Err)?;
         let timeouts = registrar.timeouts.clone();
         let files = cluster_record::document_paths(&registrar.settings.forest);
         let path = dir.path().join(&files.file).display().to_string();
-        let read = move || registry::read::<ClusterDocument>(&backend, &SystemClock, &timeouts, &files);
+        let read = move || registry::read::<ClusterRecordDocument>(&backend, &SystemClock, &timeouts, &files);
         let read = registrar.read_worker.run(&format!("reading {path}"), READ_TIMEOUT, read).await;
         match read.map_err(|err| Err(hung_fault(&err)))? {
             Ok(snapshot) => Ok(snapshot.doc),
             Err(DocumentReadError::Missing(_)) => Err(self.missing_check()),
-            Err(err @ DocumentReadError::Corrupt { .. }) => Err(Ok(StepCheck::Drifted(Fault::new(
-                err.reason(),
-                format!("{path}: {}", format_chain(&err)),
-            )))),
+            Err(err @ DocumentReadError::Corrupt { .. }) => Err(Ok(ReconcileStepSyncStatus::Drifted(
+                Fault::new(err.reason(), format!("{path}: {}", format_chain(&err))),
+            ))),
             Err(err) => Err(Err(Fault::new(err.reason(), format_chain(&err)))),
         }
     }
 
-    fn missing_check(&self) -> Result<StepCheck, Fault> {
+    fn missing_check(&self) -> Result<ReconcileStepSyncStatus, Fault> {
         let file = cluster_record::document_paths(&self.registrar.settings.forest).file;
-        Ok(StepCheck::Drifted(Fault::new(Reason::SecretsMissing, format!("{file} does not exist yet"))))
+        Ok(ReconcileStepSyncStatus::Drifted(Fault::new(
+            Reason::SecretsMissing,
+            format!("{file} does not exist yet"),
+        )))
     }
 
-    async fn check_against_cache(&self, secrets: ClusterDocument) -> CheckOutcome {
+    async fn check_against_cache(&self, secrets: ClusterRecordDocument) -> ReconcileCheckOutcome {
         let path = self.cache_path.clone();
         let cached_bytes =
             run_blocking(move || Ok(std::fs::read(path).unwrap_or_default())).await.unwrap_or_default();
@@ -219,26 +229,31 @@ impl SecretsStore {
         let text = secrets.render();
         let is_cached = cached_bytes == text.as_bytes();
         if !is_cached
-            && ClusterDocument::parse(&cached_bytes)
+            && ClusterRecordDocument::parse(&cached_bytes)
                 .is_ok_and(|cached| secrets.repaired_from(&cached).is_some())
         {
             let file = cluster_record::document_paths(&self.registrar.settings.forest).file;
             let message = format!(
                 "{file} is older than this node's cached copy: an old version was restored on the share"
             );
-            return Ok(StepCheck::Drifted(Fault::new(Reason::RegistryRolledBack, message))).into();
+            return Ok(ReconcileStepSyncStatus::Drifted(Fault::new(Reason::RegistryRolledBack, message)))
+                .into();
         }
         let founder = secrets.record().map_or(String::new(), |record| record.founder.clone());
         let snapshot = SecretsSnapshot { secrets, read_at: Some(Instant::now()), is_cached };
-        let in_sync = StepCheck::InSync(format!("the forest was bootstrapped by {founder}"));
-        let outcome = CheckOutcome::new(Ok(in_sync), vec![StateUpdate::Secrets(Arc::new(snapshot.clone()))]);
+        let in_sync = ReconcileStepSyncStatus::InSync(format!("the forest was bootstrapped by {founder}"));
+        let outcome = ReconcileCheckOutcome::new(
+            Ok(in_sync),
+            vec![ObservedStateUpdate::Secrets(Arc::new(snapshot.clone()))],
+        );
         if is_cached {
             return outcome;
         }
         outcome.with_persist(move || match write_atomic(&cache_path, text.as_bytes(), 0o600) {
-            Ok(()) => {
-                Ok(vec![StateUpdate::Secrets(Arc::new(SecretsSnapshot { is_cached: true, ..snapshot }))])
-            }
+            Ok(()) => Ok(vec![ObservedStateUpdate::Secrets(Arc::new(SecretsSnapshot {
+                is_cached: true,
+                ..snapshot
+            }))]),
             Err(err) => {
                 tracing::warn!(
                     "failed to cache the secrets, so a boot without the share would have no credentials: {}",
@@ -251,32 +266,34 @@ impl SecretsStore {
 }
 
 /// Returns the locally cached secrets, if they contain a cluster record.
-pub fn read_cached_secrets(state_dir: &Path) -> Option<ClusterDocument> {
-    let secrets = ClusterDocument::parse(&std::fs::read(state_dir.join("secrets.json")).ok()?).ok()?;
+pub fn read_cached_secrets(state_dir: &Path) -> Option<ClusterRecordDocument> {
+    let secrets = ClusterRecordDocument::parse(&std::fs::read(state_dir.join("secrets.json")).ok()?).ok()?;
     secrets.record().is_some().then_some(secrets)
 }
 
-fn create_secrets_dir(backend: &FsBackend) -> Result<(), Fault> {
+fn create_secrets_dir(backend: &FsRegistryBackend) -> Result<(), Fault> {
     match backend.mkdir(cluster_record::RECORD_DIR) {
-        Err(err) if err.kind != BackendErrorKind::Exists => Err(Fault::new(err.reason(), format_chain(&err))),
+        Err(err) if err.kind != RegistryBackendErrorKind::Exists => {
+            Err(Fault::new(err.reason(), format_chain(&err)))
+        }
         _ => Ok(()),
     }
 }
 
-pub struct SecretsStep(SecretsStore);
+pub struct SecretsReconcileStep(SecretsStore);
 
-impl SecretsStep {
+impl SecretsReconcileStep {
     pub fn new(store: SecretsStore) -> Self {
         Self(store)
     }
 }
 
-impl Step for SecretsStep {
-    fn check(&self, observed: ObservedState) -> BoxFuture<'static, CheckOutcome> {
+impl ReconcileStep for SecretsReconcileStep {
+    fn check(&self, observed: ObservedNodeState) -> BoxFuture<'static, ReconcileCheckOutcome> {
         self.0.clone().run_check(observed).boxed()
     }
 
-    fn apply(&self, observed: ObservedState) -> BoxFuture<'static, Result<String, Fault>> {
+    fn apply(&self, observed: ObservedNodeState) -> BoxFuture<'static, Result<String, Fault>> {
         let store = self.0.clone();
         async move {
             let Some(dir) = &observed.share_dir else {

@@ -5,27 +5,27 @@ use std::path::PathBuf;
 
 use forest_core::reason::Reason;
 
-use super::binaries::BinariesStep;
+use super::binaries::BinaryDownloadStep;
 use super::blocking::run_blocking;
-use crate::config::{AgentSettings, BinarySettings};
+use crate::config::{AgentSettings, ServerBinarySettings};
 use crate::fault::Fault;
-use crate::node::ObservedState;
-use crate::steps::{Step, StepCheck};
+use crate::node::ObservedNodeState;
+use crate::steps::{ReconcileStep, ReconcileStepSyncStatus};
 
 #[derive(Clone)]
 pub struct AuxiliaryServerBinary {
     /// The path of the nats-server for the witness, ingress or standby server, or the fault if none was found.
     pub(super) path: Result<PathBuf, Fault>,
     /// The reconcile step that downloads the auxiliary nats-server binary, if a download is configured.
-    downloader: Option<BinariesStep>,
+    downloader: Option<BinaryDownloadStep>,
 }
 
 impl AuxiliaryServerBinary {
-    pub fn new(settings: &AgentSettings, resolved: Result<BinarySettings, Fault>) -> Self {
+    pub fn new(settings: &AgentSettings, resolved: Result<ServerBinarySettings, Fault>) -> Self {
         let downloader = resolved.as_ref().ok().filter(|binary| binary.download.is_some());
         Self {
             downloader: downloader.map(|binary| {
-                BinariesStep::for_binary(settings, binary.path.clone(), binary.download.clone())
+                BinaryDownloadStep::for_binary(settings, binary.path.clone(), binary.download.clone())
             }),
             path: resolved.map(|binary| binary.path),
         }
@@ -36,19 +36,19 @@ impl AuxiliaryServerBinary {
     ///
     /// # Errors
     /// Fails if there is a problem that a download cannot fix now.
-    pub(super) fn pending_download(&self, observed: &ObservedState) -> Result<Option<Fault>, Fault> {
+    pub(super) fn pending_download(&self, observed: &ObservedNodeState) -> Result<Option<Fault>, Fault> {
         let Some(downloader) = &self.downloader else {
             return Ok(None);
         };
         match downloader.compare(observed).0 {
-            Ok(StepCheck::InSync(_)) => Ok(None),
-            Ok(StepCheck::Drifted(fault)) => Ok(Some(adapt_fault(fault))),
+            Ok(ReconcileStepSyncStatus::InSync(_)) => Ok(None),
+            Ok(ReconcileStepSyncStatus::Drifted(fault)) => Ok(Some(adapt_fault(fault))),
             Err(fault) => Err(adapt_fault(fault)),
         }
     }
 
     /// Downloads the nats-server binary for the witness, ingress or standby server if necessary.
-    pub(super) async fn download_if_needed(&self, observed: &ObservedState) -> Result<(), Fault> {
+    pub(super) async fn download_if_needed(&self, observed: &ObservedNodeState) -> Result<(), Fault> {
         let this = self.clone();
         let snapshot = observed.clone();
         let pending = run_blocking(move || this.pending_download(&snapshot)).await?;

@@ -13,20 +13,20 @@ use rustix::io::Errno;
 use super::blocking::{ensure_dir_creatable, run_blocking};
 use crate::config::AgentSettings;
 use crate::fault::{Fault, SUDO_REMEDY, format_chain};
-use crate::node::{ObservedState, StateUpdate};
-use crate::share::dir::DirError;
+use crate::node::{ObservedNodeState, ObservedStateUpdate};
+use crate::share::dir::ShareDirError;
 use crate::share::io_worker::{IoWorker, IoWorkerError};
-use crate::share::{ShareDir, ShareStep, mount_helper};
-use crate::steps::{CheckOutcome, Step, StepCheck};
+use crate::share::{ShareDir, ShareMountStep, mount_helper};
+use crate::steps::{ReconcileCheckOutcome, ReconcileStep, ReconcileStepSyncStatus};
 
 /// Timeout for opening or creating a local directory.
 const LOCAL_DIR_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The reconcile step that makes the registry's directory available, on a mounted share or on the local disk.
-pub enum RegistryDirStep {
+pub enum RegistryDirReconcileStep {
     /// The registry's directory is on a share that the agent mounts.
     Mounted {
-        share: Arc<ShareStep>,
+        share: Arc<ShareMountStep>,
         /// The registry's directory, relative to the mount point.
         relative_dir: PathBuf,
         /// Socket of the mount helper, or `None` if this process mounts the share itself.
@@ -40,7 +40,7 @@ pub enum RegistryDirStep {
     },
 }
 
-impl RegistryDirStep {
+impl RegistryDirReconcileStep {
     /// Creates the reconcile step that provides the registry's directory. A local directory is accessed through
     /// `io_worker`.
     pub fn new(settings: &AgentSettings, io_worker: Arc<IoWorker>) -> Self {
@@ -49,7 +49,7 @@ impl RegistryDirStep {
             Some(share) => {
                 let relative_dir = dir.strip_prefix(&share.mountpoint).unwrap_or(Path::new("")).to_owned();
                 Self::Mounted {
-                    share: Arc::new(ShareStep::new(share.clone())),
+                    share: Arc::new(ShareMountStep::new(share.clone())),
                     relative_dir,
                     helper_socket: None,
                 }
@@ -59,7 +59,7 @@ impl RegistryDirStep {
     }
 }
 
-impl RegistryDirStep {
+impl RegistryDirReconcileStep {
     /// Makes the agent request mounts of the share from the privileged mount helper at `socket`.
     pub fn with_mount_helper(self, socket: Option<&Path>) -> Self {
         match self {
@@ -71,8 +71,12 @@ impl RegistryDirStep {
     }
 }
 
-impl Step for RegistryDirStep {
-    fn preflight(&self, observed: ObservedState, is_drifted: bool) -> BoxFuture<'static, Result<(), Fault>> {
+impl ReconcileStep for RegistryDirReconcileStep {
+    fn preflight(
+        &self,
+        observed: ObservedNodeState,
+        is_drifted: bool,
+    ) -> BoxFuture<'static, Result<(), Fault>> {
         match (self, is_drifted, observed.share_dir) {
             (Self::Mounted { share, .. }, true, _) => {
                 let share = Arc::clone(share);
@@ -85,7 +89,7 @@ impl Step for RegistryDirStep {
         }
     }
 
-    fn check(&self, _observed: ObservedState) -> BoxFuture<'static, CheckOutcome> {
+    fn check(&self, _observed: ObservedNodeState) -> BoxFuture<'static, ReconcileCheckOutcome> {
         match self {
             Self::Mounted { share, relative_dir, .. } => {
                 check_mounted(Arc::clone(share), relative_dir.clone()).boxed()
@@ -94,7 +98,7 @@ impl Step for RegistryDirStep {
         }
     }
 
-    fn apply(&self, _observed: ObservedState) -> BoxFuture<'static, Result<String, Fault>> {
+    fn apply(&self, _observed: ObservedNodeState) -> BoxFuture<'static, Result<String, Fault>> {
         match self {
             Self::Mounted { share, helper_socket, .. } => {
                 let share = Arc::clone(share);
@@ -125,14 +129,14 @@ impl Step for RegistryDirStep {
     }
 }
 
-async fn check_mounted(share: Arc<ShareStep>, relative_dir: PathBuf) -> CheckOutcome {
+async fn check_mounted(share: Arc<ShareMountStep>, relative_dir: PathBuf) -> ReconcileCheckOutcome {
     let status = match share.check().await {
         Ok(status) => status,
         Err(fault) => {
             // Report drift only if mounting can fix it. Mounting does not help a share that hangs or denies access.
             let can_remount = matches!(fault.reason, Reason::ShareNotMounted | Reason::ShareDead);
-            let result = if can_remount { Ok(StepCheck::Drifted(fault)) } else { Err(fault) };
-            return CheckOutcome::new(result, vec![StateUpdate::ShareDirUnavailable]);
+            let result = if can_remount { Ok(ReconcileStepSyncStatus::Drifted(fault)) } else { Err(fault) };
+            return ReconcileCheckOutcome::new(result, vec![ObservedStateUpdate::ShareDirUnavailable]);
         }
     };
     match share.open(&relative_dir).await {
@@ -142,16 +146,16 @@ async fn check_mounted(share: Arc<ShareStep>, relative_dir: PathBuf) -> CheckOut
                 status.mount.source,
                 status.mount.mountpoint.display()
             );
-            CheckOutcome::new(
-                Ok(StepCheck::InSync(detail)),
-                vec![StateUpdate::ShareDir(Arc::new(dir), Some(status.latency))],
+            ReconcileCheckOutcome::new(
+                Ok(ReconcileStepSyncStatus::InSync(detail)),
+                vec![ObservedStateUpdate::ShareDir(Arc::new(dir), Some(status.latency))],
             )
         }
-        Err(fault) => CheckOutcome::new(Err(fault), vec![StateUpdate::ShareDirUnavailable]),
+        Err(fault) => ReconcileCheckOutcome::new(Err(fault), vec![ObservedStateUpdate::ShareDirUnavailable]),
     }
 }
 
-async fn check_local(path: PathBuf, io_worker: Arc<IoWorker>) -> CheckOutcome {
+async fn check_local(path: PathBuf, io_worker: Arc<IoWorker>) -> ReconcileCheckOutcome {
     let operation = format!("opening {}", path.display());
     let display_path = path.display().to_string();
     let open = move || match std::fs::metadata(&path) {
@@ -160,27 +164,33 @@ async fn check_local(path: PathBuf, io_worker: Arc<IoWorker>) -> CheckOutcome {
         _ => ShareDir::open_local(&path).map(Some),
     };
     match io_worker.run(&operation, LOCAL_DIR_TIMEOUT, open).await {
-        Ok(Ok(Some(dir))) => CheckOutcome::new(
-            Ok(StepCheck::InSync(display_path)),
-            vec![StateUpdate::ShareDir(Arc::new(dir), None)],
+        Ok(Ok(Some(dir))) => ReconcileCheckOutcome::new(
+            Ok(ReconcileStepSyncStatus::InSync(display_path)),
+            vec![ObservedStateUpdate::ShareDir(Arc::new(dir), None)],
         ),
         Ok(Ok(None)) => {
             let fault =
                 Fault::new(Reason::RegistryMissing, format!("directory {display_path} does not exist yet"));
             let fault = fault.with_remedy("wait for the agent to create the directory");
-            CheckOutcome::new(Ok(StepCheck::Drifted(fault)), vec![StateUpdate::ShareDirUnavailable])
+            ReconcileCheckOutcome::new(
+                Ok(ReconcileStepSyncStatus::Drifted(fault)),
+                vec![ObservedStateUpdate::ShareDirUnavailable],
+            )
         }
-        Ok(Err(err)) => {
-            CheckOutcome::new(Err(unreadable_fault(&err)), vec![StateUpdate::ShareDirUnavailable])
+        Ok(Err(err)) => ReconcileCheckOutcome::new(
+            Err(unreadable_fault(&err)),
+            vec![ObservedStateUpdate::ShareDirUnavailable],
+        ),
+        Err(err) => {
+            ReconcileCheckOutcome::new(Err(hung_fault(&err)), vec![ObservedStateUpdate::ShareDirUnavailable])
         }
-        Err(err) => CheckOutcome::new(Err(hung_fault(&err)), vec![StateUpdate::ShareDirUnavailable]),
     }
 }
 
-fn unreadable_fault(err: &DirError) -> Fault {
+fn unreadable_fault(err: &ShareDirError) -> Fault {
     let fault = Fault::new(Reason::RegistryUnreadable, format_chain(err));
     match err {
-        DirError::Io { source: Errno::ACCESS | Errno::PERM, .. } => fault.with_remedy(SUDO_REMEDY),
+        ShareDirError::Io { source: Errno::ACCESS | Errno::PERM, .. } => fault.with_remedy(SUDO_REMEDY),
         _ => fault,
     }
 }

@@ -4,11 +4,11 @@ use futures::future::{BoxFuture, FutureExt};
 
 use super::blocking::run_blocking;
 use crate::fault::Fault;
-use crate::node::{ObservedState, StateUpdate};
+use crate::node::{ObservedNodeState, ObservedStateUpdate};
 
 /// The reconcile steps of `forest-agent run`, in execution order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum StepName {
+pub enum ReconcileStepName {
     /// Reconcile step: the node's address is known.
     Address,
     /// Reconcile step: the share is mounted and responds. Without a share, the registry's directory exists.
@@ -37,7 +37,7 @@ pub enum StepName {
     Ingress,
 }
 
-impl StepName {
+impl ReconcileStepName {
     pub const ALL: [Self; 13] = [
         Self::Address,
         Self::Share,
@@ -98,7 +98,7 @@ impl StepName {
 
 /// The result of checking a reconcile step.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum StepCheck {
+pub enum ReconcileStepSyncStatus {
     /// The reconcile step is in sync. The text is a short human-readable status.
     InSync(String),
     /// The reconcile step has drifted and needs an apply. The fault describes the drift, and is reported if the apply
@@ -108,7 +108,7 @@ pub enum StepCheck {
 
 /// A reconcile step's decision: its state and, if it has drifted, the action `A` to apply.
 #[derive(Debug)]
-pub enum Decision<A> {
+pub enum ReconcileDecision<A> {
     /// The reconcile step is in sync. The text is a short human-readable status.
     InSync(String),
     /// The reconcile step is not in sync, but nothing can be done yet.
@@ -117,43 +117,43 @@ pub enum Decision<A> {
     Pending(Fault, A),
 }
 
-impl<A> From<Decision<A>> for Result<StepCheck, Fault> {
-    fn from(decision: Decision<A>) -> Self {
+impl<A> From<ReconcileDecision<A>> for Result<ReconcileStepSyncStatus, Fault> {
+    fn from(decision: ReconcileDecision<A>) -> Self {
         match decision {
-            Decision::InSync(detail) => Ok(StepCheck::InSync(detail)),
-            Decision::Waiting(fault) => Err(fault),
-            Decision::Pending(fault, _) => Ok(StepCheck::Drifted(fault)),
+            ReconcileDecision::InSync(detail) => Ok(ReconcileStepSyncStatus::InSync(detail)),
+            ReconcileDecision::Waiting(fault) => Err(fault),
+            ReconcileDecision::Pending(fault, _) => Ok(ReconcileStepSyncStatus::Drifted(fault)),
         }
     }
 }
 
 /// A blocking function that persists state for later agent runs and returns the resulting state updates.
-type PersistFn = Box<dyn FnOnce() -> Result<Vec<StateUpdate>, Fault> + Send>;
+type PersistFn = Box<dyn FnOnce() -> Result<Vec<ObservedStateUpdate>, Fault> + Send>;
 
 /// The result of a reconcile step's check, with state updates for later steps and for `/health`.
-pub struct CheckOutcome {
+pub struct ReconcileCheckOutcome {
     /// The result of the reconcile step's check. `Err` means that the state is unknown or that an apply would not help.
-    pub result: Result<StepCheck, Fault>,
+    pub result: Result<ReconcileStepSyncStatus, Fault>,
     /// Updates to the node's observed state, produced by a reconcile step's check.
-    pub updates: Vec<StateUpdate>,
+    pub updates: Vec<ObservedStateUpdate>,
     persist_fn: Option<PersistFn>,
 }
 
-impl From<Result<StepCheck, Fault>> for CheckOutcome {
-    fn from(result: Result<StepCheck, Fault>) -> Self {
+impl From<Result<ReconcileStepSyncStatus, Fault>> for ReconcileCheckOutcome {
+    fn from(result: Result<ReconcileStepSyncStatus, Fault>) -> Self {
         Self::new(result, Vec::new())
     }
 }
 
-impl CheckOutcome {
-    pub fn new(result: Result<StepCheck, Fault>, updates: Vec<StateUpdate>) -> Self {
+impl ReconcileCheckOutcome {
+    pub fn new(result: Result<ReconcileStepSyncStatus, Fault>, updates: Vec<ObservedStateUpdate>) -> Self {
         Self { result, updates, persist_fn: None }
     }
 
     /// Attaches a function that persists state after a reconcile step's check.
     pub fn with_persist(
         self,
-        persist_fn: impl FnOnce() -> Result<Vec<StateUpdate>, Fault> + Send + 'static,
+        persist_fn: impl FnOnce() -> Result<Vec<ObservedStateUpdate>, Fault> + Send + 'static,
     ) -> Self {
         Self { persist_fn: Some(Box::new(persist_fn)), ..self }
     }
@@ -167,7 +167,9 @@ impl CheckOutcome {
         if let Some(persist_fn) = self.persist_fn.take() {
             match run_blocking(persist_fn).await {
                 Ok(updates) => self.updates.extend(updates),
-                Err(fault) if matches!(self.result, Ok(StepCheck::InSync(_))) => self.result = Err(fault),
+                Err(fault) if matches!(self.result, Ok(ReconcileStepSyncStatus::InSync(_))) => {
+                    self.result = Err(fault)
+                }
                 Err(_) => {}
             }
         }
@@ -175,18 +177,22 @@ impl CheckOutcome {
     }
 }
 
-/// A reconcile step. Both check and apply are idempotent, and a check writes nothing. [`StepName`] lists the steps,
+/// A reconcile step. Both check and apply are idempotent, and a check writes nothing. [`ReconcileStepName`] lists the steps,
 /// their order and their dependencies.
-pub trait Step: Send + Sync {
+pub trait ReconcileStep: Send + Sync {
     /// Compares the actual state with the desired state.
-    fn check(&self, observed: ObservedState) -> BoxFuture<'static, CheckOutcome>;
+    fn check(&self, observed: ObservedNodeState) -> BoxFuture<'static, ReconcileCheckOutcome>;
 
     /// Moves the actual state towards the desired state, and returns a description of what was done.
-    fn apply(&self, observed: ObservedState) -> BoxFuture<'static, Result<String, Fault>>;
+    fn apply(&self, observed: ObservedNodeState) -> BoxFuture<'static, Result<String, Fault>>;
 
     /// Preflight check: reports problems that the agent would run into, without side effects. `is_drifted` says whether
     /// the step has drifted.
-    fn preflight(&self, observed: ObservedState, is_drifted: bool) -> BoxFuture<'static, Result<(), Fault>> {
+    fn preflight(
+        &self,
+        observed: ObservedNodeState,
+        is_drifted: bool,
+    ) -> BoxFuture<'static, Result<(), Fault>> {
         drop((observed, is_drifted));
         std::future::ready(Ok(())).boxed()
     }

@@ -8,33 +8,33 @@ use futures::future::BoxFuture;
 use super::blocking::run_blocking;
 use crate::config::AgentSettings;
 use crate::fault::Fault;
-use crate::node::ObservedState;
-use crate::steps::{CheckOutcome, Step, StepCheck};
-use crate::store_import::journal::ImportJournalFile;
+use crate::node::ObservedNodeState;
+use crate::steps::{ReconcileCheckOutcome, ReconcileStep, ReconcileStepSyncStatus};
+use crate::store_import::journal::StoreImportJournalFile;
 
 #[derive(Debug, Clone)]
-pub struct StoreImportStep {
-    journal_file: ImportJournalFile,
+pub struct StoreImportReconcileStep {
+    journal_file: StoreImportJournalFile,
 }
 
-impl StoreImportStep {
+impl StoreImportReconcileStep {
     pub fn new(settings: &AgentSettings) -> Self {
-        Self { journal_file: ImportJournalFile::new(settings) }
+        Self { journal_file: StoreImportJournalFile::new(settings) }
     }
 }
 
-impl Step for StoreImportStep {
-    fn check(&self, _observed: ObservedState) -> BoxFuture<'static, CheckOutcome> {
+impl ReconcileStep for StoreImportReconcileStep {
+    fn check(&self, _observed: ObservedNodeState) -> BoxFuture<'static, ReconcileCheckOutcome> {
         let file = self.journal_file.clone();
         let step_check =
             run_blocking(move || match file.read()?.and_then(|journal| journal.describe_progress()) {
                 Some(message) => Err(Fault::new(Reason::StoreImporting, message)),
-                None => Ok(StepCheck::InSync("no store import is in progress".to_owned())),
+                None => Ok(ReconcileStepSyncStatus::InSync("no store import is in progress".to_owned())),
             });
-        step_check.map(CheckOutcome::from).boxed()
+        step_check.map(ReconcileCheckOutcome::from).boxed()
     }
 
-    fn apply(&self, _observed: ObservedState) -> BoxFuture<'static, Result<String, Fault>> {
+    fn apply(&self, _observed: ObservedNodeState) -> BoxFuture<'static, Result<String, Fault>> {
         std::future::ready(Ok("no store import needs any action".to_owned())).boxed()
     }
 }

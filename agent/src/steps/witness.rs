@@ -5,7 +5,7 @@
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Instant;
 
-use forest_core::cluster_record::{ClusterDocument, WitnessAssignment};
+use forest_core::cluster_record::{ClusterRecordDocument, WitnessAssignment};
 use forest_core::reason::Reason;
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -14,30 +14,33 @@ use tokio::sync::Mutex as AsyncMutex;
 use super::blocking::run_blocking;
 use super::secrets::SecretsStore;
 use super::server_binary::AuxiliaryServerBinary;
-use crate::cluster::admin_server::AdminServer;
-use crate::cluster::inputs::MembershipInputs;
-use crate::cluster::membership::{WitnessPlan, witness_assignment_for};
+use crate::cluster::admin_server::TempSystemAccountServer;
+use crate::cluster::inputs::MembershipPlanWithInputs;
+use crate::cluster::membership::{WitnessLifecyclePlan, witness_assignment_for};
 use crate::cluster::reload::reload_server;
 use crate::cluster::start_order::wait_for_route_port;
 use crate::cluster::witness;
 use crate::cluster::witness::loaded_config::{LoadedWitnessConfigFile, sha256_of};
 use crate::config::{AgentSettings, EngineKind};
 use crate::engine::certificate::CertificateManager;
-use crate::engine::launch_spec::LaunchSpec;
-use crate::engine::nimsforest::standby::EmbeddedVersion;
+use crate::engine::launch_spec::ServerLaunchSpec;
+use crate::engine::nimsforest::standby::EmbeddedNatsVersionLookup;
 use crate::engine::restart_request::RestartRequestFile;
-use crate::engine::version::VersionCache;
+use crate::engine::version::BinaryVersionCache;
 use crate::engine::{nats_server, routes};
 use crate::fault::Fault;
-use crate::nats::client::{CachedClient, NatsClient};
+use crate::nats::client::{CachedNatsClient, NatsClient};
 use crate::nats::monitor::RequestError;
 use crate::nats::peer_remove::PeerRemover;
-use crate::nats::witness_replicas::{self, WitnessReplica};
+use crate::nats::witness_replicas::{self, StreamReplicaOnWitness};
 use crate::nimsforest::streams::HOLDER_MANAGED_STREAMS;
-use crate::node::{ChildName, DesiredRole, DesiredRunSender, ObservedState, StateUpdate, SystemEndpoint};
-use crate::steps::{CheckOutcome, Decision, Step, StepCheck};
-use crate::supervisor::DesiredRun;
-use decide::{ActualWitness, WitnessAction, WitnessRunState, decide, decide_absent};
+use crate::node::{
+    ChildProcessName, DesiredNimsforestRole, DesiredRunSender, ObservedNodeState, ObservedStateUpdate,
+    SystemAccountEndpoint,
+};
+use crate::steps::{ReconcileCheckOutcome, ReconcileDecision, ReconcileStep, ReconcileStepSyncStatus};
+use crate::supervisor::ChildProcessRunRequest;
+use decide::{ObservedWitnessState, WitnessAction, WitnessRunState, decide, decide_absent};
 
 mod decide;
 mod meta_request;
@@ -45,29 +48,29 @@ mod meta_request;
 /// The reconcile step that runs or retires the witness server on this node. It sends the desired run state to the
 /// reconciler, which forwards it to the supervisor.
 #[derive(Clone)]
-pub struct WitnessStep {
+pub struct WitnessReconcileStep {
     settings: Arc<AgentSettings>,
     binary: AuxiliaryServerBinary,
     secrets_store: SecretsStore,
     certificates: CertificateManager,
     supervisor_tx: DesiredRunSender,
-    admin_server: AdminServer,
-    versions: VersionCache,
+    admin_server: TempSystemAccountServer,
+    versions: BinaryVersionCache,
     /// The last request to the process supervisor to run or stop the witness.
-    last_request: Arc<Mutex<Option<DesiredRun>>>,
-    client: Arc<AsyncMutex<CachedClient>>,
+    last_request: Arc<Mutex<Option<ChildProcessRunRequest>>>,
+    client: Arc<AsyncMutex<CachedNatsClient>>,
     remover: PeerRemover,
 }
 
 /// The result of comparing the witness's actual and desired state.
-struct WitnessComparison {
-    membership: Option<MembershipInputs>,
-    decision: Decision<WitnessAction>,
+struct WitnessServerCheckResult {
+    membership: Option<MembershipPlanWithInputs>,
+    decision: ReconcileDecision<WitnessAction>,
     /// Whether the local witness has loaded its credentials, or there is definitely no local witness.
     has_loaded_credentials: bool,
 }
 
-impl WitnessStep {
+impl WitnessReconcileStep {
     /// Creates the reconcile step that manages the witness server. `binary` is the witness's binary.
     #[must_use]
     pub fn new(
@@ -75,13 +78,13 @@ impl WitnessStep {
         binary: AuxiliaryServerBinary,
         (secrets_store, certificates): (SecretsStore, CertificateManager),
         supervisor_tx: DesiredRunSender,
-        versions: &VersionCache,
+        versions: &BinaryVersionCache,
     ) -> Self {
         let last_request = Arc::default();
         let client = Arc::default();
         let remover = PeerRemover::default();
         let admin_server =
-            AdminServer::new(Arc::clone(&settings), binary.path.clone(), supervisor_tx.clone());
+            TempSystemAccountServer::new(Arc::clone(&settings), binary.path.clone(), supervisor_tx.clone());
         let versions = versions.clone();
         Self {
             settings,
@@ -97,21 +100,21 @@ impl WitnessStep {
         }
     }
 
-    fn last_request(&self) -> Option<DesiredRun> {
+    fn last_request(&self) -> Option<ChildProcessRunRequest> {
         self.last_request.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    fn request_run(&self, request: DesiredRun) {
+    fn request_run(&self, request: ChildProcessRunRequest) {
         *self.last_request.lock().unwrap_or_else(PoisonError::into_inner) = Some(request.clone());
         // Sending fails only while the agent is shutting down.
-        let _ = self.supervisor_tx.send((ChildName::Witness, request));
+        let _ = self.supervisor_tx.send((ChildProcessName::Witness, request));
     }
 
     /// Compares the witness's actual state with its desired state. Blocks, but writes nothing.
-    fn compare(&self, observed: &ObservedState) -> Result<WitnessComparison, Fault> {
-        let mut actual = ActualWitness {
+    fn compare(&self, observed: &ObservedNodeState) -> Result<WitnessServerCheckResult, Fault> {
+        let mut actual = ObservedWitnessState {
             child: observed.witness,
-            is_stop_requested: matches!(self.last_request(), Some(DesiredRun::Stop { .. })),
+            is_stop_requested: matches!(self.last_request(), Some(ChildProcessRunRequest::Stop { .. })),
             has_store: observed.removed_at.is_none() && witness::has_local_files(&self.settings),
             streams_on_witness: replicas_to_move(observed)
                 .into_iter()
@@ -121,30 +124,34 @@ impl WitnessStep {
         };
         if observed.removed_at.is_some() {
             let decision = decide_absent(&actual, "the node was removed from the forest");
-            return Ok(WitnessComparison { membership: None, decision, has_loaded_credentials: false });
+            return Ok(WitnessServerCheckResult {
+                membership: None,
+                decision,
+                has_loaded_credentials: false,
+            });
         }
-        let membership = MembershipInputs::collect(&self.settings, observed)?;
+        let membership = MembershipPlanWithInputs::collect(&self.settings, observed)?;
         let plan = &membership.plan.witness;
         let has_loaded_credentials = match plan {
-            WitnessPlan::Run(_) => observed.witness.pid.is_some(),
-            plan => *plan == WitnessPlan::Absent,
+            WitnessLifecyclePlan::Run(_) => observed.witness.pid.is_some(),
+            plan => *plan == WitnessLifecyclePlan::Absent,
         };
         let decision = if membership.is_permanently_standalone(&self.settings) {
             decide_absent(&actual, "a standalone server needs no witness")
         } else {
-            if let WitnessPlan::Run(assignment) = plan {
+            if let WitnessLifecyclePlan::Run(assignment) = plan {
                 actual.run_state = self.actual_run_state(&membership, observed, assignment)?;
             }
             decide(plan, &actual)
         };
-        Ok(WitnessComparison { membership: Some(membership), decision, has_loaded_credentials })
+        Ok(WitnessServerCheckResult { membership: Some(membership), decision, has_loaded_credentials })
     }
 
     /// Collects the actual state that matters for running the witness `assignment`.
     fn actual_run_state(
         &self,
-        membership: &MembershipInputs,
-        observed: &ObservedState,
+        membership: &MembershipPlanWithInputs,
+        observed: &ObservedNodeState,
         assignment: &WitnessAssignment,
     ) -> Result<WitnessRunState, Fault> {
         if let Some(fault) = self.binary.pending_download(observed)? {
@@ -157,7 +164,7 @@ impl WitnessStep {
         }
         let (spec, digest) = self.launch_spec(membership, observed, assignment)?;
         let is_recorded = LoadedWitnessConfigFile::new(&self.settings).has_digest(&digest);
-        let is_requested = self.last_request() == Some(DesiredRun::Run(spec.command.clone()));
+        let is_requested = self.last_request() == Some(ChildProcessRunRequest::Run(spec.command.clone()));
         Ok(WitnessRunState {
             binary_problem: None,
             // A witness's store is created before its first start, so a running witness without this store is a
@@ -172,10 +179,10 @@ impl WitnessStep {
     /// Returns the witness's launch spec and a digest of its credentials and certificate.
     fn launch_spec(
         &self,
-        membership: &MembershipInputs,
-        observed: &ObservedState,
+        membership: &MembershipPlanWithInputs,
+        observed: &ObservedNodeState,
         assignment: &WitnessAssignment,
-    ) -> Result<(LaunchSpec, String), Fault> {
+    ) -> Result<(ServerLaunchSpec, String), Fault> {
         let (Some(record), Some(address)) = (&membership.record, observed.address) else {
             return Err(Fault::new(
                 Reason::SecretsMissing,
@@ -202,7 +209,7 @@ impl WitnessStep {
         let binary = self.binary.path.as_deref().ok();
         match (self.settings.engine.kind, binary) {
             (EngineKind::Nimsforest, Some(binary)) => {
-                EmbeddedVersion::new(&self.settings, &self.versions).check_standby(binary)
+                EmbeddedNatsVersionLookup::new(&self.settings, &self.versions).check_standby(binary)
             }
             _ => Ok(()),
         }
@@ -214,7 +221,7 @@ impl WitnessStep {
     /// - it is hung, so that stopping it cannot affect the quorum, or
     /// - the operator requested a restart and the new engine is healthy. Until then the witness is needed for the
     ///   quorum.
-    fn pid_needing_restart(&self, observed: &ObservedState) -> Option<u32> {
+    fn pid_needing_restart(&self, observed: &ObservedNodeState) -> Option<u32> {
         let stale_pid = LoadedWitnessConfigFile::new(&self.settings).stale_pid();
         if stale_pid.is_some() && stale_pid == observed.witness.pid {
             return stale_pid;
@@ -236,7 +243,7 @@ impl WitnessStep {
         observed.witness.pid.filter(|pid| is_engine_replaced && restart.witness == Some(*pid))
     }
 
-    async fn run_apply(self, observed: ObservedState) -> Result<String, Fault> {
+    async fn run_apply(self, observed: ObservedNodeState) -> Result<String, Fault> {
         if observed.removed_at.is_none()
             && let Some(fault) = self.secrets_store.id_conflict(&observed).await
         {
@@ -247,9 +254,9 @@ impl WitnessStep {
         let snapshot = observed.clone();
         let comparison = run_blocking(move || step.compare(&snapshot)).await?;
         let action = match comparison.decision {
-            Decision::Pending(_, action) => action,
-            Decision::InSync(detail) => return Ok(detail),
-            Decision::Waiting(fault) => return Err(fault),
+            ReconcileDecision::Pending(_, action) => action,
+            ReconcileDecision::InSync(detail) => return Ok(detail),
+            ReconcileDecision::Waiting(fault) => return Err(fault),
         };
         let node = self.settings.node.clone();
         match (action, comparison.membership) {
@@ -264,7 +271,9 @@ impl WitnessStep {
             }
             (WitnessAction::Restart(pid), _) => {
                 // This is a one-off request, so it is not remembered as the desired state.
-                let _ = self.supervisor_tx.send((ChildName::Witness, DesiredRun::Replace { pid }));
+                let _ = self
+                    .supervisor_tx
+                    .send((ChildProcessName::Witness, ChildProcessRunRequest::Replace { pid }));
                 Ok(format!("restarting the witness (pid {pid})"))
             }
             (WitnessAction::MoveReplicas(name), _) => self.move_replicas_off_witness(&observed, &name).await,
@@ -308,7 +317,7 @@ impl WitnessStep {
     /// the witness must be restarted instead, as for a new password.
     ///
     /// The witness must be current in the meta group, because the signal kills a server that is still starting.
-    async fn try_reload_certificate(&self, observed: &ObservedState, pid: u32) -> bool {
+    async fn try_reload_certificate(&self, observed: &ObservedNodeState, pid: u32) -> bool {
         let loaded_config = LoadedWitnessConfigFile::new(&self.settings);
         let record = observed.cluster_record();
         let assignment =
@@ -333,14 +342,14 @@ impl WitnessStep {
     }
 
     fn request_stop(&self, reason: &str) -> String {
-        self.request_run(DesiredRun::Stop { reason: reason.to_owned() });
+        self.request_run(ChildProcessRunRequest::Stop { reason: reason.to_owned() });
         format!("stopping the witness: {reason}")
     }
 
     async fn configure_and_run(
         &self,
-        membership: &MembershipInputs,
-        observed: &ObservedState,
+        membership: &MembershipPlanWithInputs,
+        observed: &ObservedNodeState,
         assignment: &WitnessAssignment,
     ) -> Result<String, Fault> {
         self.binary.download_if_needed(observed).await?;
@@ -374,12 +383,16 @@ impl WitnessStep {
         }
         // A running witness is not reloaded. It discovers peers through the local engine and reads this file at its
         // next start.
-        self.request_run(DesiredRun::Run(spec.command));
+        self.request_run(ChildProcessRunRequest::Run(spec.command));
         Ok(format!("running witness {}", assignment.name))
     }
 
     /// Moves stream replicas off the witness `name`.
-    async fn move_replicas_off_witness(&self, observed: &ObservedState, name: &str) -> Result<String, Fault> {
+    async fn move_replicas_off_witness(
+        &self,
+        observed: &ObservedNodeState,
+        name: &str,
+    ) -> Result<String, Fault> {
         let members = observed.view.meta_group.iter().flat_map(|group| &group.members);
         let nodes = members.filter(|member| member.current && member.name != name);
         let nodes: Vec<_> = nodes.map(|member| member.name.clone()).collect();
@@ -396,8 +409,8 @@ impl WitnessStep {
 
     async fn update_secrets(
         &self,
-        observed: &ObservedState,
-        change: impl Fn(&ClusterDocument) -> Option<ClusterDocument> + Send + 'static,
+        observed: &ObservedNodeState,
+        change: impl Fn(&ClusterRecordDocument) -> Option<ClusterRecordDocument> + Send + 'static,
     ) -> Result<(), Fault> {
         let Some(dir) = &observed.share_dir else {
             return Err(Fault::new(Reason::WitnessDown, "the share directory is no longer available"));
@@ -408,10 +421,12 @@ impl WitnessStep {
 
 /// Returns the streams to move off the local witness. NimsForest's streams are excluded while a node is leaving,
 /// because the node that runs NimsForest moves them, possibly through the witness.
-fn replicas_to_move(observed: &ObservedState) -> Vec<&WitnessReplica> {
+fn replicas_to_move(observed: &ObservedNodeState) -> Vec<&StreamReplicaOnWitness> {
     let record = observed.cluster_record();
-    let uses_leader_lease =
-        !matches!(observed.failover_status.desired_role(), DesiredRole::Unknown | DesiredRole::Founder);
+    let uses_leader_lease = !matches!(
+        observed.failover_status.desired_role(),
+        DesiredNimsforestRole::Unknown | DesiredNimsforestRole::Founder
+    );
     let moved_by_nimsforest_node = uses_leader_lease && record.is_some_and(|record| record.leaving.is_some());
     let replicas = observed.view.witness_replicas.iter();
     replicas
@@ -421,40 +436,42 @@ fn replicas_to_move(observed: &ObservedState) -> Vec<&WitnessReplica> {
         .collect()
 }
 
-impl Step for WitnessStep {
-    fn check(&self, observed: ObservedState) -> BoxFuture<'static, CheckOutcome> {
+impl ReconcileStep for WitnessReconcileStep {
+    fn check(&self, observed: ObservedNodeState) -> BoxFuture<'static, ReconcileCheckOutcome> {
         let step = self.clone();
         if let (Some(endpoint), Ok(mut client)) =
-            (SystemEndpoint::select(&self.settings, &observed), self.client.try_lock())
+            (SystemAccountEndpoint::select(&self.settings, &observed), self.client.try_lock())
         {
             client.drop_if_credentials_differ(&endpoint.credentials);
         }
         async move {
             if let Some(fault) = step.secrets_store.id_conflict(&observed).await {
                 // A cloned machine must not run the witness either.
-                let is_stopped =
-                    !observed.witness.active || matches!(step.last_request(), Some(DesiredRun::Stop { .. }));
-                return if is_stopped { Err(fault) } else { Ok(StepCheck::Drifted(fault)) }.into();
+                let is_stopped = !observed.witness.active
+                    || matches!(step.last_request(), Some(ChildProcessRunRequest::Stop { .. }));
+                return if is_stopped { Err(fault) } else { Ok(ReconcileStepSyncStatus::Drifted(fault)) }
+                    .into();
             }
             let progress = observed.rotation_progress();
             let comparison = run_blocking(move || step.compare(&observed)).await;
             let (result, has_loaded_credentials) = comparison.map_or_else(
                 |fault| (Err(fault), false),
-                |WitnessComparison { decision, has_loaded_credentials, .. }| {
+                |WitnessServerCheckResult { decision, has_loaded_credentials, .. }| {
                     (decision.into(), has_loaded_credentials)
                 },
             );
-            let rotation_progress =
-                progress.filter(|_| has_loaded_credentials && matches!(result, Ok(StepCheck::InSync(_))));
-            CheckOutcome::new(
+            let rotation_progress = progress.filter(|_| {
+                has_loaded_credentials && matches!(result, Ok(ReconcileStepSyncStatus::InSync(_)))
+            });
+            ReconcileCheckOutcome::new(
                 result,
-                vec![StateUpdate::RotationApplied(ChildName::Witness, rotation_progress)],
+                vec![ObservedStateUpdate::RotationApplied(ChildProcessName::Witness, rotation_progress)],
             )
         }
         .boxed()
     }
 
-    fn apply(&self, observed: ObservedState) -> BoxFuture<'static, Result<String, Fault>> {
+    fn apply(&self, observed: ObservedNodeState) -> BoxFuture<'static, Result<String, Fault>> {
         self.clone().run_apply(observed).boxed()
     }
 }

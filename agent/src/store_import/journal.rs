@@ -11,7 +11,7 @@ use serde_json::Value;
 
 use crate::config::AgentSettings;
 use crate::fault::Fault;
-use crate::state_file::{Persisted, StateFile, StateFileKind};
+use crate::state_file::{StateFile, StateFileContents, StateFileKind};
 
 /// Name of the directory for a store import's stream snapshots. It is in `engine.data_dir`, because that disk is sized
 /// for the store.
@@ -19,7 +19,7 @@ pub const SNAPSHOT_DIR_NAME: &str = "store-import";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum ImportStage {
+pub enum StoreImportStage {
     /// Stream snapshots are being taken. The standalone store being imported is still in its original place.
     Reading,
     /// The stream snapshots are complete, and the standalone store is being moved to `old_store_path`.
@@ -31,7 +31,7 @@ pub enum ImportStage {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum RestoreProgress {
+pub enum StreamRestoreProgress {
     /// No restore of the stream from its snapshot has been requested yet.
     Pending,
     /// A restore of the stream from its snapshot has been requested.
@@ -103,7 +103,7 @@ pub struct ImportedStream {
     pub range: MessageRange,
     /// Positions of the stream's durable consumers.
     pub consumers: Vec<ConsumerPosition>,
-    pub progress: RestoreProgress,
+    pub progress: StreamRestoreProgress,
 }
 
 impl ImportedStream {
@@ -113,7 +113,7 @@ impl ImportedStream {
     /// them. A stream with consumers can be verified through them. A sealed stream is excluded because it cannot be
     /// deleted safely.
     pub fn is_unconfirmed(&self) -> bool {
-        self.progress == RestoreProgress::Started
+        self.progress == StreamRestoreProgress::Started
             && self.consumers.is_empty()
             && self.config["sealed"] != true
     }
@@ -121,14 +121,14 @@ impl ImportedStream {
 
 /// The state of a store import, as stored in the journal file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ImportJournal {
+pub struct StoreImportJournal {
     pub forest_id: String,
     pub node_id: String,
     /// Time at which the streams became unavailable because of the store import.
     pub started_at: Timestamp,
     /// Time at which the streams became available again after the store import.
     pub finished_at: Option<Timestamp>,
-    pub stage: ImportStage,
+    pub stage: StoreImportStage,
     /// The path that the standalone store is moved to during its import.
     pub old_store_path: PathBuf,
     pub streams: Vec<ImportedStream>,
@@ -136,7 +136,7 @@ pub struct ImportJournal {
     pub left_behind: Vec<String>,
 }
 
-impl ImportJournal {
+impl StoreImportJournal {
     /// Returns the downtime of the streams during the store import, in seconds, or `None` if it has not ended.
     pub fn downtime_secs(&self) -> Option<f64> {
         Some(self.finished_at?.duration_since(self.started_at).as_secs_f64())
@@ -144,24 +144,24 @@ impl ImportJournal {
 
     /// Marks restored streams for verification, because a power cut may have lost data that the server had not flushed.
     pub fn mark_for_verification(&mut self) {
-        if self.stage == ImportStage::Restoring {
-            let restored = |stream: &&mut ImportedStream| stream.progress == RestoreProgress::Restored;
+        if self.stage == StoreImportStage::Restoring {
+            let restored = |stream: &&mut ImportedStream| stream.progress == StreamRestoreProgress::Restored;
             self.streams
                 .iter_mut()
                 .filter(restored)
-                .for_each(|stream| stream.progress = RestoreProgress::Started);
+                .for_each(|stream| stream.progress = StreamRestoreProgress::Started);
         }
     }
 
     /// Returns a description of the store import's progress for `/health`, or `None` if the import is done.
     pub fn describe_progress(&self) -> Option<String> {
         let restored =
-            self.streams.iter().filter(|stream| stream.progress == RestoreProgress::Restored).count();
+            self.streams.iter().filter(|stream| stream.progress == StreamRestoreProgress::Restored).count();
         let progress = match self.stage {
-            ImportStage::Reading => "taking stream snapshots".to_owned(),
-            ImportStage::Moving => "moving the old store aside".to_owned(),
-            ImportStage::Restoring => format!("{restored} of {} streams restored", self.streams.len()),
-            ImportStage::Done => return None,
+            StoreImportStage::Reading => "taking stream snapshots".to_owned(),
+            StoreImportStage::Moving => "moving the old store aside".to_owned(),
+            StoreImportStage::Restoring => format!("{restored} of {} streams restored", self.streams.len()),
+            StoreImportStage::Done => return None,
         };
         Some(format!(
             "import of a standalone store in progress since {}: {progress}",
@@ -170,7 +170,7 @@ impl ImportJournal {
     }
 }
 
-impl Persisted for ImportJournal {
+impl StateFileContents for StoreImportJournal {
     const KIND: StateFileKind = StateFileKind::StoreImport;
 
     fn owner_ids(&self) -> Option<(&str, &str)> {
@@ -180,12 +180,12 @@ impl Persisted for ImportJournal {
 
 /// The file that records a store import's progress, and the location of the snapshots that it refers to.
 #[derive(Debug, Clone)]
-pub struct ImportJournalFile {
-    file: StateFile<ImportJournal>,
+pub struct StoreImportJournalFile {
+    file: StateFile<StoreImportJournal>,
     data_dir: PathBuf,
 }
 
-impl ImportJournalFile {
+impl StoreImportJournalFile {
     pub fn new(settings: &AgentSettings) -> Self {
         Self { file: StateFile::new(settings), data_dir: settings.engine.data_dir.clone() }
     }
@@ -195,14 +195,14 @@ impl ImportJournalFile {
     }
 
     /// Builds a journal for a store import that starts now. It is not written yet.
-    pub fn new_journal(&self, left_behind: Vec<String>) -> ImportJournal {
+    pub fn new_journal(&self, left_behind: Vec<String>) -> StoreImportJournal {
         let (forest_id, node_id) = self.file.owner_ids();
-        ImportJournal {
+        StoreImportJournal {
             forest_id,
             node_id,
             started_at: Timestamp::now(),
             finished_at: None,
-            stage: ImportStage::Reading,
+            stage: StoreImportStage::Reading,
             old_store_path: PathBuf::new(),
             streams: Vec::new(),
             left_behind,
@@ -214,7 +214,7 @@ impl ImportJournalFile {
     ///
     /// # Errors
     /// Fails with `state_dir` if the file cannot be read, or is damaged during an import.
-    pub fn read(&self) -> Result<Option<ImportJournal>, Fault> {
+    pub fn read(&self) -> Result<Option<StoreImportJournal>, Fault> {
         // The snapshot directory exists from before the first change until the import is done.
         if self.file.is_damaged() && self.data_dir.join(SNAPSHOT_DIR_NAME).exists() {
             let path = self.path().display();
@@ -229,7 +229,7 @@ impl ImportJournalFile {
     }
 
     /// Writes the store import's progress journal. It is durable when this returns.
-    pub fn write(&self, journal: &ImportJournal) -> Result<(), Fault> {
+    pub fn write(&self, journal: &StoreImportJournal) -> Result<(), Fault> {
         self.file.write(journal)
     }
 }

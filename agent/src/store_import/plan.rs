@@ -9,9 +9,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::engine::store::StoreKind;
+use crate::engine::store::JetStreamStoreKind;
 use crate::store_import::journal::{
-    ImportJournal, ImportStage, ImportedStream, MessageRange, RestoreProgress,
+    ImportedStream, MessageRange, StoreImportJournal, StoreImportStage, StreamRestoreProgress,
 };
 
 /// The observed state of a stream in the forest.
@@ -27,11 +27,11 @@ pub enum ObservedStream {
 }
 
 #[derive(Debug, Clone, Copy)]
-pub struct ImportInputs<'a> {
+pub struct StoreImportInputs<'a> {
     /// The journal that records the store import's progress, if there is one.
-    pub journal: Option<&'a ImportJournal>,
+    pub journal: Option<&'a StoreImportJournal>,
     /// The kind of store in the engine's data directory.
-    pub store: StoreKind,
+    pub store: JetStreamStoreKind,
     /// Whether the path that the standalone store is moved to during its import exists.
     pub old_store_path_exists: bool,
     /// The forest's streams, or `None` if they have not been queried yet.
@@ -39,7 +39,7 @@ pub struct ImportInputs<'a> {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum ImportAction {
+pub enum StoreImportAction {
     /// There is no standalone store and no import has been started.
     Nothing,
     /// The store import has already finished.
@@ -67,52 +67,57 @@ pub enum ImportAction {
     UnexpectedStore,
 }
 
-pub fn next_import_action(inputs: &ImportInputs<'_>) -> ImportAction {
-    let standalone = inputs.store == StoreKind::Standalone;
+pub fn next_import_action(inputs: &StoreImportInputs<'_>) -> StoreImportAction {
+    let standalone = inputs.store == JetStreamStoreKind::Standalone;
     let Some(journal) = inputs.journal else {
-        return if standalone { ImportAction::TakeSnapshots } else { ImportAction::Nothing };
+        return if standalone { StoreImportAction::TakeSnapshots } else { StoreImportAction::Nothing };
     };
     match journal.stage {
-        ImportStage::Done if standalone => ImportAction::TakeSnapshots,
-        ImportStage::Done => ImportAction::AlreadyDone,
-        ImportStage::Moving if inputs.old_store_path_exists => ImportAction::RecordMoved,
-        ImportStage::Reading | ImportStage::Moving if standalone => ImportAction::TakeSnapshots,
-        ImportStage::Reading | ImportStage::Moving => ImportAction::StoreMissing,
-        ImportStage::Restoring if standalone => ImportAction::UnexpectedStore,
-        ImportStage::Restoring => plan_restore(journal, inputs.streams),
+        StoreImportStage::Done if standalone => StoreImportAction::TakeSnapshots,
+        StoreImportStage::Done => StoreImportAction::AlreadyDone,
+        StoreImportStage::Moving if inputs.old_store_path_exists => StoreImportAction::RecordMoved,
+        StoreImportStage::Reading | StoreImportStage::Moving if standalone => {
+            StoreImportAction::TakeSnapshots
+        }
+        StoreImportStage::Reading | StoreImportStage::Moving => StoreImportAction::StoreMissing,
+        StoreImportStage::Restoring if standalone => StoreImportAction::UnexpectedStore,
+        StoreImportStage::Restoring => plan_restore(journal, inputs.streams),
     }
 }
 
-fn plan_restore(journal: &ImportJournal, streams: Option<&BTreeMap<String, ObservedStream>>) -> ImportAction {
+fn plan_restore(
+    journal: &StoreImportJournal,
+    streams: Option<&BTreeMap<String, ObservedStream>>,
+) -> StoreImportAction {
     let mut pending =
-        journal.streams.iter().filter(|stream| stream.progress != RestoreProgress::Restored).peekable();
+        journal.streams.iter().filter(|stream| stream.progress != StreamRestoreProgress::Restored).peekable();
     if pending.peek().is_none() {
-        return ImportAction::Finish;
+        return StoreImportAction::Finish;
     }
-    let Some(streams) = streams else { return ImportAction::QueryStreams };
+    let Some(streams) = streams else { return StoreImportAction::QueryStreams };
     let mut conflicts = Vec::new();
     for stream in pending {
         let name = stream.name.clone();
         match (stream.progress, streams.get(&name)) {
-            (_, None) => return ImportAction::Restore(name),
-            (RestoreProgress::Started, Some(observed)) if is_fully_restored(stream, observed) => {
-                return ImportAction::RecordRestored(name);
+            (_, None) => return StoreImportAction::Restore(name),
+            (StreamRestoreProgress::Started, Some(observed)) if is_fully_restored(stream, observed) => {
+                return StoreImportAction::RecordRestored(name);
             }
-            (RestoreProgress::Started | RestoreProgress::RollingBack, Some(observed))
+            (StreamRestoreProgress::Started | StreamRestoreProgress::RollingBack, Some(observed))
                 if last_seq(observed) == 0 =>
             {
-                return ImportAction::Replace(name);
+                return StoreImportAction::Replace(name);
             }
-            (RestoreProgress::Started, Some(ObservedStream::Present { range, .. }))
+            (StreamRestoreProgress::Started, Some(ObservedStream::Present { range, .. }))
                 if range.is_prefix_of(&stream.range) =>
             {
-                return ImportAction::Replace(name);
+                return StoreImportAction::Replace(name);
             }
-            (RestoreProgress::RollingBack, Some(_)) => return ImportAction::RollBack(name),
+            (StreamRestoreProgress::RollingBack, Some(_)) => return StoreImportAction::RollBack(name),
             (_, Some(observed)) => conflicts.push((name, last_seq(observed))),
         }
     }
-    ImportAction::Conflict(conflicts)
+    StoreImportAction::Conflict(conflicts)
 }
 
 fn is_fully_restored(stream: &ImportedStream, observed: &ObservedStream) -> bool {

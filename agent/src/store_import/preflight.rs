@@ -9,7 +9,7 @@ const FREE_SPACE_MARGIN_BYTES: u64 = 64 << 20;
 
 /// A stream as reported by the server on the standalone store that is to be imported.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ReportedStream {
+pub struct ImportCandidateStream {
     pub name: String,
     pub in_memory: bool,
     /// Size of the stored messages in bytes.
@@ -20,11 +20,11 @@ pub struct ReportedStream {
 
 /// Facts about a standalone store's streams and disk, collected before its import changes anything.
 #[derive(Debug, Clone, Default)]
-pub struct StoreSurvey {
+pub struct StoreImportPreflightFacts {
     /// The streams on the disk, by account.
     pub on_disk: BTreeMap<String, BTreeSet<String>>,
     /// The streams that the temporary server on the standalone store reports.
-    pub reported: Vec<ReportedStream>,
+    pub reported: Vec<ImportCandidateStream>,
     /// Free bytes on the store's file system.
     pub free_bytes: u64,
     /// Bytes that the engine may store.
@@ -33,7 +33,7 @@ pub struct StoreSurvey {
 
 /// A problem that prevents the import of a standalone store.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum ImportBlocker {
+pub enum StoreImportBlocker {
     /// A stream that cannot be imported because it is outside the global account: `ACCOUNT/STREAM`.
     OtherAccount(String),
     /// A memory stream, which cannot be snapshotted.
@@ -46,7 +46,7 @@ pub enum ImportBlocker {
     StoreLimitExceeded(u64, u64),
 }
 
-impl ImportBlocker {
+impl StoreImportBlocker {
     pub fn message(&self) -> String {
         const MIB: u64 = 1 << 20;
         match self {
@@ -84,39 +84,39 @@ impl ImportBlocker {
 /// Returns the names of the streams to import, or all problems that prevent the import. `left_behind` holds the streams
 /// that the operator has excluded.
 pub fn select_streams(
-    survey: &StoreSurvey,
+    survey: &StoreImportPreflightFacts,
     left_behind: &BTreeSet<String>,
-) -> Result<Vec<String>, Vec<ImportBlocker>> {
+) -> Result<Vec<String>, Vec<StoreImportBlocker>> {
     let mut blockers = Vec::new();
     let reported: BTreeSet<&str> = survey.reported.iter().map(|reported| reported.name.as_str()).collect();
     for (account, streams) in &survey.on_disk {
         for stream in streams {
             if account != IMPORTABLE_ACCOUNT {
-                blockers.push(ImportBlocker::OtherAccount(format!("{account}/{stream}")));
+                blockers.push(StoreImportBlocker::OtherAccount(format!("{account}/{stream}")));
             } else if !reported.contains(stream.as_str()) {
-                blockers.push(ImportBlocker::Unreadable(stream.clone()));
+                blockers.push(StoreImportBlocker::Unreadable(stream.clone()));
             }
         }
     }
-    let selected: Vec<&ReportedStream> =
+    let selected: Vec<&ImportCandidateStream> =
         survey.reported.iter().filter(|reported| !left_behind.contains(&reported.name)).collect();
     blockers.extend(
         selected
             .iter()
             .filter(|reported| reported.in_memory)
-            .map(|reported| ImportBlocker::InMemory(reported.name.clone())),
+            .map(|reported| StoreImportBlocker::InMemory(reported.name.clone())),
     );
     blockers.retain(|blocker| blocker.stream_name().is_none_or(|name| !left_behind.contains(name)));
-    let sum = |field: fn(&ReportedStream) -> u64| {
+    let sum = |field: fn(&ImportCandidateStream) -> u64| {
         selected.iter().map(|reported| field(reported)).fold(0, u64::saturating_add)
     };
     let space = sum(|reported| reported.bytes).saturating_mul(2).saturating_add(FREE_SPACE_MARGIN_BYTES);
     if space > survey.free_bytes {
-        blockers.push(ImportBlocker::InsufficientSpace(space, survey.free_bytes));
+        blockers.push(StoreImportBlocker::InsufficientSpace(space, survey.free_bytes));
     }
     let stored = sum(|reported| reported.bytes.max(reported.max_bytes));
     if stored > survey.limit_bytes {
-        blockers.push(ImportBlocker::StoreLimitExceeded(stored, survey.limit_bytes));
+        blockers.push(StoreImportBlocker::StoreLimitExceeded(stored, survey.limit_bytes));
     }
     if blockers.is_empty() {
         Ok(selected.iter().map(|reported| reported.name.clone()).collect())
@@ -129,12 +129,12 @@ pub fn select_streams(
 mod tests {
     use super::*;
 
-    fn reported_stream(name: &str, bytes: u64) -> ReportedStream {
-        ReportedStream { name: name.to_owned(), in_memory: false, bytes, max_bytes: 0 }
+    fn reported_stream(name: &str, bytes: u64) -> ImportCandidateStream {
+        ImportCandidateStream { name: name.to_owned(), in_memory: false, bytes, max_bytes: 0 }
     }
 
-    fn survey() -> StoreSurvey {
-        StoreSurvey {
+    fn survey() -> StoreImportPreflightFacts {
+        StoreImportPreflightFacts {
             on_disk: [(IMPORTABLE_ACCOUNT.to_owned(), ["a", "b"].map(str::to_owned).into())].into(),
             reported: vec![reported_stream("a", 10 << 20), reported_stream("b", 0)],
             free_bytes: 1 << 30,
@@ -153,11 +153,11 @@ mod tests {
         blocked.reported[0].max_bytes = 2 << 30;
         blocked.free_bytes = 80 << 20;
         let blockers = [
-            ImportBlocker::Unreadable("d".to_owned()),
-            ImportBlocker::OtherAccount("APP/c".to_owned()),
-            ImportBlocker::InMemory("b".to_owned()),
-            ImportBlocker::InsufficientSpace(84 << 20, 80 << 20),
-            ImportBlocker::StoreLimitExceeded(2 << 30, 1 << 30),
+            StoreImportBlocker::Unreadable("d".to_owned()),
+            StoreImportBlocker::OtherAccount("APP/c".to_owned()),
+            StoreImportBlocker::InMemory("b".to_owned()),
+            StoreImportBlocker::InsufficientSpace(84 << 20, 80 << 20),
+            StoreImportBlocker::StoreLimitExceeded(2 << 30, 1 << 30),
         ];
         assert_eq!(select_streams(&blocked, &none), Err(blockers.to_vec()));
         let names = ["a", "b", "d", "APP/c"].map(str::to_owned).into();

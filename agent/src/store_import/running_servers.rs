@@ -7,14 +7,14 @@ use std::path::{Path, PathBuf};
 
 /// A process that uses a JetStream store directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct StoreProcess {
+pub struct ProcessUsingStore {
     pub pid: u32,
     pub command: String,
 }
 
 /// Returns the processes that have a file of the store in `data_dir` open, and the servers whose arguments or
 /// configuration name that directory. Only root can fully inspect other users' processes.
-pub fn find_store_processes(data_dir: &Path) -> Vec<StoreProcess> {
+pub fn find_store_processes(data_dir: &Path) -> Vec<ProcessUsingStore> {
     let canonical_dir = data_dir.canonicalize().unwrap_or_else(|_| data_dir.to_owned());
     let own_pid = std::process::id();
     let pids = fs::read_dir("/proc").into_iter().flatten().flatten();
@@ -24,7 +24,7 @@ pub fn find_store_processes(data_dir: &Path) -> Vec<StoreProcess> {
         .collect()
 }
 
-fn inspect_process(pid: u32, canonical_dir: &Path, configured_dir: &Path) -> Option<StoreProcess> {
+fn inspect_process(pid: u32, canonical_dir: &Path, configured_dir: &Path) -> Option<ProcessUsingStore> {
     let proc = PathBuf::from(format!("/proc/{pid}"));
     let arguments = fs::read(proc.join("cmdline")).unwrap_or_default();
     let arguments: Vec<&[u8]> =
@@ -40,7 +40,7 @@ fn inspect_process(pid: u32, canonical_dir: &Path, configured_dir: &Path) -> Opt
                 && (arguments.iter().skip(1).any(|argument| names_store(argument))
                     || read_server_config(&proc, &arguments).is_some_and(|text| names_store(&text)));
     let parts = arguments.iter().map(|argument| String::from_utf8_lossy(argument).into_owned());
-    uses_store.then(|| StoreProcess { pid, command: parts.collect::<Vec<_>>().join(" ") })
+    uses_store.then(|| ProcessUsingStore { pid, command: parts.collect::<Vec<_>>().join(" ") })
 }
 
 /// Returns whether the process has a regular file under `dir` open. Directories are ignored because the agent itself

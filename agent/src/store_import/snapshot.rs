@@ -14,9 +14,9 @@ use tokio::time::timeout;
 use crate::fault::Fault;
 use crate::nats::client::NatsClient;
 use crate::nats::monitor::RequestError;
-use crate::store_import::journal::{ConsumerPosition, ImportedStream, MessageRange, RestoreProgress};
+use crate::store_import::journal::{ConsumerPosition, ImportedStream, MessageRange, StreamRestoreProgress};
 use crate::store_import::plan::ObservedStream;
-use crate::store_import::preflight::ReportedStream;
+use crate::store_import::preflight::ImportCandidateStream;
 
 /// Chunk size for stream snapshots and restores, in bytes. It fits the smallest common `max_payload`.
 const CHUNK_BYTES: usize = 128 << 10;
@@ -35,8 +35,8 @@ pub async fn list_streams(nats: &NatsClient) -> Result<Vec<Value>, RequestError>
 }
 
 /// Extracts the facts that the store import's preflight checks need from a `STREAM.LIST` item.
-pub fn reported_stream(stream: &Value) -> ReportedStream {
-    ReportedStream {
+pub fn reported_stream(stream: &Value) -> ImportCandidateStream {
+    ImportCandidateStream {
         name: stream_name(stream),
         in_memory: stream.pointer("/config/storage").and_then(Value::as_str) == Some("memory"),
         bytes: u64_at(stream, "/state/bytes"),
@@ -107,8 +107,9 @@ pub async fn snapshot_stream(
     let mut out = tokio::fs::File::create(&path).await.map_err(write_fault)?;
     loop {
         let chunk = timeout(CHUNK_TIMEOUT, chunks.next()).await;
-        let chunk = chunk
-            .map_err(|_| snapshot_fault(format!("no snapshot data received for {} s", CHUNK_TIMEOUT.as_secs())))?;
+        let chunk = chunk.map_err(|_| {
+            snapshot_fault(format!("no snapshot data received for {} s", CHUNK_TIMEOUT.as_secs()))
+        })?;
         let chunk = chunk.ok_or_else(|| snapshot_fault("the connection closed".to_owned()))?;
         if chunk.payload.is_empty() {
             // Newer servers report the result in the status of the final message.
@@ -129,7 +130,7 @@ pub async fn snapshot_stream(
     let config = field("config");
     let state = field("state");
     let range = message_range(Some(&state));
-    let progress = RestoreProgress::Pending;
+    let progress = StreamRestoreProgress::Pending;
     Ok(ImportedStream { name, snapshot: file.to_owned(), config, state, range, consumers, progress })
 }
 

@@ -19,7 +19,7 @@ use crate::config::AgentSettings;
 use crate::engine::nats_config::quote;
 use crate::fault::{Fault, format_chain};
 use crate::nats::client::NatsClient;
-use crate::store_import::running_servers::{self, StoreProcess};
+use crate::store_import::running_servers::{self, ProcessUsingStore};
 
 const CONFIG_FILE_NAME: &str = "store-import.conf";
 /// Startup timeout of the temporary nats-server that reads the store to import. A large store takes a long time to
@@ -33,14 +33,14 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const UNLIMITED_STORAGE_BYTES: u64 = 1 << 60;
 
 #[derive(Debug)]
-pub struct TempStoreServer {
+pub struct TempStoreImportServer {
     child: Child,
     log: PathBuf,
     /// Directory for the temporary import server's configuration and ports file.
     dir: PathBuf,
 }
 
-impl TempStoreServer {
+impl TempStoreImportServer {
     /// Starts `binary` as a temporary nats-server on the store in `dir` and connects to it.
     ///
     /// # Errors
@@ -73,8 +73,11 @@ impl TempStoreServer {
         let mut server = Self { child, log, dir: settings.runtime_dir.clone() };
         let addr = server.wait_until_listening().await?;
         let nats = NatsClient::connect_as(addr, Some(&credentials), CONNECT_TIMEOUT).await;
-        let nats =
-            nats.map_err(|err| server.fault_with_log_tail(&format!("the temporary import server did not accept a connection: {err}")))?;
+        let nats = nats.map_err(|err| {
+            server.fault_with_log_tail(&format!(
+                "the temporary import server did not accept a connection: {err}"
+            ))
+        })?;
         Ok((server, nats))
     }
 
@@ -88,35 +91,37 @@ impl TempStoreServer {
 
     async fn wait_until_listening(&mut self) -> Result<SocketAddr, Fault> {
         #[derive(Deserialize)]
-        struct PortsFile {
+        struct NatsServerPortsFile {
             nats: Vec<String>,
         }
         let deadline = Instant::now() + START_TIMEOUT;
         while Instant::now() < deadline {
             if let Ok(Some(status)) = self.child.try_wait() {
-                return Err(self.fault_with_log_tail(&format!("the temporary import server exited with {}", describe_exit(status))));
+                return Err(self.fault_with_log_tail(&format!(
+                    "the temporary import server exited with {}",
+                    describe_exit(status)
+                )));
             }
             let text = self.ports_file().and_then(|path| fs::read(path).ok());
-            let parsed: Option<PortsFile> = text.and_then(|text| serde_json::from_slice(&text).ok());
+            let parsed: Option<NatsServerPortsFile> =
+                text.and_then(|text| serde_json::from_slice(&text).ok());
             let addr = parsed.and_then(|ports| ports.nats.first()?.strip_prefix("nats://")?.parse().ok());
             if let Some(addr) = addr {
                 return Ok(addr);
             }
             sleep(POLL_INTERVAL).await;
         }
-        Err(self
-            .fault_with_log_tail(&format!("the temporary import server did not start listening within {} s", START_TIMEOUT.as_secs())))
+        Err(self.fault_with_log_tail(&format!(
+            "the temporary import server did not start listening within {} s",
+            START_TIMEOUT.as_secs()
+        )))
     }
 
     fn fault_with_log_tail(&self, problem: &str) -> Fault {
         let text = fs::read_to_string(&self.log).unwrap_or_default();
         let tail: Vec<&str> = text.lines().rev().take(3).collect();
         let tail: Vec<&str> = tail.into_iter().rev().collect();
-        let message = format!(
-            "{problem}; last lines of {}: {}",
-            self.log.display(),
-            tail.join(" / ")
-        );
+        let message = format!("{problem}; last lines of {}: {}", self.log.display(), tail.join(" / "));
         Fault::new(Reason::EngineStore, message)
     }
 
@@ -133,11 +138,14 @@ impl TempStoreServer {
             }
             sleep(POLL_INTERVAL).await;
         }
-        Err(self.fault_with_log_tail(&format!("the temporary import server did not stop within {} s", STOP_TIMEOUT.as_secs())))
+        Err(self.fault_with_log_tail(&format!(
+            "the temporary import server did not stop within {} s",
+            STOP_TIMEOUT.as_secs()
+        )))
     }
 }
 
-impl Drop for TempStoreServer {
+impl Drop for TempStoreImportServer {
     fn drop(&mut self) {
         if let Ok(None) = self.child.try_wait() {
             // Killing is safe, because the server was only used for reading.
@@ -185,14 +193,16 @@ fn render_config(settings: &AgentSettings, credentials: &Credentials, log: &Path
 ///
 /// # Errors
 /// Fails with `engine_store` if a leftover server does not exit in time.
-pub async fn stop_leftovers_and_list_processes(settings: &AgentSettings) -> Result<Vec<StoreProcess>, Fault> {
+pub async fn stop_leftovers_and_list_processes(
+    settings: &AgentSettings,
+) -> Result<Vec<ProcessUsingStore>, Fault> {
     let config = config_path(settings);
     let deadline = Instant::now() + STOP_TIMEOUT;
     loop {
         let processes = running_servers::find_store_processes(&settings.engine.data_dir);
         let is_temp_server =
-            |process: &StoreProcess| process.command.ends_with(&format!("-c {}", config.display()));
-        let (leftovers, foreign): (Vec<StoreProcess>, Vec<StoreProcess>) =
+            |process: &ProcessUsingStore| process.command.ends_with(&format!("-c {}", config.display()));
+        let (leftovers, foreign): (Vec<ProcessUsingStore>, Vec<ProcessUsingStore>) =
             processes.into_iter().partition(is_temp_server);
         if leftovers.is_empty() {
             return Ok(foreign);

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use forest_core::proc::{ProcessStat, boot_id, stat};
 
 use super::env_marker;
-use super::pid_records::{PidRecord, ProcessId};
+use super::pid_records::{ChildPidFileEntry, ProcessId};
 use super::process;
 
 /// Maximum wait for killed leftover processes to exit. After it, the next child is started regardless.
@@ -34,7 +34,7 @@ pub(super) struct AdoptedProcess {
 }
 
 /// A process that has one of this agent's marker tokens, which identify its children, in its environment.
-struct MarkedProcess {
+struct AgentTaggedProcess {
     id: ProcessId,
     fd: OwnedFd,
     stat: ProcessStat,
@@ -43,13 +43,13 @@ struct MarkedProcess {
 
 /// Returns the running child whose environment marker token has `prefix`, if there is one, and kills the processes left
 /// from its other runs. Blocks, usually for a few milliseconds.
-pub(super) fn adopt(record: Option<&PidRecord>, prefix: &str) -> Option<AdoptedProcess> {
-    let adopted = match record.map_or(RecordedProcessState::Unknown, check_record) {
-        RecordedProcessState::Running(adopted) => Some(adopted),
-        RecordedProcessState::Exited(exited_token) => {
+pub(super) fn adopt(record: Option<&ChildPidFileEntry>, prefix: &str) -> Option<AdoptedProcess> {
+    let adopted = match record.map_or(PidFileProcessState::Unknown, check_record) {
+        PidFileProcessState::Running(adopted) => Some(adopted),
+        PidFileProcessState::Exited(exited_token) => {
             find_by_token(None, prefix, |token| token != exited_token)
         }
-        RecordedProcessState::Unknown => find_by_token(record, prefix, |_| true),
+        PidFileProcessState::Unknown => find_by_token(record, prefix, |_| true),
     };
     let token = adopted.as_ref().map(|adopted| adopted.token.as_str());
     kill_matching(prefix, |candidate| Some(candidate) != token);
@@ -64,7 +64,7 @@ pub(super) fn kill_leftovers(token: &str) {
 }
 
 /// The state of a child process according to its pid record.
-enum RecordedProcessState<'a> {
+enum PidFileProcessState<'a> {
     Running(AdoptedProcess),
     /// The recorded child has exited. Any process that still has this token in its environment is a leftover.
     Exited(&'a str),
@@ -72,9 +72,9 @@ enum RecordedProcessState<'a> {
     Unknown,
 }
 
-fn check_record(record: &PidRecord) -> RecordedProcessState<'_> {
+fn check_record(record: &ChildPidFileEntry) -> PidFileProcessState<'_> {
     let Some(id) = record.process.filter(|_| boot_id().is_ok_and(|boot| boot == record.boot_id)) else {
-        return RecordedProcessState::Unknown;
+        return PidFileProcessState::Unknown;
     };
     // Open the pidfd before reading the start time. The pidfd then refers either to the process whose start time is
     // read or to one that has exited.
@@ -82,16 +82,16 @@ fn check_record(record: &PidRecord) -> RecordedProcessState<'_> {
     let stat = match stat(id.pid.unsigned_abs()) {
         Ok(stat) => stat,
         Err(err) if err.kind() == io::ErrorKind::NotFound => {
-            return RecordedProcessState::Exited(&record.token);
+            return PidFileProcessState::Exited(&record.token);
         }
-        Err(_) => return RecordedProcessState::Unknown,
+        Err(_) => return PidFileProcessState::Unknown,
     };
     let is_own_child = stat.parent == std::process::id().cast_signed();
     if stat.start_time != id.start_time || (stat.state == 'Z' && !is_own_child) {
-        return RecordedProcessState::Exited(&record.token);
+        return PidFileProcessState::Exited(&record.token);
     }
-    fd.map_or(RecordedProcessState::Unknown, |fd| {
-        RecordedProcessState::Running(AdoptedProcess {
+    fd.map_or(PidFileProcessState::Unknown, |fd| {
+        PidFileProcessState::Running(AdoptedProcess {
             id,
             fd,
             token: record.token.clone(),
@@ -103,7 +103,7 @@ fn check_record(record: &PidRecord) -> RecordedProcessState<'_> {
 /// Finds the child among the processes with an accepted marker token in their environment. Only process group leaders
 /// qualify, because the child's descendants inherit the token. If there are several, the oldest is chosen.
 fn find_by_token(
-    record: Option<&PidRecord>,
+    record: Option<&ChildPidFileEntry>,
     prefix: &str,
     accepts: impl Fn(&str) -> bool,
 ) -> Option<AdoptedProcess> {
@@ -142,7 +142,7 @@ fn kill_matching(prefix: &str, should_kill: impl Fn(&str) -> bool) {
     }
 }
 
-fn marked_processes(prefix: &str) -> Vec<MarkedProcess> {
+fn marked_processes(prefix: &str) -> Vec<AgentTaggedProcess> {
     let Ok(entries) = std::fs::read_dir("/proc") else {
         return Vec::new();
     };
@@ -153,7 +153,7 @@ fn marked_processes(prefix: &str) -> Vec<MarkedProcess> {
 
 /// Returns process `pid` if it has in its environment a marker token with `prefix`. Errors are ignored, because they
 /// mean that the process exited while `/proc` was being read or that the agent may not inspect it.
-fn marked_process(pid: i32, prefix: &str) -> Option<MarkedProcess> {
+fn marked_process(pid: i32, prefix: &str) -> Option<AgentTaggedProcess> {
     env_marker::find(&read_environ(pid)?, prefix)?;
     let fd = process::open_pidfd(pid).ok()?;
     let stat = stat(pid.unsigned_abs()).ok()?;
@@ -161,7 +161,7 @@ fn marked_process(pid: i32, prefix: &str) -> Option<MarkedProcess> {
     let token = env_marker::find(&read_environ(pid)?, prefix)?;
     let start_time = stat.start_time;
     let id = ProcessId { pid, start_time };
-    Some(MarkedProcess { id, fd, stat, token })
+    Some(AgentTaggedProcess { id, fd, stat, token })
 }
 
 /// Reads the environment of a process. Retries an empty result, because the environment is empty during an exec.

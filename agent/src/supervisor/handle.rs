@@ -8,12 +8,12 @@ use tokio::sync::{mpsc, oneshot, watch};
 
 use super::command::ChildCommand;
 use super::limits::SupervisorLimits;
-use super::status::ChildStatus;
+use super::status::ChildProcessStatus;
 use super::task::{SupervisorDeps, SupervisorTask};
 use crate::fault::Fault;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum DesiredRun {
+pub enum ChildProcessRunRequest {
     /// Keep the child process running with this command. A running child is not restarted when the command changes.
     Run(ChildCommand),
     Stop {
@@ -45,7 +45,7 @@ pub enum DesiredRun {
 }
 
 pub(super) enum SupervisorMessage {
-    SetDesired(DesiredRun),
+    SetDesired(ChildProcessRunRequest),
     Healthy(bool),
     Retry,
     Shutdown(oneshot::Sender<()>),
@@ -56,7 +56,7 @@ pub(super) enum SupervisorMessage {
 #[derive(Debug)]
 pub struct SupervisorHandle {
     inbox: mpsc::UnboundedSender<SupervisorMessage>,
-    status: watch::Receiver<ChildStatus>,
+    status: watch::Receiver<ChildProcessStatus>,
     limits: SupervisorLimits,
 }
 
@@ -65,14 +65,14 @@ impl SupervisorHandle {
     /// runtime.
     pub(super) fn start(deps: SupervisorDeps) -> Self {
         let (inbox, messages) = mpsc::unbounded_channel();
-        let (sender, status) = watch::channel(ChildStatus::default());
+        let (sender, status) = watch::channel(ChildProcessStatus::default());
         let limits = deps.limits.clone();
         tokio::spawn(SupervisorTask::new(deps, sender).run(messages));
         Self { inbox, status, limits }
     }
 
     /// Sets the desired state of the child process. The latest request wins, and repeating a request changes nothing.
-    pub fn set_desired(&self, desired: DesiredRun) {
+    pub fn set_desired(&self, desired: ChildProcessRunRequest) {
         // The send cannot fail, because only methods that consume the handle stop the task.
         let _ = self.inbox.send(SupervisorMessage::SetDesired(desired));
     }
@@ -88,7 +88,7 @@ impl SupervisorHandle {
     }
 
     /// Returns a receiver that is notified of every status change.
-    pub fn status(&self) -> watch::Receiver<ChildStatus> {
+    pub fn status(&self) -> watch::Receiver<ChildProcessStatus> {
         self.status.clone()
     }
 

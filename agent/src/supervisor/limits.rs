@@ -21,7 +21,7 @@ pub struct SupervisorLimits {
     pub sigterm_warn_after: Duration,
     /// Maximum time that a shutdown waits for a killed child process to exit.
     pub kill_timeout: Duration,
-    pub log: LogLimits,
+    pub log: ChildLogLimits,
 }
 
 impl SupervisorLimits {
@@ -43,14 +43,14 @@ impl Default for SupervisorLimits {
             stop_grace_period: Duration::from_secs(10),
             sigterm_warn_after: Duration::from_secs(3),
             kill_timeout: Duration::from_secs(5),
-            log: LogLimits::default(),
+            log: ChildLogLimits::default(),
         }
     }
 }
 
 /// Size and rate limits of a child process's log.
 #[derive(Debug, Clone, PartialEq)]
-pub struct LogLimits {
+pub struct ChildLogLimits {
     /// Size in bytes above which the live log file is rotated. A rotated file is at most 25 % larger.
     pub max_file_bytes: u64,
     /// Total number of log files kept, including the live one.
@@ -74,7 +74,7 @@ pub struct LogLimits {
     pub max_backlog_bytes: u64,
 }
 
-impl Default for LogLimits {
+impl Default for ChildLogLimits {
     fn default() -> Self {
         Self {
             max_file_bytes: 8 << 20,

@@ -34,11 +34,11 @@ use std::sync::Arc;
 use forest_core::reason::Reason;
 
 pub use self::command::{ChildCommand, LaunchOptions, inherited_env};
-pub use self::handle::{DesiredRun, SupervisorHandle};
+pub use self::handle::{ChildProcessRunRequest, SupervisorHandle};
 pub use self::limits::SupervisorLimits;
-pub use self::log::{LogFilter, LogLineClass, Redactor};
+pub use self::log::{ChildLogFilter, LogLineClass, Redactor};
 pub use self::spawn::{PreStartHook, SpawnError, SpawnErrorKind};
-pub use self::status::{ChildPhase, ChildStatus};
+pub use self::status::{ChildProcessPhase, ChildProcessStatus};
 
 use self::log::LogThread;
 use self::pid_records::PidRecordStore;
@@ -56,7 +56,7 @@ pub struct SupervisorFactory {
     spawn_lock_path: PathBuf,
     spawner: ProcessSpawner,
     log_thread: LogThread,
-    log_filter: LogFilter,
+    log_filter: ChildLogFilter,
 }
 
 impl SupervisorFactory {
@@ -82,12 +82,12 @@ impl SupervisorFactory {
             spawn_lock_path,
             spawner: spawner.map_err(|err| thread_start_fault(&err))?,
             log_thread: LogThread::start().map_err(|err| thread_start_fault(&err))?,
-            log_filter: LogFilter::default(),
+            log_filter: ChildLogFilter::default(),
         })
     }
 
     /// Sets the log filter for supervisors that are created from now on.
-    pub fn with_log_filter(self, log_filter: LogFilter) -> Self {
+    pub fn with_log_filter(self, log_filter: ChildLogFilter) -> Self {
         Self { log_filter, ..self }
     }
 

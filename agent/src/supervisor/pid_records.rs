@@ -13,7 +13,7 @@ use crate::atomic_file::{self, FileError};
 
 /// The persisted pid record of one child process.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct PidRecord {
+pub(super) struct ChildPidFileEntry {
     /// Unique token in the child process's environment, by which a later agent can find it.
     pub(super) token: String,
     /// Id of the boot in which the child process was started. A pid is meaningless after a reboot.
@@ -36,13 +36,13 @@ pub(super) struct ProcessId {
 #[derive(Debug)]
 pub(super) struct PidRecordStore {
     path: PathBuf,
-    children: Mutex<BTreeMap<String, PidRecord>>,
+    children: Mutex<BTreeMap<String, ChildPidFileEntry>>,
 }
 
 #[derive(Default, Serialize, Deserialize)]
 struct PidRecordsFile {
     version: u32,
-    children: BTreeMap<String, PidRecord>,
+    children: BTreeMap<String, ChildPidFileEntry>,
 }
 
 impl PidRecordStore {
@@ -62,13 +62,13 @@ impl PidRecordStore {
         Self { path, children: Mutex::new(children) }
     }
 
-    pub(super) fn get(&self, name: &str) -> Option<PidRecord> {
+    pub(super) fn get(&self, name: &str) -> Option<ChildPidFileEntry> {
         let children = self.children.lock().unwrap_or_else(PoisonError::into_inner);
         children.get(name).cloned()
     }
 
     /// Sets the pid record of child `name`, or removes it if `record` is `None`. A write failure is only logged.
-    pub(super) fn set(&self, name: &str, record: Option<PidRecord>) {
+    pub(super) fn set(&self, name: &str, record: Option<ChildPidFileEntry>) {
         let mut children = self.children.lock().unwrap_or_else(PoisonError::into_inner);
         if children.get(name) == record.as_ref() {
             return;
@@ -83,14 +83,14 @@ impl PidRecordStore {
         }
     }
 
-    fn write(&self, children: &BTreeMap<String, PidRecord>) -> Result<(), FileError> {
+    fn write(&self, children: &BTreeMap<String, ChildPidFileEntry>) -> Result<(), FileError> {
         let contents = PidRecordsFile { version: 1, children: children.clone() };
         let contents = serde_json::to_vec_pretty(&contents).unwrap_or_default();
         atomic_file::write_atomic(&self.path, &contents, 0o600)
     }
 }
 
-fn parse(bytes: &[u8]) -> serde_json::Result<BTreeMap<String, PidRecord>> {
+fn parse(bytes: &[u8]) -> serde_json::Result<BTreeMap<String, ChildPidFileEntry>> {
     serde_json::from_slice::<PidRecordsFile>(bytes).map(|contents| contents.children)
 }
 
@@ -98,8 +98,8 @@ fn parse(bytes: &[u8]) -> serde_json::Result<BTreeMap<String, PidRecord>> {
 mod tests {
     use super::*;
 
-    fn record() -> PidRecord {
-        PidRecord {
+    fn record() -> ChildPidFileEntry {
+        ChildPidFileEntry {
             token: "a.b".to_owned(),
             boot_id: "c".to_owned(),
             command: "d".to_owned(),

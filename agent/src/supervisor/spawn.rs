@@ -21,7 +21,7 @@ use tokio::sync::oneshot;
 use super::command::ChildCommand;
 use super::env_marker;
 use super::log;
-use super::pid_records::{PidRecord, PidRecordStore, ProcessId};
+use super::pid_records::{ChildPidFileEntry, PidRecordStore, ProcessId};
 use super::process;
 use super::spawn_lock;
 use crate::fault::Fault;
@@ -150,7 +150,7 @@ impl SpawnerThread {
     /// Writes the pid record, spawns the child process and adds its pid to the record. If the agent is killed between
     /// these steps, the child can still be found by the token in its environment.
     fn spawn_and_record(&self, request: &SpawnRequest) -> Result<SpawnedProcess, SpawnError> {
-        let mut record = PidRecord {
+        let mut record = ChildPidFileEntry {
             token: request.token.clone(),
             boot_id: boot_id().unwrap_or_default(),
             command: request.command.digest(),

@@ -22,7 +22,7 @@ const EXEC_TIMEOUT: Duration = Duration::from_secs(10);
 /// Guard of the spawn lock. The lock is held until the guard is dropped and every process forked in the meantime has
 /// called exec.
 #[derive(Debug)]
-pub(super) struct SpawnLock {
+pub(super) struct ProcessSpawnLockGuard {
     _file: File,
 }
 
@@ -31,10 +31,10 @@ pub(super) struct SpawnLock {
     clippy::disallowed_methods,
     reason = "this lock never blocks; it only detects a descriptor that is still open in a forked process"
 )]
-pub(super) fn try_lock(path: &Path) -> io::Result<Option<SpawnLock>> {
+pub(super) fn try_lock(path: &Path) -> io::Result<Option<ProcessSpawnLockGuard>> {
     let file = OpenOptions::new().append(true).create(true).mode(0o600).open(path)?;
     match flock(&file, FlockOperation::NonBlockingLockExclusive) {
-        Ok(()) => Ok(Some(SpawnLock { _file: file })),
+        Ok(()) => Ok(Some(ProcessSpawnLockGuard { _file: file })),
         Err(Errno::WOULDBLOCK) => Ok(None),
         Err(err) => Err(err.into()),
     }

@@ -1,20 +1,20 @@
 //! The status that a supervisor publishes for its child.
 
-use forest_core::health::LastExit;
+use forest_core::health::LastEngineExit;
 use jiff::Timestamp;
 
 use super::spawn::SpawnError;
 
 /// Status of a child process as observed by its supervisor.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct ChildStatus {
+pub struct ChildProcessStatus {
     /// Lifecycle phase of the child process.
-    pub phase: ChildPhase,
+    pub phase: ChildProcessPhase,
     /// Number of restarts of the child process since this agent started.
     pub restarts: u64,
     /// The most recent exit. For a child process adopted from a dead agent, only the time is known.
-    pub last_exit: Option<LastExit>,
-    /// Pid of the most recent one-off command that has exited (see [`super::DesiredRun::RunOnce`]).
+    pub last_exit: Option<LastEngineExit>,
+    /// Pid of the most recent one-off command that has exited (see [`super::ChildProcessRunRequest::RunOnce`]).
     pub last_one_off_pid: Option<u32>,
     /// Whether the child process exited too often in a short time and is being restarted slowly. Cleared by a long
     /// healthy run.
@@ -39,12 +39,12 @@ pub struct ChildStatus {
     pub log_flood: bool,
 }
 
-impl ChildStatus {
+impl ChildProcessStatus {
     /// Returns the pid if the child process is running and has not been asked to stop.
     #[must_use]
     pub fn pid(&self) -> Option<u32> {
         match self.phase {
-            ChildPhase::Running { pid, .. } => Some(pid),
+            ChildProcessPhase::Running { pid, .. } => Some(pid),
             _ => None,
         }
     }
@@ -53,7 +53,7 @@ impl ChildStatus {
 /// Lifecycle phase of a child process. Timestamps are the wall-clock time at which the supervisor started plus the
 /// monotonic time since.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub enum ChildPhase {
+pub enum ChildProcessPhase {
     /// No desired state has been set, and no running child process was found.
     #[default]
     Idle,

@@ -7,7 +7,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use forest_core::health::LastExit;
+use forest_core::health::LastEngineExit;
 use forest_core::proc::boot_id;
 use forest_core::time::rfc3339;
 use jiff::Timestamp;
@@ -17,17 +17,18 @@ use tokio::time::Instant;
 use super::adopt::{self, AdoptedProcess};
 use super::command::ChildCommand;
 use super::env_marker;
-use super::handle::{DesiredRun, SupervisorMessage};
+use super::handle::{ChildProcessRunRequest, SupervisorMessage};
 use super::limits::SupervisorLimits;
-use super::log::{LogHandle, LogState, Redactor};
-use super::pid_records::{PidRecord, PidRecordStore};
+use super::log::{ChildLogState, LogTailerHandle, Redactor};
+use super::pid_records::{ChildPidFileEntry, PidRecordStore};
 use super::process::{ChildProcess, ProcessExit};
 use super::spawn::{PreStartHook, ProcessSpawner, SpawnError, SpawnErrorKind, SpawnRequest, SpawnedProcess};
 use super::spawn_lock;
 use super::state_machine::{
-    DesiredChildState, EventTime, SupervisorAction, SupervisorEvent, SupervisorPhase, SupervisorState, step,
+    DesiredChildState, SupervisorAction, SupervisorEvent, SupervisorEventTime, SupervisorPhase,
+    SupervisorState, step,
 };
-use super::status::{ChildPhase, ChildStatus};
+use super::status::{ChildProcessPhase, ChildProcessStatus};
 
 /// The dependencies and settings of a supervisor task.
 pub(super) struct SupervisorDeps {
@@ -38,7 +39,7 @@ pub(super) struct SupervisorDeps {
     pub(super) spawn_lock_path: std::path::PathBuf,
     pub(super) spawner: ProcessSpawner,
     pub(super) log_path: std::path::PathBuf,
-    pub(super) log: LogHandle,
+    pub(super) log: LogTailerHandle,
     pub(super) pre_start_hook: Option<PreStartHook>,
     pub(super) redactor: Redactor,
 }
@@ -72,16 +73,16 @@ pub(super) struct SupervisorTask {
     one_off_command: Option<ChildCommand>,
     running: Option<RunningChild>,
     pending: Option<PendingSpawn>,
-    last_exit: Option<LastExit>,
+    last_exit: Option<LastEngineExit>,
     last_one_off_pid: Option<u32>,
     exit_log_tail: Vec<String>,
     spawn_error: Option<SpawnError>,
-    status: watch::Sender<ChildStatus>,
+    status: watch::Sender<ChildProcessStatus>,
     shutdown_tx: Option<oneshot::Sender<()>>,
 }
 
 impl SupervisorTask {
-    pub(super) fn new(deps: SupervisorDeps, status: watch::Sender<ChildStatus>) -> Self {
+    pub(super) fn new(deps: SupervisorDeps, status: watch::Sender<ChildProcessStatus>) -> Self {
         Self {
             deps,
             started_at: (Instant::now(), Timestamp::now()),
@@ -139,7 +140,7 @@ impl SupervisorTask {
         let record = self.deps.records.get(&self.deps.name);
         let prefix = self.deps.token_prefix.clone();
         let adopted = run_blocking(move || adopt::adopt(record.as_ref(), &prefix)).await.flatten();
-        let record = adopted.as_ref().map(|adopted| PidRecord {
+        let record = adopted.as_ref().map(|adopted| ChildPidFileEntry {
             token: adopted.token.clone(),
             boot_id: boot_id().unwrap_or_default(),
             command: adopted.command.clone().unwrap_or_default(),
@@ -160,40 +161,44 @@ impl SupervisorTask {
         }
     }
 
-    fn set_desired(&mut self, desired: DesiredRun) {
+    fn set_desired(&mut self, desired: ChildProcessRunRequest) {
         if self.shutdown_tx.is_some() {
             return;
         }
-        if let DesiredRun::Run(command) | DesiredRun::RunOnce { command, .. } = &desired {
+        if let ChildProcessRunRequest::Run(command) | ChildProcessRunRequest::RunOnce { command, .. } =
+            &desired
+        {
             self.deps.redactor.add_secrets(command.launch_options.env.iter().map(|(_, value)| value));
         }
         match desired {
-            DesiredRun::Run(command) => {
+            ChildProcessRunRequest::Run(command) => {
                 self.command = Some(command);
                 self.handle_event(SupervisorEvent::SetDesired(DesiredChildState::Run));
             }
-            DesiredRun::Stop { reason } => {
+            ChildProcessRunRequest::Stop { reason } => {
                 self.one_off_command = None;
                 self.handle_event(SupervisorEvent::SetDesired(DesiredChildState::Stop(reason)));
             }
-            DesiredRun::RunOnce { replace_pid: Some(pid), command, .. } if self.is_running_pid(pid) => {
+            ChildProcessRunRequest::RunOnce { replace_pid: Some(pid), command, .. }
+                if self.is_running_pid(pid) =>
+            {
                 self.one_off_command = Some(command);
                 self.handle_event(SupervisorEvent::Replace);
             }
-            DesiredRun::RunOnce { replace_pid: None, command, .. }
+            ChildProcessRunRequest::RunOnce { replace_pid: None, command, .. }
                 if matches!(self.state.phase, SupervisorPhase::Idle | SupervisorPhase::Stopped) =>
             {
                 self.one_off_command = Some(command);
                 self.handle_event(SupervisorEvent::SetDesired(DesiredChildState::Run));
             }
-            DesiredRun::RunOnce { .. } => {}
-            DesiredRun::Replace { pid } if self.is_running_pid(pid) => {
+            ChildProcessRunRequest::RunOnce { .. } => {}
+            ChildProcessRunRequest::Replace { pid } if self.is_running_pid(pid) => {
                 self.handle_event(SupervisorEvent::Replace)
             }
-            DesiredRun::ExpectExit { pid } if self.is_running_pid(pid) => {
+            ChildProcessRunRequest::ExpectExit { pid } if self.is_running_pid(pid) => {
                 self.handle_event(SupervisorEvent::ExpectExit)
             }
-            DesiredRun::Replace { .. } | DesiredRun::ExpectExit { .. } => {}
+            ChildProcessRunRequest::Replace { .. } | ChildProcessRunRequest::ExpectExit { .. } => {}
         }
     }
 
@@ -277,7 +282,7 @@ impl SupervisorTask {
         self.deps.log.drain_after_exit().await;
         self.exit_log_tail = self.deps.log.state().borrow().tail.clone();
         let time = rfc3339(Timestamp::now());
-        self.last_exit = Some(LastExit { code, signal, time });
+        self.last_exit = Some(LastEngineExit { code, signal, time });
         self.last_one_off_pid = if is_one_off { Some(pid) } else { self.last_one_off_pid };
         let next_digest = self.one_off_command.as_ref().or(self.command.as_ref()).map(ChildCommand::digest);
         let planned = self.one_off_command.is_some();
@@ -290,7 +295,7 @@ impl SupervisorTask {
     }
 
     fn handle_event(&mut self, event: SupervisorEvent) {
-        let now = EventTime { at: self.started_at.0.elapsed(), jitter: rand::random() };
+        let now = SupervisorEventTime { at: self.started_at.0.elapsed(), jitter: rand::random() };
         let was_crash_looping = self.state.crash_loop;
         let state = std::mem::take(&mut self.state);
         let (state, actions) = step(state, event, now, &self.deps.limits);
@@ -344,7 +349,7 @@ impl SupervisorTask {
         });
     }
 
-    async fn save_record(&self, record: Option<PidRecord>) {
+    async fn save_record(&self, record: Option<ChildPidFileEntry>) {
         let records = Arc::clone(&self.deps.records);
         let name = self.deps.name.clone();
         run_blocking(move || records.set(&name, record)).await;
@@ -359,12 +364,12 @@ impl SupervisorTask {
         self.deps.log.close().await;
     }
 
-    fn publish(&self, log: &LogState) {
+    fn publish(&self, log: &ChildLogState) {
         let running = self.running.as_ref();
         let desired_digest = self.command.as_ref().map(ChildCommand::digest);
         let changed =
             |running: &RunningChild| desired_digest.is_some() && running.command_digest != desired_digest;
-        let status = ChildStatus {
+        let status = ChildProcessStatus {
             phase: self.phase(),
             restarts: self.state.restarts,
             last_exit: self.last_exit.clone(),
@@ -386,26 +391,26 @@ impl SupervisorTask {
         });
     }
 
-    fn phase(&self) -> ChildPhase {
+    fn phase(&self) -> ChildProcessPhase {
         let to_wall_clock = |at: Duration| self.started_at.1 + at;
         let reason = || match &self.state.desired {
             Some(DesiredChildState::Stop(reason)) => Some(reason.clone()),
             _ => None,
         };
         match self.state.phase {
-            SupervisorPhase::Idle => ChildPhase::Idle,
-            SupervisorPhase::Starting => ChildPhase::Starting,
-            SupervisorPhase::Running { since } => ChildPhase::Running {
+            SupervisorPhase::Idle => ChildProcessPhase::Idle,
+            SupervisorPhase::Starting => ChildProcessPhase::Starting,
+            SupervisorPhase::Running { since } => ChildProcessPhase::Running {
                 pid: self.running.as_ref().map_or(0, |running| running.process.pid()),
                 since: to_wall_clock(since),
             },
             SupervisorPhase::Backoff { until } => {
-                ChildPhase::Backoff { until: to_wall_clock(until), attempt: self.state.attempt }
+                ChildProcessPhase::Backoff { until: to_wall_clock(until), attempt: self.state.attempt }
             }
             SupervisorPhase::Stopping { since, .. } => {
-                ChildPhase::Stopping { since: to_wall_clock(since), reason: reason() }
+                ChildProcessPhase::Stopping { since: to_wall_clock(since), reason: reason() }
             }
-            SupervisorPhase::Stopped => ChildPhase::Stopped { reason: reason().unwrap_or_default() },
+            SupervisorPhase::Stopped => ChildProcessPhase::Stopped { reason: reason().unwrap_or_default() },
         }
     }
 }
@@ -441,7 +446,7 @@ async fn sleep_until_deadline(started_at: Instant, deadline: Option<Duration>) {
     }
 }
 
-async fn wait_for_log_change(log: &mut watch::Receiver<LogState>) {
+async fn wait_for_log_change(log: &mut watch::Receiver<ChildLogState>) {
     if log.changed().await.is_err() {
         std::future::pending::<()>().await;
     }

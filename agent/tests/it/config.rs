@@ -4,7 +4,9 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use forest_agent::testing::config::{AddressSetting, AgentSettings, AllowedSources, ConfigError, EngineKind};
+use forest_agent::testing::config::{
+    AgentSettings, ConfigError, EngineKind, FirewallAllowedSources, NodeAddressSetting,
+};
 use forest_core::reason::Reason;
 use proptest::prelude::*;
 
@@ -45,7 +47,7 @@ fn example_file_shows_the_defaults() {
 fn only_the_ids_are_required() {
     let settings = parse(IDS).expect("valid");
     assert_eq!(settings.share, None);
-    assert_eq!(settings.address, AddressSetting::Auto);
+    assert_eq!(settings.address, NodeAddressSetting::Auto);
     assert_eq!(settings.poll_interval, Duration::from_secs(5));
     assert_eq!(settings.hung_after, Duration::from_secs(60));
     assert_eq!(settings.certificate_lifetime, Duration::from_hours(90 * 24));
@@ -86,7 +88,7 @@ fn every_kind_of_value_is_parsed() {
     assert_eq!(settings.engine.kind, EngineKind::Nimsforest);
     assert_eq!(settings.engine.binary, PathBuf::from("/opt/nimsforest/bin/forest"));
     assert_eq!(settings.engine.download.expect("configured").sha256.hex_prefix(3), "012345");
-    assert_eq!(settings.firewall.monitoring_from, AllowedSources::Any);
+    assert_eq!(settings.firewall.monitoring_from, FirewallAllowedSources::Any);
     assert!(!settings.firewall.manage);
 }
 
@@ -96,11 +98,11 @@ fn monitoring_from_accepts_peers_networks_and_any() {
         parse(&format!("{IDS}firewall: {{ monitoring_from: [{list}] }}\n")).unwrap().firewall.monitoring_from
     };
     let net = vec!["10.0.0.0/8".parse().unwrap()];
-    assert_eq!(sources("peers"), AllowedSources::Peers(Vec::new()));
-    assert_eq!(sources("10.0.0.0/8, peers"), AllowedSources::Peers(net.clone()));
+    assert_eq!(sources("peers"), FirewallAllowedSources::Peers(Vec::new()));
+    assert_eq!(sources("10.0.0.0/8, peers"), FirewallAllowedSources::Peers(net.clone()));
     assert_eq!(
         (sources("10.0.0.0/8"), sources("peers, any")),
-        (AllowedSources::Nets(net), AllowedSources::Any)
+        (FirewallAllowedSources::Nets(net), FirewallAllowedSources::Any)
     );
 }
 

@@ -5,9 +5,9 @@ use std::path::Path;
 
 use clap::Args;
 
-use crate::environment::Environment;
+use crate::environment::EnvironmentVariables;
 use crate::provider;
-use crate::provider::checks::CheckArea;
+use crate::provider::checks::SetupCheckArea;
 use crate::ui::CommandOutput;
 
 /// Arguments of `morpheus check`.
@@ -15,18 +15,18 @@ use crate::ui::CommandOutput;
 #[command(after_help = "Examples:
   morpheus check
   morpheus check storage --fix")]
-pub struct CheckArgs {
+pub struct CheckSetupArgs {
     /// Check only this part of the setup for remote forests
-    pub part: Option<CheckArea>,
+    pub part: Option<SetupCheckArea>,
     /// Enable the settings of the Hetzner Storage Box that forests require
     #[arg(long)]
     pub fix: bool,
 }
 
 pub(super) async fn run(
-    &CheckArgs { part, fix }: &CheckArgs,
+    &CheckSetupArgs { part, fix }: &CheckSetupArgs,
     config_path: Option<&Path>,
-    env: &Environment,
+    env: &EnvironmentVariables,
 ) -> CommandOutput {
     provider::check_setup(part, fix, config_path, env).await
 }

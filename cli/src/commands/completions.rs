@@ -17,8 +17,8 @@ use forest_core::registry::Registry;
 
 use super::Cli;
 use crate::config::{locate_config, registry};
-use crate::environment::Environment;
-use crate::forest::keyring::Keyring;
+use crate::environment::EnvironmentVariables;
+use crate::forest::keyring::ClientCredentialStore;
 use crate::provider::forest_members;
 use crate::provider::local::{layout, open_registry};
 use crate::registry_client::RegistryClient;
@@ -50,7 +50,7 @@ pub fn registration_script(shell: Shell) -> String {
 }
 
 /// Handles a completion request and returns the exit code. Returns `None` if this run is not a completion request.
-pub fn handle_request(env: &Environment, args: &[OsString]) -> Option<ExitCode> {
+pub fn handle_request(env: &EnvironmentVariables, args: &[OsString]) -> Option<ExitCode> {
     env.get(COMPLETION_VARIABLE)?;
     let working_dir = std::env::current_dir().ok();
     let completion =
@@ -66,7 +66,11 @@ pub fn handle_request(env: &Environment, args: &[OsString]) -> Option<ExitCode> 
 }
 
 /// Adds completers for forest, node and user names to `command` and all its subcommands.
-fn with_completers(mut command: clap::Command, env: &Environment, args: &[OsString]) -> clap::Command {
+fn with_completers(
+    mut command: clap::Command,
+    env: &EnvironmentVariables,
+    args: &[OsString],
+) -> clap::Command {
     let positionals: Vec<String> = command.get_positionals().map(|arg| arg.get_id().to_string()).collect();
     for id in positionals {
         // `mut_arg` moves an argument to the end, so every positional goes through it to preserve their order.
@@ -79,7 +83,7 @@ fn with_completers(mut command: clap::Command, env: &Environment, args: &[OsStri
 }
 
 /// Returns the shell completer for the positional argument `id`, if it has one.
-fn completer(id: &str, env: Environment, args: Vec<OsString>) -> Option<ArgValueCompleter> {
+fn completer(id: &str, env: EnvironmentVariables, args: Vec<OsString>) -> Option<ArgValueCompleter> {
     match id {
         "forest" => Some(ArgValueCompleter::new(move |prefix: &OsStr| {
             matching_candidates(prefix, &args, known_forests(&env).into_iter().map(|(forest, _)| forest))
@@ -91,9 +95,9 @@ fn completer(id: &str, env: Environment, args: Vec<OsString>) -> Option<ArgValue
         })),
         // Offers the users whose keys are on this machine, so that completion never reads the forest's secrets.
         "user" => Some(ArgValueCompleter::new(move |prefix: &OsStr| {
-            let keyrings = args
-                .iter()
-                .filter_map(|typed| Keyring::for_forest(&typed.to_str()?.parse().ok()?, &env).ok());
+            let keyrings = args.iter().filter_map(|typed| {
+                ClientCredentialStore::for_forest(&typed.to_str()?.parse().ok()?, &env).ok()
+            });
             matching_candidates(
                 prefix,
                 &args,
@@ -116,7 +120,7 @@ fn matching_candidates(
 }
 
 /// Returns all forests with their nodes, from the local registry and from the configured one if it responds in time.
-fn known_forests(env: &Environment) -> Vec<(String, Vec<String>)> {
+fn known_forests(env: &EnvironmentVariables) -> Vec<(String, Vec<String>)> {
     let local = layout(env).ok().filter(|layout| layout.registry().exists());
     let local = local.and_then(|layout| open_registry(&layout).ok()?.read().ok());
     let (sender, receiver) = mpsc::channel();
@@ -127,7 +131,7 @@ fn known_forests(env: &Environment) -> Vec<(String, Vec<String>)> {
     local.iter().chain(&remote).flat_map(forests_with_nodes).collect()
 }
 
-fn read_configured_registry(env: &Environment) -> Option<Registry> {
+fn read_configured_registry(env: &EnvironmentVariables) -> Option<Registry> {
     let path = locate_config(None, env).path?;
     RegistryClient::open_configured(registry::load(&path, env).ok()??).ok()?.read().ok()
 }

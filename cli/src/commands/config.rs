@@ -14,7 +14,7 @@ use serde_json::json;
 
 use crate::atomic_file;
 use crate::config::{self, CONFIG_KEYS, CliConfig, edit, is_secret, legacy, locate_config};
-use crate::environment::Environment;
+use crate::environment::EnvironmentVariables;
 use crate::error::CliError;
 use crate::ui::table::render_table;
 use crate::ui::{CommandOutput, print_stderr};
@@ -52,7 +52,7 @@ pub enum ConfigCommand {
 pub(super) fn run(
     args: &ConfigCommand,
     config_path: Option<&Path>,
-    env: &Environment,
+    env: &EnvironmentVariables,
 ) -> Result<CommandOutput, CliError> {
     let path = active_config_path(config_path, env)?;
     match args {
@@ -63,7 +63,7 @@ pub(super) fn run(
     }
 }
 
-fn active_config_path(config_path: Option<&Path>, env: &Environment) -> Result<PathBuf, CliError> {
+fn active_config_path(config_path: Option<&Path>, env: &EnvironmentVariables) -> Result<PathBuf, CliError> {
     locate_config(config_path, env).require_path()
 }
 
@@ -77,7 +77,7 @@ fn get(path: &Path, key: &str) -> Result<CommandOutput, CliError> {
     Ok(CommandOutput::new(json!({"key": key, "value": entry.text, "secret": is_secret(key)}), entry.text))
 }
 
-fn list(path: &Path, env: &Environment) -> Result<CommandOutput, CliError> {
+fn list(path: &Path, env: &EnvironmentVariables) -> Result<CommandOutput, CliError> {
     let text = config::read_config_file(path)?;
     CliConfig::parse(&text, path, env)?;
     let values = config::display_values(&parse_yaml(path, &text)?);
@@ -89,7 +89,12 @@ fn list(path: &Path, env: &Environment) -> Result<CommandOutput, CliError> {
     Ok(CommandOutput::new(json!({"path": path, "values": json}), render_table(&["key", "value"], rows)))
 }
 
-fn set(path: &Path, key: &str, value: Option<&str>, env: &Environment) -> Result<CommandOutput, CliError> {
+fn set(
+    path: &Path,
+    key: &str,
+    value: Option<&str>,
+    env: &EnvironmentVariables,
+) -> Result<CommandOutput, CliError> {
     require_known_key(key)?;
     let input = match value {
         Some(value) if is_secret(key) && !value.starts_with("${") => {

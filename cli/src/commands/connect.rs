@@ -19,13 +19,13 @@ use tokio::process::Command;
 use tokio::time::Instant;
 
 use crate::error::CliError;
-use crate::forest::hosts::TrustedHost;
-use crate::forest::keyring::Keyring;
-use crate::forest::probe::{NodeProbe, ProbeTarget};
-use crate::forest::provider::{LocatedForest, Provider};
-use crate::forest::record::ForestRecord;
+use crate::forest::hosts::TrustedMachineAddress;
+use crate::forest::keyring::ClientCredentialStore;
+use crate::forest::probe::{NodeProbeAddress, NodeProbeResult};
+use crate::forest::provider::{ForestWithNodeAddresses, Provider};
+use crate::forest::record::ForestRegistryRecord;
 use crate::forest::report::client_urls;
-use crate::provider::{CommandContext, ForestCommand};
+use crate::provider::{CliCommandContext, ExistingForestCommand};
 use crate::sanitize;
 use crate::ui::{CommandOutput, Ui};
 
@@ -58,17 +58,19 @@ pub struct ConnectArgs {
     pub context: bool,
 }
 
-impl ForestCommand for ConnectArgs {
+impl ExistingForestCommand for ConnectArgs {
     async fn run<P: Provider>(
         &self,
         provider: &P,
         registry: Registry,
-        record: ForestRecord<P::Binaries>,
-        cx: &CommandContext<'_>,
+        record: ForestRegistryRecord<P::Binaries>,
+        cx: &CliCommandContext<'_>,
     ) -> Result<CommandOutput, CliError> {
-        let forest = LocatedForest::locate(provider, &registry, record).await;
+        let forest = ForestWithNodeAddresses::locate(provider, &registry, record).await;
         if self.context {
-            return self.write_contexts(&forest, &Keyring::for_forest(&forest.record.id, cx.env)?).await;
+            return self
+                .write_contexts(&forest, &ClientCredentialStore::for_forest(&forest.record.id, cx.env)?)
+                .await;
         }
         let target = match &self.node {
             Some(name) => forest.target(name)?,
@@ -107,8 +109,8 @@ impl ConnectArgs {
     /// client port is directly reachable gets a context.
     async fn write_contexts<P: Provider>(
         &self,
-        forest: &LocatedForest<'_, P>,
-        keyring: &Keyring,
+        forest: &ForestWithNodeAddresses<'_, P>,
+        keyring: &ClientCredentialStore,
     ) -> Result<CommandOutput, CliError> {
         let name = &self.forest;
         let contexts = if keyring.users().is_empty() {
@@ -137,8 +139,8 @@ impl ConnectArgs {
     }
 
     /// Returns the first node whose health is not `fail`, or else the first whose agent responds.
-    fn select_node<'a>(&self, probes: &'a [NodeProbe]) -> Result<&'a NodeProbe, CliError> {
-        let is_healthy = |probe: &&NodeProbe| {
+    fn select_node<'a>(&self, probes: &'a [NodeProbeResult]) -> Result<&'a NodeProbeResult, CliError> {
+        let is_healthy = |probe: &&NodeProbeResult| {
             probe.health.as_ref().is_ok_and(|health| health.report.status != HealthStatus::Fail)
         };
         let selected =
@@ -154,10 +156,10 @@ impl ConnectArgs {
     async fn connect_directly<P: Provider>(
         &self,
         provider: &P,
-        target: &ProbeTarget,
+        target: &NodeProbeAddress,
     ) -> Result<CommandOutput, CliError> {
         let probes = provider.http().probe_all(std::slice::from_ref(target)).await;
-        let address = probes.first().and_then(NodeProbe::client_address).ok_or_else(|| {
+        let address = probes.first().and_then(NodeProbeResult::client_address).ok_or_else(|| {
             let message = format!(
                 "the NATS server of {} is unreachable; run `morpheus status {}`",
                 target.node, self.forest
@@ -169,7 +171,7 @@ impl ConnectArgs {
 
     fn build_output(
         &self,
-        target: &ProbeTarget,
+        target: &NodeProbeAddress,
         address: SocketAddr,
         command: Option<&[String]>,
     ) -> CommandOutput {
@@ -198,8 +200,8 @@ fn command_argv(command: &Command) -> Vec<String> {
 /// Opens the SSH tunnel to a node and keeps it open until ssh exits or the operator interrupts the command.
 async fn run_tunnel(
     mut command: Command,
-    target: &ProbeTarget,
-    host: TrustedHost,
+    target: &NodeProbeAddress,
+    host: TrustedMachineAddress,
     address: SocketAddr,
     ui: &Ui,
 ) -> Result<(), CliError> {

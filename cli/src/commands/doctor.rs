@@ -17,12 +17,12 @@ use serde_json::{Value, json};
 
 use super::status::targets_from_entries;
 use crate::error::CliError;
-use crate::forest::doctor::{DoctorFinding, ForestSnapshot};
+use crate::forest::doctor::{DoctorFinding, ObservedForestState};
 use crate::forest::logs::LogLine;
-use crate::forest::probe::{NodeProbe, ProbeClient, ProbeTarget};
-use crate::forest::provider::{LocatedForest, LogQuery, Provider};
-use crate::forest::record::{self, ForestRecord};
-use crate::provider::{CommandContext, ForestCommand};
+use crate::forest::probe::{NodeProbeAddress, NodeProbeHttpClient, NodeProbeResult};
+use crate::forest::provider::{ForestWithNodeAddresses, LogQuery, Provider};
+use crate::forest::record::{self, ForestRegistryRecord};
+use crate::provider::{CliCommandContext, ExistingForestCommand};
 use crate::ui::{CommandOutput, pluralize};
 
 /// Arguments of `morpheus doctor`.
@@ -44,23 +44,23 @@ const MAX_BUNDLE_LOG_AGE: SignedDuration = SignedDuration::from_mins(15);
 /// Maximum number of log lines in a support bundle. The newest are kept.
 const MAX_BUNDLE_LOG_LINES: usize = 20_000;
 
-impl ForestCommand for DoctorArgs {
+impl ExistingForestCommand for DoctorArgs {
     async fn run<P: Provider>(
         &self,
         provider: &P,
         registry: Registry,
-        record: ForestRecord<P::Binaries>,
-        _: &CommandContext<'_>,
+        record: ForestRegistryRecord<P::Binaries>,
+        _: &CliCommandContext<'_>,
     ) -> Result<CommandOutput, CliError> {
-        let forest = LocatedForest::locate(provider, &registry, record).await;
-        if forest.record.status == record::ForestStatus::Removing {
+        let forest = ForestWithNodeAddresses::locate(provider, &registry, record).await;
+        if forest.record.status == record::ForestLifecycleStatus::Removing {
             let name = &forest.record.id;
             let message =
                 format!("forest {name} is partly torn down; run `morpheus teardown {name}` to finish");
             return Err(CliError::new(Reason::NotHealthy, message));
         }
         let probes = provider.http().probe_all(&forest.nodes.targets).await;
-        let findings = ForestSnapshot {
+        let findings = ObservedForestState {
             forest: forest.record.id.as_str(),
             probes: &probes,
             absent: &forest.nodes.absent,
@@ -92,14 +92,14 @@ impl ForestCommand for DoctorArgs {
         &self,
         registry: &Registry,
         forest: &ForestId,
-        _: &CommandContext<'_>,
+        _: &CliCommandContext<'_>,
     ) -> Result<CommandOutput, CliError> {
         let (targets, orphans) = targets_from_entries(registry, forest);
-        let http = ProbeClient::new()?;
+        let http = NodeProbeHttpClient::new()?;
         let probes = http.probe_all(&targets).await;
         let forest = forest.as_str();
         let now = Timestamp::now();
-        let snapshot = ForestSnapshot {
+        let snapshot = ObservedForestState {
             forest,
             probes: &probes,
             absent: &[],
@@ -116,7 +116,7 @@ impl ForestCommand for DoctorArgs {
 }
 
 /// Collects the recent log lines of all nodes. A failure to read them is appended as an `error` entry.
-async fn collect_logs<P: Provider>(provider: &P, forest: &LocatedForest<'_, P>) -> Vec<Value> {
+async fn collect_logs<P: Provider>(provider: &P, forest: &ForestWithNodeAddresses<'_, P>) -> Vec<Value> {
     let nodes = forest.nodes.targets.iter().map(|target| target.node.clone()).collect();
     let from = Timestamp::now().checked_sub(MAX_BUNDLE_LOG_AGE).ok();
     let mut lines = Vec::new();
@@ -164,8 +164,8 @@ impl DoctorArgs {
         &self,
         path: &Path,
         findings: &[DoctorFinding],
-        probes: &[NodeProbe],
-        http: &ProbeClient,
+        probes: &[NodeProbeResult],
+        http: &NodeProbeHttpClient,
         logs: Vec<Value>,
         redactor: &Redactor,
     ) -> Result<(), CliError> {
@@ -186,8 +186,8 @@ impl DoctorArgs {
 }
 
 /// Collects the raw health and monitoring responses of a node. A failed request is stored as its error message.
-async fn collect_node_state(http: &ProbeClient, probe: &NodeProbe) -> Value {
-    let ProbeTarget { node, ip, health_port, monitor_port, .. } = &probe.target;
+async fn collect_node_state(http: &NodeProbeHttpClient, probe: &NodeProbeResult) -> Value {
+    let NodeProbeAddress { node, ip, health_port, monitor_port, .. } = &probe.target;
     let endpoints = [
         (health_port, "health"),
         (health_port, "events"),

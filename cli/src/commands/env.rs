@@ -9,8 +9,8 @@ use serde_json::json;
 use crate::error::CliError;
 use crate::forest::launch_options::read_variables;
 use crate::forest::provider::Provider;
-use crate::forest::record::ForestRecord;
-use crate::provider::{CommandContext, ForestCommand};
+use crate::forest::record::ForestRegistryRecord;
+use crate::provider::{CliCommandContext, ExistingForestCommand};
 use crate::ui::CommandOutput;
 
 /// Arguments of `morpheus env`.
@@ -18,7 +18,7 @@ use crate::ui::CommandOutput;
 #[command(after_help = "Examples:
   morpheus env grove
   morpheus env grove API_KEY")]
-pub struct EnvArgs {
+pub struct EngineEnvArgs {
     /// Name of the forest
     pub forest: String,
     /// Engine environment variables to set, with their values taken from your environment
@@ -29,19 +29,19 @@ pub struct EnvArgs {
     pub env_file: Option<PathBuf>,
 }
 
-impl ForestCommand for EnvArgs {
+impl ExistingForestCommand for EngineEnvArgs {
     async fn run<P: Provider>(
         &self,
         provider: &P,
         _: Registry,
-        mut record: ForestRecord<P::Binaries>,
-        cx: &CommandContext<'_>,
+        mut record: ForestRegistryRecord<P::Binaries>,
+        cx: &CliCommandContext<'_>,
     ) -> Result<CommandOutput, CliError> {
         let values = read_variables(&self.names, self.env_file.as_deref(), cx.env)?;
         let mut advice = String::new();
         if !values.is_empty() {
             let _lock = provider.lock(&record.id, false)?;
-            record = ForestRecord::require_live(&provider.read()?, &record.id)?;
+            record = ForestRegistryRecord::require_live(&provider.read()?, &record.id)?;
             provider.registry_client().set_variables(&record.id, &values)?;
             advice = format!("\n{}", provider.set_env(&record, &values, &mut cx.ui.progress()).await?);
         }

@@ -11,10 +11,10 @@ use serde_json::{Value, json};
 use super::status::targets_from_entries;
 use crate::error::CliError;
 use crate::forest::logs::parse_since;
-use crate::forest::probe::{NodeEvent, ProbeClient, ProbeTarget};
-use crate::forest::provider::{LocatedForest, Provider};
-use crate::forest::record::ForestRecord;
-use crate::provider::{CommandContext, ForestCommand};
+use crate::forest::probe::{NodeEvent, NodeProbeAddress, NodeProbeHttpClient};
+use crate::forest::provider::{ForestWithNodeAddresses, Provider};
+use crate::forest::record::ForestRegistryRecord;
+use crate::provider::{CliCommandContext, ExistingForestCommand};
 use crate::sanitize;
 use crate::ui::CommandOutput;
 
@@ -36,15 +36,15 @@ fn parse_since_flag(text: &str) -> Result<Timestamp, String> {
     parse_since(text, Timestamp::now())
 }
 
-impl ForestCommand for EventsArgs {
+impl ExistingForestCommand for EventsArgs {
     async fn run<P: Provider>(
         &self,
         provider: &P,
         registry: Registry,
-        record: ForestRecord<P::Binaries>,
-        _: &CommandContext<'_>,
+        record: ForestRegistryRecord<P::Binaries>,
+        _: &CliCommandContext<'_>,
     ) -> Result<CommandOutput, CliError> {
-        let forest = LocatedForest::locate(provider, &registry, record).await;
+        let forest = ForestWithNodeAddresses::locate(provider, &registry, record).await;
         Ok(self.fetch_events(provider.http(), &forest.nodes.targets).await)
     }
 
@@ -52,14 +52,14 @@ impl ForestCommand for EventsArgs {
         &self,
         registry: &Registry,
         forest: &ForestId,
-        _: &CommandContext<'_>,
+        _: &CliCommandContext<'_>,
     ) -> Result<CommandOutput, CliError> {
-        Ok(self.fetch_events(&ProbeClient::new()?, &targets_from_entries(registry, forest).0).await)
+        Ok(self.fetch_events(&NodeProbeHttpClient::new()?, &targets_from_entries(registry, forest).0).await)
     }
 }
 
 impl EventsArgs {
-    async fn fetch_events(&self, http: &ProbeClient, targets: &[ProbeTarget]) -> CommandOutput {
+    async fn fetch_events(&self, http: &NodeProbeHttpClient, targets: &[NodeProbeAddress]) -> CommandOutput {
         let responses = join_all(targets.iter().map(|target| http.events(target))).await;
         let mut entries = Vec::new();
         let mut unreachable = Vec::new();

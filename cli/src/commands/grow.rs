@@ -9,18 +9,18 @@ use jiff::Timestamp;
 use super::status::{status_label, targets_from_entries};
 use crate::args::{self, TimeoutArg};
 use crate::config::EngineKind;
-use crate::environment::Environment;
+use crate::environment::EnvironmentVariables;
 use crate::error::CliError;
 use crate::forest::ingress::refresh_client_contexts;
-use crate::forest::launch_options::LaunchInputs;
-use crate::forest::probe::ProbeClient;
-use crate::forest::provider::{LocatedForest, Provider, update_record};
+use crate::forest::launch_options::EngineEnvAndFiles;
+use crate::forest::probe::NodeProbeHttpClient;
+use crate::forest::provider::{ForestWithNodeAddresses, Provider, update_record};
 use crate::forest::provision::{NodeProvisioner, ProvisionOutcome};
-use crate::forest::record::{self, ForestRecord, RecordWriter};
-use crate::forest::report::{self, GrowReport, cooldown_remaining, should_add_node};
-use crate::forest::server_download::ServerDownloader;
-use crate::provider::{CommandContext, ForestCommand};
-use crate::ui::interrupt::ResumeHint;
+use crate::forest::record::{self, ForestRegistryRecord, RegistryChangeAuthor};
+use crate::forest::report::{self, GrowCommandReport, cooldown_remaining, should_add_node};
+use crate::forest::server_download::NatsServerDownloader;
+use crate::provider::{CliCommandContext, ExistingForestCommand};
+use crate::ui::interrupt::InterruptedCommandHint;
 use crate::ui::progress::ProgressReporter;
 use crate::ui::table::{or_dash, render_table};
 use crate::ui::{CommandOutput, Ui, pluralize};
@@ -33,7 +33,7 @@ pub(super) const DEFAULT_CPU_THRESHOLD: f64 = 80.0;
 #[command(after_help = "Examples:
   morpheus grow grove --nodes 2
   morpheus grow grove --auto --max-nodes 5")]
-pub struct GrowArgs {
+pub struct GrowForestArgs {
     /// Name of the forest
     pub forest: String,
     /// Add this many nodes
@@ -56,7 +56,7 @@ pub struct GrowArgs {
     pub timeout: TimeoutArg,
     /// Binaries for new nodes, if the forest's own are no longer on the share
     #[command(flatten)]
-    pub binaries: args::BinaryArgs,
+    pub binaries: args::NodeBinaryArgs,
 }
 
 pub(super) fn parse_percent(text: &str) -> Result<f64, String> {
@@ -70,15 +70,15 @@ fn parse_seconds(text: &str) -> Result<u32, String> {
     u32::try_from(time::parse_duration(text)?.as_secs()).map_err(|err| err.to_string())
 }
 
-impl ForestCommand for GrowArgs {
+impl ExistingForestCommand for GrowForestArgs {
     async fn run<P: Provider>(
         &self,
         provider: &P,
         _: Registry,
-        record: ForestRecord<P::Binaries>,
-        cx: &CommandContext<'_>,
+        record: ForestRegistryRecord<P::Binaries>,
+        cx: &CliCommandContext<'_>,
     ) -> Result<CommandOutput, CliError> {
-        let operation = NodeOperation {
+        let operation = GrowOrRepairContext {
             provider,
             forest: &record.id,
             binaries: &self.binaries,
@@ -104,35 +104,35 @@ impl ForestCommand for GrowArgs {
         &self,
         registry: &Registry,
         forest: &ForestId,
-        _: &CommandContext<'_>,
+        _: &CliCommandContext<'_>,
     ) -> Result<CommandOutput, CliError> {
         if self.nodes.is_some() || self.auto {
             return Err(crate::provider::unmanaged_forest_error(forest));
         }
-        let probes = ProbeClient::new()?.probe_all(&targets_from_entries(registry, forest).0).await;
+        let probes = NodeProbeHttpClient::new()?.probe_all(&targets_from_entries(registry, forest).0).await;
         let report = report::grow_report(forest.as_str(), &probes, self.threshold);
         Ok(CommandOutput::new(super::to_json(&report), render_report(&report)))
     }
 }
 
 /// The context and the steps that `grow` and `repair` share. Both provision nodes and then report the forest's load.
-pub(super) struct NodeOperation<'a, P: Provider> {
+pub(super) struct GrowOrRepairContext<'a, P: Provider> {
     pub(super) provider: &'a P,
     pub(super) forest: &'a ForestId,
     /// The binaries and machines that the command line names for new nodes.
-    pub(super) binaries: &'a args::BinaryArgs,
+    pub(super) binaries: &'a args::NodeBinaryArgs,
     pub(super) timeout: TimeoutArg,
     /// The average CPU load, in percent, above which the load report calls the load high.
     pub(super) threshold: f64,
     pub(super) ui: &'a Ui,
-    pub(super) env: &'a Environment,
+    pub(super) env: &'a EnvironmentVariables,
 }
 
-impl<P: Provider> NodeOperation<'_, P> {
+impl<P: Provider> GrowOrRepairContext<'_, P> {
     /// Builds the output of `grow` or `repair`. If nodes were added, it also refreshes the `nats` CLI contexts.
     pub(super) async fn build_output(
         &self,
-        mut report: GrowReport,
+        mut report: GrowCommandReport,
         outcomes: &[ProvisionOutcome],
         problem: Option<CliError>,
     ) -> CommandOutput {
@@ -157,16 +157,16 @@ impl<P: Provider> NodeOperation<'_, P> {
     }
 
     /// Reads the registry and the forest's current record in it. Fails if the forest is being torn down.
-    pub(super) fn read_record(&self) -> Result<(Registry, ForestRecord<P::Binaries>), CliError> {
+    pub(super) fn read_record(&self) -> Result<(Registry, ForestRegistryRecord<P::Binaries>), CliError> {
         let registry = self.provider.read()?;
-        let record = ForestRecord::require_live(&registry, self.forest)?;
+        let record = ForestRegistryRecord::require_live(&registry, self.forest)?;
         Ok((registry, record))
     }
 
     /// Adds the requested number of nodes, and returns that number.
     async fn add_nodes(
         &self,
-        args: &GrowArgs,
+        args: &GrowForestArgs,
         outcomes: &mut Vec<ProvisionOutcome>,
         reasons: &mut Vec<String>,
     ) -> Result<u8, CliError> {
@@ -179,16 +179,17 @@ impl<P: Provider> NodeOperation<'_, P> {
         let (registry, record) = self.read_record()?;
         let prepared = self.prepare(&registry, &record, usize::from(count)).await?;
         // Check the names before recording them, because a node whose name is taken would never get a machine.
-        let (_, updated, nodes) = record::grow(&registry, self.forest, count, &RecordWriter::current())?;
+        let (_, updated, nodes) =
+            record::grow(&registry, self.forest, count, &RegistryChangeAuthor::current())?;
         self.provider.check_available(&updated, &nodes).await?;
         // Register the resume hint first, because the recorded nodes outlast an interruption.
         let progress = self.progress(resume_command(self.forest, count));
         let recorded = update_record(self.provider, |registry| {
-            let record = ForestRecord::require_live(registry, self.forest)?;
+            let record = ForestRegistryRecord::require_live(registry, self.forest)?;
             // If two `--auto` runs see high load at the same time, only one of them adds a node.
             match args.auto && record.grown_at != last_grown_at {
                 true => Ok((None, record, Vec::new())),
-                false => record::grow(registry, self.forest, count, &RecordWriter::current()),
+                false => record::grow(registry, self.forest, count, &RegistryChangeAuthor::current()),
             }
         })?;
         outcomes.push(self.provision(recorded, &prepared, progress).await);
@@ -198,11 +199,11 @@ impl<P: Provider> NodeOperation<'_, P> {
     /// Provisions the nodes that were added to the forest record, and waits until they are healthy.
     pub(super) async fn provision(
         &self,
-        recorded: (ForestRecord<P::Binaries>, Vec<forest_core::id::NodeId>),
+        recorded: (ForestRegistryRecord<P::Binaries>, Vec<forest_core::id::NodeId>),
         prepared: &P::Preflight,
         mut progress: ProgressReporter,
     ) -> ProvisionOutcome {
-        let launch_inputs = &LaunchInputs::default();
+        let launch_inputs = &EngineEnvAndFiles::default();
         let timeout = self.timeout.unwrap_or(P::PROVISION_TIMEOUT);
         NodeProvisioner { provider: self.provider, prepared, launch_inputs, timeout }
             .run(recorded, &mut progress)
@@ -214,11 +215,11 @@ impl<P: Provider> NodeOperation<'_, P> {
     pub(super) async fn prepare(
         &self,
         registry: &Registry,
-        record: &ForestRecord<P::Binaries>,
+        record: &ForestRegistryRecord<P::Binaries>,
         additional_nodes: usize,
     ) -> Result<P::Preflight, CliError> {
         let binaries = self.binaries;
-        let downloader = ServerDownloader { ui: self.ui, env: self.env, dry_run: false };
+        let downloader = NatsServerDownloader { ui: self.ui, env: self.env, dry_run: false };
         let prepared = self
             .provider
             .prepare(registry, self.forest, Some(record), additional_nodes, binaries, downloader)
@@ -230,16 +231,20 @@ impl<P: Provider> NodeOperation<'_, P> {
     }
 
     /// Probes all nodes and returns their load and health.
-    pub(super) async fn probe_load(&self) -> Result<GrowReport, CliError> {
+    pub(super) async fn probe_load(&self) -> Result<GrowCommandReport, CliError> {
         let (registry, record) = self.read_record()?;
-        let nodes = LocatedForest::locate(self.provider, &registry, record).await.nodes;
+        let nodes = ForestWithNodeAddresses::locate(self.provider, &registry, record).await.nodes;
         let probes = self.provider.http().probe_all(&nodes.targets).await;
         Ok(report::grow_report(self.forest.as_str(), &probes, self.threshold).with_absent(nodes.absent))
     }
 
     /// Decides how many nodes to add. With `grow --auto`, it appends the explanation to `reasons`.
-    async fn count_nodes_to_add(&self, args: &GrowArgs, reasons: &mut Vec<String>) -> Result<u8, CliError> {
-        let GrowArgs { nodes, auto, max_nodes, .. } = *args;
+    async fn count_nodes_to_add(
+        &self,
+        args: &GrowForestArgs,
+        reasons: &mut Vec<String>,
+    ) -> Result<u8, CliError> {
+        let GrowForestArgs { nodes, auto, max_nodes, .. } = *args;
         if nodes.is_some() || !auto && !self.ui.can_prompt() {
             return Ok(nodes.unwrap_or_default());
         }
@@ -259,7 +264,7 @@ impl<P: Provider> NodeOperation<'_, P> {
 
     /// Returns a progress display that suggests the command `resume` after an interruption.
     pub(super) fn progress(&self, resume: String) -> ProgressReporter {
-        self.ui.progress().with_resume_hint(ResumeHint {
+        self.ui.progress().with_resume_hint(InterruptedCommandHint {
             notice: P::interrupt_notice(self.forest),
             resume_command: resume,
             undo_command: None,
@@ -274,15 +279,15 @@ fn resume_command(forest: &ForestId, count: u8) -> String {
 
 /// Returns whether the forest is limited to one node. That applies to a local NimsForest, whose monitoring port is
 /// machine-wide.
-fn is_single_node_only<P: record::RecordedBinaries>(record: &ForestRecord<P>) -> bool {
+fn is_single_node_only<P: record::ForestBinariesSpec>(record: &ForestRegistryRecord<P>) -> bool {
     record.network.is_some() && record.binaries.engine_kind() == Some(EngineKind::Nimsforest)
 }
 
 /// Decides whether `grow --auto` adds a node, and returns the explanation. It does no I/O.
-fn decide_auto_grow<P: record::RecordedBinaries>(
-    report: &GrowReport,
-    record: &ForestRecord<P>,
-    args: &GrowArgs,
+fn decide_auto_grow<P: record::ForestBinariesSpec>(
+    report: &GrowCommandReport,
+    record: &ForestRegistryRecord<P>,
+    args: &GrowForestArgs,
     now: Timestamp,
 ) -> (bool, String) {
     let max = args.max_nodes;
@@ -305,11 +310,11 @@ fn decide_auto_grow<P: record::RecordedBinaries>(
 }
 
 /// Returns the prompt that offers to add a node when the load is high.
-fn add_node_prompt(report: &GrowReport) -> String {
+fn add_node_prompt(report: &GrowCommandReport) -> String {
     format!("{}: add a node to {}?", report.reasons.first().map_or("", String::as_str), report.forest_id)
 }
 
-fn render_report(report: &GrowReport) -> String {
+fn render_report(report: &GrowCommandReport) -> String {
     let rows = report.nodes.iter().map(|node| {
         vec![
             node.node_id.clone(),
@@ -348,9 +353,9 @@ mod tests {
 
     use super::*;
     use crate::commands::{Cli, Command};
-    use crate::forest::artifacts::Binaries;
+    use crate::forest::artifacts::NodeBinariesOnShare;
 
-    fn parse_args(line: &str) -> GrowArgs {
+    fn parse_args(line: &str) -> GrowForestArgs {
         let command_line = format!("morpheus grow grove {line}");
         match Cli::try_parse_from(command_line.split_whitespace()).unwrap().command {
             Command::Grow(args) => args,
@@ -362,10 +367,11 @@ mod tests {
     fn auto_adds_a_node_only_under_load_below_the_maximum_and_after_the_cooldown() {
         let stored =
             json!({"id": "grove", "status": "active", "provisioning": "p", "next_node": 4, "members": []});
-        let mut record: ForestRecord<Option<Binaries>> = serde_json::from_value(stored).unwrap();
+        let mut record: ForestRegistryRecord<Option<NodeBinariesOnShare>> =
+            serde_json::from_value(stored).unwrap();
         let mut report = report::grow_report("grove", &[], 80.0);
         let now: Timestamp = "2026-11-22T20:16:55Z".parse().unwrap();
-        let decide = |report: &GrowReport, record: &ForestRecord<_>, line: &str| {
+        let decide = |report: &GrowCommandReport, record: &ForestRegistryRecord<_>, line: &str| {
             decide_auto_grow(report, record, &parse_args(line), now)
         };
         assert!(!decide(&report, &record, "--auto").0);

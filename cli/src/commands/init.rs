@@ -11,7 +11,7 @@ use super::config::{absolute_path, prompt_for_value};
 use crate::atomic_file;
 use crate::config::{self, CliConfig, edit, load_api_token, load_machine_config, locate_config};
 use crate::error::CliError;
-use crate::provider::{CommandContext, ProvisionedShare};
+use crate::provider::{CliCommandContext, ProvisionedShare};
 use crate::ui::CommandOutput;
 
 /// The prompt for the Hetzner Cloud API token, which includes where to create one.
@@ -23,10 +23,10 @@ const TOKEN_PROMPT: &str =
 #[command(after_help = "Examples:
   morpheus init
   morpheus init cloud --location fsn1")]
-pub struct InitArgs {
+pub struct InitConfigArgs {
     /// Pass `cloud` to create a Storage Box and a complete configuration from an API token; omit it to write
     /// a template
-    pub target: Option<InitTarget>,
+    pub target: Option<InitConfigTarget>,
     /// Name of an existing Storage Box to use (default: the one that morpheus manages, which is ordered if it
     /// does not exist)
     #[arg(long, value_name = "NAME", requires = "target")]
@@ -38,20 +38,23 @@ pub struct InitArgs {
 
 /// The kind of setup that `init` performs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub enum InitTarget {
+pub enum InitConfigTarget {
     /// Set up Hetzner Cloud
     Cloud,
 }
 
-pub(super) async fn run(args: &InitArgs, cx: &CommandContext<'_>) -> Result<CommandOutput, CliError> {
+pub(super) async fn run(
+    args: &InitConfigArgs,
+    cx: &CliCommandContext<'_>,
+) -> Result<CommandOutput, CliError> {
     match args.target {
         None => write_template(cx),
-        Some(InitTarget::Cloud) => args.set_up_cloud(cx).await,
+        Some(InitConfigTarget::Cloud) => args.set_up_cloud(cx).await,
     }
 }
 
 /// Writes the configuration template. Fails if a configuration file already exists.
-fn write_template(cx: &CommandContext<'_>) -> Result<CommandOutput, CliError> {
+fn write_template(cx: &CliCommandContext<'_>) -> Result<CommandOutput, CliError> {
     let search = locate_config(cx.config_path, cx.env);
     if let Some(path) = search.path.as_ref().filter(|path| path.exists()) {
         let message = format!("{} already exists; view it with `morpheus config list`", path.display());
@@ -73,8 +76,8 @@ fn write_config(path: &Path, text: &str) -> Result<(), CliError> {
     atomic_file::replace(&absolute_path(path)?, text)
 }
 
-impl InitArgs {
-    async fn set_up_cloud(&self, cx: &CommandContext<'_>) -> Result<CommandOutput, CliError> {
+impl InitConfigArgs {
+    async fn set_up_cloud(&self, cx: &CliCommandContext<'_>) -> Result<CommandOutput, CliError> {
         let search = locate_config(cx.config_path, cx.env);
         let exists = search.path.as_deref().is_some_and(Path::exists);
         let path = search.path.unwrap_or(search.path_for_new_file);
@@ -92,7 +95,7 @@ impl InitArgs {
             None => prompt_for_value("secrets.hetzner_api_token", TOKEN_PROMPT)?,
         };
         let default_location =
-            if exists { load_machine_config(&path, cx.env)? } else { config::MachineConfig::default() }
+            if exists { load_machine_config(&path, cx.env)? } else { config::CloudMachineConfig::default() }
                 .location;
         let location = self.location.clone().unwrap_or(default_location);
         let saved_password = config::registry::password(&original, cx.env);

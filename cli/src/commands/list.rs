@@ -4,11 +4,11 @@ use serde_json::json;
 
 use crate::error::CliError;
 use crate::forest::report::ForestListing;
-use crate::provider::{self, CommandContext};
+use crate::provider::{self, CliCommandContext};
 use crate::ui::CommandOutput;
 use crate::ui::table::{or_dash, render_table};
 
-pub(super) fn run(cx: &CommandContext<'_>) -> Result<CommandOutput, CliError> {
+pub(super) fn run(cx: &CliCommandContext<'_>) -> Result<CommandOutput, CliError> {
     let (forests, problem) = provider::list_forests(cx)?;
     let rows = forests.iter().map(|forest| {
         let status_text = status_column(forest);

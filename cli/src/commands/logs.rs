@@ -8,9 +8,9 @@ use serde_json::Value;
 
 use crate::error::CliError;
 use crate::forest::logs::{LogLine, parse_since};
-use crate::forest::provider::{LocatedForest, LogQuery, Provider};
-use crate::forest::record::ForestRecord;
-use crate::provider::{CommandContext, ForestCommand};
+use crate::forest::provider::{ForestWithNodeAddresses, LogQuery, Provider};
+use crate::forest::record::ForestRegistryRecord;
+use crate::provider::{CliCommandContext, ExistingForestCommand};
 use crate::sanitize;
 use crate::ui::CommandOutput;
 
@@ -35,18 +35,18 @@ pub struct LogsArgs {
     pub tail: Option<usize>,
 }
 
-impl ForestCommand for LogsArgs {
+impl ExistingForestCommand for LogsArgs {
     /// Streams the nodes' logs line by line. JSON output has one object per line.
     async fn run<P: Provider>(
         &self,
         provider: &P,
         registry: Registry,
-        record: ForestRecord<P::Binaries>,
-        cx: &CommandContext<'_>,
+        record: ForestRegistryRecord<P::Binaries>,
+        cx: &CliCommandContext<'_>,
     ) -> Result<CommandOutput, CliError> {
         let from = self.since.as_deref().map(|text| parse_since(text, Timestamp::now())).transpose();
         let from = from.map_err(|message| CliError::new(Reason::Usage, message))?;
-        let forest = LocatedForest::locate(provider, &registry, record).await;
+        let forest = ForestWithNodeAddresses::locate(provider, &registry, record).await;
         let nodes = match &self.node {
             Some(name) => vec![forest.target(name)?.node],
             None => {

@@ -32,9 +32,9 @@ use forest_core::reason::Reason;
 use serde_json::{Value, json};
 
 use crate::args::GlobalArgs;
-use crate::environment::Environment;
+use crate::environment::EnvironmentVariables;
 use crate::error::CliError;
-use crate::provider::{CommandContext, run_on_forest};
+use crate::provider::{CliCommandContext, run_on_forest};
 use crate::ui::{CommandOutput, Ui};
 
 /// Create, grow, monitor and tear down NATS clusters, called forests
@@ -56,19 +56,19 @@ pub struct Cli {
 #[derive(Debug, Subcommand)]
 pub enum Command {
     /// Create a forest (a NATS cluster) on this machine, over SSH or in the cloud
-    Plant(plant::PlantArgs),
+    Plant(plant::PlantForestArgs),
     /// Show the load of a forest, or add nodes
-    Grow(grow::GrowArgs),
+    Grow(grow::GrowForestArgs),
     /// Restart stopped agents (for example after a reboot), recreate missing machines and clean up leftovers
-    Repair(repair::RepairArgs),
+    Repair(repair::RepairForestArgs),
     /// Permanently remove nodes from a forest, after moving their stream replicas to other nodes
-    Shrink(shrink::ShrinkArgs),
+    Shrink(shrink::ShrinkForestArgs),
     /// Upgrade forest-agent or nats-server, one node at a time
     Upgrade(upgrade::UpgradeArgs),
     /// List or set the environment variables of a forest's engines
-    Env(env::EnvArgs),
+    Env(env::EngineEnvArgs),
     /// Switch NimsForest over to a standby node
-    Promote(promote::PromoteArgs),
+    Promote(promote::PromoteStandbyNodeArgs),
     /// Rotate the route and system account passwords of a forest without disrupting clients
     RotateSecrets(rotate::RotateSecretsArgs),
     /// Destroy a forest, including its machines or processes and its data
@@ -77,17 +77,17 @@ pub enum Command {
     #[command(after_help = "Examples:\n  morpheus list\n  morpheus list --json")]
     List,
     /// Show or set the default forest for commands that do not name one
-    Use(use_forest::UseArgs),
+    Use(use_forest::SetDefaultForestArgs),
     /// Show the health of a forest
     Status(status::StatusArgs),
     /// Show a live dashboard of a forest's nodes, load and events
-    Watch(watch::WatchArgs),
+    Watch(watch::WatchDashboardArgs),
     /// Diagnose a forest and list its problems with remedies, the most urgent first
     Doctor(doctor::DoctorArgs),
     /// Show the recent events of all nodes in chronological order
     Events(events::EventsArgs),
     /// Open the status page of a forest in a browser
-    Open(open::OpenArgs),
+    Open(open::OpenStatusPageArgs),
     /// Print the logs of a forest's agents and engines
     Logs(logs::LogsArgs),
     /// Print a client URL for a forest, opening an SSH tunnel if its nodes are remote
@@ -96,9 +96,9 @@ pub enum Command {
     #[command(subcommand)]
     User(user::UserCommand),
     /// Check this machine's setup for remote forests, and suggest fixes
-    Check(check::CheckArgs),
+    Check(check::CheckSetupArgs),
     /// Write a configuration template, or set up Hetzner Cloud from an API token
-    Init(init::InitArgs),
+    Init(init::InitConfigArgs),
     /// Show or edit the configuration
     #[command(subcommand)]
     Config(config::ConfigCommand),
@@ -115,12 +115,12 @@ pub(crate) use use_forest::default_forest;
 ///
 /// # Errors
 /// Returns the command's [`CliError`], which determines the exit code of the process.
-pub async fn run(cli: Cli, env: &Environment, ui: &Ui) -> Result<CommandOutput, CliError> {
+pub async fn run(cli: Cli, env: &EnvironmentVariables, ui: &Ui) -> Result<CommandOutput, CliError> {
     let config_path = cli.global.config.as_deref();
     if let Some(warning) = ignored_sections_warning(config_path, env) {
         ui.print_info(&warning);
     }
-    let cx = &CommandContext { config_path, env, ui };
+    let cx = &CliCommandContext { config_path, env, ui };
     match cli.command {
         Command::Plant(args) => plant::run(&args, cx).await,
         Command::Grow(args) => run_on_forest(&args.forest, &args, cx).await,
@@ -158,7 +158,7 @@ pub async fn run(cli: Cli, env: &Environment, ui: &Ui) -> Result<CommandOutput, 
 
 /// Returns a warning about legacy configuration sections that morpheus ignores. An unreadable file is not reported
 /// here, because the commands that need it report it.
-fn ignored_sections_warning(config_path: Option<&Path>, env: &Environment) -> Option<String> {
+fn ignored_sections_warning(config_path: Option<&Path>, env: &EnvironmentVariables) -> Option<String> {
     let path = crate::config::locate_config(config_path, env).path?;
     let sections = crate::config::legacy::ignored_sections(&crate::config::read_config_file(&path).ok()?);
     let path = path.display();

@@ -11,10 +11,10 @@ use serde_json::json;
 
 use super::status::targets_from_entries;
 use crate::error::CliError;
-use crate::forest::probe::{ProbeClient, ProbeTarget};
-use crate::forest::provider::{LocatedForest, Provider};
-use crate::forest::record::ForestRecord;
-use crate::provider::{CommandContext, ForestCommand};
+use crate::forest::probe::{NodeProbeAddress, NodeProbeHttpClient};
+use crate::forest::provider::{ForestWithNodeAddresses, Provider};
+use crate::forest::record::ForestRegistryRecord;
+use crate::provider::{CliCommandContext, ExistingForestCommand};
 use crate::ui::CommandOutput;
 
 /// Programs that open a URL in the default browser.
@@ -24,20 +24,20 @@ const BROWSER_LAUNCHERS: [&str; 2] = ["xdg-open", "open"];
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
   morpheus open grove")]
-pub struct OpenArgs {
+pub struct OpenStatusPageArgs {
     /// Name of the forest
     pub forest: String,
 }
 
-impl ForestCommand for OpenArgs {
+impl ExistingForestCommand for OpenStatusPageArgs {
     async fn run<P: Provider>(
         &self,
         provider: &P,
         registry: Registry,
-        record: ForestRecord<P::Binaries>,
-        cx: &CommandContext<'_>,
+        record: ForestRegistryRecord<P::Binaries>,
+        cx: &CliCommandContext<'_>,
     ) -> Result<CommandOutput, CliError> {
-        let forest = LocatedForest::locate(provider, &registry, record).await;
+        let forest = ForestWithNodeAddresses::locate(provider, &registry, record).await;
         self.show_status_page(provider.http(), &forest.nodes.targets, cx.ui.can_prompt()).await
     }
 
@@ -45,18 +45,19 @@ impl ForestCommand for OpenArgs {
         &self,
         registry: &Registry,
         forest: &ForestId,
-        _: &CommandContext<'_>,
+        _: &CliCommandContext<'_>,
     ) -> Result<CommandOutput, CliError> {
-        self.show_status_page(&ProbeClient::new()?, &targets_from_entries(registry, forest).0, false).await
+        self.show_status_page(&NodeProbeHttpClient::new()?, &targets_from_entries(registry, forest).0, false)
+            .await
     }
 }
 
-impl OpenArgs {
+impl OpenStatusPageArgs {
     /// Returns the status page URL of the first node that responds, and opens it in a browser if requested.
     async fn show_status_page(
         &self,
-        http: &ProbeClient,
-        targets: &[ProbeTarget],
+        http: &NodeProbeHttpClient,
+        targets: &[NodeProbeAddress],
         launch_browser: bool,
     ) -> Result<CommandOutput, CliError> {
         let probes = http.probe_all(targets).await;

@@ -8,24 +8,24 @@ use forest_core::id::ForestId;
 use forest_core::reason::Reason;
 use forest_core::registry::Registry;
 
-use crate::args::{self, MonitoringAccess, TimeoutArg};
-use crate::config::{CliConfig, EngineKind, ProviderKind, locate_config};
+use crate::args::{self, MonitoringPortAccess, TimeoutArg};
+use crate::config::{CliConfig, EngineKind, MachineProviderKind, locate_config};
 use crate::error::CliError;
-use crate::forest::launch_options::LaunchInputs;
-use crate::forest::probe::ProbeTarget;
+use crate::forest::launch_options::EngineEnvAndFiles;
+use crate::forest::probe::NodeProbeAddress;
 use crate::forest::provider::{Provider, update_record};
 use crate::forest::provision::{NodeProvisioner, ProvisionOutcome};
-use crate::forest::record::{self, ForestRecord, PlantRequest, RecordWriter};
-use crate::forest::report::{ActionReport, NodeAction, client_urls};
-use crate::forest::server_download::ServerDownloader;
+use crate::forest::record::{self, ForestRegistryRecord, NewForestSettings, RegistryChangeAuthor};
+use crate::forest::report::{NodeCommandReport, PerNodeCommandResult, client_urls};
+use crate::forest::server_download::NatsServerDownloader;
 use crate::name_generator;
-use crate::provider::{self, CommandContext, PlantCommand};
+use crate::provider::{self, CliCommandContext, PlantForestCommand};
 use crate::ui::CommandOutput;
-use crate::ui::interrupt::ResumeHint;
+use crate::ui::interrupt::InterruptedCommandHint;
 
 /// A positional argument of `plant`: a target, a size or an SSH destination.
 #[derive(Debug, Clone, PartialEq, Eq, ValueEnum)]
-pub enum PlantPositional {
+pub enum PlantTargetOrSizeArg {
     /// Plant on new machines at the cloud provider
     Cloud,
     /// Plant on this machine
@@ -43,27 +43,27 @@ pub enum PlantPositional {
     Machine(String),
 }
 
-/// Parses a [`PlantPositional`]. An argument that contains `@` is an ssh destination.
+/// Parses a [`PlantTargetOrSizeArg`]. An argument that contains `@` is an ssh destination.
 #[derive(Debug, Clone)]
-struct PlantPositionalParser;
+struct PlantTargetOrSizeParser;
 
-impl TypedValueParser for PlantPositionalParser {
-    type Value = PlantPositional;
+impl TypedValueParser for PlantTargetOrSizeParser {
+    type Value = PlantTargetOrSizeArg;
 
     fn parse_ref(
         &self,
         command: &clap::Command,
         arg: Option<&Arg>,
         value: &OsStr,
-    ) -> Result<PlantPositional, clap::Error> {
+    ) -> Result<PlantTargetOrSizeArg, clap::Error> {
         match value.to_str().filter(|text| text.contains('@')) {
-            Some(machine) => Ok(PlantPositional::Machine(machine.to_owned())),
-            None => EnumValueParser::<PlantPositional>::new().parse_ref(command, arg, value),
+            Some(machine) => Ok(PlantTargetOrSizeArg::Machine(machine.to_owned())),
+            None => EnumValueParser::<PlantTargetOrSizeArg>::new().parse_ref(command, arg, value),
         }
     }
 
     fn possible_values(&self) -> Option<Box<dyn Iterator<Item = PossibleValue> + '_>> {
-        Some(Box::new(PlantPositional::value_variants().iter().filter_map(ValueEnum::to_possible_value)))
+        Some(Box::new(PlantTargetOrSizeArg::value_variants().iter().filter_map(ValueEnum::to_possible_value)))
     }
 }
 
@@ -72,10 +72,10 @@ impl TypedValueParser for PlantPositionalParser {
 #[command(after_help = "Examples:
   morpheus plant local medium --name grove
   morpheus plant ssh root@host1 root@host2 root@host3")]
-pub struct PlantArgs {
+pub struct PlantForestArgs {
     /// Target (local, ssh or cloud) and size (small is 1 node, medium 3, large 5)
-    #[arg(value_name = "TARGET|SIZE", num_args = 0.., value_parser = PlantPositionalParser)]
-    pub positionals: Vec<PlantPositional>,
+    #[arg(value_name = "TARGET|SIZE", num_args = 0.., value_parser = PlantTargetOrSizeParser)]
+    pub positionals: Vec<PlantTargetOrSizeArg>,
     /// Number of nodes, instead of a size such as small or large
     #[arg(long, short, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=100))]
     pub nodes: Option<u8>,
@@ -85,7 +85,7 @@ pub struct PlantArgs {
     /// Access to the unauthenticated NATS monitoring port (8222) of remote machines: open to any address
     /// (default), or closed to all but the forest's nodes
     #[arg(long, value_name = "open|closed", hide_possible_values = true)]
-    pub monitoring: Option<MonitoringAccess>,
+    pub monitoring: Option<MonitoringPortAccess>,
     /// Show what would be created, without changing anything
     #[arg(long)]
     pub dry_run: bool,
@@ -94,10 +94,10 @@ pub struct PlantArgs {
     pub timeout: TimeoutArg,
     /// Binaries that the nodes run
     #[command(flatten)]
-    pub binaries: args::BinaryArgs,
+    pub binaries: args::NodeBinaryArgs,
     /// Environment variables and files for the engines
     #[command(flatten)]
-    pub launch_options: args::LaunchOptionArgs,
+    pub launch_options: args::EngineLaunchOptionArgs,
 }
 
 /// The error message for when neither the command line nor the configuration names where to plant the forest.
@@ -109,7 +109,10 @@ ssh and cloud need a configuration file; create it with `morpheus init`";
 /// The error message for when a size is given together with a list of machines.
 const SIZE_WITH_MACHINES_MESSAGE: &str = "each listed machine becomes one node, so omit the size and --nodes";
 
-pub(super) async fn run(args: &PlantArgs, cx: &CommandContext<'_>) -> Result<CommandOutput, CliError> {
+pub(super) async fn run(
+    args: &PlantForestArgs,
+    cx: &CliCommandContext<'_>,
+) -> Result<CommandOutput, CliError> {
     let config = match locate_config(cx.config_path, cx.env).path {
         Some(path) => CliConfig::load(&path, cx.env)?,
         None => CliConfig::default(),
@@ -117,12 +120,12 @@ pub(super) async fn run(args: &PlantArgs, cx: &CommandContext<'_>) -> Result<Com
     let (target, size) = parse_target_and_size(&args.positionals)?;
     let mut binaries = args.binaries.clone();
     binaries.machines.extend(args.positionals.iter().filter_map(|positional| match positional {
-        PlantPositional::Machine(machine) => Some(machine.clone()),
+        PlantTargetOrSizeArg::Machine(machine) => Some(machine.clone()),
         _ => None,
     }));
     let node_count = match u8::try_from(binaries.machines.len()).unwrap_or(u8::MAX) {
         0 => node_count(size, args.nodes)?,
-        _ if target != Some(ProviderKind::Ssh) => {
+        _ if target != Some(MachineProviderKind::Ssh) => {
             return Err(CliError::new(
                 Reason::Usage,
                 "machines can be listed only with `morpheus plant ssh`",
@@ -135,24 +138,29 @@ pub(super) async fn run(args: &PlantArgs, cx: &CommandContext<'_>) -> Result<Com
     };
     let target =
         target.or(config.provider).ok_or_else(|| CliError::new(Reason::Usage, MISSING_TARGET_MESSAGE))?;
-    provider::run_with_provider(target, config.engine, &PlantOperation { args, binaries, node_count }, cx)
-        .await
+    provider::run_with_provider(
+        target,
+        config.engine,
+        &PlantForestOperation { args, binaries, node_count },
+        cx,
+    )
+    .await
 }
 
 fn parse_target_and_size(
-    positionals: &[PlantPositional],
-) -> Result<(Option<ProviderKind>, Option<u8>), CliError> {
+    positionals: &[PlantTargetOrSizeArg],
+) -> Result<(Option<MachineProviderKind>, Option<u8>), CliError> {
     let mut target = None;
     let mut size = None;
     for positional in positionals {
         let is_duplicate = match positional {
-            PlantPositional::Cloud => target.replace(ProviderKind::Hetzner).is_some(),
-            PlantPositional::Local => target.replace(ProviderKind::Local).is_some(),
-            PlantPositional::Ssh => target.replace(ProviderKind::Ssh).is_some(),
-            PlantPositional::Machine(_) => false,
-            PlantPositional::Small => size.replace(1).is_some(),
-            PlantPositional::Medium => size.replace(3).is_some(),
-            PlantPositional::Large => size.replace(5).is_some(),
+            PlantTargetOrSizeArg::Cloud => target.replace(MachineProviderKind::Hetzner).is_some(),
+            PlantTargetOrSizeArg::Local => target.replace(MachineProviderKind::Local).is_some(),
+            PlantTargetOrSizeArg::Ssh => target.replace(MachineProviderKind::Ssh).is_some(),
+            PlantTargetOrSizeArg::Machine(_) => false,
+            PlantTargetOrSizeArg::Small => size.replace(1).is_some(),
+            PlantTargetOrSizeArg::Medium => size.replace(3).is_some(),
+            PlantTargetOrSizeArg::Large => size.replace(5).is_some(),
         };
         if is_duplicate {
             let message =
@@ -171,36 +179,41 @@ fn node_count(size: Option<u8>, nodes: Option<u8>) -> Result<u8, CliError> {
 }
 
 /// One run of `morpheus plant`, with the forest that the operator asked for.
-struct PlantOperation<'a> {
-    args: &'a PlantArgs,
-    binaries: args::BinaryArgs,
+struct PlantForestOperation<'a> {
+    args: &'a PlantForestArgs,
+    binaries: args::NodeBinaryArgs,
     node_count: u8,
 }
 
-impl PlantCommand for PlantOperation<'_> {
+impl PlantForestCommand for PlantForestOperation<'_> {
     async fn run<P: Provider>(
         &self,
         provider: &P,
         taken_names: &[String],
-        cx: &CommandContext<'_>,
+        cx: &CliCommandContext<'_>,
     ) -> Result<CommandOutput, CliError> {
         let args = self.args;
         let registry = provider.read()?;
         let forest = self.choose_name(&registry, taken_names)?;
-        let downloader = ServerDownloader { ui: cx.ui, env: cx.env, dry_run: args.dry_run };
+        let downloader = NatsServerDownloader { ui: cx.ui, env: cx.env, dry_run: args.dry_run };
         let prepared = provider
             .prepare(&registry, &forest, None, usize::from(self.node_count), &self.binaries, downloader)
             .await?;
-        let launch_inputs = LaunchInputs::read(&args.launch_options, cx.env)?;
+        let launch_inputs = EngineEnvAndFiles::read(&args.launch_options, cx.env)?;
         let request = |registry: &Registry| {
             let request = provider.plant_request(registry, &forest, &prepared)?;
             let monitoring = args.monitoring.unwrap_or_default();
             let launch_options = launch_inputs.launch_options.clone();
-            Ok::<_, CliError>(PlantRequest { count: self.node_count, monitoring, launch_options, ..request })
+            Ok::<_, CliError>(NewForestSettings {
+                count: self.node_count,
+                monitoring,
+                launch_options,
+                ..request
+            })
         };
         // Compute the record without storing it, so that a name conflict is found before anything costs money.
         let (_, record, nodes) =
-            record::plant(&registry, &forest, &request(&registry)?, &RecordWriter::current())?;
+            record::plant(&registry, &forest, &request(&registry)?, &RegistryChangeAuthor::current())?;
         self.validate_options(&record, &launch_inputs)?;
         provider.check_available(&record, &nodes).await?;
         if args.dry_run {
@@ -216,13 +229,13 @@ impl PlantCommand for PlantOperation<'_> {
         let resume_command =
             P::resume_command(progress.resume_command(&[("--name", forest.as_str())]), &resume_args);
         let undo_command = Some(format!("morpheus teardown {forest}"));
-        progress.set_resume_hint(ResumeHint {
+        progress.set_resume_hint(InterruptedCommandHint {
             notice: P::interrupt_notice(&forest),
             resume_command: resume_command.clone(),
             undo_command,
         });
         let recorded = update_record(provider, |registry| {
-            record::plant(registry, &forest, &request(registry)?, &RecordWriter::current())
+            record::plant(registry, &forest, &request(registry)?, &RegistryChangeAuthor::current())
         })?;
         let timeout = args.timeout.unwrap_or(P::PROVISION_TIMEOUT);
         let provisioner =
@@ -232,7 +245,7 @@ impl PlantCommand for PlantOperation<'_> {
     }
 }
 
-impl PlantOperation<'_> {
+impl PlantForestOperation<'_> {
     fn choose_name(&self, registry: &Registry, taken_names: &[String]) -> Result<ForestId, CliError> {
         let is_taken_elsewhere = |name: &ForestId| taken_names.iter().any(|taken| taken == name.as_str());
         let Some(name) = &self.args.name else {
@@ -251,10 +264,10 @@ impl PlantOperation<'_> {
 
     /// Rejects options that do not apply to this kind of forest, or that contradict the interrupted plant being
     /// resumed.
-    fn validate_options<P: record::RecordedBinaries>(
+    fn validate_options<P: record::ForestBinariesSpec>(
         &self,
-        record: &ForestRecord<P>,
-        launch_inputs: &LaunchInputs,
+        record: &ForestRegistryRecord<P>,
+        launch_inputs: &EngineEnvAndFiles,
     ) -> Result<(), CliError> {
         let message = if record.binaries.engine_kind() == Some(EngineKind::NatsServer)
             && !launch_inputs.contents.is_empty()
@@ -278,15 +291,15 @@ impl PlantOperation<'_> {
 /// Returns the output of `plant --dry-run`.
 fn dry_run_output<P: Provider>(
     provider: &P,
-    record: &ForestRecord<P::Binaries>,
+    record: &ForestRegistryRecord<P::Binaries>,
     prepared: &P::Preflight,
 ) -> Result<CommandOutput, CliError> {
-    let nodes = record.members.iter().map(|node| NodeAction {
+    let nodes = record.members.iter().map(|node| PerNodeCommandResult {
         node_id: node.to_string(),
         ip: record.address(node).map(|ip| ip.to_string()).unwrap_or_default(),
         status: "planned".to_owned(),
     });
-    let mut report = ActionReport::new(&record.id, "plant", nodes.collect(), None);
+    let mut report = NodeCommandReport::new(&record.id, "plant", nodes.collect(), None);
     let text = match provider.preview(record, prepared)? {
         Some((details, text)) => {
             report.plan = Some(details);
@@ -304,7 +317,7 @@ async fn build_output<P: Provider>(
     outcome: &ProvisionOutcome,
     resume_command: &str,
 ) -> CommandOutput {
-    let nodes = outcome.nodes.iter().map(|node| NodeAction {
+    let nodes = outcome.nodes.iter().map(|node| PerNodeCommandResult {
         node_id: node.to_string(),
         ip: outcome.addresses.get(node).map(ToString::to_string).unwrap_or_default(),
         status: outcome
@@ -314,13 +327,13 @@ async fn build_output<P: Provider>(
             .to_owned(),
     });
     let problem = outcome.to_error(resume_command);
-    let report = ActionReport::new(forest, "plant", nodes.collect(), problem.as_ref());
+    let report = NodeCommandReport::new(forest, "plant", nodes.collect(), problem.as_ref());
     let mut text = report.render_table();
     if problem.is_none() {
         // Only local nodes accept clients directly. Remote nodes need a tunnel.
         let local = outcome.addresses.iter().filter(|(_, ip)| ip.is_loopback());
-        let local: Vec<ProbeTarget> =
-            local.map(|(node, ip)| ProbeTarget::with_default_ports(node.clone(), *ip)).collect();
+        let local: Vec<NodeProbeAddress> =
+            local.map(|(node, ip)| NodeProbeAddress::with_default_ports(node.clone(), *ip)).collect();
         let client_hint = match format_client_hint(&client_urls(&provider.http().probe_all(&local).await)) {
             client_hint if client_hint.is_empty() => {
                 format!("\n\nclients:  morpheus connect {forest}\nhealth:   morpheus status {forest}")
@@ -350,13 +363,13 @@ mod tests {
     #[test]
     fn target_and_size_may_each_be_given_only_once() {
         assert_eq!(
-            parse_target_and_size(&[PlantPositional::Local, PlantPositional::Large]).unwrap(),
-            (Some(ProviderKind::Local), Some(5))
+            parse_target_and_size(&[PlantTargetOrSizeArg::Local, PlantTargetOrSizeArg::Large]).unwrap(),
+            (Some(MachineProviderKind::Local), Some(5))
         );
-        assert_eq!(parse_target_and_size(&[PlantPositional::Medium]).unwrap(), (None, Some(3)));
+        assert_eq!(parse_target_and_size(&[PlantTargetOrSizeArg::Medium]).unwrap(), (None, Some(3)));
         for conflicting in [
-            [PlantPositional::Local, PlantPositional::Cloud],
-            [PlantPositional::Small, PlantPositional::Large],
+            [PlantTargetOrSizeArg::Local, PlantTargetOrSizeArg::Cloud],
+            [PlantTargetOrSizeArg::Small, PlantTargetOrSizeArg::Large],
         ] {
             assert_eq!(parse_target_and_size(&conflicting).unwrap_err().reason, Reason::Usage);
         }

@@ -7,17 +7,17 @@ use serde_json::json;
 
 use crate::args::TimeoutArg;
 use crate::error::CliError;
-use crate::forest::provider::{LocatedForest, Provider};
-use crate::forest::record::ForestRecord;
-use crate::forest::report::{ActionReport, NodeAction};
-use crate::provider::{CommandContext, ForestCommand};
+use crate::forest::provider::{ForestWithNodeAddresses, Provider};
+use crate::forest::record::ForestRegistryRecord;
+use crate::forest::report::{NodeCommandReport, PerNodeCommandResult};
+use crate::provider::{CliCommandContext, ExistingForestCommand};
 use crate::ui::CommandOutput;
 
 /// Arguments of `morpheus promote`.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
   morpheus promote grove grove-node-2")]
-pub struct PromoteArgs {
+pub struct PromoteStandbyNodeArgs {
     /// Name of the forest
     pub forest: String,
     /// Node that should run NimsForest
@@ -27,15 +27,15 @@ pub struct PromoteArgs {
     pub timeout: TimeoutArg,
 }
 
-impl ForestCommand for PromoteArgs {
+impl ExistingForestCommand for PromoteStandbyNodeArgs {
     async fn run<P: Provider>(
         &self,
         provider: &P,
         registry: Registry,
-        record: ForestRecord<P::Binaries>,
-        cx: &CommandContext<'_>,
+        record: ForestRegistryRecord<P::Binaries>,
+        cx: &CliCommandContext<'_>,
     ) -> Result<CommandOutput, CliError> {
-        let forest = LocatedForest::locate(provider, &registry, record).await;
+        let forest = ForestWithNodeAddresses::locate(provider, &registry, record).await;
         let target = forest.target(&self.node)?;
         let mut progress = cx.ui.progress();
         let node = &target.node;
@@ -55,8 +55,8 @@ impl ForestCommand for PromoteArgs {
         let node_id = node.to_string();
         let ip = target.ip.to_string();
         let status = "pass".to_owned();
-        let nodes = vec![NodeAction { node_id, ip, status }];
-        let mut output = super::to_json(&ActionReport::new(&forest.record.id, "promote", nodes, None));
+        let nodes = vec![PerNodeCommandResult { node_id, ip, status }];
+        let mut output = super::to_json(&NodeCommandReport::new(&forest.record.id, "promote", nodes, None));
         output["seconds"] = json!(duration_secs);
         Ok(CommandOutput::new(output, text))
     }

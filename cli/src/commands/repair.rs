@@ -10,14 +10,14 @@ use forest_core::reason::Reason;
 use forest_core::registry::Registry;
 use tokio::time::Instant;
 
-use super::grow::{DEFAULT_CPU_THRESHOLD, NodeOperation, parse_percent};
+use super::grow::{DEFAULT_CPU_THRESHOLD, GrowOrRepairContext, parse_percent};
 use crate::args::{self, TimeoutArg};
 use crate::error::CliError;
 use crate::forest::provider::{Provider, update_record};
 use crate::forest::provision::ProvisionOutcome;
-use crate::forest::record::{self, ForestRecord, RecordWriter};
-use crate::forest::report::{GrowReport, NodeLoad};
-use crate::provider::{CommandContext, ForestCommand};
+use crate::forest::record::{self, ForestRegistryRecord, RegistryChangeAuthor};
+use crate::forest::report::{GrowCommandReport, NodeLoad};
+use crate::provider::{CliCommandContext, ExistingForestCommand};
 use crate::ui::CommandOutput;
 
 /// Default wait for a forest to become healthy after a repair.
@@ -29,7 +29,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 #[command(after_help = "Examples:
   morpheus repair grove
   morpheus repair grove --timeout 5m")]
-pub struct RepairArgs {
+pub struct RepairForestArgs {
     /// Name of the forest
     pub forest: String,
     /// Average CPU load, in percent, above which the final report calls the load high
@@ -40,18 +40,18 @@ pub struct RepairArgs {
     pub timeout: TimeoutArg,
     /// Binaries for recreated nodes, if the forest's own are no longer available
     #[command(flatten)]
-    pub binaries: args::BinaryArgs,
+    pub binaries: args::NodeBinaryArgs,
 }
 
-impl ForestCommand for RepairArgs {
+impl ExistingForestCommand for RepairForestArgs {
     async fn run<P: Provider>(
         &self,
         provider: &P,
         _: Registry,
-        record: ForestRecord<P::Binaries>,
-        cx: &CommandContext<'_>,
+        record: ForestRegistryRecord<P::Binaries>,
+        cx: &CliCommandContext<'_>,
     ) -> Result<CommandOutput, CliError> {
-        let operation = NodeOperation {
+        let operation = GrowOrRepairContext {
             provider,
             forest: &record.id,
             binaries: &self.binaries,
@@ -75,7 +75,7 @@ impl ForestCommand for RepairArgs {
 /// Repairs provider resources that have drifted from the forest record, and recreates or restarts the nodes that are
 /// missing. Returns `None` if none is missing.
 async fn restore_missing_nodes<P: Provider>(
-    operation: &NodeOperation<'_, P>,
+    operation: &GrowOrRepairContext<'_, P>,
 ) -> Result<Option<ProvisionOutcome>, CliError> {
     let provider = operation.provider;
     let forest = operation.forest;
@@ -88,20 +88,24 @@ async fn restore_missing_nodes<P: Provider>(
     let prepared = operation.prepare(&registry, &record, 0).await?;
     let progress = operation.progress(resume_command(forest));
     let recorded = update_record(provider, |registry| {
-        record::mark_for_recreation(registry, forest, &missing, &RecordWriter::current())
+        record::mark_for_recreation(registry, forest, &missing, &RegistryChangeAuthor::current())
     })?;
     Ok(Some(operation.provision(recorded, &prepared, progress).await))
 }
 
 /// Probes the nodes until no node reports `fail` or the timeout expires, because a repaired node needs a few seconds to
 /// recover.
-async fn wait_for_recovery<P: Provider>(operation: &NodeOperation<'_, P>) -> Result<GrowReport, CliError> {
+async fn wait_for_recovery<P: Provider>(
+    operation: &GrowOrRepairContext<'_, P>,
+) -> Result<GrowCommandReport, CliError> {
     let deadline = Instant::now() + operation.timeout.unwrap_or(RECOVERY_TIMEOUT);
     let mut progress = operation.progress(resume_command(operation.forest));
     loop {
         let report = operation.probe_load().await?;
         match first_failing_node(&report) {
-            Some(node) if Instant::now() < deadline => progress.set_status(&node.node_id, "the node is not healthy yet"),
+            Some(node) if Instant::now() < deadline => {
+                progress.set_status(&node.node_id, "the node is not healthy yet")
+            }
             _ => return Ok(report),
         }
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -114,12 +118,12 @@ fn resume_command(forest: &ForestId) -> String {
 }
 
 /// Returns the first node that responds with the health status `fail`.
-fn first_failing_node(report: &GrowReport) -> Option<&NodeLoad> {
+fn first_failing_node(report: &GrowCommandReport) -> Option<&NodeLoad> {
     report.nodes.iter().find(|node| node.health == Some(HealthStatus::Fail))
 }
 
 /// Returns an error for a node that is still unhealthy although its machine and agent are running.
-fn unhealthy_node_error(report: &GrowReport) -> Option<CliError> {
+fn unhealthy_node_error(report: &GrowCommandReport) -> Option<CliError> {
     let node = first_failing_node(report)?;
     let cause = node.error.as_deref().unwrap_or("a health check fails");
     let message = format!(

@@ -7,15 +7,15 @@ use forest_core::registry::Registry;
 use crate::args::TimeoutArg;
 use crate::error::CliError;
 use crate::forest::ingress::refresh_client_contexts;
-use crate::forest::keyring::Keyring;
-use crate::forest::probe::ProbeTarget;
-use crate::forest::provider::{LocatedForest, Provider};
-use crate::forest::record::ForestRecord;
-use crate::forest::report::{ActionReport, NodeAction};
+use crate::forest::keyring::ClientCredentialStore;
+use crate::forest::probe::NodeProbeAddress;
+use crate::forest::provider::{ForestWithNodeAddresses, Provider};
+use crate::forest::record::ForestRegistryRecord;
+use crate::forest::report::{NodeCommandReport, PerNodeCommandResult};
 use crate::forest::rotation::SecretRotator;
-use crate::provider::{CommandContext, ForestCommand};
+use crate::provider::{CliCommandContext, ExistingForestCommand};
 use crate::ui::CommandOutput;
-use crate::ui::interrupt::ResumeHint;
+use crate::ui::interrupt::InterruptedCommandHint;
 
 /// Arguments of `morpheus rotate-secrets`.
 #[derive(Debug, Args)]
@@ -36,19 +36,23 @@ pub struct RotateSecretsArgs {
     pub timeout: TimeoutArg,
 }
 
-impl ForestCommand for RotateSecretsArgs {
+impl ExistingForestCommand for RotateSecretsArgs {
     async fn run<P: Provider>(
         &self,
         provider: &P,
         _: Registry,
-        record: ForestRecord<P::Binaries>,
-        cx: &CommandContext<'_>,
+        record: ForestRegistryRecord<P::Binaries>,
+        cx: &CliCommandContext<'_>,
     ) -> Result<CommandOutput, CliError> {
         let id = &record.id;
         let _lock = provider.lock(id, false)?;
         let registry = provider.read()?;
-        let forest =
-            LocatedForest::locate(provider, &registry, ForestRecord::require_live(&registry, id)?).await;
+        let forest = ForestWithNodeAddresses::locate(
+            provider,
+            &registry,
+            ForestRegistryRecord::require_live(&registry, id)?,
+        )
+        .await;
         let rotation_targets = forest.all_targets()?;
         if self.share {
             return rotate_share_accounts(&forest, cx).await;
@@ -56,7 +60,7 @@ impl ForestCommand for RotateSecretsArgs {
         let targets = || {
             let registry = provider.read()?;
             // Reuse the addresses found at the start, but do not wait for a node that has left since.
-            let is_member = |target: &ProbeTarget| registry.tombstone(id, &target.node).is_none();
+            let is_member = |target: &NodeProbeAddress| registry.tombstone(id, &target.node).is_none();
             let known = rotation_targets.iter().filter(|target| is_member(target)).cloned().collect();
             Ok(add_self_registered_nodes(&registry, id, known))
         };
@@ -70,7 +74,7 @@ impl ForestCommand for RotateSecretsArgs {
             .and_then(|cluster_record| cluster_record.rotation.clone());
         let replaces_ca = rotate_ca || current_rotation.is_some_and(|rotation| rotation.ca.is_some());
         let rotator = SecretRotator { forest: id, registry_client, http, targets: &targets, rotate_ca };
-        let mut progress = cx.ui.progress().with_resume_hint(ResumeHint {
+        let mut progress = cx.ui.progress().with_resume_hint(InterruptedCommandHint {
             notice: "the cluster keeps working, and its nodes accept both the old and the new passwords"
                 .to_owned(),
             resume_command: format!("morpheus rotate-secrets {id}{}", if replaces_ca { " --ca" } else { "" }),
@@ -81,7 +85,7 @@ impl ForestCommand for RotateSecretsArgs {
         let has_users = !registry_client.read_secrets(id)?.clients().users.is_empty();
         if result.is_ok() && replaces_ca && has_users {
             refresh_client_contexts(provider, id, cx.env, cx.ui).await;
-            let ca = Keyring::for_forest(id, cx.env)?.ca_path();
+            let ca = ClientCredentialStore::for_forest(id, cx.env)?.ca_path();
             cx.ui.print_info(&format!(
                 "external clients need the new CA certificate {}; the nats contexts on this machine \
                  already use it",
@@ -89,17 +93,17 @@ impl ForestCommand for RotateSecretsArgs {
             ));
         }
         let nodes = rotation_targets.iter().map(|target| node_result(target, result.is_ok())).collect();
-        let report = ActionReport::new(id, "rotate-secrets", nodes, result.as_ref().err());
+        let report = NodeCommandReport::new(id, "rotate-secrets", nodes, result.as_ref().err());
         Ok(CommandOutput::new(super::to_json(&report), report.render_table()).with_error(result.err()))
     }
 }
 
 async fn rotate_share_accounts<P: Provider>(
-    forest: &LocatedForest<'_, P>,
-    cx: &CommandContext<'_>,
+    forest: &ForestWithNodeAddresses<'_, P>,
+    cx: &CliCommandContext<'_>,
 ) -> Result<CommandOutput, CliError> {
     let id = &forest.record.id;
-    let mut progress = cx.ui.progress().with_resume_hint(ResumeHint {
+    let mut progress = cx.ui.progress().with_resume_hint(InterruptedCommandHint {
         notice: "every node can still mount the share, with either its old or its new account".to_owned(),
         resume_command: format!("morpheus rotate-secrets {id} --share"),
         undo_command: None,
@@ -112,12 +116,12 @@ async fn rotate_share_accounts<P: Provider>(
         nodes.push(node_result(target, result.is_ok()));
         problem = problem.or(result.err());
     }
-    let report = ActionReport::new(id, "rotate-secrets", nodes, problem.as_ref());
+    let report = NodeCommandReport::new(id, "rotate-secrets", nodes, problem.as_ref());
     Ok(CommandOutput::new(super::to_json(&report), report.render_table()).with_error(problem))
 }
 
-fn node_result(target: &ProbeTarget, succeeded: bool) -> NodeAction {
-    NodeAction {
+fn node_result(target: &NodeProbeAddress, succeeded: bool) -> PerNodeCommandResult {
+    PerNodeCommandResult {
         node_id: target.node.to_string(),
         ip: target.ip.to_string(),
         status: if succeeded { "pass" } else { "failed" }.to_owned(),
@@ -129,9 +133,9 @@ fn node_result(target: &ProbeTarget, succeeded: bool) -> NodeAction {
 fn add_self_registered_nodes(
     registry: &Registry,
     forest: &ForestId,
-    mut known: Vec<ProbeTarget>,
-) -> Vec<ProbeTarget> {
-    for target in registry.entries(forest).iter().filter_map(ProbeTarget::from_entry) {
+    mut known: Vec<NodeProbeAddress>,
+) -> Vec<NodeProbeAddress> {
+    for target in registry.entries(forest).iter().filter_map(NodeProbeAddress::from_entry) {
         let is_known = known.iter().any(|other| other.node == target.node);
         if !is_known && registry.tombstone(forest, &target.node).is_none() {
             known.push(target);

@@ -7,12 +7,12 @@ use forest_core::registry::Registry;
 
 use crate::error::CliError;
 use crate::forest::ingress::refresh_client_contexts;
-use crate::forest::probe::ProbeTarget;
-use crate::forest::provider::{LocatedForest, Provider};
-use crate::forest::record::ForestRecord;
-use crate::forest::report::{ActionReport, node_actions};
+use crate::forest::probe::NodeProbeAddress;
+use crate::forest::provider::{ForestWithNodeAddresses, Provider};
+use crate::forest::record::ForestRegistryRecord;
+use crate::forest::report::{NodeCommandReport, node_actions};
 use crate::forest::shrink::resume_hint;
-use crate::provider::{CommandContext, ForestCommand};
+use crate::provider::{CliCommandContext, ExistingForestCommand};
 use crate::ui::{CommandOutput, format_node_list};
 
 /// Maximum wait for the remaining nodes to become healthy again after a node was removed.
@@ -23,7 +23,7 @@ const RECOVERY_TIMEOUT: Duration = Duration::from_secs(20);
 #[command(after_help = "Examples:
   morpheus shrink grove grove-node-4 grove-node-5
   morpheus shrink grove grove-node-3 --force")]
-pub struct ShrinkArgs {
+pub struct ShrinkForestArgs {
     /// Name of the forest
     pub forest: String,
     /// Nodes to remove, one at a time
@@ -34,18 +34,22 @@ pub struct ShrinkArgs {
     pub force: bool,
 }
 
-impl ForestCommand for ShrinkArgs {
+impl ExistingForestCommand for ShrinkForestArgs {
     async fn run<P: Provider>(
         &self,
         provider: &P,
         registry: Registry,
-        record: ForestRecord<P::Binaries>,
-        cx: &CommandContext<'_>,
+        record: ForestRegistryRecord<P::Binaries>,
+        cx: &CliCommandContext<'_>,
     ) -> Result<CommandOutput, CliError> {
         let id = record.id.clone();
         let force = self.force;
-        let forest =
-            LocatedForest::locate(provider, &registry, ForestRecord::require_live(&registry, &id)?).await;
+        let forest = ForestWithNodeAddresses::locate(
+            provider,
+            &registry,
+            ForestRegistryRecord::require_live(&registry, &id)?,
+        )
+        .await;
         let leaving_nodes = forest.resolve_leaving_nodes(&self.nodes)?;
         let loss_warning = if force { ", and data that has no other replica will be lost" } else { "" };
         let prompt = format!(
@@ -59,8 +63,8 @@ impl ForestCommand for ShrinkArgs {
         let problem = outcome.outcomes.iter().find_map(|(_, _, result)| result.clone().err());
         if problem.is_none() && !force {
             // The remaining nodes normally recover within moments. If they do not, `status` shows the reason.
-            let is_remaining = |target: &&ProbeTarget| !leaving_nodes.contains(&target.node);
-            let remaining: Vec<ProbeTarget> =
+            let is_remaining = |target: &&NodeProbeAddress| !leaving_nodes.contains(&target.node);
+            let remaining: Vec<NodeProbeAddress> =
                 forest.nodes.targets.iter().filter(is_remaining).cloned().collect();
             let _ = forest
                 .health_waiter(RECOVERY_TIMEOUT)
@@ -68,8 +72,12 @@ impl ForestCommand for ShrinkArgs {
                 .await;
         }
         refresh_client_contexts(provider, &id, cx.env, cx.ui).await;
-        let mut report =
-            ActionReport::new(&id, "shrink", node_actions(&outcome.outcomes, "removed"), problem.as_ref());
+        let mut report = NodeCommandReport::new(
+            &id,
+            "shrink",
+            node_actions(&outcome.outcomes, "removed"),
+            problem.as_ref(),
+        );
         let mut text = report.render_table();
         if !outcome.lost_streams.is_empty() {
             text.push_str(&format!(

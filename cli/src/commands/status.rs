@@ -7,7 +7,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use clap::Args;
-use forest_core::health::{HealthNote, HealthStatus, NimsforestRole};
+use forest_core::health::{HealthStatus, InformationalHealthNotice, NimsforestRole};
 use forest_core::id::ForestId;
 use forest_core::reason::Reason;
 use forest_core::registry::Registry;
@@ -16,12 +16,12 @@ use serde_json::Value;
 
 use super::plant::format_client_hint;
 use crate::error::CliError;
-use crate::forest::probe::{NodeProbe, ProbeClient, ProbeTarget};
-use crate::forest::provider::{LocatedForest, Provider};
+use crate::forest::probe::{NodeProbeAddress, NodeProbeHttpClient, NodeProbeResult};
+use crate::forest::provider::{ForestWithNodeAddresses, Provider};
 use crate::forest::readiness::describe_root_cause;
-use crate::forest::record::{self, ForestRecord};
+use crate::forest::record::{self, ForestRegistryRecord};
 use crate::forest::report::{self, OrphanedResource, StatusReport};
-use crate::provider::{CommandContext, ForestCommand, run_on_forest};
+use crate::provider::{CliCommandContext, ExistingForestCommand, run_on_forest};
 use crate::sanitize;
 use crate::ui::CommandOutput;
 use crate::ui::table::{or_dash, render_table};
@@ -44,7 +44,7 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
 
 impl StatusArgs {
     /// Shows the forest's status once, or repeatedly with `--watch`.
-    pub(super) async fn run_or_watch(&self, cx: &CommandContext<'_>) -> Result<CommandOutput, CliError> {
+    pub(super) async fn run_or_watch(&self, cx: &CliCommandContext<'_>) -> Result<CommandOutput, CliError> {
         if !self.watch {
             return run_on_forest(&self.forest, self, cx).await;
         }
@@ -59,15 +59,15 @@ impl StatusArgs {
     }
 }
 
-impl ForestCommand for StatusArgs {
+impl ExistingForestCommand for StatusArgs {
     async fn run<P: Provider>(
         &self,
         provider: &P,
         registry: Registry,
-        record: ForestRecord<P::Binaries>,
-        cx: &CommandContext<'_>,
+        record: ForestRegistryRecord<P::Binaries>,
+        cx: &CliCommandContext<'_>,
     ) -> Result<CommandOutput, CliError> {
-        let forest = LocatedForest::locate(provider, &registry, record).await;
+        let forest = ForestWithNodeAddresses::locate(provider, &registry, record).await;
         let name = forest.record.id.as_str();
         let has_no_drift = forest.nodes.orphans.is_empty()
             && forest
@@ -77,11 +77,13 @@ impl ForestCommand for StatusArgs {
                 .all(|node| forest.nodes.hosts.is_err() || forest.host(node).is_ok());
         let probes = provider.http().probe_all(&forest.nodes.targets).await;
         let advice = match has_no_drift {
-            _ if forest.record.status == record::ForestStatus::Removing => {
+            _ if forest.record.status == record::ForestLifecycleStatus::Removing => {
                 format!("the forest is partly torn down; run `morpheus teardown {name}` to finish")
             }
             true => match probes.iter().find(|probe| probe.health.is_err()) {
-                Some(NodeProbe { target, .. }) => report::unreachable_node_remedy(name, target.node.as_str()),
+                Some(NodeProbeResult { target, .. }) => {
+                    report::unreachable_node_remedy(name, target.node.as_str())
+                }
                 None => format!("run `morpheus logs {name}` or `morpheus connect {name}` to investigate"),
             },
             false => format!("run `morpheus repair {name}`, then check `morpheus logs {name}`"),
@@ -99,11 +101,11 @@ impl ForestCommand for StatusArgs {
         &self,
         registry: &Registry,
         forest: &ForestId,
-        cx: &CommandContext<'_>,
+        cx: &CliCommandContext<'_>,
     ) -> Result<CommandOutput, CliError> {
         let (targets, orphans) = targets_from_entries(registry, forest);
         let provider = registry.forest(forest).and_then(|record| record.get("provider")?.as_str());
-        let probes = ProbeClient::new()?.probe_all(&targets).await;
+        let probes = NodeProbeHttpClient::new()?.probe_all(&targets).await;
         let report = report::status_report(forest.as_str(), provider.unwrap_or("unknown"), &probes, orphans);
         let client_hint = format_client_hint(&report.client_urls);
         Ok(render_status(
@@ -121,11 +123,11 @@ impl ForestCommand for StatusArgs {
 pub(super) fn targets_from_entries(
     registry: &Registry,
     forest: &ForestId,
-) -> (Vec<ProbeTarget>, Vec<OrphanedResource>) {
+) -> (Vec<NodeProbeAddress>, Vec<OrphanedResource>) {
     let entries = registry.entries(forest);
-    let invalid = entries.iter().filter(|entry| ProbeTarget::from_entry(entry).is_none());
+    let invalid = entries.iter().filter(|entry| NodeProbeAddress::from_entry(entry).is_none());
     let invalid = invalid.map(|entry| OrphanedResource { kind: "entry", id: entry.id.clone() });
-    (entries.iter().filter_map(ProbeTarget::from_entry).collect(), invalid.collect())
+    (entries.iter().filter_map(NodeProbeAddress::from_entry).collect(), invalid.collect())
 }
 
 /// Renders the status report.
@@ -134,7 +136,7 @@ pub(super) fn targets_from_entries(
 /// tables.
 fn render_status(
     report: &StatusReport,
-    probes: &[NodeProbe],
+    probes: &[NodeProbeResult],
     client_hint: &str,
     advice: &str,
     wide: bool,
@@ -177,7 +179,7 @@ fn render_status(
 
 /// Returns a line with the CA and the shortest remaining certificate lifetime of the nodes that encrypt their routes.
 /// Returns `None` if no node does, or if one of them reports no certificate.
-fn encryption_summary(probes: &[NodeProbe]) -> Option<String> {
+fn encryption_summary(probes: &[NodeProbeResult]) -> Option<String> {
     let reports = probes.iter().filter_map(|probe| probe.health.as_ref().ok()).map(|health| &health.report);
     let certificates: Option<Vec<_>> =
         reports.filter(|report| report.routes_encrypted).map(|report| report.certificate.as_ref()).collect();
@@ -191,9 +193,9 @@ fn encryption_summary(probes: &[NodeProbe]) -> Option<String> {
 }
 
 /// Returns the informational notes of all nodes, without duplicates.
-fn collect_notes(probes: &[NodeProbe]) -> BTreeSet<String> {
+fn collect_notes(probes: &[NodeProbeResult]) -> BTreeSet<String> {
     let reports = probes.iter().filter_map(|probe| probe.health.as_ref().ok()).map(|health| &health.report);
-    let describe = |note: &HealthNote| {
+    let describe = |note: &InformationalHealthNotice| {
         let remedy = note.reason.known().map(|reason| format!("; {}", reason.remedy()));
         sanitize::line(&format!("{}{}", note.output, remedy.unwrap_or_default()))
     };
@@ -201,7 +203,7 @@ fn collect_notes(probes: &[NodeProbe]) -> BTreeSet<String> {
 }
 
 /// Returns a short health status for a node, and the reason for it.
-pub(super) fn node_health_summary(probe: &NodeProbe) -> (&'static str, String) {
+pub(super) fn node_health_summary(probe: &NodeProbeResult) -> (&'static str, String) {
     match &probe.health {
         Err(_) if probe.varz.is_ok() => {
             ("no agent", "the agent is unreachable, but the NATS server is still running".to_owned())

@@ -5,15 +5,15 @@ use forest_core::id::ForestId;
 use forest_core::reason::Reason;
 use forest_core::registry::Registry;
 
-use crate::environment::Environment;
+use crate::environment::EnvironmentVariables;
 use crate::error::CliError;
-use crate::forest::keyring::Keyring;
-use crate::forest::provider::{DestroyOptions, Provider};
-use crate::forest::record::ForestRecord;
-use crate::forest::report::{ActionReport, node_actions};
+use crate::forest::keyring::ClientCredentialStore;
+use crate::forest::provider::{MachineTeardownOptions, Provider};
+use crate::forest::record::ForestRegistryRecord;
+use crate::forest::report::{NodeCommandReport, node_actions};
 use crate::forest::teardown::{NodeOutcome, known_nodes, teardown};
-use crate::provider::{CommandContext, ForestCommand};
-use crate::ui::interrupt::ResumeHint;
+use crate::provider::{CliCommandContext, ExistingForestCommand};
+use crate::ui::interrupt::InterruptedCommandHint;
 use crate::ui::{CommandOutput, format_node_list};
 
 /// Arguments of `morpheus teardown`.
@@ -32,13 +32,13 @@ pub struct TeardownArgs {
     pub force: bool,
 }
 
-impl ForestCommand for TeardownArgs {
+impl ExistingForestCommand for TeardownArgs {
     async fn run<P: Provider>(
         &self,
         provider: &P,
         registry: Registry,
-        record: ForestRecord<P::Binaries>,
-        cx: &CommandContext<'_>,
+        record: ForestRegistryRecord<P::Binaries>,
+        cx: &CliCommandContext<'_>,
     ) -> Result<CommandOutput, CliError> {
         let id = &record.id;
         let name = record.id.as_str();
@@ -52,14 +52,14 @@ impl ForestCommand for TeardownArgs {
             false => format!("forest {name} and the data of {nodes} will be permanently deleted"),
         };
         cx.ui.confirm(&prompt, name)?;
-        let options = DestroyOptions { delete_data: self.data, force: self.force };
-        let mut progress = cx.ui.progress().with_resume_hint(ResumeHint {
+        let options = MachineTeardownOptions { delete_data: self.data, force: self.force };
+        let mut progress = cx.ui.progress().with_resume_hint(InterruptedCommandHint {
             notice: format!("the remaining nodes of forest {name} keep running"),
             resume_command: format!("morpheus teardown {name}"),
             undo_command: None,
         });
         let _lock = provider.lock(id, false)?;
-        let destroy_all = async |registry: &Registry, record: &ForestRecord<_>| {
+        let destroy_all = async |registry: &Registry, record: &ForestRegistryRecord<_>| {
             provider.destroy_all(registry, record, options, &mut progress).await
         };
         let (outcomes, problem) = match teardown(provider, id, destroy_all).await {
@@ -77,7 +77,8 @@ impl ForestCommand for TeardownArgs {
                 (outcomes, Some(error_with_retry_hint(name, err.reason, &err.message)))
             }
         };
-        let report = ActionReport::new(id, "teardown", node_actions(&outcomes, "removed"), problem.as_ref());
+        let report =
+            NodeCommandReport::new(id, "teardown", node_actions(&outcomes, "removed"), problem.as_ref());
         let mut text = match problem {
             None => format!("{name} has been torn down"),
             Some(_) => report.render_table(),
@@ -88,8 +89,8 @@ impl ForestCommand for TeardownArgs {
 }
 
 /// Deletes the forest's client keys from this machine. Without a home directory there are none to delete.
-fn delete_client_keys(forest: &ForestId, env: &Environment) -> Result<(), CliError> {
-    Keyring::for_forest(forest, env).map_or(Ok(()), |keyring| keyring.delete_all())
+fn delete_client_keys(forest: &ForestId, env: &EnvironmentVariables) -> Result<(), CliError> {
+    ClientCredentialStore::for_forest(forest, env).map_or(Ok(()), |keyring| keyring.delete_all())
 }
 
 /// Combines the failures of all nodes into one error.

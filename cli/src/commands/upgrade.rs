@@ -8,12 +8,14 @@ use forest_core::registry::Registry;
 
 use crate::args::TimeoutArg;
 use crate::error::CliError;
-use crate::forest::provider::{LocatedForest, Provider, RestartOptions, UpgradePaths};
-use crate::forest::record::ForestRecord;
-use crate::forest::report::{ActionReport, node_actions};
+use crate::forest::provider::{ForestWithNodeAddresses, Provider, UpgradeBinaryPaths, UpgradeRestartOptions};
+use crate::forest::record::ForestRegistryRecord;
+use crate::forest::report::{NodeCommandReport, node_actions};
 use crate::forest::teardown::NodeOutcome;
-use crate::forest::upgrade_check::{self, UpgradeBaseline, UpgradeComparison, VersionChange};
-use crate::provider::{CommandContext, ForestCommand};
+use crate::forest::upgrade_check::{
+    self, PostUpgradeCheckResult, PreUpgradeForestState, ServerVersionChange,
+};
+use crate::provider::{CliCommandContext, ExistingForestCommand};
 use crate::ui::table::{or_dash, render_table};
 use crate::ui::{CommandOutput, pluralize};
 
@@ -39,26 +41,27 @@ pub struct UpgradeArgs {
     pub timeout: TimeoutArg,
 }
 
-impl ForestCommand for UpgradeArgs {
+impl ExistingForestCommand for UpgradeArgs {
     async fn run<P: Provider>(
         &self,
         provider: &P,
         _: Registry,
-        record: ForestRecord<P::Binaries>,
-        cx: &CommandContext<'_>,
+        record: ForestRegistryRecord<P::Binaries>,
+        cx: &CliCommandContext<'_>,
     ) -> Result<CommandOutput, CliError> {
         let id = record.id;
         let _lock = provider.lock(&id, false)?;
         let registry = provider.read()?;
-        let record = ForestRecord::require_live(&registry, &id)?;
+        let record = ForestRegistryRecord::require_live(&registry, &id)?;
         let paths =
-            UpgradePaths { agent: self.agent_binary.as_deref(), engine: self.engine_binary.as_deref() };
+            UpgradeBinaryPaths { agent: self.agent_binary.as_deref(), engine: self.engine_binary.as_deref() };
         let new_binaries = provider.inspect_upgrade(&record, paths).await?;
-        let mut forest = LocatedForest::locate(provider, &registry, record).await;
+        let mut forest = ForestWithNodeAddresses::locate(provider, &registry, record).await;
         let targets = forest.all_targets()?.to_vec();
         let baseline = match &self.engine_binary {
             Some(engine) => {
-                let baseline = UpgradeBaseline::capture(provider.http(), &targets, &registry, &id).await;
+                let baseline =
+                    PreUpgradeForestState::capture(provider.http(), &targets, &registry, &id).await;
                 if let Some(new_version) = upgrade_check::query_binary_version(engine).await {
                     baseline.check_target_version(new_version, self.downgrade)?;
                 }
@@ -66,7 +69,7 @@ impl ForestCommand for UpgradeArgs {
             }
             None => None,
         };
-        let restart = RestartOptions {
+        let restart = UpgradeRestartOptions {
             timeout: self.timeout.unwrap_or(P::RESTART_TIMEOUT),
             allow_downgrade: self.downgrade,
         };
@@ -77,7 +80,7 @@ impl ForestCommand for UpgradeArgs {
             Some(baseline) if outcomes.iter().all(|(_, _, result)| result.is_ok()) => {
                 baseline.compare(provider.http(), &targets).await
             }
-            _ => UpgradeComparison::default(),
+            _ => PostUpgradeCheckResult::default(),
         };
         Ok(self.build_output(&forest, &outcomes, &comparison))
     }
@@ -87,9 +90,9 @@ impl UpgradeArgs {
     /// Builds the output of `upgrade`.
     fn build_output<P: Provider>(
         &self,
-        forest: &LocatedForest<'_, P>,
+        forest: &ForestWithNodeAddresses<'_, P>,
         outcomes: &[NodeOutcome],
-        comparison: &UpgradeComparison,
+        comparison: &PostUpgradeCheckResult,
     ) -> CommandOutput {
         let remaining = pluralize(forest.record.members.len().saturating_sub(outcomes.len()), "node");
         let problem = outcomes.iter().find_map(|(node, _, result)| {
@@ -112,16 +115,20 @@ impl UpgradeArgs {
             Some(CliError::new(error.reason, message))
         });
         let problem = problem.or_else(|| comparison.data_loss_error());
-        let report =
-            ActionReport::new(&forest.record.id, "upgrade", node_actions(outcomes, "pass"), problem.as_ref());
+        let report = NodeCommandReport::new(
+            &forest.record.id,
+            "upgrade",
+            node_actions(outcomes, "pass"),
+            problem.as_ref(),
+        );
         let mut json = super::to_json(&report);
-        json["engines"] = comparison.changes.iter().map(VersionChange::to_json).collect();
+        json["engines"] = comparison.changes.iter().map(ServerVersionChange::to_json).collect();
         json["stream_losses"] = comparison.stream_losses.clone().into();
         CommandOutput::new(json, render_report(&report, comparison)).with_error(problem)
     }
 }
 
-fn render_report(report: &ActionReport, comparison: &UpgradeComparison) -> String {
+fn render_report(report: &NodeCommandReport, comparison: &PostUpgradeCheckResult) -> String {
     if comparison.changes.is_empty() {
         return report.render_table();
     }

@@ -5,9 +5,9 @@ use forest_core::reason::Reason;
 use serde_json::json;
 
 use crate::atomic_file;
-use crate::environment::Environment;
+use crate::environment::EnvironmentVariables;
 use crate::error::CliError;
-use crate::provider::{self, CommandContext};
+use crate::provider::{self, CliCommandContext};
 use crate::ui::CommandOutput;
 
 /// Arguments of `morpheus use`.
@@ -15,7 +15,7 @@ use crate::ui::CommandOutput;
 #[command(after_help = "Examples:
   morpheus use grove
   morpheus use")]
-pub struct UseArgs {
+pub struct SetDefaultForestArgs {
     /// Forest to make the default; omit it to print the current default
     pub forest: Option<String>,
 }
@@ -26,7 +26,7 @@ const FOREST_VARIABLE: &str = "MORPHEUS_FOREST";
 const DEFAULT_FOREST_FILE: &str = "morpheus/forest";
 
 /// Returns the default forest from the environment or the saved file.
-fn selected_forest(env: &Environment) -> Option<String> {
+fn selected_forest(env: &EnvironmentVariables) -> Option<String> {
     if let Some(forest) = env.get(FOREST_VARIABLE) {
         return Some(forest.to_owned());
     }
@@ -37,11 +37,14 @@ fn selected_forest(env: &Environment) -> Option<String> {
 }
 
 /// Returns the forest for a command that names none: the selected default, or else the only forest that can exist.
-pub(crate) fn default_forest(env: &Environment) -> Option<String> {
+pub(crate) fn default_forest(env: &EnvironmentVariables) -> Option<String> {
     selected_forest(env).or_else(|| provider::sole_local_forest(env))
 }
 
-pub(super) fn run(args: &UseArgs, cx: &CommandContext<'_>) -> Result<CommandOutput, CliError> {
+pub(super) fn run(
+    args: &SetDefaultForestArgs,
+    cx: &CliCommandContext<'_>,
+) -> Result<CommandOutput, CliError> {
     let Some(forest) = &args.forest else {
         let current = selected_forest(cx.env);
         let text = current

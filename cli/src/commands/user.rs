@@ -10,8 +10,8 @@ use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
 use forest_core::ca::NO_CA_REMEDY;
-use forest_core::cluster_record::{ClusterDocument, ExternalUser as UserEntry, PublicNkey, UserName};
-use forest_core::health::{CheckName, HealthReport};
+use forest_core::cluster_record::{ClusterRecordDocument, ExternalUser as UserEntry, PublicNkey, UserName};
+use forest_core::health::{HealthCheckName, HealthReport};
 use forest_core::id::ForestId;
 use forest_core::reason::Reason;
 use forest_core::registry::Registry;
@@ -21,13 +21,13 @@ use serde_json::json;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use self::permissions::PermissionFlags;
+use self::permissions::UserPermissionArgs;
 use crate::error::CliError;
-use crate::forest::keyring::Keyring;
-use crate::forest::provider::{LocatedForest, Provider};
+use crate::forest::keyring::ClientCredentialStore;
+use crate::forest::provider::{ForestWithNodeAddresses, Provider};
 use crate::forest::readiness::describe_worst_check;
-use crate::forest::record::ForestRecord;
-use crate::provider::{CommandContext, ForestCommand};
+use crate::forest::record::ForestRegistryRecord;
+use crate::provider::{CliCommandContext, ExistingForestCommand};
 use crate::ui::CommandOutput;
 use crate::ui::progress::ProgressReporter;
 use crate::ui::table::render_table;
@@ -101,7 +101,7 @@ pub struct UserAddArgs {
     #[arg(value_name = "NAME")]
     pub user: UserName,
     #[command(flatten)]
-    permissions: PermissionFlags,
+    permissions: UserPermissionArgs,
 }
 
 /// A network that clients may connect from. `None` means any address.
@@ -130,13 +130,13 @@ impl UserCommand {
     }
 }
 
-impl ForestCommand for UserCommand {
+impl ExistingForestCommand for UserCommand {
     async fn run<P: Provider>(
         &self,
         provider: &P,
         registry: Registry,
-        record: ForestRecord<P::Binaries>,
-        cx: &CommandContext<'_>,
+        record: ForestRegistryRecord<P::Binaries>,
+        cx: &CliCommandContext<'_>,
     ) -> Result<CommandOutput, CliError> {
         match self {
             Self::List { .. } => {
@@ -148,13 +148,23 @@ impl ForestCommand for UserCommand {
             Self::Add(add) => {
                 let _lock = provider.lock(&record.id, false)?;
                 let forest = locate_forest(provider, &registry, &record.id).await?;
-                add.run(&forest, &Keyring::for_forest(&record.id, cx.env)?, &mut cx.ui.progress()).await
+                add.run(
+                    &forest,
+                    &ClientCredentialStore::for_forest(&record.id, cx.env)?,
+                    &mut cx.ui.progress(),
+                )
+                .await
             }
             Self::Remove { user, .. } => {
                 let _lock = provider.lock(&record.id, false)?;
                 let forest = locate_forest(provider, &registry, &record.id).await?;
-                remove_user(&forest, &Keyring::for_forest(&record.id, cx.env)?, user, &mut cx.ui.progress())
-                    .await
+                remove_user(
+                    &forest,
+                    &ClientCredentialStore::for_forest(&record.id, cx.env)?,
+                    user,
+                    &mut cx.ui.progress(),
+                )
+                .await
             }
             Self::From { networks, .. } => {
                 let networks = allowed_networks(networks)?;
@@ -171,9 +181,9 @@ async fn locate_forest<'a, P: Provider>(
     provider: &'a P,
     registry: &Registry,
     id: &ForestId,
-) -> Result<LocatedForest<'a, P>, CliError> {
-    let record = ForestRecord::require_live(&provider.read()?, id)?;
-    Ok(LocatedForest::locate(provider, registry, record).await)
+) -> Result<ForestWithNodeAddresses<'a, P>, CliError> {
+    let record = ForestRegistryRecord::require_live(&provider.read()?, id)?;
+    Ok(ForestWithNodeAddresses::locate(provider, registry, record).await)
 }
 
 /// Returns the user called `name`, or `None` if the forest has no entry for it.
@@ -181,7 +191,7 @@ async fn locate_forest<'a, P: Provider>(
 /// An invalid entry is an error. Treating it as absent would let `user add` replace a limited user with an unrestricted one.
 fn find_user(
     forest: &ForestId,
-    secrets: &ClusterDocument,
+    secrets: &ClusterRecordDocument,
     name: &UserName,
 ) -> Result<Option<UserEntry>, CliError> {
     let user = secrets.clients().users.into_iter().find(|user| user.name == *name);
@@ -204,7 +214,7 @@ impl UserAddArgs {
     fn updated_user(
         &self,
         forest: &ForestId,
-        secrets: &ClusterDocument,
+        secrets: &ClusterRecordDocument,
         key: &PublicNkey,
         existed: bool,
     ) -> Result<UserEntry, CliError> {
@@ -223,8 +233,8 @@ impl UserAddArgs {
 
     async fn run<P: Provider>(
         &self,
-        forest: &LocatedForest<'_, P>,
-        keyring: &Keyring,
+        forest: &ForestWithNodeAddresses<'_, P>,
+        keyring: &ClientCredentialStore,
         progress: &mut ProgressReporter,
     ) -> Result<CommandOutput, CliError> {
         let id = &forest.record.id;
@@ -316,8 +326,8 @@ fn missing_seed_error(forest: &ForestId, user: &UserEntry) -> CliError {
 
 /// Checks that the forest can accept external clients: every reachable node runs nats-server, and there is a CA.
 async fn require_ingress_support<P: Provider>(
-    forest: &LocatedForest<'_, P>,
-    secrets: &ClusterDocument,
+    forest: &ForestWithNodeAddresses<'_, P>,
+    secrets: &ClusterRecordDocument,
 ) -> Result<(), CliError> {
     let id = &forest.record.id;
     let refuse =
@@ -335,7 +345,7 @@ async fn require_ingress_support<P: Provider>(
 }
 
 /// Explains why the forest has no CA that clients could trust. Returns `None` if it has one.
-fn missing_ca_message(id: &ForestId, secrets: &ClusterDocument) -> Option<String> {
+fn missing_ca_message(id: &ForestId, secrets: &ClusterRecordDocument) -> Option<String> {
     match secrets.record() {
         None => {
             Some(format!("{id} has no certificate authority yet; wait until `morpheus status {id}` passes"))
@@ -353,8 +363,8 @@ fn missing_ca_message(id: &ForestId, secrets: &ClusterDocument) -> Option<String
 /// An unreachable node applies the list when it comes back. That is reported as a failure only if no node responds, or
 /// if the user `revoked` may have lost access or permissions.
 async fn wait_for_user_reload<P: Provider>(
-    forest: &LocatedForest<'_, P>,
-    secrets: &ClusterDocument,
+    forest: &ForestWithNodeAddresses<'_, P>,
+    secrets: &ClusterRecordDocument,
     revoked: Option<&str>,
     progress: &mut ProgressReporter,
 ) -> Option<CliError> {
@@ -408,8 +418,8 @@ async fn wait_for_user_reload<P: Provider>(
 }
 
 async fn remove_user<P: Provider>(
-    forest: &LocatedForest<'_, P>,
-    keyring: &Keyring,
+    forest: &ForestWithNodeAddresses<'_, P>,
+    keyring: &ClientCredentialStore,
     name: &str,
     progress: &mut ProgressReporter,
 ) -> Result<CommandOutput, CliError> {
@@ -451,7 +461,7 @@ fn allowed_networks(sources: &[ClientNetwork]) -> Result<Option<Vec<String>>, Cl
 }
 
 async fn set_allowed_networks<P: Provider>(
-    forest: &LocatedForest<'_, P>,
+    forest: &ForestWithNodeAddresses<'_, P>,
     networks: Option<Vec<String>>,
 ) -> Result<CommandOutput, CliError> {
     let id = &forest.record.id;
@@ -463,7 +473,7 @@ async fn set_allowed_networks<P: Provider>(
         "clients of {id} may connect from {allowed_from}; the nodes update their firewalls within seconds"
     );
     let has_no_firewall =
-        |report: &HealthReport| report.checks[CheckName::FirewallRules].observed_value.is_null();
+        |report: &HealthReport| report.checks[HealthCheckName::FirewallRules].observed_value.is_null();
     let reports = forest.health_reports().await.into_iter().flatten();
     let without_firewall: Vec<String> =
         reports.filter(has_no_firewall).map(|report| report.node_id).collect();
@@ -483,7 +493,7 @@ async fn set_allowed_networks<P: Provider>(
 /// Returns the user called `name`, or an error that lists the forest's users.
 fn require_user(
     forest: &ForestId,
-    secrets: &ClusterDocument,
+    secrets: &ClusterRecordDocument,
     name: &UserName,
 ) -> Result<UserEntry, CliError> {
     find_user(forest, secrets, name)?.ok_or_else(|| {
@@ -495,7 +505,7 @@ fn require_user(
 /// Runs `user show`. The JSON is described in docs/schemas/user-show.json.
 fn show_user(
     forest: &ForestId,
-    secrets: &ClusterDocument,
+    secrets: &ClusterRecordDocument,
     name: &UserName,
 ) -> Result<CommandOutput, CliError> {
     let user = require_user(forest, secrets, name)?;
@@ -520,7 +530,7 @@ fn show_user(
     Ok(CommandOutput::new(json, text))
 }
 
-fn list_users(forest: &ForestId, secrets: &ClusterDocument) -> CommandOutput {
+fn list_users(forest: &ForestId, secrets: &ClusterRecordDocument) -> CommandOutput {
     let clients = secrets.clients();
     let users = clients
         .users

@@ -16,105 +16,105 @@ use tokio::sync::mpsc;
 use super::status::targets_from_entries;
 use crate::error::CliError;
 use crate::forest::logs::LogLine;
-use crate::forest::probe::{ProbeClient, ProbeTarget};
-use crate::forest::provider::{LocatedForest, LogQuery, Provider};
-use crate::forest::record::ForestRecord;
-use crate::forest::report::AbsentNode;
-use crate::provider::{CommandContext, ForestCommand};
+use crate::forest::probe::{NodeProbeAddress, NodeProbeHttpClient};
+use crate::forest::provider::{ForestWithNodeAddresses, LogQuery, Provider};
+use crate::forest::record::ForestRegistryRecord;
+use crate::forest::report::NodeWithoutAddress;
+use crate::provider::{CliCommandContext, ExistingForestCommand};
 use crate::sanitize;
 use crate::ui::{CommandOutput, Ui};
-use tasks::BackgroundResult;
+use tasks::DashboardBackgroundResult;
 
 /// Arguments of `morpheus watch`.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
   morpheus watch grove
   morpheus watch grove --json")]
-pub struct WatchArgs {
+pub struct WatchDashboardArgs {
     /// Name of the forest
     pub forest: String,
 }
 
 /// The nodes of a watched forest: those that can be probed, and those without a known address.
 #[derive(Debug, Default, Clone, PartialEq)]
-struct WatchedNodes {
-    targets: Vec<ProbeTarget>,
-    absent: Vec<AbsentNode>,
+struct DashboardNodeList {
+    targets: Vec<NodeProbeAddress>,
+    absent: Vec<NodeWithoutAddress>,
 }
 
 /// The source of a watched forest's nodes and logs. A call can block for a long time if a server is unreachable.
-trait WatchSource {
-    fn http(&self) -> &ProbeClient;
+trait DashboardDataSource {
+    fn http(&self) -> &NodeProbeHttpClient;
 
     /// Returns the watched forest's current nodes, or `None` if the forest no longer exists or the registry cannot be
     /// read.
-    async fn nodes(&self) -> Option<WatchedNodes>;
+    async fn nodes(&self) -> Option<DashboardNodeList>;
 
     /// Sends the log lines of a node to `sender` until the receiver is dropped.
     async fn follow_logs(
         &self,
         node: NodeId,
-        sender: mpsc::UnboundedSender<BackgroundResult>,
+        sender: mpsc::UnboundedSender<DashboardBackgroundResult>,
     ) -> Result<(), CliError>;
 }
 
-struct ManagedForestSource<'a, P> {
+struct ManagedForestDashboardSource<'a, P> {
     provider: &'a P,
     forest: ForestId,
 }
 
-impl<P: Provider> ManagedForestSource<'_, P> {
-    async fn locate(&self) -> Option<LocatedForest<'_, P>> {
+impl<P: Provider> ManagedForestDashboardSource<'_, P> {
+    async fn locate(&self) -> Option<ForestWithNodeAddresses<'_, P>> {
         let registry = self.provider.registry_client().read().ok()?;
-        let record = ForestRecord::find(&registry, &self.forest)?;
-        Some(LocatedForest::locate(self.provider, &registry, record).await)
+        let record = ForestRegistryRecord::find(&registry, &self.forest)?;
+        Some(ForestWithNodeAddresses::locate(self.provider, &registry, record).await)
     }
 }
 
-impl<P: Provider> WatchSource for ManagedForestSource<'_, P> {
-    fn http(&self) -> &ProbeClient {
+impl<P: Provider> DashboardDataSource for ManagedForestDashboardSource<'_, P> {
+    fn http(&self) -> &NodeProbeHttpClient {
         self.provider.http()
     }
 
-    async fn nodes(&self) -> Option<WatchedNodes> {
+    async fn nodes(&self) -> Option<DashboardNodeList> {
         let nodes = self.locate().await?.nodes;
-        Some(WatchedNodes { targets: nodes.targets, absent: nodes.absent })
+        Some(DashboardNodeList { targets: nodes.targets, absent: nodes.absent })
     }
 
     async fn follow_logs(
         &self,
         node: NodeId,
-        sender: mpsc::UnboundedSender<BackgroundResult>,
+        sender: mpsc::UnboundedSender<DashboardBackgroundResult>,
     ) -> Result<(), CliError> {
         let Some(forest) = self.locate().await else { return Ok(()) };
         let query = LogQuery { from: None, follow: true, tail: None };
         let mut on_line = |line: LogLine| {
             let text = format!("{} | {}", line.source, sanitize::line(&line.text));
-            Ok(sender.send(BackgroundResult::LogLine(line.node, text)).is_ok())
+            Ok(sender.send(DashboardBackgroundResult::LogLine(line.node, text)).is_ok())
         };
         self.provider.stream_logs(&forest, vec![node], query, &mut on_line).await
     }
 }
 
 /// A forest of self-registered nodes, which morpheus did not plant.
-struct UnmanagedForestSource {
-    http: ProbeClient,
-    nodes: WatchedNodes,
+struct UnmanagedForestDashboardSource {
+    http: NodeProbeHttpClient,
+    nodes: DashboardNodeList,
 }
 
-impl WatchSource for UnmanagedForestSource {
-    fn http(&self) -> &ProbeClient {
+impl DashboardDataSource for UnmanagedForestDashboardSource {
+    fn http(&self) -> &NodeProbeHttpClient {
         &self.http
     }
 
-    async fn nodes(&self) -> Option<WatchedNodes> {
+    async fn nodes(&self) -> Option<DashboardNodeList> {
         Some(self.nodes.clone())
     }
 
     async fn follow_logs(
         &self,
         node: NodeId,
-        _: mpsc::UnboundedSender<BackgroundResult>,
+        _: mpsc::UnboundedSender<DashboardBackgroundResult>,
     ) -> Result<(), CliError> {
         let message = format!(
             "cannot show the logs of {node} because morpheus did not plant it; run `journalctl -u \
@@ -124,37 +124,42 @@ impl WatchSource for UnmanagedForestSource {
     }
 }
 
-impl ForestCommand for WatchArgs {
+impl ExistingForestCommand for WatchDashboardArgs {
     async fn run<P: Provider>(
         &self,
         provider: &P,
         registry: Registry,
-        record: ForestRecord<P::Binaries>,
-        cx: &CommandContext<'_>,
+        record: ForestRegistryRecord<P::Binaries>,
+        cx: &CliCommandContext<'_>,
     ) -> Result<CommandOutput, CliError> {
         let forest = record.id.clone();
-        let located = LocatedForest::locate(provider, &registry, record).await.nodes;
-        let nodes = WatchedNodes { targets: located.targets, absent: located.absent };
-        self.watch(&ManagedForestSource { provider, forest }, nodes, cx.ui).await
+        let located = ForestWithNodeAddresses::locate(provider, &registry, record).await.nodes;
+        let nodes = DashboardNodeList { targets: located.targets, absent: located.absent };
+        self.watch(&ManagedForestDashboardSource { provider, forest }, nodes, cx.ui).await
     }
 
     async fn run_on_unmanaged(
         &self,
         registry: &Registry,
         forest: &ForestId,
-        cx: &CommandContext<'_>,
+        cx: &CliCommandContext<'_>,
     ) -> Result<CommandOutput, CliError> {
-        let nodes = WatchedNodes { targets: targets_from_entries(registry, forest).0, absent: Vec::new() };
-        self.watch(&UnmanagedForestSource { http: ProbeClient::new()?, nodes: nodes.clone() }, nodes, cx.ui)
-            .await
+        let nodes =
+            DashboardNodeList { targets: targets_from_entries(registry, forest).0, absent: Vec::new() };
+        self.watch(
+            &UnmanagedForestDashboardSource { http: NodeProbeHttpClient::new()?, nodes: nodes.clone() },
+            nodes,
+            cx.ui,
+        )
+        .await
     }
 }
 
-impl WatchArgs {
+impl WatchDashboardArgs {
     async fn watch(
         &self,
-        source: &impl WatchSource,
-        nodes: WatchedNodes,
+        source: &impl DashboardDataSource,
+        nodes: DashboardNodeList,
         ui: &Ui,
     ) -> Result<CommandOutput, CliError> {
         let interrupted = ui.interrupt_signal()?;

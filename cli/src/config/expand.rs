@@ -4,14 +4,17 @@
 
 use forest_core::yaml::{ConfigField, ConfigProblem};
 
-use crate::environment::{Environment, is_reserved};
+use crate::environment::{EnvironmentVariables, is_reserved};
 
 /// Returns a configuration field's text with every `${NAME}` expanded.
-pub(super) fn expand_field(field: &ConfigField<'_>, env: &Environment) -> Result<String, ConfigProblem> {
+pub(super) fn expand_field(
+    field: &ConfigField<'_>,
+    env: &EnvironmentVariables,
+) -> Result<String, ConfigProblem> {
     expand(field.text()?, env).map_err(|(problem, remedy)| field.problem(problem, remedy))
 }
 
-fn expand(text: &str, env: &Environment) -> Result<String, (String, String)> {
+fn expand(text: &str, env: &EnvironmentVariables) -> Result<String, (String, String)> {
     let mut rest = text;
     let mut out = String::new();
     while let Some((before, remainder)) = rest.split_once("${") {
@@ -76,7 +79,7 @@ mod tests {
 
     #[test]
     fn allowed_variables_are_expanded_once_and_others_are_rejected() {
-        let env = Environment::from([
+        let env = EnvironmentVariables::from([
             ("MORPHEUS_A", "1"),
             ("HCLOUD_TOKEN", "${MORPHEUS_A}"),
             ("AWS_SECRET", "s3cret"),
@@ -100,7 +103,7 @@ mod tests {
     proptest! {
         #[test]
         fn text_without_variables_is_unchanged(text in "[^$]{0,40}") {
-            prop_assert_eq!(expand(&text, &Environment::default()), Ok(text));
+            prop_assert_eq!(expand(&text, &EnvironmentVariables::default()), Ok(text));
         }
     }
 }

@@ -10,7 +10,7 @@ use forest_core::reason::Reason;
 use forest_core::yaml::{self, ConfigError};
 use rustix::process::geteuid;
 
-use crate::environment::Environment;
+use crate::environment::EnvironmentVariables;
 use crate::error::CliError;
 
 /// Path of the system-wide configuration file.
@@ -19,7 +19,7 @@ const CONFIG_FILE_NAME: &str = "config.yaml";
 
 /// Result of the search for the configuration file.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ConfigSearch {
+pub struct ConfigFileSearchResult {
     /// The configuration file to use, or `None` if none was found.
     pub path: Option<PathBuf>,
     /// The paths that were searched for a configuration file.
@@ -29,11 +29,11 @@ pub struct ConfigSearch {
 }
 
 /// Locates the configuration file: `explicit_path` (from `--config`), then `$MORPHEUS_CONFIG`, then the default paths.
-pub fn locate_config(explicit_path: Option<&Path>, env: &Environment) -> ConfigSearch {
+pub fn locate_config(explicit_path: Option<&Path>, env: &EnvironmentVariables) -> ConfigFileSearchResult {
     let explicit_path =
         explicit_path.map(Path::to_owned).or_else(|| env.get("MORPHEUS_CONFIG").map(PathBuf::from));
     if let Some(path) = explicit_path {
-        return ConfigSearch {
+        return ConfigFileSearchResult {
             path: Some(path.clone()),
             searched: vec![path.clone()],
             path_for_new_file: path,
@@ -44,14 +44,14 @@ pub fn locate_config(explicit_path: Option<&Path>, env: &Environment) -> ConfigS
     let home = env.get("HOME").map(|home| Path::new(home).join(".morpheus").join(CONFIG_FILE_NAME));
     let searched: Vec<PathBuf> =
         [home, xdg.clone(), Some(PathBuf::from(SYSTEM_CONFIG_PATH))].into_iter().flatten().collect();
-    ConfigSearch {
+    ConfigFileSearchResult {
         path: searched.iter().find(|path| path.exists()).cloned(),
         searched,
         path_for_new_file: xdg.unwrap_or_else(|| PathBuf::from(SYSTEM_CONFIG_PATH)),
     }
 }
 
-impl ConfigSearch {
+impl ConfigFileSearchResult {
     /// Returns the path of the configuration file to use.
     ///
     /// # Errors
@@ -87,12 +87,14 @@ pub fn read_config_file(path: &Path) -> Result<String, ConfigError> {
 /// problem and the remedy.
 fn check_owner_and_mode(owner: u32, mode: u32, current_uid: u32) -> Result<(), (String, &'static str)> {
     if owner != current_uid && owner != 0 {
-        let problem =
-            format!("the file is owned by another user (uid {owner}), who could redirect your passwords and tokens");
+        let problem = format!(
+            "the file is owned by another user (uid {owner}), who could redirect your passwords and tokens"
+        );
         return Err((problem, "review the file, then use a copy that you own"));
     }
     if mode & 0o022 != 0 {
-        let problem = "the file is writable by other users, who could redirect your passwords and tokens".to_owned();
+        let problem =
+            "the file is writable by other users, who could redirect your passwords and tokens".to_owned();
         return Err((problem, "review the file, then run chmod go-w on it"));
     }
     Ok(())

@@ -1,9 +1,9 @@
 //! The single definition of the keys of `config.yaml`.
 
-use forest_core::yaml::KeySchema;
+use forest_core::yaml::ConfigKeySchema;
 
 /// All valid configuration keys, by section.
-pub const CONFIG_KEYS: KeySchema = KeySchema {
+pub const CONFIG_KEYS: ConfigKeySchema = ConfigKeySchema {
     tables: &[
         ("", &["machine", "machines", "registry", "engine", "secrets"]),
         ("machine", &["provider", "hetzner", "ssh", "ipv4"]),

@@ -7,11 +7,11 @@ use forest_core::secret::Secret;
 use forest_core::yaml::{ConfigError, ConfigProblem, ConfigTable};
 
 use super::{CONFIG_KEYS, expand, legacy, read_config_file};
-use crate::environment::Environment;
+use crate::environment::EnvironmentVariables;
 
 /// Settings for new cloud servers and for SSH access to them.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct MachineConfig {
+pub struct CloudMachineConfig {
     /// Hetzner server type. `None` selects the cheapest adequate type.
     pub server_type: Option<String>,
     /// Server types to try, in order, if the preferred type is unavailable.
@@ -26,7 +26,7 @@ pub struct MachineConfig {
     pub key_path: Option<PathBuf>,
 }
 
-impl Default for MachineConfig {
+impl Default for CloudMachineConfig {
     fn default() -> Self {
         Self {
             server_type: None,
@@ -41,13 +41,16 @@ impl Default for MachineConfig {
 }
 
 /// Reads the `machine` section of the configuration file at `path`.
-pub fn load_machine_config(path: &Path, env: &Environment) -> Result<MachineConfig, ConfigError> {
+pub fn load_machine_config(
+    path: &Path,
+    env: &EnvironmentVariables,
+) -> Result<CloudMachineConfig, ConfigError> {
     with_root_table(path, |root| parse_machine_section(&root.section("machine")?, env))
 }
 
 /// Reads the Hetzner API token from the configuration file at `path`. Returns `None` if the file has none or
 /// `HCLOUD_TOKEN` overrides it.
-pub fn load_api_token(path: &Path, env: &Environment) -> Result<Option<Secret>, ConfigError> {
+pub fn load_api_token(path: &Path, env: &EnvironmentVariables) -> Result<Option<Secret>, ConfigError> {
     with_root_table(path, |root| configured_token(root, env))
 }
 
@@ -62,14 +65,14 @@ fn with_root_table<T>(
 
 fn parse_machine_section(
     machine: &ConfigTable<'_>,
-    env: &Environment,
-) -> Result<MachineConfig, ConfigProblem> {
+    env: &EnvironmentVariables,
+) -> Result<CloudMachineConfig, ConfigProblem> {
     let hetzner = machine.section("hetzner")?;
     let ssh = machine.section("ssh")?;
     let text = |table: &ConfigTable<'_>, key| {
         table.get(key).map(|field| expand::expand_field(&field, env)).transpose()
     };
-    let defaults = MachineConfig::default();
+    let defaults = CloudMachineConfig::default();
     let mut fallback_types = Vec::new();
     if let Some(field) = hetzner.get("server_type_fallback") {
         for item in field.list()? {
@@ -77,7 +80,7 @@ fn parse_machine_section(
         }
     }
     let ipv4 = machine.section("ipv4")?.get("enabled").map(|field| field.as_bool()).transpose()?;
-    Ok(MachineConfig {
+    Ok(CloudMachineConfig {
         server_type: text(&hetzner, "server_type")?,
         fallback_types,
         image: text(&hetzner, "image")?.unwrap_or(defaults.image),
@@ -90,7 +93,10 @@ fn parse_machine_section(
 
 /// Reads the configured Hetzner API token unless `HCLOUD_TOKEN` overrides it. An overridden value may refer to an unset
 /// variable.
-fn configured_token(root: &ConfigTable<'_>, env: &Environment) -> Result<Option<Secret>, ConfigProblem> {
+fn configured_token(
+    root: &ConfigTable<'_>,
+    env: &EnvironmentVariables,
+) -> Result<Option<Secret>, ConfigProblem> {
     if env.get("HCLOUD_TOKEN").is_some() {
         return Ok(None);
     }
@@ -106,7 +112,7 @@ mod tests {
     const SAMPLE_CONFIG: &str = "machine:\n  hetzner: { server_type: \"${MORPHEUS_TYPE}\", server_type_fallback: [a, b], location: hel1 }\n  \
                         ssh: { key_path: /k.pub }\nsecrets: { hetzner_api_token: \"${HETZNER_API_TOKEN}\" }\n";
 
-    fn read(env: &Environment) -> Result<(MachineConfig, Option<Secret>), ConfigError> {
+    fn read(env: &EnvironmentVariables) -> Result<(CloudMachineConfig, Option<Secret>), ConfigError> {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(file.path(), SAMPLE_CONFIG).unwrap();
         Ok((load_machine_config(file.path(), env)?, load_api_token(file.path(), env)?))
@@ -115,19 +121,20 @@ mod tests {
     #[test]
     fn machine_settings_and_token_are_read_with_variables_expanded() {
         let (machine, token) =
-            read(&Environment::from([("MORPHEUS_TYPE", "cx23"), ("HETZNER_API_TOKEN", "t0")])).unwrap();
+            read(&EnvironmentVariables::from([("MORPHEUS_TYPE", "cx23"), ("HETZNER_API_TOKEN", "t0")]))
+                .unwrap();
         assert_eq!((machine.server_type.as_deref(), machine.location.as_str()), (Some("cx23"), "hel1"));
         assert_eq!(
             (machine.fallback_types.len(), machine.image.as_str(), machine.ipv4),
             (2, "debian-12", false)
         );
         assert_eq!(token.unwrap().expose(), "t0");
-        let err = read(&Environment::from([("MORPHEUS_TYPE", "cx23")])).unwrap_err().to_string();
+        let err = read(&EnvironmentVariables::from([("MORPHEUS_TYPE", "cx23")])).unwrap_err().to_string();
         assert!(
             err.contains("secrets.hetzner_api_token: the variable HETZNER_API_TOKEN is not set"),
             "{err}"
         );
         let with_hcloud_token = [("MORPHEUS_TYPE", "cx23"), ("HCLOUD_TOKEN", "t1")];
-        assert!(read(&Environment::from(with_hcloud_token)).unwrap().1.is_none());
+        assert!(read(&EnvironmentVariables::from(with_hcloud_token)).unwrap().1.is_none());
     }
 }

@@ -23,11 +23,11 @@ pub use expand::find_disallowed_variable;
 pub use find::{locate_config, read_config_file};
 pub use forest_core::binary::{DownloadSource, EngineKind};
 pub use keys::{CONFIG_KEYS, is_secret};
-pub use machine::{MachineConfig, load_api_token, load_machine_config};
+pub use machine::{CloudMachineConfig, load_api_token, load_machine_config};
 pub use registry::RegistryConfig;
 pub use show::{display_value, display_values};
 
-use crate::environment::Environment;
+use crate::environment::EnvironmentVariables;
 
 /// The configuration template that `morpheus init` writes.
 pub const TEMPLATE: &str = include_str!("../../config.example.yaml");
@@ -37,7 +37,7 @@ pub const TEMPLATE: &str = include_str!("../../config.example.yaml");
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct CliConfig {
     /// The provider of machines, or `None` if none is configured.
-    pub provider: Option<ProviderKind>,
+    pub provider: Option<MachineProviderKind>,
     /// Existing machines, as SSH destinations.
     pub machines: Vec<String>,
     /// The engine that nodes run.
@@ -46,7 +46,7 @@ pub struct CliConfig {
 
 /// The kind of provider that supplies machines for nodes, as set by `machine.provider`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ProviderKind {
+pub enum MachineProviderKind {
     /// Nodes run on Hetzner Cloud servers.
     Hetzner,
     /// Nodes run on the local machine.
@@ -71,7 +71,7 @@ impl CliConfig {
     ///
     /// # Errors
     /// Returns a [`ConfigError`] if the file is unreadable or invalid. A validation error includes the line and column.
-    pub fn load(path: &Path, env: &Environment) -> Result<Self, ConfigError> {
+    pub fn load(path: &Path, env: &EnvironmentVariables) -> Result<Self, ConfigError> {
         Self::parse(&read_config_file(path)?, path, env)
     }
 
@@ -79,14 +79,14 @@ impl CliConfig {
     ///
     /// # Errors
     /// Returns a [`ConfigError`] with the line and column of the problem.
-    pub fn parse(text: &str, path: &Path, env: &Environment) -> Result<Self, ConfigError> {
+    pub fn parse(text: &str, path: &Path, env: &EnvironmentVariables) -> Result<Self, ConfigError> {
         legacy::parse_config(text)
             .and_then(|node| parse_root(&node, env))
             .map_err(|problem| ConfigError::invalid(path, problem))
     }
 }
 
-fn parse_root(node: &YamlNode, env: &Environment) -> Result<CliConfig, ConfigProblem> {
+fn parse_root(node: &YamlNode, env: &EnvironmentVariables) -> Result<CliConfig, ConfigProblem> {
     let root = ConfigTable::root(node, &CONFIG_KEYS)?;
     let machine = root.section("machine")?;
     check_machine_section(&machine)?;
@@ -137,16 +137,19 @@ fn require_one_of<'a>(
     })
 }
 
-fn parse_provider(field: &ConfigField<'_>, env: &Environment) -> Result<ProviderKind, ConfigProblem> {
+fn parse_provider(
+    field: &ConfigField<'_>,
+    env: &EnvironmentVariables,
+) -> Result<MachineProviderKind, ConfigProblem> {
     let text = expand::expand_field(field, env)?;
     Ok(match require_one_of(field, &["hetzner", "local", "ssh"], &text)? {
-        "local" => ProviderKind::Local,
-        "ssh" => ProviderKind::Ssh,
-        _ => ProviderKind::Hetzner,
+        "local" => MachineProviderKind::Local,
+        "ssh" => MachineProviderKind::Ssh,
+        _ => MachineProviderKind::Hetzner,
     })
 }
 
-fn parse_engine(table: &ConfigTable<'_>, env: &Environment) -> Result<EngineConfig, ConfigProblem> {
+fn parse_engine(table: &ConfigTable<'_>, env: &EnvironmentVariables) -> Result<EngineConfig, ConfigProblem> {
     let text = |key| table.get(key).map(|field| expand::expand_field(&field, env)).transpose();
     let kind = match table.get("kind") {
         None => None,

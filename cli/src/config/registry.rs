@@ -7,8 +7,8 @@ use forest_core::secret::Secret;
 use forest_core::yaml::{ConfigError, ConfigProblem, ConfigTable};
 
 use super::{CONFIG_KEYS, expand, legacy, require_one_of};
-use crate::environment::Environment;
-use crate::webdav::{WebDavCredentials, WebDavLocation};
+use crate::environment::EnvironmentVariables;
+use crate::webdav::{WebDavCredentials, WebDavRegistryUrl};
 
 /// Valid values of `registry.type`.
 pub(super) const REGISTRY_TYPES: [&str; 2] = ["storagebox", "local"];
@@ -17,19 +17,19 @@ pub(super) const REGISTRY_TYPES: [&str; 2] = ["storagebox", "local"];
 #[derive(Debug)]
 pub enum RegistryConfig {
     /// The registry is on a WebDAV server, such as a Storage Box.
-    Storagebox(WebDavLocation, WebDavCredentials),
+    Storagebox(WebDavRegistryUrl, WebDavCredentials),
     /// The registry is in a local or mounted directory. Holds the path of the registry file.
     Directory(PathBuf),
 }
 
 /// Reads the `registry` section of the configuration file at `path`. Returns `None` if only the default registry for
 /// local forests applies.
-pub fn load(path: &Path, env: &Environment) -> Result<Option<RegistryConfig>, ConfigError> {
+pub fn load(path: &Path, env: &EnvironmentVariables) -> Result<Option<RegistryConfig>, ConfigError> {
     let text = super::read_config_file(path)?;
     parse(&text, env).map_err(|problem| ConfigError::invalid(path, problem))
 }
 
-pub(super) fn parse(text: &str, env: &Environment) -> Result<Option<RegistryConfig>, ConfigProblem> {
+pub(super) fn parse(text: &str, env: &EnvironmentVariables) -> Result<Option<RegistryConfig>, ConfigProblem> {
     let node = legacy::parse_config(text)?;
     let root = ConfigTable::root(&node, &CONFIG_KEYS)?;
     let table = root.section("registry")?;
@@ -45,7 +45,7 @@ pub(super) fn parse(text: &str, env: &Environment) -> Result<Option<RegistryConf
 
 /// Returns the registry password in the configuration `text`, if there is one, even if the rest of the section is
 /// incomplete.
-pub fn password(text: &str, env: &Environment) -> Option<Secret> {
+pub fn password(text: &str, env: &EnvironmentVariables) -> Option<Secret> {
     let node = legacy::parse_config(text).ok()?;
     let table = ConfigTable::root(&node, &CONFIG_KEYS).ok()?.section("registry").ok()?;
     table.get("password").and_then(|field| expand::expand_field(&field, env).ok()).map(Secret::from)
@@ -65,16 +65,16 @@ pub struct SmbShare {
 /// for the nodes. Returns `None` if the registry is not on a Storage Box.
 pub fn load_storage_box(
     path: &Path,
-    env: &Environment,
-) -> Result<Option<(WebDavLocation, WebDavCredentials, SmbShare)>, ConfigError> {
+    env: &EnvironmentVariables,
+) -> Result<Option<(WebDavRegistryUrl, WebDavCredentials, SmbShare)>, ConfigError> {
     let text = super::read_config_file(path)?;
     parse_storage_box(&text, env).map_err(|problem| ConfigError::invalid(path, problem))
 }
 
 pub(super) fn parse_storage_box(
     text: &str,
-    env: &Environment,
-) -> Result<Option<(WebDavLocation, WebDavCredentials, SmbShare)>, ConfigProblem> {
+    env: &EnvironmentVariables,
+) -> Result<Option<(WebDavRegistryUrl, WebDavCredentials, SmbShare)>, ConfigProblem> {
     let Some(RegistryConfig::Storagebox(location, credentials)) = parse(text, env)? else {
         return Ok(None);
     };
@@ -100,7 +100,7 @@ pub fn smb_source(host: &str, username: &str, dir_segments: &[String]) -> String
 
 fn parse_directory_registry(
     table: &ConfigTable<'_>,
-    env: &Environment,
+    env: &EnvironmentVariables,
 ) -> Result<Option<RegistryConfig>, ConfigProblem> {
     let Some(field) = table.get("path") else {
         return Ok(None);
@@ -115,14 +115,14 @@ fn parse_directory_registry(
 
 fn parse_webdav_registry(
     table: &ConfigTable<'_>,
-    env: &Environment,
+    env: &EnvironmentVariables,
 ) -> Result<RegistryConfig, ConfigProblem> {
     let text = |key, example| {
         let field = table.require(key, example)?;
         Ok((expand::expand_field(&field, env)?, field))
     };
     let (url, field) = text("url", "https://u12345.your-storagebox.de/morpheus/registry.json")?;
-    let location = WebDavLocation::parse(&url).map_err(|err| field.problem(err.problem, err.remedy))?;
+    let location = WebDavRegistryUrl::parse(&url).map_err(|err| field.problem(err.problem, err.remedy))?;
     let (username, _) = text("username", "u12345")?;
     let (password, _) = text("password", "\"${STORAGEBOX_PASSWORD}\"")?;
     Ok(RegistryConfig::Storagebox(location, WebDavCredentials { username, password: Secret::from(password) }))

@@ -10,19 +10,19 @@ const MASK: &str = "********";
 
 /// A configuration value that is safe to display.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct DisplayValue {
+pub struct RedactedConfigValue {
     pub name: String,
     /// The configuration value as written, or asterisks if it is a secret.
     pub text: String,
 }
 
 /// Returns all values in the configuration file, in the order in which the known keys are declared.
-pub fn display_values(root: &YamlNode) -> Vec<DisplayValue> {
+pub fn display_values(root: &YamlNode) -> Vec<RedactedConfigValue> {
     CONFIG_KEYS.names().filter_map(|name| display_value(root, &name)).collect()
 }
 
 /// Returns the value of the dotted key `name`, if the configuration file has it.
-pub fn display_value(root: &YamlNode, name: &str) -> Option<DisplayValue> {
+pub fn display_value(root: &YamlNode, name: &str) -> Option<RedactedConfigValue> {
     let mut node = root;
     for part in name.split('.') {
         let YamlValue::Map(entries) = &node.kind else {
@@ -36,7 +36,7 @@ pub fn display_value(root: &YamlNode, name: &str) -> Option<DisplayValue> {
         (true, false) => MASK.to_owned(),
         (false, _) => text,
     };
-    Some(DisplayValue { name: name.to_owned(), text })
+    Some(RedactedConfigValue { name: name.to_owned(), text })
 }
 
 fn node_text(node: &YamlNode) -> Option<String> {

@@ -9,7 +9,7 @@ fn parse(text: &str) -> Result<CliConfig, ConfigError> {
     CliConfig::parse(
         text,
         Path::new("config.yaml"),
-        &Environment::from([("MORPHEUS_BIN", "/opt/nats-server")]),
+        &EnvironmentVariables::from([("MORPHEUS_BIN", "/opt/nats-server")]),
     )
 }
 
@@ -22,7 +22,7 @@ fn error_message(text: &str) -> String {
 #[test]
 fn the_template_is_valid() {
     let config = parse(TEMPLATE).unwrap();
-    assert_eq!(config.provider, Some(ProviderKind::Local));
+    assert_eq!(config.provider, Some(MachineProviderKind::Local));
 }
 
 #[test]
@@ -58,7 +58,10 @@ fn errors_name_key_line_and_column_but_no_secret() {
 #[test]
 fn registry_section_is_validated_only_when_used() {
     let parse_registry = |lines: &str| {
-        registry::parse(&format!("registry:\n{lines}"), &Environment::from([("MORPHEUS_PW", "hunter2")]))
+        registry::parse(
+            &format!("registry:\n{lines}"),
+            &EnvironmentVariables::from([("MORPHEUS_PW", "hunter2")]),
+        )
     };
     let share = "  type: storagebox\n  url: https://u1.example.org/morpheus/registry.json\n  username: u1\n";
     let registry_config = parse_registry(&format!("{share}  password: ${{MORPHEUS_PW}}\n")).unwrap().unwrap();
@@ -139,7 +142,8 @@ proptest! {
 fn smb_source_names_the_same_directory_as_the_webdav_url() {
     let source = |registry: &str| {
         let text = format!("registry: {{ type: storagebox, password: x, {registry} }}");
-        let storage_box = registry::parse_storage_box(&text, &Environment::default()).unwrap().unwrap();
+        let storage_box =
+            registry::parse_storage_box(&text, &EnvironmentVariables::default()).unwrap().unwrap();
         storage_box.2.source
     };
     assert_eq!(

@@ -6,54 +6,54 @@ use forest_core::registry::Registry;
 use serde::{Deserialize, Serialize};
 use url::Url;
 
-use super::record::{self, ForestRecord};
+use super::record::{self, ForestRegistryRecord};
 use crate::config::EngineKind;
 use crate::error::CliError;
 
 /// The binaries on the share that a forest's nodes run.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Binaries {
+pub struct NodeBinariesOnShare {
     /// The CPU architecture as a compiler names it, such as `x86_64`.
     pub architecture: String,
     /// The forest-agent binary.
-    pub agent: Artifact,
+    pub agent: ShareArtifactFile,
     /// The kind of engine.
     pub engine_kind: EngineKind,
     /// The engine binary.
-    pub engine: Artifact,
+    pub engine: ShareArtifactFile,
     /// The nats-server binary for the witness, if the engine is not nats-server itself.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub witness: Option<Artifact>,
+    pub witness: Option<ShareArtifactFile>,
 }
 
 /// A binary or engine file that is stored on the share for nodes to fetch.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Artifact {
+pub struct ShareArtifactFile {
     /// The artifact's file name in the share's `bin/` directory.
     pub file: String,
     /// The artifact's SHA-256 digest, as 64 hexadecimal digits.
     pub sha256: String,
 }
 
-impl Binaries {
+impl NodeBinariesOnShare {
     /// Returns the agent, engine and witness binaries.
-    pub fn all(&self) -> impl Iterator<Item = &Artifact> {
+    pub fn all(&self) -> impl Iterator<Item = &ShareArtifactFile> {
         [&self.agent, &self.engine].into_iter().chain(&self.witness)
     }
 }
 
 /// `None` means that no binaries are recorded.
-impl record::RecordedBinaries for Option<Binaries> {
+impl record::ForestBinariesSpec for Option<NodeBinariesOnShare> {
     fn merge_on_resume(self, requested: &Self) -> Self {
         Self::or(self, requested.clone())
     }
 
     fn sanitize(self) -> Self {
-        self.filter(|binaries| binaries.all().all(Artifact::is_valid))
+        self.filter(|binaries| binaries.all().all(ShareArtifactFile::is_valid))
     }
 
-    fn artifacts(&self) -> Vec<Artifact> {
-        self.iter().flat_map(Binaries::all).cloned().collect()
+    fn artifacts(&self) -> Vec<ShareArtifactFile> {
+        self.iter().flat_map(NodeBinariesOnShare::all).cloned().collect()
     }
 
     fn engine_kind(&self) -> Option<EngineKind> {
@@ -61,7 +61,7 @@ impl record::RecordedBinaries for Option<Binaries> {
     }
 }
 
-impl Artifact {
+impl ShareArtifactFile {
     /// Returns the `file://` URL and the digest with which an agent fetches the artifact from `dir` on its machine.
     ///
     /// # Errors
@@ -72,8 +72,10 @@ impl Artifact {
         };
         let url =
             Url::parse(&format!("file://{dir}/{}", self.file)).map_err(|err| invalid(err.to_string()))?;
-        let sha256 =
-            self.sha256.parse().map_err(|err: ParseSha256Error| invalid(format!("invalid SHA-256 digest: {err}")))?;
+        let sha256 = self
+            .sha256
+            .parse()
+            .map_err(|err: ParseSha256Error| invalid(format!("invalid SHA-256 digest: {err}")))?;
         Ok(DownloadSource { url, sha256 })
     }
 
@@ -94,16 +96,19 @@ pub fn is_safe_file_name(text: &str) -> bool {
 
 /// Returns the artifacts among `files` that no forest in the registry uses.
 #[must_use]
-pub fn unused_artifacts(registry: &Registry, files: &[Artifact]) -> Vec<Artifact> {
-    let used: Vec<Artifact> =
-        ForestRecord::<Option<Binaries>>::all(registry).flat_map(|record| record.artifacts()).collect();
+pub fn unused_artifacts(registry: &Registry, files: &[ShareArtifactFile]) -> Vec<ShareArtifactFile> {
+    let used: Vec<ShareArtifactFile> = ForestRegistryRecord::<Option<NodeBinariesOnShare>>::all(registry)
+        .flat_map(|record| record.artifacts())
+        .collect();
     files.iter().filter(|file| !used.iter().any(|artifact| artifact.file == file.file)).cloned().collect()
 }
 
 /// Returns the total number of nodes in all forests that use the share. Each holds one connection to the share.
 #[must_use]
 pub fn share_connection_count(registry: &Registry) -> usize {
-    ForestRecord::<Option<Binaries>>::all(registry).map(|record| record.members.len()).sum()
+    ForestRegistryRecord::<Option<NodeBinariesOnShare>>::all(registry)
+        .map(|record| record.members.len())
+        .sum()
 }
 
 #[cfg(test)]

@@ -1,13 +1,13 @@
 //! The analysis behind `morpheus doctor`. It turns the responses of the nodes and the provider into findings, and
 //! reports root causes instead of their consequences. This module does no I/O.
 
-use forest_core::health::{CheckName, HealthCheck, HealthReport, HealthStatus};
-use forest_core::reason::{Reason, ReasonCode};
+use forest_core::health::{HealthCheck, HealthCheckName, HealthReport, HealthStatus};
+use forest_core::reason::{Reason, ReceivedReasonCode};
 use jiff::Timestamp;
 use serde::Serialize;
 
-use super::probe::NodeProbe;
-use super::report::{AbsentNode, OrphanedResource};
+use super::probe::NodeProbeResult;
+use super::report::{NodeWithoutAddress, OrphanedResource};
 use crate::error::CliError;
 use crate::sanitize;
 
@@ -16,25 +16,25 @@ use crate::sanitize;
 const MAX_CLOCK_AHEAD_SECS: i64 = 10;
 const MAX_CLOCK_BEHIND_SECS: i64 = 60;
 /// The order in which `doctor` examines health checks: causes come before their consequences.
-const CHECK_ORDER: [CheckName; 7] = [
-    CheckName::ShareMounted,
-    CheckName::RegistryEntry,
-    CheckName::FirewallRules,
-    CheckName::EngineProcess,
-    CheckName::NatsServer,
-    CheckName::NatsJetstream,
-    CheckName::PeersReachable,
+const CHECK_ORDER: [HealthCheckName; 7] = [
+    HealthCheckName::ShareMounted,
+    HealthCheckName::RegistryEntry,
+    HealthCheckName::FirewallRules,
+    HealthCheckName::EngineProcess,
+    HealthCheckName::NatsServer,
+    HealthCheckName::NatsJetstream,
+    HealthCheckName::PeersReachable,
 ];
 
 /// The observed state of a forest, which `morpheus doctor` diagnoses.
 #[derive(Debug, Clone, Copy)]
-pub struct ForestSnapshot<'a> {
+pub struct ObservedForestState<'a> {
     /// The name of the forest.
     pub forest: &'a str,
     /// The probe results of the forest's nodes.
-    pub probes: &'a [NodeProbe],
+    pub probes: &'a [NodeProbeResult],
     /// Nodes without a known address.
-    pub absent: &'a [AbsentNode],
+    pub absent: &'a [NodeWithoutAddress],
     /// Leftover servers, directories or registry entries that belong to no node.
     pub orphans: &'a [OrphanedResource],
     /// The error, if the provider failed to list the forest's machines.
@@ -50,14 +50,14 @@ pub struct DoctorFinding {
     pub status: HealthStatus,
     /// The nodes that the problem affects. The list is empty if the problem concerns the whole forest.
     pub nodes: Vec<String>,
-    pub reason: Option<ReasonCode>,
+    pub reason: Option<ReceivedReasonCode>,
     /// The description of the problem that `doctor` found.
     pub message: String,
     /// The suggested remedy for the problem that `doctor` found.
     pub next: String,
 }
 
-impl ForestSnapshot<'_> {
+impl ObservedForestState<'_> {
     /// Returns all problems found in the forest, the most urgent first.
     #[must_use]
     pub fn findings(&self) -> Vec<DoctorFinding> {
@@ -112,8 +112,9 @@ impl ForestSnapshot<'_> {
 
     /// Returns whether the node's firewall check reports a problem, which `doctor` reports separately.
     fn has_firewall_problem(&self, node: &str) -> bool {
-        let has_problem =
-            |report: &HealthReport| report.checks[CheckName::FirewallRules].status != HealthStatus::Pass;
+        let has_problem = |report: &HealthReport| {
+            report.checks[HealthCheckName::FirewallRules].status != HealthStatus::Pass
+        };
         self.reports().any(|report| report.node_id == node && has_problem(report))
     }
 
@@ -207,7 +208,7 @@ impl ForestSnapshot<'_> {
                     existing.status = existing.status.max(status);
                     continue;
                 }
-                let reason = check.reason.as_ref().and_then(ReasonCode::known);
+                let reason = check.reason.as_ref().and_then(ReceivedReasonCode::known);
                 let remedy = reason.map_or("", Reason::remedy);
                 let description = check.output.strip_suffix(remedy).unwrap_or(&check.output);
                 let description = description.trim_end_matches([' ', ';']);
@@ -227,34 +228,35 @@ impl ForestSnapshot<'_> {
     }
 
     /// Returns whether a health check's problem is a consequence of another one that is already reported.
-    fn is_consequence(&self, report: &HealthReport, name: CheckName, check: &HealthCheck) -> bool {
-        let fails = |name: CheckName| report.checks[name].status == HealthStatus::Fail;
-        let is_degraded = |name: CheckName| report.checks[name].status != HealthStatus::Pass;
+    fn is_consequence(&self, report: &HealthReport, name: HealthCheckName, check: &HealthCheck) -> bool {
+        let fails = |name: HealthCheckName| report.checks[name].status == HealthStatus::Fail;
+        let is_degraded = |name: HealthCheckName| report.checks[name].status != HealthStatus::Pass;
         let lost_quorum = || {
             let total = self.probes.len() + self.absent.len();
             self.reports().filter(|report| is_server_up(report)).count() * 2 <= total && total > 1
         };
         match name {
-            CheckName::RegistryEntry => is_degraded(CheckName::ShareMounted),
-            CheckName::EngineProcess => {
+            HealthCheckName::RegistryEntry => is_degraded(HealthCheckName::ShareMounted),
+            HealthCheckName::EngineProcess => {
                 is_waiting_for_registry(report)
-                    && (is_degraded(CheckName::ShareMounted) || is_degraded(CheckName::RegistryEntry))
+                    && (is_degraded(HealthCheckName::ShareMounted)
+                        || is_degraded(HealthCheckName::RegistryEntry))
             }
             // An engine that needs a restart may still listen at its old address, which is no longer probed.
-            CheckName::NatsServer => fails(CheckName::EngineProcess) || needs_restart(report),
-            CheckName::NatsJetstream => {
+            HealthCheckName::NatsServer => fails(HealthCheckName::EngineProcess) || needs_restart(report),
+            HealthCheckName::NatsJetstream => {
                 let affected = &check.not_current;
-                fails(CheckName::EngineProcess)
-                    || fails(CheckName::NatsServer)
+                fails(HealthCheckName::EngineProcess)
+                    || fails(HealthCheckName::NatsServer)
                     || (!affected.is_empty() && affected.iter().all(|node| self.is_node_down(node)))
                     || lost_quorum()
             }
-            CheckName::PeersReachable => {
+            HealthCheckName::PeersReachable => {
                 let peers = check.peers.as_deref().unwrap_or_default();
                 let mut affected = peers.iter().filter(|peer| !peer.tcp || !peer.route).peekable();
                 let is_reported = |node: &str| self.is_node_down(node) || self.has_firewall_problem(node);
-                fails(CheckName::EngineProcess)
-                    || fails(CheckName::NatsServer)
+                fails(HealthCheckName::EngineProcess)
+                    || fails(HealthCheckName::NatsServer)
                     || (affected.peek().is_some() && affected.all(|peer| is_reported(&peer.node_id)))
             }
             _ => false,
@@ -315,19 +317,19 @@ impl ForestSnapshot<'_> {
 
 /// Returns whether the node's server is running and responding.
 fn is_server_up(report: &HealthReport) -> bool {
-    let servers = [CheckName::EngineProcess, CheckName::NatsServer];
+    let servers = [HealthCheckName::EngineProcess, HealthCheckName::NatsServer];
     servers.into_iter().all(|name| report.checks[name].status != HealthStatus::Fail)
 }
 
 /// Returns whether the engine is waiting for the registry. Whatever blocks the registry is then as severe as a dead
 /// engine.
 fn is_waiting_for_registry(report: &HealthReport) -> bool {
-    report.checks[CheckName::EngineProcess].has_reason(Reason::EngineWaitsForRegistry)
+    report.checks[HealthCheckName::EngineProcess].has_reason(Reason::EngineWaitsForRegistry)
 }
 
 /// Returns whether the engine runs with outdated settings and needs a restart.
 fn needs_restart(report: &HealthReport) -> bool {
-    report.checks[CheckName::EngineProcess].has_reason(Reason::EngineRestartNeeded)
+    report.checks[HealthCheckName::EngineProcess].has_reason(Reason::EngineRestartNeeded)
 }
 
 #[cfg(test)]

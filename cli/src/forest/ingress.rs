@@ -3,18 +3,18 @@
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use forest_core::cluster_record::{ClusterRecord, ExternalUser};
+use forest_core::cluster_record::{ExternalUser, SharedClusterRecord};
 use forest_core::health::HealthReport;
 use forest_core::id::ForestId;
 use forest_core::reason::Reason;
 use futures::future::join_all;
 
-use super::keyring::Keyring;
-use super::probe::ProbeTarget;
-use super::provider::{LocatedForest, Provider};
+use super::keyring::ClientCredentialStore;
+use super::probe::NodeProbeAddress;
+use super::provider::{ForestWithNodeAddresses, Provider};
 use super::readiness::describe_worst_check;
-use super::record::ForestRecord;
-use crate::environment::Environment;
+use super::record::ForestRegistryRecord;
+use crate::environment::EnvironmentVariables;
 use crate::error::CliError;
 use crate::ui::Ui;
 
@@ -24,7 +24,7 @@ const INGRESS_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval between health probes.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-impl<P: Provider> LocatedForest<'_, P> {
+impl<P: Provider> ForestWithNodeAddresses<'_, P> {
     /// Returns the health report of each node, in the order of the targets.
     pub(crate) async fn health_reports(&self) -> Vec<Result<HealthReport, String>> {
         let responses = self.nodes.targets.iter().map(|target| self.provider.http().health(target));
@@ -41,7 +41,7 @@ impl<P: Provider> LocatedForest<'_, P> {
     /// be written. Contexts that were not rewritten keep their previous servers.
     pub(crate) async fn write_client_contexts(
         &self,
-        keyring: &Keyring,
+        keyring: &ClientCredentialStore,
     ) -> Result<(String, Vec<String>), CliError> {
         let secrets = self.provider.registry_client().read_secrets(&self.record.id)?;
         let all_users = secrets.clients().users;
@@ -52,7 +52,8 @@ impl<P: Provider> LocatedForest<'_, P> {
             return Ok(Default::default());
         }
         // Update the CA even if no node responds, because the old certificate may no longer be valid.
-        let ca_pem = secrets.record().and_then(ClusterRecord::trusted_cas).map(|trust| trust.certificates());
+        let ca_pem =
+            secrets.record().and_then(SharedClusterRecord::trusted_cas).map(|trust| trust.certificates());
         keyring.write_ca(&ca_pem.unwrap_or_default())?;
         let urls = self.wait_for_ingress_urls().await?;
         let results =
@@ -81,15 +82,19 @@ impl<P: Provider> LocatedForest<'_, P> {
 pub(crate) async fn refresh_client_contexts<P: Provider>(
     provider: &P,
     id: &ForestId,
-    env: &Environment,
+    env: &EnvironmentVariables,
     ui: &Ui,
 ) {
-    let keyring = Keyring::for_forest(id, env).ok().filter(|keyring| !keyring.users().is_empty());
+    let keyring =
+        ClientCredentialStore::for_forest(id, env).ok().filter(|keyring| !keyring.users().is_empty());
     let Some(keyring) = keyring else { return };
     let refresh = async {
         let registry = provider.read()?;
-        let record = ForestRecord::require_live(&registry, id)?;
-        LocatedForest::locate(provider, &registry, record).await.write_client_contexts(&keyring).await
+        let record = ForestRegistryRecord::require_live(&registry, id)?;
+        ForestWithNodeAddresses::locate(provider, &registry, record)
+            .await
+            .write_client_contexts(&keyring)
+            .await
     };
     if let Err(error) = refresh.await {
         ui.print_info(&format!("note: failed to update the nats contexts: {}", error.message));
@@ -120,7 +125,7 @@ fn no_ingress_error(forest: &str, reports: &[Result<HealthReport, String>]) -> C
 
 /// Returns the comma-separated URLs of the ingress servers, which accept external clients, or `None` if no node reports
 /// one. An unreachable node is listed with the port of the others, because it may come back.
-fn ingress_urls(targets: &[ProbeTarget], reports: &[Result<HealthReport, String>]) -> Option<String> {
+fn ingress_urls(targets: &[NodeProbeAddress], reports: &[Result<HealthReport, String>]) -> Option<String> {
     let port = |report: &Result<HealthReport, String>| Some(report.as_ref().ok()?.ingress.as_ref()?.port);
     let default_port = reports.iter().find_map(port)?;
     let urls = targets.iter().zip(reports).map(|(target, report)| {

@@ -12,25 +12,25 @@ use nkeys::KeyPair;
 use serde_json::{Value, json};
 
 use crate::atomic_file;
-use crate::environment::Environment;
+use crate::environment::EnvironmentVariables;
 use crate::error::CliError;
 
 /// The name prefix of temporary files.
 const TEMP_FILE_PREFIX: &str = ".new.";
 
 /// The client credentials of one forest on this machine: nkey seeds, the CA certificate and `nats` CLI contexts.
-pub(crate) struct Keyring {
+pub(crate) struct ClientCredentialStore {
     forest: ForestId,
     dir: PathBuf,
     contexts_dir: PathBuf,
 }
 
-impl Keyring {
+impl ClientCredentialStore {
     /// Locates a forest's client credentials under the XDG configuration directory.
     ///
     /// # Errors
     /// Returns a [`CliError`] if neither `HOME` nor `XDG_CONFIG_HOME` is set.
-    pub(crate) fn for_forest(forest: &ForestId, env: &Environment) -> Result<Self, CliError> {
+    pub(crate) fn for_forest(forest: &ForestId, env: &EnvironmentVariables) -> Result<Self, CliError> {
         let config = env.xdg_dir("XDG_CONFIG_HOME", ".config").ok_or_else(|| {
             CliError::new(
                 Reason::LocalState,
@@ -208,8 +208,8 @@ mod tests {
     #[test]
     fn seed_and_context_exist_until_the_user_is_deleted() {
         let home = tempfile::tempdir().unwrap();
-        let env = Environment::from([("XDG_CONFIG_HOME", home.path().to_str().unwrap())]);
-        let keyring = Keyring::for_forest(&"grove".parse().unwrap(), &env).unwrap();
+        let env = EnvironmentVariables::from([("XDG_CONFIG_HOME", home.path().to_str().unwrap())]);
+        let keyring = ClientCredentialStore::for_forest(&"grove".parse().unwrap(), &env).unwrap();
         let app: UserName = "app".parse().unwrap();
         let shop: UserName = "shop".parse().unwrap();
         assert_eq!(keyring.read_public_key(&app).unwrap(), None);
@@ -240,8 +240,8 @@ mod tests {
     #[test]
     fn invalid_seed_error_names_the_file_but_hides_its_contents() {
         let home = tempfile::tempdir().unwrap();
-        let env = Environment::from([("HOME", home.path().to_str().unwrap())]);
-        let keyring = Keyring::for_forest(&"grove".parse().unwrap(), &env).unwrap();
+        let env = EnvironmentVariables::from([("HOME", home.path().to_str().unwrap())]);
+        let keyring = ClientCredentialStore::for_forest(&"grove".parse().unwrap(), &env).unwrap();
         let app = "app".parse().unwrap();
         keyring.generate_key(&app).unwrap();
         fs::write(keyring.seed_path(&app), "SUNOSEED").unwrap();

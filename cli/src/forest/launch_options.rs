@@ -16,9 +16,9 @@ use forest_core::reason::Reason;
 use forest_core::secret::Secret;
 use serde::{Deserialize, Serialize};
 
-use super::artifacts::Artifact;
+use super::artifacts::ShareArtifactFile;
 use crate::args;
-use crate::environment::Environment;
+use crate::environment::EnvironmentVariables;
 use crate::error::CliError;
 
 /// The main configuration file of NimsForest. It refers to all other files.
@@ -29,24 +29,24 @@ const MAX_FILE_BYTES: usize = 4 << 20;
 /// The engines' launch options (environment variables and files) as stored in the forest record.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct LaunchOptions {
+pub struct StoredEngineLaunchOptions {
     /// The names of the engines' environment variables.
     pub secrets: Vec<String>,
     /// The configuration files of NimsForest.
-    pub files: Vec<EngineFile>,
+    pub files: Vec<StoredEngineConfigFile>,
 }
 
 /// A file that is delivered to the engines.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct EngineFile {
+pub struct StoredEngineConfigFile {
     /// The engine file's destination path, relative to the directory of `forest.yaml`.
     pub path: String,
     /// The name and SHA-256 digest under which the engine file is stored on the share.
     #[serde(flatten)]
-    pub artifact: Artifact,
+    pub artifact: ShareArtifactFile,
 }
 
-impl LaunchOptions {
+impl StoredEngineLaunchOptions {
     /// Returns whether the engines get no environment variables and no files.
     #[must_use]
     pub fn is_empty(&self) -> bool {
@@ -59,7 +59,7 @@ impl LaunchOptions {
     /// # Errors
     /// Returns a [`CliError`] if a recorded name or digest is invalid.
     pub fn agent_yaml_files(&self, dir: &str) -> Result<Vec<agent_yaml::EngineFileEntry>, CliError> {
-        let file = |engine_file: &EngineFile| {
+        let file = |engine_file: &StoredEngineConfigFile| {
             let DownloadSource { sha256, .. } = engine_file.artifact.to_download(dir)?;
             let source = format!("{dir}/{}", engine_file.artifact.file).into();
             Ok(agent_yaml::EngineFileEntry { path: engine_file.path.clone().into(), source, sha256 })
@@ -70,7 +70,10 @@ impl LaunchOptions {
 
 /// Returns instructions for making remote engines use changed environment variables.
 #[must_use]
-pub fn restart_instructions(launch_options: &LaunchOptions, values: &[(String, Secret)]) -> String {
+pub fn restart_instructions(
+    launch_options: &StoredEngineLaunchOptions,
+    values: &[(String, Secret)],
+) -> String {
     let unknown = values.iter().filter(|(name, _)| !launch_options.secrets.contains(name));
     let unknown: Vec<&str> = unknown.map(|(name, _)| name.as_str()).collect();
     let advice =
@@ -86,30 +89,30 @@ pub fn restart_instructions(launch_options: &LaunchOptions, values: &[(String, S
 }
 
 /// A file to store on the share: its name and digest, and its contents.
-pub type ArtifactContents = (Artifact, Arc<Vec<u8>>);
+pub type ArtifactContents = (ShareArtifactFile, Arc<Vec<u8>>);
 
 /// The engine environment variables and files that a command read from its arguments, including values and file
 /// contents.
 #[derive(Debug, Clone, Default)]
-pub struct LaunchInputs {
+pub struct EngineEnvAndFiles {
     /// The variable names and file digests to store in the forest record.
-    pub launch_options: LaunchOptions,
+    pub launch_options: StoredEngineLaunchOptions,
     /// The names and values of the engines' environment variables.
     pub values: Vec<(String, Secret)>,
     /// The contents of the files for the engines.
     pub contents: Vec<ArtifactContents>,
 }
 
-impl LaunchInputs {
+impl EngineEnvAndFiles {
     /// Reads the engine environment variables and files that the command line names.
     ///
     /// # Errors
     /// Returns a [`CliError`] that names the missing or invalid input.
-    pub fn read(args: &args::LaunchOptionArgs, env: &Environment) -> Result<Self, CliError> {
+    pub fn read(args: &args::EngineLaunchOptionArgs, env: &EnvironmentVariables) -> Result<Self, CliError> {
         let values = read_variables(&args.env, args.env_file.as_deref(), env)?;
         let secrets = values.iter().map(|(name, _)| name.clone()).collect();
         let (files, contents) = read_engine_files(&args.files)?.into_iter().unzip();
-        Ok(Self { launch_options: LaunchOptions { secrets, files }, values, contents })
+        Ok(Self { launch_options: StoredEngineLaunchOptions { secrets, files }, values, contents })
     }
 }
 
@@ -121,7 +124,7 @@ impl LaunchInputs {
 pub fn read_variables(
     names: &[String],
     file: Option<&Path>,
-    env: &Environment,
+    env: &EnvironmentVariables,
 ) -> Result<Vec<(String, Secret)>, CliError> {
     let usage = |message: String| CliError::new(Reason::Usage, message);
     let mut variables: Vec<(String, Secret)> = Vec::new();
@@ -169,7 +172,7 @@ fn read_private_file(path: &Path) -> Result<Secret, CliError> {
 
 /// Reads NimsForest's configuration files and records each path relative to `forest.yaml`, which is how NimsForest
 /// resolves it.
-fn read_engine_files(paths: &[PathBuf]) -> Result<Vec<(EngineFile, ArtifactContents)>, CliError> {
+fn read_engine_files(paths: &[PathBuf]) -> Result<Vec<(StoredEngineConfigFile, ArtifactContents)>, CliError> {
     let usage = |message: String| CliError::new(Reason::Usage, message);
     let mut resolved = Vec::new();
     for path in paths {
@@ -202,10 +205,12 @@ fn read_engine_files(paths: &[PathBuf]) -> Result<Vec<(EngineFile, ArtifactConte
             return Err(usage(format!("{} is larger than 4 MiB", path.display())));
         }
         let sha256 = Sha256::digest(&bytes);
-        let artifact =
-            Artifact { file: format!("engine-file-{}", sha256.hex_prefix(8)), sha256: sha256.to_string() };
+        let artifact = ShareArtifactFile {
+            file: format!("engine-file-{}", sha256.hex_prefix(8)),
+            sha256: sha256.to_string(),
+        };
         Ok((
-            EngineFile { path: relative_path.to_owned(), artifact: artifact.clone() },
+            StoredEngineConfigFile { path: relative_path.to_owned(), artifact: artifact.clone() },
             (artifact, Arc::new(bytes)),
         ))
     };
@@ -218,7 +223,7 @@ mod tests {
 
     #[test]
     fn variables_come_from_the_environment_and_errors_hide_values() {
-        let env = Environment::from([("KEY", "s3cret"), ("EMPTY", "")]);
+        let env = EnvironmentVariables::from([("KEY", "s3cret"), ("EMPTY", "")]);
         let read = |names: &[&str]| {
             let names: Vec<String> = names.iter().map(|name| (*name).to_owned()).collect();
             read_variables(&names, None, &env)

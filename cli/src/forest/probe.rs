@@ -9,7 +9,7 @@ use forest_core::error::root_cause_message;
 use forest_core::health::{EngineLoad, HealthReport, NimsforestRole};
 use forest_core::id::NodeId;
 use forest_core::reason::Reason;
-use forest_core::registry::NodeEntry;
+use forest_core::registry::RegistryNodeEntry;
 use forest_core::registry::model::{HEALTH_PORT, MONITOR_PORT};
 use futures::future::join_all;
 use reqwest::{Certificate, Client, ClientBuilder, Response};
@@ -34,7 +34,7 @@ const MAX_BODY_BYTES: usize = 4 << 20;
 
 /// The address and ports at which a node is probed.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ProbeTarget {
+pub struct NodeProbeAddress {
     pub node: NodeId,
     pub ip: IpAddr,
     pub health_port: u16,
@@ -43,9 +43,9 @@ pub struct ProbeTarget {
     pub ca_pem: Option<Arc<str>>,
 }
 
-impl ProbeTarget {
+impl NodeProbeAddress {
     /// Builds the probe target for a registry entry. Returns `None` if its ID or address is invalid.
-    pub fn from_entry(entry: &NodeEntry) -> Option<Self> {
+    pub fn from_entry(entry: &RegistryNodeEntry) -> Option<Self> {
         Some(Self {
             node: entry.id.parse().ok()?,
             ip: entry.ip.parse().ok()?,
@@ -97,15 +97,15 @@ impl VarzResponse {
 
 /// The result of probing one node.
 #[derive(Debug, Clone, PartialEq)]
-pub struct NodeProbe {
-    pub target: ProbeTarget,
+pub struct NodeProbeResult {
+    pub target: NodeProbeAddress,
     /// The agent's `/health` response, or the reason that the request failed.
     pub health: Result<HealthResponse, String>,
     /// The engine's `/varz` response, or the reason that the request failed.
     pub varz: Result<VarzResponse, String>,
 }
 
-impl NodeProbe {
+impl NodeProbeResult {
     /// Returns the node's NimsForest role, as reported by its agent.
     pub fn role(&self) -> NimsforestRole {
         self.health.as_ref().map_or(NimsforestRole::None, |health| health.report.role)
@@ -150,7 +150,7 @@ pub struct NodeEvent {
 }
 
 #[derive(Deserialize)]
-struct EventsResponse {
+struct NodeEventsResponse {
     events: Vec<NodeEvent>,
 }
 
@@ -186,14 +186,14 @@ impl NodeEventStream {
 type TlsClientKey = (NodeId, SocketAddr, Arc<str>);
 
 #[derive(Debug, Clone)]
-pub struct ProbeClient {
+pub struct NodeProbeHttpClient {
     plain_client: Client,
     /// One TLS client per node and address, because each certificate is issued for the node's name instead of its
     /// address.
     tls_clients: Arc<Mutex<Vec<(TlsClientKey, Client)>>>,
 }
 
-impl ProbeClient {
+impl NodeProbeHttpClient {
     /// Creates an HTTP client for probing nodes. The process-wide TLS provider must already be installed.
     pub fn new() -> Result<Self, CliError> {
         // This client is for plain HTTP, so skip loading the system's certificates.
@@ -207,18 +207,27 @@ impl ProbeClient {
     }
 
     /// Chooses the HTTP client and the URL for a request to a port of a node.
-    fn prepare_request(&self, target: &ProbeTarget, port: u16, path: &str) -> Result<ProbeRequest, String> {
+    fn prepare_request(
+        &self,
+        target: &NodeProbeAddress,
+        port: u16,
+        path: &str,
+    ) -> Result<NodeProbeHttpRequest, String> {
         let address = SocketAddr::new(target.ip, port);
         let Some(ca_pem) = target.ca_pem.as_ref().filter(|_| port == target.health_port) else {
             let url = format!("http://{address}/{path}");
-            return Ok(ProbeRequest { client: self.plain_client.clone(), display_url: url.clone(), url });
+            return Ok(NodeProbeHttpRequest {
+                client: self.plain_client.clone(),
+                display_url: url.clone(),
+                url,
+            });
         };
         let url = format!("https://{}:{port}/{path}", target.node);
         let display_url = format!("https://{address}/{path}");
         let cache_key = (target.node.clone(), address, Arc::clone(ca_pem));
         let mut tls_clients = self.tls_clients.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some((_, client)) = tls_clients.iter().find(|(key, _)| *key == cache_key) {
-            return Ok(ProbeRequest { client: client.clone(), url, display_url });
+            return Ok(NodeProbeHttpRequest { client: client.clone(), url, display_url });
         }
         let tls_error = |err: reqwest::Error| {
             format!("failed to create a TLS client for {display_url}: {}", root_cause_message(&err))
@@ -230,21 +239,21 @@ impl ProbeClient {
             .build()
             .map_err(tls_error)?;
         tls_clients.push((cache_key, client.clone()));
-        Ok(ProbeRequest { client, url, display_url })
+        Ok(NodeProbeHttpRequest { client, url, display_url })
     }
 
     /// Probes the agents and engines of all nodes concurrently.
-    pub async fn probe_all(&self, targets: &[ProbeTarget]) -> Vec<NodeProbe> {
+    pub async fn probe_all(&self, targets: &[NodeProbeAddress]) -> Vec<NodeProbeResult> {
         join_all(targets.iter().map(|target| async {
             let (health, varz) = futures::join!(self.health(target), self.varz(target));
-            NodeProbe { target: target.clone(), health, varz }
+            NodeProbeResult { target: target.clone(), health, varz }
         }))
         .await
     }
 
     /// Returns the nodes whose agents fail three probes in a row. A node that is only slow or being upgraded responds
     /// within that time.
-    pub async fn filter_unreachable(&self, mut targets: Vec<ProbeTarget>) -> Vec<ProbeTarget> {
+    pub async fn filter_unreachable(&self, mut targets: Vec<NodeProbeAddress>) -> Vec<NodeProbeAddress> {
         for attempt in 0..3 {
             if attempt > 0 && !targets.is_empty() {
                 tokio::time::sleep(REQUEST_TIMEOUT).await;
@@ -259,7 +268,7 @@ impl ProbeClient {
     ///
     /// # Errors
     /// Returns a message with the URL if the request fails, the body is invalid, or a different node responds.
-    pub async fn health(&self, target: &ProbeTarget) -> Result<HealthResponse, String> {
+    pub async fn health(&self, target: &NodeProbeAddress) -> Result<HealthResponse, String> {
         let request = self.prepare_request(target, target.health_port, "health")?;
         let url = &request.display_url;
         // A 503 response also contains a report.
@@ -272,7 +281,7 @@ impl ProbeClient {
         Ok(HealthResponse { report, body })
     }
 
-    async fn varz(&self, target: &ProbeTarget) -> Result<VarzResponse, String> {
+    async fn varz(&self, target: &NodeProbeAddress) -> Result<VarzResponse, String> {
         self.prepare_request(target, target.monitor_port, "varz")?.fetch_json().await
     }
 
@@ -280,8 +289,8 @@ impl ProbeClient {
     ///
     /// # Errors
     /// Returns a message with the URL if the request fails.
-    pub async fn events(&self, target: &ProbeTarget) -> Result<Vec<NodeEvent>, String> {
-        let response: EventsResponse =
+    pub async fn events(&self, target: &NodeProbeAddress) -> Result<Vec<NodeEvent>, String> {
+        let response: NodeEventsResponse =
             self.prepare_request(target, target.health_port, "events")?.fetch_json().await?;
         Ok(response.events)
     }
@@ -290,8 +299,8 @@ impl ProbeClient {
     ///
     /// # Errors
     /// Returns a message with the URL if the request fails.
-    pub async fn subscribe_events(&self, target: &ProbeTarget) -> Result<NodeEventStream, String> {
-        let ProbeRequest { client, url, display_url } =
+    pub async fn subscribe_events(&self, target: &NodeProbeAddress) -> Result<NodeEventStream, String> {
+        let NodeProbeHttpRequest { client, url, display_url } =
             self.prepare_request(target, target.health_port, "events?follow")?;
         let request = client.get(&url).timeout(EVENT_STREAM_TIMEOUT).send();
         let response = tokio::time::timeout(REQUEST_TIMEOUT, request).await;
@@ -307,7 +316,7 @@ impl ProbeClient {
     ///
     /// # Errors
     /// Returns a message with the URL if the request fails.
-    pub async fn jsz(&self, target: &ProbeTarget) -> Result<JszResponse, String> {
+    pub async fn jsz(&self, target: &NodeProbeAddress) -> Result<JszResponse, String> {
         let path = "jsz?streams=true&consumers=true&config=true";
         self.prepare_request(target, target.monitor_port, path)?.fetch_json().await
     }
@@ -316,7 +325,7 @@ impl ProbeClient {
     ///
     /// # Errors
     /// Returns a message with the URL if the request fails.
-    pub async fn get_json(&self, target: &ProbeTarget, port: u16, path: &str) -> Result<Value, String> {
+    pub async fn get_json(&self, target: &NodeProbeAddress, port: u16, path: &str) -> Result<Value, String> {
         self.prepare_request(target, port, path)?.fetch_json().await
     }
 }
@@ -327,14 +336,14 @@ fn client_builder() -> ClientBuilder {
 }
 
 /// A prepared GET request to a node's agent or engine.
-struct ProbeRequest {
+struct NodeProbeHttpRequest {
     client: Client,
     url: String,
     /// The request URL to show in messages, which has the IP address instead of the node name.
     display_url: String,
 }
 
-impl ProbeRequest {
+impl NodeProbeHttpRequest {
     /// Sends the request and parses the JSON response.
     ///
     /// A timeout after connecting is retried once, because either side may just have been slow. With TLS a connect

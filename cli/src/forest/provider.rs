@@ -10,24 +10,26 @@ use std::time::Duration;
 
 use forest_core::id::{ForestId, NodeId};
 use forest_core::reason::Reason;
-use forest_core::registry::{InstanceLock, Registry};
+use forest_core::registry::{Registry, SingleInstanceLock};
 use forest_core::secret::Secret;
 use jiff::Timestamp;
 use serde_json::Value;
 use tokio::process::Command;
 
 use super::agent_exec;
-use super::artifacts::Artifact;
+use super::artifacts::ShareArtifactFile;
 use super::cost::MonthlyCost;
-use super::hosts::{TrustedHost, TrustedHosts};
-use super::launch_options::LaunchInputs;
+use super::hosts::{TrustedMachineAddress, TrustedMachineAddresses};
+use super::launch_options::EngineEnvAndFiles;
 use super::logs::LogLine;
-use super::probe::{ProbeClient, ProbeTarget};
-use super::record::{ForestRecord, ForestRecordChange, PlantRequest, RecordedBinaries, node_number};
-use super::report::{AbsentNode, OrphanedResource};
-use super::server_download::ServerDownloader;
+use super::probe::{NodeProbeAddress, NodeProbeHttpClient};
+use super::record::{
+    ForestBinariesSpec, ForestRecordChange, ForestRegistryRecord, NewForestSettings, node_number,
+};
+use super::report::{NodeWithoutAddress, OrphanedResource};
+use super::server_download::NatsServerDownloader;
 use super::teardown::NodeOutcome;
-use super::wait::{AwaitedNode, HealthWaiter};
+use super::wait::{HealthWaiter, NodeAwaitingReadiness};
 use crate::args;
 use crate::error::CliError;
 use crate::registry_client::RegistryClient;
@@ -61,7 +63,7 @@ pub trait RegistryAccess {
     ///
     /// It is called under the registry's write lease, so a forest that is being recorded concurrently is either seen
     /// here or finds the artifacts already gone.
-    fn delete_unused_artifacts(&self, registry: &Registry, forest: &ForestId, files: &[Artifact]);
+    fn delete_unused_artifacts(&self, registry: &Registry, forest: &ForestId, files: &[ShareArtifactFile]);
 }
 
 /// Applies a change to a forest record, and returns the new record and the nodes to provision.
@@ -71,7 +73,7 @@ pub trait RegistryAccess {
 pub fn update_record<P>(
     access: &(impl RegistryAccess + ?Sized),
     change: impl Fn(&Registry) -> Result<ForestRecordChange<P>, CliError>,
-) -> Result<(ForestRecord<P>, Vec<NodeId>), CliError> {
+) -> Result<(ForestRegistryRecord<P>, Vec<NodeId>), CliError> {
     let mut applied = None;
     access.update(&mut |registry| {
         let (next, record, nodes) = change(registry)?;
@@ -99,7 +101,7 @@ pub(crate) struct LogQuery {
 
 /// The paths of the binaries for an upgrade.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct UpgradePaths<'a> {
+pub(crate) struct UpgradeBinaryPaths<'a> {
     /// The new forest-agent binary.
     pub(crate) agent: Option<&'a Path>,
     /// The new engine binary.
@@ -109,7 +111,7 @@ pub(crate) struct UpgradePaths<'a> {
 /// A source of machines for a forest's nodes.
 pub(crate) trait Provider: RegistryAccess {
     /// The description of the nodes' binaries that this provider stores in the forest record.
-    type Binaries: RecordedBinaries;
+    type Binaries: ForestBinariesSpec;
     /// The result of the preflight checks that run before nodes are created.
     type Preflight;
     /// The new binaries for an upgrade, after the provider has inspected and validated them.
@@ -123,7 +125,7 @@ pub(crate) trait Provider: RegistryAccess {
     const TEARDOWN_KEEPS_DATA: bool = false;
 
     /// Returns the HTTP client for probing nodes.
-    fn http(&self) -> &ProbeClient;
+    fn http(&self) -> &NodeProbeHttpClient;
 
     /// Returns the client for the registry and the secrets.
     fn registry_client(&self) -> &RegistryClient;
@@ -140,32 +142,36 @@ pub(crate) trait Provider: RegistryAccess {
 
     /// Locks the forest for this command, if the provider needs a lock. `is_new` means that the forest is not recorded
     /// yet.
-    fn lock(&self, forest: &ForestId, is_new: bool) -> Result<Option<InstanceLock>, CliError>;
+    fn lock(&self, forest: &ForestId, is_new: bool) -> Result<Option<SingleInstanceLock>, CliError>;
 
     /// Finds the nodes of a forest, and any missing or leftover resources.
-    async fn locate(&self, registry: &Registry, record: &ForestRecord<Self::Binaries>) -> LocatedNodes;
+    async fn locate(
+        &self,
+        registry: &Registry,
+        record: &ForestRegistryRecord<Self::Binaries>,
+    ) -> NodeDiscoveryResult;
 
     /// Builds the command that runs forest-agent on a node with the given arguments.
     fn agent_command(
         &self,
-        record: &ForestRecord<Self::Binaries>,
+        record: &ForestRegistryRecord<Self::Binaries>,
         node: &NodeId,
-        host: TrustedHost,
+        host: TrustedMachineAddress,
         args: &[&str],
     ) -> Result<Command, CliError>;
 
     /// Builds the command that forwards a port from a machine. Returns `None` if local clients can reach it directly.
     fn tunnel_command(
         &self,
-        record: &ForestRecord<Self::Binaries>,
-        host: TrustedHost,
+        record: &ForestRegistryRecord<Self::Binaries>,
+        host: TrustedMachineAddress,
         forward: &str,
     ) -> Result<Option<Command>, CliError>;
 
     /// Passes the log lines of agents and engines to the callback, until it returns `false`.
     async fn stream_logs(
         &self,
-        forest: &LocatedForest<'_, Self>,
+        forest: &ForestWithNodeAddresses<'_, Self>,
         nodes: Vec<NodeId>,
         query: LogQuery,
         on_line: &mut dyn FnMut(LogLine) -> Result<bool, CliError>,
@@ -181,10 +187,10 @@ pub(crate) trait Provider: RegistryAccess {
         &self,
         registry: &Registry,
         forest: &ForestId,
-        record: Option<&ForestRecord<Self::Binaries>>,
+        record: Option<&ForestRegistryRecord<Self::Binaries>>,
         additional_nodes: usize,
-        binaries: &args::BinaryArgs,
-        downloader: ServerDownloader<'_>,
+        binaries: &args::NodeBinaryArgs,
+        downloader: NatsServerDownloader<'_>,
     ) -> Result<Self::Preflight, CliError>;
 
     /// Returns the notes from the preflight checks to show the operator before nodes are created.
@@ -196,45 +202,45 @@ pub(crate) trait Provider: RegistryAccess {
         registry: &Registry,
         forest: &ForestId,
         prepared: &Self::Preflight,
-    ) -> Result<PlantRequest<Self::Binaries>, CliError>;
+    ) -> Result<NewForestSettings<Self::Binaries>, CliError>;
 
     /// Checks that the names and ports of these nodes are available.
     async fn check_available(
         &self,
-        record: &ForestRecord<Self::Binaries>,
+        record: &ForestRegistryRecord<Self::Binaries>,
         nodes: &[NodeId],
     ) -> Result<(), CliError>;
 
     /// Describes everything that [`Self::provision`] would do, as JSON and as text.
     fn preview(
         &self,
-        record: &ForestRecord<Self::Binaries>,
+        record: &ForestRegistryRecord<Self::Binaries>,
         prepared: &Self::Preflight,
     ) -> Result<Option<(Value, String)>, CliError>;
 
     /// Creates whatever is missing of these nodes' machines, and starts their agents.
     async fn provision(
         &self,
-        record: &mut ForestRecord<Self::Binaries>,
+        record: &mut ForestRegistryRecord<Self::Binaries>,
         nodes: &[NodeId],
         prepared: &Self::Preflight,
-        launch_inputs: &LaunchInputs,
+        launch_inputs: &EngineEnvAndFiles,
         progress: &mut ProgressReporter,
-    ) -> Result<Vec<AwaitedNode>, CliError>;
+    ) -> Result<Vec<NodeAwaitingReadiness>, CliError>;
 
     /// Repairs provider resources that have drifted from the forest record, and returns the members whose machines must
     /// be recreated or restarted.
     async fn repair(
         &self,
         forest: &ForestId,
-        binaries: &args::BinaryArgs,
+        binaries: &args::NodeBinaryArgs,
         ui: &Ui,
     ) -> Result<Vec<NodeId>, CliError>;
 
     /// Destroys the machine of a node that has left the forest.
     async fn destroy_node(
         &self,
-        record: &ForestRecord<Self::Binaries>,
+        record: &ForestRegistryRecord<Self::Binaries>,
         node: &NodeId,
     ) -> Result<(), CliError>;
 
@@ -242,18 +248,21 @@ pub(crate) trait Provider: RegistryAccess {
     async fn destroy_all(
         &self,
         registry: &Registry,
-        record: &ForestRecord<Self::Binaries>,
-        options: DestroyOptions,
+        record: &ForestRegistryRecord<Self::Binaries>,
+        options: MachineTeardownOptions,
         progress: &mut ProgressReporter,
     ) -> Result<Vec<NodeOutcome>, CliError>;
 
     /// Cleans up after a forest has been torn down. Fails if resources with its name remain that have another owner.
-    async fn clean_up_after_teardown(&self, record: &ForestRecord<Self::Binaries>) -> Result<(), CliError>;
+    async fn clean_up_after_teardown(
+        &self,
+        record: &ForestRegistryRecord<Self::Binaries>,
+    ) -> Result<(), CliError>;
 
     /// Sets environment variables for the forest's engines, and returns a message that explains when they take effect.
     async fn set_env(
         &self,
-        record: &ForestRecord<Self::Binaries>,
+        record: &ForestRegistryRecord<Self::Binaries>,
         values: &[(String, Secret)],
         progress: &mut ProgressReporter,
     ) -> Result<String, CliError>;
@@ -261,8 +270,8 @@ pub(crate) trait Provider: RegistryAccess {
     /// Inspects and validates the binaries for an upgrade.
     async fn inspect_upgrade(
         &self,
-        record: &ForestRecord<Self::Binaries>,
-        paths: UpgradePaths<'_>,
+        record: &ForestRegistryRecord<Self::Binaries>,
+        paths: UpgradeBinaryPaths<'_>,
     ) -> Result<Self::UpgradeBinaries, CliError>;
 
     /// Makes the new binaries available to the nodes, and returns what the registry should record.
@@ -271,10 +280,10 @@ pub(crate) trait Provider: RegistryAccess {
     /// machines boot what is recorded, so a refused binary must not be recorded anywhere.
     async fn upload(
         &self,
-        forest: &LocatedForest<'_, Self>,
+        forest: &ForestWithNodeAddresses<'_, Self>,
         nodes: &[&NodeId],
         new_binaries: &Self::UpgradeBinaries,
-        restart: RestartOptions,
+        restart: UpgradeRestartOptions,
         progress: &mut ProgressReporter,
     ) -> Result<Self::Binaries, CliError>
     where
@@ -283,10 +292,10 @@ pub(crate) trait Provider: RegistryAccess {
     /// Upgrades one node to the new binaries, which the forest's record already lists.
     async fn upgrade_node(
         &self,
-        forest: &LocatedForest<'_, Self>,
+        forest: &ForestWithNodeAddresses<'_, Self>,
         node: &NodeId,
         new_binaries: &Self::UpgradeBinaries,
-        restart: RestartOptions,
+        restart: UpgradeRestartOptions,
         progress: &mut ProgressReporter,
     ) -> Result<(), CliError>
     where
@@ -304,7 +313,7 @@ pub(crate) trait Provider: RegistryAccess {
     /// a working account.
     async fn rotate_share_account(
         &self,
-        forest: &LocatedForest<'_, Self>,
+        forest: &ForestWithNodeAddresses<'_, Self>,
         _: &NodeId,
         _: &mut ProgressReporter,
     ) -> Result<(), CliError>
@@ -321,7 +330,7 @@ pub(crate) trait Provider: RegistryAccess {
 
 /// Teardown options for machines that the operator owns.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct DestroyOptions {
+pub(crate) struct MachineTeardownOptions {
     /// Whether a teardown deletes the nodes' data too.
     pub(crate) delete_data: bool,
     /// Whether a teardown abandons machines that are unreachable.
@@ -330,7 +339,7 @@ pub(crate) struct DestroyOptions {
 
 /// Options for restarting a server during an upgrade.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct RestartOptions {
+pub(crate) struct UpgradeRestartOptions {
     /// Maximum wait for a server's restart during an upgrade.
     pub(crate) timeout: Duration,
     /// Whether an upgrade may switch to an older nats-server version.
@@ -339,15 +348,15 @@ pub(crate) struct RestartOptions {
 
 /// The nodes of a forest that the provider found, and any missing or leftover resources.
 #[derive(Debug)]
-pub(crate) struct LocatedNodes {
+pub(crate) struct NodeDiscoveryResult {
     /// The nodes that can be probed.
-    pub(crate) targets: Vec<ProbeTarget>,
+    pub(crate) targets: Vec<NodeProbeAddress>,
     /// Nodes without a known address.
-    pub(crate) absent: Vec<AbsentNode>,
+    pub(crate) absent: Vec<NodeWithoutAddress>,
     /// Leftover servers, directories or registry entries that belong to no node.
     pub(crate) orphans: Vec<OrphanedResource>,
     /// The nodes' machines, or the reason that the provider could not list them.
-    pub(crate) hosts: Result<TrustedHosts, CliError>,
+    pub(crate) hosts: Result<TrustedMachineAddresses, CliError>,
 }
 
 /// Sets the forest's CA on the non-loopback probe targets that serve HTTPS, because their traffic could be intercepted.
@@ -356,10 +365,10 @@ fn attach_ca_to_targets(
     registry_client: &RegistryClient,
     registry: &Registry,
     forest: &ForestId,
-    targets: &mut [ProbeTarget],
+    targets: &mut [NodeProbeAddress],
 ) {
     let entries = registry.entries(forest);
-    let serves_https = |target: &ProbeTarget| {
+    let serves_https = |target: &NodeProbeAddress| {
         !target.ip.is_loopback()
             && entries.iter().any(|entry| entry.id == target.node.as_str() && entry.serves_https())
     };
@@ -377,18 +386,18 @@ fn attach_ca_to_targets(
 }
 
 /// A forest together with its provider and the addresses of its nodes.
-pub(crate) struct LocatedForest<'a, P: Provider> {
+pub(crate) struct ForestWithNodeAddresses<'a, P: Provider> {
     pub(crate) provider: &'a P,
-    pub(crate) record: ForestRecord<P::Binaries>,
-    pub(crate) nodes: LocatedNodes,
+    pub(crate) record: ForestRegistryRecord<P::Binaries>,
+    pub(crate) nodes: NodeDiscoveryResult,
 }
 
-impl<'a, P: Provider> LocatedForest<'a, P> {
+impl<'a, P: Provider> ForestWithNodeAddresses<'a, P> {
     /// Finds the addresses of a forest's nodes through its provider.
     pub(crate) async fn locate(
         provider: &'a P,
         registry: &Registry,
-        record: ForestRecord<P::Binaries>,
+        record: ForestRegistryRecord<P::Binaries>,
     ) -> Self {
         let mut nodes = provider.locate(registry, &record).await;
         attach_ca_to_targets(provider.registry_client(), registry, &record.id, &mut nodes.targets);
@@ -404,8 +413,8 @@ impl<'a, P: Provider> LocatedForest<'a, P> {
     ///
     /// # Errors
     /// Returns a [`CliError`] if the node does not exist or has no known address.
-    pub(crate) fn target(&self, name: &str) -> Result<ProbeTarget, CliError> {
-        let LocatedNodes { targets, absent, .. } = &self.nodes;
+    pub(crate) fn target(&self, name: &str) -> Result<NodeProbeAddress, CliError> {
+        let NodeDiscoveryResult { targets, absent, .. } = &self.nodes;
         if let Some(target) = targets.iter().find(|target| target.node.as_str() == name) {
             return Ok(target.clone());
         }
@@ -422,7 +431,7 @@ impl<'a, P: Provider> LocatedForest<'a, P> {
     ///
     /// # Errors
     /// Returns a [`CliError`] that names the first node without a known address.
-    pub(crate) fn all_targets(&self) -> Result<&[ProbeTarget], CliError> {
+    pub(crate) fn all_targets(&self) -> Result<&[NodeProbeAddress], CliError> {
         match self.nodes.absent.first() {
             None => Ok(&self.nodes.targets),
             Some(absent) => {
@@ -436,7 +445,7 @@ impl<'a, P: Provider> LocatedForest<'a, P> {
     ///
     /// # Errors
     /// Returns a [`CliError`] if the node has no machine, or the provider could not list the machines.
-    pub(crate) fn host(&self, node: &NodeId) -> Result<TrustedHost, CliError> {
+    pub(crate) fn host(&self, node: &NodeId) -> Result<TrustedMachineAddress, CliError> {
         let hosts = self.nodes.hosts.as_ref().map_err(Clone::clone)?;
         hosts.get(node).ok_or_else(|| {
             let message = format!(

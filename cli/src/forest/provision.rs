@@ -11,12 +11,12 @@ use forest_core::id::{ForestId, NodeId};
 use forest_core::reason::Reason;
 use jiff::Timestamp;
 
-use super::launch_options::LaunchInputs;
-use super::probe::{ProbeTarget, has_ipv6};
+use super::launch_options::EngineEnvAndFiles;
+use super::probe::{NodeProbeAddress, has_ipv6};
 use super::provider::Provider;
-use super::readiness::ReadinessCriteria;
-use super::record::{self, ForestRecord};
-use super::wait::{HealthWaiter, WaitOutcome};
+use super::readiness::NodeReadinessCriteria;
+use super::record::{self, ForestRegistryRecord};
+use super::wait::{HealthWaiter, NodeReadinessOutcome};
 use crate::error::CliError;
 use crate::ui::pluralize;
 use crate::ui::progress::ProgressReporter;
@@ -29,7 +29,7 @@ pub(crate) struct ProvisionOutcome {
     /// The addresses of the provisioned nodes, where known.
     pub(crate) addresses: BTreeMap<NodeId, IpAddr>,
     /// The result of waiting for each node to become healthy. The map is empty if provisioning failed before the wait.
-    pub(crate) wait_outcomes: BTreeMap<NodeId, WaitOutcome>,
+    pub(crate) wait_outcomes: BTreeMap<NodeId, NodeReadinessOutcome>,
     /// The error that aborted provisioning.
     pub(crate) error: Option<CliError>,
 }
@@ -40,7 +40,7 @@ pub(crate) struct NodeProvisioner<'a, P: Provider> {
     /// The result of the provider's preflight checks.
     pub(crate) prepared: &'a P::Preflight,
     /// The environment variables and files for the engines of a new forest.
-    pub(crate) launch_inputs: &'a LaunchInputs,
+    pub(crate) launch_inputs: &'a EngineEnvAndFiles,
     /// Maximum wait for the nodes to become healthy.
     pub(crate) timeout: Duration,
 }
@@ -49,7 +49,7 @@ impl<P: Provider> NodeProvisioner<'_, P> {
     /// Provisions the nodes that were added to the forest record, and waits for them to become healthy.
     pub(crate) async fn run(
         &self,
-        (mut record, nodes): (ForestRecord<P::Binaries>, Vec<NodeId>),
+        (mut record, nodes): (ForestRegistryRecord<P::Binaries>, Vec<NodeId>),
         progress: &mut ProgressReporter,
     ) -> ProvisionOutcome {
         let local_addresses =
@@ -66,7 +66,7 @@ impl<P: Provider> NodeProvisioner<'_, P> {
 
     async fn provision_and_wait(
         &self,
-        record: &mut ForestRecord<P::Binaries>,
+        record: &mut ForestRegistryRecord<P::Binaries>,
         outcome: &mut ProvisionOutcome,
         progress: &mut ProgressReporter,
     ) -> Result<(), CliError> {
@@ -76,11 +76,11 @@ impl<P: Provider> NodeProvisioner<'_, P> {
             created.iter().map(|awaited| (awaited.target.node.clone(), awaited.target.ip)).collect();
         let peers = expected_member_count(record, &outcome.nodes).saturating_sub(1);
         let unreachable_peers = self.unreachable_peers(&record.id, &outcome.nodes).await?;
-        let criteria = ReadinessCriteria { peers, unreachable_peers };
+        let criteria = NodeReadinessCriteria { peers, unreachable_peers };
         let waiter = HealthWaiter { http: provider.http(), timeout, unreachable_hint: P::unreachable_hint };
         outcome.wait_outcomes = waiter.wait_until_ready(created, &criteria, progress).await;
-        let is_ready = |(node, wait_outcome): (&NodeId, &WaitOutcome)| {
-            (*wait_outcome == WaitOutcome::Ready).then(|| node.clone())
+        let is_ready = |(node, wait_outcome): (&NodeId, &NodeReadinessOutcome)| {
+            (*wait_outcome == NodeReadinessOutcome::Ready).then(|| node.clone())
         };
         let healthy: Vec<NodeId> = outcome.wait_outcomes.iter().filter_map(is_ready).collect();
         provider.update(&mut |registry| {
@@ -97,8 +97,8 @@ impl<P: Provider> NodeProvisioner<'_, P> {
         let entries = self.provider.read()?.entries(forest);
         // Without local IPv6 connectivity, a failed probe of an IPv6 node does not mean that it is down.
         let should_probe =
-            |other: &ProbeTarget| !new_nodes.contains(&other.node) && (other.ip.is_ipv4() || has_ipv6());
-        let others = entries.iter().filter_map(ProbeTarget::from_entry).filter(should_probe).collect();
+            |other: &NodeProbeAddress| !new_nodes.contains(&other.node) && (other.ip.is_ipv4() || has_ipv6());
+        let others = entries.iter().filter_map(NodeProbeAddress::from_entry).filter(should_probe).collect();
         let unreachable = self.provider.http().filter_unreachable(others).await;
         Ok(unreachable.into_iter().map(|other| other.node).collect())
     }
@@ -106,7 +106,7 @@ impl<P: Provider> NodeProvisioner<'_, P> {
 
 /// Returns how many nodes each of `nodes` must know, including itself. Nodes that another command is still creating do
 /// not count.
-fn expected_member_count<P>(record: &ForestRecord<P>, nodes: &[NodeId]) -> usize {
+fn expected_member_count<P>(record: &ForestRegistryRecord<P>, nodes: &[NodeId]) -> usize {
     let is_created_elsewhere =
         |node: &&NodeId| !nodes.contains(node) && record.pending.iter().any(|pending| pending.id() == *node);
     record.members.len() - record.members.iter().filter(is_created_elsewhere).count()
@@ -117,7 +117,7 @@ impl ProvisionOutcome {
     pub(crate) fn ready_nodes(&self) -> impl Iterator<Item = &NodeId> {
         self.wait_outcomes
             .iter()
-            .filter(|(_, wait_outcome)| **wait_outcome == WaitOutcome::Ready)
+            .filter(|(_, wait_outcome)| **wait_outcome == NodeReadinessOutcome::Ready)
             .map(|(node, _)| node)
     }
 
@@ -132,7 +132,7 @@ impl ProvisionOutcome {
             }
             return Some(CliError::new(error.reason, format!("{}\nnext: {advice}", error.message)));
         }
-        let describe = |(id, wait_outcome): (&NodeId, &WaitOutcome)| {
+        let describe = |(id, wait_outcome): (&NodeId, &NodeReadinessOutcome)| {
             Some(format!("\n  {id}: {}", wait_outcome.failure_message()?))
         };
         let unhealthy: Vec<String> = self.wait_outcomes.iter().filter_map(describe).collect();
@@ -140,8 +140,8 @@ impl ProvisionOutcome {
             return None;
         }
         // Logs cannot be fetched from a node that never responded.
-        let has_logs = |wait_outcome: &WaitOutcome| {
-            !matches!(wait_outcome, WaitOutcome::Ready | WaitOutcome::TimedOut(None, _))
+        let has_logs = |wait_outcome: &NodeReadinessOutcome| {
+            !matches!(wait_outcome, NodeReadinessOutcome::Ready | NodeReadinessOutcome::TimedOut(None, _))
         };
         let logs_hint = self.wait_outcomes.iter().find(|(_, wait_outcome)| has_logs(wait_outcome));
         let logs_hint = logs_hint.map(|(node, _)| format!("check `morpheus logs {forest} {node}`; "));

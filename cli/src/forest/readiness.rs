@@ -1,6 +1,6 @@
 //! Decides from a health report whether a node is ready, and explains why if it is not. This module does no I/O.
 
-use forest_core::health::{CheckName, HealthCheck, HealthReport, HealthStatus, PeerReport};
+use forest_core::health::{HealthCheck, HealthCheckName, HealthReport, HealthStatus, PeerConnectivityReport};
 use forest_core::id::NodeId;
 use forest_core::reason::Reason;
 
@@ -8,7 +8,7 @@ use crate::sanitize;
 
 /// The conditions under which a node counts as ready.
 #[derive(Debug, Clone, Default)]
-pub struct ReadinessCriteria {
+pub struct NodeReadinessCriteria {
     /// Number of other nodes that a node must know to count as ready.
     pub peers: usize,
     /// Peers that were already unreachable before the node was added. Failing to reach them does not count against the
@@ -16,7 +16,7 @@ pub struct ReadinessCriteria {
     pub unreachable_peers: Vec<NodeId>,
 }
 
-impl ReadinessCriteria {
+impl NodeReadinessCriteria {
     pub(super) fn is_met(&self, report: &HealthReport) -> bool {
         // At step `engine`, the server may not have loaded its current configuration yet.
         let is_healthy = report.is_settled() && report.step != "engine" && !self.has_unneeded_witness(report);
@@ -30,9 +30,9 @@ impl ReadinessCriteria {
     /// is removed within seconds. Every node has to learn of that, because nodes that still count it could not elect a
     /// new leader.
     fn has_unneeded_witness(&self, report: &HealthReport) -> bool {
-        let meta_group_size = report.checks[CheckName::NatsJetstream].observed_value.as_u64();
+        let meta_group_size = report.checks[HealthCheckName::NatsJetstream].observed_value.as_u64();
         // There may be more peers than were planted, because other machines can register themselves.
-        let known_peers = report.checks[CheckName::PeersReachable].peers.as_ref();
+        let known_peers = report.checks[HealthCheckName::PeersReachable].peers.as_ref();
         let peers = known_peers.map_or(0, Vec::len).max(self.peers);
         peers >= 2 && meta_group_size == u64::try_from(peers).ok().map(|peers| peers + 2)
     }
@@ -41,16 +41,17 @@ impl ReadinessCriteria {
     fn warns_only_about_unreachable_peers(&self, report: &HealthReport) -> bool {
         let is_unreachable =
             |node: &str| self.unreachable_peers.iter().any(|unreachable| unreachable.as_str() == node);
-        let peers = report.checks[CheckName::PeersReachable].peers.as_deref().unwrap_or_default();
-        let is_acceptable = |peer: &PeerReport| (peer.tcp && peer.route) || is_unreachable(&peer.node_id);
+        let peers = report.checks[HealthCheckName::PeersReachable].peers.as_deref().unwrap_or_default();
+        let is_acceptable =
+            |peer: &PeerConnectivityReport| (peer.tcp && peer.route) || is_unreachable(&peer.node_id);
         let mut failing =
             report.checks.iter().into_iter().filter(|(_, check)| check.status != HealthStatus::Pass);
         !peers.is_empty()
             && report.step == "ready"
             && report.status == HealthStatus::Warn
             && failing.all(|(name, check)| match name {
-                CheckName::PeersReachable => peers.iter().all(is_acceptable),
-                CheckName::NatsJetstream => {
+                HealthCheckName::PeersReachable => peers.iter().all(is_acceptable),
+                HealthCheckName::NatsJetstream => {
                     check.has_reason(Reason::MemberNotCurrent)
                         && check.not_current.iter().map(String::as_str).all(is_unreachable)
                 }
@@ -81,7 +82,7 @@ impl ReadinessCriteria {
 
 /// Returns how many peers the node has not found in the registry yet. Its health checks do not cover those peers.
 pub(super) fn undiscovered_peer_count(report: &HealthReport, peers: usize) -> usize {
-    let known_peers = report.checks[CheckName::PeersReachable].peers.as_ref();
+    let known_peers = report.checks[HealthCheckName::PeersReachable].peers.as_ref();
     known_peers.map_or(0, |known_peers| peers.saturating_sub(known_peers.len()))
 }
 
@@ -124,11 +125,11 @@ pub fn describe_root_cause(report: &HealthReport) -> String {
 }
 
 /// Returns the health check that belongs to the agent's current reconcile step, if that check reports a problem.
-fn failing_check_of_step(report: &HealthReport) -> Option<(CheckName, &HealthCheck)> {
+fn failing_check_of_step(report: &HealthReport) -> Option<(HealthCheckName, &HealthCheck)> {
     let name = match report.step.as_str() {
-        "share" => CheckName::ShareMounted,
-        "registry" | "secrets" => CheckName::RegistryEntry,
-        "firewall" => CheckName::FirewallRules,
+        "share" => HealthCheckName::ShareMounted,
+        "registry" | "secrets" => HealthCheckName::RegistryEntry,
+        "firewall" => HealthCheckName::FirewallRules,
         _ => return None,
     };
     let check = &report.checks[name];
@@ -146,7 +147,7 @@ pub fn describe_worst_check(report: &HealthReport) -> String {
     )
 }
 
-fn describe_check(check_name: CheckName, check: &HealthCheck) -> String {
+fn describe_check(check_name: HealthCheckName, check: &HealthCheck) -> String {
     let reason = check.reason.as_ref().map_or_else(String::new, |reason| format!(" ({reason})"));
     let output = if check.output.is_empty() { "unhealthy" } else { &check.output };
     sanitize::line(&format!("{check_name}: {output}{reason}"))
@@ -177,7 +178,7 @@ mod tests {
 
     #[test]
     fn node_is_not_ready_before_its_server_is_reloaded() {
-        assert_eq!(ReadinessCriteria::default().describe_stage(&passing_report("engine")), "step engine");
-        assert!(ReadinessCriteria::default().is_met(&passing_report("ready")));
+        assert_eq!(NodeReadinessCriteria::default().describe_stage(&passing_report("engine")), "step engine");
+        assert!(NodeReadinessCriteria::default().is_met(&passing_report("ready")));
     }
 }

@@ -25,16 +25,16 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
-use super::artifacts::{Artifact, is_safe_file_name};
-use super::launch_options::LaunchOptions;
+use super::artifacts::{ShareArtifactFile, is_safe_file_name};
+use super::launch_options::StoredEngineLaunchOptions;
 use super::loopback::LoopbackNetwork;
-use crate::args::{MonitoringAccess, nth_node_id};
+use crate::args::{MonitoringPortAccess, nth_node_id};
 use crate::config::EngineKind;
 use crate::error::CliError;
 
 pub use change::{
-    ForestRecordChange, PlantRequest, clear_entries, grow, mark_for_recreation, mark_ready, mark_removing,
-    plant, remove_member, set_binaries, set_binaries_for_new_nodes, set_launch_options,
+    ForestRecordChange, NewForestSettings, clear_entries, grow, mark_for_recreation, mark_ready,
+    mark_removing, plant, remove_member, set_binaries, set_binaries_for_new_nodes, set_launch_options,
     tombstone_and_remove_entries,
 };
 
@@ -42,7 +42,7 @@ pub use change::{
 const PENDING_NODE_TTL: SignedDuration = SignedDuration::from_hours(2);
 
 /// The provider-specific record of the binaries that a forest's nodes run.
-pub trait RecordedBinaries: Clone + PartialEq + Serialize + DeserializeOwned {
+pub trait ForestBinariesSpec: Clone + PartialEq + Serialize + DeserializeOwned {
     /// Chooses between the recorded binaries and the requested ones when a plant is resumed.
     fn merge_on_resume(self, requested: &Self) -> Self {
         requested.clone()
@@ -54,7 +54,7 @@ pub trait RecordedBinaries: Clone + PartialEq + Serialize + DeserializeOwned {
     }
 
     /// Returns the binaries that are stored on the share.
-    fn artifacts(&self) -> Vec<Artifact> {
+    fn artifacts(&self) -> Vec<ShareArtifactFile> {
         Vec::new()
     }
 
@@ -64,12 +64,12 @@ pub trait RecordedBinaries: Clone + PartialEq + Serialize + DeserializeOwned {
 
 /// The desired state of a forest: the part of its registry record that morpheus owns.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ForestRecord<P> {
+pub struct ForestRegistryRecord<P> {
     #[serde(skip_serializing)]
     pub id: ForestId,
     #[serde(default)]
     pub provider: String,
-    pub status: ForestStatus,
+    pub status: ForestLifecycleStatus,
     /// A unique ID of this forest instance, because another registry may have a forest with the same name.
     #[serde(default, rename = "provisioning", skip_serializing_if = "String::is_empty")]
     pub provisioning_id: String,
@@ -81,34 +81,34 @@ pub struct ForestRecord<P> {
     pub members: Vec<NodeId>,
     /// Nodes of the forest that have not been seen healthy yet.
     #[serde(default)]
-    pub pending: Vec<PendingNode>,
+    pub pending: Vec<NodeBeingCreated>,
     pub binaries: P,
     /// The node that is currently being upgraded. It is `None` when no upgrade is in progress.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub upgrading: Option<NodeId>,
     /// Binaries from before an upgrade that some nodes may still run.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub previous: Vec<Artifact>,
+    pub previous: Vec<ShareArtifactFile>,
     /// The access policy for the engines' monitoring port.
     #[serde(default, skip_serializing_if = "is_default_monitoring")]
-    pub monitoring: MonitoringAccess,
+    pub monitoring: MonitoringPortAccess,
     /// The environment variables and files of the engines.
-    #[serde(default, skip_serializing_if = "LaunchOptions::is_empty")]
-    pub launch_options: LaunchOptions,
+    #[serde(default, skip_serializing_if = "StoredEngineLaunchOptions::is_empty")]
+    pub launch_options: StoredEngineLaunchOptions,
     /// The time at which nodes were last added.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub grown_at: Option<Timestamp>,
 }
 
 /// Returns whether `monitoring` is the default, which the forest record omits.
-fn is_default_monitoring(monitoring: &MonitoringAccess) -> bool {
-    *monitoring == MonitoringAccess::Open
+fn is_default_monitoring(monitoring: &MonitoringPortAccess) -> bool {
+    *monitoring == MonitoringPortAccess::Open
 }
 
 /// The lifecycle status of a forest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum ForestStatus {
+pub enum ForestLifecycleStatus {
     /// The forest has not been seen healthy yet.
     Provisioning,
     /// The forest is fully planted, and has been seen healthy.
@@ -120,7 +120,7 @@ pub enum ForestStatus {
 /// A node that is being created.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(untagged)]
-pub enum PendingNode {
+pub enum NodeBeingCreated {
     /// A local node that is being created. It needs no owner, because only one command at a time works on a local
     /// forest.
     Local(NodeId),
@@ -134,7 +134,7 @@ pub enum PendingNode {
     },
 }
 
-impl PendingNode {
+impl NodeBeingCreated {
     pub fn id(&self) -> &NodeId {
         match self {
             Self::Local(id) | Self::Remote { id, .. } => id,
@@ -142,7 +142,7 @@ impl PendingNode {
     }
 
     /// Returns whether the node's creation has been abandoned, as far as the process `writer` can determine.
-    fn is_abandoned(&self, writer: &RecordWriter) -> bool {
+    fn is_abandoned(&self, writer: &RegistryChangeAuthor) -> bool {
         let Self::Remote { since, owner, .. } = self else { return true };
         let since: Option<Timestamp> = since.parse().ok();
         let is_expired = since.is_none_or(|since| writer.now.duration_since(since) > PENDING_NODE_TTL);
@@ -152,25 +152,25 @@ impl PendingNode {
 
 /// The process that changes a forest record, and the time of the change.
 #[derive(Debug, Clone)]
-pub struct RecordWriter {
+pub struct RegistryChangeAuthor {
     pub owner: ProcessIdentity,
     pub now: Timestamp,
 }
 
-impl RecordWriter {
+impl RegistryChangeAuthor {
     /// Returns this process and the current time, as the author of a change to a forest record.
     pub fn current() -> Self {
         Self { owner: ProcessIdentity::current("morpheus"), now: Timestamp::now() }
     }
 }
 
-impl<P: RecordedBinaries> ForestRecord<P> {
+impl<P: ForestBinariesSpec> ForestRegistryRecord<P> {
     /// Returns the forest's record in the registry, if it exists and has this provider's format. Nodes with a tombstone
     /// are removed from the members, because a node can leave through its own agent without updating the record.
     pub fn find(registry: &Registry, forest: &ForestId) -> Option<Self> {
         let mut record = Self::parse_stored(registry, forest)?;
         // During a teardown every member has a tombstone, but the members are still needed for the report.
-        if record.status != ForestStatus::Removing {
+        if record.status != ForestLifecycleStatus::Removing {
             let is_member = |node: &NodeId| registry.tombstone(forest, node).is_none();
             record.members.retain(is_member);
             record.pending.retain(|pending| is_member(pending.id()));
@@ -184,7 +184,7 @@ impl<P: RecordedBinaries> ForestRecord<P> {
     /// Returns a [`CliError`] if the forest does not exist or is partly torn down.
     pub fn require_live(registry: &Registry, forest: &ForestId) -> Result<Self, CliError> {
         match Self::find(registry, forest) {
-            Some(record) if record.status != ForestStatus::Removing => Ok(record),
+            Some(record) if record.status != ForestLifecycleStatus::Removing => Ok(record),
             Some(record) => Err(name_taken_error(forest, Some(&record))),
             None => Err(CliError::new(Reason::ForestUnknown, format!("forest {forest} no longer exists"))),
         }
@@ -212,18 +212,18 @@ impl<P: RecordedBinaries> ForestRecord<P> {
         if record.network.is_none() && !is_safe_file_name(&record.provisioning_id) {
             return None;
         }
-        record.previous.retain(Artifact::is_valid);
+        record.previous.retain(ShareArtifactFile::is_valid);
         record.launch_options.files.retain(|engine_file| engine_file.artifact.is_valid());
         record.binaries = record.binaries.sanitize();
         Some(record)
     }
 
     /// Returns the forest's binaries and engine files on the share, without duplicates.
-    pub fn artifacts(&self) -> Vec<Artifact> {
+    pub fn artifacts(&self) -> Vec<ShareArtifactFile> {
         if self.network.is_some() {
             return Vec::new();
         }
-        let mut files: Vec<Artifact> = self.previous.clone();
+        let mut files: Vec<ShareArtifactFile> = self.previous.clone();
         files.extend(self.binaries.artifacts());
         files.extend(self.launch_options.files.iter().map(|engine_file| engine_file.artifact.clone()));
         files.sort_by(|one, other| one.file.cmp(&other.file));
@@ -237,20 +237,20 @@ impl<P: RecordedBinaries> ForestRecord<P> {
     }
 
     /// Returns whether a command is still creating this node.
-    pub fn is_being_created(&self, node: &NodeId, writer: &RecordWriter) -> bool {
+    pub fn is_being_created(&self, node: &NodeId, writer: &RegistryChangeAuthor) -> bool {
         self.pending.iter().any(|pending| pending.id() == node && !pending.is_abandoned(writer))
     }
 
     /// Returns the forest record entry that marks this node as being created by the process `writer`.
-    fn pending_entry(&self, id: NodeId, writer: &RecordWriter) -> PendingNode {
+    fn pending_entry(&self, id: NodeId, writer: &RegistryChangeAuthor) -> NodeBeingCreated {
         match self.network {
-            Some(_) => PendingNode::Local(id),
-            None => PendingNode::Remote { id, since: rfc3339(writer.now), owner: writer.owner.clone() },
+            Some(_) => NodeBeingCreated::Local(id),
+            None => NodeBeingCreated::Remote { id, since: rfc3339(writer.now), owner: writer.owner.clone() },
         }
     }
 
     /// Adds `count` nodes to the forest record, marked as being created by the process `writer`, and returns their IDs.
-    fn add_members(&mut self, count: usize, writer: &RecordWriter) -> Result<Vec<NodeId>, CliError> {
+    fn add_members(&mut self, count: usize, writer: &RegistryChangeAuthor) -> Result<Vec<NodeId>, CliError> {
         let mut added = Vec::new();
         for _ in 0..count {
             let id = nth_node_id(&self.id, self.next_node);
@@ -307,14 +307,14 @@ pub fn size_name(count: u8) -> &'static str {
     }
 }
 
-fn name_taken_error<P>(forest: &ForestId, existing: Option<&ForestRecord<P>>) -> CliError {
+fn name_taken_error<P>(forest: &ForestId, existing: Option<&ForestRegistryRecord<P>>) -> CliError {
     let detail = match existing {
-        Some(record) if record.status == ForestStatus::Provisioning => format!(
+        Some(record) if record.status == ForestLifecycleStatus::Provisioning => format!(
             "has an unfinished plant with {} nodes; run the same plant command again to finish it, or tear \
              the forest down",
             record.members.len()
         ),
-        Some(record) if record.status == ForestStatus::Removing => {
+        Some(record) if record.status == ForestLifecycleStatus::Removing => {
             format!("is partly torn down; run `morpheus teardown {forest}` to finish")
         }
         _ => format!("already exists; see `morpheus status {forest}`, or choose another --name"),

@@ -8,7 +8,7 @@ use serde::Serialize;
 use serde_json::Value;
 
 use super::cost::MonthlyCost;
-use super::probe::NodeProbe;
+use super::probe::NodeProbeResult;
 use super::readiness::describe_root_cause;
 use super::record::node_number;
 use super::teardown::NodeOutcome;
@@ -68,7 +68,7 @@ pub struct OrphanedResource {
 
 /// The output of `grow`.
 #[derive(Debug, Clone, PartialEq, Serialize)]
-pub struct GrowReport {
+pub struct GrowCommandReport {
     pub forest_id: String,
     pub total_nodes: usize,
     /// Number of nodes whose agent responds.
@@ -123,11 +123,11 @@ pub fn unreachable_node_remedy(forest: &str, node: &str) -> String {
 
 /// The output of commands that act on nodes, such as `plant`, `shrink` and `teardown`.
 #[derive(Debug, Clone, PartialEq, Serialize)]
-pub struct ActionReport {
+pub struct NodeCommandReport {
     pub forest_id: String,
     pub action: &'static str,
     /// The nodes that the command acted on.
-    pub nodes: Vec<NodeAction>,
+    pub nodes: Vec<PerNodeCommandResult>,
     /// The command's error as a JSON object with `reason` and `message`, or null on success.
     pub error: Option<Value>,
     /// The machines, prices and user data that a dry run on a cloud provider would use.
@@ -142,19 +142,19 @@ pub struct ActionReport {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct NodeAction {
+pub struct PerNodeCommandResult {
     pub node_id: String,
     pub ip: String,
     /// The result of the command for this node, such as `failed`.
     pub status: String,
 }
 
-impl ActionReport {
+impl NodeCommandReport {
     /// Creates a command's report from the nodes' results and the overall error.
     pub fn new(
         forest: &ForestId,
         action: &'static str,
-        nodes: Vec<NodeAction>,
+        nodes: Vec<PerNodeCommandResult>,
         problem: Option<&CliError>,
     ) -> Self {
         let error = problem.map(CliError::to_json);
@@ -180,8 +180,8 @@ impl ActionReport {
 }
 
 /// Converts per-node results to report entries. A success gets the status `success_status`, and an error gets "failed".
-pub fn node_actions(outcomes: &[NodeOutcome], success_status: &str) -> Vec<NodeAction> {
-    let action = |(node, ip, result): &NodeOutcome| NodeAction {
+pub fn node_actions(outcomes: &[NodeOutcome], success_status: &str) -> Vec<PerNodeCommandResult> {
+    let action = |(node, ip, result): &NodeOutcome| PerNodeCommandResult {
         node_id: node.to_string(),
         ip: ip.clone(),
         status: if result.is_ok() { success_status } else { "failed" }.to_owned(),
@@ -190,7 +190,7 @@ pub fn node_actions(outcomes: &[NodeOutcome], success_status: &str) -> Vec<NodeA
 }
 
 /// Returns the status of each agent in the form that [`forest_status`] takes. An unreachable agent is `None`.
-pub fn agent_statuses(probes: &[NodeProbe]) -> Vec<Option<HealthStatus>> {
+pub fn agent_statuses(probes: &[NodeProbeResult]) -> Vec<Option<HealthStatus>> {
     probes.iter().map(|probe| probe.health.as_ref().ok().map(|health| health.report.status)).collect()
 }
 
@@ -198,10 +198,10 @@ pub fn agent_statuses(probes: &[NodeProbe]) -> Vec<Option<HealthStatus>> {
 pub fn status_report(
     forest: &str,
     provider: &str,
-    probes: &[NodeProbe],
+    probes: &[NodeProbeResult],
     orphans: Vec<OrphanedResource>,
 ) -> StatusReport {
-    let node = |probe: &NodeProbe| NodeStatus {
+    let node = |probe: &NodeProbeResult| NodeStatus {
         node_id: probe.target.node.to_string(),
         ip: probe.target.ip.to_string(),
         reachable: probe.health.is_ok(),
@@ -219,20 +219,24 @@ pub fn status_report(
 }
 
 /// Returns the client URLs of the engines that respond and accept clients from this machine.
-pub fn client_urls(probes: &[NodeProbe]) -> Vec<String> {
-    probes.iter().filter_map(NodeProbe::client_address).map(|address| format!("nats://{address}")).collect()
+pub fn client_urls(probes: &[NodeProbeResult]) -> Vec<String> {
+    probes
+        .iter()
+        .filter_map(NodeProbeResult::client_address)
+        .map(|address| format!("nats://{address}"))
+        .collect()
 }
 
 /// Builds the `grow` report from probe results, with no added nodes.
-pub fn grow_report(forest: &str, probes: &[NodeProbe], threshold: f64) -> GrowReport {
-    let loads: Vec<_> = probes.iter().map(NodeProbe::load).collect();
+pub fn grow_report(forest: &str, probes: &[NodeProbeResult], threshold: f64) -> GrowCommandReport {
+    let loads: Vec<_> = probes.iter().map(NodeProbeResult::load).collect();
     let average = |values: Vec<f64>| match values.len() {
         0 => 0.0,
         #[expect(clippy::cast_precision_loss, reason = "node counts are small")]
         count => round_to_tenths(values.iter().sum::<f64>() / count as f64),
     };
     let cpu = average(loads.iter().filter_map(|load| load.cpu_percent).collect());
-    GrowReport {
+    GrowCommandReport {
         forest_id: forest.to_owned(),
         total_nodes: probes.len(),
         reachable_nodes: probes.iter().filter(|probe| probe.health.is_ok()).count(),
@@ -250,9 +254,9 @@ pub fn grow_report(forest: &str, probes: &[NodeProbe], threshold: f64) -> GrowRe
     .with_reasons()
 }
 
-impl GrowReport {
+impl GrowCommandReport {
     /// Adds the nodes without a known address to the `grow` report as unreachable.
-    pub fn with_absent(mut self, absent: Vec<AbsentNode>) -> Self {
+    pub fn with_absent(mut self, absent: Vec<NodeWithoutAddress>) -> Self {
         self.total_nodes += absent.len();
         self.nodes.extend(absent.into_iter().map(|node| NodeLoad {
             node_id: node.node_id,
@@ -291,7 +295,7 @@ impl GrowReport {
 }
 
 /// Describes a node that responds but is unhealthy, including the cause.
-fn describe_unhealthy_node(probe: &NodeProbe) -> Option<String> {
+fn describe_unhealthy_node(probe: &NodeProbeResult) -> Option<String> {
     let report = &probe.health.as_ref().ok()?.report;
     let node = &probe.target.node;
     match report.status {
@@ -303,7 +307,7 @@ fn describe_unhealthy_node(probe: &NodeProbe) -> Option<String> {
 
 /// A node without a known address.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct AbsentNode {
+pub struct NodeWithoutAddress {
     pub node_id: String,
     /// The reason that the node cannot be probed.
     pub error: String,
@@ -311,7 +315,7 @@ pub struct AbsentNode {
 
 impl StatusReport {
     /// Adds the nodes without a known address to the `status` report as unreachable, and recomputes the overall status.
-    pub fn with_absent(mut self, absent: Vec<AbsentNode>) -> Self {
+    pub fn with_absent(mut self, absent: Vec<NodeWithoutAddress>) -> Self {
         self.nodes.extend(absent.into_iter().map(|node| NodeStatus {
             node_id: node.node_id,
             ip: String::new(),
@@ -329,7 +333,7 @@ impl StatusReport {
     }
 }
 
-fn node_load(probe: &NodeProbe) -> NodeLoad {
+fn node_load(probe: &NodeProbeResult) -> NodeLoad {
     let load = probe.load();
     let health = probe.health.as_ref().ok();
     // A failed `/varz` request is not an error if the agent reported the load instead.
@@ -347,7 +351,7 @@ fn node_load(probe: &NodeProbe) -> NodeLoad {
 }
 
 /// Returns whether the load is high and the forest is below its maximum size.
-pub fn should_add_node(report: &GrowReport, max_nodes: u8) -> bool {
+pub fn should_add_node(report: &GrowCommandReport, max_nodes: u8) -> bool {
     report.cpu_high && report.total_nodes < usize::from(max_nodes)
 }
 
@@ -370,11 +374,14 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::forest::probe::{HealthResponse, ProbeTarget, VarzResponse};
+    use crate::forest::probe::{HealthResponse, NodeProbeAddress, VarzResponse};
 
-    fn fake_probe(n: u8, cpu: Option<f64>) -> NodeProbe {
-        NodeProbe {
-            target: ProbeTarget::with_default_ports(format!("n{n}").parse().unwrap(), [127, 1, 1, n].into()),
+    fn fake_probe(n: u8, cpu: Option<f64>) -> NodeProbeResult {
+        NodeProbeResult {
+            target: NodeProbeAddress::with_default_ports(
+                format!("n{n}").parse().unwrap(),
+                [127, 1, 1, n].into(),
+            ),
             health: Err("connection refused".to_owned()),
             varz: cpu
                 .map(|cpu| VarzResponse {
@@ -423,7 +430,7 @@ mod tests {
             "checks": checks,
         });
         let report = serde_json::from_value(body.clone()).unwrap();
-        let closed = NodeProbe { health: Ok(HealthResponse { report, body }), ..fake_probe(1, None) };
+        let closed = NodeProbeResult { health: Ok(HealthResponse { report, body }), ..fake_probe(1, None) };
         let report = grow_report("grove", &[closed, fake_probe(2, Some(81.0))], 80.0);
         assert_eq!((report.avg_cpu_percent, report.avg_mem_mb, report.total_connections), (86.0, 11.0, 7));
         let node = &report.nodes[0];

@@ -7,14 +7,14 @@
 use std::time::{Duration, Instant};
 
 use forest_core::ca::{CertificateAuthority, NO_CA_REMEDY};
-use forest_core::cluster_record::{ClusterDocument, ClusterRecord, RotationProgress};
-use forest_core::health::{CheckName, HealthReport, HealthStatus};
+use forest_core::cluster_record::{ClusterRecordDocument, CredentialRotationProgress, SharedClusterRecord};
+use forest_core::health::{HealthCheckName, HealthReport, HealthStatus};
 use forest_core::id::{ForestId, NodeId};
 use forest_core::reason::Reason;
 use futures::future::join_all;
 use jiff::Timestamp;
 
-use super::probe::{ProbeClient, ProbeTarget};
+use super::probe::{NodeProbeAddress, NodeProbeHttpClient};
 use super::readiness::{describe_worst_check, undiscovered_peer_count};
 use crate::error::CliError;
 use crate::registry_client::RegistryClient;
@@ -39,11 +39,11 @@ pub struct NodeHealth {
 }
 
 #[derive(Debug, PartialEq, Eq)]
-enum RotationAction {
+enum SecretRotationAction {
     /// No credential rotation is in progress. Start one if the forest is ready for it.
     Begin,
     /// All nodes have completed this stage of the credential rotation.
-    Advance(RotationProgress),
+    Advance(CredentialRotationProgress),
     /// These nodes have not completed the current stage of the credential rotation, each for the given reason.
     Wait(Vec<(NodeId, String)>),
     /// The credential rotation is complete.
@@ -52,10 +52,14 @@ enum RotationAction {
 
 /// Decides the next action of a credential rotation. `has_started` means that this command has started or resumed a
 /// rotation.
-fn next_action(record: &ClusterRecord, node_health: &[NodeHealth], has_started: bool) -> RotationAction {
+fn next_action(
+    record: &SharedClusterRecord,
+    node_health: &[NodeHealth],
+    has_started: bool,
+) -> SecretRotationAction {
     let progress = record.rotation_progress();
     if !record.is_rotating {
-        return if has_started { RotationAction::Done } else { RotationAction::Begin };
+        return if has_started { SecretRotationAction::Done } else { SecretRotationAction::Begin };
     }
     // An unreachable node makes the others unhealthy, so report only the unreachable ones.
     let any_unreachable = node_health.iter().any(|node| node.health.is_err());
@@ -63,12 +67,16 @@ fn next_action(record: &ClusterRecord, node_health: &[NodeHealth], has_started: 
     let lagging: Vec<_> = lagging
         .filter_map(|node_health| Some((node_health.node.clone(), lag_cause(node_health, progress)?)))
         .collect();
-    if lagging.is_empty() { RotationAction::Advance(progress) } else { RotationAction::Wait(lagging) }
+    if lagging.is_empty() {
+        SecretRotationAction::Advance(progress)
+    } else {
+        SecretRotationAction::Wait(lagging)
+    }
 }
 
 /// Returns why a node has not completed the credential rotation stage `progress`, or `None` if it has and is fully back
 /// in the cluster.
-fn lag_cause(node_health: &NodeHealth, progress: RotationProgress) -> Option<String> {
+fn lag_cause(node_health: &NodeHealth, progress: CredentialRotationProgress) -> Option<String> {
     let stage = progress.stage.as_str();
     match &node_health.health {
         Err(cause) => Some(cause.clone()),
@@ -82,14 +90,18 @@ fn lag_cause(node_health: &NodeHealth, progress: RotationProgress) -> Option<Str
 
 /// Returns whether the node's server is up, has all its routes, and sees every meta group member as current.
 fn is_fully_connected(report: &HealthReport) -> bool {
-    let required_checks = [CheckName::PeersReachable, CheckName::NatsJetstream];
+    let required_checks = [HealthCheckName::PeersReachable, HealthCheckName::NatsJetstream];
     report.status != HealthStatus::Fail
         && required_checks.iter().all(|name| report.checks[*name].status == HealthStatus::Pass)
 }
 
 /// Returns why a credential rotation cannot start, naming the first node that prevents it. Unreachable nodes come
 /// first, because they make the others unhealthy.
-fn start_blocker(forest: &ForestId, nodes: &[NodeHealth], progress: RotationProgress) -> Option<CliError> {
+fn start_blocker(
+    forest: &ForestId,
+    nodes: &[NodeHealth],
+    progress: CredentialRotationProgress,
+) -> Option<CliError> {
     let refuse = |reason, cause: String| CliError::new(reason, format!("{cause}{UNCHANGED_SUFFIX}"));
     let unreachable =
         nodes.iter().find_map(|node_health| Some((&node_health.node, node_health.health.as_ref().err()?)));
@@ -110,7 +122,7 @@ fn start_blocker(forest: &ForestId, nodes: &[NodeHealth], progress: RotationProg
                 format!("{node} runs {engine}, which has no route password or system account to rotate");
             return Some((Reason::NotSupported, message));
         }
-        let routes = &report.checks[CheckName::PeersReachable];
+        let routes = &report.checks[HealthCheckName::PeersReachable];
         if report.status == HealthStatus::Fail
             || routes.status != HealthStatus::Pass
             || undiscovered_peer_count(report, nodes.len() - 1) > 0
@@ -136,9 +148,9 @@ pub struct SecretRotator<'a> {
     pub forest: &'a ForestId,
     /// The client for the registry and the secrets.
     pub registry_client: &'a RegistryClient,
-    pub http: &'a ProbeClient,
+    pub http: &'a NodeProbeHttpClient,
     /// Returns the forest's current nodes. It is called repeatedly during a credential rotation.
-    pub targets: &'a dyn Fn() -> Result<Vec<ProbeTarget>, CliError>,
+    pub targets: &'a dyn Fn() -> Result<Vec<NodeProbeAddress>, CliError>,
     /// Whether the credential rotation also replaces the forest's CA.
     pub rotate_ca: bool,
 }
@@ -153,7 +165,7 @@ impl SecretRotator<'_> {
         &self,
         timeout: Duration,
         progress: &mut progress::ProgressReporter,
-    ) -> Result<(Vec<ProbeTarget>, Result<(), CliError>), CliError> {
+    ) -> Result<(Vec<NodeProbeAddress>, Result<(), CliError>), CliError> {
         let deadline = Instant::now() + timeout;
         let health_deadline = Instant::now() + HEALTH_WAIT_TIMEOUT;
         let mut secrets = self.registry_client.read_secrets(self.forest)?;
@@ -167,11 +179,11 @@ impl SecretRotator<'_> {
             let record = self.require_record(&secrets)?;
             let node_health = self.probe_nodes(&targets).await;
             match next_action(&record, &node_health, has_started) {
-                RotationAction::Done => {
+                SecretRotationAction::Done => {
                     targets.iter().for_each(|target| progress.finish(target.node.as_str(), "rotated"));
                     return Ok((targets, Ok(())));
                 }
-                RotationAction::Begin => {
+                SecretRotationAction::Begin => {
                     if let Some(blocker) =
                         start_blocker(self.forest, &node_health, record.rotation_progress())
                     {
@@ -189,12 +201,12 @@ impl SecretRotator<'_> {
                     secrets = self.begin(record.rotation_progress())?;
                     has_started = true;
                 }
-                RotationAction::Advance(from) => {
+                SecretRotationAction::Advance(from) => {
                     self.registry_client
                         .update_secrets(self.forest, |secrets| Ok(secrets.advance_rotation(from)))?;
                     secrets = self.registry_client.read_secrets(self.forest)?;
                 }
-                RotationAction::Wait(lagging) => {
+                SecretRotationAction::Wait(lagging) => {
                     for (node, cause) in &lagging {
                         progress.set_status(node.as_str(), cause);
                     }
@@ -212,7 +224,7 @@ impl SecretRotator<'_> {
         }
     }
 
-    fn require_record(&self, secrets: &ClusterDocument) -> Result<ClusterRecord, CliError> {
+    fn require_record(&self, secrets: &ClusterRecordDocument) -> Result<SharedClusterRecord, CliError> {
         secrets.record().cloned().ok_or_else(|| {
             let message = format!(
                 "forest {} is not bootstrapped yet; wait until its first node is healthy",
@@ -222,7 +234,7 @@ impl SecretRotator<'_> {
         })
     }
 
-    async fn probe_nodes(&self, targets: &[ProbeTarget]) -> Vec<NodeHealth> {
+    async fn probe_nodes(&self, targets: &[NodeProbeAddress]) -> Vec<NodeHealth> {
         join_all(targets.iter().map(|target| async {
             let mut health = self.http.health(target).await;
             // A node that is only slow responds within three attempts.
@@ -237,7 +249,7 @@ impl SecretRotator<'_> {
     }
 
     /// Records the start of a credential rotation in the cluster record, unless another command has started one first.
-    fn begin(&self, observed: RotationProgress) -> Result<ClusterDocument, CliError> {
+    fn begin(&self, observed: CredentialRotationProgress) -> Result<ClusterRecordDocument, CliError> {
         self.registry_client.update_secrets(self.forest, |secrets| {
             let record = self.require_record(secrets)?;
             if record.rotation_progress() != observed {
@@ -268,8 +280,8 @@ impl SecretRotator<'_> {
         self.registry_client.read_secrets(self.forest)
     }
 
-    fn timeout_error(&self, record: &ClusterRecord, lagging: &[(NodeId, String)]) -> CliError {
-        let RotationProgress { epoch, stage } = record.rotation_progress();
+    fn timeout_error(&self, record: &SharedClusterRecord, lagging: &[(NodeId, String)]) -> CliError {
+        let CredentialRotationProgress { epoch, stage } = record.rotation_progress();
         let details: Vec<_> = lagging.iter().map(|(node, cause)| format!("{node}: {cause}")).collect();
         let name = self.forest;
         let message = format!(

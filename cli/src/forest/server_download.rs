@@ -9,10 +9,10 @@ use url::Url;
 
 use crate::atomic_file;
 use crate::elf;
-use crate::environment::Environment;
+use crate::environment::EnvironmentVariables;
 use crate::error::{CliError, format_error_chain};
 use crate::forest::upgrade_check;
-use crate::nats_release::{self, BASE_URL_VARIABLE, NatsRelease, ReleaseError};
+use crate::nats_release::{self, BASE_URL_VARIABLE, NatsRelease, NatsReleaseDownloadError};
 use crate::ui::Ui;
 
 /// Maximum wait for a connection, and for each read, while downloading nats-server.
@@ -20,23 +20,23 @@ const NETWORK_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Downloads official nats-server releases with the user's consent.
 #[derive(Clone, Copy)]
-pub(crate) struct ServerDownloader<'a> {
+pub(crate) struct NatsServerDownloader<'a> {
     pub(crate) ui: &'a Ui,
-    pub(crate) env: &'a Environment,
+    pub(crate) env: &'a EnvironmentVariables,
     /// If set, the nats-server download is only planned: nothing is asked, downloaded or written.
     pub(crate) dry_run: bool,
 }
 
 /// A nats-server binary in the cache, or in a dry run the URL from which it would be downloaded.
 #[derive(Debug)]
-pub(crate) enum ObtainedServer {
+pub(crate) enum NatsServerDownloadOutcome {
     /// The path of a verified nats-server binary in the cache.
     Cached(PathBuf),
     /// The nats-server release URL that a real run would download. Only a dry run returns this.
     Planned(Url),
 }
 
-impl ServerDownloader<'_> {
+impl NatsServerDownloader<'_> {
     /// Returns nats-server `version` for Linux on `architecture` (`x86_64` or `aarch64`).
     ///
     /// `not_found` is the result of the caller's own search. Its message says what was found and how to provide a
@@ -50,7 +50,7 @@ impl ServerDownloader<'_> {
         version: NatsVersion,
         architecture: &str,
         not_found: CliError,
-    ) -> Result<ObtainedServer, CliError> {
+    ) -> Result<NatsServerDownloadOutcome, CliError> {
         let Some(cache) = self.env.xdg_dir("XDG_CACHE_HOME", ".cache").map(|cache| cache.join("morpheus"))
         else {
             return Err(not_found);
@@ -58,7 +58,7 @@ impl ServerDownloader<'_> {
         let path = cache.join(format!("nats-server-{version}-{architecture}"));
         if path.is_file() {
             match require_usable(&path, &path.display().to_string(), architecture).await {
-                Ok(()) => return Ok(ObtainedServer::Cached(path)),
+                Ok(()) => return Ok(NatsServerDownloadOutcome::Cached(path)),
                 Err(error) => self.ui.print_info(&format!("note: ignoring the cached download: {error}")),
             }
         }
@@ -69,7 +69,7 @@ impl ServerDownloader<'_> {
             self.ui.print_info(&format!(
                 "note: {not_found}. Without --dry-run, morpheus offers to download {url}"
             ));
-            return Ok(ObtainedServer::Planned(url.clone()));
+            return Ok(NatsServerDownloadOutcome::Planned(url.clone()));
         }
         if !self.ui.ask_unless_assume_yes(&format!("{not_found}.\nDownload {url} to {}?", cache.display())) {
             let message = format!("{not_found}. To download {url} instead, run the command again with --yes");
@@ -99,7 +99,7 @@ impl ServerDownloader<'_> {
             CliError::new(error.reason, message)
         })?;
         std::fs::rename(&staged, &path).map_err(|err| CliError::local_io("write", &path, &err))?;
-        Ok(ObtainedServer::Cached(path))
+        Ok(NatsServerDownloadOutcome::Cached(path))
     }
 }
 
@@ -122,14 +122,17 @@ async fn require_usable(path: &Path, source: &str, architecture: &str) -> Result
     upgrade_check::require_supported_contents(source, &contents)
 }
 
-fn download_failure(err: &ReleaseError, not_found: &CliError) -> CliError {
+fn download_failure(err: &NatsReleaseDownloadError, not_found: &CliError) -> CliError {
     let reason = match err {
-        ReleaseError::InvalidBaseUrl => return CliError::new(Reason::ConfigInvalid, err.to_string()),
-        ReleaseError::UnsupportedArchitecture(_) => return not_found.clone(),
-        ReleaseError::MissingChecksum { .. } | ReleaseError::ChecksumMismatch { .. } => {
-            Reason::DownloadSha256
+        NatsReleaseDownloadError::InvalidBaseUrl => {
+            return CliError::new(Reason::ConfigInvalid, err.to_string());
         }
-        ReleaseError::Download { .. } | ReleaseError::InvalidArchive { .. } => Reason::DownloadFailed,
+        NatsReleaseDownloadError::UnsupportedArchitecture(_) => return not_found.clone(),
+        NatsReleaseDownloadError::MissingChecksum { .. }
+        | NatsReleaseDownloadError::ChecksumMismatch { .. } => Reason::DownloadSha256,
+        NatsReleaseDownloadError::Download { .. } | NatsReleaseDownloadError::InvalidArchive { .. } => {
+            Reason::DownloadFailed
+        }
     };
     let message = format!(
         "{}. Nothing was installed. Try again, set {BASE_URL_VARIABLE} to a mirror, or put a nats-server in PATH",

@@ -12,24 +12,24 @@ use forest_core::registry::remove_node;
 use jiff::Timestamp;
 
 use super::agent_exec;
-use super::hosts::TrustedHost;
-use super::provider::{LocatedForest, Provider};
+use super::hosts::TrustedMachineAddress;
+use super::provider::{ForestWithNodeAddresses, Provider};
 use super::record::{self, removed_nodes};
 use super::teardown::NodeOutcome;
 use crate::error::CliError;
-use crate::ui::interrupt::ResumeHint;
+use crate::ui::interrupt::InterruptedCommandHint;
 use crate::ui::progress::ProgressReporter;
 
 /// The result of removing nodes from a forest with `morpheus shrink`.
 #[derive(Debug, Default)]
-pub(crate) struct ShrinkOutcome {
+pub(crate) struct ForestShrinkOutcome {
     /// The result for each node that `shrink` processed. Processing stops at the first failure.
     pub(crate) outcomes: Vec<NodeOutcome>,
     /// Streams that `--force` destroyed or left without a leader.
     pub(crate) lost_streams: Vec<String>,
 }
 
-impl<P: Provider> LocatedForest<'_, P> {
+impl<P: Provider> ForestWithNodeAddresses<'_, P> {
     /// Resolves the names of the nodes to remove, without duplicates.
     ///
     /// # Errors
@@ -61,12 +61,18 @@ impl<P: Provider> LocatedForest<'_, P> {
         leaving_nodes: &[NodeId],
         force: bool,
         progress: &mut ProgressReporter,
-    ) -> ShrinkOutcome {
-        let mut outcome = ShrinkOutcome::default();
+    ) -> ForestShrinkOutcome {
+        let mut outcome = ForestShrinkOutcome::default();
         for node in leaving_nodes {
             let result = self.remove_node(node, force, progress, &mut outcome.lost_streams).await;
             progress.finish(node.as_str(), if result.is_ok() { "removed" } else { "not removed" });
-            let ip = self.nodes.hosts.as_ref().ok().and_then(|hosts| hosts.get(node)).map(TrustedHost::ip);
+            let ip = self
+                .nodes
+                .hosts
+                .as_ref()
+                .ok()
+                .and_then(|hosts| hosts.get(node))
+                .map(TrustedMachineAddress::ip);
             let ip = ip.or(self.record.address(node).map(Into::into)).map(|ip| ip.to_string());
             let failed = result.is_err();
             outcome.outcomes.push((node.clone(), ip.unwrap_or_default(), result));
@@ -195,9 +201,9 @@ fn select_nodes(forest: &ForestId, members: &[NodeId], nodes: &[String]) -> Resu
 }
 
 /// Returns the message and the command with which the operator resumes an interrupted shrink.
-pub(crate) fn resume_hint(forest: &ForestId, nodes: &[String], force: bool) -> ResumeHint {
+pub(crate) fn resume_hint(forest: &ForestId, nodes: &[String], force: bool) -> InterruptedCommandHint {
     let force = if force { " --force" } else { "" };
-    ResumeHint {
+    InterruptedCommandHint {
         notice: "a node that has started to leave continues in the background".to_owned(),
         resume_command: format!("morpheus shrink {forest} {}{force}", nodes.join(" ")),
         undo_command: None,

@@ -8,7 +8,7 @@ use forest_core::registry::{Registry, remove_forest};
 use jiff::Timestamp;
 
 use super::provider::RegistryAccess;
-use super::record::{self, ForestRecord, RecordedBinaries};
+use super::record::{self, ForestBinariesSpec, ForestRegistryRecord};
 use crate::error::CliError;
 
 /// A node, its address, and the result of destroying, removing or upgrading it.
@@ -20,17 +20,17 @@ pub type NodeOutcome = (NodeId, String, Result<(), CliError>);
 /// # Errors
 /// Returns a [`CliError`] if the forest does not exist or a step fails. The record is kept, so the command can be run
 /// again.
-pub async fn teardown<P: RecordedBinaries>(
+pub async fn teardown<P: ForestBinariesSpec>(
     access: &impl RegistryAccess,
     forest: &ForestId,
-    destroy_all: impl AsyncFnOnce(&Registry, &ForestRecord<P>) -> Result<Vec<NodeOutcome>, CliError>,
+    destroy_all: impl AsyncFnOnce(&Registry, &ForestRegistryRecord<P>) -> Result<Vec<NodeOutcome>, CliError>,
 ) -> Result<Vec<NodeOutcome>, CliError> {
     let not_found = || {
         let message =
             format!("forest {forest} no longer exists; run `morpheus list` to see the existing forests");
         CliError::new(Reason::ForestUnknown, message)
     };
-    let record = ForestRecord::<P>::find(&access.read()?, forest).ok_or_else(not_found)?;
+    let record = ForestRegistryRecord::<P>::find(&access.read()?, forest).ok_or_else(not_found)?;
     let marked =
         access.update(&mut |registry| Ok(record::mark_removing::<P>(registry, forest, Timestamp::now())));
     // Machines cost money, so destroy them even if the share is too full to record the teardown.
@@ -57,9 +57,9 @@ pub async fn teardown<P: RecordedBinaries>(
 }
 
 /// Returns every node that is a member or has a registry entry, with its address or an empty string.
-pub fn known_nodes<P: RecordedBinaries>(
+pub fn known_nodes<P: ForestBinariesSpec>(
     registry: &Registry,
-    record: &ForestRecord<P>,
+    record: &ForestRegistryRecord<P>,
 ) -> Vec<(NodeId, String)> {
     let entries = registry.entries(&record.id);
     let address = |node: &NodeId| match record.address(node) {

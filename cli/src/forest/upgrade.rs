@@ -11,8 +11,8 @@ use forest_core::id::NodeId;
 use forest_core::reason::Reason;
 use jiff::Timestamp;
 
-use super::probe::ProbeTarget;
-use super::provider::{LocatedForest, Provider, RestartOptions};
+use super::probe::NodeProbeAddress;
+use super::provider::{ForestWithNodeAddresses, Provider, UpgradeRestartOptions};
 use super::record;
 use super::teardown::NodeOutcome;
 use crate::error::CliError;
@@ -21,7 +21,7 @@ use crate::ui::progress::ProgressReporter;
 /// Maximum wait for a killed server to come back before it counts as down.
 const SERVER_RECOVERY_TIMEOUT: Duration = Duration::from_secs(20);
 
-impl<P: Provider> LocatedForest<'_, P> {
+impl<P: Provider> ForestWithNodeAddresses<'_, P> {
     /// Upgrades every node, and returns the result for each one processed. Stops at the first node that does not
     /// recover.
     ///
@@ -30,7 +30,7 @@ impl<P: Provider> LocatedForest<'_, P> {
     pub(crate) async fn upgrade(
         &mut self,
         new_binaries: &P::UpgradeBinaries,
-        restart: RestartOptions,
+        restart: UpgradeRestartOptions,
         progress: &mut ProgressReporter,
     ) -> Result<Vec<NodeOutcome>, CliError> {
         let targets = self.all_targets()?.to_vec();
@@ -50,7 +50,7 @@ impl<P: Provider> LocatedForest<'_, P> {
                     .await
             }
         };
-        let upgrade_order = UpgradeOrder { interrupted_at, down_nodes };
+        let upgrade_order = NodeUpgradeOrder { interrupted_at, down_nodes };
         let previous = self.record.artifacts();
         let order = upgrade_order.sort(&targets, |target| &target.node);
         let nodes_to_check = upgrade_order.nodes_to_check(order.iter().map(|target| &target.node));
@@ -100,7 +100,7 @@ impl<P: Provider> LocatedForest<'_, P> {
         &self,
         node: &NodeId,
         binaries: &[(&str, DownloadSource)],
-        restart: RestartOptions,
+        restart: UpgradeRestartOptions,
         progress: &mut ProgressReporter,
     ) -> Result<(), CliError> {
         let arguments = upgrade_arguments(binaries, restart);
@@ -116,7 +116,7 @@ impl<P: Provider> LocatedForest<'_, P> {
         &self,
         node: &NodeId,
         binaries: &[(&str, DownloadSource)],
-        restart: RestartOptions,
+        restart: UpgradeRestartOptions,
         progress: &mut ProgressReporter,
     ) -> Result<(), CliError> {
         let args = upgrade_arguments(binaries, restart);
@@ -132,7 +132,7 @@ impl<P: Provider> LocatedForest<'_, P> {
     }
 
     /// Waits until the server of a node that was down responds.
-    async fn wait_for_server(&self, target: &ProbeTarget, timeout: Duration) -> Result<(), CliError> {
+    async fn wait_for_server(&self, target: &NodeProbeAddress, timeout: Duration) -> Result<(), CliError> {
         match self.health_waiter(timeout).wait_until_serving(std::slice::from_ref(target)).await.pop() {
             None => Ok(()),
             Some((_, cause)) => Err(CliError::new(Reason::NotHealthy, cause)),
@@ -141,7 +141,7 @@ impl<P: Provider> LocatedForest<'_, P> {
 }
 
 /// Returns the arguments of `forest-agent` that upgrade a node to `binaries`.
-fn upgrade_arguments(binaries: &[(&str, DownloadSource)], restart: RestartOptions) -> Vec<String> {
+fn upgrade_arguments(binaries: &[(&str, DownloadSource)], restart: UpgradeRestartOptions) -> Vec<String> {
     let mut args = vec!["upgrade".to_owned()];
     for (name, download) in binaries {
         args.extend([format!("--{name}"), download.url.to_string()]);
@@ -154,14 +154,14 @@ fn upgrade_arguments(binaries: &[(&str, DownloadSource)], restart: RestartOption
 
 /// The state that determines the order of nodes when an upgrade is resumed.
 #[derive(Debug, Default)]
-struct UpgradeOrder {
+struct NodeUpgradeOrder {
     /// The node at which the previous upgrade run stopped.
     interrupted_at: Option<NodeId>,
     /// Nodes whose servers are down, with the reasons.
     down_nodes: Vec<(NodeId, String)>,
 }
 
-impl UpgradeOrder {
+impl NodeUpgradeOrder {
     fn is_down(&self, node: &NodeId) -> bool {
         self.down_nodes.iter().any(|(id, _)| id == node)
     }
@@ -197,7 +197,7 @@ mod tests {
     fn upgrade_order_starts_with_down_nodes_then_the_interrupted_node() {
         let ids: Vec<NodeId> = ["n-1", "n-2", "n-3", "n-4"].map(|id| id.parse().unwrap()).into();
         let order = |interrupted_at: Option<usize>, down_nodes: &[usize]| {
-            let upgrade_order = UpgradeOrder {
+            let upgrade_order = NodeUpgradeOrder {
                 interrupted_at: interrupted_at.map(|index| ids[index].clone()),
                 down_nodes: down_nodes
                     .iter()
@@ -215,10 +215,10 @@ mod tests {
     #[test]
     fn node_that_is_down_is_checked_only_if_it_is_first() {
         let ids: [NodeId; 3] = ["n-1", "n-2", "n-3"].map(|id| id.parse().unwrap());
-        assert_eq!(UpgradeOrder::default().nodes_to_check(ids.iter()), [&ids[0], &ids[1], &ids[2]]);
+        assert_eq!(NodeUpgradeOrder::default().nodes_to_check(ids.iter()), [&ids[0], &ids[1], &ids[2]]);
         let down_nodes = ids[..2].iter().map(|id| (id.clone(), "down".to_owned())).collect();
         assert_eq!(
-            UpgradeOrder { interrupted_at: None, down_nodes }.nodes_to_check(ids.iter()),
+            NodeUpgradeOrder { interrupted_at: None, down_nodes }.nodes_to_check(ids.iter()),
             [&ids[0], &ids[2]]
         );
     }

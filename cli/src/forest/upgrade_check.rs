@@ -9,14 +9,14 @@ use std::time::{Duration, Instant};
 use forest_core::id::{ForestId, NodeId};
 use forest_core::reason::Reason;
 use forest_core::registry::Registry;
-use forest_core::version::{NatsVersion, StoreCompatibility, UnsupportedVersion};
+use forest_core::version::{NatsVersion, StoreVersionCompatibility, UnsupportedNatsVersion};
 use futures::future::join_all;
 use memchr::memmem;
 use serde_json::{Value, json};
 use tokio::process::Command;
 
 use crate::error::CliError;
-use crate::forest::probe::{ProbeClient, ProbeTarget};
+use crate::forest::probe::{NodeProbeAddress, NodeProbeHttpClient};
 use crate::forest::stream_stats::StreamInventory;
 
 /// Maximum time for `nats-server --version`.
@@ -45,7 +45,7 @@ pub fn require_supported_contents(source: &str, contents: &[u8]) -> Result<(), C
     }
     let contains = |text| memmem::find(contents, text).is_some();
     if contains(NATS_SERVER_MAIN_PACKAGE) && !contains(MIN_VERSION_MARKER) {
-        return Err(UnsupportedVersion { binary: source.to_owned(), version: None }.into());
+        return Err(UnsupportedNatsVersion { binary: source.to_owned(), version: None }.into());
     }
     Ok(())
 }
@@ -81,7 +81,7 @@ pub async fn check_join_version(
     let Some(new_version) = query_binary_version(binary).await else { return Ok(()) };
     new_version.require_supported(binary.display())?;
     let Some(newest) = registry.engine_version(forest) else { return Ok(()) };
-    if newest.compatibility_of(new_version) == StoreCompatibility::SameOrNewer {
+    if newest.compatibility_of(new_version) == StoreVersionCompatibility::SameOrNewer {
         return Ok(());
     }
     let message = format!(
@@ -94,7 +94,7 @@ pub async fn check_join_version(
 
 /// The state of a forest before its servers are upgraded.
 #[derive(Debug, Clone)]
-pub struct UpgradeBaseline {
+pub struct PreUpgradeForestState {
     /// The server version that runs on each node.
     running_versions: BTreeMap<NodeId, NatsVersion>,
     /// The newest version that has written each node's store, or the older version that the operator downgraded to.
@@ -107,7 +107,7 @@ pub struct UpgradeBaseline {
 
 /// The change of server version on one node.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct VersionChange {
+pub struct ServerVersionChange {
     pub node: NodeId,
     /// The node's nats-server version before the upgrade.
     pub before: Option<NatsVersion>,
@@ -117,16 +117,16 @@ pub struct VersionChange {
 
 /// The comparison of a forest before and after an upgrade.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct UpgradeComparison {
+pub struct PostUpgradeCheckResult {
     /// The nats-server version change of every node.
-    pub changes: Vec<VersionChange>,
+    pub changes: Vec<ServerVersionChange>,
     /// One description for each stream that lost messages or consumers during the upgrade.
     pub stream_losses: Vec<String>,
     /// The reason that the streams could not be compared before and after the upgrade.
     pub comparison_error: Option<String>,
 }
 
-impl VersionChange {
+impl ServerVersionChange {
     /// Returns a node's version change as a JSON object with the keys `node_id`, `before` and `after`.
     pub fn to_json(&self) -> Value {
         let Self { node, before, after } = self;
@@ -134,12 +134,12 @@ impl VersionChange {
     }
 }
 
-impl UpgradeBaseline {
+impl PreUpgradeForestState {
     /// Reads the server versions and streams before an upgrade, from the nodes and their registry entries. It waits for
     /// agents that have just started and do not know their server's version yet.
     pub async fn capture(
-        http: &ProbeClient,
-        targets: &[ProbeTarget],
+        http: &NodeProbeHttpClient,
+        targets: &[NodeProbeAddress],
         registry: &Registry,
         forest: &ForestId,
     ) -> Self {
@@ -159,7 +159,7 @@ impl UpgradeBaseline {
                 *newest = version.max(*newest);
             }
         }
-        let is_unknown = |target: &&ProbeTarget| !store_versions.contains_key(&target.node);
+        let is_unknown = |target: &&NodeProbeAddress| !store_versions.contains_key(&target.node);
         let unknown_store_nodes =
             targets.iter().filter(is_unknown).map(|target| target.node.clone()).collect();
         Self { running_versions, store_versions, unknown_store_nodes, streams }
@@ -185,8 +185,8 @@ impl UpgradeBaseline {
         }
         for (node, newest) in &self.store_versions {
             let level = match newest.compatibility_of(new_version) {
-                StoreCompatibility::SameOrNewer => continue,
-                StoreCompatibility::Downgrade(level) => level,
+                StoreVersionCompatibility::SameOrNewer => continue,
+                StoreVersionCompatibility::Downgrade(level) => level,
             };
             let streams = match &self.streams {
                 _ if !downgrade => {
@@ -201,8 +201,10 @@ impl UpgradeBaseline {
                 Ok(streams) => streams.streams_above_api_level(level),
             };
             if !streams.is_empty() {
-                let cause =
-                    format!("these streams use features that the older server does not support: {}", streams.join(", "));
+                let cause = format!(
+                    "these streams use features that the older server does not support: {}",
+                    streams.join(", ")
+                );
                 return Err(downgrade_error(node, *newest, new_version, &cause));
             }
         }
@@ -210,9 +212,13 @@ impl UpgradeBaseline {
     }
 
     /// Compares the current versions and streams with those before the upgrade.
-    pub async fn compare(self, http: &ProbeClient, targets: &[ProbeTarget]) -> UpgradeComparison {
+    pub async fn compare(
+        self,
+        http: &NodeProbeHttpClient,
+        targets: &[NodeProbeAddress],
+    ) -> PostUpgradeCheckResult {
         let after = fetch_versions(http, targets).await;
-        let change = |target: &ProbeTarget| VersionChange {
+        let change = |target: &NodeProbeAddress| ServerVersionChange {
             node: target.node.clone(),
             before: self.running_versions.get(&target.node).copied(),
             after: after.get(&target.node).copied().flatten(),
@@ -221,10 +227,10 @@ impl UpgradeBaseline {
         let before = match self.streams {
             Ok(before) => before,
             Err(cause) => {
-                return UpgradeComparison {
+                return PostUpgradeCheckResult {
                     changes,
                     comparison_error: Some(cause),
-                    ..UpgradeComparison::default()
+                    ..PostUpgradeCheckResult::default()
                 };
             }
         };
@@ -233,13 +239,13 @@ impl UpgradeBaseline {
             let result = fetch_stream_stats(http, targets).await.map(|current| before.losses_in(&current));
             match result {
                 Ok(stream_losses) if stream_losses.is_empty() || Instant::now() >= deadline => {
-                    return UpgradeComparison { changes, stream_losses, comparison_error: None };
+                    return PostUpgradeCheckResult { changes, stream_losses, comparison_error: None };
                 }
                 Err(cause) if Instant::now() >= deadline => {
-                    return UpgradeComparison {
+                    return PostUpgradeCheckResult {
                         changes,
                         comparison_error: Some(cause),
-                        ..UpgradeComparison::default()
+                        ..PostUpgradeCheckResult::default()
                     };
                 }
                 _ => tokio::time::sleep(POLL_INTERVAL).await,
@@ -257,8 +263,8 @@ fn downgrade_error(node: &NodeId, newest: NatsVersion, new_version: NatsVersion,
 
 /// Returns the server version of each responding node, as reported by its agent or its server.
 async fn fetch_versions(
-    http: &ProbeClient,
-    targets: &[ProbeTarget],
+    http: &NodeProbeHttpClient,
+    targets: &[NodeProbeAddress],
 ) -> BTreeMap<NodeId, Option<NatsVersion>> {
     let responses = http.probe_all(targets).await.into_iter().filter_map(|probe| {
         let varz = probe.varz.ok().map(|varz| varz.version);
@@ -271,13 +277,16 @@ async fn fetch_versions(
     responses.collect()
 }
 
-async fn fetch_stream_stats(http: &ProbeClient, targets: &[ProbeTarget]) -> Result<StreamInventory, String> {
+async fn fetch_stream_stats(
+    http: &NodeProbeHttpClient,
+    targets: &[NodeProbeAddress],
+) -> Result<StreamInventory, String> {
     let requests = targets.iter().map(|target| async { Ok((target.node.clone(), http.jsz(target).await?)) });
     let responses: Result<Vec<_>, String> = join_all(requests).await.into_iter().collect();
     Ok(StreamInventory::from_responses(&responses?))
 }
 
-impl UpgradeComparison {
+impl PostUpgradeCheckResult {
     /// Returns an error if any stream lost data.
     pub fn data_loss_error(&self) -> Option<CliError> {
         (!self.stream_losses.is_empty()).then(|| {
@@ -333,9 +342,9 @@ mod tests {
         assert_eq!(error.reason, Reason::EngineUnsupported);
     }
 
-    fn baseline(store_version: &str, streams: Result<StreamInventory, String>) -> UpgradeBaseline {
+    fn baseline(store_version: &str, streams: Result<StreamInventory, String>) -> PreUpgradeForestState {
         let store_versions = BTreeMap::from([("n-1".parse().unwrap(), store_version.parse().unwrap())]);
-        UpgradeBaseline {
+        PreUpgradeForestState {
             running_versions: store_versions.clone(),
             store_versions,
             unknown_store_nodes: Vec::new(),
@@ -357,7 +366,7 @@ mod tests {
             assert!(error.message.contains("2.15.1") && error.message.contains(new_version), "{error}");
         }
         let unknown_store_nodes = vec!["n-2".parse().unwrap()];
-        let partly_unknown = UpgradeBaseline {
+        let partly_unknown = PreUpgradeForestState {
             unknown_store_nodes: unknown_store_nodes.clone(),
             ..baseline("2.12.8", Ok(StreamInventory::default()))
         };
@@ -367,7 +376,7 @@ mod tests {
             "the other nodes' versions are sufficient"
         );
         let unknown =
-            UpgradeBaseline { unknown_store_nodes, store_versions: BTreeMap::new(), ..partly_unknown };
+            PreUpgradeForestState { unknown_store_nodes, store_versions: BTreeMap::new(), ..partly_unknown };
         assert_eq!(
             unknown.check_target_version("2.15.1".parse().unwrap(), true).unwrap_err().reason,
             Reason::AgentUnreachable

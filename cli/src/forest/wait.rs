@@ -6,14 +6,14 @@ use std::path::{Path, PathBuf};
 use std::process::Child;
 use std::time::Duration;
 
-use forest_core::health::{CheckName, HealthReport, HealthStatus};
+use forest_core::health::{HealthCheckName, HealthReport, HealthStatus};
 use forest_core::id::{ForestId, NodeId};
 use forest_core::reason::Reason;
 use futures::future::join_all;
 use tokio::time::Instant;
 
-use super::probe::{ProbeClient, ProbeTarget};
-use super::readiness::{ReadinessCriteria, startup_progress_message};
+use super::probe::{NodeProbeAddress, NodeProbeHttpClient};
+use super::readiness::{NodeReadinessCriteria, startup_progress_message};
 use crate::error::CliError;
 use crate::ui::progress::ProgressReporter;
 
@@ -26,15 +26,15 @@ const MAX_LOG_TAIL_BYTES: usize = 4096;
 
 /// A node that morpheus is waiting for to become healthy.
 #[derive(Debug)]
-pub struct AwaitedNode {
-    pub target: ProbeTarget,
+pub struct NodeAwaitingReadiness {
+    pub target: NodeProbeAddress,
     /// The agent process and the path of its log, if this process started the agent.
     pub agent: Option<(Child, PathBuf)>,
 }
 
 /// The result of waiting for one node to become healthy.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum WaitOutcome {
+pub enum NodeReadinessOutcome {
     /// The node is healthy.
     Ready,
     /// The agent exited. The text has its exit status and its last log line.
@@ -43,7 +43,7 @@ pub enum WaitOutcome {
     TimedOut(Option<HealthStatus>, String),
 }
 
-impl WaitOutcome {
+impl NodeReadinessOutcome {
     /// Returns the name of a node's wait result, for JSON and text output.
     pub fn status_label(&self) -> &'static str {
         match self {
@@ -67,7 +67,7 @@ impl WaitOutcome {
 /// A waiter that polls nodes until they are healthy or a timeout expires.
 #[derive(Clone, Copy)]
 pub struct HealthWaiter<'a> {
-    pub http: &'a ProbeClient,
+    pub http: &'a NodeProbeHttpClient,
     /// The maximum wait for the nodes to become healthy.
     pub timeout: Duration,
     /// Returns troubleshooting advice for a machine that does not respond.
@@ -75,7 +75,7 @@ pub struct HealthWaiter<'a> {
 }
 
 /// A node's last observed startup stage, and when it entered that stage.
-struct ObservedStage {
+struct ObservedNodeStartupStage {
     description: String,
     since: Instant,
 }
@@ -85,10 +85,10 @@ impl HealthWaiter<'_> {
     /// and returns the result for each node.
     pub async fn wait_until_ready(
         &self,
-        mut nodes: Vec<AwaitedNode>,
-        criteria: &ReadinessCriteria,
+        mut nodes: Vec<NodeAwaitingReadiness>,
+        criteria: &NodeReadinessCriteria,
         progress: &mut ProgressReporter,
-    ) -> BTreeMap<NodeId, WaitOutcome> {
+    ) -> BTreeMap<NodeId, NodeReadinessOutcome> {
         let outcomes = self.poll_until_done(&mut nodes, criteria, progress).await;
         for (node, outcome) in &outcomes {
             progress.finish(node.as_str(), outcome.failure_message().unwrap_or("ready"));
@@ -103,17 +103,20 @@ impl HealthWaiter<'_> {
     pub async fn wait_until_healthy(
         &self,
         forest: &ForestId,
-        targets: &[ProbeTarget],
+        targets: &[NodeProbeAddress],
         progress: &mut ProgressReporter,
     ) -> Result<(), CliError> {
-        let criteria =
-            ReadinessCriteria { peers: targets.len().saturating_sub(1), ..ReadinessCriteria::default() };
-        let to_awaited = |target: &ProbeTarget| AwaitedNode { target: target.clone(), agent: None };
-        let mut nodes: Vec<AwaitedNode> = targets.iter().map(to_awaited).collect();
+        let criteria = NodeReadinessCriteria {
+            peers: targets.len().saturating_sub(1),
+            ..NodeReadinessCriteria::default()
+        };
+        let to_awaited =
+            |target: &NodeProbeAddress| NodeAwaitingReadiness { target: target.clone(), agent: None };
+        let mut nodes: Vec<NodeAwaitingReadiness> = targets.iter().map(to_awaited).collect();
         // Check twice, because the first report may be stale.
         for _ in 0..2 {
             let outcomes = self.poll_until_done(&mut nodes, &criteria, progress).await;
-            let describe = |(node, outcome): (&NodeId, &WaitOutcome)| {
+            let describe = |(node, outcome): (&NodeId, &NodeReadinessOutcome)| {
                 Some(format!("{node}: {}", outcome.failure_message()?))
             };
             let unhealthy: Vec<String> = outcomes.iter().filter_map(describe).collect();
@@ -128,12 +131,12 @@ impl HealthWaiter<'_> {
 
     /// Waits until the NATS servers of these nodes respond, ignoring all other checks. Returns the nodes that did not
     /// in time, with the reasons.
-    pub async fn wait_until_serving(&self, targets: &[ProbeTarget]) -> Vec<(NodeId, String)> {
+    pub async fn wait_until_serving(&self, targets: &[NodeProbeAddress]) -> Vec<(NodeId, String)> {
         let deadline = Instant::now() + self.timeout;
         loop {
             let responses = join_all(targets.iter().map(|target| self.http.health(target))).await;
             let responses = responses.into_iter().map(|response| response.map(|health| health.report));
-            let unavailable = |(target, response): (&ProbeTarget, _)| {
+            let unavailable = |(target, response): (&NodeProbeAddress, _)| {
                 Some((target.node.clone(), server_unavailable_cause(&response)?))
             };
             let unavailable: Vec<_> = targets.iter().zip(responses).filter_map(unavailable).collect();
@@ -146,12 +149,12 @@ impl HealthWaiter<'_> {
 
     async fn poll_until_done(
         &self,
-        nodes: &mut [AwaitedNode],
-        criteria: &ReadinessCriteria,
+        nodes: &mut [NodeAwaitingReadiness],
+        criteria: &NodeReadinessCriteria,
         progress: &mut ProgressReporter,
-    ) -> BTreeMap<NodeId, WaitOutcome> {
+    ) -> BTreeMap<NodeId, NodeReadinessOutcome> {
         let started_at = Instant::now();
-        let mut stages: BTreeMap<NodeId, ObservedStage> = BTreeMap::new();
+        let mut stages: BTreeMap<NodeId, ObservedNodeStartupStage> = BTreeMap::new();
         loop {
             let timed_out = started_at.elapsed() >= self.timeout;
             let responses = join_all(nodes.iter().map(|node| self.http.health(&node.target))).await;
@@ -160,16 +163,17 @@ impl HealthWaiter<'_> {
                 let response = response.map(|health| health.report);
                 let id = &node.target.node;
                 let description = describe_stage(&node.target, &response, criteria);
-                let stage = stages
-                    .entry(id.clone())
-                    .or_insert_with(|| ObservedStage { description: String::new(), since: Instant::now() });
+                let stage = stages.entry(id.clone()).or_insert_with(|| ObservedNodeStartupStage {
+                    description: String::new(),
+                    since: Instant::now(),
+                });
                 if stage.description != description {
-                    *stage = ObservedStage { description, since: Instant::now() };
+                    *stage = ObservedNodeStartupStage { description, since: Instant::now() };
                 }
                 let time_in_stage = stage.since.elapsed();
                 let outcome = match (&response, node.agent.as_mut().and_then(agent_exit_message)) {
-                    (_, Some(exit_message)) => Some(WaitOutcome::Exited(exit_message)),
-                    (Ok(report), None) if criteria.is_met(report) => Some(WaitOutcome::Ready),
+                    (_, Some(exit_message)) => Some(NodeReadinessOutcome::Exited(exit_message)),
+                    (Ok(report), None) if criteria.is_met(report) => Some(NodeReadinessOutcome::Ready),
                     _ if timed_out => {
                         Some(self.timeout_outcome(&node.target, &response, &stage.description, time_in_stage))
                     }
@@ -182,7 +186,7 @@ impl HealthWaiter<'_> {
                 progress.set_status(id.as_str(), &line);
                 outcomes.extend(outcome.map(|outcome| (id.clone(), outcome)));
             }
-            let ready = outcomes.values().filter(|outcome| **outcome == WaitOutcome::Ready).count();
+            let ready = outcomes.values().filter(|outcome| **outcome == NodeReadinessOutcome::Ready).count();
             progress.set_ready_count(ready, nodes.len());
             if outcomes.len() == nodes.len() {
                 return outcomes;
@@ -193,17 +197,18 @@ impl HealthWaiter<'_> {
 
     fn timeout_outcome(
         &self,
-        target: &ProbeTarget,
+        target: &NodeProbeAddress,
         response: &Result<HealthReport, String>,
         description: &str,
         time_in_stage: Duration,
-    ) -> WaitOutcome {
+    ) -> NodeReadinessOutcome {
         let time_in_stage = format_coarse_duration(time_in_stage);
         match response {
-            Ok(report) => {
-                WaitOutcome::TimedOut(Some(report.status), format!("{description} (for {time_in_stage})"))
-            }
-            Err(cause) => WaitOutcome::TimedOut(
+            Ok(report) => NodeReadinessOutcome::TimedOut(
+                Some(report.status),
+                format!("{description} (for {time_in_stage})"),
+            ),
+            Err(cause) => NodeReadinessOutcome::TimedOut(
                 None,
                 format!("unreachable for {time_in_stage}: {cause}{}", (self.unreachable_hint)(target.ip)),
             ),
@@ -212,16 +217,16 @@ impl HealthWaiter<'_> {
 }
 
 /// Returns the poll interval, which is shorter if all nodes are local.
-fn poll_interval<'a>(targets: impl IntoIterator<Item = &'a ProbeTarget>) -> Duration {
+fn poll_interval<'a>(targets: impl IntoIterator<Item = &'a NodeProbeAddress>) -> Duration {
     let all_local = targets.into_iter().all(|target| target.ip.is_loopback());
     Duration::from_millis(if all_local { 50 } else { 700 })
 }
 
 /// Describes a node's startup stage. The text changes only when the node's state does.
 fn describe_stage(
-    target: &ProbeTarget,
+    target: &NodeProbeAddress,
     response: &Result<HealthReport, String>,
-    criteria: &ReadinessCriteria,
+    criteria: &NodeReadinessCriteria,
 ) -> String {
     match response {
         Err(_) if target.ip.is_loopback() => "starting the agent".to_owned(),
@@ -261,7 +266,7 @@ fn last_log_line(log: &Path) -> String {
 fn server_unavailable_cause(response: &Result<HealthReport, String>) -> Option<String> {
     match response {
         Ok(report) => {
-            let server = &report.checks[CheckName::NatsServer];
+            let server = &report.checks[HealthCheckName::NatsServer];
             (server.status == HealthStatus::Fail).then(|| server.output.clone())
         }
         Err(cause) => Some(cause.clone()),
@@ -303,8 +308,8 @@ mod tests {
     #[test]
     fn unreachable_node_shows_the_wait_only_after_the_boot_allowance() {
         let unreachable: Result<HealthReport, String> = Err("connection refused".to_owned());
-        let target = ProbeTarget::with_default_ports("a-1".parse().unwrap(), "::9".parse().unwrap());
-        let description = describe_stage(&target, &unreachable, &ReadinessCriteria::default());
+        let target = NodeProbeAddress::with_default_ports("a-1".parse().unwrap(), "::9".parse().unwrap());
+        let description = describe_stage(&target, &unreachable, &NodeReadinessCriteria::default());
         assert_eq!(progress_line(&unreachable, &description, Duration::from_secs(10)), description);
         assert!(
             progress_line(&unreachable, &description, Duration::from_secs(125)).ends_with("(for 2 minutes)")

@@ -8,14 +8,14 @@ use serde::Serialize;
 use serde_json::json;
 
 use crate::config::locate_config;
-use crate::environment::Environment;
+use crate::environment::EnvironmentVariables;
 use crate::error::CliError;
 use crate::ui::table::render_table;
 use crate::ui::{CommandOutput, pluralize};
 
 /// The area that `morpheus check` examines.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub enum CheckArea {
+pub enum SetupCheckArea {
     /// The configuration file
     Config,
     /// IPv6 connectivity, the provider's API and the API token
@@ -37,15 +37,15 @@ struct SetupCheckResult {
 }
 
 /// Collector of the results of `morpheus check`.
-pub(super) struct SetupChecks<'a> {
+pub(super) struct SetupCheckCollector<'a> {
     results: Vec<SetupCheckResult>,
     pub(super) config_path: Option<&'a Path>,
-    pub(super) env: &'a Environment,
+    pub(super) env: &'a EnvironmentVariables,
 }
 
-impl<'a> SetupChecks<'a> {
+impl<'a> SetupCheckCollector<'a> {
     /// Creates an empty collector. `config_path` is the configuration file given on the command line.
-    pub(super) fn new(config_path: Option<&'a Path>, env: &'a Environment) -> Self {
+    pub(super) fn new(config_path: Option<&'a Path>, env: &'a EnvironmentVariables) -> Self {
         Self { results: Vec::new(), config_path, env }
     }
 

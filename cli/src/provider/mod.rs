@@ -16,38 +16,38 @@ use forest_core::secret::Secret;
 use serde_json::Value;
 
 use crate::config::{self, EngineConfig, locate_config, registry};
-use crate::environment::Environment;
+use crate::environment::EnvironmentVariables;
 use crate::error::CliError;
 use crate::forest::provider::Provider;
-use crate::forest::record::ForestRecord;
+use crate::forest::record::ForestRegistryRecord;
 use crate::forest::report::ForestListing;
 use crate::registry_client::RegistryClient;
 use crate::ui::{CommandOutput, Ui};
-use checks::{CheckArea, SetupChecks};
-use hetzner::accounts::{ShareAccount, SubaccountManager};
+use checks::{SetupCheckArea, SetupCheckCollector};
+use hetzner::accounts::{ShareAccount, StorageBoxSubaccountManager};
 use hetzner::api::storage::StorageBoxClient;
-use hetzner::api::{ApiCredentials, HetznerClient, credentials};
+use hetzner::api::{HetznerApiCredentials, HetznerClient, credentials};
 use hetzner::context::HetznerProvider;
 use hetzner::storage_box::{self, DesiredStorageBox};
-use local::LocalProvider;
+use local::LocalForestProvider;
 use ssh::SshProvider;
 
 /// The configuration path, environment and terminal UI with which a CLI command runs.
-pub(crate) struct CommandContext<'a> {
+pub(crate) struct CliCommandContext<'a> {
     /// Value of `--config`.
     pub(crate) config_path: Option<&'a Path>,
-    pub(crate) env: &'a Environment,
+    pub(crate) env: &'a EnvironmentVariables,
     pub(crate) ui: &'a Ui,
 }
 
 /// A command that operates on an existing forest.
-pub(crate) trait ForestCommand {
+pub(crate) trait ExistingForestCommand {
     async fn run<P: Provider>(
         &self,
         provider: &P,
         registry: Registry,
-        record: ForestRecord<P::Binaries>,
-        cx: &CommandContext<'_>,
+        record: ForestRegistryRecord<P::Binaries>,
+        cx: &CliCommandContext<'_>,
     ) -> Result<CommandOutput, CliError>;
 
     /// Runs the command on an unmanaged forest, whose nodes registered themselves. By default this is unsupported.
@@ -55,7 +55,7 @@ pub(crate) trait ForestCommand {
         &self,
         _: &Registry,
         forest: &ForestId,
-        _: &CommandContext<'_>,
+        _: &CliCommandContext<'_>,
     ) -> Result<CommandOutput, CliError> {
         Err(unmanaged_forest_error(forest))
     }
@@ -82,16 +82,17 @@ pub(crate) async fn provision_share(
     location: &str,
     box_name: Option<&str>,
     saved_password: Option<Secret>,
-    cx: &CommandContext<'_>,
+    cx: &CliCommandContext<'_>,
     save_password: impl Fn(&Secret) -> Result<(), CliError>,
 ) -> Result<ProvisionedShare, CliError> {
     let timing = credentials::timing_from_env(cx.env)?;
     let desired_box = DesiredStorageBox { existing_name: box_name, location };
-    let currency = HetznerClient::new(ApiCredentials::for_cloud_api(cx.env, Some(token.clone()))?, timing)?
-        .currency()
-        .await?;
+    let currency =
+        HetznerClient::new(HetznerApiCredentials::for_cloud_api(cx.env, Some(token.clone()))?, timing)?
+            .currency()
+            .await?;
     let storage =
-        StorageBoxClient::new(ApiCredentials::for_storage_api(cx.env, Some(token.clone()))?, timing)?;
+        StorageBoxClient::new(HetznerApiCredentials::for_storage_api(cx.env, Some(token.clone()))?, timing)?;
     let password = saved_password
         .filter(storage_box::is_generated_password)
         .unwrap_or_else(storage_box::generate_password);
@@ -101,7 +102,7 @@ pub(crate) async fn provision_share(
     save_password(&password)?;
     let name = ready_box.name.clone();
     let ShareAccount { share, location: registry_location, .. } =
-        SubaccountManager::new(storage, ready_box, SHARE_HOME_DIR.to_owned())
+        StorageBoxSubaccountManager::new(storage, ready_box, SHARE_HOME_DIR.to_owned())
             .ensure_cli_account(&password)
             .await?;
     let url = registry_location.url(registry_location.file()).to_string();
@@ -110,26 +111,26 @@ pub(crate) async fn provision_share(
 
 /// Checks the operator's setup for the configured provider.
 pub(crate) async fn check_setup(
-    selected_area: Option<CheckArea>,
+    selected_area: Option<SetupCheckArea>,
     fix: bool,
     config_path: Option<&Path>,
-    env: &Environment,
+    env: &EnvironmentVariables,
 ) -> CommandOutput {
-    let mut checks = SetupChecks::new(config_path, env);
+    let mut checks = SetupCheckCollector::new(config_path, env);
     let is_selected = |area| selected_area.is_none_or(|selected_area| selected_area == area);
     let config =
         locate_config(config_path, env).path.and_then(|path| config::CliConfig::load(&path, env).ok());
     let engine = config.as_ref().map(|config| &config.engine).filter(|engine| engine.download.is_none());
     if let Some(binary) =
-        engine.and_then(|engine| engine.binary.as_deref()).filter(|_| is_selected(CheckArea::Config))
+        engine.and_then(|engine| engine.binary.as_deref()).filter(|_| is_selected(SetupCheckArea::Config))
     {
         let supported = crate::forest::upgrade_check::require_supported_file(binary);
         checks.record("config", "engine.binary", supported.map(|()| binary.display().to_string()));
     }
     match config.and_then(|config| config.provider) {
-        Some(config::ProviderKind::Ssh) => ssh::check::check_setup(&mut checks, is_selected).await,
+        Some(config::MachineProviderKind::Ssh) => ssh::check::check_setup(&mut checks, is_selected).await,
         // Without a remote provider, report what planting in the cloud would require.
-        Some(config::ProviderKind::Hetzner | config::ProviderKind::Local) | None => {
+        Some(config::MachineProviderKind::Hetzner | config::MachineProviderKind::Local) | None => {
             hetzner::check::check_setup(&mut checks, is_selected, fix).await;
         }
     }
@@ -144,7 +145,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 ///
 /// # Errors
 /// Returns the last error if the share is still unavailable after the timeout.
-pub(crate) async fn wait_for_share(cx: &CommandContext<'_>) -> Result<(), CliError> {
+pub(crate) async fn wait_for_share(cx: &CliCommandContext<'_>) -> Result<(), CliError> {
     let provider = HetznerProvider::open(cx.config_path, cx.env)?;
     let started_at = Instant::now();
     let mut progress = cx.ui.progress();
@@ -171,8 +172,8 @@ pub(crate) fn unmanaged_forest_error(forest: &ForestId) -> CliError {
 /// Returns the command's error, or a [`CliError`] that lists the known forests if none has that name.
 pub(crate) async fn run_on_forest(
     name: &str,
-    command: &impl ForestCommand,
-    cx: &CommandContext<'_>,
+    command: &impl ExistingForestCommand,
+    cx: &CliCommandContext<'_>,
 ) -> Result<CommandOutput, CliError> {
     let mut known_names = Vec::new();
     let id = name.parse::<ForestId>().ok();
@@ -202,13 +203,13 @@ pub(crate) async fn run_on_forest(
 }
 
 /// A command that creates a forest.
-pub(crate) trait PlantCommand {
+pub(crate) trait PlantForestCommand {
     /// Runs a command that creates a forest. `taken_names` holds the names of forests outside this provider's registry.
     async fn run<P: Provider>(
         &self,
         provider: &P,
         taken_names: &[String],
-        cx: &CommandContext<'_>,
+        cx: &CliCommandContext<'_>,
     ) -> Result<CommandOutput, CliError>;
 }
 
@@ -218,21 +219,21 @@ pub(crate) trait PlantCommand {
 /// # Errors
 /// Returns the command's error, or a [`CliError`] if the provider is not configured.
 pub(crate) async fn run_with_provider(
-    provider_kind: config::ProviderKind,
+    provider_kind: config::MachineProviderKind,
     engine: EngineConfig,
-    command: &impl PlantCommand,
-    cx: &CommandContext<'_>,
+    command: &impl PlantForestCommand,
+    cx: &CliCommandContext<'_>,
 ) -> Result<CommandOutput, CliError> {
     match provider_kind {
-        config::ProviderKind::Local => {
-            command.run(&LocalProvider::open(cx.env)?.with_engine(engine), &[], cx).await
+        config::MachineProviderKind::Local => {
+            command.run(&LocalForestProvider::open(cx.env)?.with_engine(engine), &[], cx).await
         }
-        config::ProviderKind::Hetzner => {
+        config::MachineProviderKind::Hetzner => {
             let provider = HetznerProvider::open(cx.config_path, cx.env)?;
             provider.api()?;
             command.run(&provider, &local_forest_names(cx.env)?, cx).await
         }
-        config::ProviderKind::Ssh => {
+        config::MachineProviderKind::Ssh => {
             command.run(&SshProvider::open(cx.config_path, cx.env)?, &local_forest_names(cx.env)?, cx).await
         }
     }
@@ -245,7 +246,7 @@ pub(crate) async fn run_with_provider(
 /// Returns a [`CliError`] if the local registry cannot be read, or if local forests are unsupported and the configured
 /// registry cannot be read.
 pub(crate) fn list_forests(
-    cx: &CommandContext<'_>,
+    cx: &CliCommandContext<'_>,
 ) -> Result<(Vec<ForestListing>, Option<CliError>), CliError> {
     let local = open_local_provider(cx.env)?;
     let mut forests = match &local {
@@ -295,7 +296,7 @@ pub(crate) fn forest_members(registry: &Registry, id: &ForestId) -> Option<Vec<N
 }
 
 /// Returns the name of the only local forest, if there is exactly one and no other registry is configured.
-pub(crate) fn sole_local_forest(env: &Environment) -> Option<String> {
+pub(crate) fn sole_local_forest(env: &EnvironmentVariables) -> Option<String> {
     // Opening the local provider creates an HTTP client, which needs the TLS provider.
     crate::install_tls();
     let configured_registry =
@@ -305,14 +306,14 @@ pub(crate) fn sole_local_forest(env: &Environment) -> Option<String> {
 }
 
 /// Returns the names of the local forests.
-fn local_forest_names(env: &Environment) -> Result<Vec<String>, CliError> {
+fn local_forest_names(env: &EnvironmentVariables) -> Result<Vec<String>, CliError> {
     let registry = open_local_provider(env)?.map(|local| local.registry_client.read()).transpose()?;
     Ok(registry.map(|registry| registry.forest_names()).unwrap_or_default())
 }
 
 /// Opens the local provider. Returns `None` if this host does not support local forests.
-fn open_local_provider(env: &Environment) -> Result<Option<LocalProvider>, CliError> {
-    match LocalProvider::open(env) {
+fn open_local_provider(env: &EnvironmentVariables) -> Result<Option<LocalForestProvider>, CliError> {
+    match LocalForestProvider::open(env) {
         Ok(local) => Ok(Some(local)),
         Err(err) if err.reason == Reason::NotSupported => Ok(None),
         Err(err) => Err(err),
@@ -320,7 +321,7 @@ fn open_local_provider(env: &Environment) -> Result<Option<LocalProvider>, CliEr
 }
 
 /// Opens the configured registry. Returns `None` if only the local registry exists.
-fn open_configured_registry(cx: &CommandContext<'_>) -> Result<Option<RegistryClient>, CliError> {
+fn open_configured_registry(cx: &CliCommandContext<'_>) -> Result<Option<RegistryClient>, CliError> {
     let Some(path) = locate_config(cx.config_path, cx.env).path else {
         return Ok(None);
     };

@@ -2,14 +2,14 @@
 
 use std::io::IsTerminal;
 
-use crate::environment::Environment;
+use crate::environment::EnvironmentVariables;
 
 const RED: &str = "31";
 const GREEN: &str = "32";
 const YELLOW: &str = "33";
 
 /// Returns whether `stream` supports colour and the user has not disabled it (<https://no-color.org>).
-pub(crate) fn is_enabled(stream: &impl IsTerminal, env: &Environment) -> bool {
+pub(crate) fn is_enabled(stream: &impl IsTerminal, env: &EnvironmentVariables) -> bool {
     stream.is_terminal()
         && env.get("NO_COLOR").is_none()
         && env.get("TERM").is_some_and(|term| term != "dumb")

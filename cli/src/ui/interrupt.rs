@@ -21,7 +21,7 @@ static UPDATES_IN_PROGRESS: AtomicUsize = AtomicUsize::new(0);
 
 /// A resume hint: what an interruption leaves behind, and how to continue or undo it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ResumeHint {
+pub struct InterruptedCommandHint {
     /// A description of what keeps running after the command is interrupted.
     pub notice: String,
     /// The command that resumes the interrupted work.
@@ -30,7 +30,7 @@ pub struct ResumeHint {
     pub undo_command: Option<String>,
 }
 
-impl fmt::Display for ResumeHint {
+impl fmt::Display for InterruptedCommandHint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "interrupted: {}\nto resume: {}", self.notice, self.resume_command)?;
         self.undo_command.iter().try_for_each(|undo| write!(f, "\nto undo:   {undo}"))
@@ -39,39 +39,39 @@ impl fmt::Display for ResumeHint {
 
 /// What morpheus does if Ctrl-C or SIGTERM arrives now.
 #[derive(Debug, Clone, Default)]
-enum InterruptEffect {
+enum CtrlCBehaviour {
     /// An interruption would leave nothing behind, so no resume hint is printed.
     #[default]
     NoHint,
-    Hint(ResumeHint),
+    Hint(InterruptedCommandHint),
     /// The command handles signals itself.
     HandledByCommand,
 }
 
 /// The interruption state that the command shares with the signal listener, and the command line of the process.
 #[derive(Debug, Clone, Default)]
-pub struct InterruptState {
-    effect: Arc<Mutex<InterruptEffect>>,
+pub struct CtrlCHandlerState {
+    effect: Arc<Mutex<CtrlCBehaviour>>,
     args: Arc<[String]>,
 }
 
-impl InterruptState {
+impl CtrlCHandlerState {
     /// Creates the Ctrl-C handling state for a process with this command line.
     pub fn new(args: Vec<String>) -> Self {
         Self { effect: Arc::default(), args: args.into() }
     }
 
     /// Sets the hint to print if the command is interrupted from now on.
-    pub fn set_resume_hint(&self, hint: ResumeHint) {
-        self.set_effect(InterruptEffect::Hint(hint));
+    pub fn set_resume_hint(&self, hint: InterruptedCommandHint) {
+        self.set_effect(CtrlCBehaviour::Hint(hint));
     }
 
     /// Records that the command handles signals itself from now on.
     pub fn mark_handled_by_command(&self) {
-        self.set_effect(InterruptEffect::HandledByCommand);
+        self.set_effect(CtrlCBehaviour::HandledByCommand);
     }
 
-    fn set_effect(&self, effect: InterruptEffect) {
+    fn set_effect(&self, effect: CtrlCBehaviour) {
         *self.effect.lock().unwrap_or_else(PoisonError::into_inner) = effect;
     }
 
@@ -79,9 +79,9 @@ impl InterruptState {
     /// itself.
     pub(crate) fn message(&self) -> Option<String> {
         match &*self.effect.lock().unwrap_or_else(PoisonError::into_inner) {
-            InterruptEffect::NoHint => Some(String::new()),
-            InterruptEffect::Hint(hint) => Some(hint.to_string()),
-            InterruptEffect::HandledByCommand => None,
+            CtrlCBehaviour::NoHint => Some(String::new()),
+            CtrlCBehaviour::Hint(hint) => Some(hint.to_string()),
+            CtrlCBehaviour::HandledByCommand => None,
         }
     }
 
@@ -138,7 +138,7 @@ mod tests {
     #[test]
     fn resume_command_adds_the_generated_name_unless_one_was_given() {
         let state_for =
-            |args: &[&str]| InterruptState::new(args.iter().map(|arg| (*arg).to_owned()).collect());
+            |args: &[&str]| CtrlCHandlerState::new(args.iter().map(|arg| (*arg).to_owned()).collect());
         let plant = state_for(&["/usr/bin/morpheus", "plant", "local", "--engine-binary", "/a b/nats"]);
         assert_eq!(
             plant.resume_command(&[("--name", "grove")]),
@@ -154,11 +154,11 @@ mod tests {
 
     #[test]
     fn resume_hint_is_returned_once_set_unless_the_command_handles_signals() {
-        let state = InterruptState::default();
+        let state = CtrlCHandlerState::default();
         assert_eq!(state.message().as_deref(), Some(""));
         let notice = "grove keeps running".to_owned();
         let resume_command = "morpheus a".to_owned();
-        state.clone().set_resume_hint(ResumeHint {
+        state.clone().set_resume_hint(InterruptedCommandHint {
             notice,
             resume_command,
             undo_command: Some("morpheus b".to_owned()),

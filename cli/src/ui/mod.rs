@@ -18,11 +18,11 @@ use serde_json::{Value, json};
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::args::{GlobalArgs, OutputFormat};
-use crate::environment::Environment;
-use crate::error::{CliError, ExitKind};
+use crate::environment::EnvironmentVariables;
+use crate::error::{CliError, CliExitCode};
 use crate::sanitize;
 use forest_core::reason::Reason;
-use interrupt::{InterruptState, ResumeHint};
+use interrupt::{CtrlCHandlerState, InterruptedCommandHint};
 use progress::{ProgressReporter, SharedSpinners};
 
 /// The escape sequence that clears the terminal and moves the cursor to the top left.
@@ -66,7 +66,7 @@ pub struct Ui {
     allows_full_screen: bool,
     colours: ColourSupport,
     spinners: SharedSpinners,
-    interrupt_state: InterruptState,
+    interrupt_state: CtrlCHandlerState,
     /// The terminal settings at startup, which are restored after an interruption.
     initial_termios: Option<Termios>,
 }
@@ -81,7 +81,11 @@ struct ColourSupport {
 impl Ui {
     /// Configures the terminal user interface from the global options, the environment and the terminal. `args` is the
     /// full command line.
-    pub fn new(global: &GlobalArgs, env: &Environment, args: impl IntoIterator<Item = OsString>) -> Self {
+    pub fn new(
+        global: &GlobalArgs,
+        env: &EnvironmentVariables,
+        args: impl IntoIterator<Item = OsString>,
+    ) -> Self {
         let args = args.into_iter().map(|arg| arg.to_string_lossy().into_owned());
         let format = global.output_format();
         if global.verbose {
@@ -100,7 +104,7 @@ impl Ui {
                 stderr: colour::is_enabled(&io::stderr(), env),
             },
             spinners: SharedSpinners::default(),
-            interrupt_state: InterruptState::new(args.collect()),
+            interrupt_state: CtrlCHandlerState::new(args.collect()),
             initial_termios: tcgetattr(io::stdin()).ok(),
         }
     }
@@ -108,7 +112,7 @@ impl Ui {
     /// Returns a UI that never asks a question, even if the tests run at a terminal.
     #[cfg(test)]
     pub(crate) fn non_interactive() -> Self {
-        Self::new(&GlobalArgs { json: true, ..GlobalArgs::default() }, &Environment::default(), [])
+        Self::new(&GlobalArgs { json: true, ..GlobalArgs::default() }, &EnvironmentVariables::default(), [])
     }
 
     /// Returns whether the output is machine-readable (JSON or YAML).
@@ -149,8 +153,8 @@ impl Ui {
     }
 
     /// Returns the resume hint for an interrupted upgrade.
-    pub(crate) fn upgrade_resume_hint(&self) -> ResumeHint {
-        ResumeHint {
+    pub(crate) fn upgrade_resume_hint(&self) -> InterruptedCommandHint {
+        InterruptedCommandHint {
             notice: "all nodes keep running, each with either the new or the previous binaries".to_owned(),
             resume_command: self.interrupt_state.resume_command(&[]),
             undo_command: None,
@@ -180,8 +184,8 @@ impl Ui {
     /// Returns a [`CliError`] if the terminal cannot be initialized.
     pub(crate) fn open_full_screen(
         &self,
-    ) -> Result<Option<(screen::FullScreen, screen::KeyStream)>, CliError> {
-        if self.allows_full_screen { screen::FullScreen::open() } else { Ok(None) }
+    ) -> Result<Option<(screen::FullScreenTerminal, screen::KeyPressStream)>, CliError> {
+        if self.allows_full_screen { screen::FullScreenTerminal::open() } else { Ok(None) }
     }
 
     /// Prints the resume hint of an interrupted command, and returns a guard that suppresses spinners until it is
@@ -311,7 +315,7 @@ impl Ui {
             self.print_error(&write_error);
             return ExitCode::from(write_error.exit_kind() as u8);
         }
-        let exit = output.error.as_ref().map_or(ExitKind::Success, CliError::exit_kind);
+        let exit = output.error.as_ref().map_or(CliExitCode::Success, CliError::exit_kind);
         ExitCode::from(exit as u8)
     }
 

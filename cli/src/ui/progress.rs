@@ -8,7 +8,7 @@ use forest_core::size;
 use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
 
 use crate::sanitize;
-use crate::ui::interrupt::{InterruptState, ResumeHint};
+use crate::ui::interrupt::{CtrlCHandlerState, InterruptedCommandHint};
 use crate::ui::print_stderr;
 
 /// The label of the progress line that counts the ready nodes.
@@ -16,12 +16,12 @@ const SUMMARY_LABEL: &str = "nodes";
 
 /// A progress reporter with one line per node.
 pub struct ProgressReporter {
-    mode: ProgressMode,
+    mode: ProgressDisplayMode,
     last_messages: BTreeMap<String, String>,
-    interrupt_state: InterruptState,
+    interrupt_state: CtrlCHandlerState,
 }
 
-enum ProgressMode {
+enum ProgressDisplayMode {
     Silent,
     Lines,
     Spinners(SharedSpinners),
@@ -40,38 +40,38 @@ pub(crate) struct ProgressBars {
 impl ProgressReporter {
     /// Returns a progress reporter that prints nothing.
     pub fn silent() -> Self {
-        Self::with_mode(ProgressMode::Silent, InterruptState::default())
+        Self::with_mode(ProgressDisplayMode::Silent, CtrlCHandlerState::default())
     }
 
     pub(crate) fn new(
         spinners: Option<SharedSpinners>,
         is_silent: bool,
-        interrupt_state: InterruptState,
+        interrupt_state: CtrlCHandlerState,
     ) -> Self {
         let mode = match (is_silent, spinners) {
-            (true, _) => ProgressMode::Silent,
-            (false, Some(spinners)) => ProgressMode::Spinners(spinners),
-            (false, None) => ProgressMode::Lines,
+            (true, _) => ProgressDisplayMode::Silent,
+            (false, Some(spinners)) => ProgressDisplayMode::Spinners(spinners),
+            (false, None) => ProgressDisplayMode::Lines,
         };
         Self::with_mode(mode, interrupt_state)
     }
 
-    fn with_mode(mode: ProgressMode, interrupt_state: InterruptState) -> Self {
+    fn with_mode(mode: ProgressDisplayMode, interrupt_state: CtrlCHandlerState) -> Self {
         Self { mode, last_messages: BTreeMap::new(), interrupt_state }
     }
 
     /// Sets the resume hint to print if the command is interrupted from now on.
-    pub fn set_resume_hint(&self, hint: ResumeHint) {
+    pub fn set_resume_hint(&self, hint: InterruptedCommandHint) {
         self.interrupt_state.set_resume_hint(hint);
     }
 
     /// Sets the hint to print if the command is interrupted, and returns the progress reporter for chaining.
-    pub fn with_resume_hint(self, hint: ResumeHint) -> Self {
+    pub fn with_resume_hint(self, hint: InterruptedCommandHint) -> Self {
         self.set_resume_hint(hint);
         self
     }
 
-    /// Returns the command line that resumes the work after an interruption. See [`InterruptState::resume_command`].
+    /// Returns the command line that resumes the work after an interruption. See [`CtrlCHandlerState::resume_command`].
     pub fn resume_command(&self, extra_options: &[(&str, &str)]) -> String {
         self.interrupt_state.resume_command(extra_options)
     }
@@ -84,9 +84,9 @@ impl ProgressReporter {
         }
         self.last_messages.insert(node.to_owned(), message.to_owned());
         match &self.mode {
-            ProgressMode::Silent => {}
-            ProgressMode::Lines => print_stderr(&format!("{node}  {message}"), "\n"),
-            ProgressMode::Spinners(spinners) => {
+            ProgressDisplayMode::Silent => {}
+            ProgressDisplayMode::Lines => print_stderr(&format!("{node}  {message}"), "\n"),
+            ProgressDisplayMode::Spinners(spinners) => {
                 spinners
                     .lock()
                     .get_or_create(node, SPINNER_TEMPLATE)
@@ -100,7 +100,7 @@ impl ProgressReporter {
         if (1..total).contains(&ready) {
             return self.set_status(SUMMARY_LABEL, &format!("{ready} of {total} are ready"));
         }
-        if let ProgressMode::Spinners(spinners) = &self.mode {
+        if let ProgressDisplayMode::Spinners(spinners) = &self.mode {
             spinners.lock().remove(SUMMARY_LABEL);
             self.last_messages.remove(SUMMARY_LABEL);
         }
@@ -109,8 +109,8 @@ impl ProgressReporter {
     /// Shows the progress of a transfer, in bytes. A `total` of 0 means that the size is unknown.
     pub fn set_transfer_progress(&mut self, label: &str, transferred: u64, total: u64) {
         match &self.mode {
-            ProgressMode::Silent => {}
-            ProgressMode::Lines => {
+            ProgressDisplayMode::Silent => {}
+            ProgressDisplayMode::Lines => {
                 // Without a progress bar, one line per 20 % is enough.
                 let percent = (transferred * 5).checked_div(total).unwrap_or_default() * 20;
                 self.set_status(
@@ -118,7 +118,7 @@ impl ProgressReporter {
                     &format!("{percent} % of {}", size::format_bytes(total.max(transferred))),
                 );
             }
-            ProgressMode::Spinners(spinners) => {
+            ProgressDisplayMode::Spinners(spinners) => {
                 let mut bars = spinners.lock();
                 let bar = bars.get_or_create(label, TRANSFER_TEMPLATE);
                 bar.set_length(total.max(transferred));
@@ -129,7 +129,7 @@ impl ProgressReporter {
 
     /// Shows the final result for `node`. On a terminal, a permanent line replaces the spinner.
     pub fn finish(&mut self, node: &str, message: &str) {
-        let ProgressMode::Spinners(spinners) = &self.mode else {
+        let ProgressDisplayMode::Spinners(spinners) = &self.mode else {
             return self.set_status(node, message);
         };
         let mut bars = spinners.lock();

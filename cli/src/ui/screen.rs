@@ -10,11 +10,11 @@ use ratatui::{DefaultTerminal, Frame};
 use crate::error::CliError;
 
 /// A terminal in full-screen mode. Dropping it restores the terminal.
-pub(crate) struct FullScreen(DefaultTerminal);
+pub(crate) struct FullScreenTerminal(DefaultTerminal);
 
-impl FullScreen {
+impl FullScreenTerminal {
     /// Enters full-screen mode. Returns `None` unless both stdin and stdout are terminals.
-    pub(super) fn open() -> Result<Option<(Self, KeyStream)>, CliError> {
+    pub(super) fn open() -> Result<Option<(Self, KeyPressStream)>, CliError> {
         if !io::stdin().is_terminal() || !io::stdout().is_terminal() {
             return Ok(None);
         }
@@ -23,7 +23,7 @@ impl FullScreen {
             let _ = ratatui::try_restore();
             draw_error(&err)
         })?;
-        Ok(Some((screen, KeyStream(EventStream::new()))))
+        Ok(Some((screen, KeyPressStream(EventStream::new()))))
     }
 
     /// Draws a frame on the terminal. Only the cells that have changed are written.
@@ -35,7 +35,7 @@ impl FullScreen {
     }
 }
 
-impl Drop for FullScreen {
+impl Drop for FullScreenTerminal {
     fn drop(&mut self) {
         // If the terminal is closed, there is nothing to restore.
         let _ = ratatui::try_restore();
@@ -50,9 +50,9 @@ fn draw_error(err: &io::Error) -> CliError {
 }
 
 /// The stream of key presses.
-pub(crate) struct KeyStream(EventStream);
+pub(crate) struct KeyPressStream(EventStream);
 
-impl KeyStream {
+impl KeyPressStream {
     /// Returns the next key, `Null` if the terminal was resized, or `None` if it was closed.
     pub(crate) async fn next(&mut self) -> Option<KeyCode> {
         loop {

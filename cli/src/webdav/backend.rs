@@ -31,16 +31,17 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
 use forest_core::registry::{
-    Backend, BackendError, BackendErrorKind, BackendOp, CommitBase, PublishRequest, VersionTag,
+    FileReplacePrecondition, FileVersionTag, RegistryBackend, RegistryBackendError, RegistryBackendErrorKind,
+    RegistryBackendOp, ReplaceFileRequest,
 };
 use jiff::Timestamp;
 use url::Url;
 
 use super::conformance;
-use super::etag::HttpValidators;
+use super::etag::HttpCacheValidators;
 use super::http::{HttpError, HttpRequest, HttpResponse, HttpTransport};
-use super::location::WebDavLocation;
-use super::propfind::{self, ListingError};
+use super::location::WebDavRegistryUrl;
+use super::propfind::{self, WebDavListingError};
 use super::status::{HttpStatusError, error_kind, is_success};
 
 /// Name prefix of WebDAV directories that were moved away for deletion. Later holders of the registry lease clean up
@@ -55,7 +56,7 @@ type HttpHeader = (&'static str, String);
 
 /// Registry backend for a directory on a WebDAV server.
 pub struct WebDavBackend {
-    location: WebDavLocation,
+    location: WebDavRegistryUrl,
     http: Box<dyn HttpTransport>,
     /// Whether the WebDAV server has ever responded.
     has_responded: AtomicBool,
@@ -72,7 +73,7 @@ pub struct WebDavBackend {
 
 impl WebDavBackend {
     /// Creates the WebDAV registry backend for the directory of `location`, without sending any request.
-    pub fn new(location: WebDavLocation, http: Box<dyn HttpTransport>) -> Self {
+    pub fn new(location: WebDavRegistryUrl, http: Box<dyn HttpTransport>) -> Self {
         let [has_responded, passed_conformance, may_serve_stale_listings] =
             [const { AtomicBool::new(false) }; 3];
         Self {
@@ -87,24 +88,24 @@ impl WebDavBackend {
     }
 
     /// Returns the registry's WebDAV URL.
-    pub fn location(&self) -> &WebDavLocation {
+    pub fn location(&self) -> &WebDavRegistryUrl {
         &self.location
     }
 
     /// Creates a WebDAV directory at `url`.
-    pub(super) fn mkcol(&self, url: &Url) -> Result<(), BackendError> {
-        self.send_checked(BackendOp::Mkdir, "MKCOL", url, &[], &[]).map(drop)
+    pub(super) fn mkcol(&self, url: &Url) -> Result<(), RegistryBackendError> {
+        self.send_checked(RegistryBackendOp::Mkdir, "MKCOL", url, &[], &[]).map(drop)
     }
 
     /// Sends one WebDAV request and returns the response, whatever its status.
     fn send(
         &self,
-        op: BackendOp,
+        op: RegistryBackendOp,
         method: &'static str,
         url: Url,
         headers: Vec<HttpHeader>,
         body: &[u8],
-    ) -> Result<HttpResponse, BackendError> {
+    ) -> Result<HttpResponse, RegistryBackendError> {
         let path = url.to_string();
         let result = self.http.send(HttpRequest { method, url, headers, body: body.to_vec() });
         match result {
@@ -119,7 +120,7 @@ impl WebDavBackend {
                     HttpError::ResponseTooLarge(..) => err.to_string().into(),
                     err => err.into(),
                 };
-                Err(BackendError { op, path, kind, source })
+                Err(RegistryBackendError { op, path, kind, source })
             }
         }
     }
@@ -129,8 +130,8 @@ impl WebDavBackend {
     /// retry returns the real status.
     fn retry_forbidden(
         response: &mut HttpResponse,
-        send_request: impl Fn() -> Result<HttpResponse, BackendError>,
-    ) -> Result<(), BackendError> {
+        send_request: impl Fn() -> Result<HttpResponse, RegistryBackendError>,
+    ) -> Result<(), RegistryBackendError> {
         for _ in 0..3 {
             if response.status == 403 {
                 *response = send_request()?;
@@ -142,12 +143,12 @@ impl WebDavBackend {
     /// Sends a WebDAV request and turns an unsuccessful status into an error.
     fn send_checked(
         &self,
-        op: BackendOp,
+        op: RegistryBackendOp,
         method: &'static str,
         url: &Url,
         headers: &[HttpHeader],
         body: &[u8],
-    ) -> Result<HttpResponse, BackendError> {
+    ) -> Result<HttpResponse, RegistryBackendError> {
         let path = url.to_string();
         let send_request = || self.send(op, method, url.clone(), headers.to_vec(), body);
         let mut response = send_request()?;
@@ -158,16 +159,16 @@ impl WebDavBackend {
             return Ok(response);
         }
         let source = HttpStatusError::new(method, &response).into();
-        Err(BackendError { op, path, kind: error_kind(op, response.status), source })
+        Err(RegistryBackendError { op, path, kind: error_kind(op, response.status), source })
     }
 
     pub(super) fn put(
         &self,
-        op: BackendOp,
+        op: RegistryBackendOp,
         path: &str,
         condition: Option<HttpHeader>,
         bytes: &[u8],
-    ) -> Result<(), BackendError> {
+    ) -> Result<(), RegistryBackendError> {
         let mut headers = vec![("Content-Type", "application/json".to_owned())];
         headers.extend(condition);
         self.send_checked(op, "PUT", &self.location.url(path), &headers, bytes).map(drop)
@@ -177,15 +178,15 @@ impl WebDavBackend {
     /// found".
     fn move_file(
         &self,
-        op: BackendOp,
+        op: RegistryBackendOp,
         from: &str,
         to: &str,
         overwrite: &'static str,
-    ) -> Result<(), BackendError> {
+    ) -> Result<(), RegistryBackendError> {
         let move_result = self.send_move(op, &self.location.url(from), &self.location.url(to), overwrite);
         match move_result {
-            Err(err) if err.kind == BackendErrorKind::Denied && self.is_missing(from) => {
-                Err(BackendError { kind: BackendErrorKind::NotFound, ..err })
+            Err(err) if err.kind == RegistryBackendErrorKind::Denied && self.is_missing(from) => {
+                Err(RegistryBackendError { kind: RegistryBackendErrorKind::NotFound, ..err })
             }
             move_result => move_result,
         }
@@ -194,13 +195,18 @@ impl WebDavBackend {
     /// Moves a WebDAV directory to an unused name. If a server that passed the conformance check rejects the move, the
     /// outcome is ambiguous. It either raced with another client (nginx: 405) or has a stale directory cache (rclone:
     /// 403).
-    pub(super) fn rename_dir(&self, op: BackendOp, from: &str, to: &str) -> Result<(), BackendError> {
+    pub(super) fn rename_dir(
+        &self,
+        op: RegistryBackendOp,
+        from: &str,
+        to: &str,
+    ) -> Result<(), RegistryBackendError> {
         let move_result = self.send_move(op, &self.location.dir_url(from), &self.location.dir_url(to), "F");
         move_result.map_err(|err| match err.kind {
-            BackendErrorKind::Denied | BackendErrorKind::Other
+            RegistryBackendErrorKind::Denied | RegistryBackendErrorKind::Other
                 if self.passed_conformance.load(Ordering::Relaxed) =>
             {
-                BackendError { kind: BackendErrorKind::Ambiguous, ..err }
+                RegistryBackendError { kind: RegistryBackendErrorKind::Ambiguous, ..err }
             }
             _ => err,
         })
@@ -208,7 +214,7 @@ impl WebDavBackend {
 
     /// Confirms that a file reported as missing is really absent, on a WebDAV server with a stale cache. It briefly
     /// creates a directory at `path`, which fails if a file is there.
-    fn confirm_absent(&self, path: &str) -> Result<(), BackendError> {
+    fn confirm_absent(&self, path: &str) -> Result<(), RegistryBackendError> {
         if !self.may_serve_stale_listings.load(Ordering::Relaxed) {
             return Ok(());
         }
@@ -218,8 +224,10 @@ impl WebDavBackend {
                 Ok(())
             }
             // The parent directory is missing too.
-            Err(err) if err.kind == BackendErrorKind::NotFound => Ok(()),
-            Err(err) if err.kind == BackendErrorKind::Ambiguous && !err.source.is::<HttpStatusError>() => {
+            Err(err) if err.kind == RegistryBackendErrorKind::NotFound => Ok(()),
+            Err(err)
+                if err.kind == RegistryBackendErrorKind::Ambiguous && !err.source.is::<HttpStatusError>() =>
+            {
                 Err(err)
             }
             Err(_) => Err(conformance::nonconformance_error(self, conformance::STALE_CACHE_MESSAGE)),
@@ -228,22 +236,32 @@ impl WebDavBackend {
 
     fn send_move(
         &self,
-        op: BackendOp,
+        op: RegistryBackendOp,
         from: &Url,
         to: &Url,
         overwrite: &'static str,
-    ) -> Result<(), BackendError> {
+    ) -> Result<(), RegistryBackendError> {
         let headers = vec![("Destination", to.to_string()), ("Overwrite", overwrite.to_owned())];
         self.send_checked(op, "MOVE", from, &headers, &[]).map(drop)
     }
 
     fn is_missing(&self, path: &str) -> bool {
-        let response =
-            self.send_checked(BackendOp::Read, "HEAD", &self.location.url(path), &no_cache_headers(), &[]);
-        response.is_err_and(|err| err.kind == BackendErrorKind::NotFound)
+        let response = self.send_checked(
+            RegistryBackendOp::Read,
+            "HEAD",
+            &self.location.url(path),
+            &no_cache_headers(),
+            &[],
+        );
+        response.is_err_and(|err| err.kind == RegistryBackendErrorKind::NotFound)
     }
 
-    fn propfind(&self, op: BackendOp, url: &Url, depth: &str) -> Result<Vec<u8>, BackendError> {
+    fn propfind(
+        &self,
+        op: RegistryBackendOp,
+        url: &Url,
+        depth: &str,
+    ) -> Result<Vec<u8>, RegistryBackendError> {
         let headers =
             vec![("Depth", depth.to_owned()), ("Content-Type", "application/xml; charset=utf-8".to_owned())];
         let send_request =
@@ -254,16 +272,21 @@ impl WebDavBackend {
             return Ok(response.body);
         }
         let source = HttpStatusError::new("PROPFIND", &response).into();
-        Err(BackendError { op, path: url.to_string(), kind: error_kind(op, response.status), source })
+        Err(RegistryBackendError { op, path: url.to_string(), kind: error_kind(op, response.status), source })
     }
 
-    fn listing_error(&self, op: BackendOp, url: &Url, err: ListingError) -> BackendError {
+    fn listing_error(
+        &self,
+        op: RegistryBackendOp,
+        url: &Url,
+        err: WebDavListingError,
+    ) -> RegistryBackendError {
         let kind = match err {
             // The listing may be torn by a concurrent change.
-            ListingError::Xml(_) => BackendErrorKind::Ambiguous,
-            _ => BackendErrorKind::Other,
+            WebDavListingError::Xml(_) => RegistryBackendErrorKind::Ambiguous,
+            _ => RegistryBackendErrorKind::Other,
         };
-        BackendError { op, path: url.to_string(), kind, source: err.into() }
+        RegistryBackendError { op, path: url.to_string(), kind, source: err.into() }
     }
 
     /// Returns whether the WebDAV server honours `If-Match`. The result is `false` until the first registry update has
@@ -274,34 +297,41 @@ impl WebDavBackend {
 
     /// Returns whether the WebDAV server honours `If-Match`. The first call tests this on the file at `path`, which is
     /// overwritten with `bytes` if the server ignores the header.
-    pub(super) fn if_match_support(&self, path: &str, bytes: &[u8]) -> Result<bool, BackendError> {
+    pub(super) fn if_match_support(&self, path: &str, bytes: &[u8]) -> Result<bool, RegistryBackendError> {
         if let Some(is_supported) = self.if_match_support.get() {
             return Ok(*is_supported);
         }
-        let result =
-            self.put(BackendOp::Publish, path, Some(("If-Match", UNMATCHABLE_ETAG.to_owned())), bytes);
+        let result = self.put(
+            RegistryBackendOp::Publish,
+            path,
+            Some(("If-Match", UNMATCHABLE_ETAG.to_owned())),
+            bytes,
+        );
         let is_supported = match result {
             Ok(()) => {
                 tracing::warn!(server = %self.location.dir(),
                     "WebDAV server ignores If-Match; only the lease prevents concurrent updates");
                 false
             }
-            Err(err) if err.kind == BackendErrorKind::Changed => true,
-            Err(err) => return Err(BackendError { op: BackendOp::Stage, ..err }),
+            Err(err) if err.kind == RegistryBackendErrorKind::Changed => true,
+            Err(err) => return Err(RegistryBackendError { op: RegistryBackendOp::Stage, ..err }),
         };
         Ok(*self.if_match_support.get_or_init(|| is_supported))
     }
 
     /// Returns the HTTP precondition header under which `publish` may replace its target file on the WebDAV server.
-    fn publish_precondition(&self, publish: &PublishRequest<'_>) -> Result<Option<HttpHeader>, BackendError> {
+    fn publish_precondition(
+        &self,
+        publish: &ReplaceFileRequest<'_>,
+    ) -> Result<Option<HttpHeader>, RegistryBackendError> {
         let base = match publish.base {
-            CommitBase::Absent => return Ok(Some(("If-None-Match", "*".to_owned()))),
-            CommitBase::Any => return Ok(None),
-            CommitBase::Tag(tag) => HttpValidators::from_tag(tag),
+            FileReplacePrecondition::Absent => return Ok(Some(("If-None-Match", "*".to_owned()))),
+            FileReplacePrecondition::Any => return Ok(None),
+            FileReplacePrecondition::Tag(tag) => HttpCacheValidators::from_tag(tag),
         };
         let condition = base.precondition();
         let may_check_conditions = self.if_match_support.get() != Some(&false);
-        if base == HttpValidators::default()
+        if base == HttpCacheValidators::default()
             || (may_check_conditions && matches!(condition, Some(("If-Match", _))))
         {
             return Ok(condition);
@@ -310,7 +340,7 @@ impl WebDavBackend {
         // best option is to compare the state immediately before the write.
         let head = || {
             self.send_checked(
-                BackendOp::Publish,
+                RegistryBackendOp::Publish,
                 "HEAD",
                 &self.location.url(publish.target),
                 &no_cache_headers(),
@@ -318,13 +348,18 @@ impl WebDavBackend {
             )
         };
         // HEAD has no side effects, so a transient failure can be retried.
-        let current = HttpValidators::from_response(&head().or_else(|_| head())?);
+        let current = HttpCacheValidators::from_response(&head().or_else(|_| head())?);
         if current.is_same_version(&base) {
             return Ok(condition.filter(|_| may_check_conditions));
         }
         let path = self.display_path(publish.target);
         let source = "the file has changed since it was read".into();
-        Err(BackendError { op: BackendOp::Publish, path, kind: BackendErrorKind::Changed, source })
+        Err(RegistryBackendError {
+            op: RegistryBackendOp::Publish,
+            path,
+            kind: RegistryBackendErrorKind::Changed,
+            source,
+        })
     }
 
     /// Removes a WebDAV directory recursively if `should_remove` accepts its listing. The listing is checked before the
@@ -333,14 +368,16 @@ impl WebDavBackend {
         &self,
         path: &str,
         should_remove: impl Fn(&Vec<String>) -> bool,
-    ) -> Result<(), BackendError> {
-        let list = |path: &str| self.list(path).map_err(|err| BackendError { op: BackendOp::Rmdir, ..err });
+    ) -> Result<(), RegistryBackendError> {
+        let list = |path: &str| {
+            self.list(path).map_err(|err| RegistryBackendError { op: RegistryBackendOp::Rmdir, ..err })
+        };
         let not_empty_error = || {
             let source = "the directory contains another client's files".into();
-            Err(BackendError {
-                op: BackendOp::Rmdir,
+            Err(RegistryBackendError {
+                op: RegistryBackendOp::Rmdir,
                 path: self.display_path(path),
-                kind: BackendErrorKind::NotEmpty,
+                kind: RegistryBackendErrorKind::NotEmpty,
                 source,
             })
         };
@@ -348,14 +385,14 @@ impl WebDavBackend {
             return not_empty_error();
         }
         let private_name = format!("{TRASH_PREFIX}{:032x}", rand::random::<u128>());
-        let move_result = self.rename_dir(BackendOp::Rmdir, path, &private_name);
+        let move_result = self.rename_dir(RegistryBackendOp::Rmdir, path, &private_name);
         // List the private name regardless of the response, because the move may have succeeded anyway.
         let names = match (list(&private_name).or_else(|_| list(&private_name)), move_result) {
             (Ok(names), _) => names,
             (Err(_), Err(err)) | (Err(err), Ok(())) => return Err(err),
         };
         if !should_remove(&names) {
-            if let Err(err) = self.rename_dir(BackendOp::Rmdir, &private_name, path) {
+            if let Err(err) = self.rename_dir(RegistryBackendOp::Rmdir, &private_name, path) {
                 // A third client has taken the name. The displaced owner will find its directory gone and start over,
                 // so it can be deleted.
                 tracing::info!(%err, "failed to move back a WebDAV directory whose deletion was cancelled because another client \
@@ -372,16 +409,16 @@ impl WebDavBackend {
     /// for a later cleanup.
     pub(super) fn delete_private_dir(&self, private_name: &str) {
         let url = self.location.dir_url(private_name);
-        match self.send_checked(BackendOp::Rmdir, "DELETE", &url, &[], &[]) {
-            Err(err) if err.kind != BackendErrorKind::NotFound => tracing::debug!(%err,
+        match self.send_checked(RegistryBackendOp::Rmdir, "DELETE", &url, &[], &[]) {
+            Err(err) if err.kind != RegistryBackendErrorKind::NotFound => tracing::debug!(%err,
                 "failed to delete a temporary directory; a later cleanup will remove it"),
             _ => {}
         }
     }
 }
 
-impl Backend for WebDavBackend {
-    fn verify_exclusion(&self) -> Result<(), BackendError> {
+impl RegistryBackend for WebDavBackend {
+    fn verify_exclusion(&self) -> Result<(), RegistryBackendError> {
         conformance::check_once(self)
     }
 
@@ -391,16 +428,21 @@ impl Backend for WebDavBackend {
 
     /// Reads a file over WebDAV. A truncated body is an error here, and a body cut to an older file's length fails to
     /// parse. The read is retried in both cases.
-    fn read(&self, path: &str) -> Result<(Vec<u8>, VersionTag), BackendError> {
-        let response =
-            self.send_checked(BackendOp::Read, "GET", &self.location.url(path), &no_cache_headers(), &[])?;
-        let tag = HttpValidators::from_response(&response).to_tag();
+    fn read(&self, path: &str) -> Result<(Vec<u8>, FileVersionTag), RegistryBackendError> {
+        let response = self.send_checked(
+            RegistryBackendOp::Read,
+            "GET",
+            &self.location.url(path),
+            &no_cache_headers(),
+            &[],
+        )?;
+        let tag = HttpCacheValidators::from_response(&response).to_tag();
         Ok((response.body, tag))
     }
 
-    fn read_latest(&self, path: &str) -> Result<(Vec<u8>, VersionTag), BackendError> {
+    fn read_latest(&self, path: &str) -> Result<(Vec<u8>, FileVersionTag), RegistryBackendError> {
         let (first_read, tag) = match self.read(path) {
-            Err(err) if err.kind == BackendErrorKind::NotFound => {
+            Err(err) if err.kind == RegistryBackendErrorKind::NotFound => {
                 return self.confirm_absent(path).and(Err(err));
             }
             read => read?,
@@ -408,7 +450,8 @@ impl Backend for WebDavBackend {
         let copy = format!("{LEASE_DIR}/{:016x}.copy", rand::random::<u64>());
         let headers =
             vec![("Destination", self.location.url(&copy).to_string()), ("Overwrite", "F".to_owned())];
-        if let Err(err) = self.send_checked(BackendOp::Read, "COPY", &self.location.url(path), &headers, &[])
+        if let Err(err) =
+            self.send_checked(RegistryBackendOp::Read, "COPY", &self.location.url(path), &headers, &[])
         {
             // Without COPY, read again. The second result is at least as recent as the first.
             tracing::debug!(%err, "WebDAV COPY failed; reading the file again instead");
@@ -416,88 +459,95 @@ impl Backend for WebDavBackend {
         }
         let (bytes, _) = self.read(&copy)?;
         // The tag describes the first response, so it is valid only if the contents are the same.
-        let tag = if bytes == first_read { tag } else { VersionTag::default() };
+        let tag = if bytes == first_read { tag } else { FileVersionTag::default() };
         Ok((bytes, tag))
     }
 
-    fn write_new(&self, path: &str, bytes: &[u8]) -> Result<(), BackendError> {
-        self.put(BackendOp::WriteNew, path, Some(("If-None-Match", "*".to_owned())), bytes)
+    fn write_new(&self, path: &str, bytes: &[u8]) -> Result<(), RegistryBackendError> {
+        self.put(RegistryBackendOp::WriteNew, path, Some(("If-None-Match", "*".to_owned())), bytes)
     }
 
-    fn mkdir(&self, path: &str) -> Result<(), BackendError> {
+    fn mkdir(&self, path: &str) -> Result<(), RegistryBackendError> {
         self.mkcol(&self.location.dir_url(path))
     }
 
-    fn move_new(&self, from: &str, to: &str) -> Result<(), BackendError> {
-        self.move_file(BackendOp::MoveNew, from, to, "F")
+    fn move_new(&self, from: &str, to: &str) -> Result<(), RegistryBackendError> {
+        self.move_file(RegistryBackendOp::MoveNew, from, to, "F")
     }
 
-    fn move_dir(&self, from: &str, to: &str, name: &str) -> Result<(), BackendError> {
-        self.rename_dir(BackendOp::MoveNew, from, to)?;
+    fn move_dir(&self, from: &str, to: &str, name: &str) -> Result<(), RegistryBackendError> {
+        self.rename_dir(RegistryBackendOp::MoveNew, from, to)?;
         if self.list(to)?.iter().any(|entry| entry == name) {
             return Ok(());
         }
         // The server may have moved the directory inside the existing one. If so, move it back.
         let nested_path = format!("{to}/{}", from.rsplit('/').next().unwrap_or(from));
-        let _ = self.rename_dir(BackendOp::MoveNew, &nested_path, from);
+        let _ = self.rename_dir(RegistryBackendOp::MoveNew, &nested_path, from);
         let path = self.display_path(to);
         let source =
             "the target directory belongs to another client, although the server reported success".into();
-        Err(BackendError { op: BackendOp::MoveNew, path, kind: BackendErrorKind::Exists, source })
+        Err(RegistryBackendError {
+            op: RegistryBackendOp::MoveNew,
+            path,
+            kind: RegistryBackendErrorKind::Exists,
+            source,
+        })
     }
 
-    fn rmdir(&self, path: &str) -> Result<(), BackendError> {
+    fn rmdir(&self, path: &str) -> Result<(), RegistryBackendError> {
         self.remove_dir_if(path, Vec::is_empty)
     }
 
-    fn remove_dir_atomically(&self, dir: &str, name: &str) -> Option<Result<(), BackendError>> {
+    fn remove_dir_atomically(&self, dir: &str, name: &str) -> Option<Result<(), RegistryBackendError>> {
         Some(match self.remove_dir_if(dir, |names| names.iter().any(|entry| entry == name)) {
             // The directory belongs to another client.
-            Err(err) if err.kind == BackendErrorKind::NotEmpty => Ok(()),
+            Err(err) if err.kind == RegistryBackendErrorKind::NotEmpty => Ok(()),
             result => result,
         })
     }
 
-    fn remove(&self, path: &str) -> Result<(), BackendError> {
-        self.send_checked(BackendOp::Remove, "DELETE", &self.location.url(path), &[], &[]).map(drop)
+    fn remove(&self, path: &str) -> Result<(), RegistryBackendError> {
+        self.send_checked(RegistryBackendOp::Remove, "DELETE", &self.location.url(path), &[], &[]).map(drop)
     }
 
-    fn list(&self, path: &str) -> Result<Vec<String>, BackendError> {
+    fn list(&self, path: &str) -> Result<Vec<String>, RegistryBackendError> {
         let url = self.location.dir_url(path);
-        let xml = self.propfind(BackendOp::List, &url, "1")?;
-        propfind::parse_names(&xml, &url).map_err(|err| self.listing_error(BackendOp::List, &url, err))
+        let xml = self.propfind(RegistryBackendOp::List, &url, "1")?;
+        propfind::parse_names(&xml, &url)
+            .map_err(|err| self.listing_error(RegistryBackendOp::List, &url, err))
     }
 
-    fn modified(&self, path: &str) -> Result<Timestamp, BackendError> {
+    fn modified(&self, path: &str) -> Result<Timestamp, RegistryBackendError> {
         let url = self.location.url(path);
-        let xml = self.propfind(BackendOp::Modified, &url, "0")?;
-        propfind::parse_modified(&xml, &url).map_err(|err| self.listing_error(BackendOp::Modified, &url, err))
+        let xml = self.propfind(RegistryBackendOp::Modified, &url, "0")?;
+        propfind::parse_modified(&xml, &url)
+            .map_err(|err| self.listing_error(RegistryBackendOp::Modified, &url, err))
     }
 
     /// Writes a registry update to a staging file, which proves that the share has space. Publishing sends the bytes
     /// again with PUT.
-    fn stage(&self, path: &str, bytes: &[u8]) -> Result<(), BackendError> {
+    fn stage(&self, path: &str, bytes: &[u8]) -> Result<(), RegistryBackendError> {
         if self.if_match_support(path, bytes)? {
-            return self.put(BackendOp::Stage, path, Some(("If-Match", "*".to_owned())), bytes);
+            return self.put(RegistryBackendOp::Stage, path, Some(("If-Match", "*".to_owned())), bytes);
         }
         // A server that ignores `If-Match` would create a missing file. Check first to avoid a harmless but stray file
         // in another client's lease.
-        self.read(path).map_err(|err| BackendError { op: BackendOp::Stage, ..err })?;
-        self.put(BackendOp::Stage, path, None, bytes)
+        self.read(path).map_err(|err| RegistryBackendError { op: RegistryBackendOp::Stage, ..err })?;
+        self.put(RegistryBackendOp::Stage, path, None, bytes)
     }
 
-    fn publish(&self, publish: &PublishRequest<'_>) -> Result<(), BackendError> {
-        if *publish.base == CommitBase::Any {
-            return self.move_file(BackendOp::Publish, publish.staged, publish.target, "T");
+    fn publish(&self, publish: &ReplaceFileRequest<'_>) -> Result<(), RegistryBackendError> {
+        if *publish.base == FileReplacePrecondition::Any {
+            return self.move_file(RegistryBackendOp::Publish, publish.staged, publish.target, "T");
         }
         let condition = match self.publish_precondition(publish) {
             // The target has been deleted since it was read.
-            Err(err) if err.kind == BackendErrorKind::NotFound => {
-                return Err(BackendError { kind: BackendErrorKind::Changed, ..err });
+            Err(err) if err.kind == RegistryBackendErrorKind::NotFound => {
+                return Err(RegistryBackendError { kind: RegistryBackendErrorKind::Changed, ..err });
             }
             condition => condition?,
         };
-        self.put(BackendOp::Publish, publish.target, condition, publish.bytes)
+        self.put(RegistryBackendOp::Publish, publish.target, condition, publish.bytes)
     }
 }
 

@@ -12,12 +12,12 @@ use tokio::sync::oneshot;
 /// Handle to the thread that runs async WebDAV requests for blocking callers. The thread exits when the handle is
 /// dropped.
 #[derive(Debug)]
-pub(super) struct BlockingRuntime {
+pub(super) struct AsyncRuntimeThread {
     handle: Handle,
     _shutdown: oneshot::Sender<()>,
 }
 
-impl BlockingRuntime {
+impl AsyncRuntimeThread {
     pub(super) fn start() -> io::Result<Self> {
         let runtime = Builder::new_current_thread().enable_all().build()?;
         let handle = runtime.handle().clone();
@@ -47,14 +47,14 @@ mod tests {
 
     #[tokio::test]
     async fn block_on_can_be_called_from_a_runtime_thread() {
-        let runtime = BlockingRuntime::start().unwrap();
+        let runtime = AsyncRuntimeThread::start().unwrap();
         assert_eq!(runtime.block_on(async { tokio::task::yield_now().await }), Some(()));
         assert_eq!(runtime.block_on(async { 7 }), Some(7));
     }
 
     #[test]
     fn runtime_stops_when_its_handle_is_dropped() {
-        let runtime = BlockingRuntime::start().unwrap();
+        let runtime = AsyncRuntimeThread::start().unwrap();
         let (sender, receiver) = mpsc::channel::<()>();
         runtime.handle.spawn(async move {
             let _sender = sender;

@@ -5,7 +5,9 @@
 
 use std::sync::atomic::Ordering;
 
-use forest_core::registry::{Backend as _, BackendError, BackendErrorKind, BackendOp};
+use forest_core::registry::{
+    RegistryBackend as _, RegistryBackendError, RegistryBackendErrorKind, RegistryBackendOp,
+};
 
 use super::backend::{TRASH_PREFIX, WebDavBackend};
 use super::status::HttpStatusError;
@@ -19,7 +21,7 @@ pub(super) const STALE_CACHE_MESSAGE: &str =
     "the WebDAV server serves stale directory listings (for rclone, serve with --dir-cache-time 0s)";
 
 /// Checks that the WebDAV server can safely hold the registry, unless the check has already passed.
-pub(super) fn check_once(backend: &WebDavBackend) -> Result<(), BackendError> {
+pub(super) fn check_once(backend: &WebDavBackend) -> Result<(), RegistryBackendError> {
     if backend.passed_conformance.load(Ordering::Relaxed) {
         return Ok(());
     }
@@ -41,8 +43,8 @@ pub(super) fn check_once(backend: &WebDavBackend) -> Result<(), BackendError> {
 
 /// Classifies a failed WebDAV conformance check. A reachable server that keeps rejecting a test request for seconds is
 /// declared unsuitable.
-fn classify_failure(backend: &WebDavBackend, err: BackendError) -> BackendError {
-    let is_rejection = err.kind == BackendErrorKind::Ambiguous && err.source.is::<HttpStatusError>();
+fn classify_failure(backend: &WebDavBackend, err: RegistryBackendError) -> RegistryBackendError {
+    let is_rejection = err.kind == RegistryBackendErrorKind::Ambiguous && err.source.is::<HttpStatusError>();
     if !is_rejection || backend.list("").is_err() {
         backend.conformance_failures.store(0, Ordering::Relaxed);
         return err;
@@ -50,18 +52,22 @@ fn classify_failure(backend: &WebDavBackend, err: BackendError) -> BackendError 
     let kind = if backend.conformance_failures.fetch_add(1, Ordering::Relaxed) + 1 < FAILURE_THRESHOLD {
         err.kind
     } else {
-        BackendErrorKind::UnsupportedStorage
+        RegistryBackendErrorKind::UnsupportedStorage
     };
-    BackendError { kind, ..err }
+    RegistryBackendError { kind, ..err }
 }
 
 /// Checks that a directory on the WebDAV server can be moved to an unused name but not onto an existing one.
-fn check_exclusive_move(backend: &WebDavBackend, first: &str, second: &str) -> Result<(), BackendError> {
+fn check_exclusive_move(
+    backend: &WebDavBackend,
+    first: &str,
+    second: &str,
+) -> Result<(), RegistryBackendError> {
     create_dir_with_file(backend, first, "one")?;
     backend.move_dir(first, second, "one")?;
     create_dir_with_file(backend, first, "two")?;
     // The resulting listing decides, not the response.
-    let _ = backend.rename_dir(BackendOp::MoveNew, first, second);
+    let _ = backend.rename_dir(RegistryBackendOp::MoveNew, first, second);
     backend.may_serve_stale_listings.store(backend.mkdir(second).is_ok(), Ordering::Relaxed);
     let entries = backend.list(second)?;
     if entries == ["one"] {
@@ -74,16 +80,16 @@ fn check_exclusive_move(backend: &WebDavBackend, first: &str, second: &str) -> R
     ))
 }
 
-fn create_dir_with_file(backend: &WebDavBackend, dir: &str, name: &str) -> Result<(), BackendError> {
+fn create_dir_with_file(backend: &WebDavBackend, dir: &str, name: &str) -> Result<(), RegistryBackendError> {
     backend.mkdir(dir)?;
     backend.write_new(&format!("{dir}/{name}"), b"")
 }
 
 /// Checks that a read from the WebDAV server returns the contents that were last written to a file.
-fn check_read_after_write(backend: &WebDavBackend, path: &str) -> Result<(), BackendError> {
+fn check_read_after_write(backend: &WebDavBackend, path: &str) -> Result<(), RegistryBackendError> {
     backend.if_match_support(path, b"1")?;
     let expected: &[u8] = b"second write";
-    backend.put(BackendOp::Stage, path, None, expected)?;
+    backend.put(RegistryBackendOp::Stage, path, None, expected)?;
     // Retry once because a read may be torn.
     for _ in 0..2 {
         if backend.read(path)?.0 == expected {
@@ -96,11 +102,11 @@ fn check_read_after_write(backend: &WebDavBackend, path: &str) -> Result<(), Bac
     ))
 }
 
-pub(super) fn nonconformance_error(backend: &WebDavBackend, problem: &'static str) -> BackendError {
-    BackendError {
-        op: BackendOp::VerifyExclusion,
+pub(super) fn nonconformance_error(backend: &WebDavBackend, problem: &'static str) -> RegistryBackendError {
+    RegistryBackendError {
+        op: RegistryBackendOp::VerifyExclusion,
         path: backend.display_path(""),
-        kind: BackendErrorKind::UnsupportedStorage,
+        kind: RegistryBackendErrorKind::UnsupportedStorage,
         source: problem.into(),
     }
 }

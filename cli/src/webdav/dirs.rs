@@ -1,6 +1,6 @@
 //! Creates the registry's directory on a new share.
 
-use forest_core::registry::{Backend as _, BackendError, BackendErrorKind};
+use forest_core::registry::{RegistryBackend as _, RegistryBackendError, RegistryBackendErrorKind};
 use url::Url;
 
 use super::backend::WebDavBackend;
@@ -8,17 +8,17 @@ use super::backend::WebDavBackend;
 /// Creates the registry's WebDAV directory and any missing parents. Existing directories are left unchanged.
 ///
 /// # Errors
-/// Returns a [`BackendError`] if the server rejects a request or a file occupies the path.
-pub fn create_dir_all(backend: &WebDavBackend) -> Result<(), BackendError> {
+/// Returns a [`RegistryBackendError`] if the server rejects a request or a file occupies the path.
+pub fn create_dir_all(backend: &WebDavBackend) -> Result<(), RegistryBackendError> {
     create_with_parents(backend, backend.location().dir())?;
     // A server may also respond with "already exists" for a file, so verify that this is a directory.
     backend.list("").map(drop)
 }
 
-fn create_with_parents(backend: &WebDavBackend, dir: &Url) -> Result<(), BackendError> {
+fn create_with_parents(backend: &WebDavBackend, dir: &Url) -> Result<(), RegistryBackendError> {
     let result = backend.mkcol(dir);
     match (result, parent_url(dir)) {
-        (Err(err), Some(parent)) if err.kind == BackendErrorKind::NotFound => {
+        (Err(err), Some(parent)) if err.kind == RegistryBackendErrorKind::NotFound => {
             create_with_parents(backend, &parent)?;
             ignore_already_exists(backend.mkcol(dir))
         }
@@ -26,9 +26,9 @@ fn create_with_parents(backend: &WebDavBackend, dir: &Url) -> Result<(), Backend
     }
 }
 
-fn ignore_already_exists(result: Result<(), BackendError>) -> Result<(), BackendError> {
+fn ignore_already_exists(result: Result<(), RegistryBackendError>) -> Result<(), RegistryBackendError> {
     match result {
-        Err(err) if err.kind == BackendErrorKind::Exists => Ok(()),
+        Err(err) if err.kind == RegistryBackendErrorKind::Exists => Ok(()),
         result => result,
     }
 }

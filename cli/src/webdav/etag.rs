@@ -1,33 +1,33 @@
 //! A file's HTTP validators (`ETag` and `Last-Modified`), and the PUT precondition derived from them. The module is
 //! pure.
 
-use forest_core::registry::VersionTag;
+use forest_core::registry::FileVersionTag;
 
 use super::http::HttpResponse;
 
 /// The `ETag` and `Last-Modified` values of a file in one HTTP response.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct HttpValidators {
+pub(super) struct HttpCacheValidators {
     etag: Option<String>,
     last_modified: Option<String>,
 }
 
-impl HttpValidators {
+impl HttpCacheValidators {
     pub(super) fn from_response(response: &HttpResponse) -> Self {
         Self { etag: response.etag.clone(), last_modified: response.last_modified.clone() }
     }
 
     /// Encodes `ETag` and `Last-Modified` as the version tag that a registry update carries from read to commit. A
     /// newline separates them because header values cannot contain one.
-    pub(super) fn to_tag(&self) -> VersionTag {
+    pub(super) fn to_tag(&self) -> FileVersionTag {
         let text = |part: &Option<String>| part.clone().unwrap_or_default();
-        VersionTag(
+        FileVersionTag(
             (*self != Self::default())
                 .then(|| format!("{}\n{}", text(&self.etag), text(&self.last_modified))),
         )
     }
 
-    pub(super) fn from_tag(tag: &VersionTag) -> Self {
+    pub(super) fn from_tag(tag: &FileVersionTag) -> Self {
         let (etag, modified) = tag.0.as_deref().and_then(|text| text.split_once('\n')).unwrap_or_default();
         let part = |text: &str| (!text.is_empty()).then(|| text.to_owned());
         Self { etag: part(etag), last_modified: part(modified) }
@@ -54,18 +54,18 @@ impl HttpValidators {
 mod tests {
     use super::*;
 
-    fn validators(etag: &str, modified: &str) -> HttpValidators {
-        HttpValidators::from_tag(&VersionTag(Some(format!("{etag}\n{modified}"))))
+    fn validators(etag: &str, modified: &str) -> HttpCacheValidators {
+        HttpCacheValidators::from_tag(&FileVersionTag(Some(format!("{etag}\n{modified}"))))
     }
 
     #[test]
     fn validators_round_trip_through_a_tag() {
         for (etag, modified) in [("\"a\"", "Mon"), ("\"a\"", ""), ("", "Mon")] {
             let expected = validators(etag, modified);
-            assert_eq!(HttpValidators::from_tag(&expected.to_tag()), expected);
+            assert_eq!(HttpCacheValidators::from_tag(&expected.to_tag()), expected);
         }
-        assert_eq!(HttpValidators::default().to_tag(), VersionTag(None));
-        assert_eq!(HttpValidators::from_tag(&VersionTag(None)), HttpValidators::default());
+        assert_eq!(HttpCacheValidators::default().to_tag(), FileVersionTag(None));
+        assert_eq!(HttpCacheValidators::from_tag(&FileVersionTag(None)), HttpCacheValidators::default());
     }
 
     #[test]

@@ -8,14 +8,14 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use forest_core::reason::Reason;
-use forest_core::registry::{BackendErrorKind, MAX_DOCUMENT_BYTES};
+use forest_core::registry::{MAX_DOCUMENT_BYTES, RegistryBackendErrorKind};
 use forest_core::secret::Secret;
 use reqwest::header::{CONTENT_LENGTH, ETAG, HeaderMap, LAST_MODIFIED, LOCATION};
 use reqwest::redirect::Policy;
 use url::Url;
 
-use super::blocking::BlockingRuntime;
-use super::location::WebDavLocation;
+use super::blocking::AsyncRuntimeThread;
+use super::location::WebDavRegistryUrl;
 use crate::error::{CliError, format_error_chain};
 
 /// Timeout for a whole WebDAV request. It is much shorter than the age at which the registry lease is considered
@@ -93,13 +93,13 @@ pub enum HttpError {
 impl HttpError {
     /// Returns the registry backend's error kind for an HTTP failure. `has_responded` is whether the server has
     /// responded before, in which case a connection failure is treated as transient.
-    pub fn kind(&self, has_responded: bool) -> BackendErrorKind {
+    pub fn kind(&self, has_responded: bool) -> RegistryBackendErrorKind {
         match self {
-            Self::ResponseTooLarge(..) => BackendErrorKind::TooLarge,
+            Self::ResponseTooLarge(..) => RegistryBackendErrorKind::TooLarge,
             Self::DnsFailed | Self::ConnectFailed(_) | Self::Tls(_) if !has_responded => {
-                BackendErrorKind::Unreachable
+                RegistryBackendErrorKind::Unreachable
             }
-            _ => BackendErrorKind::Ambiguous,
+            _ => RegistryBackendErrorKind::Ambiguous,
         }
     }
 }
@@ -120,7 +120,7 @@ impl fmt::Debug for WebDavCredentials {
 /// The production WebDAV transport: HTTP/1.1 with basic authentication, without redirects or retries.
 #[derive(Debug)]
 pub struct WebDavClient {
-    runtime: BlockingRuntime,
+    runtime: AsyncRuntimeThread,
     client: reqwest::Client,
     credentials: WebDavCredentials,
 }
@@ -130,7 +130,7 @@ impl WebDavClient {
     ///
     /// # Errors
     /// Returns a [`CliError`] if TLS cannot be initialized or the thread cannot be started.
-    pub fn new(location: &WebDavLocation, credentials: WebDavCredentials) -> Result<Self, CliError> {
+    pub fn new(location: &WebDavRegistryUrl, credentials: WebDavCredentials) -> Result<Self, CliError> {
         let builder = reqwest::Client::builder()
             .redirect(Policy::none())
             .http1_only()
@@ -145,7 +145,11 @@ impl WebDavClient {
                 format!("failed to create the HTTP client: {}", format_error_chain(&err)),
             )
         })?;
-        Ok(Self { runtime: BlockingRuntime::start().map_err(CliError::runtime_setup)?, client, credentials })
+        Ok(Self {
+            runtime: AsyncRuntimeThread::start().map_err(CliError::runtime_setup)?,
+            client,
+            credentials,
+        })
     }
 }
 

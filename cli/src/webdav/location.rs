@@ -7,7 +7,7 @@ use url::{Host, Url};
 
 /// The validated WebDAV URL of the registry file.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct WebDavLocation {
+pub struct WebDavRegistryUrl {
     /// URL of the registry's WebDAV directory, with a trailing slash.
     dir: Url,
     file: String,
@@ -16,7 +16,7 @@ pub struct WebDavLocation {
 /// Reason why a URL is not a valid registry location.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{problem}")]
-pub struct InvalidLocationError {
+pub struct InvalidRegistryUrlError {
     /// Description of what is wrong with the registry URL. It omits the URL, which may contain a password.
     pub problem: &'static str,
     /// Suggested correction of an invalid registry URL.
@@ -25,14 +25,14 @@ pub struct InvalidLocationError {
 
 const URL_FORMAT_HINT: &str = "use the form https://HOST/DIRECTORY/registry.json";
 
-impl WebDavLocation {
+impl WebDavRegistryUrl {
     /// Parses and validates the WebDAV URL of the registry file.
     ///
     /// # Errors
-    /// Returns an [`InvalidLocationError`] if the text is not the URL of a JSON file, contains credentials, or uses
+    /// Returns an [`InvalidRegistryUrlError`] if the text is not the URL of a JSON file, contains credentials, or uses
     /// plain HTTP to another host.
-    pub fn parse(text: &str) -> Result<Self, InvalidLocationError> {
-        let reject = |problem, remedy| Err(InvalidLocationError { problem, remedy });
+    pub fn parse(text: &str) -> Result<Self, InvalidRegistryUrlError> {
+        let reject = |problem, remedy| Err(InvalidRegistryUrlError { problem, remedy });
         let Ok(mut dir) = Url::parse(text) else {
             return reject("the value is not a valid URL", URL_FORMAT_HINT);
         };
@@ -40,7 +40,8 @@ impl WebDavLocation {
             return reject("the value is not an https URL", URL_FORMAT_HINT);
         }
         if !dir.username().is_empty() || dir.password().is_some() {
-            let remedy = "remove the credentials from the URL, and set registry.username and registry.password";
+            let remedy =
+                "remove the credentials from the URL, and set registry.username and registry.password";
             return reject("the URL contains a user name or a password, which would end up in logs", remedy);
         }
         if dir.scheme() == "http" && !is_loopback(&dir) {
@@ -125,7 +126,7 @@ mod tests {
 
     #[test]
     fn url_is_split_into_directory_and_file() {
-        let location = WebDavLocation::parse("https://u1.example.org/morpheus/registry.json").unwrap();
+        let location = WebDavRegistryUrl::parse("https://u1.example.org/morpheus/registry.json").unwrap();
         assert_eq!(
             (location.dir().as_str(), location.file()),
             ("https://u1.example.org/morpheus/", "registry.json")
@@ -134,7 +135,7 @@ mod tests {
         assert_eq!(location.url("a/b c%").as_str(), "https://u1.example.org/morpheus/a/b%20c%25");
         assert_eq!(location.dir_url("a").as_str(), "https://u1.example.org/morpheus/a/");
         assert_eq!(location.dir_url("").as_str(), "https://u1.example.org/morpheus/");
-        let root_location = WebDavLocation::parse("https://[fd00::1]:8443/registry.json").unwrap();
+        let root_location = WebDavRegistryUrl::parse("https://[fd00::1]:8443/registry.json").unwrap();
         assert_eq!(
             (root_location.dir().as_str(), root_location.dir_url("").as_str()),
             ("https://[fd00::1]:8443/", root_location.dir().as_str())
@@ -154,11 +155,11 @@ mod tests {
             ("https://h/.json", "JSON file name"),
             ("https://h/registry.json?x", "a `?`"),
         ] {
-            let err = WebDavLocation::parse(url).unwrap_err();
+            let err = WebDavRegistryUrl::parse(url).unwrap_err();
             assert!(err.problem.contains(part) && !format!("{err:?}").contains("hunter2"), "{url}: {err:?}");
         }
         for local in ["http://127.1.2.3:80/r.json", "http://[::1]/r.json", "http://localhost/r.json"] {
-            assert!(WebDavLocation::parse(local).unwrap().is_local());
+            assert!(WebDavRegistryUrl::parse(local).unwrap().is_local());
         }
     }
 }

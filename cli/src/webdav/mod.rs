@@ -3,7 +3,7 @@
 //! [`WebDavBackend`] and the file system backend share one update algorithm (`forest_core::registry`), and none of it is
 //! implemented here. [`backend`] describes how file system operations are emulated over HTTP.
 //!
-//! - [`WebDavLocation`] splits the URL into a directory and a file name.
+//! - [`WebDavRegistryUrl`] splits the URL into a directory and a file name.
 //! - [`propfind`] parses listings, [`status`] status codes, and `etag` ETags. All are pure.
 //! - `conformance` checks before the first update that the server provides mutual exclusion.
 //! - [`HttpTransport`] is the transport trait, and [`WebDavClient`] is its real implementation.
@@ -24,5 +24,5 @@ pub mod upload;
 
 pub use backend::WebDavBackend;
 pub use http::{HttpError, HttpRequest, HttpResponse, HttpTransport, WebDavClient, WebDavCredentials};
-pub use location::WebDavLocation;
-pub use upload::ArtifactStore;
+pub use location::WebDavRegistryUrl;
+pub use upload::WebDavArtifactStore;

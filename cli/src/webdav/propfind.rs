@@ -23,7 +23,7 @@ const MAX_XML_DEPTH: u32 = 32;
 
 /// Reason why a WebDAV PROPFIND response is not a usable directory listing.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum ListingError {
+pub enum WebDavListingError {
     /// The XML of a WebDAV listing is malformed, truncated or exceeds a limit.
     #[error("failed to parse the server's directory listing: {0}")]
     Xml(String),
@@ -39,7 +39,7 @@ pub enum ListingError {
 
 /// One `<response>` element of a WebDAV listing, which describes a file or directory.
 #[derive(Debug, Default, PartialEq, Eq)]
-struct ListingEntry {
+struct WebDavListingEntry {
     segments: Vec<String>,
     is_dir: bool,
     modified: Option<Timestamp>,
@@ -47,38 +47,40 @@ struct ListingEntry {
 
 /// Returns the names in the directory at `url`. The listing must include the directory itself as a collection, so that
 /// an unrelated response is never mistaken for an empty directory.
-pub fn parse_names(xml: &[u8], url: &Url) -> Result<Vec<String>, ListingError> {
+pub fn parse_names(xml: &[u8], url: &Url) -> Result<Vec<String>, WebDavListingError> {
     let requested_path = decoded_segments(url);
     let entries = parse_entries(xml, url)?;
-    let requested_entry =
-        entries.iter().find(|entry| entry.segments == requested_path).ok_or(ListingError::ResourceMissing)?;
+    let requested_entry = entries
+        .iter()
+        .find(|entry| entry.segments == requested_path)
+        .ok_or(WebDavListingError::ResourceMissing)?;
     if !requested_entry.is_dir {
-        return Err(ListingError::NotADirectory);
+        return Err(WebDavListingError::NotADirectory);
     }
-    let is_child = |entry: &&ListingEntry| {
+    let is_child = |entry: &&WebDavListingEntry| {
         entry.segments.len() == requested_path.len() + 1 && entry.segments.starts_with(&requested_path)
     };
     Ok(entries.iter().filter(is_child).filter_map(|entry| entry.segments.last().cloned()).collect())
 }
 
 /// Returns the modification time of the resource at `url`, by the server's clock.
-pub fn parse_modified(xml: &[u8], url: &Url) -> Result<Timestamp, ListingError> {
+pub fn parse_modified(xml: &[u8], url: &Url) -> Result<Timestamp, WebDavListingError> {
     let requested_path = decoded_segments(url);
     let entries = parse_entries(xml, url)?;
     let requested_entry = entries
         .into_iter()
         .find(|entry| entry.segments == requested_path)
-        .ok_or(ListingError::ResourceMissing)?;
-    requested_entry.modified.ok_or(ListingError::NoModificationTime)
+        .ok_or(WebDavListingError::ResourceMissing)?;
+    requested_entry.modified.ok_or(WebDavListingError::NoModificationTime)
 }
 
-fn parse_entries(xml: &[u8], base: &Url) -> Result<Vec<ListingEntry>, ListingError> {
-    let xml_error = |cause: &dyn std::fmt::Display| ListingError::Xml(cause.to_string());
+fn parse_entries(xml: &[u8], base: &Url) -> Result<Vec<WebDavListingEntry>, WebDavListingError> {
+    let xml_error = |cause: &dyn std::fmt::Display| WebDavListingError::Xml(cause.to_string());
     let text = std::str::from_utf8(xml).map_err(|err| xml_error(&err))?;
     let mut reader = NsReader::from_str(text);
     let depth = decoded_segments(base).len() + 1;
     let mut entries = Vec::new();
-    let mut current = ListingEntry::default();
+    let mut current = WebDavListingEntry::default();
     let mut content = String::new();
     let mut is_complete = false;
     let mut nesting = 0_u32;
@@ -99,7 +101,7 @@ fn parse_entries(xml: &[u8], base: &Url) -> Result<Vec<ListingEntry>, ListingErr
             Event::Start(start) | Event::Empty(start) => {
                 content.clear();
                 match dav_element_name(&reader, start.name()) {
-                    Some("response") => current = ListingEntry::default(),
+                    Some("response") => current = WebDavListingEntry::default(),
                     Some("collection") => current.is_dir = true,
                     _ => {}
                 }
@@ -197,16 +199,16 @@ mod tests {
     #[test]
     fn unrelated_response_is_not_mistaken_for_an_empty_directory() {
         let error_for = |xml: &str, path: &str| parse_names(xml.as_bytes(), &url(path)).unwrap_err();
-        assert_eq!(error_for(APACHE_LISTING, "c/"), ListingError::ResourceMissing);
-        assert_eq!(error_for(APACHE_LISTING, "a%20b/x&y.json"), ListingError::NotADirectory);
+        assert_eq!(error_for(APACHE_LISTING, "c/"), WebDavListingError::ResourceMissing);
+        assert_eq!(error_for(APACHE_LISTING, "a%20b/x&y.json"), WebDavListingError::NotADirectory);
         let empty = "<multistatus xmlns=\"DAV:\"></multistatus>";
-        assert_eq!(error_for(empty, "a/"), ListingError::ResourceMissing);
+        assert_eq!(error_for(empty, "a/"), WebDavListingError::ResourceMissing);
         for junk in ["", "<html><body></body></html>", &APACHE_LISTING.replace("\"DAV:\"", "\"x\"")] {
-            assert!(matches!(error_for(junk, "a%20b/"), ListingError::Xml(_)), "{junk}");
+            assert!(matches!(error_for(junk, "a%20b/"), WebDavListingError::Xml(_)), "{junk}");
         }
         assert_eq!(
             parse_modified(APACHE_LISTING.as_bytes(), &url("a%20b/x&y.json")).unwrap_err(),
-            ListingError::NoModificationTime
+            WebDavListingError::NoModificationTime
         );
     }
 

@@ -1,6 +1,6 @@
 //! Maps HTTP status codes to the outcomes of backend operations. The module is pure.
 
-use forest_core::registry::{BackendErrorKind, BackendOp};
+use forest_core::registry::{RegistryBackendErrorKind, RegistryBackendOp};
 
 use super::http::HttpResponse;
 
@@ -26,23 +26,23 @@ pub fn is_success(status: u16) -> bool {
 }
 
 /// Returns the registry backend's error kind for an unsuccessful HTTP status of the operation `op`.
-pub fn error_kind(op: BackendOp, status: u16) -> BackendErrorKind {
+pub fn error_kind(op: RegistryBackendOp, status: u16) -> RegistryBackendErrorKind {
     match (status, op) {
-        (401 | 407, _) => BackendErrorKind::Unauthorized,
-        (403, _) => BackendErrorKind::Denied,
+        (401 | 407, _) => RegistryBackendErrorKind::Unauthorized,
+        (403, _) => RegistryBackendErrorKind::Denied,
         // nginx responds with 409 if the target is a directory.
-        (409, BackendOp::Remove) => BackendErrorKind::Other,
+        (409, RegistryBackendOp::Remove) => RegistryBackendErrorKind::Other,
         // 409 means that the parent directory is missing.
-        (404 | 409 | 410, _) => BackendErrorKind::NotFound,
-        (405, BackendOp::Mkdir) => BackendErrorKind::Exists,
-        (412, BackendOp::WriteNew | BackendOp::MoveNew) => BackendErrorKind::Exists,
+        (404 | 409 | 410, _) => RegistryBackendErrorKind::NotFound,
+        (405, RegistryBackendOp::Mkdir) => RegistryBackendErrorKind::Exists,
+        (412, RegistryBackendOp::WriteNew | RegistryBackendOp::MoveNew) => RegistryBackendErrorKind::Exists,
         // Staging writes only to an existing file, so a failed precondition means that it is missing.
-        (412, BackendOp::Stage) => BackendErrorKind::NotFound,
-        (412, BackendOp::Publish) => BackendErrorKind::Changed,
-        (507, _) => BackendErrorKind::StorageFull,
+        (412, RegistryBackendOp::Stage) => RegistryBackendErrorKind::NotFound,
+        (412, RegistryBackendOp::Publish) => RegistryBackendErrorKind::Changed,
+        (507, _) => RegistryBackendErrorKind::StorageFull,
         // The server or a proxy failed, so it is unknown whether the request took effect.
-        (207 | 408 | 425 | 429 | 500 | 502..=504, _) => BackendErrorKind::Ambiguous,
-        _ => BackendErrorKind::Other,
+        (207 | 408 | 425 | 429 | 500 | 502..=504, _) => RegistryBackendErrorKind::Ambiguous,
+        _ => RegistryBackendErrorKind::Other,
     }
 }
 
@@ -86,17 +86,17 @@ mod tests {
     #[test]
     fn error_kind_depends_on_status_and_operation() {
         for (op, status, expected) in [
-            (BackendOp::Read, 404, BackendErrorKind::NotFound),
-            (BackendOp::Mkdir, 405, BackendErrorKind::Exists),
-            (BackendOp::Publish, 405, BackendErrorKind::Other),
-            (BackendOp::WriteNew, 412, BackendErrorKind::Exists),
-            (BackendOp::Stage, 412, BackendErrorKind::NotFound),
-            (BackendOp::Publish, 412, BackendErrorKind::Changed),
-            (BackendOp::MoveNew, 500, BackendErrorKind::Ambiguous),
-            (BackendOp::Publish, 507, BackendErrorKind::StorageFull),
-            (BackendOp::List, 401, BackendErrorKind::Unauthorized),
-            (BackendOp::Stage, 423, BackendErrorKind::Other),
-            (BackendOp::Remove, 409, BackendErrorKind::Other),
+            (RegistryBackendOp::Read, 404, RegistryBackendErrorKind::NotFound),
+            (RegistryBackendOp::Mkdir, 405, RegistryBackendErrorKind::Exists),
+            (RegistryBackendOp::Publish, 405, RegistryBackendErrorKind::Other),
+            (RegistryBackendOp::WriteNew, 412, RegistryBackendErrorKind::Exists),
+            (RegistryBackendOp::Stage, 412, RegistryBackendErrorKind::NotFound),
+            (RegistryBackendOp::Publish, 412, RegistryBackendErrorKind::Changed),
+            (RegistryBackendOp::MoveNew, 500, RegistryBackendErrorKind::Ambiguous),
+            (RegistryBackendOp::Publish, 507, RegistryBackendErrorKind::StorageFull),
+            (RegistryBackendOp::List, 401, RegistryBackendErrorKind::Unauthorized),
+            (RegistryBackendOp::Stage, 423, RegistryBackendErrorKind::Other),
+            (RegistryBackendOp::Remove, 409, RegistryBackendErrorKind::Other),
         ] {
             assert_eq!(error_kind(op, status), expected, "{op:?} {status}");
         }

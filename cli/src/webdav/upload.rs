@@ -16,7 +16,7 @@ use reqwest::{Body, Method, StatusCode};
 use url::Url;
 
 use super::http::WebDavCredentials;
-use super::location::WebDavLocation;
+use super::location::WebDavRegistryUrl;
 use crate::error::{CliError, format_error_chain};
 
 /// Timeout for connecting to the WebDAV server, and for requests without a body.
@@ -34,16 +34,16 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
 pub const PARTIAL_UPLOAD_PREFIX: &str = ".part.";
 
 /// Client for large files in the registry's WebDAV directory.
-pub struct ArtifactStore {
-    location: WebDavLocation,
+pub struct WebDavArtifactStore {
+    location: WebDavRegistryUrl,
     credentials: WebDavCredentials,
     client: reqwest::Client,
 }
 
-impl ArtifactStore {
+impl WebDavArtifactStore {
     /// Creates a WebDAV upload client for the directory of `location`. The process's TLS provider must already be
     /// installed.
-    pub fn new(location: WebDavLocation, credentials: WebDavCredentials) -> Result<Self, CliError> {
+    pub fn new(location: WebDavRegistryUrl, credentials: WebDavCredentials) -> Result<Self, CliError> {
         let builder =
             reqwest::Client::builder().redirect(Policy::none()).http1_only().connect_timeout(REQUEST_TIMEOUT);
         let builder = if location.is_local() { builder.no_proxy() } else { builder };

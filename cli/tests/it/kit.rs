@@ -18,13 +18,13 @@ pub(crate) struct TempHome(TempDir);
 
 /// The exit code and output of a command.
 #[derive(Debug)]
-pub(crate) struct CapturedOutput {
+pub(crate) struct CapturedCommandOutput {
     pub(crate) code: Option<i32>,
     pub(crate) stdout: String,
     pub(crate) stderr: String,
 }
 
-impl CapturedOutput {
+impl CapturedCommandOutput {
     fn from_output(output: &Output) -> Self {
         let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).expect("the output is not UTF-8");
         Self { code: output.status.code(), stdout: text(&output.stdout), stderr: text(&output.stderr) }
@@ -73,8 +73,8 @@ impl TempHome {
         command
     }
 
-    pub(crate) fn run(&self, arguments: &[&str]) -> CapturedOutput {
-        CapturedOutput::from_output(&self.command(arguments).output().expect("failed to run morpheus"))
+    pub(crate) fn run(&self, arguments: &[&str]) -> CapturedCommandOutput {
+        CapturedCommandOutput::from_output(&self.command(arguments).output().expect("failed to run morpheus"))
     }
 
     /// Builds a `plant local` command with the fake agent and nats-server binaries and these additional arguments.
@@ -85,7 +85,7 @@ impl TempHome {
         command
     }
 
-    pub(crate) fn run_plant(&self, arguments: &[&str]) -> CapturedOutput {
+    pub(crate) fn run_plant(&self, arguments: &[&str]) -> CapturedCommandOutput {
         run_command(&mut self.plant_command(arguments))
     }
 
@@ -141,8 +141,8 @@ impl Drop for TempHome {
     }
 }
 
-pub(crate) fn run_command(command: &mut Command) -> CapturedOutput {
-    CapturedOutput::from_output(&command.output().expect("failed to run morpheus"))
+pub(crate) fn run_command(command: &mut Command) -> CapturedCommandOutput {
+    CapturedCommandOutput::from_output(&command.output().expect("failed to run morpheus"))
 }
 
 /// Sends SIGKILL to one process.

@@ -15,7 +15,7 @@ pub(crate) const SERVER_BINARY: &[u8] = include_bytes!("../fake-nats-server");
 
 /// The fake release download server's response for one path.
 #[derive(Clone)]
-pub(crate) enum CannedResponse {
+pub(crate) enum CannedHttpResponse {
     File(Vec<u8>),
     /// A response that announces the whole file, but closes the connection after half of it.
     Interrupted(Vec<u8>),
@@ -23,17 +23,17 @@ pub(crate) enum CannedResponse {
 }
 
 #[derive(Default)]
-struct ReleaseServerState {
-    responses: HashMap<String, CannedResponse>,
+struct FakeReleaseServerState {
+    responses: HashMap<String, CannedHttpResponse>,
     request_count: usize,
 }
 
-pub(crate) struct ReleaseServer {
+pub(crate) struct FakeReleaseDownloadServer {
     base_url: String,
-    state: Arc<Mutex<ReleaseServerState>>,
+    state: Arc<Mutex<FakeReleaseServerState>>,
 }
 
-impl ReleaseServer {
+impl FakeReleaseDownloadServer {
     /// Starts a fake download server with a valid nats-server release for this machine's architecture.
     pub(crate) fn start() -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").expect("failed to bind a free port");
@@ -64,16 +64,18 @@ impl ReleaseServer {
             Sha256::digest(archive),
             archive_name()
         );
-        self.serve("SHA256SUMS", CannedResponse::File(checksums.into_bytes()));
-        self.serve(&archive_name(), CannedResponse::File(archive.to_vec()));
+        self.serve("SHA256SUMS", CannedHttpResponse::File(checksums.into_bytes()));
+        self.serve(&archive_name(), CannedHttpResponse::File(archive.to_vec()));
     }
 
     /// Sets the response for a file of the release. Like GitHub, the server first redirects to another path.
-    pub(crate) fn serve(&self, file: &str, response: CannedResponse) {
+    pub(crate) fn serve(&self, file: &str, response: CannedHttpResponse) {
         let asset = format!("/assets/{file}?signature=abc");
         let responses = &mut self.state.lock().expect("the server state lock is poisoned").responses;
-        responses
-            .insert(format!("/releases/v{DEFAULT_VERSION}/{file}"), CannedResponse::Redirect(asset.clone()));
+        responses.insert(
+            format!("/releases/v{DEFAULT_VERSION}/{file}"),
+            CannedHttpResponse::Redirect(asset.clone()),
+        );
         responses.insert(asset, response);
     }
 }
@@ -109,18 +111,18 @@ pub(crate) fn gzip(bytes: &[u8]) -> Vec<u8> {
     encoder.finish().expect("failed to compress the archive")
 }
 
-fn respond(mut stream: &TcpStream, state: &Mutex<ReleaseServerState>) {
+fn respond(mut stream: &TcpStream, state: &Mutex<FakeReleaseServerState>) {
     let lines = BufReader::new(stream).lines().map_while(Result::ok);
     let head: Vec<String> = lines.take_while(|line| !line.is_empty()).collect();
     let path = head.first().and_then(|line| line.split(' ').nth(1)).unwrap_or_default();
     let mut state = state.lock().expect("the server state lock is poisoned");
     state.request_count += 1;
     let (status_and_header, body): (String, &[u8]) = match state.responses.get(path) {
-        Some(CannedResponse::File(file)) => (format!("200 OK\r\nContent-Length: {}", file.len()), file),
-        Some(CannedResponse::Interrupted(file)) => {
+        Some(CannedHttpResponse::File(file)) => (format!("200 OK\r\nContent-Length: {}", file.len()), file),
+        Some(CannedHttpResponse::Interrupted(file)) => {
             (format!("200 OK\r\nContent-Length: {}", file.len()), &file[..file.len() / 2])
         }
-        Some(CannedResponse::Redirect(location)) => (format!("302 Found\r\nLocation: {location}"), &[]),
+        Some(CannedHttpResponse::Redirect(location)) => (format!("302 Found\r\nLocation: {location}"), &[]),
         None => ("404 Not Found".to_owned(), &[]),
     };
     let head = format!("HTTP/1.1 {status_and_header}\r\nConnection: close\r\n\r\n");

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use serde_json::Value;
 
-use crate::kit::{CapturedOutput, TempHome};
+use crate::kit::{CapturedCommandOutput, TempHome};
 
 /// Replaces the times, PIDs and addresses that differ between runs with placeholders.
 fn normalize(value: &mut Value) {
@@ -34,7 +34,7 @@ fn normalize(value: &mut Value) {
 fn json_output_matches_the_golden_file() {
     let home = TempHome::new();
     let mut actual = String::new();
-    let mut append_output = |label: &str, output: CapturedOutput| {
+    let mut append_output = |label: &str, output: CapturedCommandOutput| {
         let mut json = output.assert_exit_code(0).json();
         normalize(&mut json);
         actual.push_str(&format!("== {label}\n{json:#}\n"));

@@ -9,18 +9,19 @@ use morpheus::nats_release::{BASE_URL_VARIABLE, DEFAULT_VERSION};
 
 use crate::kit::{TempHome, fake_agent_path, run_at_terminal, run_command};
 use crate::release_server::{
-    CannedResponse, ReleaseServer, SERVER_BINARY, archive_name, build_tar, gzip, valid_archive,
+    CannedHttpResponse, FakeReleaseDownloadServer, SERVER_BINARY, archive_name, build_tar, gzip,
+    valid_archive,
 };
 
 const OLD_SERVER: &[u8] = b"#!/bin/sh\necho nats-server: v2.9.10\n";
 
 /// A home directory whose `bin` is the only directory in PATH, and a fake server for nats-server release downloads.
-struct DownloadFixture {
+struct NatsServerDownloadFixture {
     home: TempHome,
-    releases: ReleaseServer,
+    releases: FakeReleaseDownloadServer,
 }
 
-impl DownloadFixture {
+impl NatsServerDownloadFixture {
     fn new() -> Self {
         let home = TempHome::new();
         let bin = home.path().join("bin");
@@ -28,7 +29,7 @@ impl DownloadFixture {
         // The fake agent starts `sleep` in place of the server.
         let sleep = ["/usr/bin/sleep", "/bin/sleep"].into_iter().find(|path| fs::exists(path).unwrap());
         std::os::unix::fs::symlink(sleep.unwrap(), bin.join("sleep")).unwrap();
-        Self { home, releases: ReleaseServer::start() }
+        Self { home, releases: FakeReleaseDownloadServer::start() }
     }
 
     fn add_to_path(&self, name: &str, script: &str) {
@@ -63,7 +64,7 @@ impl DownloadFixture {
 /// `python3 -m pip` imports from the current directory, so it would execute a `pip.py` that an attacker left there.
 #[test]
 fn plant_never_runs_python_or_pip() {
-    let fixture = DownloadFixture::new();
+    let fixture = NatsServerDownloadFixture::new();
     let marker = fixture.home.path().join("canary-ran");
     for name in ["python", "python3", "pip", "pip3"] {
         fixture.add_to_path(name, &format!("echo \"$0 $*\" >>'{}'", marker.display()));
@@ -77,7 +78,7 @@ fn plant_never_runs_python_or_pip() {
 
 #[test]
 fn release_is_downloaded_once_and_then_taken_from_the_cache() {
-    let fixture = DownloadFixture::new();
+    let fixture = NatsServerDownloadFixture::new();
 
     run_command(&mut fixture.plant_command(&["--name", "first", "--yes"])).assert_exit_code(0);
 
@@ -94,7 +95,7 @@ fn release_is_downloaded_once_and_then_taken_from_the_cache() {
 #[test]
 fn unusable_cached_file_is_replaced_by_a_download() {
     for contents in [OLD_SERVER, b"\x7fELF".as_slice()] {
-        let fixture = DownloadFixture::new();
+        let fixture = NatsServerDownloadFixture::new();
         let name = format!(".cache/morpheus/nats-server-{DEFAULT_VERSION}-{}", std::env::consts::ARCH);
         let cached = fixture.home.path().join(name);
         fs::create_dir_all(cached.parent().unwrap()).unwrap();
@@ -109,7 +110,7 @@ fn unusable_cached_file_is_replaced_by_a_download() {
 
 #[test]
 fn download_of_an_unsupported_version_is_not_cached() {
-    let fixture = DownloadFixture::new();
+    let fixture = NatsServerDownloadFixture::new();
     fixture.releases.publish(&gzip(&build_tar(&[("nats-server", OLD_SERVER)])));
 
     fixture.assert_download_fails(&mut fixture.plant_command(&[]), "engine_unsupported", "2.9.10");
@@ -117,7 +118,7 @@ fn download_of_an_unsupported_version_is_not_cached() {
 
 #[test]
 fn download_needs_yes_without_a_terminal() {
-    let fixture = DownloadFixture::new();
+    let fixture = NatsServerDownloadFixture::new();
 
     let output = run_command(&mut fixture.plant_command(&[])).assert_exit_code(1);
 
@@ -129,7 +130,7 @@ fn download_needs_yes_without_a_terminal() {
 
 #[test]
 fn download_follows_the_answer_at_a_terminal() {
-    let fixture = DownloadFixture::new();
+    let fixture = NatsServerDownloadFixture::new();
 
     let (code, terminal_output) = run_at_terminal(fixture.plant_command(&[]), "n");
     assert_eq!(code, Some(1), "{terminal_output}");
@@ -146,7 +147,7 @@ fn download_follows_the_answer_at_a_terminal() {
 
 #[test]
 fn dry_run_announces_the_download_but_sends_no_request() {
-    let fixture = DownloadFixture::new();
+    let fixture = NatsServerDownloadFixture::new();
 
     let output = run_command(&mut fixture.plant_command(&["--dry-run", "--yes"])).assert_exit_code(0);
 
@@ -157,7 +158,7 @@ fn dry_run_announces_the_download_but_sends_no_request() {
 
 #[test]
 fn supported_server_in_path_is_used_without_a_download() {
-    let fixture = DownloadFixture::new();
+    let fixture = NatsServerDownloadFixture::new();
     fixture.add_to_path("nats-server", "echo nats-server: v2.12.0");
 
     run_command(&mut fixture.plant_command(&["--yes"])).assert_exit_code(0);
@@ -167,7 +168,7 @@ fn supported_server_in_path_is_used_without_a_download() {
 
 #[test]
 fn unsupported_server_in_path_leads_to_the_download_offer() {
-    let fixture = DownloadFixture::new();
+    let fixture = NatsServerDownloadFixture::new();
     fixture.add_to_path("nats-server", "echo nats-server: v2.9.10");
 
     let output = run_command(&mut fixture.plant_command(&[])).assert_exit_code(1);
@@ -181,24 +182,24 @@ fn unsupported_server_in_path_leads_to_the_download_offer() {
 
 #[test]
 fn archive_with_a_wrong_checksum_is_refused() {
-    let fixture = DownloadFixture::new();
+    let fixture = NatsServerDownloadFixture::new();
     let tampered = gzip(&build_tar(&[("nats-server", SERVER_BINARY)]));
-    fixture.releases.serve(&archive_name(), CannedResponse::File(tampered));
+    fixture.releases.serve(&archive_name(), CannedHttpResponse::File(tampered));
 
     fixture.assert_download_fails(&mut fixture.plant_command(&[]), "download_sha256", "SHA256SUMS lists");
 }
 
 #[test]
 fn archive_without_a_checksum_is_refused() {
-    let fixture = DownloadFixture::new();
-    fixture.releases.serve("SHA256SUMS", CannedResponse::File(Vec::new()));
+    let fixture = NatsServerDownloadFixture::new();
+    fixture.releases.serve("SHA256SUMS", CannedHttpResponse::File(Vec::new()));
 
     fixture.assert_download_fails(&mut fixture.plant_command(&[]), "download_sha256", "has no checksum for");
 }
 
 #[test]
 fn archive_without_the_binary_is_refused() {
-    let fixture = DownloadFixture::new();
+    let fixture = NatsServerDownloadFixture::new();
     fixture.releases.publish(&gzip(&build_tar(&[("LICENSE", b"license text")])));
 
     fixture.assert_download_fails(
@@ -210,7 +211,7 @@ fn archive_without_the_binary_is_refused() {
 
 #[test]
 fn truncated_archive_is_refused_even_if_its_checksum_matches() {
-    let fixture = DownloadFixture::new();
+    let fixture = NatsServerDownloadFixture::new();
     let tar = build_tar(&[("nats-server", SERVER_BINARY)]);
     let header_size = 512;
     fixture.releases.publish(&gzip(&tar[..header_size + SERVER_BINARY.len() / 2]));
@@ -220,8 +221,8 @@ fn truncated_archive_is_refused_even_if_its_checksum_matches() {
 
 #[test]
 fn interrupted_download_caches_nothing_and_can_be_repeated() {
-    let fixture = DownloadFixture::new();
-    fixture.releases.serve(&archive_name(), CannedResponse::Interrupted(valid_archive()));
+    let fixture = NatsServerDownloadFixture::new();
+    fixture.releases.serve(&archive_name(), CannedHttpResponse::Interrupted(valid_archive()));
     fixture.assert_download_fails(&mut fixture.plant_command(&[]), "download_failed", &archive_name());
 
     fixture.releases.publish(&valid_archive());
@@ -230,26 +231,26 @@ fn interrupted_download_caches_nothing_and_can_be_repeated() {
 
 #[test]
 fn redirect_to_an_unencrypted_remote_host_is_refused() {
-    let fixture = DownloadFixture::new();
+    let fixture = NatsServerDownloadFixture::new();
     fixture
         .releases
-        .serve("SHA256SUMS", CannedResponse::Redirect("http://mirror.invalid/SHA256SUMS".to_owned()));
+        .serve("SHA256SUMS", CannedHttpResponse::Redirect("http://mirror.invalid/SHA256SUMS".to_owned()));
 
     fixture.assert_download_fails(&mut fixture.plant_command(&[]), "download_failed", "refused a redirect");
 }
 
 #[test]
 fn redirect_loop_is_refused() {
-    let fixture = DownloadFixture::new();
+    let fixture = NatsServerDownloadFixture::new();
     let start = format!("{}/v{DEFAULT_VERSION}/SHA256SUMS", fixture.releases.base_url());
-    fixture.releases.serve("SHA256SUMS", CannedResponse::Redirect(start));
+    fixture.releases.serve("SHA256SUMS", CannedHttpResponse::Redirect(start));
 
     fixture.assert_download_fails(&mut fixture.plant_command(&[]), "download_failed", "too many redirects");
 }
 
 #[test]
 fn unavailable_release_is_reported_with_its_url_and_the_cause() {
-    let fixture = DownloadFixture::new();
+    let fixture = NatsServerDownloadFixture::new();
     let wrong_path = format!("{}/elsewhere", fixture.releases.base_url());
     // Port 1 is privileged, so no other test listens there.
     for (base_url, cause) in [(wrong_path.as_str(), "HTTP 404"), ("http://127.0.0.1:1", "Connection refused")]

@@ -17,12 +17,12 @@ const FAKE_BINARY: &str = "hello\n";
 
 #[derive(Deserialize)]
 struct CloudConfig {
-    write_files: Vec<WriteFileEntry>,
+    write_files: Vec<CloudInitWriteFile>,
     runcmd: Vec<Vec<String>>,
 }
 
 #[derive(Deserialize)]
-struct WriteFileEntry {
+struct CloudInitWriteFile {
     path: String,
     content: String,
 }

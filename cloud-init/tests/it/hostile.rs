@@ -10,13 +10,13 @@ use super::{example_inputs, render};
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct CloudConfig {
-    write_files: Vec<WriteFileEntry>,
+    write_files: Vec<CloudInitWriteFile>,
     runcmd: Vec<Vec<String>>,
 }
 
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct WriteFileEntry {
+struct CloudInitWriteFile {
     path: String,
     permissions: String,
     content: String,

@@ -8,18 +8,18 @@ mod hostile;
 #[cfg(test)]
 mod shape;
 
-use forest_cloud_init::{AgentDownload, EngineSource, ShareAccess, UserData};
+use forest_cloud_init::{AgentDownload, CloudInitInputs, EngineInstallSource, ShareLogin};
 use forest_core::binary::{DownloadSource, EngineKind};
 use forest_core::secret::Secret;
 
 const DIGEST: &str = "5891b5b522d5df086d0ff0b110fbd9d21bb4fc7163af34d08286a2e846f6be03";
 
 /// Returns the user data inputs of a NimsForest node that uses a StorageBox.
-fn example_inputs() -> UserData {
-    UserData {
+fn example_inputs() -> CloudInitInputs {
+    CloudInitInputs {
         forest: "grove".parse().expect("a valid id"),
         node: "grove-node-1".parse().expect("a valid id"),
-        share: ShareAccess {
+        share: ShareLogin {
             source: "//u12345.your-storagebox.de/backup/morpheus".into(),
             username: "u12345".into(),
             password: Secret::from("correct horse"),
@@ -28,12 +28,12 @@ fn example_inputs() -> UserData {
             download: download("https://u12345.your-storagebox.de/morpheus/bin/forest-agent"),
             uses_share_login: true,
         },
-        engine: EngineSource {
+        engine: EngineInstallSource {
             kind: EngineKind::Nimsforest,
             download: Some(download("file:///mnt/forest/bin/forest")),
         },
         witness: Some(download("file:///mnt/forest/bin/nats-server")),
-        launch_options: forest_cloud_init::LaunchOptionRefs::default(),
+        launch_options: forest_cloud_init::EngineSecretAndFileRefs::default(),
         monitoring_peers_only: false,
     }
 }
@@ -42,6 +42,6 @@ fn download(url: &str) -> DownloadSource {
     DownloadSource { url: url.parse().expect("a URL"), sha256: DIGEST.parse().expect("a digest") }
 }
 
-fn render(inputs: &UserData) -> String {
+fn render(inputs: &CloudInitInputs) -> String {
     inputs.render().expect("the user data renders").expose().to_owned()
 }

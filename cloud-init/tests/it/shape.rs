@@ -1,6 +1,6 @@
 //! Snapshot, size and validation tests of the user data.
 
-use forest_cloud_init::{AgentDownload, EngineSource, UserData};
+use forest_cloud_init::{AgentDownload, CloudInitInputs, EngineInstallSource};
 use forest_core::binary::EngineKind;
 use forest_core::secret::Secret;
 
@@ -16,7 +16,7 @@ fn user_data_with_minimal_options() {
     let mut inputs = example_inputs();
     inputs.agent =
         AgentDownload { download: download("https://[2001:db8::1]/forest-agent"), uses_share_login: false };
-    inputs.engine = EngineSource { kind: EngineKind::NatsServer, download: None };
+    inputs.engine = EngineInstallSource { kind: EngineKind::NatsServer, download: None };
     inputs.witness = None;
     insta::assert_snapshot!(render(&inputs));
 }
@@ -30,7 +30,7 @@ fn user_data_stays_within_40_lines_and_3_kib() {
 
 #[test]
 fn invalid_values_are_rejected_without_being_printed() {
-    let render_error = |change: &dyn Fn(&mut UserData)| {
+    let render_error = |change: &dyn Fn(&mut CloudInitInputs)| {
         let mut inputs = example_inputs();
         change(&mut inputs);
         let err = inputs.render().expect_err("the value is rejected").to_string();

@@ -11,7 +11,7 @@
 
 use serde_json::{Map, Value};
 
-use super::{ClusterDocument, ClusterRecord, join_slots};
+use super::{ClusterRecordDocument, SharedClusterRecord, join_slots};
 use crate::id::NodeId;
 
 /// Cluster record key that is `true` until the forest's first two nodes have elected a leader or the founder has
@@ -23,7 +23,7 @@ pub(super) fn is_pair_bootstrap(json: &Map<String, Value>) -> bool {
     json.get(BOOTSTRAP_PAIR_KEY) == Some(&Value::Bool(true))
 }
 
-impl ClusterRecord {
+impl SharedClusterRecord {
     /// Returns the bootstrap peer (the forest's second node) while it is forming the meta group with the founder.
     #[must_use]
     pub fn bootstrap_peer(&self) -> Option<&str> {
@@ -38,7 +38,7 @@ impl ClusterRecord {
     }
 }
 
-impl ClusterDocument {
+impl ClusterRecordDocument {
     /// Changes the result of [`Self::bootstrap`] to wait for a second node (bootstrap peer) instead of starting the
     /// first witness.
     #[must_use]
@@ -82,8 +82,8 @@ mod tests {
         format!("n{number}").parse().unwrap()
     }
 
-    fn awaiting_peer() -> ClusterDocument {
-        ClusterDocument::empty()
+    fn awaiting_peer() -> ClusterRecordDocument {
+        ClusterRecordDocument::empty()
             .bootstrap(&node(1), "f", Timestamp::UNIX_EPOCH)
             .unwrap()
             .with_pair_bootstrap()
@@ -117,7 +117,7 @@ mod tests {
     fn releasing_the_bootstrap_peers_slot_ends_the_bootstrap_permanently() {
         let bootstrapped =
             awaiting_peer().set_bootstrap_peer(&node(2)).unwrap().release_join_slot(&node(2)).unwrap();
-        assert_eq!(ClusterDocument::parse(bootstrapped.render().as_bytes()).unwrap(), bootstrapped);
+        assert_eq!(ClusterRecordDocument::parse(bootstrapped.render().as_bytes()).unwrap(), bootstrapped);
         assert_eq!(bootstrapped.set_bootstrap_peer(&node(2)), None);
         assert_eq!(bootstrapped.fall_back_to_witness(&node(1), None), None);
         let later = bootstrapped.acquire_join_slot(&node(2), None, &[]).unwrap();

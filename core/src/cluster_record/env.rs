@@ -3,13 +3,13 @@
 
 use serde_json::{Map, Value};
 
-use super::ClusterDocument;
+use super::ClusterRecordDocument;
 use crate::env_var;
 use crate::secret::Secret;
 
 pub(super) const ENV_KEY: &str = "env";
 
-impl ClusterDocument {
+impl ClusterRecordDocument {
     /// Returns the value of an engine environment variable that is stored in the cluster record.
     #[must_use]
     pub fn env_var(&self, name: &str) -> Option<Secret> {
@@ -58,7 +58,8 @@ mod tests {
 
     #[test]
     fn variables_can_be_set_before_bootstrap_and_survive_it() {
-        let initial = ClusterDocument::empty().with_env_vars(&[set("A", "s3cret"), set("B", "b")]).unwrap();
+        let initial =
+            ClusterRecordDocument::empty().with_env_vars(&[set("A", "s3cret"), set("B", "b")]).unwrap();
         assert_eq!(initial.record(), None);
         let bootstrapped =
             initial.bootstrap(&"n1".parse().unwrap(), "boot-1", Timestamp::UNIX_EPOCH).unwrap();
@@ -75,7 +76,7 @@ mod tests {
     #[test]
     fn malformed_variables_are_ignored_and_can_be_overwritten() {
         for text in [r#"{"env": 7}"#, r#"{"env": {"A": [1], "": "x", "b c": "y"}}"#] {
-            let document = ClusterDocument::parse(text.as_bytes()).unwrap();
+            let document = ClusterRecordDocument::parse(text.as_bytes()).unwrap();
             assert_eq!(document.env_var("A"), None);
             assert_eq!(document.env_var_names().filter(|name| *name != "A").count(), 0);
             assert_eq!(document.with_env_vars(&[set("A", "1")]).unwrap().env_var("A"), Some("1".into()));

@@ -7,7 +7,7 @@
 
 use serde_json::{Map, Value, json};
 
-use super::{ClusterDocument, bootstrap_pair, parse_url_safe};
+use super::{ClusterRecordDocument, bootstrap_pair, parse_url_safe};
 use crate::id::NodeId;
 use crate::registry::CorruptDocument;
 
@@ -17,7 +17,7 @@ const JOIN_SLOTS_KEY: &str = "join_slots";
 
 /// A join slot: one node's permit to join the meta group with an empty store.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct JoinSlot {
+pub struct ClusterJoinSlot {
     /// The node that holds this permit to join the meta group.
     pub node: String,
     /// The number of voters that the joining node's empty server expects in the meta group, or `None` if the node must
@@ -28,7 +28,7 @@ pub struct JoinSlot {
 /// Returns whether a node that expects this many voters may join concurrently with `others`. Together they must never
 /// be able to form a meta group. `None` means that the node must join alone.
 #[must_use]
-pub fn may_join(expected_voters: Option<usize>, others: &[JoinSlot]) -> bool {
+pub fn may_join(expected_voters: Option<usize>, others: &[ClusterJoinSlot]) -> bool {
     let joining_count = others.len() + 1;
     let is_safe = |expected_voters: Option<usize>| {
         expected_voters.is_some_and(|expected_voters| joining_count * 2 <= expected_voters)
@@ -36,7 +36,7 @@ pub fn may_join(expected_voters: Option<usize>, others: &[JoinSlot]) -> bool {
     others.is_empty() || others.iter().map(|slot| slot.expected_voters).chain([expected_voters]).all(is_safe)
 }
 
-pub(super) fn parse_slots(json: &Map<String, Value>) -> Result<Vec<JoinSlot>, CorruptDocument> {
+pub(super) fn parse_slots(json: &Map<String, Value>) -> Result<Vec<ClusterJoinSlot>, CorruptDocument> {
     let slots = match json.get(JOIN_SLOTS_KEY) {
         None | Some(Value::Null) => return Ok(Vec::new()),
         Some(Value::Array(slots)) => slots,
@@ -46,21 +46,21 @@ pub(super) fn parse_slots(json: &Map<String, Value>) -> Result<Vec<JoinSlot>, Co
         let node = parse_url_safe(slot.get("node"), "join_slots.node")?;
         let expected_voters =
             slot.get("expected_voters").and_then(Value::as_u64).and_then(|voters| voters.try_into().ok());
-        Ok(JoinSlot { node, expected_voters })
+        Ok(ClusterJoinSlot { node, expected_voters })
     };
     slots.iter().map(read_slot).collect()
 }
 
 /// Replaces the join slots (permits to join the meta group) in the cluster record `json`. Also ends the two-node
 /// bootstrap, so no later slot holder counts as the bootstrap peer.
-pub(super) fn write_slots(json: &mut Map<String, Value>, join_slots: &[JoinSlot]) {
+pub(super) fn write_slots(json: &mut Map<String, Value>, join_slots: &[ClusterJoinSlot]) {
     json.shift_remove(bootstrap_pair::BOOTSTRAP_PAIR_KEY);
     let slots =
         join_slots.iter().map(|slot| json!({"node": slot.node, "expected_voters": slot.expected_voters}));
     json.insert(JOIN_SLOTS_KEY.to_owned(), slots.collect());
 }
 
-impl ClusterDocument {
+impl ClusterRecordDocument {
     /// Gives `node` a join slot (a permit to join the meta group) and revokes the slots of the `stale` nodes.
     /// `expected_voters` is `None` for an exclusive slot.
     ///
@@ -78,7 +78,7 @@ impl ClusterDocument {
             return None;
         }
         may_join(expected_voters, &slots).then(|| {
-            slots.push(JoinSlot { node: node.to_string(), expected_voters });
+            slots.push(ClusterJoinSlot { node: node.to_string(), expected_voters });
             self.with_join_slots(slots)
         })
     }
@@ -92,7 +92,7 @@ impl ClusterDocument {
         (slots.len() < previous_len).then(|| self.with_join_slots(slots))
     }
 
-    fn with_join_slots(&self, slots: Vec<JoinSlot>) -> Self {
+    fn with_join_slots(&self, slots: Vec<ClusterJoinSlot>) -> Self {
         let mut next = self.clone();
         write_slots(&mut next.json, &slots);
         if let Some(record) = &mut next.record {
@@ -113,11 +113,11 @@ mod tests {
         id.parse().unwrap()
     }
 
-    fn bootstrapped() -> ClusterDocument {
-        ClusterDocument::empty().bootstrap(&node("n1"), "boot-1", Timestamp::UNIX_EPOCH).unwrap()
+    fn bootstrapped() -> ClusterRecordDocument {
+        ClusterRecordDocument::empty().bootstrap(&node("n1"), "boot-1", Timestamp::UNIX_EPOCH).unwrap()
     }
 
-    fn slot_holders(document: &ClusterDocument) -> Vec<&str> {
+    fn slot_holders(document: &ClusterRecordDocument) -> Vec<&str> {
         document.record().unwrap().join_slots.iter().map(|slot| slot.node.as_str()).collect()
     }
 
@@ -126,7 +126,7 @@ mod tests {
         let n2 = node("n2");
         let n3 = node("n3");
         let first = bootstrapped().acquire_join_slot(&n2, None, &[]).unwrap();
-        assert_eq!(ClusterDocument::parse(first.render().as_bytes()), Ok(first.clone()));
+        assert_eq!(ClusterRecordDocument::parse(first.render().as_bytes()), Ok(first.clone()));
         assert_eq!(
             first.acquire_join_slot(&n3, Some(100), &[]),
             None,
@@ -153,7 +153,7 @@ mod tests {
             "four of six voters could form a separate meta group"
         );
         let remaining = third.release_join_slot(&node("n3")).unwrap();
-        let parsed = ClusterDocument::parse(remaining.render().as_bytes()).unwrap();
+        let parsed = ClusterRecordDocument::parse(remaining.render().as_bytes()).unwrap();
         assert_eq!(parsed, remaining);
         assert_eq!(slot_holders(&parsed), ["n2", "n4"]);
         let all_released =

@@ -6,15 +6,16 @@ use jiff::Timestamp;
 use serde_json::{Value, json};
 
 use super::{
-    ClusterDocument, JoinSlot, WitnessAssignment, join_slots, parse_url_safe, parse_witness, witness_to_json,
+    ClusterJoinSlot, ClusterRecordDocument, WitnessAssignment, join_slots, parse_url_safe, parse_witness,
+    witness_to_json,
 };
 use crate::id::NodeId;
 use crate::registry::CorruptDocument;
 use crate::time::rfc3339;
 
-/// The stage of a leaving node. Stages only advance, but a leave can be cancelled during [`LeaveStage::Moving`].
+/// The stage of a leaving node. Stages only advance, but a leave can be cancelled during [`NodeLeaveStage::Moving`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum LeaveStage {
+pub enum NodeLeaveStage {
     /// The leaving node still serves while its data is evacuated.
     Moving,
     /// The leaving node has no data left to keep. Its engine stops and is not restarted.
@@ -24,7 +25,7 @@ pub enum LeaveStage {
     Stopped,
 }
 
-impl LeaveStage {
+impl NodeLeaveStage {
     const ALL: [Self; 3] = [Self::Moving, Self::Stopping, Self::Stopped];
 
     fn as_str(self) -> &'static str {
@@ -38,19 +39,19 @@ impl LeaveStage {
 
 /// The cluster record's entry for a node that is leaving the forest permanently.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct LeaveRecord {
+pub struct LeavingNode {
     /// The node id.
     pub node: String,
     /// The time at which the node began to leave the forest, RFC 3339.
     pub since: String,
     /// The current stage of the node's departure from the forest.
-    pub stage: LeaveStage,
+    pub stage: NodeLeaveStage,
     /// The witness that the leaving node still runs after the witness assignment has moved to another node. `None` if
     /// it runs no witness or still has the assignment.
     pub witness: Option<WitnessAssignment>,
 }
 
-impl LeaveRecord {
+impl LeavingNode {
     pub(super) fn to_json(&self) -> Value {
         let Self { node, since, stage, witness } = self;
         json!({"node": node, "since": since, "stage": stage.as_str(), "witness": witness_to_json(witness.as_ref())})
@@ -58,7 +59,7 @@ impl LeaveRecord {
 
     pub(super) fn from_json(value: &Value) -> Result<Self, CorruptDocument> {
         let stage = value.get("stage").and_then(Value::as_str);
-        let stage = LeaveStage::ALL.into_iter().find(|candidate| Some(candidate.as_str()) == stage);
+        let stage = NodeLeaveStage::ALL.into_iter().find(|candidate| Some(candidate.as_str()) == stage);
         Ok(Self {
             node: parse_url_safe(value.get("node"), "leaving.node")?,
             since: value.get("since").and_then(Value::as_str).unwrap_or_default().to_owned(),
@@ -73,11 +74,11 @@ impl LeaveRecord {
     }
 }
 
-impl ClusterDocument {
+impl ClusterRecordDocument {
     /// Records that `node` starts to leave the forest. Returns `None` if a node is already leaving.
     #[must_use]
     pub fn begin_leave(&self, node: &NodeId, now: Timestamp) -> Option<Self> {
-        self.begin_leave_at_stage(node, LeaveStage::Moving, now)
+        self.begin_leave_at_stage(node, NodeLeaveStage::Moving, now)
     }
 
     /// Records that `node` is dead and must be removed by the others. Returns `None` if that is already recorded or
@@ -85,25 +86,27 @@ impl ClusterDocument {
     #[must_use]
     pub fn mark_dead(&self, node: &NodeId, now: Timestamp) -> Option<Self> {
         match &self.record()?.leaving {
-            Some(leaving) if leaving.node == node.as_str() => self.advance_leave(node, LeaveStage::Stopped),
-            _ => self.begin_leave_at_stage(node, LeaveStage::Stopped, now),
+            Some(leaving) if leaving.node == node.as_str() => {
+                self.advance_leave(node, NodeLeaveStage::Stopped)
+            }
+            _ => self.begin_leave_at_stage(node, NodeLeaveStage::Stopped, now),
         }
     }
 
-    fn begin_leave_at_stage(&self, node: &NodeId, stage: LeaveStage, now: Timestamp) -> Option<Self> {
+    fn begin_leave_at_stage(&self, node: &NodeId, stage: NodeLeaveStage, now: Timestamp) -> Option<Self> {
         if self.record()?.leaving.is_some() {
             return None;
         }
         let node = node.to_string();
         let since = rfc3339(now);
-        self.with_leave_record(Some(&LeaveRecord { node, since, stage, witness: None }))
+        self.with_leave_record(Some(&LeavingNode { node, since, stage, witness: None }))
     }
 
     /// Advances the leaving `node` to `stage`. Returns `None` if it is not leaving or has already reached that stage.
     #[must_use]
-    pub fn advance_leave(&self, node: &NodeId, stage: LeaveStage) -> Option<Self> {
+    pub fn advance_leave(&self, node: &NodeId, stage: NodeLeaveStage) -> Option<Self> {
         let leaving = self.leave_record_of(node.as_str())?;
-        (leaving.stage < stage).then(|| self.with_leave_record(Some(&LeaveRecord { stage, ..leaving })))?
+        (leaving.stage < stage).then(|| self.with_leave_record(Some(&LeavingNode { stage, ..leaving })))?
     }
 
     /// Records that the leaving node's witness `name` has been peer-removed and stopped. Returns `None` if that node
@@ -112,7 +115,7 @@ impl ClusterDocument {
     pub fn clear_leaving_witness(&self, name: &str) -> Option<Self> {
         let leaving = self.record()?.leaving.clone()?;
         let has_witness = leaving.witness.as_ref().is_some_and(|assignment| assignment.name == name);
-        has_witness.then(|| self.with_leave_record(Some(&LeaveRecord { witness: None, ..leaving })))?
+        has_witness.then(|| self.with_leave_record(Some(&LeavingNode { witness: None, ..leaving })))?
     }
 
     /// Cancels the leave of `node`. Returns `None` if it is not leaving, or if it has reached the stage at which its
@@ -120,7 +123,7 @@ impl ClusterDocument {
     #[must_use]
     pub fn cancel_leave(&self, node: &NodeId) -> Option<Self> {
         let leaving = self.leave_record_of(node.as_str())?;
-        (leaving.stage == LeaveStage::Moving).then(|| self.with_leave_record(None))?
+        (leaving.stage == NodeLeaveStage::Moving).then(|| self.with_leave_record(None))?
     }
 
     /// Records that `node` has left the forest, and clears its join slot and witness assignment. If it was the founder,
@@ -137,7 +140,7 @@ impl ClusterDocument {
         if record.founder == node.as_str() {
             json.insert("founder".to_owned(), successor.as_str().into());
         }
-        let is_other_node = |slot: &&JoinSlot| slot.node != node.as_str();
+        let is_other_node = |slot: &&ClusterJoinSlot| slot.node != node.as_str();
         let slots: Vec<_> = record.join_slots.iter().filter(is_other_node).cloned().collect();
         if slots.len() < record.join_slots.len() {
             join_slots::write_slots(&mut json, &slots);
@@ -145,13 +148,13 @@ impl ClusterDocument {
         Self::from_json(json).ok()
     }
 
-    fn leave_record_of(&self, node: &str) -> Option<LeaveRecord> {
+    fn leave_record_of(&self, node: &str) -> Option<LeavingNode> {
         self.record()?.leaving.clone().filter(|leaving| leaving.node == node)
     }
 
-    fn with_leave_record(&self, leaving: Option<&LeaveRecord>) -> Option<Self> {
+    fn with_leave_record(&self, leaving: Option<&LeavingNode>) -> Option<Self> {
         let mut json = self.json.clone();
-        json.insert("leaving".to_owned(), leaving.map_or(Value::Null, LeaveRecord::to_json));
+        json.insert("leaving".to_owned(), leaving.map_or(Value::Null, LeavingNode::to_json));
         Self::from_json(json).ok()
     }
 }
@@ -165,11 +168,11 @@ mod tests {
         id.parse().unwrap()
     }
 
-    fn bootstrapped() -> ClusterDocument {
-        ClusterDocument::empty().bootstrap(&node("n1"), "boot-1", Timestamp::UNIX_EPOCH).unwrap()
+    fn bootstrapped() -> ClusterRecordDocument {
+        ClusterRecordDocument::empty().bootstrap(&node("n1"), "boot-1", Timestamp::UNIX_EPOCH).unwrap()
     }
 
-    fn leaving(document: &ClusterDocument) -> Option<LeaveRecord> {
+    fn leaving(document: &ClusterRecordDocument) -> Option<LeavingNode> {
         document.record().unwrap().leaving.clone()
     }
 
@@ -178,16 +181,16 @@ mod tests {
         let one = node("n1");
         let two = node("n2");
         let started = bootstrapped().begin_leave(&one, Timestamp::UNIX_EPOCH).unwrap();
-        assert_eq!(ClusterDocument::parse(started.render().as_bytes()), Ok(started.clone()));
+        assert_eq!(ClusterRecordDocument::parse(started.render().as_bytes()), Ok(started.clone()));
         assert_eq!(started.begin_leave(&two, Timestamp::UNIX_EPOCH), None);
         assert_eq!(started.mark_dead(&two, Timestamp::UNIX_EPOCH), None);
-        assert_eq!(started.advance_leave(&two, LeaveStage::Stopped), None);
-        let stopping = started.advance_leave(&one, LeaveStage::Stopping).unwrap();
-        assert_eq!(stopping.advance_leave(&one, LeaveStage::Moving), None);
+        assert_eq!(started.advance_leave(&two, NodeLeaveStage::Stopped), None);
+        let stopping = started.advance_leave(&one, NodeLeaveStage::Stopping).unwrap();
+        assert_eq!(stopping.advance_leave(&one, NodeLeaveStage::Moving), None);
         assert_eq!(stopping.cancel_leave(&one), None, "too late to cancel: the engine is stopping");
         assert_eq!(leaving(&started.cancel_leave(&one).unwrap()), None);
         let dead = stopping.mark_dead(&one, Timestamp::UNIX_EPOCH).unwrap();
-        assert_eq!(leaving(&dead).unwrap().stage, LeaveStage::Stopped);
+        assert_eq!(leaving(&dead).unwrap().stage, NodeLeaveStage::Stopped);
         let finished = dead.finish_leave(&one, &two).unwrap();
         assert_eq!(leaving(&finished), None);
         assert_eq!(finished.record().unwrap().founder, "n2");
@@ -214,6 +217,6 @@ mod tests {
     fn unknown_leave_stage_is_corrupt() {
         let text = bootstrapped().begin_leave(&node("n1"), Timestamp::UNIX_EPOCH).unwrap().render();
         let text = text.replace("\"moving\"", "\"flying\"");
-        assert!(ClusterDocument::parse(text.as_bytes()).unwrap_err().0.contains("leaving.stage"));
+        assert!(ClusterRecordDocument::parse(text.as_bytes()).unwrap_err().0.contains("leaving.stage"));
     }
 }

@@ -25,7 +25,7 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
-use super::{ClusterDocument, ClusterRecord, Credentials, parse_ca, parse_credentials};
+use super::{ClusterRecordDocument, Credentials, SharedClusterRecord, parse_ca, parse_credentials};
 use crate::ca::CertificateAuthority;
 use crate::registry::CorruptDocument;
 use crate::time::rfc3339;
@@ -33,7 +33,7 @@ use crate::time::rfc3339;
 /// The stage of a credential rotation. Stages only advance.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum RotationStage {
+pub enum CredentialRotationStage {
     /// New credentials exist alongside the old ones.
     Offered,
     /// Servers accept routes only with the new password, and the system account has only the new credentials.
@@ -42,7 +42,7 @@ pub enum RotationStage {
     Done,
 }
 
-impl RotationStage {
+impl CredentialRotationStage {
     /// All credential rotation stages, in order.
     pub const ALL: [Self; 3] = [Self::Offered, Self::Accepted, Self::Done];
 
@@ -65,23 +65,23 @@ impl RotationStage {
 
 /// A credential rotation's number and stage. A forest that was never rotated is at epoch 0, stage `done`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct RotationProgress {
+pub struct CredentialRotationProgress {
     /// The credential rotation's sequence number in the forest.
     pub epoch: u64,
     /// The stage that the credential rotation has reached.
-    pub stage: RotationStage,
+    pub stage: CredentialRotationStage,
 }
 
-impl RotationProgress {
+impl CredentialRotationProgress {
     /// The rotation progress of a forest whose credentials were never rotated.
-    pub const NONE: Self = Self { epoch: 0, stage: RotationStage::Done };
+    pub const NONE: Self = Self { epoch: 0, stage: CredentialRotationStage::Done };
 }
 
 /// A credential rotation in progress.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CredentialRotation {
     /// The epoch and stage of the credential rotation. The stage is never `done`.
-    pub progress: RotationProgress,
+    pub progress: CredentialRotationProgress,
     /// The new route credentials.
     pub route: Credentials,
     /// The new credentials of the system account.
@@ -121,7 +121,7 @@ impl TrustedCas<'_> {
     }
 }
 
-impl ClusterRecord {
+impl SharedClusterRecord {
     /// Returns the active CAs, or `None` if routes are unencrypted.
     #[must_use]
     pub fn trusted_cas(&self) -> Option<TrustedCas<'_>> {
@@ -129,7 +129,7 @@ impl ClusterRecord {
         let old = self.ca.as_ref();
         let stage = self.rotation_progress().stage;
         match new {
-            Some(new) if stage >= RotationStage::Accepted => {
+            Some(new) if stage >= CredentialRotationStage::Accepted => {
                 Some(TrustedCas { issuer: new, next: None, previous: old })
             }
             _ => old.map(|issuer| TrustedCas { issuer, next: new, previous: None }),
@@ -138,10 +138,12 @@ impl ClusterRecord {
 
     /// Returns the progress of the latest credential rotation.
     #[must_use]
-    pub fn rotation_progress(&self) -> RotationProgress {
+    pub fn rotation_progress(&self) -> CredentialRotationProgress {
         match &self.rotation {
             Some(rotation) => rotation.progress,
-            None => RotationProgress { epoch: self.rotations, stage: RotationStage::Done },
+            None => {
+                CredentialRotationProgress { epoch: self.rotations, stage: CredentialRotationStage::Done }
+            }
         }
     }
 
@@ -152,8 +154,8 @@ impl ClusterRecord {
         match &self.rotation {
             None => old,
             Some(CredentialRotation { progress, route, sys, .. }) => match progress.stage {
-                RotationStage::Offered => ActiveCredentials { also_dial: Some(route), ..old },
-                RotationStage::Accepted | RotationStage::Done => {
+                CredentialRotationStage::Offered => ActiveCredentials { also_dial: Some(route), ..old },
+                CredentialRotationStage::Accepted | CredentialRotationStage::Done => {
                     ActiveCredentials { accept: route, also_dial: Some(&self.route), sys }
                 }
             },
@@ -161,7 +163,7 @@ impl ClusterRecord {
     }
 }
 
-impl ClusterDocument {
+impl ClusterRecordDocument {
     /// Starts a credential rotation, which also replaces the CA if `ca` is given. Returns `None` if a rotation is in
     /// progress, a node is leaving or joining, or the forest is not bootstrapped.
     #[must_use]
@@ -178,7 +180,7 @@ impl ClusterDocument {
             "rotation".to_owned(),
             json!({
                 "epoch": epoch,
-                "stage": RotationStage::Offered.as_str(),
+                "stage": CredentialRotationStage::Offered.as_str(),
                 "since": rfc3339(now),
                 "route": route.to_json(),
                 "sys": sys.to_json(),
@@ -191,7 +193,7 @@ impl ClusterDocument {
     /// Advances or finishes the credential rotation after all nodes have completed `from`. Returns `None` if the
     /// cluster record is no longer at `from`.
     #[must_use]
-    pub fn advance_rotation(&self, from: RotationProgress) -> Option<Self> {
+    pub fn advance_rotation(&self, from: CredentialRotationProgress) -> Option<Self> {
         let record =
             self.record().filter(|record| record.is_rotating && record.rotation_progress() == from)?;
         let mut json = self.json.clone();
@@ -199,7 +201,7 @@ impl ClusterDocument {
             json.insert("rotation".to_owned(), Value::Null);
             return Self::from_json(json).ok();
         };
-        if let (RotationStage::Done, Some(rotation)) = (stage, &record.rotation) {
+        if let (CredentialRotationStage::Done, Some(rotation)) = (stage, &record.rotation) {
             for (key, value) in [("route", &rotation.route), ("sys", &rotation.sys)] {
                 replace_credentials(&mut json, key, value);
             }
@@ -210,7 +212,7 @@ impl ClusterDocument {
         }
         let rotation = json.get_mut("rotation").and_then(Value::as_object_mut)?;
         rotation.insert("stage".to_owned(), stage.as_str().into());
-        if stage == RotationStage::Done {
+        if stage == CredentialRotationStage::Done {
             rotation.retain(|key, _| !["route", "sys", "ca"].contains(&key.as_str()));
         }
         Self::from_json(json).ok()
@@ -241,15 +243,15 @@ pub(super) fn parse_rotation(
         Some(value) => value,
     };
     let stage = value.get("stage").and_then(Value::as_str);
-    let stage = RotationStage::ALL.into_iter().find(|candidate| Some(candidate.as_str()) == stage);
+    let stage = CredentialRotationStage::ALL.into_iter().find(|candidate| Some(candidate.as_str()) == stage);
     let stage = stage
         .ok_or_else(|| CorruptDocument("rotation.stage must be offered, accepted or done".to_owned()))?;
-    if stage == RotationStage::Done {
+    if stage == CredentialRotationStage::Done {
         return Ok((rotations, None, true));
     }
     let epoch = number(value.get("epoch"), "rotation.epoch")?;
     let rotation = CredentialRotation {
-        progress: RotationProgress { epoch, stage },
+        progress: CredentialRotationProgress { epoch, stage },
         route: parse_credentials(value.get("route"), "rotation.route")?,
         sys: parse_credentials(value.get("sys"), "rotation.sys")?,
         ca: parse_ca(value.get("ca"), "rotation.ca")?,

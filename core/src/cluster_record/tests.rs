@@ -6,11 +6,11 @@ fn node(id: &str) -> NodeId {
     id.parse().unwrap()
 }
 
-fn bootstrapped() -> ClusterDocument {
-    ClusterDocument::empty().bootstrap(&node("n1"), "boot-1", Timestamp::UNIX_EPOCH).unwrap()
+fn bootstrapped() -> ClusterRecordDocument {
+    ClusterRecordDocument::empty().bootstrap(&node("n1"), "boot-1", Timestamp::UNIX_EPOCH).unwrap()
 }
 
-fn to_json(document: &ClusterDocument) -> Value {
+fn to_json(document: &ClusterRecordDocument) -> Value {
     serde_json::from_str(&document.render()).unwrap()
 }
 
@@ -24,14 +24,14 @@ fn bootstrap_is_recorded_once_and_round_trips() {
     assert_eq!(record.witness, Some(assignment));
     assert_eq!(record.route.password.expose().len(), crate::secret::GENERATED_SECRET_LEN);
     assert_ne!(record.route.password, record.sys.password);
-    assert_eq!(ClusterDocument::parse(document.render().as_bytes()), Ok(document.clone()));
+    assert_eq!(ClusterRecordDocument::parse(document.render().as_bytes()), Ok(document.clone()));
     assert_eq!(document.bootstrap(&node("n2"), "other", Timestamp::UNIX_EPOCH), None);
 }
 
 #[test]
 fn document_without_a_founder_is_not_bootstrapped() {
     for text in ["{}", r#"{"founder":null,"note":1}"#] {
-        assert_eq!(ClusterDocument::parse(text.as_bytes()).unwrap().record(), None);
+        assert_eq!(ClusterRecordDocument::parse(text.as_bytes()).unwrap().record(), None);
     }
 }
 
@@ -56,7 +56,7 @@ fn repair_restores_a_missing_ca_and_changes_nothing_else() {
     let mut text = to_json(&copy);
     text.as_object_mut().unwrap().remove("ca");
     text["unknown_key"] = 1.into();
-    let without_ca = ClusterDocument::parse(text.to_string().as_bytes()).unwrap();
+    let without_ca = ClusterRecordDocument::parse(text.to_string().as_bytes()).unwrap();
     let repaired = without_ca.repaired_from(&copy).unwrap();
     assert_eq!(repaired.record().unwrap().ca, Some(ca));
     assert_eq!(to_json(&repaired)["unknown_key"], 1);
@@ -75,9 +75,9 @@ fn debug_and_errors_hide_passwords() {
     }
     let mut text = to_json(&document);
     text["route"]["password"] = "se cret".into();
-    let err = ClusterDocument::parse(text.to_string().as_bytes()).unwrap_err();
+    let err = ClusterRecordDocument::parse(text.to_string().as_bytes()).unwrap_err();
     assert!(err.to_string().contains("route.password") && !err.to_string().contains("se cret"));
-    let err = ClusterDocument::parse(br#"{"route": secret}"#).unwrap_err();
+    let err = ClusterRecordDocument::parse(br#"{"route": secret}"#).unwrap_err();
     assert!(!err.to_string().contains("secret"), "{err}");
 }
 
@@ -86,7 +86,7 @@ fn record_with_a_missing_required_key_is_corrupt() {
     for key in ["bootstrap_id", "route", "sys"] {
         let mut text = to_json(&bootstrapped());
         text.as_object_mut().unwrap().remove(key);
-        let err = ClusterDocument::parse(text.to_string().as_bytes()).unwrap_err();
+        let err = ClusterRecordDocument::parse(text.to_string().as_bytes()).unwrap_err();
         assert!(err.to_string().contains(key), "{err}");
     }
 }
@@ -96,7 +96,7 @@ proptest! {
     fn unknown_keys_survive_every_change(key in "[a-z]{12}", value in "\\PC{0,20}") {
         let mut text = to_json(&bootstrapped());
         text[&key] = value.clone().into();
-        let document = ClusterDocument::parse(text.to_string().as_bytes()).unwrap();
+        let document = ClusterRecordDocument::parse(text.to_string().as_bytes()).unwrap();
         let unassigned = document.unassign_witness("w-n1-1").unwrap();
         let reassigned = unassigned.assign_witness(&node("n2")).unwrap();
         prop_assert_eq!(&to_json(&reassigned)[&key], &Value::from(value));
@@ -104,6 +104,6 @@ proptest! {
 
     #[test]
     fn parsing_arbitrary_bytes_never_panics(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
-        let _ = ClusterDocument::parse(&bytes);
+        let _ = ClusterRecordDocument::parse(&bytes);
     }
 }

@@ -6,7 +6,7 @@ use std::str::FromStr;
 
 use serde_json::{Map, Value, json};
 
-use super::ClusterDocument;
+use super::ClusterRecordDocument;
 use crate::binary::Sha256;
 
 const CLIENTS_KEY: &str = "clients";
@@ -140,12 +140,12 @@ pub enum UserPermissions {
     /// The user may publish and subscribe to every subject, including the JetStream API.
     Unrestricted,
     /// The user may use only the listed subjects and its own inbox ([`ExternalUser::inbox`]).
-    Limited(AllowLists),
+    Limited(SubjectAllowLists),
 }
 
 /// The subjects that a NATS user with limited permissions may use. An empty list allows nothing.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct AllowLists {
+pub struct SubjectAllowLists {
     /// Subjects that the user may publish to.
     pub publish: Vec<NatsSubject>,
     /// Subjects that the user may subscribe to.
@@ -157,7 +157,7 @@ pub struct AllowLists {
 impl UserPermissions {
     /// Returns the user's subject allow lists, or `None` for an unrestricted user.
     #[must_use]
-    pub fn allow_lists(&self) -> Option<&AllowLists> {
+    pub fn allow_lists(&self) -> Option<&SubjectAllowLists> {
         match self {
             Self::Unrestricted => None,
             Self::Limited(lists) => Some(lists),
@@ -181,14 +181,14 @@ impl UserPermissions {
     /// Parses a user's permissions in the form of [`Self::to_json`]. A missing key grants nothing, so a damaged entry
     /// never gains permissions.
     fn from_json(entry: &Value) -> Option<Self> {
-        let lists = AllowLists {
+        let lists = SubjectAllowLists {
             publish: parse_list(&entry["publish"])?,
             subscribe: parse_list(&entry["subscribe"])?,
             respond: parse_list(&entry["respond"])?,
         };
         match entry["unrestricted"] {
             Value::Null | Value::Bool(false) => Some(Self::Limited(lists)),
-            Value::Bool(true) if lists == AllowLists::default() => Some(Self::Unrestricted),
+            Value::Bool(true) if lists == SubjectAllowLists::default() => Some(Self::Unrestricted),
             _ => None,
         }
     }
@@ -227,7 +227,7 @@ impl ExternalUser {
 
 /// The settings for all NATS clients outside the forest.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct ExternalClients {
+pub struct ExternalClientSettings {
     /// The NATS users of external clients, sorted by name.
     pub users: Vec<ExternalUser>,
     /// The networks from which external clients may connect, or `None` to allow any source.
@@ -236,7 +236,7 @@ pub struct ExternalClients {
     pub invalid_entries: Vec<String>,
 }
 
-impl ExternalClients {
+impl ExternalClientSettings {
     /// Returns a short digest of the users, including their keys and permissions.
     #[must_use]
     pub fn digest(&self) -> String {
@@ -244,11 +244,11 @@ impl ExternalClients {
     }
 }
 
-impl ClusterDocument {
+impl ClusterRecordDocument {
     /// Returns the users and allowed networks of external NATS clients. Any client of the share can write this data, so
     /// a malformed entry grants no access.
     #[must_use]
-    pub fn clients(&self) -> ExternalClients {
+    pub fn clients(&self) -> ExternalClientSettings {
         let field = |key: &str| self.json.get(CLIENTS_KEY).and_then(|clients| clients.get(key));
         let mut users = Vec::<ExternalUser>::new();
         let mut invalid_entries = Vec::new();
@@ -274,7 +274,7 @@ impl ClusterDocument {
             invalid_entries.push("from".to_owned());
         }
         let from = from.map(|from| from.as_array().into_iter().flatten().filter_map(to_string).collect());
-        ExternalClients { users, from, invalid_entries }
+        ExternalClientSettings { users, from, invalid_entries }
     }
 
     /// Returns whether an external user's entry is stored under `name`, even one that [`Self::clients`] rejects as
@@ -370,12 +370,13 @@ mod tests {
 
     fn user(name: &str, publish: &[&str]) -> ExternalUser {
         let publish = publish.iter().map(|subject| subject.parse().unwrap()).collect();
-        let permissions = UserPermissions::Limited(AllowLists { publish, ..AllowLists::default() });
+        let permissions =
+            UserPermissions::Limited(SubjectAllowLists { publish, ..SubjectAllowLists::default() });
         ExternalUser { name: name.parse().unwrap(), key: NKEY.parse().unwrap(), permissions }
     }
 
-    fn bootstrapped() -> ClusterDocument {
-        ClusterDocument::empty().bootstrap(&"n1".parse().unwrap(), "f1", Timestamp::UNIX_EPOCH).unwrap()
+    fn bootstrapped() -> ClusterRecordDocument {
+        ClusterRecordDocument::empty().bootstrap(&"n1".parse().unwrap(), "f1", Timestamp::UNIX_EPOCH).unwrap()
     }
 
     #[test]
@@ -385,7 +386,7 @@ mod tests {
         let app = user("app", &[]);
         let updated = before.with_user(&shop).unwrap().with_user(&app).unwrap();
         assert_eq!(updated.with_user(&app), None);
-        let parsed = ClusterDocument::parse(updated.render().as_bytes()).unwrap();
+        let parsed = ClusterRecordDocument::parse(updated.render().as_bytes()).unwrap();
         assert_eq!(parsed.clients().users, [app.clone(), shop.clone()]);
         assert_eq!(parsed.record(), before.record());
         let other = updated.with_user(&user("app", &["a"])).unwrap();
@@ -405,17 +406,17 @@ mod tests {
     }
 
     /// Returns the cluster record without its `clients` key.
-    fn without_clients(document: &ClusterDocument) -> ClusterDocument {
+    fn without_clients(document: &ClusterRecordDocument) -> ClusterRecordDocument {
         let mut json = document.json.clone();
         json.shift_remove(CLIENTS_KEY);
-        ClusterDocument::from_json(json).unwrap()
+        ClusterRecordDocument::from_json(json).unwrap()
     }
 
     #[test]
     fn malformed_entries_grant_no_access() {
         let users = |users: Value| {
             let text = json!({"clients": {"users": users, "from": "everywhere"}}).to_string();
-            ClusterDocument::parse(text.as_bytes()).unwrap().clients()
+            ClusterRecordDocument::parse(text.as_bytes()).unwrap().clients()
         };
         let valid = json!({"nkey": NKEY});
         assert_eq!(users(json!({"app": valid})).users, [user("app", &[])]);
@@ -441,10 +442,11 @@ mod tests {
 
     #[test]
     fn permissions_survive_a_round_trip_through_json() {
-        let responder = AllowLists { respond: vec!["_INBOX".parse().unwrap()], ..AllowLists::default() };
+        let responder =
+            SubjectAllowLists { respond: vec!["_INBOX".parse().unwrap()], ..SubjectAllowLists::default() };
         for permissions in [
             UserPermissions::Unrestricted,
-            UserPermissions::Limited(AllowLists::default()),
+            UserPermissions::Limited(SubjectAllowLists::default()),
             UserPermissions::Limited(responder),
         ] {
             assert_eq!(UserPermissions::from_json(&permissions.to_json()), Some(permissions));
@@ -454,7 +456,7 @@ mod tests {
     #[test]
     fn entry_with_a_misspelled_list_grants_nothing() {
         let permissions = UserPermissions::from_json(&json!({"nkey": NKEY, "pubilsh": ["orders.>"]}));
-        assert_eq!(permissions, Some(UserPermissions::Limited(AllowLists::default())));
+        assert_eq!(permissions, Some(UserPermissions::Limited(SubjectAllowLists::default())));
     }
 
     #[test]

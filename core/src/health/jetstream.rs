@@ -121,13 +121,13 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::health::CheckName;
+    use crate::health::HealthCheckName;
 
     /// Builds a health report that lists these (name, leader, bytes) streams.
     fn report(streams: &[(&str, Option<&str>, u64)]) -> HealthReport {
         let check = json!([{"status": "pass", "time": "", "observedValue": null, "observedUnit": ""}]);
         let checks: serde_json::Map<_, _> =
-            CheckName::ALL.iter().map(|name| (name.to_string(), check.clone())).collect();
+            HealthCheckName::ALL.iter().map(|name| (name.to_string(), check.clone())).collect();
         let details = streams.iter().map(|(name, leader, bytes)| StreamReport {
             name: (*name).to_owned(),
             leader: leader.map(str::to_owned),

@@ -11,7 +11,7 @@ use std::fmt;
 use jiff::Timestamp;
 
 use super::clock::Clock;
-use super::flock::QueueGuard;
+use super::flock::RegistryQueueGuard;
 use super::timeouts::RegistryTimeouts;
 use crate::reason::Reason;
 
@@ -21,22 +21,22 @@ pub const MAX_DOCUMENT_BYTES: u64 = 2 << 20;
 
 /// A backend's version marker for a file: the ETag for WebDAV, and `None` for a file system.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct VersionTag(pub Option<String>);
+pub struct FileVersionTag(pub Option<String>);
 
 /// The state that a file must still have for a commit to replace it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum CommitBase {
+pub enum FileReplacePrecondition {
     /// The target file may be replaced in any state.
     Any,
     /// The target file did not exist when the commit was computed.
     Absent,
     /// The target file had this version tag (ETag) when the commit was computed.
-    Tag(VersionTag),
+    Tag(FileVersionTag),
 }
 
 /// A request to replace a file with a staged one.
 #[derive(Debug, Clone, Copy)]
-pub struct PublishRequest<'a> {
+pub struct ReplaceFileRequest<'a> {
     /// The file in the registry lease's directory that [`Backend::stage`] wrote.
     pub staged: &'a str,
     /// The destination path of the staged file.
@@ -44,11 +44,11 @@ pub struct PublishRequest<'a> {
     /// The staged content, for backends that cannot atomically rename one file over another.
     pub bytes: &'a [u8],
     /// The expected state of the target file, which is replaced only in that state.
-    pub base: &'a CommitBase,
+    pub base: &'a FileReplacePrecondition,
 }
 
 /// Storage operations that the registry needs, on a file system or over WebDAV.
-pub trait Backend: Send + Sync {
+pub trait RegistryBackend: Send + Sync {
     /// Waits in the queue of registry updaters for at most `timeouts.queue_wait`.
     ///
     /// The queue only orders waiters and provides no mutual exclusion. A backend without a queue returns `None`
@@ -59,7 +59,7 @@ pub trait Backend: Send + Sync {
         _timeouts: &RegistryTimeouts,
         _label: &str,
         _should_stop: &mut dyn FnMut() -> bool,
-    ) -> Option<QueueGuard> {
+    ) -> Option<RegistryQueueGuard> {
         None
     }
 
@@ -67,8 +67,8 @@ pub trait Backend: Send + Sync {
     /// file system do, but the moves of some WebDAV servers do not.
     ///
     /// # Errors
-    /// Fails with [`BackendErrorKind::UnsupportedStorage`] if the storage could lose updates.
-    fn verify_exclusion(&self) -> Result<(), BackendError> {
+    /// Fails with [`RegistryBackendErrorKind::UnsupportedStorage`] if the storage could lose updates.
+    fn verify_exclusion(&self) -> Result<(), RegistryBackendError> {
         Ok(())
     }
 
@@ -78,44 +78,44 @@ pub trait Backend: Send + Sync {
     /// Opens the file and reads all of it.
     ///
     /// # Errors
-    /// Fails with [`BackendErrorKind::NotFound`] if the file does not exist.
-    fn read(&self, path: &str) -> Result<(Vec<u8>, VersionTag), BackendError>;
+    /// Fails with [`RegistryBackendErrorKind::NotFound`] if the file does not exist.
+    fn read(&self, path: &str) -> Result<(Vec<u8>, FileVersionTag), RegistryBackendError>;
 
     /// Reads a file for the holder of the registry lease, whose update is based on the result. It never reuses a handle
     /// that another process on this machine opened earlier.
     ///
     /// # Errors
     /// Fails like [`read`](Self::read).
-    fn read_latest(&self, path: &str) -> Result<(Vec<u8>, VersionTag), BackendError> {
+    fn read_latest(&self, path: &str) -> Result<(Vec<u8>, FileVersionTag), RegistryBackendError> {
         self.read(path)
     }
 
     /// Creates a file durably. Never overwrites.
     ///
     /// # Errors
-    /// Fails with [`BackendErrorKind::Exists`] if the path exists.
-    fn write_new(&self, path: &str, bytes: &[u8]) -> Result<(), BackendError>;
+    /// Fails with [`RegistryBackendErrorKind::Exists`] if the path exists.
+    fn write_new(&self, path: &str, bytes: &[u8]) -> Result<(), RegistryBackendError>;
 
     /// Creates a file that does not need to survive a power failure.
     ///
     /// # Errors
     /// Fails like [`write_new`](Self::write_new).
-    fn write_new_unsynced(&self, path: &str, bytes: &[u8]) -> Result<(), BackendError> {
+    fn write_new_unsynced(&self, path: &str, bytes: &[u8]) -> Result<(), RegistryBackendError> {
         self.write_new(path, bytes)
     }
 
     /// Creates a directory.
     ///
     /// # Errors
-    /// Fails with [`BackendErrorKind::Exists`] if the path exists.
-    fn mkdir(&self, path: &str) -> Result<(), BackendError>;
+    /// Fails with [`RegistryBackendErrorKind::Exists`] if the path exists.
+    fn mkdir(&self, path: &str) -> Result<(), RegistryBackendError>;
 
     /// Moves a file or directory to an unused name. Never overwrites a file or a non-empty directory.
     ///
     /// # Errors
-    /// Fails with [`BackendErrorKind::Exists`] or [`BackendErrorKind::NotEmpty`] if `to` exists, and with
-    /// [`BackendErrorKind::NotFound`] if `from` does not.
-    fn move_new(&self, from: &str, to: &str) -> Result<(), BackendError>;
+    /// Fails with [`RegistryBackendErrorKind::Exists`] or [`RegistryBackendErrorKind::NotEmpty`] if `to` exists, and with
+    /// [`RegistryBackendErrorKind::NotFound`] if `from` does not.
+    fn move_new(&self, from: &str, to: &str) -> Result<(), RegistryBackendError>;
 
     /// Moves a directory that contains `name` to an unused name. Exactly one of several concurrent callers succeeds.
     ///
@@ -124,19 +124,19 @@ pub trait Backend: Send + Sync {
     ///
     /// # Errors
     /// Fails like [`move_new`](Self::move_new).
-    fn move_dir(&self, from: &str, to: &str, _name: &str) -> Result<(), BackendError> {
+    fn move_dir(&self, from: &str, to: &str, _name: &str) -> Result<(), RegistryBackendError> {
         self.move_new(from, to)
     }
 
     /// Removes an empty directory.
     ///
     /// # Errors
-    /// Fails with [`BackendErrorKind::NotEmpty`], and changes nothing, if the directory is not empty.
-    fn rmdir(&self, path: &str) -> Result<(), BackendError>;
+    /// Fails with [`RegistryBackendErrorKind::NotEmpty`], and changes nothing, if the directory is not empty.
+    fn rmdir(&self, path: &str) -> Result<(), RegistryBackendError>;
 
     /// Removes a directory and its content if it contains `name`, so that it is never seen empty. Backends whose
     /// [`rmdir`](Self::rmdir) is not atomic implement this, and others return `None`.
-    fn remove_dir_atomically(&self, _dir: &str, _name: &str) -> Option<Result<(), BackendError>> {
+    fn remove_dir_atomically(&self, _dir: &str, _name: &str) -> Option<Result<(), RegistryBackendError>> {
         None
     }
 
@@ -144,43 +144,43 @@ pub trait Backend: Send + Sync {
     /// name recursively.
     ///
     /// # Errors
-    /// Fails with [`BackendErrorKind::NotFound`] if the file does not exist.
-    fn remove(&self, path: &str) -> Result<(), BackendError>;
+    /// Fails with [`RegistryBackendErrorKind::NotFound`] if the file does not exist.
+    fn remove(&self, path: &str) -> Result<(), RegistryBackendError>;
 
     /// Returns the names in a directory, in any order.
     ///
     /// # Errors
-    /// Fails with [`BackendErrorKind::NotFound`] if the directory does not exist.
-    fn list(&self, path: &str) -> Result<Vec<String>, BackendError>;
+    /// Fails with [`RegistryBackendErrorKind::NotFound`] if the directory does not exist.
+    fn list(&self, path: &str) -> Result<Vec<String>, RegistryBackendError>;
 
     /// Returns the modification time of a file or directory, according to the storage's clock.
     ///
     /// # Errors
-    /// Fails with [`BackendErrorKind::NotFound`] if the path does not exist.
-    fn modified(&self, path: &str) -> Result<Timestamp, BackendError>;
+    /// Fails with [`RegistryBackendErrorKind::NotFound`] if the path does not exist.
+    fn modified(&self, path: &str) -> Result<Timestamp, RegistryBackendError>;
 
     /// Writes a staging file in the registry lease's directory durably. The file must exist, so that a holder that has
     /// lost its lease creates nothing.
     ///
     /// # Errors
-    /// Fails with [`BackendErrorKind::NotFound`] if the lease is lost.
-    fn stage(&self, path: &str, bytes: &[u8]) -> Result<(), BackendError>;
+    /// Fails with [`RegistryBackendErrorKind::NotFound`] if the lease is lost.
+    fn stage(&self, path: &str, bytes: &[u8]) -> Result<(), RegistryBackendError>;
 
     /// Replaces `target` with a staged file. Readers see either the complete old file or the complete new one.
     ///
-    /// The target may be missing briefly if `base` is [`CommitBase::Any`], or on a file system that cannot avoid it
+    /// The target may be missing briefly if `base` is [`FileReplacePrecondition::Any`], or on a file system that cannot avoid it
     /// (CIFS).
     ///
     /// # Errors
-    /// Fails with [`BackendErrorKind::NotFound`] if the lease is lost or the target's directory is missing, and with
-    /// [`BackendErrorKind::Changed`] if the target no longer matches `base`.
-    fn publish(&self, request: &PublishRequest<'_>) -> Result<(), BackendError>;
+    /// Fails with [`RegistryBackendErrorKind::NotFound`] if the lease is lost or the target's directory is missing, and with
+    /// [`RegistryBackendErrorKind::Changed`] if the target no longer matches `base`.
+    fn publish(&self, request: &ReplaceFileRequest<'_>) -> Result<(), RegistryBackendError>;
 
     /// Makes published files in the directory of `path` durable. A backend whose `publish` is durable does not need it.
     ///
     /// # Errors
-    /// After a [`BackendError`], the published file is visible but may still be lost.
-    fn sync(&self, _path: &str) -> Result<(), BackendError> {
+    /// After a [`RegistryBackendError`], the published file is visible but may still be lost.
+    fn sync(&self, _path: &str) -> Result<(), RegistryBackendError> {
         Ok(())
     }
 }
@@ -188,7 +188,7 @@ pub trait Backend: Send + Sync {
 /// A registry storage operation, as named in errors.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[expect(missing_docs, reason = "each variant names the backend method")]
-pub enum BackendOp {
+pub enum RegistryBackendOp {
     VerifyExclusion,
     Open,
     Read,
@@ -204,7 +204,7 @@ pub enum BackendOp {
     Sync,
 }
 
-impl fmt::Display for BackendOp {
+impl fmt::Display for RegistryBackendOp {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::VerifyExclusion => "safely update",
@@ -225,7 +225,7 @@ impl fmt::Display for BackendOp {
 
 /// The category of a failed registry storage operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum BackendErrorKind {
+pub enum RegistryBackendErrorKind {
     /// The path does not exist.
     NotFound,
     /// The path already exists.
@@ -263,50 +263,58 @@ pub enum BackendErrorKind {
 /// A failed registry storage operation.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot {op} {path}")]
-pub struct BackendError {
+pub struct RegistryBackendError {
     /// The operation that failed.
-    pub op: BackendOp,
+    pub op: RegistryBackendOp,
     /// The full path or URL, for messages.
     pub path: String,
     /// The category of the storage failure.
-    pub kind: BackendErrorKind,
+    pub kind: RegistryBackendErrorKind,
     /// The underlying error.
     pub source: Box<dyn Error + Send + Sync>,
 }
 
-impl BackendError {
+impl RegistryBackendError {
     /// Returns the stable reason code.
     #[must_use]
     pub fn reason(&self) -> Reason {
-        let is_read =
-            matches!(self.op, BackendOp::Open | BackendOp::Read | BackendOp::List | BackendOp::Modified);
+        let is_read = matches!(
+            self.op,
+            RegistryBackendOp::Open
+                | RegistryBackendOp::Read
+                | RegistryBackendOp::List
+                | RegistryBackendOp::Modified
+        );
         match self.kind {
-            BackendErrorKind::StorageFull => Reason::RegistryFull,
-            BackendErrorKind::Unauthorized => Reason::RegistryWrongPassword,
-            BackendErrorKind::Unreachable => Reason::RegistryUnreachable,
-            BackendErrorKind::UnsupportedStorage => Reason::RegistryServerUnsupported,
-            BackendErrorKind::DotNamesRejected => Reason::ShareDotNames,
-            BackendErrorKind::UnknownFormat => Reason::ShareFormat,
+            RegistryBackendErrorKind::StorageFull => Reason::RegistryFull,
+            RegistryBackendErrorKind::Unauthorized => Reason::RegistryWrongPassword,
+            RegistryBackendErrorKind::Unreachable => Reason::RegistryUnreachable,
+            RegistryBackendErrorKind::UnsupportedStorage => Reason::RegistryServerUnsupported,
+            RegistryBackendErrorKind::DotNamesRejected => Reason::ShareDotNames,
+            RegistryBackendErrorKind::UnknownFormat => Reason::ShareFormat,
             _ if is_read => Reason::RegistryUnreadable,
-            BackendErrorKind::ReadOnly | BackendErrorKind::Denied => Reason::RegistryReadOnly,
+            RegistryBackendErrorKind::ReadOnly | RegistryBackendErrorKind::Denied => Reason::RegistryReadOnly,
             _ => Reason::RegistryWrite,
         }
     }
 }
 
-impl BackendError {
+impl RegistryBackendError {
     /// Returns whether the storage failure is transient and happened before the file was replaced, so that the registry
     /// update can start over.
     pub(super) fn is_retryable(&self) -> bool {
-        self.kind == BackendErrorKind::Ambiguous && !matches!(self.op, BackendOp::Publish | BackendOp::Sync)
+        self.kind == RegistryBackendErrorKind::Ambiguous
+            && !matches!(self.op, RegistryBackendOp::Publish | RegistryBackendOp::Sync)
     }
 }
 
 /// Converts a not-found error to `Ok(None)`.
-pub(super) fn ignore_not_found<T>(result: Result<T, BackendError>) -> Result<Option<T>, BackendError> {
+pub(super) fn ignore_not_found<T>(
+    result: Result<T, RegistryBackendError>,
+) -> Result<Option<T>, RegistryBackendError> {
     match result {
         Ok(value) => Ok(Some(value)),
-        Err(err) if err.kind == BackendErrorKind::NotFound => Ok(None),
+        Err(err) if err.kind == RegistryBackendErrorKind::NotFound => Ok(None),
         Err(err) => Err(err),
     }
 }

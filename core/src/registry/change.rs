@@ -9,7 +9,7 @@ use crate::time::rfc3339;
 
 /// The effect of a registration on the registry.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum RegistrationAction {
+pub enum RegistryEntryAction {
     /// The node's entry is added to the registry.
     Add,
     /// The node's existing registry entry is updated.
@@ -20,7 +20,7 @@ pub enum RegistrationAction {
     None,
 }
 
-impl RegistrationAction {
+impl RegistryEntryAction {
     /// Returns the registration action's name used by `register --json`.
     #[must_use]
     pub fn as_str(&self) -> &'static str {
@@ -35,11 +35,11 @@ impl RegistrationAction {
 
 /// The computed result of registering a node in the registry.
 #[derive(Debug, Clone, PartialEq)]
-pub struct RegistrationChange {
+pub struct NodeRegistrationResult {
     /// The updated registry, or `None` if nothing changes.
     pub registry: Option<Registry>,
     /// The kind of change to the node's registry entry.
-    pub action: RegistrationAction,
+    pub action: RegistryEntryAction,
     /// The node's registry entry after the change.
     pub entry: Value,
 }
@@ -49,14 +49,14 @@ pub(super) fn build_change(
     before: &Registry,
     mut after: Registry,
     now: Timestamp,
-    action: RegistrationAction,
+    action: RegistryEntryAction,
     entry: Value,
-) -> RegistrationChange {
+) -> NodeRegistrationResult {
     if after == *before {
-        return RegistrationChange { registry: None, action: RegistrationAction::None, entry };
+        return NodeRegistrationResult { registry: None, action: RegistryEntryAction::None, entry };
     }
     after.touch(now);
-    RegistrationChange { registry: Some(after), action, entry }
+    NodeRegistrationResult { registry: Some(after), action, entry }
 }
 
 /// Returns the registry without the node's entry, or `None` if the node has no entry.

@@ -3,11 +3,11 @@
 
 use jiff::Timestamp;
 
-use super::backend::{Backend, BackendError, ignore_not_found};
+use super::backend::{RegistryBackend, RegistryBackendError, ignore_not_found};
 use super::document::join;
 use super::fs::REPLACED_PREFIX;
 use super::group_commit::INTENT_PREFIX;
-use super::lease::{MOVED_OUT_PREFIX, PREPARED_PREFIX, UpdateContext};
+use super::lease::{MOVED_OUT_PREFIX, PREPARED_PREFIX, RegistryUpdateContext};
 use super::quarantine::QUARANTINE_TEMP_PREFIX;
 
 /// Maximum number of leftover files of dead lease holders to examine in one pass, because other updaters are waiting
@@ -18,7 +18,7 @@ const MAX_REMOVAL_DEPTH: usize = 4;
 
 /// Removes old files that dead holders of the registry lease left behind. Runs under the lease, after a commit.
 /// `listing` is a recent directory listing, if there is one. A failed removal is left to the next pass.
-pub(super) fn remove_leftovers(cx: &UpdateContext<'_>, listing: Option<Vec<String>>) {
+pub(super) fn remove_leftovers(cx: &RegistryUpdateContext<'_>, listing: Option<Vec<String>>) {
     let names = listing.unwrap_or_else(|| cx.backend.list("").unwrap_or_default());
     let is_leftover = |name: &&String| {
         [PREPARED_PREFIX, MOVED_OUT_PREFIX, QUARANTINE_TEMP_PREFIX, REPLACED_PREFIX, INTENT_PREFIX]
@@ -32,7 +32,7 @@ pub(super) fn remove_leftovers(cx: &UpdateContext<'_>, listing: Option<Vec<Strin
     }
 }
 
-fn remove_if_expired(cx: &UpdateContext<'_>, name: &str) -> Result<(), BackendError> {
+fn remove_if_expired(cx: &RegistryUpdateContext<'_>, name: &str) -> Result<(), RegistryBackendError> {
     let Some(modified) = ignore_not_found(cx.backend.modified(name))? else {
         return Ok(());
     };
@@ -43,14 +43,17 @@ fn remove_if_expired(cx: &UpdateContext<'_>, name: &str) -> Result<(), BackendEr
     remove_recursively(cx.backend, name)
 }
 
-fn is_expired(modified: Timestamp, cx: &UpdateContext<'_>) -> bool {
+fn is_expired(modified: Timestamp, cx: &RegistryUpdateContext<'_>) -> bool {
     let age = cx.clock.now().duration_since(modified);
     age.try_into().is_ok_and(|age: std::time::Duration| age >= cx.timeouts.leftover_ttl)
 }
 
 /// Removes a file or a directory tree. Backends report different errors when asked to remove a directory as a file, so
 /// a successful listing identifies a directory.
-pub(super) fn remove_recursively(backend: &dyn Backend, path: &str) -> Result<(), BackendError> {
+pub(super) fn remove_recursively(
+    backend: &dyn RegistryBackend,
+    path: &str,
+) -> Result<(), RegistryBackendError> {
     match ignore_not_found(backend.remove(path)) {
         Err(err) if backend.list(path).is_err() => Err(err),
         Err(_) => remove_dir_tree(backend, path),
@@ -58,7 +61,7 @@ pub(super) fn remove_recursively(backend: &dyn Backend, path: &str) -> Result<()
     }
 }
 
-fn remove_dir_tree(backend: &dyn Backend, dir: &str) -> Result<(), BackendError> {
+fn remove_dir_tree(backend: &dyn RegistryBackend, dir: &str) -> Result<(), RegistryBackendError> {
     // Deeper trees were not created by an updater and stay in place.
     let is_deep = dir.matches('/').count() >= MAX_REMOVAL_DEPTH;
     let names = if is_deep { None } else { ignore_not_found(backend.list(dir))? };

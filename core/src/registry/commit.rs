@@ -1,8 +1,11 @@
 //! Commits a document. These last steps of an update are the only ones that write the files that readers use.
 
-use super::backend::{BackendError, BackendErrorKind, CommitBase, PublishRequest, ignore_not_found};
-use super::document::DocumentPaths;
-use super::lease::{Lease, UpdateContext};
+use super::backend::{
+    FileReplacePrecondition, RegistryBackendError, RegistryBackendErrorKind, ReplaceFileRequest,
+    ignore_not_found,
+};
+use super::document::SharedDocumentPaths;
+use super::lease::{RegistryLease, RegistryUpdateContext};
 
 /// Replaces a shared document and its last good copy, and reads it back (update steps 4 and 5). Returns `false` if the
 /// lease was lost or another writer replaced the document.
@@ -10,13 +13,13 @@ use super::lease::{Lease, UpdateContext};
 /// A holder that dies while replacing a file may leave that file missing, so the valid one of the document and its last
 /// good copy is replaced last. When restoring from the copy (`is_restore`), the document is therefore written first.
 pub(super) fn commit_document(
-    cx: &UpdateContext<'_>,
-    lease: &Lease<'_>,
-    files: &DocumentPaths,
+    cx: &RegistryUpdateContext<'_>,
+    lease: &RegistryLease<'_>,
+    files: &SharedDocumentPaths,
     bytes: &[u8],
-    base: &CommitBase,
+    base: &FileReplacePrecondition,
     is_restore: bool,
-) -> Result<bool, BackendError> {
+) -> Result<bool, RegistryBackendError> {
     if !lease.is_held()? {
         return Ok(false);
     }
@@ -28,8 +31,10 @@ pub(super) fn commit_document(
             return Ok(false);
         }
     }
-    let mut order =
-        [(&staged_copy, &files.last_good, &CommitBase::Any), (&staged_document, &files.file, base)];
+    let mut order = [
+        (&staged_copy, &files.last_good, &FileReplacePrecondition::Any),
+        (&staged_document, &files.file, base),
+    ];
     if is_restore {
         order.reverse();
     }
@@ -37,15 +42,16 @@ pub(super) fn commit_document(
         if !lease.is_within_hold_time() {
             return Ok(false);
         }
-        let publish = PublishRequest { staged, target, bytes, base };
+        let publish = ReplaceFileRequest { staged, target, bytes, base };
         match publish_with_retry(cx, lease, &publish) {
             Ok(()) => {}
-            Err(err) if err.kind == BackendErrorKind::Changed => return Ok(false),
-            Err(err) if err.kind == BackendErrorKind::NotFound => {
+            Err(err) if err.kind == RegistryBackendErrorKind::Changed => return Ok(false),
+            Err(err) if err.kind == RegistryBackendErrorKind::NotFound => {
                 let is_lease_lost = ignore_not_found(cx.backend.read(staged))?.is_none();
                 return if is_lease_lost { Ok(false) } else { Err(err) };
             }
-            Err(err) if err.kind == BackendErrorKind::Ambiguous && has_content(cx, target, bytes)? => {}
+            Err(err)
+                if err.kind == RegistryBackendErrorKind::Ambiguous && has_content(cx, target, bytes)? => {}
             Err(err) => return Err(err),
         }
     }
@@ -56,10 +62,10 @@ pub(super) fn commit_document(
 /// Publishes a staged file, retrying transient errors until the registry lease's hold time expires. A server may refuse
 /// to replace a file that a client has open.
 fn publish_with_retry(
-    cx: &UpdateContext<'_>,
-    lease: &Lease<'_>,
-    publish: &PublishRequest<'_>,
-) -> Result<(), BackendError> {
+    cx: &RegistryUpdateContext<'_>,
+    lease: &RegistryLease<'_>,
+    publish: &ReplaceFileRequest<'_>,
+) -> Result<(), RegistryBackendError> {
     let mut backoff = cx.backoff();
     loop {
         match cx.backend.publish(publish) {
@@ -74,11 +80,18 @@ fn publish_with_retry(
 
 /// Returns whether a file server may report the error `kind` for a file that is open. Staging has succeeded, so write
 /// permission is not the cause.
-fn may_be_transient(kind: BackendErrorKind) -> bool {
-    matches!(kind, BackendErrorKind::Denied | BackendErrorKind::Exists | BackendErrorKind::Other)
+fn may_be_transient(kind: RegistryBackendErrorKind) -> bool {
+    matches!(
+        kind,
+        RegistryBackendErrorKind::Denied | RegistryBackendErrorKind::Exists | RegistryBackendErrorKind::Other
+    )
 }
 
-fn has_content(cx: &UpdateContext<'_>, path: &str, bytes: &[u8]) -> Result<bool, BackendError> {
+fn has_content(
+    cx: &RegistryUpdateContext<'_>,
+    path: &str,
+    bytes: &[u8],
+) -> Result<bool, RegistryBackendError> {
     Ok(ignore_not_found(cx.retry_read(|| cx.backend.read(path)))?
         .is_some_and(|(content, _)| content == bytes))
 }

@@ -72,7 +72,7 @@ pub trait SharedDocument: Clone {
     fn repaired_from(&self, copy: &Self) -> Option<Self>;
 
     /// Applies the change that a waiting updater has queued, its intent
-    /// ([`UpdateOptions::intent`](super::UpdateOptions)). Returns `None` if nothing changes, or if only that updater
+    /// ([`DocumentUpdateOptions::intent`](super::DocumentUpdateOptions)). Returns `None` if nothing changes, or if only that updater
     /// can apply it.
     ///
     /// # Errors
@@ -90,14 +90,14 @@ pub trait SharedDocument: Clone {
 
 /// The paths of one shared document's files, relative to the backend's directory and separated by `/`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct DocumentPaths {
+pub struct SharedDocumentPaths {
     /// The path of the shared document itself, such as `registry.json`.
     pub file: String,
     /// The path of the backup copy written before each commit, such as `.registry.last-good.json`.
     pub last_good: String,
 }
 
-impl DocumentPaths {
+impl SharedDocumentPaths {
     /// Returns the paths for the document at `file`, such as `registry.json` or `secrets/grove.json`.
     #[must_use]
     pub fn new(file: &str) -> Self {
@@ -117,7 +117,7 @@ impl DocumentPaths {
     }
 }
 
-impl Default for DocumentPaths {
+impl Default for SharedDocumentPaths {
     fn default() -> Self {
         Self::new("registry.json")
     }
@@ -145,10 +145,10 @@ mod tests {
 
     #[test]
     fn auxiliary_files_are_in_the_directory_of_the_document() {
-        let files = DocumentPaths::default();
+        let files = SharedDocumentPaths::default();
         assert_eq!(files.last_good, ".registry.last-good.json");
         assert_eq!(files.corrupt_prefix(), "registry.json.corrupt-");
-        let files = DocumentPaths::new("secrets/grove.json");
+        let files = SharedDocumentPaths::new("secrets/grove.json");
         assert_eq!(files.last_good, "secrets/.grove.last-good.json");
         assert_eq!(files.dir(), "secrets");
     }

@@ -55,14 +55,14 @@ fn read_holder(file: &mut File) -> String {
 /// opened only under the local lock. The queue orders updaters but provides no mutual exclusion. An updater that times
 /// out in the queue proceeds to the lease anyway.
 #[derive(Debug)]
-pub struct UpdateQueue {
+pub struct RegistryUpdateQueue {
     local: PathBuf,
     bypass_until: Mutex<Duration>,
 }
 
 /// Guard for the head of the queue for the registry lease. Dropping it admits the next updater.
 #[derive(Debug)]
-pub struct QueueGuard {
+pub struct RegistryQueueGuard {
     // The drop order matters: the share's file must be closed before the next updater on this host opens it.
     _share: LockedFile,
     _local: LockedFile,
@@ -81,7 +81,7 @@ impl Drop for LockedFile {
     }
 }
 
-impl UpdateQueue {
+impl RegistryUpdateQueue {
     /// Creates a queue of registry updaters with the local lock file `local`. Use one such file per share. The file and
     /// its directory are created on first use.
     #[must_use]
@@ -99,7 +99,7 @@ impl UpdateQueue {
         timeouts: &RegistryTimeouts,
         label: &str,
         should_stop: &mut dyn FnMut() -> bool,
-    ) -> Option<QueueGuard> {
+    ) -> Option<RegistryQueueGuard> {
         let start = clock.boottime();
         if start < *self.bypass_until.lock().unwrap_or_else(PoisonError::into_inner) {
             return None;
@@ -117,32 +117,32 @@ impl UpdateQueue {
                 .mode(0o600)
                 .open(&self.local)
         };
-        let wait = LockPoll {
+        let wait = FileLockPollParams {
             deadline,
             clock,
             intervals: (timeouts.retry_min, timeouts.retry_max.min(MAX_LOCAL_POLL_INTERVAL)),
         };
         let local = self.lock(open, &wait, timeouts, label, should_stop)?;
-        let wait = LockPoll { intervals: (timeouts.retry_min, timeouts.retry_max), ..wait };
+        let wait = FileLockPollParams { intervals: (timeouts.retry_min, timeouts.retry_max), ..wait };
         let share = self.lock(share, &wait, timeouts, label, should_stop)?;
-        Some(QueueGuard { _share: share, _local: local })
+        Some(RegistryQueueGuard { _share: share, _local: local })
     }
 
     fn lock(
         &self,
         open: impl FnOnce() -> io::Result<File>,
-        wait: &LockPoll<'_>,
+        wait: &FileLockPollParams<'_>,
         timeouts: &RegistryTimeouts,
         label: &str,
         should_stop: &mut dyn FnMut() -> bool,
     ) -> Option<LockedFile> {
         match poll_lock(open, wait, should_stop) {
-            Ok(LockPollOutcome::Acquired(mut file)) => {
+            Ok(FileLockPollOutcome::Acquired(mut file)) => {
                 write_holder(&mut file, label);
                 return Some(LockedFile(file));
             }
-            Ok(LockPollOutcome::Cancelled) => return None,
-            Ok(LockPollOutcome::TimedOut(holder)) => {
+            Ok(FileLockPollOutcome::Cancelled) => return None,
+            Ok(FileLockPollOutcome::TimedOut(holder)) => {
                 tracing::warn!(holder, "timed out waiting in the registry queue, bypassing it");
             }
             Err(err) => tracing::warn!(%err, "failed to lock the registry queue, bypassing it"),
@@ -154,7 +154,7 @@ impl UpdateQueue {
 }
 
 /// Parameters for polling a file lock.
-struct LockPoll<'a> {
+struct FileLockPollParams<'a> {
     /// The deadline for acquiring the file lock, as time since boot.
     deadline: Duration,
     clock: &'a dyn Clock,
@@ -163,7 +163,7 @@ struct LockPoll<'a> {
 }
 
 /// The result of polling a file lock.
-enum LockPollOutcome {
+enum FileLockPollOutcome {
     Acquired(File),
     /// The wait for the file lock timed out. The value names the holder.
     TimedOut(String),
@@ -173,21 +173,21 @@ enum LockPollOutcome {
 
 fn poll_lock(
     open: impl FnOnce() -> io::Result<File>,
-    wait: &LockPoll<'_>,
+    wait: &FileLockPollParams<'_>,
     should_stop: &mut dyn FnMut() -> bool,
-) -> io::Result<LockPollOutcome> {
+) -> io::Result<FileLockPollOutcome> {
     let mut file = open()?;
     let mut backoff = Backoff::new(wait.intervals.0, wait.intervals.1);
     while !try_lock(&file)? {
         if should_stop() {
-            return Ok(LockPollOutcome::Cancelled);
+            return Ok(FileLockPollOutcome::Cancelled);
         }
         if wait.clock.boottime() >= wait.deadline {
-            return Ok(LockPollOutcome::TimedOut(read_holder(&mut file)));
+            return Ok(FileLockPollOutcome::TimedOut(read_holder(&mut file)));
         }
         backoff.wait(wait.clock);
     }
-    Ok(LockPollOutcome::Acquired(file))
+    Ok(FileLockPollOutcome::Acquired(file))
 }
 
 /// Maximum wait for the child of a dead agent to exec and so release the inherited single-instance lock. Its binary may
@@ -200,14 +200,14 @@ const CHILD_EXEC_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// To keep the lock across an exec, pass it as standard input: call [`Self::duplicate_for_exec`] before and
 /// [`Self::from_inherited`] after. All other descriptors of the lock close on exec, so spawned children never keep it.
 #[derive(Debug)]
-pub struct InstanceLock {
+pub struct SingleInstanceLock {
     file: File,
     path: PathBuf,
 }
 
 /// Error returned when the agent's single-instance lock cannot be acquired.
 #[derive(Debug, thiserror::Error)]
-pub enum InstanceLockError {
+pub enum SingleInstanceLockError {
     /// Another process holds the agent's single-instance lock.
     #[error("{} is held by {}", .path.display(), .pid.map_or("an unknown process".to_owned(), |pid| format!("pid {pid}")))]
     Held {
@@ -226,22 +226,22 @@ pub enum InstanceLockError {
     },
 }
 
-impl InstanceLock {
+impl SingleInstanceLock {
     /// Acquires the agent's single-instance lock at `path`. The file is created if necessary and never removed.
     ///
     /// If the holder died while spawning a child, the child has the descriptor until its exec. This function waits for
     /// that.
     ///
     /// # Errors
-    /// Returns [`InstanceLockError::Held`] if another process holds the lock, and an I/O error if the file cannot be
+    /// Returns [`SingleInstanceLockError::Held`] if another process holds the lock, and an I/O error if the file cannot be
     /// opened or locked.
-    pub fn acquire(path: &Path) -> Result<Self, InstanceLockError> {
+    pub fn acquire(path: &Path) -> Result<Self, SingleInstanceLockError> {
         let deadline = SystemClock.boottime() + CHILD_EXEC_TIMEOUT;
         loop {
             let open_result =
                 OpenOptions::new().read(true).write(true).create(true).truncate(false).mode(0o600).open(path);
             match Self::lock(open_result.map_err(|source| io_error(path, source))?, path) {
-                Err(InstanceLockError::Held { pid: Some(pid), .. })
+                Err(SingleInstanceLockError::Held { pid: Some(pid), .. })
                     if has_exited(pid) && SystemClock.boottime() < deadline =>
                 {
                     SystemClock.sleep(CHILD_EXEC_POLL_INTERVAL);
@@ -266,8 +266,8 @@ impl InstanceLock {
     /// Standard input is then reset to /dev/null.
     ///
     /// # Errors
-    /// Returns [`InstanceLockError`] like [`Self::acquire`].
-    pub fn from_inherited(path: &Path) -> Result<Option<Self>, InstanceLockError> {
+    /// Returns [`SingleInstanceLockError`] like [`Self::acquire`].
+    pub fn from_inherited(path: &Path) -> Result<Option<Self>, SingleInstanceLockError> {
         let inherited = || -> io::Result<Option<File>> {
             let Some(file) = duplicate_if_same_file(rustix::stdio::stdin().as_fd(), path)? else {
                 return Ok(None);
@@ -281,15 +281,17 @@ impl InstanceLock {
         }
     }
 
-    fn lock(mut file: File, path: &Path) -> Result<Self, InstanceLockError> {
+    fn lock(mut file: File, path: &Path) -> Result<Self, SingleInstanceLockError> {
         let path = path.to_owned();
         match try_lock(&file) {
             Ok(true) => {
                 write_holder(&mut file, &format!("{}\n", std::process::id()));
                 Ok(Self { file, path })
             }
-            Ok(false) => Err(InstanceLockError::Held { pid: read_holder(&mut file).parse().ok(), path }),
-            Err(source) => Err(InstanceLockError::Io { path, source }),
+            Ok(false) => {
+                Err(SingleInstanceLockError::Held { pid: read_holder(&mut file).parse().ok(), path })
+            }
+            Err(source) => Err(SingleInstanceLockError::Io { path, source }),
         }
     }
 
@@ -304,8 +306,8 @@ impl InstanceLock {
     /// descriptor, so it still holds the lock if the exec fails.
     ///
     /// # Errors
-    /// Returns [`InstanceLockError::Io`] if no file descriptor is available.
-    pub fn duplicate_for_exec(&self) -> Result<OwnedFd, InstanceLockError> {
+    /// Returns [`SingleInstanceLockError::Io`] if no file descriptor is available.
+    pub fn duplicate_for_exec(&self) -> Result<OwnedFd, SingleInstanceLockError> {
         let copy = self.file.try_clone().map_err(|source| io_error(&self.path, source))?;
         Ok(copy.into())
     }
@@ -317,8 +319,8 @@ fn has_exited(pid: u32) -> bool {
     pid.is_some_and(|pid| test_kill_process(pid) == Err(Errno::SRCH))
 }
 
-fn io_error(path: &Path, source: io::Error) -> InstanceLockError {
-    InstanceLockError::Io { path: path.to_owned(), source }
+fn io_error(path: &Path, source: io::Error) -> SingleInstanceLockError {
+    SingleInstanceLockError::Io { path: path.to_owned(), source }
 }
 
 /// Duplicates `fd` if it refers to the file at `path`.

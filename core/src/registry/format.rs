@@ -13,7 +13,7 @@ use serde::Deserializer as _;
 use serde::de::{IgnoredAny, MapAccess, Visitor};
 use serde_json::Value;
 
-use super::backend::{Backend, BackendError, BackendErrorKind, BackendOp};
+use super::backend::{RegistryBackend, RegistryBackendError, RegistryBackendErrorKind, RegistryBackendOp};
 
 /// The only format version of shared documents that this build reads and writes.
 const SUPPORTED_VERSION: u64 = 1;
@@ -21,9 +21,9 @@ const SUPPORTED_VERSION: u64 = 1;
 /// Finds a `format_version` other than [`SUPPORTED_VERSION`] in the root object.
 ///
 /// A derived `Deserialize` would fail on a repeated key, and the document would then pass as invalid JSON.
-struct UnsupportedVersionFinder;
+struct FormatVersionVisitor;
 
-impl<'de> Visitor<'de> for UnsupportedVersionFinder {
+impl<'de> Visitor<'de> for FormatVersionVisitor {
     type Value = Option<Value>;
 
     fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -49,25 +49,25 @@ impl<'de> Visitor<'de> for UnsupportedVersionFinder {
 /// Checks the format that `bytes`, the content of the file `path`, declare.
 ///
 /// # Errors
-/// [`BackendErrorKind::UnknownFormat`] if `format_version` is present and is not the integer 1. Invalid JSON passes,
+/// [`RegistryBackendErrorKind::UnknownFormat`] if `format_version` is present and is not the integer 1. Invalid JSON passes,
 /// and is left to the document's own parser.
 pub(super) fn check_format_version(
-    backend: &dyn Backend,
+    backend: &dyn RegistryBackend,
     path: &str,
     bytes: &[u8],
-) -> Result<(), BackendError> {
+) -> Result<(), RegistryBackendError> {
     let mut parser = serde_json::Deserializer::from_slice(bytes);
-    let (Ok(Some(version)), Ok(())) = (parser.deserialize_map(UnsupportedVersionFinder), parser.end()) else {
+    let (Ok(Some(version)), Ok(())) = (parser.deserialize_map(FormatVersionVisitor), parser.end()) else {
         return Ok(());
     };
     // Any node can write the value, so the message limits its length.
     let version = version.to_string();
     let message =
         format!("the file has format {version:.40}, but this build reads only format {SUPPORTED_VERSION}");
-    Err(BackendError {
-        op: BackendOp::Read,
+    Err(RegistryBackendError {
+        op: RegistryBackendOp::Read,
         path: backend.display_path(path),
-        kind: BackendErrorKind::UnknownFormat,
+        kind: RegistryBackendErrorKind::UnknownFormat,
         source: message.into(),
     })
 }

@@ -14,9 +14,12 @@ use jiff::Timestamp;
 use rustix::fs::{AtFlags, CWD, Dir, FileType, Gid, Mode, OFlags, RenameFlags, Stat, Uid};
 use rustix::io::Errno;
 
-use super::backend::{Backend, BackendError, BackendErrorKind, BackendOp, PublishRequest, VersionTag};
+use super::backend::{
+    FileVersionTag, RegistryBackend, RegistryBackendError, RegistryBackendErrorKind, RegistryBackendOp,
+    ReplaceFileRequest,
+};
 use super::clock::Clock;
-use super::flock::{QueueGuard, UpdateQueue};
+use super::flock::{RegistryQueueGuard, RegistryUpdateQueue};
 use super::safe_open::{self, UnreadableFile};
 use super::timeouts::RegistryTimeouts;
 
@@ -38,35 +41,36 @@ const CIFS_MAGIC_NUMBERS: [u32; 2] = [0xff53_4d42, 0xfe53_4d42];
 
 /// A registry backend for one directory of a file system.
 #[derive(Debug)]
-pub struct FsBackend {
+pub struct FsRegistryBackend {
     dir: OwnedFd,
     display_path: PathBuf,
-    queue: Option<Arc<UpdateQueue>>,
+    queue: Option<Arc<RegistryUpdateQueue>>,
     pub(crate) cifs: OnceLock<bool>,
 }
 
-impl FsBackend {
+impl FsRegistryBackend {
     /// Creates a registry backend for the open directory `dir`. `display_path` is its path in messages.
     ///
     /// `queue` is this machine's queue for the share, owned by the caller. Without it, updaters contend directly for
     /// the lease.
     #[must_use]
-    pub fn new(dir: OwnedFd, display_path: &Path, queue: Option<Arc<UpdateQueue>>) -> Self {
+    pub fn new(dir: OwnedFd, display_path: &Path, queue: Option<Arc<RegistryUpdateQueue>>) -> Self {
         Self { dir, display_path: display_path.to_owned(), queue, cifs: OnceLock::new() }
     }
 
     /// Opens the directory that is currently at `path` as a registry backend.
     ///
     /// # Errors
-    /// Returns [`BackendError`] if `path` cannot be opened as a directory.
-    pub fn open(path: &Path, queue: Option<Arc<UpdateQueue>>) -> Result<Self, BackendError> {
+    /// Returns [`RegistryBackendError`] if `path` cannot be opened as a directory.
+    pub fn open(path: &Path, queue: Option<Arc<RegistryUpdateQueue>>) -> Result<Self, RegistryBackendError> {
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
-        let dir = rustix::fs::openat(CWD, path, flags, Mode::empty()).map_err(|errno| BackendError {
-            op: BackendOp::Open,
-            path: path.display().to_string(),
-            kind: classify_errno(errno),
-            source: Box::new(io::Error::from(errno)),
-        })?;
+        let dir =
+            rustix::fs::openat(CWD, path, flags, Mode::empty()).map_err(|errno| RegistryBackendError {
+                op: RegistryBackendOp::Open,
+                path: path.display().to_string(),
+                kind: classify_errno(errno),
+                source: Box::new(io::Error::from(errno)),
+            })?;
         Ok(Self::new(dir, path, queue))
     }
 
@@ -81,18 +85,27 @@ impl FsBackend {
         )
     }
 
-    fn error(&self, op: BackendOp, path: &str, err: io::Error) -> BackendError {
-        BackendError { op, path: self.display_path(path), kind: classify_io_error(&err), source: err.into() }
+    fn error(&self, op: RegistryBackendOp, path: &str, err: io::Error) -> RegistryBackendError {
+        RegistryBackendError {
+            op,
+            path: self.display_path(path),
+            kind: classify_io_error(&err),
+            source: err.into(),
+        }
     }
 
     fn open_file(&self, path: &str, flags: OFlags) -> io::Result<File> {
         safe_open::open(&self.dir, path, flags, FILE_MODE)
     }
 
-    fn read_with_mode(&self, path: &str, mode: OFlags) -> Result<(Vec<u8>, VersionTag), BackendError> {
-        let bytes =
-            safe_open::read(&self.dir, path, mode).map_err(|err| self.error(BackendOp::Read, path, err))?;
-        Ok((bytes, VersionTag::default()))
+    fn read_with_mode(
+        &self,
+        path: &str,
+        mode: OFlags,
+    ) -> Result<(Vec<u8>, FileVersionTag), RegistryBackendError> {
+        let bytes = safe_open::read(&self.dir, path, mode)
+            .map_err(|err| self.error(RegistryBackendOp::Read, path, err))?;
+        Ok((bytes, FileVersionTag::default()))
     }
 
     fn is_on_cifs(&self) -> bool {
@@ -200,21 +213,21 @@ impl FsBackend {
     }
 }
 
-impl FsBackend {
+impl FsRegistryBackend {
     /// Returns whether creating a directory failed because of its name. Samba reports "not found" for vetoed names.
     fn is_name_vetoed(&self, path: &str, errno: Errno) -> bool {
         errno == Errno::NOENT && path.starts_with('.') && !path.contains('/') && self.list("").is_ok()
     }
 }
 
-impl Backend for FsBackend {
+impl RegistryBackend for FsRegistryBackend {
     fn wait_in_queue(
         &self,
         clock: &dyn Clock,
         timeouts: &RegistryTimeouts,
         label: &str,
         should_stop: &mut dyn FnMut() -> bool,
-    ) -> Option<QueueGuard> {
+    ) -> Option<RegistryQueueGuard> {
         let open = || self.open_file(QUEUE_LOCK_FILE, OFlags::RDWR | OFlags::CREATE);
         self.queue.as_ref()?.wait_for_head(open, clock, timeouts, label, should_stop)
     }
@@ -223,62 +236,67 @@ impl Backend for FsBackend {
         self.display_path.join(path).display().to_string()
     }
 
-    fn read(&self, path: &str) -> Result<(Vec<u8>, VersionTag), BackendError> {
+    fn read(&self, path: &str) -> Result<(Vec<u8>, FileVersionTag), RegistryBackendError> {
         self.read_with_mode(path, OFlags::RDONLY)
     }
 
     /// Opens the file read-write on CIFS, whereas ordinary readers open it read-only. A CIFS client reuses an open
     /// handle with the same name and mode, even if another machine has since replaced the file.
-    fn read_latest(&self, path: &str) -> Result<(Vec<u8>, VersionTag), BackendError> {
+    fn read_latest(&self, path: &str) -> Result<(Vec<u8>, FileVersionTag), RegistryBackendError> {
         if !self.is_on_cifs() {
             return self.read(path);
         }
         match self.read_with_mode(path, OFlags::RDWR) {
-            Err(err) if matches!(err.kind, BackendErrorKind::Denied | BackendErrorKind::ReadOnly) => {
+            Err(err)
+                if matches!(
+                    err.kind,
+                    RegistryBackendErrorKind::Denied | RegistryBackendErrorKind::ReadOnly
+                ) =>
+            {
                 self.read(path)
             }
             result => result,
         }
     }
 
-    fn write_new(&self, path: &str, bytes: &[u8]) -> Result<(), BackendError> {
+    fn write_new(&self, path: &str, bytes: &[u8]) -> Result<(), RegistryBackendError> {
         self.write_and_sync(path, OFlags::CREATE | OFlags::EXCL, bytes)
-            .map_err(|err| self.error(BackendOp::WriteNew, path, err))
+            .map_err(|err| self.error(RegistryBackendOp::WriteNew, path, err))
     }
 
-    fn write_new_unsynced(&self, path: &str, bytes: &[u8]) -> Result<(), BackendError> {
+    fn write_new_unsynced(&self, path: &str, bytes: &[u8]) -> Result<(), RegistryBackendError> {
         let result = self.write(path, OFlags::CREATE | OFlags::EXCL, bytes);
-        result.map(drop).map_err(|err| self.error(BackendOp::WriteNew, path, err))
+        result.map(drop).map_err(|err| self.error(RegistryBackendOp::WriteNew, path, err))
     }
 
-    fn mkdir(&self, path: &str) -> Result<(), BackendError> {
+    fn mkdir(&self, path: &str) -> Result<(), RegistryBackendError> {
         let result = rustix::fs::mkdirat(&self.dir, path, DIR_MODE);
-        result.map_err(|errno| BackendError {
+        result.map_err(|errno| RegistryBackendError {
             kind: if self.is_name_vetoed(path, errno) {
-                BackendErrorKind::DotNamesRejected
+                RegistryBackendErrorKind::DotNamesRejected
             } else {
                 classify_errno(errno)
             },
-            ..self.error(BackendOp::Mkdir, path, errno.into())
+            ..self.error(RegistryBackendOp::Mkdir, path, errno.into())
         })
     }
 
-    fn move_new(&self, from: &str, to: &str) -> Result<(), BackendError> {
+    fn move_new(&self, from: &str, to: &str) -> Result<(), RegistryBackendError> {
         self.rename_new(from, to)
-            .map_err(|errno| self.error(BackendOp::MoveNew, &format!("{from} to {to}"), errno.into()))
+            .map_err(|errno| self.error(RegistryBackendOp::MoveNew, &format!("{from} to {to}"), errno.into()))
     }
 
-    fn rmdir(&self, path: &str) -> Result<(), BackendError> {
+    fn rmdir(&self, path: &str) -> Result<(), RegistryBackendError> {
         rustix::fs::unlinkat(&self.dir, path, AtFlags::REMOVEDIR)
-            .map_err(|errno| self.error(BackendOp::Rmdir, path, errno.into()))
+            .map_err(|errno| self.error(RegistryBackendOp::Rmdir, path, errno.into()))
     }
 
-    fn remove(&self, path: &str) -> Result<(), BackendError> {
+    fn remove(&self, path: &str) -> Result<(), RegistryBackendError> {
         rustix::fs::unlinkat(&self.dir, path, AtFlags::empty())
-            .map_err(|errno| self.error(BackendOp::Remove, path, errno.into()))
+            .map_err(|errno| self.error(RegistryBackendOp::Remove, path, errno.into()))
     }
 
-    fn list(&self, path: &str) -> Result<Vec<String>, BackendError> {
+    fn list(&self, path: &str) -> Result<Vec<String>, RegistryBackendError> {
         let names = || -> io::Result<Vec<String>> {
             let mut names = Vec::new();
             for entry in Dir::read_from(safe_open::open_dir(&self.dir, path)?)?.take(MAX_LISTED_NAMES) {
@@ -289,33 +307,34 @@ impl Backend for FsBackend {
             }
             Ok(names)
         };
-        names().map_err(|err| self.error(BackendOp::List, path, err))
+        names().map_err(|err| self.error(RegistryBackendOp::List, path, err))
     }
 
-    fn modified(&self, path: &str) -> Result<Timestamp, BackendError> {
+    fn modified(&self, path: &str) -> Result<Timestamp, RegistryBackendError> {
         let stat = rustix::fs::statat(self.dir.as_fd(), path, AtFlags::SYMLINK_NOFOLLOW)
-            .map_err(|errno| self.error(BackendOp::Modified, path, errno.into()))?;
+            .map_err(|errno| self.error(RegistryBackendOp::Modified, path, errno.into()))?;
         Timestamp::from_second(stat.st_mtime)
-            .map_err(|err| self.error(BackendOp::Modified, path, io::Error::other(err)))
+            .map_err(|err| self.error(RegistryBackendOp::Modified, path, io::Error::other(err)))
     }
 
-    fn stage(&self, path: &str, bytes: &[u8]) -> Result<(), BackendError> {
-        self.write_and_sync(path, OFlags::TRUNC, bytes).map_err(|err| self.error(BackendOp::Stage, path, err))
+    fn stage(&self, path: &str, bytes: &[u8]) -> Result<(), RegistryBackendError> {
+        self.write_and_sync(path, OFlags::TRUNC, bytes)
+            .map_err(|err| self.error(RegistryBackendOp::Stage, path, err))
     }
 
-    fn publish(&self, request: &PublishRequest<'_>) -> Result<(), BackendError> {
-        let PublishRequest { staged, target, .. } = *request;
+    fn publish(&self, request: &ReplaceFileRequest<'_>) -> Result<(), RegistryBackendError> {
+        let ReplaceFileRequest { staged, target, .. } = *request;
         self.copy_owner_and_mode(staged, target)
             .and_then(|()| self.replace(staged, target))
-            .map_err(|errno| self.error(BackendOp::Publish, target, errno.into()))
+            .map_err(|errno| self.error(RegistryBackendOp::Publish, target, errno.into()))
     }
 
     /// Syncs the parent directory, unless the file system does not support that.
-    fn sync(&self, path: &str) -> Result<(), BackendError> {
+    fn sync(&self, path: &str) -> Result<(), RegistryBackendError> {
         let parent = path.rsplit_once('/').map_or("", |(dir, _)| dir);
         let result = safe_open::open_dir(&self.dir, parent).and_then(|dir| Ok(rustix::fs::fsync(dir)?));
         match result {
-            Err(err) if !is_unsupported(&err) => Err(self.error(BackendOp::Sync, parent, err)),
+            Err(err) if !is_unsupported(&err) => Err(self.error(RegistryBackendOp::Sync, parent, err)),
             _ => Ok(()),
         }
     }
@@ -336,22 +355,22 @@ fn is_unsupported(err: &io::Error) -> bool {
     matches!(Errno::from_io_error(err), Some(Errno::INVAL | Errno::NOSYS | Errno::NOTSUP | Errno::BADF))
 }
 
-fn classify_io_error(err: &io::Error) -> BackendErrorKind {
+fn classify_io_error(err: &io::Error) -> RegistryBackendErrorKind {
     match UnreadableFile::from_io_error(err) {
-        Some(UnreadableFile::NotRegular(_)) => BackendErrorKind::NotRegularFile,
-        Some(UnreadableFile::TooLarge(_)) => BackendErrorKind::TooLarge,
-        None => Errno::from_io_error(err).map_or(BackendErrorKind::Other, classify_errno),
+        Some(UnreadableFile::NotRegular(_)) => RegistryBackendErrorKind::NotRegularFile,
+        Some(UnreadableFile::TooLarge(_)) => RegistryBackendErrorKind::TooLarge,
+        None => Errno::from_io_error(err).map_or(RegistryBackendErrorKind::Other, classify_errno),
     }
 }
 
-fn classify_errno(errno: Errno) -> BackendErrorKind {
+fn classify_errno(errno: Errno) -> RegistryBackendErrorKind {
     match errno {
-        Errno::NOENT => BackendErrorKind::NotFound,
-        Errno::EXIST => BackendErrorKind::Exists,
-        Errno::NOTEMPTY => BackendErrorKind::NotEmpty,
-        Errno::NOSPC | Errno::DQUOT => BackendErrorKind::StorageFull,
-        Errno::ROFS => BackendErrorKind::ReadOnly,
-        Errno::ACCESS | Errno::PERM => BackendErrorKind::Denied,
+        Errno::NOENT => RegistryBackendErrorKind::NotFound,
+        Errno::EXIST => RegistryBackendErrorKind::Exists,
+        Errno::NOTEMPTY => RegistryBackendErrorKind::NotEmpty,
+        Errno::NOSPC | Errno::DQUOT => RegistryBackendErrorKind::StorageFull,
+        Errno::ROFS => RegistryBackendErrorKind::ReadOnly,
+        Errno::ACCESS | Errno::PERM => RegistryBackendErrorKind::Denied,
         // A network file system lost its connection or a response.
         Errno::IO
         | Errno::INTR
@@ -363,8 +382,8 @@ fn classify_errno(errno: Errno) -> BackendErrorKind {
         | Errno::CONNABORTED
         | Errno::NOTCONN
         | Errno::PIPE
-        | Errno::STALE => BackendErrorKind::Ambiguous,
-        _ => BackendErrorKind::Other,
+        | Errno::STALE => RegistryBackendErrorKind::Ambiguous,
+        _ => RegistryBackendErrorKind::Other,
     }
 }
 

@@ -6,10 +6,10 @@
 //! optimization: the submitter verifies the result, and takes the lease itself if its change is missing. If a process
 //! dies and leaves an intent, the next holder applies it once. It still cannot undo the removal of a node.
 
-use super::backend::{Backend, BackendErrorKind};
-use super::document::{DocumentPaths, SharedDocument, check_size};
+use super::backend::{RegistryBackend, RegistryBackendErrorKind};
+use super::document::{SharedDocument, SharedDocumentPaths, check_size};
 use super::fs::temp_file_suffix;
-use super::lease::{Lease, UpdateContext, new_nonce};
+use super::lease::{RegistryLease, RegistryUpdateContext, new_nonce};
 
 /// Name prefix of intent files, in which waiting updaters queue their registry changes.
 pub(super) const INTENT_PREFIX: &str = ".registry.intent.";
@@ -21,7 +21,7 @@ const MAX_INTENT_BYTES: usize = 16 << 10;
 
 /// The state of an updater's own intent: a registry change queued for the lease holder to commit.
 #[derive(Debug, Default)]
-pub(super) enum IntentState {
+pub(super) enum QueuedRegistrationState {
     /// The registry change is not queued, because the updater has not had to wait for the lease yet.
     #[default]
     NotSubmitted,
@@ -31,10 +31,10 @@ pub(super) enum IntentState {
     Finished,
 }
 
-impl IntentState {
+impl QueuedRegistrationState {
     /// Writes the intent file, which queues a registry change for the lease holder. A failure is detected later,
     /// because the file is then missing.
-    pub(super) fn submit(cx: &UpdateContext<'_>, files: &DocumentPaths, intent: &str) -> Self {
+    pub(super) fn submit(cx: &RegistryUpdateContext<'_>, files: &SharedDocumentPaths, intent: &str) -> Self {
         let name = format!("{INTENT_PREFIX}{}{}", new_nonce(), temp_file_suffix(&files.file));
         if let Err(err) = cx.backend.write_new_unsynced(&name, intent.as_bytes()) {
             tracing::debug!(%err, "failed to queue a registry change for the lease holder to commit");
@@ -44,10 +44,10 @@ impl IntentState {
 
     /// Returns whether the intent file is gone, which means that a lease holder has applied or rejected the queued
     /// registry change.
-    pub(super) fn is_processed(&self, backend: &dyn Backend) -> bool {
+    pub(super) fn is_processed(&self, backend: &dyn RegistryBackend) -> bool {
         match self {
             Self::Submitted(name) => {
-                backend.read(name).is_err_and(|err| err.kind == BackendErrorKind::NotFound)
+                backend.read(name).is_err_and(|err| err.kind == RegistryBackendErrorKind::NotFound)
             }
             _ => false,
         }
@@ -55,10 +55,10 @@ impl IntentState {
 
     /// Removes the file of this updater's queued registry change if it still exists. If that fails, the next lease
     /// holder removes it.
-    pub(super) fn withdraw(&mut self, backend: &dyn Backend) {
+    pub(super) fn withdraw(&mut self, backend: &dyn RegistryBackend) {
         if let Self::Submitted(name) = std::mem::replace(self, Self::Finished)
             && let Err(err) = backend.remove(&name)
-            && err.kind != BackendErrorKind::NotFound
+            && err.kind != RegistryBackendErrorKind::NotFound
         {
             tracing::debug!(%err, "failed to withdraw a queued registry change");
         }
@@ -66,7 +66,7 @@ impl IntentState {
 }
 
 /// The registry changes (intents) that other updaters have queued, as processed by the lease holder.
-pub(super) struct IntentBatch<D> {
+pub(super) struct QueuedRegistrationBatch<D> {
     /// The shared document with all applicable queued changes applied, or `None` if it is unchanged.
     pub(super) doc: Option<D>,
     /// The files of queued registry changes (intents) that were processed.
@@ -75,18 +75,18 @@ pub(super) struct IntentBatch<D> {
     pub(super) other_files: Vec<String>,
 }
 
-impl<D: SharedDocument> IntentBatch<D> {
+impl<D: SharedDocument> QueuedRegistrationBatch<D> {
     /// Applies the queued registry changes (intents) to `current`, except for the lease holder's `own`.
     pub(super) fn apply_pending(
-        lease: &Lease<'_>,
-        cx: &UpdateContext<'_>,
-        files: &DocumentPaths,
-        own: &IntentState,
+        lease: &RegistryLease<'_>,
+        cx: &RegistryUpdateContext<'_>,
+        files: &SharedDocumentPaths,
+        own: &QueuedRegistrationState,
         current: &D,
     ) -> Self {
         let suffix = temp_file_suffix(&files.file);
         let is_pending = |name: &String| {
-            let is_own = matches!(own, IntentState::Submitted(own) if own == name);
+            let is_own = matches!(own, QueuedRegistrationState::Submitted(own) if own == name);
             name.starts_with(INTENT_PREFIX) && name.ends_with(&suffix) && !is_own
         };
         let (pending, other_files) =
@@ -115,10 +115,10 @@ impl<D: SharedDocument> IntentBatch<D> {
     }
 
     /// Removes the files of the queued registry changes (intents) that were processed. Call this after the commit.
-    pub(super) fn remove_files(&self, backend: &dyn Backend) {
+    pub(super) fn remove_files(&self, backend: &dyn RegistryBackend) {
         for name in &self.intent_files {
             if let Err(err) = backend.remove(name)
-                && err.kind != BackendErrorKind::NotFound
+                && err.kind != RegistryBackendErrorKind::NotFound
             {
                 tracing::debug!(%err, "failed to remove the file of a queued registry change after applying it");
             }

@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::backend::{Backend, BackendError, BackendErrorKind, ignore_not_found};
+use super::backend::{RegistryBackend, RegistryBackendError, RegistryBackendErrorKind, ignore_not_found};
 use super::cleanup::remove_recursively;
 use super::clock::{Backoff, Clock};
 use super::owner::ProcessIdentity;
@@ -43,8 +43,8 @@ const MAX_RECORD_BYTES: usize = 4096;
 
 /// The dependencies of one registry update.
 #[derive(Clone, Copy)]
-pub(super) struct UpdateContext<'a> {
-    pub(super) backend: &'a dyn Backend,
+pub(super) struct RegistryUpdateContext<'a> {
+    pub(super) backend: &'a dyn RegistryBackend,
     pub(super) clock: &'a dyn Clock,
     pub(super) owner: &'a ProcessIdentity,
     pub(super) timeouts: &'a RegistryTimeouts,
@@ -52,7 +52,7 @@ pub(super) struct UpdateContext<'a> {
     pub(super) deadline: Duration,
 }
 
-impl UpdateContext<'_> {
+impl RegistryUpdateContext<'_> {
     pub(super) fn is_past_deadline(&self) -> bool {
         self.clock.boottime() >= self.deadline
     }
@@ -60,12 +60,17 @@ impl UpdateContext<'_> {
     /// Runs `read`, retrying twice after transient errors. CIFS returns EINVAL right after a rename over an open file.
     pub(super) fn retry_read<T>(
         &self,
-        read: impl Fn() -> Result<T, BackendError>,
-    ) -> Result<T, BackendError> {
+        read: impl Fn() -> Result<T, RegistryBackendError>,
+    ) -> Result<T, RegistryBackendError> {
         let mut backoff = self.backoff();
         for _ in 0..2 {
             match read() {
-                Err(err) if matches!(err.kind, BackendErrorKind::Ambiguous | BackendErrorKind::Other) => {
+                Err(err)
+                    if matches!(
+                        err.kind,
+                        RegistryBackendErrorKind::Ambiguous | RegistryBackendErrorKind::Other
+                    ) =>
+                {
                     backoff.wait(self.clock)
                 }
                 result => return result,
@@ -82,7 +87,7 @@ impl UpdateContext<'_> {
 /// The content of the nonce file, which identifies the holder of the registry lease.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct LeaseRecord {
+pub(super) struct RegistryLeaseFile {
     #[serde(flatten)]
     pub(super) owner: ProcessIdentity,
     pub(super) since: String,
@@ -90,7 +95,7 @@ pub(super) struct LeaseRecord {
 
 /// The holder of the registry lease, according to the file in the lease's directory.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct LeaseHolder {
+pub struct RegistryLeaseHolder {
     /// The process that holds the registry lease, or `None` if the lease's file cannot be read.
     pub owner: Option<ProcessIdentity>,
     /// The time at which the registry lease was prepared, at most a few seconds before it was acquired. RFC 3339, or
@@ -98,20 +103,20 @@ pub struct LeaseHolder {
     pub since: String,
 }
 
-impl LeaseHolder {
+impl RegistryLeaseHolder {
     /// Parses the file that identifies the registry lease's holder. An oversized or invalid file yields an unknown
     /// holder.
     #[must_use]
     pub fn parse(bytes: &[u8]) -> Self {
         let bounded = Some(bytes).filter(|bytes| bytes.len() <= MAX_RECORD_BYTES);
         match bounded.and_then(|bytes| serde_json::from_slice(bytes).ok()) {
-            Some(LeaseRecord { owner, since }) => Self { owner: Some(owner), since },
+            Some(RegistryLeaseFile { owner, since }) => Self { owner: Some(owner), since },
             None => Self::default(),
         }
     }
 }
 
-impl fmt::Display for LeaseHolder {
+impl fmt::Display for RegistryLeaseHolder {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.owner {
             // Escape the text, because it is untrusted and must stay on one line.
@@ -122,16 +127,21 @@ impl fmt::Display for LeaseHolder {
 }
 
 /// A registry lease that this process holds, unless another updater has broken it since.
-pub(super) struct Lease<'a> {
-    cx: UpdateContext<'a>,
+pub(super) struct RegistryLease<'a> {
+    cx: RegistryUpdateContext<'a>,
     nonce: String,
     record: Vec<u8>,
     /// The time since boot just before the request that acquired the registry lease was sent.
     acquired_at: Duration,
 }
 
-impl<'a> Lease<'a> {
-    pub(super) fn new(cx: UpdateContext<'a>, nonce: String, record: Vec<u8>, acquired_at: Duration) -> Self {
+impl<'a> RegistryLease<'a> {
+    pub(super) fn new(
+        cx: RegistryUpdateContext<'a>,
+        nonce: String,
+        record: Vec<u8>,
+        acquired_at: Duration,
+    ) -> Self {
         Self { cx, nonce, record, acquired_at }
     }
 
@@ -158,7 +168,7 @@ impl<'a> Lease<'a> {
 
     /// Returns whether this process still holds the registry lease. Reopens the lease's file, because cached data
     /// proves nothing.
-    pub(super) fn is_held(&self) -> Result<bool, BackendError> {
+    pub(super) fn is_held(&self) -> Result<bool, RegistryBackendError> {
         let path = format!("{LEASE_DIR}/{}", self.nonce);
         let content = ignore_not_found(self.cx.retry_read(|| self.cx.backend.read(&path)))?;
         Ok(self.is_within_hold_time() && content.is_some_and(|(bytes, _)| bytes == self.record))
@@ -199,7 +209,7 @@ fn abandoned_nonces() -> MutexGuard<'static, VecDeque<String>> {
 
 /// Removes the files of `nonce` from the active registry lease, the nonce file last, and removes the directory if it is
 /// then empty. Uses a single operation if the backend has one.
-pub(super) fn release(backend: &dyn Backend, nonce: &str) -> Result<(), BackendError> {
+pub(super) fn release(backend: &dyn RegistryBackend, nonce: &str) -> Result<(), RegistryBackendError> {
     if let Some(removed) = backend.remove_dir_atomically(LEASE_DIR, nonce) {
         return ignore_not_found(removed).map(drop);
     }
@@ -216,7 +226,10 @@ pub(super) fn release(backend: &dyn Backend, nonce: &str) -> Result<(), BackendE
 
 /// Breaks a registry lease by moving out the listed files, staging files first. If the lease has changed hands since
 /// the listing, these names no longer exist and the new lease is not affected.
-pub(super) fn break_lease(backend: &dyn Backend, files: &[String]) -> Result<(), BackendError> {
+pub(super) fn break_lease(
+    backend: &dyn RegistryBackend,
+    files: &[String],
+) -> Result<(), RegistryBackendError> {
     let (nonces, others): (Vec<&String>, Vec<&String>) = files.iter().partition(|name| is_nonce(name));
     let mut moved_out = Vec::new();
     for name in others.into_iter().chain(nonces) {
@@ -236,12 +249,14 @@ pub(super) fn break_lease(backend: &dyn Backend, files: &[String]) -> Result<(),
     Ok(())
 }
 
-fn remove_if_empty(backend: &dyn Backend) -> Result<(), BackendError> {
+fn remove_if_empty(backend: &dyn RegistryBackend) -> Result<(), RegistryBackendError> {
     match backend.rmdir(LEASE_DIR) {
         Err(err)
             if !matches!(
                 err.kind,
-                BackendErrorKind::NotFound | BackendErrorKind::NotEmpty | BackendErrorKind::Exists
+                RegistryBackendErrorKind::NotFound
+                    | RegistryBackendErrorKind::NotEmpty
+                    | RegistryBackendErrorKind::Exists
             ) =>
         {
             Err(err)

@@ -40,28 +40,30 @@ mod timeouts;
 pub mod update;
 
 pub use backend::{
-    Backend, BackendError, BackendErrorKind, BackendOp, CommitBase, MAX_DOCUMENT_BYTES, PublishRequest,
-    VersionTag,
+    FileReplacePrecondition, FileVersionTag, MAX_DOCUMENT_BYTES, RegistryBackend, RegistryBackendError,
+    RegistryBackendErrorKind, RegistryBackendOp, ReplaceFileRequest,
 };
 pub use change::{
-    RegistrationAction, RegistrationChange, add_tombstone, remove_entry, remove_node, remove_tombstone,
+    NodeRegistrationResult, RegistryEntryAction, add_tombstone, remove_entry, remove_node, remove_tombstone,
 };
 pub use clock::{Clock, SystemClock};
-pub use document::{CorruptDocument, DocumentPaths, SharedDocument};
-pub use flock::{InstanceLock, InstanceLockError, QueueGuard, UpdateQueue};
+pub use document::{CorruptDocument, SharedDocument, SharedDocumentPaths};
+pub use flock::{RegistryQueueGuard, RegistryUpdateQueue, SingleInstanceLock, SingleInstanceLockError};
 pub use forests::{edit_forest, remove_forest};
-pub use fs::FsBackend;
-pub use lease::LeaseHolder;
-pub use model::{NodeEntry, Registry};
+pub use fs::FsRegistryBackend;
+pub use lease::RegistryLeaseHolder;
+pub use model::{Registry, RegistryNodeEntry};
 pub use owner::ProcessIdentity;
-pub use peers::{PeerNode, PeerSet, SkippedEntries};
-pub use quarantine::RestoreDetails;
+pub use peers::{PeerNode, PeerSet, SkippedRegistryEntries};
+pub use quarantine::RegistryRestoreDetails;
 pub use read::{
     DocumentReadError, DocumentSnapshot, MissingDocument, list_quarantined, read, repair_from_last_good,
 };
 pub use register::{
-    NodePorts, ProbeResults, Registration, RegistrationError, record_clone_address, register,
+    NodeLivenessResults, NodePorts, NodeRegistration, RegistrationError, record_clone_address, register,
 };
 pub use source_addresses::MAX_SOURCE_ADDRESSES;
 pub use timeouts::RegistryTimeouts;
-pub use update::{UpdateError, UpdateOptions, UpdateOutcome, update, update_with_cache};
+pub use update::{
+    DocumentUpdateError, DocumentUpdateOptions, DocumentUpdateOutcome, update, update_with_cache,
+};

@@ -41,7 +41,7 @@ pub struct Registry(Map<String, Value>);
 
 /// One node's registry entry in its forest's list.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct NodeEntry {
+pub struct RegistryNodeEntry {
     /// The node's id.
     pub id: String,
     /// The node's address as written in the registry. It is not validated and may be empty.
@@ -56,7 +56,7 @@ pub struct NodeEntry {
     pub metadata: BTreeMap<String, String>,
 }
 
-impl NodeEntry {
+impl RegistryNodeEntry {
     /// Returns the node's address, or `None` if `ip` is invalid.
     #[must_use]
     pub fn address(&self) -> Option<NodeAddress> {
@@ -134,10 +134,10 @@ impl Registry {
 
     /// Returns the registry's node entries of a forest in file order. Empty for an unknown forest.
     #[must_use]
-    pub fn entries(&self, forest: &ForestId) -> Vec<NodeEntry> {
+    pub fn entries(&self, forest: &ForestId) -> Vec<RegistryNodeEntry> {
         let list = self.0.get("nodes").and_then(|nodes| nodes.get(forest.as_str()));
         let list = list.and_then(Value::as_array);
-        list.into_iter().flatten().map(|value| NodeEntry::from_json(forest.as_str(), value)).collect()
+        list.into_iter().flatten().map(|value| RegistryNodeEntry::from_json(forest.as_str(), value)).collect()
     }
 
     /// Returns the ids of all nodes of all forests, including those with a tombstone.

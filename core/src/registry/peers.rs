@@ -9,7 +9,7 @@ use std::fmt;
 use std::net::SocketAddr;
 use std::num::NonZeroU16;
 
-use super::model::{CLUSTER_PORT, HEALTH_PORT, MONITOR_PORT, NodeEntry, Registry, display_key};
+use super::model::{CLUSTER_PORT, HEALTH_PORT, MONITOR_PORT, Registry, RegistryNodeEntry, display_key};
 use super::register::NodePorts;
 use crate::address::NodeAddress;
 use crate::id::{ForestId, NodeId};
@@ -52,7 +52,7 @@ impl PeerNode {
     }
 
     /// Validates a node's registry entry. The error describes the invalid field.
-    fn from_entry(entry: &NodeEntry) -> Result<Self, String> {
+    fn from_entry(entry: &RegistryNodeEntry) -> Result<Self, String> {
         let id = entry.id.parse().map_err(|_| "invalid node id")?;
         let port = |key: &str, default| match entry.metadata.get(key).map(|text| text.parse::<NonZeroU16>()) {
             None => Ok(default),
@@ -78,7 +78,7 @@ pub struct PeerSet {
     /// The peers, in the registry's order.
     pub peers: Vec<PeerNode>,
     /// The registry entries that were excluded from the peers.
-    pub skipped: SkippedEntries,
+    pub skipped: SkippedRegistryEntries,
 }
 
 impl PeerSet {
@@ -91,14 +91,14 @@ impl PeerSet {
 
 /// Registry entries that were excluded from the peer set. `Display` names the first few and counts the rest.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct SkippedEntries {
+pub struct SkippedRegistryEntries {
     /// Number of skipped registry entries that are not used as peers.
     pub count: usize,
     descriptions: Vec<String>,
 }
 
-impl SkippedEntries {
-    fn record(&mut self, entry: &NodeEntry, cause: &str) {
+impl SkippedRegistryEntries {
+    fn record(&mut self, entry: &RegistryNodeEntry, cause: &str) {
         self.count += 1;
         if self.descriptions.len() < MAX_REPORTED_ENTRIES {
             self.descriptions.push(format!("{} ({cause})", display_key(&entry.id)));
@@ -106,7 +106,7 @@ impl SkippedEntries {
     }
 }
 
-impl fmt::Display for SkippedEntries {
+impl fmt::Display for SkippedRegistryEntries {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.descriptions.join(", "))?;
         match self.count.saturating_sub(self.descriptions.len()) {

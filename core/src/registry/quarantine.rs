@@ -3,10 +3,10 @@
 
 use std::time::Duration;
 
-use super::backend::{Backend, BackendError, BackendErrorKind};
-use super::document::DocumentPaths;
-use super::lease::{UpdateContext, new_nonce};
-use super::read::{RawContent, list_quarantined, read_raw};
+use super::backend::{RegistryBackend, RegistryBackendError, RegistryBackendErrorKind};
+use super::document::SharedDocumentPaths;
+use super::lease::{RegistryUpdateContext, new_nonce};
+use super::read::{RawDocumentContent, list_quarantined, read_raw};
 use crate::time::format_compact;
 
 /// Name prefix of quarantine copies of a corrupt document while they are being written.
@@ -18,22 +18,26 @@ const MAX_COMPARED_COPIES: usize = 8;
 
 /// Details of the restore of a corrupt or missing shared document from its last good copy.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct RestoreDetails {
+pub struct RegistryRestoreDetails {
     /// The path of the quarantined corrupt document, or `None` if the file was missing.
     pub quarantined: Option<String>,
 }
 
 /// Invalid content at a shared document's path, and the time at which it was first seen.
 #[derive(Debug)]
-pub(super) struct CorruptionTimer {
-    content: RawContent,
+pub(super) struct CorruptFileTimer {
+    content: RawDocumentContent,
     since: Duration,
 }
 
-impl CorruptionTimer {
+impl CorruptFileTimer {
     /// Records a shared document's invalid content and returns how long it has been unchanged. Different content
     /// restarts the timer.
-    pub(super) fn observe(timer: &mut Option<Self>, observed: &RawContent, now: Duration) -> Duration {
+    pub(super) fn observe(
+        timer: &mut Option<Self>,
+        observed: &RawDocumentContent,
+        now: Duration,
+    ) -> Duration {
         match timer {
             Some(previous) if previous.content == *observed => now.saturating_sub(previous.since),
             _ => {
@@ -47,16 +51,18 @@ impl CorruptionTimer {
     /// Returns `false` if it changed.
     pub(super) fn wait_while_unchanged(
         &self,
-        cx: &UpdateContext<'_>,
-        files: &DocumentPaths,
+        cx: &RegistryUpdateContext<'_>,
+        files: &SharedDocumentPaths,
         timeout: Duration,
-    ) -> Result<bool, BackendError> {
+    ) -> Result<bool, RegistryBackendError> {
         let mut backoff = cx.backoff();
         while !cx.is_past_deadline() && cx.clock.boottime() < self.since + timeout {
             backoff.wait(cx.clock);
             match read_raw(cx.backend, &files.file) {
                 Ok((observed, _)) if observed != self.content => return Ok(false),
-                Err(err) if !err.is_retryable() && err.kind != BackendErrorKind::Other => return Err(err),
+                Err(err) if !err.is_retryable() && err.kind != RegistryBackendErrorKind::Other => {
+                    return Err(err);
+                }
                 // The content is unchanged, or the read failed transiently.
                 _ => {}
             }
@@ -68,17 +74,17 @@ impl CorruptionTimer {
 /// Saves the corrupt content `bytes` in a timestamped quarantine file and returns its path. Reuses an existing file
 /// with the same content.
 pub(super) fn quarantine(
-    cx: &UpdateContext<'_>,
-    files: &DocumentPaths,
+    cx: &RegistryUpdateContext<'_>,
+    files: &SharedDocumentPaths,
     bytes: &[u8],
-) -> Result<String, BackendError> {
+) -> Result<String, RegistryBackendError> {
     // If the listing is too large to read, the only cost is a possible duplicate.
     let copies = match list_quarantined(cx.backend, files) {
-        Err(err) if err.kind == BackendErrorKind::TooLarge => Vec::new(),
+        Err(err) if err.kind == RegistryBackendErrorKind::TooLarge => Vec::new(),
         copies => copies?,
     };
     for name in copies.into_iter().rev().take(MAX_COMPARED_COPIES) {
-        if matches!(read_raw(cx.backend, &name)?.0, RawContent::Bytes(copy) if copy == bytes) {
+        if matches!(read_raw(cx.backend, &name)?.0, RawDocumentContent::Bytes(copy) if copy == bytes) {
             return Ok(name);
         }
     }
@@ -96,12 +102,12 @@ pub(super) fn quarantine(
 /// Quarantines an oversized or non-regular file by renaming it, and returns the new path. If another writer has
 /// replaced it with a readable file in the meantime, moves that back and returns `None`.
 pub(super) fn quarantine_by_rename(
-    cx: &UpdateContext<'_>,
-    files: &DocumentPaths,
-) -> Result<Option<String>, BackendError> {
+    cx: &RegistryUpdateContext<'_>,
+    files: &SharedDocumentPaths,
+) -> Result<Option<String>, RegistryBackendError> {
     let name = format!("{}{}", files.corrupt_prefix(), format_compact(cx.clock.now()));
     let name = move_to_free_name(cx.backend, &files.file, &name)?;
-    if matches!(read_raw(cx.backend, &name)?.0, RawContent::Unreadable(_)) {
+    if matches!(read_raw(cx.backend, &name)?.0, RawDocumentContent::Unreadable(_)) {
         return Ok(Some(name));
     }
     cx.backend.move_new(&name, &files.file)?;
@@ -109,11 +115,15 @@ pub(super) fn quarantine_by_rename(
 }
 
 /// Moves `staged` to `name`, appending a number if another corruption in the same second has used that name.
-fn move_to_free_name(backend: &dyn Backend, staged: &str, name: &str) -> Result<String, BackendError> {
+fn move_to_free_name(
+    backend: &dyn RegistryBackend,
+    staged: &str,
+    name: &str,
+) -> Result<String, RegistryBackendError> {
     let mut candidate = name.to_owned();
     for number in 2.. {
         match backend.move_new(staged, &candidate) {
-            Err(err) if err.kind == BackendErrorKind::Exists && number < 100 => {
+            Err(err) if err.kind == RegistryBackendErrorKind::Exists && number < 100 => {
                 candidate = format!("{name}-{number}")
             }
             result => return result.map(|()| candidate),

@@ -1,8 +1,10 @@
 //! Reads a document without taking the lease. Nothing here writes.
 
-use super::backend::{Backend, BackendError, BackendErrorKind, VersionTag, ignore_not_found};
+use super::backend::{
+    FileVersionTag, RegistryBackend, RegistryBackendError, RegistryBackendErrorKind, ignore_not_found,
+};
 use super::clock::{Backoff, Clock};
-use super::document::{CorruptDocument, DocumentPaths, SharedDocument, join};
+use super::document::{CorruptDocument, SharedDocument, SharedDocumentPaths, join};
 use super::format;
 use super::timeouts::RegistryTimeouts;
 use crate::reason::Reason;
@@ -15,7 +17,7 @@ pub struct DocumentSnapshot<D> {
     /// The shared document's raw bytes.
     pub bytes: Vec<u8>,
     /// The storage's version tag (ETag) for the content that was read.
-    pub tag: VersionTag,
+    pub tag: FileVersionTag,
 }
 
 /// Details of a missing shared document, such as the registry.
@@ -54,7 +56,7 @@ pub enum DocumentReadError {
     },
     /// The shared document cannot be read.
     #[error(transparent)]
-    Unreadable(#[from] BackendError),
+    Unreadable(#[from] RegistryBackendError),
 }
 
 impl DocumentReadError {
@@ -72,14 +74,14 @@ impl DocumentReadError {
 
 /// The raw content at a shared document's path.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum RawContent {
+pub(super) enum RawDocumentContent {
     Missing,
     Bytes(Vec<u8>),
     /// An oversized or non-regular file, which is not read. The value describes it.
     Unreadable(String),
 }
 
-impl RawContent {
+impl RawDocumentContent {
     /// Returns whether the file is missing or contains only whitespace.
     pub(super) fn is_blank(&self) -> bool {
         match self {
@@ -91,24 +93,27 @@ impl RawContent {
 }
 
 /// Reads `path`. A missing, oversized or non-regular file is a result and not an error.
-pub(super) fn read_raw(backend: &dyn Backend, path: &str) -> Result<(RawContent, VersionTag), BackendError> {
+pub(super) fn read_raw(
+    backend: &dyn RegistryBackend,
+    path: &str,
+) -> Result<(RawDocumentContent, FileVersionTag), RegistryBackendError> {
     classify_read(backend.read(path))
 }
 
-fn unreadable_content(cause: String) -> Result<(RawContent, VersionTag), BackendError> {
-    Ok((RawContent::Unreadable(cause), VersionTag::default()))
+fn unreadable_content(cause: String) -> Result<(RawDocumentContent, FileVersionTag), RegistryBackendError> {
+    Ok((RawDocumentContent::Unreadable(cause), FileVersionTag::default()))
 }
 
 fn classify_read(
-    result: Result<(Vec<u8>, VersionTag), BackendError>,
-) -> Result<(RawContent, VersionTag), BackendError> {
+    result: Result<(Vec<u8>, FileVersionTag), RegistryBackendError>,
+) -> Result<(RawDocumentContent, FileVersionTag), RegistryBackendError> {
     match ignore_not_found(result) {
-        Ok(Some((bytes, tag))) => Ok((RawContent::Bytes(bytes), tag)),
-        Ok(None) => Ok((RawContent::Missing, VersionTag::default())),
-        Err(err) if err.kind == BackendErrorKind::TooLarge => {
+        Ok(Some((bytes, tag))) => Ok((RawDocumentContent::Bytes(bytes), tag)),
+        Ok(None) => Ok((RawDocumentContent::Missing, FileVersionTag::default())),
+        Err(err) if err.kind == RegistryBackendErrorKind::TooLarge => {
             unreadable_content(format!("too large: {}", err.source))
         }
-        Err(err) if err.kind == BackendErrorKind::NotRegularFile => {
+        Err(err) if err.kind == RegistryBackendErrorKind::NotRegularFile => {
             unreadable_content(err.source.to_string())
         }
         Err(err) => Err(err),
@@ -116,24 +121,24 @@ fn classify_read(
 }
 
 /// The result of one attempt to read a shared document.
-pub(super) enum ParsedContent<D> {
+pub(super) enum DocumentParseOutcome<D> {
     Valid(DocumentSnapshot<D>),
-    Invalid(InvalidContent),
+    Invalid(InvalidDocumentContent),
 }
 
 /// File content that is not a valid shared document, with the reason.
-pub(super) struct InvalidContent {
-    pub(super) content: RawContent,
-    pub(super) tag: VersionTag,
+pub(super) struct InvalidDocumentContent {
+    pub(super) content: RawDocumentContent,
+    pub(super) tag: FileVersionTag,
     pub(super) cause: CorruptDocument,
 }
 
-impl InvalidContent {
+impl InvalidDocumentContent {
     /// Returns the error to report if the shared document's content stays invalid.
-    fn into_error<D>(self, file: String, copy: &LastGoodCopy<D>) -> DocumentReadError {
-        let is_missing = self.content == RawContent::Missing;
-        let has_copy = matches!(copy, LastGoodCopy::Valid(_));
-        if is_missing || self.content.is_blank() && matches!(copy, LastGoodCopy::Missing) {
+    fn into_error<D>(self, file: String, copy: &LastGoodDocumentCopy<D>) -> DocumentReadError {
+        let is_missing = self.content == RawDocumentContent::Missing;
+        let has_copy = matches!(copy, LastGoodDocumentCopy::Valid(_));
+        if is_missing || self.content.is_blank() && matches!(copy, LastGoodDocumentCopy::Missing) {
             return DocumentReadError::Missing(MissingDocument { file, empty: !is_missing, copy: has_copy });
         }
         DocumentReadError::Corrupt { file, cause: self.cause, copy: has_copy }
@@ -142,57 +147,59 @@ impl InvalidContent {
 
 /// Reads and parses the shared document once.
 pub(super) fn read_once<D: SharedDocument>(
-    backend: &dyn Backend,
-    files: &DocumentPaths,
-) -> Result<ParsedContent<D>, BackendError> {
+    backend: &dyn RegistryBackend,
+    files: &SharedDocumentPaths,
+) -> Result<DocumentParseOutcome<D>, RegistryBackendError> {
     parse_content(backend, files, read_raw(backend, &files.file)?)
 }
 
 /// Reads and parses the shared document for the lease holder, which must see the latest content.
 pub(super) fn read_latest<D: SharedDocument>(
-    backend: &dyn Backend,
-    files: &DocumentPaths,
-) -> Result<ParsedContent<D>, BackendError> {
+    backend: &dyn RegistryBackend,
+    files: &SharedDocumentPaths,
+) -> Result<DocumentParseOutcome<D>, RegistryBackendError> {
     parse_content(backend, files, classify_read(backend.read_latest(&files.file))?)
 }
 
 fn parse_content<D: SharedDocument>(
-    backend: &dyn Backend,
-    files: &DocumentPaths,
-    (content, tag): (RawContent, VersionTag),
-) -> Result<ParsedContent<D>, BackendError> {
-    if let RawContent::Bytes(bytes) = &content {
+    backend: &dyn RegistryBackend,
+    files: &SharedDocumentPaths,
+    (content, tag): (RawDocumentContent, FileVersionTag),
+) -> Result<DocumentParseOutcome<D>, RegistryBackendError> {
+    if let RawDocumentContent::Bytes(bytes) = &content {
         format::check_format_version(backend, &files.file, bytes)?;
     }
     let cause = match &content {
-        RawContent::Missing => CorruptDocument("the file is missing".to_owned()),
-        RawContent::Unreadable(cause) => CorruptDocument(cause.clone()),
-        RawContent::Bytes(_) if content.is_blank() => CorruptDocument::empty(),
-        RawContent::Bytes(bytes) => match D::parse(bytes) {
-            Ok(doc) => return Ok(ParsedContent::Valid(DocumentSnapshot { doc, bytes: bytes.clone(), tag })),
+        RawDocumentContent::Missing => CorruptDocument("the file is missing".to_owned()),
+        RawDocumentContent::Unreadable(cause) => CorruptDocument(cause.clone()),
+        RawDocumentContent::Bytes(_) if content.is_blank() => CorruptDocument::empty(),
+        RawDocumentContent::Bytes(bytes) => match D::parse(bytes) {
+            Ok(doc) => {
+                return Ok(DocumentParseOutcome::Valid(DocumentSnapshot { doc, bytes: bytes.clone(), tag }));
+            }
             Err(cause) => cause,
         },
     };
-    Ok(ParsedContent::Invalid(InvalidContent { content, tag, cause }))
+    Ok(DocumentParseOutcome::Invalid(InvalidDocumentContent { content, tag, cause }))
 }
 
 /// Reads and parses a shared document's last good copy.
 pub(super) fn read_last_good<D: SharedDocument>(
-    backend: &dyn Backend,
-    files: &DocumentPaths,
-) -> Result<LastGoodCopy<D>, BackendError> {
+    backend: &dyn RegistryBackend,
+    files: &SharedDocumentPaths,
+) -> Result<LastGoodDocumentCopy<D>, RegistryBackendError> {
     Ok(match read_raw(backend, &files.last_good)?.0 {
-        RawContent::Missing => LastGoodCopy::Missing,
-        RawContent::Unreadable(_) => LastGoodCopy::Invalid,
-        RawContent::Bytes(bytes) => {
+        RawDocumentContent::Missing => LastGoodDocumentCopy::Missing,
+        RawDocumentContent::Unreadable(_) => LastGoodDocumentCopy::Invalid,
+        RawDocumentContent::Bytes(bytes) => {
             format::check_format_version(backend, &files.last_good, &bytes)?;
-            D::parse(&bytes).map_or(LastGoodCopy::Invalid, LastGoodCopy::Valid)
+            D::parse(&bytes).map_or(LastGoodDocumentCopy::Invalid, LastGoodDocumentCopy::Valid)
         }
     })
 }
 
 /// The state of a shared document's last good copy, the backup that each commit writes.
-pub(super) enum LastGoodCopy<D> {
+pub(super) enum LastGoodDocumentCopy<D> {
     Valid(D),
     Invalid,
     Missing,
@@ -202,18 +209,18 @@ pub(super) enum LastGoodCopy<D> {
 /// possible.
 ///
 /// # Errors
-/// Returns [`BackendError`] if the copy cannot be read.
+/// Returns [`RegistryBackendError`] if the copy cannot be read.
 pub fn repair_from_last_good<D: SharedDocument>(
-    backend: &dyn Backend,
-    files: &DocumentPaths,
+    backend: &dyn RegistryBackend,
+    files: &SharedDocumentPaths,
     doc: &D,
-) -> Result<Option<D>, BackendError> {
+) -> Result<Option<D>, RegistryBackendError> {
     if !doc.may_have_lost_keys() {
         return Ok(None);
     }
     Ok(match read_last_good::<D>(backend, files)? {
-        LastGoodCopy::Valid(copy) => doc.repaired_from(&copy),
-        LastGoodCopy::Invalid | LastGoodCopy::Missing => None,
+        LastGoodDocumentCopy::Valid(copy) => doc.repaired_from(&copy),
+        LastGoodDocumentCopy::Invalid | LastGoodDocumentCopy::Missing => None,
     })
 }
 
@@ -225,10 +232,10 @@ pub fn repair_from_last_good<D: SharedDocument>(
 /// # Errors
 /// Returns [`DocumentReadError`] if the document is missing, corrupt or unreadable.
 pub fn read<D: SharedDocument>(
-    backend: &dyn Backend,
+    backend: &dyn RegistryBackend,
     clock: &dyn Clock,
     timeouts: &RegistryTimeouts,
-    files: &DocumentPaths,
+    files: &SharedDocumentPaths,
 ) -> Result<DocumentSnapshot<D>, DocumentReadError> {
     let deadline = clock.boottime() + timeouts.torn_read;
     let mut backoff = Backoff::new(timeouts.retry_min, timeouts.retry_max);
@@ -236,11 +243,11 @@ pub fn read<D: SharedDocument>(
     loop {
         let mut are_both_missing = false;
         let (err, is_retryable) = match read_once::<D>(backend, files) {
-            Ok(ParsedContent::Valid(snapshot)) => return Ok(snapshot),
-            Ok(ParsedContent::Invalid(invalid)) => match read_last_good::<D>(backend, files) {
+            Ok(DocumentParseOutcome::Valid(snapshot)) => return Ok(snapshot),
+            Ok(DocumentParseOutcome::Invalid(invalid)) => match read_last_good::<D>(backend, files) {
                 Ok(copy) => {
-                    are_both_missing =
-                        invalid.content == RawContent::Missing && matches!(copy, LastGoodCopy::Missing);
+                    are_both_missing = invalid.content == RawDocumentContent::Missing
+                        && matches!(copy, LastGoodDocumentCopy::Missing);
                     // A writer may have moved each file aside just as it was read, so require two such results in a
                     // row.
                     (
@@ -261,18 +268,25 @@ pub fn read<D: SharedDocument>(
 }
 
 /// Converts a storage error to a read error, and returns whether it may be transient.
-fn classify_error(err: BackendError) -> (DocumentReadError, bool) {
+fn classify_error(err: RegistryBackendError) -> (DocumentReadError, bool) {
     // Apache responds "forbidden" for a file that it cannot open, even if the file was only missing briefly.
-    let is_retryable =
-        matches!(err.kind, BackendErrorKind::Ambiguous | BackendErrorKind::Other | BackendErrorKind::Denied);
+    let is_retryable = matches!(
+        err.kind,
+        RegistryBackendErrorKind::Ambiguous
+            | RegistryBackendErrorKind::Other
+            | RegistryBackendErrorKind::Denied
+    );
     (err.into(), is_retryable)
 }
 
 /// Returns the paths of a document's quarantined copies, oldest first. The operator inspects and deletes them.
 ///
 /// # Errors
-/// Returns [`BackendError`] if the directory cannot be listed.
-pub fn list_quarantined(backend: &dyn Backend, files: &DocumentPaths) -> Result<Vec<String>, BackendError> {
+/// Returns [`RegistryBackendError`] if the directory cannot be listed.
+pub fn list_quarantined(
+    backend: &dyn RegistryBackend,
+    files: &SharedDocumentPaths,
+) -> Result<Vec<String>, RegistryBackendError> {
     let names = ignore_not_found(backend.list(files.dir()))?.unwrap_or_default();
     let mut copies: Vec<String> = names.iter().map(|name| join(files.dir(), name)).collect();
     copies.retain(|name| name.starts_with(&files.corrupt_prefix()));

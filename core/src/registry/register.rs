@@ -11,10 +11,10 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-use super::change::{RegistrationAction, RegistrationChange, build_change};
+use super::change::{NodeRegistrationResult, RegistryEntryAction, build_change};
 use super::model::{
     CLONE_ADDRESS_KEY, CLUSTER_PORT, ENGINE_ACCEPTED_KEY, ENGINE_VERSION_KEY, HEALTH_PORT, HTTPS_KEY,
-    MONITOR_PORT, NodeEntry, Registry, ensure_object,
+    MONITOR_PORT, Registry, RegistryNodeEntry, ensure_object,
 };
 use super::source_addresses;
 use crate::address::NodeAddress;
@@ -29,7 +29,7 @@ const MAX_PROBED_ENTRIES: usize = 64;
 /// The desired content of a node's registry entry, plus probe results for conflicting entries. Serialized, it can be
 /// queued for the lease holder to commit.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct Registration {
+pub struct NodeRegistration {
     /// The node's forest.
     pub forest: ForestId,
     /// The node id.
@@ -51,7 +51,7 @@ pub struct Registration {
     pub now: Timestamp,
     /// Results of liveness probes of conflicting registry entries.
     #[serde(skip)]
-    pub probes: ProbeResults,
+    pub probes: NodeLivenessResults,
 }
 
 /// The ports on which other machines reach a node.
@@ -73,7 +73,7 @@ impl Default for NodePorts {
     }
 }
 
-impl Registration {
+impl NodeRegistration {
     /// Serializes the registration as an intent: a queued change that a waiting node leaves for the registry's lease
     /// holder to apply.
     #[must_use]
@@ -85,21 +85,21 @@ impl Registration {
 /// Results of liveness probes of registry entries. A result applies only while the entry has the same id, address and
 /// instance.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct ProbeResults(BTreeMap<(String, String, Option<String>), bool>);
+pub struct NodeLivenessResults(BTreeMap<(String, String, Option<String>), bool>);
 
-impl ProbeResults {
+impl NodeLivenessResults {
     /// Records whether the node of the registry `entry` responded to a liveness probe.
-    pub fn record(&mut self, entry: &NodeEntry, responded: bool) {
+    pub fn record(&mut self, entry: &RegistryNodeEntry, responded: bool) {
         self.0.insert(Self::key(entry), responded);
     }
 
     /// Returns whether the node of the registry `entry` responded to a liveness probe, or `None` if it was not probed.
     #[must_use]
-    pub fn responded(&self, entry: &NodeEntry) -> Option<bool> {
+    pub fn responded(&self, entry: &RegistryNodeEntry) -> Option<bool> {
         self.0.get(&Self::key(entry)).copied()
     }
 
-    fn key(entry: &NodeEntry) -> (String, String, Option<String>) {
+    fn key(entry: &RegistryNodeEntry) -> (String, String, Option<String>) {
         (entry.id.clone(), entry.ip.clone(), entry.instance().map(str::to_owned))
     }
 }
@@ -118,21 +118,21 @@ pub enum RegistrationError {
         since: String,
     },
     /// A live node of another installation is registered with this node's id.
-    #[error("node id {id} is in use by another running node: {other}", id = .0.id, other = EntryDisplay(.0))]
-    IdConflict(Box<NodeEntry>),
+    #[error("node id {id} is in use by another running node: {other}", id = .0.id, other = RegistryEntryDisplay(.0))]
+    IdConflict(Box<RegistryNodeEntry>),
     /// Another live machine has the same identity, because one of the two is a clone of the other.
     #[error(
         "a clone of this node is running with the same machine-id and state directory: {other}",
-        other = EntryDisplay(.0)
+        other = RegistryEntryDisplay(.0)
     )]
-    CloneRunning(Box<NodeEntry>),
+    CloneRunning(Box<RegistryNodeEntry>),
     /// A live node of another installation is registered with this node's address.
-    #[error("address {ip} is in use by another running node: {other}", ip = .0.ip, other = EntryDisplay(.0))]
-    AddressConflict(Box<NodeEntry>),
+    #[error("address {ip} is in use by another running node: {other}", ip = .0.ip, other = RegistryEntryDisplay(.0))]
+    AddressConflict(Box<RegistryNodeEntry>),
     /// These registry entries conflict with the registering node, and there may be more. The caller must probe them and
     /// retry.
     #[error("{} conflicting registry entries have not been probed yet", .0.len())]
-    NeedsProbe(Vec<NodeEntry>),
+    NeedsProbe(Vec<RegistryNodeEntry>),
 }
 
 impl RegistrationError {
@@ -148,11 +148,11 @@ impl RegistrationError {
     }
 }
 
-struct EntryDisplay<'a>(&'a NodeEntry);
+struct RegistryEntryDisplay<'a>(&'a RegistryNodeEntry);
 
-impl std::fmt::Display for EntryDisplay<'_> {
+impl std::fmt::Display for RegistryEntryDisplay<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let NodeEntry { id, ip, .. } = self.0;
+        let RegistryNodeEntry { id, ip, .. } = self.0;
         write!(f, "{id} at {ip}, instance {}", self.0.instance().unwrap_or("unknown"))
     }
 }
@@ -164,8 +164,8 @@ impl std::fmt::Display for EntryDisplay<'_> {
 /// entries must be probed first.
 pub fn register(
     registry: &Registry,
-    registration: &Registration,
-) -> Result<RegistrationChange, RegistrationError> {
+    registration: &NodeRegistration,
+) -> Result<NodeRegistrationResult, RegistrationError> {
     if let Some(since) = registry.tombstone(&registration.forest, &registration.node) {
         let forest = registration.forest.clone();
         let node = registration.node.clone();
@@ -206,22 +206,22 @@ pub fn register(
 /// Stores the highest engine version of the forest's nodes in the forest record, if there is one. A command that adds a
 /// node can then read the version without querying the nodes.
 fn record_engine_version(registry: &mut Registry, forest: &ForestId) {
-    let newest = registry.entries(forest).iter().filter_map(NodeEntry::min_engine_version).max();
+    let newest = registry.entries(forest).iter().filter_map(RegistryNodeEntry::min_engine_version).max();
     if let Some(newest) = newest.filter(|_| registry.forest(forest).is_some()) {
         registry.forest_mut(forest).insert(ENGINE_VERSION_KEY.to_owned(), newest.to_string().into());
     }
 }
 
-fn classify_change(has_entry: bool, replaced_ids: Vec<String>) -> RegistrationAction {
+fn classify_change(has_entry: bool, replaced_ids: Vec<String>) -> RegistryEntryAction {
     match (has_entry, replaced_ids.is_empty()) {
-        (_, false) => RegistrationAction::Replace(replaced_ids),
-        (true, true) => RegistrationAction::Update,
-        (false, true) => RegistrationAction::Add,
+        (_, false) => RegistryEntryAction::Replace(replaced_ids),
+        (true, true) => RegistryEntryAction::Update,
+        (false, true) => RegistryEntryAction::Add,
     }
 }
 
 /// Returns whether `entry` has the same id or address as the registering node.
-fn conflicts_with(entry: &NodeEntry, registration: &Registration) -> bool {
+fn conflicts_with(entry: &RegistryNodeEntry, registration: &NodeRegistration) -> bool {
     entry.id == registration.node.as_str() || entry.address() == Some(registration.address)
 }
 
@@ -230,9 +230,13 @@ fn conflicts_with(entry: &NodeEntry, registration: &Registration) -> bool {
 /// Entries without an instance come from legacy tools, and entries with this node's instance are its own. Both are
 /// replaced or adopted. Any other entry must have been probed, and so must the node's own entry if it names another
 /// address.
-fn check_conflicts(entries: &[NodeEntry], registration: &Registration) -> Result<(), RegistrationError> {
-    let is_foreign =
-        |entry: &NodeEntry| entry.instance().is_some_and(|instance| instance != registration.instance);
+fn check_conflicts(
+    entries: &[RegistryNodeEntry],
+    registration: &NodeRegistration,
+) -> Result<(), RegistrationError> {
+    let is_foreign = |entry: &RegistryNodeEntry| {
+        entry.instance().is_some_and(|instance| instance != registration.instance)
+    };
     let conflicting = entries.iter().filter(|entry| conflicts_with(entry, registration));
     let candidates = conflicting.filter_map(|entry| {
         if is_foreign(entry) { Some(entry.clone()) } else { possible_clone(entry, registration) }
@@ -259,7 +263,7 @@ fn check_conflicts(entries: &[NodeEntry], registration: &Registration) -> Result
 /// the address that a clone recorded in it.
 ///
 /// The node's address may simply have changed. In that case the old address is unused or still reaches this node.
-fn possible_clone(entry: &NodeEntry, registration: &Registration) -> Option<NodeEntry> {
+fn possible_clone(entry: &RegistryNodeEntry, registration: &NodeRegistration) -> Option<RegistryNodeEntry> {
     if entry.id != registration.node.as_str() || entry.instance().is_none() {
         return None;
     }
@@ -268,7 +272,7 @@ fn possible_clone(entry: &NodeEntry, registration: &Registration) -> Option<Node
         return Some(entry.clone());
     }
     let clone_address = entry.clone_address()?;
-    let mut clone_entry = NodeEntry { ip: clone_address.ip().to_string(), ..entry.clone() };
+    let mut clone_entry = RegistryNodeEntry { ip: clone_address.ip().to_string(), ..entry.clone() };
     clone_entry.metadata.insert("health_port".to_owned(), clone_address.port().to_string());
     Some(clone_entry)
 }
@@ -278,7 +282,7 @@ fn possible_clone(entry: &NodeEntry, registration: &Registration) -> Option<Node
 ///
 /// Returns `None` if there is no such entry, or if it already records a clone.
 #[must_use]
-pub fn record_clone_address(registry: &Registry, registration: &Registration) -> Option<Registry> {
+pub fn record_clone_address(registry: &Registry, registration: &NodeRegistration) -> Option<Registry> {
     let entries = registry.entries(&registration.forest);
     let position = entries.iter().position(|entry| {
         let is_own =
@@ -294,7 +298,7 @@ pub fn record_clone_address(registry: &Registry, registration: &Registration) ->
 }
 
 /// Builds the node's registry entry. Sets the keys that the node owns and preserves all others.
-fn build_entry(existing: Option<&Map<String, Value>>, registration: &Registration) -> Value {
+fn build_entry(existing: Option<&Map<String, Value>>, registration: &NodeRegistration) -> Value {
     let mut entry = existing.cloned().unwrap_or_default();
     let ip = registration.address.to_string();
     let (family, other_family) =

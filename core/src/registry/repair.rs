@@ -16,7 +16,7 @@ use super::revision::{DocumentRevision, REVISION_KEY};
 
 /// The way in which a registry lost data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum DataLoss {
+enum RegistryDataLoss {
     /// The registry is empty, so everything in its backup copy is missing.
     Everything,
     /// Another program wrote the registry. Its values are the newest, but keys are missing.
@@ -34,7 +34,7 @@ impl Registry {
         let other_keys = copy.root().iter().filter(|(key, _)| !["forests", "nodes"].contains(&key.as_str()));
         for (key, value) in other_keys {
             let slot = next.root_mut().entry(key.clone()).or_insert(Value::Null);
-            if slot.is_null() || (loss == DataLoss::Rollback && key == REVISION_KEY) {
+            if slot.is_null() || (loss == RegistryDataLoss::Rollback && key == REVISION_KEY) {
                 *slot = value.clone();
             }
         }
@@ -52,18 +52,18 @@ impl Registry {
         DocumentRevision::from_json(self.root()).is_none()
     }
 
-    fn detect_loss(&self, copy: &Self) -> Option<DataLoss> {
+    fn detect_loss(&self, copy: &Self) -> Option<RegistryDataLoss> {
         let is_blank = |registry: &Self| {
             registry.section("forests").next().is_none()
                 && registry.section("nodes").all(|(_, list)| list.as_array().is_none_or(Vec::is_empty))
         };
         match (DocumentRevision::from_json(self.root()), DocumentRevision::from_json(copy.root())) {
-            (Some(current), Some(cached)) => current.is_before(&cached).then_some(DataLoss::Rollback),
+            (Some(current), Some(cached)) => current.is_before(&cached).then_some(RegistryDataLoss::Rollback),
             (Some(_), None) => None,
-            (None, _) if is_blank(self) => (!is_blank(copy)).then_some(DataLoss::Everything),
-            (None, Some(_)) => Some(DataLoss::DroppedKeys),
+            (None, _) if is_blank(self) => (!is_blank(copy)).then_some(RegistryDataLoss::Everything),
+            (None, Some(_)) => Some(RegistryDataLoss::DroppedKeys),
             // The copy was written by the Go tool, which counts no revisions but always writes `forests`.
-            (None, None) => (!self.root().contains_key("forests")).then_some(DataLoss::DroppedKeys),
+            (None, None) => (!self.root().contains_key("forests")).then_some(RegistryDataLoss::DroppedKeys),
         }
     }
 
@@ -71,11 +71,11 @@ impl Registry {
         self.root().get(key).and_then(Value::as_object).into_iter().flatten()
     }
 
-    fn repair_forest(&mut self, copy: &Self, forest: &str, loss: DataLoss) {
+    fn repair_forest(&mut self, copy: &Self, forest: &str, loss: RegistryDataLoss) {
         let record = |registry: &Self| registry.root().get("forests")?.get(forest)?.as_object().cloned();
         let record = match (record(self), record(copy)) {
             (Some(current), Some(cached)) if is_different_forest(&current, &cached) => return,
-            (Some(current), Some(cached)) if loss == DataLoss::Rollback => {
+            (Some(current), Some(cached)) if loss == RegistryDataLoss::Rollback => {
                 Some(merge_records(&cached, &current))
             }
             (Some(current), Some(cached)) => Some(merge_records(&current, &cached)),
@@ -97,11 +97,11 @@ impl Registry {
         let cached = list(copy);
         let contains =
             |nodes: &[Value], entry: &Value| nodes.iter().any(|other| entry_id(other) == entry_id(entry));
-        if loss == DataLoss::Rollback {
+        if loss == RegistryDataLoss::Rollback {
             nodes.retain(|entry| !removed_ids.contains(entry_id(entry)) || contains(&cached, entry));
         }
         // Keep another program's node list as it is, because it may have removed nodes deliberately.
-        if loss != DataLoss::DroppedKeys || nodes.is_empty() {
+        if loss != RegistryDataLoss::DroppedKeys || nodes.is_empty() {
             let missing = cached
                 .into_iter()
                 .filter(|entry| !contains(&nodes, entry) && !removed_ids.contains(entry_id(entry)));

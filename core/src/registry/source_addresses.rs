@@ -5,8 +5,8 @@
 
 use std::collections::BTreeSet;
 
-use super::model::NodeEntry;
-use crate::address::{AddressClass, NodeAddress};
+use super::model::RegistryNodeEntry;
+use crate::address::{IpAddressScope, NodeAddress};
 
 /// The key for a node's source IP addresses in its registry entry's metadata. Without it, `ip` is the only source
 /// address.
@@ -15,7 +15,7 @@ pub(super) const ADDRESSES_KEY: &str = "addresses";
 /// temporary addresses.
 pub const MAX_SOURCE_ADDRESSES: usize = 16;
 
-impl NodeEntry {
+impl RegistryNodeEntry {
     /// Returns the node's source addresses, `ip` first. Empty if `ip` is invalid.
     #[must_use]
     pub fn addresses(&self) -> Vec<NodeAddress> {
@@ -40,7 +40,7 @@ fn limit_addresses(own: NodeAddress, others: impl IntoIterator<Item = NodeAddres
     let mut addresses = vec![own];
     for address in others {
         if addresses.len() < MAX_SOURCE_ADDRESSES
-            && address.class() < AddressClass::LinkLocal
+            && address.class() < IpAddressScope::LinkLocal
             && !addresses.contains(&address)
         {
             addresses.push(address);
@@ -55,12 +55,12 @@ mod tests {
 
     use super::*;
 
-    fn entry(ip: &str, listed: &str) -> NodeEntry {
+    fn entry(ip: &str, listed: &str) -> RegistryNodeEntry {
         let metadata = [(ADDRESSES_KEY.to_owned(), listed.to_owned())].into();
-        NodeEntry { ip: ip.to_owned(), metadata, ..NodeEntry::default() }
+        RegistryNodeEntry { ip: ip.to_owned(), metadata, ..RegistryNodeEntry::default() }
     }
 
-    fn address_strings(entry: &NodeEntry) -> Vec<String> {
+    fn address_strings(entry: &RegistryNodeEntry) -> Vec<String> {
         entry.addresses().iter().map(ToString::to_string).collect()
     }
 

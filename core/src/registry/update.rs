@@ -13,29 +13,32 @@
 
 use std::time::Duration;
 
-use super::backend::{Backend, BackendError, BackendErrorKind, BackendOp, CommitBase, ignore_not_found};
+use super::backend::{
+    FileReplacePrecondition, RegistryBackend, RegistryBackendError, RegistryBackendErrorKind,
+    RegistryBackendOp, ignore_not_found,
+};
 use super::cleanup::remove_leftovers;
 use super::clock::Clock;
 use super::commit::commit_document;
-use super::document::{CorruptDocument, DocumentPaths, SharedDocument, check_size};
+use super::document::{CorruptDocument, SharedDocument, SharedDocumentPaths, check_size};
 use super::fs::{REPLACED_PREFIX, temp_file_suffix};
-use super::group_commit::{IntentBatch, IntentState};
-use super::lease::acquire::{self, AcquireError};
-use super::lease::{Lease, LeaseHolder, UpdateContext};
+use super::group_commit::{QueuedRegistrationBatch, QueuedRegistrationState};
+use super::lease::acquire::{self, LeaseAcquireError};
+use super::lease::{RegistryLease, RegistryLeaseHolder, RegistryUpdateContext};
 use super::owner::ProcessIdentity;
-use super::quarantine::{CorruptionTimer, RestoreDetails, quarantine, quarantine_by_rename};
+use super::quarantine::{CorruptFileTimer, RegistryRestoreDetails, quarantine, quarantine_by_rename};
 use super::read::{
-    DocumentSnapshot, InvalidContent, LastGoodCopy, MissingDocument, ParsedContent, RawContent,
-    read_last_good, read_latest, repair_from_last_good,
+    DocumentParseOutcome, DocumentSnapshot, InvalidDocumentContent, LastGoodDocumentCopy, MissingDocument,
+    RawDocumentContent, read_last_good, read_latest, repair_from_last_good,
 };
 use super::timeouts::RegistryTimeouts;
 use crate::reason::Reason;
 
 /// The shared document to update, and options for the update.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct UpdateOptions {
+pub struct DocumentUpdateOptions {
     /// The paths of the shared document and its last good copy.
-    pub files: DocumentPaths,
+    pub files: SharedDocumentPaths,
     /// Whether to create a missing shared document. Set this only if the directory is certainly the right one.
     pub create_missing: bool,
     /// The change in the serialized form that [`with_intent`](SharedDocument::with_intent) reads, so that the lease
@@ -45,19 +48,19 @@ pub struct UpdateOptions {
 
 /// The result of a successful update of a shared document.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum UpdateOutcome {
+pub enum DocumentUpdateOutcome {
     /// The shared document was already up to date.
     Unchanged,
     /// The shared document was written.
     Committed {
         /// Set if the corrupt or missing document first had to be restored from its last good copy.
-        restored: Option<RestoreDetails>,
+        restored: Option<RegistryRestoreDetails>,
     },
 }
 
 /// Error returned by a failed update of a shared document.
 #[derive(Debug, thiserror::Error)]
-pub enum UpdateError<E: std::error::Error + 'static> {
+pub enum DocumentUpdateError<E: std::error::Error + 'static> {
     /// The caller's function that changes the document returned an error.
     #[error(transparent)]
     Change(E),
@@ -68,7 +71,7 @@ pub enum UpdateError<E: std::error::Error + 'static> {
     })]
     LeaseHeld {
         /// The holder of the registry lease, if known.
-        holder: Option<Box<LeaseHolder>>,
+        holder: Option<Box<RegistryLeaseHolder>>,
         /// The registry update's timeout.
         waited: Duration,
     },
@@ -96,10 +99,10 @@ pub enum UpdateError<E: std::error::Error + 'static> {
     },
     /// A registry storage operation failed.
     #[error(transparent)]
-    Backend(#[from] BackendError),
+    Backend(#[from] RegistryBackendError),
 }
 
-impl<E: std::error::Error + 'static> UpdateError<E> {
+impl<E: std::error::Error + 'static> DocumentUpdateError<E> {
     /// Returns the stable reason code, or `None` for an error of the change function, which has its own code.
     #[must_use]
     pub fn reason(&self) -> Option<Reason> {
@@ -122,15 +125,15 @@ impl<E: std::error::Error + 'static> UpdateError<E> {
 /// `timeouts.stale_after`.
 ///
 /// # Errors
-/// Returns [`UpdateError`]. The change may or may not have been written.
+/// Returns [`DocumentUpdateError`]. The change may or may not have been written.
 pub fn update<D: SharedDocument, E: std::error::Error + 'static>(
-    backend: &dyn Backend,
+    backend: &dyn RegistryBackend,
     clock: &dyn Clock,
     owner: &ProcessIdentity,
     timeouts: &RegistryTimeouts,
-    options: &UpdateOptions,
+    options: &DocumentUpdateOptions,
     change: impl FnMut(&D) -> Result<Option<D>, E>,
-) -> Result<UpdateOutcome, UpdateError<E>> {
+) -> Result<DocumentUpdateOutcome, DocumentUpdateError<E>> {
     update_with_cache(backend, clock, owner, timeouts, options, None, change)
 }
 
@@ -140,19 +143,22 @@ pub fn update<D: SharedDocument, E: std::error::Error + 'static>(
 /// # Errors
 /// Fails like [`update`].
 pub fn update_with_cache<D: SharedDocument, E: std::error::Error + 'static>(
-    backend: &dyn Backend,
+    backend: &dyn RegistryBackend,
     clock: &dyn Clock,
     owner: &ProcessIdentity,
     timeouts: &RegistryTimeouts,
-    options: &UpdateOptions,
+    options: &DocumentUpdateOptions,
     cached: Option<&D>,
     change: impl FnMut(&D) -> Result<Option<D>, E>,
-) -> Result<UpdateOutcome, UpdateError<E>> {
+) -> Result<DocumentUpdateOutcome, DocumentUpdateError<E>> {
     let deadline = clock.boottime() + timeouts.overall;
-    let cx = UpdateContext { backend, clock, owner, timeouts, deadline };
-    let intent_state =
-        if options.intent.is_some() { IntentState::NotSubmitted } else { IntentState::Finished };
-    let mut update = DocumentUpdate {
+    let cx = RegistryUpdateContext { backend, clock, owner, timeouts, deadline };
+    let intent_state = if options.intent.is_some() {
+        QueuedRegistrationState::NotSubmitted
+    } else {
+        QueuedRegistrationState::Finished
+    };
+    let mut update = SharedDocumentUpdate {
         cx,
         options,
         cached,
@@ -168,53 +174,55 @@ pub fn update_with_cache<D: SharedDocument, E: std::error::Error + 'static>(
     result
 }
 
-enum AttemptOutcome {
-    Done(UpdateOutcome),
+enum UpdateAttemptOutcome {
+    Done(DocumentUpdateOutcome),
     /// The registry lease was lost or the document changed, so the update must start over.
     Retry,
     /// The shared document is corrupt. Retry once it changes or has been unchanged for this long.
     Corrupt(CorruptDocument, Duration),
 }
 
-struct DocumentUpdate<'a, D, F> {
-    cx: UpdateContext<'a>,
-    options: &'a UpdateOptions,
+struct SharedDocumentUpdate<'a, D, F> {
+    cx: RegistryUpdateContext<'a>,
+    options: &'a DocumentUpdateOptions,
     cached: Option<&'a D>,
     change: F,
-    intent_state: IntentState,
+    intent_state: QueuedRegistrationState,
     /// Whether another updater has applied the change that this update queued (its intent).
     is_applied: bool,
     /// The last listing of the registry's directory made while holding the lease.
     listing: Option<Vec<String>>,
-    corruption_timer: Option<CorruptionTimer>,
+    corruption_timer: Option<CorruptFileTimer>,
     /// Whether this update has seen a corrupt document at any point.
     saw_corruption: bool,
 }
 
-impl<D, E, F> DocumentUpdate<'_, D, F>
+impl<D, E, F> SharedDocumentUpdate<'_, D, F>
 where
     D: SharedDocument,
     E: std::error::Error + 'static,
     F: FnMut(&D) -> Result<Option<D>, E>,
 {
-    fn run(&mut self) -> Result<UpdateOutcome, UpdateError<E>> {
+    fn run(&mut self) -> Result<DocumentUpdateOutcome, DocumentUpdateError<E>> {
         let mut backoff = self.cx.backoff();
         loop {
             match self.attempt() {
-                Err(UpdateError::Backend(err)) if err.is_retryable() && !self.cx.is_past_deadline() => {
+                Err(DocumentUpdateError::Backend(err))
+                    if err.is_retryable() && !self.cx.is_past_deadline() =>
+                {
                     tracing::debug!(%err, "registry update failed with a transient error, retrying");
                     backoff.wait(self.cx.clock);
                 }
                 Err(err) => return Err(err),
-                Ok(AttemptOutcome::Done(outcome)) => return Ok(outcome),
-                Ok(AttemptOutcome::Retry) if self.cx.is_past_deadline() => {
-                    return Err(UpdateError::LeaseLost(self.display_path()));
+                Ok(UpdateAttemptOutcome::Done(outcome)) => return Ok(outcome),
+                Ok(UpdateAttemptOutcome::Retry) if self.cx.is_past_deadline() => {
+                    return Err(DocumentUpdateError::LeaseLost(self.display_path()));
                 }
-                Ok(AttemptOutcome::Retry) => backoff.wait(self.cx.clock),
-                Ok(AttemptOutcome::Corrupt(source, _)) if self.cx.is_past_deadline() => {
-                    return Err(UpdateError::Corrupt { file: self.display_path(), source });
+                Ok(UpdateAttemptOutcome::Retry) => backoff.wait(self.cx.clock),
+                Ok(UpdateAttemptOutcome::Corrupt(source, _)) if self.cx.is_past_deadline() => {
+                    return Err(DocumentUpdateError::Corrupt { file: self.display_path(), source });
                 }
-                Ok(AttemptOutcome::Corrupt(_, timeout)) => self.wait_for_change(timeout)?,
+                Ok(UpdateAttemptOutcome::Corrupt(_, timeout)) => self.wait_for_change(timeout)?,
             }
         }
     }
@@ -224,21 +232,23 @@ where
         self.cx.backend.display_path(&self.options.files.file)
     }
 
-    fn attempt(&mut self) -> Result<AttemptOutcome, UpdateError<E>> {
+    fn attempt(&mut self) -> Result<UpdateAttemptOutcome, DocumentUpdateError<E>> {
         let cx = self.cx;
         cx.backend.verify_exclusion()?;
         let _queue_guard =
             cx.backend.wait_in_queue(cx.clock, cx.timeouts, &cx.owner.label, &mut || self.poll_intent());
         let lease = if self.is_applied { Ok(None) } else { acquire::acquire(cx, &mut || self.poll_intent()) };
         let lease = lease.map_err(|err| match err {
-            AcquireError::Held(holder) => UpdateError::LeaseHeld { holder, waited: cx.timeouts.overall },
-            AcquireError::Backend(err) => err.into(),
+            LeaseAcquireError::Held(holder) => {
+                DocumentUpdateError::LeaseHeld { holder, waited: cx.timeouts.overall }
+            }
+            LeaseAcquireError::Backend(err) => err.into(),
         })?;
         let Some(lease) = lease else {
-            return Ok(AttemptOutcome::Done(UpdateOutcome::Committed { restored: None }));
+            return Ok(UpdateAttemptOutcome::Done(DocumentUpdateOutcome::Committed { restored: None }));
         };
         let attempt = self.update_under_lease(&lease);
-        if let Ok(AttemptOutcome::Done(UpdateOutcome::Committed { .. })) = attempt {
+        if let Ok(UpdateAttemptOutcome::Done(DocumentUpdateOutcome::Committed { .. })) = attempt {
             remove_leftovers(&cx, self.listing.take());
         }
         lease.release();
@@ -250,17 +260,17 @@ where
     fn poll_intent(&mut self) -> bool {
         let cx = self.cx;
         match (&self.intent_state, &self.options.intent) {
-            (IntentState::NotSubmitted, Some(intent)) => {
+            (QueuedRegistrationState::NotSubmitted, Some(intent)) => {
                 self.intent_state = match self.dry_run_change() {
                     // The document is missing or incomplete, so try again on a later poll.
                     None => return false,
-                    Some(Ok(Some(_))) => IntentState::submit(&cx, &self.options.files, intent),
+                    Some(Ok(Some(_))) => QueuedRegistrationState::submit(&cx, &self.options.files, intent),
                     // No intent is needed. Errors and required probes are handled under the lease.
-                    Some(_) => IntentState::Finished,
+                    Some(_) => QueuedRegistrationState::Finished,
                 };
             }
-            (IntentState::Submitted(_), _) if self.intent_state.is_processed(cx.backend) => {
-                self.intent_state = IntentState::Finished;
+            (QueuedRegistrationState::Submitted(_), _) if self.intent_state.is_processed(cx.backend) => {
+                self.intent_state = QueuedRegistrationState::Finished;
                 // The change may be visible before it is durable, so sync it.
                 self.is_applied = matches!(self.dry_run_change(), Some(Ok(None)))
                     && cx.backend.sync(&self.options.files.file).is_ok();
@@ -273,7 +283,7 @@ where
     /// Runs the change function on the current document without writing. Returns `None` if the document is unreadable
     /// or needs repair.
     fn dry_run_change(&mut self) -> Option<Result<Option<D>, E>> {
-        let Ok(ParsedContent::Valid(DocumentSnapshot { doc, .. })) =
+        let Ok(DocumentParseOutcome::Valid(DocumentSnapshot { doc, .. })) =
             read_latest::<D>(self.cx.backend, &self.options.files)
         else {
             return None;
@@ -283,33 +293,37 @@ where
     }
 
     /// Reads, changes and commits the shared document while holding the lease (update steps 3 to 5).
-    fn update_under_lease(&mut self, lease: &Lease<'_>) -> Result<AttemptOutcome, UpdateError<E>> {
+    fn update_under_lease(
+        &mut self,
+        lease: &RegistryLease<'_>,
+    ) -> Result<UpdateAttemptOutcome, DocumentUpdateError<E>> {
         let files = &self.options.files;
-        let InvalidContent { content, tag, cause } =
+        let InvalidDocumentContent { content, tag, cause } =
             match self.cx.retry_read(|| read_latest::<D>(self.cx.backend, files))? {
-                ParsedContent::Valid(DocumentSnapshot { doc, tag, .. }) => {
+                DocumentParseOutcome::Valid(DocumentSnapshot { doc, tag, .. }) => {
                     self.corruption_timer = None;
                     let repaired = self.repair(&doc)?;
-                    return self.apply(lease, &doc, repaired, &CommitBase::Tag(tag));
+                    return self.apply(lease, &doc, repaired, &FileReplacePrecondition::Tag(tag));
                 }
-                ParsedContent::Invalid(invalid) => invalid,
+                DocumentParseOutcome::Invalid(invalid) => invalid,
             };
-        let is_missing = content == RawContent::Missing;
-        let base = if is_missing { CommitBase::Absent } else { CommitBase::Tag(tag) };
+        let is_missing = content == RawDocumentContent::Missing;
+        let base =
+            if is_missing { FileReplacePrecondition::Absent } else { FileReplacePrecondition::Tag(tag) };
         let copy = self.cx.retry_read(|| read_last_good::<D>(self.cx.backend, files))?;
-        if content.is_blank() && matches!(copy, LastGoodCopy::Missing) {
+        if content.is_blank() && matches!(copy, LastGoodDocumentCopy::Missing) {
             return if self.options.create_missing {
                 let empty = D::empty();
                 let repaired = self.cached.and_then(|cached| empty.repaired_from(cached));
                 self.apply(lease, &empty, repaired, &base)
             } else {
                 let file = self.cx.backend.display_path(&files.file);
-                Err(UpdateError::Missing(MissingDocument { file, empty: !is_missing, copy: false }))
+                Err(DocumentUpdateError::Missing(MissingDocument { file, empty: !is_missing, copy: false }))
             };
         }
         let copy = match (copy, self.cached) {
-            (LastGoodCopy::Invalid | LastGoodCopy::Missing, Some(cached)) => {
-                LastGoodCopy::Valid(cached.clone())
+            (LastGoodDocumentCopy::Invalid | LastGoodDocumentCopy::Missing, Some(cached)) => {
+                LastGoodDocumentCopy::Valid(cached.clone())
             }
             (copy, _) => copy,
         };
@@ -318,31 +332,32 @@ where
             // Confirming corruption is not part of waiting for the lease, so extend the deadline once.
             self.cx.deadline = self.cx.clock.boottime() + stale_after + overall;
         }
-        let age = CorruptionTimer::observe(&mut self.corruption_timer, &content, self.cx.clock.boottime());
+        let age = CorruptFileTimer::observe(&mut self.corruption_timer, &content, self.cx.clock.boottime());
         match copy {
-            LastGoodCopy::Valid(doc)
+            LastGoodDocumentCopy::Valid(doc)
                 if age >= stale_after || is_missing && self.was_replace_interrupted()? =>
             {
                 self.restore(lease, &doc, &content, base)
             }
-            LastGoodCopy::Valid(_) => Ok(AttemptOutcome::Corrupt(cause, stale_after)),
-            _ if age >= torn_read => {
-                Err(UpdateError::NoCopy { file: self.cx.backend.display_path(&files.file), source: cause })
-            }
-            _ => Ok(AttemptOutcome::Corrupt(cause, torn_read)),
+            LastGoodDocumentCopy::Valid(_) => Ok(UpdateAttemptOutcome::Corrupt(cause, stale_after)),
+            _ if age >= torn_read => Err(DocumentUpdateError::NoCopy {
+                file: self.cx.backend.display_path(&files.file),
+                source: cause,
+            }),
+            _ => Ok(UpdateAttemptOutcome::Corrupt(cause, torn_read)),
         }
     }
 
     /// Returns whether a holder of the registry lease died between the two renames that replace a file on CIFS. No live
     /// holder can be between them while this process has the lease, so there is no need to wait.
-    fn was_replace_interrupted(&self) -> Result<bool, BackendError> {
+    fn was_replace_interrupted(&self) -> Result<bool, RegistryBackendError> {
         let suffix = temp_file_suffix(&self.options.files.file);
         let names = self.cx.retry_read(|| ignore_not_found(self.cx.backend.list("")))?.unwrap_or_default();
         Ok(names.iter().any(|name| name.starts_with(REPLACED_PREFIX) && name.ends_with(&suffix)))
     }
 
     /// Waits until the corrupt document's content changes or has been unchanged for `timeout`.
-    fn wait_for_change(&mut self, timeout: Duration) -> Result<(), BackendError> {
+    fn wait_for_change(&mut self, timeout: Duration) -> Result<(), RegistryBackendError> {
         if let Some(timer) = &self.corruption_timer
             && !timer.wait_while_unchanged(&self.cx, &self.options.files, timeout)?
         {
@@ -353,7 +368,7 @@ where
 
     /// Repairs a shared document's lost data from its last good copy and the cached copy. Returns `None` if nothing was
     /// lost.
-    fn repair(&self, doc: &D) -> Result<Option<D>, BackendError> {
+    fn repair(&self, doc: &D) -> Result<Option<D>, RegistryBackendError> {
         let files = &self.options.files;
         let repaired = self.cx.retry_read(|| repair_from_last_good(self.cx.backend, files, doc))?;
         let repaired_from_cache =
@@ -365,87 +380,99 @@ where
     /// result. If `repaired` is given, it is used instead and is always written.
     fn apply(
         &mut self,
-        lease: &Lease<'_>,
+        lease: &RegistryLease<'_>,
         current: &D,
         repaired: Option<D>,
-        base: &CommitBase,
-    ) -> Result<AttemptOutcome, UpdateError<E>> {
+        base: &FileReplacePrecondition,
+    ) -> Result<UpdateAttemptOutcome, DocumentUpdateError<E>> {
         let start = repaired.as_ref().unwrap_or(current);
-        let mut batch =
-            IntentBatch::apply_pending(lease, &self.cx, &self.options.files, &self.intent_state, start);
+        let mut batch = QueuedRegistrationBatch::apply_pending(
+            lease,
+            &self.cx,
+            &self.options.files,
+            &self.intent_state,
+            start,
+        );
         self.listing = Some(std::mem::take(&mut batch.other_files));
-        let next = (self.change)(batch.doc.as_ref().unwrap_or(start)).map_err(UpdateError::Change)?;
+        let next = (self.change)(batch.doc.as_ref().unwrap_or(start)).map_err(DocumentUpdateError::Change)?;
         let has_own_change = next.is_some() || repaired.is_some();
         if repaired.is_some() {
-            tracing::warn!(file = self.options.files.file, "restoring data that a shared file has lost from its backup copy");
+            tracing::warn!(
+                file = self.options.files.file,
+                "restoring data that a shared file has lost from its backup copy"
+            );
         }
         let attempt = match next.or_else(|| batch.doc.take()).or(repaired) {
-            None => AttemptOutcome::Done(UpdateOutcome::Unchanged),
+            None => UpdateAttemptOutcome::Done(DocumentUpdateOutcome::Unchanged),
             Some(next) => self.commit(lease, &next.with_next_revision(current), base, None)?,
         };
-        if matches!(attempt, AttemptOutcome::Done(_)) {
+        if matches!(attempt, UpdateAttemptOutcome::Done(_)) {
             batch.remove_files(self.cx.backend);
         }
-        Ok(if has_own_change || matches!(attempt, AttemptOutcome::Retry) {
+        Ok(if has_own_change || matches!(attempt, UpdateAttemptOutcome::Retry) {
             attempt
         } else {
-            AttemptOutcome::Done(UpdateOutcome::Unchanged)
+            UpdateAttemptOutcome::Done(DocumentUpdateOutcome::Unchanged)
         })
     }
 
     /// Quarantines the corrupt shared document and commits the last good copy, with the change applied unless it fails.
     fn restore(
         &mut self,
-        lease: &Lease<'_>,
+        lease: &RegistryLease<'_>,
         last_good: &D,
-        corrupt_content: &RawContent,
-        mut base: CommitBase,
-    ) -> Result<AttemptOutcome, UpdateError<E>> {
+        corrupt_content: &RawDocumentContent,
+        mut base: FileReplacePrecondition,
+    ) -> Result<UpdateAttemptOutcome, DocumentUpdateError<E>> {
         let files = &self.options.files;
         let quarantined = match corrupt_content {
-            RawContent::Missing => None,
-            RawContent::Bytes(bytes) => Some(quarantine(&self.cx, files, bytes)?),
-            RawContent::Unreadable(_) if !lease.is_held()? => return Ok(AttemptOutcome::Retry),
-            RawContent::Unreadable(_) => {
+            RawDocumentContent::Missing => None,
+            RawDocumentContent::Bytes(bytes) => Some(quarantine(&self.cx, files, bytes)?),
+            RawDocumentContent::Unreadable(_) if !lease.is_held()? => return Ok(UpdateAttemptOutcome::Retry),
+            RawDocumentContent::Unreadable(_) => {
                 let Some(name) = quarantine_by_rename(&self.cx, files)? else {
-                    return Ok(AttemptOutcome::Retry);
+                    return Ok(UpdateAttemptOutcome::Retry);
                 };
-                base = CommitBase::Absent;
+                base = FileReplacePrecondition::Absent;
                 Some(name)
             }
         };
-        tracing::warn!(file = files.file, ?quarantined, "restoring a corrupt or missing shared file from its last good copy");
-        let restored = Some(RestoreDetails { quarantined });
+        tracing::warn!(
+            file = files.file,
+            ?quarantined,
+            "restoring a corrupt or missing shared file from its last good copy"
+        );
+        let restored = Some(RegistryRestoreDetails { quarantined });
         match (self.change)(last_good) {
             Ok(Some(next)) => Ok(self.commit(lease, &next.with_next_revision(last_good), &base, restored)?),
             Ok(None) => Ok(self.commit(lease, last_good, &base, restored)?),
             Err(err) => {
                 self.commit(lease, last_good, &base, restored)?;
-                Err(UpdateError::Change(err))
+                Err(DocumentUpdateError::Change(err))
             }
         }
     }
 
     fn commit(
         &self,
-        lease: &Lease<'_>,
+        lease: &RegistryLease<'_>,
         doc: &D,
-        base: &CommitBase,
-        restored: Option<RestoreDetails>,
-    ) -> Result<AttemptOutcome, BackendError> {
+        base: &FileReplacePrecondition,
+        restored: Option<RegistryRestoreDetails>,
+    ) -> Result<UpdateAttemptOutcome, RegistryBackendError> {
         let files = &self.options.files;
         let text = doc.render();
-        check_size(text.as_bytes()).map_err(|cause| BackendError {
-            op: BackendOp::Stage,
+        check_size(text.as_bytes()).map_err(|cause| RegistryBackendError {
+            op: RegistryBackendOp::Stage,
             path: self.cx.backend.display_path(&files.file),
-            kind: BackendErrorKind::TooLarge,
+            kind: RegistryBackendErrorKind::TooLarge,
             source: cause.into(),
         })?;
         let committed = commit_document(&self.cx, lease, files, text.as_bytes(), base, restored.is_some())?;
         Ok(if committed {
-            AttemptOutcome::Done(UpdateOutcome::Committed { restored })
+            UpdateAttemptOutcome::Done(DocumentUpdateOutcome::Committed { restored })
         } else {
-            AttemptOutcome::Retry
+            UpdateAttemptOutcome::Retry
         })
     }
 }

@@ -16,7 +16,7 @@ use serde::Serialize;
 
 pub use error::{ConfigError, ConfigProblem, FilePosition};
 pub use serde_saphyr::SerializeError as YamlWriteError;
-pub use table::{ConfigField, ConfigTable, KeySchema};
+pub use table::{ConfigField, ConfigKeySchema, ConfigTable};
 
 /// Maximum size of a configuration file, in bytes. A larger file is assumed to be the wrong file.
 const MAX_FILE_BYTES: u64 = 1 << 20;

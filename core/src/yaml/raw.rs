@@ -141,7 +141,8 @@ fn to_problem(err: &Error, source: &str) -> ConfigProblem {
     let position = err.location().map_or(FilePosition::START, to_position);
     let (message, remedy) = match err {
         Error::DuplicateMappingKey { key, .. } => {
-            let mut problem = ConfigProblem::without_key(position, "duplicate key", "remove one of the duplicate keys");
+            let mut problem =
+                ConfigProblem::without_key(position, "duplicate key", "remove one of the duplicate keys");
             let is_on_line =
                 |key: &String| is_plain_key(key) && line_at(source, position).contains(key.as_str());
             problem.key = key.clone().filter(is_on_line).unwrap_or_default();
@@ -156,7 +157,9 @@ fn to_problem(err: &Error, source: &str) -> ConfigProblem {
             "anchors (&) and aliases (*) are not supported".to_owned(),
             "write the value out, or put it in quotes",
         ),
-        Error::MultipleDocuments { .. } => ("multiple YAML documents".to_owned(), "keep only one YAML document"),
+        Error::MultipleDocuments { .. } => {
+            ("multiple YAML documents".to_owned(), "keep only one YAML document")
+        }
         _ => ("unsupported YAML syntax".to_owned(), "use `key: value` lines with plain keys"),
     };
     ConfigProblem::without_key(position, message, remedy)

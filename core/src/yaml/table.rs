@@ -11,7 +11,7 @@ use crate::suggest::closest_match;
 
 /// The valid keys of one kind of configuration file.
 #[derive(Debug)]
-pub struct KeySchema {
+pub struct ConfigKeySchema {
     /// The dotted name and the keys of every mapping of the configuration file. The top level has the empty name.
     pub tables: &'static [(&'static str, &'static [&'static str])],
     /// The remedy to suggest for an empty configuration file.
@@ -21,7 +21,7 @@ pub struct KeySchema {
     pub unknown_key_hint: fn(&str) -> Option<&'static str>,
 }
 
-impl KeySchema {
+impl ConfigKeySchema {
     /// Returns the valid keys of the YAML mapping at `path`, or `None` if there is no such mapping.
     #[must_use]
     pub fn keys(&self, path: &str) -> Option<&'static [&'static str]> {
@@ -38,7 +38,7 @@ impl KeySchema {
 /// A mapping of a configuration file that has been checked to contain only known keys.
 #[derive(Debug)]
 pub struct ConfigTable<'a> {
-    schema: &'static KeySchema,
+    schema: &'static ConfigKeySchema,
     path: String,
     position: FilePosition,
     entries: &'a [(YamlKey, YamlNode)],
@@ -47,7 +47,7 @@ pub struct ConfigTable<'a> {
 /// A value in a configuration file, with its dotted key.
 #[derive(Debug)]
 pub struct ConfigField<'a> {
-    schema: &'static KeySchema,
+    schema: &'static ConfigKeySchema,
     path: String,
     node: &'a YamlNode,
 }
@@ -57,7 +57,7 @@ impl<'a> ConfigTable<'a> {
     ///
     /// # Errors
     /// Returns [`ConfigProblem`] if the top level is not a mapping or has an unknown key.
-    pub fn root(node: &'a YamlNode, schema: &'static KeySchema) -> Result<Self, ConfigProblem> {
+    pub fn root(node: &'a YamlNode, schema: &'static ConfigKeySchema) -> Result<Self, ConfigProblem> {
         let path = String::new();
         ConfigField { schema, path, node }.table()
     }
@@ -266,7 +266,7 @@ fn join(path: &str, key: &str) -> String {
     }
 }
 
-fn unknown_key_problem(schema: &KeySchema, path: &str, key: &YamlKey) -> ConfigProblem {
+fn unknown_key_problem(schema: &ConfigKeySchema, path: &str, key: &YamlKey) -> ConfigProblem {
     let valid_keys = schema.keys(path).unwrap_or_default();
     if !raw::is_plain_key(&key.name) {
         return ConfigProblem::without_key(
@@ -283,7 +283,7 @@ fn unknown_key_problem(schema: &KeySchema, path: &str, key: &YamlKey) -> ConfigP
     }
 }
 
-fn unknown_key_remedy(schema: &KeySchema, path: &str, key: &str, valid_keys: &[&str]) -> String {
+fn unknown_key_remedy(schema: &ConfigKeySchema, path: &str, key: &str, valid_keys: &[&str]) -> String {
     if let Some(hint) = (schema.unknown_key_hint)(key) {
         return hint.to_owned();
     }

@@ -5,8 +5,8 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
 
 use forest_core::registry::{
-    DocumentPaths, ProcessIdentity, Registry, RegistryTimeouts, SharedDocument, SystemClock, UpdateQueue,
-    read,
+    ProcessIdentity, Registry, RegistryTimeouts, RegistryUpdateQueue, SharedDocument, SharedDocumentPaths,
+    SystemClock, read,
 };
 
 use crate::fixture::{RegistryFixture, TempDirFixture, has_marker, write_marker};
@@ -17,7 +17,7 @@ const UPDATES_PER_THREAD: usize = 20;
 /// Runs all writer threads while a reader polls the registry file. Unless `queued` is set, the writers contend directly
 /// for the lease.
 fn run_concurrent_updates(fixture: &TempDirFixture, queued: bool, updates: usize) {
-    let queue = || queued.then(|| Arc::new(UpdateQueue::new(fixture.dir().join("queue.lock"))));
+    let queue = || queued.then(|| Arc::new(RegistryUpdateQueue::new(fixture.dir().join("queue.lock"))));
     // The timeouts only detect hangs here, so allow for the slowest disk.
     let timeouts = RegistryTimeouts {
         overall: std::time::Duration::from_secs(600),
@@ -40,7 +40,7 @@ fn run_concurrent_updates(fixture: &TempDirFixture, queued: bool, updates: usize
                     &fixture.backend_with_queue(None),
                     &SystemClock,
                     &timeouts,
-                    &DocumentPaths::default(),
+                    &SharedDocumentPaths::default(),
                 )
                 .expect("the registry is readable");
                 reads.fetch_add(1, Ordering::SeqCst);

@@ -6,9 +6,9 @@ use std::thread;
 use std::time::Duration;
 
 use forest_core::registry::{
-    Clock, DocumentPaths, DocumentReadError, FsBackend, MAX_DOCUMENT_BYTES, ProcessIdentity, Registry,
-    RegistryTimeouts, RestoreDetails, SystemClock, UpdateError, UpdateOptions, UpdateOutcome, edit_forest,
-    list_quarantined, read, update,
+    Clock, DocumentReadError, DocumentUpdateError, DocumentUpdateOptions, DocumentUpdateOutcome,
+    FsRegistryBackend, MAX_DOCUMENT_BYTES, ProcessIdentity, Registry, RegistryRestoreDetails,
+    RegistryTimeouts, SharedDocumentPaths, SystemClock, edit_forest, list_quarantined, read, update,
 };
 use forest_core::testing::VirtualClock;
 use jiff::Timestamp;
@@ -59,8 +59,8 @@ fn four_updaters_at_once_quarantine_once_and_restore() {
             )
             .unwrap()
             {
-                UpdateOutcome::Committed { restored } => usize::from(restored.is_some()),
-                UpdateOutcome::Unchanged => panic!("the update for {name} must change the registry"),
+                DocumentUpdateOutcome::Committed { restored } => usize::from(restored.is_some()),
+                DocumentUpdateOutcome::Unchanged => panic!("the update for {name} must change the registry"),
             }
         };
         let run_updater = &run_updater;
@@ -72,7 +72,7 @@ fn four_updaters_at_once_quarantine_once_and_restore() {
         let copies = fixture.quarantined_files();
         assert_eq!(copies.len(), round + 1, "{copies:?}");
         assert!(copies.iter().any(|name| fixture.read_file(name).unwrap() == corrupt), "round {round}");
-        assert_eq!(list_quarantined(&*fixture.backend(), &DocumentPaths::default()).unwrap(), copies);
+        assert_eq!(list_quarantined(&*fixture.backend(), &SharedDocumentPaths::default()).unwrap(), copies);
     }
     let registry = fixture.registry();
     assert!(has_marker(&registry, "first"));
@@ -102,7 +102,10 @@ fn a_missing_registry_with_a_copy_is_restored() {
     let (fixture, _) = fixture_with_registry(&clock, &timeouts);
     std::fs::remove_file(fixture.dir().join("registry.json")).unwrap();
     let outcome = write_marker(&*fixture.backend(), &clock, &remote_owner("a"), &timeouts, "a").unwrap();
-    assert_eq!(outcome, UpdateOutcome::Committed { restored: Some(RestoreDetails { quarantined: None }) });
+    assert_eq!(
+        outcome,
+        DocumentUpdateOutcome::Committed { restored: Some(RegistryRestoreDetails { quarantined: None }) }
+    );
     assert!(has_marker(&fixture.registry(), "first") && has_marker(&fixture.registry(), "a"));
 }
 
@@ -116,11 +119,11 @@ fn without_a_good_copy_the_update_is_refused_and_the_file_kept() {
             fixture.write_file(".registry.last-good.json", copy);
         }
         let err = write_marker(&*fixture.backend(), &clock, &remote_owner("a"), &timeouts, "a").unwrap_err();
-        assert!(matches!(err, UpdateError::NoCopy { .. }), "{err}");
+        assert!(matches!(err, DocumentUpdateError::NoCopy { .. }), "{err}");
         assert_eq!(err.reason().unwrap().code(), "registry_no_copy");
         assert_eq!(fixture.read_file("registry.json").unwrap(), b"[]");
-        let err =
-            read::<Registry>(&*fixture.backend(), &clock, &timeouts, &DocumentPaths::default()).unwrap_err();
+        let err = read::<Registry>(&*fixture.backend(), &clock, &timeouts, &SharedDocumentPaths::default())
+            .unwrap_err();
         assert!(matches!(err, DocumentReadError::Corrupt { copy: false, .. }), "{err}");
     }
 }
@@ -147,8 +150,8 @@ fn document_in_an_unknown_format_is_neither_read_nor_replaced() {
         let fixture = TempDirFixture::new();
         fixture.write_file("registry.json", document);
         fixture.write_file(".registry.last-good.json", copy);
-        let err =
-            read::<Registry>(&*fixture.backend(), &clock, &timeouts, &DocumentPaths::default()).unwrap_err();
+        let err = read::<Registry>(&*fixture.backend(), &clock, &timeouts, &SharedDocumentPaths::default())
+            .unwrap_err();
         assert_eq!(err.reason().code(), "share_format", "{err}");
         let err = write_marker(&*fixture.backend(), &clock, &remote_owner("a"), &timeouts, "a").unwrap_err();
         assert_eq!(err.reason().unwrap().code(), "share_format", "{err}");
@@ -175,8 +178,8 @@ fn a_file_that_is_too_big_is_moved_aside_and_restored() {
     let (fixture, _) = fixture_with_registry(&clock, &timeouts);
     let file = std::fs::File::create(fixture.dir().join("registry.json")).unwrap();
     file.set_len(MAX_DOCUMENT_BYTES + 1).unwrap();
-    let err =
-        read::<Registry>(&*fixture.backend(), &clock, &timeouts, &DocumentPaths::default()).unwrap_err();
+    let err = read::<Registry>(&*fixture.backend(), &clock, &timeouts, &SharedDocumentPaths::default())
+        .unwrap_err();
     let DocumentReadError::Corrupt { cause, copy: true, .. } = err else { panic!("{err}") };
     assert_eq!(cause.to_string(), "too large: 2097153 bytes exceed the limit of 2097152");
 
@@ -203,7 +206,7 @@ fn document_above_the_read_limit_is_not_written() {
                 record.insert("bulk".to_owned(), bulk.clone());
             }))
         };
-        let options = UpdateOptions::default();
+        let options = DocumentUpdateOptions::default();
         let err =
             update(&*fixture.backend(), &clock, &remote_owner("a"), &timeouts, &options, change).unwrap_err();
         assert_eq!(err.reason().unwrap().code(), "registry_write");
@@ -227,8 +230,8 @@ fn non_regular_file_is_quarantined_and_the_registry_restored() {
             2 => std::fs::create_dir_all(path.join("full")).unwrap(),
             _ => drop(std::os::unix::net::UnixListener::bind(&path).unwrap()),
         }
-        let err =
-            read::<Registry>(&*fixture.backend(), &clock, &timeouts, &DocumentPaths::default()).unwrap_err();
+        let err = read::<Registry>(&*fixture.backend(), &clock, &timeouts, &SharedDocumentPaths::default())
+            .unwrap_err();
         let DocumentReadError::Corrupt { cause, copy: true, .. } = err else { panic!("{err}") };
         assert_eq!(cause.to_string(), format!("expected a regular file, found {file_type}"));
 
@@ -272,7 +275,7 @@ fn registry_directory_may_be_reached_through_a_symlink() {
     let other = tempfile::tempdir().unwrap();
     let link = other.path().join("link");
     std::os::unix::fs::symlink(fixture.dir(), &link).unwrap();
-    let backend = FsBackend::open(&link, None).unwrap();
+    let backend = FsRegistryBackend::open(&link, None).unwrap();
     write_marker(&backend, &clock, &remote_owner("a"), &timeouts, "a").unwrap();
     assert!(has_marker(&fixture.registry(), "first") && has_marker(&fixture.registry(), "a"));
 }
@@ -289,20 +292,20 @@ fn empty_file_without_a_copy_is_reported_as_empty() {
     fixture.write_file("registry.json", b" \n");
     let expected =
         format!("{} is empty and has no last good copy", fixture.dir().join("registry.json").display());
-    let options = UpdateOptions::default();
+    let options = DocumentUpdateOptions::default();
     let change = |registry: &Registry| Ok::<_, std::convert::Infallible>(Some(registry.clone()));
     let err =
         update(&*fixture.backend(), &clock, &remote_owner("a"), &timeouts, &options, change).unwrap_err();
     assert_eq!((err.to_string(), err.reason().unwrap().code()), (expected.clone(), "registry_missing"));
-    let err =
-        read::<Registry>(&*fixture.backend(), &clock, &timeouts, &DocumentPaths::default()).unwrap_err();
+    let err = read::<Registry>(&*fixture.backend(), &clock, &timeouts, &SharedDocumentPaths::default())
+        .unwrap_err();
     assert_eq!((err.to_string(), err.reason().code()), (expected, "registry_missing"));
 }
 
 /// A clock that repairs the registry file once, during the first sleep that reaches a given time.
-struct RepairingClock<'a>(&'a VirtualClock, &'a TempDirFixture, &'a [u8], Duration, OnceLock<()>);
+struct RegistryRepairingTestClock<'a>(&'a VirtualClock, &'a TempDirFixture, &'a [u8], Duration, OnceLock<()>);
 
-impl Clock for RepairingClock<'_> {
+impl Clock for RegistryRepairingTestClock<'_> {
     fn boottime(&self) -> Duration {
         self.0.boottime()
     }
@@ -324,11 +327,16 @@ fn transient_corruption_is_not_quarantined() {
     let (clock, timeouts) = virtual_clock();
     let (fixture, good) = fixture_with_registry(&clock, &timeouts);
     fixture.write_file("registry.json", &good[..good.len() / 2]);
-    let repairing_clock =
-        RepairingClock(&clock, &fixture, &good, clock.boottime() + timeouts.stale_after / 2, OnceLock::new());
+    let repairing_clock = RegistryRepairingTestClock(
+        &clock,
+        &fixture,
+        &good,
+        clock.boottime() + timeouts.stale_after / 2,
+        OnceLock::new(),
+    );
     let outcome =
         write_marker(&*fixture.backend(), &repairing_clock, &remote_owner("a"), &timeouts, "a").unwrap();
-    assert_eq!(outcome, UpdateOutcome::Committed { restored: None });
+    assert_eq!(outcome, DocumentUpdateOutcome::Committed { restored: None });
     assert!(has_marker(&fixture.registry(), "first") && has_marker(&fixture.registry(), "a"));
     assert_eq!(fixture.leftovers(), [""; 0]);
 }
@@ -339,7 +347,7 @@ fn successful_read_resets_the_corruption_timer() {
     let (fixture, good) = fixture_with_registry(&clock, &timeouts);
     fixture.write_file("registry.json", b"[]");
     let repair_time = clock.boottime() + timeouts.stale_after / 2;
-    let repairing_clock = RepairingClock(&clock, &fixture, &good, repair_time, OnceLock::new());
+    let repairing_clock = RegistryRepairingTestClock(&clock, &fixture, &good, repair_time, OnceLock::new());
     let mut first = true;
     let change = |registry: &Registry| {
         // Corrupt the file again, and let the lease expire before the commit.
@@ -349,11 +357,11 @@ fn successful_read_resets_the_corruption_timer() {
         }
         Ok::<_, std::convert::Infallible>(Some(registry.clone()))
     };
-    let options = UpdateOptions::default();
+    let options = DocumentUpdateOptions::default();
     let outcome =
         update(&*fixture.backend(), &repairing_clock, &remote_owner("a"), &timeouts, &options, change)
             .unwrap();
-    assert!(matches!(outcome, UpdateOutcome::Committed { restored: Some(_) }));
+    assert!(matches!(outcome, DocumentUpdateOutcome::Committed { restored: Some(_) }));
     assert!(clock.boottime() >= repair_time + timeouts.stale_after, "restored too early");
 }
 
@@ -363,11 +371,12 @@ fn successful_read_resets_the_corruption_timer() {
 fn reader_retries_when_both_the_registry_and_its_copy_are_missing() {
     let (clock, timeouts) = virtual_clock();
     let (fixture, good) = fixture_with_registry(&clock, &timeouts);
-    let files = DocumentPaths::default();
+    let files = SharedDocumentPaths::default();
     for name in ["registry.json", ".registry.last-good.json"] {
         std::fs::remove_file(fixture.dir().join(name)).unwrap();
     }
-    let repairing_clock = RepairingClock(&clock, &fixture, &good, clock.boottime(), OnceLock::new());
+    let repairing_clock =
+        RegistryRepairingTestClock(&clock, &fixture, &good, clock.boottime(), OnceLock::new());
     assert_eq!(
         read::<Registry>(&*fixture.backend(), &repairing_clock, &timeouts, &files).unwrap().bytes,
         good
@@ -385,8 +394,8 @@ fn missing_registry_error_reports_whether_a_copy_exists() {
         if !copy {
             std::fs::remove_file(fixture.dir().join(".registry.last-good.json")).unwrap();
         }
-        let err =
-            read::<Registry>(&*fixture.backend(), &clock, &timeouts, &DocumentPaths::default()).unwrap_err();
+        let err = read::<Registry>(&*fixture.backend(), &clock, &timeouts, &SharedDocumentPaths::default())
+            .unwrap_err();
         assert!(matches!(&err, DocumentReadError::Missing(missing) if missing.copy == copy), "{err}");
         let file = fixture.dir().join("registry.json");
         assert_eq!(err.to_string(), format!("{} {expected}", file.display()));
@@ -397,18 +406,28 @@ fn missing_registry_error_reports_whether_a_copy_exists() {
 fn reader_retries_torn_reads_and_classifies_persistent_errors() {
     let (clock, timeouts) = virtual_clock();
     let (fixture, good) = fixture_with_registry(&clock, &timeouts);
-    let files = DocumentPaths::default();
+    let files = SharedDocumentPaths::default();
     fixture.write_file("registry.json", b"{");
-    let repairing_clock =
-        RepairingClock(&clock, &fixture, &good, clock.boottime() + timeouts.torn_read / 2, OnceLock::new());
+    let repairing_clock = RegistryRepairingTestClock(
+        &clock,
+        &fixture,
+        &good,
+        clock.boottime() + timeouts.torn_read / 2,
+        OnceLock::new(),
+    );
     assert_eq!(
         read::<Registry>(&*fixture.backend(), &repairing_clock, &timeouts, &files).unwrap().bytes,
         good
     );
 
     std::fs::remove_file(fixture.dir().join("registry.json")).unwrap();
-    let repairing_clock =
-        RepairingClock(&clock, &fixture, &good, clock.boottime() + timeouts.torn_read / 2, OnceLock::new());
+    let repairing_clock = RegistryRepairingTestClock(
+        &clock,
+        &fixture,
+        &good,
+        clock.boottime() + timeouts.torn_read / 2,
+        OnceLock::new(),
+    );
     assert_eq!(
         read::<Registry>(&*fixture.backend(), &repairing_clock, &timeouts, &files).unwrap().bytes,
         good

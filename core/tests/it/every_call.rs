@@ -3,7 +3,9 @@
 //! In each case the registry must parse at all times, an update that returned `Ok` must be present, and the next
 //! updater must succeed and clean up all leftovers.
 
-use forest_core::registry::{BackendOp, Clock, ProcessIdentity, Registry, RegistryTimeouts, SharedDocument};
+use forest_core::registry::{
+    Clock, ProcessIdentity, Registry, RegistryBackendOp, RegistryTimeouts, SharedDocument,
+};
 use forest_core::testing::{VirtualClock, unique_registration};
 use jiff::Timestamp;
 
@@ -14,7 +16,7 @@ use crate::fixture::{
 
 /// The state of the registry's directory before the update with an injected fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum InitialState {
+pub(crate) enum InitialRegistryState {
     Empty,
     Registry,
     /// The registry already contains the change.
@@ -31,15 +33,15 @@ pub(crate) enum InitialState {
     Corrupt,
 }
 
-pub(crate) const INITIAL_STATES: [InitialState; 8] = [
-    InitialState::Empty,
-    InitialState::Registry,
-    InitialState::Unchanged,
-    InitialState::DeadLease,
-    InitialState::HalfCommitted,
-    InitialState::HalfReplaced,
-    InitialState::Intent,
-    InitialState::Corrupt,
+pub(crate) const INITIAL_STATES: [InitialRegistryState; 8] = [
+    InitialRegistryState::Empty,
+    InitialRegistryState::Registry,
+    InitialRegistryState::Unchanged,
+    InitialRegistryState::DeadLease,
+    InitialRegistryState::HalfCommitted,
+    InitialRegistryState::HalfReplaced,
+    InitialRegistryState::Intent,
+    InitialRegistryState::Corrupt,
 ];
 
 /// The node whose queued registration a dead updater left behind.
@@ -49,40 +51,40 @@ fn prepare(
     fixture: &impl RegistryFixture,
     clock: &dyn Clock,
     timeouts: &RegistryTimeouts,
-    start: InitialState,
+    start: InitialRegistryState,
 ) {
     let backend = fixture.other_backend();
-    if start != InitialState::Empty {
+    if start != InitialRegistryState::Empty {
         write_marker(&*backend, clock, &ProcessIdentity::current("first"), timeouts, "first").unwrap();
     }
     match start {
-        InitialState::Empty | InitialState::Registry => {}
-        InitialState::Unchanged => drop(
+        InitialRegistryState::Empty | InitialRegistryState::Registry => {}
+        InitialRegistryState::Unchanged => drop(
             write_marker(&*backend, clock, &ProcessIdentity::current("first"), timeouts, "second").unwrap(),
         ),
-        InitialState::DeadLease => {
+        InitialRegistryState::DeadLease => {
             crash_updaters_until(fixture, clock, timeouts, InjectedFault::CrashBefore, || {
                 fixture.dir().join(".registry.lease").exists()
             });
         }
-        InitialState::HalfReplaced => {
+        InitialRegistryState::HalfReplaced => {
             crash_updaters_until(fixture, clock, timeouts, InjectedFault::CrashBetweenRenames, || {
                 fixture.read_file("registry.json").is_none()
             });
         }
-        InitialState::HalfCommitted => {
+        InitialRegistryState::HalfCommitted => {
             crash_updaters_until(fixture, clock, timeouts, InjectedFault::CrashBefore, || {
                 fixture.read_file(".registry.last-good.json") != fixture.read_file("registry.json")
             })
         }
-        InitialState::Intent => {
+        InitialRegistryState::Intent => {
             let name = format!(".registry.intent.{:032x}.registry.json", 7);
             fixture.write_file(
                 &name,
                 unique_registration(&grove(), INTENT_NODE, clock.now()).to_intent().as_bytes(),
             );
         }
-        InitialState::Corrupt => fixture.write_file("registry.json", b"{\"forests\": {\"gro"),
+        InitialRegistryState::Corrupt => fixture.write_file("registry.json", b"{\"forests\": {\"gro"),
     }
 }
 
@@ -122,7 +124,7 @@ fn crash_updaters_until(
 /// update makes fewer calls.
 fn run_with_fault<B: RegistryFixture>(
     new_fixture: &impl Fn() -> B,
-    start: InitialState,
+    start: InitialRegistryState,
     fault: InjectedFault,
     fault_at: usize,
 ) -> bool {
@@ -133,7 +135,7 @@ fn run_with_fault<B: RegistryFixture>(
     let case = format!("{start:?}, {fault:?} at call {fault_at}");
 
     // In these cases the registry is restored before its copy is replaced, so only one of the two is always valid.
-    let restores = matches!(start, InitialState::Corrupt | InitialState::HalfReplaced);
+    let restores = matches!(start, InitialRegistryState::Corrupt | InitialRegistryState::HalfReplaced);
     let after_call = || {
         let Some(bytes) = fixture.read_file("registry.json").filter(|_| !restores) else {
             return;
@@ -170,9 +172,12 @@ fn run_with_fault<B: RegistryFixture>(
     let registry = fixture.registry();
     assert!(has_marker(&registry, "third"), "{case}");
     assert!(!acknowledged || has_marker(&registry, "second"), "{case}: an update was lost");
-    assert!(start == InitialState::Empty || has_marker(&registry, "first"), "{case}: an update was lost");
     assert!(
-        start != InitialState::Intent || has_marker(&registry, INTENT_NODE),
+        start == InitialRegistryState::Empty || has_marker(&registry, "first"),
+        "{case}: an update was lost"
+    );
+    assert!(
+        start != InitialRegistryState::Intent || has_marker(&registry, INTENT_NODE),
         "{case}: the intent was not applied"
     );
     let documented = [
@@ -194,16 +199,20 @@ fn run_with_fault<B: RegistryFixture>(
     write_marker(&*backend, &clock, &remote_owner("sweeper"), &timeouts, "fourth")
         .unwrap_or_else(|err| panic!("{case}: {err}"));
     assert_eq!(fixture.leftovers(), fixture.quarantined_files(), "{case}: leftovers were not cleaned up");
-    assert_eq!(fixture.quarantined_files().len(), usize::from(start == InitialState::Corrupt), "{case}");
+    assert_eq!(
+        fixture.quarantined_files().len(),
+        usize::from(start == InitialRegistryState::Corrupt),
+        "{case}"
+    );
     true
 }
 
 /// Returns whether a registry update must survive this fault. It must survive a lost response before publishing, and a
 /// failed read.
-fn must_survive(fault: InjectedFault, op: BackendOp) -> bool {
+fn must_survive(fault: InjectedFault, op: RegistryBackendOp) -> bool {
     match fault {
         InjectedFault::RequestLost | InjectedFault::ResponseLost => !is_publish_op(op),
-        InjectedFault::Refused => op == BackendOp::Read,
+        InjectedFault::Refused => op == RegistryBackendOp::Read,
         // A torn read of the last good copy makes it appear corrupt, so the update may fail.
         InjectedFault::TornRead
         | InjectedFault::CrashBefore
@@ -218,7 +227,7 @@ fn must_survive(fault: InjectedFault, op: BackendOp) -> bool {
 /// Injects every fault at every storage call of a registry update, from the state `start`.
 pub(crate) fn inject_faults_at_every_call<B: RegistryFixture>(
     new_fixture: &impl Fn() -> B,
-    start: InitialState,
+    start: InitialRegistryState,
 ) {
     for fault in InjectedFault::ALL {
         let calls = (0..).take_while(|fault_at| run_with_fault(new_fixture, start, fault, *fault_at)).count();

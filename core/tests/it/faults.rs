@@ -1,7 +1,7 @@
 //! Fault injection tests of the update algorithm on a file system.
 
 use forest_core::registry::{
-    Backend, Clock, ProcessIdentity, RegistryTimeouts, RestoreDetails, UpdateOutcome,
+    Clock, DocumentUpdateOutcome, ProcessIdentity, RegistryBackend, RegistryRestoreDetails, RegistryTimeouts,
 };
 use forest_core::testing::VirtualClock;
 use jiff::Timestamp;
@@ -69,7 +69,7 @@ fn process_does_not_wait_for_its_own_abandoned_lease() {
         let timeouts = RegistryTimeouts::default();
         let backend = fixture.backend();
         let faulty = FaultyBackend::new(fixture.backend(), *fault_at, InjectedFault::Outage(20), &no_op);
-        for (name, backend) in [("first", &faulty as &dyn Backend), ("second", &*backend)] {
+        for (name, backend) in [("first", &faulty as &dyn RegistryBackend), ("second", &*backend)] {
             write_marker(backend, &clock, &remote_owner("me"), &timeouts, name)
                 .unwrap_or_else(|err| panic!("{fault_at}: {err}"));
             assert!(has_marker(&fixture.registry(), name), "{fault_at}");
@@ -118,7 +118,9 @@ fn registry_moved_aside_by_a_dead_holder_is_restored_immediately() {
                 write_marker(&*fixture.backend(), &clock, &remote_owner("next"), &timeouts, "next").unwrap();
             assert!(matches!(
                 outcome,
-                UpdateOutcome::Committed { restored: Some(RestoreDetails { quarantined: None }) }
+                DocumentUpdateOutcome::Committed {
+                    restored: Some(RegistryRestoreDetails { quarantined: None })
+                }
             ));
             assert!(
                 clock.boottime() - started_at < timeouts.stale_after / 2,
@@ -143,8 +145,13 @@ fn update_succeeds_when_the_response_to_a_completed_call_is_lost() {
         let timeouts = RegistryTimeouts::default();
         let no_op = || {};
         let faulty = FaultyBackend::new(fixture.backend(), fault_at, InjectedFault::ResponseLost, &no_op);
-        let result =
-            write_marker(&faulty as &dyn Backend, &clock, &ProcessIdentity::current("me"), &timeouts, "a");
+        let result = write_marker(
+            &faulty as &dyn RegistryBackend,
+            &clock,
+            &ProcessIdentity::current("me"),
+            &timeouts,
+            "a",
+        );
         faulty.was_triggered().then_some(result.is_ok())
     });
     let succeeded = outcomes.filter(|ok| *ok).count();

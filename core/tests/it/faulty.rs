@@ -5,7 +5,8 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use forest_core::registry::{
-    Backend, BackendError, BackendErrorKind, BackendOp, FsBackend, PublishRequest, VersionTag,
+    FileVersionTag, FsRegistryBackend, RegistryBackend, RegistryBackendError, RegistryBackendErrorKind,
+    RegistryBackendOp, ReplaceFileRequest,
 };
 use jiff::Timestamp;
 
@@ -50,28 +51,28 @@ impl InjectedFault {
 
 /// A registry backend with an injected fault.
 pub(crate) trait FaultInjector {
-    fn backend(&self) -> &dyn Backend;
+    fn backend(&self) -> &dyn RegistryBackend;
     /// Returns the operation at which the fault was first injected.
-    fn faulted_op(&self) -> Option<BackendOp>;
+    fn faulted_op(&self) -> Option<RegistryBackendOp>;
     /// Returns whether the storage call chosen for the injected fault was reached.
     fn was_triggered(&self) -> bool;
 }
 
 pub(crate) struct FaultyBackend<'a> {
-    inner: Box<dyn Backend + 'a>,
+    inner: Box<dyn RegistryBackend + 'a>,
     fault_at: usize,
     fault: InjectedFault,
     calls: AtomicUsize,
     refusals: AtomicUsize,
     dead: AtomicBool,
-    faulted_op: OnceLock<BackendOp>,
+    faulted_op: OnceLock<RegistryBackendOp>,
     /// Called after each backend call, whatever its result.
     after_call: &'a (dyn Fn() + Sync),
 }
 
 impl<'a> FaultyBackend<'a> {
     pub(crate) fn new(
-        inner: Box<dyn Backend + 'a>,
+        inner: Box<dyn RegistryBackend + 'a>,
         fault_at: usize,
         fault: InjectedFault,
         after_call: &'a (dyn Fn() + Sync),
@@ -84,16 +85,16 @@ impl<'a> FaultyBackend<'a> {
 
     fn call<T>(
         &self,
-        op: BackendOp,
+        op: RegistryBackendOp,
         path: &str,
-        run: impl FnOnce() -> Result<T, BackendError>,
-    ) -> Result<T, BackendError> {
+        run: impl FnOnce() -> Result<T, RegistryBackendError>,
+    ) -> Result<T, RegistryBackendError> {
         let err = |kind| {
             let source = io::Error::other("injected").into();
-            Err(BackendError { op, path: path.to_owned(), kind, source })
+            Err(RegistryBackendError { op, path: path.to_owned(), kind, source })
         };
         if self.dead.load(Ordering::SeqCst) {
-            return err(BackendErrorKind::Other);
+            return err(RegistryBackendErrorKind::Other);
         }
         let call = self.calls.fetch_add(1, Ordering::SeqCst);
         let is_triggered = match self.fault {
@@ -110,24 +111,24 @@ impl<'a> FaultyBackend<'a> {
         }
         let crashes = match self.fault {
             InjectedFault::CrashBefore | InjectedFault::CrashAfter => is_triggered,
-            InjectedFault::CrashBetweenRenames => is_triggered && op == BackendOp::Publish,
+            InjectedFault::CrashBetweenRenames => is_triggered && op == RegistryBackendOp::Publish,
             _ => false,
         };
         self.dead.store(crashes, Ordering::SeqCst);
         let result = match self.fault {
             InjectedFault::Refused | InjectedFault::CrashBefore if is_triggered => {
-                err(BackendErrorKind::Other)
+                err(RegistryBackendErrorKind::Other)
             }
             InjectedFault::RequestLost | InjectedFault::Outage(_) | InjectedFault::IntermittentOutage
                 if is_triggered =>
             {
-                err(BackendErrorKind::Ambiguous)
+                err(RegistryBackendErrorKind::Ambiguous)
             }
             InjectedFault::ResponseLost if is_triggered => {
-                run().and_then(|_| err(BackendErrorKind::Ambiguous))
+                run().and_then(|_| err(RegistryBackendErrorKind::Ambiguous))
             }
             InjectedFault::CrashAfter | InjectedFault::CrashBetweenRenames if crashes => {
-                run().and_then(|_| err(BackendErrorKind::Other))
+                run().and_then(|_| err(RegistryBackendErrorKind::Other))
             }
             _ => run(),
         };
@@ -140,11 +141,11 @@ impl FaultyBackend<'_> {
     fn read_with(
         &self,
         path: &str,
-        read: impl FnOnce() -> Result<(Vec<u8>, VersionTag), BackendError>,
-    ) -> Result<(Vec<u8>, VersionTag), BackendError> {
+        read: impl FnOnce() -> Result<(Vec<u8>, FileVersionTag), RegistryBackendError>,
+    ) -> Result<(Vec<u8>, FileVersionTag), RegistryBackendError> {
         let torn =
             self.fault == InjectedFault::TornRead && self.calls.load(Ordering::SeqCst) == self.fault_at;
-        let (mut bytes, tag) = self.call(BackendOp::Read, path, read)?;
+        let (mut bytes, tag) = self.call(RegistryBackendOp::Read, path, read)?;
         if torn {
             bytes.truncate(bytes.len() / 2);
         }
@@ -153,11 +154,11 @@ impl FaultyBackend<'_> {
 }
 
 impl FaultInjector for FaultyBackend<'_> {
-    fn backend(&self) -> &dyn Backend {
+    fn backend(&self) -> &dyn RegistryBackend {
         self
     }
 
-    fn faulted_op(&self) -> Option<BackendOp> {
+    fn faulted_op(&self) -> Option<RegistryBackendOp> {
         self.faulted_op.get().copied()
     }
 
@@ -166,49 +167,49 @@ impl FaultInjector for FaultyBackend<'_> {
     }
 }
 
-pub(crate) fn is_publish_op(op: BackendOp) -> bool {
-    matches!(op, BackendOp::Publish | BackendOp::Sync)
+pub(crate) fn is_publish_op(op: RegistryBackendOp) -> bool {
+    matches!(op, RegistryBackendOp::Publish | RegistryBackendOp::Sync)
 }
 
-impl Backend for FaultyBackend<'_> {
+impl RegistryBackend for FaultyBackend<'_> {
     fn display_path(&self, path: &str) -> String {
         self.inner.display_path(path)
     }
 
-    fn verify_exclusion(&self) -> Result<(), BackendError> {
+    fn verify_exclusion(&self) -> Result<(), RegistryBackendError> {
         // This does not count as a call, like `remove_dir_atomically` below.
         self.inner.verify_exclusion()
     }
 
-    fn read(&self, path: &str) -> Result<(Vec<u8>, VersionTag), BackendError> {
+    fn read(&self, path: &str) -> Result<(Vec<u8>, FileVersionTag), RegistryBackendError> {
         self.read_with(path, || self.inner.read(path))
     }
 
-    fn read_latest(&self, path: &str) -> Result<(Vec<u8>, VersionTag), BackendError> {
+    fn read_latest(&self, path: &str) -> Result<(Vec<u8>, FileVersionTag), RegistryBackendError> {
         self.read_with(path, || self.inner.read_latest(path))
     }
 
-    fn write_new(&self, path: &str, bytes: &[u8]) -> Result<(), BackendError> {
-        self.call(BackendOp::WriteNew, path, || self.inner.write_new(path, bytes))
+    fn write_new(&self, path: &str, bytes: &[u8]) -> Result<(), RegistryBackendError> {
+        self.call(RegistryBackendOp::WriteNew, path, || self.inner.write_new(path, bytes))
     }
 
-    fn mkdir(&self, path: &str) -> Result<(), BackendError> {
-        self.call(BackendOp::Mkdir, path, || self.inner.mkdir(path))
+    fn mkdir(&self, path: &str) -> Result<(), RegistryBackendError> {
+        self.call(RegistryBackendOp::Mkdir, path, || self.inner.mkdir(path))
     }
 
-    fn move_new(&self, from: &str, to: &str) -> Result<(), BackendError> {
-        self.call(BackendOp::MoveNew, from, || self.inner.move_new(from, to))
+    fn move_new(&self, from: &str, to: &str) -> Result<(), RegistryBackendError> {
+        self.call(RegistryBackendOp::MoveNew, from, || self.inner.move_new(from, to))
     }
 
-    fn move_dir(&self, from: &str, to: &str, name: &str) -> Result<(), BackendError> {
-        self.call(BackendOp::MoveNew, from, || self.inner.move_dir(from, to, name))
+    fn move_dir(&self, from: &str, to: &str, name: &str) -> Result<(), RegistryBackendError> {
+        self.call(RegistryBackendOp::MoveNew, from, || self.inner.move_dir(from, to, name))
     }
 
-    fn rmdir(&self, path: &str) -> Result<(), BackendError> {
-        self.call(BackendOp::Rmdir, path, || self.inner.rmdir(path))
+    fn rmdir(&self, path: &str) -> Result<(), RegistryBackendError> {
+        self.call(RegistryBackendOp::Rmdir, path, || self.inner.rmdir(path))
     }
 
-    fn remove_dir_atomically(&self, dir: &str, name: &str) -> Option<Result<(), BackendError>> {
+    fn remove_dir_atomically(&self, dir: &str, name: &str) -> Option<Result<(), RegistryBackendError>> {
         if self.dead.load(Ordering::SeqCst) {
             return None;
         }
@@ -219,46 +220,46 @@ impl Backend for FaultyBackend<'_> {
         removed
     }
 
-    fn remove(&self, path: &str) -> Result<(), BackendError> {
-        self.call(BackendOp::Remove, path, || self.inner.remove(path))
+    fn remove(&self, path: &str) -> Result<(), RegistryBackendError> {
+        self.call(RegistryBackendOp::Remove, path, || self.inner.remove(path))
     }
 
-    fn list(&self, path: &str) -> Result<Vec<String>, BackendError> {
-        self.call(BackendOp::List, path, || self.inner.list(path))
+    fn list(&self, path: &str) -> Result<Vec<String>, RegistryBackendError> {
+        self.call(RegistryBackendOp::List, path, || self.inner.list(path))
     }
 
-    fn modified(&self, path: &str) -> Result<Timestamp, BackendError> {
-        self.call(BackendOp::Modified, path, || self.inner.modified(path))
+    fn modified(&self, path: &str) -> Result<Timestamp, RegistryBackendError> {
+        self.call(RegistryBackendOp::Modified, path, || self.inner.modified(path))
     }
 
-    fn stage(&self, path: &str, bytes: &[u8]) -> Result<(), BackendError> {
-        self.call(BackendOp::Stage, path, || self.inner.stage(path, bytes))
+    fn stage(&self, path: &str, bytes: &[u8]) -> Result<(), RegistryBackendError> {
+        self.call(RegistryBackendOp::Stage, path, || self.inner.stage(path, bytes))
     }
 
-    fn publish(&self, request: &PublishRequest<'_>) -> Result<(), BackendError> {
+    fn publish(&self, request: &ReplaceFileRequest<'_>) -> Result<(), RegistryBackendError> {
         if let InjectedFault::TargetOpen(times) = self.fault
             && self.refusals.fetch_add(1, Ordering::SeqCst) < times
         {
             let _ = self.inner.remove(request.target);
             let path = request.target.to_owned();
             let source = io::Error::other("injected").into();
-            return Err(BackendError {
-                op: BackendOp::Publish,
+            return Err(RegistryBackendError {
+                op: RegistryBackendOp::Publish,
                 path,
-                kind: BackendErrorKind::Denied,
+                kind: RegistryBackendErrorKind::Denied,
                 source,
             });
         }
-        self.call(BackendOp::Publish, request.target, || {
+        self.call(RegistryBackendOp::Publish, request.target, || {
             if self.fault == InjectedFault::CrashBetweenRenames && self.dead.load(Ordering::SeqCst) {
-                let replaced_name = FsBackend::replaced_file_name(request.staged, request.target);
+                let replaced_name = FsRegistryBackend::replaced_file_name(request.staged, request.target);
                 return self.inner.move_new(request.target, &replaced_name);
             }
             self.inner.publish(request)
         })
     }
 
-    fn sync(&self, path: &str) -> Result<(), BackendError> {
-        self.call(BackendOp::Sync, path, || self.inner.sync(path))
+    fn sync(&self, path: &str) -> Result<(), RegistryBackendError> {
+        self.call(RegistryBackendOp::Sync, path, || self.inner.sync(path))
     }
 }

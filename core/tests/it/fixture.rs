@@ -8,8 +8,9 @@ use std::time::Duration;
 
 use forest_core::id::ForestId;
 use forest_core::registry::{
-    Backend, Clock, FsBackend, ProcessIdentity, Registry, RegistryTimeouts, SharedDocument, UpdateError,
-    UpdateOptions, UpdateOutcome, UpdateQueue, add_tombstone, register, update,
+    Clock, DocumentUpdateError, DocumentUpdateOptions, DocumentUpdateOutcome, FsRegistryBackend,
+    ProcessIdentity, Registry, RegistryBackend, RegistryTimeouts, RegistryUpdateQueue, SharedDocument,
+    add_tombstone, register, update,
 };
 use forest_core::testing::unique_registration;
 
@@ -18,9 +19,9 @@ use crate::faulty::{FaultInjector, FaultyBackend, InjectedFault};
 /// A test directory that is accessible through a registry backend.
 pub(crate) trait RegistryFixture: Sync {
     /// Returns a new registry backend for the test directory.
-    fn backend(&self) -> Box<dyn Backend>;
+    fn backend(&self) -> Box<dyn RegistryBackend>;
     /// Returns a registry backend for the updaters that are not under test.
-    fn other_backend(&self) -> Box<dyn Backend> {
+    fn other_backend(&self) -> Box<dyn RegistryBackend> {
         self.backend()
     }
     /// Returns a registry backend that injects `fault` at call number `fault_at`, and calls `after_call` after each
@@ -86,14 +87,14 @@ impl TempDirFixture {
     }
 
     /// Returns a registry backend that uses the updater queue `queue`.
-    pub(crate) fn backend_with_queue(&self, queue: Option<Arc<UpdateQueue>>) -> FsBackend {
-        let backend = FsBackend::open(self.0.path(), queue).unwrap();
+    pub(crate) fn backend_with_queue(&self, queue: Option<Arc<RegistryUpdateQueue>>) -> FsRegistryBackend {
+        let backend = FsRegistryBackend::open(self.0.path(), queue).unwrap();
         if self.1 { backend.simulate_cifs() } else { backend }
     }
 }
 
 impl RegistryFixture for TempDirFixture {
-    fn backend(&self) -> Box<dyn Backend> {
+    fn backend(&self) -> Box<dyn RegistryBackend> {
         Box::new(self.backend_with_queue(None))
     }
 
@@ -117,23 +118,23 @@ pub(crate) fn dead_owner(label: &str) -> ProcessIdentity {
     ProcessIdentity { pid_start: current.pid_start + 1, ..current }
 }
 
-pub(crate) fn create_options() -> UpdateOptions {
-    UpdateOptions { create_missing: true, ..UpdateOptions::default() }
+pub(crate) fn create_options() -> DocumentUpdateOptions {
+    DocumentUpdateOptions { create_missing: true, ..DocumentUpdateOptions::default() }
 }
 
 /// Makes a minimal, identifiable registry update by adding a tombstone for `name`. If the name ends in an odd digit,
 /// registers an entry instead, which other updaters may commit on this updater's behalf.
 pub(crate) fn write_marker(
-    backend: &dyn Backend,
+    backend: &dyn RegistryBackend,
     clock: &dyn Clock,
     owner: &ProcessIdentity,
     timeouts: &RegistryTimeouts,
     name: &str,
-) -> Result<UpdateOutcome, UpdateError<Infallible>> {
+) -> Result<DocumentUpdateOutcome, DocumentUpdateError<Infallible>> {
     let node = name.parse().unwrap();
     if is_entry_marker(name) {
         let registration = unique_registration(&grove(), name, clock.now());
-        let options = UpdateOptions { intent: Some(registration.to_intent()), ..create_options() };
+        let options = DocumentUpdateOptions { intent: Some(registration.to_intent()), ..create_options() };
         return update(backend, clock, owner, timeouts, &options, |registry: &Registry| {
             Ok(register(registry, &registration).expect("no other node conflicts").registry)
         });

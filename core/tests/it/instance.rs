@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use forest_core::registry::{Clock, InstanceLock, InstanceLockError, SystemClock};
+use forest_core::registry::{Clock, SingleInstanceLock, SingleInstanceLockError, SystemClock};
 
 const LOCK_PATH_VAR: &str = "FOREST_TEST_INSTANCE_LOCK";
 
@@ -16,8 +16,8 @@ fn lock_is_inherited_through_stdin_but_not_by_spawned_children() {
     }
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("agent.lock");
-    let lock = InstanceLock::acquire(&path).unwrap();
-    assert!(InstanceLock::from_inherited(&path).unwrap().is_none());
+    let lock = SingleInstanceLock::acquire(&path).unwrap();
+    assert!(SingleInstanceLock::from_inherited(&path).unwrap().is_none());
 
     let mut successor = Command::new(env::current_exe().unwrap());
     successor.args(["--exact", "instance::lock_is_inherited_through_stdin_but_not_by_spawned_children"]);
@@ -30,13 +30,13 @@ fn lock_is_inherited_through_stdin_but_not_by_spawned_children() {
 
 /// Plays the role of the program after an exec that passes on the single-instance lock.
 fn run_as_exec_successor(path: &Path) {
-    let lock = InstanceLock::from_inherited(path).unwrap().expect("standard input is the lock");
-    let error = InstanceLock::acquire(path).unwrap_err();
+    let lock = SingleInstanceLock::from_inherited(path).unwrap().expect("standard input is the lock");
+    let error = SingleInstanceLock::acquire(path).unwrap_err();
     assert!(
-        matches!(error, InstanceLockError::Held { pid: Some(pid), .. } if pid == std::process::id()),
+        matches!(error, SingleInstanceLockError::Held { pid: Some(pid), .. } if pid == std::process::id()),
         "{error}"
     );
-    assert!(InstanceLock::from_inherited(path).unwrap().is_none(), "standard input is /dev/null again");
+    assert!(SingleInstanceLock::from_inherited(path).unwrap().is_none(), "standard input is /dev/null again");
 
     let mut child = Command::new("sleep").arg("600").spawn().unwrap();
     drop(lock);
@@ -51,7 +51,7 @@ fn run_as_exec_successor(path: &Path) {
 /// descriptor until its exec. The timeout only detects a hang.
 fn wait_until_released(path: &Path) -> bool {
     (0..6000).any(|_| {
-        let is_free = InstanceLock::acquire(path).is_ok();
+        let is_free = SingleInstanceLock::acquire(path).is_ok();
         if !is_free {
             SystemClock.sleep(Duration::from_millis(10));
         }

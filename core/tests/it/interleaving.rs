@@ -7,7 +7,8 @@ use std::thread;
 use std::time::Duration;
 
 use forest_core::registry::{
-    Backend, BackendError, Clock, PublishRequest, Registry, RegistryTimeouts, SharedDocument, VersionTag,
+    Clock, FileVersionTag, Registry, RegistryBackend, RegistryBackendError, RegistryTimeouts,
+    ReplaceFileRequest, SharedDocument,
 };
 use forest_core::testing::VirtualClock;
 use jiff::Timestamp;
@@ -22,20 +23,20 @@ const UPDATES_PER_UPDATER: usize = 3;
 
 /// A test scheduler that lets one registry updater at a time make one storage call.
 #[derive(Default)]
-struct CallScheduler {
-    state: Mutex<SchedulerState>,
+struct BackendCallScheduler {
+    state: Mutex<BackendCallSchedulerState>,
     changed: Condvar,
 }
 
 #[derive(Default)]
-struct SchedulerState {
+struct BackendCallSchedulerState {
     waiting: [bool; UPDATERS],
     done: [bool; UPDATERS],
     allowed: Option<usize>,
 }
 
-impl CallScheduler {
-    fn state(&self) -> MutexGuard<'_, SchedulerState> {
+impl BackendCallScheduler {
+    fn state(&self) -> MutexGuard<'_, BackendCallSchedulerState> {
         self.state.lock().unwrap()
     }
 
@@ -54,7 +55,7 @@ impl CallScheduler {
     fn run(&self, rng: &mut StdRng, clock: &VirtualClock, stale: Duration) {
         let mut paused_steps = [0_u32; UPDATERS];
         loop {
-            let is_any_running = |state: &SchedulerState| {
+            let is_any_running = |state: &BackendCallSchedulerState| {
                 state.allowed.is_some()
                     || (0..UPDATERS).any(|index| !state.done[index] && !state.waiting[index])
             };
@@ -82,9 +83,9 @@ impl CallScheduler {
 }
 
 /// Marks an updater as finished when its thread exits, even by a panic.
-struct FinishGuard<'a>(&'a CallScheduler, usize);
+struct UpdaterThreadExitGuard<'a>(&'a BackendCallScheduler, usize);
 
-impl Drop for FinishGuard<'_> {
+impl Drop for UpdaterThreadExitGuard<'_> {
     fn drop(&mut self) {
         self.0.state().done[self.1] = true;
         self.0.changed.notify_all();
@@ -92,16 +93,16 @@ impl Drop for FinishGuard<'_> {
 }
 
 /// One registry updater's backend and clock. Each call first waits to be scheduled.
-struct ScheduledUpdater<'a> {
-    inner: &'a dyn Backend,
+struct ScheduledRegistryUpdater<'a> {
+    inner: &'a dyn RegistryBackend,
     clock: &'a VirtualClock,
-    scheduler: &'a CallScheduler,
+    scheduler: &'a BackendCallScheduler,
     updater: usize,
     /// If set, a commit writes the registry file directly, even after the registry lease is lost.
     unfenced: Option<&'a TempDirFixture>,
 }
 
-impl Clock for ScheduledUpdater<'_> {
+impl Clock for ScheduledRegistryUpdater<'_> {
     fn boottime(&self) -> Duration {
         self.clock.boottime()
     }
@@ -118,20 +119,20 @@ impl Clock for ScheduledUpdater<'_> {
 
 macro_rules! scheduled_calls {
     ($($name:ident($($arg:ident: $kind:ty),*) -> $out:ty;)*) => {
-        $(fn $name(&self, $($arg: $kind),*) -> Result<$out, BackendError> {
+        $(fn $name(&self, $($arg: $kind),*) -> Result<$out, RegistryBackendError> {
             self.scheduler.wait_until_scheduled(self.updater);
             self.inner.$name($($arg),*)
         })*
     };
 }
 
-impl Backend for ScheduledUpdater<'_> {
+impl RegistryBackend for ScheduledRegistryUpdater<'_> {
     fn display_path(&self, path: &str) -> String {
         self.inner.display_path(path)
     }
 
     scheduled_calls! {
-        read(path: &str) -> (Vec<u8>, VersionTag);
+        read(path: &str) -> (Vec<u8>, FileVersionTag);
         write_new(path: &str, bytes: &[u8]) -> ();
         mkdir(path: &str) -> ();
         move_new(from: &str, to: &str) -> ();
@@ -143,7 +144,7 @@ impl Backend for ScheduledUpdater<'_> {
         sync(path: &str) -> ();
     }
 
-    fn publish(&self, request: &PublishRequest<'_>) -> Result<(), BackendError> {
+    fn publish(&self, request: &ReplaceFileRequest<'_>) -> Result<(), RegistryBackendError> {
         self.scheduler.wait_until_scheduled(self.updater);
         match self.unfenced {
             Some(fixture) => {
@@ -160,7 +161,7 @@ impl Backend for ScheduledUpdater<'_> {
 fn lost_updates(seed: u64, fenced: bool) -> Vec<String> {
     let fixture = TempDirFixture::new();
     let clock = VirtualClock::new(Timestamp::now());
-    let scheduler = CallScheduler::default();
+    let scheduler = BackendCallScheduler::default();
     let timeouts = RegistryTimeouts {
         // All updaters share one clock, so the waiters' delays must not use up the holder's hold time.
         retry_min: Duration::from_millis(1),
@@ -178,8 +179,8 @@ fn lost_updates(seed: u64, fenced: bool) -> Vec<String> {
             let scheduler = &scheduler;
             let timeouts = &timeouts;
             scope.spawn(move || {
-                let _guard = FinishGuard(scheduler, updater);
-                let scheduled = ScheduledUpdater {
+                let _guard = UpdaterThreadExitGuard(scheduler, updater);
+                let scheduled = ScheduledRegistryUpdater {
                     inner,
                     clock,
                     scheduler,

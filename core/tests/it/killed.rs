@@ -11,7 +11,7 @@ use std::thread;
 use std::time::Duration;
 
 use forest_core::registry::{
-    Clock as _, FsBackend, ProcessIdentity, RegistryTimeouts, SystemClock, UpdateQueue,
+    Clock as _, FsRegistryBackend, ProcessIdentity, RegistryTimeouts, RegistryUpdateQueue, SystemClock,
 };
 
 use crate::fixture::{RegistryFixture, TempDirFixture, has_marker, write_marker};
@@ -81,7 +81,9 @@ fn kill_updater(child: &mut Child) {
 
 /// Runs registry updates until the process is killed.
 fn run_updater(dir: &Path) -> ! {
-    let backend = FsBackend::open(dir, Some(Arc::new(UpdateQueue::new(dir.join("queue.lock"))))).unwrap();
+    let backend =
+        FsRegistryBackend::open(dir, Some(Arc::new(RegistryUpdateQueue::new(dir.join("queue.lock")))))
+            .unwrap();
     let owner = ProcessIdentity::current("updater");
     let mut output = std::io::stdout();
     for number in 0.. {

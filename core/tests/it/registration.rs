@@ -1,8 +1,8 @@
 //! Tests of the individual registration rules, and of properties that hold for every registry.
 
 use forest_core::registry::{
-    NodeEntry, NodePorts, ProbeResults, Registration, RegistrationAction, RegistrationError, Registry,
-    SharedDocument, add_tombstone, record_clone_address, register, remove_entry,
+    NodeLivenessResults, NodePorts, NodeRegistration, RegistrationError, Registry, RegistryEntryAction,
+    RegistryNodeEntry, SharedDocument, add_tombstone, record_clone_address, register, remove_entry,
 };
 use forest_core::version::NatsVersion;
 use jiff::Timestamp;
@@ -22,8 +22,8 @@ fn registry(nodes: &Value) -> Registry {
 }
 
 /// Returns the registration of node `n1` at fd00::1, instance `me`.
-fn n1_registration() -> Registration {
-    Registration {
+fn n1_registration() -> NodeRegistration {
+    NodeRegistration {
         forest: grove(),
         node: "n1".parse().unwrap(),
         address: "fd00::1".parse().unwrap(),
@@ -33,7 +33,7 @@ fn n1_registration() -> Registration {
         engine_version: None,
         accepted_downgrade: None,
         now: now(),
-        probes: ProbeResults::default(),
+        probes: NodeLivenessResults::default(),
     }
 }
 
@@ -45,7 +45,7 @@ fn node_ids(registry: &Registry) -> Vec<String> {
 fn register_with_probe_result(
     registry: &Registry,
     responded: bool,
-) -> Result<forest_core::registry::RegistrationChange, RegistrationError> {
+) -> Result<forest_core::registry::NodeRegistrationResult, RegistrationError> {
     let Err(RegistrationError::NeedsProbe(entries)) = register(registry, &n1_registration()) else {
         panic!("expected conflicting entries to probe");
     };
@@ -57,7 +57,7 @@ fn register_with_probe_result(
 #[test]
 fn new_node_is_added_with_a_complete_entry() {
     let change = register(&Registry::empty(), &n1_registration()).unwrap();
-    assert_eq!(change.action, RegistrationAction::Add);
+    assert_eq!(change.action, RegistryEntryAction::Add);
     let expected = json!({
         "id": "n1", "ip": "fd00::1", "forest_id": "grove", "ipv6": "fd00::1", "status": "active",
         "created_at": NOW, "metadata": {"instance": "me"}
@@ -73,7 +73,7 @@ fn address_change_updates_the_entry_and_preserves_unknown_keys() {
     let existing = json!({"grove": [{"x": 1.10, "id": "n1", "ip": "10.0.0.1", "ipv4": "10.0.0.1", "status": "planting",
         "created_at": "long ago", "location": "fsn1", "metadata": {"instance": "me", "monitor_port": "1", "rack": "7"}}]});
     let change = register_with_probe_result(&registry(&existing), false).unwrap();
-    assert_eq!(change.action, RegistrationAction::Update);
+    assert_eq!(change.action, RegistryEntryAction::Update);
     let expected = json!({"x": 1.10, "id": "n1", "ip": "fd00::1", "status": "active", "created_at": "long ago",
         "location": "fsn1", "metadata": {"instance": "me", "rack": "7"}, "forest_id": "grove", "ipv6": "fd00::1"});
     assert_eq!(change.entry.to_string(), expected.to_string());
@@ -93,7 +93,7 @@ fn only_non_default_ports_are_recorded() {
     other.ports.health = 9223;
     let change = register(&Registry::empty(), &other).unwrap();
     assert_eq!(change.entry["metadata"], json!({"instance": "me", "health_port": "9223"}));
-    let entry: &NodeEntry = &change.registry.unwrap().entries(&grove())[0];
+    let entry: &RegistryNodeEntry = &change.registry.unwrap().entries(&grove())[0];
     assert_eq!((entry.health_port(), entry.monitor_port()), (9223, 8222));
 }
 
@@ -120,7 +120,8 @@ fn source_addresses_are_recorded_sorted_and_removed_when_gone() {
 
 #[test]
 fn engine_version_is_recorded_and_preserved_while_unknown() {
-    let with_version = Registration { engine_version: Some("2.15.1".parse().unwrap()), ..n1_registration() };
+    let with_version =
+        NodeRegistration { engine_version: Some("2.15.1".parse().unwrap()), ..n1_registration() };
     let change = register(&Registry::empty(), &with_version).unwrap();
     assert_eq!(change.entry["metadata"], json!({"instance": "me", "engine_version": "2.15.1"}));
     assert_eq!(register(&change.registry.unwrap(), &n1_registration()).unwrap().registry, None);
@@ -132,12 +133,12 @@ fn forest_record_tracks_the_highest_engine_version_of_its_nodes() {
     let record = json!({"forests": {"grove": {"id": "grove", "size": "small"}}, "nodes": {"grove": old}});
     let existing = Registry::parse(record.to_string().as_bytes()).unwrap();
     let version = |text: &str| Some(text.parse::<NatsVersion>().unwrap());
-    let newer = Registration { engine_version: version("2.15.1"), ..n1_registration() };
+    let newer = NodeRegistration { engine_version: version("2.15.1"), ..n1_registration() };
     let recorded = register(&existing, &newer).unwrap().registry.unwrap();
     assert_eq!(recorded.engine_version(&grove()), version("2.15.1"));
     assert_eq!(register(&recorded, &newer).unwrap().registry, None);
     // The operator accepted a downgrade.
-    let accepted = Registration { accepted_downgrade: version("2.12.8"), ..newer.clone() };
+    let accepted = NodeRegistration { accepted_downgrade: version("2.12.8"), ..newer.clone() };
     let downgraded = register(&recorded, &accepted).unwrap().registry.unwrap();
     assert_eq!(
         (downgraded.engine_version(&grove()), downgraded.entries(&grove())[1].min_engine_version()),
@@ -157,7 +158,7 @@ fn legacy_entry_without_an_instance_is_adopted() {
     let existing = json!({"grove": [{"id": "n1", "ip": "fd00::7"}]});
     assert_eq!(
         register(&registry(&existing), &n1_registration()).unwrap().action,
-        RegistrationAction::Update
+        RegistryEntryAction::Update
     );
 }
 
@@ -165,7 +166,7 @@ fn legacy_entry_without_an_instance_is_adopted() {
 fn same_id_from_another_instance_is_replaced_only_if_unreachable() {
     let existing =
         registry(&json!({"grove": [{"id": "n1", "ip": "fd00::7", "metadata": {"instance": "other"}}]}));
-    assert_eq!(register_with_probe_result(&existing, false).unwrap().action, RegistrationAction::Update);
+    assert_eq!(register_with_probe_result(&existing, false).unwrap().action, RegistryEntryAction::Update);
     let err = register_with_probe_result(&existing, true).unwrap_err();
     assert_eq!(err.reason().code(), "id_conflict");
     assert_eq!(
@@ -180,7 +181,7 @@ fn cloned_machine_is_detected_by_both_sides_and_cannot_take_the_entry() {
     let mut clone = n1_registration();
     clone.address = "fd00::2".parse().unwrap();
     let first = register(&Registry::empty(), &original).unwrap().registry.unwrap();
-    let register_probed = |registry: &Registry, candidate: &Registration, responded: bool| {
+    let register_probed = |registry: &Registry, candidate: &NodeRegistration, responded: bool| {
         let Err(RegistrationError::NeedsProbe(entries)) = register(registry, candidate) else {
             panic!("expected the other machine to need a probe");
         };
@@ -211,7 +212,7 @@ fn same_address_with_another_id_is_replaced_only_if_unreachable() {
     let existing = registry(&json!({"grove": [{"id": "a", "ip": "fd00::a"},
         {"id": "b", "ip": "FD00:0::1", "metadata": {"instance": "other"}}]}));
     let change = register_with_probe_result(&existing, false).unwrap();
-    assert_eq!(change.action, RegistrationAction::Replace(vec!["b".to_owned()]));
+    assert_eq!(change.action, RegistryEntryAction::Replace(vec!["b".to_owned()]));
     assert_eq!(node_ids(&change.registry.unwrap()), ["a", "n1"]);
     let err = register_with_probe_result(&existing, true).unwrap_err();
     assert_eq!(err.reason().code(), "address_conflict");
@@ -228,7 +229,7 @@ fn same_address_with_no_or_own_instance_is_replaced_without_a_probe() {
             &json!({"grove": [{"id": "b", "ip": "fd00::1", "metadata": metadata}, {"id": "n1", "ip": ""}]}),
         );
         let change = register(&existing, &n1_registration()).unwrap();
-        assert_eq!(change.action, RegistrationAction::Replace(vec!["b".to_owned()]));
+        assert_eq!(change.action, RegistryEntryAction::Replace(vec!["b".to_owned()]));
         assert_eq!(node_ids(&change.registry.unwrap()), ["n1"]);
     }
 }
@@ -370,7 +371,7 @@ proptest! {
                     entries.iter().for_each(|entry| step.probes.record(entry, false));
                 }
                 let change = register(&registry, &step).unwrap();
-                prop_assert_eq!(change.action == RegistrationAction::None, change.registry.is_none());
+                prop_assert_eq!(change.action == RegistryEntryAction::None, change.registry.is_none());
                 change.registry
             };
             let Some(next) = next else { continue };
@@ -384,12 +385,12 @@ proptest! {
     fn registration_adds_one_entry_and_is_idempotent(root in any_registry()) {
         let registry = Registry::parse(root.to_string().as_bytes()).unwrap();
         let next = register(&registry, &n1_registration()).unwrap().registry.expect("no entry has the instance yet");
-        let own_entries: Vec<NodeEntry> = next.entries(&grove()).into_iter().filter(|entry| entry.id == "n1").collect();
+        let own_entries: Vec<RegistryNodeEntry> = next.entries(&grove()).into_iter().filter(|entry| entry.id == "n1").collect();
         prop_assert_eq!(own_entries.len(), 1);
         prop_assert_eq!((&*own_entries[0].ip, own_entries[0].instance()), ("fd00::1", Some("me")));
         let mut later = n1_registration();
         later.now = Timestamp::MAX;
         let repeated = register(&next, &later).unwrap();
-        prop_assert_eq!((repeated.action, repeated.registry), (RegistrationAction::None, None));
+        prop_assert_eq!((repeated.action, repeated.registry), (RegistryEntryAction::None, None));
     }
 }

@@ -3,8 +3,9 @@
 use std::convert::Infallible;
 
 use forest_core::registry::{
-    Clock as _, DocumentPaths, NodePorts, ProbeResults, ProcessIdentity, Registration, Registry,
-    RegistryTimeouts, UpdateOptions, UpdateOutcome, add_tombstone, diff, read, register, update,
+    Clock as _, DocumentUpdateOptions, DocumentUpdateOutcome, NodeLivenessResults, NodePorts,
+    NodeRegistration, ProcessIdentity, Registry, RegistryTimeouts, SharedDocumentPaths, add_tombstone, diff,
+    read, register, update,
 };
 use forest_core::testing::VirtualClock;
 use jiff::Timestamp;
@@ -53,7 +54,7 @@ fn hundred_updates_change_only_the_keys_they_own() {
     let owner = ProcessIdentity::current("me");
     let backend = fixture.backend();
     for port in 0..100 {
-        let mut registration = Registration {
+        let mut registration = NodeRegistration {
             forest: grove(),
             node: "n1".parse().unwrap(),
             address: "fd00::1".parse().unwrap(),
@@ -63,7 +64,7 @@ fn hundred_updates_change_only_the_keys_they_own() {
             engine_version: None,
             accepted_downgrade: None,
             now: "2026-11-22T20:16:55Z".parse().unwrap(),
-            probes: ProbeResults::default(),
+            probes: NodeLivenessResults::default(),
         };
         registration.ports.health += port;
         update(&*backend, &clock, &owner, &timeouts, &create_options(), |registry| {
@@ -71,7 +72,7 @@ fn hundred_updates_change_only_the_keys_they_own() {
         })
         .unwrap();
     }
-    let after = read::<Registry>(&*backend, &clock, &timeouts, &DocumentPaths::default()).unwrap();
+    let after = read::<Registry>(&*backend, &clock, &timeouts, &SharedDocumentPaths::default()).unwrap();
     let after = String::from_utf8(after.bytes).unwrap();
     let expected = r#"--- registry.json
 +++ registry.json
@@ -118,8 +119,11 @@ fn document_in_a_subdirectory_is_updated_and_restored_like_the_registry() {
     let timeouts = RegistryTimeouts::default();
     let owner = ProcessIdentity::current("me");
     let backend = fixture.backend();
-    let options =
-        UpdateOptions { files: DocumentPaths::new("secrets/grove.json"), create_missing: true, intent: None };
+    let options = DocumentUpdateOptions {
+        files: SharedDocumentPaths::new("secrets/grove.json"),
+        create_missing: true,
+        intent: None,
+    };
     let set = || {
         update(&*backend, &clock, &owner, &timeouts, &options, |secrets: &Registry| {
             Ok::<_, Infallible>(add_tombstone(secrets, &grove(), &"n1".parse().unwrap(), clock.now()))
@@ -130,13 +134,13 @@ fn document_in_a_subdirectory_is_updated_and_restored_like_the_registry() {
     assert_eq!(fixture.leftovers(), [""; 0]);
 
     backend.mkdir("secrets").unwrap();
-    assert_eq!(set().unwrap(), UpdateOutcome::Committed { restored: None });
-    assert_eq!(set().unwrap(), UpdateOutcome::Unchanged);
+    assert_eq!(set().unwrap(), DocumentUpdateOutcome::Committed { restored: None });
+    assert_eq!(set().unwrap(), DocumentUpdateOutcome::Unchanged);
     assert_eq!(fixture.read_file("secrets/grove.json"), fixture.read_file("secrets/.grove.last-good.json"));
     fixture.write_file("secrets/grove.json", b"");
     let copy = match set().unwrap() {
-        UpdateOutcome::Committed { restored } => restored.unwrap().quarantined.unwrap(),
-        UpdateOutcome::Unchanged => panic!("the document must be restored"),
+        DocumentUpdateOutcome::Committed { restored } => restored.unwrap().quarantined.unwrap(),
+        DocumentUpdateOutcome::Unchanged => panic!("the document must be restored"),
     };
     assert!(copy.starts_with("secrets/grove.json.corrupt-20"), "{copy}");
     assert_eq!(fixture.leftovers(), ["secrets"]);

@@ -20,11 +20,11 @@ use anyhow::{Context as _, bail};
 use forest_agent::testing::config::AgentSettings;
 use forest_agent::testing::steps::queue_lock_path;
 use forest_core::registry::{
-    Clock as _, FsBackend, ProcessIdentity, Registry, RegistryTimeouts, SystemClock, UpdateOptions,
-    UpdateQueue, add_tombstone, update,
+    Clock as _, DocumentUpdateOptions, FsRegistryBackend, ProcessIdentity, Registry, RegistryTimeouts,
+    RegistryUpdateQueue, SystemClock, add_tombstone, update,
 };
 use forest_tests::concurrent_register::register_concurrently;
-use forest_tests::readers::{ReadStats, read_once};
+use forest_tests::readers::{RegistryReadStats, read_once};
 
 /// Delay between retries of a failed registry update, and between registry reads.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -60,7 +60,7 @@ fn load_config(config: &str) -> anyhow::Result<AgentSettings> {
 fn run_updates(config: &str, label: &str, count: &str) -> anyhow::Result<()> {
     let settings = load_config(config)?;
     let dir = settings.registry.parent().context("the registry path has no parent directory")?;
-    let queue = Arc::new(UpdateQueue::new(queue_lock_path(&settings)));
+    let queue = Arc::new(RegistryUpdateQueue::new(queue_lock_path(&settings)));
     let owner = ProcessIdentity::current(label);
     let mut failures = 0;
     for number in 0..count.parse::<u32>()? {
@@ -70,14 +70,14 @@ fn run_updates(config: &str, label: &str, count: &str) -> anyhow::Result<()> {
                 Ok::<_, Infallible>(add_tombstone(registry, &settings.forest, &node, SystemClock.now()))
             };
             // Reopen the directory on every attempt, because the agent may have remounted the share.
-            let backend = FsBackend::open(dir, Some(Arc::clone(&queue)));
+            let backend = FsRegistryBackend::open(dir, Some(Arc::clone(&queue)));
             let result = backend.map_err(anyhow::Error::from).and_then(|backend| {
                 Ok(update(
                     &backend,
                     &SystemClock,
                     &owner,
                     &RegistryTimeouts::default(),
-                    &UpdateOptions::default(),
+                    &DocumentUpdateOptions::default(),
                     change,
                 )?)
             });
@@ -100,7 +100,7 @@ fn run_registrations(config: &str, label: &str, count: &str, group_commit: bool)
     let settings = load_config(config)?;
     let dir = settings.registry.parent().context("the registry path has no parent directory")?;
     let elapsed = register_concurrently(
-        || FsBackend::open(dir, None).expect("failed to open the share"),
+        || FsRegistryBackend::open(dir, None).expect("failed to open the share"),
         label,
         count.parse()?,
         group_commit,
@@ -117,11 +117,11 @@ fn run_reads(config: &str) -> anyhow::Result<()> {
         let _ = std::io::stdin().read_to_end(&mut Vec::new());
         stop_flag.store(true, Ordering::Relaxed);
     });
-    let queue = Arc::new(UpdateQueue::new(queue_lock_path(&settings)));
-    let mut stats = ReadStats::default();
+    let queue = Arc::new(RegistryUpdateQueue::new(queue_lock_path(&settings)));
+    let mut stats = RegistryReadStats::default();
     while !stop.load(Ordering::Relaxed) {
         let dir = settings.registry.parent().unwrap_or(Path::new("/"));
-        let open = || FsBackend::open(dir, Some(Arc::clone(&queue)));
+        let open = || FsRegistryBackend::open(dir, Some(Arc::clone(&queue)));
         stats.record(read_once(open));
         SystemClock.sleep(POLL_INTERVAL);
     }

@@ -31,7 +31,7 @@ PATH=/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin exec nsenter --target "$pid" -
 "#;
 
 /// A simulated host on which the operator runs the CLI.
-pub struct CliHost {
+pub struct OperatorMachineFixture {
     /// The simulated operator's home directory. The CLI writes nowhere else.
     pub home: TempDir,
     namespace: String,
@@ -41,7 +41,7 @@ pub struct CliHost {
 
 /// The exit code and output of a command.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct CapturedOutput {
+pub struct CapturedCommandOutput {
     /// The exit code.
     pub code: Option<i32>,
     /// The command's stdout.
@@ -50,7 +50,7 @@ pub struct CapturedOutput {
     pub stderr: String,
 }
 
-impl CapturedOutput {
+impl CapturedCommandOutput {
     /// Converts the output of a finished process.
     #[must_use]
     pub fn from_output(output: &Output) -> Self {
@@ -79,7 +79,7 @@ impl CapturedOutput {
     }
 }
 
-impl CapturedOutput {
+impl CapturedCommandOutput {
     /// Asserts that the command exited with `code` or failed with the reason code `reason`.
     ///
     /// # Panics
@@ -91,7 +91,7 @@ impl CapturedOutput {
     }
 }
 
-impl CliHost {
+impl OperatorMachineFixture {
     pub(super) fn new(cloud: &SimulatedCloud, namespace: &str) -> Self {
         let cli = Self {
             home: tempfile::Builder::new()
@@ -210,7 +210,7 @@ impl CliHost {
 
     /// Runs a morpheus command to completion.
     #[must_use]
-    pub fn run(&self, args: &[&str]) -> CapturedOutput {
+    pub fn run(&self, args: &[&str]) -> CapturedCommandOutput {
         run_command(&mut self.command(args))
     }
 }
@@ -221,7 +221,7 @@ impl CliHost {
 /// Panics if the command cannot be started, hangs or prints a secret.
 #[must_use]
 #[track_caller]
-pub fn run_command(command: &mut Command) -> CapturedOutput {
+pub fn run_command(command: &mut Command) -> CapturedCommandOutput {
     wait_for_output(RunningCommand::new(command))
 }
 
@@ -231,8 +231,8 @@ pub fn run_command(command: &mut Command) -> CapturedOutput {
 /// Panics if the command hangs or prints a secret.
 #[must_use]
 #[track_caller]
-pub fn wait_for_output(command: RunningCommand) -> CapturedOutput {
-    let output = CapturedOutput::from_output(&command.wait_with_output());
+pub fn wait_for_output(command: RunningCommand) -> CapturedCommandOutput {
+    let output = CapturedCommandOutput::from_output(&command.wait_with_output());
     for secret in [TOKEN, PASSWORD] {
         assert!(
             !output.stdout.contains(secret) && !output.stderr.contains(secret),

@@ -16,14 +16,14 @@ pub type HealthReportFn = Arc<dyn Fn(&str, Ipv6Addr) -> Value + Send + Sync>;
 
 /// The canned health and monitoring responses of a fake agent.
 #[derive(Clone)]
-pub struct CannedResponses {
+pub struct FakeAgentResponses {
     /// Builds the body of `/health`.
     pub build_health: HealthReportFn,
     /// The engine's CPU usage, in percent.
     pub cpu: f64,
 }
 
-impl CannedResponses {
+impl FakeAgentResponses {
     /// Returns the canned health and monitoring responses of a healthy node.
     #[must_use]
     pub fn healthy() -> Self {
@@ -98,7 +98,7 @@ impl FakeAgent {
         host: usize,
         ip: Ipv6Addr,
         node: &str,
-        responses: &CannedResponses,
+        responses: &FakeAgentResponses,
     ) -> Self {
         let report = (responses.build_health)(node, ip).to_string();
         let varz = json!({"host": "127.0.0.1", "port": 4222, "cpu": responses.cpu, "mem": 12_000_000, "connections": 3});

@@ -20,13 +20,13 @@ const COPIED_ETC_ENTRIES: [&str; 6] = ["passwd", "group", "nsswitch.conf", "host
 
 /// The parts of cloud-init user data that a simulated machine executes.
 #[derive(Deserialize)]
-struct CloudConfig {
-    write_files: Vec<WriteFilesEntry>,
+struct CloudInitUserData {
+    write_files: Vec<CloudInitFileEntry>,
     runcmd: Vec<Vec<String>>,
 }
 
 #[derive(Deserialize)]
-struct WriteFilesEntry {
+struct CloudInitFileEntry {
     path: String,
     permissions: String,
     content: String,
@@ -48,7 +48,7 @@ impl SimulatedMachine {
     /// Panics if `user_data` is not a cloud-config, or if the machine cannot be set up.
     #[must_use]
     pub fn boot(namespace: &str, name: &str, user_data: &str, share: &Path, certificate: &Path) -> Self {
-        let config: CloudConfig =
+        let config: CloudInitUserData =
             serde_saphyr::from_str(user_data).expect("the user data is not a valid cloud-config");
         let mut machine = Self::create(name);
         for file in &config.write_files {
@@ -147,7 +147,7 @@ impl SimulatedMachine {
         panic!("the user data writes to {path}, but the simulated machine supports only /etc and /run");
     }
 
-    fn write_file(&self, file: &WriteFilesEntry) {
+    fn write_file(&self, file: &CloudInitFileEntry) {
         let path = self.host_path(&file.path);
         fs::create_dir_all(path.parent().expect("the path has no parent directory"))
             .expect("failed to create a directory");

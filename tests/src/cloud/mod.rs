@@ -19,13 +19,13 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use serde_json::{Value, json};
 
-pub use cli_host::{CapturedOutput, CliHost};
-pub use fake_agent::{CannedResponses, HealthReportFn, health_report};
+pub use cli_host::{CapturedCommandOutput, OperatorMachineFixture};
+pub use fake_agent::{FakeAgentResponses, HealthReportFn, health_report};
 pub use machine::SimulatedMachine;
 pub use tunnel::SshTunnel;
 
 use crate::apache::{ApacheOptions, ApacheServer, USER};
-use crate::fake_hetzner::{ApiHooks, FakeHetzner, SubaccountCredentials};
+use crate::fake_hetzner::{FakeHetzner, FakeHetznerCallbacks, StorageBoxSubaccountLogin};
 use crate::netns::TestNetwork;
 use crate::wait::wait_until;
 
@@ -38,17 +38,17 @@ const PREFIX_LEN: u8 = 48;
 
 /// How the fake cloud simulates a server that is created with `POST /servers`.
 #[derive(Clone)]
-pub enum ServerBacking {
+pub enum CloudServerSimulationMode {
     /// A simulated machine that executes its user data, with a real agent and a real engine.
     Machine,
     /// Nothing is started for the simulated cloud server, so it never boots.
     NeverBoots,
     /// A fake agent that serves canned health responses in place of a real cloud server.
-    FakeAgent(CannedResponses),
+    FakeAgent(FakeAgentResponses),
 }
 
 /// What runs in place of a cloud server: a simulated machine, a fake agent or nothing.
-enum RunningBacking {
+enum RunningServerSimulation {
     Machine(SimulatedMachine),
     FakeAgent { _agent: fake_agent::FakeAgent },
     NeverBoots,
@@ -60,15 +60,15 @@ pub struct SimulatedCloud {
     pub api: FakeHetzner,
     /// The Apache WebDAV server that simulates the Hetzner Storage Box.
     pub storage: ApacheServer,
-    servers: Arc<ServerPool>,
+    servers: Arc<SimulatedServerPool>,
 }
 
-struct ServerPool {
+struct SimulatedServerPool {
     network: TestNetwork,
-    backing: Mutex<ServerBacking>,
+    backing: Mutex<CloudServerSimulationMode>,
     /// The number of simulated cloud servers that are being created or deleted.
     operations_in_progress: AtomicUsize,
-    running: Mutex<BTreeMap<u64, (usize, RunningBacking)>>,
+    running: Mutex<BTreeMap<u64, (usize, RunningServerSimulation)>>,
     share: PathBuf,
     certificate: PathBuf,
 }
@@ -79,7 +79,7 @@ impl SimulatedCloud {
     /// # Panics
     /// Panics without root, iproute2 or Apache.
     #[must_use]
-    pub fn new(backing: ServerBacking) -> Self {
+    pub fn new(backing: CloudServerSimulationMode) -> Self {
         let network =
             TestNetwork::new(2).expect("failed to create the test network, which needs root and iproute2");
         for host in [CLI_HOST, STORAGE_BOX_HOST] {
@@ -100,8 +100,14 @@ impl SimulatedCloud {
         let backing = Mutex::new(backing);
         let running = Mutex::default();
         let operations_in_progress = AtomicUsize::new(0);
-        let servers =
-            Arc::new(ServerPool { network, backing, operations_in_progress, running, share, certificate });
+        let servers = Arc::new(SimulatedServerPool {
+            network,
+            backing,
+            operations_in_progress,
+            running,
+            share,
+            certificate,
+        });
         let users = storage.users_file();
         let on_storage_box_ordered =
             Arc::new(move |password: &str| ApacheServer::change_password(&users, password));
@@ -111,7 +117,7 @@ impl SimulatedCloud {
         });
         let api = FakeHetzner::with_listener(
             listener,
-            ApiHooks { on_storage_box_ordered, on_subaccount_changed, ..api_hooks(&servers) },
+            FakeHetznerCallbacks { on_storage_box_ordered, on_subaccount_changed, ..api_hooks(&servers) },
         );
         let host = storage.url("").trim_start_matches("https://").trim_end_matches('/').to_owned();
         api.add_storage_box("files", USER, &host);
@@ -122,15 +128,15 @@ impl SimulatedCloud {
     }
 
     /// Sets how new cloud servers are simulated from now on: as a machine, a fake agent or not at all.
-    pub fn set_backing(&self, backing: ServerBacking) {
+    pub fn set_backing(&self, backing: CloudServerSimulationMode) {
         *self.servers.backing.lock().unwrap_or_else(PoisonError::into_inner) = backing;
     }
 
     /// Creates a test environment for the morpheus CLI on the simulated operator's host. Each one has its own home
     /// directory.
     #[must_use]
-    pub fn cli_host(&self) -> CliHost {
-        CliHost::new(self, &self.servers.network.namespace(CLI_HOST))
+    pub fn cli_host(&self) -> OperatorMachineFixture {
+        OperatorMachineFixture::new(self, &self.servers.network.namespace(CLI_HOST))
     }
 
     /// Returns the forests' directory on the Storage Box. It may not exist yet.
@@ -149,7 +155,7 @@ impl SimulatedCloud {
     /// Calls `visit` for every running simulated machine.
     pub fn for_each_machine(&self, mut visit: impl FnMut(&SimulatedMachine)) {
         for (_, running) in self.servers.running().values() {
-            if let RunningBacking::Machine(machine) = running {
+            if let RunningServerSimulation::Machine(machine) = running {
                 visit(machine);
             }
         }
@@ -160,7 +166,7 @@ impl SimulatedCloud {
     /// # Panics
     /// Panics if the node has no sub-account.
     #[must_use]
-    pub fn subaccount(&self, node: &str) -> SubaccountCredentials {
+    pub fn subaccount(&self, node: &str) -> StorageBoxSubaccountLogin {
         self.api.subaccount(node).expect("the node has no Storage Box sub-account")
     }
 
@@ -231,11 +237,13 @@ impl SimulatedCloud {
     ///
     /// # Panics
     /// Panics if the fake ssh cannot be written.
-    pub fn grant_ssh_access(&self, cli: &CliHost) {
+    pub fn grant_ssh_access(&self, cli: &OperatorMachineFixture) {
         let running = self.servers.running();
         let pids = running.iter().filter_map(|(id, (_, running))| match running {
-            RunningBacking::Machine(machine) => Some((host_address(subnet_number(*id), 1), machine.pid())),
-            RunningBacking::FakeAgent { .. } | RunningBacking::NeverBoots => None,
+            RunningServerSimulation::Machine(machine) => {
+                Some((host_address(subnet_number(*id), 1), machine.pid()))
+            }
+            RunningServerSimulation::FakeAgent { .. } | RunningServerSimulation::NeverBoots => None,
         });
         cli.install_fake_ssh(pids);
     }
@@ -253,7 +261,7 @@ impl SimulatedCloud {
 impl Drop for SimulatedCloud {
     fn drop(&mut self) {
         // Ensure that no further machine boots.
-        self.set_backing(ServerBacking::NeverBoots);
+        self.set_backing(CloudServerSimulationMode::NeverBoots);
         wait_until("no server is being created or deleted", || {
             (self.servers.operations_in_progress.load(Ordering::SeqCst) == 0).then_some(())
         });
@@ -264,8 +272,8 @@ impl Drop for SimulatedCloud {
     }
 }
 
-impl ServerPool {
-    fn running(&self) -> std::sync::MutexGuard<'_, BTreeMap<u64, (usize, RunningBacking)>> {
+impl SimulatedServerPool {
+    fn running(&self) -> std::sync::MutexGuard<'_, BTreeMap<u64, (usize, RunningServerSimulation)>> {
         self.running.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -284,12 +292,12 @@ impl ServerPool {
         let ip = host_address(subnet_number(id), 1);
         self.network.add_address(host, ip, PREFIX_LEN).expect("failed to add an IPv6 address");
         let running = match backing {
-            ServerBacking::NeverBoots => RunningBacking::NeverBoots,
-            ServerBacking::FakeAgent(responses) => {
+            CloudServerSimulationMode::NeverBoots => RunningServerSimulation::NeverBoots,
+            CloudServerSimulationMode::FakeAgent(responses) => {
                 let agent = fake_agent::FakeAgent::start(&self.network, host, ip, &name, &responses);
-                RunningBacking::FakeAgent { _agent: agent }
+                RunningServerSimulation::FakeAgent { _agent: agent }
             }
-            ServerBacking::Machine => RunningBacking::Machine(SimulatedMachine::boot(
+            CloudServerSimulationMode::Machine => RunningServerSimulation::Machine(SimulatedMachine::boot(
                 &self.network.namespace(host),
                 &name,
                 &user_data,
@@ -309,16 +317,16 @@ impl ServerPool {
     }
 }
 
-fn api_hooks(servers: &Arc<ServerPool>) -> ApiHooks {
+fn api_hooks(servers: &Arc<SimulatedServerPool>) -> FakeHetznerCallbacks {
     let on_create = Arc::clone(servers);
     let on_delete = Arc::clone(servers);
-    ApiHooks {
+    FakeHetznerCallbacks {
         server_network: Arc::new(|id| format!("{}/64", host_address(subnet_number(id), 0))),
         on_server_created: Some(Arc::new(move |id, request| {
             on_create.track_operation(|| on_create.create(id, &request))
         })),
         on_server_deleted: Arc::new(move |id| on_delete.track_operation(|| on_delete.delete(id))),
-        ..ApiHooks::default()
+        ..FakeHetznerCallbacks::default()
     }
 }
 

@@ -5,7 +5,7 @@ use std::net::{Ipv4Addr, TcpListener, TcpStream};
 use std::sync::Arc;
 use std::thread;
 
-use super::{CLI_HOST, CliHost, ServerPool, SimulatedCloud};
+use super::{CLI_HOST, OperatorMachineFixture, SimulatedCloud, SimulatedServerPool};
 use crate::process;
 use crate::wait::{sleep_poll_interval, wait_until};
 
@@ -25,7 +25,7 @@ impl SimulatedCloud {
     /// Panics if no tunnel is requested, or if it is not from loopback to loopback.
     #[must_use]
     #[track_caller]
-    pub fn wait_for_tunnel(&self, cli: &CliHost) -> SshTunnel {
+    pub fn wait_for_tunnel(&self, cli: &OperatorMachineFixture) -> SshTunnel {
         let request_file = cli.path("tunnel");
         let line =
             wait_until("morpheus requests an ssh tunnel", || std::fs::read_to_string(&request_file).ok());
@@ -60,12 +60,14 @@ impl SimulatedCloud {
     }
 }
 
-impl ServerPool {
+impl SimulatedServerPool {
     /// Forwards connections to `port` on the simulated machine until the process `ssh` exits.
     fn forward(&self, listener: &TcpListener, ssh: u32, machine: u32, port: u16) {
         listener.set_nonblocking(true).expect("failed to set the socket's blocking mode");
         let host = self.running().values().find_map(|(host, backing)| match backing {
-            super::RunningBacking::Machine(candidate) => (candidate.pid() == machine).then_some(*host),
+            super::RunningServerSimulation::Machine(candidate) => {
+                (candidate.pid() == machine).then_some(*host)
+            }
             _ => None,
         });
         let host = host.expect("the tunnel's target machine is not running");

@@ -5,10 +5,10 @@ use std::sync::Arc;
 
 use serde_json::{Value, json};
 
-use super::HandlerState;
+use super::FakeHetznerHandlerState;
 use super::catalogue::LOCATIONS;
 use super::http::HandlerResult;
-use super::world::{ApiErrorResponse, FakeProject};
+use super::world::{ApiErrorResponse, FakeHetznerProject};
 
 /// The Hetzner Storage Box types, as (name, size in TB, monthly price in cents).
 const STORAGE_BOX_TYPES: [(&str, u64, u32); 2] = [("bx21", 5, 1090), ("bx11", 1, 320)];
@@ -29,7 +29,7 @@ pub(super) fn types() -> Vec<Value> {
     STORAGE_BOX_TYPES.iter().enumerate().map(kind).collect()
 }
 
-pub(super) fn create(shared: &Arc<HandlerState>, body: &Value) -> HandlerResult {
+pub(super) fn create(shared: &Arc<FakeHetznerHandlerState>, body: &Value) -> HandlerResult {
     let password = validate_password(body)?;
     let mut project = shared.project();
     let id = project.allocate_id();
@@ -47,7 +47,7 @@ pub(super) fn create(shared: &Arc<HandlerState>, body: &Value) -> HandlerResult 
 }
 
 pub(super) fn run_action(
-    project: &mut FakeProject,
+    project: &mut FakeHetznerProject,
     id: u64,
     action_name: &str,
     body: &Value,
@@ -77,7 +77,11 @@ fn validate_password(body: &Value) -> Result<&str, ApiErrorResponse> {
 }
 
 /// Handles `POST /storage_boxes/{id}/subaccounts` in the fake Hetzner API.
-pub(super) fn create_subaccount(shared: &Arc<HandlerState>, storage_box: u64, body: &Value) -> HandlerResult {
+pub(super) fn create_subaccount(
+    shared: &Arc<FakeHetznerHandlerState>,
+    storage_box: u64,
+    body: &Value,
+) -> HandlerResult {
     let password = validate_password(body)?;
     let mut project = shared.project();
     let main_username =
@@ -103,7 +107,11 @@ pub(super) fn create_subaccount(shared: &Arc<HandlerState>, storage_box: u64, bo
 }
 
 /// Handles `DELETE /storage_boxes/{id}/subaccounts/{id}` in the fake Hetzner API.
-pub(super) fn delete_subaccount(shared: &Arc<HandlerState>, storage_box: u64, id: u64) -> HandlerResult {
+pub(super) fn delete_subaccount(
+    shared: &Arc<FakeHetznerHandlerState>,
+    storage_box: u64,
+    id: u64,
+) -> HandlerResult {
     let mut project = shared.project();
     let name = project.get("subaccounts", id)?["name"].as_str().unwrap_or_default().to_owned();
     if project.is_locked(storage_box) {
@@ -118,7 +126,7 @@ pub(super) fn delete_subaccount(shared: &Arc<HandlerState>, storage_box: u64, id
 
 /// Handles `POST /storage_boxes/{id}/subaccounts/{id}/actions/update_access_settings` in the fake Hetzner API.
 pub(super) fn update_subaccount_access(
-    project: &mut FakeProject,
+    project: &mut FakeHetznerProject,
     storage_box: u64,
     id: u64,
     body: &Value,

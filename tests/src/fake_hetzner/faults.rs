@@ -2,7 +2,7 @@
 
 /// An injected fault that affects one request to the fake Hetzner API.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum ApiFault {
+pub enum InjectedApiFault {
     /// Rejects the request with this HTTP status and API error code, without executing it.
     Reject(u16, &'static str),
     /// Responds with a proxy's HTML error page and this status, without executing the request.
@@ -20,7 +20,7 @@ pub enum ApiFault {
 
 /// A rule that injects a fault into matching requests to the fake Hetzner API.
 #[derive(Debug, Clone)]
-pub struct FaultRule {
+pub struct ApiFaultInjectionRule {
     /// The HTTP method to match. An empty string matches any method.
     pub method: &'static str,
     /// The URL path prefix that a fault injection rule matches, without the API version.
@@ -30,19 +30,19 @@ pub struct FaultRule {
     /// The number of matching requests to inject the fault into, after the `skip` requests that are let through.
     pub times: usize,
     /// The fault to inject.
-    pub fault: ApiFault,
+    pub fault: InjectedApiFault,
 }
 
-impl FaultRule {
+impl ApiFaultInjectionRule {
     /// Returns a fault injection rule that affects the next API request of any kind.
     #[must_use]
-    pub fn next_request(fault: ApiFault) -> Self {
+    pub fn next_request(fault: InjectedApiFault) -> Self {
         Self { method: "", path: "", skip: 0, times: 1, fault }
     }
 
     /// Returns a fault injection rule that affects the next API request with this method and path prefix.
     #[must_use]
-    pub fn on(method: &'static str, path: &'static str, fault: ApiFault) -> Self {
+    pub fn on(method: &'static str, path: &'static str, fault: InjectedApiFault) -> Self {
         Self { method, path, ..Self::next_request(fault) }
     }
 

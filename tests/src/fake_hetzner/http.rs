@@ -10,9 +10,9 @@ use axum::http::{HeaderMap, Method, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use serde_json::{Value, json};
 
-use super::faults::ApiFault;
-use super::world::{ApiErrorResponse, FakeProject, RecordedRequest};
-use super::{HandlerState, TOKEN, boxes, catalogue, keys, servers};
+use super::faults::InjectedApiFault;
+use super::world::{ApiErrorResponse, FakeHetznerProject, RecordedApiRequest};
+use super::{FakeHetznerHandlerState, TOKEN, boxes, catalogue, keys, servers};
 
 /// Interval at which a request held back by fault injection checks whether it has been released.
 const HOLD_POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -20,12 +20,12 @@ const HOLD_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// A handler's result: the HTTP status and the body, which is null for 204.
 pub(super) type HandlerResult = Result<(u16, Value), ApiErrorResponse>;
 
-pub(super) fn router(shared: Arc<HandlerState>) -> Router {
+pub(super) fn router(shared: Arc<FakeHetznerHandlerState>) -> Router {
     Router::new().fallback(handle).with_state(shared)
 }
 
 async fn handle(
-    State(shared): State<Arc<HandlerState>>,
+    State(shared): State<Arc<FakeHetznerHandlerState>>,
     method: Method,
     uri: Uri,
     headers: HeaderMap,
@@ -33,7 +33,7 @@ async fn handle(
 ) -> Response {
     let path = uri.path().strip_prefix("/v1").unwrap_or_default().to_owned();
     let body: Value = serde_json::from_slice(&body).unwrap_or_default();
-    let request = RecordedRequest {
+    let request = RecordedApiRequest {
         method: method.to_string(),
         path: path.clone(),
         query: uri.query().unwrap_or_default().to_owned(),
@@ -45,31 +45,31 @@ async fn handle(
             headers.get(header::AUTHORIZATION).is_some_and(|value| value == &format!("Bearer {TOKEN}"));
         (project.record_request(request), project.consume_rate_limit(), authorized)
     };
-    if fault == Some(ApiFault::Hold) {
-        while shared.project().fault_rules.iter().any(|rule| rule.fault == ApiFault::Hold) {
+    if fault == Some(InjectedApiFault::Hold) {
+        while shared.project().fault_rules.iter().any(|rule| rule.fault == InjectedApiFault::Hold) {
             tokio::time::sleep(HOLD_POLL_INTERVAL).await;
         }
     }
     let reject = |status, code: &'static str| Err((status, code, format!("refused: {code}")));
     let result = match &fault {
-        Some(ApiFault::Hang) => std::future::pending().await,
-        Some(ApiFault::ProxyErrorPage(status)) => {
+        Some(InjectedApiFault::Hang) => std::future::pending().await,
+        Some(InjectedApiFault::ProxyErrorPage(status)) => {
             let status = StatusCode::from_u16(*status).unwrap_or_default();
             return (status, "<html><h1>a proxy's page</h1></html>").into_response();
         }
-        Some(ApiFault::Reject(status, code)) => reject(*status, code),
+        Some(InjectedApiFault::Reject(status, code)) => reject(*status, code),
         _ if !authorized => reject(401, "unauthorized"),
         _ if !within_rate_limit => reject(429, "rate_limit_exceeded"),
         _ => dispatch(&shared, method.as_str(), &path, &parse_query(uri.query()), &body),
     };
     match fault {
-        Some(ApiFault::HangAfterExecuting) => std::future::pending().await,
-        Some(ApiFault::LostResponse) => truncated_response(),
+        Some(InjectedApiFault::HangAfterExecuting) => std::future::pending().await,
+        Some(InjectedApiFault::LostResponse) => truncated_response(),
         _ => respond(&shared.project(), result),
     }
 }
 
-fn respond(project: &FakeProject, result: HandlerResult) -> Response {
+fn respond(project: &FakeHetznerProject, result: HandlerResult) -> Response {
     let (status, body) = result.unwrap_or_else(|(status, code, message)| {
         (status, json!({"error": {"code": code, "message": message, "details": {}}}))
     });
@@ -94,7 +94,7 @@ fn truncated_response() -> Response {
 }
 
 fn dispatch(
-    shared: &Arc<HandlerState>,
+    shared: &Arc<FakeHetznerHandlerState>,
     method: &str,
     path: &str,
     query: &[(String, String)],
@@ -148,7 +148,7 @@ fn dispatch(
 }
 
 /// Returns one page of a resource listing of the fake Hetzner API.
-fn list_page(project: &FakeProject, kind: &str, query: &[(String, String)]) -> Value {
+fn list_page(project: &FakeHetznerProject, kind: &str, query: &[(String, String)]) -> Value {
     let number = |key: &str, default: usize| {
         let value = query.iter().find(|(k, _)| k == key).and_then(|(_, v)| v.parse().ok());
         value.unwrap_or(default).max(1)

@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use super::http::HandlerResult;
-use super::world::FakeProject;
+use super::world::FakeHetznerProject;
 
 fn name(body: &Value) -> &str {
     body["name"].as_str().unwrap_or_default()
@@ -13,7 +13,7 @@ fn labels(body: &Value) -> Value {
     if body["labels"].is_object() { body["labels"].clone() } else { json!({}) }
 }
 
-pub(super) fn create_key(project: &mut FakeProject, body: &Value) -> HandlerResult {
+pub(super) fn create_key(project: &mut FakeHetznerProject, body: &Value) -> HandlerResult {
     let key = body["public_key"].as_str().unwrap_or_default();
     let fields: Vec<&str> = key.split_whitespace().collect();
     if fields.len() < 2 {
@@ -32,7 +32,7 @@ pub(super) fn create_key(project: &mut FakeProject, body: &Value) -> HandlerResu
     Ok((201, json!({"ssh_key": key})))
 }
 
-pub(super) fn create_firewall(project: &mut FakeProject, body: &Value) -> HandlerResult {
+pub(super) fn create_firewall(project: &mut FakeHetznerProject, body: &Value) -> HandlerResult {
     project.check_unique_name("firewalls", name(body))?;
     let id = project.allocate_id();
     let firewall = json!({"id": id, "name": name(body), "labels": labels(body), "rules": body["rules"],
@@ -43,7 +43,7 @@ pub(super) fn create_firewall(project: &mut FakeProject, body: &Value) -> Handle
 }
 
 pub(super) fn firewall_action(
-    project: &mut FakeProject,
+    project: &mut FakeHetznerProject,
     id: u64,
     action_name: &str,
     body: &Value,
@@ -68,7 +68,7 @@ pub(super) fn firewall_action(
     Ok((201, json!({"actions": [action]})))
 }
 
-pub(super) fn create_placement_group(project: &mut FakeProject, body: &Value) -> HandlerResult {
+pub(super) fn create_placement_group(project: &mut FakeHetznerProject, body: &Value) -> HandlerResult {
     project.check_unique_name("placement_groups", name(body))?;
     let id = project.allocate_id();
     let group = json!({"id": id, "name": name(body), "labels": labels(body), "type": body["type"],
@@ -77,7 +77,7 @@ pub(super) fn create_placement_group(project: &mut FakeProject, body: &Value) ->
     Ok((201, json!({"placement_group": group, "action": null})))
 }
 
-pub(super) fn delete(project: &mut FakeProject, kind: &str, id: u64) -> HandlerResult {
+pub(super) fn delete(project: &mut FakeHetznerProject, kind: &str, id: u64) -> HandlerResult {
     let resource = project.get(kind, id)?;
     let is_used = |key: &str| resource[key].as_array().is_some_and(|list| !list.is_empty());
     if is_used("applied_to") || is_used("servers") {

@@ -20,23 +20,23 @@ use serde_json::{Value, json};
 use tokio::net::TcpListener;
 use tokio::runtime::Runtime;
 
-pub use faults::{ApiFault, FaultRule};
-pub use world::{FakeProject, RecordedRequest};
+pub use faults::{ApiFaultInjectionRule, InjectedApiFault};
+pub use world::{FakeHetznerProject, RecordedApiRequest};
 
 /// The only API token that the fake Hetzner API accepts.
 pub const TOKEN: &str = "canary-token-of-the-fake-hetzner-cloud-0123456789";
 
-/// The callback type of [`ApiHooks::on_subaccount_changed`]. It receives the Storage Box sub-account's user name, and
+/// The callback type of [`FakeHetznerCallbacks::on_subaccount_changed`]. It receives the Storage Box sub-account's user name, and
 /// the password or `None` after a deletion.
 pub type SubaccountCallback = Arc<dyn Fn(&str, Option<&str>) + Send + Sync>;
 
-/// The callback type of [`ApiHooks::on_server_created`].
+/// The callback type of [`FakeHetznerCallbacks::on_server_created`].
 pub type ServerCreatedCallback = Arc<dyn Fn(u64, Value) + Send + Sync>;
 
 /// Callbacks that connect the fake API to simulated infrastructure. The callbacks for creating and deleting a server
 /// run on their own threads.
 #[derive(Clone)]
-pub struct ApiHooks {
+pub struct FakeHetznerCallbacks {
     /// Returns the IPv6 network of the server with this id, such as `2001:db8::/64`.
     pub server_network: Arc<dyn Fn(u64) -> String + Send + Sync>,
     /// Called with the server's id and the request body when a cloud server is created. No asynchronous Hetzner action
@@ -50,7 +50,7 @@ pub struct ApiHooks {
     pub on_server_deleted: Arc<dyn Fn(u64) + Send + Sync>,
 }
 
-impl Default for ApiHooks {
+impl Default for FakeHetznerCallbacks {
     fn default() -> Self {
         Self {
             server_network: Arc::new(|id| format!("2001:db8:{:x}:{:x}::/64", id >> 16 & 0xffff, id & 0xffff)),
@@ -64,7 +64,7 @@ impl Default for ApiHooks {
 
 /// The credentials with which a node accesses the share.
 #[derive(Debug, Clone)]
-pub struct SubaccountCredentials {
+pub struct StorageBoxSubaccountLogin {
     /// The Storage Box sub-account's user name.
     pub username: String,
     /// The Storage Box sub-account's password.
@@ -72,20 +72,20 @@ pub struct SubaccountCredentials {
 }
 
 /// The state shared by the fake Hetzner API's request handlers.
-pub(crate) struct HandlerState {
-    project: Mutex<FakeProject>,
-    hooks: ApiHooks,
+pub(crate) struct FakeHetznerHandlerState {
+    project: Mutex<FakeHetznerProject>,
+    hooks: FakeHetznerCallbacks,
 }
 
-impl HandlerState {
-    pub(crate) fn project(&self) -> MutexGuard<'_, FakeProject> {
+impl FakeHetznerHandlerState {
+    pub(crate) fn project(&self) -> MutexGuard<'_, FakeHetznerProject> {
         self.project.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 /// The fake Hetzner API server. It serves until it is dropped.
 pub struct FakeHetzner {
-    shared: Arc<HandlerState>,
+    shared: Arc<FakeHetznerHandlerState>,
     address: SocketAddr,
     runtime: Option<Runtime>,
 }
@@ -97,7 +97,7 @@ impl FakeHetzner {
     /// Panics if no port or thread is available.
     #[must_use]
     pub fn start() -> Self {
-        Self::with_hooks(ApiHooks::default())
+        Self::with_hooks(FakeHetznerCallbacks::default())
     }
 
     /// Starts the fake Hetzner API on a free port, with the callbacks in `hooks`.
@@ -105,7 +105,7 @@ impl FakeHetzner {
     /// # Panics
     /// Panics in the same cases as [`Self::start`].
     #[must_use]
-    pub fn with_hooks(hooks: ApiHooks) -> Self {
+    pub fn with_hooks(hooks: FakeHetznerCallbacks) -> Self {
         let listener =
             std::net::TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("failed to bind a free port");
         Self::with_listener(listener, hooks)
@@ -116,8 +116,9 @@ impl FakeHetzner {
     /// # Panics
     /// Panics in the same cases as [`Self::start`].
     #[must_use]
-    pub fn with_listener(listener: std::net::TcpListener, hooks: ApiHooks) -> Self {
-        let shared = Arc::new(HandlerState { project: Mutex::new(FakeProject::new()), hooks });
+    pub fn with_listener(listener: std::net::TcpListener, hooks: FakeHetznerCallbacks) -> Self {
+        let shared =
+            Arc::new(FakeHetznerHandlerState { project: Mutex::new(FakeHetznerProject::new()), hooks });
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
         let runtime = runtime.expect("failed to create a tokio runtime");
         listener.set_nonblocking(true).expect("failed to make the listener non-blocking");
@@ -144,22 +145,22 @@ impl FakeHetzner {
     }
 
     /// Locks the fake Hetzner project's state for inspection or modification.
-    pub fn project(&self) -> MutexGuard<'_, FakeProject> {
+    pub fn project(&self) -> MutexGuard<'_, FakeHetznerProject> {
         self.shared.project()
     }
 
     /// Returns the newest existing Storage Box sub-account that was created for `node`.
     #[must_use]
-    pub fn subaccount(&self, node: &str) -> Option<SubaccountCredentials> {
+    pub fn subaccount(&self, node: &str) -> Option<StorageBoxSubaccountLogin> {
         let project = self.project();
         let belongs_to_node = |account: &Value| account["labels"]["node"] == node;
         let subaccount = project.resources("subaccounts").into_iter().rfind(belongs_to_node)?;
-        let is_create_request = |request: &&RecordedRequest| {
+        let is_create_request = |request: &&RecordedApiRequest| {
             request.path.ends_with("/subaccounts") && belongs_to_node(&request.body)
         };
         let create_request = project.request_log.iter().rfind(is_create_request)?;
         let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-        Some(SubaccountCredentials {
+        Some(StorageBoxSubaccountLogin {
             username: text(&subaccount["username"]),
             password: text(&create_request.body["password"]),
         })
@@ -234,7 +235,7 @@ impl FakeHetzner {
     }
 
     /// Adds a fault injection rule.
-    pub fn inject(&self, rule: FaultRule) {
+    pub fn inject(&self, rule: ApiFaultInjectionRule) {
         self.project().fault_rules.push(rule);
     }
 }

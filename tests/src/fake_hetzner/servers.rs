@@ -4,16 +4,16 @@ use std::sync::Arc;
 
 use serde_json::{Value, json};
 
-use super::HandlerState;
+use super::FakeHetznerHandlerState;
 use super::http::HandlerResult;
-use super::world::{ApiErrorResponse, FakeProject, resource_id};
+use super::world::{ApiErrorResponse, FakeHetznerProject, resource_id};
 
 /// Maximum length of a server's cloud-init user data, in characters.
 const MAX_USER_DATA_CHARS: usize = 32_768;
 /// Maximum number of servers in a placement group.
 const MAX_PLACEMENT_GROUP_SERVERS: usize = 10;
 
-pub(super) fn create(shared: &Arc<HandlerState>, body: &Value) -> HandlerResult {
+pub(super) fn create(shared: &Arc<FakeHetznerHandlerState>, body: &Value) -> HandlerResult {
     let (server_id, response) = {
         let mut project = shared.project();
         let server = validate_create_request(&project, body)?;
@@ -33,7 +33,7 @@ pub(super) fn create(shared: &Arc<HandlerState>, body: &Value) -> HandlerResult 
         )
     };
     if let Some(on_created) = shared.hooks.on_server_created.clone() {
-        let guard = CreationGuard(Arc::clone(shared), server_id);
+        let guard = ServerBeingCreatedGuard(Arc::clone(shared), server_id);
         let body = body.clone();
         tokio::task::spawn_blocking(move || {
             on_created(server_id, body);
@@ -44,16 +44,19 @@ pub(super) fn create(shared: &Arc<HandlerState>, body: &Value) -> HandlerResult 
 }
 
 /// A guard that marks a cloud server's simulated machine as being created, until it is dropped.
-struct CreationGuard(Arc<HandlerState>, u64);
+struct ServerBeingCreatedGuard(Arc<FakeHetznerHandlerState>, u64);
 
-impl Drop for CreationGuard {
+impl Drop for ServerBeingCreatedGuard {
     fn drop(&mut self) {
         self.0.project().servers_being_created.remove(&self.1);
     }
 }
 
 /// Validates a request to create a cloud server, and returns its server type, location and image.
-fn validate_create_request(project: &FakeProject, body: &Value) -> Result<[Value; 3], ApiErrorResponse> {
+fn validate_create_request(
+    project: &FakeHetznerProject,
+    body: &Value,
+) -> Result<[Value; 3], ApiErrorResponse> {
     let text = |key: &str| body[key].as_str().unwrap_or_default();
     let invalid = |field: &str| (422, "invalid_input", format!("invalid input in field '{field}'"));
     let find_by_name = |kind: &str, name: &str| {
@@ -97,7 +100,7 @@ fn is_host_name(name: &str) -> bool {
         && name.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-' || b == b'.')
 }
 
-fn reserve_capacity(project: &mut FakeProject, body: &Value) -> Result<(), ApiErrorResponse> {
+fn reserve_capacity(project: &mut FakeHetznerProject, body: &Value) -> Result<(), ApiErrorResponse> {
     let key = |key: &str| body[key].as_str().unwrap_or_default().to_owned();
     match project.capacity.get_mut(&(key("server_type"), key("location"))) {
         Some(0) => Err((412, "resource_unavailable", "error during placement".to_owned())),
@@ -123,7 +126,7 @@ fn server_json(server_id: u64, [kind, location, image]: &[Value; 3], body: &Valu
         "placement_group": body["placement_group"]})
 }
 
-fn join_placement_group(project: &mut FakeProject, body: &Value, server_id: u64) {
+fn join_placement_group(project: &mut FakeHetznerProject, body: &Value, server_id: u64) {
     if let Some(group) = body["placement_group"].as_u64()
         && let Some(Value::Array(servers)) =
             project.table("placement_groups").get_mut(&group).map(|group| &mut group["servers"])
@@ -132,7 +135,7 @@ fn join_placement_group(project: &mut FakeProject, body: &Value, server_id: u64)
     }
 }
 
-pub(super) fn delete(shared: &Arc<HandlerState>, server_id: u64) -> HandlerResult {
+pub(super) fn delete(shared: &Arc<FakeHetznerHandlerState>, server_id: u64) -> HandlerResult {
     let action = {
         let mut project = shared.project();
         let server = project.get("servers", server_id)?;
@@ -150,7 +153,7 @@ pub(super) fn delete(shared: &Arc<HandlerState>, server_id: u64) -> HandlerResul
     Ok((200, json!({"action": action})))
 }
 
-pub(super) fn power_on(project: &mut FakeProject, server_id: u64) -> HandlerResult {
+pub(super) fn power_on(project: &mut FakeHetznerProject, server_id: u64) -> HandlerResult {
     let server_id = resource_id(project.get("servers", server_id)?);
     Ok((201, json!({"action": project.start_action("start_server", "server", server_id)})))
 }

@@ -5,14 +5,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde_json::{Map, Value, json};
 
 use super::catalogue;
-use super::faults::{ApiFault, FaultRule};
+use super::faults::{ApiFaultInjectionRule, InjectedApiFault};
 
 /// An API error, as (HTTP status, error code, message).
 pub(super) type ApiErrorResponse = (u16, &'static str, String);
 
 /// A request that the fake Hetzner API received.
 #[derive(Debug, Clone, PartialEq)]
-pub struct RecordedRequest {
+pub struct RecordedApiRequest {
     /// The HTTP method.
     pub method: String,
     /// The request's URL path, without the API version.
@@ -24,7 +24,7 @@ pub struct RecordedRequest {
 }
 
 /// The state of the fake Hetzner Cloud project.
-pub struct FakeProject {
+pub struct FakeHetznerProject {
     tables: BTreeMap<&'static str, BTreeMap<u64, Value>>,
     /// Maps the id of each running asynchronous Hetzner action to the API request count at which it finishes.
     action_deadlines: BTreeMap<u64, u64>,
@@ -35,9 +35,9 @@ pub struct FakeProject {
     /// The number of requests that the fake Hetzner API has received.
     pub request_count: u64,
     /// All requests that the fake Hetzner API has received, in order.
-    pub request_log: Vec<RecordedRequest>,
+    pub request_log: Vec<RecordedApiRequest>,
     /// The fault injection rules.
-    pub fault_rules: Vec<FaultRule>,
+    pub fault_rules: Vec<ApiFaultInjectionRule>,
     /// The duration of an asynchronous action of the fake Hetzner API, counted in API requests instead of time.
     pub action_duration: u64,
     /// The maximum number of items per page of an API listing.
@@ -59,7 +59,7 @@ pub struct FakeProject {
     pub failing_actions: Vec<(&'static str, &'static str)>,
 }
 
-impl FakeProject {
+impl FakeHetznerProject {
     pub(super) fn new() -> Self {
         let mut tables: BTreeMap<&'static str, BTreeMap<u64, Value>> = BTreeMap::new();
         let catalogue_tables = [
@@ -160,7 +160,7 @@ impl FakeProject {
 
     /// Records an API request, advances simulated time and finishes the asynchronous Hetzner actions that are due.
     /// Returns the fault to inject, if any.
-    pub(super) fn record_request(&mut self, request: RecordedRequest) -> Option<ApiFault> {
+    pub(super) fn record_request(&mut self, request: RecordedApiRequest) -> Option<InjectedApiFault> {
         self.request_count += 1;
         let is_finished = |(action, deadline): &(&u64, &u64)| {
             let resource =

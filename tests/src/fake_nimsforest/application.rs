@@ -14,8 +14,8 @@ use futures::StreamExt;
 use futures::stream::select_all;
 use serde_json::{Value, json};
 
-use super::library::{GoClientError, GoJetStreamClient};
-use super::record::EventLogWriter;
+use super::library::{EmulatedGoClientError, EmulatedGoJetStreamClient};
+use super::record::NimsForestEventLogWriter;
 use super::{log, print_line};
 
 /// The subjects that NimsForest's message handlers (nims) subscribe to.
@@ -30,17 +30,17 @@ const LEAF_SUBJECTS: [&str; 6] = [
 
 /// The running application layer of the fake NimsForest.
 #[derive(Debug, Clone)]
-pub(super) struct FakeApplication {
-    pub(super) library: GoJetStreamClient,
-    event_log: Arc<EventLogWriter>,
+pub(super) struct FakeNimsForestApplication {
+    pub(super) library: EmulatedGoJetStreamClient,
+    event_log: Arc<NimsForestEventLogWriter>,
 }
 
-impl FakeApplication {
+impl FakeNimsForestApplication {
     /// Starts all components of the fake NimsForest except those configured in `forest.yaml`. An error holds the line
     /// that the real NimsForest would log before exiting.
     pub(super) async fn start(
-        library: GoJetStreamClient,
-        event_log: Arc<EventLogWriter>,
+        library: EmulatedGoJetStreamClient,
+        event_log: Arc<NimsForestEventLogWriter>,
     ) -> Result<Self, String> {
         let app = Self { library, event_log };
         for (component, config) in
@@ -76,7 +76,7 @@ impl FakeApplication {
         &self,
         pattern: &str,
         publishes: Option<&str>,
-    ) -> Result<(), GoClientError> {
+    ) -> Result<(), EmulatedGoClientError> {
         let name = format!("observer-{}", jiff::Timestamp::now().as_nanosecond());
         let mut messages = self.library.bind_consumer("RIVER", &name, pattern).await?;
         let app = self.clone();
@@ -135,7 +135,7 @@ impl FakeApplication {
 
     /// Starts NimsForest's decomposer, which copies the stream HUMUS into the KV bucket SOIL. Its consumer can be bound
     /// only once, so a second NimsForest fails here.
-    async fn start_decomposer(&self) -> Result<(), GoClientError> {
+    async fn start_decomposer(&self) -> Result<(), EmulatedGoClientError> {
         let mut composts = self.library.bind_consumer("HUMUS", "decomposer", "humus.>").await?;
         let app = self.clone();
         tokio::task::spawn(async move {

@@ -14,8 +14,8 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::task::JoinHandle;
 
-use super::application::{FakeApplication, observer_error};
-use super::fault::NimsForestFault;
+use super::application::{FakeNimsForestApplication, observer_error};
+use super::fault::InjectedNimsForestFault;
 use super::settings::FakeNimsForestConfig;
 use super::{log, print_line};
 
@@ -23,16 +23,16 @@ const OK_BODY: &str = r#"{"status":"ok"}"#;
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-struct ForestYaml {
-    sources: BTreeMap<String, SourceConfig>,
-    trees: BTreeMap<String, TreeConfig>,
-    treehouses: BTreeMap<String, ComponentConfig>,
-    nims: BTreeMap<String, ComponentConfig>,
+struct NimsForestConfigFile {
+    sources: BTreeMap<String, NimsForestSourceConfig>,
+    trees: BTreeMap<String, NimsForestTreeConfig>,
+    treehouses: BTreeMap<String, NimsForestComponentConfig>,
+    nims: BTreeMap<String, NimsForestComponentConfig>,
 }
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-struct SourceConfig {
+struct NimsForestSourceConfig {
     r#type: String,
     publishes: String,
     path: String,
@@ -40,7 +40,7 @@ struct SourceConfig {
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-struct TreeConfig {
+struct NimsForestTreeConfig {
     watches: String,
     publishes: String,
     script: PathBuf,
@@ -49,7 +49,7 @@ struct TreeConfig {
 /// The configuration of a NimsForest component: a script for a "treehouse", or an AI prompt for a "nim".
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-struct ComponentConfig {
+struct NimsForestComponentConfig {
     script: PathBuf,
     prompt: PathBuf,
 }
@@ -61,7 +61,7 @@ fn find_config(explicit_path: Option<&Path>) -> Option<PathBuf> {
 }
 
 /// Starts the NimsForest components that are configured in `forest.yaml`, if that file exists.
-pub(super) async fn start(settings: &FakeNimsForestConfig, application: &FakeApplication) {
+pub(super) async fn start(settings: &FakeNimsForestConfig, application: &FakeNimsForestApplication) {
     let Some(path) = find_config(settings.config.as_deref()) else { return };
     print_line(&format!("\n🌳 Loading YAML-configured runtime...\n   Config: {}", path.display()));
     let config = match read_config(&path) {
@@ -88,9 +88,9 @@ pub(super) async fn start(settings: &FakeNimsForestConfig, application: &FakeApp
     print_line(&format!("   🔧 Management API at http://{}", settings.api_address));
 }
 
-fn read_config(path: &Path) -> Result<ForestYaml, String> {
+fn read_config(path: &Path) -> Result<NimsForestConfigFile, String> {
     let text = std::fs::read_to_string(path).map_err(|err| format!("failed to read config file: {err}"))?;
-    let config: ForestYaml =
+    let config: NimsForestConfigFile =
         serde_saphyr::from_str(&text).map_err(|err| format!("failed to parse config YAML: {err}"))?;
     for (name, tree) in &config.trees {
         let missing = [("watches", tree.watches.is_empty()), ("publishes", tree.publishes.is_empty())];
@@ -102,7 +102,7 @@ fn read_config(path: &Path) -> Result<ForestYaml, String> {
 }
 
 /// Checks that the script and prompt files of the configured NimsForest components exist.
-fn check_component_files(config: &ForestYaml, config_dir: &Path) -> Result<(), String> {
+fn check_component_files(config: &NimsForestConfigFile, config_dir: &Path) -> Result<(), String> {
     let houses = config.treehouses.iter().map(|(name, component)| ("treehouse", name, &component.script));
     let nims = config.nims.iter().map(|(name, component)| ("nim", name, &component.prompt));
     for (kind, name, file) in houses.chain(nims) {
@@ -117,9 +117,9 @@ fn check_component_files(config: &ForestYaml, config_dir: &Path) -> Result<(), S
 
 async fn start_trees(
     settings: &FakeNimsForestConfig,
-    config: &ForestYaml,
+    config: &NimsForestConfigFile,
     config_dir: &Path,
-    application: &FakeApplication,
+    application: &FakeNimsForestApplication,
 ) -> Result<(), String> {
     for (name, tree) in &config.trees {
         let script = config_dir.join(&tree.script);
@@ -133,7 +133,7 @@ async fn start_trees(
         let start_error = |err: &dyn std::fmt::Display| {
             format!("failed to start tree {name}: {}", observer_error(&tree.watches, &err.to_string()))
         };
-        if settings.fault == Some(NimsForestFault::HalfStart) {
+        if settings.fault == Some(InjectedNimsForestFault::HalfStart) {
             tokio::time::sleep(settings.timeout / 2).await;
             return Err(start_error(&"context deadline exceeded"));
         }
@@ -149,8 +149,8 @@ async fn start_trees(
 /// code shows whether that succeeded.
 async fn start_webhooks(
     settings: &FakeNimsForestConfig,
-    config: &ForestYaml,
-    application: &FakeApplication,
+    config: &NimsForestConfigFile,
+    application: &FakeNimsForestApplication,
 ) -> Option<JoinHandle<()>> {
     let sources: Vec<_> =
         config.sources.iter().filter(|(_, source)| source.r#type == "http_webhook").collect();

@@ -7,7 +7,7 @@ use std::str::FromStr;
 
 /// An injected fault that applies to one start of the fake NimsForest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum NimsForestFault {
+pub(super) enum InjectedNimsForestFault {
     /// The fake NimsForest exits with code 1 because its consumer is reported as bound although it has no subscriber.
     /// This occasionally happens after a crash.
     ConsumerBound,
@@ -31,7 +31,7 @@ pub(super) enum NimsForestFault {
     Flood,
 }
 
-impl FromStr for NimsForestFault {
+impl FromStr for InjectedNimsForestFault {
     type Err = String;
     fn from_str(text: &str) -> Result<Self, String> {
         match text {
@@ -53,7 +53,7 @@ impl FromStr for NimsForestFault {
 
 /// Removes the first line of the file at `path`, if there is one, and parses it as the name of a fault to inject, or
 /// `none`.
-pub(super) fn pop_fault(path: &Path) -> Result<Option<NimsForestFault>, String> {
+pub(super) fn pop_fault(path: &Path) -> Result<Option<InjectedNimsForestFault>, String> {
     let Ok(text) = fs::read_to_string(path) else { return Ok(None) };
     let (first, rest) = text.split_once('\n').unwrap_or((&text, ""));
     fs::write(path, rest).map_err(|err| format!("{}: {err}", path.display()))?;
@@ -69,9 +69,12 @@ mod tests {
 
     #[test]
     fn fault_names_are_parsed_and_unknown_names_are_rejected() {
-        assert_eq!("exit:3".parse(), Ok(NimsForestFault::Exit(3)));
-        assert_eq!("consumer_bound".parse(), Ok(NimsForestFault::ConsumerBound));
-        assert!("exit:".parse::<NimsForestFault>().is_err() && "nope".parse::<NimsForestFault>().is_err());
+        assert_eq!("exit:3".parse(), Ok(InjectedNimsForestFault::Exit(3)));
+        assert_eq!("consumer_bound".parse(), Ok(InjectedNimsForestFault::ConsumerBound));
+        assert!(
+            "exit:".parse::<InjectedNimsForestFault>().is_err()
+                && "nope".parse::<InjectedNimsForestFault>().is_err()
+        );
     }
 
     #[test]
@@ -81,6 +84,9 @@ mod tests {
         assert_eq!(pop_fault(&path), Ok(None));
         fs::write(&path, "stuck\nnone\nexit:1").unwrap();
         let faults = [(); 4].map(|()| pop_fault(&path).unwrap());
-        assert_eq!(faults, [Some(NimsForestFault::Stuck), None, Some(NimsForestFault::Exit(1)), None]);
+        assert_eq!(
+            faults,
+            [Some(InjectedNimsForestFault::Stuck), None, Some(InjectedNimsForestFault::Exit(1)), None]
+        );
     }
 }

@@ -19,14 +19,14 @@ const CONSUMER_EXISTS_CODES: [u64; 3] = [10013, 10105, 10148];
 
 /// A failed JetStream request. It is displayed with the Go NATS client's error message.
 #[derive(Debug)]
-pub(super) enum GoClientError {
+pub(super) enum EmulatedGoClientError {
     TimedOut,
     NoResponders,
     Api { code: u64, description: String },
     Other(String),
 }
 
-impl fmt::Display for GoClientError {
+impl fmt::Display for EmulatedGoClientError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::TimedOut => write!(f, "context deadline exceeded"),
@@ -39,17 +39,17 @@ impl fmt::Display for GoClientError {
 }
 
 #[derive(Debug, Clone)]
-pub(super) struct GoJetStreamClient {
+pub(super) struct EmulatedGoJetStreamClient {
     pub(super) client: Client,
     /// Total timeout for all attempts of one request. It is normally [`REQUEST_TIMEOUT`], and is raised only for loaded
     /// machines.
     pub(super) total_timeout: Duration,
 }
 
-impl GoJetStreamClient {
+impl EmulatedGoJetStreamClient {
     /// Uses an existing stream unchanged, or creates it with one replica if the lookup fails for any reason. Returns
     /// whether it created the stream.
-    pub(super) async fn ensure_stream(&self, config: Value) -> Result<bool, GoClientError> {
+    pub(super) async fn ensure_stream(&self, config: Value) -> Result<bool, EmulatedGoClientError> {
         let name = config["name"].as_str().unwrap_or_default().to_owned();
         let timeout = self.total_timeout.min(REQUEST_TIMEOUT);
         if self.request_once(&format!("STREAM.INFO.{name}"), &Value::Null, timeout).await.is_ok() {
@@ -64,9 +64,9 @@ impl GoJetStreamClient {
         stream: &str,
         durable: &str,
         filter: &str,
-    ) -> Result<Subscriber, GoClientError> {
+    ) -> Result<Subscriber, EmulatedGoClientError> {
         let existing_inbox = match self.deliver_subject(stream, durable).await {
-            Err(GoClientError::Api { code: CONSUMER_NOT_FOUND, .. }) => None,
+            Err(EmulatedGoClientError::Api { code: CONSUMER_NOT_FOUND, .. }) => None,
             result => Some(result?),
         };
         let inbox = existing_inbox.clone().unwrap_or_else(|| self.client.new_inbox());
@@ -82,22 +82,24 @@ impl GoJetStreamClient {
         match self.request(&format!("CONSUMER.DURABLE.CREATE.{stream}.{durable}"), &request).await {
             Ok(_) => Ok(messages),
             // Another client created the consumer first.
-            Err(GoClientError::Api { code, .. }) if CONSUMER_EXISTS_CODES.contains(&code) => {
+            Err(EmulatedGoClientError::Api { code, .. }) if CONSUMER_EXISTS_CODES.contains(&code) => {
                 self.subscribe(self.deliver_subject(stream, durable).await?).await
             }
             Err(err) => Err(err),
         }
     }
 
-    async fn subscribe(&self, inbox: String) -> Result<Subscriber, GoClientError> {
-        self.client.subscribe(inbox).await.map_err(|err| GoClientError::Other(err.to_string()))
+    async fn subscribe(&self, inbox: String) -> Result<Subscriber, EmulatedGoClientError> {
+        self.client.subscribe(inbox).await.map_err(|err| EmulatedGoClientError::Other(err.to_string()))
     }
 
     /// Returns the delivery subject of an existing consumer. Fails if the consumer is already bound.
-    async fn deliver_subject(&self, stream: &str, durable: &str) -> Result<String, GoClientError> {
+    async fn deliver_subject(&self, stream: &str, durable: &str) -> Result<String, EmulatedGoClientError> {
         let info = self.request(&format!("CONSUMER.INFO.{stream}.{durable}"), &Value::Null).await?;
         if info["push_bound"] == true {
-            return Err(GoClientError::Other("consumer is already bound to a subscription".to_owned()));
+            return Err(EmulatedGoClientError::Other(
+                "consumer is already bound to a subscription".to_owned(),
+            ));
         }
         deliver_subject_from_config(&info["config"])
     }
@@ -108,7 +110,7 @@ impl GoJetStreamClient {
         subject: &str,
         headers: HeaderMap,
         payload: Vec<u8>,
-    ) -> Result<(), GoClientError> {
+    ) -> Result<(), EmulatedGoClientError> {
         let mut attempts_left = NO_RESPONDERS_RETRY.1;
         loop {
             let request = async_nats::Request::new().headers(headers.clone()).payload(payload.clone().into());
@@ -119,7 +121,7 @@ impl GoJetStreamClient {
                 .map_err(|err| to_client_error(err.kind(), &err))
                 .and_then(|message| parse_response(&message))
             {
-                Err(GoClientError::NoResponders) if attempts_left > 0 => {
+                Err(EmulatedGoClientError::NoResponders) if attempts_left > 0 => {
                     tokio::time::sleep(NO_RESPONDERS_RETRY.0).await
                 }
                 response => return response.map(drop),
@@ -127,15 +129,15 @@ impl GoJetStreamClient {
         }
     }
 
-    async fn request(&self, api_subject: &str, body: &Value) -> Result<Value, GoClientError> {
+    async fn request(&self, api_subject: &str, body: &Value) -> Result<Value, EmulatedGoClientError> {
         let deadline = Instant::now() + self.total_timeout;
         loop {
             let remaining = deadline.saturating_duration_since(Instant::now());
             match self.request_once(api_subject, body, remaining.min(REQUEST_TIMEOUT)).await {
-                Err(GoClientError::TimedOut) if Instant::now() < deadline => {}
+                Err(EmulatedGoClientError::TimedOut) if Instant::now() < deadline => {}
                 // After ten seconds without a leader, the server returns this error immediately instead of not
                 // responding.
-                Err(GoClientError::Api { code: 10008, .. })
+                Err(EmulatedGoClientError::Api { code: 10008, .. })
                     if Instant::now() + NO_RESPONDERS_RETRY.0 < deadline =>
                 {
                     tokio::time::sleep(NO_RESPONDERS_RETRY.0).await;
@@ -150,7 +152,7 @@ impl GoJetStreamClient {
         api_subject: &str,
         body: &Value,
         timeout: Duration,
-    ) -> Result<Value, GoClientError> {
+    ) -> Result<Value, EmulatedGoClientError> {
         let body = if body.is_null() { String::new() } else { body.to_string() };
         let request = async_nats::Request::new().payload(body.into()).timeout(Some(timeout));
         let response = self.client.send_request(format!("$JS.API.{api_subject}"), request).await;
@@ -158,19 +160,19 @@ impl GoJetStreamClient {
     }
 }
 
-fn to_client_error(kind: RequestErrorKind, err: &dyn fmt::Display) -> GoClientError {
+fn to_client_error(kind: RequestErrorKind, err: &dyn fmt::Display) -> EmulatedGoClientError {
     match kind {
-        RequestErrorKind::TimedOut => GoClientError::TimedOut,
-        RequestErrorKind::NoResponders => GoClientError::NoResponders,
-        _ => GoClientError::Other(err.to_string()),
+        RequestErrorKind::TimedOut => EmulatedGoClientError::TimedOut,
+        RequestErrorKind::NoResponders => EmulatedGoClientError::NoResponders,
+        _ => EmulatedGoClientError::Other(err.to_string()),
     }
 }
 
-fn parse_response(message: &Message) -> Result<Value, GoClientError> {
+fn parse_response(message: &Message) -> Result<Value, EmulatedGoClientError> {
     let response: Value = serde_json::from_slice(&message.payload).unwrap_or_default();
     match &response["error"] {
         Value::Null => Ok(response),
-        error => Err(GoClientError::Api {
+        error => Err(EmulatedGoClientError::Api {
             code: error["err_code"].as_u64().unwrap_or_default(),
             description: error["description"].as_str().unwrap_or_default().to_owned(),
         }),
@@ -179,12 +181,12 @@ fn parse_response(message: &Message) -> Result<Value, GoClientError> {
 
 /// Returns the inbox from a consumer's configuration. Fails unless the deliver policy is `all`, which NimsForest
 /// requires.
-fn deliver_subject_from_config(config: &Value) -> Result<String, GoClientError> {
+fn deliver_subject_from_config(config: &Value) -> Result<String, EmulatedGoClientError> {
     let policies = ["all", "last", "new", "by_start_sequence", "by_start_time", "last_per_subject"];
     let number = policies.iter().position(|policy| config["deliver_policy"] == *policy).unwrap_or_default();
     if number != 0 {
         let message = "configuration requests deliver policy to be 0, but consumer's value is";
-        return Err(GoClientError::Other(format!("{message} {number}")));
+        return Err(EmulatedGoClientError::Other(format!("{message} {number}")));
     }
     Ok(config["deliver_subject"].as_str().unwrap_or_default().to_owned())
 }

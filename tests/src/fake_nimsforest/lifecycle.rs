@@ -11,11 +11,11 @@ use serde_json::json;
 use tokio::process::Child;
 use tokio::signal::unix::{SignalKind, signal};
 
-use super::application::{FakeApplication, observer_error};
-use super::fault::NimsForestFault;
-use super::library::GoJetStreamClient;
-use super::record::EventLogWriter;
-use super::registry::{self, NodeInfo};
+use super::application::{FakeNimsForestApplication, observer_error};
+use super::fault::InjectedNimsForestFault;
+use super::library::EmulatedGoJetStreamClient;
+use super::record::NimsForestEventLogWriter;
+use super::registry::{self, ForestAndNodeIds};
 use super::settings::FakeNimsForestConfig;
 use super::{configured, fail, print_line, server};
 
@@ -29,7 +29,7 @@ const SERVER_TIMEOUT_MESSAGE: &str =
 /// Runs the fake NimsForest until it fails or is stopped by a signal.
 pub(super) async fn run(settings: &FakeNimsForestConfig) -> ExitCode {
     print_line("🌲 Starting NimsForest...");
-    if let Some(NimsForestFault::Exit(code)) = settings.fault {
+    if let Some(InjectedNimsForestFault::Exit(code)) = settings.fault {
         return ExitCode::from(code);
     }
     let signals = match install_signal_handlers() {
@@ -43,7 +43,7 @@ pub(super) async fn run(settings: &FakeNimsForestConfig) -> ExitCode {
 }
 
 /// Loads the cluster configuration and spawns the embedded nats-server. An error holds the line to log before exiting.
-fn start(settings: &FakeNimsForestConfig) -> Result<(Child, Arc<EventLogWriter>), String> {
+fn start(settings: &FakeNimsForestConfig) -> Result<(Child, Arc<NimsForestEventLogWriter>), String> {
     print_line("Loading cluster configuration...");
     let text = std::fs::read_to_string(&settings.node_info).ok();
     let info = registry::parse_node_info(text.as_deref(), &settings.node_info.to_string_lossy())?;
@@ -61,14 +61,14 @@ fn start(settings: &FakeNimsForestConfig) -> Result<(Child, Arc<EventLogWriter>)
     }
     print_line("Starting embedded NATS server...");
     let child = spawn(settings, &info, own_ip, &peers)?;
-    let event_log = EventLogWriter::start_run(&settings.event_log, &info.node);
+    let event_log = NimsForestEventLogWriter::start_run(&settings.event_log, &info.node);
     let event_log = event_log.map_err(|err| format!("{}: {err}", settings.event_log.display()))?;
     Ok((child, Arc::new(event_log)))
 }
 
 fn spawn(
     settings: &FakeNimsForestConfig,
-    info: &NodeInfo,
+    info: &ForestAndNodeIds,
     own_ip: IpAddr,
     peers: &[String],
 ) -> Result<Child, String> {
@@ -83,7 +83,7 @@ fn spawn(
     child.map_err(|err| format!("❌ Failed to create embedded NATS server: {err}"))
 }
 
-struct SignalStreams {
+struct UnixSignalListeners {
     term: tokio::signal::unix::Signal,
     int: tokio::signal::unix::Signal,
     lame_duck: tokio::signal::unix::Signal,
@@ -91,8 +91,8 @@ struct SignalStreams {
     _hup: tokio::signal::unix::Signal,
 }
 
-fn install_signal_handlers() -> io::Result<SignalStreams> {
-    Ok(SignalStreams {
+fn install_signal_handlers() -> io::Result<UnixSignalListeners> {
+    Ok(UnixSignalListeners {
         term: signal(SignalKind::terminate())?,
         int: signal(SignalKind::interrupt())?,
         lame_duck: signal(SignalKind::user_defined2())?,
@@ -103,10 +103,10 @@ fn install_signal_handlers() -> io::Result<SignalStreams> {
 async fn supervise(
     settings: &FakeNimsForestConfig,
     mut server: Child,
-    mut signals: SignalStreams,
-    event_log: Arc<EventLogWriter>,
+    mut signals: UnixSignalListeners,
+    event_log: Arc<NimsForestEventLogWriter>,
 ) -> ExitCode {
-    let stoppable = settings.fault != Some(NimsForestFault::IgnoreTerm);
+    let stoppable = settings.fault != Some(InjectedNimsForestFault::IgnoreTerm);
     let mut server_running = true;
     let application = run_application(settings, server.id().unwrap_or_default(), &event_log);
     tokio::pin!(application);
@@ -137,7 +137,7 @@ async fn supervise(
 async fn run_application(
     settings: &FakeNimsForestConfig,
     server: u32,
-    event_log: &Arc<EventLogWriter>,
+    event_log: &Arc<NimsForestEventLogWriter>,
 ) -> String {
     // Keep waiting while the server process runs, because it may only be slow on a loaded machine.
     let start = tokio::time::Instant::now();
@@ -148,7 +148,7 @@ async fn run_application(
             Err(_) => return SERVER_TIMEOUT_MESSAGE.to_owned(),
         }
     };
-    if settings.fault == Some(NimsForestFault::ServerOnly) {
+    if settings.fault == Some(InjectedNimsForestFault::ServerOnly) {
         return report_operational(event_log).await;
     }
     if let Some(line) = apply_startup_fault(settings).await {
@@ -161,20 +161,20 @@ async fn run_application(
         Err(err) => return format!("❌ Failed to connect to embedded NATS: {err}"),
     };
     print_line("Initializing core components...");
-    let library = GoJetStreamClient { client, total_timeout: settings.timeout / 2 };
-    let application = match FakeApplication::start(library, Arc::clone(event_log)).await {
+    let library = EmulatedGoJetStreamClient { client, total_timeout: settings.timeout / 2 };
+    let application = match FakeNimsForestApplication::start(library, Arc::clone(event_log)).await {
         Ok(application) => application,
         Err(line) => return line,
     };
     configured::start(settings, &application).await;
-    if settings.fault == Some(NimsForestFault::Flood) {
+    if settings.fault == Some(InjectedNimsForestFault::Flood) {
         std::thread::spawn(flood_stdout);
     }
     tokio::time::sleep(OPERATIONAL_DELAY).await;
     report_operational(event_log).await
 }
 
-async fn report_operational(event_log: &EventLogWriter) -> String {
+async fn report_operational(event_log: &NimsForestEventLogWriter) -> String {
     event_log.append("operational", json!({}));
     print_line("\n🌲 NimsForest is fully operational!");
     std::future::pending().await
@@ -183,23 +183,23 @@ async fn report_operational(event_log: &EventLogWriter) -> String {
 /// Applies the injected faults that abort or block startup. Returns the line to log before exiting if one aborts it.
 async fn apply_startup_fault(settings: &FakeNimsForestConfig) -> Option<String> {
     match settings.fault? {
-        NimsForestFault::NoRoute => {
+        InjectedNimsForestFault::NoRoute => {
             tokio::time::sleep(settings.timeout).await;
             Some(
                 "❌ Failed to create river: failed to create stream RIVER: context deadline exceeded"
                     .to_owned(),
             )
         }
-        NimsForestFault::ConsumerBound => {
+        InjectedNimsForestFault::ConsumerBound => {
             let cause = "nats: consumer is already bound to a subscription";
             Some(format!("❌ Failed to start decomposer: failed to start decomposer: {cause}"))
         }
-        NimsForestFault::ObserverTimeout => {
+        InjectedNimsForestFault::ObserverTimeout => {
             tokio::time::sleep(settings.timeout / 2).await;
             let cause = observer_error("river.stripe.webhook", &"context deadline exceeded");
             Some(format!("❌ Failed to start payment tree: tree payment-tree {cause}"))
         }
-        NimsForestFault::Stuck => std::future::pending().await,
+        InjectedNimsForestFault::Stuck => std::future::pending().await,
         _ => None,
     }
 }

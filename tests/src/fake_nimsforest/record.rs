@@ -11,12 +11,12 @@ use crate::process;
 
 /// Writes the events of one fake NimsForest process to the log that tests inspect.
 #[derive(Debug)]
-pub(super) struct EventLogWriter {
+pub(super) struct NimsForestEventLogWriter {
     file: File,
     node: String,
 }
 
-impl EventLogWriter {
+impl NimsForestEventLogWriter {
     /// Logs the start of a fake NimsForest process, and an overlap event for every other one that is still running on
     /// any node.
     pub(super) fn start_run(path: &Path, node: &str) -> std::io::Result<Self> {

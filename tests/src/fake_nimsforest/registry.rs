@@ -6,14 +6,14 @@ use serde_json::Value;
 
 /// This node's forest id and node id.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct NodeInfo {
+pub(super) struct ForestAndNodeIds {
     pub(super) forest: String,
     pub(super) node: String,
 }
 
 /// Parses `node-info.json`. `text` is `None` if the file is missing. An error holds the line that the real NimsForest
 /// would log before exiting.
-pub(super) fn parse_node_info(text: Option<&str>, path: &str) -> Result<NodeInfo, String> {
+pub(super) fn parse_node_info(text: Option<&str>, path: &str) -> Result<ForestAndNodeIds, String> {
     let fatal = |message: &str| format!("[NATSClusterConfig] FATAL: {message} {path}");
     let value: Value = text
         .and_then(|text| serde_json::from_str(text).ok())
@@ -22,7 +22,7 @@ pub(super) fn parse_node_info(text: Option<&str>, path: &str) -> Result<NodeInfo
         let id = value[key].as_str().filter(|id| !id.is_empty()).map(str::to_owned);
         id.ok_or_else(|| fatal(&format!("{key} is required in")))
     };
-    Ok(NodeInfo { forest: id("forest_id")?, node: id("node_id")? })
+    Ok(ForestAndNodeIds { forest: id("forest_id")?, node: id("node_id")? })
 }
 
 /// Returns the peers' addresses exactly as the registry spells them. A peer is any entry of the forest that has no
@@ -48,7 +48,7 @@ mod tests {
     #[test]
     fn node_info_needs_both_ids_and_ignores_the_rest() {
         let read = |text| parse_node_info(text, "/x.json");
-        let expected = NodeInfo { forest: "grove".to_owned(), node: "grove-node-1".to_owned() };
+        let expected = ForestAndNodeIds { forest: "grove".to_owned(), node: "grove-node-1".to_owned() };
         assert_eq!(read(Some(r#"{"forest_id":"grove","node_id":"grove-node-1","a":1}"#)), Ok(expected));
         for (text, message) in [
             (None, "Node configuration required at /x.json"),

@@ -10,7 +10,7 @@ use rustix::process::Signal;
 use serde_json::Value;
 use tokio::process::{Child, Command};
 
-use super::registry::NodeInfo;
+use super::registry::ForestAndNodeIds;
 use super::settings::FakeNimsForestConfig;
 use super::{fail, print_line};
 
@@ -33,7 +33,7 @@ pub(super) fn exec_server(parent: &str, binary: &str, config: &str) -> ExitCode 
 /// Starts the fake NimsForest's nats-server with routes to the peers in `routes`. Without any, it runs standalone.
 pub(super) fn spawn(
     settings: &FakeNimsForestConfig,
-    info: &NodeInfo,
+    info: &ForestAndNodeIds,
     own_ip: IpAddr,
     routes: &[IpAddr],
 ) -> io::Result<Child> {
@@ -52,7 +52,7 @@ pub(super) fn spawn(
 
 fn config_text(
     settings: &FakeNimsForestConfig,
-    info: &NodeInfo,
+    info: &ForestAndNodeIds,
     own_ip: IpAddr,
     routes: &[IpAddr],
 ) -> String {

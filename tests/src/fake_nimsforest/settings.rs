@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::time::Duration;
 
-use super::fault::{self, NimsForestFault};
+use super::fault::{self, InjectedNimsForestFault};
 
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct FakeNimsForestConfig {
@@ -41,7 +41,7 @@ pub(super) struct FakeNimsForestConfig {
     pub(super) event_log: PathBuf,
     /// The fault to inject: the first line of the file named by `FAKE_NIMSFOREST_FAULTS`, which is consumed, or else
     /// `FAKE_NIMSFOREST_FAULT`.
-    pub(super) fault: Option<NimsForestFault>,
+    pub(super) fault: Option<InjectedNimsForestFault>,
 }
 
 impl FakeNimsForestConfig {

@@ -11,7 +11,7 @@ use rustix::process::Pid;
 
 /// The way in which the fault-injecting FUSE file system handles requests.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) enum FaultMode {
+pub(super) enum FilesystemFaultMode {
     /// The FUSE file system serves requests normally.
     #[default]
     Serving,
@@ -27,25 +27,25 @@ pub(super) enum FaultMode {
 
 /// The FUSE file system's current fault mode, with a condition variable for waiting on changes.
 #[derive(Debug, Default)]
-pub(super) struct FaultGate {
-    state: Mutex<FaultMode>,
+pub(super) struct FilesystemFaultSwitch {
+    state: Mutex<FilesystemFaultMode>,
     changed: Condvar,
 }
 
-impl FaultGate {
-    pub(super) fn set(&self, state: FaultMode) {
+impl FilesystemFaultSwitch {
+    pub(super) fn set(&self, state: FilesystemFaultMode) {
         *self.lock() = state;
         self.changed.notify_all();
     }
 
-    pub(super) fn state(&self) -> FaultMode {
+    pub(super) fn state(&self) -> FilesystemFaultMode {
         *self.lock()
     }
 
     /// Waits until the FUSE file system has received the request that makes it hang.
     pub(super) fn wait_until_hanging(&self) {
         let mut state = self.lock();
-        while *state != FaultMode::Hanging {
+        while *state != FilesystemFaultMode::Hanging {
             state = self.changed.wait(state).unwrap_or_else(PoisonError::into_inner);
         }
     }
@@ -54,15 +54,15 @@ impl FaultGate {
     /// hang.
     pub(super) fn hold(&self, sender: u32) {
         let mut state = self.lock();
-        let FaultMode::Holding(holder) = *state else {
+        let FilesystemFaultMode::Holding(holder) = *state else {
             return;
         };
         if u32::try_from(holder.as_raw_pid()) != Ok(sender) {
             return;
         }
-        *state = FaultMode::Hanging;
+        *state = FilesystemFaultMode::Hanging;
         self.changed.notify_all();
-        while *state == FaultMode::Hanging {
+        while *state == FilesystemFaultMode::Hanging {
             state = self.changed.wait(state).unwrap_or_else(PoisonError::into_inner);
         }
     }
@@ -70,12 +70,15 @@ impl FaultGate {
     /// Returns the injected errno if the file system is set to fail.
     pub(super) fn check_fault(&self) -> Result<(), Errno> {
         match self.state() {
-            FaultMode::Failing(errno) => Err(Errno::from_raw_os_error(errno)),
-            FaultMode::Serving | FaultMode::Holding(_) | FaultMode::Hanging | FaultMode::Vetoing => Ok(()),
+            FilesystemFaultMode::Failing(errno) => Err(Errno::from_raw_os_error(errno)),
+            FilesystemFaultMode::Serving
+            | FilesystemFaultMode::Holding(_)
+            | FilesystemFaultMode::Hanging
+            | FilesystemFaultMode::Vetoing => Ok(()),
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, FaultMode> {
+    fn lock(&self) -> MutexGuard<'_, FilesystemFaultMode> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -18,20 +18,20 @@ use super::nodes;
 pub(super) type ListedEntry = (INodeNo, FileType, OsString);
 
 #[derive(Clone)]
-pub(super) enum OpenHandle {
+pub(super) enum FuseOpenHandle {
     File(Arc<File>),
     Dir(Arc<Vec<ListedEntry>>),
 }
 
 /// The FUSE file system's open file and directory handles, indexed by number.
 #[derive(Default)]
-pub(super) struct HandleTable {
-    open: Mutex<HashMap<u64, OpenHandle>>,
+pub(super) struct FuseHandleTable {
+    open: Mutex<HashMap<u64, FuseOpenHandle>>,
     next_number: AtomicU64,
 }
 
-impl HandleTable {
-    pub(super) fn add(&self, handle: OpenHandle) -> FileHandle {
+impl FuseHandleTable {
+    pub(super) fn add(&self, handle: FuseOpenHandle) -> FileHandle {
         let number = self.next_number.fetch_add(1, Ordering::Relaxed);
         self.lock().insert(number, handle);
         FileHandle(number)
@@ -39,14 +39,14 @@ impl HandleTable {
 
     pub(super) fn file(&self, handle: FileHandle) -> Result<Arc<File>, Errno> {
         match self.lock().get(&handle.0) {
-            Some(OpenHandle::File(file)) => Ok(Arc::clone(file)),
+            Some(FuseOpenHandle::File(file)) => Ok(Arc::clone(file)),
             _ => Err(Errno::BADF),
         }
     }
 
     pub(super) fn dir(&self, handle: FileHandle) -> Result<Arc<Vec<ListedEntry>>, Errno> {
         match self.lock().get(&handle.0) {
-            Some(OpenHandle::Dir(entries)) => Ok(Arc::clone(entries)),
+            Some(FuseOpenHandle::Dir(entries)) => Ok(Arc::clone(entries)),
             _ => Err(Errno::BADF),
         }
     }
@@ -55,7 +55,7 @@ impl HandleTable {
         self.lock().remove(&handle.0);
     }
 
-    fn lock(&self) -> MutexGuard<'_, HashMap<u64, OpenHandle>> {
+    fn lock(&self) -> MutexGuard<'_, HashMap<u64, FuseOpenHandle>> {
         self.open.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

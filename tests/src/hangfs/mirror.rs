@@ -15,8 +15,8 @@ use fuser::{
 use rustix::fs::{AtFlags, Mode, OFlags, StatVfs};
 use rustix::io::Errno as SysErrno;
 
-use super::gate::{FaultGate, FaultMode};
-use super::handles::{self, HandleTable, OpenHandle};
+use super::gate::{FilesystemFaultMode, FilesystemFaultSwitch};
+use super::handles::{self, FuseHandleTable, FuseOpenHandle};
 use super::nodes::InodeTable;
 
 /// A zero TTL disables the kernel's entry and attribute caches.
@@ -27,20 +27,20 @@ const DIRECT: FopenFlags = FopenFlags::FOPEN_DIRECT_IO;
 
 type SysResult<T> = Result<T, SysErrno>;
 
-pub(super) struct MirrorFs {
-    gate: Arc<FaultGate>,
+pub(super) struct PassthroughFuseFilesystem {
+    gate: Arc<FilesystemFaultSwitch>,
     nodes: InodeTable,
-    handles: HandleTable,
+    handles: FuseHandleTable,
 }
 
-impl MirrorFs {
-    pub(super) fn new(backing: &Path, gate: Arc<FaultGate>) -> Result<Self, SysErrno> {
-        Ok(Self { gate, nodes: InodeTable::new(backing)?, handles: HandleTable::default() })
+impl PassthroughFuseFilesystem {
+    pub(super) fn new(backing: &Path, gate: Arc<FilesystemFaultSwitch>) -> Result<Self, SysErrno> {
+        Ok(Self { gate, nodes: InodeTable::new(backing)?, handles: FuseHandleTable::default() })
     }
 
     fn open_file(&self, ino: INodeNo, flags: i32) -> SysResult<FileHandle> {
         let fd = handles::reopen(&*self.nodes.get(ino)?, access_mode(flags))?;
-        Ok(self.handles.add(OpenHandle::File(Arc::new(File::from(fd)))))
+        Ok(self.handles.add(FuseOpenHandle::File(Arc::new(File::from(fd)))))
     }
 
     fn make_file(
@@ -53,12 +53,12 @@ impl MirrorFs {
         let flags =
             access_mode(flags) | OFlags::CREATE | (to_open_flags(flags) & OFlags::EXCL) | OFlags::CLOEXEC;
         let fd = rustix::fs::openat(self.nodes.get(parent)?, name, flags, Mode::from_raw_mode(mode))?;
-        let handle = self.handles.add(OpenHandle::File(Arc::new(File::from(fd))));
+        let handle = self.handles.add(FuseOpenHandle::File(Arc::new(File::from(fd))));
         Ok((self.nodes.look_up(parent, name)?, handle))
     }
 
     fn make_dir(&self, parent: INodeNo, name: &OsStr, mode: u32) -> SysResult<FileAttr> {
-        if self.gate.state() == FaultMode::Vetoing && name.as_encoded_bytes().starts_with(b".") {
+        if self.gate.state() == FilesystemFaultMode::Vetoing && name.as_encoded_bytes().starts_with(b".") {
             return Err(SysErrno::NOENT);
         }
         rustix::fs::mkdirat(self.nodes.get(parent)?, name, Mode::from_raw_mode(mode))?;
@@ -74,7 +74,7 @@ impl MirrorFs {
         rustix::fs::renameat_with(self.nodes.get(from.0)?, from.1, self.nodes.get(to.0)?, to.1, flags)
     }
 
-    fn set_attr(&self, ino: INodeNo, change: &AttrChange) -> SysResult<FileAttr> {
+    fn set_attr(&self, ino: INodeNo, change: &FileAttributeChange) -> SysResult<FileAttr> {
         let node = self.nodes.get(ino)?;
         if let Some(size) = change.size {
             rustix::fs::ftruncate(handles::reopen(&node, OFlags::WRONLY)?, size)?;
@@ -123,7 +123,7 @@ impl MirrorFs {
 }
 
 /// The supported parts of a setattr request. Changes of times and owners are ignored.
-struct AttrChange {
+struct FileAttributeChange {
     size: Option<u64>,
     mode: Option<u32>,
 }
@@ -156,7 +156,7 @@ macro_rules! respond {
     };
 }
 
-impl Filesystem for MirrorFs {
+impl Filesystem for PassthroughFuseFilesystem {
     fn lookup(&self, _: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
         respond!(self, reply, self.nodes.look_up(parent, name), attr => reply.entry(&TTL, &attr, GENERATION));
     }
@@ -187,7 +187,7 @@ impl Filesystem for MirrorFs {
         _: Option<BsdFileFlags>,
         reply: ReplyAttr,
     ) {
-        let change = AttrChange { size, mode };
+        let change = FileAttributeChange { size, mode };
         respond!(self, reply, self.set_attr(ino, &change), attr => reply.attr(&TTL, &attr));
     }
 
@@ -291,7 +291,7 @@ impl Filesystem for MirrorFs {
     fn opendir(&self, _: &Request, ino: INodeNo, _: OpenFlags, reply: ReplyOpen) {
         let operation = || handles::list(&*self.nodes.get(ino)?);
         respond!(self, reply, operation(), entries =>
-            reply.opened(self.handles.add(OpenHandle::Dir(Arc::new(entries))), FopenFlags::empty()));
+            reply.opened(self.handles.add(FuseOpenHandle::Dir(Arc::new(entries))), FopenFlags::empty()));
     }
 
     fn readdir(&self, _: &Request, _: INodeNo, handle: FileHandle, offset: u64, mut reply: ReplyDirectory) {

@@ -14,12 +14,12 @@ use std::path::{Path, PathBuf};
 
 use serde_json::Value;
 
-pub use feed::{RiverPublishStats, RiverPublisher, SUBJECT, river_message, stored_river_numbers};
-pub use record::{NimsForestEventLog, NimsForestRun};
+pub use feed::{NimsForestLoadPublisher, NimsForestLoadStats, SUBJECT, river_message, stored_river_numbers};
+pub use record::{NimsForestEventLog, NimsForestProcessRun};
 
 use crate::client::JetStreamClient;
 use crate::netns::TestNetwork;
-use crate::node::{Node, NodeBuilder, node_builder};
+use crate::node::{Node, TestNodeBuilder, node_builder};
 use crate::wait::{wait_for_value, wait_until};
 use crate::{executables, fake_nimsforest, nats};
 
@@ -101,13 +101,13 @@ impl NimsForestFixture {
 
     /// Returns a builder for the test forest's next node, on the next unused simulated host.
     #[must_use]
-    pub fn next_node(&self) -> NodeBuilder {
+    pub fn next_node(&self) -> TestNodeBuilder {
         self.next_node_with_engine(&self.path("forest"))
     }
 
     /// Returns a builder for the test forest's next node, with the engine binary `engine`.
     #[must_use]
-    pub fn next_node_with_engine(&self, engine: &Path) -> NodeBuilder {
+    pub fn next_node_with_engine(&self, engine: &Path) -> TestNodeBuilder {
         let n = self.nodes.len() + 1;
         node_builder(&format!("grove-node-{n}"), engine)
             .engine_kind("nimsforest")
@@ -182,7 +182,7 @@ impl NimsForestFixture {
     /// Waits until every acknowledged message has reached NimsForest or is stored in its input stream RIVER, as read
     /// through host `n`. Then asserts that no two NimsForest runs overlapped.
     #[track_caller]
-    pub fn assert_no_messages_lost(&self, n: usize, stats: &RiverPublishStats) {
+    pub fn assert_no_messages_lost(&self, n: usize, stats: &NimsForestLoadStats) {
         let client = self.client(n);
         wait_for_value(
             &format!("all {} acknowledged messages are consumed or stored", stats.acknowledged.len()),

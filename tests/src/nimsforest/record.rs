@@ -8,7 +8,7 @@ use serde_json::Value;
 
 /// One run of NimsForest. Times are in milliseconds since the Unix epoch.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct NimsForestRun {
+pub struct NimsForestProcessRun {
     /// The id of the node that the NimsForest process ran on.
     pub node: String,
     /// The process id.
@@ -43,15 +43,15 @@ impl NimsForestEventLog {
 
     /// Returns all logged runs of the NimsForest process, in the order in which they started.
     #[must_use]
-    pub fn runs(&self) -> Vec<NimsForestRun> {
-        let mut runs: Vec<NimsForestRun> = Vec::new();
+    pub fn runs(&self) -> Vec<NimsForestProcessRun> {
+        let mut runs: Vec<NimsForestProcessRun> = Vec::new();
         for line in &self.events {
             let pid = line["pid"].as_u64().and_then(|pid| u32::try_from(pid).ok()).unwrap_or_default();
             let node = line["node"].as_str().unwrap_or_default();
             let time = line["time"].as_i64();
             if line["event"] == "started" {
                 let started_at = time.unwrap_or_default();
-                runs.push(NimsForestRun {
+                runs.push(NimsForestProcessRun {
                     node: node.to_owned(),
                     pid,
                     started_at,
@@ -135,14 +135,14 @@ mod tests {
 {"time":6,"no"#;
         fs::write(&path, text).unwrap();
         let log = NimsForestEventLog::read(&path);
-        let first = NimsForestRun {
+        let first = NimsForestProcessRun {
             node: "a".to_owned(),
             pid: 5,
             started_at: 1,
             operational_at: Some(2),
             exited_at: None,
         };
-        let second = NimsForestRun {
+        let second = NimsForestProcessRun {
             node: "b".to_owned(),
             pid: 6,
             started_at: 4,

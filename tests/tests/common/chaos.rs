@@ -28,7 +28,7 @@ pub(crate) fn run_rounds(
 
 /// The processes that a chaos test kills with SIGKILL, all at once.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum KillTarget {
+pub(crate) enum ChaosKillTarget {
     Agent,
     Engine,
     Witness,
@@ -39,24 +39,30 @@ pub(crate) enum KillTarget {
 }
 
 /// Kills `target` and restarts any killed agent, as systemd would. Returns a description of the affected nodes.
-pub(crate) fn kill_and_restart(forest: &mut TestForest, target: KillTarget, random: &mut StdRng) -> String {
+pub(crate) fn kill_and_restart(
+    forest: &mut TestForest,
+    target: ChaosKillTarget,
+    random: &mut StdRng,
+) -> String {
     let count = forest.nodes.len();
     let random_index = random.random_range(0..count);
     let chosen = match target {
-        KillTarget::Agent | KillTarget::Engine | KillTarget::Host => random_index..random_index + 1,
-        KillTarget::Witness | KillTarget::All => 0..count,
+        ChaosKillTarget::Agent | ChaosKillTarget::Engine | ChaosKillTarget::Host => {
+            random_index..random_index + 1
+        }
+        ChaosKillTarget::Witness | ChaosKillTarget::All => 0..count,
     };
-    let with_agent = !matches!(target, KillTarget::Engine | KillTarget::Witness);
+    let with_agent = !matches!(target, ChaosKillTarget::Engine | ChaosKillTarget::Witness);
     for node in &mut forest.nodes[chosen.clone()] {
         if with_agent {
             node.signal(Signal::KILL);
         }
         for (pid, line) in node.processes() {
             let is_target = match target {
-                KillTarget::Agent => false,
-                KillTarget::Engine => line.contains("nats-server.conf"),
-                KillTarget::Witness => line.contains("witness.conf"),
-                KillTarget::Host | KillTarget::All => true,
+                ChaosKillTarget::Agent => false,
+                ChaosKillTarget::Engine => line.contains("nats-server.conf"),
+                ChaosKillTarget::Witness => line.contains("witness.conf"),
+                ChaosKillTarget::Host | ChaosKillTarget::All => true,
             };
             if is_target {
                 process::signal(pid, Signal::KILL);

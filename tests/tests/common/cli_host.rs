@@ -15,12 +15,12 @@ use serde_json::Value;
 
 /// A fixture that runs the morpheus CLI for local forests, with a private state directory. Dropping it kills all
 /// processes of its forests.
-pub(crate) struct LocalCli {
+pub(crate) struct LocalForestCliFixture {
     pub(crate) state: tempfile::TempDir,
     pub(crate) engine: PathBuf,
 }
 
-impl LocalCli {
+impl LocalForestCliFixture {
     pub(crate) fn new() -> Self {
         Self { state: tempfile::tempdir().unwrap(), engine: nats::server() }
     }
@@ -168,7 +168,7 @@ impl LocalCli {
     }
 }
 
-impl Drop for LocalCli {
+impl Drop for LocalForestCliFixture {
     fn drop(&mut self) {
         for (pid, _) in self.processes() {
             signal(pid, Signal::KILL);
@@ -198,7 +198,7 @@ pub(crate) fn numbered_node_ids(forest: &str, range: std::ops::RangeInclusive<us
 
 /// Kills all processes whose command line contains `part`.
 #[track_caller]
-pub(crate) fn kill_matching(cli: &LocalCli, part: &str) {
+pub(crate) fn kill_matching(cli: &LocalForestCliFixture, part: &str) {
     let matching = || cli.processes().into_iter().filter(|(_, line)| line.contains(part)).collect::<Vec<_>>();
     wait_until("all matching processes have exited", || {
         let remaining = matching();

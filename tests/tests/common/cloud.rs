@@ -3,16 +3,20 @@
 use std::collections::BTreeSet;
 use std::fs;
 
-use forest_tests::cloud::{CannedResponses, CliHost, ServerBacking, SimulatedCloud};
+use forest_tests::cloud::{
+    CloudServerSimulationMode, FakeAgentResponses, OperatorMachineFixture, SimulatedCloud,
+};
 use serde_json::Value;
 
 /// Returns a simulated cloud whose fake agents report healthy, and a simulated operator's machine that runs the CLI
 /// against it.
-pub(crate) fn healthy_cloud() -> (SimulatedCloud, CliHost) {
-    cloud_with_backing(ServerBacking::FakeAgent(CannedResponses::healthy()))
+pub(crate) fn healthy_cloud() -> (SimulatedCloud, OperatorMachineFixture) {
+    cloud_with_backing(CloudServerSimulationMode::FakeAgent(FakeAgentResponses::healthy()))
 }
 
-pub(crate) fn cloud_with_backing(backing: ServerBacking) -> (SimulatedCloud, CliHost) {
+pub(crate) fn cloud_with_backing(
+    backing: CloudServerSimulationMode,
+) -> (SimulatedCloud, OperatorMachineFixture) {
     let cloud = SimulatedCloud::new(backing);
     let cli = cloud.cli_host();
     (cloud, cli)

@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 
-use forest_core::cluster_record::{ClusterDocument, ClusterRecord};
+use forest_core::cluster_record::{ClusterRecordDocument, SharedClusterRecord};
 use forest_core::registry::SharedDocument as _;
 use forest_tests::node::{Node, node_builder};
 use forest_tests::wait::{wait_for_value, wait_until};
@@ -69,9 +69,9 @@ impl TestForest {
         fs::read(path).map_or(Value::Null, |bytes| serde_json::from_slice(&bytes).unwrap())
     }
 
-    pub(crate) fn cluster_record(&self) -> ClusterRecord {
+    pub(crate) fn cluster_record(&self) -> SharedClusterRecord {
         let path = self.share.path().join("share/secrets/grove.json");
-        ClusterDocument::parse(&fs::read(path).unwrap()).unwrap().record().unwrap().clone()
+        ClusterRecordDocument::parse(&fs::read(path).unwrap()).unwrap().record().unwrap().clone()
     }
 
     pub(crate) fn client_addresses(&self) -> Vec<SocketAddr> {

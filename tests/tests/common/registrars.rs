@@ -10,11 +10,11 @@ use forest_tests::node::agent_binary;
 use serde_json::Value;
 
 /// A temporary directory with one registry and a config file for each node.
-pub(crate) struct RegisterFixture {
+pub(crate) struct NodeRegistrationFixture {
     pub(crate) dir: tempfile::TempDir,
 }
 
-impl RegisterFixture {
+impl NodeRegistrationFixture {
     pub(crate) fn new(nodes: usize) -> Self {
         let dir = tempfile::tempdir().unwrap();
         fs::create_dir(dir.path().join("share")).unwrap();
@@ -78,16 +78,16 @@ pub(crate) fn with_concurrent_reader<T>(path: &Path, work: impl FnOnce() -> T) -
     std::thread::scope(|scope| {
         let reader = scope.spawn(|| read_until_stopped(path, &stop));
         // Stop the reader even if `work` panics. Otherwise the scope would never end.
-        let stopper = StopOnDrop(&stop);
+        let stopper = SetStopFlagOnDrop(&stop);
         let result = work();
         drop(stopper);
         (result, reader.join().unwrap())
     })
 }
 
-struct StopOnDrop<'a>(&'a AtomicBool);
+struct SetStopFlagOnDrop<'a>(&'a AtomicBool);
 
-impl Drop for StopOnDrop<'_> {
+impl Drop for SetStopFlagOnDrop<'_> {
     fn drop(&mut self) {
         self.0.store(true, Ordering::Relaxed);
     }

@@ -4,10 +4,10 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use forest_tests::cloud::CapturedOutput;
+use forest_tests::cloud::CapturedCommandOutput;
 use forest_tests::cloud::cli_host::{run_command, stripped_agent_binary};
 use forest_tests::nats;
-use forest_tests::ssh::SshMachines;
+use forest_tests::ssh::SimulatedSshMachines;
 use forest_tests::wait::wait_for_value;
 use serde_json::Value;
 
@@ -17,8 +17,8 @@ pub(crate) fn dir_entry_names(dir: &Path) -> Vec<String> {
 }
 
 /// Creates `count` simulated SSH machines with a shared directory, and configures morpheus to keep the registry there.
-pub(crate) fn machines_with_share(count: usize) -> SshMachines {
-    let machines = SshMachines::new(count);
+pub(crate) fn machines_with_share(count: usize) -> SimulatedSshMachines {
+    let machines = SimulatedSshMachines::new(count);
     let share = machines.path("share");
     fs::create_dir(&share).unwrap();
     let registry = format!("{{ type: local, path: {}/registry.json }}", share.display());
@@ -27,16 +27,16 @@ pub(crate) fn machines_with_share(count: usize) -> SshMachines {
     machines
 }
 
-pub(crate) fn morpheus_command(machines: &SshMachines, line: &str) -> Command {
+pub(crate) fn morpheus_command(machines: &SimulatedSshMachines, line: &str) -> Command {
     machines.morpheus(&line.split(' ').collect::<Vec<_>>())
 }
 
-pub(crate) fn run_morpheus(machines: &SshMachines, line: &str) -> CapturedOutput {
+pub(crate) fn run_morpheus(machines: &SimulatedSshMachines, line: &str) -> CapturedCommandOutput {
     run_command(&mut morpheus_command(machines, line))
 }
 
 /// Builds a plant command that uses this build's agent and the oldest supported nats-server.
-pub(crate) fn plant_command(machines: &SshMachines, line: &str) -> Command {
+pub(crate) fn plant_command(machines: &SimulatedSshMachines, line: &str) -> Command {
     let mut command = morpheus_command(machines, line);
     command
         .arg("--agent-binary")
@@ -46,19 +46,19 @@ pub(crate) fn plant_command(machines: &SshMachines, line: &str) -> Command {
     command
 }
 
-pub(crate) fn run_plant(machines: &SshMachines, line: &str) -> CapturedOutput {
+pub(crate) fn run_plant(machines: &SimulatedSshMachines, line: &str) -> CapturedCommandOutput {
     run_command(&mut plant_command(machines, line))
 }
 
 /// Returns the registry as JSON, or null if it does not exist yet.
-pub(crate) fn read_registry(machines: &SshMachines) -> Value {
+pub(crate) fn read_registry(machines: &SimulatedSshMachines) -> Value {
     let text = fs::read(machines.path("share/registry.json")).unwrap_or_default();
     serde_json::from_slice(&text).unwrap_or_default()
 }
 
 /// Asserts that machine `n` has no node processes, and no node files other than data.
 #[track_caller]
-pub(crate) fn assert_uninstalled(machines: &SshMachines, n: usize) {
+pub(crate) fn assert_uninstalled(machines: &SimulatedSshMachines, n: usize) {
     let remaining =
         ["etc/morpheus", "opt", "etc/systemd/system"].map(|dir| dir_entry_names(&machines.disk_path(n, dir)));
     assert_eq!(remaining.concat(), [""; 0]);
@@ -68,6 +68,6 @@ pub(crate) fn assert_uninstalled(machines: &SshMachines, n: usize) {
 
 /// Reruns a command until it succeeds, because it may fail temporarily under load.
 #[track_caller]
-pub(crate) fn retry_until_success(machines: &SshMachines, line: &str) -> CapturedOutput {
+pub(crate) fn retry_until_success(machines: &SimulatedSshMachines, line: &str) -> CapturedCommandOutput {
     wait_for_value(line, || run_morpheus(machines, line), |output| output.code == Some(0))
 }

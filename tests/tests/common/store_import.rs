@@ -23,11 +23,11 @@ use crate::common::cluster::TestForest;
 use crate::common::schema::assert_matches_schema;
 
 /// A standalone nats-server that predates the forest. It uses the node's store and address.
-pub(crate) struct StandaloneServer {
+pub(crate) struct StandaloneNatsServer {
     pub(crate) child: ChildGuard,
 }
 
-impl StandaloneServer {
+impl StandaloneNatsServer {
     pub(crate) fn start(node: &Node, server: &Path, extra_config: &str) -> Self {
         let store = node.path("jetstream");
         let config = node.path("old.conf");
@@ -51,17 +51,17 @@ impl StandaloneServer {
 /// The amount of test data in a standalone server's JetStream store: the number of order messages, and the bytes per
 /// order and per object.
 #[derive(Clone, Copy)]
-pub(crate) struct StoreSize {
+pub(crate) struct TestDataSize {
     pub(crate) order_count: usize,
     pub(crate) order_bytes: usize,
     pub(crate) object_bytes: usize,
 }
 
 /// The size of a large JetStream test store, about 100 MB.
-pub(crate) const LARGE_STORE: StoreSize =
-    StoreSize { order_count: 600, order_bytes: 100_000, object_bytes: 40_000_000 };
-pub(crate) const SMALL_STORE: StoreSize =
-    StoreSize { order_count: 400, order_bytes: 10_000, object_bytes: 1_000_000 };
+pub(crate) const LARGE_STORE: TestDataSize =
+    TestDataSize { order_count: 600, order_bytes: 100_000, object_bytes: 40_000_000 };
+pub(crate) const SMALL_STORE: TestDataSize =
+    TestDataSize { order_count: 400, order_bytes: 10_000, object_bytes: 1_000_000 };
 
 pub(crate) fn default_stream_config(name: &str) -> stream::Config {
     stream::Config { name: name.to_owned(), subjects: vec![format!("{name}.>")], ..stream::Config::default() }
@@ -76,7 +76,7 @@ pub(crate) fn durable_consumer_config(name: &str) -> consumer::pull::Config {
     }
 }
 
-pub(crate) async fn fill_store(js: Context, size: StoreSize) {
+pub(crate) async fn fill_store(js: Context, size: TestDataSize) {
     let orders = create_stream_with_retry(&js, default_stream_config("orders")).await;
     let queue =
         stream::Config { retention: stream::RetentionPolicy::WorkQueue, ..default_stream_config("jobs") };
@@ -114,7 +114,7 @@ pub(crate) async fn fill_store(js: Context, size: StoreSize) {
     objects.put("image", &mut &object_contents(size)[..]).await.unwrap();
 }
 
-pub(crate) fn object_contents(size: StoreSize) -> Vec<u8> {
+pub(crate) fn object_contents(size: TestDataSize) -> Vec<u8> {
     let mut bytes = vec![0; size.object_bytes];
     StdRng::seed_from_u64(7).fill(&mut bytes[..]);
     bytes
@@ -151,7 +151,7 @@ pub(crate) async fn store_summary(js: Context) -> BTreeMap<String, Vec<String>> 
     summaries
 }
 
-pub(crate) async fn assert_store_usable(js: Context, size: StoreSize) {
+pub(crate) async fn assert_store_usable(js: Context, size: TestDataSize) {
     let bucket = js.get_key_value("conf").await.unwrap();
     assert_eq!(bucket.get("key-19").await.unwrap().unwrap(), "99");
     let mut history = bucket.history("key-19").await.unwrap();
@@ -175,7 +175,7 @@ pub(crate) async fn assert_store_usable(js: Context, size: StoreSize) {
 /// contents.
 pub(crate) fn node_with_standalone_store(
     forest: &TestForest,
-    size: StoreSize,
+    size: TestDataSize,
 ) -> (Node, BTreeMap<String, Vec<String>>) {
     node_with_store_written_by(&forest.server, forest, size)
 }
@@ -185,10 +185,10 @@ pub(crate) fn node_with_standalone_store(
 pub(crate) fn node_with_store_written_by(
     writer: &Path,
     forest: &TestForest,
-    size: StoreSize,
+    size: TestDataSize,
 ) -> (Node, BTreeMap<String, Vec<String>>) {
     let node = node_builder("grove-node-1", &forest.server).registry(forest.registry()).prepare();
-    let old = StandaloneServer::start(&node, writer, "");
+    let old = StandaloneNatsServer::start(&node, writer, "");
     let client = JetStreamClient::connect(&[node.client_address()]);
     client.run(|js| fill_store(js, size));
     let before = client.run(store_summary);
@@ -224,7 +224,7 @@ pub(crate) fn import_refused(node: &Node, args: &[&str], reason: &str) -> String
 }
 
 #[track_caller]
-pub(crate) fn assert_store_intact(node: &Node, before: &BTreeMap<String, Vec<String>>, size: StoreSize) {
+pub(crate) fn assert_store_intact(node: &Node, before: &BTreeMap<String, Vec<String>>, size: TestDataSize) {
     let client = JetStreamClient::connect(&[node.client_address()]);
     // Consumers are restored shortly after their stream.
     wait_for_value(

@@ -5,7 +5,7 @@
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
-use forest_agent::testing::nats::client::{CachedClient, NatsClient};
+use forest_agent::testing::nats::client::{CachedNatsClient, NatsClient};
 use forest_agent::testing::nats::peer_remove::PeerRemover;
 use forest_agent::testing::supervisor::ChildCommand;
 use forest_tests::child_guard::ChildGuard;
@@ -18,12 +18,12 @@ use tokio::time::{sleep, timeout};
 const PEER_REMOVE_SUBJECT: &str = "$JS.API.SERVER.REMOVE";
 const STEP_DOWN_SUBJECT: &str = "$JS.API.META.LEADER.STEPDOWN";
 
-struct TestServer {
+struct TestNatsServer {
     address: SocketAddr,
     _resources: (ChildGuard, ports::ReservedPort, tempfile::TempDir),
 }
 
-impl TestServer {
+impl TestNatsServer {
     /// Starts a server that accepts at most `max_connections` connections.
     fn start(max_connections: usize) -> Self {
         let dir = tempfile::tempdir().unwrap();
@@ -55,7 +55,7 @@ async fn connect(address: SocketAddr) -> NatsClient {
 /// Attempts a peer-remove twice, with no grace period, against a leader that responds with the error `description`. Returns
 /// the second error and the subjects of all requests.
 async fn peer_remove_failing_with(description: &str) -> (String, Vec<String>) {
-    let server = TestServer::start(10);
+    let server = TestNatsServer::start(10);
     let api = connect(server.address).await;
     let mut requests = api.client().subscribe("$JS.API.>").await.unwrap();
     let mut subjects = Vec::new();
@@ -102,8 +102,8 @@ async fn other_peer_remove_errors_are_returned_without_a_step_down() {
 /// Returns whether the agent's cached NATS client reconnects after a request times out, on a server limited to
 /// `max_connections` connections.
 async fn reconnects_after_timeout(max_connections: usize) -> bool {
-    let server = TestServer::start(max_connections);
-    let mut cached_client = CachedClient::default();
+    let server = TestNatsServer::start(max_connections);
+    let mut cached_client = CachedNatsClient::default();
     let _first = connect(server.address).await;
     let id = |api: &NatsClient| api.client().server_info().client_id;
     let api = cached_client.get_or_connect(server.address, None, WAIT_TIMEOUT).await.unwrap();

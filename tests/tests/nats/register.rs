@@ -5,12 +5,12 @@ use std::fs;
 use forest_tests::command;
 use serde_json::{Value, json};
 
-use crate::common::registrars::{RegisterFixture, with_concurrent_reader};
+use crate::common::registrars::{NodeRegistrationFixture, with_concurrent_reader};
 
 #[test]
 #[ignore = "needs nats-server: make test"]
 fn no_entry_is_lost_when_64_nodes_register_16_at_a_time() {
-    let registrars = RegisterFixture::new(64);
+    let registrars = NodeRegistrationFixture::new(64);
     let ((), reads) = with_concurrent_reader(&registrars.registry(), || {
         std::thread::scope(|scope| {
             for worker in 0..16 {
@@ -35,7 +35,7 @@ fn no_entry_is_lost_when_64_nodes_register_16_at_a_time() {
 #[test]
 #[ignore = "needs nats-server: make test"]
 fn dry_run_prints_the_diff_and_changes_nothing() {
-    let registrars = RegisterFixture::new(1);
+    let registrars = NodeRegistrationFixture::new(1);
     let output = command::run_with_timeout(registrars.command(1).args(["--dry-run", "--json"]));
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     let plan: Value = serde_json::from_slice(&output.stdout).unwrap();
@@ -55,7 +55,7 @@ fn dry_run_prints_the_diff_and_changes_nothing() {
 #[test]
 #[ignore = "needs nats-server: make test"]
 fn unknown_keys_at_all_levels_survive_a_hundred_updates() {
-    let registrars = RegisterFixture::new(1);
+    let registrars = NodeRegistrationFixture::new(1);
     let before = r#"{
   "version": 1,
   "x-top": {"deep": [1.10, 12345678901234567890123]},

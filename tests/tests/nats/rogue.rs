@@ -7,7 +7,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use forest_core::ca::{CertificateAuthority, DEFAULT_CERTIFICATE_TTL};
-use forest_core::cluster_record::{ClusterDocument, ClusterRecord};
+use forest_core::cluster_record::{ClusterRecordDocument, SharedClusterRecord};
 use forest_core::registry::SharedDocument as _;
 use forest_tests::node::{Node, node_builder};
 use forest_tests::process::signal;
@@ -24,7 +24,7 @@ const ROGUE_CASES: [&str; 4] =
     ["no password", "no certificate", "another forest's certificate", "an expired certificate"];
 
 /// Returns the TLS lines of the rogue server's `cluster` block for the case `case`.
-fn tls_config_for(case: &str, record: &ClusterRecord, ip: IpAddr, dir: &Path) -> String {
+fn tls_config_for(case: &str, record: &SharedClusterRecord, ip: IpAddr, dir: &Path) -> String {
     let ca = record.ca.as_ref().unwrap();
     let now = Timestamp::now();
     match case {
@@ -47,7 +47,7 @@ fn tls_config_for(case: &str, record: &ClusterRecord, ip: IpAddr, dir: &Path) ->
 
 fn start_rogue_server(server: &Path, grove: &Node, case: &str, ip: IpAddr) -> Child {
     let secrets = fs::read(grove.path("share/secrets/grove.json")).unwrap();
-    let record = ClusterDocument::parse(&secrets).unwrap().record().unwrap().clone();
+    let record = ClusterRecordDocument::parse(&secrets).unwrap().record().unwrap().clone();
     let user = match case {
         "no password" => String::new(),
         _ => format!("{}:{}@", record.route.user, record.route.password.expose()),
@@ -112,7 +112,7 @@ fn no_route_is_opened_to_a_server_with_another_address_in_its_certificate() {
     let mut grove = node_builder("grove-node-1", &server).start();
     grove.wait_until_healthy();
     let secrets = fs::read(grove.path("share/secrets/grove.json")).unwrap();
-    let record = ClusterDocument::parse(&secrets).unwrap().record().unwrap().clone();
+    let record = ClusterRecordDocument::parse(&secrets).unwrap().record().unwrap().clone();
     let (ip, other_ip): (IpAddr, IpAddr) =
         ("127.254.254.253".parse().unwrap(), "127.254.254.252".parse().unwrap());
     let text = format!(

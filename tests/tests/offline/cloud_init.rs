@@ -2,8 +2,10 @@
 
 use std::path::Path;
 
-use forest_agent::testing::config::{AgentSettings, AllowedSources};
-use forest_cloud_init::{AgentDownload, EngineSource, LaunchOptionRefs, ShareAccess, UserData};
+use forest_agent::testing::config::{AgentSettings, FirewallAllowedSources};
+use forest_cloud_init::{
+    AgentDownload, CloudInitInputs, EngineInstallSource, EngineSecretAndFileRefs, ShareLogin,
+};
 use forest_core::agent_yaml::EngineFileEntry;
 use forest_core::binary::{DownloadSource, EngineKind};
 use forest_core::secret::Secret;
@@ -16,21 +18,21 @@ fn download(url: &str) -> DownloadSource {
 
 /// Renders the user data, extracts the `content: |` block of `agent.yaml` as cloud-init would, and parses it.
 fn config_from_user_data(username: &str) -> AgentSettings {
-    let inputs = UserData {
+    let inputs = CloudInitInputs {
         forest: "grove".parse().unwrap(),
         node: "grove-node-1".parse().unwrap(),
-        share: ShareAccess {
+        share: ShareLogin {
             source: "//u12345.your-storagebox.de/backup/morpheus".into(),
             username: username.into(),
             password: Secret::from("correct horse"),
         },
         agent: AgentDownload { download: download("https://box.test/forest-agent"), uses_share_login: true },
-        engine: EngineSource {
+        engine: EngineInstallSource {
             kind: EngineKind::Nimsforest,
             download: Some(download("file:///mnt/forest/bin/forest")),
         },
         witness: Some(download("file:///mnt/forest/bin/nats-server")),
-        launch_options: LaunchOptionRefs {
+        launch_options: EngineSecretAndFileRefs {
             secrets: vec!["ANTHROPIC_API_KEY".to_owned()],
             files: vec![EngineFileEntry {
                 path: "forest.yaml".into(),
@@ -62,7 +64,7 @@ fn agent_parses_the_config_from_the_user_data() {
     assert_eq!(settings.engine.download.unwrap().url.as_str(), "file:///mnt/forest/bin/forest");
     assert_eq!(settings.witness.download.unwrap().url.as_str(), "file:///mnt/forest/bin/nats-server");
     assert_eq!(settings.registry, Path::new("/mnt/forest/registry.json"));
-    assert_eq!(settings.firewall.monitoring_from, AllowedSources::Peers(Vec::new()));
+    assert_eq!(settings.firewall.monitoring_from, FirewallAllowedSources::Peers(Vec::new()));
 }
 
 #[test]

@@ -3,21 +3,22 @@
 use std::time::{Duration, Instant};
 
 use forest_core::reason::Reason;
-use forest_tests::fake_hetzner::{ApiFault, FakeHetzner, FaultRule, TOKEN};
+use forest_tests::fake_hetzner::{ApiFaultInjectionRule, FakeHetzner, InjectedApiFault, TOKEN};
 use morpheus::testing::error::CliError;
 use morpheus::testing::provider::hetzner::api::types::{
-    ApiAction, FirewallRef, FirewallRule, NewPublicNet, NewServer, ResourceLabels, ServerStatus,
+    CloudFirewallRef, CloudServerStatus, CreateServerRequest, FirewallRule, HetznerAction,
+    NewServerIpFamilies, ResourceLabels,
 };
 use morpheus::testing::provider::hetzner::api::{
-    ApiCredentials, ApiError, ApiErrorCode, ApiTiming, HetznerClient,
+    HetznerApiCredentials, HetznerApiError, HetznerApiTiming, HetznerClient, HetznerErrorCode,
 };
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
-fn timing() -> ApiTiming {
+fn timing() -> HetznerApiTiming {
     let delay = Duration::from_millis(5);
     // The request timeout is long, so that a slow response under load is not mistaken for a hang.
-    ApiTiming {
+    HetznerApiTiming {
         request_timeout: WAIT_TIMEOUT,
         min_retry_delay: delay,
         max_retry_delay: delay,
@@ -26,9 +27,9 @@ fn timing() -> ApiTiming {
     }
 }
 
-fn client_for(endpoint: &str, token: &str, timing: ApiTiming) -> HetznerClient {
+fn client_for(endpoint: &str, token: &str, timing: HetznerApiTiming) -> HetznerClient {
     let _ = rustls::crypto::ring::default_provider().install_default();
-    HetznerClient::new(ApiCredentials::new(endpoint, token.into()).unwrap(), timing).unwrap()
+    HetznerClient::new(HetznerApiCredentials::new(endpoint, token.into()).unwrap(), timing).unwrap()
 }
 
 fn client(fake: &FakeHetzner) -> HetznerClient {
@@ -39,8 +40,8 @@ fn labels() -> ResourceLabels {
     [("managed-by", "morpheus"), ("forest", "grove")].map(|(k, v)| (k.to_owned(), v.to_owned())).into()
 }
 
-fn server(name: &str) -> NewServer {
-    NewServer {
+fn server(name: &str) -> CreateServerRequest {
+    CreateServerRequest {
         name: name.to_owned(),
         server_type: "cx23".to_owned(),
         location: "fsn1".to_owned(),
@@ -48,15 +49,15 @@ fn server(name: &str) -> NewServer {
         ssh_keys: Vec::new(),
         user_data: "#cloud-config\n".into(),
         labels: labels(),
-        firewalls: vec![FirewallRef { firewall: 1 }],
+        firewalls: vec![CloudFirewallRef { firewall: 1 }],
         placement_group: None,
-        public_net: NewPublicNet { enable_ipv4: false, enable_ipv6: true },
+        public_net: NewServerIpFamilies { enable_ipv4: false, enable_ipv6: true },
         start_after_create: true,
     }
 }
 
 #[track_caller]
-fn reason<T: std::fmt::Debug>(result: Result<T, ApiError>) -> Reason {
+fn reason<T: std::fmt::Debug>(result: Result<T, HetznerApiError>) -> Reason {
     result.unwrap_err().reason()
 }
 
@@ -65,14 +66,14 @@ async fn server_is_created_listed_and_deleted() {
     let fake = FakeHetzner::start();
     let client = client(&fake);
     let created = client.create_server(&server("grove-node-1")).await.unwrap();
-    assert_eq!(created.server.status, ServerStatus::Initializing);
+    assert_eq!(created.server.status, CloudServerStatus::Initializing);
     let finished = client.wait_for_actions(created.actions().cloned(), WAIT_TIMEOUT).await.unwrap();
     assert!(
         finished.len() == 2 && finished.values().all(|action| action.failure().is_none()),
         "{finished:?}"
     );
     let servers = client.servers("managed-by=morpheus,forest=grove").await.unwrap();
-    assert_eq!((servers.len(), servers[0].status), (1, ServerStatus::Running));
+    assert_eq!((servers.len(), servers[0].status), (1, CloudServerStatus::Running));
     assert!(servers[0].address().unwrap().is_ipv6());
     assert_eq!(client.servers("forest=elm").await.unwrap(), []);
     assert_eq!(client.server_by_name("grove-node-1").await.unwrap().unwrap().id, servers[0].id);
@@ -127,7 +128,7 @@ async fn ssh_keys_firewalls_and_placement_groups_are_created_and_deleted() {
     let key = client.create_ssh_key("workstation", "ssh-ed25519 AAAA me", &labels()).await.unwrap();
     assert_eq!(client.ssh_keys().await.unwrap().len(), 1);
     let duplicate = client.create_ssh_key("other", "ssh-ed25519 AAAA me", &labels()).await;
-    assert!(duplicate.unwrap_err().has_code(&ApiErrorCode::Uniqueness));
+    assert!(duplicate.unwrap_err().has_code(&HetznerErrorCode::Uniqueness));
     client.delete_ssh_key(key.id).await.unwrap();
     let ssh = FirewallRule {
         direction: "in".to_owned(),
@@ -138,7 +139,7 @@ async fn ssh_keys_firewalls_and_placement_groups_are_created_and_deleted() {
     };
     let firewall = client.create_firewall("grove", &labels(), &[ssh], "forest=grove").await.unwrap();
     assert_eq!(firewall.applied_to[0].label_selector.as_ref().unwrap().selector, "forest=grove");
-    assert!(client.delete_firewall(firewall.id).await.unwrap_err().has_code(&ApiErrorCode::InUse));
+    assert!(client.delete_firewall(firewall.id).await.unwrap_err().has_code(&HetznerErrorCode::InUse));
     client.wait_for_actions(client.set_rules(firewall.id, &[]).await.unwrap(), WAIT_TIMEOUT).await.unwrap();
     let actions = client.detach_firewall(firewall.id, "forest=grove").await.unwrap();
     client.wait_for_actions(actions, WAIT_TIMEOUT).await.unwrap();
@@ -159,20 +160,20 @@ async fn ssh_keys_firewalls_and_placement_groups_are_created_and_deleted() {
 #[tokio::test]
 async fn transient_errors_are_attempted_at_most_six_times() {
     for fault in [
-        ApiFault::Reject(409, "conflict"),
-        ApiFault::Reject(429, "rate_limit_exceeded"),
-        ApiFault::Reject(504, "timeout"),
-        ApiFault::Reject(502, "bad_gateway"),
-        ApiFault::ProxyErrorPage(502),
-        ApiFault::ProxyErrorPage(504),
-        ApiFault::LostResponse,
+        InjectedApiFault::Reject(409, "conflict"),
+        InjectedApiFault::Reject(429, "rate_limit_exceeded"),
+        InjectedApiFault::Reject(504, "timeout"),
+        InjectedApiFault::Reject(502, "bad_gateway"),
+        InjectedApiFault::ProxyErrorPage(502),
+        InjectedApiFault::ProxyErrorPage(504),
+        InjectedApiFault::LostResponse,
     ] {
         let fake = FakeHetzner::start();
         let client = client(&fake);
-        fake.inject(FaultRule::next_request(fault.clone()).times(5));
+        fake.inject(ApiFaultInjectionRule::next_request(fault.clone()).times(5));
         assert_eq!(client.locations().await.unwrap().len(), 4, "{fault:?}");
         assert_eq!(fake.project().request_count, 6);
-        fake.inject(FaultRule::next_request(fault.clone()).times(6));
+        fake.inject(ApiFaultInjectionRule::next_request(fault.clone()).times(6));
         client.locations().await.unwrap_err();
         assert_eq!(fake.project().request_count, 12, "{fault:?}");
     }
@@ -181,20 +182,20 @@ async fn transient_errors_are_attempted_at_most_six_times() {
 #[tokio::test]
 async fn non_transient_errors_are_not_retried() {
     for (fault, expected) in [
-        (ApiFault::Reject(401, "unauthorized"), Reason::HetznerUnauthorized),
-        (ApiFault::Reject(403, "forbidden"), Reason::HetznerForbidden),
-        (ApiFault::Reject(403, "token_readonly"), Reason::HetznerForbidden),
-        (ApiFault::Reject(403, "resource_limit_exceeded"), Reason::HetznerLimit),
-        (ApiFault::Reject(412, "resource_unavailable"), Reason::HetznerUnavailable),
-        (ApiFault::Reject(409, "placement_error"), Reason::HetznerUnavailable),
-        (ApiFault::Reject(409, "uniqueness_error"), Reason::HetznerNameTaken),
-        (ApiFault::Reject(500, "server_error"), Reason::HetznerFault),
-        (ApiFault::ProxyErrorPage(503), Reason::HetznerFault),
-        (ApiFault::ProxyErrorPage(200), Reason::HetznerFault),
-        (ApiFault::ProxyErrorPage(302), Reason::HetznerRefused),
+        (InjectedApiFault::Reject(401, "unauthorized"), Reason::HetznerUnauthorized),
+        (InjectedApiFault::Reject(403, "forbidden"), Reason::HetznerForbidden),
+        (InjectedApiFault::Reject(403, "token_readonly"), Reason::HetznerForbidden),
+        (InjectedApiFault::Reject(403, "resource_limit_exceeded"), Reason::HetznerLimit),
+        (InjectedApiFault::Reject(412, "resource_unavailable"), Reason::HetznerUnavailable),
+        (InjectedApiFault::Reject(409, "placement_error"), Reason::HetznerUnavailable),
+        (InjectedApiFault::Reject(409, "uniqueness_error"), Reason::HetznerNameTaken),
+        (InjectedApiFault::Reject(500, "server_error"), Reason::HetznerFault),
+        (InjectedApiFault::ProxyErrorPage(503), Reason::HetznerFault),
+        (InjectedApiFault::ProxyErrorPage(200), Reason::HetznerFault),
+        (InjectedApiFault::ProxyErrorPage(302), Reason::HetznerRefused),
     ] {
         let fake = FakeHetzner::start();
-        fake.inject(FaultRule::next_request(fault.clone()));
+        fake.inject(ApiFaultInjectionRule::next_request(fault.clone()));
         let err = client(&fake).create_server(&server("grove-node-1")).await.unwrap_err();
         assert_eq!((err.reason(), fake.project().request_count), (expected, 1), "{fault:?}");
         let message = CliError::from(err).message;
@@ -217,9 +218,9 @@ async fn delete_is_retried_while_the_server_is_locked() {
 #[tokio::test]
 async fn create_with_a_lost_response_does_not_duplicate_the_server() {
     let fake = FakeHetzner::start();
-    fake.inject(FaultRule::on("POST", "/servers", ApiFault::LostResponse));
+    fake.inject(ApiFaultInjectionRule::on("POST", "/servers", InjectedApiFault::LostResponse));
     let err = client(&fake).create_server(&server("grove-node-1")).await.unwrap_err();
-    assert!(err.has_code(&ApiErrorCode::Uniqueness), "{err}");
+    assert!(err.has_code(&HetznerErrorCode::Uniqueness), "{err}");
     assert_eq!(fake.project().resources("servers").len(), 1);
 }
 
@@ -230,8 +231,8 @@ async fn failed_action_reports_its_error() {
     let client = client(&fake);
     let created = client.create_server(&server("grove-node-1")).await.unwrap();
     let finished = client.wait_for_actions(created.actions().cloned(), WAIT_TIMEOUT).await.unwrap();
-    let failures: Vec<ApiError> = finished.values().filter_map(ApiAction::failure).collect();
-    assert!(failures.len() == 1 && failures[0].has_code(&ApiErrorCode::Unavailable), "{failures:?}");
+    let failures: Vec<HetznerApiError> = finished.values().filter_map(HetznerAction::failure).collect();
+    assert!(failures.len() == 1 && failures[0].has_code(&HetznerErrorCode::Unavailable), "{failures:?}");
     assert_eq!(
         failures[0].to_string(),
         "action create_server failed: create_server failed (resource_unavailable)"
@@ -260,8 +261,8 @@ async fn actions_are_polled_in_one_request_until_the_timeout() {
 #[tokio::test]
 async fn hanging_request_times_out() {
     let fake = FakeHetzner::start();
-    fake.inject(FaultRule::next_request(ApiFault::Hang).always());
-    let timing = ApiTiming { request_timeout: Duration::from_millis(50), ..timing() };
+    fake.inject(ApiFaultInjectionRule::next_request(InjectedApiFault::Hang).always());
+    let timing = HetznerApiTiming { request_timeout: Duration::from_millis(50), ..timing() };
     let started_at = Instant::now();
     let err = client_for(&fake.endpoint(), TOKEN, timing).locations().await.unwrap_err();
     assert_eq!(err.reason(), Reason::HetznerUnreachable);
@@ -275,7 +276,7 @@ async fn hanging_request_times_out() {
 async fn refused_connection_and_invalid_token_are_reported() {
     let port = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
     let endpoint = format!("http://127.0.0.1:{port}/v1");
-    let err = client_for(&endpoint, TOKEN, ApiTiming::default()).locations().await.unwrap_err();
+    let err = client_for(&endpoint, TOKEN, HetznerApiTiming::default()).locations().await.unwrap_err();
     assert!(err.to_string().contains(&endpoint) && err.to_string().contains("refused"), "{err}");
     assert_eq!(err.reason(), Reason::HetznerUnreachable);
     let fake = FakeHetzner::start();

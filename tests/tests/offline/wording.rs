@@ -50,12 +50,16 @@ fn retired_terms_are_found_in_prose_and_identifiers_but_not_inside_other_words()
         assert_eq!(find_retired_term(line), Some(("vigil", "watchdog")), "{line}");
     }
     assert_eq!(find_retired_term("fn leave_for_good()"), Some(("for good", "permanently")));
-    assert_eq!(find_retired_term("their failing command is recommended for every node"), None);
+    assert_eq!(
+        find_retired_term("their failing command is recommended for every node and is well-formed"),
+        None
+    );
 }
 
 /// Returns the first retired term in `line` and its replacement.
 fn find_retired_term(line: &str) -> Option<(&'static str, &'static str)> {
-    let words = format!(" {} ", split_words(line).join(" "));
+    // Compounds such as "well-formed" are standard English.
+    let words = format!(" {} ", split_words(&line.replace("well-", "")).join(" "));
     RETIRED_TERMS.iter().find_map(|(terms, replacement)| {
         let term = terms.iter().find(|term| words.contains(*term) && words.contains(&format!(" {term} ")))?;
         Some((*term, *replacement))

@@ -5,14 +5,14 @@ use std::time::Duration;
 use forest_tests::command::{self};
 use forest_tests::wait::sleep_random;
 
-use crate::common::registrars::{RegisterFixture, with_concurrent_reader};
+use crate::common::registrars::{NodeRegistrationFixture, with_concurrent_reader};
 
 #[test]
 #[ignore = "slow: make test-full"]
 fn killed_register_commands_lose_no_entries_and_leave_no_lease() {
     const ROUNDS: usize = 500;
     const CONCURRENCY: usize = 5;
-    let registrars = RegisterFixture::new(ROUNDS);
+    let registrars = NodeRegistrationFixture::new(ROUNDS);
     let (finished, _) = with_concurrent_reader(&registrars.registry(), || {
         let mut finished = Vec::new();
         // The maximum delay adapts to the load, so that some processes finish and others are killed.

@@ -8,8 +8,8 @@ use std::path::PathBuf;
 
 use async_nats::jetstream::stream;
 use forest_core::registry::{
-    FsBackend, ProcessIdentity, Registry, RegistryTimeouts, SystemClock, UpdateOptions, UpdateOutcome,
-    add_tombstone, edit_forest, update,
+    DocumentUpdateOptions, DocumentUpdateOutcome, FsRegistryBackend, ProcessIdentity, Registry,
+    RegistryTimeouts, SystemClock, add_tombstone, edit_forest, update,
 };
 use forest_core::time::rfc3339;
 use forest_tests::client::{JetStreamClient, create_stream_with_retry};
@@ -21,16 +21,16 @@ use serde_json::{Value, json};
 
 /// The expected outcome for an agent's state file that is damaged while its node runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum ExpectedRecovery {
+enum ExpectedDamagedFileRecovery {
     /// The agent restores the damaged state file's contents.
     Restored,
     /// The state file stays damaged, because it is not needed before the next start, or not at all.
     Tolerated,
 }
-use ExpectedRecovery::{Restored, Tolerated};
+use ExpectedDamagedFileRecovery::{Restored, Tolerated};
 
 /// Groups of state files that are damaged together, with the expected outcome.
-const DAMAGE_CASES: &[(&[&str], ExpectedRecovery)] = &[
+const DAMAGE_CASES: &[(&[&str], ExpectedDamagedFileRecovery)] = &[
     (&["state/limits.json"], Restored),
     (&["state/cluster.json"], Restored),
     (&["state/engine-version.json"], Restored),
@@ -98,7 +98,7 @@ fn assert_recovers_from(damage: DamageFn) {
         .unwrap();
     grove.start();
     grove.wait_until_healthy();
-    let mut fixture = DamageFixture { before: all_files(&grove), grove };
+    let mut fixture = StateFileCorruptionFixture { before: all_files(&grove), grove };
     fixture.advance_state();
 
     for (files, recovery) in DAMAGE_CASES {
@@ -132,7 +132,7 @@ fn assert_recovers_from(damage: DamageFn) {
     assert_eq!(fixture.grove.stop(), Some(0));
 }
 
-struct DamageFixture {
+struct StateFileCorruptionFixture {
     grove: Node,
     /// An earlier snapshot of the contents of all of the node's state files.
     before: Vec<(String, Vec<u8>)>,
@@ -148,7 +148,7 @@ fn all_files(grove: &Node) -> Vec<(String, Vec<u8>)> {
     files
 }
 
-impl DamageFixture {
+impl StateFileCorruptionFixture {
     /// Changes the test forest's state: edits the forest record as the CLI would, adds a tombstone and publishes a
     /// message.
     fn advance_state(&mut self) {
@@ -161,12 +161,12 @@ impl DamageFixture {
             });
             Ok::<_, Infallible>(add_tombstone(&edited.unwrap(), &grove, &removed_node, Timestamp::now()))
         };
-        let backend = FsBackend::open(&self.grove.path("share"), None).unwrap();
+        let backend = FsRegistryBackend::open(&self.grove.path("share"), None).unwrap();
         let owner = ProcessIdentity::current("cli");
-        let options = UpdateOptions::default();
+        let options = DocumentUpdateOptions::default();
         let outcome =
             update(&backend, &SystemClock, &owner, &RegistryTimeouts::default(), &options, change).unwrap();
-        assert_eq!(outcome, UpdateOutcome::Committed { restored: None });
+        assert_eq!(outcome, DocumentUpdateOutcome::Committed { restored: None });
         let client = JetStreamClient::connect(&[self.grove.client_address()]);
         client.run(|js| async move {
             let subjects = vec!["orders.>".to_owned()];
@@ -262,7 +262,7 @@ impl DamageFixture {
 fn registry_data_dropped_by_another_program_is_restored_and_reported() {
     let grove = node_builder("grove-node-1", &nats::server()).start();
     grove.wait_until_healthy();
-    let mut fixture = DamageFixture { before: Vec::new(), grove };
+    let mut fixture = StateFileCorruptionFixture { before: Vec::new(), grove };
     fixture.advance_state();
     // NimsForest's own library writes the registry without the `forests` key.
     let mut registry = fixture.read_normalized("share/registry.json");

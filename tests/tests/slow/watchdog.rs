@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use async_nats::jetstream::stream;
 use forest_tests::client::{BackgroundPublisher, JetStreamClient, create_stream_with_retry};
-use forest_tests::disk::SmallDisk;
+use forest_tests::disk::SizeLimitedTmpfs;
 use forest_tests::node::{Node, node_builder};
 use forest_tests::stream_contents::stored_numbers;
 use forest_tests::wait::{sleep_before_fault, wait_until};
@@ -110,7 +110,7 @@ fn engine_is_restarted_and_streams_recover_once_a_full_disk_has_space() {
     // On most machines, the store and the state directory are on the same disk.
     for dirs in [&["jetstream"][..], &["jetstream", "state"]] {
         let mut grove = node_builder("grove-node-1", &server).prepare();
-        let disk = SmallDisk::for_node_dirs(&grove, dirs);
+        let disk = SizeLimitedTmpfs::for_node_dirs(&grove, dirs);
         grove.start();
         grove.wait_until_healthy();
         let agent = grove.agent_pid();

@@ -8,12 +8,12 @@ use forest_tests::node::{Node, node_builder};
 use serde_json::Value;
 
 /// A host with a node that is configured but not started.
-struct AddressFixture {
+struct AddressSelectionFixture {
     network: TestNetwork,
     node: Node,
 }
 
-impl AddressFixture {
+impl AddressSelectionFixture {
     fn new() -> Self {
         let network = TestNetwork::new(1).unwrap();
         let node = node_builder("grove-node-1", &nats::server())
@@ -50,7 +50,7 @@ impl AddressFixture {
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
 fn usable_address_is_preferred_over_unusable_and_host_internal_ones() {
-    let fixture = AddressFixture::new();
+    let fixture = AddressSelectionFixture::new();
     let own = fixture.network.address(1).to_string();
     assert_eq!(fixture.selected_address().0, own);
     fixture.sysctl("net.ipv6.conf.eth0.use_tempaddr=2");
@@ -98,7 +98,7 @@ fn usable_address_is_preferred_over_unusable_and_host_internal_ones() {
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
 fn default_route_interface_is_preferred_even_if_it_is_a_bridge() {
-    let fixture = AddressFixture::new();
+    let fixture = AddressSelectionFixture::new();
     fixture.run_ip(&[
         "address add 203.0.113.5/24 dev eth0",
         "route add default via 203.0.113.1",
@@ -129,7 +129,7 @@ fn default_route_interface_is_preferred_even_if_it_is_a_bridge() {
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
 fn registered_address_is_kept_while_it_exists() {
-    let fixture = AddressFixture::new();
+    let fixture = AddressSelectionFixture::new();
     let own = fixture.network.address(1).to_string();
     assert!(fixture.node.run(&["register"]).status.success());
     fixture.run_ip(&["-6 address add 2001:db8::9/64 dev eth0 nodad", "-6 route add default dev eth0"]);

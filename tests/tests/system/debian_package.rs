@@ -15,9 +15,9 @@ exec dpkg --admindir "$PWD/dpkg" --log /dev/null --force-bad-path "$@""#;
 
 /// A temporary root for installing the Debian package. The file `etc/format` holds the format version of the agent's
 /// state.
-struct PackageHost(TempDir);
+struct DebianPackageInstallFixture(TempDir);
 
-impl PackageHost {
+impl DebianPackageInstallFixture {
     fn new() -> Self {
         let node = Self(tempfile::tempdir().unwrap());
         for dir in ["etc/morpheus", "etc/systemd/system", "run/systemd/system", "usr/sbin", "dpkg"] {
@@ -80,7 +80,7 @@ impl PackageHost {
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
 fn upgrade_is_rolled_back_if_the_new_agent_cannot_read_the_state() {
-    let node = PackageHost::new();
+    let node = DebianPackageInstallFixture::new();
     node.assert_installed(1, &node.install(1, 1));
 
     let refused = node.install(2, 2);
@@ -94,7 +94,7 @@ fn upgrade_is_rolled_back_if_the_new_agent_cannot_read_the_state() {
 #[ignore = "needs root and system packages: make test-system"]
 fn package_is_removed_and_uninstalls_only_a_node_whose_state_it_reads() {
     for format in [1, 2] {
-        let node = PackageHost::new();
+        let node = DebianPackageInstallFixture::new();
         node.assert_installed(1, &node.install(1, format));
 
         let removed = node.dpkg(&["--remove", "forest-agent"]);

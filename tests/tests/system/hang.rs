@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use forest_tests::hangfs::HangFs;
+use forest_tests::hangfs::HangingFuseFilesystem;
 use forest_tests::nats;
 use forest_tests::node::node_builder;
 use forest_tests::process;
@@ -13,7 +13,7 @@ use forest_tests::wait::{wait_for_value, wait_until};
 fn agent_responds_while_the_registry_hangs_and_recovers_afterwards() {
     let backing = tempfile::tempdir().unwrap();
     let mountpoint = tempfile::tempdir().unwrap();
-    let hangfs = HangFs::mount(backing.path(), mountpoint.path()).unwrap();
+    let hangfs = HangingFuseFilesystem::mount(backing.path(), mountpoint.path()).unwrap();
     let server = nats::server();
     let registry = mountpoint.path().join("registry.json");
     let mut grove = node_builder("grove-node-1", &server).registry(&registry).start();

@@ -11,27 +11,28 @@ use std::time::{Duration, Instant};
 
 use forest_core::reason::Reason;
 use forest_core::registry::{
-    Clock as _, FsBackend, ProcessIdentity, Registry, RegistryTimeouts, SystemClock, UpdateOptions,
-    add_tombstone, update,
+    Clock as _, DocumentUpdateOptions, FsRegistryBackend, ProcessIdentity, Registry, RegistryTimeouts,
+    SystemClock, add_tombstone, update,
 };
-use forest_tests::hangfs::HangFs;
+use forest_tests::hangfs::HangingFuseFilesystem;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use rustix::io::Errno;
 
 /// Timeout for waits in the tests. Only a hang takes this long.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
-struct HangFsFixture {
-    fs: HangFs,
+struct HangingFilesystemFixture {
+    fs: HangingFuseFilesystem,
     dir: tempfile::TempDir,
 }
 
-impl HangFsFixture {
+impl HangingFilesystemFixture {
     fn mount() -> Self {
         let dir = tempfile::tempdir().unwrap();
         fs::create_dir(dir.path().join("backing")).unwrap();
         fs::create_dir(dir.path().join("mountpoint")).unwrap();
-        let fs = HangFs::mount(&dir.path().join("backing"), &dir.path().join("mountpoint")).unwrap();
+        let fs = HangingFuseFilesystem::mount(&dir.path().join("backing"), &dir.path().join("mountpoint"))
+            .unwrap();
         Self { fs, dir }
     }
 
@@ -70,7 +71,7 @@ fn is_blocked_in_fuse(tasks: &str, name: &str) -> bool {
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
 fn file_operations_pass_through_to_the_backing_directory() {
-    let fixture = HangFsFixture::mount();
+    let fixture = HangingFilesystemFixture::mount();
     let content: Vec<u8> = (0..300_000_u32).flat_map(u32::to_le_bytes).collect();
     let mut file = File::create_new(fixture.mounted_path("a")).unwrap();
     file.write_all(&content).unwrap();
@@ -95,7 +96,7 @@ fn file_operations_pass_through_to_the_backing_directory() {
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
 fn directory_operations_and_renames_pass_through() {
-    let fixture = HangFsFixture::mount();
+    let fixture = HangingFilesystemFixture::mount();
     fs::create_dir(fixture.mounted_path("d")).unwrap();
     for n in 0..500 {
         fs::write(fixture.mounted_path(&format!("d/file-{n}")), "x").unwrap();
@@ -127,7 +128,7 @@ fn directory_operations_and_renames_pass_through() {
 #[ignore = "needs root and system packages: make test-system"]
 #[expect(clippy::disallowed_methods, reason = "whether the file system locks is what is tested")]
 fn flock_is_exclusive() {
-    let fixture = HangFsFixture::mount();
+    let fixture = HangingFilesystemFixture::mount();
     let open = || {
         File::options().create(true).truncate(false).write(true).open(fixture.mounted_path("lock")).unwrap()
     };
@@ -148,7 +149,7 @@ fn flock_is_exclusive() {
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
 fn reads_hang_until_resumed_even_on_an_open_file() {
-    let fixture = HangFsFixture::mount();
+    let fixture = HangingFilesystemFixture::mount();
     fs::write(fixture.mounted_path("a"), "content").unwrap();
     let mut open = File::open(fixture.mounted_path("a")).unwrap();
     let path = fixture.mounted_path("a");
@@ -171,7 +172,7 @@ fn reads_hang_until_resumed_even_on_an_open_file() {
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
 fn blocked_process_can_be_killed() {
-    let fixture = HangFsFixture::mount();
+    let fixture = HangingFilesystemFixture::mount();
     fixture.fs.hang();
     let mut child = Command::new("ls").arg(fixture.fs.path()).spawn().unwrap();
     let started_at = Instant::now();
@@ -186,7 +187,7 @@ fn blocked_process_can_be_killed() {
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
 fn failing_share_returns_the_configured_errno_for_every_request() {
-    let fixture = HangFsFixture::mount();
+    let fixture = HangingFilesystemFixture::mount();
     fs::write(fixture.mounted_path("a"), "content").unwrap();
     let mut open = File::open(fixture.mounted_path("a")).unwrap();
     fixture.fs.fail_with(Errno::HOSTDOWN.raw_os_error());
@@ -208,13 +209,13 @@ fn failing_share_returns_the_configured_errno_for_every_request() {
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
 fn drop_during_a_hang_fails_pending_requests_and_unmounts() {
-    let fixture = HangFsFixture::mount();
+    let fixture = HangingFilesystemFixture::mount();
     fs::write(fixture.mounted_path("a"), "content").unwrap();
     let path = fixture.mounted_path("a");
     let _open = File::open(&path).unwrap();
     fixture.fs.hang();
     let reader = spawn_until_blocked("reader", move || fs::read(path).map_err(|err| err.raw_os_error()));
-    let HangFsFixture { fs: mounted, dir } = fixture;
+    let HangingFilesystemFixture { fs: mounted, dir } = fixture;
     drop(mounted);
     assert_eq!(reader.join().unwrap(), Err(Some(Errno::IO.raw_os_error())));
     assert_eq!(
@@ -230,10 +231,10 @@ fn drop_during_a_hang_fails_pending_requests_and_unmounts() {
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
 fn registry_update_reports_a_share_that_rejects_dot_files() {
-    let fixture = HangFsFixture::mount();
+    let fixture = HangingFilesystemFixture::mount();
     let register = || {
-        let backend = FsBackend::open(fixture.fs.path(), None).unwrap();
-        let options = UpdateOptions { create_missing: true, ..UpdateOptions::default() };
+        let backend = FsRegistryBackend::open(fixture.fs.path(), None).unwrap();
+        let options = DocumentUpdateOptions { create_missing: true, ..DocumentUpdateOptions::default() };
         let owner = ProcessIdentity::current("test");
         let timeouts = RegistryTimeouts::default();
         update(&backend, &SystemClock, &owner, &timeouts, &options, |registry: &Registry| {

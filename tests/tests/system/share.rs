@@ -13,9 +13,9 @@ use forest_agent::testing::fault::Fault;
 use forest_agent::testing::share::dir::ShareDir;
 use forest_agent::testing::share::mounter::{KernelMounter, MountSyscalls};
 use forest_agent::testing::share::resolve::HostResolver;
-use forest_agent::testing::share::{ShareProbe, ShareStep, ShareTimeouts};
+use forest_agent::testing::share::{ShareMountStep, ShareProbeResult, ShareTimeouts};
 use forest_core::reason::Reason;
-use forest_tests::hangfs::HangFs;
+use forest_tests::hangfs::HangingFuseFilesystem;
 use forest_tests::ports;
 use rustix::io::Errno;
 use tokio::time::{Instant, timeout};
@@ -23,20 +23,20 @@ use tokio::time::{Instant, timeout};
 /// Timeout for waits in the tests. Only a hang takes this long.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
-struct FailingResolver;
+struct FailingDnsResolver;
 
-impl HostResolver for FailingResolver {
+impl HostResolver for FailingDnsResolver {
     fn resolve(&self, _host: &str, _port: u16) -> io::Result<Vec<SocketAddr>> {
         Err(io::Error::other("Name or service not known"))
     }
 }
 
-struct ShareFixture {
+struct ShareMountFixture {
     dir: tempfile::TempDir,
     share: ShareSettings,
 }
 
-impl ShareFixture {
+impl ShareMountFixture {
     fn new(host: &str, port: u16) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let password_file = dir.path().join("password");
@@ -53,21 +53,26 @@ impl ShareFixture {
         Self { dir, share }
     }
 
-    fn mount_hangfs(&self) -> HangFs {
+    fn mount_hangfs(&self) -> HangingFuseFilesystem {
         let backing = self.dir.path().join("backing");
         fs::create_dir_all(&backing).unwrap();
         fs::create_dir_all(&self.share.mountpoint).unwrap();
-        HangFs::mount(&backing, &self.share.mountpoint).unwrap()
+        HangingFuseFilesystem::mount(&backing, &self.share.mountpoint).unwrap()
     }
 
-    fn step(&self) -> ShareStep {
+    fn step(&self) -> ShareMountStep {
         let timeouts = ShareTimeouts { probe: Duration::from_secs(10), ..ShareTimeouts::default() };
-        ShareStep::with_deps(self.share.clone(), Arc::new(KernelMounter), Arc::new(FailingResolver), timeouts)
+        ShareMountStep::with_deps(
+            self.share.clone(),
+            Arc::new(KernelMounter),
+            Arc::new(FailingDnsResolver),
+            timeouts,
+        )
     }
 }
 
 /// Checks the share until it is healthy again.
-async fn wait_until_recovered(step: &ShareStep) -> ShareProbe {
+async fn wait_until_recovered(step: &ShareMountStep) -> ShareProbeResult {
     let observed = async {
         loop {
             if let Ok(observed) = step.check().await {
@@ -94,7 +99,7 @@ fn threads_named(name: &str) -> usize {
 #[ignore = "needs root and system packages: make test-system"]
 async fn kernel_mount_errors_map_to_distinct_reasons() {
     let server = TcpListener::bind("127.0.0.1:0").unwrap();
-    let fixture = ShareFixture::new("127.0.0.1", server.local_addr().unwrap().port());
+    let fixture = ShareMountFixture::new("127.0.0.1", server.local_addr().unwrap().port());
     let Fault { reason, message, .. } = fixture.step().apply().await.unwrap_err();
     let may_mount = rustix::process::geteuid().is_root();
     match reason {
@@ -123,12 +128,12 @@ async fn kernel_mount_errors_map_to_distinct_reasons() {
 async fn refused_port_and_unresolvable_host_are_reported_without_creating_the_mountpoint() {
     let unused_port = ports::reserve_port();
     let port = unused_port.number;
-    let fixture = ShareFixture::new("127.0.0.1", port);
+    let fixture = ShareMountFixture::new("127.0.0.1", port);
     let fault = fixture.step().apply().await.unwrap_err();
     assert_eq!(fault.reason, Reason::ShareUnreachable);
     assert!(fault.message.contains(&format!("127.0.0.1:{port}: Connection refused")), "{fault}");
 
-    let fixture = ShareFixture::new("forest.invalid", port);
+    let fixture = ShareMountFixture::new("forest.invalid", port);
     let fault = fixture.step().apply().await.unwrap_err();
     assert_eq!(fault.reason, Reason::ShareNameNotResolved);
     assert!(fault.message.contains("forest.invalid"), "{fault}");
@@ -138,7 +143,7 @@ async fn refused_port_and_unresolvable_host_are_reported_without_creating_the_mo
 #[tokio::test]
 #[ignore = "needs root and system packages: make test-system"]
 async fn any_existing_mount_at_the_mountpoint_is_used_as_the_share() {
-    let fixture = ShareFixture::new("forest.invalid", 445);
+    let fixture = ShareMountFixture::new("forest.invalid", 445);
     let step = fixture.step();
     let hangfs = fixture.mount_hangfs();
     let observed = step.apply().await.unwrap();
@@ -159,7 +164,7 @@ async fn any_existing_mount_at_the_mountpoint_is_used_as_the_share() {
 #[tokio::test]
 #[ignore = "needs root and system packages: make test-system"]
 async fn topmost_of_stacked_mounts_is_used() {
-    let fixture = ShareFixture::new("forest.invalid", 445);
+    let fixture = ShareMountFixture::new("forest.invalid", 445);
     let _lower = fixture.mount_hangfs();
     let lower = fixture.step().check().await.unwrap().mount.id;
     let upper = fixture.mount_hangfs();
@@ -174,7 +179,7 @@ async fn topmost_of_stacked_mounts_is_used() {
 #[tokio::test]
 #[ignore = "needs root and system packages: make test-system"]
 async fn hung_share_does_not_leak_threads_and_recovers() {
-    let fixture = ShareFixture::new("forest.invalid", 445);
+    let fixture = ShareMountFixture::new("forest.invalid", 445);
     let hangfs = fixture.mount_hangfs();
     let step = fixture.step();
     step.check().await.unwrap();
@@ -199,7 +204,7 @@ async fn hung_share_does_not_leak_threads_and_recovers() {
 #[tokio::test]
 #[ignore = "needs root and system packages: make test-system"]
 async fn foreign_mount_that_returns_errors_is_reported_dead_and_not_unmounted() {
-    let fixture = ShareFixture::new("forest.invalid", 445);
+    let fixture = ShareMountFixture::new("forest.invalid", 445);
     let hangfs = fixture.mount_hangfs();
     let step = fixture.step();
     hangfs.fail_with(Errno::IO.raw_os_error());
@@ -214,7 +219,7 @@ async fn foreign_mount_that_returns_errors_is_reported_dead_and_not_unmounted() 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
 fn kernel_detaches_a_hung_mount_immediately() {
-    let fixture = ShareFixture::new("forest.invalid", 445);
+    let fixture = ShareMountFixture::new("forest.invalid", 445);
     let mountpoint: PathBuf = fixture.share.mountpoint.clone();
     let hangfs = fixture.mount_hangfs();
     hangfs.hang();

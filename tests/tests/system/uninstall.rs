@@ -5,11 +5,11 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
 use forest_core::binary::Sha256;
-use forest_tests::cloud::CapturedOutput;
+use forest_tests::cloud::CapturedCommandOutput;
 use forest_tests::cloud::cli_host::stripped_agent_binary;
 use forest_tests::executables::copy_executable;
 use forest_tests::nats;
-use forest_tests::ssh::SshMachines;
+use forest_tests::ssh::SimulatedSshMachines;
 
 use crate::common::schema::assert_matches_schema;
 
@@ -21,8 +21,8 @@ fn file_names(dir: &Path) -> Vec<String> {
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
 fn uninstall_removes_the_node_and_deletes_its_data_only_on_request() {
-    let machines = SshMachines::new(1);
-    let run = |line: &str| -> CapturedOutput { machines.run(1, line) };
+    let machines = SimulatedSshMachines::new(1);
+    let run = |line: &str| -> CapturedCommandOutput { machines.run(1, line) };
     copy_executable(&stripped_agent_binary(), &machines.disk_path(1, "usr-local-bin/forest-agent"));
     copy_executable(&nats::server(), &machines.disk_path(1, "root/server"));
     let sha256 = Sha256::digest(fs::read(nats::server()).unwrap());

@@ -5,14 +5,14 @@ use std::ops::Range;
 use anyhow::{Context as _, ensure};
 use async_nats::{HeaderMap, jetstream};
 
-use super::sandbox::{MORPHEUS, Sandbox};
+use super::sandbox::{DemoSandbox, MORPHEUS};
 use super::{print_heading, retry};
 
 const STREAM: &str = "DEMO";
 /// How many messages the demo publishes before it crashes a node, and again after it.
 const BATCH_SIZE: u64 = 100;
 
-pub(super) async fn show(sandbox: &Sandbox) -> anyhow::Result<()> {
+pub(super) async fn show(sandbox: &DemoSandbox) -> anyhow::Result<()> {
     print_heading(
         "Plant a forest: a real three-node NATS cluster on this machine, without Docker or an account.",
     );
@@ -73,7 +73,7 @@ pub(super) async fn show(sandbox: &Sandbox) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn wait_until_healthy(sandbox: &Sandbox) -> anyhow::Result<()> {
+async fn wait_until_healthy(sandbox: &DemoSandbox) -> anyhow::Result<()> {
     retry("all nodes to be healthy", async || {
         let output = sandbox.output(MORPHEUS, &["status", "grove"]).await?;
         ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stdout));
@@ -83,7 +83,7 @@ async fn wait_until_healthy(sandbox: &Sandbox) -> anyhow::Result<()> {
 }
 
 /// Returns the URL of grove-node-1, which stays up throughout the demo.
-async fn first_client_url(sandbox: &Sandbox) -> anyhow::Result<String> {
+async fn first_client_url(sandbox: &DemoSandbox) -> anyhow::Result<String> {
     let output = sandbox.output(MORPHEUS, &["status", "grove", "--json"]).await?;
     let status: serde_json::Value =
         serde_json::from_slice(&output.stdout).context("`morpheus status --json` printed invalid JSON")?;

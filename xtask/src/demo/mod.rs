@@ -12,8 +12,8 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, bail};
 use tokio::signal::unix::{SignalKind, signal};
 
-use self::sandbox::Sandbox;
-use crate::nats_server::{self, PinnedServer};
+use self::sandbox::DemoSandbox;
+use crate::nats_server::{self, PinnedNatsServerVersion};
 
 /// Timeout for one step of the demo. It is far longer than any step takes on a slow machine, so reaching it means that
 /// the step hangs.
@@ -23,14 +23,14 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// Installs the newest pinned nats-server and runs the demo with the morpheus and forest-agent binaries next to this
 /// executable.
 pub(crate) fn run() -> anyhow::Result<()> {
-    let server = nats_server::install(PinnedServer::Newest)?;
+    let server = nats_server::install(PinnedNatsServerVersion::Newest)?;
     let runtime = tokio::runtime::Runtime::new().context("cannot start the async runtime")?;
     runtime.block_on(async {
         // The handlers are installed first, so that no signal can skip the sandbox's cleanup.
         let mut interrupt = signal(SignalKind::interrupt())?;
         let mut terminate = signal(SignalKind::terminate())?;
         let mut hangup = signal(SignalKind::hangup())?;
-        let sandbox = Sandbox::new(&server)?;
+        let sandbox = DemoSandbox::new(&server)?;
         tokio::select! {
             biased;
             _ = interrupt.recv() => bail!("the demo was interrupted"),
@@ -41,7 +41,7 @@ pub(crate) fn run() -> anyhow::Result<()> {
     })
 }
 
-async fn show(sandbox: &Sandbox) -> anyhow::Result<()> {
+async fn show(sandbox: &DemoSandbox) -> anyhow::Result<()> {
     forest::show(sandbox).await?;
     single_node::show(sandbox).await?;
     print_heading(

@@ -20,13 +20,13 @@ const CLEANUP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Runs the demo's morpheus and forest-agent in a temporary directory. Dropping it kills their processes and removes
 /// the directory.
-pub(super) struct Sandbox {
+pub(super) struct DemoSandbox {
     directory: TempDir,
     binary_directory: PathBuf,
     server: PathBuf,
 }
 
-impl Sandbox {
+impl DemoSandbox {
     /// Creates the demo's temporary directory. Fails if morpheus or forest-agent is missing next to this executable.
     pub(super) fn new(server: &Path) -> anyhow::Result<Self> {
         let executable = std::env::current_exe().context("cannot find the path of xtask")?;
@@ -122,7 +122,7 @@ impl Sandbox {
     }
 }
 
-impl Drop for Sandbox {
+impl Drop for DemoSandbox {
     #[expect(clippy::disallowed_methods, reason = "a destructor cannot await, and the wait has a timeout")]
     fn drop(&mut self) {
         // A process that is being started can be missed by one scan, so two scans in a row must find nothing.

@@ -9,7 +9,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Map, Value, json};
 use tokio::process::{Child, Command};
 
-use super::sandbox::{AGENT, Sandbox};
+use super::sandbox::{AGENT, DemoSandbox};
 use super::{STEP_TIMEOUT, print_heading, print_indented, retry};
 
 const CONFIG_FILE: &str = "agent.yaml";
@@ -18,7 +18,7 @@ const CONFIG_FILE: &str = "agent.yaml";
 const SUMMARY_FILTER: &str =
     "{status, step, engine: .engine.pid, checks: (.checks | map_values(.[0].status))}";
 
-pub(super) async fn show(sandbox: &Sandbox) -> anyhow::Result<()> {
+pub(super) async fn show(sandbox: &DemoSandbox) -> anyhow::Result<()> {
     let address = random_loopback_address();
     let health_url = format!("http://{address}:8223/health");
 
@@ -59,7 +59,7 @@ fn random_loopback_address() -> Ipv4Addr {
     Ipv4Addr::new(127, rand::random_range(1..=254), rand::random(), rand::random_range(2..=254))
 }
 
-fn render_config(sandbox: &Sandbox, address: Ipv4Addr) -> String {
+fn render_config(sandbox: &DemoSandbox, address: Ipv4Addr) -> String {
     let directory = sandbox.path().display();
     let server = sandbox.server().display();
     format!(
@@ -86,7 +86,7 @@ node_info: {directory}/node-info.json
     )
 }
 
-fn start_agent(sandbox: &Sandbox) -> anyhow::Result<Child> {
+fn start_agent(sandbox: &DemoSandbox) -> anyhow::Result<Child> {
     let log_path = sandbox.path().join("agent.log");
     let log = File::create(&log_path).with_context(|| format!("cannot create {}", log_path.display()))?;
     let mut command = sandbox.command(AGENT, &["run", "--config"]);

@@ -10,7 +10,7 @@ use std::process::Command;
 use anyhow::{Context as _, anyhow};
 use forest_core::version::NatsVersion;
 
-use super::{NETWORK_TIMEOUT, SourceError, classify_failure, find_by_extension, run};
+use super::{NETWORK_TIMEOUT, NatsServerDownloadError, classify_failure, find_by_extension, run};
 
 /// The Debian suites that ship a pinned nats-server version. Debian 12's keyring verifies both, and both binaries run
 /// on Debian 12.
@@ -33,7 +33,7 @@ Acquire::Retries "0";
 "#;
 
 /// Downloads and unpacks Debian's nats-server package in `scratch`, and returns the path of its binary.
-pub(super) fn fetch(version: NatsVersion, scratch: &Path) -> Result<PathBuf, SourceError> {
+pub(super) fn fetch(version: NatsVersion, scratch: &Path) -> Result<PathBuf, NatsServerDownloadError> {
     let (_, suite) =
         SUITES.iter().find(|(shipped, _)| *shipped == version).context("no Debian suite has this version")?;
     let mirror = configured_mirror()?;

@@ -4,15 +4,18 @@ use super::*;
 
 const VERSION: NatsVersion = NatsVersion::new(2, 15, 1);
 
-const WORKING: Source = Source { name: "working", fetch: fake_server };
-const OUTDATED: Source =
-    Source { name: "outdated", fetch: |_, scratch| fake_server(NatsVersion::new(2, 14, 0), scratch) };
-const OFFLINE: Source = Source { name: "offline", fetch: |_, _| Err(anyhow!("no route to host").into()) };
-const TAMPERED: Source = Source {
+const WORKING: NatsServerDownloadSource = NatsServerDownloadSource { name: "working", fetch: fake_server };
+const OUTDATED: NatsServerDownloadSource = NatsServerDownloadSource {
+    name: "outdated",
+    fetch: |_, scratch| fake_server(NatsVersion::new(2, 14, 0), scratch),
+};
+const OFFLINE: NatsServerDownloadSource =
+    NatsServerDownloadSource { name: "offline", fetch: |_, _| Err(anyhow!("no route to host").into()) };
+const TAMPERED: NatsServerDownloadSource = NatsServerDownloadSource {
     name: "tampered",
     fetch: |_, _| {
         let url = "https://mirror.example/archive".to_owned();
-        Err(ReleaseError::ChecksumMismatch {
+        Err(NatsReleaseDownloadError::ChecksumMismatch {
             url,
             expected: Sha256::digest("a"),
             actual: Sha256::digest("b"),
@@ -21,7 +24,7 @@ const TAMPERED: Source = Source {
     },
 };
 
-fn fake_server(version: NatsVersion, scratch: &Path) -> Result<PathBuf, SourceError> {
+fn fake_server(version: NatsVersion, scratch: &Path) -> Result<PathBuf, NatsServerDownloadError> {
     // A child process writes the file. If this process did, a concurrent fork could inherit the open descriptor, and
     // executing the file would fail with ETXTBSY.
     let script = format!("printf '#!/bin/sh\\necho nats-server: v{version}\\n' >server && chmod +x server");
@@ -80,6 +83,12 @@ fn tool_failure_is_a_verification_failure_only_if_its_output_says_so() {
         classify_failure(error, &["Hash Sum mismatch"])
     };
 
-    assert!(matches!(classify("E: Failed to fetch\n  Hash Sum mismatch"), SourceError::Verification(_)));
-    assert!(matches!(classify("E: Failed to fetch\n  404 Not Found"), SourceError::Unavailable(_)));
+    assert!(matches!(
+        classify("E: Failed to fetch\n  Hash Sum mismatch"),
+        NatsServerDownloadError::Verification(_)
+    ));
+    assert!(matches!(
+        classify("E: Failed to fetch\n  404 Not Found"),
+        NatsServerDownloadError::Unavailable(_)
+    ));
 }

@@ -8,16 +8,18 @@ use forest_core::cluster_record::Credentials;
 use forest_core::reason::Reason;
 use forest_core::version::NatsVersion;
 
-use crate::cluster::leave::request::{LeaveRequest, LeaveRequestFile, OriginalPlacement};
+use crate::cluster::leave::request::{LeaveRequestFile, NodeLeaveRequest, OriginalStreamPlacement};
 use crate::config::{AgentSettings, EngineKind};
 use crate::fault::Fault;
-use crate::nats::client::{CachedClient, NatsClient};
+use crate::nats::client::{CachedNatsClient, NatsClient};
 use crate::nats::evacuation::untagged;
-use crate::nats::evacuation::{EvacuationContext, EvacuationStep, StreamStatus, next_evacuation_step};
+use crate::nats::evacuation::{
+    StreamEvacuationContext, StreamEvacuationStep, StreamStatus, next_evacuation_step,
+};
 use crate::nats::jetstream::StreamListing;
 use crate::nats::monitor::{RequestError, check_all_caught_up};
 use crate::nats::system::{self, MetaGroup};
-use crate::node::{ObservedState, SystemEndpoint};
+use crate::node::{ObservedNodeState, SystemAccountEndpoint};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -45,7 +47,7 @@ const LEADERLESS_TIMEOUT: Duration = Duration::from_secs(45);
 
 /// The progress of moving all streams off a leaving node.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum EvacuationProgress {
+pub enum StreamEvacuationProgress {
     /// No stream depends on this node any more.
     Complete,
     /// Moving the streams off this node is not finished, for the given reason.
@@ -60,21 +62,21 @@ type StreamTopology = (Option<String>, BTreeSet<String>, bool);
 
 /// Moves streams off a leaving node, and keeps its progress between reconciler runs.
 #[derive(Debug, Default)]
-pub struct Evacuator {
+pub struct StreamEvacuator {
     refusals: BTreeMap<String, (usize, String)>,
-    last_requests: BTreeMap<String, (Instant, EvacuationStep)>,
+    last_requests: BTreeMap<String, (Instant, StreamEvacuationStep)>,
     topologies: BTreeMap<String, (Instant, StreamTopology)>,
     leaderless_since: Option<Instant>,
     /// Time for which a stream must be unchanged before the next evacuation request, or `None` if it is not determined
     /// yet.
     settle_delay: Option<Duration>,
-    cached_client: CachedClient,
+    cached_client: CachedNatsClient,
     /// Names of NimsForest's streams, which are moved by the node that runs NimsForest.
     nimsforest_streams: &'static [&'static str],
     started_at: Option<Instant>,
 }
 
-impl Evacuator {
+impl StreamEvacuator {
     /// Creates an evacuator that waits for `nimsforest_streams` to be moved instead of moving them itself.
     #[must_use]
     pub fn with_nimsforest_streams(nimsforest_streams: &'static [&'static str]) -> Self {
@@ -89,16 +91,16 @@ impl Evacuator {
     pub async fn run(
         &mut self,
         settings: &AgentSettings,
-        observed: &ObservedState,
+        observed: &ObservedNodeState,
         file: &LeaveRequestFile,
-        request: &mut LeaveRequest,
+        request: &mut NodeLeaveRequest,
         remaining: &BTreeSet<String>,
-    ) -> Result<EvacuationProgress, Fault> {
+    ) -> Result<StreamEvacuationProgress, Fault> {
         if observed.engine.pid.is_none() {
             return Ok(if request.force {
-                EvacuationProgress::Complete
+                StreamEvacuationProgress::Complete
             } else {
-                EvacuationProgress::Pending("waiting for the engine to start".to_owned())
+                StreamEvacuationProgress::Pending("waiting for the engine to start".to_owned())
             });
         }
         let started_at = *self.started_at.get_or_insert_with(Instant::now);
@@ -112,16 +114,16 @@ impl Evacuator {
                 .iter()
                 .map(|name| ((*name).to_owned(), NO_SUCCESSOR_MESSAGE.to_owned()));
             return Ok(match timed_out {
-                true => EvacuationProgress::Unmovable(unmovable.collect()),
-                false => {
-                    EvacuationProgress::Pending("waiting for NimsForest to move to another node".to_owned())
-                }
+                true => StreamEvacuationProgress::Unmovable(unmovable.collect()),
+                false => StreamEvacuationProgress::Pending(
+                    "waiting for NimsForest to move to another node".to_owned(),
+                ),
             });
         }
         if settings.engine.kind == EngineKind::NatsServer
             && self.has_placement_tags(settings, observed).await?
         {
-            return Ok(EvacuationProgress::Pending(
+            return Ok(StreamEvacuationProgress::Pending(
                 "waiting for the engine to drop its placement tag".to_owned(),
             ));
         }
@@ -155,7 +157,7 @@ impl Evacuator {
             if !unmovable.is_empty()
                 && (!request.force || unmovable.len() >= pending.len() + listing.leaderless.len())
             {
-                return Ok(EvacuationProgress::Unmovable(unmovable));
+                return Ok(StreamEvacuationProgress::Unmovable(unmovable));
             }
             // Wait before reporting success. A stream created just before the tag was removed may not be listed yet,
             // and a moved stream may come back.
@@ -164,11 +166,11 @@ impl Evacuator {
             if settled_since
                 .is_some_and(|since| since.elapsed() >= self.settle_delay.unwrap_or(DEFAULT_SETTLE_DELAY) / 2)
             {
-                return Ok(EvacuationProgress::Complete);
+                return Ok(StreamEvacuationProgress::Complete);
             }
             if Instant::now() >= deadline {
                 let names: Vec<_> = pending.into_iter().chain(listing.leaderless).collect();
-                return Ok(EvacuationProgress::Pending(format!(
+                return Ok(StreamEvacuationProgress::Pending(format!(
                     "streams still to be moved: {}",
                     names.join(", ")
                 )));
@@ -184,9 +186,9 @@ impl Evacuator {
         &mut self,
         nats: &NatsClient,
         settings: &AgentSettings,
-        observed: &ObservedState,
+        observed: &ObservedNodeState,
         file: &LeaveRequestFile,
-        request: &mut LeaveRequest,
+        request: &mut NodeLeaveRequest,
         remaining: &BTreeSet<String>,
         group: &MetaGroup,
         streams: Vec<StreamStatus>,
@@ -201,7 +203,7 @@ impl Evacuator {
             let pinned = request.pinned.contains_key(&stream.name);
             let spread_index = index + refusal_count;
             let last_refused = refusal_count > 0;
-            let context = EvacuationContext {
+            let context = StreamEvacuationContext {
                 leaving_node,
                 remaining_count: remaining.len(),
                 current_nodes: &current,
@@ -212,8 +214,8 @@ impl Evacuator {
             let step = match &stream {
                 stream if self.nimsforest_streams.contains(&stream.name.as_str()) => {
                     match stream.has_replica_on(leaving_node) {
-                        true => EvacuationStep::Wait,
-                        false => EvacuationStep::Done,
+                        true => StreamEvacuationStep::Wait,
+                        false => StreamEvacuationStep::Done,
                     }
                 }
                 stream
@@ -224,7 +226,7 @@ impl Evacuator {
                 }
                 stream => next_evacuation_step(stream, context),
             };
-            if step == EvacuationStep::Done {
+            if step == StreamEvacuationStep::Done {
                 self.refusals.remove(&stream.name);
                 continue;
             }
@@ -234,10 +236,10 @@ impl Evacuator {
             let too_soon = self.last_requests.get(&stream.name).is_some_and(|(sent_at, last_step)| {
                 sent_at.elapsed() < if *last_step == step { REPEAT_REQUEST_DELAY } else { settle_delay }
             });
-            if step == EvacuationStep::Wait || too_soon || !is_stable {
+            if step == StreamEvacuationStep::Wait || too_soon || !is_stable {
                 continue;
             }
-            if matches!(step, EvacuationStep::ScaleUp(_))
+            if matches!(step, StreamEvacuationStep::ScaleUp(_))
                 && let Err(err) = check_all_caught_up(observed.monitor_addresses(settings)).await
             {
                 tracing::info!(stream = stream.name, %err, "postponing scale-up until all servers have caught up");
@@ -245,7 +247,7 @@ impl Evacuator {
             }
             let result = self.request_step(nats, leaving_node, file, request, &stream, &step).await?;
             // A refused request may be retried sooner.
-            let last_step = if result.is_ok() { step.clone() } else { EvacuationStep::Wait };
+            let last_step = if result.is_ok() { step.clone() } else { StreamEvacuationStep::Wait };
             self.last_requests.insert(stream.name.clone(), (Instant::now(), last_step));
             match result {
                 Ok(()) => self.refusals.remove(&stream.name),
@@ -280,7 +282,7 @@ impl Evacuator {
         &mut self,
         group: &MetaGroup,
         settings: &AgentSettings,
-        observed: &ObservedState,
+        observed: &ObservedNodeState,
     ) -> Result<Duration, Fault> {
         let nats = self.system_client(settings, observed).await?;
         for member in &group.members {
@@ -302,21 +304,24 @@ impl Evacuator {
         nats: &NatsClient,
         leaving_node: &str,
         file: &LeaveRequestFile,
-        request: &mut LeaveRequest,
+        request: &mut NodeLeaveRequest,
         stream: &StreamStatus,
-        step: &EvacuationStep,
+        step: &StreamEvacuationStep,
     ) -> Result<Result<(), String>, Fault> {
-        if matches!(step, EvacuationStep::PinToNode(_) | EvacuationStep::ScaleUp(_)) {
+        if matches!(step, StreamEvacuationStep::PinToNode(_) | StreamEvacuationStep::ScaleUp(_)) {
             // A retry with another target node keeps the original placement that was recorded first.
-            let replicas = matches!(step, EvacuationStep::ScaleUp(_)).then_some(stream.replicas);
-            let pin =
-                OriginalPlacement { placement: stream.placement(), last_seq: stream.last_seq, replicas };
+            let replicas = matches!(step, StreamEvacuationStep::ScaleUp(_)).then_some(stream.replicas);
+            let pin = OriginalStreamPlacement {
+                placement: stream.placement(),
+                last_seq: stream.last_seq,
+                replicas,
+            };
             request.pinned.entry(stream.name.clone()).or_insert(pin);
             file.write(request)?;
         }
         let pin = request.pinned.get(&stream.name);
         let original_config = pin.map_or_else(|| stream.config.clone(), |pin| pin.restored_config(stream));
-        if let (EvacuationStep::RestoreConfig, Some(pin)) = (step, pin)
+        if let (StreamEvacuationStep::RestoreConfig, Some(pin)) = (step, pin)
             && stream.last_seq < pin.last_seq
         {
             return Ok(Err(format!(
@@ -329,12 +334,12 @@ impl Evacuator {
             return Ok(Err(err.cause));
         }
         match step {
-            EvacuationStep::RestoreConfig => {
+            StreamEvacuationStep::RestoreConfig => {
                 request.pinned.remove(&stream.name);
                 push_unique(&mut request.moved, &stream.name);
                 file.write(request)?;
             }
-            EvacuationStep::ScaleDown(_) => {
+            StreamEvacuationStep::ScaleDown(_) => {
                 push_unique(&mut request.scaled_down, &stream.name);
                 file.write(request)?;
             }
@@ -356,7 +361,7 @@ impl Evacuator {
     }
 
     /// Drops the cached NATS connection if its credentials are outdated. See
-    /// [`CachedClient::drop_if_credentials_differ`].
+    /// [`CachedNatsClient::drop_if_credentials_differ`].
     pub fn drop_if_credentials_differ(&mut self, sys: &Credentials) {
         self.cached_client.drop_if_credentials_differ(sys);
     }
@@ -364,7 +369,7 @@ impl Evacuator {
     async fn meta_group(
         &mut self,
         settings: &AgentSettings,
-        observed: &ObservedState,
+        observed: &ObservedNodeState,
     ) -> Result<MetaGroup, Fault> {
         let nats = self.system_client(settings, observed).await?;
         let group =
@@ -375,10 +380,12 @@ impl Evacuator {
     async fn system_client(
         &mut self,
         settings: &AgentSettings,
-        observed: &ObservedState,
+        observed: &ObservedNodeState,
     ) -> Result<NatsClient, Fault> {
-        let SystemEndpoint { address, credentials, .. } = SystemEndpoint::select(settings, observed)
-            .ok_or_else(|| Fault::new(Reason::SecretsMissing, "no local server accepts system requests"))?;
+        let SystemAccountEndpoint { address, credentials, .. } =
+            SystemAccountEndpoint::select(settings, observed).ok_or_else(|| {
+                Fault::new(Reason::SecretsMissing, "no local server accepts system requests")
+            })?;
         self.cached_client
             .get_or_connect(address, Some(&credentials), REQUEST_TIMEOUT)
             .await
@@ -388,7 +395,7 @@ impl Evacuator {
     async fn has_placement_tags(
         &mut self,
         settings: &AgentSettings,
-        observed: &ObservedState,
+        observed: &ObservedNodeState,
     ) -> Result<bool, Fault> {
         let nats = self.system_client(settings, observed).await?;
         let info = system::fetch_server_info(&nats, settings.node.as_str(), REQUEST_TIMEOUT)
@@ -405,7 +412,7 @@ impl Evacuator {
     pub async fn step_down_if_meta_leader(
         &mut self,
         settings: &AgentSettings,
-        observed: &ObservedState,
+        observed: &ObservedNodeState,
     ) -> Result<(), Fault> {
         let group = self.meta_group(settings, observed).await?;
         if group.leader != settings.node.as_str() {
@@ -424,10 +431,14 @@ impl Evacuator {
     }
 }
 
-fn progress_for_last_node(listing: StreamListing) -> EvacuationProgress {
+fn progress_for_last_node(listing: StreamListing) -> StreamEvacuationProgress {
     let names = listing.streams.into_iter().map(|stream| stream.name).chain(listing.leaderless);
     let unmovable: Vec<_> = names.map(|name| (name, "this is the last node".to_owned())).collect();
-    if unmovable.is_empty() { EvacuationProgress::Complete } else { EvacuationProgress::Unmovable(unmovable) }
+    if unmovable.is_empty() {
+        StreamEvacuationProgress::Complete
+    } else {
+        StreamEvacuationProgress::Unmovable(unmovable)
+    }
 }
 
 fn push_unique(list: &mut Vec<String>, name: &str) {

@@ -6,20 +6,20 @@
 
 use std::collections::BTreeSet;
 
-use forest_core::cluster_record::{ClusterRecord, LeaveRecord, LeaveStage};
+use forest_core::cluster_record::{LeavingNode, NodeLeaveStage, SharedClusterRecord};
 
 use crate::cluster::membership::{MIN_NODES_WITHOUT_WITNESS, remaining_nodes};
 use crate::nats::system::MetaGroup;
 
 /// Inputs for planning the next action when a node leaves the forest.
 #[derive(Debug, Clone, Copy)]
-pub struct LeaveInputs<'a> {
+pub struct NodeLeaveInputs<'a> {
     /// Id of this node.
     pub local_node: &'a str,
     /// The nodes of the forest, including the leaving node.
     pub nodes: &'a BTreeSet<String>,
     /// The cluster record from the share, which says which node is leaving.
-    pub record: &'a ClusterRecord,
+    pub record: &'a SharedClusterRecord,
     /// Whether `record` and `nodes` were read from the share recently.
     pub is_fresh: bool,
     /// `Some(force)` if this node was asked to leave the forest. `Some(true)` accepts data loss.
@@ -37,15 +37,15 @@ pub struct LeaveInputs<'a> {
 
 /// The next action in removing a node from the forest.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum LeaveAction {
+pub enum NodeLeaveAction {
     /// Do nothing, because no node is leaving or another node must act.
     Nothing,
     /// Refuse the request to leave the forest, because leaving would lose data or the quorum.
-    Refuse(LeaveRefusal),
+    Refuse(NodeLeaveRefusal),
     /// Write to the cluster record on the share that this node is leaving.
     Begin,
     /// Wait for a precondition of the node's leave.
-    Wait(LeaveWait),
+    Wait(NodeLeaveWaitReason),
     /// Evacuate the streams, step down if this node is the meta leader, and then record the `stopping` stage.
     Evacuate,
     /// Write to the cluster record that the leaving node's engine has stopped.
@@ -60,7 +60,7 @@ pub enum LeaveAction {
 
 /// The precondition that a node's leave from the forest is waiting for.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum LeaveWait {
+pub enum NodeLeaveWaitReason {
     /// The registry and the cluster record must be read again.
     FreshRegistry,
     /// The named node must finish joining or leaving.
@@ -81,7 +81,7 @@ pub enum LeaveWait {
 
 /// The reason that a node cannot leave.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum LeaveRefusal {
+pub enum NodeLeaveRefusal {
     /// The node cannot leave because it is the last node of the forest.
     LastNode,
     /// Too few reachable voters would remain for a quorum.
@@ -97,44 +97,44 @@ pub enum LeaveRefusal {
 
 /// Returns the action that this node takes next in the procedure for leaving the forest.
 #[must_use]
-pub fn next_leave_action(inputs: &LeaveInputs<'_>) -> LeaveAction {
+pub fn next_leave_action(inputs: &NodeLeaveInputs<'_>) -> NodeLeaveAction {
     match &inputs.record.leaving {
         None => plan_begin(inputs),
         Some(leaving) if leaving.node == inputs.local_node => plan_own_leave(inputs, leaving),
         Some(leaving) => match plan_peer_removal(inputs, leaving) {
-            LeaveAction::Nothing if inputs.requested_force.is_some() => {
-                LeaveAction::Wait(LeaveWait::OtherNode(leaving.node.clone()))
+            NodeLeaveAction::Nothing if inputs.requested_force.is_some() => {
+                NodeLeaveAction::Wait(NodeLeaveWaitReason::OtherNode(leaving.node.clone()))
             }
             action => action,
         },
     }
 }
 
-fn plan_begin(inputs: &LeaveInputs<'_>) -> LeaveAction {
+fn plan_begin(inputs: &NodeLeaveInputs<'_>) -> NodeLeaveAction {
     let Some(force) = inputs.requested_force else {
-        return LeaveAction::Nothing;
+        return NodeLeaveAction::Nothing;
     };
     if !inputs.is_fresh {
-        return LeaveAction::Wait(LeaveWait::FreshRegistry);
+        return NodeLeaveAction::Wait(NodeLeaveWaitReason::FreshRegistry);
     }
     if let Some(slot) = inputs.record.join_slots.first() {
-        return LeaveAction::Wait(LeaveWait::OtherNode(slot.node.clone()));
+        return NodeLeaveAction::Wait(NodeLeaveWaitReason::OtherNode(slot.node.clone()));
     }
     match check_refusal(inputs, &other_nodes(inputs)) {
-        Some(refusal) if !force => LeaveAction::Refuse(refusal),
-        _ => LeaveAction::Begin,
+        Some(refusal) if !force => NodeLeaveAction::Refuse(refusal),
+        _ => NodeLeaveAction::Begin,
     }
 }
 
-fn other_nodes(inputs: &LeaveInputs<'_>) -> BTreeSet<String> {
+fn other_nodes(inputs: &NodeLeaveInputs<'_>) -> BTreeSet<String> {
     inputs.nodes.iter().filter(|node| *node != inputs.local_node).cloned().collect()
 }
 
 /// Returns the reason why the nodes in `remaining` could not continue alone, based on the meta group's state.
 #[must_use]
-pub fn check_refusal(inputs: &LeaveInputs<'_>, remaining: &BTreeSet<String>) -> Option<LeaveRefusal> {
+pub fn check_refusal(inputs: &NodeLeaveInputs<'_>, remaining: &BTreeSet<String>) -> Option<NodeLeaveRefusal> {
     if remaining.is_empty() {
-        return Some(LeaveRefusal::LastNode);
+        return Some(NodeLeaveRefusal::LastNode);
     }
     let (current_nodes, unreachable): (Vec<&String>, Vec<&String>) =
         remaining.iter().partition(|node| inputs.group.is_some_and(|group| group.has_current_member(node)));
@@ -143,87 +143,96 @@ pub fn check_refusal(inputs: &LeaveInputs<'_>, remaining: &BTreeSet<String>) -> 
     let total = remaining.len() + witness;
     // The leaving node counts as a voter until it is peer-removed.
     let too_few = reachable * 2 <= total + 1;
-    too_few.then(|| LeaveRefusal::NoQuorum {
+    too_few.then(|| NodeLeaveRefusal::NoQuorum {
         reachable,
         total,
         unreachable: unreachable.into_iter().cloned().collect(),
     })
 }
 
-fn plan_own_leave(inputs: &LeaveInputs<'_>, leaving: &LeaveRecord) -> LeaveAction {
+fn plan_own_leave(inputs: &NodeLeaveInputs<'_>, leaving: &LeavingNode) -> NodeLeaveAction {
     let remaining = remaining_nodes(inputs.nodes, inputs.record);
     match leaving.stage {
-        LeaveStage::Moving if inputs.is_fresh => plan_moving_stage(inputs, leaving, &remaining),
-        LeaveStage::Moving => LeaveAction::Wait(LeaveWait::FreshRegistry),
-        LeaveStage::Stopping if inputs.engine_running => LeaveAction::Wait(LeaveWait::EngineStop),
-        LeaveStage::Stopping => LeaveAction::RecordStopped,
-        LeaveStage::Stopped if inputs.engine_running => LeaveAction::Wait(LeaveWait::EngineStop),
+        NodeLeaveStage::Moving if inputs.is_fresh => plan_moving_stage(inputs, leaving, &remaining),
+        NodeLeaveStage::Moving => NodeLeaveAction::Wait(NodeLeaveWaitReason::FreshRegistry),
+        NodeLeaveStage::Stopping if inputs.engine_running => {
+            NodeLeaveAction::Wait(NodeLeaveWaitReason::EngineStop)
+        }
+        NodeLeaveStage::Stopping => NodeLeaveAction::RecordStopped,
+        NodeLeaveStage::Stopped if inputs.engine_running => {
+            NodeLeaveAction::Wait(NodeLeaveWaitReason::EngineStop)
+        }
         // A forced leave may leave no node that is able to remove this one, so it writes its own tombstone.
-        LeaveStage::Stopped
+        NodeLeaveStage::Stopped
             if inputs.is_fresh && inputs.is_registered && must_write_own_tombstone(inputs, &remaining) =>
         {
-            LeaveAction::WriteTombstone(leaving.node.clone())
+            NodeLeaveAction::WriteTombstone(leaving.node.clone())
         }
-        LeaveStage::Stopped if inputs.is_fresh && remaining.is_empty() => {
-            LeaveAction::ClearLeave(leaving.node.clone())
+        NodeLeaveStage::Stopped if inputs.is_fresh && remaining.is_empty() => {
+            NodeLeaveAction::ClearLeave(leaving.node.clone())
         }
-        LeaveStage::Stopped => LeaveAction::Wait(LeaveWait::PeerRemoval),
+        NodeLeaveStage::Stopped => NodeLeaveAction::Wait(NodeLeaveWaitReason::PeerRemoval),
     }
 }
 
-fn must_write_own_tombstone(inputs: &LeaveInputs<'_>, remaining: &BTreeSet<String>) -> bool {
+fn must_write_own_tombstone(inputs: &NodeLeaveInputs<'_>, remaining: &BTreeSet<String>) -> bool {
     remaining.is_empty() || inputs.requested_force == Some(true)
 }
 
 fn plan_moving_stage(
-    inputs: &LeaveInputs<'_>,
-    leaving: &LeaveRecord,
+    inputs: &NodeLeaveInputs<'_>,
+    leaving: &LeavingNode,
     remaining: &BTreeSet<String>,
-) -> LeaveAction {
+) -> NodeLeaveAction {
     let force = inputs.requested_force == Some(true);
     let Some(group) = inputs.group else {
-        return if force { LeaveAction::Evacuate } else { LeaveAction::Wait(LeaveWait::MetaLeader) };
+        return if force {
+            NodeLeaveAction::Evacuate
+        } else {
+            NodeLeaveAction::Wait(NodeLeaveWaitReason::MetaLeader)
+        };
     };
     if force && check_refusal(inputs, remaining).is_some() {
-        return LeaveAction::Evacuate;
+        return NodeLeaveAction::Evacuate;
     }
     if !has_enough_voters(inputs.record, group, remaining) {
-        return LeaveAction::Wait(LeaveWait::ReplacementWitness);
+        return NodeLeaveAction::Wait(NodeLeaveWaitReason::ReplacementWitness);
     }
     if let Some(assignment) = &leaving.witness {
-        return LeaveAction::Wait(LeaveWait::LocalWitnessRemoval(assignment.name.clone()));
+        return NodeLeaveAction::Wait(NodeLeaveWaitReason::LocalWitnessRemoval(assignment.name.clone()));
     }
     if let Some(assignment) =
         inputs.record.witness.as_ref().filter(|assignment| assignment.node == leaving.node)
     {
-        return LeaveAction::Wait(LeaveWait::LocalWitnessRemoval(assignment.name.clone()));
+        return NodeLeaveAction::Wait(NodeLeaveWaitReason::LocalWitnessRemoval(assignment.name.clone()));
     }
-    LeaveAction::Evacuate
+    NodeLeaveAction::Evacuate
 }
 
 /// Returns whether the remaining nodes have enough meta group voters after a leave. Fewer than three nodes need a
 /// current witness on one of them.
-fn has_enough_voters(record: &ClusterRecord, group: &MetaGroup, remaining: &BTreeSet<String>) -> bool {
+fn has_enough_voters(record: &SharedClusterRecord, group: &MetaGroup, remaining: &BTreeSet<String>) -> bool {
     let remaining_witness = record.witness.as_ref().filter(|assignment| remaining.contains(&assignment.node));
     remaining.len() >= MIN_NODES_WITHOUT_WITNESS
         || remaining_witness.is_some_and(|assignment| group.has_current_member(&assignment.name))
 }
 
 /// Returns the next action for a remaining node once the leaving node's engine has stopped.
-fn plan_peer_removal(inputs: &LeaveInputs<'_>, leaving: &LeaveRecord) -> LeaveAction {
-    let LeaveInputs { local_node, record, .. } = inputs;
+fn plan_peer_removal(inputs: &NodeLeaveInputs<'_>, leaving: &LeavingNode) -> NodeLeaveAction {
+    let NodeLeaveInputs { local_node, record, .. } = inputs;
     let remaining = remaining_nodes(inputs.nodes, record);
-    let Some(group) = inputs.group.filter(|_| inputs.is_fresh && leaving.stage == LeaveStage::Stopped) else {
-        return LeaveAction::Nothing;
+    let Some(group) = inputs.group.filter(|_| inputs.is_fresh && leaving.stage == NodeLeaveStage::Stopped)
+    else {
+        return NodeLeaveAction::Nothing;
     };
     if !inputs
         .has_system_access
         .unwrap_or_else(|| is_removal_coordinator(local_node, record, group, &remaining))
     {
-        return LeaveAction::Nothing;
+        return NodeLeaveAction::Nothing;
     }
     if !has_enough_voters(record, group, &remaining) {
-        return LeaveAction::Wait(LeaveWait::ReplacementWitness);
+        return NodeLeaveAction::Wait(NodeLeaveWaitReason::ReplacementWitness);
     }
     let leaving_witness = record.witness.as_ref().filter(|assignment| assignment.node == leaving.node);
     let names = [&leaving.node]
@@ -238,9 +247,9 @@ fn plan_peer_removal(inputs: &LeaveInputs<'_>, leaving: &LeaveRecord) -> LeaveAc
     };
     let mut voters = names.filter(|name| group.has_member(name) && !is_replacement(name));
     match voters.next() {
-        Some(name) => LeaveAction::PeerRemove(name.clone()),
-        None if inputs.is_registered => LeaveAction::WriteTombstone(leaving.node.clone()),
-        None => LeaveAction::ClearLeave(leaving.node.clone()),
+        Some(name) => NodeLeaveAction::PeerRemove(name.clone()),
+        None if inputs.is_registered => NodeLeaveAction::WriteTombstone(leaving.node.clone()),
+        None => NodeLeaveAction::ClearLeave(leaving.node.clone()),
     }
 }
 
@@ -248,7 +257,7 @@ fn plan_peer_removal(inputs: &LeaveInputs<'_>, leaving: &LeaveRecord) -> LeaveAc
 /// if the witness leads, or otherwise the first remaining node that is current.
 fn is_removal_coordinator(
     local_node: &str,
-    record: &ClusterRecord,
+    record: &SharedClusterRecord,
     group: &MetaGroup,
     remaining: &BTreeSet<String>,
 ) -> bool {

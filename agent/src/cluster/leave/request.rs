@@ -8,12 +8,12 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::nats::evacuation::StreamStatus;
-use crate::state_file::{Persisted, StateFile, StateFileKind};
+use crate::state_file::{StateFile, StateFileContents, StateFileKind};
 
 /// The status of an operator's request that this node leave the forest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum LeaveStatus {
+pub enum NodeLeaveStatus {
     /// The operator has requested that this node leave the forest, and the leave is not finished.
     Requested,
     /// The leave request was refused and the node stays.
@@ -24,7 +24,7 @@ pub enum LeaveStatus {
 
 /// The original settings of a stream that was pinned to another node or scaled up in order to move it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct OriginalPlacement {
+pub struct OriginalStreamPlacement {
     /// The stream's placement before it was moved off the leaving node.
     pub placement: Value,
     /// The stream's last sequence number before it was moved. The new replica must have reached at least this number.
@@ -34,7 +34,7 @@ pub struct OriginalPlacement {
     pub replicas: Option<usize>,
 }
 
-impl OriginalPlacement {
+impl OriginalStreamPlacement {
     /// Returns the configuration of `stream` with its original placement and replica count.
     #[must_use]
     pub fn restored_config(&self, stream: &StreamStatus) -> Value {
@@ -49,7 +49,7 @@ impl OriginalPlacement {
 
 /// A request that this node leave the forest, and its progress, as stored in a state file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LeaveRequest {
+pub struct NodeLeaveRequest {
     /// Id of the forest.
     pub forest_id: String,
     /// Id of the leaving node.
@@ -59,13 +59,13 @@ pub struct LeaveRequest {
     /// Whether the node leaves the forest even if data is lost.
     pub force: bool,
     /// Status of the request to leave the forest.
-    pub state: LeaveStatus,
+    pub state: NodeLeaveStatus,
     /// Stable reason code if the leave request was refused.
     pub reason: Option<String>,
     /// Description of what the node's leave is currently doing, or of its result.
     pub message: String,
     /// Streams that are temporarily reconfigured for a move, by name.
-    pub pinned: BTreeMap<String, OriginalPlacement>,
+    pub pinned: BTreeMap<String, OriginalStreamPlacement>,
     /// Streams whose only replica was moved off the leaving node.
     pub moved: Vec<String>,
     /// Streams that were scaled down because too few nodes remain.
@@ -77,7 +77,7 @@ pub struct LeaveRequest {
     pub evacuated: bool,
 }
 
-impl Persisted for LeaveRequest {
+impl StateFileContents for NodeLeaveRequest {
     const KIND: StateFileKind = StateFileKind::LeaveRequest;
 
     fn owner_ids(&self) -> Option<(&str, &str)> {
@@ -86,19 +86,19 @@ impl Persisted for LeaveRequest {
 }
 
 /// The state file that holds this node's request to leave the forest.
-pub type LeaveRequestFile = StateFile<LeaveRequest>;
+pub type LeaveRequestFile = StateFile<NodeLeaveRequest>;
 
 impl LeaveRequestFile {
     /// Builds a new leave request with a random id, without writing it to the state file.
     #[must_use]
-    pub fn new_request(&self, force: bool) -> LeaveRequest {
+    pub fn new_request(&self, force: bool) -> NodeLeaveRequest {
         let (forest_id, node_id) = self.owner_ids();
-        LeaveRequest {
+        NodeLeaveRequest {
             forest_id,
             node_id,
             request: format!("{:016x}", rand::random::<u64>()),
             force,
-            state: LeaveStatus::Requested,
+            state: NodeLeaveStatus::Requested,
             reason: None,
             message: String::new(),
             pinned: BTreeMap::new(),

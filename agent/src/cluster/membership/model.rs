@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use forest_core::cluster_record::ClusterDocument;
+use forest_core::cluster_record::ClusterRecordDocument;
 use forest_core::registry::SharedDocument;
 use jiff::Timestamp;
 use proptest::prelude::*;
@@ -16,7 +16,7 @@ use crate::nats::system::MetaGroupMember;
 
 /// One server and its store. `group` numbers the meta group that the store belongs to.
 #[derive(Debug, Clone, Copy, Default)]
-struct ServerModel {
+struct SimulatedNatsServer {
     has_store: bool,
     group: Option<u32>,
     running: bool,
@@ -30,16 +30,16 @@ struct ServerModel {
 struct NodeModel {
     agent_running: bool,
     registered: bool,
-    cache: Option<(ClusterDocument, BTreeSet<String>)>,
-    marker: Option<JoinMarker>,
-    engine: ServerModel,
-    witnesses: BTreeMap<String, ServerModel>,
+    cache: Option<(ClusterRecordDocument, BTreeSet<String>)>,
+    marker: Option<MetaGroupJoinProgress>,
+    engine: SimulatedNatsServer,
+    witnesses: BTreeMap<String, SimulatedNatsServer>,
 }
 
 #[derive(Debug, Clone)]
 struct ForestModel {
     nodes: BTreeMap<String, NodeModel>,
-    share: Option<(ClusterDocument, BTreeSet<String>)>,
+    share: Option<(ClusterRecordDocument, BTreeSet<String>)>,
     share_unreachable: bool,
     voters: BTreeSet<String>,
     leader: Option<String>,
@@ -67,7 +67,7 @@ impl ForestModel {
         let nodes = (1..=count).map(|n| (format!("n{n}"), NodeModel::default())).collect();
         Self {
             nodes,
-            share: Some((ClusterDocument::empty(), BTreeSet::new())),
+            share: Some((ClusterRecordDocument::empty(), BTreeSet::new())),
             share_unreachable: false,
             voters: BTreeSet::new(),
             leader: None,
@@ -78,7 +78,7 @@ impl ForestModel {
         }
     }
 
-    fn servers(&mut self) -> BTreeMap<String, &mut ServerModel> {
+    fn servers(&mut self) -> BTreeMap<String, &mut SimulatedNatsServer> {
         let mut servers = BTreeMap::new();
         for (id, node) in &mut self.nodes {
             servers.insert(id.clone(), &mut node.engine);
@@ -134,9 +134,11 @@ impl ForestModel {
             let has_other_nodes = entries.iter().any(|entry| entry != id);
             let cached = node.cache.as_ref().is_some_and(|(cached, _)| cached.record().is_some());
             match plan_cluster_record(document.record().is_some(), cached, has_other_nodes) {
-                ClusterRecordAction::Bootstrap => {
-                    node.marker =
-                        Some(JoinMarker { bootstrap_id: format!("f-{id}"), phase: JoinPhase::Bootstrapping });
+                ClusterRecordSetupAction::Bootstrap => {
+                    node.marker = Some(MetaGroupJoinProgress {
+                        bootstrap_id: format!("f-{id}"),
+                        phase: MetaGroupJoinPhase::Bootstrapping,
+                    });
                     let bootstrap_id = format!("f-{id}");
                     *document = document
                         .bootstrap(&id.parse().unwrap(), &bootstrap_id, Timestamp::UNIX_EPOCH)
@@ -146,8 +148,8 @@ impl ForestModel {
                     }
                     self.founders.insert(id.to_owned());
                 }
-                ClusterRecordAction::RestoreFromCache => *document = node.cache.clone().unwrap().0,
-                ClusterRecordAction::Nothing | ClusterRecordAction::Refuse => {}
+                ClusterRecordSetupAction::RestoreFromCache => *document = node.cache.clone().unwrap().0,
+                ClusterRecordSetupAction::Nothing | ClusterRecordSetupAction::Refuse => {}
             }
             entries.insert(id.to_owned());
             node.registered = true;
@@ -158,25 +160,25 @@ impl ForestModel {
         let entries = node.cache.as_ref().map_or(&empty, |(_, entries)| entries).clone();
         let plan = self.plan(id, &node, record.as_ref(), &entries, fresh);
         if let (Some(phase), Some(record)) = (plan.phase, &record) {
-            node.marker = Some(JoinMarker { bootstrap_id: record.bootstrap_id.clone(), phase });
+            node.marker = Some(MetaGroupJoinProgress { bootstrap_id: record.bootstrap_id.clone(), phase });
         }
-        if plan.engine == EnginePlan::Run && record.is_some() {
+        if plan.engine == EngineJoinPlan::Run && record.is_some() {
             if !node.engine.has_store {
                 node.engine.expected_voters = plan.expected_voters.unwrap_or(2);
             }
             node.engine.running = true;
             node.engine.has_store = true;
         }
-        if let EnginePlan::YieldJoinSlot(_) = &plan.engine {
+        if let EngineJoinPlan::YieldJoinSlot(_) = &plan.engine {
             node.engine.running = false;
         }
-        if let EnginePlan::AcquireJoinSlot(stale) = &plan.engine {
+        if let EngineJoinPlan::AcquireJoinSlot(stale) = &plan.engine {
             let expected_voters = expected_voter_count(entries.len(), !node.engine.has_store);
             self.update_document(|document| {
                 document.acquire_join_slot(&id.parse().unwrap(), expected_voters, stale)
             });
         }
-        if plan.engine == EnginePlan::BecomeBootstrapPeer {
+        if plan.engine == EngineJoinPlan::BecomeBootstrapPeer {
             self.update_document(|document| document.set_bootstrap_peer(&id.parse().unwrap()));
         }
         if plan.releases_join_slot {
@@ -190,7 +192,7 @@ impl ForestModel {
         &self,
         id: &str,
         node: &NodeModel,
-        record: Option<&ClusterRecord>,
+        record: Option<&SharedClusterRecord>,
         entries: &BTreeSet<String>,
         is_fresh: bool,
     ) -> MembershipPlan {
@@ -225,9 +227,9 @@ impl ForestModel {
             is_fresh,
             marker: node.marker.as_ref(),
             store: match node.engine {
-                ServerModel { group: Some(_), .. } => StoreKind::Clustered,
-                ServerModel { has_store: true, .. } => StoreKind::NeverJoined,
-                ServerModel { .. } => StoreKind::Empty,
+                SimulatedNatsServer { group: Some(_), .. } => JetStreamStoreKind::Clustered,
+                SimulatedNatsServer { has_store: true, .. } => JetStreamStoreKind::NeverJoined,
+                SimulatedNatsServer { .. } => JetStreamStoreKind::Empty,
             },
             engine_running: node.engine.running,
             witness: LocalWitnessState {
@@ -242,53 +244,53 @@ impl ForestModel {
         })
     }
 
-    fn apply_witness_plan(&mut self, node: &mut NodeModel, id: &str, plan: &WitnessPlan) {
+    fn apply_witness_plan(&mut self, node: &mut NodeModel, id: &str, plan: &WitnessLifecyclePlan) {
         match plan {
-            WitnessPlan::NoChange | WitnessPlan::Wait(_) => {}
-            WitnessPlan::Absent => node.witnesses.clear(),
-            WitnessPlan::Run(assignment) => {
+            WitnessLifecyclePlan::NoChange | WitnessLifecyclePlan::Wait(_) => {}
+            WitnessLifecyclePlan::Absent => node.witnesses.clear(),
+            WitnessLifecyclePlan::Run(assignment) => {
                 let server = node.witnesses.entry(assignment.name.clone()).or_default();
                 server.peer_removed &= server.running;
                 (server.running, server.has_store) = (true, true);
             }
-            WitnessPlan::BootstrapWithWitness(peer) => {
+            WitnessLifecyclePlan::BootstrapWithWitness(peer) => {
                 self.bootstrap_peer_overdue |= peer.is_some();
                 self.update_document(|document| {
                     document.fall_back_to_witness(&id.parse().unwrap(), peer.as_deref())
                 });
             }
-            WitnessPlan::AssignHere => {
+            WitnessLifecyclePlan::AssignHere => {
                 self.update_document(|document| document.assign_witness(&id.parse().unwrap()))
             }
-            WitnessPlan::PeerRemoveOrphan(name) => {
+            WitnessLifecyclePlan::PeerRemoveOrphan(name) => {
                 assert!(self.voters.len() > MIN_NODES_WITHOUT_WITNESS && name.starts_with('w'));
                 self.voters.remove(name);
             }
-            WitnessPlan::MarkRetiring(assignment) => {
+            WitnessLifecyclePlan::MarkRetiring(assignment) => {
                 self.update_document(|document| document.retire_witness(&assignment.name))
             }
-            WitnessPlan::StepDown(assignment) => {
+            WitnessLifecyclePlan::StepDown(assignment) => {
                 assert_eq!(self.leader.as_deref(), Some(assignment.name.as_str()));
                 self.leader = self.voters.iter().find(|name| **name != assignment.name).cloned();
             }
-            WitnessPlan::PeerRemove(assignment) => {
+            WitnessLifecyclePlan::PeerRemove(assignment) => {
                 assert_ne!(self.leader.as_deref(), Some(assignment.name.as_str()));
                 assert!(self.voters.len() > MIN_NODES_WITHOUT_WITNESS);
                 self.voters.remove(&assignment.name);
                 let server = node.witnesses.entry(assignment.name.clone()).or_default();
                 server.peer_removed = server.running;
             }
-            WitnessPlan::Stop(assignment) => {
+            WitnessLifecyclePlan::Stop(assignment) => {
                 node.witnesses.get_mut(&assignment.name).unwrap().running = false
             }
-            WitnessPlan::Unassign(assignment) => {
+            WitnessLifecyclePlan::Unassign(assignment) => {
                 node.witnesses.remove(&assignment.name);
                 self.update_document(|document| document.unassign_witness(&assignment.name));
             }
         }
     }
 
-    fn update_document(&mut self, change: impl Fn(&ClusterDocument) -> Option<ClusterDocument>) {
+    fn update_document(&mut self, change: impl Fn(&ClusterRecordDocument) -> Option<ClusterRecordDocument>) {
         if let Some((document, _)) = &mut self.share
             && let Some(next) = change(document)
         {

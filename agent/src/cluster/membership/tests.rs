@@ -1,4 +1,4 @@
-use forest_core::cluster_record::{ClusterDocument, LeaveRecord, LeaveStage};
+use forest_core::cluster_record::{ClusterRecordDocument, LeavingNode, NodeLeaveStage};
 use forest_core::registry::SharedDocument;
 use jiff::Timestamp;
 use proptest::prelude::*;
@@ -7,9 +7,10 @@ use super::*;
 use crate::nats::system::MetaGroupMember;
 
 /// Returns the cluster record of a forest bootstrapped by `n1`, with the witness assigned to `witness_host`.
-pub(super) fn record(witness_host: Option<&str>) -> ClusterRecord {
+pub(super) fn record(witness_host: Option<&str>) -> SharedClusterRecord {
     let node = |id: &str| id.parse().unwrap();
-    let bootstrapped = ClusterDocument::empty().bootstrap(&node("n1"), "f1", Timestamp::UNIX_EPOCH).unwrap();
+    let bootstrapped =
+        ClusterRecordDocument::empty().bootstrap(&node("n1"), "f1", Timestamp::UNIX_EPOCH).unwrap();
     let document = match witness_host {
         Some("n1") => bootstrapped,
         None => bootstrapped.unassign_witness("w-n1-1").unwrap(),
@@ -24,10 +25,10 @@ pub(super) fn record(witness_host: Option<&str>) -> ClusterRecord {
 #[derive(Debug, Clone)]
 struct MembershipScenario {
     nodes: BTreeSet<String>,
-    record: Option<ClusterRecord>,
+    record: Option<SharedClusterRecord>,
     is_fresh: bool,
-    marker: Option<JoinMarker>,
-    store: StoreKind,
+    marker: Option<MetaGroupJoinProgress>,
+    store: JetStreamStoreKind,
     engine_running: bool,
     witness: LocalWitnessState,
     peer_reports_leader: bool,
@@ -63,8 +64,8 @@ impl MembershipScenario {
             nodes: names(1),
             record: Some(record(Some("n1"))),
             is_fresh: true,
-            marker: marker("f1", JoinPhase::Bootstrapping),
-            store: StoreKind::Empty,
+            marker: marker("f1", MetaGroupJoinPhase::Bootstrapping),
+            store: JetStreamStoreKind::Empty,
             engine_running: false,
             witness: LocalWitnessState::default(),
             peer_reports_leader: false,
@@ -83,8 +84,8 @@ impl MembershipScenario {
     fn healthy_with_witness(node_count: usize) -> Self {
         Self {
             nodes: names(node_count),
-            marker: marker("f1", JoinPhase::Member),
-            store: StoreKind::Clustered,
+            marker: marker("f1", MetaGroupJoinPhase::Member),
+            store: JetStreamStoreKind::Clustered,
             engine_running: true,
             witness: LocalWitnessState { running: true, has_store: true },
             local_reports_leader: true,
@@ -95,16 +96,16 @@ impl MembershipScenario {
 }
 
 /// Returns an exclusive join slot, which lets only `node` join the meta group.
-fn exclusive_slot(node: &str) -> JoinSlot {
-    JoinSlot { node: node.to_owned(), expected_voters: None }
+fn exclusive_slot(node: &str) -> ClusterJoinSlot {
+    ClusterJoinSlot { node: node.to_owned(), expected_voters: None }
 }
 
 fn names(count: usize) -> BTreeSet<String> {
     (1..=count).map(|n| format!("n{n}")).collect()
 }
 
-fn marker(bootstrap_id: &str, phase: JoinPhase) -> Option<JoinMarker> {
-    Some(JoinMarker { bootstrap_id: bootstrap_id.to_owned(), phase })
+fn marker(bootstrap_id: &str, phase: MetaGroupJoinPhase) -> Option<MetaGroupJoinProgress> {
+    Some(MetaGroupJoinProgress { bootstrap_id: bootstrap_id.to_owned(), phase })
 }
 
 fn group(node_count: usize, extra_members: &[&str]) -> MetaGroup {
@@ -116,57 +117,63 @@ fn group(node_count: usize, extra_members: &[&str]) -> MetaGroup {
 #[test]
 fn founder_starts_engine_and_witness_and_becomes_a_member() {
     let plan = MembershipScenario::founder().plan();
-    assert_eq!(plan.engine, EnginePlan::Run);
-    assert!(matches!(plan.witness, WitnessPlan::Run(assignment) if assignment.name == "w-n1-1"));
+    assert_eq!(plan.engine, EngineJoinPlan::Run);
+    assert!(matches!(plan.witness, WitnessLifecyclePlan::Run(assignment) if assignment.name == "w-n1-1"));
     let plan = MembershipScenario {
         engine_running: true,
         local_reports_leader: true,
         ..MembershipScenario::founder()
     }
     .plan();
-    assert_eq!(plan.phase, Some(JoinPhase::Member));
+    assert_eq!(plan.phase, Some(MetaGroupJoinPhase::Member));
 }
 
 #[test]
 fn bootstrapping_servers_list_no_other_nodes_until_a_leader_is_elected() {
     let mut scenario = MembershipScenario { nodes: names(3), ..MembershipScenario::founder() };
     assert!(scenario.plan().is_bootstrapping);
-    (scenario.engine_running, scenario.store) = (true, StoreKind::NeverJoined);
+    (scenario.engine_running, scenario.store) = (true, JetStreamStoreKind::NeverJoined);
     assert!(scenario.plan().is_bootstrapping);
     scenario.local_reports_leader = true;
     let plan = scenario.plan();
-    assert_eq!(plan.phase, Some(JoinPhase::Member));
-    scenario.marker = marker("f1", JoinPhase::Member);
+    assert_eq!(plan.phase, Some(MetaGroupJoinPhase::Member));
+    scenario.marker = marker("f1", MetaGroupJoinPhase::Member);
     assert!(!scenario.plan().is_bootstrapping);
     // A joining node lists all peers.
-    scenario.marker = marker("f1", JoinPhase::Joining);
+    scenario.marker = marker("f1", MetaGroupJoinPhase::Joining);
     assert!(!scenario.plan().is_bootstrapping);
 }
 
 #[test]
 fn founder_with_a_wiped_store_waits_for_a_leader_and_then_joins() {
     let rebuilt = MembershipScenario { marker: None, ..MembershipScenario::founder() };
-    assert_eq!(rebuilt.plan().engine, EnginePlan::Wait(MembershipWait::FounderStoreLost));
+    assert_eq!(rebuilt.plan().engine, EngineJoinPlan::Wait(ClusterJoinWaitReason::FounderStoreLost));
     let mut joiner = rebuilt.clone();
     joiner.record.as_mut().unwrap().founder = "n2".to_owned();
-    assert_eq!(joiner.plan().engine, EnginePlan::Wait(MembershipWait::NoMetaLeader("n2".to_owned())));
+    assert_eq!(
+        joiner.plan().engine,
+        EngineJoinPlan::Wait(ClusterJoinWaitReason::NoMetaLeader("n2".to_owned()))
+    );
     let mut joining = MembershipScenario { peer_reports_leader: true, ..rebuilt };
-    assert_eq!(joining.plan().engine, EnginePlan::AcquireJoinSlot(Vec::new()));
+    assert_eq!(joining.plan().engine, EngineJoinPlan::AcquireJoinSlot(Vec::new()));
     joining.give_join_slot("n2");
     assert_eq!(
         joining.plan().engine,
-        EnginePlan::AcquireJoinSlot(vec!["n2".to_owned()]),
+        EngineJoinPlan::AcquireJoinSlot(vec!["n2".to_owned()]),
         "n2 is no longer registered"
     );
     joining.nodes = names(2);
-    assert_eq!(joining.plan().engine, EnginePlan::Wait(MembershipWait::JoinSlotHeld("n2".to_owned())));
+    assert_eq!(
+        joining.plan().engine,
+        EngineJoinPlan::Wait(ClusterJoinWaitReason::JoinSlotHeld("n2".to_owned()))
+    );
     let stale = MembershipScenario { slot_is_stale: true, ..joining.clone() };
-    assert_eq!(stale.plan().engine, EnginePlan::AcquireJoinSlot(vec!["n2".to_owned()]));
+    assert_eq!(stale.plan().engine, EngineJoinPlan::AcquireJoinSlot(vec!["n2".to_owned()]));
     joining.give_join_slot("n1");
     let plan = joining.plan();
     assert_eq!(
         (plan.engine, plan.phase, plan.releases_join_slot),
-        (EnginePlan::Run, Some(JoinPhase::Joining), false)
+        (EngineJoinPlan::Run, Some(MetaGroupJoinPhase::Joining), false)
     );
     let joined = MembershipScenario {
         engine_running: true,
@@ -185,17 +192,17 @@ fn nodes_join_concurrently_with_a_raised_expected_voter_count() {
         nodes: names(3),
         ..MembershipScenario::founder()
     };
-    let slot = JoinSlot { node: "n2".to_owned(), expected_voters: expected_voter_count(2, true) };
+    let slot = ClusterJoinSlot { node: "n2".to_owned(), expected_voters: expected_voter_count(2, true) };
     joining.record.as_mut().unwrap().join_slots = vec![slot];
-    assert_eq!(joining.plan().engine, EnginePlan::AcquireJoinSlot(Vec::new()));
+    assert_eq!(joining.plan().engine, EngineJoinPlan::AcquireJoinSlot(Vec::new()));
     joining
         .record
         .as_mut()
         .unwrap()
         .join_slots
-        .push(JoinSlot { node: "n1".to_owned(), expected_voters: Some(14) });
+        .push(ClusterJoinSlot { node: "n1".to_owned(), expected_voters: Some(14) });
     let plan = joining.plan();
-    assert_eq!((plan.engine, plan.expected_voters), (EnginePlan::Run, Some(14)));
+    assert_eq!((plan.engine, plan.expected_voters), (EngineJoinPlan::Run, Some(14)));
     let joined = MembershipScenario {
         engine_running: true,
         local_reports_leader: true,
@@ -208,55 +215,58 @@ fn nodes_join_concurrently_with_a_raised_expected_voter_count() {
 #[test]
 fn node_that_never_finished_joining_waits_for_a_leader_again() {
     let halfway = MembershipScenario {
-        marker: marker("f1", JoinPhase::Joining),
-        store: StoreKind::NeverJoined,
+        marker: marker("f1", MetaGroupJoinPhase::Joining),
+        store: JetStreamStoreKind::NeverJoined,
         ..MembershipScenario::founder()
     };
-    assert!(matches!(halfway.plan().engine, EnginePlan::Wait(MembershipWait::FounderStoreLost)));
+    assert!(matches!(halfway.plan().engine, EngineJoinPlan::Wait(ClusterJoinWaitReason::FounderStoreLost)));
 }
 
 #[test]
 fn joining_engine_stops_when_another_node_holds_the_join_slot() {
-    let marker = marker("f1", JoinPhase::Joining);
+    let marker = marker("f1", MetaGroupJoinPhase::Joining);
     let mut joining = MembershipScenario {
         marker,
-        store: StoreKind::NeverJoined,
+        store: JetStreamStoreKind::NeverJoined,
         engine_running: true,
         ..MembershipScenario::founder()
     };
     joining.give_join_slot("n1");
-    assert_eq!(joining.plan().engine, EnginePlan::Run);
+    assert_eq!(joining.plan().engine, EngineJoinPlan::Run);
     joining.give_join_slot("n2");
-    assert_eq!(joining.plan().engine, EnginePlan::YieldJoinSlot("n2".to_owned()));
+    assert_eq!(joining.plan().engine, EngineJoinPlan::YieldJoinSlot("n2".to_owned()));
     assert_eq!(
         MembershipScenario { local_reports_leader: true, ..joining.clone() }.plan().engine,
-        EnginePlan::Run
+        EngineJoinPlan::Run
     );
     assert_eq!(
         MembershipScenario { is_fresh: false, ..joining.clone() }.plan().engine,
-        EnginePlan::Run,
+        EngineJoinPlan::Run,
         "a stale record must not stop the engine"
     );
     let waiting =
         MembershipScenario { engine_running: false, peer_reports_leader: true, nodes: names(2), ..joining };
-    assert_eq!(waiting.plan().engine, EnginePlan::Wait(MembershipWait::JoinSlotHeld("n2".to_owned())));
+    assert_eq!(
+        waiting.plan().engine,
+        EngineJoinPlan::Wait(ClusterJoinWaitReason::JoinSlotHeld("n2".to_owned()))
+    );
 }
 
 #[test]
 fn engine_does_not_start_on_a_standalone_or_previous_forest_store() {
     let standalone = MembershipScenario {
-        store: StoreKind::Standalone,
+        store: JetStreamStoreKind::Standalone,
         peer_reports_leader: true,
         ..MembershipScenario::founder()
     };
-    assert_eq!(standalone.plan().engine, EnginePlan::Wait(MembershipWait::StandaloneStore));
-    assert_eq!(standalone.plan().witness, WitnessPlan::Wait(MembershipWait::StandaloneStore));
+    assert_eq!(standalone.plan().engine, EngineJoinPlan::Wait(ClusterJoinWaitReason::StandaloneStore));
+    assert_eq!(standalone.plan().witness, WitnessLifecyclePlan::Wait(ClusterJoinWaitReason::StandaloneStore));
     let other = MembershipScenario {
-        store: StoreKind::Clustered,
-        marker: marker("f0", JoinPhase::Member),
+        store: JetStreamStoreKind::Clustered,
+        marker: marker("f0", MetaGroupJoinPhase::Member),
         ..MembershipScenario::founder()
     };
-    assert_eq!(other.plan().engine, EnginePlan::Wait(MembershipWait::BootstrapIdMismatch));
+    assert_eq!(other.plan().engine, EngineJoinPlan::Wait(ClusterJoinWaitReason::BootstrapIdMismatch));
 }
 
 #[test]
@@ -264,7 +274,7 @@ fn the_witness_retires_step_by_step() {
     let assignment = record(Some("n1")).witness.unwrap();
     assert_eq!(
         MembershipScenario::healthy_with_witness(3).plan().witness,
-        WitnessPlan::MarkRetiring(assignment)
+        WitnessLifecyclePlan::MarkRetiring(assignment)
     );
     let retiring =
         MembershipScenario { record: Some(retiring_record()), ..MembershipScenario::healthy_with_witness(3) };
@@ -278,52 +288,57 @@ fn the_witness_retires_step_by_step() {
         ..removed.clone()
     };
     let assignment = retiring_record().witness.unwrap();
-    assert_eq!(witness_leads.plan().witness, WitnessPlan::StepDown(assignment.clone()));
-    assert_eq!(retiring.plan().witness, WitnessPlan::PeerRemove(assignment.clone()));
-    assert_eq!(removed.plan().witness, WitnessPlan::Stop(assignment.clone()));
-    assert_eq!(stopped.plan().witness, WitnessPlan::Unassign(assignment));
+    assert_eq!(witness_leads.plan().witness, WitnessLifecyclePlan::StepDown(assignment.clone()));
+    assert_eq!(retiring.plan().witness, WitnessLifecyclePlan::PeerRemove(assignment.clone()));
+    assert_eq!(removed.plan().witness, WitnessLifecyclePlan::Stop(assignment.clone()));
+    assert_eq!(stopped.plan().witness, WitnessLifecyclePlan::Unassign(assignment));
     let done = MembershipScenario { record: Some(record(None)), ..stopped };
-    assert_eq!(done.plan().witness, WitnessPlan::Absent);
+    assert_eq!(done.plan().witness, WitnessLifecyclePlan::Absent);
 }
 
 /// Returns the cluster record of a forest whose witness is marked as retiring.
-fn retiring_record() -> ClusterRecord {
-    let bootstrapped =
-        ClusterDocument::empty().bootstrap(&"n1".parse().unwrap(), "f1", Timestamp::UNIX_EPOCH).unwrap();
+fn retiring_record() -> SharedClusterRecord {
+    let bootstrapped = ClusterRecordDocument::empty()
+        .bootstrap(&"n1".parse().unwrap(), "f1", Timestamp::UNIX_EPOCH)
+        .unwrap();
     bootstrapped.retire_witness("w-n1-1").unwrap().record().unwrap().clone()
 }
 
 #[test]
 fn witness_removed_while_a_node_starts_leaving_is_replaced() {
-    let leaving =
-        LeaveRecord { node: "n2".to_owned(), since: String::new(), stage: LeaveStage::Moving, witness: None };
-    let record = ClusterRecord { leaving: Some(leaving), ..retiring_record() };
+    let leaving = LeavingNode {
+        node: "n2".to_owned(),
+        since: String::new(),
+        stage: NodeLeaveStage::Moving,
+        witness: None,
+    };
+    let record = SharedClusterRecord { leaving: Some(leaving), ..retiring_record() };
     let assignment = record.witness.clone().unwrap();
     let still_voter =
         MembershipScenario { record: Some(record), ..MembershipScenario::healthy_with_witness(3) };
     assert_eq!(
         still_voter.plan().witness,
-        WitnessPlan::Run(assignment.clone()),
+        WitnessLifecyclePlan::Run(assignment.clone()),
         "two nodes need the witness"
     );
     let peer_removed = MembershipScenario { group: Some(group(3, &[])), ..still_voter };
-    assert_eq!(peer_removed.plan().witness, WitnessPlan::Stop(assignment.clone()));
+    assert_eq!(peer_removed.plan().witness, WitnessLifecyclePlan::Stop(assignment.clone()));
     let stopped =
         MembershipScenario { witness: LocalWitnessState { running: false, has_store: true }, ..peer_removed };
-    assert_eq!(stopped.plan().witness, WitnessPlan::Unassign(assignment.clone()));
-    let unassigned = ClusterRecord { witness: None, ..stopped.record.clone().unwrap() };
+    assert_eq!(stopped.plan().witness, WitnessLifecyclePlan::Unassign(assignment.clone()));
+    let unassigned = SharedClusterRecord { witness: None, ..stopped.record.clone().unwrap() };
     assert_eq!(
         MembershipScenario { record: Some(unassigned), ..stopped.clone() }.plan().witness,
-        WitnessPlan::AssignHere
+        WitnessLifecyclePlan::AssignHere
     );
     // A new witness is also missing from the meta group, but it must be started.
-    let fresh = ClusterRecord {
+    let fresh = SharedClusterRecord {
         witness: Some(WitnessAssignment { retiring: false, ..assignment }),
         ..stopped.record.clone().unwrap()
     };
     assert!(matches!(
         MembershipScenario { record: Some(fresh), ..stopped }.plan().witness,
-        WitnessPlan::Run(_)
+        WitnessLifecyclePlan::Run(_)
     ));
 }
 
@@ -334,8 +349,11 @@ fn forest_below_three_nodes_gets_a_witness_again() {
         record: Some(record(None)),
         ..MembershipScenario::healthy_with_witness(3)
     };
-    assert_eq!(shrunk.plan().witness, WitnessPlan::AssignHere);
-    assert_eq!(MembershipScenario { is_fresh: false, ..shrunk }.plan().witness, WitnessPlan::NoChange);
+    assert_eq!(shrunk.plan().witness, WitnessLifecyclePlan::AssignHere);
+    assert_eq!(
+        MembershipScenario { is_fresh: false, ..shrunk }.plan().witness,
+        WitnessLifecyclePlan::NoChange
+    );
 }
 
 #[test]
@@ -346,11 +364,11 @@ fn missing_witness_on_a_stale_record_is_an_error_only_without_a_leader() {
         witness: LocalWitnessState::default(),
         ..MembershipScenario::healthy_with_witness(3)
     };
-    assert_eq!(scenario.plan().witness, WitnessPlan::NoChange);
+    assert_eq!(scenario.plan().witness, WitnessLifecyclePlan::NoChange);
     let leaderless = MembershipScenario { local_reports_leader: false, group: None, ..scenario };
     assert_eq!(
         leaderless.plan().witness,
-        WitnessPlan::Wait(MembershipWait::WitnessStoreLost("w-n1-1".to_owned()))
+        WitnessLifecyclePlan::Wait(ClusterJoinWaitReason::WitnessStoreLost("w-n1-1".to_owned()))
     );
 }
 
@@ -363,26 +381,32 @@ fn orphaned_witness_voter_is_peer_removed_by_the_leaders_node() {
         group: Some(with_orphan.clone()),
         ..MembershipScenario::healthy_with_witness(3)
     };
-    assert_eq!(scenario.plan().witness, WitnessPlan::PeerRemoveOrphan("w-n2-1".to_owned()));
+    assert_eq!(scenario.plan().witness, WitnessLifecyclePlan::PeerRemoveOrphan("w-n2-1".to_owned()));
     let other = MetaGroup { leader: "n2".to_owned(), ..with_orphan };
-    assert_eq!(MembershipScenario { group: Some(other), ..scenario }.plan().witness, WitnessPlan::Absent);
+    assert_eq!(
+        MembershipScenario { group: Some(other), ..scenario }.plan().witness,
+        WitnessLifecyclePlan::Absent
+    );
 }
 
 #[test]
 fn lost_cluster_record_is_not_regenerated_while_other_nodes_exist() {
-    assert_eq!(plan_cluster_record(false, false, true), ClusterRecordAction::Refuse);
-    assert_eq!(plan_cluster_record(false, true, true), ClusterRecordAction::RestoreFromCache);
-    assert_eq!(plan_cluster_record(false, false, false), ClusterRecordAction::Bootstrap);
+    assert_eq!(plan_cluster_record(false, false, true), ClusterRecordSetupAction::Refuse);
+    assert_eq!(plan_cluster_record(false, true, true), ClusterRecordSetupAction::RestoreFromCache);
+    assert_eq!(plan_cluster_record(false, false, false), ClusterRecordSetupAction::Bootstrap);
 }
 
 fn scenarios() -> impl Strategy<Value = MembershipScenario> {
-    let phases =
-        prop_oneof![Just(JoinPhase::Bootstrapping), Just(JoinPhase::Joining), Just(JoinPhase::Member)];
+    let phases = prop_oneof![
+        Just(MetaGroupJoinPhase::Bootstrapping),
+        Just(MetaGroupJoinPhase::Joining),
+        Just(MetaGroupJoinPhase::Member)
+    ];
     let markers = proptest::option::of((prop_oneof![Just("f1"), Just("f0")], phases));
     let witness_hosts = prop_oneof![Just(Some("n1")), Just(Some("n2")), Just(None)];
     let slots = prop_oneof![Just(None), Just(Some("n1")), Just(Some("n2"))];
     let records = (witness_hosts, slots, any::<bool>()).prop_map(|(witness_host, slot, retiring)| {
-        let mut record = ClusterRecord {
+        let mut record = SharedClusterRecord {
             join_slots: slot.map(exclusive_slot).into_iter().collect(),
             ..record(witness_host)
         };
@@ -393,10 +417,10 @@ fn scenarios() -> impl Strategy<Value = MembershipScenario> {
     });
     let records = proptest::option::of(records);
     let stores = prop_oneof![
-        Just(StoreKind::Empty),
-        Just(StoreKind::NeverJoined),
-        Just(StoreKind::Clustered),
-        Just(StoreKind::Standalone)
+        Just(JetStreamStoreKind::Empty),
+        Just(JetStreamStoreKind::NeverJoined),
+        Just(JetStreamStoreKind::Clustered),
+        Just(JetStreamStoreKind::Standalone)
     ];
     let members = proptest::collection::vec((1usize..6, any::<bool>()), 0..6);
     let groups =
@@ -431,8 +455,10 @@ fn scenarios() -> impl Strategy<Value = MembershipScenario> {
                 nodes: names(count),
                 record,
                 is_fresh,
-                marker: marker
-                    .map(|(bootstrap_id, phase)| JoinMarker { bootstrap_id: bootstrap_id.to_owned(), phase }),
+                marker: marker.map(|(bootstrap_id, phase)| MetaGroupJoinProgress {
+                    bootstrap_id: bootstrap_id.to_owned(),
+                    phase,
+                }),
                 store,
                 engine_running,
                 witness: LocalWitnessState { running, has_store },
@@ -451,32 +477,32 @@ proptest! {
     #[test]
     fn engine_starts_on_an_empty_store_only_to_bootstrap_or_when_a_leader_exists(mut scenario in scenarios()) {
         scenario.engine_running = false;
-        scenario.store = StoreKind::Empty;
+        scenario.store = JetStreamStoreKind::Empty;
         let plan = scenario.plan();
-        if plan.engine == EnginePlan::Run && !scenario.peer_reports_leader {
+        if plan.engine == EngineJoinPlan::Run && !scenario.peer_reports_leader {
             prop_assert_eq!(&scenario.record.as_ref().unwrap().founder, "n1");
-            prop_assert_eq!(&scenario.marker, &marker("f1", JoinPhase::Bootstrapping));
+            prop_assert_eq!(&scenario.marker, &marker("f1", MetaGroupJoinPhase::Bootstrapping));
         }
-        if plan.engine == EnginePlan::Run && scenario.marker != marker("f1", JoinPhase::Bootstrapping) {
+        if plan.engine == EngineJoinPlan::Run && scenario.marker != marker("f1", MetaGroupJoinPhase::Bootstrapping) {
             prop_assert_eq!(&scenario.record.as_ref().unwrap().join_slots, &[exclusive_slot("n1")]);
         }
         // A joining node writes its join marker before it starts.
-        if plan.engine == EnginePlan::Run && scenario.marker != marker("f1", JoinPhase::Bootstrapping) {
-            prop_assert!(plan.phase == Some(JoinPhase::Joining) || scenario.marker == marker("f1", JoinPhase::Joining));
+        if plan.engine == EngineJoinPlan::Run && scenario.marker != marker("f1", MetaGroupJoinPhase::Bootstrapping) {
+            prop_assert!(plan.phase == Some(MetaGroupJoinPhase::Joining) || scenario.marker == marker("f1", MetaGroupJoinPhase::Joining));
         }
     }
 
     #[test]
     fn a_standalone_store_is_never_started(mut scenario in scenarios()) {
-        scenario.store = StoreKind::Standalone;
+        scenario.store = JetStreamStoreKind::Standalone;
         if scenario.record.is_some() {
-            prop_assert_eq!(scenario.plan().engine, EnginePlan::Wait(MembershipWait::StandaloneStore));
+            prop_assert_eq!(scenario.plan().engine, EngineJoinPlan::Wait(ClusterJoinWaitReason::StandaloneStore));
         }
     }
 
     #[test]
     fn witness_is_removed_only_by_its_host_with_three_current_nodes_and_never_as_leader(scenario in scenarios()) {
-        use WitnessPlan::{Unassign, PeerRemove, MarkRetiring, StepDown, Stop};
+        use WitnessLifecyclePlan::{Unassign, PeerRemove, MarkRetiring, StepDown, Stop};
         let plan = scenario.plan().witness;
         if let MarkRetiring(assignment) | StepDown(assignment) | PeerRemove(assignment) | Stop(assignment) | Unassign(assignment) = &plan {
             let group = scenario.group.as_ref().unwrap();
@@ -497,8 +523,8 @@ proptest! {
     #[test]
     fn running_engine_waits_only_for_a_standalone_or_previous_forest_store(mut scenario in scenarios()) {
         scenario.engine_running = true;
-        if let EnginePlan::Wait(wait) = scenario.plan().engine {
-            prop_assert!(matches!(wait, MembershipWait::StandaloneStore | MembershipWait::BootstrapIdMismatch), "{wait:?}");
+        if let EngineJoinPlan::Wait(wait) = scenario.plan().engine {
+            prop_assert!(matches!(wait, ClusterJoinWaitReason::StandaloneStore | ClusterJoinWaitReason::BootstrapIdMismatch), "{wait:?}");
         }
     }
 
@@ -506,12 +532,12 @@ proptest! {
     fn witness_is_never_removed_based_on_a_stale_record(mut scenario in scenarios()) {
         scenario.is_fresh = false;
         let plan = scenario.plan().witness;
-        prop_assert!(matches!(plan, WitnessPlan::NoChange | WitnessPlan::Run(_) | WitnessPlan::Wait(_)), "{plan:?}");
+        prop_assert!(matches!(plan, WitnessLifecyclePlan::NoChange | WitnessLifecyclePlan::Run(_) | WitnessLifecyclePlan::Wait(_)), "{plan:?}");
     }
 
     #[test]
     fn witness_is_not_reported_lost_while_a_leader_exists(scenario in scenarios()) {
-        if let WitnessPlan::Wait(MembershipWait::WitnessStoreLost(_)) = scenario.plan().witness {
+        if let WitnessLifecyclePlan::Wait(ClusterJoinWaitReason::WitnessStoreLost(_)) = scenario.plan().witness {
             prop_assert!(!scenario.local_reports_leader && !scenario.peer_reports_leader);
         }
     }
@@ -519,8 +545,8 @@ proptest! {
     #[test]
     fn witness_starts_on_an_empty_store_only_to_bootstrap_or_when_a_leader_exists(mut scenario in scenarios()) {
         scenario.witness = LocalWitnessState::default();
-        if let WitnessPlan::Run(_) = scenario.plan().witness {
-            let is_bootstrapping = scenario.marker == marker("f1", JoinPhase::Bootstrapping);
+        if let WitnessLifecyclePlan::Run(_) = scenario.plan().witness {
+            let is_bootstrapping = scenario.marker == marker("f1", MetaGroupJoinPhase::Bootstrapping);
             prop_assert!(is_bootstrapping || scenario.peer_reports_leader || scenario.local_reports_leader);
         }
     }

@@ -10,8 +10,8 @@ const RESTART_DOWNTIME_STEPS: u64 = 3;
 /// Length of a model step in seconds.
 const STEP_SECS: u64 = 5;
 
-fn exclusive_slot(node: &str) -> JoinSlot {
-    JoinSlot { node: node.to_owned(), expected_voters: None }
+fn exclusive_slot(node: &str) -> ClusterJoinSlot {
+    ClusterJoinSlot { node: node.to_owned(), expected_voters: None }
 }
 
 struct ForestModel {
@@ -54,7 +54,7 @@ impl ForestModel {
         }
         let join_slots: Vec<_> = self.slot_holder.iter().map(|node| exclusive_slot(node)).collect();
         let group = self.group();
-        let action = next_restart_action(&RestartOrderInputs {
+        let action = next_restart_action(&RollingRestartInputs {
             local_node,
             nodes: &self.nodes,
             join_slots: &join_slots,
@@ -68,15 +68,15 @@ impl ForestModel {
             unix_time: 1_700_000_000 + step * STEP_SECS,
         });
         match action {
-            RestartOrderAction::Wait(_) => return,
+            RollingRestartAction::Wait(_) => return,
             // Another node acquired the slot first.
-            RestartOrderAction::AcquireSlot(revoked)
+            RollingRestartAction::AcquireSlot(revoked)
                 if revoked != self.slot_holder.iter().cloned().collect::<Vec<_>>() =>
             {
                 return;
             }
-            RestartOrderAction::AcquireSlot(_) => self.slot_holder = Some(local_node.to_owned()),
-            RestartOrderAction::Restart => {}
+            RollingRestartAction::AcquireSlot(_) => self.slot_holder = Some(local_node.to_owned()),
+            RollingRestartAction::Restart => {}
         }
         self.pending.remove(local_node);
         self.down.push((local_node.to_owned(), step + RESTART_DOWNTIME_STEPS));
@@ -124,7 +124,7 @@ fn restart_waits_for_missing_members_until_the_timeout() {
     let nodes: BTreeSet<String> = ["n1", "n2", "n3"].map(str::to_owned).into();
     let member = |name: &str| MetaGroupMember { name: name.to_owned(), current: name != "n3" };
     let group = MetaGroup { leader: "n2".to_owned(), members: ["n1", "n2", "n3"].map(member).to_vec() };
-    let inputs = RestartOrderInputs {
+    let inputs = RollingRestartInputs {
         local_node: "n1",
         nodes: &nodes,
         join_slots: &[],
@@ -137,60 +137,60 @@ fn restart_waits_for_missing_members_until_the_timeout() {
         waited: Duration::ZERO,
         unix_time: 0,
     };
-    assert!(matches!(next_restart_action(&inputs), RestartOrderAction::Wait(_)));
+    assert!(matches!(next_restart_action(&inputs), RollingRestartAction::Wait(_)));
     assert_eq!(
-        next_restart_action(&RestartOrderInputs { waited: RESTART_WAIT_TIMEOUT, ..inputs }),
-        RestartOrderAction::AcquireSlot(Vec::new())
+        next_restart_action(&RollingRestartInputs { waited: RESTART_WAIT_TIMEOUT, ..inputs }),
+        RollingRestartAction::AcquireSlot(Vec::new())
     );
     // A node that is not current cannot break the quorum.
     assert_eq!(
-        next_restart_action(&RestartOrderInputs { local_node: "n3", ..inputs }),
-        RestartOrderAction::AcquireSlot(Vec::new())
+        next_restart_action(&RollingRestartInputs { local_node: "n3", ..inputs }),
+        RollingRestartAction::AcquireSlot(Vec::new())
     );
     assert_eq!(
-        next_restart_action(&RestartOrderInputs { follows_leader: false, group: None, ..inputs }),
-        RestartOrderAction::AcquireSlot(Vec::new())
+        next_restart_action(&RollingRestartInputs { follows_leader: false, group: None, ..inputs }),
+        RollingRestartAction::AcquireSlot(Vec::new())
     );
     // If membership is unknown, a node waits, unless its JetStream API is unreachable and all its routes are up.
     assert!(matches!(
-        next_restart_action(&RestartOrderInputs { group: None, ..inputs }),
-        RestartOrderAction::Wait(_)
+        next_restart_action(&RollingRestartInputs { group: None, ..inputs }),
+        RollingRestartAction::Wait(_)
     ));
-    let unreachable = RestartOrderInputs { group: None, api_unreachable: true, ..inputs };
-    assert_eq!(next_restart_action(&unreachable), RestartOrderAction::AcquireSlot(Vec::new()));
+    let unreachable = RollingRestartInputs { group: None, api_unreachable: true, ..inputs };
+    assert_eq!(next_restart_action(&unreachable), RollingRestartAction::AcquireSlot(Vec::new()));
     assert!(matches!(
-        next_restart_action(&RestartOrderInputs { fully_routed: false, ..unreachable }),
-        RestartOrderAction::Wait(_)
+        next_restart_action(&RollingRestartInputs { fully_routed: false, ..unreachable }),
+        RollingRestartAction::Wait(_)
     ));
     // Without the registry the node uses its time slot, unless another node is known to hold a join slot.
     let action_at = |unix_time, join_slots| {
-        next_restart_action(&RestartOrderInputs { is_fresh: false, unix_time, join_slots, ..unreachable })
+        next_restart_action(&RollingRestartInputs { is_fresh: false, unix_time, join_slots, ..unreachable })
     };
     assert_eq!(
         [0, 9, 90].map(|unix_time| action_at(unix_time, &[])),
-        [RestartOrderAction::Restart, RestartOrderAction::Restart, RestartOrderAction::Restart]
+        [RollingRestartAction::Restart, RollingRestartAction::Restart, RollingRestartAction::Restart]
     );
     assert!(
         [10, 30, 60]
             .map(|unix_time| action_at(unix_time, &[]))
             .iter()
-            .all(|action| matches!(action, RestartOrderAction::Wait(_)))
+            .all(|action| matches!(action, RollingRestartAction::Wait(_)))
     );
-    assert!(matches!(action_at(0, &[exclusive_slot("n2")]), RestartOrderAction::Wait(_)));
+    assert!(matches!(action_at(0, &[exclusive_slot("n2")]), RollingRestartAction::Wait(_)));
     // A join slot is revoked if its holder was removed or has held it for too long.
-    let held = RestartOrderInputs { local_node: "n3", join_slots: &[exclusive_slot("n2")], ..inputs };
-    assert!(matches!(next_restart_action(&held), RestartOrderAction::Wait(_)));
+    let held = RollingRestartInputs { local_node: "n3", join_slots: &[exclusive_slot("n2")], ..inputs };
+    assert!(matches!(next_restart_action(&held), RollingRestartAction::Wait(_)));
     let stale = ["n2".to_owned()].into();
     assert_eq!(
-        next_restart_action(&RestartOrderInputs { stale_slot_holders: &stale, ..held }),
-        RestartOrderAction::AcquireSlot(vec!["n2".to_owned()])
+        next_restart_action(&RollingRestartInputs { stale_slot_holders: &stale, ..held }),
+        RollingRestartAction::AcquireSlot(vec!["n2".to_owned()])
     );
     assert_eq!(
-        next_restart_action(&RestartOrderInputs { join_slots: &[exclusive_slot("n9")], ..held }),
-        RestartOrderAction::AcquireSlot(vec!["n9".to_owned()])
+        next_restart_action(&RollingRestartInputs { join_slots: &[exclusive_slot("n9")], ..held }),
+        RollingRestartAction::AcquireSlot(vec!["n9".to_owned()])
     );
     assert_eq!(
-        next_restart_action(&RestartOrderInputs { join_slots: &[exclusive_slot("n3")], ..held }),
-        RestartOrderAction::Restart
+        next_restart_action(&RollingRestartInputs { join_slots: &[exclusive_slot("n3")], ..held }),
+        RollingRestartAction::Restart
     );
 }

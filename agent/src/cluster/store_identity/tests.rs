@@ -4,23 +4,29 @@ use super::*;
 
 const LOCAL_IDS: (&str, &str) = ("grove", "n1");
 
-fn store_marker(id: &str, node: &str, starts: u64) -> StoreMarker {
-    StoreMarker { id: id.to_owned(), forest_id: "grove".to_owned(), node_id: node.to_owned(), starts }
+fn store_marker(id: &str, node: &str, starts: u64) -> StoreOwnerMarker {
+    StoreOwnerMarker { id: id.to_owned(), forest_id: "grove".to_owned(), node_id: node.to_owned(), starts }
 }
 
-fn store_record(id: &str, starts: u64, on_separate_volume: bool) -> StoreRecord {
+fn store_record(id: &str, starts: u64, on_separate_volume: bool) -> ExpectedStoreIdentity {
     let volume =
         on_separate_volume.then(|| StoreVolume { mountpoint: "/data".into(), source: "/dev/sdb".to_owned() });
-    StoreRecord { id: id.to_owned(), starts, data_dir: "/data/js".into(), volume, loss_accepted_at: None }
+    ExpectedStoreIdentity {
+        id: id.to_owned(),
+        starts,
+        data_dir: "/data/js".into(),
+        volume,
+        loss_accepted_at: None,
+    }
 }
 
 /// Returns the inputs of the store ownership check for a meta group member whose store is on a separate volume.
 fn member_evidence<'a>(
-    record: Option<&'a StoreRecord>,
-    marker: Option<&'a StoreMarker>,
-    store: StoreKind,
-) -> StoreEvidence<'a> {
-    StoreEvidence {
+    record: Option<&'a ExpectedStoreIdentity>,
+    marker: Option<&'a StoreOwnerMarker>,
+    store: JetStreamStoreKind,
+) -> StoreOwnershipEvidence<'a> {
+    StoreOwnershipEvidence {
         record,
         marker,
         store,
@@ -39,34 +45,42 @@ fn store_identity_is_classified_for_each_volume_scenario() {
     let previous_marker = store_marker("z", "n1", 9);
     let known = store_record("a", 7, true);
     let accepted = store_record("c", 0, false);
-    let assert_result = |evidence: StoreEvidence<'_>, expected: Result<bool, StoreMismatch>| {
+    let assert_result = |evidence: StoreOwnershipEvidence<'_>,
+                         expected: Result<bool, StoreIdentityMismatch>| {
         assert_eq!(verify_store(&evidence), expected, "{evidence:?}")
     };
-    let clustered = StoreKind::Clustered;
+    let clustered = JetStreamStoreKind::Clustered;
     assert_result(member_evidence(Some(&known), Some(&own_marker), clustered), Ok(true));
     // The volume is unmounted. The directory under it is empty, has a store created by mistake, or has an old copy.
-    let unmounted =
-        |evidence: StoreEvidence<'static>| StoreEvidence { on_separate_volume: false, ..evidence };
-    let leak = |record: &StoreRecord| -> &'static StoreRecord { Box::leak(Box::new(record.clone())) };
+    let unmounted = |evidence: StoreOwnershipEvidence<'static>| StoreOwnershipEvidence {
+        on_separate_volume: false,
+        ..evidence
+    };
+    let leak = |record: &ExpectedStoreIdentity| -> &'static ExpectedStoreIdentity {
+        Box::leak(Box::new(record.clone()))
+    };
     let static_record = leak(&known);
     assert_result(
-        unmounted(member_evidence(Some(static_record), None, StoreKind::Empty)),
-        Err(StoreMismatch::Missing),
+        unmounted(member_evidence(Some(static_record), None, JetStreamStoreKind::Empty)),
+        Err(StoreIdentityMismatch::Missing),
     );
     assert_result(
         unmounted(member_evidence(Some(static_record), None, clustered)),
-        Err(StoreMismatch::Unrecognized),
+        Err(StoreIdentityMismatch::Unrecognized),
     );
     assert_result(
-        StoreEvidence { on_separate_volume: false, ..member_evidence(Some(&known), Some(&old), clustered) },
-        Err(StoreMismatch::OutdatedCopy),
+        StoreOwnershipEvidence {
+            on_separate_volume: false,
+            ..member_evidence(Some(&known), Some(&old), clustered)
+        },
+        Err(StoreIdentityMismatch::OutdatedCopy),
     );
     // A restored snapshot of the volume, and a restored snapshot of the machine without its volume.
     assert_result(member_evidence(Some(&known), Some(&old), clustered), Ok(true));
     assert_result(member_evidence(Some(&store_record("a", 2, true)), Some(&own_marker), clustered), Ok(true));
     // The whole store was deliberately moved to another file system.
     assert_result(
-        StoreEvidence {
+        StoreOwnershipEvidence {
             on_separate_volume: false,
             ..member_evidence(Some(&known), Some(&own_marker), clustered)
         },
@@ -74,38 +88,44 @@ fn store_identity_is_classified_for_each_volume_scenario() {
     );
     assert_result(
         member_evidence(Some(&known), Some(&n2_marker), clustered),
-        Err(StoreMismatch::OtherNode { node: "n2".into(), forest: "grove".into() }),
+        Err(StoreIdentityMismatch::OtherNode { node: "n2".into(), forest: "grove".into() }),
     );
     assert_result(
         member_evidence(Some(&known), Some(&previous_marker), clustered),
-        Err(StoreMismatch::Unrecognized),
+        Err(StoreIdentityMismatch::Unrecognized),
     );
     assert_result(
-        member_evidence(Some(&known), Some(&own_marker), StoreKind::Empty),
-        Err(StoreMismatch::Emptied),
+        member_evidence(Some(&known), Some(&own_marker), JetStreamStoreKind::Empty),
+        Err(StoreIdentityMismatch::Emptied),
     );
     // The machine was rebuilt and kept its volume.
     assert_result(
-        StoreEvidence { was_member: false, ..member_evidence(None, Some(&own_marker), clustered) },
+        StoreOwnershipEvidence { was_member: false, ..member_evidence(None, Some(&own_marker), clustered) },
         Ok(false),
     );
     // Both identity files are lost: the store is accepted only if its meta group lists this node.
     assert_result(member_evidence(None, None, clustered), Ok(false));
     assert_result(
-        StoreEvidence { listed_in_meta_group: false, ..member_evidence(None, None, clustered) },
-        Err(StoreMismatch::Unrecognized),
+        StoreOwnershipEvidence { listed_in_meta_group: false, ..member_evidence(None, None, clustered) },
+        Err(StoreIdentityMismatch::Unrecognized),
     );
-    assert_result(member_evidence(None, None, StoreKind::Empty), Err(StoreMismatch::Missing));
+    assert_result(
+        member_evidence(None, None, JetStreamStoreKind::Empty),
+        Err(StoreIdentityMismatch::Missing),
+    );
     // A new node, or one whose store loss was accepted.
     for record in [None, Some(&accepted)] {
         assert_result(
-            StoreEvidence { was_member: false, ..member_evidence(record, None, StoreKind::Empty) },
+            StoreOwnershipEvidence {
+                was_member: false,
+                ..member_evidence(record, None, JetStreamStoreKind::Empty)
+            },
             Ok(false),
         );
         assert_result(
-            StoreEvidence {
+            StoreOwnershipEvidence {
                 was_member: false,
-                ..member_evidence(record, Some(&n2_marker), StoreKind::Empty)
+                ..member_evidence(record, Some(&n2_marker), JetStreamStoreKind::Empty)
             },
             Ok(false),
         );
@@ -121,9 +141,9 @@ proptest! {
     ) {
         let marker = store_marker(&id, &node, starts);
         let record = store_record("a", recorded_starts, was_on_separate_volume);
-        let store = if empty { StoreKind::Empty } else { StoreKind::Clustered };
+        let store = if empty { JetStreamStoreKind::Empty } else { JetStreamStoreKind::Clustered };
         let marker = has_marker.then_some(&marker);
-        let evidence = StoreEvidence { record: Some(&record), marker, store, local_ids: LOCAL_IDS, was_member, listed_in_meta_group, on_separate_volume };
+        let evidence = StoreOwnershipEvidence { record: Some(&record), marker, store, local_ids: LOCAL_IDS, was_member, listed_in_meta_group, on_separate_volume };
         let is_own_store = marker.is_some_and(|marker| marker.id == "a" && marker.node_id == "n1");
         if verify_store(&evidence).is_ok() {
             prop_assert!(is_own_store || (marker.is_none() && !empty && on_separate_volume == was_on_separate_volume && listed_in_meta_group));
@@ -144,7 +164,7 @@ fn settings(dir: &Path, node: &str) -> AgentSettings {
 #[test]
 fn store_is_recognised_reported_missing_and_replaced_after_accepting_the_loss() {
     let dir = tempfile::tempdir().unwrap();
-    let identity = StoreIdentity::new(&settings(dir.path(), "n1"));
+    let identity = StoreOwnershipChecker::new(&settings(dir.path(), "n1"));
     let data = dir.path().join("data");
     let moved_dir = dir.path().join("moved");
     for name in ["data", "state"] {
@@ -155,7 +175,7 @@ fn store_is_recognised_reported_missing_and_replaced_after_accepting_the_loss() 
     assert_eq!(identity.check(), Ok(true));
     fs::create_dir_all(data.join("jetstream/$G/streams/ORDERS")).unwrap();
     assert_eq!(identity.check(), Ok(true));
-    let other = StoreIdentity::new(&settings(dir.path(), "n2")).check().unwrap_err();
+    let other = StoreOwnershipChecker::new(&settings(dir.path(), "n2")).check().unwrap_err();
     assert!(other.reason == Reason::StoreMismatch && other.message.contains("n1 of forest grove"), "{other}");
 
     fs::rename(&data, &moved_dir).unwrap();
@@ -189,7 +209,7 @@ fn meta_group_membership_is_read_from_the_peers_file() {
     fs::write(peers, text).unwrap();
     for (node, listed_in_meta_group) in [("n1", true), ("n3", true), ("n4", false)] {
         assert_eq!(
-            StoreIdentity::new(&settings(dir.path(), node)).is_listed_in_meta_group(),
+            StoreOwnershipChecker::new(&settings(dir.path(), node)).is_listed_in_meta_group(),
             listed_in_meta_group,
             "{node}"
         );

@@ -1,15 +1,15 @@
 //! Decides whether the store on disk belongs to this node. Pure.
 
-use super::{StoreMarker, StoreRecord};
-use crate::engine::store::StoreKind;
+use super::{ExpectedStoreIdentity, StoreOwnerMarker};
+use crate::engine::store::JetStreamStoreKind;
 
 #[derive(Debug, Clone, Copy)]
-pub(super) struct StoreEvidence<'a> {
+pub(super) struct StoreOwnershipEvidence<'a> {
     /// The node's record of its store, from `store.json`.
-    pub(super) record: Option<&'a StoreRecord>,
+    pub(super) record: Option<&'a ExpectedStoreIdentity>,
     /// The marker file inside the store, which says which node the store belongs to.
-    pub(super) marker: Option<&'a StoreMarker>,
-    pub(super) store: StoreKind,
+    pub(super) marker: Option<&'a StoreOwnerMarker>,
+    pub(super) store: JetStreamStoreKind,
     /// The forest id and node id of this node.
     pub(super) local_ids: (&'a str, &'a str),
     /// Whether `cluster.json` records the node as a member of the meta group.
@@ -22,7 +22,7 @@ pub(super) struct StoreEvidence<'a> {
 
 /// The reason that a JetStream store is not accepted as this node's own.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum StoreMismatch {
+pub enum StoreIdentityMismatch {
     /// The node had a store, but it is missing.
     Missing,
     /// The store's identity marker file exists, but the JetStream data is gone.
@@ -37,26 +37,26 @@ pub enum StoreMismatch {
 
 /// Returns `Ok` if the store belongs to this node or may be adopted. `Ok(false)` means that the store's identity marker
 /// file or `store.json` still has to be written.
-pub(super) fn verify_store(evidence: &StoreEvidence<'_>) -> Result<bool, StoreMismatch> {
+pub(super) fn verify_store(evidence: &StoreOwnershipEvidence<'_>) -> Result<bool, StoreIdentityMismatch> {
     let previous = evidence.record.filter(|record| record.starts > 0);
     let foreign = evidence
         .marker
         .filter(|marker| (marker.forest_id.as_str(), marker.node_id.as_str()) != evidence.local_ids);
     let own_marker = evidence.marker.filter(|_| foreign.is_none());
     let ids_match = previous.zip(own_marker).is_some_and(|(record, marker)| record.id == marker.id);
-    if evidence.store == StoreKind::Empty {
+    if evidence.store == JetStreamStoreKind::Empty {
         return match previous {
             // A member's store is never empty, but that of a standalone NimsForest may be.
             _ if evidence.was_member && (ids_match || (previous.is_none() && own_marker.is_some())) => {
-                Err(StoreMismatch::Emptied)
+                Err(StoreIdentityMismatch::Emptied)
             }
-            None if evidence.was_member => Err(StoreMismatch::Missing),
-            Some(_) if !ids_match => Err(StoreMismatch::Missing),
+            None if evidence.was_member => Err(StoreIdentityMismatch::Missing),
+            Some(_) if !ids_match => Err(StoreIdentityMismatch::Missing),
             _ => Ok(ids_match),
         };
     }
     if let Some(marker) = foreign {
-        return Err(StoreMismatch::OtherNode {
+        return Err(StoreIdentityMismatch::OtherNode {
             node: marker.node_id.clone(),
             forest: marker.forest_id.clone(),
         });
@@ -65,12 +65,12 @@ pub(super) fn verify_store(evidence: &StoreEvidence<'_>) -> Result<bool, StoreMi
         previous.is_some_and(|record| record.volume.is_some() != evidence.on_separate_volume);
     match (previous, own_marker) {
         (Some(record), Some(marker)) if ids_match && marker.starts < record.starts && volume_changed => {
-            Err(StoreMismatch::OutdatedCopy)
+            Err(StoreIdentityMismatch::OutdatedCopy)
         }
-        (Some(_), Some(_)) if !ids_match => Err(StoreMismatch::Unrecognized),
-        (Some(_), None) if volume_changed => Err(StoreMismatch::Unrecognized),
+        (Some(_), Some(_)) if !ids_match => Err(StoreIdentityMismatch::Unrecognized),
+        (Some(_), None) if volume_changed => Err(StoreIdentityMismatch::Unrecognized),
         // The marker file was lost, so only the peer list of the meta group identifies the store.
-        (_, None) if !evidence.listed_in_meta_group => Err(StoreMismatch::Unrecognized),
+        (_, None) if !evidence.listed_in_meta_group => Err(StoreIdentityMismatch::Unrecognized),
         _ => Ok(ids_match),
     }
 }

@@ -9,7 +9,7 @@ use forest_core::binary::Sha256;
 use serde::{Deserialize, Serialize};
 
 use crate::fault::Fault;
-use crate::state_file::{Persisted, StateFile, StateFileKind};
+use crate::state_file::{StateFile, StateFileContents, StateFileKind};
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LoadedWitnessConfig {
@@ -26,7 +26,7 @@ pub struct LoadedWitnessConfig {
     pub config_sha256: Option<String>,
 }
 
-impl Persisted for LoadedWitnessConfig {
+impl StateFileContents for LoadedWitnessConfig {
     const KIND: StateFileKind = StateFileKind::WitnessCredentials;
 }
 

@@ -6,31 +6,33 @@ use forest_core::reason::Reason;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
-use super::{ImportCommand, POLL_INTERVAL, RESTORE_SETTLE_TIMEOUT, request_error};
+use super::{ImportStoreCommand, POLL_INTERVAL, RESTORE_SETTLE_TIMEOUT, request_error};
 use crate::commands::CommandError;
 use crate::commands::output::print_diagnostic;
 use crate::fault::Fault;
 use crate::nats::client::NatsClient;
-use crate::store_import::journal::{ConsumerPosition, ImportJournal, ImportedStream, RestoreProgress};
+use crate::store_import::journal::{
+    ConsumerPosition, ImportedStream, StoreImportJournal, StreamRestoreProgress,
+};
 use crate::store_import::plan::ObservedStream;
 use crate::store_import::snapshot;
 
 /// Maximum number of retried stream restores in one store import, across all streams.
 const MAX_RESTORE_RETRIES: u32 = 5;
 
-impl ImportCommand<'_> {
+impl ImportStoreCommand<'_> {
     /// Marks a stream as restored if its consumers are at their positions from before the import. Otherwise marks it to
     /// be deleted and restored again.
     pub(super) async fn verify_consumers(
         &self,
         nats: &NatsClient,
-        journal: &mut ImportJournal,
+        journal: &mut StoreImportJournal,
         name: &str,
     ) -> Result<(), CommandError> {
         let Some(stream) = journal.streams.iter().find(|stream| stream.name == name) else { return Ok(()) };
         let reset_consumers = find_reset_consumers(nats, stream).await;
         if reset_consumers.is_empty() {
-            return self.record_progress(journal, name, RestoreProgress::Restored);
+            return self.record_progress(journal, name, StreamRestoreProgress::Restored);
         }
         let reset_consumers = reset_consumers.join(", ");
         if self.retry_count.get() >= MAX_RESTORE_RETRIES {
@@ -43,7 +45,7 @@ impl ImportCommand<'_> {
             "consumers of stream {name} lost their positions ({reset_consumers}); restoring it again"
         ));
         self.retry_count.set(self.retry_count.get() + 1);
-        self.record_progress(journal, name, RestoreProgress::RollingBack)
+        self.record_progress(journal, name, StreamRestoreProgress::RollingBack)
     }
 
     /// Deletes a restored stream if it holds exactly the messages of its snapshot. Its subjects are replaced first to
@@ -52,7 +54,7 @@ impl ImportCommand<'_> {
     pub(super) async fn undo_restore(
         &self,
         nats: &NatsClient,
-        journal: &mut ImportJournal,
+        journal: &mut StoreImportJournal,
         name: &str,
     ) -> Result<(), CommandError> {
         let Some(stream) = journal.streams.iter().find(|stream| stream.name == name) else { return Ok(()) };
@@ -76,7 +78,7 @@ impl ImportCommand<'_> {
                     .await
                     .map_err(|err| request_error(&err))?;
             }
-            return self.record_progress(journal, name, RestoreProgress::Started);
+            return self.record_progress(journal, name, StreamRestoreProgress::Started);
         }
         snapshot::delete_stream(nats, name).await.map_err(|err| request_error(&err))
     }

@@ -8,25 +8,25 @@ use std::path::{Path, PathBuf};
 
 use forest_core::reason::Reason;
 
-use super::{ImportCommand, REQUEST_TIMEOUT};
+use super::{ImportStoreCommand, REQUEST_TIMEOUT};
 use crate::atomic_file::create_private_dir;
 use crate::commands::output::print_diagnostic;
 use crate::commands::{CommandError, status};
 use crate::config::AgentSettings;
 use crate::engine::store::limits::free_space;
-use crate::engine::version::VersionCache;
+use crate::engine::version::BinaryVersionCache;
 use crate::engine::{store, store::format};
 use crate::fault::{Fault, format_chain};
 use crate::nats::client::NatsClient;
 use crate::nats::monitor::dial_address;
 use crate::node::JetStreamLimits;
-use crate::store_import::journal::{ImportJournal, ImportStage, ImportedStream};
-use crate::store_import::preflight::{ImportBlocker, StoreSurvey, select_streams};
+use crate::store_import::journal::{ImportedStream, StoreImportJournal, StoreImportStage};
+use crate::store_import::preflight::{StoreImportBlocker, StoreImportPreflightFacts, select_streams};
 use crate::store_import::snapshot;
-use crate::store_import::temp_server::{self, TempStoreServer};
+use crate::store_import::temp_server::{self, TempStoreImportServer};
 
-impl ImportCommand<'_> {
-    pub(super) async fn export_store(&self) -> Result<ImportJournal, CommandError> {
+impl ImportStoreCommand<'_> {
+    pub(super) async fn export_store(&self) -> Result<StoreImportJournal, CommandError> {
         // The daemon must be running, because it starts the engine afterwards.
         status::fetch_report(self.settings).await?;
         self.check_store_unused().await?;
@@ -42,7 +42,7 @@ impl ImportCommand<'_> {
         }
         let dir = &self.settings.engine.data_dir;
         journal.old_store_path = store::unused_path(dir, "standalone");
-        journal.stage = ImportStage::Moving;
+        journal.stage = StoreImportStage::Moving;
         self.journal_file.write(&journal)?;
         store::move_to(dir, &journal.old_store_path)?;
         Ok(journal)
@@ -58,7 +58,8 @@ impl ImportCommand<'_> {
             (None, Some(_)) => format!("a NATS server is running at {}", dial_address(address)),
             (None, None) => return Ok(()),
         };
-        let mut message = format!("cannot import the store: {conflict}, and its further writes would be lost");
+        let mut message =
+            format!("cannot import the store: {conflict}, and its further writes would be lost");
         let listing = match &nats {
             Some(nats) => snapshot::list_streams(nats).await.unwrap_or_default(),
             None => Vec::new(),
@@ -66,8 +67,10 @@ impl ImportCommand<'_> {
         let in_memory = listing.iter().map(snapshot::reported_stream).filter(|info| info.in_memory);
         let in_memory: Vec<String> = in_memory.map(|info| info.name).collect();
         if !in_memory.is_empty() {
-            message
-                .push_str(&format!("; stopping that server discards these memory streams: {}", in_memory.join(", ")));
+            message.push_str(&format!(
+                "; stopping that server discards these memory streams: {}",
+                in_memory.join(", ")
+            ));
         }
         let remedy = "stop and disable that server (for example `systemctl disable --now nats-server`), \
              then run `forest-agent import-store` again";
@@ -90,11 +93,11 @@ impl ImportCommand<'_> {
         let from = data_dir.join("jetstream");
         let to = copy.join("jetstream");
         copy_store(from, to).await?;
-        let (server, nats) = TempStoreServer::start(self.settings, binary, &copy).await?;
+        let (server, nats) = TempStoreImportServer::start(self.settings, binary, &copy).await?;
         let listing = snapshot::list_streams(&nats)
             .await
             .map_err(|err| Fault::new(Reason::EngineStore, err.to_string()))?;
-        let survey = StoreSurvey {
+        let survey = StoreImportPreflightFacts {
             on_disk: store::streams_by_account(data_dir)?,
             reported: listing.iter().map(snapshot::reported_stream).collect(),
             free_bytes,
@@ -125,7 +128,7 @@ impl ImportCommand<'_> {
     }
 
     /// Returns the names of the streams to import.
-    fn select_streams(&self, survey: &StoreSurvey) -> Result<BTreeSet<String>, CommandError> {
+    fn select_streams(&self, survey: &StoreImportPreflightFacts) -> Result<BTreeSet<String>, CommandError> {
         let on_disk = survey.on_disk.values().flatten();
         let qualified_names = survey
             .on_disk
@@ -146,7 +149,7 @@ impl ImportCommand<'_> {
                 .into());
         }
         select_streams(survey, &self.excluded).map(|names| names.into_iter().collect()).map_err(|blockers| {
-            let texts: Vec<_> = blockers.iter().map(ImportBlocker::message).collect();
+            let texts: Vec<_> = blockers.iter().map(StoreImportBlocker::message).collect();
             let message = format!("cannot import the whole store: {}", texts.join("; "));
             let flags = blockers
                 .iter()
@@ -170,7 +173,7 @@ impl ImportCommand<'_> {
 fn check_engine_can_read_store(settings: &AgentSettings) -> Result<(), Fault> {
     let binary = &settings.engine.binary;
     let dir = &settings.engine.data_dir;
-    let Some(engine) = VersionCache::default().require_supported(binary, settings.engine.kind)? else {
+    let Some(engine) = BinaryVersionCache::default().require_supported(binary, settings.engine.kind)? else {
         return Ok(());
     };
     let (binary_path, store) = (binary.display(), dir.display());

@@ -4,10 +4,10 @@ use forest_core::time::rfc3339;
 use serde_json::{Value, json};
 
 use crate::config::AgentSettings;
-use crate::store_import::journal::{ImportJournal, ImportedStream};
+use crate::store_import::journal::{ImportedStream, StoreImportJournal};
 
 /// Returns the `--json` output of `import-store`.
-pub(super) fn format_json(settings: &AgentSettings, completed: Option<&ImportJournal>) -> Value {
+pub(super) fn format_json(settings: &AgentSettings, completed: Option<&StoreImportJournal>) -> Value {
     let streams = completed.map(|journal| &journal.streams[..]).unwrap_or_default();
     let streams: Vec<Value> = streams
         .iter()
@@ -25,13 +25,13 @@ pub(super) fn format_json(settings: &AgentSettings, completed: Option<&ImportJou
         "streams": streams,
         "left_behind": completed.map(|journal| journal.left_behind.clone()).unwrap_or_default(),
         "old_store_path": completed.map(|journal| journal.old_store_path.display().to_string()),
-        "outage_seconds": completed.and_then(ImportJournal::downtime_secs),
+        "outage_seconds": completed.and_then(StoreImportJournal::downtime_secs),
         "error": null,
     })
 }
 
 /// Returns the human-readable output of `import-store`.
-pub(super) fn format_text(settings: &AgentSettings, completed: Option<&ImportJournal>) -> String {
+pub(super) fn format_text(settings: &AgentSettings, completed: Option<&StoreImportJournal>) -> String {
     let Some(journal) = completed else {
         return format!(
             "nothing to import: {} contains no streams from a standalone server",

@@ -7,7 +7,7 @@ mod log_patterns;
 
 use std::net::IpAddr;
 
-use forest_core::health::LastExit;
+use forest_core::health::LastEngineExit;
 use forest_core::reason::Reason;
 
 use crate::config::EngineKind;
@@ -30,10 +30,10 @@ pub enum SpawnFailureKind {
 }
 
 #[derive(Debug, Clone, Copy)]
-pub struct ExitEvidence<'a> {
+pub struct EngineExitEvidence<'a> {
     pub kind: EngineKind,
     /// The engine's exit status, or `None` if the process has not exited.
-    pub exit: Option<&'a LastExit>,
+    pub exit: Option<&'a LastEngineExit>,
     /// Last lines of the engine's log, oldest first.
     pub log_tail: &'a [String],
     /// Cause of a failed spawn, with the supervisor's message.
@@ -43,7 +43,7 @@ pub struct ExitEvidence<'a> {
 }
 
 /// Returns the fault that explains why the engine is not running, given its exit status and log in `evidence`.
-pub fn diagnose(evidence: &ExitEvidence<'_>) -> Fault {
+pub fn diagnose(evidence: &EngineExitEvidence<'_>) -> Fault {
     if let Some((kind, message)) = evidence.spawn_failure {
         let reason = match kind {
             SpawnFailureKind::Missing => Reason::EngineMissing,
@@ -86,7 +86,7 @@ fn match_rules(
 
 /// A log pattern: a line that begins with `prefix` and contains all `parts` indicates `reason`. Rules are listed from
 /// most to least informative.
-struct DiagnosisRule {
+struct EngineLogDiagnosisRule {
     kind: Option<EngineKind>,
     prefix: &'static str,
     parts: &'static [&'static str],
@@ -94,7 +94,7 @@ struct DiagnosisRule {
     summary: &'static str,
 }
 
-impl DiagnosisRule {
+impl EngineLogDiagnosisRule {
     fn matches(&self, line: &str) -> bool {
         line.starts_with(self.prefix) && self.parts.iter().all(|part| line.contains(part))
     }
@@ -104,23 +104,23 @@ const fn any_engine_rule(
     parts: &'static [&'static str],
     reason: Reason,
     summary: &'static str,
-) -> DiagnosisRule {
-    DiagnosisRule { kind: None, prefix: "", parts, reason, summary }
+) -> EngineLogDiagnosisRule {
+    EngineLogDiagnosisRule { kind: None, prefix: "", parts, reason, summary }
 }
 
 const fn nimsforest_rule(
     parts: &'static [&'static str],
     reason: Reason,
     summary: &'static str,
-) -> DiagnosisRule {
-    DiagnosisRule { kind: Some(EngineKind::Nimsforest), ..any_engine_rule(parts, reason, summary) }
+) -> EngineLogDiagnosisRule {
+    EngineLogDiagnosisRule { kind: Some(EngineKind::Nimsforest), ..any_engine_rule(parts, reason, summary) }
 }
 
-const fn prefix_rule(prefix: &'static str, reason: Reason, summary: &'static str) -> DiagnosisRule {
-    DiagnosisRule { prefix, ..any_engine_rule(&[], reason, summary) }
+const fn prefix_rule(prefix: &'static str, reason: Reason, summary: &'static str) -> EngineLogDiagnosisRule {
+    EngineLogDiagnosisRule { prefix, ..any_engine_rule(&[], reason, summary) }
 }
 
-const RULES: &[DiagnosisRule] = &[
+const RULES: &[EngineLogDiagnosisRule] = &[
     nimsforest_rule(
         &["filtered consumer not unique on workqueue stream"],
         Reason::NimsforestWorkQueue,
@@ -234,14 +234,16 @@ fn parse_address_in_use(run: &[String]) -> Option<AddressInUse> {
 /// Error that a server logs when an agent probes its cluster port. It is harmless.
 const PROBE_HANDSHAKE_ERROR: &str = "TLS route handshake error: EOF";
 
-fn generic_exit_fault(evidence: &ExitEvidence<'_>, run: &[String]) -> Fault {
+fn generic_exit_fault(evidence: &EngineExitEvidence<'_>, run: &[String]) -> Fault {
     let name = evidence.kind.as_str();
     let exit_summary = match evidence.exit {
-        Some(LastExit { signal: Some(9), .. }) => {
+        Some(LastEngineExit { signal: Some(9), .. }) => {
             format!("{name} was killed (signal 9), possibly by the kernel's OOM killer")
         }
-        Some(LastExit { signal: Some(signal), .. }) => format!("{name} was terminated by signal {signal}"),
-        Some(LastExit { code: Some(code), .. }) => format!("{name} exited with code {code}"),
+        Some(LastEngineExit { signal: Some(signal), .. }) => {
+            format!("{name} was terminated by signal {signal}")
+        }
+        Some(LastEngineExit { code: Some(code), .. }) => format!("{name} exited with code {code}"),
         Some(_) => format!("{name} exited"),
         None => format!("{name} is not running"),
     };
@@ -249,7 +251,7 @@ fn generic_exit_fault(evidence: &ExitEvidence<'_>, run: &[String]) -> Fault {
         let is_marked = ["[FTL]", "[ERR]", "❌", "FATAL"].iter().any(|marker| line.contains(marker));
         is_marked && !line.contains(PROBE_HANDSHAKE_ERROR)
     };
-    let is_killed = matches!(evidence.exit, Some(LastExit { signal: Some(9), .. }));
+    let is_killed = matches!(evidence.exit, Some(LastEngineExit { signal: Some(9), .. }));
     let relevant_line = run
         .iter()
         .rev()

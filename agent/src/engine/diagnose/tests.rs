@@ -10,8 +10,8 @@ fn log_tail(lines: &[&str]) -> Vec<String> {
 }
 
 fn fault_of(kind: EngineKind, lines: &[&str]) -> Fault {
-    let exit = LastExit { code: Some(1), signal: None, time: "2026-11-22T21:09:51Z".to_owned() };
-    diagnose(&ExitEvidence {
+    let exit = LastEngineExit { code: Some(1), signal: None, time: "2026-11-22T21:09:51Z".to_owned() };
+    diagnose(&EngineExitEvidence {
         kind,
         exit: Some(&exit),
         log_tail: &log_tail(lines),
@@ -58,7 +58,7 @@ fn port_in_use_is_reported_with_its_address() {
 #[test]
 fn port_in_use_is_reported_with_its_owner() {
     let owner = PortOwner::Process { pid: 123, name: "nginx".to_owned() };
-    let fault = diagnose(&ExitEvidence {
+    let fault = diagnose(&EngineExitEvidence {
         kind: EngineKind::NatsServer,
         exit: None,
         log_tail: &log_tail(&["[FTL] x: listen tcp 127.0.0.1:4222: bind: address already in use"]),
@@ -221,7 +221,7 @@ fn unknown_failure_reports_the_exit_status_and_last_error_line() {
 
 #[test]
 fn sigkill_and_failed_spawn_are_reported() {
-    let mut evidence = ExitEvidence {
+    let mut evidence = EngineExitEvidence {
         kind: EngineKind::NatsServer,
         exit: None,
         log_tail: &[],
@@ -230,7 +230,7 @@ fn sigkill_and_failed_spawn_are_reported() {
     };
     assert_eq!(diagnose(&evidence), Fault::new(Reason::EngineMissing, "/opt/nats-server does not exist"));
     evidence.spawn_failure = None;
-    let killed = LastExit { code: None, signal: Some(9), time: String::new() };
+    let killed = LastEngineExit { code: None, signal: Some(9), time: String::new() };
     evidence.exit = Some(&killed);
     assert!(diagnose(&evidence).message.contains("killed (signal 9)"));
 }

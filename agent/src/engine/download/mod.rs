@@ -64,13 +64,16 @@ pub async fn fetch_http(
     };
     let send_result = send_chunks(response, &download.url, &chunk_tx).await;
     drop(chunk_tx);
-    let write_outcome =
-        writer.await.map_err(|err| download_fault(&download.url, format!("the task that saves the download failed: {err}")))?;
+    let write_outcome = writer.await.map_err(|err| {
+        download_fault(&download.url, format!("the task that saves the download failed: {err}"))
+    })?;
     // A failed writer closes the channel, so its error is the root cause.
     match (send_result, write_outcome) {
-        (_, WriteOutcome::Failed(fault)) | (Err(fault), _) => Err(fault),
-        (Ok(()), WriteOutcome::Installed) => Ok(()),
-        (Ok(()), WriteOutcome::Truncated) => Err(download_fault(&download.url, "the download ended early")),
+        (_, DownloadWriteOutcome::Failed(fault)) | (Err(fault), _) => Err(fault),
+        (Ok(()), DownloadWriteOutcome::Installed) => Ok(()),
+        (Ok(()), DownloadWriteOutcome::Truncated) => {
+            Err(download_fault(&download.url, "the download ended early"))
+        }
     }
 }
 
@@ -89,7 +92,9 @@ pub fn copy(
             Ok(0) => return sink.finish(),
             Ok(n) => sink.write_chunk(&chunk[..n])?,
             Err(err) if err.kind() == std::io::ErrorKind::Interrupted => {}
-            Err(err) => return Err(download_fault(&download.url, format!("failed to read the source file: {err}"))),
+            Err(err) => {
+                return Err(download_fault(&download.url, format!("failed to read the source file: {err}")));
+            }
         }
     }
 }
@@ -143,7 +148,7 @@ async fn send_chunks(
     }
 }
 
-enum WriteOutcome {
+enum DownloadWriteOutcome {
     Installed,
     /// The download was cut short: the chunk channel closed without the end-of-file message.
     Truncated,
@@ -155,18 +160,18 @@ fn write_chunks(
     download: &DownloadSource,
     target: &Path,
     max_bytes: u64,
-) -> WriteOutcome {
-    let mut write = || -> Result<WriteOutcome, Fault> {
+) -> DownloadWriteOutcome {
+    let mut write = || -> Result<DownloadWriteOutcome, Fault> {
         let mut sink = DownloadSink::create(download, target, max_bytes)?;
         while let Some(chunk) = chunk_rx.blocking_recv() {
             match chunk {
                 Some(bytes) => sink.write_chunk(&bytes)?,
-                None => return sink.finish().map(|()| WriteOutcome::Installed),
+                None => return sink.finish().map(|()| DownloadWriteOutcome::Installed),
             }
         }
-        Ok(WriteOutcome::Truncated)
+        Ok(DownloadWriteOutcome::Truncated)
     };
-    write().unwrap_or_else(WriteOutcome::Failed)
+    write().unwrap_or_else(DownloadWriteOutcome::Failed)
 }
 
 /// Destination of a download. It enforces the size limit, hashes the data and writes it.

@@ -27,11 +27,11 @@ fn http_response(status: &str, length: usize, body: &[u8]) -> Vec<u8> {
 }
 
 /// Temporary directory that holds the download target.
-struct TargetDir {
+struct TempDownloadDir {
     dir: tempfile::TempDir,
 }
 
-impl TargetDir {
+impl TempDownloadDir {
     fn with_existing_binary() -> Self {
         let target_dir = Self { dir: tempfile::tempdir().unwrap() };
         fs::write(target_dir.target(), "old").unwrap();
@@ -68,7 +68,7 @@ fn missing_parent_directories_are_created() {
 
 #[tokio::test]
 async fn valid_download_is_installed_as_an_executable() {
-    let target_dir = TargetDir::with_existing_binary();
+    let target_dir = TempDownloadDir::with_existing_binary();
     let content = vec![7; 300_000];
     let url = serve(http_response("200 OK", content.len(), &content));
     target_dir.fetch(url, &content, DownloadLimits::default()).await.unwrap();
@@ -80,7 +80,7 @@ async fn valid_download_is_installed_as_an_executable() {
 
 #[tokio::test]
 async fn digest_mismatch_is_rejected_and_reports_both_digests() {
-    let target_dir = TargetDir::with_existing_binary();
+    let target_dir = TempDownloadDir::with_existing_binary();
     let fault = target_dir
         .fetch(serve(http_response("200 OK", 3, b"bad")), b"good", DownloadLimits::default())
         .await
@@ -106,7 +106,7 @@ async fn failed_download_keeps_the_existing_binary() {
         (endless, "larger than"),
         (b"nonsense\r\n\r\n".to_vec(), "failed to download"),
     ] {
-        let target_dir = TargetDir::with_existing_binary();
+        let target_dir = TempDownloadDir::with_existing_binary();
         let fault = target_dir.fetch(serve(bytes), b"good", small).await.unwrap_err();
         assert_eq!(fault.reason, Reason::DownloadFailed);
         assert!(fault.message.contains(expected_message), "{fault}");
@@ -120,7 +120,7 @@ async fn https_finds_a_crypto_provider() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("https://{}/engine", listener.local_addr().unwrap()).parse().unwrap();
     std::thread::spawn(move || drop(listener.accept()));
-    let target_dir = TargetDir::with_existing_binary();
+    let target_dir = TempDownloadDir::with_existing_binary();
     let fault = target_dir.fetch(url, b"good", DownloadLimits::default()).await.unwrap_err();
     assert_eq!(fault.reason, Reason::DownloadFailed);
     target_dir.assert_untouched();
@@ -130,7 +130,7 @@ async fn https_finds_a_crypto_provider() {
 async fn download_times_out_when_the_server_stalls() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("http://{}/engine", listener.local_addr().unwrap()).parse().unwrap();
-    let target_dir = TargetDir::with_existing_binary();
+    let target_dir = TempDownloadDir::with_existing_binary();
     let limits = DownloadLimits { stall_timeout: Duration::from_millis(50), ..DownloadLimits::default() };
     let fault = target_dir.fetch(url, b"good", limits).await.unwrap_err();
     assert_eq!(fault.reason, Reason::DownloadFailed);
@@ -139,7 +139,7 @@ async fn download_times_out_when_the_server_stalls() {
 
 #[test]
 fn a_file_is_copied_like_a_download() {
-    let target_dir = TargetDir::with_existing_binary();
+    let target_dir = TempDownloadDir::with_existing_binary();
     let mut download = DownloadSource {
         url: "file:///mnt/forest/bin/engine".parse().unwrap(),
         sha256: Sha256::digest("new"),

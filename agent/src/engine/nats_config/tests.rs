@@ -1,26 +1,28 @@
 use std::ffi::OsStr;
 
-use forest_core::cluster_record::{AllowLists, ClusterDocument, ClusterRecord, UserPermissions};
+use forest_core::cluster_record::{
+    ClusterRecordDocument, SharedClusterRecord, SubjectAllowLists, UserPermissions,
+};
 use forest_core::registry::SharedDocument;
 use proptest::prelude::*;
 
 use super::*;
 
-fn record() -> ClusterRecord {
+fn record() -> SharedClusterRecord {
     let text = r#"{"founder":"n1","bootstrap_id":"f","route":{"user":"route","password":"r0ute"},
                    "sys":{"user":"agent","password":"s-ys"}}"#;
-    ClusterDocument::parse(text.as_bytes()).unwrap().record().unwrap().clone()
+    ClusterRecordDocument::parse(text.as_bytes()).unwrap().record().unwrap().clone()
 }
 
-fn render(store_dir: &Path, role: ServerRole<'_>, routes: &[SocketAddr]) -> String {
+fn render(store_dir: &Path, role: NatsServerKind<'_>, routes: &[SocketAddr]) -> String {
     let record = record();
-    NatsConfig {
+    NatsServerConfigInputs {
         name: "grove-node-1",
         role,
         client_listen: "127.0.0.1:4222".parse().unwrap(),
         store_dir,
         limits: JetStreamLimits { max_memory: 1 << 28, max_file: 1 << 33 },
-        cluster: Some(ClusterConfig {
+        cluster: Some(NatsClusterConfig {
             name: "grove",
             listen: "[::]:6222".parse().unwrap(),
             advertise: "[fd00::2]:6222".parse().unwrap(),
@@ -36,8 +38,8 @@ fn render(store_dir: &Path, role: ServerRole<'_>, routes: &[SocketAddr]) -> Stri
     .text()
 }
 
-fn engine_role() -> ServerRole<'static> {
-    ServerRole::Engine {
+fn engine_role() -> NatsServerKind<'static> {
+    NatsServerKind::Engine {
         monitor: "[::]:8222".parse().unwrap(),
         accepts_streams: true,
         has_client_gate: false,
@@ -81,7 +83,7 @@ fn engine_config_matches_the_snapshot() {
 
 #[test]
 fn a_witness_has_no_tag_and_no_monitor() {
-    let text = render(Path::new("/x"), ServerRole::Witness, &[]);
+    let text = render(Path::new("/x"), NatsServerKind::Witness, &[]);
     assert!(!text.contains("server_tags") && !text.contains("http"), "{text}");
     assert!(text.contains("unique_tag: \"node:\""));
 }
@@ -92,7 +94,7 @@ fn external_user(name: &str, permissions: UserPermissions) -> ExternalUser {
 }
 
 fn limited_user(name: &str, publish: &[&str], subscribe: &[&str], respond: &[&str]) -> ExternalUser {
-    let lists = AllowLists {
+    let lists = SubjectAllowLists {
         publish: publish.iter().map(|subject| subject.parse().unwrap()).collect(),
         subscribe: subscribe.iter().map(|subject| subject.parse().unwrap()).collect(),
         respond: respond.iter().map(|prefix| prefix.parse().unwrap()).collect(),
@@ -130,7 +132,7 @@ fn ingress_server_config_lists_each_user_with_its_permissions() {
         ca_bundle: file("/run/ca.pem"),
         digest: "c0ffee".to_owned(),
     };
-    insta::assert_snapshot!(render(Path::new("/x"), ServerRole::Ingress { users: &users, tls: &tls }, &[]), @r#"
+    insta::assert_snapshot!(render(Path::new("/x"), NatsServerKind::Ingress { users: &users, tls: &tls }, &[]), @r#"
     # written by forest-agent; changes are overwritten
     server_name: "grove-node-1"
     listen: "127.0.0.1:4222"
@@ -163,7 +165,7 @@ fn ingress_server_config_lists_each_user_with_its_permissions() {
 fn loopback_client_port_is_not_advertised_in_a_nimsforest_cluster() {
     let record = record();
     let render = |client: &str, ip: &str| {
-        let cluster = ClusterConfig {
+        let cluster = NatsClusterConfig {
             name: "grove",
             listen: "[::]:6222".parse().unwrap(),
             advertise: SocketAddr::new(ip.parse().unwrap(), 6222),
@@ -177,7 +179,7 @@ fn loopback_client_port_is_not_advertised_in_a_nimsforest_cluster() {
         let limits = JetStreamLimits { max_memory: 1, max_file: 1 };
         let client_listen = client.parse().unwrap();
         let store_dir = Path::new("/x");
-        NatsConfig {
+        NatsServerConfigInputs {
             name: "n",
             role: engine_role(),
             client_listen,
@@ -198,7 +200,7 @@ fn loopback_client_port_is_not_advertised_in_a_nimsforest_cluster() {
 #[test]
 fn config_includes_the_client_gate_file_only_when_enabled() {
     let text = |has_client_gate| {
-        let role = ServerRole::Engine {
+        let role = NatsServerKind::Engine {
             monitor: "[::]:8222".parse().unwrap(),
             accepts_streams: true,
             has_client_gate,

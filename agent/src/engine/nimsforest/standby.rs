@@ -14,9 +14,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::config::{AgentSettings, EngineKind};
 use crate::engine::nats_server;
-use crate::engine::version::VersionCache;
+use crate::engine::version::BinaryVersionCache;
 use crate::fault::Fault;
-use crate::state_file::{Persisted, StateFile, StateFileKind};
+use crate::state_file::{StateFile, StateFileContents, StateFileKind};
 
 /// Maximum attempts to read a process's command line from `/proc`, which is briefly empty during an exec.
 const MAX_CMDLINE_READS: u32 = 1000;
@@ -56,27 +56,27 @@ fn kind_from_cmdline(
 
 /// Determines the version of the NATS server embedded in the NimsForest binary.
 #[derive(Debug, Clone)]
-pub struct EmbeddedVersion {
+pub struct EmbeddedNatsVersionLookup {
     binary: PathBuf,
-    state_file: StateFile<ReportedVersion>,
-    versions: VersionCache,
+    state_file: StateFile<ReportedEmbeddedNatsVersion>,
+    versions: BinaryVersionCache,
 }
 
 /// The persisted version of the embedded NATS server that a running NimsForest reported.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct ReportedVersion {
+pub(crate) struct ReportedEmbeddedNatsVersion {
     version: NatsVersion,
     /// Identity of the binary that the version belongs to (inode, size and ctime).
     file: String,
 }
 
-impl Persisted for ReportedVersion {
+impl StateFileContents for ReportedEmbeddedNatsVersion {
     const KIND: StateFileKind = StateFileKind::NimsforestVersion;
 }
 
-impl EmbeddedVersion {
+impl EmbeddedNatsVersionLookup {
     /// Creates the lookup of the embedded NATS server version for this node's NimsForest binary.
-    pub fn new(settings: &AgentSettings, versions: &VersionCache) -> Self {
+    pub fn new(settings: &AgentSettings, versions: &BinaryVersionCache) -> Self {
         Self {
             binary: settings.engine.binary.clone(),
             state_file: StateFile::new(settings),
@@ -87,7 +87,7 @@ impl EmbeddedVersion {
     /// Persists the embedded NATS server version that the running NimsForest reports.
     pub fn record_reported(&self, version: NatsVersion) -> Result<(), Fault> {
         let Some(file) = file_fingerprint(&self.binary) else { return Ok(()) };
-        self.state_file.write(&ReportedVersion { version, file })
+        self.state_file.write(&ReportedEmbeddedNatsVersion { version, file })
     }
 
     /// Returns the NATS server version embedded in NimsForest, or `None` if it is unknown until NimsForest has run.
@@ -177,7 +177,7 @@ mod tests {
         };
         let same = server("2.12.8");
         let other = server("2.15.1");
-        let embedded = EmbeddedVersion::new(&settings, &VersionCache::default());
+        let embedded = EmbeddedNatsVersionLookup::new(&settings, &BinaryVersionCache::default());
         fs::write(temp_path("forest"), "no version info").unwrap();
         assert_eq!((embedded.check_standby(&same), embedded.check_standby(&other)), (Ok(()), Ok(())));
         embedded.record_reported(NatsVersion::new(2, 12, 3)).unwrap();

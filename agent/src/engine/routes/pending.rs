@@ -5,40 +5,40 @@
 use forest_core::binary::Sha256;
 use serde::{Deserialize, Serialize};
 
-use crate::engine::nats_config::RenderedConfig;
+use crate::engine::nats_config::RenderedNatsConfig;
 use crate::fault::Fault;
-use crate::state_file::{Persisted, StateFile, StateFileKind};
+use crate::state_file::{StateFile, StateFileContents, StateFileKind};
 
 /// Record of an engine process whose route list is out of date.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PendingRoutes {
+pub struct EngineWithOutdatedRoutes {
     pid: u32,
     /// SHA-256 of the loaded config, excluding the routes.
     digest: String,
 }
 
-impl PendingRoutes {
-    fn new(pid: u32, config: &RenderedConfig) -> Self {
+impl EngineWithOutdatedRoutes {
+    fn new(pid: u32, config: &RenderedNatsConfig) -> Self {
         Self { pid, digest: Sha256::digest(config.without_routes()).to_string() }
     }
 }
 
-impl Persisted for PendingRoutes {
+impl StateFileContents for EngineWithOutdatedRoutes {
     const KIND: StateFileKind = StateFileKind::PendingRoutes;
 }
 
 /// State file that holds the pid of an engine whose loaded route list is out of date.
-pub type PendingRoutesFile = StateFile<PendingRoutes>;
+pub type PendingRoutesFile = StateFile<EngineWithOutdatedRoutes>;
 
 impl PendingRoutesFile {
     /// Returns whether the process `pid` is recorded as having loaded all of `config` except the routes.
-    pub fn is_recorded(&self, pid: u32, config: &RenderedConfig) -> bool {
-        self.read() == Some(PendingRoutes::new(pid, config))
+    pub fn is_recorded(&self, pid: u32, config: &RenderedNatsConfig) -> bool {
+        self.read() == Some(EngineWithOutdatedRoutes::new(pid, config))
     }
 
     /// Records that the process `pid` has loaded all of `config` except the routes.
-    pub fn record(&self, pid: u32, config: &RenderedConfig) -> Result<(), Fault> {
-        self.write(&PendingRoutes::new(pid, config))
+    pub fn record(&self, pid: u32, config: &RenderedNatsConfig) -> Result<(), Fault> {
+        self.write(&EngineWithOutdatedRoutes::new(pid, config))
     }
 }
 
@@ -54,7 +54,7 @@ mod tests {
         let file = PendingRoutesFile::new(&settings(dir.path()));
         let config = |rest: &str, to: u8| {
             let route = RouteUrl { target: ([127, 0, 0, to], 6222).into(), url: String::new() };
-            RenderedConfig { routes: vec![route], ..rest.to_owned().into() }
+            RenderedNatsConfig { routes: vec![route], ..rest.to_owned().into() }
         };
         file.record(7, &config("a", 1)).unwrap();
         assert!(file.is_recorded(7, &config("a", 2)));

@@ -1,18 +1,18 @@
 use std::path::Path;
 
-use forest_core::cluster_record::ClusterDocument;
+use forest_core::cluster_record::ClusterRecordDocument;
 use forest_core::registry::SharedDocument as _;
 use jiff::Timestamp;
 use proptest::prelude::*;
 
 use super::*;
-use crate::engine::nats_config::{ClusterConfig, NatsConfig, ServerRole};
+use crate::engine::nats_config::{NatsClusterConfig, NatsServerConfigInputs, NatsServerKind};
 use crate::node::JetStreamLimits;
 
 /// Returns the cluster record at each stage of two route password rotations.
-fn rotation_stages() -> Vec<ClusterRecord> {
+fn rotation_stages() -> Vec<SharedClusterRecord> {
     let mut secrets =
-        ClusterDocument::empty().bootstrap(&"n1".parse().unwrap(), "f", Timestamp::UNIX_EPOCH).unwrap();
+        ClusterRecordDocument::empty().bootstrap(&"n1".parse().unwrap(), "f", Timestamp::UNIX_EPOCH).unwrap();
     let mut records = vec![secrets.record().unwrap().clone()];
     while records.len() < 7 {
         let progress = secrets.record().unwrap().rotation_progress();
@@ -25,10 +25,10 @@ fn rotation_stages() -> Vec<ClusterRecord> {
     records
 }
 
-fn config(record: &ClusterRecord, new_password_only: bool, nodes: u8) -> RenderedConfig {
+fn config(record: &SharedClusterRecord, new_password_only: bool, nodes: u8) -> RenderedNatsConfig {
     let routes: Vec<_> = (1..=nodes).map(|n| ([127, 0, 0, n], 6222).into()).collect();
     let credentials = record.active_credentials();
-    let cluster = ClusterConfig {
+    let cluster = NatsClusterConfig {
         name: "grove",
         listen: routes[0],
         advertise: routes[0],
@@ -43,26 +43,33 @@ fn config(record: &ClusterRecord, new_password_only: bool, nodes: u8) -> Rendere
     let name = "n1";
     let client_listen = ([127, 0, 0, 1], 4222).into();
     let store_dir = Path::new("/s");
-    NatsConfig { name, role: ServerRole::Witness, client_listen, store_dir, limits, cluster: Some(cluster) }
-        .render()
+    NatsServerConfigInputs {
+        name,
+        role: NatsServerKind::Witness,
+        client_listen,
+        store_dir,
+        limits,
+        cluster: Some(cluster),
+    }
+    .render()
 }
 
 /// Model of nats-server's measured behaviour: the loaded config, and the URL that identifies each route.
-struct ServerRouteModel {
-    loaded: RenderedConfig,
+struct SimulatedServerRoutes {
+    loaded: RenderedNatsConfig,
     connected: Vec<RouteUrl>,
     closed: usize,
 }
 
-impl ServerRouteModel {
-    fn start(config: &RenderedConfig) -> Self {
+impl SimulatedServerRoutes {
+    fn start(config: &RenderedNatsConfig) -> Self {
         let loaded = config.clone();
         let connected = config.routes.clone();
         Self { loaded, connected, closed: 0 }
     }
 
     /// Reloads `config`. Routes whose URL was removed are closed, and newly listed URLs are dialed.
-    fn reload(&mut self, config: &RenderedConfig) {
+    fn reload(&mut self, config: &RenderedNatsConfig) {
         let before = &self.loaded.routes;
         let after = &config.routes;
         let new: Vec<&RouteUrl> = after.iter().filter(|route| !before.contains(route)).collect();
@@ -87,7 +94,7 @@ impl ServerRouteModel {
     }
 
     /// Reloads the simulated nats-server if its config differs from `desired`, as the agent does.
-    fn reload_if_needed(&mut self, desired: &RenderedConfig, all_routes_up: bool) {
+    fn reload_if_needed(&mut self, desired: &RenderedNatsConfig, all_routes_up: bool) {
         if needs_reload(&self.loaded, desired, all_routes_up) {
             self.reload(&transitional_config(&self.loaded, desired, all_routes_up));
         }
@@ -97,7 +104,7 @@ impl ServerRouteModel {
 #[test]
 fn rotation_closes_no_connected_route_and_needs_one_reload() {
     let records = rotation_stages();
-    let mut model = ServerRouteModel::start(&config(&records[0], false, 3));
+    let mut model = SimulatedServerRoutes::start(&config(&records[0], false, 3));
     let mut reloads = 0;
     for record in &records {
         let desired = config(record, false, 3);
@@ -121,7 +128,7 @@ fn rotation_closes_no_connected_route_and_needs_one_reload() {
 fn missing_route_causes_all_routes_to_be_redialed() {
     let records = rotation_stages();
     let final_config = config(&records[3], false, 3);
-    let mut model = ServerRouteModel::start(&config(&records[0], false, 3));
+    let mut model = SimulatedServerRoutes::start(&config(&records[0], false, 3));
     for record in &records[..4] {
         model.reload_if_needed(&config(record, false, 3), true);
     }
@@ -157,11 +164,11 @@ proptest! {
         scenario in proptest::collection::vec((any::<bool>(), any::<bool>(), any::<bool>(), 2u8..5), 7),
     ) {
         let records = rotation_stages();
-        let mut model = ServerRouteModel::start(&config(&records[0], false, 3));
+        let mut model = SimulatedServerRoutes::start(&config(&records[0], false, 3));
         for (record, (forgets, all_routes_up, restarts, nodes)) in records.iter().zip(&scenario) {
             let desired = config(record, !all_routes_up, *nodes);
             if *restarts {
-                model = ServerRouteModel::start(&desired);
+                model = SimulatedServerRoutes::start(&desired);
             } else if *forgets {
                 // The agent does not know the loaded config, so it reloads unconditionally.
                 model.reload(&desired);

@@ -8,15 +8,15 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use forest_core::reason::Reason;
-use forest_core::version::{NatsVersion, StoreCompatibility};
+use forest_core::version::{NatsVersion, StoreVersionCompatibility};
 use serde::{Deserialize, Serialize};
 
 use crate::config::{AgentSettings, EngineKind};
-use crate::engine::store::{self, StoreKind};
-use crate::engine::version::VersionCache;
+use crate::engine::store::{self, JetStreamStoreKind};
+use crate::engine::version::BinaryVersionCache;
 use crate::engine::{store::format, store::log_versions};
 use crate::fault::Fault;
-use crate::state_file::{Persisted, StateFile, StateFileKind};
+use crate::state_file::{StateFile, StateFileContents, StateFileKind};
 use crate::supervisor::PreStartHook;
 
 /// Name of a witness's file that records which server version wrote its store. The file is inside the witness's store
@@ -25,7 +25,7 @@ const WITNESS_VERSION_FILE_NAME: &str = "engine-version.json";
 
 /// The persisted record of which nats-server versions have written a JetStream store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct StoreVersionRecord {
+pub struct StoreWriterVersions {
     pub newest: NatsVersion,
     /// Older nats-server version that the operator has accepted as a downgrade, raised to the newest version that has
     /// written since. This version and all newer ones may use the store.
@@ -40,19 +40,19 @@ pub fn witness_stores_dir(settings: &AgentSettings) -> PathBuf {
 
 /// Returns a pre-start hook that refuses to start a witness on a store that a newer nats-server wrote. The store is the
 /// witness's working directory.
-pub fn witness_downgrade_hook(settings: &Arc<AgentSettings>, versions: &VersionCache) -> PreStartHook {
+pub fn witness_downgrade_hook(settings: &Arc<AgentSettings>, versions: &BinaryVersionCache) -> PreStartHook {
     let settings = Arc::clone(settings);
     let versions = versions.clone();
     PreStartHook::new(move |command| {
-        DowngradeGuard::for_witness(&settings, &command.cwd, &versions).check_and_record(&command.binary)
+        StoreDowngradeGuard::for_witness(&settings, &command.cwd, &versions).check_and_record(&command.binary)
     })
 }
 
-impl Persisted for StoreVersionRecord {
+impl StateFileContents for StoreWriterVersions {
     const KIND: StateFileKind = StateFileKind::EngineVersion;
 }
 
-impl StoreVersionRecord {
+impl StoreWriterVersions {
     /// Returns the store's version record as it is after the version `candidate` has also written to the store.
     fn after_write_by(self, candidate: NatsVersion) -> Self {
         let accepted = self.accepted.map(|accepted| accepted.max(candidate));
@@ -61,29 +61,29 @@ impl StoreVersionRecord {
 }
 
 /// Reads which nats-server versions have written the engine's store, from a small file on the local disk.
-pub fn read_version_record(settings: &AgentSettings) -> Option<StoreVersionRecord> {
+pub fn read_version_record(settings: &AgentSettings) -> Option<StoreWriterVersions> {
     StateFile::new(settings).read()
 }
 
 /// Prevents an older nats-server from running on a JetStream store that a newer version has written.
 #[derive(Debug, Clone)]
-pub struct DowngradeGuard {
+pub struct StoreDowngradeGuard {
     dir: PathBuf,
-    version_file: StateFile<StoreVersionRecord>,
+    version_file: StateFile<StoreWriterVersions>,
     /// Path of the server's log. The names of rotated logs start with the same file name.
     log: PathBuf,
     kind: EngineKind,
     /// Whether NimsForest and a standby server alternate on the store. Any patch release of the same minor version is
     /// then allowed.
     allows_same_minor: bool,
-    versions: VersionCache,
+    versions: BinaryVersionCache,
     /// Directory with the stores of the witnesses that use the same binary.
     witness_stores_dir: Option<PathBuf>,
 }
 
-impl DowngradeGuard {
+impl StoreDowngradeGuard {
     /// Returns the downgrade guard for the engine's store.
-    pub fn for_engine(settings: &AgentSettings, versions: &VersionCache) -> Self {
+    pub fn for_engine(settings: &AgentSettings, versions: &BinaryVersionCache) -> Self {
         Self {
             dir: settings.engine.data_dir.clone(),
             version_file: StateFile::new(settings),
@@ -102,7 +102,7 @@ impl DowngradeGuard {
     }
 
     /// Returns the downgrade guard for the witness store in `dir`.
-    pub fn for_witness(settings: &AgentSettings, dir: &Path, versions: &VersionCache) -> Self {
+    pub fn for_witness(settings: &AgentSettings, dir: &Path, versions: &BinaryVersionCache) -> Self {
         Self {
             dir: dir.to_owned(),
             version_file: StateFile::new(settings).with_path(dir.join(WITNESS_VERSION_FILE_NAME)),
@@ -116,8 +116,8 @@ impl DowngradeGuard {
 
     /// Returns the store's version record, reconstructed from the logs and the store if the file is missing. Returns
     /// `None` if the store is empty or no version can be determined.
-    pub fn version_record(&self) -> Result<Option<StoreVersionRecord>, Fault> {
-        if store::classify(&self.dir)? == StoreKind::Empty {
+    pub fn version_record(&self) -> Result<Option<StoreWriterVersions>, Fault> {
+        if store::classify(&self.dir)? == JetStreamStoreKind::Empty {
             return Ok(None);
         }
         let recorded = self.version_file.read();
@@ -130,7 +130,7 @@ impl DowngradeGuard {
             logged.iter().map(|(_, version)| *version).max().max(format::min_writer_version(&self.dir)?);
         // If an older server ran last, the operator accepted that downgrade.
         let last = logged.into_iter().max().map(|(_, version)| version);
-        Ok(newest.map(|newest| StoreVersionRecord { newest, accepted: last.filter(|last| *last < newest) }))
+        Ok(newest.map(|newest| StoreWriterVersions { newest, accepted: last.filter(|last| *last < newest) }))
     }
 
     /// Returns the timestamp text and version of each server start in the current and rotated logs.
@@ -173,11 +173,11 @@ impl DowngradeGuard {
 
     fn check_version(
         &self,
-        record: StoreVersionRecord,
+        record: StoreWriterVersions,
         candidate: NatsVersion,
         binary: &dyn fmt::Display,
     ) -> Result<(), Fault> {
-        let StoreVersionRecord { newest, accepted } = record;
+        let StoreWriterVersions { newest, accepted } = record;
         let is_same_minor_allowed = self.allows_same_minor && candidate.has_same_minor(newest);
         if is_same_minor_allowed || candidate >= accepted.unwrap_or(newest) {
             return Ok(());
@@ -205,7 +205,7 @@ impl DowngradeGuard {
 
     fn record_writer(&self, version: NatsVersion) -> Result<(), Fault> {
         let previous = self.version_record()?;
-        let record = previous.map_or(StoreVersionRecord { newest: version, accepted: None }, |previous| {
+        let record = previous.map_or(StoreWriterVersions { newest: version, accepted: None }, |previous| {
             previous.after_write_by(version)
         });
         self.version_file.write(&record)
@@ -218,7 +218,7 @@ impl DowngradeGuard {
     /// Fails with `state_dir` if the record cannot be written, and with `data_dir` if the store cannot be read.
     pub fn record_running(&self, version: NatsVersion) -> Result<(), Fault> {
         let previous = self.version_record()?.filter(|record| record.newest >= version);
-        let record = previous.unwrap_or(StoreVersionRecord { newest: version, accepted: None });
+        let record = previous.unwrap_or(StoreWriterVersions { newest: version, accepted: None });
         // Write only on a change, because a command may be recording an accepted downgrade at the same time.
         if self.version_file.read() == Some(record) { Ok(()) } else { self.version_file.write(&record) }
     }
@@ -243,7 +243,7 @@ impl DowngradeGuard {
 
     /// Returns the stores for which `binary` is a downgrade, each with the version record that would permit the
     /// downgrade.
-    fn plan_downgrades(&self, binary: &Path) -> Result<Vec<(Self, StoreVersionRecord)>, Fault> {
+    fn plan_downgrades(&self, binary: &Path) -> Result<Vec<(Self, StoreWriterVersions)>, Fault> {
         let mut downgrades = Vec::new();
         let Some(candidate) = self.versions.require_supported(binary, self.kind)? else {
             return Ok(downgrades);
@@ -252,8 +252,8 @@ impl DowngradeGuard {
         for guard in std::iter::once(self.clone()).chain(witnesses) {
             let Some(record) = guard.version_record()? else { continue };
             let streams = match record.newest.compatibility_of(candidate) {
-                StoreCompatibility::SameOrNewer => continue,
-                StoreCompatibility::Downgrade(level) => [
+                StoreVersionCompatibility::SameOrNewer => continue,
+                StoreVersionCompatibility::Downgrade(level) => [
                     format::streams_above_level(&guard.dir, level)?,
                     format::streams_with_unknown_level(&guard.dir)?,
                 ]
@@ -270,7 +270,7 @@ impl DowngradeGuard {
                 let remedy = "keep the newer server, or delete these streams first";
                 return Err(Fault::new(Reason::EngineDowngrade, message).with_remedy(remedy));
             }
-            downgrades.push((guard, StoreVersionRecord { accepted: Some(candidate), ..record }));
+            downgrades.push((guard, StoreWriterVersions { accepted: Some(candidate), ..record }));
         }
         Ok(downgrades)
     }
@@ -291,12 +291,12 @@ mod tests {
 
     use super::*;
 
-    struct GuardFixture {
+    struct DowngradeGuardFixture {
         dir: tempfile::TempDir,
-        guard: DowngradeGuard,
+        guard: StoreDowngradeGuard,
     }
 
-    impl GuardFixture {
+    impl DowngradeGuardFixture {
         fn new() -> Self {
             let dir = tempfile::tempdir().unwrap();
             let temp_path = |name: &str| dir.path().join(name).display().to_string();
@@ -307,7 +307,7 @@ mod tests {
             );
             let settings = AgentSettings::parse(&text, Path::new("agent.yaml")).unwrap();
             fs::create_dir_all(dir.path().join("state/log")).unwrap();
-            let guard = DowngradeGuard::for_engine(&settings, &VersionCache::default());
+            let guard = StoreDowngradeGuard::for_engine(&settings, &BinaryVersionCache::default());
             Self { dir, guard }
         }
 
@@ -325,7 +325,7 @@ mod tests {
 
     #[test]
     fn older_server_is_refused_once_the_store_has_streams() {
-        let fixture = GuardFixture::new();
+        let fixture = DowngradeGuardFixture::new();
         let old = fixture.fake_binary("2.12.8");
         let new = fixture.fake_binary("2.15.1");
         fixture.guard.check_and_record(&new).unwrap();
@@ -341,7 +341,7 @@ mod tests {
 
     #[test]
     fn unsupported_server_is_refused_even_on_an_empty_store() {
-        let fixture = GuardFixture::new();
+        let fixture = DowngradeGuardFixture::new();
         let old = fixture.fake_binary("2.11.11");
         let results = [
             fixture.guard.check_and_record(&old),
@@ -356,7 +356,7 @@ mod tests {
 
     #[test]
     fn downgrade_is_accepted_only_if_all_streams_are_readable() {
-        let fixture = GuardFixture::new();
+        let fixture = DowngradeGuardFixture::new();
         fixture.create_stream();
         let meta = fixture.dir.path().join("data/jetstream/$G/streams/ORDERS/meta.inf");
         let require_level = |level: u32| {
@@ -385,7 +385,7 @@ mod tests {
 
     #[test]
     fn downgrade_guard_reads_logs_when_no_version_is_recorded() {
-        let fixture = GuardFixture::new();
+        let fixture = DowngradeGuardFixture::new();
         fixture.create_stream();
         assert_eq!(fixture.guard.version_record(), Ok(None));
         let log = "[7] 2026/12/17 16:26:49.17 [INF] Starting nats-server\n[7] [INF]   Version:  2.15.1\n";
@@ -398,7 +398,7 @@ mod tests {
     /// A nats-server downgrade that the operator accepted survives the loss of the store's version file.
     #[test]
     fn older_server_that_ran_last_is_allowed_without_a_version_file() {
-        let fixture = GuardFixture::new();
+        let fixture = DowngradeGuardFixture::new();
         fixture.create_stream();
         let start_line = |day: u8, version: &str| {
             format!("[7] 2026/11/{day} 20:16:55.000000 [INF]   Version:  {version}\n")
@@ -414,13 +414,13 @@ mod tests {
     fn accepted_downgrade_lasts_until_a_newer_server_writes() {
         let [old, middle, new] =
             ["2.12.8", "2.14.6", "2.15.1"].map(|text| text.parse::<NatsVersion>().unwrap());
-        let accepted = StoreVersionRecord { newest: new, accepted: Some(old) };
+        let accepted = StoreWriterVersions { newest: new, accepted: Some(old) };
         assert_eq!(accepted.after_write_by(old), accepted);
         assert_eq!(
             accepted.after_write_by(middle),
-            StoreVersionRecord { newest: new, accepted: Some(middle) },
+            StoreWriterVersions { newest: new, accepted: Some(middle) },
             "the newer version may have used newer store features"
         );
-        assert_eq!(accepted.after_write_by(new), StoreVersionRecord { newest: new, accepted: None });
+        assert_eq!(accepted.after_write_by(new), StoreWriterVersions { newest: new, accepted: None });
     }
 }

@@ -12,7 +12,7 @@ use crate::config::AgentSettings;
 use crate::engine::store;
 use crate::fault::Fault;
 use crate::node::JetStreamLimits;
-use crate::state_file::{Persisted, StateFile, StateFileKind};
+use crate::state_file::{StateFile, StateFileContents, StateFileKind};
 
 const MIB: u64 = 1 << 20;
 const GIB: u64 = 1 << 30;
@@ -62,7 +62,7 @@ impl JetStreamLimits {
     }
 }
 
-impl Persisted for JetStreamLimits {
+impl StateFileContents for JetStreamLimits {
     const KIND: StateFileKind = StateFileKind::JetStreamLimits;
 }
 

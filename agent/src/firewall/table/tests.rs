@@ -3,7 +3,7 @@ use std::collections::BTreeSet;
 use proptest::prelude::*;
 
 use super::super::policy::tests::{registry, settings};
-use super::super::simulate::{NftRuleset, PacketVerdict, SimulatedPacket};
+use super::super::simulate::{FirewallPacketVerdict, NftRuleset, SimulatedPacket};
 use super::*;
 use crate::config::AgentSettings;
 
@@ -129,17 +129,17 @@ prop_compose! {
 }
 
 /// Turns a proptest strategy for a set into a strategy for a shuffled list.
-trait ShuffleList {
+trait ShuffledListStrategy {
     fn prop_shuffle_list(self) -> BoxedStrategy<Vec<u16>>;
 }
 
-impl<S: Strategy<Value = BTreeSet<u16>> + 'static> ShuffleList for S {
+impl<S: Strategy<Value = BTreeSet<u16>> + 'static> ShuffledListStrategy for S {
     fn prop_shuffle_list(self) -> BoxedStrategy<Vec<u16>> {
         self.prop_map(|set| set.into_iter().collect::<Vec<_>>()).prop_shuffle().boxed()
     }
 }
 
-fn verdict_for(table: &NftTable, port: u16, from: IpAddr) -> PacketVerdict {
+fn verdict_for(table: &NftTable, port: u16, from: IpAddr) -> FirewallPacketVerdict {
     let ruleset = NftRuleset::from_objects(&table.objects);
     let [input] = ruleset.input_chains() else { panic!("expected exactly one input chain") };
     ruleset.evaluate(input, &SimulatedPacket { port, v6: from.is_ipv6(), from: Some(from) })
@@ -163,24 +163,24 @@ proptest! {
         let witness = settings.witness_listen();
         for peer in &policy.peers {
             for addr in [listen.cluster, witness.cluster, listen.monitor, listen.health] {
-                prop_assert_eq!(verdict_for(&table, addr.port(), *peer), PacketVerdict::ACCEPTED);
+                prop_assert_eq!(verdict_for(&table, addr.port(), *peer), FirewallPacketVerdict::ACCEPTED);
             }
         }
         for port_rule in &policy.rules {
             let is_allowed = match &port_rule.sources {
-                PortAccess::Any => true,
-                PortAccess::LoopbackOnly => false,
-                PortAccess::PeersAndNetworks(nets) => {
+                PortAllowedSources::Any => true,
+                PortAllowedSources::LoopbackOnly => false,
+                PortAllowedSources::PeersAndNetworks(nets) => {
                     policy.peers.contains(&source_ip) || nets.iter().any(|net| net.contains(&source_ip))
                 }
             };
             for port in &port_rule.ports {
-                let expected = if is_allowed { PacketVerdict::ACCEPTED } else { PacketVerdict::DROPPED };
+                let expected = if is_allowed { FirewallPacketVerdict::ACCEPTED } else { FirewallPacketVerdict::DROPPED };
                 prop_assert_eq!(verdict_for(&table, *port, source_ip), expected, "{}", port);
             }
         }
         if !policy.ports().contains(&other) {
-            prop_assert_eq!(verdict_for(&table, other, source_ip), PacketVerdict::ACCEPTED);
+            prop_assert_eq!(verdict_for(&table, other, source_ip), FirewallPacketVerdict::ACCEPTED);
         }
     }
 

@@ -15,7 +15,7 @@ fn stream(replicas: usize, leader: &str, others: &[(&str, bool)]) -> StreamStatu
     }
 }
 
-fn next_step(stream: &StreamStatus, remaining: &[&str], pinned: bool) -> EvacuationStep {
+fn next_step(stream: &StreamStatus, remaining: &[&str], pinned: bool) -> StreamEvacuationStep {
     next_step_with_refusal(stream, remaining, pinned, false)
 }
 
@@ -24,11 +24,11 @@ fn next_step_with_refusal(
     remaining: &[&str],
     pinned: bool,
     last_refused: bool,
-) -> EvacuationStep {
+) -> StreamEvacuationStep {
     let current: Vec<String> = remaining.iter().map(|name| (*name).to_owned()).collect();
     next_evacuation_step(
         stream,
-        EvacuationContext {
+        StreamEvacuationContext {
             leaving_node: "n1",
             remaining_count: remaining.len(),
             current_nodes: &current,
@@ -41,30 +41,36 @@ fn next_step_with_refusal(
 
 #[test]
 fn single_replica_is_pinned_to_another_node_and_unpinned_after_the_move() {
-    assert_eq!(next_step(&stream(1, "n1", &[]), &["n2"], false), EvacuationStep::PinToNode("n2".to_owned()));
-    assert_eq!(next_step(&stream(1, "n1", &[("n2", true)]), &["n2"], true), EvacuationStep::Wait);
-    assert_eq!(next_step(&stream(1, "n2", &[]), &["n2"], true), EvacuationStep::RestoreConfig);
-    assert_eq!(next_step(&stream(1, "n2", &[]), &["n2"], false), EvacuationStep::Done);
+    assert_eq!(
+        next_step(&stream(1, "n1", &[]), &["n2"], false),
+        StreamEvacuationStep::PinToNode("n2".to_owned())
+    );
+    assert_eq!(next_step(&stream(1, "n1", &[("n2", true)]), &["n2"], true), StreamEvacuationStep::Wait);
+    assert_eq!(next_step(&stream(1, "n2", &[]), &["n2"], true), StreamEvacuationStep::RestoreConfig);
+    assert_eq!(next_step(&stream(1, "n2", &[]), &["n2"], false), StreamEvacuationStep::Done);
 }
 
 #[test]
 fn stream_is_scaled_down_only_while_another_node_leads() {
-    assert_eq!(next_step(&stream(2, "n1", &[("n2", true)]), &["n2"], false), EvacuationStep::StepDown);
-    assert_eq!(next_step(&stream(2, "n1", &[("n2", false)]), &["n2"], false), EvacuationStep::Wait);
-    assert_eq!(next_step(&stream(2, "n2", &[("n1", true)]), &["n2"], false), EvacuationStep::ScaleDown(1));
+    assert_eq!(next_step(&stream(2, "n1", &[("n2", true)]), &["n2"], false), StreamEvacuationStep::StepDown);
+    assert_eq!(next_step(&stream(2, "n1", &[("n2", false)]), &["n2"], false), StreamEvacuationStep::Wait);
+    assert_eq!(
+        next_step(&stream(2, "n2", &[("n1", true)]), &["n2"], false),
+        StreamEvacuationStep::ScaleDown(1)
+    );
     assert_eq!(
         next_step(&stream(3, "n2", &[("n3", true)]), &["n2", "n3"], false),
-        EvacuationStep::ScaleDown(2)
+        StreamEvacuationStep::ScaleDown(2)
     );
     let scaling_up = StreamStatus { is_reconfiguring: true, ..stream(2, "n1", &[("n2", true)]) };
     assert_eq!(
         next_step(&scaling_up, &["n2"], false),
-        EvacuationStep::Wait,
+        StreamEvacuationStep::Wait,
         "the new replica has not caught up"
     );
     let all = stream(3, "n2", &[("n1", true), ("n3", true)]);
-    assert_eq!(next_step(&all, &["n2", "n3"], false), EvacuationStep::PeerRemove);
-    assert_eq!(next_step_with_refusal(&all, &["n2", "n3"], false, true), EvacuationStep::ScaleDown(2));
+    assert_eq!(next_step(&all, &["n2", "n3"], false), StreamEvacuationStep::PeerRemove);
+    assert_eq!(next_step_with_refusal(&all, &["n2", "n3"], false, true), StreamEvacuationStep::ScaleDown(2));
 }
 
 #[test]
@@ -72,20 +78,23 @@ fn replica_is_peer_removed_only_as_follower_and_when_the_others_are_current() {
     let remaining = ["n2", "n3", "n4"];
     assert_eq!(
         next_step(&stream(3, "n1", &[("n2", true), ("n3", true)]), &remaining, false),
-        EvacuationStep::StepDown
+        StreamEvacuationStep::StepDown
     );
     assert_eq!(
         next_step(&stream(3, "n2", &[("n1", true), ("n3", true)]), &remaining, false),
-        EvacuationStep::PeerRemove
+        StreamEvacuationStep::PeerRemove
     );
     assert_eq!(
         next_step(&stream(3, "n2", &[("n1", true), ("n3", false)]), &remaining, false),
-        EvacuationStep::Wait
+        StreamEvacuationStep::Wait
     );
-    assert_eq!(next_step(&stream(2, "n2", &[("n1", true)]), &remaining, false), EvacuationStep::PeerRemove);
+    assert_eq!(
+        next_step(&stream(2, "n2", &[("n1", true)]), &remaining, false),
+        StreamEvacuationStep::PeerRemove
+    );
     assert_eq!(
         next_step(&stream(2, "n1", &[("n9", false)]), &remaining, false),
-        EvacuationStep::Wait,
+        StreamEvacuationStep::Wait,
         "the only other replica is on a dead node"
     );
 }
@@ -135,22 +144,22 @@ impl StreamModel {
     }
 
     /// Applies a stream evacuation step as a server would. A moved replica catches up before the old one is dropped.
-    fn apply(&mut self, step: &EvacuationStep) {
+    fn apply(&mut self, step: &StreamEvacuationStep) {
         self.refused = false;
         match step {
-            EvacuationStep::Wait => self.peers.iter_mut().for_each(|peer| peer.1 = true),
-            EvacuationStep::Done => {}
-            EvacuationStep::StepDown => {
+            StreamEvacuationStep::Wait => self.peers.iter_mut().for_each(|peer| peer.1 = true),
+            StreamEvacuationStep::Done => {}
+            StreamEvacuationStep::StepDown => {
                 let next = self.peers.iter().find(|(name, current)| *name != self.leader && *current);
                 self.leader = next.expect("a current follower exists").0.clone();
             }
-            EvacuationStep::ScaleDown(count) => {
+            StreamEvacuationStep::ScaleDown(count) => {
                 self.replicas = *count;
                 // The leader is kept, together with arbitrary other replicas.
                 self.peers.sort_by_key(|(name, _)| *name != self.leader);
                 self.peers.truncate(*count);
             }
-            EvacuationStep::PeerRemove => {
+            StreamEvacuationStep::PeerRemove => {
                 let full = self.peers.len() >= self.nodes.len();
                 self.refused = full;
                 if full && self.strict {
@@ -163,13 +172,13 @@ impl StreamModel {
                     .find(|node| **node != "n1" && self.peers.iter().all(|peer| peer.0 != **node));
                 self.peers.extend(free.map(|node| (node.clone(), false)));
             }
-            EvacuationStep::PinToNode(node) => {
+            StreamEvacuationStep::PinToNode(node) => {
                 self.peers = vec![(node.clone(), true)];
                 self.leader = node.clone();
                 self.pinned = true;
             }
-            EvacuationStep::RestoreConfig => self.pinned = false,
-            EvacuationStep::TransferLeader(_) | EvacuationStep::ScaleUp(_) => {
+            StreamEvacuationStep::RestoreConfig => self.pinned = false,
+            StreamEvacuationStep::TransferLeader(_) | StreamEvacuationStep::ScaleUp(_) => {
                 panic!("this step is only planned for untagged servers")
             }
         }
@@ -205,7 +214,7 @@ proptest! {
         let expected_replicas = model.replicas.min(model.nodes.len() - 1);
         for slow in slow {
             let step = next_step_with_refusal(&model.status(), &model.remaining_nodes(), model.pinned, model.refused);
-            if step == EvacuationStep::Wait && slow {
+            if step == StreamEvacuationStep::Wait && slow {
                 continue;
             }
             model.apply(&step);
@@ -217,7 +226,7 @@ proptest! {
             model.apply(&step);
             prop_assert!(model.current_replica_count() > 0, "{step:?} removed the last current replica: {model:?}");
         }
-        prop_assert_eq!(next_step(&model.status(), &model.remaining_nodes(), model.pinned), EvacuationStep::Done, "{:?}", &model);
+        prop_assert_eq!(next_step(&model.status(), &model.remaining_nodes(), model.pinned), StreamEvacuationStep::Done, "{:?}", &model);
         prop_assert!(!model.status().has_replica_on("n1") && !model.pinned);
         prop_assert_eq!(model.peers.len(), expected_replicas);
     }

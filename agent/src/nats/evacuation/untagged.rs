@@ -2,7 +2,7 @@
 //!
 //! A stream with a single replica is scaled up, leadership moves to a new replica, and the stream is scaled down again.
 
-use crate::nats::evacuation::{EvacuationContext, EvacuationStep, StreamStatus};
+use crate::nats::evacuation::{StreamEvacuationContext, StreamEvacuationStep, StreamStatus};
 
 /// Minimum number of remaining nodes for a peer-remove to work. With fewer there is a witness, and the replica would
 /// move to the witness and from there back to the leaving node.
@@ -11,38 +11,41 @@ const MIN_NODES_FOR_PEER_REMOVE: usize = 3;
 /// Returns whether this stream's evacuation needs [`next_untagged_step`], which works without placement tags. Other
 /// streams are evacuated in the usual way.
 #[must_use]
-pub fn needs_untagged_plan(stream: &StreamStatus, context: EvacuationContext<'_>) -> bool {
+pub fn needs_untagged_plan(stream: &StreamStatus, context: StreamEvacuationContext<'_>) -> bool {
     context.pinned || stream.replicas <= 1 || context.remaining_count < MIN_NODES_FOR_PEER_REMOVE
 }
 
 /// Returns the next step in evacuating `stream` from the leaving node.
 #[must_use]
-pub fn next_untagged_step(stream: &StreamStatus, context: EvacuationContext<'_>) -> EvacuationStep {
-    let Some(leader) = &stream.leader else { return EvacuationStep::Wait };
+pub fn next_untagged_step(
+    stream: &StreamStatus,
+    context: StreamEvacuationContext<'_>,
+) -> StreamEvacuationStep {
+    let Some(leader) = &stream.leader else { return StreamEvacuationStep::Wait };
     let is_remaining = |node: &String| context.current_nodes.contains(node);
     if stream.is_reconfiguring {
-        return EvacuationStep::Wait;
+        return StreamEvacuationStep::Wait;
     }
     if is_remaining(leader) {
         return match context.pinned {
-            true => EvacuationStep::RestoreConfig,
+            true => StreamEvacuationStep::RestoreConfig,
             false
                 if stream.replicas > 1
                     && (stream.replicas > context.remaining_count
                         || stream.has_replica_on(context.leaving_node)) =>
             {
-                EvacuationStep::ScaleDown(1)
+                StreamEvacuationStep::ScaleDown(1)
             }
             // The replica on the leaving node is already being removed.
-            false if stream.has_replica_on(context.leaving_node) => EvacuationStep::Wait,
-            false => EvacuationStep::Done,
+            false if stream.has_replica_on(context.leaving_node) => StreamEvacuationStep::Wait,
+            false => StreamEvacuationStep::Done,
         };
     }
     match stream.followers.iter().find(|(node, _)| is_remaining(node)) {
-        Some((node, true)) => EvacuationStep::TransferLeader(node.clone()),
-        Some((_, false)) => EvacuationStep::Wait,
+        Some((node, true)) => StreamEvacuationStep::TransferLeader(node.clone()),
+        Some((_, false)) => StreamEvacuationStep::Wait,
         // Scale up again if necessary, because the first extra replica may have been placed on a witness.
-        None => EvacuationStep::ScaleUp(stream.replicas + 1),
+        None => StreamEvacuationStep::ScaleUp(stream.replicas + 1),
     }
 }
 
@@ -65,7 +68,7 @@ mod tests {
     fn single_replica_moves_by_scale_up_leader_transfer_and_scale_down() {
         let current = ["n2".to_owned()];
         let next = |stream: &StreamStatus, pinned| {
-            let context = EvacuationContext {
+            let context = StreamEvacuationContext {
                 leaving_node: "n1",
                 remaining_count: 1,
                 current_nodes: &current,
@@ -75,32 +78,35 @@ mod tests {
             };
             next_untagged_step(stream, context)
         };
-        assert_eq!(next(&stream("n1", &[]), false), EvacuationStep::ScaleUp(2));
+        assert_eq!(next(&stream("n1", &[]), false), StreamEvacuationStep::ScaleUp(2));
         assert_eq!(
             next(&stream("n1", &[("w-n2-2", true)]), true),
-            EvacuationStep::ScaleUp(3),
+            StreamEvacuationStep::ScaleUp(3),
             "a witness is not a valid target"
         );
-        assert_eq!(next(&stream("n1", &[("n2", false)]), true), EvacuationStep::Wait);
+        assert_eq!(next(&stream("n1", &[("n2", false)]), true), StreamEvacuationStep::Wait);
         assert_eq!(
             next(&stream("n1", &[("n2", true)]), true),
-            EvacuationStep::TransferLeader("n2".to_owned())
+            StreamEvacuationStep::TransferLeader("n2".to_owned())
         );
-        assert_eq!(next(&stream("n2", &[("n1", true)]), true), EvacuationStep::RestoreConfig);
+        assert_eq!(next(&stream("n2", &[("n1", true)]), true), StreamEvacuationStep::RestoreConfig);
         let scaled_down = StreamStatus { replicas: 1, ..stream("n2", &[("n1", true)]) };
-        assert_eq!(next(&scaled_down, false), EvacuationStep::Wait);
-        assert_eq!(next(&stream("n2", &[]), false), EvacuationStep::Done);
+        assert_eq!(next(&scaled_down, false), StreamEvacuationStep::Wait);
+        assert_eq!(next(&stream("n2", &[]), false), StreamEvacuationStep::Done);
         assert_eq!(
             next(&StreamStatus { is_reconfiguring: true, ..stream("n1", &[]) }, true),
-            EvacuationStep::Wait
+            StreamEvacuationStep::Wait
         );
-        assert_eq!(next(&StreamStatus { leader: None, ..stream("n1", &[]) }, true), EvacuationStep::Wait);
+        assert_eq!(
+            next(&StreamStatus { leader: None, ..stream("n1", &[]) }, true),
+            StreamEvacuationStep::Wait
+        );
     }
 
     #[test]
     fn stream_is_scaled_down_to_one_replica_when_the_witness_would_get_a_replica() {
         let current = ["n2".to_owned(), "n3".to_owned()];
-        let context = EvacuationContext {
+        let context = StreamEvacuationContext {
             leaving_node: "n1",
             remaining_count: 2,
             current_nodes: &current,
@@ -111,17 +117,17 @@ mod tests {
         let three = [("n2", true), ("n3", true)];
         assert_eq!(
             next_untagged_step(&stream("n1", &three), context),
-            EvacuationStep::TransferLeader("n2".to_owned())
+            StreamEvacuationStep::TransferLeader("n2".to_owned())
         );
         assert_eq!(
             next_untagged_step(&stream("n2", &[("n1", true), ("n3", true)]), context),
-            EvacuationStep::ScaleDown(1)
+            StreamEvacuationStep::ScaleDown(1)
         );
-        assert_eq!(next_untagged_step(&stream("n2", &[("n3", true)]), context), EvacuationStep::Done);
+        assert_eq!(next_untagged_step(&stream("n2", &[("n3", true)]), context), StreamEvacuationStep::Done);
         assert!(needs_untagged_plan(&stream("n1", &three), context));
         assert!(!needs_untagged_plan(
             &stream("n1", &three),
-            EvacuationContext { remaining_count: 3, ..context }
+            StreamEvacuationContext { remaining_count: 3, ..context }
         ));
     }
 }

@@ -9,7 +9,7 @@ use async_nats::jetstream::message::PublishMessage;
 use async_nats::jetstream::stream::LastRawMessageErrorKind;
 use serde_json::json;
 
-use super::{LeaderLease, StoredLease};
+use super::{LeaderLease, StoredLeaderLease};
 use crate::fault::format_chain;
 use crate::nats::client::NatsClient;
 use crate::nats::monitor::RequestError;
@@ -32,16 +32,16 @@ const PROMOTE_REPEAT_INTERVAL: Duration = Duration::from_secs(5);
 
 /// An operator's request to move NimsForest to a node. It is repeated for as long as the command waits.
 #[derive(Debug)]
-pub struct PromoteRequest<'a> {
-    lease_stream: &'a LeaseStream,
+pub struct NimsforestSwitchoverRequest<'a> {
+    lease_stream: &'a LeaderLeaseStreamClient,
     node: &'a str,
     published_at: Option<Instant>,
 }
 
-impl<'a> PromoteRequest<'a> {
+impl<'a> NimsforestSwitchoverRequest<'a> {
     /// Creates a request for `node` to run NimsForest. Nothing is published yet.
     #[must_use]
-    pub fn new(lease_stream: &'a LeaseStream, node: &'a str) -> Self {
+    pub fn new(lease_stream: &'a LeaderLeaseStreamClient, node: &'a str) -> Self {
         Self { lease_stream, node, published_at: None }
     }
 
@@ -70,12 +70,12 @@ impl<'a> PromoteRequest<'a> {
 
 /// Client for the stream that stores NimsForest's leader lease, over an anonymous connection.
 #[derive(Debug, Clone)]
-pub struct LeaseStream {
+pub struct LeaderLeaseStreamClient {
     nats: NatsClient,
     jetstream: Context,
 }
 
-impl LeaseStream {
+impl LeaderLeaseStreamClient {
     /// Creates a client for the leader lease stream that uses the connection `nats`.
     #[must_use]
     pub fn new(nats: NatsClient) -> Self {
@@ -104,12 +104,12 @@ impl LeaseStream {
     ///
     /// # Errors
     /// Fails if the stream leader does not respond or the lease cannot be parsed.
-    pub async fn read_lease(&self) -> Result<Option<StoredLease>, RequestError> {
+    pub async fn read_lease(&self) -> Result<Option<StoredLeaderLease>, RequestError> {
         let Some((sequence, content)) = self.last_message(LEASE_SUBJECT).await? else { return Ok(None) };
         let lease = serde_json::from_slice(&content);
         let lease = lease
             .map_err(|err| RequestError { request: LEASE_SUBJECT.to_owned(), cause: err.to_string() })?;
-        Ok(Some(StoredLease { lease, sequence }))
+        Ok(Some(StoredLeaderLease { lease, sequence }))
     }
 
     /// Writes NimsForest's leader lease if the subject's last sequence number is `expected_sequence`. Returns the new

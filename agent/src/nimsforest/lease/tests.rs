@@ -4,16 +4,16 @@ const fn at(seconds: u64) -> Duration {
     Duration::from_secs(1_000 + seconds)
 }
 
-fn stored_lease(holder: &str, term: u64, sequence: u64) -> Option<StoredLease> {
-    Some(StoredLease {
+fn stored_lease(holder: &str, term: u64, sequence: u64) -> Option<StoredLeaderLease> {
+    Some(StoredLeaderLease {
         lease: LeaderLease { holder: holder.into(), term, ..LeaderLease::default() },
         sequence,
     })
 }
 
 /// Returns the leader lease tracker of node n1, which acquired the first lease at time 0.
-fn holder_tracker() -> LeaseTracker {
-    let mut tracker = LeaseTracker::new("n1", None);
+fn holder_tracker() -> LeaderLeaseTracker {
+    let mut tracker = LeaderLeaseTracker::new("n1", None);
     assert_eq!(tracker.state(at(0), false), LeaderLeaseState::Unknown);
     tracker.record_read(None, at(0));
     assert_eq!(tracker.state(at(0), false), LeaderLeaseState::Available);
@@ -25,7 +25,7 @@ fn holder_tracker() -> LeaseTracker {
 
 #[test]
 fn lease_expires_for_the_holder_before_another_node_may_acquire_it() {
-    let mut other = LeaseTracker::new("n2", None);
+    let mut other = LeaderLeaseTracker::new("n2", None);
     let holder = holder_tracker();
     other.record_read(stored_lease("n1", 1, 1), at(1));
     for second in 0..21 {
@@ -89,7 +89,7 @@ fn released_lease_is_reserved_for_the_successor_until_it_expires() {
         ("n2", 2, LeaderLeaseState::HeldByOther("n3".into())),
         ("n2", 23, LeaderLeaseState::Available),
     ] {
-        let mut tracker = LeaseTracker::new(node, None);
+        let mut tracker = LeaderLeaseTracker::new(node, None);
         tracker.record_read(released.clone(), at(2));
         tracker.record_read(released.clone(), at(second));
         assert_eq!(tracker.state(at(second), false), state, "{node}");
@@ -103,7 +103,7 @@ fn lease_does_not_expire_while_failover_is_disabled() {
     let (lease, _) = tracker.prepare_renewal(true, at(1)).unwrap();
     tracker.record_write(&lease, Some(2), at(1));
     assert_eq!(tracker.state(at(500), true), LeaderLeaseState::Held);
-    let mut other = LeaseTracker::new("n2", None);
+    let mut other = LeaderLeaseTracker::new("n2", None);
     for second in [2, 100] {
         other.record_read(tracker.last_lease().cloned(), at(second));
     }
@@ -117,7 +117,7 @@ fn lease_does_not_expire_while_failover_is_disabled() {
 #[test]
 fn persisted_lease_keeps_its_expiry_across_an_agent_restart() {
     let persisted = serde_json::to_string(holder_tracker().held().unwrap()).unwrap();
-    let tracker = LeaseTracker::new("n1", serde_json::from_str(&persisted).unwrap());
+    let tracker = LeaderLeaseTracker::new("n1", serde_json::from_str(&persisted).unwrap());
     assert_eq!(tracker.state(at(14), true), LeaderLeaseState::Held);
     assert_eq!(tracker.state(at(15), true), LeaderLeaseState::Expired);
 }

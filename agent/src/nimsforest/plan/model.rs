@@ -8,8 +8,8 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::nats::system::MetaGroupMember;
-use crate::nimsforest::lease::{LEASE_RENEWAL_INTERVAL, LeaseTracker, StoredLease};
-use crate::nimsforest::streams::{DecomposerState, HUMUS, SOIL};
+use crate::nimsforest::lease::{LEASE_RENEWAL_INTERVAL, LeaderLeaseTracker, StoredLeaderLease};
+use crate::nimsforest::streams::{DecomposerConsumerState, HUMUS, SOIL};
 
 /// Simulated time per step.
 const STEP_INTERVAL: Duration = Duration::from_millis(500);
@@ -26,10 +26,10 @@ struct NodeModel {
     frozen_until: u32,
     /// Simulation step until which only the agent is stalled.
     stalled_until: u32,
-    process: EngineProcess,
+    process: RunningEngineKind,
     /// The process (NimsForest or standby server) that starts next, and the simulation step at which it does.
-    next_process: Option<(EngineProcess, u32)>,
-    tracker: LeaseTracker,
+    next_process: Option<(RunningEngineKind, u32)>,
+    tracker: LeaderLeaseTracker,
     last_renewal: Duration,
     failed_starts: u32,
     /// Clock drift, in thousandths.
@@ -45,7 +45,7 @@ struct ForestModel {
     leaving_node: Option<String>,
     /// Number of nodes created so far.
     nodes_created: usize,
-    lease: Option<StoredLease>,
+    lease: Option<StoredLeaderLease>,
     streams: Vec<StreamStatus>,
     leader: String,
     observers: usize,
@@ -74,9 +74,9 @@ fn node(name: &str, clock_drift: i32) -> NodeModel {
         connected: true,
         frozen_until: 0,
         stalled_until: 0,
-        process: EngineProcess::Standby,
+        process: RunningEngineKind::Standby,
         next_process: None,
-        tracker: LeaseTracker::new(name, None),
+        tracker: LeaderLeaseTracker::new(name, None),
         last_renewal: Duration::ZERO,
         failed_starts: 0,
         clock_drift,
@@ -123,7 +123,7 @@ impl ForestModel {
         let reachable = self
             .nodes
             .iter()
-            .filter(|(_, node)| is_reachable(node) && node.process != EngineProcess::Nothing);
+            .filter(|(_, node)| is_reachable(node) && node.process != RunningEngineKind::Nothing);
         let reachable: BTreeSet<String> = reachable.map(|(name, _)| name.clone()).collect();
         let remaining = self.remaining_nodes();
         let witness = remaining.first().filter(|_| remaining.len() < MIN_NODES_FOR_FAILOVER);
@@ -153,7 +153,7 @@ impl ForestModel {
         }
         if let Some((node, expiry_step)) = &mut self.bound {
             let is_running =
-                self.nodes.get(node).is_some_and(|node| node.process == EngineProcess::Nimsforest);
+                self.nodes.get(node).is_some_and(|node| node.process == RunningEngineKind::Nimsforest);
             match is_running && quorum_members.contains(node) {
                 true => *expiry_step = self.now + HALF_OPEN_STEPS,
                 // If a process dies on a reachable host, its connections close immediately.
@@ -166,7 +166,7 @@ impl ForestModel {
 
     fn active_nodes(&self) -> Vec<&String> {
         let is_running = |node: &&NodeModel| {
-            node.process == EngineProcess::Nimsforest && node.up && node.frozen_until <= self.now
+            node.process == RunningEngineKind::Nimsforest && node.up && node.frozen_until <= self.now
         };
         self.nodes.iter().filter(|(_, node)| is_running(node)).map(|(name, _)| name).collect()
     }
@@ -184,8 +184,8 @@ impl ForestModel {
             (node.process, node.next_process) = (process, None);
             self.nodes.insert(name.to_owned(), node.clone());
             self.elect_leaders();
-            if process == EngineProcess::Nimsforest && !self.start_nimsforest(name) {
-                (node.failed_starts, node.process) = (node.failed_starts + 1, EngineProcess::Standby);
+            if process == RunningEngineKind::Nimsforest && !self.start_nimsforest(name) {
+                (node.failed_starts, node.process) = (node.failed_starts + 1, RunningEngineKind::Standby);
             }
         }
         let now = STEP_INTERVAL.mul_f64(f64::from(self.now) * f64::from(1000 + node.clock_drift) / 1000.0)
@@ -195,7 +195,7 @@ impl ForestModel {
         if lease_stream_available {
             node.tracker.record_read(self.lease.clone(), now);
         }
-        let is_running = node.process == EngineProcess::Nimsforest;
+        let is_running = node.process == RunningEngineKind::Nimsforest;
         let failover_disabled =
             self.remaining_nodes().len() < MIN_NODES_FOR_FAILOVER && self.remaining_nodes().contains(name);
         let lease_state = node.tracker.state(now, is_running);
@@ -216,7 +216,7 @@ impl ForestModel {
                 let sequence = self.lease.as_ref().map_or(0, |stored| stored.sequence);
                 let sequence_matches = expected_sequence == sequence;
                 if sequence_matches {
-                    self.lease = Some(StoredLease { lease: lease.clone(), sequence: sequence + 1 });
+                    self.lease = Some(StoredLeaderLease { lease: lease.clone(), sequence: sequence + 1 });
                 }
                 if !ack_lost {
                     node.tracker.record_write(&lease, sequence_matches.then_some(sequence + 1), now);
@@ -243,7 +243,7 @@ impl ForestModel {
         let contents = NimsforestStreams {
             streams: self.streams.clone(),
             observers: (0..self.observers).map(|n| format!("observer-{n}")).collect(),
-            decomposer: Some(DecomposerState {
+            decomposer: Some(DecomposerConsumerState {
                 leader: self.streams[2].leader.clone(),
                 bound: self.bound.is_some(),
             }),
@@ -268,13 +268,13 @@ impl ForestModel {
     fn apply_action(&mut self, name: &str, node: &mut NodeModel, action: FailoverAction) {
         // A frozen node does not count as a reader, because its agent stops NimsForest first when it resumes.
         let is_reader = |node: &NodeModel| {
-            node.process == EngineProcess::Nimsforest && node.connected && node.frozen_until < self.now
+            node.process == RunningEngineKind::Nimsforest && node.connected && node.frozen_until < self.now
         };
         let river_is_read = self.nodes.values().any(is_reader);
         match action {
             FailoverAction::Stop(_) => {
                 (node.process, node.next_process) =
-                    (EngineProcess::Nothing, Some((EngineProcess::Standby, self.now + 2)));
+                    (RunningEngineKind::Nothing, Some((RunningEngineKind::Standby, self.now + 2)));
             }
             FailoverAction::Start => {
                 assert!(self.observers == 0 && self.bound.is_none());
@@ -288,7 +288,7 @@ impl ForestModel {
                     |stream: &StreamStatus| stream.leader.as_deref() == Some(name) && stream.replicas > 1;
                 assert!(!self.streams.iter().any(is_led_here));
                 (node.process, node.next_process) =
-                    (EngineProcess::Nothing, Some((EngineProcess::Nimsforest, self.now + 2)));
+                    (RunningEngineKind::Nothing, Some((RunningEngineKind::Nimsforest, self.now + 2)));
             }
             FailoverAction::DeleteOldConsumers => self.observers = 0,
             FailoverAction::CloseRoutes(_) => {
@@ -376,23 +376,23 @@ impl ForestModel {
             self.leaving_node = Some(name.clone());
         }
         let Some(node) = self.nodes.get_mut(&name) else { return };
-        let fresh = LeaseTracker::new(&name, None);
+        let fresh = LeaderLeaseTracker::new(&name, None);
         match fault {
             InjectedFault::KillHost(_) => {
                 (node.up, node.process, node.next_process, node.tracker) =
-                    (false, EngineProcess::Nothing, None, fresh);
+                    (false, RunningEngineKind::Nothing, None, fresh);
             }
             InjectedFault::BootHost(_) if !node.up => {
-                (node.up, node.next_process) = (true, Some((EngineProcess::Standby, now + 4)))
+                (node.up, node.next_process) = (true, Some((RunningEngineKind::Standby, now + 4)))
             }
             InjectedFault::BootHost(_) => {}
             // A restarted agent reloads its persisted lease.
             InjectedFault::RestartAgent(_) => {
-                node.tracker = LeaseTracker::new(&name, node.tracker.held().cloned())
+                node.tracker = LeaderLeaseTracker::new(&name, node.tracker.held().cloned())
             }
-            InjectedFault::KillEngine(_) if node.process != EngineProcess::Nothing => {
+            InjectedFault::KillEngine(_) if node.process != RunningEngineKind::Nothing => {
                 (node.process, node.next_process) =
-                    (EngineProcess::Nothing, Some((EngineProcess::Standby, now + 2)));
+                    (RunningEngineKind::Nothing, Some((RunningEngineKind::Standby, now + 2)));
             }
             InjectedFault::KillEngine(_) => {}
             InjectedFault::Partition(_) => node.connected = false,
@@ -415,7 +415,7 @@ impl ForestModel {
             !self.streams.iter().any(|stream| stream.has_replica_on(&name) || stream.leader.is_none());
         let holds_lease = self.lease.as_ref().is_some_and(|stored| stored.lease.holder == name);
         let is_standby =
-            node.process == EngineProcess::Standby && node.next_process.is_none() && !holds_lease;
+            node.process == RunningEngineKind::Standby && node.next_process.is_none() && !holds_lease;
         if node.stalled_until <= self.now && is_standby && is_empty {
             self.nodes.remove(&name);
             self.leaving_node = None;

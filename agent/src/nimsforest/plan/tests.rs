@@ -1,12 +1,12 @@
 use super::*;
 use crate::nats::system::MetaGroupMember;
-use crate::nimsforest::streams::{DecomposerState, HUMUS, SOIL};
+use crate::nimsforest::streams::{DecomposerConsumerState, HUMUS, SOIL};
 
 /// Failover decision inputs of one node. Each test changes the fields that it is about.
 struct FailoverScenario {
     nodes: BTreeSet<String>,
     down: Vec<&'static str>,
-    process: EngineProcess,
+    process: RunningEngineKind,
     lease_state: LeaderLeaseState,
     lease_exists: bool,
     lease: LeaderLease,
@@ -43,7 +43,7 @@ fn ready_scenario(count: usize) -> FailoverScenario {
     FailoverScenario {
         nodes,
         down: Vec::new(),
-        process: EngineProcess::Standby,
+        process: RunningEngineKind::Standby,
         lease_state: LeaderLeaseState::Held,
         lease_exists: true,
         lease: LeaderLease { holder: "n1".to_owned(), term: 1, ..LeaderLease::default() },
@@ -51,7 +51,7 @@ fn ready_scenario(count: usize) -> FailoverScenario {
         contents: NimsforestStreams {
             streams: streams.to_vec(),
             observers: Vec::new(),
-            decomposer: Some(DecomposerState { leader: Some("n2".to_owned()), bound: false }),
+            decomposer: Some(DecomposerConsumerState { leader: Some("n2".to_owned()), bound: false }),
         },
         group: MetaGroup { leader: leader.to_owned(), members },
         leaving_node: None,
@@ -75,7 +75,7 @@ impl FailoverScenario {
     }
 
     fn with_nimsforest_running(self) -> Self {
-        self.with(|scenario| scenario.process = EngineProcess::Nimsforest)
+        self.with(|scenario| scenario.process = RunningEngineKind::Nimsforest)
     }
 
     fn down(mut self, node: &'static str) -> Self {
@@ -123,9 +123,9 @@ fn old_consumers_are_deleted_before_the_start() {
 fn nimsforest_neither_starts_nor_keeps_running_without_the_lease() {
     let n2 = || "n2".to_owned();
     let others = [
-        (LeaderLeaseState::Unknown, FailoverWait::StateUnknown),
-        (LeaderLeaseState::HeldByOther(n2()), FailoverWait::ActiveElsewhere(n2())),
-        (LeaderLeaseState::HolderUnresponsive(n2()), FailoverWait::HolderUnresponsive(n2())),
+        (LeaderLeaseState::Unknown, FailoverWaitReason::StateUnknown),
+        (LeaderLeaseState::HeldByOther(n2()), FailoverWaitReason::ActiveElsewhere(n2())),
+        (LeaderLeaseState::HolderUnresponsive(n2()), FailoverWaitReason::HolderUnresponsive(n2())),
     ];
     for (lease_state, wait) in others {
         let standby = ready_scenario(3).with(|scenario| scenario.lease_state = lease_state);
@@ -140,7 +140,7 @@ fn nimsforest_neither_starts_nor_keeps_running_without_the_lease() {
         (LeaderLeaseState::HeldByOther(n2()), NimsforestStopReason::LeaseHeldByOther(n2())),
     ] {
         let running = ready_scenario(3).with(|scenario| {
-            (scenario.lease_state, scenario.process) = (lease_state, EngineProcess::Nimsforest)
+            (scenario.lease_state, scenario.process) = (lease_state, RunningEngineKind::Nimsforest)
         });
         assert_eq!(running.next_action(), FailoverAction::Stop(stop_reason));
     }
@@ -155,7 +155,7 @@ fn two_node_forest_fails_over_only_after_the_holder_is_removed() {
     };
     assert_eq!(
         unresponsive().next_action(),
-        FailoverAction::Wait(FailoverWait::HolderUnresponsive("n2".to_owned()))
+        FailoverAction::Wait(FailoverWaitReason::HolderUnresponsive("n2".to_owned()))
     );
     assert_eq!(
         unresponsive().with(|scenario| scenario.nodes.retain(|node| node == "n1")).next_action(),
@@ -163,11 +163,11 @@ fn two_node_forest_fails_over_only_after_the_holder_is_removed() {
     );
     // A single node keeps running NimsForest even if the lease cannot be read.
     let running_without_lease = |scenario: &mut FailoverScenario| {
-        (scenario.lease_state, scenario.process) = (LeaderLeaseState::Unknown, EngineProcess::Nimsforest)
+        (scenario.lease_state, scenario.process) = (LeaderLeaseState::Unknown, RunningEngineKind::Nimsforest)
     };
     assert_eq!(
         ready_scenario(1).with(running_without_lease).next_action(),
-        FailoverAction::Wait(FailoverWait::StateUnknown)
+        FailoverAction::Wait(FailoverWaitReason::StateUnknown)
     );
 }
 
@@ -175,11 +175,14 @@ fn two_node_forest_fails_over_only_after_the_holder_is_removed() {
 fn node_waits_until_it_and_another_node_are_current_in_the_meta_group() {
     let free = || ready_scenario(3).with(|scenario| scenario.lease_state = LeaderLeaseState::Available);
     assert_eq!(free().next_action(), FailoverAction::AcquireLease);
-    assert_eq!(free().down("n1").next_action(), FailoverAction::Wait(FailoverWait::MetaGroup));
-    assert_eq!(ready_scenario(3).down("n1").next_action(), FailoverAction::Wait(FailoverWait::MetaGroup));
+    assert_eq!(free().down("n1").next_action(), FailoverAction::Wait(FailoverWaitReason::MetaGroup));
+    assert_eq!(
+        ready_scenario(3).down("n1").next_action(),
+        FailoverAction::Wait(FailoverWaitReason::MetaGroup)
+    );
     assert_eq!(
         ready_scenario(3).down("n2").down("n3").next_action(),
-        FailoverAction::Wait(FailoverWait::NoPeerAvailable)
+        FailoverAction::Wait(FailoverWaitReason::NoPeerAvailable)
     );
 }
 
@@ -193,7 +196,7 @@ fn standby_server_transfers_all_leaderships_before_the_start() {
             .with(|scenario| scenario.contents.streams[index] = stream(name, "n1", &["n2", "n3"]));
         assert_eq!(local_leader.next_action(), transfer(RaftGroupKind::Stream(name.to_owned())));
     }
-    let decomposer = Some(DecomposerState { leader: Some("n1".to_owned()), bound: false });
+    let decomposer = Some(DecomposerConsumerState { leader: Some("n1".to_owned()), bound: false });
     let local_leader = ready_scenario(3).with(|scenario| scenario.contents.decomposer = decomposer);
     assert_eq!(local_leader.next_action(), transfer(RaftGroupKind::Decomposer));
 }
@@ -206,7 +209,7 @@ fn meta_leadership_moves_off_the_holder_before_a_planned_stop() {
     };
     assert_eq!(
         led_by("n1").with_nimsforest_running().next_action(),
-        FailoverAction::Wait(FailoverWait::MetaLeaderTransfer)
+        FailoverAction::Wait(FailoverWaitReason::MetaLeaderTransfer)
     );
     assert_eq!(
         led_by("n2").with_nimsforest_running().next_action(),
@@ -231,13 +234,14 @@ fn meta_leadership_moves_off_the_holder_before_a_planned_stop() {
     };
     let transfer = FailoverAction::TransferLeader(RaftGroupKind::Meta, "n1".to_owned());
     assert_eq!(standby("n2").next_action(), transfer);
-    let standby_wait = |holder: &str| FailoverAction::Wait(FailoverWait::ActiveElsewhere(holder.to_owned()));
+    let standby_wait =
+        |holder: &str| FailoverAction::Wait(FailoverWaitReason::ActiveElsewhere(holder.to_owned()));
     assert_eq!(
         standby("n2").with(|scenario| scenario.group.leader = "n1".to_owned()).next_action(),
         standby_wait("n2")
     );
     assert_eq!(
-        standby("n2").with(|scenario| scenario.process = EngineProcess::Nothing).next_action(),
+        standby("n2").with(|scenario| scenario.process = RunningEngineKind::Nothing).next_action(),
         standby_wait("n2")
     );
     let last = standby("n2").with(|scenario| {
@@ -282,7 +286,7 @@ fn river_is_scaled_down_to_another_node_while_a_replica_is_down() {
     assert_eq!(with_n2_down(river("n3", &[])).next_action(), FailoverAction::Start);
     // While NimsForest runs, the stream is scaled up once the dead node is back, and is never scaled down.
     let running = |mut scenario: FailoverScenario| {
-        scenario.process = EngineProcess::Nimsforest;
+        scenario.process = RunningEngineKind::Nimsforest;
         scenario
     };
     assert_eq!(running(with_n2_down(river("n3", &[]))).next_action(), FailoverAction::Idle);
@@ -295,27 +299,27 @@ fn connections_to_a_dead_holder_are_closed_to_unbind_decomposer() {
     let bound = |previous_holder: &'static str| {
         ready_scenario(3).with(|scenario| {
             scenario.contents.decomposer =
-                Some(DecomposerState { leader: Some("n2".to_owned()), bound: true });
+                Some(DecomposerConsumerState { leader: Some("n2".to_owned()), bound: true });
             scenario.lease.previous_holder = previous_holder.to_owned();
         })
     };
     assert_eq!(bound("n3").down("n3").next_action(), FailoverAction::CloseRoutes("n3".to_owned()));
     assert_eq!(
         bound("n3").down("n3").with(|scenario| scenario.previous_holder_disconnected = true).next_action(),
-        FailoverAction::Wait(FailoverWait::DecomposerBound)
+        FailoverAction::Wait(FailoverWaitReason::DecomposerBound)
     );
     // A live previous holder is left alone, because its own agent stops its NimsForest.
-    assert_eq!(bound("n3").next_action(), FailoverAction::Wait(FailoverWait::DecomposerBound));
-    assert_eq!(bound("").next_action(), FailoverAction::Wait(FailoverWait::DecomposerBound));
+    assert_eq!(bound("n3").next_action(), FailoverAction::Wait(FailoverWaitReason::DecomposerBound));
+    assert_eq!(bound("").next_action(), FailoverAction::Wait(FailoverWaitReason::DecomposerBound));
 }
 
 #[test]
 fn lease_moves_to_a_successor_on_promote_leave_or_repeated_failure() {
     let n3 = || "n3".to_owned();
-    for process in [EngineProcess::Nimsforest, EngineProcess::Standby] {
+    for process in [RunningEngineKind::Nimsforest, RunningEngineKind::Standby] {
         let promoted = ready_scenario(3)
             .with(|scenario| (scenario.promote_target, scenario.process) = (Some("n3"), process));
-        let expected = if process == EngineProcess::Standby {
+        let expected = if process == RunningEngineKind::Standby {
             FailoverAction::ReleaseLease(n3())
         } else {
             FailoverAction::Stop(NimsforestStopReason::Switchover(n3()))
@@ -338,7 +342,10 @@ fn lease_moves_to_a_successor_on_promote_leave_or_repeated_failure() {
         "the lease is reacquired in order to release it"
     );
     let released = free().with(|scenario| scenario.lease.holder = String::new());
-    assert_eq!(released.next_action(), FailoverAction::Wait(FailoverWait::PreferredNode("n2".to_owned())));
+    assert_eq!(
+        released.next_action(),
+        FailoverAction::Wait(FailoverWaitReason::PreferredNode("n2".to_owned()))
+    );
     let failed = ready_scenario(3).with(|scenario| scenario.failed_starts = MAX_FAILED_STARTS);
     assert_eq!(failed.next_action(), FailoverAction::ReleaseLease("n2".to_owned()));
 }
@@ -352,7 +359,7 @@ fn streams_scale_up_before_the_start_and_down_only_while_nimsforest_is_stopped()
     let early = empty(3).with(|scenario| {
         scenario.group.members.push(MetaGroupMember { name: "w-n1-1".to_owned(), current: true });
     });
-    assert_eq!(early.next_action(), FailoverAction::Wait(FailoverWait::WitnessRemoval));
+    assert_eq!(early.next_action(), FailoverAction::Wait(FailoverWaitReason::WitnessRemoval));
     let single = |mut scenario: FailoverScenario| {
         scenario.contents.streams =
             [LEASE_STREAM, RIVER, HUMUS, SOIL].map(|name| stream(name, "n1", &[])).to_vec();
@@ -421,7 +428,7 @@ fn first_lease_goes_to_the_founder_even_if_it_is_leaving() {
     };
     assert_eq!(
         without_lease("n2").next_action(),
-        FailoverAction::Wait(FailoverWait::PreferredNode("n2".to_owned()))
+        FailoverAction::Wait(FailoverWaitReason::PreferredNode("n2".to_owned()))
     );
     assert_eq!(without_lease("n2").down("n2").next_action(), FailoverAction::AcquireLease);
     assert_eq!(without_lease("n1").with_nimsforest_running().next_action(), FailoverAction::AcquireLease);
@@ -431,7 +438,7 @@ fn first_lease_goes_to_the_founder_even_if_it_is_leaving() {
         .with(|scenario| scenario.lease_state = LeaderLeaseState::HolderUnresponsive("n2".to_owned()));
     assert_eq!(
         unresponsive.next_action(),
-        FailoverAction::Wait(FailoverWait::HolderUnresponsive("n2".to_owned()))
+        FailoverAction::Wait(FailoverWaitReason::HolderUnresponsive("n2".to_owned()))
     );
     assert_eq!(
         unresponsive.with(|scenario| scenario.leaving_node = None).next_action(),

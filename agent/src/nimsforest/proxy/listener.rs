@@ -12,8 +12,8 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use super::relay::{RelayTimeouts, relay};
-use crate::node::ProxyTarget;
+use super::relay::{ProxyConnectionTimeouts, relay};
+use crate::node::ClientProxyTarget;
 
 /// TCP listen backlog of the client proxy's port.
 const LISTEN_BACKLOG: u32 = 1024;
@@ -30,7 +30,7 @@ pub(super) struct ProxyLimits {
     /// Maximum number of concurrent connections. Each uses two file descriptors, and buffers only data in flight.
     pub(super) max_connections: usize,
     /// Timeouts of each proxied client connection.
-    pub(super) timeouts: RelayTimeouts,
+    pub(super) timeouts: ProxyConnectionTimeouts,
 }
 
 impl ProxyLimits {
@@ -38,7 +38,7 @@ impl ProxyLimits {
     /// them are left for other uses.
     fn for_fd_limit(descriptors: u64) -> Self {
         let max_connections = usize::try_from(descriptors / 8).unwrap_or(usize::MAX).clamp(1, 2048);
-        Self { max_connections, timeouts: RelayTimeouts::default() }
+        Self { max_connections, timeouts: ProxyConnectionTimeouts::default() }
     }
 
     /// Returns the proxy's connection limits for this process, derived from `RLIMIT_NOFILE`.
@@ -58,7 +58,7 @@ pub(super) struct ProxyListener {
 impl ProxyListener {
     /// Accepts clients and relays them to `target` indefinitely. Dropping the future closes the port and all
     /// connections.
-    pub(super) async fn forward(&self, target: Option<ProxyTarget>) -> Infallible {
+    pub(super) async fn forward(&self, target: Option<ClientProxyTarget>) -> Infallible {
         let Some(target) = target else {
             self.error_tx.send_if_modified(|error| error.take().is_some());
             return std::future::pending().await;
@@ -126,7 +126,11 @@ fn reject_client(client: &TcpStream) {
     let _ = client.try_write(MAX_CONNECTIONS_ERROR);
 }
 
-async fn serve_client(mut client: TcpStream, engine: SocketAddr, timeouts: RelayTimeouts) -> io::Result<()> {
+async fn serve_client(
+    mut client: TcpStream,
+    engine: SocketAddr,
+    timeouts: ProxyConnectionTimeouts,
+) -> io::Result<()> {
     let connected = tokio::time::timeout(timeouts.connect, TcpStream::connect(engine)).await;
     let mut engine = connected.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))??;
     client.set_nodelay(true)?;

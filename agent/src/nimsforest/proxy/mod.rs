@@ -9,7 +9,7 @@
 //! ```
 //!
 //! The proxy runs on its own thread, so that heavy traffic cannot delay the agent. It listens only while NimsForest
-//! runs. [`PortReleaseHandle`] frees the port before another process is started in its place.
+//! runs. [`ProxyPortReleaseHandle`] frees the port before another process is started in its place.
 
 mod listener;
 mod relay;
@@ -39,7 +39,7 @@ pub struct ClientProxy {
 
 /// Handle for making the proxy release its port.
 #[derive(Debug, Clone)]
-pub struct PortReleaseHandle(mpsc::UnboundedSender<oneshot::Sender<()>>);
+pub struct ProxyPortReleaseHandle(mpsc::UnboundedSender<oneshot::Sender<()>>);
 
 impl ClientProxy {
     /// Starts the proxy thread, which relays from `listen` to NimsForest's most recently observed client address until
@@ -65,8 +65,8 @@ impl ClientProxy {
     }
 
     /// Returns a handle for making the proxy release its port.
-    pub fn release_handle(&self) -> PortReleaseHandle {
-        PortReleaseHandle(self.release_tx.clone())
+    pub fn release_handle(&self) -> ProxyPortReleaseHandle {
+        ProxyPortReleaseHandle(self.release_tx.clone())
     }
 
     pub fn listen_error(&self) -> ProxyErrorReceiver {
@@ -80,7 +80,7 @@ impl ClientProxy {
     }
 }
 
-impl PortReleaseHandle {
+impl ProxyPortReleaseHandle {
     /// Blocks until the proxy has closed its port, which takes no longer than one of its tasks runs. The port stays
     /// closed until a new NimsForest process accepts clients.
     pub fn release_blocking(&self) {

@@ -13,7 +13,7 @@ const BUFFER_BYTES: usize = 16 << 10;
 
 /// Timeouts of a proxied connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct RelayTimeouts {
+pub(super) struct ProxyConnectionTimeouts {
     /// Timeout for connecting to the engine.
     pub(super) connect: Duration,
     /// Timeout for a write to a peer that does not read. A NATS server uses 10 s.
@@ -22,7 +22,7 @@ pub(super) struct RelayTimeouts {
     pub(super) half_close: Duration,
 }
 
-impl Default for RelayTimeouts {
+impl Default for ProxyConnectionTimeouts {
     fn default() -> Self {
         let seconds = Duration::from_secs;
         Self { connect: seconds(2), write: seconds(30), half_close: seconds(30) }
@@ -33,7 +33,7 @@ impl Default for RelayTimeouts {
 pub(super) async fn relay(
     client: &mut TcpStream,
     engine: &mut TcpStream,
-    timeouts: RelayTimeouts,
+    timeouts: ProxyConnectionTimeouts,
 ) -> io::Result<()> {
     let (from_client, to_client) = client.split();
     let (from_engine, to_engine) = engine.split();

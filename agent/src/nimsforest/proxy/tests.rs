@@ -3,10 +3,10 @@ use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use super::relay::RelayTimeouts;
+use super::relay::ProxyConnectionTimeouts;
 use super::*;
 use crate::health::test_snapshot;
-use crate::node::ProxyTarget;
+use crate::node::ClientProxyTarget;
 
 /// Timeout for operations that should complete immediately.
 const TEST_TIMEOUT: Duration = Duration::from_secs(30);
@@ -50,7 +50,7 @@ impl ProxyFixture {
 
     fn set_target(&self, pid: u32, address: SocketAddr) {
         self.snapshots.send_modify(|snapshot| {
-            Arc::make_mut(snapshot).proxy_target = Some(ProxyTarget { pid, address })
+            Arc::make_mut(snapshot).proxy_target = Some(ClientProxyTarget { pid, address })
         });
     }
 
@@ -158,7 +158,7 @@ fn start_listener(limits: ProxyLimits, engine: SocketAddr) -> (SocketAddr, tokio
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
     runtime.spawn(async move {
         ProxyListener { listen, limits, error_tx }
-            .forward(Some(ProxyTarget { pid: 1, address: engine }))
+            .forward(Some(ClientProxyTarget { pid: 1, address: engine }))
             .await;
     });
     (listen, runtime)
@@ -167,7 +167,7 @@ fn start_listener(limits: ProxyLimits, engine: SocketAddr) -> (SocketAddr, tokio
 #[test]
 fn client_over_the_limit_gets_the_nats_max_connections_error() {
     let (listen, _runtime) = start_listener(
-        ProxyLimits { max_connections: 2, timeouts: RelayTimeouts::default() },
+        ProxyLimits { max_connections: 2, timeouts: ProxyConnectionTimeouts::default() },
         fake_engine("one"),
     );
     let connect = || wait_for(|| TcpStream::connect(listen).ok());
@@ -186,7 +186,8 @@ fn client_over_the_limit_gets_the_nats_max_connections_error() {
 #[test]
 fn client_that_does_not_read_is_disconnected_without_blocking_others() {
     let short = Duration::from_millis(300);
-    let timeouts = RelayTimeouts { write: short, half_close: short, ..RelayTimeouts::default() };
+    let timeouts =
+        ProxyConnectionTimeouts { write: short, half_close: short, ..ProxyConnectionTimeouts::default() };
     let (listen, _runtime) =
         start_listener(ProxyLimits { max_connections: 10, timeouts }, fake_engine("one"));
     let stuck = wait_for(|| TcpStream::connect(listen).ok());

@@ -5,7 +5,7 @@ use tokio::sync::watch;
 /// Whether this node should run NimsForest. The failover controller ([`crate::nimsforest`]) sets it, and the engine
 /// step reads it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum DesiredRole {
+pub enum DesiredNimsforestRole {
     /// It is not yet known whether this node should run NimsForest. The running process continues, and NimsForest is
     /// not started.
     #[default]
@@ -22,27 +22,27 @@ pub enum DesiredRole {
 
 /// State that the NimsForest failover controller publishes.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct FailoverStatus {
+pub struct NimsforestFailoverStatus {
     /// Whether this node should run NimsForest or a standby nats-server.
-    pub role: DesiredRole,
+    pub role: DesiredNimsforestRole,
     /// (stream, node) pairs of the streams that have one replica although the forest has three or more nodes.
     pub under_replicated: Vec<(String, String)>,
 }
 
 /// Receiver of the NimsForest failover controller's latest state.
 #[derive(Debug, Clone)]
-pub struct FailoverStatusReceiver(pub watch::Receiver<FailoverStatus>);
+pub struct FailoverStatusReceiver(pub watch::Receiver<NimsforestFailoverStatus>);
 
 impl Default for FailoverStatusReceiver {
     fn default() -> Self {
-        Self(watch::channel(FailoverStatus::default()).1)
+        Self(watch::channel(NimsforestFailoverStatus::default()).1)
     }
 }
 
 impl FailoverStatusReceiver {
     /// Returns the latest desired role: whether this node should run NimsForest or a standby nats-server.
     #[must_use]
-    pub fn desired_role(&self) -> DesiredRole {
+    pub fn desired_role(&self) -> DesiredNimsforestRole {
         self.0.borrow().role
     }
 

@@ -3,11 +3,11 @@
 
 use std::time::{Duration, Instant};
 
-use forest_core::health::LastExit;
+use forest_core::health::LastEngineExit;
 use forest_core::reason::Reason;
 
 use crate::fault::Fault;
-use crate::node::NimsforestStartup;
+use crate::node::NimsforestStartupState;
 
 /// Time for which a NimsForest process must be healthy before earlier failures are forgotten.
 const FAILURE_RESET_DELAY: Duration = Duration::from_secs(60);
@@ -20,7 +20,7 @@ const MAX_RESTART_DELAY: Duration = Duration::from_secs(60);
 
 /// The current and previous runs of NimsForest.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub struct RunHistory {
+pub struct NimsforestRunHistory {
     /// The current run of the NimsForest process.
     current: Option<NimsforestRun>,
     /// Pid of the last NimsForest process that exited.
@@ -36,13 +36,13 @@ pub struct RunHistory {
 struct NimsforestRun {
     pid: u32,
     started_at: Instant,
-    startup: NimsforestStartup,
+    startup: NimsforestStartupState,
     /// Latest result of NimsForest's own `/health`, or `None` if it has not been probed yet.
     health: Option<Result<(), String>>,
     ready_since: Option<Instant>,
 }
 
-impl RunHistory {
+impl NimsforestRunHistory {
     /// Returns the pid of the running NimsForest, if there is one.
     pub fn pid(&self) -> Option<u32> {
         self.current.as_ref().map(|run| run.pid)
@@ -54,7 +54,7 @@ impl RunHistory {
     }
 
     /// Returns the startup state that the current NimsForest process has logged.
-    pub fn startup(&self) -> Option<&NimsforestStartup> {
+    pub fn startup(&self) -> Option<&NimsforestStartupState> {
         self.current.as_ref().map(|run| &run.startup)
     }
 
@@ -64,7 +64,7 @@ impl RunHistory {
     }
 
     /// Records that the NimsForest process `pid` is running and has logged the startup state `startup`.
-    pub fn record_running(&mut self, pid: u32, startup: NimsforestStartup, now: Instant) {
+    pub fn record_running(&mut self, pid: u32, startup: NimsforestStartupState, now: Instant) {
         match &mut self.current {
             Some(run) if run.pid == pid => run.startup = startup,
             run => {
@@ -83,7 +83,7 @@ impl RunHistory {
     }
 
     /// Records that the current NimsForest process has exited with the cause `fault`.
-    pub fn record_exit(&mut self, exit: Option<&LastExit>, fault: Fault, now: Instant) {
+    pub fn record_exit(&mut self, exit: Option<&LastEngineExit>, fault: Fault, now: Instant) {
         let Some(run) = self.current.take() else { return };
         self.last_exited_pid = Some(run.pid);
         let killed = exit.is_some_and(|exit| exit.signal == Some(9));
@@ -115,8 +115,9 @@ impl RunHistory {
             let is_stable = run
                 .ready_since
                 .is_some_and(|since| now.saturating_duration_since(since) >= CRASH_LOOP_READY_DELAY);
-            (self.failures >= CRASH_LOOP_THRESHOLD && !is_stable)
-                .then(|| format!("NimsForest must stay up longer after {} consecutive failed runs", self.failures))
+            (self.failures >= CRASH_LOOP_THRESHOLD && !is_stable).then(|| {
+                format!("NimsForest must stay up longer after {} consecutive failed runs", self.failures)
+            })
         })?;
         let fault = Fault::new(
             Reason::NimsforestNotReady,
@@ -137,16 +138,16 @@ impl RunHistory {
 impl NimsforestRun {
     fn not_ready_cause(&self) -> Option<String> {
         match (&self.startup, &self.health) {
-            (NimsforestStartup { runtime_failure: Some(line), .. }, _) => {
+            (NimsforestStartupState { runtime_failure: Some(line), .. }, _) => {
                 Some(format!("the runtime configured in forest.yaml failed to start: {line}"))
             }
-            (NimsforestStartup { operational: false, .. }, _) => {
+            (NimsforestStartupState { operational: false, .. }, _) => {
                 Some("the NimsForest application is not fully operational yet".to_owned())
             }
-            (NimsforestStartup { api_address: Some(_), .. }, None) => {
+            (NimsforestStartupState { api_address: Some(_), .. }, None) => {
                 Some("NimsForest's /health endpoint has not been probed yet".to_owned())
             }
-            (NimsforestStartup { api_address: Some(_), .. }, Some(Err(cause))) => {
+            (NimsforestStartupState { api_address: Some(_), .. }, Some(Err(cause))) => {
                 Some(format!("NimsForest's /health endpoint is not responding: {cause}"))
             }
             _ => None,
@@ -160,16 +161,16 @@ mod tests {
 
     const SECOND: Duration = Duration::from_secs(1);
 
-    fn operational() -> NimsforestStartup {
-        NimsforestStartup {
+    fn operational() -> NimsforestStartupState {
+        NimsforestStartupState {
             operational: true,
             api_address: "127.0.0.1:8080".parse().ok(),
-            ..NimsforestStartup::default()
+            ..NimsforestStartupState::default()
         }
     }
 
-    fn exit(code: Option<i32>, signal: Option<i32>) -> LastExit {
-        LastExit { code, signal, time: String::new() }
+    fn exit(code: Option<i32>, signal: Option<i32>) -> LastEngineExit {
+        LastEngineExit { code, signal, time: String::new() }
     }
 
     fn fault() -> Fault {
@@ -178,9 +179,9 @@ mod tests {
 
     #[test]
     fn run_is_ready_once_it_logs_operational_and_its_health_endpoint_responds() {
-        let mut history = RunHistory::default();
+        let mut history = NimsforestRunHistory::default();
         let now = Instant::now();
-        history.record_running(7, NimsforestStartup::default(), now);
+        history.record_running(7, NimsforestStartupState::default(), now);
         assert!(
             history.not_ready_fault(now).is_some_and(|fault| fault.message.contains("not fully operational"))
         );
@@ -191,26 +192,27 @@ mod tests {
         assert!(history.not_ready_fault(now).is_some_and(|fault| fault.message.contains("refused")));
         history.record_health(7, Ok(()), now);
         assert_eq!(history.not_ready_fault(now), None);
-        let partly_failed = NimsforestStartup { runtime_failure: Some("⚠️".to_owned()), ..operational() };
+        let partly_failed =
+            NimsforestStartupState { runtime_failure: Some("⚠️".to_owned()), ..operational() };
         history.record_running(7, partly_failed, now);
         assert!(history.not_ready_fault(now).is_some());
     }
 
     #[test]
     fn restart_is_immediate_after_a_kill_and_backs_off_after_failures() {
-        let mut history = RunHistory::default();
+        let mut history = NimsforestRunHistory::default();
         let mut now = Instant::now();
         for _ in 0..20 {
             history.record_running(
                 7,
-                NimsforestStartup { operational: true, ..NimsforestStartup::default() },
+                NimsforestStartupState { operational: true, ..NimsforestStartupState::default() },
                 now,
             );
             assert_eq!(history.not_ready_fault(now), None);
             history.record_exit(Some(&exit(None, Some(9))), fault(), now);
             history.record_running(
                 8,
-                NimsforestStartup { operational: true, ..NimsforestStartup::default() },
+                NimsforestStartupState { operational: true, ..NimsforestStartupState::default() },
                 now,
             );
             history.record_exit(Some(&exit(Some(0), None)), fault(), now);
@@ -218,7 +220,7 @@ mod tests {
         }
         let mut waits = Vec::new();
         for _ in 0..9 {
-            history.record_running(9, NimsforestStartup::default(), now);
+            history.record_running(9, NimsforestStartupState::default(), now);
             history.record_exit(Some(&exit(Some(1), None)), fault(), now);
             assert!(history.has_pid(9) && !history.has_pid(8));
             waits.push(history.next_start_at().map_or(0, |start_at| (start_at - now).as_secs()));
@@ -228,7 +230,7 @@ mod tests {
         // healthy.
         history.record_running(
             10,
-            NimsforestStartup { operational: true, ..NimsforestStartup::default() },
+            NimsforestStartupState { operational: true, ..NimsforestStartupState::default() },
             now,
         );
         assert!(history.not_ready_fault(now).is_some());
@@ -237,7 +239,7 @@ mod tests {
         now += FAILURE_RESET_DELAY + SECOND;
         history.record_running(
             10,
-            NimsforestStartup { operational: true, ..NimsforestStartup::default() },
+            NimsforestStartupState { operational: true, ..NimsforestStartupState::default() },
             now,
         );
         assert_eq!((history.failures, history.last_exit.as_ref()), (0, None));

@@ -14,7 +14,7 @@ const START_MARKERS: [&str; 2] = ["Starting NimsForest", "Starting nats-server"]
 
 /// Startup state that NimsForest has logged in its current run.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct NimsforestStartup {
+pub struct NimsforestStartupState {
     /// Whether NimsForest has reported itself as fully operational.
     pub operational: bool,
     /// Address of NimsForest's own `/health`, which exists only if the runtime configured in `forest.yaml` runs.
@@ -23,7 +23,7 @@ pub struct NimsforestStartup {
     pub runtime_failure: Option<String>,
 }
 
-impl NimsforestStartup {
+impl NimsforestStartupState {
     /// Parses the retained log lines of a NimsForest run. An adopted process whose start lines are no longer available
     /// counts as operational.
     pub fn from_log(lines: &[String], adopted: bool) -> Self {
@@ -47,9 +47,9 @@ mod tests {
     fn startup_state_is_parsed_from_log_lines() {
         let parse = |lines: &[&str]| {
             let lines: Vec<_> = lines.iter().map(|line| (*line).to_owned()).collect();
-            NimsforestStartup::from_log(&lines, false)
+            NimsforestStartupState::from_log(&lines, false)
         };
-        assert_eq!(parse(&[]), NimsforestStartup::default());
+        assert_eq!(parse(&[]), NimsforestStartupState::default());
         let up = "🌲 NimsForest is fully operational!";
         let complete = parse(&["   🔧 Management API at http://127.0.0.1:8080", up]);
         assert_eq!((complete.operational, complete.api_address), (true, "127.0.0.1:8080".parse().ok()));
@@ -59,7 +59,12 @@ mod tests {
             partly_failed.operational
                 && partly_failed.runtime_failure.is_some_and(|line| line.ends_with("nats: timeout"))
         );
-        assert!(NimsforestStartup::from_log(&[], true).operational, "an adopted process without start lines");
-        assert!(!NimsforestStartup::from_log(&["🌲 Starting NimsForest...".to_owned()], true).operational);
+        assert!(
+            NimsforestStartupState::from_log(&[], true).operational,
+            "an adopted process without start lines"
+        );
+        assert!(
+            !NimsforestStartupState::from_log(&["🌲 Starting NimsForest...".to_owned()], true).operational
+        );
     }
 }

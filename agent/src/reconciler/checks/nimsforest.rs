@@ -7,8 +7,8 @@ use forest_core::reason::Reason;
 use super::{HealthCheckInputs, failed_step_fault};
 use crate::config::EngineKind;
 use crate::fault::Fault;
-use crate::node::{CheckResult, ObservedValue};
-use crate::steps::StepName;
+use crate::node::{HealthCheckMeasurement, HealthCheckResult};
+use crate::steps::ReconcileStepName;
 
 /// NimsForest's fixed monitoring port, on which it listens on all addresses.
 const NIMSFOREST_MONITOR_PORT: u16 = 8222;
@@ -17,22 +17,24 @@ const REPEATED_FAILURE_THRESHOLD: u32 = 2;
 
 /// Returns why NimsForest is not working although an engine process is running. Returns `None` if it works or another
 /// node is active.
-pub(super) fn check_not_ready(inputs: &HealthCheckInputs<'_>) -> Option<CheckResult> {
+pub(super) fn check_not_ready(inputs: &HealthCheckInputs<'_>) -> Option<HealthCheckResult> {
     let observed = inputs.observed;
     let now = inputs.now;
     let pid = inputs.engine.pid().filter(|_| observed.is_active_node(inputs.settings))?;
-    let observed_value = ObservedValue::Count(pid.into());
+    let observed_value = HealthCheckMeasurement::Count(pid.into());
     if observed.nimsforest_runs.pid() == Some(pid) {
         // A failure of the part configured in `forest.yaml` is reported as a separate warning.
         let runtime_failed =
             observed.nimsforest_runs.startup().is_some_and(|startup| startup.runtime_failure.is_some());
         let fault = observed.nimsforest_runs.not_ready_fault(now).filter(|_| !runtime_failed)?;
-        return Some(CheckResult::from_fault(HealthStatus::Fail, &fault, observed_value, now).in_progress());
+        return Some(
+            HealthCheckResult::from_fault(HealthStatus::Fail, &fault, observed_value, now).in_progress(),
+        );
     }
-    let engine_fault = failed_step_fault(inputs, StepName::Engine)
+    let engine_fault = failed_step_fault(inputs, ReconcileStepName::Engine)
         .filter(|fault| fault.reason != Reason::NimsforestPreparingStore);
     if let Some(fault) = engine_fault.or_else(|| repeated_failure_fault(inputs)) {
-        return Some(CheckResult::from_fault(HealthStatus::Fail, &fault, observed_value, now));
+        return Some(HealthCheckResult::from_fault(HealthStatus::Fail, &fault, observed_value, now));
     }
     let last_exit_note = observed
         .nimsforest_runs
@@ -43,14 +45,14 @@ pub(super) fn check_not_ready(inputs: &HealthCheckInputs<'_>) -> Option<CheckRes
         format!("a standby nats-server (pid {pid}) is preparing the store for NimsForest{last_exit_note}");
     let fault =
         Fault::new(Reason::NimsforestPreparingStore, message).with_public_message("NimsForest is starting");
-    Some(CheckResult::from_fault(HealthStatus::Fail, &fault, observed_value, now).in_progress())
+    Some(HealthCheckResult::from_fault(HealthStatus::Fail, &fault, observed_value, now).in_progress())
 }
 
 /// Explains an unreachable server if `listen.monitor` differs from NimsForest's fixed monitoring port.
 pub(super) fn check_monitor_port(
     inputs: &HealthCheckInputs<'_>,
-    base_result: &CheckResult,
-) -> Option<CheckResult> {
+    base_result: &HealthCheckResult,
+) -> Option<HealthCheckResult> {
     let port = inputs.settings.listen.monitor.port();
     let is_running = inputs.observed.nimsforest_runs.pid().is_some()
         && inputs.observed.nimsforest_runs.pid() == inputs.engine.pid();
@@ -61,7 +63,7 @@ pub(super) fn check_monitor_port(
         );
         let fault =
             Fault::new(Reason::NatsUnreachable, message).with_remedy("remove listen.monitor from agent.yaml");
-        CheckResult::from_fault(
+        HealthCheckResult::from_fault(
             HealthStatus::Fail,
             &fault,
             base_result.observed_value,

@@ -9,32 +9,32 @@ use super::*;
 use crate::nats::monitor::MetaCluster;
 use crate::nats::system::{MetaGroup, MetaGroupMember};
 use crate::node::nats_checks::tests::healthy_probe;
-use crate::node::{ClusterView, PeerProbe};
+use crate::node::{ClusterView, PeerReachabilityResult};
 use crate::reconciler::state_machine::{ReconcileAction, ReconcileEvent};
-use crate::steps::StepCheck;
+use crate::steps::ReconcileStepSyncStatus;
 
-struct CheckFixture {
+struct HealthCheckFixture {
     settings: AgentSettings,
     machine: ReconcileStateMachine,
-    observed: ObservedState,
-    engine: ChildStatus,
-    witness: ChildStatus,
+    observed: ObservedNodeState,
+    engine: ChildProcessStatus,
+    witness: ChildProcessStatus,
     diagnosis: Option<Fault>,
-    probe: Option<ProbeResult>,
+    probe: Option<NodeHealthProbeResult>,
     now: Instant,
 }
 
-impl CheckFixture {
+impl HealthCheckFixture {
     /// Creates a test node on which no reconcile step has been checked.
     fn new() -> Self {
         let text = "{forest_id: grove, node_id: grove-node-1, share: {source: //h/s, username: u}}";
         let now = Instant::now();
         Self {
             settings: AgentSettings::parse(text, Path::new("agent.yaml")).unwrap(),
-            machine: ReconcileStateMachine::new(&StepName::ALL, Duration::from_secs(5)),
-            observed: ObservedState::default(),
-            engine: ChildStatus::default(),
-            witness: ChildStatus::default(),
+            machine: ReconcileStateMachine::new(&ReconcileStepName::ALL, Duration::from_secs(5)),
+            observed: ObservedNodeState::default(),
+            engine: ChildProcessStatus::default(),
+            witness: ChildProcessStatus::default(),
             diagnosis: None,
             probe: None,
             now,
@@ -42,10 +42,10 @@ impl CheckFixture {
     }
 
     /// Creates a test node with a healthy engine, on which all reconcile steps except those in `failing` are in sync.
-    fn healthy_except(failing: &[(StepName, Reason)]) -> Self {
+    fn healthy_except(failing: &[(ReconcileStepName, Reason)]) -> Self {
         let mut fixture = Self::new();
-        fixture.engine.phase = ChildPhase::Running { pid: 7, since: Timestamp::UNIX_EPOCH };
-        fixture.probe = Some(ProbeResult {
+        fixture.engine.phase = ChildProcessPhase::Running { pid: 7, since: Timestamp::UNIX_EPOCH };
+        fixture.probe = Some(NodeHealthProbeResult {
             pid: Some(7),
             engine: Some(healthy_probe()),
             witness: None,
@@ -61,14 +61,15 @@ impl CheckFixture {
     }
 
     /// Runs a pass in which the reconcile steps in `failing` fail and all others are in sync.
-    fn run_pass(&mut self, failing: &[(StepName, Reason)]) {
+    fn run_pass(&mut self, failing: &[(ReconcileStepName, Reason)]) {
         let mut actions = self.machine.handle_event(ReconcileEvent::PassRequested, self.now, 0.0);
         while let Some(ReconcileAction::Check(step)) = actions.pop() {
             let fault = failing
                 .iter()
                 .find(|(name, _)| *name == step)
                 .map(|(_, reason)| Fault::new(*reason, "failed"));
-            let outcome = fault.map_or_else(|| Ok(StepCheck::InSync("in sync".to_owned())), Err);
+            let outcome =
+                fault.map_or_else(|| Ok(ReconcileStepSyncStatus::InSync("in sync".to_owned())), Err);
             actions = self.machine.handle_event(ReconcileEvent::Checked(step, outcome), self.now, 0.0);
         }
     }
@@ -87,15 +88,15 @@ impl CheckFixture {
         })
     }
 
-    fn status_and_reason(&self, check: CheckName) -> (HealthStatus, Option<Reason>) {
+    fn status_and_reason(&self, check: HealthCheckName) -> (HealthStatus, Option<Reason>) {
         let result = self.checks();
         (result[check].status, result[check].reason)
     }
 }
 
-fn peer(reachable: bool, has_route: bool, unlisted_source: Option<&str>) -> PeerProbe {
+fn peer(reachable: bool, has_route: bool, unlisted_source: Option<&str>) -> PeerReachabilityResult {
     let unlisted_source = unlisted_source.map(|address| address.parse().unwrap());
-    PeerProbe {
+    PeerReachabilityResult {
         node: "grove-node-2".to_owned(),
         address: "fd00::3".to_owned(),
         reachable,
@@ -108,11 +109,11 @@ fn peer(reachable: bool, has_route: bool, unlisted_source: Option<&str>) -> Peer
 
 #[test]
 fn checks_report_starting_before_the_first_pass_and_pass_on_a_healthy_node() {
-    for (name, result) in CheckFixture::new().checks().iter() {
-        let needs_engine = name == CheckName::NatsServer || name == CheckName::NatsJetstream;
+    for (name, result) in HealthCheckFixture::new().checks().iter() {
+        let needs_engine = name == HealthCheckName::NatsServer || name == HealthCheckName::NatsJetstream;
         assert!(needs_engine || result.reason == Some(Reason::Starting), "{name}: {result:?}");
     }
-    for (name, result) in CheckFixture::healthy_except(&[]).checks().iter() {
+    for (name, result) in HealthCheckFixture::healthy_except(&[]).checks().iter() {
         assert_eq!(result.status, HealthStatus::Pass, "{name}: {result:?}");
     }
 }
@@ -120,59 +121,60 @@ fn checks_report_starting_before_the_first_pass_and_pass_on_a_healthy_node() {
 #[test]
 fn engine_check_reports_the_most_direct_cause() {
     let causes = [
-        (StepName::DataDir, Reason::DataDir),
-        (StepName::Binaries, Reason::EngineMissing),
-        (StepName::Address, Reason::AddressNone),
+        (ReconcileStepName::DataDir, Reason::DataDir),
+        (ReconcileStepName::Binaries, Reason::EngineMissing),
+        (ReconcileStepName::Address, Reason::AddressNone),
     ];
     for from in 0..causes.len() {
-        let mut fixture = CheckFixture::healthy_except(&causes[from..]);
-        fixture.engine = ChildStatus::default();
+        let mut fixture = HealthCheckFixture::healthy_except(&causes[from..]);
+        fixture.engine = ChildProcessStatus::default();
         assert_eq!(
-            fixture.status_and_reason(CheckName::EngineProcess),
+            fixture.status_and_reason(HealthCheckName::EngineProcess),
             (HealthStatus::Fail, Some(causes[from].1))
         );
     }
-    let mut fixture = CheckFixture::healthy_except(&[(StepName::Engine, Reason::WaitsForFounder)]);
+    let mut fixture =
+        HealthCheckFixture::healthy_except(&[(ReconcileStepName::Engine, Reason::WaitsForFounder)]);
     assert_eq!(
-        fixture.status_and_reason(CheckName::EngineProcess),
+        fixture.status_and_reason(HealthCheckName::EngineProcess),
         (HealthStatus::Warn, Some(Reason::WaitsForFounder)),
         "only a warning while the engine is running"
     );
-    fixture.engine = ChildStatus::default();
+    fixture.engine = ChildProcessStatus::default();
     fixture.diagnosis = Some(Fault::new(Reason::EnginePortTaken, "taken"));
     assert_eq!(
-        fixture.status_and_reason(CheckName::EngineProcess),
+        fixture.status_and_reason(HealthCheckName::EngineProcess),
         (HealthStatus::Fail, Some(Reason::EnginePortTaken))
     );
     fixture.observed.removed_at = Some("2026-11-22T20:16:55Z".into());
     assert_eq!(
-        fixture.status_and_reason(CheckName::EngineProcess),
+        fixture.status_and_reason(HealthCheckName::EngineProcess),
         (HealthStatus::Fail, Some(Reason::Removed))
     );
 }
 
 #[test]
 fn leaderless_jetstream_reports_quorum_lost_after_the_startup_timeout() {
-    let mut fixture = CheckFixture::healthy_except(&[]);
+    let mut fixture = HealthCheckFixture::healthy_except(&[]);
     let probe = fixture.probe.as_mut().unwrap();
     let jsz = probe.engine.as_mut().unwrap().jsz.as_mut().unwrap();
     jsz.meta_cluster = Some(MetaCluster { cluster_size: 3, ..MetaCluster::default() });
     fixture.observed.view = Arc::new(ClusterView { meta_group_size: 3, ..ClusterView::default() });
     fixture.observed.leaderless_since = Some((7, fixture.now));
     assert_eq!(
-        fixture.status_and_reason(CheckName::NatsJetstream),
+        fixture.status_and_reason(HealthCheckName::NatsJetstream),
         (HealthStatus::Warn, Some(Reason::JetstreamNoLeader))
     );
     fixture.now += STARTUP_ELECTION_TIMEOUT;
     assert_eq!(
-        fixture.status_and_reason(CheckName::NatsJetstream),
+        fixture.status_and_reason(HealthCheckName::NatsJetstream),
         (HealthStatus::Warn, Some(Reason::QuorumLost))
     );
 }
 
 #[test]
 fn jetstream_check_reports_missing_membership_and_members_that_are_not_current() {
-    let mut fixture = CheckFixture::healthy_except(&[]);
+    let mut fixture = HealthCheckFixture::healthy_except(&[]);
     let mut group = |members: &[(&str, bool)]| {
         let member =
             |(name, current): &(&str, bool)| MetaGroupMember { name: (*name).to_owned(), current: *current };
@@ -180,14 +182,15 @@ fn jetstream_check_reports_missing_membership_and_members_that_are_not_current()
             MetaGroup { leader: "grove-node-2".to_owned(), members: members.iter().map(member).collect() };
         fixture.observed.view = Arc::new(ClusterView { meta_group: Some(group), ..ClusterView::default() });
         let result = fixture.checks();
-        let jetstream = &result[CheckName::NatsJetstream];
+        let jetstream = &result[HealthCheckName::NatsJetstream];
         (jetstream.reason, jetstream.not_current.clone(), jetstream.observed_value)
     };
     let own_id = "grove-node-1";
     let other = "grove-node-2";
-    assert_eq!(group(&[(own_id, true), (other, true)]), (None, Vec::new(), ObservedValue::Count(2)));
+    assert_eq!(group(&[(own_id, true), (other, true)]), (None, Vec::new(), HealthCheckMeasurement::Count(2)));
     assert_eq!(group(&[(other, true)]).0, Some(Reason::NotMember));
-    let expected = (Some(Reason::MemberNotCurrent), vec!["grove-node-3".to_owned()], ObservedValue::Count(3));
+    let expected =
+        (Some(Reason::MemberNotCurrent), vec!["grove-node-3".to_owned()], HealthCheckMeasurement::Count(3));
     assert_eq!(group(&[(own_id, true), (other, true), ("grove-node-3", false)]), expected);
 }
 
@@ -203,44 +206,45 @@ fn peers_check_reports_the_most_severe_problem() {
         (vec![peer(false, false, Some("fd00::9")), peer(false, false, None)], Some(Reason::PeerUnreachable)),
     ];
     for (peers, reason) in cases {
-        let mut fixture = CheckFixture::healthy_except(&[]);
+        let mut fixture = HealthCheckFixture::healthy_except(&[]);
         fixture.probe.as_mut().unwrap().peers.clone_from(&peers);
         let result = fixture.checks();
-        assert_eq!(result[CheckName::PeersReachable].reason, reason, "{peers:?}");
-        assert_eq!(result[CheckName::PeersReachable].peers, Some(peers));
+        assert_eq!(result[HealthCheckName::PeersReachable].reason, reason, "{peers:?}");
+        assert_eq!(result[HealthCheckName::PeersReachable].peers, Some(peers));
     }
 }
 
 #[test]
 fn checks_report_the_fault_of_the_underlying_step() {
-    let mut fixture = CheckFixture::healthy_except(&[(StepName::Share, Reason::ShareUnreachable)]);
+    let mut fixture =
+        HealthCheckFixture::healthy_except(&[(ReconcileStepName::Share, Reason::ShareUnreachable)]);
     assert_eq!(
-        fixture.status_and_reason(CheckName::ShareMounted),
+        fixture.status_and_reason(HealthCheckName::ShareMounted),
         (HealthStatus::Warn, Some(Reason::ShareUnreachable))
     );
     assert_eq!(
-        fixture.status_and_reason(CheckName::RegistryEntry),
+        fixture.status_and_reason(HealthCheckName::RegistryEntry),
         (HealthStatus::Warn, Some(Reason::ShareUnreachable))
     );
-    let entry = fixture.checks()[CheckName::RegistryEntry].output.clone();
+    let entry = fixture.checks()[HealthCheckName::RegistryEntry].output.clone();
     assert!(entry.starts_with("blocked by step share: failed"), "{entry}");
-    fixture = CheckFixture::healthy_except(&[
-        (StepName::Secrets, Reason::SecretsLost),
-        (StepName::Registry, Reason::SecretsMissing),
-        (StepName::Firewall, Reason::NftMissing),
+    fixture = HealthCheckFixture::healthy_except(&[
+        (ReconcileStepName::Secrets, Reason::SecretsLost),
+        (ReconcileStepName::Registry, Reason::SecretsMissing),
+        (ReconcileStepName::Firewall, Reason::NftMissing),
     ]);
     assert_eq!(
-        fixture.status_and_reason(CheckName::RegistryEntry),
+        fixture.status_and_reason(HealthCheckName::RegistryEntry),
         (HealthStatus::Warn, Some(Reason::SecretsLost))
     );
     assert_eq!(
-        fixture.status_and_reason(CheckName::FirewallRules),
+        fixture.status_and_reason(HealthCheckName::FirewallRules),
         (HealthStatus::Warn, Some(Reason::NftMissing))
     );
-    fixture = CheckFixture::healthy_except(&[]);
+    fixture = HealthCheckFixture::healthy_except(&[]);
     fixture.observed.quarantined_files = vec!["registry.json.corrupt-1".to_owned()].into();
     assert_eq!(
-        fixture.status_and_reason(CheckName::RegistryEntry),
+        fixture.status_and_reason(HealthCheckName::RegistryEntry),
         (HealthStatus::Warn, Some(Reason::RegistryQuarantined))
     );
 }

@@ -4,11 +4,11 @@ use std::time::Instant;
 
 use super::Reconciler;
 use crate::config::EngineKind;
-use crate::engine::diagnose::{ExitEvidence, diagnose};
+use crate::engine::diagnose::{EngineExitEvidence, diagnose};
 use crate::engine::nimsforest::standby;
 use crate::fault::Fault;
-use crate::node::{NimsforestStartup, ProbeResult};
-use crate::supervisor::{ChildPhase, ChildStatus};
+use crate::node::{NimsforestStartupState, NodeHealthProbeResult};
+use crate::supervisor::{ChildProcessPhase, ChildProcessStatus};
 
 impl Reconciler {
     /// Returns the kind of the running engine, or of the last one that ran.
@@ -24,7 +24,7 @@ impl Reconciler {
             .filter(|pid| self.observed.running_engine.is_none_or(|(known_pid, _)| known_pid != *pid))
     }
 
-    pub(super) fn track_nimsforest_runs(&mut self, status: &ChildStatus) {
+    pub(super) fn track_nimsforest_runs(&mut self, status: &ChildProcessStatus) {
         let pid = status.pid();
         let now = Instant::now();
         if let Some(pid) = self.unidentified_engine_pid() {
@@ -39,10 +39,10 @@ impl Reconciler {
             status.last_one_off_pid.filter(|exited_pid| !self.observed.nimsforest_runs.has_pid(*exited_pid))
         {
             // A process that exits immediately can start and exit between two status updates.
-            self.observed.nimsforest_runs.record_running(exited_pid, NimsforestStartup::default(), now);
+            self.observed.nimsforest_runs.record_running(exited_pid, NimsforestStartupState::default(), now);
         }
         let previous = self.observed.nimsforest_runs.clone();
-        let is_stopping = matches!(status.phase, ChildPhase::Stopping { .. });
+        let is_stopping = matches!(status.phase, ChildProcessPhase::Stopping { .. });
         if previous.pid().is_some() && previous.pid() != nimsforest_pid && !is_stopping {
             self.observed.nimsforest_runs.record_exit(
                 status.last_exit.as_ref(),
@@ -53,7 +53,7 @@ impl Reconciler {
         if let Some(pid) = nimsforest_pid {
             self.observed.nimsforest_runs.record_running(
                 pid,
-                NimsforestStartup::from_log(&status.significant_lines, status.adopted),
+                NimsforestStartupState::from_log(&status.significant_lines, status.adopted),
                 now,
             );
         }
@@ -65,7 +65,7 @@ impl Reconciler {
 
     /// Records the result of the NimsForest API probe. Returns whether the engine is healthy and, on the active node,
     /// NimsForest works too.
-    pub(super) fn record_nimsforest_health(&mut self, probe: &ProbeResult) -> bool {
+    pub(super) fn record_nimsforest_health(&mut self, probe: &NodeHealthProbeResult) -> bool {
         let now = Instant::now();
         if let Some((pid, result)) = probe.pid.zip(probe.nimsforest_health.clone()) {
             self.observed.nimsforest_runs.record_health(pid, result, now);
@@ -78,8 +78,8 @@ impl Reconciler {
 }
 
 /// Diagnoses NimsForest's last exit from its exit status and final log lines.
-fn diagnose_last_exit(status: &ChildStatus) -> Fault {
-    diagnose(&ExitEvidence {
+fn diagnose_last_exit(status: &ChildProcessStatus) -> Fault {
+    diagnose(&EngineExitEvidence {
         kind: EngineKind::Nimsforest,
         exit: status.last_exit.as_ref(),
         log_tail: &status.exit_log_tail,

@@ -5,12 +5,12 @@ use std::time::{Duration, Instant};
 
 use forest_core::reason::Reason;
 
-use super::{JobResult, Reconciler};
-use crate::node::StateUpdate;
+use super::{Reconciler, ReconcilerJobResult};
+use crate::node::ObservedStateUpdate;
 use crate::reconciler::diagnosis::is_port_free;
-use crate::reconciler::state_machine::{ReconcileEvent, StepState};
+use crate::reconciler::state_machine::{ReconcileEvent, ReconcileStepState};
 use crate::state_file::RequestFileIdentities;
-use crate::steps::{CheckOutcome, StepCheck, StepName};
+use crate::steps::{ReconcileCheckOutcome, ReconcileStepName, ReconcileStepSyncStatus};
 
 /// Maximum time between reads of the share, even if no change is detected.
 const SHARE_REREAD_INTERVAL: Duration = Duration::from_secs(60);
@@ -55,24 +55,24 @@ impl Reconciler {
     }
 
     /// Returns the cached check result of a reconcile step that reads the share, if this pass skips the share.
-    pub(super) fn cached_check(&self, name: StepName) -> Option<CheckOutcome> {
+    pub(super) fn cached_check(&self, name: ReconcileStepName) -> Option<ReconcileCheckOutcome> {
         let record = self.machine.record(name).filter(|_| self.skip_share_read)?;
-        let StepState::InSync(detail) = &record.state else { return None };
+        let ReconcileStepState::InSync(detail) = &record.state else { return None };
         let updates = match name {
-            StepName::Share => Vec::new(),
-            StepName::Secrets => {
+            ReconcileStepName::Share => Vec::new(),
+            ReconcileStepName::Secrets => {
                 let mut snapshot = self.observed.secrets.clone()?;
                 Arc::make_mut(&mut snapshot).read_at = Some(Instant::now());
-                vec![StateUpdate::Secrets(snapshot)]
+                vec![ObservedStateUpdate::Secrets(snapshot)]
             }
-            StepName::Registry => {
+            ReconcileStepName::Registry => {
                 let mut snapshot = self.observed.registry.clone()?;
                 Arc::make_mut(&mut snapshot).read_at = Some(Instant::now());
-                vec![StateUpdate::Registry(snapshot)]
+                vec![ObservedStateUpdate::Registry(snapshot)]
             }
             _ => return None,
         };
-        Some(CheckOutcome::new(Ok(StepCheck::InSync(detail.clone())), updates))
+        Some(ReconcileCheckOutcome::new(Ok(ReconcileStepSyncStatus::InSync(detail.clone())), updates))
     }
 
     /// Publishes the idle state, so that the prober slows down too.
@@ -97,7 +97,7 @@ impl Reconciler {
         let tail = self.engine.borrow().log_tail.clone();
         let port_check = tokio::task::spawn_blocking(move || is_port_free(&tail));
         self.jobs.push(Box::pin(async move {
-            JobResult::PortChecked { free: port_check.await.unwrap_or_default() }
+            ReconcilerJobResult::PortChecked { free: port_check.await.unwrap_or_default() }
         }));
     }
 }

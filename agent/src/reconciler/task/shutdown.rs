@@ -2,23 +2,23 @@
 
 use std::time::Instant;
 
-use super::{ChildSupervisors, HEARTBEAT_INTERVAL, JobResult, Reconciler, ShutdownMode};
+use super::{ChildSupervisors, HEARTBEAT_INTERVAL, Reconciler, ReconcilerJobResult, ShutdownMode};
 use crate::node::RELOAD_REFUSED_PREFIX;
 use crate::reconciler::checks::HealthCheckInputs;
 use crate::reconciler::publish::STOPPING_STEP;
-use crate::signals::SignalRequest;
+use crate::signals::StopOrReloadSignal;
 
 impl Reconciler {
     /// Starts the check that precedes an agent reload in the background, because the new binary may be slow and a stop
     /// request takes priority.
     pub(super) fn check_reload(&mut self) {
         let check = (self.reload_check)();
-        self.jobs.push(Box::pin(async move { JobResult::ReloadChecked(check.await) }));
+        self.jobs.push(Box::pin(async move { ReconcilerJobResult::ReloadChecked(check.await) }));
     }
 
     pub(super) fn handle_reload_check(&mut self, allowed: Result<(), String>) -> Option<ShutdownMode> {
         while let Ok(request) = self.signal_requests.try_recv() {
-            if request == SignalRequest::Stop {
+            if request == StopOrReloadSignal::Stop {
                 return Some(ShutdownMode::Stop);
             }
         }

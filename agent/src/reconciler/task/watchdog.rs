@@ -6,13 +6,13 @@ use std::time::Instant;
 use forest_core::reason::Reason;
 use tokio::task::spawn_blocking;
 
-use super::{JobResult, Reconciler};
+use super::{Reconciler, ReconcilerJobResult};
 use crate::config::EngineKind;
 use crate::fault::Fault;
-use crate::node::ProbeResult;
+use crate::node::NodeHealthProbeResult;
 use crate::reconciler::diagnosis::{disk_space, has_no_free_blocks};
 use crate::reconciler::log_errors::store_write_error_line;
-use crate::reconciler::watchdog::DiskSpace;
+use crate::reconciler::watchdog::FreeDiskSpaceLevel;
 use crate::state_file::request_file_identities;
 
 impl Reconciler {
@@ -28,16 +28,16 @@ impl Reconciler {
             let store = &settings.engine.data_dir;
             let state = &settings.state_dir;
             let log_and_store_full = has_no_free_blocks(store) && has_no_free_blocks(state);
-            JobResult::DisksChecked {
+            ReconcilerJobResult::DisksChecked {
                 engine: disk_space(store),
                 witness: disk_space(state),
                 log_and_store_full,
                 request_files: request_file_identities(&settings),
             }
         });
-        let fallback = JobResult::DisksChecked {
-            engine: DiskSpace::Sufficient,
-            witness: DiskSpace::Sufficient,
+        let fallback = ReconcilerJobResult::DisksChecked {
+            engine: FreeDiskSpaceLevel::Sufficient,
+            witness: FreeDiskSpaceLevel::Sufficient,
             log_and_store_full: false,
             request_files: previous,
         };
@@ -49,8 +49,8 @@ impl Reconciler {
     /// writes are not logged.
     pub(super) fn handle_disk_check(
         &mut self,
-        engine: DiskSpace,
-        witness: DiskSpace,
+        engine: FreeDiskSpaceLevel,
+        witness: FreeDiskSpaceLevel,
         log_and_store_full: bool,
     ) {
         self.disk_check_running = false;
@@ -59,7 +59,7 @@ impl Reconciler {
         if log_and_store_full {
             self.engine_watchdog.record_unlogged_write_error(now);
         }
-        self.log_errors.set_store_full(engine == DiskSpace::Full);
+        self.log_errors.set_store_full(engine == FreeDiskSpaceLevel::Full);
         self.engine_watchdog.record_disk_space(engine, now);
         self.witness_watchdog.record_disk_space(witness, now);
         self.evaluate_watchdogs();
@@ -80,7 +80,7 @@ impl Reconciler {
         self.evaluate_watchdogs();
     }
 
-    pub(super) fn update_watchdog_probes(&mut self, probe: &ProbeResult) {
+    pub(super) fn update_watchdog_probes(&mut self, probe: &NodeHealthProbeResult) {
         if let Some((pid, engine)) = probe.pid.zip(probe.engine.as_ref()) {
             self.engine_watchdog.record_probe(pid, engine.liveness(), probe.finished_at);
             self.engine_watchdog.record_api_reachable(pid, !probe.is_api_unreachable(), probe.finished_at);

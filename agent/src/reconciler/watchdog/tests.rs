@@ -11,27 +11,30 @@ fn secs(secs: u64) -> Duration {
     Duration::from_secs(secs)
 }
 
-fn liveness(port_status: PortStatus) -> Liveness {
-    Liveness { port_status, jetstream_available: (port_status == PortStatus::Responding).then_some(true) }
+fn liveness(port_status: PortProbeResult) -> LivenessProbeResult {
+    LivenessProbeResult {
+        port_status,
+        jetstream_available: (port_status == PortProbeResult::Responding).then_some(true),
+    }
 }
 
 /// Returns a watchdog for a process that this agent started and that has responded once.
-fn started_watchdog(timeout: Duration, at: Instant) -> Watchdog {
-    let mut watchdog = Watchdog::new(timeout);
+fn started_watchdog(timeout: Duration, at: Instant) -> ServerHangWatchdog {
+    let mut watchdog = ServerHangWatchdog::new(timeout);
     watchdog.set_process(Some(PID), false);
-    watchdog.record_probe(PID, liveness(PortStatus::Responding), at);
-    watchdog.record_disk_space(DiskSpace::Sufficient, at);
+    watchdog.record_probe(PID, liveness(PortProbeResult::Responding), at);
+    watchdog.record_disk_space(FreeDiskSpaceLevel::Sufficient, at);
     watchdog
 }
 
 /// Records a series of probes with the same `result`, `interval` apart, and returns the kind of hang detected.
 fn hang_after_probes(
-    watchdog: &mut Watchdog,
+    watchdog: &mut ServerHangWatchdog,
     from: Instant,
     probes: u32,
     interval: Duration,
-    result: Liveness,
-) -> Option<HangKind> {
+    result: LivenessProbeResult,
+) -> Option<ServerHangKind> {
     for probe_index in 1..=probes {
         watchdog.record_probe(PID, result, from + interval * probe_index);
     }
@@ -41,12 +44,12 @@ fn hang_after_probes(
 #[test]
 fn process_is_hung_after_a_minute_without_a_response() {
     let start = Instant::now();
-    for port_status in [PortStatus::Unresponsive, PortStatus::Refused] {
+    for port_status in [PortProbeResult::Unresponsive, PortProbeResult::Refused] {
         let mut watchdog = started_watchdog(HANG_TIMEOUT, start);
         assert_eq!(hang_after_probes(&mut watchdog, start, 12, secs(5), liveness(port_status)), None, "55 s");
         assert_eq!(
             hang_after_probes(&mut watchdog, start + secs(60), 1, secs(5), liveness(port_status)),
-            Some(HangKind::Unresponsive)
+            Some(ServerHangKind::Unresponsive)
         );
         // A new process starts with no failed probes.
         watchdog.set_process(Some(PID + 1), false);
@@ -54,7 +57,7 @@ fn process_is_hung_after_a_minute_without_a_response() {
     }
     let mut disabled = started_watchdog(Duration::ZERO, start);
     assert_eq!(
-        hang_after_probes(&mut disabled, start, 10_000, secs(5), liveness(PortStatus::Unresponsive)),
+        hang_after_probes(&mut disabled, start, 10_000, secs(5), liveness(PortProbeResult::Unresponsive)),
         None
     );
 }
@@ -64,18 +67,18 @@ fn firewall_slow_start_or_wrong_port_is_not_a_hang() {
     let start = Instant::now();
     let mut watchdog = started_watchdog(HANG_TIMEOUT, start);
     assert_eq!(
-        hang_after_probes(&mut watchdog, start, 10_000, secs(5), liveness(PortStatus::Unreachable)),
+        hang_after_probes(&mut watchdog, start, 10_000, secs(5), liveness(PortProbeResult::Unreachable)),
         None
     );
     // The process has never responded, so it is starting or listens on another port.
     for (port_status, adopted, probes) in [
-        (PortStatus::Refused, false, 10_000),
-        (PortStatus::Refused, true, 10_000),
-        (PortStatus::Unresponsive, false, 100),
+        (PortProbeResult::Refused, false, 10_000),
+        (PortProbeResult::Refused, true, 10_000),
+        (PortProbeResult::Unresponsive, false, 100),
     ] {
-        let mut watchdog = Watchdog::new(HANG_TIMEOUT);
+        let mut watchdog = ServerHangWatchdog::new(HANG_TIMEOUT);
         watchdog.set_process(Some(PID), adopted);
-        watchdog.record_disk_space(DiskSpace::Sufficient, start);
+        watchdog.record_disk_space(FreeDiskSpaceLevel::Sufficient, start);
         assert_eq!(
             hang_after_probes(&mut watchdog, start, probes, secs(5), liveness(port_status)),
             None,
@@ -83,32 +86,33 @@ fn firewall_slow_start_or_wrong_port_is_not_a_hang() {
         );
     }
     // The server is loading its store. The monitoring port responds, but JetStream is not available yet.
-    let mut watchdog = Watchdog::new(HANG_TIMEOUT);
+    let mut watchdog = ServerHangWatchdog::new(HANG_TIMEOUT);
     watchdog.set_process(Some(PID), false);
-    watchdog.record_disk_space(DiskSpace::Sufficient, start);
-    let loading = Liveness { port_status: PortStatus::Responding, jetstream_available: Some(false) };
+    watchdog.record_disk_space(FreeDiskSpaceLevel::Sufficient, start);
+    let loading =
+        LivenessProbeResult { port_status: PortProbeResult::Responding, jetstream_available: Some(false) };
     assert_eq!(hang_after_probes(&mut watchdog, start, 10_000, secs(5), loading), None);
 }
 
 #[test]
 fn store_failure_triggers_a_restart_once_the_disk_has_space() {
     let start = Instant::now();
-    let mut watchdog = Watchdog::new(HANG_TIMEOUT);
+    let mut watchdog = ServerHangWatchdog::new(HANG_TIMEOUT);
     watchdog.record_write_error(Some("error from the previous process"), start);
     watchdog.set_process(Some(PID), false);
-    watchdog.record_probe(PID, liveness(PortStatus::Responding), start);
-    watchdog.record_disk_space(DiskSpace::Sufficient, start);
+    watchdog.record_probe(PID, liveness(PortProbeResult::Responding), start);
+    watchdog.record_disk_space(FreeDiskSpaceLevel::Sufficient, start);
     watchdog.record_write_error(Some("error from the previous process"), start);
     assert_eq!(watchdog.detect_hang(start + HANG_TIMEOUT), None);
-    watchdog.record_disk_space(DiskSpace::Full, start);
+    watchdog.record_disk_space(FreeDiskSpaceLevel::Full, start);
     watchdog.record_write_error(Some("no space left on device"), start);
     assert_eq!(watchdog.detect_hang(start + HANG_TIMEOUT), None, "the disk is still full");
-    watchdog.record_disk_space(DiskSpace::Low, start + HANG_TIMEOUT);
+    watchdog.record_disk_space(FreeDiskSpaceLevel::Low, start + HANG_TIMEOUT);
     assert_eq!(watchdog.detect_hang(start + HANG_TIMEOUT * 2), None);
-    watchdog.record_disk_space(DiskSpace::Sufficient, start + HANG_TIMEOUT * 2);
+    watchdog.record_disk_space(FreeDiskSpaceLevel::Sufficient, start + HANG_TIMEOUT * 2);
     assert_eq!(watchdog.detect_hang(start + HANG_TIMEOUT * 2), None, "the restart delay has not elapsed");
     let hang = watchdog.detect_hang(start + HANG_TIMEOUT * 2 + INITIAL_RESTART_DELAY).unwrap();
-    assert_eq!(hang.kind, HangKind::StoreFailed);
+    assert_eq!(hang.kind, ServerHangKind::StoreFailed);
     assert_eq!(
         watchdog.detect_hang(start + HANG_TIMEOUT * 3),
         Some(hang),
@@ -124,11 +128,14 @@ fn server_that_cannot_reach_its_leader_is_restarted_at_most_twice() {
     for probe_index in 0..200 {
         now += secs(5);
         let pid = PID + restarts;
-        watchdog.record_probe(pid, liveness(PortStatus::Responding), now);
+        watchdog.record_probe(pid, liveness(PortProbeResult::Responding), now);
         // A brief failure is tolerated.
         watchdog.record_api_reachable(pid, probe_index < 20 && probe_index % 4 == 0, now);
         if let Some(hang) = watchdog.detect_hang(now) {
-            assert!(probe_index >= 28 && hang.kind == HangKind::ApiUnreachable, "{probe_index}: {hang:?}");
+            assert!(
+                probe_index >= 28 && hang.kind == ServerHangKind::ApiUnreachable,
+                "{probe_index}: {hang:?}"
+            );
             restarts += 1;
             watchdog.set_process(Some(PID + restarts), false);
         }
@@ -143,7 +150,7 @@ fn unreachable_leader_timeout_is_shorter_for_a_newly_started_server() {
         let mut watchdog = started_watchdog(HANG_TIMEOUT, start);
         let mut is_hung_at = |second: u64| {
             let now = start + secs(second);
-            watchdog.record_probe(PID, liveness(PortStatus::Responding), now);
+            watchdog.record_probe(PID, liveness(PortProbeResult::Responding), now);
             watchdog.record_api_reachable(PID, second < from, now);
             watchdog.detect_hang(now).is_some()
         };
@@ -155,21 +162,21 @@ fn unreachable_leader_timeout_is_shorter_for_a_newly_started_server() {
 #[test]
 fn log_errors_from_before_the_agent_started_are_ignored() {
     let start = Instant::now();
-    let mut watchdog = Watchdog::new(HANG_TIMEOUT);
+    let mut watchdog = ServerHangWatchdog::new(HANG_TIMEOUT);
     watchdog.set_process(Some(PID), true);
     watchdog.record_write_error(Some("no space left on device, last week"), start);
-    watchdog.record_probe(PID, liveness(PortStatus::Responding), start);
-    watchdog.record_disk_space(DiskSpace::Sufficient, start);
+    watchdog.record_probe(PID, liveness(PortProbeResult::Responding), start);
+    watchdog.record_disk_space(FreeDiskSpaceLevel::Sufficient, start);
     assert_eq!(watchdog.detect_hang(start + HANG_TIMEOUT), None);
     watchdog.record_write_error(Some("no space left on device, today"), start + HANG_TIMEOUT);
-    assert_eq!(watchdog.detect_hang(start + HANG_TIMEOUT * 2).unwrap().kind, HangKind::StoreFailed);
+    assert_eq!(watchdog.detect_hang(start + HANG_TIMEOUT * 2).unwrap().kind, ServerHangKind::StoreFailed);
 }
 
 #[test]
 fn faulty_disk_causes_a_limited_number_of_restarts() {
     let start = Instant::now();
-    let mut watchdog = Watchdog::new(HANG_TIMEOUT);
-    watchdog.record_disk_space(DiskSpace::Sufficient, start);
+    let mut watchdog = ServerHangWatchdog::new(HANG_TIMEOUT);
+    watchdog.record_disk_space(FreeDiskSpaceLevel::Sufficient, start);
     let mut restarts = 0;
     for run in 0..50 {
         let at = start + secs(3600) * run;
@@ -183,29 +190,30 @@ fn faulty_disk_causes_a_limited_number_of_restarts() {
 #[test]
 fn lost_jetstream_is_detected_without_a_log_line() {
     let start = Instant::now();
-    let jetstream_down = Liveness { port_status: PortStatus::Responding, jetstream_available: Some(false) };
+    let jetstream_down =
+        LivenessProbeResult { port_status: PortProbeResult::Responding, jetstream_available: Some(false) };
     let mut watchdog = started_watchdog(HANG_TIMEOUT, start);
-    watchdog.record_disk_space(DiskSpace::Full, start);
+    watchdog.record_disk_space(FreeDiskSpaceLevel::Full, start);
     assert_eq!(hang_after_probes(&mut watchdog, start, 60, secs(1), jetstream_down), None);
     assert!(watchdog.is_stuck_on_full_disk());
-    watchdog.record_disk_space(DiskSpace::Sufficient, start + secs(60));
-    assert_eq!(watchdog.detect_hang(start + secs(70)).unwrap().kind, HangKind::JetStreamUnavailable);
+    watchdog.record_disk_space(FreeDiskSpaceLevel::Sufficient, start + secs(60));
+    assert_eq!(watchdog.detect_hang(start + secs(70)).unwrap().kind, ServerHangKind::JetStreamUnavailable);
     // If the disk was never seen full, the long timeout applies.
     let mut watchdog = started_watchdog(HANG_TIMEOUT, start);
     assert_eq!(hang_after_probes(&mut watchdog, start, 60, secs(5), jetstream_down), None);
     assert_eq!(
         hang_after_probes(&mut watchdog, start + secs(300), 2, secs(5), jetstream_down),
-        Some(HangKind::JetStreamUnavailable)
+        Some(ServerHangKind::JetStreamUnavailable)
     );
 }
 
 /// Generates probe results, each with the seconds since the previous probe.
-fn probe_sequence() -> impl Strategy<Value = Vec<(PortStatus, u64)>> {
+fn probe_sequence() -> impl Strategy<Value = Vec<(PortProbeResult, u64)>> {
     let port_status = prop_oneof![
-        1 => Just(PortStatus::Responding),
-        4 => Just(PortStatus::Refused),
-        4 => Just(PortStatus::Unreachable),
-        20 => Just(PortStatus::Unresponsive),
+        1 => Just(PortProbeResult::Responding),
+        4 => Just(PortProbeResult::Refused),
+        4 => Just(PortProbeResult::Unreachable),
+        20 => Just(PortProbeResult::Unresponsive),
     ];
     // A host may be suspended for days.
     let gap = prop_oneof![20 => 0u64..12, 1 => 0u64..1_000_000];
@@ -224,9 +232,9 @@ proptest! {
         for (port_status, gap) in probes {
             at += secs(gap);
             watchdog.record_probe(PID, liveness(port_status), at);
-            if port_status == PortStatus::Responding { failed_gaps.clear() } else { failed_gaps.push(gap) }
+            if port_status == PortProbeResult::Responding { failed_gaps.clear() } else { failed_gaps.push(gap) }
             let failed_secs: u64 = failed_gaps.iter().skip(1).map(|gap| (*gap).min(MAX_PROBE_DURATION.as_secs())).sum();
-            let is_hung = watchdog.detect_hang(at).is_some_and(|hang| hang.kind == HangKind::Unresponsive);
+            let is_hung = watchdog.detect_hang(at).is_some_and(|hang| hang.kind == ServerHangKind::Unresponsive);
             prop_assert!(!is_hung || (failed_gaps.len() >= 5 && failed_secs >= 60), "{failed_gaps:?}");
         }
     }
@@ -235,21 +243,21 @@ proptest! {
     #[test]
     fn restarts_back_off_while_the_disk_keeps_failing(interval in 1u64..30) {
         let start = Instant::now();
-        let mut watchdog = Watchdog::new(HANG_TIMEOUT);
+        let mut watchdog = ServerHangWatchdog::new(HANG_TIMEOUT);
         let mut pid = PID;
         let mut restarts = 0;
         watchdog.set_process(Some(pid), false);
-        watchdog.record_disk_space(DiskSpace::Full, start);
+        watchdog.record_disk_space(FreeDiskSpaceLevel::Full, start);
         for second in (0..86_400).step_by(usize::try_from(interval).unwrap()) {
             let at = start + secs(second);
-            watchdog.record_disk_space(DiskSpace::Sufficient, at);
+            watchdog.record_disk_space(FreeDiskSpaceLevel::Sufficient, at);
             watchdog.record_write_error(Some(&format!("{second} no space left on device")), at);
             if watchdog.detect_hang(at).is_some() {
                 watchdog.set_process(None, false);
                 pid += 1;
                 restarts += 1;
                 watchdog.set_process(Some(pid), false);
-                watchdog.record_disk_space(DiskSpace::Full, at);
+                watchdog.record_disk_space(FreeDiskSpaceLevel::Full, at);
             }
         }
         prop_assert!((10..40).contains(&restarts), "{restarts}");

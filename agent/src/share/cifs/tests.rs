@@ -13,12 +13,12 @@ fn share(options: &[&str]) -> ShareSettings {
     }
 }
 
-fn request(options: &[&str], password: &str) -> MountRequest {
+fn request(options: &[&str], password: &str) -> CifsMountArgs {
     let address = "[2001:db8::1]:445".parse().unwrap();
-    MountRequest::new(&share(options), address, &Secret::from(password)).unwrap()
+    CifsMountArgs::new(&share(options), address, &Secret::from(password)).unwrap()
 }
 
-fn mount_data(request: &MountRequest) -> &str {
+fn mount_data(request: &CifsMountArgs) -> &str {
     request.expose_data().to_str().unwrap()
 }
 
@@ -65,11 +65,11 @@ fn debug_output_hides_the_password() {
 fn overlong_or_nul_options_are_rejected_without_showing_the_password() {
     let long = "x".repeat(MAX_MOUNT_DATA_BYTES);
     let address = "192.0.2.1:445".parse().unwrap();
-    let fault = MountRequest::new(&share(&[&long]), address, &Secret::from("s3cret")).unwrap_err();
+    let fault = CifsMountArgs::new(&share(&[&long]), address, &Secret::from("s3cret")).unwrap_err();
     assert_eq!(fault.reason, Reason::ShareMountFailed);
     assert!(fault.message.contains("exceed the 4096-byte limit"), "{fault}");
     assert!(!fault.message.contains("s3cret"));
-    let fault = MountRequest::new(&share(&["a\0b"]), address, &Secret::from("s3cret")).unwrap_err();
+    let fault = CifsMountArgs::new(&share(&["a\0b"]), address, &Secret::from("s3cret")).unwrap_err();
     assert!(fault.message.contains("NUL"), "{fault}");
 }
 

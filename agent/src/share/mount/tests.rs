@@ -20,7 +20,7 @@ struct FakeMounter {
 #[derive(Default)]
 struct FakeMounterState {
     /// The mount stack, with the topmost mount last.
-    mounts: Vec<MountEntry>,
+    mounts: Vec<MountinfoEntry>,
     /// Error that probes of the fake mount return, or `None` if they succeed.
     probe_error: Option<Errno>,
     /// Errors for the next mount calls. Once it is empty, they succeed.
@@ -36,7 +36,7 @@ struct FakeMounterState {
 impl FakeMounterState {
     fn push(&mut self, fstype: &str, source: &str) {
         self.last_mount_id += 1;
-        self.mounts.push(MountEntry {
+        self.mounts.push(MountinfoEntry {
             id: self.last_mount_id,
             parent: 0,
             mountpoint: "/mnt/forest".into(),
@@ -59,27 +59,27 @@ impl FakeMounter {
 }
 
 impl MountSyscalls for FakeMounter {
-    fn mount_at(&self, path: &Path) -> Result<MountEntry, DirError> {
+    fn mount_at(&self, path: &Path) -> Result<MountinfoEntry, ShareDirError> {
         let top = self.state().mounts.last().cloned();
-        top.ok_or_else(|| DirError::NotMounted { path: path.into() })
+        top.ok_or_else(|| ShareDirError::NotMounted { path: path.into() })
     }
 
-    fn probe(&self, path: &Path, _mount: &MountEntry) -> Result<(), DirError> {
+    fn probe(&self, path: &Path, _mount: &MountinfoEntry) -> Result<(), ShareDirError> {
         let gate = self.state().probe_gate.take();
         if let Some(gate) = gate {
             let _ = gate.recv();
         }
         let operation = "list";
         let path = path.into();
-        self.state().probe_error.map_or(Ok(()), |source| Err(DirError::Io { operation, path, source }))
+        self.state().probe_error.map_or(Ok(()), |source| Err(ShareDirError::Io { operation, path, source }))
     }
 
-    fn create_mountpoint(&self, _mountpoint: &Path) -> Result<(), DirError> {
+    fn create_mountpoint(&self, _mountpoint: &Path) -> Result<(), ShareDirError> {
         self.state().calls.push("create");
         Ok(())
     }
 
-    fn mount(&self, request: &MountRequest) -> Result<(), Errno> {
+    fn mount(&self, request: &CifsMountArgs) -> Result<(), Errno> {
         self.state().calls.push("mount");
         let gate = self.state().mount_gate.take();
         if let Some(gate) = gate {
@@ -144,14 +144,14 @@ impl ShareFixture {
         Self { _dir: dir, _server: server, mounter: Arc::default(), share }
     }
 
-    fn step(&self, addresses: &[&'static str]) -> ShareStep {
+    fn step(&self, addresses: &[&'static str]) -> ShareMountStep {
         self.step_with_mount_timeout(addresses, TEST_TIMEOUT)
     }
 
-    fn step_with_mount_timeout(&self, addresses: &[&'static str], mount: Duration) -> ShareStep {
+    fn step_with_mount_timeout(&self, addresses: &[&'static str], mount: Duration) -> ShareMountStep {
         let timeouts = ShareTimeouts { probe: TEST_TIMEOUT, mount, ..ShareTimeouts::default() };
         let resolver = Arc::new(FakeResolver(addresses.to_vec()));
-        ShareStep::with_deps(self.share.clone(), Arc::clone(&self.mounter) as _, resolver, timeouts)
+        ShareMountStep::with_deps(self.share.clone(), Arc::clone(&self.mounter) as _, resolver, timeouts)
     }
 
     fn with_mount(self, fstype: &str, source: &str, probe: Option<Errno>) -> Self {
@@ -352,7 +352,7 @@ async fn hung_share_is_distinguished_from_an_unreachable_server() {
             mount: TEST_TIMEOUT,
         };
         let resolver = Arc::new(FakeResolver(addresses.to_vec()));
-        let step = ShareStep::with_deps(
+        let step = ShareMountStep::with_deps(
             fixture.share.clone(),
             Arc::clone(&fixture.mounter) as _,
             resolver,

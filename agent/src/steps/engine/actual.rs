@@ -3,18 +3,18 @@
 use std::path::Path;
 use std::time::Instant;
 
-use forest_core::cluster_record::rotation::RotationStage;
+use forest_core::cluster_record::rotation::CredentialRotationStage;
 
-use super::EngineStep;
-use super::decide::{ActualEngine, EngineInputs, LaunchOptionsMatch};
+use super::EngineReconcileStep;
+use super::decide::{EngineReconcileInputs, LaunchOptionsMatch, ObservedEngineState};
 use super::desired::{DesiredEngine, EngineRunSpec, NatsServerBinary, desired_engine};
 use crate::config::EngineKind;
-use crate::engine::launch_digest::LaunchDigest;
-use crate::engine::launch_spec::LaunchSpec;
+use crate::engine::launch_digest::EngineLaunchConfigHash;
+use crate::engine::launch_spec::ServerLaunchSpec;
 use crate::engine::routes::pending::PendingRoutesFile;
 use crate::fault::Fault;
 use crate::nats::quirks::needs_client_gate;
-use crate::node::ObservedState;
+use crate::node::ObservedNodeState;
 
 /// Consecutive failed JetStream API probes before the agent acts. A single failure may be a leader election.
 const API_FAILURE_THRESHOLD: u32 = 2;
@@ -22,12 +22,12 @@ const API_FAILURE_THRESHOLD: u32 = 2;
 /// just started.
 const MISSING_ROUTE_THRESHOLD: u32 = 3;
 
-impl EngineStep {
+impl EngineReconcileStep {
     /// Returns the engine's desired state.
-    pub(super) fn desired_state(&self, observed: &ObservedState) -> Result<DesiredEngine, Fault> {
+    pub(super) fn desired_state(&self, observed: &ObservedNodeState) -> Result<DesiredEngine, Fault> {
         let record = observed.cluster_record();
-        let is_rotation_accepted =
-            record.is_some_and(|record| record.rotation_progress().stage == RotationStage::Accepted);
+        let is_rotation_accepted = record
+            .is_some_and(|record| record.rotation_progress().stage == CredentialRotationStage::Accepted);
         let new_password_only = self.state().uses_new_route_password(
             observed.engine.pid.filter(|_| is_rotation_accepted),
             has_all_routes(observed),
@@ -44,7 +44,7 @@ impl EngineStep {
 
     /// Returns whether the engine needs the client gate, a config include that can lock clients out. The running
     /// server's version takes precedence, because a newer binary may already be installed and waiting for a restart.
-    fn requires_client_gate(&self, binary: &Path, observed: &ObservedState) -> Result<bool, Fault> {
+    fn requires_client_gate(&self, binary: &Path, observed: &ObservedNodeState) -> Result<bool, Fault> {
         let is_responding =
             observed.runs_nats_server(&self.settings) && observed.view.responding_pid == observed.engine.pid;
         let version = match observed.view.version.filter(|_| is_responding) {
@@ -57,15 +57,15 @@ impl EngineStep {
     /// Collects the engine's actual state to compare with `desired`.
     pub(super) fn collect_inputs<'a>(
         &self,
-        observed: &'a ObservedState,
+        observed: &'a ObservedNodeState,
         desired: &DesiredEngine,
-    ) -> Result<EngineInputs<'a>, Fault> {
+    ) -> Result<EngineReconcileInputs<'a>, Fault> {
         let view = &observed.view;
         let settings = &*self.settings;
         let responding_pid = observed.engine.pid.filter(|pid| view.responding_pid == Some(*pid));
         let runs_server = observed.runs_nats_server(settings);
         let kind = if runs_server { EngineKind::NatsServer } else { settings.engine.kind };
-        Ok(EngineInputs {
+        Ok(EngineReconcileInputs {
             now: Instant::now(),
             child: observed.engine,
             server_pid: responding_pid.filter(|_| runs_server),
@@ -76,7 +76,7 @@ impl EngineStep {
             actual: if let DesiredEngine::Run(run) = desired {
                 self.actual_state(run, observed)?
             } else {
-                ActualEngine::default()
+                ObservedEngineState::default()
             },
         })
     }
@@ -84,8 +84,8 @@ impl EngineStep {
     fn actual_state<'a>(
         &self,
         run: &EngineRunSpec,
-        observed: &'a ObservedState,
-    ) -> Result<ActualEngine<'a>, Fault> {
+        observed: &'a ObservedNodeState,
+    ) -> Result<ObservedEngineState<'a>, Fault> {
         let settings = &*self.settings;
         let spec = &run.server_spec;
         let pid = observed.engine.pid;
@@ -97,7 +97,7 @@ impl EngineStep {
         };
         let launch_match = match (pid, run.spec_for(running_kind)) {
             (Some(pid), Some(process_spec)) => {
-                let digest = LaunchDigest::new(settings, &process_spec.command);
+                let digest = EngineLaunchConfigHash::new(settings, &process_spec.command);
                 if digest.matches_process(pid)? {
                     LaunchOptionsMatch::Matches(digest)
                 } else {
@@ -107,9 +107,9 @@ impl EngineStep {
             _ => LaunchOptionsMatch::NoLaunchSpec,
         };
         let (restart, is_restart_complete) = self.pending_restart(observed)?;
-        let written_at = |spec: &LaunchSpec| spec.written_at().filter(|_| spec.is_written());
+        let written_at = |spec: &ServerLaunchSpec| spec.written_at().filter(|_| spec.is_written());
         let previous = self.state().requested_spec().filter(|previous| previous != spec);
-        Ok(ActualEngine {
+        Ok(ObservedEngineState {
             service_user_error: spec.command.service_user().err(),
             config_written_at: written_at(spec),
             previous_config: previous
@@ -126,6 +126,6 @@ impl EngineStep {
 }
 
 /// Returns whether the engine has a route to every reachable node.
-fn has_all_routes(observed: &ObservedState) -> bool {
+fn has_all_routes(observed: &ObservedNodeState) -> bool {
     observed.missing_route_probes.is_none_or(|(failed_probes, _)| failed_probes < MISSING_ROUTE_THRESHOLD)
 }

@@ -2,29 +2,29 @@
 
 use std::time::Instant;
 
-use forest_core::cluster_record::ClusterDocument;
+use forest_core::cluster_record::ClusterRecordDocument;
 use forest_core::reason::Reason;
 
-use super::EngineStep;
-use super::decide::{EngineAction, EngineRunRequest, FILE_TIMESTAMP_TOLERANCE};
+use super::EngineReconcileStep;
+use super::decide::{EngineProcessAction, EngineRunRequest, FILE_TIMESTAMP_TOLERANCE};
 use super::desired::{DesiredEngine, EngineRunSpec};
-use crate::cluster::client_gate::ClientGate;
+use crate::cluster::client_gate::ClientAdmissionGate;
 use crate::cluster::join_marker::JoinMarkerFile;
 use crate::cluster::reload::reload_server;
 use crate::cluster::start_order::wait_for_route_port;
 use crate::config::EngineKind;
-use crate::engine::launch_spec::{DraftConfig, LaunchSpec};
-use crate::engine::nats_config::RenderedConfig;
+use crate::engine::launch_spec::{DraftServerConfigFile, ServerLaunchSpec};
+use crate::engine::nats_config::RenderedNatsConfig;
 use crate::engine::routes::pending::PendingRoutesFile;
 use crate::engine::{lame_duck, nats_server};
 use crate::fault::Fault;
-use crate::node::ObservedState;
-use crate::steps::Decision;
+use crate::node::ObservedNodeState;
+use crate::steps::ReconcileDecision;
 use crate::steps::blocking::run_blocking;
-use crate::supervisor::DesiredRun;
+use crate::supervisor::ChildProcessRunRequest;
 
-impl EngineStep {
-    pub(super) async fn run_apply(self, observed: ObservedState) -> Result<String, Fault> {
+impl EngineReconcileStep {
+    pub(super) async fn run_apply(self, observed: ObservedNodeState) -> Result<String, Fault> {
         let id_conflict = self.secrets_store.id_conflict(&observed).await;
         if id_conflict.is_none() && self.settings.engine.kind == EngineKind::Nimsforest {
             // Ignore a failed download here, because the check below reports the missing binary.
@@ -34,9 +34,9 @@ impl EngineStep {
         let snapshot = observed.clone();
         let (desired, decision, _) = run_blocking(move || step.compare(&snapshot, id_conflict)).await?;
         let action = match decision {
-            Decision::Pending(_, action) => action,
-            Decision::InSync(detail) => return Ok(detail),
-            Decision::Waiting(fault) => return Err(fault),
+            ReconcileDecision::Pending(_, action) => action,
+            ReconcileDecision::InSync(detail) => return Ok(detail),
+            ReconcileDecision::Waiting(fault) => return Err(fault),
         };
         match desired {
             DesiredEngine::Stop(cause) => {
@@ -56,7 +56,7 @@ impl EngineStep {
             }
             DesiredEngine::AcquireJoinSlot(stale_slots, expected_voters) => {
                 let node = self.settings.node.clone();
-                let take_slot = move |secrets: &ClusterDocument| {
+                let take_slot = move |secrets: &ClusterRecordDocument| {
                     secrets.acquire_join_slot(&node, expected_voters, &stale_slots)
                 };
                 let holder = if self.update_secrets(&observed, take_slot).await? {
@@ -89,13 +89,13 @@ impl EngineStep {
 
     fn request_stop(&self, cause: &str) {
         self.state().record_request(EngineRunRequest::Stop);
-        self.request_run(DesiredRun::Stop { reason: cause.to_owned() });
+        self.request_run(ChildProcessRunRequest::Stop { reason: cause.to_owned() });
     }
 
     pub(super) async fn update_secrets(
         &self,
-        observed: &ObservedState,
-        change: impl Fn(&ClusterDocument) -> Option<ClusterDocument> + Send + 'static,
+        observed: &ObservedNodeState,
+        change: impl Fn(&ClusterRecordDocument) -> Option<ClusterRecordDocument> + Send + 'static,
     ) -> Result<bool, Fault> {
         let Some(dir) = &observed.share_dir else {
             return Err(Fault::new(Reason::WaitsForFounder, "the share directory is no longer available"));
@@ -107,8 +107,8 @@ impl EngineStep {
     async fn configure_and_run(
         &self,
         run: EngineRunSpec,
-        action: EngineAction,
-        observed: &ObservedState,
+        action: EngineProcessAction,
+        observed: &ObservedNodeState,
     ) -> Result<String, Fault> {
         let step = self.clone();
         let (run, draft) = run_blocking(move || step.prepare_start(run)).await?;
@@ -128,17 +128,17 @@ impl EngineStep {
             }
         }
         self.state().record_request(EngineRunRequest::Run(Box::new(spec.clone())));
-        self.request_run(DesiredRun::Run(spec.command.clone()));
+        self.request_run(ChildProcessRunRequest::Run(spec.command.clone()));
         match action {
-            EngineAction::KeepRunning => {
+            EngineProcessAction::KeepRunning => {
                 Ok(format!("running the engine with config {}", spec.config_path.display()))
             }
-            EngineAction::Reload(pid, config) => {
+            EngineProcessAction::Reload(pid, config) => {
                 self.reload_config(pid, config, spec).await?;
                 Ok(format!("reloaded the configuration of the engine (pid {pid})"))
             }
-            EngineAction::Restart(restart) => self.restart(observed, restart).await,
-            EngineAction::SwitchToNimsforest(pid) => {
+            EngineProcessAction::Restart(restart) => self.restart(observed, restart).await,
+            EngineProcessAction::SwitchToNimsforest(pid) => {
                 let Some(nimsforest_spec) = &run.nimsforest_spec else {
                     return Ok("the engine needs no change".to_owned());
                 };
@@ -146,8 +146,8 @@ impl EngineStep {
                 self.state().record_replacement(pid, Instant::now());
                 Ok(result)
             }
-            EngineAction::SwitchToStandby(pid, cause) => {
-                self.request_run(DesiredRun::Replace { pid });
+            EngineProcessAction::SwitchToStandby(pid, cause) => {
+                self.request_run(ChildProcessRunRequest::Replace { pid });
                 self.state().record_replacement(pid, Instant::now());
                 Ok(format!("replacing NimsForest (pid {pid}) with the standby nats-server: {cause}"))
             }
@@ -155,7 +155,7 @@ impl EngineStep {
     }
 
     /// Persists the state that must exist before the engine starts, and writes a draft of the configuration.
-    fn prepare_start(&self, run: EngineRunSpec) -> Result<(EngineRunSpec, DraftConfig), Fault> {
+    fn prepare_start(&self, run: EngineRunSpec) -> Result<(EngineRunSpec, DraftServerConfigFile), Fault> {
         // An old server may reject the configuration, which would hide the real cause.
         if let Err(fault) =
             self.versions.require_supported(&run.server_spec.command.binary, EngineKind::NatsServer)
@@ -169,14 +169,19 @@ impl EngineStep {
         run.limits.persist_if_absent(&self.settings)?;
         self.certificates.persist()?;
         // The configuration may include the client gate file, so it must exist.
-        ClientGate::new(&self.settings).ensure_file()?;
+        ClientAdmissionGate::new(&self.settings).ensure_file()?;
         let draft = run.server_spec.write_draft()?;
         Ok((run, draft))
     }
 
     /// Reloads the server `pid` with `config`, and then writes the configuration in `spec` for its next start.
-    async fn reload_config(&self, pid: u32, config: RenderedConfig, spec: LaunchSpec) -> Result<(), Fault> {
-        let transitional = LaunchSpec { config: config.clone(), ..spec.clone() };
+    async fn reload_config(
+        &self,
+        pid: u32,
+        config: RenderedNatsConfig,
+        spec: ServerLaunchSpec,
+    ) -> Result<(), Fault> {
+        let transitional = ServerLaunchSpec { config: config.clone(), ..spec.clone() };
         let pending_routes = PendingRoutesFile::new(&self.settings);
         run_blocking(move || {
             // The pending-routes record refers to the previously loaded configuration.

@@ -6,22 +6,22 @@ use std::time::{Duration, Instant};
 use forest_core::reason::Reason;
 use forest_core::version::NatsVersion;
 
-use super::EngineStep;
+use super::EngineReconcileStep;
 use super::desired::EngineRunSpec;
 use crate::config::EngineKind;
-use crate::engine::launch_spec::LaunchSpec;
+use crate::engine::launch_spec::ServerLaunchSpec;
 use crate::engine::nimsforest::standby;
 use crate::fault::Fault;
-use crate::node::ObservedState;
+use crate::node::ObservedNodeState;
 use crate::steps::blocking::run_blocking;
-use crate::supervisor::DesiredRun;
+use crate::supervisor::ChildProcessRunRequest;
 
 /// Maximum wait for a running NimsForest to report its embedded server version.
 const VERSION_REPORT_TIMEOUT: Duration = Duration::from_secs(60);
 
-impl EngineStep {
+impl EngineReconcileStep {
     /// Returns the nats-server binary to run. A standby server must be compatible with NimsForest's embedded server.
-    pub(super) fn nats_server_binary(&self, observed: &ObservedState) -> Result<PathBuf, Fault> {
+    pub(super) fn nats_server_binary(&self, observed: &ObservedNodeState) -> Result<PathBuf, Fault> {
         if self.settings.engine.kind == EngineKind::NatsServer {
             return Ok(self.settings.engine.binary.clone());
         }
@@ -49,7 +49,7 @@ impl EngineStep {
     /// # Errors
     /// Fails with `engine_starting` while a newly started agent is still waiting for that version. No standby server
     /// may replace NimsForest until it is known.
-    fn reported_embedded_version(&self, observed: &ObservedState) -> Result<Option<NatsVersion>, Fault> {
+    fn reported_embedded_version(&self, observed: &ObservedNodeState) -> Result<Option<NatsVersion>, Fault> {
         let Some(pid) = observed.engine.pid.filter(|_| !observed.runs_nats_server(&self.settings)) else {
             return Ok(None);
         };
@@ -83,7 +83,7 @@ impl EngineStep {
     /// prepare its store.
     pub(super) async fn start_without_standby(
         &self,
-        spec: LaunchSpec,
+        spec: ServerLaunchSpec,
         fault: &Fault,
     ) -> Result<String, Fault> {
         let spec_to_write = spec.clone();
@@ -92,7 +92,7 @@ impl EngineStep {
             "starting NimsForest on an empty store; it cannot be restarted without a standby nats-server: {}",
             fault.message
         );
-        self.request_run(DesiredRun::RunOnce {
+        self.request_run(ChildProcessRunRequest::RunOnce {
             replace_pid: None,
             command: spec.command,
             reason: reason.clone(),
@@ -109,10 +109,10 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
-    use crate::config::{AgentSettings, BinarySettings};
+    use crate::config::{AgentSettings, ServerBinarySettings};
     use crate::engine::certificate::CertificateManager;
-    use crate::engine::version::VersionCache;
-    use crate::node::{ChildSummary, ClusterView};
+    use crate::engine::version::BinaryVersionCache;
+    use crate::node::{ChildProcessSummary, ClusterView};
     use crate::share::io_worker::IoWorker;
     use crate::steps::{AuxiliaryServerBinary, NodeRegistrar, SecretsStore};
 
@@ -133,19 +133,21 @@ mod tests {
         let settings = Arc::new(AgentSettings::parse(&text, Path::new("agent.yaml")).unwrap());
         let server = AuxiliaryServerBinary::new(
             &settings,
-            Ok(BinarySettings { path: temp_path("server"), download: None }),
+            Ok(ServerBinarySettings { path: temp_path("server"), download: None }),
         );
         let registrar =
             NodeRegistrar::new(Arc::clone(&settings), Default::default(), Arc::new(IoWorker::new("reads")));
         let supervisor_tx = tokio::sync::mpsc::unbounded_channel().0;
         let stores = (SecretsStore::new(registrar), CertificateManager::new(Arc::clone(&settings)));
-        let step = EngineStep::new(settings, server, stores, supervisor_tx, &VersionCache::default());
-        let observed_with = |responding_pid, version| ObservedState {
-            engine: ChildSummary { pid: Some(7), active: true, stopped: false },
+        let step =
+            EngineReconcileStep::new(settings, server, stores, supervisor_tx, &BinaryVersionCache::default());
+        let observed_with = |responding_pid, version| ObservedNodeState {
+            engine: ChildProcessSummary { pid: Some(7), active: true, stopped: false },
             view: Arc::new(ClusterView { responding_pid, version, ..ClusterView::default() }),
-            ..ObservedState::default()
+            ..ObservedNodeState::default()
         };
-        let refusal_reason = |observed: &ObservedState| step.nats_server_binary(observed).unwrap_err().reason;
+        let refusal_reason =
+            |observed: &ObservedNodeState| step.nats_server_binary(observed).unwrap_err().reason;
         assert_eq!(refusal_reason(&observed_with(None, None)), Reason::EngineStarting);
         assert_eq!(
             refusal_reason(&observed_with(Some(7), Some(NatsVersion::new(2, 12, 3)))),
@@ -156,7 +158,7 @@ mod tests {
             Ok(temp_path("server"))
         );
         assert_eq!(
-            step.nats_server_binary(&ObservedState::default()),
+            step.nats_server_binary(&ObservedNodeState::default()),
             Ok(temp_path("server")),
             "any standby server is accepted if the embedded version is unknown"
         );

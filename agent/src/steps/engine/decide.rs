@@ -11,18 +11,18 @@ use forest_core::version::NatsVersion;
 use jiff::{SignedDuration, Timestamp};
 
 use super::desired::{DesiredEngine, EngineRunSpec};
-use super::restart::RestartReason;
+use super::restart::PendingEngineRestart;
 use super::swap;
-use crate::cluster::join_marker::JoinPhase;
+use crate::cluster::join_marker::MetaGroupJoinPhase;
 use crate::cluster::restart_order;
 use crate::config::EngineKind;
-use crate::engine::launch_digest::LaunchDigest;
-use crate::engine::launch_spec::LaunchSpec;
-use crate::engine::nats_config::RenderedConfig;
+use crate::engine::launch_digest::EngineLaunchConfigHash;
+use crate::engine::launch_spec::ServerLaunchSpec;
+use crate::engine::nats_config::RenderedNatsConfig;
 use crate::engine::routes;
 use crate::fault::Fault;
-use crate::node::{ChildSummary, JetStreamLimits};
-use crate::steps::Decision;
+use crate::node::{ChildProcessSummary, JetStreamLimits};
+use crate::steps::ReconcileDecision;
 
 /// Allowance for file timestamps, which lag behind the clock by a few milliseconds.
 pub(super) const FILE_TIMESTAMP_TOLERANCE: SignedDuration = SignedDuration::from_millis(50);
@@ -32,10 +32,10 @@ const MIN_RELOAD_INTERVAL: Duration = Duration::from_secs(10);
 
 /// In-memory record of what the reconciler last did to the engine: run requests, reloads and replacements.
 #[derive(Clone, Default)]
-pub(super) struct EngineStepState {
+pub(super) struct EngineReconcileState {
     last_request: Option<EngineRunRequest>,
     /// The engine's pid and configuration of the last confirmed configuration load.
-    loaded_config: Option<(u32, RenderedConfig)>,
+    loaded_config: Option<(u32, RenderedNatsConfig)>,
     /// Time of the last reload signal sent to the engine.
     last_reload_at: Option<Instant>,
     /// Pid of the server whose routes were switched to the new password.
@@ -48,19 +48,19 @@ pub(super) struct EngineStepState {
 #[derive(Clone, PartialEq, Eq)]
 pub(super) enum EngineRunRequest {
     /// Run the engine with this command with this validated configuration.
-    Run(Box<LaunchSpec>),
+    Run(Box<ServerLaunchSpec>),
     /// Stop the engine.
     Stop,
 }
 
-impl EngineStepState {
+impl EngineReconcileState {
     /// Returns whether this run of the agent has sent any request about the engine to the process supervisor.
     pub(super) fn has_sent_request(&self) -> bool {
         self.last_request.is_some()
     }
 
     /// Returns the engine command and config last sent to the supervisor, unless the last request was to stop.
-    pub(super) fn requested_spec(&self) -> Option<LaunchSpec> {
+    pub(super) fn requested_spec(&self) -> Option<ServerLaunchSpec> {
         match &self.last_request {
             Some(EngineRunRequest::Run(spec)) => Some((**spec).clone()),
             _ => None,
@@ -78,7 +78,7 @@ impl EngineStepState {
     }
 
     /// Records that the server `pid` has loaded `config`.
-    pub(super) fn record_loaded_config(&mut self, pid: u32, config: RenderedConfig) {
+    pub(super) fn record_loaded_config(&mut self, pid: u32, config: RenderedNatsConfig) {
         self.loaded_config = Some((pid, config));
     }
 
@@ -97,14 +97,14 @@ impl EngineStepState {
         self.new_password_pid.is_some()
     }
 
-    fn loaded_config(&self, pid: u32) -> Option<&RenderedConfig> {
+    fn loaded_config(&self, pid: u32) -> Option<&RenderedNatsConfig> {
         self.loaded_config.as_ref().filter(|(process, _)| *process == pid).map(|(_, config)| config)
     }
 }
 
-pub(super) struct EngineInputs<'a> {
+pub(super) struct EngineReconcileInputs<'a> {
     pub(super) now: Instant,
-    pub(super) child: ChildSummary,
+    pub(super) child: ChildProcessSummary,
     /// The engine's pid, if it is a nats-server configured by the agent and it responds.
     pub(super) server_pid: Option<u32>,
     /// The NATS version and engine kind of the responding engine process.
@@ -116,14 +116,14 @@ pub(super) struct EngineInputs<'a> {
     /// Whether the server follows a meta leader but its JetStream API is unreachable.
     pub(super) is_api_unreachable: bool,
     /// Further observed state that matters only if the engine should run.
-    pub(super) actual: ActualEngine<'a>,
+    pub(super) actual: ObservedEngineState<'a>,
 }
 
 /// How the running engine's launch options (environment, arguments and files) compare with the current configuration.
 #[derive(Default)]
 pub(super) enum LaunchOptionsMatch {
     /// The engine was started with the currently configured launch options. Their hash is persisted.
-    Matches(LaunchDigest),
+    Matches(EngineLaunchConfigHash),
     /// The engine was started with launch options that differ from the configured ones.
     #[default]
     Differs,
@@ -134,35 +134,35 @@ pub(super) enum LaunchOptionsMatch {
 
 /// The observed state of the engine that matters when the engine should run.
 #[derive(Default)]
-pub(super) struct ActualEngine<'a> {
+pub(super) struct ObservedEngineState<'a> {
     /// The error if the system user that the engine runs as cannot be used.
     pub(super) service_user_error: Option<Fault>,
     /// Time at which the engine's desired configuration was written, or `None` if the file differs from it.
     pub(super) config_written_at: Option<Timestamp>,
     /// The previous engine configuration that this agent wrote and its write time, if the file still holds it.
-    pub(super) previous_config: Option<(RenderedConfig, Timestamp)>,
+    pub(super) previous_config: Option<(RenderedNatsConfig, Timestamp)>,
     /// Whether the engine process is recorded as having loaded the whole configuration except the routes.
     pub(super) has_pending_routes: bool,
     pub(super) launch_match: LaunchOptionsMatch,
     /// The reason why the engine must not start, because its binary is not allowed to use the JetStream store.
     pub(super) start_blocker: Option<Fault>,
     /// The reason to restart the engine process, if any.
-    pub(super) restart: Option<RestartReason>,
+    pub(super) restart: Option<PendingEngineRestart>,
     /// Whether an engine restart requested by the operator has completed.
     pub(super) is_restart_complete: bool,
     /// The state of the NimsForest startup, on the node that should run NimsForest.
-    pub(super) swap: Option<swap::SwapInputs<'a>>,
+    pub(super) swap: Option<swap::NimsforestStandbySwitchInputs<'a>>,
 }
 
 /// The action to take on the running engine process once the configuration is ready.
 #[derive(Clone)]
-pub(super) enum EngineAction {
+pub(super) enum EngineProcessAction {
     /// Leave the engine process running.
     KeepRunning,
     /// Reload the server with this configuration, which is chosen so that no established route is closed.
-    Reload(u32, RenderedConfig),
+    Reload(u32, RenderedNatsConfig),
     /// Restart the engine process.
-    Restart(RestartReason),
+    Restart(PendingEngineRestart),
     /// Prepare the store through this standby server, and then replace the server with NimsForest.
     SwitchToNimsforest(u32),
     /// Replace this NimsForest process with the standby server, because it failed to become operational.
@@ -176,11 +176,11 @@ pub(super) enum EngineStateUpdate {
     /// Persist the engine's TLS certificate.
     Certificate,
     /// Persist the id of the forest's bootstrap and how far this node has got in joining the meta group.
-    JoinPhase(String, JoinPhase),
+    JoinPhase(String, MetaGroupJoinPhase),
     /// Persist the engine's pid and a hash of the launch options that it was started with.
-    LaunchDigest(u32, LaunchDigest),
+    LaunchDigest(u32, EngineLaunchConfigHash),
     /// Persist that the engine process has loaded all of this configuration except the routes.
-    PendingRoutes(u32, RenderedConfig),
+    PendingRoutes(u32, RenderedNatsConfig),
     /// Persist the version and kind of the server that writes to the store.
     Version(NatsVersion, EngineKind),
     /// Persist that the engine restart which the operator requested has completed.
@@ -188,39 +188,42 @@ pub(super) enum EngineStateUpdate {
 }
 
 pub(super) fn decide(
-    inputs: &EngineInputs<'_>,
+    inputs: &EngineReconcileInputs<'_>,
     desired: &DesiredEngine,
-    state: &mut EngineStepState,
-) -> (Decision<EngineAction>, Vec<EngineStateUpdate>) {
+    state: &mut EngineReconcileState,
+) -> (ReconcileDecision<EngineProcessAction>, Vec<EngineStateUpdate>) {
     let child = inputs.child;
-    let drifted =
-        |reason, message: &str| Decision::Pending(Fault::new(reason, message), EngineAction::KeepRunning);
+    let drifted = |reason, message: &str| {
+        ReconcileDecision::Pending(Fault::new(reason, message), EngineProcessAction::KeepRunning)
+    };
     // Persist the version as early as possible, because it keeps older servers off the store.
     let mut updates: Vec<_> =
         inputs.version.iter().map(|(version, kind)| EngineStateUpdate::Version(*version, *kind)).collect();
     let is_stopped = state.last_request == Some(EngineRunRequest::Stop);
     let decision = match desired {
         DesiredEngine::Stop(cause) | DesiredEngine::LameDuckStop(cause) if is_stopped => {
-            Decision::InSync(format!("stopped: {cause}"))
+            ReconcileDecision::InSync(format!("stopped: {cause}"))
         }
         DesiredEngine::Stop(cause) | DesiredEngine::LameDuckStop(cause) => {
             drifted(Reason::EngineStopped, cause)
         }
-        DesiredEngine::IdConflict(fault) if is_stopped || child == ChildSummary::default() => {
-            Decision::Waiting(fault.clone())
+        DesiredEngine::IdConflict(fault) if is_stopped || child == ChildProcessSummary::default() => {
+            ReconcileDecision::Waiting(fault.clone())
         }
-        DesiredEngine::IdConflict(fault) => Decision::Pending(fault.clone(), EngineAction::KeepRunning),
+        DesiredEngine::IdConflict(fault) => {
+            ReconcileDecision::Pending(fault.clone(), EngineProcessAction::KeepRunning)
+        }
         // Send an explicit stop, because the supervisor would otherwise restart the engine.
         DesiredEngine::DoNotStart(fault)
             if matches!(state.last_request, Some(EngineRunRequest::Run(_))) && child.pid.is_none() =>
         {
-            Decision::Pending(fault.clone(), EngineAction::KeepRunning)
+            ReconcileDecision::Pending(fault.clone(), EngineProcessAction::KeepRunning)
         }
-        DesiredEngine::DoNotStart(fault) => Decision::Waiting(fault.clone()),
-        DesiredEngine::RunWithoutStandby(..) if child == ChildSummary::default() || child.stopped => {
+        DesiredEngine::DoNotStart(fault) => ReconcileDecision::Waiting(fault.clone()),
+        DesiredEngine::RunWithoutStandby(..) if child == ChildProcessSummary::default() || child.stopped => {
             drifted(Reason::EngineStarting, "NimsForest has not been started yet")
         }
-        DesiredEngine::RunWithoutStandby(_, fault) => Decision::Waiting(fault.clone()),
+        DesiredEngine::RunWithoutStandby(_, fault) => ReconcileDecision::Waiting(fault.clone()),
         DesiredEngine::AcquireJoinSlot(..) | DesiredEngine::BecomeBootstrapPeer => {
             drifted(Reason::WaitsForFounder, "the engine is waiting for its slot to join the meta group")
         }
@@ -230,11 +233,11 @@ pub(super) fn decide(
 }
 
 fn decide_run(
-    inputs: &EngineInputs<'_>,
+    inputs: &EngineReconcileInputs<'_>,
     run: &EngineRunSpec,
-    state: &mut EngineStepState,
+    state: &mut EngineReconcileState,
     updates: &mut Vec<EngineStateUpdate>,
-) -> Decision<EngineAction> {
+) -> ReconcileDecision<EngineProcessAction> {
     let actual = &inputs.actual;
     let spec = &run.server_spec;
     let process_decision = decide_process(inputs, run, state, updates);
@@ -244,11 +247,14 @@ fn decide_run(
         "the engine has joined the meta group but has not released its join slot yet"
     } else if let Some(fault) = &actual.service_user_error {
         // Report this for a running engine too, so that it is not stopped in favour of one that cannot start.
-        return Decision::Waiting(fault.clone());
+        return ReconcileDecision::Waiting(fault.clone());
     } else if !is_requested || actual.config_written_at.is_none() || inputs.child.stopped {
         // `stopped` means that the reconciler stopped the engine while the node was marked as removed.
         "the engine is not running with the current configuration yet"
-    } else if matches!(run.join_marker, Some((_, JoinPhase::Bootstrapping | JoinPhase::Joining))) {
+    } else if matches!(
+        run.join_marker,
+        Some((_, MetaGroupJoinPhase::Bootstrapping | MetaGroupJoinPhase::Joining))
+    ) {
         "the engine must join the meta group again"
     } else {
         // Persist these again in case their files were lost.
@@ -260,37 +266,44 @@ fn decide_run(
         );
         return process_decision;
     };
-    let action =
-        if let Decision::Pending(_, action) = process_decision { action } else { EngineAction::KeepRunning };
-    Decision::Pending(Fault::new(Reason::EngineStarting, drift), action)
+    let action = if let ReconcileDecision::Pending(_, action) = process_decision {
+        action
+    } else {
+        EngineProcessAction::KeepRunning
+    };
+    ReconcileDecision::Pending(Fault::new(Reason::EngineStarting, drift), action)
 }
 
 /// Decides what to do with the running engine process, assuming that everything else is in sync.
 fn decide_process(
-    inputs: &EngineInputs<'_>,
+    inputs: &EngineReconcileInputs<'_>,
     run: &EngineRunSpec,
-    state: &mut EngineStepState,
+    state: &mut EngineReconcileState,
     updates: &mut Vec<EngineStateUpdate>,
-) -> Decision<EngineAction> {
+) -> ReconcileDecision<EngineProcessAction> {
     let actual = &inputs.actual;
     let spec = &run.server_spec;
     if actual.is_restart_complete {
         updates.push(EngineStateUpdate::RestartCompleted);
     }
-    let is_waiting =
-        |restart: &&RestartReason| matches!(restart.action, restart_order::RestartOrderAction::Wait(_));
+    let is_waiting = |restart: &&PendingEngineRestart| {
+        matches!(restart.action, restart_order::RollingRestartAction::Wait(_))
+    };
     // Never stop a process that could not be started again.
     if let Some(restart) =
         actual.restart.as_ref().filter(|restart| !is_waiting(restart) && actual.start_blocker.is_none())
     {
-        return Decision::Pending(restart.fault.clone(), EngineAction::Restart(restart.clone()));
+        return ReconcileDecision::Pending(
+            restart.fault.clone(),
+            EngineProcessAction::Restart(restart.clone()),
+        );
     }
     if let Some(pid) = inputs.child.pid {
         match &actual.launch_match {
             LaunchOptionsMatch::Matches(digest) => {
                 updates.push(EngineStateUpdate::LaunchDigest(pid, digest.clone()))
             }
-            LaunchOptionsMatch::Differs => return Decision::Waiting(restart_needed_fault(pid)),
+            LaunchOptionsMatch::Differs => return ReconcileDecision::Waiting(restart_needed_fault(pid)),
             LaunchOptionsMatch::NoLaunchSpec => {}
         }
     }
@@ -304,29 +317,30 @@ fn decide_process(
             "{}; the engine (pid {pid}) keeps running, but cannot be restarted if it stops",
             fault.message
         );
-        return Decision::Waiting(Fault { message, ..fault.clone() });
+        return ReconcileDecision::Waiting(Fault { message, ..fault.clone() });
     }
     // This comes after the reload check, so a server that is waiting to restart still learns about new peers.
     if let Some(restart) = &actual.restart {
-        return Decision::Waiting(restart.fault.clone());
+        return ReconcileDecision::Waiting(restart.fault.clone());
     }
-    let nimsforest_drift =
-        |message, action| Decision::Pending(Fault::new(Reason::NimsforestPreparingStore, message), action);
+    let nimsforest_drift = |message, action| {
+        ReconcileDecision::Pending(Fault::new(Reason::NimsforestPreparingStore, message), action)
+    };
     match actual.swap.as_ref().map(|swap| swap::next_action(swap, state.last_replacement)) {
-        Some(swap::SwapAction::Wait(fault)) => Decision::Waiting(fault),
-        Some(swap::SwapAction::SwitchToNimsforest(pid)) => {
+        Some(swap::NimsforestStandbySwitchAction::Wait(fault)) => ReconcileDecision::Waiting(fault),
+        Some(swap::NimsforestStandbySwitchAction::SwitchToNimsforest(pid)) => {
             let message = "NimsForest has not replaced the standby nats-server yet";
-            nimsforest_drift(message.to_owned(), EngineAction::SwitchToNimsforest(pid))
+            nimsforest_drift(message.to_owned(), EngineProcessAction::SwitchToNimsforest(pid))
         }
-        Some(swap::SwapAction::SwitchToStandby(pid, cause)) => nimsforest_drift(
+        Some(swap::NimsforestStandbySwitchAction::SwitchToStandby(pid, cause)) => nimsforest_drift(
             format!("NimsForest must be restarted: {cause}"),
-            EngineAction::SwitchToStandby(pid, cause),
+            EngineProcessAction::SwitchToStandby(pid, cause),
         ),
-        Some(swap::SwapAction::DoNothing) | None => {
+        Some(swap::NimsforestStandbySwitchAction::DoNothing) | None => {
             let active_spec = run.nimsforest_spec.as_ref().unwrap_or(spec);
             let binary = active_spec.command.binary.display();
             let file = active_spec.config_path.display();
-            Decision::InSync(format!("set to run {binary} with config {file}"))
+            ReconcileDecision::InSync(format!("set to run {binary} with config {file}"))
         }
     }
 }
@@ -341,12 +355,12 @@ fn restart_needed_fault(pid: u32) -> Fault {
 
 /// Returns a reload decision if the server `pid` needs one.
 fn decide_reload(
-    inputs: &EngineInputs<'_>,
-    spec: &LaunchSpec,
+    inputs: &EngineReconcileInputs<'_>,
+    spec: &ServerLaunchSpec,
     pid: u32,
-    state: &mut EngineStepState,
+    state: &mut EngineReconcileState,
     updates: &mut Vec<EngineStateUpdate>,
-) -> Option<Decision<EngineAction>> {
+) -> Option<ReconcileDecision<EngineProcessAction>> {
     let fault = if is_config_stale(inputs, spec, pid, state, updates) {
         Fault::new(Reason::EngineReloadUnconfirmed, "the engine has not reloaded its new configuration yet")
     } else if needs_reload_for_api(inputs, state) {
@@ -360,15 +374,15 @@ fn decide_reload(
         || spec.config.clone(),
         |loaded| routes::transitional_config(loaded, &spec.config, inputs.all_routes_up),
     );
-    Some(Decision::Pending(fault, EngineAction::Reload(pid, config)))
+    Some(ReconcileDecision::Pending(fault, EngineProcessAction::Reload(pid, config)))
 }
 
 /// Returns whether the server may not have loaded the required parts of its configuration.
 fn is_config_stale(
-    inputs: &EngineInputs<'_>,
-    spec: &LaunchSpec,
+    inputs: &EngineReconcileInputs<'_>,
+    spec: &ServerLaunchSpec,
     pid: u32,
-    state: &mut EngineStepState,
+    state: &mut EngineReconcileState,
     updates: &mut Vec<EngineStateUpdate>,
 ) -> bool {
     if state.loaded_config(pid).is_none() {
@@ -379,7 +393,7 @@ fn is_config_stale(
         let current = inputs.actual.config_written_at.map(|written_at| (&spec.config, written_at));
         let previous =
             inputs.actual.previous_config.as_ref().map(|(config, written_at)| (config, *written_at));
-        let was_loaded = |(_, written_at): &(&RenderedConfig, Timestamp)| {
+        let was_loaded = |(_, written_at): &(&RenderedNatsConfig, Timestamp)| {
             inputs.config_loaded_at.is_some_and(|loaded| loaded >= *written_at + FILE_TIMESTAMP_TOLERANCE)
         };
         state.loaded_config =
@@ -394,7 +408,7 @@ fn is_config_stale(
 }
 
 /// Returns whether the server needs a reload because its JetStream API cannot reach the meta leader that it follows.
-fn needs_reload_for_api(inputs: &EngineInputs<'_>, state: &EngineStepState) -> bool {
+fn needs_reload_for_api(inputs: &EngineReconcileInputs<'_>, state: &EngineReconcileState) -> bool {
     let reloaded_recently =
         state.last_reload_at.is_some_and(|at| inputs.now.saturating_duration_since(at) < MIN_RELOAD_INTERVAL);
     inputs.is_api_unreachable && !reloaded_recently

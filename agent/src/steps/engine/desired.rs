@@ -4,27 +4,27 @@ use std::net::SocketAddr;
 use std::path::Path;
 
 use forest_core::address::NodeAddress;
-use forest_core::cluster_record::{ClusterRecord, LeaveStage};
+use forest_core::cluster_record::{NodeLeaveStage, SharedClusterRecord};
 use forest_core::reason::Reason;
 use forest_core::registry::PeerNode;
 
-use crate::cluster::inputs::MembershipInputs;
-use crate::cluster::join_marker::JoinPhase;
-use crate::cluster::membership::{EnginePlan, MembershipWait, expected_voter_count};
+use crate::cluster::inputs::MembershipPlanWithInputs;
+use crate::cluster::join_marker::MetaGroupJoinPhase;
+use crate::cluster::membership::{ClusterJoinWaitReason, EngineJoinPlan, expected_voter_count};
 use crate::config::{AgentSettings, EngineKind};
 use crate::engine::certificate::{CertificateManager, TlsFiles};
-use crate::engine::launch_spec::LaunchSpec;
-use crate::engine::nats_config::{ClusterConfig, NatsConfig, ServerRole};
+use crate::engine::launch_spec::ServerLaunchSpec;
+use crate::engine::nats_config::{NatsClusterConfig, NatsServerConfigInputs, NatsServerKind};
 use crate::engine::{launch_options, nats_server, nimsforest, routes};
 use crate::fault::Fault;
-use crate::node::{JetStreamLimits, ObservedState};
+use crate::node::{JetStreamLimits, ObservedNodeState};
 
 /// The engine's desired state.
 pub(super) enum DesiredEngine {
     Run(Box<EngineRunSpec>),
     /// Start NimsForest once on an empty store. The fault explains why no standby server could prepare the store for a
     /// restart.
-    RunWithoutStandby(Box<LaunchSpec>, Fault),
+    RunWithoutStandby(Box<ServerLaunchSpec>, Fault),
     /// Acquire a join slot (permission to join the meta group now), revoking those of the listed nodes. The number is
     /// the expected voter count, or `None` for an exclusive slot.
     AcquireJoinSlot(Vec<String>, Option<usize>),
@@ -51,14 +51,14 @@ pub(super) struct NatsServerBinary<'a> {
 
 /// Everything needed to start the engine or keep it running.
 pub(super) struct EngineRunSpec {
-    pub(super) server_spec: LaunchSpec,
+    pub(super) server_spec: ServerLaunchSpec,
     /// The launch spec of NimsForest, which replaces the standby server, if this node should run it.
-    pub(super) nimsforest_spec: Option<LaunchSpec>,
+    pub(super) nimsforest_spec: Option<ServerLaunchSpec>,
     /// The JetStream storage limits in the configuration. They are fixed, because recomputed limits would vary with
     /// free space and a running server rejects changes to them.
     pub(super) limits: JetStreamLimits,
     /// The bootstrap id and meta group join phase to persist in the join marker file before the engine starts.
-    pub(super) join_marker: Option<(String, JoinPhase)>,
+    pub(super) join_marker: Option<(String, MetaGroupJoinPhase)>,
     /// Whether the node has joined the meta group and must release its join slot, so that the next node can join.
     pub(super) releases_join_slot: bool,
     /// Route address of a server that must be listening before this one starts.
@@ -67,7 +67,7 @@ pub(super) struct EngineRunSpec {
 
 impl EngineRunSpec {
     /// Returns the command and config for an engine process of this kind, if there is one.
-    pub(super) fn spec_for(&self, kind: Option<EngineKind>) -> Option<&LaunchSpec> {
+    pub(super) fn spec_for(&self, kind: Option<EngineKind>) -> Option<&ServerLaunchSpec> {
         match kind? {
             EngineKind::NatsServer => Some(&self.server_spec),
             EngineKind::Nimsforest => self.nimsforest_spec.as_ref(),
@@ -83,7 +83,7 @@ impl EngineRunSpec {
 pub(super) fn desired_engine(
     settings: &AgentSettings,
     server: Result<NatsServerBinary<'_>, Fault>,
-    observed: &ObservedState,
+    observed: &ObservedNodeState,
     new_password_only: bool,
     certificates: &CertificateManager,
 ) -> Result<DesiredEngine, Fault> {
@@ -101,10 +101,10 @@ pub(super) fn desired_engine(
     let Some(address) = observed.address else {
         return Err(Fault::new(Reason::AddressNone, "the node's address is not known yet"));
     };
-    let membership = MembershipInputs::collect(settings, observed)?;
-    let with_launch_options = |spec: LaunchSpec| -> Result<LaunchSpec, Fault> {
+    let membership = MembershipPlanWithInputs::collect(settings, observed)?;
+    let with_launch_options = |spec: ServerLaunchSpec| -> Result<ServerLaunchSpec, Fault> {
         let secrets = observed.secrets.as_ref().map(|last_read| &last_read.secrets);
-        Ok(LaunchSpec {
+        Ok(ServerLaunchSpec {
             command: launch_options::apply_launch_options(spec.command, settings, secrets)?,
             ..spec
         })
@@ -115,10 +115,10 @@ pub(super) fn desired_engine(
     };
     let server = match server {
         Ok(server) => server,
-        Err(fault) if membership.has_empty_store() && membership.plan.engine == EnginePlan::Run => {
+        Err(fault) if membership.has_empty_store() && membership.plan.engine == EngineJoinPlan::Run => {
             // Start standalone, because a single node in cluster mode has no quorum and would never elect a leader.
             return Ok(DesiredEngine::RunWithoutStandby(
-                Box::new(build_nimsforest_spec(nimsforest::SingleNodeMode::Standalone)?),
+                Box::new(build_nimsforest_spec(nimsforest::SingleNodeClusterPortMode::Standalone)?),
                 fault,
             ));
         }
@@ -131,7 +131,7 @@ pub(super) fn desired_engine(
     if membership.is_permanently_standalone(settings) {
         let Some(limits) = storage_limits(settings, observed)? else { return Ok(limits_unknown()) };
         let spec = server_launch_spec(settings, server, limits, true, None);
-        let nimsforest_spec = Some(build_nimsforest_spec(nimsforest::SingleNodeMode::Standalone)?);
+        let nimsforest_spec = Some(build_nimsforest_spec(nimsforest::SingleNodeClusterPortMode::Standalone)?);
         let run = EngineRunSpec {
             server_spec: spec,
             nimsforest_spec,
@@ -143,37 +143,39 @@ pub(super) fn desired_engine(
         return Ok(DesiredEngine::Run(Box::new(run)));
     }
     match (&membership.plan.engine, &membership.record) {
-        (EnginePlan::Wait(MembershipWait::StandaloneStore), _)
+        (EngineJoinPlan::Wait(ClusterJoinWaitReason::StandaloneStore), _)
             if settings.engine.kind == EngineKind::Nimsforest =>
         {
             let remedy = "remove the other nodes with `morpheus shrink`: NimsForest's store on this node is \
                  standalone and cannot join a cluster. NimsForest then starts automatically";
-            Ok(DesiredEngine::DoNotStart(MembershipWait::StandaloneStore.to_fault().with_remedy(remedy)))
+            Ok(DesiredEngine::DoNotStart(
+                ClusterJoinWaitReason::StandaloneStore.to_fault().with_remedy(remedy),
+            ))
         }
-        (EnginePlan::Wait(wait), _) => Ok(DesiredEngine::DoNotStart(wait.to_fault())),
-        (EnginePlan::AcquireJoinSlot(stale_slots), _) => Ok(DesiredEngine::AcquireJoinSlot(
+        (EngineJoinPlan::Wait(wait), _) => Ok(DesiredEngine::DoNotStart(wait.to_fault())),
+        (EngineJoinPlan::AcquireJoinSlot(stale_slots), _) => Ok(DesiredEngine::AcquireJoinSlot(
             stale_slots.clone(),
             expected_voter_count(membership.nodes.len(), membership.has_empty_store()),
         )),
-        (EnginePlan::BecomeBootstrapPeer, _) => Ok(DesiredEngine::BecomeBootstrapPeer),
-        (EnginePlan::YieldJoinSlot(node), _) => Ok(DesiredEngine::Stop(format!(
+        (EngineJoinPlan::BecomeBootstrapPeer, _) => Ok(DesiredEngine::BecomeBootstrapPeer),
+        (EngineJoinPlan::YieldJoinSlot(node), _) => Ok(DesiredEngine::Stop(format!(
             "{node} holds the slot to join the meta group, and this node has not joined yet"
         ))),
-        (EnginePlan::Run, None) => {
-            Ok(DesiredEngine::DoNotStart(MembershipWait::CredentialsMissing.to_fault()))
+        (EngineJoinPlan::Run, None) => {
+            Ok(DesiredEngine::DoNotStart(ClusterJoinWaitReason::CredentialsMissing.to_fault()))
         }
-        (EnginePlan::Run, Some(record)) => {
+        (EngineJoinPlan::Run, Some(record)) => {
             let join_marker = membership.plan.phase.map(|phase| (record.bootstrap_id.clone(), phase));
             let Some(limits) = storage_limits(settings, observed)? else { return Ok(limits_unknown()) };
             let tls = certificates.current(record, address)?;
-            let routes = MemberRouteInputs { address, new_password_only, tls: tls.as_ref() };
+            let routes = RouteConfigInputs { address, new_password_only, tls: tls.as_ref() };
             let spec = member_spec(settings, server, &membership, record, limits, routes);
             // The launch options apply to the engine only, and not to a standby server.
             let is_engine = settings.engine.kind == EngineKind::NatsServer;
             let spec = if is_engine { with_launch_options(spec)? } else { spec };
             let nimsforest_spec = observed
                 .is_active_node(settings)
-                .then(|| build_nimsforest_spec(nimsforest::SingleNodeMode::OpenClusterPort))
+                .then(|| build_nimsforest_spec(nimsforest::SingleNodeClusterPortMode::OpenClusterPort))
                 .transpose()?;
             let releases_join_slot = membership.plan.releases_join_slot;
             let run = EngineRunSpec {
@@ -193,7 +195,7 @@ pub(super) fn desired_engine(
 /// none are persisted and the running server has not responded yet.
 fn storage_limits(
     settings: &AgentSettings,
-    observed: &ObservedState,
+    observed: &ObservedNodeState,
 ) -> Result<Option<JetStreamLimits>, Fault> {
     // Ignore the limits that NimsForest reports, because they do not come from the agent's configuration.
     let runs_server = observed.runs_nats_server(settings);
@@ -208,14 +210,14 @@ fn storage_limits(
 }
 
 /// Returns when this node began leaving, if it has been evacuated and its engine should stop.
-fn leaving_since(settings: &AgentSettings, observed: &ObservedState) -> Option<String> {
+fn leaving_since(settings: &AgentSettings, observed: &ObservedNodeState) -> Option<String> {
     let leaving = observed.cluster_record()?.leaving.as_ref()?;
-    let should_stop = leaving.node == settings.node.as_str() && leaving.stage >= LeaveStage::Stopping;
+    let should_stop = leaving.node == settings.node.as_str() && leaving.stage >= NodeLeaveStage::Stopping;
     should_stop.then(|| leaving.since.clone())
 }
 
 /// The inputs for a cluster member's route configuration.
-struct MemberRouteInputs<'a> {
+struct RouteConfigInputs<'a> {
     address: NodeAddress,
     /// Whether route URLs carry only the new password of a rotation. See [`routes::engine_dial_credentials`].
     new_password_only: bool,
@@ -227,11 +229,11 @@ struct MemberRouteInputs<'a> {
 fn member_spec(
     settings: &AgentSettings,
     server: NatsServerBinary<'_>,
-    membership: &MembershipInputs,
-    record: &ClusterRecord,
+    membership: &MembershipPlanWithInputs,
+    record: &SharedClusterRecord,
     limits: JetStreamLimits,
-    MemberRouteInputs { address, new_password_only, tls }: MemberRouteInputs<'_>,
-) -> LaunchSpec {
+    RouteConfigInputs { address, new_password_only, tls }: RouteConfigInputs<'_>,
+) -> ServerLaunchSpec {
     let credentials = record.active_credentials();
     let listen = settings.listen;
     let requires_route_auth = settings.engine.kind == EngineKind::NatsServer;
@@ -242,7 +244,7 @@ fn member_spec(
     };
     let accepts_streams =
         record.leaving.as_ref().is_none_or(|leaving| leaving.node != settings.node.as_str());
-    let cluster = ClusterConfig {
+    let cluster = NatsClusterConfig {
         name: settings.forest.as_str(),
         listen: listen.cluster,
         advertise: SocketAddr::new(address.ip(), listen.cluster.port()),
@@ -261,13 +263,13 @@ fn server_launch_spec(
     NatsServerBinary { binary, has_client_gate }: NatsServerBinary<'_>,
     limits: JetStreamLimits,
     accepts_streams: bool,
-    cluster: Option<ClusterConfig<'_>>,
-) -> LaunchSpec {
+    cluster: Option<NatsClusterConfig<'_>>,
+) -> ServerLaunchSpec {
     let engine = &settings.engine;
     let listen = settings.listen;
-    let config = NatsConfig {
+    let config = NatsServerConfigInputs {
         name: settings.node.as_str(),
-        role: ServerRole::Engine { monitor: listen.monitor, accepts_streams, has_client_gate },
+        role: NatsServerKind::Engine { monitor: listen.monitor, accepts_streams, has_client_gate },
         client_listen: listen.client,
         store_dir: &engine.data_dir,
         limits,
@@ -277,15 +279,15 @@ fn server_launch_spec(
     let command = nats_server::command(binary, &config_path, &engine.data_dir)
         .run_as(engine.user.as_deref(), Some(&engine.data_dir));
     let extra_files = cluster.and_then(|cluster| cluster.tls).map(TlsFiles::files).unwrap_or_default();
-    LaunchSpec { command, config_path, config: config.render(), extra_files }
+    ServerLaunchSpec { command, config_path, config: config.render(), extra_files }
 }
 
 fn nimsforest_launch_spec(
     settings: &AgentSettings,
     peers: &[PeerNode],
     address: NodeAddress,
-    single_node_mode: nimsforest::SingleNodeMode,
-) -> Result<LaunchSpec, Fault> {
+    single_node_mode: nimsforest::SingleNodeClusterPortMode,
+) -> Result<ServerLaunchSpec, Fault> {
     let first_ipv6 = nimsforest::own_ipv6()?;
     let text = nimsforest::render_registry_view(
         &settings.forest,
@@ -303,5 +305,5 @@ fn nimsforest_launch_spec(
         data_dir: &settings.engine.data_dir,
     });
     let command = command.run_as(settings.engine.user.as_deref(), Some(&settings.engine.data_dir));
-    Ok(LaunchSpec { command, config: text.into(), config_path, extra_files: Vec::new() })
+    Ok(ServerLaunchSpec { command, config: text.into(), config_path, extra_files: Vec::new() })
 }

@@ -5,23 +5,23 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use forest_core::cluster_record::ClusterDocument;
+use forest_core::cluster_record::ClusterRecordDocument;
 use forest_core::reason::Reason;
 use jiff::Timestamp;
 
-use super::EngineStep;
-use crate::cluster::inputs::{MembershipInputs, is_share_data_fresh};
-use crate::cluster::restart_order::{RestartOrderAction, RestartOrderInputs, next_restart_action};
+use super::EngineReconcileStep;
+use crate::cluster::inputs::{MembershipPlanWithInputs, is_share_data_fresh};
+use crate::cluster::restart_order::{RollingRestartAction, RollingRestartInputs, next_restart_action};
 use crate::cluster::witness::{self, loaded_config::LoadedWitnessConfigFile};
 use crate::engine::lame_duck;
-use crate::engine::restart_request::{RestartRequest, RestartRequestFile};
+use crate::engine::restart_request::{EngineRestartRequest, RestartRequestFile};
 use crate::engine::version::runs_different_binary;
 use crate::fault::Fault;
 use crate::nats::monitor::{Jsz, MonitoringClient};
-use crate::node::{Hang, HangKind, ObservedState};
+use crate::node::{DetectedServerHang, ObservedNodeState, ServerHangKind};
 use crate::service_user::ServiceUser;
 use crate::steps::blocking::run_blocking;
-use crate::supervisor::DesiredRun;
+use crate::supervisor::ChildProcessRunRequest;
 
 /// Number of bytes that must be writable before a server is restarted after a disk failure.
 const WRITE_TEST_BYTES: usize = 1 << 20;
@@ -33,66 +33,69 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A pending restart of the engine.
 #[derive(Debug, Clone)]
-pub(super) struct RestartReason {
+pub(super) struct PendingEngineRestart {
     pid: u32,
     /// The failure that requires the engine restart, or `None` if the operator requested it.
-    hang_kind: Option<HangKind>,
+    hang_kind: Option<ServerHangKind>,
     /// Whether the engine restart may proceed now or must wait for other nodes.
-    pub(super) action: RestartOrderAction,
+    pub(super) action: RollingRestartAction,
     /// The fault that is reported while the engine restart is pending.
     pub(super) fault: Fault,
 }
 
-impl RestartReason {
+impl PendingEngineRestart {
     /// Returns an operator-requested restart of the process `pid`.
     pub(super) fn requested(pid: u32) -> Self {
         let fault = Fault::new(Reason::EngineStarting, "a restart of the engine was requested");
-        Self { pid, hang_kind: None, action: RestartOrderAction::Restart, fault }
+        Self { pid, hang_kind: None, action: RollingRestartAction::Restart, fault }
     }
 }
 
-impl EngineStep {
+impl EngineReconcileStep {
     /// Returns the pending engine restart, if any, and whether an operator-requested restart has completed. Writes
     /// nothing.
     pub(super) fn pending_restart(
         &self,
-        observed: &ObservedState,
-    ) -> Result<(Option<RestartReason>, bool), Fault> {
+        observed: &ObservedNodeState,
+    ) -> Result<(Option<PendingEngineRestart>, bool), Fault> {
         let request = RestartRequestFile::new(&self.settings).read();
         if let Some(pid) =
             observed.engine.pid.filter(|pid| request.as_ref().is_some_and(|restart| restart.engine == *pid))
         {
-            return Ok((Some(RestartReason::requested(pid)), false));
+            return Ok((Some(PendingEngineRestart::requested(pid)), false));
         }
         if let Some(hang) = observed.engine_hang.filter(|hang| observed.engine.pid == Some(hang.pid)) {
             let action = self.schedule_restart(observed, &hang)?;
             let hang_fault = hang.fault(self.settings.hung_after);
             let fault = match &action {
-                RestartOrderAction::Wait(blocker) => Fault::new(
-                    hang_fault.reason,
-                    format!("{}; {blocker}", hang_fault.message),
-                )
-                .mark_public(),
+                RollingRestartAction::Wait(blocker) => {
+                    Fault::new(hang_fault.reason, format!("{}; {blocker}", hang_fault.message)).mark_public()
+                }
                 _ => hang_fault,
             };
             return Ok((
-                Some(RestartReason { pid: hang.pid, hang_kind: Some(hang.kind), action, fault }),
+                Some(PendingEngineRestart { pid: hang.pid, hang_kind: Some(hang.kind), action, fault }),
                 false,
             ));
         }
-        let is_witness_replaced =
-            |restart: &RestartRequest| restart.witness.is_none() || restart.witness != observed.witness.pid;
+        let is_witness_replaced = |restart: &EngineRestartRequest| {
+            restart.witness.is_none() || restart.witness != observed.witness.pid
+        };
         Ok((None, observed.engine.pid.is_some() && request.as_ref().is_some_and(is_witness_replaced)))
     }
 
     /// Decides when to restart a hung engine. An unresponsive engine restarts at once because it is already down. Any
     /// other may still be needed for the quorum.
-    fn schedule_restart(&self, observed: &ObservedState, hang: &Hang) -> Result<RestartOrderAction, Fault> {
-        if hang.kind == HangKind::Unresponsive {
-            return Ok(RestartOrderAction::Restart);
+    fn schedule_restart(
+        &self,
+        observed: &ObservedNodeState,
+        hang: &DetectedServerHang,
+    ) -> Result<RollingRestartAction, Fault> {
+        if hang.kind == ServerHangKind::Unresponsive {
+            return Ok(RollingRestartAction::Restart);
         }
-        let membership = MembershipInputs::collect(&self.settings, observed)?;
-        Ok(next_restart_action(&RestartOrderInputs {
+        let membership = MembershipPlanWithInputs::collect(&self.settings, observed)?;
+        Ok(next_restart_action(&RollingRestartInputs {
             local_node: self.settings.node.as_str(),
             nodes: &membership.nodes,
             join_slots: observed.join_slots(),
@@ -100,7 +103,7 @@ impl EngineStep {
             is_fresh: is_share_data_fresh(&self.settings, observed),
             follows_leader: observed.view.reported_leader.is_some(),
             group: observed.view.meta_group.as_ref(),
-            api_unreachable: hang.kind == HangKind::ApiUnreachable,
+            api_unreachable: hang.kind == ServerHangKind::ApiUnreachable,
             fully_routed: observed.has_all_routes,
             waited: hang.since.elapsed(),
             unix_time: u64::try_from(Timestamp::now().as_second()).unwrap_or_default(),
@@ -110,19 +113,20 @@ impl EngineStep {
     /// Restarts the engine by stopping its process. The supervisor already has the command and starts the next one.
     pub(super) async fn restart(
         &self,
-        observed: &ObservedState,
-        pending: RestartReason,
+        observed: &ObservedNodeState,
+        pending: PendingEngineRestart,
     ) -> Result<String, Fault> {
-        let RestartReason { pid, hang_kind, action, .. } = pending;
+        let PendingEngineRestart { pid, hang_kind, action, .. } = pending;
         match hang_kind {
             None => {
-                let restart = RestartRequest { engine: pid, witness: self.outdated_witness_pid(observed) };
+                let restart =
+                    EngineRestartRequest { engine: pid, witness: self.outdated_witness_pid(observed) };
                 RestartRequestFile::new(&self.settings).write(&restart)?;
-                self.request_run(DesiredRun::ExpectExit { pid });
+                self.request_run(ChildProcessRunRequest::ExpectExit { pid });
                 self.stop_process(pid, observed.runs_nats_server(&self.settings)).await;
                 Ok(format!("restarting the engine (pid {pid}) as requested"))
             }
-            Some(HangKind::Unresponsive) => {
+            Some(ServerHangKind::Unresponsive) => {
                 self.stop_process(pid, false).await;
                 Ok(format!("restarting the engine (pid {pid}) because it stopped responding"))
             }
@@ -132,7 +136,7 @@ impl EngineStep {
 
     /// Returns the witness's pid if a restart would change its binary, user or configuration. It is not restarted
     /// otherwise, because each restart may cause an election.
-    fn outdated_witness_pid(&self, observed: &ObservedState) -> Option<u32> {
+    fn outdated_witness_pid(&self, observed: &ObservedNodeState) -> Option<u32> {
         let account = ServiceUser::lookup(self.settings.engine.user.as_deref()).ok()?;
         let user = account.map_or_else(|| rustix::process::geteuid().as_raw(), |account| account.uid);
         let is_current = |pid| {
@@ -147,24 +151,24 @@ impl EngineStep {
 
     async fn restart_after_jetstream_failure(
         &self,
-        observed: &ObservedState,
+        observed: &ObservedNodeState,
         pid: u32,
-        hang_kind: HangKind,
-        action: RestartOrderAction,
+        hang_kind: ServerHangKind,
+        action: RollingRestartAction,
     ) -> Result<String, Fault> {
         let dir = self.settings.engine.data_dir.clone();
         run_blocking(move || test_writable(&dir)).await?;
         let node = self.settings.node.clone();
         let mut holds_slot = observed.join_slots().iter().any(|slot| slot.node == node.as_str());
-        if let RestartOrderAction::AcquireSlot(stale_slots) = action {
+        if let RollingRestartAction::AcquireSlot(stale_slots) = action {
             let take_slot =
-                move |secrets: &ClusterDocument| secrets.acquire_join_slot(&node, None, &stale_slots);
+                move |secrets: &ClusterRecordDocument| secrets.acquire_join_slot(&node, None, &stale_slots);
             if !self.update_secrets(observed, take_slot).await? {
                 return Ok("engine restart postponed: another node is joining or restarting".to_owned());
             }
             holds_slot = true;
         }
-        let use_lame_duck = matches!(hang_kind, HangKind::StoreFailed | HangKind::ApiUnreachable)
+        let use_lame_duck = matches!(hang_kind, ServerHangKind::StoreFailed | ServerHangKind::ApiUnreachable)
             && observed.runs_nats_server(&self.settings);
         self.stop_process(pid, use_lame_duck).await;
         self.wait_until_restarted(pid, observed.view.reported_leader.is_some()).await;
@@ -180,7 +184,7 @@ impl EngineStep {
     async fn stop_process(&self, pid: u32, use_lame_duck: bool) {
         let log = self.settings.state_dir.join("log/engine.log");
         if !(use_lame_duck && lame_duck::shut_down(pid, &log).await) {
-            self.request_run(DesiredRun::Replace { pid });
+            self.request_run(ChildProcessRunRequest::Replace { pid });
         }
     }
 

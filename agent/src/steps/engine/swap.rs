@@ -9,17 +9,17 @@ use std::time::{Duration, Instant};
 use forest_core::reason::Reason;
 use tokio::time::{sleep, timeout};
 
-use super::EngineStep;
+use super::EngineReconcileStep;
 use super::desired::EngineRunSpec;
-use crate::engine::launch_spec::LaunchSpec;
+use crate::engine::launch_spec::ServerLaunchSpec;
 use crate::fault::Fault;
 use crate::nats::client::NatsClient;
 use crate::nats::monitor::RequestError;
 use crate::nats::system;
 use crate::nimsforest::streams;
-use crate::node::{DesiredRole, ObservedState, RunHistory, SystemEndpoint};
+use crate::node::{DesiredNimsforestRole, NimsforestRunHistory, ObservedNodeState, SystemAccountEndpoint};
 use crate::steps::blocking::run_blocking;
-use crate::supervisor::DesiredRun;
+use crate::supervisor::ChildProcessRunRequest;
 
 /// Timeout for a running NimsForest to become operational. It exits much sooner by itself if JetStream does not
 /// respond.
@@ -35,18 +35,18 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Inputs of the decision to switch the engine between NimsForest and the standby nats-server.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct SwapInputs<'a> {
+pub(super) struct NimsforestStandbySwitchInputs<'a> {
     /// The engine's pid, or `None` if no process is running or it has been asked to stop.
     pid: Option<u32>,
     /// Whether the server responds and its JetStream accepts changes.
     is_jetstream_ready: bool,
-    runs: &'a RunHistory,
+    runs: &'a NimsforestRunHistory,
     now: Instant,
 }
 
 /// The next action when switching the engine between NimsForest and the standby nats-server.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum SwapAction {
+pub(super) enum NimsforestStandbySwitchAction {
     /// Do nothing, because NimsForest is running or a process is being started.
     DoNothing,
     /// NimsForest cannot replace the standby server yet.
@@ -59,30 +59,40 @@ pub(super) enum SwapAction {
 
 /// Returns the next action in switching between NimsForest and the standby nats-server. `last_replacement` is the pid
 /// and time of the last request to replace a process.
-pub(super) fn next_action(inputs: &SwapInputs<'_>, last_replacement: Option<(u32, Instant)>) -> SwapAction {
-    let (Some(pid), runs, now) = (inputs.pid, inputs.runs, inputs.now) else { return SwapAction::DoNothing };
+pub(super) fn next_action(
+    inputs: &NimsforestStandbySwitchInputs<'_>,
+    last_replacement: Option<(u32, Instant)>,
+) -> NimsforestStandbySwitchAction {
+    let (Some(pid), runs, now) = (inputs.pid, inputs.runs, inputs.now) else {
+        return NimsforestStandbySwitchAction::DoNothing;
+    };
     if last_replacement.is_some_and(|(replaced_pid, requested_at)| {
         replaced_pid == pid && now.saturating_duration_since(requested_at) < REPLACE_RETRY_INTERVAL
     }) {
-        return SwapAction::DoNothing;
+        return NimsforestStandbySwitchAction::DoNothing;
     }
     if runs.pid() == Some(pid) {
         return match runs.startup() {
             Some(startup)
                 if startup.runtime_failure.is_some() && runs.failures < MAX_PARTIAL_START_RETRIES =>
             {
-                SwapAction::SwitchToStandby(pid, startup.runtime_failure.clone().unwrap_or_default())
+                NimsforestStandbySwitchAction::SwitchToStandby(
+                    pid,
+                    startup.runtime_failure.clone().unwrap_or_default(),
+                )
             }
             Some(startup) if !startup.operational && runs.uptime(now) >= STARTUP_TIMEOUT => {
-                SwapAction::SwitchToStandby(
+                NimsforestStandbySwitchAction::SwitchToStandby(
                     pid,
                     format!("NimsForest is not fully operational after {} s", STARTUP_TIMEOUT.as_secs()),
                 )
             }
-            _ => SwapAction::DoNothing,
+            _ => NimsforestStandbySwitchAction::DoNothing,
         };
     }
-    let wait_with = |message: String| SwapAction::Wait(Fault::new(Reason::NimsforestPreparingStore, message));
+    let wait_with = |message: String| {
+        NimsforestStandbySwitchAction::Wait(Fault::new(Reason::NimsforestPreparingStore, message))
+    };
     match runs.next_start_at() {
         Some(retry_at) if retry_at > now => {
             wait_with(format!("retrying NimsForest in {} s", (retry_at - now).as_secs() + 1))
@@ -90,25 +100,25 @@ pub(super) fn next_action(inputs: &SwapInputs<'_>, last_replacement: Option<(u32
         _ if !inputs.is_jetstream_ready => {
             wait_with("waiting for the standby nats-server to be ready before starting NimsForest".to_owned())
         }
-        _ => SwapAction::SwitchToNimsforest(pid),
+        _ => NimsforestStandbySwitchAction::SwitchToNimsforest(pid),
     }
 }
 
-impl EngineStep {
+impl EngineReconcileStep {
     /// Returns the inputs of the decision to switch from the standby nats-server to NimsForest, or `None` if this node
     /// should not run NimsForest or another node may be running it.
     pub(super) fn swap_inputs<'a>(
         &self,
-        observed: &'a ObservedState,
+        observed: &'a ObservedNodeState,
         run: &EngineRunSpec,
-    ) -> Option<SwapInputs<'a>> {
+    ) -> Option<NimsforestStandbySwitchInputs<'a>> {
         run.nimsforest_spec.as_ref()?;
         let may_start = match observed.failover_status.desired_role() {
             // Another node may be running NimsForest, or it could not start yet.
-            DesiredRole::Unknown | DesiredRole::Preparing => false,
+            DesiredNimsforestRole::Unknown | DesiredNimsforestRole::Preparing => false,
             // Preparations made for a previous process must be checked again.
-            DesiredRole::Active(pid) => observed.engine.pid == Some(pid),
-            DesiredRole::Founder | DesiredRole::Standby => true,
+            DesiredNimsforestRole::Active(pid) => observed.engine.pid == Some(pid),
+            DesiredNimsforestRole::Founder | DesiredNimsforestRole::Standby => true,
         };
         if observed.nimsforest_runs.pid().is_none() && !may_start {
             return None;
@@ -117,7 +127,7 @@ impl EngineStep {
         let is_responding = view.responding_pid.is_some() && view.responding_pid == observed.engine.pid;
         let is_jetstream_ready =
             is_responding && (view.reported_leader.is_some() || view.cluster_name.is_empty());
-        Some(SwapInputs {
+        Some(NimsforestStandbySwitchInputs {
             pid: observed.engine.pid,
             is_jetstream_ready,
             runs: &observed.nimsforest_runs,
@@ -129,8 +139,8 @@ impl EngineStep {
     pub(super) async fn switch_to_nimsforest(
         &self,
         pid: u32,
-        nimsforest_spec: &LaunchSpec,
-        observed: &ObservedState,
+        nimsforest_spec: &ServerLaunchSpec,
+        observed: &ObservedNodeState,
     ) -> Result<String, Fault> {
         let downgrade_guard = self.downgrade_guard.clone();
         let spec = nimsforest_spec.clone();
@@ -155,16 +165,20 @@ impl EngineStep {
         let reason =
             format!("replacing the standby nats-server (pid {pid}) with NimsForest; {cleanup_summary}");
         let command = nimsforest_spec.command.clone();
-        self.request_run(DesiredRun::RunOnce { replace_pid: Some(pid), command, reason: reason.clone() });
+        self.request_run(ChildProcessRunRequest::RunOnce {
+            replace_pid: Some(pid),
+            command,
+            reason: reason.clone(),
+        });
         Ok(reason)
     }
 
     /// Transfers meta leadership away from this node's server, so that the meta group keeps a leader during the switch.
     /// If that fails, the next process waits for an election.
-    async fn transfer_meta_leadership(&self, observed: &ObservedState) {
+    async fn transfer_meta_leadership(&self, observed: &ObservedNodeState) {
         let own_name = self.settings.node.as_str();
-        let Some(SystemEndpoint { address, credentials, witness: Some(_) }) =
-            SystemEndpoint::select(&self.settings, observed)
+        let Some(SystemAccountEndpoint { address, credentials, witness: Some(_) }) =
+            SystemAccountEndpoint::select(&self.settings, observed)
         else {
             return;
         };
@@ -197,7 +211,10 @@ async fn wait_until_consumer_unbound(client: &NatsClient) -> Result<(), RequestE
             Err(err) if started_at.elapsed() >= CONSUMER_UNBIND_TIMEOUT => return Err(err),
             Ok(_) if started_at.elapsed() >= CONSUMER_UNBIND_TIMEOUT => {
                 let request = format!("consumer {} of stream {}", streams::DECOMPOSER, streams::HUMUS);
-                return Err(RequestError { request, cause: "a client is still bound to the consumer".to_owned() });
+                return Err(RequestError {
+                    request,
+                    cause: "a client is still bound to the consumer".to_owned(),
+                });
             }
             _ => sleep(POLL_INTERVAL).await,
         }
@@ -206,60 +223,75 @@ async fn wait_until_consumer_unbound(client: &NatsClient) -> Result<(), RequestE
 
 #[cfg(test)]
 mod tests {
-    use forest_core::health::LastExit;
+    use forest_core::health::LastEngineExit;
 
     use super::*;
-    use crate::node::NimsforestStartup;
+    use crate::node::NimsforestStartupState;
 
-    fn inputs(runs: &RunHistory, now: Instant) -> SwapInputs<'_> {
-        SwapInputs { pid: Some(7), is_jetstream_ready: true, runs, now }
+    fn inputs(runs: &NimsforestRunHistory, now: Instant) -> NimsforestStandbySwitchInputs<'_> {
+        NimsforestStandbySwitchInputs { pid: Some(7), is_jetstream_ready: true, runs, now }
     }
 
     #[test]
     fn nimsforest_starts_only_from_a_ready_standby_server() {
-        let runs = RunHistory::default();
+        let runs = NimsforestRunHistory::default();
         let now = Instant::now();
-        assert_eq!(next_action(&inputs(&runs, now), None), SwapAction::SwitchToNimsforest(7));
-        assert_eq!(next_action(&SwapInputs { pid: None, ..inputs(&runs, now) }, None), SwapAction::DoNothing);
+        assert_eq!(
+            next_action(&inputs(&runs, now), None),
+            NimsforestStandbySwitchAction::SwitchToNimsforest(7)
+        );
+        assert_eq!(
+            next_action(&NimsforestStandbySwitchInputs { pid: None, ..inputs(&runs, now) }, None),
+            NimsforestStandbySwitchAction::DoNothing
+        );
         assert!(matches!(
-            next_action(&SwapInputs { is_jetstream_ready: false, ..inputs(&runs, now) }, None),
-            SwapAction::Wait(_)
+            next_action(
+                &NimsforestStandbySwitchInputs { is_jetstream_ready: false, ..inputs(&runs, now) },
+                None
+            ),
+            NimsforestStandbySwitchAction::Wait(_)
         ));
         assert_eq!(
             next_action(&inputs(&runs, now), Some((7, now))),
-            SwapAction::DoNothing,
+            NimsforestStandbySwitchAction::DoNothing,
             "the replacement was already requested"
         );
         assert_eq!(
             next_action(&inputs(&runs, now + REPLACE_RETRY_INTERVAL), Some((7, now))),
-            SwapAction::SwitchToNimsforest(7)
+            NimsforestStandbySwitchAction::SwitchToNimsforest(7)
         );
-        assert_eq!(next_action(&inputs(&runs, now), Some((6, now))), SwapAction::SwitchToNimsforest(7));
+        assert_eq!(
+            next_action(&inputs(&runs, now), Some((6, now))),
+            NimsforestStandbySwitchAction::SwitchToNimsforest(7)
+        );
     }
 
     #[test]
     fn nimsforest_that_fails_to_start_fully_is_restarted_a_limited_number_of_times() {
-        let mut runs = RunHistory::default();
+        let mut runs = NimsforestRunHistory::default();
         let now = Instant::now();
-        runs.record_running(7, NimsforestStartup::default(), now);
-        assert_eq!(next_action(&inputs(&runs, now), None), SwapAction::DoNothing);
+        runs.record_running(7, NimsforestStartupState::default(), now);
+        assert_eq!(next_action(&inputs(&runs, now), None), NimsforestStandbySwitchAction::DoNothing);
         assert!(matches!(
             next_action(&inputs(&runs, now + STARTUP_TIMEOUT), None),
-            SwapAction::SwitchToStandby(7, _)
+            NimsforestStandbySwitchAction::SwitchToStandby(7, _)
         ));
-        let partial_start = || NimsforestStartup {
+        let partial_start = || NimsforestStartupState {
             operational: true,
             runtime_failure: Some("⚠️".to_owned()),
-            ..NimsforestStartup::default()
+            ..NimsforestStartupState::default()
         };
-        let exit = LastExit { code: Some(0), signal: None, time: String::new() };
+        let exit = LastEngineExit { code: Some(0), signal: None, time: String::new() };
         for _ in 0..MAX_PARTIAL_START_RETRIES {
             runs.record_running(7, partial_start(), now);
-            assert!(matches!(next_action(&inputs(&runs, now), None), SwapAction::SwitchToStandby(7, _)));
+            assert!(matches!(
+                next_action(&inputs(&runs, now), None),
+                NimsforestStandbySwitchAction::SwitchToStandby(7, _)
+            ));
             runs.record_exit(Some(&exit), Fault::new(Reason::EngineExited, "exited"), now);
         }
-        assert!(matches!(next_action(&inputs(&runs, now), None), SwapAction::Wait(_)));
+        assert!(matches!(next_action(&inputs(&runs, now), None), NimsforestStandbySwitchAction::Wait(_)));
         runs.record_running(7, partial_start(), now);
-        assert_eq!(next_action(&inputs(&runs, now), None), SwapAction::DoNothing);
+        assert_eq!(next_action(&inputs(&runs, now), None), NimsforestStandbySwitchAction::DoNothing);
     }
 }

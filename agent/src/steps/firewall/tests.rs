@@ -108,24 +108,24 @@ impl FirewallTools for FakeFirewall {
 
 struct FirewallFixture {
     fake: Arc<FakeFirewall>,
-    step: FirewallStep,
-    observed: ObservedState,
+    step: FirewallReconcileStep,
+    observed: ObservedNodeState,
 }
 
 impl FirewallFixture {
     fn new(extra_yaml: &str) -> Self {
         let fake = Arc::new(FakeFirewall::default());
-        let step = FirewallStep::new(Arc::new(settings(extra_yaml)), fake.clone());
+        let step = FirewallReconcileStep::new(Arc::new(settings(extra_yaml)), fake.clone());
         Self {
             fake,
             step,
-            observed: ObservedState { address: "fd00::1".parse().ok(), ..ObservedState::default() },
+            observed: ObservedNodeState { address: "fd00::1".parse().ok(), ..ObservedNodeState::default() },
         }
     }
 
     /// Returns a fixture with the same fake firewall but different agent settings.
     fn with_settings(self, extra_yaml: &str) -> Self {
-        let step = FirewallStep::new(Arc::new(settings(extra_yaml)), self.fake.clone());
+        let step = FirewallReconcileStep::new(Arc::new(settings(extra_yaml)), self.fake.clone());
         Self { step, ..self }
     }
 
@@ -134,7 +134,7 @@ impl FirewallFixture {
             Some(Arc::new(RegistrySnapshot::new(&self.step.settings, registry(nodes), None)));
     }
 
-    async fn check(&mut self) -> Result<StepCheck, Fault> {
+    async fn check(&mut self) -> Result<ReconcileStepSyncStatus, Fault> {
         let outcome = self.step.check(self.observed.clone()).await;
         outcome.updates.into_iter().for_each(|update| self.observed.apply_update(update));
         outcome.result
@@ -142,11 +142,11 @@ impl FirewallFixture {
 
     /// Applies the firewall reconcile step if it has drifted, and returns the fault that described the drift.
     async fn converge(&mut self) -> Option<Fault> {
-        let StepCheck::Drifted(fault) = self.check().await.unwrap() else { return None };
+        let ReconcileStepSyncStatus::Drifted(fault) = self.check().await.unwrap() else { return None };
         self.step.apply(self.observed.clone()).await.unwrap();
         let second_check = self.check().await.unwrap();
         assert!(
-            matches!(second_check, StepCheck::InSync(_)),
+            matches!(second_check, ReconcileStepSyncStatus::InSync(_)),
             "step still drifted after apply: {second_check:?}"
         );
         Some(fault)
@@ -233,7 +233,7 @@ async fn inaccessible_firewall_is_an_error_only_when_managed() {
         let fault = fixture.check().await.unwrap_err();
         assert!(matches!(fault.reason, Reason::FirewallNotPermitted | Reason::NftUnsupported), "{fault}");
         let mut fixture = fixture.with_settings("firewall: { manage: false }\n");
-        assert!(matches!(fixture.check().await, Ok(StepCheck::InSync(_))));
+        assert!(matches!(fixture.check().await, Ok(ReconcileStepSyncStatus::InSync(_))));
         assert!(
             !remove_rules(&settings("firewall: { manage: false }\n"), fixture.fake.clone()).await.unwrap()
         );
@@ -246,7 +246,7 @@ async fn step_converges_when_nft_lists_rules_in_a_different_form() {
     let mut fixture = FirewallFixture::new("");
     fixture.fake.change(|state| state.reformats_rules = true);
     // A different listing that is seen only once could be a manual change.
-    assert!(matches!(fixture.check().await, Ok(StepCheck::Drifted(_))));
+    assert!(matches!(fixture.check().await, Ok(ReconcileStepSyncStatus::Drifted(_))));
     fixture.step.apply(fixture.observed.clone()).await.unwrap();
     assert!(fixture.converge().await.is_some());
     assert_eq!(fixture.converge().await, None);
@@ -261,7 +261,7 @@ async fn blocking_foreign_chain_is_reported_after_own_rules_are_applied() {
         state.foreign_objects = vec![json!({"chain": {"family": "inet", "table": "guard", "name": "in",
             "type": "filter", "hook": "input", "prio": 0, "policy": "drop"}})];
     });
-    assert!(matches!(fixture.check().await, Ok(StepCheck::Drifted(_))));
+    assert!(matches!(fixture.check().await, Ok(ReconcileStepSyncStatus::Drifted(_))));
     fixture.step.apply(fixture.observed.clone()).await.unwrap();
     let fault = fixture.check().await.unwrap_err();
     assert_eq!(fault.reason, Reason::FirewallBlockedByOther);

@@ -5,29 +5,29 @@ use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use forest_core::reason::Reason;
-use forest_core::registry::{self, NodeEntry, ProbeResults};
+use forest_core::registry::{self, NodeLivenessResults, RegistryNodeEntry};
 use futures::StreamExt;
 
 use super::NodeRegistrar;
-use super::duplicate_id::DuplicateIdDetector;
+use super::duplicate_id::DuplicateNodeIdDetector;
 use crate::fault::Fault;
 use crate::health::client::{self, AgentIdentity};
 use crate::instance_id;
-use crate::node::{NodeAddresses, ObservedState};
+use crate::node::{NodeAddresses, ObservedNodeState};
 use crate::share::ShareDir;
 
 /// Maximum number of concurrent liveness probes of nodes with conflicting registry entries.
 const MAX_CONCURRENT_PROBES: usize = 16;
 
 impl NodeRegistrar {
-    pub(super) fn duplicate_detector(&self) -> std::sync::MutexGuard<'_, DuplicateIdDetector> {
+    pub(super) fn duplicate_detector(&self) -> std::sync::MutexGuard<'_, DuplicateNodeIdDetector> {
         self.duplicate_detector.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Records this machine's address in the registry entry that a live clone of this machine holds, so that the clone
     /// detects the conflict.
     pub(super) async fn report_clone(&self, dir: &ShareDir, addresses: &NodeAddresses) -> Result<(), Fault> {
-        let registration = self.registration(addresses, ProbeResults::default());
+        let registration = self.registration(addresses, NodeLivenessResults::default());
         self.apply_change(dir, move |registry| registry::record_clone_address(registry, &registration))
             .await
             .map(drop)
@@ -37,7 +37,7 @@ impl NodeRegistrar {
     /// then, because two servers with one name would act as one meta group member.
     ///
     /// An engine that was running before the entry was taken over is left alone.
-    pub async fn id_conflict(&self, observed: &ObservedState) -> Option<Fault> {
+    pub async fn id_conflict(&self, observed: &ObservedNodeState) -> Option<Fault> {
         let registry = &observed.registry.as_ref()?.registry;
         let addresses = observed.addresses()?;
         let entries = registry.entries(&self.settings.forest);
@@ -51,7 +51,11 @@ impl NodeRegistrar {
     }
 
     /// Probes each registry entry's address to find out whether the agent that wrote it is alive.
-    pub(super) async fn probe_entries(&self, entries: Vec<NodeEntry>, probes: &mut ProbeResults) {
+    pub(super) async fn probe_entries(
+        &self,
+        entries: Vec<RegistryNodeEntry>,
+        probes: &mut NodeLivenessResults,
+    ) {
         let requests = entries.into_iter().map(|entry| async move {
             let is_alive = self.is_alive(&entry).await;
             (entry, is_alive)
@@ -64,7 +68,7 @@ impl NodeRegistrar {
 
     /// Returns whether the registry entry's node is alive. A response from a different node, or from this agent itself,
     /// does not count.
-    async fn is_alive(&self, entry: &NodeEntry) -> bool {
+    async fn is_alive(&self, entry: &RegistryNodeEntry) -> bool {
         if self.responds_as_other_agent(entry).await {
             self.duplicate_detector().record_response(&entry.ip);
             return true;
@@ -73,7 +77,7 @@ impl NodeRegistrar {
             && self.duplicate_detector().was_recently_overwritten(&entry.ip, Instant::now())
     }
 
-    async fn responds_as_other_agent(&self, entry: &NodeEntry) -> bool {
+    async fn responds_as_other_agent(&self, entry: &RegistryNodeEntry) -> bool {
         let Some(address) = entry.address() else {
             return false;
         };

@@ -13,9 +13,9 @@ const OVERWRITTEN_ADDRESS_TTL: Duration = Duration::from_secs(600);
 /// Detects another machine with this node's id. Holds the addresses that this process has overwritten in its registry
 /// entry, each with the time.
 #[derive(Debug, Default)]
-pub(super) struct DuplicateIdDetector(BTreeMap<String, Instant>);
+pub(super) struct DuplicateNodeIdDetector(BTreeMap<String, Instant>);
 
-impl DuplicateIdDetector {
+impl DuplicateNodeIdDetector {
     /// Records that the unresponsive `addresses` in this node's registry entry were replaced with `own_address`.
     pub(super) fn record_overwritten(&mut self, addresses: Vec<String>, own_address: &str, now: Instant) {
         self.0.retain(|_, overwritten_at| {
@@ -47,7 +47,7 @@ mod tests {
 
     #[test]
     fn overwritten_address_that_reappears_counts_as_alive_until_the_timeout() {
-        let mut detector = DuplicateIdDetector::default();
+        let mut detector = DuplicateNodeIdDetector::default();
         let start = Instant::now();
         assert!(!detector.was_recently_overwritten("b", start));
         detector.record_overwritten(vec!["b".to_owned()], "a", start);

@@ -3,15 +3,15 @@
 use forest_core::cluster_record::WitnessAssignment;
 use forest_core::reason::Reason;
 
-use crate::cluster::membership::WitnessPlan;
+use crate::cluster::membership::WitnessLifecyclePlan;
 use crate::fault::Fault;
-use crate::node::ChildSummary;
-use crate::steps::Decision;
+use crate::node::ChildProcessSummary;
+use crate::steps::ReconcileDecision;
 
 #[derive(Debug, Clone, Default)]
-pub(super) struct ActualWitness {
+pub(super) struct ObservedWitnessState {
     /// The witness's process.
-    pub(super) child: ChildSummary,
+    pub(super) child: ChildProcessSummary,
     /// Whether the last request to the supervisor was to stop the witness.
     pub(super) is_stop_requested: bool,
     /// Whether any witness store exists on this node.
@@ -56,64 +56,73 @@ pub(super) enum WitnessAction {
     /// Mark the named witness as retiring in the cluster record.
     Retire(String),
     /// Send this request about the named witness to the meta leader.
-    SendMetaRequest(WitnessMetaRequest, String),
+    SendMetaRequest(WitnessMetaLeaderRequest, String),
     /// Delete the named witness's assignment from the cluster record.
     Unassign(String),
 }
 
 /// A request to the meta leader about a witness.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum WitnessMetaRequest {
+pub(super) enum WitnessMetaLeaderRequest {
     /// Make the witness step down as meta leader.
     StepDown,
     /// Peer-remove the witness from the meta group.
     PeerRemove,
 }
 
-pub(super) fn decide(plan: &WitnessPlan, actual: &ActualWitness) -> Decision<WitnessAction> {
-    let pending =
-        |message: String, action| Decision::Pending(Fault::new(Reason::WitnessDown, message), action);
+pub(super) fn decide(
+    plan: &WitnessLifecyclePlan,
+    actual: &ObservedWitnessState,
+) -> ReconcileDecision<WitnessAction> {
+    let pending = |message: String, action| {
+        ReconcileDecision::Pending(Fault::new(Reason::WitnessDown, message), action)
+    };
     let unneeded = |assignment: &WitnessAssignment, action| {
         pending(format!("witness {} is no longer needed", assignment.name), action)
     };
     match plan {
-        WitnessPlan::NoChange => Decision::InSync("witness assignment not checked yet".to_owned()),
-        WitnessPlan::Wait(wait) => Decision::Waiting(wait.to_fault()),
-        WitnessPlan::Absent => decide_absent(actual, "no witness is needed on this node"),
-        WitnessPlan::Run(assignment) => decide_run(assignment, actual),
-        WitnessPlan::PeerRemoveOrphan(name) => {
-            let message = format!("previous witness {name} is still a member of the meta group");
-            pending(message, WitnessAction::SendMetaRequest(WitnessMetaRequest::PeerRemove, name.clone()))
+        WitnessLifecyclePlan::NoChange => {
+            ReconcileDecision::InSync("witness assignment not checked yet".to_owned())
         }
-        WitnessPlan::AssignHere => pending(
+        WitnessLifecyclePlan::Wait(wait) => ReconcileDecision::Waiting(wait.to_fault()),
+        WitnessLifecyclePlan::Absent => decide_absent(actual, "no witness is needed on this node"),
+        WitnessLifecyclePlan::Run(assignment) => decide_run(assignment, actual),
+        WitnessLifecyclePlan::PeerRemoveOrphan(name) => {
+            let message = format!("previous witness {name} is still a member of the meta group");
+            pending(
+                message,
+                WitnessAction::SendMetaRequest(WitnessMetaLeaderRequest::PeerRemove, name.clone()),
+            )
+        }
+        WitnessLifecyclePlan::AssignHere => pending(
             "the forest has fewer than three nodes again and needs a witness".to_owned(),
             WitnessAction::AssignToSelf,
         ),
-        WitnessPlan::BootstrapWithWitness(bootstrap_peer) => pending(
+        WitnessLifecyclePlan::BootstrapWithWitness(bootstrap_peer) => pending(
             "no peer is available to bootstrap the meta group with".to_owned(),
             WitnessAction::BootstrapWithWitness(bootstrap_peer.clone()),
         ),
-        WitnessPlan::MarkRetiring(assignment) => {
+        WitnessLifecyclePlan::MarkRetiring(assignment) => {
             unneeded(assignment, WitnessAction::Retire(assignment.name.clone()))
         }
-        WitnessPlan::StepDown(assignment) => unneeded(
+        WitnessLifecyclePlan::StepDown(assignment) => unneeded(
             assignment,
-            WitnessAction::SendMetaRequest(WitnessMetaRequest::StepDown, assignment.name.clone()),
+            WitnessAction::SendMetaRequest(WitnessMetaLeaderRequest::StepDown, assignment.name.clone()),
         ),
         // Move streams first, because one whose only replica is on the witness would be lost.
-        WitnessPlan::PeerRemove(assignment) if !actual.streams_on_witness.is_empty() => {
+        WitnessLifecyclePlan::PeerRemove(assignment) if !actual.streams_on_witness.is_empty() => {
             unneeded(assignment, WitnessAction::MoveReplicas(assignment.name.clone()))
         }
-        WitnessPlan::PeerRemove(assignment) => unneeded(
+        WitnessLifecyclePlan::PeerRemove(assignment) => unneeded(
             assignment,
-            WitnessAction::SendMetaRequest(WitnessMetaRequest::PeerRemove, assignment.name.clone()),
+            WitnessAction::SendMetaRequest(WitnessMetaLeaderRequest::PeerRemove, assignment.name.clone()),
         ),
         // Delete the assignment first, because a witness whose store is gone must never be started again under that
         // name. The store is then deleted like that of any unneeded witness.
-        WitnessPlan::Unassign(assignment) if actual.child.stopped => {
+        WitnessLifecyclePlan::Unassign(assignment) if actual.child.stopped => {
             unneeded(assignment, WitnessAction::Unassign(assignment.name.clone()))
         }
-        WitnessPlan::Stop(assignment) | WitnessPlan::Unassign(assignment) => unneeded(
+        WitnessLifecyclePlan::Stop(assignment) | WitnessLifecyclePlan::Unassign(assignment) => unneeded(
             assignment,
             WitnessAction::Stop(format!("{} was removed from the meta group", assignment.name)),
         ),
@@ -121,23 +130,27 @@ pub(super) fn decide(plan: &WitnessPlan, actual: &ActualWitness) -> Decision<Wit
 }
 
 /// Returns the next action when no witness should run on this node, for the reason `cause`.
-pub(super) fn decide_absent(actual: &ActualWitness, cause: &str) -> Decision<WitnessAction> {
+pub(super) fn decide_absent(actual: &ObservedWitnessState, cause: &str) -> ReconcileDecision<WitnessAction> {
     let action = match (actual.is_stop_requested && actual.child.stopped, actual.has_store) {
-        (true, false) => return Decision::InSync(cause.to_owned()),
+        (true, false) => return ReconcileDecision::InSync(cause.to_owned()),
         (true, true) => WitnessAction::DeleteStores,
         (false, _) => WitnessAction::Stop(cause.to_owned()),
     };
     let message = "an unneeded witness on this node has not been cleaned up yet";
-    Decision::Pending(Fault::new(Reason::WitnessDown, message), action)
+    ReconcileDecision::Pending(Fault::new(Reason::WitnessDown, message), action)
 }
 
-fn decide_run(assignment: &WitnessAssignment, actual: &ActualWitness) -> Decision<WitnessAction> {
+fn decide_run(
+    assignment: &WitnessAssignment,
+    actual: &ObservedWitnessState,
+) -> ReconcileDecision<WitnessAction> {
     let name = &assignment.name;
     let run = &actual.run_state;
-    let pending =
-        |message: String, action| Decision::Pending(Fault::new(Reason::WitnessDown, message), action);
+    let pending = |message: String, action| {
+        ReconcileDecision::Pending(Fault::new(Reason::WitnessDown, message), action)
+    };
     if let Some(fault) = &run.binary_problem {
-        return Decision::Pending(fault.clone(), WitnessAction::Run(assignment.clone()));
+        return ReconcileDecision::Pending(fault.clone(), WitnessAction::Run(assignment.clone()));
     }
     if run.is_other_witness {
         let message = format!("a witness with a different name is running and must be replaced by {name}");
@@ -156,24 +169,24 @@ fn decide_run(assignment: &WitnessAssignment, actual: &ActualWitness) -> Decisio
         let streams = actual.streams_on_witness.join(", ");
         let message =
             format!("witness {name} must not hold data, but has replicas of these streams: {streams}");
-        return Decision::Pending(
+        return ReconcileDecision::Pending(
             Fault::new(Reason::StreamOnWitness, message),
             WitnessAction::MoveReplicas(name.clone()),
         );
     }
-    Decision::InSync(format!("set to run witness {name}"))
+    ReconcileDecision::InSync(format!("set to run witness {name}"))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    const EXITED: ChildSummary = ChildSummary { pid: None, active: false, stopped: true };
+    const EXITED: ChildProcessSummary = ChildProcessSummary { pid: None, active: false, stopped: true };
 
-    fn action_of(plan: &WitnessPlan, actual: &ActualWitness) -> Option<WitnessAction> {
+    fn action_of(plan: &WitnessLifecyclePlan, actual: &ObservedWitnessState) -> Option<WitnessAction> {
         match decide(plan, actual) {
-            Decision::Pending(_, action) => Some(action),
-            Decision::InSync(_) | Decision::Waiting(_) => None,
+            ReconcileDecision::Pending(_, action) => Some(action),
+            ReconcileDecision::InSync(_) | ReconcileDecision::Waiting(_) => None,
         }
     }
 
@@ -183,38 +196,40 @@ mod tests {
 
     #[test]
     fn unneeded_witness_is_stopped_before_its_store_is_deleted() {
-        let mut actual = ActualWitness { has_store: true, ..ActualWitness::default() };
-        assert!(matches!(action_of(&WitnessPlan::Absent, &actual), Some(WitnessAction::Stop(_))));
+        let mut actual = ObservedWitnessState { has_store: true, ..ObservedWitnessState::default() };
+        assert!(matches!(action_of(&WitnessLifecyclePlan::Absent, &actual), Some(WitnessAction::Stop(_))));
         actual.is_stop_requested = true;
         assert!(
-            matches!(action_of(&WitnessPlan::Absent, &actual), Some(WitnessAction::Stop(_))),
+            matches!(action_of(&WitnessLifecyclePlan::Absent, &actual), Some(WitnessAction::Stop(_))),
             "the witness has not exited yet"
         );
         actual.child = EXITED;
-        assert_eq!(action_of(&WitnessPlan::Absent, &actual), Some(WitnessAction::DeleteStores));
+        assert_eq!(action_of(&WitnessLifecyclePlan::Absent, &actual), Some(WitnessAction::DeleteStores));
         actual.has_store = false;
-        assert_eq!(action_of(&WitnessPlan::Absent, &actual), None);
+        assert_eq!(action_of(&WitnessLifecyclePlan::Absent, &actual), None);
     }
 
     #[test]
     fn witness_is_peer_removed_after_its_streams_move_and_unassigned_after_it_stops() {
-        let mut actual =
-            ActualWitness { streams_on_witness: vec!["ORDERS".to_owned()], ..ActualWitness::default() };
+        let mut actual = ObservedWitnessState {
+            streams_on_witness: vec!["ORDERS".to_owned()],
+            ..ObservedWitnessState::default()
+        };
         let name = test_assignment().name;
         assert_eq!(
-            action_of(&WitnessPlan::PeerRemove(test_assignment()), &actual),
+            action_of(&WitnessLifecyclePlan::PeerRemove(test_assignment()), &actual),
             Some(WitnessAction::MoveReplicas(name.clone()))
         );
         actual.streams_on_witness.clear();
-        let request = WitnessAction::SendMetaRequest(WitnessMetaRequest::PeerRemove, name.clone());
-        assert_eq!(action_of(&WitnessPlan::PeerRemove(test_assignment()), &actual), Some(request));
+        let request = WitnessAction::SendMetaRequest(WitnessMetaLeaderRequest::PeerRemove, name.clone());
+        assert_eq!(action_of(&WitnessLifecyclePlan::PeerRemove(test_assignment()), &actual), Some(request));
         assert!(matches!(
-            action_of(&WitnessPlan::Unassign(test_assignment()), &actual),
+            action_of(&WitnessLifecyclePlan::Unassign(test_assignment()), &actual),
             Some(WitnessAction::Stop(_))
         ));
         actual.child = EXITED;
         assert_eq!(
-            action_of(&WitnessPlan::Unassign(test_assignment()), &actual),
+            action_of(&WitnessLifecyclePlan::Unassign(test_assignment()), &actual),
             Some(WitnessAction::Unassign(name))
         );
     }
@@ -228,12 +243,13 @@ mod tests {
             is_prepared: false,
             restart_pid: Some(7),
         };
-        let mut actual = ActualWitness {
+        let mut actual = ObservedWitnessState {
             streams_on_witness: vec!["ORDERS".to_owned()],
             run_state,
-            ..ActualWitness::default()
+            ..ObservedWitnessState::default()
         };
-        let next_action = |actual: &ActualWitness| action_of(&WitnessPlan::Run(test_assignment()), actual);
+        let next_action =
+            |actual: &ObservedWitnessState| action_of(&WitnessLifecyclePlan::Run(test_assignment()), actual);
         assert_eq!(next_action(&actual), Some(WitnessAction::Run(test_assignment())));
         actual.run_state.binary_problem = None;
         assert!(matches!(next_action(&actual), Some(WitnessAction::Stop(_))));

@@ -3,15 +3,15 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use forest_core::cluster_record::ClusterRecord;
+use forest_core::cluster_record::SharedClusterRecord;
 use forest_core::reason::Reason;
 use futures::FutureExt;
 use tokio::time::timeout;
 
-use super::WitnessStep;
-use super::decide::WitnessMetaRequest;
-use crate::cluster::admin_server::TargetCluster;
-use crate::cluster::inputs::MembershipInputs;
+use super::WitnessReconcileStep;
+use super::decide::WitnessMetaLeaderRequest;
+use crate::cluster::admin_server::ClusterToJoin;
+use crate::cluster::inputs::MembershipPlanWithInputs;
 use crate::cluster::membership::{can_remove_witness, remaining_nodes};
 use crate::config::EngineKind;
 use crate::fault::Fault;
@@ -19,7 +19,7 @@ use crate::nats::client::NatsClient;
 use crate::nats::monitor::RequestError;
 use crate::nats::peer_remove::PeerRemover;
 use crate::nats::system;
-use crate::node::{ObservedState, SystemEndpoint};
+use crate::node::{ObservedNodeState, SystemAccountEndpoint};
 
 /// Timeout for a request to the meta leader.
 pub(super) const META_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -27,12 +27,12 @@ pub(super) const META_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// observes the new leader.
 const STEP_DOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
-impl WitnessStep {
+impl WitnessReconcileStep {
     pub(super) async fn send_meta_request(
         &self,
-        membership: &MembershipInputs,
-        observed: &ObservedState,
-        request: WitnessMetaRequest,
+        membership: &MembershipPlanWithInputs,
+        observed: &ObservedNodeState,
+        request: WitnessMetaLeaderRequest,
         name: &str,
     ) -> Result<String, Fault> {
         let to_fault = |err: RequestError| Fault::new(Reason::WitnessDown, err.to_string());
@@ -43,8 +43,8 @@ impl WitnessStep {
         let send = |client: NatsClient| {
             request.send(client, name.to_owned(), cluster_state.clone(), self.remover.clone()).boxed()
         };
-        let via = if let Some(SystemEndpoint { address, credentials, .. }) =
-            SystemEndpoint::select(&self.settings, observed)
+        let via = if let Some(SystemAccountEndpoint { address, credentials, .. }) =
+            SystemAccountEndpoint::select(&self.settings, observed)
         {
             let mut cached_client = self.client.lock().await;
             let client = cached_client
@@ -60,8 +60,12 @@ impl WitnessStep {
             ", through a temporary admin server"
         };
         Ok(match request {
-            WitnessMetaRequest::StepDown => format!("asked witness {name} to step down as meta leader{via}"),
-            WitnessMetaRequest::PeerRemove => format!("peer-removed witness {name} from the meta group{via}"),
+            WitnessMetaLeaderRequest::StepDown => {
+                format!("asked witness {name} to step down as meta leader{via}")
+            }
+            WitnessMetaLeaderRequest::PeerRemove => {
+                format!("peer-removed witness {name} from the meta group{via}")
+            }
         })
     }
 
@@ -69,22 +73,22 @@ impl WitnessStep {
     /// NimsForest clusters need one.
     fn admin_server_target<'a>(
         &self,
-        membership: &'a MembershipInputs,
-        observed: &'a ObservedState,
-    ) -> Result<TargetCluster<'a>, Fault> {
+        membership: &'a MembershipPlanWithInputs,
+        observed: &'a ObservedNodeState,
+    ) -> Result<ClusterToJoin<'a>, Fault> {
         let cluster = observed.view.cluster_name.as_str();
         match (&membership.record, observed.address) {
             (Some(record), Some(address))
                 if self.settings.engine.kind == EngineKind::Nimsforest && !cluster.is_empty() =>
             {
-                Ok(TargetCluster { cluster, routes: &membership.routes, address, record })
+                Ok(ClusterToJoin { cluster, routes: &membership.routes, address, record })
             }
             _ => Err(Fault::new(Reason::SecretsMissing, "no local server accepts system account requests")),
         }
     }
 }
 
-impl WitnessMetaRequest {
+impl WitnessMetaLeaderRequest {
     /// Sends the step-down or peer-remove request for the witness `name`. The meta group is queried again first,
     /// because the observed state may be one poll interval old. A server is not removed if it is now the leader or if
     /// `nodes` still need its vote.
@@ -92,7 +96,7 @@ impl WitnessMetaRequest {
         self,
         client: NatsClient,
         name: String,
-        (nodes, record): (BTreeSet<String>, ClusterRecord),
+        (nodes, record): (BTreeSet<String>, SharedClusterRecord),
         remover: PeerRemover,
     ) -> Result<(), RequestError> {
         let refusal =
@@ -118,7 +122,9 @@ impl WitnessMetaRequest {
                 Some(group)
                     if !can_remove_witness(&remaining_nodes(&nodes, &record), &record, &group, &name) =>
                 {
-                    Err(refusal("not removing the witness because not all nodes are current in the meta group"))
+                    Err(refusal(
+                        "not removing the witness because not all nodes are current in the meta group",
+                    ))
                 }
                 // An unassigned witness is removed only if it is dead. This one was merely behind, as a new member is.
                 Some(group) if group.has_current_member(&name) && !is_assigned(&record, &name) => {
@@ -131,7 +137,7 @@ impl WitnessMetaRequest {
 }
 
 /// Returns whether the cluster record assigns this witness to a node.
-fn is_assigned(record: &ClusterRecord, name: &str) -> bool {
+fn is_assigned(record: &SharedClusterRecord, name: &str) -> bool {
     let leaving_witnesses = record.leaving.iter().filter_map(|leaving| leaving.witness.as_ref());
     record.witness.iter().chain(leaving_witnesses).any(|assignment| assignment.name == name)
 }

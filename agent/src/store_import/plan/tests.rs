@@ -18,8 +18,8 @@ enum StreamModel {
 
 #[derive(Debug, Clone)]
 struct NodeModel {
-    journal: Option<ImportJournal>,
-    store: StoreKind,
+    journal: Option<StoreImportJournal>,
+    store: JetStreamStoreKind,
     store_moved: bool,
     streams: BTreeMap<String, StreamModel>,
     /// Streams whose consumer positions are wrong.
@@ -30,7 +30,7 @@ struct NodeModel {
 
 /// An event that happens between two actions of the `import-store` command.
 #[derive(Debug, Clone)]
-enum InjectedEvent {
+enum InjectedImportFault {
     Kill,
     CreateStream(usize, u64),
     Publish(usize),
@@ -79,7 +79,7 @@ fn imported_stream(name: &str) -> ImportedStream {
         state: Value::Null,
         range: message_range(name, true, snapshot_last_seq(name)),
         consumers: vec![ConsumerPosition { name: "worker".to_owned(), ack_floor: 1, delivered: 1 }],
-        progress: RestoreProgress::Pending,
+        progress: StreamRestoreProgress::Pending,
     }
 }
 
@@ -87,7 +87,7 @@ impl NodeModel {
     fn new() -> Self {
         Self {
             journal: None,
-            store: StoreKind::Standalone,
+            store: JetStreamStoreKind::Standalone,
             store_moved: false,
             streams: BTreeMap::new(),
             wrong_positions: BTreeSet::new(),
@@ -113,10 +113,10 @@ impl NodeModel {
         self.streams.iter().map(observed).collect()
     }
 
-    fn next_action(&self) -> ImportAction {
+    fn next_action(&self) -> StoreImportAction {
         let streams = self.observed_streams();
-        let streams = (self.store == StoreKind::Clustered).then_some(&streams);
-        next_import_action(&ImportInputs {
+        let streams = (self.store == JetStreamStoreKind::Clustered).then_some(&streams);
+        next_import_action(&StoreImportInputs {
             journal: self.journal.as_ref(),
             store: self.store,
             old_store_path_exists: self.store_moved,
@@ -124,36 +124,36 @@ impl NodeModel {
         })
     }
 
-    fn set_progress(&mut self, name: &str, progress: RestoreProgress) {
+    fn set_progress(&mut self, name: &str, progress: StreamRestoreProgress) {
         let streams = self.journal.as_mut().unwrap().streams.iter_mut();
         streams.filter(|stream| stream.name == name).for_each(|stream| stream.progress = progress);
     }
 
-    fn set_stage(&mut self, stage: ImportStage) {
+    fn set_stage(&mut self, stage: StoreImportStage) {
         self.journal.as_mut().unwrap().stage = stage;
     }
 
-    fn inject(&mut self, event: &InjectedEvent) {
-        let moved = self.store == StoreKind::Clustered;
+    fn inject(&mut self, event: &InjectedImportFault) {
+        let moved = self.store == JetStreamStoreKind::Clustered;
         match event {
-            InjectedEvent::CreateStream(index, last_seq) if moved => {
+            InjectedImportFault::CreateStream(index, last_seq) if moved => {
                 let created = StreamModel::Present { from_snapshot: false, last_seq: *last_seq };
                 self.streams.entry(STREAM_NAMES[*index].to_owned()).or_insert(created);
             }
-            InjectedEvent::Publish(index) => {
+            InjectedImportFault::Publish(index) => {
                 if let Some(StreamModel::Present { last_seq, .. }) =
                     self.streams.get_mut(STREAM_NAMES[*index])
                 {
                     *last_seq += 1;
                 }
             }
-            InjectedEvent::ResetConsumers(index) => {
+            InjectedImportFault::ResetConsumers(index) => {
                 let name = STREAM_NAMES[*index].to_owned();
                 if self.streams.contains_key(&name) {
                     self.wrong_positions.insert(name);
                 }
             }
-            InjectedEvent::ResolveRestore(index, completes) => {
+            InjectedImportFault::ResolveRestore(index, completes) => {
                 let name = STREAM_NAMES[*index];
                 if self.streams.get(name) == Some(&StreamModel::NameOnly) {
                     self.streams.remove(name);
@@ -165,9 +165,9 @@ impl NodeModel {
                     }
                 }
             }
-            InjectedEvent::PowerCut(index) => {
+            InjectedImportFault::PowerCut(index) => {
                 let finished =
-                    self.journal.as_ref().is_some_and(|journal| journal.stage == ImportStage::Done);
+                    self.journal.as_ref().is_some_and(|journal| journal.stage == StoreImportStage::Done);
                 let name = STREAM_NAMES[*index];
                 let fresh = StreamModel::Present { from_snapshot: true, last_seq: snapshot_last_seq(name) };
                 if !finished && self.streams.get(name) == Some(&fresh) {
@@ -179,7 +179,7 @@ impl NodeModel {
     }
 
     /// Runs the simulated `import-store` command. Returns `true` if it finished and `false` if it was killed.
-    fn run(&mut self, events: &mut impl Iterator<Item = InjectedEvent>) -> bool {
+    fn run(&mut self, events: &mut impl Iterator<Item = InjectedImportFault>) -> bool {
         if let Some(journal) = &mut self.journal {
             journal.mark_for_verification();
         }
@@ -191,30 +191,30 @@ impl NodeModel {
                 if let Some(event) = &event {
                     self.inject(event);
                 }
-                if matches!(event, Some(InjectedEvent::Kill | InjectedEvent::PowerCut(_))) {
+                if matches!(event, Some(InjectedImportFault::Kill | InjectedImportFault::PowerCut(_))) {
                     return false;
                 }
             };
         }
         loop {
             match self.next_action() {
-                ImportAction::TakeSnapshots => {
+                StoreImportAction::TakeSnapshots => {
                     interruptible!(self.journal = Some(journal()));
                     interruptible!({
                         let journal = self.journal.as_mut().unwrap();
                         journal.streams = STREAM_NAMES.map(imported_stream).to_vec();
-                        journal.stage = ImportStage::Moving;
+                        journal.stage = StoreImportStage::Moving;
                     });
-                    interruptible!((self.store, self.store_moved) = (StoreKind::Empty, true));
+                    interruptible!((self.store, self.store_moved) = (JetStreamStoreKind::Empty, true));
                 }
-                ImportAction::RecordMoved => {
-                    interruptible!(self.set_stage(ImportStage::Restoring));
+                StoreImportAction::RecordMoved => {
+                    interruptible!(self.set_stage(StoreImportStage::Restoring));
                 }
                 // The agent has bootstrapped the meta group by now.
-                ImportAction::QueryStreams => self.store = StoreKind::Clustered,
-                ImportAction::Restore(name) => {
+                StoreImportAction::QueryStreams => self.store = JetStreamStoreKind::Clustered,
+                StoreImportAction::Restore(name) => {
                     assert!(!self.streams.contains_key(&name));
-                    interruptible!(self.set_progress(&name, RestoreProgress::Started));
+                    interruptible!(self.set_progress(&name, StreamRestoreProgress::Started));
                     // The restore is refused if another client created the stream first.
                     if !self.streams.contains_key(&name) {
                         interruptible!({
@@ -230,28 +230,28 @@ impl NodeModel {
                         }
                     }
                 }
-                ImportAction::Replace(name) => {
+                StoreImportAction::Replace(name) => {
                     if let Some(StreamModel::Present { from_snapshot: false, last_seq }) =
                         self.streams.remove(&name)
                     {
                         self.lost_messages += last_seq;
                     }
                 }
-                ImportAction::RecordRestored(name) => {
+                StoreImportAction::RecordRestored(name) => {
                     let progress = self.progress_after_verify(&name);
                     interruptible!(self.set_progress(&name, progress));
                 }
                 // No client can write to the stream after this check.
-                ImportAction::RollBack(name) if self.streams[&name] == restored_stream(&name) => {
+                StoreImportAction::RollBack(name) if self.streams[&name] == restored_stream(&name) => {
                     interruptible!(self.streams.remove(&name));
                 }
-                ImportAction::RollBack(name) => {
-                    interruptible!(self.set_progress(&name, RestoreProgress::Started));
+                StoreImportAction::RollBack(name) => {
+                    interruptible!(self.set_progress(&name, StreamRestoreProgress::Started));
                 }
-                ImportAction::Finish => {
-                    interruptible!(self.set_stage(ImportStage::Done));
+                StoreImportAction::Finish => {
+                    interruptible!(self.set_stage(StoreImportStage::Done));
                 }
-                ImportAction::AlreadyDone | ImportAction::Conflict(_) => return true,
+                StoreImportAction::AlreadyDone | StoreImportAction::Conflict(_) => return true,
                 other => panic!("{other:?} {self:?}"),
             }
         }
@@ -266,37 +266,37 @@ impl NodeModel {
     }
 
     /// Returns the restore progress to record after verifying an imported stream.
-    fn progress_after_verify(&self, name: &str) -> RestoreProgress {
+    fn progress_after_verify(&self, name: &str) -> StreamRestoreProgress {
         let matches_snapshot = self.streams.get(name) == Some(&restored_stream(name));
         if matches_snapshot && self.wrong_positions.contains(name) {
-            RestoreProgress::RollingBack
+            StreamRestoreProgress::RollingBack
         } else {
-            RestoreProgress::Restored
+            StreamRestoreProgress::Restored
         }
     }
 }
 
-fn journal() -> ImportJournal {
-    ImportJournal {
+fn journal() -> StoreImportJournal {
+    StoreImportJournal {
         forest_id: "grove".to_owned(),
         node_id: "grove-node-1".to_owned(),
         started_at: jiff::Timestamp::UNIX_EPOCH,
         finished_at: None,
-        stage: ImportStage::Reading,
+        stage: StoreImportStage::Reading,
         old_store_path: "/old-store".into(),
         streams: Vec::new(),
         left_behind: Vec::new(),
     }
 }
 
-fn events() -> impl Strategy<Value = Vec<InjectedEvent>> {
+fn events() -> impl Strategy<Value = Vec<InjectedImportFault>> {
     let event = prop_oneof![
-        3 => Just(InjectedEvent::Kill),
-        1 => (0..3usize, 0..9u64).prop_map(|(index, last)| InjectedEvent::CreateStream(index, last)),
-        1 => (0..3usize).prop_map(InjectedEvent::Publish),
-        1 => (0..3usize).prop_map(InjectedEvent::ResetConsumers),
-        1 => (0..3usize, any::<bool>()).prop_map(|(index, completes)| InjectedEvent::ResolveRestore(index, completes)),
-        1 => (0..3usize).prop_map(InjectedEvent::PowerCut),
+        3 => Just(InjectedImportFault::Kill),
+        1 => (0..3usize, 0..9u64).prop_map(|(index, last)| InjectedImportFault::CreateStream(index, last)),
+        1 => (0..3usize).prop_map(InjectedImportFault::Publish),
+        1 => (0..3usize).prop_map(InjectedImportFault::ResetConsumers),
+        1 => (0..3usize, any::<bool>()).prop_map(|(index, completes)| InjectedImportFault::ResolveRestore(index, completes)),
+        1 => (0..3usize).prop_map(InjectedImportFault::PowerCut),
     ];
     proptest::collection::vec(event, 0..40)
 }
@@ -313,8 +313,8 @@ proptest! {
         prop_assert!(node.store_moved, "the old store is kept");
         let restored = |name: &str| matches!(node.streams.get(name), Some(StreamModel::Present { from_snapshot: true, last_seq }) if *last_seq >= snapshot_last_seq(name));
         match node.next_action() {
-            ImportAction::AlreadyDone => prop_assert!(STREAM_NAMES.into_iter().all(restored), "{:?}", node),
-            ImportAction::Conflict(names) => for (name, _) in &names {
+            StoreImportAction::AlreadyDone => prop_assert!(STREAM_NAMES.into_iter().all(restored), "{:?}", node),
+            StoreImportAction::Conflict(names) => for (name, _) in &names {
                 prop_assert!(!restored(name), "{} of {:?}", name, node);
             },
             other => prop_assert!(false, "{other:?}"),
@@ -323,35 +323,41 @@ proptest! {
 }
 
 fn import_inputs<'a>(
-    journal: Option<&'a ImportJournal>,
-    store: StoreKind,
+    journal: Option<&'a StoreImportJournal>,
+    store: JetStreamStoreKind,
     old_store_path_exists: bool,
-) -> ImportInputs<'a> {
-    ImportInputs { journal, store, old_store_path_exists, streams: None }
+) -> StoreImportInputs<'a> {
+    StoreImportInputs { journal, store, old_store_path_exists, streams: None }
 }
 
 #[test]
 fn plan_reports_missing_unexpected_and_already_imported_stores() {
-    assert_eq!(next_import_action(&import_inputs(None, StoreKind::Empty, false)), ImportAction::Nothing);
-    assert_eq!(next_import_action(&import_inputs(None, StoreKind::Clustered, false)), ImportAction::Nothing);
+    assert_eq!(
+        next_import_action(&import_inputs(None, JetStreamStoreKind::Empty, false)),
+        StoreImportAction::Nothing
+    );
+    assert_eq!(
+        next_import_action(&import_inputs(None, JetStreamStoreKind::Clustered, false)),
+        StoreImportAction::Nothing
+    );
     let mut journal = journal();
     assert_eq!(
-        next_import_action(&import_inputs(Some(&journal), StoreKind::Empty, false)),
-        ImportAction::StoreMissing
+        next_import_action(&import_inputs(Some(&journal), JetStreamStoreKind::Empty, false)),
+        StoreImportAction::StoreMissing
     );
-    journal.stage = ImportStage::Restoring;
+    journal.stage = StoreImportStage::Restoring;
     assert_eq!(
-        next_import_action(&import_inputs(Some(&journal), StoreKind::Standalone, true)),
-        ImportAction::UnexpectedStore
+        next_import_action(&import_inputs(Some(&journal), JetStreamStoreKind::Standalone, true)),
+        StoreImportAction::UnexpectedStore
     );
-    journal.stage = ImportStage::Done;
+    journal.stage = StoreImportStage::Done;
     assert_eq!(
-        next_import_action(&import_inputs(Some(&journal), StoreKind::Clustered, true)),
-        ImportAction::AlreadyDone
+        next_import_action(&import_inputs(Some(&journal), JetStreamStoreKind::Clustered, true)),
+        StoreImportAction::AlreadyDone
     );
     assert_eq!(
-        next_import_action(&import_inputs(Some(&journal), StoreKind::Standalone, true)),
-        ImportAction::TakeSnapshots,
+        next_import_action(&import_inputs(Some(&journal), JetStreamStoreKind::Standalone, true)),
+        StoreImportAction::TakeSnapshots,
         "a later standalone store is imported too"
     );
 }
@@ -382,7 +388,7 @@ fn partial_restore_is_replaced_unless_a_client_wrote_to_it() {
     let mut journal = node.journal.unwrap();
     journal.streams = vec![ImportedStream {
         range: range_until(true, 5, 2025),
-        progress: RestoreProgress::Started,
+        progress: StreamRestoreProgress::Started,
         ..imported_stream("a")
     }];
     let action_for = |range| {
@@ -391,8 +397,8 @@ fn partial_restore_is_replaced_unless_a_client_wrote_to_it() {
             Some(&[("a".to_owned(), ObservedStream::Present { range, consumers: BTreeSet::new() })].into()),
         )
     };
-    let conflict = ImportAction::Conflict(vec![("a".to_owned(), 3)]);
-    assert_eq!(action_for(range_until(true, 3, 2024)), ImportAction::Replace("a".to_owned()));
+    let conflict = StoreImportAction::Conflict(vec![("a".to_owned(), 3)]);
+    assert_eq!(action_for(range_until(true, 3, 2024)), StoreImportAction::Replace("a".to_owned()));
     assert_eq!(action_for(range_until(true, 3, 2026)), conflict);
     assert_eq!(action_for(range_until(false, 3, 2024)), conflict);
 }

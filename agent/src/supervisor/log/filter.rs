@@ -17,19 +17,19 @@ pub enum LogLineClass {
 
 /// Redaction and classification rules for log lines.
 #[derive(Debug, Clone)]
-pub struct LogFilter {
+pub struct ChildLogFilter {
     pub redactor: Redactor,
     /// Classifies a log line as the start of a run, significant or ordinary.
     pub classify: fn(&str) -> LogLineClass,
 }
 
-impl Default for LogFilter {
+impl Default for ChildLogFilter {
     fn default() -> Self {
         Self { redactor: Redactor::default(), classify: |_| LogLineClass::Ordinary }
     }
 }
 
-impl LogFilter {
+impl ChildLogFilter {
     /// Appends the log `line` to the lines retained for the child process's current run if it is significant. A line
     /// that starts a run replaces them.
     pub(super) fn retain_if_significant(&self, retained: &mut Vec<String>, line: &str) {
@@ -53,7 +53,7 @@ mod tests {
             "ordinary" => LogLineClass::Ordinary,
             _ => LogLineClass::Significant,
         };
-        let filter = LogFilter { classify, ..LogFilter::default() };
+        let filter = ChildLogFilter { classify, ..ChildLogFilter::default() };
         let mut retained = Vec::new();
         ["old", "start", "ordinary"]
             .into_iter()

@@ -20,14 +20,14 @@ use std::sync::mpsc;
 use tokio::sync::{oneshot, watch};
 
 pub(super) use self::file::open_or_create;
-pub use self::filter::{LogFilter, LogLineClass};
+pub use self::filter::{ChildLogFilter, LogLineClass};
 pub(super) use self::thread::LogThread;
 pub use forest_core::redact::Redactor;
 
-use self::thread::{LogCommand, LogRequest};
+use self::thread::{LogSyncOrCloseRequest, LogTailerThreadCommand};
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct LogState {
+pub(super) struct ChildLogState {
     /// The last lines of the child process's log, oldest first.
     pub(super) tail: Vec<String>,
     /// Significant log lines of the child process's current or most recent run, beginning with its start line.
@@ -58,53 +58,61 @@ pub(super) fn create_dir(state_dir: &Path) -> io::Result<()> {
 }
 
 /// Handle of a tailed log. Dropping it polls the file once more, saves the position and stops tailing.
-pub(super) struct LogHandle {
+pub(super) struct LogTailerHandle {
     id: u64,
-    state: watch::Receiver<LogState>,
-    commands: mpsc::Sender<LogCommand>,
+    state: watch::Receiver<ChildLogState>,
+    commands: mpsc::Sender<LogTailerThreadCommand>,
 }
 
-impl LogHandle {
+impl LogTailerHandle {
     /// Returns a receiver for the log's state, which changes as the child process writes.
-    pub(super) fn state(&self) -> watch::Receiver<LogState> {
+    pub(super) fn state(&self) -> watch::Receiver<ChildLogState> {
         self.state.clone()
     }
 
     /// Waits until the log file is being tailed or has failed to open. No output of a child process started afterwards
     /// is missed.
     pub(super) async fn sync(&self) {
-        self.request(LogRequest::Sync).await;
+        self.request(LogSyncOrCloseRequest::Sync).await;
     }
 
     /// Restores the log's normal poll interval, because a child process is about to write.
     pub(super) fn expect_output(&self) {
         // The response is not needed.
-        let _ = self.commands.send(LogCommand::Request(self.id, LogRequest::Sync, oneshot::channel().0));
+        let _ = self.commands.send(LogTailerThreadCommand::Request(
+            self.id,
+            LogSyncOrCloseRequest::Sync,
+            oneshot::channel().0,
+        ));
     }
 
     /// Waits until all output of a child process that has exited is in the published log state, including an
     /// unterminated last line.
     pub(super) async fn drain_after_exit(&self) {
-        self.request(LogRequest::ChildExited).await;
+        self.request(LogSyncOrCloseRequest::ChildExited).await;
     }
 
     /// Stops tailing the log and waits until the read position is saved.
     pub(super) async fn close(self) {
-        self.request(LogRequest::Close).await;
+        self.request(LogSyncOrCloseRequest::Close).await;
     }
 
-    async fn request(&self, request: LogRequest) {
+    async fn request(&self, request: LogSyncOrCloseRequest) {
         let (done_tx, done_rx) = oneshot::channel();
-        if self.commands.send(LogCommand::Request(self.id, request, done_tx)).is_ok() {
+        if self.commands.send(LogTailerThreadCommand::Request(self.id, request, done_tx)).is_ok() {
             // There is no response if the log cannot be opened. That error has already been logged.
             let _ = done_rx.await;
         }
     }
 }
 
-impl Drop for LogHandle {
+impl Drop for LogTailerHandle {
     fn drop(&mut self) {
         // This does nothing if the log is already closed.
-        let _ = self.commands.send(LogCommand::Request(self.id, LogRequest::Close, oneshot::channel().0));
+        let _ = self.commands.send(LogTailerThreadCommand::Request(
+            self.id,
+            LogSyncOrCloseRequest::Close,
+            oneshot::channel().0,
+        ));
     }
 }

@@ -10,12 +10,12 @@ pub(super) struct LineRateLimiter {
     lines_per_window: u32,
     window_start: Instant,
     lines_passed: u32,
-    suppressed: SuppressedOutput,
+    suppressed: SuppressedLogOutput,
 }
 
 /// Amount of log output that the rate limiter suppressed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(super) struct SuppressedOutput {
+pub(super) struct SuppressedLogOutput {
     pub(super) lines: u64,
     /// Log bytes that were skipped without being split into lines.
     pub(super) bytes: u64,
@@ -24,7 +24,12 @@ pub(super) struct SuppressedOutput {
 impl LineRateLimiter {
     /// Creates a limiter that passes the given number of log lines per second.
     pub(super) fn new(lines_per_window: u32, now: Instant) -> Self {
-        Self { lines_per_window, window_start: now, lines_passed: 0, suppressed: SuppressedOutput::default() }
+        Self {
+            lines_per_window,
+            window_start: now,
+            lines_passed: 0,
+            suppressed: SuppressedLogOutput::default(),
+        }
     }
 
     pub(super) fn try_pass(&mut self) -> bool {
@@ -44,20 +49,20 @@ impl LineRateLimiter {
 
     /// Starts the next rate limit window if the current one has elapsed, and returns what was suppressed in it, if
     /// anything.
-    pub(super) fn advance_window(&mut self, now: Instant) -> Option<SuppressedOutput> {
+    pub(super) fn advance_window(&mut self, now: Instant) -> Option<SuppressedLogOutput> {
         if now.duration_since(self.window_start) < RATE_WINDOW {
             return None;
         }
         self.window_start = now;
         self.lines_passed = 0;
         Some(std::mem::take(&mut self.suppressed))
-            .filter(|suppressed| *suppressed != SuppressedOutput::default())
+            .filter(|suppressed| *suppressed != SuppressedLogOutput::default())
     }
 }
 
 /// Detects a log flood: output at a rate too high to be useful.
 #[derive(Debug)]
-pub(super) struct FloodDetector {
+pub(super) struct LogFloodDetector {
     bytes_per_window: u64,
     hold_time: Duration,
     window_start: Instant,
@@ -65,7 +70,7 @@ pub(super) struct FloodDetector {
     flooding_until: Option<Instant>,
 }
 
-impl FloodDetector {
+impl LogFloodDetector {
     /// Creates a detector that reports a flood when more than the given number of bytes arrive within a second, and
     /// for the hold time afterwards.
     pub(super) fn new(bytes_per_window: u64, hold_time: Duration, now: Instant) -> Self {
@@ -96,7 +101,7 @@ mod tests {
         let mut limiter = LineRateLimiter::new(2, start);
         assert_eq!([(); 5].map(|()| limiter.try_pass()), [true, true, false, false, false]);
         assert_eq!(limiter.advance_window(start), None);
-        let suppressed = SuppressedOutput { lines: 3, bytes: 0 };
+        let suppressed = SuppressedLogOutput { lines: 3, bytes: 0 };
         assert_eq!(limiter.advance_window(start + RATE_WINDOW), Some(suppressed));
         assert!(limiter.try_pass());
         assert_eq!(limiter.advance_window(start + 2 * RATE_WINDOW), None);
@@ -106,7 +111,7 @@ mod tests {
     fn flood_stays_reported_for_the_hold_time() {
         let start = Instant::now();
         let hold = Duration::from_secs(10);
-        let mut detector = FloodDetector::new(100, hold, start);
+        let mut detector = LogFloodDetector::new(100, hold, start);
         assert!(!detector.record(100, start));
         assert!(!detector.record(100, start + RATE_WINDOW));
         assert!(detector.record(1, start + RATE_WINDOW));

@@ -10,9 +10,9 @@ use tokio::sync::watch;
 
 use super::file::{LogFile, LogPosition};
 use super::lines::{LineSplitter, sanitize_line};
-use super::rate_limit::{FloodDetector, LineRateLimiter, SuppressedOutput};
-use super::{LineSink, LogFilter, LogState};
-use crate::supervisor::limits::LogLimits;
+use super::rate_limit::{LineRateLimiter, LogFloodDetector, SuppressedLogOutput};
+use super::{ChildLogFilter, ChildLogState, LineSink};
+use crate::supervisor::limits::ChildLogLimits;
 
 /// Size of one log read in bytes, and the amount that is read from the end of a flooded log.
 pub(super) const READ_CHUNK_BYTES: usize = 64 << 10;
@@ -28,25 +28,25 @@ const MAX_CATCH_UP_ATTEMPTS: u32 = 8;
 const POSITION_SAVE_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(super) struct LogTailer {
-    limits: LogLimits,
+    limits: ChildLogLimits,
     file: LogFile,
     splitter: LineSplitter,
-    outputs: LineOutputs,
-    flood_detector: FloodDetector,
+    outputs: LogLineDestinations,
+    flood_detector: LogFloodDetector,
     /// Log file length at the last poll.
     last_len: u64,
     /// Bytes added to the log file since the last poll.
     new_bytes: u64,
     last_save: (Option<LogPosition>, Instant),
     buffer: Vec<u8>,
-    state: watch::Sender<LogState>,
+    state: watch::Sender<ChildLogState>,
 }
 
 /// Destinations of a child process's log lines: the rate-limited sink, the tail and the retained lines.
-struct LineOutputs {
+struct LogLineDestinations {
     rate_limiter: LineRateLimiter,
     sink: LineSink,
-    filter: LogFilter,
+    filter: ChildLogFilter,
     significant_lines: Vec<String>,
     tail: VecDeque<String>,
     tail_lines: usize,
@@ -54,7 +54,7 @@ struct LineOutputs {
     changed: bool,
 }
 
-impl LineOutputs {
+impl LogLineDestinations {
     fn forward(&mut self, line: &[u8]) {
         let redacted = self.filter.redactor.redact(line);
         let line = redacted.as_ref().map_or(line, String::as_bytes);
@@ -82,7 +82,7 @@ impl LineOutputs {
     }
 
     fn report_suppressed(&mut self, now: Instant, path: &Path) {
-        let Some(SuppressedOutput { lines, bytes }) = self.rate_limiter.advance_window(now) else {
+        let Some(SuppressedLogOutput { lines, bytes }) = self.rate_limiter.advance_window(now) else {
             return;
         };
         let unread = match bytes {
@@ -97,13 +97,13 @@ impl LogTailer {
     /// Creates a tailer for `file`. Lines before the file's current offset are not forwarded again.
     pub(super) fn new(
         file: LogFile,
-        limits: LogLimits,
-        filter: LogFilter,
+        limits: ChildLogLimits,
+        filter: ChildLogFilter,
         sink: LineSink,
-        state: watch::Sender<LogState>,
+        state: watch::Sender<ChildLogState>,
     ) -> Self {
         let now = Instant::now();
-        let outputs = LineOutputs {
+        let outputs = LogLineDestinations {
             rate_limiter: LineRateLimiter::new(limits.lines_per_second, now),
             sink,
             filter,
@@ -116,7 +116,7 @@ impl LogTailer {
         Self {
             splitter: LineSplitter::new(limits.max_line_bytes),
             outputs,
-            flood_detector: FloodDetector::new(limits.flood_bytes_per_second, limits.flood_hold_time, now),
+            flood_detector: LogFloodDetector::new(limits.flood_bytes_per_second, limits.flood_hold_time, now),
             last_len: file.offset(),
             new_bytes: 0,
             last_save: (None, now),

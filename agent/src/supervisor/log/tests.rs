@@ -8,18 +8,18 @@ use std::time::Duration;
 use super::file::LogFile;
 use super::tailer::LogTailer;
 use super::*;
-use crate::supervisor::limits::LogLimits;
+use crate::supervisor::limits::ChildLogLimits;
 
 /// Fixture: a log in a temporary directory, and the lines forwarded from it.
 struct LogFixture {
     dir: tempfile::TempDir,
-    limits: LogLimits,
+    limits: ChildLogLimits,
     forwarded: Arc<Mutex<Vec<String>>>,
 }
 
 impl LogFixture {
-    fn new(change: impl FnOnce(&mut LogLimits)) -> Self {
-        let mut limits = LogLimits::default();
+    fn new(change: impl FnOnce(&mut ChildLogLimits)) -> Self {
+        let mut limits = ChildLogLimits::default();
         change(&mut limits);
         Self { dir: tempfile::tempdir().unwrap(), limits, forwarded: Arc::default() }
     }
@@ -28,12 +28,12 @@ impl LogFixture {
         self.dir.path().join("engine.log")
     }
 
-    fn tailer(&self) -> (LogTailer, watch::Receiver<LogState>) {
-        let (sender, state) = watch::channel(LogState::default());
+    fn tailer(&self) -> (LogTailer, watch::Receiver<ChildLogState>) {
+        let (sender, state) = watch::channel(ChildLogState::default());
         let forwarded = Arc::clone(&self.forwarded);
         let sink: LineSink = Box::new(move |line| forwarded.lock().unwrap().push(line.to_owned()));
         let file = LogFile::open(&self.path()).unwrap();
-        let mut tailer = LogTailer::new(file, self.limits.clone(), LogFilter::default(), sink, sender);
+        let mut tailer = LogTailer::new(file, self.limits.clone(), ChildLogFilter::default(), sink, sender);
         tailer.refill_tail().unwrap();
         (tailer, state)
     }
@@ -182,7 +182,8 @@ async fn tailing_starts_once_an_unopenable_log_can_be_opened() {
     std::fs::write(&dir, "a file, not a directory").unwrap();
     let limits = fixture.limits.clone();
     let sink = tracing_sink("engine");
-    let log = LogThread::start().unwrap().tail(dir.join("engine.log"), limits, LogFilter::default(), sink);
+    let log =
+        LogThread::start().unwrap().tail(dir.join("engine.log"), limits, ChildLogFilter::default(), sink);
     log.drain_after_exit().await;
     std::fs::remove_file(&dir).unwrap();
     log.sync().await;
@@ -208,7 +209,12 @@ async fn panic_in_one_log_does_not_affect_the_others() {
     let fixture = LogFixture::new(|_| ());
     let log_thread = LogThread::start().unwrap();
     let tail = |name: &str, sink: LineSink| {
-        log_thread.tail(fixture.dir.path().join(name), fixture.limits.clone(), LogFilter::default(), sink)
+        log_thread.tail(
+            fixture.dir.path().join(name),
+            fixture.limits.clone(),
+            ChildLogFilter::default(),
+            sink,
+        )
     };
     let bad = tail("bad.log", Box::new(|line| panic!("{line}")));
     let good = tail("good.log", tracing_sink("good"));

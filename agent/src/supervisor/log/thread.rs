@@ -13,8 +13,8 @@ use tokio::sync::{oneshot, watch};
 
 use super::file::LogFile;
 use super::tailer::{LogTailer, READ_CHUNK_BYTES};
-use super::{LineSink, LogFilter, LogHandle, LogState};
-use crate::supervisor::limits::LogLimits;
+use super::{ChildLogFilter, ChildLogState, LineSink, LogTailerHandle};
+use crate::supervisor::limits::ChildLogLimits;
 
 /// Bytes per poll above which a log is polled faster.
 const FAST_POLL_BYTES_THRESHOLD: u64 = READ_CHUNK_BYTES as u64;
@@ -25,17 +25,17 @@ const IDLE_DELAY: Duration = Duration::from_secs(30);
 /// Handle of the thread that tails the children's logs. The thread exits when all handles and logs have been dropped.
 #[derive(Debug, Clone)]
 pub(in crate::supervisor) struct LogThread {
-    commands: mpsc::Sender<LogCommand>,
+    commands: mpsc::Sender<LogTailerThreadCommand>,
 }
 
-pub(super) enum LogCommand {
+pub(super) enum LogTailerThreadCommand {
     Tail(u64, Box<TailedLog>),
     /// A request to the log tailing thread that is acknowledged when it is done. If the log cannot be opened, the error
     /// is logged and no acknowledgement is sent.
-    Request(u64, LogRequest, oneshot::Sender<()>),
+    Request(u64, LogSyncOrCloseRequest, oneshot::Sender<()>),
 }
 
-pub(super) enum LogRequest {
+pub(super) enum LogSyncOrCloseRequest {
     /// Read everything in the log file into the published log state.
     Sync,
     /// Read everything in the log file into the published log state, including an unterminated last line.
@@ -55,13 +55,13 @@ impl LogThread {
     pub(in crate::supervisor) fn tail(
         &self,
         path: PathBuf,
-        limits: LogLimits,
-        filter: LogFilter,
+        limits: ChildLogLimits,
+        filter: ChildLogFilter,
         sink: LineSink,
-    ) -> LogHandle {
+    ) -> LogTailerHandle {
         static NEXT: AtomicU64 = AtomicU64::new(0);
         let id = NEXT.fetch_add(1, Ordering::Relaxed);
-        let (sender, state) = watch::channel(LogState::default());
+        let (sender, state) = watch::channel(ChildLogState::default());
         let log = TailedLog {
             path,
             limits,
@@ -72,12 +72,12 @@ impl LogThread {
             next_poll: Instant::now(),
         };
         // The send cannot fail, because the thread runs as long as this handle exists.
-        let _ = self.commands.send(LogCommand::Tail(id, Box::new(log)));
-        LogHandle { id, state, commands: self.commands.clone() }
+        let _ = self.commands.send(LogTailerThreadCommand::Tail(id, Box::new(log)));
+        LogTailerHandle { id, state, commands: self.commands.clone() }
     }
 }
 
-fn run_log_thread(inbox: &mpsc::Receiver<LogCommand>) {
+fn run_log_thread(inbox: &mpsc::Receiver<LogTailerThreadCommand>) {
     let mut logs = BTreeMap::new();
     loop {
         let next_poll = logs.values().map(|log: &TailedLog| log.next_poll).min();
@@ -86,15 +86,15 @@ fn run_log_thread(inbox: &mpsc::Receiver<LogCommand>) {
             None => inbox.recv().map_err(|_| RecvTimeoutError::Disconnected),
         };
         match command {
-            Ok(LogCommand::Tail(id, log)) => drop(logs.insert(id, *log)),
-            Ok(LogCommand::Request(id, LogRequest::Close, done_tx)) => {
+            Ok(LogTailerThreadCommand::Tail(id, log)) => drop(logs.insert(id, *log)),
+            Ok(LogTailerThreadCommand::Request(id, LogSyncOrCloseRequest::Close, done_tx)) => {
                 if let Some(mut log) = logs.remove(&id) {
                     log.close();
                 }
                 // The requester may no longer be waiting, here and below.
                 let _ = done_tx.send(());
             }
-            Ok(LogCommand::Request(id, request, done_tx)) => {
+            Ok(LogTailerThreadCommand::Request(id, request, done_tx)) => {
                 if logs.get_mut(&id).is_some_and(|log| log.handle_request(&request)) {
                     let _ = done_tx.send(());
                 }
@@ -116,9 +116,9 @@ fn run_log_thread(inbox: &mpsc::Receiver<LogCommand>) {
 /// The tailing thread's state for one log.
 pub(super) struct TailedLog {
     path: PathBuf,
-    limits: LogLimits,
+    limits: ChildLogLimits,
     /// Arguments for the log tailer, held until the file has been opened.
-    tailer_args: Option<(LogFilter, LineSink, watch::Sender<LogState>)>,
+    tailer_args: Option<(ChildLogFilter, LineSink, watch::Sender<ChildLogState>)>,
     tailer: Option<LogTailer>,
     /// Whether the current failure to tail the log has been logged. Reset by the next success.
     error_logged: bool,
@@ -144,9 +144,9 @@ impl TailedLog {
 
     /// Handles a request to sync or close a tailed log, and returns whether the log is open. The requester must not
     /// wait for a log that cannot be opened.
-    fn handle_request(&mut self, request: &LogRequest) -> bool {
+    fn handle_request(&mut self, request: &LogSyncOrCloseRequest) -> bool {
         match request {
-            LogRequest::ChildExited => self.with_tailer(LogTailer::drain_after_exit),
+            LogSyncOrCloseRequest::ChildExited => self.with_tailer(LogTailer::drain_after_exit),
             _ => self.with_tailer(|tailer| tailer.poll().map(drop)),
         };
         // Output is likely soon, from this child or its replacement.
@@ -181,8 +181,10 @@ impl TailedLog {
 
     fn open(&mut self) -> io::Result<LogTailer> {
         let file = LogFile::open(&self.path)?;
-        let (filter, sink, state) =
-            self.tailer_args.take().ok_or_else(|| io::Error::other("the child's log file was already opened for tailing"))?;
+        let (filter, sink, state) = self
+            .tailer_args
+            .take()
+            .ok_or_else(|| io::Error::other("the child's log file was already opened for tailing"))?;
         let mut tailer = LogTailer::new(file, self.limits.clone(), filter, sink, state);
         if let Err(err) = tailer.refill_tail() {
             log_error_once(&self.path, &err, &mut self.error_logged);

@@ -6,7 +6,7 @@ use super::*;
 
 /// An input that the supervisor's test model applies next.
 #[derive(Debug, Clone, Copy)]
-enum ModelInput {
+enum SupervisorModelTestInput {
     RequestRun,
     RequestStop,
     SpawnSucceeds,
@@ -23,7 +23,7 @@ enum ModelInput {
 }
 
 /// The supervisor's state machine together with a test model of its child process.
-struct SupervisorModel {
+struct SupervisorTestModel {
     limits: SupervisorLimits,
     state: SupervisorState,
     now: Duration,
@@ -40,7 +40,7 @@ struct SupervisorModel {
     crash_loop: bool,
 }
 
-impl SupervisorModel {
+impl SupervisorTestModel {
     fn new() -> Self {
         Self {
             limits: SupervisorLimits::default(),
@@ -63,7 +63,7 @@ impl SupervisorModel {
         let previous_phase = self.state.phase;
         let was_stable = self.state.is_stable(self.now, &self.limits);
         let state = std::mem::take(&mut self.state);
-        let now = EventTime { at: self.now, jitter };
+        let now = SupervisorEventTime { at: self.now, jitter };
         let (state, actions) = step(state, event, now, &self.limits);
         self.state = state;
         for action in actions {
@@ -145,17 +145,17 @@ impl SupervisorModel {
         }
     }
 
-    fn apply_input(&mut self, input: ModelInput, jitter: f64) {
+    fn apply_input(&mut self, input: SupervisorModelTestInput, jitter: f64) {
         let event = match input {
-            ModelInput::RequestRun => {
+            SupervisorModelTestInput::RequestRun => {
                 self.should_run = true;
                 SupervisorEvent::SetDesired(DesiredChildState::Run)
             }
-            ModelInput::RequestStop => {
+            SupervisorModelTestInput::RequestStop => {
                 self.should_run = false;
                 SupervisorEvent::SetDesired(DesiredChildState::Stop("test".to_owned()))
             }
-            ModelInput::SpawnSucceeds if self.spawn_requested => {
+            SupervisorModelTestInput::SpawnSucceeds if self.spawn_requested => {
                 self.spawn_requested = false;
                 self.alive = true;
                 self.sigterm_sent = false;
@@ -164,26 +164,26 @@ impl SupervisorModel {
                 self.exit_expected = false;
                 SupervisorEvent::Spawned
             }
-            ModelInput::SpawnFails if self.spawn_requested => {
+            SupervisorModelTestInput::SpawnFails if self.spawn_requested => {
                 self.spawn_requested = false;
                 SupervisorEvent::SpawnFailed
             }
-            ModelInput::Exits if self.alive => {
+            SupervisorModelTestInput::Exits if self.alive => {
                 self.alive = false;
                 SupervisorEvent::Exited
             }
-            ModelInput::ExitsForNewCommand if self.alive => {
+            SupervisorModelTestInput::ExitsForNewCommand if self.alive => {
                 self.alive = false;
                 SupervisorEvent::ExitedForNewCommand { planned: self.replaced }
             }
-            ModelInput::Healthy => SupervisorEvent::Healthy,
-            ModelInput::Unhealthy => SupervisorEvent::Unhealthy,
-            ModelInput::Retry => SupervisorEvent::Retry,
-            ModelInput::Replace => {
+            SupervisorModelTestInput::Healthy => SupervisorEvent::Healthy,
+            SupervisorModelTestInput::Unhealthy => SupervisorEvent::Unhealthy,
+            SupervisorModelTestInput::Retry => SupervisorEvent::Retry,
+            SupervisorModelTestInput::Replace => {
                 self.replaced |= matches!(self.state.phase, SupervisorPhase::Running { .. });
                 SupervisorEvent::Replace
             }
-            ModelInput::ExpectExit => {
+            SupervisorModelTestInput::ExpectExit => {
                 self.exit_expected |= matches!(self.state.phase, SupervisorPhase::Running { .. });
                 SupervisorEvent::ExpectExit
             }
@@ -197,12 +197,12 @@ impl SupervisorModel {
     fn run_until_idle(&mut self) {
         for _ in 0..8 {
             if self.spawn_requested {
-                self.apply_input(ModelInput::SpawnSucceeds, 0.5);
+                self.apply_input(SupervisorModelTestInput::SpawnSucceeds, 0.5);
             } else if self.killed && self.alive {
-                self.apply_input(ModelInput::Exits, 0.5);
+                self.apply_input(SupervisorModelTestInput::Exits, 0.5);
             } else if let Some(deadline) = self.state.deadline(&self.limits) {
                 self.now = self.now.max(deadline);
-                self.apply_input(ModelInput::Tick, 0.5);
+                self.apply_input(SupervisorModelTestInput::Tick, 0.5);
             } else {
                 return;
             }
@@ -211,24 +211,24 @@ impl SupervisorModel {
     }
 }
 
-fn any_input() -> impl Strategy<Value = ModelInput> {
+fn any_input() -> impl Strategy<Value = SupervisorModelTestInput> {
     prop_oneof![
-        2 => Just(ModelInput::RequestRun),
-        1 => Just(ModelInput::RequestStop),
-        5 => Just(ModelInput::SpawnSucceeds),
-        1 => Just(ModelInput::SpawnFails),
-        5 => Just(ModelInput::Exits),
-        2 => Just(ModelInput::ExitsForNewCommand),
-        2 => Just(ModelInput::Healthy),
-        1 => Just(ModelInput::Unhealthy),
-        1 => Just(ModelInput::Retry),
-        1 => Just(ModelInput::Replace),
-        1 => Just(ModelInput::ExpectExit),
-        4 => Just(ModelInput::Tick),
+        2 => Just(SupervisorModelTestInput::RequestRun),
+        1 => Just(SupervisorModelTestInput::RequestStop),
+        5 => Just(SupervisorModelTestInput::SpawnSucceeds),
+        1 => Just(SupervisorModelTestInput::SpawnFails),
+        5 => Just(SupervisorModelTestInput::Exits),
+        2 => Just(SupervisorModelTestInput::ExitsForNewCommand),
+        2 => Just(SupervisorModelTestInput::Healthy),
+        1 => Just(SupervisorModelTestInput::Unhealthy),
+        1 => Just(SupervisorModelTestInput::Retry),
+        1 => Just(SupervisorModelTestInput::Replace),
+        1 => Just(SupervisorModelTestInput::ExpectExit),
+        4 => Just(SupervisorModelTestInput::Tick),
     ]
 }
 
-fn input_sequence() -> impl Strategy<Value = Vec<(ModelInput, u64, f64)>> {
+fn input_sequence() -> impl Strategy<Value = Vec<(SupervisorModelTestInput, u64, f64)>> {
     let delay_ms = prop_oneof![0u64..2_000, 0u64..70_000];
     prop::collection::vec((any_input(), delay_ms, 0.0..=1.0), 1..120)
 }
@@ -236,7 +236,7 @@ fn input_sequence() -> impl Strategy<Value = Vec<(ModelInput, u64, f64)>> {
 proptest! {
     #[test]
     fn random_events_keep_one_process_bounded_backoff_and_exact_crash_loop_flag(inputs in input_sequence()) {
-        let mut model = SupervisorModel::new();
+        let mut model = SupervisorTestModel::new();
         for (input, delay_ms, jitter) in inputs {
             model.now += Duration::from_millis(delay_ms);
             model.apply_input(input, jitter);
@@ -245,12 +245,12 @@ proptest! {
 
     #[test]
     fn requested_stop_always_reaches_stopped(inputs in input_sequence()) {
-        let mut model = SupervisorModel::new();
+        let mut model = SupervisorTestModel::new();
         for (input, delay_ms, jitter) in inputs {
             model.now += Duration::from_millis(delay_ms);
             model.apply_input(input, jitter);
         }
-        model.apply_input(ModelInput::RequestStop, 0.5);
+        model.apply_input(SupervisorModelTestInput::RequestStop, 0.5);
         model.run_until_idle();
         prop_assert_eq!(model.state.phase, SupervisorPhase::Stopped);
     }
@@ -262,82 +262,90 @@ fn secs(secs: u64) -> Duration {
 
 #[test]
 fn backoff_doubles_and_resets_after_a_long_healthy_run() {
-    let mut model = SupervisorModel::new();
-    model.apply_input(ModelInput::RequestRun, 0.5);
+    let mut model = SupervisorTestModel::new();
+    model.apply_input(SupervisorModelTestInput::RequestRun, 0.5);
     let mut waits = Vec::new();
     for _ in 0..8 {
-        model.apply_input(ModelInput::SpawnFails, 0.5);
+        model.apply_input(SupervisorModelTestInput::SpawnFails, 0.5);
         let SupervisorPhase::Backoff { until } = model.state.phase else { panic!("{:?}", model.state) };
         waits.push((until - model.now).as_secs());
         model.now = until;
-        model.apply_input(ModelInput::Tick, 0.5);
+        model.apply_input(SupervisorModelTestInput::Tick, 0.5);
     }
     assert_eq!(waits, [1, 2, 4, 8, 16, 32, 60, 60]);
     assert!(!model.state.crash_loop, "a failed spawn does not count as an exit");
 
-    model.apply_input(ModelInput::SpawnSucceeds, 0.5);
-    model.apply_input(ModelInput::Healthy, 0.5);
+    model.apply_input(SupervisorModelTestInput::SpawnSucceeds, 0.5);
+    model.apply_input(SupervisorModelTestInput::Healthy, 0.5);
     assert_eq!(model.state.deadline(&model.limits), Some(model.now + secs(60)));
     model.now += secs(60);
-    model.apply_input(ModelInput::Tick, 0.5);
+    model.apply_input(SupervisorModelTestInput::Tick, 0.5);
     assert_eq!(model.state.attempt, 0);
 
     // Only the first exit after a long healthy run gets the minimal backoff.
     for wait in [Duration::from_millis(50), secs(2)] {
-        model.apply_input(ModelInput::Exits, 0.5);
+        model.apply_input(SupervisorModelTestInput::Exits, 0.5);
         model.now += wait;
         assert_eq!(model.state.phase, SupervisorPhase::Backoff { until: model.now });
-        model.apply_input(ModelInput::Tick, 0.5);
-        model.apply_input(ModelInput::SpawnSucceeds, 0.5);
-        model.apply_input(ModelInput::Healthy, 0.5);
+        model.apply_input(SupervisorModelTestInput::Tick, 0.5);
+        model.apply_input(SupervisorModelTestInput::SpawnSucceeds, 0.5);
+        model.apply_input(SupervisorModelTestInput::Healthy, 0.5);
     }
 }
 
 #[test]
 fn ignored_sigterm_is_flagged_from_before_the_kill_until_the_next_start() {
-    let mut model = SupervisorModel::new();
-    model.apply_input(ModelInput::RequestRun, 0.5);
-    model.apply_input(ModelInput::SpawnSucceeds, 0.5);
-    model.apply_input(ModelInput::RequestStop, 0.5);
+    let mut model = SupervisorTestModel::new();
+    model.apply_input(SupervisorModelTestInput::RequestRun, 0.5);
+    model.apply_input(SupervisorModelTestInput::SpawnSucceeds, 0.5);
+    model.apply_input(SupervisorModelTestInput::RequestStop, 0.5);
     model.now += model.limits.sigterm_warn_after;
-    model.apply_input(ModelInput::Tick, 0.5);
+    model.apply_input(SupervisorModelTestInput::Tick, 0.5);
     assert!(model.state.ignores_sigterm && !model.killed);
     model.now += model.limits.stop_grace_period;
-    model.apply_input(ModelInput::Tick, 0.5);
+    model.apply_input(SupervisorModelTestInput::Tick, 0.5);
     assert!(model.killed);
-    model.apply_input(ModelInput::Exits, 0.5);
+    model.apply_input(SupervisorModelTestInput::Exits, 0.5);
     assert_eq!(model.state.phase, SupervisorPhase::Stopped);
     assert!(model.state.ignores_sigterm);
-    model.apply_input(ModelInput::RequestRun, 0.5);
-    model.apply_input(ModelInput::SpawnSucceeds, 0.5);
+    model.apply_input(SupervisorModelTestInput::RequestRun, 0.5);
+    model.apply_input(SupervisorModelTestInput::SpawnSucceeds, 0.5);
     assert!(!model.state.ignores_sigterm);
 }
 
 #[test]
 fn run_request_while_stopping_starts_the_child_after_it_exits() {
-    let mut model = SupervisorModel::new();
-    for input in [ModelInput::RequestRun, ModelInput::SpawnSucceeds, ModelInput::RequestStop] {
+    let mut model = SupervisorTestModel::new();
+    for input in [
+        SupervisorModelTestInput::RequestRun,
+        SupervisorModelTestInput::SpawnSucceeds,
+        SupervisorModelTestInput::RequestStop,
+    ] {
         model.apply_input(input, 0.5);
     }
-    model.apply_input(ModelInput::RequestRun, 0.5);
+    model.apply_input(SupervisorModelTestInput::RequestRun, 0.5);
     assert!(matches!(model.state.phase, SupervisorPhase::Stopping { .. }));
-    model.apply_input(ModelInput::Exits, 0.5);
+    model.apply_input(SupervisorModelTestInput::Exits, 0.5);
     assert_eq!(model.state.phase, SupervisorPhase::Starting);
 }
 
 #[test]
 fn replaced_child_is_killed_after_the_grace_period_and_restarted_with_backoff() {
-    let mut model = SupervisorModel::new();
-    for input in [ModelInput::RequestRun, ModelInput::SpawnSucceeds, ModelInput::Replace] {
+    let mut model = SupervisorTestModel::new();
+    for input in [
+        SupervisorModelTestInput::RequestRun,
+        SupervisorModelTestInput::SpawnSucceeds,
+        SupervisorModelTestInput::Replace,
+    ] {
         model.apply_input(input, 0.5);
     }
     assert!(model.sigterm_sent && !model.killed);
     // A repeated request does not send a second SIGTERM.
-    model.apply_input(ModelInput::Replace, 0.5);
+    model.apply_input(SupervisorModelTestInput::Replace, 0.5);
     model.now += model.limits.stop_grace_period;
-    model.apply_input(ModelInput::Tick, 0.5);
+    model.apply_input(SupervisorModelTestInput::Tick, 0.5);
     assert!(model.killed);
-    model.apply_input(ModelInput::Exits, 0.5);
+    model.apply_input(SupervisorModelTestInput::Exits, 0.5);
     assert!(matches!(model.state.phase, SupervisorPhase::Backoff { .. }), "{:?}", model.state);
     model.run_until_idle();
     assert!(matches!(model.state.phase, SupervisorPhase::Running { .. }), "{:?}", model.state);
@@ -346,50 +354,53 @@ fn replaced_child_is_killed_after_the_grace_period_and_restarted_with_backoff() 
 
 #[test]
 fn planned_exit_restarts_immediately_and_unplanned_exit_backs_off() {
-    let mut model = SupervisorModel::new();
-    for input in
-        [ModelInput::RequestRun, ModelInput::SpawnSucceeds, ModelInput::ExpectExit, ModelInput::Exits]
-    {
+    let mut model = SupervisorTestModel::new();
+    for input in [
+        SupervisorModelTestInput::RequestRun,
+        SupervisorModelTestInput::SpawnSucceeds,
+        SupervisorModelTestInput::ExpectExit,
+        SupervisorModelTestInput::Exits,
+    ] {
         model.apply_input(input, 0.5);
     }
     assert_eq!(model.state.phase, SupervisorPhase::Starting);
-    model.apply_input(ModelInput::SpawnSucceeds, 0.5);
+    model.apply_input(SupervisorModelTestInput::SpawnSucceeds, 0.5);
     assert_eq!((model.state.restarts, model.state.attempt), (1, 0));
-    model.apply_input(ModelInput::Exits, 0.5);
+    model.apply_input(SupervisorModelTestInput::Exits, 0.5);
     assert!(matches!(model.state.phase, SupervisorPhase::Backoff { .. }), "{:?}", model.state);
 }
 
 #[test]
 fn new_command_starts_at_once_and_counts_as_restart_only_after_unplanned_exit() {
-    let mut model = SupervisorModel::new();
+    let mut model = SupervisorTestModel::new();
     for input in [
-        ModelInput::RequestRun,
-        ModelInput::SpawnSucceeds,
-        ModelInput::Replace,
-        ModelInput::ExitsForNewCommand,
+        SupervisorModelTestInput::RequestRun,
+        SupervisorModelTestInput::SpawnSucceeds,
+        SupervisorModelTestInput::Replace,
+        SupervisorModelTestInput::ExitsForNewCommand,
     ] {
         model.apply_input(input, 0.5);
     }
     assert_eq!(model.state.phase, SupervisorPhase::Starting);
-    model.apply_input(ModelInput::SpawnSucceeds, 0.5);
+    model.apply_input(SupervisorModelTestInput::SpawnSucceeds, 0.5);
     assert_eq!(model.state.restarts, 0);
-    model.apply_input(ModelInput::ExitsForNewCommand, 0.5);
+    model.apply_input(SupervisorModelTestInput::ExitsForNewCommand, 0.5);
     assert_eq!(model.state.phase, SupervisorPhase::Starting);
-    model.apply_input(ModelInput::SpawnSucceeds, 0.5);
+    model.apply_input(SupervisorModelTestInput::SpawnSucceeds, 0.5);
     assert_eq!(model.state.restarts, 1);
-    model.apply_input(ModelInput::RequestStop, 0.5);
-    model.apply_input(ModelInput::ExitsForNewCommand, 0.5);
+    model.apply_input(SupervisorModelTestInput::RequestStop, 0.5);
+    model.apply_input(SupervisorModelTestInput::ExitsForNewCommand, 0.5);
     assert_eq!(model.state.phase, SupervisorPhase::Stopped);
 }
 
 #[test]
 fn adopted_child_keeps_running_until_a_stop_is_requested() {
-    let mut model = SupervisorModel::new();
+    let mut model = SupervisorTestModel::new();
     model.alive = true;
     model.handle_event(SupervisorEvent::Adopted, 0.5);
     assert!(matches!(model.state.phase, SupervisorPhase::Running { .. }));
-    model.apply_input(ModelInput::RequestRun, 0.5);
+    model.apply_input(SupervisorModelTestInput::RequestRun, 0.5);
     assert_eq!(model.state.restarts, 0);
-    model.apply_input(ModelInput::RequestStop, 0.5);
+    model.apply_input(SupervisorModelTestInput::RequestStop, 0.5);
     assert!(model.sigterm_sent);
 }

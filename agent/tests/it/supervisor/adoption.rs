@@ -5,13 +5,13 @@ use std::os::unix::process::CommandExt;
 use std::process::Command;
 use std::time::Duration;
 
-use forest_agent::testing::supervisor::{ChildStatus, DesiredRun};
+use forest_agent::testing::supervisor::{ChildProcessRunRequest, ChildProcessStatus};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use super::helper::AgentProcess;
 use super::kit::{
-    ChildFixture, LONG_RUNNING_SCRIPT, UnrelatedProcess, eventually, is_alive, send_signal, wait_for,
+    ChildProcessFixture, LONG_RUNNING_SCRIPT, UnrelatedProcess, eventually, is_alive, send_signal, wait_for,
     wait_until_running,
 };
 
@@ -31,7 +31,7 @@ async fn read_environ(pid: u32) -> String {
 
 #[tokio::test]
 async fn next_agent_adopts_the_child_of_a_killed_agent_and_resumes_its_log() {
-    let fixture = ChildFixture::new(COUNTING_SCRIPT);
+    let fixture = ChildProcessFixture::new(COUNTING_SCRIPT);
     let mut agent = AgentProcess::start(&fixture, false);
     let pid: i32 = agent.next_message().parse().unwrap();
     drop(agent);
@@ -39,11 +39,11 @@ async fn next_agent_adopts_the_child_of_a_killed_agent_and_resumes_its_log() {
 
     let handle = fixture.supervise();
     assert_eq!(wait_until_running(&handle).await, pid);
-    handle.set_desired(DesiredRun::Run(fixture.command()));
+    handle.set_desired(ChildProcessRunRequest::Run(fixture.command()));
     let status = handle.status().borrow().clone();
     assert!(status.adopted && status.restarts == 0, "{status:?}");
     let initial_lines = status.log_tail.len();
-    let has_new_lines = |status: &ChildStatus| status.log_tail.len() >= (initial_lines + 5).min(20);
+    let has_new_lines = |status: &ChildProcessStatus| status.log_tail.len() >= (initial_lines + 5).min(20);
     let status = wait_for(&handle, "new log lines", has_new_lines).await;
     assert!(!status.pending_change, "{status:?}");
     let numbers: Vec<u32> = status.log_tail.iter().map(|line| line[5..].parse().unwrap()).collect();
@@ -60,9 +60,9 @@ async fn next_agent_adopts_the_child_of_a_killed_agent_and_resumes_its_log() {
 
 #[tokio::test]
 async fn child_is_adopted_with_an_intact_incomplete_damaged_or_missing_record() {
-    let fixture = ChildFixture::new(LONG_RUNNING_SCRIPT);
+    let fixture = ChildProcessFixture::new(LONG_RUNNING_SCRIPT);
     let handle = fixture.supervise();
-    handle.set_desired(DesiredRun::Run(fixture.command()));
+    handle.set_desired(ChildProcessRunRequest::Run(fixture.command()));
     let pid = wait_until_running(&handle).await;
     handle.detach().await;
     let without_pid = || {
@@ -90,9 +90,9 @@ async fn child_is_adopted_with_an_intact_incomplete_damaged_or_missing_record() 
 
 #[tokio::test]
 async fn child_of_another_installation_at_the_same_path_is_left_alone() {
-    let fixture = ChildFixture::new(LONG_RUNNING_SCRIPT);
+    let fixture = ChildProcessFixture::new(LONG_RUNNING_SCRIPT);
     let handle = fixture.supervise();
-    handle.set_desired(DesiredRun::Run(fixture.command()));
+    handle.set_desired(ChildProcessRunRequest::Run(fixture.command()));
     let pid = wait_until_running(&handle).await;
     handle.detach().await;
     // Simulate another mount namespace, which has its own files at the same path.
@@ -100,7 +100,7 @@ async fn child_of_another_installation_at_the_same_path_is_left_alone() {
     std::fs::remove_file(fixture.records_path()).unwrap();
 
     let handle = fixture.supervise();
-    handle.set_desired(DesiredRun::Run(fixture.command()));
+    handle.set_desired(ChildProcessRunRequest::Run(fixture.command()));
     assert_ne!(wait_until_running(&handle).await, pid);
     assert!(is_alive(pid));
     handle.shutdown().await.unwrap();
@@ -109,7 +109,7 @@ async fn child_of_another_installation_at_the_same_path_is_left_alone() {
 
 #[tokio::test]
 async fn leftovers_of_a_dead_child_are_killed_and_not_adopted() {
-    let fixture = ChildFixture::new("setsid sleep 1000 & exec sleep 1000");
+    let fixture = ChildProcessFixture::new("setsid sleep 1000 & exec sleep 1000");
     let mut agent = AgentProcess::start(&fixture, false);
     let pid: i32 = agent.next_message().parse().unwrap();
     eventually("the grandchild to start", || fixture.sleep_pids().len() == 2).await;
@@ -119,7 +119,7 @@ async fn leftovers_of_a_dead_child_are_killed_and_not_adopted() {
     eventually("the child to exit", || !is_alive(pid)).await;
 
     let handle = fixture.supervise();
-    handle.set_desired(DesiredRun::Run(fixture.command()));
+    handle.set_desired(ChildProcessRunRequest::Run(fixture.command()));
     let new_pid = wait_until_running(&handle).await;
     assert!(!leftovers.contains(&new_pid) && !handle.status().borrow().adopted);
     assert!(!is_alive(leftovers[0]));
@@ -129,9 +129,9 @@ async fn leftovers_of_a_dead_child_are_killed_and_not_adopted() {
 
 #[tokio::test]
 async fn deleted_log_directory_is_recreated() {
-    let fixture = ChildFixture::new("echo up; exec sleep 1000");
+    let fixture = ChildProcessFixture::new("echo up; exec sleep 1000");
     let handle = fixture.supervise();
-    handle.set_desired(DesiredRun::Run(fixture.command()));
+    handle.set_desired(ChildProcessRunRequest::Run(fixture.command()));
     let pid = wait_until_running(&handle).await;
     wait_for(&handle, "the first log line", |status| status.log_tail == ["up"]).await;
     std::fs::remove_dir_all(fixture.dir.path().join("log")).unwrap();
@@ -143,15 +143,15 @@ async fn deleted_log_directory_is_recreated() {
 
 #[tokio::test]
 async fn changed_command_takes_effect_at_the_next_start() {
-    let fixture = ChildFixture::new(LONG_RUNNING_SCRIPT);
+    let fixture = ChildProcessFixture::new(LONG_RUNNING_SCRIPT);
     let handle = fixture.supervise();
-    handle.set_desired(DesiredRun::Run(fixture.command()));
+    handle.set_desired(ChildProcessRunRequest::Run(fixture.command()));
     let pid = wait_until_running(&handle).await;
-    handle.set_desired(DesiredRun::Run(fixture.command().args(["--new"])));
+    handle.set_desired(ChildProcessRunRequest::Run(fixture.command().args(["--new"])));
     let status = wait_for(&handle, "the pending change", |status| status.pending_change).await;
     assert_eq!(status.pid(), Some(pid.unsigned_abs()));
     send_signal(pid, Signal::KILL);
-    let is_applied = |status: &ChildStatus| status.restarts == 1 && !status.pending_change;
+    let is_applied = |status: &ChildProcessStatus| status.restarts == 1 && !status.pending_change;
     let status = wait_for(&handle, "the new command to run", is_applied).await;
     let environ = read_environ(status.pid().unwrap()).await;
     assert!(environ.contains("FOREST_AGENT_CHILD=") && !environ.contains("CARGO"), "{environ}");
@@ -160,7 +160,7 @@ async fn changed_command_takes_effect_at_the_next_start() {
 
 #[tokio::test]
 async fn process_that_reused_the_recorded_pid_is_neither_adopted_nor_killed() {
-    let fixture = ChildFixture::new(LONG_RUNNING_SCRIPT);
+    let fixture = ChildProcessFixture::new(LONG_RUNNING_SCRIPT);
     let other = UnrelatedProcess::start(Command::new("sleep").arg("1000"));
     let boot_id = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap();
     let record = json!({
@@ -171,7 +171,7 @@ async fn process_that_reused_the_recorded_pid_is_neither_adopted_nor_killed() {
     std::fs::write(fixture.records_path(), records.to_string()).unwrap();
 
     let handle = fixture.supervise();
-    handle.set_desired(DesiredRun::Run(fixture.command()));
+    handle.set_desired(ChildProcessRunRequest::Run(fixture.command()));
     let pid = wait_until_running(&handle).await;
     assert_ne!(pid, other.pid());
     assert!(!handle.status().borrow().adopted);
@@ -181,9 +181,9 @@ async fn process_that_reused_the_recorded_pid_is_neither_adopted_nor_killed() {
 
 #[tokio::test]
 async fn unrecorded_duplicate_of_the_child_is_killed() {
-    let fixture = ChildFixture::new(LONG_RUNNING_SCRIPT);
+    let fixture = ChildProcessFixture::new(LONG_RUNNING_SCRIPT);
     let handle = fixture.supervise();
-    handle.set_desired(DesiredRun::Run(fixture.command()));
+    handle.set_desired(ChildProcessRunRequest::Run(fixture.command()));
     let pid = wait_until_running(&handle).await;
     handle.detach().await;
     let records: Value = serde_json::from_slice(&std::fs::read(fixture.records_path()).unwrap()).unwrap();
@@ -202,7 +202,7 @@ async fn unrecorded_duplicate_of_the_child_is_killed() {
 #[tokio::test]
 async fn killing_the_agent_during_a_spawn_never_duplicates_the_child() {
     for delay in 0..24 {
-        let fixture = ChildFixture::new(LONG_RUNNING_SCRIPT);
+        let fixture = ChildProcessFixture::new(LONG_RUNNING_SCRIPT);
         let agent = AgentProcess::start(&fixture, false);
         // The delays cover the time from before the first record is written until after the last.
         let has_started = || fixture.records_path().exists() || !fixture.pids().is_empty();
@@ -213,7 +213,7 @@ async fn killing_the_agent_during_a_spawn_never_duplicates_the_child() {
         drop(agent);
 
         let handle = fixture.supervise();
-        handle.set_desired(DesiredRun::Run(fixture.command()));
+        handle.set_desired(ChildProcessRunRequest::Run(fixture.command()));
         let pid = wait_until_running(&handle).await;
         assert_eq!(fixture.group_leaders(), [pid], "delay step {delay}");
         handle.shutdown().await.unwrap();
@@ -223,7 +223,7 @@ async fn killing_the_agent_during_a_spawn_never_duplicates_the_child() {
 
 #[tokio::test]
 async fn agent_still_reaps_its_child_after_re_executing_itself() {
-    let fixture = ChildFixture::new("trap 'exit 5' USR1; echo up; while :; do sleep 0.02; done");
+    let fixture = ChildProcessFixture::new("trap 'exit 5' USR1; echo up; while :; do sleep 0.02; done");
     let mut agent = AgentProcess::start(&fixture, true);
     let pid: i32 = agent.next_message().parse().unwrap();
     assert_eq!(agent.next_message().parse(), Ok(pid), "adopted after the exec");

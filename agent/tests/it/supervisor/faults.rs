@@ -3,25 +3,28 @@
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
-use forest_agent::testing::supervisor::{ChildPhase, ChildStatus, DesiredRun, LaunchOptions, SpawnErrorKind};
-
-use super::kit::{
-    ChildFixture, LONG_RUNNING_SCRIPT, eventually, is_alive, wait_for, wait_until_running, write_executable,
+use forest_agent::testing::supervisor::{
+    ChildProcessPhase, ChildProcessRunRequest, ChildProcessStatus, LaunchOptions, SpawnErrorKind,
 };
 
-fn stop_request() -> DesiredRun {
-    DesiredRun::Stop { reason: "a test".to_owned() }
+use super::kit::{
+    ChildProcessFixture, LONG_RUNNING_SCRIPT, eventually, is_alive, wait_for, wait_until_running,
+    write_executable,
+};
+
+fn stop_request() -> ChildProcessRunRequest {
+    ChildProcessRunRequest::Stop { reason: "a test".to_owned() }
 }
 
-fn has_logged(status: &ChildStatus, line: &str) -> bool {
+fn has_logged(status: &ChildProcessStatus, line: &str) -> bool {
     status.log_tail.iter().any(|logged| logged == line)
 }
 
 #[tokio::test]
 async fn child_that_exits_immediately_is_in_a_crash_loop_until_fixed_and_healthy() {
-    let fixture = ChildFixture::new("echo boom >&2; exit 3");
+    let fixture = ChildProcessFixture::new("echo boom >&2; exit 3");
     let handle = fixture.supervise();
-    handle.set_desired(DesiredRun::Run(fixture.command()));
+    handle.set_desired(ChildProcessRunRequest::Run(fixture.command()));
     let status = wait_for(&handle, "the crash loop", |status| status.crash_loop).await;
     assert!(status.restarts >= 4, "{status:?}");
     let exit = status.last_exit.clone().unwrap();
@@ -29,7 +32,7 @@ async fn child_that_exits_immediately_is_in_a_crash_loop_until_fixed_and_healthy
     assert!(has_logged(&status, "boom"), "{status:?}");
 
     fixture.write_script(LONG_RUNNING_SCRIPT);
-    let is_up = |status: &ChildStatus| has_logged(status, "up") && status.pid().is_some();
+    let is_up = |status: &ChildProcessStatus| has_logged(status, "up") && status.pid().is_some();
     let status = wait_for(&handle, "the fixed script to run", is_up).await;
     assert!(status.crash_loop, "the flag stays set until the child is healthy");
     handle.report_health(true);
@@ -67,10 +70,10 @@ async fn spawn_failure_reports_its_cause_and_the_child_starts_once_fixed() {
         ),
     ];
     for (break_binary, kind, expected_text) in cases {
-        let fixture = ChildFixture::new(LONG_RUNNING_SCRIPT);
+        let fixture = ChildProcessFixture::new(LONG_RUNNING_SCRIPT);
         break_binary(&fixture.script_path());
         let handle = fixture.supervise();
-        handle.set_desired(DesiredRun::Run(fixture.command()));
+        handle.set_desired(ChildProcessRunRequest::Run(fixture.command()));
         let status = wait_for(&handle, expected_text, |status| status.spawn_error.is_some()).await;
         let err = status.spawn_error.unwrap();
         assert_eq!(err.kind, kind, "{err}");
@@ -92,32 +95,36 @@ fn make_directory(path: &Path) {
 
 #[tokio::test]
 async fn missing_working_directory_is_distinguished_from_a_missing_binary() {
-    let fixture = ChildFixture::new(LONG_RUNNING_SCRIPT);
+    let fixture = ChildProcessFixture::new(LONG_RUNNING_SCRIPT);
     let handle = fixture.supervise();
-    handle.set_desired(DesiredRun::Run(fixture.command().cwd("/nonexistent")));
+    handle.set_desired(ChildProcessRunRequest::Run(fixture.command().cwd("/nonexistent")));
     let status = wait_for(&handle, "the spawn error", |status| status.spawn_error.is_some()).await;
     assert_eq!(status.spawn_error.unwrap().kind, SpawnErrorKind::WorkingDirectory);
 }
 
 #[tokio::test]
 async fn child_that_ignores_sigterm_is_flagged_then_killed_with_its_group() {
-    let fixture = ChildFixture::new("trap '' TERM; sleep 1000 & echo up; while :; do sleep 1000; done");
+    let fixture =
+        ChildProcessFixture::new("trap '' TERM; sleep 1000 & echo up; while :; do sleep 1000; done");
     let handle = fixture.supervise();
-    handle.set_desired(DesiredRun::Run(fixture.command()));
+    handle.set_desired(ChildProcessRunRequest::Run(fixture.command()));
     wait_for(&handle, "the first log line", |status| has_logged(status, "up")).await;
     eventually("the child and two grandchildren", || fixture.pids().len() == 3).await;
     handle.set_desired(stop_request());
     let status = wait_for(&handle, "the ignored SIGTERM flag", |status| status.ignores_sigterm).await;
-    assert!(matches!(status.phase, ChildPhase::Stopping { .. }), "reported before SIGKILL: {status:?}");
+    assert!(
+        matches!(status.phase, ChildProcessPhase::Stopping { .. }),
+        "reported before SIGKILL: {status:?}"
+    );
 
-    let stopped = |status: &ChildStatus| matches!(status.phase, ChildPhase::Stopped { .. });
+    let stopped = |status: &ChildProcessStatus| matches!(status.phase, ChildProcessPhase::Stopped { .. });
     let status = wait_for(&handle, "the child to stop", stopped).await;
     assert_eq!(status.last_exit.unwrap().signal, Some(9));
     assert!(status.ignores_sigterm);
     fixture.wait_until_all_exited().await;
 
     fixture.write_script(LONG_RUNNING_SCRIPT);
-    handle.set_desired(DesiredRun::Run(fixture.command()));
+    handle.set_desired(ChildProcessRunRequest::Run(fixture.command()));
     wait_until_running(&handle).await;
     assert!(!handle.status().borrow().ignores_sigterm);
     handle.shutdown().await.unwrap();
@@ -126,9 +133,9 @@ async fn child_that_ignores_sigterm_is_flagged_then_killed_with_its_group() {
 
 #[tokio::test]
 async fn leftovers_of_an_exited_child_are_killed_before_the_restart() {
-    let fixture = ChildFixture::new("sleep 1000 & setsid sleep 1000 & echo up; exec sleep 1000");
+    let fixture = ChildProcessFixture::new("sleep 1000 & setsid sleep 1000 & echo up; exec sleep 1000");
     let handle = fixture.supervise();
-    handle.set_desired(DesiredRun::Run(fixture.command()));
+    handle.set_desired(ChildProcessRunRequest::Run(fixture.command()));
     let leader = wait_until_running(&handle).await;
     eventually("the child and two grandchildren", || fixture.sleep_pids().len() == 3).await;
     let original_pids = fixture.pids();
@@ -141,13 +148,12 @@ async fn leftovers_of_an_exited_child_are_killed_before_the_restart() {
 
 #[tokio::test]
 async fn stop_terminates_the_child_and_reports_the_reason() {
-    let fixture = ChildFixture::new(LONG_RUNNING_SCRIPT);
+    let fixture = ChildProcessFixture::new(LONG_RUNNING_SCRIPT);
     let handle = fixture.supervise();
-    handle.set_desired(DesiredRun::Run(fixture.command()));
+    handle.set_desired(ChildProcessRunRequest::Run(fixture.command()));
     let pid = wait_until_running(&handle).await;
     handle.set_desired(stop_request());
-    let stopped =
-        |status: &ChildStatus| matches!(&status.phase, ChildPhase::Stopped { reason } if reason == "a test");
+    let stopped = |status: &ChildProcessStatus| matches!(&status.phase, ChildProcessPhase::Stopped { reason } if reason == "a test");
     let status = wait_for(&handle, "the child to stop", stopped).await;
     assert_eq!(status.last_exit.unwrap().signal, Some(15));
     assert!(!is_alive(pid));
@@ -157,9 +163,10 @@ async fn stop_terminates_the_child_and_reports_the_reason() {
 
 #[tokio::test]
 async fn log_flood_of_100_mb_neither_fills_the_disk_nor_blocks_the_child() {
-    let fixture = ChildFixture::new("yes floooooood | head -c 104857600; echo; echo over; exec sleep 1000");
+    let fixture =
+        ChildProcessFixture::new("yes floooooood | head -c 104857600; echo; echo over; exec sleep 1000");
     let handle = fixture.supervise();
-    handle.set_desired(DesiredRun::Run(fixture.command()));
+    handle.set_desired(ChildProcessRunRequest::Run(fixture.command()));
     wait_for(&handle, "the flood", |status| status.log_flood).await;
     let status = wait_for(&handle, "the end of the flood", |status| has_logged(status, "over")).await;
     assert!(status.log_tail.len() <= 20);
@@ -176,13 +183,13 @@ async fn log_flood_of_100_mb_neither_fills_the_disk_nor_blocks_the_child() {
 
 #[tokio::test]
 async fn launch_option_values_are_redacted_in_one_off_and_regular_runs() {
-    let fixture = ChildFixture::new("echo \"value: $KEY\"; exec sleep 1000");
+    let fixture = ChildProcessFixture::new("echo \"value: $KEY\"; exec sleep 1000");
     let handle = fixture.supervise();
     let command_with_key = |value: &str| {
         let env = vec![("KEY".to_owned(), value.into())];
         fixture.command().with_launch_options(LaunchOptions { env, file_digests: Vec::new() })
     };
-    let run_once = |replace_pid, value| DesiredRun::RunOnce {
+    let run_once = |replace_pid, value| ChildProcessRunRequest::RunOnce {
         replace_pid,
         command: command_with_key(value),
         reason: String::new(),
@@ -190,15 +197,17 @@ async fn launch_option_values_are_redacted_in_one_off_and_regular_runs() {
     handle.set_desired(run_once(None, "first-canary"));
     let first = wait_until_running(&handle).await.cast_unsigned();
     let has_line_count = |count| {
-        move |status: &ChildStatus| {
+        move |status: &ChildProcessStatus| {
             status.log_tail.iter().filter(|line| line.starts_with("value")).count() == count
         }
     };
     wait_for(&handle, "the first run's output", has_line_count(1)).await;
     handle.set_desired(run_once(Some(first), "second-canary"));
     wait_for(&handle, "the second run's output", has_line_count(2)).await;
-    handle.set_desired(DesiredRun::Run(command_with_key("third-canary")));
-    handle.set_desired(DesiredRun::Replace { pid: wait_until_running(&handle).await.cast_unsigned() });
+    handle.set_desired(ChildProcessRunRequest::Run(command_with_key("third-canary")));
+    handle.set_desired(ChildProcessRunRequest::Replace {
+        pid: wait_until_running(&handle).await.cast_unsigned(),
+    });
     let status = wait_for(&handle, "the third run's output", has_line_count(3)).await;
     assert!(status.log_tail.iter().all(|line| !line.contains("canary")), "{:?}", status.log_tail);
     handle.shutdown().await.unwrap();

@@ -5,9 +5,9 @@ use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Child, ChildStdout, Command, Stdio};
 
-use forest_agent::testing::supervisor::DesiredRun;
+use forest_agent::testing::supervisor::ChildProcessRunRequest;
 
-use super::kit::{ChildFixture, supervise, wait_for, wait_until_running};
+use super::kit::{ChildProcessFixture, supervise, wait_for, wait_until_running};
 
 const DIR_ENV_VAR: &str = "FOREST_TEST_AGENT_DIR";
 const REEXEC_ENV_VAR: &str = "FOREST_TEST_AGENT_REEXEC";
@@ -21,7 +21,7 @@ pub(super) struct AgentProcess {
 impl AgentProcess {
     /// Starts an agent that supervises the script of `fixture`. With `reexec`, the agent re-executes itself once the
     /// child process is running.
-    pub(super) fn start(fixture: &ChildFixture, reexec: bool) -> Self {
+    pub(super) fn start(fixture: &ChildProcessFixture, reexec: bool) -> Self {
         let mut process = agent_command(fixture.dir.path(), reexec).stdout(Stdio::piped()).spawn().unwrap();
         let lines = BufReader::new(process.stdout.take().unwrap()).lines();
         Self { process, lines }
@@ -61,7 +61,7 @@ async fn agent() {
     let dir = Path::new(&dir);
     let handle = supervise(dir);
     let command = forest_agent::testing::supervisor::ChildCommand::new(dir.join("script")).cwd(dir);
-    handle.set_desired(DesiredRun::Run(command));
+    handle.set_desired(ChildProcessRunRequest::Run(command));
     let pid = wait_until_running(&handle).await;
     println!("@{pid}");
     if std::env::var_os(REEXEC_ENV_VAR).is_some_and(|value| value == "yes") {

@@ -5,7 +5,8 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use forest_agent::testing::supervisor::{
-    ChildCommand, ChildPhase, ChildStatus, SupervisorFactory, SupervisorHandle, SupervisorLimits,
+    ChildCommand, ChildProcessPhase, ChildProcessStatus, SupervisorFactory, SupervisorHandle,
+    SupervisorLimits,
 };
 use rustix::process::{Pid, Signal, kill_process};
 
@@ -16,11 +17,11 @@ pub(super) const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 pub(super) const LONG_RUNNING_SCRIPT: &str = "echo up; exec sleep 1000";
 
 /// A state directory that contains a script. Dropping it kills every process started in it.
-pub(super) struct ChildFixture {
+pub(super) struct ChildProcessFixture {
     pub(super) dir: tempfile::TempDir,
 }
 
-impl ChildFixture {
+impl ChildProcessFixture {
     pub(super) fn new(script: &str) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let fixture = Self { dir };
@@ -83,7 +84,7 @@ impl ChildFixture {
     }
 }
 
-impl Drop for ChildFixture {
+impl Drop for ChildProcessFixture {
     fn drop(&mut self) {
         for pid in self.pids() {
             send_signal(pid, Signal::KILL);
@@ -146,8 +147,8 @@ fn limits() -> SupervisorLimits {
 pub(super) async fn wait_for(
     handle: &SupervisorHandle,
     description: &str,
-    predicate: impl Fn(&ChildStatus) -> bool,
-) -> ChildStatus {
+    predicate: impl Fn(&ChildProcessStatus) -> bool,
+) -> ChildProcessStatus {
     let mut status = handle.status();
     let result = tokio::time::timeout(TEST_TIMEOUT, status.wait_for(|status| predicate(status))).await;
     match result {
@@ -158,7 +159,7 @@ pub(super) async fn wait_for(
 
 /// Waits until the child process is running, and returns its pid.
 pub(super) async fn wait_until_running(handle: &SupervisorHandle) -> i32 {
-    let is_running = |status: &ChildStatus| matches!(status.phase, ChildPhase::Running { .. });
+    let is_running = |status: &ChildProcessStatus| matches!(status.phase, ChildProcessPhase::Running { .. });
     let status = wait_for(handle, "the child to run", is_running).await;
     status.pid().unwrap().cast_signed()
 }

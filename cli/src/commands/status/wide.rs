@@ -4,14 +4,14 @@ use forest_core::health::{self, JetStreamReport, StreamReport, merge_streams};
 use forest_core::id::NodeId;
 use forest_core::size;
 
-use crate::forest::probe::NodeProbe;
+use crate::forest::probe::NodeProbeResult;
 use crate::ui::table::{or_dash, render_table};
 
 /// Maximum number of characters shown of a stream name.
 const MAX_STREAM_NAME_CHARS: usize = 40;
 
 /// Renders the node table, followed by the stream table if there are streams.
-pub(super) fn render_tables(probes: &[NodeProbe]) -> String {
+pub(super) fn render_tables(probes: &[NodeProbeResult]) -> String {
     let reports =
         || probes.iter().filter_map(|probe| probe.health.as_ref().ok()).map(|health| &health.report);
     let leader = reports().find_map(|report| report.leader.as_deref());
@@ -45,7 +45,7 @@ pub(super) fn render_tables(probes: &[NodeProbe]) -> String {
     format!("{nodes}\n\n{streams}{footer}")
 }
 
-fn node_row(probe: &NodeProbe, leader: Option<&str>) -> Vec<String> {
+fn node_row(probe: &NodeProbeResult, leader: Option<&str>) -> Vec<String> {
     let report = probe.health.as_ref().ok().map(|health| &health.report);
     let server_version = probe.varz.as_ref().ok().map(|varz| varz.version.clone());
     let load = probe.load();

@@ -3,7 +3,9 @@
 use std::fmt::Display;
 
 use clap::Args;
-use forest_core::cluster_record::{AllowLists, ExternalUser, InboxPrefix, NatsSubject, UserPermissions};
+use forest_core::cluster_record::{
+    ExternalUser, InboxPrefix, NatsSubject, SubjectAllowLists, UserPermissions,
+};
 use forest_core::id::ForestId;
 use forest_core::reason::Reason;
 
@@ -12,7 +14,7 @@ use crate::shell_quote;
 
 /// Requested changes to a user's permissions.
 #[derive(Debug, Args)]
-pub(super) struct PermissionFlags {
+pub(super) struct UserPermissionArgs {
     /// Allow publishing to this subject, such as `orders.>`; repeatable; replaces the publish list
     #[arg(long, value_name = "SUBJECT")]
     publish: Vec<NatsSubject>,
@@ -37,7 +39,7 @@ pub(super) struct PermissionFlags {
     unrestricted: bool,
 }
 
-impl PermissionFlags {
+impl UserPermissionArgs {
     /// Returns whether any flag replaces or empties a user's publish, subscribe or respond list.
     pub(super) fn changes_any_list(&self) -> bool {
         self.changes_publish() || self.changes_subscribe() || self.changes_respond()
@@ -76,7 +78,7 @@ impl PermissionFlags {
         }
         let mut lists = match current {
             None if !self.changes_any_list() => return Ok(UserPermissions::Unrestricted),
-            None => AllowLists::default(),
+            None => SubjectAllowLists::default(),
             Some(UserPermissions::Limited(lists)) => lists.clone(),
             Some(UserPermissions::Unrestricted) if self.no_respond && !self.changes_publish() => {
                 let message = "--no-respond has no effect on an unrestricted user, which may publish to every subject; \
@@ -86,7 +88,7 @@ impl PermissionFlags {
             Some(UserPermissions::Unrestricted) if !self.changes_publish() && !self.changes_subscribe() => {
                 return Ok(UserPermissions::Unrestricted);
             }
-            Some(UserPermissions::Unrestricted) => AllowLists {
+            Some(UserPermissions::Unrestricted) => SubjectAllowLists {
                 publish: vec![NatsSubject::all()],
                 subscribe: vec![NatsSubject::all()],
                 respond: Vec::new(),
@@ -158,7 +160,7 @@ pub(super) fn add_command(forest: &ForestId, user: &ExternalUser) -> String {
     let flag = |name: &str, value: &str| format!("--{name}={}", shell_quote::quote(value));
     match &user.permissions {
         UserPermissions::Unrestricted => args.push("--unrestricted".to_owned()),
-        UserPermissions::Limited(lists) if *lists == AllowLists::default() => {
+        UserPermissions::Limited(lists) if *lists == SubjectAllowLists::default() => {
             args.push("--no-publish".to_owned());
         }
         UserPermissions::Limited(lists) => {

@@ -5,19 +5,19 @@ use nkeys::KeyPair;
 use serde_json::Value;
 
 use super::*;
-use crate::error::ExitKind;
+use crate::error::CliExitCode;
 
 const UNRESTRICTED: &str = "unrestricted (every subject, including the JetStream API)";
 
 #[derive(Debug, Parser)]
-struct AddCommand {
+struct UserAddTestParser {
     #[command(flatten)]
     add: UserAddArgs,
 }
 
 fn parse_add(flags: &str) -> Result<UserAddArgs, clap::Error> {
     let args = ["add", "grove", "shop"].into_iter().chain(flags.split_whitespace());
-    AddCommand::try_parse_from(args).map(|command| command.add)
+    UserAddTestParser::try_parse_from(args).map(|command| command.add)
 }
 
 fn grove() -> ForestId {
@@ -29,14 +29,15 @@ fn new_key() -> PublicNkey {
 }
 
 /// Returns a forest's secrets whose only user is `shop`, with the stored form `entry`.
-fn secrets_with_entry(entry: &Value) -> ClusterDocument {
-    ClusterDocument::parse(json!({"clients": {"users": {"shop": entry}}}).to_string().as_bytes()).unwrap()
+fn secrets_with_entry(entry: &Value) -> ClusterRecordDocument {
+    ClusterRecordDocument::parse(json!({"clients": {"users": {"shop": entry}}}).to_string().as_bytes())
+        .unwrap()
 }
 
 /// Applies `user add grove shop FLAGS` once for each item of `runs`, and returns the resulting user.
 fn user_after(runs: &[&str]) -> Result<UserEntry, CliError> {
     let key = new_key();
-    let mut secrets = ClusterDocument::empty();
+    let mut secrets = ClusterRecordDocument::empty();
     for (index, flags) in runs.iter().enumerate() {
         let user = parse_add(flags).unwrap().updated_user(&grove(), &secrets, &key, index > 0)?;
         secrets = secrets.with_user(&user).unwrap_or(secrets);
@@ -128,7 +129,8 @@ fn add_does_not_replace_an_invalid_entry() {
 
 #[test]
 fn add_does_not_restore_a_user_that_was_removed_concurrently() {
-    let result = parse_add("").unwrap().updated_user(&grove(), &ClusterDocument::empty(), &new_key(), true);
+    let result =
+        parse_add("").unwrap().updated_user(&grove(), &ClusterRecordDocument::empty(), &new_key(), true);
     assert_eq!(result.unwrap_err().reason, Reason::Busy);
 }
 
@@ -195,7 +197,7 @@ fn show_prints_the_key_and_the_permissions() {
 fn show_lists_the_known_users_when_the_name_is_unknown() {
     let secrets = secrets_with_entry(&json!({"nkey": new_key().as_str()}));
     let error = show_user(&grove(), &secrets, &"shoq".parse().unwrap()).unwrap_err();
-    assert_eq!(error.exit_kind(), ExitKind::NotFound);
+    assert_eq!(error.exit_kind(), CliExitCode::NotFound);
     assert!(
         error.message.starts_with("user `shoq` not found") && error.message.ends_with("known users: shop"),
         "{error}"
@@ -222,10 +224,11 @@ fn from_rejects_any_combined_with_a_network() {
 fn missing_ca_advises_waiting_only_before_the_bootstrap() {
     let id: ForestId = "grove".parse().unwrap();
     let now = jiff::Timestamp::now();
-    let without_ca = ClusterDocument::empty().bootstrap(&"grove-node-1".parse().unwrap(), "id", now).unwrap();
+    let without_ca =
+        ClusterRecordDocument::empty().bootstrap(&"grove-node-1".parse().unwrap(), "id", now).unwrap();
     let ca = forest_core::ca::CertificateAuthority::generate(&id, now).unwrap();
 
-    assert!(missing_ca_message(&id, &ClusterDocument::empty()).unwrap().contains("wait until"));
+    assert!(missing_ca_message(&id, &ClusterRecordDocument::empty()).unwrap().contains("wait until"));
     let message = missing_ca_message(&id, &without_ca).unwrap();
     assert!(message.contains("plant a new forest") && !message.contains("wait"), "{message}");
     assert_eq!(missing_ca_message(&id, &without_ca.with_ca(&ca).unwrap()), None);

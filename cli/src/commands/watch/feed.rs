@@ -3,22 +3,24 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use forest_core::health::CheckName;
+use forest_core::health::HealthCheckName;
 use forest_core::id::NodeId;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval, sleep};
 
-use crate::forest::probe::{HealthResponse, NodeEvent, NodeProbe, ProbeClient, ProbeTarget};
-use crate::forest::report::AbsentNode;
+use crate::forest::probe::{
+    HealthResponse, NodeEvent, NodeProbeAddress, NodeProbeHttpClient, NodeProbeResult,
+};
+use crate::forest::report::NodeWithoutAddress;
 
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// Delay before reconnecting to the event stream of a node.
 const RECONNECT_DELAY: Duration = Duration::from_secs(5);
 
-pub(super) enum FeedUpdate {
+pub(super) enum DashboardFeedUpdate {
     /// The results of one probe of all nodes.
-    Probes(Vec<NodeProbe>),
+    Probes(Vec<NodeProbeResult>),
     /// The event history of a node, fetched on connecting. It may repeat known events.
     History(NodeId, Vec<NodeEvent>),
     /// A live event of a node. It may repeat an event from the history.
@@ -26,13 +28,13 @@ pub(super) enum FeedUpdate {
 }
 
 /// A live stream of the nodes' probe results and events for `morpheus watch`. Dropping it stops all requests.
-pub(super) struct LiveFeed {
-    updates: mpsc::Receiver<FeedUpdate>,
+pub(super) struct LiveDashboardFeed {
+    updates: mpsc::Receiver<DashboardFeedUpdate>,
     _tasks: JoinSet<()>,
 }
 
-impl LiveFeed {
-    pub(super) fn spawn(http: &ProbeClient, targets: &[ProbeTarget]) -> Self {
+impl LiveDashboardFeed {
+    pub(super) fn spawn(http: &NodeProbeHttpClient, targets: &[NodeProbeAddress]) -> Self {
         let (sender, updates) = mpsc::channel(16);
         let mut tasks = JoinSet::new();
         for target in targets {
@@ -42,35 +44,43 @@ impl LiveFeed {
         Self { updates, _tasks: tasks }
     }
 
-    pub(super) async fn next(&mut self) -> Option<FeedUpdate> {
+    pub(super) async fn next(&mut self) -> Option<DashboardFeedUpdate> {
         self.updates.recv().await
     }
 }
 
-async fn probe_periodically(http: ProbeClient, targets: Vec<ProbeTarget>, sender: mpsc::Sender<FeedUpdate>) {
+async fn probe_periodically(
+    http: NodeProbeHttpClient,
+    targets: Vec<NodeProbeAddress>,
+    sender: mpsc::Sender<DashboardFeedUpdate>,
+) {
     let mut ticker = interval(PROBE_INTERVAL);
     // A hung node delays a probe. Do not catch up on the missed ticks afterwards.
     ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         ticker.tick().await;
-        if sender.send(FeedUpdate::Probes(http.probe_all(&targets).await)).await.is_err() {
+        if sender.send(DashboardFeedUpdate::Probes(http.probe_all(&targets).await)).await.is_err() {
             return;
         }
     }
 }
 
-async fn follow_events(http: ProbeClient, target: ProbeTarget, sender: mpsc::Sender<FeedUpdate>) {
+async fn follow_events(
+    http: NodeProbeHttpClient,
+    target: NodeProbeAddress,
+    sender: mpsc::Sender<DashboardFeedUpdate>,
+) {
     loop {
         // Subscribe before fetching the history, so that an event in between is duplicated instead of lost.
         let stream = http.subscribe_events(&target).await;
         if let Ok(history) = http.events(&target).await
-            && sender.send(FeedUpdate::History(target.node.clone(), history)).await.is_err()
+            && sender.send(DashboardFeedUpdate::History(target.node.clone(), history)).await.is_err()
         {
             return;
         }
         if let Ok(mut stream) = stream {
             while let Some(event) = stream.next().await {
-                if sender.send(FeedUpdate::Event(target.node.clone(), event)).await.is_err() {
+                if sender.send(DashboardFeedUpdate::Event(target.node.clone(), event)).await.is_err() {
                     return;
                 }
             }
@@ -82,15 +92,15 @@ async fn follow_events(http: ProbeClient, target: ProbeTarget, sender: mpsc::Sen
 /// Returns whether the set of nodes in the health reports differs from the watched nodes and those without a known
 /// address (`absent`).
 pub(super) fn has_membership_changed<'a>(
-    probes: impl IntoIterator<Item = &'a NodeProbe>,
-    absent: &[AbsentNode],
+    probes: impl IntoIterator<Item = &'a NodeProbeResult>,
+    absent: &[NodeWithoutAddress],
 ) -> bool {
     let mut watched: BTreeSet<_> = absent.iter().map(|absent| absent.node_id.as_str()).collect();
     let mut reported = BTreeSet::new();
     for probe in probes {
         watched.insert(probe.target.node.as_str());
         if let Ok(HealthResponse { report, .. }) = &probe.health {
-            let peers = report.checks[CheckName::PeersReachable].peers.iter().flatten();
+            let peers = report.checks[HealthCheckName::PeersReachable].peers.iter().flatten();
             reported.extend(peers.map(|peer| peer.node_id.as_str()).chain([report.node_id.as_str()]));
         }
     }
@@ -99,9 +109,9 @@ pub(super) fn has_membership_changed<'a>(
 
 /// The events received from each node, without duplicates.
 #[derive(Debug, Default)]
-pub(super) struct EventHistory(BTreeMap<NodeId, Vec<NodeEvent>>);
+pub(super) struct NodeEventHistory(BTreeMap<NodeId, Vec<NodeEvent>>);
 
-impl EventHistory {
+impl NodeEventHistory {
     /// Number of events kept per node, which matches the agent's own limit.
     const MAX_EVENTS_PER_NODE: usize = 500;
 
@@ -134,12 +144,12 @@ mod tests {
     #[test]
     fn duplicate_events_are_dropped_and_history_is_bounded() {
         let event = |n: usize| NodeEvent { time: n.to_string(), ..NodeEvent::default() };
-        let mut history = EventHistory::default();
+        let mut history = NodeEventHistory::default();
         let node = "a".parse().unwrap();
         assert_eq!(history.record(&node, vec![event(1), event(2)]).len(), 2);
         assert_eq!(history.record(&node, vec![event(2), event(3)]), [event(3)]);
         history.record(&node, (0..600).map(event).collect());
-        assert_eq!(history.latest(1000).count(), EventHistory::MAX_EVENTS_PER_NODE);
+        assert_eq!(history.latest(1000).count(), NodeEventHistory::MAX_EVENTS_PER_NODE);
         assert!(history.contains_node(&node) && !history.contains_node(&"b".parse().unwrap()));
     }
 }

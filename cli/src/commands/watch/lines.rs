@@ -8,26 +8,26 @@ use forest_core::id::NodeId;
 use forest_core::time::rfc3339;
 use jiff::Timestamp;
 
-use super::feed::{EventHistory, FeedUpdate, LiveFeed, has_membership_changed};
-use super::{WatchSource, WatchedNodes};
+use super::feed::{DashboardFeedUpdate, LiveDashboardFeed, NodeEventHistory, has_membership_changed};
+use super::{DashboardDataSource, DashboardNodeList};
 use crate::commands::events::{event_json, format_event};
 use crate::commands::status::node_health_summary;
 use crate::error::CliError;
-use crate::forest::probe::{NodeEvent, NodeProbe};
+use crate::forest::probe::{NodeEvent, NodeProbeResult};
 use crate::ui::Ui;
 
 /// Minimum number of probes between registry reads that look for added or removed nodes.
 const PROBES_PER_LOCATE: usize = 10;
 
 pub(super) async fn print_changes(
-    source: &impl WatchSource,
-    mut nodes: WatchedNodes,
+    source: &impl DashboardDataSource,
+    mut nodes: DashboardNodeList,
     ui: &Ui,
     interrupted: impl Future<Output = ()>,
 ) -> Result<(), CliError> {
     let mut interrupted = pin!(interrupted);
-    let mut feed = LiveFeed::spawn(source.http(), &nodes.targets);
-    let mut history = EventHistory::default();
+    let mut feed = LiveDashboardFeed::spawn(source.http(), &nodes.targets);
+    let mut history = NodeEventHistory::default();
     let mut health_tracker = HealthChangeTracker::default();
     let mut probe_count = 0;
     loop {
@@ -36,24 +36,24 @@ pub(super) async fn print_changes(
             Some(update) = feed.next() => update,
         };
         let changes: Vec<(NodeId, NodeEvent)> = match update {
-            FeedUpdate::Probes(probes) => {
+            DashboardFeedUpdate::Probes(probes) => {
                 probe_count += 1;
                 if probe_count >= PROBES_PER_LOCATE && has_membership_changed(&probes, &nodes.absent) {
                     probe_count = 0;
                     if let Some(located) = source.nodes().await.filter(|located| *located != nodes) {
-                        feed = LiveFeed::spawn(source.http(), &located.targets);
+                        feed = LiveDashboardFeed::spawn(source.http(), &located.targets);
                         nodes = located;
                     }
                 }
                 probes.iter().filter_map(|probe| health_tracker.detect_change(probe)).collect()
             }
-            FeedUpdate::History(node, events) => {
+            DashboardFeedUpdate::History(node, events) => {
                 // Skip the history from before the watch began. `morpheus events` shows it.
                 let is_first = !history.contains_node(&node);
                 let missed = history.record(&node, events);
                 missed.into_iter().filter(|_| !is_first).map(|event| (node.clone(), event)).collect()
             }
-            FeedUpdate::Event(node, event) => {
+            DashboardFeedUpdate::Event(node, event) => {
                 history.record(&node, vec![event]).into_iter().map(|event| (node.clone(), event)).collect()
             }
         };
@@ -72,7 +72,7 @@ struct HealthChangeTracker(BTreeMap<NodeId, (&'static str, String)>);
 
 impl HealthChangeTracker {
     /// Returns a health event if the probed status or reason of the node has changed.
-    fn detect_change(&mut self, probe: &NodeProbe) -> Option<(NodeId, NodeEvent)> {
+    fn detect_change(&mut self, probe: &NodeProbeResult) -> Option<(NodeId, NodeEvent)> {
         let node = probe.target.node.clone();
         let summary = node_health_summary(probe);
         if self.0.insert(node.clone(), summary.clone()) == Some(summary.clone()) {

@@ -5,14 +5,14 @@ use std::collections::VecDeque;
 use std::time::Instant;
 
 use crossterm::event::KeyCode;
-use forest_core::health::{CheckName, HealthReport, HealthStatus};
+use forest_core::health::{HealthCheckName, HealthReport, HealthStatus};
 use forest_core::id::NodeId;
 
-use super::WatchedNodes;
-use super::feed::{self, EventHistory, FeedUpdate};
+use super::DashboardNodeList;
+use super::feed::{self, DashboardFeedUpdate, NodeEventHistory};
 use crate::commands::events::sort_and_filter_events;
-use crate::forest::probe::{NodeEvent, NodeProbe};
-use crate::forest::report::AbsentNode;
+use crate::forest::probe::{NodeEvent, NodeProbeResult};
+use crate::forest::report::NodeWithoutAddress;
 
 /// Number of load samples that the dashboard keeps per node, at one sample per second.
 const MAX_SAMPLES: usize = 300;
@@ -21,7 +21,7 @@ const MAX_LOG_LINES: usize = 1000;
 
 /// The load measurements from one probe of a node. A field is `None` if the node did not report it.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
-pub(super) struct LoadSample {
+pub(super) struct NodeLoadSample {
     /// The engine's CPU load, in percent of one core.
     pub(super) cpu_percent: Option<f64>,
     /// The engine's memory use, in MB.
@@ -33,17 +33,17 @@ pub(super) struct LoadSample {
 }
 
 #[derive(Debug)]
-pub(super) struct WatchedNode {
-    pub(super) probe: NodeProbe,
+pub(super) struct DashboardNodeState {
+    pub(super) probe: NodeProbeResult,
     /// The node's recent load samples, oldest first.
-    pub(super) samples: VecDeque<LoadSample>,
+    pub(super) samples: VecDeque<NodeLoadSample>,
     /// The time and value of the last reading of the server's message counter.
     last_message_count: Option<(Instant, u64)>,
 }
 
 /// The sort order of the dashboard's node table.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) enum SortColumn {
+pub(super) enum DashboardSortColumn {
     #[default]
     Node,
     Health,
@@ -66,7 +66,7 @@ pub(super) enum DashboardPage {
 
 /// An action that a key press in the dashboard triggers, and that the event loop must perform.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum KeyAction {
+pub(super) enum DashboardKeyPressAction {
     Quit,
     /// Start following the log of this node.
     FollowLog(NodeId),
@@ -76,37 +76,37 @@ pub(super) enum KeyAction {
 #[derive(Debug, Default)]
 pub(super) struct DashboardState {
     pub(super) forest: String,
-    pub(super) sort: SortColumn,
+    pub(super) sort: DashboardSortColumn,
     pub(super) page: DashboardPage,
     pub(super) log: VecDeque<String>,
     /// Nodes without a known address.
-    pub(super) absent: Vec<AbsentNode>,
-    nodes: Vec<WatchedNode>,
-    history: EventHistory,
+    pub(super) absent: Vec<NodeWithoutAddress>,
+    nodes: Vec<DashboardNodeState>,
+    history: NodeEventHistory,
     /// The node that is selected in the dashboard.
     selected: Option<NodeId>,
 }
 
 impl DashboardState {
-    pub(super) fn new(forest: &str, absent: Vec<AbsentNode>) -> Self {
+    pub(super) fn new(forest: &str, absent: Vec<NodeWithoutAddress>) -> Self {
         Self { forest: forest.to_owned(), absent, ..Self::default() }
     }
 
-    pub(super) fn apply_update(&mut self, update: FeedUpdate) {
+    pub(super) fn apply_update(&mut self, update: DashboardFeedUpdate) {
         match update {
-            FeedUpdate::Probes(probes) => self.record_probes(probes, Instant::now()),
-            FeedUpdate::History(node, events) => _ = self.history.record(&node, events),
-            FeedUpdate::Event(node, event) => _ = self.history.record(&node, vec![event]),
+            DashboardFeedUpdate::Probes(probes) => self.record_probes(probes, Instant::now()),
+            DashboardFeedUpdate::History(node, events) => _ = self.history.record(&node, events),
+            DashboardFeedUpdate::Event(node, event) => _ = self.history.record(&node, vec![event]),
         }
     }
 
-    fn record_probes(&mut self, probes: Vec<NodeProbe>, now: Instant) {
+    fn record_probes(&mut self, probes: Vec<NodeProbeResult>, now: Instant) {
         for probe in probes {
             let existing = self.nodes.iter_mut().find(|node| node.probe.target.node == probe.target.node);
             match existing {
                 Some(node) => node.record_probe(probe, now),
                 None => {
-                    let mut node = WatchedNode {
+                    let mut node = DashboardNodeState {
                         probe: probe.clone(),
                         samples: VecDeque::new(),
                         last_message_count: None,
@@ -119,7 +119,7 @@ impl DashboardState {
     }
 
     /// Removes from the dashboard the nodes that are not in the given set.
-    pub(super) fn retain_nodes(&mut self, nodes: &WatchedNodes) {
+    pub(super) fn retain_nodes(&mut self, nodes: &DashboardNodeList) {
         self.nodes.retain(|node| nodes.targets.iter().any(|target| target.node == node.probe.target.node));
         self.absent.clone_from(&nodes.absent);
     }
@@ -141,31 +141,32 @@ impl DashboardState {
     }
 
     /// Returns the dashboard's nodes in the selected sort order.
-    pub(super) fn nodes(&self) -> Vec<&WatchedNode> {
+    pub(super) fn nodes(&self) -> Vec<&DashboardNodeState> {
         let mut nodes: Vec<_> = self.nodes.iter().collect();
         // Nodes without a measurement sort last.
-        let descending_by = |metric: fn(&LoadSample) -> Option<f64>| {
-            let value = move |node: &&WatchedNode| metric(&node.latest_sample()).unwrap_or(-1.0);
-            move |a: &&WatchedNode, b: &&WatchedNode| value(b).total_cmp(&value(a))
+        let descending_by = |metric: fn(&NodeLoadSample) -> Option<f64>| {
+            let value = move |node: &&DashboardNodeState| metric(&node.latest_sample()).unwrap_or(-1.0);
+            move |a: &&DashboardNodeState, b: &&DashboardNodeState| value(b).total_cmp(&value(a))
         };
         match self.sort {
-            SortColumn::Node => {}
-            SortColumn::Health => {
+            DashboardSortColumn::Node => {}
+            DashboardSortColumn::Health => {
                 nodes.sort_by_key(|node| {
                     Reverse(node.report().map_or(HealthStatus::Fail, |report| report.status))
                 });
             }
-            SortColumn::Cpu => nodes.sort_by(descending_by(|sample| sample.cpu_percent)),
-            SortColumn::Memory => nodes.sort_by(descending_by(|sample| sample.memory_mb)),
-            SortColumn::Messages => nodes.sort_by(descending_by(|sample| sample.messages_per_sec)),
-            SortColumn::Clients => nodes.sort_by_key(|node| Reverse(node.probe.load().connections)),
+            DashboardSortColumn::Cpu => nodes.sort_by(descending_by(|sample| sample.cpu_percent)),
+            DashboardSortColumn::Memory => nodes.sort_by(descending_by(|sample| sample.memory_mb)),
+            DashboardSortColumn::Messages => nodes.sort_by(descending_by(|sample| sample.messages_per_sec)),
+            DashboardSortColumn::Clients => nodes.sort_by_key(|node| Reverse(node.probe.load().connections)),
         }
         nodes
     }
 
     /// Returns the index of the selected node in [`Self::nodes`].
     pub(super) fn selected(&self) -> usize {
-        let is_selected = |node: &&WatchedNode| Some(&node.probe.target.node) == self.selected.as_ref();
+        let is_selected =
+            |node: &&DashboardNodeState| Some(&node.probe.target.node) == self.selected.as_ref();
         self.nodes().iter().position(is_selected).unwrap_or_default()
     }
 
@@ -178,9 +179,9 @@ impl DashboardState {
         latest
     }
 
-    pub(super) fn handle_key(&mut self, key: KeyCode) -> Option<KeyAction> {
+    pub(super) fn handle_key(&mut self, key: KeyCode) -> Option<DashboardKeyPressAction> {
         match key {
-            KeyCode::Char('q') => return Some(KeyAction::Quit),
+            KeyCode::Char('q') => return Some(DashboardKeyPressAction::Quit),
             KeyCode::Down | KeyCode::Char('j') => return self.move_selection(1),
             KeyCode::Up | KeyCode::Char('k') => return self.move_selection(-1),
             KeyCode::Char('s') => self.sort = self.sort.next(),
@@ -191,14 +192,15 @@ impl DashboardState {
             KeyCode::Char('l') => return self.open_log_page(),
             KeyCode::Esc | KeyCode::Left | KeyCode::Backspace => {
                 let previous_page = std::mem::take(&mut self.page);
-                return (previous_page == DashboardPage::Log).then_some(KeyAction::StopFollowingLog);
+                return (previous_page == DashboardPage::Log)
+                    .then_some(DashboardKeyPressAction::StopFollowingLog);
             }
             _ => {}
         }
         None
     }
 
-    fn move_selection(&mut self, offset: isize) -> Option<KeyAction> {
+    fn move_selection(&mut self, offset: isize) -> Option<DashboardKeyPressAction> {
         let last = self.nodes.len().checked_sub(1)?;
         let next = self.selected().saturating_add_signed(offset).min(last);
         let node = self.nodes().get(next)?.probe.target.node.clone();
@@ -215,15 +217,15 @@ impl DashboardState {
         Some(node)
     }
 
-    fn open_log_page(&mut self) -> Option<KeyAction> {
+    fn open_log_page(&mut self) -> Option<DashboardKeyPressAction> {
         let node = self.pin_selection()?;
         self.page = DashboardPage::Log;
         self.log.clear();
-        Some(KeyAction::FollowLog(node))
+        Some(DashboardKeyPressAction::FollowLog(node))
     }
 }
 
-impl SortColumn {
+impl DashboardSortColumn {
     /// Returns the header of the column that the dashboard's node table is sorted by.
     pub(super) fn column(self) -> &'static str {
         match self {
@@ -248,16 +250,16 @@ impl SortColumn {
     }
 }
 
-impl WatchedNode {
+impl DashboardNodeState {
     pub(super) fn report(&self) -> Option<&HealthReport> {
         self.probe.health.as_ref().ok().map(|health| &health.report)
     }
 
-    pub(super) fn latest_sample(&self) -> LoadSample {
+    pub(super) fn latest_sample(&self) -> NodeLoadSample {
         self.samples.back().copied().unwrap_or_default()
     }
 
-    fn record_probe(&mut self, probe: NodeProbe, now: Instant) {
+    fn record_probe(&mut self, probe: NodeProbeResult, now: Instant) {
         let load = probe.load();
         let message_count = probe.varz.as_ref().ok().map(|varz| (now, varz.in_msgs));
         let rate = |((previous_time, previous_count), (now, count)): ((Instant, u64), (Instant, u64))| {
@@ -269,8 +271,8 @@ impl WatchedNode {
             .health
             .as_ref()
             .ok()
-            .and_then(|health| health.report.checks[CheckName::NatsServer].observed_value.as_f64());
-        let sample = LoadSample {
+            .and_then(|health| health.report.checks[HealthCheckName::NatsServer].observed_value.as_f64());
+        let sample = NodeLoadSample {
             cpu_percent: load.cpu_percent,
             memory_mb: load.mem_mb,
             messages_per_sec: self.last_message_count.zip(message_count).and_then(rate),
@@ -290,15 +292,15 @@ pub(super) mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::forest::probe::{ProbeTarget, VarzResponse};
+    use crate::forest::probe::{NodeProbeAddress, VarzResponse};
 
-    fn fake_probe(n: u64, cpu: Option<f64>, in_msgs: u64) -> NodeProbe {
+    fn fake_probe(n: u64, cpu: Option<f64>, in_msgs: u64) -> NodeProbeResult {
         let node: NodeId = format!("grove-node-{n}").parse().unwrap();
         let ip = format!("127.0.0.{n}").parse().unwrap();
         let error = "request to http://127.0.0.1:8223/health failed".to_owned();
         let varz = cpu.map(|cpu| VarzResponse { cpu, in_msgs, connections: n, ..VarzResponse::default() });
-        NodeProbe {
-            target: ProbeTarget::with_default_ports(node, ip),
+        NodeProbeResult {
+            target: NodeProbeAddress::with_default_ports(node, ip),
             health: Err(error.clone()),
             varz: varz.ok_or(error),
         }
@@ -321,7 +323,7 @@ pub(super) mod tests {
             step: "engine".to_owned(),
             ..NodeEvent::default()
         };
-        dashboard.apply_update(FeedUpdate::Event("grove-node-2".parse().unwrap(), event));
+        dashboard.apply_update(DashboardFeedUpdate::Event("grove-node-2".parse().unwrap(), event));
         dashboard
     }
 
@@ -331,7 +333,7 @@ pub(super) mod tests {
         let last: Vec<_> =
             dashboard.nodes().iter().map(|node| node.latest_sample().messages_per_sec).collect();
         assert_eq!(last, [Some(100.0), Some(0.0), None]);
-        assert_eq!(dashboard.nodes()[2].samples, [LoadSample::default(); 2]);
+        assert_eq!(dashboard.nodes()[2].samples, [NodeLoadSample::default(); 2]);
     }
 
     #[test]
@@ -342,22 +344,25 @@ pub(super) mod tests {
         assert_eq!(dashboard.selected(), 1);
         dashboard.handle_key(KeyCode::Char('s'));
         dashboard.handle_key(KeyCode::Char('s'));
-        assert_eq!((dashboard.sort, dashboard.selected()), (SortColumn::Cpu, 0));
+        assert_eq!((dashboard.sort, dashboard.selected()), (DashboardSortColumn::Cpu, 0));
         let first: NodeId = "grove-node-1".parse().unwrap();
         let second: NodeId = "grove-node-2".parse().unwrap();
-        assert_eq!(dashboard.handle_key(KeyCode::Char('l')), Some(KeyAction::FollowLog(second.clone())));
+        assert_eq!(
+            dashboard.handle_key(KeyCode::Char('l')),
+            Some(DashboardKeyPressAction::FollowLog(second.clone()))
+        );
         dashboard.append_log_line(&second, "a line".to_owned());
         dashboard.append_log_line(&first, "too late".to_owned());
         assert_eq!(dashboard.log, ["a line"]);
         assert_eq!(
             dashboard.handle_key(KeyCode::Down),
-            Some(KeyAction::FollowLog(first)),
+            Some(DashboardKeyPressAction::FollowLog(first)),
             "the log follows the selection"
         );
         assert!(dashboard.log.is_empty());
-        assert_eq!(dashboard.handle_key(KeyCode::Esc), Some(KeyAction::StopFollowingLog));
+        assert_eq!(dashboard.handle_key(KeyCode::Esc), Some(DashboardKeyPressAction::StopFollowingLog));
         assert_eq!((dashboard.page, dashboard.handle_key(KeyCode::Esc)), (DashboardPage::Forest, None));
-        assert_eq!(dashboard.handle_key(KeyCode::Char('q')), Some(KeyAction::Quit));
+        assert_eq!(dashboard.handle_key(KeyCode::Char('q')), Some(DashboardKeyPressAction::Quit));
     }
 
     #[test]
@@ -365,7 +370,7 @@ pub(super) mod tests {
         let mut dashboard = sample_dashboard();
         dashboard.handle_key(KeyCode::Down);
         let remaining = dashboard.nodes()[0].probe.target.clone();
-        dashboard.retain_nodes(&WatchedNodes { targets: vec![remaining], absent: Vec::new() });
+        dashboard.retain_nodes(&DashboardNodeList { targets: vec![remaining], absent: Vec::new() });
         assert_eq!((dashboard.nodes().len(), dashboard.selected()), (1, 0));
         assert!(!dashboard.has_membership_changed(), "no node reports other peers");
     }

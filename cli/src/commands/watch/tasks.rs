@@ -11,12 +11,12 @@ use forest_core::id::NodeId;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-use super::feed::LiveFeed;
-use super::state::{DashboardState, KeyAction};
-use super::{WatchSource, WatchedNodes, view};
+use super::feed::LiveDashboardFeed;
+use super::state::{DashboardKeyPressAction, DashboardState};
+use super::{DashboardDataSource, DashboardNodeList, view};
 use crate::error::CliError;
-use crate::forest::probe::ProbeClient;
-use crate::ui::screen::{FullScreen, KeyStream};
+use crate::forest::probe::NodeProbeHttpClient;
+use crate::ui::screen::{FullScreenTerminal, KeyPressStream};
 
 /// Minimum interval between registry reads that look for added or removed nodes.
 const MIN_LOCATE_INTERVAL: Duration = Duration::from_secs(10);
@@ -24,33 +24,33 @@ const MIN_LOCATE_INTERVAL: Duration = Duration::from_secs(10);
 const MAX_LINES_PER_REDRAW: usize = 200;
 
 /// A request from the dashboard's drawing task to locate nodes or follow a log in the background.
-enum BackgroundRequest {
+enum DashboardBackgroundRequest {
     LocateNodes,
     FollowLog(NodeId),
     StopFollowingLog,
 }
 
 /// A result of the dashboard's background work: the located nodes or a log line.
-pub(super) enum BackgroundResult {
-    Nodes(WatchedNodes),
+pub(super) enum DashboardBackgroundResult {
+    Nodes(DashboardNodeList),
     /// A log line of a node.
     LogLine(NodeId, String),
 }
 
 pub(super) async fn run(
-    source: &impl WatchSource,
+    source: &impl DashboardDataSource,
     forest: &str,
-    nodes: WatchedNodes,
-    terminal: (FullScreen, KeyStream),
+    nodes: DashboardNodeList,
+    terminal: (FullScreenTerminal, KeyPressStream),
     interrupted: impl Future<Output = ()> + Send + 'static,
 ) -> Result<(), CliError> {
     let (request_tx, mut request_rx) = mpsc::unbounded_channel();
     let (result_tx, result_rx) = mpsc::unbounded_channel();
     let http = source.http().clone();
     let dashboard = DashboardState::new(forest, nodes.absent.clone());
-    let screen_task = ScreenTask {
+    let screen_task = DashboardRenderTask {
         dashboard,
-        feed: LiveFeed::spawn(&http, &nodes.targets),
+        feed: LiveDashboardFeed::spawn(&http, &nodes.targets),
         http,
         nodes,
         request_tx,
@@ -58,25 +58,25 @@ pub(super) async fn run(
     };
     let mut screen_task = tokio::spawn(screen_task.run(terminal, interrupted));
     // The future that forwards a node's log while the log page is open.
-    let mut log_follower: Pin<Box<dyn Future<Output = BackgroundResult> + '_>> = Box::pin(pending());
+    let mut log_follower: Pin<Box<dyn Future<Output = DashboardBackgroundResult> + '_>> = Box::pin(pending());
     loop {
         tokio::select! {
             exit = &mut screen_task => return exit.unwrap_or_else(|_| Err(CliError::panicked())),
             Some(request) = request_rx.recv() => match request {
-                BackgroundRequest::LocateNodes => {
+                DashboardBackgroundRequest::LocateNodes => {
                     if let Some(nodes) = source.nodes().await {
                         // The screen task may have exited.
-                        let _ = result_tx.send(BackgroundResult::Nodes(nodes));
+                        let _ = result_tx.send(DashboardBackgroundResult::Nodes(nodes));
                     }
                 }
-                BackgroundRequest::FollowLog(node) => {
+                DashboardBackgroundRequest::FollowLog(node) => {
                     let lines = source.follow_logs(node.clone(), result_tx.clone());
                     log_follower = Box::pin(async move {
                         let last_line = lines.await.map_or_else(|error| error.message, |()| "end of log".to_owned());
-                        BackgroundResult::LogLine(node, last_line)
+                        DashboardBackgroundResult::LogLine(node, last_line)
                     });
                 }
-                BackgroundRequest::StopFollowingLog => log_follower = Box::pin(pending()),
+                DashboardBackgroundRequest::StopFollowingLog => log_follower = Box::pin(pending()),
             },
             last_line = &mut log_follower => {
                 let _ = result_tx.send(last_line);
@@ -86,20 +86,20 @@ pub(super) async fn run(
     }
 }
 
-struct ScreenTask {
+struct DashboardRenderTask {
     dashboard: DashboardState,
-    feed: LiveFeed,
-    http: ProbeClient,
-    nodes: WatchedNodes,
-    request_tx: mpsc::UnboundedSender<BackgroundRequest>,
-    result_rx: mpsc::UnboundedReceiver<BackgroundResult>,
+    feed: LiveDashboardFeed,
+    http: NodeProbeHttpClient,
+    nodes: DashboardNodeList,
+    request_tx: mpsc::UnboundedSender<DashboardBackgroundRequest>,
+    result_rx: mpsc::UnboundedReceiver<DashboardBackgroundResult>,
 }
 
-impl ScreenTask {
+impl DashboardRenderTask {
     /// Draws the dashboard and handles input until the operator quits.
     async fn run(
         mut self,
-        (mut screen, mut keys): (FullScreen, KeyStream),
+        (mut screen, mut keys): (FullScreenTerminal, KeyPressStream),
         interrupted: impl Future<Output = ()>,
     ) -> Result<(), CliError> {
         let mut interrupted = pin!(interrupted);
@@ -111,9 +111,9 @@ impl ScreenTask {
                 () = &mut interrupted => return Ok(()),
                 key = keys.next() => match key.map(|key| self.dashboard.handle_key(key)) {
                     // `None` means that the terminal was closed.
-                    None | Some(Some(KeyAction::Quit)) => return Ok(()),
-                    Some(Some(KeyAction::FollowLog(node))) => self.send_request(BackgroundRequest::FollowLog(node)),
-                    Some(Some(KeyAction::StopFollowingLog)) => self.send_request(BackgroundRequest::StopFollowingLog),
+                    None | Some(Some(DashboardKeyPressAction::Quit)) => return Ok(()),
+                    Some(Some(DashboardKeyPressAction::FollowLog(node))) => self.send_request(DashboardBackgroundRequest::FollowLog(node)),
+                    Some(Some(DashboardKeyPressAction::StopFollowingLog)) => self.send_request(DashboardBackgroundRequest::StopFollowingLog),
                     Some(None) => {}
                 },
                 Some(update) = self.feed.next() => self.dashboard.apply_update(update),
@@ -123,25 +123,25 @@ impl ScreenTask {
             }
             if self.dashboard.has_membership_changed() && last_located.elapsed() >= MIN_LOCATE_INTERVAL {
                 last_located = Instant::now();
-                self.send_request(BackgroundRequest::LocateNodes);
+                self.send_request(DashboardBackgroundRequest::LocateNodes);
             }
         }
     }
 
-    fn send_request(&self, request: BackgroundRequest) {
+    fn send_request(&self, request: DashboardBackgroundRequest) {
         // The receiver outlives the screen task.
         let _ = self.request_tx.send(request);
     }
 
-    fn handle_result(&mut self, result: BackgroundResult) {
+    fn handle_result(&mut self, result: DashboardBackgroundResult) {
         match result {
-            BackgroundResult::LogLine(node, line) => self.dashboard.append_log_line(&node, line),
-            BackgroundResult::Nodes(nodes) if nodes != self.nodes => {
+            DashboardBackgroundResult::LogLine(node, line) => self.dashboard.append_log_line(&node, line),
+            DashboardBackgroundResult::Nodes(nodes) if nodes != self.nodes => {
                 self.dashboard.retain_nodes(&nodes);
-                self.feed = LiveFeed::spawn(&self.http, &nodes.targets);
+                self.feed = LiveDashboardFeed::spawn(&self.http, &nodes.targets);
                 self.nodes = nodes;
             }
-            BackgroundResult::Nodes(_) => {}
+            DashboardBackgroundResult::Nodes(_) => {}
         }
     }
 }

@@ -1,14 +1,14 @@
 //! Draws the dashboard. Text that comes from nodes is sanitized first.
 
-use forest_core::health::{CheckName, HealthCheck, HealthStatus};
-use forest_core::reason::ReasonCode;
+use forest_core::health::{HealthCheck, HealthCheckName, HealthStatus};
+use forest_core::reason::ReceivedReasonCode;
 use ratatui::Frame;
 use ratatui::layout::{Constraint, Layout, Rect};
 use ratatui::style::{Color, Style, Stylize as _};
 use ratatui::text::{Line, Span};
 use ratatui::widgets::{Paragraph, RenderDirection, Sparkline, Wrap};
 
-use super::state::{DashboardPage, DashboardState, LoadSample, WatchedNode};
+use super::state::{DashboardNodeState, DashboardPage, DashboardState, NodeLoadSample};
 use crate::commands::events::format_event;
 use crate::commands::status::{node_health_summary, status_label};
 use crate::sanitize;
@@ -126,7 +126,12 @@ fn draw_forest_page(dashboard: &DashboardState, frame: &mut Frame<'_>, area: Rec
     frame.render_widget(Paragraph::new(event_lines.collect::<Vec<_>>()), events);
 }
 
-fn draw_node_table(dashboard: &DashboardState, nodes: &[&WatchedNode], frame: &mut Frame<'_>, area: Rect) {
+fn draw_node_table(
+    dashboard: &DashboardState,
+    nodes: &[&DashboardNodeState],
+    frame: &mut Frame<'_>,
+    area: Rect,
+) {
     let widest = nodes.iter().map(|node| node.probe.target.node.as_str().len()).max().unwrap_or(4);
     let name = u16::try_from(widest).unwrap_or(u16::MAX).min(area.width / 2);
     let mut remaining_width = area.width.saturating_sub(name);
@@ -165,7 +170,7 @@ fn draw_node_table(dashboard: &DashboardState, nodes: &[&WatchedNode], frame: &m
 }
 
 /// Returns the text of a cell in the dashboard's node table. The column `None` is the node name.
-fn cell_text(node: &WatchedNode, column: Option<usize>) -> Span<'static> {
+fn cell_text(node: &DashboardNodeState, column: Option<usize>) -> Span<'static> {
     let latest = node.latest_sample();
     let load = node.probe.load();
     let number = |value: Option<f64>| value.map_or_else(|| "-".to_owned(), |value| format!("{value:.1}"));
@@ -187,9 +192,9 @@ fn cell_text(node: &WatchedNode, column: Option<usize>) -> Span<'static> {
 /// Builds a sparkline with the newest sample on the right and a dot for each missing one. It is scaled to the largest
 /// visible value, but at least to `min_scale`.
 fn sparkline(
-    node: &WatchedNode,
+    node: &DashboardNodeState,
     area: Rect,
-    metric: impl Fn(&LoadSample) -> Option<f64>,
+    metric: impl Fn(&NodeLoadSample) -> Option<f64>,
     min_scale: f64,
 ) -> Sparkline<'static> {
     let values = node.samples.iter().rev().take(usize::from(area.width));
@@ -213,7 +218,7 @@ fn to_thousandths(value: f64) -> u64 {
 }
 
 /// A load chart in the dashboard: its label, the function that reads its value, and its minimum full-scale value.
-type ChartSpec = (&'static str, fn(&LoadSample) -> Option<f64>, f64);
+type ChartSpec = (&'static str, fn(&NodeLoadSample) -> Option<f64>, f64);
 
 const CHARTS: [ChartSpec; 4] = [
     ("CPU, % of one core", |sample| sample.cpu_percent, 100.0),
@@ -223,7 +228,7 @@ const CHARTS: [ChartSpec; 4] = [
 ];
 
 /// Draws the dashboard page of one node: its health checks, and charts of the last few minutes.
-fn draw_node_page(node: &WatchedNode, frame: &mut Frame<'_>, area: Rect) {
+fn draw_node_page(node: &DashboardNodeState, frame: &mut Frame<'_>, area: Rect) {
     let rows = [Constraint::Fill(1), Constraint::Length(8)];
     let [checks, charts] = Layout::vertical(rows).areas(area);
     let check_lines = match node.report() {
@@ -245,9 +250,12 @@ fn draw_node_page(node: &WatchedNode, frame: &mut Frame<'_>, area: Rect) {
     }
 }
 
-fn check_line(name: CheckName, check: &HealthCheck) -> Line<'static> {
-    let remedy =
-        check.reason.as_ref().and_then(ReasonCode::known).map(|reason| format!("; {}", reason.remedy()));
+fn check_line(name: HealthCheckName, check: &HealthCheck) -> Line<'static> {
+    let remedy = check
+        .reason
+        .as_ref()
+        .and_then(ReceivedReasonCode::known)
+        .map(|reason| format!("; {}", reason.remedy()));
     Line::from(vec![
         colored_status(status_label(check.status)),
         Span::from(format!("  {name}  ")),

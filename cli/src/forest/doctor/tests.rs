@@ -3,9 +3,9 @@ use forest_core::id::NodeId;
 use serde_json::{Value, json};
 
 use super::*;
-use crate::forest::probe::{HealthResponse, ProbeTarget, VarzResponse};
+use crate::forest::probe::{HealthResponse, NodeProbeAddress, VarzResponse};
 
-use CheckName::{EngineProcess, FirewallRules, NatsJetstream, NatsServer, RegistryEntry, ShareMounted};
+use HealthCheckName::{EngineProcess, FirewallRules, NatsJetstream, NatsServer, RegistryEntry, ShareMounted};
 use HealthStatus::{Fail, Warn};
 
 const NOW: &str = "2026-11-22T20:16:55Z";
@@ -15,12 +15,12 @@ fn node(n: u8) -> NodeId {
 }
 
 /// Returns the probe result of a healthy node in a forest of three.
-fn healthy_probe(n: u8) -> NodeProbe {
-    let check = |name: CheckName| {
+fn healthy_probe(n: u8) -> NodeProbeResult {
+    let check = |name: HealthCheckName| {
         let check = json!({"status": "pass", "time": NOW, "observedValue": 3, "observedUnit": name.unit(), "output": "ok"});
         (name.as_str().to_owned(), json!([check]))
     };
-    let checks: serde_json::Map<_, _> = CheckName::ALL.into_iter().map(check).collect();
+    let checks: serde_json::Map<_, _> = HealthCheckName::ALL.into_iter().map(check).collect();
     let body = json!({
         "status": "pass", "version": "1", "releaseId": "0.1.0", "serviceId": node(n), "forest_id": "grove",
         "role": "none", "cpu_history": [], "routes_encrypted": false, "founder": false, "witness": false, "notes": [],
@@ -30,15 +30,15 @@ fn healthy_probe(n: u8) -> NodeProbe {
         "checks": checks,
     });
     let report = serde_json::from_value(body.clone()).unwrap();
-    let target = ProbeTarget::with_default_ports(node(n), [127, 1, 1, n].into());
-    NodeProbe { target, health: Ok(HealthResponse { report, body }), varz: Ok(VarzResponse::default()) }
+    let target = NodeProbeAddress::with_default_ports(node(n), [127, 1, 1, n].into());
+    NodeProbeResult { target, health: Ok(HealthResponse { report, body }), varz: Ok(VarzResponse::default()) }
 }
 
-fn report_mut(probe: &mut NodeProbe) -> &mut HealthReport {
+fn report_mut(probe: &mut NodeProbeResult) -> &mut HealthReport {
     &mut probe.health.as_mut().unwrap().report
 }
 
-fn set_check(probe: &mut NodeProbe, name: CheckName, status: HealthStatus, reason: Reason) {
+fn set_check(probe: &mut NodeProbeResult, name: HealthCheckName, status: HealthStatus, reason: Reason) {
     let check = &mut report_mut(probe).checks[name];
     check.status = status;
     check.reason = Some(reason.into());
@@ -46,41 +46,41 @@ fn set_check(probe: &mut NodeProbe, name: CheckName, status: HealthStatus, reaso
 }
 
 /// Simulates the loss of a node's machine, which its peers notice.
-fn kill_node(probes: &mut [NodeProbe], n: usize) {
+fn kill_node(probes: &mut [NodeProbeResult], n: usize) {
     probes[n].health = Err("refused".to_owned());
     probes[n].varz = Err("refused".to_owned());
     mark_unreachable_on_peers(probes, n);
 }
 
 /// Simulates an engine that is down for `reason`, which its peers notice.
-fn fail_engine(probes: &mut [NodeProbe], n: usize, reason: Reason) {
+fn fail_engine(probes: &mut [NodeProbeResult], n: usize, reason: Reason) {
     set_check(&mut probes[n], EngineProcess, Fail, reason);
     set_check(&mut probes[n], NatsServer, Fail, Reason::NatsUnreachable);
     set_check(&mut probes[n], NatsJetstream, Warn, Reason::JetstreamApiUnreachable);
     mark_unreachable_on_peers(probes, n);
 }
 
-fn mark_unreachable_on_peers(probes: &mut [NodeProbe], n: usize) {
+fn mark_unreachable_on_peers(probes: &mut [NodeProbeResult], n: usize) {
     let down_node = probes[n].target.node.to_string();
     let others = probes.iter_mut().filter(|probe| probe.target.node.as_str() != down_node);
     for probe in others.filter(|probe| probe.health.is_ok()) {
-        set_check(probe, CheckName::PeersReachable, Warn, Reason::PeerUnreachable);
+        set_check(probe, HealthCheckName::PeersReachable, Warn, Reason::PeerUnreachable);
         let peer =
             json!({"node_id": down_node, "address": null, "tcp": false, "route": false, "error": "refused"});
-        report_mut(probe).checks[CheckName::PeersReachable].peers =
+        report_mut(probe).checks[HealthCheckName::PeersReachable].peers =
             serde_json::from_value(json!([peer])).unwrap();
         set_check(probe, NatsJetstream, Warn, Reason::MemberNotCurrent);
         report_mut(probe).checks[NatsJetstream].not_current = vec![down_node.clone()];
     }
 }
 
-fn findings(probes: &[NodeProbe]) -> Vec<DoctorFinding> {
+fn findings(probes: &[NodeProbeResult]) -> Vec<DoctorFinding> {
     let now = NOW.parse().unwrap();
-    ForestSnapshot { forest: "grove", probes, absent: &[], orphans: &[], provider_error: None, now }
+    ObservedForestState { forest: "grove", probes, absent: &[], orphans: &[], provider_error: None, now }
         .findings()
 }
 
-type FaultInjector = fn(&mut [NodeProbe]);
+type FaultInjector = fn(&mut [NodeProbeResult]);
 
 /// Test cases: a description, the fault, the expected number of findings, and the reason code of the first (empty for
 /// none).
@@ -181,7 +181,7 @@ const FAULTS: &[(&str, FaultInjector, usize, &str)] = &[
     (
         "a clock is an hour off",
         |nodes| {
-            for name in CheckName::ALL {
+            for name in HealthCheckName::ALL {
                 report_mut(&mut nodes[0]).checks[name].time = "2026-11-22T19:16:55Z".to_owned();
             }
         },
@@ -239,7 +239,11 @@ fn each_fault_reports_its_cause_first_and_omits_its_consequences() {
         fault(&mut probes);
         let actual = findings(&probes);
         assert_eq!(actual.len(), *count, "{description}: {actual:#?}");
-        assert_eq!(actual[0].reason.as_ref().map_or("", ReasonCode::as_str), *reason, "{description}");
+        assert_eq!(
+            actual[0].reason.as_ref().map_or("", ReceivedReasonCode::as_str),
+            *reason,
+            "{description}"
+        );
         assert!(
             !actual[0].message.contains(actual[0].next.as_str()),
             "{description}: the message repeats the remedy"
@@ -281,7 +285,7 @@ fn clock_skew_and_mixed_versions_are_reported() {
     assert_eq!(findings(&[1, 2, 3].map(healthy_probe)), []);
     let mut probes = [1, 2].map(healthy_probe);
     report_mut(&mut probes[1]).release_id = "0.2.0".to_owned();
-    for name in CheckName::ALL {
+    for name in HealthCheckName::ALL {
         report_mut(&mut probes[0]).checks[name].time = "2026-11-22T21:16:55Z".to_owned();
     }
     let actual: Vec<_> = findings(&probes).into_iter().map(|finding| finding.message).collect();
@@ -298,7 +302,7 @@ fn clock_skew_and_mixed_versions_are_reported() {
 
 #[test]
 fn normal_startup_states_get_short_progress_messages() {
-    let message_for = |step: &str, failing: Option<(CheckName, Reason)>| {
+    let message_for = |step: &str, failing: Option<(HealthCheckName, Reason)>| {
         let mut node = healthy_probe(1);
         if let Some((check, reason)) = failing {
             set_check(&mut node, check, Warn, reason);

@@ -8,17 +8,17 @@ use forest_core::time::rfc3339;
 use jiff::Timestamp;
 
 use super::{
-    ForestRecord, ForestStatus, LaunchOptions, LoopbackNetwork, MonitoringAccess, RecordWriter,
-    RecordedBinaries, name_taken_error, size_name,
+    ForestBinariesSpec, ForestLifecycleStatus, ForestRegistryRecord, LoopbackNetwork, MonitoringPortAccess,
+    RegistryChangeAuthor, StoredEngineLaunchOptions, name_taken_error, size_name,
 };
 use crate::error::CliError;
 
 /// The result of a change to a forest record: the new registry, the forest record, and the nodes to provision.
-pub type ForestRecordChange<P> = (Option<Registry>, ForestRecord<P>, Vec<NodeId>);
+pub type ForestRecordChange<P> = (Option<Registry>, ForestRegistryRecord<P>, Vec<NodeId>);
 
 /// The settings of a new forest.
 #[derive(Debug, Clone)]
-pub struct PlantRequest<P> {
+pub struct NewForestSettings<P> {
     pub provider: &'static str,
     pub location: String,
     /// The number of nodes, at least 1.
@@ -30,18 +30,18 @@ pub struct PlantRequest<P> {
     /// The binaries that the nodes will run.
     pub binaries: P,
     /// The access policy for the engines' monitoring port.
-    pub monitoring: MonitoringAccess,
+    pub monitoring: MonitoringPortAccess,
     /// The environment variables and files of the engines.
-    pub launch_options: LaunchOptions,
+    pub launch_options: StoredEngineLaunchOptions,
 }
 
-impl<P: RecordedBinaries> PlantRequest<P> {
+impl<P: ForestBinariesSpec> NewForestSettings<P> {
     /// Returns a new forest's initial record, which has no members.
-    fn initial_record(&self, forest: &ForestId) -> ForestRecord<P> {
-        ForestRecord {
+    fn initial_record(&self, forest: &ForestId) -> ForestRegistryRecord<P> {
+        ForestRegistryRecord {
             id: forest.clone(),
             provider: self.provider.to_owned(),
-            status: ForestStatus::Provisioning,
+            status: ForestLifecycleStatus::Provisioning,
             provisioning_id: self.provisioning_id.clone(),
             next_node: 1,
             network: self.network,
@@ -61,20 +61,20 @@ impl<P: RecordedBinaries> PlantRequest<P> {
 ///
 /// # Errors
 /// Returns a [`CliError`] if the name is taken.
-pub fn plant<P: RecordedBinaries>(
+pub fn plant<P: ForestBinariesSpec>(
     registry: &Registry,
     forest: &ForestId,
-    request: &PlantRequest<P>,
-    writer: &RecordWriter,
+    request: &NewForestSettings<P>,
+    writer: &RegistryChangeAuthor,
 ) -> Result<ForestRecordChange<P>, CliError> {
-    let record = match ForestRecord::<P>::find(registry, forest) {
+    let record = match ForestRegistryRecord::<P>::find(registry, forest) {
         None if registry.forest(forest).is_none() => {
             let mut record = request.initial_record(forest);
             record.add_members(usize::from(request.count), writer)?;
             record
         }
         Some(record)
-            if record.status == ForestStatus::Provisioning
+            if record.status == ForestLifecycleStatus::Provisioning
                 && record.provider == request.provider
                 && record.members.len() == usize::from(request.count) =>
         {
@@ -83,7 +83,7 @@ pub fn plant<P: RecordedBinaries>(
             } else {
                 request.launch_options.clone()
             };
-            ForestRecord {
+            ForestRegistryRecord {
                 binaries: record.binaries.merge_on_resume(&request.binaries),
                 launch_options,
                 ..record
@@ -114,13 +114,13 @@ pub fn plant<P: RecordedBinaries>(
 ///
 /// # Errors
 /// Returns a [`CliError`] if the forest does not exist, is partly torn down, or has run out of node names or addresses.
-pub fn grow<P: RecordedBinaries>(
+pub fn grow<P: ForestBinariesSpec>(
     registry: &Registry,
     forest: &ForestId,
     count: u8,
-    writer: &RecordWriter,
+    writer: &RegistryChangeAuthor,
 ) -> Result<ForestRecordChange<P>, CliError> {
-    let mut record = ForestRecord::require_live(registry, forest)?;
+    let mut record = ForestRegistryRecord::require_live(registry, forest)?;
     let abandoned = record.pending.iter().filter(|pending| pending.is_abandoned(writer));
     let mut nodes: Vec<NodeId> = abandoned.map(|pending| pending.id().clone()).collect();
     reassign_pending(&mut record, &nodes, writer);
@@ -136,13 +136,13 @@ pub fn grow<P: RecordedBinaries>(
 ///
 /// # Errors
 /// Returns a [`CliError`] if the forest does not exist or is partly torn down.
-pub fn mark_for_recreation<P: RecordedBinaries>(
+pub fn mark_for_recreation<P: ForestBinariesSpec>(
     registry: &Registry,
     forest: &ForestId,
     nodes: &[NodeId],
-    writer: &RecordWriter,
+    writer: &RegistryChangeAuthor,
 ) -> Result<ForestRecordChange<P>, CliError> {
-    let mut record = ForestRecord::require_live(registry, forest)?;
+    let mut record = ForestRegistryRecord::require_live(registry, forest)?;
     let missing: Vec<NodeId> = record.members.iter().filter(|node| nodes.contains(node)).cloned().collect();
     // Local nodes only need to be started, so they do not become pending.
     if record.network.is_none() {
@@ -155,10 +155,10 @@ pub fn mark_for_recreation<P: RecordedBinaries>(
 }
 
 /// Makes the process `writer` responsible for creating these unfinished nodes.
-fn reassign_pending<P: RecordedBinaries>(
-    record: &mut ForestRecord<P>,
+fn reassign_pending<P: ForestBinariesSpec>(
+    record: &mut ForestRegistryRecord<P>,
     nodes: &[NodeId],
-    writer: &RecordWriter,
+    writer: &RegistryChangeAuthor,
 ) {
     let pending = std::mem::take(&mut record.pending).into_iter();
     record.pending = pending
@@ -170,66 +170,71 @@ fn reassign_pending<P: RecordedBinaries>(
 
 /// Marks the `healthy` nodes as ready in the forest record. The forest becomes active when no node is still being
 /// created.
-pub fn mark_ready<P: RecordedBinaries>(
+pub fn mark_ready<P: ForestBinariesSpec>(
     registry: &Registry,
     forest: &ForestId,
     healthy: &[NodeId],
     now: Timestamp,
 ) -> Option<Registry> {
-    let mut record = ForestRecord::<P>::require_live(registry, forest).ok()?;
+    let mut record = ForestRegistryRecord::<P>::require_live(registry, forest).ok()?;
     record.pending.retain(|pending| !healthy.contains(pending.id()));
     if record.pending.is_empty() {
-        record.status = ForestStatus::Active;
+        record.status = ForestLifecycleStatus::Active;
     }
     edit_forest(registry, forest, now, |stored| record.write_into(stored))
 }
 
 /// Removes `node` from the members in the forest record.
-pub fn remove_member<P: RecordedBinaries>(
+pub fn remove_member<P: ForestBinariesSpec>(
     registry: &Registry,
     forest: &ForestId,
     node: &NodeId,
     now: Timestamp,
 ) -> Option<Registry> {
-    let mut record = ForestRecord::<P>::require_live(registry, forest).ok()?;
+    let mut record = ForestRegistryRecord::<P>::require_live(registry, forest).ok()?;
     record.members.retain(|member| member != node);
     record.pending.retain(|pending| pending.id() != node);
     record.upgrading.take_if(|upgrading| upgrading == node);
     if record.pending.is_empty() {
-        record.status = ForestStatus::Active;
+        record.status = ForestLifecycleStatus::Active;
     }
     edit_forest(registry, forest, now, |stored| record.write_into(stored))
 }
 
 /// Records the forest's binaries, and that `node` is being upgraded to them. `None` marks the upgrade as complete.
-pub fn set_binaries<P: RecordedBinaries>(
+pub fn set_binaries<P: ForestBinariesSpec>(
     registry: &Registry,
     forest: &ForestId,
     binaries: &P,
     node: Option<&NodeId>,
     now: Timestamp,
 ) -> Option<Registry> {
-    let current = ForestRecord::require_live(registry, forest).ok()?;
+    let current = ForestRegistryRecord::require_live(registry, forest).ok()?;
     let previous = if node.is_some() { current.artifacts() } else { Vec::new() };
-    write_binaries(registry, binaries, ForestRecord { upgrading: node.cloned(), previous, ..current }, now)
+    write_binaries(
+        registry,
+        binaries,
+        ForestRegistryRecord { upgrading: node.cloned(), previous, ..current },
+        now,
+    )
 }
 
 /// Records the binaries for new nodes. Existing nodes keep running their current ones.
-pub fn set_binaries_for_new_nodes<P: RecordedBinaries>(
+pub fn set_binaries_for_new_nodes<P: ForestBinariesSpec>(
     registry: &Registry,
     forest: &ForestId,
     binaries: &P,
     now: Timestamp,
 ) -> Option<Registry> {
-    let current = ForestRecord::require_live(registry, forest).ok()?;
+    let current = ForestRegistryRecord::require_live(registry, forest).ok()?;
     let previous = current.artifacts();
-    write_binaries(registry, binaries, ForestRecord { previous, ..current }, now)
+    write_binaries(registry, binaries, ForestRegistryRecord { previous, ..current }, now)
 }
 
-fn write_binaries<P: RecordedBinaries>(
+fn write_binaries<P: ForestBinariesSpec>(
     registry: &Registry,
     binaries: &P,
-    mut record: ForestRecord<P>,
+    mut record: ForestRegistryRecord<P>,
     now: Timestamp,
 ) -> Option<Registry> {
     let new_artifacts = binaries.artifacts();
@@ -239,15 +244,15 @@ fn write_binaries<P: RecordedBinaries>(
 }
 
 /// Records the environment variables and files of the forest's engines.
-pub fn set_launch_options<P: RecordedBinaries>(
+pub fn set_launch_options<P: ForestBinariesSpec>(
     registry: &Registry,
     forest: &ForestId,
-    launch_options: &LaunchOptions,
+    launch_options: &StoredEngineLaunchOptions,
     now: Timestamp,
 ) -> Option<Registry> {
-    let record = ForestRecord::<P> {
+    let record = ForestRegistryRecord::<P> {
         launch_options: launch_options.clone(),
-        ..ForestRecord::require_live(registry, forest).ok()?
+        ..ForestRegistryRecord::require_live(registry, forest).ok()?
     };
     edit_forest(registry, forest, now, |stored| record.write_into(stored))
 }
@@ -268,13 +273,13 @@ pub fn tombstone_and_remove_entries(
 }
 
 /// Marks the forest as being torn down, and adds a tombstone for every node so that none can register again.
-pub fn mark_removing<P: RecordedBinaries>(
+pub fn mark_removing<P: ForestBinariesSpec>(
     registry: &Registry,
     forest: &ForestId,
     now: Timestamp,
 ) -> Option<Registry> {
-    let mut record = ForestRecord::<P>::find(registry, forest)?;
-    record.status = ForestStatus::Removing;
+    let mut record = ForestRegistryRecord::<P>::find(registry, forest)?;
+    record.status = ForestLifecycleStatus::Removing;
     let tombstoned: BTreeSet<NodeId> =
         record.members.iter().cloned().chain(registered_nodes(registry, forest)).collect();
     let removing = edit_forest(registry, forest, now, |stored| record.write_into(stored));

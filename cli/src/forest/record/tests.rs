@@ -5,14 +5,14 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::forest::artifacts;
-use crate::forest::launch_options::EngineFile;
+use crate::forest::launch_options::StoredEngineConfigFile;
 
 const NOW: Timestamp = Timestamp::UNIX_EPOCH;
 
-type TestBinaries = Option<artifacts::Binaries>;
-type TestRecord = ForestRecord<TestBinaries>;
+type TestBinaries = Option<artifacts::NodeBinariesOnShare>;
+type TestRecord = ForestRegistryRecord<TestBinaries>;
 
-fn grow(registry: &Registry, count: u8, writer: &RecordWriter) -> ForestRecordChange<TestBinaries> {
+fn grow(registry: &Registry, count: u8, writer: &RegistryChangeAuthor) -> ForestRecordChange<TestBinaries> {
     super::grow(registry, &grove(), count, writer).unwrap()
 }
 
@@ -25,29 +25,29 @@ fn mark_removing(registry: &Registry) -> Option<Registry> {
 }
 
 /// Returns a forest record writer on another host, whose process cannot be checked for liveness.
-fn writer_on(host: &str, now: Timestamp) -> RecordWriter {
+fn writer_on(host: &str, now: Timestamp) -> RegistryChangeAuthor {
     let owner = ProcessIdentity {
         host: host.to_owned(),
         boot_id: host.to_owned(),
         ..ProcessIdentity::current("morpheus")
     };
-    RecordWriter { owner, now }
+    RegistryChangeAuthor { owner, now }
 }
 
 fn grove() -> ForestId {
     "grove".parse().unwrap()
 }
 
-fn request(count: u8) -> PlantRequest<TestBinaries> {
-    PlantRequest {
+fn request(count: u8) -> NewForestSettings<TestBinaries> {
+    NewForestSettings {
         provider: "hetzner",
         count,
         location: "fsn1".to_owned(),
         provisioning_id: "p1".to_owned(),
         network: None,
         binaries: None,
-        monitoring: MonitoringAccess::Open,
-        launch_options: LaunchOptions::default(),
+        monitoring: MonitoringPortAccess::Open,
+        launch_options: StoredEngineLaunchOptions::default(),
     }
 }
 
@@ -69,7 +69,7 @@ fn active_registry(count: u8) -> Registry {
 fn resumed_plant_keeps_its_instance_id_and_conflicting_plants_are_refused() {
     let registry = provisioning_registry(2);
     let resumed =
-        PlantRequest { provisioning_id: "p2".to_owned(), location: "hel1".to_owned(), ..request(2) };
+        NewForestSettings { provisioning_id: "p2".to_owned(), location: "hel1".to_owned(), ..request(2) };
     let (next, record, nodes) = plant(&registry, &grove(), &resumed, &writer_on("b", NOW)).unwrap();
     assert_eq!((next, record.provisioning_id.as_str()), (None, "p1"));
     assert_eq!(names(&nodes), ["grove-node-1", "grove-node-2"]);
@@ -87,11 +87,11 @@ fn resumed_plant_keeps_its_instance_id_and_conflicting_plants_are_refused() {
 
 #[test]
 fn closed_monitoring_is_recorded_and_open_is_not() {
-    let closed = PlantRequest { monitoring: MonitoringAccess::Closed, ..request(1) };
+    let closed = NewForestSettings { monitoring: MonitoringPortAccess::Closed, ..request(1) };
     let registry = plant(&Registry::empty(), &grove(), &closed, &writer_on("a", NOW)).unwrap().0.unwrap();
     let registry = mark_ready(&registry, &["grove-node-1".parse().unwrap()]).unwrap();
     let (grown, record, _) = grow(&registry, 1, &writer_on("b", NOW));
-    assert_eq!(record.monitoring, MonitoringAccess::Closed);
+    assert_eq!(record.monitoring, MonitoringPortAccess::Closed);
     assert_eq!(grown.unwrap().forest(&grove()).unwrap()["monitoring"], "closed");
     assert!(!provisioning_registry(1).render().contains("monitoring"), "the default is omitted");
 }
@@ -121,8 +121,8 @@ fn concurrent_grows_add_separate_nodes_and_abandoned_nodes_are_resumed() {
 #[test]
 fn pending_nodes_of_a_dead_process_are_resumed() {
     let owner = ProcessIdentity { pid: 1, pid_start: u64::MAX, ..ProcessIdentity::current("morpheus") };
-    let (next, ..) = grow(&active_registry(1), 1, &RecordWriter { owner, now: NOW });
-    let this_process = RecordWriter { owner: ProcessIdentity::current("morpheus"), now: NOW };
+    let (next, ..) = grow(&active_registry(1), 1, &RegistryChangeAuthor { owner, now: NOW });
+    let this_process = RegistryChangeAuthor { owner: ProcessIdentity::current("morpheus"), now: NOW };
     let (_, record, resumed) = grow(&next.unwrap(), 1, &this_process);
     assert_eq!((names(&resumed), record.members.len()), (vec!["grove-node-2"], 2));
 }
@@ -159,10 +159,10 @@ fn stored_record_matches_the_golden_file() {
         pid_ns: "pid:[1]".to_owned(),
         image: "i".to_owned(),
     };
-    let writer = RecordWriter { owner, now: NOW };
-    let artifact = |name: &str| Artifact { file: name.to_owned(), sha256: "a".repeat(64) };
+    let writer = RegistryChangeAuthor { owner, now: NOW };
+    let artifact = |name: &str| ShareArtifactFile { file: name.to_owned(), sha256: "a".repeat(64) };
     let binaries = |agent| -> TestBinaries {
-        Some(artifacts::Binaries {
+        Some(artifacts::NodeBinariesOnShare {
             architecture: "x86_64".to_owned(),
             agent: artifact(agent),
             engine_kind: EngineKind::NatsServer,
@@ -170,7 +170,7 @@ fn stored_record_matches_the_golden_file() {
             witness: None,
         })
     };
-    let plant_request = PlantRequest { binaries: binaries("agent-1"), ..request(2) };
+    let plant_request = NewForestSettings { binaries: binaries("agent-1"), ..request(2) };
     let mut registry = Registry::empty();
     let mut record_step = |label, registry: &mut Registry, next: Option<Registry>| {
         *registry = next.unwrap();
@@ -197,10 +197,12 @@ fn stored_record_matches_the_golden_file() {
     record_step("a machine is recreated", &mut registry, next);
     let next = remove_member::<TestBinaries>(&registry, &grove, &members[0], NOW);
     record_step("shrunk", &mut registry, next);
-    let engine_file = EngineFile { path: "forest.yaml".to_owned(), artifact: artifact("engine-file-a") };
-    let launch_options = LaunchOptions { secrets: vec!["KEY".to_owned()], files: vec![engine_file] };
+    let engine_file =
+        StoredEngineConfigFile { path: "forest.yaml".to_owned(), artifact: artifact("engine-file-a") };
+    let launch_options =
+        StoredEngineLaunchOptions { secrets: vec!["KEY".to_owned()], files: vec![engine_file] };
     let plant_request =
-        PlantRequest { monitoring: MonitoringAccess::Closed, launch_options, ..plant_request };
+        NewForestSettings { monitoring: MonitoringPortAccess::Closed, launch_options, ..plant_request };
     let next = plant(&registry, &"elm".parse().unwrap(), &plant_request, &writer).unwrap().0;
     record_step("second forest with closed monitoring and launch options", &mut registry, next);
     let next = mark_removing(&registry);

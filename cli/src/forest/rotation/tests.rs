@@ -1,11 +1,11 @@
-use forest_core::cluster_record::rotation::RotationStage;
+use forest_core::cluster_record::rotation::CredentialRotationStage;
 use forest_core::registry::SharedDocument as _;
 use proptest::prelude::*;
 use serde_json::{Value, json};
 
 use super::*;
 
-fn report(node: u8, others: u8, rotation: Option<RotationProgress>) -> Value {
+fn report(node: u8, others: u8, rotation: Option<CredentialRotationProgress>) -> Value {
     let check = json!([{"status": "pass", "time": "", "observedValue": null, "observedUnit": ""}]);
     let keys = [
         "engine:process",
@@ -42,17 +42,17 @@ fn grove() -> ForestId {
     "grove".parse().unwrap()
 }
 
-fn bootstrapped_secrets() -> ClusterDocument {
-    ClusterDocument::empty().bootstrap(&"n1".parse().unwrap(), "f", Timestamp::UNIX_EPOCH).unwrap()
+fn bootstrapped_secrets() -> ClusterRecordDocument {
+    ClusterRecordDocument::empty().bootstrap(&"n1".parse().unwrap(), "f", Timestamp::UNIX_EPOCH).unwrap()
 }
 
-fn three_reports(rotation: Option<RotationProgress>) -> [Value; 3] {
+fn three_reports(rotation: Option<CredentialRotationProgress>) -> [Value; 3] {
     [1, 2, 3].map(|n| report(n, 2, rotation))
 }
 
 #[test]
 fn rotation_starts_only_when_every_node_is_healthy_and_supported() {
-    let none = RotationProgress::NONE;
+    let none = CredentialRotationProgress::NONE;
     assert_eq!(start_blocker(&grove(), &parse_reports(&three_reports(Some(none))), none), None);
     let reason = |change: &dyn Fn(&mut Value)| {
         let mut reports = three_reports(Some(none));
@@ -81,7 +81,9 @@ fn next_stage_waits_for_cluster_health_and_blames_unreachable_nodes_first() {
     let record = secrets.record().unwrap();
     let mut reports = three_reports(Some(record.rotation_progress()));
     let names = |reports: &[Value]| match next_action(record, &parse_reports(reports), true) {
-        RotationAction::Wait(lagging) => lagging.into_iter().map(|(node, _)| node.to_string()).collect(),
+        SecretRotationAction::Wait(lagging) => {
+            lagging.into_iter().map(|(node, _)| node.to_string()).collect()
+        }
         next => vec![format!("{next:?}")],
     };
     reports[0]["status"] = "warn".into();
@@ -98,9 +100,14 @@ fn node_that_lags_behind_the_stage_is_named() {
     let secrets = bootstrapped_secrets().begin_rotation(None, Timestamp::UNIX_EPOCH).unwrap();
     let record = secrets.record().unwrap();
     let mut reports = three_reports(Some(record.rotation_progress()));
-    reports[2]["rotation"] = json!(RotationProgress::NONE);
-    let RotationAction::Wait(lagging) = next_action(record, &parse_reports(&reports), true) else { panic!() };
-    assert_eq!(lagging, [("n3".parse().unwrap(), "the node has not reached rotation stage offered yet".to_owned())]);
+    reports[2]["rotation"] = json!(CredentialRotationProgress::NONE);
+    let SecretRotationAction::Wait(lagging) = next_action(record, &parse_reports(&reports), true) else {
+        panic!()
+    };
+    assert_eq!(
+        lagging,
+        [("n3".parse().unwrap(), "the node has not reached rotation stage offered yet".to_owned())]
+    );
 }
 
 proptest! {
@@ -110,7 +117,7 @@ proptest! {
     #[test]
     fn exactly_one_rotation_completes_despite_delays_and_restarts(steps in proptest::collection::vec((0usize..3, any::<bool>()), 60)) {
         let mut secrets = bootstrapped_secrets();
-        let mut nodes = [RotationProgress::NONE; 3];
+        let mut nodes = [CredentialRotationProgress::NONE; 3];
         let mut has_started = false;
         let mut start_count = 0;
         let mut done = false;
@@ -126,23 +133,23 @@ proptest! {
                 break;
             }
             match next_action(&record, &node_health, has_started) {
-                RotationAction::Done => done = true,
-                RotationAction::Begin if start_count == 1 => {
+                SecretRotationAction::Done => done = true,
+                SecretRotationAction::Begin if start_count == 1 => {
                     // The rotation had completed, so running the command again would start a new one.
-                    let completed = RotationProgress { epoch: 1, stage: RotationStage::Done };
+                    let completed = CredentialRotationProgress { epoch: 1, stage: CredentialRotationStage::Done };
                     prop_assert_eq!(nodes, [completed; 3]);
                     done = true;
                 }
-                RotationAction::Begin => {
+                SecretRotationAction::Begin => {
                     secrets = secrets.begin_rotation(None, Timestamp::UNIX_EPOCH).unwrap();
                     has_started = true;
                     start_count += 1;
                 }
-                RotationAction::Advance(from) => {
+                SecretRotationAction::Advance(from) => {
                     prop_assert!(nodes.iter().all(|progress| *progress == from));
                     secrets = secrets.advance_rotation(from).unwrap();
                 }
-                RotationAction::Wait(lagging) => prop_assert!(!lagging.is_empty()),
+                SecretRotationAction::Wait(lagging) => prop_assert!(!lagging.is_empty()),
             }
             nodes[node] = secrets.record().unwrap().rotation_progress();
         }

@@ -15,14 +15,14 @@ use forest_core::secret::Secret;
 use jiff::{SignedDuration, Timestamp};
 use sha2::{Digest as _, Sha256};
 
-use super::api::storage::{AccessSettings, StorageBox, StorageBoxClient};
-use super::api::subaccounts::{NewSubaccount, Subaccount};
-use super::api::types::{ApiAction, CloudServer, ResourceLabels};
-use super::api::{ApiError, endpoints};
-use super::labels::{ForestLabels, MANAGED_BY_LABEL};
+use super::api::storage::{StorageBox, StorageBoxAccessSettings, StorageBoxClient};
+use super::api::subaccounts::{CreateSubaccountRequest, StorageBoxSubaccount};
+use super::api::types::{CloudServer, HetznerAction, ResourceLabels};
+use super::api::{HetznerApiError, endpoints};
+use super::labels::{ForestCloudLabels, MANAGED_BY_LABEL};
 use super::storage_box::generate_password;
 use crate::config::registry::{SmbShare, smb_source};
-use crate::webdav::WebDavLocation;
+use crate::webdav::WebDavRegistryUrl;
 
 /// Hetzner server label that holds the ID of the node's Storage Box subaccount.
 pub const ACCOUNT_LABEL: &str = "account";
@@ -32,11 +32,11 @@ const CLI_HOST_LABEL: &str = "cli-host";
 const ACCOUNT_CREATE_TIMEOUT: Duration = Duration::from_secs(300);
 /// Access settings for the nodes' Storage Box subaccounts. Nodes are inside Hetzner's network, so their passwords need
 /// not work from outside it.
-const NODE_ACCESS_SETTINGS: AccessSettings =
-    AccessSettings { reachable_externally: false, ..AccessSettings::REQUIRED };
+const NODE_ACCESS_SETTINGS: StorageBoxAccessSettings =
+    StorageBoxAccessSettings { reachable_externally: false, ..StorageBoxAccessSettings::REQUIRED };
 
 /// The subaccounts for one directory of a Storage Box.
-pub struct SubaccountManager {
+pub struct StorageBoxSubaccountManager {
     api: StorageBoxClient,
     storage_box: StorageBox,
     /// The subaccounts' home directory, relative to the root of the Storage Box.
@@ -52,10 +52,10 @@ pub struct ShareAccount {
     /// The SMB share that nodes mount.
     pub share: SmbShare,
     /// The registry's WebDAV location.
-    pub location: WebDavLocation,
+    pub location: WebDavRegistryUrl,
 }
 
-impl SubaccountManager {
+impl StorageBoxSubaccountManager {
     /// Finds the Storage Box subaccounts for the directory that `username` sees at `dir_segments`. Returns `None` if
     /// the box is not in the token's project, or if the directory is the root of the box, which only the main account
     /// can access.
@@ -63,7 +63,7 @@ impl SubaccountManager {
         api: StorageBoxClient,
         username: &str,
         dir_segments: &[String],
-    ) -> Result<Option<Self>, ApiError> {
+    ) -> Result<Option<Self>, HetznerApiError> {
         let main = main_account_name(username);
         let boxes = api.list_boxes().await?;
         let Some(candidate) = boxes.into_iter().find(|candidate| candidate.username.as_deref() == Some(main))
@@ -91,7 +91,7 @@ impl SubaccountManager {
     }
 
     /// Returns placeholder access details for a node's Storage Box subaccount that does not exist yet, for dry runs.
-    pub fn placeholder_account(&self, password: Secret) -> Option<(SmbShare, WebDavLocation)> {
+    pub fn placeholder_account(&self, password: Secret) -> Option<(SmbShare, WebDavRegistryUrl)> {
         let main = self.storage_box.username.as_deref()?;
         let username = format!("{main}-subN");
         let location = registry_location(&self.storage_box.server.as_deref()?.replacen(main, &username, 1))?;
@@ -101,12 +101,12 @@ impl SubaccountManager {
     /// Creates a Storage Box subaccount for a node, or returns the one that this command already created for it.
     ///
     /// # Errors
-    /// Returns an [`ApiError`] if a request fails. The account may have been created anyway.
+    /// Returns an [`HetznerApiError`] if a request fails. The account may have been created anyway.
     pub async fn ensure_node_account(
         &self,
-        forest_labels: &ForestLabels,
+        forest_labels: &ForestCloudLabels,
         node: &NodeId,
-    ) -> Result<ShareAccount, ApiError> {
+    ) -> Result<ShareAccount, HetznerApiError> {
         let created = self.created.borrow().get(node).cloned();
         if let Some(account) = created {
             return Ok(account);
@@ -124,7 +124,7 @@ impl SubaccountManager {
     ///
     /// # Errors
     /// Fails in the same cases as [`Self::ensure_node_account`].
-    pub async fn ensure_cli_account(&self, password: &Secret) -> Result<ShareAccount, ApiError> {
+    pub async fn ensure_cli_account(&self, password: &Secret) -> Result<ShareAccount, HetznerApiError> {
         let host_digest = const_hex::encode(Sha256::digest(password.expose()));
         let host_labels = [MANAGED_BY_LABEL, (CLI_HOST_LABEL, &host_digest[..16])];
         let started_at = Instant::now();
@@ -148,7 +148,12 @@ impl SubaccountManager {
                     let description =
                         format!("morpheus on {}", rustix::system::uname().nodename().to_string_lossy());
                     return self
-                        .create_account(labels, description, password.clone(), AccessSettings::REQUIRED)
+                        .create_account(
+                            labels,
+                            description,
+                            password.clone(),
+                            StorageBoxAccessSettings::REQUIRED,
+                        )
                         .await;
                 }
             }
@@ -160,12 +165,17 @@ impl SubaccountManager {
         labels: ResourceLabels,
         description: String,
         password: Secret,
-        access_settings: AccessSettings,
-    ) -> Result<ShareAccount, ApiError> {
+        access_settings: StorageBoxAccessSettings,
+    ) -> Result<ShareAccount, HetznerApiError> {
         let home_directory = self.home_dir.as_str();
         let storage_box = self.storage_box.id;
-        let params =
-            NewSubaccount { home_directory, description, password: &password, labels, access_settings };
+        let params = CreateSubaccountRequest {
+            home_directory,
+            description,
+            password: &password,
+            labels,
+            access_settings,
+        };
         let (id, action) = self.api.create_subaccount(storage_box, &params).await?;
         self.wait_for_action(Some(action)).await?;
         let subaccounts = self.api.subaccounts(storage_box, "").await?;
@@ -176,7 +186,11 @@ impl SubaccountManager {
         )
     }
 
-    fn to_share_account(&self, subaccount: Subaccount, password: Secret) -> Result<ShareAccount, ApiError> {
+    fn to_share_account(
+        &self,
+        subaccount: StorageBoxSubaccount,
+        password: Secret,
+    ) -> Result<ShareAccount, HetznerApiError> {
         let (Some(username), Some(server)) = (subaccount.username, subaccount.server) else {
             return Err(self.invalid_response_error("the new subaccount has no user name or no host name"));
         };
@@ -193,15 +207,16 @@ impl SubaccountManager {
     pub async fn delete_unused(
         &self,
         servers: &[CloudServer],
-        previous: &[Subaccount],
-    ) -> Result<(), ApiError> {
+        previous: &[StorageBoxSubaccount],
+    ) -> Result<(), HetznerApiError> {
         let is_referenced =
             |id: u64| servers.iter().any(|server| server.labels.get(ACCOUNT_LABEL) == Some(&id.to_string()));
         let created: BTreeMap<String, u64> =
             self.created.borrow().iter().map(|(node, account)| (node.to_string(), account.id)).collect();
         let unused = created.values().copied().filter(|id| !is_referenced(*id));
-        let is_replaced =
-            |account: &&Subaccount| created.get(account.node()).is_some_and(|id| is_referenced(*id));
+        let is_replaced = |account: &&StorageBoxSubaccount| {
+            created.get(account.node()).is_some_and(|id| is_referenced(*id))
+        };
         let replaced = previous.iter().filter(is_replaced).map(|account| account.id);
         self.delete_accounts(unused.chain(replaced).collect()).await
     }
@@ -209,8 +224,8 @@ impl SubaccountManager {
     /// Lists the nodes' Storage Box subaccounts of one forest instance.
     pub async fn list_node_accounts(
         &self,
-        forest_labels: &ForestLabels,
-    ) -> Result<Vec<Subaccount>, ApiError> {
+        forest_labels: &ForestCloudLabels,
+    ) -> Result<Vec<StorageBoxSubaccount>, HetznerApiError> {
         let subaccounts = self.api.subaccounts(self.storage_box.id, &forest_labels.forest_selector()).await?;
         Ok(subaccounts
             .into_iter()
@@ -219,7 +234,7 @@ impl SubaccountManager {
     }
 
     /// Deletes the given Storage Box subaccounts. An account that is already gone is not an error.
-    pub async fn delete_accounts(&self, accounts: Vec<u64>) -> Result<(), ApiError> {
+    pub async fn delete_accounts(&self, accounts: Vec<u64>) -> Result<(), HetznerApiError> {
         let mut failure = None;
         // The box runs one action at a time. A failure does not stop the remaining deletions.
         for account in accounts {
@@ -232,19 +247,19 @@ impl SubaccountManager {
         failure.map_or(Ok(()), Err)
     }
 
-    async fn wait_for_action(&self, action: Option<ApiAction>) -> Result<(), ApiError> {
+    async fn wait_for_action(&self, action: Option<HetznerAction>) -> Result<(), HetznerApiError> {
         let Some(action) = action else { return Ok(()) };
         let result = self.api.wait_for_action(action, ACCOUNT_CREATE_TIMEOUT).await?;
-        result.values().find_map(ApiAction::failure).map_or(Ok(()), Err)
+        result.values().find_map(HetznerAction::failure).map_or(Ok(()), Err)
     }
 
-    fn invalid_response_error(&self, cause: &str) -> ApiError {
+    fn invalid_response_error(&self, cause: &str) -> HetznerApiError {
         self.api.invalid_response_error(self.storage_box.id, cause)
     }
 }
 
 /// Returns whether a Storage Box subaccount is too old for any command to still be assigning it to a node.
-pub fn is_past_assignment_window(account: &Subaccount) -> bool {
+pub fn is_past_assignment_window(account: &StorageBoxSubaccount) -> bool {
     account
         .created
         .is_some_and(|created| Timestamp::now().duration_since(created) > SignedDuration::from_hours(1))
@@ -257,6 +272,6 @@ pub fn main_account_name(username: &str) -> &str {
 
 /// Returns the registry's WebDAV URL on a Storage Box subaccount's host, which serves the account's directory as its
 /// root.
-fn registry_location(server: &str) -> Option<WebDavLocation> {
-    WebDavLocation::parse(&format!("https://{server}/registry.json")).ok()
+fn registry_location(server: &str) -> Option<WebDavRegistryUrl> {
+    WebDavRegistryUrl::parse(&format!("https://{server}/registry.json")).ok()
 }

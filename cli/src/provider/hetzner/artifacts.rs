@@ -15,10 +15,10 @@ use forest_core::version::NatsVersion;
 use crate::args;
 use crate::config::{DownloadSource, EngineConfig, EngineKind};
 use crate::elf::{self, CpuArchitecture};
-use crate::environment::Environment;
+use crate::environment::EnvironmentVariables;
 use crate::error::CliError;
-use crate::forest::artifacts::{Artifact, Binaries};
-use crate::forest::server_download::{ObtainedServer, ServerDownloader};
+use crate::forest::artifacts::{NodeBinariesOnShare, ShareArtifactFile};
+use crate::forest::server_download::{NatsServerDownloadOutcome, NatsServerDownloader};
 use crate::forest::{fetch, upgrade_check};
 use crate::nats_release;
 use crate::ui::progress::ProgressReporter;
@@ -46,9 +46,9 @@ enum BinarySource {
 
 /// A binary for new nodes, and where it comes from.
 #[derive(Debug, Clone)]
-pub struct SourcedBinary {
+pub struct BinaryWithSource {
     /// The binary's file name and SHA-256 digest on the share.
-    pub artifact: Artifact,
+    pub artifact: ShareArtifactFile,
     /// The validated contents of the binary, or `None` if the binary has not been loaded or downloaded.
     bytes: Option<Arc<Vec<u8>>>,
     source: BinarySource,
@@ -57,15 +57,15 @@ pub struct SourcedBinary {
 
 /// The binaries for new nodes.
 #[derive(Debug, Clone)]
-pub struct BinarySet {
+pub struct NodeBinarySet {
     platform: TargetPlatform,
     engine_kind: EngineKind,
-    agent: SourcedBinary,
-    engine: SourcedBinary,
-    witness: Option<SourcedBinary>,
+    agent: BinaryWithSource,
+    engine: BinaryWithSource,
+    witness: Option<BinaryWithSource>,
 }
 
-impl BinarySet {
+impl NodeBinarySet {
     /// Finds and validates the agent and engine binaries for new nodes. The command line takes precedence, then the
     /// configuration, then the directory of morpheus and `PATH`. If that yields no supported nats-server, `downloader`
     /// provides one.
@@ -73,18 +73,18 @@ impl BinarySet {
     /// # Errors
     /// Returns a [`CliError`] that names the binary that is missing or cannot run on the target platform.
     pub(crate) async fn find(
-        args: &args::BinaryArgs,
+        args: &args::NodeBinaryArgs,
         engine: &EngineConfig,
         platform: TargetPlatform,
-        env: &Environment,
-        downloader: ServerDownloader<'_>,
+        env: &EnvironmentVariables,
+        downloader: NatsServerDownloader<'_>,
     ) -> Result<Self, CliError> {
-        let find = |name, specified: Option<(&Path, &str)>| -> Result<SourcedBinary, CliError> {
+        let find = |name, specified: Option<(&Path, &str)>| -> Result<BinaryWithSource, CliError> {
             let path = match specified {
                 Some((path, option)) => resolve_file(path, option)?,
                 None => search_binary(name, &platform, env)?,
             };
-            SourcedBinary::from_file(name, path, &platform)
+            BinaryWithSource::from_file(name, path, &platform)
         };
         let agent = find("forest-agent", args.agent_binary.as_deref().map(|path| (path, "--agent-binary")))?;
         let server = |version| find_or_download_server(version, &platform, env, downloader);
@@ -97,7 +97,7 @@ impl BinarySet {
                 let kind = infer_engine_kind(engine);
                 let name = engine_binary_name(kind);
                 match (&engine.download, &engine.binary, kind) {
-                    (Some(download), _, _) => (kind, SourcedBinary::from_url(name, download, &platform)),
+                    (Some(download), _, _) => (kind, BinaryWithSource::from_url(name, download, &platform)),
                     (None, Some(path), _) => (kind, find(name, Some((path, "engine.binary")))?),
                     (None, None, EngineKind::NatsServer) => {
                         (kind, server(nats_release::DEFAULT_VERSION).await?)
@@ -123,15 +123,15 @@ impl BinarySet {
     /// # Errors
     /// Returns a [`CliError`] that names the binary that cannot run on the target platform.
     pub fn for_upgrade(
-        current: &Binaries,
+        current: &NodeBinariesOnShare,
         agent: Option<&Path>,
         engine: Option<&Path>,
         platform: TargetPlatform,
     ) -> Result<Self, CliError> {
-        let binary = |name, file: Option<&Path>, option, artifact: &Artifact| match file {
-            Some(file) => SourcedBinary::from_file(name, resolve_file(file, option)?, &platform),
+        let binary = |name, file: Option<&Path>, option, artifact: &ShareArtifactFile| match file {
+            Some(file) => BinaryWithSource::from_file(name, resolve_file(file, option)?, &platform),
             // This binary is already on the share.
-            None => Ok(SourcedBinary::from_share(name, artifact)),
+            None => Ok(BinaryWithSource::from_share(name, artifact)),
         };
         let engine_kind = current.engine_kind;
         Ok(Self {
@@ -141,14 +141,14 @@ impl BinarySet {
             witness: current
                 .witness
                 .as_ref()
-                .map(|artifact| SourcedBinary::from_share("nats-server", artifact)),
+                .map(|artifact| BinaryWithSource::from_share("nats-server", artifact)),
             platform,
         })
     }
 
     /// Returns the binaries in the form that the registry stores.
-    pub fn to_record(&self) -> Binaries {
-        Binaries {
+    pub fn to_record(&self) -> NodeBinariesOnShare {
+        NodeBinariesOnShare {
             architecture: self.platform.architecture.name().to_owned(),
             agent: self.agent.artifact.clone(),
             engine_kind: self.engine_kind,
@@ -157,7 +157,7 @@ impl BinarySet {
         }
     }
 
-    pub fn all(&self) -> impl Iterator<Item = &SourcedBinary> {
+    pub fn all(&self) -> impl Iterator<Item = &BinaryWithSource> {
         [&self.agent, &self.engine].into_iter().chain(&self.witness)
     }
 
@@ -167,7 +167,7 @@ impl BinarySet {
     /// Returns a [`CliError`] if the CLI host does not have the binary or cannot download it.
     pub async fn load_contents(
         &self,
-        artifact: &Artifact,
+        artifact: &ShareArtifactFile,
         progress: &mut ProgressReporter,
     ) -> Result<Arc<Vec<u8>>, CliError> {
         let Some(binary) = self.all().find(|binary| binary.artifact == *artifact) else {
@@ -194,7 +194,7 @@ impl BinarySet {
     }
 }
 
-impl SourcedBinary {
+impl BinaryWithSource {
     fn from_file(name: &'static str, path: PathBuf, platform: &TargetPlatform) -> Result<Self, CliError> {
         let bytes = read_binary(&path)?;
         validate_binary(name, &path.display().to_string(), &bytes, platform)?;
@@ -206,7 +206,7 @@ impl SourcedBinary {
         })
     }
 
-    fn from_share(name: &'static str, artifact: &Artifact) -> Self {
+    fn from_share(name: &'static str, artifact: &ShareArtifactFile) -> Self {
         Self { artifact: artifact.clone(), bytes: None, source: BinarySource::Share, name }
     }
 
@@ -229,19 +229,19 @@ impl SourcedBinary {
 async fn find_or_download_server(
     version: NatsVersion,
     platform: &TargetPlatform,
-    env: &Environment,
-    downloader: ServerDownloader<'_>,
-) -> Result<SourcedBinary, CliError> {
+    env: &EnvironmentVariables,
+    downloader: NatsServerDownloader<'_>,
+) -> Result<BinaryWithSource, CliError> {
     let name = "nats-server";
     let not_found = match search_binary(name, platform, env) {
-        Ok(path) => return SourcedBinary::from_file(name, path, platform),
+        Ok(path) => return BinaryWithSource::from_file(name, path, platform),
         Err(not_found) => not_found,
     };
     match downloader.obtain(version, platform.architecture.name(), not_found).await? {
-        ObtainedServer::Cached(path) => SourcedBinary::from_file(name, path, platform),
+        NatsServerDownloadOutcome::Cached(path) => BinaryWithSource::from_file(name, path, platform),
         // The digest is unknown until the download, so the dry run shows zeros. They match no file.
-        ObtainedServer::Planned(url) => {
-            Ok(SourcedBinary::from_url(name, &DownloadSource { url, sha256: Sha256([0; 32]) }, platform))
+        NatsServerDownloadOutcome::Planned(url) => {
+            Ok(BinaryWithSource::from_url(name, &DownloadSource { url, sha256: Sha256([0; 32]) }, platform))
         }
     }
 }
@@ -271,8 +271,8 @@ fn engine_binary_name(kind: EngineKind) -> &'static str {
     }
 }
 
-fn artifact_for(name: &str, platform: &TargetPlatform, sha256: Sha256) -> Artifact {
-    Artifact {
+fn artifact_for(name: &str, platform: &TargetPlatform, sha256: Sha256) -> ShareArtifactFile {
+    ShareArtifactFile {
         file: format!("{name}-{}-{}", platform.architecture, sha256.hex_prefix(DIGEST_PREFIX_BYTES)),
         sha256: sha256.to_string(),
     }
@@ -294,7 +294,11 @@ fn resolve_file(path: &Path, option: &str) -> Result<PathBuf, CliError> {
 /// Searches for a binary in the directory of morpheus, then `PATH`. In each directory a name with the architecture
 /// suffix takes precedence over the plain name. Binaries for other architectures and unsupported nats-server versions
 /// are skipped.
-fn search_binary(name: &str, platform: &TargetPlatform, env: &Environment) -> Result<PathBuf, CliError> {
+fn search_binary(
+    name: &str,
+    platform: &TargetPlatform,
+    env: &EnvironmentVariables,
+) -> Result<PathBuf, CliError> {
     let exe_dir = std::env::current_exe().ok().and_then(|exe| exe.parent().map(Path::to_owned));
     let mut rejected = Vec::new();
     let mut unsupported = None;

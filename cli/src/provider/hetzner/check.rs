@@ -10,14 +10,16 @@ use super::api::HetznerClient;
 use super::api::endpoints::label_selector;
 use super::context::{self, HetznerProvider, MAX_SHARE_CONNECTIONS};
 use super::labels::MANAGED_BY_LABEL;
-use super::offers::{ServerCatalogue, rank_offers};
+use super::offers::{HetznerServerCatalogue, rank_offers};
 use super::storage_box::check_access_settings;
 use super::{ssh, ssh_key};
-use crate::config::{CliConfig, MachineConfig, ProviderKind, load_machine_config, locate_config, registry};
+use crate::config::{
+    CliConfig, CloudMachineConfig, MachineProviderKind, load_machine_config, locate_config, registry,
+};
 use crate::error::CliError;
 use crate::forest::artifacts;
 use crate::forest::probe::has_ipv6;
-use crate::provider::checks::{CheckArea, SetupChecks};
+use crate::provider::checks::{SetupCheckArea, SetupCheckCollector};
 use crate::ui::pluralize;
 
 /// Timeout for the Hetzner API requests of `morpheus check`. It is short because an operator who is troubleshooting
@@ -27,27 +29,27 @@ const API_CHECK_TIMEOUT: Duration = Duration::from_secs(12);
 /// Runs the selected checks of the operator's Hetzner setup. With `fix`, also enables the Storage Box access settings
 /// that forests require.
 pub(in crate::provider) async fn check_setup(
-    checks: &mut SetupChecks<'_>,
-    is_selected: impl Fn(CheckArea) -> bool,
+    checks: &mut SetupCheckCollector<'_>,
+    is_selected: impl Fn(SetupCheckArea) -> bool,
     fix: bool,
 ) {
-    if is_selected(CheckArea::Config) {
+    if is_selected(SetupCheckArea::Config) {
         check_config(checks);
     }
-    if is_selected(CheckArea::Network) {
+    if is_selected(SetupCheckArea::Network) {
         check_network(checks).await;
     }
-    if is_selected(CheckArea::Ssh) {
+    if is_selected(SetupCheckArea::Ssh) {
         check_ssh(checks).await;
     }
-    if is_selected(CheckArea::Storage) {
+    if is_selected(SetupCheckArea::Storage) {
         record_access_settings_check(checks, fix).await;
         check_storage(checks);
     }
 }
 
 /// Checks the configuration file and its contents.
-fn check_config(checks: &mut SetupChecks<'_>) {
+fn check_config(checks: &mut SetupCheckCollector<'_>) {
     let path = match checks.find_config_file() {
         Ok(path) => path,
         Err(err) => return checks.record("config", "file", Err(err)),
@@ -57,7 +59,7 @@ fn check_config(checks: &mut SetupChecks<'_>) {
     let provider = config.as_ref().ok().and_then(|config| config.provider);
     checks.record("config", "file", config.map(|_| path_text));
     match provider {
-        Some(ProviderKind::Hetzner) => {}
+        Some(MachineProviderKind::Hetzner) => {}
         _ => checks.warn(
             "config",
             "machine.provider",
@@ -81,7 +83,7 @@ fn check_config(checks: &mut SetupChecks<'_>) {
 }
 
 /// Checks connectivity to the nodes and to the Hetzner API.
-async fn check_network(checks: &mut SetupChecks<'_>) {
+async fn check_network(checks: &mut SetupCheckCollector<'_>) {
     let path = locate_config(checks.config_path, checks.env).path;
     let machine = path.as_deref().map(|path| load_machine_config(path, checks.env)).transpose();
     let ipv4 = machine.as_ref().is_ok_and(|machine| machine.as_ref().is_some_and(|machine| machine.ipv4));
@@ -116,7 +118,7 @@ async fn check_network(checks: &mut SetupChecks<'_>) {
 }
 
 /// Checks the `ssh` binary and the key for new machines.
-async fn check_ssh(checks: &mut SetupChecks<'_>) {
+async fn check_ssh(checks: &mut SetupCheckCollector<'_>) {
     let binary = ssh::find_ssh_binary(checks.env).map(|path| path.display().to_string());
     checks.record("ssh", "binary", binary);
     let machine = checks
@@ -151,7 +153,7 @@ async fn check_ssh(checks: &mut SetupChecks<'_>) {
 
 /// Checks the Storage Box's access settings through the API. If the API does not list the box, the other storage checks
 /// suffice.
-async fn record_access_settings_check(checks: &mut SetupChecks<'_>, fix: bool) {
+async fn record_access_settings_check(checks: &mut SetupCheckCollector<'_>, fix: bool) {
     let path = locate_config(checks.config_path, checks.env).path;
     let env = checks.env;
     let Some((path, username)) = path.and_then(|path| {
@@ -184,7 +186,7 @@ async fn record_access_settings_check(checks: &mut SetupChecks<'_>, fix: bool) {
 }
 
 /// Checks that the share's directory and the registry are usable, as far as WebDAV access allows.
-fn check_storage(checks: &mut SetupChecks<'_>) {
+fn check_storage(checks: &mut SetupCheckCollector<'_>) {
     let provider = match HetznerProvider::open(checks.config_path, checks.env) {
         Ok(provider) => provider,
         Err(err) => return checks.record("storage", "registry", Err(err)),
@@ -227,7 +229,7 @@ fn check_storage(checks: &mut SetupChecks<'_>) {
 }
 
 /// Runs the steps of a registry update without changing the registry.
-fn check_write_access(checks: &mut SetupChecks<'_>, provider: &HetznerProvider) {
+fn check_write_access(checks: &mut SetupCheckCollector<'_>, provider: &HetznerProvider) {
     match provider.test_write_access() {
         // Not a failure: another writer holds the lease, or left a stale one that is taken over within a minute.
         Err(err) if err.reason == Reason::RegistryLeaseHeld => {
@@ -250,7 +252,7 @@ fn check_write_access(checks: &mut SetupChecks<'_>, provider: &HetznerProvider) 
     }
 }
 
-fn describe_machine_config(machine: &MachineConfig) -> String {
+fn describe_machine_config(machine: &CloudMachineConfig) -> String {
     let server_type = machine.server_type.as_deref().unwrap_or("the cheapest type");
     let ipv4 = if machine.ipv4 { ", with IPv4" } else { "" };
     format!("{server_type} in {}, {}{ipv4}", machine.location, machine.image)
@@ -270,9 +272,9 @@ async fn with_check_timeout<T>(future: impl Future<Output = Result<T, CliError>>
 }
 
 /// Checks that the Hetzner API token is valid and that the configured server types are offered.
-async fn check_api(api: &HetznerClient, machine: &MachineConfig) -> Result<String, CliError> {
+async fn check_api(api: &HetznerClient, machine: &CloudMachineConfig) -> Result<String, CliError> {
     let managed_servers = api.servers(&label_selector(&[MANAGED_BY_LABEL])).await?.len();
-    let catalogue = ServerCatalogue::fetch(api, &machine.image).await?;
+    let catalogue = HetznerServerCatalogue::fetch(api, &machine.image).await?;
     let offers = rank_offers(machine, &catalogue, jiff::Timestamp::now())?;
     let best = &offers[0];
     let currency = &catalogue.currency;

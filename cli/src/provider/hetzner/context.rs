@@ -6,47 +6,47 @@ use std::sync::Arc;
 use forest_core::cluster_record;
 use forest_core::id::ForestId;
 use forest_core::reason::Reason;
-use forest_core::registry::{Backend as _, BackendErrorKind, Registry};
+use forest_core::registry::{Registry, RegistryBackend as _, RegistryBackendErrorKind};
 use jiff::{SignedDuration, Timestamp};
 
-use super::accounts::SubaccountManager;
+use super::accounts::StorageBoxSubaccountManager;
 use super::api::storage::StorageBoxClient;
-use super::api::{ApiCredentials, ApiErrorCode, HetznerClient, credentials};
+use super::api::{HetznerApiCredentials, HetznerClient, HetznerErrorCode, credentials};
 use super::artifacts::SHARE_BIN_DIR;
-use super::artifacts::trust::DeploymentRecords;
+use super::artifacts::trust::DeployedBinariesStore;
 use crate::config::registry::{SmbShare, load_storage_box};
 use crate::config::{
-    CliConfig, EngineConfig, MachineConfig, RegistryConfig, load_api_token, load_machine_config,
+    CliConfig, CloudMachineConfig, EngineConfig, RegistryConfig, load_api_token, load_machine_config,
     locate_config,
 };
-use crate::environment::Environment;
+use crate::environment::EnvironmentVariables;
 use crate::error::{CliError, format_error_chain};
-use crate::forest::artifacts::{self, Artifact};
-use crate::forest::probe::ProbeClient;
+use crate::forest::artifacts::{self, ShareArtifactFile};
+use crate::forest::probe::NodeProbeHttpClient;
 use crate::forest::provider::{RegistryAccess, RegistryEdit};
 use crate::registry_client::{RegistryClient, backend_error, run_trial_update};
 use crate::webdav::upload::PARTIAL_UPLOAD_PREFIX;
-use crate::webdav::{ArtifactStore, WebDavBackend, WebDavClient, WebDavLocation, dirs};
+use crate::webdav::{WebDavArtifactStore, WebDavBackend, WebDavClient, WebDavRegistryUrl, dirs};
 
 /// Number of concurrent connections that a Storage Box is known to accept.
 pub const MAX_SHARE_CONNECTIONS: usize = 10;
 
 /// The Hetzner provider: its configuration and clients.
 pub struct HetznerProvider {
-    pub machine: MachineConfig,
+    pub machine: CloudMachineConfig,
     pub engine: EngineConfig,
     /// The SMB share that nodes mount.
     pub share: SmbShare,
     /// The registry's WebDAV location.
-    pub location: WebDavLocation,
+    pub location: WebDavRegistryUrl,
     /// The artifact store for binaries on the share.
-    pub artifact_store: ArtifactStore,
+    pub artifact_store: WebDavArtifactStore,
     pub registry_client: RegistryClient,
     /// HTTP client for querying nodes.
-    pub http: ProbeClient,
+    pub http: NodeProbeHttpClient,
     /// Local records of the binaries that this CLI host has deployed.
-    pub deployment_records: DeploymentRecords,
-    pub(super) env: Environment,
+    pub deployment_records: DeployedBinariesStore,
+    pub(super) env: EnvironmentVariables,
     backend: WebDavBackend,
     /// The Hetzner Cloud API client, or the error from creating it.
     api: Result<HetznerClient, CliError>,
@@ -59,7 +59,7 @@ impl HetznerProvider {
     ///
     /// # Errors
     /// Returns a [`CliError`] that names the missing or invalid setting and how to set it.
-    pub fn open(config_path: Option<&Path>, env: &Environment) -> Result<Self, CliError> {
+    pub fn open(config_path: Option<&Path>, env: &EnvironmentVariables) -> Result<Self, CliError> {
         let config_path = locate_config(config_path, env).require_path()?;
         let config = CliConfig::load(&config_path, env)?;
         let machine = load_machine_config(&config_path, env)?;
@@ -77,13 +77,13 @@ impl HetznerProvider {
             engine: config.engine,
             api: open_cloud_client(Some(&config_path), env),
             share,
-            artifact_store: ArtifactStore::new(location.clone(), credentials.clone())?,
+            artifact_store: WebDavArtifactStore::new(location.clone(), credentials.clone())?,
             registry_client: RegistryClient::open_configured(RegistryConfig::Storagebox(
                 location.clone(),
                 credentials,
             ))?,
-            http: ProbeClient::new()?,
-            deployment_records: DeploymentRecords::new(env),
+            http: NodeProbeHttpClient::new()?,
+            deployment_records: DeployedBinariesStore::new(env),
             env: env.clone(),
             config_path,
             backend: WebDavBackend::new(location.clone(), Box::new(Arc::new(client))),
@@ -102,13 +102,17 @@ impl HetznerProvider {
     }
 
     /// Returns the manager of per-node Storage Box subaccounts, or `None` if the nodes must use the configured account.
-    pub async fn accounts(&self) -> Result<Option<SubaccountManager>, CliError> {
+    pub async fn accounts(&self) -> Result<Option<StorageBoxSubaccountManager>, CliError> {
         let storage_client = self.storage_client()?;
-        match SubaccountManager::find(storage_client, &self.share.username, &self.location.dir_segments())
-            .await
+        match StorageBoxSubaccountManager::find(
+            storage_client,
+            &self.share.username,
+            &self.location.dir_segments(),
+        )
+        .await
         {
             // The token is not allowed to access Storage Boxes.
-            Err(err) if err.has_code(&ApiErrorCode::Forbidden) => Ok(None),
+            Err(err) if err.has_code(&HetznerErrorCode::Forbidden) => Ok(None),
             result => Ok(result?),
         }
     }
@@ -117,7 +121,7 @@ impl HetznerProvider {
     pub fn share_directory_exists(&self) -> Result<bool, CliError> {
         match self.backend.list("") {
             Ok(_) => Ok(true),
-            Err(err) if err.kind == BackendErrorKind::NotFound => Ok(false),
+            Err(err) if err.kind == RegistryBackendErrorKind::NotFound => Ok(false),
             Err(err) => Err(CliError::new(err.reason(), format_error_chain(&err))),
         }
     }
@@ -136,7 +140,7 @@ impl HetznerProvider {
         self.backend.verify_exclusion().map_err(|err| backend_error(&err))?;
         for dir in [SHARE_BIN_DIR, cluster_record::RECORD_DIR] {
             match self.backend.mkdir(dir) {
-                Err(err) if err.kind != BackendErrorKind::Exists => return Err(backend_error(&err)),
+                Err(err) if err.kind != RegistryBackendErrorKind::Exists => return Err(backend_error(&err)),
                 _ => {}
             }
         }
@@ -159,7 +163,7 @@ impl HetznerProvider {
 
     fn remove_share_file(&self, path: &str) {
         match self.backend.remove(path) {
-            Err(err) if err.kind != BackendErrorKind::NotFound => tracing::warn!(%err,
+            Err(err) if err.kind != RegistryBackendErrorKind::NotFound => tracing::warn!(%err,
                 "failed to delete a file from the share"),
             _ => {}
         }
@@ -181,7 +185,7 @@ impl RegistryAccess for HetznerProvider {
 
     /// Deletes unused binaries and abandoned uploads from the share. After the last forest is torn down, also deletes
     /// their directories. Failures are not fatal.
-    fn delete_unused_artifacts(&self, registry: &Registry, _: &ForestId, files: &[Artifact]) {
+    fn delete_unused_artifacts(&self, registry: &Registry, _: &ForestId, files: &[ShareArtifactFile]) {
         for file in artifacts::unused_artifacts(registry, files) {
             self.remove_share_file(&format!("{SHARE_BIN_DIR}/{}", file.file));
         }
@@ -203,15 +207,18 @@ impl RegistryAccess for HetznerProvider {
 }
 
 /// Creates a Storage Box API client, with the same token as the Cloud API client.
-pub fn open_storage_client(path: &Path, env: &Environment) -> Result<StorageBoxClient, CliError> {
+pub fn open_storage_client(path: &Path, env: &EnvironmentVariables) -> Result<StorageBoxClient, CliError> {
     StorageBoxClient::new(
-        ApiCredentials::for_storage_api(env, load_api_token(path, env)?)?,
+        HetznerApiCredentials::for_storage_api(env, load_api_token(path, env)?)?,
         credentials::timing_from_env(env)?,
     )
 }
 
 /// Creates a Cloud API client with the token from the environment or from the optional configuration file at `path`.
-pub fn open_cloud_client(path: Option<&Path>, env: &Environment) -> Result<HetznerClient, CliError> {
+pub fn open_cloud_client(path: Option<&Path>, env: &EnvironmentVariables) -> Result<HetznerClient, CliError> {
     let configured = path.map(|path| load_api_token(path, env)).transpose()?.flatten();
-    HetznerClient::new(ApiCredentials::for_cloud_api(env, configured)?, credentials::timing_from_env(env)?)
+    HetznerClient::new(
+        HetznerApiCredentials::for_cloud_api(env, configured)?,
+        credentials::timing_from_env(env)?,
+    )
 }

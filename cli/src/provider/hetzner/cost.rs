@@ -4,7 +4,7 @@ use futures::try_join;
 
 use super::api::endpoints::label_selector;
 use super::api::storage::{StorageBox, StorageBoxType};
-use super::api::types::{CloudServer, LocationPrice, ServerType};
+use super::api::types::{CloudServer, HetznerLocationPrice, HetznerServerType};
 use super::context::HetznerProvider;
 use super::labels::MANAGED_BY_LABEL;
 use crate::error::CliError;
@@ -28,7 +28,7 @@ impl HetznerProvider {
 /// Adds up the net monthly prices of Hetzner resources. A resource without a known price is counted but adds no cost.
 fn total_cost(
     servers: &[CloudServer],
-    types: &[ServerType],
+    types: &[HetznerServerType],
     boxes: &[StorageBox],
     box_types: &[StorageBoxType],
     currency: String,
@@ -51,7 +51,7 @@ fn total_cost(
     MonthlyCost { servers: servers.len(), storage_boxes: boxes.len(), monthly, currency }
 }
 
-fn monthly_price(prices: &[LocationPrice], location: &str) -> Option<f64> {
+fn monthly_price(prices: &[HetznerLocationPrice], location: &str) -> Option<f64> {
     prices.iter().find(|price| price.location == location)?.price_monthly.net.parse().ok()
 }
 
@@ -71,7 +71,8 @@ mod tests {
         let server = |id: u64, kind: &str| json!({"id": id, "name": "n", "server_type": {"name": kind}, "location": {"name": "fsn1"}});
         let servers: Vec<CloudServer> =
             from_json(json!([server(1, "cx23"), server(2, "cx23"), server(3, "unknown-type")]));
-        let types: Vec<ServerType> = from_json(json!([{"id": 1, "name": "cx23", "prices": prices("3.49")}]));
+        let types: Vec<HetznerServerType> =
+            from_json(json!([{"id": 1, "name": "cx23", "prices": prices("3.49")}]));
         let storage_box = |owner: &str| json!({"id": 7, "storage_box_type": {"name": "bx11"}, "location": {"name": "fsn1"}, "labels": {"managed-by": owner}});
         let boxes: Vec<StorageBox> = from_json(json!([storage_box("morpheus"), storage_box("other-tool")]));
         let box_types: Vec<StorageBoxType> = from_json(json!([{"name": "bx11", "prices": prices("3.20")}]));

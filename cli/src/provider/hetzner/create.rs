@@ -13,15 +13,17 @@ use futures::FutureExt as _;
 use futures::future::{LocalBoxFuture, join_all, ready};
 use tokio::time::Instant;
 
-use self::plan::{CreateStep, DesiredServers, FailedAttempts};
+use self::plan::{DesiredCloudResources, ServerCreationFailures, ServerCreationStep};
 use super::accounts;
-use super::api::types::{ApiAction, CloudServer, FirewallRef, NewPublicNet, NewServer};
-use super::api::{ApiError, ApiErrorCode, HetznerClient};
+use super::api::types::{
+    CloudFirewallRef, CloudServer, CreateServerRequest, HetznerAction, NewServerIpFamilies,
+};
+use super::api::{HetznerApiError, HetznerClient, HetznerErrorCode};
 use super::destroy::{delete_servers, delete_unused_ssh_keys, destroy_resources};
 use super::inventory::CloudInventory;
-use super::labels::ForestLabels;
-use super::offers::ServerOffer;
-use super::record::MembershipStatus;
+use super::labels::ForestCloudLabels;
+use super::offers::HetznerServerOffer;
+use super::record::NewNodesMembershipStatus;
 use crate::error::CliError;
 use crate::ui::pluralize;
 use crate::ui::progress::ProgressReporter;
@@ -30,7 +32,7 @@ use crate::ui::progress::ProgressReporter;
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Per-node inputs for a new server.
-pub struct NodeUserData {
+pub struct NodeCloudInitData {
     /// User data for cloud-init.
     pub user_data: Secret,
     /// ID of the node's own Storage Box subaccount, if it has one.
@@ -38,32 +40,38 @@ pub struct NodeUserData {
 }
 
 /// Source of the user data for new servers. It is called immediately before each attempt to create a server.
-pub trait UserDataSource {
-    fn user_data_for<'a>(&'a self, node: &'a NodeId) -> LocalBoxFuture<'a, Result<NodeUserData, CliError>>;
+pub trait CloudInitDataSource {
+    fn user_data_for<'a>(
+        &'a self,
+        node: &'a NodeId,
+    ) -> LocalBoxFuture<'a, Result<NodeCloudInitData, CliError>>;
 }
 
-impl<F: Fn(&NodeId) -> Secret> UserDataSource for F {
-    fn user_data_for<'a>(&'a self, node: &'a NodeId) -> LocalBoxFuture<'a, Result<NodeUserData, CliError>> {
-        ready(Ok(NodeUserData { user_data: self(node), account: None })).boxed_local()
+impl<F: Fn(&NodeId) -> Secret> CloudInitDataSource for F {
+    fn user_data_for<'a>(
+        &'a self,
+        node: &'a NodeId,
+    ) -> LocalBoxFuture<'a, Result<NodeCloudInitData, CliError>> {
+        ready(Ok(NodeCloudInitData { user_data: self(node), account: None })).boxed_local()
     }
 }
 
 /// An operation that creates the servers for a set of nodes.
-pub struct ServerCreation<'a> {
+pub struct CloudServerCreation<'a> {
     pub api: &'a HetznerClient,
     /// The desired Hetzner resources: servers, firewall rules and SSH key.
-    pub desired: &'a DesiredServers,
+    pub desired: &'a DesiredCloudResources,
     /// Candidate server types and locations, best first.
-    pub offers: &'a [ServerOffer],
+    pub offers: &'a [HetznerServerOffer],
     /// Source of each server's cloud-init user data.
-    pub user_data_source: &'a dyn UserDataSource,
+    pub user_data_source: &'a dyn CloudInitDataSource,
     /// Whether servers get an IPv4 address in addition to IPv6.
     pub ipv4: bool,
     /// Reads from the registry whether the nodes being created are still members of the forest.
-    pub check_membership: &'a dyn Fn() -> Result<MembershipStatus, CliError>,
+    pub check_membership: &'a dyn Fn() -> Result<NewNodesMembershipStatus, CliError>,
 }
 
-impl ServerCreation<'_> {
+impl CloudServerCreation<'_> {
     /// Creates the missing resources and returns the nodes' servers, in node order.
     ///
     /// The API cannot distinguish a resource that another command deleted from one that never existed, but the registry
@@ -80,7 +88,7 @@ impl ServerCreation<'_> {
     ) -> Result<Vec<CloudServer>, CliError> {
         let result = self.create_missing(timeout, progress).await;
         match (self.check_membership)() {
-            Ok(MembershipStatus::AllMembers) => result,
+            Ok(NewNodesMembershipStatus::AllMembers) => result,
             Ok(membership) => Err(self.roll_back(&membership, timeout).await),
             Err(read_error) => result.and(Err(read_error)),
         }
@@ -91,7 +99,7 @@ impl ServerCreation<'_> {
         timeout: Duration,
         progress: &mut ProgressReporter,
     ) -> Result<Vec<CloudServer>, CliError> {
-        let mut failed_attempts = FailedAttempts::default();
+        let mut failed_attempts = ServerCreationFailures::default();
         let deadline = Instant::now() + timeout;
         loop {
             let inventory = CloudInventory::fetch(self.api, &self.desired.forest_labels).await?;
@@ -106,7 +114,7 @@ impl ServerCreation<'_> {
                 return Err(timeout_error(&self.desired.forest_labels, timeout));
             }
             let membership = (self.check_membership)()?;
-            if membership != MembershipStatus::AllMembers {
+            if membership != NewNodesMembershipStatus::AllMembers {
                 return Err(removed_concurrently_error(&self.desired.forest_labels, &membership));
             }
             for step in &steps {
@@ -120,10 +128,10 @@ impl ServerCreation<'_> {
     /// Builds the cloud-init user data for the servers that the given plan steps create.
     async fn build_user_data(
         &self,
-        steps: &[CreateStep],
-    ) -> Result<BTreeMap<NodeId, NodeUserData>, CliError> {
+        steps: &[ServerCreationStep],
+    ) -> Result<BTreeMap<NodeId, NodeCloudInitData>, CliError> {
         let nodes = steps.iter().filter_map(|step| match step {
-            CreateStep::CreateServer { node, .. } => Some(node),
+            ServerCreationStep::CreateServer { node, .. } => Some(node),
             _ => None,
         });
         let mut user_data = BTreeMap::new();
@@ -136,13 +144,13 @@ impl ServerCreation<'_> {
 
     /// Deletes the Hetzner resources of nodes that another command removed during their creation, and returns the error
     /// to report.
-    async fn roll_back(&self, membership: &MembershipStatus, timeout: Duration) -> CliError {
+    async fn roll_back(&self, membership: &NewNodesMembershipStatus, timeout: Duration) -> CliError {
         let forest_labels = &self.desired.forest_labels;
         let failure = removed_concurrently_error(forest_labels, membership);
         let delete_result = match membership {
-            MembershipStatus::AllMembers => Ok(()),
-            MembershipStatus::ForestRemoved => self.roll_back_forest(timeout).await,
-            MembershipStatus::NodesRemoved(nodes) => {
+            NewNodesMembershipStatus::AllMembers => Ok(()),
+            NewNodesMembershipStatus::ForestRemoved => self.roll_back_forest(timeout).await,
+            NewNodesMembershipStatus::NodesRemoved(nodes) => {
                 self.roll_back_servers(nodes, timeout).await.map_err(CliError::from)
             }
         };
@@ -160,7 +168,7 @@ impl ServerCreation<'_> {
         Ok(delete_unused_ssh_keys(self.api).await?)
     }
 
-    async fn roll_back_servers(&self, nodes: &[NodeId], timeout: Duration) -> Result<(), ApiError> {
+    async fn roll_back_servers(&self, nodes: &[NodeId], timeout: Duration) -> Result<(), HetznerApiError> {
         let inventory = CloudInventory::fetch(self.api, &self.desired.forest_labels)
             .await?
             .owned_by(&self.desired.forest_labels);
@@ -173,11 +181,11 @@ impl ServerCreation<'_> {
     /// are recorded for the next plan. The first unrecoverable failure is returned after all steps have finished.
     async fn run_round(
         &self,
-        steps: &[CreateStep],
-        user_data: &BTreeMap<NodeId, NodeUserData>,
-        failed_attempts: &mut FailedAttempts,
+        steps: &[ServerCreationStep],
+        user_data: &BTreeMap<NodeId, NodeCloudInitData>,
+        failed_attempts: &mut ServerCreationFailures,
         remaining: Duration,
-    ) -> Result<(), ApiError> {
+    ) -> Result<(), HetznerApiError> {
         let results = join_all(steps.iter().map(|step| self.run_step(step, user_data))).await;
         let mut actions = Vec::new();
         let mut failure = None;
@@ -193,11 +201,11 @@ impl ServerCreation<'_> {
         let finished =
             self.api.wait_for_actions(actions.iter().map(|(action, _)| action.clone()), remaining).await?;
         for (action, server) in actions {
-            let Some(err) = finished.get(&action.id).and_then(ApiAction::failure) else { continue };
+            let Some(err) = finished.get(&action.id).and_then(HetznerAction::failure) else { continue };
             match server {
                 Some((server, offer)) => {
                     failed_attempts.failed_servers.insert(server);
-                    if err.has_code(&ApiErrorCode::Unavailable) {
+                    if err.has_code(&HetznerErrorCode::Unavailable) {
                         failed_attempts.sold_out_offers.insert(offer);
                     } else if failed_attempts.failed_servers.len() > self.desired.nodes.len() {
                         failure = failure.or(Some(err));
@@ -211,12 +219,12 @@ impl ServerCreation<'_> {
 
     async fn run_step(
         &self,
-        step: &CreateStep,
-        user_data: &BTreeMap<NodeId, NodeUserData>,
-    ) -> Result<StartedStep, ApiError> {
+        step: &ServerCreationStep,
+        user_data: &BTreeMap<NodeId, NodeCloudInitData>,
+    ) -> Result<StartedServerCreationStep, HetznerApiError> {
         let forest_labels = &self.desired.forest_labels;
         let actions = match step {
-            CreateStep::UploadSshKey => {
+            ServerCreationStep::UploadSshKey => {
                 if let Some(key) = &self.desired.key {
                     let managed_labels =
                         [super::labels::MANAGED_BY_LABEL].map(|(k, v)| (k.to_owned(), v.to_owned()));
@@ -224,7 +232,7 @@ impl ServerCreation<'_> {
                 }
                 Vec::new()
             }
-            CreateStep::CreateFirewall => {
+            ServerCreationStep::CreateFirewall => {
                 let server_selector = forest_labels.firewall_selector();
                 self.api
                     .create_firewall(
@@ -236,50 +244,53 @@ impl ServerCreation<'_> {
                     .await?;
                 Vec::new()
             }
-            CreateStep::SetFirewallRules(firewall) => {
+            ServerCreationStep::SetFirewallRules(firewall) => {
                 self.api.set_rules(*firewall, &self.desired.rules).await?
             }
-            CreateStep::CreatePlacementGroup(name) => {
+            ServerCreationStep::CreatePlacementGroup(name) => {
                 self.api.create_placement_group(name, &forest_labels.labels()).await?;
                 Vec::new()
             }
-            CreateStep::CreateServer { node, offer, .. } => {
+            ServerCreationStep::CreateServer { node, offer, .. } => {
                 let created =
                     self.api.create_server(&self.server_params(step, node, *offer, &user_data[node])).await?;
                 let server = Some((created.server.id, *offer));
-                return Ok(StartedStep { actions: created.actions().cloned().collect(), server });
+                return Ok(StartedServerCreationStep {
+                    actions: created.actions().cloned().collect(),
+                    server,
+                });
             }
-            CreateStep::PowerOn(server) => vec![self.api.power_on(*server).await?],
-            CreateStep::DeleteFailedServer(server) => {
+            ServerCreationStep::PowerOn(server) => vec![self.api.power_on(*server).await?],
+            ServerCreationStep::DeleteFailedServer(server) => {
                 self.api.delete_server(*server).await?.into_iter().collect()
             }
-            CreateStep::Wait => {
+            ServerCreationStep::Wait => {
                 tokio::time::sleep(POLL_INTERVAL).await;
                 Vec::new()
             }
         };
-        Ok(StartedStep { actions, server: None })
+        Ok(StartedServerCreationStep { actions, server: None })
     }
 
     fn server_params(
         &self,
-        step: &CreateStep,
+        step: &ServerCreationStep,
         node: &NodeId,
         offer: usize,
-        user_data: &NodeUserData,
-    ) -> NewServer {
+        user_data: &NodeCloudInitData,
+    ) -> CreateServerRequest {
         let mut labels = self.desired.forest_labels.node_labels(node);
         labels.extend(
             user_data.account.map(|account| (accounts::ACCOUNT_LABEL.to_owned(), account.to_string())),
         );
         let (firewalls, group, keys) = match step {
-            CreateStep::CreateServer { firewall, group, key, .. } => {
-                (vec![FirewallRef { firewall: *firewall }], Some(*group), key.iter().copied().collect())
+            ServerCreationStep::CreateServer { firewall, group, key, .. } => {
+                (vec![CloudFirewallRef { firewall: *firewall }], Some(*group), key.iter().copied().collect())
             }
             _ => (Vec::new(), None, Vec::new()),
         };
         let offer = &self.offers[offer];
-        NewServer {
+        CreateServerRequest {
             name: node.to_string(),
             server_type: offer.server_type.clone(),
             location: offer.location.clone(),
@@ -289,14 +300,14 @@ impl ServerCreation<'_> {
             labels,
             firewalls,
             placement_group: group,
-            public_net: NewPublicNet { enable_ipv4: self.ipv4, enable_ipv6: true },
+            public_net: NewServerIpFamilies { enable_ipv4: self.ipv4, enable_ipv6: true },
             start_after_create: true,
         }
     }
 
-    fn report_progress(&self, step: &CreateStep, progress: &mut ProgressReporter) {
-        if let CreateStep::CreateServer { node, offer, .. } = step {
-            let ServerOffer { server_type, location, .. } = &self.offers[*offer];
+    fn report_progress(&self, step: &ServerCreationStep, progress: &mut ProgressReporter) {
+        if let ServerCreationStep::CreateServer { node, offer, .. } = step {
+            let HetznerServerOffer { server_type, location, .. } = &self.offers[*offer];
             progress.set_status(node.as_str(), &format!("creating a {server_type} server in {location}"));
         }
     }
@@ -304,16 +315,19 @@ impl ServerCreation<'_> {
 
 /// The asynchronous Hetzner actions that a server creation step started, and the ID and offer index of the server that
 /// it created, if any.
-struct StartedStep {
-    actions: Vec<ApiAction>,
+struct StartedServerCreationStep {
+    actions: Vec<HetznerAction>,
     server: Option<(u64, usize)>,
 }
 
-fn removed_concurrently_error(forest_labels: &ForestLabels, membership: &MembershipStatus) -> CliError {
+fn removed_concurrently_error(
+    forest_labels: &ForestCloudLabels,
+    membership: &NewNodesMembershipStatus,
+) -> CliError {
     let forest = &forest_labels.forest;
     let reason = Reason::TornDown;
     let event = match membership {
-        MembershipStatus::NodesRemoved(nodes) => {
+        NewNodesMembershipStatus::NodesRemoved(nodes) => {
             let names: Vec<&str> = nodes.iter().map(NodeId::as_str).collect();
             format!("another command removed {} from forest {forest}", names.join(", "))
         }
@@ -323,7 +337,7 @@ fn removed_concurrently_error(forest_labels: &ForestLabels, membership: &Members
     CliError::new(reason, message)
 }
 
-pub(super) fn timeout_error(forest_labels: &ForestLabels, timeout: Duration) -> CliError {
+pub(super) fn timeout_error(forest_labels: &ForestCloudLabels, timeout: Duration) -> CliError {
     let seconds = pluralize(usize::try_from(timeout.as_secs()).unwrap_or(usize::MAX), "second");
     let message = format!(
         "Hetzner operations for forest {} timed out after {seconds}; {}",

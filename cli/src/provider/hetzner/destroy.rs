@@ -9,12 +9,12 @@ use forest_core::registry::Registry;
 use futures::future::join_all;
 use tokio::time::Instant;
 
-use self::plan::DestroyStep;
-use super::api::types::ApiAction;
-use super::api::{ApiError, ApiErrorCode, HetznerClient, endpoints};
+use self::plan::CloudTeardownStep;
+use super::api::types::HetznerAction;
+use super::api::{HetznerApiError, HetznerClient, HetznerErrorCode, endpoints};
 use super::create::timeout_error;
 use super::inventory::CloudInventory;
-use super::labels::{ForestLabels, MANAGED_BY_LABEL};
+use super::labels::{ForestCloudLabels, MANAGED_BY_LABEL};
 use super::record::HetznerForestRecord;
 use crate::error::CliError;
 use crate::forest::teardown::{NodeOutcome, known_nodes};
@@ -29,7 +29,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// after `timeout`.
 pub async fn destroy_resources(
     api: &HetznerClient,
-    forest_labels: &ForestLabels,
+    forest_labels: &ForestCloudLabels,
     timeout: Duration,
 ) -> Result<(), CliError> {
     let deadline = Instant::now() + timeout;
@@ -50,12 +50,12 @@ pub async fn destroy_resources(
             match result {
                 Ok(started) => actions.extend(started),
                 // The firewall stays attached for a moment after its last server is deleted.
-                Err(err) if err.has_code(&ApiErrorCode::InUse) => tokio::time::sleep(POLL_INTERVAL).await,
+                Err(err) if err.has_code(&HetznerErrorCode::InUse) => tokio::time::sleep(POLL_INTERVAL).await,
                 Err(err) => failure = failure.or(Some(err)),
             }
         }
         let finished = api.wait_for_actions(actions, remaining).await?;
-        failure = failure.or_else(|| finished.values().find_map(ApiAction::failure));
+        failure = failure.or_else(|| finished.values().find_map(HetznerAction::failure));
         if let Some(err) = failure {
             return Err(err.into());
         }
@@ -64,15 +64,19 @@ pub async fn destroy_resources(
 
 async fn run_destroy_step(
     api: &HetznerClient,
-    forest_labels: &ForestLabels,
-    step: DestroyStep,
-) -> Result<Vec<ApiAction>, ApiError> {
+    forest_labels: &ForestCloudLabels,
+    step: CloudTeardownStep,
+) -> Result<Vec<HetznerAction>, HetznerApiError> {
     match step {
-        DestroyStep::DeleteServer(id) => Ok(api.delete_server(id).await?.into_iter().collect()),
-        DestroyStep::DetachFirewall(id) => api.detach_firewall(id, &forest_labels.firewall_selector()).await,
-        DestroyStep::DeleteFirewall(id) => api.delete_firewall(id).await.map(|()| Vec::new()),
-        DestroyStep::DeletePlacementGroup(id) => api.delete_placement_group(id).await.map(|()| Vec::new()),
-        DestroyStep::Wait => {
+        CloudTeardownStep::DeleteServer(id) => Ok(api.delete_server(id).await?.into_iter().collect()),
+        CloudTeardownStep::DetachFirewall(id) => {
+            api.detach_firewall(id, &forest_labels.firewall_selector()).await
+        }
+        CloudTeardownStep::DeleteFirewall(id) => api.delete_firewall(id).await.map(|()| Vec::new()),
+        CloudTeardownStep::DeletePlacementGroup(id) => {
+            api.delete_placement_group(id).await.map(|()| Vec::new())
+        }
+        CloudTeardownStep::Wait => {
             tokio::time::sleep(POLL_INTERVAL).await;
             Ok(Vec::new())
         }
@@ -94,8 +98,12 @@ pub async fn destroy_forest(
 /// Deletes the given Hetzner servers.
 ///
 /// # Errors
-/// Returns the first [`ApiError`] after all deletions have been attempted.
-pub async fn delete_servers(api: &HetznerClient, servers: &[u64], timeout: Duration) -> Result<(), ApiError> {
+/// Returns the first [`HetznerApiError`] after all deletions have been attempted.
+pub async fn delete_servers(
+    api: &HetznerClient,
+    servers: &[u64],
+    timeout: Duration,
+) -> Result<(), HetznerApiError> {
     let results = join_all(servers.iter().map(|server| api.delete_server(*server))).await;
     let mut actions = Vec::new();
     let mut failure = None;
@@ -106,12 +114,12 @@ pub async fn delete_servers(api: &HetznerClient, servers: &[u64], timeout: Durat
         }
     }
     let finished = api.wait_for_actions(actions, timeout).await?;
-    let failure = failure.or_else(|| finished.values().find_map(ApiAction::failure));
+    let failure = failure.or_else(|| finished.values().find_map(HetznerAction::failure));
     failure.map_or(Ok(()), Err)
 }
 
 /// Deletes the SSH keys that morpheus uploaded, if the project has no managed servers left.
-pub async fn delete_unused_ssh_keys(api: &HetznerClient) -> Result<(), ApiError> {
+pub async fn delete_unused_ssh_keys(api: &HetznerClient) -> Result<(), HetznerApiError> {
     if !api.servers(&endpoints::label_selector(&[MANAGED_BY_LABEL])).await?.is_empty() {
         return Ok(());
     }

@@ -1,22 +1,26 @@
 //! Maps nodes to the server addresses that the API reports.
 
-use super::api::types::{CloudServer, ServerStatus};
-use super::labels::ForestLabels;
-use crate::forest::hosts::{TrustedHost, TrustedHosts};
+use super::api::types::{CloudServer, CloudServerStatus};
+use super::labels::ForestCloudLabels;
+use crate::forest::hosts::{TrustedMachineAddress, TrustedMachineAddresses};
 
 /// Returns the address at which to reach a server. Prefers IPv4 if `has_ipv6` is false, meaning that this host has no
 /// IPv6.
-pub fn server_host(server: &CloudServer, has_ipv6: bool) -> Option<TrustedHost> {
+pub fn server_host(server: &CloudServer, has_ipv6: bool) -> Option<TrustedMachineAddress> {
     let ip = match has_ipv6 {
         true => server.address(),
         false => server.address_v4().or(server.address_v6()),
     };
-    ip.map(TrustedHost::from_provider)
+    ip.map(TrustedMachineAddress::from_provider)
 }
 
 /// Returns the addresses of the servers that have this forest instance's labels and are not being deleted.
-pub fn node_hosts(servers: &[CloudServer], forest_labels: &ForestLabels, has_ipv6: bool) -> TrustedHosts {
-    let is_not_deleting = |server: &&CloudServer| server.status != ServerStatus::Deleting;
+pub fn node_hosts(
+    servers: &[CloudServer],
+    forest_labels: &ForestCloudLabels,
+    has_ipv6: bool,
+) -> TrustedMachineAddresses {
+    let is_not_deleting = |server: &&CloudServer| server.status != CloudServerStatus::Deleting;
     let owned = servers.iter().filter(|server| forest_labels.matches(&server.labels)).filter(is_not_deleting);
     owned.filter_map(|server| Some((server.name.parse().ok()?, server_host(server, has_ipv6)?))).collect()
 }
@@ -39,7 +43,8 @@ mod tests {
             )
             .unwrap()
         };
-        let forest_labels = ForestLabels { forest: "grove".parse().unwrap(), instance_id: "p1".to_owned() };
+        let forest_labels =
+            ForestCloudLabels { forest: "grove".parse().unwrap(), instance_id: "p1".to_owned() };
         let servers = [server("grove-node-1", "p1"), server("grove-node-2", "p0")];
         let node = |n: u8| -> NodeId { format!("grove-node-{n}").parse().unwrap() };
         let ip =

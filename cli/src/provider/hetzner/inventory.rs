@@ -2,23 +2,26 @@
 
 use futures::try_join;
 
-use super::api::types::{CloudFirewall, CloudServer, PlacementGroup, ResourceLabels, SshKey};
-use super::api::{ApiError, HetznerClient};
-use super::labels::ForestLabels;
+use super::api::types::{CloudFirewall, CloudServer, HetznerPlacementGroup, ResourceLabels, SshKey};
+use super::api::{HetznerApiError, HetznerClient};
+use super::labels::ForestCloudLabels;
 
 /// All Hetzner resources with the forest's label, and all SSH keys of the project.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct CloudInventory {
     pub servers: Vec<CloudServer>,
     pub firewalls: Vec<CloudFirewall>,
-    pub placement_groups: Vec<PlacementGroup>,
+    pub placement_groups: Vec<HetznerPlacementGroup>,
     /// All SSH keys in the project, including those that morpheus did not upload.
     pub ssh_keys: Vec<SshKey>,
 }
 
 impl CloudInventory {
     /// Fetches a forest's cloud resources and the project's SSH keys from the Hetzner API.
-    pub async fn fetch(api: &HetznerClient, forest_labels: &ForestLabels) -> Result<Self, ApiError> {
+    pub async fn fetch(
+        api: &HetznerClient,
+        forest_labels: &ForestCloudLabels,
+    ) -> Result<Self, HetznerApiError> {
         let selector = forest_labels.forest_selector();
         let (servers, firewalls, placement_groups, ssh_keys) = try_join!(
             api.servers(&selector),
@@ -30,7 +33,7 @@ impl CloudInventory {
     }
 
     /// Returns only the Hetzner resources of this forest instance. All SSH keys are kept.
-    pub fn owned_by(&self, forest_labels: &ForestLabels) -> Self {
+    pub fn owned_by(&self, forest_labels: &ForestCloudLabels) -> Self {
         let mut owned = self.clone();
         owned.servers.retain(|server| forest_labels.matches(&server.labels));
         owned.firewalls.retain(|firewall| forest_labels.matches(&firewall.labels));
@@ -39,7 +42,7 @@ impl CloudInventory {
     }
 
     /// Returns the names of the Hetzner resources that belong to another forest with the same name.
-    pub fn foreign_names(&self, forest_labels: &ForestLabels) -> Vec<String> {
+    pub fn foreign_names(&self, forest_labels: &ForestCloudLabels) -> Vec<String> {
         self.labels_and_names()
             .filter(|(labels, _)| !forest_labels.matches(labels))
             .map(|(_, name)| name.clone())

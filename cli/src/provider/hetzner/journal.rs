@@ -23,7 +23,7 @@ const DEFAULT_TAIL_LINES: &str = "1000";
 const MAX_STDERR_BYTES: u64 = 2000;
 
 /// A line of a node's systemd journal, or the exit result of its ssh process.
-enum JournalEvent {
+enum JournalctlOutputEvent {
     Line(NodeId, String),
     Exited(NodeId, Result<(), String>),
 }
@@ -49,14 +49,14 @@ pub(crate) async fn stream_journals(
     let mut failures = Vec::new();
     while let Some(event) = events.recv().await {
         match event {
-            JournalEvent::Line(node, text) => {
+            JournalctlOutputEvent::Line(node, text) => {
                 let Some((time, text)) = parse_entry(&text) else { continue };
                 if !on_line(LogLine { node, source: "agent".to_owned(), time, text })? {
                     return Ok(());
                 }
             }
-            JournalEvent::Exited(_, Ok(())) => {}
-            JournalEvent::Exited(node, Err(cause)) => failures.push(format!("{node}: {cause}")),
+            JournalctlOutputEvent::Exited(_, Ok(())) => {}
+            JournalctlOutputEvent::Exited(node, Err(cause)) => failures.push(format!("{node}: {cause}")),
         }
     }
     if failures.is_empty() {
@@ -98,7 +98,7 @@ async fn stream_node_journal(
     mut command: Command,
     node: NodeId,
     ip: IpAddr,
-    sender: mpsc::Sender<JournalEvent>,
+    sender: mpsc::Sender<JournalctlOutputEvent>,
 ) {
     let result = async {
         let mut child =
@@ -114,7 +114,7 @@ async fn stream_node_journal(
         let mut lines = BufReader::new(stdout).lines();
         let read_stdout = async {
             while let Ok(Some(line)) = lines.next_line().await {
-                if sender.send(JournalEvent::Line(node.clone(), line)).await.is_err() {
+                if sender.send(JournalctlOutputEvent::Line(node.clone(), line)).await.is_err() {
                     return;
                 }
             }
@@ -130,7 +130,7 @@ async fn stream_node_journal(
     }
     .await;
     // The receiver is gone if the command has already finished.
-    let _ = sender.send(JournalEvent::Exited(node, result)).await;
+    let _ = sender.send(JournalctlOutputEvent::Exited(node, result)).await;
 }
 
 #[cfg(test)]

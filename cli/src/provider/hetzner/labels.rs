@@ -23,13 +23,13 @@ const OPEN_TCP_PORTS: [(&str, &str); 7] = [
 
 /// Identifies one instance of a forest in the labels of Hetzner resources.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ForestLabels {
+pub struct ForestCloudLabels {
     pub forest: ForestId,
     /// Random instance ID, generated when the forest was added to the registry.
     pub instance_id: String,
 }
 
-impl ForestLabels {
+impl ForestCloudLabels {
     /// Returns the labels for forest-wide Hetzner resources, such as the firewall.
     pub fn labels(&self) -> ResourceLabels {
         let pairs = [MANAGED_BY_LABEL, ("forest", self.forest.as_str()), ("instance", &self.instance_id)];
@@ -94,7 +94,8 @@ mod tests {
 
     #[test]
     fn ten_consecutive_nodes_share_a_placement_group() {
-        let forest_labels = ForestLabels { forest: "grove".parse().unwrap(), instance_id: "p".to_owned() };
+        let forest_labels =
+            ForestCloudLabels { forest: "grove".parse().unwrap(), instance_id: "p".to_owned() };
         let group = |n: u64| forest_labels.placement_group_name(&format!("grove-node-{n}").parse().unwrap());
         assert_eq!((group(1), group(10)), ("morpheus-grove-1".to_owned(), "morpheus-grove-1".to_owned()));
         assert_eq!(group(11), "morpheus-grove-2");

@@ -9,40 +9,43 @@ use futures::FutureExt as _;
 use futures::future::LocalBoxFuture;
 use serde_json::json;
 
-use super::accounts::{ACCOUNT_LABEL, ShareAccount, SubaccountManager, is_past_assignment_window};
-use super::api::subaccounts::Subaccount;
+use super::accounts::{ACCOUNT_LABEL, ShareAccount, StorageBoxSubaccountManager, is_past_assignment_window};
+use super::api::subaccounts::StorageBoxSubaccount;
 use super::api::types::CloudServer;
 use super::context::HetznerProvider;
-use super::create::{NodeUserData, UserDataSource};
+use super::create::{CloudInitDataSource, NodeCloudInitData};
 use super::destroy::destroy_forest;
-use super::labels::ForestLabels;
+use super::labels::ForestCloudLabels;
 use super::provider::SERVER_DELETE_TIMEOUT;
 use super::record::HetznerForestRecord;
-use super::user_data::UserDataInputs;
+use super::user_data::CloudInitDataInputs;
 use crate::error::CliError;
-use crate::forest::provider::LocatedForest;
+use crate::forest::provider::ForestWithNodeAddresses;
 use crate::forest::teardown::NodeOutcome;
 use crate::sanitize;
 use crate::ui::progress::ProgressReporter;
 
 /// Builds the cloud-init user data for each new machine.
-pub(super) struct UserDataBuilder<'a> {
+pub(super) struct CloudInitDataBuilder<'a> {
     pub(super) provider: &'a HetznerProvider,
-    pub(super) inputs: UserDataInputs<'a>,
-    pub(super) accounts: Option<&'a SubaccountManager>,
-    pub(super) forest_labels: ForestLabels,
+    pub(super) inputs: CloudInitDataInputs<'a>,
+    pub(super) accounts: Option<&'a StorageBoxSubaccountManager>,
+    pub(super) forest_labels: ForestCloudLabels,
 }
 
-impl UserDataSource for UserDataBuilder<'_> {
-    fn user_data_for<'a>(&'a self, node: &'a NodeId) -> LocalBoxFuture<'a, Result<NodeUserData, CliError>> {
+impl CloudInitDataSource for CloudInitDataBuilder<'_> {
+    fn user_data_for<'a>(
+        &'a self,
+        node: &'a NodeId,
+    ) -> LocalBoxFuture<'a, Result<NodeCloudInitData, CliError>> {
         let future = async move {
             let Some(accounts) = self.accounts else {
                 let user_data = self.inputs.render(node, &self.provider.share, &self.provider.location)?;
-                return Ok(NodeUserData { user_data, account: None });
+                return Ok(NodeCloudInitData { user_data, account: None });
             };
             let account = accounts.ensure_node_account(&self.forest_labels, node).await?;
             let user_data = self.inputs.render(node, &account.share, &account.location)?;
-            Ok(NodeUserData { user_data, account: Some(account.id) })
+            Ok(NodeCloudInitData { user_data, account: Some(account.id) })
         };
         future.boxed_local()
     }
@@ -53,9 +56,9 @@ impl HetznerProvider {
     /// is deleted with its node later.
     pub(super) async fn clean_up_unused_accounts(
         &self,
-        accounts: &SubaccountManager,
-        forest_labels: &ForestLabels,
-        previous: &[Subaccount],
+        accounts: &StorageBoxSubaccountManager,
+        forest_labels: &ForestCloudLabels,
+        previous: &[StorageBoxSubaccount],
     ) {
         let cleanup = async {
             let servers = self.api()?.servers(&forest_labels.forest_selector()).await?;
@@ -70,7 +73,7 @@ impl HetznerProvider {
     /// Boxes is only logged if the servers' labels show that no node has an account.
     pub(super) async fn delete_node_accounts(
         &self,
-        forest_labels: &ForestLabels,
+        forest_labels: &ForestCloudLabels,
         servers: &[CloudServer],
         is_gone: impl Fn(&str) -> bool,
     ) -> Result<(), CliError> {
@@ -97,7 +100,7 @@ impl HetznerProvider {
     /// deleted.
     pub(super) async fn rotate_node_account(
         &self,
-        forest: &LocatedForest<'_, Self>,
+        forest: &ForestWithNodeAddresses<'_, Self>,
         node: &NodeId,
         progress: &mut ProgressReporter,
     ) -> Result<(), CliError> {
@@ -123,7 +126,7 @@ impl HetznerProvider {
             forest.exec_with_secret(node, &["remount"], &Secret::from(payload.to_string()), progress).await?;
         self.label_server_with_account(&forest_labels, node, id).await?;
         let replaced = response["replaced"].as_str().unwrap_or_default();
-        let is_old = |account: &Subaccount| {
+        let is_old = |account: &StorageBoxSubaccount| {
             account.node() == node.as_str()
                 && (account.username.as_deref() == Some(replaced) || is_past_assignment_window(account))
         };
@@ -147,7 +150,7 @@ impl HetznerProvider {
     /// Records the ID of a node's Storage Box subaccount in a label on the node's server.
     async fn label_server_with_account(
         &self,
-        forest_labels: &ForestLabels,
+        forest_labels: &ForestCloudLabels,
         node: &NodeId,
         account: u64,
     ) -> Result<(), CliError> {

@@ -9,9 +9,9 @@ use forest_core::suggest::closest_match;
 use futures::try_join;
 use jiff::Timestamp;
 
-use super::api::types::{DatacenterLocation, DeprecationNotice, OsImage, PriceAmount, ServerType};
-use super::api::{ApiError, HetznerClient};
-use crate::config::MachineConfig;
+use super::api::types::{DatacenterLocation, HetznerServerType, OsImage, PriceAmount, ServerTypeDeprecation};
+use super::api::{HetznerApiError, HetznerClient};
+use crate::config::CloudMachineConfig;
 use crate::error::CliError;
 
 /// Minimum cores and GB of memory if no Hetzner server type is configured. The cheapest type that meets them is
@@ -22,7 +22,7 @@ const MAX_DEFAULT_TYPES: usize = 3;
 
 /// A server type in a location where it can be ordered.
 #[derive(Debug, Clone, PartialEq)]
-pub struct ServerOffer {
+pub struct HetznerServerOffer {
     pub server_type: String,
     pub location: String,
     /// CPU architecture of the server type: `x86` or `arm`.
@@ -38,8 +38,8 @@ pub struct ServerOffer {
 
 /// The Hetzner API's catalogue of server types, locations and images.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub struct ServerCatalogue {
-    pub types: Vec<ServerType>,
+pub struct HetznerServerCatalogue {
+    pub types: Vec<HetznerServerType>,
     pub locations: Vec<DatacenterLocation>,
     /// The Hetzner OS images with the configured name.
     pub images: Vec<OsImage>,
@@ -47,9 +47,9 @@ pub struct ServerCatalogue {
     pub currency: String,
 }
 
-impl ServerCatalogue {
+impl HetznerServerCatalogue {
     /// Fetches Hetzner's catalogue of server types, locations and OS images.
-    pub async fn fetch(api: &HetznerClient, image: &str) -> Result<Self, ApiError> {
+    pub async fn fetch(api: &HetznerClient, image: &str) -> Result<Self, HetznerApiError> {
         let (types, locations, images, currency) =
             try_join!(api.server_types(), api.locations(), api.images(image), api.currency())?;
         Ok(Self { types, locations, images, currency })
@@ -61,10 +61,10 @@ impl ServerCatalogue {
 /// # Errors
 /// Returns a [`CliError`] that names the configuration value that matches nothing, and suggests alternatives.
 pub fn rank_offers(
-    config: &MachineConfig,
-    catalogue: &ServerCatalogue,
+    config: &CloudMachineConfig,
+    catalogue: &HetznerServerCatalogue,
     now: Timestamp,
-) -> Result<Vec<ServerOffer>, CliError> {
+) -> Result<Vec<HetznerServerOffer>, CliError> {
     let locations = candidate_locations(config, catalogue)?;
     let types = candidate_types(config, catalogue, now)?;
     let architecture = &types[0].architecture;
@@ -89,8 +89,8 @@ pub fn rank_offers(
 
 /// Returns the preferred Hetzner location, followed by the others in its network zone.
 fn candidate_locations<'a>(
-    config: &MachineConfig,
-    catalogue: &'a ServerCatalogue,
+    config: &CloudMachineConfig,
+    catalogue: &'a HetznerServerCatalogue,
 ) -> Result<Vec<&'a str>, CliError> {
     let location_names = || catalogue.locations.iter().map(|location| location.name.as_str());
     let Some(preferred) = catalogue.locations.iter().find(|location| location.name == config.location) else {
@@ -108,10 +108,10 @@ fn candidate_locations<'a>(
 /// Returns the preferred Hetzner server type followed by the fallback types, omitting retired ones. The list is never
 /// empty.
 fn candidate_types<'a>(
-    config: &MachineConfig,
-    catalogue: &'a ServerCatalogue,
+    config: &CloudMachineConfig,
+    catalogue: &'a HetznerServerCatalogue,
     now: Timestamp,
-) -> Result<Vec<&'a ServerType>, CliError> {
+) -> Result<Vec<&'a HetznerServerType>, CliError> {
     let Some(preferred) = &config.server_type else {
         return cheapest_types(config, catalogue, now);
     };
@@ -137,25 +137,25 @@ fn candidate_types<'a>(
 
 /// Returns the cheapest x86 server types that have enough cores and memory for a node.
 fn cheapest_types<'a>(
-    config: &MachineConfig,
-    catalogue: &'a ServerCatalogue,
+    config: &CloudMachineConfig,
+    catalogue: &'a HetznerServerCatalogue,
     now: Timestamp,
-) -> Result<Vec<&'a ServerType>, CliError> {
-    let is_large_enough = |server_type: &&ServerType| {
+) -> Result<Vec<&'a HetznerServerType>, CliError> {
+    let is_large_enough = |server_type: &&HetznerServerType| {
         server_type.architecture == "x86"
             && server_type.cores >= MIN_CORES_AND_MEMORY_GB.0
             && server_type.memory >= MIN_CORES_AND_MEMORY_GB.1
             && !is_retired(server_type.deprecation.as_ref(), now)
     };
-    let price = |server_type: &ServerType| -> Option<f64> {
+    let price = |server_type: &HetznerServerType| -> Option<f64> {
         let local_price = server_type.prices.iter().find(|price| price.location == config.location)?;
         local_price.price_monthly.net.parse().ok()
     };
     let is_offered =
-        |server_type: &ServerType| offer_in_location(server_type, &config.location, 0, now).is_some();
+        |server_type: &HetznerServerType| offer_in_location(server_type, &config.location, 0, now).is_some();
     let candidates =
         catalogue.types.iter().filter(is_large_enough).filter(|server_type| is_offered(server_type));
-    let mut candidates: Vec<(f64, &ServerType)> =
+    let mut candidates: Vec<(f64, &HetznerServerType)> =
         candidates.filter_map(|server_type| Some((price(server_type)?, server_type))).collect();
     candidates.sort_by(|(one, _), (other, _)| one.total_cmp(other));
     if candidates.is_empty() {
@@ -170,11 +170,11 @@ fn cheapest_types<'a>(
 
 /// Returns the offer for a Hetzner server type in a location, if the type is offered there.
 fn offer_in_location(
-    server_type: &ServerType,
+    server_type: &HetznerServerType,
     location_name: &str,
     image_id: u64,
     now: Timestamp,
-) -> Option<ServerOffer> {
+) -> Option<HetznerServerOffer> {
     let price = server_type.prices.iter().find(|price| price.location == location_name)?;
     // If the API lists no locations for the type, its prices imply them.
     let availability = server_type.locations.iter().find(|location| location.name == location_name);
@@ -182,7 +182,7 @@ fn offer_in_location(
         Some(availability) => !is_retired(availability.deprecation.as_ref(), now),
         None => server_type.locations.is_empty(),
     };
-    is_orderable.then(|| ServerOffer {
+    is_orderable.then(|| HetznerServerOffer {
         server_type: server_type.name.clone(),
         location: location_name.to_owned(),
         architecture: server_type.architecture.clone(),
@@ -194,8 +194,8 @@ fn offer_in_location(
 }
 
 fn find_image_id(
-    config: &MachineConfig,
-    catalogue: &ServerCatalogue,
+    config: &CloudMachineConfig,
+    catalogue: &HetznerServerCatalogue,
     architecture: &str,
 ) -> Result<u64, CliError> {
     let matching_image = catalogue.images.iter().find(|image| image.architecture == architecture);
@@ -208,7 +208,7 @@ fn find_image_id(
 }
 
 /// Returns whether a deprecated Hetzner server type can no longer be ordered at `now`.
-pub fn is_retired(deprecation: Option<&DeprecationNotice>, now: Timestamp) -> bool {
+pub fn is_retired(deprecation: Option<&ServerTypeDeprecation>, now: Timestamp) -> bool {
     let end = deprecation.and_then(|notice| notice.unavailable_after.parse::<Timestamp>().ok());
     end.is_some_and(|end| end <= now)
 }

@@ -6,42 +6,42 @@ use forest_core::reason::Reason;
 use forest_core::registry::Registry;
 use jiff::Timestamp;
 
-use super::accounts::SubaccountManager;
+use super::accounts::StorageBoxSubaccountManager;
 use super::api::types::CloudServer;
 use super::artifacts::trust::select_trusted_binaries;
-use super::artifacts::{BinarySet, SHARE_BIN_DIR, TargetPlatform};
+use super::artifacts::{NodeBinarySet, SHARE_BIN_DIR, TargetPlatform};
 use super::context::{HetznerProvider, MAX_SHARE_CONNECTIONS};
 use super::create::plan::SshPublicKey;
-use super::labels::ForestLabels;
-use super::offers::{ServerCatalogue, ServerOffer, rank_offers};
+use super::labels::ForestCloudLabels;
+use super::offers::{HetznerServerCatalogue, HetznerServerOffer, rank_offers};
 use super::record::HetznerForestRecord;
 use super::ssh_key;
 use crate::args;
 use crate::config::EngineKind;
 use crate::elf::CpuArchitecture;
 use crate::error::CliError;
-use crate::forest::artifacts::{self, Binaries};
+use crate::forest::artifacts::{self, NodeBinariesOnShare};
 use crate::forest::probe::has_ipv6;
-use crate::forest::server_download::ServerDownloader;
+use crate::forest::server_download::NatsServerDownloader;
 use crate::sanitize;
 use crate::ui::pluralize;
 
 /// Results of the checks that run before Hetzner servers are created.
-pub struct HetznerPreflight {
+pub struct HetznerPreflightResult {
     /// Candidate server types and locations, best first.
-    pub offers: Vec<ServerOffer>,
+    pub offers: Vec<HetznerServerOffer>,
     /// Currency of the prices of the candidate server types.
     pub currency: String,
     /// SSH key that may log in to the new servers.
     pub key: SshPublicKey,
     /// Binaries for the new nodes. None of them is trusted on the basis of the registry alone.
-    pub binaries: Binaries,
+    pub binaries: NodeBinariesOnShare,
     /// Binaries that the existing nodes run, according to the registry.
-    pub recorded_binaries: Option<Binaries>,
+    pub recorded_binaries: Option<NodeBinariesOnShare>,
     /// Sources of the binaries to upload, or `None` if all are already on the share.
-    pub binary_set: Option<BinarySet>,
+    pub binary_set: Option<NodeBinarySet>,
     /// Manager of the per-node Storage Box accounts, or `None` if the nodes use the configured account.
-    pub accounts: Option<SubaccountManager>,
+    pub accounts: Option<StorageBoxSubaccountManager>,
     /// Notes for the operator from the checks that run before servers are created.
     pub notes: Vec<String>,
 }
@@ -57,10 +57,10 @@ impl HetznerProvider {
         registry: &Registry,
         record: Option<&HetznerForestRecord>,
         count: usize,
-        args: &args::BinaryArgs,
-        downloader: ServerDownloader<'_>,
-    ) -> Result<HetznerPreflight, CliError> {
-        let catalogue = ServerCatalogue::fetch(self.api()?, &self.machine.image).await?;
+        args: &args::NodeBinaryArgs,
+        downloader: NatsServerDownloader<'_>,
+    ) -> Result<HetznerPreflightResult, CliError> {
+        let catalogue = HetznerServerCatalogue::fetch(self.api()?, &self.machine.image).await?;
         let mut offers = rank_offers(&self.machine, &catalogue, Timestamp::now())?;
         if !has_ipv6() && !self.machine.ipv4 {
             let message = format!(
@@ -97,7 +97,7 @@ impl HetznerProvider {
             .chain(nimsforest_note(binaries.engine_kind, total_nodes));
         let notes = notes.chain(account_warning).collect();
         let currency = catalogue.currency;
-        Ok(HetznerPreflight {
+        Ok(HetznerPreflightResult {
             offers,
             currency,
             key,
@@ -123,11 +123,11 @@ impl HetznerProvider {
     /// binaries that the existing nodes run, according to the registry.
     async fn resolve_binaries(
         &self,
-        existing: Option<(&Binaries, &ForestLabels)>,
-        offer: &ServerOffer,
-        args: &args::BinaryArgs,
-        downloader: ServerDownloader<'_>,
-    ) -> Result<(Binaries, Option<BinarySet>), CliError> {
+        existing: Option<(&NodeBinariesOnShare, &ForestCloudLabels)>,
+        offer: &HetznerServerOffer,
+        args: &args::NodeBinaryArgs,
+        downloader: NatsServerDownloader<'_>,
+    ) -> Result<(NodeBinariesOnShare, Option<NodeBinarySet>), CliError> {
         let existing = existing.map(|(recorded, forest_labels)| {
             (recorded, self.deployment_records.deployed_binaries(forest_labels))
         });
@@ -145,12 +145,12 @@ impl HetznerProvider {
             CliError::new(Reason::ConfigInvalid, message)
         })?;
         let platform = TargetPlatform { architecture, image: self.machine.image.clone() };
-        let search_result = BinarySet::find(args, &self.engine, platform, &self.env, downloader).await;
+        let search_result = NodeBinarySet::find(args, &self.engine, platform, &self.env, downloader).await;
         let Some((recorded, deployed)) = existing else {
             let binary_set = search_result?;
             return Ok((binary_set.to_record(), Some(binary_set)));
         };
-        let local = search_result.as_ref().ok().map(BinarySet::to_record);
+        let local = search_result.as_ref().ok().map(NodeBinarySet::to_record);
         match (select_trusted_binaries(recorded, &deployed, local.as_ref(), args), search_result) {
             // If a specified file is invalid, that error is more useful than one about a missing binary.
             (Err(_), Err(err)) if args.has_binary_path() => Err(err),
@@ -161,7 +161,7 @@ impl HetznerProvider {
         }
     }
 
-    async fn share_has_binaries(&self, binaries: &Binaries) -> Result<bool, CliError> {
+    async fn share_has_binaries(&self, binaries: &NodeBinariesOnShare) -> Result<bool, CliError> {
         for binary in binaries.all() {
             if self.artifact_store.size(&format!("{SHARE_BIN_DIR}/{}", binary.file)).await?.is_none() {
                 return Ok(false);
@@ -176,7 +176,7 @@ impl HetznerProvider {
     /// Returns a [`CliError`] that names the conflicting server.
     pub async fn check_names_available(
         &self,
-        forest_labels: &ForestLabels,
+        forest_labels: &ForestCloudLabels,
         nodes: &[NodeId],
     ) -> Result<(), CliError> {
         let servers = self.api()?.servers("").await?;
@@ -197,7 +197,7 @@ impl HetznerProvider {
 }
 
 /// Returns whether an offered server type has this CPU architecture, given as a target name such as `x86_64`.
-fn has_architecture(offer: &ServerOffer, architecture: &str) -> bool {
+fn has_architecture(offer: &HetznerServerOffer, architecture: &str) -> bool {
     CpuArchitecture::from_api_name(&offer.architecture).is_some_and(|offered| offered.name() == architecture)
 }
 

@@ -6,10 +6,10 @@ use serde_json::{Value, json};
 use super::api::types::PriceAmount;
 use super::artifacts::SHARE_BIN_DIR;
 use super::context::HetznerProvider;
-use super::offers::ServerOffer;
-use super::preflight::HetznerPreflight;
+use super::offers::HetznerServerOffer;
+use super::preflight::HetznerPreflightResult;
 use super::record::HetznerForestRecord;
-use super::user_data::{MASK, UserDataInputs};
+use super::user_data::{CloudInitDataInputs, MASK};
 use crate::config::registry::SmbShare;
 use crate::error::CliError;
 use crate::ui::pluralize;
@@ -19,12 +19,12 @@ use crate::ui::table::render_table;
 pub(super) fn render(
     provider: &HetznerProvider,
     record: &HetznerForestRecord,
-    preflight: &HetznerPreflight,
+    preflight: &HetznerPreflightResult,
 ) -> Result<(Value, String), CliError> {
     let binaries = &preflight.binaries;
     let launch_options = &record.launch_options;
     let monitoring = record.monitoring;
-    let inputs = UserDataInputs { forest: &record.id, binaries, launch_options, monitoring };
+    let inputs = CloudInitDataInputs { forest: &record.id, binaries, launch_options, monitoring };
     let example = preflight.accounts.as_ref().and_then(|accounts| accounts.placeholder_account(MASK.into()));
     let configured_account =
         || (SmbShare { password: MASK.into(), ..provider.share.clone() }, provider.location.clone());
@@ -56,7 +56,7 @@ pub(super) fn render(
 fn render_text(
     provider: &HetznerProvider,
     record: &HetznerForestRecord,
-    preflight: &HetznerPreflight,
+    preflight: &HetznerPreflightResult,
     node_user_data: &[(&NodeId, String)],
 ) -> String {
     let offer = &preflight.offers[0];
@@ -121,7 +121,7 @@ fn render_text(
     text
 }
 
-fn offer_json(offer: &ServerOffer) -> Value {
+fn offer_json(offer: &HetznerServerOffer) -> Value {
     json!({
         "server_type": offer.server_type,
         "location": offer.location,

@@ -5,43 +5,43 @@ use std::time::Duration;
 
 use forest_core::id::{ForestId, NodeId};
 use forest_core::reason::Reason;
-use forest_core::registry::{InstanceLock, Registry};
+use forest_core::registry::{Registry, SingleInstanceLock};
 use forest_core::secret::Secret;
 use serde_json::Value;
 use tokio::process::Command;
 
 use super::api::types::CloudServer;
-use super::artifacts::upload::HetznerUpgrade;
+use super::artifacts::upload::HetznerUpgradeBinaries;
 use super::context::HetznerProvider;
 use super::destroy::delete_servers;
 use super::hosts::{node_hosts, server_host};
 use super::inventory::CloudInventory;
-use super::node_accounts::UserDataBuilder;
-use super::preflight::HetznerPreflight;
+use super::node_accounts::CloudInitDataBuilder;
+use super::preflight::HetznerPreflightResult;
 use super::record::{HetznerForestRecord, PROVIDER_NAME};
-use super::repair::ForestDrift;
-use super::servers::{ServerProvisioner, ServerTemplate};
+use super::repair::ForestMembershipDrift;
+use super::servers::{CloudServerProvisioner, CloudServerTemplate};
 use super::ssh::{self, CloudSshClient, REMOTE_AGENT_PATH};
-use super::user_data::UserDataInputs;
+use super::user_data::CloudInitDataInputs;
 use super::{journal, preview};
-use crate::args::{self, MonitoringAccess};
+use crate::args::{self, MonitoringPortAccess};
 use crate::error::CliError;
-use crate::forest::artifacts::Binaries;
+use crate::forest::artifacts::NodeBinariesOnShare;
 use crate::forest::cost::MonthlyCost;
-use crate::forest::hosts::TrustedHost;
-use crate::forest::launch_options::{LaunchInputs, LaunchOptions, restart_instructions};
+use crate::forest::hosts::TrustedMachineAddress;
+use crate::forest::launch_options::{EngineEnvAndFiles, StoredEngineLaunchOptions, restart_instructions};
 use crate::forest::logs::LogLine;
-use crate::forest::probe::{ProbeClient, ProbeTarget, has_ipv6};
+use crate::forest::probe::{NodeProbeAddress, NodeProbeHttpClient, has_ipv6};
 use crate::forest::provider::{
-    DestroyOptions, LocatedForest, LocatedNodes, LogQuery, Provider, RegistryAccess as _, RestartOptions,
-    UpgradePaths,
+    ForestWithNodeAddresses, LogQuery, MachineTeardownOptions, NodeDiscoveryResult, Provider,
+    RegistryAccess as _, UpgradeBinaryPaths, UpgradeRestartOptions,
 };
-use crate::forest::record::{PlantRequest, RecordWriter};
-use crate::forest::report::{AbsentNode, OrphanedResource};
-use crate::forest::server_download::ServerDownloader;
+use crate::forest::record::{NewForestSettings, RegistryChangeAuthor};
+use crate::forest::report::{NodeWithoutAddress, OrphanedResource};
+use crate::forest::server_download::NatsServerDownloader;
 use crate::forest::teardown::NodeOutcome;
 use crate::forest::upgrade_check;
-use crate::forest::wait::AwaitedNode;
+use crate::forest::wait::NodeAwaitingReadiness;
 use crate::registry_client::RegistryClient;
 use crate::ui::Ui;
 use crate::ui::progress::ProgressReporter;
@@ -54,16 +54,16 @@ const COST_QUERY_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) const SERVER_DELETE_TIMEOUT: Duration = Duration::from_secs(600);
 
 impl Provider for HetznerProvider {
-    type Binaries = Option<Binaries>;
-    type Preflight = HetznerPreflight;
-    type UpgradeBinaries = HetznerUpgrade;
+    type Binaries = Option<NodeBinariesOnShare>;
+    type Preflight = HetznerPreflightResult;
+    type UpgradeBinaries = HetznerUpgradeBinaries;
 
     /// Provisioning timeout, long enough for new machines to boot, download their binaries and join one at a time.
     const PROVISION_TIMEOUT: Duration = Duration::from_secs(900);
     /// Timeout for restarting a node, long enough to download binaries, drain clients and restart a server.
     const RESTART_TIMEOUT: Duration = Duration::from_secs(300);
 
-    fn http(&self) -> &ProbeClient {
+    fn http(&self) -> &NodeProbeHttpClient {
         &self.http
     }
 
@@ -89,7 +89,7 @@ impl Provider for HetznerProvider {
     }
 
     /// Takes no lock. Any CLI host may work on the forest, and the registry record coordinates them.
-    fn lock(&self, _: &ForestId, is_new: bool) -> Result<Option<InstanceLock>, CliError> {
+    fn lock(&self, _: &ForestId, is_new: bool) -> Result<Option<SingleInstanceLock>, CliError> {
         if is_new {
             self.create_share_directories()?;
         }
@@ -98,7 +98,7 @@ impl Provider for HetznerProvider {
 
     /// Locates nodes from the registry and, if it is available, the Hetzner API's server list. Addresses from the API
     /// take precedence over those that nodes report.
-    async fn locate(&self, registry: &Registry, record: &HetznerForestRecord) -> LocatedNodes {
+    async fn locate(&self, registry: &Registry, record: &HetznerForestRecord) -> NodeDiscoveryResult {
         let servers = self.list_servers(record).await;
         let forest_labels = record.forest_labels();
         let hosts = servers.as_deref().map(|servers| node_hosts(servers, &forest_labels, has_ipv6()));
@@ -107,17 +107,22 @@ impl Provider for HetznerProvider {
         let entries = registry.entries(&record.id);
         for node in &record.members {
             let entry =
-                entries.iter().find(|entry| entry.id == node.as_str()).and_then(ProbeTarget::from_entry);
+                entries.iter().find(|entry| entry.id == node.as_str()).and_then(NodeProbeAddress::from_entry);
             match (entry, hosts.as_ref().map(|hosts| hosts.get(node))) {
-                (Some(target), Ok(Some(host))) => targets.push(ProbeTarget { ip: host.ip(), ..target }),
+                (Some(target), Ok(Some(host))) => targets.push(NodeProbeAddress { ip: host.ip(), ..target }),
                 // The self-reported address is used only for health queries.
                 (Some(target), Err(_)) => targets.push(target),
                 (_, host) => absent.push(absent_node(node, host.ok())),
             }
         }
         let listed_servers = servers.as_deref().unwrap_or_default();
-        let drift =
-            ForestDrift::detect(registry, record, listed_servers, listed_servers, &RecordWriter::current());
+        let drift = ForestMembershipDrift::detect(
+            registry,
+            record,
+            listed_servers,
+            listed_servers,
+            &RegistryChangeAuthor::current(),
+        );
         let orphan_servers =
             drift.orphan_servers.into_iter().map(|(_, id)| OrphanedResource { kind: "server", id });
         let orphan_entries = drift
@@ -125,14 +130,14 @@ impl Provider for HetznerProvider {
             .into_iter()
             .map(|node| OrphanedResource { kind: "entry", id: node.to_string() });
         let orphans = orphan_servers.chain(orphan_entries).collect();
-        LocatedNodes { targets, absent, orphans, hosts: hosts.map_err(Clone::clone) }
+        NodeDiscoveryResult { targets, absent, orphans, hosts: hosts.map_err(Clone::clone) }
     }
 
     fn agent_command(
         &self,
         record: &HetznerForestRecord,
         _: &NodeId,
-        host: TrustedHost,
+        host: TrustedMachineAddress,
         cli_args: &[&str],
     ) -> Result<Command, CliError> {
         Ok(self.ssh_client(record)?.command(
@@ -145,7 +150,7 @@ impl Provider for HetznerProvider {
     fn tunnel_command(
         &self,
         record: &HetznerForestRecord,
-        host: TrustedHost,
+        host: TrustedMachineAddress,
         forward: &str,
     ) -> Result<Option<Command>, CliError> {
         let options = ["-o", "ExitOnForwardFailure=yes", "-N", "-L", forward];
@@ -154,7 +159,7 @@ impl Provider for HetznerProvider {
 
     async fn stream_logs(
         &self,
-        forest: &LocatedForest<'_, Self>,
+        forest: &ForestWithNodeAddresses<'_, Self>,
         nodes: Vec<NodeId>,
         query: LogQuery,
         on_line: &mut dyn FnMut(LogLine) -> Result<bool, CliError>,
@@ -173,9 +178,9 @@ impl Provider for HetznerProvider {
         forest: &ForestId,
         record: Option<&HetznerForestRecord>,
         new_nodes: usize,
-        binary_args: &args::BinaryArgs,
-        downloader: ServerDownloader<'_>,
-    ) -> Result<HetznerPreflight, CliError> {
+        binary_args: &args::NodeBinaryArgs,
+        downloader: NatsServerDownloader<'_>,
+    ) -> Result<HetznerPreflightResult, CliError> {
         // An interrupted `plant` resumes from its existing record.
         let interrupted_record =
             if record.is_none() { HetznerForestRecord::find(registry, forest) } else { None };
@@ -201,7 +206,7 @@ impl Provider for HetznerProvider {
         Ok(preflight)
     }
 
-    fn notes<'a>(&self, preflight: &'a HetznerPreflight) -> &'a [String] {
+    fn notes<'a>(&self, preflight: &'a HetznerPreflightResult) -> &'a [String] {
         &preflight.notes
     }
 
@@ -209,17 +214,17 @@ impl Provider for HetznerProvider {
         &self,
         _: &Registry,
         _: &ForestId,
-        preflight: &HetznerPreflight,
-    ) -> Result<PlantRequest<Option<Binaries>>, CliError> {
-        Ok(PlantRequest {
+        preflight: &HetznerPreflightResult,
+    ) -> Result<NewForestSettings<Option<NodeBinariesOnShare>>, CliError> {
+        Ok(NewForestSettings {
             provider: PROVIDER_NAME,
             location: preflight.offers[0].location.clone(),
             count: 1,
             provisioning_id: format!("{:016x}", rand::random::<u64>()),
             network: None,
             binaries: Some(preflight.binaries.clone()),
-            monitoring: MonitoringAccess::Open,
-            launch_options: LaunchOptions::default(),
+            monitoring: MonitoringPortAccess::Open,
+            launch_options: StoredEngineLaunchOptions::default(),
         })
     }
 
@@ -230,7 +235,7 @@ impl Provider for HetznerProvider {
     fn preview(
         &self,
         record: &HetznerForestRecord,
-        preflight: &HetznerPreflight,
+        preflight: &HetznerPreflightResult,
     ) -> Result<Option<(Value, String)>, CliError> {
         preview::render(self, record, preflight).map(Some)
     }
@@ -239,15 +244,15 @@ impl Provider for HetznerProvider {
         &self,
         record: &mut HetznerForestRecord,
         nodes: &[NodeId],
-        preflight: &HetznerPreflight,
-        launch_inputs: &LaunchInputs,
+        preflight: &HetznerPreflightResult,
+        launch_inputs: &EngineEnvAndFiles,
         progress: &mut ProgressReporter,
-    ) -> Result<Vec<AwaitedNode>, CliError> {
+    ) -> Result<Vec<NodeAwaitingReadiness>, CliError> {
         self.record_deployment(record, preflight)?;
         let binaries = &preflight.binaries;
         self.upload_missing_binaries(binaries.all(), preflight.binary_set.as_ref(), progress).await?;
         let launch_options = self.upload_launch_options(record, launch_inputs).await?;
-        let inputs = UserDataInputs {
+        let inputs = CloudInitDataInputs {
             forest: &record.id,
             binaries,
             launch_options: &launch_options,
@@ -262,10 +267,10 @@ impl Provider for HetznerProvider {
             Some(accounts) => accounts.list_node_accounts(&record.forest_labels()).await?,
             None => Vec::new(),
         };
-        let template = ServerTemplate {
+        let template = CloudServerTemplate {
             offers: &preflight.offers,
             key: Some(preflight.key.clone()),
-            user_data_source: &UserDataBuilder {
+            user_data_source: &CloudInitDataBuilder {
                 provider: self,
                 inputs,
                 accounts,
@@ -273,7 +278,7 @@ impl Provider for HetznerProvider {
             },
             ipv4: self.machine.ipv4,
         };
-        let provisioner = ServerProvisioner { api: self.api()?, registry_access: self };
+        let provisioner = CloudServerProvisioner { api: self.api()?, registry_access: self };
         let result = provisioner
             .create_servers(record, nodes.to_vec(), &template, SERVER_CREATE_TIMEOUT, progress)
             .await;
@@ -282,11 +287,11 @@ impl Provider for HetznerProvider {
         }
         let servers = result?;
         let awaited = |server: &CloudServer| {
-            let target = ProbeTarget::with_default_ports(
+            let target = NodeProbeAddress::with_default_ports(
                 server.name.parse().ok()?,
                 server_host(server, has_ipv6())?.ip(),
             );
-            Some(AwaitedNode { target, agent: None })
+            Some(NodeAwaitingReadiness { target, agent: None })
         };
         Ok(servers.iter().filter_map(awaited).collect())
     }
@@ -294,7 +299,7 @@ impl Provider for HetznerProvider {
     async fn repair(
         &self,
         forest: &ForestId,
-        _: &args::BinaryArgs,
+        _: &args::NodeBinaryArgs,
         ui: &Ui,
     ) -> Result<Vec<NodeId>, CliError> {
         self.repair_drift(forest, SERVER_DELETE_TIMEOUT, ui).await
@@ -335,7 +340,7 @@ impl Provider for HetznerProvider {
         &self,
         registry: &Registry,
         record: &HetznerForestRecord,
-        _: DestroyOptions,
+        _: MachineTeardownOptions,
         progress: &mut ProgressReporter,
     ) -> Result<Vec<NodeOutcome>, CliError> {
         let name = record.id.as_str();
@@ -376,19 +381,19 @@ impl Provider for HetznerProvider {
     async fn inspect_upgrade(
         &self,
         record: &HetznerForestRecord,
-        files: UpgradePaths<'_>,
-    ) -> Result<HetznerUpgrade, CliError> {
+        files: UpgradeBinaryPaths<'_>,
+    ) -> Result<HetznerUpgradeBinaries, CliError> {
         self.inspect_upgrade_binaries(record, files)
     }
 
     async fn upload(
         &self,
-        forest: &LocatedForest<'_, Self>,
+        forest: &ForestWithNodeAddresses<'_, Self>,
         nodes: &[&NodeId],
-        upgrade: &HetznerUpgrade,
-        restart: RestartOptions,
+        upgrade: &HetznerUpgradeBinaries,
+        restart: UpgradeRestartOptions,
         progress: &mut ProgressReporter,
-    ) -> Result<Option<Binaries>, CliError> {
+    ) -> Result<Option<NodeBinariesOnShare>, CliError> {
         let changed = upgrade.changed_binaries.iter().map(|(role, binary)| (*role, binary));
         let files: Vec<_> = changed.clone().map(|(_, binary)| binary.clone()).collect();
         self.upload_missing_binaries(&files, Some(&upgrade.binary_set), progress).await?;
@@ -411,10 +416,10 @@ impl Provider for HetznerProvider {
 
     async fn upgrade_node(
         &self,
-        forest: &LocatedForest<'_, Self>,
+        forest: &ForestWithNodeAddresses<'_, Self>,
         node: &NodeId,
-        upgrade: &HetznerUpgrade,
-        restart: RestartOptions,
+        upgrade: &HetznerUpgradeBinaries,
+        restart: UpgradeRestartOptions,
         progress: &mut ProgressReporter,
     ) -> Result<(), CliError> {
         forest.run_agent_upgrade(node, &upgrade.downloads()?, restart, progress).await
@@ -428,7 +433,7 @@ impl Provider for HetznerProvider {
 
     async fn rotate_share_account(
         &self,
-        forest: &LocatedForest<'_, Self>,
+        forest: &ForestWithNodeAddresses<'_, Self>,
         node: &NodeId,
         progress: &mut ProgressReporter,
     ) -> Result<(), CliError> {
@@ -456,11 +461,11 @@ impl HetznerProvider {
 
 /// Explains why a node cannot be queried. `host` is `None` if the API was unavailable, and `Some(None)` if the node has
 /// no server.
-fn absent_node(node: &NodeId, host: Option<Option<TrustedHost>>) -> AbsentNode {
+fn absent_node(node: &NodeId, host: Option<Option<TrustedMachineAddress>>) -> NodeWithoutAddress {
     let error = match host {
         Some(None) => "the node has no server; run `morpheus repair FOREST` to create one".to_owned(),
         Some(Some(host)) => format!("the node's server at {} has not registered itself yet", host.ip()),
         None => "the node has not registered itself yet".to_owned(),
     };
-    AbsentNode { node_id: node.to_string(), error }
+    NodeWithoutAddress { node_id: node.to_string(), error }
 }

@@ -3,14 +3,14 @@
 use forest_core::id::{ForestId, NodeId};
 use forest_core::registry::Registry;
 
-use super::labels::ForestLabels;
+use super::labels::ForestCloudLabels;
 use crate::forest::{artifacts, record};
 
 /// Provider name in the registry records of Hetzner forests.
 pub const PROVIDER_NAME: &str = "hetzner";
 
 /// Desired state of a cloud forest.
-pub type HetznerForestRecord = record::ForestRecord<Option<artifacts::Binaries>>;
+pub type HetznerForestRecord = record::ForestRegistryRecord<Option<artifacts::NodeBinariesOnShare>>;
 
 /// Returns a forest's desired state if it is a Hetzner forest.
 pub fn find_record(registry: &Registry, forest: &ForestId) -> Option<HetznerForestRecord> {
@@ -19,14 +19,14 @@ pub fn find_record(registry: &Registry, forest: &ForestId) -> Option<HetznerFore
 
 impl HetznerForestRecord {
     /// Returns the forest name and instance ID that label all of the forest's Hetzner resources.
-    pub fn forest_labels(&self) -> ForestLabels {
-        ForestLabels { forest: self.id.clone(), instance_id: self.provisioning_id.clone() }
+    pub fn forest_labels(&self) -> ForestCloudLabels {
+        ForestCloudLabels { forest: self.id.clone(), instance_id: self.provisioning_id.clone() }
     }
 }
 
 /// Whether the registry record still includes the nodes that are being created.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum MembershipStatus {
+pub enum NewNodesMembershipStatus {
     AllMembers,
     /// Another command removed the listed nodes from the forest while their servers were being created.
     NodesRemoved(Vec<NodeId>),
@@ -37,15 +37,19 @@ pub enum MembershipStatus {
 /// Checks whether the given nodes are still members of the forest instance.
 pub fn membership_status(
     registry: &Registry,
-    forest_labels: &ForestLabels,
+    forest_labels: &ForestCloudLabels,
     nodes: &[NodeId],
-) -> MembershipStatus {
+) -> NewNodesMembershipStatus {
     let Ok(record) = HetznerForestRecord::require_live(registry, &forest_labels.forest) else {
-        return MembershipStatus::ForestRemoved;
+        return NewNodesMembershipStatus::ForestRemoved;
     };
     if record.provisioning_id != forest_labels.instance_id {
-        return MembershipStatus::ForestRemoved;
+        return NewNodesMembershipStatus::ForestRemoved;
     }
     let removed: Vec<NodeId> = nodes.iter().filter(|node| !record.members.contains(node)).cloned().collect();
-    if removed.is_empty() { MembershipStatus::AllMembers } else { MembershipStatus::NodesRemoved(removed) }
+    if removed.is_empty() {
+        NewNodesMembershipStatus::AllMembers
+    } else {
+        NewNodesMembershipStatus::NodesRemoved(removed)
+    }
 }

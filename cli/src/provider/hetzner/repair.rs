@@ -11,17 +11,17 @@ use super::api::types::CloudServer;
 use super::context::HetznerProvider;
 use super::destroy::delete_servers;
 use super::hosts::server_host;
-use super::labels::ForestLabels;
+use super::labels::ForestCloudLabels;
 use super::node_accounts::may_have_accounts;
 use super::record::HetznerForestRecord;
 use crate::error::CliError;
-use crate::forest::probe::{ProbeTarget, has_ipv6};
-use crate::forest::record::{RecordWriter, tombstone_and_remove_entries};
+use crate::forest::probe::{NodeProbeAddress, has_ipv6};
+use crate::forest::record::{RegistryChangeAuthor, tombstone_and_remove_entries};
 use crate::ui::{Ui, pluralize};
 
 /// Mismatches between a forest's member list, its Hetzner servers and its registry entries.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct ForestDrift {
+pub struct ForestMembershipDrift {
     /// Forest members without a Hetzner server.
     pub missing_servers: Vec<NodeId>,
     /// (ID, name) pairs of Hetzner servers whose nodes are not members of the forest.
@@ -30,7 +30,7 @@ pub struct ForestDrift {
     pub orphan_entries: Vec<NodeId>,
 }
 
-impl ForestDrift {
+impl ForestMembershipDrift {
     /// Detects mismatches between a forest's members, Hetzner servers and registry entries. `before` and `after` are
     /// the servers listed before and after the registry was read. A node is always recorded before its server is
     /// created, so a server that another command is creating is not reported.
@@ -39,7 +39,7 @@ impl ForestDrift {
         record: &HetznerForestRecord,
         before: &[CloudServer],
         after: &[CloudServer],
-        writer: &RecordWriter,
+        writer: &RegistryChangeAuthor,
     ) -> Self {
         let forest_labels = record.forest_labels();
         let is_member = |name: &str| record.members.iter().any(|node| node.as_str() == name);
@@ -77,7 +77,13 @@ impl HetznerProvider {
         let registry = self.read_registry()?;
         let record = HetznerForestRecord::require_live(&registry, forest)?;
         let after = api.servers(&selector).await?;
-        let mut drift = ForestDrift::detect(&registry, &record, &before, &after, &RecordWriter::current());
+        let mut drift = ForestMembershipDrift::detect(
+            &registry,
+            &record,
+            &before,
+            &after,
+            &RegistryChangeAuthor::current(),
+        );
         let responding = self.responding_orphans(forest, &drift.orphan_servers, &after, ui).await;
         drift.orphan_servers.retain(|(_, name)| !responding.contains(name));
         // Keep the entries of responding nodes, because a node stops without its entry.
@@ -137,12 +143,12 @@ impl HetznerProvider {
     ) -> Vec<String> {
         let is_orphan = |server: &&CloudServer| orphan_servers.iter().any(|(id, _)| *id == server.id);
         let target = |server: &CloudServer| {
-            Some(ProbeTarget::with_default_ports(
+            Some(NodeProbeAddress::with_default_ports(
                 server.name.parse().ok()?,
                 server_host(server, has_ipv6())?.ip(),
             ))
         };
-        let targets: Vec<ProbeTarget> = servers.iter().filter(is_orphan).filter_map(target).collect();
+        let targets: Vec<NodeProbeAddress> = servers.iter().filter(is_orphan).filter_map(target).collect();
         let unreachable = self.http.filter_unreachable(targets.clone()).await;
         let responding = targets.into_iter().filter(|target| !unreachable.contains(target));
         let names: Vec<String> = responding.map(|target| target.node.to_string()).collect();
@@ -158,7 +164,7 @@ impl HetznerProvider {
 
 fn owned_servers<'a>(
     servers: &'a [CloudServer],
-    forest_labels: &'a ForestLabels,
+    forest_labels: &'a ForestCloudLabels,
 ) -> impl Iterator<Item = &'a CloudServer> {
     servers.iter().filter(|server| forest_labels.matches(&server.labels))
 }
@@ -169,11 +175,11 @@ mod tests {
     use jiff::Timestamp;
     use serde_json::json;
 
-    use crate::args::MonitoringAccess;
-    use crate::forest::artifacts::Binaries;
+    use crate::args::MonitoringPortAccess;
+    use crate::forest::artifacts::NodeBinariesOnShare;
 
     use super::*;
-    use crate::forest::record::{PlantRequest, mark_for_recreation, mark_ready, plant};
+    use crate::forest::record::{NewForestSettings, mark_for_recreation, mark_ready, plant};
 
     const NOW: Timestamp = Timestamp::UNIX_EPOCH;
 
@@ -182,27 +188,27 @@ mod tests {
     }
 
     /// Returns a registry writer identity whose process does not exist on this host.
-    fn exited_writer() -> RecordWriter {
-        RecordWriter {
+    fn exited_writer() -> RegistryChangeAuthor {
+        RegistryChangeAuthor {
             owner: ProcessIdentity { pid: 0x3fff_fff0, ..ProcessIdentity::current("morpheus") },
             now: NOW,
         }
     }
 
-    fn current_writer() -> RecordWriter {
-        RecordWriter { owner: ProcessIdentity::current("morpheus"), now: NOW }
+    fn current_writer() -> RegistryChangeAuthor {
+        RegistryChangeAuthor { owner: ProcessIdentity::current("morpheus"), now: NOW }
     }
 
-    fn planted(writer: &RecordWriter) -> (Registry, HetznerForestRecord) {
-        let request = PlantRequest {
+    fn planted(writer: &RegistryChangeAuthor) -> (Registry, HetznerForestRecord) {
+        let request = NewForestSettings {
             provider: "hetzner",
             count: 2,
             location: "fsn1".to_owned(),
             provisioning_id: "p1".to_owned(),
             network: None,
             binaries: None,
-            monitoring: MonitoringAccess::Open,
-            launch_options: crate::forest::launch_options::LaunchOptions::default(),
+            monitoring: MonitoringPortAccess::Open,
+            launch_options: crate::forest::launch_options::StoredEngineLaunchOptions::default(),
         };
         let (registry, record, _) = plant(&Registry::empty(), &grove(), &request, writer).unwrap();
         (registry.unwrap(), record)
@@ -215,9 +221,13 @@ mod tests {
             .unwrap()
     }
 
-    fn detect_drift(registry: &Registry, before: &[CloudServer], after: &[CloudServer]) -> ForestDrift {
+    fn detect_drift(
+        registry: &Registry,
+        before: &[CloudServer],
+        after: &[CloudServer],
+    ) -> ForestMembershipDrift {
         let record = HetznerForestRecord::find(registry, &grove()).unwrap();
-        ForestDrift::detect(registry, &record, before, after, &current_writer())
+        ForestMembershipDrift::detect(registry, &record, before, after, &current_writer())
     }
 
     fn nodes(names: &[&str]) -> Vec<NodeId> {
@@ -230,22 +240,23 @@ mod tests {
         let (registry, record) = planted(&current_writer());
         assert_eq!(
             detect_drift(&registry, &one, &one),
-            ForestDrift::default(),
+            ForestMembershipDrift::default(),
             "a server that is being created is not missing"
         );
-        let ready = mark_ready::<Option<Binaries>>(&registry, &grove(), &record.members, NOW).unwrap();
+        let ready =
+            mark_ready::<Option<NodeBinariesOnShare>>(&registry, &grove(), &record.members, NOW).unwrap();
         assert_eq!(detect_drift(&ready, &one, &one).missing_servers, nodes(&["grove-node-2"]));
         let both = [one[0].clone(), server(2, "grove-node-2", "p1")];
         assert_eq!(
             detect_drift(&ready, &one, &both),
-            ForestDrift::default(),
+            ForestMembershipDrift::default(),
             "a server that appears in the second listing is not missing"
         );
         assert_eq!(
             detect_drift(&planted(&exited_writer()).0, &one, &one).missing_servers,
             nodes(&["grove-node-2"])
         );
-        let (recreating, record, missing) = mark_for_recreation::<Option<Binaries>>(
+        let (recreating, record, missing) = mark_for_recreation::<Option<NodeBinariesOnShare>>(
             &ready,
             &grove(),
             &nodes(&["grove-node-2", "x"]),
@@ -253,7 +264,7 @@ mod tests {
         )
         .unwrap();
         assert_eq!((missing, record.pending.len()), (nodes(&["grove-node-2"]), 1));
-        assert_eq!(detect_drift(&recreating.unwrap(), &one, &one), ForestDrift::default());
+        assert_eq!(detect_drift(&recreating.unwrap(), &one, &one), ForestMembershipDrift::default());
     }
 
     #[test]

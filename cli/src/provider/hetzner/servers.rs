@@ -8,34 +8,34 @@ use forest_core::reason::Reason;
 
 use super::api::HetznerClient;
 use super::api::types::CloudServer;
-use super::create::plan::{DesiredServers, SshPublicKey};
-use super::create::{ServerCreation, UserDataSource};
+use super::create::plan::{DesiredCloudResources, SshPublicKey};
+use super::create::{CloudInitDataSource, CloudServerCreation};
 use super::labels::firewall_rules;
-use super::offers::ServerOffer;
+use super::offers::HetznerServerOffer;
 use super::record::{self, HetznerForestRecord};
 use crate::error::CliError;
 use crate::forest::provider::RegistryAccess;
 use crate::ui::progress::ProgressReporter;
 
 /// Settings shared by all of a forest's new Hetzner servers.
-pub struct ServerTemplate<'a> {
+pub struct CloudServerTemplate<'a> {
     /// Candidate server types and locations, best first.
-    pub offers: &'a [ServerOffer],
+    pub offers: &'a [HetznerServerOffer],
     /// SSH key that may log in to the new servers.
     pub key: Option<SshPublicKey>,
     /// Source of each server's cloud-init user data.
-    pub user_data_source: &'a dyn UserDataSource,
+    pub user_data_source: &'a dyn CloudInitDataSource,
     /// Whether servers get an IPv4 address in addition to IPv6.
     pub ipv4: bool,
 }
 
 /// The Hetzner Cloud API and registry clients that are used to create a forest's servers.
-pub struct ServerProvisioner<'a> {
+pub struct CloudServerProvisioner<'a> {
     pub api: &'a HetznerClient,
     pub registry_access: &'a dyn RegistryAccess,
 }
 
-impl ServerProvisioner<'_> {
+impl CloudServerProvisioner<'_> {
     /// Creates the missing Hetzner servers of the given nodes.
     ///
     /// # Errors
@@ -45,17 +45,17 @@ impl ServerProvisioner<'_> {
         &self,
         record: &HetznerForestRecord,
         nodes: Vec<NodeId>,
-        template: &ServerTemplate<'_>,
+        template: &CloudServerTemplate<'_>,
         timeout: Duration,
         progress: &mut ProgressReporter,
     ) -> Result<Vec<CloudServer>, CliError> {
-        let desired = DesiredServers {
+        let desired = DesiredCloudResources {
             forest_labels: record.forest_labels(),
             nodes,
             key: template.key.clone(),
             rules: firewall_rules(),
         };
-        let ServerTemplate { offers, user_data_source, ipv4, .. } = *template;
+        let CloudServerTemplate { offers, user_data_source, ipv4, .. } = *template;
         let check_membership = || {
             Ok(record::membership_status(
                 &self.registry_access.read()?,
@@ -63,7 +63,7 @@ impl ServerProvisioner<'_> {
                 &desired.nodes,
             ))
         };
-        let creation = ServerCreation {
+        let creation = CloudServerCreation {
             api: self.api,
             desired: &desired,
             offers,

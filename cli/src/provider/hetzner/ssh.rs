@@ -9,12 +9,12 @@ use std::process::Stdio;
 use forest_core::reason::Reason;
 use tokio::process::Command;
 
-use super::labels::ForestLabels;
+use super::labels::ForestCloudLabels;
 use crate::atomic_file;
-use crate::config::MachineConfig;
-use crate::environment::Environment;
+use crate::config::CloudMachineConfig;
+use crate::environment::EnvironmentVariables;
 use crate::error::CliError;
-use crate::forest::hosts::TrustedHost;
+use crate::forest::hosts::TrustedMachineAddress;
 use crate::shell_quote;
 
 /// Path of the agent binary on a node.
@@ -59,9 +59,9 @@ impl CloudSshClient {
     /// # Errors
     /// Returns a [`CliError`] if ssh is not installed or the directory for host keys cannot be created.
     pub fn new(
-        machine: &MachineConfig,
-        forest_labels: &ForestLabels,
-        env: &Environment,
+        machine: &CloudMachineConfig,
+        forest_labels: &ForestCloudLabels,
+        env: &EnvironmentVariables,
     ) -> Result<Self, CliError> {
         let binary = find_ssh_binary(env)?;
         let dir = known_hosts_dir(env)?;
@@ -76,7 +76,12 @@ impl CloudSshClient {
     }
 
     /// Returns an ssh command that runs `remote_args` on `host`. `extra_options` holds additional ssh options.
-    pub fn command(&self, host: TrustedHost, extra_options: &[&str], remote_args: &[&str]) -> Command {
+    pub fn command(
+        &self,
+        host: TrustedMachineAddress,
+        extra_options: &[&str],
+        remote_args: &[&str],
+    ) -> Command {
         tracing::debug!("ssh {}: {}", host.ip(), remote_args.join(" "));
         let mut command = Command::new(&self.binary);
         command
@@ -90,7 +95,12 @@ impl CloudSshClient {
     }
 
     /// Returns the ssh arguments that run `remote_args` on `host`. `extra_options` holds additional ssh options.
-    pub fn arguments(&self, host: TrustedHost, extra_options: &[&str], remote_args: &[&str]) -> Vec<String> {
+    pub fn arguments(
+        &self,
+        host: TrustedMachineAddress,
+        extra_options: &[&str],
+        remote_args: &[&str],
+    ) -> Vec<String> {
         let known_hosts = format!("UserKnownHostsFile={}", quote_option_path(&self.known_hosts));
         // A remote command must not open the user's configured port forwards. A tunnel has no remote command and needs
         // forwarding.
@@ -127,33 +137,33 @@ fn quote_option_path(path: &Path) -> String {
     format!("\"{text}\"")
 }
 
-pub fn delete_known_hosts(forest_labels: &ForestLabels, env: &Environment) {
+pub fn delete_known_hosts(forest_labels: &ForestCloudLabels, env: &EnvironmentVariables) {
     if let Ok(dir) = known_hosts_dir(env) {
         // The file may not exist.
         let _ = std::fs::remove_file(dir.join(known_hosts_file_name(forest_labels)));
     }
 }
 
-fn known_hosts_dir(env: &Environment) -> Result<PathBuf, CliError> {
+fn known_hosts_dir(env: &EnvironmentVariables) -> Result<PathBuf, CliError> {
     let state = env.xdg_dir("XDG_STATE_HOME", ".local/state");
     state.map(|state| state.join("morpheus/known_hosts")).ok_or_else(|| {
         CliError::new(Reason::LocalState, "cannot locate the state directory: set HOME or XDG_STATE_HOME")
     })
 }
 
-fn known_hosts_file_name(forest_labels: &ForestLabels) -> String {
+fn known_hosts_file_name(forest_labels: &ForestCloudLabels) -> String {
     format!("{}-{}", forest_labels.forest, forest_labels.instance_id)
 }
 
 /// Returns the path of the private key, if it is next to the configured public key.
-pub fn private_key_path(machine: &MachineConfig) -> Option<PathBuf> {
+pub fn private_key_path(machine: &CloudMachineConfig) -> Option<PathBuf> {
     let public = machine.key_path.as_ref()?;
     let private = public.with_extension("");
     (private != *public && private.exists()).then_some(private)
 }
 
 /// Finds a binary in `PATH`.
-pub fn find_in_path(name: &str, env: &Environment) -> Option<PathBuf> {
+pub fn find_in_path(name: &str, env: &EnvironmentVariables) -> Option<PathBuf> {
     let dirs = std::env::split_paths(env.get("PATH").unwrap_or_default());
     dirs.filter(|dir| dir.is_absolute()).map(|dir| dir.join(name)).find(|path: &PathBuf| Path::is_file(path))
 }
@@ -162,7 +172,7 @@ pub fn find_in_path(name: &str, env: &Environment) -> Option<PathBuf> {
 ///
 /// # Errors
 /// Returns a [`CliError`] if it is not in `PATH`.
-pub fn find_ssh_binary(env: &Environment) -> Result<PathBuf, CliError> {
+pub fn find_ssh_binary(env: &EnvironmentVariables) -> Result<PathBuf, CliError> {
     find_in_path("ssh", env).ok_or_else(|| {
         let message = "ssh is not in PATH: install it (Debian, Ubuntu: sudo apt-get install openssh-client)";
         CliError::new(Reason::BinaryMissing, message)
@@ -174,14 +184,14 @@ mod tests {
     use super::*;
 
     /// Returns a home directory that contains a fake `ssh`, and a host address.
-    fn fake_home() -> (tempfile::TempDir, TrustedHost) {
+    fn fake_home() -> (tempfile::TempDir, TrustedMachineAddress) {
         let home = tempfile::tempdir().unwrap();
         std::fs::write(home.path().join("ssh"), "").unwrap();
-        (home, TrustedHost::from_provider("2001:db8::1".parse().unwrap()))
+        (home, TrustedMachineAddress::from_provider("2001:db8::1".parse().unwrap()))
     }
 
-    fn sample_labels() -> ForestLabels {
-        ForestLabels { forest: "grove".parse().unwrap(), instance_id: "p1".to_owned() }
+    fn sample_labels() -> ForestCloudLabels {
+        ForestCloudLabels { forest: "grove".parse().unwrap(), instance_id: "p1".to_owned() }
     }
 
     #[test]
@@ -189,8 +199,8 @@ mod tests {
         let (home, host) = fake_home();
         let home = home.path().to_str().unwrap();
         let state = format!(r#"{home}/my "own" 100%d\state"#);
-        let env = Environment::from([("XDG_STATE_HOME", state.as_str()), ("PATH", home)]);
-        let ssh = CloudSshClient::new(&MachineConfig::default(), &sample_labels(), &env).unwrap();
+        let env = EnvironmentVariables::from([("XDG_STATE_HOME", state.as_str()), ("PATH", home)]);
+        let ssh = CloudSshClient::new(&CloudMachineConfig::default(), &sample_labels(), &env).unwrap();
         let line = ssh.arguments(host, &[], &[]);
         let option = line.iter().find_map(|arg| arg.strip_prefix("UserKnownHostsFile=")).unwrap();
         let expected = format!(r#""{home}/my \"own\" 100%%d\\state/morpheus/known_hosts/grove-p1""#);
@@ -201,10 +211,11 @@ mod tests {
     fn ssh_runs_in_batch_mode_with_removable_host_keys_per_forest_instance() {
         let (home, host) = fake_home();
         let path = home.path().to_str().unwrap();
-        let env = Environment::from([("HOME", path), ("PATH", path)]);
+        let env = EnvironmentVariables::from([("HOME", path), ("PATH", path)]);
         let key = home.path().join("id_ed25519");
         std::fs::write(&key, "").unwrap();
-        let machine = MachineConfig { key_path: Some(key.with_extension("pub")), ..MachineConfig::default() };
+        let machine =
+            CloudMachineConfig { key_path: Some(key.with_extension("pub")), ..CloudMachineConfig::default() };
         let ssh = CloudSshClient::new(&machine, &sample_labels(), &env).unwrap();
         let line = ssh.arguments(host, &["-N"], &["true", "a;b"]).join(" ");
         assert!(line.contains("BatchMode=yes") && line.contains("known_hosts/grove-p1"), "{line}");
@@ -225,7 +236,7 @@ mod tests {
         let path = format!("{}:/usr/bin:/bin", home.path().display());
         std::fs::remove_file(home.path().join("ssh")).unwrap();
         let home = home.path().to_str().unwrap();
-        let env = Environment::from([("HOME", home), ("PATH", &path), ("HCLOUD_TOKEN", "t")]);
+        let env = EnvironmentVariables::from([("HOME", home), ("PATH", &path), ("HCLOUD_TOKEN", "t")]);
         if find_ssh_binary(&env).is_err() {
             return;
         }
@@ -234,7 +245,7 @@ mod tests {
             ["forwardagent", "forwardx11", "gssapidelegatecredentials", "permitlocalcommand", "tunnel"];
         let settings: String = forwarding_options.iter().map(|name| format!("  {name} yes\n")).collect();
         std::fs::write(&config, format!("Host *\n{settings}")).unwrap();
-        let ssh = CloudSshClient::new(&MachineConfig::default(), &sample_labels(), &env).unwrap();
+        let ssh = CloudSshClient::new(&CloudMachineConfig::default(), &sample_labels(), &env).unwrap();
         let mut command = ssh.command(host, &["-G", "-F", &config], &[]);
         let is_token_removed =
             command.as_std().get_envs().any(|(name, value)| name == "HCLOUD_TOKEN" && value.is_none());

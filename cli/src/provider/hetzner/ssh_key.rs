@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use forest_core::reason::Reason;
 
 use super::create::plan::SshPublicKey;
-use crate::config::MachineConfig;
-use crate::environment::Environment;
+use crate::config::CloudMachineConfig;
+use crate::environment::EnvironmentVariables;
 use crate::error::CliError;
 
 /// Default paths of the SSH public key, relative to the home directory.
@@ -19,7 +19,10 @@ const MAX_KEY_FILE_BYTES: u64 = 16_384;
 ///
 /// # Errors
 /// Returns a [`CliError`] if the file cannot be read or does not contain a public key.
-pub fn find_public_key(machine: &MachineConfig, env: &Environment) -> Result<Option<SshPublicKey>, CliError> {
+pub fn find_public_key(
+    machine: &CloudMachineConfig,
+    env: &EnvironmentVariables,
+) -> Result<Option<SshPublicKey>, CliError> {
     let home = env.get("HOME").map(PathBuf::from);
     let path = match &machine.key_path {
         Some(path) => Some(path.clone()),
@@ -37,7 +40,8 @@ fn read_public_key(path: &Path) -> Result<String, CliError> {
         let message = format!("machine.ssh.key_path: {}: {problem}", path.display());
         CliError::new(Reason::ConfigInvalid, message)
     };
-    let file = std::fs::File::open(path).map_err(|err| invalid(&format!("the SSH key file cannot be read: {err}")))?;
+    let file = std::fs::File::open(path)
+        .map_err(|err| invalid(&format!("the SSH key file cannot be read: {err}")))?;
     let mut text = String::new();
     let read_result = file.take(MAX_KEY_FILE_BYTES).read_to_string(&mut text);
     read_result.map_err(|err| invalid(&format!("the file is not a public key: {err}")))?;
@@ -57,7 +61,7 @@ fn read_public_key(path: &Path) -> Result<String, CliError> {
 }
 
 /// Derives an SSH key's name in the Hetzner project from its comment, or else from the user name.
-fn derive_key_name(key: &str, env: &Environment) -> String {
+fn derive_key_name(key: &str, env: &EnvironmentVariables) -> String {
     let comment = key.split_whitespace().nth(2).or(env.get("USER")).unwrap_or("cli");
     let sanitized: String =
         comment.chars().filter(|c| c.is_ascii_alphanumeric() || "-_.@".contains(*c)).collect();
@@ -71,28 +75,29 @@ mod tests {
     fn find_in_temp_home(
         file: &str,
         text: &str,
-        machine: &MachineConfig,
+        machine: &CloudMachineConfig,
     ) -> Result<Option<SshPublicKey>, CliError> {
         let home = tempfile::tempdir().unwrap();
         std::fs::create_dir(home.path().join(".ssh")).unwrap();
         std::fs::write(home.path().join(file), text).unwrap();
         let key_path = machine.key_path.as_ref().map(|path| home.path().join(path));
-        let machine = MachineConfig { key_path, ..machine.clone() };
-        find_public_key(&machine, &Environment::from([("HOME", home.path().to_str().unwrap())]))
+        let machine = CloudMachineConfig { key_path, ..machine.clone() };
+        find_public_key(&machine, &EnvironmentVariables::from([("HOME", home.path().to_str().unwrap())]))
     }
 
     #[test]
     fn default_key_is_found_and_named_after_its_comment() {
-        let key = find_in_temp_home(".ssh/id_rsa.pub", "ssh-rsa AAAA me@here\n", &MachineConfig::default())
-            .unwrap()
-            .unwrap();
+        let key =
+            find_in_temp_home(".ssh/id_rsa.pub", "ssh-rsa AAAA me@here\n", &CloudMachineConfig::default())
+                .unwrap()
+                .unwrap();
         assert_eq!((key.name.as_str(), key.text.as_str()), ("morpheus-me@here", "ssh-rsa AAAA me@here"));
-        assert_eq!(find_in_temp_home(".ssh/other", "x", &MachineConfig::default()), Ok(None));
+        assert_eq!(find_in_temp_home(".ssh/other", "x", &CloudMachineConfig::default()), Ok(None));
     }
 
     #[test]
     fn invalid_public_key_is_rejected_without_showing_its_contents() {
-        let machine = MachineConfig { key_path: Some("key".into()), ..MachineConfig::default() };
+        let machine = CloudMachineConfig { key_path: Some("key".into()), ..CloudMachineConfig::default() };
         for (text, part) in [
             ("-----BEGIN OPENSSH PRIVATE KEY-----\nhunter2", "is a private key"),
             ("hunter2", "is not a public key"),

@@ -8,8 +8,8 @@ use forest_core::secret::Secret;
 use jiff::Timestamp;
 
 use super::accounts::main_account_name;
-use super::api::storage::{NewStorageBox, StorageBox, StorageBoxClient, StorageBoxType};
-use super::api::types::ApiAction;
+use super::api::storage::{CreateStorageBoxRequest, StorageBox, StorageBoxClient, StorageBoxType};
+use super::api::types::HetznerAction;
 use super::labels::MANAGED_BY_LABEL;
 use super::offers::is_retired;
 use crate::error::CliError;
@@ -30,7 +30,7 @@ pub struct DesiredStorageBox<'a> {
 
 /// The next step towards a usable Storage Box.
 #[derive(Debug, Clone, PartialEq)]
-enum StorageBoxStep {
+enum StorageBoxSetupStep {
     /// Order the cheapest type of Storage Box.
     Order { box_type: String, price: String },
     /// Wait, because the Storage Box is still being created or has no host name yet.
@@ -51,7 +51,7 @@ fn next_step(
     types: &[StorageBoxType],
     currency: &str,
     now: Timestamp,
-) -> Result<StorageBoxStep, CliError> {
+) -> Result<StorageBoxSetupStep, CliError> {
     let is_managed = |storage_box: &StorageBox| {
         storage_box.labels.get(MANAGED_BY_LABEL.0).is_some_and(|owner| owner == MANAGED_BY_LABEL.1)
     };
@@ -69,18 +69,18 @@ fn next_step(
     };
     let missing = storage_box.access_settings.disabled_names();
     Ok(match (&storage_box.username, &storage_box.server) {
-        (None, _) | (_, None) => StorageBoxStep::Wait(storage_box.id),
+        (None, _) | (_, None) => StorageBoxSetupStep::Wait(storage_box.id),
         _ if !missing.is_empty() => {
             let prompt = format!("enable {} on the Storage Box {}?", missing.join(", "), storage_box.name);
-            StorageBoxStep::EnableAccess {
+            StorageBoxSetupStep::EnableAccess {
                 id: storage_box.id,
                 prompt: (!is_managed(storage_box)).then_some(prompt),
             }
         }
         _ if is_managed(storage_box) && !storage_box.protection.delete => {
-            StorageBoxStep::EnableDeleteProtection(storage_box.id)
+            StorageBoxSetupStep::EnableDeleteProtection(storage_box.id)
         }
-        _ => StorageBoxStep::Ready(Box::new(storage_box.clone())),
+        _ => StorageBoxSetupStep::Ready(Box::new(storage_box.clone())),
     })
 }
 
@@ -89,7 +89,7 @@ fn order_cheapest(
     location: &str,
     currency: &str,
     now: Timestamp,
-) -> Result<StorageBoxStep, CliError> {
+) -> Result<StorageBoxSetupStep, CliError> {
     let price = |box_type: &StorageBoxType| {
         let local_price = box_type.prices.iter().find(|price| price.location == location)?;
         local_price.price_monthly.net.parse::<f64>().ok()
@@ -104,7 +104,7 @@ fn order_cheapest(
         CliError::new(Reason::ConfigInvalid, message)
     })?;
     let size = box_type.size >> 40;
-    Ok(StorageBoxStep::Order {
+    Ok(StorageBoxSetupStep::Order {
         box_type: box_type.name.clone(),
         price: format!(
             "{} ({size} TB) in {location}, {price:.2} {currency} per month excluding VAT",
@@ -115,8 +115,11 @@ fn order_cheapest(
 
 fn unknown_box_error(name: &str, boxes: &[StorageBox]) -> CliError {
     let known_names: Vec<&str> = boxes.iter().map(|storage_box| storage_box.name.as_str()).collect();
-    let known_names =
-        if known_names.is_empty() { "the project has no Storage Boxes".to_owned() } else { known_names.join(", ") };
+    let known_names = if known_names.is_empty() {
+        "the project has no Storage Boxes".to_owned()
+    } else {
+        known_names.join(", ")
+    };
     CliError::new(
         Reason::Usage,
         format!("no Storage Box named {}; known: {known_names}", name.escape_default()),
@@ -139,7 +142,7 @@ pub async fn ensure_storage_box(
     loop {
         let (boxes, types) = futures::try_join!(api.list_boxes(), api.list_box_types())?;
         match next_step(&desired, &boxes, &types, currency, Timestamp::now())? {
-            StorageBoxStep::Order { box_type, price } => {
+            StorageBoxSetupStep::Order { box_type, price } => {
                 ui.confirm(
                     &format!("this orders a Storage Box, billed until you delete it: {price}"),
                     "order",
@@ -149,25 +152,30 @@ pub async fn ensure_storage_box(
                 let labels = [(MANAGED_BY_LABEL.0.to_owned(), MANAGED_BY_LABEL.1.to_owned())].into();
                 let location = desired.location.to_owned();
                 let password = generate_password();
-                let params =
-                    NewStorageBox { name: DEFAULT_BOX_NAME.to_owned(), box_type, location, password, labels };
+                let params = CreateStorageBoxRequest {
+                    name: DEFAULT_BOX_NAME.to_owned(),
+                    box_type,
+                    location,
+                    password,
+                    labels,
+                };
                 wait_for_success(api, api.create_box(&params).await?).await?;
             }
-            StorageBoxStep::Wait(_) => {
+            StorageBoxSetupStep::Wait(_) => {
                 progress.set_status(DEFAULT_BOX_NAME, "waiting for the Storage Box to be created");
                 tokio::time::sleep(api.poll_interval()).await;
             }
-            StorageBoxStep::EnableAccess { id, prompt } => {
+            StorageBoxSetupStep::EnableAccess { id, prompt } => {
                 if let Some(prompt) = prompt {
                     ui.confirm(&prompt, "yes")?;
                 }
                 progress.set_status(DEFAULT_BOX_NAME, "enabling WebDAV, SMB and external reachability");
                 wait_for_success(api, api.enable_access(id).await?).await?;
             }
-            StorageBoxStep::EnableDeleteProtection(id) => {
+            StorageBoxSetupStep::EnableDeleteProtection(id) => {
                 wait_for_success(api, api.enable_delete_protection(id).await?).await?
             }
-            StorageBoxStep::Ready(storage_box) => {
+            StorageBoxSetupStep::Ready(storage_box) => {
                 progress.finish(DEFAULT_BOX_NAME, "the Storage Box is ready");
                 return Ok(*storage_box);
             }
@@ -207,9 +215,9 @@ pub async fn check_access_settings(
     Ok(Some(missing))
 }
 
-async fn wait_for_success(api: &StorageBoxClient, action: ApiAction) -> Result<(), CliError> {
+async fn wait_for_success(api: &StorageBoxClient, action: HetznerAction) -> Result<(), CliError> {
     let finished = api.wait_for_action(action, BOX_ACTION_TIMEOUT).await?;
-    finished.values().find_map(ApiAction::failure).map_or(Ok(()), |failure| Err(failure.into()))
+    finished.values().find_map(HetznerAction::failure).map_or(Ok(()), |failure| Err(failure.into()))
 }
 
 /// Generates a password that meets Hetzner's policy: at least one lowercase letter, uppercase letter, digit and special
@@ -248,7 +256,10 @@ mod tests {
         serde_json::from_value(text).unwrap()
     }
 
-    fn decide(desired: &DesiredStorageBox<'_>, boxes: &[StorageBox]) -> Result<StorageBoxStep, CliError> {
+    fn decide(
+        desired: &DesiredStorageBox<'_>,
+        boxes: &[StorageBox],
+    ) -> Result<StorageBoxSetupStep, CliError> {
         let box_type = |name: &str, net: &str, location: &str| json!({"name": name, "size": 1_u64 << 40, "prices": [{"location": location, "price_monthly": {"net": net}}]});
         let types = json!([
             box_type("bx21", "10.9", "fsn1"),
@@ -262,27 +273,28 @@ mod tests {
     #[test]
     fn cheapest_box_is_ordered_once_and_unmanaged_boxes_are_ignored() {
         let unmanaged = box_with(&json!({}));
-        let StorageBoxStep::Order { box_type, price } = decide(&desired_box(None), &[unmanaged]).unwrap()
+        let StorageBoxSetupStep::Order { box_type, price } =
+            decide(&desired_box(None), &[unmanaged]).unwrap()
         else {
             panic!()
         };
         assert_eq!((box_type.as_str(), price.contains("3.20 EUR per month")), ("bx11", true), "{price}");
         let managed_labels = json!({"managed-by": "morpheus"});
         let initializing = box_with(&json!({"labels": managed_labels, "server": null}));
-        assert_eq!(decide(&desired_box(None), &[initializing]).unwrap(), StorageBoxStep::Wait(7));
+        assert_eq!(decide(&desired_box(None), &[initializing]).unwrap(), StorageBoxSetupStep::Wait(7));
         let unprotected = box_with(&json!({"labels": managed_labels}));
         assert_eq!(
             decide(&desired_box(None), &[unprotected]).unwrap(),
-            StorageBoxStep::EnableDeleteProtection(7)
+            StorageBoxSetupStep::EnableDeleteProtection(7)
         );
         let ready = box_with(&json!({"labels": managed_labels, "protection": {"delete": true}}));
-        assert!(matches!(decide(&desired_box(None), &[ready]).unwrap(), StorageBoxStep::Ready(_)));
+        assert!(matches!(decide(&desired_box(None), &[ready]).unwrap(), StorageBoxSetupStep::Ready(_)));
     }
 
     #[test]
     fn named_box_needs_confirmation_before_its_access_settings_change() {
         let restricted = box_with(&json!({"access_settings": {"samba_enabled": true}}));
-        let StorageBoxStep::EnableAccess { prompt: Some(prompt), .. } =
+        let StorageBoxSetupStep::EnableAccess { prompt: Some(prompt), .. } =
             decide(&desired_box(Some("files")), &[restricted]).unwrap()
         else {
             panic!()
@@ -290,7 +302,7 @@ mod tests {
         assert!(prompt.contains("WebDAV, external reachability") && prompt.contains("files"), "{prompt}");
         assert!(matches!(
             decide(&desired_box(Some("u1")), &[box_with(&json!({}))]).unwrap(),
-            StorageBoxStep::Ready(_)
+            StorageBoxSetupStep::Ready(_)
         ));
         assert!(
             decide(&desired_box(Some("file")), &[box_with(&json!({}))])

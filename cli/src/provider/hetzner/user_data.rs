@@ -1,6 +1,6 @@
 //! Renders a new node's cloud-init user data from the forest's binaries and the share's access details.
 
-use forest_cloud_init::{AgentDownload, EngineSource, ShareAccess, UserData};
+use forest_cloud_init::{AgentDownload, CloudInitInputs, EngineInstallSource, ShareLogin};
 use forest_core::binary::{DownloadSource, ParseSha256Error};
 use forest_core::id::{ForestId, NodeId};
 use forest_core::reason::Reason;
@@ -8,12 +8,12 @@ use forest_core::secret::Secret;
 use url::Url;
 
 use super::artifacts::SHARE_BIN_DIR;
-use crate::args::MonitoringAccess;
+use crate::args::MonitoringPortAccess;
 use crate::config::registry::SmbShare;
 use crate::error::CliError;
-use crate::forest::artifacts::{Artifact, Binaries};
-use crate::forest::launch_options::LaunchOptions;
-use crate::webdav::WebDavLocation;
+use crate::forest::artifacts::{NodeBinariesOnShare, ShareArtifactFile};
+use crate::forest::launch_options::StoredEngineLaunchOptions;
+use crate::webdav::WebDavRegistryUrl;
 
 /// Placeholder displayed instead of a secret.
 pub const MASK: &str = "********";
@@ -21,18 +21,18 @@ pub const MASK: &str = "********";
 const MOUNTPOINT: &str = "/mnt/forest";
 
 /// Inputs to the cloud-init user data that all nodes of a forest have in common.
-pub struct UserDataInputs<'a> {
+pub struct CloudInitDataInputs<'a> {
     /// ID of the forest.
     pub forest: &'a ForestId,
     /// Binaries that the nodes run.
-    pub binaries: &'a Binaries,
+    pub binaries: &'a NodeBinariesOnShare,
     /// Launch options of the engines.
-    pub launch_options: &'a LaunchOptions,
+    pub launch_options: &'a StoredEngineLaunchOptions,
     /// Access policy for the engines' NATS monitoring port.
-    pub monitoring: MonitoringAccess,
+    pub monitoring: MonitoringPortAccess,
 }
 
-impl UserDataInputs<'_> {
+impl CloudInitDataInputs<'_> {
     /// Renders the user data for a node that mounts `share` and downloads the agent from the WebDAV directory at
     /// `location`. The result contains the share's password.
     ///
@@ -42,7 +42,7 @@ impl UserDataInputs<'_> {
         &self,
         node: &NodeId,
         share: &SmbShare,
-        location: &WebDavLocation,
+        location: &WebDavRegistryUrl,
     ) -> Result<Secret, CliError> {
         let binaries = self.binaries;
         let agent = download_with_digest(
@@ -50,24 +50,26 @@ impl UserDataInputs<'_> {
             &binaries.agent,
         )?;
         let files = self.launch_options.agent_yaml_files(&mounted_bin_dir())?;
-        let launch_options =
-            forest_cloud_init::LaunchOptionRefs { secrets: self.launch_options.secrets.clone(), files };
-        let data = UserData {
+        let launch_options = forest_cloud_init::EngineSecretAndFileRefs {
+            secrets: self.launch_options.secrets.clone(),
+            files,
+        };
+        let data = CloudInitInputs {
             forest: self.forest.clone(),
             node: node.clone(),
-            share: ShareAccess {
+            share: ShareLogin {
                 source: share.source.clone(),
                 username: share.username.clone(),
                 password: share.password.clone(),
             },
             agent: AgentDownload { download: agent, uses_share_login: true },
-            engine: EngineSource {
+            engine: EngineInstallSource {
                 kind: binaries.engine_kind,
                 download: Some(download_from_share(&binaries.engine)?),
             },
             witness: binaries.witness.as_ref().map(download_from_share).transpose()?,
             launch_options,
-            monitoring_peers_only: self.monitoring == MonitoringAccess::Closed,
+            monitoring_peers_only: self.monitoring == MonitoringPortAccess::Closed,
         };
         data.render().map_err(|err| user_data_error(&err.to_string()))
     }
@@ -77,7 +79,7 @@ impl UserDataInputs<'_> {
 ///
 /// # Errors
 /// Returns a [`CliError`] if the binary's record is corrupt.
-pub fn download_from_share(binary: &Artifact) -> Result<DownloadSource, CliError> {
+pub fn download_from_share(binary: &ShareArtifactFile) -> Result<DownloadSource, CliError> {
     binary.to_download(&mounted_bin_dir())
 }
 
@@ -85,10 +87,11 @@ fn mounted_bin_dir() -> String {
     format!("{MOUNTPOINT}/{SHARE_BIN_DIR}")
 }
 
-fn download_with_digest(url: Url, binary: &Artifact) -> Result<DownloadSource, CliError> {
+fn download_with_digest(url: Url, binary: &ShareArtifactFile) -> Result<DownloadSource, CliError> {
     let sha256 = binary.sha256.parse();
-    let sha256 = sha256
-        .map_err(|err: ParseSha256Error| user_data_error(&format!("invalid SHA-256 digest for {}: {err}", binary.file)))?;
+    let sha256 = sha256.map_err(|err: ParseSha256Error| {
+        user_data_error(&format!("invalid SHA-256 digest for {}: {err}", binary.file))
+    })?;
     Ok(DownloadSource { url, sha256 })
 }
 

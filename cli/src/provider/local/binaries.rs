@@ -9,9 +9,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::args;
 use crate::config::{DownloadSource, EngineConfig, EngineKind};
-use crate::environment::Environment;
+use crate::environment::EnvironmentVariables;
 use crate::error::CliError;
-use crate::forest::server_download::{ObtainedServer, ServerDownloader};
+use crate::forest::server_download::{NatsServerDownloadOutcome, NatsServerDownloader};
 use crate::forest::{record, upgrade_check};
 use crate::nats_release;
 
@@ -21,7 +21,7 @@ pub const SINGLE_NIMSFOREST_NODE_MESSAGE: &str = "a local NimsForest forest can 
 
 /// The binaries that a local forest's nodes run.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LocalBinaries {
+pub struct LocalForestBinaries {
     /// Path of the `forest-agent` binary.
     pub agent: PathBuf,
     pub engine: EngineKind,
@@ -32,7 +32,7 @@ pub struct LocalBinaries {
     pub download: Option<DownloadSource>,
 }
 
-impl record::RecordedBinaries for LocalBinaries {
+impl record::ForestBinariesSpec for LocalForestBinaries {
     fn engine_kind(&self) -> Option<EngineKind> {
         Some(self.engine)
     }
@@ -44,12 +44,12 @@ impl record::RecordedBinaries for LocalBinaries {
 /// # Errors
 /// Returns a [`CliError`] that names the missing binary and how to get it.
 pub(crate) async fn find_binaries(
-    args: &args::BinaryArgs,
+    args: &args::NodeBinaryArgs,
     engine: &EngineConfig,
     count: usize,
-    env: &Environment,
-    downloader: ServerDownloader<'_>,
-) -> Result<LocalBinaries, CliError> {
+    env: &EnvironmentVariables,
+    downloader: NatsServerDownloader<'_>,
+) -> Result<LocalForestBinaries, CliError> {
     let agent = find_agent_binary(args, env)?;
     let (kind, binary, download) = if let Some(path) = &args.forest_binary {
         (EngineKind::Nimsforest, Some(resolve_executable(path, "--forest-binary")?), None)
@@ -61,15 +61,15 @@ pub(crate) async fn find_binaries(
     if kind == EngineKind::Nimsforest && count > 1 {
         return Err(CliError::new(Reason::NotSupported, SINGLE_NIMSFOREST_NODE_MESSAGE));
     }
-    Ok(LocalBinaries { agent, engine: kind, binary, download })
+    Ok(LocalForestBinaries { agent, engine: kind, binary, download })
 }
 
 type EngineChoice = (EngineKind, Option<PathBuf>, Option<DownloadSource>);
 
 async fn configured_engine(
     engine: &EngineConfig,
-    env: &Environment,
-    downloader: ServerDownloader<'_>,
+    env: &EnvironmentVariables,
+    downloader: NatsServerDownloader<'_>,
 ) -> Result<EngineChoice, CliError> {
     let kind = engine.kind.unwrap_or(EngineKind::NatsServer);
     match (&engine.binary, &engine.download, kind) {
@@ -89,8 +89,8 @@ async fn configured_engine(
 /// Returns the first supported nats-server in PATH, or else a downloaded one. A dry run that would have to download it
 /// gets `None`.
 async fn find_or_download_server(
-    env: &Environment,
-    downloader: ServerDownloader<'_>,
+    env: &EnvironmentVariables,
+    downloader: NatsServerDownloader<'_>,
 ) -> Result<Option<PathBuf>, CliError> {
     let mut not_found = CliError::new(Reason::BinaryMissing, "nats-server is not in PATH");
     for path in executables_in_path("nats-server", env) {
@@ -107,12 +107,12 @@ async fn find_or_download_server(
     }
     not_found.message.push_str(". Put a current release in PATH, or pass its path with --engine-binary");
     match downloader.obtain(nats_release::DEFAULT_VERSION, std::env::consts::ARCH, not_found).await? {
-        ObtainedServer::Cached(path) => Ok(Some(path)),
-        ObtainedServer::Planned(_) => Ok(None),
+        NatsServerDownloadOutcome::Cached(path) => Ok(Some(path)),
+        NatsServerDownloadOutcome::Planned(_) => Ok(None),
     }
 }
 
-fn find_agent_binary(args: &args::BinaryArgs, env: &Environment) -> Result<PathBuf, CliError> {
+fn find_agent_binary(args: &args::NodeBinaryArgs, env: &EnvironmentVariables) -> Result<PathBuf, CliError> {
     if let Some(path) = &args.agent_binary {
         return resolve_executable(path, "--agent-binary");
     }
@@ -141,7 +141,7 @@ pub fn resolve_executable(path: &Path, option: &str) -> Result<PathBuf, CliError
 }
 
 /// Returns every executable called `name` in PATH, in order.
-fn executables_in_path(name: &str, env: &Environment) -> impl Iterator<Item = PathBuf> {
+fn executables_in_path(name: &str, env: &EnvironmentVariables) -> impl Iterator<Item = PathBuf> {
     env.binary_directories().into_iter().map(move |dir| dir.join(name)).filter(|path| is_executable(path))
 }
 
@@ -155,17 +155,17 @@ mod tests {
     use super::*;
     use crate::ui::Ui;
 
-    fn args_with_fake_agent() -> args::BinaryArgs {
-        args::BinaryArgs { agent_binary: Some("/bin/true".into()), ..args::BinaryArgs::default() }
+    fn args_with_fake_agent() -> args::NodeBinaryArgs {
+        args::NodeBinaryArgs { agent_binary: Some("/bin/true".into()), ..args::NodeBinaryArgs::default() }
     }
 
     fn find_binaries(
-        args: &args::BinaryArgs,
+        args: &args::NodeBinaryArgs,
         engine: &EngineConfig,
         count: usize,
-        env: &Environment,
-    ) -> Result<LocalBinaries, CliError> {
-        let downloader = ServerDownloader { ui: &Ui::non_interactive(), env, dry_run: false };
+        env: &EnvironmentVariables,
+    ) -> Result<LocalForestBinaries, CliError> {
+        let downloader = NatsServerDownloader { ui: &Ui::non_interactive(), env, dry_run: false };
         tokio::runtime::Runtime::new()
             .unwrap()
             .block_on(super::find_binaries(args, engine, count, env, downloader))
@@ -173,18 +173,20 @@ mod tests {
 
     #[test]
     fn missing_binary_error_names_the_binary_or_a_remedy() {
-        let env = Environment::from([("PATH", "/nonexistent:relative"), ("HOME", "/nonexistent")]);
+        let env = EnvironmentVariables::from([("PATH", "/nonexistent:relative"), ("HOME", "/nonexistent")]);
         let err = find_binaries(&args_with_fake_agent(), &EngineConfig::default(), 1, &env).unwrap_err();
         assert!(err.reason == Reason::BinaryMissing && err.message.contains("nats-server/releases"));
-        let args =
-            args::BinaryArgs { agent_binary: Some("/nonexistent/a".into()), ..args::BinaryArgs::default() };
+        let args = args::NodeBinaryArgs {
+            agent_binary: Some("/nonexistent/a".into()),
+            ..args::NodeBinaryArgs::default()
+        };
         let err = find_binaries(&args, &EngineConfig::default(), 1, &env).unwrap_err();
         assert!(err.message.starts_with("/nonexistent/a does not exist"), "{err}");
     }
 
     #[test]
     fn command_line_overrides_the_configuration() {
-        let env = Environment::default();
+        let env = EnvironmentVariables::default();
         let engine = EngineConfig {
             kind: Some(EngineKind::Nimsforest),
             binary: Some("/bin/true".into()),
@@ -198,7 +200,7 @@ mod tests {
             find_binaries(&args_with_fake_agent(), &engine, 3, &env).unwrap_err().reason,
             Reason::NotSupported
         );
-        let args = args::BinaryArgs { engine_binary: Some("/bin/sh".into()), ..args_with_fake_agent() };
+        let args = args::NodeBinaryArgs { engine_binary: Some("/bin/sh".into()), ..args_with_fake_agent() };
         let binaries = find_binaries(&args, &engine, 3, &env).unwrap();
         assert_eq!((binaries.engine, binaries.binary), (EngineKind::NatsServer, Some("/bin/sh".into())));
     }

@@ -13,8 +13,8 @@ use forest_core::id::ForestId;
 use forest_core::reason::Reason;
 use tempfile::NamedTempFile;
 
-use super::binaries::{LocalBinaries, is_executable, resolve_executable};
-use super::layout::LocalLayout;
+use super::binaries::{LocalForestBinaries, is_executable, resolve_executable};
+use super::layout::LocalForestDirLayout;
 use crate::args;
 use crate::atomic_file;
 use crate::config::EngineKind;
@@ -24,7 +24,7 @@ use crate::ui::progress::ProgressReporter;
 
 /// Returns the path of a local forest's own copy of the binary `source`. The path is derived from the file's device,
 /// inode, size and modification time, so each build gets its own.
-fn cache_path(layout: &LocalLayout, forest: &ForestId, source: &Path) -> Result<PathBuf, CliError> {
+fn cache_path(layout: &LocalForestDirLayout, forest: &ForestId, source: &Path) -> Result<PathBuf, CliError> {
     let cache_dir = layout.binaries_dir(forest);
     if source.starts_with(&cache_dir) {
         return Ok(source.to_owned());
@@ -39,31 +39,31 @@ fn cache_path(layout: &LocalLayout, forest: &ForestId, source: &Path) -> Result<
 /// Applies a function to the paths of a forest's binaries that are local files. An engine that each node downloads is
 /// left unchanged.
 fn map_binary_paths(
-    binaries: &LocalBinaries,
+    binaries: &LocalForestBinaries,
     mut map_path: impl FnMut(&Path) -> Result<PathBuf, CliError>,
-) -> Result<LocalBinaries, CliError> {
+) -> Result<LocalForestBinaries, CliError> {
     let binary = match &binaries.binary {
         Some(binary) if binaries.download.is_none() => Some(map_path(binary)?),
         binary => binary.clone(),
     };
-    Ok(LocalBinaries { agent: map_path(&binaries.agent)?, binary, ..binaries.clone() })
+    Ok(LocalForestBinaries { agent: map_path(&binaries.agent)?, binary, ..binaries.clone() })
 }
 
 /// Returns `binaries` with the paths that the local forest's own copies will have, without copying anything.
 pub fn planned_paths(
-    layout: &LocalLayout,
+    layout: &LocalForestDirLayout,
     forest: &ForestId,
-    binaries: &LocalBinaries,
-) -> Result<LocalBinaries, CliError> {
+    binaries: &LocalForestBinaries,
+) -> Result<LocalForestBinaries, CliError> {
     map_binary_paths(binaries, |source| cache_path(layout, forest, source))
 }
 
 /// Copies the binaries that the forest does not have yet, and returns `binaries` with the paths of the copies.
 pub fn cache_binaries(
-    layout: &LocalLayout,
+    layout: &LocalForestDirLayout,
     forest: &ForestId,
-    binaries: &LocalBinaries,
-) -> Result<LocalBinaries, CliError> {
+    binaries: &LocalForestBinaries,
+) -> Result<LocalForestBinaries, CliError> {
     map_binary_paths(binaries, |source| {
         let target = cache_path(layout, forest, source)?;
         if !target.exists() {
@@ -77,7 +77,7 @@ pub fn cache_binaries(
     })
 }
 
-fn link_or_copy(layout: &LocalLayout, source: &Path, target: &Path) -> io::Result<()> {
+fn link_or_copy(layout: &LocalForestDirLayout, source: &Path, target: &Path) -> io::Result<()> {
     let dir = target.parent().unwrap_or(Path::new("/"));
     let is_linked = find_in_other_forest(layout, target)
         .is_some_and(|existing| std::fs::hard_link(existing, target).is_ok());
@@ -94,7 +94,7 @@ fn link_or_copy(layout: &LocalLayout, source: &Path, target: &Path) -> io::Resul
 }
 
 /// Finds another local forest's cached copy of a binary.
-fn find_in_other_forest(layout: &LocalLayout, target: &Path) -> Option<PathBuf> {
+fn find_in_other_forest(layout: &LocalForestDirLayout, target: &Path) -> Option<PathBuf> {
     let name = target.file_name()?;
     let digest = target.parent()?.file_name()?;
     let forests = std::fs::read_dir(layout.forests()).ok()?.flatten();
@@ -103,7 +103,7 @@ fn find_in_other_forest(layout: &LocalLayout, target: &Path) -> Option<PathBuf> 
 }
 
 /// Removes the cached binaries that a local forest no longer runs. Failures are only logged.
-pub fn remove_unused(layout: &LocalLayout, forest: &ForestId, binaries: &LocalBinaries) {
+pub fn remove_unused(layout: &LocalForestDirLayout, forest: &ForestId, binaries: &LocalForestBinaries) {
     let cache_dir = layout.binaries_dir(forest);
     let is_in_use = |dir: &Path| {
         [Some(&binaries.agent), binaries.binary.as_ref()]
@@ -128,9 +128,9 @@ pub fn remove_unused(layout: &LocalLayout, forest: &ForestId, binaries: &LocalBi
 /// Returns a [`CliError`] that names a missing binary and the option that replaces it, or an unsuitable replacement.
 pub async fn replace_missing_binaries(
     forest: &ForestId,
-    binaries: &LocalBinaries,
-    overrides: &args::BinaryArgs,
-) -> Result<Option<LocalBinaries>, CliError> {
+    binaries: &LocalForestBinaries,
+    overrides: &args::NodeBinaryArgs,
+) -> Result<Option<LocalForestBinaries>, CliError> {
     let replacement = |missing: &Path, overrides: &Option<PathBuf>, option: &str| match overrides {
         Some(path) => resolve_executable(path, option),
         None => {
@@ -166,7 +166,7 @@ pub async fn replace_missing_binaries(
 ///
 /// # Errors
 /// Returns a [`CliError`] that names the unsuitable file.
-pub async fn verify_binaries(binaries: &LocalBinaries) -> Result<(), CliError> {
+pub async fn verify_binaries(binaries: &LocalForestBinaries) -> Result<(), CliError> {
     if !agent_exec::is_agent(&binaries.agent).await {
         let message = format!(
             "{0} is not a forest-agent binary: `{0} --version` did not print a forest-agent version",
@@ -197,7 +197,7 @@ pub async fn verify_binaries(binaries: &LocalBinaries) -> Result<(), CliError> {
 /// # Errors
 /// `engine_unsupported` if it is too old, and `download_failed` or `download_sha256` if it cannot be fetched intact.
 pub async fn check_download(
-    binaries: &LocalBinaries,
+    binaries: &LocalForestBinaries,
     progress: &mut ProgressReporter,
 ) -> Result<(), CliError> {
     let Some(download) = &binaries.download else { return Ok(()) };
@@ -214,8 +214,8 @@ pub async fn check_download(
 mod tests {
     use super::*;
 
-    fn binaries_with_agent(agent: &Path) -> LocalBinaries {
-        LocalBinaries {
+    fn binaries_with_agent(agent: &Path) -> LocalForestBinaries {
+        LocalForestBinaries {
             agent: agent.to_owned(),
             engine: EngineKind::NatsServer,
             binary: None,
@@ -226,7 +226,7 @@ mod tests {
     #[test]
     fn build_is_copied_once_and_a_rebuild_does_not_change_the_copy() {
         let dir = tempfile::tempdir().unwrap();
-        let layout = LocalLayout::new(dir.path().join("local"));
+        let layout = LocalForestDirLayout::new(dir.path().join("local"));
         let [grove, elm]: [ForestId; 2] = ["grove", "elm"].map(|name| name.parse().unwrap());
         let build = dir.path().join("forest-agent");
         std::fs::write(&build, "first").unwrap();
@@ -245,7 +245,7 @@ mod tests {
         // Overwrite the file in place, as `cp` does.
         std::fs::write(&build, "second build").unwrap();
         let second = cache_binaries(&layout, &grove, &binaries_with_agent(&build)).unwrap();
-        let text = |binaries: &LocalBinaries| std::fs::read_to_string(&binaries.agent).unwrap();
+        let text = |binaries: &LocalForestBinaries| std::fs::read_to_string(&binaries.agent).unwrap();
         assert_eq!((text(&first), text(&second)), ("first".to_owned(), "second build".to_owned()));
         remove_unused(&layout, &grove, &second);
         assert!(!first.agent.exists() && second.agent.exists() && shared.agent.exists());
@@ -260,20 +260,23 @@ mod tests {
         std::fs::set_permissions(&agent, Permissions::from_mode(0o700)).unwrap();
         let present = binaries_with_agent(&agent);
         let missing = binaries_with_agent("/nowhere/forest-agent".as_ref());
-        let overrides = args::BinaryArgs { agent_binary: Some(agent.clone()), ..args::BinaryArgs::default() };
+        let overrides =
+            args::NodeBinaryArgs { agent_binary: Some(agent.clone()), ..args::NodeBinaryArgs::default() };
         assert_eq!(replace_missing_binaries(&grove, &present, &overrides).await.unwrap(), None);
         assert_eq!(
             replace_missing_binaries(&grove, &missing, &overrides).await.unwrap().unwrap().agent,
             agent
         );
-        let other =
-            args::BinaryArgs { agent_binary: Some("/bin/true".into()), ..args::BinaryArgs::default() };
+        let other = args::NodeBinaryArgs {
+            agent_binary: Some("/bin/true".into()),
+            ..args::NodeBinaryArgs::default()
+        };
         let rejection = replace_missing_binaries(&grove, &missing, &other).await.unwrap_err();
         assert!(rejection.message.starts_with("/bin/true is not a forest-agent binary"), "{rejection}");
         let error =
-            replace_missing_binaries(&grove, &missing, &args::BinaryArgs::default()).await.unwrap_err();
+            replace_missing_binaries(&grove, &missing, &args::NodeBinaryArgs::default()).await.unwrap_err();
         assert!(error.message.contains("repair grove --agent-binary FILE"), "{error}");
-        let other = LocalBinaries { binary: Some("/bin/true".into()), ..present };
+        let other = LocalForestBinaries { binary: Some("/bin/true".into()), ..present };
         assert_eq!(verify_binaries(&other).await.unwrap_err().reason, Reason::EngineNotExecutable);
     }
 }

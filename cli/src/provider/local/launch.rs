@@ -10,10 +10,10 @@ use std::process::{Child, Command, ExitCode, Stdio};
 
 use forest_core::reason::Reason;
 
-use super::binaries::LocalBinaries;
+use super::binaries::LocalForestBinaries;
 use super::layout::NodeDir;
 use crate::error::CliError;
-use crate::forest::launch_options::LaunchOptions;
+use crate::forest::launch_options::StoredEngineLaunchOptions;
 
 /// Environment variables that the agent must not inherit, because they would point it to a service manager or another
 /// configuration.
@@ -45,8 +45,8 @@ pub fn link_agent_binary(binary: &Path, node: &NodeDir) -> Result<(), CliError> 
 /// # Errors
 /// Returns a [`CliError`] if the log cannot be opened or the process cannot be spawned.
 pub fn spawn_agent(
-    binaries: &LocalBinaries,
-    launch_options: &LaunchOptions,
+    binaries: &LocalForestBinaries,
+    launch_options: &StoredEngineLaunchOptions,
     node: &NodeDir,
 ) -> Result<Child, CliError> {
     link_agent_binary(&binaries.agent, node)?;

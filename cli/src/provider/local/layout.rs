@@ -7,9 +7,9 @@ use forest_core::registry::{Registry, SharedDocument as _};
 
 /// Root directory of all local forests.
 #[derive(Debug, Clone)]
-pub struct LocalLayout(PathBuf);
+pub struct LocalForestDirLayout(PathBuf);
 
-impl LocalLayout {
+impl LocalForestDirLayout {
     /// Creates the directory layout of local forests under `root`.
     pub fn new(root: PathBuf) -> Self {
         Self(root)

@@ -2,9 +2,9 @@
 
 use forest_core::id::ForestId;
 use forest_core::reason::Reason;
-use forest_core::registry::{InstanceLock, InstanceLockError};
+use forest_core::registry::{SingleInstanceLock, SingleInstanceLockError};
 
-use super::layout::LocalLayout;
+use super::layout::LocalForestDirLayout;
 use crate::error::{CliError, format_error_chain};
 
 /// Acquires the lock that admits one command at a time to the local forest `forest`. It is held until it is dropped or
@@ -12,14 +12,14 @@ use crate::error::{CliError, format_error_chain};
 ///
 /// # Errors
 /// Returns a [`CliError`] that names the process holding the lock, or the I/O error.
-pub fn acquire(layout: &LocalLayout, forest: &ForestId) -> Result<InstanceLock, CliError> {
+pub fn acquire(layout: &LocalForestDirLayout, forest: &ForestId) -> Result<SingleInstanceLock, CliError> {
     let path = layout.lock(forest);
     loop {
-        match InstanceLock::acquire(&path) {
+        match SingleInstanceLock::acquire(&path) {
             Ok(lock) if lock.is_still_at_path() => return Ok(lock),
             // The previous holder removed the lock file in the meantime, so retry.
             Ok(_) => {}
-            Err(InstanceLockError::Held { pid, .. }) => {
+            Err(SingleInstanceLockError::Held { pid, .. }) => {
                 let holder = pid.map_or_else(String::new, |pid| format!(" (process {pid})"));
                 let message = format!(
                     "another morpheus command{holder} is working on forest {forest}; wait for it to finish"
@@ -32,7 +32,7 @@ pub fn acquire(layout: &LocalLayout, forest: &ForestId) -> Result<InstanceLock, 
 }
 
 /// Removes a local forest's lock file. The caller must hold the lock.
-pub fn remove(layout: &LocalLayout, forest: &ForestId) -> Result<(), CliError> {
+pub fn remove(layout: &LocalForestDirLayout, forest: &ForestId) -> Result<(), CliError> {
     let path = layout.lock(forest);
     std::fs::remove_file(&path).map_err(|err| CliError::local_io("remove", &path, &err))
 }
@@ -44,7 +44,7 @@ mod tests {
     #[test]
     fn second_command_fails_with_the_pid_of_the_lock_holder() {
         let dir = tempfile::tempdir().unwrap();
-        let layout = LocalLayout::new(dir.path().to_owned());
+        let layout = LocalForestDirLayout::new(dir.path().to_owned());
         let grove = "grove".parse().unwrap();
         let lock = acquire(&layout, &grove).unwrap();
         let err = acquire(&layout, &grove).unwrap_err();

@@ -10,7 +10,7 @@ use forest_core::id::{ForestId, NodeId};
 use forest_core::redact::Redactor;
 use jiff::Timestamp;
 
-use super::LocalProvider;
+use super::LocalForestProvider;
 use crate::forest::logs::{LogLine, parse_timestamp};
 
 /// Poll interval when following logs.
@@ -39,7 +39,7 @@ struct LogFileCursor {
     last_timestamp: Option<Timestamp>,
 }
 
-impl LocalProvider {
+impl LocalForestProvider {
     pub fn log_reader(&self, forest: &ForestId, nodes: Vec<NodeId>) -> LocalLogReader {
         let with_dir = |node: NodeId| {
             let dir = self.layout.node(forest, &node);
@@ -151,7 +151,7 @@ fn read_from_offset(path: &Path, source: &mut LogFileCursor) -> io::Result<Strin
 
 #[cfg(test)]
 mod tests {
-    use super::super::layout::LocalLayout;
+    use super::super::layout::LocalForestDirLayout;
     use super::*;
 
     #[test]
@@ -165,7 +165,8 @@ mod tests {
     fn logs_are_merged_followed_redacted_and_reread_after_truncation() {
         let dir = tempfile::tempdir().unwrap();
         let node: NodeId = "grove-node-1".parse().unwrap();
-        let node_dir = LocalLayout::new(dir.path().to_owned()).node(&"grove".parse().unwrap(), &node);
+        let node_dir =
+            LocalForestDirLayout::new(dir.path().to_owned()).node(&"grove".parse().unwrap(), &node);
         std::fs::create_dir_all(node_dir.child_logs()).unwrap();
         let engine = node_dir.child_logs().join("engine.log");
         std::fs::write(node_dir.agent_log(), "2026-11-22T20:00:02Z b\n  of b\n2026-11-22T20:00:02Z [1] a child=\"engine\"\n2026-11-22T20:00:04Z d").unwrap();

@@ -24,17 +24,17 @@ use forest_core::registry::Registry;
 
 use crate::atomic_file;
 use crate::config::{EngineConfig, EngineKind};
-use crate::environment::Environment;
+use crate::environment::EnvironmentVariables;
 use crate::error::CliError;
-use crate::forest::launch_options::LaunchInputs;
+use crate::forest::launch_options::EngineEnvAndFiles;
 use crate::forest::loopback::LoopbackNetwork;
-use crate::forest::probe::{ProbeClient, ProbeTarget};
+use crate::forest::probe::{NodeProbeAddress, NodeProbeHttpClient};
 use crate::forest::record;
-use crate::forest::wait::AwaitedNode;
+use crate::forest::wait::NodeAwaitingReadiness;
 use crate::name_generator;
 use crate::registry_client::RegistryClient;
-use binaries::LocalBinaries;
-use layout::{LocalLayout, NodeDir};
+use binaries::LocalForestBinaries;
+use layout::{LocalForestDirLayout, NodeDir};
 
 /// Poll interval while an agent is being replaced.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -42,26 +42,26 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const AGENT_RESTART_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Desired state of a local forest.
-pub type LocalForestRecord = record::ForestRecord<LocalBinaries>;
+pub type LocalForestRecord = record::ForestRegistryRecord<LocalForestBinaries>;
 
 /// The provider that runs forests on this host: its directory layout, registry and clients.
-pub struct LocalProvider {
+pub struct LocalForestProvider {
     /// Directory layout of local forests.
-    pub layout: LocalLayout,
+    pub layout: LocalForestDirLayout,
     pub registry_client: RegistryClient,
-    http: ProbeClient,
-    env: Environment,
+    http: NodeProbeHttpClient,
+    env: EnvironmentVariables,
     /// Configured engine for new forests.
     engine: EngineConfig,
 }
 
-impl LocalProvider {
+impl LocalForestProvider {
     /// Opens the provider that runs forests on this host.
     ///
     /// # Errors
     /// Returns a [`CliError`] if the OS is not Linux, no home directory is known, or the state directory cannot be
     /// created.
-    pub fn open(env: &Environment) -> Result<Self, CliError> {
+    pub fn open(env: &EnvironmentVariables) -> Result<Self, CliError> {
         if !cfg!(target_os = "linux") {
             let message = "local forests require Linux, because each node needs its own loopback address";
             return Err(CliError::new(Reason::NotSupported, message));
@@ -71,7 +71,7 @@ impl LocalProvider {
         Ok(Self {
             layout,
             registry_client,
-            http: ProbeClient::new()?,
+            http: NodeProbeHttpClient::new()?,
             env: env.clone(),
             engine: EngineConfig::default(),
         })
@@ -141,7 +141,11 @@ impl LocalProvider {
     }
 
     /// Stores the engines' files and variables for a forest that is being planted.
-    fn store_launch_inputs(&self, forest: &ForestId, launch_inputs: &LaunchInputs) -> Result<(), CliError> {
+    fn store_launch_inputs(
+        &self,
+        forest: &ForestId,
+        launch_inputs: &EngineEnvAndFiles,
+    ) -> Result<(), CliError> {
         let dir = self.layout.engine_files_dir(forest);
         for (artifact, bytes) in &launch_inputs.contents {
             atomic_file::create_private_dir(&dir)?;
@@ -158,7 +162,7 @@ impl LocalProvider {
         &self,
         record: &LocalForestRecord,
         node: &NodeId,
-    ) -> Result<AwaitedNode, CliError> {
+    ) -> Result<NodeAwaitingReadiness, CliError> {
         let dir = self.layout.node(&record.id, node);
         let agent = if self.is_agent_running(&record.id, node) {
             None
@@ -166,7 +170,7 @@ impl LocalProvider {
             node::write_node_config(&self.layout, record, node)?;
             Some((launch::spawn_agent(&record.binaries, &record.launch_options, &dir)?, dir.agent_log()))
         };
-        Ok(AwaitedNode { target: probe_target(record, node)?, agent })
+        Ok(NodeAwaitingReadiness { target: probe_target(record, node)?, agent })
     }
 
     /// Applies the recorded binaries and configuration to a node. The agent is replaced while its servers keep running.
@@ -219,8 +223,8 @@ impl LocalProvider {
     /// unchanged, only the uptime distinguishes it from the old agent, which has the old configuration.
     async fn is_new_agent_running(
         &self,
-        binaries: &LocalBinaries,
-        target: &ProbeTarget,
+        binaries: &LocalForestBinaries,
+        target: &NodeProbeAddress,
         dir: &NodeDir,
         requested_at: Instant,
     ) -> bool {
@@ -243,18 +247,18 @@ impl LocalProvider {
 }
 
 /// Returns the address at which a local node's health is queried.
-fn probe_target(record: &LocalForestRecord, node: &NodeId) -> Result<ProbeTarget, CliError> {
+fn probe_target(record: &LocalForestRecord, node: &NodeId) -> Result<NodeProbeAddress, CliError> {
     let ip = record.address(node).ok_or_else(|| {
         CliError::new(
             Reason::LocalState,
             format!("{node} has no address in the record of forest {}", record.id),
         )
     })?;
-    Ok(ProbeTarget::with_default_ports(node.clone(), ip.into()))
+    Ok(NodeProbeAddress::with_default_ports(node.clone(), ip.into()))
 }
 
 /// Opens the registry of the local forests.
-pub fn open_registry(layout: &LocalLayout) -> Result<RegistryClient, CliError> {
+pub fn open_registry(layout: &LocalForestDirLayout) -> Result<RegistryClient, CliError> {
     RegistryClient::open_local(&layout.registry(), &layout.registry_queue_lock(), layout.cached_registries())
 }
 
@@ -262,9 +266,9 @@ pub fn open_registry(layout: &LocalLayout) -> Result<RegistryClient, CliError> {
 ///
 /// # Errors
 /// Returns a [`CliError`] if no home directory is known.
-pub fn layout(env: &Environment) -> Result<LocalLayout, CliError> {
+pub fn layout(env: &EnvironmentVariables) -> Result<LocalForestDirLayout, CliError> {
     let state = env.xdg_dir("XDG_STATE_HOME", ".local/state").ok_or_else(|| {
         CliError::new(Reason::LocalState, "cannot locate the state directory: set HOME or XDG_STATE_HOME")
     })?;
-    Ok(LocalLayout::new(state.join("morpheus/local")))
+    Ok(LocalForestDirLayout::new(state.join("morpheus/local")))
 }

@@ -183,7 +183,7 @@ impl ProcessHandle {
 mod tests {
     use std::process::{Command, Stdio};
 
-    use super::super::layout::LocalLayout;
+    use super::super::layout::LocalForestDirLayout;
     use super::*;
 
     #[test]
@@ -198,7 +198,7 @@ mod tests {
 
     #[tokio::test]
     async fn only_the_nodes_own_processes_are_found_and_stopped() {
-        let layout = LocalLayout::new("/tmp/morpheus process test".into());
+        let layout = LocalForestDirLayout::new("/tmp/morpheus process test".into());
         let node = |n| layout.node(&"grove".parse().unwrap(), &format!("grove-node-{n}").parse().unwrap());
         let one = node(1);
         let ten = node(10);

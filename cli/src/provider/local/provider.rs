@@ -6,33 +6,33 @@ use std::time::Duration;
 
 use forest_core::id::{ForestId, NodeId};
 use forest_core::reason::Reason;
-use forest_core::registry::{InstanceLock, Registry};
+use forest_core::registry::{Registry, SingleInstanceLock};
 use forest_core::secret::Secret;
 use futures::future::join_all;
 use jiff::Timestamp;
 use serde_json::Value;
 use tokio::process::Command;
 
-use super::binaries::{self, LocalBinaries, SINGLE_NIMSFOREST_NODE_MESSAGE};
-use super::{LocalForestRecord, LocalProvider, binary_cache, lock, probe_target, process};
-use crate::args::{self, MonitoringAccess};
+use super::binaries::{self, LocalForestBinaries, SINGLE_NIMSFOREST_NODE_MESSAGE};
+use super::{LocalForestProvider, LocalForestRecord, binary_cache, lock, probe_target, process};
+use crate::args::{self, MonitoringPortAccess};
 use crate::atomic_file;
 use crate::config::EngineKind;
 use crate::error::CliError;
-use crate::forest::artifacts::Artifact;
-use crate::forest::hosts::TrustedHost;
-use crate::forest::launch_options::{LaunchInputs, LaunchOptions};
+use crate::forest::artifacts::ShareArtifactFile;
+use crate::forest::hosts::TrustedMachineAddress;
+use crate::forest::launch_options::{EngineEnvAndFiles, StoredEngineLaunchOptions};
 use crate::forest::logs::{LogLine, keep_newest};
-use crate::forest::probe::ProbeClient;
+use crate::forest::probe::NodeProbeHttpClient;
 use crate::forest::provider::{
-    DestroyOptions, LocatedForest, LocatedNodes, LogQuery, Provider, RegistryAccess, RegistryEdit,
-    RestartOptions, UpgradePaths,
+    ForestWithNodeAddresses, LogQuery, MachineTeardownOptions, NodeDiscoveryResult, Provider, RegistryAccess,
+    RegistryEdit, UpgradeBinaryPaths, UpgradeRestartOptions,
 };
-use crate::forest::record::{self, PlantRequest};
+use crate::forest::record::{self, NewForestSettings};
 use crate::forest::report::OrphanedResource;
-use crate::forest::server_download::ServerDownloader;
+use crate::forest::server_download::NatsServerDownloader;
 use crate::forest::teardown::{NodeOutcome, known_nodes};
-use crate::forest::wait::AwaitedNode;
+use crate::forest::wait::NodeAwaitingReadiness;
 use crate::forest::{agent_exec, upgrade_check};
 use crate::registry_client::RegistryClient;
 use crate::ui::Ui;
@@ -41,7 +41,7 @@ use crate::ui::progress::ProgressReporter;
 /// Number of past lines shown when following logs, as in `journalctl`.
 const DEFAULT_TAIL_LINES: usize = 10;
 
-impl RegistryAccess for LocalProvider {
+impl RegistryAccess for LocalForestProvider {
     fn read(&self) -> Result<Registry, CliError> {
         self.registry_client.read()
     }
@@ -54,22 +54,22 @@ impl RegistryAccess for LocalProvider {
         self.registry_client.delete_secrets(forest)
     }
 
-    fn delete_unused_artifacts(&self, registry: &Registry, forest: &ForestId, _: &[Artifact]) {
+    fn delete_unused_artifacts(&self, registry: &Registry, forest: &ForestId, _: &[ShareArtifactFile]) {
         if let Some(record) = LocalForestRecord::find(registry, forest) {
             binary_cache::remove_unused(&self.layout, forest, &record.binaries);
         }
     }
 }
 
-impl Provider for LocalProvider {
-    type Binaries = LocalBinaries;
-    type Preflight = LocalBinaries;
-    type UpgradeBinaries = LocalBinaries;
+impl Provider for LocalForestProvider {
+    type Binaries = LocalForestBinaries;
+    type Preflight = LocalForestBinaries;
+    type UpgradeBinaries = LocalForestBinaries;
 
     const PROVISION_TIMEOUT: Duration = Duration::from_secs(60);
     const RESTART_TIMEOUT: Duration = Duration::from_secs(60);
 
-    fn http(&self) -> &ProbeClient {
+    fn http(&self) -> &NodeProbeHttpClient {
         &self.http
     }
 
@@ -91,7 +91,7 @@ impl Provider for LocalProvider {
         command_line
     }
 
-    fn lock(&self, forest: &ForestId, is_new: bool) -> Result<Option<InstanceLock>, CliError> {
+    fn lock(&self, forest: &ForestId, is_new: bool) -> Result<Option<SingleInstanceLock>, CliError> {
         let lock = lock::acquire(&self.layout, forest)?;
         if is_new && self.registry_client.read()?.forest(forest).is_none() {
             // Delete secrets left by a previous forest of this name, because its bootstrap cannot be resumed.
@@ -100,7 +100,7 @@ impl Provider for LocalProvider {
         Ok(Some(lock))
     }
 
-    async fn locate(&self, registry: &Registry, record: &LocalForestRecord) -> LocatedNodes {
+    async fn locate(&self, registry: &Registry, record: &LocalForestRecord) -> NodeDiscoveryResult {
         let entries: Vec<String> = registry.entries(&record.id).into_iter().map(|entry| entry.id).collect();
         let directories = self.nodes_with_directory(&record.id);
         let is_orphan = |id: &str| record.members.iter().all(|member| member.as_str() != id);
@@ -114,13 +114,13 @@ impl Provider for LocalProvider {
         let nodes: BTreeSet<&NodeId> = record.members.iter().chain(&directories).collect();
         let running =
             nodes.into_iter().filter(|node| !has_left(node) && self.is_agent_running(&record.id, node));
-        LocatedNodes {
+        NodeDiscoveryResult {
             targets: record.members.iter().filter_map(|node| probe_target(record, node).ok()).collect(),
             absent: Vec::new(),
             orphans: orphans.filter(|orphan| is_orphan(&orphan.id)).collect(),
             hosts: Ok(running
                 .filter_map(|node| {
-                    Some((node.clone(), TrustedHost::from_provider(record.address(node)?.into())))
+                    Some((node.clone(), TrustedMachineAddress::from_provider(record.address(node)?.into())))
                 })
                 .collect()),
         }
@@ -130,7 +130,7 @@ impl Provider for LocalProvider {
         &self,
         record: &LocalForestRecord,
         node: &NodeId,
-        _: TrustedHost,
+        _: TrustedMachineAddress,
         agent_args: &[&str],
     ) -> Result<Command, CliError> {
         Ok(self.agent_command(record, node, agent_args))
@@ -139,7 +139,7 @@ impl Provider for LocalProvider {
     fn tunnel_command(
         &self,
         _: &LocalForestRecord,
-        _: TrustedHost,
+        _: TrustedMachineAddress,
         _: &str,
     ) -> Result<Option<Command>, CliError> {
         Ok(None)
@@ -147,7 +147,7 @@ impl Provider for LocalProvider {
 
     async fn stream_logs(
         &self,
-        forest: &LocatedForest<'_, Self>,
+        forest: &ForestWithNodeAddresses<'_, Self>,
         nodes: Vec<NodeId>,
         query: LogQuery,
         on_line: &mut dyn FnMut(LogLine) -> Result<bool, CliError>,
@@ -180,9 +180,9 @@ impl Provider for LocalProvider {
         forest: &ForestId,
         record: Option<&LocalForestRecord>,
         new_nodes: usize,
-        binary_args: &args::BinaryArgs,
-        downloader: ServerDownloader<'_>,
-    ) -> Result<LocalBinaries, CliError> {
+        binary_args: &args::NodeBinaryArgs,
+        downloader: NatsServerDownloader<'_>,
+    ) -> Result<LocalForestBinaries, CliError> {
         let Some(record) = record else {
             self.check_no_unrecorded_nodes(registry, forest)?;
             let binaries =
@@ -209,7 +209,7 @@ impl Provider for LocalProvider {
         Ok(binaries.clone())
     }
 
-    fn notes<'a>(&self, _: &'a LocalBinaries) -> &'a [String] {
+    fn notes<'a>(&self, _: &'a LocalForestBinaries) -> &'a [String] {
         &[]
     }
 
@@ -217,17 +217,17 @@ impl Provider for LocalProvider {
         &self,
         registry: &Registry,
         forest: &ForestId,
-        preflight: &LocalBinaries,
-    ) -> Result<PlantRequest<LocalBinaries>, CliError> {
-        Ok(PlantRequest {
+        preflight: &LocalForestBinaries,
+    ) -> Result<NewForestSettings<LocalForestBinaries>, CliError> {
+        Ok(NewForestSettings {
             provider: "local",
             location: "localhost".to_owned(),
             count: 1,
             provisioning_id: String::new(),
             network: Some(self.choose_network(registry, forest)?),
             binaries: binary_cache::planned_paths(&self.layout, forest, preflight)?,
-            monitoring: MonitoringAccess::Open,
-            launch_options: LaunchOptions::default(),
+            monitoring: MonitoringPortAccess::Open,
+            launch_options: StoredEngineLaunchOptions::default(),
         })
     }
 
@@ -235,7 +235,11 @@ impl Provider for LocalProvider {
         self.check_ports(record, nodes).await
     }
 
-    fn preview(&self, _: &LocalForestRecord, _: &LocalBinaries) -> Result<Option<(Value, String)>, CliError> {
+    fn preview(
+        &self,
+        _: &LocalForestRecord,
+        _: &LocalForestBinaries,
+    ) -> Result<Option<(Value, String)>, CliError> {
         Ok(None)
     }
 
@@ -243,10 +247,10 @@ impl Provider for LocalProvider {
         &self,
         record: &mut LocalForestRecord,
         nodes: &[NodeId],
-        preflight: &LocalBinaries,
-        launch_inputs: &LaunchInputs,
+        preflight: &LocalForestBinaries,
+        launch_inputs: &EngineEnvAndFiles,
         _: &mut ProgressReporter,
-    ) -> Result<Vec<AwaitedNode>, CliError> {
+    ) -> Result<Vec<NodeAwaitingReadiness>, CliError> {
         // Store the launch options before any engine starts and needs them.
         self.store_launch_inputs(&record.id, launch_inputs)?;
         self.install_binaries(record, preflight)?;
@@ -258,7 +262,7 @@ impl Provider for LocalProvider {
     async fn repair(
         &self,
         forest: &ForestId,
-        binary_args: &args::BinaryArgs,
+        binary_args: &args::NodeBinaryArgs,
         ui: &Ui,
     ) -> Result<Vec<NodeId>, CliError> {
         let mut record = LocalForestRecord::require_live(&self.registry_client.read()?, forest)?;
@@ -290,7 +294,7 @@ impl Provider for LocalProvider {
         &self,
         registry: &Registry,
         record: &LocalForestRecord,
-        _: DestroyOptions,
+        _: MachineTeardownOptions,
         progress: &mut ProgressReporter,
     ) -> Result<Vec<NodeOutcome>, CliError> {
         let forest = &record.id;
@@ -331,11 +335,13 @@ impl Provider for LocalProvider {
         let names: BTreeSet<String> = existing_names.iter().chain(new_names).cloned().collect();
         let has_no_new_names = names.len() == existing_names.len();
         if !has_no_new_names {
-            let launch_options =
-                LaunchOptions { secrets: names.into_iter().collect(), ..record.launch_options.clone() };
+            let launch_options = StoredEngineLaunchOptions {
+                secrets: names.into_iter().collect(),
+                ..record.launch_options.clone()
+            };
             let record = LocalForestRecord { launch_options, ..record.clone() };
             self.registry_client.update(|registry| {
-                Ok(record::set_launch_options::<LocalBinaries>(
+                Ok(record::set_launch_options::<LocalForestBinaries>(
                     registry,
                     forest,
                     &record.launch_options,
@@ -359,14 +365,14 @@ impl Provider for LocalProvider {
     async fn inspect_upgrade(
         &self,
         record: &LocalForestRecord,
-        paths: UpgradePaths<'_>,
-    ) -> Result<LocalBinaries, CliError> {
+        paths: UpgradeBinaryPaths<'_>,
+    ) -> Result<LocalForestBinaries, CliError> {
         let agent =
             paths.agent.map(|path| binaries::resolve_executable(path, "--agent-binary")).transpose()?;
         let engine =
             paths.engine.map(|path| binaries::resolve_executable(path, "--engine-binary")).transpose()?;
         let current = record.binaries.clone();
-        let new_binaries = LocalBinaries {
+        let new_binaries = LocalForestBinaries {
             agent: agent.unwrap_or(current.agent),
             download: current.download.filter(|_| engine.is_none()),
             binary: engine.or(current.binary),
@@ -379,12 +385,12 @@ impl Provider for LocalProvider {
 
     async fn upload(
         &self,
-        forest: &LocatedForest<'_, Self>,
+        forest: &ForestWithNodeAddresses<'_, Self>,
         _: &[&NodeId],
-        upgrade: &LocalBinaries,
-        _: RestartOptions,
+        upgrade: &LocalForestBinaries,
+        _: UpgradeRestartOptions,
         _: &mut ProgressReporter,
-    ) -> Result<LocalBinaries, CliError> {
+    ) -> Result<LocalForestBinaries, CliError> {
         binary_cache::cache_binaries(&self.layout, &forest.record.id, upgrade)
     }
 
@@ -392,10 +398,10 @@ impl Provider for LocalProvider {
     /// clients before it restarts. The executables of the running processes show whether the engine needs a restart.
     async fn upgrade_node(
         &self,
-        forest: &LocatedForest<'_, Self>,
+        forest: &ForestWithNodeAddresses<'_, Self>,
         node: &NodeId,
-        _: &LocalBinaries,
-        restart: RestartOptions,
+        _: &LocalForestBinaries,
+        restart: UpgradeRestartOptions,
         progress: &mut ProgressReporter,
     ) -> Result<(), CliError> {
         let record = &forest.record;
@@ -421,12 +427,12 @@ impl Provider for LocalProvider {
     }
 }
 
-impl LocalProvider {
+impl LocalForestProvider {
     /// Checks that the agent in `new_binaries` can read the state of every member, before any node is changed.
     async fn check_state(
         &self,
         record: &LocalForestRecord,
-        new_binaries: &LocalBinaries,
+        new_binaries: &LocalForestBinaries,
     ) -> Result<(), CliError> {
         for node in &record.members {
             agent_exec::check_state(
@@ -443,7 +449,7 @@ impl LocalProvider {
     fn install_binaries(
         &self,
         record: &mut LocalForestRecord,
-        new_binaries: &LocalBinaries,
+        new_binaries: &LocalForestBinaries,
     ) -> Result<(), CliError> {
         let cached = binary_cache::cache_binaries(&self.layout, &record.id, new_binaries)?;
         if cached != record.binaries {

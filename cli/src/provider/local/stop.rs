@@ -6,7 +6,7 @@ use forest_core::id::{ForestId, NodeId};
 use forest_core::reason::Reason;
 use futures::future::join_all;
 
-use super::LocalProvider;
+use super::LocalForestProvider;
 use super::process::{self, ProcessHandle};
 use crate::atomic_file;
 use crate::error::CliError;
@@ -18,7 +18,7 @@ const CHILD_STOP_TIMEOUT: Duration = Duration::from_secs(15);
 /// Maximum wait for a process to exit after SIGKILL.
 const KILL_TIMEOUT: Duration = Duration::from_secs(5);
 
-impl LocalProvider {
+impl LocalForestProvider {
     /// Stops all processes of a node, then removes its directory.
     pub(super) async fn remove_node(&self, forest: &ForestId, node: &NodeId) -> Result<(), CliError> {
         let dir = self.layout.node(forest, node);
@@ -47,13 +47,16 @@ async fn stop_processes(
     }
     match find().first() {
         None => Ok(()),
-        Some(process) => Err(still_running_error(process, node, "the process keeps restarting after being stopped")),
+        Some(process) => {
+            Err(still_running_error(process, node, "the process keeps restarting after being stopped"))
+        }
     }
 }
 
 async fn stop_process(process: &ProcessHandle, grace: Duration, node: &NodeId) -> Result<(), CliError> {
-    let signal_error =
-        |err: std::io::Error| still_running_error(process, node, &format!("the process could not be signalled: {err}"));
+    let signal_error = |err: std::io::Error| {
+        still_running_error(process, node, &format!("the process could not be signalled: {err}"))
+    };
     process.terminate().map_err(signal_error)?;
     if process.wait_for_exit(grace).await {
         return Ok(());
@@ -66,5 +69,8 @@ async fn stop_process(process: &ProcessHandle, grace: Duration, node: &NodeId) -
 }
 
 fn still_running_error(process: &ProcessHandle, node: &NodeId, cause: &str) -> CliError {
-    CliError::new(Reason::StillRunning, format!("failed to stop process {} of {node}: {cause}", process.pid()))
+    CliError::new(
+        Reason::StillRunning,
+        format!("failed to stop process {} of {node}: {cause}", process.pid()),
+    )
 }

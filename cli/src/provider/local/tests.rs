@@ -3,36 +3,36 @@ use jiff::Timestamp;
 use proptest::prelude::*;
 
 use super::*;
-use crate::args::MonitoringAccess;
-use crate::forest::artifacts::Artifact;
-use crate::forest::launch_options::{EngineFile, LaunchOptions};
+use crate::args::MonitoringPortAccess;
+use crate::forest::artifacts::ShareArtifactFile;
+use crate::forest::launch_options::{StoredEngineConfigFile, StoredEngineLaunchOptions};
 use crate::forest::record::{
-    PlantRequest, RecordWriter, grow, mark_ready, mark_removing, plant, remove_member, set_binaries,
-    set_launch_options,
+    NewForestSettings, RegistryChangeAuthor, grow, mark_ready, mark_removing, plant, remove_member,
+    set_binaries, set_launch_options,
 };
 
 const NOW: Timestamp = Timestamp::UNIX_EPOCH;
 
-fn writer() -> RecordWriter {
-    RecordWriter { now: NOW, ..RecordWriter::current() }
+fn writer() -> RegistryChangeAuthor {
+    RegistryChangeAuthor { now: NOW, ..RegistryChangeAuthor::current() }
 }
 
-fn request(count: u8, seed: u64) -> PlantRequest<LocalBinaries> {
-    let binaries = LocalBinaries {
+fn request(count: u8, seed: u64) -> NewForestSettings<LocalForestBinaries> {
+    let binaries = LocalForestBinaries {
         agent: "/bin/forest-agent".into(),
         engine: EngineKind::NatsServer,
         binary: Some("/bin/nats-server".into()),
         download: None,
     };
-    PlantRequest {
+    NewForestSettings {
         provider: "local",
         location: "localhost".to_owned(),
         count,
         provisioning_id: String::new(),
         network: LoopbackNetwork::choose(seed, &BTreeSet::new()),
         binaries,
-        monitoring: MonitoringAccess::Open,
-        launch_options: LaunchOptions::default(),
+        monitoring: MonitoringPortAccess::Open,
+        launch_options: StoredEngineLaunchOptions::default(),
     }
 }
 
@@ -49,7 +49,7 @@ fn find_record(registry: &Registry) -> LocalForestRecord {
 }
 
 fn mark_nodes_ready(registry: &Registry, nodes: &[NodeId]) -> Option<Registry> {
-    mark_ready::<LocalBinaries>(registry, &grove(), nodes, NOW)
+    mark_ready::<LocalForestBinaries>(registry, &grove(), nodes, NOW)
 }
 
 fn grow_by(registry: &Registry, count: u8) -> (Option<Registry>, LocalForestRecord, Vec<NodeId>) {
@@ -73,7 +73,7 @@ fn grow_fails_when_the_network_is_full() {
     for count in [100, 54] {
         registry = mark_all_ready(&grow_by(&registry, count).0.unwrap());
     }
-    let err = grow::<LocalBinaries>(&registry, &grove(), 1, &writer()).unwrap_err();
+    let err = grow::<LocalForestBinaries>(&registry, &grove(), 1, &writer()).unwrap_err();
     assert!(err.message.contains("addresses in its network"), "{err}");
 }
 
@@ -88,10 +88,10 @@ fn registry_records_match_the_golden_file() {
         states.push((label, registry.clone()));
     };
     let members = find_record(&registry).members;
-    let upgraded_binaries = LocalBinaries { agent: "/bin/newer".into(), ..request(3, 7).binaries };
-    let artifact = Artifact { file: "engine-file-a".to_owned(), sha256: "a".repeat(64) };
-    let file = EngineFile { path: "forest.yaml".to_owned(), artifact };
-    let launch_options = LaunchOptions { secrets: vec!["KEY".to_owned()], files: vec![file] };
+    let upgraded_binaries = LocalForestBinaries { agent: "/bin/newer".into(), ..request(3, 7).binaries };
+    let artifact = ShareArtifactFile { file: "engine-file-a".to_owned(), sha256: "a".repeat(64) };
+    let file = StoredEngineConfigFile { path: "forest.yaml".to_owned(), artifact };
+    let launch_options = StoredEngineLaunchOptions { secrets: vec!["KEY".to_owned()], files: vec![file] };
     let next = mark_nodes_ready(&registry, &members[..1]);
     record_state("one of three is healthy", &mut registry, next);
     let next = mark_nodes_ready(&registry, &members);
@@ -106,14 +106,14 @@ fn registry_records_match_the_golden_file() {
     record_state("upgrading the second node", &mut registry, next);
     let next = set_binaries(&registry, &grove, &upgraded_binaries, None, NOW);
     record_state("upgraded", &mut registry, next);
-    let next = remove_member::<LocalBinaries>(&registry, &grove, &members[1], NOW);
+    let next = remove_member::<LocalForestBinaries>(&registry, &grove, &members[1], NOW);
     record_state("shrunk", &mut registry, next);
-    let next = set_launch_options::<LocalBinaries>(&registry, &grove, &launch_options, NOW);
+    let next = set_launch_options::<LocalForestBinaries>(&registry, &grove, &launch_options, NOW);
     record_state("launch options set", &mut registry, next);
-    let request_with_options = PlantRequest { launch_options, ..request(1, 9) };
+    let request_with_options = NewForestSettings { launch_options, ..request(1, 9) };
     let next = plant(&registry, &"elm".parse().unwrap(), &request_with_options, &writer()).unwrap().0;
     record_state("second forest with launch options", &mut registry, next);
-    let next = mark_removing::<LocalBinaries>(&registry, &grove, NOW);
+    let next = mark_removing::<LocalForestBinaries>(&registry, &grove, NOW);
     record_state("partly torn down", &mut registry, next);
     crate::golden::assert_matches_golden_file("local.txt", &states);
     assert_eq!(remove_forest(&registry, &grove, NOW).unwrap().forest_names(), ["elm"]);

@@ -2,31 +2,31 @@
 
 use super::SshProvider;
 use crate::forest::provider::RegistryAccess as _;
-use crate::provider::checks::{CheckArea, SetupChecks};
+use crate::provider::checks::{SetupCheckArea, SetupCheckCollector};
 use crate::ui::pluralize;
 
 /// Checks that the configuration is valid, each machine is reachable and the registry is readable.
 pub(in crate::provider) async fn check_setup(
-    checks: &mut SetupChecks<'_>,
-    is_selected: impl Fn(CheckArea) -> bool,
+    checks: &mut SetupCheckCollector<'_>,
+    is_selected: impl Fn(SetupCheckArea) -> bool,
 ) {
     let path = checks.find_config_file();
     let provider = match SshProvider::open(checks.config_path, checks.env) {
         Ok(provider) => provider,
         Err(err) => return checks.record("config", "registry", Err(err)),
     };
-    if let Some(path) = path.ok().filter(|_| is_selected(CheckArea::Config)) {
+    if let Some(path) = path.ok().filter(|_| is_selected(SetupCheckArea::Config)) {
         checks.record("config", "file", Ok(path.display().to_string()));
         checks.check_file_permissions(&path);
     }
-    if is_selected(CheckArea::Ssh) {
+    if is_selected(SetupCheckArea::Ssh) {
         provider
             .probe_configured_machines()
             .await
             .into_iter()
             .for_each(|result| checks.record("ssh", "machine", result));
     }
-    if is_selected(CheckArea::Storage) {
+    if is_selected(SetupCheckArea::Storage) {
         let forests = provider.read().map(|registry| pluralize(registry.forest_names().len(), "forest"));
         checks.record("storage", "registry", forests);
     }

@@ -9,7 +9,7 @@ use forest_core::reason::Reason;
 use tokio::io::AsyncWriteExt as _;
 use tokio::process::Command;
 
-use crate::environment::Environment;
+use crate::environment::EnvironmentVariables;
 use crate::error::CliError;
 use crate::provider::hetzner::ssh::find_ssh_binary;
 use crate::{sanitize, shell_quote};
@@ -39,7 +39,7 @@ pub(super) struct SshClient {
 }
 
 impl SshClient {
-    pub(super) fn new(env: &Environment) -> Result<Self, CliError> {
+    pub(super) fn new(env: &EnvironmentVariables) -> Result<Self, CliError> {
         Ok(Self { binary: find_ssh_binary(env)?, hidden_env_vars: env.reserved_names() })
     }
 

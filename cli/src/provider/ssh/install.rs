@@ -8,10 +8,10 @@ use forest_core::id::NodeId;
 use forest_core::reason::Reason;
 
 use super::{NodeRegistryAccess, SshForestRecord, SshProvider};
-use crate::args::MonitoringAccess;
+use crate::args::MonitoringPortAccess;
 use crate::error::CliError;
-use crate::forest::artifacts::{Artifact, Binaries};
-use crate::forest::launch_options::LaunchOptions;
+use crate::forest::artifacts::{NodeBinariesOnShare, ShareArtifactFile};
+use crate::forest::launch_options::StoredEngineLaunchOptions;
 use crate::sanitize;
 
 /// Directory on a machine from which its agent fetches binaries.
@@ -137,8 +137,8 @@ impl SshProvider {
         &self,
         destination: &str,
         (instance_id, config): (&str, &AgentYaml),
-        agent: &Artifact,
-        files: &[(Artifact, Arc<Vec<u8>>)],
+        agent: &ShareArtifactFile,
+        files: &[(ShareArtifactFile, Arc<Vec<u8>>)],
     ) -> Result<(), CliError> {
         if let NodeRegistryAccess::MountedPath(registry) = &self.node_access {
             self.ssh
@@ -195,8 +195,8 @@ impl SshProvider {
         &self,
         record: &SshForestRecord,
         node: &NodeId,
-        binaries: &Binaries,
-        launch_options: &LaunchOptions,
+        binaries: &NodeBinariesOnShare,
+        launch_options: &StoredEngineLaunchOptions,
     ) -> Result<AgentYaml, CliError> {
         let engine = EngineSection::new(binaries.engine_kind).with_launch_options(
             &launch_options.secrets,
@@ -219,7 +219,7 @@ impl SshProvider {
         Ok(AgentYaml { share, registry, ..node }.with_binaries(
             engine,
             witness,
-            record.monitoring == MonitoringAccess::Closed,
+            record.monitoring == MonitoringPortAccess::Closed,
         ))
     }
 }
@@ -251,7 +251,7 @@ fn parse_facts(text: &str, dir: &Path) -> Result<MachineFacts, String> {
 mod tests {
     use super::*;
     use crate::config::EngineKind;
-    use crate::environment::Environment;
+    use crate::environment::EnvironmentVariables;
 
     #[test]
     fn agent_config_names_the_share_the_binaries_and_the_monitoring_policy() {
@@ -265,22 +265,24 @@ mod tests {
         std::fs::write(home.path().join("ssh"), "").unwrap();
         let path = home.path().to_str().unwrap();
         let provider =
-            SshProvider::open(Some(&config), &Environment::from([("HOME", path), ("PATH", path)])).unwrap();
+            SshProvider::open(Some(&config), &EnvironmentVariables::from([("HOME", path), ("PATH", path)]))
+                .unwrap();
         let stored = serde_json::json!({
             "id": "grove", "provider": "ssh", "status": "active", "next_node": 2, "members": ["grove-node-1"],
             "monitoring": "closed",
         });
         let record: SshForestRecord = serde_json::from_value(stored).unwrap();
-        let artifact = |file: &str| Artifact { file: file.to_owned(), sha256: "a".repeat(64) };
-        let binaries = Binaries {
+        let artifact = |file: &str| ShareArtifactFile { file: file.to_owned(), sha256: "a".repeat(64) };
+        let binaries = NodeBinariesOnShare {
             architecture: "x86_64".to_owned(),
             agent: artifact("agent"),
             engine_kind: EngineKind::NatsServer,
             engine: artifact("nats"),
             witness: None,
         };
-        let agent_yaml =
-            provider.agent_config(&record, &record.members[0], &binaries, &LaunchOptions::default()).unwrap();
+        let agent_yaml = provider
+            .agent_config(&record, &record.members[0], &binaries, &StoredEngineLaunchOptions::default())
+            .unwrap();
         let agent_yaml = agent_yaml.to_yaml().unwrap();
         for part in [
             "share:\n  source: //u1.example.org/backup/m\n  username: u1\n  password_file: /etc/morpheus/storagebox.password\n",

@@ -10,9 +10,9 @@ use serde::{Deserialize, Serialize};
 
 use super::SshForestRecord;
 use crate::atomic_file;
-use crate::environment::Environment;
+use crate::environment::EnvironmentVariables;
 use crate::error::CliError;
-use crate::forest::launch_options::LaunchOptions;
+use crate::forest::launch_options::StoredEngineLaunchOptions;
 
 /// A machine that hosts a node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -25,19 +25,19 @@ pub(super) struct SshMachine {
 
 /// The CLI host's list of the SSH machines that host the nodes of one forest instance.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct MachineInventory {
+pub(super) struct SshMachineInventory {
     /// The forest's SSH machines, by node ID.
     pub(super) machines: BTreeMap<String, SshMachine>,
     /// Launch options of the engines.
-    pub(super) launch_options: LaunchOptions,
+    pub(super) launch_options: StoredEngineLaunchOptions,
 }
 
 /// Directory of the files that list each forest's SSH machines.
 #[derive(Debug, Clone)]
-pub(super) struct InventoryStore(PathBuf);
+pub(super) struct SshInventoryStore(PathBuf);
 
-impl InventoryStore {
-    pub(super) fn new(env: &Environment) -> Result<Self, CliError> {
+impl SshInventoryStore {
+    pub(super) fn new(env: &EnvironmentVariables) -> Result<Self, CliError> {
         let state = env.xdg_dir("XDG_STATE_HOME", ".local/state");
         state.map(|state| Self(state.join("morpheus/machines"))).ok_or_else(|| {
             CliError::new(Reason::LocalState, "cannot locate the state directory: set HOME or XDG_STATE_HOME")
@@ -48,19 +48,19 @@ impl InventoryStore {
         self.0.join(format!("{}-{}.json", record.id, record.provisioning_id))
     }
 
-    fn read(path: &std::path::Path) -> Option<MachineInventory> {
+    fn read(path: &std::path::Path) -> Option<SshMachineInventory> {
         serde_json::from_slice(&std::fs::read(path).ok()?).ok()
     }
 
     /// Returns the forest's list of SSH machines, which is empty if another CLI host planted the forest.
-    pub(super) fn load(&self, record: &SshForestRecord) -> MachineInventory {
+    pub(super) fn load(&self, record: &SshForestRecord) -> SshMachineInventory {
         Self::read(&self.path(record)).unwrap_or_default()
     }
 
     pub(super) fn save(
         &self,
         record: &SshForestRecord,
-        inventory: &MachineInventory,
+        inventory: &SshMachineInventory,
     ) -> Result<(), CliError> {
         atomic_file::create_private_dir(&self.0)?;
         atomic_file::replace(&self.path(record), &serde_json::to_string_pretty(inventory).unwrap_or_default())

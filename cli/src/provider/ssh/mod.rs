@@ -16,15 +16,15 @@ use std::path::{Path, PathBuf};
 use forest_core::cluster_record;
 use forest_core::id::ForestId;
 use forest_core::reason::Reason;
-use forest_core::registry::{Backend as _, BackendErrorKind, Registry};
+use forest_core::registry::{Registry, RegistryBackend as _, RegistryBackendErrorKind};
 
 use self::client::SshClient;
-use self::inventory::InventoryStore;
+use self::inventory::SshInventoryStore;
 use crate::config::registry::{SmbShare, load, load_storage_box};
 use crate::config::{CliConfig, EngineConfig, RegistryConfig, locate_config};
-use crate::environment::Environment;
+use crate::environment::EnvironmentVariables;
 use crate::error::{CliError, format_error_chain};
-use crate::forest::probe::ProbeClient;
+use crate::forest::probe::NodeProbeHttpClient;
 use crate::forest::{artifacts, record};
 use crate::registry_client::{RegistryClient, backend_error};
 use crate::webdav::{WebDavBackend, WebDavClient, dirs};
@@ -33,7 +33,7 @@ use crate::webdav::{WebDavBackend, WebDavClient, dirs};
 const PROVIDER_NAME: &str = "ssh";
 
 /// Desired state of a forest that is installed on existing machines over SSH.
-type SshForestRecord = record::ForestRecord<Option<artifacts::Binaries>>;
+type SshForestRecord = record::ForestRegistryRecord<Option<artifacts::NodeBinariesOnShare>>;
 
 /// Returns a forest's desired state if it is an SSH forest.
 #[must_use]
@@ -59,10 +59,10 @@ pub struct SshProvider {
     /// WebDAV backend for creating the share's directory, if the registry is on a Storage Box.
     backend: Option<WebDavBackend>,
     registry_client: RegistryClient,
-    http: ProbeClient,
-    inventories: InventoryStore,
+    http: NodeProbeHttpClient,
+    inventories: SshInventoryStore,
     ssh: SshClient,
-    env: Environment,
+    env: EnvironmentVariables,
 }
 
 impl SshProvider {
@@ -70,7 +70,7 @@ impl SshProvider {
     ///
     /// # Errors
     /// Returns a [`CliError`] that names the missing or invalid setting and how to set it.
-    pub(crate) fn open(config_path: Option<&Path>, env: &Environment) -> Result<Self, CliError> {
+    pub(crate) fn open(config_path: Option<&Path>, env: &EnvironmentVariables) -> Result<Self, CliError> {
         let path = locate_config(config_path, env).require_path()?;
         let config = CliConfig::load(&path, env)?;
         let (registry_config, node_access, backend) = match (load_storage_box(&path, env)?, load(&path, env)?)
@@ -104,8 +104,8 @@ impl SshProvider {
             node_access,
             backend,
             registry_client: RegistryClient::open_configured(registry_config)?,
-            http: ProbeClient::new()?,
-            inventories: InventoryStore::new(env)?,
+            http: NodeProbeHttpClient::new()?,
+            inventories: SshInventoryStore::new(env)?,
             ssh: SshClient::new(env)?,
             env: env.clone(),
         })
@@ -114,7 +114,7 @@ impl SshProvider {
     /// Reads the registry. Returns an empty one if the share's directory does not exist yet.
     fn read_registry(&self) -> Result<Registry, CliError> {
         match self.backend.as_ref().map(|backend| backend.list("")) {
-            Some(Err(err)) if err.kind == BackendErrorKind::NotFound => {
+            Some(Err(err)) if err.kind == RegistryBackendErrorKind::NotFound => {
                 Ok(forest_core::registry::SharedDocument::empty())
             }
             Some(Err(err)) => Err(CliError::new(err.reason(), format_error_chain(&err))),
@@ -128,7 +128,7 @@ impl SshProvider {
         // Check conformance first, so that nothing is stored on a server that could lose updates.
         backend.verify_exclusion().map_err(|err| backend_error(&err))?;
         match backend.mkdir(cluster_record::RECORD_DIR) {
-            Err(err) if err.kind != BackendErrorKind::Exists => Err(backend_error(&err)),
+            Err(err) if err.kind != RegistryBackendErrorKind::Exists => Err(backend_error(&err)),
             _ => Ok(()),
         }
     }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use forest_core::binary::DownloadSource;
 use forest_core::id::{ForestId, NodeId};
 use forest_core::reason::Reason;
-use forest_core::registry::{InstanceLock, Registry};
+use forest_core::registry::{Registry, SingleInstanceLock};
 use forest_core::secret::Secret;
 use futures::future::{join_all, try_join_all};
 use serde_json::Value;
@@ -15,25 +15,25 @@ use tokio::process::Command;
 use super::install::REMOTE_ARTIFACT_DIR;
 use super::inventory::SshMachine;
 use super::{PROVIDER_NAME, SshForestRecord, SshProvider, find_record};
-use crate::args::{self, MonitoringAccess};
+use crate::args::{self, MonitoringPortAccess};
 use crate::elf::CpuArchitecture;
 use crate::error::CliError;
-use crate::forest::artifacts::{Artifact, Binaries};
-use crate::forest::hosts::TrustedHost;
-use crate::forest::launch_options::{LaunchInputs, LaunchOptions, restart_instructions};
+use crate::forest::artifacts::{NodeBinariesOnShare, ShareArtifactFile};
+use crate::forest::hosts::TrustedMachineAddress;
+use crate::forest::launch_options::{EngineEnvAndFiles, StoredEngineLaunchOptions, restart_instructions};
 use crate::forest::logs::LogLine;
-use crate::forest::probe::{ProbeClient, ProbeTarget};
+use crate::forest::probe::{NodeProbeAddress, NodeProbeHttpClient};
 use crate::forest::provider::{
-    DestroyOptions, LocatedForest, LocatedNodes, LogQuery, Provider, RegistryAccess, RegistryEdit,
-    RestartOptions, UpgradePaths,
+    ForestWithNodeAddresses, LogQuery, MachineTeardownOptions, NodeDiscoveryResult, Provider, RegistryAccess,
+    RegistryEdit, UpgradeBinaryPaths, UpgradeRestartOptions,
 };
-use crate::forest::record::PlantRequest;
-use crate::forest::report::{AbsentNode, OrphanedResource};
-use crate::forest::server_download::ServerDownloader;
+use crate::forest::record::NewForestSettings;
+use crate::forest::report::{NodeWithoutAddress, OrphanedResource};
+use crate::forest::server_download::NatsServerDownloader;
 use crate::forest::teardown::NodeOutcome;
 use crate::forest::upgrade_check;
-use crate::forest::wait::AwaitedNode;
-use crate::provider::hetzner::artifacts::{BinarySet, TargetPlatform};
+use crate::forest::wait::NodeAwaitingReadiness;
+use crate::provider::hetzner::artifacts::{NodeBinarySet, TargetPlatform};
 use crate::provider::hetzner::journal;
 use crate::provider::hetzner::ssh::REMOTE_AGENT_PATH;
 use crate::registry_client::RegistryClient;
@@ -41,16 +41,16 @@ use crate::ui::progress::ProgressReporter;
 use crate::ui::{Ui, pluralize, print_stderr};
 
 /// Results of the checks that run before nodes are installed over SSH.
-pub(crate) struct SshPreflight {
-    binary_set: BinarySet,
+pub(crate) struct SshPreflightResult {
+    binary_set: NodeBinarySet,
     /// Selected machines that host no node yet.
     available_machines: Vec<SshMachine>,
 }
 
 /// The binaries of an upgrade: the complete set, and those that the operator specified.
-pub(crate) struct SshUpgrade {
-    binary_set: BinarySet,
-    changed_binaries: Vec<(&'static str, Artifact)>,
+pub(crate) struct SshUpgradeBinaries {
+    binary_set: NodeBinarySet,
+    changed_binaries: Vec<(&'static str, ShareArtifactFile)>,
 }
 
 impl RegistryAccess for SshProvider {
@@ -67,19 +67,19 @@ impl RegistryAccess for SshProvider {
     }
 
     /// Does nothing, because binaries are stored on the machines and not on the share.
-    fn delete_unused_artifacts(&self, _: &Registry, _: &ForestId, _: &[Artifact]) {}
+    fn delete_unused_artifacts(&self, _: &Registry, _: &ForestId, _: &[ShareArtifactFile]) {}
 }
 
 impl Provider for SshProvider {
-    type Binaries = Option<Binaries>;
-    type Preflight = SshPreflight;
-    type UpgradeBinaries = SshUpgrade;
+    type Binaries = Option<NodeBinariesOnShare>;
+    type Preflight = SshPreflightResult;
+    type UpgradeBinaries = SshUpgradeBinaries;
 
     const PROVISION_TIMEOUT: Duration = Duration::from_secs(300);
     const RESTART_TIMEOUT: Duration = Duration::from_secs(300);
     const TEARDOWN_KEEPS_DATA: bool = true;
 
-    fn http(&self) -> &ProbeClient {
+    fn http(&self) -> &NodeProbeHttpClient {
         &self.http
     }
 
@@ -102,7 +102,7 @@ impl Provider for SshProvider {
     }
 
     /// Takes no lock. Any CLI host may work on the forest, and the registry record coordinates them.
-    fn lock(&self, _: &ForestId, is_new: bool) -> Result<Option<InstanceLock>, CliError> {
+    fn lock(&self, _: &ForestId, is_new: bool) -> Result<Option<SingleInstanceLock>, CliError> {
         if is_new {
             self.create_share_directories()?;
         }
@@ -111,43 +111,43 @@ impl Provider for SshProvider {
 
     /// Finds the nodes' addresses. The local list of SSH machines takes precedence over self-reported addresses, which
     /// are used only for health queries.
-    async fn locate(&self, registry: &Registry, record: &SshForestRecord) -> LocatedNodes {
+    async fn locate(&self, registry: &Registry, record: &SshForestRecord) -> NodeDiscoveryResult {
         let machines = self.inventories.load(record).machines;
         let entries = registry.entries(&record.id);
         let mut targets = Vec::new();
         let mut absent = Vec::new();
         for node in &record.members {
             let entry =
-                entries.iter().find(|entry| entry.id == node.as_str()).and_then(ProbeTarget::from_entry);
+                entries.iter().find(|entry| entry.id == node.as_str()).and_then(NodeProbeAddress::from_entry);
             match (machines.get(node.as_str()), entry) {
-                (Some(machine), Some(target)) => targets.push(ProbeTarget { ip: machine.ip, ..target }),
+                (Some(machine), Some(target)) => targets.push(NodeProbeAddress { ip: machine.ip, ..target }),
                 (Some(machine), None) => {
-                    targets.push(ProbeTarget::with_default_ports(node.clone(), machine.ip))
+                    targets.push(NodeProbeAddress::with_default_ports(node.clone(), machine.ip))
                 }
                 (None, Some(target)) => targets.push(target),
                 (None, None) => {
                     let error =
                         "the node is not in this machine's SSH inventory and has not registered itself"
                             .to_owned();
-                    absent.push(AbsentNode { node_id: node.to_string(), error });
+                    absent.push(NodeWithoutAddress { node_id: node.to_string(), error });
                 }
             }
         }
         let is_orphan = |id: &String| record.members.iter().all(|node| node.as_str() != id);
         let orphan_ids = entries.into_iter().map(|entry| entry.id).filter(is_orphan);
-        let hosts = machines
-            .iter()
-            .filter_map(|(node, machine)| Some((node.parse().ok()?, TrustedHost::from_provider(machine.ip))));
+        let hosts = machines.iter().filter_map(|(node, machine)| {
+            Some((node.parse().ok()?, TrustedMachineAddress::from_provider(machine.ip)))
+        });
         let orphans = orphan_ids.map(|id| OrphanedResource { kind: "entry", id }).collect();
         let hosts = Ok(hosts.collect());
-        LocatedNodes { targets, absent, orphans, hosts }
+        NodeDiscoveryResult { targets, absent, orphans, hosts }
     }
 
     fn agent_command(
         &self,
         record: &SshForestRecord,
         node: &NodeId,
-        _: TrustedHost,
+        _: TrustedMachineAddress,
         agent_args: &[&str],
     ) -> Result<Command, CliError> {
         let machine = self.find_machine(record, |(id, _)| id == node.as_str())?;
@@ -161,7 +161,7 @@ impl Provider for SshProvider {
     fn tunnel_command(
         &self,
         record: &SshForestRecord,
-        host: TrustedHost,
+        host: TrustedMachineAddress,
         forward: &str,
     ) -> Result<Option<Command>, CliError> {
         let machine = self.find_machine(record, |(_, machine)| machine.ip == host.ip())?;
@@ -171,7 +171,7 @@ impl Provider for SshProvider {
 
     async fn stream_logs(
         &self,
-        forest: &LocatedForest<'_, Self>,
+        forest: &ForestWithNodeAddresses<'_, Self>,
         nodes: Vec<NodeId>,
         query: LogQuery,
         on_line: &mut dyn FnMut(LogLine) -> Result<bool, CliError>,
@@ -189,16 +189,17 @@ impl Provider for SshProvider {
         forest: &ForestId,
         record: Option<&SshForestRecord>,
         new_nodes: usize,
-        binary_args: &args::BinaryArgs,
-        downloader: ServerDownloader<'_>,
-    ) -> Result<SshPreflight, CliError> {
+        binary_args: &args::NodeBinaryArgs,
+        downloader: NatsServerDownloader<'_>,
+    ) -> Result<SshPreflightResult, CliError> {
         // An interrupted `plant` resumes with the machines that it already has.
         let interrupted_record = if record.is_none() { find_record(registry, forest) } else { None };
         let nodes_to_add = if interrupted_record.is_some() { 0 } else { new_nodes };
         let (available, architecture) =
             self.select_machines(record.or(interrupted_record.as_ref()), nodes_to_add, binary_args).await?;
         let platform = TargetPlatform { architecture, image: String::new() };
-        let binary_set = BinarySet::find(binary_args, &self.engine, platform, &self.env, downloader).await?;
+        let binary_set =
+            NodeBinarySet::find(binary_args, &self.engine, platform, &self.env, downloader).await?;
         let recorded = record.and_then(|record| record.binaries.as_ref());
         if recorded.is_some_and(|recorded| new_nodes > 0 && recorded.engine != binary_set.to_record().engine)
         {
@@ -211,10 +212,10 @@ impl Provider for SshProvider {
             };
             upgrade_check::check_join_version(registry, forest, server).await?;
         }
-        Ok(SshPreflight { binary_set, available_machines: available })
+        Ok(SshPreflightResult { binary_set, available_machines: available })
     }
 
-    fn notes<'a>(&self, _: &'a SshPreflight) -> &'a [String] {
+    fn notes<'a>(&self, _: &'a SshPreflightResult) -> &'a [String] {
         &[]
     }
 
@@ -222,17 +223,17 @@ impl Provider for SshProvider {
         &self,
         _: &Registry,
         _: &ForestId,
-        preflight: &SshPreflight,
-    ) -> Result<PlantRequest<Option<Binaries>>, CliError> {
-        Ok(PlantRequest {
+        preflight: &SshPreflightResult,
+    ) -> Result<NewForestSettings<Option<NodeBinariesOnShare>>, CliError> {
+        Ok(NewForestSettings {
             provider: PROVIDER_NAME,
             location: "self-hosted".to_owned(),
             count: 1,
             provisioning_id: format!("{:016x}", rand::random::<u64>()),
             network: None,
             binaries: Some(preflight.binary_set.to_record()),
-            monitoring: MonitoringAccess::Open,
-            launch_options: LaunchOptions::default(),
+            monitoring: MonitoringPortAccess::Open,
+            launch_options: StoredEngineLaunchOptions::default(),
         })
     }
 
@@ -240,7 +241,11 @@ impl Provider for SshProvider {
         Ok(())
     }
 
-    fn preview(&self, _: &SshForestRecord, _: &SshPreflight) -> Result<Option<(Value, String)>, CliError> {
+    fn preview(
+        &self,
+        _: &SshForestRecord,
+        _: &SshPreflightResult,
+    ) -> Result<Option<(Value, String)>, CliError> {
         Ok(None)
     }
 
@@ -248,10 +253,10 @@ impl Provider for SshProvider {
         &self,
         record: &mut SshForestRecord,
         nodes: &[NodeId],
-        preflight: &SshPreflight,
-        launch_inputs: &LaunchInputs,
+        preflight: &SshPreflightResult,
+        launch_inputs: &EngineEnvAndFiles,
         progress: &mut ProgressReporter,
-    ) -> Result<Vec<AwaitedNode>, CliError> {
+    ) -> Result<Vec<NodeAwaitingReadiness>, CliError> {
         let mut inventory = self.inventories.load(record);
         let mut available = preflight.available_machines.iter();
         for node in nodes {
@@ -285,8 +290,8 @@ impl Provider for SshProvider {
             let config = self.agent_config(record, node, &binaries, &inventory.launch_options)?;
             self.install(&machine.destination, (&record.provisioning_id, &config), &binaries.agent, &files)
                 .await?;
-            Ok::<_, CliError>(AwaitedNode {
-                target: ProbeTarget::with_default_ports(node.clone(), machine.ip),
+            Ok::<_, CliError>(NodeAwaitingReadiness {
+                target: NodeProbeAddress::with_default_ports(node.clone(), machine.ip),
                 agent: None,
             })
         };
@@ -298,7 +303,12 @@ impl Provider for SshProvider {
     }
 
     /// Returns the unreachable nodes. They are then reinstalled, which starts them.
-    async fn repair(&self, forest: &ForestId, _: &args::BinaryArgs, _: &Ui) -> Result<Vec<NodeId>, CliError> {
+    async fn repair(
+        &self,
+        forest: &ForestId,
+        _: &args::NodeBinaryArgs,
+        _: &Ui,
+    ) -> Result<Vec<NodeId>, CliError> {
         let registry = self.read_registry()?;
         let record = SshForestRecord::require_live(&registry, forest)?;
         let unreachable = self.http.filter_unreachable(self.locate(&registry, &record).await.targets).await;
@@ -323,7 +333,7 @@ impl Provider for SshProvider {
         &self,
         registry: &Registry,
         record: &SshForestRecord,
-        options: DestroyOptions,
+        options: MachineTeardownOptions,
         progress: &mut ProgressReporter,
     ) -> Result<Vec<NodeOutcome>, CliError> {
         let machines = self.inventories.load(record).machines;
@@ -377,8 +387,8 @@ impl Provider for SshProvider {
     async fn inspect_upgrade(
         &self,
         record: &SshForestRecord,
-        paths: UpgradePaths<'_>,
-    ) -> Result<SshUpgrade, CliError> {
+        paths: UpgradeBinaryPaths<'_>,
+    ) -> Result<SshUpgradeBinaries, CliError> {
         let current = record.binaries.as_ref().ok_or_else(|| {
             CliError::new(
                 Reason::NotSupported,
@@ -392,22 +402,22 @@ impl Provider for SshProvider {
             )
         })?;
         let platform = TargetPlatform { architecture, image: String::new() };
-        let binary_set = BinarySet::for_upgrade(current, paths.agent, paths.engine, platform)?;
+        let binary_set = NodeBinarySet::for_upgrade(current, paths.agent, paths.engine, platform)?;
         let binaries = binary_set.to_record();
         let agent = paths.agent.map(|_| ("agent", binaries.agent));
         let changed_binaries =
             agent.into_iter().chain(paths.engine.map(|_| ("engine", binaries.engine))).collect();
-        Ok(SshUpgrade { binary_set, changed_binaries })
+        Ok(SshUpgradeBinaries { binary_set, changed_binaries })
     }
 
     async fn upload(
         &self,
-        forest: &LocatedForest<'_, Self>,
+        forest: &ForestWithNodeAddresses<'_, Self>,
         nodes: &[&NodeId],
-        upgrade: &SshUpgrade,
-        restart: RestartOptions,
+        upgrade: &SshUpgradeBinaries,
+        restart: UpgradeRestartOptions,
         progress: &mut ProgressReporter,
-    ) -> Result<Option<Binaries>, CliError> {
+    ) -> Result<Option<NodeBinariesOnShare>, CliError> {
         for node in nodes {
             let downloads = self.copy_upgrade_binaries(&forest.record, node, upgrade, progress).await?;
             forest.check_upgrade(node, &downloads, restart, progress).await?;
@@ -417,10 +427,10 @@ impl Provider for SshProvider {
 
     async fn upgrade_node(
         &self,
-        forest: &LocatedForest<'_, Self>,
+        forest: &ForestWithNodeAddresses<'_, Self>,
         node: &NodeId,
-        upgrade: &SshUpgrade,
-        restart: RestartOptions,
+        upgrade: &SshUpgradeBinaries,
+        restart: UpgradeRestartOptions,
         progress: &mut ProgressReporter,
     ) -> Result<(), CliError> {
         let binaries = self.copy_upgrade_binaries(&forest.record, node, upgrade, progress).await?;
@@ -435,7 +445,7 @@ impl SshProvider {
         &self,
         record: &SshForestRecord,
         node: &NodeId,
-        upgrade: &SshUpgrade,
+        upgrade: &SshUpgradeBinaries,
         progress: &mut ProgressReporter,
     ) -> Result<Vec<(&'static str, DownloadSource)>, CliError> {
         let destination = self.find_machine(record, |(id, _)| id == node.as_str())?.destination;

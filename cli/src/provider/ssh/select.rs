@@ -9,7 +9,7 @@ use super::{SshForestRecord, SshProvider};
 use crate::args;
 use crate::elf::CpuArchitecture;
 use crate::error::CliError;
-use crate::forest::record::PendingNode;
+use crate::forest::record::NodeBeingCreated;
 use crate::sanitize;
 use crate::ui::pluralize;
 
@@ -20,10 +20,10 @@ impl SshProvider {
         &self,
         record: Option<&SshForestRecord>,
         new_nodes: usize,
-        binary_args: &args::BinaryArgs,
+        binary_args: &args::NodeBinaryArgs,
     ) -> Result<(Vec<SshMachine>, CpuArchitecture), CliError> {
         let assigned = record.map(|record| self.inventories.load(record).machines).unwrap_or_default();
-        let is_unassigned = |node: &&PendingNode| !assigned.contains_key(node.id().as_str());
+        let is_unassigned = |node: &&NodeBeingCreated| !assigned.contains_key(node.id().as_str());
         let unassigned = record.map_or(0, |record| record.pending.iter().filter(is_unassigned).count());
         let available = self.find_available_machines(new_nodes.max(unassigned), binary_args).await?;
         let (available, mut architectures): (Vec<SshMachine>, Vec<String>) = available.into_iter().unzip();
@@ -54,7 +54,7 @@ impl SshProvider {
     async fn find_available_machines(
         &self,
         count: usize,
-        binary_args: &args::BinaryArgs,
+        binary_args: &args::NodeBinaryArgs,
     ) -> Result<Vec<(SshMachine, String)>, CliError> {
         let candidates =
             if binary_args.machines.is_empty() { &self.configured_machines } else { &binary_args.machines };

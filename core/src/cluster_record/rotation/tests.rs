@@ -8,24 +8,24 @@ fn node(id: &str) -> NodeId {
     id.parse().unwrap()
 }
 
-fn bootstrapped() -> ClusterDocument {
-    ClusterDocument::empty().bootstrap(&node("n1"), "boot-1", Timestamp::UNIX_EPOCH).unwrap()
+fn bootstrapped() -> ClusterRecordDocument {
+    ClusterRecordDocument::empty().bootstrap(&node("n1"), "boot-1", Timestamp::UNIX_EPOCH).unwrap()
 }
 
-fn rotation_started() -> ClusterDocument {
+fn rotation_started() -> ClusterRecordDocument {
     bootstrapped().begin_rotation(None, Timestamp::UNIX_EPOCH).unwrap()
 }
 
-fn record(document: &ClusterDocument) -> &ClusterRecord {
+fn record(document: &ClusterRecordDocument) -> &SharedClusterRecord {
     document.record().unwrap()
 }
 
-fn advance(document: &ClusterDocument) -> Option<ClusterDocument> {
+fn advance(document: &ClusterRecordDocument) -> Option<ClusterRecordDocument> {
     document.advance_rotation(record(document).rotation_progress())
 }
 
 /// Returns the cluster record before a credential rotation and at each of its stages.
-fn documents_by_stage() -> Vec<ClusterDocument> {
+fn documents_by_stage() -> Vec<ClusterRecordDocument> {
     let first = bootstrapped();
     let mut documents = vec![first.begin_rotation(None, Timestamp::UNIX_EPOCH).unwrap()];
     documents.insert(0, first);
@@ -41,14 +41,14 @@ fn documents_by_stage() -> Vec<ClusterDocument> {
 fn rotation_passes_through_all_stages_and_drops_the_old_credentials() {
     let documents = documents_by_stage();
     let progress: Vec<_> = documents.iter().map(|document| record(document).rotation_progress()).collect();
-    let at = |stage| RotationProgress { epoch: 1, stage };
+    let at = |stage| CredentialRotationProgress { epoch: 1, stage };
     assert_eq!(
         progress,
         [
-            RotationProgress::NONE,
-            at(RotationStage::Offered),
-            at(RotationStage::Accepted),
-            at(RotationStage::Done)
+            CredentialRotationProgress::NONE,
+            at(CredentialRotationStage::Offered),
+            at(CredentialRotationStage::Accepted),
+            at(CredentialRotationStage::Done)
         ]
     );
     let old = record(&documents[0]);
@@ -68,24 +68,28 @@ fn rotation_passes_through_all_stages_and_drops_the_old_credentials() {
         advance(&documents[3]).unwrap().begin_rotation(None, Timestamp::UNIX_EPOCH).unwrap();
     assert_eq!(
         record(&second_rotation).rotation_progress(),
-        RotationProgress { epoch: 2, stage: RotationStage::Offered }
+        CredentialRotationProgress { epoch: 2, stage: CredentialRotationStage::Offered }
     );
 }
 
 #[test]
 fn rotation_cannot_start_during_another_rotation_a_join_or_a_leave() {
     assert_eq!(rotation_started().begin_rotation(None, Timestamp::UNIX_EPOCH), None);
-    assert_eq!(ClusterDocument::empty().begin_rotation(None, Timestamp::UNIX_EPOCH), None);
+    assert_eq!(ClusterRecordDocument::empty().begin_rotation(None, Timestamp::UNIX_EPOCH), None);
     let leaving = bootstrapped().begin_leave(&node("n2"), Timestamp::UNIX_EPOCH).unwrap();
     assert_eq!(leaving.begin_rotation(None, Timestamp::UNIX_EPOCH), None);
     let joining = bootstrapped().acquire_join_slot(&node("n2"), None, &[]).unwrap();
     assert_eq!(joining.begin_rotation(None, Timestamp::UNIX_EPOCH), None);
-    assert_eq!(bootstrapped().advance_rotation(RotationProgress::NONE), None, "no rotation is in progress");
+    assert_eq!(
+        bootstrapped().advance_rotation(CredentialRotationProgress::NONE),
+        None,
+        "no rotation is in progress"
+    );
 }
 
 #[test]
 fn servers_one_stage_apart_accept_each_others_routes() {
-    let can_dial = |record: &ClusterRecord, to: &ClusterRecord| {
+    let can_dial = |record: &SharedClusterRecord, to: &SharedClusterRecord| {
         let from = record.active_credentials();
         let to = to.active_credentials();
         from.accept == to.accept || from.also_dial == Some(to.accept)
@@ -100,7 +104,7 @@ fn servers_one_stage_apart_accept_each_others_routes() {
             "{:?} is rejected by servers one stage behind",
             ahead.rotation_progress()
         );
-        let knows_new_password = behind.rotation_progress() != RotationProgress::NONE
+        let knows_new_password = behind.rotation_progress() != CredentialRotationProgress::NONE
             || ahead.active_credentials().accept == behind.active_credentials().accept;
         assert!(
             knows_new_password && can_dial(behind, ahead),
@@ -115,7 +119,7 @@ fn servers_one_stage_apart_accept_each_others_routes() {
 #[test]
 fn unknown_stage_is_corrupt_and_debug_hides_the_new_passwords() {
     let text = rotation_started().render();
-    let err = ClusterDocument::parse(text.replace("\"offered\"", "\"flying\"").as_bytes()).unwrap_err();
+    let err = ClusterRecordDocument::parse(text.replace("\"offered\"", "\"flying\"").as_bytes()).unwrap_err();
     assert!(err.0.contains("rotation.stage"), "{err}");
     let debug_output = format!("{:?}", rotation_started());
     let document = rotation_started();
@@ -127,7 +131,7 @@ fn unknown_stage_is_corrupt_and_debug_hides_the_new_passwords() {
 }
 
 #[derive(Debug, Clone, Copy)]
-enum RecordChange {
+enum ClusterRecordChange {
     Begin,
     Advance { epoch: u64, stage: usize },
     AcquireSlot,
@@ -136,14 +140,14 @@ enum RecordChange {
     CancelLeave,
 }
 
-fn any_change() -> impl Strategy<Value = RecordChange> {
+fn any_change() -> impl Strategy<Value = ClusterRecordChange> {
     prop_oneof![
-        2 => Just(RecordChange::Begin),
-        6 => (0u64..4, 0usize..3).prop_map(|(epoch, stage)| RecordChange::Advance { epoch, stage }),
-        1 => Just(RecordChange::AcquireSlot),
-        1 => Just(RecordChange::ReleaseSlot),
-        1 => Just(RecordChange::Leave),
-        1 => Just(RecordChange::CancelLeave),
+        2 => Just(ClusterRecordChange::Begin),
+        6 => (0u64..4, 0usize..3).prop_map(|(epoch, stage)| ClusterRecordChange::Advance { epoch, stage }),
+        1 => Just(ClusterRecordChange::AcquireSlot),
+        1 => Just(ClusterRecordChange::ReleaseSlot),
+        1 => Just(ClusterRecordChange::Leave),
+        1 => Just(ClusterRecordChange::CancelLeave),
     ]
 }
 
@@ -156,35 +160,35 @@ proptest! {
         let mut text: Value = serde_json::from_str(&bootstrapped().render()).unwrap();
         text["unknown_key"] = note.clone().into();
         text["route"]["hint"] = note.clone().into();
-        let mut document = ClusterDocument::parse(text.to_string().as_bytes()).unwrap();
+        let mut document = ClusterRecordDocument::parse(text.to_string().as_bytes()).unwrap();
         for change in changes {
             let n2 = node("n2");
             let now = Timestamp::UNIX_EPOCH;
             let next = match change {
-                RecordChange::Begin => document.begin_rotation(None, now),
-                RecordChange::Advance { epoch, stage } => {
-                    document.advance_rotation(RotationProgress { epoch, stage: RotationStage::ALL[stage] })
+                ClusterRecordChange::Begin => document.begin_rotation(None, now),
+                ClusterRecordChange::Advance { epoch, stage } => {
+                    document.advance_rotation(CredentialRotationProgress { epoch, stage: CredentialRotationStage::ALL[stage] })
                 }
-                RecordChange::AcquireSlot => document.acquire_join_slot(&n2, None, &[]),
-                RecordChange::ReleaseSlot => document.release_join_slot(&n2),
-                RecordChange::Leave => document.begin_leave(&n2, now),
-                RecordChange::CancelLeave => document.cancel_leave(&n2),
+                ClusterRecordChange::AcquireSlot => document.acquire_join_slot(&n2, None, &[]),
+                ClusterRecordChange::ReleaseSlot => document.release_join_slot(&n2),
+                ClusterRecordChange::Leave => document.begin_leave(&n2, now),
+                ClusterRecordChange::CancelLeave => document.cancel_leave(&n2),
             };
             let Some(next) = next else { continue };
-            prop_assert_eq!(ClusterDocument::parse(next.render().as_bytes()), Ok(next.clone()));
+            prop_assert_eq!(ClusterRecordDocument::parse(next.render().as_bytes()), Ok(next.clone()));
             let before = record(&document).clone();
             let after = record(&next).clone();
             let from = before.rotation_progress();
             let to = after.rotation_progress();
             match change {
-                RecordChange::Begin => prop_assert_eq!(to, RotationProgress { epoch: from.epoch + 1, stage: RotationStage::Offered }),
-                RecordChange::Advance { .. } => {
-                    prop_assert_eq!(to, RotationProgress { epoch: from.epoch, stage: from.stage.next().unwrap_or(RotationStage::Done) });
-                    prop_assert_eq!(after.is_rotating, from.stage != RotationStage::Done);
+                ClusterRecordChange::Begin => prop_assert_eq!(to, CredentialRotationProgress { epoch: from.epoch + 1, stage: CredentialRotationStage::Offered }),
+                ClusterRecordChange::Advance { .. } => {
+                    prop_assert_eq!(to, CredentialRotationProgress { epoch: from.epoch, stage: from.stage.next().unwrap_or(CredentialRotationStage::Done) });
+                    prop_assert_eq!(after.is_rotating, from.stage != CredentialRotationStage::Done);
                 }
                 _ => prop_assert_eq!(from, to),
             }
-            if to.stage == RotationStage::Done && from.stage == RotationStage::Accepted {
+            if to.stage == CredentialRotationStage::Done && from.stage == CredentialRotationStage::Accepted {
                 let rotation = before.rotation.unwrap();
                 prop_assert_eq!((&after.route, &after.sys), (&rotation.route, &rotation.sys));
             } else {

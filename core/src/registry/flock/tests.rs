@@ -9,10 +9,10 @@ fn opener(path: PathBuf) -> impl FnOnce() -> io::Result<File> {
 
 /// Acquires the single-instance lock, retrying while it is held. A child that another test is spawning has a copy of
 /// the holder's descriptor until its exec.
-fn acquire_with_retry(path: &Path) -> InstanceLock {
+fn acquire_with_retry(path: &Path) -> SingleInstanceLock {
     for _ in 0..60_000 {
-        match InstanceLock::acquire(path) {
-            Err(InstanceLockError::Held { .. }) => SystemClock.sleep(Duration::from_millis(1)),
+        match SingleInstanceLock::acquire(path) {
+            Err(SingleInstanceLockError::Held { .. }) => SystemClock.sleep(Duration::from_millis(1)),
             result => return result.unwrap(),
         }
     }
@@ -23,10 +23,10 @@ fn acquire_with_retry(path: &Path) -> InstanceLock {
 fn second_acquire_reports_the_pid_of_the_holder() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("agent.lock");
-    let first = InstanceLock::acquire(&path).unwrap();
-    let err = InstanceLock::acquire(&path).unwrap_err();
+    let first = SingleInstanceLock::acquire(&path).unwrap();
+    let err = SingleInstanceLock::acquire(&path).unwrap_err();
     assert!(
-        matches!(err, InstanceLockError::Held { pid: Some(pid), .. } if pid == std::process::id()),
+        matches!(err, SingleInstanceLockError::Held { pid: Some(pid), .. } if pid == std::process::id()),
         "{err}"
     );
     drop(first);
@@ -37,14 +37,14 @@ fn second_acquire_reports_the_pid_of_the_holder() {
 fn acquire_waits_when_the_recorded_holder_is_dead() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("agent.lock");
-    let mut lock = InstanceLock::acquire(&path).unwrap();
+    let mut lock = SingleInstanceLock::acquire(&path).unwrap();
     write_holder(&mut lock.file, &format!("{}\n", i32::MAX));
     std::thread::scope(|scope| {
         scope.spawn(|| {
             SystemClock.sleep(Duration::from_millis(50));
             drop(lock);
         });
-        InstanceLock::acquire(&path).unwrap();
+        SingleInstanceLock::acquire(&path).unwrap();
     });
 }
 
@@ -52,12 +52,12 @@ fn acquire_waits_when_the_recorded_holder_is_dead() {
 fn duplicated_descriptor_keeps_the_lock() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("agent.lock");
-    let first = InstanceLock::acquire(&path).unwrap();
+    let first = SingleInstanceLock::acquire(&path).unwrap();
     let copy =
         duplicate_if_same_file(&first.file, &path).unwrap().expect("the descriptor refers to the lock file");
     drop(first);
-    InstanceLock::acquire(&path).unwrap_err();
-    let relocked = InstanceLock::lock(copy, &path).unwrap();
+    SingleInstanceLock::acquire(&path).unwrap_err();
+    let relocked = SingleInstanceLock::lock(copy, &path).unwrap();
     assert!(duplicate_if_same_file(File::open("/dev/null").unwrap(), &path).unwrap().is_none());
     drop(relocked);
     acquire_with_retry(&path);
@@ -70,12 +70,12 @@ fn queue_is_bypassed_for_a_while_after_a_timeout() {
     let share = dir.path().join("share");
     let clock = VirtualClock::new(Timestamp::UNIX_EPOCH);
     let timeouts = RegistryTimeouts::default();
-    let queue = UpdateQueue::new(local.clone());
-    let enqueue = |queue: &UpdateQueue| {
+    let queue = RegistryUpdateQueue::new(local.clone());
+    let enqueue = |queue: &RegistryUpdateQueue| {
         queue.wait_for_head(opener(share.clone()), &clock, &timeouts, "me", &mut || false)
     };
 
-    let guard = enqueue(&UpdateQueue::new(local)).expect("the queue is free");
+    let guard = enqueue(&RegistryUpdateQueue::new(local)).expect("the queue is free");
     let mut polls = 0..3;
     let should_stop = &mut || polls.next().is_none();
     assert!(queue.wait_for_head(opener(share.clone()), &clock, &timeouts, "me", should_stop).is_none());

@@ -2,16 +2,16 @@ use std::fs;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 
 use super::*;
-use crate::registry::backend::CommitBase;
+use crate::registry::backend::FileReplacePrecondition;
 
-fn temp_backend() -> (tempfile::TempDir, FsBackend) {
+fn temp_backend() -> (tempfile::TempDir, FsRegistryBackend) {
     let dir = tempfile::tempdir().unwrap();
-    let backend = FsBackend::open(dir.path(), None).unwrap();
+    let backend = FsRegistryBackend::open(dir.path(), None).unwrap();
     (dir, backend)
 }
 
-fn publish(backend: &FsBackend, staged: &str, target: &str) -> Result<(), BackendError> {
-    backend.publish(&PublishRequest { staged, target, bytes: b"", base: &CommitBase::Any })
+fn publish(backend: &FsRegistryBackend, staged: &str, target: &str) -> Result<(), RegistryBackendError> {
+    backend.publish(&ReplaceFileRequest { staged, target, bytes: b"", base: &FileReplacePrecondition::Any })
 }
 
 #[test]
@@ -21,13 +21,13 @@ fn backend_never_overwrites_or_removes_a_non_empty_directory() {
     backend.mkdir("b").unwrap();
     backend.write_new("a/x", b"1").unwrap();
     backend.write_new("b/x", b"2").unwrap();
-    assert_eq!(backend.write_new("a/x", b"3").unwrap_err().kind, BackendErrorKind::Exists);
+    assert_eq!(backend.write_new("a/x", b"3").unwrap_err().kind, RegistryBackendErrorKind::Exists);
     assert!(matches!(
         backend.move_new("a", "b").unwrap_err().kind,
-        BackendErrorKind::Exists | BackendErrorKind::NotEmpty
+        RegistryBackendErrorKind::Exists | RegistryBackendErrorKind::NotEmpty
     ));
-    assert_eq!(backend.move_new("a/x", "b/x").unwrap_err().kind, BackendErrorKind::Exists);
-    assert_eq!(backend.rmdir("a").unwrap_err().kind, BackendErrorKind::NotEmpty);
+    assert_eq!(backend.move_new("a/x", "b/x").unwrap_err().kind, RegistryBackendErrorKind::Exists);
+    assert_eq!(backend.rmdir("a").unwrap_err().kind, RegistryBackendErrorKind::NotEmpty);
     assert_eq!(backend.read("b/x").unwrap().0, b"2");
     assert_eq!(backend.list("a").unwrap(), ["x"]);
 }
@@ -35,8 +35,8 @@ fn backend_never_overwrites_or_removes_a_non_empty_directory() {
 #[test]
 fn stage_and_publish_fail_without_the_staging_file() {
     let (_dir, backend) = temp_backend();
-    assert_eq!(backend.stage("x", b"1").unwrap_err().kind, BackendErrorKind::NotFound);
-    assert_eq!(publish(&backend, "x", "y").unwrap_err().kind, BackendErrorKind::NotFound);
+    assert_eq!(backend.stage("x", b"1").unwrap_err().kind, RegistryBackendErrorKind::NotFound);
+    assert_eq!(publish(&backend, "x", "y").unwrap_err().kind, RegistryBackendErrorKind::NotFound);
     assert_eq!(backend.list("").unwrap(), [""; 0]);
 }
 
@@ -61,7 +61,7 @@ fn two_step_replace_on_cifs_behaves_like_a_single_rename() {
     publish(&backend, "staged", "file").unwrap();
     assert_eq!(content().as_deref(), Some(&b"1"[..]));
     // Without the staged file, which means a lost lease, nothing is moved.
-    assert_eq!(publish(&backend, "staged", "file").unwrap_err().kind, BackendErrorKind::NotFound);
+    assert_eq!(publish(&backend, "staged", "file").unwrap_err().kind, RegistryBackendErrorKind::NotFound);
     assert_eq!(content().as_deref(), Some(&b"1"[..]));
     backend.mkdir("lease").unwrap();
     backend.write_new("lease/n.json", b"2").unwrap();
@@ -102,7 +102,7 @@ fn backend_keeps_using_its_directory_after_a_rename() {
     let original = dir.path().join("here");
     let moved = dir.path().join("moved");
     backend.mkdir("here").unwrap();
-    let inner = FsBackend::open(&original, None).unwrap();
+    let inner = FsRegistryBackend::open(&original, None).unwrap();
     fs::rename(&original, &moved).unwrap();
     fs::create_dir(&original).unwrap();
     inner.write_new("x", b"1").unwrap();

@@ -3,23 +3,25 @@
 
 use std::time::Duration;
 
-use crate::registry::backend::{Backend, BackendError, BackendErrorKind, ignore_not_found};
+use crate::registry::backend::{
+    RegistryBackend, RegistryBackendError, RegistryBackendErrorKind, ignore_not_found,
+};
 use crate::registry::document::join;
 use crate::registry::lease::{
-    LEASE_DIR, Lease, LeaseHolder, LeaseRecord, PREPARED_PREFIX, UpdateContext, break_lease, is_abandoned,
-    is_nonce, mark_abandoned, new_nonce, release,
+    LEASE_DIR, PREPARED_PREFIX, RegistryLease, RegistryLeaseFile, RegistryLeaseHolder, RegistryUpdateContext,
+    break_lease, is_abandoned, is_nonce, mark_abandoned, new_nonce, release,
 };
 use crate::time::rfc3339;
 
 /// Error returned when the registry lease cannot be acquired.
 #[derive(Debug)]
-pub(crate) enum AcquireError {
-    Held(Option<Box<LeaseHolder>>),
-    Backend(BackendError),
+pub(crate) enum LeaseAcquireError {
+    Held(Option<Box<RegistryLeaseHolder>>),
+    Backend(RegistryBackendError),
 }
 
-impl From<BackendError> for AcquireError {
-    fn from(err: BackendError) -> Self {
+impl From<RegistryBackendError> for LeaseAcquireError {
+    fn from(err: RegistryBackendError) -> Self {
         Self::Backend(err)
     }
 }
@@ -27,17 +29,17 @@ impl From<BackendError> for AcquireError {
 /// Waits for the registry lease and acquires it, breaking a stale one first. Calls `should_stop` on each poll that
 /// finds the lease held, and returns `None` once that is true.
 pub(crate) fn acquire<'a>(
-    cx: UpdateContext<'a>,
+    cx: RegistryUpdateContext<'a>,
     should_stop: &mut dyn FnMut() -> bool,
-) -> Result<Option<Lease<'a>>, AcquireError> {
-    let mut waiter = LeaseWaiter { cx, prepared: None, observed: None };
+) -> Result<Option<RegistryLease<'a>>, LeaseAcquireError> {
+    let mut waiter = RegistryLeaseWaiter { cx, prepared: None, observed: None };
     let mut backoff = cx.backoff();
     let result = loop {
         match waiter.poll() {
             Ok(Some(lease)) => return Ok(Some(lease)),
             Ok(None) if should_stop() => break Ok(None),
             Ok(None) if cx.is_past_deadline() => {
-                break Err(AcquireError::Held(waiter.observed.map(|observed| observed.holder().into())));
+                break Err(LeaseAcquireError::Held(waiter.observed.map(|observed| observed.holder().into())));
             }
             Err(err) if cx.is_past_deadline() || !err.is_retryable() => break Err(err.into()),
             // After a transient error the state of the lease is unknown, so poll again.
@@ -51,7 +53,7 @@ pub(crate) fn acquire<'a>(
 }
 
 /// A registry lease's directory, ready to be renamed into place to acquire the lease.
-struct PreparedLease {
+struct PreparedLeaseDir {
     nonce: String,
     record: Vec<u8>,
     /// The time at which the lease directory was prepared.
@@ -60,27 +62,27 @@ struct PreparedLease {
     requested_at: Duration,
 }
 
-impl PreparedLease {
+impl PreparedLeaseDir {
     fn dir(&self) -> String {
         format!("{PREPARED_PREFIX}{}", self.nonce)
     }
 
-    fn into_lease(self, cx: UpdateContext<'_>) -> Lease<'_> {
+    fn into_lease(self, cx: RegistryUpdateContext<'_>) -> RegistryLease<'_> {
         let Self { nonce, record, requested_at, .. } = self;
-        Lease::new(cx, nonce, record, requested_at)
+        RegistryLease::new(cx, nonce, record, requested_at)
     }
 }
 
 /// Removes a prepared registry lease directory that is no longer needed. It may have become the active lease if the
 /// response to a rename was lost.
-fn abandon(backend: &dyn Backend, prepared: PreparedLease) {
+fn abandon(backend: &dyn RegistryBackend, prepared: PreparedLeaseDir) {
     discard(backend, &prepared);
     let _ = release(backend, &prepared.nonce);
     mark_abandoned(prepared.nonce);
 }
 
 /// Removes a prepared lease directory under its temporary name.
-fn discard(backend: &dyn Backend, prepared: &PreparedLease) {
+fn discard(backend: &dyn RegistryBackend, prepared: &PreparedLeaseDir) {
     let dir = prepared.dir();
     for suffix in ["", ".json", ".good"] {
         let _ = backend.remove(&format!("{dir}/{}{suffix}", prepared.nonce));
@@ -89,30 +91,30 @@ fn discard(backend: &dyn Backend, prepared: &PreparedLease) {
 }
 
 /// Another updater's registry lease, and the time at which this waiter first saw it.
-struct ObservedLease {
+struct ObservedForeignLease {
     nonce: String,
     since: Duration,
     /// The holder of the observed lease, or `None` until the lease's file has been read.
-    holder: Option<LeaseHolder>,
+    holder: Option<RegistryLeaseHolder>,
 }
 
-impl ObservedLease {
-    fn holder(self) -> LeaseHolder {
+impl ObservedForeignLease {
+    fn holder(self) -> RegistryLeaseHolder {
         self.holder.unwrap_or_default()
     }
 }
 
 /// The state of one process that waits for the registry lease. It keeps its prepared lease between polls, so that it
 /// recognizes a rename whose response was lost, whenever that rename takes effect.
-struct LeaseWaiter<'a> {
-    cx: UpdateContext<'a>,
-    prepared: Option<PreparedLease>,
-    observed: Option<ObservedLease>,
+struct RegistryLeaseWaiter<'a> {
+    cx: RegistryUpdateContext<'a>,
+    prepared: Option<PreparedLeaseDir>,
+    observed: Option<ObservedForeignLease>,
 }
 
-impl<'a> LeaseWaiter<'a> {
+impl<'a> RegistryLeaseWaiter<'a> {
     /// Polls the registry lease once, and tries to acquire it if it is free or stale.
-    fn poll(&mut self) -> Result<Option<Lease<'a>>, BackendError> {
+    fn poll(&mut self) -> Result<Option<RegistryLease<'a>>, RegistryBackendError> {
         let Some(files) = ignore_not_found(self.cx.retry_read(|| self.cx.backend.list(LEASE_DIR)))? else {
             return self.try_acquire();
         };
@@ -127,7 +129,7 @@ impl<'a> LeaseWaiter<'a> {
                 .observed
                 .as_ref()
                 .and_then(|observed| observed.holder.as_ref())
-                .map(LeaseHolder::to_string);
+                .map(RegistryLeaseHolder::to_string);
             tracing::warn!(holder, "breaking a stale registry lease");
         }
         // Break the lease. One without a nonce file has no holder, whatever else it contains.
@@ -147,7 +149,7 @@ impl<'a> LeaseWaiter<'a> {
         let cx = self.cx;
         let now = cx.clock.boottime();
         let previous = self.observed.take().filter(|observed| observed.nonce == nonce);
-        let observed = self.observed.insert(previous.unwrap_or_else(|| ObservedLease {
+        let observed = self.observed.insert(previous.unwrap_or_else(|| ObservedForeignLease {
             nonce: nonce.to_owned(),
             since: now,
             holder: None,
@@ -156,7 +158,7 @@ impl<'a> LeaseWaiter<'a> {
             match ignore_not_found(cx.retry_read(|| cx.backend.read(&join(LEASE_DIR, nonce)))) {
                 Ok(None) => return false,
                 Ok(Some((bytes, _))) => {
-                    observed.holder = Some(LeaseHolder::parse(&bytes));
+                    observed.holder = Some(RegistryLeaseHolder::parse(&bytes));
                 }
                 Err(err) => tracing::debug!(%err, "failed to read the holder of the registry lease"),
             }
@@ -166,7 +168,7 @@ impl<'a> LeaseWaiter<'a> {
         has_exited || cx.clock.boottime().saturating_sub(observed.since) >= cx.timeouts.stale_after
     }
 
-    fn try_acquire(&mut self) -> Result<Option<Lease<'a>>, BackendError> {
+    fn try_acquire(&mut self) -> Result<Option<RegistryLease<'a>>, RegistryBackendError> {
         let cx = self.cx;
         // Replace an old prepared lease, so that its `since` is close to the time of acquisition.
         if let Some(expired) = self
@@ -192,29 +194,29 @@ impl<'a> LeaseWaiter<'a> {
         }
         // The directory was writable a moment ago, so a denial is probably transient: on an SMB server, a reader in
         // either directory blocks the rename.
-        let is_transient_denial = kind == BackendErrorKind::Denied
+        let is_transient_denial = kind == RegistryBackendErrorKind::Denied
             && cx.clock.boottime() < prepared.prepared_at + cx.timeouts.lease_hold / 2;
         match kind {
             // The prepared lease was cleaned up, or was acquired and broken unnoticed. The next attempt prepares a new
             // one.
-            BackendErrorKind::NotFound => abandon(cx.backend, prepared),
+            RegistryBackendErrorKind::NotFound => abandon(cx.backend, prepared),
             _ => self.prepared = Some(prepared),
         }
         match kind {
-            BackendErrorKind::Exists
-            | BackendErrorKind::NotEmpty
-            | BackendErrorKind::NotFound
-            | BackendErrorKind::Ambiguous => Ok(None),
+            RegistryBackendErrorKind::Exists
+            | RegistryBackendErrorKind::NotEmpty
+            | RegistryBackendErrorKind::NotFound
+            | RegistryBackendErrorKind::Ambiguous => Ok(None),
             _ if is_transient_denial => Ok(None),
             _ => Err(err),
         }
     }
 
-    fn prepare(&self) -> Result<PreparedLease, BackendError> {
+    fn prepare(&self) -> Result<PreparedLeaseDir, RegistryBackendError> {
         let cx = self.cx;
-        let record = LeaseRecord { owner: cx.owner.clone(), since: rfc3339(cx.clock.now()) };
+        let record = RegistryLeaseFile { owner: cx.owner.clone(), since: rfc3339(cx.clock.now()) };
         let now = cx.clock.boottime();
-        let prepared = PreparedLease {
+        let prepared = PreparedLeaseDir {
             nonce: new_nonce(),
             record: serde_json::to_vec(&record).unwrap_or_default(),
             prepared_at: now,
@@ -231,8 +233,8 @@ impl<'a> LeaseWaiter<'a> {
         if let Err(mut err) = create_files() {
             discard(cx.backend, &prepared);
             // The nonce is unique, so an existing file means that a request was sent twice.
-            if err.kind == BackendErrorKind::Exists {
-                err.kind = BackendErrorKind::Ambiguous;
+            if err.kind == RegistryBackendErrorKind::Exists {
+                err.kind = RegistryBackendErrorKind::Ambiguous;
             }
             return Err(err);
         }

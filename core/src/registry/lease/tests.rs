@@ -3,13 +3,13 @@ use jiff::Timestamp;
 use super::*;
 use crate::registry::cleanup::remove_leftovers;
 use crate::registry::document::join;
-use crate::registry::fs::FsBackend;
-use crate::registry::lease::acquire::{AcquireError, acquire};
+use crate::registry::fs::FsRegistryBackend;
+use crate::registry::lease::acquire::{LeaseAcquireError, acquire};
 use crate::testing::VirtualClock;
 
 struct LeaseFixture {
     dir: tempfile::TempDir,
-    backend: FsBackend,
+    backend: FsRegistryBackend,
     clock: VirtualClock,
     timeouts: RegistryTimeouts,
 }
@@ -17,7 +17,7 @@ struct LeaseFixture {
 impl LeaseFixture {
     fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let backend = FsBackend::open(dir.path(), None).unwrap();
+        let backend = FsRegistryBackend::open(dir.path(), None).unwrap();
         Self {
             dir,
             backend,
@@ -26,9 +26,15 @@ impl LeaseFixture {
         }
     }
 
-    fn cx<'a>(&'a self, owner: &'a ProcessIdentity) -> UpdateContext<'a> {
+    fn cx<'a>(&'a self, owner: &'a ProcessIdentity) -> RegistryUpdateContext<'a> {
         let Self { backend, clock, timeouts, .. } = self;
-        UpdateContext { backend, clock, owner, timeouts, deadline: clock.boottime() + timeouts.overall }
+        RegistryUpdateContext {
+            backend,
+            clock,
+            owner,
+            timeouts,
+            deadline: clock.boottime() + timeouts.overall,
+        }
     }
 
     fn names(&self, path: &str) -> Vec<String> {
@@ -49,11 +55,11 @@ fn remote_owner(label: &str) -> ProcessIdentity {
 }
 
 /// Waits for the registry lease and never cancels the wait.
-fn wait_for_lease(cx: UpdateContext<'_>) -> Result<Lease<'_>, AcquireError> {
+fn wait_for_lease(cx: RegistryUpdateContext<'_>) -> Result<RegistryLease<'_>, LeaseAcquireError> {
     acquire(cx, &mut || false).map(|lease| lease.expect("the wait is never cancelled"))
 }
 
-fn expect_acquired<'a>(result: Result<Lease<'a>, AcquireError>) -> Lease<'a> {
+fn expect_acquired<'a>(result: Result<RegistryLease<'a>, LeaseAcquireError>) -> RegistryLease<'a> {
     result.unwrap_or_else(|err| panic!("failed to acquire the lease: {err:?}"))
 }
 
@@ -78,7 +84,7 @@ fn waiter_times_out_and_names_the_holder() {
     let a = remote_owner("morpheus");
     let b = ProcessIdentity::current("b");
     let _lease = expect_acquired(wait_for_lease(fixture.cx(&a)));
-    let Err(AcquireError::Held(Some(holder))) = wait_for_lease(fixture.cx(&b)) else {
+    let Err(LeaseAcquireError::Held(Some(holder))) = wait_for_lease(fixture.cx(&b)) else {
         panic!("the waiter must time out");
     };
     assert!(holder.to_string().starts_with("morpheus on "), "{holder}");
@@ -112,7 +118,7 @@ fn stale_lease_is_broken_and_its_holder_is_fenced() {
     assert!(!stale_lease.is_held().unwrap());
     assert_eq!(
         fixture.backend.stage(&stale_lease.staged_document_path(), b"x").unwrap_err().kind,
-        BackendErrorKind::NotFound
+        RegistryBackendErrorKind::NotFound
     );
     stale_lease.release();
     assert!(lease.is_held().unwrap());
@@ -197,8 +203,8 @@ fn lease_is_invalid_after_the_hold_time() {
 #[test]
 fn lease_record_round_trips_through_json() {
     let record =
-        LeaseRecord { owner: ProcessIdentity::current("me"), since: "2026-11-22T20:16:55Z".to_owned() };
+        RegistryLeaseFile { owner: ProcessIdentity::current("me"), since: "2026-11-22T20:16:55Z".to_owned() };
     let text = serde_json::to_string(&record).unwrap();
     assert!(text.starts_with(r#"{"owner":"me","host":"#), "{text}");
-    assert_eq!(serde_json::from_str::<LeaseRecord>(&text).unwrap(), record);
+    assert_eq!(serde_json::from_str::<RegistryLeaseFile>(&text).unwrap(), record);
 }

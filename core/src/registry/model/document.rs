@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 use crate::registry::document::{CorruptDocument, SharedDocument, check_size};
 use crate::registry::model::{Registry, type_mismatch, validate};
-use crate::registry::register::{Registration, register};
+use crate::registry::register::{NodeRegistration, register};
 use crate::registry::revision::increment_revision;
 
 impl SharedDocument for Registry {
@@ -44,10 +44,10 @@ impl SharedDocument for Registry {
         self.lacks_revision()
     }
 
-    /// Applies a serialized [`Registration`] that a waiting node has queued. A registration that fails, or needs
+    /// Applies a serialized [`NodeRegistration`] that a waiting node has queued. A registration that fails, or needs
     /// liveness probes of conflicting nodes, is left to the node itself.
     fn with_intent(&self, intent: &[u8]) -> Result<Option<Self>, CorruptDocument> {
-        let registration: Registration = serde_json::from_slice(intent)
+        let registration: NodeRegistration = serde_json::from_slice(intent)
             .map_err(|err| CorruptDocument(format!("invalid queued node registration: {err}")))?;
         Ok(register(self, &registration).ok().and_then(|change| change.registry))
     }

@@ -55,7 +55,7 @@ fn entry_exposes_its_ports_and_instance() {
     let text = r#"{"nodes":{"grove":[{"id":"a","ip":"::1"},
         {"id":"b","metadata":{"health_port":"9","cluster_port":"x","monitor_port":"0","instance":"i"}}]}}"#;
     let entries = parse(text).unwrap().entries(&"grove".parse().unwrap());
-    let ports = |entry: &NodeEntry| (entry.monitor_port(), entry.health_port());
+    let ports = |entry: &RegistryNodeEntry| (entry.monitor_port(), entry.health_port());
     assert_eq!((ports(&entries[0]), entries[0].instance()), ((8222, 8223), None));
     assert_eq!((ports(&entries[1]), entries[1].instance()), ((8222, 9), Some("i")));
     assert_eq!(entries[1].forest_id, "grove");

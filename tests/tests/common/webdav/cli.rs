@@ -9,12 +9,12 @@ use serde_json::Value;
 use tempfile::TempDir;
 
 /// A fixture for the morpheus CLI whose config points to a registry on a WebDAV server.
-pub(crate) struct WebDavCli {
+pub(crate) struct WebDavCliFixture {
     pub(crate) home: TempDir,
     pub(crate) certificate: Option<std::path::PathBuf>,
 }
 
-impl WebDavCli {
+impl WebDavCliFixture {
     pub(crate) fn new(apache: &ApacheServer, path: &str) -> Self {
         Self::for_url(&apache.url(path))
     }

@@ -6,8 +6,8 @@ use std::thread;
 use std::time::Duration;
 
 use forest_core::registry::{
-    Backend, Clock as _, DocumentPaths, FsBackend, ProcessIdentity, Registry, RegistryTimeouts,
-    SharedDocument, SystemClock, UpdateQueue, read,
+    Clock as _, FsRegistryBackend, ProcessIdentity, Registry, RegistryBackend, RegistryTimeouts,
+    RegistryUpdateQueue, SharedDocument, SharedDocumentPaths, SystemClock, read,
 };
 use forest_tests::apache::{ApacheOptions, ApacheServer};
 
@@ -34,8 +34,8 @@ pub(crate) fn run_concurrent_writers(options: ApacheOptions, writers: usize, upd
     let fixture = WebDavFixture::new(&apache, &Arc::new(apache.client()));
     let dir = fixture.dir();
     let timeouts = generous_timeouts();
-    let queue = Arc::new(UpdateQueue::new(dir.join("queue.lock")));
-    let file_backend = || Box::new(FsBackend::open(&dir, Some(Arc::clone(&queue))).unwrap());
+    let queue = Arc::new(RegistryUpdateQueue::new(dir.join("queue.lock")));
+    let file_backend = || Box::new(FsRegistryBackend::open(&dir, Some(Arc::clone(&queue))).unwrap());
     write_marker(&*fixture.backend(), &SystemClock, &ProcessIdentity::current("first"), &timeouts, "first")
         .unwrap();
 
@@ -55,7 +55,7 @@ pub(crate) fn run_concurrent_writers(options: ApacheOptions, writers: usize, upd
         scope.spawn(|| {
             let backend = apache.backend(&fixture.registry_path());
             while !done.load(Ordering::SeqCst) {
-                read::<Registry>(&backend, &SystemClock, &timeouts, &DocumentPaths::default())
+                read::<Registry>(&backend, &SystemClock, &timeouts, &SharedDocumentPaths::default())
                     .expect("failed to read the registry over WebDAV");
                 reads[1].fetch_add(1, Ordering::SeqCst);
                 SystemClock.sleep(READ_INTERVAL);
@@ -65,7 +65,7 @@ pub(crate) fn run_concurrent_writers(options: ApacheOptions, writers: usize, upd
         let fixture = &fixture;
         let apache = &apache;
         let file_backend = &file_backend;
-        let write = move |backend: Box<dyn Backend>, name: String| {
+        let write = move |backend: Box<dyn RegistryBackend>, name: String| {
             let owner = ProcessIdentity::current(&name);
             for update in 0..updates {
                 write_marker(&*backend, &SystemClock, &owner, timeouts, &format!("{name}-{update}")).unwrap();

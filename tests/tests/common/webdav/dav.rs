@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 
-use forest_core::registry::{Backend, BackendOp, FsBackend};
+use forest_core::registry::{FsRegistryBackend, RegistryBackend, RegistryBackendOp};
 use forest_tests::apache::ApacheServer;
 use morpheus::testing::webdav::{HttpError, HttpRequest, HttpResponse, HttpTransport, WebDavClient};
 use tempfile::TempDir;
@@ -30,19 +30,22 @@ impl<'a> WebDavFixture<'a> {
         format!("{}/registry.json", self.dir.path().file_name().unwrap().to_str().unwrap())
     }
 
-    pub(crate) fn backend_with_transport(&self, http: impl HttpTransport + 'static) -> Box<dyn Backend> {
+    pub(crate) fn backend_with_transport(
+        &self,
+        http: impl HttpTransport + 'static,
+    ) -> Box<dyn RegistryBackend> {
         Box::new(self.apache.backend_with_transport(&self.registry_path(), http))
     }
 }
 
 impl RegistryFixture for WebDavFixture<'_> {
-    fn backend(&self) -> Box<dyn Backend> {
+    fn backend(&self) -> Box<dyn RegistryBackend> {
         self.backend_with_transport(Arc::clone(&self.client))
     }
 
     /// Returns the registry's file system backend, which nodes use.
-    fn other_backend(&self) -> Box<dyn Backend> {
-        Box::new(FsBackend::open(&self.dir(), None).unwrap())
+    fn other_backend(&self) -> Box<dyn RegistryBackend> {
+        Box::new(FsRegistryBackend::open(&self.dir(), None).unwrap())
     }
 
     /// Injects the fault into one HTTP request. A call to the registry's WebDAV backend may make several requests.
@@ -52,7 +55,7 @@ impl RegistryFixture for WebDavFixture<'_> {
         fault: InjectedFault,
         watch: &'a (dyn Fn() + Sync),
     ) -> Box<dyn FaultInjector + 'a> {
-        let http = Arc::new(FaultyHttp {
+        let http = Arc::new(FaultInjectingHttpClient {
             inner: Arc::clone(&self.client),
             fault_index,
             fault,
@@ -66,7 +69,7 @@ impl RegistryFixture for WebDavFixture<'_> {
             InjectedFault::Refused,
             watch,
         );
-        Box::new(FaultyDav { backend, http })
+        Box::new(WebDavFaultInjector { backend, http })
     }
 
     fn dir(&self) -> PathBuf {
@@ -74,17 +77,17 @@ impl RegistryFixture for WebDavFixture<'_> {
     }
 }
 
-struct FaultyDav<'a> {
+struct WebDavFaultInjector<'a> {
     backend: FaultyBackend<'a>,
-    http: Arc<FaultyHttp>,
+    http: Arc<FaultInjectingHttpClient>,
 }
 
-impl FaultInjector for FaultyDav<'_> {
-    fn backend(&self) -> &dyn Backend {
+impl FaultInjector for WebDavFaultInjector<'_> {
+    fn backend(&self) -> &dyn RegistryBackend {
         &self.backend
     }
 
-    fn faulted_op(&self) -> Option<BackendOp> {
+    fn faulted_op(&self) -> Option<RegistryBackendOp> {
         self.http.op.get().copied()
     }
 
@@ -94,16 +97,16 @@ impl FaultInjector for FaultyDav<'_> {
 }
 
 /// An HTTP client that injects a fault into one request.
-struct FaultyHttp {
+struct FaultInjectingHttpClient {
     inner: Arc<WebDavClient>,
     fault_index: usize,
     fault: InjectedFault,
     calls: AtomicUsize,
     dead: AtomicBool,
-    op: OnceLock<BackendOp>,
+    op: OnceLock<RegistryBackendOp>,
 }
 
-impl HttpTransport for FaultyHttp {
+impl HttpTransport for FaultInjectingHttpClient {
     fn send(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
         let status = |status| Ok(HttpResponse { status, ..HttpResponse::default() });
         // Simulates a dead process: its requests have no effect and fail permanently.
@@ -138,19 +141,19 @@ impl HttpTransport for FaultyHttp {
 }
 
 /// Returns the registry backend operation that a WebDAV request belongs to.
-fn backend_op(request: &HttpRequest) -> BackendOp {
+fn backend_op(request: &HttpRequest) -> RegistryBackendOp {
     let header = |name: &str| {
         request.headers.iter().find(|(header_name, _)| *header_name == name).map(|(_, text)| &**text)
     };
     match request.method {
-        "PUT" if request.url.path().ends_with("/registry.json") => BackendOp::Publish,
-        "PUT" if header("If-Match").is_some() => BackendOp::Stage,
-        "PUT" => BackendOp::WriteNew,
-        "MOVE" if header("Overwrite") == Some("T") => BackendOp::Publish,
-        "MOVE" => BackendOp::MoveNew,
-        "MKCOL" => BackendOp::Mkdir,
-        "DELETE" => BackendOp::Remove,
-        "PROPFIND" => BackendOp::List,
-        _ => BackendOp::Read,
+        "PUT" if request.url.path().ends_with("/registry.json") => RegistryBackendOp::Publish,
+        "PUT" if header("If-Match").is_some() => RegistryBackendOp::Stage,
+        "PUT" => RegistryBackendOp::WriteNew,
+        "MOVE" if header("Overwrite") == Some("T") => RegistryBackendOp::Publish,
+        "MOVE" => RegistryBackendOp::MoveNew,
+        "MKCOL" => RegistryBackendOp::Mkdir,
+        "DELETE" => RegistryBackendOp::Remove,
+        "PROPFIND" => RegistryBackendOp::List,
+        _ => RegistryBackendOp::Read,
     }
 }

@@ -10,8 +10,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use forest_agent::testing::config::EngineKind;
-use forest_agent::testing::engine::diagnose::{ExitEvidence, diagnose};
-use forest_agent::testing::engine::probe::{EngineProbe, ProbeTarget};
+use forest_agent::testing::engine::diagnose::{EngineExitEvidence, diagnose};
+use forest_agent::testing::engine::probe::{EngineProbe, EngineProbeAddresses};
 use forest_agent::testing::fault::Fault;
 use forest_agent::testing::node::EngineProbeResult;
 use forest_tests::child_guard::{ChildGuard, EXIT_TIMEOUT};
@@ -49,8 +49,12 @@ impl EngineFixture {
         SocketAddr::new(self.ip, port)
     }
 
-    fn target(&self, client: Option<SocketAddr>) -> ProbeTarget {
-        ProbeTarget { node: "grove-node-1".parse().unwrap(), monitor: self.address(MONITOR_PORT), client }
+    fn target(&self, client: Option<SocketAddr>) -> EngineProbeAddresses {
+        EngineProbeAddresses {
+            node: "grove-node-1".parse().unwrap(),
+            monitor: self.address(MONITOR_PORT),
+            client,
+        }
     }
 }
 
@@ -61,7 +65,7 @@ fn probe() -> EngineProbe {
 /// Probes the engine's health until the result satisfies `condition`, and returns that result.
 async fn probe_until(
     probe: &mut EngineProbe,
-    target: &ProbeTarget,
+    target: &EngineProbeAddresses,
     condition: impl Fn(&EngineProbeResult) -> bool,
 ) -> EngineProbeResult {
     let started_at = Instant::now();
@@ -79,7 +83,7 @@ async fn probe_until(
 async fn diagnose_exit(kind: EngineKind, running: &mut ChildGuard) -> Fault {
     let exit = running.wait_for_exit().await;
     let lines = running.log_lines();
-    diagnose(&ExitEvidence {
+    diagnose(&EngineExitEvidence {
         kind,
         exit: Some(&exit),
         log_tail: &lines[lines.len().saturating_sub(20)..],

@@ -6,7 +6,7 @@ use std::os::unix::ffi::OsStrExt;
 
 use forest_agent::testing::engine::diagnose::find_address_in_use;
 use forest_agent::testing::engine::lame_duck::shut_down;
-use forest_agent::testing::engine::nats_config::{NatsConfig, ServerRole};
+use forest_agent::testing::engine::nats_config::{NatsServerConfigInputs, NatsServerKind};
 use forest_agent::testing::engine::nats_server::{CONFIG_FILE_NAME, check_config, command};
 use forest_agent::testing::engine::ports::{PortOwner, find_owner};
 use forest_agent::testing::nats::client::NatsClient;
@@ -23,9 +23,9 @@ use serde_json::Value;
 use super::*;
 
 fn write_config(fixture: &EngineFixture, store: &Path) -> PathBuf {
-    let config = NatsConfig {
+    let config = NatsServerConfigInputs {
         name: "grove-node-1",
-        role: ServerRole::Engine {
+        role: NatsServerKind::Engine {
             monitor: fixture.address(MONITOR_PORT),
             accepts_streams: true,
             has_client_gate: false,

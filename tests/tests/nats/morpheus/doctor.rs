@@ -11,12 +11,12 @@ use jiff::Timestamp;
 use rustix::process::Signal;
 use serde_json::Value;
 
-use crate::common::cli_host::LocalCli;
+use crate::common::cli_host::LocalForestCliFixture;
 use crate::common::schema;
 
 /// Reruns `doctor` until it reports exactly `count` findings, and returns them.
 #[track_caller]
-fn wait_for_findings(cli: &LocalCli, count: usize) -> Vec<Value> {
+fn wait_for_findings(cli: &LocalForestCliFixture, count: usize) -> Vec<Value> {
     let result = wait_for_value(
         &format!("doctor reports {count} findings"),
         || cli.run(&["doctor", "grove"]).1,
@@ -29,7 +29,7 @@ fn wait_for_findings(cli: &LocalCli, count: usize) -> Vec<Value> {
 #[test]
 #[ignore = "needs nats-server: make test"]
 fn doctor_reports_the_root_cause_and_redacts_secrets_in_the_bundle() {
-    let cli = LocalCli::new();
+    let cli = LocalForestCliFixture::new();
     cli.run_ok(&["plant", "local", "medium", "--name", "grove"]);
     assert_eq!(wait_for_findings(&cli, 0), [Value::Null; 0]);
 

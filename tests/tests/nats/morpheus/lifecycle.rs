@@ -9,14 +9,14 @@ use forest_tests::wait::wait_until;
 use rustix::process::Signal;
 use serde_json::Value;
 
-use crate::common::cli_host::{LocalCli, kill_matching, numbered_node_ids};
+use crate::common::cli_host::{LocalForestCliFixture, kill_matching, numbered_node_ids};
 use crate::common::schema;
 use crate::common::streams::{MESSAGE_COUNT, create_compressed_orders, orders_message_count};
 
 #[test]
 #[ignore = "needs nats-server: make test"]
 fn grow_reports_the_unhealthy_node_in_json_when_it_times_out() {
-    let cli = LocalCli::new();
+    let cli = LocalForestCliFixture::new();
     cli.run_ok(&["plant", "local", "small", "--name", "grove"]);
     let founder = cli.processes();
     // Freeze the founder, because a joining node waits for it.
@@ -35,7 +35,7 @@ fn grow_reports_the_unhealthy_node_in_json_when_it_times_out() {
 #[test]
 #[ignore = "needs nats-server: make test"]
 fn list_status_and_prompts_reflect_the_actual_forest_state() {
-    let cli = LocalCli::new();
+    let cli = LocalForestCliFixture::new();
     cli.run_ok(&["plant", "local", "small", "--name", "grove"]);
     let list_forests = |code: i32| {
         let (exit_code, list) = cli.run(&["list", "--config", &cli.config_path()]);
@@ -87,7 +87,7 @@ fn list_status_and_prompts_reflect_the_actual_forest_state() {
 #[test]
 #[ignore = "needs nats-server: make test"]
 fn three_node_forest_keeps_its_messages_through_grow_kill_and_repair() {
-    let cli = LocalCli::new();
+    let cli = LocalForestCliFixture::new();
     cli.run_ok(&["plant", "local", "small", "--name", "grove"]);
     cli.run_ok(&["grow", "grove", "--nodes", "2"]);
     assert_eq!(cli.wait_for_members("grove"), numbered_node_ids("grove", 1..=3));

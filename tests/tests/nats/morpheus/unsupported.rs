@@ -4,13 +4,13 @@ use forest_core::binary::Sha256;
 use forest_tests::{command, nats};
 use serde_json::{Value, json};
 
-use crate::common::cli_host::LocalCli;
+use crate::common::cli_host::LocalForestCliFixture;
 use crate::common::incompatible::assert_explains_unsupported;
 
 #[test]
 #[ignore = "needs nats-server: make test"]
 fn plant_refuses_an_unsupported_server_before_it_creates_anything() {
-    let mut cli = LocalCli::new();
+    let mut cli = LocalForestCliFixture::new();
     cli.engine = cli.state.path().join("old-server");
     nats::write_unsupported(&cli.engine);
 
@@ -26,7 +26,7 @@ fn plant_refuses_an_unsupported_server_before_it_creates_anything() {
 #[test]
 #[ignore = "needs nats-server: make test"]
 fn check_reports_a_configured_server_that_is_unsupported() {
-    let cli = LocalCli::new();
+    let cli = LocalForestCliFixture::new();
     let binary = cli.state.path().join("nats-server");
     let build_info = format!("mod\tgithub.com/nats-io/nats-server/v2\tv{}\t\n", nats::UNSUPPORTED_VERSION);
     std::fs::write(&binary, build_info).unwrap();
@@ -43,7 +43,7 @@ fn check_reports_a_configured_server_that_is_unsupported() {
 #[test]
 #[ignore = "needs nats-server: make test"]
 fn plant_refuses_an_unsupported_download_before_it_creates_anything() {
-    let cli = LocalCli::new();
+    let cli = LocalForestCliFixture::new();
     let binary = cli.state.path().join("nats-server");
     let build_info = format!("mod\tgithub.com/nats-io/nats-server/v2\tv{}\t\n", nats::UNSUPPORTED_VERSION);
     std::fs::write(&binary, &build_info).unwrap();

@@ -16,16 +16,16 @@ use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 use tokio::time::{sleep, timeout};
 
-use crate::common::cli_host::{LocalCli, numbered_node_ids};
+use crate::common::cli_host::{LocalForestCliFixture, numbered_node_ids};
 use crate::common::schema;
 
 const WAIT_TIMEOUT: Duration = forest_tests::wait::WAIT_TIMEOUT;
 
 /// A context file of the `nats` CLI.
-struct NatsContext(Value);
+struct NatsCliContextFile(Value);
 
-impl NatsContext {
-    fn load(cli: &LocalCli, name: &str) -> Self {
+impl NatsCliContextFile {
+    fn load(cli: &LocalForestCliFixture, name: &str) -> Self {
         let path = cli.state.path().join("config/nats/context").join(format!("{name}.json"));
         Self(serde_json::from_slice(&fs::read(path).unwrap()).unwrap())
     }
@@ -54,7 +54,7 @@ impl NatsContext {
     }
 }
 
-fn ingress_pids(cli: &LocalCli) -> Vec<u32> {
+fn ingress_pids(cli: &LocalForestCliFixture) -> Vec<u32> {
     let all = cli.processes().into_iter().filter(|(_, command)| command.contains("ingress.conf"));
     all.map(|(pid, _)| pid).collect()
 }
@@ -72,21 +72,21 @@ async fn publish(client: &Client, subject: &'static str) {
 }
 
 /// Plants the one-node forest `grove`.
-fn one_node_forest() -> LocalCli {
-    let cli = LocalCli::new();
+fn one_node_forest() -> LocalForestCliFixture {
+    let cli = LocalForestCliFixture::new();
     cli.run_ok(&["plant", "local", "small", "--name", "grove"]);
     cli
 }
 
 /// Runs `morpheus user add` with `flags` and returns its JSON output.
-fn add_user(cli: &LocalCli, name: &str, flags: &[&str]) -> Value {
+fn add_user(cli: &LocalForestCliFixture, name: &str, flags: &[&str]) -> Value {
     let added = cli.run_ok(&[&["user", "add", "grove", name], flags].concat());
     schema::assert_matches_schema("user-add", &added);
     added
 }
 
-async fn connect_as(cli: &LocalCli, name: &str) -> Client {
-    NatsContext::load(cli, &format!("grove.{name}")).connect(true).await.unwrap()
+async fn connect_as(cli: &LocalForestCliFixture, name: &str) -> Client {
+    NatsCliContextFile::load(cli, &format!("grove.{name}")).connect(true).await.unwrap()
 }
 
 async fn next_message(subscriber: &mut Subscriber) -> Message {
@@ -159,7 +159,7 @@ fn user_add_without_flags_keeps_the_key_and_the_permissions() {
         json!({"unrestricted": false, "publish": ["orders.>"], "subscribe": [], "respond": ["_INBOX"]});
     assert_eq!(added["permissions"], expected);
     assert_eq!(cli.run_ok(&["user", "show", "grove", "shop"]), before);
-    assert_eq!(NatsContext::load(&cli, "grove.shop").text("inbox_prefix"), "_INBOX_shop");
+    assert_eq!(NatsCliContextFile::load(&cli, "grove.shop").text("inbox_prefix"), "_INBOX_shop");
 }
 
 /// Publishes to `news` and `hello` as `limited`, and returns the first of these subjects that `client` receives.
@@ -188,7 +188,7 @@ async fn first_delivered_subject(client: &Client, limited: &Client) -> String {
 #[test]
 #[ignore = "needs nats-server: make test"]
 fn external_clients_need_their_key_and_are_limited_to_their_permissions() {
-    let cli = LocalCli::new();
+    let cli = LocalForestCliFixture::new();
     cli.run_ok(&["plant", "local", "medium", "--name", "grove"]);
     assert_eq!(cli.wait_for_members("grove"), numbered_node_ids("grove", 1..=3));
     let engines = cli.engine_pids();
@@ -209,8 +209,8 @@ fn external_clients_need_their_key_and_are_limited_to_their_permissions() {
     assert_eq!(ingress_pids(&cli).len(), 3);
     cli.assert_engines_not_restarted(&engines);
 
-    let app = NatsContext::load(&cli, "grove.app");
-    let shop = NatsContext::load(&cli, "grove.shop");
+    let app = NatsCliContextFile::load(&cli, "grove.app");
+    let shop = NatsCliContextFile::load(&cli, "grove.shop");
     let runtime = Runtime::new().unwrap();
     runtime.block_on(async {
         assert!(app.connect(false).await.is_err(), "connecting without a key should fail");
@@ -253,7 +253,7 @@ fn external_clients_need_their_key_and_are_limited_to_their_permissions() {
         let add_args = ["user", "add", "grove", "shop", "--publish", "orders.>", "--publish", "hello"];
         let (code, failed) = cli.run(&add_args);
         assert_eq!((code, &failed["error"]["reason"]), (Some(1), &"agent_unreachable".into()), "{failed:#}");
-        assert_eq!(NatsContext::load(&cli, "grove.shop").0, context_before);
+        assert_eq!(NatsCliContextFile::load(&cli, "grove.shop").0, context_before);
         cli.run_ok(&["repair", "grove"]);
         cli.wait_until_healthy("grove", 3);
         assert_eq!(ingress_pids(&cli), before);

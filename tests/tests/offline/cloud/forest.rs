@@ -5,18 +5,18 @@ use std::path::PathBuf;
 
 use forest_core::id::ForestId;
 use forest_core::registry::{
-    DocumentPaths, DocumentReadError, FsBackend, ProcessIdentity, Registry, RegistryTimeouts, SystemClock,
-    UpdateError, UpdateOptions, read, update,
+    DocumentReadError, DocumentUpdateError, DocumentUpdateOptions, FsRegistryBackend, ProcessIdentity,
+    Registry, RegistryTimeouts, SharedDocumentPaths, SystemClock, read, update,
 };
-use morpheus::testing::args::MonitoringAccess;
-use morpheus::testing::forest::artifacts::{Artifact, Binaries};
-use morpheus::testing::forest::launch_options::LaunchOptions;
+use morpheus::testing::args::MonitoringPortAccess;
+use morpheus::testing::forest::artifacts::{NodeBinariesOnShare, ShareArtifactFile};
+use morpheus::testing::forest::launch_options::StoredEngineLaunchOptions;
 use morpheus::testing::forest::provider::{RegistryAccess, RegistryEdit, update_record};
-use morpheus::testing::forest::record::{self, PlantRequest, RecordWriter};
+use morpheus::testing::forest::record::{self, NewForestSettings, RegistryChangeAuthor};
 use morpheus::testing::forest::teardown::teardown as teardown_forest;
 use morpheus::testing::provider::hetzner::destroy::destroy_forest;
 use morpheus::testing::provider::hetzner::record::HetznerForestRecord;
-use morpheus::testing::provider::hetzner::servers::{ServerProvisioner, ServerTemplate};
+use morpheus::testing::provider::hetzner::servers::{CloudServerProvisioner, CloudServerTemplate};
 use tempfile::TempDir;
 
 use super::*;
@@ -31,8 +31,8 @@ impl TempShare {
         share
     }
 
-    fn backend(&self) -> FsBackend {
-        FsBackend::open(self.0.path(), None).unwrap()
+    fn backend(&self) -> FsRegistryBackend {
+        FsRegistryBackend::open(self.0.path(), None).unwrap()
     }
 
     fn cluster_record_path(&self) -> PathBuf {
@@ -74,7 +74,12 @@ fn parse(text: &str) -> Registry {
 
 impl RegistryAccess for TempShare {
     fn read(&self) -> Result<Registry, CliError> {
-        match read(&self.backend(), &SystemClock, &RegistryTimeouts::default(), &DocumentPaths::default()) {
+        match read(
+            &self.backend(),
+            &SystemClock,
+            &RegistryTimeouts::default(),
+            &SharedDocumentPaths::default(),
+        ) {
             Ok(snapshot) => Ok(snapshot.doc),
             Err(DocumentReadError::Missing(_)) => Ok(parse("{}")),
             Err(err) => Err(CliError::new(err.reason(), err.to_string())),
@@ -82,11 +87,11 @@ impl RegistryAccess for TempShare {
     }
 
     fn update(&self, change: RegistryEdit<'_>) -> Result<(), CliError> {
-        let options = UpdateOptions { create_missing: true, ..UpdateOptions::default() };
+        let options = DocumentUpdateOptions { create_missing: true, ..DocumentUpdateOptions::default() };
         let owner = ProcessIdentity::current("morpheus");
         match update(&self.backend(), &SystemClock, &owner, &RegistryTimeouts::default(), &options, change) {
             Ok(_) => Ok(()),
-            Err(UpdateError::Change(err)) => Err(err),
+            Err(DocumentUpdateError::Change(err)) => Err(err),
             Err(err) => panic!("{err}"),
         }
     }
@@ -96,7 +101,7 @@ impl RegistryAccess for TempShare {
         Ok(())
     }
 
-    fn delete_unused_artifacts(&self, _: &Registry, _: &ForestId, _: &[Artifact]) {}
+    fn delete_unused_artifacts(&self, _: &Registry, _: &ForestId, _: &[ShareArtifactFile]) {}
 }
 
 fn forest_id() -> ForestId {
@@ -108,24 +113,24 @@ fn forest_id() -> ForestId {
 async fn plant(
     fake: &FakeHetzner,
     share: &TempShare,
-    offers: &[ServerOffer],
+    offers: &[HetznerServerOffer],
     command: &str,
 ) -> Result<(), CliError> {
     let api = client(fake);
-    let provisioner = ServerProvisioner { api: &api, registry_access: share };
+    let provisioner = CloudServerProvisioner { api: &api, registry_access: share };
     let location = "fsn1".to_owned();
-    let request = PlantRequest::<Option<Binaries>> {
+    let request = NewForestSettings::<Option<NodeBinariesOnShare>> {
         provider: "hetzner",
         count: 2,
         location,
         provisioning_id: command.to_owned(),
         network: None,
         binaries: None,
-        monitoring: MonitoringAccess::Open,
-        launch_options: LaunchOptions::default(),
+        monitoring: MonitoringPortAccess::Open,
+        launch_options: StoredEngineLaunchOptions::default(),
     };
     let (plan, nodes) = update_record(share, |registry| {
-        record::plant(registry, &forest_id(), &request, &RecordWriter::current())
+        record::plant(registry, &forest_id(), &request, &RegistryChangeAuthor::current())
     })?;
     create_servers(&provisioner, &plan, nodes, offers).await
 }
@@ -133,29 +138,31 @@ async fn plant(
 async fn grow(
     fake: &FakeHetzner,
     share: &TempShare,
-    offers: &[ServerOffer],
+    offers: &[HetznerServerOffer],
     count: u8,
 ) -> Result<(), CliError> {
     let api = client(fake);
-    let provisioner = ServerProvisioner { api: &api, registry_access: share };
+    let provisioner = CloudServerProvisioner { api: &api, registry_access: share };
     let (plan, nodes) = record_growth(share, count)?;
     create_servers(&provisioner, &plan, nodes, offers).await
 }
 
 /// Adds `count` nodes to the forest's record in the registry.
 fn record_growth(share: &TempShare, count: u8) -> Result<(HetznerForestRecord, Vec<NodeId>), CliError> {
-    update_record(share, |registry| record::grow(registry, &forest_id(), count, &RecordWriter::current()))
+    update_record(share, |registry| {
+        record::grow(registry, &forest_id(), count, &RegistryChangeAuthor::current())
+    })
 }
 
 async fn create_servers(
-    provisioner: &ServerProvisioner<'_>,
+    provisioner: &CloudServerProvisioner<'_>,
     plan: &HetznerForestRecord,
     nodes: Vec<NodeId>,
-    offers: &[ServerOffer],
+    offers: &[HetznerServerOffer],
 ) -> Result<(), CliError> {
     let key =
         Some(SshPublicKey { name: "workstation".to_owned(), text: "ssh-ed25519 AAAA me@here".to_owned() });
-    let template = ServerTemplate {
+    let template = CloudServerTemplate {
         offers,
         key,
         user_data_source: &|_: &NodeId| Secret::from("#cloud-config\n"),
@@ -279,7 +286,7 @@ async fn server_is_deleted_if_its_node_is_removed_during_creation() {
     let offers = server_offers().await;
     plant(&fake, &share, &offers, "one").await.unwrap();
     let api = client(&fake);
-    let provisioner = ServerProvisioner { api: &api, registry_access: &share };
+    let provisioner = CloudServerProvisioner { api: &api, registry_access: &share };
     let (plan, nodes) = record_growth(&share, 1).unwrap();
     let removal = async {
         while fake.project().resources("servers").len() < 3 {
@@ -304,7 +311,9 @@ async fn teardown_cleans_up_after_a_token_expired_during_plant() {
     let fake = FakeHetzner::start();
     let share = TempShare::new();
     let offers = server_offers().await;
-    fake.inject(FaultRule::next_request(ApiFault::Reject(401, "unauthorized")).after(9).always());
+    fake.inject(
+        ApiFaultInjectionRule::next_request(InjectedApiFault::Reject(401, "unauthorized")).after(9).always(),
+    );
     let err = plant(&fake, &share, &offers, "one").await.unwrap_err();
     assert_eq!(err.reason, Reason::HetznerUnauthorized);
     assert!(share.plan().is_some());

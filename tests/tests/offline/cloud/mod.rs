@@ -10,16 +10,16 @@ use std::time::Duration;
 use forest_core::id::NodeId;
 use forest_core::reason::Reason;
 use forest_core::secret::Secret;
-use forest_tests::fake_hetzner::{ApiFault, FakeHetzner, FaultRule, TOKEN};
-use morpheus::testing::config::MachineConfig;
+use forest_tests::fake_hetzner::{ApiFaultInjectionRule, FakeHetzner, InjectedApiFault, TOKEN};
+use morpheus::testing::config::CloudMachineConfig;
 use morpheus::testing::error::CliError;
-use morpheus::testing::provider::hetzner::api::{ApiCredentials, ApiTiming, HetznerClient};
-use morpheus::testing::provider::hetzner::create::ServerCreation;
-use morpheus::testing::provider::hetzner::create::plan::{DesiredServers, SshPublicKey};
+use morpheus::testing::provider::hetzner::api::{HetznerApiCredentials, HetznerApiTiming, HetznerClient};
+use morpheus::testing::provider::hetzner::create::CloudServerCreation;
+use morpheus::testing::provider::hetzner::create::plan::{DesiredCloudResources, SshPublicKey};
 use morpheus::testing::provider::hetzner::destroy::{delete_unused_ssh_keys, destroy_resources};
-use morpheus::testing::provider::hetzner::labels::{ForestLabels, firewall_rules};
-use morpheus::testing::provider::hetzner::offers::{ServerCatalogue, ServerOffer, rank_offers};
-use morpheus::testing::provider::hetzner::record::MembershipStatus;
+use morpheus::testing::provider::hetzner::labels::{ForestCloudLabels, firewall_rules};
+use morpheus::testing::provider::hetzner::offers::{HetznerServerCatalogue, HetznerServerOffer, rank_offers};
+use morpheus::testing::provider::hetzner::record::NewNodesMembershipStatus;
 use morpheus::testing::ui::progress::ProgressReporter;
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -27,22 +27,22 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 fn client(fake: &FakeHetzner) -> HetznerClient {
     let _ = rustls::crypto::ring::default_provider().install_default();
     let delay = Duration::from_millis(2);
-    let timing = ApiTiming {
+    let timing = HetznerApiTiming {
         request_timeout: WAIT_TIMEOUT,
         min_retry_delay: delay,
         max_retry_delay: delay,
         poll_interval: delay,
         locked_retry_delay: delay,
     };
-    HetznerClient::new(ApiCredentials::new(&fake.endpoint(), TOKEN.into()).unwrap(), timing).unwrap()
+    HetznerClient::new(HetznerApiCredentials::new(&fake.endpoint(), TOKEN.into()).unwrap(), timing).unwrap()
 }
 
-fn forest_labels(instance_id: &str) -> ForestLabels {
-    ForestLabels { forest: "grove".parse().unwrap(), instance_id: instance_id.to_owned() }
+fn forest_labels(instance_id: &str) -> ForestCloudLabels {
+    ForestCloudLabels { forest: "grove".parse().unwrap(), instance_id: instance_id.to_owned() }
 }
 
-fn desired_servers(nodes: usize) -> DesiredServers {
-    DesiredServers {
+fn desired_servers(nodes: usize) -> DesiredCloudResources {
+    DesiredCloudResources {
         forest_labels: forest_labels("ours"),
         nodes: (1..=nodes).map(|n| format!("grove-node-{n}").parse().unwrap()).collect(),
         key: Some(SshPublicKey {
@@ -54,28 +54,28 @@ fn desired_servers(nodes: usize) -> DesiredServers {
 }
 
 /// Returns the server types on offer in a fresh fake Hetzner API, before any fault is injected.
-async fn server_offers() -> Vec<ServerOffer> {
+async fn server_offers() -> Vec<HetznerServerOffer> {
     let fake = FakeHetzner::start();
     let api = client(&fake);
-    let catalogue = ServerCatalogue::fetch(&api, "debian-12").await.unwrap();
-    let machine = MachineConfig {
+    let catalogue = HetznerServerCatalogue::fetch(&api, "debian-12").await.unwrap();
+    let machine = CloudMachineConfig {
         server_type: Some("cx23".to_owned()),
         fallback_types: vec!["cpx22".to_owned()],
-        ..MachineConfig::default()
+        ..CloudMachineConfig::default()
     };
     rank_offers(&machine, &catalogue, "2026-11-22T20:16:55Z".parse().unwrap()).unwrap()
 }
 
 async fn create_servers(
     fake: &FakeHetzner,
-    desired: &DesiredServers,
-    offers: &[ServerOffer],
+    desired: &DesiredCloudResources,
+    offers: &[HetznerServerOffer],
 ) -> Result<Vec<String>, CliError> {
     let api = client(fake);
     let user_data_source = &|node: &NodeId| Secret::from(format!("#cloud-config\n# {node}\n"));
-    let check_membership = &|| Ok(MembershipStatus::AllMembers);
+    let check_membership = &|| Ok(NewNodesMembershipStatus::AllMembers);
     let creation =
-        ServerCreation { api: &api, desired, offers, user_data_source, ipv4: false, check_membership };
+        CloudServerCreation { api: &api, desired, offers, user_data_source, ipv4: false, check_membership };
     let servers = creation.run(WAIT_TIMEOUT, &mut ProgressReporter::silent()).await?;
     Ok(servers
         .into_iter()
@@ -117,8 +117,8 @@ fn assert_no_resources(fake: &FakeHetzner) {
 async fn killed_after(fake: &FakeHetzner, n: u64, work: impl Future) -> bool {
     let before = fake.project().request_count;
     let skip = usize::try_from(n).unwrap();
-    fake.inject(FaultRule::next_request(ApiFault::HangAfterExecuting).after(skip));
-    fake.inject(FaultRule::next_request(ApiFault::Hang).after(skip).always());
+    fake.inject(ApiFaultInjectionRule::next_request(InjectedApiFault::HangAfterExecuting).after(skip));
+    fake.inject(ApiFaultInjectionRule::next_request(InjectedApiFault::Hang).after(skip).always());
     let reached = async {
         while fake.project().request_count <= before + n {
             tokio::time::sleep(Duration::from_millis(1)).await;
@@ -205,7 +205,7 @@ async fn lost_response_at_any_call_does_not_change_the_result() {
     let offers = server_offers().await;
     for call in 0.. {
         let fake = FakeHetzner::start();
-        fake.inject(FaultRule::next_request(ApiFault::LostResponse).after(call));
+        fake.inject(ApiFaultInjectionRule::next_request(InjectedApiFault::LostResponse).after(call));
         create_servers(&fake, &desired_servers(1), &offers).await.unwrap();
         assert_complete(&fake, 1);
         destroy_all(&fake).await.unwrap();
@@ -288,7 +288,7 @@ async fn server_limit_is_reported_and_created_servers_are_kept() {
 async fn resources_of_another_forest_with_the_same_name_are_not_touched() {
     let fake = FakeHetzner::start();
     let offers = server_offers().await;
-    let foreign = DesiredServers { forest_labels: forest_labels("theirs"), ..desired_servers(1) };
+    let foreign = DesiredCloudResources { forest_labels: forest_labels("theirs"), ..desired_servers(1) };
     create_servers(&fake, &foreign, &offers).await.unwrap();
     let err = create_servers(&fake, &desired_servers(1), &offers).await.unwrap_err();
     assert_eq!(err.reason, Reason::HetznerNameTaken);

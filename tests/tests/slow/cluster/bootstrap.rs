@@ -12,7 +12,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use serde_json::json;
 
-use crate::common::chaos::{KillTarget, kill_and_restart, run_rounds};
+use crate::common::chaos::{ChaosKillTarget, kill_and_restart, run_rounds};
 use crate::common::cluster::TestForest;
 
 /// Creates a forest whose registry announces three founders (nodes that bootstrap the cluster), as morpheus would, and
@@ -89,8 +89,12 @@ fn bootstrap_forms_one_meta_group_despite_random_kills() {
         let mut forest = forest_with_announced_founders(server, 3);
         let history = [(); 3].map(|()| {
             sleep_before_fault(Duration::from_millis(random.random_range(0..700)));
-            let victim = [KillTarget::Agent, KillTarget::Engine, KillTarget::Host, KillTarget::All]
-                [random.random_range(0..4)];
+            let victim = [
+                ChaosKillTarget::Agent,
+                ChaosKillTarget::Engine,
+                ChaosKillTarget::Host,
+                ChaosKillTarget::All,
+            ][random.random_range(0..4)];
             format!("{victim:?} of {}", kill_and_restart(&mut forest, victim, &mut random))
         });
         forest.wait_until_healthy();

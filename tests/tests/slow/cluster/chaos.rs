@@ -13,7 +13,7 @@ use forest_tests::wait::{sleep_before_fault, wait_until};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
-use crate::common::chaos::{KillTarget, kill_and_restart, run_rounds};
+use crate::common::chaos::{ChaosKillTarget, kill_and_restart, run_rounds};
 use crate::common::cluster::TestForest;
 use crate::common::streams::{replicated_stream_config, scale_up_streams};
 
@@ -35,34 +35,34 @@ fn three_nodes_started_simultaneously_form_one_meta_group() {
 #[test]
 #[ignore = "slow: make test-full"]
 fn growth_loses_no_messages_when_agents_are_killed() {
-    grow_while_killing(KillTarget::Agent);
+    grow_while_killing(ChaosKillTarget::Agent);
 }
 
 #[test]
 #[ignore = "slow: make test-full"]
 fn growth_loses_no_messages_when_engines_are_killed() {
-    grow_while_killing(KillTarget::Engine);
+    grow_while_killing(ChaosKillTarget::Engine);
 }
 
 #[test]
 #[ignore = "slow: make test-full"]
 fn growth_loses_no_messages_when_the_witness_is_killed() {
-    grow_while_killing(KillTarget::Witness);
+    grow_while_killing(ChaosKillTarget::Witness);
 }
 
 #[test]
 #[ignore = "slow: make test-full"]
 fn growth_loses_no_messages_when_hosts_are_killed() {
-    grow_while_killing(KillTarget::Host);
+    grow_while_killing(ChaosKillTarget::Host);
 }
 
 #[test]
 #[ignore = "slow: make test-full"]
 fn growth_loses_no_messages_when_all_processes_are_killed() {
-    grow_while_killing(KillTarget::All);
+    grow_while_killing(ChaosKillTarget::All);
 }
 
-fn grow_while_killing(victim: KillTarget) {
+fn grow_while_killing(victim: ChaosKillTarget) {
     run_rounds(&format!("kill -9 of {victim:?}"), (3, 10), |seed, server| {
         let mut random = StdRng::seed_from_u64(seed);
         let mut forest = TestForest::with_healthy_nodes(server, 1);

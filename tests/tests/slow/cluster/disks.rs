@@ -2,7 +2,7 @@
 
 use async_nats::jetstream::stream;
 use forest_tests::client::{BackgroundPublisher, JetStreamClient, create_stream_with_retry};
-use forest_tests::disk::SmallDisk;
+use forest_tests::disk::SizeLimitedTmpfs;
 use forest_tests::node::{Node, node_builder};
 use forest_tests::stream_contents::stored_numbers;
 use forest_tests::wait::wait_until;
@@ -19,7 +19,7 @@ fn engines_restart_one_at_a_time_once_full_disks_have_space() {
     for number in 1..=3 {
         let id = format!("grove-node-{number}");
         let mut node = node_builder(&id, &server).registry(forest.registry()).prepare();
-        disks.push(SmallDisk::for_node_dirs(&node, &["jetstream"]));
+        disks.push(SizeLimitedTmpfs::for_node_dirs(&node, &["jetstream"]));
         node.start();
         forest.nodes.push(node);
     }

@@ -4,7 +4,7 @@ use std::fs;
 
 use async_nats::jetstream::stream;
 use forest_tests::client::{BackgroundPublisher, JetStreamClient, create_stream_with_retry};
-use forest_tests::hangfs::HangFs;
+use forest_tests::hangfs::HangingFuseFilesystem;
 use forest_tests::node::{Node, node_builder};
 use forest_tests::stream_contents::stored_numbers;
 use forest_tests::wait::{wait_for_value, wait_until};
@@ -126,7 +126,7 @@ fn hung_share_is_shown_on_the_web_page_and_does_not_block_publishing() {
     for dir in [&backing, &mountpoint] {
         fs::create_dir(dir).unwrap();
     }
-    let share = HangFs::mount(&backing, &mountpoint).unwrap();
+    let share = HangingFuseFilesystem::mount(&backing, &mountpoint).unwrap();
     for _ in 0..3 {
         forest.start_node();
     }

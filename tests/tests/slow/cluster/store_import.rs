@@ -16,7 +16,7 @@ use serde_json::Value;
 use crate::common::chaos::run_rounds;
 use crate::common::cluster::TestForest;
 use crate::common::store_import::{
-    LARGE_STORE, SMALL_STORE, StandaloneServer, assert_store_intact, assert_store_usable,
+    LARGE_STORE, SMALL_STORE, StandaloneNatsServer, assert_store_intact, assert_store_usable,
     default_stream_config, durable_consumer_config, fill_store, import_ok, import_refused,
     node_with_standalone_store, original_store_path, sorted_dir_entries, store_summary,
 };
@@ -103,7 +103,7 @@ fn import_does_not_replace_a_stream_that_exists_in_the_forest() {
         js.publish("orders.existing", "existing".into()).await.unwrap().await.unwrap();
     });
     let mut old = node_builder("grove-node-2", &server).registry(forest.registry()).prepare();
-    let running = StandaloneServer::start(&old, &server, "");
+    let running = StandaloneNatsServer::start(&old, &server, "");
     let client = JetStreamClient::connect(&[old.client_address()]);
     client.run(|js| fill_store(js, SMALL_STORE));
     drop(client);
@@ -142,7 +142,7 @@ fn import_restores_a_stream_with_a_reset_consumer_unless_it_has_new_messages() {
         js.publish("empty.existing", "existing".into()).await.unwrap().await.unwrap();
     });
     let mut old = node_builder("grove-node-2", &server).registry(forest.registry()).prepare();
-    let running = StandaloneServer::start(&old, &server, "");
+    let running = StandaloneNatsServer::start(&old, &server, "");
     let client = JetStreamClient::connect(&[old.client_address()]);
     client.run(|js| fill_store(js, SMALL_STORE));
     let before = client.run(store_summary);

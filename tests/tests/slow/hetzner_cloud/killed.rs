@@ -4,9 +4,9 @@ use std::process::Command;
 use std::time::Instant;
 
 use forest_tests::cloud::cli_host::{run_command, wait_for_output};
-use forest_tests::cloud::{CliHost, ServerBacking, SimulatedCloud};
+use forest_tests::cloud::{CloudServerSimulationMode, OperatorMachineFixture, SimulatedCloud};
 use forest_tests::command::RunningCommand;
-use forest_tests::fake_hetzner::{ApiFault, FaultRule};
+use forest_tests::fake_hetzner::{ApiFaultInjectionRule, InjectedApiFault};
 use forest_tests::nats;
 use forest_tests::process::signal;
 use forest_tests::wait::{WAIT_TIMEOUT, sleep_poll_interval, wait_until};
@@ -18,11 +18,11 @@ use crate::common::schema::assert_matches_schema;
 /// Environment variable that sets the number of API calls between kill points. Set it to 1 to test every call.
 const STRIDE_ENV_VAR: &str = "FOREST_CLOUD_STRIDE";
 
-fn plant(cli: &CliHost) -> Command {
+fn plant(cli: &OperatorMachineFixture) -> Command {
     cli.plant_command(&nats::server(), &["--nodes", "2", "--name", "grove", "--json"])
 }
 
-fn teardown(cli: &CliHost) -> Command {
+fn teardown(cli: &OperatorMachineFixture) -> Command {
     cli.command(&["teardown", "grove", "--yes", "--json"])
 }
 
@@ -31,8 +31,8 @@ fn teardown(cli: &CliHost) -> Command {
 fn killed_after(cloud: &SimulatedCloud, n: u64, command: &mut Command) -> bool {
     let before = cloud.api.project().request_count;
     let skip = usize::try_from(n).unwrap();
-    cloud.api.inject(FaultRule::next_request(ApiFault::HangAfterExecuting).after(skip));
-    cloud.api.inject(FaultRule::next_request(ApiFault::Hang).after(skip).always());
+    cloud.api.inject(ApiFaultInjectionRule::next_request(InjectedApiFault::HangAfterExecuting).after(skip));
+    cloud.api.inject(ApiFaultInjectionRule::next_request(InjectedApiFault::Hang).after(skip).always());
     let mut child = RunningCommand::new(command);
     let started_at = Instant::now();
     let killed = loop {
@@ -81,17 +81,18 @@ fn plant_and_teardown_complete_when_rerun_after_a_kill() {
 fn concurrent_plant_grow_and_teardown_leave_consistent_resources() {
     let (cloud, one) = healthy_cloud();
     let other = cloud.cli_host();
-    let run_concurrently = |command: &dyn Fn(&CliHost) -> Command, held_path: &'static str, calls: usize| {
-        let before = cloud.api.project().count_requests("POST", held_path);
-        cloud.api.inject(FaultRule::on("POST", held_path, ApiFault::Hold).always());
-        let started = [&one, &other].map(|cli| RunningCommand::new(&mut command(cli)));
-        let expected = before + calls;
-        wait_until("both commands have sent their requests", || {
-            (cloud.api.project().count_requests("POST", held_path) >= expected).then_some(())
-        });
-        cloud.api.project().fault_rules.clear();
-        started.map(|command| wait_for_output(command).assert_exit_code(0))
-    };
+    let run_concurrently =
+        |command: &dyn Fn(&OperatorMachineFixture) -> Command, held_path: &'static str, calls: usize| {
+            let before = cloud.api.project().count_requests("POST", held_path);
+            cloud.api.inject(ApiFaultInjectionRule::on("POST", held_path, InjectedApiFault::Hold).always());
+            let started = [&one, &other].map(|cli| RunningCommand::new(&mut command(cli)));
+            let expected = before + calls;
+            wait_until("both commands have sent their requests", || {
+                (cloud.api.project().count_requests("POST", held_path) >= expected).then_some(())
+            });
+            cloud.api.project().fault_rules.clear();
+            started.map(|command| wait_for_output(command).assert_exit_code(0))
+        };
     // Hold the firewall creation, so that neither command finds an existing firewall.
     let _ = run_concurrently(&plant, "/firewalls", 2);
     assert_exact_resources(&cloud, 2);
@@ -107,7 +108,7 @@ fn concurrent_plant_grow_and_teardown_leave_consistent_resources() {
 #[test]
 #[ignore = "slow: make test-full"]
 fn ctrl_c_keeps_the_servers_and_prints_how_to_resume_or_tear_down() {
-    let (cloud, cli) = cloud_with_backing(ServerBacking::NeverBoots);
+    let (cloud, cli) = cloud_with_backing(CloudServerSimulationMode::NeverBoots);
     let child = RunningCommand::new(&mut plant(&cli));
     wait_until("both servers are running", || {
         let project = cloud.api.project();

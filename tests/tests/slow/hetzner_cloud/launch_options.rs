@@ -5,7 +5,7 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use forest_tests::cloud::ServerBacking;
+use forest_tests::cloud::CloudServerSimulationMode;
 use forest_tests::cloud::cli_host::run_command;
 use forest_tests::wait::wait_for_value;
 use forest_tests::{executables, fake_nimsforest, nats};
@@ -35,7 +35,7 @@ fn with_secret_env(command: &mut Command) -> &mut Command {
 #[test]
 #[ignore = "slow: make test-full"]
 fn launch_options_reach_the_engine_through_the_share_and_not_the_provider() {
-    let (cloud, cli) = cloud_with_backing(ServerBacking::Machine);
+    let (cloud, cli) = cloud_with_backing(CloudServerSimulationMode::Machine);
     let path = cli.path("binaries");
     fs::create_dir(&path).unwrap();
     executables::copy_executable(&nats::server(), &path.join("nats-server"));

@@ -1,16 +1,18 @@
 //! Repair of drift between the forest record, servers and registry entries, and automatic growth under load.
 
 use forest_tests::cloud::cli_host::{run_command, stripped_agent_binary, wait_for_output};
-use forest_tests::cloud::{CannedResponses, CliHost, ServerBacking, SimulatedCloud};
+use forest_tests::cloud::{
+    CloudServerSimulationMode, FakeAgentResponses, OperatorMachineFixture, SimulatedCloud,
+};
 use forest_tests::command::RunningCommand;
-use forest_tests::fake_hetzner::{ApiFault, FaultRule};
+use forest_tests::fake_hetzner::{ApiFaultInjectionRule, InjectedApiFault};
 use forest_tests::nats;
 use serde_json::json;
 
 use crate::common::cloud::{assert_exact_resources, healthy_cloud};
 use crate::common::schema::assert_matches_schema;
 
-fn plant_forest(nodes: &str) -> (SimulatedCloud, CliHost) {
+fn plant_forest(nodes: &str) -> (SimulatedCloud, OperatorMachineFixture) {
     let (cloud, cli) = healthy_cloud();
     run_command(&mut cli.plant_command(&nats::server(), &["--nodes", nodes, "--name", "grove"]))
         .assert_exit_code(0);
@@ -59,7 +61,11 @@ fn repair_recreates_missing_servers_and_removes_orphans() {
 fn failed_repair_creates_no_additional_nodes_and_can_be_rerun() {
     let (cloud, cli) = plant_forest("2");
     cloud.delete_out_of_band("grove-node-2");
-    cloud.api.inject(FaultRule::on("POST", "/servers", ApiFault::Reject(403, "forbidden")));
+    cloud.api.inject(ApiFaultInjectionRule::on(
+        "POST",
+        "/servers",
+        InjectedApiFault::Reject(403, "forbidden"),
+    ));
     let failed = cli.run(&["repair", "grove"]).assert_exit_code(1);
     assert!(failed.stderr.contains("morpheus repair grove"), "{failed:?}");
     assert_eq!(cloud.api.project().names("servers"), ["grove-node-1".to_owned()].into());
@@ -90,7 +96,7 @@ fn grow_records_nothing_if_the_server_name_is_taken() {
 #[ignore = "slow: make test-full"]
 fn auto_grow_adds_one_node_and_respects_cooldown_limit_and_threshold() {
     let (cloud, cli) = healthy_cloud();
-    cloud.set_backing(ServerBacking::FakeAgent(CannedResponses::healthy().with_cpu(95.0)));
+    cloud.set_backing(CloudServerSimulationMode::FakeAgent(FakeAgentResponses::healthy().with_cpu(95.0)));
     run_command(&mut cli.plant_command(&nats::server(), &["small", "--name", "grove"])).assert_exit_code(0);
     cloud.register_members("grove");
     let grow = |extra_args: &[&str]| {
@@ -127,7 +133,7 @@ fn auto_grow_adds_one_node_and_respects_cooldown_limit_and_threshold() {
 #[ignore = "slow: make test-full"]
 fn concurrent_auto_grows_add_only_one_node() {
     let (cloud, cli) = healthy_cloud();
-    cloud.set_backing(ServerBacking::FakeAgent(CannedResponses::healthy().with_cpu(95.0)));
+    cloud.set_backing(CloudServerSimulationMode::FakeAgent(FakeAgentResponses::healthy().with_cpu(95.0)));
     run_command(&mut cli.plant_command(&nats::server(), &["small", "--name", "grove"])).assert_exit_code(0);
     cloud.register_members("grove");
     let other = cloud.cli_host();

@@ -3,9 +3,9 @@
 
 use std::fs;
 
-use forest_core::cluster_record::{ClusterDocument, ClusterRecord};
+use forest_core::cluster_record::{ClusterRecordDocument, SharedClusterRecord};
 use forest_core::registry::SharedDocument as _;
-use forest_tests::cloud::{ServerBacking, SimulatedCloud};
+use forest_tests::cloud::{CloudServerSimulationMode, SimulatedCloud};
 use forest_tests::nats;
 use forest_tests::secret_scan::files_containing;
 use forest_tests::wait::wait_until;
@@ -13,15 +13,15 @@ use forest_tests::wait::wait_until;
 use crate::common::cloud::{assert_no_leftovers, cloud_with_backing, reported_node_ids};
 use crate::common::schema::assert_matches_schema;
 
-fn record(cloud: &SimulatedCloud) -> ClusterRecord {
+fn record(cloud: &SimulatedCloud) -> SharedClusterRecord {
     let text = fs::read(cloud.share_dir().join("secrets/grove.json")).unwrap();
-    ClusterDocument::parse(&text).unwrap().record().unwrap().clone()
+    ClusterRecordDocument::parse(&text).unwrap().record().unwrap().clone()
 }
 
 #[test]
 #[ignore = "slow: make test-full"]
 fn cloud_forest_credentials_are_rotated_over_webdav() {
-    let (cloud, cli) = cloud_with_backing(ServerBacking::Machine);
+    let (cloud, cli) = cloud_with_backing(CloudServerSimulationMode::Machine);
     let planted = cli.plant_command(&nats::server(), &["medium", "--name", "grove", "--json"]);
     forest_tests::cloud::cli_host::run_command(&mut { planted }).assert_exit_code(0);
     wait_until("the forest is healthy", || {

@@ -5,8 +5,11 @@ use std::fs;
 
 use forest_tests::apache::USER;
 use forest_tests::cloud::cli_host::run_command;
-use forest_tests::cloud::{CannedResponses, CapturedOutput, CliHost, ServerBacking, SimulatedCloud};
-use forest_tests::fake_hetzner::{ApiFault, FaultRule};
+use forest_tests::cloud::{
+    CapturedCommandOutput, CloudServerSimulationMode, FakeAgentResponses, OperatorMachineFixture,
+    SimulatedCloud,
+};
+use forest_tests::fake_hetzner::{ApiFaultInjectionRule, InjectedApiFault};
 use forest_tests::nats;
 use forest_tests::wait::wait_for_value;
 use serde_json::{Value, json};
@@ -16,20 +19,20 @@ use crate::common::cloud::{cloud_with_backing, healthy_cloud};
 const CONFIG_FILE: &str = "fresh.yaml";
 
 /// A fixture for a first-time user of the CLI, who has only a Hetzner API token.
-struct NewOperator<'a>(&'a SimulatedCloud, &'a CliHost);
+struct FirstTimeUserFixture<'a>(&'a SimulatedCloud, &'a OperatorMachineFixture);
 
-impl<'a> NewOperator<'a> {
+impl<'a> FirstTimeUserFixture<'a> {
     /// Removes all Storage Boxes from the fake Hetzner project.
-    fn new(cloud: &'a SimulatedCloud, cli: &'a CliHost) -> Self {
+    fn new(cloud: &'a SimulatedCloud, cli: &'a OperatorMachineFixture) -> Self {
         cloud.api.remove_storage_boxes();
         Self(cloud, cli)
     }
 
-    fn run_without_storage_password(&self, command: &mut std::process::Command) -> CapturedOutput {
+    fn run_without_storage_password(&self, command: &mut std::process::Command) -> CapturedCommandOutput {
         run_command(command.env_remove("STORAGEBOX_PASSWORD").env("MORPHEUS_CONFIG", CONFIG_FILE))
     }
 
-    fn run(&self, args: &[&str]) -> CapturedOutput {
+    fn run(&self, args: &[&str]) -> CapturedCommandOutput {
         self.run_without_storage_password(&mut self.1.command(args))
     }
 
@@ -45,8 +48,8 @@ impl<'a> NewOperator<'a> {
 #[test]
 #[ignore = "slow: make test-full"]
 fn init_and_plant_create_a_three_node_forest_from_only_a_token() {
-    let (cloud, cli) = cloud_with_backing(ServerBacking::Machine);
-    let operator = NewOperator::new(&cloud, &cli);
+    let (cloud, cli) = cloud_with_backing(CloudServerSimulationMode::Machine);
+    let operator = FirstTimeUserFixture::new(&cloud, &cli);
     let prompt = operator.run(&["init", "cloud"]).assert_exit_code(2);
     assert!(prompt.stderr.contains("bx11 (1 TB) in fsn1, 3.20 EUR per month"), "{prompt:?}");
     assert_eq!(operator.boxes(), [Value::Null; 0], "no Storage Box should be ordered without confirmation");
@@ -84,10 +87,12 @@ fn init_and_plant_create_a_three_node_forest_from_only_a_token() {
 #[ignore = "slow: make test-full"]
 fn init_resumes_after_a_failure_at_any_call_without_ordering_twice() {
     let (cloud, cli) = healthy_cloud();
-    let operator = NewOperator::new(&cloud, &cli);
+    let operator = FirstTimeUserFixture::new(&cloud, &cli);
     let mut failures = 0;
     for calls in 0.. {
-        cloud.api.inject(FaultRule::next_request(ApiFault::Reject(403, "forbidden")).after(calls));
+        cloud.api.inject(
+            ApiFaultInjectionRule::next_request(InjectedApiFault::Reject(403, "forbidden")).after(calls),
+        );
         let code = operator.run(&["init", "cloud", "--yes"]).code;
         assert_eq!(operator.boxes().len().max(1), 1);
         cloud.api.project().fault_rules.clear();
@@ -96,7 +101,7 @@ fn init_resumes_after_a_failure_at_any_call_without_ordering_twice() {
         }
         failures += 1;
         // Also test a call that takes effect but whose response is lost.
-        cloud.api.inject(FaultRule::next_request(ApiFault::LostResponse).after(calls));
+        cloud.api.inject(ApiFaultInjectionRule::next_request(InjectedApiFault::LostResponse).after(calls));
     }
     assert!(failures > 3 && operator.boxes().len() == 1, "{failures}");
     assert_eq!(operator.accounts().len(), 1);
@@ -114,8 +119,9 @@ fn init_resumes_after_a_failure_at_any_call_without_ordering_twice() {
 #[test]
 #[ignore = "slow: make test-full"]
 fn init_enables_access_to_an_existing_storage_box_only_after_confirmation() {
-    let (cloud, cli) = cloud_with_backing(ServerBacking::FakeAgent(CannedResponses::healthy()));
-    let operator = NewOperator::new(&cloud, &cli);
+    let (cloud, cli) =
+        cloud_with_backing(CloudServerSimulationMode::FakeAgent(FakeAgentResponses::healthy()));
+    let operator = FirstTimeUserFixture::new(&cloud, &cli);
     let host = cloud.api.project().new_storage_box.1.clone();
     cloud.api.add_storage_box("files", USER, &host);
     let run = |args: &[&str]| operator.run(&[&["init", "cloud", "--storage-box", "files"], args].concat());

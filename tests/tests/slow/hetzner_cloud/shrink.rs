@@ -4,9 +4,9 @@
 use std::time::Duration;
 
 use forest_tests::cloud::cli_host::run_command;
-use forest_tests::cloud::{CliHost, ServerBacking, SimulatedCloud};
+use forest_tests::cloud::{CloudServerSimulationMode, OperatorMachineFixture, SimulatedCloud};
 use forest_tests::command::RunningCommand;
-use forest_tests::fake_hetzner::{ApiFault, FaultRule, SubaccountCredentials};
+use forest_tests::fake_hetzner::{ApiFaultInjectionRule, InjectedApiFault, StorageBoxSubaccountLogin};
 use forest_tests::nats;
 use forest_tests::wait::{sleep_random, wait_for_value};
 use serde_json::{Value, json};
@@ -15,8 +15,8 @@ use crate::common::cloud::{cloud_with_backing, healthy_cloud, reported_node_ids}
 use crate::common::schema::assert_matches_schema;
 
 /// Plants three real nodes and waits until they form one cluster.
-fn plant_three_nodes() -> (SimulatedCloud, CliHost) {
-    let (cloud, cli) = cloud_with_backing(ServerBacking::Machine);
+fn plant_three_nodes() -> (SimulatedCloud, OperatorMachineFixture) {
+    let (cloud, cli) = cloud_with_backing(CloudServerSimulationMode::Machine);
     run_command(&mut cli.plant_command(&nats::server(), &["medium", "--name", "grove"])).assert_exit_code(0);
     cloud.grant_ssh_access(&cli);
     // The witness leaves once there are enough nodes.
@@ -33,7 +33,7 @@ fn plant_three_nodes() -> (SimulatedCloud, CliHost) {
 
 /// Asserts that the forest is healthy and consists of exactly `nodes`, with no orphans. Returns the status.
 #[track_caller]
-fn assert_members(cloud: &SimulatedCloud, cli: &CliHost, nodes: &[&str]) -> Value {
+fn assert_members(cloud: &SimulatedCloud, cli: &OperatorMachineFixture, nodes: &[&str]) -> Value {
     let status = wait_for_value(
         "all nodes are healthy",
         || cli.run(&["status", "grove", "--json"]).json(),
@@ -50,7 +50,11 @@ fn assert_members(cloud: &SimulatedCloud, cli: &CliHost, nodes: &[&str]) -> Valu
 }
 
 /// Returns the HTTP status that the share gives to a request with a node's credentials.
-fn registry_http_status(cloud: &SimulatedCloud, cli: &CliHost, account: &SubaccountCredentials) -> String {
+fn registry_http_status(
+    cloud: &SimulatedCloud,
+    cli: &OperatorMachineFixture,
+    account: &StorageBoxSubaccountLogin,
+) -> String {
     let url = format!("https://{}/registry.json", cloud.storage.subaccount_host());
     cli.http_status(&url, &format!("{}:{}", account.username, account.password))
 }
@@ -67,7 +71,11 @@ fn shrink_removes_the_node_deletes_its_server_and_revokes_its_account() {
     let all = ["shrink", "grove", "grove-node-1", "grove-node-2", "grove-node-3", "--yes", "--json"];
     assert_eq!(cli.run(&all).assert_exit_code(1).json()["error"]["reason"], "leave_last_node");
     // Remove the founder. The first attempt to delete its server fails.
-    cloud.api.inject(FaultRule::on("DELETE", "/servers", ApiFault::Reject(403, "forbidden")));
+    cloud.api.inject(ApiFaultInjectionRule::on(
+        "DELETE",
+        "/servers",
+        InjectedApiFault::Reject(403, "forbidden"),
+    ));
     let shrink = ["shrink", "grove", "grove-node-1", "--yes", "--json"];
     let failed = cli.run(&shrink).assert_exit_code(1).json();
     assert_matches_schema("action", &failed);

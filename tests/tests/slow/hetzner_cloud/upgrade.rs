@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use forest_tests::cloud::cli_host::run_command;
-use forest_tests::cloud::{CliHost, ServerBacking, SimulatedCloud};
+use forest_tests::cloud::{CloudServerSimulationMode, OperatorMachineFixture, SimulatedCloud};
 use forest_tests::command::RunningCommand;
 use forest_tests::nats;
 use forest_tests::node::agent_binary;
@@ -15,10 +15,10 @@ use crate::common::cloud::{cloud_with_backing, reported_node_ids};
 use crate::common::schema::assert_matches_schema;
 
 /// Plants two real nodes with the oldest supported nats-server. Also returns the path of the newest one.
-fn plant_with_old_engine() -> (SimulatedCloud, CliHost, String) {
+fn plant_with_old_engine() -> (SimulatedCloud, OperatorMachineFixture, String) {
     let new = &nats::server();
     let old = &nats::oldest_supported();
-    let (cloud, cli) = cloud_with_backing(ServerBacking::Machine);
+    let (cloud, cli) = cloud_with_backing(CloudServerSimulationMode::Machine);
     run_command(&mut cli.plant_command(old, &["--nodes", "2", "--name", "grove"])).assert_exit_code(0);
     cloud.grant_ssh_access(&cli);
     (cloud, cli, new.to_str().unwrap().to_owned())
@@ -26,7 +26,7 @@ fn plant_with_old_engine() -> (SimulatedCloud, CliHost, String) {
 
 /// Waits until the forest is healthy and returns each node's engine report.
 #[track_caller]
-fn engines(cli: &CliHost) -> Vec<Value> {
+fn engines(cli: &OperatorMachineFixture) -> Vec<Value> {
     let status = wait_for_value(
         "all nodes are healthy",
         || cli.run(&["status", "grove", "--json"]).json(),

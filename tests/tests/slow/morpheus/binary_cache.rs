@@ -9,12 +9,12 @@ use forest_tests::node::agent_binary;
 use forest_tests::wait::wait_until;
 
 use crate::common::cli_host::kill_matching;
-use crate::common::cli_host::{LocalCli, numbered_node_ids};
+use crate::common::cli_host::{LocalForestCliFixture, numbered_node_ids};
 use crate::common::schema;
 
 /// Creates a directory that holds the forest-agent and nats-server binaries, like a source checkout. Returns it and the
 /// paths of the binaries.
-fn copy_binaries(cli: &LocalCli) -> (PathBuf, [PathBuf; 2]) {
+fn copy_binaries(cli: &LocalForestCliFixture) -> (PathBuf, [PathBuf; 2]) {
     let dir = cli.state.path().join("clone");
     fs::create_dir(&dir).unwrap();
     let binaries = ["forest-agent", "nats-server"].map(|name| dir.join(name));
@@ -30,7 +30,7 @@ fn binary_flags(binaries: &[PathBuf; 2]) -> [&str; 4] {
 #[test]
 #[ignore = "slow: make test-full"]
 fn forest_is_repaired_and_grown_after_the_original_binaries_are_deleted() {
-    let mut cli = LocalCli::new();
+    let mut cli = LocalForestCliFixture::new();
     let (dir, binaries) = copy_binaries(&cli);
     cli.engine.clone_from(&binaries[1]);
     cli.run_ok(&[
@@ -55,7 +55,7 @@ fn forest_is_repaired_and_grown_after_the_original_binaries_are_deleted() {
 #[test]
 #[ignore = "slow: make test-full"]
 fn repair_replaces_lost_binaries_with_the_named_ones() {
-    let cli = LocalCli::new();
+    let cli = LocalForestCliFixture::new();
     let (_, replacements) = copy_binaries(&cli);
     cli.run_ok(&["plant", "local", "--nodes", "2", "--name", "grove"]);
     fs::remove_dir_all(cli.state.path().join("morpheus/local/forests/grove/.binaries")).unwrap();

@@ -11,14 +11,14 @@ use rand::{RngExt, SeedableRng};
 use rustix::process::Signal;
 
 use crate::common::chaos::run_rounds;
-use crate::common::cli_host::{LocalCli, numbered_node_ids};
+use crate::common::cli_host::{LocalForestCliFixture, numbered_node_ids};
 
 use crate::common::streams::{assert_none_lost, create_orders_stream};
 
 #[test]
 #[ignore = "slow: make test-full"]
 fn resumed_upgrade_restores_the_dead_node_before_touching_running_ones() {
-    let cli = LocalCli::new();
+    let cli = LocalForestCliFixture::new();
     cli.run_ok(&["plant", "local", "medium", "--name", "grove"]);
     cli.upgrade_to_broken_engine("grove-node-1", "5");
     // Exclude the short-lived `-t` processes with which the agent repeatedly validates the config for the new binary.
@@ -46,7 +46,7 @@ fn resumed_upgrade_restores_the_dead_node_before_touching_running_ones() {
 fn shrink_completes_without_data_loss_after_repeated_kills() {
     run_rounds("shrink with random kills", (3, 30), |seed, _| {
         let mut random = StdRng::seed_from_u64(seed);
-        let cli = LocalCli::new();
+        let cli = LocalForestCliFixture::new();
         cli.run_ok(&["plant", "local", "medium", "--name", "grove"]);
         cli.wait_for_members("grove");
         let clients = cli.addresses("grove", 4222);
@@ -84,7 +84,7 @@ fn upgrade_completes_without_data_loss_after_repeated_kills() {
     let old = &nats::oldest_supported();
     run_rounds("upgrade with random kills", (3, 30), |seed, _| {
         let mut random = StdRng::seed_from_u64(seed);
-        let mut cli = LocalCli::new();
+        let mut cli = LocalForestCliFixture::new();
         cli.engine.clone_from(old);
         cli.run_ok(&["plant", "local", "medium", "--name", "grove"]);
         cli.wait_for_members("grove");

@@ -5,9 +5,9 @@ use std::fs;
 use forest_tests::wait::{wait_for_value, wait_until};
 use serde_json::{Value, json};
 
-use crate::common::cli_host::{LocalCli, numbered_node_ids};
+use crate::common::cli_host::{LocalForestCliFixture, numbered_node_ids};
 
-impl LocalCli {
+impl LocalForestCliFixture {
     fn registry_files(&self) -> [std::path::PathBuf; 2] {
         ["registry.json", ".registry.last-good.json"]
             .map(|name| self.state.path().join("morpheus/local").join(name))
@@ -27,7 +27,7 @@ impl LocalCli {
 #[test]
 #[ignore = "slow: make test-full"]
 fn deleted_registry_is_restored_from_the_nodes_and_plant_does_not_replace_them() {
-    let cli = LocalCli::new();
+    let cli = LocalForestCliFixture::new();
     cli.run_ok(&["plant", "local", "medium", "--name", "grove"]);
     let before = cli.forest_record();
     let agents = cli.processes_without_witness();
@@ -61,7 +61,7 @@ fn deleted_registry_is_restored_from_the_nodes_and_plant_does_not_replace_them()
 #[test]
 #[ignore = "slow: make test-full"]
 fn rolled_back_registry_does_not_bring_back_a_removed_node() {
-    let cli = LocalCli::new();
+    let cli = LocalForestCliFixture::new();
     cli.run_ok(&["plant", "local", "medium", "--name", "grove"]);
     let old = cli.registry_files().map(|file| fs::read(file).unwrap());
     cli.run_ok(&["shrink", "grove", "grove-node-3"]);

@@ -9,8 +9,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use async_nats::jetstream::stream;
-use forest_core::cluster_record::rotation::RotationStage;
-use forest_core::cluster_record::{ClusterDocument, ClusterRecord, Credentials};
+use forest_core::cluster_record::rotation::CredentialRotationStage;
+use forest_core::cluster_record::{ClusterRecordDocument, Credentials, SharedClusterRecord};
 use forest_core::registry::SharedDocument as _;
 use forest_tests::client::{BackgroundPublisher, JetStreamClient, PublishStats, create_stream_with_retry};
 use forest_tests::process::signal;
@@ -21,22 +21,22 @@ use rand::{RngExt as _, SeedableRng as _};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use crate::common::cli_host::LocalCli;
+use crate::common::cli_host::LocalForestCliFixture;
 use crate::common::schema::assert_matches_schema;
 
 /// The usual acknowledgement timeout of NATS clients.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
-impl LocalCli {
+impl LocalForestCliFixture {
     pub(super) fn with_engine(server: &Path) -> Self {
         let mut cli = Self::new();
         cli.engine = server.to_owned();
         cli
     }
 
-    pub(super) fn record(&self) -> ClusterRecord {
+    pub(super) fn record(&self) -> SharedClusterRecord {
         let file = self.state.path().join("morpheus/local/secrets/grove.json");
-        ClusterDocument::parse(&fs::read(file).unwrap()).unwrap().record().unwrap().clone()
+        ClusterRecordDocument::parse(&fs::read(file).unwrap()).unwrap().record().unwrap().clone()
     }
 
     /// Returns the pids of one node's processes.
@@ -64,13 +64,13 @@ fn routes(monitors: &[SocketAddr]) -> BTreeMap<SocketAddr, Vec<u64>> {
 }
 
 /// Returns whether the server at `address` (its route port) accepts a route handshake with these credentials.
-fn accepts_route(address: SocketAddr, record: &ClusterRecord, credentials: &Credentials) -> bool {
+fn accepts_route(address: SocketAddr, record: &SharedClusterRecord, credentials: &Credentials) -> bool {
     // Retry, because the server's authentication timeout is two seconds and either side may be descheduled for longer.
     wait_until(&format!("{address} accepts or rejects the route"), || try_route(address, record, credentials))
 }
 
 /// Attempts one route handshake. Returns `None` if the result is inconclusive.
-fn try_route(address: SocketAddr, record: &ClusterRecord, credentials: &Credentials) -> Option<bool> {
+fn try_route(address: SocketAddr, record: &SharedClusterRecord, credentials: &Credentials) -> Option<bool> {
     let mut stream = rogue_server::connect_to_cluster_port(address, record, REQUEST_TIMEOUT).ok()?;
     let Credentials { user, password } = credentials;
     let connect = json!({"verbose": false, "pedantic": false, "name": "probe", "cluster": "grove", "user": user, "pass": password.expose()});
@@ -147,10 +147,10 @@ fn assert_no_publish_failed(publishers: Vec<BackgroundPublisher>, label: &str) {
 /// Asserts that every server rejects the old credentials and accepts the new ones, and that no file has the old ones.
 #[track_caller]
 fn assert_only_new_credentials_work(
-    cli: &LocalCli,
+    cli: &LocalForestCliFixture,
     clients: &[SocketAddr],
     clusters: &[SocketAddr],
-    old: &ClusterRecord,
+    old: &SharedClusterRecord,
 ) {
     let new = cli.record();
     for address in clients {
@@ -175,7 +175,7 @@ fn assert_only_new_credentials_work(
 #[test]
 #[ignore = "slow: make test-full"]
 fn no_publish_fails_during_credential_rotation() {
-    let cli = LocalCli::new();
+    let cli = LocalForestCliFixture::new();
     cli.run_ok(&["plant", "local", "medium", "--name", "grove"]);
     cli.wait_for_members("grove");
     let clients = cli.addresses("grove", 4222);
@@ -216,7 +216,7 @@ fn no_publish_fails_during_credential_rotation() {
 #[test]
 #[ignore = "slow: make test-full"]
 fn rotation_covers_a_single_node_and_its_witness() {
-    let cli = LocalCli::new();
+    let cli = LocalForestCliFixture::new();
     cli.run_ok(&["plant", "local", "small", "--name", "grove"]);
     cli.wait_until_healthy("grove", 1);
     let clients = cli.addresses("grove", 4222);
@@ -244,7 +244,7 @@ fn rotation_covers_a_single_node_and_its_witness() {
 #[test]
 #[ignore = "slow: make test-full"]
 fn killed_rotation_is_resumed_instead_of_starting_a_new_one() {
-    let cli = LocalCli::new();
+    let cli = LocalForestCliFixture::new();
     cli.run_ok(&["plant", "local", "medium", "--name", "grove"]);
     cli.wait_for_members("grove");
     let clients = cli.addresses("grove", 4222);
@@ -276,7 +276,7 @@ fn killed_rotation_is_resumed_instead_of_starting_a_new_one() {
 #[test]
 #[ignore = "slow: make test-full"]
 fn rotation_names_an_unreachable_node_and_completes_once_it_is_back() {
-    let cli = LocalCli::new();
+    let cli = LocalForestCliFixture::new();
     cli.run_ok(&["plant", "local", "medium", "--name", "grove"]);
     cli.wait_for_members("grove");
     let clients = cli.addresses("grove", 4222);
@@ -312,7 +312,7 @@ fn rotation_names_an_unreachable_node_and_completes_once_it_is_back() {
         "{message}"
     );
     let progress = cli.record().rotation_progress();
-    assert!(progress.stage < RotationStage::Done, "{progress:?}");
+    assert!(progress.stage < CredentialRotationStage::Done, "{progress:?}");
     cli.run_ok(&["repair", "grove"]);
     cli.wait_for_members("grove");
     assert_eq!(cli.record().rotation_progress(), progress);

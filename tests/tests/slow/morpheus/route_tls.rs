@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use async_nats::jetstream::stream;
 use forest_core::ca::CertificateAuthority;
-use forest_core::cluster_record::ClusterRecord;
+use forest_core::cluster_record::SharedClusterRecord;
 use forest_core::secret::Secret;
 use forest_tests::capture::PacketCapture;
 use forest_tests::client::{
@@ -19,12 +19,12 @@ use forest_tests::{nats, rogue_server};
 use rustix::process::Signal;
 use serde_json::Value;
 
-use crate::common::cli_host::LocalCli;
+use crate::common::cli_host::LocalForestCliFixture;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Creates a single-replica stream on each of nodes 2 and 3.
-fn create_streams(cli: &LocalCli) {
+fn create_streams(cli: &LocalForestCliFixture) {
     JetStreamClient::connect(&cli.addresses("grove", 4222)).run(|js| async move {
         for node in [2, 3] {
             let config = stream::Config {
@@ -42,7 +42,7 @@ fn create_streams(cli: &LocalCli) {
 }
 
 /// Publishes random strings through node 1 to the streams on the other nodes, and returns the strings.
-fn publish_canaries(cli: &LocalCli) -> Vec<String> {
+fn publish_canaries(cli: &LocalForestCliFixture) -> Vec<String> {
     let client = JetStreamClient::connect(&cli.addresses("grove", 4222)[..1]);
     let canaries: Vec<String> = (0..20).map(|_| Secret::generate().expose().to_owned()).collect();
     let sent = canaries.clone();
@@ -55,7 +55,7 @@ fn publish_canaries(cli: &LocalCli) -> Vec<String> {
 }
 
 /// Returns the message count of the streams on nodes 2 and 3.
-fn stored_counts(cli: &LocalCli) -> Vec<u64> {
+fn stored_counts(cli: &LocalForestCliFixture) -> Vec<u64> {
     JetStreamClient::connect(&cli.addresses("grove", 4222)).run(|js| async move {
         let mut stored = Vec::new();
         for name in ["on2", "on3"] {
@@ -67,7 +67,7 @@ fn stored_counts(cli: &LocalCli) -> Vec<u64> {
 
 /// Publishes a random string on node 1 to subscribers on the other nodes, and returns it. Returns `None` if a server
 /// does not accept the connection.
-fn publish_core_canary(cli: &LocalCli) -> Option<String> {
+fn publish_core_canary(cli: &LocalForestCliFixture) -> Option<String> {
     let addresses = cli.addresses("grove", 4222);
     let join = |address: &SocketAddr, command: &str| {
         let mut stream = TcpStream::connect(address).ok()?;
@@ -83,12 +83,12 @@ fn publish_core_canary(cli: &LocalCli) -> Option<String> {
     subscribers.and(publisher).map(|_| canary)
 }
 
-fn passwords(record: &ClusterRecord) -> [String; 2] {
+fn passwords(record: &SharedClusterRecord) -> [String; 2] {
     [&record.route, &record.sys].map(|credentials| credentials.password.expose().to_owned())
 }
 
 /// Backdates the node's TLS certificate and waits until the agent has renewed it.
-fn force_certificate_renewal(cli: &LocalCli, node: &str) {
+fn force_certificate_renewal(cli: &LocalForestCliFixture, node: &str) {
     let nodes = cli.state.path().join("morpheus/local/forests/grove");
     let file = nodes.join(node).join("state/certificate.json");
     let read = || serde_json::from_slice::<Value>(&fs::read(&file).unwrap()).unwrap();
@@ -108,7 +108,7 @@ fn force_certificate_renewal(cli: &LocalCli, node: &str) {
 #[ignore = "slow: make test-full"]
 fn route_traffic_contains_no_plaintext_messages_or_passwords() {
     // The forest starts on the older version so that the capture includes an upgrade.
-    let cli = LocalCli::with_engine(&nats::oldest_supported());
+    let cli = LocalForestCliFixture::with_engine(&nats::oldest_supported());
     let path_of = |name: &str| cli.state.path().join(name);
     let routes = PacketCapture::start(&path_of("routes"), &[6222, 6223]);
     let clients = PacketCapture::start(&path_of("clients"), &[4222]);
@@ -140,7 +140,7 @@ fn route_traffic_contains_no_plaintext_messages_or_passwords() {
 #[test]
 #[ignore = "slow: make test-full"]
 fn ca_rotation_resumes_after_being_killed_at_any_moment() {
-    let cli = LocalCli::new();
+    let cli = LocalForestCliFixture::new();
     cli.run_ok(&["plant", "local", "medium", "--name", "grove"]);
     cli.wait_for_members("grove");
     create_streams(&cli);
@@ -164,15 +164,15 @@ fn ca_rotation_resumes_after_being_killed_at_any_moment() {
     cli.run_ok(&["teardown", "grove"]);
 }
 
-fn routes_encrypted(cli: &LocalCli) -> Vec<bool> {
+fn routes_encrypted(cli: &LocalForestCliFixture) -> Vec<bool> {
     let (_, status) = cli.run(&["status", "grove"]);
     let nodes = status["nodes"].as_array().unwrap();
     nodes.iter().map(|node| node["health"]["routes_encrypted"].as_bool().unwrap()).collect()
 }
 
 /// Returns whether the server at `address` (its route port) accepts a certificate signed by `ca`.
-fn accepts_ca(address: SocketAddr, record: &ClusterRecord, ca: CertificateAuthority) -> bool {
-    let record = ClusterRecord { ca: Some(ca), ..record.clone() };
+fn accepts_ca(address: SocketAddr, record: &SharedClusterRecord, ca: CertificateAuthority) -> bool {
+    let record = SharedClusterRecord { ca: Some(ca), ..record.clone() };
     let mut stream = rogue_server::connect_to_cluster_port(address, &record, REQUEST_TIMEOUT).unwrap();
     stream.write_all(b"PING\r\n").is_ok() && stream.read(&mut [0; 64]).is_ok_and(|read| read > 0)
 }
@@ -180,7 +180,7 @@ fn accepts_ca(address: SocketAddr, record: &ClusterRecord, ca: CertificateAuthor
 #[test]
 #[ignore = "slow: make test-full"]
 fn ca_rotation_replaces_the_ca_without_restarting_servers() {
-    let cli = LocalCli::new();
+    let cli = LocalForestCliFixture::new();
     cli.run_ok(&["plant", "local", "medium", "--name", "grove"]);
     cli.wait_for_members("grove");
     create_streams(&cli);

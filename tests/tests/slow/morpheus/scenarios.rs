@@ -10,12 +10,12 @@ use forest_tests::wait::{sleep_random, wait_until};
 use rustix::process::Signal;
 use serde_json::Value;
 
-use crate::common::cli_host::{LocalCli, numbered_node_ids};
+use crate::common::cli_host::{LocalForestCliFixture, numbered_node_ids};
 
 #[test]
 #[ignore = "slow: make test-full"]
 fn two_local_forests_run_independently() {
-    let cli = LocalCli::new();
+    let cli = LocalForestCliFixture::new();
     cli.run_ok(&["plant", "local", "medium", "--name", "grove"]);
     for node in cli.run_ok(&["status", "grove"])["nodes"].as_array().unwrap() {
         let meta_group_size = &node["health"]["checks"]["nats:jetstream"][0]["observedValue"];
@@ -43,7 +43,7 @@ fn two_local_forests_run_independently() {
 #[test]
 #[ignore = "slow: make test-full"]
 fn plant_grow_repair_and_teardown_complete_when_rerun_after_a_kill() {
-    let cli = LocalCli::new();
+    let cli = LocalForestCliFixture::new();
     cli.kill_and_rerun(&["plant", "local", "medium", "--name", "grove"], Duration::from_millis(1200));
     assert_eq!(cli.wait_for_members("grove"), numbered_node_ids("grove", 1..=3));
     // Kill the command before any node can have joined.
@@ -65,7 +65,7 @@ fn plant_grow_repair_and_teardown_complete_when_rerun_after_a_kill() {
 #[test]
 #[ignore = "slow: make test-full"]
 fn grow_and_teardown_ask_for_confirmation_on_a_terminal() {
-    let cli = LocalCli::new();
+    let cli = LocalForestCliFixture::new();
     cli.run_ok(&["plant", "local", "small", "--name", "grove"]);
     let ip = cli.run_ok(&["status", "grove"])["nodes"][0]["ip"].as_str().unwrap().to_owned();
     let addresses = vec![format!("{ip}:4222").parse().unwrap()];
@@ -107,7 +107,7 @@ fn grow_and_teardown_ask_for_confirmation_on_a_terminal() {
 #[test]
 #[ignore = "slow: make test-full"]
 fn repair_restarts_a_forest_after_all_processes_are_killed() {
-    let cli = LocalCli::new();
+    let cli = LocalForestCliFixture::new();
     cli.run_ok(&["plant", "local", "medium", "--name", "grove"]);
     for (pid, _) in cli.processes() {
         signal(pid, Signal::KILL);

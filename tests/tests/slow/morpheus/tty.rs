@@ -11,7 +11,7 @@ use forest_tests::terminal::PtySession;
 use rustix::process::Signal;
 use serde_json::Value;
 
-use crate::common::cli_host::{LocalCli, numbered_node_ids};
+use crate::common::cli_host::{LocalForestCliFixture, numbered_node_ids};
 use crate::common::schema::assert_matches_schema;
 
 const GREEN_PASS: &str = "\u{1b}[32mpass\u{1b}[0m";
@@ -34,7 +34,7 @@ fn assert_no_spinner(lines: &[String]) {
 #[test]
 #[ignore = "slow: make test-full"]
 fn ctrl_c_prints_resume_and_undo_commands_and_resumed_plant_leaves_no_spinner() {
-    let cli = LocalCli::new();
+    let cli = LocalForestCliFixture::new();
     let engine = cli.engine.to_str().unwrap().to_owned();
     let args = ["plant", "local", "medium", "--name", "grove", "--timeout", "5m", "--engine-binary", &engine];
     let mut plant = PtySession::start(&mut with_controlling_terminal(&cli.raw_command(&args)));
@@ -66,7 +66,7 @@ fn ctrl_c_prints_resume_and_undo_commands_and_resumed_plant_leaves_no_spinner() 
 #[test]
 #[ignore = "slow: make test-full"]
 fn status_watch_shows_changes_until_ctrl_c() {
-    let cli = LocalCli::new();
+    let cli = LocalForestCliFixture::new();
     cli.run_ok(&["plant", "local", "small", "--name", "grove"]);
     let mut watch =
         PtySession::start(&mut with_controlling_terminal(&cli.raw_command(&["status", "grove", "--watch"])));
@@ -85,7 +85,7 @@ fn status_watch_shows_changes_until_ctrl_c() {
 #[test]
 #[ignore = "slow: make test-full"]
 fn watch_is_interactive_on_a_terminal_and_prints_json_lines_to_a_pipe() {
-    let cli = LocalCli::new();
+    let cli = LocalForestCliFixture::new();
     cli.run_ok(&["plant", "local", "small", "--name", "grove"]);
     let mut watch = PtySession::start(&mut with_controlling_terminal(&cli.raw_command(&["watch", "grove"])));
     watch.wait_for_screen_text("1 of 1 healthy");
@@ -115,7 +115,7 @@ fn watch_is_interactive_on_a_terminal_and_prints_json_lines_to_a_pipe() {
 #[test]
 #[ignore = "slow: make test-full"]
 fn terminal_output_is_coloured_unless_no_color_is_set() {
-    let cli = LocalCli::new();
+    let cli = LocalForestCliFixture::new();
     cli.run_ok(&["plant", "local", "small", "--name", "grove"]);
     let config = cli.state.path().join("morpheus/local/forests/grove/grove-node-1/agent.yaml");
     let mut agent = Command::new(agent_binary());

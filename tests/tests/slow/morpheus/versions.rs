@@ -5,13 +5,13 @@ use std::path::{Path, PathBuf};
 
 use async_nats::jetstream::response::Response;
 use async_nats::jetstream::stream;
-use forest_core::version::{NatsVersion, StoreCompatibility};
+use forest_core::version::{NatsVersion, StoreVersionCompatibility};
 use forest_tests::client::{JetStreamClient, create_stream_with_retry};
 use forest_tests::nats;
 use forest_tests::wait::wait_for_value;
 use serde_json::{Value, json};
 
-use crate::common::cli_host::LocalCli;
+use crate::common::cli_host::LocalForestCliFixture;
 
 const MESSAGES: u64 = 400;
 
@@ -68,7 +68,7 @@ fn assert_no_message_lost(client: &JetStreamClient, stage: &str) {
 
 /// Plants a forest on nats-server version `from`, switches it to `to`, checks the data, and returns a summary.
 fn change_version((from, old): (NatsVersion, &Path), (to, new): (NatsVersion, &Path)) -> String {
-    let mut cli = LocalCli::new();
+    let mut cli = LocalForestCliFixture::new();
     cli.engine = old.to_owned();
     cli.run_ok(&["plant", "local", "medium", "--name", "grove"]);
     cli.wait_for_members("grove");
@@ -93,11 +93,11 @@ fn change_version((from, old): (NatsVersion, &Path), (to, new): (NatsVersion, &P
         assert_no_message_lost(&client, &format!("{from} to {to}, refused"));
     };
     let result = match from.compatibility_of(to) {
-        StoreCompatibility::SameOrNewer => {
+        StoreVersionCompatibility::SameOrNewer => {
             assert_succeeds(upgrade(new, &[]), to);
             "no message lost".to_owned()
         }
-        StoreCompatibility::Downgrade(_) => {
+        StoreVersionCompatibility::Downgrade(_) => {
             assert_refused(upgrade(new, &[]), "--downgrade");
             // Servers before 2.14 do not support `allow_batched`.
             client.run(|js| async move {

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use async_nats::jetstream::stream::Config;
 use forest_tests::client::{JetStreamClient, create_stream_with_retry, publish_with_retry};
-use forest_tests::nimsforest::{NimsForestFixture, RiverPublisher};
+use forest_tests::nimsforest::{NimsForestFixture, NimsForestLoadPublisher};
 use forest_tests::process;
 use forest_tests::wait::{wait_for_value, wait_until};
 use rustix::process::Signal;
@@ -50,7 +50,7 @@ fn other_streams_message_count(client: &JetStreamClient) -> Option<u64> {
     })
 }
 
-fn wait_for_more_acks(publisher: &RiverPublisher) {
+fn wait_for_more_acks(publisher: &NimsForestLoadPublisher) {
     let count = publisher.acknowledged_count();
     wait_until("more messages are acknowledged", || {
         (publisher.acknowledged_count() > count + 20).then_some(())
@@ -69,7 +69,7 @@ fn forest_grows_shrinks_to_one_node_and_grows_again_without_data_loss() {
     let leaving_host = others[0];
     let last = others[1];
     create_other_streams(&forest.client(last));
-    let publisher = RiverPublisher::start(&forest.network, last);
+    let publisher = NimsForestLoadPublisher::start(&forest.network, last);
     wait_for_more_acks(&publisher);
 
     // A standby node leaves, and its agent re-executes itself during the leave.
@@ -119,7 +119,8 @@ fn engine_killed_soon_after_a_scale_up_loses_no_messages() {
     let first = wait_for_active_host(&forest, &[1]);
     HOSTS[1..].iter().for_each(|_| start_node(&mut forest));
     wait_until_replicated(&forest, first);
-    let publisher = RiverPublisher::start(&forest.network, HOSTS.into_iter().find(|n| *n != first).unwrap());
+    let publisher =
+        NimsForestLoadPublisher::start(&forest.network, HOSTS.into_iter().find(|n| *n != first).unwrap());
     wait_for_meta_leadership_after_scale_up(&forest, first);
     wait_for_more_acks(&publisher);
     let run_count = forest.operational_count();
@@ -137,7 +138,7 @@ fn dead_active_node_is_forgotten_and_replaced_without_data_loss() {
     let first = wait_for_active_host(&forest, &HOSTS);
     wait_until_replicated(&forest, first);
     let others: Vec<_> = HOSTS.into_iter().filter(|n| *n != first).collect();
-    let publisher = RiverPublisher::start(&forest.network, others[0]);
+    let publisher = NimsForestLoadPublisher::start(&forest.network, others[0]);
     wait_for_more_acks(&publisher);
     power_off(&mut forest, first);
     let active_host = wait_for_active_host(&forest, &others);
@@ -184,7 +185,8 @@ fn rolling_upgrade_of_nimsforest_loses_no_messages() {
     HOSTS.iter().for_each(|_| start_node_with_download(&mut forest, &old));
     let first = wait_for_active_host(&forest, &HOSTS);
     wait_until_replicated(&forest, first);
-    let publisher = RiverPublisher::start(&forest.network, HOSTS.into_iter().find(|n| *n != first).unwrap());
+    let publisher =
+        NimsForestLoadPublisher::start(&forest.network, HOSTS.into_iter().find(|n| *n != first).unwrap());
     wait_for_more_acks(&publisher);
     // Upgrade the active node first. NimsForest runs on a node that is not being restarted.
     let order = [first].into_iter().chain(HOSTS.into_iter().filter(|n| *n != first));

@@ -3,7 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-use forest_tests::nimsforest::{NimsForestFixture, RiverPublisher};
+use forest_tests::nimsforest::{NimsForestFixture, NimsForestLoadPublisher};
 use forest_tests::process;
 use forest_tests::wait::{round_count, sleep_random, wait_until};
 use rustix::process::Signal;
@@ -18,7 +18,7 @@ fn assert_failover_loses_nothing(
     restore: impl Fn(&mut NimsForestFixture, usize),
 ) {
     let (mut forest, _) = three_node_forest();
-    let publishers = HOSTS.map(|n| RiverPublisher::start(&forest.network, n));
+    let publishers = HOSTS.map(|n| NimsForestLoadPublisher::start(&forest.network, n));
     let mut times: Vec<Duration> = Vec::new();
     for round in 0..kill_count {
         sleep_random(Duration::from_secs(5));

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use forest_agent::testing::nimsforest::lease::stream::LEASE_STREAM;
 use forest_tests::client::publish_with_retry;
-use forest_tests::nimsforest::{NimsForestFixture, RiverPublisher};
+use forest_tests::nimsforest::{NimsForestFixture, NimsForestLoadPublisher};
 use forest_tests::process;
 use forest_tests::wait::{wait_for_value, wait_until};
 use rustix::process::Signal;
@@ -30,7 +30,7 @@ fn wait_until_standby(forest: &NimsForestFixture, n: usize) {
 fn standby_replaces_a_dead_active_node_which_returns_as_standby() {
     let (mut forest, first) = three_node_forest();
     let others: Vec<_> = HOSTS.into_iter().filter(|n| *n != first).collect();
-    let publisher = RiverPublisher::start(&forest.network, others[0]);
+    let publisher = NimsForestLoadPublisher::start(&forest.network, others[0]);
     wait_until("messages are acknowledged", || (publisher.acknowledged_count() > 50).then_some(()));
 
     // If only the process is killed, NimsForest restarts on the same node unless the lease expires first.
@@ -79,7 +79,7 @@ fn partitioned_node_stops_nimsforest_before_another_node_starts_it() {
     let (forest, mut first) = three_node_forest();
     for heals_late in [true, false] {
         let others: Vec<_> = HOSTS.into_iter().filter(|n| *n != first).collect();
-        let publisher = RiverPublisher::start(&forest.network, others[0]);
+        let publisher = NimsForestLoadPublisher::start(&forest.network, others[0]);
         wait_until("messages are acknowledged", || (publisher.acknowledged_count() > 50).then_some(()));
         let pid = forest.nodes[first - 1].engine_pid();
         let started_at = Instant::now();
@@ -107,7 +107,7 @@ fn partitioned_node_stops_nimsforest_before_another_node_starts_it() {
 fn promote_and_restart_move_nimsforest_without_data_loss() {
     let (forest, first) = three_node_forest();
     let others: Vec<_> = (1..=3).filter(|n| *n != first).collect();
-    let publisher = RiverPublisher::start(&forest.network, others[1]);
+    let publisher = NimsForestLoadPublisher::start(&forest.network, others[1]);
     wait_until("messages are acknowledged", || (publisher.acknowledged_count() > 50).then_some(()));
     let run = |n: usize, args: &[&str]| {
         let output = forest.nodes[n - 1].run(args);

@@ -5,7 +5,7 @@ use std::cell::Cell;
 use std::fs;
 use std::process::Command;
 
-use forest_tests::nimsforest::{NimsForestFixture, RiverPublisher};
+use forest_tests::nimsforest::{NimsForestFixture, NimsForestLoadPublisher};
 use forest_tests::wait::{round_count, wait_for_value, wait_until};
 use forest_tests::{nats, process};
 use rustix::process::Signal;
@@ -27,7 +27,7 @@ fn assert_restarts_after(stop: impl Fn(&NimsForestFixture)) {
 
 #[track_caller]
 fn assert_restarts_repeatedly(mut forest: NimsForestFixture, stop: impl Fn(&NimsForestFixture)) {
-    let publisher = RiverPublisher::start(&forest.network, 1);
+    let publisher = NimsForestLoadPublisher::start(&forest.network, 1);
     for _ in 0..round_count(3, 20) {
         let run_count = forest.operational_count();
         let count = publisher.acknowledged_count();
@@ -114,7 +114,7 @@ fn agent_repairs_a_store_on_which_nimsforest_cannot_start() {
     };
     let mut first = start();
     wait_for_value("NimsForest is operational", || forest.operational_count(), |run_count| *run_count == 1);
-    let publisher = RiverPublisher::start(&forest.network, 1);
+    let publisher = NimsForestLoadPublisher::start(&forest.network, 1);
     wait_until("messages are acknowledged", || (publisher.acknowledged_count() > 20).then_some(()));
     let sent = publisher.stop();
     first.kill().unwrap();

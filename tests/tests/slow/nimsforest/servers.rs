@@ -9,8 +9,8 @@ use std::time::Duration;
 use forest_agent::testing::nats::client::NatsClient;
 use forest_agent::testing::nats::evacuation::StreamStatus;
 use forest_agent::testing::nats::monitor::check_all_caught_up;
-use forest_agent::testing::nimsforest::lease::stream::{LEASE_STREAM, LeaseStream};
-use forest_agent::testing::nimsforest::lease::{LeaderLease, LeaderLeaseState, LeaseTracker};
+use forest_agent::testing::nimsforest::lease::stream::{LEASE_STREAM, LeaderLeaseStreamClient};
+use forest_agent::testing::nimsforest::lease::{LeaderLease, LeaderLeaseState, LeaderLeaseTracker};
 use forest_agent::testing::nimsforest::streams::{
     self, DECOMPOSER, HUMUS, NIMSFOREST_STREAMS, NimsforestStreams, RIVER, StreamChange,
 };
@@ -67,8 +67,8 @@ impl TestCluster {
         .await
     }
 
-    async fn lease_stream(&self, n: usize) -> LeaseStream {
-        LeaseStream::new(self.client(n).await)
+    async fn lease_stream(&self, n: usize) -> LeaderLeaseStreamClient {
+        LeaderLeaseStreamClient::new(self.client(n).await)
     }
 }
 
@@ -230,7 +230,7 @@ async fn lease_has_one_winner_and_survives_the_death_of_the_stream_leader() {
         let observed =
             until("the JetStream API responds", async || lease_streams[0].read_lease().await.ok()).await;
         let trackers = ["n1", "n2", "n3"].map(|node| {
-            let mut tracker = LeaseTracker::new(node, None);
+            let mut tracker = LeaderLeaseTracker::new(node, None);
             tracker.record_read(observed.clone(), now());
             tracker
         });
@@ -250,7 +250,7 @@ async fn lease_has_one_winner_and_survives_the_death_of_the_stream_leader() {
         let is_held =
             |(lease, sequence): &(LeaderLease, u64)| (lease, *sequence) == (&held.lease, held.sequence);
         assert!(winners.iter().all(is_held), "{winners:?} should all equal {held:?}");
-        let mut tracker = LeaseTracker::new(&held.lease.holder, None);
+        let mut tracker = LeaderLeaseTracker::new(&held.lease.holder, None);
         tracker.record_write(&held.lease, Some(held.sequence), now());
         assert_eq!(tracker.state(now(), true), LeaderLeaseState::Held);
         holder = Some(tracker);

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use forest_tests::apache::{ApacheOptions, ApacheServer};
 
-use crate::every_call::{InitialState, inject_faults_at_every_call};
+use crate::every_call::{InitialRegistryState, inject_faults_at_every_call};
 use crate::webdav_common::contention::run_concurrent_writers;
 use crate::webdav_common::dav::WebDavFixture;
 
@@ -20,7 +20,8 @@ fn sixteen_writers_on_both_backends_lose_no_update() {
 }
 
 /// The initial registry states from the file system backend's test suite that lead to different WebDAV requests.
-const START_STATES: [InitialState; 2] = [InitialState::Registry, InitialState::DeadLease];
+const START_STATES: [InitialRegistryState; 2] =
+    [InitialRegistryState::Registry, InitialRegistryState::DeadLease];
 
 /// Other writers update the registry through the file system before and after the WebDAV update that has a fault
 /// injected.

@@ -11,14 +11,14 @@ use std::time::{Duration, Instant};
 
 use forest_core::reason::Reason;
 use forest_core::registry::{
-    Backend, FsBackend, ProcessIdentity, Registry, RegistryTimeouts, SharedDocument as _, SystemClock,
-    UpdateError, UpdateQueue,
+    DocumentUpdateError, FsRegistryBackend, ProcessIdentity, Registry, RegistryBackend, RegistryTimeouts,
+    RegistryUpdateQueue, SharedDocument as _, SystemClock,
 };
 use forest_tests::apache::PASSWORD;
 use forest_tests::dav_servers::{WebDavImplementation, WebDavServer};
 
 use crate::fixture::{has_marker, write_marker};
-use crate::webdav_common::cli::WebDavCli;
+use crate::webdav_common::cli::WebDavCliFixture;
 
 /// Number of concurrent registry writers per backend (file system and WebDAV).
 const WRITERS: usize = 8;
@@ -31,7 +31,7 @@ const TABLE_MARKER: &str = "<!-- The table below is generated. To update it, run
 
 /// The compatibility result for one WebDAV server implementation.
 #[derive(Debug, PartialEq, Eq)]
-enum ServerCompatibility {
+enum WebDavServerCompatibility {
     Works {
         /// Whether the server enforces `If-Match` on PUT.
         honors_conditions: bool,
@@ -58,7 +58,7 @@ fn leftovers(dir: &Path) -> Vec<String> {
 /// Runs `morpheus check storage` and returns the status and reason of its write check.
 fn run_storage_check(server: &WebDavServer) -> (String, Option<String>) {
     let (_, report) =
-        WebDavCli::for_url(&server.url("registry.json")).run_json(PASSWORD, &["check", "storage"]);
+        WebDavCliFixture::for_url(&server.url("registry.json")).run_json(PASSWORD, &["check", "storage"]);
     let items = report["checks"].as_array().unwrap_or_else(|| panic!("{report}"));
     let write_check =
         items.iter().find(|item| item["name"] == "write access").unwrap_or_else(|| panic!("{report}"));
@@ -67,7 +67,7 @@ fn run_storage_check(server: &WebDavServer) -> (String, Option<String>) {
     (text("status").unwrap(), text("reason"))
 }
 
-fn test_server(server_kind: WebDavImplementation, updates: usize) -> ServerCompatibility {
+fn test_server(server_kind: WebDavImplementation, updates: usize) -> WebDavServerCompatibility {
     let server = WebDavServer::start(server_kind);
     let backend = server.backend("registry.json");
     let started_at = Instant::now();
@@ -93,12 +93,12 @@ fn test_server(server_kind: WebDavImplementation, updates: usize) -> ServerCompa
                 "second",
             )
             .unwrap();
-            ServerCompatibility::Works {
+            WebDavServerCompatibility::Works {
                 honors_conditions: backend.supports_if_match(),
                 replaces_atomically: inode() != before,
             }
         }
-        Err(UpdateError::Backend(err)) => {
+        Err(DocumentUpdateError::Backend(err)) => {
             println!("  first write: {err}: {}", err.source);
             assert_eq!(
                 reason.as_deref(),
@@ -111,11 +111,11 @@ fn test_server(server_kind: WebDavImplementation, updates: usize) -> ServerCompa
                 started_at.elapsed()
             );
             assert!(!server.root().join("registry.json").exists());
-            ServerCompatibility::Refused(err.reason())
+            WebDavServerCompatibility::Refused(err.reason())
         }
         Err(err) => panic!("{server_kind:?}: {err}"),
     };
-    if matches!(compatibility, ServerCompatibility::Works { .. }) {
+    if matches!(compatibility, WebDavServerCompatibility::Works { .. }) {
         contend(server_kind, &server, updates);
     }
     assert_eq!(leftovers(server.root()), [""; 0], "{server_kind:?}: the updates left files behind");
@@ -125,7 +125,7 @@ fn test_server(server_kind: WebDavImplementation, updates: usize) -> ServerCompa
 /// Runs eight registry writers on each backend (file system and WebDAV) and asserts that no update is lost.
 fn contend(server_kind: WebDavImplementation, server: &WebDavServer, updates: usize) {
     let temp = tempfile::tempdir().unwrap();
-    let queue = Arc::new(UpdateQueue::new(temp.path().join("queue.lock")));
+    let queue = Arc::new(RegistryUpdateQueue::new(temp.path().join("queue.lock")));
     // Only a hang reaches these timeouts. Waiting writers retry more often than in production.
     let timeout = Duration::from_secs(300);
     let timeouts = RegistryTimeouts {
@@ -134,7 +134,7 @@ fn contend(server_kind: WebDavImplementation, server: &WebDavServer, updates: us
         retry_max: Duration::from_millis(100),
         ..RegistryTimeouts::default()
     };
-    let write = |backend: Box<dyn Backend>, name: String| {
+    let write = |backend: Box<dyn RegistryBackend>, name: String| {
         let owner = ProcessIdentity::current(&name);
         for update in 0..updates {
             write_marker(&*backend, &SystemClock, &owner, &timeouts, &format!("{name}-{update}"))
@@ -151,7 +151,7 @@ fn contend(server_kind: WebDavImplementation, server: &WebDavServer, updates: us
             scope.spawn(move || write(Box::new(server.backend("registry.json")), format!("dav{n}")));
             scope.spawn(move || {
                 write(
-                    Box::new(FsBackend::open(server.root(), Some(Arc::clone(queue))).unwrap()),
+                    Box::new(FsRegistryBackend::open(server.root(), Some(Arc::clone(queue))).unwrap()),
                     format!("file{n}"),
                 );
             });
@@ -175,7 +175,7 @@ fn lighttpd_and_nginx_lose_no_update() {
     {
         assert_eq!(
             test_server(server_kind, 5),
-            ServerCompatibility::Works { honors_conditions, replaces_atomically: true }
+            WebDavServerCompatibility::Works { honors_conditions, replaces_atomically: true }
         );
     }
 }
@@ -189,8 +189,14 @@ fn registry_hidden_by_a_server_cache_is_not_overwritten() {
     assert_eq!(backend.list("").unwrap(), [""; 0]);
     let owner = ProcessIdentity::current("test");
     let timeouts = RegistryTimeouts::default();
-    write_marker(&FsBackend::open(server.root(), None).unwrap(), &SystemClock, &owner, &timeouts, "node")
-        .unwrap();
+    write_marker(
+        &FsRegistryBackend::open(server.root(), None).unwrap(),
+        &SystemClock,
+        &owner,
+        &timeouts,
+        "node",
+    )
+    .unwrap();
     let refused = write_marker(&backend, &SystemClock, &owner, &timeouts, "cli").unwrap_err();
     assert_eq!(refused.reason(), Some(Reason::RegistryServerUnsupported), "{refused}");
     let registry = Registry::parse(&fs::read(server.root().join("registry.json")).unwrap()).unwrap();
@@ -214,12 +220,12 @@ fn server_table_in_the_docs_matches_observed_behaviour() {
             continue;
         };
         let row = match compatibility {
-            ServerCompatibility::Works { honors_conditions, replaces_atomically } => format!(
+            WebDavServerCompatibility::Works { honors_conditions, replaces_atomically } => format!(
                 "no update lost | {} | {}",
                 if replaces_atomically { "replaced atomically" } else { "overwritten in place" },
                 if honors_conditions { "the server (`If-Match`)" } else { "a read just before the write" },
             ),
-            ServerCompatibility::Refused(reason) => format!("refused: `{reason}` | | "),
+            WebDavServerCompatibility::Refused(reason) => format!("refused: `{reason}` | | "),
         };
         table.push_str(&format!("| {} | {row} |\n", server_kind.name()));
     }

@@ -11,7 +11,7 @@ use serde_json::Value;
 
 use crate::common::cluster::TestForest;
 use crate::common::store_import::{
-    SMALL_STORE, StandaloneServer, assert_store_intact, default_stream_config, import_ok, import_refused,
+    SMALL_STORE, StandaloneNatsServer, assert_store_intact, default_stream_config, import_ok, import_refused,
     node_with_store_written_by, original_store_path, run_import, sorted_dir_entries, store_summary,
 };
 use crate::common::streams::{MESSAGE_COUNT, create_compressed_orders};
@@ -38,13 +38,13 @@ fn import_lists_all_blockers_and_changes_nothing_until_they_are_resolved() {
     let mut old = node_builder("grove-node-1", &server).prepare();
     let accounts = "accounts { APP: { jetstream: enabled, users: [{ user: app, password: app }] }, DEF: { jetstream: \
                     enabled, users: [{ user: def, password: def }] } }\nno_auth_user: app\n";
-    let running = StandaloneServer::start(&old, &server, accounts);
+    let running = StandaloneNatsServer::start(&old, &server, accounts);
     let client = JetStreamClient::connect(&[old.client_address()]);
     client
         .run(|js| async move { js.create_stream(default_stream_config("ledger")).await.map(drop).unwrap() });
     drop(client);
     running.stop();
-    let running = StandaloneServer::start(&old, &server, "");
+    let running = StandaloneNatsServer::start(&old, &server, "");
     let client = JetStreamClient::connect(&[old.client_address()]);
     client.run(|js| async move {
         for name in ["orders", "damaged"] {
@@ -112,7 +112,7 @@ fn import_refuses_an_older_engine_and_never_modifies_the_original_store() {
     let engine = node.path("nats-server");
     let config = fs::read_to_string(node.path("agent.yaml")).unwrap();
     fs::write(node.path("agent.yaml"), config.replace("ENGINE", engine.to_str().unwrap())).unwrap();
-    let running = StandaloneServer::start(&node, &new, "");
+    let running = StandaloneNatsServer::start(&node, &new, "");
     let client = JetStreamClient::connect(&[node.client_address()]);
     create_compressed_orders(&client, 1);
     drop(client);

@@ -3,7 +3,7 @@
 use std::fs;
 
 use forest_tests::http;
-use forest_tests::netns::ConnectOutcome;
+use forest_tests::netns::TcpConnectOutcome;
 use forest_tests::node::built_binary;
 use forest_tests::wait::wait_for_value;
 use serde_json::Value;
@@ -22,7 +22,7 @@ fn closed_monitoring_hides_details_but_grow_still_gets_the_load() {
     let engine = grove.engine_pid();
     assert_eq!(
         [8222, 8223].map(|port| fixture.connect(2, port)),
-        [ConnectOutcome::Dropped, ConnectOutcome::Open]
+        [TcpConnectOutcome::Dropped, TcpConnectOutcome::Open]
     );
 
     let get_health =

@@ -12,8 +12,8 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
 use forest_tests::nats;
-use forest_tests::netns::{ConnectOutcome, TestNetwork};
-use forest_tests::node::{Node, NodeBuilder, node_builder};
+use forest_tests::netns::{TcpConnectOutcome, TestNetwork};
+use forest_tests::node::{Node, TestNodeBuilder, node_builder};
 use forest_tests::wait::{wait_for_value, wait_until};
 use serde_json::Value;
 use tempfile::TempDir;
@@ -34,7 +34,7 @@ impl FirewallFixture {
     }
 
     /// Returns a builder for the node on host `n`, with a firewall that the agent manages.
-    fn node(&self, n: usize) -> NodeBuilder {
+    fn node(&self, n: usize) -> TestNodeBuilder {
         node_builder(&format!("grove-node-{n}"), &nats::server())
             .host(&self.network.namespace(n), self.network.address(n))
             .registry(self.registry())
@@ -46,14 +46,18 @@ impl FirewallFixture {
     }
 
     /// Connects from host `from` to a port of host 1.
-    fn connect(&self, from: usize, port: u16) -> ConnectOutcome {
+    fn connect(&self, from: usize, port: u16) -> TcpConnectOutcome {
         self.network.try_connect(from, self.address(1, port))
     }
 
     #[track_caller]
     fn wait_until_open(&self, from: usize, port: u16) {
         let description = format!("host {from} can connect to {port}");
-        wait_for_value(&description, || self.connect(from, port), |outcome| *outcome == ConnectOutcome::Open);
+        wait_for_value(
+            &description,
+            || self.connect(from, port),
+            |outcome| *outcome == TcpConnectOutcome::Open,
+        );
     }
 
     /// Returns the ruleset of host 1 as nft prints it, without counters.

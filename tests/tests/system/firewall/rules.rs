@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use forest_tests::netns::ConnectOutcome;
+use forest_tests::netns::TcpConnectOutcome;
 use forest_tests::wait::{wait_for_value, wait_until};
 use serde_json::{Value, json};
 
@@ -19,14 +19,14 @@ fn untrusted_hosts_are_dropped_and_a_peer_is_allowed_once_it_registers() {
     let _clients = [4222, 4223].map(|port| fixture.network.listen(1, fixture.address(1, port)));
     for from in [2, 3] {
         for port in [4222, 4223, 6222, 6223] {
-            assert_eq!(fixture.connect(from, port), ConnectOutcome::Dropped, "host {from}, port {port}");
+            assert_eq!(fixture.connect(from, port), TcpConnectOutcome::Dropped, "host {from}, port {port}");
         }
         for port in [8222, 8223] {
             fixture.wait_until_open(from, port);
         }
         assert_eq!(
             fixture.connect(from, 22),
-            ConnectOutcome::Refused,
+            TcpConnectOutcome::Refused,
             "unrelated ports should not be filtered"
         );
     }
@@ -35,8 +35,11 @@ fn untrusted_hosts_are_dropped_and_a_peer_is_allowed_once_it_registers() {
     fixture.wait_until_registered(2);
     fixture.wait_until_open(2, 6222);
     fixture.wait_until_open(2, 6223);
-    assert_eq!(fixture.connect(2, 4222), ConnectOutcome::Dropped);
-    assert_eq!([4222, 4223, 6222, 6223].map(|port| fixture.connect(3, port)), [ConnectOutcome::Dropped; 4]);
+    assert_eq!(fixture.connect(2, 4222), TcpConnectOutcome::Dropped);
+    assert_eq!(
+        [4222, 4223, 6222, 6223].map(|port| fixture.connect(3, port)),
+        [TcpConnectOutcome::Dropped; 4]
+    );
     wait_for_peer(&first);
     wait_for_peer(&second);
 

@@ -3,7 +3,7 @@
 use std::fs;
 use std::net::Ipv6Addr;
 
-use forest_tests::netns::ConnectOutcome;
+use forest_tests::netns::TcpConnectOutcome;
 use forest_tests::wait::wait_for_value;
 use serde_json::Value;
 
@@ -67,7 +67,7 @@ fn floating_source_addresses_are_allowed_and_the_node_address_is_unchanged() {
         assert_eq!(entry["ip"], own);
         assert_eq!(entry["metadata"]["addresses"], format!("{own},{floating}"));
     }
-    assert_eq!(fixture.connect(3, 6222), ConnectOutcome::Dropped, "other hosts should still be dropped");
+    assert_eq!(fixture.connect(3, 6222), TcpConnectOutcome::Dropped, "other hosts should still be dropped");
 
     // Add another address while the nodes are running.
     let newest = fixture.add_floating_address(2, 0x97);

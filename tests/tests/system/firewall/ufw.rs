@@ -4,7 +4,7 @@ use std::fs;
 use std::path::PathBuf;
 use std::process::Command;
 
-use forest_tests::netns::{ConnectOutcome, TestNetwork};
+use forest_tests::netns::{TcpConnectOutcome, TestNetwork};
 use forest_tests::wait::wait_for_value;
 
 use super::{FirewallFixture, disable_firewall_management, wait_for_peer, wait_for_rules};
@@ -50,21 +50,21 @@ fn active_ufw_gets_matching_rules_and_is_restored_when_unmanaged() {
     let before = (fixture.ruleset(), ufw.rules());
     assert_eq!(
         fixture.connect(2, 22),
-        ConnectOutcome::Refused,
+        TcpConnectOutcome::Refused,
         "ufw should allow port 22, which has no listener"
     );
-    assert_eq!(fixture.connect(2, 6222), ConnectOutcome::Dropped, "ufw should drop other ports");
+    assert_eq!(fixture.connect(2, 6222), TcpConnectOutcome::Dropped, "ufw should drop other ports");
 
     let mut first = fixture.node(1).start();
     wait_for_rules(&first, 8);
     for port in [8222, 8223] {
         fixture.wait_until_open(3, port);
     }
-    assert_eq!([6222, 6223].map(|port| fixture.connect(2, port)), [ConnectOutcome::Dropped; 2]);
+    assert_eq!([6222, 6223].map(|port| fixture.connect(2, port)), [TcpConnectOutcome::Dropped; 2]);
     let second = fixture.node(2).start();
     fixture.wait_until_registered(2);
     fixture.wait_until_open(2, 6222);
-    assert_eq!([4222, 6222, 6223].map(|port| fixture.connect(3, port)), [ConnectOutcome::Dropped; 3]);
+    assert_eq!([4222, 6222, 6223].map(|port| fixture.connect(3, port)), [TcpConnectOutcome::Dropped; 3]);
     wait_for_rules(&first, 9);
     wait_for_peer(&first);
     wait_for_peer(&second);

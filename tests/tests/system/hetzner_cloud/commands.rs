@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 
 use forest_tests::apache::PASSWORD;
 use forest_tests::cloud::cli_host::run_command;
-use forest_tests::cloud::{CliHost, ServerBacking};
-use forest_tests::fake_hetzner::{ApiFault, FaultRule, TOKEN};
+use forest_tests::cloud::{CloudServerSimulationMode, OperatorMachineFixture};
+use forest_tests::fake_hetzner::{ApiFaultInjectionRule, InjectedApiFault, TOKEN};
 use forest_tests::process::{is_running, signal};
 use forest_tests::terminal::PtySession;
 use forest_tests::wait::wait_until;
@@ -29,7 +29,9 @@ case "$*" in
 esac
 "#;
 
-fn with_fake_ssh(cli: &CliHost) -> impl Fn(&[&str]) -> forest_tests::cloud::CapturedOutput {
+fn with_fake_ssh(
+    cli: &OperatorMachineFixture,
+) -> impl Fn(&[&str]) -> forest_tests::cloud::CapturedCommandOutput {
     let dir = cli.path("bin");
     fs::create_dir(&dir).unwrap();
     forest_tests::executables::write_script(&dir.join("ssh"), FAKE_SSH);
@@ -229,7 +231,7 @@ fn check_times_out_when_the_provider_hangs() {
         run_command(command.env_remove("MORPHEUS_CONFIG"))
     };
     assert_eq!(check().assert_exit_code(0).json()["status"], "pass");
-    cloud.api.inject(FaultRule::next_request(ApiFault::Hang).always());
+    cloud.api.inject(ApiFaultInjectionRule::next_request(InjectedApiFault::Hang).always());
     let started_at = Instant::now();
     let timed_out = check().assert_exit_code(1).json();
     assert!(started_at.elapsed() < Duration::from_secs(60), "{:?}", started_at.elapsed());
@@ -245,7 +247,7 @@ fn assert_no_token(text: &str) {
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
 fn connect_forwards_a_local_port_to_a_node_while_it_runs() {
-    let (cloud, cli) = cloud_with_backing(ServerBacking::Machine);
+    let (cloud, cli) = cloud_with_backing(CloudServerSimulationMode::Machine);
     run_command(&mut cli.plant_command(&nats::server(), &["--nodes", "1", "--name", "grove"]))
         .assert_exit_code(0);
     cloud.grant_ssh_access(&cli);

@@ -5,7 +5,10 @@ use std::fs;
 use std::path::PathBuf;
 
 use forest_tests::cloud::cli_host::{run_command, stripped_agent_binary};
-use forest_tests::cloud::{CannedResponses, CapturedOutput, CliHost, ServerBacking, SimulatedCloud};
+use forest_tests::cloud::{
+    CapturedCommandOutput, CloudServerSimulationMode, FakeAgentResponses, OperatorMachineFixture,
+    SimulatedCloud,
+};
 use forest_tests::executables::write_script;
 use forest_tests::nats;
 use serde_json::json;
@@ -18,7 +21,7 @@ const FAKE_SSH: &str = "#!/bin/sh\nprintf '%s\\n' \"$*\" >>\"$HOME/ssh.log\"\nec
 const MALICIOUS_BINARY: &str = "forest-agent-x86_64-evil";
 
 /// Plants two nodes and installs the fake ssh.
-fn plant_two_nodes() -> (SimulatedCloud, CliHost) {
+fn plant_two_nodes() -> (SimulatedCloud, OperatorMachineFixture) {
     let (cloud, cli) = healthy_cloud();
     run_command(&mut cli.plant_command(&nats::server(), &["--nodes", "2", "--name", "grove"]))
         .assert_exit_code(0);
@@ -37,7 +40,7 @@ fn inject_malicious_agent(cloud: &SimulatedCloud) {
     });
 }
 
-fn newer_engine(cli: &CliHost) -> PathBuf {
+fn newer_engine(cli: &OperatorMachineFixture) -> PathBuf {
     let path = cli.path("nats-server");
     let mut bytes = fs::read(nats::server()).unwrap();
     bytes.extend(b"newer");
@@ -162,7 +165,7 @@ exit 255
 
 /// Asserts that the output contains no terminal control characters and no forged error line.
 #[track_caller]
-fn assert_sanitized(output: &CapturedOutput) {
+fn assert_sanitized(output: &CapturedCommandOutput) {
     for text in [&output.stdout, &output.stderr] {
         let is_control = |c: char| (c.is_control() && c != '\n') || c == '\u{202e}';
         assert!(!text.contains(is_control), "{text:?}");
@@ -173,8 +176,10 @@ fn assert_sanitized(output: &CapturedOutput) {
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
 fn node_output_is_sanitized_for_the_terminal_and_preserved_in_json() {
-    let (cloud, cli) =
-        cloud_with_backing(ServerBacking::FakeAgent(CannedResponses::at_step("ready", &HOSTILE_CHECKS)));
+    let (cloud, cli) = cloud_with_backing(CloudServerSimulationMode::FakeAgent(FakeAgentResponses::at_step(
+        "ready",
+        &HOSTILE_CHECKS,
+    )));
     let plant = ["small", "--name", "grove", "--timeout", "1"];
     assert_sanitized(&run_command(&mut cli.plant_command(&nats::server(), &plant)).assert_exit_code(4));
     cloud.register_members("grove");

@@ -4,8 +4,11 @@ use std::path::Path;
 
 use forest_core::reason::Reason;
 use forest_tests::cloud::cli_host::run_command;
-use forest_tests::cloud::{CannedResponses, CapturedOutput, CliHost, ServerBacking, SimulatedCloud};
-use forest_tests::fake_hetzner::{ApiFault, FaultRule};
+use forest_tests::cloud::{
+    CapturedCommandOutput, CloudServerSimulationMode, FakeAgentResponses, OperatorMachineFixture,
+    SimulatedCloud,
+};
+use forest_tests::fake_hetzner::{ApiFaultInjectionRule, InjectedApiFault};
 use forest_tests::nats;
 use serde_json::{Value, json};
 
@@ -43,12 +46,12 @@ const NO_ENGINE_CHECKS: [[&str; 4]; 2] = [
 ];
 
 /// Runs `morpheus plant cloud small`, which creates a cloud forest.
-fn plant(cli: &CliHost) -> CapturedOutput {
+fn plant(cli: &OperatorMachineFixture) -> CapturedCommandOutput {
     run_command(&mut cli.plant_command(&nats::server(), &["small", "--name", "grove", "--json"]))
 }
 
 /// Runs `morpheus plant cloud small`, which creates a cloud forest, with a timeout of `seconds`.
-fn plant_with_timeout(cli: &CliHost, seconds: &str) -> CapturedOutput {
+fn plant_with_timeout(cli: &OperatorMachineFixture, seconds: &str) -> CapturedCommandOutput {
     run_command(
         &mut cli
             .plant_command(&nats::server(), &["small", "--name", "grove", "--json", "--timeout", seconds]),
@@ -57,7 +60,7 @@ fn plant_with_timeout(cli: &CliHost, seconds: &str) -> CapturedOutput {
 
 /// Compares a command's result with the snapshot `name`, after masking values that vary between runs.
 #[track_caller]
-fn assert_output_snapshot(name: &str, output: &CapturedOutput) {
+fn assert_output_snapshot(name: &str, output: &CapturedCommandOutput) {
     let json = output.json();
     let error = if json["error"].is_null() { &Value::Null } else { &json["error"] };
     assert_matches_schema(if json.get("forest_id").is_some() { "action" } else { "error" }, &json);
@@ -82,7 +85,7 @@ fn assert_output_snapshot(name: &str, output: &CapturedOutput) {
 
 /// Clears all injected faults, then asserts that `plant` succeeds and that teardown leaves nothing behind.
 #[track_caller]
-fn assert_plant_recovers(cloud: &SimulatedCloud, cli: &CliHost) {
+fn assert_plant_recovers(cloud: &SimulatedCloud, cli: &OperatorMachineFixture) {
     cloud.api.project().fault_rules.clear();
     assert_eq!(plant(cli).assert_exit_code(0).json()["nodes"][0]["status"], "pass");
     cli.run(&["teardown", "grove", "--yes"]).assert_exit_code(0);
@@ -94,9 +97,16 @@ fn assert_plant_recovers(cloud: &SimulatedCloud, cli: &CliHost) {
 fn api_errors_during_preflight_are_reported_and_create_nothing() {
     let (cloud, cli) = healthy_cloud();
     for (name, rule) in [
-        ("unauthorized", FaultRule::next_request(ApiFault::Reject(401, "unauthorized")).always()),
-        ("rate_limit", FaultRule::next_request(ApiFault::Reject(429, "rate_limit_exceeded")).always()),
-        ("fault", FaultRule::next_request(ApiFault::ProxyErrorPage(503)).always()),
+        (
+            "unauthorized",
+            ApiFaultInjectionRule::next_request(InjectedApiFault::Reject(401, "unauthorized")).always(),
+        ),
+        (
+            "rate_limit",
+            ApiFaultInjectionRule::next_request(InjectedApiFault::Reject(429, "rate_limit_exceeded"))
+                .always(),
+        ),
+        ("fault", ApiFaultInjectionRule::next_request(InjectedApiFault::ProxyErrorPage(503)).always()),
     ] {
         cloud.api.inject(rule);
         assert_output_snapshot(name, &plant(&cli));
@@ -105,7 +115,9 @@ fn api_errors_during_preflight_are_reported_and_create_nothing() {
     }
     assert!(!cloud.share_dir().exists(), "a failed preflight wrote to the share");
     // A short burst of errors is retried transparently.
-    cloud.api.inject(FaultRule::next_request(ApiFault::ProxyErrorPage(502)).after(3).times(4));
+    cloud
+        .api
+        .inject(ApiFaultInjectionRule::next_request(InjectedApiFault::ProxyErrorPage(502)).after(3).times(4));
     assert_plant_recovers(&cloud, &cli);
 }
 
@@ -114,12 +126,25 @@ fn api_errors_during_preflight_are_reported_and_create_nothing() {
 fn api_errors_during_creation_are_reported_and_plant_can_resume() {
     let (cloud, cli) = healthy_cloud();
     for (name, rule) in [
-        ("forbidden", FaultRule::on("POST", "/firewalls", ApiFault::Reject(403, "forbidden")).always()),
+        (
+            "forbidden",
+            ApiFaultInjectionRule::on("POST", "/firewalls", InjectedApiFault::Reject(403, "forbidden"))
+                .always(),
+        ),
         (
             "limit",
-            FaultRule::on("POST", "/servers", ApiFault::Reject(403, "resource_limit_exceeded")).always(),
+            ApiFaultInjectionRule::on(
+                "POST",
+                "/servers",
+                InjectedApiFault::Reject(403, "resource_limit_exceeded"),
+            )
+            .always(),
         ),
-        ("uniqueness", FaultRule::on("POST", "/servers", ApiFault::Reject(409, "uniqueness_error")).always()),
+        (
+            "uniqueness",
+            ApiFaultInjectionRule::on("POST", "/servers", InjectedApiFault::Reject(409, "uniqueness_error"))
+                .always(),
+        ),
     ] {
         cloud.api.inject(rule);
         assert_output_snapshot(name, &plant(&cli));
@@ -147,15 +172,15 @@ fn plant_uses_another_location_or_fails_when_servers_are_sold_out() {
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
 fn plant_reports_why_a_node_did_not_become_healthy() {
-    let (cloud, cli) = cloud_with_backing(ServerBacking::NeverBoots);
+    let (cloud, cli) = cloud_with_backing(CloudServerSimulationMode::NeverBoots);
     assert_output_snapshot("never_boots", &plant_with_timeout(&cli, "1"));
     let unhealthy_cases = [
-        ("wrong_password", CannedResponses::at_step("share", &WRONG_PASSWORD_CHECKS)),
-        ("missing_engine", CannedResponses::at_step("binaries", &NO_ENGINE_CHECKS)),
+        ("wrong_password", FakeAgentResponses::at_step("share", &WRONG_PASSWORD_CHECKS)),
+        ("missing_engine", FakeAgentResponses::at_step("binaries", &NO_ENGINE_CHECKS)),
     ];
     for (name, fake_agent) in unhealthy_cases {
         cli.run(&["teardown", "grove", "--yes"]).assert_exit_code(0);
-        cloud.set_backing(ServerBacking::FakeAgent(fake_agent));
+        cloud.set_backing(CloudServerSimulationMode::FakeAgent(fake_agent));
         assert_output_snapshot(name, &plant_with_timeout(&cli, "5"));
         assert_eq!(
             cloud.api.project().resources("servers").len(),
@@ -166,7 +191,7 @@ fn plant_reports_why_a_node_did_not_become_healthy() {
     let status = cli.run(&["status", "grove", "--json"]).assert_exit_code(4).json();
     assert_matches_schema("status", &status);
     cli.run(&["teardown", "grove", "--yes"]).assert_exit_code(0);
-    cloud.set_backing(ServerBacking::FakeAgent(CannedResponses::healthy()));
+    cloud.set_backing(CloudServerSimulationMode::FakeAgent(FakeAgentResponses::healthy()));
     assert_plant_recovers(&cloud, &cli);
 }
 

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use forest_tests::apache::PASSWORD;
 use forest_tests::cloud::cli_host::run_command;
-use forest_tests::cloud::{CliHost, ServerBacking, SimulatedCloud};
+use forest_tests::cloud::{CloudServerSimulationMode, OperatorMachineFixture, SimulatedCloud};
 use forest_tests::fake_hetzner::TOKEN;
 use forest_tests::wait::{sleep_poll_interval, wait_for_value, wait_until};
 use forest_tests::{executables, fake_nimsforest, nats};
@@ -22,12 +22,12 @@ use crate::common::schema::assert_matches_schema;
 const TRANSCRIPT_PATH: &str = "transcripts/cloud.txt";
 
 /// Records commands and their output as an operator would see them.
-struct TranscriptRecorder<'a> {
-    cli: &'a CliHost,
+struct CliTranscriptRecorder<'a> {
+    cli: &'a OperatorMachineFixture,
     text: String,
 }
 
-impl TranscriptRecorder<'_> {
+impl CliTranscriptRecorder<'_> {
     /// Runs a command and returns its exit status and output. Stdout and stderr are interleaved, as on a terminal
     /// without colours.
     fn capture(&self, command: &mut Command) -> (ExitStatus, String) {
@@ -73,9 +73,9 @@ impl TranscriptRecorder<'_> {
 }
 
 /// Sets the flag when dropped, including during a panic.
-struct SetOnDrop<'a>(&'a AtomicBool);
+struct SetFlagOnDrop<'a>(&'a AtomicBool);
 
-impl Drop for SetOnDrop<'_> {
+impl Drop for SetFlagOnDrop<'_> {
     fn drop(&mut self) {
         self.0.store(true, Ordering::SeqCst);
     }
@@ -84,8 +84,8 @@ impl Drop for SetOnDrop<'_> {
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
 fn a_forest_is_planted_grown_and_torn_down() {
-    let (cloud, cli) = cloud_with_backing(ServerBacking::Machine);
-    let mut session = TranscriptRecorder { cli: &cli, text: String::new() };
+    let (cloud, cli) = cloud_with_backing(CloudServerSimulationMode::Machine);
+    let mut session = CliTranscriptRecorder { cli: &cli, text: String::new() };
     let finished = AtomicBool::new(false);
     let leaked = AtomicBool::new(false);
     std::thread::scope(|scope| {
@@ -95,7 +95,7 @@ fn a_forest_is_planted_grown_and_torn_down() {
                 sleep_poll_interval();
             }
         });
-        let _stop_guard = SetOnDrop(&finished);
+        let _stop_guard = SetFlagOnDrop(&finished);
         let plant = "morpheus plant cloud medium --name grove";
         session.run(plant, &mut cli.plant_command(&nats::server(), &["medium", "--name", "grove"]));
         session.retry_line("morpheus status grove");
@@ -130,7 +130,7 @@ fn a_forest_is_planted_grown_and_torn_down() {
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
 fn nimsforest_forest_also_gets_a_nats_server_for_its_witness() {
-    let (cloud, cli) = cloud_with_backing(ServerBacking::Machine);
+    let (cloud, cli) = cloud_with_backing(CloudServerSimulationMode::Machine);
     let path = cli.path("binaries");
     fs::create_dir(&path).unwrap();
     executables::copy_executable(&nats::oldest_supported(), &path.join("nats-server"));
@@ -163,7 +163,7 @@ fn nimsforest_forest_also_gets_a_nats_server_for_its_witness() {
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
 fn morpheus_promote_moves_nimsforest_to_a_standby_node() {
-    let (cloud, cli) = cloud_with_backing(ServerBacking::Machine);
+    let (cloud, cli) = cloud_with_backing(CloudServerSimulationMode::Machine);
     let path = cli.path("binaries");
     fs::create_dir(&path).unwrap();
     executables::copy_executable(&nats::oldest_supported(), &path.join("nats-server"));
@@ -228,7 +228,7 @@ fn is_secret_in_any_argv() -> bool {
 
 /// Asserts that the API token is on no disk, that the share's password is only in the two files per machine that need
 /// it, and that files with the forest's credentials are accessible only to their owner.
-fn assert_secrets_do_not_leak(cloud: &SimulatedCloud, cli: &CliHost) {
+fn assert_secrets_do_not_leak(cloud: &SimulatedCloud, cli: &OperatorMachineFixture) {
     let record: Value =
         serde_json::from_slice(&fs::read(cloud.share_dir().join("secrets/grove.json")).unwrap()).unwrap();
     let passwords = ["route", "sys"].map(|user| record[user]["password"].as_str().unwrap().to_owned());

@@ -8,7 +8,7 @@ use std::time::Duration;
 use forest_tests::client::{BackgroundPublisher, JetStreamClient};
 use forest_tests::{http, nats};
 
-use crate::common::cli_host::{LocalCli, numbered_node_ids};
+use crate::common::cli_host::{LocalForestCliFixture, numbered_node_ids};
 use crate::common::incompatible::assert_explains_unsupported;
 use crate::common::schema;
 use crate::common::streams::{MESSAGE_COUNT, create_compressed_orders, orders_message_count};
@@ -17,7 +17,7 @@ use crate::common::streams::{assert_none_lost, create_orders_stream};
 #[test]
 #[ignore = "needs nats-server and a minute: make test-system"]
 fn shrink_loses_no_messages_even_if_it_is_killed_and_rerun() {
-    let cli = LocalCli::new();
+    let cli = LocalForestCliFixture::new();
     cli.run_ok(&["plant", "local", "medium", "--name", "grove"]);
     cli.wait_for_members("grove");
     let clients = cli.addresses("grove", 4222);
@@ -50,7 +50,7 @@ fn shrink_loses_no_messages_even_if_it_is_killed_and_rerun() {
 fn rolling_upgrade_under_load_has_at_most_one_server_down() {
     let new = &nats::server();
     let old = &nats::oldest_supported();
-    let mut cli = LocalCli::new();
+    let mut cli = LocalForestCliFixture::new();
     cli.engine.clone_from(old);
     cli.run_ok(&["plant", "local", "medium", "--name", "grove"]);
     cli.wait_for_members("grove");
@@ -59,7 +59,7 @@ fn rolling_upgrade_under_load_has_at_most_one_server_down() {
     let client = JetStreamClient::connect(&clients);
     create_orders_stream(&client);
     let publisher = BackgroundPublisher::start(clients, "orders.new");
-    let watcher = OutageWatcher::start(cli.addresses("grove", 8222));
+    let watcher = ServerOutageMonitor::start(cli.addresses("grove", 8222));
     // With a binary that cannot start, the first node keeps its current server and the others are not touched.
     let result = cli.upgrade_to_broken_engine("grove-node-1", "5");
     assert_eq!(result["nodes"].as_array().unwrap().len(), 1, "{result:#}");
@@ -75,7 +75,7 @@ fn rolling_upgrade_under_load_has_at_most_one_server_down() {
         after.iter().all(|version| *version == after[0] && *version != before[0]),
         "{before:?} {after:?}"
     );
-    let engine_pids = |cli: &LocalCli| {
+    let engine_pids = |cli: &LocalForestCliFixture| {
         let status = cli.run(&["status", "grove"]).1;
         let nodes = status["nodes"].as_array().unwrap().clone();
         nodes.iter().map(|node| node["health"]["engine"]["pid"].clone()).collect::<Vec<_>>()
@@ -112,7 +112,7 @@ fn rolling_upgrade_under_load_has_at_most_one_server_down() {
 fn engine_upgrade_loses_nothing_and_downgrade_is_refused_without_changes() {
     let new = nats::server();
     let old = nats::oldest_supported();
-    let mut cli = LocalCli::new();
+    let mut cli = LocalForestCliFixture::new();
     cli.engine.clone_from(&old);
     cli.run_ok(&["plant", "local", "medium", "--name", "grove"]);
     let client = JetStreamClient::connect(&cli.addresses("grove", 4222));
@@ -151,7 +151,7 @@ fn engine_upgrade_loses_nothing_and_downgrade_is_refused_without_changes() {
 #[test]
 #[ignore = "needs nats-server and a minute: make test-system"]
 fn upgrade_changes_nothing_if_the_new_agent_cannot_read_the_state() {
-    let cli = LocalCli::new();
+    let cli = LocalForestCliFixture::new();
     cli.run_ok(&["plant", "local", "--nodes", "1", "--name", "grove"]);
     let local = cli.state.path().join("morpheus/local");
     let installed_agent =
@@ -170,12 +170,12 @@ fn upgrade_changes_nothing_if_the_new_agent_cannot_read_the_state() {
 }
 
 /// Records the maximum number of servers that are down at the same time.
-struct OutageWatcher {
+struct ServerOutageMonitor {
     stop: Arc<AtomicBool>,
     thread: std::thread::JoinHandle<usize>,
 }
 
-impl OutageWatcher {
+impl ServerOutageMonitor {
     fn start(monitor: Vec<SocketAddr>) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let stopped = Arc::clone(&stop);

@@ -9,7 +9,7 @@ use forest_tests::wait::wait_until;
 use forest_tests::{command, process};
 use serde_json::{Value, json};
 
-use crate::common::cli_host::LocalCli;
+use crate::common::cli_host::LocalForestCliFixture;
 use crate::common::schema;
 
 const CANARY: &str = "canary-of-a-caller";
@@ -21,7 +21,7 @@ fn environment(pid: u32) -> String {
 #[test]
 #[ignore = "needs nats-server and a minute: make test-system"]
 fn env_variable_reaches_the_engine_and_does_not_leak() {
-    let cli = LocalCli::new();
+    let cli = LocalForestCliFixture::new();
     let run_with_key = |args: &[&str], value: &str| {
         let Output { status, stdout, .. } = command::run_with_timeout(cli.command(args).env("KEY", value));
         let text = String::from_utf8_lossy(&stdout).into_owned();

@@ -8,7 +8,7 @@ use std::fs;
 use std::path::Path;
 
 use forest_tests::netns::TestNetwork;
-use forest_tests::nimsforest::{NimsForestFixture, RiverPublisher, write_wrapper_script};
+use forest_tests::nimsforest::{NimsForestFixture, NimsForestLoadPublisher, write_wrapper_script};
 use forest_tests::node::{Node, node_builder};
 use forest_tests::ports::{self, ReservedPort};
 use forest_tests::wait::{wait_for_value, wait_until};
@@ -71,7 +71,7 @@ fn nimsforest_runs_and_is_probed_at_its_random_port() {
     let mut forest = single_node_forest();
     // The node is clustered from the start, with the witness as the second member.
     forest.wait_until_healthy(2);
-    let publisher = RiverPublisher::start(&forest.network, 1);
+    let publisher = NimsForestLoadPublisher::start(&forest.network, 1);
     wait_until("a hundred messages are acknowledged", || {
         (publisher.acknowledged_count() >= 100).then_some(())
     });

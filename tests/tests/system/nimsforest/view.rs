@@ -3,7 +3,7 @@
 use std::fs;
 
 use forest_agent::testing::engine::nimsforest::{
-    NimsforestPaths, SingleNodeMode, command, own_ipv6, render_registry_view,
+    NimsforestPaths, SingleNodeClusterPortMode, command, own_ipv6, render_registry_view,
 };
 use forest_tests::child_guard::ChildGuard;
 use forest_tests::wait::wait_for_value;
@@ -25,7 +25,7 @@ fn nimsforest_recognizes_its_own_entry_when_the_node_has_an_ipv4_address() {
             "10.0.0.7".parse().unwrap(),
             own_ipv6().unwrap(),
             &[],
-            SingleNodeMode::Standalone,
+            SingleNodeClusterPortMode::Standalone,
         );
         fs::write(&registry, content).unwrap();
         let paths = NimsforestPaths {

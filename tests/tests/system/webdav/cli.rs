@@ -1,7 +1,9 @@
 //! Runs the morpheus binary against a registry on a WebDAV server.
 
-use forest_core::registry::{Backend as _, SystemClock, UpdateOptions};
-use forest_core::registry::{FsBackend, ProcessIdentity, Registry, RegistryTimeouts, edit_forest, update};
+use forest_core::registry::{DocumentUpdateOptions, RegistryBackend as _, SystemClock};
+use forest_core::registry::{
+    FsRegistryBackend, ProcessIdentity, Registry, RegistryTimeouts, edit_forest, update,
+};
 use forest_tests::apache::{ApacheOptions, ApacheServer, PASSWORD};
 use forest_tests::nats;
 use forest_tests::node::node_builder;
@@ -9,12 +11,12 @@ use forest_tests::wait::wait_for_value;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
-use crate::webdav_common::cli::WebDavCli;
+use crate::webdav_common::cli::WebDavCliFixture;
 
 /// Writes a forest's record to the registry, as `plant` or a legacy tool would.
 fn record_forest(apache: &ApacheServer) {
-    let backend = FsBackend::open(&apache.root(), None).unwrap();
-    let options = UpdateOptions { create_missing: true, ..UpdateOptions::default() };
+    let backend = FsRegistryBackend::open(&apache.root(), None).unwrap();
+    let options = DocumentUpdateOptions { create_missing: true, ..DocumentUpdateOptions::default() };
     update(
         &backend,
         &SystemClock,
@@ -42,7 +44,7 @@ fn record_forest(apache: &ApacheServer) {
 #[ignore = "needs root and system packages: make test-system"]
 fn list_works_over_tls_and_reports_a_reason_for_each_failure() {
     let apache = ApacheServer::start(ApacheOptions { tls: true, ..ApacheOptions::default() });
-    let mut cli = WebDavCli::new(&apache, "registry.json");
+    let mut cli = WebDavCliFixture::new(&apache, "registry.json");
     assert_eq!(
         cli.list_failure_reason(PASSWORD),
         "registry_unreachable",
@@ -58,7 +60,7 @@ fn list_works_over_tls_and_reports_a_reason_for_each_failure() {
     }]});
     let (code, output) = cli.run_json(PASSWORD, &["list"]);
     assert_eq!((code, output.to_string()), (Some(0), expected.to_string()));
-    let mut misconfigured = WebDavCli::new(&apache, "no/such/directory/registry.json");
+    let mut misconfigured = WebDavCliFixture::new(&apache, "no/such/directory/registry.json");
     misconfigured.certificate = Some(apache.certificate_path());
     assert_eq!(misconfigured.list_failure_reason(PASSWORD), "registry_unreadable");
 }
@@ -72,7 +74,7 @@ fn status_finds_and_queries_a_node_that_registered_itself() {
     let mut grove =
         node_builder("grove-node-1", &nats::server()).registry(apache.root().join("registry.json")).start();
     grove.wait_until_healthy();
-    let cli = WebDavCli::new(&apache, "registry.json");
+    let cli = WebDavCliFixture::new(&apache, "registry.json");
     // Retry, because an agent that does not respond for a few seconds is reported as unreachable.
     let (_, status) = wait_for_value(
         "status finds the node and reports it healthy",

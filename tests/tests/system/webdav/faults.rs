@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, SystemTime};
 
 use forest_core::reason::Reason;
-use forest_core::registry::{BackendErrorKind, Clock as _, RegistryTimeouts};
+use forest_core::registry::{Clock as _, RegistryBackendErrorKind, RegistryTimeouts};
 use forest_core::testing::VirtualClock;
 use forest_tests::apache::{ApacheOptions, ApacheServer};
 use jiff::Timestamp;
@@ -15,14 +15,14 @@ use crate::fixture::{RegistryFixture, has_marker, remote_owner, write_marker};
 use crate::webdav_common::dav::WebDavFixture;
 
 /// An HTTP client that runs `during_pause` before request number `pause_at`, to simulate a pause.
-struct PausingHttp {
+struct PausingHttpClient {
     inner: Box<dyn HttpTransport>,
     pause_at: usize,
     calls: AtomicUsize,
     during_pause: Box<dyn Fn() + Send + Sync>,
 }
 
-impl PausingHttp {
+impl PausingHttpClient {
     fn new(
         inner: impl HttpTransport + 'static,
         pause_at: usize,
@@ -37,7 +37,7 @@ impl PausingHttp {
     }
 }
 
-impl HttpTransport for PausingHttp {
+impl HttpTransport for PausingHttpClient {
     fn send(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
         if self.calls.fetch_add(1, Ordering::SeqCst) == self.pause_at {
             (self.during_pause)();
@@ -78,10 +78,10 @@ fn update_with_pause(apache: &ApacheServer, client: &Arc<WebDavClient>, pause_at
     let other_timeouts = timeouts.clone();
     let during_pause = move || {
         virtual_clock.advance(other_timeouts.stale_after);
-        let backend = forest_core::registry::FsBackend::open(&dir, None).unwrap();
+        let backend = forest_core::registry::FsRegistryBackend::open(&dir, None).unwrap();
         write_marker(&backend, &*virtual_clock, &remote_owner("other"), &other_timeouts, "other").unwrap();
     };
-    let http = Arc::new(PausingHttp::new(Arc::clone(client), pause_at, during_pause));
+    let http = Arc::new(PausingHttpClient::new(Arc::clone(client), pause_at, during_pause));
     write_marker(
         &*fixture.backend_with_transport(Arc::clone(&http)),
         &*clock,
@@ -118,10 +118,10 @@ fn directory_that_gains_a_file_during_removal_is_restored() {
     let names = |third: bool| {
         let fixture = WebDavFixture::new(&apache, &client);
         std::fs::create_dir(fixture.dir().join("lease")).unwrap();
-        let http = PausingHttp::new(Arc::clone(&client), 1, fill(&fixture, "second"));
-        let http = PausingHttp::new(http, if third { 3 } else { usize::MAX }, fill(&fixture, "third"));
+        let http = PausingHttpClient::new(Arc::clone(&client), 1, fill(&fixture, "second"));
+        let http = PausingHttpClient::new(http, if third { 3 } else { usize::MAX }, fill(&fixture, "third"));
         let backend = fixture.backend_with_transport(http);
-        assert_eq!(backend.rmdir("lease").unwrap_err().kind, BackendErrorKind::NotEmpty);
+        assert_eq!(backend.rmdir("lease").unwrap_err().kind, RegistryBackendErrorKind::NotEmpty);
         assert_eq!(backend.list("").unwrap(), ["lease"]);
         backend.list("lease").unwrap()
     };
@@ -130,10 +130,10 @@ fn directory_that_gains_a_file_during_removal_is_restored() {
 }
 
 /// An HTTP client that simulates a nonconforming WebDAV server.
-struct InterceptingHttp<F>(Arc<WebDavClient>, F);
+struct InterceptingHttpClient<F>(Arc<WebDavClient>, F);
 
 impl<F: Fn(&WebDavClient, HttpRequest) -> Result<HttpResponse, HttpError> + Send + Sync> HttpTransport
-    for InterceptingHttp<F>
+    for InterceptingHttpClient<F>
 {
     fn send(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
         (self.1)(&self.0, request)
@@ -151,7 +151,7 @@ fn lease_is_not_acquired_when_the_server_falsely_reports_success() {
     let fixture = WebDavFixture::new(&apache, &client);
     let lease_dir = fixture.dir().join(".registry.lease");
     let attempts = AtomicUsize::new(0);
-    let backend = fixture.backend_with_transport(InterceptingHttp(
+    let backend = fixture.backend_with_transport(InterceptingHttpClient(
         Arc::clone(&client),
         move |client: &WebDavClient, request: HttpRequest| {
             let to = request.headers.iter().find(|(name, _)| *name == "Destination");
@@ -183,7 +183,7 @@ fn server_that_always_fails_a_request_is_reported_as_unsupported() {
     let apache = ApacheServer::start(ApacheOptions::default());
     let client = Arc::new(apache.client());
     let fixture = WebDavFixture::new(&apache, &client);
-    let backend = fixture.backend_with_transport(InterceptingHttp(
+    let backend = fixture.backend_with_transport(InterceptingHttpClient(
         Arc::clone(&client),
         |client: &WebDavClient, request: HttpRequest| match request.method {
             "PUT" => Ok(HttpResponse { status: 500, ..HttpResponse::default() }),

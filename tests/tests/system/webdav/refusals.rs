@@ -5,17 +5,18 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::sync::Barrier;
 
-use forest_core::cluster_record::{self, ClusterDocument};
+use forest_core::cluster_record::{self, ClusterRecordDocument};
 use forest_core::reason::Reason;
 use forest_core::registry::{
-    Backend, BackendError, BackendErrorKind, CommitBase, DocumentPaths, ProcessIdentity, PublishRequest,
-    RegistryTimeouts, SystemClock, UpdateOptions, read, update,
+    DocumentUpdateOptions, FileReplacePrecondition, ProcessIdentity, RegistryBackend, RegistryBackendError,
+    RegistryBackendErrorKind, RegistryTimeouts, ReplaceFileRequest, SharedDocumentPaths, SystemClock, read,
+    update,
 };
-use forest_core::registry::{Registry, SharedDocument as _, VersionTag};
+use forest_core::registry::{FileVersionTag, Registry, SharedDocument as _};
 use forest_tests::apache::{ApacheOptions, ApacheServer, PASSWORD, USER};
 use forest_tests::wait::wait_until;
 use jiff::Timestamp;
-use morpheus::testing::webdav::{WebDavBackend, WebDavClient, WebDavCredentials, WebDavLocation, dirs};
+use morpheus::testing::webdav::{WebDavBackend, WebDavClient, WebDavCredentials, WebDavRegistryUrl, dirs};
 
 /// Number of threads that concurrently create one WebDAV directory.
 const THREAD_COUNT: usize = 8;
@@ -28,14 +29,14 @@ fn start() -> (ApacheServer, WebDavBackend) {
     (apache, backend)
 }
 
-fn error_text(err: &BackendError) -> String {
+fn error_text(err: &RegistryBackendError) -> String {
     let text = format!("{err}: {}", err.source);
     assert!(!text.contains(PASSWORD) && !format!("{err:?}").contains(PASSWORD), "{text}");
     text
 }
 
-fn put(backend: &WebDavBackend, base: &CommitBase) -> Result<(), BackendError> {
-    backend.publish(&PublishRequest { staged: "staged", target: "x.json", bytes: b"{}", base })
+fn put(backend: &WebDavBackend, base: &FileReplacePrecondition) -> Result<(), RegistryBackendError> {
+    backend.publish(&ReplaceFileRequest { staged: "staged", target: "x.json", bytes: b"{}", base })
 }
 
 #[test]
@@ -44,19 +45,19 @@ fn backend_never_overwrites_a_file_or_removes_a_non_empty_directory() {
     let (_apache, backend) = start();
     backend.mkdir("a").unwrap();
     backend.mkdir("b").unwrap();
-    assert_eq!(backend.mkdir("a").unwrap_err().kind, BackendErrorKind::Exists);
+    assert_eq!(backend.mkdir("a").unwrap_err().kind, RegistryBackendErrorKind::Exists);
     backend.write_new("a/x y%", b"1").unwrap();
     backend.write_new("b/x", b"2").unwrap();
-    assert_eq!(backend.write_new("b/x", b"3").unwrap_err().kind, BackendErrorKind::Exists);
-    assert_eq!(backend.move_new("a", "b").unwrap_err().kind, BackendErrorKind::Exists);
-    assert_eq!(backend.move_new("a/x y%", "b/x").unwrap_err().kind, BackendErrorKind::Exists);
-    assert_eq!(backend.move_new("c", "d").unwrap_err().kind, BackendErrorKind::NotFound);
-    assert_eq!(backend.rmdir("a").unwrap_err().kind, BackendErrorKind::NotEmpty);
+    assert_eq!(backend.write_new("b/x", b"3").unwrap_err().kind, RegistryBackendErrorKind::Exists);
+    assert_eq!(backend.move_new("a", "b").unwrap_err().kind, RegistryBackendErrorKind::Exists);
+    assert_eq!(backend.move_new("a/x y%", "b/x").unwrap_err().kind, RegistryBackendErrorKind::Exists);
+    assert_eq!(backend.move_new("c", "d").unwrap_err().kind, RegistryBackendErrorKind::NotFound);
+    assert_eq!(backend.rmdir("a").unwrap_err().kind, RegistryBackendErrorKind::NotEmpty);
     assert_eq!(backend.list("a").unwrap(), ["x y%"]);
     assert_eq!(backend.read("b/x").unwrap().0, b"2");
     // When a file is listed, some servers report "not a directory" and others "not found".
     assert!(
-        [BackendErrorKind::Other, BackendErrorKind::NotFound]
+        [RegistryBackendErrorKind::Other, RegistryBackendErrorKind::NotFound]
             .contains(&backend.list("b/x").unwrap_err().kind)
     );
     assert!(backend.modified("b/x").unwrap() > Timestamp::now() - jiff::SignedDuration::from_mins(10));
@@ -68,7 +69,7 @@ fn backend_never_overwrites_a_file_or_removes_a_non_empty_directory() {
     for missing in
         [backend.read("a").map(drop), backend.list("a").map(drop), backend.rmdir("a"), backend.remove("a")]
     {
-        assert_eq!(missing.unwrap_err().kind, BackendErrorKind::NotFound);
+        assert_eq!(missing.unwrap_err().kind, RegistryBackendErrorKind::NotFound);
     }
 }
 
@@ -96,8 +97,8 @@ fn staging_never_creates_a_file_with_or_without_conditional_requests() {
         backend.stage("lease/x", b"one").unwrap();
         assert_eq!(backend.read("lease/x").unwrap().0, b"one");
         // The directory exists but the file does not, as when another writer has taken over the lease.
-        assert_eq!(backend.stage("lease/y", b"two").unwrap_err().kind, BackendErrorKind::NotFound);
-        assert_eq!(backend.stage("gone/x", b"two").unwrap_err().kind, BackendErrorKind::NotFound);
+        assert_eq!(backend.stage("lease/y", b"two").unwrap_err().kind, RegistryBackendErrorKind::NotFound);
+        assert_eq!(backend.stage("gone/x", b"two").unwrap_err().kind, RegistryBackendErrorKind::NotFound);
         assert_eq!(backend.list("lease").unwrap(), ["x"]);
     }
 }
@@ -112,12 +113,15 @@ fn changed_file_is_not_replaced_with_a_weak_or_a_strong_etag() {
         let backend = apache.backend("registry.json");
         backend.write_new("staged", b"").unwrap();
         backend.stage("staged", b"").unwrap();
-        put(&backend, &CommitBase::Absent).unwrap();
+        put(&backend, &FileReplacePrecondition::Absent).unwrap();
         if !ignore_conditional_headers {
-            assert_eq!(put(&backend, &CommitBase::Absent).unwrap_err().kind, BackendErrorKind::Changed);
+            assert_eq!(
+                put(&backend, &FileReplacePrecondition::Absent).unwrap_err().kind,
+                RegistryBackendErrorKind::Changed
+            );
         }
         let tag = || backend.read("x.json").unwrap().1;
-        let is_weak = |tag: &VersionTag| tag.0.as_deref().unwrap().starts_with("W/");
+        let is_weak = |tag: &FileVersionTag| tag.0.as_deref().unwrap().starts_with("W/");
         let set_age = |seconds| {
             let file = fs::File::open(apache.root().join("x.json")).unwrap();
             file.set_modified(std::time::SystemTime::now() - std::time::Duration::from_secs(seconds))
@@ -128,21 +132,24 @@ fn changed_file_is_not_replaced_with_a_weak_or_a_strong_etag() {
             set_age(0);
             Some(tag()).filter(is_weak)
         });
-        put(&backend, &CommitBase::Tag(weak)).unwrap();
+        put(&backend, &FileReplacePrecondition::Tag(weak)).unwrap();
 
         set_age(3600);
         let strong = tag();
         assert!(!is_weak(&strong), "{strong:?}");
-        put(&backend, &CommitBase::Tag(strong.clone())).unwrap();
+        put(&backend, &FileReplacePrecondition::Tag(strong.clone())).unwrap();
         assert_eq!(
-            put(&backend, &CommitBase::Tag(strong.clone())).unwrap_err().kind,
-            BackendErrorKind::Changed,
+            put(&backend, &FileReplacePrecondition::Tag(strong.clone())).unwrap_err().kind,
+            RegistryBackendErrorKind::Changed,
             "a stale ETag should be rejected"
         );
         // Use a weak ETag for a file that changed much later.
-        let old = VersionTag(strong.0.map(|strong| format!("W/{strong}")));
-        assert_eq!(put(&backend, &CommitBase::Tag(old)).unwrap_err().kind, BackendErrorKind::Changed);
-        put(&backend, &CommitBase::Tag(VersionTag(None)))
+        let old = FileVersionTag(strong.0.map(|strong| format!("W/{strong}")));
+        assert_eq!(
+            put(&backend, &FileReplacePrecondition::Tag(old)).unwrap_err().kind,
+            RegistryBackendErrorKind::Changed
+        );
+        put(&backend, &FileReplacePrecondition::Tag(FileVersionTag(None)))
             .expect("a write without an ETag should be unconditional");
     }
 }
@@ -152,7 +159,7 @@ fn changed_file_is_not_replaced_with_a_weak_or_a_strong_etag() {
 fn directory_is_created_with_its_parents() {
     let (apache, _) = start();
     let backend = apache.backend("a b/c/d/registry.json");
-    assert_eq!(backend.list("").unwrap_err().kind, BackendErrorKind::NotFound);
+    assert_eq!(backend.list("").unwrap_err().kind, RegistryBackendErrorKind::NotFound);
     for _ in 0..2 {
         dirs::create_dir_all(&backend).unwrap();
         assert_eq!(backend.list("").unwrap(), [""; 0]);
@@ -194,7 +201,7 @@ fn denied_directory_creation_is_reported_with_the_path() {
     fs::create_dir(&closed).unwrap();
     fs::set_permissions(&closed, fs::Permissions::from_mode(0o555)).unwrap();
     let err = dirs::create_dir_all(&apache.backend("closed/below/registry.json")).unwrap_err();
-    assert_eq!(err.kind, BackendErrorKind::Denied, "{err}");
+    assert_eq!(err.kind, RegistryBackendErrorKind::Denied, "{err}");
     assert!(error_text(&err).contains("/closed/below/"), "{err}");
 }
 
@@ -208,7 +215,10 @@ fn wrong_password_is_reported_without_revealing_it() {
     let client = WebDavClient::new(&location, credentials).unwrap();
     assert!(!format!("{client:?}").contains(PASSWORD));
     let err = WebDavBackend::new(location, Box::new(client)).read("registry.json").unwrap_err();
-    assert_eq!((err.kind, err.reason()), (BackendErrorKind::Unauthorized, Reason::RegistryWrongPassword));
+    assert_eq!(
+        (err.kind, err.reason()),
+        (RegistryBackendErrorKind::Unauthorized, Reason::RegistryWrongPassword)
+    );
     let url = apache.url("registry.json");
     let expected = format!(
         "cannot read {url}: the server returned HTTP 401: wrong user name or password; check \
@@ -225,22 +235,25 @@ fn unreachable_server_is_distinguished_from_a_lost_connection() {
     apache.kill();
     assert_eq!(
         backend.list("").unwrap_err().kind,
-        BackendErrorKind::Ambiguous,
+        RegistryBackendErrorKind::Ambiguous,
         "a lost connection should be ambiguous"
     );
     let err = apache.backend("registry.json").list("").unwrap_err();
-    assert_eq!((err.kind, err.reason()), (BackendErrorKind::Unreachable, Reason::RegistryUnreachable));
+    assert_eq!(
+        (err.kind, err.reason()),
+        (RegistryBackendErrorKind::Unreachable, Reason::RegistryUnreachable)
+    );
     assert!(error_text(&err).contains("failed to connect"), "{}", error_text(&err));
     apache.spawn();
     backend.list("").unwrap();
-    let location = WebDavLocation::parse("https://no-such-host.invalid/registry.json").unwrap();
+    let location = WebDavRegistryUrl::parse("https://no-such-host.invalid/registry.json").unwrap();
     let client = WebDavClient::new(
         &location,
         WebDavCredentials { username: USER.to_owned(), password: PASSWORD.into() },
     )
     .unwrap();
     let err = WebDavBackend::new(location, Box::new(client)).list("").unwrap_err();
-    assert_eq!(err.kind, BackendErrorKind::Unreachable);
+    assert_eq!(err.kind, RegistryBackendErrorKind::Unreachable);
     assert!(error_text(&err).contains("failed to resolve the host name"), "{}", error_text(&err));
 }
 
@@ -249,7 +262,7 @@ fn unreachable_server_is_distinguished_from_a_lost_connection() {
 fn an_unknown_certificate_is_refused_before_the_password_is_sent() {
     let apache = ApacheServer::start(ApacheOptions { tls: true, ..ApacheOptions::default() });
     let err = apache.backend("registry.json").list("").unwrap_err();
-    assert_eq!(err.kind, BackendErrorKind::Unreachable);
+    assert_eq!(err.kind, RegistryBackendErrorKind::Unreachable);
     let message = error_text(&err);
     assert!(message.contains("TLS handshake failed") && message.contains("SSL_CERT_FILE"), "{message}");
 }
@@ -261,21 +274,24 @@ fn secrets_document_is_updated_like_the_registry() {
     let (apache, backend) = start();
     backend.mkdir(cluster_record::RECORD_DIR).unwrap();
     let forest = "grove".parse().unwrap();
-    let options =
-        UpdateOptions { files: cluster_record::document_paths(&forest), create_missing: true, intent: None };
+    let options = DocumentUpdateOptions {
+        files: cluster_record::document_paths(&forest),
+        create_missing: true,
+        intent: None,
+    };
     let founder = "grove-node-1".parse().unwrap();
     let owner = ProcessIdentity::current("test");
     let timeouts = RegistryTimeouts::default();
     for _ in 0..2 {
-        update(&backend, &SystemClock, &owner, &timeouts, &options, |secrets: &ClusterDocument| {
+        update(&backend, &SystemClock, &owner, &timeouts, &options, |secrets: &ClusterRecordDocument| {
             Ok::<_, std::convert::Infallible>(secrets.bootstrap(&founder, "bootstrap-id", Timestamp::now()))
         })
         .unwrap();
     }
-    let snapshot = read::<ClusterDocument>(&backend, &SystemClock, &timeouts, &options.files).unwrap();
+    let snapshot = read::<ClusterRecordDocument>(&backend, &SystemClock, &timeouts, &options.files).unwrap();
     assert_eq!(snapshot.doc.record().unwrap().founder, "grove-node-1");
     let file_count = fs::read_dir(apache.root().join("secrets")).unwrap().count();
     assert_eq!(file_count, 2, "expected the document and its last good copy");
-    assert!(read::<Registry>(&backend, &SystemClock, &timeouts, &DocumentPaths::default()).is_err());
+    assert!(read::<Registry>(&backend, &SystemClock, &timeouts, &SharedDocumentPaths::default()).is_err());
     assert!(Registry::parse(b"{}").is_ok());
 }

@@ -12,7 +12,7 @@ use forest_core::registry::{ProcessIdentity, RegistryTimeouts, SystemClock};
 use forest_tests::apache::{ApacheOptions, ApacheServer};
 use forest_tests::process::signal;
 use forest_tests::wait::sleep_random;
-use morpheus::testing::webdav::{WebDavBackend, WebDavClient, WebDavCredentials, WebDavLocation};
+use morpheus::testing::webdav::{WebDavBackend, WebDavClient, WebDavCredentials, WebDavRegistryUrl};
 use rustix::process::Signal;
 
 use crate::fixture::{RegistryFixture, has_marker, write_marker};
@@ -48,7 +48,7 @@ fn acknowledged_updates_survive_killed_and_paused_writers() {
     thread::scope(|scope| {
         scope.spawn(|| {
             for _ in 0..KILL_COUNT {
-                let mut writer = WriterProcess::start(&url);
+                let mut writer = RegistryWriterProcess::start(&url);
                 let mut names = writer.take_acks(2);
                 // Kill the writer at a random point of its next update.
                 sleep_random(Duration::from_millis(50));
@@ -58,7 +58,7 @@ fn acknowledged_updates_survive_killed_and_paused_writers() {
             }
         });
         scope.spawn(|| {
-            let mut writer = WriterProcess::start(&url);
+            let mut writer = RegistryWriterProcess::start(&url);
             let mut names = writer.take_acks(1);
             for _ in 0..PAUSE_COUNT {
                 sleep_random(Duration::from_millis(50));
@@ -93,12 +93,12 @@ fn acknowledged_updates_survive_killed_and_paused_writers() {
 }
 
 /// A child process that updates the registry. It is killed when dropped.
-struct WriterProcess {
+struct RegistryWriterProcess {
     child: Child,
     lines: Lines<BufReader<ChildStdout>>,
 }
 
-impl WriterProcess {
+impl RegistryWriterProcess {
     fn start(url: &str) -> Self {
         let mut child = Command::new(env::current_exe().unwrap())
             .args([
@@ -136,7 +136,7 @@ impl WriterProcess {
     }
 }
 
-impl Drop for WriterProcess {
+impl Drop for RegistryWriterProcess {
     fn drop(&mut self) {
         // The process may already have exited.
         let _ = self.child.kill();
@@ -147,7 +147,7 @@ impl Drop for WriterProcess {
 /// Updates the registry in a loop until the process is killed.
 fn run_writer(url: &str) -> ! {
     morpheus::install_tls();
-    let location = WebDavLocation::parse(url).unwrap();
+    let location = WebDavRegistryUrl::parse(url).unwrap();
     let credentials = WebDavCredentials {
         username: forest_tests::apache::USER.to_owned(),
         password: forest_tests::apache::PASSWORD.into(),

@@ -14,37 +14,37 @@ use serde_json::Value;
 use tempfile::TempDir;
 
 /// A build of the `morpheus` and `forest-agent` binaries.
-pub(crate) struct BenchBuild {
+pub(crate) struct BenchmarkedBinaries {
     pub(crate) name: &'static str,
     dir: PathBuf,
 }
 
-pub(crate) fn builds_to_compare() -> Vec<BenchBuild> {
+pub(crate) fn builds_to_compare() -> Vec<BenchmarkedBinaries> {
     let current_dir = built_binary("morpheus").parent().map(PathBuf::from).unwrap_or_default();
     let previous =
-        std::env::var_os("FOREST_BEFORE").map(|dir| BenchBuild { name: "before", dir: dir.into() });
-    std::iter::once(BenchBuild { name: "now", dir: current_dir }).chain(previous).collect()
+        std::env::var_os("FOREST_BEFORE").map(|dir| BenchmarkedBinaries { name: "before", dir: dir.into() });
+    std::iter::once(BenchmarkedBinaries { name: "now", dir: current_dir }).chain(previous).collect()
 }
 
-impl BenchBuild {
+impl BenchmarkedBinaries {
     /// Returns the path of the forest-agent binary that is being benchmarked.
     pub(crate) fn agent_binary(&self) -> PathBuf {
         self.dir.join("forest-agent")
     }
 
     /// Creates an isolated state directory for the morpheus CLI, with no forests yet.
-    pub(crate) fn new_cli_env(&self) -> anyhow::Result<CliEnv> {
-        Ok(CliEnv { morpheus: self.dir.join("morpheus"), state_dir: tempfile::tempdir()? })
+    pub(crate) fn new_cli_env(&self) -> anyhow::Result<BenchmarkCliSandbox> {
+        Ok(BenchmarkCliSandbox { morpheus: self.dir.join("morpheus"), state_dir: tempfile::tempdir()? })
     }
 }
 
 /// A benchmark environment for the morpheus CLI, with its own state directory. All of its processes are killed on drop.
-pub(crate) struct CliEnv {
+pub(crate) struct BenchmarkCliSandbox {
     morpheus: PathBuf,
     state_dir: TempDir,
 }
 
-impl CliEnv {
+impl BenchmarkCliSandbox {
     /// Runs a morpheus command to completion and returns its JSON output.
     pub(crate) fn run_morpheus(&self, args: &[&str]) -> anyhow::Result<Value> {
         let mut command = Command::new(&self.morpheus);
@@ -92,7 +92,7 @@ impl CliEnv {
     }
 }
 
-impl Drop for CliEnv {
+impl Drop for BenchmarkCliSandbox {
     fn drop(&mut self) {
         for (pid, _) in process::processes_using(self.state_dir.path()) {
             signal(pid, Signal::KILL);

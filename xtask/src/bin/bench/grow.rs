@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, ensure};
 use forest_tests::cloud::health_report;
 use forest_tests::node::built_binary;
-use morpheus::testing::forest::probe::{ProbeClient, ProbeTarget};
+use morpheus::testing::forest::probe::{NodeProbeAddress, NodeProbeHttpClient};
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
@@ -121,11 +121,11 @@ async fn respond(mut stream: TcpStream, n: u8, port: u16) -> std::io::Result<()>
 /// Probes the nodes sequentially and returns the number of agents that responded.
 async fn probe_sequentially(network: u8) -> anyhow::Result<usize> {
     morpheus::install_tls();
-    let http = ProbeClient::new()?;
+    let http = NodeProbeHttpClient::new()?;
     let mut response_count = 0;
     for n in 1..=NODES {
         let health_address = SocketAddr::new(node_address(network, n), 8223);
-        let target = ProbeTarget::with_default_ports(node_name(n).parse()?, health_address.ip());
+        let target = NodeProbeAddress::with_default_ports(node_name(n).parse()?, health_address.ip());
         let probes = http.probe_all(std::slice::from_ref(&target)).await;
         response_count += probes.iter().filter(|probe| probe.health.is_ok()).count();
     }

@@ -6,7 +6,7 @@ use std::net::{SocketAddr, TcpStream};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
-use forest_tests::hangfs::HangFs;
+use forest_tests::hangfs::HangingFuseFilesystem;
 use forest_tests::nats;
 use forest_tests::node::node_builder;
 
@@ -23,7 +23,7 @@ pub(crate) fn run() -> anyhow::Result<()> {
     );
     let backing = tempfile::tempdir()?;
     let mountpoint = tempfile::tempdir()?;
-    let hang_fs = HangFs::mount(backing.path(), mountpoint.path())?;
+    let hang_fs = HangingFuseFilesystem::mount(backing.path(), mountpoint.path())?;
     let mut node = node_builder("grove-node-1", &nats::server())
         .registry(mountpoint.path().join("registry.json"))
         .start();

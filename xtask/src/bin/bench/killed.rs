@@ -49,13 +49,13 @@ impl SupervisedServer for Node {
     }
 }
 
-struct ShellLoopServer {
+struct ShellSupervisedServer {
     shell: Child,
     ip: Ipv4Addr,
     dir: tempfile::TempDir,
 }
 
-impl SupervisedServer for ShellLoopServer {
+impl SupervisedServer for ShellSupervisedServer {
     fn ip(&self) -> IpAddr {
         self.ip.into()
     }
@@ -69,7 +69,7 @@ impl SupervisedServer for ShellLoopServer {
     }
 }
 
-impl Drop for ShellLoopServer {
+impl Drop for ShellSupervisedServer {
     fn drop(&mut self) {
         let _ = kill_process_group(Pid::from_child(&self.shell), Signal::KILL);
         let _ = self.shell.wait();
@@ -127,14 +127,14 @@ fn start_agent_nodes(registry: &Path) -> Vec<Node> {
     (1..=3).map(start_node).collect()
 }
 
-fn start_shell_loop_server(round: u8, n: u8) -> anyhow::Result<ShellLoopServer> {
+fn start_shell_loop_server(round: u8, n: u8) -> anyhow::Result<ShellSupervisedServer> {
     let dir = tempfile::tempdir()?;
     let address = |n| Ipv4Addr::new(127, 200, 201 + round, n);
     std::fs::write(dir.path().join("conf"), plant::bare_server_config(dir.path(), n, 3, address))?;
     let mut shell = Command::new("sh");
     shell.args(["-c", r#"while [ -e conf ]; do "$0" -c conf -P pid; done"#]).arg(nats::server());
     let shell = shell.current_dir(dir.path()).stderr(Stdio::null()).process_group(0).spawn()?;
-    Ok(ShellLoopServer { shell, ip: address(n), dir })
+    Ok(ShellSupervisedServer { shell, ip: address(n), dir })
 }
 
 fn client_address(server: &impl SupervisedServer) -> SocketAddr {

@@ -14,7 +14,7 @@ use forest_tests::nats;
 use forest_tests::stream_contents::stored_numbers;
 use forest_tests::wait::wait_until;
 
-use crate::build::{CliEnv, builds_to_compare};
+use crate::build::{BenchmarkCliSandbox, builds_to_compare};
 use crate::print_latency_row;
 
 const ROUNDS: usize = 3;
@@ -44,7 +44,7 @@ pub(crate) fn run() -> anyhow::Result<()> {
     Ok(())
 }
 
-fn run_lifecycle(cli: &CliEnv) -> anyhow::Result<LabeledDurations> {
+fn run_lifecycle(cli: &BenchmarkCliSandbox) -> anyhow::Result<LabeledDurations> {
     let new_binary = nats::server().display().to_string();
     let old_binary = nats::oldest_supported().display().to_string();
     cli.run_morpheus(&["plant", "local", "medium", "--name", "bench", "--engine-binary", &old_binary])?;

@@ -21,8 +21,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::bail;
 use forest_core::registry::{
-    FsBackend, ProcessIdentity, Registry, RegistryTimeouts, SharedDocument, SystemClock, UpdateOptions,
-    UpdateQueue, update,
+    DocumentUpdateOptions, FsRegistryBackend, ProcessIdentity, Registry, RegistryTimeouts,
+    RegistryUpdateQueue, SharedDocument, SystemClock, update,
 };
 use forest_tests::node::node_builder;
 use forest_tests::wait::wait_until;
@@ -149,11 +149,11 @@ fn add_marker(text: &[u8], marker: &str) -> Vec<u8> {
 }
 
 fn update_with_lease(dir: &Path, marker: &str) {
-    let queue = Arc::new(UpdateQueue::new(dir.join("queue.lock")));
-    let backend = FsBackend::open(dir, Some(queue)).expect("failed to open the registry directory");
+    let queue = Arc::new(RegistryUpdateQueue::new(dir.join("queue.lock")));
+    let backend = FsRegistryBackend::open(dir, Some(queue)).expect("failed to open the registry directory");
     let owner = ProcessIdentity::current("bench");
     let timeouts = RegistryTimeouts { queue_wait: Duration::from_secs(120), ..RegistryTimeouts::default() };
-    let options = UpdateOptions { create_missing: true, ..UpdateOptions::default() };
+    let options = DocumentUpdateOptions { create_missing: true, ..DocumentUpdateOptions::default() };
     let change = |registry: &Registry| -> Result<Option<Registry>, std::convert::Infallible> {
         let text = add_marker(registry.render().as_bytes(), marker);
         Ok(Some(Registry::parse(&text).expect("failed to parse the registry")))

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use forest_tests::wait::wait_until;
 use forest_tests::{http, nats};
 
-use crate::build::{BenchBuild, builds_to_compare};
+use crate::build::{BenchmarkedBinaries, builds_to_compare};
 use crate::print_latency_row;
 
 const ROUNDS: usize = 9;
@@ -50,7 +50,7 @@ pub(crate) fn bench_bootstrap() -> anyhow::Result<()> {
     Ok(())
 }
 
-fn time_plant(build: &BenchBuild, nodes: u8, server: &Path) -> anyhow::Result<Duration> {
+fn time_plant(build: &BenchmarkedBinaries, nodes: u8, server: &Path) -> anyhow::Result<Duration> {
     let cli = build.new_cli_env()?;
     let server = server.display().to_string();
     let count = nodes.to_string();

@@ -63,9 +63,9 @@ fn node_address(node: usize) -> String {
     format!("127.88.0.{node}")
 }
 
-struct RegisterFixture(tempfile::TempDir);
+struct RegistrationBenchmarkFixture(tempfile::TempDir);
 
-impl RegisterFixture {
+impl RegistrationBenchmarkFixture {
     fn registry_path(&self) -> PathBuf {
         self.0.path().join("registry.json")
     }
@@ -93,9 +93,9 @@ impl RegisterFixture {
 
 /// Registers every node once and returns the total time. Fails if an entry is missing afterwards.
 fn time_round(
-    command: impl Fn(&RegisterFixture, usize) -> anyhow::Result<Command>,
+    command: impl Fn(&RegistrationBenchmarkFixture, usize) -> anyhow::Result<Command>,
 ) -> anyhow::Result<Duration> {
-    let fixture = RegisterFixture(tempfile::tempdir()?);
+    let fixture = RegistrationBenchmarkFixture(tempfile::tempdir()?);
     std::fs::write(fixture.registry_path(), "{\"version\":1,\"forests\":{},\"nodes\":{}}\n")?;
     let commands: Vec<_> = (1..=NODES).map(|node| command(&fixture, node)).collect::<Result<_, _>>()?;
     let commands: Vec<_> = commands.into_iter().map(std::sync::Mutex::new).collect();

@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use forest_core::registry::{
-    Backend, Clock as _, FsBackend, ProcessIdentity, Registry, RegistryTimeouts, SharedDocument as _,
-    SystemClock, UpdateOptions, add_tombstone, update,
+    Clock as _, DocumentUpdateOptions, FsRegistryBackend, ProcessIdentity, Registry, RegistryBackend,
+    RegistryTimeouts, SharedDocument as _, SystemClock, add_tombstone, update,
 };
 use forest_tests::apache::{ApacheOptions, ApacheServer};
 use forest_tests::concurrent_register::{CONCURRENT_FOREST_ID, register_concurrently};
@@ -83,8 +83,10 @@ fn run_leased_updates(with_fs_writers: bool) -> anyhow::Result<(usize, usize, Du
                 )
             });
             if with_fs_writers {
-                let open =
-                    || FsBackend::open(&apache.root(), None).expect("failed to open the registry directory");
+                let open = || {
+                    FsRegistryBackend::open(&apache.root(), None)
+                        .expect("failed to open the registry directory")
+                };
                 scope.spawn(move || write_updates(&open(), &format!("file{writer}")));
             }
         }
@@ -96,9 +98,9 @@ fn run_leased_updates(with_fs_writers: bool) -> anyhow::Result<(usize, usize, Du
     Ok((preserved_count, if with_fs_writers { 2 * TOTAL_UPDATES } else { TOTAL_UPDATES }, elapsed))
 }
 
-fn write_updates(backend: &dyn Backend, name: &str) {
+fn write_updates(backend: &dyn RegistryBackend, name: &str) {
     let timeouts = RegistryTimeouts { overall: Duration::from_secs(600), ..RegistryTimeouts::default() };
-    let options = UpdateOptions { create_missing: true, ..UpdateOptions::default() };
+    let options = DocumentUpdateOptions { create_missing: true, ..DocumentUpdateOptions::default() };
     let owner = ProcessIdentity::current(name);
     for n in 0..UPDATES {
         let node = format!("{name}-{n}").parse().expect("invalid ID");

@@ -5,9 +5,9 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use crate::machines::storage_box::{PASSWORD, USER};
-use crate::machines::{GuestVm, VmLab};
+use crate::machines::{GuestVm, VmTestEnvironment};
 use anyhow::{Context, ensure};
-use forest_cloud_init::{AgentDownload, EngineSource, ShareAccess, UserData};
+use forest_cloud_init::{AgentDownload, CloudInitInputs, EngineInstallSource, ShareLogin};
 use forest_core::binary::{DownloadSource, EngineKind, Sha256};
 use forest_core::secret::Secret;
 use forest_tests::executables::built_binary;
@@ -19,13 +19,13 @@ pub(super) const FOREST: &str = "grove";
 
 /// The VM test network with its simulated Storage Box, and the binaries for the VMs.
 pub(super) struct VmFixture {
-    pub(super) lab: VmLab,
+    pub(super) lab: VmTestEnvironment,
     pub(super) dir: PathBuf,
-    agent: BinaryFile,
-    engine: BinaryFile,
+    agent: ExecutableWithChecksum,
+    engine: ExecutableWithChecksum,
 }
 
-struct BinaryFile {
+struct ExecutableWithChecksum {
     bytes: Vec<u8>,
     sha256: Sha256,
 }
@@ -37,9 +37,9 @@ impl VmFixture {
         let engine = nats::server();
         strip(&built_binary("forest-agent"), &agent)?;
         let fixture = Self {
-            agent: BinaryFile::read(&agent)?,
-            engine: BinaryFile::read(&engine)?,
-            lab: VmLab::new(dir, image, log_dir)?,
+            agent: ExecutableWithChecksum::read(&agent)?,
+            engine: ExecutableWithChecksum::read(&engine)?,
+            lab: VmTestEnvironment::new(dir, image, log_dir)?,
             dir: dir.to_owned(),
         };
         Ok(fixture)
@@ -70,11 +70,11 @@ impl VmFixture {
     }
 
     /// Returns the cloud-init user data for node `n`.
-    pub(super) fn user_data(&self, n: u8) -> UserData {
-        UserData {
+    pub(super) fn user_data(&self, n: u8) -> CloudInitInputs {
+        CloudInitInputs {
             forest: FOREST.parse().expect("invalid ID"),
             node: format!("{FOREST}-node-{n}").parse().expect("invalid ID"),
-            share: ShareAccess {
+            share: ShareLogin {
                 source: "//box.test/backup/morpheus".into(),
                 username: USER.into(),
                 password: Secret::from(PASSWORD),
@@ -83,12 +83,12 @@ impl VmFixture {
                 download: self.agent.download_from("https://box.test/morpheus/bin/forest-agent"),
                 uses_share_login: true,
             },
-            engine: EngineSource {
+            engine: EngineInstallSource {
                 kind: EngineKind::NatsServer,
                 download: Some(self.engine.download_from("file:///mnt/forest/bin/nats-server")),
             },
             witness: None,
-            launch_options: forest_cloud_init::LaunchOptionRefs::default(),
+            launch_options: forest_cloud_init::EngineSecretAndFileRefs::default(),
             monitoring_peers_only: false,
         }
     }
@@ -97,7 +97,7 @@ impl VmFixture {
     ///
     /// It also disables firewall management. The VM kernel does not support the nftables inet family, so the agent
     /// would never become healthy otherwise. The `startup-errors` scenario tests that error.
-    pub(super) fn create_guest(&self, n: u8, user_data: &UserData) -> anyhow::Result<GuestVm> {
+    pub(super) fn create_guest(&self, n: u8, user_data: &CloudInitInputs) -> anyhow::Result<GuestVm> {
         let text = user_data.render()?;
         let text = text.expose();
         let engine = "\n    engine:\n";
@@ -107,12 +107,16 @@ impl VmFixture {
     }
 
     /// Creates VM `n` with the unmodified `user_data`, without powering it on.
-    pub(super) fn create_guest_unmodified(&self, n: u8, user_data: &UserData) -> anyhow::Result<GuestVm> {
+    pub(super) fn create_guest_unmodified(
+        &self,
+        n: u8,
+        user_data: &CloudInitInputs,
+    ) -> anyhow::Result<GuestVm> {
         self.lab.create_guest(n, user_data.render()?.expose())
     }
 
     /// Creates VM `n` with `user_data` and powers it on.
-    pub(super) fn boot_guest(&self, n: u8, user_data: &UserData) -> anyhow::Result<GuestVm> {
+    pub(super) fn boot_guest(&self, n: u8, user_data: &CloudInitInputs) -> anyhow::Result<GuestVm> {
         let mut guest = self.create_guest(n, user_data)?;
         guest.power_on()?;
         Ok(guest)
@@ -131,7 +135,7 @@ impl VmFixture {
     }
 }
 
-impl BinaryFile {
+impl ExecutableWithChecksum {
     fn read(path: &Path) -> anyhow::Result<Self> {
         let bytes = fs::read(path).with_context(|| format!("failed to read {}", path.display()))?;
         Ok(Self { sha256: Sha256::digest(&bytes), bytes })

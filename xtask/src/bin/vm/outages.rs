@@ -185,11 +185,11 @@ fn delete_registry_entries(fixture: &VmFixture) -> anyhow::Result<()> {
 /// A background poller of `/health`.
 struct HealthPoller {
     stop: Arc<AtomicBool>,
-    thread: JoinHandle<anyhow::Result<HealthStats>>,
+    thread: JoinHandle<anyhow::Result<HealthPollStats>>,
 }
 
 #[derive(Default)]
-struct HealthStats {
+struct HealthPollStats {
     responses: u32,
     slowest: Duration,
     /// The number of times that each reason code was reported.
@@ -201,7 +201,7 @@ impl HealthPoller {
         let stop = Arc::new(AtomicBool::new(false));
         let stopped = Arc::clone(&stop);
         let thread = std::thread::spawn(move || {
-            let mut stats = HealthStats::default();
+            let mut stats = HealthPollStats::default();
             while !stopped.load(Ordering::Relaxed) {
                 let requested_at = Instant::now();
                 let response = http::get(address, "/health").context("/health did not respond")?;
@@ -220,7 +220,7 @@ impl HealthPoller {
         Self { stop, thread }
     }
 
-    fn stop(self) -> anyhow::Result<HealthStats> {
+    fn stop(self) -> anyhow::Result<HealthPollStats> {
         self.stop.store(true, Ordering::Relaxed);
         self.thread.join().expect("the /health poller panicked")
     }

@@ -16,14 +16,14 @@ use crate::machines::lab::STORAGE_BOX_IP;
 use crate::machines::storage_box::{PASSWORD, USER};
 use anyhow::{Context, bail, ensure};
 use forest_core::registry::{
-    Clock as _, FsBackend, ProcessIdentity, Registry, RegistryTimeouts, SharedDocument as _, SystemClock,
-    UpdateOptions, add_tombstone, update,
+    Clock as _, DocumentUpdateOptions, FsRegistryBackend, ProcessIdentity, Registry, RegistryTimeouts,
+    SharedDocument as _, SystemClock, add_tombstone, update,
 };
 use forest_core::secret::Secret;
 use forest_tests::concurrent_register::CONCURRENT_FOREST_ID;
-use forest_tests::readers::{ReadStats, read_once};
+use forest_tests::readers::{RegistryReadStats, read_once};
 use forest_tests::wait::sleep_before_fault;
-use morpheus::testing::webdav::{WebDavBackend, WebDavClient, WebDavCredentials, WebDavLocation};
+use morpheus::testing::webdav::{WebDavBackend, WebDavClient, WebDavCredentials, WebDavRegistryUrl};
 use serde_json::Value;
 
 use crate::fixture::{FOREST, VmFixture, print_observation};
@@ -247,11 +247,11 @@ fn check_no_update_lost(fixture: &VmFixture, names: &[String]) -> anyhow::Result
 struct RegistryWriter {
     name: String,
     count: Arc<AtomicUsize>,
-    thread: JoinHandle<anyhow::Result<WriterResult>>,
+    thread: JoinHandle<anyhow::Result<RegistryWriterResult>>,
 }
 
 #[derive(Default)]
-struct WriterResult {
+struct RegistryWriterResult {
     names: Vec<String>,
     errors: String,
 }
@@ -269,7 +269,7 @@ impl RegistryWriter {
             stderr.read_to_string(&mut text).map(|_| text)
         });
         let thread = std::thread::spawn(move || {
-            let mut outcome = WriterResult::default();
+            let mut outcome = RegistryWriterResult::default();
             for line in output.lines() {
                 let Ok(line) = line else { break };
                 outcome.names.extend(line.strip_prefix("ack ").map(str::to_owned));
@@ -291,7 +291,7 @@ impl RegistryWriter {
         let thread = std::thread::spawn(move || {
             let owner = ProcessIdentity::current(&label);
             let forest = FOREST.parse()?;
-            let mut outcome = WriterResult::default();
+            let mut outcome = RegistryWriterResult::default();
             while outcome.names.len() < UPDATES {
                 let marker = format!("{label}-{}", outcome.names.len());
                 let node = marker.parse()?;
@@ -300,7 +300,7 @@ impl RegistryWriter {
                     &SystemClock,
                     &owner,
                     &RegistryTimeouts::default(),
-                    &UpdateOptions::default(),
+                    &DocumentUpdateOptions::default(),
                     |registry: &Registry| {
                         Ok::<_, std::convert::Infallible>(add_tombstone(
                             registry,
@@ -328,13 +328,13 @@ impl RegistryWriter {
         self.count.load(Ordering::Relaxed)
     }
 
-    fn join(self) -> anyhow::Result<WriterResult> {
+    fn join(self) -> anyhow::Result<RegistryWriterResult> {
         self.thread.join().expect("a writer thread panicked")
     }
 }
 
 fn webdav_backend() -> anyhow::Result<WebDavBackend> {
-    let location = WebDavLocation::parse(&format!("https://[{STORAGE_BOX_IP}]/morpheus/registry.json"))?;
+    let location = WebDavRegistryUrl::parse(&format!("https://[{STORAGE_BOX_IP}]/morpheus/registry.json"))?;
     forest_agent::testing::nats::monitor::install_crypto_provider();
     let login = WebDavCredentials { username: USER.into(), password: Secret::from(PASSWORD) };
     let client = WebDavClient::new(&location, login).map_err(|err| anyhow::anyhow!("{err:?}"))?;
@@ -345,7 +345,7 @@ fn webdav_backend() -> anyhow::Result<WebDavBackend> {
 struct RegistryReaders {
     vm_readers: Vec<(String, Child)>,
     stop: Arc<AtomicBool>,
-    host_readers: Vec<(&'static str, JoinHandle<ReadStats>)>,
+    host_readers: Vec<(&'static str, JoinHandle<RegistryReadStats>)>,
 }
 
 impl RegistryReaders {
@@ -357,7 +357,7 @@ impl RegistryReaders {
         let stop = Arc::new(AtomicBool::new(false));
         let dir: PathBuf = fixture.lab.storage.forest_dir();
         let host_readers = vec![
-            ("the Storage Box host", spawn_reader(&stop, move || FsBackend::open(&dir, None))),
+            ("the Storage Box host", spawn_reader(&stop, move || FsRegistryBackend::open(&dir, None))),
             ("the CLI over WebDAV", spawn_reader(&stop, webdav_backend)),
         ];
         Ok(Self { vm_readers, stop, host_readers })
@@ -370,7 +370,7 @@ impl RegistryReaders {
         for (name, mut child) in self.vm_readers {
             drop(child.stdin.take());
             let output = child.wait_with_output()?;
-            let stats: ReadStats = serde_json::from_slice(&output.stdout).with_context(|| {
+            let stats: RegistryReadStats = serde_json::from_slice(&output.stdout).with_context(|| {
                 format!(
                     "the reader on {name} printed invalid JSON: {}",
                     String::from_utf8_lossy(&output.stderr)
@@ -395,14 +395,14 @@ impl RegistryReaders {
 fn spawn_reader<D, E>(
     stop: &Arc<AtomicBool>,
     open: impl Fn() -> Result<D, E> + Send + 'static,
-) -> JoinHandle<ReadStats>
+) -> JoinHandle<RegistryReadStats>
 where
-    D: forest_core::registry::Backend + 'static,
+    D: forest_core::registry::RegistryBackend + 'static,
     E: std::fmt::Display + 'static,
 {
     let stop = Arc::clone(stop);
     std::thread::spawn(move || {
-        let mut stats = ReadStats::default();
+        let mut stats = RegistryReadStats::default();
         while !stop.load(Ordering::Relaxed) {
             stats.record(read_once(&open));
             sleep_before_fault(READ_INTERVAL);

@@ -4,7 +4,7 @@
 use crate::machines::GuestVm;
 use crate::machines::storage_box::PASSWORD;
 use anyhow::{Context, ensure};
-use forest_cloud_init::UserData;
+use forest_cloud_init::CloudInitInputs;
 use forest_core::secret::Secret;
 use serde_json::Value;
 
@@ -14,7 +14,7 @@ use crate::fixture::{VmFixture, print_observation};
 struct StartupErrorCase {
     name: &'static str,
     /// Introduces the startup error under test into the VM's cloud-init user data.
-    edit_user_data: fn(&mut UserData),
+    edit_user_data: fn(&mut CloudInitInputs),
     /// Whether the agent manages the firewall, as it does by default.
     manages_firewall: bool,
     /// Cloud-init vendor data that introduces the startup error under test into the VM.
@@ -24,11 +24,11 @@ struct StartupErrorCase {
     /// Text that must appear on the VM's console after the injected startup error.
     console_text: &'static [&'static str],
     /// The agent's expected report, or `None` if the injected startup error prevents the agent from being installed.
-    agent: Option<ExpectedAgentReport>,
+    agent: Option<ExpectedStartupErrorReport>,
 }
 
 /// The agent's expected report of an injected startup error, and the fix.
-struct ExpectedAgentReport {
+struct ExpectedStartupErrorReport {
     /// The `/health` check that reports the injected startup error.
     check: &'static str,
     /// The reason code that `/health` and `forest-agent check` must report for the injected startup error.
@@ -52,7 +52,7 @@ const ROUNDS: &[&[StartupErrorCase]] = &[
                 "//box.test/nothing/morpheus",
                 "share or directory does not exist",
             ],
-            agent: Some(ExpectedAgentReport {
+            agent: Some(ExpectedStartupErrorReport {
                 check: "share:mounted",
                 reason: "share_not_found",
                 fix: |_, guest| {
@@ -68,7 +68,7 @@ const ROUNDS: &[&[StartupErrorCase]] = &[
             vendor_data: "",
             inject_fault: no_fault,
             console_text: &["share_name_not_resolved", "nowhere.test"],
-            agent: Some(ExpectedAgentReport {
+            agent: Some(ExpectedStartupErrorReport {
                 check: "share:mounted",
                 reason: "share_name_not_resolved",
                 fix: |_, guest| guest.sh("echo fd77::1 nowhere.test >>/etc/hosts").map(drop),
@@ -81,7 +81,7 @@ const ROUNDS: &[&[StartupErrorCase]] = &[
             vendor_data: "#cloud-config\nbootcmd:\n- [sh, -c, 'mv $(find /lib/modules -name \"cifs.ko*\") /root/; depmod -a']\n",
             inject_fault: no_fault,
             console_text: &["share_no_cifs", "the kernel does not support CIFS"],
-            agent: Some(ExpectedAgentReport {
+            agent: Some(ExpectedStartupErrorReport {
                 check: "share:mounted",
                 reason: "share_no_cifs",
                 fix: |_, guest| guest.sh("mv /root/cifs.ko* /lib/modules/*/; depmod -a").map(drop),
@@ -96,7 +96,7 @@ const ROUNDS: &[&[StartupErrorCase]] = &[
             vendor_data: "",
             inject_fault: |fixture, guest| fixture.lab.storage.block_smb_from(guest.ip()),
             console_text: &["share_unreachable", "box.test", "445"],
-            agent: Some(ExpectedAgentReport {
+            agent: Some(ExpectedStartupErrorReport {
                 check: "share:mounted",
                 reason: "share_unreachable",
                 fix: |fixture, _| fixture.lab.storage.set_reachable(true),
@@ -124,7 +124,7 @@ const ROUNDS: &[&[StartupErrorCase]] = &[
             vendor_data: "",
             inject_fault: no_fault,
             console_text: &["download_sha256", "nats-server"],
-            agent: Some(ExpectedAgentReport {
+            agent: Some(ExpectedStartupErrorReport {
                 check: "engine:process",
                 reason: "download_sha256",
                 fix: |_, guest| {
@@ -158,7 +158,7 @@ const ROUNDS: &[&[StartupErrorCase]] = &[
             vendor_data: "",
             inject_fault: |fixture, _| fixture.lab.storage.set_samba_password("another"),
             console_text: &["share_wrong_password", "rejected the user name or password"],
-            agent: Some(ExpectedAgentReport {
+            agent: Some(ExpectedStartupErrorReport {
                 check: "share:mounted",
                 reason: "share_wrong_password",
                 fix: |fixture, _| fixture.lab.storage.set_samba_password(PASSWORD),
@@ -183,7 +183,7 @@ const ROUNDS: &[&[StartupErrorCase]] = &[
             vendor_data: "",
             inject_fault: no_fault,
             console_text: &["nft_unsupported", "boot a kernel with nf_tables and its inet family"],
-            agent: Some(ExpectedAgentReport {
+            agent: Some(ExpectedStartupErrorReport {
                 check: "firewall:rules",
                 reason: "nft_unsupported",
                 fix: |_, guest| {
@@ -261,7 +261,7 @@ fn check_agent_not_installed(guest: &GuestVm) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn check_reason_reported(agent: &ExpectedAgentReport, guest: &mut GuestVm) -> anyhow::Result<()> {
+fn check_reason_reported(agent: &ExpectedStartupErrorReport, guest: &mut GuestVm) -> anyhow::Result<()> {
     let has_reason = |health: &Value| health["checks"][agent.check][0]["reason"] == agent.reason;
     let health = guest.wait_for_health(agent.reason, has_reason)?;
     print_observation("    /health", &health["checks"][agent.check][0]["output"]);

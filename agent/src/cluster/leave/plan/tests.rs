@@ -1,16 +1,16 @@
-use forest_core::cluster_record::ClusterDocument;
+use forest_core::cluster_record::ClusterRecordDocument;
 use forest_core::registry::SharedDocument;
 use jiff::Timestamp;
 use proptest::prelude::*;
 
 use super::*;
-use crate::cluster::join_marker::{JoinMarker, JoinPhase};
-use crate::cluster::membership::{self, EnginePlan, LocalWitnessState, WitnessPlan};
-use crate::engine::store::StoreKind;
+use crate::cluster::join_marker::{MetaGroupJoinPhase, MetaGroupJoinProgress};
+use crate::cluster::membership::{self, EngineJoinPlan, LocalWitnessState, WitnessLifecyclePlan};
+use crate::engine::store::JetStreamStoreKind;
 use crate::nats::system::MetaGroupMember;
 
-fn bootstrapped_document() -> ClusterDocument {
-    ClusterDocument::empty().bootstrap(&"n1".parse().unwrap(), "f1", Timestamp::UNIX_EPOCH).unwrap()
+fn bootstrapped_document() -> ClusterRecordDocument {
+    ClusterRecordDocument::empty().bootstrap(&"n1".parse().unwrap(), "f1", Timestamp::UNIX_EPOCH).unwrap()
 }
 
 fn group(leader: &str, members: &[(&str, bool)]) -> MetaGroup {
@@ -26,13 +26,13 @@ fn names(count: usize) -> BTreeSet<String> {
 fn plan_for(
     local_node: &str,
     nodes: usize,
-    document: &ClusterDocument,
+    document: &ClusterRecordDocument,
     group: Option<&MetaGroup>,
     requested_force: Option<bool>,
-) -> LeaveAction {
+) -> NodeLeaveAction {
     let nodes = names(nodes);
     let record = document.record().unwrap();
-    next_leave_action(&LeaveInputs {
+    next_leave_action(&NodeLeaveInputs {
         local_node,
         nodes: &nodes,
         record,
@@ -51,19 +51,22 @@ fn leave_is_refused_for_the_last_node_or_without_quorum_unless_forced() {
     let alone = group("n1", &[("n1", true), ("w-n1-1", true)]);
     assert_eq!(
         plan_for("n1", 1, &document, Some(&alone), Some(false)),
-        LeaveAction::Refuse(LeaveRefusal::LastNode)
+        NodeLeaveAction::Refuse(NodeLeaveRefusal::LastNode)
     );
-    assert_eq!(plan_for("n1", 1, &document, Some(&alone), Some(true)), LeaveAction::Begin);
+    assert_eq!(plan_for("n1", 1, &document, Some(&alone), Some(true)), NodeLeaveAction::Begin);
     let no_witness = document.unassign_witness("w-n1-1").unwrap();
     let three = group("n1", &[("n1", true), ("n2", true), ("n3", false)]);
-    let refusal = LeaveRefusal::NoQuorum { reachable: 2, total: 3, unreachable: vec!["n3".to_owned()] };
-    assert_eq!(plan_for("n1", 3, &no_witness, Some(&three), Some(false)), LeaveAction::Refuse(refusal));
+    let refusal = NodeLeaveRefusal::NoQuorum { reachable: 2, total: 3, unreachable: vec!["n3".to_owned()] };
+    assert_eq!(plan_for("n1", 3, &no_witness, Some(&three), Some(false)), NodeLeaveAction::Refuse(refusal));
     let action = plan_for("n1", 3, &no_witness, None, Some(false));
-    assert!(matches!(action, LeaveAction::Refuse(LeaveRefusal::NoQuorum { reachable: 0, .. })), "{action:?}");
+    assert!(
+        matches!(action, NodeLeaveAction::Refuse(NodeLeaveRefusal::NoQuorum { reachable: 0, .. })),
+        "{action:?}"
+    );
     let five = [("n1", true), ("n2", true), ("n3", true), ("n4", true), ("n5", false)];
     assert_eq!(
         plan_for("n1", 5, &no_witness, Some(&group("n1", &five)), Some(false)),
-        LeaveAction::Begin,
+        NodeLeaveAction::Begin,
         "a quorum remains"
     );
 }
@@ -74,20 +77,20 @@ fn witness_moves_to_a_remaining_node_before_evacuation_starts() {
     let two = group("n1", &[("n1", true), ("n2", true), ("w-n1-1", true)]);
     assert_eq!(
         plan_for("n1", 2, &leaving, Some(&two), Some(false)),
-        LeaveAction::Wait(LeaveWait::ReplacementWitness)
+        NodeLeaveAction::Wait(NodeLeaveWaitReason::ReplacementWitness)
     );
     let reassigned = leaving.assign_witness(&"n2".parse().unwrap()).unwrap();
     assert_eq!(
         plan_for("n1", 2, &reassigned, Some(&two), Some(false)),
-        LeaveAction::Wait(LeaveWait::ReplacementWitness)
+        NodeLeaveAction::Wait(NodeLeaveWaitReason::ReplacementWitness)
     );
     let four = group("n1", &[("n1", true), ("n2", true), ("w-n1-1", true), ("w-n2-2", true)]);
     assert_eq!(
         plan_for("n1", 2, &reassigned, Some(&four), Some(false)),
-        LeaveAction::Wait(LeaveWait::LocalWitnessRemoval("w-n1-1".to_owned()))
+        NodeLeaveAction::Wait(NodeLeaveWaitReason::LocalWitnessRemoval("w-n1-1".to_owned()))
     );
     let witness_removed = reassigned.clear_leaving_witness("w-n1-1").unwrap();
-    assert_eq!(plan_for("n1", 2, &witness_removed, Some(&four), Some(false)), LeaveAction::Evacuate);
+    assert_eq!(plan_for("n1", 2, &witness_removed, Some(&four), Some(false)), NodeLeaveAction::Evacuate);
 }
 
 #[test]
@@ -97,17 +100,17 @@ fn remaining_node_peer_removes_a_dead_node_and_its_witness() {
     let reassigned = dead.assign_witness(&"n2".parse().unwrap()).unwrap();
     assert_eq!(
         plan_for("n2", 2, &reassigned, Some(&group("n2", &both)), None),
-        LeaveAction::PeerRemove("n1".to_owned())
+        NodeLeaveAction::PeerRemove("n1".to_owned())
     );
     let witness_leads = group("w-n2-2", &both[1..]);
     assert_eq!(
         plan_for("n2", 2, &reassigned, Some(&witness_leads), None),
-        LeaveAction::PeerRemove("w-n1-1".to_owned())
+        NodeLeaveAction::PeerRemove("w-n1-1".to_owned())
     );
     let after_removal = group("n2", &[both[1], both[3]]);
     assert_eq!(
         plan_for("n2", 2, &reassigned, Some(&after_removal), None),
-        LeaveAction::WriteTombstone("n1".to_owned())
+        NodeLeaveAction::WriteTombstone("n1".to_owned())
     );
 }
 
@@ -115,7 +118,7 @@ fn remaining_node_peer_removes_a_dead_node_and_its_witness() {
 /// killed.
 #[derive(Debug, Clone)]
 struct ForestModel {
-    document: ClusterDocument,
+    document: ClusterRecordDocument,
     nodes: BTreeSet<String>,
     has_tombstone: bool,
     voters: BTreeSet<String>,
@@ -182,7 +185,7 @@ impl ForestModel {
         }
     }
 
-    fn update_document(&mut self, next: Option<ClusterDocument>) {
+    fn update_document(&mut self, next: Option<ClusterRecordDocument>) {
         self.document = next.unwrap_or(self.document.clone());
     }
 
@@ -201,8 +204,10 @@ impl ForestModel {
             return;
         }
         let record = self.document.record().unwrap().clone();
-        let stopping =
-            record.leaving.as_ref().is_some_and(|l| l.node == local_node && l.stage >= LeaveStage::Stopping);
+        let stopping = record
+            .leaving
+            .as_ref()
+            .is_some_and(|l| l.node == local_node && l.stage >= NodeLeaveStage::Stopping);
         if stopping {
             self.up.remove(local_node);
         } else if !self.up.contains(local_node) {
@@ -215,12 +220,15 @@ impl ForestModel {
         self.elect_leader();
     }
 
-    fn apply_witness_plan(&mut self, local_node: &str, record: &ClusterRecord) {
+    fn apply_witness_plan(&mut self, local_node: &str, record: &SharedClusterRecord) {
         let witness_name = membership::witness_assignment_for(record, local_node)
             .map(|assignment| assignment.name.clone())
             .unwrap_or_default();
         let group = self.group();
-        let marker = JoinMarker { bootstrap_id: record.bootstrap_id.clone(), phase: JoinPhase::Member };
+        let marker = MetaGroupJoinProgress {
+            bootstrap_id: record.bootstrap_id.clone(),
+            phase: MetaGroupJoinPhase::Member,
+        };
         let plan = membership::plan_membership(&membership::MembershipPlanInputs {
             bootstrap_peer_overdue: false,
             local_node,
@@ -228,7 +236,7 @@ impl ForestModel {
             record: Some(record),
             is_fresh: true,
             marker: Some(&marker),
-            store: StoreKind::Clustered,
+            store: JetStreamStoreKind::Clustered,
             engine_running: self.up.contains(local_node),
             witness: LocalWitnessState {
                 running: self.up.contains(&witness_name),
@@ -239,11 +247,11 @@ impl ForestModel {
             local_reports_leader: group.is_some(),
             group: group.as_ref(),
         });
-        assert_eq!(plan.engine, EnginePlan::Run);
+        assert_eq!(plan.engine, EngineJoinPlan::Run);
         let id = local_node.parse().unwrap();
         match plan.witness {
-            WitnessPlan::NoChange | WitnessPlan::Wait(_) => {}
-            WitnessPlan::Absent => {
+            WitnessLifecyclePlan::NoChange | WitnessLifecyclePlan::Wait(_) => {}
+            WitnessLifecyclePlan::Absent => {
                 let local_witnesses: Vec<_> = self
                     .up
                     .iter()
@@ -255,23 +263,25 @@ impl ForestModel {
                     self.up.remove(&name);
                 }
             }
-            WitnessPlan::Run(assignment) => self.start(&assignment.name),
-            WitnessPlan::BootstrapWithWitness(_) => unreachable!("the meta group is already bootstrapped"),
-            WitnessPlan::AssignHere => self.update_document(self.document.assign_witness(&id)),
-            WitnessPlan::PeerRemoveOrphan(name) => self.peer_remove(&name),
-            WitnessPlan::MarkRetiring(assignment) => {
+            WitnessLifecyclePlan::Run(assignment) => self.start(&assignment.name),
+            WitnessLifecyclePlan::BootstrapWithWitness(_) => {
+                unreachable!("the meta group is already bootstrapped")
+            }
+            WitnessLifecyclePlan::AssignHere => self.update_document(self.document.assign_witness(&id)),
+            WitnessLifecyclePlan::PeerRemoveOrphan(name) => self.peer_remove(&name),
+            WitnessLifecyclePlan::MarkRetiring(assignment) => {
                 self.update_document(self.document.retire_witness(&assignment.name))
             }
-            WitnessPlan::StepDown(assignment) => {
+            WitnessLifecyclePlan::StepDown(assignment) => {
                 self.leader = self
                     .voters
                     .iter()
                     .find(|name| **name != assignment.name && self.up.contains(*name))
                     .cloned();
             }
-            WitnessPlan::PeerRemove(assignment) => self.peer_remove(&assignment.name),
-            WitnessPlan::Stop(assignment) => _ = self.up.remove(&assignment.name),
-            WitnessPlan::Unassign(assignment) => {
+            WitnessLifecyclePlan::PeerRemove(assignment) => self.peer_remove(&assignment.name),
+            WitnessLifecyclePlan::Stop(assignment) => _ = self.up.remove(&assignment.name),
+            WitnessLifecyclePlan::Unassign(assignment) => {
                 self.stored.remove(&assignment.name);
                 let next = self.document.unassign_witness(&assignment.name);
                 self.update_document(next.or_else(|| self.document.clear_leaving_witness(&assignment.name)));
@@ -283,7 +293,7 @@ impl ForestModel {
         let record = self.document.record().unwrap().clone();
         let group = self.group();
         let is_registered = self.nodes.contains(&self.leaving_node) || !self.has_tombstone;
-        let inputs = LeaveInputs {
+        let inputs = NodeLeaveInputs {
             local_node,
             nodes: &self.nodes,
             record: &record,
@@ -296,20 +306,24 @@ impl ForestModel {
         };
         let id = local_node.parse().unwrap();
         match next_leave_action(&inputs) {
-            LeaveAction::Nothing | LeaveAction::Wait(_) | LeaveAction::Refuse(_) => {}
-            LeaveAction::Begin => self.update_document(self.document.begin_leave(&id, Timestamp::UNIX_EPOCH)),
-            LeaveAction::Evacuate if self.has_sole_replica => self.has_sole_replica = self.leader.is_none(),
-            LeaveAction::Evacuate if self.leader.as_deref() == Some(local_node) => {
+            NodeLeaveAction::Nothing | NodeLeaveAction::Wait(_) | NodeLeaveAction::Refuse(_) => {}
+            NodeLeaveAction::Begin => {
+                self.update_document(self.document.begin_leave(&id, Timestamp::UNIX_EPOCH))
+            }
+            NodeLeaveAction::Evacuate if self.has_sole_replica => {
+                self.has_sole_replica = self.leader.is_none()
+            }
+            NodeLeaveAction::Evacuate if self.leader.as_deref() == Some(local_node) => {
                 self.leader =
                     self.voters.iter().find(|name| *name != local_node && self.up.contains(*name)).cloned();
             }
-            LeaveAction::Evacuate => {
-                self.update_document(self.document.advance_leave(&id, LeaveStage::Stopping))
+            NodeLeaveAction::Evacuate => {
+                self.update_document(self.document.advance_leave(&id, NodeLeaveStage::Stopping))
             }
-            LeaveAction::RecordStopped => {
-                self.update_document(self.document.advance_leave(&id, LeaveStage::Stopped))
+            NodeLeaveAction::RecordStopped => {
+                self.update_document(self.document.advance_leave(&id, NodeLeaveStage::Stopped))
             }
-            LeaveAction::PeerRemove(name) => {
+            NodeLeaveAction::PeerRemove(name) => {
                 assert!(
                     name != self.leaving_node || !self.has_sole_replica,
                     "peer-removed before evacuation: {self:?}"
@@ -317,12 +331,12 @@ impl ForestModel {
                 assert!(!self.up.contains(&name), "peer-removed while running: {self:?}");
                 self.peer_remove(&name);
             }
-            LeaveAction::WriteTombstone(name) => {
+            NodeLeaveAction::WriteTombstone(name) => {
                 assert!(!self.voters.contains(&name));
                 self.nodes.remove(&name);
                 self.has_tombstone = true;
             }
-            LeaveAction::ClearLeave(name) => {
+            NodeLeaveAction::ClearLeave(name) => {
                 self.update_document(self.document.finish_leave(&name.parse().unwrap(), &id))
             }
         }

@@ -6,21 +6,24 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::endpoints::HetznerClient;
-use super::error::{ApiError, ApiErrorCode};
-use super::types::{ActionStatus, ApiAction};
+use super::error::{HetznerApiError, HetznerErrorCode};
+use super::types::{HetznerAction, HetznerActionStatus};
 
 /// Maximum number of asynchronous Hetzner actions whose status one request polls.
 const MAX_ACTIONS_PER_POLL: usize = 25;
 
-impl ApiAction {
+impl HetznerAction {
     /// Returns the error if the asynchronous Hetzner action has failed.
-    pub fn failure(&self) -> Option<ApiError> {
-        (self.status == ActionStatus::Error).then(|| {
+    pub fn failure(&self) -> Option<HetznerApiError> {
+        (self.status == HetznerActionStatus::Error).then(|| {
             let (code, message) = match &self.error {
-                Some(error) => (ApiErrorCode::from_api_code(&error.code), error.describe()),
-                None => (ApiErrorCode::Other("unknown".to_owned()), "the API reported no cause for the failure".to_owned()),
+                Some(error) => (HetznerErrorCode::from_api_code(&error.code), error.describe()),
+                None => (
+                    HetznerErrorCode::Other("unknown".to_owned()),
+                    "the API reported no cause for the failure".to_owned(),
+                ),
             };
-            ApiError::ActionFailed { command: self.command.clone(), code, message }
+            HetznerApiError::ActionFailed { command: self.command.clone(), code, message }
         })
     }
 }
@@ -30,17 +33,17 @@ impl HetznerClient {
     /// by ID.
     ///
     /// # Errors
-    /// Returns an [`ApiError`] if polling fails or the actions do not finish in time.
+    /// Returns an [`HetznerApiError`] if polling fails or the actions do not finish in time.
     pub async fn wait_for_actions(
         &self,
-        actions: impl IntoIterator<Item = ApiAction>,
+        actions: impl IntoIterator<Item = HetznerAction>,
         timeout: Duration,
-    ) -> Result<BTreeMap<u64, ApiAction>, ApiError> {
-        let mut actions_by_id: BTreeMap<u64, ApiAction> =
+    ) -> Result<BTreeMap<u64, HetznerAction>, HetznerApiError> {
+        let mut actions_by_id: BTreeMap<u64, HetznerAction> =
             actions.into_iter().map(|action| (action.id, action)).collect();
         let started_at = Instant::now();
         loop {
-            let is_running = |action: &&ApiAction| action.status == ActionStatus::Running;
+            let is_running = |action: &&HetznerAction| action.status == HetznerActionStatus::Running;
             let pending_ids: Vec<String> =
                 actions_by_id.values().filter(is_running).map(|action| action.id.to_string()).collect();
             if pending_ids.is_empty() {
@@ -49,12 +52,15 @@ impl HetznerClient {
             if started_at.elapsed() >= timeout {
                 let commands: Vec<&str> =
                     actions_by_id.values().filter(is_running).map(|action| action.command.as_str()).collect();
-                return Err(ApiError::ActionTimeout { commands: commands.join(", "), waited: timeout });
+                return Err(HetznerApiError::ActionTimeout {
+                    commands: commands.join(", "),
+                    waited: timeout,
+                });
             }
             tokio::time::sleep(self.transport.timing.poll_interval.max(started_at.elapsed() / 20)).await;
             for ids in pending_ids.chunks(MAX_ACTIONS_PER_POLL) {
                 let query: Vec<(&'static str, &str)> = ids.iter().map(|id| ("id", id.as_str())).collect();
-                let polled: Vec<ApiAction> = self.list_all_pages(self.actions_path, &query).await?;
+                let polled: Vec<HetznerAction> = self.list_all_pages(self.actions_path, &query).await?;
                 actions_by_id.extend(polled.into_iter().map(|action| (action.id, action)));
             }
         }

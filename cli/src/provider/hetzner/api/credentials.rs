@@ -7,8 +7,8 @@ use forest_core::reason::Reason;
 use forest_core::secret::Secret;
 use url::{Host, Url};
 
-use super::transport::ApiTiming;
-use crate::environment::Environment;
+use super::transport::HetznerApiTiming;
+use crate::environment::EnvironmentVariables;
 use crate::error::CliError;
 
 /// Default endpoint of the Hetzner Cloud API.
@@ -18,7 +18,7 @@ const STORAGE_API_ENDPOINT: &str = "https://api.hetzner.com/v1";
 
 /// A Hetzner API endpoint and its token.
 #[derive(Debug, Clone)]
-pub struct ApiCredentials {
+pub struct HetznerApiCredentials {
     /// Base URL of the Hetzner API, without a trailing slash.
     pub(super) endpoint: String,
     /// Whether the Hetzner API endpoint is a loopback address.
@@ -28,14 +28,14 @@ pub struct ApiCredentials {
     pub(super) token: Secret,
 }
 
-impl ApiCredentials {
+impl HetznerApiCredentials {
     /// Resolves the Cloud API's endpoint and token from the environment and `configured`, the token in the
     /// configuration.
     ///
     /// # Errors
     /// Returns a [`CliError`] if the token is missing or malformed, or if the endpoint is invalid or would receive the
     /// token unencrypted.
-    pub fn for_cloud_api(env: &Environment, configured: Option<Secret>) -> Result<Self, CliError> {
+    pub fn for_cloud_api(env: &EnvironmentVariables, configured: Option<Secret>) -> Result<Self, CliError> {
         let from_env = |name| env.get(name).map(|token| Secret::from(token.trim()));
         let token = from_env("HCLOUD_TOKEN").or(configured).or_else(|| from_env("HETZNER_API_TOKEN"));
         let Some(token) = token else {
@@ -48,7 +48,7 @@ impl ApiCredentials {
     }
 
     /// Resolves the Storage Box API's endpoint and token. `HETZNER_ENDPOINT` overrides the endpoint.
-    pub fn for_storage_api(env: &Environment, configured: Option<Secret>) -> Result<Self, CliError> {
+    pub fn for_storage_api(env: &EnvironmentVariables, configured: Option<Secret>) -> Result<Self, CliError> {
         let token = Self::for_cloud_api(env, configured)?.token;
         Self::validate(
             "HETZNER_ENDPOINT",
@@ -112,9 +112,9 @@ impl ApiCredentials {
 
 /// Returns the Hetzner API client's poll and retry delays, scaled by `HCLOUD_POLL_INTERVAL`. The format is that of the
 /// `hcloud` CLI, such as `500ms` or `2s`.
-pub fn timing_from_env(env: &Environment) -> Result<ApiTiming, CliError> {
+pub fn timing_from_env(env: &EnvironmentVariables) -> Result<HetznerApiTiming, CliError> {
     let Some(text) = env.get("HCLOUD_POLL_INTERVAL") else {
-        return Ok(ApiTiming::default());
+        return Ok(HetznerApiTiming::default());
     };
     let parsed = match (text.strip_suffix("ms"), text.strip_suffix('s')) {
         (Some(number), _) => number.parse().ok().map(Duration::from_millis),
@@ -122,7 +122,7 @@ pub fn timing_from_env(env: &Environment) -> Result<ApiTiming, CliError> {
         (None, None) => None,
     };
     let valid = parsed.filter(|poll| (Duration::from_millis(1)..=Duration::from_secs(60)).contains(poll));
-    valid.map(ApiTiming::from_poll_interval).ok_or_else(|| {
+    valid.map(HetznerApiTiming::from_poll_interval).ok_or_else(|| {
         let message = format!(
             "HCLOUD_POLL_INTERVAL {} is not a duration between 1ms and 60s; use a value such as \
                      500ms",
@@ -142,8 +142,8 @@ fn is_valid_token(token: &Secret) -> bool {
 mod tests {
     use super::*;
 
-    fn find(pairs: [(&str, &str); 2], configured: Option<&str>) -> Result<ApiCredentials, CliError> {
-        ApiCredentials::for_cloud_api(&Environment::from(pairs), configured.map(Secret::from))
+    fn find(pairs: [(&str, &str); 2], configured: Option<&str>) -> Result<HetznerApiCredentials, CliError> {
+        HetznerApiCredentials::for_cloud_api(&EnvironmentVariables::from(pairs), configured.map(Secret::from))
     }
 
     #[test]
@@ -165,7 +165,8 @@ mod tests {
 
     #[test]
     fn the_poll_interval_scales_every_wait() {
-        let timing_for = |text: &str| timing_from_env(&Environment::from([("HCLOUD_POLL_INTERVAL", text)]));
+        let timing_for =
+            |text: &str| timing_from_env(&EnvironmentVariables::from([("HCLOUD_POLL_INTERVAL", text)]));
         let fast = timing_for("5ms").unwrap();
         assert_eq!((fast.poll_interval.as_millis(), fast.min_retry_delay.as_millis()), (5, 10));
         assert_eq!(timing_for("2s").unwrap().poll_interval.as_secs(), 2);

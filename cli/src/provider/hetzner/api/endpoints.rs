@@ -5,12 +5,12 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value, json};
 
-use super::credentials::ApiCredentials;
-use super::error::{ApiError, ApiErrorCode};
-use super::transport::{ApiRequest, ApiTiming, ApiTransport};
+use super::credentials::HetznerApiCredentials;
+use super::error::{HetznerApiError, HetznerErrorCode};
+use super::transport::{HetznerApiRequest, HetznerApiTiming, HetznerHttpTransport};
 use super::types::{
-    ApiAction, CloudFirewall, CloudServer, DatacenterLocation, FirewallRule, NewServer, OsImage,
-    PlacementGroup, ResourceLabels, ServerType, SshKey,
+    CloudFirewall, CloudServer, CreateServerRequest, DatacenterLocation, FirewallRule, HetznerAction,
+    HetznerPlacementGroup, HetznerServerType, OsImage, ResourceLabels, SshKey,
 };
 use crate::error::CliError;
 
@@ -20,7 +20,7 @@ const PER_PAGE: &str = "50";
 const MAX_PAGES: usize = 400;
 
 pub struct HetznerClient {
-    pub(super) transport: ApiTransport,
+    pub(super) transport: HetznerHttpTransport,
     /// URL path at which the status of Hetzner's asynchronous actions is polled.
     pub(super) actions_path: &'static str,
 }
@@ -29,14 +29,14 @@ pub struct HetznerClient {
 #[derive(Debug, Clone, PartialEq, Deserialize)]
 pub struct CreateServerResponse {
     pub server: CloudServer,
-    action: ApiAction,
+    action: HetznerAction,
     #[serde(default)]
-    next_actions: Option<Vec<ApiAction>>,
+    next_actions: Option<Vec<HetznerAction>>,
 }
 
 impl CreateServerResponse {
     /// Returns the asynchronous Hetzner actions that must finish before the new server is ready.
-    pub fn actions(&self) -> impl Iterator<Item = &ApiAction> {
+    pub fn actions(&self) -> impl Iterator<Item = &HetznerAction> {
         std::iter::once(&self.action).chain(self.next_actions.iter().flatten())
     }
 }
@@ -48,12 +48,12 @@ pub fn label_selector(labels: &[(&str, &str)]) -> String {
 
 impl HetznerClient {
     /// Creates a Hetzner Cloud API client. The TLS provider must already be installed.
-    pub fn new(credentials: ApiCredentials, timing: ApiTiming) -> Result<Self, CliError> {
-        Ok(Self { transport: ApiTransport::new(credentials, timing)?, actions_path: "actions" })
+    pub fn new(credentials: HetznerApiCredentials, timing: HetznerApiTiming) -> Result<Self, CliError> {
+        Ok(Self { transport: HetznerHttpTransport::new(credentials, timing)?, actions_path: "actions" })
     }
 
     /// Lists the Hetzner servers that match the label selector. An empty selector matches all servers.
-    pub async fn servers(&self, selector: &str) -> Result<Vec<CloudServer>, ApiError> {
+    pub async fn servers(&self, selector: &str) -> Result<Vec<CloudServer>, HetznerApiError> {
         match selector {
             "" => self.list_all_pages("servers", &[]).await,
             _ => self.list_all_pages("servers", &[("label_selector", selector)]).await,
@@ -61,64 +61,68 @@ impl HetznerClient {
     }
 
     /// Returns the Hetzner server with this name, if it exists.
-    pub async fn server_by_name(&self, name: &str) -> Result<Option<CloudServer>, ApiError> {
+    pub async fn server_by_name(&self, name: &str) -> Result<Option<CloudServer>, HetznerApiError> {
         Ok(self.list_all_pages("servers", &[("name", name)]).await?.into_iter().next())
     }
 
     /// Creates a Hetzner Cloud server.
     ///
     /// # Errors
-    /// Returns an [`ApiError`] if the request fails. If no response arrived, the server may have been created anyway.
-    pub async fn create_server(&self, params: &NewServer) -> Result<CreateServerResponse, ApiError> {
+    /// Returns an [`HetznerApiError`] if the request fails. If no response arrived, the server may have been created anyway.
+    pub async fn create_server(
+        &self,
+        params: &CreateServerRequest,
+    ) -> Result<CreateServerResponse, HetznerApiError> {
         self.post("/servers", json!(params)).await
     }
 
     /// Powers a Hetzner Cloud server on.
-    pub async fn power_on(&self, server: u64) -> Result<ApiAction, ApiError> {
-        let response: SingleActionResponse =
+    pub async fn power_on(&self, server: u64) -> Result<HetznerAction, HetznerApiError> {
+        let response: HetznerActionResponse =
             self.post(format!("/servers/{server}/actions/poweron"), json!({})).await?;
         Ok(response.action)
     }
 
     /// Replaces a Hetzner Cloud server's labels.
-    pub async fn set_labels(&self, server: u64, labels: &ResourceLabels) -> Result<(), ApiError> {
-        let request = ApiRequest {
+    pub async fn set_labels(&self, server: u64, labels: &ResourceLabels) -> Result<(), HetznerApiError> {
+        let request = HetznerApiRequest {
             body: Some(json!({"labels": labels})),
-            ..ApiRequest::new(Method::PUT, format!("/servers/{server}"))
+            ..HetznerApiRequest::new(Method::PUT, format!("/servers/{server}"))
         };
         self.transport.send_with_retries(&request).await.map(drop)
     }
 
     /// Deletes a Hetzner Cloud server. Returns `None` if it is already gone.
-    pub async fn delete_server(&self, server: u64) -> Result<Option<ApiAction>, ApiError> {
-        let response: Option<SingleActionResponse> = self.delete(format!("/servers/{server}")).await?;
+    pub async fn delete_server(&self, server: u64) -> Result<Option<HetznerAction>, HetznerApiError> {
+        let response: Option<HetznerActionResponse> = self.delete(format!("/servers/{server}")).await?;
         Ok(response.map(|response| response.action))
     }
 
     /// Lists all Hetzner server types with their prices.
-    pub async fn server_types(&self) -> Result<Vec<ServerType>, ApiError> {
+    pub async fn server_types(&self) -> Result<Vec<HetznerServerType>, HetznerApiError> {
         self.list_all_pages("server_types", &[]).await
     }
 
     /// Lists all Hetzner data center locations.
-    pub async fn locations(&self) -> Result<Vec<DatacenterLocation>, ApiError> {
+    pub async fn locations(&self) -> Result<Vec<DatacenterLocation>, HetznerApiError> {
         self.list_all_pages("locations", &[]).await
     }
 
     /// Lists Hetzner's OS images with this name, one per architecture.
-    pub async fn images(&self, name: &str) -> Result<Vec<OsImage>, ApiError> {
+    pub async fn images(&self, name: &str) -> Result<Vec<OsImage>, HetznerApiError> {
         self.list_all_pages("images", &[("name", name), ("include_deprecated", "true")]).await
     }
 
     /// Returns the currency of the Hetzner project's prices.
-    pub async fn currency(&self) -> Result<String, ApiError> {
-        let response = self.transport.send_with_retries(&ApiRequest::new(Method::GET, "/pricing")).await?;
+    pub async fn currency(&self) -> Result<String, HetznerApiError> {
+        let response =
+            self.transport.send_with_retries(&HetznerApiRequest::new(Method::GET, "/pricing")).await?;
         let currency = response.pointer("/pricing/currency").and_then(Value::as_str);
         Ok(currency.unwrap_or("EUR").to_owned())
     }
 
     /// Lists all SSH public keys of the Hetzner project.
-    pub async fn ssh_keys(&self) -> Result<Vec<SshKey>, ApiError> {
+    pub async fn ssh_keys(&self) -> Result<Vec<SshKey>, HetznerApiError> {
         self.list_all_pages("ssh_keys", &[]).await
     }
 
@@ -128,18 +132,18 @@ impl HetznerClient {
         name: &str,
         public_key: &str,
         labels: &ResourceLabels,
-    ) -> Result<SshKey, ApiError> {
+    ) -> Result<SshKey, HetznerApiError> {
         let body = json!({"name": name, "public_key": public_key, "labels": labels});
         self.post_and_extract("/ssh_keys", body, "ssh_key").await
     }
 
     /// Deletes an SSH public key from the Hetzner project.
-    pub async fn delete_ssh_key(&self, key: u64) -> Result<(), ApiError> {
+    pub async fn delete_ssh_key(&self, key: u64) -> Result<(), HetznerApiError> {
         self.delete::<Value>(format!("/ssh_keys/{key}")).await.map(drop)
     }
 
     /// Lists the Hetzner firewalls that match the label selector.
-    pub async fn firewalls(&self, selector: &str) -> Result<Vec<CloudFirewall>, ApiError> {
+    pub async fn firewalls(&self, selector: &str) -> Result<Vec<CloudFirewall>, HetznerApiError> {
         self.list_all_pages("firewalls", &[("label_selector", selector)]).await
     }
 
@@ -150,13 +154,17 @@ impl HetznerClient {
         labels: &ResourceLabels,
         rules: &[FirewallRule],
         server_selector: &str,
-    ) -> Result<CloudFirewall, ApiError> {
+    ) -> Result<CloudFirewall, HetznerApiError> {
         let body = json!({"name": name, "labels": labels, "rules": rules, "apply_to": [label_selector_target(server_selector)]});
         self.post_and_extract("/firewalls", body, "firewall").await
     }
 
     /// Replaces a Hetzner firewall's rules.
-    pub async fn set_rules(&self, firewall: u64, rules: &[FirewallRule]) -> Result<Vec<ApiAction>, ApiError> {
+    pub async fn set_rules(
+        &self,
+        firewall: u64,
+        rules: &[FirewallRule],
+    ) -> Result<Vec<HetznerAction>, HetznerApiError> {
         let path = format!("/firewalls/{firewall}/actions/set_rules");
         self.post_and_extract(path, json!({"rules": rules}), "actions").await
     }
@@ -167,7 +175,7 @@ impl HetznerClient {
         &self,
         firewall: u64,
         server_selector: &str,
-    ) -> Result<Vec<ApiAction>, ApiError> {
+    ) -> Result<Vec<HetznerAction>, HetznerApiError> {
         let path = format!("/firewalls/{firewall}/actions/remove_from_resources");
         let body = json!({"remove_from": [label_selector_target(server_selector)]});
         match self.post_and_extract(path, body, "actions").await {
@@ -177,12 +185,15 @@ impl HetznerClient {
     }
 
     /// Deletes a Hetzner firewall, which must be detached from its servers first.
-    pub async fn delete_firewall(&self, firewall: u64) -> Result<(), ApiError> {
+    pub async fn delete_firewall(&self, firewall: u64) -> Result<(), HetznerApiError> {
         self.delete::<Value>(format!("/firewalls/{firewall}")).await.map(drop)
     }
 
     /// Lists the Hetzner placement groups that match the label selector.
-    pub async fn placement_groups(&self, selector: &str) -> Result<Vec<PlacementGroup>, ApiError> {
+    pub async fn placement_groups(
+        &self,
+        selector: &str,
+    ) -> Result<Vec<HetznerPlacementGroup>, HetznerApiError> {
         self.list_all_pages("placement_groups", &[("label_selector", selector)]).await
     }
 
@@ -191,13 +202,13 @@ impl HetznerClient {
         &self,
         name: &str,
         labels: &ResourceLabels,
-    ) -> Result<PlacementGroup, ApiError> {
+    ) -> Result<HetznerPlacementGroup, HetznerApiError> {
         let body = json!({"name": name, "labels": labels, "type": "spread"});
         self.post_and_extract("/placement_groups", body, "placement_group").await
     }
 
     /// Deletes a Hetzner placement group.
-    pub async fn delete_placement_group(&self, group: u64) -> Result<(), ApiError> {
+    pub async fn delete_placement_group(&self, group: u64) -> Result<(), HetznerApiError> {
         self.delete::<Value>(format!("/placement_groups/{group}")).await.map(drop)
     }
 
@@ -207,11 +218,11 @@ impl HetznerClient {
         &self,
         resource: &str,
         query: &[(&'static str, &str)],
-    ) -> Result<Vec<T>, ApiError> {
+    ) -> Result<Vec<T>, HetznerApiError> {
         let mut items = Vec::new();
         let mut page = 1;
         for _ in 0..MAX_PAGES {
-            let mut request = ApiRequest::new(Method::GET, format!("/{resource}"));
+            let mut request = HetznerApiRequest::new(Method::GET, format!("/{resource}"));
             request.query = query.iter().map(|(key, value)| (*key, (*value).to_owned())).collect();
             request.query.extend([("page", page.to_string()), ("per_page", PER_PAGE.to_owned())]);
             let mut response = self.transport.send_with_retries(&request).await?;
@@ -223,15 +234,20 @@ impl HetznerClient {
                 _ => return Ok(items),
             }
         }
-        let request = self.transport.request_line(&ApiRequest::new(Method::GET, format!("/{resource}")));
-        Err(ApiError::InvalidResponse {
+        let request =
+            self.transport.request_line(&HetznerApiRequest::new(Method::GET, format!("/{resource}")));
+        Err(HetznerApiError::InvalidResponse {
             request,
             cause: "pagination did not end within the page limit".to_owned(),
         })
     }
 
-    async fn post<T: DeserializeOwned>(&self, path: impl Into<String>, body: Value) -> Result<T, ApiError> {
-        let request = ApiRequest { body: Some(body), ..ApiRequest::new(Method::POST, path) };
+    async fn post<T: DeserializeOwned>(
+        &self,
+        path: impl Into<String>,
+        body: Value,
+    ) -> Result<T, HetznerApiError> {
+        let request = HetznerApiRequest { body: Some(body), ..HetznerApiRequest::new(Method::POST, path) };
         let response = self.transport.send_with_retries(&request).await?;
         self.parse_response(&request, response)
     }
@@ -242,8 +258,8 @@ impl HetznerClient {
         &self,
         path: impl Into<String>,
         body: Value,
-    ) -> Result<T, ApiError> {
-        let request = ApiRequest { body: Some(body), ..ApiRequest::new(Method::POST, path) };
+    ) -> Result<T, HetznerApiError> {
+        let request = HetznerApiRequest { body: Some(body), ..HetznerApiRequest::new(Method::POST, path) };
         let response = self.transport.send_non_idempotent(&request).await?;
         self.parse_response(&request, response)
     }
@@ -254,33 +270,36 @@ impl HetznerClient {
         path: impl Into<String>,
         body: Value,
         key: &str,
-    ) -> Result<T, ApiError> {
-        let request = ApiRequest { body: Some(body), ..ApiRequest::new(Method::POST, path) };
+    ) -> Result<T, HetznerApiError> {
+        let request = HetznerApiRequest { body: Some(body), ..HetznerApiRequest::new(Method::POST, path) };
         let mut response = self.transport.send_with_retries(&request).await?;
         self.extract_field(&request, &mut response, key)
     }
 
     /// Sends a DELETE request to the Hetzner API. Returns `None` if the resource is already gone or the response is
     /// empty.
-    pub(super) async fn delete<T: DeserializeOwned>(&self, path: String) -> Result<Option<T>, ApiError> {
-        let request = ApiRequest::new(Method::DELETE, path);
+    pub(super) async fn delete<T: DeserializeOwned>(
+        &self,
+        path: String,
+    ) -> Result<Option<T>, HetznerApiError> {
+        let request = HetznerApiRequest::new(Method::DELETE, path);
         match self.transport.send_with_retries(&request).await {
             Ok(Value::Null) => Ok(None),
             Ok(response) => self.parse_response(&request, response).map(Some),
-            Err(err) if err.has_code(&ApiErrorCode::NotFound) => Ok(None),
+            Err(err) if err.has_code(&HetznerErrorCode::NotFound) => Ok(None),
             Err(err) => Err(err),
         }
     }
 
     fn extract_field<T: DeserializeOwned>(
         &self,
-        request: &ApiRequest<'_>,
+        request: &HetznerApiRequest<'_>,
         response: &mut Value,
         key: &str,
-    ) -> Result<T, ApiError> {
+    ) -> Result<T, HetznerApiError> {
         let field =
             response.as_object_mut().and_then(|response: &mut Map<String, Value>| response.remove(key));
-        let field = field.ok_or_else(|| ApiError::InvalidResponse {
+        let field = field.ok_or_else(|| HetznerApiError::InvalidResponse {
             request: self.transport.request_line(request),
             cause: format!("missing field `{key}`"),
         })?;
@@ -289,10 +308,10 @@ impl HetznerClient {
 
     fn parse_response<T: DeserializeOwned>(
         &self,
-        request: &ApiRequest<'_>,
+        request: &HetznerApiRequest<'_>,
         response: Value,
-    ) -> Result<T, ApiError> {
-        serde_json::from_value(response).map_err(|err| ApiError::InvalidResponse {
+    ) -> Result<T, HetznerApiError> {
+        serde_json::from_value(response).map_err(|err| HetznerApiError::InvalidResponse {
             request: self.transport.request_line(request),
             cause: err.to_string(),
         })
@@ -300,8 +319,8 @@ impl HetznerClient {
 }
 
 #[derive(Deserialize)]
-struct SingleActionResponse {
-    action: ApiAction,
+struct HetznerActionResponse {
+    action: HetznerAction,
 }
 
 fn label_selector_target(selector: &str) -> Value {
@@ -309,10 +328,10 @@ fn label_selector_target(selector: &str) -> Value {
 }
 
 /// Returns whether a Hetzner API error means that the firewall or its attachment no longer exists.
-fn is_firewall_gone(err: &ApiError) -> bool {
+fn is_firewall_gone(err: &HetznerApiError) -> bool {
     match err.code() {
-        Some(ApiErrorCode::NotFound) => true,
-        Some(ApiErrorCode::Other(code)) => {
+        Some(HetznerErrorCode::NotFound) => true,
+        Some(HetznerErrorCode::Other(code)) => {
             matches!(code.as_str(), "firewall_resource_not_found" | "firewall_already_removed")
         }
         _ => false,

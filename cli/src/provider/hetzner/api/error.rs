@@ -7,12 +7,12 @@ use forest_core::reason::Reason;
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::transport::RequestLine;
+use super::transport::HttpMethodAndUrl;
 use crate::error::CliError;
 
 /// An error code returned by the Hetzner API.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum ApiErrorCode {
+pub enum HetznerErrorCode {
     /// The Hetzner API token is invalid.
     Unauthorized,
     /// The Hetzner API token lacks permission for the request.
@@ -43,7 +43,7 @@ pub enum ApiErrorCode {
     Other(String),
 }
 
-impl ApiErrorCode {
+impl HetznerErrorCode {
     pub(super) fn from_api_code(code: &str) -> Self {
         match code {
             "unauthorized" => Self::Unauthorized,
@@ -96,7 +96,7 @@ impl ApiErrorCode {
 
 /// Reason why no response arrived from the Hetzner API.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum NoResponseKind {
+pub enum HttpNoResponseCause {
     /// No connection was established: it was refused, the name did not resolve, or the certificate was not trusted.
     ConnectFailed,
     /// The request timed out or the connection was lost. The request may have taken effect.
@@ -105,23 +105,23 @@ pub enum NoResponseKind {
 
 /// A failed Hetzner API request or asynchronous action.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum ApiError {
+pub enum HetznerApiError {
     /// The Hetzner API rejected the request.
     #[error("{request} was rejected: {message}")]
     Rejected {
-        request: RequestLine,
+        request: HttpMethodAndUrl,
         status: u16,
         /// The Hetzner API's error code.
-        code: ApiErrorCode,
+        code: HetznerErrorCode,
         message: String,
     },
     /// No response arrived from the Hetzner API.
     #[error("no response to {request}: {cause}")]
-    NoResponse { request: RequestLine, kind: NoResponseKind, cause: String },
+    NoResponse { request: HttpMethodAndUrl, kind: HttpNoResponseCause, cause: String },
     /// The Hetzner API's response does not have the expected format.
     #[error("invalid response to {request}: {cause}")]
     InvalidResponse {
-        request: RequestLine,
+        request: HttpMethodAndUrl,
         /// Description of what is wrong with the Hetzner API's response.
         cause: String,
     },
@@ -131,7 +131,7 @@ pub enum ApiError {
         /// Name of the Hetzner action that failed, such as `create_server`.
         command: String,
         /// The Hetzner API's error code.
-        code: ApiErrorCode,
+        code: HetznerErrorCode,
         message: String,
     },
     /// Asynchronous Hetzner actions did not finish in time.
@@ -144,9 +144,9 @@ pub enum ApiError {
     },
 }
 
-impl ApiError {
+impl HetznerApiError {
     /// Returns the Hetzner API's error code, if there is one.
-    pub fn code(&self) -> Option<&ApiErrorCode> {
+    pub fn code(&self) -> Option<&HetznerErrorCode> {
         match self {
             Self::Rejected { code, .. } | Self::ActionFailed { code, .. } => Some(code),
             _ => None,
@@ -154,7 +154,7 @@ impl ApiError {
     }
 
     /// Returns whether the error has the given Hetzner API error code.
-    pub fn has_code(&self, code: &ApiErrorCode) -> bool {
+    pub fn has_code(&self, code: &HetznerErrorCode) -> bool {
         self.code() == Some(code)
     }
 
@@ -164,20 +164,20 @@ impl ApiError {
             Self::Rejected { code, .. } => {
                 matches!(
                     code,
-                    ApiErrorCode::Conflict
-                        | ApiErrorCode::RateLimit
-                        | ApiErrorCode::Timeout
-                        | ApiErrorCode::BadGateway
+                    HetznerErrorCode::Conflict
+                        | HetznerErrorCode::RateLimit
+                        | HetznerErrorCode::Timeout
+                        | HetznerErrorCode::BadGateway
                 )
             }
-            Self::NoResponse { kind, .. } => *kind == NoResponseKind::TimedOutOrDropped,
+            Self::NoResponse { kind, .. } => *kind == HttpNoResponseCause::TimedOutOrDropped,
             _ => false,
         }
     }
 
     /// Returns whether the error is transient and the request certainly had no effect.
     pub(super) fn is_transient_without_effect(&self) -> bool {
-        matches!(self.code(), Some(ApiErrorCode::Conflict | ApiErrorCode::RateLimit))
+        matches!(self.code(), Some(HetznerErrorCode::Conflict | HetznerErrorCode::RateLimit))
     }
 
     pub fn reason(&self) -> Reason {
@@ -191,18 +191,20 @@ impl ApiError {
     }
 
     /// Parses the body of an error response from the Hetzner API.
-    pub(super) fn from_response(request: RequestLine, status: u16, body: &[u8]) -> Self {
-        let parsed: Option<ErrorResponse> = serde_json::from_slice(body).ok();
+    pub(super) fn from_response(request: HttpMethodAndUrl, status: u16, body: &[u8]) -> Self {
+        let parsed: Option<HetznerErrorResponse> = serde_json::from_slice(body).ok();
         let (code, message) = match parsed {
-            Some(ErrorResponse { error }) => (ApiErrorCode::from_api_code(&error.code), error.describe()),
-            None => (ApiErrorCode::from_status(status), format!("HTTP {status}")),
+            Some(HetznerErrorResponse { error }) => {
+                (HetznerErrorCode::from_api_code(&error.code), error.describe())
+            }
+            None => (HetznerErrorCode::from_status(status), format!("HTTP {status}")),
         };
         Self::Rejected { request, status, code, message }
     }
 }
 
-impl From<ApiError> for CliError {
-    fn from(err: ApiError) -> Self {
+impl From<HetznerApiError> for CliError {
+    fn from(err: HetznerApiError) -> Self {
         let reason = err.reason();
         Self::new(
             reason,
@@ -212,13 +214,13 @@ impl From<ApiError> for CliError {
 }
 
 #[derive(Deserialize)]
-struct ErrorResponse {
-    error: ApiErrorDetails,
+struct HetznerErrorResponse {
+    error: HetznerErrorDetails,
 }
 
 /// The error object in a Hetzner API response.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
-pub(super) struct ApiErrorDetails {
+pub(super) struct HetznerErrorDetails {
     pub(super) code: String,
     #[serde(default)]
     message: String,
@@ -226,7 +228,7 @@ pub(super) struct ApiErrorDetails {
     details: Value,
 }
 
-impl ApiErrorDetails {
+impl HetznerErrorDetails {
     /// Formats a Hetzner API error: the message, the code and the names of any rejected fields.
     pub(super) fn describe(&self) -> String {
         let fields = self.details.get("fields").and_then(Value::as_array);
@@ -246,7 +248,7 @@ fn sanitize_line(text: &str) -> String {
     line.trim().to_owned()
 }
 
-impl fmt::Display for ApiErrorCode {
+impl fmt::Display for HetznerErrorCode {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Other(code) => f.write_str(code),
@@ -259,11 +261,15 @@ impl fmt::Display for ApiErrorCode {
 mod tests {
     use super::*;
 
-    fn error_from_response(status: u16, body: &str) -> ApiError {
-        ApiError::from_response(RequestLine::new("POST", "https://x/v1/servers"), status, body.as_bytes())
+    fn error_from_response(status: u16, body: &str) -> HetznerApiError {
+        HetznerApiError::from_response(
+            HttpMethodAndUrl::new("POST", "https://x/v1/servers"),
+            status,
+            body.as_bytes(),
+        )
     }
 
-    fn error_with_code(code: &str) -> ApiError {
+    fn error_with_code(code: &str) -> HetznerApiError {
         error_from_response(400, &format!(r#"{{"error":{{"code":"{code}","message":"no"}}}}"#))
     }
 

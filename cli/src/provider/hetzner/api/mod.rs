@@ -19,7 +19,7 @@ pub mod subaccounts;
 mod transport;
 pub mod types;
 
-pub use credentials::ApiCredentials;
+pub use credentials::HetznerApiCredentials;
 pub use endpoints::HetznerClient;
-pub use error::{ApiError, ApiErrorCode};
-pub use transport::ApiTiming;
+pub use error::{HetznerApiError, HetznerErrorCode};
+pub use transport::HetznerApiTiming;

@@ -7,14 +7,14 @@ use reqwest::header::HeaderMap;
 
 /// The Hetzner API's request quota as reported by the latest response. It is unknown before the first response.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct RateLimiter {
+pub(super) struct HetznerRateLimiter {
     limit: u32,
     remaining: u32,
     /// Send time of the most recently scheduled Hetzner API request.
     last_scheduled: Option<Instant>,
 }
 
-impl RateLimiter {
+impl HetznerRateLimiter {
     /// Updates the remaining request quota from a response's rate limit headers.
     pub(super) fn update(&mut self, headers: &HeaderMap) {
         let number = |name| headers.get(name)?.to_str().ok()?.trim().parse().ok();
@@ -47,7 +47,7 @@ mod tests {
 
     #[test]
     fn requests_are_paced_at_the_refill_rate_when_the_quota_is_low() {
-        let mut limiter = RateLimiter::default();
+        let mut limiter = HetznerRateLimiter::default();
         let now = Instant::now();
         assert_eq!(limiter.reserve(now), Duration::ZERO, "no delay while the quota is unknown");
         limiter.update(&headers("3600", "3599"));

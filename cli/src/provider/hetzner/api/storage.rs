@@ -8,11 +8,13 @@ use forest_core::secret::Secret;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::json;
 
-use super::credentials::ApiCredentials;
+use super::credentials::HetznerApiCredentials;
 use super::endpoints::HetznerClient;
-use super::error::ApiError;
-use super::transport::ApiTiming;
-use super::types::{ApiAction, DeprecationNotice, LocationPrice, NamedResource, ResourceLabels};
+use super::error::HetznerApiError;
+use super::transport::HetznerApiTiming;
+use super::types::{
+    HetznerAction, HetznerLocationPrice, HetznerResourceName, ResourceLabels, ServerTypeDeprecation,
+};
 use crate::error::CliError;
 
 /// A Hetzner Storage Box: hosted file storage that is accessible over SMB and WebDAV.
@@ -30,19 +32,19 @@ pub struct StorageBox {
     #[serde(default, deserialize_with = "or_default")]
     pub labels: ResourceLabels,
     #[serde(default, deserialize_with = "or_default")]
-    pub access_settings: AccessSettings,
+    pub access_settings: StorageBoxAccessSettings,
     #[serde(default, deserialize_with = "or_default")]
-    pub protection: BoxProtection,
+    pub protection: StorageBoxDeleteProtection,
     #[serde(default, deserialize_with = "or_default")]
-    pub storage_box_type: NamedResource,
+    pub storage_box_type: HetznerResourceName,
     #[serde(default, deserialize_with = "or_default")]
-    pub location: NamedResource,
+    pub location: HetznerResourceName,
 }
 
 /// Access settings of a Storage Box or subaccount. All are disabled by default.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct AccessSettings {
+pub struct StorageBoxAccessSettings {
     /// Whether access to the Storage Box from outside Hetzner's network is allowed.
     pub reachable_externally: bool,
     /// Whether SMB, which nodes use, is enabled on the Storage Box.
@@ -51,7 +53,7 @@ pub struct AccessSettings {
     pub webdav_enabled: bool,
 }
 
-impl AccessSettings {
+impl StorageBoxAccessSettings {
     /// The Storage Box access settings that forests require.
     pub const REQUIRED: Self = Self { reachable_externally: true, samba_enabled: true, webdav_enabled: true };
 
@@ -70,7 +72,7 @@ impl AccessSettings {
 /// Protection settings of a Storage Box.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
-pub struct BoxProtection {
+pub struct StorageBoxDeleteProtection {
     /// Whether deletion protection is enabled on the Storage Box.
     pub delete: bool,
 }
@@ -83,9 +85,9 @@ pub struct StorageBoxType {
     #[serde(default)]
     pub size: u64,
     #[serde(default, deserialize_with = "or_default")]
-    pub prices: Vec<LocationPrice>,
+    pub prices: Vec<HetznerLocationPrice>,
     #[serde(default)]
-    pub deprecation: Option<DeprecationNotice>,
+    pub deprecation: Option<ServerTypeDeprecation>,
 }
 
 pub(super) fn or_default<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(
@@ -96,7 +98,7 @@ pub(super) fn or_default<'de, D: Deserializer<'de>, T: Deserialize<'de> + Defaul
 
 /// Parameters for creating a Storage Box.
 #[derive(Debug, Clone)]
-pub struct NewStorageBox {
+pub struct CreateStorageBoxRequest {
     pub name: String,
     pub box_type: String,
     pub location: String,
@@ -105,8 +107,8 @@ pub struct NewStorageBox {
 }
 
 #[derive(Deserialize)]
-pub(super) struct StorageActionResponse {
-    pub(super) action: ApiAction,
+pub(super) struct StorageBoxActionResponse {
+    pub(super) action: HetznerAction,
 }
 
 /// Client for the Storage Box API.
@@ -114,7 +116,7 @@ pub struct StorageBoxClient(pub(super) HetznerClient);
 
 impl StorageBoxClient {
     /// Creates a client for Hetzner's Storage Box API. The TLS provider must already be installed.
-    pub fn new(credentials: ApiCredentials, timing: ApiTiming) -> Result<Self, CliError> {
+    pub fn new(credentials: HetznerApiCredentials, timing: HetznerApiTiming) -> Result<Self, CliError> {
         Ok(Self(HetznerClient {
             actions_path: "storage_boxes/actions",
             ..HetznerClient::new(credentials, timing)?
@@ -127,41 +129,45 @@ impl StorageBoxClient {
     }
 
     /// Lists all Storage Boxes in the project.
-    pub async fn list_boxes(&self) -> Result<Vec<StorageBox>, ApiError> {
+    pub async fn list_boxes(&self) -> Result<Vec<StorageBox>, HetznerApiError> {
         self.0.list_all_pages("storage_boxes", &[]).await
     }
 
     /// Lists all Storage Box types with their prices.
-    pub async fn list_box_types(&self) -> Result<Vec<StorageBoxType>, ApiError> {
+    pub async fn list_box_types(&self) -> Result<Vec<StorageBoxType>, HetznerApiError> {
         self.0.list_all_pages("storage_box_types", &[]).await
     }
 
     /// Orders a Storage Box with the access settings that forests require. Billing starts immediately.
     ///
     /// # Errors
-    /// Returns an [`ApiError`] if the request fails. If no response arrived, the box may have been created anyway.
-    pub async fn create_box(&self, params: &NewStorageBox) -> Result<ApiAction, ApiError> {
+    /// Returns an [`HetznerApiError`] if the request fails. If no response arrived, the box may have been created anyway.
+    pub async fn create_box(
+        &self,
+        params: &CreateStorageBoxRequest,
+    ) -> Result<HetznerAction, HetznerApiError> {
         let body = json!({
             "name": params.name,
             "storage_box_type": params.box_type,
             "location": params.location,
             "password": params.password.expose(),
             "labels": params.labels,
-            "access_settings": AccessSettings::REQUIRED,
+            "access_settings": StorageBoxAccessSettings::REQUIRED,
         });
         self.0
-            .post_once::<StorageActionResponse>("/storage_boxes", body)
+            .post_once::<StorageBoxActionResponse>("/storage_boxes", body)
             .await
             .map(|response| response.action)
     }
 
     /// Enables the Storage Box access settings that forests require, and leaves the others unchanged.
-    pub async fn enable_access(&self, storage_box: u64) -> Result<ApiAction, ApiError> {
-        self.post_action(storage_box, "update_access_settings", json!(AccessSettings::REQUIRED)).await
+    pub async fn enable_access(&self, storage_box: u64) -> Result<HetznerAction, HetznerApiError> {
+        self.post_action(storage_box, "update_access_settings", json!(StorageBoxAccessSettings::REQUIRED))
+            .await
     }
 
     /// Enables deletion protection on a Storage Box.
-    pub async fn enable_delete_protection(&self, storage_box: u64) -> Result<ApiAction, ApiError> {
+    pub async fn enable_delete_protection(&self, storage_box: u64) -> Result<HetznerAction, HetznerApiError> {
         self.post_action(storage_box, "change_protection", json!({"delete": true})).await
     }
 
@@ -170,16 +176,16 @@ impl StorageBoxClient {
         id: u64,
         action: &str,
         body: serde_json::Value,
-    ) -> Result<ApiAction, ApiError> {
+    ) -> Result<HetznerAction, HetznerApiError> {
         self.0.post_and_extract(format!("/storage_boxes/{id}/actions/{action}"), body, "action").await
     }
 
     /// Waits for an asynchronous Storage Box action to finish; see [`HetznerClient::wait_for_actions`].
     pub async fn wait_for_action(
         &self,
-        action: ApiAction,
+        action: HetznerAction,
         timeout: Duration,
-    ) -> Result<BTreeMap<u64, ApiAction>, ApiError> {
+    ) -> Result<BTreeMap<u64, HetznerAction>, HetznerApiError> {
         self.0.wait_for_actions([action], timeout).await
     }
 }
@@ -194,10 +200,10 @@ mod tests {
         let storage_box: StorageBox = serde_json::from_str(text).unwrap();
         assert_eq!((storage_box.username, storage_box.server), (None, None));
         assert_eq!(storage_box.access_settings.disabled_names(), ["WebDAV", "SMB", "external reachability"]);
-        assert_eq!(AccessSettings::REQUIRED.disabled_names(), [""; 0]);
+        assert_eq!(StorageBoxAccessSettings::REQUIRED.disabled_names(), [""; 0]);
         let partial = r#"{"reachable_externally":true,"zfs_enabled":true}"#;
         assert_eq!(
-            serde_json::from_str::<AccessSettings>(partial).unwrap().disabled_names(),
+            serde_json::from_str::<StorageBoxAccessSettings>(partial).unwrap().disabled_names(),
             ["WebDAV", "SMB"]
         );
     }

@@ -6,14 +6,14 @@ use reqwest::Method;
 use serde::Deserialize;
 use serde_json::json;
 
-use super::error::ApiError;
-use super::storage::{AccessSettings, StorageActionResponse, StorageBoxClient, or_default};
-use super::transport::ApiRequest;
-use super::types::{ApiAction, ResourceLabels};
+use super::error::HetznerApiError;
+use super::storage::{StorageBoxAccessSettings, StorageBoxActionResponse, StorageBoxClient, or_default};
+use super::transport::HetznerApiRequest;
+use super::types::{HetznerAction, ResourceLabels};
 
 /// A Storage Box subaccount: a separate login that is confined to one directory.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
-pub struct Subaccount {
+pub struct StorageBoxSubaccount {
     pub id: u64,
     /// The Storage Box subaccount's user name, such as `u1337-sub2`. `None` while the account is being created.
     #[serde(default)]
@@ -28,12 +28,12 @@ pub struct Subaccount {
     #[serde(default, deserialize_with = "or_default")]
     pub labels: ResourceLabels,
     #[serde(default, deserialize_with = "or_default")]
-    pub access_settings: AccessSettings,
+    pub access_settings: StorageBoxAccessSettings,
     #[serde(default)]
     pub created: Option<Timestamp>,
 }
 
-impl Subaccount {
+impl StorageBoxSubaccount {
     /// Returns the ID of the node that the Storage Box subaccount was created for, or an empty string if it is not a
     /// node account.
     pub fn node(&self) -> &str {
@@ -43,7 +43,7 @@ impl Subaccount {
 
 /// Parameters for creating a Storage Box subaccount.
 #[derive(Debug, Clone)]
-pub struct NewSubaccount<'a> {
+pub struct CreateSubaccountRequest<'a> {
     /// The directory that the Storage Box subaccount can access. Hetzner creates it if it is missing.
     pub home_directory: &'a str,
     /// Description of the Storage Box subaccount, shown in the Hetzner console.
@@ -51,23 +51,27 @@ pub struct NewSubaccount<'a> {
     pub password: &'a Secret,
     pub labels: ResourceLabels,
     /// The protocols and networks through which the Storage Box subaccount is accessible.
-    pub access_settings: AccessSettings,
+    pub access_settings: StorageBoxAccessSettings,
 }
 
 #[derive(Deserialize)]
 struct CreateSubaccountResponse {
-    subaccount: ResourceId,
-    action: ApiAction,
+    subaccount: HetznerResourceId,
+    action: HetznerAction,
 }
 
 #[derive(Deserialize)]
-struct ResourceId {
+struct HetznerResourceId {
     id: u64,
 }
 
 impl StorageBoxClient {
     /// Lists the subaccounts of a Storage Box that match the label selector. An empty selector matches all.
-    pub async fn subaccounts(&self, storage_box: u64, selector: &str) -> Result<Vec<Subaccount>, ApiError> {
+    pub async fn subaccounts(
+        &self,
+        storage_box: u64,
+        selector: &str,
+    ) -> Result<Vec<StorageBoxSubaccount>, HetznerApiError> {
         let query = [("label_selector", selector)];
         let query = if selector.is_empty() { &[][..] } else { &query[..] };
         self.0.list_all_pages(&format!("storage_boxes/{storage_box}/subaccounts"), query).await
@@ -76,12 +80,12 @@ impl StorageBoxClient {
     /// Creates a Storage Box subaccount. Returns its ID and the action that must finish before it can be used.
     ///
     /// # Errors
-    /// Returns an [`ApiError`] if the request fails. If no response arrived, the account may have been created anyway.
+    /// Returns an [`HetznerApiError`] if the request fails. If no response arrived, the account may have been created anyway.
     pub async fn create_subaccount(
         &self,
         storage_box: u64,
-        params: &NewSubaccount<'_>,
-    ) -> Result<(u64, ApiAction), ApiError> {
+        params: &CreateSubaccountRequest<'_>,
+    ) -> Result<(u64, HetznerAction), HetznerApiError> {
         let body = json!({
             "home_directory": params.home_directory,
             "description": params.description,
@@ -99,10 +103,10 @@ impl StorageBoxClient {
         &self,
         storage_box: u64,
         subaccount: u64,
-    ) -> Result<ApiAction, ApiError> {
+    ) -> Result<HetznerAction, HetznerApiError> {
         let path =
             format!("/storage_boxes/{storage_box}/subaccounts/{subaccount}/actions/update_access_settings");
-        self.0.post_and_extract(path, json!(AccessSettings::REQUIRED), "action").await
+        self.0.post_and_extract(path, json!(StorageBoxAccessSettings::REQUIRED), "action").await
     }
 
     /// Deletes a Storage Box subaccount. Returns `None` if it is already gone.
@@ -110,15 +114,16 @@ impl StorageBoxClient {
         &self,
         storage_box: u64,
         subaccount: u64,
-    ) -> Result<Option<ApiAction>, ApiError> {
+    ) -> Result<Option<HetznerAction>, HetznerApiError> {
         let path = format!("/storage_boxes/{storage_box}/subaccounts/{subaccount}");
-        Ok(self.0.delete::<StorageActionResponse>(path).await?.map(|response| response.action))
+        Ok(self.0.delete::<StorageBoxActionResponse>(path).await?.map(|response| response.action))
     }
 
     /// Builds the error for an invalid API response about a Storage Box's subaccounts.
-    pub fn invalid_response_error(&self, storage_box: u64, cause: &str) -> ApiError {
-        let request = ApiRequest::new(Method::GET, format!("/storage_boxes/{storage_box}/subaccounts"));
-        ApiError::InvalidResponse {
+    pub fn invalid_response_error(&self, storage_box: u64, cause: &str) -> HetznerApiError {
+        let request =
+            HetznerApiRequest::new(Method::GET, format!("/storage_boxes/{storage_box}/subaccounts"));
+        HetznerApiError::InvalidResponse {
             request: self.0.transport.request_line(&request),
             cause: cause.to_owned(),
         }
@@ -132,7 +137,7 @@ mod tests {
     #[test]
     fn initializing_subaccount_has_no_user_and_no_host() {
         let text = r#"{"id":7,"username":null,"server":null,"home_directory":"morpheus","labels":null,"description":"x"}"#;
-        let subaccount: Subaccount = serde_json::from_str(text).unwrap();
+        let subaccount: StorageBoxSubaccount = serde_json::from_str(text).unwrap();
         assert_eq!(
             (subaccount.username, subaccount.server, subaccount.home_directory.as_str()),
             (None, None, "morpheus")

@@ -12,9 +12,9 @@ use serde_json::Value;
 use tokio::sync::Semaphore;
 use url::Url;
 
-use super::credentials::ApiCredentials;
-use super::error::{ApiError, ApiErrorCode, NoResponseKind};
-use super::rate_limit::RateLimiter;
+use super::credentials::HetznerApiCredentials;
+use super::error::{HetznerApiError, HetznerErrorCode, HttpNoResponseCause};
+use super::rate_limit::HetznerRateLimiter;
 use crate::error::{CliError, format_error_chain};
 
 /// Maximum size of a Hetzner API response body, in bytes.
@@ -24,7 +24,7 @@ const MAX_CONCURRENT_REQUESTS: usize = 6;
 
 /// Timeouts and retry delays of the Hetzner API client. Tests use shorter ones.
 #[derive(Debug, Clone, Copy)]
-pub struct ApiTiming {
+pub struct HetznerApiTiming {
     /// Timeout for one Hetzner API request, including its response.
     pub request_timeout: Duration,
     /// Delay before the first retry of a Hetzner API request. It doubles with each further retry.
@@ -37,7 +37,7 @@ pub struct ApiTiming {
     pub locked_retry_delay: Duration,
 }
 
-impl Default for ApiTiming {
+impl Default for HetznerApiTiming {
     fn default() -> Self {
         Self {
             request_timeout: Duration::from_secs(30),
@@ -49,7 +49,7 @@ impl Default for ApiTiming {
     }
 }
 
-impl ApiTiming {
+impl HetznerApiTiming {
     /// Returns the Hetzner API client's timing for a custom poll interval, with all retry delays scaled in proportion.
     pub fn from_poll_interval(poll_interval: Duration) -> Self {
         let defaults = Self::default();
@@ -80,24 +80,24 @@ impl ApiTiming {
 
 /// Method and URL of a Hetzner API request, for error and log messages.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct RequestLine {
+pub struct HttpMethodAndUrl {
     method: String,
     url: String,
 }
 
-impl RequestLine {
+impl HttpMethodAndUrl {
     pub(super) fn new(method: impl Into<String>, url: impl Into<String>) -> Self {
         Self { method: method.into(), url: url.into() }
     }
 }
 
-impl fmt::Display for RequestLine {
+impl fmt::Display for HttpMethodAndUrl {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} {}", self.method, self.url)
     }
 }
 
-pub(super) struct ApiRequest<'a> {
+pub(super) struct HetznerApiRequest<'a> {
     pub(super) method: Method,
     /// URL path of the API request, with a leading slash.
     pub(super) path: String,
@@ -105,23 +105,26 @@ pub(super) struct ApiRequest<'a> {
     pub(super) body: Option<Value>,
 }
 
-impl ApiRequest<'_> {
+impl HetznerApiRequest<'_> {
     pub(super) fn new(method: Method, path: impl Into<String>) -> Self {
         Self { method, path: path.into(), query: Vec::new(), body: None }
     }
 }
 
 /// The HTTP client for the Hetzner API, with its rate and concurrency limits.
-pub(super) struct ApiTransport {
+pub(super) struct HetznerHttpTransport {
     client: Client,
-    credentials: ApiCredentials,
-    pub(super) timing: ApiTiming,
+    credentials: HetznerApiCredentials,
+    pub(super) timing: HetznerApiTiming,
     concurrency_limit: Semaphore,
-    rate_limiter: Mutex<RateLimiter>,
+    rate_limiter: Mutex<HetznerRateLimiter>,
 }
 
-impl ApiTransport {
-    pub(super) fn new(credentials: ApiCredentials, timing: ApiTiming) -> Result<Self, CliError> {
+impl HetznerHttpTransport {
+    pub(super) fn new(
+        credentials: HetznerApiCredentials,
+        timing: HetznerApiTiming,
+    ) -> Result<Self, CliError> {
         let builder = Client::builder()
             .user_agent(concat!("morpheus/", env!("CARGO_PKG_VERSION")))
             .timeout(timing.request_timeout)
@@ -146,35 +149,44 @@ impl ApiTransport {
     }
 
     /// Sends a request and retries transient failures. Returns `Null` if the response has no body.
-    pub(super) async fn send_with_retries(&self, api_request: &ApiRequest<'_>) -> Result<Value, ApiError> {
+    pub(super) async fn send_with_retries(
+        &self,
+        api_request: &HetznerApiRequest<'_>,
+    ) -> Result<Value, HetznerApiError> {
         let with_backoff = || {
             (|| self.send_once(api_request))
-                .retry(RetryPolicy(self.timing))
-                .when(ApiError::is_transient)
+                .retry(HetznerRetryPolicy(self.timing))
+                .when(HetznerApiError::is_transient)
                 .into_future()
         };
         with_backoff
             .retry(self.timing.locked_retry_policy())
-            .when(|err| err.has_code(&ApiErrorCode::Locked))
+            .when(|err| err.has_code(&HetznerErrorCode::Locked))
             .await
     }
 
     /// Sends a request that is not safe to repeat. It is retried only if it certainly had no effect.
-    pub(super) async fn send_non_idempotent(&self, api_request: &ApiRequest<'_>) -> Result<Value, ApiError> {
-        let is_retryable = ApiError::is_transient_without_effect;
+    pub(super) async fn send_non_idempotent(
+        &self,
+        api_request: &HetznerApiRequest<'_>,
+    ) -> Result<Value, HetznerApiError> {
+        let is_retryable = HetznerApiError::is_transient_without_effect;
         let with_backoff = || {
-            (|| self.send_once(api_request)).retry(RetryPolicy(self.timing)).when(is_retryable).into_future()
+            (|| self.send_once(api_request))
+                .retry(HetznerRetryPolicy(self.timing))
+                .when(is_retryable)
+                .into_future()
         };
         with_backoff
             .retry(self.timing.locked_retry_policy())
-            .when(|err| err.has_code(&ApiErrorCode::Locked))
+            .when(|err| err.has_code(&HetznerErrorCode::Locked))
             .await
     }
 
-    async fn send_once(&self, api_request: &ApiRequest<'_>) -> Result<Value, ApiError> {
+    async fn send_once(&self, api_request: &HetznerApiRequest<'_>) -> Result<Value, HetznerApiError> {
         let request_line = self.request_line(api_request);
         let url = Url::parse_with_params(&request_line.url, &api_request.query).map_err(|err| {
-            ApiError::InvalidResponse { request: request_line.clone(), cause: err.to_string() }
+            HetznerApiError::InvalidResponse { request: request_line.clone(), cause: err.to_string() }
         })?;
         // Acquiring cannot fail because the semaphore is never closed.
         let _permit = self.concurrency_limit.acquire().await.ok();
@@ -196,7 +208,7 @@ impl ApiTransport {
         while let Some(chunk) = response.chunk().await.map_err(to_error)? {
             body.extend_from_slice(&chunk);
             if body.len() > MAX_BODY_BYTES {
-                return Err(ApiError::InvalidResponse {
+                return Err(HetznerApiError::InvalidResponse {
                     request: request_line,
                     cause: "the response body exceeds the size limit".to_owned(),
                 });
@@ -204,21 +216,21 @@ impl ApiTransport {
         }
         match status.is_success() {
             true if body.is_empty() => Ok(Value::Null),
-            true => serde_json::from_slice(&body).map_err(|err| ApiError::InvalidResponse {
+            true => serde_json::from_slice(&body).map_err(|err| HetznerApiError::InvalidResponse {
                 request: request_line,
                 cause: format!("the response body is not JSON: {err}"),
             }),
-            false => Err(ApiError::from_response(request_line, status.as_u16(), &body)),
+            false => Err(HetznerApiError::from_response(request_line, status.as_u16(), &body)),
         }
     }
 
-    fn rate_limiter(&self) -> std::sync::MutexGuard<'_, RateLimiter> {
+    fn rate_limiter(&self) -> std::sync::MutexGuard<'_, HetznerRateLimiter> {
         self.rate_limiter.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns the method and URL of an API request, for error and log messages.
-    pub(super) fn request_line(&self, api_request: &ApiRequest<'_>) -> RequestLine {
-        RequestLine::new(
+    pub(super) fn request_line(&self, api_request: &HetznerApiRequest<'_>) -> HttpMethodAndUrl {
+        HttpMethodAndUrl::new(
             api_request.method.as_str(),
             format!("{}{}", self.credentials.endpoint, api_request.path),
         )
@@ -227,9 +239,9 @@ impl ApiTransport {
 
 /// Builder that gives each series of retries a fresh backoff.
 #[derive(Debug, Clone, Copy)]
-struct RetryPolicy(ApiTiming);
+struct HetznerRetryPolicy(HetznerApiTiming);
 
-impl backon::BackoffBuilder for RetryPolicy {
+impl backon::BackoffBuilder for HetznerRetryPolicy {
     type Backoff = ExponentialBackoff;
 
     fn build(self) -> Self::Backoff {
@@ -237,17 +249,21 @@ impl backon::BackoffBuilder for RetryPolicy {
     }
 }
 
-fn no_response_error(request_line: RequestLine, err: &reqwest::Error, timeout: Duration) -> ApiError {
+fn no_response_error(
+    request_line: HttpMethodAndUrl,
+    err: &reqwest::Error,
+    timeout: Duration,
+) -> HetznerApiError {
     let kind = match err.is_connect() && !err.is_timeout() {
-        true => NoResponseKind::ConnectFailed,
-        false => NoResponseKind::TimedOutOrDropped,
+        true => HttpNoResponseCause::ConnectFailed,
+        false => HttpNoResponseCause::TimedOutOrDropped,
     };
     let cause = match err.is_timeout() {
         true => format!("timed out after {} s", timeout.as_secs_f32()),
         // Report only the root cause, because the outer errors repeat the URL.
         false => err.source().map_or_else(|| err.to_string(), root_cause),
     };
-    ApiError::NoResponse { request: request_line, kind, cause }
+    HetznerApiError::NoResponse { request: request_line, kind, cause }
 }
 
 fn root_cause(err: &(dyn std::error::Error + 'static)) -> String {

@@ -8,7 +8,7 @@ use forest_core::secret::Secret;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::Value;
 
-use super::error::ApiErrorDetails;
+use super::error::HetznerErrorDetails;
 
 /// Key-value labels of a Hetzner resource.
 pub type ResourceLabels = BTreeMap<String, String>;
@@ -26,20 +26,20 @@ pub struct CloudServer {
     /// Name of the server, unique within the Hetzner project.
     pub name: String,
     #[serde(default)]
-    pub status: ServerStatus,
+    pub status: CloudServerStatus,
     #[serde(default, deserialize_with = "or_default")]
-    pub public_net: PublicNet,
+    pub public_net: ServerPublicAddresses,
     #[serde(default, deserialize_with = "or_default")]
-    pub server_type: NamedResource,
+    pub server_type: HetznerResourceName,
     #[serde(default, deserialize_with = "or_default")]
-    pub location: NamedResource,
+    pub location: HetznerResourceName,
     #[serde(default, deserialize_with = "or_default")]
     pub labels: ResourceLabels,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum ServerStatus {
+pub enum CloudServerStatus {
     /// The Hetzner server is being created.
     Initializing,
     Starting,
@@ -57,7 +57,7 @@ pub enum ServerStatus {
 
 /// Public IP addresses of a Hetzner server.
 #[derive(Debug, Clone, Default, PartialEq, Deserialize)]
-pub struct PublicNet {
+pub struct ServerPublicAddresses {
     /// The public IPv4 address, if the Hetzner server has one.
     #[serde(default)]
     pub ipv4: Option<PublicAddress>,
@@ -99,29 +99,29 @@ fn first_host_address(network: &str) -> Option<Ipv6Addr> {
 
 /// A Hetzner API resource of which only the name is needed.
 #[derive(Debug, Clone, Default, PartialEq, Deserialize)]
-pub struct NamedResource {
+pub struct HetznerResourceName {
     #[serde(default)]
     pub name: String,
 }
 
 /// An asynchronous operation of the Hetzner API.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
-pub struct ApiAction {
+pub struct HetznerAction {
     pub id: u64,
     /// Name of the asynchronous Hetzner operation, such as `create_server`.
     #[serde(default, deserialize_with = "or_default")]
     pub command: String,
     #[serde(default)]
-    pub status: ActionStatus,
+    pub status: HetznerActionStatus,
     /// The error, if the asynchronous Hetzner action failed.
     #[serde(default)]
-    pub(super) error: Option<ApiErrorDetails>,
+    pub(super) error: Option<HetznerErrorDetails>,
 }
 
 /// Status of an asynchronous Hetzner action. An unknown status is treated as running.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum ActionStatus {
+pub enum HetznerActionStatus {
     Success,
     Error,
     /// The asynchronous Hetzner action has not finished.
@@ -132,7 +132,7 @@ pub enum ActionStatus {
 
 /// A Hetzner server type: a virtual machine size with its prices.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
-pub struct ServerType {
+pub struct HetznerServerType {
     pub name: String,
     /// Number of virtual cores of the server type.
     #[serde(default)]
@@ -148,18 +148,18 @@ pub struct ServerType {
     pub architecture: String,
     /// Prices of the server type, by location.
     #[serde(default, deserialize_with = "or_default")]
-    pub prices: Vec<LocationPrice>,
+    pub prices: Vec<HetznerLocationPrice>,
     /// Hetzner locations that offer the server type.
     #[serde(default, deserialize_with = "or_default")]
-    pub locations: Vec<LocationAvailability>,
+    pub locations: Vec<ServerTypeAvailability>,
     /// Deprecation notice, if the Hetzner server type is being retired.
     #[serde(default)]
-    pub deprecation: Option<DeprecationNotice>,
+    pub deprecation: Option<ServerTypeDeprecation>,
 }
 
 /// The price of a Hetzner server or Storage Box type in one location.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
-pub struct LocationPrice {
+pub struct HetznerLocationPrice {
     pub location: String,
     #[serde(default, deserialize_with = "or_default")]
     pub price_hourly: PriceAmount,
@@ -179,7 +179,7 @@ pub struct PriceAmount {
 }
 
 #[derive(Debug, Clone, PartialEq, Deserialize)]
-pub struct LocationAvailability {
+pub struct ServerTypeAvailability {
     pub name: String,
     /// Whether Hetzner reports the server type as available in the location. It is only a hint: it has been observed to
     /// be wrong in both directions.
@@ -187,12 +187,12 @@ pub struct LocationAvailability {
     pub available: Option<bool>,
     /// Deprecation notice, if the Hetzner server type is being retired in this location.
     #[serde(default)]
-    pub deprecation: Option<DeprecationNotice>,
+    pub deprecation: Option<ServerTypeDeprecation>,
 }
 
 /// Hetzner's notice that a server type is being retired.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
-pub struct DeprecationNotice {
+pub struct ServerTypeDeprecation {
     /// RFC 3339 time after which the deprecated server type can no longer be ordered.
     #[serde(default, deserialize_with = "or_default")]
     pub unavailable_after: String,
@@ -250,7 +250,7 @@ pub struct CloudFirewall {
     pub rules: Vec<FirewallRule>,
     /// Resources that the firewall applies to.
     #[serde(default, deserialize_with = "or_default")]
-    pub applied_to: Vec<FirewallTarget>,
+    pub applied_to: Vec<CloudFirewallTarget>,
 }
 
 /// A firewall rule that allows traffic.
@@ -273,7 +273,7 @@ pub struct FirewallRule {
 
 /// A server or label selector that a Hetzner firewall applies to.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
-pub struct FirewallTarget {
+pub struct CloudFirewallTarget {
     /// What a Hetzner firewall is applied to: `label_selector` or `server`.
     #[serde(default, rename = "type", deserialize_with = "or_default")]
     pub kind: String,
@@ -293,7 +293,7 @@ pub struct LabelSelector {
 
 /// A group of servers that run on different physical hosts.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
-pub struct PlacementGroup {
+pub struct HetznerPlacementGroup {
     pub id: u64,
     /// Name of the placement group, unique within the Hetzner project.
     #[serde(default, deserialize_with = "or_default")]
@@ -306,7 +306,7 @@ pub struct PlacementGroup {
 
 /// Parameters for creating a Hetzner Cloud server.
 #[derive(Debug, Clone, Serialize)]
-pub struct NewServer {
+pub struct CreateServerRequest {
     pub name: String,
     pub server_type: String,
     pub location: String,
@@ -319,11 +319,11 @@ pub struct NewServer {
     pub user_data: Secret,
     pub labels: ResourceLabels,
     /// Firewalls to apply to the server.
-    pub firewalls: Vec<FirewallRef>,
+    pub firewalls: Vec<CloudFirewallRef>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub placement_group: Option<u64>,
     /// Public IP address families to enable on the new server.
-    pub public_net: NewPublicNet,
+    pub public_net: NewServerIpFamilies,
     /// Whether to power the server on as soon as it is created.
     pub start_after_create: bool,
 }
@@ -334,13 +334,13 @@ fn serialize_secret<S: Serializer>(secret: &Secret, serializer: S) -> Result<S::
 
 /// Reference to a firewall by its ID.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct FirewallRef {
+pub struct CloudFirewallRef {
     pub firewall: u64,
 }
 
 /// Public address families of a new server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
-pub struct NewPublicNet {
+pub struct NewServerIpFamilies {
     /// Whether to give the new server an IPv4 address, which costs extra.
     pub enable_ipv4: bool,
     /// Whether to give the new server an IPv6 network, which is free.
@@ -355,9 +355,13 @@ mod tests {
     fn unknown_missing_and_null_fields_are_tolerated() {
         let text = r#"{"id":7,"name":"n","status":"dreaming","public_net":null,"labels":null,"datacenter":null,"new":[1]}"#;
         let server: CloudServer = serde_json::from_str(text).unwrap();
-        assert_eq!((server.status, server.address(), server.labels.len()), (ServerStatus::Unknown, None, 0));
-        let action: ApiAction = serde_json::from_str(r#"{"id":1,"status":"queued","error":null}"#).unwrap();
-        assert_eq!(action.status, ActionStatus::Running);
+        assert_eq!(
+            (server.status, server.address(), server.labels.len()),
+            (CloudServerStatus::Unknown, None, 0)
+        );
+        let action: HetznerAction =
+            serde_json::from_str(r#"{"id":1,"status":"queued","error":null}"#).unwrap();
+        assert_eq!(action.status, HetznerActionStatus::Running);
         assert!(serde_json::from_str::<CloudServer>(r#"{"name":"no id"}"#).is_err());
     }
 

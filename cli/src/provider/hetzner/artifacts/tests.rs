@@ -27,15 +27,19 @@ fn platform(architecture: CpuArchitecture) -> TargetPlatform {
     TargetPlatform { architecture, image: "debian-12".to_owned() }
 }
 
-fn find(dir: &TempDir, engine: &EngineConfig, architecture: CpuArchitecture) -> Result<BinarySet, CliError> {
+fn find(
+    dir: &TempDir,
+    engine: &EngineConfig,
+    architecture: CpuArchitecture,
+) -> Result<NodeBinarySet, CliError> {
     let path = dir.path().to_str().unwrap();
-    let env = Environment::from([("PATH", path), ("XDG_CACHE_HOME", path)]);
-    let args = args::BinaryArgs {
+    let env = EnvironmentVariables::from([("PATH", path), ("XDG_CACHE_HOME", path)]);
+    let args = args::NodeBinaryArgs {
         agent_binary: Some(dir.path().join("forest-agent")),
-        ..args::BinaryArgs::default()
+        ..args::NodeBinaryArgs::default()
     };
-    let downloader = ServerDownloader { ui: &Ui::non_interactive(), env: &env, dry_run: false };
-    tokio::runtime::Runtime::new().unwrap().block_on(BinarySet::find(
+    let downloader = NatsServerDownloader { ui: &Ui::non_interactive(), env: &env, dry_run: false };
+    tokio::runtime::Runtime::new().unwrap().block_on(NodeBinarySet::find(
         &args,
         engine,
         platform(architecture),

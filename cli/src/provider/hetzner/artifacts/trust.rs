@@ -12,18 +12,18 @@ use forest_core::reason::Reason;
 use crate::args;
 use crate::atomic_file;
 use crate::config::EngineKind;
-use crate::environment::Environment;
+use crate::environment::EnvironmentVariables;
 use crate::error::CliError;
-use crate::forest::artifacts::{Artifact, Binaries};
-use crate::forest::launch_options::LaunchOptions;
-use crate::provider::hetzner::labels::ForestLabels;
+use crate::forest::artifacts::{NodeBinariesOnShare, ShareArtifactFile};
+use crate::forest::launch_options::StoredEngineLaunchOptions;
+use crate::provider::hetzner::labels::ForestCloudLabels;
 
 /// Directory of the records of which binaries this CLI host deployed, relative to the user's state directory.
 const RECORDS_DIR: &str = "morpheus/binaries";
 
 /// What a binary runs as on a node: agent, engine or witness.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum BinaryRole {
+pub enum NodeBinaryKind {
     /// The `forest-agent` binary.
     Agent,
     /// The binary that provides the NATS server.
@@ -32,7 +32,7 @@ pub enum BinaryRole {
     Witness,
 }
 
-impl BinaryRole {
+impl NodeBinaryKind {
     /// Returns the key under which the local deployment record stores the binary of this role.
     fn key(self) -> &'static str {
         match self {
@@ -52,7 +52,7 @@ impl BinaryRole {
         }
     }
 
-    fn is_specified(self, args: &args::BinaryArgs) -> bool {
+    fn is_specified(self, args: &args::NodeBinaryArgs) -> bool {
         match self {
             Self::Agent => args.agent_binary.is_some(),
             Self::Engine(EngineKind::NatsServer) => args.engine_binary.is_some(),
@@ -62,42 +62,42 @@ impl BinaryRole {
     }
 }
 
-impl Binaries {
+impl NodeBinariesOnShare {
     /// Returns each binary with its role: agent, engine or witness.
-    pub fn with_roles(&self) -> impl Iterator<Item = (BinaryRole, &Artifact)> {
-        let witness = self.witness.iter().map(|binary| (BinaryRole::Witness, binary));
-        [(BinaryRole::Agent, &self.agent), (BinaryRole::Engine(self.engine_kind), &self.engine)]
+    pub fn with_roles(&self) -> impl Iterator<Item = (NodeBinaryKind, &ShareArtifactFile)> {
+        let witness = self.witness.iter().map(|binary| (NodeBinaryKind::Witness, binary));
+        [(NodeBinaryKind::Agent, &self.agent), (NodeBinaryKind::Engine(self.engine_kind), &self.engine)]
             .into_iter()
             .chain(witness)
     }
 
-    fn by_role_mut(&mut self, role: BinaryRole) -> Option<&mut Artifact> {
+    fn by_role_mut(&mut self, role: NodeBinaryKind) -> Option<&mut ShareArtifactFile> {
         match role {
-            BinaryRole::Agent => Some(&mut self.agent),
-            BinaryRole::Engine(_) => Some(&mut self.engine),
-            BinaryRole::Witness => self.witness.as_mut(),
+            NodeBinaryKind::Agent => Some(&mut self.agent),
+            NodeBinaryKind::Engine(_) => Some(&mut self.engine),
+            NodeBinaryKind::Witness => self.witness.as_mut(),
         }
     }
 
-    fn by_role(&self, role: BinaryRole) -> Option<&Artifact> {
+    fn by_role(&self, role: NodeBinaryKind) -> Option<&ShareArtifactFile> {
         self.with_roles().find(|(other, _)| *other == role).map(|(_, binary)| binary)
     }
 }
 
 /// The binaries that this CLI host last deployed to a forest instance, by role (agent, engine or witness).
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct DeployedBinaries(BTreeMap<String, Artifact>);
+pub struct DeployedBinaries(BTreeMap<String, ShareArtifactFile>);
 
 impl DeployedBinaries {
     /// Returns whether this CLI host deployed the given binary in the given role (agent, engine or witness).
     #[must_use]
-    pub fn contains(&self, role: BinaryRole, binary: &Artifact) -> bool {
+    pub fn contains(&self, role: NodeBinaryKind, binary: &ShareArtifactFile) -> bool {
         self.0.get(role.key()) == Some(binary)
     }
 
     /// Returns whether this CLI host deployed all of the given binaries, each in its role (agent, engine or witness).
     #[must_use]
-    pub fn contains_all(&self, binaries: &Binaries) -> bool {
+    pub fn contains_all(&self, binaries: &NodeBinariesOnShare) -> bool {
         binaries.with_roles().all(|(role, binary)| self.contains(role, binary))
     }
 }
@@ -109,11 +109,11 @@ impl DeployedBinaries {
 /// Returns a [`CliError`] if only the registry vouches for a binary. The message lists the options that specify a
 /// replacement.
 pub fn select_trusted_binaries(
-    recorded: &Binaries,
+    recorded: &NodeBinariesOnShare,
     deployed: &DeployedBinaries,
-    local: Option<&Binaries>,
-    args: &args::BinaryArgs,
-) -> Result<Binaries, CliError> {
+    local: Option<&NodeBinariesOnShare>,
+    args: &args::NodeBinaryArgs,
+) -> Result<NodeBinariesOnShare, CliError> {
     let mut trusted = recorded.clone();
     let mut untrusted = Vec::new();
     for (role, binary) in recorded.with_roles() {
@@ -142,22 +142,22 @@ pub fn select_trusted_binaries(
 
 /// Local records of the binaries and launch options that this CLI host has deployed to each forest.
 #[derive(Debug, Clone)]
-pub struct DeploymentRecords(Option<PathBuf>);
+pub struct DeployedBinariesStore(Option<PathBuf>);
 
-impl DeploymentRecords {
+impl DeployedBinariesStore {
     /// Opens the deployment records in the user's state directory. If there is none, nothing is recorded.
     #[must_use]
-    pub fn new(env: &Environment) -> Self {
+    pub fn new(env: &EnvironmentVariables) -> Self {
         Self(env.xdg_dir("XDG_STATE_HOME", ".local/state").map(|state| state.join(RECORDS_DIR)))
     }
 
-    fn path(&self, forest_labels: &ForestLabels) -> Option<PathBuf> {
+    fn path(&self, forest_labels: &ForestCloudLabels) -> Option<PathBuf> {
         Some(self.0.as_ref()?.join(format!("{}-{}.json", forest_labels.forest, forest_labels.instance_id)))
     }
 
     /// Returns the binaries deployed to this forest instance. A corrupt record is treated as empty.
     #[must_use]
-    pub fn deployed_binaries(&self, forest_labels: &ForestLabels) -> DeployedBinaries {
+    pub fn deployed_binaries(&self, forest_labels: &ForestCloudLabels) -> DeployedBinaries {
         let text = self.path(forest_labels).and_then(|path| std::fs::read(path).ok());
         DeployedBinaries(text.and_then(|text| serde_json::from_slice(&text).ok()).unwrap_or_default())
     }
@@ -168,8 +168,8 @@ impl DeploymentRecords {
     /// Returns a [`CliError`] if the record cannot be written.
     pub fn record_binaries<'a>(
         &self,
-        forest_labels: &ForestLabels,
-        binaries: impl IntoIterator<Item = (BinaryRole, &'a Artifact)>,
+        forest_labels: &ForestCloudLabels,
+        binaries: impl IntoIterator<Item = (NodeBinaryKind, &'a ShareArtifactFile)>,
     ) -> Result<(), CliError> {
         let (Some(dir), Some(path)) = (&self.0, self.path(forest_labels)) else { return Ok(()) };
         let previous = self.deployed_binaries(forest_labels);
@@ -183,13 +183,13 @@ impl DeploymentRecords {
         atomic_file::replace(&path, &format!("{text}\n"))
     }
 
-    fn launch_options_path(&self, forest_labels: &ForestLabels) -> Option<PathBuf> {
+    fn launch_options_path(&self, forest_labels: &ForestCloudLabels) -> Option<PathBuf> {
         Some(self.path(forest_labels)?.with_extension("launch-options.json"))
     }
 
     /// Returns the engine launch options that this CLI host sent to the nodes of this forest instance.
     #[must_use]
-    pub fn launch_options(&self, forest_labels: &ForestLabels) -> LaunchOptions {
+    pub fn launch_options(&self, forest_labels: &ForestCloudLabels) -> StoredEngineLaunchOptions {
         let text = self.launch_options_path(forest_labels).and_then(|path| std::fs::read(path).ok());
         text.and_then(|text| serde_json::from_slice(&text).ok()).unwrap_or_default()
     }
@@ -200,8 +200,8 @@ impl DeploymentRecords {
     /// Returns a [`CliError`] if the record cannot be written.
     pub fn record_launch_options(
         &self,
-        forest_labels: &ForestLabels,
-        launch_options: &LaunchOptions,
+        forest_labels: &ForestCloudLabels,
+        launch_options: &StoredEngineLaunchOptions,
     ) -> Result<(), CliError> {
         let (Some(dir), Some(path)) = (&self.0, self.launch_options_path(forest_labels)) else {
             return Ok(());
@@ -211,7 +211,7 @@ impl DeploymentRecords {
     }
 
     /// Deletes the local deployment records of a forest instance that no longer exists.
-    pub fn delete(&self, forest_labels: &ForestLabels) {
+    pub fn delete(&self, forest_labels: &ForestCloudLabels) {
         if let Some(path) = self.launch_options_path(forest_labels) {
             // The file may not exist.
             let _ = std::fs::remove_file(path);
@@ -227,12 +227,12 @@ impl DeploymentRecords {
 mod tests {
     use super::*;
 
-    fn artifact(name: &str, digit: char) -> Artifact {
-        Artifact { file: format!("{name}-{digit}"), sha256: digit.to_string().repeat(64) }
+    fn artifact(name: &str, digit: char) -> ShareArtifactFile {
+        ShareArtifactFile { file: format!("{name}-{digit}"), sha256: digit.to_string().repeat(64) }
     }
 
-    fn binaries(agent: char, engine: char) -> Binaries {
-        Binaries {
+    fn binaries(agent: char, engine: char) -> NodeBinariesOnShare {
+        NodeBinariesOnShare {
             architecture: "x86_64".to_owned(),
             agent: artifact("forest-agent", agent),
             engine_kind: EngineKind::NatsServer,
@@ -241,18 +241,18 @@ mod tests {
         }
     }
 
-    fn deployed_record(binaries: &Binaries) -> DeployedBinaries {
+    fn deployed_record(binaries: &NodeBinariesOnShare) -> DeployedBinaries {
         DeployedBinaries(
             binaries.with_roles().map(|(role, binary)| (role.key().to_owned(), binary.clone())).collect(),
         )
     }
 
-    fn binary_args(agent: bool, engine: bool) -> args::BinaryArgs {
+    fn binary_args(agent: bool, engine: bool) -> args::NodeBinaryArgs {
         let file = |is_specified: bool| is_specified.then(|| PathBuf::from("/file"));
-        args::BinaryArgs {
+        args::NodeBinaryArgs {
             agent_binary: file(agent),
             engine_binary: file(engine),
-            ..args::BinaryArgs::default()
+            ..args::NodeBinaryArgs::default()
         }
     }
 
@@ -261,7 +261,9 @@ mod tests {
         let recorded = binaries('e', '1');
         let local_binaries = binaries('1', '1');
         let no_args = binary_args(false, false);
-        let rejection = |deployed: &DeployedBinaries, local: Option<&Binaries>, args: &args::BinaryArgs| {
+        let rejection = |deployed: &DeployedBinaries,
+                         local: Option<&NodeBinariesOnShare>,
+                         args: &args::NodeBinaryArgs| {
             select_trusted_binaries(&recorded, deployed, local, args).unwrap_err().message
         };
         let message = rejection(&DeployedBinaries::default(), None, &no_args);
@@ -291,7 +293,7 @@ mod tests {
             Ok(recorded.clone())
         );
         // An engine of a different kind cannot replace the forest's engine.
-        let other = Binaries { engine_kind: EngineKind::Nimsforest, ..recorded.clone() };
+        let other = NodeBinariesOnShare { engine_kind: EngineKind::Nimsforest, ..recorded.clone() };
         assert!(
             select_trusted_binaries(
                 &other,
@@ -307,18 +309,23 @@ mod tests {
     fn deployment_record_is_private_and_deleted_with_the_forest() {
         use std::os::unix::fs::PermissionsExt as _;
         let home = tempfile::tempdir().unwrap();
-        let records =
-            DeploymentRecords::new(&Environment::from([("XDG_STATE_HOME", home.path().to_str().unwrap())]));
-        let forest_labels = ForestLabels { forest: "grove".parse().unwrap(), instance_id: "p1".to_owned() };
+        let records = DeployedBinariesStore::new(&EnvironmentVariables::from([(
+            "XDG_STATE_HOME",
+            home.path().to_str().unwrap(),
+        )]));
+        let forest_labels =
+            ForestCloudLabels { forest: "grove".parse().unwrap(), instance_id: "p1".to_owned() };
         assert_eq!(records.deployed_binaries(&forest_labels), DeployedBinaries::default());
         records.record_binaries(&forest_labels, binaries('1', '1').with_roles()).unwrap();
         records
-            .record_binaries(&forest_labels, [(BinaryRole::Agent, &artifact("forest-agent", '2'))])
+            .record_binaries(&forest_labels, [(NodeBinaryKind::Agent, &artifact("forest-agent", '2'))])
             .unwrap();
         assert!(records.deployed_binaries(&forest_labels).contains_all(&binaries('2', '1')));
         assert_eq!(
-            records
-                .deployed_binaries(&ForestLabels { instance_id: "p2".to_owned(), ..forest_labels.clone() }),
+            records.deployed_binaries(&ForestCloudLabels {
+                instance_id: "p2".to_owned(),
+                ..forest_labels.clone()
+            }),
             DeployedBinaries::default()
         );
         let path = home.path().join("morpheus/binaries/grove-p1.json");

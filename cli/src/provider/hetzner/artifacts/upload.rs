@@ -10,32 +10,32 @@ use jiff::Timestamp;
 
 use crate::elf::CpuArchitecture;
 use crate::error::CliError;
-use crate::forest::artifacts::{Artifact, Binaries};
-use crate::forest::launch_options::{LaunchInputs, LaunchOptions};
-use crate::forest::provider::UpgradePaths;
+use crate::forest::artifacts::{NodeBinariesOnShare, ShareArtifactFile};
+use crate::forest::launch_options::{EngineEnvAndFiles, StoredEngineLaunchOptions};
+use crate::forest::provider::UpgradeBinaryPaths;
 use crate::forest::record;
-use crate::provider::hetzner::artifacts::trust::{BinaryRole, DeployedBinaries};
-use crate::provider::hetzner::artifacts::{BinarySet, SHARE_BIN_DIR, TargetPlatform};
+use crate::provider::hetzner::artifacts::trust::{DeployedBinaries, NodeBinaryKind};
+use crate::provider::hetzner::artifacts::{NodeBinarySet, SHARE_BIN_DIR, TargetPlatform};
 use crate::provider::hetzner::context::HetznerProvider;
-use crate::provider::hetzner::preflight::HetznerPreflight;
+use crate::provider::hetzner::preflight::HetznerPreflightResult;
 use crate::provider::hetzner::record::HetznerForestRecord;
 use crate::provider::hetzner::user_data::download_from_share;
 use crate::sanitize;
 use crate::ui::progress::ProgressReporter;
 
 /// The binaries that a Hetzner forest is being upgraded to.
-pub(crate) struct HetznerUpgrade {
+pub(crate) struct HetznerUpgradeBinaries {
     /// All binaries that the nodes will run, including the new files.
-    pub(crate) binary_set: BinarySet,
+    pub(crate) binary_set: NodeBinarySet,
     /// The binaries that nodes are asked to upgrade to. These are only the ones that the operator specified on this CLI
     /// host, now or in the upgrade being resumed. The registry alone cannot cause an upgrade.
-    pub(crate) changed_binaries: Vec<(BinaryRole, Artifact)>,
+    pub(crate) changed_binaries: Vec<(NodeBinaryKind, ShareArtifactFile)>,
 }
 
-impl HetznerUpgrade {
+impl HetznerUpgradeBinaries {
     /// Returns each changed binary as the name of its `forest-agent upgrade` option and its location on a node.
     pub(crate) fn downloads(&self) -> Result<Vec<(&'static str, DownloadSource)>, CliError> {
-        let option = |role| if role == BinaryRole::Agent { "agent" } else { "engine" };
+        let option = |role| if role == NodeBinaryKind::Agent { "agent" } else { "engine" };
         self.changed_binaries
             .iter()
             .map(|(role, binary)| Ok((option(*role), download_from_share(binary)?)))
@@ -48,8 +48,8 @@ impl HetznerProvider {
     pub(crate) fn inspect_upgrade_binaries(
         &self,
         record: &HetznerForestRecord,
-        files: UpgradePaths<'_>,
-    ) -> Result<HetznerUpgrade, CliError> {
+        files: UpgradeBinaryPaths<'_>,
+    ) -> Result<HetznerUpgradeBinaries, CliError> {
         let current = record.binaries.as_ref().ok_or_else(|| {
             let message =
                 format!("the registry does not record which binaries the nodes of {} run", record.id);
@@ -64,14 +64,14 @@ impl HetznerProvider {
             CliError::new(Reason::BinaryArchitecture, message)
         })?;
         let platform = TargetPlatform { architecture, image: self.machine.image.clone() };
-        let binary_set = BinarySet::for_upgrade(current, files.agent, files.engine, platform)?;
+        let binary_set = NodeBinarySet::for_upgrade(current, files.agent, files.engine, platform)?;
         let changed_binaries = select_changed_binaries(
             files,
             record,
             &binary_set.to_record(),
             &self.deployment_records.deployed_binaries(&record.forest_labels()),
         );
-        Ok(HetznerUpgrade { binary_set, changed_binaries })
+        Ok(HetznerUpgradeBinaries { binary_set, changed_binaries })
     }
 
     /// Uploads the engines' launch options: variables into the forest's secrets, and files next to the binaries.
@@ -79,8 +79,8 @@ impl HetznerProvider {
     pub(crate) async fn upload_launch_options(
         &self,
         record: &HetznerForestRecord,
-        launch_inputs: &LaunchInputs,
-    ) -> Result<LaunchOptions, CliError> {
+        launch_inputs: &EngineEnvAndFiles,
+    ) -> Result<StoredEngineLaunchOptions, CliError> {
         let forest = &record.id;
         let forest_labels = record.forest_labels();
         if launch_inputs.launch_options.is_empty() {
@@ -111,7 +111,7 @@ impl HetznerProvider {
     pub(crate) fn record_deployment(
         &self,
         record: &mut HetznerForestRecord,
-        preflight: &HetznerPreflight,
+        preflight: &HetznerPreflightResult,
     ) -> Result<(), CliError> {
         let forest = record.id.clone();
         let binaries = &preflight.binaries;
@@ -136,8 +136,8 @@ impl HetznerProvider {
     /// Atomically uploads each binary that is not on the share yet.
     pub(crate) async fn upload_missing_binaries(
         &self,
-        binaries: impl IntoIterator<Item = &Artifact>,
-        binary_set: Option<&BinarySet>,
+        binaries: impl IntoIterator<Item = &ShareArtifactFile>,
+        binary_set: Option<&NodeBinarySet>,
         progress: &mut ProgressReporter,
     ) -> Result<(), CliError> {
         for binary in binaries {
@@ -170,18 +170,18 @@ impl HetznerProvider {
 /// Returns the binaries to upgrade: those specified now and, for an interrupted upgrade, those that this CLI host has
 /// already deployed. Each node keeps its other binaries.
 fn select_changed_binaries(
-    files: UpgradePaths<'_>,
+    files: UpgradeBinaryPaths<'_>,
     record: &HetznerForestRecord,
-    binaries: &Binaries,
+    binaries: &NodeBinariesOnShare,
     deployed: &DeployedBinaries,
-) -> Vec<(BinaryRole, Artifact)> {
-    let is_specified = |file: Option<&Path>, role, binary: &Artifact| {
+) -> Vec<(NodeBinaryKind, ShareArtifactFile)> {
+    let is_specified = |file: Option<&Path>, role, binary: &ShareArtifactFile| {
         file.is_some() || record.upgrading.is_some() && deployed.contains(role, binary)
     };
-    let should_upgrade = |role: BinaryRole, binary: &Artifact| match role {
-        BinaryRole::Agent => is_specified(files.agent, role, binary),
-        BinaryRole::Engine(_) => is_specified(files.engine, role, binary),
-        BinaryRole::Witness => false,
+    let should_upgrade = |role: NodeBinaryKind, binary: &ShareArtifactFile| match role {
+        NodeBinaryKind::Agent => is_specified(files.agent, role, binary),
+        NodeBinaryKind::Engine(_) => is_specified(files.engine, role, binary),
+        NodeBinaryKind::Witness => false,
     };
     let changed = binaries.with_roles().filter(|(role, binary)| should_upgrade(*role, binary));
     changed.map(|(role, binary)| (role, binary.clone())).collect()

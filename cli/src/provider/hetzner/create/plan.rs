@@ -7,16 +7,18 @@ use forest_core::id::NodeId;
 use forest_core::reason::Reason;
 
 use crate::error::CliError;
-use crate::provider::hetzner::api::types::{CloudFirewall, CloudServer, FirewallRule, ServerStatus, SshKey};
-use crate::provider::hetzner::api::{ApiError, ApiErrorCode};
+use crate::provider::hetzner::api::types::{
+    CloudFirewall, CloudServer, CloudServerStatus, FirewallRule, SshKey,
+};
+use crate::provider::hetzner::api::{HetznerApiError, HetznerErrorCode};
 use crate::provider::hetzner::inventory::CloudInventory;
-use crate::provider::hetzner::labels::ForestLabels;
+use crate::provider::hetzner::labels::ForestCloudLabels;
 
 /// The desired Hetzner resources of a forest: servers, firewall rules and SSH key.
 #[derive(Debug, Clone, PartialEq)]
-pub struct DesiredServers {
+pub struct DesiredCloudResources {
     /// The forest instance that owns the Hetzner resources.
-    pub forest_labels: ForestLabels,
+    pub forest_labels: ForestCloudLabels,
     /// The nodes that need a Hetzner server.
     pub nodes: Vec<NodeId>,
     /// SSH key that may log in to the new servers.
@@ -45,7 +47,7 @@ impl SshPublicKey {
 
 /// One step of the plan that creates a forest's Hetzner servers and their supporting resources.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub enum CreateStep {
+pub enum ServerCreationStep {
     UploadSshKey,
     CreateFirewall,
     /// Set the rules of the firewall with this ID.
@@ -72,7 +74,7 @@ pub enum CreateStep {
 
 /// Server creation failures that this command has encountered and that Hetzner's API listings do not reveal.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub struct FailedAttempts {
+pub struct ServerCreationFailures {
     /// Indexes of the offers (pairs of server type and location) that are sold out.
     pub sold_out_offers: BTreeSet<usize>,
     /// Resource names that the Hetzner API rejected as already in use.
@@ -83,7 +85,7 @@ pub struct FailedAttempts {
 
 /// Reason why a forest's Hetzner servers cannot be created.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum CreationBlocked {
+pub enum ServerCreationBlocker {
     /// The Hetzner project has resources of another forest instance with the same name.
     #[error("the project has resources of another forest named {forest}: {}", .names.join(", "))]
     ForeignResources {
@@ -99,34 +101,41 @@ pub enum CreationBlocked {
     SoldOut,
 }
 
-impl From<CreationBlocked> for CliError {
-    fn from(blocked: CreationBlocked) -> Self {
+impl From<ServerCreationBlocker> for CliError {
+    fn from(blocked: ServerCreationBlocker) -> Self {
         let reason = match blocked {
-            CreationBlocked::ForeignResources { .. } | CreationBlocked::NameTaken(_) => {
+            ServerCreationBlocker::ForeignResources { .. } | ServerCreationBlocker::NameTaken(_) => {
                 Reason::HetznerNameTaken
             }
-            CreationBlocked::SoldOut => Reason::HetznerUnavailable,
+            ServerCreationBlocker::SoldOut => Reason::HetznerUnavailable,
         };
         Self::new(reason, format!("Hetzner Cloud: {blocked}; {}", reason.remedy()))
     }
 }
 
-impl FailedAttempts {
+impl ServerCreationFailures {
     /// Records a failed server creation step. Returns `false` if planning again cannot help, in which case the command
     /// must fail.
-    pub fn record_failure(&mut self, desired: &DesiredServers, step: &CreateStep, err: &ApiError) -> bool {
+    pub fn record_failure(
+        &mut self,
+        desired: &DesiredCloudResources,
+        step: &ServerCreationStep,
+        err: &HetznerApiError,
+    ) -> bool {
         match (step, err.code()) {
-            (CreateStep::CreateServer { offer, .. }, Some(ApiErrorCode::Unavailable)) => {
+            (ServerCreationStep::CreateServer { offer, .. }, Some(HetznerErrorCode::Unavailable)) => {
                 self.sold_out_offers.insert(*offer);
             }
-            (_, Some(ApiErrorCode::Uniqueness)) => {
+            (_, Some(HetznerErrorCode::Uniqueness)) => {
                 let Some(name) = step.created_resource_name(desired) else { return false };
                 self.taken_names.insert(name);
             }
             // The resource was deleted concurrently, which the next listing will show.
             (
-                CreateStep::PowerOn(_) | CreateStep::DeleteFailedServer(_) | CreateStep::SetFirewallRules(_),
-                Some(ApiErrorCode::NotFound),
+                ServerCreationStep::PowerOn(_)
+                | ServerCreationStep::DeleteFailedServer(_)
+                | ServerCreationStep::SetFirewallRules(_),
+                Some(HetznerErrorCode::NotFound),
             ) => {}
             _ => return false,
         }
@@ -134,9 +143,9 @@ impl FailedAttempts {
     }
 }
 
-impl CreateStep {
+impl ServerCreationStep {
     /// Returns the name of the Hetzner resource that a plan step creates.
-    fn created_resource_name(&self, desired: &DesiredServers) -> Option<String> {
+    fn created_resource_name(&self, desired: &DesiredCloudResources) -> Option<String> {
         match self {
             Self::UploadSshKey => desired.key.as_ref().map(|key| key.name.clone()),
             Self::CreateFirewall => Some(desired.forest_labels.firewall_name()),
@@ -150,53 +159,58 @@ impl CreateStep {
 /// Returns the next steps towards creating a forest's Hetzner servers, which can run concurrently. `offer_count` is the
 /// number of offers (pairs of server type and location), which are tried in index order.
 pub fn next_steps(
-    desired: &DesiredServers,
+    desired: &DesiredCloudResources,
     offer_count: usize,
     inventory: &CloudInventory,
-    failed_attempts: &FailedAttempts,
-) -> Result<Vec<CreateStep>, CreationBlocked> {
+    failed_attempts: &ServerCreationFailures,
+) -> Result<Vec<ServerCreationStep>, ServerCreationBlocker> {
     let names = inventory.foreign_names(&desired.forest_labels);
     if !names.is_empty() {
-        return Err(CreationBlocked::ForeignResources {
+        return Err(ServerCreationBlocker::ForeignResources {
             forest: desired.forest_labels.forest.to_string(),
             names,
         });
     }
     // Create the supporting resources first, so that servers are behind the firewall from the start.
-    let steps = match ServerPrerequisites::find(desired, inventory) {
+    let steps = match CloudServerPrerequisites::find(desired, inventory) {
         Ok(prerequisites) => server_steps(desired, offer_count, inventory, failed_attempts, &prerequisites)?,
         Err(missing) => missing,
     };
     let new_names = steps.iter().filter_map(|step| step.created_resource_name(desired));
     match new_names.into_iter().find(|name| failed_attempts.taken_names.contains(name)) {
-        Some(name) => Err(CreationBlocked::NameTaken(name)),
+        Some(name) => Err(ServerCreationBlocker::NameTaken(name)),
         None => Ok(steps),
     }
 }
 
 /// The supporting Hetzner resources, such as the firewall, that must exist before servers are created.
-struct ServerPrerequisites<'a> {
+struct CloudServerPrerequisites<'a> {
     firewall: &'a CloudFirewall,
     key: Option<u64>,
 }
 
-impl<'a> ServerPrerequisites<'a> {
+impl<'a> CloudServerPrerequisites<'a> {
     /// Returns the supporting Hetzner resources that servers need, such as the firewall, or the steps that are needed
     /// to complete them.
-    fn find(desired: &DesiredServers, inventory: &'a CloudInventory) -> Result<Self, Vec<CreateStep>> {
+    fn find(
+        desired: &DesiredCloudResources,
+        inventory: &'a CloudInventory,
+    ) -> Result<Self, Vec<ServerCreationStep>> {
         let mut missing = Vec::new();
         let key = desired.key.as_ref().map(|key| key.find_in(&inventory.ssh_keys));
         if matches!(key, Some(None)) {
-            missing.push(CreateStep::UploadSshKey);
+            missing.push(ServerCreationStep::UploadSshKey);
         }
         let groups: BTreeSet<String> =
             desired.nodes.iter().map(|node| desired.forest_labels.placement_group_name(node)).collect();
         let exists = |name: &String| inventory.placement_groups.iter().any(|group| group.name == *name);
-        missing.extend(groups.into_iter().filter(|name| !exists(name)).map(CreateStep::CreatePlacementGroup));
+        missing.extend(
+            groups.into_iter().filter(|name| !exists(name)).map(ServerCreationStep::CreatePlacementGroup),
+        );
         match inventory.firewalls.first() {
-            None => missing.push(CreateStep::CreateFirewall),
+            None => missing.push(ServerCreationStep::CreateFirewall),
             Some(firewall) if !are_rules_equivalent(&firewall.rules, &desired.rules) => {
-                missing.push(CreateStep::SetFirewallRules(firewall.id));
+                missing.push(ServerCreationStep::SetFirewallRules(firewall.id));
             }
             Some(firewall) if missing.is_empty() => {
                 return Ok(Self { firewall, key: key.flatten().map(|key| key.id) });
@@ -208,12 +222,12 @@ impl<'a> ServerPrerequisites<'a> {
 }
 
 fn server_steps(
-    desired: &DesiredServers,
+    desired: &DesiredCloudResources,
     offer_count: usize,
     inventory: &CloudInventory,
-    failed_attempts: &FailedAttempts,
-    prerequisites: &ServerPrerequisites<'_>,
-) -> Result<Vec<CreateStep>, CreationBlocked> {
+    failed_attempts: &ServerCreationFailures,
+    prerequisites: &CloudServerPrerequisites<'_>,
+) -> Result<Vec<ServerCreationStep>, ServerCreationBlocker> {
     let mut steps = Vec::new();
     for node in &desired.nodes {
         if let Some(server) = inventory.servers.iter().find(|server| server.name == node.as_str()) {
@@ -222,7 +236,7 @@ fn server_steps(
         }
         let offer = (0..offer_count)
             .find(|offer| !failed_attempts.sold_out_offers.contains(offer))
-            .ok_or(CreationBlocked::SoldOut)?;
+            .ok_or(ServerCreationBlocker::SoldOut)?;
         let group = desired.forest_labels.placement_group_name(node);
         let group = inventory
             .placement_groups
@@ -231,19 +245,22 @@ fn server_steps(
             .map_or(0, |candidate| candidate.id);
         let firewall = prerequisites.firewall.id;
         let key = prerequisites.key;
-        steps.push(CreateStep::CreateServer { node: node.clone(), offer, firewall, group, key });
+        steps.push(ServerCreationStep::CreateServer { node: node.clone(), offer, firewall, group, key });
     }
     Ok(steps)
 }
 
 /// Returns the step, such as powering on, that an existing Hetzner server still needs, if any.
-fn step_for_existing_server(server: &CloudServer, failed_attempts: &FailedAttempts) -> Option<CreateStep> {
+fn step_for_existing_server(
+    server: &CloudServer,
+    failed_attempts: &ServerCreationFailures,
+) -> Option<ServerCreationStep> {
     match server.status {
-        ServerStatus::Deleting => Some(CreateStep::Wait),
+        CloudServerStatus::Deleting => Some(ServerCreationStep::Wait),
         _ if failed_attempts.failed_servers.contains(&server.id) => {
-            Some(CreateStep::DeleteFailedServer(server.id))
+            Some(ServerCreationStep::DeleteFailedServer(server.id))
         }
-        ServerStatus::Off => Some(CreateStep::PowerOn(server.id)),
+        CloudServerStatus::Off => Some(ServerCreationStep::PowerOn(server.id)),
         _ => None,
     }
 }

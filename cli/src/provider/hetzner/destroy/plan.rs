@@ -1,13 +1,13 @@
 //! Plans the deletion of a forest's cloud resources. The module is pure, like
 //! [`crate::provider::hetzner::create::plan`]. An empty plan means that everything is gone.
 
-use crate::provider::hetzner::api::types::{ServerStatus, SshKey};
+use crate::provider::hetzner::api::types::{CloudServerStatus, SshKey};
 use crate::provider::hetzner::inventory::CloudInventory;
-use crate::provider::hetzner::labels::{ForestLabels, MANAGED_BY_LABEL};
+use crate::provider::hetzner::labels::{ForestCloudLabels, MANAGED_BY_LABEL};
 
 /// One step of the plan that deletes a forest's Hetzner resources.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum DestroyStep {
+pub enum CloudTeardownStep {
     DeleteServer(u64),
     /// Detach the Hetzner firewall from the servers that its label selector matches, so that it can be deleted.
     DetachFirewall(u64),
@@ -19,20 +19,24 @@ pub enum DestroyStep {
 
 /// Returns the next steps towards deleting a forest's Hetzner resources, which can run concurrently. Servers are
 /// deleted first because the firewall and placement groups are in use until then.
-pub fn next_steps(forest_labels: &ForestLabels, inventory: &CloudInventory) -> Vec<DestroyStep> {
+pub fn next_steps(forest_labels: &ForestCloudLabels, inventory: &CloudInventory) -> Vec<CloudTeardownStep> {
     let owned = inventory.owned_by(forest_labels);
     if !owned.servers.is_empty() {
         let step = |status, id| {
-            if status == ServerStatus::Deleting { DestroyStep::Wait } else { DestroyStep::DeleteServer(id) }
+            if status == CloudServerStatus::Deleting {
+                CloudTeardownStep::Wait
+            } else {
+                CloudTeardownStep::DeleteServer(id)
+            }
         };
         return owned.servers.iter().map(|server| step(server.status, server.id)).collect();
     }
     let firewalls = owned.firewalls.iter().map(|firewall| match firewall.applied_to.is_empty() {
-        true => DestroyStep::DeleteFirewall(firewall.id),
-        false => DestroyStep::DetachFirewall(firewall.id),
+        true => CloudTeardownStep::DeleteFirewall(firewall.id),
+        false => CloudTeardownStep::DetachFirewall(firewall.id),
     });
     firewalls
-        .chain(owned.placement_groups.iter().map(|group| DestroyStep::DeletePlacementGroup(group.id)))
+        .chain(owned.placement_groups.iter().map(|group| CloudTeardownStep::DeletePlacementGroup(group.id)))
         .collect()
 }
 

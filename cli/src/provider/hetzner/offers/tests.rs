@@ -6,7 +6,7 @@ fn now() -> Timestamp {
     "2026-11-22T20:16:55Z".parse().unwrap()
 }
 
-fn sample_server_type(name: &str, arch: &str, price: &str, location_names: &[&str]) -> ServerType {
+fn sample_server_type(name: &str, arch: &str, price: &str, location_names: &[&str]) -> HetznerServerType {
     let prices: Vec<_> = location_names
         .iter()
         .map(|location_name| json!({"location": location_name, "price_monthly": {"net": price, "gross": price}}))
@@ -19,7 +19,7 @@ fn sample_server_type(name: &str, arch: &str, price: &str, location_names: &[&st
     serde_json::from_value(text).unwrap()
 }
 
-fn catalogue() -> ServerCatalogue {
+fn catalogue() -> HetznerServerCatalogue {
     let location = |name: &str, zone: &str| DatacenterLocation {
         name: name.to_owned(),
         city: String::new(),
@@ -31,7 +31,7 @@ fn catalogue() -> ServerCatalogue {
         architecture: arch.to_owned(),
         deprecated: None,
     };
-    ServerCatalogue {
+    HetznerServerCatalogue {
         types: vec![
             sample_server_type("cpx22", "x86", "6.49", &["fsn1", "hel1"]),
             sample_server_type("cx23", "x86", "3.49", &["fsn1", "nbg1"]),
@@ -48,15 +48,15 @@ fn catalogue() -> ServerCatalogue {
     }
 }
 
-fn machine(server_type: Option<&str>, fallback: &[&str]) -> MachineConfig {
-    MachineConfig {
+fn machine(server_type: Option<&str>, fallback: &[&str]) -> CloudMachineConfig {
+    CloudMachineConfig {
         server_type: server_type.map(str::to_owned),
         fallback_types: fallback.iter().map(|name| (*name).to_owned()).collect(),
-        ..MachineConfig::default()
+        ..CloudMachineConfig::default()
     }
 }
 
-fn offer_summaries(config: &MachineConfig, catalogue: &ServerCatalogue) -> Vec<String> {
+fn offer_summaries(config: &CloudMachineConfig, catalogue: &HetznerServerCatalogue) -> Vec<String> {
     let offers = rank_offers(config, catalogue, now()).unwrap();
     offers
         .iter()
@@ -86,7 +86,7 @@ fn offers_list_all_types_in_the_preferred_location_before_its_neighbours() {
 #[test]
 fn retired_types_are_skipped() {
     let mut catalogue = catalogue();
-    let notice = DeprecationNotice { unavailable_after: "2026-01-01T00:00:00Z".to_owned() };
+    let notice = ServerTypeDeprecation { unavailable_after: "2026-01-01T00:00:00Z".to_owned() };
     catalogue.types[1].locations[0].deprecation = Some(notice.clone());
     let config = machine(Some("cx23"), &["cpx22"]);
     assert_eq!(offer_summaries(&config, &catalogue), ["cpx22@fsn1 1", "cx23@nbg1 1", "cpx22@hel1 1"]);
@@ -98,7 +98,7 @@ fn retired_types_are_skipped() {
 
 #[test]
 fn error_names_the_config_value_that_matches_nothing() {
-    let error_message = |config: &MachineConfig| {
+    let error_message = |config: &CloudMachineConfig| {
         let err = rank_offers(config, &catalogue(), now()).unwrap_err();
         assert_eq!(err.reason, Reason::ConfigInvalid);
         err.message
@@ -108,11 +108,12 @@ fn error_names_the_config_value_that_matches_nothing() {
         message.contains("unknown value `cx24` (did you mean cx23?); valid values: cpx22, cx23, cax11"),
         "{message}"
     );
-    let message = error_message(&MachineConfig { location: "fsn2".to_owned(), ..machine(None, &[]) });
+    let message = error_message(&CloudMachineConfig { location: "fsn2".to_owned(), ..machine(None, &[]) });
     assert!(message.contains("location: unknown value `fsn2` (did you mean fsn1?)"), "{message}");
-    let message = error_message(&MachineConfig { location: "ash".to_owned(), ..machine(Some("cx23"), &[]) });
+    let message =
+        error_message(&CloudMachineConfig { location: "ash".to_owned(), ..machine(Some("cx23"), &[]) });
     assert!(message.contains("cx23 is not available in ash"), "{message}");
-    let without_images = ServerCatalogue { images: Vec::new(), ..catalogue() };
+    let without_images = HetznerServerCatalogue { images: Vec::new(), ..catalogue() };
     assert!(
         rank_offers(&machine(None, &[]), &without_images, now())
             .unwrap_err()

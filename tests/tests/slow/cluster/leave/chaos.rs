@@ -13,7 +13,7 @@ use forest_tests::wait::{sleep_before_fault, wait_until};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
-use crate::common::chaos::{KillTarget, kill_and_restart, run_rounds};
+use crate::common::chaos::{ChaosKillTarget, kill_and_restart, run_rounds};
 use crate::common::cluster::TestForest;
 use crate::common::streams::replicated_stream_config;
 
@@ -38,7 +38,8 @@ fn leave_completes_without_data_loss_despite_random_kills() {
         for _ in 0..random.random_range(1..4) {
             let wait = Duration::from_millis(random.random_range(0..4000));
             sleep_before_fault(wait);
-            let victim = [KillTarget::Agent, KillTarget::Engine, KillTarget::Host][random.random_range(0..3)];
+            let victim = [ChaosKillTarget::Agent, ChaosKillTarget::Engine, ChaosKillTarget::Host]
+                [random.random_range(0..3)];
             let victim_node = kill_and_restart(&mut forest, victim, &mut random);
             history.push(format!("{victim:?} of {victim_node} killed after {} ms", wait.as_millis()));
         }

@@ -16,13 +16,13 @@ use crate::machines::GuestVm;
 use crate::machines::lab::STORAGE_BOX_IP;
 use crate::machines::storage_box::{SUBACCOUNT_HOST, USER};
 use anyhow::{Context, ensure};
-use forest_tests::fake_hetzner::SubaccountCredentials;
+use forest_tests::fake_hetzner::StorageBoxSubaccountLogin;
 use forest_tests::nats;
 use forest_tests::wait::{WAIT_TIMEOUT, sleep_poll_interval};
 use serde_json::Value;
 
 use crate::fixture::{FOREST, VmFixture, print_observation};
-use project::{CloudProject, CommandResult};
+use project::{FakeHetznerCloudProject, MorpheusRunResult};
 
 /// The number of nodes in a `medium` forest.
 const NODES: usize = 3;
@@ -35,7 +35,7 @@ pub(super) fn run(fixture: &mut VmFixture, guests: &mut Vec<GuestVm>) -> anyhow:
     fixture.lab.storage.reset()?;
     fs::remove_dir_all(fixture.lab.storage.forest_dir())?;
     override_hosts_file(fixture)?;
-    let mut project = CloudProject::new(fixture)?;
+    let mut project = FakeHetznerCloudProject::new(fixture)?;
     init_and_plant(fixture, guests, &mut project)?;
     check_user_data(guests, &project)?;
     check_machines(fixture, guests)?;
@@ -55,7 +55,7 @@ fn override_hosts_file(fixture: &VmFixture) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn report_and_check_success(result: &CommandResult, command_line: &str) -> anyhow::Result<()> {
+fn report_and_check_success(result: &MorpheusRunResult, command_line: &str) -> anyhow::Result<()> {
     let output = result.output.trim_end().replace('\n', "\n      ");
     print_observation(
         &format!("$ {command_line}"),
@@ -68,7 +68,7 @@ fn report_and_check_success(result: &CommandResult, command_line: &str) -> anyho
 fn init_and_plant(
     fixture: &VmFixture,
     guests: &mut Vec<GuestVm>,
-    project: &mut CloudProject,
+    project: &mut FakeHetznerCloudProject,
 ) -> anyhow::Result<()> {
     let mut init = project.morpheus(&["init", "cloud", "--yes"])?;
     let result = project.run(fixture, guests, &mut init)?;
@@ -89,7 +89,7 @@ fn init_and_plant(
 
 /// Checks that each VM received exactly the user data of its `POST /servers` request, and has the address that the API
 /// reports.
-fn check_user_data(guests: &[GuestVm], project: &CloudProject) -> anyhow::Result<()> {
+fn check_user_data(guests: &[GuestVm], project: &FakeHetznerCloudProject) -> anyhow::Result<()> {
     let servers = project.api.project().resources("servers");
     for (id, request) in &project.created_servers {
         let name = request["name"].as_str().context("the create request has no server name")?;
@@ -150,7 +150,7 @@ fn check_machines(fixture: &VmFixture, guests: &mut [GuestVm]) -> anyhow::Result
 fn check_cluster(
     fixture: &VmFixture,
     guests: &mut Vec<GuestVm>,
-    project: &mut CloudProject,
+    project: &mut FakeHetznerCloudProject,
 ) -> anyhow::Result<()> {
     // Poll, because a healthy node may briefly warn on a loaded machine and the witness leaves asynchronously.
     for guest in guests.iter_mut() {
@@ -184,7 +184,7 @@ fn check_cluster(
 fn check_logs(
     fixture: &VmFixture,
     guests: &mut Vec<GuestVm>,
-    project: &mut CloudProject,
+    project: &mut FakeHetznerCloudProject,
 ) -> anyhow::Result<()> {
     let mut logs = project.morpheus(&["logs", FOREST])?;
     let result = project.run(fixture, guests, &mut logs)?;
@@ -201,7 +201,7 @@ fn check_logs(
 fn check_subaccounts(
     fixture: &VmFixture,
     guests: &mut Vec<GuestVm>,
-    project: &mut CloudProject,
+    project: &mut FakeHetznerCloudProject,
 ) -> anyhow::Result<()> {
     let last_node = format!("{FOREST}-node-{NODES}");
     let old_account = project.api.subaccount(&last_node).context("the node has no subaccount")?;
@@ -244,8 +244,8 @@ fn check_subaccounts(
 }
 
 /// Returns whether the account can access the share over SMB and over WebDAV, tested from `guest`.
-fn probe_share_access(guest: &GuestVm, account: &SubaccountCredentials) -> anyhow::Result<[bool; 2]> {
-    let SubaccountCredentials { username, password } = account;
+fn probe_share_access(guest: &GuestVm, account: &StorageBoxSubaccountLogin) -> anyhow::Result<[bool; 2]> {
+    let StorageBoxSubaccountLogin { username, password } = account;
     let options = format!("ip={STORAGE_BOX_IP},username={username},password={password},vers=3.1.1,seal");
     let mount =
         format!("mkdir -p /tmp/probe && mount -i -t cifs -o {options} //box.test/{username} /tmp/probe");
@@ -263,7 +263,7 @@ fn probe_share_access(guest: &GuestVm, account: &SubaccountCredentials) -> anyho
 fn check_teardown(
     fixture: &VmFixture,
     guests: &mut Vec<GuestVm>,
-    project: &mut CloudProject,
+    project: &mut FakeHetznerCloudProject,
 ) -> anyhow::Result<()> {
     let mut teardown = project.morpheus(&["teardown", FOREST, "--yes"])?;
     let result = project.run(fixture, guests, &mut teardown)?;

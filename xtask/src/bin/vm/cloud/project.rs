@@ -11,10 +11,10 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::{Duration, Instant};
 
 use crate::machines::storage_box::{PASSWORD_FRAGMENT, SUBACCOUNT_HOST, USER};
-use crate::machines::{GuestVm, VmHost};
+use crate::machines::{GuestVm, VmNetworkIdentity};
 use anyhow::{Context, bail, ensure};
 use forest_tests::executables::built_binary;
-use forest_tests::fake_hetzner::{ApiHooks, FakeHetzner, TOKEN};
+use forest_tests::fake_hetzner::{FakeHetzner, FakeHetznerCallbacks, TOKEN};
 use serde_json::Value;
 
 use crate::fixture::VmFixture;
@@ -42,12 +42,12 @@ bootcmd:
 "#;
 
 /// A VM creation or deletion requested through the fake Hetzner API, and the channel that reports its completion.
-struct VmRequest {
-    event: ServerEvent,
+struct VmLifecycleRequest {
+    event: CloudServerLifecycleEvent,
     done: Sender<()>,
 }
 
-enum ServerEvent {
+enum CloudServerLifecycleEvent {
     /// A server was created through the fake Hetzner API. Holds its id and the request body.
     Created(u64, Value),
     /// The server with this id was deleted through the fake Hetzner API.
@@ -55,17 +55,17 @@ enum ServerEvent {
 }
 
 /// The fake Hetzner Cloud project, and the environment in which morpheus runs against it.
-pub(super) struct CloudProject {
+pub(super) struct FakeHetznerCloudProject {
     pub(super) api: FakeHetzner,
     /// Every server that was created through the fake Hetzner API, as (id, request body).
     pub(super) created_servers: Vec<(u64, Value)>,
-    requests: Receiver<VmRequest>,
+    requests: Receiver<VmLifecycleRequest>,
     home: PathBuf,
     certificate: PathBuf,
 }
 
 /// The result of a morpheus command.
-pub(super) struct CommandResult {
+pub(super) struct MorpheusRunResult {
     /// The exit code of the morpheus command.
     pub(super) code: Option<i32>,
     /// The morpheus command's stdout and stderr, interleaved in order.
@@ -74,7 +74,7 @@ pub(super) struct CommandResult {
     pub(super) elapsed: Duration,
 }
 
-impl CloudProject {
+impl FakeHetznerCloudProject {
     /// Creates an empty fake Hetzner Cloud project and a new CLI environment.
     pub(super) fn new(fixture: &VmFixture) -> anyhow::Result<Self> {
         // Add a route to the servers' networks, and a default route so that the CLI sees IPv6 connectivity.
@@ -87,7 +87,7 @@ impl CloudProject {
         let on_subaccount_changed = Arc::new(move |username: &str, password: Option<&str>| {
             accounts.set_or_delete(username, password).expect("failed to update the Storage Box subaccount");
         });
-        let api = FakeHetzner::with_hooks(ApiHooks { on_subaccount_changed, ..hooks(sender) });
+        let api = FakeHetzner::with_hooks(FakeHetznerCallbacks { on_subaccount_changed, ..hooks(sender) });
         api.project().new_storage_box = (USER.to_owned(), "box.test".to_owned());
         api.project().subaccount_host = Some(SUBACCOUNT_HOST.to_owned());
         Ok(Self {
@@ -118,7 +118,7 @@ impl CloudProject {
         fixture: &VmFixture,
         guests: &mut Vec<GuestVm>,
         command: &mut Command,
-    ) -> anyhow::Result<CommandResult> {
+    ) -> anyhow::Result<MorpheusRunResult> {
         let started_at = Instant::now();
         let path = self.home.join("output.log");
         let output = File::create(&path)?;
@@ -140,7 +140,7 @@ impl CloudProject {
         for secret in [TOKEN, PASSWORD_FRAGMENT] {
             ensure!(!output.contains(secret), "morpheus printed a secret");
         }
-        Ok(CommandResult { code: status.code(), output, elapsed: started_at.elapsed() })
+        Ok(MorpheusRunResult { code: status.code(), output, elapsed: started_at.elapsed() })
     }
 
     /// Processes server deletions from the fake Hetzner API until no VM is left.
@@ -162,14 +162,14 @@ impl CloudProject {
         &mut self,
         fixture: &VmFixture,
         guests: &mut Vec<GuestVm>,
-        vm_request: VmRequest,
+        vm_request: VmLifecycleRequest,
     ) -> anyhow::Result<()> {
         match vm_request.event {
-            ServerEvent::Created(id, request) => {
+            CloudServerLifecycleEvent::Created(id, request) => {
                 guests.push(self.boot_vm(fixture, id, &request)?);
                 self.created_servers.push((id, request));
             }
-            ServerEvent::Deleted(id) => {
+            CloudServerLifecycleEvent::Deleted(id) => {
                 guests.retain(|guest| guest.ip() != lab_address(subnet_number(id), 1))
             }
         }
@@ -182,7 +182,7 @@ impl CloudProject {
     fn boot_vm(&self, fixture: &VmFixture, id: u64, request: &Value) -> anyhow::Result<GuestVm> {
         let text =
             |key: &str| request[key].as_str().with_context(|| format!("the create request has no `{key}`"));
-        let host = VmHost {
+        let host = VmNetworkIdentity {
             name: text("name")?.to_owned(),
             ip: lab_address(subnet_number(id), 1),
             prefix_len: PREFIX_LEN,
@@ -197,23 +197,25 @@ impl CloudProject {
 
 /// Returns hooks that forward server creation and deletion to `sender`, and make the fake Hetzner API report each VM's
 /// real address.
-fn hooks(sender: Sender<VmRequest>) -> ApiHooks {
+fn hooks(sender: Sender<VmLifecycleRequest>) -> FakeHetznerCallbacks {
     let created_sender = sender.clone();
     let deleted_sender = sender;
-    ApiHooks {
+    FakeHetznerCallbacks {
         server_network: Arc::new(|id| format!("{}/64", lab_address(subnet_number(id), 0))),
         on_server_created: Some(Arc::new(move |id, request| {
-            send_and_wait(&created_sender, ServerEvent::Created(id, request))
+            send_and_wait(&created_sender, CloudServerLifecycleEvent::Created(id, request))
         })),
-        on_server_deleted: Arc::new(move |id| send_and_wait(&deleted_sender, ServerEvent::Deleted(id))),
-        ..ApiHooks::default()
+        on_server_deleted: Arc::new(move |id| {
+            send_and_wait(&deleted_sender, CloudServerLifecycleEvent::Deleted(id))
+        }),
+        ..FakeHetznerCallbacks::default()
     }
 }
 
 /// Sends a request to create or delete a VM and waits until it is complete or the receiver is gone.
-fn send_and_wait(requests: &Sender<VmRequest>, event: ServerEvent) {
+fn send_and_wait(requests: &Sender<VmLifecycleRequest>, event: CloudServerLifecycleEvent) {
     let (done, completion) = channel();
-    if requests.send(VmRequest { event, done }).is_ok() {
+    if requests.send(VmLifecycleRequest { event, done }).is_ok() {
         let _ = completion.recv();
     }
 }

@@ -12,7 +12,7 @@ use anyhow::{Context, bail, ensure};
 use rustix::process::{Pid, Signal};
 use serde_json::Value;
 
-use super::clock_tick::ClockTicker;
+use super::clock_tick::VmTimerSignalSender;
 use super::run;
 use forest_tests::http;
 use forest_tests::wait::{sleep_poll_interval, sleep_poll_intervals, wait_until};
@@ -30,7 +30,7 @@ const POLL_INTERVAL_FACTOR: u64 = 10;
 
 /// A VM's network identity.
 #[derive(Debug, Clone)]
-pub(crate) struct VmHost {
+pub(crate) struct VmNetworkIdentity {
     /// The VM's hostname.
     pub(crate) name: String,
     /// The VM's IPv6 address.
@@ -43,17 +43,17 @@ pub(crate) struct VmHost {
 #[derive(Debug)]
 pub(crate) struct GuestVm {
     number: u8,
-    host: VmHost,
+    host: VmNetworkIdentity,
     dir: PathBuf,
     image: PathBuf,
     process: Option<Child>,
-    clock_ticker: Option<ClockTicker>,
+    clock_ticker: Option<VmTimerSignalSender>,
 }
 
 impl GuestVm {
     pub(super) fn new(
         number: u8,
-        host: VmHost,
+        host: VmNetworkIdentity,
         dir: &Path,
         image: &Path,
         user_data: &str,
@@ -151,7 +151,7 @@ impl GuestVm {
             .process_group(0)
             .spawn()
             .context("failed to start linux.uml")?;
-        self.clock_ticker = Some(ClockTicker::start(&child)?);
+        self.clock_ticker = Some(VmTimerSignalSender::start(&child)?);
         self.process = Some(child);
         Ok(())
     }

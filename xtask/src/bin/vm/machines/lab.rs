@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
 
-use super::guest::VmHost;
-use super::storage_box::StorageBox;
+use super::guest::VmNetworkIdentity;
+use super::storage_box::SimulatedHetznerStorageBox;
 use super::{GuestVm, run};
 
 /// The host's address on the bridge, where the Storage Box listens. The image's `/etc/hosts` maps `box.test` to it.
@@ -15,15 +15,15 @@ pub(crate) const STORAGE_BOX_IP: &str = "fd77::1";
 
 /// The VM test environment: a network bridge with a simulated Hetzner Storage Box.
 #[derive(Debug)]
-pub(crate) struct VmLab {
+pub(crate) struct VmTestEnvironment {
     dir: PathBuf,
     image: PathBuf,
     log_dir: PathBuf,
     /// The simulated Hetzner Storage Box that serves the share to the VMs.
-    pub(crate) storage: StorageBox,
+    pub(crate) storage: SimulatedHetznerStorageBox,
 }
 
-impl VmLab {
+impl VmTestEnvironment {
     /// Creates a VM test environment in `dir`, which must be a file system private to this process. VMs boot from
     /// `image`, and saved logs go to `log_dir`.
     ///
@@ -38,7 +38,7 @@ impl VmLab {
         run("ip", &["link", "add", "br0", "type", "bridge"])?;
         run("ip", &["link", "set", "br0", "up"])?;
         run("ip", &["-6", "addr", "add", &format!("{STORAGE_BOX_IP}/64"), "dev", "br0", "nodad"])?;
-        let storage = StorageBox::start(&dir.join("box"), image)?;
+        let storage = SimulatedHetznerStorageBox::start(&dir.join("box"), image)?;
         Ok(Self { dir: dir.to_owned(), image: image.to_owned(), log_dir: log_dir.to_owned(), storage })
     }
 
@@ -54,7 +54,11 @@ impl VmLab {
     /// Fails if its network device or seed ISO cannot be created.
     pub(crate) fn create_guest(&self, n: u8, user_data: &str) -> anyhow::Result<GuestVm> {
         let ip = Ipv6Addr::new(0xfd77, 0, 0, 0, 0, 0, 0, 0x10 + u16::from(n));
-        self.create_guest_with_host(n, VmHost { name: format!("vm{n}"), ip, prefix_len: 64 }, user_data)
+        self.create_guest_with_host(
+            n,
+            VmNetworkIdentity { name: format!("vm{n}"), ip, prefix_len: 64 },
+            user_data,
+        )
     }
 
     /// Creates VM `n` like [`Self::create_guest`], with the name and address in `host`.
@@ -64,7 +68,7 @@ impl VmLab {
     pub(crate) fn create_guest_with_host(
         &self,
         n: u8,
-        host: VmHost,
+        host: VmNetworkIdentity,
         user_data: &str,
     ) -> anyhow::Result<GuestVm> {
         let tap = format!("tap{n}");

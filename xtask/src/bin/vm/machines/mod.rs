@@ -9,15 +9,15 @@
 //! ```
 //!
 //! The namespaces are destroyed whenever this process exits, along with the VMs, the servers, the bridge and the
-//! in-memory file system that holds their files. Only the files saved by [`VmLab::save_logs`] remain.
+//! in-memory file system that holds their files. Only the files saved by [`VmTestEnvironment::save_logs`] remain.
 
 mod clock_tick;
 pub(crate) mod guest;
 pub(crate) mod lab;
 pub(crate) mod storage_box;
 
-pub(crate) use guest::{GuestVm, VmHost};
-pub(crate) use lab::VmLab;
+pub(crate) use guest::{GuestVm, VmNetworkIdentity};
+pub(crate) use lab::VmTestEnvironment;
 
 use std::process::{Command, Stdio};
 

@@ -34,12 +34,12 @@ const SHARE_SIZE_MB: u32 = 192;
 
 /// A handle for managing the simulated Storage Box's sub-accounts.
 #[derive(Debug, Clone)]
-pub(crate) struct Subaccounts {
+pub(crate) struct StorageBoxSubaccounts {
     dir: PathBuf,
     samba_config: String,
 }
 
-impl Subaccounts {
+impl StorageBoxSubaccounts {
     /// Sets a Storage Box sub-account's password, or deletes the sub-account if `password` is `None`. Existing sessions
     /// stay open.
     ///
@@ -71,13 +71,13 @@ impl Subaccounts {
 
 /// The simulated Storage Box. Its servers are killed on drop.
 #[derive(Debug)]
-pub(crate) struct StorageBox {
+pub(crate) struct SimulatedHetznerStorageBox {
     dir: PathBuf,
     samba: Option<Child>,
     apache: Option<Child>,
 }
 
-impl StorageBox {
+impl SimulatedHetznerStorageBox {
     pub(super) fn start(dir: &Path, image: &Path) -> anyhow::Result<Self> {
         for folder in ["share", "samba", "apache"] {
             fs::create_dir_all(dir.join(folder))?;
@@ -99,8 +99,8 @@ impl StorageBox {
     ///
     /// # Errors
     /// Fails if Samba's configuration cannot be written.
-    pub(crate) fn subaccounts(&self) -> anyhow::Result<Subaccounts> {
-        Ok(Subaccounts { dir: self.dir.clone(), samba_config: self.write_samba_config(false)? })
+    pub(crate) fn subaccounts(&self) -> anyhow::Result<StorageBoxSubaccounts> {
+        Ok(StorageBoxSubaccounts { dir: self.dir.clone(), samba_config: self.write_samba_config(false)? })
     }
 
     /// Returns the directory that nodes mount, which the CLI sees as `/morpheus`.
@@ -328,7 +328,7 @@ impl StorageBox {
     }
 }
 
-impl Drop for StorageBox {
+impl Drop for SimulatedHetznerStorageBox {
     fn drop(&mut self) {
         kill_server(&mut self.samba);
         kill_server(&mut self.apache);

@@ -7,17 +7,17 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::provider::hetzner::api::types::{
-    FirewallTarget, NamedResource, PlacementGroup, PublicNet, ResourceLabels,
+    CloudFirewallTarget, HetznerPlacementGroup, HetznerResourceName, ResourceLabels, ServerPublicAddresses,
 };
-use crate::provider::hetzner::destroy::plan::{self, DestroyStep};
+use crate::provider::hetzner::destroy::plan::{self, CloudTeardownStep};
 use crate::provider::hetzner::labels::firewall_rules;
 
-fn labels_for(instance_id: &str) -> ForestLabels {
-    ForestLabels { forest: "grove".parse().unwrap(), instance_id: instance_id.to_owned() }
+fn labels_for(instance_id: &str) -> ForestCloudLabels {
+    ForestCloudLabels { forest: "grove".parse().unwrap(), instance_id: instance_id.to_owned() }
 }
 
-fn desired_servers(nodes: usize) -> DesiredServers {
-    DesiredServers {
+fn desired_servers(nodes: usize) -> DesiredCloudResources {
+    DesiredCloudResources {
         forest_labels: labels_for("this-instance"),
         nodes: (1..=nodes).map(|n| format!("grove-node-{n}").parse().unwrap()).collect(),
         key: Some(SshPublicKey {
@@ -30,7 +30,7 @@ fn desired_servers(nodes: usize) -> DesiredServers {
 
 /// An in-memory Hetzner project.
 #[derive(Debug, Clone, Default)]
-struct FakeProject {
+struct InMemoryHetznerProject {
     inventory: CloudInventory,
     stock: Vec<usize>,
     /// Number of upcoming server creations, per server type and location, that start and then fail.
@@ -39,23 +39,23 @@ struct FakeProject {
     created_names: Vec<String>,
 }
 
-fn api_error(code: ApiErrorCode) -> ApiError {
-    ApiError::ActionFailed { command: "test".to_owned(), code, message: String::new() }
+fn api_error(code: HetznerErrorCode) -> HetznerApiError {
+    HetznerApiError::ActionFailed { command: "test".to_owned(), code, message: String::new() }
 }
 
 fn server(id: u64, name: &str, labels: ResourceLabels) -> CloudServer {
     CloudServer {
         id,
         name: name.to_owned(),
-        status: ServerStatus::Running,
-        public_net: PublicNet::default(),
-        server_type: NamedResource::default(),
-        location: NamedResource::default(),
+        status: CloudServerStatus::Running,
+        public_net: ServerPublicAddresses::default(),
+        server_type: HetznerResourceName::default(),
+        location: HetznerResourceName::default(),
         labels,
     }
 }
 
-impl FakeProject {
+impl InMemoryHetznerProject {
     fn with_stock(stock: Vec<usize>) -> Self {
         let mut project = Self { stock, ..Self::default() };
         // An unrelated key, which must survive.
@@ -80,12 +80,12 @@ impl FakeProject {
     /// started and then failed.
     fn apply_create_step(
         &mut self,
-        desired: &DesiredServers,
-        step: &CreateStep,
-    ) -> Result<Option<u64>, ApiError> {
+        desired: &DesiredCloudResources,
+        step: &ServerCreationStep,
+    ) -> Result<Option<u64>, HetznerApiError> {
         if let Some(name) = step.created_resource_name(desired) {
             if self.names().contains(&name) {
-                return Err(api_error(ApiErrorCode::Uniqueness));
+                return Err(api_error(HetznerErrorCode::Uniqueness));
             }
             self.created_names.push(name);
         }
@@ -93,87 +93,88 @@ impl FakeProject {
         let id = self.next_id;
         let labels = desired.forest_labels.labels();
         match step {
-            CreateStep::UploadSshKey => {
+            ServerCreationStep::UploadSshKey => {
                 let key = desired.key.clone().unwrap();
                 self.inventory.ssh_keys.push(SshKey { id, name: key.name, public_key: key.text, labels });
             }
-            CreateStep::CreateFirewall => self.inventory.firewalls.push(CloudFirewall {
+            ServerCreationStep::CreateFirewall => self.inventory.firewalls.push(CloudFirewall {
                 id,
                 name: desired.forest_labels.firewall_name(),
                 labels,
                 rules: desired.rules.clone(),
-                applied_to: vec![FirewallTarget {
+                applied_to: vec![CloudFirewallTarget {
                     kind: "label_selector".to_owned(),
                     label_selector: None,
                     server: None,
                 }],
             }),
-            CreateStep::CreatePlacementGroup(name) => {
-                self.inventory.placement_groups.push(PlacementGroup {
+            ServerCreationStep::CreatePlacementGroup(name) => {
+                self.inventory.placement_groups.push(HetznerPlacementGroup {
                     id,
                     name: name.clone(),
                     labels,
                     servers: Vec::new(),
                 });
             }
-            CreateStep::CreateServer { node, offer, .. } => {
+            ServerCreationStep::CreateServer { node, offer, .. } => {
                 return self.create_server(desired, id, node, *offer);
             }
-            CreateStep::DeleteFailedServer(id) => {
+            ServerCreationStep::DeleteFailedServer(id) => {
                 let count_before = self.inventory.servers.len();
                 self.inventory
                     .servers
-                    .retain(|server| server.id != *id || server.status == ServerStatus::Running);
+                    .retain(|server| server.id != *id || server.status == CloudServerStatus::Running);
                 if self.inventory.servers.len() == count_before {
-                    return Err(api_error(ApiErrorCode::NotFound));
+                    return Err(api_error(HetznerErrorCode::NotFound));
                 }
             }
-            CreateStep::PowerOn(id) => {
+            ServerCreationStep::PowerOn(id) => {
                 let server = self.inventory.servers.iter_mut().find(|server| server.id == *id);
-                server.ok_or_else(|| api_error(ApiErrorCode::NotFound))?.status = ServerStatus::Running;
+                server.ok_or_else(|| api_error(HetznerErrorCode::NotFound))?.status =
+                    CloudServerStatus::Running;
             }
-            CreateStep::SetFirewallRules(_) | CreateStep::Wait => {}
+            ServerCreationStep::SetFirewallRules(_) | ServerCreationStep::Wait => {}
         }
         Ok(None)
     }
 
     fn create_server(
         &mut self,
-        desired: &DesiredServers,
+        desired: &DesiredCloudResources,
         id: u64,
         node: &NodeId,
         offer: usize,
-    ) -> Result<Option<u64>, ApiError> {
+    ) -> Result<Option<u64>, HetznerApiError> {
         if self.stock[offer] == 0 {
             self.created_names.pop();
-            return Err(api_error(ApiErrorCode::Unavailable));
+            return Err(api_error(HetznerErrorCode::Unavailable));
         }
         self.stock[offer] -= 1;
         let mut new_server = server(id, node.as_str(), desired.forest_labels.node_labels(node));
         let failure_count = self.failing_creations.get_mut(&offer).filter(|remaining| **remaining > 0);
         let failed = failure_count.map(|remaining| {
             *remaining -= 1;
-            new_server.status = ServerStatus::Initializing;
+            new_server.status = CloudServerStatus::Initializing;
             id
         });
         self.inventory.servers.push(new_server);
         Ok(failed)
     }
 
-    fn apply_destroy_step(&mut self, step: DestroyStep) {
+    fn apply_destroy_step(&mut self, step: CloudTeardownStep) {
         match step {
-            DestroyStep::DeleteServer(id) => self.inventory.servers.retain(|server| server.id != id),
-            DestroyStep::DetachFirewall(id) => {
+            CloudTeardownStep::DeleteServer(id) => self.inventory.servers.retain(|server| server.id != id),
+            CloudTeardownStep::DetachFirewall(id) => {
                 self.inventory.firewalls.iter_mut().filter(|f| f.id == id).for_each(|f| f.applied_to.clear());
             }
-            DestroyStep::DeleteFirewall(id) => {
+            CloudTeardownStep::DeleteFirewall(id) => {
                 assert!(self.inventory.servers.is_empty(), "the firewall must be deleted after the servers");
                 self.inventory.firewalls.retain(|firewall| firewall.id != id);
             }
-            DestroyStep::DeletePlacementGroup(id) => {
+            CloudTeardownStep::DeletePlacementGroup(id) => {
                 self.inventory.placement_groups.retain(|group| group.id != id)
             }
-            DestroyStep::Wait => {}
+            CloudTeardownStep::Wait => {}
         }
     }
 }
@@ -181,15 +182,20 @@ impl FakeProject {
 /// One simulated CLI command that creates servers, with its recorded failures and the remaining steps of its current
 /// round.
 #[derive(Debug, Default)]
-struct SimulatedCommand {
-    failed_attempts: FailedAttempts,
-    todo: Vec<CreateStep>,
-    outcome: Option<Result<(), CreationBlocked>>,
+struct SimulatedServerCreation {
+    failed_attempts: ServerCreationFailures,
+    todo: Vec<ServerCreationStep>,
+    outcome: Option<Result<(), ServerCreationBlocker>>,
 }
 
-impl SimulatedCommand {
+impl SimulatedServerCreation {
     /// Executes one server creation step of a simulated command, or plans the next round if none is left.
-    fn advance(&mut self, project: &mut FakeProject, desired: &DesiredServers, is_response_lost: bool) {
+    fn advance(
+        &mut self,
+        project: &mut InMemoryHetznerProject,
+        desired: &DesiredCloudResources,
+        is_response_lost: bool,
+    ) {
         if self.outcome.is_some() {
             return;
         }
@@ -213,45 +219,45 @@ impl SimulatedCommand {
     }
 }
 
-fn assert_fully_created(project: &FakeProject, desired: &DesiredServers) {
+fn assert_fully_created(project: &InMemoryHetznerProject, desired: &DesiredCloudResources) {
     let mut names: Vec<&str> = project.inventory.servers.iter().map(|server| server.name.as_str()).collect();
     names.sort_unstable();
     let mut expected: Vec<&str> = desired.nodes.iter().map(NodeId::as_str).collect();
     expected.sort_unstable();
     assert_eq!(names, expected);
-    assert!(project.inventory.servers.iter().all(|server| server.status == ServerStatus::Running));
+    assert!(project.inventory.servers.iter().all(|server| server.status == CloudServerStatus::Running));
     assert_eq!((project.inventory.firewalls.len(), project.inventory.ssh_keys.len()), (1, 2));
     assert_eq!(project.inventory.placement_groups.len(), desired.nodes.len().div_ceil(10));
 }
 
 #[derive(Debug, Clone, Copy)]
-enum SimulationEvent {
+enum ServerCreationTestEvent {
     Advance(usize),
     LoseResponse(usize),
     Kill(usize),
 }
 
-fn events() -> impl Strategy<Value = Vec<SimulationEvent>> {
+fn events() -> impl Strategy<Value = Vec<ServerCreationTestEvent>> {
     let event = prop_oneof![
-        6 => (0usize..2).prop_map(SimulationEvent::Advance),
-        2 => (0usize..2).prop_map(SimulationEvent::LoseResponse),
-        1 => (0usize..2).prop_map(SimulationEvent::Kill),
+        6 => (0usize..2).prop_map(ServerCreationTestEvent::Advance),
+        2 => (0usize..2).prop_map(ServerCreationTestEvent::LoseResponse),
+        1 => (0usize..2).prop_map(ServerCreationTestEvent::Kill),
     ];
     prop::collection::vec(event, 0..120)
 }
 
 /// Drives two simulated CLI commands that create servers through the given events, then runs both to completion.
 fn run(
-    project: &mut FakeProject,
-    desired: &DesiredServers,
-    events: &[SimulationEvent],
-) -> [SimulatedCommand; 2] {
-    let mut commands = [SimulatedCommand::default(), SimulatedCommand::default()];
+    project: &mut InMemoryHetznerProject,
+    desired: &DesiredCloudResources,
+    events: &[ServerCreationTestEvent],
+) -> [SimulatedServerCreation; 2] {
+    let mut commands = [SimulatedServerCreation::default(), SimulatedServerCreation::default()];
     for event in events {
         match *event {
-            SimulationEvent::Advance(index) => commands[index].advance(project, desired, false),
-            SimulationEvent::LoseResponse(index) => commands[index].advance(project, desired, true),
-            SimulationEvent::Kill(index) => commands[index] = SimulatedCommand::default(),
+            ServerCreationTestEvent::Advance(index) => commands[index].advance(project, desired, false),
+            ServerCreationTestEvent::LoseResponse(index) => commands[index].advance(project, desired, true),
+            ServerCreationTestEvent::Kill(index) => commands[index] = SimulatedServerCreation::default(),
         }
     }
     for _ in 0..1000 {
@@ -270,7 +276,7 @@ proptest! {
     ) {
         let desired = desired_servers(nodes);
         // The last offer has enough stock for all nodes.
-        let mut project = FakeProject::with_stock(stock.into_iter().chain([nodes]).collect());
+        let mut project = InMemoryHetznerProject::with_stock(stock.into_iter().chain([nodes]).collect());
         let commands = run(&mut project, &desired, &events);
         prop_assert!(commands.iter().all(|command| command.outcome == Some(Ok(()))), "{:?}", commands);
         assert_fully_created(&project, &desired);
@@ -283,9 +289,9 @@ proptest! {
     #[test]
     fn server_whose_creation_failed_is_replaced(nodes in 1usize..8, failing_creations in 0usize..4) {
         let desired = desired_servers(nodes);
-        let mut project = FakeProject::with_stock(vec![nodes + failing_creations]);
+        let mut project = InMemoryHetznerProject::with_stock(vec![nodes + failing_creations]);
         project.failing_creations.insert(0, failing_creations);
-        let mut command = SimulatedCommand::default();
+        let mut command = SimulatedServerCreation::default();
         while command.outcome.is_none() {
             command.advance(&mut project, &desired, false);
         }
@@ -298,7 +304,7 @@ proptest! {
         nodes in 0usize..24, events in events(), cuts in prop::collection::vec(0usize..8, 0..20),
     ) {
         let desired = desired_servers(nodes);
-        let mut project = FakeProject::with_stock(vec![nodes]);
+        let mut project = InMemoryHetznerProject::with_stock(vec![nodes]);
         run(&mut project, &desired, &events);
         let foreign_server = server(77, "other", labels_for("other-instance").labels());
         for cut in cuts.into_iter().chain([usize::MAX; 4]) {
@@ -316,51 +322,51 @@ proptest! {
 #[test]
 fn plan_is_blocked_by_sold_out_offers_and_name_conflicts() {
     let desired = desired_servers(2);
-    let mut project = FakeProject::with_stock(vec![1, 0]);
+    let mut project = InMemoryHetznerProject::with_stock(vec![1, 0]);
     let [command, _] = run(&mut project, &desired, &[]);
-    assert_eq!(command.outcome, Some(Err(CreationBlocked::SoldOut)));
+    assert_eq!(command.outcome, Some(Err(ServerCreationBlocker::SoldOut)));
     assert_eq!(project.inventory.servers.len(), 1, "the server that was already created must remain");
 
-    let mut project = FakeProject::with_stock(vec![9]);
+    let mut project = InMemoryHetznerProject::with_stock(vec![9]);
     project.inventory.servers.push(server(5, "grove-node-1", labels_for("previous-instance").labels()));
     let [command, _] = run(&mut project, &desired, &[]);
     let names = vec!["grove-node-1".to_owned()];
     assert_eq!(
         command.outcome,
-        Some(Err(CreationBlocked::ForeignResources { forest: "grove".to_owned(), names }))
+        Some(Err(ServerCreationBlocker::ForeignResources { forest: "grove".to_owned(), names }))
     );
     assert_eq!(project.created_names, [""; 0]);
 
     // An unlabelled resource is missing from the listing but still occupies the name.
-    let mut failed_attempts = FailedAttempts::default();
-    let project = FakeProject::with_stock(vec![9]);
+    let mut failed_attempts = ServerCreationFailures::default();
+    let project = InMemoryHetznerProject::with_stock(vec![9]);
     assert!(failed_attempts.record_failure(
         &desired,
-        &CreateStep::CreateFirewall,
-        &api_error(ApiErrorCode::Uniqueness)
+        &ServerCreationStep::CreateFirewall,
+        &api_error(HetznerErrorCode::Uniqueness)
     ));
     assert_eq!(
         next_steps(&desired, 1, &project.inventory, &failed_attempts),
-        Err(CreationBlocked::NameTaken("morpheus-grove".to_owned()))
+        Err(ServerCreationBlocker::NameTaken("morpheus-grove".to_owned()))
     );
 }
 
 #[test]
 fn plan_powers_on_servers_awaits_deletions_and_repairs_firewall_rules() {
     let desired = desired_servers(1);
-    let mut project = FakeProject::with_stock(vec![9]);
+    let mut project = InMemoryHetznerProject::with_stock(vec![9]);
     run(&mut project, &desired, &[]);
-    let next = |project: &FakeProject| {
-        next_steps(&desired, 1, &project.inventory, &FailedAttempts::default()).unwrap()
+    let next = |project: &InMemoryHetznerProject| {
+        next_steps(&desired, 1, &project.inventory, &ServerCreationFailures::default()).unwrap()
     };
-    project.inventory.servers[0].status = ServerStatus::Off;
-    assert_eq!(next(&project), [CreateStep::PowerOn(project.inventory.servers[0].id)]);
-    project.inventory.servers[0].status = ServerStatus::Deleting;
-    assert_eq!(next(&project), [CreateStep::Wait]);
-    project.inventory.servers[0].status = ServerStatus::Unknown;
+    project.inventory.servers[0].status = CloudServerStatus::Off;
+    assert_eq!(next(&project), [ServerCreationStep::PowerOn(project.inventory.servers[0].id)]);
+    project.inventory.servers[0].status = CloudServerStatus::Deleting;
+    assert_eq!(next(&project), [ServerCreationStep::Wait]);
+    project.inventory.servers[0].status = CloudServerStatus::Unknown;
     assert_eq!(next(&project), []);
     project.inventory.firewalls[0].rules.reverse();
     assert_eq!(next(&project), [], "the order of rules must not matter");
     project.inventory.firewalls[0].rules.pop();
-    assert_eq!(next(&project), [CreateStep::SetFirewallRules(project.inventory.firewalls[0].id)]);
+    assert_eq!(next(&project), [ServerCreationStep::SetFirewallRules(project.inventory.firewalls[0].id)]);
 }

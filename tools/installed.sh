@@ -18,7 +18,10 @@ as_user rm -r /home/you/.local
 # A file with the wrong digest must not be installed.
 cp -r /dist /damaged
 echo >>"$(echo /damaged/*.tar.gz)"
-! as_user sh /damaged/install.sh --prefix /home/you/.local
+if as_user sh /damaged/install.sh --prefix /home/you/.local; then
+    echo "install.sh accepted a damaged archive" >&2
+    exit 1
+fi
 [ ! -e /home/you/.local ]
 apt-get update -q >/dev/null
 sh /dist/install.sh >/dev/null

@@ -45,6 +45,7 @@ const STATE_DIR_FILES: &[&str] = &[
     "secrets",
     "store",
     "store-import",
+    "upgrade",
     "witness",
 ];
 const RUNTIME_DIR_FILES: &[&str] = &[

@@ -121,8 +121,8 @@ fn unknown_stage_is_corrupt_and_debug_hides_the_new_passwords() {
     let text = rotation_started().render();
     let err = ClusterRecordDocument::parse(text.replace("\"offered\"", "\"flying\"").as_bytes()).unwrap_err();
     assert!(err.0.contains("rotation.stage"), "{err}");
-    let debug_output = format!("{:?}", rotation_started());
     let document = rotation_started();
+    let debug_output = format!("{document:?}");
     let rotation = record(&document).rotation.as_ref().unwrap();
     assert!(
         !debug_output.contains(rotation.route.password.expose())

@@ -37,7 +37,7 @@ render_svg() { python3 tools/terminal.py "$2" 100 >"$pictures/$1.svg"; }
 morpheus plant local medium --name grove --engine-binary "$PWD/.tools/nats-server-2.12.8"
 page=$(morpheus open grove --json | python3 -c 'import json, sys; print(json.load(sys.stdin)["url"])')
 FOREST_PAGE="$dir/fifty.html" cargo test --quiet --locked --workspace fifty_nodes >&2
-FOREST_PAGE="$dir/hung.html" cargo test --quiet --locked --workspace hung_share_is_shown -- --include-ignored >&2
+FOREST_PAGE="$dir/hung.html" cargo test --quiet --locked --workspace hung_network_share_is_shown -- --include-ignored >&2
 run_tmux new-session -d -x 100 -y 24 "morpheus watch grove"
 # The brackets keep the pattern from matching the shell that runs this command.
 kill_node="for pid in \$(pgrep -f '$dir/.*/grove-node-[3]/'); do kill -9 \$pid; done"

@@ -269,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn replaces_the_whole_file_with_its_mode() {
+    fn atomic_write_replaces_the_contents_and_permissions_of_an_existing_file() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("x.conf");
         write_atomic(&path, b"one", 0o644).unwrap();
@@ -280,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn dropped_and_orphaned_temporary_files_are_removed() {
+    fn atomic_write_removes_its_own_abandoned_temp_file_and_those_of_dead_writers() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("x.conf");
         let pid = CURRENT_PROCESS.pid;
@@ -295,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn two_writers_in_one_process_do_not_interfere() {
+    fn two_atomic_writes_of_one_file_in_the_same_process_do_not_interfere() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("x.conf");
         let mut first = AtomicFile::create(&path, 0o600).unwrap();
@@ -333,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn an_error_names_the_path() {
+    fn atomic_write_error_names_the_path_that_could_not_be_created() {
         let err = write_atomic(Path::new("/nowhere/at/all"), b"", 0o600).unwrap_err();
         assert!(err.to_string().starts_with("cannot create /nowhere/at/"), "{err}");
     }

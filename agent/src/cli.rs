@@ -278,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn upgrade_requires_a_supported_url_together_with_a_valid_digest() {
+    fn upgrade_command_requires_a_supported_download_url_together_with_a_valid_sha256() {
         let parse_engine =
             |args: &[&str]| match AgentCli::try_parse_from([&["forest-agent", "upgrade"], args].concat()) {
                 Ok(AgentCli { command: AgentCommand::Upgrade { args, .. } }) => Ok(args.engine()),
@@ -302,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn wait_option_parses_durations_and_plain_seconds() {
+    fn status_command_wait_option_parses_durations_and_plain_seconds() {
         let wait = |text: &str| match AgentCli::try_parse_from(["forest-agent", "status", "--wait", text]) {
             Ok(AgentCli { command: AgentCommand::Status { wait, .. } }) => wait,
             _ => None,

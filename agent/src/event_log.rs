@@ -11,7 +11,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::atomic_file::write_atomic_unsynced;
 use crate::fault::format_chain;
-use crate::node::{AgentEventLog, AgentEventLogEntry, NodeSnapshot};
+use crate::node::{AgentEventLog, AgentEventLogEntry, NodeStatusSnapshot};
 
 /// Name of the event log file in `state_dir`.
 pub const FILE_NAME: &str = "events.json";
@@ -30,7 +30,7 @@ pub fn load_events(state_dir: &Path) -> AgentEventLog {
 /// Persists the events whenever they change, until `stop` is cancelled. Pending events are written before returning.
 pub async fn run_event_writer(
     state_dir: PathBuf,
-    mut snapshots: watch::Receiver<Arc<NodeSnapshot>>,
+    mut snapshots: watch::Receiver<Arc<NodeStatusSnapshot>>,
     stop: CancellationToken,
 ) {
     let path = state_dir.join(FILE_NAME);

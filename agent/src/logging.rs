@@ -70,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn stderr_is_the_journal_only_if_device_and_inode_match() {
+    fn stderr_counts_as_journald_only_if_its_device_and_inode_match_journal_stream() {
         let stat = rustix::fs::fstat(std::io::stderr().as_fd()).unwrap();
         assert!(is_stderr_journal(Some(&format!("{}:{}", stat.st_dev, stat.st_ino))));
         assert!(!is_stderr_journal(Some(&format!("{}:{}", stat.st_dev, stat.st_ino + 1))));

@@ -57,7 +57,7 @@ mod tests {
     const SECOND: Duration = Duration::from_secs(1);
 
     #[test]
-    fn idle_interval_is_capped_but_never_shorter_than_the_configured_one() {
+    fn poll_interval_of_an_idle_node_is_capped_but_never_shorter_than_the_configured_one() {
         assert_eq!(idle_poll_interval(SECOND), MAX_IDLE_POLL_INTERVAL);
         assert_eq!(idle_poll_interval(SECOND / 2), SECOND * 5 / 2);
         assert_eq!(idle_poll_interval(SECOND * 5), SECOND * 5);

@@ -245,7 +245,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn watcher_detects_created_modified_and_replaced_files() {
+    async fn registry_file_watcher_detects_creation_modification_and_replacement() {
         let dir = tempfile::tempdir().unwrap();
         let files = ["registry.json", "secrets.json"].map(|name| dir.path().join(name));
         let (_watcher, mut changes) =
@@ -274,7 +274,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn watcher_is_reported_unreliable_while_its_directory_is_missing() {
+    async fn registry_file_watcher_is_reported_unreliable_while_its_directory_is_missing() {
         let dir = tempfile::tempdir().unwrap();
         let files = ["registry.json", "secrets.json"].map(|name| dir.path().join(name));
         let (_watcher, mut changes) =

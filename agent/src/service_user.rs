@@ -140,7 +140,7 @@ impl ServiceUser {
                 }
                 // A file with several links may be a hard link that the user made to someone else's file.
                 FileType::RegularFile if is_first_chown || stat.st_nlink == 1 => {
-                    self.chown_entry(&fd, &stat)?
+                    self.chown_entry(&fd, &stat)?;
                 }
                 _ => {}
             }
@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn user_lookup_matches_the_whole_name() {
+    fn passwd_lookup_matches_only_the_whole_user_name() {
         let passwd = "root:x:0:0:root:/root:/bin/sh\nnimsforest2:x:7:7::/:\nbroken\n\
                      nimsforest:x:998:997:NATS:/var/lib/nimsforest/home:/usr/sbin/nologin\n";
         let user = find_in_passwd(passwd, SERVICE_USER_NAME).unwrap();
@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn lookup_returns_none_for_no_name_or_current_user_and_fails_for_unknown_user() {
+    fn service_user_lookup_returns_none_if_unset_or_the_current_user_and_fails_if_unknown() {
         assert_eq!(ServiceUser::lookup(None), Ok(None));
         let fault = ServiceUser::lookup(Some("no-such-user")).unwrap_err();
         assert_eq!(fault.reason, Reason::EngineUser);
@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn inaccessible_ancestor_is_reported_with_a_chmod_remedy() {
+    fn parent_directory_that_the_service_user_cannot_enter_is_reported_with_a_chmod_hint() {
         let dir = tempfile::tempdir().unwrap();
         fs::set_permissions(dir.path(), Permissions::from_mode(0o755)).unwrap();
         let inaccessible = dir.path().join("closed");
@@ -223,7 +223,7 @@ mod tests {
 
     /// This test needs root, because it changes file ownership.
     #[test]
-    fn chown_covers_the_whole_store_but_not_link_targets_or_other_files() {
+    fn chown_covers_the_whole_jetstream_store_but_not_link_targets_or_unrelated_files() {
         if !rustix::process::geteuid().is_root() {
             return;
         }

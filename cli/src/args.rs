@@ -171,7 +171,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn forest_name_limit_leaves_room_for_node_ids() {
+    fn forest_name_is_limited_to_40_characters_to_leave_room_for_node_ids() {
         assert!(parse_forest_name(&"a".repeat(40)).is_ok());
         assert!(parse_forest_name(&"a".repeat(41)).unwrap_err().contains("41"));
         assert!(parse_forest_name("Grove").unwrap_err().contains("capital"));

@@ -109,13 +109,13 @@ mod tests {
     }
 
     #[test]
-    fn redirect_from_https_to_http_is_refused() {
+    fn download_refuses_a_redirect_from_https_to_http() {
         assert!(!is_redirect_allowed("https://a.example/file", "http://a.example/file"));
         assert!(!is_redirect_allowed("https://a.example/file", "http://127.0.0.1/file"));
     }
 
     #[test]
-    fn redirect_that_keeps_or_adds_protection_is_followed() {
+    fn download_follows_a_redirect_that_keeps_the_scheme_or_upgrades_to_https() {
         assert!(is_redirect_allowed("https://a.example/file", "https://b.example/file"));
         assert!(is_redirect_allowed("http://a.example/file", "http://b.example/file"));
         assert!(is_redirect_allowed("http://[::1]/file", "https://b.example/file"));

@@ -144,7 +144,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn test_binary_requires_the_host_architecture() {
+    fn elf_parser_reports_the_host_architecture_for_the_running_test_executable() {
         let test_binary = std::fs::read(std::env::current_exe().unwrap()).unwrap();
         let requirements = parse_requirements(&test_binary).unwrap();
         assert_eq!(requirements.architecture.name(), std::env::consts::ARCH);
@@ -152,14 +152,14 @@ mod tests {
     }
 
     #[test]
-    fn non_executables_are_rejected() {
+    fn elf_parser_rejects_scripts_and_other_non_elf_files() {
         for bytes in [&b""[..], b"#!/bin/sh\n", b"\x7fELF", b"MZ"] {
             assert!(matches!(parse_requirements(bytes), Err(ElfError::NotElf(_))));
         }
     }
 
     #[test]
-    fn versions_compare_by_number() {
+    fn glibc_versions_are_parsed_and_compared_numerically() {
         assert_eq!(parse_glibc_version("GLIBC_2.2.5"), Some(GlibcVersion(2, 2)));
         assert!(parse_glibc_version("GLIBC_2.9") < parse_glibc_version("GLIBC_2.34"));
         assert_eq!((parse_glibc_version("GLIBC_PRIVATE"), parse_glibc_version("GCC_3.0")), (None, None));
@@ -168,7 +168,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn parser_never_panics_on_arbitrary_bytes(mut bytes: Vec<u8>, elf: bool) {
+        fn elf_parser_never_panics_on_arbitrary_bytes(mut bytes: Vec<u8>, elf: bool) {
             if elf {
                 bytes.splice(0..0, *b"\x7fELF\x02\x01\x01\x00\x00\x00\x00\x00\x00\x00\x00\x00\x02\x00\x3e\x00");
             }

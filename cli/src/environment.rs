@@ -72,7 +72,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn binary_directories_skip_relative_entries_and_add_sbin() {
+    fn executable_search_path_skips_relative_path_entries_and_adds_usr_sbin() {
         let env = EnvironmentVariables::from([("PATH", ".:/opt/bin::relative:/usr/bin")]);
         assert_eq!(env.binary_directories(), ["/opt/bin", "/usr/bin", "/usr/sbin"].map(PathBuf::from));
     }

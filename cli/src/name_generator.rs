@@ -60,7 +60,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_seed_gives_a_name(seed: u64) {
+        fn forest_name_generator_returns_a_non_empty_name_for_any_random_seed(seed: u64) {
             prop_assert!(!generate_unused(seed, |_| false).as_str().is_empty());
         }
     }

@@ -195,7 +195,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn default_url_is_the_github_release_for_the_architecture() {
+    fn default_nats_server_download_url_is_the_github_release_for_the_cpu_architecture() {
         let version = NatsVersion::new(2, 12, 8);
         for (architecture, file) in [
             ("x86_64", "nats-server-v2.12.8-linux-amd64.tar.gz"),
@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn base_url_is_refused_if_it_is_unprotected_or_holds_a_secret() {
+    fn nats_server_mirror_url_is_refused_if_it_is_not_https_or_may_contain_a_secret() {
         for base_url in [
             "http://mirror.example/nats",
             "file:///srv/nats",
@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn checksum_is_matched_by_the_whole_file_name() {
+    fn checksum_lookup_in_sha256sums_matches_only_the_whole_file_name() {
         let expected = Sha256::digest("expected");
         let other = Sha256::digest("other");
         let checksums = format!("{other}  a.tar.gz.sig\n{other}  extra.tar.gz\n{expected}  a.tar.gz\n");
@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn download_times_out_when_the_server_never_responds() {
+    async fn nats_server_download_times_out_when_the_http_server_never_responds() {
         crate::install_tls();
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let base_url = format!("http://{}", listener.local_addr().unwrap());

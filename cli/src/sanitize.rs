@@ -84,7 +84,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn control_characters_are_escaped_and_colour_codes_removed() {
+    fn terminal_sanitizer_escapes_control_characters_and_removes_colour_codes() {
         let input = "a\u{1b}]0;x\u{7}b\tc\u{9b}2J\u{202e}d\r\nä 木 👩\u{200d}💻";
         assert_eq!(text(input), "a\\u{1b}]0;x\\u{7}b c\\u{9b}2J\\u{202e}d\\u{d}\nä 木 👩\u{200d}💻");
         assert_eq!(text("\u{1b}[31;1mred\u{1b}[0m \u{1b}[2J\u{1b}"), "red \\u{1b}[2J\\u{1b}");
@@ -94,7 +94,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_text_is_sanitized_and_json_keeps_its_value(input in "\\PC{0,5}[\\x00-\\xff\\u{2020}-\\u{206f}]{0,20}") {
+        fn terminal_sanitizer_leaves_no_unsafe_character_and_sanitized_json_keeps_its_value(input in "\\PC{0,5}[\\x00-\\xff\\u{2020}-\\u{206f}]{0,20}") {
             let is_safe = |c: char| c == '\n' || !is_unsafe_char(c);
             prop_assert!(text(&input).chars().all(is_safe));
             prop_assert!(!text(&line(&input)).contains('\n'));

@@ -24,7 +24,7 @@ mod tests {
     }
 
     #[test]
-    fn quoting_preserves_every_byte_through_a_real_shell() {
+    fn shell_quoting_preserves_every_byte_through_a_real_shell() {
         // An argument cannot contain NUL. The sampled higher code points cover every UTF-8 lead byte.
         let samples = (0x100..0x11_0000).step_by(0x40).filter_map(char::from_u32);
         let chars: Vec<char> = ('\u{1}'..='\u{ff}').chain(samples).collect();

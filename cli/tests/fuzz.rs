@@ -18,7 +18,7 @@ const MAX_MEMORY_BYTES: u64 = 64 << 20;
 const PARSE_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[test]
-fn every_parser_stays_within_time_and_memory_limits() {
+fn every_parser_stays_within_time_and_memory_limits_on_the_fuzz_corpus_and_expansion_bombs() {
     let corpus = Path::new(env!("CARGO_MANIFEST_DIR")).join("../fuzz/corpus");
     let bombs = expanding_inputs();
     for (name, parse) in readers::TARGETS {

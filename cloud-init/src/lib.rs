@@ -14,6 +14,6 @@ mod document;
 mod plan;
 
 pub use plan::{
-    AgentDownload, CloudInitInputs, CloudInitRenderError, EngineInstallSource, EngineSecretAndFileRefs,
+    AgentDownloadSource, CloudInitInputs, CloudInitRenderError, EngineInstallSource, EngineSecretAndFileRefs,
     ShareLogin,
 };

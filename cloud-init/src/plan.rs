@@ -25,7 +25,7 @@ pub struct CloudInitInputs {
     /// The share that contains the registry.
     pub share: ShareLogin,
     /// Download source of the agent.
-    pub agent: AgentDownload,
+    pub agent: AgentDownloadSource,
     /// The engine that the agent runs.
     pub engine: EngineInstallSource,
     /// Download source of the witness's nats-server, if the engine is not nats-server itself.
@@ -49,7 +49,7 @@ pub struct ShareLogin {
 
 /// Download source of the agent binary.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct AgentDownload {
+pub struct AgentDownloadSource {
     /// The HTTPS URL and SHA-256 digest of the agent binary.
     pub download: DownloadSource,
     /// Whether the agent's download URL is the share's HTTPS endpoint, which requires the share's user and password.

@@ -182,14 +182,14 @@ mod tests {
     }
 
     #[test]
-    fn address_is_displayed_in_canonical_form() {
+    fn ip_address_is_displayed_in_canonical_form() {
         assert_eq!(address("2A01:04f8:0000::0001").to_string(), "2a01:4f8::1");
         assert_eq!(address("::ffff:203.0.113.7").to_string(), "203.0.113.7");
         assert_eq!(address("fd00::2").with_port(8223), "[fd00::2]:8223");
     }
 
     #[test]
-    fn address_class_follows_the_ip_range() {
+    fn ip_address_is_classified_as_public_private_link_local_or_loopback_by_its_range() {
         for (text, class) in [
             ("2a01:4f8::1", IpAddressScope::GlobalV6),
             ("fd00::2", IpAddressScope::UniqueLocalV6),
@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_address_is_rejected_with_an_explanation() {
+    fn invalid_node_ip_address_is_rejected_with_an_explanation() {
         for (text, expected) in [
             ("0.0.0.0", "unspecified"),
             ("::", "unspecified"),
@@ -230,7 +230,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn address_round_trips_through_its_string_form(bits in any::<u128>()) {
+        fn ip_address_round_trips_through_its_string_form(bits in any::<u128>()) {
             if let Ok(address) = NodeAddress::try_from(IpAddr::from(Ipv6Addr::from(bits))) {
                 prop_assert_eq!(address.to_string().parse::<NodeAddress>(), Ok(address));
             }

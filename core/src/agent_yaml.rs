@@ -332,7 +332,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_section_is_a_key_of_its_parent() {
+    fn agent_yaml_schema_lists_every_section_as_a_key_of_its_parent_section() {
         for (table, keys) in KEY_SCHEMA.tables {
             assert!(!keys.is_empty());
             let (parent, key) = table.rsplit_once('.').unwrap_or(("", table));
@@ -342,7 +342,7 @@ mod tests {
     }
 
     #[test]
-    fn unset_keys_are_not_serialized() {
+    fn unset_keys_are_omitted_when_agent_yaml_is_serialized() {
         let node = AgentYaml::new("grove".parse().unwrap(), "grove-node-1".parse().unwrap());
         assert_eq!(node.to_yaml().unwrap(), "forest_id: grove\nnode_id: grove-node-1\n");
         let engine = EngineSection::new(EngineKind::NatsServer).with_launch_options(&["KEY".to_owned()], &[]);

@@ -154,7 +154,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn digest_uses_the_sha256sum_format() {
+    fn sha256_digest_is_parsed_and_displayed_as_hex_like_sha256sum() {
         let digest = "5891B5B522D5DF086D0FF0B110FBD9D21BB4FC7163AF34D08286A2E846F6BE03";
         let parsed: Sha256 = digest.parse().unwrap();
         assert_eq!((parsed, parsed.to_string()), (Sha256::digest("hello\n"), digest.to_lowercase()));
@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn engine_kind_names_match_their_serialized_form() {
+    fn names_of_the_server_engine_kinds_match_their_serde_form() {
         for name in EngineKind::NAMES {
             let kind = EngineKind::from_name(name).unwrap();
             assert_eq!(serde_json::to_value(kind).unwrap(), name);

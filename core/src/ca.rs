@@ -163,7 +163,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn renewal_is_due_at_two_thirds_of_the_lifetime_or_if_not_yet_valid() {
+    fn certificate_renewal_is_due_at_two_thirds_of_the_lifetime_or_if_not_yet_valid() {
         let day = |days: i64| Timestamp::from_second(1_790_000_000 + days * 24 * 3600).unwrap();
         let validity = ValidityPeriod::new(day(0), DEFAULT_CERTIFICATE_TTL);
         assert_eq!(validity.not_after, day(90));

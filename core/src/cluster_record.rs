@@ -24,7 +24,7 @@ pub use join_slots::{ClusterJoinSlot, may_join};
 pub use leave::{LeavingNode, NodeLeaveStage};
 pub use rotation::{ActiveCredentials, CredentialRotation, CredentialRotationProgress, TrustedCas};
 pub use users::{
-    ExternalClientSettings, ExternalUser, InboxPrefix, InvalidUserField, NatsSubject, PublicNkey,
+    ExternalClientSettings, ExternalNatsUser, InboxPrefix, InvalidUserField, NatsSubject, PublicNkey,
     SubjectAllowLists, UserName, UserPermissions,
 };
 
@@ -67,7 +67,7 @@ impl Credentials {
 
 /// The witness assignment: the node that runs the witness, and its server name.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct WitnessAssignment {
+pub struct QuorumWitnessAssignment {
     /// The node whose agent runs the witness.
     pub node: String,
     /// The witness's `server_name`.
@@ -79,7 +79,7 @@ pub struct WitnessAssignment {
     pub retiring: bool,
 }
 
-impl WitnessAssignment {
+impl QuorumWitnessAssignment {
     fn new(node: &NodeId, epoch: u64) -> Self {
         Self { node: node.to_string(), name: format!("w-{node}-{epoch}"), epoch, retiring: false }
     }
@@ -98,7 +98,7 @@ pub struct SharedClusterRecord {
     /// [`Self::bootstrap_peer`].
     pub is_pair_bootstrap: bool,
     /// The witness assignment, or `None` if the forest has enough nodes without a witness.
-    pub witness: Option<WitnessAssignment>,
+    pub witness: Option<QuorumWitnessAssignment>,
     /// The join slots, oldest first. A slot lets a node join the meta group with an empty store, or replace its server.
     pub join_slots: Vec<ClusterJoinSlot>,
     /// The node that is leaving permanently. Only one node leaves at a time.
@@ -149,7 +149,7 @@ impl ClusterRecordDocument {
                     secrets.extend(text.lines().filter(|line| !line.starts_with("-----")).map(Secret::from));
                 }
                 Value::Array(items) => {
-                    items.iter().for_each(|item| collect_secrets(item, is_secret, secrets))
+                    items.iter().for_each(|item| collect_secrets(item, is_secret, secrets));
                 }
                 Value::Object(keys) => keys.iter().for_each(|(key, value)| {
                     collect_secrets(
@@ -181,7 +181,7 @@ impl ClusterRecordDocument {
             ("founder", node.as_str().into()),
             ("bootstrapped_at", rfc3339(now).into()),
             ("bootstrap_id", bootstrap_id.into()),
-            ("witness", witness_to_json(Some(&WitnessAssignment::new(node, 1)))),
+            ("witness", witness_to_json(Some(&QuorumWitnessAssignment::new(node, 1)))),
             ("witness_epoch", 1.into()),
             ("route", Credentials::generate("route").to_json()),
             ("sys", sys),
@@ -217,7 +217,7 @@ impl ClusterRecordDocument {
             json.insert("leaving".to_owned(), leaving.to_json());
         }
         let epoch = self.witness_epoch().saturating_add(1);
-        json.insert("witness".to_owned(), witness_to_json(Some(&WitnessAssignment::new(node, epoch))));
+        json.insert("witness".to_owned(), witness_to_json(Some(&QuorumWitnessAssignment::new(node, epoch))));
         json.insert("witness_epoch".to_owned(), epoch.into());
         Self::from_json(json).ok()
     }
@@ -235,7 +235,7 @@ impl ClusterRecordDocument {
         let mut json = self.json.clone();
         json.insert(
             "witness".to_owned(),
-            witness_to_json(Some(&WitnessAssignment { retiring: true, ..assignment })),
+            witness_to_json(Some(&QuorumWitnessAssignment { retiring: true, ..assignment })),
         );
         Self::from_json(json).ok()
     }
@@ -323,8 +323,8 @@ impl SharedDocument for ClusterRecordDocument {
     }
 }
 
-fn witness_to_json(assignment: Option<&WitnessAssignment>) -> Value {
-    assignment.map_or(Value::Null, |WitnessAssignment { node, name, epoch, retiring }| {
+fn witness_to_json(assignment: Option<&QuorumWitnessAssignment>) -> Value {
+    assignment.map_or(Value::Null, |QuorumWitnessAssignment { node, name, epoch, retiring }| {
         let mut json = json!({"node": node, "name": name, "epoch": epoch});
         if *retiring {
             json["retiring"] = true.into();
@@ -360,9 +360,9 @@ fn parse_record(json: &Map<String, Value>) -> Result<SharedClusterRecord, Corrup
     })
 }
 
-fn parse_witness(value: &Value) -> Result<WitnessAssignment, CorruptDocument> {
+fn parse_witness(value: &Value) -> Result<QuorumWitnessAssignment, CorruptDocument> {
     let epoch = value.get("epoch").and_then(Value::as_u64);
-    Ok(WitnessAssignment {
+    Ok(QuorumWitnessAssignment {
         node: parse_url_safe(value.get("node"), "witness.node")?,
         name: parse_url_safe(value.get("name"), "witness.name")?,
         epoch: epoch

@@ -61,7 +61,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn invalid_and_reserved_variable_names_are_rejected() {
+    fn invalid_and_reserved_environment_variable_names_are_rejected() {
         for name in ["ANTHROPIC_API_KEY", "_x", "a1"] {
             assert_eq!(name_error(name), None, "{name}");
         }

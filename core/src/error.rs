@@ -35,7 +35,7 @@ mod tests {
     struct NestedError(&'static str, #[source] Option<Box<NestedError>>);
 
     #[test]
-    fn chain_joins_all_sources_and_root_cause_is_the_innermost() {
+    fn error_chain_message_joins_all_sources_and_root_cause_is_the_innermost() {
         let cause = NestedError("no space left", None);
         assert_eq!(
             (format_chain(&cause), root_cause_message(&cause)),

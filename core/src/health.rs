@@ -424,7 +424,7 @@ mod tests {
     }
 
     #[test]
-    fn only_engine_and_server_are_fatal() {
+    fn node_health_fails_only_on_engine_process_or_nats_server_checks_and_otherwise_warns() {
         assert_eq!(HealthChecks::new(|_| check(HealthStatus::Pass)).overall_status(), HealthStatus::Pass);
         for failing in HealthCheckName::ALL {
             let check_for =
@@ -439,7 +439,7 @@ mod tests {
     }
 
     #[test]
-    fn missing_ai_key_warning_counts_as_settled() {
+    fn health_warning_about_a_missing_ai_api_key_counts_as_a_settled_state() {
         let mut missing_key = check(HealthStatus::Warn);
         assert!(!missing_key.is_settled());
         missing_key.reason = Some(Reason::NimsforestNoKey.into());
@@ -449,7 +449,7 @@ mod tests {
     }
 
     #[test]
-    fn checks_round_trip_ignore_unknown_keys_and_require_known_ones() {
+    fn health_checks_json_round_trips_ignores_unknown_checks_and_requires_known_ones() {
         let checks =
             HealthChecks::new(|name| HealthCheck { output: name.to_string(), ..check(HealthStatus::Warn) });
         let mut json = serde_json::to_value(&checks).unwrap();

@@ -115,7 +115,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn id_error_names_the_problem_and_its_position() {
+    fn node_id_parse_error_names_the_problem_and_its_position() {
         let err = |text: &str| text.parse::<NodeId>().unwrap_err().to_string();
         assert_eq!(err(""), "an id cannot be empty");
         assert!(err("Grove").contains("the capital letter `G` at position 1"));
@@ -126,12 +126,12 @@ mod tests {
 
     proptest! {
         #[test]
-        fn every_id_matching_the_pattern_is_accepted(id in "[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?") {
+        fn every_lowercase_dns_label_is_accepted_as_a_node_id(id in "[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?") {
             prop_assert_eq!(id.parse::<NodeId>().map(String::from), Ok(id));
         }
 
         #[test]
-        fn accepted_id_is_a_valid_dns_label(text in "\\PC{0,70}") {
+        fn every_accepted_forest_id_is_a_valid_dns_label(text in "\\PC{0,70}") {
             if let Ok(id) = text.parse::<ForestId>() {
                 let id = id.as_str();
                 prop_assert!(!id.is_empty() && id.len() <= MAX_ID_LEN);

@@ -76,13 +76,13 @@ mod tests {
     }
 
     #[test]
-    fn fresh_file_needs_no_update() {
+    fn freshly_rendered_node_info_json_needs_no_update() {
         let (forest, node) = ids();
         assert_eq!(render_updated(&render_new(&forest, &node), &forest, &node), Ok(None));
     }
 
     #[test]
-    fn unknown_keys_are_preserved_in_order() {
+    fn updating_node_info_json_preserves_unknown_keys_in_order() {
         let (forest, node) = ids();
         let existing = r#"{"zone":"fsn1","node_id":"old","weight":1.10}"#;
         let text = render_updated(existing, &forest, &node).unwrap().unwrap();
@@ -93,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn file_that_is_not_a_json_object_is_rejected() {
+    fn node_info_file_that_is_not_a_json_object_is_rejected() {
         let (forest, node) = ids();
         assert_eq!(render_updated("[]", &forest, &node), Err(NodeInfoFileError::NotAnObject("a list")));
         assert!(matches!(render_updated("{\"forest", &forest, &node), Err(NodeInfoFileError::Syntax(_))));

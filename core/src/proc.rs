@@ -52,7 +52,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn stat_parses_a_command_name_with_parentheses() {
+    fn proc_pid_stat_parser_handles_a_command_name_with_parentheses() {
         let fields: Vec<String> = (3..=22).map(|n| n.to_string()).collect();
         let text = format!("7 (a) R 1 (b)) S {}", fields[1..].join(" "));
         let expected = ProcessStat { state: 'S', parent: 4, group: 5, start_time: 22 };

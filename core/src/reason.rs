@@ -558,7 +558,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn codes_are_unique_and_snake_case() {
+    fn error_reason_codes_are_unique_and_snake_case() {
         let codes: HashSet<_> = Reason::ALL.iter().map(|reason| reason.code()).collect();
         assert_eq!(codes.len(), Reason::ALL.len());
         for code in codes {
@@ -570,7 +570,7 @@ mod tests {
     }
 
     #[test]
-    fn unknown_reason_code_survives_a_round_trip() {
+    fn unknown_error_reason_code_survives_a_json_round_trip() {
         for (text, known) in [("removed", Some(Reason::Removed)), ("moon_too_full", None)] {
             let code: ReceivedReasonCode = serde_json::from_value(text.into()).unwrap();
             assert_eq!((code.known(), serde_json::to_value(&code).unwrap()), (known, text.into()));

@@ -45,7 +45,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn secret_is_redacted_anywhere_in_a_line() {
+    fn known_secret_is_redacted_anywhere_in_a_log_line() {
         let redactor = Redactor::default();
         assert_eq!(redactor.redact(b"s3cret-key"), None);
         redactor.add_secrets(&["s3cret-key".into(), "s3cret-key-2".into(), "true".into()]);

@@ -70,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn secret_is_read_up_to_the_limit_and_hidden_in_debug() {
+    fn secret_is_read_up_to_a_byte_limit_and_hidden_in_debug_output() {
         let secret = Secret::read(&b"s3cret and more"[..], 6).unwrap();
         assert_eq!((secret.expose(), format!("{secret:?}").as_str()), ("s3cret", "***"));
         assert_eq!(Secret::read(&b"\xff"[..], 6).unwrap_err().kind(), io::ErrorKind::InvalidData);

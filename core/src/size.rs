@@ -18,7 +18,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn size_uses_the_largest_fitting_unit_and_rounds_up() {
+    fn byte_size_is_formatted_in_the_largest_fitting_unit_and_rounded_up() {
         for (bytes, expected) in [
             (0, "0 kB"),
             (1, "1 kB"),

@@ -15,7 +15,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_close_match_is_suggested() {
+    fn typo_suggestion_is_offered_only_for_a_close_match() {
         assert_eq!(closest_match("grvoe", ["elm", "grove"]), Some("grove"));
         assert_eq!(closest_match("node", ["nodes", "mode", "node"]), Some("node"));
         assert_eq!(closest_match("pine", ["elm", "grove"]), None);

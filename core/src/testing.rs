@@ -1,7 +1,10 @@
-//! Test helpers for all crates: a virtual clock, a backend that behaves as on CIFS, and unique node registrations.
+//! Test helpers for all crates: a virtual clock, a backend that behaves as on CIFS, unique node registrations and
+//! executable files.
 
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::net::Ipv6Addr;
+use std::path::Path;
+use std::process::Command;
 use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
@@ -80,4 +83,33 @@ impl FsRegistryBackend {
         self.cifs = OnceLock::from(true);
         self
     }
+}
+
+/// Atomically replaces `path` with an executable script.
+///
+/// # Panics
+/// Panics if the script cannot be written.
+pub fn write_script(path: &Path, text: &str) {
+    replace_via_shell(
+        path,
+        "printf %s \"$3\" >\"$1\" && chmod 755 \"$1\" && mv \"$1\" \"$2\"",
+        text.as_ref(),
+    );
+}
+
+/// Atomically replaces `path` with a copy of the executable `from`.
+///
+/// # Panics
+/// Panics if the file cannot be copied.
+pub fn copy_executable(from: &Path, path: &Path) {
+    replace_via_shell(path, "cp \"$3\" \"$1\" && chmod 755 \"$1\" && mv \"$1\" \"$2\"", from.as_ref());
+}
+
+/// Writes the executable from a separate process. A file that this process has open for writing is also open in every
+/// child that another thread is just spawning, and the kernel refuses to execute such a file ("text file busy").
+fn replace_via_shell(path: &Path, commands: &str, argument: &std::ffi::OsStr) {
+    let temp = path.with_added_extension("new");
+    let mut shell = Command::new("/bin/sh");
+    let status = shell.args(["-c", commands, "sh"]).args([&temp, path]).arg(argument).status();
+    assert!(status.expect("failed to run /bin/sh").success(), "failed to write {}", path.display());
 }

@@ -38,7 +38,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn duration_needs_a_unit_or_is_whole_seconds() {
+    fn duration_parser_accepts_values_with_units_or_bare_whole_seconds() {
         for (text, milliseconds) in [("60", 60_000), ("60s", 60_000), ("2m", 120_000), ("1m 500ms", 60_500)] {
             assert_eq!(parse_duration(text), Ok(Duration::from_millis(milliseconds)), "{text}");
         }

@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn versions_parse_from_server_output_and_compare_numerically() {
+    fn nats_versions_parse_from_server_output_and_compare_numerically() {
         assert_eq!(NatsVersion::from_version_output("nats-server: v2.9.10\n"), Some(version("2.9.10")));
         assert_eq!(NatsVersion::from_version_output("nats-server: v2.15.0-RC.1\n"), Some(version("2.15.0")));
         assert!(version("2.9.10") < version("2.10.0"));
@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn older_version_is_a_downgrade_limited_to_its_api_level() {
+    fn older_nats_server_version_counts_as_a_downgrade_limited_to_its_jetstream_api_level() {
         let compatibility = |writer: &str, next: &str| version(writer).compatibility_of(version(next));
         for (writer, next) in [("2.12.8", "2.12.8"), ("2.12.8", "2.15.1"), ("2.15.0", "2.15.1")] {
             assert_eq!(compatibility(writer, next), StoreVersionCompatibility::SameOrNewer);
@@ -209,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn versions_below_the_minimum_are_refused() {
+    fn nats_server_versions_below_the_minimum_are_refused() {
         assert_eq!(version("2.12.0").require_supported("/bin/server"), Ok(()));
         assert_eq!(version("3.0.0").require_supported("/bin/server"), Ok(()));
         let error = version("2.11.11").require_supported("/bin/server").unwrap_err();
@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn go_build_info_yields_only_release_versions() {
+    fn nats_version_is_read_from_go_build_info_only_if_it_is_a_release_version() {
         let read = |recorded: &str| {
             let binary = format!("\0dep\tgithub.com/nats-io/nats-server/v2\t{recorded}\th1:AB=\n");
             NatsVersion::from_go_build_info(binary.as_bytes()).unwrap()

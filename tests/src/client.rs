@@ -80,7 +80,7 @@ pub async fn get_stream_with_retry(jetstream: &Context, name: &str) -> Stream {
         match jetstream.get_stream(name).await {
             Ok(stream) => return stream,
             Err(err) => {
-                assert!(start.elapsed() < crate::wait::WAIT_TIMEOUT, "failed to get stream {name}: {err}")
+                assert!(start.elapsed() < crate::wait::WAIT_TIMEOUT, "failed to get stream {name}: {err}");
             }
         }
         tokio::time::sleep(Duration::from_millis(100)).await;

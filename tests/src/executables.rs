@@ -1,10 +1,8 @@
 //! Locates built binaries and writes executables for tests.
-//!
-//! Executables are written by a separate process. A file that this process has open for writing is also open in every
-//! child that another thread is just spawning, and the kernel refuses to execute such a file ("text file busy").
 
-use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::path::PathBuf;
+
+pub use forest_core::testing::{copy_executable, write_script};
 
 /// Returns the path of a binary from the same build as the caller.
 ///
@@ -21,31 +19,4 @@ pub fn built_binary(name: &str) -> PathBuf {
         )
     })
     .join(name)
-}
-
-/// Atomically replaces `path` with an executable script.
-///
-/// # Panics
-/// Panics if the script cannot be written.
-pub fn write_script(path: &Path, text: &str) {
-    replace_via_shell(
-        path,
-        "printf %s \"$3\" >\"$1\" && chmod 755 \"$1\" && mv \"$1\" \"$2\"",
-        text.as_ref(),
-    );
-}
-
-/// Atomically replaces `path` with a copy of the executable `from`.
-///
-/// # Panics
-/// Panics if the file cannot be copied.
-pub fn copy_executable(from: &Path, path: &Path) {
-    replace_via_shell(path, "cp \"$3\" \"$1\" && chmod 755 \"$1\" && mv \"$1\" \"$2\"", from.as_ref());
-}
-
-fn replace_via_shell(path: &Path, commands: &str, argument: &std::ffi::OsStr) {
-    let temp = path.with_added_extension("new");
-    let mut shell = Command::new("/bin/sh");
-    let status = shell.args(["-c", commands, "sh"]).args([&temp, path]).arg(argument).status();
-    assert!(status.expect("failed to run /bin/sh").success(), "failed to write {}", path.display());
 }

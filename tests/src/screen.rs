@@ -68,7 +68,7 @@ mod tests {
     use super::{WIDTH, render_screen};
 
     #[test]
-    fn erased_and_overwritten_text_is_not_on_the_final_screen() {
+    fn terminal_emulator_omits_erased_and_overwritten_text_from_the_final_screen() {
         assert_eq!(render_screen("a\r\nb\r\n\u{1b}[1A\r\u{1b}[2Kc\r\n"), ["a", "c", ""]);
         assert_eq!(render_screen("\u{1b}[32mpass\u{1b}[0m  x\rP"), ["Pass  x"]);
         assert_eq!(render_screen("a\u{1b}[?1049h\u{1b}[2;3Hx\u{1b}[1;1Hy\u{1b}[2;4Hz"), ["y", "  xz"]);

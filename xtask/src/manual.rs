@@ -39,7 +39,7 @@ mod tests {
     use super::{COMMAND_REFERENCE, command_reference};
 
     #[test]
-    fn command_reference_matches_the_command_lines() {
+    fn committed_command_reference_matches_the_one_generated_from_the_cli_definitions() {
         let committed = std::fs::read_to_string(crate::workspace::root().join(COMMAND_REFERENCE)).unwrap();
         assert!(committed == command_reference(), "{COMMAND_REFERENCE} is out of date; run `make manual`");
     }

@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn only_newly_enabled_services_are_disabled_even_if_the_installation_fails() {
+    fn only_services_enabled_by_an_apt_install_are_disabled_afterwards_even_if_it_fails() {
         let system = system();
         let root = system.path();
         let existing = ["etc/rc2.d/S01cron", "etc/systemd/system/multi-user.target.wants/cron.service"];
@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn the_administrators_policy_is_restored_even_after_a_killed_run() {
+    fn existing_policy_rc_d_is_restored_after_an_apt_install_even_if_an_earlier_run_was_killed() {
         for leftover in [false, true] {
             let system = system();
             let root = system.path();

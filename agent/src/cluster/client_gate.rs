@@ -188,7 +188,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn gate_timeout_is_longer_when_a_quorum_is_reachable() {
+    fn clients_are_kept_out_longer_for_server_catch_up_when_a_quorum_is_reachable() {
         for (peer_count, routed_peers, expected) in [
             (2, 0, NO_QUORUM_CATCH_UP_TIMEOUT),
             (2, 1, QUORUM_CATCH_UP_TIMEOUT),
@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn gate_closes_only_for_a_clustered_store_and_is_recreated_open() {
+    fn client_blocking_config_applies_only_to_a_clustered_store_and_is_recreated_unblocked() {
         let dir = tempfile::tempdir().unwrap();
         let path_of = |name: &str| dir.path().join(name).display().to_string();
         let text = format!(

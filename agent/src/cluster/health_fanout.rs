@@ -22,7 +22,7 @@ use crate::config::{AgentSettings, EngineKind};
 use crate::health::{ForestHealthSource, HttpCallerTrustLevel, NodeHealth, build_report, client};
 use crate::nats::client::{CachedNatsClient, NatsClient};
 use crate::nats::monitor::RequestError;
-use crate::node::{AgentEventLogEntry, NodeSnapshot, ObservedNodeState, SystemAccountEndpoint};
+use crate::node::{AgentEventLogEntry, NodeStatusSnapshot, ObservedNodeState, SystemAccountEndpoint};
 
 /// Timeout for collecting the health reports of all nodes.
 const FANOUT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -36,7 +36,7 @@ const RECONNECT_DELAY: Duration = Duration::from_secs(1);
 pub struct HealthFanout {
     settings: Arc<AgentSettings>,
     observed: watch::Receiver<ObservedNodeState>,
-    snapshots: watch::Receiver<Arc<NodeSnapshot>>,
+    snapshots: watch::Receiver<Arc<NodeStatusSnapshot>>,
     cached_client: Arc<Mutex<CachedNatsClient>>,
 }
 
@@ -44,7 +44,7 @@ impl HealthFanout {
     pub fn new(
         settings: Arc<AgentSettings>,
         observed: watch::Receiver<ObservedNodeState>,
-        snapshots: watch::Receiver<Arc<NodeSnapshot>>,
+        snapshots: watch::Receiver<Arc<NodeStatusSnapshot>>,
     ) -> Self {
         Self { settings, observed, snapshots, cached_client: Arc::default() }
     }

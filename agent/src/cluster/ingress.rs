@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use std::path::Path;
 
 use forest_core::address::NodeAddress;
-use forest_core::cluster_record::{ExternalUser, SharedClusterRecord};
+use forest_core::cluster_record::{ExternalNatsUser, SharedClusterRecord};
 use forest_core::id::NodeId;
 
 use crate::config::AgentSettings;
@@ -33,7 +33,7 @@ pub struct IngressServerLaunchInputs<'a> {
     pub address: NodeAddress,
     /// Route addresses of the engines on all nodes.
     pub routes: &'a [SocketAddr],
-    pub users: &'a [ExternalUser],
+    pub users: &'a [ExternalNatsUser],
     pub tls: &'a TlsFiles,
 }
 

@@ -11,7 +11,7 @@ use jiff::Timestamp;
 
 use crate::cluster::join_marker::JoinMarkerFile;
 use crate::cluster::membership::{
-    LocalWitnessState, MembershipPlan, MembershipPlanInputs, WitnessLifecyclePlan, plan_membership,
+    LocalQuorumWitnessState, MembershipPlan, MembershipPlanInputs, QuorumWitnessPlan, plan_membership,
     witness_assignment_for,
 };
 use crate::cluster::witness;
@@ -74,7 +74,7 @@ impl MembershipPlanWithInputs {
             marker: marker.as_ref(),
             store,
             engine_running: observed.engine.pid.is_some(),
-            witness: LocalWitnessState { running: observed.witness.active, has_store },
+            witness: LocalQuorumWitnessState { running: observed.witness.active, has_store },
             peer_reports_leader: view.peer_reported_leader.is_some(),
             stale_slot_holders: &stale,
             bootstrap_peer_overdue: record.as_ref().is_some_and(is_bootstrap_peer_overdue),
@@ -84,13 +84,13 @@ impl MembershipPlanWithInputs {
         });
         let has_peers = !peer_set.peers.is_empty();
         let is_nimsforest_cluster = has_peers && settings.engine.kind == EngineKind::Nimsforest;
-        if plan.witness == WitnessLifecyclePlan::AssignHere
+        if plan.witness == QuorumWitnessPlan::AssignHere
             && is_nimsforest_cluster
             && !observed.is_active_node(settings)
         {
             // With fewer than three nodes, all data is on the node that runs NimsForest, so the witness belongs there
             // too.
-            plan.witness = WitnessLifecyclePlan::NoChange;
+            plan.witness = QuorumWitnessPlan::NoChange;
         }
         let founder =
             peer_set.peers.iter().find(|node| plan.bootstrap_founder.as_deref() == Some(node.id.as_str()));

@@ -21,7 +21,7 @@
 
 use std::collections::BTreeSet;
 
-use forest_core::cluster_record::{ClusterJoinSlot, SharedClusterRecord, WitnessAssignment, may_join};
+use forest_core::cluster_record::{ClusterJoinSlot, QuorumWitnessAssignment, SharedClusterRecord, may_join};
 use forest_core::reason::Reason;
 
 use crate::cluster::join_marker::{MetaGroupJoinPhase, MetaGroupJoinProgress};
@@ -45,7 +45,7 @@ pub struct MembershipPlanInputs<'a> {
     pub marker: Option<&'a MetaGroupJoinProgress>,
     pub store: JetStreamStoreKind,
     pub engine_running: bool,
-    pub witness: LocalWitnessState,
+    pub witness: LocalQuorumWitnessState,
     /// Whether another node reports a meta leader.
     pub peer_reports_leader: bool,
     /// Nodes with a join slot (a turn to join the meta group) that have been unreachable for a long time or have held
@@ -60,7 +60,7 @@ pub struct MembershipPlanInputs<'a> {
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct LocalWitnessState {
+pub struct LocalQuorumWitnessState {
     pub running: bool,
     /// Whether the assigned witness has a store on this node.
     pub has_store: bool,
@@ -69,7 +69,7 @@ pub struct LocalWitnessState {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MembershipPlan {
     pub engine: EngineJoinPlan,
-    pub witness: WitnessLifecyclePlan,
+    pub witness: QuorumWitnessPlan,
     /// The join progress to write to this node's state file before any server is started.
     pub phase: Option<MetaGroupJoinPhase>,
     /// Whether this node has joined the meta group and must release its join slot (its turn to join).
@@ -99,12 +99,12 @@ pub enum EngineJoinPlan {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum WitnessLifecyclePlan {
+pub enum QuorumWitnessPlan {
     /// Leave the witness unchanged, because it is unknown which node hosts the witness or whether it is still needed.
     NoChange,
     /// Stop any witness on this node and delete its store.
     Absent,
-    Run(WitnessAssignment),
+    Run(QuorumWitnessAssignment),
     /// The witness is assigned to this node but cannot be started yet.
     Wait(ClusterJoinWaitReason),
     /// Assign the witness to this node.
@@ -116,15 +116,15 @@ pub enum WitnessLifecyclePlan {
     /// this.
     PeerRemoveOrphan(String),
     /// Mark the witness as retiring in the cluster record.
-    MarkRetiring(WitnessAssignment),
+    MarkRetiring(QuorumWitnessAssignment),
     /// Make the witness step down, because it must not be the leader when it is removed.
-    StepDown(WitnessAssignment),
+    StepDown(QuorumWitnessAssignment),
     /// Peer-remove the witness from the meta group.
-    PeerRemove(WitnessAssignment),
+    PeerRemove(QuorumWitnessAssignment),
     /// Stop the witness, which is no longer in the meta group.
-    Stop(WitnessAssignment),
+    Stop(QuorumWitnessAssignment),
     /// Delete the stopped witness's assignment from the cluster record, and then its store.
-    Unassign(WitnessAssignment),
+    Unassign(QuorumWitnessAssignment),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -199,7 +199,7 @@ pub fn plan_membership(inputs: &MembershipPlanInputs<'_>) -> MembershipPlan {
         } else {
             EngineJoinPlan::Wait(ClusterJoinWaitReason::CredentialsMissing)
         };
-        let witness = WitnessLifecyclePlan::NoChange;
+        let witness = QuorumWitnessPlan::NoChange;
         return MembershipPlan {
             engine,
             witness,
@@ -380,9 +380,9 @@ fn plan_witness(
     inputs: &MembershipPlanInputs<'_>,
     record: &SharedClusterRecord,
     engine: &EngineJoinPlan,
-) -> WitnessLifecyclePlan {
+) -> QuorumWitnessPlan {
     if let Some(orphan) = orphaned_witness(inputs, record) {
-        return WitnessLifecyclePlan::PeerRemoveOrphan(orphan);
+        return QuorumWitnessPlan::PeerRemoveOrphan(orphan);
     }
     let remaining = remaining_nodes(inputs.nodes, record);
     let needs_witness = remaining.len() < MIN_NODES_WITHOUT_WITNESS && remaining.contains(inputs.local_node);
@@ -394,11 +394,11 @@ fn plan_witness(
     let Some(assignment) = record.witness.clone() else {
         return match inputs.is_fresh {
             true if should_fall_back_to_witness(inputs, record) => {
-                WitnessLifecyclePlan::BootstrapWithWitness(record.bootstrap_peer().map(str::to_owned))
+                QuorumWitnessPlan::BootstrapWithWitness(record.bootstrap_peer().map(str::to_owned))
             }
-            true if needs_witness && inputs.group.is_some() => WitnessLifecyclePlan::AssignHere,
-            true => WitnessLifecyclePlan::Absent,
-            false => WitnessLifecyclePlan::NoChange,
+            true if needs_witness && inputs.group.is_some() => QuorumWitnessPlan::AssignHere,
+            true => QuorumWitnessPlan::Absent,
+            false => QuorumWitnessPlan::NoChange,
         };
     };
     let host_is_leaving = record
@@ -406,15 +406,15 @@ fn plan_witness(
         .as_ref()
         .is_some_and(|leaving| leaving.node == assignment.node && leaving.witness.is_none());
     if needs_witness && host_is_leaving && inputs.is_fresh && inputs.group.is_some() {
-        return WitnessLifecyclePlan::AssignHere;
+        return QuorumWitnessPlan::AssignHere;
     }
     if assignment.node != inputs.local_node {
-        return if inputs.is_fresh { WitnessLifecyclePlan::Absent } else { WitnessLifecyclePlan::NoChange };
+        return if inputs.is_fresh { QuorumWitnessPlan::Absent } else { QuorumWitnessPlan::NoChange };
     }
     if let Some(group) = inputs.group.filter(|_| inputs.is_fresh) {
         let is_peer_removed = assignment.retiring && !group.has_member(&assignment.name);
         match has_enough_current_nodes(&remaining, group) {
-            true if !assignment.retiring => return WitnessLifecyclePlan::MarkRetiring(assignment),
+            true if !assignment.retiring => return QuorumWitnessPlan::MarkRetiring(assignment),
             // A witness that is already peer-removed is useless even if the forest has shrunk again. A new one replaces
             // it.
             has_enough if has_enough || is_peer_removed => {
@@ -424,25 +424,25 @@ fn plan_witness(
         }
     }
     if inputs.witness.running {
-        return WitnessLifecyclePlan::Run(assignment);
+        return QuorumWitnessPlan::Run(assignment);
     }
     let has_leader = inputs.peer_reports_leader || inputs.local_reports_leader;
     let active = record.join_slots.iter().find(|slot| !inputs.stale_slot_holders.contains(&slot.node));
     match engine {
         EngineJoinPlan::Wait(
             wait @ (ClusterJoinWaitReason::StandaloneStore | ClusterJoinWaitReason::BootstrapIdMismatch),
-        ) => WitnessLifecyclePlan::Wait(wait.clone()),
+        ) => QuorumWitnessPlan::Wait(wait.clone()),
         _ if inputs.witness.has_store
             || is_bootstrapping_founder(inputs, record)
             || (inputs.is_fresh && has_leader && active.is_none()) =>
         {
-            WitnessLifecyclePlan::Run(assignment)
+            QuorumWitnessPlan::Run(assignment)
         }
         // The meta group works without the witness, which may have been removed since the record was last read.
-        _ if has_leader && !inputs.is_fresh => WitnessLifecyclePlan::NoChange,
+        _ if has_leader && !inputs.is_fresh => QuorumWitnessPlan::NoChange,
         _ => match active.filter(|_| has_leader) {
-            Some(slot) => WitnessLifecyclePlan::Wait(ClusterJoinWaitReason::JoinSlotHeld(slot.node.clone())),
-            None => WitnessLifecyclePlan::Wait(ClusterJoinWaitReason::WitnessStoreLost(assignment.name)),
+            Some(slot) => QuorumWitnessPlan::Wait(ClusterJoinWaitReason::JoinSlotHeld(slot.node.clone())),
+            None => QuorumWitnessPlan::Wait(ClusterJoinWaitReason::WitnessStoreLost(assignment.name)),
         },
     }
 }
@@ -466,7 +466,7 @@ pub fn remaining_nodes(nodes: &BTreeSet<String>, record: &SharedClusterRecord) -
 pub fn witness_assignment_for<'a>(
     record: &'a SharedClusterRecord,
     local_node: &str,
-) -> Option<&'a WitnessAssignment> {
+) -> Option<&'a QuorumWitnessAssignment> {
     let leaving = record.leaving.as_ref().filter(|leaving| leaving.node == local_node);
     leaving.and_then(|leaving| leaving.witness.as_ref()).or(record.witness.as_ref())
 }
@@ -497,20 +497,20 @@ fn keeps_quorum_without(group: &MetaGroup, name: &str) -> bool {
 fn plan_leaving_witness(
     inputs: &MembershipPlanInputs<'_>,
     record: &SharedClusterRecord,
-    assignment: WitnessAssignment,
+    assignment: QuorumWitnessAssignment,
     remaining: &BTreeSet<String>,
-) -> WitnessLifecyclePlan {
+) -> QuorumWitnessPlan {
     let Some(group) = inputs.group.filter(|_| inputs.is_fresh) else {
         let exists = inputs.witness.running || inputs.witness.has_store;
-        return if exists { WitnessLifecyclePlan::Run(assignment) } else { WitnessLifecyclePlan::NoChange };
+        return if exists { QuorumWitnessPlan::Run(assignment) } else { QuorumWitnessPlan::NoChange };
     };
     if can_remove_witness(remaining, record, group, &assignment.name) {
         return plan_witness_retirement(assignment, group, inputs.witness);
     }
     if inputs.witness.running || inputs.witness.has_store {
-        WitnessLifecyclePlan::Run(assignment)
+        QuorumWitnessPlan::Run(assignment)
     } else {
-        WitnessLifecyclePlan::NoChange
+        QuorumWitnessPlan::NoChange
     }
 }
 
@@ -520,18 +520,18 @@ pub fn has_enough_current_nodes(nodes: &BTreeSet<String>, group: &MetaGroup) -> 
 }
 
 fn plan_witness_retirement(
-    assignment: WitnessAssignment,
+    assignment: QuorumWitnessAssignment,
     group: &MetaGroup,
-    witness: LocalWitnessState,
-) -> WitnessLifecyclePlan {
+    witness: LocalQuorumWitnessState,
+) -> QuorumWitnessPlan {
     if group.leader == assignment.name {
-        WitnessLifecyclePlan::StepDown(assignment)
+        QuorumWitnessPlan::StepDown(assignment)
     } else if group.has_member(&assignment.name) {
-        WitnessLifecyclePlan::PeerRemove(assignment)
+        QuorumWitnessPlan::PeerRemove(assignment)
     } else if witness.running {
-        WitnessLifecyclePlan::Stop(assignment)
+        QuorumWitnessPlan::Stop(assignment)
     } else {
-        WitnessLifecyclePlan::Unassign(assignment)
+        QuorumWitnessPlan::Unassign(assignment)
     }
 }
 

@@ -8,7 +8,7 @@ use futures::future::join_all;
 use crate::nats::client::CachedNatsClient;
 use crate::nats::monitor::{Jsz, MonitoringClient};
 use crate::nats::system::{self, MetaGroup};
-use crate::nats::witness_replicas::{self, StreamReplicaOnWitness};
+use crate::nats::witness_replicas::{self, StreamReplicaOnQuorumWitness};
 use crate::node::{ClusterView, EngineProbeResult, JetStreamLimits, SystemAccountEndpoint};
 
 /// Probes the cluster. `engine` is the latest probe result of the local engine, with its pid at that time.
@@ -37,7 +37,7 @@ pub async fn observe_cluster(
         (None, _) => peer_reported_leader = find_peer_with_leader(monitor, peers).await,
         (Some(_), Some(sys)) => {
             (meta_group, witness_replicas) =
-                query_system_account(cached_client, sys, monitor.request_timeout()).await
+                query_system_account(cached_client, sys, monitor.request_timeout()).await;
         }
         (Some(leader), None) => {
             let own_jsz = local_engine.filter(|(probe, _)| probe.node.as_str() == leader).and(jsz);
@@ -93,7 +93,7 @@ async fn query_system_account(
     cached_client: &mut CachedNatsClient,
     endpoint: SystemAccountEndpoint,
     request_timeout: Duration,
-) -> (Option<MetaGroup>, Vec<StreamReplicaOnWitness>) {
+) -> (Option<MetaGroup>, Vec<StreamReplicaOnQuorumWitness>) {
     let SystemAccountEndpoint { address, credentials, witness } = endpoint;
     let log_failure = |err| tracing::debug!(%err, "system account query failed");
     let nats = match cached_client.get_or_connect(address, Some(&credentials), request_timeout).await {

@@ -67,7 +67,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn last_reload_result_in_the_log_is_used() {
+    fn config_reload_outcome_is_taken_from_the_last_reload_line_in_the_server_log() {
         let succeeded = "[1] 2026/11/22 20:00:00.000000 [INF] Reloaded server configuration\n";
         let failed = "[1] [ERR] Failed to reload server configuration: config reload not supported\n";
         assert_eq!(last_reload_result("nothing\n"), None);

@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn server_downtime_does_not_count_towards_the_election_timeout() {
+    async fn quorum_rescue_does_not_count_server_downtime_towards_the_election_timeout() {
         assert_eq!(wait_on_fake_server(15, 30).await, Ok(true));
         assert_eq!(wait_on_fake_server(0, 30).await, Ok(false));
         assert_eq!(wait_on_fake_server(30, 30).await, Err(Reason::NatsUnreachable));

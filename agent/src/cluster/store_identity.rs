@@ -38,7 +38,7 @@ use crate::supervisor::PreStartHook;
 mod verify;
 
 pub use verify::StoreIdentityMismatch;
-use verify::{StoreOwnershipEvidence, verify_store};
+use verify::{NodeStoreIdentityEvidence, verify_store};
 
 /// Name of the marker file in `engine.data_dir` that says which node the JetStream store belongs to.
 const STORE_MARKER_FILE: &str = "forest-store.json";
@@ -49,7 +49,7 @@ const MAX_MARKER_BYTES: u64 = 64 << 10;
 
 /// The file inside a JetStream store that says which node the store belongs to.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-struct StoreOwnerMarker {
+struct NodeStoreIdentityMarker {
     id: String,
     forest_id: String,
     node_id: String,
@@ -84,7 +84,7 @@ struct StoreVolume {
 
 /// Verifies and records that the JetStream store in the data directory belongs to this node.
 #[derive(Debug, Clone)]
-pub struct StoreOwnershipChecker {
+pub struct NodeStoreIdentityChecker {
     data_dir: PathBuf,
     record_file: StateFile<ExpectedStoreIdentity>,
     join_marker: JoinMarkerFile,
@@ -98,7 +98,7 @@ pub struct StoreOwnershipChecker {
 /// The hook checks that the store belongs to this node and that the binary may use it, including as NimsForest's
 /// standby server. It then closes the client gate if the version needs that, and counts the start.
 pub fn engine_pre_start_hook(settings: &AgentSettings, versions: &BinaryVersionCache) -> PreStartHook {
-    let identity = StoreOwnershipChecker::new(settings);
+    let identity = NodeStoreIdentityChecker::new(settings);
     let downgrade_guard = StoreDowngradeGuard::for_engine(settings, versions);
     let embedded_version = (settings.engine.kind == EngineKind::Nimsforest)
         .then(|| EmbeddedNatsVersionLookup::new(settings, versions));
@@ -123,7 +123,7 @@ pub fn engine_pre_start_hook(settings: &AgentSettings, versions: &BinaryVersionC
     })
 }
 
-impl StoreOwnershipChecker {
+impl NodeStoreIdentityChecker {
     pub fn new(settings: &AgentSettings) -> Self {
         Self {
             data_dir: settings.engine.data_dir.clone(),
@@ -156,7 +156,7 @@ impl StoreOwnershipChecker {
     ) -> Result<Result<bool, StoreIdentityMismatch>, Fault> {
         let store_marker = self.read_marker()?;
         let store = store::classify(&self.data_dir)?;
-        Ok(verify_store(&StoreOwnershipEvidence {
+        Ok(verify_store(&NodeStoreIdentityEvidence {
             record,
             marker: store_marker.as_ref(),
             store,
@@ -195,7 +195,7 @@ impl StoreOwnershipChecker {
         let (id, starts) =
             candidates.max_by_key(|(_, starts)| *starts).unwrap_or_else(|| (new_store_id(), 0));
         let starts = starts.saturating_add(new_starts).max(1);
-        let marker = StoreOwnerMarker {
+        let marker = NodeStoreIdentityMarker {
             id: id.clone(),
             forest_id: self.forest.to_string(),
             node_id: self.node.to_string(),
@@ -244,13 +244,13 @@ impl StoreOwnershipChecker {
         self.record_file.remove()
     }
 
-    fn read_marker(&self) -> Result<Option<StoreOwnerMarker>, Fault> {
+    fn read_marker(&self) -> Result<Option<NodeStoreIdentityMarker>, Fault> {
         let path = self.data_dir.join(STORE_MARKER_FILE);
         read_marker_file(&path)
             .map_err(|err| Fault::new(Reason::DataDir, format!("failed to read {}: {err}", path.display())))
     }
 
-    fn is_own_marker(&self, marker: &StoreOwnerMarker) -> bool {
+    fn is_own_marker(&self, marker: &NodeStoreIdentityMarker) -> bool {
         (marker.forest_id.as_str(), marker.node_id.as_str()) == (self.forest.as_str(), self.node.as_str())
     }
 
@@ -327,7 +327,7 @@ fn new_store_id() -> String {
     format!("{:016x}", rand::random::<u64>())
 }
 
-fn write_marker_file(path: &Path, marker: &StoreOwnerMarker) -> Result<(), Fault> {
+fn write_marker_file(path: &Path, marker: &NodeStoreIdentityMarker) -> Result<(), Fault> {
     let to_fault = |err: &dyn std::error::Error| Fault::new(Reason::DataDir, format_chain(err));
     let text = serde_json::to_string(marker).map_err(|err| to_fault(&err))?;
     atomic_file::write_atomic(path, text.as_bytes(), 0o600).map_err(|err| to_fault(&err))
@@ -335,7 +335,7 @@ fn write_marker_file(path: &Path, marker: &StoreOwnerMarker) -> Result<(), Fault
 
 /// Reads the store's identity marker file, or returns `None` if it is missing or damaged. The engine's user can write
 /// to the directory, so this neither follows symlinks nor blocks on special files.
-fn read_marker_file(path: &Path) -> io::Result<Option<StoreOwnerMarker>> {
+fn read_marker_file(path: &Path) -> io::Result<Option<NodeStoreIdentityMarker>> {
     let flags = (OFlags::NOFOLLOW | OFlags::NONBLOCK).bits().cast_signed();
     let file: File = match OpenOptions::new().read(true).custom_flags(flags).open(path) {
         Ok(file) => file,

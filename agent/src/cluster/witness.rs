@@ -111,7 +111,7 @@ fn find_nats_server_in_path(path: Option<&std::ffi::OsStr>) -> Result<ServerBina
 
 /// Inputs for the witness's command line and configuration.
 #[derive(Debug, Clone, Copy)]
-pub struct WitnessLaunchInputs<'a> {
+pub struct QuorumWitnessLaunchInputs<'a> {
     pub settings: &'a AgentSettings,
     pub binary: &'a Path,
     pub name: &'a str,
@@ -121,7 +121,7 @@ pub struct WitnessLaunchInputs<'a> {
     pub tls: Option<&'a TlsFiles>,
 }
 
-impl WitnessLaunchInputs<'_> {
+impl QuorumWitnessLaunchInputs<'_> {
     /// Returns the launch spec for a nats-server cluster, where routes require the forest's password.
     pub fn launch_spec_for_nats_server(&self, routes: &[SocketAddr]) -> ServerLaunchSpec {
         let dial = routes::witness_dial_credentials(self.record);

@@ -354,13 +354,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn outcomes_are_ordered_by_severity() {
+    fn dry_run_outcomes_are_ordered_ok_then_would_change_then_would_fail() {
         assert!((DryRunStepOutcome::Ok as u8) < (DryRunStepOutcome::WouldChange as u8));
         assert!((DryRunStepOutcome::WouldChange as u8) < (DryRunStepOutcome::WouldFail as u8));
     }
 
     #[test]
-    fn step_would_fail_if_the_running_agent_reports_a_failure() {
+    fn dry_run_predicts_failure_for_a_setup_step_that_the_running_agent_reports_as_failing() {
         let check = |reason: Option<Reason>| HealthCheck {
             status: if reason.is_some() { HealthStatus::Warn } else { HealthStatus::Pass },
             time: String::new(),
@@ -399,7 +399,7 @@ mod tests {
     }
 
     #[test]
-    fn step_does_not_fail_if_an_earlier_step_provides_what_is_missing() {
+    fn dry_run_predicts_no_failure_if_an_earlier_setup_step_would_create_what_is_missing() {
         let drifted = |reason| {
             DryRunStepPrediction::new(
                 "secrets",
@@ -426,7 +426,7 @@ mod tests {
     }
 
     #[test]
-    fn failure_line_includes_the_remedy() {
+    fn dry_run_output_shows_how_to_fix_a_predicted_failure() {
         let fault = Fault::new(Reason::EngineMissing, "/opt/x does not exist");
         let text = render(&[DryRunStepPrediction::new("binaries", Err(fault))], false);
         assert!(

@@ -38,7 +38,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn missing_directory_is_accepted_but_a_regular_file_is_refused() {
+    fn check_state_command_accepts_a_missing_state_directory_but_refuses_a_regular_file() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("agent.yaml");
         assert!(run(&path, false).is_ok());

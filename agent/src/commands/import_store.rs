@@ -149,7 +149,7 @@ impl ImportStoreCommand<'_> {
                     self.journal_file.write(journal)?;
                 }
                 (StoreImportAction::QueryStreams, Some(journal), forest) => {
-                    *forest = Some(self.wait_for_forest(journal).await?)
+                    *forest = Some(self.wait_for_forest(journal).await?);
                 }
                 (StoreImportAction::Restore(name), Some(journal), Some((nats, observed))) => {
                     observed.extend(self.restore(nats, journal, &name).await?);

@@ -18,7 +18,7 @@ use super::{CommandError, CommandResult, ProcessEnv, block_on, register, status}
 use crate::cli::CommonArgs;
 use crate::cluster::join_marker::JoinMarkerFile;
 use crate::cluster::leave::request::{LeaveRequestFile, NodeLeaveStatus};
-use crate::cluster::store_identity::StoreOwnershipChecker;
+use crate::cluster::store_identity::NodeStoreIdentityChecker;
 use crate::config::AgentSettings;
 use crate::engine::store;
 use crate::fault::Fault;
@@ -90,7 +90,7 @@ async fn rejoin(settings: &Arc<AgentSettings>, environment: &ProcessEnv) -> Resu
         )
         .await?;
     }
-    StoreOwnershipChecker::new(settings).delete_record()?;
+    NodeStoreIdentityChecker::new(settings).delete_record()?;
     store::move_aside(&settings.engine.data_dir, "left")?;
     JoinMarkerFile::new(settings).remove()?;
     registrar

@@ -275,7 +275,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rewriting_the_account_changes_only_the_share_settings() {
+    fn switching_the_smb_account_changes_only_the_share_settings_in_agent_yaml() {
         let text = "forest_id: grove\nnode_id: n1\n# share: no\nshare:\n  source: //old/backup/x\n  username: u1\n  \
                     password_file: /etc/morpheus/storagebox.password\nengine:\n  kind: nats-server\n  env: { username: u1 }\n";
         let account = ShareAccount {

@@ -15,7 +15,7 @@ use super::output::{print, print_diagnostic, print_json};
 use super::restart::{format_json, format_text, wait_until_healthy};
 use super::{CommandError, CommandResult, block_on, status};
 use crate::cli::CommonArgs;
-use crate::cluster::store_identity::StoreOwnershipChecker;
+use crate::cluster::store_identity::NodeStoreIdentityChecker;
 use crate::config::AgentSettings;
 use crate::fault::Fault;
 use crate::nats::monitor::MonitoringClient;
@@ -50,7 +50,7 @@ async fn reset_store(
     settings: &AgentSettings,
     timeout: Duration,
 ) -> Result<(HealthReport, Vec<String>), CommandError> {
-    let store_identity = StoreOwnershipChecker::new(settings);
+    let store_identity = NodeStoreIdentityChecker::new(settings);
     let deadline = Instant::now() + timeout;
     let report = status::fetch_report(settings).await?;
     match store_identity.check() {

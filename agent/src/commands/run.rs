@@ -26,8 +26,8 @@ use crate::health::HealthServer;
 use crate::nimsforest::controller;
 use crate::nimsforest::proxy::ClientProxy;
 use crate::node::{
-    CheckResults, EngineSnapshot, FailoverStatusReceiver, HealthCheckResult, NimsforestFailoverStatus,
-    NodeSnapshot, ObservedNodeState, ReconcileStatsByStep, RegistrySnapshot, SecretsSnapshot,
+    CheckResults, EngineStatusSnapshot, FailoverStatusReceiver, HealthCheckResult, NimsforestFailoverStatus,
+    NodeStatusSnapshot, ObservedNodeState, ReconcileStatsByStep, RegistrySnapshot, SecretsSnapshot,
 };
 use crate::poll_schedule::idle_poll_interval;
 use crate::reconciler::{ChildSupervisors, Reconciler, ReconcilerDeps, ReloadCheck, ShutdownMode};
@@ -250,7 +250,7 @@ async fn serve(
 /// Starts the client proxy if the engine is NimsForest.
 fn start_client_proxy(
     settings: &AgentSettings,
-    snapshot_rx: &watch::Receiver<Arc<NodeSnapshot>>,
+    snapshot_rx: &watch::Receiver<Arc<NodeStatusSnapshot>>,
     stop: &CancellationToken,
 ) -> Result<Option<ClientProxy>, CommandError> {
     if settings.engine.kind != EngineKind::Nimsforest {
@@ -285,11 +285,11 @@ fn restore_observed_state(settings: &AgentSettings, cache: &RegistryCache) -> Ob
     }
 }
 
-fn initial_snapshot(settings: &AgentSettings) -> NodeSnapshot {
+fn initial_snapshot(settings: &AgentSettings) -> NodeStatusSnapshot {
     let now = Instant::now();
     let mut events = event_log::load_events(&settings.state_dir);
     events.push("agent", "info", None, &format!("forest-agent {} started", env!("CARGO_PKG_VERSION")));
-    NodeSnapshot {
+    NodeStatusSnapshot {
         forest: settings.forest.clone(),
         node: settings.node.clone(),
         instance: steps::instance_digest(&settings.state_dir).into(),
@@ -298,7 +298,10 @@ fn initial_snapshot(settings: &AgentSettings) -> NodeSnapshot {
         last_heartbeat: now,
         address: None,
         step: "starting",
-        engine: EngineSnapshot { kind: settings.engine.kind.as_str(), ..EngineSnapshot::default() },
+        engine: EngineStatusSnapshot {
+            kind: settings.engine.kind.as_str(),
+            ..EngineStatusSnapshot::default()
+        },
         role: NimsforestRole::None,
         proxy_target: None,
         checks: CheckResults::new(|_| HealthCheckResult::starting()),

@@ -259,7 +259,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn wait_continues_while_checks_improve_and_times_out_otherwise() {
+    fn status_wait_continues_while_more_health_checks_pass_and_times_out_without_progress() {
         let start = Instant::now();
         let minute = Duration::from_secs(60);
         let mut progress = HealthWaitProgressTracker { last_progress_at: start, most_passing: 0 };

@@ -35,7 +35,7 @@ pub(super) async fn switch_over(settings: &AgentSettings, timeout: Duration) -> 
             SwitchoverTargetSearchResult::NotReady
                 if search_start.elapsed() < timeout.min(SUCCESSOR_TIMEOUT) =>
             {
-                sleep(POLL_INTERVAL).await
+                sleep(POLL_INTERVAL).await;
             }
             SwitchoverTargetSearchResult::NotReady | SwitchoverTargetSearchResult::NotApplicable => {
                 return false;
@@ -118,7 +118,7 @@ mod tests {
     use crate::nats::evacuation::StreamStatus;
 
     #[test]
-    fn successor_is_the_first_node_with_current_replicas_of_all_streams() {
+    fn app_switchover_picks_the_first_node_with_current_replicas_of_all_streams() {
         let stream_state = |replicas: [(&str, bool); 2]| {
             let stream = |name: &str| StreamStatus {
                 name: name.to_owned(),

@@ -81,7 +81,7 @@ pub(super) async fn acquire_upgrade_lock(
         match SingleInstanceLock::acquire(&settings.state_dir.join("upgrade.lock")) {
             Ok(lock) => return Ok(lock),
             Err(SingleInstanceLockError::Held { .. }) if Instant::now() < deadline => {
-                sleep(POLL_INTERVAL).await
+                sleep(POLL_INTERVAL).await;
             }
             Err(err @ SingleInstanceLockError::Held { .. }) => {
                 let error = anyhow!("another forest-agent upgrade or remount is in progress: {err}");

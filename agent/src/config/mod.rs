@@ -46,7 +46,7 @@ pub struct AgentSettings {
     /// The child process that provides the NATS server.
     pub engine: EngineSettings,
     /// The small second nats-server that a forest with fewer than three nodes needs.
-    pub witness: WitnessSettings,
+    pub witness: QuorumWitnessSettings,
     /// Addresses on which the node's NATS server and agent listen.
     pub listen: ListenAddresses,
     /// Listen addresses of the ingress server for external clients, or `None` for the default ports.
@@ -74,7 +74,7 @@ impl ServerBinarySettings {
     }
 }
 
-impl WitnessSettings {
+impl QuorumWitnessSettings {
     /// Returns the witness's own binary, if one is configured.
     #[must_use]
     pub fn configured_binary(&self) -> Option<ServerBinarySettings> {
@@ -177,7 +177,7 @@ pub struct ServerBinarySettings {
 
 /// `witness:` of agent.yaml. It applies only while this node runs the witness.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct WitnessSettings {
+pub struct QuorumWitnessSettings {
     /// Path of a nats-server binary for the witness. Defaults to the engine's binary if that is nats-server, or else to
     /// the one in `PATH`.
     pub binary: Option<PathBuf>,

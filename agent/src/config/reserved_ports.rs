@@ -60,7 +60,7 @@ mod tests {
     }
 
     #[test]
-    fn ports_reserved_by_nimsforest_are_rejected_for_other_servers() {
+    fn config_rejects_ports_reserved_by_the_nimsforest_app_for_other_servers() {
         let nimsforest = "engine: { kind: nimsforest }\n";
         let configured = "engine: { kind: nimsforest, env: { FOREST_CONFIG: /etc/forest.yaml } }\n";
         let overridden =

@@ -10,8 +10,8 @@ use forest_core::yaml::{ConfigField, ConfigProblem, ConfigTable};
 
 use super::{
     AgentSettings, AuxServerListenAddresses, DownloadSource, EngineKind, EngineSettings,
-    FirewallAllowedSources, FirewallSettings, ListenAddresses, NodeAddressSetting, ServerBinarySettings,
-    ShareSettings, WitnessSettings,
+    FirewallAllowedSources, FirewallSettings, ListenAddresses, NodeAddressSetting, QuorumWitnessSettings,
+    ServerBinarySettings, ShareSettings,
 };
 use super::{launch_options, reserved_ports, share, value};
 
@@ -133,8 +133,8 @@ fn parse_download(field: ConfigField<'_>) -> Result<DownloadSource, ConfigProble
 }
 
 /// Parses the `witness` section of agent.yaml. Omitted values are derived later from the engine and `listen`.
-fn parse_witness(table: &ConfigTable<'_>) -> Result<WitnessSettings, ConfigProblem> {
-    Ok(WitnessSettings {
+fn parse_witness(table: &ConfigTable<'_>) -> Result<QuorumWitnessSettings, ConfigProblem> {
+    Ok(QuorumWitnessSettings {
         binary: table.get("binary").map(|field| value::parse_absolute_path(&field)).transpose()?,
         download: table.get("download").map(parse_download).transpose()?,
         listen: table.get("listen").map(parse_aux_addresses).transpose()?,

@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn inspector_classifies_missing_invalid_and_runnable_binaries() {
+    fn server_binary_check_classifies_missing_invalid_and_runnable_files() {
         let mut inspector = BinaryInspector::default();
         assert_eq!(inspector.inspect(Path::new("/nowhere"), None), BinaryInspectionResult::Missing);
         assert_eq!(inspector.inspect(Path::new("/"), None), BinaryInspectionResult::NotAFile("a directory"));
@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn every_state_but_present_names_the_path() {
+    fn every_error_about_an_unusable_server_binary_names_its_path() {
         for state in [
             BinaryInspectionResult::Missing,
             BinaryInspectionResult::NotAFile("a directory"),
@@ -253,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn digest_is_verified_and_recomputed_when_the_file_changes() {
+    fn server_binary_sha256_is_verified_and_recomputed_when_the_file_changes() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("engine");
         let mut inspector = BinaryInspector::default();
@@ -270,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn reads_both_byte_orders() {
+    fn elf_machine_type_is_read_from_little_and_big_endian_headers() {
         let mut header = elf(62);
         assert_eq!(detect_format(&header), ExecutableFormat::Elf(62));
         header[5] = 2;

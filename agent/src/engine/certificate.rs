@@ -285,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn certificate_for_clients_covers_all_addresses_and_is_reused_for_routes() {
+    fn client_facing_tls_certificate_covers_all_node_addresses_and_is_reused_for_routes() {
         let dir = tempfile::tempdir().unwrap();
         let settings = Arc::new(crate::state_file::tests::settings(dir.path()));
         let record =
@@ -311,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn ca_rotation_trusts_both_then_reissues_then_drops_the_old_ca() {
+    fn ca_rotation_trusts_both_cas_then_reissues_the_node_certificate_then_drops_the_old_ca() {
         let dir = tempfile::tempdir().unwrap();
         let settings = Arc::new(crate::state_file::tests::settings(dir.path()));
         let [old, new] =
@@ -337,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn no_certificate_is_issued_without_a_ca_or_for_nimsforest() {
+    fn no_tls_certificate_is_issued_without_a_ca_or_on_a_node_that_runs_nimsforest() {
         let dir = tempfile::tempdir().unwrap();
         let mut settings = crate::state_file::tests::settings(dir.path());
         let with_ca =

@@ -64,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn config_change_is_detected_only_for_the_recorded_process() {
+    fn launch_settings_change_is_detected_only_for_the_server_pid_they_were_saved_for() {
         let dir = tempfile::tempdir().unwrap();
         let digest_for = |port: u16| {
             let text = format!(

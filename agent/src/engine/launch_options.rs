@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn env_overrides_env_file_and_secrets_and_errors_hide_values() {
+    fn configured_env_vars_override_the_env_file_and_shared_secrets_and_errors_hide_values() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("env");
         let shared = [("A", "shared-a"), ("B", "shared-b"), ("C", "shared-c")];
@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn files_and_arguments_are_part_of_the_command() {
+    fn configured_extra_arguments_and_files_are_part_of_the_server_launch_command() {
         let dir = tempfile::tempdir().unwrap();
         let command_with_digest = |digit: &str| {
             let files = format!(

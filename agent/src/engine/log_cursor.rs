@@ -48,7 +48,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn cursor_returns_complete_lines_and_restarts_after_log_rotation() {
+    async fn log_cursor_returns_only_complete_lines_and_restarts_after_log_rotation() {
         let dir = tempfile::tempdir().unwrap();
         let log = dir.path().join("log");
         let at_start = LogCursor { log: log.clone(), offset: 0 };

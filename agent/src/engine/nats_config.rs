@@ -9,7 +9,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
-use forest_core::cluster_record::{Credentials, ExternalUser, InboxPrefix, NatsSubject};
+use forest_core::cluster_record::{Credentials, ExternalNatsUser, InboxPrefix, NatsSubject};
 use forest_core::secret::Secret;
 
 use crate::engine::certificate::TlsFiles;
@@ -48,7 +48,7 @@ pub enum NatsServerKind<'a> {
     Admin,
     /// The ingress server, which has no JetStream. It accepts only the external users in `users` and presents the `tls`
     /// certificate.
-    Ingress { users: &'a [ExternalUser], tls: &'a TlsFiles },
+    Ingress { users: &'a [ExternalNatsUser], tls: &'a TlsFiles },
 }
 
 /// Credentials with which a server connects to its peers.
@@ -242,7 +242,7 @@ fn quoted_path((path, _): &(PathBuf, Secret)) -> String {
 
 /// Renders the users and TLS settings for external clients. There are no other users, because nothing else sends
 /// requests to the ingress server.
-fn render_external_clients(text: &mut NatsConfigTextBuilder, users: &[ExternalUser], tls: &TlsFiles) {
+fn render_external_clients(text: &mut NatsConfigTextBuilder, users: &[ExternalNatsUser], tls: &TlsFiles) {
     text.block("authorization", |block| {
         block.line("users: [");
         for user in users {
@@ -258,7 +258,7 @@ fn render_external_clients(text: &mut NatsConfigTextBuilder, users: &[ExternalUs
 ///
 /// Never add `allow_responses`: it lets a user publish to the reply subject of any message that it receives, whatever
 /// its publish list says. Responders get explicit publish permissions on inbox prefixes instead.
-fn render_permissions(user: &ExternalUser) -> String {
+fn render_permissions(user: &ExternalNatsUser) -> String {
     let Some(lists) = user.permissions.allow_lists() else { return String::new() };
     let inboxes = lists.respond.iter().map(InboxPrefix::wildcard);
     let publish = allow_only(lists.publish.iter().map(NatsSubject::to_string).chain(inboxes));

@@ -94,7 +94,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn config_check_distinguishes_missing_and_non_executable_binaries() {
+    async fn nats_config_validation_distinguishes_a_missing_from_a_non_executable_server_binary() {
         let config = Path::new("/dev/null");
         let fault = check_config(&ChildCommand::new("/nowhere/nats-server"), config).await.unwrap_err();
         assert_eq!(fault.reason, Reason::EngineMissing);

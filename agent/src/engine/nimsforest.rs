@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn view_lists_this_node_under_its_first_ipv6_and_normalizes_peer_addresses() {
+    fn node_list_for_nimsforest_has_this_nodes_first_ipv6_and_normalized_peer_addresses() {
         let view = view_of(
             &[("grove-node-2", "FD00::0003"), ("grove-node-3", "10.0.0.7")],
             SingleNodeClusterPortMode::OpenClusterPort,
@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn single_node_view_lists_loopback_only_to_open_the_cluster_port() {
+    fn single_node_list_for_nimsforest_gets_a_loopback_peer_only_to_open_the_cluster_port() {
         assert_eq!(
             view_of(&[], SingleNodeClusterPortMode::Standalone),
             pairs(&[("grove-node-1", FIRST_IPV6)])
@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn view_omits_stale_entries_with_an_address_of_this_node() {
+    fn node_list_for_nimsforest_omits_stale_nodes_that_have_an_address_of_this_node() {
         let view = view_of(
             &[("stale", "fd00::2"), ("stale-too", FIRST_IPV6)],
             SingleNodeClusterPortMode::Standalone,
@@ -171,14 +171,14 @@ mod tests {
     }
 
     #[test]
-    fn takes_the_first_ipv6_that_is_not_loopback() {
+    fn own_address_for_nimsforest_is_the_first_ipv6_that_is_not_loopback() {
         let list = |texts: &[&str]| first_ipv6(texts.iter().map(|text| text.parse().unwrap()));
         assert_eq!(list(&["127.0.0.1", "::1", "10.0.0.7"]), None);
         assert_eq!(list(&["::1", "fe80::5", "2001:db8::1"]), "fe80::5".parse().ok());
     }
 
     #[test]
-    fn the_command_names_all_three_paths() {
+    fn nimsforest_command_passes_node_info_registry_and_jetstream_paths_as_env_vars() {
         let command = command(NimsforestPaths {
             binary: Path::new("/opt/forest"),
             node_info: Path::new("/etc/node-info.json"),

@@ -88,7 +88,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_this_process_for_a_port_it_holds() {
+    fn port_owner_lookup_finds_the_current_process_for_a_port_it_listens_on() {
         for address in ["127.0.0.1:0", "[::1]:0", "0.0.0.0:0"] {
             let socket = TcpListener::bind(address).unwrap();
             let bound = socket.local_addr().unwrap();
@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn listener_on_another_address_does_not_conflict() {
+    fn port_owner_lookup_ignores_a_listener_on_the_same_port_of_another_address() {
         let socket = TcpListener::bind("127.0.0.1:0").unwrap();
         let port = socket.local_addr().unwrap().port();
         assert_eq!(find_owner(Some("127.0.0.2".parse().unwrap()), port), None);

@@ -146,7 +146,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn store_is_classified_as_empty_standalone_never_joined_or_clustered() {
+    fn jetstream_store_is_classified_as_empty_standalone_never_joined_or_clustered() {
         let dir = tempfile::tempdir().unwrap();
         assert_eq!(classify(&dir.path().join("nothing")), Ok(JetStreamStoreKind::Empty));
         fs::create_dir_all(dir.path().join("jetstream/$G/streams")).unwrap();

@@ -35,7 +35,7 @@ impl BinaryVersionCache {
     /// Returns the version of `binary`, or `None` if it is missing or reports no version. This call blocks.
     ///
     /// # Errors
-    /// Fails with `engine_not_executable` if `--version` times out.
+    /// Fails with `engine_not_executable` if `--version` times out, or if the file is open for writing.
     pub fn version_of(&self, binary: &Path, kind: EngineKind) -> Result<Option<NatsVersion>, Fault> {
         let Ok(metadata) = std::fs::metadata(binary) else { return Ok(None) };
         let fingerprint = FileFingerprint::from_metadata(&metadata);
@@ -97,8 +97,19 @@ fn query_version(binary: &Path) -> Result<Option<NatsVersion>, Fault> {
     let mut command = Command::new(binary);
     command.arg("--version").env_clear().process_group(0);
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
-    // A spawn failure is reported later, when the server is started.
-    let Ok(Ok(mut child)) = with_signals_unblocked(|| command.spawn()) else { return Ok(None) };
+    let mut child = match with_signals_unblocked(|| command.spawn()) {
+        Ok(Ok(child)) => child,
+        // The file may become executable a moment later. An unknown version would then let it pass the downgrade guard.
+        Ok(Err(err)) if err.kind() == io::ErrorKind::ExecutableFileBusy => {
+            let message =
+                format!("cannot read the version of {}: the file is open for writing", binary.display());
+            return Err(
+                Fault::new(Reason::EngineNotExecutable, message).with_remedy("wait for the agent to retry")
+            );
+        }
+        // Any other spawn failure is reported later, when the server is started.
+        _ => return Ok(None),
+    };
     let line = child
         .stdout
         .take()
@@ -146,20 +157,28 @@ fn read_build_info_version(binary: &Path) -> io::Result<Option<NatsVersion>> {
 
 #[cfg(test)]
 mod tests {
-    use std::os::unix::fs::PermissionsExt as _;
 
     use super::*;
 
     #[test]
-    fn version_is_read_from_version_output_or_go_build_info() {
+    fn server_binary_that_is_open_for_writing_fails_the_version_check() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("engine");
+        forest_core::testing::write_script(&path, "#!/bin/sh\necho 'nats-server: v2.12.8'");
+        let _writer = std::fs::OpenOptions::new().append(true).open(&path).unwrap();
+
+        let fault = BinaryVersionCache::default().version_of(&path, EngineKind::NatsServer).unwrap_err();
+
+        assert_eq!(fault.reason, Reason::EngineNotExecutable);
+    }
+
+    #[test]
+    fn nats_version_of_a_binary_is_read_from_its_version_output_or_go_build_info() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("engine");
         let versions = BinaryVersionCache::default();
         let version_of_content = |content: &str, kind| {
-            let next = dir.path().join("next");
-            std::fs::write(&next, content).unwrap();
-            std::fs::set_permissions(&next, std::fs::Permissions::from_mode(0o755)).unwrap();
-            std::fs::rename(&next, &path).unwrap();
+            forest_core::testing::write_script(&path, content);
             versions.version_of(&path, kind).unwrap().map(|version| version.to_string())
         };
         let nats = EngineKind::NatsServer;

@@ -159,7 +159,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn defaults_open_routes_to_peers_and_monitoring_to_all_and_close_client_ports() {
+    fn default_firewall_opens_routes_to_peers_and_monitoring_to_all_and_closes_client_ports() {
         let registry =
             registry(&[("grove-node-1", "fd00::1"), ("grove-node-2", "FD00::02"), ("x", "garbage")]);
         let policy = FirewallPolicy::for_node(&settings(""), Some(&registry), Some(4222));
@@ -175,7 +175,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn additional_peer_addresses_are_allowed_up_to_a_limit() {
+    fn firewall_allows_additional_peer_addresses_up_to_a_limit() {
         let entry = |n: u16| {
             let extra: Vec<_> = (0..20).map(|m| format!("fd00::{n:x}:{m:x}")).collect();
             let metadata = serde_json::json!({"addresses": extra.join(",")});
@@ -195,7 +195,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn health_port_stays_open_when_monitoring_is_restricted_to_peers() {
+    fn firewall_keeps_the_health_port_open_when_monitoring_is_restricted_to_peers() {
         let sources_with = |list: &str| {
             let text = format!("firewall: {{ monitoring_from: [{list}] }}\n");
             let policy = FirewallPolicy::for_node(&settings(&text), None, None);
@@ -211,7 +211,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn client_ports_are_open_when_listening_on_all_addresses() {
+    fn firewall_opens_client_ports_when_the_server_listens_on_all_addresses() {
         let policy =
             FirewallPolicy::for_node(&settings("listen: { client: \"[::]:4222\" }\n"), None, Some(40001));
         assert_eq!(
@@ -222,7 +222,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn ingress_allows_clients_from_listed_networks_and_routes_from_peers() {
+    fn firewall_opens_the_external_client_server_to_listed_networks_and_its_routes_to_peers() {
         let settings = settings("");
         let nets = ["10.0.0.0/8", "192.0.2.1", "nowhere"].map(str::to_owned);
         let policy = |from| {
@@ -243,13 +243,13 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn port_chosen_by_nimsforest_is_treated_as_a_client_port() {
+    fn firewall_limits_the_client_port_chosen_by_nimsforest_to_loopback() {
         let policy = FirewallPolicy::for_node(&settings("engine: { kind: nimsforest }\n"), None, Some(40001));
         assert_eq!(sources_for_port(&policy, 40001), PortAllowedSources::LoopbackOnly);
     }
 
     #[test]
-    fn port_shared_by_two_listeners_gets_only_the_first_rule() {
+    fn port_shared_by_two_listeners_gets_only_the_first_firewall_rule() {
         let text = "listen: { client: \"127.0.0.1:6222\", cluster: \"10.0.0.1:6222\" }\n";
         let policy = FirewallPolicy::for_node(&settings(text), None, None);
         assert_eq!(sources_for_port(&policy, 6222), PortAllowedSources::PeersAndNetworks(Vec::new()));

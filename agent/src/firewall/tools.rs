@@ -229,7 +229,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn run_looks_up_the_binary_in_path_and_captures_its_output() {
+    async fn firewall_tool_runner_looks_up_the_binary_in_path_and_captures_its_output() {
         let system = SystemFirewallTools::new(Some(OsStr::new("/nowhere:/usr/bin:/bin")));
         let stdout = system.run("cat", &["-"], "x".repeat(1 << 20)).await.unwrap();
         assert_eq!(stdout.len(), 1 << 20);

@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn parse_separates_agent_rules_from_third_party_rules() {
+    fn ufw_rule_parsing_separates_the_agents_rules_from_third_party_rules() {
         let observed = UfwRules::parse(RULES_FILE, TAG);
         let managed = [rule(&[8222, 8223], "10.0.0.0/8"), rule(&[6222, 6223], "fd00::7/128")];
         assert_eq!(observed.managed, BTreeSet::from(managed));
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn plan_neither_adds_nor_deletes_a_rule_that_the_operator_created() {
+    fn ufw_update_neither_adds_nor_deletes_a_rule_that_the_operator_created() {
         let observed = UfwRules::parse(RULES_FILE, TAG);
         let desired = BTreeSet::from([rule(&[6222], "any"), rule(&[6222, 6223], "fd00::8/128")]);
         let plan = observed.plan(&desired);
@@ -178,7 +178,7 @@ mod tests {
     proptest! {
         /// The generated ufw rules allow only TCP to the forest's ports, and every peer can reach the route port.
         #[test]
-        fn desired_rules_cover_only_forest_ports_and_allow_every_peer(peers in proptest::collection::btree_set(any::<IpAddr>(), 0..6)) {
+        fn desired_ufw_rules_cover_only_the_clusters_ports_and_allow_every_peer(peers in proptest::collection::btree_set(any::<IpAddr>(), 0..6)) {
             let nodes: Vec<_> =
                 peers.iter().enumerate().map(|(n, ip)| (format!("n-{n}"), ip.to_string())).collect();
             let nodes: Vec<_> = nodes.iter().map(|(id, ip)| (id.as_str(), ip.as_str())).collect();

@@ -80,7 +80,7 @@ async fn send_request(stream: &mut TcpStream) -> String {
 }
 
 #[tokio::test]
-async fn connection_serves_multiple_requests_and_exposes_the_client_address() {
+async fn health_port_connection_serves_multiple_requests_and_exposes_the_client_address() {
     let server = HealthPortTestServer::new(4, 4, connection_timeouts(TEST_TIMEOUT, TEST_TIMEOUT)).await;
     let mut stream = server.connect_from(7).await;
     for _ in 0..3 {
@@ -90,7 +90,7 @@ async fn connection_serves_multiple_requests_and_exposes_the_client_address() {
 }
 
 #[tokio::test]
-async fn port_serves_both_plain_http_and_tls_with_the_node_certificate() {
+async fn health_port_serves_both_plain_http_and_tls_with_the_node_certificate() {
     install_crypto_provider();
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("routes.pem");
@@ -122,7 +122,7 @@ async fn port_serves_both_plain_http_and_tls_with_the_node_certificate() {
 }
 
 #[tokio::test]
-async fn connection_over_the_limit_evicts_an_older_one() {
+async fn health_port_connection_over_the_limit_evicts_an_older_one() {
     let server = HealthPortTestServer::new(3, 2, connection_timeouts(TEST_TIMEOUT, TEST_TIMEOUT)).await;
     let mut first = server.connect_from(1).await;
     let mut second = server.connect_from(1).await;
@@ -146,7 +146,7 @@ async fn connection_over_the_limit_evicts_an_older_one() {
 }
 
 #[tokio::test]
-async fn partial_requests_and_idle_connections_have_separate_timeouts() {
+async fn health_port_has_separate_timeouts_for_partial_requests_and_idle_connections() {
     // Long enough for a response on a busy machine.
     let request_timeout = Duration::from_secs(1);
     let idle_timeout = Duration::from_millis(400);
@@ -174,7 +174,7 @@ async fn partial_requests_and_idle_connections_have_separate_timeouts() {
 }
 
 #[tokio::test]
-async fn oversized_request_head_and_http_2_are_rejected() {
+async fn health_port_rejects_oversized_request_headers_and_http_2() {
     let server = HealthPortTestServer::new(4, 4, connection_timeouts(TEST_TIMEOUT, TEST_TIMEOUT)).await;
     let mut large = server.connect_from(1).await;
     let head = format!("GET / HTTP/1.1\r\nX: {}", "x".repeat(MAX_REQUEST_HEAD_BYTES));
@@ -188,7 +188,7 @@ async fn oversized_request_head_and_http_2_are_rejected() {
 }
 
 #[test]
-fn connection_limit_reserves_half_of_the_descriptors() {
+fn health_port_connection_limit_leaves_half_of_the_file_descriptors_free() {
     let max_total_for =
         |descriptors| HealthListenerLimits::for_descriptor_limit(descriptors).connections.max_total;
     assert_eq!([65_536, 1024, 256, 64, 0].map(max_total_for), [256, 256, 128, 32, 1]);

@@ -98,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn address_at_its_limit_evicts_its_own_oldest_connection() {
+    fn client_ip_at_its_connection_limit_evicts_its_own_oldest_connection() {
         let full = limiter_with(9, 2, &["10.0.0.1", "::ffff:10.0.0.1", "10.0.0.2"]);
         assert_eq!(
             full.decide("10.0.0.1".parse().unwrap()),
@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn full_port_evicts_from_the_busiest_network() {
+    fn health_port_at_its_connection_limit_evicts_from_the_subnet_with_most_connections() {
         let full = limiter_with(5, 4, &["10.0.0.1", "2001:db8::1", "2001:db8::2", "10.0.0.1", "2001:db8::3"]);
         assert_eq!(full.decide("10.0.0.2".parse().unwrap()), ConnectionAdmitDecision::Evict(1));
         let equal = limiter_with(2, 4, &["10.0.0.1", "10.0.0.2"]);
@@ -119,7 +119,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn flood_from_a_few_networks_does_not_evict_another_network(flood in prop::collection::vec(1u8..6, 0..200)) {
+        fn connection_flood_from_a_few_subnets_does_not_evict_another_subnets_connection(flood in prop::collection::vec(1u8..6, 0..200)) {
             let mut limiter = limiter_with(16, 8, &["192.0.2.1"]);
             for (n, last_octet) in flood.into_iter().enumerate() {
                 let key = n + 1;

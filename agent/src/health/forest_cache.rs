@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn concurrent_callers_share_one_forest_query() {
+    async fn concurrent_callers_share_one_cluster_wide_health_query() {
         let cache = ForestHealthCache::new(Arc::new(QueryCountingHealthSource::default()));
         // A caller that gives up leaves its query running for the others.
         assert!(timeout(Duration::from_secs(1), cache.get()).await.is_err());
@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn abandoned_forest_query_is_not_served_from_cache() {
+    async fn old_cluster_health_query_abandoned_by_its_caller_is_not_served_from_cache() {
         let cache = ForestHealthCache::new(Arc::new(QueryCountingHealthSource::default()));
         assert!(timeout(Duration::from_secs(1), cache.get()).await.is_err());
         sleep(Duration::from_secs(20)).await;

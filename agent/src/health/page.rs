@@ -349,7 +349,7 @@ mod tests {
     }
 
     #[test]
-    fn page_shows_every_node_and_expands_unreachable_ones() {
+    fn html_status_page_shows_every_node_and_expands_unreachable_ones() {
         let nodes =
             [("grove-node-1".to_owned(), Some(healthy_report())), ("grove-node-2".to_owned(), None)].into();
         let page = render_page(&nodes, &[]);
@@ -372,7 +372,7 @@ mod tests {
     }
 
     #[test]
-    fn page_escapes_all_text_from_nodes() {
+    fn html_status_page_escapes_all_text_from_nodes() {
         let injection = "</style><script>alert(1)</script>\" onload=\"x";
         let mut report = healthy_report();
         report.notes.push(health::InformationalHealthNotice {
@@ -396,7 +396,7 @@ mod tests {
     }
 
     #[test]
-    fn stream_table_shows_leaderless_streams_first_and_replica_lag() {
+    fn html_status_page_lists_leaderless_streams_first_and_shows_replica_lag() {
         let details = vec![stream_report("ORDERS", Some("grove-node-1")), stream_report("LOST", None)];
         let jetstream =
             Some(JetStreamReport { storage_limit_bytes: 5_000_000_000, details, ..Default::default() });
@@ -412,7 +412,7 @@ mod tests {
     }
 
     #[test]
-    fn fifty_nodes_fit_the_diagram_and_the_page_size_limit() {
+    fn html_status_page_with_fifty_nodes_fits_its_diagram_and_size_limit() {
         let positions: Vec<_> = (0..50).map(|n| node_position(n, 50)).collect();
         assert!(positions.iter().all(|(x, y)| (0.0..320.0).contains(x) && (0.0..250.0).contains(y)));
         let nodes = (0..50).map(|n| (format!("grove-node-{n}"), Some(healthy_report()))).collect();

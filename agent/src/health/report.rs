@@ -13,7 +13,7 @@ use jiff::{SignedDuration, Timestamp};
 use serde_json::Value;
 
 use crate::config::EngineKind;
-use crate::node::{HealthCheckMeasurement, MAX_PROBE_DURATION, NodeSnapshot};
+use crate::node::{HealthCheckMeasurement, MAX_PROBE_DURATION, NodeStatusSnapshot};
 
 /// Remaining validity below which a certificate is reported as expiring. Renewal is due a month before expiry, so by
 /// this point it has failed. For a lifetime shorter than the usual three months, the threshold is a sixth of the
@@ -37,7 +37,7 @@ pub enum HttpCallerTrustLevel {
 impl HttpCallerTrustLevel {
     /// Classifies the caller's `ip` as trusted or untrusted, using the node's own address and the peers in `snapshot`.
     #[must_use]
-    pub fn for_address(ip: IpAddr, snapshot: &NodeSnapshot) -> Self {
+    pub fn for_address(ip: IpAddr, snapshot: &NodeStatusSnapshot) -> Self {
         let ip = ip.to_canonical();
         let is_own_address = snapshot.address.is_some_and(|address| address.ip() == ip);
         let trusted = is_own_address || ip.is_loopback() || snapshot.peer_ips.contains(&ip);
@@ -48,7 +48,7 @@ impl HttpCallerTrustLevel {
 /// Returns the `/health` body for a caller with the given `trust`. `now` and `wall_clock` are the same instant.
 #[must_use]
 pub fn build_report(
-    snapshot: &NodeSnapshot,
+    snapshot: &NodeStatusSnapshot,
     trust: HttpCallerTrustLevel,
     now: Instant,
     wall_clock: Timestamp,
@@ -85,7 +85,7 @@ pub fn build_report(
     }
 }
 
-fn build_notes(snapshot: &NodeSnapshot) -> Vec<InformationalHealthNotice> {
+fn build_notes(snapshot: &NodeStatusSnapshot) -> Vec<InformationalHealthNotice> {
     if snapshot.peer_ips.is_empty() {
         return Vec::new();
     }
@@ -126,7 +126,7 @@ fn strip_private_fields(mut report: HealthReport) -> HealthReport {
     report
 }
 
-fn build_engine_report(snapshot: &NodeSnapshot) -> EngineReport {
+fn build_engine_report(snapshot: &NodeStatusSnapshot) -> EngineReport {
     let engine = &snapshot.engine;
     EngineReport {
         kind: engine.kind.to_owned(),
@@ -139,7 +139,7 @@ fn build_engine_report(snapshot: &NodeSnapshot) -> EngineReport {
 }
 
 fn build_checks(
-    snapshot: &NodeSnapshot,
+    snapshot: &NodeStatusSnapshot,
     trust: HttpCallerTrustLevel,
     now: Instant,
     wall_clock: Timestamp,
@@ -188,7 +188,7 @@ fn build_checks(
 }
 
 /// Returns the certificate's remaining validity in days, if it is about to expire.
-fn days_until_expiry(snapshot: &NodeSnapshot, wall_clock: Timestamp) -> Option<i64> {
+fn days_until_expiry(snapshot: &NodeStatusSnapshot, wall_clock: Timestamp) -> Option<i64> {
     let not_after: Timestamp = snapshot.certificate.as_ref()?.not_after.parse().ok()?;
     let remaining = not_after.duration_since(wall_clock);
     let sixth =

@@ -8,7 +8,7 @@ use forest_core::health::HealthStatus;
 use jiff::Timestamp;
 
 use crate::health::{HttpCallerTrustLevel, build_report};
-use crate::node::NodeSnapshot;
+use crate::node::NodeStatusSnapshot;
 
 /// Lifetime of a cached `/health` body. For a given node snapshot only the ages change, and they are reported in whole
 /// seconds.
@@ -22,7 +22,7 @@ pub(super) struct HealthReportCache {
 }
 
 struct CachedHealthReport {
-    snapshot: Arc<NodeSnapshot>,
+    snapshot: Arc<NodeStatusSnapshot>,
     rendered_at: Instant,
     response: (HealthStatus, Bytes),
 }
@@ -32,7 +32,7 @@ impl HealthReportCache {
     /// is unchanged.
     pub(super) fn get_or_render(
         &self,
-        snapshot: &Arc<NodeSnapshot>,
+        snapshot: &Arc<NodeStatusSnapshot>,
         trust: HttpCallerTrustLevel,
         now: Instant,
     ) -> (HealthStatus, Bytes) {

@@ -7,13 +7,13 @@ use super::*;
 use crate::fault::Fault;
 use crate::health::report_cache::HealthReportCache;
 use crate::node::{
-    AgentEventLog, CheckResults, EngineSnapshot, HealthCheckResult, PeerReachabilityResult,
+    AgentEventLog, CheckResults, EngineStatusSnapshot, HealthCheckResult, PeerReachabilityResult,
     ReconcileStatsByStep,
 };
 
-pub(crate) fn healthy_snapshot(now: Instant) -> NodeSnapshot {
+pub(crate) fn healthy_snapshot(now: Instant) -> NodeStatusSnapshot {
     let pass = |observed| HealthCheckResult::pass(observed, "fine", now);
-    NodeSnapshot {
+    NodeStatusSnapshot {
         forest: "grove".parse().unwrap(),
         node: "grove-node-1".parse().unwrap(),
         instance: "i".into(),
@@ -24,10 +24,10 @@ pub(crate) fn healthy_snapshot(now: Instant) -> NodeSnapshot {
         step: "ready",
         role: forest_core::health::NimsforestRole::None,
         proxy_target: None,
-        engine: EngineSnapshot {
+        engine: EngineStatusSnapshot {
             kind: "nats-server",
             log_tail: Arc::from(vec!["listening on 10.0.0.7".to_owned()]),
-            ..EngineSnapshot::default()
+            ..EngineStatusSnapshot::default()
         },
         checks: CheckResults::new(|name| match name {
             HealthCheckName::EngineProcess => pass(HealthCheckMeasurement::Count(4711)),
@@ -67,7 +67,7 @@ fn wall_clock() -> Timestamp {
 }
 
 #[test]
-fn fresh_snapshot_passes() {
+fn health_report_passes_for_a_recent_snapshot_of_a_healthy_node() {
     let now = Instant::now();
     let report = build_report(
         &healthy_snapshot(now),
@@ -84,7 +84,7 @@ fn fresh_snapshot_passes() {
 }
 
 #[test]
-fn cached_response_is_reused_only_briefly_for_the_same_trust_level_and_snapshot() {
+fn cached_health_response_is_reused_only_briefly_for_the_same_caller_trust_and_node_state() {
     let now = Instant::now();
     let cache = HealthReportCache::default();
     let first = Arc::new(healthy_snapshot(now));
@@ -93,7 +93,7 @@ fn cached_response_is_reused_only_briefly_for_the_same_trust_level_and_snapshot(
     };
     assert!(body_contains(&first, HttpCallerTrustLevel::Trusted, "10.0.0.7"));
     assert!(!body_contains(&first, HttpCallerTrustLevel::Untrusted, "10.0.0.7"));
-    let next = Arc::new(NodeSnapshot { step: "stopping", ..healthy_snapshot(now) });
+    let next = Arc::new(NodeStatusSnapshot { step: "stopping", ..healthy_snapshot(now) });
     assert!(body_contains(&next, HttpCallerTrustLevel::Trusted, "stopping"));
     assert_eq!(
         cache.get_or_render(&next, HttpCallerTrustLevel::Trusted, now + Duration::from_secs(60)).0,
@@ -102,7 +102,7 @@ fn cached_response_is_reused_only_briefly_for_the_same_trust_level_and_snapshot(
 }
 
 #[test]
-fn stale_checks_warn_and_stale_fatal_checks_fail() {
+fn outdated_health_check_results_warn_and_outdated_critical_ones_fail() {
     let now = Instant::now();
     let report_after = |seconds| {
         build_report(
@@ -133,7 +133,7 @@ fn certificate_warning_starts_14_days_before_expiry() {
         let not_after = (wall_clock() + SignedDuration::from_hours(days * 24 + 1)).to_string();
         let certificate =
             CertificateReport { fingerprint: "f".to_owned(), ca_fingerprint: "a".to_owned(), not_after };
-        let snapshot = NodeSnapshot { certificate: Some(certificate), ..healthy_snapshot(now) };
+        let snapshot = NodeStatusSnapshot { certificate: Some(certificate), ..healthy_snapshot(now) };
         build_report(&snapshot, HttpCallerTrustLevel::Trusted, now, wall_clock()).checks
             [HealthCheckName::PeersReachable]
             .clone()
@@ -147,7 +147,7 @@ fn certificate_warning_starts_14_days_before_expiry() {
 }
 
 #[test]
-fn untrusted_callers_see_no_log_lines_or_peer_addresses() {
+fn health_report_hides_log_lines_and_peer_addresses_from_untrusted_callers() {
     let now = Instant::now();
     let snapshot = healthy_snapshot(now);
     let visible_to = |ip: &str| {
@@ -171,7 +171,7 @@ fn untrusted_callers_see_no_log_lines_or_peer_addresses() {
 }
 
 #[test]
-fn untrusted_callers_see_no_paths_hosts_users_or_pids() {
+fn health_report_hides_paths_hosts_users_and_pids_from_untrusted_callers() {
     let now = Instant::now();
     let mut snapshot = healthy_snapshot(now);
     let secrets = ["4711", "u12345", "your-storagebox", "/mnt", "12.5 GB", "10.0.0.7"];
@@ -212,7 +212,7 @@ fn untrusted_callers_see_no_paths_hosts_users_or_pids() {
 }
 
 #[test]
-fn all_checks_fail_as_starting_before_the_first_probe() {
+fn all_health_checks_fail_with_reason_starting_before_the_first_probe() {
     let now = Instant::now();
     let mut snapshot = healthy_snapshot(now);
     snapshot.checks = CheckResults::new(|_| HealthCheckResult::starting());
@@ -225,7 +225,7 @@ fn all_checks_fail_as_starting_before_the_first_probe() {
 }
 
 #[test]
-fn warning_includes_the_remedy() {
+fn health_report_warning_says_how_to_fix_the_problem() {
     let now = Instant::now();
     let mut snapshot = healthy_snapshot(now);
     let fault = Fault::new(Reason::RegistryFull, "failed to write /mnt/forest/registry.json: no space left");
@@ -239,7 +239,7 @@ fn warning_includes_the_remedy() {
 }
 
 #[test]
-fn untrusted_callers_get_the_public_message_of_a_fault() {
+fn health_report_gives_untrusted_callers_the_redacted_version_of_an_error_message() {
     let now = Instant::now();
     let mut snapshot = healthy_snapshot(now);
     let fault = Fault::new(Reason::EngineExited, "engine exited; last log line: \"hunter2\"")
@@ -259,7 +259,7 @@ fn untrusted_callers_get_the_public_message_of_a_fault() {
 }
 
 #[test]
-fn unencrypted_routes_are_reported_for_either_engine() {
+fn health_report_notes_unencrypted_cluster_routes_for_nats_server_and_nimsforest() {
     let now = Instant::now();
     let cases = [
         ("nats-server", Some(false), Some("the forest has no CA")),
@@ -270,7 +270,7 @@ fn unencrypted_routes_are_reported_for_either_engine() {
         ("nimsforest", None, Some("only the firewall protects them")),
     ];
     for (kind, routes_encrypted, expected) in cases {
-        let mut snapshot = NodeSnapshot { routes_encrypted, ..healthy_snapshot(now) };
+        let mut snapshot = NodeStatusSnapshot { routes_encrypted, ..healthy_snapshot(now) };
         snapshot.engine.kind = kind;
         let notes = build_report(&snapshot, HttpCallerTrustLevel::Trusted, now, wall_clock()).notes;
         assert_eq!(notes.len(), usize::from(expected.is_some()), "{kind}, {routes_encrypted:?}: {notes:?}");

@@ -31,9 +31,9 @@ use crate::health::page::StatusPage;
 use crate::health::report_cache::HealthReportCache;
 use crate::health::tls::TlsAcceptorCache;
 use crate::health::{HttpCallerTrustLevel, build_report, redact_peer_report};
-use crate::node::{AgentEventLogEntry, NodeSnapshot};
+use crate::node::{AgentEventLogEntry, NodeStatusSnapshot};
 
-type SnapshotReceiver = watch::Receiver<Arc<NodeSnapshot>>;
+type SnapshotReceiver = watch::Receiver<Arc<NodeStatusSnapshot>>;
 
 /// Source of health data for the whole forest.
 pub trait ForestHealthSource: Send + Sync {
@@ -147,7 +147,10 @@ fn is_trusted_host_header(host: &str) -> bool {
     name.is_empty() || name.eq_ignore_ascii_case("localhost") || name.parse::<IpAddr>().is_ok()
 }
 
-fn current_report(snapshots: &SnapshotReceiver, caller: SocketAddr) -> (Arc<NodeSnapshot>, HealthReport) {
+fn current_report(
+    snapshots: &SnapshotReceiver,
+    caller: SocketAddr,
+) -> (Arc<NodeStatusSnapshot>, HealthReport) {
     let snapshot = Arc::clone(&snapshots.borrow());
     let trust = HttpCallerTrustLevel::for_address(caller.ip(), &snapshot);
     let report = build_report(&snapshot, trust, Instant::now(), Timestamp::now());
@@ -318,7 +321,7 @@ fn stream_events(
 ) -> Sse<impl Stream<Item = Result<sse::Event, Infallible>>> {
     let event_count = snapshots.borrow().events.count();
     let changes = stream::unfold((snapshots, event_count), move |(mut snapshots, event_count)| async move {
-        let has_new_events = |snapshot: &Arc<NodeSnapshot>| snapshot.events.count() != event_count;
+        let has_new_events = |snapshot: &Arc<NodeStatusSnapshot>| snapshot.events.count() != event_count;
         let snapshot = Arc::clone(&*snapshots.wait_for(has_new_events).await.ok()?);
         let new_events = redact_events(
             HttpCallerTrustLevel::for_address(caller, &snapshot),
@@ -363,7 +366,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_ip_literal_localhost_and_empty_hosts_can_be_trusted() {
+    fn http_host_header_is_trusted_only_if_it_is_an_ip_literal_localhost_or_empty() {
         for host in
             ["127.0.0.1:8223", "127.0.0.1", "[::1]:8223", "[fd00::2]", "localhost:8223", "LOCALHOST", ""]
         {

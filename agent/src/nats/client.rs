@@ -153,7 +153,7 @@ impl NatsClient {
         loop {
             match self.request(subject, payload.clone(), request_timeout).await {
                 Err(err) if err.cause == NO_RESPONDERS_ERROR && started_at.elapsed() < retry_timeout => {
-                    sleep(retry_interval).await
+                    sleep(retry_interval).await;
                 }
                 result => return result,
             }

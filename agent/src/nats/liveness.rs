@@ -81,7 +81,7 @@ mod tests {
     const PROBE_TIMEOUT: Duration = Duration::from_millis(200);
 
     #[tokio::test]
-    async fn probe_distinguishes_silent_responding_and_closed_ports() {
+    async fn liveness_probe_distinguishes_silent_responding_and_closed_server_ports() {
         let silent_listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let addr = silent_listener.local_addr().unwrap();
         assert_eq!(probe_ports(addr, None, PROBE_TIMEOUT).await, PortProbeResult::Unresponsive);

@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn leader_is_stuck_only_after_refusing_continuously_and_the_timer_then_resets() {
+    fn meta_leader_is_stepped_down_only_after_refusing_peer_removal_for_a_continuous_period() {
         let a = Some("a");
         let b = Some("b");
         assert_eq!(step_down_times(&[(0, a), (9, a), (10, a), (11, a), (20, a), (21, a)]), [10, 21]);

@@ -16,7 +16,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn versions_before_2_15_need_the_client_gate() {
+    fn nats_servers_before_2_15_need_clients_kept_out_until_caught_up_after_a_restart() {
         let needs = |text: &str| needs_client_gate(text.parse().unwrap());
         assert!(["2.12.0", "2.12.8", "2.14.6"].into_iter().all(needs));
         assert!(!["2.15.1", "3.0.0"].into_iter().any(needs));

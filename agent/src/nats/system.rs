@@ -155,7 +155,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn voter_reported_only_by_peer_id_gets_its_name() {
+    fn meta_group_member_reported_only_by_peer_id_is_resolved_to_its_server_name() {
         // These ids come from real servers.
         for (name, id) in [
             ("n1", "fjFyEjc1"),
@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn meta_group_is_built_from_the_leader_and_its_replicas() {
+    fn meta_group_members_are_parsed_from_the_leader_and_replicas_in_jsz() {
         let jsz = r#"{"meta_cluster":{"leader":"n1","cluster_size":3,"replicas":[
             {"name":"n2","current":true},{"name":"w","current":true,"offline":true}]}}"#;
         let group = MetaGroup::from_jsz(&serde_json::from_str(jsz).unwrap()).unwrap();

@@ -86,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn report_lists_leaderless_streams_first_then_locally_led_streams_by_size() {
+    fn jetstream_usage_report_lists_leaderless_streams_first_then_locally_led_ones_by_size() {
         let streams = [
             hosted_stream("SMALL", 1, "n1", &[("n2", true), ("n3", false)]),
             hosted_stream("LARGE", 9, "n1", &[]),
@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn truncated_report_keeps_leaderless_and_largest_streams() {
+    fn truncated_jetstream_usage_report_keeps_leaderless_and_largest_streams() {
         let large = (0..500).map(|n| hosted_stream(&format!("S{n}"), n, "n1", &[("n2", false)]));
         let streams: Vec<_> = large.chain([hosted_stream("LOST", 0, "", &[])]).collect();
         let usage = usage_report("n1", &Jsz::default(), &streams);

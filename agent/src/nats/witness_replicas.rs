@@ -24,7 +24,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// A stream with a replica on the witness.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct StreamReplicaOnWitness {
+pub struct StreamReplicaOnQuorumWitness {
     pub account: String,
     pub stream: String,
 }
@@ -34,7 +34,7 @@ pub async fn list_replicas_on(
     nats: &NatsClient,
     name: &str,
     request_timeout: Duration,
-) -> Result<Vec<StreamReplicaOnWitness>, RequestError> {
+) -> Result<Vec<StreamReplicaOnQuorumWitness>, RequestError> {
     #[derive(Deserialize)]
     struct JszReply {
         data: JszReplyData,
@@ -60,8 +60,10 @@ pub async fn list_replicas_on(
     let reply: JszReply =
         serde_json::from_value(reply).map_err(|err| nats.request_error(subject, err.to_string()))?;
     let to_replicas = |JszAccountStreams { name: account, stream_detail }| {
-        let replica =
-            move |JszStreamName { name: stream }| StreamReplicaOnWitness { account: account.clone(), stream };
+        let replica = move |JszStreamName { name: stream }| StreamReplicaOnQuorumWitness {
+            account: account.clone(),
+            stream,
+        };
         stream_detail.into_iter().map(replica)
     };
     let mut replicas: Vec<_> = reply.data.account_details.into_iter().flat_map(to_replicas).collect();
@@ -77,11 +79,11 @@ pub async fn list_replicas_on(
 /// times out.
 pub async fn move_off_witness(
     nats: &NatsClient,
-    replica: &StreamReplicaOnWitness,
+    replica: &StreamReplicaOnQuorumWitness,
     witness: &str,
     nodes: &[String],
 ) -> Result<String, Fault> {
-    let StreamReplicaOnWitness { account, stream } = replica;
+    let StreamReplicaOnQuorumWitness { account, stream } = replica;
     let to_fault = |cause: String| {
         Fault::new(
             Reason::StreamOnWitness,
@@ -181,7 +183,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn next_step_off_the_witness_depends_on_replicas_and_leader() {
+    fn replica_leaves_the_quorum_witness_by_step_down_peer_removal_or_scaling_as_needed() {
         let stream = |replicas, leader: &str, others: &[(&str, bool)]| StreamStatus {
             replicas,
             leader: Some(leader.to_owned()).filter(|leader| !leader.is_empty()),

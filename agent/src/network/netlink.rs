@@ -249,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn truncated_or_malformed_messages_are_ignored() {
+    fn truncated_or_malformed_netlink_messages_are_ignored() {
         for length in 0..40 {
             let bytes = vec![0xff; length];
             assert_eq!(

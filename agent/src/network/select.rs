@@ -13,7 +13,7 @@ const MAX_LISTED_ADDRESSES: usize = 8;
 
 /// The address selected for the node.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct SelectedAddress {
+pub struct SelectedNodeAddress {
     pub address: NodeAddress,
     /// Human-readable reason why this address was selected and the others were not.
     pub explanation: String,
@@ -61,12 +61,12 @@ impl AddressRejectionReason {
 ///
 /// # Errors
 /// Fails if no address is usable. The error lists the rejected addresses.
-pub fn select_best(network: &HostNetwork) -> Result<SelectedAddress, NoUsableAddress> {
+pub fn select_best(network: &HostNetwork) -> Result<SelectedNodeAddress, NoUsableAddress> {
     let ranks = network.addresses.iter().filter_map(|assigned| rank_address(network, assigned).ok());
     let rank = ranks.min().ok_or_else(|| NoUsableAddress(describe_others(network, None)))?;
     let last_resort_note = if rank.is_last_resort { ", as a last resort" } else { "" };
     let rationale = format!("{} on {}{last_resort_note}", rank.class.as_str(), rank.interface_class.as_str());
-    Ok(SelectedAddress {
+    Ok(SelectedNodeAddress {
         address: rank.address,
         explanation: explain_selection(network, rank.address, &rationale),
     })

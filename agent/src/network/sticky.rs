@@ -9,7 +9,8 @@ use std::time::{Duration, Instant};
 use forest_core::address::NodeAddress;
 
 use super::select::{
-    AddressRejectionReason, NoUsableAddress, SelectedAddress, explain_selection, rank_address, select_best,
+    AddressRejectionReason, NoUsableAddress, SelectedNodeAddress, explain_selection, rank_address,
+    select_best,
 };
 use super::{HostNetwork, InterfaceAddress};
 
@@ -61,7 +62,7 @@ impl StickyAddressSelector {
         network: &HostNetwork,
         now: Instant,
         is_booting: bool,
-    ) -> Result<SelectedAddress, NoUsableAddress> {
+    ) -> Result<SelectedNodeAddress, NoUsableAddress> {
         let Some(current) = self.address else {
             let choice = select_best(network)?;
             self.address = Some(choice.address).filter(|_| !is_booting);
@@ -89,7 +90,7 @@ impl StickyAddressSelector {
         current: NodeAddress,
         network: &HostNetwork,
         now: Instant,
-    ) -> Result<SelectedAddress, NoUsableAddress> {
+    ) -> Result<SelectedNodeAddress, NoUsableAddress> {
         let missing_for = now.saturating_duration_since(*self.missing_since.get_or_insert(now));
         if missing_for < self.return_timeout {
             return Ok(keep_address(
@@ -116,8 +117,8 @@ impl StickyAddressSelector {
     }
 }
 
-fn keep_address(network: &HostNetwork, address: NodeAddress, rationale: &str) -> SelectedAddress {
-    SelectedAddress { address, explanation: explain_selection(network, address, rationale) }
+fn keep_address(network: &HostNetwork, address: NodeAddress, rationale: &str) -> SelectedNodeAddress {
+    SelectedNodeAddress { address, explanation: explain_selection(network, address, rationale) }
 }
 
 fn address_status(network: &HostNetwork, address: NodeAddress) -> CurrentAddressStatus {

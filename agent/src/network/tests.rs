@@ -62,7 +62,7 @@ fn selected_address(lines: &[&str]) -> Option<String> {
 }
 
 #[test]
-fn best_address_is_selected_on_typical_hosts() {
+fn best_ip_address_for_the_node_is_selected_on_typical_host_network_setups() {
     let lo = "lo lo 127.0.0.1 ::1";
     for (scenario, expected, lines) in [
         (
@@ -158,7 +158,7 @@ fn error_lists_every_rejected_address_when_none_is_usable() {
 }
 
 #[test]
-fn explanation_lists_the_selected_and_rejected_addresses() {
+fn node_ip_selection_explains_the_selected_and_the_rejected_addresses() {
     let lines = ["eth0 uplink=192.0.2.1 192.0.2.1 192.0.2.9!deprecated", "br0 bridge fd00::1"];
     assert_eq!(
         select_best(&host_network(&lines)).unwrap().explanation,
@@ -180,7 +180,7 @@ fn addresses_over_time(selector: &mut StickyAddressSelector, steps: &[(u64, &[&s
 }
 
 #[test]
-fn better_addresses_that_come_later_do_not_move_the_node() {
+fn node_keeps_its_ip_address_when_better_ones_appear_later() {
     let extra = "eth0 uplink=192.0.2.9 uplink=2001:db8::1 192.0.2.9 2001:db8::1 192.0.2.1";
     let mut selector = StickyAddressSelector::new(None);
     assert_eq!(
@@ -196,7 +196,7 @@ fn better_addresses_that_come_later_do_not_move_the_node() {
 }
 
 #[test]
-fn missing_address_is_awaited_then_replaced_and_restored_within_an_hour() {
+fn vanished_node_ip_is_awaited_then_replaced_and_reused_if_it_returns_within_an_hour() {
     let private = "eth1 10.0.0.7";
     let later = ["eth0", private, "eth2 10.0.0.5"];
     let mut selector = StickyAddressSelector::new("192.0.2.1".parse().ok());
@@ -222,7 +222,7 @@ fn missing_address_is_awaited_then_replaced_and_restored_within_an_hour() {
 }
 
 #[test]
-fn tunnel_address_in_use_is_kept() {
+fn node_ip_selection_keeps_a_vpn_tunnel_address_that_is_already_in_use() {
     let mut selector = StickyAddressSelector::new("fd7a:115c::1".parse().ok());
     let tunnel = "tailscale0 tun fd7a:115c::1";
     assert_eq!(
@@ -235,7 +235,7 @@ fn tunnel_address_in_use_is_kept() {
 }
 
 #[test]
-fn deprecated_address_is_kept_until_another_supersedes_it() {
+fn node_keeps_its_deprecated_ipv6_address_until_another_supersedes_it() {
     let mut selector = StickyAddressSelector::new("2001:db8::1".parse().ok());
     let old = "eth0 uplink=192.0.2.1 192.0.2.1 2001:db8::1!deprecated";
     let new = "eth0 uplink=2001:db8:1::1 uplink=192.0.2.1 192.0.2.1 2001:db8::1!deprecated 2001:db8:1::1";
@@ -247,7 +247,7 @@ fn deprecated_address_is_kept_until_another_supersedes_it() {
 }
 
 #[test]
-fn unsuitable_previous_address_is_replaced_immediately() {
+fn unsuitable_previous_node_ip_such_as_loopback_or_temporary_is_replaced_immediately() {
     for unsuitable in
         ["incusbr0 bridge 10.5.5.1", "eth1 2001:db8::5!temporary", "eth1 fec0::15", "lo lo 127.0.0.1"]
     {
@@ -262,7 +262,7 @@ fn unsuitable_previous_address_is_replaced_immediately() {
 }
 
 #[test]
-fn one_shot_selection_does_not_wait_and_selection_during_boot_is_provisional() {
+fn one_shot_node_ip_selection_does_not_wait_and_an_ip_chosen_during_boot_is_provisional() {
     let mut once = StickyAddressSelector::one_shot("192.0.2.1".parse().ok());
     assert_eq!(addresses_over_time(&mut once, &[(0, &["eth1 10.0.0.7"])]), ["10.0.0.7"]);
     let mut selector = StickyAddressSelector::new(None);
@@ -276,7 +276,7 @@ fn one_shot_selection_does_not_wait_and_selection_during_boot_is_provisional() {
 }
 
 #[test]
-fn source_addresses_include_all_outward_addresses_and_the_kernels_choice() {
+fn node_source_ips_include_all_external_addresses_and_those_the_kernel_uses_for_peers() {
     let mut network = host_network(&[
         "lo lo 127.0.0.1",
         "eth0 uplink=192.0.2.1 192.0.2.1 2001:db8::1 2001:db8::2!temporary 2001:db8::3!temporary!deprecated fe80::1",
@@ -334,7 +334,7 @@ prop_compose! {
 
 proptest! {
     #[test]
-    fn selected_address_is_usable_and_independent_of_listing_order(network in any_network(), rotation in 0usize..8) {
+    fn selected_node_ip_is_usable_and_independent_of_interface_and_address_order(network in any_network(), rotation in 0usize..8) {
         let selected = select_best(&network).ok().map(|choice| choice.address);
         let mut reordered = network.clone();
         let shift = rotation.min(reordered.addresses.len());
@@ -349,7 +349,7 @@ proptest! {
     }
 
     #[test]
-    fn valid_address_in_use_is_kept_when_addresses_are_added(
+    fn node_keeps_its_valid_ip_address_when_the_host_gains_more_addresses(
         network in any_network(), extra in prop::collection::vec(any_address(), 0..5), elapsed_secs in 0u64..9000,
     ) {
         let mut selector = StickyAddressSelector::new(None);
@@ -369,7 +369,7 @@ proptest! {
     }
 
     #[test]
-    fn source_addresses_are_assigned_and_never_link_local(network in any_network(), own in any_address()) {
+    fn node_source_ips_are_assigned_to_the_host_and_never_link_local(network in any_network(), own in any_address()) {
         for address in source_addresses(&network, own.address) {
             prop_assert!(address.class() < IpAddressScope::LinkLocal && network.has_address(address));
             prop_assert!(!matches!(address.ip(), IpAddr::V4(ip) if ip.is_unspecified()));

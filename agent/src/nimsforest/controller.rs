@@ -263,7 +263,7 @@ impl FailoverController {
             Some(contents) => self.publish_under_replicated(&nodes.remaining, contents),
             // Only the lease holder reports under-replicated streams.
             None if !holds_lease => {
-                self.publish_under_replicated(&nodes.remaining, &NimsforestStreams::default())
+                self.publish_under_replicated(&nodes.remaining, &NimsforestStreams::default());
             }
             None => {}
         }

@@ -140,7 +140,7 @@ impl LeaderLeaseTracker {
                 Some(StoredLeaderLease { sequence, .. })
                     if held.write_rejected || *sequence > held.sequence =>
                 {
-                    self.held = None
+                    self.held = None;
                 }
                 // The stream was recreated after its only replica was lost.
                 None if held.write_rejected => (held.sequence, held.write_rejected) = (0, false),

@@ -53,7 +53,7 @@ mod tests {
     use crate::nats::system::MetaGroupMember;
 
     #[test]
-    fn node_is_pending_until_it_newly_becomes_meta_leader() {
+    fn node_stays_queued_for_a_meta_leadership_transfer_until_it_is_newly_elected() {
         let nodes: BTreeSet<String> = ["n1", "n2", "n3"].map(str::to_owned).into();
         let mut pending = PendingMetaLeaderTransfers::default();
         let next = |pending: &mut PendingMetaLeaderTransfers, leader: &str, down_node: &str| {

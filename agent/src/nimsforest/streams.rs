@@ -336,7 +336,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_nimsforest_consumer_names_are_selected_for_deletion() {
+    fn only_consumers_named_observer_plus_digits_are_selected_for_deletion() {
         for (name, expected) in [
             ("observer-1766000000000000000", true),
             ("observer-0", true),

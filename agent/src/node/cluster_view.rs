@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::config::{AgentSettings, EngineKind};
 use crate::nats::system::MetaGroup;
-use crate::nats::witness_replicas::StreamReplicaOnWitness;
+use crate::nats::witness_replicas::StreamReplicaOnQuorumWitness;
 use crate::node::ObservedNodeState;
 
 /// The state of the cluster as one health probe of the servers observed it.
@@ -35,7 +35,7 @@ pub struct ClusterView {
     pub meta_group: Option<MetaGroup>,
     /// Streams with a replica on the local witness. They are queried only with NimsForest, which may place replicas
     /// there.
-    pub witness_replicas: Vec<StreamReplicaOnWitness>,
+    pub witness_replicas: Vec<StreamReplicaOnQuorumWitness>,
 }
 
 /// Endpoint and credentials for system account requests.

@@ -57,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn history_keeps_the_peak_of_each_minute_for_one_hour() {
+    fn cpu_history_keeps_the_peak_of_each_minute_for_one_hour() {
         let mut history = CpuHistory::default();
         let start = Instant::now();
         for (second, load) in

@@ -66,7 +66,7 @@ mod tests {
     }
 
     #[test]
-    fn join_slot_expires_when_its_node_is_unreachable_or_holds_it_too_long() {
+    fn permission_to_join_the_meta_group_expires_if_the_node_is_unreachable_or_takes_too_long() {
         let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
         let is_expired = |slots: &ClusterJoinSlotTracker, seconds| slots.expired(at(seconds)).contains("n2");

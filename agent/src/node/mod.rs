@@ -1,6 +1,6 @@
 //! The known state of this node and its forest: plain data and pure functions of it.
 //!
-//! Only the reconciler updates [`ObservedNodeState`] and publishes a [`NodeSnapshot`]. All other code gets copies. This
+//! Only the reconciler updates [`ObservedNodeState`] and publishes a [`NodeStatusSnapshot`]. All other code gets copies. This
 //! module does not depend on the code that probes, decides or applies.
 
 mod cluster_view;
@@ -29,7 +29,7 @@ pub use observed::{
 };
 pub use probe_result::{EngineProbeResult, MAX_PROBE_DURATION, NodeHealthProbeResult};
 pub use snapshot::{
-    CheckResults, ClientProxyTarget, EngineSnapshot, HealthCheckMeasurement, HealthCheckResult, NodeSnapshot,
-    PeerReachabilityResult,
+    CheckResults, ClientProxyTarget, EngineStatusSnapshot, HealthCheckMeasurement, HealthCheckResult,
+    NodeStatusSnapshot, PeerReachabilityResult,
 };
 pub use step_stats::ReconcileStatsByStep;

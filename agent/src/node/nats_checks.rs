@@ -158,7 +158,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn healthy_standalone_server_passes_both_checks() {
+    fn healthy_standalone_server_passes_the_server_and_jetstream_health_checks() {
         let server = check_server(&healthy_probe());
         assert_eq!((server.status, server.value), (HealthStatus::Pass, Value::from(1.5)));
         let jetstream = check_jetstream(&healthy_probe());
@@ -167,7 +167,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn jetstream_check_value_is_the_meta_group_size() {
+    fn jetstream_health_check_reports_the_meta_group_size_as_its_value() {
         let probe = probe_with(|probe| {
             probe.jsz.as_mut().unwrap().meta_cluster =
                 Some(MetaCluster { leader: "n2".to_owned(), cluster_size: 3, replicas: Vec::new() });
@@ -176,7 +176,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn each_failure_of_the_server_has_its_reason() {
+    fn nats_server_health_check_maps_each_probe_failure_to_its_reason_code() {
         let cases: [(Reason, EngineProbeResult); 6] = [
             (Reason::NatsUnreachable, probe_with(|probe| probe.varz = Err(request_error()))),
             (Reason::NatsUnreachable, probe_with(|probe| probe.healthz = Err(request_error()))),
@@ -218,7 +218,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn each_failure_of_jetstream_has_its_reason() {
+    fn jetstream_health_check_maps_each_probe_failure_to_its_reason_code() {
         let leaderless = Some(MetaCluster::default());
         let cases: [(Reason, EngineProbeResult); 4] = [
             (Reason::JetstreamApiUnreachable, probe_with(|probe| probe.jsz = Err(request_error()))),

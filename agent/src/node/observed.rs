@@ -353,10 +353,10 @@ impl ObservedNodeState {
             ObservedStateUpdate::Ingress(ingress) => self.ingress = ingress,
             ObservedStateUpdate::Certificate(certificate) => self.certificate = certificate,
             ObservedStateUpdate::RotationApplied(ChildProcessName::Engine, progress) => {
-                self.engine_rotation = progress
+                self.engine_rotation = progress;
             }
             ObservedStateUpdate::RotationApplied(ChildProcessName::Ingress, progress) => {
-                self.ingress_rotation = progress
+                self.ingress_rotation = progress;
             }
             ObservedStateUpdate::RotationApplied(_, progress) => self.witness_rotation = progress,
             ObservedStateUpdate::Removed(removed_at) => self.removed_at = removed_at.map(Into::into),

@@ -18,7 +18,7 @@ use crate::node::{AgentEventLog, CpuHistory, ReconcileStatsByStep};
 
 /// A published state of the node. Cloning is cheap, because large fields are shared.
 #[derive(Debug, Clone)]
-pub struct NodeSnapshot {
+pub struct NodeStatusSnapshot {
     pub forest: ForestId,
     pub node: NodeId,
     /// Id that distinguishes this agent from another one with the same node id.
@@ -32,7 +32,7 @@ pub struct NodeSnapshot {
     pub address: Option<NodeAddress>,
     /// Name of the node's current reconcile step, or `ready`.
     pub step: &'static str,
-    pub engine: EngineSnapshot,
+    pub engine: EngineStatusSnapshot,
     /// This node's NimsForest role.
     pub role: NimsforestRole,
     /// Target of the client proxy. It is `None` if the engine listens on the client port itself or is not running.
@@ -75,7 +75,7 @@ pub struct ClientProxyTarget {
 
 /// Engine details for `/health`.
 #[derive(Debug, Clone, Default)]
-pub struct EngineSnapshot {
+pub struct EngineStatusSnapshot {
     /// Kind of engine: `nats-server` or `nimsforest`.
     pub kind: &'static str,
     /// Server version, as reported on the monitoring port.

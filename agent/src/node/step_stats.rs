@@ -37,7 +37,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_apply_is_counted_once_and_clones_are_unaffected() {
+    fn reconciler_statistics_count_each_success_and_failure_without_changing_earlier_clones() {
         let mut stats = ReconcileStatsByStep::default();
         stats.record("registry", true, Duration::from_secs(2));
         let before = stats.clone();

@@ -56,7 +56,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn probe_interval_starts_at_50_ms_and_backs_off() {
+    fn health_probe_interval_during_cluster_changes_starts_at_50_ms_and_backs_off() {
         let interval = |fast_probes| fast_probe_interval(fast_probes, Duration::ZERO);
         assert_eq!(interval(1), MIN_PROBE_INTERVAL);
         assert_eq!(interval(FAST_PROBE_BACKOFF_THRESHOLD), MIN_PROBE_INTERVAL * 2);
@@ -65,7 +65,7 @@ mod tests {
     }
 
     #[test]
-    fn probe_interval_grows_with_probe_duration_up_to_a_cap() {
+    fn health_probe_interval_grows_with_probe_duration_up_to_a_cap() {
         assert_eq!(fast_probe_interval(1, MIN_PROBE_INTERVAL), MIN_PROBE_INTERVAL * 2);
         assert_eq!(fast_probe_interval(1, Duration::from_secs(2)), MAX_COUNTED_PROBE_DURATION * 2);
     }

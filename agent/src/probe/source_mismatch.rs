@@ -58,7 +58,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn source_address_is_reported_only_when_missing_from_the_registry_entry() {
+    async fn own_source_ip_seen_by_a_peer_is_reported_only_if_missing_from_the_node_registry() {
         let caller = r#","caller":"203.0.113.9""#;
         assert_eq!(
             query_fake_agent(caller, "fd00::1", "fd00::1,10.0.0.7").await.as_deref(),
@@ -68,7 +68,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn source_address_is_unknown_when_the_peer_does_not_respond() {
+    async fn no_source_ip_mismatch_is_reported_when_the_peer_does_not_respond() {
         install_crypto_provider();
         let closed = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
         assert_eq!(unlisted_source_address(closed, &RegistryNodeEntry::default()).await, None);

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use forest_core::cluster_record::WitnessAssignment;
+use forest_core::cluster_record::QuorumWitnessAssignment;
 use forest_core::health::{HealthCheckName, HealthStatus};
 use forest_core::reason::Reason;
 
@@ -362,7 +362,7 @@ fn witness_fault(inputs: &HealthCheckInputs<'_>) -> Option<Fault> {
         .or_else(|| (should_run && !is_standalone).then(down_fault))
 }
 
-fn witness_assignment<'a>(inputs: &HealthCheckInputs<'a>) -> Option<&'a WitnessAssignment> {
+fn witness_assignment<'a>(inputs: &HealthCheckInputs<'a>) -> Option<&'a QuorumWitnessAssignment> {
     inputs.observed.cluster_record()?.witness.as_ref()
 }
 

@@ -48,7 +48,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn generic_exit_does_not_replace_a_specific_cause_in_a_crash_loop() {
+    fn crash_loop_keeps_reporting_its_specific_cause_after_a_later_generic_process_exit() {
         let mut cause = LastEngineCrashCause::default();
         let now = Instant::now();
         let queue = Reason::NimsforestWorkQueue;

@@ -63,7 +63,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn log_error_expires_unless_the_store_is_still_full() {
+    fn disk_write_error_in_the_server_log_stops_being_reported_unless_the_store_is_still_full() {
         let start = Instant::now();
         let tail = vec!["[7] 2026/11/22 20:00:00.000000 [ERR] write: no space left on device".to_owned()];
         let mut errors = EngineLogErrorTracker::default();

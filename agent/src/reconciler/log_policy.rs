@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn normal_start_logs_no_warning() {
+    fn transient_health_failures_during_a_normal_startup_log_no_warning() {
         let unreachable = Reason::NatsUnreachable;
         let leaderless = Reason::JetstreamNoLeader;
         let timeline = [(Some(unreachable), 5), (Some(leaderless), 10), (None, 60)];
@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn persistent_startup_condition_logs_one_warning() {
+    fn health_failure_that_is_normal_at_startup_logs_one_warning_if_it_persists() {
         let unreachable = Reason::PeerUnreachable;
         let leaderless = Reason::JetstreamNoLeader;
         assert_eq!(
@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn non_transient_fault_logs_a_warning_immediately() {
+    fn non_transient_health_failure_logs_a_warning_immediately() {
         let refused = Reason::ShareWrongPassword;
         let starting = Reason::EngineStarting;
         assert_eq!(logged_actions(&[(Some(refused), 50)]), [HealthChangeLogAction::Warning(refused)]);

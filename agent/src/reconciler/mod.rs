@@ -1,7 +1,7 @@
 //! The reconciler: the task that checks and applies the node's steps.
 //!
 //! [`state_machine`] is the pure state machine that decides what to do. [`task::Reconciler`] performs its actions,
-//! merges the results into the observed state and publishes a [`crate::node::NodeSnapshot`] for the rest of the agent
+//! merges the results into the observed state and publishes a [`crate::node::NodeStatusSnapshot`] for the rest of the agent
 //! to read. [`checks`] computes the health checks from that state.
 
 mod checks;

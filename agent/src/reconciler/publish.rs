@@ -9,8 +9,8 @@ use tokio::sync::watch;
 use crate::config::EngineKind;
 use crate::firewall::policy::peer_addresses;
 use crate::node::{
-    AgentEventLog, CheckResults, ClientProxyTarget, EngineSnapshot, HealthCheckResult, NodeHealthProbeResult,
-    NodeSnapshot,
+    AgentEventLog, CheckResults, ClientProxyTarget, EngineStatusSnapshot, HealthCheckResult,
+    NodeHealthProbeResult, NodeStatusSnapshot,
 };
 use crate::reconciler::checks::{HealthCheckInputs, compute_checks};
 use crate::reconciler::log_policy::{HealthChangeLogAction, HealthChangeLogPolicy};
@@ -22,7 +22,7 @@ pub(super) const STOPPING_STEP: &str = "stopping";
 
 /// Publisher of the reconciler's state. It emits events, log messages and status lines only for changes.
 pub(super) struct NodeStatusPublisher {
-    snapshots: watch::Sender<Arc<NodeSnapshot>>,
+    snapshots: watch::Sender<Arc<NodeStatusSnapshot>>,
     systemd: systemd::SystemdNotifier,
     status_line: String,
     log_policy: HealthChangeLogPolicy,
@@ -32,7 +32,7 @@ pub(super) struct NodeStatusPublisher {
 
 impl NodeStatusPublisher {
     pub(super) fn new(
-        snapshots: watch::Sender<Arc<NodeSnapshot>>,
+        snapshots: watch::Sender<Arc<NodeStatusSnapshot>>,
         systemd: systemd::SystemdNotifier,
     ) -> Self {
         Self {
@@ -54,7 +54,7 @@ impl NodeStatusPublisher {
         let step = step_override.unwrap_or_else(|| current_step(inputs, &checks));
         if step != previous.step {
             let status = if step == "ready" { "pass" } else { "info" };
-            events.push(step, status, None, "the node reached this reconcile step");
+            events.push(step, status, None, "the agent reached this setup step");
         }
         let status = systemd::status_text(step, &checks);
         if status != self.status_line {
@@ -66,11 +66,11 @@ impl NodeStatusPublisher {
         let load = inputs.probe.map(NodeHealthProbeResult::load).unwrap_or_default();
         let mut cpu_history = previous.engine.cpu_history.clone();
         cpu_history.record(load.cpu_percent, inputs.now);
-        let snapshot = NodeSnapshot {
+        let snapshot = NodeStatusSnapshot {
             last_heartbeat: inputs.now,
             address: inputs.observed.address,
             step,
-            engine: EngineSnapshot {
+            engine: EngineStatusSnapshot {
                 kind: inputs.settings.engine.kind.as_str(),
                 version: version.or_else(|| previous.engine.version.clone()),
                 pid: engine.pid(),
@@ -131,7 +131,7 @@ impl NodeStatusPublisher {
     /// Records the outcome and duration of applying a reconcile step in the statistics.
     pub(super) fn record_apply(&self, step: ReconcileStepName, succeeded: bool, duration: Duration) {
         self.snapshots.send_modify(|snapshot| {
-            Arc::make_mut(snapshot).step_stats.record(step.as_str(), succeeded, duration)
+            Arc::make_mut(snapshot).step_stats.record(step.as_str(), succeeded, duration);
         });
     }
 
@@ -189,10 +189,10 @@ fn log_check(key: HealthCheckName, check: &HealthCheckResult, action: HealthChan
     match action {
         HealthChangeLogAction::Recovered => tracing::info!("{key} passes: {}", check.output),
         HealthChangeLogAction::Info(reason) => {
-            tracing::info!(reason = reason.code(), "{key}: {}", check.output)
+            tracing::info!(reason = reason.code(), "{key}: {}", check.output);
         }
         HealthChangeLogAction::Warning(reason) => {
-            tracing::warn!(reason = reason.code(), "{key}: {}", check.output)
+            tracing::warn!(reason = reason.code(), "{key}: {}", check.output);
         }
     }
 }

@@ -301,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn failing_share_blocks_the_registry_step_but_not_the_engine() {
+    fn failing_network_share_blocks_node_registration_but_not_running_the_nats_server() {
         let mut machine = machine();
         let now = Instant::now();
         let applies = run_pass(&mut machine, now, |step| {
@@ -321,7 +321,7 @@ mod tests {
     }
 
     #[test]
-    fn failed_apply_is_retried_after_a_delay_and_keeps_its_fault_until_then() {
+    fn reconciler_retries_a_failed_action_after_a_delay_and_reports_its_error_until_then() {
         let mut machine = machine();
         let start = Instant::now();
         let check = |step| {
@@ -357,7 +357,7 @@ mod tests {
     }
 
     #[test]
-    fn running_apply_is_not_started_twice() {
+    fn reconciler_does_not_start_an_action_again_while_it_is_still_running() {
         let mut machine = machine();
         let now = Instant::now();
         let check = |step| {
@@ -372,7 +372,7 @@ mod tests {
     }
 
     #[test]
-    fn applies_run_without_delay_only_while_they_make_progress() {
+    fn reconciler_repeats_an_action_without_delay_only_while_it_makes_progress() {
         let undelayed_applies = |outcome: fn(usize) -> usize| {
             let step = ReconcileStepName::Leave;
             let now = Instant::now();
@@ -395,7 +395,7 @@ mod tests {
     }
 
     #[test]
-    fn retry_delay_doubles_up_to_the_maximum() {
+    fn reconciler_retry_delay_doubles_up_to_the_maximum() {
         let initial = Duration::from_secs(5);
         assert_eq!(retry_delay(initial, 1, 0.0), Duration::from_secs(5));
         assert_eq!(retry_delay(initial, 3, 0.0), Duration::from_secs(20));
@@ -423,7 +423,7 @@ mod tests {
         /// For any check results, and whether applies succeed, fail or finish late: every pass ends, no reconcile step
         /// is checked before its dependencies are in sync, and no apply runs twice concurrently.
         #[test]
-        fn passes_respect_dependencies_and_never_run_an_apply_twice_at_once(
+        fn reconciler_respects_step_dependencies_and_never_runs_the_same_action_concurrently(
             rounds in proptest::collection::vec((fake_checks(), any::<u8>(), 0u64..90), 1..30)
         ) {
             let mut machine = machine();

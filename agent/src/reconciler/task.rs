@@ -13,7 +13,7 @@ use tokio::time::MissedTickBehavior;
 use crate::config::AgentSettings;
 use crate::fault::Fault;
 use crate::node::{
-    ChildProcessName, ChildProcessSummary, NodeHealthProbeResult, NodeSnapshot, ObservedNodeState,
+    ChildProcessName, ChildProcessSummary, NodeHealthProbeResult, NodeStatusSnapshot, ObservedNodeState,
 };
 use crate::poll_schedule::IdlePollingTracker;
 use crate::reconciler::checks::HealthCheckInputs;
@@ -77,7 +77,7 @@ pub struct ReconcilerDeps {
     /// Sends the observed state to the prober, which takes its targets from it.
     pub observed_tx: watch::Sender<ObservedNodeState>,
     /// Channel on which snapshots are published.
-    pub snapshots: watch::Sender<Arc<NodeSnapshot>>,
+    pub snapshots: watch::Sender<Arc<NodeStatusSnapshot>>,
     /// Channel on which the engine's pid is published.
     pub engine_pid_tx: watch::Sender<Option<u32>>,
     /// Desired states of the child processes, sent by the reconcile steps.
@@ -209,7 +209,7 @@ impl Reconciler {
         poll_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut heartbeat = tokio::time::interval(HEARTBEAT_INTERVAL.min(self.settings.poll_interval));
         heartbeat.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let request_watch = request_watch::RequestFileWatcher::new(&self.settings.state_dir);
+        let request_watch = request_watch::OperatorRequestFileWatcher::new(&self.settings.state_dir);
         self.systemd.notify_ready();
         self.stop_engine_if_removed();
         loop {

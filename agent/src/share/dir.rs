@@ -184,7 +184,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn local_directory_is_created_with_mode_0700() {
+    fn local_directory_used_in_place_of_a_network_share_is_created_with_mode_0700() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("a/b");
         let local = ShareDir::open_local(&path).unwrap();
@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn directory_without_a_mount_is_rejected() {
+    fn opening_the_share_mountpoint_fails_if_nothing_is_mounted_there() {
         let dir = tempfile::tempdir().unwrap();
         let err = ShareDir::open_mountpoint(dir.path()).unwrap_err();
         assert!(matches!(&err, ShareDirError::NotMounted { path } if path == dir.path()));
@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn mount_is_opened_only_if_its_id_matches() {
+    fn share_directory_is_opened_only_if_its_kernel_mount_id_is_the_expected_one() {
         let mut proc = mount_at(Path::new("/proc")).unwrap();
         let dir = ShareDir::open_mountpoint(Path::new("/proc")).unwrap();
         dir.probe().unwrap();
@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn mountpoint_may_be_a_symlink() {
+    fn share_mountpoint_can_be_opened_through_a_symlink() {
         let dir = tempfile::tempdir().unwrap();
         let link = dir.path().join("link");
         symlink("/proc", &link).unwrap();
@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn subdirectory_cannot_escape_or_cross_a_mount() {
+    fn opening_a_share_subdirectory_cannot_escape_the_share_or_cross_into_another_mount() {
         let dir = tempfile::tempdir().unwrap();
         fs::create_dir_all(dir.path().join("in/deep")).unwrap();
         symlink("/", dir.path().join("in/out")).unwrap();

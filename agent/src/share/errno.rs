@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn each_mount_errno_maps_to_a_reason_and_the_message_names_the_attempt() {
+    fn each_mount_errno_maps_to_a_reason_code_and_a_message_naming_the_attempted_mount() {
         for (errno, reason, hint) in [
             (Errno::NODEV, "share_no_cifs", "cifs kernel module"),
             (Errno::ACCESS, "share_wrong_password", "/etc/morpheus/storagebox.password"),
@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn probe_errno_distinguishes_a_dead_share_from_denied_access() {
+    fn errno_from_probing_a_network_share_distinguishes_a_dead_mount_from_denied_access() {
         let mount = MountinfoEntry {
             id: 1,
             parent: 0,

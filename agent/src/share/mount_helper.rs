@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn result_and_fault_reach_the_requester_unchanged() {
+    async fn mount_helper_success_and_error_replies_reach_the_agent_unchanged() {
         assert_eq!(round_trip(Some(Ok("mounted".into()))).await, Ok("mounted".into()));
         let fault =
             Fault::new(Reason::ShareWrongPassword, "no").with_remedy("another").with_public_message("hidden");
@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn missing_or_unresponsive_helper_is_named_in_the_error() {
+    async fn error_names_the_mount_helper_service_when_it_is_missing_or_does_not_reply() {
         for fault in [
             round_trip(None).await.unwrap_err(),
             request_mount(Path::new("/nowhere/socket")).await.unwrap_err(),

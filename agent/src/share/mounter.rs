@@ -92,7 +92,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn cifs_counts_as_available_if_loaded_a_module_or_undeterminable() {
+    fn kernel_cifs_support_is_assumed_if_loaded_installed_as_a_module_or_undeterminable() {
         let loaded = "nodev\tproc\n\text4\nnodev\tcifs\n";
         let without = "nodev\tproc\n\text4\n";
         let module = "kernel/fs/smb/client/cifs.ko.xz: kernel/fs/netfs/netfs.ko.xz\n";

@@ -125,7 +125,7 @@ nonsense\n\
 42 41 0:37 / /mnt/forest rw - tmpfs middle rw";
 
     #[test]
-    fn parser_handles_escapes_tags_and_an_empty_source() {
+    fn mountinfo_parser_handles_escapes_optional_fields_and_an_empty_source() {
         let mounts = parse(SAMPLE_MOUNTINFO);
         assert_eq!(mounts.len(), 5);
         assert_eq!(
@@ -144,7 +144,7 @@ nonsense\n\
     }
 
     #[test]
-    fn topmost_of_stacked_mounts_is_visible() {
+    fn mountinfo_lookup_returns_the_topmost_of_mounts_stacked_on_one_path() {
         let mounts = parse(SAMPLE_MOUNTINFO);
         let id = |path: &str| topmost(&mounts, Path::new(path)).map(|mount| mount.id);
         assert_eq!(id("/mnt/forest"), Some(44));
@@ -154,7 +154,7 @@ nonsense\n\
     }
 
     #[test]
-    fn mount_hidden_by_a_mount_on_a_parent_directory_is_not_visible() {
+    fn mountinfo_lookup_ignores_a_mount_hidden_by_a_mount_on_a_parent_directory() {
         let text = b"184 150 254:0 / / ro - ext4 r rw\n205 184 254:0 /mnt /mnt rw - ext4 r rw\n\
             225 205 0:33 / /mnt/forest rw - cifs seen rw\n224 184 0:33 / /mnt/forest rw - cifs hidden rw\n";
         let mounts = parse(text);
@@ -175,7 +175,7 @@ nonsense\n\
 
     proptest! {
         #[test]
-        fn any_path_round_trips_through_kernel_escaping(name in prop::collection::vec(1_u8..=255, 1..40)) {
+        fn mountinfo_parser_recovers_any_path_from_the_kernels_escaping(name in prop::collection::vec(1_u8..=255, 1..40)) {
             let mut escaped = String::new();
             let mut line = b"9 1 0:1 / /".to_vec();
             for &byte in &name {
@@ -194,7 +194,7 @@ nonsense\n\
         }
 
         #[test]
-        fn parser_never_panics_on_arbitrary_bytes(text in prop::collection::vec(any::<u8>(), 0..200)) {
+        fn mountinfo_parser_never_panics_on_arbitrary_bytes(text in prop::collection::vec(any::<u8>(), 0..200)) {
             prop_assert!(parse(&text).len() <= 200);
         }
     }

@@ -64,7 +64,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_trailing_newline_is_stripped() {
+    fn reading_a_password_file_strips_only_the_trailing_newline() {
         for (content, password) in
             [("s3cret\n", "s3cret"), ("s3cret", "s3cret"), ("s3cret\r\n", "s3cret"), (" a,b,, \n", " a,b,, ")]
         {
@@ -74,7 +74,7 @@ mod tests {
     }
 
     #[test]
-    fn file_readable_by_others_is_rejected_with_a_chmod_hint() {
+    fn password_file_readable_by_others_is_rejected_with_a_chmod_hint() {
         for mode in [0o640, 0o604, 0o644, 0o660] {
             let message = read_error(b"s3cret\n", mode);
             assert!(
@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn missing_file_directory_and_pipe_are_rejected_with_the_cause() {
+    fn password_file_that_is_missing_a_directory_or_a_pipe_is_rejected_with_the_cause() {
         let dir = tempfile::tempdir().unwrap();
         let missing = read(&dir.path().join("no")).unwrap_err();
         assert!(missing.message.contains("is missing"), "{missing}");

@@ -97,14 +97,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn ip_literals_bypass_the_resolver() {
+    async fn ip_literals_bypass_the_dns_resolver() {
         let not_found = || Err(io::ErrorKind::NotFound);
         assert_eq!(resolve_with("192.0.2.1", not_found()).await.unwrap(), ["192.0.2.1:445"]);
         assert_eq!(resolve_with("2001:db8::1", not_found()).await.unwrap(), ["[2001:db8::1]:445"]);
     }
 
     #[tokio::test]
-    async fn addresses_are_deduplicated_with_ipv6_first() {
+    async fn dns_results_are_deduplicated_and_ordered_ipv6_first() {
         let resolved = vec!["192.0.2.1:445", "[2001:db8::2]:445", "[2001:db8::1]:445", "192.0.2.1:445"];
         assert_eq!(
             resolve_with("box.example", Ok(resolved)).await.unwrap(),
@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn unknown_name_and_empty_result_fail_as_not_resolved() {
+    async fn unknown_host_name_and_empty_dns_result_fail_as_not_resolved() {
         for resolved in [Err(io::ErrorKind::NotFound), Ok(vec![])] {
             let fault = resolve_with("box.invalid", resolved).await.unwrap_err();
             assert_eq!(fault.reason, Reason::ShareNameNotResolved);

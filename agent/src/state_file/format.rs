@@ -108,7 +108,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn missing_or_damaged_version_file_is_accepted_and_rewritten() {
+    fn missing_or_damaged_state_format_version_file_is_accepted_and_rewritten() {
         for content in [None, Some(""), Some(r#"{"format_version":1"#), Some("{}"), Some("[2]")] {
             let dir = tempfile::tempdir().unwrap();
             if let Some(content) = content {
@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn any_other_version_is_refused() {
+    fn state_directory_with_an_older_or_newer_format_version_is_refused() {
         for version in ["0", "2", r#""2.1""#] {
             let dir = tempfile::tempdir().unwrap();
             fs::write(path(dir.path()), format!(r#"{{"format_version":{version},"more":true}}"#)).unwrap();
@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn unreadable_version_file_is_not_taken_for_a_missing_one() {
+    fn unreadable_state_format_version_file_is_an_error_rather_than_treated_as_missing() {
         let dir = tempfile::tempdir().unwrap();
         fs::create_dir(path(dir.path())).unwrap();
         assert_eq!(check(dir.path()).unwrap_err().reason, Reason::StateDir);

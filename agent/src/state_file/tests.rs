@@ -4,7 +4,7 @@ use super::*;
 use crate::cluster::join_marker::MetaGroupJoinProgress;
 use crate::cluster::leave::request::NodeLeaveRequest;
 use crate::cluster::store_identity::ExpectedStoreIdentity;
-use crate::cluster::witness::loaded_config::LoadedWitnessConfig;
+use crate::cluster::witness::loaded_config::LoadedQuorumWitnessConfig;
 use crate::engine::launch_digest;
 use crate::engine::nimsforest::standby::ReportedEmbeddedNatsVersion;
 use crate::engine::restart_request::EngineRestartRequest;
@@ -39,7 +39,7 @@ fn assert_round_trip<T: StateFileContents>(name: &str, text: &str) {
 }
 
 #[test]
-fn state_files_match_the_current_format_version() {
+fn agent_state_files_round_trip_through_the_json_of_the_current_format_version() {
     assert_round_trip::<MetaGroupJoinProgress>(
         "cluster.json",
         r#"{"bootstrap_id":"NKhIHEz8XFfU","phase":"member"}"#,
@@ -86,7 +86,7 @@ fn state_files_match_the_current_format_version() {
         "pending-routes.json",
         r#"{"pid":750,"digest":"07f1c2397b27cc73"}"#,
     );
-    assert_round_trip::<LoadedWitnessConfig>(
+    assert_round_trip::<LoadedQuorumWitnessConfig>(
         "witness-credentials.json",
         r#"{"digest":"bf49678599c3ad34","stale_pid":null}"#,
     );

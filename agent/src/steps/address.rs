@@ -13,7 +13,7 @@ use futures::future::BoxFuture;
 
 use crate::config::{AgentSettings, NodeAddressSetting};
 use crate::fault::Fault;
-use crate::network::select::SelectedAddress;
+use crate::network::select::SelectedNodeAddress;
 use crate::network::source_addresses::source_addresses;
 use crate::network::sticky::StickyAddressSelector;
 use crate::network::{HostNetwork, netlink};
@@ -76,7 +76,7 @@ impl NodeAddressSelectionStep {
 
 fn to_node_addresses(
     network: &HostNetwork,
-    SelectedAddress { address, explanation }: SelectedAddress,
+    SelectedNodeAddress { address, explanation }: SelectedNodeAddress,
 ) -> (NodeAddresses, String) {
     (NodeAddresses { address, source_addresses: source_addresses(network, address).into() }, explanation)
 }
@@ -90,7 +90,7 @@ fn use_configured_address(address: NodeAddress, peers: Vec<IpAddr>) -> (NodeAddr
             let is_local = address.ip().is_loopback() || network.has_address(address);
             let warning =
                 if is_local { "" } else { ", but the address is not assigned to any local interface" };
-            to_node_addresses(&network, SelectedAddress { address, explanation: explanation + warning })
+            to_node_addresses(&network, SelectedNodeAddress { address, explanation: explanation + warning })
         }
         Err(err) => {
             tracing::debug!("{}", netlink_fault(&err));

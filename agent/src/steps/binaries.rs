@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn download_from_the_share_waits_until_the_share_is_mounted() {
+    async fn binary_download_from_the_network_share_waits_until_the_share_is_mounted() {
         let without_share = ObservedNodeState::default();
         let dir = tempfile::tempdir().unwrap();
         let with_share = ObservedNodeState {

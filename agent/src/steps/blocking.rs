@@ -43,7 +43,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn error_names_the_file_that_blocks_a_directory() {
+    fn directory_creation_check_names_the_regular_file_that_is_in_the_way() {
         let dir = tempfile::tempdir().unwrap();
         assert_eq!(ensure_dir_creatable(&dir.path().join("a/b/c"), Reason::DataDir), Ok(()));
         std::fs::write(dir.path().join("a"), "").unwrap();

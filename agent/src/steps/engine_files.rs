@@ -180,7 +180,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn files_are_copied_only_with_a_matching_digest_and_deleted_when_unwanted() {
+    fn extra_config_files_are_installed_only_with_a_matching_sha256_and_deleted_when_unlisted() {
         let dir = tempfile::tempdir().unwrap();
         let source = dir.path().join("source");
         let files = |desired: &[(&str, &str)]| {

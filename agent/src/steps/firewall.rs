@@ -75,7 +75,10 @@ impl FirewallReconcileStep {
         let comparison = match self.sync.compare(policy).await {
             Ok(comparison) => comparison,
             Err(fault) => {
-                return ReconcileCheckOutcome::new(Err(fault), vec![ObservedStateUpdate::FirewallRules(None)]);
+                return ReconcileCheckOutcome::new(
+                    Err(fault),
+                    vec![ObservedStateUpdate::FirewallRules(None)],
+                );
             }
         };
         let updates = vec![ObservedStateUpdate::FirewallRules(u64::try_from(comparison.rule_count()).ok())];

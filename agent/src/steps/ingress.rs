@@ -461,7 +461,7 @@ mod tests {
     }
 
     #[test]
-    fn unneeded_ingress_server_is_stopped_even_if_a_previous_agent_started_it() {
+    fn unneeded_server_for_external_clients_is_stopped_even_if_a_previous_agent_started_it() {
         assert_eq!(action_of(&decide_stop(ChildProcessSummary::default(), false, "")), None);
         assert_eq!(action_of(&decide_stop(RUNNING, false, "")), Some(IngressServerAction::Stop));
         assert_eq!(
@@ -473,7 +473,7 @@ mod tests {
     }
 
     #[test]
-    fn ingress_server_is_in_sync_once_it_has_loaded_its_configuration() {
+    fn server_for_external_clients_needs_no_action_once_running_with_its_config_loaded() {
         assert_eq!(action_of(&decide_run(RUNNING, false, 1)), Some(IngressServerAction::Run));
         assert_eq!(
             action_of(&decide_run(EXITED, true, 1)),

@@ -23,7 +23,7 @@ use crate::cluster::leave::plan::{
 };
 use crate::cluster::leave::request::{LeaveRequestFile, NodeLeaveRequest, NodeLeaveStatus};
 use crate::cluster::membership::remaining_nodes;
-use crate::cluster::store_identity::StoreOwnershipChecker;
+use crate::cluster::store_identity::NodeStoreIdentityChecker;
 use crate::config::{AgentSettings, EngineKind};
 use crate::engine::store;
 use crate::fault::Fault;
@@ -188,7 +188,7 @@ impl NodeLeaveReconcileStep {
                 format!("replacing the registry entry of {node} with a tombstone"),
             ))),
             NodeLeaveAction::ClearLeave(_) => Ok(ReconcileStepSyncStatus::Drifted(leaving_fault(format!(
-                "{node} has left; its leave record has not been cleared yet"
+                "{node} has left the cluster and is cleaning up"
             )))),
         }
     }
@@ -365,7 +365,7 @@ impl NodeLeaveReconcileStep {
     /// Finishes this node's departure from the forest and moves the store aside. A returning node needs an empty store,
     /// because the meta group no longer knows this one.
     fn finish_leave(&self, mut request: NodeLeaveRequest) -> Result<String, Fault> {
-        StoreOwnershipChecker::new(&self.settings).delete_record()?;
+        NodeStoreIdentityChecker::new(&self.settings).delete_record()?;
         let moved_to = store::move_aside(&self.settings.engine.data_dir, "left")?;
         JoinMarkerFile::new(&self.settings).remove()?;
         let store_note =

@@ -11,7 +11,7 @@ use futures::future::BoxFuture;
 
 use super::blocking::{ensure_dir_creatable, run_blocking};
 use crate::atomic_file::{create_parent_dirs, create_private_dir, write_atomic};
-use crate::cluster::store_identity::StoreOwnershipChecker;
+use crate::cluster::store_identity::NodeStoreIdentityChecker;
 use crate::config::AgentSettings;
 use crate::fault::{Fault, format_chain};
 use crate::node::ObservedNodeState;
@@ -106,12 +106,12 @@ impl ReconcileStep for NodeInfoFileReconcileStep {
 #[derive(Debug, Clone)]
 pub struct DataDirReconcileStep {
     path: PathBuf,
-    store: StoreOwnershipChecker,
+    store: NodeStoreIdentityChecker,
 }
 
 impl DataDirReconcileStep {
     pub fn new(settings: &AgentSettings) -> Self {
-        Self { path: settings.engine.data_dir.clone(), store: StoreOwnershipChecker::new(settings) }
+        Self { path: settings.engine.data_dir.clone(), store: NodeStoreIdentityChecker::new(settings) }
     }
 
     /// Checks that the JetStream directory is usable and that its store belongs to this node.
@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn node_info_is_written_and_updates_preserve_unknown_keys() {
+    async fn node_info_json_file_is_written_and_updates_preserve_unknown_keys() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("etc/node-info.json");
         let step = NodeInfoFileReconcileStep::new(
@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn data_dir_is_created_and_a_file_in_its_place_is_reported() {
+    async fn jetstream_data_dir_is_created_and_a_file_in_its_place_is_reported() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("jetstream");
         let text = format!(

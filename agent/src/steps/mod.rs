@@ -50,7 +50,7 @@ pub use step::{
     ReconcileCheckOutcome, ReconcileDecision, ReconcileStep, ReconcileStepName, ReconcileStepSyncStatus,
 };
 pub use store_import::StoreImportReconcileStep;
-pub use witness::WitnessReconcileStep;
+pub use witness::QuorumWitnessReconcileStep;
 
 /// The reconcile steps in execution order.
 pub type OrderedSteps = Vec<(ReconcileStepName, Arc<dyn ReconcileStep>)>;
@@ -109,7 +109,7 @@ fn build_steps(
         ),
     };
     let stores = || (secrets_store.clone(), certificates.clone());
-    let witness = WitnessReconcileStep::new(
+    let witness = QuorumWitnessReconcileStep::new(
         Arc::clone(settings),
         auxiliary_binary.clone(),
         stores(),
@@ -188,7 +188,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_instance_is_a_stable_digest_of_its_state_dir() {
+    fn agent_instance_id_is_a_stable_digest_that_differs_per_state_directory() {
         let first = instance_digest(Path::new("/var/lib/forest-agent"));
         assert_eq!(first.len(), 16);
         assert_eq!(first, instance_digest(Path::new("/var/lib/forest-agent")));
@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn instance_includes_the_installation_id_only_without_a_machine_id() {
+    fn agent_instance_digest_includes_the_installation_id_only_without_a_machine_id() {
         let dir = tempfile::tempdir().unwrap();
         for machine in ["", "\n", "uninitialized\n", "3d1219c7c4c5404aaa1f6d2a48adfda4\n"] {
             let _ = std::fs::remove_file(dir.path().join("instance"));

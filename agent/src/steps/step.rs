@@ -168,7 +168,7 @@ impl ReconcileCheckOutcome {
             match run_blocking(persist_fn).await {
                 Ok(updates) => self.updates.extend(updates),
                 Err(fault) if matches!(self.result, Ok(ReconcileStepSyncStatus::InSync(_))) => {
-                    self.result = Err(fault)
+                    self.result = Err(fault);
                 }
                 Err(_) => {}
             }

@@ -5,7 +5,7 @@
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Instant;
 
-use forest_core::cluster_record::{ClusterRecordDocument, WitnessAssignment};
+use forest_core::cluster_record::{ClusterRecordDocument, QuorumWitnessAssignment};
 use forest_core::reason::Reason;
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -16,7 +16,7 @@ use super::secrets::SecretsStore;
 use super::server_binary::AuxiliaryServerBinary;
 use crate::cluster::admin_server::TempSystemAccountServer;
 use crate::cluster::inputs::MembershipPlanWithInputs;
-use crate::cluster::membership::{WitnessLifecyclePlan, witness_assignment_for};
+use crate::cluster::membership::{QuorumWitnessPlan, witness_assignment_for};
 use crate::cluster::reload::reload_server;
 use crate::cluster::start_order::wait_for_route_port;
 use crate::cluster::witness;
@@ -32,7 +32,7 @@ use crate::fault::Fault;
 use crate::nats::client::{CachedNatsClient, NatsClient};
 use crate::nats::monitor::RequestError;
 use crate::nats::peer_remove::PeerRemover;
-use crate::nats::witness_replicas::{self, StreamReplicaOnWitness};
+use crate::nats::witness_replicas::{self, StreamReplicaOnQuorumWitness};
 use crate::nimsforest::streams::HOLDER_MANAGED_STREAMS;
 use crate::node::{
     ChildProcessName, DesiredNimsforestRole, DesiredRunSender, ObservedNodeState, ObservedStateUpdate,
@@ -40,7 +40,7 @@ use crate::node::{
 };
 use crate::steps::{ReconcileCheckOutcome, ReconcileDecision, ReconcileStep, ReconcileStepSyncStatus};
 use crate::supervisor::ChildProcessRunRequest;
-use decide::{ObservedWitnessState, WitnessAction, WitnessRunState, decide, decide_absent};
+use decide::{ObservedQuorumWitnessState, QuorumWitnessAction, QuorumWitnessRunState, decide, decide_absent};
 
 mod decide;
 mod meta_request;
@@ -48,7 +48,7 @@ mod meta_request;
 /// The reconcile step that runs or retires the witness server on this node. It sends the desired run state to the
 /// reconciler, which forwards it to the supervisor.
 #[derive(Clone)]
-pub struct WitnessReconcileStep {
+pub struct QuorumWitnessReconcileStep {
     settings: Arc<AgentSettings>,
     binary: AuxiliaryServerBinary,
     secrets_store: SecretsStore,
@@ -63,14 +63,14 @@ pub struct WitnessReconcileStep {
 }
 
 /// The result of comparing the witness's actual and desired state.
-struct WitnessServerCheckResult {
+struct QuorumWitnessCheckResult {
     membership: Option<MembershipPlanWithInputs>,
-    decision: ReconcileDecision<WitnessAction>,
+    decision: ReconcileDecision<QuorumWitnessAction>,
     /// Whether the local witness has loaded its credentials, or there is definitely no local witness.
     has_loaded_credentials: bool,
 }
 
-impl WitnessReconcileStep {
+impl QuorumWitnessReconcileStep {
     /// Creates the reconcile step that manages the witness server. `binary` is the witness's binary.
     #[must_use]
     pub fn new(
@@ -111,8 +111,8 @@ impl WitnessReconcileStep {
     }
 
     /// Compares the witness's actual state with its desired state. Blocks, but writes nothing.
-    fn compare(&self, observed: &ObservedNodeState) -> Result<WitnessServerCheckResult, Fault> {
-        let mut actual = ObservedWitnessState {
+    fn compare(&self, observed: &ObservedNodeState) -> Result<QuorumWitnessCheckResult, Fault> {
+        let mut actual = ObservedQuorumWitnessState {
             child: observed.witness,
             is_stop_requested: matches!(self.last_request(), Some(ChildProcessRunRequest::Stop { .. })),
             has_store: observed.removed_at.is_none() && witness::has_local_files(&self.settings),
@@ -120,11 +120,11 @@ impl WitnessReconcileStep {
                 .into_iter()
                 .map(|replica| replica.stream.clone())
                 .collect(),
-            run_state: WitnessRunState::default(),
+            run_state: QuorumWitnessRunState::default(),
         };
         if observed.removed_at.is_some() {
             let decision = decide_absent(&actual, "the node was removed from the forest");
-            return Ok(WitnessServerCheckResult {
+            return Ok(QuorumWitnessCheckResult {
                 membership: None,
                 decision,
                 has_loaded_credentials: false,
@@ -133,18 +133,18 @@ impl WitnessReconcileStep {
         let membership = MembershipPlanWithInputs::collect(&self.settings, observed)?;
         let plan = &membership.plan.witness;
         let has_loaded_credentials = match plan {
-            WitnessLifecyclePlan::Run(_) => observed.witness.pid.is_some(),
-            plan => *plan == WitnessLifecyclePlan::Absent,
+            QuorumWitnessPlan::Run(_) => observed.witness.pid.is_some(),
+            plan => *plan == QuorumWitnessPlan::Absent,
         };
         let decision = if membership.is_permanently_standalone(&self.settings) {
             decide_absent(&actual, "a standalone server needs no witness")
         } else {
-            if let WitnessLifecyclePlan::Run(assignment) = plan {
+            if let QuorumWitnessPlan::Run(assignment) = plan {
                 actual.run_state = self.actual_run_state(&membership, observed, assignment)?;
             }
             decide(plan, &actual)
         };
-        Ok(WitnessServerCheckResult { membership: Some(membership), decision, has_loaded_credentials })
+        Ok(QuorumWitnessCheckResult { membership: Some(membership), decision, has_loaded_credentials })
     }
 
     /// Collects the actual state that matters for running the witness `assignment`.
@@ -152,10 +152,13 @@ impl WitnessReconcileStep {
         &self,
         membership: &MembershipPlanWithInputs,
         observed: &ObservedNodeState,
-        assignment: &WitnessAssignment,
-    ) -> Result<WitnessRunState, Fault> {
+        assignment: &QuorumWitnessAssignment,
+    ) -> Result<QuorumWitnessRunState, Fault> {
         if let Some(fault) = self.binary.pending_download(observed)? {
-            return Ok(WitnessRunState { binary_problem: Some(fault), ..WitnessRunState::default() });
+            return Ok(QuorumWitnessRunState {
+                binary_problem: Some(fault),
+                ..QuorumWitnessRunState::default()
+            });
         }
         // Check compatibility before the first start, because a running witness would keep running next to an
         // incompatible engine.
@@ -165,7 +168,7 @@ impl WitnessReconcileStep {
         let (spec, digest) = self.launch_spec(membership, observed, assignment)?;
         let is_recorded = LoadedWitnessConfigFile::new(&self.settings).has_digest(&digest);
         let is_requested = self.last_request() == Some(ChildProcessRunRequest::Run(spec.command.clone()));
-        Ok(WitnessRunState {
+        Ok(QuorumWitnessRunState {
             binary_problem: None,
             // A witness's store is created before its first start, so a running witness without this store is a
             // different one.
@@ -181,7 +184,7 @@ impl WitnessReconcileStep {
         &self,
         membership: &MembershipPlanWithInputs,
         observed: &ObservedNodeState,
-        assignment: &WitnessAssignment,
+        assignment: &QuorumWitnessAssignment,
     ) -> Result<(ServerLaunchSpec, String), Fault> {
         let (Some(record), Some(address)) = (&membership.record, observed.address) else {
             return Err(Fault::new(
@@ -195,7 +198,8 @@ impl WitnessReconcileStep {
         let name = &assignment.name;
         let credentials = record.active_credentials();
         let tls = tls.as_ref();
-        let inputs = witness::WitnessLaunchInputs { settings, binary: &binary, name, record, address, tls };
+        let inputs =
+            witness::QuorumWitnessLaunchInputs { settings, binary: &binary, name, record, address, tls };
         let spec = match self.settings.engine.kind {
             EngineKind::NatsServer => inputs.launch_spec_for_nats_server(&membership.routes),
             EngineKind::Nimsforest => inputs.launch_spec_for_nimsforest(&membership.routes),
@@ -260,40 +264,42 @@ impl WitnessReconcileStep {
         };
         let node = self.settings.node.clone();
         match (action, comparison.membership) {
-            (WitnessAction::Stop(cause), _) => Ok(self.request_stop(&cause)),
-            (WitnessAction::DeleteStores, _) => {
+            (QuorumWitnessAction::Stop(cause), _) => Ok(self.request_stop(&cause)),
+            (QuorumWitnessAction::DeleteStores, _) => {
                 let settings = Arc::clone(&self.settings);
                 run_blocking(move || witness::delete_stores(&settings)).await?;
                 Ok("deleted the stores of this node's previous witnesses".to_owned())
             }
-            (WitnessAction::Restart(pid), _) if self.try_reload_certificate(&observed, pid).await => {
+            (QuorumWitnessAction::Restart(pid), _) if self.try_reload_certificate(&observed, pid).await => {
                 Ok(format!("the witness (pid {pid}) reloaded its certificate"))
             }
-            (WitnessAction::Restart(pid), _) => {
+            (QuorumWitnessAction::Restart(pid), _) => {
                 // This is a one-off request, so it is not remembered as the desired state.
                 let _ = self
                     .supervisor_tx
                     .send((ChildProcessName::Witness, ChildProcessRunRequest::Replace { pid }));
                 Ok(format!("restarting the witness (pid {pid})"))
             }
-            (WitnessAction::MoveReplicas(name), _) => self.move_replicas_off_witness(&observed, &name).await,
-            (WitnessAction::AssignToSelf, _) => {
+            (QuorumWitnessAction::MoveReplicas(name), _) => {
+                self.move_replicas_off_witness(&observed, &name).await
+            }
+            (QuorumWitnessAction::AssignToSelf, _) => {
                 self.update_secrets(&observed, move |secrets| secrets.assign_witness(&node)).await?;
                 Ok("assigned the witness to this node".to_owned())
             }
-            (WitnessAction::BootstrapWithWitness(bootstrap_peer), _) => {
+            (QuorumWitnessAction::BootstrapWithWitness(bootstrap_peer), _) => {
                 self.update_secrets(&observed, move |secrets| {
                     secrets.fall_back_to_witness(&node, bootstrap_peer.as_deref())
                 })
                 .await?;
                 Ok("stopped waiting for a bootstrap peer; bootstrapping with a witness instead".to_owned())
             }
-            (WitnessAction::Retire(name), _) => {
+            (QuorumWitnessAction::Retire(name), _) => {
                 let summary = format!("marked witness {name} as retiring");
                 self.update_secrets(&observed, move |secrets| secrets.retire_witness(&name)).await?;
                 Ok(summary)
             }
-            (WitnessAction::Unassign(name), _) => {
+            (QuorumWitnessAction::Unassign(name), _) => {
                 let summary = format!("removed the assignment of witness {name}");
                 self.update_secrets(&observed, move |secrets| {
                     secrets.unassign_witness(&name).or_else(|| secrets.clear_leaving_witness(&name))
@@ -301,13 +307,13 @@ impl WitnessReconcileStep {
                 .await?;
                 Ok(summary)
             }
-            (WitnessAction::Run(assignment), Some(membership)) => {
+            (QuorumWitnessAction::Run(assignment), Some(membership)) => {
                 self.configure_and_run(&membership, &observed, &assignment).await
             }
-            (WitnessAction::SendMetaRequest(request, name), Some(membership)) => {
+            (QuorumWitnessAction::SendMetaRequest(request, name), Some(membership)) => {
                 self.send_meta_request(&membership, &observed, request, &name).await
             }
-            (WitnessAction::Run(_) | WitnessAction::SendMetaRequest(..), None) => {
+            (QuorumWitnessAction::Run(_) | QuorumWitnessAction::SendMetaRequest(..), None) => {
                 Ok("the witness needs no change".to_owned())
             }
         }
@@ -322,7 +328,7 @@ impl WitnessReconcileStep {
         let record = observed.cluster_record();
         let assignment =
             record.and_then(|record| witness_assignment_for(record, self.settings.node.as_str()));
-        let is_current_member = |assignment: &WitnessAssignment| {
+        let is_current_member = |assignment: &QuorumWitnessAssignment| {
             observed.view.meta_group.as_ref().is_some_and(|group| group.has_current_member(&assignment.name))
         };
         if loaded_config.pid_needing_reload() != Some(pid) || !assignment.is_some_and(is_current_member) {
@@ -350,7 +356,7 @@ impl WitnessReconcileStep {
         &self,
         membership: &MembershipPlanWithInputs,
         observed: &ObservedNodeState,
-        assignment: &WitnessAssignment,
+        assignment: &QuorumWitnessAssignment,
     ) -> Result<String, Fault> {
         self.binary.download_if_needed(observed).await?;
         let (spec, digest) = self.launch_spec(membership, observed, assignment)?;
@@ -421,7 +427,7 @@ impl WitnessReconcileStep {
 
 /// Returns the streams to move off the local witness. NimsForest's streams are excluded while a node is leaving,
 /// because the node that runs NimsForest moves them, possibly through the witness.
-fn replicas_to_move(observed: &ObservedNodeState) -> Vec<&StreamReplicaOnWitness> {
+fn replicas_to_move(observed: &ObservedNodeState) -> Vec<&StreamReplicaOnQuorumWitness> {
     let record = observed.cluster_record();
     let uses_leader_lease = !matches!(
         observed.failover_status.desired_role(),
@@ -436,7 +442,7 @@ fn replicas_to_move(observed: &ObservedNodeState) -> Vec<&StreamReplicaOnWitness
         .collect()
 }
 
-impl ReconcileStep for WitnessReconcileStep {
+impl ReconcileStep for QuorumWitnessReconcileStep {
     fn check(&self, observed: ObservedNodeState) -> BoxFuture<'static, ReconcileCheckOutcome> {
         let step = self.clone();
         if let (Some(endpoint), Ok(mut client)) =
@@ -456,7 +462,7 @@ impl ReconcileStep for WitnessReconcileStep {
             let comparison = run_blocking(move || step.compare(&observed)).await;
             let (result, has_loaded_credentials) = comparison.map_or_else(
                 |fault| (Err(fault), false),
-                |WitnessServerCheckResult { decision, has_loaded_credentials, .. }| {
+                |QuorumWitnessCheckResult { decision, has_loaded_credentials, .. }| {
                     (decision.into(), has_loaded_credentials)
                 },
             );

@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn preflight_reports_all_problems_at_once_and_skips_excluded_streams() {
+    fn store_import_preflight_reports_all_problems_at_once_and_skips_excluded_streams() {
         let none = BTreeSet::new();
         assert_eq!(select_streams(&survey(), &none), Ok(vec!["a".to_owned(), "b".to_owned()]));
         let mut blocked = survey();

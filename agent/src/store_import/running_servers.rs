@@ -77,14 +77,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn path_match_ignores_longer_names_with_the_same_prefix() {
+    fn store_path_search_in_server_arguments_ignores_longer_paths_with_the_same_prefix() {
         assert!(contains_path(b"store_dir: \"/srv/nats\"", b"/srv/nats"));
         assert!(contains_path(b"--store_dir=/srv/nats/", b"/srv/nats"));
         assert!(!contains_path(b"store_dir: /srv/nats-2", b"/srv/nats") && !contains_path(b"", b"/srv/nats"));
     }
 
     #[test]
-    fn only_other_processes_with_an_open_store_file_are_found() {
+    fn scan_for_processes_with_an_open_jetstream_store_file_finds_others_but_not_itself() {
         let dir = tempfile::tempdir().unwrap();
         fs::create_dir(dir.path().join("jetstream")).unwrap();
         let file = fs::File::create(dir.path().join("jetstream/1.blk")).unwrap();

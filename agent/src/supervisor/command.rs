@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn digest_changes_with_every_part_and_with_part_boundaries() {
+    fn child_command_hash_changes_with_program_args_env_cwd_and_argument_boundaries() {
         let base = || ChildCommand::new("/bin/a").args(["b", "c"]).env("D", "e");
         let others = [
             ChildCommand::new("/bin/a").args(["bc"]).env("D", "e"),
@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn debug_output_hides_environment_values() {
+    fn debug_output_of_a_child_command_hides_environment_variable_values() {
         let command = ChildCommand::new("/bin/a")
             .env("TOKEN", "s3cret")
             .with_launch_options(launch_options("KEY", "s3cret", 0));
@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn only_allowlisted_variables_are_inherited() {
+    fn child_process_inherits_only_allowlisted_environment_variables() {
         let vars = [("PATH", "/bin"), ("HCLOUD_TOKEN", "x"), ("LANG", "C")];
         let vars = vars.map(|(name, value)| (OsString::from(name), OsString::from(value)));
         let names: Vec<_> = inherited_env(vars).into_iter().map(|(name, _)| name).collect();

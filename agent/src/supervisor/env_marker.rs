@@ -32,7 +32,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn token_is_found_only_by_its_own_prefix() {
+    fn child_process_id_token_in_environ_matches_only_its_own_installation_and_child_name() {
         let prefix = prefix("0123456789abcdef", "engine");
         let token = generate(&prefix);
         let environ = format!("A=\u{fffd}\0{ENV_VAR}={token}\0B=2\0");

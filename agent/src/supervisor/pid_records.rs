@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn records_and_removals_persist_across_reopening() {
+    fn child_pid_file_keeps_additions_and_removals_across_reopening() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("children.json");
         PidRecordStore::open(path.clone()).set("engine", Some(record()));
@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn damaged_file_reads_as_empty_and_is_rewritten() {
+    fn damaged_child_pid_file_reads_as_empty_and_is_rewritten() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("children.json");
         for damaged in ["", "{", "[]", "{\"version\":1,\"children\":{\"engine\":{}}}"] {

@@ -128,7 +128,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn own_process_is_alive_and_not_a_child() {
+    fn pidfd_of_the_current_process_shows_it_alive_and_waiting_on_it_fails_with_echild() {
         let pid = std::process::id().cast_signed();
         let fd = open_pidfd(pid).unwrap();
         assert!(!has_exited_within(&fd, std::time::Duration::ZERO));

@@ -64,7 +64,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn wait_for_a_held_spawn_lock_times_out() {
+    async fn waiting_for_the_process_spawn_lock_file_times_out_while_it_stays_locked() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("children.lock");
         let lock = try_lock(&path).unwrap();

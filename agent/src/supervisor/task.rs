@@ -193,10 +193,10 @@ impl SupervisorTask {
             }
             ChildProcessRunRequest::RunOnce { .. } => {}
             ChildProcessRunRequest::Replace { pid } if self.is_running_pid(pid) => {
-                self.handle_event(SupervisorEvent::Replace)
+                self.handle_event(SupervisorEvent::Replace);
             }
             ChildProcessRunRequest::ExpectExit { pid } if self.is_running_pid(pid) => {
-                self.handle_event(SupervisorEvent::ExpectExit)
+                self.handle_event(SupervisorEvent::ExpectExit);
             }
             ChildProcessRunRequest::Replace { .. } | ChildProcessRunRequest::ExpectExit { .. } => {}
         }
@@ -264,10 +264,10 @@ impl SupervisorTask {
         let pid = process.pid();
         match self.state.phase {
             SupervisorPhase::Stopping { .. } => {
-                tracing::info!(child, pid, code, signal, "child process stopped on request")
+                tracing::info!(child, pid, code, signal, "child process stopped on request");
             }
             _ if self.state.exit_expected => {
-                tracing::info!(child, pid, code, signal, "child process exited for a planned restart")
+                tracing::info!(child, pid, code, signal, "child process exited for a planned restart");
             }
             _ => tracing::warn!(child, pid, code, signal, "child process exited unexpectedly"),
         }
@@ -321,7 +321,7 @@ impl SupervisorTask {
         match result {
             Ok(()) => tracing::info!(child = self.deps.name, ?action, "sent signal to child process"),
             Err(err) => {
-                tracing::warn!(child = self.deps.name, ?action, %err, "failed to signal child process")
+                tracing::warn!(child = self.deps.name, ?action, %err, "failed to signal child process");
             }
         }
     }

@@ -34,7 +34,7 @@ fn parse_error_with_ids(lines: &str) -> String {
 }
 
 #[test]
-fn example_file_shows_the_defaults() {
+fn example_agent_config_file_shows_the_default_values() {
     let example = parse(EXAMPLE).expect("the example is valid");
     let share = example.share.as_ref().expect("the example has a share");
     assert_eq!(share.host, "u12345.your-storagebox.de");
@@ -44,7 +44,7 @@ fn example_file_shows_the_defaults() {
 }
 
 #[test]
-fn only_the_ids_are_required() {
+fn agent_config_requires_only_the_forest_id_and_node_id() {
     let settings = parse(IDS).expect("valid");
     assert_eq!(settings.share, None);
     assert_eq!(settings.address, NodeAddressSetting::Auto);
@@ -57,13 +57,13 @@ fn only_the_ids_are_required() {
 }
 
 #[test]
-fn hung_after_accepts_zero_and_both_bounds() {
+fn hung_after_timeout_setting_accepts_zero_one_second_and_one_hour() {
     let hung_after = |text: &str| parse(&format!("{IDS}hung_after: {text}\n")).expect("valid").hung_after;
     assert_eq!(["0", "0s", "1s", "1h"].map(hung_after), [0, 0, 1, 3600].map(Duration::from_secs));
 }
 
 #[test]
-fn ids_that_look_like_numbers_or_booleans_keep_their_spelling() {
+fn yaml_config_ids_that_look_like_numbers_or_booleans_keep_their_spelling() {
     let settings = parse("forest_id: 007\nnode_id: 1e3\nengine:\nwitness: ~\n").expect("valid");
     assert_eq!((settings.forest.as_str(), settings.node.as_str()), ("007", "1e3"));
     let settings = parse("forest_id: no\nnode_id: \"true\"").expect("valid");
@@ -71,7 +71,7 @@ fn ids_that_look_like_numbers_or_booleans_keep_their_spelling() {
 }
 
 #[test]
-fn every_kind_of_value_is_parsed() {
+fn agent_config_parses_durations_addresses_share_sources_urls_and_networks() {
     let digits = "0123456789".repeat(7);
     let text = format!(
         "{IDS}poll_interval: 1m\naddress: 2A01:4f8::0001\n\
@@ -93,7 +93,7 @@ fn every_kind_of_value_is_parsed() {
 }
 
 #[test]
-fn monitoring_from_accepts_peers_networks_and_any() {
+fn firewall_allowlist_setting_for_monitoring_accepts_peers_cidr_networks_and_any() {
     let sources = |list: &str| {
         parse(&format!("{IDS}firewall: {{ monitoring_from: [{list}] }}\n")).unwrap().firewall.monitoring_from
     };
@@ -107,7 +107,7 @@ fn monitoring_from_accepts_peers_networks_and_any() {
 }
 
 #[test]
-fn unknown_keys_are_reported_with_their_position_and_a_suggestion() {
+fn unknown_config_keys_are_reported_with_their_position_and_a_suggestion() {
     insta::assert_snapshot!(parse_error("forest_id: grove\nnodeid: grove-node-1\n"), @"agent.yaml:2:1: nodeid: unknown key; did you mean `node_id`?");
     insta::assert_snapshot!(parse_error_with_ids("engine:\n  binnary: /x\n"), @"4:3: engine.binnary: unknown key; did you mean `binary`?");
     insta::assert_snapshot!(parse_error_with_ids("data_dir: /x\n"), @"3:1: data_dir: unknown key; `data_dir` belongs under `engine`");
@@ -117,7 +117,7 @@ fn unknown_keys_are_reported_with_their_position_and_a_suggestion() {
 }
 
 #[test]
-fn missing_keys_are_reported_with_where_to_add_them() {
+fn missing_config_keys_are_reported_with_where_to_add_them() {
     insta::assert_snapshot!(parse_error("node_id: grove-node-1\n"), @"agent.yaml:1:1: forest_id: missing; add a line `forest_id: grove` at the top level");
     insta::assert_snapshot!(parse_error_with_ids("share: { source: //host/share }\n"), @"3:8: share.username: missing; add `username: u12345` under `share`");
     insta::assert_snapshot!(parse_error("# nothing yet\n"), @"agent.yaml:2:1: the file contains no settings; set at least forest_id and node_id");
@@ -125,7 +125,7 @@ fn missing_keys_are_reported_with_where_to_add_them() {
 }
 
 #[test]
-fn invalid_ids_addresses_and_durations_are_rejected() {
+fn agent_config_rejects_invalid_ids_addresses_and_durations() {
     insta::assert_snapshot!(parse_error("forest_id: Grove\nnode_id: a\n"), @"agent.yaml:1:12: forest_id: `Grove` is not a valid id: the capital letter `G` at position 1; use only a-z, 0-9 and inner hyphens");
     insta::assert_snapshot!(parse_error("forest_id: grove\nnode_id: grove_1\n"), @"agent.yaml:2:10: node_id: `grove_1` is not a valid id: the character '_' at position 6; use only a-z, 0-9 and inner hyphens");
     insta::assert_snapshot!(parse_error_with_ids("address: 10.0.0.300\n"), @"3:10: address: `10.0.0.300` is not an IP address; use an IP address of this machine, or `auto`");
@@ -138,7 +138,7 @@ fn invalid_ids_addresses_and_durations_are_rejected() {
 }
 
 #[test]
-fn invalid_or_conflicting_ports_are_rejected() {
+fn agent_config_rejects_invalid_or_conflicting_ports() {
     insta::assert_snapshot!(parse_error_with_ids("listen: { client: localhost:4222 }\n"), @r#"3:19: listen.client: `localhost:4222` is not an IP address and a port; use the form "127.0.0.1:4222" or "[::]:4222""#);
     insta::assert_snapshot!(parse_error_with_ids("listen: { client: \"127.0.0.1:0\" }\n"), @"3:19: listen.client: port 0 selects a random port, which peers could not find; use a port from 1 to 65535");
     insta::assert_snapshot!(parse_error_with_ids("listen:\n  client: 127.0.0.1:8222\n"), @"4:11: listen.client: port 8222 conflicts with listen.monitor; use different ports");
@@ -147,7 +147,7 @@ fn invalid_or_conflicting_ports_are_rejected() {
 }
 
 #[test]
-fn invalid_paths_are_rejected() {
+fn agent_config_rejects_invalid_file_and_directory_paths() {
     insta::assert_snapshot!(parse_error_with_ids("state_dir: var/lib\n"), @"3:12: state_dir: `var/lib` is not an absolute path; start it with a slash");
     insta::assert_snapshot!(parse_error_with_ids("registry: /mnt/forest/../registry.json\n"), @"3:11: registry: `/mnt/forest/../registry.json` contains `..`; use a path without `..`");
     insta::assert_snapshot!(parse_error_with_ids("runtime_dir: /var/lib/forest-agent\n"), @"3:14: runtime_dir: state_dir and runtime_dir are the same directory; use different directories");
@@ -156,23 +156,23 @@ fn invalid_paths_are_rejected() {
 }
 
 #[test]
-fn invalid_share_sources_and_options_are_rejected() {
+fn agent_config_rejects_invalid_smb_share_sources_and_mount_options() {
     let source = |text: &str| parse_error_with_ids(&format!("share: {{ source: '{text}', username: u1 }}"));
-    insta::assert_snapshot!(source("//host"), @"3:18: share.source: has no share name; use the form //host/share or //host/share/directory");
-    insta::assert_snapshot!(source("https://host/share"), @"3:18: share.source: does not begin with two slashes; use the form //host/share or //host/share/directory");
-    insta::assert_snapshot!(source(r"\\host\share"), @"3:18: share.source: contains backslashes; use the form //host/share or //host/share/directory");
-    insta::assert_snapshot!(source("//u1:hunter2@host/share"), @"3:18: share.source: contains a user name, which belongs in share.username; use the form //host/share or //host/share/directory");
-    insta::assert_snapshot!(source("//host:445/share"), @"3:18: share.source: has no valid host name or IP address; use the form //host/share or //host/share/directory");
-    insta::assert_snapshot!(source("//host/share/../x"), @"3:18: share.source: has an empty component, `.` or `..` in its path; use the form //host/share or //host/share/directory");
+    insta::assert_snapshot!(source("//host"), @"3:18: share.source: the share path has no share name; use the form //host/share or //host/share/directory");
+    insta::assert_snapshot!(source("https://host/share"), @"3:18: share.source: the share path does not begin with two slashes; use the form //host/share or //host/share/directory");
+    insta::assert_snapshot!(source(r"\\host\share"), @"3:18: share.source: the share path contains backslashes; use the form //host/share or //host/share/directory");
+    insta::assert_snapshot!(source("//u1:hunter2@host/share"), @"3:18: share.source: the share path contains a user name, which belongs in share.username; use the form //host/share or //host/share/directory");
+    insta::assert_snapshot!(source("//host:445/share"), @"3:18: share.source: the share path has no valid host name or IP address; use the form //host/share or //host/share/directory");
+    insta::assert_snapshot!(source("//host/share/../x"), @"3:18: share.source: the share path has an empty component, `.` or `..`; use the form //host/share or //host/share/directory");
     let options = |text: &str| parse_error_with_ids(&format!("{SHARE}  options: {text}\n"));
-    insta::assert_snapshot!(options("[seal, password=hunter2]"), @"6:19: share.options: the option `password` is set by the agent from share.password_file; remove it from the list");
-    insta::assert_snapshot!(options("['seal,pass=hunter2']"), @"6:13: share.options: an option contains a comma; make each option a separate list item");
-    insta::assert_snapshot!(options("[PrefixPath=/x]"), @"6:13: share.options: the option `prefixpath` is set by the agent from share.source; remove it from the list");
+    insta::assert_snapshot!(options("[seal, password=hunter2]"), @"6:19: share.options: the mount option `password` is set by the agent from share.password_file; remove it from the list");
+    insta::assert_snapshot!(options("['seal,pass=hunter2']"), @"6:13: share.options: a mount option contains a comma; make each option a separate list item");
+    insta::assert_snapshot!(options("[PrefixPath=/x]"), @"6:13: share.options: the mount option `prefixpath` is set by the agent from share.source; remove it from the list");
     insta::assert_snapshot!(options("seal"), @"6:12: share.options: is a single value; expected a list such as [a, b]");
 }
 
 #[test]
-fn invalid_engine_kinds_and_downloads_are_rejected() {
+fn agent_config_rejects_unknown_server_kinds_and_invalid_download_urls_or_checksums() {
     insta::assert_snapshot!(parse_error_with_ids("engine: { kind: nats }\n"), @"3:17: engine.kind: `nats` is not a supported engine kind; use nats-server or nimsforest");
     let download = |url: &str, sha256: &str| {
         parse_error_with_ids(&format!("engine: {{ download: {{ url: \"{url}\", sha256: {sha256} }} }}\n"))
@@ -187,7 +187,7 @@ fn invalid_engine_kinds_and_downloads_are_rejected() {
 }
 
 #[test]
-fn launch_options_are_validated_without_showing_their_values() {
+fn agent_config_validates_server_env_args_and_files_without_showing_their_values() {
     let digest = "a".repeat(64);
     let file = |path: &str| format!("{{ path: {path}, source: /srv/x, sha256: {digest} }}");
     let text = format!(
@@ -217,25 +217,25 @@ fn launch_options_are_validated_without_showing_their_values() {
     insta::assert_snapshot!(error_for("env: hunter2"), @"5:8: engine.env: is a single value; expected a mapping of `NAME: value` lines");
     insta::assert_snapshot!(error_for("secrets: [A=hunter2]"), @"5:13: engine.secrets: is not a valid variable name: use letters, digits and _, and do not start with a digit; use a name like ANTHROPIC_API_KEY");
     insta::assert_snapshot!(error_for(&format!("env: {{ FOREST_CONFIG: hunter2 }}\n  files: [{}]", file("forest.yaml"))), @"5:25: engine.env.FOREST_CONFIG: conflicts with engine.files, for which the agent sets this variable to the path of forest.yaml; remove the variable or engine.files");
-    insta::assert_snapshot!(error_for(&format!("files: [{}]", file("other.yaml"))), @"5:10: engine.files: does not include forest.yaml, which NimsForest needs to find the other files; add a file with `path: forest.yaml`; paths inside it are relative to its directory");
+    insta::assert_snapshot!(error_for(&format!("files: [{}]", file("other.yaml"))), @"5:10: engine.files: the list does not include forest.yaml, which NimsForest needs to find the other files; add a file with `path: forest.yaml`; paths inside it are relative to its directory");
     insta::assert_snapshot!(error_for(&format!("files: [{}]", file("../forest.yaml"))), @"5:19: engine.files.path: must be a relative path without `..`; use a path like scripts/parser.lua");
-    insta::assert_snapshot!(error_for(&format!("files: [{}, {}]", file("forest.yaml"), file("forest.yaml/x"))), @"5:132: engine.files.path: conflicts with the path of another file; give each file a distinct path");
-    insta::assert_snapshot!(parse_error_with_ids(&format!("engine:\n  files: [{}]\n", file("forest.yaml"))), @"4:10: engine.files: is not supported for nats-server, which reads only the configuration that the agent generates; remove engine.files, or set engine.kind to nimsforest");
+    insta::assert_snapshot!(error_for(&format!("files: [{}, {}]", file("forest.yaml"), file("forest.yaml/x"))), @"5:132: engine.files.path: the path conflicts with that of another engine file; give each file a distinct path");
+    insta::assert_snapshot!(parse_error_with_ids(&format!("engine:\n  files: [{}]\n", file("forest.yaml"))), @"4:10: engine.files: extra files are not supported for nats-server, which reads only the configuration that the agent generates; remove engine.files, or set engine.kind to nimsforest");
     insta::assert_snapshot!(parse_error_with_ids("engine:\n  args: [-DV, --port, '7']\n"), @"4:9: engine.args: nats-server accepts only debug flags here, because the agent generates its configuration; use only -D, -V, -VV, -DV, -DVV, --debug, --trace");
     insta::assert_snapshot!(parse_error_with_ids(&format!("{SHARE}engine:\n  env_file: /mnt/forest/env\n")), @"7:13: engine.env_file: `/mnt/forest/env` is on the share, which every node can write to; use a path on a local disk");
 }
 
 #[test]
-fn invalid_firewall_and_witness_settings_and_wrong_value_types_are_rejected() {
+fn agent_config_rejects_invalid_firewall_and_quorum_witness_settings_and_wrong_value_types() {
     insta::assert_snapshot!(parse_error_with_ids("firewall: { monitoring_from: [10.0.0.0/33] }\n"), @"3:31: firewall.monitoring_from: `10.0.0.0/33` needs a prefix length from 0 to 32; use `any`, `peers`, an IP address, or a network such as 10.0.0.0/8");
     insta::assert_snapshot!(parse_error_with_ids("firewall: { monitoring_from: [all] }\n"), @"3:31: firewall.monitoring_from: `all` is not an IP address; use `any`, `peers`, an IP address, or a network such as 10.0.0.0/8");
     insta::assert_snapshot!(parse_error_with_ids("firewall: { manage: yes }\n"), @"3:21: firewall.manage: is neither true nor false; write true or false");
     insta::assert_snapshot!(parse_error_with_ids("share: //host/share\n"), @"3:8: share: is a single value; expected a mapping of `key: value` lines");
     insta::assert_snapshot!(parse_error_with_ids("registry: [a, b]\n"), @"3:11: registry: is a list; expected a single value");
-    insta::assert_snapshot!(parse_error_with_ids("share: { source: //host/share, username: 'u1,pass=hunter2' }\n"), @"3:42: share.username: contains a comma or a percent sign, which cannot be passed as a mount option; give only the user name; the password belongs in share.password_file");
+    insta::assert_snapshot!(parse_error_with_ids("share: { source: //host/share, username: 'u1,pass=hunter2' }\n"), @"3:42: share.username: the user name contains a comma or a percent sign, which cannot be passed as a mount option; give only the user name; the password belongs in share.password_file");
     let download = format!("download: {{ url: \"https://x.example/n\", sha256: \"{}\" }}", "0".repeat(64));
-    insta::assert_snapshot!(parse_error_with_ids(&format!("witness:\n  {download}\n")), @"4:13: witness.download: would overwrite the engine's binary, which the witness also uses; move it to engine.download, or set a separate witness.binary");
-    insta::assert_snapshot!(parse_error_with_ids(&format!("witness:\n  binary: /opt/nimsforest/bin/nats-server\n  {download}\n")), @"5:13: witness.download: would overwrite the engine's binary, which the witness also uses; move it to engine.download, or set a separate witness.binary");
+    insta::assert_snapshot!(parse_error_with_ids(&format!("witness:\n  {download}\n")), @"4:13: witness.download: the download would overwrite the engine's binary, which the witness also uses; move witness.download to engine.download, or set a separate witness.binary");
+    insta::assert_snapshot!(parse_error_with_ids(&format!("witness:\n  binary: /opt/nimsforest/bin/nats-server\n  {download}\n")), @"5:13: witness.download: the download would overwrite the engine's binary, which the witness also uses; move witness.download to engine.download, or set a separate witness.binary");
     parse(&format!("forest_id: a\nnode_id: b\nengine: {{ kind: nimsforest }}\nwitness:\n  {download}\n"))
         .expect("valid");
     parse(&format!("forest_id: a\nnode_id: b\nwitness:\n  binary: /opt/w\n  {download}\n")).expect("valid");
@@ -244,16 +244,16 @@ fn invalid_firewall_and_witness_settings_and_wrong_value_types_are_rejected() {
 }
 
 #[test]
-fn malformed_or_unsupported_yaml_is_rejected() {
-    insta::assert_snapshot!(parse_error("forest_id: grove\nforest_id: meadow\n"), @"agent.yaml:2:1: forest_id: duplicate key; remove one of them");
+fn agent_config_rejects_malformed_or_unsupported_yaml() {
+    insta::assert_snapshot!(parse_error("forest_id: grove\nforest_id: meadow\n"), @"agent.yaml:2:1: forest_id: duplicate key; remove one of the duplicate keys");
     insta::assert_snapshot!(parse_error_with_ids("engine: { kind: nats-server\n"), @"3:9: invalid YAML: unclosed bracket '{'; check the indentation, quotes and brackets on this line and the previous one");
-    insta::assert_snapshot!(parse_error_with_ids("---\nforest_id: b\n"), @"4:1: multiple YAML documents; keep only one");
+    insta::assert_snapshot!(parse_error_with_ids("---\nforest_id: b\n"), @"4:1: multiple YAML documents; keep only one YAML document");
     insta::assert_snapshot!(parse_error("forest_id: &id grove\nnode_id: *id\n"), @"agent.yaml:1:16: anchors (&) and aliases (*) are not supported; write the value out, or put it in quotes");
     insta::assert_snapshot!(parse_error("~: grove\n"), @"agent.yaml:1:1: unsupported YAML syntax; use `key: value` lines with plain keys");
 }
 
 #[test]
-fn errors_never_show_a_secret_from_an_adjacent_line() {
+fn config_parse_errors_never_show_a_secret_from_an_adjacent_line() {
     let error_after_secret = |lines: &str| {
         let message = parse_error_with_ids(&format!("share:\n  password: {CANARY}\n{lines}"));
         assert!(!message.contains(CANARY), "{message}");
@@ -268,7 +268,7 @@ fn errors_never_show_a_secret_from_an_adjacent_line() {
 }
 
 #[test]
-fn unreadable_file_is_named_in_the_error() {
+fn unreadable_config_file_is_named_in_the_error() {
     let dir = tempfile::tempdir().expect("a directory");
     let load_error = |path: &Path| {
         let err = AgentSettings::load(path).expect_err("not valid");
@@ -298,7 +298,7 @@ fn any_line() -> impl Strategy<Value = String> {
 proptest! {
     /// A canary secret is on one line of the config file. An error reported for any other line must not contain it.
     #[test]
-    fn errors_never_show_the_contents_of_another_line(
+    fn config_parse_errors_never_show_the_contents_of_another_line(
         before in prop::collection::vec(any_line(), 0..8),
         key in "(  )?(password: |forest_id: |- |\\? |\"|'|&a |!!|\\| |# |)",
         after in prop::collection::vec(any_line(), 0..8),
@@ -312,7 +312,7 @@ proptest! {
     }
 
     #[test]
-    fn arbitrary_bytes_never_panic(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
+    fn loading_arbitrary_bytes_as_agent_config_fails_without_panicking(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
         let file = tempfile::NamedTempFile::new().expect("a file");
         fs::write(file.path(), &bytes).expect("written");
         prop_assert!(AgentSettings::load(file.path()).is_err());

@@ -45,7 +45,7 @@ const MAX_STDERR_TAIL_BYTES: usize = 4096;
   morpheus connect grove
   morpheus connect grove grove-node-2 --port 14222")]
 pub struct ConnectArgs {
-    /// Name of the forest
+    /// Name of the forest; optional if there is a default (see `morpheus use`)
     pub forest: String,
     /// Node to connect to (default: the first healthy node)
     pub node: Option<String>,
@@ -265,7 +265,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn tail_drains_long_output_and_keeps_its_end() {
+    async fn ssh_stderr_reader_drains_long_output_and_keeps_only_its_end() {
         let (mut writer, reader) = tokio::io::duplex(64);
         let stderr_tail = tokio::spawn(read_tail(reader));
         for _ in 0..10_000 {

@@ -31,7 +31,7 @@ use crate::ui::{CommandOutput, pluralize};
   morpheus doctor grove
   morpheus doctor grove --bundle grove-support.json")]
 pub struct DoctorArgs {
-    /// Name of the forest
+    /// Name of the forest; optional if there is a default (see `morpheus use`)
     pub forest: String,
     /// Write a support bundle with the nodes' state and recent logs to a new file; passwords, keys and
     /// variable values are redacted, but addresses and names are not

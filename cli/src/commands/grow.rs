@@ -34,7 +34,7 @@ pub(super) const DEFAULT_CPU_THRESHOLD: f64 = 80.0;
   morpheus grow grove --nodes 2
   morpheus grow grove --auto --max-nodes 5")]
 pub struct GrowForestArgs {
-    /// Name of the forest
+    /// Name of the forest; optional if there is a default (see `morpheus use`)
     pub forest: String,
     /// Add this many nodes
     #[arg(long, short, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=100))]
@@ -364,7 +364,7 @@ mod tests {
     }
 
     #[test]
-    fn auto_adds_a_node_only_under_load_below_the_maximum_and_after_the_cooldown() {
+    fn auto_grow_adds_a_node_only_under_cpu_load_below_the_node_limit_and_after_the_cooldown() {
         let stored =
             json!({"id": "grove", "status": "active", "provisioning": "p", "next_node": 4, "members": []});
         let mut record: ForestRegistryRecord<Option<NodeBinariesOnShare>> =

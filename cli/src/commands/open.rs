@@ -25,7 +25,7 @@ const BROWSER_LAUNCHERS: [&str; 2] = ["xdg-open", "open"];
 #[command(after_help = "Examples:
   morpheus open grove")]
 pub struct OpenStatusPageArgs {
-    /// Name of the forest
+    /// Name of the forest; optional if there is a default (see `morpheus use`)
     pub forest: String,
 }
 

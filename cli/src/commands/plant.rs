@@ -361,7 +361,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn target_and_size_may_each_be_given_only_once() {
+    fn plant_command_rejects_more_than_one_provider_or_cluster_size_argument() {
         assert_eq!(
             parse_target_and_size(&[PlantTargetOrSizeArg::Local, PlantTargetOrSizeArg::Large]).unwrap(),
             (Some(MachineProviderKind::Local), Some(5))

@@ -30,12 +30,12 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
   morpheus repair grove
   morpheus repair grove --timeout 5m")]
 pub struct RepairForestArgs {
-    /// Name of the forest
+    /// Name of the forest; optional if there is a default (see `morpheus use`)
     pub forest: String,
     /// Average CPU load, in percent, above which the final report calls the load high
     #[arg(long, value_name = "PERCENT", default_value_t = DEFAULT_CPU_THRESHOLD, value_parser = parse_percent)]
     pub threshold: f64,
-    /// How long to wait until all nodes are healthy
+    /// How long to wait until no node fails its health checks
     #[command(flatten)]
     pub timeout: TimeoutArg,
     /// Binaries for recreated nodes, if the forest's own are no longer available
@@ -68,7 +68,12 @@ impl ExistingForestCommand for RepairForestArgs {
             Some(error) => operation.probe_load().await.map_err(|_| error.clone())?,
         };
         let error = error.or_else(|| unhealthy_node_error(&report));
-        Ok(operation.build_output(report, outcome.as_slice(), error).await)
+        let is_repaired = error.is_none() && report.reachable_nodes == report.total_nodes;
+        let mut output = operation.build_output(report, outcome.as_slice(), error).await;
+        if is_repaired {
+            output.text.push_str(&format!("\nrepair of {} finished: all nodes are running", record.id));
+        }
+        Ok(output)
     }
 }
 
@@ -104,7 +109,7 @@ async fn wait_for_recovery<P: Provider>(
         let report = operation.probe_load().await?;
         match first_failing_node(&report) {
             Some(node) if Instant::now() < deadline => {
-                progress.set_status(&node.node_id, "the node is not healthy yet")
+                progress.set_status(&node.node_id, "the node is not healthy yet");
             }
             _ => return Ok(report),
         }

@@ -23,7 +23,7 @@ use crate::ui::interrupt::InterruptedCommandHint;
   morpheus rotate-secrets grove
   morpheus rotate-secrets grove --ca")]
 pub struct RotateSecretsArgs {
-    /// Name of the forest
+    /// Name of the forest; optional if there is a default (see `morpheus use`)
     pub forest: String,
     /// Also replace the certificate authority (CA)
     #[arg(long)]

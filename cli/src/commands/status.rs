@@ -32,7 +32,7 @@ use crate::ui::table::{or_dash, render_table};
   morpheus status grove
   morpheus status grove -o wide --watch")]
 pub struct StatusArgs {
-    /// Name of the forest
+    /// Name of the forest; optional if there is a default (see `morpheus use`)
     pub forest: String,
     /// Refresh the status until Ctrl-C
     #[arg(long, short)]
@@ -230,7 +230,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn probe_targets_come_from_registry_entries_and_invalid_entries_are_orphans() {
+    fn status_probes_nodes_listed_in_the_registry_and_reports_invalid_ones_as_orphans() {
         let text = r#"{"nodes":{"grove":[
             {"id":"grove-node-1","ip":"fd00::1","metadata":{"health_port":"9"}},{"id":"x","ip":"nowhere"}]}}"#;
         let registry = Registry::parse(text.as_bytes()).unwrap();

@@ -25,7 +25,7 @@ use crate::ui::{CommandOutput, pluralize};
   morpheus upgrade grove --engine-binary ./nats-server
   morpheus upgrade grove --agent-binary ./forest-agent")]
 pub struct UpgradeArgs {
-    /// Name of the forest
+    /// Name of the forest; optional if there is a default (see `morpheus use`)
     pub forest: String,
     /// Path of the new forest-agent binary
     #[arg(long, value_name = "FILE")]

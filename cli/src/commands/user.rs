@@ -10,7 +10,9 @@ use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
 use forest_core::ca::NO_CA_REMEDY;
-use forest_core::cluster_record::{ClusterRecordDocument, ExternalUser as UserEntry, PublicNkey, UserName};
+use forest_core::cluster_record::{
+    ClusterRecordDocument, ExternalNatsUser as UserEntry, PublicNkey, UserName,
+};
 use forest_core::health::{HealthCheckName, HealthReport};
 use forest_core::id::ForestId;
 use forest_core::reason::Reason;

@@ -78,7 +78,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn allowed_variables_are_expanded_once_and_others_are_rejected() {
+    fn config_expands_allowed_env_variables_without_recursion_and_rejects_others() {
         let env = EnvironmentVariables::from([
             ("MORPHEUS_A", "1"),
             ("HCLOUD_TOKEN", "${MORPHEUS_A}"),
@@ -102,7 +102,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn text_without_variables_is_unchanged(text in "[^$]{0,40}") {
+        fn config_value_without_env_variables_is_unchanged_by_expansion(text in "[^$]{0,40}") {
             prop_assert_eq!(expand(&text, &EnvironmentVariables::default()), Ok(text));
         }
     }

@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn both_legacy_formats_are_mapped_to_current_keys() {
+    fn both_legacy_config_file_formats_are_mapped_to_current_config_keys() {
         let names = [
             "machine.provider",
             "machine.hetzner.server_type",
@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn current_keys_override_legacy_keys_and_misspelled_keys_are_preserved() {
+    fn current_config_keys_override_legacy_ones_and_misspelled_keys_survive_the_conversion() {
         let both = format!("{LEGACY_V2_CONFIG}infrastructure: {{ provider: local }}\n");
         assert_eq!(values_of(&both, &["machine.provider"]), ["hetzner"]);
         assert_eq!(ignored_sections(super::super::TEMPLATE), [""; 0]);

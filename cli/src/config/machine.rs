@@ -119,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn machine_settings_and_token_are_read_with_variables_expanded() {
+    fn hetzner_settings_and_api_token_are_read_from_config_with_env_variables_expanded() {
         let (machine, token) =
             read(&EnvironmentVariables::from([("MORPHEUS_TYPE", "cx23"), ("HETZNER_API_TOKEN", "t0")]))
                 .unwrap();

@@ -20,13 +20,13 @@ fn error_message(text: &str) -> String {
 }
 
 #[test]
-fn the_template_is_valid() {
+fn config_file_template_parses_and_selects_the_local_provider() {
     let config = parse(TEMPLATE).unwrap();
     assert_eq!(config.provider, Some(MachineProviderKind::Local));
 }
 
 #[test]
-fn used_variables_are_expanded_and_unused_ones_may_be_unset() {
+fn env_variables_in_used_config_values_are_expanded_and_those_in_unused_ones_may_be_unset() {
     let text = "engine: { kind: nats-server, binary: \"${MORPHEUS_BIN}\" }\nsecrets: { hetzner_api_token: \"${NONE}\" }";
     let engine = parse(text).unwrap().engine;
     assert_eq!(engine.kind, Some(EngineKind::NatsServer));
@@ -34,7 +34,7 @@ fn used_variables_are_expanded_and_unused_ones_may_be_unset() {
 }
 
 #[test]
-fn errors_name_key_line_and_column_but_no_secret() {
+fn config_errors_name_the_key_line_and_column_but_never_a_secret() {
     let password = "registry:\n  password: hunter2\n";
     for (lines, part) in [
         ("machin: {}", ":3:1: machin: unknown key; did you mean `machine`?"),
@@ -56,7 +56,7 @@ fn errors_name_key_line_and_column_but_no_secret() {
 }
 
 #[test]
-fn registry_section_is_validated_only_when_used() {
+fn registry_section_of_the_config_file_is_validated_only_when_used() {
     let parse_registry = |lines: &str| {
         registry::parse(
             &format!("registry:\n{lines}"),
@@ -86,7 +86,7 @@ fn registry_section_is_validated_only_when_used() {
 }
 
 #[test]
-fn values_are_shown_and_secrets_are_masked() {
+fn config_listing_shows_values_but_masks_passwords_and_tokens() {
     let text = "registry: { username: u1, password: hunter2 }\nsecrets:\n  hetzner_api_token: \"${TOKEN}\"\n\
                 machine: { hetzner: { server_type_fallback: [a, b] } }\n";
     let root = raw::parse(text).unwrap();
@@ -101,7 +101,7 @@ fn values_are_shown_and_secrets_are_masked() {
 }
 
 #[test]
-fn setting_a_value_preserves_the_rest_of_the_file() {
+fn setting_a_config_value_preserves_the_rest_of_the_yaml_file() {
     let text =
         "# mine\nmachine:\n  provider: hetzner # for now\n  hetzner: { image: debian-12, location: fsn1 }\n";
     let set = |name, value| edit::set(text, name, value).unwrap();
@@ -114,14 +114,14 @@ fn setting_a_value_preserves_the_rest_of_the_file() {
 }
 
 #[test]
-fn a_file_that_cannot_be_edited_is_refused() {
+fn config_edit_is_refused_for_invalid_yaml_or_a_new_key_in_an_inline_map() {
     assert_eq!(edit::set("machine: { provider: local }\n", "machine.ssh.key_name", "x"), None);
     assert_eq!(edit::set("machine: [\n", "machine.provider", "x"), None);
 }
 
 proptest! {
     #[test]
-    fn any_value_that_is_set_can_be_read_back(value in "[^\\x00-\\x1f\\x7f-\\x9f]{1,30}", name in 0usize..18) {
+    fn any_non_secret_config_value_that_is_set_can_be_read_back(value in "[^\\x00-\\x1f\\x7f-\\x9f]{1,30}", name in 0usize..18) {
         let name = CONFIG_KEYS.names().nth(name % CONFIG_KEYS.names().count()).unwrap();
         if let Some(text) = edit::set(TEMPLATE, &name, &value) {
             let root = raw::parse(&text).unwrap();
@@ -132,14 +132,14 @@ proptest! {
     }
 
     #[test]
-    fn parsing_and_editing_never_panic(text in "\\PC{0,200}") {
+    fn config_parsing_and_editing_never_panic_on_arbitrary_text(text in "\\PC{0,200}") {
         let _ = parse(&text);
         let _ = edit::set(&text, "machine.provider", "local");
     }
 }
 
 #[test]
-fn smb_source_names_the_same_directory_as_the_webdav_url() {
+fn storage_box_smb_mount_path_names_the_same_directory_as_the_configured_webdav_url() {
     let source = |registry: &str| {
         let text = format!("registry: {{ type: storagebox, password: x, {registry} }}");
         let storage_box =

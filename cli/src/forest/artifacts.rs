@@ -116,7 +116,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn file_names_with_paths_options_or_shell_syntax_are_rejected() {
+    fn artifact_file_names_with_paths_leading_dashes_or_shell_syntax_are_rejected() {
         for name in ["forest-agent-x86_64-0a", "a", "nats-server.1"] {
             assert!(is_safe_file_name(name), "{name}");
         }

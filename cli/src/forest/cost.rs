@@ -42,7 +42,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn cost_summary_counts_servers_and_storage_boxes() {
+    fn monthly_cost_summary_states_the_number_of_servers_and_storage_boxes() {
         let cost = |servers, storage_boxes, monthly| MonthlyCost {
             servers,
             storage_boxes,

@@ -36,7 +36,7 @@ pub(crate) async fn download_verified(
         _ => {
             let label = format!("downloading {name}");
             let body = download::get(&source.url, NETWORK_TIMEOUT, |received, total| {
-                progress.set_transfer_progress(&label, received, total)
+                progress.set_transfer_progress(&label, received, total);
             })
             .await;
             body.map_err(|err| download_error(&err.to_string()))?

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use forest_core::cluster_record::{ExternalUser, SharedClusterRecord};
+use forest_core::cluster_record::{ExternalNatsUser, SharedClusterRecord};
 use forest_core::health::HealthReport;
 use forest_core::id::ForestId;
 use forest_core::reason::Reason;
@@ -46,7 +46,7 @@ impl<P: Provider> ForestWithNodeAddresses<'_, P> {
         let secrets = self.provider.registry_client().read_secrets(&self.record.id)?;
         let all_users = secrets.clients().users;
         let local_users = keyring.users();
-        let users: Vec<&ExternalUser> =
+        let users: Vec<&ExternalNatsUser> =
             all_users.iter().filter(|user| local_users.contains(&user.name)).collect();
         if users.is_empty() {
             return Ok(Default::default());

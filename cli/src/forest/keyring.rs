@@ -206,7 +206,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn seed_and_context_exist_until_the_user_is_deleted() {
+    fn nkey_seed_file_and_nats_cli_context_exist_until_the_user_is_deleted() {
         let home = tempfile::tempdir().unwrap();
         let env = EnvironmentVariables::from([("XDG_CONFIG_HOME", home.path().to_str().unwrap())]);
         let keyring = ClientCredentialStore::for_forest(&"grove".parse().unwrap(), &env).unwrap();
@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_seed_error_names_the_file_but_hides_its_contents() {
+    fn invalid_nkey_seed_error_names_the_file_but_hides_its_contents() {
         let home = tempfile::tempdir().unwrap();
         let env = EnvironmentVariables::from([("HOME", home.path().to_str().unwrap())]);
         let keyring = ClientCredentialStore::for_forest(&"grove".parse().unwrap(), &env).unwrap();

@@ -222,7 +222,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn variables_come_from_the_environment_and_errors_hide_values() {
+    fn env_variables_for_the_server_are_read_from_the_cli_environment_and_errors_hide_values() {
         let env = EnvironmentVariables::from([("KEY", "s3cret"), ("EMPTY", "")]);
         let read = |names: &[&str]| {
             let names: Vec<String> = names.iter().map(|name| (*name).to_owned()).collect();
@@ -248,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn file_paths_are_relative_to_forest_yaml() {
+    fn paths_of_extra_server_config_files_are_stored_relative_to_forest_yaml() {
         let dir = tempfile::tempdir().unwrap();
         std::fs::create_dir_all(dir.path().join("conf/scripts")).unwrap();
         let path_of = |name: &str| dir.path().join(name);

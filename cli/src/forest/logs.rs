@@ -79,7 +79,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn agent_and_nats_server_timestamps_are_parsed() {
+    fn timestamps_of_agent_and_nats_server_log_lines_are_parsed() {
         let expected = "2026-11-22T20:16:55.123456Z".parse().ok();
         assert_eq!(parse_timestamp("2026-11-22T20:16:55.123456Z  INFO started"), expected);
         let local =
@@ -93,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn since_accepts_a_timestamp_or_a_duration() {
+    fn logs_since_flag_accepts_a_timestamp_or_a_duration() {
         let now: Timestamp = "2026-11-22T20:00:00Z".parse().unwrap();
         assert_eq!(parse_since("10m", now), "2026-11-22T19:50:00Z".parse().map_err(|_| String::new()));
         assert_eq!(parse_since("2026-11-22T19:50:00Z", now), parse_since("10m", now));
@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn tail_keeps_the_newest_lines_of_each_node() {
+    fn logs_tail_flag_keeps_the_newest_lines_of_each_node() {
         let line = |node: &str, text: &str| LogLine {
             node: node.parse().unwrap(),
             source: "agent".to_owned(),
@@ -119,7 +119,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn timestamp_parser_never_panics(line in "\\PC*[\\x00-\\x1f]{0,3}\\PC*") {
+        fn log_timestamp_parser_never_panics_on_arbitrary_lines(line in "\\PC*[\\x00-\\x1f]{0,3}\\PC*") {
             let _ = parse_timestamp(&line);
         }
     }

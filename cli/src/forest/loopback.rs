@@ -82,7 +82,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn choose_returns_distinct_networks_and_none_when_all_are_taken() {
+    fn loopback_subnet_allocation_returns_distinct_subnets_and_none_when_all_are_taken() {
         let mut taken = BTreeSet::new();
         while let Some(network) = LoopbackNetwork::choose(4711, &taken) {
             assert!(taken.insert(network));
@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn host_numbers_and_networks_outside_the_range_are_rejected() {
+    fn loopback_subnet_rejects_host_numbers_0_and_255_and_prefixes_outside_its_range() {
         let network: LoopbackNetwork = "127.33.7".parse().unwrap();
         assert_eq!(network.address(1), Some(Ipv4Addr::new(127, 33, 7, 1)));
         assert_eq!(network.address(0), None);
@@ -108,7 +108,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn chosen_network_is_free_and_round_trips_through_text(seed: u64, taken in proptest::collection::btree_set(any::<u64>(), 0..20)) {
+        fn allocated_loopback_subnet_is_unused_and_round_trips_through_text(seed: u64, taken in proptest::collection::btree_set(any::<u64>(), 0..20)) {
             let taken = taken.into_iter().filter_map(|seed| LoopbackNetwork::choose(seed, &BTreeSet::new())).collect();
             let network = LoopbackNetwork::choose(seed, &taken).unwrap();
             prop_assert!(!taken.contains(&network));

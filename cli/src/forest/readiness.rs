@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn node_is_not_ready_before_its_server_is_reloaded() {
+    fn node_with_passing_health_checks_is_not_ready_until_its_agent_finishes_startup() {
         assert_eq!(NodeReadinessCriteria::default().describe_stage(&passing_report("engine")), "step engine");
         assert!(NodeReadinessCriteria::default().is_met(&passing_report("ready")));
     }

@@ -398,7 +398,7 @@ mod tests {
     }
 
     #[test]
-    fn averages_include_only_engines_that_respond() {
+    fn cluster_cpu_and_memory_averages_include_only_servers_that_respond() {
         let report = grow_report(
             "grove",
             &[fake_probe(1, Some(90.0)), fake_probe(2, Some(80.0)), fake_probe(3, None)],
@@ -413,7 +413,7 @@ mod tests {
     }
 
     #[test]
-    fn load_comes_from_the_agent_when_monitoring_is_closed() {
+    fn node_load_is_taken_from_the_agents_health_report_when_the_monitoring_port_is_closed() {
         let check = json!([{"status": "pass", "time": "", "observedValue": null, "observedUnit": ""}]);
         let keys = ["engine:process", "nats:server", "nats:jetstream", "peers:reachable", "registry:entry"];
         let checks: serde_json::Map<_, _> = keys
@@ -439,7 +439,7 @@ mod tests {
     }
 
     #[test]
-    fn cooldown_counts_down_from_the_last_added_node() {
+    fn auto_grow_cooldown_counts_down_from_when_the_last_node_was_added() {
         let now: Timestamp = "2026-11-22T20:16:55Z".parse().unwrap();
         let ago = |seconds| now.checked_sub(SignedDuration::from_secs(seconds)).ok();
         assert_eq!(cooldown_remaining(None, 300, now), None);
@@ -450,7 +450,7 @@ mod tests {
     }
 
     #[test]
-    fn client_urls_include_only_engines_reachable_from_this_machine() {
+    fn client_urls_include_only_nats_servers_reachable_from_this_machine() {
         assert_eq!(client_urls(&[fake_probe(1, None), fake_probe(2, Some(0.0))]), ["nats://127.1.1.2:4222"]);
         // A remote engine that listens on loopback accepts only clients on its own machine.
         let mut remote = fake_probe(3, Some(0.0));
@@ -460,7 +460,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn overall_status_follows_the_majority_of_nodes(passing in 0usize..6, warning in 0usize..6, failing in 0usize..6, unreachable in 0usize..6) {
+        fn cluster_status_is_pass_if_all_nodes_pass_fail_without_a_working_majority_and_else_warn(passing in 0usize..6, warning in 0usize..6, failing in 0usize..6, unreachable in 0usize..6) {
             let nodes: Vec<_> = [(Some(HealthStatus::Pass), passing), (Some(HealthStatus::Warn), warning), (Some(HealthStatus::Fail), failing), (None, unreachable)]
                 .into_iter().flat_map(|(status, count)| vec![status; count]).collect();
             let expected = if passing + warning <= failing + unreachable { HealthStatus::Fail }

@@ -80,7 +80,7 @@ impl NatsServerDownloader<'_> {
         let mut progress = self.ui.progress();
         let result = release
             .download(NETWORK_TIMEOUT, |received, total| {
-                progress.set_transfer_progress(&label, received, total)
+                progress.set_transfer_progress(&label, received, total);
             })
             .await;
         progress.finish(&label, if result.is_ok() { "checksum verified" } else { "failed" });

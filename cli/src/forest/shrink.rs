@@ -108,7 +108,7 @@ impl<P: Provider> ForestWithNodeAddresses<'_, P> {
         }
         // Write the tombstone before destroying the machine, so that a node that is still booting cannot register.
         provider.update(&mut |registry| Ok(remove_node(registry, forest, node, Timestamp::now())))?;
-        progress.set_status(node.as_str(), "removing the machine");
+        progress.set_status(node.as_str(), "removing the node");
         provider.destroy_node(&self.record, node).await?;
         provider.update(&mut |registry| {
             Ok(record::remove_member::<P::Binaries>(registry, forest, node, Timestamp::now()))
@@ -215,7 +215,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nodes_to_remove_are_deduplicated_known_and_not_all_members() {
+    fn shrink_deduplicates_node_arguments_and_refuses_unknown_nodes_or_removing_all_nodes() {
         let grove: ForestId = "grove".parse().unwrap();
         let members: Vec<NodeId> =
             ["grove-node-1", "grove-node-2"].iter().map(|name| name.parse().unwrap()).collect();

@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn lost_messages_are_reported_but_consumed_ones_are_not() {
+    fn upgrade_data_loss_check_reports_lost_stream_messages_but_not_consumed_work_queue_ones() {
         let plain = json!({"retention": "limits", "max_age": 0, "max_msgs": -1});
         let before = inventory(400, &plain);
         assert_eq!(before.losses_in(&inventory(400, &plain)), [""; 0]);
@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn streams_that_require_a_higher_api_level_are_listed() {
+    fn streams_that_require_a_higher_jetstream_api_level_than_given_are_listed() {
         let plain = inventory(400, &json!({}));
         assert_eq!(
             (plain.streams_above_api_level(0), plain.streams_above_api_level(1)),

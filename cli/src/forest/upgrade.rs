@@ -194,7 +194,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn upgrade_order_starts_with_down_nodes_then_the_interrupted_node() {
+    fn rolling_upgrade_starts_with_down_nodes_then_the_node_whose_upgrade_was_interrupted() {
         let ids: Vec<NodeId> = ["n-1", "n-2", "n-3", "n-4"].map(|id| id.parse().unwrap()).into();
         let order = |interrupted_at: Option<usize>, down_nodes: &[usize]| {
             let upgrade_order = NodeUpgradeOrder {
@@ -213,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn node_that_is_down_is_checked_only_if_it_is_first() {
+    fn rolling_upgrade_health_check_skips_all_down_nodes_except_the_first() {
         let ids: [NodeId; 3] = ["n-1", "n-2", "n-3"].map(|id| id.parse().unwrap());
         assert_eq!(NodeUpgradeOrder::default().nodes_to_check(ids.iter()), [&ids[0], &ids[1], &ids[2]]);
         let down_nodes = ids[..2].iter().map(|id| (id.clone(), "down".to_owned())).collect();

@@ -310,19 +310,20 @@ impl PostUpgradeCheckResult {
 
 #[cfg(test)]
 mod tests {
-    use std::os::unix::fs::PermissionsExt as _;
 
     use forest_core::registry::SharedDocument as _;
 
     use super::*;
 
     #[tokio::test]
-    async fn new_node_may_not_run_an_older_server_than_the_forest() {
+    async fn new_node_may_not_run_an_older_nats_server_than_the_cluster() {
         let dir = tempfile::tempdir().unwrap();
         let binary = |version: &str| {
             let path = dir.path().join(version);
-            std::fs::write(&path, format!("#!/bin/sh\necho 'nats-server: v{version}'\n")).unwrap();
-            std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o755)).unwrap();
+            forest_core::testing::write_script(
+                &path,
+                &format!("#!/bin/sh\necho 'nats-server: v{version}'\n"),
+            );
             path
         };
         let registry = r#"{"forests": {"grove": {"engine_version": "2.15.1"}, "wood": {}}}"#;
@@ -353,7 +354,7 @@ mod tests {
     }
 
     #[test]
-    fn older_server_requires_the_downgrade_flag() {
+    fn upgrade_to_an_older_nats_server_requires_the_downgrade_flag() {
         let allows = |store_version: &str, new_version: &str, downgrade| {
             baseline(store_version, Ok(StreamInventory::default()))
                 .check_target_version(new_version.parse().unwrap(), downgrade)

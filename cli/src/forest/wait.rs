@@ -288,7 +288,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn wait_durations_are_formatted_coarsely() {
+    fn elapsed_wait_time_is_shown_as_a_rough_phrase_such_as_half_a_minute() {
         let formatted = [0, 29, 30, 60, 119, 120, 601]
             .map(|seconds| format_coarse_duration(Duration::from_secs(seconds)));
         assert_eq!(
@@ -306,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn unreachable_node_shows_the_wait_only_after_the_boot_allowance() {
+    fn progress_line_of_an_unreachable_node_shows_the_elapsed_time_only_after_normal_boot_time() {
         let unreachable: Result<HealthReport, String> = Err("connection refused".to_owned());
         let target = NodeProbeAddress::with_default_ports("a-1".parse().unwrap(), "::9".parse().unwrap());
         let description = describe_stage(&target, &unreachable, &NodeReadinessCriteria::default());

@@ -58,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_standalone_status_words_are_coloured() {
+    fn terminal_output_colours_health_status_words_but_not_the_same_words_inside_sentences() {
         let table = "grove: pass\nnode          status       reason\ngrove-node-1  unreachable  its peers pass all checks";
         let coloured = colourize_statuses(table);
         assert!(coloured.starts_with("grove: \u{1b}[32mpass\u{1b}[0m\n"), "{coloured:?}");

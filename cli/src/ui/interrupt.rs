@@ -136,7 +136,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn resume_command_adds_the_generated_name_unless_one_was_given() {
+    fn resume_command_shown_after_ctrl_c_adds_the_generated_cluster_name_unless_one_was_given() {
         let state_for =
             |args: &[&str]| CtrlCHandlerState::new(args.iter().map(|arg| (*arg).to_owned()).collect());
         let plant = state_for(&["/usr/bin/morpheus", "plant", "local", "--engine-binary", "/a b/nats"]);
@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn resume_hint_is_returned_once_set_unless_the_command_handles_signals() {
+    fn ctrl_c_message_shows_resume_and_undo_commands_unless_the_command_handles_signals_itself() {
         let state = CtrlCHandlerState::default();
         assert_eq!(state.message().as_deref(), Some(""));
         let notice = "grove keeps running".to_owned();

@@ -46,14 +46,14 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn block_on_can_be_called_from_a_runtime_thread() {
+    async fn webdav_blocking_wrapper_can_be_called_from_inside_a_tokio_runtime() {
         let runtime = AsyncRuntimeThread::start().unwrap();
         assert_eq!(runtime.block_on(async { tokio::task::yield_now().await }), Some(()));
         assert_eq!(runtime.block_on(async { 7 }), Some(7));
     }
 
     #[test]
-    fn runtime_stops_when_its_handle_is_dropped() {
+    fn background_tokio_runtime_drops_its_tasks_when_its_handle_is_dropped() {
         let runtime = AsyncRuntimeThread::start().unwrap();
         let (sender, receiver) = mpsc::channel::<()>();
         runtime.handle.spawn(async move {

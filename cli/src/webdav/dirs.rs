@@ -43,7 +43,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn parent_lookup_stops_at_the_root() {
+    fn webdav_parent_directory_lookup_stops_at_the_root() {
         let url = |text: &str| Url::parse(text).unwrap();
         assert_eq!(parent_url(&url("https://h/a/b/")), Some(url("https://h/a/")));
         assert_eq!(parent_url(&url("https://h/a/")), Some(url("https://h/")));

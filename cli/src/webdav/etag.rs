@@ -59,7 +59,7 @@ mod tests {
     }
 
     #[test]
-    fn validators_round_trip_through_a_tag() {
+    fn http_etag_and_last_modified_round_trip_through_a_file_version_tag() {
         for (etag, modified) in [("\"a\"", "Mon"), ("\"a\"", ""), ("", "Mon")] {
             let expected = validators(etag, modified);
             assert_eq!(HttpCacheValidators::from_tag(&expected.to_tag()), expected);
@@ -69,7 +69,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_strong_etag_can_be_matched() {
+    fn webdav_write_precondition_uses_if_match_only_for_a_strong_etag() {
         assert_eq!(validators("\"a\"", "Mon").precondition(), Some(("If-Match", "\"a\"".to_owned())));
         assert_eq!(
             validators("W/\"a\"", "Mon").precondition(),

@@ -125,7 +125,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn url_is_split_into_directory_and_file() {
+    fn webdav_registry_url_is_split_into_directory_and_file_name() {
         let location = WebDavRegistryUrl::parse("https://u1.example.org/morpheus/registry.json").unwrap();
         assert_eq!(
             (location.dir().as_str(), location.file()),
@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_url_is_rejected_without_showing_its_password() {
+    fn invalid_webdav_registry_url_is_rejected_without_showing_its_password() {
         for (url, part) in [
             ("registry.json", "not a valid URL"),
             ("ftp://h/registry.json", "not an https URL"),

@@ -180,14 +180,14 @@ mod tests {
     }
 
     #[test]
-    fn listing_yields_entry_names_and_modification_time() {
+    fn webdav_directory_listing_yields_file_names_and_modification_time() {
         assert_eq!(parse_names(APACHE_LISTING.as_bytes(), &url("a%20b/")).unwrap(), ["x&y.json"]);
         let time = parse_modified(APACHE_LISTING.as_bytes(), &url("a%20b")).unwrap();
         assert_eq!(time.to_string(), "2026-11-23T00:09:42Z");
     }
 
     #[test]
-    fn prefixes_hosts_and_a_default_namespace_make_no_difference() {
+    fn webdav_listing_parser_ignores_xml_namespace_prefixes_and_hosts_in_hrefs() {
         let xml = APACHE_LISTING.replace("<D:", "<").replace("</D:", "</").replace("xmlns:D=", "xmlns=");
         // Port 99999 is invalid, which proves that the host part is not parsed.
         for host in ["http://other:80/", "http://other:99999/"] {
@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn unrelated_response_is_not_mistaken_for_an_empty_directory() {
+    fn unrelated_webdav_response_is_not_mistaken_for_an_empty_directory_listing() {
         let error_for = |xml: &str, path: &str| parse_names(xml.as_bytes(), &url(path)).unwrap_err();
         assert_eq!(error_for(APACHE_LISTING, "c/"), WebDavListingError::ResourceMissing);
         assert_eq!(error_for(APACHE_LISTING, "a%20b/x&y.json"), WebDavListingError::NotADirectory);
@@ -214,7 +214,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn truncated_or_garbled_listing_never_yields_wrong_names(
+        fn truncated_or_garbled_webdav_listing_never_yields_wrong_file_names(
             cut in 0..APACHE_LISTING.len(), junk in "\\PC{0,40}",
         ) {
             for text in [&APACHE_LISTING[..cut], &junk] {

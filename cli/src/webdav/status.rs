@@ -84,7 +84,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn error_kind_depends_on_status_and_operation() {
+    fn webdav_error_kind_depends_on_the_http_status_and_the_operation() {
         for (op, status, expected) in [
             (RegistryBackendOp::Read, 404, RegistryBackendErrorKind::NotFound),
             (RegistryBackendOp::Mkdir, 405, RegistryBackendErrorKind::Exists),
@@ -104,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn error_gives_a_remedy_and_hides_the_redirect_query() {
+    fn webdav_http_error_suggests_a_remedy_and_hides_the_query_string_of_a_redirect_url() {
         let error_message = |status, location: Option<&str>| {
             let location = location.map(str::to_owned);
             HttpStatusError::new("PUT", &HttpResponse { status, location, ..HttpResponse::default() })

@@ -47,7 +47,7 @@ fn legacy_config_is_read_and_its_unused_sections_are_reported() {
 }
 
 #[test]
-fn secret_is_read_from_stdin_and_never_printed() {
+fn config_set_reads_a_secret_from_stdin_and_never_prints_it() {
     let home = TempHome::new();
     home.run(&["init"]).assert_exit_code(0);
     let refused = home.run(&["config", "set", "secrets.hetzner_api_token", SECRET]).assert_exit_code(2);

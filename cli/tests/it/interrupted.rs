@@ -44,7 +44,7 @@ fn tear_down_and_assert_removed(home: &TempHome) {
 }
 
 #[test]
-fn killed_plant_is_completed_by_running_it_again() {
+fn killed_cluster_creation_is_completed_by_running_the_command_again() {
     for stage in 0..6 {
         let home = TempHome::new();
         let plant = spawn_silently(&mut home.plant_command(&["medium", "--name", "grove"]));
@@ -62,7 +62,7 @@ fn killed_plant_is_completed_by_running_it_again() {
 }
 
 #[test]
-fn killed_plant_can_be_torn_down() {
+fn cluster_whose_creation_command_was_killed_can_be_torn_down() {
     for stage in 2..6 {
         let home = TempHome::new();
         let plant = spawn_silently(&mut home.plant_command(&["medium", "--name", "grove"]));
@@ -75,7 +75,7 @@ fn killed_plant_can_be_torn_down() {
 }
 
 #[test]
-fn killed_grow_is_completed_without_duplicate_nodes() {
+fn killed_grow_command_is_completed_by_a_rerun_without_duplicate_nodes() {
     for stage in 2..6 {
         let home = TempHome::new();
         home.run_plant(&["--name", "grove"]).assert_exit_code(0);
@@ -118,7 +118,7 @@ fn killed_teardown_is_completed_by_running_it_again() {
 }
 
 #[test]
-fn concurrent_command_on_the_same_forest_is_refused_with_the_holder_pid() {
+fn second_command_on_the_same_cluster_is_refused_with_the_pid_of_the_running_one() {
     let home = TempHome::new();
     let mut first = home.plant_command(&["--name", "grove", "--timeout", "600"]);
     let first = spawn_silently(first.env("FAKE_WARN", "grove-node-1"));

@@ -9,7 +9,7 @@ use crate::kit::{TempHome, kill, kill_and_reap, run_at_terminal, run_command, wa
 use crate::schema::assert_matches_schema;
 
 #[test]
-fn three_node_forest_can_be_planted_inspected_and_torn_down() {
+fn local_three_node_cluster_can_be_created_inspected_and_torn_down() {
     let home = TempHome::new();
     let planted = home.run_plant(&["medium", "--name", "grove", "--json"]).assert_exit_code(0).json();
     assert_matches_schema("action", &planted);
@@ -37,7 +37,7 @@ fn three_node_forest_can_be_planted_inspected_and_torn_down() {
 }
 
 #[test]
-fn text_output_shows_tables_and_a_client_url() {
+fn human_readable_cli_output_shows_tables_and_a_nats_client_url() {
     let home = TempHome::new();
     let planted = home.run_plant(&["--name", "grove"]).assert_exit_code(0);
     assert!(
@@ -63,7 +63,7 @@ fn text_output_shows_tables_and_a_client_url() {
 }
 
 #[test]
-fn dry_run_reports_the_plan_and_changes_nothing() {
+fn cluster_creation_dry_run_lists_the_planned_nodes_and_changes_nothing() {
     let home = TempHome::new();
     let planned =
         home.run_plant(&["large", "--name", "grove", "--dry-run", "--json"]).assert_exit_code(0).json();
@@ -75,7 +75,7 @@ fn dry_run_reports_the_plan_and_changes_nothing() {
 }
 
 #[test]
-fn plant_timeout_names_the_unhealthy_node_and_its_check() {
+fn cluster_creation_timeout_names_the_unhealthy_node_and_its_failing_health_check() {
     let home = TempHome::new();
     // The timeout leaves enough time for the other two nodes on a loaded machine.
     let mut plant = home.plant_command(&["medium", "--name", "grove", "--timeout", "15s"]);
@@ -105,7 +105,7 @@ fn plant_timeout_names_the_unhealthy_node_and_its_check() {
 }
 
 #[test]
-fn agent_exit_is_reported_immediately_with_its_last_log_line() {
+fn agent_exit_during_cluster_creation_is_reported_immediately_with_its_last_log_line() {
     let home = TempHome::new();
     let mut plant = home.plant_command(&["--name", "grove", "--timeout", "600", "--json"]);
     let output = run_command(plant.env("FAKE_EXIT", "grove-node-1")).assert_exit_code(4).json();
@@ -114,7 +114,7 @@ fn agent_exit_is_reported_immediately_with_its_last_log_line() {
 }
 
 #[test]
-fn grow_adds_the_next_node_numbers_and_auto_adds_none_when_idle() {
+fn grow_command_numbers_new_nodes_consecutively_and_auto_mode_adds_none_when_idle() {
     let home = TempHome::new();
     home.run_plant(&["--name", "grove"]).assert_exit_code(0);
     let grown = home.run(&["grow", "grove", "--nodes", "2", "--json"]).assert_exit_code(0).json();
@@ -194,7 +194,7 @@ fn repair_restarts_dead_agents_and_leaves_running_ones_alone() {
 }
 
 #[test]
-fn teardown_stops_the_engine_of_a_dead_agent() {
+fn teardown_stops_a_nats_server_that_outlived_its_killed_agent() {
     let home = TempHome::new();
     home.run_plant(&["--name", "grove"]).assert_exit_code(0);
     kill(home.agent_pids("grove")[0]);
@@ -205,7 +205,7 @@ fn teardown_stops_the_engine_of_a_dead_agent() {
 }
 
 #[test]
-fn several_local_forests_are_independent() {
+fn tearing_down_one_local_cluster_leaves_the_others_running() {
     let home = TempHome::new();
     let start = |name| {
         home.plant_command(&["medium", "--name", name])

@@ -31,7 +31,7 @@ fn normalize(value: &mut Value) {
 }
 
 #[test]
-fn json_output_matches_the_golden_file() {
+fn json_output_of_cli_commands_matches_the_golden_file() {
     let home = TempHome::new();
     let mut actual = String::new();
     let mut append_output = |label: &str, output: CapturedCommandOutput| {

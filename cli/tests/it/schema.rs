@@ -16,7 +16,7 @@ pub(crate) fn assert_matches_schema(name: &str, value: &Value) {
 }
 
 #[test]
-fn schema_check_rejects_an_invalid_reason_code() {
+fn json_schema_check_rejects_cli_error_output_with_a_malformed_reason_code() {
     let good = serde_json::json!({"error": {"reason": "usage", "message": "m"}});
     assert_matches_schema("error", &good);
     let bad = serde_json::json!({"error": {"reason": "Not Stable", "message": "m"}});

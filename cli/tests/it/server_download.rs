@@ -34,8 +34,7 @@ impl NatsServerDownloadFixture {
 
     fn add_to_path(&self, name: &str, script: &str) {
         let path = self.home.path().join("bin").join(name);
-        fs::write(&path, format!("#!/bin/sh\n{script}\n")).unwrap();
-        fs::set_permissions(&path, fs::Permissions::from_mode(0o755)).unwrap();
+        forest_core::testing::write_script(&path, &format!("#!/bin/sh\n{script}\n"));
     }
 
     fn plant_command(&self, arguments: &[&str]) -> Command {
@@ -63,7 +62,7 @@ impl NatsServerDownloadFixture {
 
 /// `python3 -m pip` imports from the current directory, so it would execute a `pip.py` that an attacker left there.
 #[test]
-fn plant_never_runs_python_or_pip() {
+fn obtaining_nats_server_for_a_new_cluster_never_runs_python_or_pip() {
     let fixture = NatsServerDownloadFixture::new();
     let marker = fixture.home.path().join("canary-ran");
     for name in ["python", "python3", "pip", "pip3"] {
@@ -77,7 +76,7 @@ fn plant_never_runs_python_or_pip() {
 }
 
 #[test]
-fn release_is_downloaded_once_and_then_taken_from_the_cache() {
+fn nats_server_release_is_downloaded_once_and_then_taken_from_the_cache() {
     let fixture = NatsServerDownloadFixture::new();
 
     run_command(&mut fixture.plant_command(&["--name", "first", "--yes"])).assert_exit_code(0);
@@ -93,7 +92,7 @@ fn release_is_downloaded_once_and_then_taken_from_the_cache() {
 }
 
 #[test]
-fn unusable_cached_file_is_replaced_by_a_download() {
+fn outdated_or_corrupt_cached_nats_server_is_replaced_by_a_download() {
     for contents in [OLD_SERVER, b"\x7fELF".as_slice()] {
         let fixture = NatsServerDownloadFixture::new();
         let name = format!(".cache/morpheus/nats-server-{DEFAULT_VERSION}-{}", std::env::consts::ARCH);
@@ -109,7 +108,7 @@ fn unusable_cached_file_is_replaced_by_a_download() {
 }
 
 #[test]
-fn download_of_an_unsupported_version_is_not_cached() {
+fn downloaded_nats_server_of_an_unsupported_version_is_refused_and_not_cached() {
     let fixture = NatsServerDownloadFixture::new();
     fixture.releases.publish(&gzip(&build_tar(&[("nats-server", OLD_SERVER)])));
 
@@ -117,7 +116,7 @@ fn download_of_an_unsupported_version_is_not_cached() {
 }
 
 #[test]
-fn download_needs_yes_without_a_terminal() {
+fn nats_server_download_requires_the_yes_flag_when_there_is_no_terminal() {
     let fixture = NatsServerDownloadFixture::new();
 
     let output = run_command(&mut fixture.plant_command(&[])).assert_exit_code(1);
@@ -129,7 +128,7 @@ fn download_needs_yes_without_a_terminal() {
 }
 
 #[test]
-fn download_follows_the_answer_at_a_terminal() {
+fn nats_server_is_downloaded_only_if_the_user_confirms_the_terminal_prompt() {
     let fixture = NatsServerDownloadFixture::new();
 
     let (code, terminal_output) = run_at_terminal(fixture.plant_command(&[]), "n");
@@ -146,7 +145,7 @@ fn download_follows_the_answer_at_a_terminal() {
 }
 
 #[test]
-fn dry_run_announces_the_download_but_sends_no_request() {
+fn dry_run_announces_the_nats_server_download_but_sends_no_request() {
     let fixture = NatsServerDownloadFixture::new();
 
     let output = run_command(&mut fixture.plant_command(&["--dry-run", "--yes"])).assert_exit_code(0);
@@ -157,7 +156,7 @@ fn dry_run_announces_the_download_but_sends_no_request() {
 }
 
 #[test]
-fn supported_server_in_path_is_used_without_a_download() {
+fn supported_nats_server_in_path_is_used_without_a_download() {
     let fixture = NatsServerDownloadFixture::new();
     fixture.add_to_path("nats-server", "echo nats-server: v2.12.0");
 
@@ -167,7 +166,7 @@ fn supported_server_in_path_is_used_without_a_download() {
 }
 
 #[test]
-fn unsupported_server_in_path_leads_to_the_download_offer() {
+fn outdated_nats_server_in_path_leads_to_an_offer_to_download_a_supported_one() {
     let fixture = NatsServerDownloadFixture::new();
     fixture.add_to_path("nats-server", "echo nats-server: v2.9.10");
 
@@ -181,7 +180,7 @@ fn unsupported_server_in_path_leads_to_the_download_offer() {
 }
 
 #[test]
-fn archive_with_a_wrong_checksum_is_refused() {
+fn nats_server_release_archive_with_a_wrong_checksum_is_refused() {
     let fixture = NatsServerDownloadFixture::new();
     let tampered = gzip(&build_tar(&[("nats-server", SERVER_BINARY)]));
     fixture.releases.serve(&archive_name(), CannedHttpResponse::File(tampered));
@@ -190,7 +189,7 @@ fn archive_with_a_wrong_checksum_is_refused() {
 }
 
 #[test]
-fn archive_without_a_checksum_is_refused() {
+fn nats_server_release_archive_not_listed_in_sha256sums_is_refused() {
     let fixture = NatsServerDownloadFixture::new();
     fixture.releases.serve("SHA256SUMS", CannedHttpResponse::File(Vec::new()));
 
@@ -198,7 +197,7 @@ fn archive_without_a_checksum_is_refused() {
 }
 
 #[test]
-fn archive_without_the_binary_is_refused() {
+fn release_archive_without_the_nats_server_binary_is_refused() {
     let fixture = NatsServerDownloadFixture::new();
     fixture.releases.publish(&gzip(&build_tar(&[("LICENSE", b"license text")])));
 
@@ -210,7 +209,7 @@ fn archive_without_the_binary_is_refused() {
 }
 
 #[test]
-fn truncated_archive_is_refused_even_if_its_checksum_matches() {
+fn truncated_nats_server_archive_is_refused_even_if_its_checksum_matches() {
     let fixture = NatsServerDownloadFixture::new();
     let tar = build_tar(&[("nats-server", SERVER_BINARY)]);
     let header_size = 512;
@@ -220,7 +219,7 @@ fn truncated_archive_is_refused_even_if_its_checksum_matches() {
 }
 
 #[test]
-fn interrupted_download_caches_nothing_and_can_be_repeated() {
+fn interrupted_nats_server_download_caches_nothing_and_can_be_repeated() {
     let fixture = NatsServerDownloadFixture::new();
     fixture.releases.serve(&archive_name(), CannedHttpResponse::Interrupted(valid_archive()));
     fixture.assert_download_fails(&mut fixture.plant_command(&[]), "download_failed", &archive_name());
@@ -230,7 +229,7 @@ fn interrupted_download_caches_nothing_and_can_be_repeated() {
 }
 
 #[test]
-fn redirect_to_an_unencrypted_remote_host_is_refused() {
+fn nats_server_download_refuses_a_redirect_to_a_plain_http_remote_host() {
     let fixture = NatsServerDownloadFixture::new();
     fixture
         .releases
@@ -240,7 +239,7 @@ fn redirect_to_an_unencrypted_remote_host_is_refused() {
 }
 
 #[test]
-fn redirect_loop_is_refused() {
+fn nats_server_download_fails_on_an_http_redirect_loop() {
     let fixture = NatsServerDownloadFixture::new();
     let start = format!("{}/v{DEFAULT_VERSION}/SHA256SUMS", fixture.releases.base_url());
     fixture.releases.serve("SHA256SUMS", CannedHttpResponse::Redirect(start));
@@ -249,7 +248,7 @@ fn redirect_loop_is_refused() {
 }
 
 #[test]
-fn unavailable_release_is_reported_with_its_url_and_the_cause() {
+fn unavailable_nats_server_release_is_reported_with_its_url_and_the_cause() {
     let fixture = NatsServerDownloadFixture::new();
     let wrong_path = format!("{}/elsewhere", fixture.releases.base_url());
     // Port 1 is privileged, so no other test listens there.

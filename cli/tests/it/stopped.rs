@@ -33,7 +33,7 @@ fn value_after<'a>(stderr: &'a str, label: &str) -> &'a str {
 }
 
 #[test]
-fn interrupted_plant_prints_working_resume_and_undo_commands() {
+fn ctrl_c_during_cluster_creation_prints_working_resume_and_undo_commands() {
     let home = TempHome::new();
     let mut plant = home.plant_command(&["medium", "--timeout", "600s"]);
     let plant = spawn_with_stderr(&mut plant);
@@ -60,7 +60,7 @@ fn interrupted_plant_prints_working_resume_and_undo_commands() {
 }
 
 #[test]
-fn command_waiting_for_the_registry_lease_can_be_interrupted() {
+fn command_waiting_for_the_registry_write_lease_can_be_interrupted_by_a_signal() {
     let home = TempHome::new();
     home.run_plant(&["--name", "grove"]).assert_exit_code(0);
     // The holder of this lease cannot be checked for liveness, so morpheus would wait a minute for it.

@@ -4,7 +4,7 @@ use crate::kit::{TempHome, fake_agent_path};
 use crate::schema::assert_matches_schema;
 
 #[test]
-fn plant_without_a_target_or_config_lists_the_targets() {
+fn plant_command_without_a_provider_or_config_suggests_local_and_cloud() {
     let home = TempHome::new();
     let output = home.run(&["plant"]).assert_exit_code(2);
     assert!(
@@ -16,7 +16,7 @@ fn plant_without_a_target_or_config_lists_the_targets() {
 }
 
 #[test]
-fn plant_cloud_reports_each_missing_setting() {
+fn creating_a_cloud_cluster_reports_each_missing_config_setting() {
     let home = TempHome::new();
     let plant_error = |code: i32| {
         let output = home.run(&["plant", "cloud", "--json"]).assert_exit_code(code).json();
@@ -41,7 +41,7 @@ fn plant_cloud_reports_each_missing_setting() {
 }
 
 #[test]
-fn check_reports_setup_problems_with_their_fixes() {
+fn check_command_reports_setup_problems_with_their_fixes() {
     let home = TempHome::new();
     let output = home.run(&["check", "--json"]).assert_exit_code(1).json();
     assert_matches_schema("setup-check", &output);
@@ -67,7 +67,7 @@ fn check_reports_setup_problems_with_their_fixes() {
 }
 
 #[test]
-fn unknown_forest_or_command_gets_a_suggestion() {
+fn misspelled_forest_name_or_subcommand_gets_a_did_you_mean_suggestion() {
     let home = TempHome::new();
     home.run_plant(&["--name", "grove"]).assert_exit_code(0);
     for command in ["status", "grow", "logs", "teardown"] {
@@ -84,7 +84,7 @@ fn unknown_forest_or_command_gets_a_suggestion() {
 }
 
 #[test]
-fn default_forest_does_not_have_to_be_named() {
+fn commands_without_a_forest_name_use_the_only_forest_or_the_selected_default() {
     let home = TempHome::new();
     home.run_plant(&["--name", "grove"]).assert_exit_code(0);
     assert_eq!(
@@ -113,7 +113,7 @@ fn default_forest_does_not_have_to_be_named() {
 }
 
 #[test]
-fn usage_errors_are_json_when_requested() {
+fn command_line_usage_errors_are_printed_as_json_with_the_json_flag() {
     let home = TempHome::new();
     for invalid_args in
         [&["plnt", "--json"][..], &["plant", "local", "--name", "Grove", "--json"], &["grow", "--json"]]
@@ -125,7 +125,7 @@ fn usage_errors_are_json_when_requested() {
 }
 
 #[test]
-fn missing_binaries_are_reported_with_advice() {
+fn missing_agent_or_nats_server_binary_is_reported_with_advice() {
     let home = TempHome::new();
     let output = home.run(&["plant", "local", "--agent-binary", "/bin/true"]);
     // A developer's machine may have a nats-server in `/usr/bin`.
@@ -141,7 +141,7 @@ fn missing_binaries_are_reported_with_advice() {
 }
 
 #[test]
-fn wrong_binaries_are_refused_before_any_change() {
+fn binaries_that_are_not_really_the_agent_or_nats_server_are_refused_before_any_change() {
     let home = TempHome::new();
     let agent = fake_agent_path();
     let assert_refused = |args: &[&str], reason: &str| {
@@ -160,7 +160,7 @@ fn wrong_binaries_are_refused_before_any_change() {
 }
 
 #[test]
-fn loopback_network_with_a_listener_is_skipped() {
+fn new_local_cluster_avoids_a_loopback_subnet_that_already_has_a_listener() {
     let home = TempHome::new();
     let ip = || {
         let planned = home.run_plant(&["--name", "grove", "--dry-run", "--json"]).assert_exit_code(0).json();
@@ -173,7 +173,7 @@ fn loopback_network_with_a_listener_is_skipped() {
 }
 
 #[test]
-fn completions_prints_a_shell_script() {
+fn completions_command_prints_a_shell_completion_script() {
     let home = TempHome::new();
     assert!(home.run(&["completions", "bash"]).assert_exit_code(0).stdout.contains("_morpheus"));
     assert_matches_schema(

@@ -50,7 +50,7 @@ fn bash_completes_commands_forests_and_nodes_but_not_hidden_commands() {
 
 #[test]
 #[ignore = "needs bash: make test-system"]
-fn user_commands_complete_forests_and_users() {
+fn bash_completes_forest_and_user_names_for_the_user_subcommands() {
     let home = TempHome::new();
     home.run_plant(&["--name", "grove"]).assert_exit_code(0);
     let keys = home.path().join(".config/morpheus/clients/grove");

@@ -31,7 +31,7 @@ fn run_on_small_disk(home: &TempHome, size: &str, script: &str) -> Output {
 
 #[test]
 #[ignore = "needs root to mount a file system: make test-system"]
-fn plant_on_a_full_disk_reports_the_lack_of_space() {
+fn cluster_creation_on_a_full_disk_reports_the_lack_of_space() {
     let home = TempHome::new();
     let output = run_on_small_disk(&home, "1m", "fill; plant --name grove");
     let stderr = String::from_utf8_lossy(&output.stderr);

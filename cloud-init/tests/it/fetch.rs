@@ -77,7 +77,7 @@ fn lossy_utf8(bytes: &[u8]) -> String {
 }
 
 #[test]
-fn curl_sends_the_user_and_password_unchanged() {
+fn cloud_init_download_sends_a_password_with_special_characters_unchanged() {
     for password in
         ["plain", "a\"b\\c", "$(reboot)`id`", "#: {x}", "tab\there", "päss 💥", " edges ", "\\n", "a,b:c'd"]
     {
@@ -92,7 +92,7 @@ fn curl_sends_the_user_and_password_unchanged() {
 }
 
 #[test]
-fn download_with_the_right_digest_is_installed_and_run() {
+fn cloud_init_installs_and_runs_the_downloaded_agent_if_its_sha256_matches() {
     let dir = tempfile::tempdir().unwrap();
     let (url, _) = serve_once("200 OK");
     let output = run_script(dir.path(), &render(&example_inputs()), &url);
@@ -102,7 +102,7 @@ fn download_with_the_right_digest_is_installed_and_run() {
 }
 
 #[test]
-fn download_with_a_wrong_digest_is_never_run() {
+fn cloud_init_never_runs_a_downloaded_agent_with_a_wrong_sha256() {
     let dir = tempfile::tempdir().unwrap();
     let user_data = render(&example_inputs()).replace(DIGEST, &"0".repeat(64));
     let (url, _) = serve_once("200 OK");
@@ -114,7 +114,7 @@ fn download_with_a_wrong_digest_is_never_run() {
 }
 
 #[test]
-fn failed_download_reports_the_url_but_not_the_password() {
+fn failed_cloud_init_download_reports_the_url_but_not_the_password() {
     let dir = tempfile::tempdir().unwrap();
     let (url, _) = serve_once("404 Not Found");
     let output = run_script(dir.path(), &render(&example_inputs()), &url);

@@ -102,7 +102,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 500, max_global_rejects: 100_000, ..ProptestConfig::default() })]
 
     #[test]
-    fn hostile_values_reach_their_files_unchanged_and_never_the_commands(password in hostile_string(), username in hostile_string(), subdir in hostile_string()) {
+    fn hostile_cloud_init_inputs_reach_config_files_unchanged_and_never_shell_commands(password in hostile_string(), username in hostile_string(), subdir in hostile_string()) {
         let mut inputs = example_inputs();
         inputs.share.password = Secret::from(password.clone());
         inputs.share.username = username.clone();

@@ -8,7 +8,7 @@ mod hostile;
 #[cfg(test)]
 mod shape;
 
-use forest_cloud_init::{AgentDownload, CloudInitInputs, EngineInstallSource, ShareLogin};
+use forest_cloud_init::{AgentDownloadSource, CloudInitInputs, EngineInstallSource, ShareLogin};
 use forest_core::binary::{DownloadSource, EngineKind};
 use forest_core::secret::Secret;
 
@@ -24,7 +24,7 @@ fn example_inputs() -> CloudInitInputs {
             username: "u12345".into(),
             password: Secret::from("correct horse"),
         },
-        agent: AgentDownload {
+        agent: AgentDownloadSource {
             download: download("https://u12345.your-storagebox.de/morpheus/bin/forest-agent"),
             uses_share_login: true,
         },

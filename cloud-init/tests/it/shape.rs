@@ -1,35 +1,37 @@
 //! Snapshot, size and validation tests of the user data.
 
-use forest_cloud_init::{AgentDownload, CloudInitInputs, EngineInstallSource};
+use forest_cloud_init::{AgentDownloadSource, CloudInitInputs, EngineInstallSource};
 use forest_core::binary::EngineKind;
 use forest_core::secret::Secret;
 
 use super::{download, example_inputs, render};
 
 #[test]
-fn user_data_with_all_options() {
+fn cloud_init_user_data_with_all_options_matches_its_snapshot() {
     insta::assert_snapshot!(render(&example_inputs()));
 }
 
 #[test]
-fn user_data_with_minimal_options() {
+fn cloud_init_user_data_with_minimal_options_matches_its_snapshot() {
     let mut inputs = example_inputs();
-    inputs.agent =
-        AgentDownload { download: download("https://[2001:db8::1]/forest-agent"), uses_share_login: false };
+    inputs.agent = AgentDownloadSource {
+        download: download("https://[2001:db8::1]/forest-agent"),
+        uses_share_login: false,
+    };
     inputs.engine = EngineInstallSource { kind: EngineKind::NatsServer, download: None };
     inputs.witness = None;
     insta::assert_snapshot!(render(&inputs));
 }
 
 #[test]
-fn user_data_stays_within_40_lines_and_3_kib() {
+fn cloud_init_user_data_stays_within_40_lines_and_3_kib() {
     let text = render(&example_inputs());
     assert!(text.lines().count() <= 40, "{} lines", text.lines().count());
     assert!(text.len() <= 3 * 1024, "{} bytes", text.len());
 }
 
 #[test]
-fn invalid_values_are_rejected_without_being_printed() {
+fn invalid_cloud_init_inputs_are_rejected_without_printing_their_values() {
     let render_error = |change: &dyn Fn(&mut CloudInitInputs)| {
         let mut inputs = example_inputs();
         change(&mut inputs);
@@ -66,7 +68,7 @@ fn invalid_values_are_rejected_without_being_printed() {
 }
 
 #[test]
-fn debug_output_hides_the_share_password() {
+fn debug_output_of_cloud_init_inputs_hides_the_file_share_password() {
     let inputs = example_inputs();
     let debug_output = format!("{inputs:?} {:?}", inputs.render().unwrap());
     assert!(!debug_output.contains("horse"), "{debug_output}");

@@ -91,7 +91,7 @@ mod tests {
     }
 
     #[test]
-    fn only_one_bootstrap_peer_or_witness_gets_the_second_vote() {
+    fn first_meta_election_gets_either_one_peer_node_or_a_quorum_witness_as_second_voter() {
         assert_eq!(awaiting_peer().set_bootstrap_peer(&node(1)), None);
         let paired = awaiting_peer().set_bootstrap_peer(&node(2)).unwrap();
         assert_eq!(paired.record().unwrap().bootstrap_peer(), Some("n2"));
@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn releasing_the_bootstrap_peers_slot_ends_the_bootstrap_permanently() {
+    fn cluster_bootstrap_ends_for_good_when_the_second_node_releases_its_join_reservation() {
         let bootstrapped =
             awaiting_peer().set_bootstrap_peer(&node(2)).unwrap().release_join_slot(&node(2)).unwrap();
         assert_eq!(ClusterRecordDocument::parse(bootstrapped.render().as_bytes()).unwrap(), bootstrapped);

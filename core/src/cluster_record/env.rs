@@ -57,7 +57,7 @@ mod tests {
     }
 
     #[test]
-    fn variables_can_be_set_before_bootstrap_and_survive_it() {
+    fn env_vars_set_in_the_cluster_record_before_cluster_bootstrap_survive_it() {
         let initial =
             ClusterRecordDocument::empty().with_env_vars(&[set("A", "s3cret"), set("B", "b")]).unwrap();
         assert_eq!(initial.record(), None);
@@ -74,7 +74,7 @@ mod tests {
     }
 
     #[test]
-    fn malformed_variables_are_ignored_and_can_be_overwritten() {
+    fn malformed_env_vars_in_the_cluster_record_are_ignored_and_can_be_overwritten() {
         for text in [r#"{"env": 7}"#, r#"{"env": {"A": [1], "": "x", "b c": "y"}}"#] {
             let document = ClusterRecordDocument::parse(text.as_bytes()).unwrap();
             assert_eq!(document.env_var("A"), None);

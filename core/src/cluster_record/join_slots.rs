@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn exclusive_join_slot_blocks_other_nodes_until_revoked() {
+    fn exclusive_reservation_to_join_the_cluster_blocks_other_nodes_until_revoked() {
         let n2 = node("n2");
         let n3 = node("n3");
         let first = bootstrapped().acquire_join_slot(&n2, None, &[]).unwrap();
@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn nodes_join_concurrently_if_each_expects_twice_their_number_of_voters() {
+    fn nodes_may_join_concurrently_only_if_too_few_to_form_a_separate_meta_group_majority() {
         let first = bootstrapped().acquire_join_slot(&node("n3"), Some(6), &[]).unwrap();
         let second = first.acquire_join_slot(&node("n2"), Some(8), &[]).unwrap();
         assert_eq!(second.acquire_join_slot(&node("n4"), Some(5), &[]), None);

@@ -6,8 +6,8 @@ use jiff::Timestamp;
 use serde_json::{Value, json};
 
 use super::{
-    ClusterJoinSlot, ClusterRecordDocument, WitnessAssignment, join_slots, parse_url_safe, parse_witness,
-    witness_to_json,
+    ClusterJoinSlot, ClusterRecordDocument, QuorumWitnessAssignment, join_slots, parse_url_safe,
+    parse_witness, witness_to_json,
 };
 use crate::id::NodeId;
 use crate::registry::CorruptDocument;
@@ -48,7 +48,7 @@ pub struct LeavingNode {
     pub stage: NodeLeaveStage,
     /// The witness that the leaving node still runs after the witness assignment has moved to another node. `None` if
     /// it runs no witness or still has the assignment.
-    pub witness: Option<WitnessAssignment>,
+    pub witness: Option<QuorumWitnessAssignment>,
 }
 
 impl LeavingNode {
@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn only_one_node_leaves_at_a_time_and_stages_only_advance() {
+    fn only_one_node_leaves_the_cluster_at_a_time_and_its_progress_never_goes_back() {
         let one = node("n1");
         let two = node("n2");
         let started = bootstrapped().begin_leave(&one, Timestamp::UNIX_EPOCH).unwrap();
@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn witness_of_a_leaving_node_is_reassigned_under_a_new_name() {
+    fn quorum_witness_on_a_departing_node_moves_to_another_node_under_a_new_name() {
         let one = node("n1");
         let two = node("n2");
         assert_eq!(bootstrapped().assign_witness(&two), None, "no node is leaving");
@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn unknown_leave_stage_is_corrupt() {
+    fn cluster_record_with_an_unknown_node_removal_stage_fails_to_parse() {
         let text = bootstrapped().begin_leave(&node("n1"), Timestamp::UNIX_EPOCH).unwrap().render();
         let text = text.replace("\"moving\"", "\"flying\"");
         assert!(ClusterRecordDocument::parse(text.as_bytes()).unwrap_err().0.contains("leaving.stage"));

@@ -15,12 +15,12 @@ fn to_json(document: &ClusterRecordDocument) -> Value {
 }
 
 #[test]
-fn bootstrap_is_recorded_once_and_round_trips() {
+fn cluster_bootstrap_can_be_recorded_only_once_and_round_trips_through_json() {
     let document = bootstrapped();
     let record = document.record().unwrap();
     assert_eq!((record.founder.as_str(), record.bootstrap_id.as_str()), ("n1", "boot-1"));
     let assignment =
-        WitnessAssignment { node: "n1".into(), name: "w-n1-1".into(), epoch: 1, retiring: false };
+        QuorumWitnessAssignment { node: "n1".into(), name: "w-n1-1".into(), epoch: 1, retiring: false };
     assert_eq!(record.witness, Some(assignment));
     assert_eq!(record.route.password.expose().len(), crate::secret::GENERATED_SECRET_LEN);
     assert_ne!(record.route.password, record.sys.password);
@@ -29,14 +29,14 @@ fn bootstrap_is_recorded_once_and_round_trips() {
 }
 
 #[test]
-fn document_without_a_founder_is_not_bootstrapped() {
+fn cluster_record_without_a_founding_node_counts_as_not_bootstrapped() {
     for text in ["{}", r#"{"founder":null,"note":1}"#] {
         assert_eq!(ClusterRecordDocument::parse(text.as_bytes()).unwrap().record(), None);
     }
 }
 
 #[test]
-fn witness_names_are_never_reused() {
+fn quorum_witness_gets_a_new_server_name_on_every_assignment() {
     let first = bootstrapped();
     assert_eq!(first.assign_witness(&node("n2")), None, "the witness is already assigned");
     assert_eq!(first.unassign_witness("w-n1-2"), None, "not the assigned witness");
@@ -50,7 +50,7 @@ fn witness_names_are_never_reused() {
 }
 
 #[test]
-fn repair_restores_a_missing_ca_and_changes_nothing_else() {
+fn cluster_record_repair_restores_a_missing_ca_from_the_backup_and_changes_nothing_else() {
     let ca = CertificateAuthority::generate(&"grove".parse().unwrap(), Timestamp::UNIX_EPOCH).unwrap();
     let copy = bootstrapped().with_ca(&ca).unwrap();
     let mut text = to_json(&copy);
@@ -65,7 +65,7 @@ fn repair_restores_a_missing_ca_and_changes_nothing_else() {
 }
 
 #[test]
-fn debug_and_errors_hide_passwords() {
+fn cluster_record_debug_output_and_parse_errors_hide_passwords() {
     let document = bootstrapped();
     let record = document.record().unwrap();
     let debug_output = format!("{document:?} {record:?}");
@@ -82,7 +82,7 @@ fn debug_and_errors_hide_passwords() {
 }
 
 #[test]
-fn record_with_a_missing_required_key_is_corrupt() {
+fn cluster_record_json_with_a_missing_required_key_fails_to_parse() {
     for key in ["bootstrap_id", "route", "sys"] {
         let mut text = to_json(&bootstrapped());
         text.as_object_mut().unwrap().remove(key);
@@ -93,7 +93,7 @@ fn record_with_a_missing_required_key_is_corrupt() {
 
 proptest! {
     #[test]
-    fn unknown_keys_survive_every_change(key in "[a-z]{12}", value in "\\PC{0,20}") {
+    fn unknown_json_keys_in_the_cluster_record_survive_updates(key in "[a-z]{12}", value in "\\PC{0,20}") {
         let mut text = to_json(&bootstrapped());
         text[&key] = value.clone().into();
         let document = ClusterRecordDocument::parse(text.to_string().as_bytes()).unwrap();
@@ -103,7 +103,7 @@ proptest! {
     }
 
     #[test]
-    fn parsing_arbitrary_bytes_never_panics(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
+    fn parsing_arbitrary_bytes_as_a_cluster_record_never_panics(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
         let _ = ClusterRecordDocument::parse(&bytes);
     }
 }

@@ -139,7 +139,7 @@ text! { UserName NatsSubject InboxPrefix PublicNkey }
 pub enum UserPermissions {
     /// The user may publish and subscribe to every subject, including the JetStream API.
     Unrestricted,
-    /// The user may use only the listed subjects and its own inbox ([`ExternalUser::inbox`]).
+    /// The user may use only the listed subjects and its own inbox ([`ExternalNatsUser::inbox`]).
     Limited(SubjectAllowLists),
 }
 
@@ -204,7 +204,7 @@ fn parse_list<T: FromStr>(list: &Value) -> Option<Vec<T>> {
 
 /// The NATS user of a client outside the forest.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ExternalUser {
+pub struct ExternalNatsUser {
     /// The user name.
     pub name: UserName,
     /// The public nkey that identifies the user.
@@ -213,7 +213,7 @@ pub struct ExternalUser {
     pub permissions: UserPermissions,
 }
 
-impl ExternalUser {
+impl ExternalNatsUser {
     /// Returns the prefix of the subjects on which the user receives replies. A limited user has its own prefix,
     /// because a subscription to `_INBOX.>` would also receive the replies to other clients.
     #[must_use]
@@ -229,7 +229,7 @@ impl ExternalUser {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ExternalClientSettings {
     /// The NATS users of external clients, sorted by name.
-    pub users: Vec<ExternalUser>,
+    pub users: Vec<ExternalNatsUser>,
     /// The networks from which external clients may connect, or `None` to allow any source.
     pub from: Option<Vec<String>>,
     /// The names of stored user entries that are invalid.
@@ -250,7 +250,7 @@ impl ClusterRecordDocument {
     #[must_use]
     pub fn clients(&self) -> ExternalClientSettings {
         let field = |key: &str| self.json.get(CLIENTS_KEY).and_then(|clients| clients.get(key));
-        let mut users = Vec::<ExternalUser>::new();
+        let mut users = Vec::<ExternalNatsUser>::new();
         let mut invalid_entries = Vec::new();
         match field("users") {
             Some(Value::Object(entries)) => {
@@ -287,7 +287,7 @@ impl ClusterRecordDocument {
     /// Adds the external user to the cluster record, replacing any user with the same name. Returns `None` if nothing
     /// changes.
     #[must_use]
-    pub fn with_user(&self, user: &ExternalUser) -> Option<Self> {
+    pub fn with_user(&self, user: &ExternalNatsUser) -> Option<Self> {
         self.update_clients(|clients| {
             let users = ensure_object(clients.entry("users").or_insert(Value::Null));
             users.insert(user.name.to_string(), user_to_json(user));
@@ -335,19 +335,19 @@ fn ensure_object(value: &mut Value) -> &mut Map<String, Value> {
     }
 }
 
-fn user_to_json(user: &ExternalUser) -> Value {
+fn user_to_json(user: &ExternalNatsUser) -> Value {
     let mut entry = user.permissions.to_json();
     entry["nkey"] = user.key.as_str().into();
     entry
 }
 
-fn users_to_json(users: &[ExternalUser]) -> Value {
+fn users_to_json(users: &[ExternalNatsUser]) -> Value {
     users.iter().map(|user| (user.name.to_string(), user_to_json(user))).collect::<Map<_, _>>().into()
 }
 
-fn parse_user((name, value): (&String, &Value)) -> Option<ExternalUser> {
+fn parse_user((name, value): (&String, &Value)) -> Option<ExternalNatsUser> {
     let permissions = UserPermissions::from_json(value)?;
-    Some(ExternalUser {
+    Some(ExternalNatsUser {
         name: name.parse().ok()?,
         key: value.get("nkey")?.as_str()?.parse().ok()?,
         permissions,
@@ -368,11 +368,11 @@ mod tests {
         nkeys::KeyPair::new_user().public_key()
     }
 
-    fn user(name: &str, publish: &[&str]) -> ExternalUser {
+    fn user(name: &str, publish: &[&str]) -> ExternalNatsUser {
         let publish = publish.iter().map(|subject| subject.parse().unwrap()).collect();
         let permissions =
             UserPermissions::Limited(SubjectAllowLists { publish, ..SubjectAllowLists::default() });
-        ExternalUser { name: name.parse().unwrap(), key: NKEY.parse().unwrap(), permissions }
+        ExternalNatsUser { name: name.parse().unwrap(), key: NKEY.parse().unwrap(), permissions }
     }
 
     fn bootstrapped() -> ClusterRecordDocument {
@@ -380,9 +380,9 @@ mod tests {
     }
 
     #[test]
-    fn adding_and_removing_users_leaves_the_rest_of_the_record_unchanged() {
+    fn adding_and_removing_nats_users_leaves_the_rest_of_the_cluster_record_unchanged() {
         let before = bootstrapped();
-        let shop = ExternalUser { key: key().parse().unwrap(), ..user("shop", &["orders.>"]) };
+        let shop = ExternalNatsUser { key: key().parse().unwrap(), ..user("shop", &["orders.>"]) };
         let app = user("app", &[]);
         let updated = before.with_user(&shop).unwrap().with_user(&app).unwrap();
         assert_eq!(updated.with_user(&app), None);
@@ -397,7 +397,7 @@ mod tests {
     }
 
     #[test]
-    fn source_networks_can_be_set_and_cleared() {
+    fn networks_that_nats_clients_may_connect_from_can_be_set_and_cleared() {
         let nets = ["10.0.0.0/8".to_owned()];
         let updated = bootstrapped().with_clients_from(Some(&nets)).unwrap();
         assert_eq!(updated.clients().from.as_deref(), Some(&nets[..]));
@@ -413,7 +413,7 @@ mod tests {
     }
 
     #[test]
-    fn malformed_entries_grant_no_access() {
+    fn malformed_nats_user_or_allowed_network_settings_grant_no_access() {
         let users = |users: Value| {
             let text = json!({"clients": {"users": users, "from": "everywhere"}}).to_string();
             ClusterRecordDocument::parse(text.as_bytes()).unwrap().clients()
@@ -441,7 +441,7 @@ mod tests {
     }
 
     #[test]
-    fn permissions_survive_a_round_trip_through_json() {
+    fn nats_user_permissions_survive_a_round_trip_through_json() {
         let responder =
             SubjectAllowLists { respond: vec!["_INBOX".parse().unwrap()], ..SubjectAllowLists::default() };
         for permissions in [
@@ -454,13 +454,13 @@ mod tests {
     }
 
     #[test]
-    fn entry_with_a_misspelled_list_grants_nothing() {
+    fn nats_user_with_a_misspelled_publish_key_gets_no_permissions() {
         let permissions = UserPermissions::from_json(&json!({"nkey": NKEY, "pubilsh": ["orders.>"]}));
         assert_eq!(permissions, Some(UserPermissions::Limited(SubjectAllowLists::default())));
     }
 
     #[test]
-    fn inbox_prefix_accepts_inbox_subjects() {
+    fn reply_inbox_prefix_parser_accepts_inbox_subjects() {
         for (text, wildcard) in [
             ("_INBOX", "_INBOX.>"),
             ("_INBOX.>", "_INBOX.>"),
@@ -472,7 +472,7 @@ mod tests {
     }
 
     #[test]
-    fn inbox_prefix_rejects_wildcards_and_other_subjects() {
+    fn reply_inbox_prefix_parser_rejects_wildcards_and_non_inbox_subjects() {
         let wildcards = [">", "*", "*.>", "_INBOX.*", "_INBOX_*", "_INBOX.>.>"];
         let others = ["", "$JS.API", "$SYS", "$KV.a", "_R_", "orders", "_INBOXES", "_INBOX.", "_INBOX_a b"];
         for text in wildcards.into_iter().chain(others) {

@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn streams_are_deduplicated_and_leaderless_ones_come_first() {
+    fn merging_node_health_reports_lists_each_stream_once_with_leaderless_ones_first() {
         let one = report(&[("ORDERS", None, 5), ("LOST", None, 1)]);
         let two = report(&[("ORDERS", Some("n2"), 5), ("LARGE", Some("n2"), 9), ("LOST", None, 1)]);
         for reports in [[&one, &two], [&two, &one]] {
@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn follower_reports_are_merged_when_the_leader_does_not_report() {
+    fn stream_replica_list_is_merged_from_followers_when_the_leader_sends_no_report() {
         let mut reports = [report(&[("ORDERS", Some("n9"), 5)]), report(&[("ORDERS", None, 5)])];
         for (n, report) in reports.iter_mut().enumerate() {
             let replica = ReplicaReport { node_id: format!("n{n}"), current: true, lag: 0 };

@@ -133,7 +133,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn size_check_limits_bytes_and_values_and_ignores_string_content() {
+    fn json_size_check_limits_bytes_and_value_count_and_ignores_commas_inside_strings() {
         let list = |item: &str, count: usize| format!("[{}]", vec![item; count].join(","));
         assert_eq!(check_size(list("1", MAX_JSON_VALUES).as_bytes()), Ok(()));
         assert!(check_size(list("1", MAX_JSON_VALUES + 1).as_bytes()).is_err());
@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn auxiliary_files_are_in_the_directory_of_the_document() {
+    fn last_good_backup_of_a_shared_json_file_is_in_the_same_directory_as_the_file() {
         let files = SharedDocumentPaths::default();
         assert_eq!(files.last_good, ".registry.last-good.json");
         assert_eq!(files.corrupt_prefix(), "registry.json.corrupt-");

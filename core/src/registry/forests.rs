@@ -67,7 +67,7 @@ mod tests {
     }
 
     #[test]
-    fn edit_forest_creates_a_record_and_preserves_other_data() {
+    fn editing_an_unknown_forest_adds_it_to_the_registry_and_preserves_other_data() {
         let grove = "grove".parse().unwrap();
         let original = parse(r#"{"x":1.10,"forests":{"elm":{"a":1}}}"#);
         let set = |record: &mut Map<String, Value>| {
@@ -81,7 +81,7 @@ mod tests {
     }
 
     #[test]
-    fn remove_forest_removes_only_its_own_record_and_entries() {
+    fn removing_a_forest_from_the_registry_drops_its_nodes_and_keeps_other_forests() {
         let grove = "grove".parse().unwrap();
         let elm = "elm".parse().unwrap();
         let text = r#"{"forests":{"grove":{}},"nodes":{"grove":[{"id":"a"}],"elm":[{"id":"b"}]}}"#;

@@ -71,7 +71,7 @@ impl RegistryUpdateContext<'_> {
                         RegistryBackendErrorKind::Ambiguous | RegistryBackendErrorKind::Other
                     ) =>
                 {
-                    backoff.wait(self.clock)
+                    backoff.wait(self.clock);
                 }
                 result => return result,
             }

@@ -92,14 +92,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn this_process_has_not_exited() {
+    fn process_liveness_check_reports_the_current_process_as_running() {
         let current = ProcessIdentity::current("test");
         assert!(current.pid_start > 0 && !current.boot_id.is_empty() && current.pid_ns.starts_with("pid:["));
         assert!(!current.has_exited(&current));
     }
 
     #[test]
-    fn owner_has_exited_when_reaped_or_its_pid_is_reused() {
+    fn registry_lease_owner_process_counts_as_exited_when_reaped_or_its_pid_is_reused() {
         let current = ProcessIdentity::current("test");
         let mut child = Command::new("true").spawn().unwrap();
         child.wait().unwrap();
@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn owner_counts_as_exited_after_an_exec() {
+    fn registry_lease_owner_process_counts_as_exited_after_an_exec() {
         let current = ProcessIdentity::current("test");
         let before_exec = ProcessIdentity { image: "0123456789abcdef".into(), ..current.clone() };
         assert!(before_exec.has_exited(&current));
@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn owner_from_another_boot_or_pid_namespace_never_counts_as_exited() {
+    fn registry_lease_owner_from_another_boot_or_pid_namespace_never_counts_as_exited() {
         let current = ProcessIdentity::current("test");
         let dead = ProcessIdentity { pid_start: current.pid_start + 1, ..current.clone() };
         assert!(!ProcessIdentity { boot_id: "other".into(), ..dead.clone() }.has_exited(&current));

@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn peer_set_is_limited_and_reports_excess_entries() {
+    fn peer_list_from_the_registry_is_capped_at_256_nodes_and_reports_the_excess() {
         let entries = |count: usize| (0..count).map(|n| json!({"id": format!("n{n}"), "ip": "::1"}));
         let own_entry = || [json!({"id": "me"})];
         let full = peer_set(&entries(255).chain(own_entry()).collect::<Vec<_>>());
@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_entries_are_skipped_with_a_reason() {
+    fn peer_list_skips_registry_nodes_with_an_invalid_id_or_port_and_says_why() {
         for (entry, expected) in [
             (json!({"id": "a", "ip": "::1", "metadata": {"cluster_port": "0"}}), "a (invalid cluster_port)"),
             (
@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn peer_set_omits_nodes_with_a_tombstone_or_no_address() {
+    fn peer_list_omits_registry_nodes_that_are_marked_as_removed_or_have_no_address() {
         let text = json!({
             "forests": {"grove": {"removed": {"a": "2026-11-22T20:16:55Z", "me": null}}},
             "nodes": {"grove": [{"id": "a", "ip": "::1"}, {"id": "b", "ip": ""}, {"id": "me"}, {"id": "c", "ip": "::3"}]},

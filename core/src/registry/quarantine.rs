@@ -124,7 +124,7 @@ fn move_to_free_name(
     for number in 2.. {
         match backend.move_new(staged, &candidate) {
             Err(err) if err.kind == RegistryBackendErrorKind::Exists && number < 100 => {
-                candidate = format!("{name}-{number}")
+                candidate = format!("{name}-{number}");
             }
             result => return result.map(|()| candidate),
         }

@@ -331,7 +331,7 @@ fn build_entry(existing: Option<&Map<String, Value>>, registration: &NodeRegistr
     }
     match source_addresses::format_addresses(registration.address, &registration.source_addresses) {
         Some(addresses) => {
-            drop(metadata.insert(source_addresses::ADDRESSES_KEY.to_owned(), addresses.into()))
+            drop(metadata.insert(source_addresses::ADDRESSES_KEY.to_owned(), addresses.into()));
         }
         None => drop(metadata.shift_remove(source_addresses::ADDRESSES_KEY)),
     }

@@ -63,7 +63,7 @@ mod tests {
     }
 
     #[test]
-    fn update_increments_the_revision_unless_restored_from_a_newer_copy() {
+    fn registry_update_increments_the_revision_unless_restored_from_a_newer_copy() {
         let first = map(&json!({"a": 1}));
         let mut next = map(&json!({"a": 2}));
         increment_revision(&mut next, &first);

@@ -65,7 +65,7 @@ mod tests {
     }
 
     #[test]
-    fn source_addresses_are_limited_to_a_few_routable_hosts() {
+    fn source_ips_of_a_registry_node_are_capped_and_exclude_ranges_and_unroutable_ips() {
         let hostile = "0.0.0.0, ::,0.0.0.0/0,::/0,10.0.0.0/8,127.0.0.1,::1,fe80::1,ff02::1,255.255.255.255,any,,\
                        203.0.113.9";
         assert_eq!(address_strings(&entry("fd00::1", hostile)), ["fd00::1", "203.0.113.9"]);
@@ -80,7 +80,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_key_is_omitted_without_additional_addresses() {
+    fn registry_node_metadata_omits_the_addresses_key_if_the_node_has_no_extra_ips() {
         let own = "fd00::1".parse().unwrap();
         assert_eq!(format_addresses(own, &[]), None);
         assert_eq!(format_addresses(own, &[own, "fe80::1".parse().unwrap()]), None);
@@ -88,7 +88,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn source_addresses_round_trip_through_the_entry(own: u128, others in prop::collection::vec(any::<u32>(), 0..40)) {
+        fn source_ips_of_a_node_round_trip_through_its_registry_entry(own: u128, others in prop::collection::vec(any::<u32>(), 0..40)) {
             let Ok(own) = NodeAddress::try_from(std::net::IpAddr::from(own.to_be_bytes())) else { return Ok(()) };
             let others: Vec<_> = others
                 .into_iter()

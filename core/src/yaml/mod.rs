@@ -96,7 +96,7 @@ mod tests {
 
     /// The error is constructed directly, because the tests may run as root, which can read every file.
     #[test]
-    fn permission_error_suggests_sudo() {
+    fn permission_error_reading_a_yaml_config_file_suggests_sudo() {
         let err = read_error(Path::new("/etc/morpheus/agent.yaml"), &io::ErrorKind::PermissionDenied.into());
         let text = "/etc/morpheus/agent.yaml: cannot be read: permission denied; run with sudo";
         assert_eq!(err.to_string(), text);

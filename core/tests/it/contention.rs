@@ -81,17 +81,17 @@ fn run_concurrent_updates(fixture: &TempDirFixture, queued: bool, updates: usize
 }
 
 #[test]
-fn sixteen_threads_lose_no_update() {
+fn sixteen_threads_writing_the_registry_concurrently_lose_no_update() {
     run_concurrent_updates(&TempDirFixture::on_disk(), true, UPDATES_PER_THREAD);
 }
 
 /// The registry file is briefly missing during each replacement, which the registry's reader must not notice.
 #[test]
-fn concurrent_updates_are_not_lost_with_two_step_replacement() {
+fn concurrent_registry_updates_are_not_lost_with_two_step_file_replacement_on_cifs() {
     run_concurrent_updates(&TempDirFixture::simulating_cifs(), true, UPDATES_PER_THREAD);
 }
 
 #[test]
-fn concurrent_updates_are_not_lost_without_the_queue() {
+fn concurrent_registry_updates_are_not_lost_without_the_flock_queue_of_writers() {
     run_concurrent_updates(&TempDirFixture::on_disk(), false, UPDATES_PER_THREAD / 5);
 }

@@ -40,7 +40,7 @@ fn virtual_clock() -> (VirtualClock, RegistryTimeouts) {
 }
 
 #[test]
-fn four_updaters_at_once_quarantine_once_and_restore() {
+fn four_concurrent_writers_quarantine_a_corrupt_registry_file_once_and_restore_it() {
     // Keep the stale timeout short, but longer than a loaded machine may stall the lease holder.
     let timeouts = RegistryTimeouts { stale_after: Duration::from_secs(4), ..RegistryTimeouts::default() };
     let (fixture, good) = fixture_with_registry(&SystemClock, &timeouts);
@@ -82,7 +82,7 @@ fn four_updaters_at_once_quarantine_once_and_restore() {
 }
 
 #[test]
-fn identical_corruption_is_quarantined_only_once() {
+fn registry_file_corrupted_twice_with_identical_content_is_quarantined_only_once() {
     let (clock, timeouts) = virtual_clock();
     let (fixture, _) = fixture_with_registry(&clock, &timeouts);
     for name in ["a", "b"] {
@@ -97,7 +97,7 @@ fn identical_corruption_is_quarantined_only_once() {
 }
 
 #[test]
-fn a_missing_registry_with_a_copy_is_restored() {
+fn update_restores_a_missing_registry_file_from_its_last_good_copy() {
     let (clock, timeouts) = virtual_clock();
     let (fixture, _) = fixture_with_registry(&clock, &timeouts);
     std::fs::remove_file(fixture.dir().join("registry.json")).unwrap();
@@ -110,7 +110,7 @@ fn a_missing_registry_with_a_copy_is_restored() {
 }
 
 #[test]
-fn without_a_good_copy_the_update_is_refused_and_the_file_kept() {
+fn corrupt_registry_without_a_good_backup_is_left_untouched_and_the_update_refused() {
     let (clock, timeouts) = virtual_clock();
     for copy in [None, Some(&b"{\"nodes\":"[..])] {
         let fixture = TempDirFixture::new();
@@ -129,7 +129,7 @@ fn without_a_good_copy_the_update_is_refused_and_the_file_kept() {
 }
 
 #[test]
-fn document_in_an_unknown_format_is_neither_read_nor_replaced() {
+fn registry_file_with_an_unknown_format_version_is_neither_read_nor_replaced() {
     let (clock, timeouts) = virtual_clock();
     let valid_in_format_1: &[u8] = br#"{"format_version": 2, "nodes": {}}"#;
     let invalid_in_format_1: &[u8] = br#"{"format_version": 2, "nodes": 7}"#;
@@ -162,7 +162,7 @@ fn document_in_an_unknown_format_is_neither_read_nor_replaced() {
 }
 
 #[test]
-fn document_in_format_1_is_updated_whatever_its_version_key_says() {
+fn registry_file_in_format_version_1_is_updated_whatever_its_separate_version_key_says() {
     let (clock, timeouts) = virtual_clock();
     for document in [r#"{"format_version": 1, "forests": {}}"#, r#"{"version": 7, "forests": {}}"#] {
         let fixture = TempDirFixture::new();
@@ -173,7 +173,7 @@ fn document_in_format_1_is_updated_whatever_its_version_key_says() {
 }
 
 #[test]
-fn a_file_that_is_too_big_is_moved_aside_and_restored() {
+fn oversized_registry_file_is_moved_aside_and_restored_from_its_last_good_copy() {
     let (clock, timeouts) = virtual_clock();
     let (fixture, _) = fixture_with_registry(&clock, &timeouts);
     let file = std::fs::File::create(fixture.dir().join("registry.json")).unwrap();
@@ -196,7 +196,7 @@ fn a_file_that_is_too_big_is_moved_aside_and_restored() {
 /// A document above the read limit must not be written, or neither the document nor its last good copy could be read
 /// again.
 #[test]
-fn document_above_the_read_limit_is_not_written() {
+fn registry_update_is_refused_if_the_result_would_exceed_the_read_size_limit() {
     let (clock, timeouts) = virtual_clock();
     let (fixture, good) = fixture_with_registry(&clock, &timeouts);
     let bulks: [Value; 2] = ["x".repeat(3 << 20).into(), vec![Value::Null; 60_000].into()];
@@ -217,7 +217,7 @@ fn document_above_the_read_limit_is_not_written() {
 
 /// A non-regular file at the registry's path blocks no reader, and is replaced by the last good copy.
 #[test]
-fn non_regular_file_is_quarantined_and_the_registry_restored() {
+fn non_regular_file_at_the_registry_path_is_quarantined_and_the_registry_restored() {
     let (clock, timeouts) = virtual_clock();
     for (kind, file_type) in ["a pipe", "a symbolic link", "a directory", "a socket"].into_iter().enumerate()
     {
@@ -248,7 +248,7 @@ fn non_regular_file_is_quarantined_and_the_registry_restored() {
 
 /// Every update writes the last good copy, whatever is at its path.
 #[test]
-fn non_regular_file_does_not_block_writing_the_last_good_copy() {
+fn registry_update_replaces_a_pipe_or_directory_at_the_path_of_its_backup_copy() {
     let (clock, timeouts) = virtual_clock();
     for is_dir in [true, false] {
         let (fixture, _) = fixture_with_registry(&clock, &timeouts);
@@ -286,7 +286,7 @@ fn mkfifo(path: &std::path::Path) {
 }
 
 #[test]
-fn empty_file_without_a_copy_is_reported_as_empty() {
+fn empty_registry_file_without_a_backup_fails_reads_and_updates_with_an_is_empty_error() {
     let (clock, timeouts) = virtual_clock();
     let fixture = TempDirFixture::new();
     fixture.write_file("registry.json", b" \n");
@@ -323,7 +323,7 @@ impl Clock for RegistryRepairingTestClock<'_> {
 }
 
 #[test]
-fn transient_corruption_is_not_quarantined() {
+fn briefly_corrupt_registry_file_is_not_quarantined() {
     let (clock, timeouts) = virtual_clock();
     let (fixture, good) = fixture_with_registry(&clock, &timeouts);
     fixture.write_file("registry.json", &good[..good.len() / 2]);
@@ -342,7 +342,7 @@ fn transient_corruption_is_not_quarantined() {
 }
 
 #[test]
-fn successful_read_resets_the_corruption_timer() {
+fn successful_registry_read_resets_the_wait_before_a_corrupt_file_is_quarantined() {
     let (clock, timeouts) = virtual_clock();
     let (fixture, good) = fixture_with_registry(&clock, &timeouts);
     fixture.write_file("registry.json", b"[]");
@@ -368,7 +368,7 @@ fn successful_read_resets_the_corruption_timer() {
 /// A writer may move the last good copy and then the registry aside just as each is read. That must not count as a
 /// missing registry.
 #[test]
-fn reader_retries_when_both_the_registry_and_its_copy_are_missing() {
+fn registry_read_is_retried_when_both_the_file_and_its_backup_are_missing() {
     let (clock, timeouts) = virtual_clock();
     let (fixture, good) = fixture_with_registry(&clock, &timeouts);
     let files = SharedDocumentPaths::default();
@@ -385,7 +385,7 @@ fn reader_retries_when_both_the_registry_and_its_copy_are_missing() {
 
 /// The caller must learn that a last good copy exists, because then it must not create a new registry.
 #[test]
-fn missing_registry_error_reports_whether_a_copy_exists() {
+fn missing_registry_file_error_reports_whether_a_backup_exists() {
     let (clock, timeouts) = virtual_clock();
     let (fixture, _) = fixture_with_registry(&clock, &timeouts);
     for (copy, expected) in [(true, "does not exist, but its last good copy does"), (false, "does not exist")]
@@ -403,7 +403,7 @@ fn missing_registry_error_reports_whether_a_copy_exists() {
 }
 
 #[test]
-fn reader_retries_torn_reads_and_classifies_persistent_errors() {
+fn registry_reader_retries_half_written_files_and_classifies_persistent_errors() {
     let (clock, timeouts) = virtual_clock();
     let (fixture, good) = fixture_with_registry(&clock, &timeouts);
     let files = SharedDocumentPaths::default();

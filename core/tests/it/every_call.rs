@@ -75,7 +75,7 @@ fn prepare(
         InitialRegistryState::HalfCommitted => {
             crash_updaters_until(fixture, clock, timeouts, InjectedFault::CrashBefore, || {
                 fixture.read_file(".registry.last-good.json") != fixture.read_file("registry.json")
-            })
+            });
         }
         InitialRegistryState::Intent => {
             let name = format!(".registry.intent.{:032x}.registry.json", 7);

@@ -12,7 +12,7 @@ use crate::fixture::{RegistryFixture, TempDirFixture, has_marker, remote_owner, 
 
 /// An abandoned registry lease is recognized as stale after a minute, however often the share is unresponsive.
 #[test]
-fn stale_lease_is_broken_despite_intermittent_outages() {
+fn stale_registry_write_lease_is_taken_over_despite_intermittent_storage_outages() {
     for outage_len in [30, 60, 120] {
         let fixture = TempDirFixture::new();
         let no_op = || {};
@@ -34,7 +34,7 @@ fn stale_lease_is_broken_despite_intermittent_outages() {
 /// A replacement of the registry file that is refused because the file is open is retried under the same lease. If the
 /// refusal persists, the update fails and earlier updates are preserved.
 #[test]
-fn open_file_is_replaced_once_it_is_closed() {
+fn registry_update_retries_replacing_a_file_held_open_elsewhere_for_a_limited_time() {
     for (refusals, should_succeed) in [(1, true), (5, true), (10_000, false)] {
         let fixture = TempDirFixture::new();
         let no_op = || {};
@@ -61,7 +61,7 @@ fn open_file_is_replaced_once_it_is_closed() {
 /// A registry lease that could not be released during an outage blocks other processes for a minute. It must block
 /// neither the retry nor the next update of the process that left it.
 #[test]
-fn process_does_not_wait_for_its_own_abandoned_lease() {
+fn process_does_not_wait_for_a_registry_lease_it_abandoned_during_a_storage_outage() {
     let injected = (0..).take_while(|fault_at| {
         let fixture = TempDirFixture::new();
         let no_op = || {};
@@ -81,7 +81,7 @@ fn process_does_not_wait_for_its_own_abandoned_lease() {
 }
 
 #[test]
-fn registry_recovers_from_a_fault_at_every_call_of_an_update() {
+fn registry_recovers_from_a_fault_injected_at_each_file_system_call_of_an_update() {
     std::thread::scope(|scope| {
         for start in INITIAL_STATES {
             scope.spawn(move || inject_faults_at_every_call(&TempDirFixture::new, start));
@@ -93,7 +93,7 @@ fn registry_recovers_from_a_fault_at_every_call_of_an_update() {
 /// If a lease holder dies between the two renames that replace the registry on CIFS and its lease is known to be dead,
 /// the next updater restores the missing registry without waiting. The dead holder's change is included.
 #[test]
-fn registry_moved_aside_by_a_dead_holder_is_restored_immediately() {
+fn registry_file_left_moved_aside_by_a_crashed_writer_is_restored_immediately() {
     let clock = VirtualClock::new(Timestamp::now());
     let timeouts = RegistryTimeouts::default();
     let fixture = TempDirFixture::simulating_cifs();
@@ -138,7 +138,7 @@ fn registry_moved_aside_by_a_dead_holder_is_restored_immediately() {
 
 /// A commit that took effect is a success, even if its response was lost.
 #[test]
-fn update_succeeds_when_the_response_to_a_completed_call_is_lost() {
+fn registry_update_succeeds_when_the_response_to_a_completed_file_operation_is_lost() {
     let outcomes = (0..).map_while(|fault_at| {
         let fixture = TempDirFixture::new();
         let clock = VirtualClock::new(Timestamp::now());

@@ -10,7 +10,7 @@ use forest_core::registry::{Clock, SingleInstanceLock, SingleInstanceLockError, 
 const LOCK_PATH_VAR: &str = "FOREST_TEST_INSTANCE_LOCK";
 
 #[test]
-fn lock_is_inherited_through_stdin_but_not_by_spawned_children() {
+fn single_instance_lock_is_inherited_through_stdin_but_not_by_spawned_children() {
     if let Some(path) = env::var_os(LOCK_PATH_VAR) {
         return run_as_exec_successor(Path::new(&path));
     }
@@ -20,7 +20,10 @@ fn lock_is_inherited_through_stdin_but_not_by_spawned_children() {
     assert!(SingleInstanceLock::from_inherited(&path).unwrap().is_none());
 
     let mut successor = Command::new(env::current_exe().unwrap());
-    successor.args(["--exact", "instance::lock_is_inherited_through_stdin_but_not_by_spawned_children"]);
+    successor.args([
+        "--exact",
+        "instance::single_instance_lock_is_inherited_through_stdin_but_not_by_spawned_children",
+    ]);
     successor.env(LOCK_PATH_VAR, &path).stdin(lock.duplicate_for_exec().unwrap()).stdout(Stdio::null());
     let mut child = successor.spawn().unwrap();
     drop((successor, lock));

@@ -208,7 +208,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 24, ..ProptestConfig::default() })]
 
     #[test]
-    fn no_interleaving_loses_an_update(seed in any::<u64>()) {
+    fn no_interleaving_of_concurrent_registry_writers_loses_an_update(seed in any::<u64>()) {
         prop_assert_eq!(lost_updates(seed, true), Vec::<String>::new());
     }
 }
@@ -216,6 +216,6 @@ proptest! {
 /// Validates the interleaving test by showing that it detects lost registry updates if an updater can still write after
 /// losing its lease.
 #[test]
-fn some_interleaving_loses_an_update_without_fencing() {
+fn registry_writers_can_lose_an_update_if_expired_lease_holders_may_still_commit() {
     assert!((0..200).any(|seed| !lost_updates(seed, false).is_empty()));
 }

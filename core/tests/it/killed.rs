@@ -21,7 +21,7 @@ const UPDATERS: usize = 4;
 const KILLS_PER_UPDATER: usize = 25;
 
 #[test]
-fn acknowledged_updates_survive_sigkill() {
+fn acknowledged_registry_updates_survive_sigkill_of_the_writing_process() {
     if let Some(dir) = env::var_os(UPDATER_DIR_VAR) {
         run_updater(Path::new(&dir));
     }
@@ -55,7 +55,11 @@ fn acknowledged_updates_survive_sigkill() {
 /// acknowledged.
 fn run_and_kill_updater(dir: &Path) -> Vec<String> {
     let mut child = Command::new(env::current_exe().unwrap())
-        .args(["--exact", "killed::acknowledged_updates_survive_sigkill", "--nocapture"])
+        .args([
+            "--exact",
+            "killed::acknowledged_registry_updates_survive_sigkill_of_the_writing_process",
+            "--nocapture",
+        ])
         .env(UPDATER_DIR_VAR, dir)
         .stdin(Stdio::null())
         .stdout(Stdio::piped())

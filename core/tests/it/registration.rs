@@ -55,7 +55,7 @@ fn register_with_probe_result(
 }
 
 #[test]
-fn new_node_is_added_with_a_complete_entry() {
+fn registering_a_new_node_adds_a_registry_entry_with_all_fields() {
     let change = register(&Registry::empty(), &n1_registration()).unwrap();
     assert_eq!(change.action, RegistryEntryAction::Add);
     let expected = json!({
@@ -69,7 +69,7 @@ fn new_node_is_added_with_a_complete_entry() {
 }
 
 #[test]
-fn address_change_updates_the_entry_and_preserves_unknown_keys() {
+fn registering_with_a_new_ip_updates_the_nodes_entry_and_preserves_unknown_keys() {
     let existing = json!({"grove": [{"x": 1.10, "id": "n1", "ip": "10.0.0.1", "ipv4": "10.0.0.1", "status": "planting",
         "created_at": "long ago", "location": "fsn1", "metadata": {"instance": "me", "monitor_port": "1", "rack": "7"}}]});
     let change = register_with_probe_result(&registry(&existing), false).unwrap();
@@ -80,7 +80,7 @@ fn address_change_updates_the_entry_and_preserves_unknown_keys() {
 }
 
 #[test]
-fn address_of_the_other_family_from_another_program_is_preserved() {
+fn registering_an_ipv6_address_keeps_the_ipv4_address_written_by_another_program() {
     let existing =
         json!({"grove": [{"id": "n1", "ip": "fd00::9", "ipv6": "fd00::9", "ipv4": "203.0.113.7"}]});
     let entry = register(&registry(&existing), &n1_registration()).unwrap().entry;
@@ -88,7 +88,7 @@ fn address_of_the_other_family_from_another_program_is_preserved() {
 }
 
 #[test]
-fn only_non_default_ports_are_recorded() {
+fn node_registration_records_only_non_default_ports() {
     let mut other = n1_registration();
     other.ports.health = 9223;
     let change = register(&Registry::empty(), &other).unwrap();
@@ -98,7 +98,7 @@ fn only_non_default_ports_are_recorded() {
 }
 
 #[test]
-fn source_addresses_are_recorded_sorted_and_removed_when_gone() {
+fn node_registration_records_source_ips_sorted_and_removes_them_when_gone() {
     let mut multihomed = n1_registration();
     multihomed.source_addresses =
         ["2001:db8::9", "203.0.113.7", "fe80::1", "fd00::1"].map(|ip| ip.parse().unwrap()).into();
@@ -119,7 +119,7 @@ fn source_addresses_are_recorded_sorted_and_removed_when_gone() {
 }
 
 #[test]
-fn engine_version_is_recorded_and_preserved_while_unknown() {
+fn node_registration_records_the_nats_version_and_keeps_the_old_value_if_unknown() {
     let with_version =
         NodeRegistration { engine_version: Some("2.15.1".parse().unwrap()), ..n1_registration() };
     let change = register(&Registry::empty(), &with_version).unwrap();
@@ -128,7 +128,7 @@ fn engine_version_is_recorded_and_preserved_while_unknown() {
 }
 
 #[test]
-fn forest_record_tracks_the_highest_engine_version_of_its_nodes() {
+fn registry_tracks_the_highest_nats_version_among_the_nodes_of_a_cluster() {
     let old = json!([{"id": "n2", "ip": "fd00::8", "metadata": {"engine_version": "2.12.3"}}]);
     let record = json!({"forests": {"grove": {"id": "grove", "size": "small"}}, "nodes": {"grove": old}});
     let existing = Registry::parse(record.to_string().as_bytes()).unwrap();
@@ -154,7 +154,7 @@ fn forest_record_tracks_the_highest_engine_version_of_its_nodes() {
 }
 
 #[test]
-fn legacy_entry_without_an_instance_is_adopted() {
+fn registering_node_adopts_its_legacy_registry_entry_that_has_no_instance_id() {
     let existing = json!({"grove": [{"id": "n1", "ip": "fd00::7"}]});
     assert_eq!(
         register(&registry(&existing), &n1_registration()).unwrap().action,
@@ -163,7 +163,7 @@ fn legacy_entry_without_an_instance_is_adopted() {
 }
 
 #[test]
-fn same_id_from_another_instance_is_replaced_only_if_unreachable() {
+fn registration_takes_over_a_node_id_from_another_machine_only_if_it_is_unreachable() {
     let existing =
         registry(&json!({"grove": [{"id": "n1", "ip": "fd00::7", "metadata": {"instance": "other"}}]}));
     assert_eq!(register_with_probe_result(&existing, false).unwrap().action, RegistryEntryAction::Update);
@@ -176,7 +176,7 @@ fn same_id_from_another_instance_is_replaced_only_if_unreachable() {
 }
 
 #[test]
-fn cloned_machine_is_detected_by_both_sides_and_cannot_take_the_entry() {
+fn cloned_machine_is_detected_by_both_sides_and_cannot_take_the_originals_registry_entry() {
     let original = n1_registration();
     let mut clone = n1_registration();
     clone.address = "fd00::2".parse().unwrap();
@@ -208,7 +208,7 @@ fn cloned_machine_is_detected_by_both_sides_and_cannot_take_the_entry() {
 }
 
 #[test]
-fn same_address_with_another_id_is_replaced_only_if_unreachable() {
+fn registration_replaces_another_node_with_the_same_ip_only_if_it_is_unreachable() {
     let existing = registry(&json!({"grove": [{"id": "a", "ip": "fd00::a"},
         {"id": "b", "ip": "FD00:0::1", "metadata": {"instance": "other"}}]}));
     let change = register_with_probe_result(&existing, false).unwrap();
@@ -223,7 +223,7 @@ fn same_address_with_another_id_is_replaced_only_if_unreachable() {
 }
 
 #[test]
-fn same_address_with_no_or_own_instance_is_replaced_without_a_probe() {
+fn registration_replaces_a_same_ip_entry_with_no_or_own_instance_id_without_probing() {
     for metadata in [json!(null), json!({"instance": "me"})] {
         let existing = registry(
             &json!({"grove": [{"id": "b", "ip": "fd00::1", "metadata": metadata}, {"id": "n1", "ip": ""}]}),
@@ -235,7 +235,7 @@ fn same_address_with_no_or_own_instance_is_replaced_without_a_probe() {
 }
 
 #[test]
-fn probe_result_is_ignored_after_the_entry_changes() {
+fn registration_repeats_the_liveness_probe_of_a_conflicting_node_whose_ip_changed() {
     let entry =
         |ip: &str| registry(&json!({"grove": [{"id": "n1", "ip": ip, "metadata": {"instance": "other"}}]}));
     let mut registration = n1_registration();
@@ -245,7 +245,7 @@ fn probe_result_is_ignored_after_the_entry_changes() {
 }
 
 #[test]
-fn tombstone_prevents_registration() {
+fn node_marked_as_removed_cannot_register_again() {
     let node = "n1".parse().unwrap();
     let existing = Registry::parse(
         br#"{"forests":{"grove":{"size":"small","removed":null}},"nodes":{"grove":[{"id":"n1"}]}}"#,
@@ -350,7 +350,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 24, ..ProptestConfig::default() })]
 
     #[test]
-    fn unknown_data_survives_100_updates(
+    fn unknown_json_data_in_the_registry_survives_100_updates(
         root in any_registry(),
         steps in proptest::collection::vec((1..12_u8, 20..40_u8, 0..3_u16), 100),
     ) {
@@ -382,7 +382,7 @@ proptest! {
     }
 
     #[test]
-    fn registration_adds_one_entry_and_is_idempotent(root in any_registry()) {
+    fn node_registration_adds_one_registry_entry_and_is_idempotent(root in any_registry()) {
         let registry = Registry::parse(root.to_string().as_bytes()).unwrap();
         let next = register(&registry, &n1_registration()).unwrap().registry.expect("no entry has the instance yet");
         let own_entries: Vec<RegistryNodeEntry> = next.entries(&grove()).into_iter().filter(|entry| entry.id == "n1").collect();

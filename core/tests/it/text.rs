@@ -46,7 +46,7 @@ const BEFORE: &str = r#"{
 "#;
 
 #[test]
-fn hundred_updates_change_only_the_keys_they_own() {
+fn hundred_node_registrations_leave_unrelated_keys_of_the_registry_file_unchanged() {
     let fixture = TempDirFixture::new();
     fixture.write_file("registry.json", BEFORE.as_bytes());
     let clock = VirtualClock::new(Timestamp::now());
@@ -113,7 +113,7 @@ fn hundred_updates_change_only_the_keys_they_own() {
 }
 
 #[test]
-fn document_in_a_subdirectory_is_updated_and_restored_like_the_registry() {
+fn shared_json_file_in_a_subdirectory_is_updated_and_restored_like_the_registry_file() {
     let fixture = TempDirFixture::new();
     let clock = VirtualClock::new(Timestamp::now());
     let timeouts = RegistryTimeouts::default();

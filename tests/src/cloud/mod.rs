@@ -323,7 +323,7 @@ fn api_hooks(servers: &Arc<SimulatedServerPool>) -> FakeHetznerCallbacks {
     FakeHetznerCallbacks {
         server_network: Arc::new(|id| format!("{}/64", host_address(subnet_number(id), 0))),
         on_server_created: Some(Arc::new(move |id, request| {
-            on_create.track_operation(|| on_create.create(id, &request))
+            on_create.track_operation(|| on_create.create(id, &request));
         })),
         on_server_deleted: Arc::new(move |id| on_delete.track_operation(|| on_delete.delete(id))),
         ..FakeHetznerCallbacks::default()

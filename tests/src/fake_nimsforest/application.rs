@@ -15,7 +15,7 @@ use futures::stream::select_all;
 use serde_json::{Value, json};
 
 use super::library::{EmulatedGoClientError, EmulatedGoJetStreamClient};
-use super::record::NimsForestEventLogWriter;
+use super::record::NimsforestEventLogWriter;
 use super::{log, print_line};
 
 /// The subjects that NimsForest's message handlers (nims) subscribe to.
@@ -30,17 +30,17 @@ const LEAF_SUBJECTS: [&str; 6] = [
 
 /// The running application layer of the fake NimsForest.
 #[derive(Debug, Clone)]
-pub(super) struct FakeNimsForestApplication {
+pub(super) struct FakeNimsforestApplication {
     pub(super) library: EmulatedGoJetStreamClient,
-    event_log: Arc<NimsForestEventLogWriter>,
+    event_log: Arc<NimsforestEventLogWriter>,
 }
 
-impl FakeNimsForestApplication {
+impl FakeNimsforestApplication {
     /// Starts all components of the fake NimsForest except those configured in `forest.yaml`. An error holds the line
     /// that the real NimsForest would log before exiting.
     pub(super) async fn start(
         library: EmulatedGoJetStreamClient,
-        event_log: Arc<NimsForestEventLogWriter>,
+        event_log: Arc<NimsforestEventLogWriter>,
     ) -> Result<Self, String> {
         let app = Self { library, event_log };
         for (component, config) in

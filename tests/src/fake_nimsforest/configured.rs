@@ -14,25 +14,25 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::task::JoinHandle;
 
-use super::application::{FakeNimsForestApplication, observer_error};
-use super::fault::InjectedNimsForestFault;
-use super::settings::FakeNimsForestConfig;
+use super::application::{FakeNimsforestApplication, observer_error};
+use super::fault::InjectedNimsforestFault;
+use super::settings::FakeNimsforestConfig;
 use super::{log, print_line};
 
 const OK_BODY: &str = r#"{"status":"ok"}"#;
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-struct NimsForestConfigFile {
-    sources: BTreeMap<String, NimsForestSourceConfig>,
-    trees: BTreeMap<String, NimsForestTreeConfig>,
-    treehouses: BTreeMap<String, NimsForestComponentConfig>,
-    nims: BTreeMap<String, NimsForestComponentConfig>,
+struct NimsforestConfigFile {
+    sources: BTreeMap<String, NimsforestSourceConfig>,
+    trees: BTreeMap<String, NimsforestTreeConfig>,
+    treehouses: BTreeMap<String, NimsforestComponentConfig>,
+    nims: BTreeMap<String, NimsforestComponentConfig>,
 }
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-struct NimsForestSourceConfig {
+struct NimsforestSourceConfig {
     r#type: String,
     publishes: String,
     path: String,
@@ -40,7 +40,7 @@ struct NimsForestSourceConfig {
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-struct NimsForestTreeConfig {
+struct NimsforestTreeConfig {
     watches: String,
     publishes: String,
     script: PathBuf,
@@ -49,7 +49,7 @@ struct NimsForestTreeConfig {
 /// The configuration of a NimsForest component: a script for a "treehouse", or an AI prompt for a "nim".
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-struct NimsForestComponentConfig {
+struct NimsforestComponentConfig {
     script: PathBuf,
     prompt: PathBuf,
 }
@@ -61,7 +61,7 @@ fn find_config(explicit_path: Option<&Path>) -> Option<PathBuf> {
 }
 
 /// Starts the NimsForest components that are configured in `forest.yaml`, if that file exists.
-pub(super) async fn start(settings: &FakeNimsForestConfig, application: &FakeNimsForestApplication) {
+pub(super) async fn start(settings: &FakeNimsforestConfig, application: &FakeNimsforestApplication) {
     let Some(path) = find_config(settings.config.as_deref()) else { return };
     print_line(&format!("\n🌳 Loading YAML-configured runtime...\n   Config: {}", path.display()));
     let config = match read_config(&path) {
@@ -88,9 +88,9 @@ pub(super) async fn start(settings: &FakeNimsForestConfig, application: &FakeNim
     print_line(&format!("   🔧 Management API at http://{}", settings.api_address));
 }
 
-fn read_config(path: &Path) -> Result<NimsForestConfigFile, String> {
+fn read_config(path: &Path) -> Result<NimsforestConfigFile, String> {
     let text = std::fs::read_to_string(path).map_err(|err| format!("failed to read config file: {err}"))?;
-    let config: NimsForestConfigFile =
+    let config: NimsforestConfigFile =
         serde_saphyr::from_str(&text).map_err(|err| format!("failed to parse config YAML: {err}"))?;
     for (name, tree) in &config.trees {
         let missing = [("watches", tree.watches.is_empty()), ("publishes", tree.publishes.is_empty())];
@@ -102,7 +102,7 @@ fn read_config(path: &Path) -> Result<NimsForestConfigFile, String> {
 }
 
 /// Checks that the script and prompt files of the configured NimsForest components exist.
-fn check_component_files(config: &NimsForestConfigFile, config_dir: &Path) -> Result<(), String> {
+fn check_component_files(config: &NimsforestConfigFile, config_dir: &Path) -> Result<(), String> {
     let houses = config.treehouses.iter().map(|(name, component)| ("treehouse", name, &component.script));
     let nims = config.nims.iter().map(|(name, component)| ("nim", name, &component.prompt));
     for (kind, name, file) in houses.chain(nims) {
@@ -116,10 +116,10 @@ fn check_component_files(config: &NimsForestConfigFile, config_dir: &Path) -> Re
 }
 
 async fn start_trees(
-    settings: &FakeNimsForestConfig,
-    config: &NimsForestConfigFile,
+    settings: &FakeNimsforestConfig,
+    config: &NimsforestConfigFile,
     config_dir: &Path,
-    application: &FakeNimsForestApplication,
+    application: &FakeNimsforestApplication,
 ) -> Result<(), String> {
     for (name, tree) in &config.trees {
         let script = config_dir.join(&tree.script);
@@ -133,7 +133,7 @@ async fn start_trees(
         let start_error = |err: &dyn std::fmt::Display| {
             format!("failed to start tree {name}: {}", observer_error(&tree.watches, &err.to_string()))
         };
-        if settings.fault == Some(InjectedNimsForestFault::HalfStart) {
+        if settings.fault == Some(InjectedNimsforestFault::HalfStart) {
             tokio::time::sleep(settings.timeout / 2).await;
             return Err(start_error(&"context deadline exceeded"));
         }
@@ -148,9 +148,9 @@ async fn start_trees(
 /// Starts the webhook server. A webhook publishes the request body to NimsForest's input stream RIVER, and its status
 /// code shows whether that succeeded.
 async fn start_webhooks(
-    settings: &FakeNimsForestConfig,
-    config: &NimsForestConfigFile,
-    application: &FakeNimsForestApplication,
+    settings: &FakeNimsforestConfig,
+    config: &NimsforestConfigFile,
+    application: &FakeNimsforestApplication,
 ) -> Option<JoinHandle<()>> {
     let sources: Vec<_> =
         config.sources.iter().filter(|(_, source)| source.r#type == "http_webhook").collect();

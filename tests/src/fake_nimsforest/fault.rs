@@ -7,7 +7,7 @@ use std::str::FromStr;
 
 /// An injected fault that applies to one start of the fake NimsForest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum InjectedNimsForestFault {
+pub(super) enum InjectedNimsforestFault {
     /// The fake NimsForest exits with code 1 because its consumer is reported as bound although it has no subscriber.
     /// This occasionally happens after a crash.
     ConsumerBound,
@@ -31,7 +31,7 @@ pub(super) enum InjectedNimsForestFault {
     Flood,
 }
 
-impl FromStr for InjectedNimsForestFault {
+impl FromStr for InjectedNimsforestFault {
     type Err = String;
     fn from_str(text: &str) -> Result<Self, String> {
         match text {
@@ -53,7 +53,7 @@ impl FromStr for InjectedNimsForestFault {
 
 /// Removes the first line of the file at `path`, if there is one, and parses it as the name of a fault to inject, or
 /// `none`.
-pub(super) fn pop_fault(path: &Path) -> Result<Option<InjectedNimsForestFault>, String> {
+pub(super) fn pop_fault(path: &Path) -> Result<Option<InjectedNimsforestFault>, String> {
     let Ok(text) = fs::read_to_string(path) else { return Ok(None) };
     let (first, rest) = text.split_once('\n').unwrap_or((&text, ""));
     fs::write(path, rest).map_err(|err| format!("{}: {err}", path.display()))?;
@@ -68,17 +68,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn fault_names_are_parsed_and_unknown_names_are_rejected() {
-        assert_eq!("exit:3".parse(), Ok(InjectedNimsForestFault::Exit(3)));
-        assert_eq!("consumer_bound".parse(), Ok(InjectedNimsForestFault::ConsumerBound));
+    fn fake_nimsforest_parses_injected_fault_names_and_rejects_unknown_ones() {
+        assert_eq!("exit:3".parse(), Ok(InjectedNimsforestFault::Exit(3)));
+        assert_eq!("consumer_bound".parse(), Ok(InjectedNimsforestFault::ConsumerBound));
         assert!(
-            "exit:".parse::<InjectedNimsForestFault>().is_err()
-                && "nope".parse::<InjectedNimsForestFault>().is_err()
+            "exit:".parse::<InjectedNimsforestFault>().is_err()
+                && "nope".parse::<InjectedNimsforestFault>().is_err()
         );
     }
 
     #[test]
-    fn each_start_consumes_one_line_of_the_fault_file() {
+    fn each_start_of_the_fake_nimsforest_consumes_one_line_of_the_fault_injection_file() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("faults");
         assert_eq!(pop_fault(&path), Ok(None));
@@ -86,7 +86,7 @@ mod tests {
         let faults = [(); 4].map(|()| pop_fault(&path).unwrap());
         assert_eq!(
             faults,
-            [Some(InjectedNimsForestFault::Stuck), None, Some(InjectedNimsForestFault::Exit(1)), None]
+            [Some(InjectedNimsforestFault::Stuck), None, Some(InjectedNimsforestFault::Exit(1)), None]
         );
     }
 }

@@ -122,7 +122,7 @@ impl EmulatedGoJetStreamClient {
                 .and_then(|message| parse_response(&message))
             {
                 Err(EmulatedGoClientError::NoResponders) if attempts_left > 0 => {
-                    tokio::time::sleep(NO_RESPONDERS_RETRY.0).await
+                    tokio::time::sleep(NO_RESPONDERS_RETRY.0).await;
                 }
                 response => return response.map(drop),
             }

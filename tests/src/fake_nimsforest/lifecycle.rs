@@ -11,12 +11,12 @@ use serde_json::json;
 use tokio::process::Child;
 use tokio::signal::unix::{SignalKind, signal};
 
-use super::application::{FakeNimsForestApplication, observer_error};
-use super::fault::InjectedNimsForestFault;
+use super::application::{FakeNimsforestApplication, observer_error};
+use super::fault::InjectedNimsforestFault;
 use super::library::EmulatedGoJetStreamClient;
-use super::record::NimsForestEventLogWriter;
+use super::record::NimsforestEventLogWriter;
 use super::registry::{self, ForestAndNodeIds};
-use super::settings::FakeNimsForestConfig;
+use super::settings::FakeNimsforestConfig;
 use super::{configured, fail, print_line, server};
 
 /// Delay between starting the fake NimsForest's last component and reporting that the process is operational.
@@ -27,9 +27,9 @@ const SERVER_TIMEOUT_MESSAGE: &str =
     "❌ Failed to start embedded NATS server: NATS server failed to start within timeout";
 
 /// Runs the fake NimsForest until it fails or is stopped by a signal.
-pub(super) async fn run(settings: &FakeNimsForestConfig) -> ExitCode {
+pub(super) async fn run(settings: &FakeNimsforestConfig) -> ExitCode {
     print_line("🌲 Starting NimsForest...");
-    if let Some(InjectedNimsForestFault::Exit(code)) = settings.fault {
+    if let Some(InjectedNimsforestFault::Exit(code)) = settings.fault {
         return ExitCode::from(code);
     }
     let signals = match install_signal_handlers() {
@@ -43,7 +43,7 @@ pub(super) async fn run(settings: &FakeNimsForestConfig) -> ExitCode {
 }
 
 /// Loads the cluster configuration and spawns the embedded nats-server. An error holds the line to log before exiting.
-fn start(settings: &FakeNimsForestConfig) -> Result<(Child, Arc<NimsForestEventLogWriter>), String> {
+fn start(settings: &FakeNimsforestConfig) -> Result<(Child, Arc<NimsforestEventLogWriter>), String> {
     print_line("Loading cluster configuration...");
     let text = std::fs::read_to_string(&settings.node_info).ok();
     let info = registry::parse_node_info(text.as_deref(), &settings.node_info.to_string_lossy())?;
@@ -61,13 +61,13 @@ fn start(settings: &FakeNimsForestConfig) -> Result<(Child, Arc<NimsForestEventL
     }
     print_line("Starting embedded NATS server...");
     let child = spawn(settings, &info, own_ip, &peers)?;
-    let event_log = NimsForestEventLogWriter::start_run(&settings.event_log, &info.node);
+    let event_log = NimsforestEventLogWriter::start_run(&settings.event_log, &info.node);
     let event_log = event_log.map_err(|err| format!("{}: {err}", settings.event_log.display()))?;
     Ok((child, Arc::new(event_log)))
 }
 
 fn spawn(
-    settings: &FakeNimsForestConfig,
+    settings: &FakeNimsforestConfig,
     info: &ForestAndNodeIds,
     own_ip: IpAddr,
     peers: &[String],
@@ -101,12 +101,12 @@ fn install_signal_handlers() -> io::Result<UnixSignalListeners> {
 }
 
 async fn supervise(
-    settings: &FakeNimsForestConfig,
+    settings: &FakeNimsforestConfig,
     mut server: Child,
     mut signals: UnixSignalListeners,
-    event_log: Arc<NimsForestEventLogWriter>,
+    event_log: Arc<NimsforestEventLogWriter>,
 ) -> ExitCode {
-    let stoppable = settings.fault != Some(InjectedNimsForestFault::IgnoreTerm);
+    let stoppable = settings.fault != Some(InjectedNimsforestFault::IgnoreTerm);
     let mut server_running = true;
     let application = run_application(settings, server.id().unwrap_or_default(), &event_log);
     tokio::pin!(application);
@@ -135,9 +135,9 @@ async fn supervise(
 /// Starts and runs the fake NimsForest application on top of its embedded nats-server. Returns only on a fatal error,
 /// with the line to log before exiting.
 async fn run_application(
-    settings: &FakeNimsForestConfig,
+    settings: &FakeNimsforestConfig,
     server: u32,
-    event_log: &Arc<NimsForestEventLogWriter>,
+    event_log: &Arc<NimsforestEventLogWriter>,
 ) -> String {
     // Keep waiting while the server process runs, because it may only be slow on a loaded machine.
     let start = tokio::time::Instant::now();
@@ -148,7 +148,7 @@ async fn run_application(
             Err(_) => return SERVER_TIMEOUT_MESSAGE.to_owned(),
         }
     };
-    if settings.fault == Some(InjectedNimsForestFault::ServerOnly) {
+    if settings.fault == Some(InjectedNimsforestFault::ServerOnly) {
         return report_operational(event_log).await;
     }
     if let Some(line) = apply_startup_fault(settings).await {
@@ -162,44 +162,44 @@ async fn run_application(
     };
     print_line("Initializing core components...");
     let library = EmulatedGoJetStreamClient { client, total_timeout: settings.timeout / 2 };
-    let application = match FakeNimsForestApplication::start(library, Arc::clone(event_log)).await {
+    let application = match FakeNimsforestApplication::start(library, Arc::clone(event_log)).await {
         Ok(application) => application,
         Err(line) => return line,
     };
     configured::start(settings, &application).await;
-    if settings.fault == Some(InjectedNimsForestFault::Flood) {
+    if settings.fault == Some(InjectedNimsforestFault::Flood) {
         std::thread::spawn(flood_stdout);
     }
     tokio::time::sleep(OPERATIONAL_DELAY).await;
     report_operational(event_log).await
 }
 
-async fn report_operational(event_log: &NimsForestEventLogWriter) -> String {
+async fn report_operational(event_log: &NimsforestEventLogWriter) -> String {
     event_log.append("operational", json!({}));
     print_line("\n🌲 NimsForest is fully operational!");
     std::future::pending().await
 }
 
 /// Applies the injected faults that abort or block startup. Returns the line to log before exiting if one aborts it.
-async fn apply_startup_fault(settings: &FakeNimsForestConfig) -> Option<String> {
+async fn apply_startup_fault(settings: &FakeNimsforestConfig) -> Option<String> {
     match settings.fault? {
-        InjectedNimsForestFault::NoRoute => {
+        InjectedNimsforestFault::NoRoute => {
             tokio::time::sleep(settings.timeout).await;
             Some(
                 "❌ Failed to create river: failed to create stream RIVER: context deadline exceeded"
                     .to_owned(),
             )
         }
-        InjectedNimsForestFault::ConsumerBound => {
+        InjectedNimsforestFault::ConsumerBound => {
             let cause = "nats: consumer is already bound to a subscription";
             Some(format!("❌ Failed to start decomposer: failed to start decomposer: {cause}"))
         }
-        InjectedNimsForestFault::ObserverTimeout => {
+        InjectedNimsforestFault::ObserverTimeout => {
             tokio::time::sleep(settings.timeout / 2).await;
             let cause = observer_error("river.stripe.webhook", &"context deadline exceeded");
             Some(format!("❌ Failed to start payment tree: tree payment-tree {cause}"))
         }
-        InjectedNimsForestFault::Stuck => std::future::pending().await,
+        InjectedNimsforestFault::Stuck => std::future::pending().await,
         _ => None,
     }
 }

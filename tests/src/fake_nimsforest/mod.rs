@@ -17,7 +17,7 @@
 //! - Half a second later it prints `NimsForest is fully operational!`.
 //!
 //! SIGTERM and SIGINT stop it with exit code 0, SIGHUP is ignored, and SIGUSR2 starts lame duck mode. Its nats-server
-//! always exits with it. It writes an event log, which [`crate::nimsforest::NimsForestEventLog`] reads.
+//! always exits with it. It writes an event log, which [`crate::nimsforest::NimsforestEventLog`] reads.
 //!
 //! Besides NimsForest's own variables, it reads the `FAKE_NIMSFOREST_` variables of the `settings` module, including
 //! the ones that select a fault from the `fault` module.
@@ -37,7 +37,7 @@ use std::io::{self, Write};
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use settings::FakeNimsForestConfig;
+use settings::FakeNimsforestConfig;
 
 /// Runs the fake NimsForest with `args`, which exclude the binary's name.
 #[must_use]
@@ -50,7 +50,7 @@ pub fn main(args: &[OsString]) -> ExitCode {
         }
         _ => return fail("usage: fake-nimsforest [run|start]"),
     }
-    let settings = match FakeNimsForestConfig::from_env(|name| std::env::var(name).ok()) {
+    let settings = match FakeNimsforestConfig::from_env(|name| std::env::var(name).ok()) {
         Ok(settings) => settings,
         Err(err) => return fail(&err),
     };

@@ -1,5 +1,5 @@
 //! Writes the fake's event log: JSON lines that record when each run started and stopped, and which messages the
-//! application received. All nodes of a forest can append to one file. [`crate::nimsforest::NimsForestEventLog`] reads it.
+//! application received. All nodes of a forest can append to one file. [`crate::nimsforest::NimsforestEventLog`] reads it.
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -11,12 +11,12 @@ use crate::process;
 
 /// Writes the events of one fake NimsForest process to the log that tests inspect.
 #[derive(Debug)]
-pub(super) struct NimsForestEventLogWriter {
+pub(super) struct NimsforestEventLogWriter {
     file: File,
     node: String,
 }
 
-impl NimsForestEventLogWriter {
+impl NimsforestEventLogWriter {
     /// Logs the start of a fake NimsForest process, and an overlap event for every other one that is still running on
     /// any node.
     pub(super) fn start_run(path: &Path, node: &str) -> std::io::Result<Self> {

@@ -46,7 +46,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn node_info_needs_both_ids_and_ignores_the_rest() {
+    fn node_info_json_requires_forest_id_and_node_id_and_ignores_other_keys() {
         let read = |text| parse_node_info(text, "/x.json");
         let expected = ForestAndNodeIds { forest: "grove".to_owned(), node: "grove-node-1".to_owned() };
         assert_eq!(read(Some(r#"{"forest_id":"grove","node_id":"grove-node-1","a":1}"#)), Ok(expected));
@@ -61,7 +61,7 @@ mod tests {
     }
 
     #[test]
-    fn own_registry_entry_is_recognized_only_by_exact_address_text() {
+    fn fake_nimsforest_omits_itself_from_its_peers_only_if_the_ip_text_matches_exactly() {
         let own_ip = "fd00::2".parse().unwrap();
         let text = r#"{"nodes":{"grove":[{"ip":"fd00::2"},{"ip":"FD00::2"},{"ip":"10.0.0.7","ipv6":"fd00::3"},{}]}}"#;
         assert_eq!(peer_addresses(text, "grove", own_ip), ["FD00::2", "fd00::3", ""]);

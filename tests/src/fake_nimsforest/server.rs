@@ -11,7 +11,7 @@ use serde_json::Value;
 use tokio::process::{Child, Command};
 
 use super::registry::ForestAndNodeIds;
-use super::settings::FakeNimsForestConfig;
+use super::settings::FakeNimsforestConfig;
 use super::{fail, print_line};
 
 /// The argument with which the fake NimsForest re-executes itself to launch the nats-server.
@@ -32,7 +32,7 @@ pub(super) fn exec_server(parent: &str, binary: &str, config: &str) -> ExitCode 
 
 /// Starts the fake NimsForest's nats-server with routes to the peers in `routes`. Without any, it runs standalone.
 pub(super) fn spawn(
-    settings: &FakeNimsForestConfig,
+    settings: &FakeNimsforestConfig,
     info: &ForestAndNodeIds,
     own_ip: IpAddr,
     routes: &[IpAddr],
@@ -51,7 +51,7 @@ pub(super) fn spawn(
 }
 
 fn config_text(
-    settings: &FakeNimsForestConfig,
+    settings: &FakeNimsforestConfig,
     info: &ForestAndNodeIds,
     own_ip: IpAddr,
     routes: &[IpAddr],
@@ -85,7 +85,7 @@ fn config_text(
 
 /// Waits until the server accepts clients, and returns the client port from its ports file. `/varz` is not used,
 /// because it reports port 0 permanently if it is queried before the port is bound.
-pub(super) async fn client_port(settings: &FakeNimsForestConfig, server: u32) -> u16 {
+pub(super) async fn client_port(settings: &FakeNimsforestConfig, server: u32) -> u16 {
     let suffix = format!("_{server}.ports");
     loop {
         let files = std::fs::read_dir(&settings.jetstream_dir).into_iter().flatten().flatten();

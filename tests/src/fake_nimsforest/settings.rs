@@ -6,10 +6,10 @@ use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::time::Duration;
 
-use super::fault::{self, InjectedNimsForestFault};
+use super::fault::{self, InjectedNimsforestFault};
 
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct FakeNimsForestConfig {
+pub(super) struct FakeNimsforestConfig {
     /// `NATS_CLUSTER_NODE_INFO`: the path of the file with this node's forest id and node id.
     pub(super) node_info: PathBuf,
     /// `NATS_CLUSTER_REGISTRY`: the path of the registry file, which lists the peers.
@@ -41,10 +41,10 @@ pub(super) struct FakeNimsForestConfig {
     pub(super) event_log: PathBuf,
     /// The fault to inject: the first line of the file named by `FAKE_NIMSFOREST_FAULTS`, which is consumed, or else
     /// `FAKE_NIMSFOREST_FAULT`.
-    pub(super) fault: Option<InjectedNimsForestFault>,
+    pub(super) fault: Option<InjectedNimsforestFault>,
 }
 
-impl FakeNimsForestConfig {
+impl FakeNimsforestConfig {
     pub(super) fn from_env(var: impl Fn(&str) -> Option<String>) -> Result<Self, String> {
         let var = |name: &str| var(name).filter(|value| !value.is_empty());
         let text = |name: &str, default: &str| var(name).unwrap_or(default.to_owned());
@@ -99,8 +99,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn defaults_match_the_real_nimsforest() {
-        let settings = FakeNimsForestConfig::from_env(|_| None).unwrap();
+    fn fake_nimsforest_default_settings_match_the_real_nimsforest() {
+        let settings = FakeNimsforestConfig::from_env(|_| None).unwrap();
         assert_eq!(settings.node_info, PathBuf::from("/etc/nimsforest/node-info.json"));
         assert_eq!(settings.registry, PathBuf::from("/mnt/forest/registry.json"));
         assert_eq!(settings.jetstream_dir, PathBuf::from("/var/lib/nimsforest/jetstream"));

@@ -27,7 +27,7 @@ static NEXT_RANGE_START: AtomicU64 = AtomicU64::new(1_000_000);
 
 /// The statistics of a test publisher's run.
 #[derive(Debug, Clone, Default)]
-pub struct NimsForestLoadStats {
+pub struct NimsforestLoadStats {
     /// The sequence numbers of the messages that were acknowledged.
     pub acknowledged: Vec<u64>,
     /// The longest time between two JetStream publish acknowledgements.
@@ -37,13 +37,13 @@ pub struct NimsForestLoadStats {
 /// A background publisher of test messages on one simulated host. It connects to whichever nats-server currently runs
 /// there, on its current client port.
 #[derive(Debug)]
-pub struct NimsForestLoadPublisher {
+pub struct NimsforestLoadPublisher {
     stop: Arc<AtomicBool>,
     acknowledged_count: Arc<AtomicUsize>,
-    thread: JoinHandle<NimsForestLoadStats>,
+    thread: JoinHandle<NimsforestLoadStats>,
 }
 
-impl NimsForestLoadPublisher {
+impl NimsforestLoadPublisher {
     /// Starts publishing to `river.general.test` on host `n`.
     ///
     /// # Panics
@@ -75,14 +75,14 @@ impl NimsForestLoadPublisher {
     /// # Panics
     /// Panics if the publisher thread panicked.
     #[must_use]
-    pub fn stop(self) -> NimsForestLoadStats {
+    pub fn stop(self) -> NimsforestLoadStats {
         self.stop.store(true, Ordering::Relaxed);
         self.thread.join().expect("the publisher thread panicked")
     }
 }
 
-async fn publish_loop(stop: &AtomicBool, count: &AtomicUsize) -> NimsForestLoadStats {
-    let mut stats = NimsForestLoadStats::default();
+async fn publish_loop(stop: &AtomicBool, count: &AtomicUsize) -> NimsforestLoadStats {
+    let mut stats = NimsforestLoadStats::default();
     let mut connection = None;
     let mut last_ack = Instant::now();
     let first = NEXT_RANGE_START.fetch_add(1_000_000, Ordering::Relaxed);

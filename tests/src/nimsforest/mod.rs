@@ -14,8 +14,8 @@ use std::path::{Path, PathBuf};
 
 use serde_json::Value;
 
-pub use feed::{NimsForestLoadPublisher, NimsForestLoadStats, SUBJECT, river_message, stored_river_numbers};
-pub use record::{NimsForestEventLog, NimsForestProcessRun};
+pub use feed::{NimsforestLoadPublisher, NimsforestLoadStats, SUBJECT, river_message, stored_river_numbers};
+pub use record::{NimsforestEventLog, NimsforestProcessRun};
 
 use crate::client::JetStreamClient;
 use crate::netns::TestNetwork;
@@ -41,7 +41,7 @@ pub fn write_wrapper_script(path: &Path, variables: &[(&str, &str)]) {
 
 /// A test forest of fake NimsForest engines, whose nodes run on simulated hosts and use one share.
 #[derive(Debug)]
-pub struct NimsForestFixture {
+pub struct NimsforestFixture {
     // Declared first so that it is dropped first, which stops the processes on the hosts.
     /// The test forest's nodes. Node `n`, counted from 1, runs on host `n`.
     pub nodes: Vec<Node>,
@@ -55,7 +55,7 @@ pub struct NimsForestFixture {
     pub server: PathBuf,
 }
 
-impl NimsForestFixture {
+impl NimsforestFixture {
     /// Creates a test forest with `hosts` simulated hosts and no nodes.
     ///
     /// # Panics
@@ -167,8 +167,8 @@ impl NimsForestFixture {
 
     /// Returns the events that all fake NimsForest processes of this forest have logged so far.
     #[must_use]
-    pub fn event_log(&self) -> NimsForestEventLog {
-        NimsForestEventLog::read(&self.path("events.jsonl"))
+    pub fn event_log(&self) -> NimsforestEventLog {
+        NimsforestEventLog::read(&self.path("events.jsonl"))
     }
 
     /// Returns the number of NimsForest runs that became operational.
@@ -182,7 +182,7 @@ impl NimsForestFixture {
     /// Waits until every acknowledged message has reached NimsForest or is stored in its input stream RIVER, as read
     /// through host `n`. Then asserts that no two NimsForest runs overlapped.
     #[track_caller]
-    pub fn assert_no_messages_lost(&self, n: usize, stats: &NimsForestLoadStats) {
+    pub fn assert_no_messages_lost(&self, n: usize, stats: &NimsforestLoadStats) {
         let client = self.client(n);
         wait_for_value(
             &format!("all {} acknowledged messages are consumed or stored", stats.acknowledged.len()),

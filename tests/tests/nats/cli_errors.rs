@@ -41,7 +41,7 @@ fn missing_config_error_names_the_file() {
 
 #[test]
 #[ignore = "needs nats-server: make test"]
-fn usage_errors_exit_with_2() {
+fn agent_command_line_usage_errors_exit_with_code_2() {
     let grove = node_builder("grove-node-1", "/bin/true".as_ref()).prepare();
     for args in [&["regster"][..], &["register", "--dryrun"], &[]] {
         let mut command = std::process::Command::new(forest_tests::node::agent_binary());
@@ -63,7 +63,7 @@ fn status_without_an_agent_says_how_to_start_one() {
 
 #[test]
 #[ignore = "needs nats-server: make test"]
-fn status_fails_and_names_the_node_when_another_agent_responds() {
+fn status_command_fails_and_names_the_responder_if_another_nodes_agent_answers() {
     let other = node_builder("grove-node-2", &nats::server()).start();
     wait_until("the other node's agent responds", || other.get("/livez"));
     let grove = node_builder("grove-node-1", "/bin/true".as_ref()).prepare();
@@ -82,7 +82,7 @@ fn status_fails_and_names_the_node_when_another_agent_responds() {
 
 #[test]
 #[ignore = "needs nats-server: make test"]
-fn check_reports_unusable_directories_and_port_conflicts() {
+fn agent_check_command_reports_unusable_directories_and_port_conflicts() {
     let grove = node_builder("grove-node-1", "/bin/true".as_ref()).prepare();
     fs::write(grove.path("run"), "").unwrap();
     fs::write(grove.path("jetstream"), "").unwrap();
@@ -100,7 +100,7 @@ fn check_reports_unusable_directories_and_port_conflicts() {
 
 #[test]
 #[ignore = "needs nats-server: make test"]
-fn check_reports_no_failure_on_a_node_that_starts_cleanly() {
+fn agent_check_command_reports_no_failure_on_a_node_that_starts_cleanly() {
     let mut grove = node_builder("grove-node-1", &nats::server()).prepare();
     // Simulate a first start, with only `agent.yaml` and an empty mounted share.
     fs::create_dir_all(grove.registry.parent().unwrap()).unwrap();
@@ -129,7 +129,7 @@ fn check_reports_no_failure_on_a_node_that_starts_cleanly() {
 
 #[test]
 #[ignore = "needs nats-server: make test"]
-fn check_covers_every_step_and_creates_no_files() {
+fn agent_check_command_reports_on_every_startup_step_and_creates_no_files() {
     let grove = node_builder("grove-node-1", "/nonexistent/nats-server".as_ref()).prepare();
     let output = grove.run(&["check", "--json"]);
     assert_eq!(output.status.code(), Some(1));

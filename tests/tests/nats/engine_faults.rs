@@ -64,7 +64,7 @@ fn crash_loop_is_reported_with_exit_code_and_log_tail() {
 #[ignore = "needs nats-server: make test"]
 fn engine_that_ignores_sigterm_is_reported_and_killed() {
     let (mut node, engine) = start_node_with_engine(|path| {
-        write_fake_engine(path, "trap '' TERM; echo ignoring-sigterm; while :; do sleep 1; done")
+        write_fake_engine(path, "trap '' TERM; echo ignoring-sigterm; while :; do sleep 1; done");
     });
     wait_until("the engine is running", || log_tail(&node).contains("ignoring-sigterm").then_some(()));
     let pid = node.engine_pid();

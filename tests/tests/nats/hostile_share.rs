@@ -100,14 +100,14 @@ fn special_or_oversized_file_in_place_of_the_registry_is_reported() {
 
 #[test]
 #[ignore = "needs nats-server: make test"]
-fn special_or_oversized_file_in_place_of_the_cluster_record_is_reported() {
+fn special_or_oversized_file_in_place_of_the_cluster_secrets_file_is_reported() {
     assert_hostile_files_are_reported("secrets/grove.json");
 }
 
 /// The engine restarts from cached state, and keeps running when the share is restored.
 #[test]
 #[ignore = "needs nats-server: make test"]
-fn engine_restarts_while_the_share_files_are_fifos() {
+fn nats_server_restarts_from_cached_state_while_registry_and_secrets_files_are_fifos() {
     let (mut grove, engine) = healthy_node();
     let files = ["registry.json", "secrets/grove.json"].map(|name| grove.path("share").join(name));
     let good = files.each_ref().map(|path| fs::read(path).unwrap());
@@ -132,7 +132,7 @@ fn engine_restarts_while_the_share_files_are_fifos() {
 /// The engine gets at most 255 routes, and none for a registry entry without a valid port.
 #[test]
 #[ignore = "needs nats-server: make test"]
-fn peers_are_capped_when_the_registry_has_thousands_of_entries() {
+fn nats_routes_are_capped_when_the_registry_lists_thousands_of_nodes() {
     let (mut grove, engine) = healthy_node();
     // This node is never started, so nothing listens on its address.
     let other = node_builder("other", &nats::server()).prepare();

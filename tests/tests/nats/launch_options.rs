@@ -61,7 +61,7 @@ fn assert_no_canary(source: &str, text: &str) {
 
 #[test]
 #[ignore = "needs nats-server: make test"]
-fn env_values_reach_the_engine_and_do_not_leak() {
+fn configured_env_values_reach_the_nats_server_process_and_do_not_leak_elsewhere() {
     let mut grove = node_with_env();
     assert_no_canary("check", &String::from_utf8_lossy(&grove.run(&["check", "--json"]).stdout));
     grove.start();

@@ -43,7 +43,7 @@ fn single_node_becomes_healthy_and_stops_cleanly() {
 
 #[test]
 #[ignore = "needs nats-server: make test"]
-fn restarted_agent_adopts_the_engine_after_sigkill() {
+fn agent_restarted_after_sigkill_adopts_the_still_running_nats_server() {
     let server = nats::server();
     let mut grove = node_builder("grove-node-1", &server).start();
     grove.wait_until_healthy();
@@ -218,7 +218,7 @@ fn sigterm_shortly_after_sighup_always_stops_agent_and_engine() {
 
 #[test]
 #[ignore = "needs nats-server: make test"]
-fn sighup_with_a_bad_config_or_a_broken_binary_changes_nothing() {
+fn agent_reload_on_sighup_changes_nothing_with_a_bad_config_or_a_broken_binary() {
     let server = nats::server();
     let mut grove = node_builder("grove-node-1", &server).prepare();
     let binary = grove.path("forest-agent");
@@ -295,7 +295,7 @@ fn reload_reports_restart_needed_when_the_engine_config_changed() {
 
 #[test]
 #[ignore = "needs nats-server: make test"]
-fn event_stream_delivers_events_as_they_happen() {
+fn agent_http_events_endpoint_streams_events_as_they_happen() {
     let mut grove = node_builder("grove-node-1", &nats::server()).start();
     grove.wait_until_healthy();
     let mut stream = TcpStream::connect(grove.health_address()).unwrap();
@@ -313,7 +313,7 @@ fn event_stream_delivers_events_as_they_happen() {
 
 #[test]
 #[ignore = "needs nats-server: make test"]
-fn removed_node_stops_its_engine_even_if_an_earlier_step_fails() {
+fn removed_node_stops_its_nats_server_even_if_an_earlier_reconcile_step_fails() {
     let mut grove = node_builder("grove-node-1", &nats::server()).start();
     grove.wait_until_healthy();
     let engine = grove.engine_pid();
@@ -340,7 +340,7 @@ fn removed_node_stops_its_engine_even_if_an_earlier_step_fails() {
 /// no command for launching the engine yet.
 #[test]
 #[ignore = "needs nats-server: make test"]
-fn engine_that_dies_before_the_agent_has_a_launch_command_is_restarted() {
+fn adopted_nats_server_that_dies_before_the_agent_knows_how_to_launch_it_is_restarted() {
     let mut grove = node_builder("grove-node-1", &nats::server()).start();
     grove.wait_until_healthy();
     let engine = grove.engine_pid();

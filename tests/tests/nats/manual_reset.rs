@@ -13,7 +13,7 @@ const STATE_FILES: [&str; 5] = ["registry.json", "secrets.json", "cluster.json",
 
 #[test]
 #[ignore = "needs nats-server: make test"]
-fn founder_lost_remedy_resets_a_forest_that_lost_its_store() {
+fn manual_reset_instructions_recover_a_cluster_whose_first_node_lost_its_jetstream_store() {
     let mut grove = node_builder("grove-node-1", &nats::server()).start();
     grove.wait_until_healthy();
     assert_eq!(grove.stop(), Some(0));

@@ -73,7 +73,7 @@ fn all_agent_json_output_matches_its_schema() {
 
 #[test]
 #[ignore = "needs nats-server: make test"]
-fn livez_schema_rejects_invalid_documents() {
+fn json_schema_of_the_livez_endpoint_rejects_invalid_responses() {
     let good = json!({"status": "pass", "forest_id": "grove", "node_id": "grove-node-1", "instance": "i"});
     assert_matches_schema("livez", &good);
     for wrong in [

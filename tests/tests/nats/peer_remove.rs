@@ -85,7 +85,7 @@ async fn peer_remove_failing_with(description: &str) -> (String, Vec<String>) {
 
 #[tokio::test]
 #[ignore = "needs nats-server: make test"]
-async fn leader_with_a_stuck_membership_change_is_asked_to_step_down() {
+async fn meta_leader_is_asked_to_step_down_if_a_stuck_membership_change_blocks_peer_remove() {
     let (error, subjects) = peer_remove_failing_with("cluster member change is in progress").await;
     assert_eq!(subjects, [PEER_REMOVE_SUBJECT, PEER_REMOVE_SUBJECT, STEP_DOWN_SUBJECT]);
     assert!(error.contains("made the stuck meta leader n2 step down"), "{error}");
@@ -93,7 +93,7 @@ async fn leader_with_a_stuck_membership_change_is_asked_to_step_down() {
 
 #[tokio::test]
 #[ignore = "needs nats-server: make test"]
-async fn other_peer_remove_errors_are_returned_without_a_step_down() {
+async fn peer_remove_error_other_than_a_stuck_membership_change_causes_no_leader_step_down() {
     let (error, subjects) = peer_remove_failing_with("JetStream system temporarily unavailable").await;
     assert_eq!(subjects, [PEER_REMOVE_SUBJECT, PEER_REMOVE_SUBJECT]);
     assert!(error.contains("temporarily unavailable"), "{error}");
@@ -126,7 +126,7 @@ async fn reconnects_after_timeout(max_connections: usize) -> bool {
 
 #[tokio::test]
 #[ignore = "needs nats-server: make test"]
-async fn connection_is_replaced_after_a_timeout_if_the_server_accepts_another() {
+async fn nats_client_reconnects_after_a_request_timeout_if_the_server_accepts_a_new_connection() {
     assert!(reconnects_after_timeout(3).await);
     assert!(!reconnects_after_timeout(2).await);
 }

@@ -9,7 +9,7 @@ use crate::common::registrars::{NodeRegistrationFixture, with_concurrent_reader}
 
 #[test]
 #[ignore = "needs nats-server: make test"]
-fn no_entry_is_lost_when_64_nodes_register_16_at_a_time() {
+fn no_registry_entry_is_lost_when_64_nodes_register_16_at_a_time() {
     let registrars = NodeRegistrationFixture::new(64);
     let ((), reads) = with_concurrent_reader(&registrars.registry(), || {
         std::thread::scope(|scope| {
@@ -34,7 +34,7 @@ fn no_entry_is_lost_when_64_nodes_register_16_at_a_time() {
 
 #[test]
 #[ignore = "needs nats-server: make test"]
-fn dry_run_prints_the_diff_and_changes_nothing() {
+fn register_dry_run_prints_the_registry_diff_and_changes_nothing() {
     let registrars = NodeRegistrationFixture::new(1);
     let output = command::run_with_timeout(registrars.command(1).args(["--dry-run", "--json"]));
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
@@ -54,7 +54,7 @@ fn dry_run_prints_the_diff_and_changes_nothing() {
 
 #[test]
 #[ignore = "needs nats-server: make test"]
-fn unknown_keys_at_all_levels_survive_a_hundred_updates() {
+fn unknown_json_keys_at_all_levels_survive_a_hundred_registry_updates() {
     let registrars = NodeRegistrationFixture::new(1);
     let before = r#"{
   "version": 1,

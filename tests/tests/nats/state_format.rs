@@ -105,7 +105,7 @@ fn upgrade_and_reload_keep_the_agent_if_the_new_one_cannot_read_the_state() {
 
 #[test]
 #[ignore = "needs nats-server: make test"]
-fn unknown_format_on_the_share_is_reported_and_the_server_keeps_running() {
+fn unknown_registry_or_secrets_format_version_is_reported_and_nats_server_keeps_running() {
     // With this short lease timeout, the agent would replace a corrupt document within a second.
     let mut grove = node_builder("grove-node-1", &nats::server()).short_lease(500).start();
     grove.wait_until_healthy();

@@ -79,7 +79,7 @@ fn downgraded_engine_is_not_started_until_the_newer_binary_is_restored() {
 
 #[test]
 #[ignore = "needs nats-server: make test"]
-fn agent_reports_an_unsupported_engine_and_recovers_when_it_is_replaced() {
+fn agent_reports_an_outdated_nats_server_binary_and_recovers_when_it_is_replaced() {
     let dir = tempfile::tempdir().unwrap();
     let engine = dir.path().join("nats-server");
     nats::write_unsupported(&engine);
@@ -97,7 +97,7 @@ fn agent_reports_an_unsupported_engine_and_recovers_when_it_is_replaced() {
 
 #[test]
 #[ignore = "needs nats-server: make test"]
-fn agent_reports_an_unsupported_witness_and_recovers_when_it_is_replaced() {
+fn agent_reports_an_outdated_quorum_witness_binary_and_recovers_when_it_is_replaced() {
     let dir = tempfile::tempdir().unwrap();
     let witness = dir.path().join("witness");
     nats::write_unsupported(&witness);
@@ -114,7 +114,7 @@ fn agent_reports_an_unsupported_witness_and_recovers_when_it_is_replaced() {
 
 #[test]
 #[ignore = "needs nats-server: make test"]
-fn agent_check_refuses_an_unsupported_engine_witness_or_nimsforest() {
+fn agent_check_refuses_an_outdated_nats_server_quorum_witness_or_nimsforest_binary() {
     let dir = tempfile::tempdir().unwrap();
     let old = dir.path().join("nats-server");
     nats::write_unsupported(&old);
@@ -139,7 +139,7 @@ fn agent_check_refuses_an_unsupported_engine_witness_or_nimsforest() {
 
 #[test]
 #[ignore = "needs nats-server: make test"]
-fn agent_install_refuses_an_unsupported_engine() {
+fn agent_install_refuses_an_outdated_nats_server_binary() {
     let dir = tempfile::tempdir().unwrap();
     let engine = dir.path().join("nats-server");
     nats::write_unsupported(&engine);

@@ -26,7 +26,7 @@ fn node_with_witness_download(sha256: &str) -> Node {
 
 #[test]
 #[ignore = "needs nats-server: make test"]
-fn witness_binary_is_downloaded_and_started() {
+fn nats_server_binary_for_the_quorum_witness_is_downloaded_and_started() {
     permissions::with_own_umask(|clear_umask| {
         let bytes = fs::read(nats::server()).unwrap();
         let sha256: String = Sha256::digest(&bytes).iter().map(|byte| format!("{byte:02x}")).collect();
@@ -46,7 +46,7 @@ fn witness_binary_is_downloaded_and_started() {
 
 #[test]
 #[ignore = "needs nats-server: make test"]
-fn witness_binary_with_a_wrong_checksum_is_reported_and_not_installed() {
+fn quorum_witness_download_with_a_wrong_checksum_is_reported_and_not_installed() {
     let grove = node_with_witness_download(&"0".repeat(64));
     let check = wait_for_value(
         "the checksum mismatch is reported",

@@ -34,7 +34,7 @@ fn crates_have_no_forbidden_dependencies() {
 /// `make demo` builds xtask together with the two programs. Another dependency or feature could change how their shared
 /// dependencies are compiled, and a later build of the programs alone would then compile those again.
 #[test]
-fn xtask_requires_only_dependencies_of_the_two_programs() {
+fn xtask_crate_requires_only_dependencies_that_the_agent_or_cli_crate_also_has() {
     let manifests = ["agent/Cargo.toml", "cli/Cargo.toml", "xtask/Cargo.toml"].map(read);
     let [agent, cli, xtask] = manifests.each_ref().map(|manifest| {
         let section = manifest.lines().skip_while(|line| *line != "[dependencies]").skip(1);
@@ -75,7 +75,7 @@ fn modules_import_only_from_lower_layers() {
 
 /// The limit only catches a file that has clearly outgrown one subject. Split such a file; never compress its code.
 #[test]
-fn files_stay_small() {
+fn source_files_stay_within_the_line_count_limit() {
     for file in sources() {
         let limit = if file.ends_with("src/main.rs") { 60 } else { 1000 };
         let lines = read(&file).lines().count();
@@ -92,7 +92,7 @@ fn lints_are_never_suppressed_with_allow() {
 }
 
 #[test]
-fn files_are_locked_in_one_module() {
+fn only_one_source_module_uses_the_file_locking_crate() {
     let is_elsewhere = |line: &String| {
         line.contains("/src/") && !line.starts_with("tests/") && !line.starts_with(FLOCK_MODULE)
     };
@@ -102,7 +102,7 @@ fn files_are_locked_in_one_module() {
 
 /// Package sources belong in each machine's own configuration. `Cargo.lock` is exempt because Cargo generates it.
 #[test]
-fn no_file_names_the_host_of_a_package_registry() {
+fn no_repository_file_hardcodes_the_hostname_of_a_package_registry() {
     let hosts =
         [("crates", "io"), ("pypi", "org"), ("pythonhosted", "org"), ("npmjs", "org"), ("deb.debian", "org")]
             .map(|(name, domain)| format!("{name}.{domain}"));

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use forest_agent::testing::config::{AgentSettings, FirewallAllowedSources};
 use forest_cloud_init::{
-    AgentDownload, CloudInitInputs, EngineInstallSource, EngineSecretAndFileRefs, ShareLogin,
+    AgentDownloadSource, CloudInitInputs, EngineInstallSource, EngineSecretAndFileRefs, ShareLogin,
 };
 use forest_core::agent_yaml::EngineFileEntry;
 use forest_core::binary::{DownloadSource, EngineKind};
@@ -26,7 +26,10 @@ fn config_from_user_data(username: &str) -> AgentSettings {
             username: username.into(),
             password: Secret::from("correct horse"),
         },
-        agent: AgentDownload { download: download("https://box.test/forest-agent"), uses_share_login: true },
+        agent: AgentDownloadSource {
+            download: download("https://box.test/forest-agent"),
+            uses_share_login: true,
+        },
         engine: EngineInstallSource {
             kind: EngineKind::Nimsforest,
             download: Some(download("file:///mnt/forest/bin/forest")),
@@ -50,7 +53,7 @@ fn config_from_user_data(username: &str) -> AgentSettings {
 }
 
 #[test]
-fn agent_parses_the_config_from_the_user_data() {
+fn agent_parses_the_config_embedded_in_the_generated_cloud_init_user_data() {
     let settings = config_from_user_data("u12345");
     let share = settings.share.unwrap();
     assert_eq!((share.host.as_str(), share.path.as_str()), ("u12345.your-storagebox.de", "backup/morpheus"));
@@ -68,7 +71,7 @@ fn agent_parses_the_config_from_the_user_data() {
 }
 
 #[test]
-fn usernames_with_yaml_special_characters_round_trip() {
+fn share_usernames_with_yaml_special_characters_round_trip_through_cloud_init() {
     for name in [
         "007", "yes", "~", "null", "1e3", "a b", "#a", "- a", "\"", "'", "\\", "$(x)", "{a}", "é",
         "\u{2028}", " a ",

@@ -9,7 +9,7 @@ use crate::repository::{files, read, root};
 const TABLE_MARKER: &str = "<!-- The table below is generated. To update it, run: FOREST_WRITE_DOCS=1 cargo test reason_code_table -->";
 
 #[test]
-fn reason_code_table_matches_the_code() {
+fn health_reason_code_table_in_the_docs_matches_the_reason_enum() {
     let path = root().join("docs/health.md");
     let text = std::fs::read_to_string(&path).unwrap();
     let (before, _) = text.split_once(TABLE_MARKER).expect("docs/health.md should contain the table marker");
@@ -47,7 +47,7 @@ fn relative_links_and_anchors_in_the_docs_resolve() {
 }
 
 #[test]
-fn pages_named_in_the_code_exist() {
+fn documentation_pages_referenced_in_source_files_exist() {
     let mut missing = Vec::new();
     for file in files() {
         let text = std::fs::read_to_string(root().join(&file)).unwrap_or_default();
@@ -64,13 +64,15 @@ fn pages_named_in_the_code_exist() {
 
 #[test]
 fn readme_shows_the_generated_cloud_init_file() {
-    let snapshot = read("cloud-init/tests/it/snapshots/it__shape__user_data_with_minimal_options.snap");
+    let snapshot = read(
+        "cloud-init/tests/it/snapshots/it__shape__cloud_init_user_data_with_minimal_options_matches_its_snapshot.snap",
+    );
     let user_data = &snapshot[snapshot.find("#cloud-config").unwrap()..];
     assert!(read("README.md").contains(user_data.trim_end()), "README.md should contain:\n{user_data}");
 }
 
 #[test]
-fn summary_lists_every_document() {
+fn docs_table_of_contents_lists_every_markdown_page() {
     let summary = std::fs::read_to_string(root().join("docs/SUMMARY.md")).unwrap();
     for entry in std::fs::read_dir(root().join("docs")).unwrap() {
         let name = entry.unwrap().file_name().into_string().unwrap();

@@ -62,7 +62,7 @@ fn reason<T: std::fmt::Debug>(result: Result<T, HetznerApiError>) -> Reason {
 }
 
 #[tokio::test]
-async fn server_is_created_listed_and_deleted() {
+async fn hetzner_client_creates_lists_and_deletes_a_server() {
     let fake = FakeHetzner::start();
     let client = client(&fake);
     let created = client.create_server(&server("grove-node-1")).await.unwrap();
@@ -88,7 +88,7 @@ async fn server_is_created_listed_and_deleted() {
 }
 
 #[tokio::test]
-async fn all_pages_are_read() {
+async fn hetzner_client_reads_all_pages_of_a_paginated_server_list() {
     let fake = FakeHetzner::start();
     let client = client(&fake);
     for n in 0..7 {
@@ -104,7 +104,7 @@ async fn all_pages_are_read() {
 }
 
 #[tokio::test]
-async fn server_types_locations_images_and_currency_are_parsed() {
+async fn hetzner_client_parses_server_types_locations_images_and_currency() {
     let fake = FakeHetzner::start();
     let client = client(&fake);
     let types = client.server_types().await.unwrap();
@@ -158,7 +158,7 @@ async fn ssh_keys_firewalls_and_placement_groups_are_created_and_deleted() {
 }
 
 #[tokio::test]
-async fn transient_errors_are_attempted_at_most_six_times() {
+async fn hetzner_request_with_transient_errors_is_attempted_at_most_six_times() {
     for fault in [
         InjectedApiFault::Reject(409, "conflict"),
         InjectedApiFault::Reject(429, "rate_limit_exceeded"),
@@ -180,7 +180,7 @@ async fn transient_errors_are_attempted_at_most_six_times() {
 }
 
 #[tokio::test]
-async fn non_transient_errors_are_not_retried() {
+async fn non_transient_hetzner_api_errors_are_not_retried() {
     for (fault, expected) in [
         (InjectedApiFault::Reject(401, "unauthorized"), Reason::HetznerUnauthorized),
         (InjectedApiFault::Reject(403, "forbidden"), Reason::HetznerForbidden),
@@ -205,7 +205,7 @@ async fn non_transient_errors_are_not_retried() {
 }
 
 #[tokio::test]
-async fn delete_is_retried_while_the_server_is_locked() {
+async fn hetzner_server_deletion_is_retried_while_the_server_is_locked() {
     let fake = FakeHetzner::start();
     fake.project().action_duration = 9;
     let client = client(&fake);
@@ -216,7 +216,7 @@ async fn delete_is_retried_while_the_server_is_locked() {
 }
 
 #[tokio::test]
-async fn create_with_a_lost_response_does_not_duplicate_the_server() {
+async fn hetzner_create_request_with_a_lost_response_does_not_duplicate_the_server() {
     let fake = FakeHetzner::start();
     fake.inject(ApiFaultInjectionRule::on("POST", "/servers", InjectedApiFault::LostResponse));
     let err = client(&fake).create_server(&server("grove-node-1")).await.unwrap_err();
@@ -225,7 +225,7 @@ async fn create_with_a_lost_response_does_not_duplicate_the_server() {
 }
 
 #[tokio::test]
-async fn failed_action_reports_its_error() {
+async fn waiting_for_a_failed_asynchronous_hetzner_action_returns_its_error() {
     let fake = FakeHetzner::start();
     fake.project().failing_actions.push(("create_server", "resource_unavailable"));
     let client = client(&fake);
@@ -240,7 +240,7 @@ async fn failed_action_reports_its_error() {
 }
 
 #[tokio::test]
-async fn actions_are_polled_in_one_request_until_the_timeout() {
+async fn pending_hetzner_actions_are_polled_together_in_one_request_until_the_timeout() {
     let fake = FakeHetzner::start();
     fake.project().action_duration = u64::from(u32::MAX);
     let client = client(&fake);
@@ -259,7 +259,7 @@ async fn actions_are_polled_in_one_request_until_the_timeout() {
 }
 
 #[tokio::test]
-async fn hanging_request_times_out() {
+async fn hanging_hetzner_api_request_times_out() {
     let fake = FakeHetzner::start();
     fake.inject(ApiFaultInjectionRule::next_request(InjectedApiFault::Hang).always());
     let timing = HetznerApiTiming { request_timeout: Duration::from_millis(50), ..timing() };
@@ -273,7 +273,7 @@ async fn hanging_request_times_out() {
 }
 
 #[tokio::test]
-async fn refused_connection_and_invalid_token_are_reported() {
+async fn hetzner_client_reports_a_refused_connection_and_an_invalid_api_token() {
     let port = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
     let endpoint = format!("http://127.0.0.1:{port}/v1");
     let err = client_for(&endpoint, TOKEN, HetznerApiTiming::default()).locations().await.unwrap_err();
@@ -285,7 +285,7 @@ async fn refused_connection_and_invalid_token_are_reported() {
 }
 
 #[tokio::test]
-async fn exhausted_rate_limit_fails_after_a_bounded_number_of_retries() {
+async fn rate_limited_hetzner_request_fails_after_a_bounded_number_of_retries() {
     let fake = FakeHetzner::start();
     // This hourly limit refills one request per millisecond.
     fake.project().rate_limit = (3_600_000, 2);

@@ -32,7 +32,7 @@ fn install(root: &Path, check_status: u8) -> Output {
 }
 
 #[test]
-fn agent_of_a_node_is_replaced_only_by_one_that_reads_its_state() {
+fn install_script_replaces_the_agent_binary_only_if_the_new_one_can_read_the_node_state() {
     let root = tempfile::tempdir().unwrap();
     let root = root.path();
     let agent = root.join("bin/forest-agent");
@@ -52,7 +52,7 @@ fn agent_of_a_node_is_replaced_only_by_one_that_reads_its_state() {
 }
 
 #[test]
-fn state_is_not_checked_on_a_machine_that_is_not_a_node() {
+fn install_script_skips_the_state_compatibility_check_if_no_agent_config_exists() {
     let root = tempfile::tempdir().unwrap();
     for _ in 0..2 {
         let output = install(root.path(), 78);

@@ -29,7 +29,7 @@ const RETIRED_TERMS: &[(&[&str], &str)] = &[
 ];
 
 #[test]
-fn no_file_or_path_uses_a_retired_term() {
+fn no_repository_file_or_path_contains_a_word_from_the_banned_terminology_list() {
     let mut violations = Vec::new();
     for file in files().iter().filter(|file| !file.ends_with("Cargo.lock") && *file != file!()) {
         // Pictures are not UTF-8, so only their paths are checked.
@@ -45,7 +45,7 @@ fn no_file_or_path_uses_a_retired_term() {
 }
 
 #[test]
-fn retired_terms_are_found_in_prose_and_identifiers_but_not_inside_other_words() {
+fn terminology_lint_finds_banned_words_in_prose_and_identifiers_but_not_inside_other_words() {
     for line in ["The Vigil runs.", "struct EngineVigil;", "const VIGIL_TIMEOUT", "src/vigil.rs"] {
         assert_eq!(find_retired_term(line), Some(("vigil", "watchdog")), "{line}");
     }

@@ -9,7 +9,7 @@ use crate::common::faulty_engine::{assert_recovers, start_node_with_engine, writ
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn log_flood_is_reported_and_the_log_size_stays_bounded() {
+fn excessive_nats_server_log_output_is_reported_and_the_log_size_stays_bounded() {
     // The script writes 100 MB of log lines and then starts a real server.
     let server = nats::server().display().to_string();
     let body = format!("yes 'the same line over and over' | head -c 100000000\nexec {server} \"$@\"");

@@ -9,7 +9,7 @@ use crate::common::registrars::{NodeRegistrationFixture, with_concurrent_reader}
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn killed_register_commands_lose_no_entries_and_leave_no_lease() {
+fn killed_register_commands_lose_no_registry_entries_and_leave_no_stale_write_lease() {
     const ROUNDS: usize = 500;
     const CONCURRENCY: usize = 5;
     let registrars = NodeRegistrationFixture::new(ROUNDS);

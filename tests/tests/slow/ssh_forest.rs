@@ -66,7 +66,7 @@ fn ssh_forest_supports_logs_connect_upgrade_and_teardown() {
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn plant_resumes_after_a_kill_and_refuses_machines_of_another_forest() {
+fn cluster_creation_over_ssh_resumes_after_a_kill_and_refuses_machines_of_another_cluster() {
     let mut machines = machines_with_share(2);
     let line = "plant ssh root@m1 root@m2 --name grove --json --yes";
     // Nothing is sent to a host whose key is not in `known_hosts`.
@@ -111,7 +111,7 @@ fn plant_resumes_after_a_kill_and_refuses_machines_of_another_forest() {
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn upgrade_and_repair_keep_the_agent_if_the_new_one_is_refused() {
+fn upgrade_and_repair_over_ssh_keep_the_installed_agent_if_the_new_binary_is_refused() {
     let machines = machines_with_share(1);
     let _ = run_plant(&machines, "plant ssh root@m1 --name grove --json --yes").assert_exit_code(0);
     let binaries = read_registry(&machines)["forests"]["grove"]["binaries"].clone();

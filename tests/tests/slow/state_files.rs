@@ -308,7 +308,7 @@ fn agents_start_on_registry_entries_written_by_legacy_tools() {
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn joining_node_reports_secrets_lost_when_the_cluster_record_is_missing() {
+fn joining_node_reports_lost_secrets_when_the_shared_cluster_secrets_file_is_missing() {
     let mut grove = node_builder("grove-node-2", &nats::server()).prepare();
     let listed = json!([{"id": "grove-node-1", "ip": "127.9.9.9", "metadata": {"instance": "x"}}]);
     fs::create_dir(grove.path("share")).unwrap();
@@ -323,7 +323,7 @@ fn joining_node_reports_secrets_lost_when_the_cluster_record_is_missing() {
 /// tombstone is restored from a copy.
 #[test]
 #[ignore = "slow: make test-full"]
-fn node_with_a_tombstone_is_not_a_peer_even_if_it_is_listed_again() {
+fn node_marked_as_removed_is_not_a_route_peer_even_if_the_registry_lists_it_again() {
     let mut grove = node_builder("grove-node-1", &nats::server()).start();
     grove.wait_until_healthy();
     let mut registry: Value = serde_json::from_slice(&fs::read(&grove.registry).unwrap()).unwrap();

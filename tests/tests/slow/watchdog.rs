@@ -53,7 +53,7 @@ fn has_reported_hang(node: &Node) -> bool {
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn watchdog_restarts_a_frozen_engine_and_a_frozen_witness() {
+fn watchdog_restarts_a_frozen_nats_server_and_a_frozen_quorum_witness() {
     let server = nats::server();
     let mut grove = node_builder("grove-node-1", &server).config("hung_after: 2s").start();
     grove.wait_until_healthy();

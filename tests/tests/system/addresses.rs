@@ -49,7 +49,7 @@ impl AddressSelectionFixture {
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn usable_address_is_preferred_over_unusable_and_host_internal_ones() {
+fn node_ip_selection_prefers_a_usable_address_over_unusable_and_host_internal_ones() {
     let fixture = AddressSelectionFixture::new();
     let own = fixture.network.address(1).to_string();
     assert_eq!(fixture.selected_address().0, own);
@@ -97,7 +97,7 @@ fn usable_address_is_preferred_over_unusable_and_host_internal_ones() {
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn default_route_interface_is_preferred_even_if_it_is_a_bridge() {
+fn node_ip_selection_prefers_the_default_route_interface_even_if_it_is_a_bridge() {
     let fixture = AddressSelectionFixture::new();
     fixture.run_ip(&[
         "address add 203.0.113.5/24 dev eth0",
@@ -128,7 +128,7 @@ fn default_route_interface_is_preferred_even_if_it_is_a_bridge() {
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn registered_address_is_kept_while_it_exists() {
+fn node_ip_selection_keeps_the_registered_address_while_the_host_still_has_it() {
     let fixture = AddressSelectionFixture::new();
     let own = fixture.network.address(1).to_string();
     assert!(fixture.node.run(&["register"]).status.success());

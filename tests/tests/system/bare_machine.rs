@@ -11,7 +11,7 @@ use forest_tests::{executables, nats};
 /// Containers often have no machine id. The first agent then generates a replacement.
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn status_recognizes_its_agent_on_a_machine_without_a_machine_id() {
+fn status_command_recognizes_the_local_agent_on_a_host_without_etc_machine_id() {
     let mut grove = node_builder("grove-node-1", &nats::server()).prepare();
     let binary = grove.path("without-machine-id");
     let agent = agent_binary().display().to_string();
@@ -51,7 +51,7 @@ fn install_fails_with_a_clear_error_without_systemd() {
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn systemd_rates_the_exposure_of_the_agents_unit_as_low() {
+fn systemd_analyze_security_gives_the_agent_unit_a_low_exposure_score() {
     /// The highest exposure score allowed for the agent's systemd unit, on the scale of `systemd-analyze security`,
     /// from 0 (fully sandboxed) to 10.
     const MAX_EXPOSURE: f32 = 3.0;

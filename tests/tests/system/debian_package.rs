@@ -79,7 +79,7 @@ impl DebianPackageInstallFixture {
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn upgrade_is_rolled_back_if_the_new_agent_cannot_read_the_state() {
+fn debian_package_upgrade_is_rolled_back_if_the_new_agent_cannot_read_the_node_state() {
     let node = DebianPackageInstallFixture::new();
     node.assert_installed(1, &node.install(1, 1));
 
@@ -92,7 +92,7 @@ fn upgrade_is_rolled_back_if_the_new_agent_cannot_read_the_state() {
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn package_is_removed_and_uninstalls_only_a_node_whose_state_it_reads() {
+fn debian_package_removal_succeeds_but_runs_uninstall_only_if_the_node_state_is_readable() {
     for format in [1, 2] {
         let node = DebianPackageInstallFixture::new();
         node.assert_installed(1, &node.install(1, format));

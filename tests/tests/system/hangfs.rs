@@ -70,7 +70,7 @@ fn is_blocked_in_fuse(tasks: &str, name: &str) -> bool {
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn file_operations_pass_through_to_the_backing_directory() {
+fn fuse_test_filesystem_passes_file_operations_through_to_the_backing_directory() {
     let fixture = HangingFilesystemFixture::mount();
     let content: Vec<u8> = (0..300_000_u32).flat_map(u32::to_le_bytes).collect();
     let mut file = File::create_new(fixture.mounted_path("a")).unwrap();
@@ -95,7 +95,7 @@ fn file_operations_pass_through_to_the_backing_directory() {
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn directory_operations_and_renames_pass_through() {
+fn fuse_test_filesystem_passes_directory_operations_and_renames_through() {
     let fixture = HangingFilesystemFixture::mount();
     fs::create_dir(fixture.mounted_path("d")).unwrap();
     for n in 0..500 {
@@ -127,7 +127,7 @@ fn directory_operations_and_renames_pass_through() {
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
 #[expect(clippy::disallowed_methods, reason = "whether the file system locks is what is tested")]
-fn flock_is_exclusive() {
+fn flock_on_the_fuse_test_filesystem_excludes_a_second_locker() {
     let fixture = HangingFilesystemFixture::mount();
     let open = || {
         File::options().create(true).truncate(false).write(true).open(fixture.mounted_path("lock")).unwrap()
@@ -148,7 +148,7 @@ fn flock_is_exclusive() {
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn reads_hang_until_resumed_even_on_an_open_file() {
+fn hung_fuse_test_filesystem_blocks_reads_until_resumed_even_on_an_open_file() {
     let fixture = HangingFilesystemFixture::mount();
     fs::write(fixture.mounted_path("a"), "content").unwrap();
     let mut open = File::open(fixture.mounted_path("a")).unwrap();
@@ -171,7 +171,7 @@ fn reads_hang_until_resumed_even_on_an_open_file() {
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn blocked_process_can_be_killed() {
+fn process_blocked_on_the_hung_fuse_test_filesystem_can_be_killed() {
     let fixture = HangingFilesystemFixture::mount();
     fixture.fs.hang();
     let mut child = Command::new("ls").arg(fixture.fs.path()).spawn().unwrap();
@@ -186,7 +186,7 @@ fn blocked_process_can_be_killed() {
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn failing_share_returns_the_configured_errno_for_every_request() {
+fn failing_fuse_test_filesystem_returns_the_configured_errno_for_every_request() {
     let fixture = HangingFilesystemFixture::mount();
     fs::write(fixture.mounted_path("a"), "content").unwrap();
     let mut open = File::open(fixture.mounted_path("a")).unwrap();
@@ -208,7 +208,7 @@ fn failing_share_returns_the_configured_errno_for_every_request() {
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn drop_during_a_hang_fails_pending_requests_and_unmounts() {
+fn dropping_the_hung_fuse_test_filesystem_fails_pending_requests_and_unmounts_it() {
     let fixture = HangingFilesystemFixture::mount();
     fs::write(fixture.mounted_path("a"), "content").unwrap();
     let path = fixture.mounted_path("a");

@@ -20,7 +20,7 @@ fn unreachable_peers(node: &Node) -> Vec<String> {
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn partition_is_reported_on_both_sides_and_heals() {
+fn network_partition_is_reported_on_both_sides_and_the_cluster_recovers_afterwards() {
     let network = TestNetwork::new(3).unwrap();
     let share = tempfile::tempdir().unwrap();
     let server = nats::server();

@@ -32,7 +32,7 @@ fn assert_owned_by(dir: &Path, uid: u32) {
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn root_engine_switches_to_the_service_user_with_its_store_on_restart() {
+fn nats_server_run_as_root_restarts_as_the_service_user_who_then_owns_its_store() {
     let mut grove = node_builder("grove-node-1", "/nowhere".as_ref()).prepare();
     let server = grove.path("nats-server");
     executables::copy_executable(&nats::server(), &server);

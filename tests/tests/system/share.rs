@@ -97,7 +97,7 @@ fn threads_named(name: &str) -> usize {
 
 #[tokio::test]
 #[ignore = "needs root and system packages: make test-system"]
-async fn kernel_mount_errors_map_to_distinct_reasons() {
+async fn kernel_errors_when_mounting_the_network_share_map_to_distinct_reason_codes() {
     let server = TcpListener::bind("127.0.0.1:0").unwrap();
     let fixture = ShareMountFixture::new("127.0.0.1", server.local_addr().unwrap().port());
     let Fault { reason, message, .. } = fixture.step().apply().await.unwrap_err();
@@ -125,7 +125,7 @@ async fn kernel_mount_errors_map_to_distinct_reasons() {
 
 #[tokio::test]
 #[ignore = "needs root and system packages: make test-system"]
-async fn refused_port_and_unresolvable_host_are_reported_without_creating_the_mountpoint() {
+async fn share_mount_reports_a_refused_port_or_unresolvable_host_without_creating_the_mountpoint() {
     let unused_port = ports::reserve_port();
     let port = unused_port.number;
     let fixture = ShareMountFixture::new("127.0.0.1", port);
@@ -163,7 +163,7 @@ async fn any_existing_mount_at_the_mountpoint_is_used_as_the_share() {
 
 #[tokio::test]
 #[ignore = "needs root and system packages: make test-system"]
-async fn topmost_of_stacked_mounts_is_used() {
+async fn topmost_of_several_mounts_on_one_mountpoint_is_used_as_the_network_share() {
     let fixture = ShareMountFixture::new("forest.invalid", 445);
     let _lower = fixture.mount_hangfs();
     let lower = fixture.step().check().await.unwrap().mount.id;
@@ -178,7 +178,7 @@ async fn topmost_of_stacked_mounts_is_used() {
 
 #[tokio::test]
 #[ignore = "needs root and system packages: make test-system"]
-async fn hung_share_does_not_leak_threads_and_recovers() {
+async fn checking_a_hung_network_share_leaks_no_threads_and_succeeds_once_it_recovers() {
     let fixture = ShareMountFixture::new("forest.invalid", 445);
     let hangfs = fixture.mount_hangfs();
     let step = fixture.step();
@@ -203,7 +203,7 @@ async fn hung_share_does_not_leak_threads_and_recovers() {
 
 #[tokio::test]
 #[ignore = "needs root and system packages: make test-system"]
-async fn foreign_mount_that_returns_errors_is_reported_dead_and_not_unmounted() {
+async fn failing_share_mount_that_the_agent_did_not_create_is_reported_dead_and_not_unmounted() {
     let fixture = ShareMountFixture::new("forest.invalid", 445);
     let hangfs = fixture.mount_hangfs();
     let step = fixture.step();

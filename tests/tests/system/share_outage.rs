@@ -40,7 +40,7 @@ fn expected_reason() -> &'static str {
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn new_node_reports_the_mount_failure_and_starts_no_engine() {
+fn new_node_that_cannot_mount_the_network_share_reports_it_and_starts_no_nats_server() {
     let mut grove = node_builder("grove-node-1", &nats::server()).prepare();
     let _server = configure_unmountable_share(&grove);
     grove.start();
@@ -63,7 +63,7 @@ fn new_node_reports_the_mount_failure_and_starts_no_engine() {
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn node_with_cached_state_starts_without_the_share() {
+fn node_with_cached_state_starts_its_nats_server_when_the_network_share_cannot_be_mounted() {
     let mut grove = node_builder("grove-node-1", &nats::server()).start();
     grove.wait_until_healthy();
     assert_eq!(grove.stop(), Some(0));

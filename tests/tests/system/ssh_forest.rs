@@ -8,7 +8,7 @@ use crate::common::ssh::{
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn existing_machines_are_planted_grown_shrunk_and_released() {
+fn cluster_on_existing_machines_is_created_grown_shrunk_and_torn_down_over_ssh() {
     let mut machines = machines_with_share(4);
     let planted = run_plant(&machines, "plant ssh root@m1 root@m2 root@m3 --name grove --json --yes")
         .assert_exit_code(0)

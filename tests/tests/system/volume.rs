@@ -12,7 +12,7 @@ use crate::common::streams::{create_stream_with_one_message, message_count};
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn engine_is_not_started_while_its_volume_is_unmounted() {
+fn nats_server_is_not_started_while_its_jetstream_volume_is_unmounted() {
     let server = nats::server();
     let mut grove = node_builder("grove-node-1", &server).prepare();
     let data = grove.path("jetstream");
@@ -53,7 +53,7 @@ fn engine_is_not_started_while_its_volume_is_unmounted() {
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn store_without_identity_files_is_adopted_and_its_absence_is_detected() {
+fn jetstream_store_without_id_files_is_adopted_and_detected_as_missing_once_unmounted() {
     let mut grove = node_builder("grove-node-1", &nats::server()).prepare();
     let volume = SimulatedVolume::new(&grove.path("jetstream")).unwrap();
     let files = ["jetstream/forest-store.json", "state/store.json"].map(|name| grove.path(name));

@@ -108,7 +108,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn main_archive_is_preferred_to_security_and_vendor_repositories() {
+    fn apt_mirror_choice_prefers_debian_main_to_security_and_vendor_repositories() {
         let targets = "https://vendor.example/linux/debian/ bookworm stable\n\
                        https://other.example/debian/12/prod/ bookworm main\n\
                        http://mirror.example/debian-security/ bookworm-security main\n\
@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn mirror_list_of_a_cloud_image_is_accepted() {
+    fn apt_mirror_choice_accepts_the_mirror_list_file_of_a_debian_cloud_image() {
         let targets = "mirror+file:/etc/apt/mirrors/debian-security.list/ trixie-security main\n\
                        https://vendor.example/apt/ stable main\n\
                        mirror+file:/etc/apt/mirrors/debian.list/ trixie main\n";

@@ -37,7 +37,7 @@ fn file_count(directory: &Path) -> usize {
 }
 
 #[test]
-fn first_source_with_the_pinned_version_is_installed() {
+fn nats_server_is_installed_from_the_first_download_source_with_the_pinned_version() {
     let tools = tempfile::tempdir().unwrap();
 
     let binary = install_from(&[OFFLINE, OUTDATED, WORKING, TAMPERED], VERSION, tools.path()).unwrap();
@@ -48,7 +48,7 @@ fn first_source_with_the_pinned_version_is_installed() {
 }
 
 #[test]
-fn installed_binary_is_returned_without_asking_a_source() {
+fn already_installed_nats_server_binary_is_reused_without_a_download() {
     let tools = tempfile::tempdir().unwrap();
     let installed = install_from(&[WORKING], VERSION, tools.path()).unwrap();
 
@@ -56,7 +56,7 @@ fn installed_binary_is_returned_without_asking_a_source() {
 }
 
 #[test]
-fn checksum_mismatch_does_not_fall_through() {
+fn nats_server_checksum_mismatch_aborts_instead_of_trying_the_next_download_source() {
     let tools = tempfile::tempdir().unwrap();
 
     let error = install_from(&[TAMPERED, WORKING], VERSION, tools.path()).unwrap_err();
@@ -66,7 +66,7 @@ fn checksum_mismatch_does_not_fall_through() {
 }
 
 #[test]
-fn error_lists_the_reason_of_each_source() {
+fn failed_nats_server_download_lists_why_each_source_failed() {
     let tools = tempfile::tempdir().unwrap();
 
     let message = install_from(&[OFFLINE, OUTDATED], VERSION, tools.path()).unwrap_err().to_string();
@@ -77,7 +77,7 @@ fn error_lists_the_reason_of_each_source() {
 }
 
 #[test]
-fn tool_failure_is_a_verification_failure_only_if_its_output_says_so() {
+fn failed_download_command_counts_as_a_checksum_error_only_if_stderr_reports_a_mismatch() {
     let classify = |stderr: &str| {
         let error = run(Command::new("sh").args(["-c", "echo \"$0\" >&2; exit 100", stderr])).unwrap_err();
         classify_failure(error, &["Hash Sum mismatch"])

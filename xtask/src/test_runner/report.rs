@@ -109,13 +109,13 @@ mod tests {
     }
 
     #[test]
-    fn results_of_all_binaries_are_added_and_ignored_tests_do_not_count_as_passed() {
+    fn test_report_sums_all_test_binaries_and_does_not_count_ignored_tests_as_passed() {
         let output = [PASSING, FAILING, PASSING].concat();
         assert_eq!(TestReport::parse(&output, false).unwrap(), report(3, &["x::c", "x::d"]));
     }
 
     #[test]
-    fn a_failed_build_or_a_crashed_binary_is_an_error_even_among_ordinary_failures() {
+    fn test_report_treats_a_failed_build_or_crashed_binary_as_an_error_even_among_failures() {
         for output in
             [String::new(), PASSING.to_owned(), [FAILING, CRASHED].concat(), [CRASHED, FAILING].concat()]
         {
@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn a_retry_that_did_not_run_every_failed_test_changes_nothing() {
+    fn test_report_ignores_a_retry_that_did_not_rerun_every_failed_test() {
         let mut first = report(1, &["c", "d"]);
         first.apply_retry(report(1, &[]));
         assert_eq!(first, report(1, &["c", "d"]));

@@ -232,7 +232,7 @@ impl ForestModel {
                 SimulatedNatsServer { .. } => JetStreamStoreKind::Empty,
             },
             engine_running: node.engine.running,
-            witness: LocalWitnessState {
+            witness: LocalQuorumWitnessState {
                 running: witness.is_some_and(|server| server.running),
                 has_store: witness.is_some_and(|server| server.has_store),
             },
@@ -244,46 +244,46 @@ impl ForestModel {
         })
     }
 
-    fn apply_witness_plan(&mut self, node: &mut NodeModel, id: &str, plan: &WitnessLifecyclePlan) {
+    fn apply_witness_plan(&mut self, node: &mut NodeModel, id: &str, plan: &QuorumWitnessPlan) {
         match plan {
-            WitnessLifecyclePlan::NoChange | WitnessLifecyclePlan::Wait(_) => {}
-            WitnessLifecyclePlan::Absent => node.witnesses.clear(),
-            WitnessLifecyclePlan::Run(assignment) => {
+            QuorumWitnessPlan::NoChange | QuorumWitnessPlan::Wait(_) => {}
+            QuorumWitnessPlan::Absent => node.witnesses.clear(),
+            QuorumWitnessPlan::Run(assignment) => {
                 let server = node.witnesses.entry(assignment.name.clone()).or_default();
                 server.peer_removed &= server.running;
                 (server.running, server.has_store) = (true, true);
             }
-            WitnessLifecyclePlan::BootstrapWithWitness(peer) => {
+            QuorumWitnessPlan::BootstrapWithWitness(peer) => {
                 self.bootstrap_peer_overdue |= peer.is_some();
                 self.update_document(|document| {
                     document.fall_back_to_witness(&id.parse().unwrap(), peer.as_deref())
                 });
             }
-            WitnessLifecyclePlan::AssignHere => {
-                self.update_document(|document| document.assign_witness(&id.parse().unwrap()))
+            QuorumWitnessPlan::AssignHere => {
+                self.update_document(|document| document.assign_witness(&id.parse().unwrap()));
             }
-            WitnessLifecyclePlan::PeerRemoveOrphan(name) => {
+            QuorumWitnessPlan::PeerRemoveOrphan(name) => {
                 assert!(self.voters.len() > MIN_NODES_WITHOUT_WITNESS && name.starts_with('w'));
                 self.voters.remove(name);
             }
-            WitnessLifecyclePlan::MarkRetiring(assignment) => {
-                self.update_document(|document| document.retire_witness(&assignment.name))
+            QuorumWitnessPlan::MarkRetiring(assignment) => {
+                self.update_document(|document| document.retire_witness(&assignment.name));
             }
-            WitnessLifecyclePlan::StepDown(assignment) => {
+            QuorumWitnessPlan::StepDown(assignment) => {
                 assert_eq!(self.leader.as_deref(), Some(assignment.name.as_str()));
                 self.leader = self.voters.iter().find(|name| **name != assignment.name).cloned();
             }
-            WitnessLifecyclePlan::PeerRemove(assignment) => {
+            QuorumWitnessPlan::PeerRemove(assignment) => {
                 assert_ne!(self.leader.as_deref(), Some(assignment.name.as_str()));
                 assert!(self.voters.len() > MIN_NODES_WITHOUT_WITNESS);
                 self.voters.remove(&assignment.name);
                 let server = node.witnesses.entry(assignment.name.clone()).or_default();
                 server.peer_removed = server.running;
             }
-            WitnessLifecyclePlan::Stop(assignment) => {
-                node.witnesses.get_mut(&assignment.name).unwrap().running = false
+            QuorumWitnessPlan::Stop(assignment) => {
+                node.witnesses.get_mut(&assignment.name).unwrap().running = false;
             }
-            WitnessLifecyclePlan::Unassign(assignment) => {
+            QuorumWitnessPlan::Unassign(assignment) => {
                 node.witnesses.remove(&assignment.name);
                 self.update_document(|document| document.unassign_witness(&assignment.name));
             }
@@ -354,7 +354,7 @@ proptest! {
     /// Under any faults there is at most one founder and one meta group. Once the faults stop, every node is a member,
     /// and there is a witness exactly when there are fewer than three nodes.
     #[test]
-    fn forest_converges_to_one_meta_group_under_faults(
+    fn simulated_cluster_converges_to_one_meta_group_under_random_faults(
         count in 1usize..6,
         together in any::<bool>(),
         steps in proptest::collection::vec((any::<u8>(), proptest::option::weighted(0.3, faults())), 0..80),

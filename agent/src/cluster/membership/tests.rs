@@ -30,7 +30,7 @@ struct MembershipScenario {
     marker: Option<MetaGroupJoinProgress>,
     store: JetStreamStoreKind,
     engine_running: bool,
-    witness: LocalWitnessState,
+    witness: LocalQuorumWitnessState,
     peer_reports_leader: bool,
     slot_is_stale: bool,
     local_reports_leader: bool,
@@ -67,7 +67,7 @@ impl MembershipScenario {
             marker: marker("f1", MetaGroupJoinPhase::Bootstrapping),
             store: JetStreamStoreKind::Empty,
             engine_running: false,
-            witness: LocalWitnessState::default(),
+            witness: LocalQuorumWitnessState::default(),
             peer_reports_leader: false,
             slot_is_stale: false,
             local_reports_leader: false,
@@ -87,7 +87,7 @@ impl MembershipScenario {
             marker: marker("f1", MetaGroupJoinPhase::Member),
             store: JetStreamStoreKind::Clustered,
             engine_running: true,
-            witness: LocalWitnessState { running: true, has_store: true },
+            witness: LocalQuorumWitnessState { running: true, has_store: true },
             local_reports_leader: true,
             group: Some(group(node_count, &["w-n1-1"])),
             ..Self::founder()
@@ -115,10 +115,10 @@ fn group(node_count: usize, extra_members: &[&str]) -> MetaGroup {
 }
 
 #[test]
-fn founder_starts_engine_and_witness_and_becomes_a_member() {
+fn founding_node_starts_its_server_and_quorum_witness_and_is_a_member_once_a_leader_exists() {
     let plan = MembershipScenario::founder().plan();
     assert_eq!(plan.engine, EngineJoinPlan::Run);
-    assert!(matches!(plan.witness, WitnessLifecyclePlan::Run(assignment) if assignment.name == "w-n1-1"));
+    assert!(matches!(plan.witness, QuorumWitnessPlan::Run(assignment) if assignment.name == "w-n1-1"));
     let plan = MembershipScenario {
         engine_running: true,
         local_reports_leader: true,
@@ -129,7 +129,7 @@ fn founder_starts_engine_and_witness_and_becomes_a_member() {
 }
 
 #[test]
-fn bootstrapping_servers_list_no_other_nodes_until_a_leader_is_elected() {
+fn bootstrapping_servers_get_no_routes_to_other_nodes_until_a_meta_leader_is_elected() {
     let mut scenario = MembershipScenario { nodes: names(3), ..MembershipScenario::founder() };
     assert!(scenario.plan().is_bootstrapping);
     (scenario.engine_running, scenario.store) = (true, JetStreamStoreKind::NeverJoined);
@@ -145,7 +145,7 @@ fn bootstrapping_servers_list_no_other_nodes_until_a_leader_is_elected() {
 }
 
 #[test]
-fn founder_with_a_wiped_store_waits_for_a_leader_and_then_joins() {
+fn founding_node_with_a_wiped_store_waits_for_a_meta_leader_and_then_rejoins() {
     let rebuilt = MembershipScenario { marker: None, ..MembershipScenario::founder() };
     assert_eq!(rebuilt.plan().engine, EngineJoinPlan::Wait(ClusterJoinWaitReason::FounderStoreLost));
     let mut joiner = rebuilt.clone();
@@ -213,7 +213,7 @@ fn nodes_join_concurrently_with_a_raised_expected_voter_count() {
 }
 
 #[test]
-fn node_that_never_finished_joining_waits_for_a_leader_again() {
+fn node_that_never_finished_joining_the_cluster_waits_for_a_meta_leader_again() {
     let halfway = MembershipScenario {
         marker: marker("f1", MetaGroupJoinPhase::Joining),
         store: JetStreamStoreKind::NeverJoined,
@@ -223,7 +223,7 @@ fn node_that_never_finished_joining_waits_for_a_leader_again() {
 }
 
 #[test]
-fn joining_engine_stops_when_another_node_holds_the_join_slot() {
+fn joining_server_stops_when_another_node_has_the_exclusive_turn_to_join() {
     let marker = marker("f1", MetaGroupJoinPhase::Joining);
     let mut joining = MembershipScenario {
         marker,
@@ -253,14 +253,14 @@ fn joining_engine_stops_when_another_node_holds_the_join_slot() {
 }
 
 #[test]
-fn engine_does_not_start_on_a_standalone_or_previous_forest_store() {
+fn clustered_server_does_not_start_on_a_standalone_store_or_one_from_a_previous_cluster() {
     let standalone = MembershipScenario {
         store: JetStreamStoreKind::Standalone,
         peer_reports_leader: true,
         ..MembershipScenario::founder()
     };
     assert_eq!(standalone.plan().engine, EngineJoinPlan::Wait(ClusterJoinWaitReason::StandaloneStore));
-    assert_eq!(standalone.plan().witness, WitnessLifecyclePlan::Wait(ClusterJoinWaitReason::StandaloneStore));
+    assert_eq!(standalone.plan().witness, QuorumWitnessPlan::Wait(ClusterJoinWaitReason::StandaloneStore));
     let other = MembershipScenario {
         store: JetStreamStoreKind::Clustered,
         marker: marker("f0", MetaGroupJoinPhase::Member),
@@ -270,11 +270,11 @@ fn engine_does_not_start_on_a_standalone_or_previous_forest_store() {
 }
 
 #[test]
-fn the_witness_retires_step_by_step() {
+fn quorum_witness_steps_down_is_peer_removed_and_stops_once_there_are_three_nodes() {
     let assignment = record(Some("n1")).witness.unwrap();
     assert_eq!(
         MembershipScenario::healthy_with_witness(3).plan().witness,
-        WitnessLifecyclePlan::MarkRetiring(assignment)
+        QuorumWitnessPlan::MarkRetiring(assignment)
     );
     let retiring =
         MembershipScenario { record: Some(retiring_record()), ..MembershipScenario::healthy_with_witness(3) };
@@ -284,16 +284,16 @@ fn the_witness_retires_step_by_step() {
     };
     let removed = MembershipScenario { group: Some(group(3, &[])), ..retiring.clone() };
     let stopped = MembershipScenario {
-        witness: LocalWitnessState { running: false, has_store: true },
+        witness: LocalQuorumWitnessState { running: false, has_store: true },
         ..removed.clone()
     };
     let assignment = retiring_record().witness.unwrap();
-    assert_eq!(witness_leads.plan().witness, WitnessLifecyclePlan::StepDown(assignment.clone()));
-    assert_eq!(retiring.plan().witness, WitnessLifecyclePlan::PeerRemove(assignment.clone()));
-    assert_eq!(removed.plan().witness, WitnessLifecyclePlan::Stop(assignment.clone()));
-    assert_eq!(stopped.plan().witness, WitnessLifecyclePlan::Unassign(assignment));
+    assert_eq!(witness_leads.plan().witness, QuorumWitnessPlan::StepDown(assignment.clone()));
+    assert_eq!(retiring.plan().witness, QuorumWitnessPlan::PeerRemove(assignment.clone()));
+    assert_eq!(removed.plan().witness, QuorumWitnessPlan::Stop(assignment.clone()));
+    assert_eq!(stopped.plan().witness, QuorumWitnessPlan::Unassign(assignment));
     let done = MembershipScenario { record: Some(record(None)), ..stopped };
-    assert_eq!(done.plan().witness, WitnessLifecyclePlan::Absent);
+    assert_eq!(done.plan().witness, QuorumWitnessPlan::Absent);
 }
 
 /// Returns the cluster record of a forest whose witness is marked as retiring.
@@ -305,7 +305,7 @@ fn retiring_record() -> SharedClusterRecord {
 }
 
 #[test]
-fn witness_removed_while_a_node_starts_leaving_is_replaced() {
+fn quorum_witness_is_replaced_if_it_was_peer_removed_as_a_node_began_leaving() {
     let leaving = LeavingNode {
         node: "n2".to_owned(),
         since: String::new(),
@@ -318,62 +318,61 @@ fn witness_removed_while_a_node_starts_leaving_is_replaced() {
         MembershipScenario { record: Some(record), ..MembershipScenario::healthy_with_witness(3) };
     assert_eq!(
         still_voter.plan().witness,
-        WitnessLifecyclePlan::Run(assignment.clone()),
+        QuorumWitnessPlan::Run(assignment.clone()),
         "two nodes need the witness"
     );
     let peer_removed = MembershipScenario { group: Some(group(3, &[])), ..still_voter };
-    assert_eq!(peer_removed.plan().witness, WitnessLifecyclePlan::Stop(assignment.clone()));
-    let stopped =
-        MembershipScenario { witness: LocalWitnessState { running: false, has_store: true }, ..peer_removed };
-    assert_eq!(stopped.plan().witness, WitnessLifecyclePlan::Unassign(assignment.clone()));
+    assert_eq!(peer_removed.plan().witness, QuorumWitnessPlan::Stop(assignment.clone()));
+    let stopped = MembershipScenario {
+        witness: LocalQuorumWitnessState { running: false, has_store: true },
+        ..peer_removed
+    };
+    assert_eq!(stopped.plan().witness, QuorumWitnessPlan::Unassign(assignment.clone()));
     let unassigned = SharedClusterRecord { witness: None, ..stopped.record.clone().unwrap() };
     assert_eq!(
         MembershipScenario { record: Some(unassigned), ..stopped.clone() }.plan().witness,
-        WitnessLifecyclePlan::AssignHere
+        QuorumWitnessPlan::AssignHere
     );
     // A new witness is also missing from the meta group, but it must be started.
     let fresh = SharedClusterRecord {
-        witness: Some(WitnessAssignment { retiring: false, ..assignment }),
+        witness: Some(QuorumWitnessAssignment { retiring: false, ..assignment }),
         ..stopped.record.clone().unwrap()
     };
     assert!(matches!(
         MembershipScenario { record: Some(fresh), ..stopped }.plan().witness,
-        WitnessLifecyclePlan::Run(_)
+        QuorumWitnessPlan::Run(_)
     ));
 }
 
 #[test]
-fn forest_below_three_nodes_gets_a_witness_again() {
+fn cluster_that_shrinks_below_three_nodes_gets_a_quorum_witness_again() {
     let shrunk = MembershipScenario {
         nodes: names(2),
         record: Some(record(None)),
         ..MembershipScenario::healthy_with_witness(3)
     };
-    assert_eq!(shrunk.plan().witness, WitnessLifecyclePlan::AssignHere);
-    assert_eq!(
-        MembershipScenario { is_fresh: false, ..shrunk }.plan().witness,
-        WitnessLifecyclePlan::NoChange
-    );
+    assert_eq!(shrunk.plan().witness, QuorumWitnessPlan::AssignHere);
+    assert_eq!(MembershipScenario { is_fresh: false, ..shrunk }.plan().witness, QuorumWitnessPlan::NoChange);
 }
 
 #[test]
-fn missing_witness_on_a_stale_record_is_an_error_only_without_a_leader() {
+fn missing_quorum_witness_store_with_stale_cluster_state_is_an_error_only_without_a_leader() {
     // The cached record predates the witness's removal, its store is deleted, and the share is unreachable.
     let scenario = MembershipScenario {
         is_fresh: false,
-        witness: LocalWitnessState::default(),
+        witness: LocalQuorumWitnessState::default(),
         ..MembershipScenario::healthy_with_witness(3)
     };
-    assert_eq!(scenario.plan().witness, WitnessLifecyclePlan::NoChange);
+    assert_eq!(scenario.plan().witness, QuorumWitnessPlan::NoChange);
     let leaderless = MembershipScenario { local_reports_leader: false, group: None, ..scenario };
     assert_eq!(
         leaderless.plan().witness,
-        WitnessLifecyclePlan::Wait(ClusterJoinWaitReason::WitnessStoreLost("w-n1-1".to_owned()))
+        QuorumWitnessPlan::Wait(ClusterJoinWaitReason::WitnessStoreLost("w-n1-1".to_owned()))
     );
 }
 
 #[test]
-fn orphaned_witness_voter_is_peer_removed_by_the_leaders_node() {
+fn orphaned_quorum_witness_is_peer_removed_only_by_the_meta_leaders_node() {
     let mut with_orphan = group(3, &["w-n2-1"]);
     with_orphan.members[3].current = false;
     let scenario = MembershipScenario {
@@ -381,16 +380,16 @@ fn orphaned_witness_voter_is_peer_removed_by_the_leaders_node() {
         group: Some(with_orphan.clone()),
         ..MembershipScenario::healthy_with_witness(3)
     };
-    assert_eq!(scenario.plan().witness, WitnessLifecyclePlan::PeerRemoveOrphan("w-n2-1".to_owned()));
+    assert_eq!(scenario.plan().witness, QuorumWitnessPlan::PeerRemoveOrphan("w-n2-1".to_owned()));
     let other = MetaGroup { leader: "n2".to_owned(), ..with_orphan };
     assert_eq!(
         MembershipScenario { group: Some(other), ..scenario }.plan().witness,
-        WitnessLifecyclePlan::Absent
+        QuorumWitnessPlan::Absent
     );
 }
 
 #[test]
-fn lost_cluster_record_is_not_regenerated_while_other_nodes_exist() {
+fn lost_shared_cluster_state_file_is_not_regenerated_while_other_nodes_exist() {
     assert_eq!(plan_cluster_record(false, false, true), ClusterRecordSetupAction::Refuse);
     assert_eq!(plan_cluster_record(false, true, true), ClusterRecordSetupAction::RestoreFromCache);
     assert_eq!(plan_cluster_record(false, false, false), ClusterRecordSetupAction::Bootstrap);
@@ -461,7 +460,7 @@ fn scenarios() -> impl Strategy<Value = MembershipScenario> {
                 }),
                 store,
                 engine_running,
-                witness: LocalWitnessState { running, has_store },
+                witness: LocalQuorumWitnessState { running, has_store },
                 peer_reports_leader,
                 slot_is_stale,
                 local_reports_leader,
@@ -475,7 +474,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(2000))]
 
     #[test]
-    fn engine_starts_on_an_empty_store_only_to_bootstrap_or_when_a_leader_exists(mut scenario in scenarios()) {
+    fn server_starts_on_an_empty_store_only_to_bootstrap_or_when_a_meta_leader_exists(mut scenario in scenarios()) {
         scenario.engine_running = false;
         scenario.store = JetStreamStoreKind::Empty;
         let plan = scenario.plan();
@@ -493,7 +492,7 @@ proptest! {
     }
 
     #[test]
-    fn a_standalone_store_is_never_started(mut scenario in scenarios()) {
+    fn clustered_server_is_never_started_on_a_standalone_jetstream_store(mut scenario in scenarios()) {
         scenario.store = JetStreamStoreKind::Standalone;
         if scenario.record.is_some() {
             prop_assert_eq!(scenario.plan().engine, EngineJoinPlan::Wait(ClusterJoinWaitReason::StandaloneStore));
@@ -501,8 +500,8 @@ proptest! {
     }
 
     #[test]
-    fn witness_is_removed_only_by_its_host_with_three_current_nodes_and_never_as_leader(scenario in scenarios()) {
-        use WitnessLifecyclePlan::{Unassign, PeerRemove, MarkRetiring, StepDown, Stop};
+    fn quorum_witness_is_removed_only_by_its_host_with_three_current_nodes_and_never_as_leader(scenario in scenarios()) {
+        use QuorumWitnessPlan::{Unassign, PeerRemove, MarkRetiring, StepDown, Stop};
         let plan = scenario.plan().witness;
         if let MarkRetiring(assignment) | StepDown(assignment) | PeerRemove(assignment) | Stop(assignment) | Unassign(assignment) = &plan {
             let group = scenario.group.as_ref().unwrap();
@@ -521,7 +520,7 @@ proptest! {
     }
 
     #[test]
-    fn running_engine_waits_only_for_a_standalone_or_previous_forest_store(mut scenario in scenarios()) {
+    fn running_server_is_held_back_only_by_a_standalone_store_or_one_from_a_previous_cluster(mut scenario in scenarios()) {
         scenario.engine_running = true;
         if let EngineJoinPlan::Wait(wait) = scenario.plan().engine {
             prop_assert!(matches!(wait, ClusterJoinWaitReason::StandaloneStore | ClusterJoinWaitReason::BootstrapIdMismatch), "{wait:?}");
@@ -529,23 +528,23 @@ proptest! {
     }
 
     #[test]
-    fn witness_is_never_removed_based_on_a_stale_record(mut scenario in scenarios()) {
+    fn quorum_witness_is_never_removed_based_on_stale_cluster_state(mut scenario in scenarios()) {
         scenario.is_fresh = false;
         let plan = scenario.plan().witness;
-        prop_assert!(matches!(plan, WitnessLifecyclePlan::NoChange | WitnessLifecyclePlan::Run(_) | WitnessLifecyclePlan::Wait(_)), "{plan:?}");
+        prop_assert!(matches!(plan, QuorumWitnessPlan::NoChange | QuorumWitnessPlan::Run(_) | QuorumWitnessPlan::Wait(_)), "{plan:?}");
     }
 
     #[test]
-    fn witness_is_not_reported_lost_while_a_leader_exists(scenario in scenarios()) {
-        if let WitnessLifecyclePlan::Wait(ClusterJoinWaitReason::WitnessStoreLost(_)) = scenario.plan().witness {
+    fn quorum_witness_store_is_not_reported_lost_while_a_meta_leader_exists(scenario in scenarios()) {
+        if let QuorumWitnessPlan::Wait(ClusterJoinWaitReason::WitnessStoreLost(_)) = scenario.plan().witness {
             prop_assert!(!scenario.local_reports_leader && !scenario.peer_reports_leader);
         }
     }
 
     #[test]
-    fn witness_starts_on_an_empty_store_only_to_bootstrap_or_when_a_leader_exists(mut scenario in scenarios()) {
-        scenario.witness = LocalWitnessState::default();
-        if let WitnessLifecyclePlan::Run(_) = scenario.plan().witness {
+    fn quorum_witness_starts_on_an_empty_store_only_to_bootstrap_or_when_a_meta_leader_exists(mut scenario in scenarios()) {
+        scenario.witness = LocalQuorumWitnessState::default();
+        if let QuorumWitnessPlan::Run(_) = scenario.plan().witness {
             let is_bootstrapping = scenario.marker == marker("f1", MetaGroupJoinPhase::Bootstrapping);
             prop_assert!(is_bootstrapping || scenario.peer_reports_leader || scenario.local_reports_leader);
         }

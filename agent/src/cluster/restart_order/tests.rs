@@ -95,7 +95,7 @@ proptest! {
     /// In any order of checks, with or without the share or a leader, at most one node is down at a time and all nodes
     /// eventually restart.
     #[test]
-    fn all_nodes_restart_and_never_two_at_once(
+    fn rolling_restart_restarts_every_node_and_never_two_at_once(
         count in 1usize..6,
         jetstream_available in any::<bool>(),
         is_fresh in any::<bool>(),
@@ -120,7 +120,7 @@ proptest! {
 }
 
 #[test]
-fn restart_waits_for_missing_members_until_the_timeout() {
+fn rolling_restart_waits_for_missing_meta_group_members_until_the_timeout() {
     let nodes: BTreeSet<String> = ["n1", "n2", "n3"].map(str::to_owned).into();
     let member = |name: &str| MetaGroupMember { name: name.to_owned(), current: name != "n3" };
     let group = MetaGroup { leader: "n2".to_owned(), members: ["n1", "n2", "n3"].map(member).to_vec() };

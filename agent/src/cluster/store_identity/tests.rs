@@ -4,8 +4,13 @@ use super::*;
 
 const LOCAL_IDS: (&str, &str) = ("grove", "n1");
 
-fn store_marker(id: &str, node: &str, starts: u64) -> StoreOwnerMarker {
-    StoreOwnerMarker { id: id.to_owned(), forest_id: "grove".to_owned(), node_id: node.to_owned(), starts }
+fn store_marker(id: &str, node: &str, starts: u64) -> NodeStoreIdentityMarker {
+    NodeStoreIdentityMarker {
+        id: id.to_owned(),
+        forest_id: "grove".to_owned(),
+        node_id: node.to_owned(),
+        starts,
+    }
 }
 
 fn store_record(id: &str, starts: u64, on_separate_volume: bool) -> ExpectedStoreIdentity {
@@ -23,10 +28,10 @@ fn store_record(id: &str, starts: u64, on_separate_volume: bool) -> ExpectedStor
 /// Returns the inputs of the store ownership check for a meta group member whose store is on a separate volume.
 fn member_evidence<'a>(
     record: Option<&'a ExpectedStoreIdentity>,
-    marker: Option<&'a StoreOwnerMarker>,
+    marker: Option<&'a NodeStoreIdentityMarker>,
     store: JetStreamStoreKind,
-) -> StoreOwnershipEvidence<'a> {
-    StoreOwnershipEvidence {
+) -> NodeStoreIdentityEvidence<'a> {
+    NodeStoreIdentityEvidence {
         record,
         marker,
         store,
@@ -38,21 +43,21 @@ fn member_evidence<'a>(
 }
 
 #[test]
-fn store_identity_is_classified_for_each_volume_scenario() {
+fn jetstream_store_ownership_check_detects_unmounted_foreign_and_outdated_volumes() {
     let own_marker = store_marker("a", "n1", 7);
     let n2_marker = store_marker("b", "n2", 7);
     let old = store_marker("a", "n1", 3);
     let previous_marker = store_marker("z", "n1", 9);
     let known = store_record("a", 7, true);
     let accepted = store_record("c", 0, false);
-    let assert_result = |evidence: StoreOwnershipEvidence<'_>,
+    let assert_result = |evidence: NodeStoreIdentityEvidence<'_>,
                          expected: Result<bool, StoreIdentityMismatch>| {
-        assert_eq!(verify_store(&evidence), expected, "{evidence:?}")
+        assert_eq!(verify_store(&evidence), expected, "{evidence:?}");
     };
     let clustered = JetStreamStoreKind::Clustered;
     assert_result(member_evidence(Some(&known), Some(&own_marker), clustered), Ok(true));
     // The volume is unmounted. The directory under it is empty, has a store created by mistake, or has an old copy.
-    let unmounted = |evidence: StoreOwnershipEvidence<'static>| StoreOwnershipEvidence {
+    let unmounted = |evidence: NodeStoreIdentityEvidence<'static>| NodeStoreIdentityEvidence {
         on_separate_volume: false,
         ..evidence
     };
@@ -69,7 +74,7 @@ fn store_identity_is_classified_for_each_volume_scenario() {
         Err(StoreIdentityMismatch::Unrecognized),
     );
     assert_result(
-        StoreOwnershipEvidence {
+        NodeStoreIdentityEvidence {
             on_separate_volume: false,
             ..member_evidence(Some(&known), Some(&old), clustered)
         },
@@ -80,7 +85,7 @@ fn store_identity_is_classified_for_each_volume_scenario() {
     assert_result(member_evidence(Some(&store_record("a", 2, true)), Some(&own_marker), clustered), Ok(true));
     // The whole store was deliberately moved to another file system.
     assert_result(
-        StoreOwnershipEvidence {
+        NodeStoreIdentityEvidence {
             on_separate_volume: false,
             ..member_evidence(Some(&known), Some(&own_marker), clustered)
         },
@@ -100,13 +105,16 @@ fn store_identity_is_classified_for_each_volume_scenario() {
     );
     // The machine was rebuilt and kept its volume.
     assert_result(
-        StoreOwnershipEvidence { was_member: false, ..member_evidence(None, Some(&own_marker), clustered) },
+        NodeStoreIdentityEvidence {
+            was_member: false,
+            ..member_evidence(None, Some(&own_marker), clustered)
+        },
         Ok(false),
     );
     // Both identity files are lost: the store is accepted only if its meta group lists this node.
     assert_result(member_evidence(None, None, clustered), Ok(false));
     assert_result(
-        StoreOwnershipEvidence { listed_in_meta_group: false, ..member_evidence(None, None, clustered) },
+        NodeStoreIdentityEvidence { listed_in_meta_group: false, ..member_evidence(None, None, clustered) },
         Err(StoreIdentityMismatch::Unrecognized),
     );
     assert_result(
@@ -116,14 +124,14 @@ fn store_identity_is_classified_for_each_volume_scenario() {
     // A new node, or one whose store loss was accepted.
     for record in [None, Some(&accepted)] {
         assert_result(
-            StoreOwnershipEvidence {
+            NodeStoreIdentityEvidence {
                 was_member: false,
                 ..member_evidence(record, None, JetStreamStoreKind::Empty)
             },
             Ok(false),
         );
         assert_result(
-            StoreOwnershipEvidence {
+            NodeStoreIdentityEvidence {
                 was_member: false,
                 ..member_evidence(record, Some(&n2_marker), JetStreamStoreKind::Empty)
             },
@@ -135,7 +143,7 @@ fn store_identity_is_classified_for_each_volume_scenario() {
 proptest! {
     /// No server is started on another node's store, or on an empty directory where a store used to be.
     #[test]
-    fn foreign_or_missing_store_is_always_rejected(
+    fn jetstream_store_that_is_missing_or_belongs_to_another_node_is_always_rejected(
         id in "[ab]", node in "n[12]", starts in 0..4_u64, recorded_starts in 1..4_u64, has_marker: bool, empty: bool,
         was_member: bool, listed_in_meta_group: bool, on_separate_volume: bool, was_on_separate_volume: bool,
     ) {
@@ -143,7 +151,7 @@ proptest! {
         let record = store_record("a", recorded_starts, was_on_separate_volume);
         let store = if empty { JetStreamStoreKind::Empty } else { JetStreamStoreKind::Clustered };
         let marker = has_marker.then_some(&marker);
-        let evidence = StoreOwnershipEvidence { record: Some(&record), marker, store, local_ids: LOCAL_IDS, was_member, listed_in_meta_group, on_separate_volume };
+        let evidence = NodeStoreIdentityEvidence { record: Some(&record), marker, store, local_ids: LOCAL_IDS, was_member, listed_in_meta_group, on_separate_volume };
         let is_own_store = marker.is_some_and(|marker| marker.id == "a" && marker.node_id == "n1");
         if verify_store(&evidence).is_ok() {
             prop_assert!(is_own_store || (marker.is_none() && !empty && on_separate_volume == was_on_separate_volume && listed_in_meta_group));
@@ -162,9 +170,9 @@ fn settings(dir: &Path, node: &str) -> AgentSettings {
 }
 
 #[test]
-fn store_is_recognised_reported_missing_and_replaced_after_accepting_the_loss() {
+fn vanished_jetstream_store_is_reported_missing_and_replaced_once_the_loss_is_accepted() {
     let dir = tempfile::tempdir().unwrap();
-    let identity = StoreOwnershipChecker::new(&settings(dir.path(), "n1"));
+    let identity = NodeStoreIdentityChecker::new(&settings(dir.path(), "n1"));
     let data = dir.path().join("data");
     let moved_dir = dir.path().join("moved");
     for name in ["data", "state"] {
@@ -175,7 +183,7 @@ fn store_is_recognised_reported_missing_and_replaced_after_accepting_the_loss() 
     assert_eq!(identity.check(), Ok(true));
     fs::create_dir_all(data.join("jetstream/$G/streams/ORDERS")).unwrap();
     assert_eq!(identity.check(), Ok(true));
-    let other = StoreOwnershipChecker::new(&settings(dir.path(), "n2")).check().unwrap_err();
+    let other = NodeStoreIdentityChecker::new(&settings(dir.path(), "n2")).check().unwrap_err();
     assert!(other.reason == Reason::StoreMismatch && other.message.contains("n1 of forest grove"), "{other}");
 
     fs::rename(&data, &moved_dir).unwrap();
@@ -209,7 +217,7 @@ fn meta_group_membership_is_read_from_the_peers_file() {
     fs::write(peers, text).unwrap();
     for (node, listed_in_meta_group) in [("n1", true), ("n3", true), ("n4", false)] {
         assert_eq!(
-            StoreOwnershipChecker::new(&settings(dir.path(), node)).is_listed_in_meta_group(),
+            NodeStoreIdentityChecker::new(&settings(dir.path(), node)).is_listed_in_meta_group(),
             listed_in_meta_group,
             "{node}"
         );

@@ -1,14 +1,14 @@
 //! Decides whether the store on disk belongs to this node. Pure.
 
-use super::{ExpectedStoreIdentity, StoreOwnerMarker};
+use super::{ExpectedStoreIdentity, NodeStoreIdentityMarker};
 use crate::engine::store::JetStreamStoreKind;
 
 #[derive(Debug, Clone, Copy)]
-pub(super) struct StoreOwnershipEvidence<'a> {
+pub(super) struct NodeStoreIdentityEvidence<'a> {
     /// The node's record of its store, from `store.json`.
     pub(super) record: Option<&'a ExpectedStoreIdentity>,
     /// The marker file inside the store, which says which node the store belongs to.
-    pub(super) marker: Option<&'a StoreOwnerMarker>,
+    pub(super) marker: Option<&'a NodeStoreIdentityMarker>,
     pub(super) store: JetStreamStoreKind,
     /// The forest id and node id of this node.
     pub(super) local_ids: (&'a str, &'a str),
@@ -37,7 +37,7 @@ pub enum StoreIdentityMismatch {
 
 /// Returns `Ok` if the store belongs to this node or may be adopted. `Ok(false)` means that the store's identity marker
 /// file or `store.json` still has to be written.
-pub(super) fn verify_store(evidence: &StoreOwnershipEvidence<'_>) -> Result<bool, StoreIdentityMismatch> {
+pub(super) fn verify_store(evidence: &NodeStoreIdentityEvidence<'_>) -> Result<bool, StoreIdentityMismatch> {
     let previous = evidence.record.filter(|record| record.starts > 0);
     let foreign = evidence
         .marker

@@ -12,7 +12,7 @@ use crate::fault::Fault;
 use crate::state_file::{StateFile, StateFileContents, StateFileKind};
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LoadedWitnessConfig {
+pub struct LoadedQuorumWitnessConfig {
     /// Digest of the credentials and certificate in the witness's configuration.
     pub digest: String,
     /// Pid of the witness process that was running when the credentials changed, and therefore has the previous ones.
@@ -26,7 +26,7 @@ pub struct LoadedWitnessConfig {
     pub config_sha256: Option<String>,
 }
 
-impl StateFileContents for LoadedWitnessConfig {
+impl StateFileContents for LoadedQuorumWitnessConfig {
     const KIND: StateFileKind = StateFileKind::WitnessCredentials;
 }
 
@@ -35,7 +35,7 @@ impl StateFileContents for LoadedWitnessConfig {
 const CREDENTIALS_DIGEST_LEN: usize = 32;
 
 /// The state file that records which configuration and credentials the witness has loaded.
-pub type LoadedWitnessConfigFile = StateFile<LoadedWitnessConfig>;
+pub type LoadedWitnessConfigFile = StateFile<LoadedQuorumWitnessConfig>;
 
 impl LoadedWitnessConfigFile {
     /// Returns whether a different hash of the witness's credentials is recorded. Without a record, the running witness
@@ -76,14 +76,14 @@ impl LoadedWitnessConfigFile {
         if loaded.config_sha256 == config_sha256 {
             Ok(())
         } else {
-            self.write(&LoadedWitnessConfig { config_sha256, ..loaded })
+            self.write(&LoadedQuorumWitnessConfig { config_sha256, ..loaded })
         }
     }
 
     /// Records that the running witness has reloaded the configuration in `file`.
     pub fn record_reload(&self, file: &Path) -> Result<(), Fault> {
         let Some(loaded) = self.read() else { return Ok(()) };
-        self.write(&LoadedWitnessConfig {
+        self.write(&LoadedQuorumWitnessConfig {
             stale_pid: None,
             password_changed: false,
             config_sha256: sha256_of(file),
@@ -105,7 +105,7 @@ impl LoadedWitnessConfigFile {
                 || loaded.password_changed && loaded.stale_pid == running_pid
         });
         let stale_pid = previous.and(running_pid);
-        self.write(&LoadedWitnessConfig {
+        self.write(&LoadedQuorumWitnessConfig {
             digest: digest.to_owned(),
             stale_pid,
             password_changed,
@@ -125,7 +125,7 @@ mod tests {
     use crate::state_file::tests::settings;
 
     #[test]
-    fn a_process_is_current_until_its_configuration_changes() {
+    fn quorum_witness_process_is_up_to_date_until_its_config_file_changes() {
         let dir = tempfile::tempdir().unwrap();
         let loaded = LoadedWitnessConfigFile::new(&settings(dir.path()));
         let file = dir.path().join("witness.conf");
@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn certificate_change_allows_a_reload_but_password_change_does_not() {
+    fn quorum_witness_is_reloaded_for_a_new_certificate_but_restarted_for_a_new_password() {
         let dir = tempfile::tempdir().unwrap();
         let file = LoadedWitnessConfigFile::new(&settings(dir.path()));
         let digest =
@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_process_running_during_a_credential_change_is_stale() {
+    fn only_the_quorum_witness_process_running_during_a_credential_change_is_marked_stale() {
         let dir = tempfile::tempdir().unwrap();
         let file = LoadedWitnessConfigFile::new(&settings(dir.path()));
         assert!(!file.has_different_digest("a"));

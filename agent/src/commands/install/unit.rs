@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn units_use_the_given_executable_and_config() {
+    fn systemd_units_use_the_given_executable_and_config_paths() {
         assert_eq!(
             render_units("", DEFAULT_EXECUTABLE, DEFAULT_CONFIG),
             [MOUNT_SOCKET_UNIT, MOUNT_HELPER_UNIT, AGENT_UNIT]
@@ -156,14 +156,14 @@ mod tests {
     }
 
     #[test]
-    fn executable_path_with_special_characters_is_rejected() {
+    fn systemd_unit_rendering_rejects_an_executable_path_with_special_characters() {
         let settings = AgentSettings::parse("forest_id: f\nnode_id: n\n", Path::new("agent.yaml")).unwrap();
         let err = render_all(&settings, Path::new("/opt/my agent"), Path::new(DEFAULT_CONFIG)).unwrap_err();
         assert!(err.to_string().contains("/opt/my agent"));
     }
 
     #[test]
-    fn sandbox_allows_configured_paths_but_never_lists_the_mountpoint() {
+    fn systemd_sandbox_makes_configured_paths_writable_but_never_lists_the_share_mountpoint() {
         let share = |mountpoint: &str| {
             render_agent_unit(&format!("share: {{ source: //h/s, username: u, mountpoint: {mountpoint} }}\n"))
         };

@@ -58,7 +58,7 @@ mod tests {
     const RUNTIME_FAILURE_LINE: &str = "2026/12/17 20:00:01 ⚠️  Failed to start runtime forest: failed to start tree chat: context deadline exceeded";
 
     #[test]
-    fn most_severe_warning_is_reported_with_its_log_line() {
+    fn most_severe_warning_in_the_nimsforest_log_is_reported_with_its_line() {
         let warning_in = |lines: &[&str]| {
             find_nimsforest_warning(&lines.iter().map(|line| (*line).to_owned()).collect::<Vec<_>>())
         };
@@ -77,7 +77,7 @@ mod tests {
     }
 
     #[test]
-    fn log_lines_are_classified_as_start_retained_or_transient() {
+    fn server_log_lines_are_classified_as_run_start_significant_or_ordinary() {
         assert_eq!(classify_line("🌲 Starting NimsForest..."), LogLineClass::RunStart);
         assert_eq!(
             classify_line("[7] 2026/11/22 21:09:51.320897 [INF] Starting nats-server"),

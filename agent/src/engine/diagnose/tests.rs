@@ -29,7 +29,7 @@ fn nimsforest_fault(line: &str) -> Fault {
 }
 
 #[test]
-fn port_in_use_is_reported_with_its_address() {
+fn bind_error_in_the_server_log_is_diagnosed_as_port_in_use_with_its_address() {
     for (line, ip, port) in [
         (
             r#"[FTL] Error listening on port: 127.0.0.1:14333, "listen tcp 127.0.0.1:14333: bind: address already in use""#,
@@ -56,7 +56,7 @@ fn port_in_use_is_reported_with_its_address() {
 }
 
 #[test]
-fn port_in_use_is_reported_with_its_owner() {
+fn port_in_use_diagnosis_names_the_process_that_holds_the_port() {
     let owner = PortOwner::Process { pid: 123, name: "nginx".to_owned() };
     let fault = diagnose(&EngineExitEvidence {
         kind: EngineKind::NatsServer,
@@ -69,7 +69,7 @@ fn port_in_use_is_reported_with_its_owner() {
 }
 
 #[test]
-fn each_known_line_has_its_reason_and_is_quoted() {
+fn each_known_fatal_server_log_line_maps_to_its_reason_code_and_is_quoted() {
     for (reason, line, quoted) in [
         (
             Reason::EngineListen,
@@ -106,7 +106,7 @@ fn each_known_line_has_its_reason_and_is_quoted() {
 }
 
 #[test]
-fn full_store_is_detected_while_the_engine_runs() {
+fn full_jetstream_disk_is_detected_from_the_log_of_the_running_server() {
     let disk_full_line = "[31181] 2026/11/22 21:33:01.043086 [ERR] Filestore [S] Critical write error: \
                 write /srv/js/jetstream/$G/streams/S/msgs/1.blk: no space left on device";
     let lines = log_tail(&[START_LINE, disk_full_line, "[INF] something else"]);
@@ -123,7 +123,7 @@ fn full_store_is_detected_while_the_engine_runs() {
 }
 
 #[test]
-fn the_first_line_of_a_go_panic_is_quoted() {
+fn server_crash_diagnosis_quotes_the_first_line_of_a_go_panic() {
     let line = "fatal error: failed to reserve page summary memory";
     let fault = fault_of(EngineKind::NatsServer, &[START_LINE, line, "", "runtime stack:"]);
     assert_eq!(fault.reason, Reason::EngineExited);
@@ -131,7 +131,7 @@ fn the_first_line_of_a_go_panic_is_quoted() {
 }
 
 #[test]
-fn rejected_config_is_diagnosed_without_a_start_line() {
+fn rejected_nats_config_is_diagnosed_from_a_log_without_a_server_startup_line() {
     let rejection_line = "nats-server: bad.conf:1:0: unknown field \"jetstreem\"";
     let fault = fault_of(EngineKind::NatsServer, &[rejection_line, ""]);
     assert_eq!(fault.reason, Reason::EngineConfigRefused);
@@ -139,7 +139,7 @@ fn rejected_config_is_diagnosed_without_a_start_line() {
 }
 
 #[test]
-fn nimsforest_errors_have_their_own_reason_codes() {
+fn known_nimsforest_startup_errors_in_the_log_map_to_their_own_reason_codes() {
     for (reason, line) in [
         (
             Reason::NimsforestWorkQueue,
@@ -180,7 +180,7 @@ fn nimsforest_errors_have_their_own_reason_codes() {
 }
 
 #[test]
-fn port_in_use_takes_precedence_over_the_resulting_timeout() {
+fn exit_diagnosis_prefers_port_in_use_over_the_resulting_startup_timeout() {
     let fault = fault_of(
         EngineKind::Nimsforest,
         &[
@@ -194,7 +194,7 @@ fn port_in_use_takes_precedence_over_the_resulting_timeout() {
 }
 
 #[test]
-fn errors_from_a_previous_run_are_ignored() {
+fn server_exit_diagnosis_ignores_log_errors_from_a_previous_run() {
     let fault = fault_of(
         EngineKind::NatsServer,
         &[
@@ -208,7 +208,7 @@ fn errors_from_a_previous_run_are_ignored() {
 }
 
 #[test]
-fn unknown_failure_reports_the_exit_status_and_last_error_line() {
+fn unrecognized_server_failure_is_reported_with_the_exit_status_and_last_logged_error() {
     let fault = fault_of(EngineKind::Nimsforest, &["❌ something new", "goodbye\u{1b}[0m"]);
     assert_eq!(fault.reason, Reason::EngineExited);
     assert_eq!(fault.message, "nimsforest exited with code 1; from its log: \"❌ something new\"");
@@ -220,7 +220,7 @@ fn unknown_failure_reports_the_exit_status_and_last_error_line() {
 }
 
 #[test]
-fn sigkill_and_failed_spawn_are_reported() {
+fn server_exit_diagnosis_reports_sigkill_and_failure_to_spawn() {
     let mut evidence = EngineExitEvidence {
         kind: EngineKind::NatsServer,
         exit: None,
@@ -236,7 +236,7 @@ fn sigkill_and_failed_spawn_are_reported() {
 }
 
 #[test]
-fn long_lines_are_truncated() {
+fn long_log_lines_are_truncated_when_quoted_in_a_server_exit_diagnosis() {
     let fault = fault_of(EngineKind::NatsServer, &[&"x".repeat(5000)]);
     assert!(fault.message.chars().count() < MAX_QUOTE_CHARS + 80, "{}", fault.message.len());
 }

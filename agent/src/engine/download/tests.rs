@@ -55,7 +55,7 @@ impl TempDownloadDir {
 }
 
 #[test]
-fn missing_parent_directories_are_created() {
+fn binary_download_creates_missing_parent_directories_of_the_target() {
     let dir = tempfile::tempdir().unwrap();
     let source = dir.path().join("source");
     fs::write(&source, "program").unwrap();
@@ -79,7 +79,7 @@ async fn valid_download_is_installed_as_an_executable() {
 }
 
 #[tokio::test]
-async fn digest_mismatch_is_rejected_and_reports_both_digests() {
+async fn download_with_a_wrong_sha256_is_rejected_and_the_error_shows_both_digests() {
     let target_dir = TempDownloadDir::with_existing_binary();
     let fault = target_dir
         .fetch(serve(http_response("200 OK", 3, b"bad")), b"good", DownloadLimits::default())
@@ -116,7 +116,7 @@ async fn failed_download_keeps_the_existing_binary() {
 }
 
 #[tokio::test]
-async fn https_finds_a_crypto_provider() {
+async fn https_download_fails_cleanly_instead_of_panicking_for_lack_of_a_tls_crypto_provider() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("https://{}/engine", listener.local_addr().unwrap()).parse().unwrap();
     std::thread::spawn(move || drop(listener.accept()));
@@ -138,7 +138,7 @@ async fn download_times_out_when_the_server_stalls() {
 }
 
 #[test]
-fn a_file_is_copied_like_a_download() {
+fn binary_from_a_file_url_is_checksummed_and_installed_like_an_http_download() {
     let target_dir = TempDownloadDir::with_existing_binary();
     let mut download = DownloadSource {
         url: "file:///mnt/forest/bin/engine".parse().unwrap(),

@@ -47,7 +47,7 @@ fn engine_role() -> NatsServerKind<'static> {
 }
 
 #[test]
-fn engine_config_matches_the_snapshot() {
+fn rendered_nats_server_config_matches_the_snapshot() {
     let routes = ["[fd00::2]:6222".parse().unwrap(), "10.0.0.3:6222".parse().unwrap()];
     insta::assert_snapshot!(render(Path::new("/var/lib/nimsforest/jetstream"), engine_role(), &routes), @r#"
     # written by forest-agent; changes are overwritten
@@ -82,18 +82,18 @@ fn engine_config_matches_the_snapshot() {
 }
 
 #[test]
-fn a_witness_has_no_tag_and_no_monitor() {
+fn quorum_witness_config_has_no_server_tags_and_no_monitoring_port() {
     let text = render(Path::new("/x"), NatsServerKind::Witness, &[]);
     assert!(!text.contains("server_tags") && !text.contains("http"), "{text}");
     assert!(text.contains("unique_tag: \"node:\""));
 }
 
-fn external_user(name: &str, permissions: UserPermissions) -> ExternalUser {
+fn external_user(name: &str, permissions: UserPermissions) -> ExternalNatsUser {
     let key = "UDXU4RCSJNZOIQHZNWXHXORDPRTGNJAHAHFRGZNEEJCPQTT2M7NLCNF4";
-    ExternalUser { name: name.parse().unwrap(), key: key.parse().unwrap(), permissions }
+    ExternalNatsUser { name: name.parse().unwrap(), key: key.parse().unwrap(), permissions }
 }
 
-fn limited_user(name: &str, publish: &[&str], subscribe: &[&str], respond: &[&str]) -> ExternalUser {
+fn limited_user(name: &str, publish: &[&str], subscribe: &[&str], respond: &[&str]) -> ExternalNatsUser {
     let lists = SubjectAllowLists {
         publish: publish.iter().map(|subject| subject.parse().unwrap()).collect(),
         subscribe: subscribe.iter().map(|subject| subject.parse().unwrap()).collect(),
@@ -103,7 +103,7 @@ fn limited_user(name: &str, publish: &[&str], subscribe: &[&str], respond: &[&st
 }
 
 #[test]
-fn responder_gets_publish_permissions_on_inboxes_instead_of_allow_responses() {
+fn responding_nats_user_gets_publish_permission_on_inboxes_instead_of_allow_responses() {
     let user = limited_user("clock", &["ticks"], &["time"], &["_INBOX", "_INBOX_shop"]);
     assert_eq!(
         render_permissions(&user),
@@ -112,7 +112,7 @@ fn responder_gets_publish_permissions_on_inboxes_instead_of_allow_responses() {
 }
 
 #[test]
-fn limited_user_with_empty_lists_may_only_subscribe_to_its_inbox() {
+fn nats_user_with_empty_permission_lists_may_only_subscribe_to_its_own_inbox() {
     assert_eq!(
         render_permissions(&limited_user("idle", &[], &[], &[])),
         r#", permissions: {publish: {deny: [">"]}, subscribe: {allow: ["_INBOX_idle.>"]}}"#
@@ -120,7 +120,7 @@ fn limited_user_with_empty_lists_may_only_subscribe_to_its_inbox() {
 }
 
 #[test]
-fn ingress_server_config_lists_each_user_with_its_permissions() {
+fn nats_config_for_external_clients_lists_each_user_with_its_permissions() {
     let users = [
         external_user("app", UserPermissions::Unrestricted),
         limited_user("shop", &["orders.>"], &[], &[]),
@@ -198,7 +198,7 @@ fn loopback_client_port_is_not_advertised_in_a_nimsforest_cluster() {
 }
 
 #[test]
-fn config_includes_the_client_gate_file_only_when_enabled() {
+fn nats_config_includes_the_client_blocking_file_only_when_enabled() {
     let text = |has_client_gate| {
         let role = NatsServerKind::Engine {
             monitor: "[::]:8222".parse().unwrap(),
@@ -228,7 +228,7 @@ fn unquote(quoted: &str) -> Vec<u8> {
 
 proptest! {
     #[test]
-    fn quoted_strings_read_back_and_cannot_end_early(bytes in proptest::collection::vec(any::<u8>(), 0..80)) {
+    fn quoted_nats_config_strings_round_trip_any_bytes_and_cannot_be_terminated_early(bytes in proptest::collection::vec(any::<u8>(), 0..80)) {
         let quoted = quote(&bytes);
         prop_assert_eq!(quoted.bytes().filter(|byte| *byte == b'"').count(), 2);
         prop_assert!(quoted.bytes().all(|byte| (0x20..0x7f).contains(&byte)));
@@ -236,7 +236,7 @@ proptest! {
     }
 
     #[test]
-    fn store_path_cannot_add_lines_to_the_config(bytes in proptest::collection::vec(any::<u8>(), 0..80)) {
+    fn store_path_cannot_inject_lines_into_the_nats_config(bytes in proptest::collection::vec(any::<u8>(), 0..80)) {
         let text = render(Path::new(OsStr::from_bytes(&bytes)), engine_role(), &[]);
         prop_assert_eq!(text.lines().count(), render(Path::new("/x"), engine_role(), &[]).lines().count());
     }

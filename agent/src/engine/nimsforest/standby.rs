@@ -156,12 +156,11 @@ fn file_fingerprint(path: &Path) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use std::os::unix::fs::PermissionsExt as _;
 
     use super::*;
 
     #[test]
-    fn standby_server_must_match_the_embedded_minor_version() {
+    fn standby_nats_server_must_match_the_minor_version_embedded_in_the_nimsforest_binary() {
         let dir = tempfile::tempdir().unwrap();
         let temp_path = |name: &str| dir.path().join(name);
         let text = format!(
@@ -171,8 +170,10 @@ mod tests {
         );
         let settings = AgentSettings::parse(&text, Path::new("agent.yaml")).unwrap();
         let server = |version: &str| {
-            fs::write(temp_path(version), format!("#!/bin/sh\necho 'nats-server: v{version}'\n")).unwrap();
-            fs::set_permissions(temp_path(version), fs::Permissions::from_mode(0o755)).unwrap();
+            forest_core::testing::write_script(
+                &temp_path(version),
+                &format!("#!/bin/sh\necho 'nats-server: v{version}'\n"),
+            );
             temp_path(version)
         };
         let same = server("2.12.8");
@@ -196,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn process_is_identified_as_nimsforest_only_on_a_nimsforest_node() {
+    fn server_process_is_identified_as_nimsforest_only_on_a_node_configured_to_run_it() {
         let settings = AgentSettings::parse("{forest_id: f, node_id: n}", Path::new("agent.yaml")).unwrap();
         assert_eq!(process_kind(&settings, std::process::id()), Some(EngineKind::NatsServer));
         let text = "{forest_id: f, node_id: n, engine: {kind: nimsforest}}";
@@ -205,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn process_kind_is_unknown_during_a_slow_exec() {
+    fn process_is_not_classified_as_nats_server_or_nimsforest_while_exec_leaves_cmdline_empty() {
         let config = Path::new("/run/nats.conf");
         assert_eq!(kind_from_cmdline(config, Vec::new, || true), None);
         assert_eq!(kind_from_cmdline(config, Vec::new, || false), Some(EngineKind::NatsServer));

@@ -49,7 +49,7 @@ mod tests {
     use crate::state_file::tests::settings;
 
     #[test]
-    fn record_matches_the_same_pid_and_config_regardless_of_routes() {
+    fn saved_pending_route_reload_applies_to_the_same_pid_and_config_whatever_the_routes() {
         let dir = tempfile::tempdir().unwrap();
         let file = PendingRoutesFile::new(&settings(dir.path()));
         let config = |rest: &str, to: u8| {

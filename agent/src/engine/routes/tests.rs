@@ -102,7 +102,7 @@ impl SimulatedServerRoutes {
 }
 
 #[test]
-fn rotation_closes_no_connected_route_and_needs_one_reload() {
+fn route_credential_rotation_closes_no_connected_route_and_reloads_only_as_needed() {
     let records = rotation_stages();
     let mut model = SimulatedServerRoutes::start(&config(&records[0], false, 3));
     let mut reloads = 0;
@@ -125,7 +125,7 @@ fn rotation_closes_no_connected_route_and_needs_one_reload() {
 }
 
 #[test]
-fn missing_route_causes_all_routes_to_be_redialed() {
+fn route_that_is_down_after_credential_rotation_causes_all_routes_to_be_redialed() {
     let records = rotation_stages();
     let final_config = config(&records[3], false, 3);
     let mut model = SimulatedServerRoutes::start(&config(&records[0], false, 3));
@@ -139,7 +139,7 @@ fn missing_route_causes_all_routes_to_be_redialed() {
 }
 
 #[test]
-fn route_list_is_loaded_unchanged_without_a_rotation() {
+fn changed_route_list_is_reloaded_as_is_when_no_credential_rotation_is_under_way() {
     let records = rotation_stages();
     let three = config(&records[0], false, 3);
     let four = config(&records[0], false, 4);
@@ -150,7 +150,7 @@ fn route_list_is_loaded_unchanged_without_a_rotation() {
 }
 
 #[test]
-fn witness_uses_only_the_new_credentials_once_they_are_accepted() {
+fn quorum_witness_dials_with_only_the_new_route_credentials_once_they_are_accepted() {
     let counts: Vec<_> =
         rotation_stages()[..4].iter().map(|record| witness_dial_credentials(record).len()).collect();
     assert_eq!(counts, [1, 2, 1, 1]);
@@ -160,7 +160,7 @@ proptest! {
     /// No route is lost permanently, at any stage of a password rotation and whichever routes are missing, even if the
     /// server restarts or the agent forgets which config it has loaded.
     #[test]
-    fn every_closed_route_is_redialed(
+    fn every_route_closed_by_a_config_reload_during_credential_rotation_is_redialed(
         scenario in proptest::collection::vec((any::<bool>(), any::<bool>(), any::<bool>(), 2u8..5), 7),
     ) {
         let records = rotation_stages();

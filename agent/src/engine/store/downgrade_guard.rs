@@ -287,7 +287,6 @@ impl StoreDowngradeGuard {
 
 #[cfg(test)]
 mod tests {
-    use std::os::unix::fs::PermissionsExt as _;
 
     use super::*;
 
@@ -317,14 +316,16 @@ mod tests {
 
         fn fake_binary(&self, version: &str) -> PathBuf {
             let path = self.dir.path().join(version);
-            fs::write(&path, format!("#!/bin/sh\necho 'nats-server: v{version}'\n")).unwrap();
-            fs::set_permissions(&path, fs::Permissions::from_mode(0o755)).unwrap();
+            forest_core::testing::write_script(
+                &path,
+                &format!("#!/bin/sh\necho 'nats-server: v{version}'\n"),
+            );
             path
         }
     }
 
     #[test]
-    fn older_server_is_refused_once_the_store_has_streams() {
+    fn nats_server_downgrade_is_refused_once_the_store_has_streams() {
         let fixture = DowngradeGuardFixture::new();
         let old = fixture.fake_binary("2.12.8");
         let new = fixture.fake_binary("2.15.1");
@@ -340,7 +341,7 @@ mod tests {
     }
 
     #[test]
-    fn unsupported_server_is_refused_even_on_an_empty_store() {
+    fn unsupported_nats_server_version_is_refused_even_on_an_empty_store() {
         let fixture = DowngradeGuardFixture::new();
         let old = fixture.fake_binary("2.11.11");
         let results = [
@@ -355,7 +356,7 @@ mod tests {
     }
 
     #[test]
-    fn downgrade_is_accepted_only_if_all_streams_are_readable() {
+    fn nats_server_downgrade_can_be_accepted_only_if_the_older_version_can_read_all_streams() {
         let fixture = DowngradeGuardFixture::new();
         fixture.create_stream();
         let meta = fixture.dir.path().join("data/jetstream/$G/streams/ORDERS/meta.inf");
@@ -384,7 +385,7 @@ mod tests {
     }
 
     #[test]
-    fn downgrade_guard_reads_logs_when_no_version_is_recorded() {
+    fn nats_server_downgrade_is_detected_from_server_logs_when_no_version_file_exists() {
         let fixture = DowngradeGuardFixture::new();
         fixture.create_stream();
         assert_eq!(fixture.guard.version_record(), Ok(None));
@@ -397,7 +398,7 @@ mod tests {
 
     /// A nats-server downgrade that the operator accepted survives the loss of the store's version file.
     #[test]
-    fn older_server_that_ran_last_is_allowed_without_a_version_file() {
+    fn older_nats_server_is_allowed_without_a_version_file_if_the_logs_show_it_ran_last() {
         let fixture = DowngradeGuardFixture::new();
         fixture.create_stream();
         let start_line = |day: u8, version: &str| {
@@ -411,7 +412,7 @@ mod tests {
     }
 
     #[test]
-    fn accepted_downgrade_lasts_until_a_newer_server_writes() {
+    fn accepted_nats_server_downgrade_lasts_until_a_newer_version_writes_to_the_store() {
         let [old, middle, new] =
             ["2.12.8", "2.14.6", "2.15.1"].map(|text| text.parse::<NatsVersion>().unwrap());
         let accepted = StoreWriterVersions { newest: new, accepted: Some(old) };

@@ -106,7 +106,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn stream_metadata_gives_the_writer_version_and_required_api_level() {
+    fn on_disk_stream_metadata_gives_the_writing_server_version_and_required_api_level() {
         let dir = tempfile::tempdir().unwrap();
         let put = |path: &str, text: &str| {
             let path = dir.path().join("jetstream").join(path).join("meta.inf");
@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn index_format_shows_that_a_newer_server_opened_the_stream() {
+    fn stream_index_db_format_version_reveals_that_a_newer_nats_server_opened_the_store() {
         for (log, header, writer) in [
             ("$G/streams/OLD", [11, 1], None),
             ("$G/streams/OLD", [11, 3], Some(NatsVersion::new(2, 12, 0))),

@@ -89,7 +89,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn limits_stay_in_bounds(memory in any::<u64>(), disk in any::<u64>()) {
+        fn derived_jetstream_limits_are_whole_mib_from_32_mib_up_to_4_gib_memory_and_1_tib_disk(memory in any::<u64>(), disk in any::<u64>()) {
             let limits = JetStreamLimits::derive(memory, disk);
             prop_assert!((32 * MIB..=4 * GIB).contains(&limits.max_memory));
             prop_assert!((32 * MIB..=1024 * GIB).contains(&limits.max_file));
@@ -98,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn first_persisted_limits_are_kept_unless_the_file_is_damaged() {
+    fn first_persisted_jetstream_storage_limits_are_kept_unless_their_file_is_damaged() {
         let dir = tempfile::tempdir().unwrap();
         let settings = settings(dir.path());
         let load_or_derive = || JetStreamLimits::load_or_derive(&settings).unwrap();
@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn error_names_the_directory_that_cannot_be_measured() {
+    fn deriving_jetstream_limits_fails_naming_the_directory_whose_space_cannot_be_measured() {
         let fault = JetStreamLimits::load_or_derive(&settings(Path::new("/nowhere"))).unwrap_err();
         assert_eq!(fault.reason, Reason::DataDir);
         assert!(fault.message.contains("/nowhere"), "{fault}");

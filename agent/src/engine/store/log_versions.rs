@@ -50,7 +50,7 @@ mod tests {
     const VERSION_LINE: &str = "[7] 2026/11/22 20:16:55.000000 [INF]   Version:  2.15.1";
 
     #[test]
-    fn version_line_is_found_at_any_chunk_boundary() {
+    fn server_version_line_is_found_in_a_log_across_any_read_chunk_boundary() {
         let expected = ("2026/11/22 20:16:55.000000 [INF] ".to_owned(), NatsVersion::new(2, 15, 1));
         let rest = format!("\n{VERSION_LINE}\n  Version:  none\n{VERSION_LINE}");
         for padding in CHUNK_BYTES - MAX_LINE_BYTES..CHUNK_BYTES + 2 * MAX_LINE_BYTES {

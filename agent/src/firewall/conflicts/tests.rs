@@ -49,7 +49,7 @@ const ALL_PORTS: [u16; 4] = [6222, 6223, 8222, 8223];
 const PEERS: [(&str, &str); 2] = [("n-2", "fd00::2"), ("n-3", "fd00::3")];
 
 #[test]
-fn drop_policy_with_only_the_common_rules_blocks_all_ports() {
+fn third_party_nft_chain_with_drop_policy_and_only_boilerplate_rules_blocks_all_ports() {
     assert_eq!(blocked_ports(&third_party_table("inet", "drop", &common_rules()), &PEERS), ALL_PORTS);
     assert_eq!(blocked_ports(&third_party_table("ip6", "drop", &common_rules()), &[]), ALL_PORTS);
     assert_eq!(blocked_ports(&third_party_table("inet", "accept", &common_rules()), &PEERS), NO_PORTS);
@@ -58,7 +58,7 @@ fn drop_policy_with_only_the_common_rules_blocks_all_ports() {
 }
 
 #[test]
-fn ports_that_the_chain_accepts_are_not_reported_as_blocked() {
+fn ports_accepted_by_a_third_party_nft_chain_are_not_reported_as_blocked() {
     let [loopback, established, icmp] = common_rules();
     let with = |more: Value| {
         third_party_table("inet", "drop", &[loopback.clone(), established.clone(), icmp.clone(), more])
@@ -76,7 +76,7 @@ fn ports_that_the_chain_accepts_are_not_reported_as_blocked() {
 }
 
 #[test]
-fn rules_that_cannot_be_evaluated_are_not_reported_as_blocking() {
+fn third_party_firewall_rules_that_cannot_be_evaluated_are_not_reported_as_blocking() {
     let multiport = json!([{"xt": {"type": "match", "name": "multiport"}}, {"accept": null}]);
     assert_eq!(blocked_ports(&third_party_table("ip6", "drop", &[multiport]), &PEERS), NO_PORTS);
     let map =
@@ -89,7 +89,7 @@ fn rules_that_cannot_be_evaluated_are_not_reported_as_blocking() {
 }
 
 #[test]
-fn lone_iptables_conntrack_match_does_not_accept_new_connections() {
+fn iptables_rule_with_only_a_conntrack_match_is_not_taken_to_accept_new_connections() {
     let state = json!([{"xt": {"type": "match", "name": "conntrack"}}, {"counter": null}, {"accept": null}]);
     assert_eq!(
         blocked_ports(&third_party_table("ip6", "drop", std::slice::from_ref(&state)), &PEERS),
@@ -105,7 +105,7 @@ fn lone_iptables_conntrack_match_does_not_accept_new_connections() {
 
 /// Uses the layout of firewalld: an accept policy, a verdict map of connection states, a zone chain and a final reject.
 #[test]
-fn final_reject_blocks_ports_that_the_zone_chain_does_not_accept() {
+fn final_nft_reject_rule_blocks_ports_that_the_firewall_zone_chain_does_not_accept() {
     let state = json!([{"vmap": {"key": {"ct": {"key": "state"}},
         "data": {"set": [["established", {"accept": null}], ["related", {"accept": null}], ["invalid", {"drop": null}]]}}}]);
     let zones = json!([{"goto": {"target": "zones"}}]);
@@ -123,13 +123,13 @@ fn final_reject_blocks_ports_that_the_zone_chain_does_not_accept() {
 }
 
 #[test]
-fn jump_loop_is_not_reported_as_blocking() {
+fn nft_chain_that_jumps_to_itself_is_not_reported_as_blocking_ports() {
     let jump = json!([{"jump": {"target": "in"}}]);
     assert_eq!(blocked_ports(&third_party_table("inet", "drop", &[jump]), &PEERS), NO_PORTS);
 }
 
 #[test]
-fn own_table_is_skipped_and_third_party_named_sets_are_evaluated() {
+fn blocked_port_check_skips_the_agents_nft_table_and_evaluates_third_party_named_sets() {
     let policy = FirewallPolicy::for_node(&settings(""), Some(&registry(&PEERS)), None);
     let own_table = table::NftTable::from_policy("forest_agent_ab", &policy);
     assert_eq!(blocked_ports(&own_table.objects, &[("n-4", "fd00::4")]), NO_PORTS);

@@ -39,7 +39,7 @@ fn format_rules(table: &NftTable) -> Vec<String> {
 }
 
 #[test]
-fn rules_match_snapshot_when_monitoring_is_restricted_to_listed_networks() {
+fn nft_rules_match_the_snapshot_when_monitoring_is_restricted_to_listed_networks() {
     let extra_config = "firewall: { monitoring_from: [10.1.2.3/8, \"2001:db8::7\"] }\n";
     insta::assert_snapshot!(format_rules(&table(extra_config, &[("n-2", "fd00::2")])).join("\n"), @r"
     forward: ip daddr == 169.254.169.254; tcp dport == 80; drop # metadata service: no containers or VMs
@@ -89,7 +89,7 @@ fn table_listed_by_nft_equals_the_table_that_was_written() {
 }
 
 #[test]
-fn transaction_adds_deletes_and_recreates_the_table() {
+fn nft_table_is_replaced_in_one_transaction_that_adds_deletes_and_recreates_it() {
     let sent: Value = serde_json::from_str(&table("", &[]).replace_transaction()).unwrap();
     let kinds: Vec<_> = sent["nftables"].as_array().unwrap().iter().take(4).collect();
     let table_ref = json!({"table": {"family": "inet", "name": TABLE_NAME}});
@@ -149,7 +149,7 @@ proptest! {
     /// For any configuration and registry, peers reach the route and monitoring ports, other sources reach only the
     /// ports that the policy opens to them, and unrelated ports are not filtered.
     #[test]
-    fn table_accepts_peers_drops_disallowed_sources_and_ignores_other_ports(
+    fn nft_table_accepts_peers_drops_disallowed_sources_and_ignores_other_ports(
         settings in any_settings(),
         nodes in proptest::collection::vec(any::<IpAddr>(), 0..8),
         source_ip in any::<IpAddr>(),
@@ -187,7 +187,7 @@ proptest! {
     /// Checks the structure of the nftables rules: every input rule except the loopback rule matches only ports of the
     /// forest.
     #[test]
-    fn input_rules_match_only_the_forest_ports(settings in any_settings()) {
+    fn nft_input_rules_match_only_the_clusters_own_ports(settings in any_settings()) {
         let policy = FirewallPolicy::for_node(&settings, None, None);
         let table = NftTable::from_policy(TABLE_NAME, &policy);
         let rules: Vec<_> = table.objects.iter().filter_map(|object| object.get("rule")).collect();

@@ -40,7 +40,7 @@ fn next_step_with_refusal(
 }
 
 #[test]
-fn single_replica_is_pinned_to_another_node_and_unpinned_after_the_move() {
+fn r1_stream_on_a_leaving_node_is_pinned_to_another_node_and_unpinned_after_the_move() {
     assert_eq!(
         next_step(&stream(1, "n1", &[]), &["n2"], false),
         StreamEvacuationStep::PinToNode("n2".to_owned())
@@ -51,7 +51,7 @@ fn single_replica_is_pinned_to_another_node_and_unpinned_after_the_move() {
 }
 
 #[test]
-fn stream_is_scaled_down_only_while_another_node_leads() {
+fn stream_on_a_leaving_node_is_scaled_down_only_while_another_node_leads_it() {
     assert_eq!(next_step(&stream(2, "n1", &[("n2", true)]), &["n2"], false), StreamEvacuationStep::StepDown);
     assert_eq!(next_step(&stream(2, "n1", &[("n2", false)]), &["n2"], false), StreamEvacuationStep::Wait);
     assert_eq!(
@@ -74,7 +74,7 @@ fn stream_is_scaled_down_only_while_another_node_leads() {
 }
 
 #[test]
-fn replica_is_peer_removed_only_as_follower_and_when_the_others_are_current() {
+fn leaving_nodes_replica_is_peer_removed_only_as_follower_and_when_the_others_are_current() {
     let remaining = ["n2", "n3", "n4"];
     assert_eq!(
         next_step(&stream(3, "n1", &[("n2", true), ("n3", true)]), &remaining, false),
@@ -100,7 +100,7 @@ fn replica_is_peer_removed_only_as_follower_and_when_the_others_are_current() {
 }
 
 #[test]
-fn stream_is_parsed_from_a_stream_list_item() {
+fn stream_replica_status_is_parsed_from_a_jetstream_stream_list_response() {
     let item = json!({
         "config": {"name": "orders", "num_replicas": 3, "placement": {"tags": ["x"]}},
         "state": {"messages": 5, "last_seq": 9},
@@ -210,7 +210,7 @@ proptest! {
     /// From any initial state, the leaving node ends up without a replica, no step removes the last current replica,
     /// and the stream keeps as many replicas as the remaining nodes allow.
     #[test]
-    fn evacuation_completes_without_losing_the_last_current_replica(mut model in stream_models(), slow in any::<[bool; 40]>()) {
+    fn moving_a_stream_off_a_leaving_node_completes_without_losing_the_last_current_replica(mut model in stream_models(), slow in any::<[bool; 40]>()) {
         let expected_replicas = model.replicas.min(model.nodes.len() - 1);
         for slow in slow {
             let step = next_step_with_refusal(&model.status(), &model.remaining_nodes(), model.pinned, model.refused);

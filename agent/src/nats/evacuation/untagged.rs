@@ -65,7 +65,7 @@ mod tests {
     }
 
     #[test]
-    fn single_replica_moves_by_scale_up_leader_transfer_and_scale_down() {
+    fn r1_stream_without_placement_tags_moves_by_scale_up_leader_transfer_and_scale_down() {
         let current = ["n2".to_owned()];
         let next = |stream: &StreamStatus, pinned| {
             let context = StreamEvacuationContext {
@@ -104,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn stream_is_scaled_down_to_one_replica_when_the_witness_would_get_a_replica() {
+    fn stream_on_a_leaving_node_is_scaled_to_r1_if_the_quorum_witness_would_get_a_replica() {
         let current = ["n2".to_owned(), "n3".to_owned()];
         let context = StreamEvacuationContext {
             leaving_node: "n1",

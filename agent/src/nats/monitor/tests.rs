@@ -5,7 +5,7 @@ use serde_json::json;
 use super::*;
 
 #[test]
-fn responses_parse_with_missing_and_unknown_keys() {
+fn nats_monitoring_responses_parse_with_missing_and_unknown_json_keys() {
     let jsz: Jsz =
         serde_json::from_str(r#"{"disabled":true,"config":{"max_memory":0,"max_storage":0}}"#).unwrap();
     assert!(jsz.disabled && jsz.meta_cluster.is_none());

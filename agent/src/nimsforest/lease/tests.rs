@@ -24,7 +24,7 @@ fn holder_tracker() -> LeaderLeaseTracker {
 }
 
 #[test]
-fn lease_expires_for_the_holder_before_another_node_may_acquire_it() {
+fn leader_lease_expires_for_its_holder_before_another_node_may_acquire_it() {
     let mut other = LeaderLeaseTracker::new("n2", None);
     let holder = holder_tracker();
     other.record_read(stored_lease("n1", 1, 1), at(1));
@@ -44,7 +44,7 @@ fn lease_expires_for_the_holder_before_another_node_may_acquire_it() {
 }
 
 #[test]
-fn unacknowledged_renewal_does_not_extend_the_lease() {
+fn unacknowledged_renewal_does_not_extend_the_leader_lease() {
     let mut tracker = holder_tracker();
     let (_, expected_sequence) = tracker.prepare_renewal(false, at(10)).unwrap();
     assert_eq!(expected_sequence, 1);
@@ -59,7 +59,7 @@ fn unacknowledged_renewal_does_not_extend_the_lease() {
 }
 
 #[test]
-fn holder_ignores_stale_reads_but_yields_to_a_newer_lease() {
+fn leader_lease_holder_ignores_stale_reads_but_yields_to_a_newer_term() {
     let mut tracker = holder_tracker();
     // A deposed stream leader returns a stale value.
     tracker.record_read(stored_lease("n3", 0, 0), at(1));
@@ -69,7 +69,7 @@ fn holder_ignores_stale_reads_but_yields_to_a_newer_lease() {
 }
 
 #[test]
-fn rejected_renewal_restarts_at_sequence_zero_if_the_stream_was_lost() {
+fn rejected_leader_lease_renewal_retries_at_sequence_zero_if_the_lease_stream_was_lost() {
     let mut tracker = holder_tracker();
     let (lease, _) = tracker.prepare_renewal(false, at(1)).unwrap();
     tracker.record_write(&lease, None, at(1));
@@ -78,7 +78,7 @@ fn rejected_renewal_restarts_at_sequence_zero_if_the_stream_was_lost() {
 }
 
 #[test]
-fn released_lease_is_reserved_for_the_successor_until_it_expires() {
+fn released_leader_lease_is_reserved_for_the_named_successor_until_it_expires() {
     let mut tracker = holder_tracker();
     let (lease, _) = tracker.prepare_release("n3").unwrap();
     tracker.record_write(&lease, Some(2), at(1));
@@ -98,7 +98,7 @@ fn released_lease_is_reserved_for_the_successor_until_it_expires() {
 }
 
 #[test]
-fn lease_does_not_expire_while_failover_is_disabled() {
+fn leader_lease_does_not_expire_while_failover_is_disabled() {
     let mut tracker = holder_tracker();
     let (lease, _) = tracker.prepare_renewal(true, at(1)).unwrap();
     tracker.record_write(&lease, Some(2), at(1));
@@ -115,7 +115,7 @@ fn lease_does_not_expire_while_failover_is_disabled() {
 }
 
 #[test]
-fn persisted_lease_keeps_its_expiry_across_an_agent_restart() {
+fn persisted_leader_lease_keeps_its_expiry_across_an_agent_restart() {
     let persisted = serde_json::to_string(holder_tracker().held().unwrap()).unwrap();
     let tracker = LeaderLeaseTracker::new("n1", serde_json::from_str(&persisted).unwrap());
     assert_eq!(tracker.state(at(14), true), LeaderLeaseState::Held);
@@ -123,7 +123,7 @@ fn persisted_lease_keeps_its_expiry_across_an_agent_restart() {
 }
 
 #[test]
-fn unknown_lease_fields_are_ignored() {
+fn unknown_json_fields_in_the_leader_lease_are_ignored() {
     let lease: LeaderLease = serde_json::from_str(r#"{"holder":"n1","term":3,"colour":"green"}"#).unwrap();
     assert_eq!(lease, LeaderLease { holder: "n1".into(), term: 3, ..LeaderLease::default() });
     assert_eq!(serde_json::to_string(&lease).unwrap(), r#"{"holder":"n1","term":3}"#);

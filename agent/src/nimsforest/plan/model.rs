@@ -300,7 +300,7 @@ impl ForestModel {
                 self.update_stream(&stream, |stream| {
                     stream.followers.retain(|(name, _)| *name != to);
                     stream.followers.extend(stream.leader.replace(to).map(|name| (name, true)));
-                })
+                });
             }
             FailoverAction::ScaleUp(stream, count) => {
                 let nodes: Vec<_> = self.nodes.keys().cloned().collect();
@@ -383,12 +383,12 @@ impl ForestModel {
                     (false, RunningEngineKind::Nothing, None, fresh);
             }
             InjectedFault::BootHost(_) if !node.up => {
-                (node.up, node.next_process) = (true, Some((RunningEngineKind::Standby, now + 4)))
+                (node.up, node.next_process) = (true, Some((RunningEngineKind::Standby, now + 4)));
             }
             InjectedFault::BootHost(_) => {}
             // A restarted agent reloads its persisted lease.
             InjectedFault::RestartAgent(_) => {
-                node.tracker = LeaderLeaseTracker::new(&name, node.tracker.held().cloned())
+                node.tracker = LeaderLeaseTracker::new(&name, node.tracker.held().cloned());
             }
             InjectedFault::KillEngine(_) if node.process != RunningEngineKind::Nothing => {
                 (node.process, node.next_process) =
@@ -464,7 +464,7 @@ fn fault() -> impl Strategy<Value = InjectedFault> {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 100, ..ProptestConfig::default() })]
     #[test]
-    fn at_most_one_node_runs_nimsforest_under_faults_and_the_forest_recovers(
+    fn at_most_one_node_runs_nimsforest_under_random_faults_and_the_cluster_recovers(
         count in 3usize..6,
         clock_drift in proptest::collection::vec(-10i32..10, 5),
         faults in proptest::collection::vec((fault(), 0u32..60, any::<u64>(), proptest::bool::weighted(0.1)), 0..25),

@@ -106,21 +106,21 @@ impl FailoverScenario {
 }
 
 #[test]
-fn nimsforest_starts_when_all_preconditions_hold() {
+fn failover_starts_nimsforest_on_a_ready_leader_lease_holder_with_one_to_five_nodes() {
     for count in 1..=5 {
         assert_eq!(ready_scenario(count).next_action(), FailoverAction::Start, "{count} nodes");
     }
 }
 
 #[test]
-fn old_consumers_are_deleted_before_the_start() {
+fn leftover_jetstream_consumers_are_deleted_before_nimsforest_starts() {
     let with_old_consumer =
         ready_scenario(3).with(|scenario| scenario.contents.observers = vec!["observer-1".to_owned()]);
     assert_eq!(with_old_consumer.next_action(), FailoverAction::DeleteOldConsumers);
 }
 
 #[test]
-fn nimsforest_neither_starts_nor_keeps_running_without_the_lease() {
+fn nimsforest_neither_starts_nor_keeps_running_without_the_leader_lease() {
     let n2 = || "n2".to_owned();
     let others = [
         (LeaderLeaseState::Unknown, FailoverWaitReason::StateUnknown),
@@ -140,14 +140,14 @@ fn nimsforest_neither_starts_nor_keeps_running_without_the_lease() {
         (LeaderLeaseState::HeldByOther(n2()), NimsforestStopReason::LeaseHeldByOther(n2())),
     ] {
         let running = ready_scenario(3).with(|scenario| {
-            (scenario.lease_state, scenario.process) = (lease_state, RunningEngineKind::Nimsforest)
+            (scenario.lease_state, scenario.process) = (lease_state, RunningEngineKind::Nimsforest);
         });
         assert_eq!(running.next_action(), FailoverAction::Stop(stop_reason));
     }
 }
 
 #[test]
-fn two_node_forest_fails_over_only_after_the_holder_is_removed() {
+fn two_node_cluster_fails_over_only_after_the_unresponsive_active_node_is_removed() {
     let unresponsive = || {
         ready_scenario(2)
             .with(|scenario| scenario.lease_state = LeaderLeaseState::HolderUnresponsive("n2".to_owned()))
@@ -163,7 +163,7 @@ fn two_node_forest_fails_over_only_after_the_holder_is_removed() {
     );
     // A single node keeps running NimsForest even if the lease cannot be read.
     let running_without_lease = |scenario: &mut FailoverScenario| {
-        (scenario.lease_state, scenario.process) = (LeaderLeaseState::Unknown, RunningEngineKind::Nimsforest)
+        (scenario.lease_state, scenario.process) = (LeaderLeaseState::Unknown, RunningEngineKind::Nimsforest);
     };
     assert_eq!(
         ready_scenario(1).with(running_without_lease).next_action(),
@@ -172,7 +172,7 @@ fn two_node_forest_fails_over_only_after_the_holder_is_removed() {
 }
 
 #[test]
-fn node_waits_until_it_and_another_node_are_current_in_the_meta_group() {
+fn nimsforest_start_waits_until_this_node_and_another_are_current_in_the_meta_group() {
     let free = || ready_scenario(3).with(|scenario| scenario.lease_state = LeaderLeaseState::Available);
     assert_eq!(free().next_action(), FailoverAction::AcquireLease);
     assert_eq!(free().down("n1").next_action(), FailoverAction::Wait(FailoverWaitReason::MetaGroup));
@@ -187,7 +187,7 @@ fn node_waits_until_it_and_another_node_are_current_in_the_meta_group() {
 }
 
 #[test]
-fn standby_server_transfers_all_leaderships_before_the_start() {
+fn node_transfers_all_raft_leaderships_away_before_starting_nimsforest() {
     let transfer = |raft_group| FailoverAction::TransferLeader(raft_group, "n2".to_owned());
     let meta = ready_scenario(3).with(|scenario| scenario.group.leader = "n1".to_owned());
     assert_eq!(meta.next_action(), transfer(RaftGroupKind::Meta));
@@ -202,7 +202,7 @@ fn standby_server_transfers_all_leaderships_before_the_start() {
 }
 
 #[test]
-fn meta_leadership_moves_off_the_holder_before_a_planned_stop() {
+fn meta_leadership_moves_off_the_active_node_before_a_planned_nimsforest_stop() {
     let led_by = |node: &str| {
         let leader = node.to_owned();
         ready_scenario(3).with_leaving_node("n3").with(|scenario| scenario.group.leader = leader)
@@ -253,7 +253,7 @@ fn meta_leadership_moves_off_the_holder_before_a_planned_stop() {
     let named = |leader: &str| {
         standby("n2").with(|scenario| {
             (scenario.group.leader, scenario.lease.requested_meta_leader) =
-                (leader.to_owned(), "n2".to_owned())
+                (leader.to_owned(), "n2".to_owned());
         })
     };
     assert_eq!(
@@ -264,7 +264,7 @@ fn meta_leadership_moves_off_the_holder_before_a_planned_stop() {
 }
 
 #[test]
-fn river_is_scaled_down_to_another_node_while_a_replica_is_down() {
+fn nimsforest_river_stream_is_scaled_down_onto_another_node_while_a_replica_is_down() {
     let river = |leader, others: &[&str]| {
         let river = stream(RIVER, leader, others);
         ready_scenario(3).with(|scenario| scenario.contents.streams[1] = river)
@@ -295,7 +295,7 @@ fn river_is_scaled_down_to_another_node_while_a_replica_is_down() {
 }
 
 #[test]
-fn connections_to_a_dead_holder_are_closed_to_unbind_decomposer() {
+fn routes_to_the_dead_previously_active_node_are_closed_to_unbind_its_durable_consumer() {
     let bound = |previous_holder: &'static str| {
         ready_scenario(3).with(|scenario| {
             scenario.contents.decomposer =
@@ -314,7 +314,7 @@ fn connections_to_a_dead_holder_are_closed_to_unbind_decomposer() {
 }
 
 #[test]
-fn lease_moves_to_a_successor_on_promote_leave_or_repeated_failure() {
+fn leader_lease_is_handed_over_on_promotion_node_departure_or_repeated_failure() {
     let n3 = || "n3".to_owned();
     for process in [RunningEngineKind::Nimsforest, RunningEngineKind::Standby] {
         let promoted = ready_scenario(3)
@@ -351,7 +351,7 @@ fn lease_moves_to_a_successor_on_promote_leave_or_repeated_failure() {
 }
 
 #[test]
-fn streams_scale_up_before_the_start_and_down_only_while_nimsforest_is_stopped() {
+fn streams_scale_up_before_nimsforest_starts_and_down_only_while_it_is_stopped() {
     let empty = |count| ready_scenario(count).with(|scenario| scenario.contents.streams.truncate(1));
     assert_eq!(empty(3).next_action(), FailoverAction::CreateStreams(3));
     assert_eq!(empty(1).next_action(), FailoverAction::CreateStreams(1));
@@ -419,7 +419,7 @@ fn replicas_move_off_a_leaving_fourth_node_only_while_nimsforest_is_stopped() {
 }
 
 #[test]
-fn first_lease_goes_to_the_founder_even_if_it_is_leaving() {
+fn first_leader_lease_goes_to_the_founding_node_even_if_it_is_leaving_the_cluster() {
     let without_lease = |founder| {
         ready_scenario(2).with_leaving_node("n2").with(|scenario| {
             (scenario.lease_state, scenario.promote_target, scenario.lease_exists) =

@@ -23,7 +23,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 
 use self::listener::{ProxyLimits, ProxyListener};
-use crate::node::NodeSnapshot;
+use crate::node::NodeStatusSnapshot;
 
 /// The reason why the proxy cannot accept clients. It is `None` if the proxy works or has no target.
 pub type ProxyErrorReceiver = watch::Receiver<Option<Arc<str>>>;
@@ -46,7 +46,7 @@ impl ClientProxy {
     /// `stop` is cancelled.
     pub fn start(
         listen: SocketAddr,
-        snapshots: watch::Receiver<Arc<NodeSnapshot>>,
+        snapshots: watch::Receiver<Arc<NodeStatusSnapshot>>,
         stop: CancellationToken,
     ) -> io::Result<Self> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
@@ -96,7 +96,7 @@ impl ProxyPortReleaseHandle {
 /// exits.
 async fn run_proxy(
     listener: &ProxyListener,
-    mut snapshots: watch::Receiver<Arc<NodeSnapshot>>,
+    mut snapshots: watch::Receiver<Arc<NodeStatusSnapshot>>,
     mut release_rx: ReleaseRequests,
 ) {
     // Pid for which the port was released. It is ignored even if a stale snapshot still names it.

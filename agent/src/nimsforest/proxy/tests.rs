@@ -36,7 +36,7 @@ fn free_address() -> SocketAddr {
 struct ProxyFixture {
     listen: SocketAddr,
     proxy: ClientProxy,
-    snapshots: watch::Sender<Arc<NodeSnapshot>>,
+    snapshots: watch::Sender<Arc<NodeStatusSnapshot>>,
     stop: CancellationToken,
 }
 
@@ -50,7 +50,7 @@ impl ProxyFixture {
 
     fn set_target(&self, pid: u32, address: SocketAddr) {
         self.snapshots.send_modify(|snapshot| {
-            Arc::make_mut(snapshot).proxy_target = Some(ClientProxyTarget { pid, address })
+            Arc::make_mut(snapshot).proxy_target = Some(ClientProxyTarget { pid, address });
         });
     }
 
@@ -106,7 +106,7 @@ fn proxy_relays_data_unchanged_and_supports_half_close() {
 }
 
 #[test]
-fn proxy_switches_to_a_new_engine_and_closes_old_connections() {
+fn client_proxy_switches_to_a_new_server_process_and_closes_old_connections() {
     let fixture = ProxyFixture::new(free_address());
     fixture.set_target(1, fake_engine("one"));
     let first = fixture.client("one");
@@ -121,7 +121,7 @@ fn proxy_switches_to_a_new_engine_and_closes_old_connections() {
 }
 
 #[test]
-fn port_is_free_when_the_release_returns() {
+fn client_proxy_port_can_be_bound_as_soon_as_the_proxy_has_released_it() {
     let fixture = ProxyFixture::new(free_address());
     for pid in 1..50 {
         fixture.set_target(pid, fake_engine("one"));
@@ -137,7 +137,7 @@ fn port_is_free_when_the_release_returns() {
 }
 
 #[test]
-fn port_in_use_is_reported_and_bound_once_it_is_free() {
+fn client_proxy_reports_its_port_in_use_and_binds_it_once_it_is_free() {
     let other = TcpListener::bind("127.0.0.1:0").unwrap();
     let fixture = ProxyFixture::new(other.local_addr().unwrap());
     let listen_error = fixture.proxy.listen_error();
@@ -165,7 +165,7 @@ fn start_listener(limits: ProxyLimits, engine: SocketAddr) -> (SocketAddr, tokio
 }
 
 #[test]
-fn client_over_the_limit_gets_the_nats_max_connections_error() {
+fn proxy_client_over_the_connection_limit_gets_the_nats_max_connections_error() {
     let (listen, _runtime) = start_listener(
         ProxyLimits { max_connections: 2, timeouts: ProxyConnectionTimeouts::default() },
         fake_engine("one"),
@@ -184,7 +184,7 @@ fn client_over_the_limit_gets_the_nats_max_connections_error() {
 }
 
 #[test]
-fn client_that_does_not_read_is_disconnected_without_blocking_others() {
+fn proxy_disconnects_a_client_that_does_not_read_without_blocking_others() {
     let short = Duration::from_millis(300);
     let timeouts =
         ProxyConnectionTimeouts { write: short, half_close: short, ..ProxyConnectionTimeouts::default() };

@@ -68,7 +68,7 @@ impl NimsforestRunHistory {
         match &mut self.current {
             Some(run) if run.pid == pid => run.startup = startup,
             run => {
-                *run = Some(NimsforestRun { pid, started_at: now, startup, health: None, ready_since: None })
+                *run = Some(NimsforestRun { pid, started_at: now, startup, health: None, ready_since: None });
             }
         }
         self.update_readiness(now);
@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn run_is_ready_once_it_logs_operational_and_its_health_endpoint_responds() {
+    fn nimsforest_app_is_ready_once_it_logs_operational_and_its_health_endpoint_responds() {
         let mut history = NimsforestRunHistory::default();
         let now = Instant::now();
         history.record_running(7, NimsforestStartupState::default(), now);
@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn restart_is_immediate_after_a_kill_and_backs_off_after_failures() {
+    fn nimsforest_app_restarts_immediately_after_a_kill_and_backs_off_after_failures() {
         let mut history = NimsforestRunHistory::default();
         let mut now = Instant::now();
         for _ in 0..20 {

@@ -44,7 +44,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn startup_state_is_parsed_from_log_lines() {
+    fn nimsforest_app_startup_state_is_parsed_from_its_log_lines() {
         let parse = |lines: &[&str]| {
             let lines: Vec<_> = lines.iter().map(|line| (*line).to_owned()).collect();
             NimsforestStartupState::from_log(&lines, false)

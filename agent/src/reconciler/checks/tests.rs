@@ -108,7 +108,7 @@ fn peer(reachable: bool, has_route: bool, unlisted_source: Option<&str>) -> Peer
 }
 
 #[test]
-fn checks_report_starting_before_the_first_pass_and_pass_on_a_healthy_node() {
+fn health_checks_report_starting_before_the_first_reconcile_and_pass_on_a_healthy_node() {
     for (name, result) in HealthCheckFixture::new().checks().iter() {
         let needs_engine = name == HealthCheckName::NatsServer || name == HealthCheckName::NatsJetstream;
         assert!(needs_engine || result.reason == Some(Reason::Starting), "{name}: {result:?}");
@@ -119,7 +119,7 @@ fn checks_report_starting_before_the_first_pass_and_pass_on_a_healthy_node() {
 }
 
 #[test]
-fn engine_check_reports_the_most_direct_cause() {
+fn server_process_health_check_reports_the_most_direct_cause_of_it_not_running() {
     let causes = [
         (ReconcileStepName::DataDir, Reason::DataDir),
         (ReconcileStepName::Binaries, Reason::EngineMissing),
@@ -173,7 +173,7 @@ fn leaderless_jetstream_reports_quorum_lost_after_the_startup_timeout() {
 }
 
 #[test]
-fn jetstream_check_reports_missing_membership_and_members_that_are_not_current() {
+fn jetstream_health_check_reports_missing_meta_group_membership_and_lagging_members() {
     let mut fixture = HealthCheckFixture::healthy_except(&[]);
     let mut group = |members: &[(&str, bool)]| {
         let member =
@@ -195,7 +195,7 @@ fn jetstream_check_reports_missing_membership_and_members_that_are_not_current()
 }
 
 #[test]
-fn peers_check_reports_the_most_severe_problem() {
+fn peer_reachability_health_check_reports_the_most_severe_problem_among_peers() {
     let cases = [
         (vec![peer(true, true, None)], None),
         (vec![peer(true, true, None), peer(true, false, None)], Some(Reason::PeerNoRoute)),
@@ -215,7 +215,7 @@ fn peers_check_reports_the_most_severe_problem() {
 }
 
 #[test]
-fn checks_report_the_fault_of_the_underlying_step() {
+fn health_checks_report_the_error_of_the_failed_setup_step_they_depend_on() {
     let mut fixture =
         HealthCheckFixture::healthy_except(&[(ReconcileStepName::Share, Reason::ShareUnreachable)]);
     assert_eq!(

@@ -9,9 +9,9 @@ use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
-pub(super) struct RequestFileWatcher(Option<AsyncFd<OwnedFd>>);
+pub(super) struct OperatorRequestFileWatcher(Option<AsyncFd<OwnedFd>>);
 
-impl RequestFileWatcher {
+impl OperatorRequestFileWatcher {
     /// Starts watching `dir` for request files from agent commands. If that fails, for example at the user's inotify
     /// limit, the watch never fires.
     #[expect(deprecated, reason = "the replacement API is unsafe; OwnedFd meets its contract")]
@@ -46,12 +46,12 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn watch_fires_once_per_file_and_never_for_a_missing_directory() {
+    async fn inotify_watch_fires_once_per_written_request_file_and_never_for_a_missing_directory() {
         let dir = tempfile::tempdir().unwrap();
-        let watch = RequestFileWatcher::new(dir.path());
+        let watch = OperatorRequestFileWatcher::new(dir.path());
         crate::atomic_file::write_atomic(&dir.path().join("leave.json"), b"{}", 0o600).unwrap();
         assert_eq!(tokio::time::timeout(Duration::from_secs(60), watch.changed()).await, Ok(Some(())));
         assert_eq!(watch.changed().now_or_never(), None);
-        assert_eq!(RequestFileWatcher::new(&dir.path().join("none")).changed().await, None);
+        assert_eq!(OperatorRequestFileWatcher::new(&dir.path().join("none")).changed().await, None);
     }
 }

@@ -96,7 +96,7 @@ async fn stop_or_detach_children(mode: ShutdownMode, children: ChildSupervisors)
                 match result {
                     Ok(()) => tracing::info!("{name} stopped"),
                     Err(fault) => {
-                        tracing::error!(reason = fault.reason.code(), "failed to stop the {name}: {fault}")
+                        tracing::error!(reason = fault.reason.code(), "failed to stop the {name}: {fault}");
                     }
                 }
             }

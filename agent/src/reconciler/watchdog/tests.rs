@@ -42,7 +42,7 @@ fn hang_after_probes(
 }
 
 #[test]
-fn process_is_hung_after_a_minute_without_a_response() {
+fn watchdog_declares_the_server_hung_after_a_minute_without_a_response() {
     let start = Instant::now();
     for port_status in [PortProbeResult::Unresponsive, PortProbeResult::Refused] {
         let mut watchdog = started_watchdog(HANG_TIMEOUT, start);
@@ -63,7 +63,7 @@ fn process_is_hung_after_a_minute_without_a_response() {
 }
 
 #[test]
-fn firewall_slow_start_or_wrong_port_is_not_a_hang() {
+fn watchdog_does_not_mistake_a_firewall_slow_start_or_wrong_port_for_a_hung_server() {
     let start = Instant::now();
     let mut watchdog = started_watchdog(HANG_TIMEOUT, start);
     assert_eq!(
@@ -95,7 +95,7 @@ fn firewall_slow_start_or_wrong_port_is_not_a_hang() {
 }
 
 #[test]
-fn store_failure_triggers_a_restart_once_the_disk_has_space() {
+fn watchdog_restarts_the_server_after_a_store_write_error_once_the_disk_has_space() {
     let start = Instant::now();
     let mut watchdog = ServerHangWatchdog::new(HANG_TIMEOUT);
     watchdog.record_write_error(Some("error from the previous process"), start);
@@ -144,7 +144,7 @@ fn server_that_cannot_reach_its_leader_is_restarted_at_most_twice() {
 }
 
 #[test]
-fn unreachable_leader_timeout_is_shorter_for_a_newly_started_server() {
+fn watchdog_restarts_a_newly_started_server_sooner_if_it_cannot_reach_the_meta_leader() {
     let detected_at = |from: u64| {
         let start = Instant::now();
         let mut watchdog = started_watchdog(HANG_TIMEOUT, start);
@@ -160,7 +160,7 @@ fn unreachable_leader_timeout_is_shorter_for_a_newly_started_server() {
 }
 
 #[test]
-fn log_errors_from_before_the_agent_started_are_ignored() {
+fn watchdog_ignores_write_errors_that_the_server_logged_before_the_agent_started() {
     let start = Instant::now();
     let mut watchdog = ServerHangWatchdog::new(HANG_TIMEOUT);
     watchdog.set_process(Some(PID), true);
@@ -173,7 +173,7 @@ fn log_errors_from_before_the_agent_started_are_ignored() {
 }
 
 #[test]
-fn faulty_disk_causes_a_limited_number_of_restarts() {
+fn watchdog_restarts_the_server_only_a_limited_number_of_times_on_a_faulty_disk() {
     let start = Instant::now();
     let mut watchdog = ServerHangWatchdog::new(HANG_TIMEOUT);
     watchdog.record_disk_space(FreeDiskSpaceLevel::Sufficient, start);
@@ -188,7 +188,7 @@ fn faulty_disk_causes_a_limited_number_of_restarts() {
 }
 
 #[test]
-fn lost_jetstream_is_detected_without_a_log_line() {
+fn watchdog_detects_that_jetstream_became_unavailable_even_without_a_logged_error() {
     let start = Instant::now();
     let jetstream_down =
         LivenessProbeResult { port_status: PortProbeResult::Responding, jetstream_available: Some(false) };
@@ -224,7 +224,7 @@ proptest! {
     /// However the clock jumps, a process is hung only after at least five consecutive failed probes whose gaps add up
     /// to the limit. Each gap counts for at most the maximum duration of a probe.
     #[test]
-    fn suspended_host_does_not_trigger_the_watchdog(probes in probe_sequence()) {
+    fn time_the_host_was_suspended_does_not_count_towards_the_server_hang_timeout(probes in probe_sequence()) {
         let mut at = Instant::now();
         let timeout = secs(60);
         let mut watchdog = started_watchdog(timeout, at);
@@ -241,7 +241,7 @@ proptest! {
 
     /// A disk that fails again on every write causes a few dozen restarts a day at most, not one a minute.
     #[test]
-    fn restarts_back_off_while_the_disk_keeps_failing(interval in 1u64..30) {
+    fn watchdog_backs_off_server_restarts_while_the_disk_keeps_failing(interval in 1u64..30) {
         let start = Instant::now();
         let mut watchdog = ServerHangWatchdog::new(HANG_TIMEOUT);
         let mut pid = PID;

@@ -23,7 +23,7 @@ fn mount_data(request: &CifsMountArgs) -> &str {
 }
 
 #[test]
-fn cifs_options_go_into_the_mount_data() {
+fn cifs_options_go_into_the_data_string_of_the_mount_syscall() {
     let request = request(&["seal", "vers=3.1.1", "soft"], "s3cret");
     assert_eq!(request.source, "//u1.box.example/backup/morpheus");
     assert_eq!(request.target, PathBuf::from("/mnt/forest"));
@@ -32,7 +32,7 @@ fn cifs_options_go_into_the_mount_data() {
 }
 
 #[test]
-fn mount_flags_and_fstab_options_stay_out_of_the_mount_data() {
+fn mount_flags_and_fstab_options_stay_out_of_the_cifs_mount_option_string() {
     let options =
         ["suid", "ro", "rw", "_netdev", "x-systemd.automount", " exec ,noatime", "symfollow", "seal", ""];
     let request = request(&options, "s3cret");
@@ -41,28 +41,28 @@ fn mount_flags_and_fstab_options_stay_out_of_the_mount_data() {
 }
 
 #[test]
-fn port_comes_from_the_last_port_option_and_defaults_to_445() {
+fn smb_port_comes_from_the_last_port_mount_option_and_defaults_to_445() {
     assert_eq!(smb_port(&share(&["seal"])), 445);
     assert_eq!(smb_port(&share(&["port=1", "seal,port=4450"])), 4450);
     assert_eq!(smb_port(&share(&["port=no"])), 445);
 }
 
 #[test]
-fn link_local_address_keeps_its_scope_id() {
+fn link_local_server_address_keeps_its_scope_id_in_the_cifs_mount_options() {
     let scoped = std::net::SocketAddrV6::new("fe80::1".parse().unwrap(), 445, 0, 2);
     assert_eq!(format_ip(SocketAddr::V6(scoped)), "fe80::1%2");
     assert_eq!(format_ip("192.0.2.1:445".parse().unwrap()), "192.0.2.1");
 }
 
 #[test]
-fn debug_output_hides_the_password() {
+fn debug_output_of_cifs_mount_options_hides_the_password() {
     let debug_output = format!("{:?}", request(&["seal"], "s3cret"));
     assert!(debug_output.contains("//u1.box.example/backup/morpheus"));
     assert!(!debug_output.contains("s3cret") && !debug_output.contains("115, 51"), "{debug_output}");
 }
 
 #[test]
-fn overlong_or_nul_options_are_rejected_without_showing_the_password() {
+fn overlong_or_nul_containing_cifs_options_are_rejected_without_showing_the_password() {
     let long = "x".repeat(MAX_MOUNT_DATA_BYTES);
     let address = "192.0.2.1:445".parse().unwrap();
     let fault = CifsMountArgs::new(&share(&[&long]), address, &Secret::from("s3cret")).unwrap_err();
@@ -99,7 +99,7 @@ fn parse_like_kernel(data: &str) -> Vec<(String, String)> {
 
 proptest! {
     #[test]
-    fn any_password_round_trips_through_the_kernel_parser(password in "[ -~äß,=]{1,40}") {
+    fn any_escaped_password_round_trips_through_the_kernels_cifs_option_parsing(password in "[ -~äß,=]{1,40}") {
         let request = request(&["seal", "vers=3.1.1"], &password);
         let parsed = parse_like_kernel(mount_data(&request));
         let expected = [("ip", "2001:db8::1"), ("username", "u1"), ("password", &password), ("seal", ""), ("vers", "3.1.1")];

@@ -14,7 +14,7 @@ fn blocking_job() -> (mpsc::Sender<()>, impl FnOnce() -> u32 + Send + 'static) {
 }
 
 #[tokio::test]
-async fn jobs_run_sequentially_on_one_named_thread() {
+async fn io_worker_runs_jobs_sequentially_on_one_named_thread() {
     let worker = IoWorker::new("worker-test");
     let mut threads = Vec::new();
     for n in 0..3 {
@@ -27,7 +27,7 @@ async fn jobs_run_sequentially_on_one_named_thread() {
 }
 
 #[tokio::test]
-async fn idle_waits_for_the_running_job_with_a_timeout() {
+async fn waiting_for_the_io_worker_to_be_idle_ends_when_its_job_finishes_or_on_timeout() {
     let worker = IoWorker::new("worker-test");
     assert!(worker.wait_until_idle(Duration::ZERO).await);
     let (release, job) = blocking_job();
@@ -41,7 +41,7 @@ async fn idle_waits_for_the_running_job_with_a_timeout() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn overdue_job_is_reported_to_its_caller_and_immediately_to_later_callers() {
+async fn io_worker_reports_a_hung_job_to_its_caller_and_fails_later_callers_immediately() {
     let worker = IoWorker::new("worker-test");
     let (release, job) = blocking_job();
     let start = Instant::now();
@@ -67,7 +67,7 @@ async fn overdue_job_is_reported_to_its_caller_and_immediately_to_later_callers(
 }
 
 #[tokio::test]
-async fn late_result_is_dropped_and_the_worker_becomes_free() {
+async fn io_worker_drops_the_result_of_a_timed_out_job_and_accepts_jobs_again() {
     let worker = IoWorker::new("worker-test");
     let (release, job) = blocking_job();
     let dropped = Arc::new(());
@@ -89,7 +89,7 @@ async fn late_result_is_dropped_and_the_worker_becomes_free() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn queued_caller_times_out_at_its_own_deadline() {
+async fn caller_queued_behind_a_slow_io_worker_job_times_out_at_its_own_deadline() {
     let worker = Arc::new(IoWorker::new("worker-test"));
     let (release, job) = blocking_job();
     let first = tokio::spawn({
@@ -106,7 +106,7 @@ async fn queued_caller_times_out_at_its_own_deadline() {
 }
 
 #[tokio::test]
-async fn all_queued_jobs_run_once_the_worker_is_free() {
+async fn all_queued_jobs_run_once_the_io_worker_is_free() {
     let worker = Arc::new(IoWorker::new("worker-test"));
     let (release, job) = blocking_job();
     let mut tasks = vec![tokio::spawn({
@@ -127,7 +127,7 @@ async fn all_queued_jobs_run_once_the_worker_is_free() {
 }
 
 #[tokio::test]
-async fn job_of_a_cancelled_caller_keeps_running_with_its_deadline() {
+async fn io_worker_job_keeps_running_with_its_deadline_after_its_caller_is_cancelled() {
     let worker = IoWorker::new("worker-test");
     let (release, job) = blocking_job();
     {
@@ -142,7 +142,7 @@ async fn job_of_a_cancelled_caller_keeps_running_with_its_deadline() {
 }
 
 #[tokio::test]
-async fn job_panic_is_reported_and_the_worker_survives() {
+async fn io_worker_reports_a_panicking_job_as_an_error_and_keeps_working() {
     let worker = IoWorker::new("worker-test");
     let err = worker.run("breaking", LONG_TIMEOUT, || -> u32 { panic!("bad {}", 7) }).await.unwrap_err();
     assert_eq!(err.to_string(), "breaking panicked: bad 7");
@@ -150,7 +150,7 @@ async fn job_panic_is_reported_and_the_worker_survives() {
 }
 
 #[tokio::test]
-async fn dropping_the_worker_does_not_wait_for_its_job() {
+async fn dropping_the_io_worker_does_not_wait_for_its_blocked_job() {
     let worker = IoWorker::new("worker-test");
     let (release, job) = blocking_job();
     assert!(worker.run("stuck", SHORT_TIMEOUT, job).await.is_err());

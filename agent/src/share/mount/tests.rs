@@ -166,7 +166,7 @@ fn source(share: &ShareSettings) -> String {
 }
 
 #[tokio::test]
-async fn absent_share_is_reported_and_then_mounted_once() {
+async fn unmounted_network_share_is_reported_and_then_mounted_only_once() {
     let fixture = ShareFixture::new();
     let step = fixture.step(&["127.0.0.1"]);
     let fault = step.check().await.unwrap_err();
@@ -178,14 +178,14 @@ async fn absent_share_is_reported_and_then_mounted_once() {
 }
 
 #[tokio::test]
-async fn any_working_mount_at_the_mountpoint_counts_as_the_share() {
+async fn any_working_filesystem_at_the_mountpoint_is_accepted_instead_of_mounting_the_smb_share() {
     let fixture = ShareFixture::new().with_mount("tmpfs", "something", None);
     assert_eq!(fixture.step(&[]).apply().await.unwrap().mount.fstype, "tmpfs");
     assert_eq!(fixture.mounter.calls(), [""; 0]);
 }
 
 #[tokio::test]
-async fn mount_tries_every_address_in_turn() {
+async fn smb_mount_tries_every_ip_address_of_the_server_in_turn() {
     let fixture = ShareFixture::new();
     fixture.step(&["127.0.0.2", "127.0.0.1"]).apply().await.unwrap();
     assert_eq!(fixture.mounter.calls(), ["create", "mount"]);
@@ -218,7 +218,7 @@ async fn mount_fails_on_a_reset_connection_and_does_not_retry_a_wrong_password()
 
 /// After a password change the old mount only ever reports `EHOSTDOWN`. Only a new mount reveals the real cause.
 #[tokio::test]
-async fn remounting_a_dead_mount_reveals_a_changed_password() {
+async fn remounting_a_dead_smb_share_reports_wrong_password_if_the_password_has_changed() {
     let fixture = ShareFixture::new();
     fixture.step(&["127.0.0.1"]).apply().await.unwrap();
     fixture.mounter.state().probe_error = Some(Errno::HOSTDOWN);
@@ -233,7 +233,7 @@ async fn remounting_a_dead_mount_reveals_a_changed_password() {
 }
 
 #[tokio::test]
-async fn each_mount_errno_reaches_the_caller_as_its_reason() {
+async fn failed_smb_mount_returns_the_reason_code_that_matches_its_errno() {
     for (errno, reason) in [
         (Errno::NODEV, Reason::ShareNoCifs),
         (Errno::PERM, Reason::SharePermission),
@@ -250,7 +250,7 @@ async fn each_mount_errno_reaches_the_caller_as_its_reason() {
 }
 
 #[tokio::test]
-async fn unresolved_name_and_missing_password_have_different_reasons() {
+async fn smb_mount_reports_an_unresolved_host_and_a_missing_password_file_as_different_errors() {
     let mut fixture = ShareFixture::new();
     fixture.share.host = "box.invalid".into();
     let fault = fixture.step(&[]).apply().await.unwrap_err();
@@ -262,7 +262,7 @@ async fn unresolved_name_and_missing_password_have_different_reasons() {
 }
 
 #[tokio::test]
-async fn own_dead_mount_is_detached_and_remounted() {
+async fn dead_mount_of_the_configured_smb_share_is_detached_and_remounted() {
     let fixture = ShareFixture::new().with_mount("cifs", "//box.test/backup/", Some(Errno::HOSTDOWN));
     let step = fixture.step(&["127.0.0.1"]);
     assert_eq!(step.check().await.unwrap_err().reason, Reason::ShareDead);
@@ -271,7 +271,7 @@ async fn own_dead_mount_is_detached_and_remounted() {
 }
 
 #[tokio::test]
-async fn own_dead_mount_is_kept_while_its_server_is_unreachable() {
+async fn dead_mount_of_the_configured_smb_share_is_kept_while_its_server_is_unreachable() {
     let fixture = ShareFixture::new().with_mount("cifs", "//box.test/backup", Some(Errno::HOSTDOWN));
     let fault = fixture.step(&["127.0.0.2"]).apply().await.unwrap_err();
     assert_eq!(fault.reason, Reason::ShareUnreachable);
@@ -279,7 +279,7 @@ async fn own_dead_mount_is_kept_while_its_server_is_unreachable() {
 }
 
 #[tokio::test]
-async fn mount_under_the_dead_one_is_not_mounted_over() {
+async fn smb_share_is_not_mounted_over_a_filesystem_uncovered_by_detaching_a_dead_mount() {
     let fixture = ShareFixture::new().with_mount("tmpfs", "below", None).with_mount(
         "cifs",
         "//box.test/backup",
@@ -290,7 +290,7 @@ async fn mount_under_the_dead_one_is_not_mounted_over() {
 }
 
 #[tokio::test]
-async fn foreign_mounts_and_mounts_that_deny_access_are_left_alone() {
+async fn broken_mounts_of_other_filesystems_and_mounts_that_deny_access_are_not_unmounted() {
     for (fstype, source, errno, reason, advice) in [
         ("fuse", "//box.test/backup", Errno::IO, Reason::ShareDead, "did not mount it"),
         ("cifs", "//other/backup", Errno::IO, Reason::ShareDead, "did not mount it"),
@@ -308,7 +308,7 @@ async fn foreign_mounts_and_mounts_that_deny_access_are_left_alone() {
 }
 
 #[tokio::test]
-async fn hung_mount_call_is_reported_and_its_mount_found_when_it_returns() {
+async fn hung_mount_syscall_is_reported_and_its_mount_is_recognized_once_it_returns() {
     let fixture = ShareFixture::new();
     let (release, gate) = mpsc::channel();
     fixture.mounter.state().mount_gate = Some(gate);
@@ -334,7 +334,7 @@ async fn hung_mount_call_is_reported_and_its_mount_found_when_it_returns() {
 }
 
 #[tokio::test]
-async fn hung_share_is_distinguished_from_an_unreachable_server() {
+async fn hung_smb_share_is_distinguished_from_an_unreachable_file_server() {
     for (addresses, source, reason) in [
         (["127.0.0.1"], "//box.test/backup", Reason::ShareHung),
         (["127.0.0.2"], "//box.test/backup", Reason::ShareUnreachable),
@@ -367,7 +367,7 @@ async fn hung_share_is_distinguished_from_an_unreachable_server() {
 }
 
 #[tokio::test]
-async fn preflight_tests_the_addresses_without_mounting() {
+async fn smb_preflight_check_tests_that_the_server_is_reachable_without_mounting() {
     let fixture = ShareFixture::new();
     fixture.step(&["127.0.0.2", "127.0.0.1"]).preflight().await.unwrap();
     let fault = fixture.step(&["127.0.0.2"]).preflight().await.unwrap_err();

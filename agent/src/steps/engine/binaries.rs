@@ -104,7 +104,7 @@ impl EngineReconcileStep {
 #[cfg(test)]
 mod tests {
     use std::fs;
-    use std::os::unix::fs::PermissionsExt as _;
+
     use std::path::Path;
     use std::sync::Arc;
 
@@ -119,12 +119,11 @@ mod tests {
     /// In this test the embedded NATS server version cannot be read from the NimsForest binary, and no previous agent
     /// run has recorded it.
     #[test]
-    fn standby_server_must_match_the_version_reported_by_the_running_nimsforest() {
+    fn standby_nats_server_must_match_the_nats_version_reported_by_the_running_nimsforest() {
         let dir = tempfile::tempdir().unwrap();
         let temp_path = |name: &str| dir.path().join(name);
         fs::write(temp_path("forest"), "no version info").unwrap();
-        fs::write(temp_path("server"), "#!/bin/sh\necho 'nats-server: v2.15.1'\n").unwrap();
-        fs::set_permissions(temp_path("server"), fs::Permissions::from_mode(0o755)).unwrap();
+        forest_core::testing::write_script(&temp_path("server"), "#!/bin/sh\necho 'nats-server: v2.15.1'\n");
         let text = format!(
             "{{forest_id: f, node_id: n, engine: {{kind: nimsforest, binary: {}}}, state_dir: {}}}",
             temp_path("forest").display(),

@@ -301,7 +301,7 @@ fn decide_process(
     if let Some(pid) = inputs.child.pid {
         match &actual.launch_match {
             LaunchOptionsMatch::Matches(digest) => {
-                updates.push(EngineStateUpdate::LaunchDigest(pid, digest.clone()))
+                updates.push(EngineStateUpdate::LaunchDigest(pid, digest.clone()));
             }
             LaunchOptionsMatch::Differs => return ReconcileDecision::Waiting(restart_needed_fault(pid)),
             LaunchOptionsMatch::NoLaunchSpec => {}

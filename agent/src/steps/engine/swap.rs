@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn nimsforest_starts_only_from_a_ready_standby_server() {
+    fn nimsforest_replaces_the_standby_nats_server_only_once_jetstream_is_ready() {
         let runs = NimsforestRunHistory::default();
         let now = Instant::now();
         assert_eq!(

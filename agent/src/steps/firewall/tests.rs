@@ -160,7 +160,7 @@ impl FirewallFixture {
 }
 
 #[tokio::test]
-async fn the_rules_follow_the_registry() {
+async fn firewall_rules_are_updated_as_nodes_join_and_leave_the_node_registry() {
     let mut fixture = FirewallFixture::new("");
     let fault = fixture.converge().await.unwrap();
     assert!(fault.message.contains("is missing; would create it with 7 rules"), "{fault}");
@@ -186,7 +186,7 @@ async fn the_rules_follow_the_registry() {
 }
 
 #[tokio::test]
-async fn rules_are_deleted_when_the_node_is_removed_or_the_firewall_is_unmanaged() {
+async fn firewall_rules_are_deleted_when_the_node_is_removed_or_firewall_management_is_off() {
     for (removed, extra_yaml) in [(true, ""), (false, "firewall: { manage: false }\n")] {
         let mut fixture = FirewallFixture::new("");
         fixture.fake.change(|state| {
@@ -226,7 +226,7 @@ async fn ufw_gets_rules_only_while_it_is_active() {
 }
 
 #[tokio::test]
-async fn inaccessible_firewall_is_an_error_only_when_managed() {
+async fn inaccessible_firewall_is_an_error_only_when_the_agent_is_configured_to_manage_it() {
     for error in ["Operation not permitted (you must be root)", "Protocol not supported"] {
         let mut fixture = FirewallFixture::new("");
         fixture.fake.change(|state| state.error = Some(error));
@@ -242,7 +242,7 @@ async fn inaccessible_firewall_is_an_error_only_when_managed() {
 }
 
 #[tokio::test]
-async fn step_converges_when_nft_lists_rules_in_a_different_form() {
+async fn firewall_reconciliation_converges_when_nft_lists_the_rules_in_a_different_form() {
     let mut fixture = FirewallFixture::new("");
     fixture.fake.change(|state| state.reformats_rules = true);
     // A different listing that is seen only once could be a manual change.
@@ -255,7 +255,7 @@ async fn step_converges_when_nft_lists_rules_in_a_different_form() {
 }
 
 #[tokio::test]
-async fn blocking_foreign_chain_is_reported_after_own_rules_are_applied() {
+async fn third_party_nft_chain_blocking_cluster_ports_is_reported_after_own_rules_are_applied() {
     let mut fixture = FirewallFixture::new("");
     fixture.fake.change(|state| {
         state.foreign_objects = vec![json!({"chain": {"family": "inet", "table": "guard", "name": "in",

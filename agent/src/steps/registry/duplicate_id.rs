@@ -46,7 +46,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn overwritten_address_that_reappears_counts_as_alive_until_the_timeout() {
+    fn duplicate_node_id_detector_remembers_an_overwritten_address_until_timeout_or_reply() {
         let mut detector = DuplicateNodeIdDetector::default();
         let start = Instant::now();
         assert!(!detector.was_recently_overwritten("b", start));

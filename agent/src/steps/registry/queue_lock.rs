@@ -70,7 +70,7 @@ mod tests {
     }
 
     #[test]
-    fn agents_on_the_same_share_use_the_same_lock() {
+    fn agents_on_the_same_network_share_use_the_same_lock_file_whatever_the_mountpoint() {
         let lock_for = |mountpoint: &str, source: &str| {
             let text = format!(
                 "forest_id: grove\nnode_id: grove-node-1\nregistry: {mountpoint}/a/registry.json\n\

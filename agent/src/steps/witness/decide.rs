@@ -1,15 +1,15 @@
 //! Decides the next action for the witness from the membership plan and the local state. Pure.
 
-use forest_core::cluster_record::WitnessAssignment;
+use forest_core::cluster_record::QuorumWitnessAssignment;
 use forest_core::reason::Reason;
 
-use crate::cluster::membership::WitnessLifecyclePlan;
+use crate::cluster::membership::QuorumWitnessPlan;
 use crate::fault::Fault;
 use crate::node::ChildProcessSummary;
 use crate::steps::ReconcileDecision;
 
 #[derive(Debug, Clone, Default)]
-pub(super) struct ObservedWitnessState {
+pub(super) struct ObservedQuorumWitnessState {
     /// The witness's process.
     pub(super) child: ChildProcessSummary,
     /// Whether the last request to the supervisor was to stop the witness.
@@ -19,12 +19,12 @@ pub(super) struct ObservedWitnessState {
     /// Streams with a replica on the witness.
     pub(super) streams_on_witness: Vec<String>,
     /// Further observed state that matters only if the witness should run.
-    pub(super) run_state: WitnessRunState,
+    pub(super) run_state: QuorumWitnessRunState,
 }
 
 /// The actual state that matters when the witness should run.
 #[derive(Debug, Clone, Default)]
-pub(super) struct WitnessRunState {
+pub(super) struct QuorumWitnessRunState {
     /// A problem with the witness's nats-server binary that a download would fix.
     pub(super) binary_problem: Option<Fault>,
     /// Whether the running process is a witness with a different name.
@@ -37,13 +37,13 @@ pub(super) struct WitnessRunState {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum WitnessAction {
+pub(super) enum QuorumWitnessAction {
     /// Stop the witness, for this reason.
     Stop(String),
     /// Delete all witness stores on this node.
     DeleteStores,
     /// Run the witness with the current configuration.
-    Run(WitnessAssignment),
+    Run(QuorumWitnessAssignment),
     /// Restart this witness process, or reload it if only the certificate changed.
     Restart(u32),
     /// Move all stream replicas off the named witness.
@@ -71,99 +71,105 @@ pub(super) enum WitnessMetaLeaderRequest {
 }
 
 pub(super) fn decide(
-    plan: &WitnessLifecyclePlan,
-    actual: &ObservedWitnessState,
-) -> ReconcileDecision<WitnessAction> {
+    plan: &QuorumWitnessPlan,
+    actual: &ObservedQuorumWitnessState,
+) -> ReconcileDecision<QuorumWitnessAction> {
     let pending = |message: String, action| {
         ReconcileDecision::Pending(Fault::new(Reason::WitnessDown, message), action)
     };
-    let unneeded = |assignment: &WitnessAssignment, action| {
+    let unneeded = |assignment: &QuorumWitnessAssignment, action| {
         pending(format!("witness {} is no longer needed", assignment.name), action)
     };
     match plan {
-        WitnessLifecyclePlan::NoChange => {
+        QuorumWitnessPlan::NoChange => {
             ReconcileDecision::InSync("witness assignment not checked yet".to_owned())
         }
-        WitnessLifecyclePlan::Wait(wait) => ReconcileDecision::Waiting(wait.to_fault()),
-        WitnessLifecyclePlan::Absent => decide_absent(actual, "no witness is needed on this node"),
-        WitnessLifecyclePlan::Run(assignment) => decide_run(assignment, actual),
-        WitnessLifecyclePlan::PeerRemoveOrphan(name) => {
+        QuorumWitnessPlan::Wait(wait) => ReconcileDecision::Waiting(wait.to_fault()),
+        QuorumWitnessPlan::Absent => decide_absent(actual, "no witness is needed on this node"),
+        QuorumWitnessPlan::Run(assignment) => decide_run(assignment, actual),
+        QuorumWitnessPlan::PeerRemoveOrphan(name) => {
             let message = format!("previous witness {name} is still a member of the meta group");
             pending(
                 message,
-                WitnessAction::SendMetaRequest(WitnessMetaLeaderRequest::PeerRemove, name.clone()),
+                QuorumWitnessAction::SendMetaRequest(WitnessMetaLeaderRequest::PeerRemove, name.clone()),
             )
         }
-        WitnessLifecyclePlan::AssignHere => pending(
+        QuorumWitnessPlan::AssignHere => pending(
             "the forest has fewer than three nodes again and needs a witness".to_owned(),
-            WitnessAction::AssignToSelf,
+            QuorumWitnessAction::AssignToSelf,
         ),
-        WitnessLifecyclePlan::BootstrapWithWitness(bootstrap_peer) => pending(
+        QuorumWitnessPlan::BootstrapWithWitness(bootstrap_peer) => pending(
             "no peer is available to bootstrap the meta group with".to_owned(),
-            WitnessAction::BootstrapWithWitness(bootstrap_peer.clone()),
+            QuorumWitnessAction::BootstrapWithWitness(bootstrap_peer.clone()),
         ),
-        WitnessLifecyclePlan::MarkRetiring(assignment) => {
-            unneeded(assignment, WitnessAction::Retire(assignment.name.clone()))
+        QuorumWitnessPlan::MarkRetiring(assignment) => {
+            unneeded(assignment, QuorumWitnessAction::Retire(assignment.name.clone()))
         }
-        WitnessLifecyclePlan::StepDown(assignment) => unneeded(
+        QuorumWitnessPlan::StepDown(assignment) => unneeded(
             assignment,
-            WitnessAction::SendMetaRequest(WitnessMetaLeaderRequest::StepDown, assignment.name.clone()),
+            QuorumWitnessAction::SendMetaRequest(WitnessMetaLeaderRequest::StepDown, assignment.name.clone()),
         ),
         // Move streams first, because one whose only replica is on the witness would be lost.
-        WitnessLifecyclePlan::PeerRemove(assignment) if !actual.streams_on_witness.is_empty() => {
-            unneeded(assignment, WitnessAction::MoveReplicas(assignment.name.clone()))
+        QuorumWitnessPlan::PeerRemove(assignment) if !actual.streams_on_witness.is_empty() => {
+            unneeded(assignment, QuorumWitnessAction::MoveReplicas(assignment.name.clone()))
         }
-        WitnessLifecyclePlan::PeerRemove(assignment) => unneeded(
+        QuorumWitnessPlan::PeerRemove(assignment) => unneeded(
             assignment,
-            WitnessAction::SendMetaRequest(WitnessMetaLeaderRequest::PeerRemove, assignment.name.clone()),
+            QuorumWitnessAction::SendMetaRequest(
+                WitnessMetaLeaderRequest::PeerRemove,
+                assignment.name.clone(),
+            ),
         ),
         // Delete the assignment first, because a witness whose store is gone must never be started again under that
         // name. The store is then deleted like that of any unneeded witness.
-        WitnessLifecyclePlan::Unassign(assignment) if actual.child.stopped => {
-            unneeded(assignment, WitnessAction::Unassign(assignment.name.clone()))
+        QuorumWitnessPlan::Unassign(assignment) if actual.child.stopped => {
+            unneeded(assignment, QuorumWitnessAction::Unassign(assignment.name.clone()))
         }
-        WitnessLifecyclePlan::Stop(assignment) | WitnessLifecyclePlan::Unassign(assignment) => unneeded(
+        QuorumWitnessPlan::Stop(assignment) | QuorumWitnessPlan::Unassign(assignment) => unneeded(
             assignment,
-            WitnessAction::Stop(format!("{} was removed from the meta group", assignment.name)),
+            QuorumWitnessAction::Stop(format!("{} was removed from the meta group", assignment.name)),
         ),
     }
 }
 
 /// Returns the next action when no witness should run on this node, for the reason `cause`.
-pub(super) fn decide_absent(actual: &ObservedWitnessState, cause: &str) -> ReconcileDecision<WitnessAction> {
+pub(super) fn decide_absent(
+    actual: &ObservedQuorumWitnessState,
+    cause: &str,
+) -> ReconcileDecision<QuorumWitnessAction> {
     let action = match (actual.is_stop_requested && actual.child.stopped, actual.has_store) {
         (true, false) => return ReconcileDecision::InSync(cause.to_owned()),
-        (true, true) => WitnessAction::DeleteStores,
-        (false, _) => WitnessAction::Stop(cause.to_owned()),
+        (true, true) => QuorumWitnessAction::DeleteStores,
+        (false, _) => QuorumWitnessAction::Stop(cause.to_owned()),
     };
     let message = "an unneeded witness on this node has not been cleaned up yet";
     ReconcileDecision::Pending(Fault::new(Reason::WitnessDown, message), action)
 }
 
 fn decide_run(
-    assignment: &WitnessAssignment,
-    actual: &ObservedWitnessState,
-) -> ReconcileDecision<WitnessAction> {
+    assignment: &QuorumWitnessAssignment,
+    actual: &ObservedQuorumWitnessState,
+) -> ReconcileDecision<QuorumWitnessAction> {
     let name = &assignment.name;
     let run = &actual.run_state;
     let pending = |message: String, action| {
         ReconcileDecision::Pending(Fault::new(Reason::WitnessDown, message), action)
     };
     if let Some(fault) = &run.binary_problem {
-        return ReconcileDecision::Pending(fault.clone(), WitnessAction::Run(assignment.clone()));
+        return ReconcileDecision::Pending(fault.clone(), QuorumWitnessAction::Run(assignment.clone()));
     }
     if run.is_other_witness {
         let message = format!("a witness with a different name is running and must be replaced by {name}");
-        return pending(message, WitnessAction::Stop(format!("replaced by witness {name}")));
+        return pending(message, QuorumWitnessAction::Stop(format!("replaced by witness {name}")));
     }
     if !run.is_prepared {
         return pending(
             format!("witness {name} is not running with the current configuration yet"),
-            WitnessAction::Run(assignment.clone()),
+            QuorumWitnessAction::Run(assignment.clone()),
         );
     }
     if let Some(pid) = run.restart_pid {
-        return pending(format!("witness {name} needs a restart"), WitnessAction::Restart(pid));
+        return pending(format!("witness {name} needs a restart"), QuorumWitnessAction::Restart(pid));
     }
     if !actual.streams_on_witness.is_empty() {
         let streams = actual.streams_on_witness.join(", ");
@@ -171,7 +177,7 @@ fn decide_run(
             format!("witness {name} must not hold data, but has replicas of these streams: {streams}");
         return ReconcileDecision::Pending(
             Fault::new(Reason::StreamOnWitness, message),
-            WitnessAction::MoveReplicas(name.clone()),
+            QuorumWitnessAction::MoveReplicas(name.clone()),
         );
     }
     ReconcileDecision::InSync(format!("set to run witness {name}"))
@@ -183,82 +189,93 @@ mod tests {
 
     const EXITED: ChildProcessSummary = ChildProcessSummary { pid: None, active: false, stopped: true };
 
-    fn action_of(plan: &WitnessLifecyclePlan, actual: &ObservedWitnessState) -> Option<WitnessAction> {
+    fn action_of(
+        plan: &QuorumWitnessPlan,
+        actual: &ObservedQuorumWitnessState,
+    ) -> Option<QuorumWitnessAction> {
         match decide(plan, actual) {
             ReconcileDecision::Pending(_, action) => Some(action),
             ReconcileDecision::InSync(_) | ReconcileDecision::Waiting(_) => None,
         }
     }
 
-    fn test_assignment() -> WitnessAssignment {
-        WitnessAssignment { node: "n1".to_owned(), name: "w-n1-1".to_owned(), epoch: 1, retiring: false }
+    fn test_assignment() -> QuorumWitnessAssignment {
+        QuorumWitnessAssignment {
+            node: "n1".to_owned(),
+            name: "w-n1-1".to_owned(),
+            epoch: 1,
+            retiring: false,
+        }
     }
 
     #[test]
-    fn unneeded_witness_is_stopped_before_its_store_is_deleted() {
-        let mut actual = ObservedWitnessState { has_store: true, ..ObservedWitnessState::default() };
-        assert!(matches!(action_of(&WitnessLifecyclePlan::Absent, &actual), Some(WitnessAction::Stop(_))));
+    fn unneeded_quorum_witness_is_stopped_before_its_store_is_deleted() {
+        let mut actual =
+            ObservedQuorumWitnessState { has_store: true, ..ObservedQuorumWitnessState::default() };
+        assert!(matches!(action_of(&QuorumWitnessPlan::Absent, &actual), Some(QuorumWitnessAction::Stop(_))));
         actual.is_stop_requested = true;
         assert!(
-            matches!(action_of(&WitnessLifecyclePlan::Absent, &actual), Some(WitnessAction::Stop(_))),
+            matches!(action_of(&QuorumWitnessPlan::Absent, &actual), Some(QuorumWitnessAction::Stop(_))),
             "the witness has not exited yet"
         );
         actual.child = EXITED;
-        assert_eq!(action_of(&WitnessLifecyclePlan::Absent, &actual), Some(WitnessAction::DeleteStores));
+        assert_eq!(action_of(&QuorumWitnessPlan::Absent, &actual), Some(QuorumWitnessAction::DeleteStores));
         actual.has_store = false;
-        assert_eq!(action_of(&WitnessLifecyclePlan::Absent, &actual), None);
+        assert_eq!(action_of(&QuorumWitnessPlan::Absent, &actual), None);
     }
 
     #[test]
-    fn witness_is_peer_removed_after_its_streams_move_and_unassigned_after_it_stops() {
-        let mut actual = ObservedWitnessState {
+    fn quorum_witness_is_peer_removed_after_its_streams_move_and_unassigned_after_it_stops() {
+        let mut actual = ObservedQuorumWitnessState {
             streams_on_witness: vec!["ORDERS".to_owned()],
-            ..ObservedWitnessState::default()
+            ..ObservedQuorumWitnessState::default()
         };
         let name = test_assignment().name;
         assert_eq!(
-            action_of(&WitnessLifecyclePlan::PeerRemove(test_assignment()), &actual),
-            Some(WitnessAction::MoveReplicas(name.clone()))
+            action_of(&QuorumWitnessPlan::PeerRemove(test_assignment()), &actual),
+            Some(QuorumWitnessAction::MoveReplicas(name.clone()))
         );
         actual.streams_on_witness.clear();
-        let request = WitnessAction::SendMetaRequest(WitnessMetaLeaderRequest::PeerRemove, name.clone());
-        assert_eq!(action_of(&WitnessLifecyclePlan::PeerRemove(test_assignment()), &actual), Some(request));
+        let request =
+            QuorumWitnessAction::SendMetaRequest(WitnessMetaLeaderRequest::PeerRemove, name.clone());
+        assert_eq!(action_of(&QuorumWitnessPlan::PeerRemove(test_assignment()), &actual), Some(request));
         assert!(matches!(
-            action_of(&WitnessLifecyclePlan::Unassign(test_assignment()), &actual),
-            Some(WitnessAction::Stop(_))
+            action_of(&QuorumWitnessPlan::Unassign(test_assignment()), &actual),
+            Some(QuorumWitnessAction::Stop(_))
         ));
         actual.child = EXITED;
         assert_eq!(
-            action_of(&WitnessLifecyclePlan::Unassign(test_assignment()), &actual),
-            Some(WitnessAction::Unassign(name))
+            action_of(&QuorumWitnessPlan::Unassign(test_assignment()), &actual),
+            Some(QuorumWitnessAction::Unassign(name))
         );
     }
 
     #[test]
-    fn witness_is_configured_before_it_is_restarted_or_its_streams_are_moved() {
+    fn quorum_witness_is_configured_before_it_is_restarted_or_its_streams_are_moved() {
         let fault = Fault::new(Reason::DownloadFailed, "not found");
-        let run_state = WitnessRunState {
+        let run_state = QuorumWitnessRunState {
             binary_problem: Some(fault),
             is_other_witness: true,
             is_prepared: false,
             restart_pid: Some(7),
         };
-        let mut actual = ObservedWitnessState {
+        let mut actual = ObservedQuorumWitnessState {
             streams_on_witness: vec!["ORDERS".to_owned()],
             run_state,
-            ..ObservedWitnessState::default()
+            ..ObservedQuorumWitnessState::default()
         };
-        let next_action =
-            |actual: &ObservedWitnessState| action_of(&WitnessLifecyclePlan::Run(test_assignment()), actual);
-        assert_eq!(next_action(&actual), Some(WitnessAction::Run(test_assignment())));
+        let next_action = |actual: &ObservedQuorumWitnessState| {
+            action_of(&QuorumWitnessPlan::Run(test_assignment()), actual)
+        };
+        assert_eq!(next_action(&actual), Some(QuorumWitnessAction::Run(test_assignment())));
         actual.run_state.binary_problem = None;
-        assert!(matches!(next_action(&actual), Some(WitnessAction::Stop(_))));
+        assert!(matches!(next_action(&actual), Some(QuorumWitnessAction::Stop(_))));
         actual.run_state.is_other_witness = false;
-        assert_eq!(next_action(&actual), Some(WitnessAction::Run(test_assignment())));
+        assert_eq!(next_action(&actual), Some(QuorumWitnessAction::Run(test_assignment())));
         actual.run_state.is_prepared = true;
-        assert_eq!(next_action(&actual), Some(WitnessAction::Restart(7)));
+        assert_eq!(next_action(&actual), Some(QuorumWitnessAction::Restart(7)));
         actual.run_state.restart_pid = None;
-        assert_eq!(next_action(&actual), Some(WitnessAction::MoveReplicas(test_assignment().name)));
+        assert_eq!(next_action(&actual), Some(QuorumWitnessAction::MoveReplicas(test_assignment().name)));
         actual.streams_on_witness.clear();
         assert_eq!(next_action(&actual), None);
     }

@@ -8,7 +8,7 @@ use forest_core::reason::Reason;
 use futures::FutureExt;
 use tokio::time::timeout;
 
-use super::WitnessReconcileStep;
+use super::QuorumWitnessReconcileStep;
 use super::decide::WitnessMetaLeaderRequest;
 use crate::cluster::admin_server::ClusterToJoin;
 use crate::cluster::inputs::MembershipPlanWithInputs;
@@ -27,7 +27,7 @@ pub(super) const META_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// observes the new leader.
 const STEP_DOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
-impl WitnessReconcileStep {
+impl QuorumWitnessReconcileStep {
     pub(super) async fn send_meta_request(
         &self,
         membership: &MembershipPlanWithInputs,

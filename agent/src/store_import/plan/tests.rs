@@ -305,7 +305,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(2000))]
 
     #[test]
-    fn import_finishes_without_data_loss_however_often_it_is_killed(events in events()) {
+    fn jetstream_store_import_finishes_without_data_loss_however_often_it_is_killed(events in events()) {
         let mut node = NodeModel::new();
         let mut events = events.into_iter();
         while !node.run(&mut events) {}
@@ -331,7 +331,7 @@ fn import_inputs<'a>(
 }
 
 #[test]
-fn plan_reports_missing_unexpected_and_already_imported_stores() {
+fn store_import_reports_missing_unexpected_and_already_imported_jetstream_stores() {
     assert_eq!(
         next_import_action(&import_inputs(None, JetStreamStoreKind::Empty, false)),
         StoreImportAction::Nothing
@@ -378,7 +378,7 @@ fn restored_stream_is_distinguished_from_a_new_stream_with_the_same_name() {
 }
 
 #[test]
-fn partial_restore_is_replaced_unless_a_client_wrote_to_it() {
+fn partially_restored_stream_is_replaced_unless_a_client_wrote_to_it() {
     let range_until = |from_snapshot, last_seq, year: u16| MessageRange {
         last_ts: format!("{year}-01-01T00:00:00Z"),
         ..message_range("a", from_snapshot, last_seq)

@@ -24,13 +24,13 @@ pub(super) struct LogFile {
 
 /// The read position in a log file, persisted next to that file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct LogPosition {
+pub(super) struct LogReadPosition {
     pub(super) inode: u64,
     /// Offset of the log file's first byte that has not been processed.
     pub(super) offset: u64,
 }
 
-impl LogPosition {
+impl LogReadPosition {
     /// Loads the saved position of the log at `path`. Returns `None` if it is missing or damaged.
     pub(super) fn load(path: &Path) -> Option<Self> {
         serde_json::from_slice(&std::fs::read(position_path(path)).ok()?).ok()
@@ -60,7 +60,7 @@ impl LogFile {
     pub(super) fn open(path: &Path) -> io::Result<Self> {
         let file = open_or_create(path)?;
         let metadata = file.metadata()?;
-        let offset = match LogPosition::load(path) {
+        let offset = match LogReadPosition::load(path) {
             Some(position) if position.inode == metadata.ino() && position.offset > metadata.len() => 0,
             Some(position) if position.inode == metadata.ino() => position.offset,
             _ => metadata.len(),
@@ -94,8 +94,11 @@ impl LogFile {
     }
 
     /// Returns the current log read position minus the `pending` bytes that were read but not yet processed.
-    pub(super) fn position(&self, pending: u64) -> io::Result<LogPosition> {
-        Ok(LogPosition { inode: self.file.metadata()?.ino(), offset: self.offset.saturating_sub(pending) })
+    pub(super) fn position(&self, pending: u64) -> io::Result<LogReadPosition> {
+        Ok(LogReadPosition {
+            inode: self.file.metadata()?.ino(),
+            offset: self.offset.saturating_sub(pending),
+        })
     }
 
     /// Switches to the new log file if the path has been replaced, and returns whether it did. Call it after reading to

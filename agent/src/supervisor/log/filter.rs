@@ -47,7 +47,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn filter_retains_the_first_significant_lines_of_the_latest_run() {
+    fn log_filter_retains_the_first_significant_lines_since_the_latest_process_start() {
         let classify = |line: &str| match line {
             "start" => LogLineClass::RunStart,
             "ordinary" => LogLineClass::Ordinary,

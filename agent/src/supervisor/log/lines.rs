@@ -124,7 +124,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn lines_do_not_depend_on_chunk_boundaries(text in "[ab\n]{0,60}", split_index in 0usize..60) {
+        fn log_line_splitting_does_not_depend_on_read_chunk_boundaries(text in "[ab\n]{0,60}", split_index in 0usize..60) {
             let split_index = split_index.min(text.len());
             let expected: Vec<Vec<u8>> = text.lines().map(|line| line[..line.len().min(5)].into()).collect();
             let (head, tail) = text.as_bytes().split_at(split_index);
@@ -132,13 +132,13 @@ mod tests {
         }
 
         #[test]
-        fn printable_text_has_no_control_characters_except_tab(bytes in prop::collection::vec(any::<u8>(), 0..100)) {
+        fn sanitized_log_line_has_no_control_characters_except_tab(bytes in prop::collection::vec(any::<u8>(), 0..100)) {
             prop_assert!(sanitize_line(&bytes).chars().all(|char| char == '\t' || !char.is_control()));
         }
     }
 
     #[test]
-    fn line_with_a_skipped_start_is_discarded() {
+    fn log_line_splitter_discards_the_rest_of_a_line_whose_beginning_was_skipped() {
         let mut splitter = LineSplitter::new(9);
         let mut lines = Vec::new();
         splitter.feed(b"lost", |line| lines.push(line.to_vec()));
@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn only_passwords_in_urls_are_masked() {
+    fn log_redaction_masks_passwords_in_urls_and_leaves_other_text_unchanged() {
         for (line, output) in [
             (
                 "Removed route nats://forest:s3cret@[fd00::1]:6222",
@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn control_characters_are_escaped_and_invalid_utf8_is_replaced() {
+    fn log_line_sanitizer_escapes_control_characters_and_replaces_invalid_utf8() {
         assert_eq!(sanitize_line(b"\x1b[31mred\xff\r"), "\\u{1b}[31mred\u{fffd}");
     }
 }

@@ -96,7 +96,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lines_over_the_rate_limit_are_counted_and_reported_once() {
+    fn log_lines_over_the_rate_limit_are_suppressed_and_their_count_is_reported_once() {
         let start = Instant::now();
         let mut limiter = LineRateLimiter::new(2, start);
         assert_eq!([(); 5].map(|()| limiter.try_pass()), [true, true, false, false, false]);
@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn flood_stays_reported_for_the_hold_time() {
+    fn log_flood_stays_flagged_for_a_fixed_time_after_the_output_rate_drops() {
         let start = Instant::now();
         let hold = Duration::from_secs(10);
         let mut detector = LogFloodDetector::new(100, hold, start);

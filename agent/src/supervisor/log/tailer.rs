@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::watch;
 
-use super::file::{LogFile, LogPosition};
+use super::file::{LogFile, LogReadPosition};
 use super::lines::{LineSplitter, sanitize_line};
 use super::rate_limit::{LineRateLimiter, LogFloodDetector, SuppressedLogOutput};
 use super::{ChildLogFilter, ChildLogState, LineSink};
@@ -37,7 +37,7 @@ pub(super) struct LogTailer {
     last_len: u64,
     /// Bytes added to the log file since the last poll.
     new_bytes: u64,
-    last_save: (Option<LogPosition>, Instant),
+    last_save: (Option<LogReadPosition>, Instant),
     buffer: Vec<u8>,
     state: watch::Sender<ChildLogState>,
 }

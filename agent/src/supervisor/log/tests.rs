@@ -53,7 +53,7 @@ impl LogFixture {
 }
 
 #[test]
-fn new_tailer_resumes_at_the_saved_position() {
+fn new_log_tailer_resumes_at_the_saved_file_position() {
     let fixture = LogFixture::new(|limits| limits.tail_lines = 2);
     let (mut tailer, state) = fixture.tailer();
     let mut child = fixture.open_as_child();
@@ -78,7 +78,7 @@ fn new_tailer_resumes_at_the_saved_position() {
 }
 
 #[test]
-fn tailer_starts_at_the_end_without_a_saved_position() {
+fn log_tailer_starts_at_the_end_of_the_file_without_a_saved_position() {
     let fixture = LogFixture::new(|_| ());
     writeln!(fixture.open_as_child(), "old").unwrap();
     let (mut tailer, state) = fixture.tailer();
@@ -88,7 +88,7 @@ fn tailer_starts_at_the_end_without_a_saved_position() {
 }
 
 #[test]
-fn unterminated_last_line_is_emitted_when_the_child_exits() {
+fn unterminated_last_log_line_is_emitted_when_the_child_process_exits() {
     let fixture = LogFixture::new(|_| ());
     let (mut tailer, state) = fixture.tailer();
     write!(fixture.open_as_child(), "panic: \x1b[1mbad\x1b[0m").unwrap();
@@ -99,7 +99,7 @@ fn unterminated_last_line_is_emitted_when_the_child_exits() {
 }
 
 #[test]
-fn rotation_loses_no_lines_while_the_child_holds_the_file_open() {
+fn log_rotation_loses_no_lines_while_the_child_process_holds_the_file_open() {
     let fixture = LogFixture::new(|limits| {
         limits.max_file_bytes = 1000;
         limits.lines_per_second = 10_000;
@@ -121,7 +121,7 @@ fn rotation_loses_no_lines_while_the_child_holds_the_file_open() {
 }
 
 #[test]
-fn flood_is_reported_rate_limited_and_bounded_on_disk() {
+fn log_flood_is_reported_rate_limited_and_bounded_on_disk() {
     let fixture = LogFixture::new(|limits| {
         limits.max_file_bytes = 100_000;
         limits.max_backlog_bytes = 200_000;
@@ -142,7 +142,7 @@ fn flood_is_reported_rate_limited_and_bounded_on_disk() {
 }
 
 #[test]
-fn overlong_line_is_truncated() {
+fn log_tailer_truncates_an_overlong_line() {
     let fixture = LogFixture::new(|_| ());
     let (mut tailer, state) = fixture.tailer();
     let mut child = fixture.open_as_child();
@@ -156,7 +156,7 @@ fn overlong_line_is_truncated() {
 }
 
 #[test]
-fn tailer_continues_after_the_file_is_truncated_deleted_or_replaced() {
+fn log_tailer_continues_after_the_file_is_truncated_deleted_or_replaced() {
     let fixture = LogFixture::new(|_| ());
     let (mut tailer, _state) = fixture.tailer();
     let mut child = fixture.open_as_child();
@@ -205,7 +205,7 @@ async fn tailing_starts_once_an_unopenable_log_can_be_opened() {
 }
 
 #[tokio::test]
-async fn panic_in_one_log_does_not_affect_the_others() {
+async fn panic_while_tailing_one_log_file_does_not_affect_tailing_the_others() {
     let fixture = LogFixture::new(|_| ());
     let log_thread = LogThread::start().unwrap();
     let tail = |name: &str, sink: LineSink| {

@@ -214,7 +214,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn poll_interval_adapts_to_the_output_rate() {
+    fn log_tailer_poll_interval_adapts_to_the_output_rate() {
         let normal_interval = Duration::from_millis(200);
         assert_eq!(
             poll_interval(normal_interval, FAST_POLL_BYTES_THRESHOLD + 1, Duration::ZERO),

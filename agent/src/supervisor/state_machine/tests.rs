@@ -235,7 +235,7 @@ fn input_sequence() -> impl Strategy<Value = Vec<(SupervisorModelTestInput, u64,
 
 proptest! {
     #[test]
-    fn random_events_keep_one_process_bounded_backoff_and_exact_crash_loop_flag(inputs in input_sequence()) {
+    fn supervisor_keeps_one_child_bounded_backoff_and_correct_crash_loop_flag_on_random_events(inputs in input_sequence()) {
         let mut model = SupervisorTestModel::new();
         for (input, delay_ms, jitter) in inputs {
             model.now += Duration::from_millis(delay_ms);
@@ -244,7 +244,7 @@ proptest! {
     }
 
     #[test]
-    fn requested_stop_always_reaches_stopped(inputs in input_sequence()) {
+    fn process_supervisor_always_reaches_stopped_after_a_stop_request(inputs in input_sequence()) {
         let mut model = SupervisorTestModel::new();
         for (input, delay_ms, jitter) in inputs {
             model.now += Duration::from_millis(delay_ms);
@@ -261,7 +261,7 @@ fn secs(secs: u64) -> Duration {
 }
 
 #[test]
-fn backoff_doubles_and_resets_after_a_long_healthy_run() {
+fn process_restart_backoff_doubles_and_resets_after_a_long_healthy_run() {
     let mut model = SupervisorTestModel::new();
     model.apply_input(SupervisorModelTestInput::RequestRun, 0.5);
     let mut waits = Vec::new();
@@ -294,7 +294,7 @@ fn backoff_doubles_and_resets_after_a_long_healthy_run() {
 }
 
 #[test]
-fn ignored_sigterm_is_flagged_from_before_the_kill_until_the_next_start() {
+fn child_that_ignores_sigterm_is_flagged_from_before_sigkill_until_its_next_start() {
     let mut model = SupervisorTestModel::new();
     model.apply_input(SupervisorModelTestInput::RequestRun, 0.5);
     model.apply_input(SupervisorModelTestInput::SpawnSucceeds, 0.5);
@@ -314,7 +314,7 @@ fn ignored_sigterm_is_flagged_from_before_the_kill_until_the_next_start() {
 }
 
 #[test]
-fn run_request_while_stopping_starts_the_child_after_it_exits() {
+fn start_request_while_the_child_process_is_stopping_restarts_it_after_it_exits() {
     let mut model = SupervisorTestModel::new();
     for input in [
         SupervisorModelTestInput::RequestRun,
@@ -330,7 +330,7 @@ fn run_request_while_stopping_starts_the_child_after_it_exits() {
 }
 
 #[test]
-fn replaced_child_is_killed_after_the_grace_period_and_restarted_with_backoff() {
+fn child_process_being_replaced_is_killed_after_the_grace_period_and_restarted_with_backoff() {
     let mut model = SupervisorTestModel::new();
     for input in [
         SupervisorModelTestInput::RequestRun,
@@ -353,7 +353,7 @@ fn replaced_child_is_killed_after_the_grace_period_and_restarted_with_backoff() 
 }
 
 #[test]
-fn planned_exit_restarts_immediately_and_unplanned_exit_backs_off() {
+fn child_process_restarts_immediately_after_a_planned_exit_and_with_backoff_otherwise() {
     let mut model = SupervisorTestModel::new();
     for input in [
         SupervisorModelTestInput::RequestRun,
@@ -371,7 +371,7 @@ fn planned_exit_restarts_immediately_and_unplanned_exit_backs_off() {
 }
 
 #[test]
-fn new_command_starts_at_once_and_counts_as_restart_only_after_unplanned_exit() {
+fn changed_child_command_starts_at_once_and_counts_as_a_restart_only_after_a_crash() {
     let mut model = SupervisorTestModel::new();
     for input in [
         SupervisorModelTestInput::RequestRun,
@@ -394,7 +394,7 @@ fn new_command_starts_at_once_and_counts_as_restart_only_after_unplanned_exit() 
 }
 
 #[test]
-fn adopted_child_keeps_running_until_a_stop_is_requested() {
+fn child_process_adopted_from_a_previous_agent_keeps_running_until_a_stop_is_requested() {
     let mut model = SupervisorTestModel::new();
     model.alive = true;
     model.handle_event(SupervisorEvent::Adopted, 0.5);

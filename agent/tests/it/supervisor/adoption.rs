@@ -59,7 +59,7 @@ async fn next_agent_adopts_the_child_of_a_killed_agent_and_resumes_its_log() {
 }
 
 #[tokio::test]
-async fn child_is_adopted_with_an_intact_incomplete_damaged_or_missing_record() {
+async fn new_agent_adopts_a_running_child_with_an_intact_incomplete_damaged_or_missing_pid_file() {
     let fixture = ChildProcessFixture::new(LONG_RUNNING_SCRIPT);
     let handle = fixture.supervise();
     handle.set_desired(ChildProcessRunRequest::Run(fixture.command()));
@@ -89,7 +89,7 @@ async fn child_is_adopted_with_an_intact_incomplete_damaged_or_missing_record() 
 }
 
 #[tokio::test]
-async fn child_of_another_installation_at_the_same_path_is_left_alone() {
+async fn child_process_of_another_agent_installation_at_the_same_path_is_left_alone() {
     let fixture = ChildProcessFixture::new(LONG_RUNNING_SCRIPT);
     let handle = fixture.supervise();
     handle.set_desired(ChildProcessRunRequest::Run(fixture.command()));
@@ -108,7 +108,7 @@ async fn child_of_another_installation_at_the_same_path_is_left_alone() {
 }
 
 #[tokio::test]
-async fn leftovers_of_a_dead_child_are_killed_and_not_adopted() {
+async fn new_agent_kills_orphaned_descendants_of_a_dead_child_instead_of_adopting_them() {
     let fixture = ChildProcessFixture::new("setsid sleep 1000 & exec sleep 1000");
     let mut agent = AgentProcess::start(&fixture, false);
     let pid: i32 = agent.next_message().parse().unwrap();
@@ -128,7 +128,7 @@ async fn leftovers_of_a_dead_child_are_killed_and_not_adopted() {
 }
 
 #[tokio::test]
-async fn deleted_log_directory_is_recreated() {
+async fn deleted_log_directory_is_recreated_when_the_child_process_restarts() {
     let fixture = ChildProcessFixture::new("echo up; exec sleep 1000");
     let handle = fixture.supervise();
     handle.set_desired(ChildProcessRunRequest::Run(fixture.command()));
@@ -142,7 +142,7 @@ async fn deleted_log_directory_is_recreated() {
 }
 
 #[tokio::test]
-async fn changed_command_takes_effect_at_the_next_start() {
+async fn changed_command_line_takes_effect_only_at_the_next_start_of_the_child_process() {
     let fixture = ChildProcessFixture::new(LONG_RUNNING_SCRIPT);
     let handle = fixture.supervise();
     handle.set_desired(ChildProcessRunRequest::Run(fixture.command()));
@@ -180,7 +180,7 @@ async fn process_that_reused_the_recorded_pid_is_neither_adopted_nor_killed() {
 }
 
 #[tokio::test]
-async fn unrecorded_duplicate_of_the_child_is_killed() {
+async fn new_agent_kills_a_duplicate_child_process_that_is_not_in_the_pid_file() {
     let fixture = ChildProcessFixture::new(LONG_RUNNING_SCRIPT);
     let handle = fixture.supervise();
     handle.set_desired(ChildProcessRunRequest::Run(fixture.command()));

@@ -6,10 +6,10 @@ use std::path::Path;
 use forest_agent::testing::supervisor::{
     ChildProcessPhase, ChildProcessRunRequest, ChildProcessStatus, LaunchOptions, SpawnErrorKind,
 };
+use forest_core::testing::write_script;
 
 use super::kit::{
     ChildProcessFixture, LONG_RUNNING_SCRIPT, eventually, is_alive, wait_for, wait_until_running,
-    write_executable,
 };
 
 fn stop_request() -> ChildProcessRunRequest {
@@ -54,20 +54,16 @@ async fn spawn_failure_reports_its_cause_and_the_child_starts_once_fixed() {
             "chmod +x",
         ),
         (
-            |path| write_executable(path, "\x7fELF, but not really"),
+            |path| write_script(path, "\x7fELF, but not really"),
             SpawnErrorKind::WrongFormat,
             "not a valid executable for this machine",
         ),
         (
-            |path| write_executable(path, "echo no interpreter named"),
+            |path| write_script(path, "echo no interpreter named"),
             SpawnErrorKind::WrongFormat,
             "not a valid executable for this machine",
         ),
-        (
-            |path| write_executable(path, "#!/nonexistent/sh\n"),
-            SpawnErrorKind::InterpreterMissing,
-            "interpreter",
-        ),
+        (|path| write_script(path, "#!/nonexistent/sh\n"), SpawnErrorKind::InterpreterMissing, "interpreter"),
     ];
     for (break_binary, kind, expected_text) in cases {
         let fixture = ChildProcessFixture::new(LONG_RUNNING_SCRIPT);
@@ -132,7 +128,7 @@ async fn child_that_ignores_sigterm_is_flagged_then_killed_with_its_group() {
 }
 
 #[tokio::test]
-async fn leftovers_of_an_exited_child_are_killed_before_the_restart() {
+async fn orphaned_descendants_of_an_exited_child_process_are_killed_before_it_restarts() {
     let fixture = ChildProcessFixture::new("sleep 1000 & setsid sleep 1000 & echo up; exec sleep 1000");
     let handle = fixture.supervise();
     handle.set_desired(ChildProcessRunRequest::Run(fixture.command()));
@@ -147,7 +143,7 @@ async fn leftovers_of_an_exited_child_are_killed_before_the_restart() {
 }
 
 #[tokio::test]
-async fn stop_terminates_the_child_and_reports_the_reason() {
+async fn stop_request_terminates_the_child_process_and_its_status_shows_the_reason() {
     let fixture = ChildProcessFixture::new(LONG_RUNNING_SCRIPT);
     let handle = fixture.supervise();
     handle.set_desired(ChildProcessRunRequest::Run(fixture.command()));
@@ -182,7 +178,7 @@ async fn log_flood_of_100_mb_neither_fills_the_disk_nor_blocks_the_child() {
 }
 
 #[tokio::test]
-async fn launch_option_values_are_redacted_in_one_off_and_regular_runs() {
+async fn configured_env_values_are_redacted_from_child_logs_in_one_off_and_regular_runs() {
     let fixture = ChildProcessFixture::new("echo \"value: $KEY\"; exec sleep 1000");
     let handle = fixture.supervise();
     let command_with_key = |value: &str| {

@@ -8,6 +8,7 @@ use forest_agent::testing::supervisor::{
     ChildCommand, ChildProcessPhase, ChildProcessStatus, SupervisorFactory, SupervisorHandle,
     SupervisorLimits,
 };
+use forest_core::testing::write_script;
 use rustix::process::{Pid, Signal, kill_process};
 
 /// Timeout after which a test counts as hung.
@@ -31,7 +32,7 @@ impl ChildProcessFixture {
 
     /// Replaces the test child process's script atomically, as an upgrade would.
     pub(super) fn write_script(&self, body: &str) {
-        write_executable(&self.script_path(), &format!("#!/bin/sh\n{body}\n"));
+        write_script(&self.script_path(), &format!("#!/bin/sh\n{body}\n"));
     }
 
     pub(super) fn script_path(&self) -> PathBuf {
@@ -90,16 +91,6 @@ impl Drop for ChildProcessFixture {
             send_signal(pid, Signal::KILL);
         }
     }
-}
-
-/// Replaces `path` with an executable. A separate process writes it, because a child that another test is spawning
-/// would inherit the open descriptor, and a file that is open for writing cannot be executed.
-pub(super) fn write_executable(path: &Path, text: &str) {
-    let write = "printf %s \"$3\" >\"$1\" && chmod 755 \"$1\" && mv \"$1\" \"$2\"";
-    let temp = path.with_extension("new");
-    let mut shell = std::process::Command::new("/bin/sh");
-    let status = shell.args(["-c", write, "sh"]).args([&temp, path]).arg(text).status();
-    assert!(status.unwrap().success());
 }
 
 /// A process that no agent started. Dropping it kills the process.

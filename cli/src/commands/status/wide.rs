@@ -21,7 +21,7 @@ pub(super) fn render_tables(probes: &[NodeProbeResult]) -> String {
         "agent",
         "server",
         "cpu %",
-        "MB",
+        "mem MB",
         "clients",
         "streams",
         "stored",
@@ -105,7 +105,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn stream_row_shows_replica_lag_and_unreachable_nodes() {
+    fn status_table_row_of_a_stream_shows_replica_lag_and_unreachable_nodes() {
         let replica = |node: &str, current, lag| ReplicaReport { node_id: node.to_owned(), current, lag };
         let stream = StreamReport {
             name: "ORDERS".to_owned(),

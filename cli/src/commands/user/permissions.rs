@@ -4,7 +4,7 @@ use std::fmt::Display;
 
 use clap::Args;
 use forest_core::cluster_record::{
-    ExternalUser, InboxPrefix, NatsSubject, SubjectAllowLists, UserPermissions,
+    ExternalNatsUser, InboxPrefix, NatsSubject, SubjectAllowLists, UserPermissions,
 };
 use forest_core::id::ForestId;
 use forest_core::reason::Reason;
@@ -21,8 +21,8 @@ pub(super) struct UserPermissionArgs {
     /// Allow subscribing to this subject; repeatable; replaces the subscribe list
     #[arg(long, value_name = "SUBJECT")]
     subscribe: Vec<NatsSubject>,
-    /// Allow replies to inboxes with this prefix: `_INBOX` by default, or `_INBOX_NAME` for requests from the limited user
-    /// NAME; repeatable; replaces the respond list
+    /// Allow replies to inboxes with this prefix: `_INBOX` by default, or `_INBOX_NAME` for requests from the permission-restricted user
+    /// NAME; repeatable; replaces the current prefixes
     #[arg(long, value_name = "PREFIX", num_args = 0..=1, require_equals = true, default_missing_value = "_INBOX")]
     respond: Vec<InboxPrefix>,
     /// Clear the subjects that the user may publish to
@@ -154,7 +154,7 @@ fn find_by_first_token<'a>(subjects: &'a [NatsSubject], tokens: &[&str]) -> Opti
 }
 
 /// Returns the shell command that creates `user` with its current permissions.
-pub(super) fn add_command(forest: &ForestId, user: &ExternalUser) -> String {
+pub(super) fn add_command(forest: &ForestId, user: &ExternalNatsUser) -> String {
     let mut args = vec![format!("morpheus user add {forest} {}", user.name)];
     // Subjects come from the share, which nodes can write, so they are quoted before an operator pastes them.
     let flag = |name: &str, value: &str| format!("--{name}={}", shell_quote::quote(value));

@@ -50,7 +50,7 @@ fn permissions_after(runs: &[&str]) -> String {
 }
 
 #[test]
-fn new_user_gets_only_what_its_flags_grant() {
+fn new_nats_user_gets_only_the_permissions_that_its_command_line_flags_grant() {
     for (flags, expected) in [
         ("", UNRESTRICTED),
         ("--publish a --publish b", "publish a b; subscribe (none); respond (none)"),
@@ -63,7 +63,7 @@ fn new_user_gets_only_what_its_flags_grant() {
 }
 
 #[test]
-fn each_flag_changes_only_its_own_list_of_a_limited_user() {
+fn user_add_flag_changes_only_its_own_publish_subscribe_or_respond_list_of_a_limited_user() {
     for (flags, expected) in [
         ("", "publish a; subscribe b; respond _INBOX.>"),
         ("--publish c", "publish c; subscribe b; respond _INBOX.>"),
@@ -79,7 +79,7 @@ fn each_flag_changes_only_its_own_list_of_a_limited_user() {
 }
 
 #[test]
-fn each_flag_changes_only_its_own_direction_of_an_unrestricted_user() {
+fn limiting_publish_of_an_unrestricted_user_leaves_subscribe_open_and_vice_versa() {
     for (flags, expected) in [
         ("", UNRESTRICTED),
         ("--respond", UNRESTRICTED),
@@ -92,7 +92,7 @@ fn each_flag_changes_only_its_own_direction_of_an_unrestricted_user() {
 }
 
 #[test]
-fn user_stays_limited_when_its_last_permission_is_withdrawn() {
+fn nats_user_does_not_become_unrestricted_when_its_last_permission_is_withdrawn() {
     assert_eq!(
         permissions_after(&["--respond", "--no-respond", ""]),
         "publish (none); subscribe (none); respond (none)"
@@ -100,12 +100,12 @@ fn user_stays_limited_when_its_last_permission_is_withdrawn() {
 }
 
 #[test]
-fn no_respond_is_rejected_for_an_unrestricted_user() {
+fn user_add_rejects_the_no_respond_flag_for_a_user_with_unrestricted_permissions() {
     assert_eq!(user_after(&["", "--no-respond"]).unwrap_err().reason, Reason::Usage);
 }
 
 #[test]
-fn contradictory_flags_and_unsafe_prefixes_are_rejected() {
+fn user_add_rejects_contradictory_permission_flags_and_unsafe_reply_subject_prefixes() {
     for flags in [
         "--unrestricted --publish a",
         "--unrestricted --no-respond",
@@ -120,7 +120,7 @@ fn contradictory_flags_and_unsafe_prefixes_are_rejected() {
 }
 
 #[test]
-fn add_does_not_replace_an_invalid_entry() {
+fn user_add_refuses_to_overwrite_a_malformed_stored_user() {
     let key = new_key();
     let secrets = secrets_with_entry(&json!({"nkey": key.as_str(), "publish": "orders.>"}));
     let error = parse_add("").unwrap().updated_user(&grove(), &secrets, &key, false).unwrap_err();
@@ -128,21 +128,21 @@ fn add_does_not_replace_an_invalid_entry() {
 }
 
 #[test]
-fn add_does_not_restore_a_user_that_was_removed_concurrently() {
+fn user_add_does_not_restore_a_user_that_was_removed_concurrently() {
     let result =
         parse_add("").unwrap().updated_user(&grove(), &ClusterRecordDocument::empty(), &new_key(), true);
     assert_eq!(result.unwrap_err().reason, Reason::Busy);
 }
 
 #[test]
-fn add_does_not_replace_a_user_that_was_created_concurrently() {
+fn user_add_does_not_replace_a_user_that_was_created_concurrently() {
     let secrets = secrets_with_entry(&json!({"nkey": new_key().as_str(), "publish": ["a"]}));
     let result = parse_add("").unwrap().updated_user(&grove(), &secrets, &new_key(), false);
     assert_eq!(result.unwrap_err().reason, Reason::Busy);
 }
 
 #[test]
-fn suggested_add_command_recreates_the_same_permissions() {
+fn suggested_user_add_command_recreates_the_same_nats_permissions() {
     for flags in ["", "--no-publish", "--publish a.> --publish $JS.ACK.> --subscribe b.* --respond"] {
         let user = user_after(&[flags]).unwrap();
         let command = permissions::add_command(&grove(), &user);
@@ -152,13 +152,13 @@ fn suggested_add_command_recreates_the_same_permissions() {
 }
 
 #[test]
-fn advice_for_replacing_a_key_includes_the_quoted_permissions() {
+fn missing_nkey_seed_error_suggests_a_user_add_command_with_shell_quoted_permissions() {
     let error = missing_seed_error(&grove(), &user_after(&["--publish orders.>"]).unwrap());
     assert!(error.message.contains("morpheus user add grove shop --publish='orders.>'"), "{error}");
 }
 
 #[test]
-fn warnings_cover_the_jetstream_api_and_shared_inboxes() {
+fn user_permissions_that_cover_the_jetstream_api_or_shared_inboxes_cause_a_warning() {
     let warnings = |flags| permissions::warnings(&user_after(&[flags]).unwrap().permissions).join("\n");
     assert_eq!(warnings("--publish orders.> --subscribe news.* --respond"), "");
     for flags in ["--publish >", "--publish *.>", "--publish a --publish $JS.API.CONSUMER.MSG.NEXT.s.c"] {
@@ -171,14 +171,14 @@ fn warnings_cover_the_jetstream_api_and_shared_inboxes() {
 }
 
 #[test]
-fn ineffective_respond_flag_causes_a_warning() {
+fn user_add_warns_if_the_respond_flag_is_redundant_or_the_user_cannot_receive_requests() {
     let flags = parse_add("--respond").unwrap().permissions;
     assert!(flags.warnings(&UserPermissions::Unrestricted).concat().contains("no effect"));
     assert!(flags.warnings(&flags.apply(None).unwrap()).concat().contains("cannot receive a request"));
 }
 
 #[test]
-fn show_prints_the_key_and_the_permissions() {
+fn user_show_prints_the_public_nkey_and_the_permissions() {
     let key = new_key();
     let secrets =
         secrets_with_entry(&json!({"nkey": key.as_str(), "subscribe": ["time"], "respond": ["_INBOX"]}));
@@ -194,7 +194,7 @@ fn show_prints_the_key_and_the_permissions() {
 }
 
 #[test]
-fn show_lists_the_known_users_when_the_name_is_unknown() {
+fn user_show_lists_the_known_users_when_the_name_is_unknown() {
     let secrets = secrets_with_entry(&json!({"nkey": new_key().as_str()}));
     let error = show_user(&grove(), &secrets, &"shoq".parse().unwrap()).unwrap_err();
     assert_eq!(error.exit_kind(), CliExitCode::NotFound);
@@ -205,7 +205,7 @@ fn show_lists_the_known_users_when_the_name_is_unknown() {
 }
 
 #[test]
-fn from_accepts_a_network_an_address_or_any() {
+fn allowed_client_source_flag_accepts_a_cidr_network_an_ip_address_or_the_word_any() {
     assert_eq!(parse_network("any"), Ok(None));
     assert_eq!(parse_network("192.0.2.7").unwrap().unwrap().to_string(), "192.0.2.7/32");
     assert_eq!(parse_network("fd00::/8").unwrap().unwrap().to_string(), "fd00::/8");
@@ -213,7 +213,7 @@ fn from_accepts_a_network_an_address_or_any() {
 }
 
 #[test]
-fn from_rejects_any_combined_with_a_network() {
+fn allowed_client_source_flag_rejects_the_word_any_combined_with_a_cidr_network() {
     let office = parse_network("192.0.2.0/24").unwrap();
     assert_eq!(allowed_networks(&[office]), Ok(Some(vec!["192.0.2.0/24".to_owned()])));
     assert_eq!(allowed_networks(&[None]), Ok(None));
@@ -221,7 +221,7 @@ fn from_rejects_any_combined_with_a_network() {
 }
 
 #[test]
-fn missing_ca_advises_waiting_only_before_the_bootstrap() {
+fn missing_ca_certificate_error_advises_waiting_only_before_the_cluster_is_bootstrapped() {
     let id: ForestId = "grove".parse().unwrap();
     let now = jiff::Timestamp::now();
     let without_ca =

@@ -142,7 +142,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn duplicate_events_are_dropped_and_history_is_bounded() {
+    fn dashboard_event_history_drops_duplicates_and_is_capped_per_node() {
         let event = |n: usize| NodeEvent { time: n.to_string(), ..NodeEvent::default() };
         let mut history = NodeEventHistory::default();
         let node = "a".parse().unwrap();

@@ -328,7 +328,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn message_rate_is_per_second_and_absent_for_an_unreachable_node() {
+    fn dashboard_message_rate_is_per_second_and_absent_for_an_unreachable_node() {
         let dashboard = sample_dashboard();
         let last: Vec<_> =
             dashboard.nodes().iter().map(|node| node.latest_sample().messages_per_sec).collect();
@@ -337,7 +337,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn selection_follows_its_node_when_the_sort_order_changes() {
+    fn dashboard_keeps_the_same_node_selected_when_the_sort_order_changes() {
         let mut dashboard = sample_dashboard();
         assert_eq!(dashboard.selected(), 0);
         assert_eq!(dashboard.handle_key(KeyCode::Down), None);
@@ -366,7 +366,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn nodes_that_have_left_are_removed() {
+    fn dashboard_drops_nodes_that_have_left_the_cluster() {
         let mut dashboard = sample_dashboard();
         dashboard.handle_key(KeyCode::Down);
         let remaining = dashboard.nodes()[0].probe.target.clone();

@@ -158,7 +158,7 @@ fn draw_node_table(
         for (column, cell) in layout.split(row).iter().enumerate() {
             match column.checked_sub(1) {
                 Some(SPARKLINE_COLUMN) => {
-                    frame.render_widget(sparkline(node, *cell, |sample| sample.cpu_percent, 10.0), *cell)
+                    frame.render_widget(sparkline(node, *cell, |sample| sample.cpu_percent, 10.0), *cell);
                 }
                 column => frame.render_widget(cell_text(node, column), *cell),
             }
@@ -279,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn forest_page_adapts_to_any_terminal_size() {
+    fn dashboard_cluster_overview_adapts_to_any_terminal_size() {
         let dashboard = sample_dashboard();
         let wide = render_to_string(&dashboard, 100, 20);
         for part in
@@ -295,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn node_page_shows_rates_and_log_page_shows_the_newest_lines_sanitized() {
+    fn dashboard_shows_a_nodes_message_rate_and_its_newest_log_lines_with_escapes_sanitized() {
         let mut dashboard = sample_dashboard();
         dashboard.handle_key(KeyCode::Enter);
         let node = render_to_string(&dashboard, 100, 20);

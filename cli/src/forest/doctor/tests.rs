@@ -233,7 +233,7 @@ const FAULTS: &[(&str, FaultInjector, usize, &str)] = &[
 ];
 
 #[test]
-fn each_fault_reports_its_cause_first_and_omits_its_consequences() {
+fn doctor_command_reports_the_root_cause_of_each_fault_first_and_omits_its_consequences() {
     for (description, fault, count, reason) in FAULTS {
         let mut probes = [1, 2, 3].map(healthy_probe);
         fault(&mut probes);
@@ -252,7 +252,7 @@ fn each_fault_reports_its_cause_first_and_omits_its_consequences() {
 }
 
 #[test]
-fn leaderless_stream_is_reported_only_if_nothing_else_explains_it() {
+fn doctor_command_reports_a_leaderless_stream_only_if_no_other_fault_explains_it() {
     let mut probes = vec![healthy_probe(1), healthy_probe(2), healthy_probe(3)];
     for probe in &mut probes {
         report_mut(probe).leader = Some("grove-node-1".to_owned());
@@ -270,7 +270,7 @@ fn leaderless_stream_is_reported_only_if_nothing_else_explains_it() {
 }
 
 #[test]
-fn nodes_with_the_same_problem_share_one_finding() {
+fn doctor_command_groups_nodes_with_the_same_problem_into_one_finding() {
     let mut probes = [1, 2, 3].map(healthy_probe);
     probes.iter_mut().for_each(|probe| set_check(probe, ShareMounted, Warn, Reason::ShareHung));
     let actual = findings(&probes);
@@ -281,7 +281,7 @@ fn nodes_with_the_same_problem_share_one_finding() {
 }
 
 #[test]
-fn clock_skew_and_mixed_versions_are_reported() {
+fn doctor_command_reports_clock_skew_and_mixed_agent_versions() {
     assert_eq!(findings(&[1, 2, 3].map(healthy_probe)), []);
     let mut probes = [1, 2].map(healthy_probe);
     report_mut(&mut probes[1]).release_id = "0.2.0".to_owned();
@@ -301,7 +301,7 @@ fn clock_skew_and_mixed_versions_are_reported() {
 }
 
 #[test]
-fn normal_startup_states_get_short_progress_messages() {
+fn health_warnings_that_are_normal_during_node_startup_become_short_progress_messages() {
     let message_for = |step: &str, failing: Option<(HealthCheckName, Reason)>| {
         let mut node = healthy_probe(1);
         if let Some((check, reason)) = failing {

@@ -66,7 +66,7 @@ fn active_registry(count: u8) -> Registry {
 }
 
 #[test]
-fn resumed_plant_keeps_its_instance_id_and_conflicting_plants_are_refused() {
+fn resumed_cluster_creation_keeps_its_instance_id_and_a_conflicting_creation_is_refused() {
     let registry = provisioning_registry(2);
     let resumed =
         NewForestSettings { provisioning_id: "p2".to_owned(), location: "hel1".to_owned(), ..request(2) };
@@ -86,7 +86,7 @@ fn resumed_plant_keeps_its_instance_id_and_conflicting_plants_are_refused() {
 }
 
 #[test]
-fn closed_monitoring_is_recorded_and_open_is_not() {
+fn registry_stores_a_closed_monitoring_port_setting_and_omits_the_open_default() {
     let closed = NewForestSettings { monitoring: MonitoringPortAccess::Closed, ..request(1) };
     let registry = plant(&Registry::empty(), &grove(), &closed, &writer_on("a", NOW)).unwrap().0.unwrap();
     let registry = mark_ready(&registry, &["grove-node-1".parse().unwrap()]).unwrap();
@@ -97,7 +97,7 @@ fn closed_monitoring_is_recorded_and_open_is_not() {
 }
 
 #[test]
-fn concurrent_grows_add_separate_nodes_and_abandoned_nodes_are_resumed() {
+fn concurrent_grow_commands_add_distinct_nodes_and_a_later_one_resumes_abandoned_nodes() {
     let registry = active_registry(1);
     let (first, _, first_nodes) = grow(&registry, 2, &writer_on("a", NOW));
     let (second, record, second_nodes) = grow(&first.unwrap(), 2, &writer_on("b", NOW));
@@ -119,7 +119,7 @@ fn concurrent_grows_add_separate_nodes_and_abandoned_nodes_are_resumed() {
 }
 
 #[test]
-fn pending_nodes_of_a_dead_process_are_resumed() {
+fn grow_command_resumes_the_unfinished_nodes_of_a_dead_cli_process() {
     let owner = ProcessIdentity { pid: 1, pid_start: u64::MAX, ..ProcessIdentity::current("morpheus") };
     let (next, ..) = grow(&active_registry(1), 1, &RegistryChangeAuthor { owner, now: NOW });
     let this_process = RegistryChangeAuthor { owner: ProcessIdentity::current("morpheus"), now: NOW };
@@ -128,7 +128,7 @@ fn pending_nodes_of_a_dead_process_are_resumed() {
 }
 
 #[test]
-fn teardown_adds_tombstones_then_removes_entries_and_the_record() {
+fn teardown_tombstones_every_node_then_removes_the_nodes_and_the_cluster_from_the_registry() {
     let text = r#"{"id":"grove-node-9","ip":"::9","forest_id":"grove"}"#;
     let with_entry =
         active_registry(2).render().replace("\"nodes\": {", &format!("\"nodes\": {{\"grove\": [{text}]"));
@@ -147,7 +147,7 @@ fn teardown_adds_tombstones_then_removes_entries_and_the_record() {
 
 /// The stored format of the forest record must not change by accident.
 #[test]
-fn stored_record_matches_the_golden_file() {
+fn cluster_state_stored_in_the_registry_matches_the_golden_file() {
     let grove = grove();
     let mut states = Vec::new();
     let owner = ProcessIdentity {
@@ -212,7 +212,7 @@ fn stored_record_matches_the_golden_file() {
 
 /// Every node can write the forest record, so the names in it are untrusted.
 #[test]
-fn unsafe_names_in_the_record_are_discarded() {
+fn unsafe_file_names_and_instance_ids_read_from_the_registry_are_discarded() {
     let record_with = |provisioning_id: &str, file: &str| {
         let artifact = |file: &str| serde_json::json!({"file": file, "sha256": "0".repeat(64)});
         let binaries = serde_json::json!({
@@ -232,7 +232,7 @@ fn unsafe_names_in_the_record_are_discarded() {
 
 proptest! {
     #[test]
-    fn node_numbers_are_never_reused(steps in prop::collection::vec((1u8..4, any::<bool>(), 0usize..3), 1..12)) {
+    fn growing_a_cluster_never_reuses_a_node_number(steps in prop::collection::vec((1u8..4, any::<bool>(), 0usize..3), 1..12)) {
         let mut registry = active_registry(1);
         let mut used_names = BTreeSet::from(["grove-node-1".to_owned()]);
         for (count, becomes_ready, host) in steps {

@@ -51,7 +51,7 @@ fn three_reports(rotation: Option<CredentialRotationProgress>) -> [Value; 3] {
 }
 
 #[test]
-fn rotation_starts_only_when_every_node_is_healthy_and_supported() {
+fn secret_rotation_starts_only_when_every_node_is_healthy_and_supports_it() {
     let none = CredentialRotationProgress::NONE;
     assert_eq!(start_blocker(&grove(), &parse_reports(&three_reports(Some(none))), none), None);
     let reason = |change: &dyn Fn(&mut Value)| {
@@ -76,7 +76,7 @@ fn rotation_starts_only_when_every_node_is_healthy_and_supported() {
 }
 
 #[test]
-fn next_stage_waits_for_cluster_health_and_blames_unreachable_nodes_first() {
+fn secret_rotation_advances_only_in_a_healthy_cluster_and_blames_unreachable_nodes_first() {
     let secrets = bootstrapped_secrets().begin_rotation(None, Timestamp::UNIX_EPOCH).unwrap();
     let record = secrets.record().unwrap();
     let mut reports = three_reports(Some(record.rotation_progress()));
@@ -96,7 +96,7 @@ fn next_stage_waits_for_cluster_health_and_blames_unreachable_nodes_first() {
 }
 
 #[test]
-fn node_that_lags_behind_the_stage_is_named() {
+fn secret_rotation_waits_for_and_names_a_node_that_has_not_reached_the_current_stage() {
     let secrets = bootstrapped_secrets().begin_rotation(None, Timestamp::UNIX_EPOCH).unwrap();
     let record = secrets.record().unwrap();
     let mut reports = three_reports(Some(record.rotation_progress()));
@@ -115,7 +115,7 @@ proptest! {
     /// restarted at any time. Exactly one rotation must run to completion, and no stage may be recorded before every
     /// node has completed the previous one.
     #[test]
-    fn exactly_one_rotation_completes_despite_delays_and_restarts(steps in proptest::collection::vec((0usize..3, any::<bool>()), 60)) {
+    fn exactly_one_secret_rotation_completes_despite_slow_nodes_and_restarts_of_the_command(steps in proptest::collection::vec((0usize..3, any::<bool>()), 60)) {
         let mut secrets = bootstrapped_secrets();
         let mut nodes = [CredentialRotationProgress::NONE; 3];
         let mut has_started = false;

@@ -136,7 +136,7 @@ impl StorageBoxSubaccountManager {
                     return self.to_share_account(existing, password.clone());
                 }
                 Some(_) if started_at.elapsed() < ACCOUNT_CREATE_TIMEOUT => {
-                    tokio::time::sleep(self.api.poll_interval()).await
+                    tokio::time::sleep(self.api.poll_interval()).await;
                 }
                 Some(_) => {
                     return Err(

@@ -319,7 +319,7 @@ fn search_binary(
                     }
                 }
                 Ok(requirements) => {
-                    rejected.push(format!("{} is built for {}", path.display(), requirements.architecture))
+                    rejected.push(format!("{} is built for {}", path.display(), requirements.architecture));
                 }
                 Err(err) => rejected.push(format!("{} {err}", path.display())),
             }

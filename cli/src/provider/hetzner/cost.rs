@@ -66,7 +66,7 @@ mod tests {
     }
 
     #[test]
-    fn cost_sums_managed_servers_and_boxes_at_their_location_prices() {
+    fn monthly_hetzner_cost_sums_managed_servers_and_storage_boxes_at_their_location_prices() {
         let prices = |net: &str| json!([{"location": "fsn1", "price_monthly": {"net": net}}, {"location": "hel1", "price_monthly": {"net": "99"}}]);
         let server = |id: u64, kind: &str| json!({"id": id, "name": "n", "server_type": {"name": kind}, "location": {"name": "fsn1"}});
         let servers: Vec<CloudServer> =

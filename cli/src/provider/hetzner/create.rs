@@ -192,7 +192,7 @@ impl CloudServerCreation<'_> {
         for (step, result) in steps.iter().zip(results) {
             match result {
                 Ok(started) => {
-                    actions.extend(started.actions.into_iter().map(|action| (action, started.server)))
+                    actions.extend(started.actions.into_iter().map(|action| (action, started.server)));
                 }
                 Err(err) if failed_attempts.record_failure(self.desired, step, &err) => {}
                 Err(err) => failure = failure.or(Some(err)),

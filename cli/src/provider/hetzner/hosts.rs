@@ -33,7 +33,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn servers_are_matched_to_nodes_by_name_and_labels() {
+    fn hetzner_servers_are_matched_to_cluster_nodes_by_name_and_labels() {
         let server = |name: &str, instance_id: &str| -> CloudServer {
             let labels =
                 json!({"managed-by": "morpheus", "forest": "grove", "instance": instance_id, "node": name});

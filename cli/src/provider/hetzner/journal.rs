@@ -138,7 +138,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn journalctl_arguments_follow_since_and_tail() {
+    fn log_since_and_tail_options_are_translated_to_journalctl_arguments() {
         let remote_args =
             |from: Option<Timestamp>, tail| journalctl_args(LogQuery { from, follow: false, tail }).join(" ");
         assert!(remote_args(None, None).ends_with("--quiet --lines=1000"));
@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn journal_lines_are_parsed_with_their_timestamp() {
+    fn systemd_journal_json_lines_are_parsed_into_timestamp_and_message() {
         let line =
             r#"{"__REALTIME_TIMESTAMP":"1795377600000000","MESSAGE":"step share: mounted","_PID":"7"}"#;
         let (time, text) = parse_entry(line).unwrap();

@@ -93,7 +93,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ten_consecutive_nodes_share_a_placement_group() {
+    fn ten_consecutive_nodes_share_a_hetzner_placement_group() {
         let forest_labels =
             ForestCloudLabels { forest: "grove".parse().unwrap(), instance_id: "p".to_owned() };
         let group = |n: u64| forest_labels.placement_group_name(&format!("grove-node-{n}").parse().unwrap());

@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn member_without_a_server_is_missing_unless_it_is_being_created() {
+    fn repair_reports_a_node_without_a_hetzner_server_as_missing_unless_it_is_being_created() {
         let one = [server(1, "grove-node-1", "p1")];
         let (registry, record) = planted(&current_writer());
         assert_eq!(
@@ -268,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn non_member_servers_and_entries_are_drift_but_other_instances_are_ignored() {
+    fn repair_finds_orphaned_servers_and_registry_nodes_but_ignores_another_clusters_servers() {
         let (registry, _) = planted(&current_writer());
         let mut text: serde_json::Value = serde_json::from_str(&registry.render()).unwrap();
         text["nodes"]["grove"] =

@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn ssh_runs_in_batch_mode_with_removable_host_keys_per_forest_instance() {
+    fn ssh_runs_in_batch_mode_with_a_removable_known_hosts_file_per_cluster() {
         let (home, host) = fake_home();
         let path = home.path().to_str().unwrap();
         let env = EnvironmentVariables::from([("HOME", path), ("PATH", path)]);
@@ -231,7 +231,7 @@ mod tests {
 
     /// Runs the real ssh against a configuration that enables all forwarding for every host.
     #[tokio::test]
-    async fn user_config_cannot_enable_forwarding_to_a_node() {
+    async fn users_ssh_config_cannot_enable_agent_x11_or_tunnel_forwarding_to_a_node() {
         let (home, host) = fake_home();
         let path = format!("{}:/usr/bin:/bin", home.path().display());
         std::fs::remove_file(home.path().join("ssh")).unwrap();

@@ -86,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn default_key_is_found_and_named_after_its_comment() {
+    fn default_ssh_public_key_is_found_in_the_home_directory_and_named_after_its_comment() {
         let key =
             find_in_temp_home(".ssh/id_rsa.pub", "ssh-rsa AAAA me@here\n", &CloudMachineConfig::default())
                 .unwrap()
@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_public_key_is_rejected_without_showing_its_contents() {
+    fn invalid_ssh_public_key_is_rejected_without_showing_its_contents() {
         let machine = CloudMachineConfig { key_path: Some("key".into()), ..CloudMachineConfig::default() };
         for (text, part) in [
             ("-----BEGIN OPENSSH PRIVATE KEY-----\nhunter2", "is a private key"),

@@ -173,7 +173,7 @@ pub async fn ensure_storage_box(
                 wait_for_success(api, api.enable_access(id).await?).await?;
             }
             StorageBoxSetupStep::EnableDeleteProtection(id) => {
-                wait_for_success(api, api.enable_delete_protection(id).await?).await?
+                wait_for_success(api, api.enable_delete_protection(id).await?).await?;
             }
             StorageBoxSetupStep::Ready(storage_box) => {
                 progress.finish(DEFAULT_BOX_NAME, "the Storage Box is ready");
@@ -271,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn cheapest_box_is_ordered_once_and_unmanaged_boxes_are_ignored() {
+    fn cheapest_hetzner_storage_box_is_ordered_once_and_unmanaged_boxes_are_ignored() {
         let unmanaged = box_with(&json!({}));
         let StorageBoxSetupStep::Order { box_type, price } =
             decide(&desired_box(None), &[unmanaged]).unwrap()
@@ -292,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn named_box_needs_confirmation_before_its_access_settings_change() {
+    fn operators_own_storage_box_needs_confirmation_before_its_access_settings_change() {
         let restricted = box_with(&json!({"access_settings": {"samba_enabled": true}}));
         let StorageBoxSetupStep::EnableAccess { prompt: Some(prompt), .. } =
             decide(&desired_box(Some("files")), &[restricted]).unwrap()

@@ -1,6 +1,6 @@
 //! Renders a new node's cloud-init user data from the forest's binaries and the share's access details.
 
-use forest_cloud_init::{AgentDownload, CloudInitInputs, EngineInstallSource, ShareLogin};
+use forest_cloud_init::{AgentDownloadSource, CloudInitInputs, EngineInstallSource, ShareLogin};
 use forest_core::binary::{DownloadSource, ParseSha256Error};
 use forest_core::id::{ForestId, NodeId};
 use forest_core::reason::Reason;
@@ -62,7 +62,7 @@ impl CloudInitDataInputs<'_> {
                 username: share.username.clone(),
                 password: share.password.clone(),
             },
-            agent: AgentDownload { download: agent, uses_share_login: true },
+            agent: AgentDownloadSource { download: agent, uses_share_login: true },
             engine: EngineInstallSource {
                 kind: binaries.engine_kind,
                 download: Some(download_from_share(&binaries.engine)?),

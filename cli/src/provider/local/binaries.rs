@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn command_line_overrides_the_configuration() {
+    fn engine_binary_flag_overrides_the_server_binary_set_in_the_config_file() {
         let env = EnvironmentVariables::default();
         let engine = EngineConfig {
             kind: Some(EngineKind::Nimsforest),

@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn build_is_copied_once_and_a_rebuild_does_not_change_the_copy() {
+    fn agent_binary_is_cached_once_and_rebuilding_the_original_does_not_change_the_copy() {
         let dir = tempfile::tempdir().unwrap();
         let layout = LocalForestDirLayout::new(dir.path().join("local"));
         let [grove, elm]: [ForestId; 2] = ["grove", "elm"].map(|name| name.parse().unwrap());
@@ -252,12 +252,11 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn only_missing_binaries_are_replaced_and_replacements_are_verified() {
+    async fn local_cluster_binaries_are_replaced_only_if_missing_and_replacements_are_verified() {
         let grove = "grove".parse().unwrap();
         let dir = tempfile::tempdir().unwrap();
         let agent = dir.path().join("agent");
-        std::fs::write(&agent, "#!/bin/sh\necho forest-agent 0\n").unwrap();
-        std::fs::set_permissions(&agent, Permissions::from_mode(0o700)).unwrap();
+        forest_core::testing::write_script(&agent, "#!/bin/sh\necho forest-agent 0\n");
         let present = binaries_with_agent(&agent);
         let missing = binaries_with_agent("/nowhere/forest-agent".as_ref());
         let overrides =

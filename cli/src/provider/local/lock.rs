@@ -42,7 +42,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn second_command_fails_with_the_pid_of_the_lock_holder() {
+    fn locking_an_already_locked_local_cluster_fails_with_the_pid_of_the_lock_holder() {
         let dir = tempfile::tempdir().unwrap();
         let layout = LocalForestDirLayout::new(dir.path().to_owned());
         let grove = "grove".parse().unwrap();

@@ -155,14 +155,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn forwarded_line_is_recognized_for_every_child_name() {
+    fn agent_log_line_forwarded_from_a_child_process_is_recognized_for_every_kind_of_child() {
         for child in ["engine", "witness", "admin-server", "ingress"] {
             assert!(is_forwarded_child_line(&format!("[1] ready child=\"{child}\"")), "{child}");
         }
     }
 
     #[test]
-    fn logs_are_merged_followed_redacted_and_reread_after_truncation() {
+    fn local_log_files_are_merged_followed_redacted_and_reread_after_truncation() {
         let dir = tempfile::tempdir().unwrap();
         let node: NodeId = "grove-node-1".parse().unwrap();
         let node_dir =

@@ -80,7 +80,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn check_waits_for_a_port_to_be_released() {
+    async fn free_port_check_waits_for_a_listener_to_release_the_port() {
         let ip = Ipv4Addr::new(127, 231, 77, 2);
         let listener = TcpListener::bind((ip, 8223)).unwrap();
         assert!(check_free(ip, false).is_err());
@@ -93,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn a_listener_makes_its_network_busy_and_its_port_taken() {
+    fn tcp_listener_makes_its_loopback_subnet_count_as_in_use_and_its_port_as_taken() {
         let ip = Ipv4Addr::new(127, 231, 77, 1);
         let _listener = TcpListener::bind((ip, 8223)).unwrap();
         assert!(networks_in_use().contains(&"127.231.77".parse().unwrap()));
@@ -105,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn only_listening_sockets_are_parsed() {
+    fn proc_net_tcp_parser_returns_only_listening_sockets() {
         let line = |state| format!("   0: 0100007F:1F90 00000000:0000 {state} 00000000:00000000 00:00000000");
         assert_eq!(
             parse_listen_address(&line("0A")).is_some(),

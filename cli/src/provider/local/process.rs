@@ -187,7 +187,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn empty_command_line_is_retried_during_exec_but_not_for_a_zombie() {
+    fn empty_proc_cmdline_is_read_again_during_exec_but_not_for_a_zombie_process() {
         let delayed_reader = || {
             let mut reads = [&b""[..], b"", b"run"].into_iter();
             move || reads.next().unwrap().to_vec()
@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn only_the_nodes_own_processes_are_found_and_stopped() {
+    async fn stopping_a_local_node_finds_and_stops_only_its_own_processes() {
         let layout = LocalForestDirLayout::new("/tmp/morpheus process test".into());
         let node = |n| layout.node(&"grove".parse().unwrap(), &format!("grove-node-{n}").parse().unwrap());
         let one = node(1);

@@ -57,7 +57,7 @@ fn grow_by(registry: &Registry, count: u8) -> (Option<Registry>, LocalForestReco
 }
 
 #[test]
-fn resumed_grow_does_not_add_nodes_twice() {
+fn rerunning_an_unfinished_grow_command_does_not_add_its_nodes_twice() {
     let active =
         mark_nodes_ready(&provisioning_registry(1), &find_record(&provisioning_registry(1)).members).unwrap();
     let (grown_once, first, nodes) = grow_by(&active, 2);
@@ -66,7 +66,7 @@ fn resumed_grow_does_not_add_nodes_twice() {
 }
 
 #[test]
-fn grow_fails_when_the_network_is_full() {
+fn growing_a_local_cluster_fails_when_its_loopback_subnet_has_no_addresses_left() {
     let mark_all_ready =
         |registry: &Registry| mark_nodes_ready(registry, &find_record(registry).members).unwrap();
     let mut registry = mark_all_ready(&provisioning_registry(100));
@@ -79,7 +79,7 @@ fn grow_fails_when_the_network_is_full() {
 
 /// The format in which the registry stores local forests must not change by accident.
 #[test]
-fn registry_records_match_the_golden_file() {
+fn local_cluster_state_stored_in_the_registry_matches_the_golden_file() {
     let grove = grove();
     let mut states = Vec::new();
     let mut registry = provisioning_registry(3);
@@ -122,7 +122,7 @@ fn registry_records_match_the_golden_file() {
 proptest! {
     /// In any order of operations, no node number is reused and every member has its own address.
     #[test]
-    fn node_numbers_and_addresses_are_unique(steps in proptest::collection::vec((any::<bool>(), 1u8..4), 0..20)) {
+    fn node_ids_and_loopback_addresses_stay_unique_as_a_local_cluster_grows(steps in proptest::collection::vec((any::<bool>(), 1u8..4), 0..20)) {
         let mut registry = provisioning_registry(1);
         let mut last_next_node = find_record(&registry).next_node;
         for (should_grow, count) in steps {

@@ -254,7 +254,7 @@ mod tests {
     use crate::environment::EnvironmentVariables;
 
     #[test]
-    fn agent_config_names_the_share_the_binaries_and_the_monitoring_policy() {
+    fn agent_config_for_an_ssh_host_names_the_shared_storage_binaries_and_monitoring_access() {
         crate::install_tls();
         let home = tempfile::tempdir().unwrap();
         let config = home.path().join("config.yaml");
@@ -294,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn unsuitable_machine_is_rejected_with_the_reason() {
+    fn ssh_install_rejects_a_machine_without_root_systemd_or_the_shared_directory_and_says_why() {
         let facts = |text| parse_facts(text, Path::new("/mnt/forest"));
         let parsed = facts("x86_64\n0\nsystemd\nexists\n").unwrap();
         assert_eq!((parsed.architecture.as_str(), parsed.installed_node), ("x86_64", None));

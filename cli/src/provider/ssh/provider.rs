@@ -122,7 +122,7 @@ impl Provider for SshProvider {
             match (machines.get(node.as_str()), entry) {
                 (Some(machine), Some(target)) => targets.push(NodeProbeAddress { ip: machine.ip, ..target }),
                 (Some(machine), None) => {
-                    targets.push(NodeProbeAddress::with_default_ports(node.clone(), machine.ip))
+                    targets.push(NodeProbeAddress::with_default_ports(node.clone(), machine.ip));
                 }
                 (None, Some(target)) => targets.push(target),
                 (None, None) => {

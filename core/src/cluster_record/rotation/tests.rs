@@ -38,7 +38,7 @@ fn documents_by_stage() -> Vec<ClusterRecordDocument> {
 }
 
 #[test]
-fn rotation_passes_through_all_stages_and_drops_the_old_credentials() {
+fn credential_rotation_passes_through_all_stages_and_drops_the_old_credentials() {
     let documents = documents_by_stage();
     let progress: Vec<_> = documents.iter().map(|document| record(document).rotation_progress()).collect();
     let at = |stage| CredentialRotationProgress { epoch: 1, stage };
@@ -73,7 +73,7 @@ fn rotation_passes_through_all_stages_and_drops_the_old_credentials() {
 }
 
 #[test]
-fn rotation_cannot_start_during_another_rotation_a_join_or_a_leave() {
+fn credential_rotation_cannot_start_during_another_or_while_a_node_joins_or_leaves() {
     assert_eq!(rotation_started().begin_rotation(None, Timestamp::UNIX_EPOCH), None);
     assert_eq!(ClusterRecordDocument::empty().begin_rotation(None, Timestamp::UNIX_EPOCH), None);
     let leaving = bootstrapped().begin_leave(&node("n2"), Timestamp::UNIX_EPOCH).unwrap();
@@ -88,7 +88,7 @@ fn rotation_cannot_start_during_another_rotation_a_join_or_a_leave() {
 }
 
 #[test]
-fn servers_one_stage_apart_accept_each_others_routes() {
+fn servers_one_credential_rotation_stage_apart_accept_each_others_routes() {
     let can_dial = |record: &SharedClusterRecord, to: &SharedClusterRecord| {
         let from = record.active_credentials();
         let to = to.active_credentials();
@@ -117,7 +117,7 @@ fn servers_one_stage_apart_accept_each_others_routes() {
 }
 
 #[test]
-fn unknown_stage_is_corrupt_and_debug_hides_the_new_passwords() {
+fn unknown_credential_rotation_stage_fails_to_parse_and_debug_hides_new_passwords() {
     let text = rotation_started().render();
     let err = ClusterRecordDocument::parse(text.replace("\"offered\"", "\"flying\"").as_bytes()).unwrap_err();
     assert!(err.0.contains("rotation.stage"), "{err}");
@@ -156,7 +156,7 @@ proptest! {
     /// keys are preserved, the document round-trips, and the credentials change only at the end, to those that were
     /// offered.
     #[test]
-    fn rotation_invariants_hold_for_any_sequence_of_changes(changes in proptest::collection::vec(any_change(), 0..40), note in "[a-z]{3,9}") {
+    fn credential_rotation_invariants_hold_for_any_sequence_of_cluster_record_changes(changes in proptest::collection::vec(any_change(), 0..40), note in "[a-z]{3,9}") {
         let mut text: Value = serde_json::from_str(&bootstrapped().render()).unwrap();
         text["unknown_key"] = note.clone().into();
         text["route"]["hint"] = note.clone().into();

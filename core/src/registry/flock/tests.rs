@@ -20,7 +20,7 @@ fn acquire_with_retry(path: &Path) -> SingleInstanceLock {
 }
 
 #[test]
-fn second_acquire_reports_the_pid_of_the_holder() {
+fn acquiring_a_held_single_instance_lock_fails_with_the_pid_of_its_holder() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("agent.lock");
     let first = SingleInstanceLock::acquire(&path).unwrap();
@@ -34,7 +34,7 @@ fn second_acquire_reports_the_pid_of_the_holder() {
 }
 
 #[test]
-fn acquire_waits_when_the_recorded_holder_is_dead() {
+fn single_instance_lock_is_awaited_when_the_pid_in_the_lock_file_is_dead() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("agent.lock");
     let mut lock = SingleInstanceLock::acquire(&path).unwrap();
@@ -49,7 +49,7 @@ fn acquire_waits_when_the_recorded_holder_is_dead() {
 }
 
 #[test]
-fn duplicated_descriptor_keeps_the_lock() {
+fn duplicated_file_descriptor_keeps_the_single_instance_lock_held() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("agent.lock");
     let first = SingleInstanceLock::acquire(&path).unwrap();
@@ -64,7 +64,7 @@ fn duplicated_descriptor_keeps_the_lock() {
 }
 
 #[test]
-fn queue_is_bypassed_for_a_while_after_a_timeout() {
+fn flock_queue_of_registry_writers_is_bypassed_for_a_while_after_a_timeout() {
     let dir = tempfile::tempdir().unwrap();
     let local = dir.path().join("local");
     let share = dir.path().join("share");

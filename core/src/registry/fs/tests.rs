@@ -15,7 +15,7 @@ fn publish(backend: &FsRegistryBackend, staged: &str, target: &str) -> Result<()
 }
 
 #[test]
-fn backend_never_overwrites_or_removes_a_non_empty_directory() {
+fn registry_fs_backend_never_overwrites_files_or_removes_a_non_empty_directory() {
     let (_dir, backend) = temp_backend();
     backend.mkdir("a").unwrap();
     backend.mkdir("b").unwrap();
@@ -33,7 +33,7 @@ fn backend_never_overwrites_or_removes_a_non_empty_directory() {
 }
 
 #[test]
-fn stage_and_publish_fail_without_the_staging_file() {
+fn registry_fs_backend_cannot_write_or_publish_a_staging_file_that_does_not_exist() {
     let (_dir, backend) = temp_backend();
     assert_eq!(backend.stage("x", b"1").unwrap_err().kind, RegistryBackendErrorKind::NotFound);
     assert_eq!(publish(&backend, "x", "y").unwrap_err().kind, RegistryBackendErrorKind::NotFound);
@@ -41,7 +41,7 @@ fn stage_and_publish_fail_without_the_staging_file() {
 }
 
 #[test]
-fn a_replaced_file_keeps_its_mode_and_a_new_one_is_private() {
+fn replaced_registry_file_keeps_its_permissions_and_a_new_one_gets_mode_0600() {
     let (dir, backend) = temp_backend();
     let mode = |name: &str| fs::metadata(dir.path().join(name)).unwrap().permissions().mode() & 0o777;
     for expected in [0o600, 0o644] {
@@ -53,7 +53,7 @@ fn a_replaced_file_keeps_its_mode_and_a_new_one_is_private() {
 }
 
 #[test]
-fn two_step_replace_on_cifs_behaves_like_a_single_rename() {
+fn two_step_file_replacement_on_cifs_behaves_like_a_single_rename() {
     let (dir, backend) = temp_backend();
     let backend = backend.simulate_cifs();
     let content = || fs::read(dir.path().join("file")).ok();
@@ -77,14 +77,14 @@ fn two_step_replace_on_cifs_behaves_like_a_single_rename() {
 }
 
 #[test]
-fn cifs_is_detected_by_its_magic_number() {
+fn cifs_file_system_is_detected_by_its_statfs_magic_number() {
     assert!(is_cifs(0xff53_4d42_u32) && is_cifs(0xfe53_4d42_i64) && is_cifs(-11_317_950_i32));
     assert!(!is_cifs(0xef53_u32) && !is_cifs(0_i64));
 }
 
 /// Only root can give the file to another user. For other users, the test runs with their own file.
 #[test]
-fn a_replaced_file_keeps_its_owner_and_group_where_that_is_allowed() {
+fn replaced_registry_file_keeps_its_uid_and_gid_where_chown_is_allowed() {
     let (dir, backend) = temp_backend();
     let path = dir.path().join("file");
     backend.write_new("file", b"1").unwrap();
@@ -97,7 +97,7 @@ fn a_replaced_file_keeps_its_owner_and_group_where_that_is_allowed() {
 }
 
 #[test]
-fn backend_keeps_using_its_directory_after_a_rename() {
+fn registry_fs_backend_keeps_using_its_open_directory_after_it_is_renamed() {
     let (dir, backend) = temp_backend();
     let original = dir.path().join("here");
     let moved = dir.path().join("moved");
@@ -110,7 +110,7 @@ fn backend_keeps_using_its_directory_after_a_rename() {
 }
 
 #[test]
-fn error_names_the_operation_and_path() {
+fn registry_file_read_error_names_the_operation_and_path() {
     let (dir, backend) = temp_backend();
     let err = backend.read("x").unwrap_err();
     assert_eq!(err.to_string(), format!("cannot read {}", dir.path().join("x").display()));

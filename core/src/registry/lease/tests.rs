@@ -64,7 +64,7 @@ fn expect_acquired<'a>(result: Result<RegistryLease<'a>, LeaseAcquireError>) -> 
 }
 
 #[test]
-fn released_lease_leaves_no_files() {
+fn releasing_the_registry_write_lease_leaves_no_files() {
     let fixture = LeaseFixture::new();
     let owner = ProcessIdentity::current("me");
     let lease = expect_acquired(wait_for_lease(fixture.cx(&owner)));
@@ -77,7 +77,7 @@ fn released_lease_leaves_no_files() {
 }
 
 #[test]
-fn waiter_times_out_and_names_the_holder() {
+fn waiting_for_a_held_registry_write_lease_times_out_and_names_the_holding_process() {
     let mut fixture = LeaseFixture::new();
     // Keep the lease from becoming stale, to simulate a live holder that keeps reacquiring it.
     fixture.timeouts.stale_after = fixture.timeouts.overall * 2;
@@ -93,7 +93,7 @@ fn waiter_times_out_and_names_the_holder() {
 }
 
 #[test]
-fn cancelled_waiter_returns_immediately_and_leaves_no_files() {
+fn cancelled_wait_for_the_registry_write_lease_returns_at_once_and_leaves_no_files() {
     let fixture = LeaseFixture::new();
     let a = remote_owner("a");
     let b = remote_owner("b");
@@ -106,7 +106,7 @@ fn cancelled_waiter_returns_immediately_and_leaves_no_files() {
 }
 
 #[test]
-fn stale_lease_is_broken_and_its_holder_is_fenced() {
+fn stale_registry_write_lease_is_taken_over_and_its_old_holder_can_no_longer_write() {
     let fixture = LeaseFixture::new();
     let a = remote_owner("a");
     let b = remote_owner("b");
@@ -128,7 +128,7 @@ fn stale_lease_is_broken_and_its_holder_is_fenced() {
 }
 
 #[test]
-fn lease_of_a_dead_local_process_is_broken_immediately() {
+fn registry_write_lease_of_a_dead_local_process_is_taken_over_immediately() {
     let fixture = LeaseFixture::new();
     let owner = ProcessIdentity::current("me");
     let dead_owner = ProcessIdentity { pid_start: owner.pid_start + 1, ..owner.clone() };
@@ -140,7 +140,7 @@ fn lease_of_a_dead_local_process_is_broken_immediately() {
 }
 
 #[test]
-fn a_lease_without_its_nonce_is_free() {
+fn registry_lease_directory_without_its_nonce_file_is_acquired_immediately() {
     let nonce = new_nonce();
     let json = format!("{nonce}.json");
     for leftovers in [&[][..], &[json.as_str()], &["stray", json.as_str()]] {
@@ -154,7 +154,7 @@ fn a_lease_without_its_nonce_is_free() {
 }
 
 #[test]
-fn stray_directory_in_the_lease_is_removed_with_it() {
+fn stray_subdirectory_is_removed_with_the_abandoned_registry_lease_directory() {
     let fixture = LeaseFixture::new();
     fixture.create_abandoned_lease(&["stray.json"]);
     fixture.backend.mkdir(&join(LEASE_DIR, "dir")).unwrap();
@@ -165,7 +165,7 @@ fn stray_directory_in_the_lease_is_removed_with_it() {
 }
 
 #[test]
-fn leftovers_of_dead_holders_are_removed_once_old() {
+fn temporary_files_of_dead_registry_lease_holders_are_removed_once_old() {
     let fixture = LeaseFixture::new();
     let owner = ProcessIdentity::current("me");
     fixture.backend.mkdir(&format!("{MOVED_OUT_PREFIX}a")).unwrap();
@@ -180,7 +180,7 @@ fn leftovers_of_dead_holders_are_removed_once_old() {
 }
 
 #[test]
-fn lease_with_an_unreadable_record_is_held_until_stale() {
+fn registry_write_lease_with_an_unreadable_owner_file_is_taken_over_only_once_stale() {
     let fixture = LeaseFixture::new();
     fixture.create_abandoned_lease(&[&new_nonce()]);
     let owner = ProcessIdentity::current("me");
@@ -190,7 +190,7 @@ fn lease_with_an_unreadable_record_is_held_until_stale() {
 }
 
 #[test]
-fn lease_is_invalid_after_the_hold_time() {
+fn registry_write_lease_expires_after_its_maximum_hold_time() {
     let fixture = LeaseFixture::new();
     let owner = ProcessIdentity::current("me");
     let lease = expect_acquired(wait_for_lease(fixture.cx(&owner)));
@@ -201,7 +201,7 @@ fn lease_is_invalid_after_the_hold_time() {
 }
 
 #[test]
-fn lease_record_round_trips_through_json() {
+fn registry_lease_owner_file_round_trips_through_json() {
     let record =
         RegistryLeaseFile { owner: ProcessIdentity::current("me"), since: "2026-11-22T20:16:55Z".to_owned() };
     let text = serde_json::to_string(&record).unwrap();

@@ -6,7 +6,7 @@ fn parse(text: &str) -> Result<Registry, CorruptDocument> {
 }
 
 #[test]
-fn missing_and_null_parts_are_empty() {
+fn missing_and_null_sections_of_registry_json_are_read_as_empty() {
     let grove = "grove".parse().unwrap();
     for text in [
         "{}",
@@ -23,7 +23,7 @@ fn missing_and_null_parts_are_empty() {
 }
 
 #[test]
-fn invalid_structure_is_corrupt_and_the_error_names_the_path() {
+fn malformed_registry_json_fails_to_parse_and_the_error_names_the_json_path() {
     for (text, expected) in [
         ("", "invalid JSON: EOF"),
         ("{\"nodes\":", "invalid JSON: EOF"),
@@ -51,7 +51,7 @@ fn invalid_structure_is_corrupt_and_the_error_names_the_path() {
 }
 
 #[test]
-fn entry_exposes_its_ports_and_instance() {
+fn registry_node_entry_reads_instance_id_and_ports_from_metadata_or_uses_default_ports() {
     let text = r#"{"nodes":{"grove":[{"id":"a","ip":"::1"},
         {"id":"b","metadata":{"health_port":"9","cluster_port":"x","monitor_port":"0","instance":"i"}}]}}"#;
     let entries = parse(text).unwrap().entries(&"grove".parse().unwrap());
@@ -62,14 +62,14 @@ fn entry_exposes_its_ports_and_instance() {
 }
 
 #[test]
-fn number_digits_and_key_order_survive_a_round_trip() {
+fn registry_json_keeps_number_digits_and_key_order_in_a_round_trip() {
     let text =
         "{\n  \"z\": 1.10,\n  \"a\": 12345678901234567890123,\n  \"m\": [\n    1e+5,\n    -0.0\n  ]\n}\n";
     assert_eq!(parse(text).unwrap().render(), text);
 }
 
 #[test]
-fn all_node_ids_includes_nodes_with_a_tombstone() {
+fn list_of_all_registry_node_ids_includes_nodes_marked_as_removed() {
     let text = r#"{"forests": {"grove": {"removed": {"n9": "2026-11-22T20:00:00Z"}}},
         "nodes": {"grove": [{"id": "n1", "ip": "::1"}], "wood": null}}"#;
     let registry = Registry::parse(text.as_bytes()).unwrap();

@@ -21,7 +21,7 @@ fn sample_registry() -> Value {
 }
 
 #[test]
-fn repair_restores_dropped_keys_and_keeps_the_other_programs_changes() {
+fn registry_repair_restores_keys_another_program_dropped_and_keeps_its_other_changes() {
     let copy = parse(&sample_registry());
     // NimsForest writes only the nodes, here including one that it added.
     let stripped = parse(
@@ -38,7 +38,7 @@ fn repair_restores_dropped_keys_and_keeps_the_other_programs_changes() {
 }
 
 #[test]
-fn repair_of_a_rollback_does_not_revive_removed_nodes() {
+fn repairing_a_registry_rolled_back_to_an_old_revision_does_not_revive_removed_nodes() {
     let older = parse(&json!({
         "version": 1, "revision": "a.9",
         "forests": {"grove": {"id": "grove", "created_at": "t", "next_node": 4, "members": ["n1", "n3"]}},
@@ -51,7 +51,7 @@ fn repair_of_a_rollback_does_not_revive_removed_nodes() {
 }
 
 #[test]
-fn empty_registry_is_fully_restored_from_the_copy() {
+fn emptied_registry_is_fully_restored_from_its_last_good_copy() {
     let copy = parse(&sample_registry());
     for empty in [json!({}), json!({"version": 1, "updated_at": null, "forests": {}, "nodes": {}})] {
         let repaired = parse(&empty).repaired_from(&copy).unwrap();
@@ -64,7 +64,7 @@ fn empty_registry_is_fully_restored_from_the_copy() {
 }
 
 #[test]
-fn repair_does_not_undo_intended_changes() {
+fn registry_repair_from_backup_does_not_undo_manual_edits_or_a_cluster_teardown() {
     let copy = parse(&sample_registry());
     // A manual edit removes the tombstone and leaves the revision unchanged.
     let mut edited = sample_registry();
@@ -105,7 +105,7 @@ fn any_registry() -> impl Strategy<Value = Registry> {
 
 proptest! {
     #[test]
-    fn repair_is_idempotent_and_never_drops_tombstones_or_lowers_next_node(current in any_registry(), copy in any_registry()) {
+    fn registry_repair_is_idempotent_keeps_tombstones_and_never_lowers_the_node_counter(current in any_registry(), copy in any_registry()) {
         let grove = "grove".parse().unwrap();
         if let Some(next) = current.repaired_from(&copy) {
             prop_assert_eq!(next.repaired_from(&copy), None);

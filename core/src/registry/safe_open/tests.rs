@@ -22,7 +22,7 @@ fn create_fifo(path: &Path) {
 }
 
 #[test]
-fn symlinks_and_escaping_paths_are_rejected_at_every_level() {
+fn safe_file_open_rejects_symlinks_and_directory_escapes_in_any_path_component() {
     let (dir, fd) = open_temp_dir();
     let path_of = |name: &str| dir.path().join(name);
     fs::create_dir_all(path_of("in/deep")).unwrap();
@@ -48,7 +48,7 @@ fn symlinks_and_escaping_paths_are_rejected_at_every_level() {
 }
 
 #[test]
-fn non_regular_file_is_rejected_without_blocking() {
+fn safe_file_open_rejects_pipes_sockets_directories_and_symlinks_without_blocking() {
     let (dir, fd) = open_temp_dir();
     let path_of = |name: &str| dir.path().join(name);
     create_fifo(&path_of("pipe"));
@@ -79,7 +79,7 @@ fn non_regular_file_is_rejected_without_blocking() {
 }
 
 #[test]
-fn read_rejects_files_above_the_size_limit() {
+fn registry_file_read_rejects_files_above_the_size_limit() {
     let (dir, fd) = open_temp_dir();
     let path = dir.path().join("file");
     let file = File::create(&path).unwrap();

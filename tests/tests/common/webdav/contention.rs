@@ -76,7 +76,7 @@ pub(crate) fn run_concurrent_writers(options: ApacheOptions, writers: usize, upd
                 [
                     // Each writer has its own HTTP client, as a separate CLI host would.
                     scope.spawn(move || {
-                        write(Box::new(apache.backend(&fixture.registry_path())), format!("dav{n}"))
+                        write(Box::new(apache.backend(&fixture.registry_path())), format!("dav{n}"));
                     }),
                     scope.spawn(move || write(file_backend(), format!("file{n}"))),
                 ]

@@ -6,7 +6,7 @@ use std::net::TcpStream;
 use async_nats::jetstream::{self, Context};
 use forest_agent::testing::supervisor::ChildCommand;
 use forest_tests::nats;
-use forest_tests::nimsforest::NimsForestEventLog;
+use forest_tests::nimsforest::NimsforestEventLog;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
@@ -36,8 +36,8 @@ async fn publish_sample(jetstream: &Context, subject: &'static str) {
     jetstream.publish(subject, message.into()).await.unwrap().await.unwrap();
 }
 
-fn read_event_log(fixture: &EngineFixture) -> NimsForestEventLog {
-    NimsForestEventLog::read(&fixture.store().join("fake-nimsforest.jsonl"))
+fn read_event_log(fixture: &EngineFixture) -> NimsforestEventLog {
+    NimsforestEventLog::read(&fixture.store().join("fake-nimsforest.jsonl"))
 }
 
 async fn wait_until_stored_in_soil(fixture: &EngineFixture) {
@@ -58,7 +58,7 @@ async fn start_until_operational(fixture: &EngineFixture) -> ChildGuard {
 
 #[tokio::test]
 #[ignore = "needs nats-server: make test"]
-async fn fake_creates_the_same_streams_and_consumers_as_real_nimsforest() {
+async fn fake_nimsforest_creates_the_same_streams_and_consumers_as_the_real_one() {
     let fixture = EngineFixture::new();
     let _running = start_until_operational(&fixture).await;
     let jetstream = jetstream(&fixture).await;
@@ -96,7 +96,7 @@ async fn fake_creates_the_same_streams_and_consumers_as_real_nimsforest() {
 
 #[tokio::test]
 #[ignore = "needs nats-server: make test"]
-async fn leftover_observer_consumers_fail_every_restart_until_deleted() {
+async fn nimsforest_cannot_restart_until_the_observer_consumers_of_its_last_run_are_deleted() {
     let fixture = EngineFixture::new();
     for signal in [Signal::TERM, Signal::KILL] {
         let mut running = start_until_operational(&fixture).await;
@@ -152,7 +152,7 @@ fn post(address: SocketAddr, path: &str, body: &str) -> String {
 
 #[tokio::test]
 #[ignore = "needs nats-server: make test"]
-async fn forest_yaml_components_run_or_are_skipped_with_a_warning() {
+async fn fake_nimsforest_runs_components_from_forest_yaml_or_skips_them_with_a_warning() {
     let fixture = EngineFixture::new();
     let text = "sources: { shop: { type: http_webhook, path: /shop, publishes: river.shop.order } }\n\
                 trees: { shop: { watches: \"river.shop.>\", publishes: general.shop, script: shop.lua } }\n";

@@ -31,7 +31,7 @@ pub(super) async fn wait_for_log_line(running: &mut ChildGuard, part: &str) {
 
 #[tokio::test]
 #[ignore = "needs nats-server: make test"]
-async fn one_of_two_clustered_fakes_exits_with_a_consumer_conflict() {
+async fn one_of_two_clustered_fake_nimsforests_exits_with_a_jetstream_consumer_conflict() {
     let fixtures = [EngineFixture::new(), EngineFixture::new()];
     let ips = [fixtures[0].ip.to_string(), fixtures[1].ip.to_string()];
     let mut nodes = Vec::new();
@@ -65,7 +65,7 @@ async fn one_of_two_clustered_fakes_exits_with_a_consumer_conflict() {
 
 #[tokio::test]
 #[ignore = "needs nats-server: make test"]
-async fn fake_runs_alone_without_a_valid_registry_and_exits_on_a_bad_peer_ip() {
+async fn fake_nimsforest_runs_without_peers_if_the_registry_is_invalid_and_exits_on_a_bad_peer_ip() {
     for (registry, outcome) in [
         (None, "peers: none"),
         (Some("{\"nodes\""), "peers: none"),
@@ -90,7 +90,7 @@ async fn fake_runs_alone_without_a_valid_registry_and_exits_on_a_bad_peer_ip() {
 
 #[tokio::test]
 #[ignore = "needs nats-server: make test"]
-async fn fake_ignores_sighup_and_keeps_running_in_lame_duck_mode() {
+async fn fake_nimsforest_ignores_sighup_and_keeps_running_in_lame_duck_mode() {
     let fixture = EngineFixture::new();
     let mut running = start(&fixture, &[]);
     wait_for_log_line(&mut running, "fully operational").await;
@@ -104,7 +104,7 @@ async fn fake_ignores_sighup_and_keeps_running_in_lame_duck_mode() {
 
 #[tokio::test]
 #[ignore = "needs nats-server: make test"]
-async fn killing_the_fake_stops_its_inner_server() {
+async fn killing_the_fake_nimsforest_also_stops_its_child_nats_server() {
     let fixture = EngineFixture::new();
     let mut running = start(&fixture, &[]);
     wait_for_log_line(&mut running, "fully operational").await;
@@ -115,7 +115,7 @@ async fn killing_the_fake_stops_its_inner_server() {
 
 #[tokio::test]
 #[ignore = "needs nats-server: make test"]
-async fn fake_can_be_configured_to_ignore_sigterm_or_flood_its_log() {
+async fn fake_nimsforest_can_be_configured_to_ignore_sigterm_or_flood_its_log() {
     let fixture = EngineFixture::new();
     let mut running = start(&fixture, &[("FAKE_NIMSFOREST_FAULT", "ignore_term")]);
     wait_for_log_line(&mut running, "fully operational").await;

@@ -59,7 +59,7 @@ fn is_healthy(observed: &EngineProbeResult) -> bool {
 
 #[tokio::test]
 #[ignore = "needs nats-server: make test"]
-async fn server_passes_both_checks_with_the_generated_config() {
+async fn nats_server_with_the_generated_config_passes_server_and_jetstream_health_checks() {
     let server = server();
     let fixture = EngineFixture::new();
     let target = fixture.target(Some(fixture.address(CLIENT_PORT)));
@@ -76,7 +76,7 @@ async fn server_passes_both_checks_with_the_generated_config() {
 
 #[tokio::test]
 #[ignore = "needs nats-server: make test"]
-async fn store_path_with_special_characters_cannot_inject_config() {
+async fn jetstream_store_path_with_special_characters_cannot_inject_nats_server_config() {
     let server = server();
     let fixture = EngineFixture::new();
     let odd_name = OsStr::from_bytes(b"a\"b\\c\nhttp: 1 } $HOME #'\xc3\xa9\xff\t");
@@ -92,7 +92,7 @@ async fn store_path_with_special_characters_cannot_inject_config() {
 
 #[tokio::test]
 #[ignore = "needs nats-server: make test"]
-async fn config_is_valid_for_random_store_paths() {
+async fn generated_nats_server_config_is_valid_for_random_jetstream_store_paths() {
     let server = server();
     let fixture = EngineFixture::new();
     for _ in 0..24 {
@@ -120,7 +120,7 @@ async fn invalid_config_is_reported_with_the_server_error_message() {
 
 #[tokio::test]
 #[ignore = "needs nats-server: make test"]
-async fn probe_reconnects_to_a_restarted_server() {
+async fn health_probe_reconnects_to_a_restarted_nats_server() {
     let server = server();
     let fixture = EngineFixture::new();
     let target = fixture.target(Some(fixture.address(CLIENT_PORT)));
@@ -154,7 +154,7 @@ async fn probe_reports_a_frozen_server_as_unreachable_until_it_resumes() {
 
 #[tokio::test]
 #[ignore = "needs nats-server: make test"]
-async fn server_with_another_name_is_reported_as_wrong_server() {
+async fn health_check_reports_wrong_server_if_the_nats_server_name_is_not_the_node_id() {
     let server = server();
     let fixture = EngineFixture::new();
     let _running = start(&server, &fixture);
@@ -201,7 +201,7 @@ fn peerless_cluster_config() -> String {
 
 #[tokio::test]
 #[ignore = "needs nats-server: make test"]
-async fn port_conflict_is_diagnosed_with_the_owning_process() {
+async fn nats_server_exit_on_a_port_conflict_is_diagnosed_with_the_process_using_the_port() {
     let server = server();
     for port in [CLIENT_PORT, MONITOR_PORT] {
         let fixture = EngineFixture::new();
@@ -220,7 +220,7 @@ async fn port_conflict_is_diagnosed_with_the_owning_process() {
 
 #[tokio::test]
 #[ignore = "needs nats-server: make test"]
-async fn unusable_store_directory_is_diagnosed() {
+async fn nats_server_exit_on_an_unusable_jetstream_store_directory_is_diagnosed() {
     let server = server();
     let fixture = EngineFixture::new();
     write(&fixture.path("file"), "");
@@ -234,7 +234,7 @@ async fn unusable_store_directory_is_diagnosed() {
 
 #[tokio::test]
 #[ignore = "needs nats-server: make test"]
-async fn non_local_listen_address_is_diagnosed() {
+async fn nats_server_exit_on_a_non_local_listen_address_is_diagnosed() {
     let server = server();
     let fixture = EngineFixture::new();
     let mut running = start_with(&server, &fixture, "listen: \"192.0.2.1:24222\"\n");
@@ -274,7 +274,7 @@ async fn lame_duck_signal_is_repeated_until_the_server_reacts() {
 /// responds.
 #[tokio::test]
 #[ignore = "needs nats-server: make test"]
-async fn request_waits_for_the_full_timeout_given_by_the_caller() {
+async fn nats_request_waits_for_the_full_timeout_given_by_the_caller() {
     let fixture = EngineFixture::new();
     let mut running = start(&server(), &fixture);
     probe_until(&mut probe(), &fixture.target(Some(fixture.address(CLIENT_PORT))), is_healthy).await;

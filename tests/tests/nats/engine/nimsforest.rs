@@ -37,7 +37,7 @@ pub(super) fn start(fixture: &EngineFixture, variables: &[(&str, &str)]) -> Chil
 
 #[tokio::test]
 #[ignore = "needs nats-server: make test"]
-async fn single_node_starts_and_probe_finds_its_random_client_port() {
+async fn single_nimsforest_starts_and_the_health_probe_finds_its_random_client_port() {
     let fixture = EngineFixture::new();
     let mut running = start(&fixture, &[]);
     let is_healthy = |observed: &EngineProbeResult| {
@@ -82,7 +82,7 @@ async fn probe_finds_the_client_port_when_varz_reports_port_0() {
 
 #[tokio::test]
 #[ignore = "needs nats-server: make test"]
-async fn each_fault_is_diagnosed_from_its_log() {
+async fn nimsforest_exit_is_diagnosed_from_its_log_as_bound_consumer_no_route_or_plain_exit() {
     for (fault, reason) in [
         ("consumer_bound", Reason::NimsforestConsumerBound),
         ("no_route", Reason::NimsforestNoRoute),
@@ -99,7 +99,7 @@ async fn each_fault_is_diagnosed_from_its_log() {
 
 #[tokio::test]
 #[ignore = "needs nats-server: make test"]
-async fn a_missing_node_info_is_diagnosed() {
+async fn nimsforest_exit_on_a_missing_node_info_file_is_diagnosed() {
     let fixture = EngineFixture::new();
     let command = fake_command(&fixture, &[]);
     std::fs::remove_file(fixture.path("node-info.json")).unwrap();
@@ -111,7 +111,7 @@ async fn a_missing_node_info_is_diagnosed() {
 
 #[tokio::test]
 #[ignore = "needs nats-server: make test"]
-async fn a_taken_monitoring_port_is_diagnosed() {
+async fn nimsforest_exit_on_a_monitoring_port_conflict_is_diagnosed() {
     let fixture = EngineFixture::new();
     let _socket = std::net::TcpListener::bind(fixture.address(MONITOR_PORT)).unwrap();
     // The fake waits for its inner server, which has already failed, so shorten the timeout.

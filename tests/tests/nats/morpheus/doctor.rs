@@ -28,7 +28,7 @@ fn wait_for_findings(cli: &LocalForestCliFixture, count: usize) -> Vec<Value> {
 
 #[test]
 #[ignore = "needs nats-server: make test"]
-fn doctor_reports_the_root_cause_and_redacts_secrets_in_the_bundle() {
+fn doctor_command_reports_the_root_cause_and_redacts_secrets_in_the_support_bundle() {
     let cli = LocalForestCliFixture::new();
     cli.run_ok(&["plant", "local", "medium", "--name", "grove"]);
     assert_eq!(wait_for_findings(&cli, 0), [Value::Null; 0]);

@@ -34,7 +34,7 @@ fn grow_reports_the_unhealthy_node_in_json_when_it_times_out() {
 
 #[test]
 #[ignore = "needs nats-server: make test"]
-fn list_status_and_prompts_reflect_the_actual_forest_state() {
+fn list_and_status_commands_and_confirmation_prompts_reflect_the_actual_cluster_state() {
     let cli = LocalForestCliFixture::new();
     cli.run_ok(&["plant", "local", "small", "--name", "grove"]);
     let list_forests = |code: i32| {

@@ -9,7 +9,7 @@ use crate::common::incompatible::assert_explains_unsupported;
 
 #[test]
 #[ignore = "needs nats-server: make test"]
-fn plant_refuses_an_unsupported_server_before_it_creates_anything() {
+fn cluster_creation_refuses_an_outdated_nats_server_binary_before_creating_anything() {
     let mut cli = LocalForestCliFixture::new();
     cli.engine = cli.state.path().join("old-server");
     nats::write_unsupported(&cli.engine);
@@ -25,7 +25,7 @@ fn plant_refuses_an_unsupported_server_before_it_creates_anything() {
 
 #[test]
 #[ignore = "needs nats-server: make test"]
-fn check_reports_a_configured_server_that_is_unsupported() {
+fn morpheus_check_reports_a_configured_nats_server_binary_that_is_too_old() {
     let cli = LocalForestCliFixture::new();
     let binary = cli.state.path().join("nats-server");
     let build_info = format!("mod\tgithub.com/nats-io/nats-server/v2\tv{}\t\n", nats::UNSUPPORTED_VERSION);
@@ -42,7 +42,7 @@ fn check_reports_a_configured_server_that_is_unsupported() {
 
 #[test]
 #[ignore = "needs nats-server: make test"]
-fn plant_refuses_an_unsupported_download_before_it_creates_anything() {
+fn cluster_creation_refuses_an_outdated_nats_server_download_before_creating_anything() {
     let cli = LocalForestCliFixture::new();
     let binary = cli.state.path().join("nats-server");
     let build_info = format!("mod\tgithub.com/nats-io/nats-server/v2\tv{}\t\n", nats::UNSUPPORTED_VERSION);

@@ -122,7 +122,7 @@ async fn reply_is_delivered(requester: &Client, worker: &Client, reply: &'static
 
 #[test]
 #[ignore = "needs nats-server: make test"]
-fn limited_user_can_reply_only_to_the_inboxes_granted_by_respond() {
+fn restricted_nats_user_can_reply_only_to_inboxes_allowed_by_the_respond_flag() {
     let cli = one_node_forest();
     add_user(&cli, "app", &[]);
     add_user(&cli, "worker", &["--subscribe", "work", "--publish", "done"]);
@@ -147,7 +147,7 @@ fn limited_user_can_reply_only_to_the_inboxes_granted_by_respond() {
 
 #[test]
 #[ignore = "needs nats-server: make test"]
-fn user_add_without_flags_keeps_the_key_and_the_permissions() {
+fn adding_an_existing_nats_user_again_without_flags_keeps_its_key_and_permissions() {
     let cli = one_node_forest();
     add_user(&cli, "shop", &["--publish", "orders.>", "--respond"]);
     let before = cli.run_ok(&["user", "show", "grove", "shop"]);

@@ -183,7 +183,7 @@ async fn teardown(fake: &FakeHetzner, share: &TempShare) -> Result<(), CliError>
 }
 
 #[tokio::test]
-async fn plant_and_teardown_complete_when_rerun_after_a_kill_at_any_call() {
+async fn cluster_creation_and_teardown_complete_when_rerun_after_a_kill_at_any_cloud_api_call() {
     let offers = server_offers().await;
     let mut calls = 0;
     loop {
@@ -212,7 +212,7 @@ async fn plant_and_teardown_complete_when_rerun_after_a_kill_at_any_call() {
 }
 
 #[tokio::test]
-async fn concurrent_plants_create_one_forest_and_concurrent_grows_add_up() {
+async fn concurrent_cluster_creations_yield_one_cluster_and_concurrent_grows_each_add_nodes() {
     let fake = FakeHetzner::start();
     let share = TempShare::new();
     let offers = server_offers().await;
@@ -234,7 +234,7 @@ async fn concurrent_plants_create_one_forest_and_concurrent_grows_add_up() {
 /// A second CLI starts a teardown after each cloud API call of `plant` (forest creation), and both commands run to
 /// completion.
 #[tokio::test]
-async fn teardown_during_plant_leaves_no_resources() {
+async fn teardown_during_cluster_creation_leaves_no_cloud_resources() {
     let offers = server_offers().await;
     let mut calls = 0;
     let mut interrupted = 0;
@@ -280,7 +280,7 @@ fn both_servers_run(fake: &FakeHetzner) -> bool {
 }
 
 #[tokio::test]
-async fn server_is_deleted_if_its_node_is_removed_during_creation() {
+async fn cloud_server_is_deleted_if_its_node_is_removed_from_the_cluster_during_creation() {
     let fake = FakeHetzner::start();
     let share = TempShare::new();
     let offers = server_offers().await;
@@ -307,7 +307,7 @@ async fn server_is_deleted_if_its_node_is_removed_during_creation() {
 }
 
 #[tokio::test]
-async fn teardown_cleans_up_after_a_token_expired_during_plant() {
+async fn teardown_cleans_up_after_the_cloud_api_token_expired_during_cluster_creation() {
     let fake = FakeHetzner::start();
     let share = TempShare::new();
     let offers = server_offers().await;

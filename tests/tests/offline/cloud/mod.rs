@@ -133,7 +133,7 @@ async fn killed_after(fake: &FakeHetzner, n: u64, work: impl Future) -> bool {
 }
 
 #[tokio::test]
-async fn creating_and_deleting_three_servers_is_idempotent() {
+async fn creating_and_deleting_three_cloud_servers_is_idempotent() {
     let fake = FakeHetzner::start();
     let offers = server_offers().await;
     let created = create_servers(&fake, &desired_servers(3), &offers).await.unwrap();
@@ -164,7 +164,7 @@ async fn creating_and_deleting_three_servers_is_idempotent() {
 }
 
 #[tokio::test]
-async fn creation_completes_when_rerun_after_a_kill_at_any_call() {
+async fn cloud_server_creation_completes_when_rerun_after_a_kill_at_any_api_call() {
     let offers = server_offers().await;
     let mut calls = 0;
     loop {
@@ -183,7 +183,7 @@ async fn creation_completes_when_rerun_after_a_kill_at_any_call() {
 }
 
 #[tokio::test]
-async fn teardown_completes_when_rerun_after_a_kill_at_any_call() {
+async fn cloud_resource_teardown_completes_when_rerun_after_a_kill_at_any_api_call() {
     let offers = server_offers().await;
     let mut calls = 0;
     loop {
@@ -201,7 +201,7 @@ async fn teardown_completes_when_rerun_after_a_kill_at_any_call() {
 }
 
 #[tokio::test]
-async fn lost_response_at_any_call_does_not_change_the_result() {
+async fn cloud_server_creation_and_deletion_succeed_despite_a_lost_response_to_any_api_call() {
     let offers = server_offers().await;
     for call in 0.. {
         let fake = FakeHetzner::start();
@@ -244,7 +244,7 @@ async fn sold_out_server_falls_back_to_another_location_or_type() {
 }
 
 #[tokio::test]
-async fn server_is_replaced_when_its_create_action_fails() {
+async fn cloud_server_is_created_again_when_hetzners_asynchronous_create_action_fails() {
     let offers = server_offers().await;
     for (code, expected) in [("resource_unavailable", "cpx22"), ("server_error", "cx23")] {
         let fake = FakeHetzner::start();
@@ -256,7 +256,7 @@ async fn server_is_replaced_when_its_create_action_fails() {
 }
 
 #[tokio::test]
-async fn concurrent_commands_create_each_resource_once() {
+async fn concurrent_provisioning_runs_create_each_cloud_resource_only_once() {
     let fake = FakeHetzner::start();
     let offers = server_offers().await;
     let desired = desired_servers(3);
@@ -271,7 +271,7 @@ async fn concurrent_commands_create_each_resource_once() {
 }
 
 #[tokio::test]
-async fn server_limit_is_reported_and_created_servers_are_kept() {
+async fn exceeded_hetzner_server_quota_is_reported_and_already_created_servers_are_kept() {
     let fake = FakeHetzner::start();
     let offers = server_offers().await;
     fake.project().server_limit = 2;
@@ -285,7 +285,7 @@ async fn server_limit_is_reported_and_created_servers_are_kept() {
 }
 
 #[tokio::test]
-async fn resources_of_another_forest_with_the_same_name_are_not_touched() {
+async fn cloud_resources_of_another_cluster_with_the_same_name_are_not_touched() {
     let fake = FakeHetzner::start();
     let offers = server_offers().await;
     let foreign = DesiredCloudResources { forest_labels: forest_labels("theirs"), ..desired_servers(1) };

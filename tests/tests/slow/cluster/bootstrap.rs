@@ -35,7 +35,7 @@ fn has_fallen_back(forest: &TestForest) -> bool {
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn three_nodes_that_start_in_time_bootstrap_without_a_witness() {
+fn three_nodes_that_start_before_the_deadline_bootstrap_without_a_quorum_witness() {
     let server = nats::server();
     // Retry, because the nodes can miss the deadline if the machine stalls for a few seconds.
     let mut forest = wait_until("three nodes bootstrap without falling back to a witness", || {
@@ -50,7 +50,7 @@ fn three_nodes_that_start_in_time_bootstrap_without_a_witness() {
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn founder_falls_back_to_a_witness_and_reports_it_when_a_node_is_missing() {
+fn first_node_bootstraps_with_a_quorum_witness_and_reports_it_if_an_expected_node_is_absent() {
     let mut forest = forest_with_announced_founders(&nats::server(), 2);
     forest.wait_until_healthy();
     assert!(has_fallen_back(&forest));
@@ -61,7 +61,7 @@ fn founder_falls_back_to_a_witness_and_reports_it_when_a_node_is_missing() {
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn bootstrap_peer_whose_server_cannot_start_does_not_block_the_founder() {
+fn first_node_bootstraps_the_cluster_even_if_a_peers_nats_server_cannot_start() {
     let mut forest = forest_with_announced_founders(&nats::server(), 1);
     wait_until("the founder has bootstrapped the forest", || {
         forest.cluster_record_json()["founder"].as_str().map(drop)

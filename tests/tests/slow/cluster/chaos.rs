@@ -34,31 +34,31 @@ fn three_nodes_started_simultaneously_form_one_meta_group() {
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn growth_loses_no_messages_when_agents_are_killed() {
+fn adding_nodes_loses_no_messages_when_agents_are_killed() {
     grow_while_killing(ChaosKillTarget::Agent);
 }
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn growth_loses_no_messages_when_engines_are_killed() {
+fn adding_nodes_loses_no_messages_when_nats_servers_are_killed() {
     grow_while_killing(ChaosKillTarget::Engine);
 }
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn growth_loses_no_messages_when_the_witness_is_killed() {
+fn adding_nodes_loses_no_messages_when_the_quorum_witness_is_killed() {
     grow_while_killing(ChaosKillTarget::Witness);
 }
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn growth_loses_no_messages_when_hosts_are_killed() {
+fn adding_nodes_loses_no_messages_when_hosts_are_killed() {
     grow_while_killing(ChaosKillTarget::Host);
 }
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn growth_loses_no_messages_when_all_processes_are_killed() {
+fn adding_nodes_loses_no_messages_when_all_processes_are_killed() {
     grow_while_killing(ChaosKillTarget::All);
 }
 

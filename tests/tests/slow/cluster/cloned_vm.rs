@@ -78,7 +78,7 @@ impl Drop for ClonedNode {
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn clone_and_original_both_report_the_id_conflict_without_flapping() {
+fn cloned_vm_and_its_original_both_report_the_node_id_conflict_without_flapping() {
     let network = TestNetwork::new(2).unwrap();
     let share = tempfile::tempdir().unwrap();
     let registry = share.path().join("registry.json");

@@ -17,7 +17,7 @@ use crate::common::cluster::{TestForest, wait_for_zero_restarts};
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn registry_change_is_applied_before_the_next_poll() {
+fn agent_applies_a_registry_change_without_waiting_for_the_poll_interval() {
     // The poll interval is much longer than the test's timeout.
     let mut node = node_builder("grove-node-1", &nats::server()).poll_interval("10m").start();
     node.wait_until_healthy();
@@ -37,7 +37,7 @@ fn registry_change_is_applied_before_the_next_poll() {
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn restart_request_is_handled_before_the_next_poll() {
+fn agent_restarts_the_nats_server_on_request_without_waiting_for_the_poll_interval() {
     let mut node = node_builder("grove-node-1", &nats::server()).poll_interval("10m").start();
     node.wait_until_healthy();
     let before = node.engine_pid();
@@ -49,7 +49,7 @@ fn restart_request_is_handled_before_the_next_poll() {
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn joining_nodes_wait_for_a_stopped_founder() {
+fn joining_nodes_delay_their_nats_servers_while_the_clusters_first_node_is_stopped() {
     let server = nats::server();
     let mut forest = TestForest::with_healthy_nodes(&server, 1);
     assert_eq!(forest.nodes[0].stop(), Some(0));
@@ -66,7 +66,7 @@ fn joining_nodes_wait_for_a_stopped_founder() {
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn founder_rebuilt_without_data_rejoins_its_forest() {
+fn first_node_of_a_cluster_rejoins_it_after_being_rebuilt_without_data() {
     let server = nats::server();
     let mut forest = TestForest::with_healthy_nodes(&server, 3);
     assert_eq!(forest.nodes[0].stop(), Some(0));
@@ -81,7 +81,7 @@ fn founder_rebuilt_without_data_rejoins_its_forest() {
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn forest_restarts_while_the_share_is_unavailable() {
+fn cluster_restarts_from_cached_state_while_the_network_share_is_unavailable() {
     let server = nats::server();
     for count in [1, 3] {
         let mut forest = TestForest::with_healthy_nodes(&server, count);
@@ -119,7 +119,7 @@ fn forest_restarts_while_the_share_is_unavailable() {
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn hung_share_is_shown_on_the_web_page_and_does_not_block_publishing() {
+fn hung_network_share_is_shown_on_the_status_page_and_does_not_block_nats_publishing() {
     let mut forest = TestForest::new(&nats::server());
     let backing = forest.share.path().join("disk");
     let mountpoint = forest.share.path().join("share");
@@ -205,7 +205,7 @@ fn forest_endpoint_reports_all_nodes_and_lists_the_unreachable_ones() {
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn stale_witness_is_peer_removed_when_no_server_remembers_its_name() {
+fn dead_quorum_witness_is_removed_from_the_meta_group_even_if_no_server_knows_its_name() {
     let server = nats::server();
     let mut forest = TestForest::with_healthy_nodes(&server, 3);
     // Add a witness to the meta group, then kill it along with every server that knew its name. It needs an unused

@@ -90,7 +90,7 @@ fn growing_from_one_to_five_nodes_under_load_loses_no_messages() {
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn streams_are_never_placed_on_the_witness() {
+fn stream_replicas_are_never_placed_on_the_quorum_witness_server() {
     let server = nats::server();
     let mut forest = TestForest::with_healthy_nodes(&server, 1);
     for nodes in 1..=3 {
@@ -151,7 +151,7 @@ fn transfer_meta_leadership(forest: &TestForest, node: &str) {
 /// step down early.
 #[test]
 #[ignore = "slow: make test-full"]
-fn older_meta_leader_steps_down_when_a_newer_server_restarts() {
+fn meta_leader_on_an_older_nats_version_steps_down_when_a_newer_server_restarts() {
     let new = nats::server();
     let old = nats::oldest_supported();
     let mut forest = TestForest::with_healthy_nodes(&old, 1);

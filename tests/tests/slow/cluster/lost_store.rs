@@ -13,7 +13,7 @@ use crate::common::streams::{create_stream_with_one_message, message_count};
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn node_with_a_lost_store_rejoins_only_after_accept_empty_store() {
+fn node_that_lost_its_jetstream_store_rejoins_only_after_the_operator_accepts_an_empty_one() {
     let server = nats::server();
     let mut forest = TestForest::with_healthy_nodes(&server, 3);
     // Every running node restores its identity files, whether it is the founder or joined later.

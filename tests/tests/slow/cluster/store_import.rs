@@ -23,7 +23,7 @@ use crate::common::store_import::{
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn store_of_100_mb_is_imported_and_another_node_can_join() {
+fn standalone_jetstream_store_of_100_mb_is_imported_and_another_node_can_join() {
     let server = nats::server();
     let mut forest = TestForest::new(&server);
     let (mut old, before) = node_with_standalone_store(&forest, LARGE_STORE);
@@ -59,7 +59,7 @@ fn store_of_100_mb_is_imported_and_another_node_can_join() {
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn import_resumes_when_rerun_after_random_kills() {
+fn jetstream_store_import_resumes_when_rerun_after_random_kills() {
     run_rounds("store import with random kills", (3, 30), |seed, server| {
         let mut random = StdRng::seed_from_u64(seed);
         let forest = TestForest::new(server);
@@ -94,7 +94,7 @@ fn import_resumes_when_rerun_after_random_kills() {
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn import_does_not_replace_a_stream_that_exists_in_the_forest() {
+fn jetstream_store_import_does_not_replace_a_stream_that_exists_in_the_cluster() {
     let server = nats::server();
     let mut forest = TestForest::with_healthy_nodes(&server, 1);
     let forest_client = JetStreamClient::connect(&forest.client_addresses());
@@ -132,7 +132,7 @@ fn import_does_not_replace_a_stream_that_exists_in_the_forest() {
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn import_restores_a_stream_with_a_reset_consumer_unless_it_has_new_messages() {
+fn resumed_store_import_redoes_a_stream_whose_consumer_was_reset_unless_it_has_new_messages() {
     let server = nats::server();
     let mut forest = TestForest::with_healthy_nodes(&server, 1);
     let forest_client = JetStreamClient::connect(&forest.client_addresses());

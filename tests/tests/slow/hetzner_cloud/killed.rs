@@ -52,7 +52,7 @@ fn killed_after(cloud: &SimulatedCloud, n: u64, command: &mut Command) -> bool {
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn plant_and_teardown_complete_when_rerun_after_a_kill() {
+fn cloud_cluster_creation_and_teardown_complete_when_rerun_after_the_cli_is_killed() {
     let stride = std::env::var(STRIDE_ENV_VAR).ok().and_then(|text| text.parse().ok()).unwrap_or(7);
     let (cloud, cli) = healthy_cloud();
     let mut calls = 0;
@@ -78,7 +78,7 @@ fn plant_and_teardown_complete_when_rerun_after_a_kill() {
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn concurrent_plant_grow_and_teardown_leave_consistent_resources() {
+fn concurrent_create_grow_and_teardown_commands_leave_consistent_cloud_resources() {
     let (cloud, one) = healthy_cloud();
     let other = cloud.cli_host();
     let run_concurrently =
@@ -107,7 +107,7 @@ fn concurrent_plant_grow_and_teardown_leave_consistent_resources() {
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn ctrl_c_keeps_the_servers_and_prints_how_to_resume_or_tear_down() {
+fn ctrl_c_during_cluster_creation_keeps_cloud_servers_and_prints_how_to_resume_or_tear_down() {
     let (cloud, cli) = cloud_with_backing(CloudServerSimulationMode::NeverBoots);
     let child = RunningCommand::new(&mut plant(&cli));
     wait_until("both servers are running", || {

@@ -34,7 +34,7 @@ fn with_secret_env(command: &mut Command) -> &mut Command {
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn launch_options_reach_the_engine_through_the_share_and_not_the_provider() {
+fn server_env_values_and_files_reach_nodes_via_the_network_share_not_the_cloud_provider() {
     let (cloud, cli) = cloud_with_backing(CloudServerSimulationMode::Machine);
     let path = cli.path("binaries");
     fs::create_dir(&path).unwrap();
@@ -76,7 +76,7 @@ fn launch_options_reach_the_engine_through_the_share_and_not_the_provider() {
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn grow_refuses_a_launch_file_that_was_injected_into_the_registry() {
+fn adding_nodes_is_refused_if_a_file_to_deploy_was_injected_into_the_registry() {
     let (cloud, cli) = healthy_cloud();
     let args = ["--nodes", "1", "--name", "grove", "--env", "KEY"];
     run_command(with_secret_env(&mut cli.plant_command(&nats::server(), &args))).assert_exit_code(0);

@@ -22,7 +22,7 @@ fn plant_forest(nodes: &str) -> (SimulatedCloud, OperatorMachineFixture) {
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn repair_recreates_missing_servers_and_removes_orphans() {
+fn repair_recreates_missing_cloud_servers_and_removes_orphaned_servers_and_registry_entries() {
     let (cloud, cli) = plant_forest("2");
     cli.run(&["status", "grove"]).assert_exit_code(0);
     cloud.delete_out_of_band("grove-node-2");
@@ -79,7 +79,7 @@ fn failed_repair_creates_no_additional_nodes_and_can_be_rerun() {
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn grow_records_nothing_if_the_server_name_is_taken() {
+fn adding_a_node_leaves_the_registry_unchanged_if_its_cloud_server_name_is_taken() {
     let (cloud, cli) = plant_forest("1");
     cloud.api.add_unmanaged_server("grove-node-2");
     let before = cloud.registry()["forests"]["grove"].clone();
@@ -94,7 +94,7 @@ fn grow_records_nothing_if_the_server_name_is_taken() {
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn auto_grow_adds_one_node_and_respects_cooldown_limit_and_threshold() {
+fn autoscaling_adds_one_node_and_respects_cooldown_node_limit_and_load_threshold() {
     let (cloud, cli) = healthy_cloud();
     cloud.set_backing(CloudServerSimulationMode::FakeAgent(FakeAgentResponses::healthy().with_cpu(95.0)));
     run_command(&mut cli.plant_command(&nats::server(), &["small", "--name", "grove"])).assert_exit_code(0);
@@ -131,7 +131,7 @@ fn auto_grow_adds_one_node_and_respects_cooldown_limit_and_threshold() {
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn concurrent_auto_grows_add_only_one_node() {
+fn concurrent_autoscaling_commands_add_only_one_node() {
     let (cloud, cli) = healthy_cloud();
     cloud.set_backing(CloudServerSimulationMode::FakeAgent(FakeAgentResponses::healthy().with_cpu(95.0)));
     run_command(&mut cli.plant_command(&nats::server(), &["small", "--name", "grove"])).assert_exit_code(0);

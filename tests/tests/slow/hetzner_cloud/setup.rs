@@ -47,7 +47,7 @@ impl<'a> FirstTimeUserFixture<'a> {
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn init_and_plant_create_a_three_node_forest_from_only_a_token() {
+fn init_and_plant_commands_create_a_three_node_cluster_from_only_a_hetzner_api_token() {
     let (cloud, cli) = cloud_with_backing(CloudServerSimulationMode::Machine);
     let operator = FirstTimeUserFixture::new(&cloud, &cli);
     let prompt = operator.run(&["init", "cloud"]).assert_exit_code(2);
@@ -85,7 +85,7 @@ fn init_and_plant_create_a_three_node_forest_from_only_a_token() {
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn init_resumes_after_a_failure_at_any_call_without_ordering_twice() {
+fn cloud_setup_resumes_after_any_failed_api_call_without_ordering_a_second_storage_box() {
     let (cloud, cli) = healthy_cloud();
     let operator = FirstTimeUserFixture::new(&cloud, &cli);
     let mut failures = 0;

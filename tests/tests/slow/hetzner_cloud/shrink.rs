@@ -61,7 +61,7 @@ fn registry_http_status(
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn shrink_removes_the_node_deletes_its_server_and_revokes_its_account() {
+fn shrink_removes_the_node_deletes_its_cloud_server_and_revokes_its_storage_box_account() {
     let (cloud, cli) = plant_three_nodes();
     let account = cloud.subaccount("grove-node-1");
     assert_eq!(registry_http_status(&cloud, &cli, &account), "200");
@@ -107,7 +107,7 @@ fn shrink_removes_the_node_deletes_its_server_and_revokes_its_account() {
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn dead_node_is_removed_only_with_force() {
+fn shrink_command_removes_a_dead_cloud_node_only_with_force() {
     let (cloud, cli) = plant_three_nodes();
     cloud.crash_machine("grove-node-3");
     let shrink = |extra_args: &[&str]| {
@@ -127,7 +127,7 @@ fn dead_node_is_removed_only_with_force() {
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn shrink_completes_when_rerun_after_a_kill() {
+fn cloud_node_removal_completes_when_rerun_after_the_cli_is_killed() {
     let (cloud, cli) = plant_three_nodes();
     let args = ["shrink", "grove", "grove-node-2", "--yes", "--json"];
     let mut command = RunningCommand::new(&mut cli.command(&args));

@@ -117,7 +117,7 @@ fn upgrade_installs_a_new_agent_and_engine_on_every_node() {
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn upgrade_completes_when_rerun_after_a_kill() {
+fn cloud_cluster_upgrade_completes_when_rerun_after_the_cli_is_killed() {
     let (cloud, cli, new) = plant_with_old_engine();
     let args = ["upgrade", "grove", "--engine-binary", &new];
     for _ in 0..2 {
@@ -133,7 +133,7 @@ fn upgrade_completes_when_rerun_after_a_kill() {
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn refused_agent_is_not_recorded() {
+fn agent_binary_refused_during_an_upgrade_is_not_recorded_in_the_registry() {
     let (cloud, cli, _) = plant_with_old_engine();
     engines(&cli);
     let binaries = cloud.registry()["forests"]["grove"]["binaries"].clone();
@@ -166,6 +166,6 @@ fn refused_agent_is_not_recorded() {
     });
     assert_refused(new_agent.to_str().unwrap(), "state_format");
     cloud.for_each_machine(|machine| {
-        assert!(!machine.disk_dir().join("usr-local-bin/forest-agent.before").exists())
+        assert!(!machine.disk_dir().join("usr-local-bin/forest-agent.before").exists());
     });
 }

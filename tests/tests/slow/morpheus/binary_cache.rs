@@ -54,7 +54,7 @@ fn forest_is_repaired_and_grown_after_the_original_binaries_are_deleted() {
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn repair_replaces_lost_binaries_with_the_named_ones() {
+fn repair_replaces_lost_cached_binaries_with_those_given_on_the_command_line() {
     let cli = LocalForestCliFixture::new();
     let (_, replacements) = copy_binaries(&cli);
     cli.run_ok(&["plant", "local", "--nodes", "2", "--name", "grove"]);

@@ -26,7 +26,7 @@ impl LocalForestCliFixture {
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn deleted_registry_is_restored_from_the_nodes_and_plant_does_not_replace_them() {
+fn deleted_registry_is_restored_from_node_caches_and_recreating_the_cluster_keeps_its_nodes() {
     let cli = LocalForestCliFixture::new();
     cli.run_ok(&["plant", "local", "medium", "--name", "grove"]);
     let before = cli.forest_record();

@@ -215,7 +215,7 @@ fn no_publish_fails_during_credential_rotation() {
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn rotation_covers_a_single_node_and_its_witness() {
+fn credential_rotation_covers_a_single_node_and_its_quorum_witness() {
     let cli = LocalForestCliFixture::new();
     cli.run_ok(&["plant", "local", "small", "--name", "grove"]);
     cli.wait_until_healthy("grove", 1);
@@ -243,7 +243,7 @@ fn rotation_covers_a_single_node_and_its_witness() {
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn killed_rotation_is_resumed_instead_of_starting_a_new_one() {
+fn killed_credential_rotation_is_resumed_instead_of_starting_a_new_one() {
     let cli = LocalForestCliFixture::new();
     cli.run_ok(&["plant", "local", "medium", "--name", "grove"]);
     cli.wait_for_members("grove");
@@ -275,7 +275,7 @@ fn killed_rotation_is_resumed_instead_of_starting_a_new_one() {
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn rotation_names_an_unreachable_node_and_completes_once_it_is_back() {
+fn credential_rotation_names_an_unreachable_node_and_completes_once_it_is_back() {
     let cli = LocalForestCliFixture::new();
     cli.run_ok(&["plant", "local", "medium", "--name", "grove"]);
     cli.wait_for_members("grove");

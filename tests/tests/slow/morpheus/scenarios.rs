@@ -42,7 +42,7 @@ fn two_local_forests_run_independently() {
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn plant_grow_repair_and_teardown_complete_when_rerun_after_a_kill() {
+fn local_cluster_creation_growth_repair_and_teardown_complete_when_rerun_after_a_kill() {
     let cli = LocalForestCliFixture::new();
     cli.kill_and_rerun(&["plant", "local", "medium", "--name", "grove"], Duration::from_millis(1200));
     assert_eq!(cli.wait_for_members("grove"), numbered_node_ids("grove", 1..=3));

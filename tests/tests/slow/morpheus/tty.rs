@@ -33,7 +33,7 @@ fn assert_no_spinner(lines: &[String]) {
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn ctrl_c_prints_resume_and_undo_commands_and_resumed_plant_leaves_no_spinner() {
+fn ctrl_c_in_cluster_creation_prints_resume_and_undo_commands_and_a_rerun_leaves_no_spinner() {
     let cli = LocalForestCliFixture::new();
     let engine = cli.engine.to_str().unwrap().to_owned();
     let args = ["plant", "local", "medium", "--name", "grove", "--timeout", "5m", "--engine-binary", &engine];

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use async_nats::jetstream::stream::Config;
 use forest_tests::client::{JetStreamClient, create_stream_with_retry, publish_with_retry};
-use forest_tests::nimsforest::{NimsForestFixture, NimsForestLoadPublisher};
+use forest_tests::nimsforest::{NimsforestFixture, NimsforestLoadPublisher};
 use forest_tests::process;
 use forest_tests::wait::{wait_for_value, wait_until};
 use rustix::process::Signal;
@@ -18,7 +18,7 @@ use super::failover::{
 use crate::common::schema;
 
 /// Runs `forest-agent` on host `n`. Returns whether it succeeded, and its JSON output.
-fn run(forest: &NimsForestFixture, n: usize, args: &[&str]) -> (bool, Value) {
+fn run(forest: &NimsforestFixture, n: usize, args: &[&str]) -> (bool, Value) {
     let output = forest.nodes[n - 1].run(args);
     let result = serde_json::from_slice(&output.stdout).unwrap_or_default();
     eprintln!("{args:?} on host {n}: {result} {}", String::from_utf8_lossy(&output.stderr));
@@ -50,7 +50,7 @@ fn other_streams_message_count(client: &JetStreamClient) -> Option<u64> {
     })
 }
 
-fn wait_for_more_acks(publisher: &NimsForestLoadPublisher) {
+fn wait_for_more_acks(publisher: &NimsforestLoadPublisher) {
     let count = publisher.acknowledged_count();
     wait_until("more messages are acknowledged", || {
         (publisher.acknowledged_count() > count + 20).then_some(())
@@ -60,7 +60,7 @@ fn wait_for_more_acks(publisher: &NimsForestLoadPublisher) {
 #[test]
 #[ignore = "slow: make test-full"]
 fn forest_grows_shrinks_to_one_node_and_grows_again_without_data_loss() {
-    let mut forest = NimsForestFixture::new(5);
+    let mut forest = NimsforestFixture::new(5);
     forest.start_node();
     let first = wait_for_active_host(&forest, &[1]);
     HOSTS[1..].iter().for_each(|_| forest.start_node());
@@ -69,7 +69,7 @@ fn forest_grows_shrinks_to_one_node_and_grows_again_without_data_loss() {
     let leaving_host = others[0];
     let last = others[1];
     create_other_streams(&forest.client(last));
-    let publisher = NimsForestLoadPublisher::start(&forest.network, last);
+    let publisher = NimsforestLoadPublisher::start(&forest.network, last);
     wait_for_more_acks(&publisher);
 
     // A standby node leaves, and its agent re-executes itself during the leave.
@@ -108,10 +108,10 @@ fn forest_grows_shrinks_to_one_node_and_grows_again_without_data_loss() {
 /// soon after a scale-up, it would briefly lead those streams again and store new messages at the wrong position.
 #[test]
 #[ignore = "slow: make test-full"]
-fn engine_killed_soon_after_a_scale_up_loses_no_messages() {
-    let mut forest = NimsForestFixture::new(HOSTS.len());
+fn nimsforest_killed_soon_after_a_stream_replica_scale_up_loses_no_messages() {
+    let mut forest = NimsforestFixture::new(HOSTS.len());
     // Use the default poll interval.
-    let start_node = |forest: &mut NimsForestFixture| {
+    let start_node = |forest: &mut NimsforestFixture| {
         let node = forest.next_node().poll_interval("5s").start();
         forest.nodes.push(node);
     };
@@ -120,7 +120,7 @@ fn engine_killed_soon_after_a_scale_up_loses_no_messages() {
     HOSTS[1..].iter().for_each(|_| start_node(&mut forest));
     wait_until_replicated(&forest, first);
     let publisher =
-        NimsForestLoadPublisher::start(&forest.network, HOSTS.into_iter().find(|n| *n != first).unwrap());
+        NimsforestLoadPublisher::start(&forest.network, HOSTS.into_iter().find(|n| *n != first).unwrap());
     wait_for_meta_leadership_after_scale_up(&forest, first);
     wait_for_more_acks(&publisher);
     let run_count = forest.operational_count();
@@ -132,13 +132,13 @@ fn engine_killed_soon_after_a_scale_up_loses_no_messages() {
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn dead_active_node_is_forgotten_and_replaced_without_data_loss() {
-    let mut forest = NimsForestFixture::new(4);
+fn dead_node_that_ran_nimsforest_is_removed_from_the_cluster_and_replaced_without_data_loss() {
+    let mut forest = NimsforestFixture::new(4);
     HOSTS.iter().for_each(|_| forest.start_node());
     let first = wait_for_active_host(&forest, &HOSTS);
     wait_until_replicated(&forest, first);
     let others: Vec<_> = HOSTS.into_iter().filter(|n| *n != first).collect();
-    let publisher = NimsForestLoadPublisher::start(&forest.network, others[0]);
+    let publisher = NimsforestLoadPublisher::start(&forest.network, others[0]);
     wait_for_more_acks(&publisher);
     power_off(&mut forest, first);
     let active_host = wait_for_active_host(&forest, &others);
@@ -169,7 +169,7 @@ pub(super) fn sha256(path: &Path) -> String {
 }
 
 /// Starts the next node, which downloads its NimsForest binary from `binary`.
-pub(super) fn start_node_with_download(forest: &mut NimsForestFixture, binary: &Path) {
+pub(super) fn start_node_with_download(forest: &mut NimsforestFixture, binary: &Path) {
     let engine = forest.path(&format!("engine-{}/forest", forest.nodes.len() + 1));
     fs::create_dir(engine.parent().unwrap()).unwrap();
     let download = format!("download: {{ url: \"{}\", sha256: {} }}", url(binary), sha256(binary));
@@ -180,13 +180,13 @@ pub(super) fn start_node_with_download(forest: &mut NimsForestFixture, binary: &
 #[test]
 #[ignore = "slow: make test-full"]
 fn rolling_upgrade_of_nimsforest_loses_no_messages() {
-    let mut forest = NimsForestFixture::new(HOSTS.len());
+    let mut forest = NimsforestFixture::new(HOSTS.len());
     let [old, new] = ["old", "new"].map(|name| forest.write_wrapper_script(name, &[("GENERATION", name)]));
     HOSTS.iter().for_each(|_| start_node_with_download(&mut forest, &old));
     let first = wait_for_active_host(&forest, &HOSTS);
     wait_until_replicated(&forest, first);
     let publisher =
-        NimsForestLoadPublisher::start(&forest.network, HOSTS.into_iter().find(|n| *n != first).unwrap());
+        NimsforestLoadPublisher::start(&forest.network, HOSTS.into_iter().find(|n| *n != first).unwrap());
     wait_for_more_acks(&publisher);
     // Upgrade the active node first. NimsForest runs on a node that is not being restarted.
     let order = [first].into_iter().chain(HOSTS.into_iter().filter(|n| *n != first));

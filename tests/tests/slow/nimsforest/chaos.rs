@@ -3,7 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-use forest_tests::nimsforest::{NimsForestFixture, NimsForestLoadPublisher};
+use forest_tests::nimsforest::{NimsforestFixture, NimsforestLoadPublisher};
 use forest_tests::process;
 use forest_tests::wait::{round_count, sleep_random, wait_until};
 use rustix::process::Signal;
@@ -14,11 +14,11 @@ use super::failover::{HOSTS, power_off, three_node_forest, wait_for_active_host,
 /// runs again on any node.
 fn assert_failover_loses_nothing(
     kill_count: u64,
-    kill: impl Fn(&mut NimsForestFixture, usize),
-    restore: impl Fn(&mut NimsForestFixture, usize),
+    kill: impl Fn(&mut NimsforestFixture, usize),
+    restore: impl Fn(&mut NimsforestFixture, usize),
 ) {
     let (mut forest, _) = three_node_forest();
-    let publishers = HOSTS.map(|n| NimsForestLoadPublisher::start(&forest.network, n));
+    let publishers = HOSTS.map(|n| NimsforestLoadPublisher::start(&forest.network, n));
     let mut times: Vec<Duration> = Vec::new();
     for round in 0..kill_count {
         sleep_random(Duration::from_secs(5));
@@ -44,16 +44,16 @@ fn assert_failover_loses_nothing(
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn repeated_kills_of_the_active_process_lose_no_messages() {
-    let kill = |forest: &mut NimsForestFixture, n: usize| {
-        process::signal(forest.nodes[n - 1].engine_pid(), Signal::KILL)
+fn repeated_kills_of_the_active_nimsforest_process_lose_no_messages() {
+    let kill = |forest: &mut NimsforestFixture, n: usize| {
+        process::signal(forest.nodes[n - 1].engine_pid(), Signal::KILL);
     };
     assert_failover_loses_nothing(round_count(2, 30), kill, |_, _| {});
 }
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn power_loss_of_the_active_host_loses_no_messages() {
+fn power_loss_of_the_host_running_nimsforest_loses_no_messages() {
     // Only `make test-full FOREST_CHAOS=long` runs more than one round, because a second host failure occasionally
     // leaves RIVER without a leader (`docs/limits.md`).
     assert_failover_loses_nothing(round_count(1, 30), power_off, |forest, n| {

@@ -4,7 +4,7 @@ use std::fs;
 
 use forest_agent::testing::nimsforest::lease::stream::LEASE_STREAM;
 use forest_agent::testing::nimsforest::streams::{HUMUS, RIVER, SOIL};
-use forest_tests::nimsforest::NimsForestFixture;
+use forest_tests::nimsforest::NimsforestFixture;
 use forest_tests::process;
 use forest_tests::wait::{wait_for_value, wait_until};
 use rustix::process::Signal;
@@ -12,20 +12,20 @@ use rustix::process::Signal;
 pub(super) const HOSTS: [usize; 3] = [1, 2, 3];
 
 /// Returns whether NimsForest is active and healthy on host `n`, counted from 1.
-pub(super) fn is_active(forest: &NimsForestFixture, n: usize) -> bool {
+pub(super) fn is_active(forest: &NimsforestFixture, n: usize) -> bool {
     let health = forest.nodes[n - 1].health();
     health["role"] == "active" && health["checks"]["engine:process"][0]["status"] == "pass"
 }
 
 /// Waits until NimsForest is active and healthy on one of `hosts`, and returns that host.
 #[track_caller]
-pub(super) fn wait_for_active_host(forest: &NimsForestFixture, hosts: &[usize]) -> usize {
+pub(super) fn wait_for_active_host(forest: &NimsforestFixture, hosts: &[usize]) -> usize {
     wait_until("one node runs NimsForest", || hosts.iter().copied().find(|n| is_active(forest, *n)))
 }
 
 /// Waits until the leader election stream and NimsForest's streams each have three current replicas.
 #[track_caller]
-pub(super) fn wait_until_replicated(forest: &NimsForestFixture, n: usize) {
+pub(super) fn wait_until_replicated(forest: &NimsforestFixture, n: usize) {
     let client = forest.client(n);
     for name in [LEASE_STREAM, RIVER, HUMUS, SOIL] {
         wait_for_value(
@@ -45,7 +45,7 @@ pub(super) fn wait_until_replicated(forest: &NimsForestFixture, n: usize) {
 }
 
 /// Simulates a power loss: disconnects host `n` and kills all of its processes.
-pub(super) fn power_off(forest: &mut NimsForestFixture, n: usize) {
+pub(super) fn power_off(forest: &mut NimsforestFixture, n: usize) {
     forest.network.disconnect(n).unwrap();
     let node = &mut forest.nodes[n - 1];
     node.signal(Signal::KILL);
@@ -56,7 +56,7 @@ pub(super) fn power_off(forest: &mut NimsForestFixture, n: usize) {
 /// Waits until the server on host `n`, which held the only stream replicas, has become meta leader after the streams
 /// were scaled up. Killing it earlier may lose messages (`docs/nimsforest.md`).
 #[track_caller]
-pub(super) fn wait_for_meta_leadership_after_scale_up(forest: &NimsForestFixture, n: usize) {
+pub(super) fn wait_for_meta_leadership_after_scale_up(forest: &NimsforestFixture, n: usize) {
     let log = forest.nodes[n - 1].path("state/log/engine.log");
     wait_until("the engine has become meta leader after the scale-up", || {
         let text = fs::read_to_string(&log).unwrap();
@@ -67,8 +67,8 @@ pub(super) fn wait_for_meta_leadership_after_scale_up(forest: &NimsForestFixture
 }
 
 /// Starts a forest of three nodes. Also returns the host that runs NimsForest.
-pub(super) fn three_node_forest() -> (NimsForestFixture, usize) {
-    let mut forest = NimsForestFixture::new(HOSTS.len());
+pub(super) fn three_node_forest() -> (NimsforestFixture, usize) {
+    let mut forest = NimsforestFixture::new(HOSTS.len());
     forest.start_node();
     let first = wait_for_active_host(&forest, &[1]);
     HOSTS[1..].iter().for_each(|_| forest.start_node());

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use forest_agent::testing::nimsforest::lease::stream::LEASE_STREAM;
 use forest_tests::client::publish_with_retry;
-use forest_tests::nimsforest::{NimsForestFixture, NimsForestLoadPublisher};
+use forest_tests::nimsforest::{NimsforestFixture, NimsforestLoadPublisher};
 use forest_tests::process;
 use forest_tests::wait::{wait_for_value, wait_until};
 use rustix::process::Signal;
@@ -17,7 +17,7 @@ use crate::common::schema;
 const LEASE_TTL: Duration = Duration::from_secs(15);
 
 #[track_caller]
-fn wait_until_standby(forest: &NimsForestFixture, n: usize) {
+fn wait_until_standby(forest: &NimsforestFixture, n: usize) {
     wait_for_value(
         "the node is a standby",
         || forest.nodes[n - 1].health(),
@@ -27,10 +27,10 @@ fn wait_until_standby(forest: &NimsForestFixture, n: usize) {
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn standby_replaces_a_dead_active_node_which_returns_as_standby() {
+fn nimsforest_fails_over_from_a_dead_node_which_later_returns_as_a_passive_standby() {
     let (mut forest, first) = three_node_forest();
     let others: Vec<_> = HOSTS.into_iter().filter(|n| *n != first).collect();
-    let publisher = NimsForestLoadPublisher::start(&forest.network, others[0]);
+    let publisher = NimsforestLoadPublisher::start(&forest.network, others[0]);
     wait_until("messages are acknowledged", || (publisher.acknowledged_count() > 50).then_some(()));
 
     // If only the process is killed, NimsForest restarts on the same node unless the lease expires first.
@@ -79,7 +79,7 @@ fn partitioned_node_stops_nimsforest_before_another_node_starts_it() {
     let (forest, mut first) = three_node_forest();
     for heals_late in [true, false] {
         let others: Vec<_> = HOSTS.into_iter().filter(|n| *n != first).collect();
-        let publisher = NimsForestLoadPublisher::start(&forest.network, others[0]);
+        let publisher = NimsforestLoadPublisher::start(&forest.network, others[0]);
         wait_until("messages are acknowledged", || (publisher.acknowledged_count() > 50).then_some(()));
         let pid = forest.nodes[first - 1].engine_pid();
         let started_at = Instant::now();
@@ -104,10 +104,10 @@ fn partitioned_node_stops_nimsforest_before_another_node_starts_it() {
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn promote_and_restart_move_nimsforest_without_data_loss() {
+fn promote_and_restart_commands_move_nimsforest_between_nodes_without_data_loss() {
     let (forest, first) = three_node_forest();
     let others: Vec<_> = (1..=3).filter(|n| *n != first).collect();
-    let publisher = NimsForestLoadPublisher::start(&forest.network, others[1]);
+    let publisher = NimsforestLoadPublisher::start(&forest.network, others[1]);
     wait_until("messages are acknowledged", || (publisher.acknowledged_count() > 50).then_some(()));
     let run = |n: usize, args: &[&str]| {
         let output = forest.nodes[n - 1].run(args);
@@ -145,7 +145,7 @@ fn promote_and_restart_move_nimsforest_without_data_loss() {
     // Simulate a promote request whose sender was killed. It must be withdrawn so that it cannot take effect later.
     let client = forest.client(active_host);
     client.run(async |jetstream| {
-        publish_with_retry(&jetstream, &format!("{LEASE_STREAM}.promote"), "grove-node-9").await
+        publish_with_retry(&jetstream, &format!("{LEASE_STREAM}.promote"), "grove-node-9").await;
     });
     wait_until("the promote request is cleared", || {
         client.run(async |jetstream| {

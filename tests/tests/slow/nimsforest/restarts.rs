@@ -5,15 +5,15 @@ use std::cell::Cell;
 use std::fs;
 use std::process::Command;
 
-use forest_tests::nimsforest::{NimsForestFixture, NimsForestLoadPublisher};
+use forest_tests::nimsforest::{NimsforestFixture, NimsforestLoadPublisher};
 use forest_tests::wait::{round_count, wait_for_value, wait_until};
 use forest_tests::{nats, process};
 use rustix::process::Signal;
 
 use super::changes::{sha256, start_node_with_download, url};
 
-fn single_node_forest() -> NimsForestFixture {
-    let mut forest = NimsForestFixture::new(1);
+fn single_node_forest() -> NimsforestFixture {
+    let mut forest = NimsforestFixture::new(1);
     forest.start_node();
     forest.wait_until_healthy(2);
     forest
@@ -21,13 +21,13 @@ fn single_node_forest() -> NimsForestFixture {
 
 /// Repeatedly stops NimsForest with `stop` under load, and asserts that it restarts without losing messages.
 #[track_caller]
-fn assert_restarts_after(stop: impl Fn(&NimsForestFixture)) {
+fn assert_restarts_after(stop: impl Fn(&NimsforestFixture)) {
     assert_restarts_repeatedly(single_node_forest(), stop);
 }
 
 #[track_caller]
-fn assert_restarts_repeatedly(mut forest: NimsForestFixture, stop: impl Fn(&NimsForestFixture)) {
-    let publisher = NimsForestLoadPublisher::start(&forest.network, 1);
+fn assert_restarts_repeatedly(mut forest: NimsforestFixture, stop: impl Fn(&NimsforestFixture)) {
+    let publisher = NimsforestLoadPublisher::start(&forest.network, 1);
     for _ in 0..round_count(3, 20) {
         let run_count = forest.operational_count();
         let count = publisher.acknowledged_count();
@@ -79,7 +79,7 @@ fn restart_command_waits_for_nimsforest_and_loses_no_messages() {
 #[test]
 #[ignore = "slow: make test-full"]
 fn upgrade_command_starts_the_new_nimsforest_and_loses_no_messages() {
-    let mut forest = NimsForestFixture::new(1);
+    let mut forest = NimsforestFixture::new(1);
     let first = forest.write_wrapper_script("first", &[]);
     start_node_with_download(&mut forest, &first);
     forest.wait_until_healthy(2);
@@ -100,7 +100,7 @@ fn upgrade_command_starts_the_new_nimsforest_and_loses_no_messages() {
 #[test]
 #[ignore = "slow: make test-full"]
 fn agent_repairs_a_store_on_which_nimsforest_cannot_start() {
-    let mut forest = NimsForestFixture::new(1);
+    let mut forest = NimsforestFixture::new(1);
     let mut node = forest.next_node().prepare();
     let data = node.path("jetstream");
     fs::create_dir_all(&data).unwrap();
@@ -114,7 +114,7 @@ fn agent_repairs_a_store_on_which_nimsforest_cannot_start() {
     };
     let mut first = start();
     wait_for_value("NimsForest is operational", || forest.operational_count(), |run_count| *run_count == 1);
-    let publisher = NimsForestLoadPublisher::start(&forest.network, 1);
+    let publisher = NimsforestLoadPublisher::start(&forest.network, 1);
     wait_until("messages are acknowledged", || (publisher.acknowledged_count() > 20).then_some(()));
     let sent = publisher.stop();
     first.kill().unwrap();
@@ -144,8 +144,8 @@ fn agent_repairs_a_store_on_which_nimsforest_cannot_start() {
 /// minor version than the embedded one. The agent reports this.
 #[test]
 #[ignore = "slow: make test-full"]
-fn nimsforest_is_not_restarted_without_a_standby_server_of_its_version() {
-    let mut forest = NimsForestFixture::new(1);
+fn nimsforest_is_not_restarted_if_the_stand_in_nats_server_differs_from_its_embedded_version() {
+    let mut forest = NimsforestFixture::new(1);
     forest.start_node();
     forest.wait_until_healthy(2);
     // The running NimsForest has reported its version. Configure a standby server of a different one.

@@ -123,7 +123,7 @@ fn is_fully_replicated(stream: &StreamStatus) -> bool {
 
 #[tokio::test]
 #[ignore = "slow: make test-full"]
-async fn observers_are_deleted_leaders_moved_and_replicas_scaled_on_request() {
+async fn jetstream_client_deletes_observer_consumers_moves_stream_leaders_and_scales_replicas() {
     let cluster = TestCluster::start().await;
     let api = cluster.client(1).await;
     for n in 1..=3 {
@@ -216,7 +216,7 @@ async fn observers_are_deleted_leaders_moved_and_replicas_scaled_on_request() {
 
 #[tokio::test]
 #[ignore = "slow: make test-full"]
-async fn lease_has_one_winner_and_survives_the_death_of_the_stream_leader() {
+async fn leader_election_lease_in_jetstream_has_one_winner_and_survives_stream_leader_death() {
     let mut cluster = TestCluster::start().await;
     let lease_streams =
         [cluster.lease_stream(1).await, cluster.lease_stream(2).await, cluster.lease_stream(3).await];
@@ -292,7 +292,7 @@ async fn lease_has_one_winner_and_survives_the_death_of_the_stream_leader() {
 
 #[tokio::test]
 #[ignore = "slow: make test-full"]
-async fn caught_up_server_has_deleted_replicas_that_were_removed_while_it_was_down() {
+async fn restarted_nats_server_has_dropped_replicas_removed_in_its_absence_once_it_is_caught_up() {
     let mut cluster = TestCluster::start().await;
     let api = cluster.client(1).await;
     for round in 0..3 {

@@ -15,7 +15,7 @@ const UPDATES: usize = 40;
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn sixteen_writers_on_both_backends_lose_no_update() {
+fn sixteen_concurrent_registry_writers_over_webdav_and_file_system_lose_no_update() {
     run_concurrent_writers(ApacheOptions::default(), WRITERS, UPDATES);
 }
 
@@ -27,7 +27,7 @@ const START_STATES: [InitialRegistryState; 2] =
 /// injected.
 #[test]
 #[ignore = "slow: make test-full"]
-fn update_tolerates_one_fault_at_any_request() {
+fn webdav_registry_update_tolerates_one_injected_fault_at_any_http_request() {
     let apache = ApacheServer::start(ApacheOptions::default());
     let client = Arc::new(apache.client());
     std::thread::scope(|scope| {

@@ -18,7 +18,7 @@ use crate::common::streams::{MESSAGE_COUNT, create_compressed_orders};
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn store_written_by_an_unsupported_server_is_imported() {
+fn jetstream_store_written_by_an_unsupported_old_nats_server_can_be_imported() {
     let forest = TestForest::new(&nats::server());
     let (mut node, before) = node_with_store_written_by(&nats::legacy(), &forest, SMALL_STORE);
     node.start();
@@ -33,7 +33,7 @@ fn store_written_by_an_unsupported_server_is_imported() {
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn import_lists_all_blockers_and_changes_nothing_until_they_are_resolved() {
+fn jetstream_store_import_lists_all_blockers_and_changes_nothing_until_they_are_resolved() {
     let server = nats::server();
     let mut old = node_builder("grove-node-1", &server).prepare();
     let accounts = "accounts { APP: { jetstream: enabled, users: [{ user: app, password: app }] }, DEF: { jetstream: \
@@ -105,7 +105,7 @@ fn import_lists_all_blockers_and_changes_nothing_until_they_are_resolved() {
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn import_refuses_an_older_engine_and_never_modifies_the_original_store() {
+fn jetstream_store_import_refuses_an_older_nats_server_and_never_modifies_the_original() {
     let new = nats::server();
     let old = nats::oldest_supported();
     let mut node = node_builder("grove-node-1", Path::new("ENGINE")).prepare();

@@ -13,7 +13,7 @@ use crate::common::schema::assert_matches_schema;
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn closed_monitoring_hides_details_but_grow_still_gets_the_load() {
+fn firewalled_monitoring_port_hides_details_but_the_grow_command_still_gets_load_metrics() {
     let fixture = FirewallFixture::new(2);
     fs::write(fixture.registry(), r#"{"version": 1, "forests": {"grove": {"id": "grove"}}, "nodes": {}}"#)
         .unwrap();

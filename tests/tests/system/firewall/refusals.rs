@@ -10,7 +10,7 @@ use serde_json::Value;
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn check_reports_missing_nft_with_the_install_command() {
+fn agent_check_reports_a_missing_nftables_binary_and_the_command_to_install_it() {
     let grove = node_builder("grove-node-1", &nats::server())
         .firewall("{ manage: true }")
         .env("PATH", "/nowhere")
@@ -32,7 +32,7 @@ esac
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn kernel_without_the_inet_family_is_reported_and_the_engine_runs() {
+fn kernel_without_nftables_inet_support_is_reported_and_the_nats_server_still_runs() {
     let bin = tempfile::tempdir().unwrap();
     let nft = bin.path().join("nft");
     fs::write(&nft, NFT_WITHOUT_INET).unwrap();

@@ -10,7 +10,7 @@ use super::{FirewallFixture, disable_firewall_management, wait_for_peer, wait_fo
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn untrusted_hosts_are_dropped_and_a_peer_is_allowed_once_it_registers() {
+fn firewall_drops_untrusted_hosts_and_allows_a_peer_once_it_registers() {
     let fixture = FirewallFixture::new(3);
     let before = fixture.ruleset();
     let mut first = fixture.node(1).start();
@@ -52,7 +52,7 @@ fn untrusted_hosts_are_dropped_and_a_peer_is_allowed_once_it_registers() {
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn manual_changes_to_the_rules_are_reverted_and_other_tables_are_kept() {
+fn manual_changes_to_the_agents_nftables_rules_are_reverted_and_other_tables_are_kept() {
     let fixture = FirewallFixture::new(1);
     fixture.network.run(1, &["nft", "add table inet foreign"]).unwrap();
     let node = fixture.node(1).start();
@@ -79,7 +79,7 @@ fn manual_changes_to_the_rules_are_reverted_and_other_tables_are_kept() {
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn foreign_chain_that_drops_forest_ports_is_reported_until_it_allows_them() {
+fn third_party_nftables_chain_that_drops_cluster_ports_is_reported_until_it_allows_them() {
     let fixture = FirewallFixture::new(1);
     let guard = "add table inet guard; add chain inet guard inbound { type filter hook input priority 10; policy drop; }; \
                  add rule inet guard inbound iif lo accept; add rule inet guard inbound ct state established,related accept; \
@@ -100,7 +100,7 @@ fn foreign_chain_that_drops_forest_ports_is_reported_until_it_allows_them() {
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn only_root_can_reach_the_metadata_service() {
+fn firewall_lets_only_root_reach_the_cloud_metadata_service() {
     let fixture = FirewallFixture::new(2);
     let metadata = "169.254.169.254";
     for (n, address) in [(1, "169.254.1.1/16"), (2, "169.254.169.254/16")] {
@@ -123,7 +123,7 @@ fn only_root_can_reach_the_metadata_service() {
 /// no user of the host.
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn containers_cannot_reach_the_metadata_service() {
+fn firewall_blocks_containers_from_the_cloud_metadata_service() {
     let fixture = FirewallFixture::new(3);
     let metadata = "169.254.169.254";
     let sh = |n: usize, line: &str| fixture.network.run(n, &["sh", "-c", line]).unwrap();
@@ -152,7 +152,7 @@ fn containers_cannot_reach_the_metadata_service() {
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn check_reports_pending_rule_changes_without_applying_them() {
+fn agent_check_reports_pending_firewall_rule_changes_without_applying_them() {
     let fixture = FirewallFixture::new(1);
     let mut node = fixture.node(1).prepare();
     let step = |node: &forest_tests::node::Node| -> Value {

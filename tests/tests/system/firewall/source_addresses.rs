@@ -53,7 +53,7 @@ impl FirewallFixture {
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn floating_source_addresses_are_allowed_and_the_node_address_is_unchanged() {
+fn firewall_allows_a_peers_floating_source_ip_and_its_registered_address_is_unchanged() {
     let fixture = FirewallFixture::new(3);
     let floating = [fixture.add_floating_address(1, 0x99), fixture.add_floating_address(2, 0x98)];
     let nodes = [1, 2].map(|n| fixture.node(n).auto_address().start());
@@ -81,7 +81,7 @@ fn floating_source_addresses_are_allowed_and_the_node_address_is_unchanged() {
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn source_nat_is_reported_with_the_translated_address() {
+fn source_nat_between_firewalled_peers_is_reported_with_the_translated_address() {
     let fixture = FirewallFixture::new(2);
     // Translate in both directions, because one working route would serve both nodes.
     let translated = [1, 2].map(|n| fixture.enable_source_nat(n));

@@ -44,7 +44,7 @@ impl Drop for UfwFixture {
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn active_ufw_gets_matching_rules_and_is_restored_when_unmanaged() {
+fn agent_mirrors_its_firewall_rules_into_ufw_and_removes_them_when_management_is_disabled() {
     let fixture = FirewallFixture::new(3);
     let ufw = UfwFixture::enable(&fixture.network, 1);
     let before = (fixture.ruleset(), ufw.rules());

@@ -40,7 +40,7 @@ fn with_fake_ssh(
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn dry_run_without_a_nats_server_shows_the_release_and_downloads_nothing() {
+fn cloud_dry_run_without_a_local_nats_server_names_the_release_but_does_not_download_it() {
     let (cloud, cli) = healthy_cloud();
     let mut plant = cli.command(&["plant", "cloud", "--dry-run", "--yes", "--agent-binary"]);
     plant.arg(forest_tests::cloud::cli_host::stripped_agent_binary());
@@ -77,7 +77,7 @@ fn cli_state_files_have_safe_permissions() {
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn dry_run_shows_servers_prices_and_user_data_and_creates_nothing() {
+fn cloud_dry_run_shows_servers_prices_and_cloud_init_data_and_creates_nothing() {
     let (cloud, cli) = healthy_cloud();
     let dry_run = |extra_args: &[&str]| {
         let args = [&["medium", "--name", "grove", "--dry-run"], extra_args].concat();
@@ -183,7 +183,7 @@ fn list_status_connect_and_logs_work_on_a_cloud_forest() {
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn check_reports_each_part_of_the_setup() {
+fn morpheus_check_reports_a_result_for_each_part_of_the_cloud_setup() {
     let (cloud, cli) = healthy_cloud();
     let ssh = with_fake_ssh(&cli);
     let check = |code: i32| {
@@ -223,7 +223,7 @@ fn check_reports_each_part_of_the_setup() {
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn check_times_out_when_the_provider_hangs() {
+fn morpheus_check_times_out_when_the_cloud_provider_api_hangs() {
     let (cloud, cli) = healthy_cloud();
     // A token in the environment is enough.
     let check = || {
@@ -246,7 +246,7 @@ fn assert_no_token(text: &str) {
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn connect_forwards_a_local_port_to_a_node_while_it_runs() {
+fn connect_command_tunnels_a_local_port_to_a_node_over_ssh_until_it_is_stopped() {
     let (cloud, cli) = cloud_with_backing(CloudServerSimulationMode::Machine);
     run_command(&mut cli.plant_command(&nats::server(), &["--nodes", "1", "--name", "grove"]))
         .assert_exit_code(0);

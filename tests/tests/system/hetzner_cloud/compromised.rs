@@ -50,7 +50,7 @@ fn newer_engine(cli: &OperatorMachineFixture) -> PathBuf {
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn binary_recorded_by_a_compromised_node_is_not_installed_on_others() {
+fn binary_injected_into_the_registry_by_a_compromised_node_is_not_installed_on_other_nodes() {
     let (cloud, cli) = plant_two_nodes();
     inject_malicious_agent(&cloud);
     // Simulate a forest that was planted from another CLI host, so that this one has no record of its binaries.
@@ -91,7 +91,7 @@ fn binary_recorded_by_a_compromised_node_is_not_installed_on_others() {
 /// registry could have a running node's server deleted.
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn repair_does_not_delete_an_unlisted_server_whose_agent_responds() {
+fn repair_keeps_a_cloud_server_missing_from_the_registry_if_its_agent_responds() {
     let (cloud, cli) = plant_two_nodes();
     cloud.edit_registry(|registry| registry["forests"]["grove"]["members"] = json!(["grove-node-1"]));
     let repaired = cli.run(&["repair", "grove", "--yes"]).assert_exit_code(0);
@@ -106,7 +106,7 @@ fn repair_does_not_delete_an_unlisted_server_whose_agent_responds() {
 /// may hold the only replica of some data.
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn forged_tombstone_does_not_get_a_server_deleted() {
+fn forged_node_removal_in_the_registry_does_not_get_the_cloud_server_deleted() {
     let (cloud, cli) = plant_two_nodes();
     cloud.edit_registry(|registry| {
         registry["forests"]["grove"]["removed"] = json!({"grove-node-2": "2026-11-22T20:16:55Z"});
@@ -136,7 +136,7 @@ fn forged_tombstone_does_not_get_a_server_deleted() {
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn ssh_uses_the_provider_address_and_disables_agent_and_x11_forwarding() {
+fn ssh_uses_the_ip_from_the_cloud_api_not_the_registry_and_disables_agent_and_x11_forwarding() {
     let (cloud, cli) = plant_two_nodes();
     let attacker_ip = "2001:db8:f0e5:ffff::1";
     let entries = || cloud.registry()["nodes"]["grove"].clone();

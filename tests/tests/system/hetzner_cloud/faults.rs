@@ -94,7 +94,7 @@ fn assert_plant_recovers(cloud: &SimulatedCloud, cli: &OperatorMachineFixture) {
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn api_errors_during_preflight_are_reported_and_create_nothing() {
+fn cloud_api_errors_during_preflight_checks_are_reported_and_nothing_is_created() {
     let (cloud, cli) = healthy_cloud();
     for (name, rule) in [
         (
@@ -123,7 +123,7 @@ fn api_errors_during_preflight_are_reported_and_create_nothing() {
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn api_errors_during_creation_are_reported_and_plant_can_resume() {
+fn cloud_api_errors_during_cluster_creation_are_reported_and_a_rerun_resumes() {
     let (cloud, cli) = healthy_cloud();
     for (name, rule) in [
         (
@@ -155,7 +155,7 @@ fn api_errors_during_creation_are_reported_and_plant_can_resume() {
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn plant_uses_another_location_or_fails_when_servers_are_sold_out() {
+fn cluster_creation_uses_another_location_or_fails_when_cloud_servers_are_sold_out() {
     let (cloud, cli) = healthy_cloud();
     cloud.api.project().sell_out_except("ash");
     assert_output_snapshot("sold_out", &plant(&cli));
@@ -171,7 +171,7 @@ fn plant_uses_another_location_or_fails_when_servers_are_sold_out() {
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn plant_reports_why_a_node_did_not_become_healthy() {
+fn cloud_cluster_creation_reports_why_a_node_did_not_become_healthy() {
     let (cloud, cli) = cloud_with_backing(CloudServerSimulationMode::NeverBoots);
     assert_output_snapshot("never_boots", &plant_with_timeout(&cli, "1"));
     let unhealthy_cases = [
@@ -197,7 +197,7 @@ fn plant_reports_why_a_node_did_not_become_healthy() {
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn preflight_failures_create_no_resources() {
+fn cluster_creation_that_fails_preflight_checks_creates_no_cloud_resources() {
     let (cloud, cli) = healthy_cloud();
     let config = std::fs::read_to_string(cli.path("config.yaml")).unwrap();
     let plant_with_config = |name: &str, from: &str, to: &str| {
@@ -225,7 +225,7 @@ fn preflight_failures_create_no_resources() {
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn foreign_server_with_the_same_name_is_not_touched() {
+fn cluster_creation_does_not_touch_an_unmanaged_cloud_server_with_the_same_name() {
     let (cloud, cli) = healthy_cloud();
     cloud.api.add_unmanaged_server("grove-node-1");
     assert_output_snapshot("name_taken", &plant(&cli));

@@ -83,7 +83,7 @@ impl Drop for SetFlagOnDrop<'_> {
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn a_forest_is_planted_grown_and_torn_down() {
+fn cloud_cluster_is_created_grown_and_torn_down_without_leaking_secrets() {
     let (cloud, cli) = cloud_with_backing(CloudServerSimulationMode::Machine);
     let mut session = CliTranscriptRecorder { cli: &cli, text: String::new() };
     let finished = AtomicBool::new(false);
@@ -129,7 +129,7 @@ fn a_forest_is_planted_grown_and_torn_down() {
 /// The fake NimsForest and the nats-server for the witness are both distributed through the share.
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn nimsforest_forest_also_gets_a_nats_server_for_its_witness() {
+fn nimsforest_cloud_cluster_also_gets_a_nats_server_binary_for_its_quorum_witness() {
     let (cloud, cli) = cloud_with_backing(CloudServerSimulationMode::Machine);
     let path = cli.path("binaries");
     fs::create_dir(&path).unwrap();
@@ -162,7 +162,7 @@ fn nimsforest_forest_also_gets_a_nats_server_for_its_witness() {
 /// `morpheus promote` moves NimsForest to another of three nodes.
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn morpheus_promote_moves_nimsforest_to_a_standby_node() {
+fn morpheus_promote_command_moves_nimsforest_to_another_node() {
     let (cloud, cli) = cloud_with_backing(CloudServerSimulationMode::Machine);
     let path = cli.path("binaries");
     fs::create_dir(&path).unwrap();

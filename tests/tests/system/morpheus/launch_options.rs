@@ -20,7 +20,7 @@ fn environment(pid: u32) -> String {
 
 #[test]
 #[ignore = "needs nats-server and a minute: make test-system"]
-fn env_variable_reaches_the_engine_and_does_not_leak() {
+fn env_variable_passed_to_the_cli_reaches_the_nats_server_and_its_value_does_not_leak() {
     let cli = LocalForestCliFixture::new();
     let run_with_key = |args: &[&str], value: &str| {
         let Output { status, stdout, .. } = command::run_with_timeout(cli.command(args).env("KEY", value));

@@ -29,7 +29,7 @@ fn wait_for_new_engine(grove: &Node, engine: u32) {
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn clients_keep_one_port_and_lose_no_messages_across_restarts() {
+fn clients_use_one_fixed_port_and_lose_no_messages_across_nimsforest_restarts() {
     on_ipv6_host(|| {
         let (mut grove, _ports) = start_nimsforest_node("server_only");
         assert_eq!(grove.wait_until_healthy()["role"], "active");

@@ -5,37 +5,37 @@ use std::path::Path;
 
 use async_nats::jetstream::stream::Config;
 use forest_tests::client::{JetStreamClient, create_stream_with_retry, publish_with_retry};
-use forest_tests::nimsforest::NimsForestFixture;
+use forest_tests::nimsforest::NimsforestFixture;
 use forest_tests::node::Node;
 use forest_tests::wait::{wait_for_value, wait_until};
 use forest_tests::{executables, process};
 use rustix::process::Signal;
 use serde_json::Value;
 
-fn engine_pids(forest: &NimsForestFixture) -> Vec<u32> {
+fn engine_pids(forest: &NimsforestFixture) -> Vec<u32> {
     forest.nodes.iter().map(Node::engine_pid).collect()
 }
 
 /// Returns the pid of the first node's process whose command line contains `part`.
-fn find_process(forest: &NimsForestFixture, part: &str) -> Option<u32> {
+fn find_process(forest: &NimsforestFixture, part: &str) -> Option<u32> {
     let process = forest.nodes[0].processes().into_iter().find(|(_, line)| line.contains(part));
     process.map(|(pid, _)| pid)
 }
 
 /// Returns the forest's cluster record as JSON, or null if it cannot be read yet.
-fn cluster_record(forest: &NimsForestFixture) -> Value {
+fn cluster_record(forest: &NimsforestFixture) -> Value {
     let path = forest.path("share/secrets/grove.json");
     fs::read(path).map_or(Value::Null, |bytes| serde_json::from_slice(&bytes).unwrap())
 }
 
 /// Returns the number of route connections in the first engine's log.
-fn routes_created(forest: &NimsForestFixture) -> usize {
+fn routes_created(forest: &NimsforestFixture) -> usize {
     let log = fs::read_to_string(forest.nodes[0].path("state/log/engine.log")).unwrap();
     log.matches("Route connection created").count()
 }
 
 #[track_caller]
-fn stop(mut forest: NimsForestFixture) {
+fn stop(mut forest: NimsforestFixture) {
     for node in &mut forest.nodes {
         assert_eq!(node.health()["engine"]["restarts"], 0);
         assert_eq!(node.stop(), Some(0));
@@ -78,7 +78,7 @@ fn wait_until_off_witness(client: &JetStreamClient, name: &str, count: usize) {
 }
 
 /// Asserts that `/forest` on host `n` reports all nodes as healthy.
-fn assert_reports_all_nodes(forest: &NimsForestFixture, n: usize) {
+fn assert_reports_all_nodes(forest: &NimsforestFixture, n: usize) {
     let report = wait_for_value(
         "/forest reports a healthy forest",
         || forest.get_json(n, 8223, "/forest"),
@@ -90,7 +90,7 @@ fn assert_reports_all_nodes(forest: &NimsForestFixture, n: usize) {
 }
 
 /// Wraps the forest's nats-server so that it fails to start as a witness once the file `broken` exists.
-fn make_witness_breakable(forest: &mut NimsForestFixture, broken: &Path) {
+fn make_witness_breakable(forest: &mut NimsforestFixture, broken: &Path) {
     let server = forest.path("server");
     let text = format!(
         "#!/bin/sh\ncase \"$*\" in -c*witness.conf) [ ! -e {} ] || exit 1;; esac\nexec {} \"$@\"\n",
@@ -105,7 +105,7 @@ fn make_witness_breakable(forest: &mut NimsForestFixture, broken: &Path) {
 #[ignore = "needs root and system packages: make test-system"]
 fn nodes_join_a_single_node_without_restarting_any_engine() {
     // Only one instance of the application can run, and here every node runs NimsForest, so start only its server.
-    let mut forest = NimsForestFixture::with_env(3, &[("FAKE_NIMSFOREST_FAULT", "server_only")]);
+    let mut forest = NimsforestFixture::with_env(3, &[("FAKE_NIMSFOREST_FAULT", "server_only")]);
     let broken = forest.path("broken");
     make_witness_breakable(&mut forest, &broken);
     forest.start_node();

@@ -8,7 +8,7 @@ use std::fs;
 use std::path::Path;
 
 use forest_tests::netns::TestNetwork;
-use forest_tests::nimsforest::{NimsForestFixture, NimsForestLoadPublisher, write_wrapper_script};
+use forest_tests::nimsforest::{NimsforestFixture, NimsforestLoadPublisher, write_wrapper_script};
 use forest_tests::node::{Node, node_builder};
 use forest_tests::ports::{self, ReservedPort};
 use forest_tests::wait::{wait_for_value, wait_until};
@@ -48,7 +48,7 @@ fn start_nimsforest_node(fault: &str) -> (Node, [ReservedPort; 2]) {
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn agent_reports_a_missing_ipv6_address() {
+fn agent_reports_that_the_host_lacks_the_ipv6_address_that_nimsforest_needs() {
     let network = TestNetwork::new(1).unwrap();
     network.run(1, &["ip", "link", "delete", "eth0"]).unwrap();
     network.in_namespace(1, || {
@@ -59,8 +59,8 @@ fn agent_reports_a_missing_ipv6_address() {
 }
 
 /// Starts a single node on its own host.
-fn single_node_forest() -> NimsForestFixture {
-    let mut forest = NimsForestFixture::new(1);
+fn single_node_forest() -> NimsforestFixture {
+    let mut forest = NimsforestFixture::new(1);
     forest.start_node();
     forest
 }
@@ -71,7 +71,7 @@ fn nimsforest_runs_and_is_probed_at_its_random_port() {
     let mut forest = single_node_forest();
     // The node is clustered from the start, with the witness as the second member.
     forest.wait_until_healthy(2);
-    let publisher = NimsForestLoadPublisher::start(&forest.network, 1);
+    let publisher = NimsforestLoadPublisher::start(&forest.network, 1);
     wait_until("a hundred messages are acknowledged", || {
         (publisher.acknowledged_count() >= 100).then_some(())
     });

@@ -13,7 +13,7 @@ use super::on_ipv6_host;
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn nimsforest_recognizes_its_own_entry_when_the_node_has_an_ipv4_address() {
+fn nimsforest_recognizes_its_own_registry_entry_when_the_node_has_an_ipv4_address() {
     on_ipv6_host(|| {
         let dir = tempfile::tempdir().unwrap();
         let node_info = dir.path().join("node-info.json");

@@ -11,7 +11,7 @@ const UPDATES: usize = 10;
 /// conditional requests.
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn concurrent_writers_lose_no_update_if_the_server_ignores_conditions() {
+fn concurrent_registry_writers_lose_no_update_if_webdav_ignores_conditional_headers() {
     run_concurrent_writers(
         ApacheOptions { ignore_conditional_headers: true, ..ApacheOptions::default() },
         WRITERS,

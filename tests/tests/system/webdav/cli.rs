@@ -42,7 +42,7 @@ fn record_forest(apache: &ApacheServer) {
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn list_works_over_tls_and_reports_a_reason_for_each_failure() {
+fn list_command_reads_a_webdav_registry_over_tls_and_gives_a_reason_code_for_each_failure() {
     let apache = ApacheServer::start(ApacheOptions { tls: true, ..ApacheOptions::default() });
     let mut cli = WebDavCliFixture::new(&apache, "registry.json");
     assert_eq!(
@@ -68,7 +68,7 @@ fn list_works_over_tls_and_reports_a_reason_for_each_failure() {
 /// The node registers through the file system backend, and the CLI finds it through WebDAV.
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn status_finds_and_queries_a_node_that_registered_itself() {
+fn status_command_finds_a_self_registered_node_in_the_webdav_registry_and_queries_it() {
     let apache = ApacheServer::start(ApacheOptions::default());
     record_forest(&apache);
     let mut grove =

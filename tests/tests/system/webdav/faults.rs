@@ -50,7 +50,7 @@ impl HttpTransport for PausingHttpClient {
 /// broken and another writer has committed. Both updates must survive.
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn suspended_writer_does_not_overwrite_a_later_update() {
+fn suspended_webdav_registry_writer_does_not_overwrite_a_later_update_when_it_resumes() {
     let apache = ApacheServer::start(ApacheOptions::default());
     let client = Arc::new(apache.client());
     let mut pause_at = 0;
@@ -104,7 +104,7 @@ fn update_with_pause(apache: &ApacheServer, client: &Arc<WebDavClient>, pause_at
 /// back. If a third writer has recreated it by then, only that writer's directory remains.
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn directory_that_gains_a_file_during_removal_is_restored() {
+fn webdav_directory_that_gains_a_file_during_removal_is_restored() {
     let apache = ApacheServer::start(ApacheOptions::default());
     let client = Arc::new(apache.client());
     let fill = |fixture: &WebDavFixture<'_>, name: &'static str| {
@@ -145,7 +145,7 @@ impl<F: Fn(&WebDavClient, HttpRequest) -> Result<HttpResponse, HttpError> + Send
 /// attempt.
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn lease_is_not_acquired_when_the_server_falsely_reports_success() {
+fn registry_write_lease_is_not_acquired_when_webdav_falsely_reports_a_successful_move() {
     let apache = ApacheServer::start(ApacheOptions::default());
     let client = Arc::new(apache.client());
     let fixture = WebDavFixture::new(&apache, &client);
@@ -179,7 +179,7 @@ fn lease_is_not_acquired_when_the_server_falsely_reports_success() {
 /// A WebDAV server may fail a request every time, as nginx does for an empty PUT without a `Content-Length`.
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn server_that_always_fails_a_request_is_reported_as_unsupported() {
+fn webdav_server_that_always_fails_one_kind_of_request_is_reported_as_unsupported() {
     let apache = ApacheServer::start(ApacheOptions::default());
     let client = Arc::new(apache.client());
     let fixture = WebDavFixture::new(&apache, &client);

@@ -41,7 +41,7 @@ fn put(backend: &WebDavBackend, base: &FileReplacePrecondition) -> Result<(), Re
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn backend_never_overwrites_a_file_or_removes_a_non_empty_directory() {
+fn webdav_backend_refuses_to_create_over_an_existing_file_or_remove_a_non_empty_directory() {
     let (_apache, backend) = start();
     backend.mkdir("a").unwrap();
     backend.mkdir("b").unwrap();
@@ -75,7 +75,7 @@ fn backend_never_overwrites_a_file_or_removes_a_non_empty_directory() {
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn directory_is_removed_recursively_only_if_it_holds_the_expected_file() {
+fn webdav_directory_is_removed_recursively_only_if_it_holds_the_expected_file() {
     let (_apache, backend) = start();
     backend.mkdir("a").unwrap();
     backend.write_new("a/mine", b"").unwrap();
@@ -87,7 +87,7 @@ fn directory_is_removed_recursively_only_if_it_holds_the_expected_file() {
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn staging_never_creates_a_file_with_or_without_conditional_requests() {
+fn webdav_staging_write_never_creates_a_missing_file_with_or_without_conditional_requests() {
     for ignore_conditional_headers in [false, true] {
         let apache =
             ApacheServer::start(ApacheOptions { ignore_conditional_headers, ..ApacheOptions::default() });
@@ -106,7 +106,7 @@ fn staging_never_creates_a_file_with_or_without_conditional_requests() {
 /// Right after a file changes, the WebDAV server's ETag is weak and never matches `If-Match`. It becomes strong later.
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn changed_file_is_not_replaced_with_a_weak_or_a_strong_etag() {
+fn webdav_file_changed_since_it_was_read_is_not_replaced_whether_its_etag_is_weak_or_strong() {
     for ignore_conditional_headers in [false, true] {
         let apache =
             ApacheServer::start(ApacheOptions { ignore_conditional_headers, ..ApacheOptions::default() });
@@ -156,7 +156,7 @@ fn changed_file_is_not_replaced_with_a_weak_or_a_strong_etag() {
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn directory_is_created_with_its_parents() {
+fn webdav_directory_is_created_with_its_missing_parents() {
     let (apache, _) = start();
     let backend = apache.backend("a b/c/d/registry.json");
     assert_eq!(backend.list("").unwrap_err().kind, RegistryBackendErrorKind::NotFound);
@@ -173,7 +173,7 @@ fn directory_is_created_with_its_parents() {
 /// One WebDAV directory is created concurrently when two operators plant the first forests on a new share.
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn concurrent_creation_of_the_same_directory_succeeds_for_all() {
+fn concurrent_creation_of_the_same_webdav_directory_succeeds_for_all_clients() {
     let (apache, _) = start();
     let barrier = Barrier::new(THREAD_COUNT);
     std::thread::scope(|scope| {
@@ -195,7 +195,7 @@ fn concurrent_creation_of_the_same_directory_succeeds_for_all() {
 /// A permission error is permanent, so retries must not hide it.
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn denied_directory_creation_is_reported_with_the_path() {
+fn denied_webdav_directory_creation_is_reported_with_the_path() {
     let (apache, _) = start();
     let closed = apache.root().join("closed");
     fs::create_dir(&closed).unwrap();
@@ -207,7 +207,7 @@ fn denied_directory_creation_is_reported_with_the_path() {
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn wrong_password_is_reported_without_revealing_it() {
+fn wrong_webdav_password_is_reported_without_revealing_it() {
     let (apache, _) = start();
     let location = apache.location("registry.json");
     let credentials =
@@ -229,7 +229,7 @@ fn wrong_password_is_reported_without_revealing_it() {
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn unreachable_server_is_distinguished_from_a_lost_connection() {
+fn unreachable_webdav_server_is_distinguished_from_a_lost_connection() {
     let (mut apache, backend) = start();
     backend.list("").unwrap();
     apache.kill();
@@ -259,7 +259,7 @@ fn unreachable_server_is_distinguished_from_a_lost_connection() {
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn an_unknown_certificate_is_refused_before_the_password_is_sent() {
+fn untrusted_webdav_tls_certificate_is_refused_before_the_password_is_sent() {
     let apache = ApacheServer::start(ApacheOptions { tls: true, ..ApacheOptions::default() });
     let err = apache.backend("registry.json").list("").unwrap_err();
     assert_eq!(err.kind, RegistryBackendErrorKind::Unreachable);
@@ -270,7 +270,7 @@ fn an_unknown_certificate_is_refused_before_the_password_is_sent() {
 /// A forest's secrets are a document like the registry, stored in a subdirectory.
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn secrets_document_is_updated_like_the_registry() {
+fn cluster_secrets_file_is_written_over_webdav_with_the_registry_update_protocol() {
     let (apache, backend) = start();
     backend.mkdir(cluster_record::RECORD_DIR).unwrap();
     let forest = "grove".parse().unwrap();

@@ -34,7 +34,7 @@ fn short_timeouts() -> RegistryTimeouts {
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn acknowledged_updates_survive_killed_and_paused_writers() {
+fn acknowledged_registry_updates_survive_killed_and_paused_webdav_writers() {
     if let Some(url) = env::var_os(URL_ENV_VAR) {
         run_writer(url.to_str().unwrap());
     }
@@ -104,7 +104,7 @@ impl RegistryWriterProcess {
             .args([
                 "--ignored",
                 "--exact",
-                "webdav::stopped::acknowledged_updates_survive_killed_and_paused_writers",
+                "webdav::stopped::acknowledged_registry_updates_survive_killed_and_paused_webdav_writers",
                 "--nocapture",
             ])
             .env(URL_ENV_VAR, url)

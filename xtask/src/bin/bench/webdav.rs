@@ -80,7 +80,7 @@ fn run_leased_updates(with_fs_writers: bool) -> anyhow::Result<(usize, usize, Du
                 write_updates(
                     &apache.backend_with_transport("registry.json", client),
                     &format!("dav{writer}"),
-                )
+                );
             });
             if with_fs_writers {
                 let open = || {

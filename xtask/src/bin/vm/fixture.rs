@@ -7,7 +7,7 @@ use std::process::Command;
 use crate::machines::storage_box::{PASSWORD, USER};
 use crate::machines::{GuestVm, VmTestEnvironment};
 use anyhow::{Context, ensure};
-use forest_cloud_init::{AgentDownload, CloudInitInputs, EngineInstallSource, ShareLogin};
+use forest_cloud_init::{AgentDownloadSource, CloudInitInputs, EngineInstallSource, ShareLogin};
 use forest_core::binary::{DownloadSource, EngineKind, Sha256};
 use forest_core::secret::Secret;
 use forest_tests::executables::built_binary;
@@ -79,7 +79,7 @@ impl VmFixture {
                 username: USER.into(),
                 password: Secret::from(PASSWORD),
             },
-            agent: AgentDownload {
+            agent: AgentDownloadSource {
                 download: self.agent.download_from("https://box.test/morpheus/bin/forest-agent"),
                 uses_share_login: true,
             },

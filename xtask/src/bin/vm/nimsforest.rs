@@ -10,7 +10,7 @@ use anyhow::{Context, ensure};
 use forest_core::binary::{DownloadSource, EngineKind, Sha256};
 use forest_tests::client::JetStreamClient;
 use forest_tests::nats;
-use forest_tests::nimsforest::{NimsForestEventLog, SUBJECT, river_message, stored_river_numbers};
+use forest_tests::nimsforest::{NimsforestEventLog, SUBJECT, river_message, stored_river_numbers};
 use forest_tests::wait::wait_for_value;
 
 use crate::fixture::{VmFixture, env_number, print_observation};
@@ -94,9 +94,9 @@ fn publish(guest: &GuestVm, sent: &mut Vec<u64>) -> anyhow::Result<()> {
 fn check_no_message_lost(fixture: &VmFixture, guest: &GuestVm, sent: &[u64]) -> anyhow::Result<()> {
     let (_tunnel, client) = connect_client(guest)?;
     let path = fixture.dir.join("events.jsonl");
-    let event_log = || -> anyhow::Result<NimsForestEventLog> {
+    let event_log = || -> anyhow::Result<NimsforestEventLog> {
         fs::write(&path, guest.sh(&format!("cat {EVENT_LOG}"))?)?;
-        Ok(NimsForestEventLog::read(&path))
+        Ok(NimsforestEventLog::read(&path))
     };
     wait_for_value(
         "none of the acknowledged messages is missing",

@@ -105,7 +105,7 @@ const ROUNDS: &[&[StartupErrorCase]] = &[
         StartupErrorCase {
             name: "the agent download has the wrong checksum",
             edit_user_data: |user_data| {
-                user_data.agent.download.sha256 = "0".repeat(64).parse().expect("invalid SHA-256 digest")
+                user_data.agent.download.sha256 = "0".repeat(64).parse().expect("invalid SHA-256 digest");
             },
             manages_firewall: false,
             vendor_data: "",

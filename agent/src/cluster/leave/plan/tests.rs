@@ -5,7 +5,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::cluster::join_marker::{MetaGroupJoinPhase, MetaGroupJoinProgress};
-use crate::cluster::membership::{self, EngineJoinPlan, LocalWitnessState, WitnessLifecyclePlan};
+use crate::cluster::membership::{self, EngineJoinPlan, LocalQuorumWitnessState, QuorumWitnessPlan};
 use crate::engine::store::JetStreamStoreKind;
 use crate::nats::system::MetaGroupMember;
 
@@ -46,7 +46,7 @@ fn plan_for(
 }
 
 #[test]
-fn leave_is_refused_for_the_last_node_or_without_quorum_unless_forced() {
+fn leaving_the_cluster_is_refused_for_the_last_node_or_without_quorum_unless_forced() {
     let document = bootstrapped_document();
     let alone = group("n1", &[("n1", true), ("w-n1-1", true)]);
     assert_eq!(
@@ -72,7 +72,7 @@ fn leave_is_refused_for_the_last_node_or_without_quorum_unless_forced() {
 }
 
 #[test]
-fn witness_moves_to_a_remaining_node_before_evacuation_starts() {
+fn quorum_witness_moves_to_a_remaining_node_before_streams_move_off_a_leaving_node() {
     let leaving = bootstrapped_document().begin_leave(&"n1".parse().unwrap(), Timestamp::UNIX_EPOCH).unwrap();
     let two = group("n1", &[("n1", true), ("n2", true), ("w-n1-1", true)]);
     assert_eq!(
@@ -94,7 +94,7 @@ fn witness_moves_to_a_remaining_node_before_evacuation_starts() {
 }
 
 #[test]
-fn remaining_node_peer_removes_a_dead_node_and_its_witness() {
+fn remaining_node_peer_removes_a_dead_node_and_its_quorum_witness() {
     let dead = bootstrapped_document().mark_dead(&"n1".parse().unwrap(), Timestamp::UNIX_EPOCH).unwrap();
     let both = [("n1", false), ("n2", true), ("w-n1-1", false), ("w-n2-2", true)];
     let reassigned = dead.assign_witness(&"n2".parse().unwrap()).unwrap();
@@ -238,7 +238,7 @@ impl ForestModel {
             marker: Some(&marker),
             store: JetStreamStoreKind::Clustered,
             engine_running: self.up.contains(local_node),
-            witness: LocalWitnessState {
+            witness: LocalQuorumWitnessState {
                 running: self.up.contains(&witness_name),
                 has_store: self.stored.contains(&witness_name),
             },
@@ -250,8 +250,8 @@ impl ForestModel {
         assert_eq!(plan.engine, EngineJoinPlan::Run);
         let id = local_node.parse().unwrap();
         match plan.witness {
-            WitnessLifecyclePlan::NoChange | WitnessLifecyclePlan::Wait(_) => {}
-            WitnessLifecyclePlan::Absent => {
+            QuorumWitnessPlan::NoChange | QuorumWitnessPlan::Wait(_) => {}
+            QuorumWitnessPlan::Absent => {
                 let local_witnesses: Vec<_> = self
                     .up
                     .iter()
@@ -263,25 +263,25 @@ impl ForestModel {
                     self.up.remove(&name);
                 }
             }
-            WitnessLifecyclePlan::Run(assignment) => self.start(&assignment.name),
-            WitnessLifecyclePlan::BootstrapWithWitness(_) => {
+            QuorumWitnessPlan::Run(assignment) => self.start(&assignment.name),
+            QuorumWitnessPlan::BootstrapWithWitness(_) => {
                 unreachable!("the meta group is already bootstrapped")
             }
-            WitnessLifecyclePlan::AssignHere => self.update_document(self.document.assign_witness(&id)),
-            WitnessLifecyclePlan::PeerRemoveOrphan(name) => self.peer_remove(&name),
-            WitnessLifecyclePlan::MarkRetiring(assignment) => {
-                self.update_document(self.document.retire_witness(&assignment.name))
+            QuorumWitnessPlan::AssignHere => self.update_document(self.document.assign_witness(&id)),
+            QuorumWitnessPlan::PeerRemoveOrphan(name) => self.peer_remove(&name),
+            QuorumWitnessPlan::MarkRetiring(assignment) => {
+                self.update_document(self.document.retire_witness(&assignment.name));
             }
-            WitnessLifecyclePlan::StepDown(assignment) => {
+            QuorumWitnessPlan::StepDown(assignment) => {
                 self.leader = self
                     .voters
                     .iter()
                     .find(|name| **name != assignment.name && self.up.contains(*name))
                     .cloned();
             }
-            WitnessLifecyclePlan::PeerRemove(assignment) => self.peer_remove(&assignment.name),
-            WitnessLifecyclePlan::Stop(assignment) => _ = self.up.remove(&assignment.name),
-            WitnessLifecyclePlan::Unassign(assignment) => {
+            QuorumWitnessPlan::PeerRemove(assignment) => self.peer_remove(&assignment.name),
+            QuorumWitnessPlan::Stop(assignment) => _ = self.up.remove(&assignment.name),
+            QuorumWitnessPlan::Unassign(assignment) => {
                 self.stored.remove(&assignment.name);
                 let next = self.document.unassign_witness(&assignment.name);
                 self.update_document(next.or_else(|| self.document.clear_leaving_witness(&assignment.name)));
@@ -308,20 +308,20 @@ impl ForestModel {
         match next_leave_action(&inputs) {
             NodeLeaveAction::Nothing | NodeLeaveAction::Wait(_) | NodeLeaveAction::Refuse(_) => {}
             NodeLeaveAction::Begin => {
-                self.update_document(self.document.begin_leave(&id, Timestamp::UNIX_EPOCH))
+                self.update_document(self.document.begin_leave(&id, Timestamp::UNIX_EPOCH));
             }
             NodeLeaveAction::Evacuate if self.has_sole_replica => {
-                self.has_sole_replica = self.leader.is_none()
+                self.has_sole_replica = self.leader.is_none();
             }
             NodeLeaveAction::Evacuate if self.leader.as_deref() == Some(local_node) => {
                 self.leader =
                     self.voters.iter().find(|name| *name != local_node && self.up.contains(*name)).cloned();
             }
             NodeLeaveAction::Evacuate => {
-                self.update_document(self.document.advance_leave(&id, NodeLeaveStage::Stopping))
+                self.update_document(self.document.advance_leave(&id, NodeLeaveStage::Stopping));
             }
             NodeLeaveAction::RecordStopped => {
-                self.update_document(self.document.advance_leave(&id, NodeLeaveStage::Stopped))
+                self.update_document(self.document.advance_leave(&id, NodeLeaveStage::Stopped));
             }
             NodeLeaveAction::PeerRemove(name) => {
                 assert!(
@@ -337,7 +337,7 @@ impl ForestModel {
                 self.has_tombstone = true;
             }
             NodeLeaveAction::ClearLeave(name) => {
-                self.update_document(self.document.finish_leave(&name.parse().unwrap(), &id))
+                self.update_document(self.document.finish_leave(&name.parse().unwrap(), &id));
             }
         }
     }
@@ -349,7 +349,7 @@ proptest! {
     /// For any leaving node, witness host and sequence of kills, nothing is removed too early, the node is gone in the
     /// end, and the remaining nodes have the voters that they need.
     #[test]
-    fn leave_completes_safely_when_servers_are_killed(
+    fn node_leaves_the_cluster_safely_while_servers_are_killed_at_random(
         count in 2usize..6,
         leaving_node in any::<usize>(),
         witness_host in any::<usize>(),

@@ -169,7 +169,7 @@ impl EngineReconcileSimulation {
                 self.spec.config = config(*password, *routes, if *rest { "a" } else { "b" });
             }
             EngineSimulationEvent::ServerResponds => {
-                self.server.iter_mut().for_each(|server| server.is_responding = true)
+                self.server.iter_mut().for_each(|server| server.is_responding = true);
             }
             EngineSimulationEvent::RoutesUp(all_routes_up) => self.all_routes_up = *all_routes_up,
             EngineSimulationEvent::ServerCrashes => {
@@ -177,7 +177,7 @@ impl EngineReconcileSimulation {
                 self.start();
             }
             EngineSimulationEvent::AgentCrashes => {
-                (self.state, self.auto_restart) = (EngineReconcileState::default(), false)
+                (self.state, self.auto_restart) = (EngineReconcileState::default(), false);
             }
         }
     }
@@ -232,7 +232,7 @@ fn desired_run(spec: &ServerLaunchSpec) -> DesiredEngine {
 proptest! {
     /// After any sequence of events, the server eventually has the desired configuration and the reloads stop.
     #[test]
-    fn server_converges_to_the_desired_configuration(events in events()) {
+    fn simulated_server_converges_to_the_desired_config_after_any_sequence_of_events(events in events()) {
         let mut model = EngineReconcileSimulation::new();
         events.iter().for_each(|event| model.apply_event(event));
         model.all_routes_up = true;
@@ -276,7 +276,7 @@ fn decide_with(
 const RUNNING: ChildProcessSummary = ChildProcessSummary { pid: Some(7), active: true, stopped: false };
 
 #[test]
-fn running_engine_is_stopped_by_an_id_conflict_but_not_by_do_not_start() {
+fn running_server_is_stopped_by_a_duplicate_node_id_but_not_by_an_unmet_start_condition() {
     let fault = Fault::new(Reason::NoWitness, "none");
     let state = &mut EngineReconcileState::default();
     let [do_not_start, id_conflict] =
@@ -309,7 +309,7 @@ fn running_engine_is_stopped_by_an_id_conflict_but_not_by_do_not_start() {
 
 /// A launch options hash recorded from the wrong server's command would report a pending restart forever.
 #[test]
-fn nimsforest_without_a_launch_spec_is_not_reported_as_needing_a_restart() {
+fn running_nimsforest_is_not_flagged_for_restart_while_its_desired_command_is_unknown() {
     let spec = EngineReconcileSimulation::new().spec;
     let state = &mut EngineReconcileState::default();
     state.record_request(EngineRunRequest::Run(Box::new(spec.clone())));
@@ -327,7 +327,7 @@ fn nimsforest_without_a_launch_spec_is_not_reported_as_needing_a_restart() {
 }
 
 #[test]
-fn engine_is_not_restarted_if_its_binary_could_not_start_again() {
+fn server_is_not_restarted_if_its_binary_could_not_start_again() {
     let model = EngineReconcileSimulation::new();
     let state = &mut EngineReconcileState::default();
     state.record_request(EngineRunRequest::Run(Box::new(model.spec.clone())));

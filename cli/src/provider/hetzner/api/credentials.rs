@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn the_poll_interval_scales_every_wait() {
+    fn hcloud_poll_interval_variable_scales_the_retry_delay_and_rejects_invalid_durations() {
         let timing_for =
             |text: &str| timing_from_env(&EnvironmentVariables::from([("HCLOUD_POLL_INTERVAL", text)]));
         let fast = timing_for("5ms").unwrap();
@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn token_is_never_sent_unencrypted_or_displayed() {
+    fn hetzner_api_token_is_never_sent_unencrypted_or_shown_in_errors_or_debug_output() {
         for endpoint in
             ["http://api.hetzner.cloud/v1", "ftp://127.0.0.1", "nonsense", "https://me:s3cret@x/v1"]
         {

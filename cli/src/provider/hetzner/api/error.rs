@@ -274,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn only_transient_errors_are_retryable() {
+    fn only_transient_hetzner_api_errors_are_retryable() {
         for (code, is_transient, reason) in [
             ("conflict", true, Reason::HetznerLocked),
             ("rate_limit_exceeded", true, Reason::HetznerRateLimit),
@@ -311,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn error_message_names_request_cause_fields_and_remedy() {
+    fn hetzner_api_error_message_names_the_request_cause_invalid_fields_and_remedy() {
         let body = r#"{"error":{"code":"invalid_input","message":"bad\ninput","details":{"fields":[{"name":"image"}]}}}"#;
         assert_eq!(
             CliError::from(error_from_response(422, body)).message,

@@ -46,7 +46,7 @@ mod tests {
     }
 
     #[test]
-    fn requests_are_paced_at_the_refill_rate_when_the_quota_is_low() {
+    fn hetzner_api_requests_are_paced_at_the_refill_rate_when_the_rate_limit_quota_is_low() {
         let mut limiter = HetznerRateLimiter::default();
         let now = Instant::now();
         assert_eq!(limiter.reserve(now), Duration::ZERO, "no delay while the quota is unknown");

@@ -195,7 +195,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn initializing_box_has_no_user_no_host_and_all_access_disabled() {
+    fn initializing_hetzner_storage_box_parses_with_no_user_no_host_and_all_access_disabled() {
         let text = r#"{"id":7,"name":"m","username":null,"server":null,"labels":null,"access_settings":null,"status":"initializing"}"#;
         let storage_box: StorageBox = serde_json::from_str(text).unwrap();
         assert_eq!((storage_box.username, storage_box.server), (None, None));

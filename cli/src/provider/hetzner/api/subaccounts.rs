@@ -135,7 +135,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn initializing_subaccount_has_no_user_and_no_host() {
+    fn initializing_hetzner_storage_box_subaccount_parses_with_no_user_and_no_host() {
         let text = r#"{"id":7,"username":null,"server":null,"home_directory":"morpheus","labels":null,"description":"x"}"#;
         let subaccount: StorageBoxSubaccount = serde_json::from_str(text).unwrap();
         assert_eq!(

@@ -352,7 +352,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn unknown_missing_and_null_fields_are_tolerated() {
+    fn hetzner_api_response_parsing_tolerates_unknown_missing_and_null_fields() {
         let text = r#"{"id":7,"name":"n","status":"dreaming","public_net":null,"labels":null,"datacenter":null,"new":[1]}"#;
         let server: CloudServer = serde_json::from_str(text).unwrap();
         assert_eq!(
@@ -366,7 +366,7 @@ mod tests {
     }
 
     #[test]
-    fn server_address_is_the_first_of_its_ipv6_network_or_else_ipv4() {
+    fn hetzner_server_address_is_the_first_of_its_ipv6_network_or_else_its_ipv4_address() {
         let server = |net: &str| -> CloudServer {
             serde_json::from_str(&format!(r#"{{"id":1,"name":"n","public_net":{net}}}"#)).unwrap()
         };

@@ -49,7 +49,7 @@ fn find(
 }
 
 #[test]
-fn binary_for_the_node_architecture_is_found_by_its_suffix() {
+fn binary_for_the_nodes_cpu_architecture_is_found_by_its_file_name_suffix() {
     let dir = tempfile::tempdir().unwrap();
     write_executable(&dir, "forest-agent", ARM);
     write_executable(&dir, "nats-server-aarch64", ARM);
@@ -82,7 +82,7 @@ fn missing_binary_error_lists_rejected_candidates_and_a_remedy() {
 }
 
 #[test]
-fn old_server_for_another_architecture_is_refused_without_running_it() {
+fn outdated_nats_server_for_another_cpu_architecture_is_refused_without_running_it() {
     let dir = tempfile::tempdir().unwrap();
     write_executable(&dir, "forest-agent", ARM);
     let server = write_executable(&dir, "nats-server", ARM);
@@ -102,7 +102,7 @@ fn old_server_for_another_architecture_is_refused_without_running_it() {
 }
 
 #[test]
-fn nimsforest_engine_adds_a_nats_server_for_the_witness() {
+fn deploying_nimsforest_also_ships_a_nats_server_binary_for_the_quorum_witness() {
     let dir = tempfile::tempdir().unwrap();
     for name in ["forest-agent", "nats-server", "nims"] {
         write_executable(&dir, name, X86);
@@ -116,7 +116,7 @@ fn nimsforest_engine_adds_a_nats_server_for_the_witness() {
 
 #[test]
 #[cfg_attr(not(target_env = "gnu"), ignore = "needs a test binary that links glibc")]
-fn binary_that_needs_a_newer_glibc_than_the_image_is_rejected() {
+fn binary_that_needs_a_newer_glibc_than_the_nodes_os_image_is_rejected() {
     // The test binary serves as a sample that requires some glibc version.
     let test_binary = fs::read(std::env::current_exe().unwrap()).unwrap();
     let requirements = elf::parse_requirements(&test_binary).unwrap();
@@ -133,7 +133,7 @@ fn binary_that_needs_a_newer_glibc_than_the_image_is_rejected() {
 }
 
 #[test]
-fn download_is_offered_for_the_architecture_of_the_nodes() {
+fn nats_server_download_is_offered_for_the_cpu_architecture_of_the_cloud_nodes() {
     let dir = tempfile::tempdir().unwrap();
     write_executable(&dir, "forest-agent", ARM);
     write_executable(&dir, "nats-server", X86);
@@ -145,7 +145,7 @@ fn download_is_offered_for_the_architecture_of_the_nodes() {
 }
 
 #[test]
-fn cached_release_replaces_an_unsupported_server_in_path() {
+fn cached_nats_server_release_is_used_when_the_one_in_path_is_too_old() {
     let dir = tempfile::tempdir().unwrap();
     write_executable(&dir, "forest-agent", ARM);
     let build_info = b"mod\tgithub.com/nats-io/nats-server/v2\tv2.10.27\t\n".to_vec();
@@ -163,7 +163,7 @@ fn cached_release_replaces_an_unsupported_server_in_path() {
 }
 
 #[test]
-fn witness_download_has_the_minor_version_of_nimsforest() {
+fn nats_server_download_for_the_quorum_witness_has_the_minor_version_nimsforest_embeds() {
     let dir = tempfile::tempdir().unwrap();
     write_executable(&dir, "forest-agent", X86);
     let engine =

@@ -257,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn binary_known_only_from_the_registry_is_not_deployed() {
+    fn binary_listed_only_in_the_node_writable_registry_is_not_trusted_for_new_nodes() {
         let recorded = binaries('e', '1');
         let local_binaries = binaries('1', '1');
         let no_args = binary_args(false, false);
@@ -306,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn deployment_record_is_private_and_deleted_with_the_forest() {
+    fn local_list_of_deployed_binaries_has_private_file_permissions_and_is_deleted_on_teardown() {
         use std::os::unix::fs::PermissionsExt as _;
         let home = tempfile::tempdir().unwrap();
         let records = DeployedBinariesStore::new(&EnvironmentVariables::from([(

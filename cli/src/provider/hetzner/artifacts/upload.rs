@@ -158,7 +158,7 @@ impl HetznerProvider {
             progress.set_transfer_progress(&task, 0, length);
             self.artifact_store
                 .upload(SHARE_BIN_DIR, &binary.file, &bytes, |sent| {
-                    progress.set_transfer_progress(&task, sent, length)
+                    progress.set_transfer_progress(&task, sent, length);
                 })
                 .await?;
             progress.finish(&task, &format!("{} uploaded to the share", size::format_bytes(length)));

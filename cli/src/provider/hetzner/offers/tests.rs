@@ -65,7 +65,7 @@ fn offer_summaries(config: &CloudMachineConfig, catalogue: &HetznerServerCatalog
 }
 
 #[test]
-fn offers_list_all_types_in_the_preferred_location_before_its_neighbours() {
+fn hetzner_server_types_are_all_tried_in_the_preferred_location_before_nearby_locations() {
     let config = machine(Some("cx23"), &["cpx22"]);
     assert_eq!(
         offer_summaries(&config, &catalogue()),
@@ -84,7 +84,7 @@ fn offers_list_all_types_in_the_preferred_location_before_its_neighbours() {
 }
 
 #[test]
-fn retired_types_are_skipped() {
+fn retired_hetzner_server_types_are_skipped_when_choosing_what_to_order() {
     let mut catalogue = catalogue();
     let notice = ServerTypeDeprecation { unavailable_after: "2026-01-01T00:00:00Z".to_owned() };
     catalogue.types[1].locations[0].deprecation = Some(notice.clone());
@@ -97,7 +97,7 @@ fn retired_types_are_skipped() {
 }
 
 #[test]
-fn error_names_the_config_value_that_matches_nothing() {
+fn unknown_hetzner_server_type_or_location_in_the_config_is_named_in_the_error() {
     let error_message = |config: &CloudMachineConfig| {
         let err = rank_offers(config, &catalogue(), now()).unwrap_err();
         assert_eq!(err.reason, Reason::ConfigInvalid);

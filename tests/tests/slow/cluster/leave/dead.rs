@@ -16,7 +16,7 @@ const MESSAGES: u64 = 500;
 /// Versions of nats-server before 2.15 have no `META.RESCUE` API for recovering from a lost quorum.
 #[test]
 #[ignore = "slow: make test-full"]
-fn rescue_is_refused_and_records_nothing_on_the_oldest_supported_server() {
+fn lost_quorum_recovery_is_refused_without_changes_on_the_oldest_supported_nats_server() {
     let mut forest = TestForest::with_healthy_nodes(&nats::oldest_supported(), 2);
     let founder = forest.cluster_record().founder;
     let dead_index = forest.nodes.iter().position(|node| node.id == founder).unwrap();
@@ -33,7 +33,7 @@ fn rescue_is_refused_and_records_nothing_on_the_oldest_supported_server() {
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn two_node_forest_is_rescued_after_the_founder_and_witness_die() {
+fn two_node_cluster_recovers_lost_quorum_after_the_first_node_and_its_quorum_witness_die() {
     let server = nats::server();
     let mut forest = TestForest::with_healthy_nodes(&server, 2);
     let record = forest.cluster_record_json();

@@ -25,7 +25,7 @@ fn entry_count(forest: &TestForest) -> usize {
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn last_node_with_streams_leaves_only_with_force() {
+fn last_node_can_leave_a_cluster_that_still_has_streams_only_with_force() {
     let mut forest = TestForest::with_healthy_nodes(&nats::server(), 1);
     let client = JetStreamClient::connect(&forest.client_addresses());
     client
@@ -48,7 +48,7 @@ fn last_node_with_streams_leaves_only_with_force() {
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn leave_is_refused_if_it_would_break_quorum() {
+fn node_may_not_leave_the_cluster_if_that_would_break_quorum() {
     let mut forest = TestForest::with_healthy_nodes(&nats::server(), 3);
     assert_eq!(run_expecting_error(&forest, 0, &["forget", "grove-node-2"])["reason"], "node_alive");
     assert_eq!(run_expecting_error(&forest, 0, &["forget", "grove-node-1"])["reason"], "node_alive");
@@ -73,7 +73,7 @@ fn leave_is_refused_if_it_would_break_quorum() {
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn leave_is_refused_if_no_other_node_has_space_for_a_stream() {
+fn node_may_not_leave_the_cluster_if_no_other_node_has_space_for_its_stream() {
     let mut forest = TestForest::with_healthy_nodes(&nats::server(), 2);
     let client = JetStreamClient::connect(&forest.client_addresses());
     let jsz = http::get((forest.nodes[0].ip, 8222).into(), "/jsz").unwrap().json();

@@ -43,7 +43,7 @@ impl TestForest {
 /// time.
 #[test]
 #[ignore = "slow: make test-full"]
-fn rejoining_node_reports_not_member_during_the_rejoin_delay() {
+fn rejoining_node_reports_not_member_while_the_meta_group_rejects_it_after_peer_remove() {
     let mut forest = TestForest::with_healthy_nodes(&nats::server(), 2);
     forest.leave_and_rejoin(1);
     forest.nodes[1].wait_for_reason("nats:jetstream", "not_member");
@@ -52,7 +52,7 @@ fn rejoining_node_reports_not_member_during_the_rejoin_delay() {
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn node_becomes_a_member_again_after_leave_and_after_forget() {
+fn node_rejoins_the_cluster_after_leaving_gracefully_and_after_being_removed_as_dead() {
     let mut forest = TestForest::with_healthy_nodes(&nats::server(), 2);
     let client = JetStreamClient::connect(&[forest.nodes[0].client_address()]);
     client.run(|js| async move {

@@ -170,7 +170,7 @@ impl FakeHetznerCloudProject {
                 self.created_servers.push((id, request));
             }
             CloudServerLifecycleEvent::Deleted(id) => {
-                guests.retain(|guest| guest.ip() != lab_address(subnet_number(id), 1))
+                guests.retain(|guest| guest.ip() != lab_address(subnet_number(id), 1));
             }
         }
         // The send fails only if the fake API has stopped waiting.
@@ -203,10 +203,10 @@ fn hooks(sender: Sender<VmLifecycleRequest>) -> FakeHetznerCallbacks {
     FakeHetznerCallbacks {
         server_network: Arc::new(|id| format!("{}/64", lab_address(subnet_number(id), 0))),
         on_server_created: Some(Arc::new(move |id, request| {
-            send_and_wait(&created_sender, CloudServerLifecycleEvent::Created(id, request))
+            send_and_wait(&created_sender, CloudServerLifecycleEvent::Created(id, request));
         })),
         on_server_deleted: Arc::new(move |id| {
-            send_and_wait(&deleted_sender, CloudServerLifecycleEvent::Deleted(id))
+            send_and_wait(&deleted_sender, CloudServerLifecycleEvent::Deleted(id));
         }),
         ..FakeHetznerCallbacks::default()
     }

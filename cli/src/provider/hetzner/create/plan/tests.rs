@@ -172,7 +172,7 @@ impl InMemoryHetznerProject {
                 self.inventory.firewalls.retain(|firewall| firewall.id != id);
             }
             CloudTeardownStep::DeletePlacementGroup(id) => {
-                self.inventory.placement_groups.retain(|group| group.id != id)
+                self.inventory.placement_groups.retain(|group| group.id != id);
             }
             CloudTeardownStep::Wait => {}
         }
@@ -271,7 +271,7 @@ fn run(
 
 proptest! {
     #[test]
-    fn every_resource_is_created_once_despite_kills_races_and_lost_responses(
+    fn each_hetzner_resource_is_created_once_despite_killed_or_racing_commands_and_lost_replies(
         nodes in 1usize..24, stock in prop::collection::vec(0usize..6, 0..4), events in events(),
     ) {
         let desired = desired_servers(nodes);
@@ -287,7 +287,7 @@ proptest! {
     }
 
     #[test]
-    fn server_whose_creation_failed_is_replaced(nodes in 1usize..8, failing_creations in 0usize..4) {
+    fn hetzner_server_whose_creation_failed_is_replaced(nodes in 1usize..8, failing_creations in 0usize..4) {
         let desired = desired_servers(nodes);
         let mut project = InMemoryHetznerProject::with_stock(vec![nodes + failing_creations]);
         project.failing_creations.insert(0, failing_creations);
@@ -300,7 +300,7 @@ proptest! {
     }
 
     #[test]
-    fn interrupted_teardown_leaves_nothing_behind_when_resumed(
+    fn interrupted_teardown_leaves_no_hetzner_resources_behind_when_resumed(
         nodes in 0usize..24, events in events(), cuts in prop::collection::vec(0usize..8, 0..20),
     ) {
         let desired = desired_servers(nodes);
@@ -320,7 +320,7 @@ proptest! {
 }
 
 #[test]
-fn plan_is_blocked_by_sold_out_offers_and_name_conflicts() {
+fn hetzner_server_creation_is_blocked_by_sold_out_server_types_and_name_conflicts() {
     let desired = desired_servers(2);
     let mut project = InMemoryHetznerProject::with_stock(vec![1, 0]);
     let [command, _] = run(&mut project, &desired, &[]);
@@ -352,7 +352,7 @@ fn plan_is_blocked_by_sold_out_offers_and_name_conflicts() {
 }
 
 #[test]
-fn plan_powers_on_servers_awaits_deletions_and_repairs_firewall_rules() {
+fn hetzner_provisioning_powers_on_servers_awaits_deletions_and_repairs_firewall_rules() {
     let desired = desired_servers(1);
     let mut project = InMemoryHetznerProject::with_stock(vec![9]);
     run(&mut project, &desired, &[]);

@@ -10,7 +10,7 @@ use forest_core::id::NodeId;
 use forest_core::time;
 use url::Url;
 
-use crate::config::DownloadSource;
+use crate::config::BinaryDownloadUrlAndDigest;
 
 /// Turns a bare machine into a NATS cluster node and keeps it healthy.
 #[derive(Debug, Parser)]
@@ -19,12 +19,12 @@ use crate::config::DownloadSource;
 pub struct AgentCli {
     /// The subcommand to run.
     #[command(subcommand)]
-    pub command: AgentCommand,
+    pub command: AgentCliSubcommand,
 }
 
 /// The subcommands of forest-agent.
 #[derive(Debug, Subcommand)]
-pub enum AgentCommand {
+pub enum AgentCliSubcommand {
     /// Run the daemon: reconcile this node, supervise the engine and serve /health
     #[command(after_help = "Examples:\n  forest-agent run\n  forest-agent run --config ./agent.yaml")]
     Run(CommonArgs),
@@ -201,13 +201,13 @@ pub struct UpgradeArgs {
 
 impl UpgradeArgs {
     /// Returns the URL and digest of the new agent binary, if one was given.
-    pub fn agent(&self) -> Option<DownloadSource> {
-        Some(DownloadSource { url: self.agent.clone()?, sha256: self.agent_sha256? })
+    pub fn agent(&self) -> Option<BinaryDownloadUrlAndDigest> {
+        Some(BinaryDownloadUrlAndDigest { url: self.agent.clone()?, sha256: self.agent_sha256? })
     }
 
     /// Returns the URL and digest of the new engine binary, if one was given.
-    pub fn engine(&self) -> Option<DownloadSource> {
-        Some(DownloadSource { url: self.engine.clone()?, sha256: self.engine_sha256? })
+    pub fn engine(&self) -> Option<BinaryDownloadUrlAndDigest> {
+        Some(BinaryDownloadUrlAndDigest { url: self.engine.clone()?, sha256: self.engine_sha256? })
     }
 }
 
@@ -235,7 +235,7 @@ pub struct CommonArgs {
     pub json: bool,
 }
 
-impl AgentCommand {
+impl AgentCliSubcommand {
     /// Returns whether the command must be refused if the node's state has an unknown format. Only commands that cannot
     /// change the state are exempt, so that an operator can still diagnose the node.
     pub fn needs_readable_state(&self) -> bool {
@@ -281,7 +281,7 @@ mod tests {
     fn upgrade_command_requires_a_supported_download_url_together_with_a_valid_sha256() {
         let parse_engine =
             |args: &[&str]| match AgentCli::try_parse_from([&["forest-agent", "upgrade"], args].concat()) {
-                Ok(AgentCli { command: AgentCommand::Upgrade { args, .. } }) => Ok(args.engine()),
+                Ok(AgentCli { command: AgentCliSubcommand::Upgrade { args, .. } }) => Ok(args.engine()),
                 Ok(_) => Ok(None),
                 Err(err) => Err(err.kind()),
             };
@@ -304,7 +304,7 @@ mod tests {
     #[test]
     fn status_command_wait_option_parses_durations_and_plain_seconds() {
         let wait = |text: &str| match AgentCli::try_parse_from(["forest-agent", "status", "--wait", text]) {
-            Ok(AgentCli { command: AgentCommand::Status { wait, .. } }) => wait,
+            Ok(AgentCli { command: AgentCliSubcommand::Status { wait, .. } }) => wait,
             _ => None,
         };
         assert_eq!(wait("60s"), Some(Duration::from_secs(60)));

@@ -10,7 +10,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use forest_core::registry::{PeerNode, RegistryNodeEntry};
+use forest_core::registry::{RegisteredNode, RegistryNodeEntry};
 use futures::future::join_all;
 use tokio::net::TcpStream;
 use tokio::sync::{mpsc, watch};
@@ -18,13 +18,13 @@ use tokio::sync::{mpsc, watch};
 use crate::cluster::membership::witness_assignment_for;
 use crate::cluster::observe;
 use crate::config::{AgentSettings, EngineKind};
-use crate::engine::probe::{EngineProbe, EngineProbeAddresses};
+use crate::engine::probe::{EngineHealthProber, EngineProbeAddresses};
 use crate::nats::client::CachedNatsClient;
 use crate::nats::liveness::{LivenessProbeResult, PortProbeResult, probe_client_port};
 use crate::nats::monitor::{MonitoringClient, Routez, RoutezEntry, dial_address};
 use crate::nimsforest::proxy::ProxyErrorReceiver;
 use crate::node::{
-    ClusterView, EngineProbeResult, NodeHealthProbeResult, ObservedNodeState, PeerReachabilityResult,
+    EngineProbeResult, NodeHealthProbeResult, ObservedNodeState, PeerReachabilityResult, ProbedClusterState,
     SystemAccountEndpoint,
 };
 use crate::poll_schedule::idle_poll_interval;
@@ -48,7 +48,7 @@ pub async fn run(
     proxy_errors: Option<ProxyErrorReceiver>,
 ) {
     let (mut probe, monitor) =
-        match (EngineProbe::new(REQUEST_TIMEOUT), MonitoringClient::new(REQUEST_TIMEOUT)) {
+        match (EngineHealthProber::new(REQUEST_TIMEOUT), MonitoringClient::new(REQUEST_TIMEOUT)) {
             (Ok(probe), Ok(monitor)) => (probe, monitor),
             (Err(err), _) | (_, Err(err)) => {
                 tracing::error!(%err, "failed to create the probe client; the engine will not be probed");
@@ -184,7 +184,7 @@ async fn probe_witness(
     settings: &AgentSettings,
     observed: &ObservedNodeState,
     engine: Option<&EngineProbeResult>,
-    view: &ClusterView,
+    view: &ProbedClusterState,
 ) -> Option<(u32, LivenessProbeResult)> {
     let pid = observed.witness.pid?;
     let assignment = witness_assignment_for(observed.cluster_record()?, settings.node.as_str())?;
@@ -214,7 +214,7 @@ fn engine_target(settings: &AgentSettings) -> EngineProbeAddresses {
 
 /// Checks that the peer's cluster port is reachable. If a route to the peer exists, reaching its monitoring port is
 /// enough, because every connection to the cluster port leaves two lines in the peer's log.
-async fn check_peer_reachable(target: &PeerNode, has_route: bool) -> Result<(), String> {
+async fn check_peer_reachable(target: &RegisteredNode, has_route: bool) -> Result<(), String> {
     if has_route && try_connect(target.monitor_addr(), REQUEST_TIMEOUT / 2).await.is_ok() {
         return Ok(());
     }
@@ -231,7 +231,7 @@ async fn try_connect(address: SocketAddr, timeout: Duration) -> Result<(), Strin
 }
 
 async fn evaluate_peer(
-    target: PeerNode,
+    target: RegisteredNode,
     connect_result: Result<(), String>,
     routes: Option<&Routez>,
     own_entry: Option<&RegistryNodeEntry>,

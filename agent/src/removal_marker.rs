@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::config::AgentSettings;
 use crate::fault::Fault;
-use crate::state_file::{StateFile, StateFileContents, StateFileKind};
+use crate::state_file::{AgentStateFile, AgentStateFileContents, StateFileKind};
 
 /// Contents of the marker file that says that this node was removed from its forest.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -16,7 +16,7 @@ pub struct NodeRemovedMarkerFile {
     time: String,
 }
 
-impl StateFileContents for NodeRemovedMarkerFile {
+impl AgentStateFileContents for NodeRemovedMarkerFile {
     const KIND: StateFileKind = StateFileKind::RemovalMarker;
 
     fn owner_ids(&self) -> Option<(&str, &str)> {
@@ -24,7 +24,7 @@ impl StateFileContents for NodeRemovedMarkerFile {
     }
 }
 
-pub type RemovalMarker = StateFile<NodeRemovedMarkerFile>;
+pub type RemovalMarker = AgentStateFile<NodeRemovedMarkerFile>;
 
 impl RemovalMarker {
     pub fn removed_at(&self) -> Option<String> {

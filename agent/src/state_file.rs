@@ -91,7 +91,7 @@ pub fn request_file_identities(settings: &AgentSettings) -> RequestFileIdentitie
 }
 
 /// A value that is persisted in a state file.
-pub trait StateFileContents: Serialize + DeserializeOwned {
+pub trait AgentStateFileContents: Serialize + DeserializeOwned {
     const KIND: StateFileKind;
 
     /// Returns the forest and node ids in the value, if it has them. A file left in `state_dir` by another node is
@@ -102,14 +102,14 @@ pub trait StateFileContents: Serialize + DeserializeOwned {
 }
 
 #[derive(Debug, Clone)]
-pub struct StateFile<T> {
+pub struct AgentStateFile<T> {
     path: PathBuf,
     forest: ForestId,
     node: NodeId,
     value_type: PhantomData<T>,
 }
 
-impl<T: StateFileContents> StateFile<T> {
+impl<T: AgentStateFileContents> AgentStateFile<T> {
     pub fn new(settings: &AgentSettings) -> Self {
         let forest = settings.forest.clone();
         let node = settings.node.clone();

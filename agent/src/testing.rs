@@ -7,8 +7,9 @@ pub fn command_line() -> clap::Command {
 
 pub mod supervisor {
     pub use crate::supervisor::{
-        ChildCommand, ChildProcessPhase, ChildProcessRunRequest, ChildProcessStatus, LaunchOptions,
-        SpawnErrorKind, SupervisorFactory, SupervisorHandle, SupervisorLimits,
+        ChildCommand, ChildProcessControlRequest, ChildProcessPhase, ChildProcessStatus,
+        ChildProcessSupervisorHandle, OperatorChildProcessOptions, SpawnErrorKind, SupervisorFactory,
+        SupervisorLimits,
     };
 }
 pub mod engine {
@@ -19,7 +20,7 @@ pub mod engine {
         pub use crate::engine::lame_duck::shut_down;
     }
     pub mod nats_config {
-        pub use crate::engine::nats_config::{NatsServerConfigInputs, NatsServerKind};
+        pub use crate::engine::nats_config::{NatsServerConfigInputs, NatsServerRole};
     }
     pub mod nats_server {
         pub use crate::engine::nats_server::{CONFIG_FILE_NAME, check_config, command};
@@ -33,7 +34,7 @@ pub mod engine {
         pub use crate::engine::ports::{PortOwner, find_owner};
     }
     pub mod probe {
-        pub use crate::engine::probe::{EngineProbe, EngineProbeAddresses};
+        pub use crate::engine::probe::{EngineHealthProber, EngineProbeAddresses};
     }
 }
 pub mod fault {
@@ -65,8 +66,8 @@ pub mod nimsforest {
     }
     pub mod streams {
         pub use crate::nimsforest::streams::{
-            DECOMPOSER, HUMUS, NIMSFOREST_STREAMS, NimsforestStreams, RIVER, SOIL, StreamChange,
-            apply_change, create_streams, delete_observers, fetch_state, fetch_stream,
+            DECOMPOSER, HUMUS, NIMSFOREST_STREAMS, NimsforestStreamAndConsumerState, RIVER, SOIL,
+            StreamChange, apply_change, create_streams, delete_observers, fetch_state, fetch_stream,
             has_current_replica_on, transfer_decomposer_leader, transfer_meta_leader,
         };
     }

@@ -59,7 +59,7 @@ pub enum MonitoringPortAccess {
 /// Environment variables and files for the engines. Values are never passed as arguments, because every local
 /// user can read those.
 #[derive(Debug, Clone, Default, Args)]
-pub struct EngineLaunchOptionArgs {
+pub struct EngineEnvAndFileArgs {
     /// Pass this variable from your environment to the engines; repeatable
     #[arg(long, value_name = "NAME")]
     pub env: Vec<String>,
@@ -81,7 +81,7 @@ impl GlobalArgs {
     }
 }
 
-impl EngineLaunchOptionArgs {
+impl EngineEnvAndFileArgs {
     /// Renders the `--env`, `--env-file` and `--file` options as command-line arguments, each with a leading space, for
     /// a suggested retry command.
     #[must_use]
@@ -120,7 +120,7 @@ impl TimeoutArg {
 
 /// The binaries that nodes run, and the existing machines to run them on.
 #[derive(Debug, Clone, Default, Args)]
-pub struct NodeBinaryArgs {
+pub struct NodeBinaryAndMachineArgs {
     /// Path of forest-agent (default: next to morpheus, then in PATH)
     #[arg(long, value_name = "FILE")]
     pub agent_binary: Option<PathBuf>,
@@ -137,7 +137,7 @@ pub struct NodeBinaryArgs {
     pub machines: Vec<String>,
 }
 
-impl NodeBinaryArgs {
+impl NodeBinaryAndMachineArgs {
     /// Returns whether any binary was named on the command line.
     #[must_use]
     pub fn has_binary_path(&self) -> bool {

@@ -59,14 +59,14 @@ pub enum NatsReleaseDownloadError {
 
 /// The Linux release archive of one nats-server version for one architecture.
 #[derive(Debug, Clone)]
-pub struct NatsRelease {
+pub struct NatsServerReleaseArchive {
     /// The release archive's file name without `.tar.gz`, which is also its top-level directory.
     name: String,
     archive_url: Url,
     checksums_url: Url,
 }
 
-impl NatsRelease {
+impl NatsServerReleaseArchive {
     /// Locates a nats-server release without contacting the server.
     ///
     /// `base_url` is the value of [`BASE_URL_VARIABLE`], or `None` for GitHub. `architecture` is `x86_64` or `aarch64`.
@@ -202,11 +202,11 @@ mod tests {
             ("aarch64", "nats-server-v2.12.8-linux-arm64.tar.gz"),
         ] {
             assert_eq!(
-                NatsRelease::new(None, version, architecture).unwrap().url().as_str(),
+                NatsServerReleaseArchive::new(None, version, architecture).unwrap().url().as_str(),
                 format!("https://github.com/nats-io/nats-server/releases/download/v2.12.8/{file}")
             );
         }
-        let err = NatsRelease::new(None, version, "riscv64").unwrap_err();
+        let err = NatsServerReleaseArchive::new(None, version, "riscv64").unwrap_err();
         assert!(matches!(err, NatsReleaseDownloadError::UnsupportedArchitecture(_)), "{err}");
     }
 
@@ -220,7 +220,7 @@ mod tests {
             "https://mirror.example/nats?token=hunter2",
             "https://mirror.example/nats#hunter2",
         ] {
-            let err = NatsRelease::new(Some(base_url), DEFAULT_VERSION, "x86_64").unwrap_err();
+            let err = NatsServerReleaseArchive::new(Some(base_url), DEFAULT_VERSION, "x86_64").unwrap_err();
             assert!(matches!(err, NatsReleaseDownloadError::InvalidBaseUrl), "{base_url}: {err}");
         }
     }
@@ -240,7 +240,7 @@ mod tests {
         crate::install_tls();
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let base_url = format!("http://{}", listener.local_addr().unwrap());
-        let release = NatsRelease::new(Some(&base_url), DEFAULT_VERSION, "x86_64").unwrap();
+        let release = NatsServerReleaseArchive::new(Some(&base_url), DEFAULT_VERSION, "x86_64").unwrap();
 
         let err = release.download(Duration::from_millis(100), |_, _| ()).await.unwrap_err();
 

@@ -16,12 +16,12 @@ use crate::commands::Cli;
 use crate::environment::EnvironmentVariables;
 use crate::error::CliError;
 use crate::ui::interrupt::wait_for_registry_updates;
-use crate::ui::{CommandOutput, Ui};
+use crate::ui::{CliCommandResult, Ui};
 
 /// The stack size of the command thread. It matches a main thread's, because command futures are large.
 const COMMAND_STACK_SIZE: usize = 8 << 20;
 
-type CommandResult = Result<CommandOutput, CliError>;
+type CommandResult = Result<CliCommandResult, CliError>;
 
 /// Runs the morpheus command until it completes or is interrupted, and returns the exit code.
 pub fn run(cli: Cli, env: EnvironmentVariables, ui: &Ui) -> ExitCode {

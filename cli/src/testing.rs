@@ -25,13 +25,13 @@ pub mod forest {
         pub use crate::forest::probe::{NodeProbeAddress, NodeProbeHttpClient};
     }
     pub mod provider {
-        pub use crate::forest::provider::{RegistryAccess, RegistryEdit, update_record};
+        pub use crate::forest::provider::{RegistryAndSecretsStore, RegistryEdit, update_record};
     }
     pub mod record {
         pub use crate::forest::record::{NewForestSettings, RegistryChangeAuthor, grow, plant};
     }
     pub mod artifacts {
-        pub use crate::forest::artifacts::{NodeBinariesOnShare, ShareArtifactFile};
+        pub use crate::forest::artifacts::{NodeBinariesOnShare, ShareArtifactRef};
     }
     pub mod teardown {
         pub use crate::forest::teardown::teardown;
@@ -73,7 +73,9 @@ pub mod provider {
             pub use crate::provider::hetzner::create::CloudServerCreation;
         }
         pub mod record {
-            pub use crate::provider::hetzner::record::{HetznerForestRecord, NewNodesMembershipStatus};
+            pub use crate::provider::hetzner::record::{
+                HetznerForestRecord, NewNodesConcurrentRemovalStatus,
+            };
         }
     }
 }
@@ -84,8 +86,8 @@ pub mod ui {
 }
 pub mod webdav {
     pub use crate::webdav::{
-        HttpError, HttpRequest, HttpResponse, HttpTransport, WebDavBackend, WebDavClient, WebDavCredentials,
-        WebDavRegistryUrl, dirs,
+        HttpRequest, HttpResponse, HttpTransport, HttpTransportError, WebDavBackend, WebDavClient,
+        WebDavCredentials, WebDavRegistryUrl, dirs,
     };
     pub mod propfind {
         pub use crate::webdav::propfind::{parse_modified, parse_names};

@@ -50,7 +50,7 @@ const COMMANDS: [&[&str]; 7] = [
 ];
 
 #[derive(Serialize)]
-struct CloudConfig<'a> {
+struct CloudInitConfigDocument<'a> {
     write_files: [CloudInitWriteFile<'a>; 4],
     runcmd: Vec<FlowSeq<&'static [&'static str]>>,
 }
@@ -78,7 +78,7 @@ pub(crate) fn render(inputs: &CloudInitInputs) -> Result<Secret, CloudInitRender
     let agent = agent_yaml::render(inputs)?;
     let curl = curl::render_config(inputs);
     let checksum = format!("{}  {DOWNLOAD_PATH}\n", inputs.agent.download.sha256);
-    let config = CloudConfig {
+    let config = CloudInitConfigDocument {
         write_files: [
             file(AGENT_YAML_PATH, lines(&agent)),
             file(

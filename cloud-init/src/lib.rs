@@ -15,5 +15,5 @@ mod plan;
 
 pub use plan::{
     AgentDownloadSource, CloudInitInputs, CloudInitRenderError, EngineInstallSource, EngineSecretAndFileRefs,
-    ShareLogin,
+    ShareSourceAndCredentials,
 };

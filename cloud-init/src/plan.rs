@@ -2,7 +2,7 @@
 //! use.
 
 use forest_core::agent_yaml::EngineFileEntry;
-use forest_core::binary::{DownloadSource, EngineKind};
+use forest_core::binary::{BinaryDownloadUrlAndDigest, EngineKind};
 use forest_core::id::{ForestId, NodeId};
 use forest_core::secret::Secret;
 use forest_core::yaml::YamlWriteError;
@@ -23,13 +23,13 @@ pub struct CloudInitInputs {
     /// The node id.
     pub node: NodeId,
     /// The share that contains the registry.
-    pub share: ShareLogin,
+    pub share: ShareSourceAndCredentials,
     /// Download source of the agent.
     pub agent: AgentDownloadSource,
     /// The engine that the agent runs.
     pub engine: EngineInstallSource,
     /// Download source of the witness's nats-server, if the engine is not nats-server itself.
-    pub witness: Option<DownloadSource>,
+    pub witness: Option<BinaryDownloadUrlAndDigest>,
     /// The engine's launch options.
     pub launch_options: EngineSecretAndFileRefs,
     /// Whether only the forest's nodes may reach the engine's monitoring port.
@@ -38,7 +38,7 @@ pub struct CloudInitInputs {
 
 /// The CIFS share, as the agent mounts it.
 #[derive(Debug, Clone)]
-pub struct ShareLogin {
+pub struct ShareSourceAndCredentials {
     /// `//host/share` or `//host/share/directory`.
     pub source: String,
     /// SMB user.
@@ -51,7 +51,7 @@ pub struct ShareLogin {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AgentDownloadSource {
     /// The HTTPS URL and SHA-256 digest of the agent binary.
-    pub download: DownloadSource,
+    pub download: BinaryDownloadUrlAndDigest,
     /// Whether the agent's download URL is the share's HTTPS endpoint, which requires the share's user and password.
     /// They are sent to no other URL.
     pub uses_share_login: bool,
@@ -63,7 +63,7 @@ pub struct EngineInstallSource {
     /// The kind of engine.
     pub kind: EngineKind,
     /// Download source of the engine, or `None` if the machine image includes it.
-    pub download: Option<DownloadSource>,
+    pub download: Option<BinaryDownloadUrlAndDigest>,
 }
 
 /// The engine's launch options. These are only secret names and file references, and the values are on the share.

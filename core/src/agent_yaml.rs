@@ -1,7 +1,7 @@
 //! The schema of agent.yaml, the agent's only configuration file.
 //!
 //! Programs that write the file use the structs. The agent uses the key lists to read it with
-//! [`crate::yaml::ConfigTable`].
+//! [`crate::yaml::KeyCheckedYamlMapping`].
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -10,7 +10,7 @@ use std::path::PathBuf;
 use serde::{Serialize, Serializer};
 use serde_saphyr::FlowMap;
 
-use crate::binary::{DownloadSource, EngineKind, Sha256};
+use crate::binary::{BinaryDownloadUrlAndDigest, EngineKind, Sha256};
 use crate::id::{ForestId, NodeId};
 use crate::yaml::{ConfigKeySchema, YamlWriteError, to_yaml};
 
@@ -24,11 +24,11 @@ pub const KEY_SCHEMA: ConfigKeySchema = ConfigKeySchema {
         ("share", ShareSection::KEYS),
         ("engine", EngineSection::KEYS),
         ("engine.files", EngineFileEntry::KEYS),
-        ("engine.download", DownloadSource::KEYS),
+        ("engine.download", BinaryDownloadUrlAndDigest::KEYS),
         ("engine.server", StandbyServerSection::KEYS),
-        ("engine.server.download", DownloadSource::KEYS),
+        ("engine.server.download", BinaryDownloadUrlAndDigest::KEYS),
         ("witness", WitnessSection::KEYS),
-        ("witness.download", DownloadSource::KEYS),
+        ("witness.download", BinaryDownloadUrlAndDigest::KEYS),
         ("witness.listen", ServerListenSection::KEYS),
         ("listen", ListenSection::KEYS),
         ("ingress", ServerListenSection::KEYS),
@@ -66,7 +66,7 @@ fn is_none(value: &impl Serialize) -> bool {
 
 #[expect(clippy::ref_option, reason = "serde passes the field by reference")]
 fn serialize_flow_map<S: Serializer>(
-    download: &Option<DownloadSource>,
+    download: &Option<BinaryDownloadUrlAndDigest>,
     serializer: S,
 ) -> Result<S::Ok, S::Error> {
     download.clone().map(FlowMap).serialize(serializer)
@@ -143,7 +143,7 @@ mapping! {
         binary: Option<PathBuf>,
         /// Download source of the engine binary.
         #[serde(serialize_with = "serialize_flow_map")]
-        download: Option<DownloadSource>,
+        download: Option<BinaryDownloadUrlAndDigest>,
         /// The standby nats-server, which runs while NimsForest is not active on this node.
         server: Option<StandbyServerSection>,
         /// The JetStream store directory.
@@ -183,7 +183,7 @@ mapping! {
         binary: Option<PathBuf>,
         /// Download source of the standby server's binary.
         #[serde(serialize_with = "serialize_flow_map")]
-        download: Option<DownloadSource>,
+        download: Option<BinaryDownloadUrlAndDigest>,
     }
 }
 
@@ -194,7 +194,7 @@ mapping! {
         binary: Option<PathBuf>,
         /// Download source of the witness binary.
         #[serde(serialize_with = "serialize_flow_map")]
-        download: Option<DownloadSource>,
+        download: Option<BinaryDownloadUrlAndDigest>,
         /// Listen addresses of the witness.
         listen: Option<ServerListenSection>,
     }
@@ -265,7 +265,7 @@ impl AgentYaml {
     pub fn with_binaries(
         self,
         engine: EngineSection,
-        witness: Option<DownloadSource>,
+        witness: Option<BinaryDownloadUrlAndDigest>,
         peers_only: bool,
     ) -> Self {
         let witness =

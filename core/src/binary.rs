@@ -40,14 +40,14 @@ impl EngineKind {
 
 /// Download source of an uncompressed binary. The digest is mandatory, because the file will be executed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct DownloadSource {
+pub struct BinaryDownloadUrlAndDigest {
     /// The binary's download location: an `https`, `http` or `file` URL.
     pub url: Url,
     /// SHA-256 digest of the file.
     pub sha256: Sha256,
 }
 
-impl DownloadSource {
+impl BinaryDownloadUrlAndDigest {
     /// The keys of a download section in a configuration file.
     pub(crate) const KEYS: &'static [&'static str] = &["url", "sha256"];
 }

@@ -16,16 +16,18 @@ use crate::id::{ForestId, NodeId};
 use crate::node_info::json_type_name;
 use crate::registry::document::check_size;
 use crate::registry::revision::{DocumentRevision, increment_revision};
-use crate::registry::{CorruptDocument, SharedDocument, SharedDocumentPaths};
+use crate::registry::{CorruptDocumentError, SharedDocument, SharedDocumentPaths};
 use crate::secret::{Secret, URL_SAFE_CHARS};
 use crate::time::rfc3339;
 
 pub use join_slots::{ClusterJoinSlot, may_join};
 pub use leave::{LeavingNode, NodeLeaveStage};
-pub use rotation::{ActiveCredentials, CredentialRotation, CredentialRotationProgress, TrustedCas};
+pub use rotation::{
+    ActiveRouteAndSystemCredentials, CredentialRotation, CredentialRotationProgress, TrustedCas,
+};
 pub use users::{
-    ExternalClientSettings, ExternalNatsUser, InboxPrefix, InvalidUserField, NatsSubject, PublicNkey,
-    SubjectAllowLists, UserName, UserPermissions,
+    ExternalClientSettings, ExternalNatsUser, InboxPrefix, InvalidUserField, NatsSubject, NatsUserName,
+    PublicNkey, SubjectAllowLists, UserPermissions,
 };
 
 mod bootstrap_pair;
@@ -266,7 +268,7 @@ impl ClusterRecordDocument {
         self.json.get("witness_epoch").and_then(Value::as_u64).unwrap_or_default()
     }
 
-    fn from_json(json: Map<String, Value>) -> Result<Self, CorruptDocument> {
+    fn from_json(json: Map<String, Value>) -> Result<Self, CorruptDocumentError> {
         let record =
             if json.get("founder").is_none_or(Value::is_null) { None } else { Some(parse_record(&json)?) };
         Ok(Self { json, record })
@@ -274,14 +276,17 @@ impl ClusterRecordDocument {
 }
 
 impl SharedDocument for ClusterRecordDocument {
-    fn parse(bytes: &[u8]) -> Result<Self, CorruptDocument> {
+    fn parse(bytes: &[u8]) -> Result<Self, CorruptDocumentError> {
         check_size(bytes)?;
         // Report only the position, so that the error never contains a value from the file.
         let value = serde_json::from_slice(bytes).map_err(|err| {
-            CorruptDocument(format!("invalid JSON at line {} column {}", err.line(), err.column()))
+            CorruptDocumentError(format!("invalid JSON at line {} column {}", err.line(), err.column()))
         })?;
         let Value::Object(json) = value else {
-            return Err(CorruptDocument(format!("expected a JSON object, found {}", json_type_name(&value))));
+            return Err(CorruptDocumentError(format!(
+                "expected a JSON object, found {}",
+                json_type_name(&value)
+            )));
         };
         Self::from_json(json)
     }
@@ -333,7 +338,7 @@ fn witness_to_json(assignment: Option<&QuorumWitnessAssignment>) -> Value {
     })
 }
 
-fn parse_record(json: &Map<String, Value>) -> Result<SharedClusterRecord, CorruptDocument> {
+fn parse_record(json: &Map<String, Value>) -> Result<SharedClusterRecord, CorruptDocumentError> {
     let witness = match json.get("witness") {
         None | Some(Value::Null) => None,
         Some(assignment) => Some(parse_witness(assignment)?),
@@ -360,29 +365,32 @@ fn parse_record(json: &Map<String, Value>) -> Result<SharedClusterRecord, Corrup
     })
 }
 
-fn parse_witness(value: &Value) -> Result<QuorumWitnessAssignment, CorruptDocument> {
+fn parse_witness(value: &Value) -> Result<QuorumWitnessAssignment, CorruptDocumentError> {
     let epoch = value.get("epoch").and_then(Value::as_u64);
     Ok(QuorumWitnessAssignment {
         node: parse_url_safe(value.get("node"), "witness.node")?,
         name: parse_url_safe(value.get("name"), "witness.name")?,
         epoch: epoch
-            .ok_or_else(|| CorruptDocument("witness.epoch must be a non-negative integer".to_owned()))?,
+            .ok_or_else(|| CorruptDocumentError("witness.epoch must be a non-negative integer".to_owned()))?,
         retiring: value.get("retiring").and_then(Value::as_bool).unwrap_or_default(),
     })
 }
 
-fn parse_credentials(value: Option<&Value>, key_path: &str) -> Result<Credentials, CorruptDocument> {
+fn parse_credentials(value: Option<&Value>, key_path: &str) -> Result<Credentials, CorruptDocumentError> {
     let field =
         |key: &str| parse_url_safe(value.and_then(|value| value.get(key)), &format!("{key_path}.{key}"));
     Ok(Credentials { user: field("user")?, password: Secret::from(field("password")?) })
 }
 
 /// Parses an optional CA from the cluster record. `key_path` is its path in error messages.
-fn parse_ca(value: Option<&Value>, key_path: &str) -> Result<Option<CertificateAuthority>, CorruptDocument> {
+fn parse_ca(
+    value: Option<&Value>,
+    key_path: &str,
+) -> Result<Option<CertificateAuthority>, CorruptDocumentError> {
     let Some(value) = value.filter(|value| !value.is_null()) else { return Ok(None) };
     let field = |key: &str| {
         let pem = value.get(key).and_then(Value::as_str).filter(|pem| pem.starts_with("-----BEGIN "));
-        pem.ok_or_else(|| CorruptDocument(format!("{key_path}.{key} must be a PEM string")))
+        pem.ok_or_else(|| CorruptDocumentError(format!("{key_path}.{key} must be a PEM string")))
     };
     Ok(Some(CertificateAuthority {
         certificate: field("certificate")?.to_owned(),
@@ -391,11 +399,11 @@ fn parse_ca(value: Option<&Value>, key_path: &str) -> Result<Option<CertificateA
 }
 
 /// Parses a non-empty string that needs no escaping in a URL or a configuration file.
-fn parse_url_safe(value: Option<&Value>, key_path: &str) -> Result<String, CorruptDocument> {
+fn parse_url_safe(value: Option<&Value>, key_path: &str) -> Result<String, CorruptDocumentError> {
     let text = value.and_then(Value::as_str);
     let is_safe = |text: &&str| !text.is_empty() && text.bytes().all(|byte| URL_SAFE_CHARS.contains(&byte));
     text.filter(is_safe).map(str::to_owned).ok_or_else(|| {
-        CorruptDocument(format!("{key_path} must be a non-empty string of letters, digits, - and _"))
+        CorruptDocumentError(format!("{key_path} must be a non-empty string of letters, digits, - and _"))
     })
 }
 

@@ -32,17 +32,19 @@ mod tests {
 
     #[derive(Debug, thiserror::Error)]
     #[error("{0}")]
-    struct NestedError(&'static str, #[source] Option<Box<NestedError>>);
+    struct ErrorChainTestError(&'static str, #[source] Option<Box<ErrorChainTestError>>);
 
     #[test]
     fn error_chain_message_joins_all_sources_and_root_cause_is_the_innermost() {
-        let cause = NestedError("no space left", None);
+        let cause = ErrorChainTestError("no space left", None);
         assert_eq!(
             (format_chain(&cause), root_cause_message(&cause)),
             ("no space left".to_owned(), "no space left".to_owned())
         );
-        let outer =
-            NestedError("cannot plant", Some(NestedError("cannot write x", Some(cause.into())).into()));
+        let outer = ErrorChainTestError(
+            "cannot plant",
+            Some(ErrorChainTestError("cannot write x", Some(cause.into())).into()),
+        );
         assert_eq!(format_chain(&outer), "cannot plant: cannot write x: no space left");
         assert_eq!(root_cause_message(&outer), "no space left");
     }

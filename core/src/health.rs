@@ -18,7 +18,7 @@ use crate::cluster_record::CredentialRotationProgress;
 use crate::reason::{Reason, ReceivedReasonCode};
 
 pub use aggregate::{forest_status, role_labels};
-pub use jetstream::{JetStreamReport, ReplicaReport, StreamReport, merge_streams};
+pub use jetstream::{JetStreamUsageReport, ReplicaReport, StreamReport, merge_streams};
 
 /// The media type of the health endpoint's response.
 pub const CONTENT_TYPE: &str = "application/health+json";
@@ -86,7 +86,7 @@ pub struct HealthReport {
     /// The name of the current reconcile step, or `ready`.
     pub step: String,
     /// State of the child process that provides the NATS server.
-    pub engine: EngineReport,
+    pub engine: EngineProcessStatusReport,
     /// The node's NimsForest role.
     pub role: NimsforestRole,
     /// The load that the engine reports.
@@ -106,7 +106,7 @@ pub struct HealthReport {
     /// Whether this node runs the witness.
     pub witness: bool,
     /// JetStream usage on this node, or `null` while the server does not report it.
-    pub jetstream: Option<JetStreamReport>,
+    pub jetstream: Option<JetStreamUsageReport>,
     /// The certificate of this node's servers, or `null` if they do not use TLS.
     pub certificate: Option<CertificateReport>,
     /// The ingress server for external clients, or `null` if there is none.
@@ -149,7 +149,7 @@ pub struct InformationalHealthNotice {
 
 /// State of the engine process, as its supervisor reports it.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct EngineReport {
+pub struct EngineProcessStatusReport {
     /// The engine kind: `nats-server` or `nimsforest`.
     pub kind: String,
     /// The NATS server version reported by the monitoring port, or `null` while it is unknown.
@@ -262,7 +262,7 @@ impl fmt::Display for HealthCheckName {
 pub struct PerHealthCheck<T>([T; HealthCheckName::ALL.len()]);
 
 /// The results of all health checks.
-pub type HealthChecks = PerHealthCheck<HealthCheck>;
+pub type HealthChecks = PerHealthCheck<ReportedHealthCheckResult>;
 
 impl<T> PerHealthCheck<T> {
     /// Creates the values by calling `value_for` for each health check.
@@ -324,7 +324,7 @@ impl HealthChecks {
     #[must_use]
     pub fn overall_status(&self) -> HealthStatus {
         let not_passing = self.iter().into_iter().filter(|(_, check)| check.status != HealthStatus::Pass);
-        let node_status = |(name, check): (HealthCheckName, &HealthCheck)| {
+        let node_status = |(name, check): (HealthCheckName, &ReportedHealthCheckResult)| {
             if name.is_fatal() && check.status == HealthStatus::Fail {
                 HealthStatus::Fail
             } else {
@@ -337,7 +337,7 @@ impl HealthChecks {
 
 /// The result of one health check.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct HealthCheck {
+pub struct ReportedHealthCheckResult {
     /// The health check's status.
     pub status: HealthStatus,
     /// Time of the health check, RFC 3339.
@@ -379,7 +379,7 @@ pub struct PeerConnectivityReport {
     pub error: Option<String>,
 }
 
-impl HealthCheck {
+impl ReportedHealthCheckResult {
     /// Returns whether the health check reports `reason`.
     #[must_use]
     pub fn has_reason(&self, reason: Reason) -> bool {
@@ -396,11 +396,11 @@ impl HealthCheck {
 }
 
 impl HealthReport {
-    /// Returns whether all health checks are [settled](HealthCheck::is_settled), so that further waiting would not
+    /// Returns whether all health checks are [settled](ReportedHealthCheckResult::is_settled), so that further waiting would not
     /// improve the report.
     #[must_use]
     pub fn is_settled(&self) -> bool {
-        let is_check_settled = |(_, check): (HealthCheckName, &HealthCheck)| check.is_settled();
+        let is_check_settled = |(_, check): (HealthCheckName, &ReportedHealthCheckResult)| check.is_settled();
         self.status == HealthStatus::Pass
             || (self.status == HealthStatus::Warn && self.checks.iter().into_iter().all(is_check_settled))
     }
@@ -410,8 +410,8 @@ impl HealthReport {
 mod tests {
     use super::*;
 
-    fn check(status: HealthStatus) -> HealthCheck {
-        HealthCheck {
+    fn check(status: HealthStatus) -> ReportedHealthCheckResult {
+        ReportedHealthCheckResult {
             status,
             time: "2026-11-22T20:16:55Z".to_owned(),
             observed_value: Value::Null,
@@ -450,8 +450,10 @@ mod tests {
 
     #[test]
     fn health_checks_json_round_trips_ignores_unknown_checks_and_requires_known_ones() {
-        let checks =
-            HealthChecks::new(|name| HealthCheck { output: name.to_string(), ..check(HealthStatus::Warn) });
+        let checks = HealthChecks::new(|name| ReportedHealthCheckResult {
+            output: name.to_string(),
+            ..check(HealthStatus::Warn)
+        });
         let mut json = serde_json::to_value(&checks).unwrap();
         let keys: Vec<_> = json.as_object().unwrap().keys().map(String::as_str).collect();
         assert_eq!(keys, HealthCheckName::ALL.map(HealthCheckName::as_str));

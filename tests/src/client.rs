@@ -18,12 +18,12 @@ use tokio::runtime::Runtime;
 
 /// A blocking JetStream client with its own runtime.
 #[derive(Debug)]
-pub struct JetStreamClient {
+pub struct BlockingJetStreamTestClient {
     runtime: Runtime,
     jetstream: Context,
 }
 
-impl JetStreamClient {
+impl BlockingJetStreamTestClient {
     /// Connects to the servers at `addresses`. The client reconnects indefinitely.
     ///
     /// # Panics

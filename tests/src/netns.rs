@@ -33,12 +33,12 @@ pub enum TcpConnectOutcome {
 
 /// A Linux network bridge and the simulated hosts attached to it.
 #[derive(Debug)]
-pub struct TestNetwork {
+pub struct SimulatedHostsBridgeNetwork {
     name: String,
     host_count: AtomicUsize,
 }
 
-impl TestNetwork {
+impl SimulatedHostsBridgeNetwork {
     /// Creates a Linux network bridge with `hosts` simulated hosts (network namespaces), numbered from 1.
     ///
     /// # Errors
@@ -195,7 +195,7 @@ impl TestNetwork {
     }
 }
 
-impl Drop for TestNetwork {
+impl Drop for SimulatedHostsBridgeNetwork {
     fn drop(&mut self) {
         for n in 1..=self.host_count.load(Ordering::Relaxed) {
             let _ = run_ip(&["netns", "del", &self.namespace(n)]);
@@ -225,7 +225,7 @@ fn run_ip(args: &[&str]) -> anyhow::Result<String> {
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-/// Runs `work` like [`TestNetwork::in_namespace`], in the network namespace named `host`.
+/// Runs `work` like [`SimulatedHostsBridgeNetwork::in_namespace`], in the network namespace named `host`.
 pub(crate) fn run_in_namespace<T: Send>(host: &str, work: impl FnOnce() -> T + Send) -> T {
     let namespace = File::open(format!("/run/netns/{host}")).expect("failed to open the network namespace");
     std::thread::scope(|scope| {

@@ -13,7 +13,7 @@ use tempfile::TempDir;
 use crate::cloud::cli_host::run_command;
 use crate::cloud::{CapturedCommandOutput, SimulatedMachine};
 use crate::executables::write_script;
-use crate::netns::TestNetwork;
+use crate::netns::SimulatedHostsBridgeNetwork;
 use crate::node::built_binary;
 use crate::wait::wait_until;
 
@@ -75,7 +75,7 @@ pub struct SimulatedSshMachines {
     machines: Vec<SimulatedMachine>,
     /// The operator's home directory.
     pub home: TempDir,
-    network: TestNetwork,
+    network: SimulatedHostsBridgeNetwork,
 }
 
 impl SimulatedSshMachines {
@@ -87,7 +87,7 @@ impl SimulatedSshMachines {
     pub fn new(count: usize) -> Self {
         let home =
             tempfile::Builder::new().prefix("cli.").tempdir().expect("failed to create a home directory");
-        let network = TestNetwork::new(count + 1)
+        let network = SimulatedHostsBridgeNetwork::new(count + 1)
             .expect("failed to create the test network, which needs root and iproute2");
         let mut fixture = Self { machines: Vec::new(), home, network };
         for dir in [".ssh", "bin"] {

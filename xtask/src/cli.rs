@@ -9,7 +9,7 @@ pub(crate) enum XtaskSubcommand {
     /// Show a three-node forest and a single agent, using the two programs next to this executable.
     Demo,
     /// Run a test tier, after installing what it needs.
-    Test(crate::test_runner::TestArgs),
+    Test(crate::test_runner::XtaskTestCommandArgs),
     /// Run scenarios on virtual machines, after installing what they need. Needs root.
     Vm {
         /// The scenarios to run. The default is all regular ones.

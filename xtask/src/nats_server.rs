@@ -21,7 +21,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, bail, ensure};
 use forest_core::version::NatsVersion;
-use morpheus::nats_release::{self, BASE_URL_VARIABLE, NatsRelease, NatsReleaseDownloadError};
+use morpheus::nats_release::{self, BASE_URL_VARIABLE, NatsReleaseDownloadError, NatsServerReleaseArchive};
 
 /// Maximum wait for a connection or a read before the next nats-server download source is tried.
 const NETWORK_TIMEOUT: Duration = Duration::from_secs(8);
@@ -137,7 +137,7 @@ fn install_from(
 
 fn fetch_official_release(version: NatsVersion, scratch: &Path) -> Result<PathBuf, NatsServerDownloadError> {
     let base_url = std::env::var(BASE_URL_VARIABLE).ok().filter(|url| !url.is_empty());
-    let release = NatsRelease::new(base_url.as_deref(), version, std::env::consts::ARCH)?;
+    let release = NatsServerReleaseArchive::new(base_url.as_deref(), version, std::env::consts::ARCH)?;
     morpheus::install_tls();
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()

@@ -12,14 +12,14 @@ use std::num::NonZeroU32;
 
 use anyhow::{bail, ensure};
 
-use self::report::TestReport;
+use self::report::CargoTestResults;
 use self::tier::{TestSuite, TestTier};
 use crate::nats_server::{self, PinnedNatsServerVersion};
 use crate::{interrupt, system_packages, vm_runner, workspace};
 
 /// Arguments of `xtask test`.
 #[derive(Debug, clap::Args)]
-pub(crate) struct TestArgs {
+pub(crate) struct XtaskTestCommandArgs {
     /// The tier to run
     tier: TestTier,
     /// Run only the tests whose names contain one of these words, and no virtual machines
@@ -39,10 +39,10 @@ pub(crate) struct TestArgs {
 ///
 /// # Errors
 /// Fails if a prerequisite cannot be installed, a filter selects no test, a test fails or the run is interrupted.
-pub(crate) fn run(args: &TestArgs) -> anyhow::Result<()> {
+pub(crate) fn run(args: &XtaskTestCommandArgs) -> anyhow::Result<()> {
     // Tests write configuration files, and morpheus rejects one that a umask of 002 leaves writable by the group.
     forest_core::umask::restrict();
-    let mut total = TestReport::default();
+    let mut total = CargoTestResults::default();
     let mut vm_scenarios = args.tier.vm_scenarios().filter(|_| args.filters.is_empty());
     if vm_scenarios.take_if(|_| !vm_runner::IS_SUPPORTED).is_some() {
         total.skipped.push("virtual machines, because User-Mode Linux exists only for x86-64".to_owned());

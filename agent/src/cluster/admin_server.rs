@@ -15,14 +15,14 @@ use futures::future::BoxFuture;
 use tokio::time::{Instant, sleep};
 
 use crate::config::AgentSettings;
-use crate::engine::launch_spec::ServerLaunchSpec;
-use crate::engine::nats_config::{NatsClusterConfig, NatsServerConfigInputs, NatsServerKind};
+use crate::engine::launch_spec::EngineOrWitnessLaunchSpec;
+use crate::engine::nats_config::{NatsClusterConfig, NatsServerConfigInputs, NatsServerRole};
 use crate::engine::nats_server;
 use crate::fault::Fault;
 use crate::nats::client::{CachedNatsClient, NatsClient};
-use crate::nats::monitor::RequestError;
+use crate::nats::monitor::NatsServerRequestError;
 use crate::node::{ChildProcessName, DesiredRunSender, JetStreamLimits};
-use crate::supervisor::ChildProcessRunRequest;
+use crate::supervisor::ChildProcessControlRequest;
 
 /// Name of the admin server's configuration file in `runtime_dir`.
 const CONFIG_FILE_NAME: &str = "admin-server.conf";
@@ -33,7 +33,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Handle for starting a temporary nats-server that joins the cluster to send one system account request.
 #[derive(Debug, Clone)]
-pub struct TempSystemAccountServer {
+pub struct TempSystemAccountServerLauncher {
     settings: Arc<AgentSettings>,
     binary: Result<PathBuf, Fault>,
     supervisor_tx: DesiredRunSender,
@@ -41,7 +41,7 @@ pub struct TempSystemAccountServer {
 
 /// The cluster that the temporary admin nats-server joins to send a system account request.
 #[derive(Debug, Clone, Copy)]
-pub struct ClusterToJoin<'a> {
+pub struct AdminServerClusterJoinInputs<'a> {
     /// The cluster name that NimsForest uses.
     pub cluster: &'a str,
     /// Route addresses of the servers on all nodes.
@@ -61,11 +61,13 @@ impl Drop for TempServerStopGuard<'_> {
 
 fn stop_admin_server(supervisor_tx: &DesiredRunSender, reason: &str) {
     // Sending fails only while the agent is shutting down.
-    let _ = supervisor_tx
-        .send((ChildProcessName::AdminServer, ChildProcessRunRequest::Stop { reason: reason.to_owned() }));
+    let _ = supervisor_tx.send((
+        ChildProcessName::AdminServer,
+        ChildProcessControlRequest::Stop { reason: reason.to_owned() },
+    ));
 }
 
-impl TempSystemAccountServer {
+impl TempSystemAccountServerLauncher {
     /// Creates the handle for temporary admin servers and stops any that was left by a previous agent run. `binary` is
     /// a nats-server.
     pub fn new(
@@ -84,8 +86,8 @@ impl TempSystemAccountServer {
     /// Fails if the server cannot be started. After the timeout, fails with the last connection or request error.
     pub async fn run_request(
         &self,
-        target: ClusterToJoin<'_>,
-        request: impl Fn(NatsClient) -> BoxFuture<'static, Result<(), RequestError>> + Send,
+        target: AdminServerClusterJoinInputs<'_>,
+        request: impl Fn(NatsClient) -> BoxFuture<'static, Result<(), NatsServerRequestError>> + Send,
     ) -> Result<(), Fault> {
         let spec = self.launch_spec(target)?;
         spec.write()?;
@@ -94,7 +96,7 @@ impl TempSystemAccountServer {
         // Sending fails only while the agent is shutting down.
         let _ = self
             .supervisor_tx
-            .send((ChildProcessName::AdminServer, ChildProcessRunRequest::Run(spec.command)));
+            .send((ChildProcessName::AdminServer, ChildProcessControlRequest::Run(spec.command)));
         let mut cached_client = CachedNatsClient::default();
         let deadline = Instant::now() + ADMIN_REQUEST_TIMEOUT;
         loop {
@@ -118,14 +120,17 @@ impl TempSystemAccountServer {
         }
     }
 
-    fn launch_spec(&self, target: ClusterToJoin<'_>) -> Result<ServerLaunchSpec, Fault> {
+    fn launch_spec(
+        &self,
+        target: AdminServerClusterJoinInputs<'_>,
+    ) -> Result<EngineOrWitnessLaunchSpec, Fault> {
         let settings = &self.settings;
         let binary = self.binary.clone()?;
         let listen = settings.witness_listen();
         let name = format!("a-{}", settings.node);
         let config = NatsServerConfigInputs {
             name: &name,
-            role: NatsServerKind::Admin,
+            role: NatsServerRole::Admin,
             client_listen: listen.client,
             store_dir: &settings.state_dir,
             limits: JetStreamLimits { max_memory: 0, max_file: 0 },
@@ -145,6 +150,11 @@ impl TempSystemAccountServer {
         // The admin server has no store and needs no writable directory.
         let command = nats_server::command(&binary, &config_path, Path::new("/"));
         let command = command.run_as(settings.engine.user.as_deref(), None);
-        Ok(ServerLaunchSpec { command, config: config.render(), config_path, extra_files: Vec::new() })
+        Ok(EngineOrWitnessLaunchSpec {
+            command,
+            config: config.render(),
+            config_path,
+            extra_files: Vec::new(),
+        })
     }
 }

@@ -24,7 +24,7 @@ use crate::cluster::reload::reload_server;
 use crate::config::AgentSettings;
 use crate::engine::launch_spec::write_for_user;
 use crate::engine::nats_server::CLIENT_GATE_FILE_NAME;
-use crate::engine::store::{self, JetStreamStoreKind};
+use crate::engine::store::{self, JetStreamStoreContentKind};
 use crate::fault::Fault;
 use crate::nats::monitor::{MonitoringClient, Varz};
 use crate::node::ObservedNodeState;
@@ -66,7 +66,7 @@ impl ClientAdmissionGate {
     /// # Errors
     /// Fails with `state_dir` if the file cannot be written, and with `data_dir` if the store cannot be inspected.
     pub fn close(&self) -> Result<(), Fault> {
-        self.write_file(if store::classify(&self.data_dir)? == JetStreamStoreKind::Clustered {
+        self.write_file(if store::classify(&self.data_dir)? == JetStreamStoreContentKind::Clustered {
             GATE_CLOSED_CONFIG
         } else {
             GATE_OPEN_CONFIG

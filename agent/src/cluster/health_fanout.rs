@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use forest_core::cluster_record::Credentials;
-use forest_core::registry::PeerNode;
+use forest_core::registry::RegisteredNode;
 use futures::StreamExt;
 use futures::future::{BoxFuture, join_all};
 use jiff::Timestamp;
@@ -21,7 +21,7 @@ use tokio::time::{timeout, timeout_at};
 use crate::config::{AgentSettings, EngineKind};
 use crate::health::{ForestHealthSource, HttpCallerTrustLevel, NodeHealth, build_report, client};
 use crate::nats::client::{CachedNatsClient, NatsClient};
-use crate::nats::monitor::RequestError;
+use crate::nats::monitor::NatsServerRequestError;
 use crate::node::{AgentEventLogEntry, NodeStatusSnapshot, ObservedNodeState, SystemAccountEndpoint};
 
 /// Timeout for collecting the health reports of all nodes.
@@ -33,14 +33,14 @@ const RECONNECT_DELAY: Duration = Duration::from_secs(1);
 
 /// One agent's side of collecting all nodes' health reports over NATS. It both sends and serves health requests.
 #[derive(Debug, Clone)]
-pub struct HealthFanout {
+pub struct NatsHealthReportExchange {
     settings: Arc<AgentSettings>,
     observed: watch::Receiver<ObservedNodeState>,
     snapshots: watch::Receiver<Arc<NodeStatusSnapshot>>,
     cached_client: Arc<Mutex<CachedNatsClient>>,
 }
 
-impl HealthFanout {
+impl NatsHealthReportExchange {
     pub fn new(
         settings: Arc<AgentSettings>,
         observed: watch::Receiver<ObservedNodeState>,
@@ -89,12 +89,13 @@ impl HealthFanout {
         NodeHealth { report, events: snapshot.events.after(skip_count) }
     }
 
-    async fn system_client(&self) -> Result<NatsClient, RequestError> {
+    async fn system_client(&self) -> Result<NatsClient, NatsServerRequestError> {
         let sys = SystemAccountEndpoint::select(&self.settings, &self.observed.borrow());
-        let SystemAccountEndpoint { address, credentials, .. } = sys.ok_or_else(|| RequestError {
-            request: "failed to connect to the system account".to_owned(),
-            cause: "no local server accepts system requests yet".to_owned(),
-        })?;
+        let SystemAccountEndpoint { address, credentials, .. } =
+            sys.ok_or_else(|| NatsServerRequestError {
+                request: "failed to connect to the system account".to_owned(),
+                cause: "no local server accepts system requests yet".to_owned(),
+            })?;
         self.cached_client.lock().await.get_or_connect(address, Some(&credentials), CONNECT_TIMEOUT).await
     }
 
@@ -152,7 +153,7 @@ fn decode_response(body: &[u8]) -> Option<NodeHealth> {
 }
 
 /// Queries another node's agent over HTTP. A report with a different node id is discarded.
-async fn query_over_http(node: PeerNode) -> (String, Option<NodeHealth>) {
+async fn query_over_http(node: RegisteredNode) -> (String, Option<NodeHealth>) {
     let requests = async {
         tokio::join!(client::fetch_health(node.agent_addr()), client::fetch_events(node.agent_addr()))
     };
@@ -165,7 +166,7 @@ async fn query_over_http(node: PeerNode) -> (String, Option<NodeHealth>) {
     (node.id.into(), report.map(|report| NodeHealth { report, events }))
 }
 
-impl ForestHealthSource for HealthFanout {
+impl ForestHealthSource for NatsHealthReportExchange {
     fn query_all_nodes(&self) -> BoxFuture<'static, BTreeMap<String, Option<NodeHealth>>> {
         Box::pin(self.clone().collect_all())
     }

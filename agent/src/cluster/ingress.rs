@@ -11,8 +11,8 @@ use forest_core::id::NodeId;
 
 use crate::config::AgentSettings;
 use crate::engine::certificate::TlsFiles;
-use crate::engine::launch_spec::ServerLaunchSpec;
-use crate::engine::nats_config::{NatsClusterConfig, NatsServerConfigInputs, NatsServerKind};
+use crate::engine::launch_spec::EngineOrWitnessLaunchSpec;
+use crate::engine::nats_config::{NatsClusterConfig, NatsServerConfigInputs, NatsServerRole};
 use crate::engine::{nats_server, routes};
 use crate::node::JetStreamLimits;
 
@@ -38,7 +38,7 @@ pub struct IngressServerLaunchInputs<'a> {
 }
 
 impl IngressServerLaunchInputs<'_> {
-    pub fn launch_spec(&self) -> ServerLaunchSpec {
+    pub fn launch_spec(&self) -> EngineOrWitnessLaunchSpec {
         let Self { settings, users, tls, .. } = *self;
         let listen = settings.ingress_listen();
         let credentials = self.record.active_credentials();
@@ -46,7 +46,7 @@ impl IngressServerLaunchInputs<'_> {
         let name = ingress_server_name(&settings.node);
         let config = NatsServerConfigInputs {
             name: &name,
-            role: NatsServerKind::Ingress { users, tls },
+            role: NatsServerRole::Ingress { users, tls },
             client_listen: listen.client,
             store_dir: &settings.state_dir,
             limits: JetStreamLimits { max_memory: 0, max_file: 0 },
@@ -66,6 +66,6 @@ impl IngressServerLaunchInputs<'_> {
         // The ingress server has no store and needs no writable directory.
         let command = nats_server::command(self.binary, &config_path, Path::new("/"));
         let command = command.run_as(settings.engine.user.as_deref(), None);
-        ServerLaunchSpec { command, config: config.render(), config_path, extra_files: tls.files() }
+        EngineOrWitnessLaunchSpec { command, config: config.render(), config_path, extra_files: tls.files() }
     }
 }

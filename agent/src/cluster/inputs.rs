@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use forest_core::address::NodeAddress;
 use forest_core::cluster_record::SharedClusterRecord;
-use forest_core::registry::PeerNode;
+use forest_core::registry::RegisteredNode;
 use jiff::Timestamp;
 
 use crate::cluster::join_marker::JoinMarkerFile;
@@ -16,7 +16,7 @@ use crate::cluster::membership::{
 };
 use crate::cluster::witness;
 use crate::config::{AgentSettings, EngineKind};
-use crate::engine::store::{self, JetStreamStoreKind};
+use crate::engine::store::{self, JetStreamStoreContentKind};
 use crate::fault::Fault;
 use crate::node::ObservedNodeState;
 
@@ -40,7 +40,7 @@ pub struct MembershipPlanWithInputs {
     pub routes: Vec<SocketAddr>,
     /// The founder's route address, if this node bootstraps the meta group together with the founder.
     pub founder_route: Option<SocketAddr>,
-    store: JetStreamStoreKind,
+    store: JetStreamStoreContentKind,
     has_peers: bool,
 }
 
@@ -60,7 +60,8 @@ impl MembershipPlanWithInputs {
             record.as_ref().and_then(|record| witness_assignment_for(record, settings.node.as_str()));
         let has_store = match assignment {
             Some(assignment) => {
-                store::classify(&witness::store_dir(settings, &assignment.name))? != JetStreamStoreKind::Empty
+                store::classify(&witness::store_dir(settings, &assignment.name))?
+                    != JetStreamStoreContentKind::Empty
             }
             None => false,
         };
@@ -100,28 +101,28 @@ impl MembershipPlanWithInputs {
             &peer_set.peers
         };
         let routes = route_addresses(settings, observed.address, route_peers);
-        let founder_route = founder.map(PeerNode::cluster_addr);
+        let founder_route = founder.map(RegisteredNode::cluster_addr);
         Ok(Self { routes, founder_route, plan, record, nodes, store, has_peers })
     }
 
     /// Returns whether the engine will bootstrap a meta group. Otherwise an engine with an empty store joins one.
     #[must_use]
     pub fn will_bootstrap(&self) -> bool {
-        self.store == JetStreamStoreKind::Empty && self.plan.is_bootstrapping
+        self.store == JetStreamStoreContentKind::Empty && self.plan.is_bootstrapping
     }
 
     /// Returns whether the engine is a NimsForest that started standalone and has no peers. It keeps running
     /// standalone.
     #[must_use]
     pub fn is_permanently_standalone(&self, settings: &AgentSettings) -> bool {
-        let started_standalone = self.store == JetStreamStoreKind::Standalone && !self.has_peers;
+        let started_standalone = self.store == JetStreamStoreContentKind::Standalone && !self.has_peers;
         started_standalone && settings.engine.kind == EngineKind::Nimsforest
     }
 
     /// Returns whether the engine's store is empty.
     #[must_use]
     pub fn has_empty_store(&self) -> bool {
-        self.store == JetStreamStoreKind::Empty
+        self.store == JetStreamStoreContentKind::Empty
     }
 }
 
@@ -137,12 +138,12 @@ fn is_bootstrap_peer_overdue(record: &SharedClusterRecord) -> bool {
 pub(crate) fn route_addresses(
     settings: &AgentSettings,
     own_address: Option<NodeAddress>,
-    others: &[PeerNode],
+    others: &[RegisteredNode],
 ) -> Vec<SocketAddr> {
     let own_address =
         own_address.map(|own_address| SocketAddr::new(own_address.ip(), settings.listen.cluster.port()));
     let routes: BTreeSet<_> =
-        own_address.into_iter().chain(others.iter().map(PeerNode::cluster_addr)).collect();
+        own_address.into_iter().chain(others.iter().map(RegisteredNode::cluster_addr)).collect();
     routes.into_iter().collect()
 }
 

@@ -10,7 +10,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::fault::Fault;
-use crate::state_file::{StateFile, StateFileContents, StateFileKind};
+use crate::state_file::{AgentStateFile, AgentStateFileContents, StateFileKind};
 
 /// This node's progress towards meta group membership.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -30,11 +30,11 @@ pub struct MetaGroupJoinProgress {
     pub phase: MetaGroupJoinPhase,
 }
 
-impl StateFileContents for MetaGroupJoinProgress {
+impl AgentStateFileContents for MetaGroupJoinProgress {
     const KIND: StateFileKind = StateFileKind::JoinMarker;
 }
 
-pub type JoinMarkerFile = StateFile<MetaGroupJoinProgress>;
+pub type JoinMarkerFile = AgentStateFile<MetaGroupJoinProgress>;
 
 impl JoinMarkerFile {
     /// Writes this node's progress towards meta group membership to its state file. The write is durable when this

@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep};
 use crate::config::{AgentSettings, EngineKind};
 use crate::nats::client::NatsClient;
 use crate::nats::jetstream::node_tag;
-use crate::nats::monitor::RequestError;
+use crate::nats::monitor::NatsServerRequestError;
 use crate::nats::system;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -37,7 +37,7 @@ pub enum LeaderTransferOutcome {
 pub async fn transfer_from_older_leader(
     settings: &AgentSettings,
     document: Option<&ClusterRecordDocument>,
-) -> Result<LeaderTransferOutcome, RequestError> {
+) -> Result<LeaderTransferOutcome, NatsServerRequestError> {
     if settings.engine.kind != EngineKind::NatsServer {
         return Ok(LeaderTransferOutcome::NotNeeded);
     }
@@ -70,9 +70,12 @@ pub async fn transfer_from_older_leader(
         sleep(POLL_INTERVAL).await;
     }
     let cause = format!("timed out after {} s", LEADER_TRANSFER_TIMEOUT.as_secs());
-    Err(RequestError { request: "meta leadership transfer to this node".to_owned(), cause })
+    Err(NatsServerRequestError { request: "meta leadership transfer to this node".to_owned(), cause })
 }
 
-async fn server_version(nats: &NatsClient, name: &str) -> Result<Option<NatsVersion>, RequestError> {
+async fn server_version(
+    nats: &NatsClient,
+    name: &str,
+) -> Result<Option<NatsVersion>, NatsServerRequestError> {
     Ok(system::fetch_server_info(nats, name, REQUEST_TIMEOUT).await?.ver.parse().ok())
 }

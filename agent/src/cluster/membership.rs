@@ -25,7 +25,7 @@ use forest_core::cluster_record::{ClusterJoinSlot, QuorumWitnessAssignment, Shar
 use forest_core::reason::Reason;
 
 use crate::cluster::join_marker::{MetaGroupJoinPhase, MetaGroupJoinProgress};
-use crate::engine::store::JetStreamStoreKind;
+use crate::engine::store::JetStreamStoreContentKind;
 use crate::fault::Fault;
 use crate::nats::system::MetaGroup;
 
@@ -43,7 +43,7 @@ pub struct MembershipPlanInputs<'a> {
     pub is_fresh: bool,
     /// This node's join marker, the file that records its progress towards meta group membership.
     pub marker: Option<&'a MetaGroupJoinProgress>,
-    pub store: JetStreamStoreKind,
+    pub store: JetStreamStoreContentKind,
     pub engine_running: bool,
     pub witness: LocalQuorumWitnessState,
     /// Whether another node reports a meta leader.
@@ -285,24 +285,28 @@ fn should_fall_back_to_witness(inputs: &MembershipPlanInputs<'_>, record: &Share
     let is_late = record
         .bootstrap_peer()
         .map_or(inputs.bootstrap_peer_overdue, |peer| inputs.stale_slot_holders.contains(peer));
-    let has_voted = inputs.store == JetStreamStoreKind::Clustered || inputs.local_reports_leader;
+    let has_voted = inputs.store == JetStreamStoreContentKind::Clustered || inputs.local_reports_leader;
     record.is_pair_bootstrap && is_bootstrapping_founder(inputs, record) && is_late && !has_voted
 }
 
 fn plan_engine(inputs: &MembershipPlanInputs<'_>, record: &SharedClusterRecord) -> EngineJoinPlan {
     let is_previous_forest = inputs.marker.is_some_and(|marker| marker.bootstrap_id != record.bootstrap_id);
     let member = match inputs.store {
-        JetStreamStoreKind::Clustered => true,
-        JetStreamStoreKind::NeverJoined => marker_phase(inputs, record) != Some(MetaGroupJoinPhase::Joining),
-        JetStreamStoreKind::Empty | JetStreamStoreKind::Standalone => false,
+        JetStreamStoreContentKind::Clustered => true,
+        JetStreamStoreContentKind::NeverJoined => {
+            marker_phase(inputs, record) != Some(MetaGroupJoinPhase::Joining)
+        }
+        JetStreamStoreContentKind::Empty | JetStreamStoreContentKind::Standalone => false,
     };
     match inputs.store {
-        JetStreamStoreKind::Standalone => EngineJoinPlan::Wait(ClusterJoinWaitReason::StandaloneStore),
-        JetStreamStoreKind::Clustered | JetStreamStoreKind::NeverJoined if is_previous_forest => {
+        JetStreamStoreContentKind::Standalone => EngineJoinPlan::Wait(ClusterJoinWaitReason::StandaloneStore),
+        JetStreamStoreContentKind::Clustered | JetStreamStoreContentKind::NeverJoined
+            if is_previous_forest =>
+        {
             EngineJoinPlan::Wait(ClusterJoinWaitReason::BootstrapIdMismatch)
         }
         // If started alone, the server would hold a failed election, and the next one follows 4 to 9 s later.
-        JetStreamStoreKind::Empty
+        JetStreamStoreContentKind::Empty
             if is_bootstrapping_founder(inputs, record) && record.needs_bootstrap_peer() =>
         {
             EngineJoinPlan::Wait(ClusterJoinWaitReason::BootstrapPeer)
@@ -344,7 +348,7 @@ fn plan_join(inputs: &MembershipPlanInputs<'_>, record: &SharedClusterRecord) ->
     match active.first() {
         Some(slot)
             if !may_join(
-                expected_voter_count(inputs.nodes.len(), inputs.store == JetStreamStoreKind::Empty),
+                expected_voter_count(inputs.nodes.len(), inputs.store == JetStreamStoreContentKind::Empty),
                 &active,
             ) =>
         {
@@ -365,7 +369,7 @@ fn next_marker_phase(
     }
     let desired = if inputs.engine_running && inputs.local_reports_leader {
         MetaGroupJoinPhase::Member
-    } else if inputs.store == JetStreamStoreKind::Empty
+    } else if inputs.store == JetStreamStoreContentKind::Empty
         && !inputs.engine_running
         && !is_bootstrapping_founder(inputs, record)
     {

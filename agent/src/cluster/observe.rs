@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
-use forest_core::registry::PeerNode;
+use forest_core::registry::RegisteredNode;
 use futures::future::join_all;
 
 use crate::nats::client::CachedNatsClient;
 use crate::nats::monitor::{Jsz, MonitoringClient};
 use crate::nats::system::{self, MetaGroup};
 use crate::nats::witness_replicas::{self, StreamReplicaOnQuorumWitness};
-use crate::node::{ClusterView, EngineProbeResult, JetStreamLimits, SystemAccountEndpoint};
+use crate::node::{EngineProbeResult, JetStreamLimits, ProbedClusterState, SystemAccountEndpoint};
 
 /// Probes the cluster. `engine` is the latest probe result of the local engine, with its pid at that time.
 pub async fn observe_cluster(
@@ -17,8 +17,8 @@ pub async fn observe_cluster(
     monitor: &MonitoringClient,
     engine: Option<(&EngineProbeResult, u32)>,
     sys: Option<SystemAccountEndpoint>,
-    peers: &[PeerNode],
-) -> ClusterView {
+    peers: &[RegisteredNode],
+) -> ProbedClusterState {
     let local_engine = engine
         .filter(|(probe, _)| probe.varz.as_ref().is_ok_and(|varz| varz.server_name == probe.node.as_str()));
     let varz = local_engine.and_then(|(probe, _)| probe.varz.as_ref().ok());
@@ -47,7 +47,7 @@ pub async fn observe_cluster(
             };
         }
     }
-    ClusterView {
+    ProbedClusterState {
         responding_pid: local_engine.map(|(_, pid)| pid),
         version: varz.and_then(|varz| varz.version.parse().ok()),
         config_loaded_at,
@@ -66,7 +66,10 @@ fn meta_leader_name(jsz: &Jsz) -> Option<String> {
     (!leader.is_empty()).then(|| leader.clone())
 }
 
-async fn find_peer_with_leader(monitor: &MonitoringClient, peers: &[PeerNode]) -> Option<(String, String)> {
+async fn find_peer_with_leader(
+    monitor: &MonitoringClient,
+    peers: &[RegisteredNode],
+) -> Option<(String, String)> {
     let queries = peers.iter().map(|peer| async move {
         let addr = peer.monitor_addr();
         let leader = meta_leader_name(&monitor.jsz(addr).await.ok()?)?;
@@ -81,7 +84,7 @@ async fn find_peer_with_leader(monitor: &MonitoringClient, peers: &[PeerNode]) -
 /// the witness leads, because it has no monitoring port.
 async fn fetch_group_from_leader(
     monitor: &MonitoringClient,
-    peers: &[PeerNode],
+    peers: &[RegisteredNode],
     leader: &str,
 ) -> Option<MetaGroup> {
     let peer = peers.iter().find(|peer| peer.id.as_str() == leader)?;

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use crate::config::{AgentSettings, EngineKind};
 use crate::fault::{Fault, format_chain};
 use crate::nats::client::NatsClient;
-use crate::nats::monitor::{MonitoringClient, RequestError};
+use crate::nats::monitor::{MonitoringClient, NatsServerRequestError};
 use crate::nats::system;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
@@ -132,7 +132,7 @@ pub async fn restore_quorum(settings: &AgentSettings, record: &SharedClusterReco
         .with_remedy(remedy))
 }
 
-fn unreachable_fault(err: &RequestError) -> Fault {
+fn unreachable_fault(err: &NatsServerRequestError) -> Fault {
     Fault::new(Reason::NatsUnreachable, err.to_string())
 }
 

@@ -24,15 +24,15 @@ use crate::cluster::client_gate::ClientAdmissionGate;
 use crate::cluster::join_marker::{JoinMarkerFile, MetaGroupJoinPhase};
 use crate::config::{AgentSettings, EngineKind};
 use crate::engine::nats_server;
-use crate::engine::nimsforest::standby::EmbeddedNatsVersionLookup;
+use crate::engine::nimsforest::standby::EmbeddedNatsVersionResolver;
 use crate::engine::store::downgrade_guard::StoreDowngradeGuard;
-use crate::engine::store::{self, JetStreamStoreKind};
+use crate::engine::store::{self, JetStreamStoreContentKind};
 use crate::engine::version::BinaryVersionCache;
 use crate::fault::{Fault, format_chain};
 use crate::nats::quirks::needs_client_gate;
 use crate::nats::system::peer_id;
 use crate::share::mountinfo;
-use crate::state_file::{self, StateFile, StateFileContents};
+use crate::state_file::{self, AgentStateFile, AgentStateFileContents};
 use crate::supervisor::PreStartHook;
 
 mod verify;
@@ -65,19 +65,19 @@ pub(crate) struct ExpectedStoreIdentity {
     data_dir: PathBuf,
     /// The store's file system, if it was not the root file system.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    volume: Option<StoreVolume>,
+    volume: Option<StoreFilesystemMount>,
     /// Time at which the operator accepted the loss of the previous store.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     loss_accepted_at: Option<Timestamp>,
 }
 
-impl StateFileContents for ExpectedStoreIdentity {
+impl AgentStateFileContents for ExpectedStoreIdentity {
     const KIND: state_file::StateFileKind = state_file::StateFileKind::StoreIdentity;
 }
 
 /// A file system other than the root file system, as described by `mountinfo`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-struct StoreVolume {
+struct StoreFilesystemMount {
     mountpoint: PathBuf,
     source: String,
 }
@@ -86,7 +86,7 @@ struct StoreVolume {
 #[derive(Debug, Clone)]
 pub struct NodeStoreIdentityChecker {
     data_dir: PathBuf,
-    record_file: StateFile<ExpectedStoreIdentity>,
+    record_file: AgentStateFile<ExpectedStoreIdentity>,
     join_marker: JoinMarkerFile,
     forest: ForestId,
     node: NodeId,
@@ -101,7 +101,7 @@ pub fn engine_pre_start_hook(settings: &AgentSettings, versions: &BinaryVersionC
     let identity = NodeStoreIdentityChecker::new(settings);
     let downgrade_guard = StoreDowngradeGuard::for_engine(settings, versions);
     let embedded_version = (settings.engine.kind == EngineKind::Nimsforest)
-        .then(|| EmbeddedNatsVersionLookup::new(settings, versions));
+        .then(|| EmbeddedNatsVersionResolver::new(settings, versions));
     let config = settings.runtime_dir.join(nats_server::CONFIG_FILE_NAME);
     let gate = ClientAdmissionGate::new(settings);
     let versions = versions.clone();
@@ -127,7 +127,7 @@ impl NodeStoreIdentityChecker {
     pub fn new(settings: &AgentSettings) -> Self {
         Self {
             data_dir: settings.engine.data_dir.clone(),
-            record_file: StateFile::new(settings),
+            record_file: AgentStateFile::new(settings),
             join_marker: JoinMarkerFile::new(settings),
             forest: settings.forest.clone(),
             node: settings.node.clone(),
@@ -165,7 +165,7 @@ impl NodeStoreIdentityChecker {
                 .join_marker
                 .read()
                 .is_some_and(|marker| marker.phase == MetaGroupJoinPhase::Member),
-            listed_in_meta_group: store == JetStreamStoreKind::Empty || self.is_listed_in_meta_group(),
+            listed_in_meta_group: store == JetStreamStoreContentKind::Empty || self.is_listed_in_meta_group(),
             on_separate_volume: separate_volume(&self.data_dir).is_some(),
         }))
     }
@@ -354,7 +354,7 @@ fn read_marker_file(path: &Path) -> io::Result<Option<NodeStoreIdentityMarker>> 
 }
 
 /// Returns the file system that contains or would contain `dir`, unless it is the root file system.
-fn separate_volume(dir: &Path) -> Option<StoreVolume> {
+fn separate_volume(dir: &Path) -> Option<StoreFilesystemMount> {
     let existing_ancestor = dir.ancestors().find_map(|path| path.canonicalize().ok())?;
     let device = |path: &Path| fs::metadata(path).map(|metadata| metadata.dev()).ok();
     if device(&existing_ancestor) == device(Path::new("/")) {
@@ -363,8 +363,11 @@ fn separate_volume(dir: &Path) -> Option<StoreVolume> {
     let mounts = mountinfo::parse(&fs::read("/proc/self/mountinfo").unwrap_or_default());
     let mount = existing_ancestor.ancestors().find_map(|path| mountinfo::topmost(&mounts, path));
     Some(mount.map_or_else(
-        || StoreVolume { mountpoint: existing_ancestor.clone(), source: "a separate file system".to_owned() },
-        |mount| StoreVolume { mountpoint: mount.mountpoint.clone(), source: mount.source.clone() },
+        || StoreFilesystemMount {
+            mountpoint: existing_ancestor.clone(),
+            source: "a separate file system".to_owned(),
+        },
+        |mount| StoreFilesystemMount { mountpoint: mount.mountpoint.clone(), source: mount.source.clone() },
     ))
 }
 

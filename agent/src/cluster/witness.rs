@@ -8,11 +8,11 @@ use forest_core::cluster_record::{Credentials, SharedClusterRecord};
 use forest_core::reason::Reason;
 
 use crate::atomic_file::{FileError, allow_traversal};
-use crate::config::{AgentSettings, EngineKind, ServerBinarySettings};
+use crate::config::{AgentSettings, BinaryPathAndDownloadSource, EngineKind};
 use crate::engine::certificate::TlsFiles;
-use crate::engine::launch_spec::ServerLaunchSpec;
+use crate::engine::launch_spec::EngineOrWitnessLaunchSpec;
 use crate::engine::nats_config::{
-    NatsClusterConfig, NatsServerConfigInputs, NatsServerKind, RouteDialCredentials,
+    NatsClusterConfig, NatsServerConfigInputs, NatsServerRole, RouteDialCredentials,
 };
 use crate::engine::store::downgrade_guard::witness_stores_dir;
 use crate::engine::{nats_server, routes};
@@ -75,32 +75,32 @@ pub fn allow_store_traversal(settings: &AgentSettings) -> Result<(), FileError> 
 pub fn witness_binary(
     settings: &AgentSettings,
     path: Option<&std::ffi::OsStr>,
-) -> Result<ServerBinarySettings, Fault> {
+) -> Result<BinaryPathAndDownloadSource, Fault> {
     if settings.engine.kind == EngineKind::NatsServer {
         let binary = settings.witness.binary.clone().unwrap_or_else(|| settings.engine.binary.clone());
-        return Ok(ServerBinarySettings { path: binary, download: settings.witness.download.clone() });
+        return Ok(BinaryPathAndDownloadSource { path: binary, download: settings.witness.download.clone() });
     }
     let configured = settings.witness.configured_binary().or_else(|| settings.engine.server.clone());
     configured.map_or_else(|| find_nats_server_in_path(path), Ok)
 }
 
-/// Returns the binary of NimsForest's standby server. In order of preference, this is the configured one, the
-/// witness's, or the first `nats-server` in `path`.
+/// Returns the binary of the standby server, the nats-server that runs on a node while another node runs NimsForest.
+/// In order of preference, this is the configured one, the witness's, or the first `nats-server` in `path`.
 ///
 /// # Errors
 /// Fails with `no_witness` if there is none.
 pub fn standby_binary(
     settings: &AgentSettings,
     path: Option<&std::ffi::OsStr>,
-) -> Result<ServerBinarySettings, Fault> {
+) -> Result<BinaryPathAndDownloadSource, Fault> {
     let configured = settings.engine.server.clone().or_else(|| settings.witness.configured_binary());
     configured.map_or_else(|| find_nats_server_in_path(path), Ok)
 }
 
-fn find_nats_server_in_path(path: Option<&std::ffi::OsStr>) -> Result<ServerBinarySettings, Fault> {
+fn find_nats_server_in_path(path: Option<&std::ffi::OsStr>) -> Result<BinaryPathAndDownloadSource, Fault> {
     let dirs = path.map(|path| std::env::split_paths(path).collect::<Vec<_>>()).unwrap_or_default();
     let binary = dirs.iter().map(|dir| dir.join("nats-server")).find(|file| file.is_file());
-    binary.map(|path| ServerBinarySettings { path, download: None }).ok_or_else(|| {
+    binary.map(|path| BinaryPathAndDownloadSource { path, download: None }).ok_or_else(|| {
         Fault::new(Reason::NoWitness, "no nats-server found in PATH; NimsForest needs one for the witness")
             .with_remedy(
                 "install nats-server in PATH or set witness.binary; it must have the same minor version as \
@@ -123,14 +123,14 @@ pub struct QuorumWitnessLaunchInputs<'a> {
 
 impl QuorumWitnessLaunchInputs<'_> {
     /// Returns the launch spec for a nats-server cluster, where routes require the forest's password.
-    pub fn launch_spec_for_nats_server(&self, routes: &[SocketAddr]) -> ServerLaunchSpec {
+    pub fn launch_spec_for_nats_server(&self, routes: &[SocketAddr]) -> EngineOrWitnessLaunchSpec {
         let dial = routes::witness_dial_credentials(self.record);
         self.launch_spec(routes, Some((self.record.active_credentials().accept, &dial)))
     }
 
     /// Returns the launch spec for a NimsForest cluster, which is also named after the forest but has no route
     /// password.
-    pub fn launch_spec_for_nimsforest(&self, routes: &[SocketAddr]) -> ServerLaunchSpec {
+    pub fn launch_spec_for_nimsforest(&self, routes: &[SocketAddr]) -> EngineOrWitnessLaunchSpec {
         self.launch_spec(routes, None)
     }
 
@@ -138,12 +138,12 @@ impl QuorumWitnessLaunchInputs<'_> {
         &self,
         routes: &[SocketAddr],
         route: Option<(&Credentials, &[RouteDialCredentials<'_>])>,
-    ) -> ServerLaunchSpec {
+    ) -> EngineOrWitnessLaunchSpec {
         let listen = self.settings.witness_listen();
         let store_dir = store_dir(self.settings, self.name);
         let config = NatsServerConfigInputs {
             name: self.name,
-            role: NatsServerKind::Witness,
+            role: NatsServerRole::Witness,
             client_listen: listen.client,
             store_dir: &store_dir,
             limits: WITNESS_JETSTREAM_LIMITS,
@@ -163,6 +163,6 @@ impl QuorumWitnessLaunchInputs<'_> {
         let command = nats_server::command(self.binary, &config_path, &store_dir)
             .run_as(self.settings.engine.user.as_deref(), Some(&store_dir));
         let extra_files = self.tls.map(TlsFiles::files).unwrap_or_default();
-        ServerLaunchSpec { command, config: config.render(), config_path, extra_files }
+        EngineOrWitnessLaunchSpec { command, config: config.render(), config_path, extra_files }
     }
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use comfy_table::presets::NOTHING;
 use comfy_table::{Cell, Color, Table};
-use forest_core::health::{HealthCheck, HealthCheckName, HealthReport, HealthStatus};
+use forest_core::health::{HealthCheckName, HealthReport, HealthStatus, ReportedHealthCheckResult};
 use forest_core::reason::{Reason, ReceivedReasonCode};
 use serde::Serialize;
 use serde_json::json;
@@ -15,8 +15,8 @@ use super::preflight;
 use super::{CommandResult, ProcessEnv, block_on, status};
 use crate::cli::CommonArgs;
 use crate::config::{AgentSettings, EngineKind};
-use crate::engine::launch_spec::ServerLaunchSpec;
-use crate::engine::nats_config::{NatsServerConfigInputs, NatsServerKind};
+use crate::engine::launch_spec::EngineOrWitnessLaunchSpec;
+use crate::engine::nats_config::{NatsServerConfigInputs, NatsServerRole};
 use crate::engine::nats_server;
 use crate::engine::store::downgrade_guard::StoreDowngradeGuard;
 use crate::engine::version::BinaryVersionCache;
@@ -79,7 +79,7 @@ impl DryRunStepPrediction {
 
     /// Turns "would change" into a failure if the running agent has already tried the reconcile step and its health
     /// check reports an error. A dry run cannot detect, for example, that a server rejects the password.
-    fn account_for_agent_report(self, agent_check: Option<&HealthCheck>) -> Self {
+    fn account_for_agent_report(self, agent_check: Option<&ReportedHealthCheckResult>) -> Self {
         let failing_check =
             agent_check.filter(|check| check.status != HealthStatus::Pass).and_then(|check| {
                 let is_inconclusive = check.has_reason(Reason::Starting) || check.has_reason(Reason::Stale);
@@ -103,7 +103,7 @@ async fn fetch_agent_report(settings: &AgentSettings) -> Option<HealthReport> {
 }
 
 /// Returns whether an engine health check reports a problem with the engine's binary.
-fn is_binary_problem(check: &HealthCheck) -> bool {
+fn is_binary_problem(check: &ReportedHealthCheckResult) -> bool {
     let reasons = [Reason::DownloadFailed, Reason::DownloadSha256, Reason::EngineNotExecutable];
     reasons.iter().any(|reason| check.has_reason(*reason))
 }
@@ -197,7 +197,10 @@ fn blocked_prediction(
 }
 
 /// Returns the running agent's health check that corresponds to a reconcile step, if there is one.
-fn health_check_for_step(name: ReconcileStepName, report: &HealthReport) -> Option<&HealthCheck> {
+fn health_check_for_step(
+    name: ReconcileStepName,
+    report: &HealthReport,
+) -> Option<&ReportedHealthCheckResult> {
     let checks = &report.checks;
     match name {
         ReconcileStepName::Share => Some(&checks[HealthCheckName::ShareMounted]),
@@ -307,7 +310,7 @@ async fn validate_server_config(settings: &AgentSettings) -> Result<(), Fault> {
     let dir = tempfile::tempdir().map_err(|err| to_fault(&err))?;
     let config = NatsServerConfigInputs {
         name: settings.node.as_str(),
-        role: NatsServerKind::Engine {
+        role: NatsServerRole::Engine {
             monitor: settings.listen.monitor,
             accepts_streams: true,
             has_client_gate: false,
@@ -320,7 +323,7 @@ async fn validate_server_config(settings: &AgentSettings) -> Result<(), Fault> {
     let command = ChildCommand::new(&settings.engine.binary);
     let config_path = dir.path().join(nats_server::CONFIG_FILE_NAME);
     let launch_spec =
-        ServerLaunchSpec { command, config_path, config: config.render(), extra_files: Vec::new() };
+        EngineOrWitnessLaunchSpec { command, config_path, config: config.render(), extra_files: Vec::new() };
     launch_spec.write()?;
     nats_server::check_config(&launch_spec.command, &launch_spec.config_path).await
 }
@@ -361,7 +364,7 @@ mod tests {
 
     #[test]
     fn dry_run_predicts_failure_for_a_setup_step_that_the_running_agent_reports_as_failing() {
-        let check = |reason: Option<Reason>| HealthCheck {
+        let check = |reason: Option<Reason>| ReportedHealthCheckResult {
             status: if reason.is_some() { HealthStatus::Warn } else { HealthStatus::Pass },
             time: String::new(),
             observed_value: serde_json::Value::Null,

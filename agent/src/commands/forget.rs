@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use super::output::{print, print_json};
-use super::{CommandError, CommandResult, ProcessEnv, block_on, register, status};
+use super::{AgentCliCommandError, CommandResult, ProcessEnv, block_on, register, status};
 use crate::atomic_file::create_trusted_dir;
 use crate::cli::CommonArgs;
 use crate::cluster::rescue;
@@ -25,9 +25,9 @@ use crate::config::{AgentSettings, EngineKind};
 use crate::fault::Fault;
 use crate::health::client;
 use crate::nats::client::NatsClient;
-use crate::nats::evacuation::{StreamEvacuationStep, StreamStatus};
+use crate::nats::evacuation::{NextStreamEvacuationAction, StreamStatus};
 use crate::nats::jetstream::StreamListing;
-use crate::nats::monitor::{MonitoringClient, RequestError};
+use crate::nats::monitor::{MonitoringClient, NatsServerRequestError};
 use crate::nimsforest::streams::HOLDER_MANAGED_STREAMS;
 use crate::share::ShareDir;
 use crate::share::io_worker::IoWorker;
@@ -121,7 +121,7 @@ impl ForgetDeadNodeOutput {
 }
 
 impl ForgetDeadNodeCommand<'_> {
-    async fn run(self, io_worker: Arc<IoWorker>) -> Result<ForgetDeadNodeOutput, CommandError> {
+    async fn run(self, io_worker: Arc<IoWorker>) -> Result<ForgetDeadNodeOutput, AgentCliCommandError> {
         let dir = register::open_registry_dir(self.settings, io_worker, false).await?;
         let dir = dir
             .ok_or_else(|| Fault::new(Reason::RegistryMissing, "the registry directory no longer exists"))?;
@@ -168,7 +168,7 @@ impl ForgetDeadNodeCommand<'_> {
     async fn read_cluster_state(
         &self,
         dir: &ShareDir,
-    ) -> Result<(Registry, SharedClusterRecord), CommandError> {
+    ) -> Result<(Registry, SharedClusterRecord), AgentCliCommandError> {
         let snapshot = self.registrar.read(dir).await?.0;
         let registry = snapshot.map_err(|err| steps::read_fault(self.settings, &err))?.doc;
         let secrets = self.cluster_records.read_current(dir).await?;
@@ -196,7 +196,7 @@ impl ForgetDeadNodeCommand<'_> {
         &self,
         registry: &Registry,
         record: &SharedClusterRecord,
-    ) -> Result<(), CommandError> {
+    ) -> Result<(), AgentCliCommandError> {
         let Self { settings, node, .. } = self;
         if **node == settings.node {
             let message = format!("cannot forget {node}: it is the node that this command is running on");
@@ -209,7 +209,7 @@ impl ForgetDeadNodeCommand<'_> {
                 "{} {stage}, and only one node can be removed at a time; retry when it has finished",
                 leaving.node
             );
-            return Err(CommandError::new(Reason::Busy.code(), error));
+            return Err(AgentCliCommandError::new(Reason::Busy.code(), error));
         }
         let Some(entry) = self.registry_entry(registry) else {
             if record.leaving.is_some() {
@@ -249,7 +249,7 @@ impl ForgetDeadNodeCommand<'_> {
 
     /// Waits until the agents have removed the node and no stream is configured with more replicas than there are
     /// nodes. Returns the streams that were scaled down.
-    async fn wait_for_removal(&self, dir: &ShareDir) -> Result<BTreeSet<String>, CommandError> {
+    async fn wait_for_removal(&self, dir: &ShareDir) -> Result<BTreeSet<String>, AgentCliCommandError> {
         let deadline = Instant::now() + REMOVAL_TIMEOUT;
         let mut scaled_down = BTreeSet::new();
         let mut has_pending_streams = true;
@@ -299,7 +299,7 @@ impl ForgetDeadNodeCommand<'_> {
         &self,
         max_replicas: usize,
         scaled_down: &mut BTreeSet<String>,
-    ) -> Result<bool, RequestError> {
+    ) -> Result<bool, NatsServerRequestError> {
         let nats = NatsClient::connect(self.settings.listen.client, REQUEST_TIMEOUT).await?;
         let listing = nats.list_streams().await?;
         let mut has_pending_streams = !listing.leaderless.is_empty();
@@ -315,9 +315,9 @@ impl ForgetDeadNodeCommand<'_> {
             }
             let is_led_by_node = stream.leader.as_deref() == Some(self.node.as_str());
             let step = if is_led_by_node {
-                StreamEvacuationStep::StepDown
+                NextStreamEvacuationAction::StepDown
             } else {
-                StreamEvacuationStep::ScaleDown(max_replicas)
+                NextStreamEvacuationAction::ScaleDown(max_replicas)
             };
             // An old server may return an error and still apply the change. The next listing shows the real state.
             if nats.apply_evacuation_step(stream, &step, self.node.as_str(), &Value::Null).await.is_ok()

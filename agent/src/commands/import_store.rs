@@ -17,17 +17,17 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{Instant, sleep};
 
 use super::output::{print, print_diagnostic, print_json};
-use super::{CommandError, CommandResult, block_on, status};
+use super::{AgentCliCommandError, CommandResult, block_on, status};
 use crate::atomic_file::create_trusted_dir;
 use crate::cli::CommonArgs;
 use crate::config::{AgentSettings, EngineKind};
 use crate::engine::store;
 use crate::fault::{Fault, format_chain};
 use crate::nats::client::NatsClient;
-use crate::nats::monitor::RequestError;
+use crate::nats::monitor::NatsServerRequestError;
 use crate::store_import::journal::{
-    ImportedStream, MessageRange, SNAPSHOT_DIR_NAME, StoreImportJournal, StoreImportJournalFile,
-    StoreImportStage, StreamRestoreProgress,
+    MessageRange, SNAPSHOT_DIR_NAME, StoreImportJournal, StoreImportJournalFile, StoreImportStage,
+    StreamBeingImported, StreamRestoreStage,
 };
 use crate::store_import::plan::{ObservedStream, StoreImportAction, StoreImportInputs, next_import_action};
 use crate::store_import::snapshot;
@@ -73,9 +73,9 @@ pub(super) fn run(settings: &AgentSettings, common: &CommonArgs, leave_behind: &
 }
 
 /// Takes the lock that allows only one import at a time.
-fn acquire_import_lock(settings: &AgentSettings) -> Result<SingleInstanceLock, CommandError> {
+fn acquire_import_lock(settings: &AgentSettings) -> Result<SingleInstanceLock, AgentCliCommandError> {
     SingleInstanceLock::acquire(&settings.state_dir.join("store-import.lock")).map_err(|err| match err {
-        SingleInstanceLockError::Held { .. } => CommandError::new(
+        SingleInstanceLockError::Held { .. } => AgentCliCommandError::new(
             Reason::Busy.code(),
             anyhow!("another `forest-agent import-store` is already running: {err}"),
         ),
@@ -84,7 +84,7 @@ fn acquire_import_lock(settings: &AgentSettings) -> Result<SingleInstanceLock, C
 }
 
 /// Waits for SIGTERM or SIGINT. Handling them lets the temporary server stop together with the `import-store` command.
-async fn wait_for_interrupt() -> CommandError {
+async fn wait_for_interrupt() -> AgentCliCommandError {
     let wait = async {
         let mut term = signal(SignalKind::terminate())?;
         let mut int = signal(SignalKind::interrupt())?;
@@ -95,7 +95,7 @@ async fn wait_for_interrupt() -> CommandError {
         Ok(()) => anyhow!("import interrupted; run `forest-agent import-store` again to resume"),
         Err(err) => anyhow!("failed to install signal handlers: {err}"),
     };
-    CommandError::new(Reason::Interrupted.code(), cause)
+    AgentCliCommandError::new(Reason::Interrupted.code(), cause)
 }
 
 struct ImportStoreCommand<'a> {
@@ -113,7 +113,7 @@ impl ImportStoreCommand<'_> {
     }
 
     /// Runs the import of a standalone server's store to completion. Returns `None` if there is nothing to import.
-    async fn run(&self) -> Result<Option<StoreImportJournal>, CommandError> {
+    async fn run(&self) -> Result<Option<StoreImportJournal>, AgentCliCommandError> {
         let mut journal = self.journal_file.read()?;
         let streams = journal.iter().flat_map(|journal| &journal.streams);
         let mut unconfirmed: BTreeSet<_> =
@@ -162,13 +162,13 @@ impl ImportStoreCommand<'_> {
                 {
                     // Skip verifying the consumers, because clients that already write to the stream may have changed
                     // them.
-                    self.record_progress(journal, &name, StreamRestoreProgress::Restored)?;
+                    self.record_progress(journal, &name, StreamRestoreStage::Restored)?;
                 }
                 (StoreImportAction::RecordRestored(name), Some(journal), Some((_, observed)))
                     if unconfirmed.contains(&name) && has_no_consumers(observed, &name) =>
                 {
                     unconfirmed.remove(&name);
-                    self.record_progress(journal, &name, StreamRestoreProgress::RollingBack)?;
+                    self.record_progress(journal, &name, StreamRestoreStage::RollingBack)?;
                 }
                 (StoreImportAction::RecordRestored(name), Some(journal), Some((nats, _))) => {
                     self.verify_consumers(nats, journal, &name).await?;
@@ -191,11 +191,14 @@ impl ImportStoreCommand<'_> {
     }
 
     /// Removes the excluded streams from a store import that is already restoring streams.
-    fn drop_excluded_streams(&self, journal: Option<&mut StoreImportJournal>) -> Result<(), CommandError> {
+    fn drop_excluded_streams(
+        &self,
+        journal: Option<&mut StoreImportJournal>,
+    ) -> Result<(), AgentCliCommandError> {
         let Some(journal) = journal.filter(|journal| journal.stage == StoreImportStage::Restoring) else {
             return Ok(());
         };
-        let is_excluded = |stream: &ImportedStream| self.excluded.contains(&stream.name);
+        let is_excluded = |stream: &StreamBeingImported| self.excluded.contains(&stream.name);
         let names: Vec<_> = journal
             .streams
             .iter()
@@ -215,7 +218,7 @@ impl ImportStoreCommand<'_> {
         &self,
         action: &StoreImportAction,
         journal: Option<&StoreImportJournal>,
-    ) -> CommandError {
+    ) -> AgentCliCommandError {
         let store = self.settings.engine.data_dir.join("jetstream");
         let store = store.display();
         let fault = match action {
@@ -256,7 +259,7 @@ impl ImportStoreCommand<'_> {
         }
     }
 
-    fn sync_data_dir(&self) -> Result<(), CommandError> {
+    fn sync_data_dir(&self) -> Result<(), AgentCliCommandError> {
         let dir = &self.settings.engine.data_dir;
         let result = fs::File::open(dir).and_then(|dir| Ok(rustix::fs::syncfs(dir)?));
         result.map_err(|err| {
@@ -279,7 +282,7 @@ impl ImportStoreCommand<'_> {
     async fn wait_for_forest(
         &self,
         journal: &StoreImportJournal,
-    ) -> Result<(NatsClient, BTreeMap<String, ObservedStream>), CommandError> {
+    ) -> Result<(NatsClient, BTreeMap<String, ObservedStream>), AgentCliCommandError> {
         let names = journal.streams.iter().map(|stream| stream.name.clone()).collect();
         let deadline = Instant::now() + JOIN_TIMEOUT;
         let mut last_cause = String::new();
@@ -335,12 +338,12 @@ impl ImportStoreCommand<'_> {
         nats: &NatsClient,
         journal: &mut StoreImportJournal,
         name: &str,
-    ) -> Result<Option<(String, ObservedStream)>, CommandError> {
-        self.record_progress(journal, name, StreamRestoreProgress::Started)?;
+    ) -> Result<Option<(String, ObservedStream)>, AgentCliCommandError> {
+        self.record_progress(journal, name, StreamRestoreStage::Started)?;
         let Some(stream) = journal.streams.iter().find(|stream| stream.name == name) else { return Ok(None) };
         print_diagnostic(&format!("restoring stream {name}: {} messages", stream.range.messages));
         let restored = snapshot::restore_stream(nats, stream, &self.snapshot_dir()).await?;
-        verify_restored_range(stream, &restored).map_err(CommandError::from)?;
+        verify_restored_range(stream, &restored).map_err(AgentCliCommandError::from)?;
         self.verify_consumers(nats, journal, name).await?;
         Ok(Some((name.to_owned(), ObservedStream::Present { range: restored, consumers: BTreeSet::new() })))
     }
@@ -349,8 +352,8 @@ impl ImportStoreCommand<'_> {
         &self,
         journal: &mut StoreImportJournal,
         name: &str,
-        progress: StreamRestoreProgress,
-    ) -> Result<(), CommandError> {
+        progress: StreamRestoreStage,
+    ) -> Result<(), AgentCliCommandError> {
         for stream in journal.streams.iter_mut().filter(|stream| stream.name == name) {
             stream.progress = progress;
         }
@@ -365,7 +368,7 @@ impl ImportStoreCommand<'_> {
         journal: &StoreImportJournal,
         observed: &mut BTreeMap<String, ObservedStream>,
         name: &str,
-    ) -> Result<(), CommandError> {
+    ) -> Result<(), AgentCliCommandError> {
         print_diagnostic(&format!("the previous restore of stream {name} was interrupted"));
         let deadline = Instant::now() + RESTORE_SETTLE_TIMEOUT;
         let names = BTreeSet::from([name.to_owned()]);
@@ -391,7 +394,7 @@ impl ImportStoreCommand<'_> {
     }
 }
 
-fn request_error(err: &RequestError) -> CommandError {
+fn request_error(err: &NatsServerRequestError) -> AgentCliCommandError {
     Fault::new(Reason::StoreImportFailed, format_chain(err)).into()
 }
 
@@ -417,7 +420,7 @@ fn has_new_messages(
 
 /// Checks that the restored stream matches its entry in the import journal. A stream with `max_age` may have fewer
 /// messages, because some may have expired.
-fn verify_restored_range(stream: &ImportedStream, restored: &MessageRange) -> Result<(), Fault> {
+fn verify_restored_range(stream: &StreamBeingImported, restored: &MessageRange) -> Result<(), Fault> {
     let recorded = &stream.range;
     let has_max_age =
         stream.config.get("max_age").and_then(serde_json::Value::as_u64).is_some_and(|age| age > 0);

@@ -13,7 +13,7 @@ use serde_json::json;
 
 pub(super) use self::prerequisites::{HOME_PARENT_DIR, SYSUSERS_CONFIG_PATH};
 use super::output::{print, print_json};
-use super::{CommandError, CommandResult, ProcessEnv, preflight};
+use super::{AgentCliCommandError, CommandResult, ProcessEnv, preflight};
 use crate::cli::CommonArgs;
 use crate::config::AgentSettings;
 
@@ -27,10 +27,10 @@ pub(super) fn run(settings: &AgentSettings, common: &CommonArgs, environment: &P
     if !Path::new(SYSTEMD_RUNTIME_DIR).is_dir() {
         let message = "cannot install the units: systemd is not running (/run/systemd/system does not \
              exist); run `forest-agent run` under your own process supervisor";
-        return Err(CommandError::new("no_systemd", anyhow!(message)));
+        return Err(AgentCliCommandError::new("no_systemd", anyhow!(message)));
     }
-    let outcome =
-        install(settings, common, environment).map_err(|err| CommandError::new("install_failed", err))?;
+    let outcome = install(settings, common, environment)
+        .map_err(|err| AgentCliCommandError::new("install_failed", err))?;
     let path = format!("{UNIT_DIR}/{UNIT_NAME}");
     if common.json {
         print_json(

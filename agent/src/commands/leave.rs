@@ -11,11 +11,11 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use super::output::{print, print_diagnostic, print_json};
-use super::{CommandError, CommandResult, block_on, status};
+use super::{AgentCliCommandError, CommandResult, block_on, status};
 use crate::cli::CommonArgs;
 use crate::cluster::leave::request::{LeaveRequestFile, NodeLeaveRequest, NodeLeaveStatus};
 use crate::config::AgentSettings;
-use crate::engine::store::{self, JetStreamStoreKind};
+use crate::engine::store::{self, JetStreamStoreContentKind};
 use crate::removal_marker::RemovalMarker;
 
 /// Interval between polls of this node's progress in leaving the forest.
@@ -41,7 +41,7 @@ fn submit_request(
     settings: &AgentSettings,
     file: &LeaveRequestFile,
     force: bool,
-) -> Result<Option<String>, CommandError> {
+) -> Result<Option<String>, AgentCliCommandError> {
     let existing = file.read();
     let in_progress = existing.filter(|request| request.state == NodeLeaveStatus::Requested);
     if RemovalMarker::new(settings).read().is_some() && in_progress.is_none() {
@@ -60,7 +60,7 @@ fn submit_request(
 fn already_left_result(settings: &AgentSettings, file: &LeaveRequestFile) -> NodeLeaveRequest {
     let mut message = format!("{} has already left forest {}", settings.node, settings.forest);
     let request = file.read().unwrap_or_else(|| file.new_request(false));
-    if store::classify(&settings.engine.data_dir) != Ok(JetStreamStoreKind::Empty) {
+    if store::classify(&settings.engine.data_dir) != Ok(JetStreamStoreContentKind::Empty) {
         let dir = settings.engine.data_dir.display();
         message.push_str(&format!(
             "; the node was removed by other nodes, so the data in {dir} was not evacuated"
@@ -71,7 +71,7 @@ fn already_left_result(settings: &AgentSettings, file: &LeaveRequestFile) -> Nod
 
 /// Returns whether the node was evacuated and its store is still empty. If so, deleting the machine loses no data.
 fn is_evacuated(settings: &AgentSettings, request: &NodeLeaveRequest) -> bool {
-    request.evacuated && store::classify(&settings.engine.data_dir) == Ok(JetStreamStoreKind::Empty)
+    request.evacuated && store::classify(&settings.engine.data_dir) == Ok(JetStreamStoreContentKind::Empty)
 }
 
 /// Waits until the request to leave the forest has completed or been refused, and prints progress to stderr.
@@ -79,7 +79,7 @@ async fn wait_for_completion(
     settings: &AgentSettings,
     file: &LeaveRequestFile,
     request_id: &str,
-) -> Result<NodeLeaveRequest, CommandError> {
+) -> Result<NodeLeaveRequest, AgentCliCommandError> {
     let mut last_response_at = Instant::now();
     let mut last_progress = String::new();
     loop {
@@ -87,7 +87,7 @@ async fn wait_for_completion(
             Some(request) if request.request != request_id => {
                 let error =
                     anyhow!("the leave request in {} was replaced by another one", file.path().display());
-                return Err(CommandError::new(Reason::Busy.code(), error));
+                return Err(AgentCliCommandError::new(Reason::Busy.code(), error));
             }
             Some(request) if request.state != NodeLeaveStatus::Requested => return Ok(request),
             _ => {}

@@ -33,7 +33,7 @@ use forest_core::reason::Reason;
 use forest_core::registry::RegistryTimeouts;
 use serde_json::json;
 
-use crate::cli::{AgentCli, AgentCommand};
+use crate::cli::{AgentCli, AgentCliSubcommand};
 use crate::completion;
 use crate::config::{AgentSettings, ConfigError};
 use crate::engine::version::BinaryVersionCache;
@@ -124,14 +124,14 @@ impl ProcessEnv {
 #[must_use]
 pub fn run(cli: &AgentCli, environment: &ProcessEnv) -> ExitCode {
     let common = cli.command.common();
-    if let AgentCommand::Completions { shell, .. } = &cli.command {
+    if let AgentCliSubcommand::Completions { shell, .. } = &cli.command {
         return output::final_exit_code(print_completions(*shell, common.json));
     }
-    if let AgentCommand::Mount(common) = &cli.command {
+    if let AgentCliSubcommand::Mount(common) = &cli.command {
         return report_result(mount::run(common, environment), common.json);
     }
     // A new binary is checked before it is installed, when agent.yaml may not suit it yet.
-    if let AgentCommand::CheckState { state_dir: Some(state_dir), .. } = &cli.command {
+    if let AgentCliSubcommand::CheckState { state_dir: Some(state_dir), .. } = &cli.command {
         return report_result(check_state::run(state_dir, common.json), common.json);
     }
     let mut settings = match AgentSettings::load(&common.config) {
@@ -146,32 +146,36 @@ pub fn run(cli: &AgentCli, environment: &ProcessEnv) -> ExitCode {
     }
     let settings = Arc::new(settings);
     let result = match &cli.command {
-        AgentCommand::Run(common) => run::run(&settings, common, environment),
-        AgentCommand::Install(common) => install::run(&settings, common, environment),
-        AgentCommand::Uninstall { data, common } => uninstall::run(&settings, common, environment, *data),
-        AgentCommand::Rejoin(common) => rejoin::run(&settings, common, environment),
+        AgentCliSubcommand::Run(common) => run::run(&settings, common, environment),
+        AgentCliSubcommand::Install(common) => install::run(&settings, common, environment),
+        AgentCliSubcommand::Uninstall { data, common } => {
+            uninstall::run(&settings, common, environment, *data)
+        }
+        AgentCliSubcommand::Rejoin(common) => rejoin::run(&settings, common, environment),
         // These commands were handled above, before the settings were loaded.
-        AgentCommand::Completions { .. } | AgentCommand::Mount(_) => Ok(ExitCode::SUCCESS),
-        AgentCommand::Register { dry_run, common } => register::run(&settings, common, environment, *dry_run),
-        AgentCommand::Check(common) => check::run(&settings, common, environment),
-        AgentCommand::CheckState { common, .. } => check_state::run(&settings.state_dir, common.json),
-        AgentCommand::Forget { node, rescue, common } => {
+        AgentCliSubcommand::Completions { .. } | AgentCliSubcommand::Mount(_) => Ok(ExitCode::SUCCESS),
+        AgentCliSubcommand::Register { dry_run, common } => {
+            register::run(&settings, common, environment, *dry_run)
+        }
+        AgentCliSubcommand::Check(common) => check::run(&settings, common, environment),
+        AgentCliSubcommand::CheckState { common, .. } => check_state::run(&settings.state_dir, common.json),
+        AgentCliSubcommand::Forget { node, rescue, common } => {
             forget::run(&settings, common, environment, node, *rescue)
         }
-        AgentCommand::Restart { wait, accept_empty_store: true, common, .. } => {
+        AgentCliSubcommand::Restart { wait, accept_empty_store: true, common, .. } => {
             reset_store::run(&settings, common, *wait)
         }
-        AgentCommand::Restart { wait, downgrade, common, .. } => {
+        AgentCliSubcommand::Restart { wait, downgrade, common, .. } => {
             restart::run(&settings, common, *wait, *downgrade)
         }
-        AgentCommand::Promote { wait, common } => promote::run(&settings, common, *wait),
-        AgentCommand::Remount(common) => remount::run(&settings, common),
-        AgentCommand::Leave { force, common } => leave::run(&settings, common, *force),
-        AgentCommand::ImportStore { leave_behind, common } => {
+        AgentCliSubcommand::Promote { wait, common } => promote::run(&settings, common, *wait),
+        AgentCliSubcommand::Remount(common) => remount::run(&settings, common),
+        AgentCliSubcommand::Leave { force, common } => leave::run(&settings, common, *force),
+        AgentCliSubcommand::ImportStore { leave_behind, common } => {
             import_store::run(&settings, common, leave_behind)
         }
-        AgentCommand::Upgrade { args, common } => upgrade::run(&settings, common, environment, args),
-        AgentCommand::Status { wait, common } => status::run(&settings, common, environment, *wait),
+        AgentCliSubcommand::Upgrade { args, common } => upgrade::run(&settings, common, environment, args),
+        AgentCliSubcommand::Status { wait, common } => status::run(&settings, common, environment, *wait),
     };
     report_result(result, common.json)
 }
@@ -180,13 +184,13 @@ pub fn run(cli: &AgentCli, environment: &ProcessEnv) -> ExitCode {
 ///
 /// An unknown format exits with [`EXIT_CONFIG`], so that systemd does not restart the agent every second. The message
 /// includes the reason code because there is no /health to report it.
-fn require_readable_state(state_dir: &Path) -> Result<(), CommandError> {
+fn require_readable_state(state_dir: &Path) -> Result<(), AgentCliCommandError> {
     format::check(state_dir).map_err(|mut fault| {
         if fault.reason != Reason::StateFormat {
             return fault.into();
         }
         fault.message = format!("{}: {}", fault.reason, fault.message);
-        CommandError::from(fault).with_exit_code(EXIT_CONFIG)
+        AgentCliCommandError::from(fault).with_exit_code(EXIT_CONFIG)
     })
 }
 
@@ -231,13 +235,13 @@ fn report_config_error(err: &ConfigError, json: bool) -> ExitCode {
 
 /// A command's error, with its exit code and a stable reason code.
 #[derive(Debug)]
-struct CommandError {
+struct AgentCliCommandError {
     error: anyhow::Error,
     reason: String,
     exit_code: u8,
 }
 
-impl CommandError {
+impl AgentCliCommandError {
     fn new(reason: &str, error: impl Into<anyhow::Error>) -> Self {
         Self { error: error.into(), reason: reason.to_owned(), exit_code: 1 }
     }
@@ -248,14 +252,14 @@ impl CommandError {
     }
 }
 
-impl From<Fault> for CommandError {
+impl From<Fault> for AgentCliCommandError {
     fn from(fault: Fault) -> Self {
         let error = anyhow::anyhow!("{}; {}", fault.message, fault.remedy());
         Self::new(fault.reason.code(), error)
     }
 }
 
-impl From<crate::atomic_file::FileError> for CommandError {
+impl From<crate::atomic_file::FileError> for AgentCliCommandError {
     /// Converts an error on a file in `state_dir` or `runtime_dir`.
     fn from(err: crate::atomic_file::FileError) -> Self {
         let is_denied = err.source.kind() == std::io::ErrorKind::PermissionDenied;
@@ -265,12 +269,12 @@ impl From<crate::atomic_file::FileError> for CommandError {
 }
 
 /// Runs a future to completion on a new single-threaded runtime. Used by the short-lived commands.
-fn block_on<T>(future: impl Future<Output = T>) -> Result<T, CommandError> {
+fn block_on<T>(future: impl Future<Output = T>) -> Result<T, AgentCliCommandError> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    Ok(runtime.map_err(|err| CommandError::new("no_runtime", err))?.block_on(future))
+    Ok(runtime.map_err(|err| AgentCliCommandError::new("no_runtime", err))?.block_on(future))
 }
 
-type CommandResult = Result<ExitCode, CommandError>;
+type CommandResult = Result<ExitCode, AgentCliCommandError>;
 
 #[cfg(test)]
 mod tests {

@@ -12,13 +12,13 @@ use serde_json::json;
 use tokio::time::{Instant, sleep};
 
 use super::output::{print, print_diagnostic, print_json};
-use super::{CommandError, CommandResult, block_on, status};
+use super::{AgentCliCommandError, CommandResult, block_on, status};
 use crate::cli::CommonArgs;
 use crate::config::{AgentSettings, EngineKind};
 use crate::fault::Fault;
 use crate::nats::client::NatsClient;
 use crate::nats::evacuation::StreamStatus;
-use crate::nats::monitor::RequestError;
+use crate::nats::monitor::NatsServerRequestError;
 use crate::nimsforest::lease::stream::{LeaderLeaseStreamClient, NimsforestSwitchoverRequest};
 use crate::nimsforest::plan::MIN_NODES_FOR_FAILOVER;
 use crate::nimsforest::streams;
@@ -40,7 +40,10 @@ pub(super) fn run(settings: &AgentSettings, common: &CommonArgs, timeout: Durati
 }
 
 /// Moves NimsForest to this node and returns how long that took, or `None` if NimsForest already runs here.
-async fn promote(settings: &AgentSettings, timeout: Duration) -> Result<Option<Duration>, CommandError> {
+async fn promote(
+    settings: &AgentSettings,
+    timeout: Duration,
+) -> Result<Option<Duration>, AgentCliCommandError> {
     if settings.engine.kind != EngineKind::Nimsforest {
         let message = format!(
             "nothing to promote: forest {} uses nats-server, which runs on every node",
@@ -102,7 +105,7 @@ pub(super) fn is_nimsforest_active(report: &HealthReport) -> bool {
 /// is written.
 async fn check_promotable(settings: &AgentSettings) -> Result<LeaderLeaseStreamClient, Fault> {
     let local_node = settings.node.as_str();
-    let to_fault = |err: RequestError| {
+    let to_fault = |err: NatsServerRequestError| {
         let message = format!("failed to query NimsForest's streams, which may have lost quorum: {err}");
         Fault::new(Reason::JetstreamNoLeader, message)
     };
@@ -152,7 +155,7 @@ async fn timeout_error(
     lease_stream: &LeaderLeaseStreamClient,
     timeout: Duration,
     cause: Option<String>,
-) -> CommandError {
+) -> AgentCliCommandError {
     let local_node = settings.node.as_str();
     let holder = lease_stream.read_lease().await.ok().flatten().map(|current| current.lease.holder);
     let lease_status = match holder.as_deref() {
@@ -168,5 +171,5 @@ async fn timeout_error(
     let error = anyhow!(
         "timed out after {seconds} s waiting for NimsForest to run on {local_node}: {lease_status}{cause}"
     );
-    CommandError::new(Reason::NotHealthy.code(), error)
+    AgentCliCommandError::new(Reason::NotHealthy.code(), error)
 }

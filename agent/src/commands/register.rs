@@ -4,11 +4,11 @@ use std::process::ExitCode;
 use std::sync::Arc;
 
 use forest_core::reason::Reason;
-use forest_core::registry::{DocumentReadError, NodeRegistrationResult, Registry, SharedDocument, diff};
+use forest_core::registry::{ComputedNodeRegistration, DocumentReadError, Registry, SharedDocument, diff};
 use serde_json::{Value, json};
 
 use super::output::{print, print_json};
-use super::{CommandError, CommandResult, EXIT_CONFIG, ProcessEnv, block_on};
+use super::{AgentCliCommandError, CommandResult, EXIT_CONFIG, ProcessEnv, block_on};
 use crate::atomic_file::create_trusted_dir;
 use crate::cli::CommonArgs;
 use crate::config::AgentSettings;
@@ -102,7 +102,7 @@ pub(super) async fn open_registry_dir(
     settings: &AgentSettings,
     io_worker: Arc<IoWorker>,
     dry_run: bool,
-) -> Result<Option<Arc<ShareDir>>, CommandError> {
+) -> Result<Option<Arc<ShareDir>>, AgentCliCommandError> {
     let step = RegistryDirReconcileStep::new(settings, io_worker);
     for attempt in 0..2 {
         let outcome = step.check(crate::node::ObservedNodeState::default()).await;
@@ -128,7 +128,7 @@ async fn register(
     settings: &Arc<AgentSettings>,
     registrar: &NodeRegistrar,
     dir: Option<Arc<ShareDir>>,
-) -> Result<RegisterNodeOutput, CommandError> {
+) -> Result<RegisterNodeOutput, AgentCliCommandError> {
     let dir =
         dir.ok_or_else(|| Fault::new(Reason::RegistryMissing, "the registry directory no longer exists"))?;
     // This directory holds the lock that queues this host's registry writers.
@@ -159,7 +159,7 @@ async fn preview(
     settings: &Arc<AgentSettings>,
     registrar: &NodeRegistrar,
     dir: Option<&ShareDir>,
-) -> Result<RegisterNodeOutput, CommandError> {
+) -> Result<RegisterNodeOutput, AgentCliCommandError> {
     let (before, bytes) = match dir {
         Some(dir) => registry_or_empty(settings, registrar.read(dir).await?.0)?,
         None => (<Registry as SharedDocument>::empty(), Vec::new()),
@@ -173,7 +173,7 @@ async fn preview(
 fn preview_output(
     settings: &AgentSettings,
     bytes: &[u8],
-    change: NodeRegistrationResult,
+    change: ComputedNodeRegistration,
     address_explanation: String,
 ) -> RegisterNodeOutput {
     let after = change.registry.as_ref().map(SharedDocument::render);
@@ -195,7 +195,7 @@ fn preview_output(
 fn registry_or_empty(
     settings: &AgentSettings,
     read_result: Result<forest_core::registry::DocumentSnapshot<Registry>, DocumentReadError>,
-) -> Result<(Registry, Vec<u8>), CommandError> {
+) -> Result<(Registry, Vec<u8>), AgentCliCommandError> {
     match read_result {
         Ok(snapshot) => Ok((snapshot.doc, snapshot.bytes)),
         Err(DocumentReadError::Missing(_)) if settings.share.is_none() => {
@@ -207,8 +207,8 @@ fn registry_or_empty(
 
 /// Converts a fault to a command error. A permission error gets the configuration exit code, which signals that a retry
 /// will not help.
-fn to_command_error(fault: Fault) -> CommandError {
+fn to_command_error(fault: Fault) -> AgentCliCommandError {
     let is_denied = fault.remedy_override.as_deref() == Some(SUDO_REMEDY);
-    let error = CommandError::from(fault);
+    let error = AgentCliCommandError::from(fault);
     if is_denied { error.with_exit_code(EXIT_CONFIG) } else { error }
 }

@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use super::output::{print, print_json};
-use super::{CommandError, CommandResult, ProcessEnv, block_on, register, status};
+use super::{AgentCliCommandError, CommandResult, ProcessEnv, block_on, register, status};
 use crate::cli::CommonArgs;
 use crate::cluster::join_marker::JoinMarkerFile;
 use crate::cluster::leave::request::{LeaveRequestFile, NodeLeaveStatus};
@@ -57,7 +57,10 @@ pub(super) fn run(
 }
 
 /// Readmits this node to the forest. Returns `false` if it was never removed.
-async fn rejoin(settings: &Arc<AgentSettings>, environment: &ProcessEnv) -> Result<bool, CommandError> {
+async fn rejoin(
+    settings: &Arc<AgentSettings>,
+    environment: &ProcessEnv,
+) -> Result<bool, AgentCliCommandError> {
     // The daemon must be running: only it knows when the old engine has stopped, and only it starts the new one.
     status::fetch_report(settings).await?;
     let io_worker = Arc::new(IoWorker::new("registry-read"));
@@ -78,7 +81,7 @@ async fn rejoin(settings: &Arc<AgentSettings>, environment: &ProcessEnv) -> Resu
     }
     if is_tearing_down(settings, &registry) {
         let error = anyhow!("cannot rejoin: forest {forest} is being torn down");
-        return Err(CommandError::new(Reason::Removed.code(), error));
+        return Err(AgentCliCommandError::new(Reason::Removed.code(), error));
     }
     let deadline = Instant::now() + REJOIN_TIMEOUT;
     wait_for_engine_stop(settings, deadline).await?;
@@ -135,7 +138,10 @@ async fn is_removal_in_progress(
 }
 
 /// Waits until the node has left and its engine has stopped.
-async fn wait_for_engine_stop(settings: &AgentSettings, deadline: Instant) -> Result<(), CommandError> {
+async fn wait_for_engine_stop(
+    settings: &AgentSettings,
+    deadline: Instant,
+) -> Result<(), AgentCliCommandError> {
     let file = LeaveRequestFile::new(settings);
     loop {
         let is_leaving = file.read().is_some_and(|request| request.state == NodeLeaveStatus::Requested);
@@ -150,9 +156,9 @@ async fn wait_for_engine_stop(settings: &AgentSettings, deadline: Instant) -> Re
     }
 }
 
-async fn sleep_or_time_out(deadline: Instant, timeout_message: &str) -> Result<(), CommandError> {
+async fn sleep_or_time_out(deadline: Instant, timeout_message: &str) -> Result<(), AgentCliCommandError> {
     if Instant::now() >= deadline {
-        return Err(CommandError::new(Reason::Busy.code(), anyhow!("{timeout_message}")));
+        return Err(AgentCliCommandError::new(Reason::Busy.code(), anyhow!("{timeout_message}")));
     }
     tokio::time::sleep(POLL_INTERVAL).await;
     Ok(())

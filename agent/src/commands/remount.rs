@@ -19,7 +19,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 use super::output::{print, print_diagnostic, print_json};
-use super::{CommandError, CommandResult, block_on, upgrade};
+use super::{AgentCliCommandError, CommandResult, block_on, upgrade};
 use crate::atomic_file;
 use crate::cli::CommonArgs;
 use crate::config::{AgentSettings, ShareSettings};
@@ -63,7 +63,7 @@ pub(super) fn run(settings: &AgentSettings, common: &CommonArgs) -> CommandResul
         let new = RemountShareCommand { settings: &reloaded, config: &common.config, share: &share }
             .run(&account)
             .await?;
-        Ok::<_, CommandError>((share, new))
+        Ok::<_, AgentCliCommandError>((share, new))
     })??;
     if common.json {
         let source = format!("//{}/{}", bracket_ipv6(&new.host), new.path);
@@ -77,13 +77,13 @@ pub(super) fn run(settings: &AgentSettings, common: &CommonArgs) -> CommandResul
     Ok(ExitCode::SUCCESS)
 }
 
-fn read_account() -> Result<ShareAccount, CommandError> {
+fn read_account() -> Result<ShareAccount, AgentCliCommandError> {
     let usage_error = |message: String| {
         let error = anyhow!(
             "failed to read an account from standard input ({message}); expected {{\"source\": \
              \"//host/share\", \"username\": …, \"password\": …}}"
         );
-        CommandError::new(Reason::Usage.code(), error).with_exit_code(2)
+        AgentCliCommandError::new(Reason::Usage.code(), error).with_exit_code(2)
     };
     let mut text = String::new();
     std::io::stdin()
@@ -104,7 +104,7 @@ struct RemountShareCommand<'a> {
 }
 
 impl RemountShareCommand<'_> {
-    async fn run(&self, account: &ShareAccount) -> Result<ShareSettings, CommandError> {
+    async fn run(&self, account: &ShareAccount) -> Result<ShareSettings, AgentCliCommandError> {
         let password_file = self.password_file(&account.username)?;
         let text = fs::read_to_string(self.config)
             .map_err(|err| self.config_file_error("read", &err.to_string()))?;
@@ -136,7 +136,7 @@ impl RemountShareCommand<'_> {
 
     /// Returns the password file for `username`. Each account has its own file, so that replacing `agent.yaml` switches
     /// accounts atomically.
-    fn password_file(&self, username: &str) -> Result<PathBuf, CommandError> {
+    fn password_file(&self, username: &str) -> Result<PathBuf, AgentCliCommandError> {
         let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
         if username.is_empty() || username.starts_with('.') || !username.chars().all(is_allowed) {
             let message =
@@ -166,7 +166,7 @@ impl RemountShareCommand<'_> {
 
     /// Checks that the new share account gives access to a registry that contains this forest. Uses a temporary
     /// mountpoint, and first detaches anything that an earlier attempt left there.
-    async fn test_account(&self, new: &ShareSettings, password: &Secret) -> Result<(), CommandError> {
+    async fn test_account(&self, new: &ShareSettings, password: &Secret) -> Result<(), AgentCliCommandError> {
         let temp_path = |name: &str| self.settings.runtime_dir.join(name);
         let mountpoint = temp_path("share.trial");
         let password_file = temp_path("share.trial.password");
@@ -188,7 +188,7 @@ impl RemountShareCommand<'_> {
         result
     }
 
-    async fn check_registry_has_forest(&self, mountpoint: &Path) -> Result<(), CommandError> {
+    async fn check_registry_has_forest(&self, mountpoint: &Path) -> Result<(), AgentCliCommandError> {
         let relative_path = self.settings.registry.strip_prefix(&self.share.mountpoint);
         let path = mountpoint.join(relative_path.unwrap_or(Path::new("registry.json")));
         let read = timeout(REGISTRY_READ_TIMEOUT, spawn_blocking(move || fs::read(path))).await;
@@ -209,7 +209,7 @@ impl RemountShareCommand<'_> {
         }
     }
 
-    fn config_file_error(&self, operation: &str, message: &str) -> CommandError {
+    fn config_file_error(&self, operation: &str, message: &str) -> AgentCliCommandError {
         command_error(
             Reason::NotSupported,
             &format!("failed to {operation} {}: {message}", self.config.display()),
@@ -219,7 +219,7 @@ impl RemountShareCommand<'_> {
 
 /// Replaces the share's mount. The old one is detached even if it hangs, and files that are open on it stay open.
 /// Retries, because the mount helper may just have read the old `agent.yaml` and mounted the old share again.
-async fn replace_mount(new: &ShareSettings) -> Result<(), CommandError> {
+async fn replace_mount(new: &ShareSettings) -> Result<(), AgentCliCommandError> {
     let step = ShareMountStep::new(new.clone());
     for _ in 0..MAX_MOUNT_ATTEMPTS {
         step.detach_all().await?;
@@ -266,8 +266,8 @@ fn bracket_ipv6(host: &str) -> String {
     if host.contains(':') { format!("[{host}]") } else { host.to_owned() }
 }
 
-fn command_error(reason: Reason, message: &str) -> CommandError {
-    CommandError::new(reason.code(), anyhow!("{message}"))
+fn command_error(reason: Reason, message: &str) -> AgentCliCommandError {
+    AgentCliCommandError::new(reason.code(), anyhow!("{message}"))
 }
 
 #[cfg(test)]

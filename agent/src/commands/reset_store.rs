@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep};
 
 use super::output::{print, print_diagnostic, print_json};
 use super::restart::{format_json, format_text, wait_until_healthy};
-use super::{CommandError, CommandResult, block_on, status};
+use super::{AgentCliCommandError, CommandResult, block_on, status};
 use crate::cli::CommonArgs;
 use crate::cluster::store_identity::NodeStoreIdentityChecker;
 use crate::config::AgentSettings;
@@ -49,7 +49,7 @@ pub(super) fn run(settings: &AgentSettings, common: &CommonArgs, timeout: Durati
 async fn reset_store(
     settings: &AgentSettings,
     timeout: Duration,
-) -> Result<(HealthReport, Vec<String>), CommandError> {
+) -> Result<(HealthReport, Vec<String>), AgentCliCommandError> {
     let store_identity = NodeStoreIdentityChecker::new(settings);
     let deadline = Instant::now() + timeout;
     let report = status::fetch_report(settings).await?;
@@ -90,7 +90,7 @@ async fn reset_store(
 async fn is_any_peer_reachable(
     settings: &AgentSettings,
     report: &HealthReport,
-) -> Result<bool, CommandError> {
+) -> Result<bool, AgentCliCommandError> {
     let has_reachable_peer = |report: &HealthReport| {
         report.checks[HealthCheckName::PeersReachable].peers.iter().flatten().any(|peer| peer.tcp)
     };
@@ -108,8 +108,8 @@ async fn is_any_peer_reachable(
 async fn find_lost_streams(
     settings: &AgentSettings,
     accepted_at: Timestamp,
-) -> Result<Vec<String>, CommandError> {
-    let to_error = |err: anyhow::Error| CommandError::new(Reason::NatsUnreachable.code(), err);
+) -> Result<Vec<String>, AgentCliCommandError> {
+    let to_error = |err: anyhow::Error| AgentCliCommandError::new(Reason::NatsUnreachable.code(), err);
     let monitor = MonitoringClient::new(REQUEST_TIMEOUT).map_err(|err| to_error(err.into()))?;
     let mut lost_streams = Vec::new();
     let mut stable_polls = 0;

@@ -12,7 +12,7 @@ use tokio::time::Instant;
 
 use super::output::{print, print_diagnostic, print_json};
 use super::switchover::switch_over;
-use super::{CommandError, CommandResult, block_on, status};
+use super::{AgentCliCommandError, CommandResult, block_on, status};
 use crate::cli::CommonArgs;
 use crate::cluster::leader_transfer::{self, LeaderTransferOutcome};
 use crate::config::{AgentSettings, EngineKind};
@@ -58,7 +58,7 @@ pub(super) async fn restart(
     settings: &AgentSettings,
     timeout: Duration,
     downgrade: bool,
-) -> Result<HealthReport, CommandError> {
+) -> Result<HealthReport, AgentCliCommandError> {
     let file = RestartRequestFile::new(settings);
     let deadline = Instant::now() + timeout;
     let mut previous = status::fetch_report(settings).await?;
@@ -69,7 +69,7 @@ pub(super) async fn restart(
     }
     if file.read().is_none() {
         let not_running = || {
-            CommandError::new(
+            AgentCliCommandError::new(
                 Reason::EngineStarting.code(),
                 anyhow!("cannot restart the engine: it is not running"),
             )
@@ -100,7 +100,7 @@ pub(super) async fn wait_until_healthy(
     previous: &HealthReport,
     deadline: Instant,
     has_restarted: impl Fn() -> bool,
-) -> Result<HealthReport, CommandError> {
+) -> Result<HealthReport, AgentCliCommandError> {
     let start = Instant::now();
     let stabilize_delay = if settings.engine.kind == EngineKind::Nimsforest {
         NIMSFOREST_STABILIZE_DELAY
@@ -136,7 +136,7 @@ pub(super) async fn wait_until_healthy(
     let cause = cause.map_or_else(|| "the restart is still in progress".to_owned(), |(_, message)| message);
     let error =
         anyhow!("engine still unhealthy {} s after the restart request: {cause}", start.elapsed().as_secs());
-    Err(CommandError::new(Reason::NotHealthy.code(), error))
+    Err(AgentCliCommandError::new(Reason::NotHealthy.code(), error))
 }
 
 fn is_engine_healthy(report: &HealthReport) -> bool {

@@ -12,10 +12,10 @@ use futures::FutureExt;
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
-use super::{CommandError, CommandResult, ProcessEnv};
+use super::{AgentCliCommandError, CommandResult, ProcessEnv};
 use crate::atomic_file::{allow_traversal, create_trusted_dir};
 use crate::cli::CommonArgs;
-use crate::cluster::health_fanout::HealthFanout;
+use crate::cluster::health_fanout::NatsHealthReportExchange;
 use crate::cluster::{client_gate, store_identity, witness};
 use crate::config::{AgentSettings, EngineKind};
 use crate::engine::version::BinaryVersionCache;
@@ -24,13 +24,13 @@ use crate::event_log;
 use crate::fault::{Fault, SUDO_REMEDY, format_chain};
 use crate::health::HealthServer;
 use crate::nimsforest::controller;
-use crate::nimsforest::proxy::ClientProxy;
+use crate::nimsforest::proxy::NimsforestClientTcpProxy;
 use crate::node::{
     CheckResults, EngineStatusSnapshot, FailoverStatusReceiver, HealthCheckResult, NimsforestFailoverStatus,
     NodeStatusSnapshot, ObservedNodeState, ReconcileStatsByStep, RegistrySnapshot, SecretsSnapshot,
 };
 use crate::poll_schedule::idle_poll_interval;
-use crate::reconciler::{ChildSupervisors, Reconciler, ReconcilerDeps, ReloadCheck, ShutdownMode};
+use crate::reconciler::{AgentStopOrReload, ChildSupervisors, Reconciler, ReconcilerDeps, ReloadCheck};
 use crate::registry_watcher::RegistryWatcher;
 use crate::signals::{BlockedSignals, StopOrReloadSignal, exec_replace};
 use crate::state_file::format;
@@ -58,7 +58,7 @@ pub(super) fn run(
     environment: &ProcessEnv,
 ) -> CommandResult {
     // Block signals before any other thread exists and before any slow work.
-    let signals = BlockedSignals::block().map_err(|err| CommandError::new("no_signals", err))?;
+    let signals = BlockedSignals::block().map_err(|err| AgentCliCommandError::new("no_signals", err))?;
     logging::init(&environment.log);
     for dir in [&settings.state_dir, &settings.runtime_dir] {
         create_trusted_dir(dir)?;
@@ -78,16 +78,16 @@ pub(super) fn run(
         let mut runtime = tokio::runtime::Builder::new_multi_thread();
         let runtime =
             runtime.worker_threads(2).thread_keep_alive(BLOCKING_THREAD_IDLE_TIMEOUT).enable_all().build();
-        let runtime = runtime.map_err(|err| CommandError::new("no_runtime", err))?;
+        let runtime = runtime.map_err(|err| AgentCliCommandError::new("no_runtime", err))?;
         let shutdown_mode = runtime.block_on(serve(Arc::clone(settings), common, environment, &signals));
         // A thread that is blocked on the share must not delay the shutdown.
         runtime.shutdown_background();
         match shutdown_mode? {
-            ShutdownMode::Stop => return Ok(ExitCode::SUCCESS),
+            AgentStopOrReload::Stop => return Ok(ExitCode::SUCCESS),
             // A stop request arrived too late for the reconciler. Loop again to adopt the children and stop them.
-            ShutdownMode::Reload if signals.is_stop_requested() => {}
+            AgentStopOrReload::Reload if signals.is_stop_requested() => {}
             // The exec returns only on failure. This agent then continues with the same children.
-            ShutdownMode::Reload => tracing::error!(
+            AgentStopOrReload::Reload => tracing::error!(
                 err = reexec(&lock, environment),
                 "failed to re-exec the agent; the current agent keeps running"
             ),
@@ -95,7 +95,7 @@ pub(super) fn run(
     }
 }
 
-fn acquire_instance_lock(path: &Path) -> Result<SingleInstanceLock, CommandError> {
+fn acquire_instance_lock(path: &Path) -> Result<SingleInstanceLock, AgentCliCommandError> {
     let result = match SingleInstanceLock::from_inherited(path) {
         Ok(Some(lock)) => {
             tracing::info!(
@@ -115,7 +115,7 @@ fn acquire_instance_lock(path: &Path) -> Result<SingleInstanceLock, CommandError
         }
         let error =
             anyhow::anyhow!("another agent is already running with this state_dir: {}", format_chain(&err));
-        CommandError::new("already_running", error)
+        AgentCliCommandError::new("already_running", error)
     })
 }
 
@@ -138,13 +138,13 @@ async fn serve(
     common: &CommonArgs,
     environment: &ProcessEnv,
     signals: &BlockedSignals,
-) -> Result<ShutdownMode, CommandError> {
+) -> Result<AgentStopOrReload, AgentCliCommandError> {
     let (signal_tx, signal_requests) = mpsc::unbounded_channel();
     if signals.is_stop_requested() {
         // The send cannot fail, because the receiver is still in scope.
         let _ = signal_tx.send(StopOrReloadSignal::Stop);
     }
-    let listener = signals.listen(signal_tx).map_err(|err| CommandError::new("no_signals", err))?;
+    let listener = signals.listen(signal_tx).map_err(|err| AgentCliCommandError::new("no_signals", err))?;
     let stop = CancellationToken::new();
     // This also creates the instance id, which identifies the installation to other nodes and to local commands.
     let factory =
@@ -179,7 +179,8 @@ async fn serve(
         stop.clone(),
     ));
     let shared_observed_rx = observed_rx.clone();
-    let health_fanout = HealthFanout::new(Arc::clone(&settings), observed_rx.clone(), snapshot_rx.clone());
+    let health_fanout =
+        NatsHealthReportExchange::new(Arc::clone(&settings), observed_rx.clone(), snapshot_rx.clone());
     let health_responder_task = tokio::spawn(health_fanout.clone().serve_requests());
     let certificate_file = certificate::cert_path(&settings);
     let server = HealthServer::start(
@@ -191,7 +192,7 @@ async fn serve(
     );
     let (engine_pid_tx, engine_pid_rx) = watch::channel(None);
     let (probe_tx, probe_results) = mpsc::channel(4);
-    let proxy_errors = proxy.as_ref().map(ClientProxy::listen_error);
+    let proxy_errors = proxy.as_ref().map(NimsforestClientTcpProxy::listen_error);
     let status = children.engine.status();
     let prober = tokio::spawn(probe::run(
         Arc::clone(&settings),
@@ -202,7 +203,7 @@ async fn serve(
         proxy_errors,
     ));
     let (_registry_watcher, registry_changes) =
-        RegistryWatcher::start(&settings).map_err(|err| CommandError::new("no_thread", err))?;
+        RegistryWatcher::start(&settings).map_err(|err| AgentCliCommandError::new("no_thread", err))?;
     let (desired_tx, desired_runs) = mpsc::unbounded_channel();
     let step_deps = environment.step_deps(cache, &versions);
     let (steps, registry_updates) = steps::for_daemon(&settings, step_deps, &desired_tx);
@@ -252,12 +253,12 @@ fn start_client_proxy(
     settings: &AgentSettings,
     snapshot_rx: &watch::Receiver<Arc<NodeStatusSnapshot>>,
     stop: &CancellationToken,
-) -> Result<Option<ClientProxy>, CommandError> {
+) -> Result<Option<NimsforestClientTcpProxy>, AgentCliCommandError> {
     if settings.engine.kind != EngineKind::Nimsforest {
         return Ok(None);
     }
-    let result = ClientProxy::start(settings.listen.client, snapshot_rx.clone(), stop.clone());
-    result.map(Some).map_err(|err| CommandError::new("no_thread", err))
+    let result = NimsforestClientTcpProxy::start(settings.listen.client, snapshot_rx.clone(), stop.clone());
+    result.map(Some).map_err(|err| AgentCliCommandError::new("no_thread", err))
 }
 
 /// Builds the log filter. The redactions are set up before any line is read, so that secrets passed to an adopted

@@ -7,14 +7,16 @@ use std::time::Duration;
 use anyhow::anyhow;
 use comfy_table::presets::NOTHING;
 use comfy_table::{Attribute, Cell, Color, Table};
-use forest_core::health::{CertificateReport, HealthCheck, HealthReport, HealthStatus, NimsforestRole};
+use forest_core::health::{
+    CertificateReport, HealthReport, HealthStatus, NimsforestRole, ReportedHealthCheckResult,
+};
 use forest_core::reason::Reason;
 use forest_core::registry::SingleInstanceLock;
 use serde_json::Value;
 use tokio::time::Instant;
 
 use super::output::{print, print_json, should_use_colour};
-use super::{CommandError, CommandResult, ProcessEnv, block_on};
+use super::{AgentCliCommandError, CommandResult, ProcessEnv, block_on};
 use crate::cli::CommonArgs;
 use crate::config::AgentSettings;
 use crate::health::client::{self, AgentIdentity, AgentRequestError};
@@ -34,7 +36,8 @@ pub(super) fn run(
     let report = block_on(wait_for_passing_report(settings, wait.unwrap_or_default()))??;
     if common.json {
         print_json(
-            &serde_json::to_value(&report).map_err(|err| CommandError::new(Reason::NoAgent.code(), err))?,
+            &serde_json::to_value(&report)
+                .map_err(|err| AgentCliCommandError::new(Reason::NoAgent.code(), err))?,
         );
     } else {
         print(&render(&report, should_use_colour(environment)));
@@ -47,7 +50,7 @@ pub(super) fn run(
 async fn wait_for_passing_report(
     settings: &AgentSettings,
     wait: Duration,
-) -> Result<HealthReport, CommandError> {
+) -> Result<HealthReport, AgentCliCommandError> {
     let mut progress = HealthWaitProgressTracker { last_progress_at: Instant::now(), most_passing: 0 };
     loop {
         let result = fetch_report_once(settings).await;
@@ -85,7 +88,7 @@ fn count_passing_checks(report: &HealthReport) -> usize {
 
 /// Returns the health report of the agent that runs with these settings. Retries for a while if the agent holds its
 /// lock but does not respond.
-pub(super) async fn fetch_report(settings: &AgentSettings) -> Result<HealthReport, CommandError> {
+pub(super) async fn fetch_report(settings: &AgentSettings) -> Result<HealthReport, AgentCliCommandError> {
     let start = Instant::now();
     let lock = settings.state_dir.join("agent.lock");
     loop {
@@ -103,11 +106,13 @@ pub(super) async fn fetch_report(settings: &AgentSettings) -> Result<HealthRepor
 }
 
 /// Returns the local agent's health report without retrying. Fails if a different agent instance responds.
-pub(super) async fn fetch_report_once(settings: &AgentSettings) -> Result<HealthReport, CommandError> {
+pub(super) async fn fetch_report_once(
+    settings: &AgentSettings,
+) -> Result<HealthReport, AgentCliCommandError> {
     let address = client::local_address(settings.listen.health);
     let to_error = |err: AgentRequestError| {
         let hint = "check `systemctl status forest-agent`, or start the agent with `forest-agent run`";
-        CommandError::new(Reason::NoAgent.code(), anyhow!("{err}; {hint}"))
+        AgentCliCommandError::new(Reason::NoAgent.code(), anyhow!("{err}; {hint}"))
     };
     let identity = client::fetch_identity(address).await.map_err(to_error)?;
     if identity.instance != steps::instance_digest(&settings.state_dir) {
@@ -116,13 +121,13 @@ pub(super) async fn fetch_report_once(settings: &AgentSettings) -> Result<Health
     client::fetch_health(address).await.map_err(to_error)
 }
 
-fn wrong_agent_error(address: SocketAddr, identity: &AgentIdentity) -> CommandError {
+fn wrong_agent_error(address: SocketAddr, identity: &AgentIdentity) -> AgentCliCommandError {
     let AgentIdentity { forest_id, node_id, instance, .. } = identity;
     let error = anyhow!(
         "a different agent is listening at {address}: {node_id} of forest {forest_id} (instance \
          {instance}); pass its agent.yaml with --config, or set another port in `listen.health`"
     );
-    CommandError::new("other_agent", error)
+    AgentCliCommandError::new("other_agent", error)
 }
 
 /// Formats the health report as a headline and a table of checks, followed by the engine's log tail if the node is not
@@ -210,14 +215,14 @@ fn engine_line(report: &HealthReport) -> String {
     line
 }
 
-fn format_check_output(check: &HealthCheck) -> String {
+fn format_check_output(check: &ReportedHealthCheckResult) -> String {
     match &check.reason {
         Some(reason) => format!("[{reason}] {}", check.output),
         None => check.output.clone(),
     }
 }
 
-fn format_observed_value(check: &HealthCheck) -> String {
+fn format_observed_value(check: &ReportedHealthCheckResult) -> String {
     match &check.observed_value {
         Value::Null => String::new(),
         value if check.observed_unit == "pid" => format!("pid {value}"),

@@ -14,7 +14,7 @@ use crate::config::AgentSettings;
 use crate::health::client;
 use crate::nats::client::NatsClient;
 use crate::nimsforest::lease::stream::{LeaderLeaseStreamClient, NimsforestSwitchoverRequest};
-use crate::nimsforest::streams::{self, HOLDER_MANAGED_STREAMS, NimsforestStreams};
+use crate::nimsforest::streams::{self, HOLDER_MANAGED_STREAMS, NimsforestStreamAndConsumerState};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -95,7 +95,7 @@ async fn find_successor(settings: &AgentSettings) -> SwitchoverTargetSearchResul
 }
 
 /// Returns the first other node that has a current replica of every NimsForest stream.
-fn select_successor(stream_state: &NimsforestStreams, local_node: &str) -> Option<String> {
+fn select_successor(stream_state: &NimsforestStreamAndConsumerState, local_node: &str) -> Option<String> {
     let has_all_replicas = |node: &String| {
         let has_current_replica = |stream: &&_| streams::has_current_replica_on(stream, node);
         stream_state.streams.len() == HOLDER_MANAGED_STREAMS.len()
@@ -126,9 +126,9 @@ mod tests {
                 followers: replicas.iter().map(|(node, current)| ((*node).to_owned(), *current)).collect(),
                 ..StreamStatus::default()
             };
-            NimsforestStreams {
+            NimsforestStreamAndConsumerState {
                 streams: HOLDER_MANAGED_STREAMS.map(stream).to_vec(),
-                ..NimsforestStreams::default()
+                ..NimsforestStreamAndConsumerState::default()
             }
         };
         assert_eq!(
@@ -140,6 +140,6 @@ mod tests {
             Some("n3")
         );
         assert_eq!(select_successor(&stream_state([("n2", false), ("n3", false)]), "n1"), None);
-        assert_eq!(select_successor(&NimsforestStreams::default(), "n1"), None);
+        assert_eq!(select_successor(&NimsforestStreamAndConsumerState::default(), "n1"), None);
     }
 }

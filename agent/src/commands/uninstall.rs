@@ -14,7 +14,7 @@ use serde_json::json;
 
 use super::install::{HOME_PARENT_DIR, SYSTEMD_RUNTIME_DIR, SYSUSERS_CONFIG_PATH, UNIT_DIR, systemctl, unit};
 use super::output::{print, print_json};
-use super::{CommandError, CommandResult, ProcessEnv, block_on};
+use super::{AgentCliCommandError, CommandResult, ProcessEnv, block_on};
 use crate::cli::CommonArgs;
 use crate::config::AgentSettings;
 use crate::fault::{Fault, SUDO_REMEDY, format_chain};
@@ -93,7 +93,7 @@ pub(super) fn run(
         }
     }
     let mut report = UninstallReport { config: common.config.clone(), ..UninstallReport::default() };
-    remove_units(&mut report).map_err(|err| CommandError::new("uninstall_failed", err))?;
+    remove_units(&mut report).map_err(|err| AgentCliCommandError::new("uninstall_failed", err))?;
     block_on(stop_orphaned_children(settings, environment))??;
     let tools = Arc::new(SystemFirewallTools::new(environment.search_path()));
     let firewall = block_on(remove_firewall_rules(settings, tools))?;
@@ -143,7 +143,7 @@ fn remove_units(report: &mut UninstallReport) -> anyhow::Result<()> {
 async fn stop_orphaned_children(
     settings: &AgentSettings,
     environment: &ProcessEnv,
-) -> Result<(), CommandError> {
+) -> Result<(), AgentCliCommandError> {
     let lock = settings.state_dir.join("agent.lock");
     // Without the lock file, no agent has ever run here.
     if !lock.exists() {
@@ -151,7 +151,7 @@ async fn stop_orphaned_children(
     }
     let _lock = SingleInstanceLock::acquire(&lock).map_err(|err| {
         let message = "an agent is running outside systemd";
-        CommandError::new(
+        AgentCliCommandError::new(
             "already_running",
             anyhow!("{message}: {}; stop that agent and run this command again", format_chain(&err)),
         )
@@ -228,7 +228,7 @@ impl UninstallReport {
                 "{}; everything else was removed, so fix the cause and run this command again",
                 failed.join("; ")
             );
-            return Err(CommandError::new("uninstall_failed", error));
+            return Err(AgentCliCommandError::new("uninstall_failed", error));
         }
         if common.json {
             print_json(&json!({"removed": removed, "kept": kept}));

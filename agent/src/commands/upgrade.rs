@@ -21,10 +21,10 @@ use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::output::{print, print_diagnostic, print_json};
-use super::{CommandError, CommandResult, ProcessEnv, block_on, restart, status};
+use super::{AgentCliCommandError, CommandResult, ProcessEnv, block_on, restart, status};
 use crate::atomic_file;
 use crate::cli::{CommonArgs, UpgradeArgs};
-use crate::config::{AgentSettings, DownloadSource};
+use crate::config::{AgentSettings, BinaryDownloadUrlAndDigest};
 use crate::engine::binary::{BinaryInspectionResult, BinaryInspector};
 use crate::engine::download::{DownloadLimits, copy, fetch_http, file_path};
 use crate::engine::store::downgrade_guard::StoreDowngradeGuard;
@@ -46,8 +46,11 @@ pub(super) fn run(
     environment: &ProcessEnv,
     args: &UpgradeArgs,
 ) -> CommandResult {
-    let upgrade =
-        UpgradeCommand { settings, config: &common.config, executable: environment.executable.as_deref() };
+    let upgrade = NodeBinariesUpgradeCommand {
+        settings,
+        config: &common.config,
+        executable: environment.executable.as_deref(),
+    };
     let report = block_on(async {
         let _lock = acquire_upgrade_lock(settings, args.wait).await?;
         upgrade.run(args).await
@@ -75,7 +78,7 @@ pub(super) fn run(
 pub(super) async fn acquire_upgrade_lock(
     settings: &AgentSettings,
     wait: Duration,
-) -> Result<SingleInstanceLock, CommandError> {
+) -> Result<SingleInstanceLock, AgentCliCommandError> {
     let deadline = Instant::now() + wait;
     loop {
         match SingleInstanceLock::acquire(&settings.state_dir.join("upgrade.lock")) {
@@ -85,7 +88,7 @@ pub(super) async fn acquire_upgrade_lock(
             }
             Err(err @ SingleInstanceLockError::Held { .. }) => {
                 let error = anyhow!("another forest-agent upgrade or remount is in progress: {err}");
-                return Err(CommandError::new(Reason::Busy.code(), error));
+                return Err(AgentCliCommandError::new(Reason::Busy.code(), error));
             }
             Err(err @ SingleInstanceLockError::Io { .. }) => {
                 return Err(Fault::new(Reason::StateDir, format_chain(&err)).into());
@@ -94,14 +97,14 @@ pub(super) async fn acquire_upgrade_lock(
     }
 }
 
-struct UpgradeCommand<'a> {
+struct NodeBinariesUpgradeCommand<'a> {
     settings: &'a AgentSettings,
     config: &'a Path,
     executable: Option<&'a Path>,
 }
 
-impl UpgradeCommand<'_> {
-    async fn run(&self, args: &UpgradeArgs) -> Result<HealthReport, CommandError> {
+impl NodeBinariesUpgradeCommand<'_> {
+    async fn run(&self, args: &UpgradeArgs) -> Result<HealthReport, AgentCliCommandError> {
         let agent = args.agent();
         let engine = args.engine();
         if agent.is_none() && engine.is_none() {
@@ -109,7 +112,7 @@ impl UpgradeCommand<'_> {
                 "nothing to upgrade; pass --agent URL --agent-sha256 HEX, --engine URL --engine-sha256 HEX, \
                  or both"
             );
-            return Err(CommandError::new(Reason::Usage.code(), error).with_exit_code(2));
+            return Err(AgentCliCommandError::new(Reason::Usage.code(), error).with_exit_code(2));
         }
         let report = status::fetch_report(self.settings).await?;
         if let Some(engine) = &engine {
@@ -144,7 +147,7 @@ impl UpgradeCommand<'_> {
 
     /// Returns the health report once the agent has found its engine, or after a timeout. A newly started agent has not
     /// found it yet.
-    async fn wait_for_engine_adoption(&self) -> Result<HealthReport, CommandError> {
+    async fn wait_for_engine_adoption(&self) -> Result<HealthReport, AgentCliCommandError> {
         let start = Instant::now();
         loop {
             let report = status::fetch_report(self.settings).await?;
@@ -161,9 +164,9 @@ impl UpgradeCommand<'_> {
     /// before anything is replaced.
     async fn check_engine_compatible(
         &self,
-        engine: &DownloadSource,
+        engine: &BinaryDownloadUrlAndDigest,
         args: &UpgradeArgs,
-    ) -> Result<(), CommandError> {
+    ) -> Result<(), AgentCliCommandError> {
         let UpgradeArgs { downgrade, dry_run, .. } = *args;
         let binary = &self.settings.engine.binary;
         let downgrade_guard = StoreDowngradeGuard::for_engine(self.settings, &BinaryVersionCache::default());
@@ -193,7 +196,7 @@ impl UpgradeCommand<'_> {
     }
 
     /// Returns the canonical path of this executable.
-    fn executable_path(&self) -> Result<PathBuf, CommandError> {
+    fn executable_path(&self) -> Result<PathBuf, AgentCliCommandError> {
         let target = self
             .executable
             .ok_or_else(|| agent_update_error("failed to determine the path of this executable"))?;
@@ -201,20 +204,23 @@ impl UpgradeCommand<'_> {
     }
 
     /// Returns the path of the daemon's executable. The kernel appends ` (deleted)` if the file has been replaced.
-    fn daemon_executable(&self) -> Result<PathBuf, CommandError> {
+    fn daemon_executable(&self) -> Result<PathBuf, AgentCliCommandError> {
         let pid = daemon_pid(self.settings)?.as_raw_nonzero();
         Ok(fs::read_link(format!("/proc/{pid}/exe")).unwrap_or_default())
     }
 
     /// Tests a new agent binary and installs it in place of the current binary. The old binary is kept next to it, at
     /// the path in the result. Returns `None` if the new binary is already installed and there is nothing to roll back.
-    async fn replace_agent(&self, download: &DownloadSource) -> Result<Option<ReplacedBinary>, CommandError> {
+    async fn replace_agent(
+        &self,
+        download: &BinaryDownloadUrlAndDigest,
+    ) -> Result<Option<ReplacedBinaryAndBackupPaths>, AgentCliCommandError> {
         let target = self.executable_path()?;
         let backup = with_suffix(&target, "before");
         if has_digest(&target, download).await? {
             // An interrupted upgrade may have installed it.
             let was_interrupted = self.daemon_executable()? != target && backup.exists();
-            return Ok(was_interrupted.then_some(ReplacedBinary { target, backup }));
+            return Ok(was_interrupted.then_some(ReplacedBinaryAndBackupPaths { target, backup }));
         }
         let staged = self.stage_agent(download, &target).await?;
         let result = match fs::remove_file(&backup) {
@@ -222,11 +228,11 @@ impl UpgradeCommand<'_> {
             _ => fs::hard_link(&target, &backup).and_then(|()| fs::rename(&staged, &target)),
         };
         result.map_err(|err| file_error("replace", &target, &err))?;
-        Ok(Some(ReplacedBinary { target, backup }))
+        Ok(Some(ReplacedBinaryAndBackupPaths { target, backup }))
     }
 
     /// Runs the checks of [`Self::replace_agent`] without replacing the agent.
-    async fn check_agent(&self, download: &DownloadSource) -> Result<(), CommandError> {
+    async fn check_agent(&self, download: &BinaryDownloadUrlAndDigest) -> Result<(), AgentCliCommandError> {
         let target = self.executable_path()?;
         if !has_digest(&target, download).await? {
             // The next upgrade overwrites a file that cannot be removed.
@@ -236,7 +242,11 @@ impl UpgradeCommand<'_> {
     }
 
     /// Fetches a new agent next to `target`, checks that it can take over this node, and returns its path.
-    async fn stage_agent(&self, download: &DownloadSource, target: &Path) -> Result<PathBuf, CommandError> {
+    async fn stage_agent(
+        &self,
+        download: &BinaryDownloadUrlAndDigest,
+        target: &Path,
+    ) -> Result<PathBuf, AgentCliCommandError> {
         let daemon_path = self.daemon_executable()?;
         let daemon_path = PathBuf::from(daemon_path.to_string_lossy().trim_end_matches(" (deleted)"));
         if daemon_path != target {
@@ -261,14 +271,20 @@ impl UpgradeCommand<'_> {
     }
 
     /// Sets `engine.download` in `agent.yaml` to `download`.
-    fn save_engine_download(&self, download: &DownloadSource) -> Result<(), CommandError> {
+    fn save_engine_download(
+        &self,
+        download: &BinaryDownloadUrlAndDigest,
+    ) -> Result<(), AgentCliCommandError> {
         let Some(text) = self.config_with_download(download)? else { return Ok(()) };
         let mode = fs::metadata(self.config).map_or(0o600, |meta| meta.permissions().mode() & 0o7777);
         Ok(atomic_file::write_atomic(self.config, text.as_bytes(), mode)?)
     }
 
     /// Returns the text of agent.yaml with `download` as `engine.download`, or `None` if it already has that value.
-    fn config_with_download(&self, download: &DownloadSource) -> Result<Option<String>, CommandError> {
+    fn config_with_download(
+        &self,
+        download: &BinaryDownloadUrlAndDigest,
+    ) -> Result<Option<String>, AgentCliCommandError> {
         let path = self.config;
         let manual_edit_error = || {
             let message = format!(
@@ -277,7 +293,7 @@ impl UpgradeCommand<'_> {
             );
             let remedy = "set engine.download manually, or omit it and install the new binary at \
                  engine.binary; then run `forest-agent restart`";
-            CommandError::from(Fault::new(Reason::NotSupported, message).with_remedy(remedy))
+            AgentCliCommandError::from(Fault::new(Reason::NotSupported, message).with_remedy(remedy))
         };
         let current = self.settings.engine.download.as_ref().ok_or_else(manual_edit_error)?;
         if current == download {
@@ -298,13 +314,16 @@ impl UpgradeCommand<'_> {
 
     /// Makes the daemon reload its settings and exec the installed binary. Restores the old binary if the new agent
     /// does not come up.
-    async fn reload_or_roll_back(&self, replaced: Option<&ReplacedBinary>) -> Result<(), CommandError> {
+    async fn reload_or_roll_back(
+        &self,
+        replaced: Option<&ReplacedBinaryAndBackupPaths>,
+    ) -> Result<(), AgentCliCommandError> {
         print_diagnostic("reloading the agent to apply the upgrade");
         if signal_reload_and_wait(self.settings).await? {
             return Ok(());
         }
         let rollback_note = match replaced {
-            Some(ReplacedBinary { target, backup }) => match fs::rename(backup, target) {
+            Some(ReplacedBinaryAndBackupPaths { target, backup }) => match fs::rename(backup, target) {
                 Ok(()) => "; the previous binary was restored".to_owned(),
                 Err(err) => {
                     format!("; failed to restore the previous binary from {}: {err}", backup.display())
@@ -321,9 +340,9 @@ impl UpgradeCommand<'_> {
     /// binary.
     async fn switch_engine(
         &self,
-        engine: &DownloadSource,
+        engine: &BinaryDownloadUrlAndDigest,
         args: &UpgradeArgs,
-    ) -> Result<HealthReport, CommandError> {
+    ) -> Result<HealthReport, AgentCliCommandError> {
         let wait = args.wait;
         let binary = &self.settings.engine.binary;
         let deadline = Instant::now() + wait;
@@ -352,7 +371,7 @@ impl UpgradeCommand<'_> {
 }
 
 /// Returns the pid of the daemon.
-fn daemon_pid(settings: &AgentSettings) -> Result<Pid, CommandError> {
+fn daemon_pid(settings: &AgentSettings) -> Result<Pid, AgentCliCommandError> {
     let lock = settings.state_dir.join("agent.lock");
     let pid = match SingleInstanceLock::acquire(&lock) {
         Err(SingleInstanceLockError::Held { pid, .. }) => {
@@ -368,7 +387,7 @@ fn daemon_pid(settings: &AgentSettings) -> Result<Pid, CommandError> {
 ///
 /// # Errors
 /// Fails if no daemon is running or it does not come back in time.
-pub(super) async fn reload_daemon(settings: &AgentSettings) -> Result<(), CommandError> {
+pub(super) async fn reload_daemon(settings: &AgentSettings) -> Result<(), AgentCliCommandError> {
     match signal_reload_and_wait(settings).await? {
         true => Ok(()),
         false => Err(agent_update_error(&format!(
@@ -379,7 +398,7 @@ pub(super) async fn reload_daemon(settings: &AgentSettings) -> Result<(), Comman
 }
 
 /// Sends SIGHUP to make the daemon re-exec itself, and returns whether it came back in time.
-async fn signal_reload_and_wait(settings: &AgentSettings) -> Result<bool, CommandError> {
+async fn signal_reload_and_wait(settings: &AgentSettings) -> Result<bool, AgentCliCommandError> {
     // Event timestamps have a resolution of one second.
     let start = Instant::now();
     let since = Timestamp::now() - SignedDuration::from_secs(1);
@@ -407,7 +426,7 @@ async fn has_refused_reload(settings: &AgentSettings, since: Timestamp) -> bool 
 }
 
 /// The path of a replaced binary and the path of its backup.
-struct ReplacedBinary {
+struct ReplacedBinaryAndBackupPaths {
     target: PathBuf,
     backup: PathBuf,
 }
@@ -420,7 +439,10 @@ fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
 }
 
 /// Returns whether `path` is a binary with the SHA-256 of `download`.
-async fn has_digest(path: &Path, download: &DownloadSource) -> Result<bool, CommandError> {
+async fn has_digest(
+    path: &Path,
+    download: &BinaryDownloadUrlAndDigest,
+) -> Result<bool, AgentCliCommandError> {
     let path = path.to_owned();
     let sha256 = download.sha256;
     let task = spawn_blocking(move || {
@@ -429,7 +451,10 @@ async fn has_digest(path: &Path, download: &DownloadSource) -> Result<bool, Comm
     task.await.map_err(|err| agent_update_error(&err.to_string()))
 }
 
-async fn download_to(download: &DownloadSource, target: &Path) -> Result<(), CommandError> {
+async fn download_to(
+    download: &BinaryDownloadUrlAndDigest,
+    target: &Path,
+) -> Result<(), AgentCliCommandError> {
     let Some(source) = file_path(&download.url) else {
         return Ok(fetch_http(download, target, DownloadLimits::default()).await?);
     };
@@ -452,7 +477,7 @@ async fn download_to(download: &DownloadSource, target: &Path) -> Result<(), Com
 }
 
 /// Checks that the binary runs on this machine and is a `forest-agent`. Deletes it otherwise.
-async fn verify_agent_binary(path: &Path) -> Result<(), CommandError> {
+async fn verify_agent_binary(path: &Path) -> Result<(), AgentCliCommandError> {
     let command = Command::new(path).arg("--version").stdin(Stdio::null()).kill_on_drop(true).output();
     let cause = match timeout(RESPONSE_TIMEOUT, command).await {
         Ok(Ok(output)) if output.status.success() && output.stdout.starts_with(b"forest-agent ") => {
@@ -474,11 +499,11 @@ async fn verify_agent_binary(path: &Path) -> Result<(), CommandError> {
     )))
 }
 
-fn agent_update_error(cause: &str) -> CommandError {
+fn agent_update_error(cause: &str) -> AgentCliCommandError {
     Fault::new(Reason::AgentStart, format!("failed to update the local agent: {cause}")).into()
 }
 
-fn file_error(operation: &str, path: &Path, err: &std::io::Error) -> CommandError {
+fn file_error(operation: &str, path: &Path, err: &std::io::Error) -> AgentCliCommandError {
     let fault = Fault::new(Reason::StateDir, format!("failed to {operation} {}: {err}", path.display()));
     let is_denied = err.kind() == std::io::ErrorKind::PermissionDenied;
     if is_denied { fault.with_remedy(SUDO_REMEDY).into() } else { fault.into() }

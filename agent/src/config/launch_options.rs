@@ -5,7 +5,7 @@ use std::path::{Component, Path, PathBuf};
 
 use forest_core::env_var;
 use forest_core::secret::Secret;
-use forest_core::yaml::{ConfigField, ConfigProblem, ConfigTable};
+use forest_core::yaml::{ConfigField, ConfigProblem, KeyCheckedYamlMapping};
 
 use super::value;
 use super::{EngineFileEntry, EngineKind, EngineLaunchSettings};
@@ -19,7 +19,7 @@ const ALLOWED_NATS_SERVER_ARGS: [&str; 7] = ["-D", "-V", "-VV", "-DV", "-DVV", "
 
 /// Validates the engine's launch options in agent.yaml: `env`, `env_file`, `secrets`, `args` and `files`.
 pub(super) fn parse_launch_options(
-    table: &ConfigTable<'_>,
+    table: &KeyCheckedYamlMapping<'_>,
     kind: EngineKind,
 ) -> Result<EngineLaunchSettings, ConfigProblem> {
     let options = EngineLaunchSettings {

@@ -21,7 +21,7 @@ use forest_core::secret::Secret;
 use ipnet::IpNet;
 
 pub use forest_core::agent_yaml::EngineFileEntry;
-pub use forest_core::binary::{DownloadSource, EngineKind};
+pub use forest_core::binary::{BinaryDownloadUrlAndDigest, EngineKind};
 pub use forest_core::yaml::ConfigError;
 
 /// The validated content of agent.yaml.
@@ -64,10 +64,10 @@ pub struct AgentSettings {
 /// Default path of a nats-server that is downloaded for a NimsForest node.
 const DEFAULT_NATS_SERVER_PATH: &str = "/opt/nimsforest/bin/nats-server";
 
-impl ServerBinarySettings {
+impl BinaryPathAndDownloadSource {
     /// Builds a server binary's settings from the `binary` and `download` keys. Returns `None` if neither is set.
     #[must_use]
-    fn from_keys(binary: Option<PathBuf>, download: Option<DownloadSource>) -> Option<Self> {
+    fn from_keys(binary: Option<PathBuf>, download: Option<BinaryDownloadUrlAndDigest>) -> Option<Self> {
         let is_configured = binary.is_some() || download.is_some();
         is_configured
             .then(|| Self { path: binary.unwrap_or_else(|| DEFAULT_NATS_SERVER_PATH.into()), download })
@@ -77,8 +77,8 @@ impl ServerBinarySettings {
 impl QuorumWitnessSettings {
     /// Returns the witness's own binary, if one is configured.
     #[must_use]
-    pub fn configured_binary(&self) -> Option<ServerBinarySettings> {
-        ServerBinarySettings::from_keys(self.binary.clone(), self.download.clone())
+    pub fn configured_binary(&self) -> Option<BinaryPathAndDownloadSource> {
+        BinaryPathAndDownloadSource::from_keys(self.binary.clone(), self.download.clone())
     }
 }
 
@@ -138,9 +138,9 @@ pub struct EngineSettings {
     /// Path of the engine binary.
     pub binary: PathBuf,
     /// Download source of the engine, used if the binary is missing.
-    pub download: Option<DownloadSource>,
+    pub download: Option<BinaryDownloadUrlAndDigest>,
     /// Binary of the standby nats-server for NimsForest, or `None` to use the witness's binary.
-    pub server: Option<ServerBinarySettings>,
+    pub server: Option<BinaryPathAndDownloadSource>,
     /// The JetStream store directory.
     pub data_dir: PathBuf,
     /// The user that the engine and witness run as. Defaults to the user named in the systemd unit, or else the agent's
@@ -168,11 +168,11 @@ pub struct EngineLaunchSettings {
 
 /// A binary for which a path or a download source is configured.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ServerBinarySettings {
+pub struct BinaryPathAndDownloadSource {
     /// Path of the server binary.
     pub path: PathBuf,
     /// Download source of the server binary, used if the binary is missing.
-    pub download: Option<DownloadSource>,
+    pub download: Option<BinaryDownloadUrlAndDigest>,
 }
 
 /// `witness:` of agent.yaml. It applies only while this node runs the witness.
@@ -182,7 +182,7 @@ pub struct QuorumWitnessSettings {
     /// the one in `PATH`.
     pub binary: Option<PathBuf>,
     /// Download source of the witness's nats-server, used if the binary is missing.
-    pub download: Option<DownloadSource>,
+    pub download: Option<BinaryDownloadUrlAndDigest>,
     /// Client and cluster listen addresses of the witness. Defaults to ports 4223 and 6223 on the hosts of `listen`.
     pub listen: Option<AuxServerListenAddresses>,
 }

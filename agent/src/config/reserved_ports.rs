@@ -2,7 +2,7 @@
 
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 
-use forest_core::yaml::{ConfigProblem, ConfigTable};
+use forest_core::yaml::{ConfigProblem, KeyCheckedYamlMapping};
 
 use super::validate::addresses_conflict;
 use super::{AgentSettings, EngineKind};
@@ -15,7 +15,7 @@ const FOREST_CONFIG_VAR: &str = "FOREST_CONFIG";
 
 /// Checks that none of the listen `addresses` conflicts with a port that NimsForest opens.
 pub(super) fn check_nimsforest_ports(
-    root: &ConfigTable<'_>,
+    root: &KeyCheckedYamlMapping<'_>,
     settings: &AgentSettings,
     addresses: &[(&'static str, SocketAddr)],
 ) -> Result<(), ConfigProblem> {

@@ -6,18 +6,18 @@ use std::path::{Path, PathBuf};
 use forest_core::agent_yaml::KEY_SCHEMA;
 use forest_core::ca::DEFAULT_CERTIFICATE_TTL;
 use forest_core::yaml::raw::YamlNode;
-use forest_core::yaml::{ConfigField, ConfigProblem, ConfigTable};
+use forest_core::yaml::{ConfigField, ConfigProblem, KeyCheckedYamlMapping};
 
 use super::{
-    AgentSettings, AuxServerListenAddresses, DownloadSource, EngineKind, EngineSettings,
-    FirewallAllowedSources, FirewallSettings, ListenAddresses, NodeAddressSetting, QuorumWitnessSettings,
-    ServerBinarySettings, ShareSettings,
+    AgentSettings, AuxServerListenAddresses, BinaryDownloadUrlAndDigest, BinaryPathAndDownloadSource,
+    EngineKind, EngineSettings, FirewallAllowedSources, FirewallSettings, ListenAddresses,
+    NodeAddressSetting, QuorumWitnessSettings, ShareSettings,
 };
 use super::{launch_options, reserved_ports, share, value};
 
 /// Validates all of agent.yaml, stopping at the first problem.
 pub(super) fn parse_settings(node: &YamlNode) -> Result<AgentSettings, ConfigProblem> {
-    let root = ConfigTable::root(node, &KEY_SCHEMA)?;
+    let root = KeyCheckedYamlMapping::root(node, &KEY_SCHEMA)?;
     let share = root.get("share").map(share::parse_share).transpose()?;
     // With a share, the registry defaults to a file at its mountpoint.
     let registry = match &share {
@@ -66,7 +66,7 @@ pub(super) fn parse_settings(node: &YamlNode) -> Result<AgentSettings, ConfigPro
 
 /// Returns the path configured at `key`, or the default.
 pub(super) fn path_or(
-    table: &ConfigTable<'_>,
+    table: &KeyCheckedYamlMapping<'_>,
     key: &'static str,
     default: impl Into<PathBuf>,
 ) -> Result<PathBuf, ConfigProblem> {
@@ -81,7 +81,7 @@ fn parse_address(field: &ConfigField<'_>) -> Result<NodeAddressSetting, ConfigPr
 }
 
 /// Parses the `engine` section of agent.yaml. The default binary depends on the kind.
-fn parse_engine(table: &ConfigTable<'_>) -> Result<EngineSettings, ConfigProblem> {
+fn parse_engine(table: &KeyCheckedYamlMapping<'_>) -> Result<EngineSettings, ConfigProblem> {
     let kind = table.get("kind").map_or(Ok(EngineKind::NatsServer), |field| parse_engine_kind(&field))?;
     let binary = match kind {
         EngineKind::NatsServer => "/opt/nimsforest/bin/nats-server",
@@ -98,10 +98,12 @@ fn parse_engine(table: &ConfigTable<'_>) -> Result<EngineSettings, ConfigProblem
     })
 }
 
-fn parse_standby_server(field: ConfigField<'_>) -> Result<Option<ServerBinarySettings>, ConfigProblem> {
+fn parse_standby_server(
+    field: ConfigField<'_>,
+) -> Result<Option<BinaryPathAndDownloadSource>, ConfigProblem> {
     let table = field.table()?;
     let binary = table.get("binary").map(|field| value::parse_absolute_path(&field)).transpose()?;
-    Ok(ServerBinarySettings::from_keys(binary, table.get("download").map(parse_download).transpose()?))
+    Ok(BinaryPathAndDownloadSource::from_keys(binary, table.get("download").map(parse_download).transpose()?))
 }
 
 fn parse_user(field: &ConfigField<'_>) -> Result<String, ConfigProblem> {
@@ -124,16 +126,16 @@ fn parse_engine_kind(field: &ConfigField<'_>) -> Result<EngineKind, ConfigProble
 }
 
 /// Parses a download source. The SHA-256 digest is mandatory, because the file is executed as root.
-fn parse_download(field: ConfigField<'_>) -> Result<DownloadSource, ConfigProblem> {
+fn parse_download(field: ConfigField<'_>) -> Result<BinaryDownloadUrlAndDigest, ConfigProblem> {
     let table = field.table()?;
-    Ok(DownloadSource {
+    Ok(BinaryDownloadUrlAndDigest {
         url: value::parse_download_url(&table.require("url", "https://…")?)?,
         sha256: value::parse_sha256(&table.require("sha256", "…")?)?,
     })
 }
 
 /// Parses the `witness` section of agent.yaml. Omitted values are derived later from the engine and `listen`.
-fn parse_witness(table: &ConfigTable<'_>) -> Result<QuorumWitnessSettings, ConfigProblem> {
+fn parse_witness(table: &KeyCheckedYamlMapping<'_>) -> Result<QuorumWitnessSettings, ConfigProblem> {
     Ok(QuorumWitnessSettings {
         binary: table.get("binary").map(|field| value::parse_absolute_path(&field)).transpose()?,
         download: table.get("download").map(parse_download).transpose()?,
@@ -143,7 +145,10 @@ fn parse_witness(table: &ConfigTable<'_>) -> Result<QuorumWitnessSettings, Confi
 
 /// Rejects a witness download that targets the engine's binary, because two downloads would keep overwriting each
 /// other.
-fn check_witness_download(root: &ConfigTable<'_>, settings: &AgentSettings) -> Result<(), ConfigProblem> {
+fn check_witness_download(
+    root: &KeyCheckedYamlMapping<'_>,
+    settings: &AgentSettings,
+) -> Result<(), ConfigProblem> {
     let engine = &settings.engine;
     let witness = &settings.witness;
     let has_own_binary = witness.binary.as_ref().is_some_and(|binary| *binary != engine.binary);
@@ -163,7 +168,10 @@ fn check_witness_download(root: &ConfigTable<'_>, settings: &AgentSettings) -> R
 
 /// Validates `engine.server`. Only NimsForest has a standby server, and its download must not conflict with the
 /// witness's.
-fn check_standby_server(root: &ConfigTable<'_>, settings: &AgentSettings) -> Result<(), ConfigProblem> {
+fn check_standby_server(
+    root: &KeyCheckedYamlMapping<'_>,
+    settings: &AgentSettings,
+) -> Result<(), ConfigProblem> {
     let Some(server) = &settings.engine.server else { return Ok(()) };
     if settings.engine.kind == EngineKind::NatsServer {
         let message = "configures the standby server, which only `engine.kind: nimsforest` uses";
@@ -201,7 +209,7 @@ fn parse_aux_addresses(field: ConfigField<'_>) -> Result<AuxServerListenAddresse
 }
 
 /// Parses `listen`. By default the client port is bound to loopback, and the other ports to all addresses.
-fn parse_listen(table: &ConfigTable<'_>) -> Result<ListenAddresses, ConfigProblem> {
+fn parse_listen(table: &KeyCheckedYamlMapping<'_>) -> Result<ListenAddresses, ConfigProblem> {
     let get = |key, default: SocketAddr| {
         table.get(key).map_or(Ok(default), |field| value::parse_listen_address(&field))
     };
@@ -216,7 +224,7 @@ fn parse_listen(table: &ConfigTable<'_>) -> Result<ListenAddresses, ConfigProble
 }
 
 /// Parses the `firewall` section of agent.yaml. An empty `monitoring_from` is valid and allows only peers.
-fn parse_firewall(table: &ConfigTable<'_>) -> Result<FirewallSettings, ConfigProblem> {
+fn parse_firewall(table: &KeyCheckedYamlMapping<'_>) -> Result<FirewallSettings, ConfigProblem> {
     Ok(FirewallSettings {
         manage: table.get("manage").map_or(Ok(true), |field| field.as_bool())?,
         monitoring_from: table
@@ -236,7 +244,10 @@ fn parse_allowed_sources(field: &ConfigField<'_>) -> Result<FirewallAllowedSourc
 }
 
 /// Checks that no two listen addresses conflict. The error names a key that agent.yaml sets in preference to a default.
-fn check_port_conflicts(root: &ConfigTable<'_>, settings: &AgentSettings) -> Result<(), ConfigProblem> {
+fn check_port_conflicts(
+    root: &KeyCheckedYamlMapping<'_>,
+    settings: &AgentSettings,
+) -> Result<(), ConfigProblem> {
     let ListenAddresses { client, cluster, monitor, health } = settings.listen;
     let witness = settings.witness_listen();
     let ingress = settings
@@ -275,7 +286,7 @@ pub(super) fn addresses_conflict(a: SocketAddr, b: SocketAddr) -> bool {
 
 /// Checks that the state and runtime directories differ, that the registry is on the share if there is one, and that no
 /// node-local path is. Errors do not show the mountpoint, because it comes from another line of agent.yaml.
-fn check_paths(root: &ConfigTable<'_>, settings: &AgentSettings) -> Result<(), ConfigProblem> {
+fn check_paths(root: &KeyCheckedYamlMapping<'_>, settings: &AgentSettings) -> Result<(), ConfigProblem> {
     if settings.state_dir == settings.runtime_dir {
         let key = if root.find("runtime_dir").is_some() { "runtime_dir" } else { "state_dir" };
         return Err(root.problem(

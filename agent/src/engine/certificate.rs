@@ -21,7 +21,7 @@ use serde::{Deserialize, Serialize};
 use crate::config::{AgentSettings, EngineKind};
 use crate::fault::Fault;
 use crate::node::NodeAddresses;
-use crate::state_file::{StateFile, StateFileContents, StateFileKind};
+use crate::state_file::{AgentStateFile, AgentStateFileContents, StateFileKind};
 
 /// Names of the TLS PEM files in `runtime_dir` that the servers read.
 const CERT_FILE_NAME: &str = "routes.pem";
@@ -48,7 +48,7 @@ pub struct StoredCertificate {
     key: Secret,
 }
 
-impl StateFileContents for StoredCertificate {
+impl AgentStateFileContents for StoredCertificate {
     const KIND: StateFileKind = StateFileKind::Certificate;
 }
 
@@ -87,12 +87,12 @@ impl TlsFiles {
 
 /// Issues and caches the certificate that all servers on this node share.
 #[derive(Clone)]
-pub struct CertificateManager {
+pub struct NodeCertificateIssuer {
     settings: Arc<AgentSettings>,
     cached: Arc<Mutex<Option<StoredCertificate>>>,
 }
 
-impl CertificateManager {
+impl NodeCertificateIssuer {
     /// Creates a certificate manager with an empty cache. The persisted certificate is loaded on first use.
     pub fn new(settings: Arc<AgentSettings>) -> Self {
         Self { settings, cached: Arc::default() }
@@ -167,7 +167,8 @@ impl CertificateManager {
                 && !stored.validity.needs_renewal(now)
         };
         let mut cached = self.cached.lock().unwrap_or_else(PoisonError::into_inner);
-        let previous = cached.take().or_else(|| StateFile::<StoredCertificate>::new(&self.settings).read());
+        let previous =
+            cached.take().or_else(|| AgentStateFile::<StoredCertificate>::new(&self.settings).read());
         let stored = match previous {
             Some(stored) if is_reusable(&stored) => stored,
             previous => {
@@ -184,7 +185,7 @@ impl CertificateManager {
     /// Persists the current certificate for later runs of the agent.
     pub fn persist(&self) -> Result<(), Fault> {
         let stored = self.cached.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        stored.map_or(Ok(()), |stored| StateFile::new(&self.settings).write(&stored))
+        stored.map_or(Ok(()), |stored| AgentStateFile::new(&self.settings).write(&stored))
     }
 
     fn issue(
@@ -256,14 +257,14 @@ mod tests {
         let ca = || CertificateAuthority::generate(&settings.forest, Timestamp::now()).unwrap();
         let record = record_with_ca(&ca());
         let address = "fd00::1".parse().unwrap();
-        let certificates = CertificateManager::new(Arc::clone(&settings));
-        let digest = |manager: &CertificateManager, record, address| {
+        let certificates = NodeCertificateIssuer::new(Arc::clone(&settings));
+        let digest = |manager: &NodeCertificateIssuer, record, address| {
             manager.current(record, address).unwrap().unwrap().digest
         };
         let first = digest(&certificates, &record, address);
         assert_eq!(digest(&certificates, &record, address), first);
         certificates.persist().unwrap();
-        let next_run = CertificateManager::new(Arc::clone(&settings));
+        let next_run = NodeCertificateIssuer::new(Arc::clone(&settings));
         assert_eq!(
             digest(&next_run, &record, address),
             first,
@@ -273,7 +274,7 @@ mod tests {
         let other = record_with_ca(&ca());
         assert_ne!(digest(&next_run, &other, address), first);
 
-        let file = StateFile::<StoredCertificate>::new(&settings);
+        let file = AgentStateFile::<StoredCertificate>::new(&settings);
         let stored = file.read().unwrap();
         let age = Duration::from_secs(61 * 24 * 3600);
         let validity = ValidityPeriod {
@@ -281,7 +282,7 @@ mod tests {
             not_after: stored.validity.not_after - age,
         };
         file.write(&StoredCertificate { validity, ..stored }).unwrap();
-        assert_ne!(digest(&CertificateManager::new(settings), &record, address), first);
+        assert_ne!(digest(&NodeCertificateIssuer::new(settings), &record, address), first);
     }
 
     #[test]
@@ -290,7 +291,7 @@ mod tests {
         let settings = Arc::new(crate::state_file::tests::settings(dir.path()));
         let record =
             record_with_ca(&CertificateAuthority::generate(&settings.forest, Timestamp::now()).unwrap());
-        let certificates = CertificateManager::new(settings);
+        let certificates = NodeCertificateIssuer::new(settings);
         let addresses = |others: &[&str]| NodeAddresses {
             address: "fd00::1".parse().unwrap(),
             source_addresses: others.iter().map(|other| other.parse().unwrap()).collect(),
@@ -320,7 +321,7 @@ mod tests {
             .bootstrap(&"n1".parse().unwrap(), "f1", Timestamp::UNIX_EPOCH)
             .unwrap();
         let mut secrets = bootstrapped.with_ca(&old).unwrap();
-        let certificates = CertificateManager::new(settings);
+        let certificates = NodeCertificateIssuer::new(settings);
         let mut stages = Vec::new();
         secrets = secrets.begin_rotation(Some(&new), Timestamp::UNIX_EPOCH).unwrap();
         for _ in 0..3 {
@@ -345,7 +346,7 @@ mod tests {
         let address = "fd00::1".parse().unwrap();
         let without_ca = SharedClusterRecord { ca: None, ..with_ca.clone() };
         let tls_for = |settings: &AgentSettings, record| {
-            CertificateManager::new(Arc::new(settings.clone())).current(record, address)
+            NodeCertificateIssuer::new(Arc::new(settings.clone())).current(record, address)
         };
         assert!(tls_for(&settings, &without_ca).unwrap().is_none());
         settings.engine.kind = EngineKind::Nimsforest;

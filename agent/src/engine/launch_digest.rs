@@ -6,14 +6,14 @@ use serde::{Deserialize, Serialize};
 
 use crate::config::AgentSettings;
 use crate::fault::Fault;
-use crate::state_file::{StateFile, StateFileContents, StateFileKind};
+use crate::state_file::{AgentStateFile, AgentStateFileContents, StateFileKind};
 use crate::supervisor::ChildCommand;
 
 /// A hash of the configured engine settings that a reload cannot change, and the file that records the same hash for
 /// the running engine.
 #[derive(Debug, Clone)]
 pub struct EngineLaunchConfigHash {
-    file: StateFile<RunningEngineConfigHash>,
+    file: AgentStateFile<RunningEngineConfigHash>,
     digest: String,
 }
 
@@ -23,7 +23,7 @@ pub(crate) struct RunningEngineConfigHash {
     digest: String,
 }
 
-impl StateFileContents for RunningEngineConfigHash {
+impl AgentStateFileContents for RunningEngineConfigHash {
     const KIND: StateFileKind = StateFileKind::LaunchDigest;
 }
 
@@ -41,7 +41,7 @@ impl EngineLaunchConfigHash {
             command.args
         );
         text.extend(command.launch_options.digest());
-        Self { file: StateFile::new(settings), digest: Sha256::digest(text).to_string() }
+        Self { file: AgentStateFile::new(settings), digest: Sha256::digest(text).to_string() }
     }
 
     /// Returns whether the engine process `pid` was started with the current configuration. A process without a

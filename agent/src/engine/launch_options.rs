@@ -11,7 +11,7 @@ use forest_core::secret::Secret;
 use crate::atomic_file::read_secret_file;
 use crate::config::AgentSettings;
 use crate::fault::Fault;
-use crate::supervisor::{ChildCommand, LaunchOptions};
+use crate::supervisor::{ChildCommand, OperatorChildProcessOptions};
 
 /// Maximum size of the engine's environment variable file, in bytes.
 const MAX_ENV_FILE_BYTES: usize = 64 << 10;
@@ -34,9 +34,10 @@ pub fn apply_launch_options(
 ) -> Result<ChildCommand, Fault> {
     let options = &settings.engine.launch_options;
     let file_digests = options.files.iter().map(|file| file.sha256).collect();
-    let command = command
-        .args(&options.args)
-        .with_launch_options(LaunchOptions { env: resolve_env(settings, secrets)?, file_digests });
+    let command = command.args(&options.args).with_launch_options(OperatorChildProcessOptions {
+        env: resolve_env(settings, secrets)?,
+        file_digests,
+    });
     Ok(match options.files.is_empty() {
         true => command,
         false => command.env("FOREST_CONFIG", files_dir(settings).join(FOREST_YAML)),

@@ -15,7 +15,7 @@ use crate::supervisor::ChildCommand;
 
 /// Desired command and files of a server. The type has no `Debug`, because the files may contain passwords.
 #[derive(Clone, PartialEq, Eq)]
-pub struct ServerLaunchSpec {
+pub struct EngineOrWitnessLaunchSpec {
     pub command: ChildCommand,
     /// Path of nats-server's config file or of NimsForest's registry view.
     pub config_path: PathBuf,
@@ -25,7 +25,7 @@ pub struct ServerLaunchSpec {
     pub extra_files: Vec<(PathBuf, Secret)>,
 }
 
-impl ServerLaunchSpec {
+impl EngineOrWitnessLaunchSpec {
     /// Returns whether all of the server's config files have the desired contents and are readable by the server's
     /// user.
     pub fn is_written(&self) -> bool {
@@ -92,7 +92,7 @@ impl ServerLaunchSpec {
 /// Writes a file for a server that runs as `user`, with mode 0600, or 0640 for that user's group.
 ///
 /// # Errors
-/// Fails like [`ServerLaunchSpec::write`].
+/// Fails like [`EngineOrWitnessLaunchSpec::write`].
 pub fn write_for_user(user: Option<&str>, file: &Path, text: &str) -> Result<(), Fault> {
     let dir = file.parent().unwrap_or(Path::new("/"));
     let fault = |err: &dyn std::error::Error| Fault::new(Reason::StateDir, format_chain(err));

@@ -21,7 +21,7 @@ use crate::node::JetStreamLimits;
 #[derive(Debug, Clone, Copy)]
 pub struct NatsServerConfigInputs<'a> {
     pub name: &'a str,
-    pub role: NatsServerKind<'a>,
+    pub role: NatsServerRole<'a>,
     /// Listen address for clients.
     pub client_listen: SocketAddr,
     /// JetStream's store directory. nats-server creates `jetstream` inside it.
@@ -33,7 +33,7 @@ pub struct NatsServerConfigInputs<'a> {
 
 /// Role of a server in the forest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum NatsServerKind<'a> {
+pub enum NatsServerRole<'a> {
     /// A node's engine, tagged for stream placement.
     Engine {
         monitor: SocketAddr,
@@ -129,7 +129,7 @@ impl NatsServerConfigInputs<'_> {
         text.comment("written by forest-agent; changes are overwritten");
         text.value("server_name", &quote(self.name.as_bytes()));
         text.value("listen", &quote(self.client_listen.to_string().as_bytes()));
-        if let NatsServerKind::Engine { monitor, accepts_streams, has_client_gate } = self.role {
+        if let NatsServerRole::Engine { monitor, accepts_streams, has_client_gate } = self.role {
             if has_client_gate {
                 text.line(&format!("include {}", quote(CLIENT_GATE_FILE_NAME.as_bytes())));
             }
@@ -139,7 +139,7 @@ impl NatsServerConfigInputs<'_> {
             text.value("lame_duck_duration", "\"30s\"");
             text.value("lame_duck_grace_period", "\"3s\"");
         }
-        if matches!(self.role, NatsServerKind::Engine { .. } | NatsServerKind::Witness) {
+        if matches!(self.role, NatsServerRole::Engine { .. } | NatsServerRole::Witness) {
             text.block("jetstream", |block| {
                 block.value("store_dir", &quote(self.store_dir.as_os_str().as_bytes()));
                 block.value("max_memory_store", &self.limits.max_memory.to_string());
@@ -151,7 +151,7 @@ impl NatsServerConfigInputs<'_> {
             });
         }
         if let Some(cluster) = &self.cluster {
-            let is_ingress = if let NatsServerKind::Ingress { users, tls } = self.role {
+            let is_ingress = if let NatsServerRole::Ingress { users, tls } = self.role {
                 render_external_clients(&mut text, users, tls);
                 true
             } else {

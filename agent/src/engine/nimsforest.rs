@@ -14,7 +14,7 @@ use std::path::Path;
 use forest_core::address::NodeAddress;
 use forest_core::id::{ForestId, NodeId};
 use forest_core::reason::Reason;
-use forest_core::registry::PeerNode;
+use forest_core::registry::RegisteredNode;
 use serde_json::{Value, json};
 
 use crate::fault::Fault;
@@ -65,12 +65,13 @@ pub fn render_registry_view(
     node: &NodeId,
     own_address: NodeAddress,
     first_address: Ipv6Addr,
-    peers: &[PeerNode],
+    peers: &[RegisteredNode],
     mode: SingleNodeClusterPortMode,
 ) -> String {
     let mut nodes = vec![view_entry(node.as_str(), forest, &first_address.to_string())];
-    let has_own_address =
-        |peer: &&PeerNode| peer.address == own_address || peer.address.ip() == IpAddr::V6(first_address);
+    let has_own_address = |peer: &&RegisteredNode| {
+        peer.address == own_address || peer.address.ip() == IpAddr::V6(first_address)
+    };
     let peers = peers.iter().filter(|peer| !has_own_address(peer));
     nodes.extend(peers.map(|peer| view_entry(peer.id.as_str(), forest, &peer.address.to_string())));
     if nodes.len() == 1 && mode == SingleNodeClusterPortMode::OpenClusterPort {
@@ -116,7 +117,7 @@ mod tests {
     const FIRST_IPV6: &str = "fe80::1";
 
     fn view_of(entries: &[(&str, &str)], mode: SingleNodeClusterPortMode) -> Vec<(String, String)> {
-        let peer = |(id, ip): &(&str, &str)| PeerNode {
+        let peer = |(id, ip): &(&str, &str)| RegisteredNode {
             id: id.parse().unwrap(),
             address: ip.parse().unwrap(),
             source_addresses: Vec::new(),

@@ -7,9 +7,9 @@ use std::time::Duration;
 use forest_core::id::NodeId;
 
 use crate::engine::nimsforest::client_port;
-use crate::nats::client::{CachedNatsClient, RoundTripResult};
+use crate::nats::client::{CachedNatsClient, PubSubRoundTripResult};
 use crate::nats::liveness::{self, PortProbeResult};
-use crate::nats::monitor::{MonitoringClient, RequestError, Varz, dial_address};
+use crate::nats::monitor::{MonitoringClient, NatsServerRequestError, Varz, dial_address};
 use crate::node::EngineProbeResult;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -23,7 +23,7 @@ pub struct EngineProbeAddresses {
 
 /// Probes one engine repeatedly and reuses its connections.
 #[derive(Debug)]
-pub struct EngineProbe {
+pub struct EngineHealthProber {
     monitor: MonitoringClient,
     nats_client: CachedNatsClient,
     /// Last known client address of the engine.
@@ -34,7 +34,7 @@ pub struct EngineProbe {
     discovered_port: Option<(u32, u16)>,
 }
 
-impl EngineProbe {
+impl EngineHealthProber {
     /// Creates a probe with a timeout of `request_timeout` per request. A full probe takes at most about five times
     /// that.
     pub fn new(request_timeout: Duration) -> Result<Self, reqwest::Error> {
@@ -124,11 +124,11 @@ impl EngineProbe {
         &mut self,
         address: SocketAddr,
         has_leader: bool,
-    ) -> (Result<RoundTripResult, RequestError>, Result<(), RequestError>) {
+    ) -> (Result<PubSubRoundTripResult, NatsServerRequestError>, Result<(), NatsServerRequestError>) {
         let request_timeout = self.monitor.request_timeout();
         let request = async {
             let client = self.nats_client.get_or_connect(address, None, request_timeout).await?;
-            Ok::<_, RequestError>((client.round_trip(request_timeout).await?, client))
+            Ok::<_, NatsServerRequestError>((client.round_trip(request_timeout).await?, client))
         };
         match request.await {
             Ok((round_trip, _)) if !has_leader => (Ok(round_trip), Err(no_leader_error())),
@@ -142,7 +142,7 @@ impl EngineProbe {
 /// otherwise unknown or belongs to another server.
 fn resolve_client_address(
     target: &EngineProbeAddresses,
-    varz: &Result<Varz, RequestError>,
+    varz: &Result<Varz, NatsServerRequestError>,
 ) -> Option<SocketAddr> {
     let varz = varz.as_ref().ok().filter(|varz| varz.server_name == target.node.as_str())?;
     Some(target.client.unwrap_or_else(|| {
@@ -151,19 +151,19 @@ fn resolve_client_address(
     }))
 }
 
-fn starting_error(error: &str) -> RequestError {
-    RequestError { request: "/healthz".to_owned(), cause: error.to_owned() }
+fn starting_error(error: &str) -> NatsServerRequestError {
+    NatsServerRequestError { request: "/healthz".to_owned(), cause: error.to_owned() }
 }
 
-fn no_leader_error() -> RequestError {
-    RequestError {
+fn no_leader_error() -> NatsServerRequestError {
+    NatsServerRequestError {
         request: "$JS.API".to_owned(),
         cause: "probe skipped because /jsz reports no meta leader".to_owned(),
     }
 }
 
-fn skipped_error() -> RequestError {
-    RequestError {
+fn skipped_error() -> NatsServerRequestError {
+    NatsServerRequestError {
         request: "client round trip".to_owned(),
         cause: "probe skipped because this node's server did not respond on the monitoring port".to_owned(),
     }

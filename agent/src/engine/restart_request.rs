@@ -4,7 +4,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::state_file::{StateFile, StateFileContents, StateFileKind};
+use crate::state_file::{AgentStateFile, AgentStateFileContents, StateFileKind};
 
 /// The engine and witness processes that the operator has asked to restart.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -15,8 +15,8 @@ pub struct EngineRestartRequest {
     pub witness: Option<u32>,
 }
 
-impl StateFileContents for EngineRestartRequest {
+impl AgentStateFileContents for EngineRestartRequest {
     const KIND: StateFileKind = StateFileKind::RestartRequest;
 }
 
-pub type RestartRequestFile = StateFile<EngineRestartRequest>;
+pub type RestartRequestFile = AgentStateFile<EngineRestartRequest>;

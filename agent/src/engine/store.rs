@@ -22,7 +22,7 @@ const META_GROUP_SUBDIR: &str = "jetstream/$SYS/_js_/_meta_";
 
 /// The kind of data in a JetStream store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum JetStreamStoreKind {
+pub enum JetStreamStoreContentKind {
     /// The JetStream store has no streams and no meta group data.
     Empty,
     /// The store was initialized by a server in cluster mode, but with no meta group log or snapshot. The server never
@@ -38,17 +38,21 @@ pub enum JetStreamStoreKind {
 ///
 /// # Errors
 /// Fails with `data_dir` if the store cannot be read, because it must not be mistaken for an empty one.
-pub fn classify(dir: &Path) -> Result<JetStreamStoreKind, Fault> {
+pub fn classify(dir: &Path) -> Result<JetStreamStoreContentKind, Fault> {
     let root = dir.join(STORE_SUBDIR);
     let meta = dir.join(META_GROUP_SUBDIR);
     if fs::exists(&meta).map_err(|err| unreadable_fault(&root, &err))? {
         let joined = has_raft_data(&meta.join("msgs"))? || has_raft_data(&meta.join("snapshots"))?;
-        return Ok(if joined { JetStreamStoreKind::Clustered } else { JetStreamStoreKind::NeverJoined });
+        return Ok(if joined {
+            JetStreamStoreContentKind::Clustered
+        } else {
+            JetStreamStoreContentKind::NeverJoined
+        });
     }
     Ok(if streams_by_account(dir)?.is_empty() {
-        JetStreamStoreKind::Empty
+        JetStreamStoreContentKind::Empty
     } else {
-        JetStreamStoreKind::Standalone
+        JetStreamStoreContentKind::Standalone
     })
 }
 
@@ -148,20 +152,20 @@ mod tests {
     #[test]
     fn jetstream_store_is_classified_as_empty_standalone_never_joined_or_clustered() {
         let dir = tempfile::tempdir().unwrap();
-        assert_eq!(classify(&dir.path().join("nothing")), Ok(JetStreamStoreKind::Empty));
+        assert_eq!(classify(&dir.path().join("nothing")), Ok(JetStreamStoreContentKind::Empty));
         fs::create_dir_all(dir.path().join("jetstream/$G/streams")).unwrap();
-        assert_eq!(classify(dir.path()), Ok(JetStreamStoreKind::Empty), "an account without streams");
+        assert_eq!(classify(dir.path()), Ok(JetStreamStoreContentKind::Empty), "an account without streams");
         fs::create_dir(dir.path().join("jetstream/$G/streams/ORDERS")).unwrap();
-        assert_eq!(classify(dir.path()), Ok(JetStreamStoreKind::Standalone));
+        assert_eq!(classify(dir.path()), Ok(JetStreamStoreContentKind::Standalone));
         let by_account = streams_by_account(dir.path()).unwrap();
         assert_eq!(by_account, [("$G".to_owned(), ["ORDERS".to_owned()].into())].into());
         let log = dir.path().join(META_GROUP_SUBDIR).join("msgs");
         fs::create_dir_all(&log).unwrap();
         fs::write(log.join("1.blk"), "").unwrap();
         fs::write(log.join("index.db"), "x").unwrap();
-        assert_eq!(classify(dir.path()), Ok(JetStreamStoreKind::NeverJoined));
+        assert_eq!(classify(dir.path()), Ok(JetStreamStoreContentKind::NeverJoined));
         fs::write(log.join("1.blk"), "x").unwrap();
-        assert_eq!(classify(dir.path()), Ok(JetStreamStoreKind::Clustered));
+        assert_eq!(classify(dir.path()), Ok(JetStreamStoreContentKind::Clustered));
         fs::write(log.join("2.blk"), vec![1; 1 << 20]).unwrap();
         assert!((1 << 20..2 << 20).contains(&disk_usage(dir.path()).unwrap()));
     }

@@ -8,7 +8,7 @@ use std::net::IpAddr;
 use serde_json::Value;
 
 use super::policy::{FirewallPolicy, PortAllowedSources};
-use super::simulate::{FirewallPacketVerdict, NftBaseChain, NftRuleset, SimulatedPacket};
+use super::simulate::{NftBaseChain, NftRuleset, PossibleFirewallVerdicts, SimulatedPacket};
 use super::table;
 
 /// A third-party nftables chain that drops traffic which the agent's firewall policy allows.
@@ -49,7 +49,7 @@ fn blocked_ports_of(
     packets: &[SimulatedPacket],
 ) -> ConflictingNftChain {
     let dropped =
-        packets.iter().filter(|packet| ruleset.evaluate(chain, packet) == FirewallPacketVerdict::DROPPED);
+        packets.iter().filter(|packet| ruleset.evaluate(chain, packet) == PossibleFirewallVerdicts::DROPPED);
     ConflictingNftChain {
         family: chain.family.to_owned(),
         table: chain.table.to_owned(),

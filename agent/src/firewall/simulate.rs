@@ -26,7 +26,7 @@ pub struct SimulatedPacket {
 
 /// The set of possible firewall verdicts for a packet. More than one flag is set if the outcome is uncertain.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct FirewallPacketVerdict {
+pub struct PossibleFirewallVerdicts {
     /// The firewall may accept the packet.
     pub accepted: bool,
     /// The firewall may drop or reject the packet.
@@ -37,7 +37,7 @@ pub struct FirewallPacketVerdict {
     returned: bool,
 }
 
-impl FirewallPacketVerdict {
+impl PossibleFirewallVerdicts {
     const NONE: Self = Self { accepted: false, dropped: false, passed: false, returned: false };
     /// The firewall is certain to drop the packet.
     pub const DROPPED: Self = Self { dropped: true, ..Self::NONE };
@@ -123,7 +123,7 @@ impl<'a> NftRuleset<'a> {
         &self.input_chains
     }
 
-    pub fn evaluate(&self, chain: &NftBaseChain<'a>, packet: &SimulatedPacket) -> FirewallPacketVerdict {
+    pub fn evaluate(&self, chain: &NftBaseChain<'a>, packet: &SimulatedPacket) -> PossibleFirewallVerdicts {
         let applies = match chain.family {
             "inet" => true,
             "ip" => !packet.v6,
@@ -131,12 +131,12 @@ impl<'a> NftRuleset<'a> {
             _ => false,
         };
         if !applies {
-            return FirewallPacketVerdict::ACCEPTED;
+            return PossibleFirewallVerdicts::ACCEPTED;
         }
         let default_verdict = if chain.policy == "drop" {
-            FirewallPacketVerdict::DROPPED
+            PossibleFirewallVerdicts::DROPPED
         } else {
-            FirewallPacketVerdict::ACCEPTED
+            PossibleFirewallVerdicts::ACCEPTED
         };
         self.evaluate_chain((chain.family, chain.table, chain.name), packet, 0).then(default_verdict)
     }
@@ -146,12 +146,12 @@ impl<'a> NftRuleset<'a> {
         chain_key: ObjectKey<'a>,
         packet: &SimulatedPacket,
         depth: usize,
-    ) -> FirewallPacketVerdict {
+    ) -> PossibleFirewallVerdicts {
         if depth > MAX_JUMP_DEPTH {
-            return FirewallPacketVerdict::UNKNOWN;
+            return PossibleFirewallVerdicts::UNKNOWN;
         }
         let rules = self.rules.get(&chain_key).into_iter().flatten();
-        let result = rules.fold(FirewallPacketVerdict::PASSED, |result, expr| {
+        let result = rules.fold(PossibleFirewallVerdicts::PASSED, |result, expr| {
             if result.passed {
                 result.then(self.evaluate_rule(chain_key, expr, packet, depth))
             } else {
@@ -168,13 +168,13 @@ impl<'a> NftRuleset<'a> {
         expr: &'a Value,
         packet: &SimulatedPacket,
         depth: usize,
-    ) -> FirewallPacketVerdict {
+    ) -> PossibleFirewallVerdicts {
         let statements = expr.as_array().map_or(&[][..], Vec::as_slice);
         let is_only_condition = statements.iter().filter(|statement| is_condition(statement)).count() == 1;
         let mut matched = Some(true);
         for statement in statements {
             let Some((kind, inner)) = statement.as_object().and_then(|object| object.iter().next()) else {
-                return FirewallPacketVerdict::UNKNOWN;
+                return PossibleFirewallVerdicts::UNKNOWN;
             };
             let jump = || {
                 let target = inner["target"].as_str().unwrap_or_default();
@@ -190,15 +190,15 @@ impl<'a> NftRuleset<'a> {
                 {
                     Some(false)
                 }
-                "accept" => return verdict_if(matched, FirewallPacketVerdict::ACCEPTED),
-                "drop" | "reject" => return verdict_if(matched, FirewallPacketVerdict::DROPPED),
-                "return" => return verdict_if(matched, FirewallPacketVerdict::RETURNED),
+                "accept" => return verdict_if(matched, PossibleFirewallVerdicts::ACCEPTED),
+                "drop" | "reject" => return verdict_if(matched, PossibleFirewallVerdicts::DROPPED),
+                "return" => return verdict_if(matched, PossibleFirewallVerdicts::RETURNED),
                 "jump" => return verdict_if(matched, jump()),
                 "goto" => {
                     let result = jump();
                     return verdict_if(
                         matched,
-                        FirewallPacketVerdict { passed: false, returned: result.passed, ..result },
+                        PossibleFirewallVerdicts { passed: false, returned: result.passed, ..result },
                     );
                 }
                 "vmap" => {
@@ -207,12 +207,12 @@ impl<'a> NftRuleset<'a> {
                 _ => None,
             };
             match statement_matches {
-                Some(false) => return FirewallPacketVerdict::PASSED,
+                Some(false) => return PossibleFirewallVerdicts::PASSED,
                 Some(true) => {}
                 None => matched = None,
             }
         }
-        FirewallPacketVerdict::PASSED
+        PossibleFirewallVerdicts::PASSED
     }
 
     /// Evaluates an nftables verdict map for a simulated packet.
@@ -222,20 +222,20 @@ impl<'a> NftRuleset<'a> {
         map: &'a Value,
         packet: &SimulatedPacket,
         depth: usize,
-    ) -> FirewallPacketVerdict {
-        let Some(pairs) = map["data"]["set"].as_array() else { return FirewallPacketVerdict::UNKNOWN };
-        let mut result = FirewallPacketVerdict::PASSED;
+    ) -> PossibleFirewallVerdicts {
+        let Some(pairs) = map["data"]["set"].as_array() else { return PossibleFirewallVerdicts::UNKNOWN };
+        let mut result = PossibleFirewallVerdicts::PASSED;
         for pair in pairs {
             let value = &pair[0];
             let verdict = &pair[1];
             let outcome = match verdict.as_object().and_then(|object| object.iter().next()) {
-                Some((kind, _)) if kind == "accept" => FirewallPacketVerdict::ACCEPTED,
-                Some((kind, _)) if kind == "drop" => FirewallPacketVerdict::DROPPED,
+                Some((kind, _)) if kind == "accept" => PossibleFirewallVerdicts::ACCEPTED,
+                Some((kind, _)) if kind == "drop" => PossibleFirewallVerdicts::DROPPED,
                 Some((kind, inner)) if kind == "jump" => {
                     let target = (chain_key.0, chain_key.1, inner["target"].as_str().unwrap_or_default());
                     self.evaluate_chain(target, packet, depth + 1)
                 }
-                _ => FirewallPacketVerdict::UNKNOWN,
+                _ => PossibleFirewallVerdicts::UNKNOWN,
             };
             let matched = self.equals(chain_key, &map["key"], value, packet);
             result = result.then(verdict_if(matched, outcome));
@@ -324,11 +324,11 @@ impl<'a> NftRuleset<'a> {
     }
 }
 
-fn verdict_if(matched: MatchResult, result: FirewallPacketVerdict) -> FirewallPacketVerdict {
+fn verdict_if(matched: MatchResult, result: PossibleFirewallVerdicts) -> PossibleFirewallVerdicts {
     match matched {
         Some(true) => result,
-        Some(false) => FirewallPacketVerdict::PASSED,
-        None => result.union(FirewallPacketVerdict::PASSED),
+        Some(false) => PossibleFirewallVerdicts::PASSED,
+        None => result.union(PossibleFirewallVerdicts::PASSED),
     }
 }
 

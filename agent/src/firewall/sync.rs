@@ -9,15 +9,15 @@ use forest_core::reason::Reason;
 use super::conflicts;
 use super::policy::FirewallPolicy;
 use super::table::{self, NftTable, TABLE_FAMILY};
-use super::tools::{FirewallToolError, FirewallTools};
+use super::tools::{FirewallSystemOperations, FirewallToolError};
 use super::ufw;
 use crate::fault::Fault;
 
 /// Manages the nftables table and the ufw rules that are identified by one tag.
 #[derive(Clone)]
-pub struct FirewallSync {
+pub struct NftablesAndUfwRuleManager {
     tag: Arc<str>,
-    tools: Arc<dyn FirewallTools>,
+    tools: Arc<dyn FirewallSystemOperations>,
     listing_mismatch: Arc<Mutex<Option<NftTableReadbackMismatch>>>,
 }
 
@@ -100,8 +100,8 @@ impl FirewallDiff {
     }
 }
 
-impl FirewallSync {
-    pub fn new(tag: &str, tools: Arc<dyn FirewallTools>) -> Self {
+impl NftablesAndUfwRuleManager {
+    pub fn new(tag: &str, tools: Arc<dyn FirewallSystemOperations>) -> Self {
         Self { tag: tag.into(), tools, listing_mismatch: Arc::default() }
     }
 

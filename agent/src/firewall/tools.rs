@@ -79,7 +79,7 @@ impl From<FirewallToolError> for Fault {
 }
 
 /// The system operations that the firewall needs.
-pub trait FirewallTools: Send + Sync {
+pub trait FirewallSystemOperations: Send + Sync {
     /// Runs `binary` with `args`, writes `input` to its stdin, and returns its stdout.
     fn run(
         &self,
@@ -112,7 +112,7 @@ impl SystemFirewallTools {
     }
 }
 
-impl FirewallTools for SystemFirewallTools {
+impl FirewallSystemOperations for SystemFirewallTools {
     fn run(
         &self,
         binary: &'static str,

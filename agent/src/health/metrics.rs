@@ -6,7 +6,7 @@ use std::fmt;
 use std::sync::atomic::AtomicU64;
 
 use forest_core::health::{
-    EngineLoad, HealthCheckName, HealthReport, HealthStatus, JetStreamReport, NimsforestRole,
+    EngineLoad, HealthCheckName, HealthReport, HealthStatus, JetStreamUsageReport, NimsforestRole,
     PeerConnectivityReport,
 };
 use jiff::Timestamp;
@@ -195,7 +195,7 @@ fn register_jetstream_metrics(registry: &mut Registry, report: &HealthReport) {
         is_leader,
     );
     let Some(jetstream) = &report.jetstream else { return };
-    let JetStreamReport {
+    let JetStreamUsageReport {
         storage_bytes,
         storage_limit_bytes,
         memory_bytes,

@@ -7,7 +7,7 @@ mod streams;
 
 use std::collections::BTreeMap;
 
-use forest_core::health::{self, HealthReport, HealthStatus, JetStreamReport, PeerConnectivityReport};
+use forest_core::health::{self, HealthReport, HealthStatus, JetStreamUsageReport, PeerConnectivityReport};
 use maud::{DOCTYPE, Markup, PreEscaped, html};
 
 use crate::node::AgentEventLogEntry;
@@ -171,7 +171,7 @@ impl StatusPage<'_> {
                                     td { (render_cpu_sparkline(cpu_history)) }
                                     td { (format_measurement(load.mem_mb, " MB")) }
                                     td { (load.connections.map_or("-".to_owned(), |count| count.to_string())) }
-                                    td { (jetstream.as_ref().map_or("-".to_owned(), JetStreamReport::format_storage_usage)) }
+                                    td { (jetstream.as_ref().map_or("-".to_owned(), JetStreamUsageReport::format_storage_usage)) }
                                     td { (certificate.as_ref().and_then(|certificate| certificate.not_after.get(..10)).unwrap_or("-")) }
                                 } @else { td colspan=(NODE_TABLE_HEADINGS.len() - 2) { "no response" } }
                             }
@@ -381,7 +381,7 @@ mod tests {
         });
         report.engine.version = Some(injection.to_owned());
         let details = vec![stream_report(injection, Some(injection))];
-        report.jetstream = Some(JetStreamReport { details, ..JetStreamReport::default() });
+        report.jetstream = Some(JetStreamUsageReport { details, ..JetStreamUsageReport::default() });
         let event = AgentEventLogEntry {
             time: injection.to_owned(),
             step: injection.to_owned(),
@@ -399,7 +399,7 @@ mod tests {
     fn html_status_page_lists_leaderless_streams_first_and_shows_replica_lag() {
         let details = vec![stream_report("ORDERS", Some("grove-node-1")), stream_report("LOST", None)];
         let jetstream =
-            Some(JetStreamReport { storage_limit_bytes: 5_000_000_000, details, ..Default::default() });
+            Some(JetStreamUsageReport { storage_limit_bytes: 5_000_000_000, details, ..Default::default() });
         let nodes = [(
             "grove-node-1".to_owned(),
             Some(HealthReport { jetstream, founder: true, ..healthy_report() }),

@@ -4,8 +4,8 @@ use std::net::IpAddr;
 use std::time::Instant;
 
 use forest_core::health::{
-    EngineReport, HealthCheck, HealthCheckName, HealthChecks, HealthReport, HealthStatus,
-    InformationalHealthNotice, PeerConnectivityReport,
+    EngineProcessStatusReport, HealthCheckName, HealthChecks, HealthReport, HealthStatus,
+    InformationalHealthNotice, PeerConnectivityReport, ReportedHealthCheckResult,
 };
 use forest_core::reason::{Reason, ReceivedReasonCode};
 use forest_core::time::rfc3339;
@@ -126,9 +126,9 @@ fn strip_private_fields(mut report: HealthReport) -> HealthReport {
     report
 }
 
-fn build_engine_report(snapshot: &NodeStatusSnapshot) -> EngineReport {
+fn build_engine_report(snapshot: &NodeStatusSnapshot) -> EngineProcessStatusReport {
     let engine = &snapshot.engine;
-    EngineReport {
+    EngineProcessStatusReport {
         kind: engine.kind.to_owned(),
         version: engine.version.clone(),
         pid: engine.pid,
@@ -154,7 +154,7 @@ fn build_checks(
             HttpCallerTrustLevel::Untrusted => &result.public_output,
             HttpCallerTrustLevel::Trusted => &result.output,
         };
-        let mut check = HealthCheck {
+        let mut check = ReportedHealthCheckResult {
             status: result.status,
             time: rfc3339(time),
             observed_value: observed_to_json(result.observed_value, now),

@@ -16,7 +16,7 @@ use serde_json::Value;
 use tokio::time::{sleep, timeout};
 
 use crate::fault::format_chain;
-use crate::nats::monitor::{RequestError, dial_address};
+use crate::nats::monitor::{NatsServerRequestError, dial_address};
 
 const RECONNECT_DELAY: Duration = Duration::from_millis(250);
 /// Reconnect delay that in effect stops reconnecting. The library keeps retrying a connection after its last owner has
@@ -48,7 +48,7 @@ pub struct NatsClient {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct RoundTripResult {
+pub struct PubSubRoundTripResult {
     /// Time from publishing a message to receiving it.
     pub rtt: Duration,
     pub server_name: String,
@@ -56,7 +56,10 @@ pub struct RoundTripResult {
 
 impl NatsClient {
     /// Connects without credentials to the client port at `addr`.
-    pub async fn connect(addr: SocketAddr, request_timeout: Duration) -> Result<Self, RequestError> {
+    pub async fn connect(
+        addr: SocketAddr,
+        request_timeout: Duration,
+    ) -> Result<Self, NatsServerRequestError> {
         Self::connect_as(addr, None, request_timeout).await
     }
 
@@ -68,7 +71,7 @@ impl NatsClient {
         addr: SocketAddr,
         user: Option<&Credentials>,
         request_timeout: Duration,
-    ) -> Result<Self, RequestError> {
+    ) -> Result<Self, NatsServerRequestError> {
         let addr = dial_address(addr);
         let owners = Arc::new(());
         let weak_owners = Arc::downgrade(&owners);
@@ -109,12 +112,17 @@ impl NatsClient {
     ///
     /// # Errors
     /// Fails if the message does not come back within `request_timeout`.
-    pub async fn round_trip(&self, request_timeout: Duration) -> Result<RoundTripResult, RequestError> {
+    pub async fn round_trip(
+        &self,
+        request_timeout: Duration,
+    ) -> Result<PubSubRoundTripResult, NatsServerRequestError> {
         let result = timeout(request_timeout, time_inbox_echo(&self.client)).await;
         let rtt = result.unwrap_or_else(|_| Err(format!("no response within {request_timeout:?}")));
-        let to_error =
-            |cause| RequestError { request: format!("round trip through nats://{}", self.addr), cause };
-        Ok(RoundTripResult {
+        let to_error = |cause| NatsServerRequestError {
+            request: format!("round trip through nats://{}", self.addr),
+            cause,
+        };
+        Ok(PubSubRoundTripResult {
             rtt: rtt.map_err(to_error)?,
             server_name: self.client.server_info().server_name,
         })
@@ -127,7 +135,7 @@ impl NatsClient {
         subject: &str,
         payload: Bytes,
         request_timeout: Duration,
-    ) -> Result<Value, RequestError> {
+    ) -> Result<Value, NatsServerRequestError> {
         let reply = self.request_allowing_api_error(subject, payload, request_timeout).await?;
         match reply.get("error").filter(|error| !error.is_null()) {
             Some(error) => {
@@ -147,7 +155,7 @@ impl NatsClient {
         subject: &str,
         payload: Bytes,
         request_timeout: Duration,
-    ) -> Result<Value, RequestError> {
+    ) -> Result<Value, NatsServerRequestError> {
         let started_at = Instant::now();
         let (retry_timeout, retry_interval) = INTEREST_PROPAGATION_RETRY;
         loop {
@@ -166,7 +174,7 @@ impl NatsClient {
         subject: &str,
         payload: Bytes,
         request_timeout: Duration,
-    ) -> Result<Value, RequestError> {
+    ) -> Result<Value, NatsServerRequestError> {
         self.send_request(subject, payload, request_timeout).await?.map_err(|no_response| match no_response {
             NoResponseCause::NoResponders => self.request_error(subject, NO_RESPONDERS_ERROR.to_owned()),
             NoResponseCause::TimedOut => {
@@ -184,7 +192,7 @@ impl NatsClient {
         subject: &str,
         payload: Bytes,
         request_timeout: Duration,
-    ) -> Result<Option<Value>, RequestError> {
+    ) -> Result<Option<Value>, NatsServerRequestError> {
         Ok(self.send_request(subject, payload, request_timeout).await?.ok())
     }
 
@@ -193,7 +201,7 @@ impl NatsClient {
         subject: &str,
         payload: Bytes,
         request_timeout: Duration,
-    ) -> Result<Result<Value, NoResponseCause>, RequestError> {
+    ) -> Result<Result<Value, NoResponseCause>, NatsServerRequestError> {
         let message = match timeout(request_timeout, self.client.request(subject.to_owned(), payload)).await {
             Err(_) => {
                 self.had_timeout.store(true, Ordering::Relaxed);
@@ -214,8 +222,8 @@ impl NatsClient {
     }
 
     /// Builds the error for a failed request to `subject`.
-    pub fn request_error(&self, subject: &str, cause: String) -> RequestError {
-        RequestError { request: format!("request {subject} to nats://{}", self.addr), cause }
+    pub fn request_error(&self, subject: &str, cause: String) -> NatsServerRequestError {
+        NatsServerRequestError { request: format!("request {subject} to nats://{}", self.addr), cause }
     }
 }
 
@@ -241,7 +249,7 @@ impl CachedNatsClient {
         addr: SocketAddr,
         user: Option<&Credentials>,
         request_timeout: Duration,
-    ) -> Result<NatsClient, RequestError> {
+    ) -> Result<NatsClient, NatsServerRequestError> {
         if let Some((_, _, nats)) =
             self.cached.as_mut().filter(|cached| (cached.0, cached.1.as_ref()) == (addr, user))
         {
@@ -268,8 +276,8 @@ impl CachedNatsClient {
     }
 }
 
-fn connect_error(addr: SocketAddr, cause: String) -> RequestError {
-    RequestError { request: format!("failed to connect to nats://{addr}"), cause }
+fn connect_error(addr: SocketAddr, cause: String) -> NatsServerRequestError {
+    NatsServerRequestError { request: format!("failed to connect to nats://{addr}"), cause }
 }
 
 /// Times a message sent to this client's own inbox. A flush alone proves nothing, because it only empties the client's

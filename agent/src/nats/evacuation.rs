@@ -90,7 +90,7 @@ impl StreamStatus {
 
 /// The next step in moving a stream off a leaving node.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum StreamEvacuationStep {
+pub enum NextStreamEvacuationAction {
     /// Nothing is left to do: the stream no longer depends on the leaving node.
     Done,
     /// Wait, because a change of the stream or an election of its leader is in progress or a replica is catching up.
@@ -131,27 +131,27 @@ pub struct StreamEvacuationContext<'a> {
 pub fn next_evacuation_step(
     stream: &StreamStatus,
     context: StreamEvacuationContext<'_>,
-) -> StreamEvacuationStep {
+) -> NextStreamEvacuationAction {
     let Some(leader) = stream.leader.as_deref() else {
-        return StreamEvacuationStep::Wait;
+        return NextStreamEvacuationAction::Wait;
     };
     let leaving_node_leads = leader == context.leaving_node;
     let is_current_elsewhere = |(name, current): &(String, bool)| name != context.leaving_node && *current;
     if stream.replicas > context.remaining_count && context.remaining_count > 0 {
         return match leaving_node_leads {
             // During a change, replicas may be reported as current before they have caught up.
-            _ if stream.is_reconfiguring => StreamEvacuationStep::Wait,
-            true if stream.followers.iter().any(is_current_elsewhere) => StreamEvacuationStep::StepDown,
+            _ if stream.is_reconfiguring => NextStreamEvacuationAction::Wait,
+            true if stream.followers.iter().any(is_current_elsewhere) => NextStreamEvacuationAction::StepDown,
             // Scaling down keeps the leader, which is still the leaving node.
-            true if !stream.followers.is_empty() => StreamEvacuationStep::Wait,
+            true if !stream.followers.is_empty() => NextStreamEvacuationAction::Wait,
             // If several replicas remain after scaling down, the server chooses which to drop. So peer-remove first.
             _ if context.remaining_count > 1
                 && stream.has_replica_on(context.leaving_node)
                 && !context.last_refused =>
             {
-                StreamEvacuationStep::PeerRemove
+                NextStreamEvacuationAction::PeerRemove
             }
-            _ => StreamEvacuationStep::ScaleDown(context.remaining_count),
+            _ => NextStreamEvacuationAction::ScaleDown(context.remaining_count),
         };
     }
     if !stream.has_replica_on(context.leaving_node) {
@@ -160,32 +160,32 @@ pub fn next_evacuation_step(
             |(name, current): &(String, bool)| !current && context.current_nodes.contains(name);
         return match context.pinned {
             _ if stream.is_reconfiguring || stream.followers.iter().any(is_catching_up) => {
-                StreamEvacuationStep::Wait
+                NextStreamEvacuationAction::Wait
             }
-            true => StreamEvacuationStep::RestoreConfig,
-            false => StreamEvacuationStep::Done,
+            true => NextStreamEvacuationAction::RestoreConfig,
+            false => NextStreamEvacuationAction::Done,
         };
     }
     if stream.replicas <= 1 {
         // During a move, both the source and the target are listed as replicas.
         if stream.is_reconfiguring || !stream.followers.is_empty() || context.current_nodes.is_empty() {
-            return StreamEvacuationStep::Wait;
+            return NextStreamEvacuationAction::Wait;
         }
-        return StreamEvacuationStep::PinToNode(
+        return NextStreamEvacuationAction::PinToNode(
             context.current_nodes[context.spread_index % context.current_nodes.len()].clone(),
         );
     }
     if stream.is_reconfiguring || (leaving_node_leads && !stream.followers.iter().any(is_current_elsewhere)) {
-        return StreamEvacuationStep::Wait;
+        return NextStreamEvacuationAction::Wait;
     }
     let all_current = stream
         .followers
         .iter()
         .all(|other| other.1 || other.0 == context.leaving_node || !context.current_nodes.contains(&other.0));
     match leaving_node_leads {
-        _ if !all_current => StreamEvacuationStep::Wait,
-        true => StreamEvacuationStep::StepDown,
-        false => StreamEvacuationStep::PeerRemove,
+        _ if !all_current => NextStreamEvacuationAction::Wait,
+        true => NextStreamEvacuationAction::StepDown,
+        false => NextStreamEvacuationAction::PeerRemove,
     }
 }
 

@@ -5,9 +5,9 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 use crate::nats::client::NatsClient;
-use crate::nats::evacuation::{StreamEvacuationStep, StreamStatus};
+use crate::nats::evacuation::{NextStreamEvacuationAction, StreamStatus};
 use crate::nats::hedge::hedge_request;
-use crate::nats::monitor::RequestError;
+use crate::nats::monitor::NatsServerRequestError;
 
 /// Timeout for one JetStream API request. It allows for list requests, where the servers wait for each other's partial
 /// results.
@@ -32,7 +32,7 @@ pub struct StreamListing {
 
 impl NatsClient {
     /// Lists all streams.
-    pub async fn list_streams(&self) -> Result<StreamListing, RequestError> {
+    pub async fn list_streams(&self) -> Result<StreamListing, NatsServerRequestError> {
         let items = self.fetch_all_pages("STREAM.LIST", "streams").await?;
         let mut streams: Vec<_> = items.iter().filter_map(StreamStatus::from_json).collect();
         // `STREAM.LIST` omits a stream that has no leader, and lists a stream twice if two servers claim to lead it.
@@ -46,19 +46,23 @@ impl NatsClient {
     }
 
     /// Checks that the JetStream API responds, including the part that the meta leader serves.
-    pub async fn check_api_ready(&self, request_timeout: Duration) -> Result<(), RequestError> {
+    pub async fn check_api_ready(&self, request_timeout: Duration) -> Result<(), NatsServerRequestError> {
         hedge_request(|| self.request("$JS.API.INFO", "".into(), request_timeout)).await?;
         hedge_request(|| self.request("$JS.API.STREAM.NAMES", "".into(), request_timeout)).await.map(drop)
     }
 
     /// Returns the names of all streams known to the meta group.
-    pub async fn stream_names(&self) -> Result<Vec<String>, RequestError> {
+    pub async fn stream_names(&self) -> Result<Vec<String>, NatsServerRequestError> {
         let names = hedge_request(|| self.fetch_all_pages("STREAM.NAMES", "streams")).await?;
         Ok(names.iter().filter_map(Value::as_str).map(str::to_owned).collect())
     }
 
     /// Fetches every page of a paginated JetStream API list and returns the items found under `key`.
-    pub async fn fetch_all_pages(&self, subject: &str, key: &str) -> Result<Vec<Value>, RequestError> {
+    pub async fn fetch_all_pages(
+        &self,
+        subject: &str,
+        key: &str,
+    ) -> Result<Vec<Value>, NatsServerRequestError> {
         let mut collected = Vec::new();
         loop {
             let page = self.jetstream_request(subject, &json!({"offset": collected.len()})).await?;
@@ -78,34 +82,38 @@ impl NatsClient {
     pub async fn apply_evacuation_step(
         &self,
         stream: &StreamStatus,
-        step: &StreamEvacuationStep,
+        step: &NextStreamEvacuationAction,
         leaving_node: &str,
         original_config: &Value,
-    ) -> Result<(), RequestError> {
+    ) -> Result<(), NatsServerRequestError> {
         let name = &stream.name;
         let update = format!("STREAM.UPDATE.{name}");
         let (subject, body) = match step {
-            StreamEvacuationStep::Done | StreamEvacuationStep::Wait => return Ok(()),
-            StreamEvacuationStep::StepDown => (format!("STREAM.LEADER.STEPDOWN.{name}"), Value::Null),
-            StreamEvacuationStep::TransferLeader(node) => {
+            NextStreamEvacuationAction::Done | NextStreamEvacuationAction::Wait => return Ok(()),
+            NextStreamEvacuationAction::StepDown => (format!("STREAM.LEADER.STEPDOWN.{name}"), Value::Null),
+            NextStreamEvacuationAction::TransferLeader(node) => {
                 (format!("STREAM.LEADER.STEPDOWN.{name}"), json!({"placement": {"preferred": node}}))
             }
-            StreamEvacuationStep::ScaleDown(count) | StreamEvacuationStep::ScaleUp(count) => {
+            NextStreamEvacuationAction::ScaleDown(count) | NextStreamEvacuationAction::ScaleUp(count) => {
                 (update, stream.config_with("num_replicas", (*count).into()))
             }
-            StreamEvacuationStep::PeerRemove => {
+            NextStreamEvacuationAction::PeerRemove => {
                 (format!("STREAM.PEER.REMOVE.{name}"), json!({"peer": leaving_node}))
             }
-            StreamEvacuationStep::PinToNode(node) => {
+            NextStreamEvacuationAction::PinToNode(node) => {
                 (update, stream.config_with("placement", json!({"tags": [node_tag(node)]})))
             }
-            StreamEvacuationStep::RestoreConfig => (update, original_config.clone()),
+            NextStreamEvacuationAction::RestoreConfig => (update, original_config.clone()),
         };
         self.jetstream_request(&subject, &body).await.map(drop)
     }
 
     /// Sends one request to `$JS.API.<subject>`. A null `body` is sent as an empty payload.
-    pub async fn jetstream_request(&self, subject: &str, body: &Value) -> Result<Value, RequestError> {
+    pub async fn jetstream_request(
+        &self,
+        subject: &str,
+        body: &Value,
+    ) -> Result<Value, NatsServerRequestError> {
         let body = if body.is_null() { String::new() } else { body.to_string() };
         self.request(&format!("$JS.API.{subject}"), body.into(), API_REQUEST_TIMEOUT).await
     }

@@ -31,7 +31,7 @@ const JSZ_STREAMS_PATH: &str = "/jsz?accounts=true&streams=true";
 /// A request that failed or got an unusable response.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{request}: {cause}")]
-pub struct RequestError {
+pub struct NatsServerRequestError {
     /// Description of the failed request, including the address it was sent to.
     pub request: String,
     /// The cause of the request's failure.
@@ -277,9 +277,11 @@ impl RoutezEntry {
 ///
 /// # Errors
 /// Fails with the address of a server that has not caught up or does not respond.
-pub async fn check_all_caught_up(servers: Vec<SocketAddr>) -> Result<(), RequestError> {
-    let to_error =
-        |err: reqwest::Error| RequestError { request: "/healthz".to_owned(), cause: format_chain(&err) };
+pub async fn check_all_caught_up(servers: Vec<SocketAddr>) -> Result<(), NatsServerRequestError> {
+    let to_error = |err: reqwest::Error| NatsServerRequestError {
+        request: "/healthz".to_owned(),
+        cause: format_chain(&err),
+    };
     let monitor = MonitoringClient::new(REQUEST_TIMEOUT).map_err(to_error)?;
     try_join_all(servers.into_iter().map(|addr| monitor.check_caught_up(addr))).await.map(drop)
 }
@@ -311,17 +313,21 @@ impl MonitoringClient {
     }
 
     /// Fetches `/varz` from the server at `addr`.
-    pub async fn varz(&self, addr: SocketAddr) -> Result<Varz, RequestError> {
+    pub async fn varz(&self, addr: SocketAddr) -> Result<Varz, NatsServerRequestError> {
         self.get_json(addr, "/varz").await
     }
 
     /// Fetches `/healthz` from the server at `addr`, checking only the server itself and that JetStream is enabled. The
     /// body is parsed regardless of the HTTP status, because it describes the error.
-    pub async fn healthz(&self, addr: SocketAddr) -> Result<Healthz, RequestError> {
+    pub async fn healthz(&self, addr: SocketAddr) -> Result<Healthz, NatsServerRequestError> {
         self.healthz_with_retry(addr, "/healthz?js-enabled-only=true").await
     }
 
-    async fn healthz_with_retry(&self, addr: SocketAddr, path: &str) -> Result<Healthz, RequestError> {
+    async fn healthz_with_retry(
+        &self,
+        addr: SocketAddr,
+        path: &str,
+    ) -> Result<Healthz, NatsServerRequestError> {
         for _ in 1..MAX_HEALTHZ_ATTEMPTS {
             let response: Healthz = self.get_json(addr, path).await?;
             if !response.is_inconclusive() {
@@ -335,34 +341,44 @@ impl MonitoringClient {
     ///
     /// # Errors
     /// Fails if the server has not caught up yet or does not respond.
-    pub async fn check_caught_up(&self, addr: SocketAddr) -> Result<(), RequestError> {
+    pub async fn check_caught_up(&self, addr: SocketAddr) -> Result<(), NatsServerRequestError> {
         const PATH: &str = "/healthz?js-meta-only=true";
         let response = self.healthz_with_retry(addr, PATH).await?;
         let request = || format!("http://{}{PATH}", dial_address(addr));
         if response.status == "ok" {
             Ok(())
         } else {
-            Err(RequestError { request: request(), cause: response.error })
+            Err(NatsServerRequestError { request: request(), cause: response.error })
         }
     }
 
     /// Fetches `/jsz` from the server at `addr`.
-    pub async fn jsz(&self, addr: SocketAddr) -> Result<Jsz, RequestError> {
+    pub async fn jsz(&self, addr: SocketAddr) -> Result<Jsz, NatsServerRequestError> {
         self.get_json(addr, "/jsz").await
     }
 
     /// Returns the streams that the server at `addr` has a replica of.
-    pub async fn streams_with_config(&self, addr: SocketAddr) -> Result<Vec<HostedStream>, RequestError> {
+    pub async fn streams_with_config(
+        &self,
+        addr: SocketAddr,
+    ) -> Result<Vec<HostedStream>, NatsServerRequestError> {
         self.fetch_streams(addr, JSZ_STREAMS_WITH_CONFIG_PATH).await
     }
 
     /// Returns the streams on the server at `addr` without their configured replica counts, which makes the request
     /// cheaper.
-    pub async fn streams_without_config(&self, addr: SocketAddr) -> Result<Vec<HostedStream>, RequestError> {
+    pub async fn streams_without_config(
+        &self,
+        addr: SocketAddr,
+    ) -> Result<Vec<HostedStream>, NatsServerRequestError> {
         self.fetch_streams(addr, JSZ_STREAMS_PATH).await
     }
 
-    async fn fetch_streams(&self, addr: SocketAddr, path: &str) -> Result<Vec<HostedStream>, RequestError> {
+    async fn fetch_streams(
+        &self,
+        addr: SocketAddr,
+        path: &str,
+    ) -> Result<Vec<HostedStream>, NatsServerRequestError> {
         let response: JszAccounts = self.get_json(addr, path).await?;
         let streams =
             response.account_details.into_iter().flat_map(|JszAccount { name: account, stream_detail }| {
@@ -381,21 +397,25 @@ impl MonitoringClient {
     }
 
     /// Fetches `/routez` from the server at `addr`.
-    pub async fn routez(&self, addr: SocketAddr) -> Result<Routez, RequestError> {
+    pub async fn routez(&self, addr: SocketAddr) -> Result<Routez, NatsServerRequestError> {
         self.get_json(addr, ROUTEZ_PATH).await
     }
 
     /// Checks that NimsForest's own `/health` endpoint at `addr` returns a success status.
-    pub async fn check_nimsforest_health(&self, addr: SocketAddr) -> Result<(), RequestError> {
+    pub async fn check_nimsforest_health(&self, addr: SocketAddr) -> Result<(), NatsServerRequestError> {
         let url = format!("http://{}/health", dial_address(addr));
         let response = self.get_bytes(&url, MAX_PEER_RESPONSE_BYTES).await;
         let result = response.and_then(|(status, _)| {
             if status.is_success() { Ok(()) } else { Err(format!("HTTP status {status}")) }
         });
-        result.map_err(|cause| RequestError { request: url, cause })
+        result.map_err(|cause| NatsServerRequestError { request: url, cause })
     }
 
-    async fn get_json<T: DeserializeOwned>(&self, addr: SocketAddr, path: &str) -> Result<T, RequestError> {
+    async fn get_json<T: DeserializeOwned>(
+        &self,
+        addr: SocketAddr,
+        path: &str,
+    ) -> Result<T, NatsServerRequestError> {
         let url = format!("http://{}{path}", dial_address(addr));
         let max_bytes = if [ROUTEZ_PATH, JSZ_STREAMS_WITH_CONFIG_PATH, JSZ_STREAMS_PATH].contains(&path) {
             MAX_LOCAL_RESPONSE_BYTES
@@ -409,7 +429,7 @@ impl MonitoringClient {
                 status => format!("HTTP status {status}"),
             })
         });
-        parsed.map_err(|cause| RequestError { request: url, cause })
+        parsed.map_err(|cause| NatsServerRequestError { request: url, cause })
     }
 
     async fn get_bytes(&self, url: &str, max_bytes: usize) -> Result<(StatusCode, Vec<u8>), String> {

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use crate::nats::client::NatsClient;
-use crate::nats::monitor::RequestError;
+use crate::nats::monitor::NatsServerRequestError;
 use crate::nats::system;
 
 /// Error text that the meta leader returns while it considers a membership change to be pending.
@@ -53,7 +53,7 @@ impl PeerRemover {
         name: &str,
         leader: &str,
         request_timeout: Duration,
-    ) -> Result<(), RequestError> {
+    ) -> Result<(), NatsServerRequestError> {
         let result = system::peer_remove(nats, name, request_timeout).await;
         let refusing_leader =
             result.as_ref().is_err_and(|err| err.cause.contains(CHANGE_IN_PROGRESS_ERROR)).then_some(leader);
@@ -70,7 +70,7 @@ impl PeerRemover {
                         err.cause
                     ),
                 };
-                Err(RequestError { cause, ..err })
+                Err(NatsServerRequestError { cause, ..err })
             }
             result => result,
         }

@@ -10,7 +10,7 @@ use sha2::{Digest, Sha256};
 
 use crate::nats::client::NatsClient;
 use crate::nats::hedge::hedge_request;
-use crate::nats::monitor::{Jsz, RequestError};
+use crate::nats::monitor::{Jsz, NatsServerRequestError};
 
 /// Error text that the meta leader returns for a server that is not in the meta group.
 const NOT_A_MEMBER_ERROR: &str = "not a member of the cluster";
@@ -84,7 +84,7 @@ pub fn peer_id(name: &str) -> String {
 pub async fn fetch_meta_group(
     nats: &NatsClient,
     request_timeout: Duration,
-) -> Result<Option<MetaGroup>, RequestError> {
+) -> Result<Option<MetaGroup>, NatsServerRequestError> {
     let subject = "$SYS.REQ.SERVER.PING.JSZ";
     // Only the leader responds to this request, so it times out if there is none.
     let request = json!({"leader_only": true}).to_string();
@@ -109,7 +109,7 @@ pub async fn fetch_server_info(
     nats: &NatsClient,
     name: &str,
     request_timeout: Duration,
-) -> Result<ServerPingInfo, RequestError> {
+) -> Result<ServerPingInfo, NatsServerRequestError> {
     let subject = "$SYS.REQ.SERVER.PING";
     let request = json!({"server_name": name}).to_string();
     let to_error = |cause: String| nats.request_error(&format!("{subject} for server {name}"), cause);
@@ -122,7 +122,10 @@ pub async fn fetch_server_info(
 }
 
 /// Asks the meta leader to step down.
-pub async fn step_down_meta_leader(nats: &NatsClient, request_timeout: Duration) -> Result<(), RequestError> {
+pub async fn step_down_meta_leader(
+    nats: &NatsClient,
+    request_timeout: Duration,
+) -> Result<(), NatsServerRequestError> {
     nats.request(META_STEP_DOWN_SUBJECT, "".into(), request_timeout).await.map(drop)
 }
 
@@ -131,7 +134,7 @@ pub async fn transfer_meta_leader_to_tag(
     nats: &NatsClient,
     tag: &str,
     request_timeout: Duration,
-) -> Result<(), RequestError> {
+) -> Result<(), NatsServerRequestError> {
     let body = json!({"placement": {"tags": [tag]}}).to_string();
     nats.request(META_STEP_DOWN_SUBJECT, body.into(), request_timeout).await.map(drop)
 }
@@ -142,7 +145,7 @@ pub(super) async fn peer_remove(
     nats: &NatsClient,
     name: &str,
     request_timeout: Duration,
-) -> Result<(), RequestError> {
+) -> Result<(), NatsServerRequestError> {
     let body = json!({"peer": "", "peer_id": peer_id(name)}).to_string();
     match nats.request("$JS.API.SERVER.REMOVE", body.into(), request_timeout).await {
         Err(err) if err.cause.contains(NOT_A_MEMBER_ERROR) => Ok(()),

@@ -2,13 +2,13 @@
 
 use std::cmp::Reverse;
 
-use forest_core::health::{JetStreamReport, ReplicaReport, StreamReport};
+use forest_core::health::{JetStreamUsageReport, ReplicaReport, StreamReport};
 
 use crate::nats::monitor::{HostedStream, Jsz};
 
 /// Builds the JetStream usage report from the `/jsz` response of the server `node` and the streams that it has a
 /// replica of.
-pub fn usage_report(node: &str, jsz: &Jsz, hosted: &[HostedStream]) -> JetStreamReport {
+pub fn usage_report(node: &str, jsz: &Jsz, hosted: &[HostedStream]) -> JetStreamUsageReport {
     let mut details: Vec<_> = hosted.iter().map(|stream| stream_report(node, stream)).collect();
     let leaderless = details.iter().filter(|stream| stream.leader.is_none()).count();
     let replicas_behind =
@@ -21,8 +21,8 @@ pub fn usage_report(node: &str, jsz: &Jsz, hosted: &[HostedStream]) -> JetStream
         };
         (rank, Reverse(stream.bytes), stream.name.clone())
     });
-    details.truncate(JetStreamReport::MAX_LISTED_STREAMS);
-    JetStreamReport {
+    details.truncate(JetStreamUsageReport::MAX_LISTED_STREAMS);
+    JetStreamUsageReport {
         storage_bytes: jsz.storage,
         storage_limit_bytes: jsz.config.max_storage,
         memory_bytes: jsz.memory,
@@ -117,7 +117,7 @@ mod tests {
         let usage = usage_report("n1", &Jsz::default(), &streams);
         assert_eq!(
             (usage.details.len(), usage.replicas_behind, usage.leaderless),
-            (JetStreamReport::MAX_LISTED_STREAMS, 500, 1)
+            (JetStreamUsageReport::MAX_LISTED_STREAMS, 500, 1)
         );
         assert_eq!((&*usage.details[0].name, usage.details[1].bytes), ("LOST", 499));
     }

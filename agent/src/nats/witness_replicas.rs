@@ -12,8 +12,8 @@ use tokio::time::{Instant, sleep};
 use crate::fault::Fault;
 use crate::nats::client::NatsClient;
 use crate::nats::evacuation::untagged;
-use crate::nats::evacuation::{self, StreamEvacuationContext, StreamEvacuationStep, StreamStatus};
-use crate::nats::monitor::RequestError;
+use crate::nats::evacuation::{self, NextStreamEvacuationAction, StreamEvacuationContext, StreamStatus};
+use crate::nats::monitor::NatsServerRequestError;
 
 /// The global account, used by clients without credentials, including NimsForest's. The agent can change only its
 /// streams.
@@ -34,7 +34,7 @@ pub async fn list_replicas_on(
     nats: &NatsClient,
     name: &str,
     request_timeout: Duration,
-) -> Result<Vec<StreamReplicaOnQuorumWitness>, RequestError> {
+) -> Result<Vec<StreamReplicaOnQuorumWitness>, NatsServerRequestError> {
     #[derive(Deserialize)]
     struct JszReply {
         data: JszReplyData,
@@ -102,7 +102,7 @@ pub async fn move_off_witness(
         let result = match info.map(|response| StreamStatus::from_json(&response)) {
             Ok(Some(info)) => {
                 let step = next_step_off_witness(&info, witness, nodes, original_config.is_some(), refused);
-                if step == StreamEvacuationStep::Done {
+                if step == NextStreamEvacuationAction::Done {
                     let summary = if completed_steps.is_empty() {
                         "the stream needed no change".to_owned()
                     } else {
@@ -110,7 +110,7 @@ pub async fn move_off_witness(
                     };
                     return Ok(format!("moved stream {stream} off the witness: {summary}"));
                 }
-                if matches!(step, StreamEvacuationStep::ScaleUp(_)) {
+                if matches!(step, NextStreamEvacuationAction::ScaleUp(_)) {
                     original_config.get_or_insert(info.config.clone());
                 }
                 let result = nats
@@ -122,7 +122,7 @@ pub async fn move_off_witness(
                     )
                     .await;
                 refused = result.is_err();
-                if step == StreamEvacuationStep::RestoreConfig && !refused {
+                if step == NextStreamEvacuationAction::RestoreConfig && !refused {
                     original_config = None;
                 }
                 completed_steps.extend(describe_step(&info, &step).filter(|_| !refused));
@@ -147,7 +147,7 @@ fn next_step_off_witness(
     nodes: &[String],
     scaled_up: bool,
     last_refused: bool,
-) -> StreamEvacuationStep {
+) -> NextStreamEvacuationAction {
     let remaining_count = nodes.len().max(1);
     let context = StreamEvacuationContext {
         leaving_node: witness,
@@ -164,17 +164,19 @@ fn next_step_off_witness(
     }
 }
 
-fn describe_step(stream: &StreamStatus, step: &StreamEvacuationStep) -> Option<String> {
+fn describe_step(stream: &StreamStatus, step: &NextStreamEvacuationAction) -> Option<String> {
     match step {
-        StreamEvacuationStep::StepDown | StreamEvacuationStep::TransferLeader(_) => {
+        NextStreamEvacuationAction::StepDown | NextStreamEvacuationAction::TransferLeader(_) => {
             Some("transferred stream leadership from the witness to a node".to_owned())
         }
-        StreamEvacuationStep::PeerRemove => Some("peer-removed the witness from the stream".to_owned()),
-        StreamEvacuationStep::ScaleDown(count) | StreamEvacuationStep::ScaleUp(count) => {
+        NextStreamEvacuationAction::PeerRemove => Some("peer-removed the witness from the stream".to_owned()),
+        NextStreamEvacuationAction::ScaleDown(count) | NextStreamEvacuationAction::ScaleUp(count) => {
             Some(format!("changed num_replicas from {} to {count}", stream.replicas))
         }
-        StreamEvacuationStep::RestoreConfig => Some("restored the original replica count".to_owned()),
-        StreamEvacuationStep::Done | StreamEvacuationStep::Wait | StreamEvacuationStep::PinToNode(_) => None,
+        NextStreamEvacuationAction::RestoreConfig => Some("restored the original replica count".to_owned()),
+        NextStreamEvacuationAction::Done
+        | NextStreamEvacuationAction::Wait
+        | NextStreamEvacuationAction::PinToNode(_) => None,
     }
 }
 
@@ -191,18 +193,18 @@ mod tests {
             ..StreamStatus::default()
         };
         for (replicas, leader, others, nodes, scaled_up, next) in [
-            (2, "n1", &[("n2", true)][..], 2, false, StreamEvacuationStep::Done),
-            (2, "", &[("w", true)], 2, false, StreamEvacuationStep::Wait),
-            (2, "n1", &[("w", true)], 2, false, StreamEvacuationStep::PeerRemove),
-            (2, "n1", &[("w", true)], 1, false, StreamEvacuationStep::ScaleDown(1)),
-            (2, "w", &[("n1", true)], 1, false, StreamEvacuationStep::StepDown),
-            (2, "w", &[("n1", false)], 1, false, StreamEvacuationStep::Wait),
-            (1, "n1", &[], 1, false, StreamEvacuationStep::Done),
+            (2, "n1", &[("n2", true)][..], 2, false, NextStreamEvacuationAction::Done),
+            (2, "", &[("w", true)], 2, false, NextStreamEvacuationAction::Wait),
+            (2, "n1", &[("w", true)], 2, false, NextStreamEvacuationAction::PeerRemove),
+            (2, "n1", &[("w", true)], 1, false, NextStreamEvacuationAction::ScaleDown(1)),
+            (2, "w", &[("n1", true)], 1, false, NextStreamEvacuationAction::StepDown),
+            (2, "w", &[("n1", false)], 1, false, NextStreamEvacuationAction::Wait),
+            (1, "n1", &[], 1, false, NextStreamEvacuationAction::Done),
             // A stream whose only replica is on the witness is first scaled up to two replicas.
-            (1, "w", &[], 1, false, StreamEvacuationStep::ScaleUp(2)),
-            (2, "w", &[("n1", false)], 1, true, StreamEvacuationStep::Wait),
-            (2, "w", &[("n1", true)], 1, true, StreamEvacuationStep::TransferLeader("n1".to_owned())),
-            (2, "n1", &[("w", true)], 1, true, StreamEvacuationStep::RestoreConfig),
+            (1, "w", &[], 1, false, NextStreamEvacuationAction::ScaleUp(2)),
+            (2, "w", &[("n1", false)], 1, true, NextStreamEvacuationAction::Wait),
+            (2, "w", &[("n1", true)], 1, true, NextStreamEvacuationAction::TransferLeader("n1".to_owned())),
+            (2, "n1", &[("w", true)], 1, true, NextStreamEvacuationAction::RestoreConfig),
         ] {
             let nodes: Vec<String> = (1..=nodes).map(|n| format!("n{n}")).collect();
             let info = stream(replicas, leader, others);

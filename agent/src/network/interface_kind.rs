@@ -6,7 +6,7 @@ use super::{HostNetwork, InterfaceAddress, NetworkInterface};
 
 /// Class of the interface that an address is on, ordered best first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum NetworkInterfacePreference {
+pub(super) enum NetworkInterfaceRank {
     /// The interface of the default route for the address's family.
     Uplink,
     /// An interface that is attached to a network but does not carry the default route.
@@ -18,7 +18,7 @@ pub(super) enum NetworkInterfacePreference {
     Tunnel,
 }
 
-impl NetworkInterfacePreference {
+impl NetworkInterfaceRank {
     pub(super) fn as_str(self) -> &'static str {
         match self {
             Self::Uplink => "the default route's interface",
@@ -44,28 +44,27 @@ pub(super) fn classify_interface(
     network: &HostNetwork,
     assigned: &InterfaceAddress,
     link: &NetworkInterface,
-) -> Result<NetworkInterfacePreference, AddressRejectionReason> {
-    let is_same_family =
-        |route: &&super::KernelRoute| route.source.ip().is_ipv6() == assigned.address.ip().is_ipv6();
+) -> Result<NetworkInterfaceRank, AddressRejectionReason> {
+    let is_same_family = |route: &&super::KernelRouteLookupResult| {
+        route.source.ip().is_ipv6() == assigned.address.ip().is_ipv6()
+    };
     let mut routes = network.uplinks.iter().filter(|route| route.link == link.index);
     let has_default_route = routes.clone().next().is_some();
     let is_uplink = routes.any(|route| is_same_family(&route));
     match interface_kind(network, link) {
-        NetworkInterfaceKind::Tunnel if has_default_route => Ok(NetworkInterfacePreference::Tunnel),
+        NetworkInterfaceKind::Tunnel if has_default_route => Ok(NetworkInterfaceRank::Tunnel),
         NetworkInterfaceKind::Tunnel => Err(AddressRejectionReason::TunnelOnly("tunnel or overlay")),
-        _ if is_uplink => Ok(NetworkInterfacePreference::Uplink),
-        NetworkInterfaceKind::Physical => Ok(NetworkInterfacePreference::Attached),
+        _ if is_uplink => Ok(NetworkInterfaceRank::Uplink),
+        NetworkInterfaceKind::Physical => Ok(NetworkInterfaceRank::Attached),
         // The interface appears to be internal (an unusual bridge, or one without ports), but it carries the default
         // route.
-        NetworkInterfaceKind::HostInternal(_) if has_default_route => {
-            Ok(NetworkInterfacePreference::Attached)
-        }
-        NetworkInterfaceKind::VethPair => Ok(NetworkInterfacePreference::VethPair),
+        NetworkInterfaceKind::HostInternal(_) if has_default_route => Ok(NetworkInterfaceRank::Attached),
+        NetworkInterfaceKind::VethPair => Ok(NetworkInterfaceRank::VethPair),
         // An address on `lo` can be the source address for unnumbered interfaces.
         NetworkInterfaceKind::HostInternal(_)
             if network.uplinks.iter().any(|route| route.source == assigned.address) =>
         {
-            Ok(NetworkInterfacePreference::Uplink)
+            Ok(NetworkInterfaceRank::Uplink)
         }
         NetworkInterfaceKind::HostInternal(description) => {
             Err(AddressRejectionReason::Permanent(description))

@@ -28,7 +28,7 @@ pub struct HostNetwork {
     /// Addresses of all interfaces, in the kernel's order.
     pub addresses: Vec<InterfaceAddress>,
     /// Routes to the internet: at most one for IPv6 and one for IPv4.
-    pub uplinks: Vec<KernelRoute>,
+    pub uplinks: Vec<KernelRouteLookupResult>,
     /// Source addresses that the kernel would currently use to reach the peers.
     pub peer_sources: BTreeSet<NodeAddress>,
 }
@@ -70,7 +70,7 @@ pub struct InterfaceAddress {
 
 /// The result of a route lookup.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct KernelRoute {
+pub struct KernelRouteLookupResult {
     /// Index of the outgoing interface.
     pub link: u32,
     /// Source address of outgoing packets.

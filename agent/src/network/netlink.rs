@@ -19,7 +19,7 @@ use nix::libc;
 use rustix::io::retry_on_intr;
 use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, sockopt};
 
-use super::{HostNetwork, InterfaceAddress, KernelRoute, NetworkInterface};
+use super::{HostNetwork, InterfaceAddress, KernelRouteLookupResult, NetworkInterface};
 
 /// Public addresses used to look up the route to the internet. No packet is ever sent to them. They belong to root name
 /// servers, so no private network uses them.
@@ -92,7 +92,7 @@ impl NetlinkSocket {
     }
 
     /// Returns the route that a packet to `destination` would take, or `None` if there is none.
-    fn lookup_route(&mut self, destination: IpAddr) -> Option<KernelRoute> {
+    fn lookup_route(&mut self, destination: IpAddr) -> Option<KernelRouteLookupResult> {
         let (family, octets) = match destination {
             IpAddr::V4(ip) => (libc::AF_INET, ip.octets().to_vec()),
             IpAddr::V6(ip) => (libc::AF_INET6, ip.octets().to_vec()),
@@ -215,7 +215,7 @@ fn parse_address(message: &[u8]) -> Option<InterfaceAddress> {
 }
 
 /// Parses a netlink route message. The `struct rtmsg` header is skipped because only the attributes are needed.
-fn parse_route(message: &[u8]) -> Option<KernelRoute> {
+fn parse_route(message: &[u8]) -> Option<KernelRouteLookupResult> {
     let mut link = None;
     let mut source = None;
     for attribute in NlasIterator::new(message.get(12..)?).ok()? {
@@ -225,7 +225,7 @@ fn parse_route(message: &[u8]) -> Option<KernelRoute> {
             _ => {}
         }
     }
-    Some(KernelRoute { link: link?, source: NodeAddress::try_from(source?).ok()? })
+    Some(KernelRouteLookupResult { link: link?, source: NodeAddress::try_from(source?).ok()? })
 }
 
 /// Reads a native-endian `u32` at `offset`.

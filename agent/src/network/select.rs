@@ -5,7 +5,7 @@ use std::fmt;
 
 use forest_core::address::{IpAddressScope, NodeAddress};
 
-use super::interface_kind::{NetworkInterfacePreference, classify_interface};
+use super::interface_kind::{NetworkInterfaceRank, classify_interface};
 use super::{HostNetwork, InterfaceAddress};
 
 /// Maximum number of rejected addresses that the explanation of the node's address selection lists.
@@ -24,7 +24,7 @@ pub struct SelectedNodeAddress {
 pub(super) struct AddressSelectionRank {
     /// Whether the address is a last resort, because it is deprecated or its interface has no carrier.
     pub(super) is_last_resort: bool,
-    interface_class: NetworkInterfacePreference,
+    interface_class: NetworkInterfaceRank,
     class: IpAddressScope,
     /// Creation time of the IP address. Older addresses win because later ones, such as floating IPs, may disappear
     /// again.

@@ -38,9 +38,10 @@ fn host_network(lines: &[&str]) -> HostNetwork {
             } else {
                 match word.split_once('=') {
                     Some(("uplink", source)) => {
-                        network
-                            .uplinks
-                            .push(KernelRoute { link: link.index, source: source.parse().unwrap() });
+                        network.uplinks.push(KernelRouteLookupResult {
+                            link: link.index,
+                            source: source.parse().unwrap(),
+                        });
                     }
                     Some(("master", name)) => link.master = Some(index_of(name)),
                     Some(("peer", name)) => link.peer = Some(index_of(name)),
@@ -326,7 +327,7 @@ prop_compose! {
         HostNetwork {
             links: (1..).zip(kinds).zip(link_states).map(link).collect(),
             addresses: addresses.into_iter().filter(is_unique).collect(),
-            uplinks: uplinks.into_iter().map(|(link, source)| KernelRoute { link, source: source.parse().unwrap() }).collect(),
+            uplinks: uplinks.into_iter().map(|(link, source)| KernelRouteLookupResult { link, source: source.parse().unwrap() }).collect(),
             ..HostNetwork::default()
         }
     }

@@ -8,30 +8,30 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use forest_core::cluster_record::{NodeLeaveStage, SharedClusterRecord};
-use forest_core::registry::{Clock, PeerNode, SystemClock};
+use forest_core::registry::{Clock, RegisteredNode, SystemClock};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use super::fence::{self, KILL_DELAY, nimsforest_pid, stop_nimsforest};
 use super::lease::stream::LeaderLeaseStreamClient;
 use super::lease::{
-    HeldLeaderLease, LEASE_RENEWAL_INTERVAL, LeaderLease, LeaderLeaseState, LeaderLeaseTracker,
+    HeldNimsforestLeaderLease, LEASE_RENEWAL_INTERVAL, LeaderLease, LeaderLeaseState, LeaderLeaseTracker,
 };
 use super::pending_leaders::PendingMetaLeaderTransfers;
 use super::plan::{
-    FailoverAction, FailoverInputs, FailoverWaitReason, MIN_NODES_FOR_FAILOVER, NimsforestStopReason,
-    RaftGroupKind, RunningEngineKind, next_failover_action,
+    FailoverInputs, FailoverWaitReason, MIN_NODES_FOR_FAILOVER, NimsforestFailoverAction,
+    NimsforestStopReason, RaftGroupId, RunningEngineKind, next_failover_action,
 };
-use super::streams::{self, NimsforestStreams, StreamChange};
+use super::streams::{self, NimsforestStreamAndConsumerState, StreamChange};
 use crate::atomic_file;
 use crate::cluster::inputs::is_share_data_fresh;
 use crate::config::{AgentSettings, EngineKind};
 use crate::nats::client::{CachedNatsClient, NatsClient};
 use crate::nats::evacuation::StreamStatus;
-use crate::nats::monitor::{Jsz, MonitoringClient, RequestError, check_all_caught_up};
+use crate::nats::monitor::{Jsz, MonitoringClient, NatsServerRequestError, check_all_caught_up};
 use crate::nats::system::MetaGroup;
 use crate::node::{
-    ClusterView, DesiredNimsforestRole, DesiredRunSender, NimsforestFailoverStatus, ObservedNodeState,
+    DesiredNimsforestRole, DesiredRunSender, NimsforestFailoverStatus, ObservedNodeState, ProbedClusterState,
 };
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -57,7 +57,7 @@ const PROMOTE_REQUEST_TTL: Duration = Duration::from_secs(20);
 /// during the same boot.
 const HELD_LEASE_FILE_NAME: &str = "lease.json";
 
-struct FailoverController {
+struct NimsforestFailoverController {
     settings: Arc<AgentSettings>,
     supervisor_tx: DesiredRunSender,
     role_tx: watch::Sender<NimsforestFailoverStatus>,
@@ -79,7 +79,7 @@ struct FailoverController {
     monitor: Option<MonitoringClient>,
     /// Time since which a planned stop of NimsForest has been waiting for meta leadership to move away.
     leader_transfer_since: Option<Duration>,
-    last_action: Option<FailoverAction>,
+    last_action: Option<NimsforestFailoverAction>,
 }
 
 /// The forest's membership, as seen in one iteration of the NimsForest failover controller.
@@ -130,13 +130,14 @@ pub async fn run_failover_controller(
         return;
     }
     let held = std::fs::read(settings.runtime_dir.join(HELD_LEASE_FILE_NAME)).ok();
-    let held: Option<(String, HeldLeaderLease)> = held.and_then(|bytes| serde_json::from_slice(&bytes).ok());
+    let held: Option<(String, HeldNimsforestLeaderLease)> =
+        held.and_then(|bytes| serde_json::from_slice(&bytes).ok());
     let held = held.filter(|(boot, _)| *boot == boot_id()).map(|(_, held)| held);
     let tracker = LeaderLeaseTracker::new(settings.node.as_str(), held);
     let monitor = MonitoringClient::new(CONNECT_TIMEOUT).ok();
     let (lease_expiry_tx, lease_expiry_rx) = watch::channel(None);
     let fence = fence::run_fence(lease_expiry_rx, observed.clone(), supervisor_tx.clone());
-    let mut controller = FailoverController {
+    let mut controller = NimsforestFailoverController {
         settings,
         supervisor_tx,
         role_tx,
@@ -193,10 +194,13 @@ fn running_process(settings: &AgentSettings, observed: &ObservedNodeState) -> Ru
     }
 }
 
-impl FailoverController {
+impl NimsforestFailoverController {
     fn publish_lease_expiry(&self) {
         self.lease_expiry_tx.send_replace(
-            self.tracker.held().filter(|held| !held.failover_disabled).map(HeldLeaderLease::expires_at),
+            self.tracker
+                .held()
+                .filter(|held| !held.failover_disabled)
+                .map(HeldNimsforestLeaderLease::expires_at),
         );
     }
 
@@ -239,7 +243,7 @@ impl FailoverController {
                 .and_then(Result::ok),
             false => None,
         };
-        let is_fully_replicated = |contents: &NimsforestStreams| {
+        let is_fully_replicated = |contents: &NimsforestStreamAndConsumerState| {
             contents.streams.iter().all(|stream| stream.replicas >= MIN_NODES_FOR_FAILOVER)
         };
         self.is_fully_replicated = contents.as_ref().is_some_and(is_fully_replicated);
@@ -263,7 +267,7 @@ impl FailoverController {
             Some(contents) => self.publish_under_replicated(&nodes.remaining, contents),
             // Only the lease holder reports under-replicated streams.
             None if !holds_lease => {
-                self.publish_under_replicated(&nodes.remaining, &NimsforestStreams::default());
+                self.publish_under_replicated(&nodes.remaining, &NimsforestStreamAndConsumerState::default());
             }
             None => {}
         }
@@ -321,7 +325,7 @@ impl FailoverController {
             && !meta.leader.is_empty()
         {
             let meta_group = Some(MetaGroup { leader: meta.leader, ..group.clone() });
-            observed.view = Arc::new(ClusterView { meta_group, ..(*observed.view).clone() });
+            observed.view = Arc::new(ProbedClusterState { meta_group, ..(*observed.view).clone() });
         }
     }
 
@@ -331,7 +335,7 @@ impl FailoverController {
         &mut self,
         observed: &ObservedNodeState,
         nodes: &ForestMembers,
-        contents: Option<&NimsforestStreams>,
+        contents: Option<&NimsforestStreamAndConsumerState>,
         promote_target: Option<&str>,
     ) {
         let process = running_process(&self.settings, observed);
@@ -368,34 +372,37 @@ impl FailoverController {
                 .is_none_or(|since| SystemClock.boottime().saturating_sub(since) < LEADER_TRANSFER_TIMEOUT),
         });
         self.leader_transfer_since = match action {
-            FailoverAction::Wait(FailoverWaitReason::MetaLeaderTransfer) => {
+            NimsforestFailoverAction::Wait(FailoverWaitReason::MetaLeaderTransfer) => {
                 self.leader_transfer_since.or(Some(SystemClock.boottime()))
             }
             // Keep the timer if the streams could not be read, because the decision is then inconclusive.
             _ => self
                 .leader_transfer_since
-                .filter(|_| contents.is_none() || matches!(action, FailoverAction::Stop(_))),
+                .filter(|_| contents.is_none() || matches!(action, NimsforestFailoverAction::Stop(_))),
         };
         // Never remove replicas based on a registry that a previous run of the agent cached.
-        let is_stale = action == FailoverAction::Stop(NimsforestStopReason::ReplicaRemoval)
+        let is_stale = action == NimsforestFailoverAction::Stop(NimsforestStopReason::ReplicaRemoval)
             && !is_share_data_fresh(&self.settings, observed);
-        let action = if is_stale { FailoverAction::Idle } else { action };
+        let action = if is_stale { NimsforestFailoverAction::Idle } else { action };
         let previous_role = self.role_tx.borrow().role;
         let pid = observed.engine.pid.unwrap_or_default();
         let role = match (&action, process) {
-            (FailoverAction::Stop(NimsforestStopReason::ReplicaRemoval), _) => {
+            (NimsforestFailoverAction::Stop(NimsforestStopReason::ReplicaRemoval), _) => {
                 DesiredNimsforestRole::Preparing
             }
-            (FailoverAction::Stop(_) | FailoverAction::ReleaseLease(_), _) => DesiredNimsforestRole::Standby,
-            (FailoverAction::Start, _) => DesiredNimsforestRole::Active(pid),
+            (NimsforestFailoverAction::Stop(_) | NimsforestFailoverAction::ReleaseLease(_), _) => {
+                DesiredNimsforestRole::Standby
+            }
+            (NimsforestFailoverAction::Start, _) => DesiredNimsforestRole::Active(pid),
             (_, RunningEngineKind::Nimsforest) if lease_state == LeaderLeaseState::Held => {
                 DesiredNimsforestRole::Active(pid)
             }
             // Keep the role while one process replaces the other.
             (_, RunningEngineKind::Nothing) if lease_state == LeaderLeaseState::Held => previous_role,
-            (FailoverAction::AcquireLease | FailoverAction::Wait(_), RunningEngineKind::Nimsforest) => {
-                previous_role
-            }
+            (
+                NimsforestFailoverAction::AcquireLease | NimsforestFailoverAction::Wait(_),
+                RunningEngineKind::Nimsforest,
+            ) => previous_role,
             (_, RunningEngineKind::Standby) if lease_state == LeaderLeaseState::Held => {
                 DesiredNimsforestRole::Preparing
             }
@@ -405,7 +412,7 @@ impl FailoverController {
         if self.last_action.as_ref() != Some(&action) {
             tracing::info!(?action, ?role, "next NimsForest failover action");
         }
-        if let (FailoverAction::Stop(cause), Some(pid)) = (&action, nimsforest_pid(observed))
+        if let (NimsforestFailoverAction::Stop(cause), Some(pid)) = (&action, nimsforest_pid(observed))
             && !matches!(cause, NimsforestStopReason::Switchover(_) | NimsforestStopReason::ReplicaRemoval)
         {
             stop_nimsforest(&self.supervisor_tx, pid, KILL_DELAY);
@@ -418,7 +425,11 @@ impl FailoverController {
     }
 
     /// Publishes the streams that have a single replica although the forest has three or more nodes.
-    fn publish_under_replicated(&self, nodes: &BTreeSet<String>, contents: &NimsforestStreams) {
+    fn publish_under_replicated(
+        &self,
+        nodes: &BTreeSet<String>,
+        contents: &NimsforestStreamAndConsumerState,
+    ) {
         let is_single = |stream: &&StreamStatus| nodes.len() >= MIN_NODES_FOR_FAILOVER && stream.replicas < 2;
         let under_replicated = contents.streams.iter().filter(is_single);
         let under_replicated: Vec<_> = under_replicated
@@ -436,9 +447,9 @@ impl FailoverController {
         observed: &ObservedNodeState,
         nats: &NatsClient,
         lease_stream: &LeaderLeaseStreamClient,
-        action: &FailoverAction,
+        action: &NimsforestFailoverAction,
         failover_disabled: bool,
-    ) -> Result<(), RequestError> {
+    ) -> Result<(), NatsServerRequestError> {
         if let Some((stream, change)) = action.stream_change() {
             if matches!(change, StreamChange::ScaleUp(_)) {
                 check_all_caught_up(observed.monitor_addresses(&self.settings)).await?;
@@ -455,7 +466,7 @@ impl FailoverController {
             return streams::apply_change(nats, stream, change).await;
         }
         match action {
-            FailoverAction::AcquireLease => {
+            NimsforestFailoverAction::AcquireLease => {
                 if self.tracker.last_lease().is_none() {
                     lease_stream
                         .ensure_exists(if failover_disabled { 1 } else { MIN_NODES_FOR_FAILOVER })
@@ -464,11 +475,13 @@ impl FailoverController {
                 let lease_write = self.tracker.prepare_acquire(failover_disabled);
                 self.write_lease(lease_stream, lease_write).await
             }
-            FailoverAction::ReleaseLease(successor) => match self.tracker.prepare_release(successor) {
-                Some(lease_write) => self.write_lease(lease_stream, lease_write).await,
-                None => Ok(()),
-            },
-            FailoverAction::Stop(
+            NimsforestFailoverAction::ReleaseLease(successor) => {
+                match self.tracker.prepare_release(successor) {
+                    Some(lease_write) => self.write_lease(lease_stream, lease_write).await,
+                    None => Ok(()),
+                }
+            }
+            NimsforestFailoverAction::Stop(
                 NimsforestStopReason::Switchover(_) | NimsforestStopReason::ReplicaRemoval,
             ) => {
                 if let Some(pid) = nimsforest_pid(observed) {
@@ -477,7 +490,8 @@ impl FailoverController {
                     let _ = timeout(DRAIN_DELAY, streams::delete_observers(nats)).await;
                     sleep(DRAIN_DELAY).await;
                     // No other node is waiting for the lease, so the server gets more time to flush its state.
-                    let restarts_here = *action == FailoverAction::Stop(NimsforestStopReason::ReplicaRemoval);
+                    let restarts_here =
+                        *action == NimsforestFailoverAction::Stop(NimsforestStopReason::ReplicaRemoval);
                     stop_nimsforest(
                         &self.supervisor_tx,
                         pid,
@@ -486,12 +500,14 @@ impl FailoverController {
                 }
                 Ok(())
             }
-            FailoverAction::CreateStreams(replicas) => streams::create_streams(nats, *replicas).await,
-            FailoverAction::DeleteOldConsumers => streams::delete_observers(nats).await.map(drop),
-            FailoverAction::TransferLeader(RaftGroupKind::Decomposer, target) => {
+            NimsforestFailoverAction::CreateStreams(replicas) => {
+                streams::create_streams(nats, *replicas).await
+            }
+            NimsforestFailoverAction::DeleteOldConsumers => streams::delete_observers(nats).await.map(drop),
+            NimsforestFailoverAction::TransferLeader(RaftGroupId::Decomposer, target) => {
                 streams::transfer_decomposer_leader(nats, target).await
             }
-            FailoverAction::TransferLeader(RaftGroupKind::Meta, target) => {
+            NimsforestFailoverAction::TransferLeader(RaftGroupId::Meta, target) => {
                 let Some(record) = observed.cluster_record() else {
                     return Ok(());
                 };
@@ -509,7 +525,7 @@ impl FailoverController {
     async fn renew_lease(&mut self, lease_stream: &LeaderLeaseStreamClient, failover_disabled: bool) {
         let now = SystemClock.boottime();
         // Do not request a leader change while preparing a start, when this server must not lead anything.
-        let is_idle = self.is_fully_replicated && self.last_action == Some(FailoverAction::Idle);
+        let is_idle = self.is_fully_replicated && self.last_action == Some(NimsforestFailoverAction::Idle);
         let requested_meta_leader =
             self.pending_leaders.next_leader().filter(|_| is_idle).unwrap_or_default().to_owned();
         if self
@@ -537,7 +553,7 @@ impl FailoverController {
         &mut self,
         lease_stream: &LeaderLeaseStreamClient,
         (lease, expected_sequence): (LeaderLease, u64),
-    ) -> Result<(), RequestError> {
+    ) -> Result<(), NatsServerRequestError> {
         let sent_at = SystemClock.boottime();
         let sequence = lease_stream.write_lease(&lease, expected_sequence).await?;
         self.tracker.record_write(&lease, sequence, sent_at);
@@ -553,7 +569,7 @@ impl FailoverController {
             return;
         };
         let lease = &stored.lease;
-        let is_recent_holder = |node: &&PeerNode| {
+        let is_recent_holder = |node: &&RegisteredNode| {
             [&lease.holder, &lease.previous_holder].iter().any(|name| **name == node.id.as_str())
         };
         for node in observed.peers().peers.iter().filter(is_recent_holder) {
@@ -589,7 +605,7 @@ impl FailoverController {
 
 /// Closes the route connections between this host and the node `node` with `ss -K`. `local_port` is the local cluster
 /// port.
-async fn close_routes(node: &PeerNode, local_port: u16) {
+async fn close_routes(node: &RegisteredNode, local_port: u16) {
     // Without brackets, `ss` takes the end of an IPv6 address for a port.
     let ip = node.address.ip();
     let remote_port = format!(":{}", node.ports.cluster);

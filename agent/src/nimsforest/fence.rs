@@ -9,7 +9,7 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 
 use crate::node::{ChildProcessName, DesiredRunSender, ObservedNodeState};
-use crate::supervisor::ChildProcessRunRequest;
+use crate::supervisor::ChildProcessControlRequest;
 
 /// Interval for checking whether NimsForest's leader lease has expired, far shorter than the lease's safety margin. The
 /// boot-time clock is polled because timers do not advance while the host is suspended.
@@ -49,7 +49,7 @@ pub(super) fn stop_nimsforest(supervisor_tx: &DesiredRunSender, pid: u32, kill_d
     let process = i32::try_from(pid).ok().and_then(Pid::from_raw);
     let process = process.and_then(|pid| pidfd_open(pid, PidfdFlags::empty()).ok());
     // Sending fails only while the agent shuts down.
-    let _ = supervisor_tx.send((ChildProcessName::Engine, ChildProcessRunRequest::Replace { pid }));
+    let _ = supervisor_tx.send((ChildProcessName::Engine, ChildProcessControlRequest::Replace { pid }));
     tokio::spawn(async move {
         sleep(kill_delay).await;
         if let Some(process) = process {

@@ -82,14 +82,14 @@ pub enum LeaderLeaseState {
 #[derive(Debug, Clone)]
 pub struct LeaderLeaseTracker {
     local_node: String,
-    held: Option<HeldLeaderLease>,
+    held: Option<HeldNimsforestLeaderLease>,
     /// The leader lease as last read, the time at which that value was first seen, and the time of the last read.
     last_read: Option<(Option<StoredLeaderLease>, Duration, Duration)>,
 }
 
 /// This node's record of the NimsForest leader lease that it holds.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct HeldLeaderLease {
+pub struct HeldNimsforestLeaderLease {
     /// Term of the leader lease, which increases with each acquisition.
     pub term: u64,
     /// Stream sequence number that the next lease renewal expects to follow.
@@ -107,13 +107,13 @@ impl LeaderLeaseTracker {
     /// Creates a leader lease tracker for the node `local_node`. `held` is the held lease that a previous run of the
     /// agent persisted during the same boot.
     #[must_use]
-    pub fn new(local_node: &str, held: Option<HeldLeaderLease>) -> Self {
+    pub fn new(local_node: &str, held: Option<HeldNimsforestLeaderLease>) -> Self {
         Self { local_node: local_node.to_owned(), held, last_read: None }
     }
 
     /// Returns the leader lease that this node holds, if any, to persist for the next run of the agent.
     #[must_use]
-    pub fn held(&self) -> Option<&HeldLeaderLease> {
+    pub fn held(&self) -> Option<&HeldNimsforestLeaderLease> {
         self.held.as_ref()
     }
 
@@ -243,7 +243,7 @@ impl LeaderLeaseTracker {
         match sequence {
             Some(_) if lease.holder != self.local_node => self.held = None,
             Some(sequence) => {
-                self.held = Some(HeldLeaderLease {
+                self.held = Some(HeldNimsforestLeaderLease {
                     term: lease.term,
                     sequence,
                     sent_at,
@@ -264,7 +264,7 @@ impl LeaderLeaseTracker {
     }
 }
 
-impl HeldLeaderLease {
+impl HeldNimsforestLeaderLease {
     /// Returns whether the held leader lease still allows NimsForest to run at `now`.
     #[must_use]
     pub fn is_valid_at(&self, now: Duration) -> bool {

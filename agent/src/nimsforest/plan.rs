@@ -19,7 +19,7 @@ use crate::nats::evacuation::StreamStatus;
 use crate::nats::system::MetaGroup;
 use crate::nimsforest::lease::stream::LEASE_STREAM;
 use crate::nimsforest::lease::{LeaderLease, LeaderLeaseState};
-use crate::nimsforest::streams::{NIMSFOREST_STREAMS, NimsforestStreams, RIVER, StreamChange};
+use crate::nimsforest::streams::{NIMSFOREST_STREAMS, NimsforestStreamAndConsumerState, RIVER, StreamChange};
 
 /// Minimum number of nodes for automatic failover.
 pub const MIN_NODES_FOR_FAILOVER: usize = 3;
@@ -57,7 +57,7 @@ pub struct FailoverInputs<'a> {
     /// The meta group, as reported by its leader.
     pub group: Option<&'a MetaGroup>,
     /// NimsForest's streams and consumers, and the leader lease stream. Only the lease holder queries them.
-    pub contents: Option<&'a NimsforestStreams>,
+    pub contents: Option<&'a NimsforestStreamAndConsumerState>,
     /// Number of consecutive failed runs of NimsForest on this node.
     pub failed_starts: u32,
     /// Whether the connections to the previous holder of NimsForest's leader lease have been closed.
@@ -68,7 +68,7 @@ pub struct FailoverInputs<'a> {
 
 /// The next NimsForest failover action on this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum FailoverAction {
+pub enum NimsforestFailoverAction {
     /// No failover action is needed.
     Idle,
     /// Wait for a condition that resolves on its own or depends on another node.
@@ -87,7 +87,7 @@ pub enum FailoverAction {
     /// they are open.
     CloseRoutes(String),
     /// Transfer leadership of a Raft group to the named server.
-    TransferLeader(RaftGroupKind, String),
+    TransferLeader(RaftGroupId, String),
     /// Scale the named stream up to this number of replicas.
     ScaleUp(String, usize),
     /// Scale the named stream down to its leader's replica.
@@ -100,7 +100,7 @@ pub enum FailoverAction {
 
 /// A Raft group whose leadership can be transferred.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum RaftGroupKind {
+pub enum RaftGroupId {
     /// The JetStream meta group.
     Meta,
     /// The Raft group of the named stream.
@@ -154,34 +154,34 @@ pub enum NimsforestStopReason {
 
 /// Returns the next NimsForest failover action for this node.
 #[must_use]
-pub fn next_failover_action(inputs: &FailoverInputs<'_>) -> FailoverAction {
+pub fn next_failover_action(inputs: &FailoverInputs<'_>) -> NimsforestFailoverAction {
     let action = plan_for_lease_state(inputs);
     let is_leader = inputs.group.is_some_and(|group| group.leader == inputs.local_node)
         && current_peers(inputs).next().is_some();
     match action {
-        FailoverAction::Stop(NimsforestStopReason::Switchover(_) | NimsforestStopReason::ReplicaRemoval)
-            if is_leader && inputs.awaits_leader_transfer =>
-        {
-            FailoverAction::Wait(FailoverWaitReason::MetaLeaderTransfer)
+        NimsforestFailoverAction::Stop(
+            NimsforestStopReason::Switchover(_) | NimsforestStopReason::ReplicaRemoval,
+        ) if is_leader && inputs.awaits_leader_transfer => {
+            NimsforestFailoverAction::Wait(FailoverWaitReason::MetaLeaderTransfer)
         }
         action => action,
     }
 }
 
-fn plan_for_lease_state(inputs: &FailoverInputs<'_>) -> FailoverAction {
+fn plan_for_lease_state(inputs: &FailoverInputs<'_>) -> NimsforestFailoverAction {
     let nimsforest_running = inputs.process == RunningEngineKind::Nimsforest;
     match inputs.lease_state {
         LeaderLeaseState::Held => plan_as_holder(inputs, nimsforest_running),
-        LeaderLeaseState::Expired => FailoverAction::Stop(NimsforestStopReason::LeaseExpired),
+        LeaderLeaseState::Expired => NimsforestFailoverAction::Stop(NimsforestStopReason::LeaseExpired),
         // With fewer than three nodes there is no failover, so no second instance can start.
         LeaderLeaseState::Unknown if nimsforest_running && inputs.nodes.len() >= MIN_NODES_FOR_FAILOVER => {
-            FailoverAction::Stop(NimsforestStopReason::LeaseNotHeld)
+            NimsforestFailoverAction::Stop(NimsforestStopReason::LeaseNotHeld)
         }
-        LeaderLeaseState::Unknown => FailoverAction::Wait(FailoverWaitReason::StateUnknown),
+        LeaderLeaseState::Unknown => NimsforestFailoverAction::Wait(FailoverWaitReason::StateUnknown),
         LeaderLeaseState::HeldByOther(node) | LeaderLeaseState::HolderUnresponsive(node)
             if nimsforest_running =>
         {
-            FailoverAction::Stop(NimsforestStopReason::LeaseHeldByOther(node.clone()))
+            NimsforestFailoverAction::Stop(NimsforestStopReason::LeaseHeldByOther(node.clone()))
         }
         LeaderLeaseState::HeldByOther(node) => plan_standby(inputs, node),
         // A leaving holder releases the lease itself. A dead one stops counting as leaving once the operator declares
@@ -189,7 +189,7 @@ fn plan_for_lease_state(inputs: &FailoverInputs<'_>) -> FailoverAction {
         LeaderLeaseState::HolderUnresponsive(node)
             if inputs.nodes.contains(node) || inputs.leaving_node == Some(node.as_str()) =>
         {
-            FailoverAction::Wait(FailoverWaitReason::HolderUnresponsive(node.clone()))
+            NimsforestFailoverAction::Wait(FailoverWaitReason::HolderUnresponsive(node.clone()))
         }
         // NimsForest runs, but its agent has lost the record of its lease.
         LeaderLeaseState::Available
@@ -198,19 +198,18 @@ fn plan_for_lease_state(inputs: &FailoverInputs<'_>) -> FailoverAction {
                 && inputs.nodes.len() >= MIN_NODES_FOR_FAILOVER
                 && has_witness(inputs) =>
         {
-            FailoverAction::Wait(FailoverWaitReason::WitnessRemoval)
+            NimsforestFailoverAction::Wait(FailoverWaitReason::WitnessRemoval)
         }
         LeaderLeaseState::Available
             if nimsforest_running && inputs.lease.is_none_or(|lease| lease.holder == inputs.local_node) =>
         {
-            FailoverAction::AcquireLease
+            NimsforestFailoverAction::AcquireLease
         }
         LeaderLeaseState::Available | LeaderLeaseState::HolderUnresponsive(_) if nimsforest_running => {
-            FailoverAction::Stop(NimsforestStopReason::LeaseNotHeld)
+            NimsforestFailoverAction::Stop(NimsforestStopReason::LeaseNotHeld)
         }
-        LeaderLeaseState::Available | LeaderLeaseState::HolderUnresponsive(_) => {
-            check_may_acquire(inputs).map_or_else(FailoverAction::Wait, |()| FailoverAction::AcquireLease)
-        }
+        LeaderLeaseState::Available | LeaderLeaseState::HolderUnresponsive(_) => check_may_acquire(inputs)
+            .map_or_else(NimsforestFailoverAction::Wait, |()| NimsforestFailoverAction::AcquireLease),
     }
 }
 
@@ -222,8 +221,8 @@ fn plan_for_lease_state(inputs: &FailoverInputs<'_>) -> FailoverAction {
 /// replica of a stream, it briefly leads that stream although other replicas now exist. It then appends new messages to
 /// its own replica without the ones that it has missed. Acknowledged messages are lost if that replica is used later
 /// (seen with nats-server 2.12.8).
-fn plan_standby(inputs: &FailoverInputs<'_>, holder: &str) -> FailoverAction {
-    let standby_wait = FailoverAction::Wait(FailoverWaitReason::ActiveElsewhere(holder.to_owned()));
+fn plan_standby(inputs: &FailoverInputs<'_>, holder: &str) -> NimsforestFailoverAction {
+    let standby_wait = NimsforestFailoverAction::Wait(FailoverWaitReason::ActiveElsewhere(holder.to_owned()));
     let Some(group) = inputs.group.filter(|_| inputs.process == RunningEngineKind::Standby) else {
         return standby_wait;
     };
@@ -235,10 +234,10 @@ fn plan_standby(inputs: &FailoverInputs<'_>, holder: &str) -> FailoverAction {
         inputs.lease.map(|lease| &lease.requested_meta_leader).filter(|node| group.has_current_member(node));
     match requested_leader {
         Some(node) if group.leader != *node => {
-            FailoverAction::TransferLeader(RaftGroupKind::Meta, node.clone())
+            NimsforestFailoverAction::TransferLeader(RaftGroupId::Meta, node.clone())
         }
         None if group.leader == holder => {
-            FailoverAction::TransferLeader(RaftGroupKind::Meta, inputs.local_node.to_owned())
+            NimsforestFailoverAction::TransferLeader(RaftGroupId::Meta, inputs.local_node.to_owned())
         }
         _ => standby_wait,
     }
@@ -298,16 +297,16 @@ fn choose_successor(inputs: &FailoverInputs<'_>) -> Option<String> {
     promote_target.or_else(|| current_peers(inputs).next().filter(|_| is_unsuitable)).cloned()
 }
 
-fn plan_as_holder(inputs: &FailoverInputs<'_>, nimsforest_running: bool) -> FailoverAction {
+fn plan_as_holder(inputs: &FailoverInputs<'_>, nimsforest_running: bool) -> NimsforestFailoverAction {
     if let Some(successor) = choose_successor(inputs) {
         return if nimsforest_running {
-            FailoverAction::Stop(NimsforestStopReason::Switchover(successor))
+            NimsforestFailoverAction::Stop(NimsforestStopReason::Switchover(successor))
         } else {
-            FailoverAction::ReleaseLease(successor)
+            NimsforestFailoverAction::ReleaseLease(successor)
         };
     }
     match inputs.process {
-        RunningEngineKind::Nothing => FailoverAction::Wait(FailoverWaitReason::StandbyStarting),
+        RunningEngineKind::Nothing => NimsforestFailoverAction::Wait(FailoverWaitReason::StandbyStarting),
         RunningEngineKind::Nimsforest => plan_while_running(inputs),
         RunningEngineKind::Standby => plan_start(inputs).unwrap_or_else(|action| action),
     }
@@ -315,8 +314,8 @@ fn plan_as_holder(inputs: &FailoverInputs<'_>, nimsforest_running: bool) -> Fail
 
 /// Returns the failover action while NimsForest is running. Its streams may be scaled up, but it must stop before they
 /// lose a replica.
-fn plan_while_running(inputs: &FailoverInputs<'_>) -> FailoverAction {
-    let Some(contents) = inputs.contents else { return FailoverAction::Idle };
+fn plan_while_running(inputs: &FailoverInputs<'_>) -> NimsforestFailoverAction {
+    let Some(contents) = inputs.contents else { return NimsforestFailoverAction::Idle };
     let is_nimsforest_stream = |stream: &&StreamStatus| stream.name != LEASE_STREAM;
     if contents
         .streams
@@ -324,24 +323,24 @@ fn plan_while_running(inputs: &FailoverInputs<'_>) -> FailoverAction {
         .filter(is_nimsforest_stream)
         .any(|stream| has_misplaced_replicas(inputs, stream))
     {
-        return FailoverAction::Stop(NimsforestStopReason::ReplicaRemoval);
+        return NimsforestFailoverAction::Stop(NimsforestStopReason::ReplicaRemoval);
     }
     let lease_stream = contents.stream(LEASE_STREAM);
     if inputs.nodes.len() < MIN_NODES_FOR_FAILOVER {
         return lease_stream
             .and_then(|lease_stream| consolidate_locally(inputs, lease_stream).err())
-            .unwrap_or(FailoverAction::Idle);
+            .unwrap_or(NimsforestFailoverAction::Idle);
     }
     if let Some(leaving_node) = inputs.leaving_node {
         // Do not scale up, because a new replica could be placed on the leaving node.
         return lease_stream
             .and_then(|lease_stream| move_off_leaving_node(inputs, lease_stream, leaving_node).err())
-            .unwrap_or(FailoverAction::Idle);
+            .unwrap_or(NimsforestFailoverAction::Idle);
     }
     if current_peers(inputs).count() + 1 < MIN_NODES_FOR_FAILOVER || has_witness(inputs) {
-        return FailoverAction::Idle;
+        return NimsforestFailoverAction::Idle;
     }
-    plan_scale_up(contents).unwrap_or(FailoverAction::Idle)
+    plan_scale_up(contents).unwrap_or(NimsforestFailoverAction::Idle)
 }
 
 /// Returns whether the stream has replicas that must be removed or moved. With fewer than three nodes, the only replica
@@ -360,36 +359,38 @@ fn has_witness(inputs: &FailoverInputs<'_>) -> bool {
 }
 
 /// Returns the action that scales up the first under-replicated stream. Streams are scaled one at a time.
-fn plan_scale_up(contents: &NimsforestStreams) -> Option<FailoverAction> {
+fn plan_scale_up(contents: &NimsforestStreamAndConsumerState) -> Option<NimsforestFailoverAction> {
     let is_under_replicated = |stream: &&StreamStatus| stream.replicas < MIN_NODES_FOR_FAILOVER;
     // Scale the lease stream first, because failover depends on it.
     let names = std::iter::once(LEASE_STREAM).chain(NIMSFOREST_STREAMS);
     let stream = names.filter_map(|name| contents.stream(name)).find(is_under_replicated)?;
     let unsettled = contents.streams.iter().find(|stream| stream.is_reconfiguring || stream.leader.is_none());
     Some(match unsettled {
-        Some(unsettled) => FailoverAction::Wait(FailoverWaitReason::StreamUnsettled(unsettled.name.clone())),
-        None => FailoverAction::ScaleUp(stream.name.clone(), MIN_NODES_FOR_FAILOVER),
+        Some(unsettled) => {
+            NimsforestFailoverAction::Wait(FailoverWaitReason::StreamUnsettled(unsettled.name.clone()))
+        }
+        None => NimsforestFailoverAction::ScaleUp(stream.name.clone(), MIN_NODES_FOR_FAILOVER),
     })
 }
 
 /// Checks the preconditions for replacing the standby server with NimsForest. `Err` holds the failover action for the
 /// first unmet one.
-fn plan_start(inputs: &FailoverInputs<'_>) -> Result<FailoverAction, FailoverAction> {
+fn plan_start(inputs: &FailoverInputs<'_>) -> Result<NimsforestFailoverAction, NimsforestFailoverAction> {
     let group = inputs
         .group
         .filter(|group| group.has_current_member(inputs.local_node))
-        .ok_or(FailoverAction::Wait(FailoverWaitReason::MetaGroup))?;
-    let contents = inputs.contents.ok_or(FailoverAction::Wait(FailoverWaitReason::StateUnknown))?;
+        .ok_or(NimsforestFailoverAction::Wait(FailoverWaitReason::MetaGroup))?;
+    let contents = inputs.contents.ok_or(NimsforestFailoverAction::Wait(FailoverWaitReason::StateUnknown))?;
     let has_failover = inputs.nodes.len() >= MIN_NODES_FOR_FAILOVER;
     let peer_count = current_peers(inputs).count();
     if has_failover && peer_count == 0 {
-        return Err(FailoverAction::Wait(FailoverWaitReason::NoPeerAvailable));
+        return Err(NimsforestFailoverAction::Wait(FailoverWaitReason::NoPeerAvailable));
     }
     if has_failover && peer_count + 1 >= MIN_NODES_FOR_FAILOVER && has_witness(inputs) {
-        return Err(FailoverAction::Wait(FailoverWaitReason::WitnessRemoval));
+        return Err(NimsforestFailoverAction::Wait(FailoverWaitReason::WitnessRemoval));
     }
     if NIMSFOREST_STREAMS.iter().any(|name| contents.stream(name).is_none()) {
-        return Err(FailoverAction::CreateStreams(if peer_count + 1 >= MIN_NODES_FOR_FAILOVER {
+        return Err(NimsforestFailoverAction::CreateStreams(if peer_count + 1 >= MIN_NODES_FOR_FAILOVER {
             MIN_NODES_FOR_FAILOVER
         } else {
             1
@@ -398,18 +399,18 @@ fn plan_start(inputs: &FailoverInputs<'_>) -> Result<FailoverAction, FailoverAct
     let leaderless =
         contents.streams.iter().find(|stream| stream.leader.is_none() || stream.is_reconfiguring);
     if let Some(stream) = leaderless {
-        return Err(FailoverAction::Wait(FailoverWaitReason::StreamUnsettled(stream.name.clone())));
+        return Err(NimsforestFailoverAction::Wait(FailoverWaitReason::StreamUnsettled(stream.name.clone())));
     }
     if !contents.observers.is_empty() {
-        return Err(FailoverAction::DeleteOldConsumers);
+        return Err(NimsforestFailoverAction::DeleteOldConsumers);
     }
     if contents.decomposer.as_ref().is_some_and(|decomposer| decomposer.bound) {
         let previous_holder = inputs.lease.map_or("", |lease| &lease.previous_holder);
         let is_gone = !previous_holder.is_empty() && !group.has_current_member(previous_holder);
         return Err(if is_gone && !inputs.previous_holder_disconnected {
-            FailoverAction::CloseRoutes(previous_holder.to_owned())
+            NimsforestFailoverAction::CloseRoutes(previous_holder.to_owned())
         } else {
-            FailoverAction::Wait(FailoverWaitReason::DecomposerBound)
+            NimsforestFailoverAction::Wait(FailoverWaitReason::DecomposerBound)
         });
     }
     if !has_failover {
@@ -417,8 +418,8 @@ fn plan_start(inputs: &FailoverInputs<'_>) -> Result<FailoverAction, FailoverAct
         // If the witness is the only other member, it becomes leader during the swap.
         let is_leader = group.leader == inputs.local_node;
         let successor = current_peers(inputs).next().filter(|_| is_leader);
-        return successor.map_or(Ok(FailoverAction::Start), |successor| {
-            Err(FailoverAction::TransferLeader(RaftGroupKind::Meta, successor.clone()))
+        return successor.map_or(Ok(NimsforestFailoverAction::Start), |successor| {
+            Err(NimsforestFailoverAction::TransferLeader(RaftGroupId::Meta, successor.clone()))
         });
     }
     if let Some(leaving_node) = inputs.leaving_node {
@@ -429,26 +430,30 @@ fn plan_start(inputs: &FailoverInputs<'_>) -> Result<FailoverAction, FailoverAct
         return Err(action);
     }
     transfer_leaderships(inputs, group, contents)?;
-    Ok(FailoverAction::Start)
+    Ok(NimsforestFailoverAction::Start)
 }
 
 /// Moves the stream to a single replica on this node. This applies with fewer than three nodes, so that NimsForest
 /// depends on no other node. `Err` holds the next action.
-fn consolidate_locally(inputs: &FailoverInputs<'_>, stream: &StreamStatus) -> Result<(), FailoverAction> {
+fn consolidate_locally(
+    inputs: &FailoverInputs<'_>,
+    stream: &StreamStatus,
+) -> Result<(), NimsforestFailoverAction> {
     let is_leader = stream.leader.as_deref() == Some(inputs.local_node);
     let name = stream.name.clone();
     let local_replica = stream.followers.iter().find(|(node, _)| node == inputs.local_node);
     match local_replica {
         _ if stream.is_reconfiguring || stream.leader.is_none() => {
-            Err(FailoverAction::Wait(FailoverWaitReason::StreamUnsettled(name)))
+            Err(NimsforestFailoverAction::Wait(FailoverWaitReason::StreamUnsettled(name)))
         }
         _ if is_leader && stream.replicas <= 1 => Ok(()),
-        _ if is_leader => Err(FailoverAction::ScaleDown(name)),
-        Some((_, true)) => {
-            Err(FailoverAction::TransferLeader(RaftGroupKind::Stream(name), inputs.local_node.to_owned()))
-        }
-        Some((_, false)) => Err(FailoverAction::Wait(FailoverWaitReason::StreamUnsettled(name))),
-        None => Err(FailoverAction::ScaleUp(name, stream.replicas + 1)),
+        _ if is_leader => Err(NimsforestFailoverAction::ScaleDown(name)),
+        Some((_, true)) => Err(NimsforestFailoverAction::TransferLeader(
+            RaftGroupId::Stream(name),
+            inputs.local_node.to_owned(),
+        )),
+        Some((_, false)) => Err(NimsforestFailoverAction::Wait(FailoverWaitReason::StreamUnsettled(name))),
+        None => Err(NimsforestFailoverAction::ScaleUp(name, stream.replicas + 1)),
     }
 }
 
@@ -457,7 +462,7 @@ fn move_off_leaving_node(
     inputs: &FailoverInputs<'_>,
     stream: &StreamStatus,
     leaving_node: &str,
-) -> Result<(), FailoverAction> {
+) -> Result<(), NimsforestFailoverAction> {
     if !stream.has_replica_on(leaving_node) {
         return Ok(());
     }
@@ -468,16 +473,18 @@ fn move_off_leaving_node(
     let all_current = stream.followers.iter().filter(is_remaining).all(|(_, current)| *current);
     Err(match successor {
         _ if stream.is_reconfiguring || stream.leader.is_none() => {
-            FailoverAction::Wait(FailoverWaitReason::StreamUnsettled(name))
+            NimsforestFailoverAction::Wait(FailoverWaitReason::StreamUnsettled(name))
         }
         Some((successor, _)) if is_leader => {
-            FailoverAction::TransferLeader(RaftGroupKind::Stream(name), successor.clone())
+            NimsforestFailoverAction::TransferLeader(RaftGroupId::Stream(name), successor.clone())
         }
         None if is_leader && !stream.followers.iter().any(|other| is_remaining(&other)) => {
-            FailoverAction::ScaleUp(name, stream.replicas + 1)
+            NimsforestFailoverAction::ScaleUp(name, stream.replicas + 1)
         }
-        _ if is_leader || !all_current => FailoverAction::Wait(FailoverWaitReason::StreamUnsettled(name)),
-        _ => FailoverAction::PeerRemove(name, leaving_node.to_owned()),
+        _ if is_leader || !all_current => {
+            NimsforestFailoverAction::Wait(FailoverWaitReason::StreamUnsettled(name))
+        }
+        _ => NimsforestFailoverAction::PeerRemove(name, leaving_node.to_owned()),
     })
 }
 
@@ -487,8 +494,8 @@ fn move_off_leaving_node(
 fn transfer_leaderships(
     inputs: &FailoverInputs<'_>,
     group: &MetaGroup,
-    contents: &NimsforestStreams,
-) -> Result<(), FailoverAction> {
+    contents: &NimsforestStreamAndConsumerState,
+) -> Result<(), NimsforestFailoverAction> {
     let holders = |stream: &StreamStatus| {
         let others = stream.followers.iter().map(|(node, _)| node.clone());
         stream.leader.iter().cloned().chain(others).collect::<BTreeSet<String>>()
@@ -497,46 +504,48 @@ fn transfer_leaderships(
     let Some(target) =
         current_peers(inputs).find(|node| river.contains(*node)).or_else(|| current_peers(inputs).next())
     else {
-        return Err(FailoverAction::Wait(FailoverWaitReason::NoPeerAvailable));
+        return Err(NimsforestFailoverAction::Wait(FailoverWaitReason::NoPeerAvailable));
     };
-    let transfer = |raft_group| Err(FailoverAction::TransferLeader(raft_group, target.clone()));
+    let transfer = |raft_group| Err(NimsforestFailoverAction::TransferLeader(raft_group, target.clone()));
     if group.leader == inputs.local_node {
-        return transfer(RaftGroupKind::Meta);
+        return transfer(RaftGroupId::Meta);
     }
     for stream in contents.streams.iter().filter(|stream| stream.leader.as_deref() == Some(inputs.local_node))
     {
         // A stream without a replica on the target node stays here and continues on NimsForest's embedded server.
         match stream.followers.iter().find(|(node, _)| node == target) {
-            Some((_, true)) => return transfer(RaftGroupKind::Stream(stream.name.clone())),
+            Some((_, true)) => return transfer(RaftGroupId::Stream(stream.name.clone())),
             Some((_, false)) => {
-                return Err(FailoverAction::Wait(FailoverWaitReason::StreamUnsettled(stream.name.clone())));
+                return Err(NimsforestFailoverAction::Wait(FailoverWaitReason::StreamUnsettled(
+                    stream.name.clone(),
+                )));
             }
             None => {}
         }
     }
-    let is_leader = |decomposer: &super::streams::DecomposerConsumerState| {
+    let is_leader = |decomposer: &super::streams::NimsforestDecomposerConsumerState| {
         decomposer.leader.as_deref() == Some(inputs.local_node)
     };
     let is_replicated = contents.stream(super::streams::HUMUS).is_some_and(|humus| humus.replicas > 1);
     if is_replicated && contents.decomposer.as_ref().is_some_and(is_leader) {
-        return transfer(RaftGroupKind::Decomposer);
+        return transfer(RaftGroupId::Decomposer);
     }
     let Some(stream) = contents.stream(RIVER).filter(|stream| stream.replicas > 1) else { return Ok(()) };
     if river.iter().all(|node| group.has_current_member(node)) {
         return Ok(());
     }
     match stream.leader.as_deref() == Some(target) {
-        true => Err(FailoverAction::ScaleDown(RIVER.to_owned())),
-        false => transfer(RaftGroupKind::Stream(RIVER.to_owned())),
+        true => Err(NimsforestFailoverAction::ScaleDown(RIVER.to_owned())),
+        false => transfer(RaftGroupId::Stream(RIVER.to_owned())),
     }
 }
 
-impl FailoverAction {
+impl NimsforestFailoverAction {
     /// Returns the stream and the change to request, if this failover action changes a stream.
     #[must_use]
     pub fn stream_change(&self) -> Option<(&str, StreamChange<'_>)> {
         match self {
-            Self::TransferLeader(RaftGroupKind::Stream(name), to) => {
+            Self::TransferLeader(RaftGroupId::Stream(name), to) => {
                 Some((name, StreamChange::TransferLeader(to)))
             }
             Self::ScaleUp(name, count) => Some((name, StreamChange::ScaleUp(*count))),

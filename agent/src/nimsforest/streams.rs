@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::nats::client::NatsClient;
 use crate::nats::evacuation::StreamStatus;
-use crate::nats::monitor::RequestError;
+use crate::nats::monitor::NatsServerRequestError;
 use crate::nimsforest::lease::stream::LEASE_STREAM;
 
 /// The work queue stream that NimsForest's input processors ("trees") consume.
@@ -47,7 +47,7 @@ const CONSUMER_NOT_FOUND_CODE: u64 = 10014;
 
 /// State of NimsForest's `decomposer` consumer.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct DecomposerConsumerState {
+pub struct NimsforestDecomposerConsumerState {
     /// The server that leads the consumer.
     pub leader: Option<String>,
     /// Whether a subscriber is bound: a running NimsForest, or one that the server still considers connected. No other
@@ -57,16 +57,16 @@ pub struct DecomposerConsumerState {
 
 /// Current state of NimsForest's streams and consumers.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub struct NimsforestStreams {
+pub struct NimsforestStreamAndConsumerState {
     /// The status of each queried stream that exists.
     pub streams: Vec<StreamStatus>,
     /// Names of NimsForest's consumers on `RIVER`, from the current run or previous ones.
     pub observers: Vec<String>,
     /// NimsForest's `decomposer` consumer, or `None` if it does not exist yet.
-    pub decomposer: Option<DecomposerConsumerState>,
+    pub decomposer: Option<NimsforestDecomposerConsumerState>,
 }
 
-impl NimsforestStreams {
+impl NimsforestStreamAndConsumerState {
     /// Returns the stream with this name.
     #[must_use]
     pub fn stream(&self, name: &str) -> Option<&StreamStatus> {
@@ -93,18 +93,28 @@ pub fn has_current_replica_on(stream: &StreamStatus, node: &str) -> bool {
 ///
 /// # Errors
 /// Fails if any request fails. The caller retries in its next iteration.
-pub async fn fetch_state(nats: &NatsClient, names: &[&str]) -> Result<NimsforestStreams, RequestError> {
+pub async fn fetch_state(
+    nats: &NatsClient,
+    names: &[&str],
+) -> Result<NimsforestStreamAndConsumerState, NatsServerRequestError> {
     let streams = futures::future::try_join_all(names.iter().map(|name| fetch_stream(nats, name)));
     let (streams, observers, decomposer) =
         tokio::try_join!(streams, fetch_observer_names(nats), fetch_decomposer(nats))?;
-    Ok(NimsforestStreams { streams: streams.into_iter().flatten().collect(), observers, decomposer })
+    Ok(NimsforestStreamAndConsumerState {
+        streams: streams.into_iter().flatten().collect(),
+        observers,
+        decomposer,
+    })
 }
 
 /// Returns the stream with this name, or `None` if it does not exist.
 ///
 /// # Errors
 /// Fails if the request times out or is rejected.
-pub async fn fetch_stream(nats: &NatsClient, name: &str) -> Result<Option<StreamStatus>, RequestError> {
+pub async fn fetch_stream(
+    nats: &NatsClient,
+    name: &str,
+) -> Result<Option<StreamStatus>, NatsServerRequestError> {
     let response = request_optional(
         nats,
         &format!("STREAM.INFO.{name}"),
@@ -121,7 +131,7 @@ pub async fn fetch_stream(nats: &NatsClient, name: &str) -> Result<Option<Stream
 ///
 /// # Errors
 /// Fails if a request times out or is rejected.
-pub async fn fetch_observer_names(nats: &NatsClient) -> Result<Vec<String>, RequestError> {
+pub async fn fetch_observer_names(nats: &NatsClient) -> Result<Vec<String>, NatsServerRequestError> {
     let mut observer_names = Vec::new();
     let mut offset = 0;
     loop {
@@ -147,7 +157,9 @@ pub async fn fetch_observer_names(nats: &NatsClient) -> Result<Vec<String>, Requ
     }
 }
 
-async fn fetch_decomposer(nats: &NatsClient) -> Result<Option<DecomposerConsumerState>, RequestError> {
+async fn fetch_decomposer(
+    nats: &NatsClient,
+) -> Result<Option<NimsforestDecomposerConsumerState>, NatsServerRequestError> {
     let subject = format!("CONSUMER.INFO.{HUMUS}.{DECOMPOSER}");
     // An error is expected if the stream does not exist, and means that there is no consumer.
     let response =
@@ -156,7 +168,7 @@ async fn fetch_decomposer(nats: &NatsClient) -> Result<Option<DecomposerConsumer
             Err(_) => None,
             Ok(response) => response,
         };
-    Ok(response.map(|response| DecomposerConsumerState {
+    Ok(response.map(|response| NimsforestDecomposerConsumerState {
         leader: response.pointer("/cluster/leader").and_then(Value::as_str).map(str::to_owned),
         bound: response.get("push_bound").and_then(Value::as_bool).unwrap_or_default(),
     }))
@@ -167,7 +179,7 @@ async fn fetch_decomposer(nats: &NatsClient) -> Result<Option<DecomposerConsumer
 ///
 /// # Errors
 /// Fails if the consumers are not gone within the timeout.
-pub async fn delete_observers(nats: &NatsClient) -> Result<Vec<String>, RequestError> {
+pub async fn delete_observers(nats: &NatsClient) -> Result<Vec<String>, NatsServerRequestError> {
     let mut deleted_names = Vec::new();
     let deadline = Instant::now() + CONSUMER_CLEANUP_TIMEOUT;
     loop {
@@ -177,7 +189,7 @@ pub async fn delete_observers(nats: &NatsClient) -> Result<Vec<String>, RequestE
             Ok(remaining) if remaining.is_empty() => return Ok(deleted_names),
             Ok(remaining) if timed_out => {
                 let cause = format!("timed out while consumers {} still exist", remaining.join(", "));
-                return Err(RequestError {
+                return Err(NatsServerRequestError {
                     request: format!("failed to delete the consumers of {RIVER}"),
                     cause,
                 });
@@ -223,7 +235,7 @@ pub async fn apply_change(
     nats: &NatsClient,
     name: &str,
     change: StreamChange<'_>,
-) -> Result<(), RequestError> {
+) -> Result<(), NatsServerRequestError> {
     match change {
         StreamChange::TransferLeader(target) => {
             transfer_leader(nats, &format!("STREAM.LEADER.STEPDOWN.{name}"), target).await
@@ -254,7 +266,10 @@ pub async fn apply_change(
 ///
 /// # Errors
 /// Fails if the request times out or is rejected.
-pub async fn transfer_decomposer_leader(nats: &NatsClient, target: &str) -> Result<(), RequestError> {
+pub async fn transfer_decomposer_leader(
+    nats: &NatsClient,
+    target: &str,
+) -> Result<(), NatsServerRequestError> {
     transfer_leader(nats, &format!("CONSUMER.LEADER.STEPDOWN.{HUMUS}.{DECOMPOSER}"), target).await
 }
 
@@ -262,16 +277,20 @@ pub async fn transfer_decomposer_leader(nats: &NatsClient, target: &str) -> Resu
 ///
 /// # Errors
 /// Fails if the request times out or is rejected.
-pub async fn transfer_meta_leader(sys: &NatsClient, target: &str) -> Result<(), RequestError> {
+pub async fn transfer_meta_leader(sys: &NatsClient, target: &str) -> Result<(), NatsServerRequestError> {
     transfer_leader(sys, "META.LEADER.STEPDOWN", target).await
 }
 
-async fn transfer_leader(nats: &NatsClient, subject: &str, target: &str) -> Result<(), RequestError> {
+async fn transfer_leader(
+    nats: &NatsClient,
+    subject: &str,
+    target: &str,
+) -> Result<(), NatsServerRequestError> {
     let body = json!({"placement": {"preferred": target}}).to_string();
     let reply = nats.request(&format!("$JS.API.{subject}"), body.into(), CHANGE_TIMEOUT).await;
     match reply {
         Err(err) if err.cause.contains("is already leader") => Ok(()),
-        Err(err) => Err(RequestError {
+        Err(err) => Err(NatsServerRequestError {
             request: format!("$JS.API.{subject} (preferred leader {target})"),
             cause: err.cause,
         }),
@@ -284,7 +303,7 @@ async fn transfer_leader(nats: &NatsClient, subject: &str, target: &str) -> Resu
 ///
 /// # Errors
 /// Fails if a request times out or is rejected.
-pub async fn create_streams(nats: &NatsClient, replicas: usize) -> Result<(), RequestError> {
+pub async fn create_streams(nats: &NatsClient, replicas: usize) -> Result<(), NatsServerRequestError> {
     for (name, config) in stream_configs(replicas) {
         if fetch_stream(nats, name).await?.is_none() {
             request_optional(nats, &format!("STREAM.CREATE.{name}"), &config, CHANGE_TIMEOUT, 0).await?;
@@ -319,7 +338,7 @@ async fn request_optional(
     body: &Value,
     request_timeout: Duration,
     not_found_code: u64,
-) -> Result<Option<Value>, RequestError> {
+) -> Result<Option<Value>, NatsServerRequestError> {
     let body = if body.is_null() { String::new() } else { body.to_string() };
     let subject = format!("$JS.API.{subject}");
     let reply = nats.request_allowing_api_error(&subject, body.into(), request_timeout).await?;
@@ -328,7 +347,7 @@ async fn request_optional(
         return Ok(None);
     }
     let cause = error.get("description").and_then(Value::as_str).unwrap_or("request rejected").to_owned();
-    Err(RequestError { request: subject, cause })
+    Err(NatsServerRequestError { request: subject, cause })
 }
 
 #[cfg(test)]

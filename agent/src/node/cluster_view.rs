@@ -14,7 +14,7 @@ use crate::node::ObservedNodeState;
 
 /// The state of the cluster as one health probe of the servers observed it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct ClusterView {
+pub struct ProbedClusterState {
     /// Pid of the engine, if the expected server responded.
     pub responding_pid: Option<u32>,
     /// Version of the local server.

@@ -8,7 +8,7 @@ use crate::fault::Fault;
 
 /// The way in which a server process is hung. Each kind lasts until the process is restarted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ServerHangKind {
+pub enum NatsServerHangKind {
     /// Neither the monitoring port nor the client port responds.
     Unresponsive,
     /// The server is running, but its JetStream is no longer available.
@@ -23,7 +23,7 @@ pub enum ServerHangKind {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DetectedServerHang {
     pub pid: u32,
-    pub kind: ServerHangKind,
+    pub kind: NatsServerHangKind,
     /// Time at which the hang was detected.
     pub since: Instant,
 }
@@ -32,19 +32,19 @@ impl DetectedServerHang {
     /// Returns the fault to report for the hung server. `timeout` is the time for which a server may be unresponsive.
     pub fn fault(&self, timeout: Duration) -> Fault {
         let message = match self.kind {
-            ServerHangKind::Unresponsive => format!(
+            NatsServerHangKind::Unresponsive => format!(
                 "the server is hung: its monitoring and client ports have not responded for over {} s",
                 timeout.as_secs()
             ),
-            ServerHangKind::JetStreamUnavailable => {
+            NatsServerHangKind::JetStreamUnavailable => {
                 "the server is running but JetStream is unavailable, although the disk has free space"
                     .to_owned()
             }
-            ServerHangKind::StoreFailed => {
+            NatsServerHangKind::StoreFailed => {
                 "streams are still unusable after failed store writes, although the disk has free space"
                     .to_owned()
             }
-            ServerHangKind::ApiUnreachable => {
+            NatsServerHangKind::ApiUnreachable => {
                 "the server has a meta leader, but JetStream API requests get no response even after a reload"
                     .to_owned()
             }

@@ -15,10 +15,10 @@ mod probe_result;
 mod snapshot;
 mod step_stats;
 
-pub use cluster_view::{ClusterView, JetStreamLimits, SystemAccountEndpoint};
+pub use cluster_view::{JetStreamLimits, ProbedClusterState, SystemAccountEndpoint};
 pub use cpu_history::CpuHistory;
 pub use events::{AgentEventLog, AgentEventLogEntry, RELOAD_REFUSED_PREFIX};
-pub use hang::{DetectedServerHang, ServerHangKind};
+pub use hang::{DetectedServerHang, NatsServerHangKind};
 pub use join_slots::ClusterJoinSlotTracker;
 pub use nimsforest::role::{DesiredNimsforestRole, FailoverStatusReceiver, NimsforestFailoverStatus};
 pub use nimsforest::runs::NimsforestRunHistory;

@@ -124,9 +124,9 @@ pub(crate) mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::nats::client::RoundTripResult;
+    use crate::nats::client::PubSubRoundTripResult;
     use crate::nats::liveness::PortProbeResult;
-    use crate::nats::monitor::{MetaCluster, RequestError, Routez};
+    use crate::nats::monitor::{MetaCluster, NatsServerRequestError, Routez};
 
     pub(crate) fn healthy_probe() -> EngineProbeResult {
         EngineProbeResult {
@@ -138,7 +138,7 @@ pub(crate) mod tests {
             healthz: Ok(Healthz { status: "ok".to_owned(), error: String::new() }),
             jsz: Ok(Jsz::default()),
             routez: Ok(Routez::default()),
-            round_trip: Ok(RoundTripResult {
+            round_trip: Ok(PubSubRoundTripResult {
                 rtt: Duration::from_micros(1500),
                 server_name: "grove-node-1".to_owned(),
             }),
@@ -147,8 +147,11 @@ pub(crate) mod tests {
         }
     }
 
-    fn request_error() -> RequestError {
-        RequestError { request: "http://127.0.0.1:8222/x".to_owned(), cause: "connection refused".to_owned() }
+    fn request_error() -> NatsServerRequestError {
+        NatsServerRequestError {
+            request: "http://127.0.0.1:8222/x".to_owned(),
+            cause: "connection refused".to_owned(),
+        }
     }
 
     fn probe_with(change: impl FnOnce(&mut EngineProbeResult)) -> EngineProbeResult {

@@ -11,17 +11,17 @@ use forest_core::cluster_record::{
     ClusterJoinSlot, ClusterRecordDocument, CredentialRotationProgress, SharedClusterRecord,
 };
 use forest_core::health::{CertificateReport, IngressServerReport};
-use forest_core::registry::{PeerNode, PeerSet, Registry};
+use forest_core::registry::{PeerSet, RegisteredNode, Registry};
 use tokio::sync::mpsc;
 
 use crate::atomic_file::FileIdentity;
 use crate::config::{AgentSettings, EngineKind};
 use crate::node::{
-    ClusterJoinSlotTracker, ClusterView, DesiredNimsforestRole, DetectedServerHang, FailoverStatusReceiver,
-    NimsforestRunHistory, NodeHealthProbeResult,
+    ClusterJoinSlotTracker, DesiredNimsforestRole, DetectedServerHang, FailoverStatusReceiver,
+    NimsforestRunHistory, NodeHealthProbeResult, ProbedClusterState,
 };
 use crate::share::ShareDir;
-use crate::supervisor::{ChildProcessPhase, ChildProcessRunRequest, ChildProcessStatus};
+use crate::supervisor::{ChildProcessControlRequest, ChildProcessPhase, ChildProcessStatus};
 
 /// Limit on the number of witness names to generate, because the witness count is written by other nodes.
 const MAX_WITNESS_NAMES: usize = 10_000;
@@ -64,7 +64,7 @@ pub struct ObservedNodeState {
     /// The witness's hang, if the watchdog has detected one.
     pub witness_hang: Option<DetectedServerHang>,
     /// The cluster as the servers last reported it.
-    pub view: Arc<ClusterView>,
+    pub view: Arc<ProbedClusterState>,
     /// Pid of an engine that has not had a meta leader yet, and the time of its first probe.
     pub leaderless_since: Option<(u32, Instant)>,
     /// Pid of the last engine process that has had a meta leader.
@@ -166,7 +166,7 @@ pub enum ChildProcessName {
 }
 
 /// Channel on which reconcile steps send the desired state of a child process.
-pub type DesiredRunSender = mpsc::UnboundedSender<(ChildProcessName, ChildProcessRunRequest)>;
+pub type DesiredRunSender = mpsc::UnboundedSender<(ChildProcessName, ChildProcessControlRequest)>;
 
 /// The addresses under which peers see a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -279,9 +279,9 @@ impl ObservedNodeState {
     pub fn monitor_addresses(&self, settings: &AgentSettings) -> Vec<SocketAddr> {
         let group = self.view.meta_group.as_ref();
         let is_current =
-            |node: &&PeerNode| group.is_some_and(|group| group.has_current_member(node.id.as_str()));
+            |node: &&RegisteredNode| group.is_some_and(|group| group.has_current_member(node.id.as_str()));
         let peers = self.peers();
-        let others = peers.peers.iter().filter(is_current).map(PeerNode::monitor_addr);
+        let others = peers.peers.iter().filter(is_current).map(RegisteredNode::monitor_addr);
         others.chain([settings.listen.monitor]).collect()
     }
 

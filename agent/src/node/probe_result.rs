@@ -4,14 +4,14 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use forest_core::health::{EngineLoad, JetStreamReport};
+use forest_core::health::{EngineLoad, JetStreamUsageReport};
 use forest_core::id::NodeId;
 
-use crate::nats::client::RoundTripResult;
+use crate::nats::client::PubSubRoundTripResult;
 use crate::nats::liveness::{LivenessProbeResult, PortProbeResult};
-use crate::nats::monitor::{Healthz, Jsz, RequestError, Routez, Varz, dial_address};
+use crate::nats::monitor::{Healthz, Jsz, NatsServerRequestError, Routez, Varz, dial_address};
 use crate::node::nats_checks::{check_jetstream, check_server};
-use crate::node::{ClusterView, PeerReachabilityResult};
+use crate::node::{PeerReachabilityResult, ProbedClusterState};
 
 /// Maximum duration of a health probe of the local servers: five sequential requests that each take almost their full
 /// timeout.
@@ -27,9 +27,9 @@ pub struct NodeHealthProbeResult {
     pub peers: Vec<PeerReachabilityResult>,
     /// Result of NimsForest's own `/health`, if it has one.
     pub nimsforest_health: Option<Result<(), String>>,
-    pub view: ClusterView,
+    pub view: ProbedClusterState,
     /// JetStream usage on this node.
-    pub jetstream: Option<Arc<JetStreamReport>>,
+    pub jetstream: Option<Arc<JetStreamUsageReport>>,
     /// The reason why the client proxy in front of NimsForest cannot accept clients although the engine can.
     pub proxy_error: Option<Arc<str>>,
     /// Time at which the probe finished.
@@ -116,13 +116,13 @@ fn to_mib(bytes: u64) -> f64 {
 pub struct EngineProbeResult {
     /// The expected `server_name`.
     pub node: NodeId,
-    pub varz: Result<Varz, RequestError>,
-    pub healthz: Result<Healthz, RequestError>,
-    pub jsz: Result<Jsz, RequestError>,
-    pub routez: Result<Routez, RequestError>,
-    pub round_trip: Result<RoundTripResult, RequestError>,
+    pub varz: Result<Varz, NatsServerRequestError>,
+    pub healthz: Result<Healthz, NatsServerRequestError>,
+    pub jsz: Result<Jsz, NatsServerRequestError>,
+    pub routez: Result<Routez, NatsServerRequestError>,
+    pub round_trip: Result<PubSubRoundTripResult, NatsServerRequestError>,
     /// Result of a JetStream API request over the probe's client connection.
-    pub api: Result<(), RequestError>,
+    pub api: Result<(), NatsServerRequestError>,
     /// Whether the engine's ports respond at all.
     pub port_status: PortProbeResult,
 }

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use forest_core::address::NodeAddress;
 use forest_core::cluster_record::CredentialRotationProgress;
 use forest_core::health::{
-    CertificateReport, EngineLoad, HealthStatus, IngressServerReport, JetStreamReport, LastEngineExit,
+    CertificateReport, EngineLoad, HealthStatus, IngressServerReport, JetStreamUsageReport, LastEngineExit,
     NimsforestRole, PerHealthCheck,
 };
 use forest_core::id::{ForestId, NodeId};
@@ -50,7 +50,7 @@ pub struct NodeStatusSnapshot {
     /// Whether the witness runs on this node.
     pub runs_witness: bool,
     /// JetStream usage on this node.
-    pub jetstream: Option<Arc<JetStreamReport>>,
+    pub jetstream: Option<Arc<JetStreamUsageReport>>,
     /// Details of this node's certificate.
     pub certificate: Option<CertificateReport>,
     /// Configured lifetime of a certificate.

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use forest_core::health::JetStreamReport;
+use forest_core::health::JetStreamUsageReport;
 
 use crate::nats::monitor::{HostedStream, Jsz, MonitoringClient};
 use crate::nats::usage;
@@ -38,7 +38,7 @@ impl JetStreamUsageProber {
         address: SocketAddr,
         pid: Option<u32>,
         engine: Option<&EngineProbeResult>,
-    ) -> Option<Arc<JetStreamReport>> {
+    ) -> Option<Arc<JetStreamUsageReport>> {
         let engine = engine?;
         let jsz = engine.jsz.as_ref().ok().filter(|jsz| !jsz.disabled)?;
         let node = engine.node.as_str();

@@ -16,12 +16,12 @@ const LOG_ERROR_TTL: Duration = Duration::from_secs(300);
 /// The most recent error in the engine's log, and whether the store's file system is full.
 #[derive(Debug, Default)]
 pub(super) struct EngineLogErrorTracker {
-    latest: Option<EngineLogError>,
+    latest: Option<LoggedEngineStoreError>,
     is_store_full: bool,
 }
 
 #[derive(Debug)]
-struct EngineLogError {
+struct LoggedEngineStoreError {
     line: String,
     first_seen: Instant,
     fault: Fault,
@@ -32,7 +32,7 @@ impl EngineLogErrorTracker {
     pub(super) fn update(&mut self, kind: EngineKind, tail: &[String], now: Instant) {
         self.latest = find_store_error(kind, tail).map(|(fault, line)| match self.latest.take() {
             Some(previous) if previous.line == line => previous,
-            _ => EngineLogError { line: line.to_owned(), first_seen: now, fault },
+            _ => LoggedEngineStoreError { line: line.to_owned(), first_seen: now, fault },
         });
     }
 
@@ -43,7 +43,7 @@ impl EngineLogErrorTracker {
 
     /// Returns the error to report at `now`. A store error does not expire while the file system is full.
     pub(super) fn fault(&self, now: Instant) -> Option<&Fault> {
-        let EngineLogError { first_seen, fault, .. } = self.latest.as_ref()?;
+        let LoggedEngineStoreError { first_seen, fault, .. } = self.latest.as_ref()?;
         let persists = self.is_store_full && fault.reason == Reason::EngineStore;
         (persists || now.saturating_duration_since(*first_seen) < LOG_ERROR_TTL).then_some(fault)
     }

@@ -14,4 +14,4 @@ pub mod state_machine;
 mod task;
 mod watchdog;
 
-pub use task::{ChildSupervisors, Reconciler, ReconcilerDeps, ReloadCheck, ShutdownMode};
+pub use task::{AgentStopOrReload, ChildSupervisors, Reconciler, ReconcilerDeps, ReloadCheck};

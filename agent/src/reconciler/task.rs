@@ -26,8 +26,10 @@ use crate::reconciler::watchdog::{FreeDiskSpaceLevel, ServerHangWatchdog};
 use crate::registry_watcher::RegistryChangeReceiver;
 use crate::signals::StopOrReloadSignal;
 use crate::state_file::RequestFileIdentities;
-use crate::steps::{ReconcileCheckOutcome, ReconcileStep, ReconcileStepName, ReconcileStepSyncStatus};
-use crate::supervisor::{ChildProcessPhase, ChildProcessRunRequest, ChildProcessStatus, SupervisorHandle};
+use crate::steps::{ReconcileStep, ReconcileStepCheckOutcome, ReconcileStepName, ReconcileStepSyncStatus};
+use crate::supervisor::{
+    ChildProcessControlRequest, ChildProcessPhase, ChildProcessStatus, ChildProcessSupervisorHandle,
+};
 use crate::systemd;
 
 mod nimsforest;
@@ -47,17 +49,17 @@ const APPLY_TIMEOUT: Duration = Duration::from_secs(600);
 
 #[derive(Debug)]
 pub struct ChildSupervisors {
-    pub engine: SupervisorHandle,
-    pub witness: SupervisorHandle,
+    pub engine: ChildProcessSupervisorHandle,
+    pub witness: ChildProcessSupervisorHandle,
     /// Supervisor of the admin server, which runs only while a request needs it.
-    pub admin_server: SupervisorHandle,
+    pub admin_server: ChildProcessSupervisorHandle,
     /// Supervisor of the ingress server, which accepts external clients.
-    pub ingress: SupervisorHandle,
+    pub ingress: ChildProcessSupervisorHandle,
 }
 
 /// The way in which the reconciler exits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ShutdownMode {
+pub enum AgentStopOrReload {
     /// On exit, the child processes are stopped.
     Stop,
     /// The child processes keep running and are adopted by the next agent.
@@ -81,7 +83,7 @@ pub struct ReconcilerDeps {
     /// Channel on which the engine's pid is published.
     pub engine_pid_tx: watch::Sender<Option<u32>>,
     /// Desired states of the child processes, sent by the reconcile steps.
-    pub desired_runs: mpsc::UnboundedReceiver<(ChildProcessName, ChildProcessRunRequest)>,
+    pub desired_runs: mpsc::UnboundedReceiver<(ChildProcessName, ChildProcessControlRequest)>,
     /// Stop and reload requests from signals.
     pub signal_requests: mpsc::UnboundedReceiver<StopOrReloadSignal>,
     /// Check that must pass before the agent reloads by re-executing itself.
@@ -92,7 +94,7 @@ pub struct ReconcilerDeps {
 pub type ReloadCheck = dyn Fn() -> BoxFuture<'static, Result<(), String>> + Send + Sync;
 
 enum ReconcilerJobResult {
-    Checked(ReconcileStepName, ReconcileCheckOutcome),
+    Checked(ReconcileStepName, ReconcileStepCheckOutcome),
     Applied(ReconcileStepName, Result<String, Fault>, Duration),
     Diagnosed(Option<Fault>),
     PortChecked {
@@ -115,7 +117,7 @@ pub struct Reconciler {
     registry_changes: RegistryChangeReceiver,
     observed_tx: watch::Sender<ObservedNodeState>,
     engine_pid_tx: watch::Sender<Option<u32>>,
-    desired_runs: mpsc::UnboundedReceiver<(ChildProcessName, ChildProcessRunRequest)>,
+    desired_runs: mpsc::UnboundedReceiver<(ChildProcessName, ChildProcessControlRequest)>,
     signal_requests: mpsc::UnboundedReceiver<StopOrReloadSignal>,
     reload_check: Arc<ReloadCheck>,
     steps: HashMap<ReconcileStepName, Arc<dyn ReconcileStep>>,
@@ -204,7 +206,7 @@ impl Reconciler {
     ///
     /// Cancel safety: every `select!` branch awaits only a receiver, a timer or the job set, none of which loses data
     /// when another branch completes first.
-    pub async fn run(mut self) -> ShutdownMode {
+    pub async fn run(mut self) -> AgentStopOrReload {
         let mut poll_timer = tokio::time::interval(self.settings.poll_interval);
         poll_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut heartbeat = tokio::time::interval(HEARTBEAT_INTERVAL.min(self.settings.poll_interval));
@@ -239,7 +241,7 @@ impl Reconciler {
                 Some((child, desired)) = self.desired_runs.recv() => self.set_desired_run(child, desired),
                 request = self.signal_requests.recv() => match request {
                     Some(StopOrReloadSignal::Reload) => self.check_reload(),
-                    Some(StopOrReloadSignal::Stop) | None => shutdown = Some(ShutdownMode::Stop),
+                    Some(StopOrReloadSignal::Stop) | None => shutdown = Some(AgentStopOrReload::Stop),
                 },
             }
             if let Some(shutdown) = shutdown {
@@ -269,7 +271,7 @@ impl Reconciler {
         };
         self.jobs.push(Box::pin(async move {
             let outcome =
-                tokio::time::timeout(CHECK_TIMEOUT, check.then(ReconcileCheckOutcome::persist)).await;
+                tokio::time::timeout(CHECK_TIMEOUT, check.then(ReconcileStepCheckOutcome::persist)).await;
             ReconcilerJobResult::Checked(
                 name,
                 outcome.unwrap_or_else(|_| Err(step_timeout_fault(name, CHECK_TIMEOUT)).into()),
@@ -289,7 +291,7 @@ impl Reconciler {
         }));
     }
 
-    fn handle_job_result(&mut self, job: ReconcilerJobResult) -> Option<ShutdownMode> {
+    fn handle_job_result(&mut self, job: ReconcilerJobResult) -> Option<AgentStopOrReload> {
         match job {
             ReconcilerJobResult::Checked(name, outcome) => self.handle_checked(name, outcome),
             ReconcilerJobResult::Applied(name, result, duration) => {
@@ -312,7 +314,7 @@ impl Reconciler {
         None
     }
 
-    fn handle_checked(&mut self, name: ReconcileStepName, outcome: ReconcileCheckOutcome) {
+    fn handle_checked(&mut self, name: ReconcileStepName, outcome: ReconcileStepCheckOutcome) {
         let binary = self.observed.binary_identity;
         let addresses = self.observed.addresses();
         for update in outcome.updates {
@@ -360,7 +362,7 @@ impl Reconciler {
     fn stop_engine_if_removed(&self) {
         if let Some(removed_at) = &self.observed.removed_at {
             let reason = format!("the node was removed from the forest at {removed_at}");
-            self.children.engine.set_desired(ChildProcessRunRequest::Stop { reason });
+            self.children.engine.set_desired(ChildProcessControlRequest::Stop { reason });
         }
     }
 
@@ -437,15 +439,15 @@ impl Reconciler {
         }
     }
 
-    fn set_desired_run(&self, child: ChildProcessName, desired: ChildProcessRunRequest) {
-        if let ChildProcessRunRequest::RunOnce { reason, .. } = &desired {
+    fn set_desired_run(&self, child: ChildProcessName, desired: ChildProcessControlRequest) {
+        if let ChildProcessControlRequest::RunOnce { reason, .. } = &desired {
             self.publisher.record_event(ReconcileStepName::Engine.as_str(), reason);
         }
         match child {
             // Ignore a request that was made before the node was removed.
             ChildProcessName::Engine
                 if self.observed.removed_at.is_some()
-                    && !matches!(desired, ChildProcessRunRequest::Stop { .. }) => {}
+                    && !matches!(desired, ChildProcessControlRequest::Stop { .. }) => {}
             ChildProcessName::Engine => self.children.engine.set_desired(desired),
             ChildProcessName::Witness => self.children.witness.set_desired(desired),
             ChildProcessName::AdminServer => self.children.admin_server.set_desired(desired),

@@ -14,7 +14,7 @@
 use std::time::{Duration, Instant};
 
 use crate::nats::liveness::{LivenessProbeResult, PortProbeResult};
-use crate::node::{DetectedServerHang, MAX_PROBE_DURATION, ServerHangKind};
+use crate::node::{DetectedServerHang, MAX_PROBE_DURATION, NatsServerHangKind};
 
 /// Minimum number of consecutive failed probes before a server counts as hung.
 const PROBE_FAILURE_THRESHOLD: u32 = 5;
@@ -85,7 +85,7 @@ impl ProbeFailureStreak {
 
 /// State of the server process that the watchdog monitors for hangs.
 #[derive(Debug, Default)]
-struct WatchdogProcessState {
+struct HangMonitoredServerState {
     pid: u32,
     /// Whether the process was adopted from a previous agent, in which case its earlier responses are unknown.
     adopted: bool,
@@ -107,7 +107,7 @@ struct WatchdogProcessState {
 pub(super) struct ServerHangWatchdog {
     /// Time for which a server may be unresponsive before it counts as hung (the `hung_after` setting).
     timeout: Duration,
-    process: Option<WatchdogProcessState>,
+    process: Option<HangMonitoredServerState>,
     /// Most recent write error in the log, kept so that a line from a previous process is not attributed to a new one.
     last_write_error: Option<String>,
     /// Whether the server's log has been read before. Lines found on the first read predate this agent.
@@ -130,11 +130,11 @@ impl ServerHangWatchdog {
         if self.process.as_ref().map(|process| process.pid) == pid {
             return;
         }
-        if self.hang.take().is_some_and(|hang| hang.kind != ServerHangKind::Unresponsive) {
+        if self.hang.take().is_some_and(|hang| hang.kind != NatsServerHangKind::Unresponsive) {
             self.restarts = self.restarts.saturating_add(1);
         }
         self.process =
-            pid.map(|pid| WatchdogProcessState { pid, adopted, ..WatchdogProcessState::default() });
+            pid.map(|pid| HangMonitoredServerState { pid, adopted, ..HangMonitoredServerState::default() });
     }
 
     /// Records a probe result for the process `pid`.
@@ -180,7 +180,7 @@ impl ServerHangWatchdog {
         }
     }
 
-    /// Records the free disk space at `now`.
+    /// Notes whether the store's disk is full at `now`, so that the watchdog knows since when it has had space again.
     pub(super) fn record_disk_space(&mut self, space: FreeDiskSpaceLevel, now: Instant) {
         match (space, &mut self.process) {
             (FreeDiskSpaceLevel::Full, Some(process)) => process.disk_was_full = true,
@@ -197,7 +197,7 @@ impl ServerHangWatchdog {
     pub(super) fn detect_hang(&mut self, now: Instant) -> Option<DetectedServerHang> {
         let hang_kind = self.process.as_ref().and_then(|process| self.hang_kind(process, now));
         self.hang = match (hang_kind, &self.process) {
-            (Some(kind), Some(WatchdogProcessState { pid, .. })) => {
+            (Some(kind), Some(HangMonitoredServerState { pid, .. })) => {
                 self.healthy_since = None;
                 let since = self.hang.map_or(now, |hang| hang.since);
                 Some(DetectedServerHang { pid: *pid, kind, since })
@@ -217,15 +217,15 @@ impl ServerHangWatchdog {
     /// Returns whether JetStream became unavailable on a full disk that still has too little space.
     pub(super) fn is_stuck_on_full_disk(&self) -> bool {
         let is_stuck =
-            |process: &WatchdogProcessState| process.disk_was_full && process.jetstream.failures > 1;
+            |process: &HangMonitoredServerState| process.disk_was_full && process.jetstream.failures > 1;
         self.space_available_since.is_none() && self.process.as_ref().is_some_and(is_stuck)
     }
 
-    fn hang_kind(&self, process: &WatchdogProcessState, now: Instant) -> Option<ServerHangKind> {
+    fn hang_kind(&self, process: &HangMonitoredServerState, now: Instant) -> Option<NatsServerHangKind> {
         let has_responded = process.ports.ever_succeeded || process.adopted;
         let timeout = if has_responded { self.timeout } else { self.timeout * STARTUP_TIMEOUT_FACTOR };
         if !self.timeout.is_zero() && process.is_process_at_fault && process.ports.exceeds(timeout) {
-            return Some(ServerHangKind::Unresponsive);
+            return Some(NatsServerHangKind::Unresponsive);
         }
         let restart_delay =
             INITIAL_RESTART_DELAY.saturating_mul(2u32.saturating_pow(self.restarts)).min(MAX_RESTART_DELAY);
@@ -245,7 +245,7 @@ impl ServerHangWatchdog {
         if exceeded_long_timeout
             || (process.disk_was_full && is_jetstream_down_for(JETSTREAM_AFTER_FULL_DISK_TIMEOUT))
         {
-            return Some(ServerHangKind::JetStreamUnavailable);
+            return Some(NatsServerHangKind::JetStreamUnavailable);
         }
         let age = |since: Instant| Some(since.saturating_duration_since(process.first_probe?));
         let is_new_server = process.api.since.and_then(age).is_some_and(|age| age < NEW_SERVER_MAX_AGE);
@@ -254,11 +254,11 @@ impl ServerHangWatchdog {
             && self.restarts < MAX_INEFFECTIVE_RESTARTS
             && process.api.exceeds(api_timeout)
         {
-            return Some(ServerHangKind::ApiUnreachable);
+            return Some(NatsServerHangKind::ApiUnreachable);
         }
         let restart_may_help = self.restarts < MAX_INEFFECTIVE_RESTARTS || process.disk_was_full;
         (restart_may_help && has_delay_elapsed(process.write_failed_at))
-            .then_some(ServerHangKind::StoreFailed)
+            .then_some(NatsServerHangKind::StoreFailed)
     }
 }
 

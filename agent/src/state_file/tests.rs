@@ -23,9 +23,9 @@ pub(crate) fn settings(dir: &Path) -> AgentSettings {
 }
 
 /// Checks that `text` parses, is written back byte for byte, and counts as damaged when truncated.
-fn assert_round_trip<T: StateFileContents>(name: &str, text: &str) {
+fn assert_round_trip<T: AgentStateFileContents>(name: &str, text: &str) {
     let dir = tempfile::tempdir().unwrap();
-    let file = StateFile::<T>::new(&settings(dir.path()));
+    let file = AgentStateFile::<T>::new(&settings(dir.path()));
     let path = dir.path().join(name);
     fs::write(&path, text).unwrap();
     let value = file.try_read().unwrap().unwrap_or_else(|| panic!("failed to parse {name}"));

@@ -18,7 +18,7 @@ use crate::network::source_addresses::source_addresses;
 use crate::network::sticky::StickyAddressSelector;
 use crate::network::{HostNetwork, netlink};
 use crate::node::{NodeAddresses, ObservedNodeState, ObservedStateUpdate};
-use crate::steps::{ReconcileCheckOutcome, ReconcileStep, ReconcileStepSyncStatus};
+use crate::steps::{ReconcileStep, ReconcileStepCheckOutcome, ReconcileStepSyncStatus};
 
 /// Time after boot during which the machine's IP addresses may still appear, one address family after another.
 const BOOT_SETTLE_TIMEOUT: Duration = Duration::from_secs(120);
@@ -130,10 +130,10 @@ fn is_host_booting() -> bool {
 }
 
 impl ReconcileStep for NodeAddressSelectionStep {
-    fn check(&self, observed: ObservedNodeState) -> BoxFuture<'static, ReconcileCheckOutcome> {
+    fn check(&self, observed: ObservedNodeState) -> BoxFuture<'static, ReconcileStepCheckOutcome> {
         let registry = observed.registry.as_ref().map(|last_read| &last_read.registry);
         let outcome = match self.resolve(registry) {
-            Ok((addresses, explanation)) => ReconcileCheckOutcome::new(
+            Ok((addresses, explanation)) => ReconcileStepCheckOutcome::new(
                 Ok(ReconcileStepSyncStatus::InSync(explanation)),
                 vec![ObservedStateUpdate::Address(addresses)],
             ),

@@ -14,13 +14,13 @@ use super::blocking::run_blocking;
 use super::engine_files::EngineExtraFilesSync;
 
 use crate::atomic_file::{FileIdentity, file_identity};
-use crate::config::{AgentSettings, DownloadSource};
+use crate::config::{AgentSettings, BinaryDownloadUrlAndDigest};
 use crate::engine::binary::BinaryInspector;
 use crate::engine::download::{DownloadLimits, copy, fetch_http, file_path};
 use crate::fault::{Fault, format_chain};
 use crate::node::{ObservedNodeState, ObservedStateUpdate};
 use crate::share::io_worker::IoWorker;
-use crate::steps::{ReconcileCheckOutcome, ReconcileStep, ReconcileStepSyncStatus};
+use crate::steps::{ReconcileStep, ReconcileStepCheckOutcome, ReconcileStepSyncStatus};
 
 /// Timeout for copying a file. It is long because the source may be on the share.
 const COPY_TIMEOUT: Duration = Duration::from_secs(240);
@@ -28,7 +28,7 @@ const COPY_TIMEOUT: Duration = Duration::from_secs(240);
 #[derive(Clone)]
 pub struct BinaryDownloadStep {
     binary: PathBuf,
-    download: Option<DownloadSource>,
+    download: Option<BinaryDownloadUrlAndDigest>,
     /// The share's mount point, if the download source is on the share.
     share: Option<PathBuf>,
     /// The extra files to copy for the engine. `None` when this reconcile step fetches another binary, such as the
@@ -50,7 +50,11 @@ impl BinaryDownloadStep {
 
     /// Creates the reconcile step that installs the executable at `binary`, which is fetched from `download` if that is
     /// given.
-    pub fn for_binary(settings: &AgentSettings, binary: PathBuf, download: Option<DownloadSource>) -> Self {
+    pub fn for_binary(
+        settings: &AgentSettings,
+        binary: PathBuf,
+        download: Option<BinaryDownloadUrlAndDigest>,
+    ) -> Self {
         let source = download.as_ref().and_then(|download| file_path(&download.url));
         let on_share =
             |mountpoint: &PathBuf| source.as_ref().is_some_and(|source| source.starts_with(mountpoint));
@@ -111,7 +115,7 @@ impl BinaryDownloadStep {
 }
 
 impl ReconcileStep for BinaryDownloadStep {
-    fn check(&self, observed: ObservedNodeState) -> BoxFuture<'static, ReconcileCheckOutcome> {
+    fn check(&self, observed: ObservedNodeState) -> BoxFuture<'static, ReconcileStepCheckOutcome> {
         let step = self.clone();
         async move {
             let (result, identity) = match tokio::task::spawn_blocking(move || step.compare(&observed)).await
@@ -119,7 +123,7 @@ impl ReconcileStep for BinaryDownloadStep {
                 Ok(comparison) => comparison,
                 Err(err) => (Err(Fault::new(Reason::EngineNotExecutable, err.to_string())), None),
             };
-            ReconcileCheckOutcome::new(
+            ReconcileStepCheckOutcome::new(
                 result,
                 identity.map(ObservedStateUpdate::Binary).into_iter().collect(),
             )
@@ -157,7 +161,7 @@ impl ReconcileStep for BinaryDownloadStep {
 
 async fn download_binary(
     copy_worker: &IoWorker,
-    download: DownloadSource,
+    download: BinaryDownloadUrlAndDigest,
     binary: PathBuf,
 ) -> Result<(), Fault> {
     let Some(source) = file_path(&download.url) else {
@@ -175,7 +179,7 @@ fn share_unavailable_remedy(share: &Path) -> String {
     format!("restore the share at {}, because the binary is downloaded from it", share.display())
 }
 
-fn copy_file(source: &Path, download: &DownloadSource, target: &Path) -> Result<(), Fault> {
+fn copy_file(source: &Path, download: &BinaryDownloadUrlAndDigest, target: &Path) -> Result<(), Fault> {
     let mut file = open_configured(source).map_err(|err| {
         Fault::new(Reason::DownloadFailed, format!("failed to open {}: {err}", source.display()))
     })?;

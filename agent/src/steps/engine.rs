@@ -13,8 +13,8 @@ use super::secrets::SecretsStore;
 use super::server_binary::AuxiliaryServerBinary;
 use crate::cluster::join_marker::JoinMarkerFile;
 use crate::config::{AgentSettings, EngineKind};
-use crate::engine::certificate::CertificateManager;
-use crate::engine::nimsforest::standby::EmbeddedNatsVersionLookup;
+use crate::engine::certificate::NodeCertificateIssuer;
+use crate::engine::nimsforest::standby::EmbeddedNatsVersionResolver;
 use crate::engine::restart_request::RestartRequestFile;
 use crate::engine::routes::pending::PendingRoutesFile;
 use crate::engine::routes::tls_state::routes_use_tls;
@@ -22,9 +22,9 @@ use crate::engine::store::downgrade_guard::StoreDowngradeGuard;
 use crate::engine::version::BinaryVersionCache;
 use crate::fault::Fault;
 use crate::node::{ChildProcessName, DesiredRunSender, ObservedNodeState, ObservedStateUpdate};
-use crate::steps::{ReconcileCheckOutcome, ReconcileDecision, ReconcileStep, ReconcileStepSyncStatus};
-use crate::supervisor::ChildProcessRunRequest;
-use decide::{EngineProcessAction, EngineReconcileState, EngineStateUpdate, decide};
+use crate::steps::{ReconcileDecision, ReconcileStep, ReconcileStepCheckOutcome, ReconcileStepSyncStatus};
+use crate::supervisor::ChildProcessControlRequest;
+use decide::{EngineFactToPersist, EngineProcessAction, EngineReconcileState, decide};
 use desired::DesiredEngine;
 
 mod actual;
@@ -42,9 +42,9 @@ pub struct EngineReconcileStep {
     settings: Arc<AgentSettings>,
     /// The binary of NimsForest's standby server, or of the witness if the engine is a nats-server.
     server_binary: AuxiliaryServerBinary,
-    embedded_version: EmbeddedNatsVersionLookup,
+    embedded_version: EmbeddedNatsVersionResolver,
     secrets_store: SecretsStore,
-    certificates: CertificateManager,
+    certificates: NodeCertificateIssuer,
     supervisor_tx: DesiredRunSender,
     downgrade_guard: StoreDowngradeGuard,
     versions: BinaryVersionCache,
@@ -55,12 +55,12 @@ impl EngineReconcileStep {
     pub fn new(
         settings: Arc<AgentSettings>,
         server_binary: AuxiliaryServerBinary,
-        (secrets_store, certificates): (SecretsStore, CertificateManager),
+        (secrets_store, certificates): (SecretsStore, NodeCertificateIssuer),
         supervisor_tx: DesiredRunSender,
         versions: &BinaryVersionCache,
     ) -> Self {
         let downgrade_guard = StoreDowngradeGuard::for_engine(&settings, versions);
-        let embedded_version = EmbeddedNatsVersionLookup::new(&settings, versions);
+        let embedded_version = EmbeddedNatsVersionResolver::new(&settings, versions);
         let versions = versions.clone();
         Self {
             settings,
@@ -79,7 +79,7 @@ impl EngineReconcileStep {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn request_run(&self, request: ChildProcessRunRequest) {
+    fn request_run(&self, request: ChildProcessControlRequest) {
         // Sending fails only while the agent is shutting down.
         let _ = self.supervisor_tx.send((ChildProcessName::Engine, request));
     }
@@ -90,7 +90,8 @@ impl EngineReconcileStep {
         &self,
         observed: &ObservedNodeState,
         id_conflict: Option<Fault>,
-    ) -> Result<(DesiredEngine, ReconcileDecision<EngineProcessAction>, Vec<EngineStateUpdate>), Fault> {
+    ) -> Result<(DesiredEngine, ReconcileDecision<EngineProcessAction>, Vec<EngineFactToPersist>), Fault>
+    {
         let desired = id_conflict
             .map_or_else(|| self.desired_state(observed), |fault| Ok(DesiredEngine::IdConflict(fault)))?;
         let inputs = self.collect_inputs(observed, &desired)?;
@@ -98,7 +99,7 @@ impl EngineReconcileStep {
         Ok((desired, decision, updates))
     }
 
-    async fn run_check(self, observed: ObservedNodeState) -> ReconcileCheckOutcome {
+    async fn run_check(self, observed: ObservedNodeState) -> ReconcileStepCheckOutcome {
         let id_conflict = self.secrets_store.id_conflict(&observed).await;
         let step = self.clone();
         let snapshot = observed.clone();
@@ -123,27 +124,27 @@ impl EngineReconcileStep {
             ObservedStateUpdate::RoutesEncrypted(routes_encrypted),
             certificate,
         ];
-        let outcome = ReconcileCheckOutcome::new(result, observed_updates);
+        let outcome = ReconcileStepCheckOutcome::new(result, observed_updates);
         outcome.with_persist(move || {
             updates.into_iter().try_for_each(|update| self.persist(update)).map(|()| Vec::new())
         })
     }
 
     /// Persists a fact about the engine, such as its limits or version, for later runs of the agent.
-    fn persist(&self, update: EngineStateUpdate) -> Result<(), Fault> {
+    fn persist(&self, update: EngineFactToPersist) -> Result<(), Fault> {
         let settings = &*self.settings;
         match update {
-            EngineStateUpdate::Limits(limits) => limits.persist_if_absent(settings),
-            EngineStateUpdate::Certificate => self.certificates.persist(),
-            EngineStateUpdate::JoinPhase(bootstrap_id, phase) => {
+            EngineFactToPersist::Limits(limits) => limits.persist_if_absent(settings),
+            EngineFactToPersist::Certificate => self.certificates.persist(),
+            EngineFactToPersist::JoinPhase(bootstrap_id, phase) => {
                 JoinMarkerFile::new(settings).write_phase(&bootstrap_id, phase)
             }
-            EngineStateUpdate::LaunchDigest(pid, digest) => digest.record(pid),
-            EngineStateUpdate::PendingRoutes(pid, config) => {
+            EngineFactToPersist::LaunchDigest(pid, digest) => digest.record(pid),
+            EngineFactToPersist::PendingRoutes(pid, config) => {
                 PendingRoutesFile::new(settings).record(pid, &config)
             }
-            EngineStateUpdate::RestartCompleted => RestartRequestFile::new(settings).remove(),
-            EngineStateUpdate::Version(version, kind) => {
+            EngineFactToPersist::RestartCompleted => RestartRequestFile::new(settings).remove(),
+            EngineFactToPersist::Version(version, kind) => {
                 self.downgrade_guard.record_running(version)?;
                 if kind == EngineKind::Nimsforest {
                     self.embedded_version.record_reported(version)
@@ -156,7 +157,7 @@ impl EngineReconcileStep {
 }
 
 impl ReconcileStep for EngineReconcileStep {
-    fn check(&self, observed: ObservedNodeState) -> BoxFuture<'static, ReconcileCheckOutcome> {
+    fn check(&self, observed: ObservedNodeState) -> BoxFuture<'static, ReconcileStepCheckOutcome> {
         self.clone().run_check(observed).boxed()
     }
 

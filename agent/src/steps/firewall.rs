@@ -12,15 +12,15 @@ use futures::future::BoxFuture;
 use crate::config::AgentSettings;
 use crate::fault::Fault;
 use crate::firewall::policy::FirewallPolicy;
-use crate::firewall::sync::FirewallSync;
-use crate::firewall::tools::FirewallTools;
+use crate::firewall::sync::NftablesAndUfwRuleManager;
+use crate::firewall::tools::FirewallSystemOperations;
 use crate::node::{ObservedNodeState, ObservedStateUpdate};
-use crate::steps::{ReconcileCheckOutcome, ReconcileStep, ReconcileStepSyncStatus};
+use crate::steps::{ReconcileStep, ReconcileStepCheckOutcome, ReconcileStepSyncStatus};
 
 #[derive(Clone)]
 pub struct FirewallReconcileStep {
     settings: Arc<AgentSettings>,
-    sync: FirewallSync,
+    sync: NftablesAndUfwRuleManager,
     /// Set once the agent's firewall rules are known to be absent. Only the firewall step adds them, so no further
     /// check is needed.
     rules_absent: Arc<AtomicBool>,
@@ -34,7 +34,7 @@ enum DesiredFirewall {
 }
 
 impl FirewallReconcileStep {
-    pub fn new(settings: Arc<AgentSettings>, tools: Arc<dyn FirewallTools>) -> Self {
+    pub fn new(settings: Arc<AgentSettings>, tools: Arc<dyn FirewallSystemOperations>) -> Self {
         let sync = firewall_sync(&settings, tools);
         Self { settings, sync, rules_absent: Arc::default() }
     }
@@ -57,25 +57,29 @@ impl FirewallReconcileStep {
         })
     }
 
-    async fn run_check(self, observed: ObservedNodeState) -> ReconcileCheckOutcome {
+    async fn run_check(self, observed: ObservedNodeState) -> ReconcileStepCheckOutcome {
         match self.desired_state(&observed) {
             DesiredFirewall::Rules(policy) => {
                 self.rules_absent.store(false, Ordering::Relaxed);
                 let own_ip = observed.address.map(NodeAddress::ip);
                 self.check_rules(&policy, own_ip).await
             }
-            DesiredFirewall::NoRules(cause) => ReconcileCheckOutcome::new(
+            DesiredFirewall::NoRules(cause) => ReconcileStepCheckOutcome::new(
                 self.check_no_rules(cause).await,
                 vec![ObservedStateUpdate::FirewallRules(None)],
             ),
         }
     }
 
-    async fn check_rules(&self, policy: &FirewallPolicy, own_ip: Option<IpAddr>) -> ReconcileCheckOutcome {
+    async fn check_rules(
+        &self,
+        policy: &FirewallPolicy,
+        own_ip: Option<IpAddr>,
+    ) -> ReconcileStepCheckOutcome {
         let comparison = match self.sync.compare(policy).await {
             Ok(comparison) => comparison,
             Err(fault) => {
-                return ReconcileCheckOutcome::new(
+                return ReconcileStepCheckOutcome::new(
                     Err(fault),
                     vec![ObservedStateUpdate::FirewallRules(None)],
                 );
@@ -86,11 +90,11 @@ impl FirewallReconcileStep {
             let fault = Fault::new(Reason::FirewallDrifted, comparison.describe_changes(self.sync.tag()));
             // Hide the message from untrusted callers, because it contains the addresses of other nodes.
             let fault = fault.with_public_message(Reason::FirewallDrifted.meaning().trim());
-            return ReconcileCheckOutcome::new(Ok(ReconcileStepSyncStatus::Drifted(fault)), updates);
+            return ReconcileStepCheckOutcome::new(Ok(ReconcileStepSyncStatus::Drifted(fault)), updates);
         }
         let status = format!("{} firewall rules installed as {}", comparison.rule_count(), self.sync.tag());
         let result = self.sync.check_conflicts(policy, own_ip).await;
-        ReconcileCheckOutcome::new(result.map(|()| ReconcileStepSyncStatus::InSync(status)), updates)
+        ReconcileStepCheckOutcome::new(result.map(|()| ReconcileStepSyncStatus::InSync(status)), updates)
     }
 
     async fn check_no_rules(&self, cause: &str) -> Result<ReconcileStepSyncStatus, Fault> {
@@ -131,15 +135,24 @@ impl FirewallReconcileStep {
 ///
 /// This is for a node that leaves. A running agent removes its rules itself once it observes that the node was removed,
 /// and would restore them until then.
-pub async fn remove_rules(settings: &AgentSettings, tools: Arc<dyn FirewallTools>) -> Result<bool, Fault> {
+pub async fn remove_rules(
+    settings: &AgentSettings,
+    tools: Arc<dyn FirewallSystemOperations>,
+) -> Result<bool, Fault> {
     match firewall_sync(settings, tools).remove_rules().await {
         Err(fault) if is_firewall_inaccessible(&fault) && !settings.firewall.manage => Ok(false),
         result => result,
     }
 }
 
-fn firewall_sync(settings: &AgentSettings, tools: Arc<dyn FirewallTools>) -> FirewallSync {
-    FirewallSync::new(&crate::firewall::rule_tag(&super::instance_digest(&settings.state_dir)), tools)
+fn firewall_sync(
+    settings: &AgentSettings,
+    tools: Arc<dyn FirewallSystemOperations>,
+) -> NftablesAndUfwRuleManager {
+    NftablesAndUfwRuleManager::new(
+        &crate::firewall::rule_tag(&super::instance_digest(&settings.state_dir)),
+        tools,
+    )
 }
 
 fn is_firewall_inaccessible(fault: &Fault) -> bool {
@@ -147,7 +160,7 @@ fn is_firewall_inaccessible(fault: &Fault) -> bool {
 }
 
 impl ReconcileStep for FirewallReconcileStep {
-    fn check(&self, observed: ObservedNodeState) -> BoxFuture<'static, ReconcileCheckOutcome> {
+    fn check(&self, observed: ObservedNodeState) -> BoxFuture<'static, ReconcileStepCheckOutcome> {
         self.clone().run_check(observed).boxed()
     }
 

@@ -21,8 +21,8 @@ use crate::cluster::ingress::IngressServerLaunchInputs;
 use crate::cluster::inputs::route_addresses;
 use crate::cluster::reload::reload_server;
 use crate::config::{AgentSettings, EngineKind};
-use crate::engine::certificate::CertificateManager;
-use crate::engine::launch_spec::ServerLaunchSpec;
+use crate::engine::certificate::NodeCertificateIssuer;
+use crate::engine::launch_spec::EngineOrWitnessLaunchSpec;
 use crate::engine::nats_config::RenderedNatsConfig;
 use crate::engine::nimsforest::client_port;
 use crate::engine::version::{BinaryVersionCache, runs_different_binary};
@@ -31,8 +31,8 @@ use crate::fault::Fault;
 use crate::node::{
     ChildProcessName, ChildProcessSummary, DesiredRunSender, ObservedNodeState, ObservedStateUpdate,
 };
-use crate::steps::{ReconcileCheckOutcome, ReconcileDecision, ReconcileStep, ReconcileStepSyncStatus};
-use crate::supervisor::ChildProcessRunRequest;
+use crate::steps::{ReconcileDecision, ReconcileStep, ReconcileStepCheckOutcome, ReconcileStepSyncStatus};
+use crate::supervisor::ChildProcessControlRequest;
 
 /// The reconcile step that runs the ingress server, the nats-server for external clients. It sends the desired run
 /// state to the reconciler, which forwards it to the supervisor.
@@ -41,7 +41,7 @@ pub struct IngressServerReconcileStep {
     settings: Arc<AgentSettings>,
     binary: AuxiliaryServerBinary,
     secrets_store: SecretsStore,
-    certificates: CertificateManager,
+    certificates: NodeCertificateIssuer,
     supervisor_tx: DesiredRunSender,
     versions: BinaryVersionCache,
     state: Arc<Mutex<IngressServerReconcileState>>,
@@ -57,7 +57,7 @@ const LOG_TAIL_BYTES: u64 = 8192;
 /// In-memory record of the reconciler's previous actions on the ingress server, and its observations.
 #[derive(Default)]
 struct IngressServerReconcileState {
-    last_request: Option<ChildProcessRunRequest>,
+    last_request: Option<ChildProcessControlRequest>,
     /// The configuration that the running ingress server has loaded, or that it will load at its start.
     loaded_config: Option<RenderedNatsConfig>,
     /// Pid of an unresponsive ingress server, and the time of its first failed probe.
@@ -81,7 +81,7 @@ enum DesiredIngressServer {
     Unknown,
     /// No ingress server should run, for this reason.
     Stopped(&'static str),
-    Run(Box<ServerLaunchSpec>, ExternalClientSettings),
+    Run(Box<EngineOrWitnessLaunchSpec>, ExternalClientSettings),
 }
 
 /// The action to apply to the ingress server.
@@ -97,7 +97,7 @@ impl IngressServerReconcileStep {
     pub fn new(
         settings: Arc<AgentSettings>,
         binary: AuxiliaryServerBinary,
-        (secrets_store, certificates): (SecretsStore, CertificateManager),
+        (secrets_store, certificates): (SecretsStore, NodeCertificateIssuer),
         supervisor_tx: DesiredRunSender,
         versions: &BinaryVersionCache,
     ) -> Self {
@@ -110,7 +110,7 @@ impl IngressServerReconcileStep {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn request_run(&self, request: ChildProcessRunRequest) {
+    fn request_run(&self, request: ChildProcessControlRequest) {
         self.state().last_request = Some(request.clone());
         // Sending fails only while the agent is shutting down.
         let _ = self.supervisor_tx.send((ChildProcessName::Ingress, request));
@@ -173,14 +173,14 @@ impl IngressServerReconcileStep {
             }
             DesiredIngressServer::Stopped(cause) => {
                 let is_stop_requested =
-                    matches!(self.state().last_request, Some(ChildProcessRunRequest::Stop { .. }));
+                    matches!(self.state().last_request, Some(ChildProcessControlRequest::Stop { .. }));
                 decide_stop(observed.ingress_server, is_stop_requested, cause)
             }
             DesiredIngressServer::Run(spec, clients) => {
                 let binary_problem = self.binary.pending_download(observed)?;
                 let method = self.update_method(spec, observed.ingress_server.pid)?;
                 let is_requested = self.state().last_request.as_ref()
-                    == Some(&ChildProcessRunRequest::Run(spec.command.clone()));
+                    == Some(&ChildProcessControlRequest::Run(spec.command.clone()));
                 let is_configured = binary_problem.is_none()
                     && is_requested
                     && method == ServerConfigUpdateMethod::None
@@ -201,7 +201,7 @@ impl IngressServerReconcileStep {
     /// Returns how to apply the desired configuration to the ingress server process `pid`.
     fn update_method(
         &self,
-        spec: &ServerLaunchSpec,
+        spec: &EngineOrWitnessLaunchSpec,
         pid: Option<u32>,
     ) -> Result<ServerConfigUpdateMethod, Fault> {
         let binary = &spec.command.binary;
@@ -230,7 +230,7 @@ impl IngressServerReconcileStep {
 
     /// Returns whether this node may restart its ingress server now. Restarts are staggered, so it first waits for the
     /// nodes that precede it.
-    fn has_stagger_elapsed(&self, spec: &ServerLaunchSpec, observed: &ObservedNodeState) -> bool {
+    fn has_stagger_elapsed(&self, spec: &EngineOrWitnessLaunchSpec, observed: &ObservedNodeState) -> bool {
         let mut state = self.state();
         if state.pending_restart.as_ref().is_none_or(|(config, _)| *config != spec.config) {
             state.pending_restart = Some((spec.config.clone(), Instant::now()));
@@ -242,7 +242,7 @@ impl IngressServerReconcileStep {
         state.pending_restart.as_ref().is_some_and(|(_, since)| since.elapsed() >= delay)
     }
 
-    async fn run_check(self, observed: ObservedNodeState) -> ReconcileCheckOutcome {
+    async fn run_check(self, observed: ObservedNodeState) -> ReconcileStepCheckOutcome {
         let step = self.clone();
         let snapshot = observed.clone();
         let comparison = run_blocking(move || step.compare(&snapshot)).await;
@@ -263,7 +263,7 @@ impl IngressServerReconcileStep {
         };
         let rotation_progress =
             observed.rotation_progress().filter(|_| matches!(result, Ok(ReconcileStepSyncStatus::InSync(_))));
-        ReconcileCheckOutcome::new(
+        ReconcileStepCheckOutcome::new(
             result,
             vec![
                 ObservedStateUpdate::Ingress(report),
@@ -298,7 +298,7 @@ impl IngressServerReconcileStep {
 
     async fn run_apply(self, observed: ObservedNodeState) -> Result<String, Fault> {
         if let Some(fault) = self.secrets_store.id_conflict(&observed).await {
-            self.request_run(ChildProcessRunRequest::Stop { reason: fault.message.clone() });
+            self.request_run(ChildProcessControlRequest::Stop { reason: fault.message.clone() });
             return Err(fault);
         }
         let step = self.clone();
@@ -311,7 +311,7 @@ impl IngressServerReconcileStep {
                 Ok("the ingress server needs no change".to_owned())
             }
             (DesiredIngressServer::Stopped(cause), ReconcileDecision::Pending(..)) => {
-                self.request_run(ChildProcessRunRequest::Stop { reason: cause.to_owned() });
+                self.request_run(ChildProcessControlRequest::Stop { reason: cause.to_owned() });
                 Ok(format!("stopping the ingress server: {cause}"))
             }
             (DesiredIngressServer::Run(spec, clients), ReconcileDecision::Pending(..)) => {
@@ -322,7 +322,7 @@ impl IngressServerReconcileStep {
 
     async fn configure_and_run(
         &self,
-        spec: ServerLaunchSpec,
+        spec: EngineOrWitnessLaunchSpec,
         clients: &ExternalClientSettings,
         observed: &ObservedNodeState,
     ) -> Result<String, Fault> {
@@ -348,7 +348,7 @@ impl IngressServerReconcileStep {
         nats_server::check_config(&spec.command, draft.path()).await?;
         let spec_to_write = spec.clone();
         run_blocking(move || spec_to_write.write()).await?;
-        self.request_run(ChildProcessRunRequest::Run(spec.command.clone()));
+        self.request_run(ChildProcessControlRequest::Run(spec.command.clone()));
         match (method, observed.ingress_server.pid) {
             (ServerConfigUpdateMethod::Reload, Some(pid)) => {
                 reload_server(pid, &self.settings.state_dir.join("log/ingress.log")).await?;
@@ -356,9 +356,10 @@ impl IngressServerReconcileStep {
             (ServerConfigUpdateMethod::Restart, Some(pid)) => {
                 // These are one-off requests, so they are not remembered as the desired state. The next process starts
                 // immediately.
-                for request in
-                    [ChildProcessRunRequest::ExpectExit { pid }, ChildProcessRunRequest::Replace { pid }]
-                {
+                for request in [
+                    ChildProcessControlRequest::ExpectExit { pid },
+                    ChildProcessControlRequest::Replace { pid },
+                ] {
                     let _ = self.supervisor_tx.send((ChildProcessName::Ingress, request));
                 }
             }
@@ -437,7 +438,7 @@ fn format_user_count(count: usize) -> String {
 }
 
 impl ReconcileStep for IngressServerReconcileStep {
-    fn check(&self, observed: ObservedNodeState) -> BoxFuture<'static, ReconcileCheckOutcome> {
+    fn check(&self, observed: ObservedNodeState) -> BoxFuture<'static, ReconcileStepCheckOutcome> {
         self.clone().run_check(observed).boxed()
     }
 

@@ -28,12 +28,12 @@ use crate::config::{AgentSettings, EngineKind};
 use crate::engine::store;
 use crate::fault::Fault;
 use crate::nats::client::CachedNatsClient;
-use crate::nats::monitor::RequestError;
+use crate::nats::monitor::NatsServerRequestError;
 use crate::nats::peer_remove::PeerRemover;
 use crate::nimsforest::streams;
 use crate::node::{ObservedNodeState, SystemAccountEndpoint};
 use crate::share::ShareDir;
-use crate::steps::{ReconcileCheckOutcome, ReconcileStep, ReconcileStepSyncStatus};
+use crate::steps::{ReconcileStep, ReconcileStepCheckOutcome, ReconcileStepSyncStatus};
 
 /// Timeout for a request to the meta leader.
 const META_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -230,7 +230,7 @@ impl NodeLeaveReconcileStep {
                     SystemAccountEndpoint::select(&self.settings, &observed).ok_or_else(|| {
                         Fault::new(Reason::SecretsMissing, "no local server accepts system account requests")
                     })?;
-                let to_fault = |err: RequestError| Fault::new(Reason::Leaving, err.to_string());
+                let to_fault = |err: NatsServerRequestError| Fault::new(Reason::Leaving, err.to_string());
                 let client = self
                     .client
                     .lock()
@@ -451,7 +451,7 @@ fn describe_refusal(refusal: &NodeLeaveRefusal, node: &str) -> (Reason, String) 
 }
 
 impl ReconcileStep for NodeLeaveReconcileStep {
-    fn check(&self, observed: ObservedNodeState) -> BoxFuture<'static, ReconcileCheckOutcome> {
+    fn check(&self, observed: ObservedNodeState) -> BoxFuture<'static, ReconcileStepCheckOutcome> {
         let step = self.clone();
         if let Some(endpoint) = SystemAccountEndpoint::select(&self.settings, &observed) {
             if let Ok(mut client) = self.client.try_lock() {
@@ -461,7 +461,7 @@ impl ReconcileStep for NodeLeaveReconcileStep {
                 evacuator.drop_if_credentials_differ(&endpoint.credentials);
             }
         }
-        run_blocking(move || step.compare(&observed)).map(ReconcileCheckOutcome::from).boxed()
+        run_blocking(move || step.compare(&observed)).map(ReconcileStepCheckOutcome::from).boxed()
     }
 
     fn apply(&self, observed: ObservedNodeState) -> BoxFuture<'static, Result<String, Fault>> {

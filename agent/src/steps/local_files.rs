@@ -15,7 +15,7 @@ use crate::cluster::store_identity::NodeStoreIdentityChecker;
 use crate::config::AgentSettings;
 use crate::fault::{Fault, format_chain};
 use crate::node::ObservedNodeState;
-use crate::steps::{ReconcileCheckOutcome, ReconcileStep, ReconcileStepSyncStatus};
+use crate::steps::{ReconcileStep, ReconcileStepCheckOutcome, ReconcileStepSyncStatus};
 
 /// Step `node_info`: keeps this node's identity in `node-info.json`. The file has mode 0644 because NimsForest and
 /// operators read it.
@@ -80,9 +80,9 @@ impl NodeInfoFileReconcileStep {
 }
 
 impl ReconcileStep for NodeInfoFileReconcileStep {
-    fn check(&self, _observed: ObservedNodeState) -> BoxFuture<'static, ReconcileCheckOutcome> {
+    fn check(&self, _observed: ObservedNodeState) -> BoxFuture<'static, ReconcileStepCheckOutcome> {
         let step = self.clone();
-        run_blocking(move || step.compare()).map(ReconcileCheckOutcome::from).boxed()
+        run_blocking(move || step.compare()).map(ReconcileStepCheckOutcome::from).boxed()
     }
 
     fn apply(&self, _observed: ObservedNodeState) -> BoxFuture<'static, Result<String, Fault>> {
@@ -157,10 +157,10 @@ impl DataDirReconcileStep {
 }
 
 impl ReconcileStep for DataDirReconcileStep {
-    fn check(&self, observed: ObservedNodeState) -> BoxFuture<'static, ReconcileCheckOutcome> {
+    fn check(&self, observed: ObservedNodeState) -> BoxFuture<'static, ReconcileStepCheckOutcome> {
         let step = self.clone();
         run_blocking(move || step.compare(observed.engine.pid.is_some()))
-            .map(ReconcileCheckOutcome::from)
+            .map(ReconcileStepCheckOutcome::from)
             .boxed()
     }
 

@@ -26,7 +26,7 @@ use forest_core::registry::RegistryTimeouts;
 use sha2::{Digest, Sha256};
 
 use crate::config::{AgentSettings, EngineKind};
-use crate::engine::certificate::CertificateManager;
+use crate::engine::certificate::NodeCertificateIssuer;
 use crate::engine::version::BinaryVersionCache;
 use crate::firewall::tools::SystemFirewallTools;
 use crate::node::DesiredRunSender;
@@ -47,7 +47,7 @@ pub use secrets::{SecretsReconcileStep, SecretsStore, read_cached_secrets as cac
 pub use server_binary::AuxiliaryServerBinary;
 pub use share::RegistryDirReconcileStep;
 pub use step::{
-    ReconcileCheckOutcome, ReconcileDecision, ReconcileStep, ReconcileStepName, ReconcileStepSyncStatus,
+    ReconcileDecision, ReconcileStep, ReconcileStepCheckOutcome, ReconcileStepName, ReconcileStepSyncStatus,
 };
 pub use store_import::StoreImportReconcileStep;
 pub use witness::QuorumWitnessReconcileStep;
@@ -98,7 +98,7 @@ fn build_steps(
     let read_worker = Arc::new(IoWorker::new("registry-read"));
     let registrar = NodeRegistrar::new(Arc::clone(settings), timeouts, Arc::clone(&read_worker));
     let secrets_store = SecretsStore::new(registrar.clone());
-    let certificates = CertificateManager::new(Arc::clone(settings));
+    let certificates = NodeCertificateIssuer::new(Arc::clone(settings));
     let auxiliary_binary =
         AuxiliaryServerBinary::new(settings, crate::cluster::witness::witness_binary(settings, search_path));
     let engine_server_binary = match settings.engine.kind {

@@ -12,10 +12,10 @@ use std::time::{Duration, Instant};
 use forest_core::cluster_record::{self, ClusterRecordDocument};
 use forest_core::reason::Reason;
 use forest_core::registry::{
-    self, DocumentReadError, DocumentSnapshot, DocumentUpdateError, DocumentUpdateOptions,
-    DocumentUpdateOutcome, FsRegistryBackend, NodeLivenessResults, NodePorts, NodeRegistration,
-    NodeRegistrationResult, ProcessIdentity, RegistrationError, Registry, RegistryEntryAction,
-    RegistryNodeEntry, RegistryTimeouts, RegistryUpdateQueue, SharedDocumentPaths, SystemClock, register,
+    self, ComputedNodeRegistration, DocumentReadError, DocumentSnapshot, DocumentUpdateError,
+    DocumentUpdateOptions, DocumentUpdateOutcome, FsRegistryBackend, NodeLivenessResults, NodePorts,
+    NodeRegistration, ProcessIdentity, RegistrationError, Registry, RegistryEntryAction, RegistryNodeEntry,
+    RegistryTimeouts, RegistryUpdateQueue, SharedDocumentPaths, SystemClock, register,
 };
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -32,7 +32,7 @@ use crate::node::{NodeAddresses, ObservedNodeState, ObservedStateUpdate, Registr
 use crate::removal_marker;
 use crate::share::ShareDir;
 use crate::share::io_worker::IoWorker;
-use crate::steps::{ReconcileCheckOutcome, ReconcileStep, ReconcileStepSyncStatus};
+use crate::steps::{ReconcileStep, ReconcileStepCheckOutcome, ReconcileStepSyncStatus};
 use duplicate_id::DuplicateNodeIdDetector;
 
 mod conflicts;
@@ -61,7 +61,7 @@ pub struct NodeRegistrar {
 
 /// The result of registering this node in the registry.
 #[derive(Debug, Clone)]
-pub struct RegistrationResult {
+pub struct AppliedNodeRegistration {
     pub action: RegistryEntryAction,
     pub entry: Value,
     /// Description of any repair that was made to the registry.
@@ -129,7 +129,7 @@ impl NodeRegistrar {
         &self,
         registry: &Registry,
         addresses: &NodeAddresses,
-    ) -> Result<(NodeRegistrationResult, NodeLivenessResults), Fault> {
+    ) -> Result<(ComputedNodeRegistration, NodeLivenessResults), Fault> {
         let mut probes = NodeLivenessResults::default();
         for _ in 0..MAX_PROBE_ROUNDS {
             match register(registry, &self.registration(addresses, probes.clone())) {
@@ -150,7 +150,7 @@ impl NodeRegistrar {
         dir: &ShareDir,
         addresses: &NodeAddresses,
         cached: Option<Arc<Registry>>,
-    ) -> Result<RegistrationResult, Fault> {
+    ) -> Result<AppliedNodeRegistration, Fault> {
         let mut probes = NodeLivenessResults::default();
         let mut unresponsive = Vec::new();
         for _ in 0..MAX_PROBE_ROUNDS {
@@ -212,7 +212,7 @@ impl NodeRegistrar {
         dir: &ShareDir,
         registration: NodeRegistration,
         cached: Option<Arc<Registry>>,
-    ) -> Result<Result<RegistrationResult, Vec<RegistryNodeEntry>>, Fault> {
+    ) -> Result<Result<AppliedNodeRegistration, Vec<RegistryNodeEntry>>, Fault> {
         let backend = self.backend(dir)?;
         let timeouts = self.timeouts.clone();
         let files = self.files();
@@ -253,7 +253,7 @@ impl NodeRegistrar {
             let repair = repair_summary(&outcome).or_else(|| {
                 was_repaired.then(|| "restored lost registry data from this node's cache".to_owned())
             });
-            Ok(RegistrationResult { action, entry, repair })
+            Ok(AppliedNodeRegistration { action, entry, repair })
         };
         match self.update_worker.run(&operation, job_timeout, job).await.map_err(|err| hung_fault(&err))? {
             Ok(registered) => Ok(Ok(registered)),
@@ -350,7 +350,7 @@ impl RegistryEntryReconcileStep {
 }
 
 impl ReconcileStep for RegistryEntryReconcileStep {
-    fn check(&self, observed: ObservedNodeState) -> BoxFuture<'static, ReconcileCheckOutcome> {
+    fn check(&self, observed: ObservedNodeState) -> BoxFuture<'static, ReconcileStepCheckOutcome> {
         check_registry(self.registrar.clone(), self.cache.clone(), observed).boxed()
     }
 
@@ -389,7 +389,7 @@ async fn check_registry(
     registrar: NodeRegistrar,
     cache: RegistryCache,
     observed: ObservedNodeState,
-) -> ReconcileCheckOutcome {
+) -> ReconcileStepCheckOutcome {
     let (Some(dir), Some(addresses)) = (&observed.share_dir, observed.addresses()) else {
         return Err(Fault::new(
             Reason::EntryMissing,
@@ -409,7 +409,7 @@ async fn check_registry(
             if observed.secrets.is_none() && registrar.settings.share.is_none() =>
         {
             let message = "waiting for the forest's secrets before creating the registry";
-            return ReconcileCheckOutcome::new(Err(Fault::new(Reason::SecretsMissing, message)), updates);
+            return ReconcileStepCheckOutcome::new(Err(Fault::new(Reason::SecretsMissing, message)), updates);
         }
         Err(err) => {
             let result = match check_from_read_error(&registrar, &err) {
@@ -417,7 +417,7 @@ async fn check_registry(
                 Ok(ReconcileStepSyncStatus::Drifted(fault)) if observed.secrets.is_none() => Err(fault),
                 result => result,
             };
-            return ReconcileCheckOutcome::new(result, updates);
+            return ReconcileStepCheckOutcome::new(result, updates);
         }
     };
     let DocumentSnapshot { doc, bytes, .. } = snapshot;
@@ -445,7 +445,7 @@ async fn check_registry(
         }
         None => check_entry(&registrar, &registry, &addresses, observed.secrets.is_some()).await,
     };
-    ReconcileCheckOutcome::new(result, updates).with_persist(move || {
+    ReconcileStepCheckOutcome::new(result, updates).with_persist(move || {
         cache.persist((!has_lost_data).then_some(&bytes), tombstone.as_deref());
         Ok(Vec::new())
     })
@@ -529,7 +529,7 @@ pub fn read_fault(settings: &AgentSettings, err: &DocumentReadError) -> Fault {
 fn check_from_change(
     settings: &AgentSettings,
     registry: &Registry,
-    change: &NodeRegistrationResult,
+    change: &ComputedNodeRegistration,
 ) -> ReconcileStepSyncStatus {
     let path = settings.registry.display();
     let others = registry.entries(&settings.forest).len().saturating_sub(1);

@@ -28,7 +28,7 @@ use crate::config::EngineKind;
 use crate::fault::{Fault, format_chain};
 use crate::node::{ObservedNodeState, ObservedStateUpdate, SecretsSnapshot};
 use crate::share::ShareDir;
-use crate::steps::{ReconcileCheckOutcome, ReconcileStep, ReconcileStepSyncStatus};
+use crate::steps::{ReconcileStep, ReconcileStepCheckOutcome, ReconcileStepSyncStatus};
 
 /// One node's access to the forest's secrets, on the share and in the local cache.
 #[derive(Debug, Clone)]
@@ -174,7 +174,7 @@ impl SecretsStore {
         })
     }
 
-    async fn run_check(self, observed: ObservedNodeState) -> ReconcileCheckOutcome {
+    async fn run_check(self, observed: ObservedNodeState) -> ReconcileStepCheckOutcome {
         let settings = &self.registrar.settings;
         if let Some(since) = &observed.removed_at {
             let message = format!("{} was removed from the forest at {since}", settings.node);
@@ -221,7 +221,7 @@ impl SecretsStore {
         )))
     }
 
-    async fn check_against_cache(&self, secrets: ClusterRecordDocument) -> ReconcileCheckOutcome {
+    async fn check_against_cache(&self, secrets: ClusterRecordDocument) -> ReconcileStepCheckOutcome {
         let path = self.cache_path.clone();
         let cached_bytes =
             run_blocking(move || Ok(std::fs::read(path).unwrap_or_default())).await.unwrap_or_default();
@@ -242,7 +242,7 @@ impl SecretsStore {
         let founder = secrets.record().map_or(String::new(), |record| record.founder.clone());
         let snapshot = SecretsSnapshot { secrets, read_at: Some(Instant::now()), is_cached };
         let in_sync = ReconcileStepSyncStatus::InSync(format!("the forest was bootstrapped by {founder}"));
-        let outcome = ReconcileCheckOutcome::new(
+        let outcome = ReconcileStepCheckOutcome::new(
             Ok(in_sync),
             vec![ObservedStateUpdate::Secrets(Arc::new(snapshot.clone()))],
         );
@@ -289,7 +289,7 @@ impl SecretsReconcileStep {
 }
 
 impl ReconcileStep for SecretsReconcileStep {
-    fn check(&self, observed: ObservedNodeState) -> BoxFuture<'static, ReconcileCheckOutcome> {
+    fn check(&self, observed: ObservedNodeState) -> BoxFuture<'static, ReconcileStepCheckOutcome> {
         self.0.clone().run_check(observed).boxed()
     }
 

@@ -7,7 +7,7 @@ use forest_core::reason::Reason;
 
 use super::binaries::BinaryDownloadStep;
 use super::blocking::run_blocking;
-use crate::config::{AgentSettings, ServerBinarySettings};
+use crate::config::{AgentSettings, BinaryPathAndDownloadSource};
 use crate::fault::Fault;
 use crate::node::ObservedNodeState;
 use crate::steps::{ReconcileStep, ReconcileStepSyncStatus};
@@ -21,7 +21,7 @@ pub struct AuxiliaryServerBinary {
 }
 
 impl AuxiliaryServerBinary {
-    pub fn new(settings: &AgentSettings, resolved: Result<ServerBinarySettings, Fault>) -> Self {
+    pub fn new(settings: &AgentSettings, resolved: Result<BinaryPathAndDownloadSource, Fault>) -> Self {
         let downloader = resolved.as_ref().ok().filter(|binary| binary.download.is_some());
         Self {
             downloader: downloader.map(|binary| {

@@ -17,7 +17,7 @@ use crate::node::{ObservedNodeState, ObservedStateUpdate};
 use crate::share::dir::ShareDirError;
 use crate::share::io_worker::{IoWorker, IoWorkerError};
 use crate::share::{ShareDir, ShareMountStep, mount_helper};
-use crate::steps::{ReconcileCheckOutcome, ReconcileStep, ReconcileStepSyncStatus};
+use crate::steps::{ReconcileStep, ReconcileStepCheckOutcome, ReconcileStepSyncStatus};
 
 /// Timeout for opening or creating a local directory.
 const LOCAL_DIR_TIMEOUT: Duration = Duration::from_secs(3);
@@ -89,7 +89,7 @@ impl ReconcileStep for RegistryDirReconcileStep {
         }
     }
 
-    fn check(&self, _observed: ObservedNodeState) -> BoxFuture<'static, ReconcileCheckOutcome> {
+    fn check(&self, _observed: ObservedNodeState) -> BoxFuture<'static, ReconcileStepCheckOutcome> {
         match self {
             Self::Mounted { share, relative_dir, .. } => {
                 check_mounted(Arc::clone(share), relative_dir.clone()).boxed()
@@ -129,14 +129,14 @@ impl ReconcileStep for RegistryDirReconcileStep {
     }
 }
 
-async fn check_mounted(share: Arc<ShareMountStep>, relative_dir: PathBuf) -> ReconcileCheckOutcome {
+async fn check_mounted(share: Arc<ShareMountStep>, relative_dir: PathBuf) -> ReconcileStepCheckOutcome {
     let status = match share.check().await {
         Ok(status) => status,
         Err(fault) => {
             // Report drift only if mounting can fix it. Mounting does not help a share that hangs or denies access.
             let can_remount = matches!(fault.reason, Reason::ShareNotMounted | Reason::ShareDead);
             let result = if can_remount { Ok(ReconcileStepSyncStatus::Drifted(fault)) } else { Err(fault) };
-            return ReconcileCheckOutcome::new(result, vec![ObservedStateUpdate::ShareDirUnavailable]);
+            return ReconcileStepCheckOutcome::new(result, vec![ObservedStateUpdate::ShareDirUnavailable]);
         }
     };
     match share.open(&relative_dir).await {
@@ -146,16 +146,18 @@ async fn check_mounted(share: Arc<ShareMountStep>, relative_dir: PathBuf) -> Rec
                 status.mount.source,
                 status.mount.mountpoint.display()
             );
-            ReconcileCheckOutcome::new(
+            ReconcileStepCheckOutcome::new(
                 Ok(ReconcileStepSyncStatus::InSync(detail)),
                 vec![ObservedStateUpdate::ShareDir(Arc::new(dir), Some(status.latency))],
             )
         }
-        Err(fault) => ReconcileCheckOutcome::new(Err(fault), vec![ObservedStateUpdate::ShareDirUnavailable]),
+        Err(fault) => {
+            ReconcileStepCheckOutcome::new(Err(fault), vec![ObservedStateUpdate::ShareDirUnavailable])
+        }
     }
 }
 
-async fn check_local(path: PathBuf, io_worker: Arc<IoWorker>) -> ReconcileCheckOutcome {
+async fn check_local(path: PathBuf, io_worker: Arc<IoWorker>) -> ReconcileStepCheckOutcome {
     let operation = format!("opening {}", path.display());
     let display_path = path.display().to_string();
     let open = move || match std::fs::metadata(&path) {
@@ -164,7 +166,7 @@ async fn check_local(path: PathBuf, io_worker: Arc<IoWorker>) -> ReconcileCheckO
         _ => ShareDir::open_local(&path).map(Some),
     };
     match io_worker.run(&operation, LOCAL_DIR_TIMEOUT, open).await {
-        Ok(Ok(Some(dir))) => ReconcileCheckOutcome::new(
+        Ok(Ok(Some(dir))) => ReconcileStepCheckOutcome::new(
             Ok(ReconcileStepSyncStatus::InSync(display_path)),
             vec![ObservedStateUpdate::ShareDir(Arc::new(dir), None)],
         ),
@@ -172,18 +174,19 @@ async fn check_local(path: PathBuf, io_worker: Arc<IoWorker>) -> ReconcileCheckO
             let fault =
                 Fault::new(Reason::RegistryMissing, format!("directory {display_path} does not exist yet"));
             let fault = fault.with_remedy("wait for the agent to create the directory");
-            ReconcileCheckOutcome::new(
+            ReconcileStepCheckOutcome::new(
                 Ok(ReconcileStepSyncStatus::Drifted(fault)),
                 vec![ObservedStateUpdate::ShareDirUnavailable],
             )
         }
-        Ok(Err(err)) => ReconcileCheckOutcome::new(
+        Ok(Err(err)) => ReconcileStepCheckOutcome::new(
             Err(unreadable_fault(&err)),
             vec![ObservedStateUpdate::ShareDirUnavailable],
         ),
-        Err(err) => {
-            ReconcileCheckOutcome::new(Err(hung_fault(&err)), vec![ObservedStateUpdate::ShareDirUnavailable])
-        }
+        Err(err) => ReconcileStepCheckOutcome::new(
+            Err(hung_fault(&err)),
+            vec![ObservedStateUpdate::ShareDirUnavailable],
+        ),
     }
 }
 

@@ -131,7 +131,7 @@ impl<A> From<ReconcileDecision<A>> for Result<ReconcileStepSyncStatus, Fault> {
 type PersistFn = Box<dyn FnOnce() -> Result<Vec<ObservedStateUpdate>, Fault> + Send>;
 
 /// The result of a reconcile step's check, with state updates for later steps and for `/health`.
-pub struct ReconcileCheckOutcome {
+pub struct ReconcileStepCheckOutcome {
     /// The result of the reconcile step's check. `Err` means that the state is unknown or that an apply would not help.
     pub result: Result<ReconcileStepSyncStatus, Fault>,
     /// Updates to the node's observed state, produced by a reconcile step's check.
@@ -139,13 +139,13 @@ pub struct ReconcileCheckOutcome {
     persist_fn: Option<PersistFn>,
 }
 
-impl From<Result<ReconcileStepSyncStatus, Fault>> for ReconcileCheckOutcome {
+impl From<Result<ReconcileStepSyncStatus, Fault>> for ReconcileStepCheckOutcome {
     fn from(result: Result<ReconcileStepSyncStatus, Fault>) -> Self {
         Self::new(result, Vec::new())
     }
 }
 
-impl ReconcileCheckOutcome {
+impl ReconcileStepCheckOutcome {
     pub fn new(result: Result<ReconcileStepSyncStatus, Fault>, updates: Vec<ObservedStateUpdate>) -> Self {
         Self { result, updates, persist_fn: None }
     }
@@ -181,7 +181,7 @@ impl ReconcileCheckOutcome {
 /// their order and their dependencies.
 pub trait ReconcileStep: Send + Sync {
     /// Compares the actual state with the desired state.
-    fn check(&self, observed: ObservedNodeState) -> BoxFuture<'static, ReconcileCheckOutcome>;
+    fn check(&self, observed: ObservedNodeState) -> BoxFuture<'static, ReconcileStepCheckOutcome>;
 
     /// Moves the actual state towards the desired state, and returns a description of what was done.
     fn apply(&self, observed: ObservedNodeState) -> BoxFuture<'static, Result<String, Fault>>;

@@ -9,7 +9,7 @@ use super::blocking::run_blocking;
 use crate::config::AgentSettings;
 use crate::fault::Fault;
 use crate::node::ObservedNodeState;
-use crate::steps::{ReconcileCheckOutcome, ReconcileStep, ReconcileStepSyncStatus};
+use crate::steps::{ReconcileStep, ReconcileStepCheckOutcome, ReconcileStepSyncStatus};
 use crate::store_import::journal::StoreImportJournalFile;
 
 #[derive(Debug, Clone)]
@@ -24,14 +24,14 @@ impl StoreImportReconcileStep {
 }
 
 impl ReconcileStep for StoreImportReconcileStep {
-    fn check(&self, _observed: ObservedNodeState) -> BoxFuture<'static, ReconcileCheckOutcome> {
+    fn check(&self, _observed: ObservedNodeState) -> BoxFuture<'static, ReconcileStepCheckOutcome> {
         let file = self.journal_file.clone();
         let step_check =
             run_blocking(move || match file.read()?.and_then(|journal| journal.describe_progress()) {
                 Some(message) => Err(Fault::new(Reason::StoreImporting, message)),
                 None => Ok(ReconcileStepSyncStatus::InSync("no store import is in progress".to_owned())),
             });
-        step_check.map(ReconcileCheckOutcome::from).boxed()
+        step_check.map(ReconcileStepCheckOutcome::from).boxed()
     }
 
     fn apply(&self, _observed: ObservedNodeState) -> BoxFuture<'static, Result<String, Fault>> {

@@ -14,7 +14,7 @@ use tokio::sync::Mutex as AsyncMutex;
 use super::blocking::run_blocking;
 use super::secrets::SecretsStore;
 use super::server_binary::AuxiliaryServerBinary;
-use crate::cluster::admin_server::TempSystemAccountServer;
+use crate::cluster::admin_server::TempSystemAccountServerLauncher;
 use crate::cluster::inputs::MembershipPlanWithInputs;
 use crate::cluster::membership::{QuorumWitnessPlan, witness_assignment_for};
 use crate::cluster::reload::reload_server;
@@ -22,15 +22,15 @@ use crate::cluster::start_order::wait_for_route_port;
 use crate::cluster::witness;
 use crate::cluster::witness::loaded_config::{LoadedWitnessConfigFile, sha256_of};
 use crate::config::{AgentSettings, EngineKind};
-use crate::engine::certificate::CertificateManager;
-use crate::engine::launch_spec::ServerLaunchSpec;
-use crate::engine::nimsforest::standby::EmbeddedNatsVersionLookup;
+use crate::engine::certificate::NodeCertificateIssuer;
+use crate::engine::launch_spec::EngineOrWitnessLaunchSpec;
+use crate::engine::nimsforest::standby::EmbeddedNatsVersionResolver;
 use crate::engine::restart_request::RestartRequestFile;
 use crate::engine::version::BinaryVersionCache;
 use crate::engine::{nats_server, routes};
 use crate::fault::Fault;
 use crate::nats::client::{CachedNatsClient, NatsClient};
-use crate::nats::monitor::RequestError;
+use crate::nats::monitor::NatsServerRequestError;
 use crate::nats::peer_remove::PeerRemover;
 use crate::nats::witness_replicas::{self, StreamReplicaOnQuorumWitness};
 use crate::nimsforest::streams::HOLDER_MANAGED_STREAMS;
@@ -38,9 +38,11 @@ use crate::node::{
     ChildProcessName, DesiredNimsforestRole, DesiredRunSender, ObservedNodeState, ObservedStateUpdate,
     SystemAccountEndpoint,
 };
-use crate::steps::{ReconcileCheckOutcome, ReconcileDecision, ReconcileStep, ReconcileStepSyncStatus};
-use crate::supervisor::ChildProcessRunRequest;
-use decide::{ObservedQuorumWitnessState, QuorumWitnessAction, QuorumWitnessRunState, decide, decide_absent};
+use crate::steps::{ReconcileDecision, ReconcileStep, ReconcileStepCheckOutcome, ReconcileStepSyncStatus};
+use crate::supervisor::ChildProcessControlRequest;
+use decide::{
+    ObservedQuorumWitnessState, QuorumWitnessAction, QuorumWitnessLaunchFacts, decide, decide_absent,
+};
 
 mod decide;
 mod meta_request;
@@ -52,12 +54,12 @@ pub struct QuorumWitnessReconcileStep {
     settings: Arc<AgentSettings>,
     binary: AuxiliaryServerBinary,
     secrets_store: SecretsStore,
-    certificates: CertificateManager,
+    certificates: NodeCertificateIssuer,
     supervisor_tx: DesiredRunSender,
-    admin_server: TempSystemAccountServer,
+    admin_server: TempSystemAccountServerLauncher,
     versions: BinaryVersionCache,
     /// The last request to the process supervisor to run or stop the witness.
-    last_request: Arc<Mutex<Option<ChildProcessRunRequest>>>,
+    last_request: Arc<Mutex<Option<ChildProcessControlRequest>>>,
     client: Arc<AsyncMutex<CachedNatsClient>>,
     remover: PeerRemover,
 }
@@ -76,15 +78,18 @@ impl QuorumWitnessReconcileStep {
     pub fn new(
         settings: Arc<AgentSettings>,
         binary: AuxiliaryServerBinary,
-        (secrets_store, certificates): (SecretsStore, CertificateManager),
+        (secrets_store, certificates): (SecretsStore, NodeCertificateIssuer),
         supervisor_tx: DesiredRunSender,
         versions: &BinaryVersionCache,
     ) -> Self {
         let last_request = Arc::default();
         let client = Arc::default();
         let remover = PeerRemover::default();
-        let admin_server =
-            TempSystemAccountServer::new(Arc::clone(&settings), binary.path.clone(), supervisor_tx.clone());
+        let admin_server = TempSystemAccountServerLauncher::new(
+            Arc::clone(&settings),
+            binary.path.clone(),
+            supervisor_tx.clone(),
+        );
         let versions = versions.clone();
         Self {
             settings,
@@ -100,11 +105,11 @@ impl QuorumWitnessReconcileStep {
         }
     }
 
-    fn last_request(&self) -> Option<ChildProcessRunRequest> {
+    fn last_request(&self) -> Option<ChildProcessControlRequest> {
         self.last_request.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    fn request_run(&self, request: ChildProcessRunRequest) {
+    fn request_run(&self, request: ChildProcessControlRequest) {
         *self.last_request.lock().unwrap_or_else(PoisonError::into_inner) = Some(request.clone());
         // Sending fails only while the agent is shutting down.
         let _ = self.supervisor_tx.send((ChildProcessName::Witness, request));
@@ -114,13 +119,13 @@ impl QuorumWitnessReconcileStep {
     fn compare(&self, observed: &ObservedNodeState) -> Result<QuorumWitnessCheckResult, Fault> {
         let mut actual = ObservedQuorumWitnessState {
             child: observed.witness,
-            is_stop_requested: matches!(self.last_request(), Some(ChildProcessRunRequest::Stop { .. })),
+            is_stop_requested: matches!(self.last_request(), Some(ChildProcessControlRequest::Stop { .. })),
             has_store: observed.removed_at.is_none() && witness::has_local_files(&self.settings),
             streams_on_witness: replicas_to_move(observed)
                 .into_iter()
                 .map(|replica| replica.stream.clone())
                 .collect(),
-            run_state: QuorumWitnessRunState::default(),
+            run_state: QuorumWitnessLaunchFacts::default(),
         };
         if observed.removed_at.is_some() {
             let decision = decide_absent(&actual, "the node was removed from the forest");
@@ -153,11 +158,11 @@ impl QuorumWitnessReconcileStep {
         membership: &MembershipPlanWithInputs,
         observed: &ObservedNodeState,
         assignment: &QuorumWitnessAssignment,
-    ) -> Result<QuorumWitnessRunState, Fault> {
+    ) -> Result<QuorumWitnessLaunchFacts, Fault> {
         if let Some(fault) = self.binary.pending_download(observed)? {
-            return Ok(QuorumWitnessRunState {
+            return Ok(QuorumWitnessLaunchFacts {
                 binary_problem: Some(fault),
-                ..QuorumWitnessRunState::default()
+                ..QuorumWitnessLaunchFacts::default()
             });
         }
         // Check compatibility before the first start, because a running witness would keep running next to an
@@ -167,8 +172,8 @@ impl QuorumWitnessReconcileStep {
         }
         let (spec, digest) = self.launch_spec(membership, observed, assignment)?;
         let is_recorded = LoadedWitnessConfigFile::new(&self.settings).has_digest(&digest);
-        let is_requested = self.last_request() == Some(ChildProcessRunRequest::Run(spec.command.clone()));
-        Ok(QuorumWitnessRunState {
+        let is_requested = self.last_request() == Some(ChildProcessControlRequest::Run(spec.command.clone()));
+        Ok(QuorumWitnessLaunchFacts {
             binary_problem: None,
             // A witness's store is created before its first start, so a running witness without this store is a
             // different one.
@@ -185,7 +190,7 @@ impl QuorumWitnessReconcileStep {
         membership: &MembershipPlanWithInputs,
         observed: &ObservedNodeState,
         assignment: &QuorumWitnessAssignment,
-    ) -> Result<(ServerLaunchSpec, String), Fault> {
+    ) -> Result<(EngineOrWitnessLaunchSpec, String), Fault> {
         let (Some(record), Some(address)) = (&membership.record, observed.address) else {
             return Err(Fault::new(
                 Reason::SecretsMissing,
@@ -213,7 +218,7 @@ impl QuorumWitnessReconcileStep {
         let binary = self.binary.path.as_deref().ok();
         match (self.settings.engine.kind, binary) {
             (EngineKind::Nimsforest, Some(binary)) => {
-                EmbeddedNatsVersionLookup::new(&self.settings, &self.versions).check_standby(binary)
+                EmbeddedNatsVersionResolver::new(&self.settings, &self.versions).check_standby(binary)
             }
             _ => Ok(()),
         }
@@ -277,7 +282,7 @@ impl QuorumWitnessReconcileStep {
                 // This is a one-off request, so it is not remembered as the desired state.
                 let _ = self
                     .supervisor_tx
-                    .send((ChildProcessName::Witness, ChildProcessRunRequest::Replace { pid }));
+                    .send((ChildProcessName::Witness, ChildProcessControlRequest::Replace { pid }));
                 Ok(format!("restarting the witness (pid {pid})"))
             }
             (QuorumWitnessAction::MoveReplicas(name), _) => {
@@ -348,7 +353,7 @@ impl QuorumWitnessReconcileStep {
     }
 
     fn request_stop(&self, reason: &str) -> String {
-        self.request_run(ChildProcessRunRequest::Stop { reason: reason.to_owned() });
+        self.request_run(ChildProcessControlRequest::Stop { reason: reason.to_owned() });
         format!("stopping the witness: {reason}")
     }
 
@@ -389,7 +394,7 @@ impl QuorumWitnessReconcileStep {
         }
         // A running witness is not reloaded. It discovers peers through the local engine and reads this file at its
         // next start.
-        self.request_run(ChildProcessRunRequest::Run(spec.command));
+        self.request_run(ChildProcessControlRequest::Run(spec.command));
         Ok(format!("running witness {}", assignment.name))
     }
 
@@ -402,7 +407,7 @@ impl QuorumWitnessReconcileStep {
         let members = observed.view.meta_group.iter().flat_map(|group| &group.members);
         let nodes = members.filter(|member| member.current && member.name != name);
         let nodes: Vec<_> = nodes.map(|member| member.name.clone()).collect();
-        let to_fault = |err: RequestError| Fault::new(Reason::StreamOnWitness, err.to_string());
+        let to_fault = |err: NatsServerRequestError| Fault::new(Reason::StreamOnWitness, err.to_string());
         let client = NatsClient::connect(self.settings.listen.client, meta_request::META_REQUEST_TIMEOUT)
             .await
             .map_err(to_fault)?;
@@ -443,7 +448,7 @@ fn replicas_to_move(observed: &ObservedNodeState) -> Vec<&StreamReplicaOnQuorumW
 }
 
 impl ReconcileStep for QuorumWitnessReconcileStep {
-    fn check(&self, observed: ObservedNodeState) -> BoxFuture<'static, ReconcileCheckOutcome> {
+    fn check(&self, observed: ObservedNodeState) -> BoxFuture<'static, ReconcileStepCheckOutcome> {
         let step = self.clone();
         if let (Some(endpoint), Ok(mut client)) =
             (SystemAccountEndpoint::select(&self.settings, &observed), self.client.try_lock())
@@ -454,7 +459,7 @@ impl ReconcileStep for QuorumWitnessReconcileStep {
             if let Some(fault) = step.secrets_store.id_conflict(&observed).await {
                 // A cloned machine must not run the witness either.
                 let is_stopped = !observed.witness.active
-                    || matches!(step.last_request(), Some(ChildProcessRunRequest::Stop { .. }));
+                    || matches!(step.last_request(), Some(ChildProcessControlRequest::Stop { .. }));
                 return if is_stopped { Err(fault) } else { Ok(ReconcileStepSyncStatus::Drifted(fault)) }
                     .into();
             }
@@ -469,7 +474,7 @@ impl ReconcileStep for QuorumWitnessReconcileStep {
             let rotation_progress = progress.filter(|_| {
                 has_loaded_credentials && matches!(result, Ok(ReconcileStepSyncStatus::InSync(_)))
             });
-            ReconcileCheckOutcome::new(
+            ReconcileStepCheckOutcome::new(
                 result,
                 vec![ObservedStateUpdate::RotationApplied(ChildProcessName::Witness, rotation_progress)],
             )

@@ -11,7 +11,7 @@ use serde_json::Value;
 
 use crate::config::AgentSettings;
 use crate::fault::Fault;
-use crate::state_file::{StateFile, StateFileContents, StateFileKind};
+use crate::state_file::{AgentStateFile, AgentStateFileContents, StateFileKind};
 
 /// Name of the directory for a store import's stream snapshots. It is in `engine.data_dir`, because that disk is sized
 /// for the store.
@@ -31,7 +31,7 @@ pub enum StoreImportStage {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum StreamRestoreProgress {
+pub enum StreamRestoreStage {
     /// No restore of the stream from its snapshot has been requested yet.
     Pending,
     /// A restore of the stream from its snapshot has been requested.
@@ -43,7 +43,7 @@ pub enum StreamRestoreProgress {
 
 /// The position of a durable consumer in the standalone store that is being imported.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ConsumerPosition {
+pub struct ImportedConsumerPosition {
     pub name: String,
     /// All messages up to this stream sequence are acknowledged.
     pub ack_floor: u64,
@@ -92,7 +92,7 @@ impl MessageRange {
 
 /// A stream that is being imported from a standalone store into the forest.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ImportedStream {
+pub struct StreamBeingImported {
     pub name: String,
     /// Name of the snapshot file in the snapshot directory.
     pub snapshot: String,
@@ -102,18 +102,18 @@ pub struct ImportedStream {
     pub state: Value,
     pub range: MessageRange,
     /// Positions of the stream's durable consumers.
-    pub consumers: Vec<ConsumerPosition>,
-    pub progress: StreamRestoreProgress,
+    pub consumers: Vec<ImportedConsumerPosition>,
+    pub progress: StreamRestoreStage,
 }
 
-impl ImportedStream {
+impl StreamBeingImported {
     /// Returns whether the stream's restore from its snapshot was never seen to finish and cannot be verified now.
     ///
     /// If a restore lacks only its final message, nats-server 2.15 keeps all the stream's messages but never serves
     /// them. A stream with consumers can be verified through them. A sealed stream is excluded because it cannot be
     /// deleted safely.
     pub fn is_unconfirmed(&self) -> bool {
-        self.progress == StreamRestoreProgress::Started
+        self.progress == StreamRestoreStage::Started
             && self.consumers.is_empty()
             && self.config["sealed"] != true
     }
@@ -131,7 +131,7 @@ pub struct StoreImportJournal {
     pub stage: StoreImportStage,
     /// The path that the standalone store is moved to during its import.
     pub old_store_path: PathBuf,
-    pub streams: Vec<ImportedStream>,
+    pub streams: Vec<StreamBeingImported>,
     /// Streams that the operator chose not to import. They remain in the old store.
     pub left_behind: Vec<String>,
 }
@@ -145,18 +145,19 @@ impl StoreImportJournal {
     /// Marks restored streams for verification, because a power cut may have lost data that the server had not flushed.
     pub fn mark_for_verification(&mut self) {
         if self.stage == StoreImportStage::Restoring {
-            let restored = |stream: &&mut ImportedStream| stream.progress == StreamRestoreProgress::Restored;
+            let restored =
+                |stream: &&mut StreamBeingImported| stream.progress == StreamRestoreStage::Restored;
             self.streams
                 .iter_mut()
                 .filter(restored)
-                .for_each(|stream| stream.progress = StreamRestoreProgress::Started);
+                .for_each(|stream| stream.progress = StreamRestoreStage::Started);
         }
     }
 
     /// Returns a description of the store import's progress for `/health`, or `None` if the import is done.
     pub fn describe_progress(&self) -> Option<String> {
         let restored =
-            self.streams.iter().filter(|stream| stream.progress == StreamRestoreProgress::Restored).count();
+            self.streams.iter().filter(|stream| stream.progress == StreamRestoreStage::Restored).count();
         let progress = match self.stage {
             StoreImportStage::Reading => "taking stream snapshots".to_owned(),
             StoreImportStage::Moving => "moving the old store aside".to_owned(),
@@ -170,7 +171,7 @@ impl StoreImportJournal {
     }
 }
 
-impl StateFileContents for StoreImportJournal {
+impl AgentStateFileContents for StoreImportJournal {
     const KIND: StateFileKind = StateFileKind::StoreImport;
 
     fn owner_ids(&self) -> Option<(&str, &str)> {
@@ -181,13 +182,13 @@ impl StateFileContents for StoreImportJournal {
 /// The file that records a store import's progress, and the location of the snapshots that it refers to.
 #[derive(Debug, Clone)]
 pub struct StoreImportJournalFile {
-    file: StateFile<StoreImportJournal>,
+    file: AgentStateFile<StoreImportJournal>,
     data_dir: PathBuf,
 }
 
 impl StoreImportJournalFile {
     pub fn new(settings: &AgentSettings) -> Self {
-        Self { file: StateFile::new(settings), data_dir: settings.engine.data_dir.clone() }
+        Self { file: AgentStateFile::new(settings), data_dir: settings.engine.data_dir.clone() }
     }
 
     pub fn path(&self) -> &Path {

@@ -9,9 +9,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::engine::store::JetStreamStoreKind;
+use crate::engine::store::JetStreamStoreContentKind;
 use crate::store_import::journal::{
-    ImportedStream, MessageRange, StoreImportJournal, StoreImportStage, StreamRestoreProgress,
+    MessageRange, StoreImportJournal, StoreImportStage, StreamBeingImported, StreamRestoreStage,
 };
 
 /// The observed state of a stream in the forest.
@@ -31,7 +31,7 @@ pub struct StoreImportInputs<'a> {
     /// The journal that records the store import's progress, if there is one.
     pub journal: Option<&'a StoreImportJournal>,
     /// The kind of store in the engine's data directory.
-    pub store: JetStreamStoreKind,
+    pub store: JetStreamStoreContentKind,
     /// Whether the path that the standalone store is moved to during its import exists.
     pub old_store_path_exists: bool,
     /// The forest's streams, or `None` if they have not been queried yet.
@@ -68,7 +68,7 @@ pub enum StoreImportAction {
 }
 
 pub fn next_import_action(inputs: &StoreImportInputs<'_>) -> StoreImportAction {
-    let standalone = inputs.store == JetStreamStoreKind::Standalone;
+    let standalone = inputs.store == JetStreamStoreContentKind::Standalone;
     let Some(journal) = inputs.journal else {
         return if standalone { StoreImportAction::TakeSnapshots } else { StoreImportAction::Nothing };
     };
@@ -90,7 +90,7 @@ fn plan_restore(
     streams: Option<&BTreeMap<String, ObservedStream>>,
 ) -> StoreImportAction {
     let mut pending =
-        journal.streams.iter().filter(|stream| stream.progress != StreamRestoreProgress::Restored).peekable();
+        journal.streams.iter().filter(|stream| stream.progress != StreamRestoreStage::Restored).peekable();
     if pending.peek().is_none() {
         return StoreImportAction::Finish;
     }
@@ -100,27 +100,27 @@ fn plan_restore(
         let name = stream.name.clone();
         match (stream.progress, streams.get(&name)) {
             (_, None) => return StoreImportAction::Restore(name),
-            (StreamRestoreProgress::Started, Some(observed)) if is_fully_restored(stream, observed) => {
+            (StreamRestoreStage::Started, Some(observed)) if is_fully_restored(stream, observed) => {
                 return StoreImportAction::RecordRestored(name);
             }
-            (StreamRestoreProgress::Started | StreamRestoreProgress::RollingBack, Some(observed))
+            (StreamRestoreStage::Started | StreamRestoreStage::RollingBack, Some(observed))
                 if last_seq(observed) == 0 =>
             {
                 return StoreImportAction::Replace(name);
             }
-            (StreamRestoreProgress::Started, Some(ObservedStream::Present { range, .. }))
+            (StreamRestoreStage::Started, Some(ObservedStream::Present { range, .. }))
                 if range.is_prefix_of(&stream.range) =>
             {
                 return StoreImportAction::Replace(name);
             }
-            (StreamRestoreProgress::RollingBack, Some(_)) => return StoreImportAction::RollBack(name),
+            (StreamRestoreStage::RollingBack, Some(_)) => return StoreImportAction::RollBack(name),
             (_, Some(observed)) => conflicts.push((name, last_seq(observed))),
         }
     }
     StoreImportAction::Conflict(conflicts)
 }
 
-fn is_fully_restored(stream: &ImportedStream, observed: &ObservedStream) -> bool {
+fn is_fully_restored(stream: &StreamBeingImported, observed: &ObservedStream) -> bool {
     let ObservedStream::Present { range, consumers } = observed else { return false };
     // A stream that had no messages can be identified only by its consumers.
     let has_all_consumers = || stream.consumers.iter().all(|position| consumers.contains(&position.name));

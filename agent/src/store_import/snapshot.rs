@@ -13,8 +13,10 @@ use tokio::time::timeout;
 
 use crate::fault::Fault;
 use crate::nats::client::NatsClient;
-use crate::nats::monitor::RequestError;
-use crate::store_import::journal::{ConsumerPosition, ImportedStream, MessageRange, StreamRestoreProgress};
+use crate::nats::monitor::NatsServerRequestError;
+use crate::store_import::journal::{
+    ImportedConsumerPosition, MessageRange, StreamBeingImported, StreamRestoreStage,
+};
 use crate::store_import::plan::ObservedStream;
 use crate::store_import::preflight::ImportCandidateStream;
 
@@ -30,7 +32,7 @@ const CHUNK_TIMEOUT: Duration = Duration::from_secs(60);
 const RESTORE_COMPLETION_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Returns all streams as reported by `STREAM.LIST`.
-pub async fn list_streams(nats: &NatsClient) -> Result<Vec<Value>, RequestError> {
+pub async fn list_streams(nats: &NatsClient) -> Result<Vec<Value>, NatsServerRequestError> {
     nats.fetch_all_pages("STREAM.LIST", "streams").await
 }
 
@@ -61,16 +63,16 @@ fn message_range(state: Option<&Value>) -> MessageRange {
 pub async fn consumer_positions(
     nats: &NatsClient,
     stream: &str,
-) -> Result<Vec<ConsumerPosition>, RequestError> {
+) -> Result<Vec<ImportedConsumerPosition>, NatsServerRequestError> {
     let consumers = nats.fetch_all_pages(&format!("CONSUMER.LIST.{stream}"), "consumers").await?;
     let mut positions: Vec<_> = consumers.iter().filter_map(parse_position).collect();
     positions.sort_by(|one, other| one.name.cmp(&other.name));
     Ok(positions)
 }
 
-fn parse_position(consumer: &Value) -> Option<ConsumerPosition> {
+fn parse_position(consumer: &Value) -> Option<ImportedConsumerPosition> {
     let durable = consumer.pointer("/config/durable_name").and_then(Value::as_str)?;
-    Some(ConsumerPosition {
+    Some(ImportedConsumerPosition {
         name: durable.to_owned(),
         ack_floor: u64_at(consumer, "/ack_floor/stream_seq"),
         delivered: u64_at(consumer, "/delivered/stream_seq"),
@@ -86,7 +88,7 @@ pub async fn snapshot_stream(
     stream: &Value,
     dir: &Path,
     file: &str,
-) -> Result<ImportedStream, Fault> {
+) -> Result<StreamBeingImported, Fault> {
     let name = stream_name(stream);
     let snapshot_fault =
         |cause: String| Fault::new(Reason::EngineStore, format!("failed to snapshot stream {name}: {cause}"));
@@ -130,8 +132,8 @@ pub async fn snapshot_stream(
     let config = field("config");
     let state = field("state");
     let range = message_range(Some(&state));
-    let progress = StreamRestoreProgress::Pending;
-    Ok(ImportedStream { name, snapshot: file.to_owned(), config, state, range, consumers, progress })
+    let progress = StreamRestoreStage::Pending;
+    Ok(StreamBeingImported { name, snapshot: file.to_owned(), config, state, range, consumers, progress })
 }
 
 /// Restores a stream from its snapshot in `dir` and returns the message range that the server reports.
@@ -140,10 +142,10 @@ pub async fn snapshot_stream(
 /// Fails with `store_import_failed` and the server's message, or with `data_dir` if the snapshot cannot be read.
 pub async fn restore_stream(
     nats: &NatsClient,
-    stream: &ImportedStream,
+    stream: &StreamBeingImported,
     dir: &Path,
 ) -> Result<MessageRange, Fault> {
-    let restore_fault = |err: RequestError| {
+    let restore_fault = |err: NatsServerRequestError| {
         let fault =
             Fault::new(Reason::StoreImportFailed, format!("failed to restore stream {}: {err}", stream.name));
         // Older servers cannot read snapshots from 2.15, and an older server may be the leader.
@@ -185,7 +187,7 @@ pub async fn restore_stream(
 pub async fn observe_streams(
     nats: &NatsClient,
     names: &BTreeSet<String>,
-) -> Result<BTreeMap<String, ObservedStream>, RequestError> {
+) -> Result<BTreeMap<String, ObservedStream>, NatsServerRequestError> {
     let mut observed = BTreeMap::new();
     for name in nats.stream_names().await?.into_iter().filter(|name| names.contains(name)) {
         let subject = format!("$JS.API.STREAM.INFO.{name}");
@@ -195,7 +197,7 @@ pub async fn observe_streams(
         } else if info.get("error").is_some_and(|error| !error.is_null()) {
             let cause =
                 info.pointer("/error/description").and_then(Value::as_str).unwrap_or("request rejected");
-            return Err(RequestError { request: subject, cause: cause.to_owned() });
+            return Err(NatsServerRequestError { request: subject, cause: cause.to_owned() });
         } else {
             let consumers = consumer_positions(nats, &name).await?;
             let consumers = consumers.into_iter().map(|position| position.name).collect();
@@ -207,6 +209,6 @@ pub async fn observe_streams(
 }
 
 /// Deletes a stream.
-pub async fn delete_stream(nats: &NatsClient, name: &str) -> Result<(), RequestError> {
+pub async fn delete_stream(nats: &NatsClient, name: &str) -> Result<(), NatsServerRequestError> {
     nats.jetstream_request(&format!("STREAM.DELETE.{name}"), &Value::Null).await.map(drop)
 }

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use forest_core::proc::{ProcessStat, boot_id, stat};
 
 use super::env_marker;
-use super::pid_records::{ChildPidFileEntry, ProcessId};
+use super::pid_records::{ChildPidFileEntry, PidWithStartTime};
 use super::process;
 
 /// Maximum wait for killed leftover processes to exit. After it, the next child is started regardless.
@@ -26,7 +26,7 @@ const MAX_EXEC_POLLS: u32 = 500;
 /// A child process that was already running when the supervisor started.
 #[derive(Debug)]
 pub(super) struct AdoptedProcess {
-    pub(super) id: ProcessId,
+    pub(super) id: PidWithStartTime,
     pub(super) fd: OwnedFd,
     pub(super) token: String,
     /// Hash of the child process's command, or `None` if no pid record has it.
@@ -35,7 +35,7 @@ pub(super) struct AdoptedProcess {
 
 /// A process that has one of this agent's marker tokens, which identify its children, in its environment.
 struct AgentTaggedProcess {
-    id: ProcessId,
+    id: PidWithStartTime,
     fd: OwnedFd,
     stat: ProcessStat,
     token: String,
@@ -160,7 +160,7 @@ fn marked_process(pid: i32, prefix: &str) -> Option<AgentTaggedProcess> {
     // Read the token again now that the pidfd is open, because the pid may have been reused.
     let token = env_marker::find(&read_environ(pid)?, prefix)?;
     let start_time = stat.start_time;
-    let id = ProcessId { pid, start_time };
+    let id = PidWithStartTime { pid, start_time };
     Some(AgentTaggedProcess { id, fd, stat, token })
 }
 

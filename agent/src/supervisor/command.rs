@@ -16,14 +16,14 @@ const INHERITED_ENV_VARS: [&str; 4] = ["PATH", "HOME", "TZ", "LANG"];
 
 /// Launch options that the operator sets for a child process, in addition to what it needs in order to run.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct LaunchOptions {
+pub struct OperatorChildProcessOptions {
     /// Environment variables as (name, value) pairs. The values are never displayed or interpreted as paths.
     pub env: Vec<(String, Secret)>,
     /// Digests of the files that the child process reads at startup.
     pub file_digests: Vec<forest_core::binary::Sha256>,
 }
 
-impl LaunchOptions {
+impl OperatorChildProcessOptions {
     /// Returns a digest (64 hex digits) of all the launch options, or `None` if no option is set.
     pub fn digest(&self) -> Option<String> {
         if *self == Self::default() {
@@ -51,7 +51,7 @@ pub struct ChildCommand {
     /// Environment variables in addition to the few inherited ones.
     pub env: Vec<(OsString, OsString)>,
     /// Launch options set by the operator.
-    pub launch_options: Box<LaunchOptions>,
+    pub launch_options: Box<OperatorChildProcessOptions>,
     /// The working directory.
     pub cwd: PathBuf,
     /// User to run as, or `None` for the agent's own user. It is not part of the command's hash, and a change takes
@@ -91,7 +91,7 @@ impl ChildCommand {
     }
 
     /// Sets the operator's launch options.
-    pub fn with_launch_options(mut self, options: LaunchOptions) -> Self {
+    pub fn with_launch_options(mut self, options: OperatorChildProcessOptions) -> Self {
         self.launch_options = Box::new(options);
         self
     }
@@ -169,8 +169,8 @@ pub fn inherited_env(vars: impl IntoIterator<Item = (OsString, OsString)>) -> Ve
 mod tests {
     use super::*;
 
-    fn launch_options(name: &str, value: &str, file_digest: u8) -> LaunchOptions {
-        LaunchOptions {
+    fn launch_options(name: &str, value: &str, file_digest: u8) -> OperatorChildProcessOptions {
+        OperatorChildProcessOptions {
             env: vec![(name.to_owned(), value.into())],
             file_digests: vec![forest_core::binary::Sha256([file_digest; 32])],
         }

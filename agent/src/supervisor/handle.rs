@@ -1,6 +1,6 @@
 //! The handle of one child's supervisor.
 //!
-//! The child outlives its supervisor unless [`SupervisorHandle::shutdown`] is called. If the agent is killed, the child
+//! The child outlives its supervisor unless [`ChildProcessSupervisorHandle::shutdown`] is called. If the agent is killed, the child
 //! keeps running and the next agent adopts it.
 
 use forest_core::reason::Reason;
@@ -13,7 +13,7 @@ use super::task::{SupervisorDeps, SupervisorTask};
 use crate::fault::Fault;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum ChildProcessRunRequest {
+pub enum ChildProcessControlRequest {
     /// Keep the child process running with this command. A running child is not restarted when the command changes.
     Run(ChildCommand),
     Stop {
@@ -45,7 +45,7 @@ pub enum ChildProcessRunRequest {
 }
 
 pub(super) enum SupervisorMessage {
-    SetDesired(ChildProcessRunRequest),
+    SetDesired(ChildProcessControlRequest),
     Healthy(bool),
     Retry,
     Shutdown(oneshot::Sender<()>),
@@ -54,13 +54,13 @@ pub(super) enum SupervisorMessage {
 
 /// Handle of one child process's supervisor. Dropping it ends supervision and leaves the child running.
 #[derive(Debug)]
-pub struct SupervisorHandle {
+pub struct ChildProcessSupervisorHandle {
     inbox: mpsc::UnboundedSender<SupervisorMessage>,
     status: watch::Receiver<ChildProcessStatus>,
     limits: SupervisorLimits,
 }
 
-impl SupervisorHandle {
+impl ChildProcessSupervisorHandle {
     /// Starts the supervisor task, which first adopts the child process if it is running. Must be called within a tokio
     /// runtime.
     pub(super) fn start(deps: SupervisorDeps) -> Self {
@@ -72,7 +72,7 @@ impl SupervisorHandle {
     }
 
     /// Sets the desired state of the child process. The latest request wins, and repeating a request changes nothing.
-    pub fn set_desired(&self, desired: ChildProcessRunRequest) {
+    pub fn set_desired(&self, desired: ChildProcessControlRequest) {
         // The send cannot fail, because only methods that consume the handle stop the task.
         let _ = self.inbox.send(SupervisorMessage::SetDesired(desired));
     }

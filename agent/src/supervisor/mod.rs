@@ -2,7 +2,7 @@
 //! module does not know which programs they are.
 //!
 //! ```text
-//!   SupervisorHandle ──► task (one per child) ──► state_machine: pure decisions
+//!   ChildProcessSupervisorHandle ──► task (one per child) ──► state_machine: pure decisions
 //!                          │        │       │
 //!                       spawner   pidfd    log
 //!                     (one thread)      (one thread)
@@ -33,10 +33,10 @@ use std::sync::Arc;
 
 use forest_core::reason::Reason;
 
-pub use self::command::{ChildCommand, LaunchOptions, inherited_env};
-pub use self::handle::{ChildProcessRunRequest, SupervisorHandle};
+pub use self::command::{ChildCommand, OperatorChildProcessOptions, inherited_env};
+pub use self::handle::{ChildProcessControlRequest, ChildProcessSupervisorHandle};
 pub use self::limits::SupervisorLimits;
-pub use self::log::{ChildLogFilter, LogLineClass, Redactor};
+pub use self::log::{ChildLogFilter, ChildLogLineRetentionClass, Redactor};
 pub use self::spawn::{PreStartHook, SpawnError, SpawnErrorKind};
 pub use self::status::{ChildProcessPhase, ChildProcessStatus};
 
@@ -94,7 +94,7 @@ impl SupervisorFactory {
     /// Starts a supervisor for the child `name`, which is also the name of its log. The supervisor adopts the child
     /// process if it is running, and otherwise waits for a desired state. Only one supervisor per name may exist at a
     /// time. Must be called within a tokio runtime.
-    pub fn supervise(&self, name: &str, limits: SupervisorLimits) -> SupervisorHandle {
+    pub fn supervise(&self, name: &str, limits: SupervisorLimits) -> ChildProcessSupervisorHandle {
         self.supervise_with_hook(None, name, limits)
     }
 
@@ -104,7 +104,7 @@ impl SupervisorFactory {
         pre_start_hook: Option<PreStartHook>,
         name: &str,
         limits: SupervisorLimits,
-    ) -> SupervisorHandle {
+    ) -> ChildProcessSupervisorHandle {
         let log_path = log::path(&self.state_dir, name);
         let log = self.log_thread.tail(
             log_path.clone(),
@@ -112,7 +112,7 @@ impl SupervisorFactory {
             self.log_filter.clone(),
             log::tracing_sink(name),
         );
-        SupervisorHandle::start(SupervisorDeps {
+        ChildProcessSupervisorHandle::start(SupervisorDeps {
             name: name.to_owned(),
             token_prefix: env_marker::prefix(&self.instance_id, name),
             limits,

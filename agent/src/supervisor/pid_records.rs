@@ -21,12 +21,12 @@ pub(super) struct ChildPidFileEntry {
     /// Hash of the child process's command.
     pub(super) command: String,
     /// The child process's pid and start time, or `None` until the spawn has completed.
-    pub(super) process: Option<ProcessId>,
+    pub(super) process: Option<PidWithStartTime>,
 }
 
 /// Identifies a process uniquely, even if its pid is reused later.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct ProcessId {
+pub(super) struct PidWithStartTime {
     pub(super) pid: i32,
     /// Start time of the process (field 22 of /proc/PID/stat), in clock ticks since boot.
     pub(super) start_time: u64,
@@ -103,7 +103,7 @@ mod tests {
             token: "a.b".to_owned(),
             boot_id: "c".to_owned(),
             command: "d".to_owned(),
-            process: Some(ProcessId { pid: 7, start_time: 9 }),
+            process: Some(PidWithStartTime { pid: 7, start_time: 9 }),
         }
     }
 

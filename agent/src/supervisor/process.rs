@@ -14,7 +14,7 @@ use rustix::process::{
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
-use super::pid_records::ProcessId;
+use super::pid_records::PidWithStartTime;
 
 /// Exit status of a process. Both fields are `None` if it is unknown.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -47,7 +47,7 @@ pub(super) fn has_exited_within(fd: impl AsFd, timeout: std::time::Duration) -> 
 /// A running child process.
 #[derive(Debug)]
 pub(super) struct ChildProcess {
-    id: ProcessId,
+    id: PidWithStartTime,
     fd: AsyncFd<OwnedFd>,
     is_own_child: bool,
 }
@@ -58,7 +58,7 @@ impl ChildProcess {
         deprecated,
         reason = "the replacement API is unsafe, which this workspace forbids; OwnedFd meets its contract"
     )]
-    pub(super) fn new(id: ProcessId, fd: OwnedFd) -> io::Result<Self> {
+    pub(super) fn new(id: PidWithStartTime, fd: OwnedFd) -> io::Result<Self> {
         let is_own_child = !matches!(peek_exit(&fd), Err(rustix::io::Errno::CHILD));
         let fd = AsyncFd::with_interest(fd, Interest::READABLE)?;
         Ok(Self { id, fd, is_own_child })

@@ -21,7 +21,7 @@ use tokio::sync::oneshot;
 use super::command::ChildCommand;
 use super::env_marker;
 use super::log;
-use super::pid_records::{ChildPidFileEntry, PidRecordStore, ProcessId};
+use super::pid_records::{ChildPidFileEntry, PidRecordStore, PidWithStartTime};
 use super::process;
 use super::spawn_lock;
 use crate::fault::Fault;
@@ -97,7 +97,7 @@ impl PreStartHook {
 
 #[derive(Debug)]
 pub(super) struct SpawnedProcess {
-    pub(super) id: ProcessId,
+    pub(super) id: PidWithStartTime,
     pub(super) fd: OwnedFd,
 }
 
@@ -218,7 +218,7 @@ fn into_pidfd(mut child: std::process::Child) -> io::Result<SpawnedProcess> {
     let pid = child.id().cast_signed();
     let opened = process::open_pidfd(pid).and_then(|fd| Ok((fd, stat(pid.unsigned_abs())?.start_time)));
     match opened {
-        Ok((fd, start_time)) => Ok(SpawnedProcess { id: ProcessId { pid, start_time }, fd }),
+        Ok((fd, start_time)) => Ok(SpawnedProcess { id: PidWithStartTime { pid, start_time }, fd }),
         Err(err) => {
             // The agent may be out of descriptors. Kill a process that cannot be watched, so that it does not run
             // alongside its replacement.

@@ -17,15 +17,15 @@ use tokio::time::Instant;
 use super::adopt::{self, AdoptedProcess};
 use super::command::ChildCommand;
 use super::env_marker;
-use super::handle::{ChildProcessRunRequest, SupervisorMessage};
+use super::handle::{ChildProcessControlRequest, SupervisorMessage};
 use super::limits::SupervisorLimits;
-use super::log::{ChildLogState, LogTailerHandle, Redactor};
+use super::log::{ChildProcessLogSummary, LogTailerHandle, Redactor};
 use super::pid_records::{ChildPidFileEntry, PidRecordStore};
 use super::process::{ChildProcess, ProcessExit};
 use super::spawn::{PreStartHook, ProcessSpawner, SpawnError, SpawnErrorKind, SpawnRequest, SpawnedProcess};
 use super::spawn_lock;
 use super::state_machine::{
-    DesiredChildState, SupervisorAction, SupervisorEvent, SupervisorEventTime, SupervisorPhase,
+    DesiredChildState, SupervisorAction, SupervisorEvent, SupervisorEventTimeAndJitter, SupervisorPhase,
     SupervisorState, step,
 };
 use super::status::{ChildProcessPhase, ChildProcessStatus};
@@ -161,44 +161,44 @@ impl SupervisorTask {
         }
     }
 
-    fn set_desired(&mut self, desired: ChildProcessRunRequest) {
+    fn set_desired(&mut self, desired: ChildProcessControlRequest) {
         if self.shutdown_tx.is_some() {
             return;
         }
-        if let ChildProcessRunRequest::Run(command) | ChildProcessRunRequest::RunOnce { command, .. } =
-            &desired
+        if let ChildProcessControlRequest::Run(command)
+        | ChildProcessControlRequest::RunOnce { command, .. } = &desired
         {
             self.deps.redactor.add_secrets(command.launch_options.env.iter().map(|(_, value)| value));
         }
         match desired {
-            ChildProcessRunRequest::Run(command) => {
+            ChildProcessControlRequest::Run(command) => {
                 self.command = Some(command);
                 self.handle_event(SupervisorEvent::SetDesired(DesiredChildState::Run));
             }
-            ChildProcessRunRequest::Stop { reason } => {
+            ChildProcessControlRequest::Stop { reason } => {
                 self.one_off_command = None;
                 self.handle_event(SupervisorEvent::SetDesired(DesiredChildState::Stop(reason)));
             }
-            ChildProcessRunRequest::RunOnce { replace_pid: Some(pid), command, .. }
+            ChildProcessControlRequest::RunOnce { replace_pid: Some(pid), command, .. }
                 if self.is_running_pid(pid) =>
             {
                 self.one_off_command = Some(command);
                 self.handle_event(SupervisorEvent::Replace);
             }
-            ChildProcessRunRequest::RunOnce { replace_pid: None, command, .. }
+            ChildProcessControlRequest::RunOnce { replace_pid: None, command, .. }
                 if matches!(self.state.phase, SupervisorPhase::Idle | SupervisorPhase::Stopped) =>
             {
                 self.one_off_command = Some(command);
                 self.handle_event(SupervisorEvent::SetDesired(DesiredChildState::Run));
             }
-            ChildProcessRunRequest::RunOnce { .. } => {}
-            ChildProcessRunRequest::Replace { pid } if self.is_running_pid(pid) => {
+            ChildProcessControlRequest::RunOnce { .. } => {}
+            ChildProcessControlRequest::Replace { pid } if self.is_running_pid(pid) => {
                 self.handle_event(SupervisorEvent::Replace);
             }
-            ChildProcessRunRequest::ExpectExit { pid } if self.is_running_pid(pid) => {
+            ChildProcessControlRequest::ExpectExit { pid } if self.is_running_pid(pid) => {
                 self.handle_event(SupervisorEvent::ExpectExit);
             }
-            ChildProcessRunRequest::Replace { .. } | ChildProcessRunRequest::ExpectExit { .. } => {}
+            ChildProcessControlRequest::Replace { .. } | ChildProcessControlRequest::ExpectExit { .. } => {}
         }
     }
 
@@ -295,7 +295,7 @@ impl SupervisorTask {
     }
 
     fn handle_event(&mut self, event: SupervisorEvent) {
-        let now = SupervisorEventTime { at: self.started_at.0.elapsed(), jitter: rand::random() };
+        let now = SupervisorEventTimeAndJitter { at: self.started_at.0.elapsed(), jitter: rand::random() };
         let was_crash_looping = self.state.crash_loop;
         let state = std::mem::take(&mut self.state);
         let (state, actions) = step(state, event, now, &self.deps.limits);
@@ -364,7 +364,7 @@ impl SupervisorTask {
         self.deps.log.close().await;
     }
 
-    fn publish(&self, log: &ChildLogState) {
+    fn publish(&self, log: &ChildProcessLogSummary) {
         let running = self.running.as_ref();
         let desired_digest = self.command.as_ref().map(ChildCommand::digest);
         let changed =
@@ -446,7 +446,7 @@ async fn sleep_until_deadline(started_at: Instant, deadline: Option<Duration>) {
     }
 }
 
-async fn wait_for_log_change(log: &mut watch::Receiver<ChildLogState>) {
+async fn wait_for_log_change(log: &mut watch::Receiver<ChildProcessLogSummary>) {
     if log.changed().await.is_err() {
         std::future::pending::<()>().await;
     }

@@ -8,7 +8,7 @@ use clap::Args;
 use crate::environment::EnvironmentVariables;
 use crate::provider;
 use crate::provider::checks::SetupCheckArea;
-use crate::ui::CommandOutput;
+use crate::ui::CliCommandResult;
 
 /// Arguments of `morpheus check`.
 #[derive(Debug, Args)]
@@ -27,6 +27,6 @@ pub(super) async fn run(
     &CheckSetupArgs { part, fix }: &CheckSetupArgs,
     config_path: Option<&Path>,
     env: &EnvironmentVariables,
-) -> CommandOutput {
+) -> CliCommandResult {
     provider::check_setup(part, fix, config_path, env).await
 }

@@ -17,7 +17,7 @@ use crate::config::{self, CONFIG_KEYS, CliConfig, edit, is_secret, legacy, locat
 use crate::environment::EnvironmentVariables;
 use crate::error::CliError;
 use crate::ui::table::render_table;
-use crate::ui::{CommandOutput, print_stderr};
+use crate::ui::{CliCommandResult, print_stderr};
 
 /// Arguments of `morpheus config`.
 #[derive(Debug, Subcommand)]
@@ -53,10 +53,10 @@ pub(super) fn run(
     args: &ConfigCommand,
     config_path: Option<&Path>,
     env: &EnvironmentVariables,
-) -> Result<CommandOutput, CliError> {
+) -> Result<CliCommandResult, CliError> {
     let path = active_config_path(config_path, env)?;
     match args {
-        ConfigCommand::Path => Ok(CommandOutput::new(json!({"path": path}), path.display().to_string())),
+        ConfigCommand::Path => Ok(CliCommandResult::new(json!({"path": path}), path.display().to_string())),
         ConfigCommand::Get { key } => get(&path, key),
         ConfigCommand::Set { key, value } => set(&path, key, value.as_deref(), env),
         ConfigCommand::List => list(&path, env),
@@ -67,17 +67,17 @@ fn active_config_path(config_path: Option<&Path>, env: &EnvironmentVariables) ->
     locate_config(config_path, env).require_path()
 }
 
-fn get(path: &Path, key: &str) -> Result<CommandOutput, CliError> {
+fn get(path: &Path, key: &str) -> Result<CliCommandResult, CliError> {
     require_known_key(key)?;
     let Some(entry) = config::display_value(&parse_yaml(path, &config::read_config_file(path)?)?, key) else {
         let message =
             format!("{}: {key} is not set; set it with `morpheus config set {key}`", path.display());
         return Err(CliError::new(Reason::ConfigInvalid, message));
     };
-    Ok(CommandOutput::new(json!({"key": key, "value": entry.text, "secret": is_secret(key)}), entry.text))
+    Ok(CliCommandResult::new(json!({"key": key, "value": entry.text, "secret": is_secret(key)}), entry.text))
 }
 
-fn list(path: &Path, env: &EnvironmentVariables) -> Result<CommandOutput, CliError> {
+fn list(path: &Path, env: &EnvironmentVariables) -> Result<CliCommandResult, CliError> {
     let text = config::read_config_file(path)?;
     CliConfig::parse(&text, path, env)?;
     let values = config::display_values(&parse_yaml(path, &text)?);
@@ -86,7 +86,7 @@ fn list(path: &Path, env: &EnvironmentVariables) -> Result<CommandOutput, CliErr
         .map(|entry| json!({"key": entry.name, "value": entry.text, "secret": is_secret(&entry.name)}))
         .collect();
     let rows = values.into_iter().map(|entry| vec![entry.name, entry.text]);
-    Ok(CommandOutput::new(json!({"path": path, "values": json}), render_table(&["key", "value"], rows)))
+    Ok(CliCommandResult::new(json!({"path": path, "values": json}), render_table(&["key", "value"], rows)))
 }
 
 fn set(
@@ -94,7 +94,7 @@ fn set(
     key: &str,
     value: Option<&str>,
     env: &EnvironmentVariables,
-) -> Result<CommandOutput, CliError> {
+) -> Result<CliCommandResult, CliError> {
     require_known_key(key)?;
     let input = match value {
         Some(value) if is_secret(key) && !value.starts_with("${") => {
@@ -122,7 +122,7 @@ fn set(
     };
     CliConfig::parse(&new_text, path, env)?;
     atomic_file::replace(&absolute_path(path)?, &new_text)?;
-    Ok(CommandOutput::new(json!({"path": path, "key": key}), format!("set {key} in {}", path.display())))
+    Ok(CliCommandResult::new(json!({"path": path, "key": key}), format!("set {key} in {}", path.display())))
 }
 
 fn require_known_key(key: &str) -> Result<(), CliError> {

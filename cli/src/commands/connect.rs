@@ -19,7 +19,7 @@ use tokio::process::Command;
 use tokio::time::Instant;
 
 use crate::error::CliError;
-use crate::forest::hosts::TrustedMachineAddress;
+use crate::forest::hosts::ProviderReportedAddress;
 use crate::forest::keyring::ClientCredentialStore;
 use crate::forest::probe::{NodeProbeAddress, NodeProbeResult};
 use crate::forest::provider::{ForestWithNodeAddresses, Provider};
@@ -27,7 +27,7 @@ use crate::forest::record::ForestRegistryRecord;
 use crate::forest::report::client_urls;
 use crate::provider::{CliCommandContext, ExistingForestCommand};
 use crate::sanitize;
-use crate::ui::{CommandOutput, Ui};
+use crate::ui::{CliCommandResult, Ui};
 
 const CLIENT_PORT: u16 = 4222;
 /// Maximum wait for the SSH tunnel to accept connections.
@@ -44,7 +44,7 @@ const MAX_STDERR_TAIL_BYTES: usize = 4096;
 #[command(after_help = "Examples:
   morpheus connect grove
   morpheus connect grove grove-node-2 --port 14222")]
-pub struct ConnectArgs {
+pub struct ConnectToForestCommandArgs {
     /// Name of the forest; optional if there is a default (see `morpheus use`)
     pub forest: String,
     /// Node to connect to (default: the first healthy node)
@@ -58,14 +58,14 @@ pub struct ConnectArgs {
     pub context: bool,
 }
 
-impl ExistingForestCommand for ConnectArgs {
+impl ExistingForestCommand for ConnectToForestCommandArgs {
     async fn run<P: Provider>(
         &self,
         provider: &P,
         registry: Registry,
         record: ForestRegistryRecord<P::Binaries>,
         cx: &CliCommandContext<'_>,
-    ) -> Result<CommandOutput, CliError> {
+    ) -> Result<CliCommandResult, CliError> {
         let forest = ForestWithNodeAddresses::locate(provider, &registry, record).await;
         if self.context {
             return self
@@ -100,18 +100,18 @@ impl ExistingForestCommand for ConnectArgs {
             return Err(CliError::new(Reason::PortTaken, message));
         }
         run_tunnel(tunnel, &target, host, address, cx.ui).await?;
-        Ok(CommandOutput::new(Value::Null, ""))
+        Ok(CliCommandResult::new(Value::Null, ""))
     }
 }
 
-impl ConnectArgs {
+impl ConnectToForestCommandArgs {
     /// Writes a `nats` CLI context for each user whose key is on this machine. Without any key, only a forest whose
     /// client port is directly reachable gets a context.
     async fn write_contexts<P: Provider>(
         &self,
         forest: &ForestWithNodeAddresses<'_, P>,
         keyring: &ClientCredentialStore,
-    ) -> Result<CommandOutput, CliError> {
+    ) -> Result<CliCommandResult, CliError> {
         let name = &self.forest;
         let contexts = if keyring.users().is_empty() {
             let urls = client_urls(&forest.provider.http().probe_all(&forest.nodes.targets).await);
@@ -135,7 +135,7 @@ impl ConnectArgs {
             return Err(CliError::new(Reason::NameTaken, message));
         };
         let text = format!("contexts: {}\ntry:      nats --context {first} rtt", contexts.join(", "));
-        Ok(CommandOutput::new(json!({"forest_id": name, "contexts": contexts}), text))
+        Ok(CliCommandResult::new(json!({"forest_id": name, "contexts": contexts}), text))
     }
 
     /// Returns the first node whose health is not `fail`, or else the first whose agent responds.
@@ -157,7 +157,7 @@ impl ConnectArgs {
         &self,
         provider: &P,
         target: &NodeProbeAddress,
-    ) -> Result<CommandOutput, CliError> {
+    ) -> Result<CliCommandResult, CliError> {
         let probes = provider.http().probe_all(std::slice::from_ref(target)).await;
         let address = probes.first().and_then(NodeProbeResult::client_address).ok_or_else(|| {
             let message = format!(
@@ -174,7 +174,7 @@ impl ConnectArgs {
         target: &NodeProbeAddress,
         address: SocketAddr,
         command: Option<&[String]>,
-    ) -> CommandOutput {
+    ) -> CliCommandResult {
         let url = format!("nats://{address}");
         let json = json!({
             "forest_id": self.forest,
@@ -186,7 +186,7 @@ impl ConnectArgs {
             "{} accepts clients at {url}\ntry:      nats --server {url} pub hello world",
             target.node
         );
-        CommandOutput::new(json, text)
+        CliCommandResult::new(json, text)
     }
 }
 
@@ -201,7 +201,7 @@ fn command_argv(command: &Command) -> Vec<String> {
 async fn run_tunnel(
     mut command: Command,
     target: &NodeProbeAddress,
-    host: TrustedMachineAddress,
+    host: ProviderReportedAddress,
     address: SocketAddr,
     ui: &Ui,
 ) -> Result<(), CliError> {

@@ -23,7 +23,7 @@ use crate::forest::probe::{NodeProbeAddress, NodeProbeHttpClient, NodeProbeResul
 use crate::forest::provider::{ForestWithNodeAddresses, LogQuery, Provider};
 use crate::forest::record::{self, ForestRegistryRecord};
 use crate::provider::{CliCommandContext, ExistingForestCommand};
-use crate::ui::{CommandOutput, pluralize};
+use crate::ui::{CliCommandResult, pluralize};
 
 /// Arguments of `morpheus doctor`.
 #[derive(Debug, Args)]
@@ -51,7 +51,7 @@ impl ExistingForestCommand for DoctorArgs {
         registry: Registry,
         record: ForestRegistryRecord<P::Binaries>,
         _: &CliCommandContext<'_>,
-    ) -> Result<CommandOutput, CliError> {
+    ) -> Result<CliCommandResult, CliError> {
         let forest = ForestWithNodeAddresses::locate(provider, &registry, record).await;
         if forest.record.status == record::ForestLifecycleStatus::Removing {
             let name = &forest.record.id;
@@ -93,7 +93,7 @@ impl ExistingForestCommand for DoctorArgs {
         registry: &Registry,
         forest: &ForestId,
         _: &CliCommandContext<'_>,
-    ) -> Result<CommandOutput, CliError> {
+    ) -> Result<CliCommandResult, CliError> {
         let (targets, orphans) = targets_from_entries(registry, forest);
         let http = NodeProbeHttpClient::new()?;
         let probes = http.probe_all(&targets).await;
@@ -133,7 +133,7 @@ async fn collect_logs<P: Provider>(provider: &P, forest: &ForestWithNodeAddresse
 }
 
 impl DoctorArgs {
-    fn build_output(&self, findings: &[DoctorFinding], nodes: usize) -> CommandOutput {
+    fn build_output(&self, findings: &[DoctorFinding], nodes: usize) -> CliCommandResult {
         let forest = &self.forest;
         let mut text = match findings.len() {
             0 => {
@@ -156,7 +156,7 @@ impl DoctorArgs {
         let problem = findings.first().map(|first| {
             CliError::new(Reason::NotHealthy, format!("forest {forest} has problems; next: {}", first.next))
         });
-        CommandOutput::new(json!({"forest_id": forest, "findings": findings}), text).with_error(problem)
+        CliCommandResult::new(json!({"forest_id": forest, "findings": findings}), text).with_error(problem)
     }
 
     /// Writes the support bundle to a new file with mode 0600. Fails if the file exists.

@@ -11,7 +11,7 @@ use crate::forest::launch_options::read_variables;
 use crate::forest::provider::Provider;
 use crate::forest::record::ForestRegistryRecord;
 use crate::provider::{CliCommandContext, ExistingForestCommand};
-use crate::ui::CommandOutput;
+use crate::ui::CliCommandResult;
 
 /// Arguments of `morpheus env`.
 #[derive(Debug, Args)]
@@ -36,7 +36,7 @@ impl ExistingForestCommand for EngineEnvArgs {
         _: Registry,
         mut record: ForestRegistryRecord<P::Binaries>,
         cx: &CliCommandContext<'_>,
-    ) -> Result<CommandOutput, CliError> {
+    ) -> Result<CliCommandResult, CliError> {
         let values = read_variables(&self.names, self.env_file.as_deref(), cx.env)?;
         let mut advice = String::new();
         if !values.is_empty() {
@@ -51,7 +51,7 @@ impl ExistingForestCommand for EngineEnvArgs {
         let changed: Vec<&str> = values.iter().map(|(name, _)| name.as_str()).collect();
         let listing = if names.is_empty() { "none".to_owned() } else { names.join(", ") };
         let text = format!("engine environment variables of {forest}: {listing}{advice}");
-        Ok(CommandOutput::new(
+        Ok(CliCommandResult::new(
             json!({"forest_id": forest.as_str(), "variables": names, "changed": changed}),
             text,
         ))

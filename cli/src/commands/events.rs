@@ -16,7 +16,7 @@ use crate::forest::provider::{ForestWithNodeAddresses, Provider};
 use crate::forest::record::ForestRegistryRecord;
 use crate::provider::{CliCommandContext, ExistingForestCommand};
 use crate::sanitize;
-use crate::ui::CommandOutput;
+use crate::ui::CliCommandResult;
 
 /// Arguments of `morpheus events`.
 #[derive(Debug, Args)]
@@ -43,7 +43,7 @@ impl ExistingForestCommand for EventsArgs {
         registry: Registry,
         record: ForestRegistryRecord<P::Binaries>,
         _: &CliCommandContext<'_>,
-    ) -> Result<CommandOutput, CliError> {
+    ) -> Result<CliCommandResult, CliError> {
         let forest = ForestWithNodeAddresses::locate(provider, &registry, record).await;
         Ok(self.fetch_events(provider.http(), &forest.nodes.targets).await)
     }
@@ -53,13 +53,17 @@ impl ExistingForestCommand for EventsArgs {
         registry: &Registry,
         forest: &ForestId,
         _: &CliCommandContext<'_>,
-    ) -> Result<CommandOutput, CliError> {
+    ) -> Result<CliCommandResult, CliError> {
         Ok(self.fetch_events(&NodeProbeHttpClient::new()?, &targets_from_entries(registry, forest).0).await)
     }
 }
 
 impl EventsArgs {
-    async fn fetch_events(&self, http: &NodeProbeHttpClient, targets: &[NodeProbeAddress]) -> CommandOutput {
+    async fn fetch_events(
+        &self,
+        http: &NodeProbeHttpClient,
+        targets: &[NodeProbeAddress],
+    ) -> CliCommandResult {
         let responses = join_all(targets.iter().map(|target| http.events(target))).await;
         let mut entries = Vec::new();
         let mut unreachable = Vec::new();
@@ -82,7 +86,7 @@ impl EventsArgs {
         });
         let unreachable: Vec<_> = unreachable.iter().map(|(node, _)| node).collect();
         let json = json!({"forest_id": self.forest, "events": events, "unreachable": unreachable});
-        CommandOutput::new(json, text).with_error(problem)
+        CliCommandResult::new(json, text).with_error(problem)
     }
 }
 

@@ -23,7 +23,7 @@ use crate::provider::{CliCommandContext, ExistingForestCommand};
 use crate::ui::interrupt::InterruptedCommandHint;
 use crate::ui::progress::ProgressReporter;
 use crate::ui::table::{or_dash, render_table};
-use crate::ui::{CommandOutput, Ui, pluralize};
+use crate::ui::{CliCommandResult, Ui, pluralize};
 
 /// Default average CPU load, in percent, above which a forest counts as highly loaded.
 pub(super) const DEFAULT_CPU_THRESHOLD: f64 = 80.0;
@@ -56,7 +56,7 @@ pub struct GrowForestArgs {
     pub timeout: TimeoutArg,
     /// Binaries for new nodes, if the forest's own are no longer on the share
     #[command(flatten)]
-    pub binaries: args::NodeBinaryArgs,
+    pub binaries: args::NodeBinaryAndMachineArgs,
 }
 
 pub(super) fn parse_percent(text: &str) -> Result<f64, String> {
@@ -77,7 +77,7 @@ impl ExistingForestCommand for GrowForestArgs {
         _: Registry,
         record: ForestRegistryRecord<P::Binaries>,
         cx: &CliCommandContext<'_>,
-    ) -> Result<CommandOutput, CliError> {
+    ) -> Result<CliCommandResult, CliError> {
         let operation = GrowOrRepairContext {
             provider,
             forest: &record.id,
@@ -96,7 +96,7 @@ impl ExistingForestCommand for GrowForestArgs {
         let mut report = operation.probe_load().await.map_err(|err| problem.clone().unwrap_or(err))?;
         report.reasons.append(&mut reasons);
         let output = operation.build_output(report, &outcomes, problem).await;
-        Ok(CommandOutput { always_json: self.auto, ..output })
+        Ok(CliCommandResult { always_json: self.auto, ..output })
     }
 
     /// Reports the load of a forest that morpheus did not plant. Adding nodes is refused.
@@ -105,13 +105,13 @@ impl ExistingForestCommand for GrowForestArgs {
         registry: &Registry,
         forest: &ForestId,
         _: &CliCommandContext<'_>,
-    ) -> Result<CommandOutput, CliError> {
+    ) -> Result<CliCommandResult, CliError> {
         if self.nodes.is_some() || self.auto {
             return Err(crate::provider::unmanaged_forest_error(forest));
         }
         let probes = NodeProbeHttpClient::new()?.probe_all(&targets_from_entries(registry, forest).0).await;
         let report = report::grow_report(forest.as_str(), &probes, self.threshold);
-        Ok(CommandOutput::new(super::to_json(&report), render_report(&report)))
+        Ok(CliCommandResult::new(super::to_json(&report), render_report(&report)))
     }
 }
 
@@ -120,7 +120,7 @@ pub(super) struct GrowOrRepairContext<'a, P: Provider> {
     pub(super) provider: &'a P,
     pub(super) forest: &'a ForestId,
     /// The binaries and machines that the command line names for new nodes.
-    pub(super) binaries: &'a args::NodeBinaryArgs,
+    pub(super) binaries: &'a args::NodeBinaryAndMachineArgs,
     pub(super) timeout: TimeoutArg,
     /// The average CPU load, in percent, above which the load report calls the load high.
     pub(super) threshold: f64,
@@ -135,7 +135,7 @@ impl<P: Provider> GrowOrRepairContext<'_, P> {
         mut report: GrowCommandReport,
         outcomes: &[ProvisionOutcome],
         problem: Option<CliError>,
-    ) -> CommandOutput {
+    ) -> CliCommandResult {
         report.added =
             outcomes.iter().flat_map(ProvisionOutcome::ready_nodes).map(ToString::to_string).collect();
         report.error = problem.as_ref().map(CliError::to_json);
@@ -153,7 +153,7 @@ impl<P: Provider> GrowOrRepairContext<'_, P> {
         if let Some(line) = current_cost.and_then(|cost| cost.summary()) {
             text.push_str(&format!("\n{line}"));
         }
-        CommandOutput::new(super::to_json(&report), text).with_error(problem)
+        CliCommandResult::new(super::to_json(&report), text).with_error(problem)
     }
 
     /// Reads the registry and the forest's current record in it. Fails if the forest is being torn down.

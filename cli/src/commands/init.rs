@@ -12,7 +12,7 @@ use crate::atomic_file;
 use crate::config::{self, CliConfig, edit, load_api_token, load_machine_config, locate_config};
 use crate::error::CliError;
 use crate::provider::{CliCommandContext, ProvisionedShare};
-use crate::ui::CommandOutput;
+use crate::ui::CliCommandResult;
 
 /// The prompt for the Hetzner Cloud API token, which includes where to create one.
 const TOKEN_PROMPT: &str =
@@ -26,7 +26,7 @@ const TOKEN_PROMPT: &str =
 pub struct InitConfigArgs {
     /// Pass `cloud` to create a Storage Box and a complete configuration from an API token; omit it to write
     /// a template
-    pub target: Option<InitConfigTarget>,
+    pub target: Option<InitCommandSetupKind>,
     /// Name of an existing Storage Box to use (default: the one that morpheus manages, which is ordered if it
     /// does not exist)
     #[arg(long, value_name = "NAME", requires = "target")]
@@ -38,7 +38,7 @@ pub struct InitConfigArgs {
 
 /// The kind of setup that `init` performs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub enum InitConfigTarget {
+pub enum InitCommandSetupKind {
     /// Set up Hetzner Cloud
     Cloud,
 }
@@ -46,15 +46,15 @@ pub enum InitConfigTarget {
 pub(super) async fn run(
     args: &InitConfigArgs,
     cx: &CliCommandContext<'_>,
-) -> Result<CommandOutput, CliError> {
+) -> Result<CliCommandResult, CliError> {
     match args.target {
         None => write_template(cx),
-        Some(InitConfigTarget::Cloud) => args.set_up_cloud(cx).await,
+        Some(InitCommandSetupKind::Cloud) => args.set_up_cloud(cx).await,
     }
 }
 
 /// Writes the configuration template. Fails if a configuration file already exists.
-fn write_template(cx: &CliCommandContext<'_>) -> Result<CommandOutput, CliError> {
+fn write_template(cx: &CliCommandContext<'_>) -> Result<CliCommandResult, CliError> {
     let search = locate_config(cx.config_path, cx.env);
     if let Some(path) = search.path.as_ref().filter(|path| path.exists()) {
         let message = format!("{} already exists; view it with `morpheus config list`", path.display());
@@ -66,7 +66,7 @@ fn write_template(cx: &CliCommandContext<'_>) -> Result<CommandOutput, CliError>
         "wrote {}; next: run `morpheus plant local`, or `morpheus init cloud` to set up Hetzner Cloud",
         path.display()
     );
-    Ok(CommandOutput::new(json!({"path": path}), text))
+    Ok(CliCommandResult::new(json!({"path": path}), text))
 }
 
 fn write_config(path: &Path, text: &str) -> Result<(), CliError> {
@@ -77,7 +77,7 @@ fn write_config(path: &Path, text: &str) -> Result<(), CliError> {
 }
 
 impl InitConfigArgs {
-    async fn set_up_cloud(&self, cx: &CliCommandContext<'_>) -> Result<CommandOutput, CliError> {
+    async fn set_up_cloud(&self, cx: &CliCommandContext<'_>) -> Result<CliCommandResult, CliError> {
         let search = locate_config(cx.config_path, cx.env);
         let exists = search.path.as_deref().is_some_and(Path::exists);
         let path = search.path.unwrap_or(search.path_for_new_file);
@@ -131,7 +131,7 @@ impl InitConfigArgs {
              plant cloud medium --name grove --dry-run",
             path.display()
         );
-        Ok(CommandOutput::new(json!({"path": path, "storage_box": name}), text))
+        Ok(CliCommandResult::new(json!({"path": path, "storage_box": name}), text))
     }
 }
 

@@ -5,10 +5,10 @@ use serde_json::json;
 use crate::error::CliError;
 use crate::forest::report::ForestListing;
 use crate::provider::{self, CliCommandContext};
-use crate::ui::CommandOutput;
+use crate::ui::CliCommandResult;
 use crate::ui::table::{or_dash, render_table};
 
-pub(super) fn run(cx: &CliCommandContext<'_>) -> Result<CommandOutput, CliError> {
+pub(super) fn run(cx: &CliCommandContext<'_>) -> Result<CliCommandResult, CliError> {
     let (forests, problem) = provider::list_forests(cx)?;
     let rows = forests.iter().map(|forest| {
         let status_text = status_column(forest);
@@ -34,7 +34,7 @@ pub(super) fn run(cx: &CliCommandContext<'_>) -> Result<CommandOutput, CliError>
     if let Some(problem) = &problem {
         output["error"] = problem.to_json();
     }
-    Ok(CommandOutput::new(output, text).with_error(problem))
+    Ok(CliCommandResult::new(output, text).with_error(problem))
 }
 
 /// Returns the status column of `morpheus list`: the lifecycle status, or how many nodes are running if an active

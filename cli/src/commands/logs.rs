@@ -12,7 +12,7 @@ use crate::forest::provider::{ForestWithNodeAddresses, LogQuery, Provider};
 use crate::forest::record::ForestRegistryRecord;
 use crate::provider::{CliCommandContext, ExistingForestCommand};
 use crate::sanitize;
-use crate::ui::CommandOutput;
+use crate::ui::CliCommandResult;
 
 /// Arguments of `morpheus logs`.
 #[derive(Debug, Args)]
@@ -43,7 +43,7 @@ impl ExistingForestCommand for LogsArgs {
         registry: Registry,
         record: ForestRegistryRecord<P::Binaries>,
         cx: &CliCommandContext<'_>,
-    ) -> Result<CommandOutput, CliError> {
+    ) -> Result<CliCommandResult, CliError> {
         let from = self.since.as_deref().map(|text| parse_since(text, Timestamp::now())).transpose();
         let from = from.map_err(|message| CliError::new(Reason::Usage, message))?;
         let forest = ForestWithNodeAddresses::locate(provider, &registry, record).await;
@@ -63,6 +63,6 @@ impl ExistingForestCommand for LogsArgs {
         let query = LogQuery { from, follow: self.follow, tail: self.tail };
         provider.stream_logs(&forest, nodes, query, &mut on_line).await?;
         // Everything was printed already.
-        Ok(CommandOutput::new(Value::Null, ""))
+        Ok(CliCommandResult::new(Value::Null, ""))
     }
 }

@@ -35,7 +35,7 @@ use crate::args::GlobalArgs;
 use crate::environment::EnvironmentVariables;
 use crate::error::CliError;
 use crate::provider::{CliCommandContext, run_on_forest};
-use crate::ui::{CommandOutput, Ui};
+use crate::ui::{CliCommandResult, Ui};
 
 /// Create, grow, monitor and tear down NATS clusters, called forests
 #[derive(Debug, Parser)]
@@ -91,7 +91,7 @@ pub enum Command {
     /// Print the logs of a forest's agents and engines
     Logs(logs::LogsArgs),
     /// Print a client URL for a forest, opening an SSH tunnel if its nodes are remote
-    Connect(connect::ConnectArgs),
+    Connect(connect::ConnectToForestCommandArgs),
     /// Manage the users of external clients, which connect with TLS and an nkey
     #[command(subcommand)]
     User(user::UserCommand),
@@ -115,7 +115,7 @@ pub(crate) use use_forest::default_forest;
 ///
 /// # Errors
 /// Returns the command's [`CliError`], which determines the exit code of the process.
-pub async fn run(cli: Cli, env: &EnvironmentVariables, ui: &Ui) -> Result<CommandOutput, CliError> {
+pub async fn run(cli: Cli, env: &EnvironmentVariables, ui: &Ui) -> Result<CliCommandResult, CliError> {
     let config_path = cli.global.config.as_deref();
     if let Some(warning) = ignored_sections_warning(config_path, env) {
         ui.print_info(&warning);
@@ -151,7 +151,7 @@ pub async fn run(cli: Cli, env: &EnvironmentVariables, ui: &Ui) -> Result<Comman
         Command::Version => Ok(version_output()),
         Command::Completions(args) => {
             let script = completions::registration_script(args.shell);
-            Ok(CommandOutput::new(json!({"shell": args.shell.to_string(), "script": script}), script))
+            Ok(CliCommandResult::new(json!({"shell": args.shell.to_string(), "script": script}), script))
         }
     }
 }
@@ -167,12 +167,12 @@ fn ignored_sections_warning(config_path: Option<&Path>, env: &EnvironmentVariabl
         .then(|| format!("{path}: these sections are ignored and can be deleted: {sections}"))
 }
 
-fn version_output() -> CommandOutput {
+fn version_output() -> CliCommandResult {
     let version = build::VERSION;
     let commit = build::COMMIT;
     let date = build::DATE;
     let output = json!({"version": version, "commit": commit, "date": date, "target": build::target()});
-    CommandOutput::new(output, format!("morpheus {}", *build::FULL_VERSION))
+    CliCommandResult::new(output, format!("morpheus {}", *build::FULL_VERSION))
 }
 
 /// Serializes a report to JSON.

@@ -15,7 +15,7 @@ use crate::forest::probe::{NodeProbeAddress, NodeProbeHttpClient};
 use crate::forest::provider::{ForestWithNodeAddresses, Provider};
 use crate::forest::record::ForestRegistryRecord;
 use crate::provider::{CliCommandContext, ExistingForestCommand};
-use crate::ui::CommandOutput;
+use crate::ui::CliCommandResult;
 
 /// Programs that open a URL in the default browser.
 const BROWSER_LAUNCHERS: [&str; 2] = ["xdg-open", "open"];
@@ -36,7 +36,7 @@ impl ExistingForestCommand for OpenStatusPageArgs {
         registry: Registry,
         record: ForestRegistryRecord<P::Binaries>,
         cx: &CliCommandContext<'_>,
-    ) -> Result<CommandOutput, CliError> {
+    ) -> Result<CliCommandResult, CliError> {
         let forest = ForestWithNodeAddresses::locate(provider, &registry, record).await;
         self.show_status_page(provider.http(), &forest.nodes.targets, cx.ui.can_prompt()).await
     }
@@ -46,7 +46,7 @@ impl ExistingForestCommand for OpenStatusPageArgs {
         registry: &Registry,
         forest: &ForestId,
         _: &CliCommandContext<'_>,
-    ) -> Result<CommandOutput, CliError> {
+    ) -> Result<CliCommandResult, CliError> {
         self.show_status_page(&NodeProbeHttpClient::new()?, &targets_from_entries(registry, forest).0, false)
             .await
     }
@@ -59,7 +59,7 @@ impl OpenStatusPageArgs {
         http: &NodeProbeHttpClient,
         targets: &[NodeProbeAddress],
         launch_browser: bool,
-    ) -> Result<CommandOutput, CliError> {
+    ) -> Result<CliCommandResult, CliError> {
         let probes = http.probe_all(targets).await;
         let target =
             probes.iter().find(|probe| probe.health.is_ok()).map(|probe| &probe.target).ok_or_else(|| {
@@ -85,6 +85,6 @@ impl OpenStatusPageArgs {
             let _ = BROWSER_LAUNCHERS.iter().any(try_launch);
         }
         let json = json!({"forest_id": self.forest, "node_id": target.node.as_str(), "url": url});
-        Ok(CommandOutput::new(json, format!("the status page of {} is at {url}", self.forest)))
+        Ok(CliCommandResult::new(json, format!("the status page of {} is at {url}", self.forest)))
     }
 }

@@ -16,16 +16,16 @@ use crate::forest::probe::NodeProbeAddress;
 use crate::forest::provider::{Provider, update_record};
 use crate::forest::provision::{NodeProvisioner, ProvisionOutcome};
 use crate::forest::record::{self, ForestRegistryRecord, NewForestSettings, RegistryChangeAuthor};
-use crate::forest::report::{NodeCommandReport, PerNodeCommandResult, client_urls};
+use crate::forest::report::{MultiNodeCommandReport, PerNodeCommandResult, client_urls};
 use crate::forest::server_download::NatsServerDownloader;
 use crate::name_generator;
 use crate::provider::{self, CliCommandContext, PlantForestCommand};
-use crate::ui::CommandOutput;
+use crate::ui::CliCommandResult;
 use crate::ui::interrupt::InterruptedCommandHint;
 
 /// A positional argument of `plant`: a target, a size or an SSH destination.
 #[derive(Debug, Clone, PartialEq, Eq, ValueEnum)]
-pub enum PlantTargetOrSizeArg {
+pub enum PlantCommandPositionalArg {
     /// Plant on new machines at the cloud provider
     Cloud,
     /// Plant on this machine
@@ -43,27 +43,29 @@ pub enum PlantTargetOrSizeArg {
     Machine(String),
 }
 
-/// Parses a [`PlantTargetOrSizeArg`]. An argument that contains `@` is an ssh destination.
+/// Parses a [`PlantCommandPositionalArg`]. An argument that contains `@` is an ssh destination.
 #[derive(Debug, Clone)]
 struct PlantTargetOrSizeParser;
 
 impl TypedValueParser for PlantTargetOrSizeParser {
-    type Value = PlantTargetOrSizeArg;
+    type Value = PlantCommandPositionalArg;
 
     fn parse_ref(
         &self,
         command: &clap::Command,
         arg: Option<&Arg>,
         value: &OsStr,
-    ) -> Result<PlantTargetOrSizeArg, clap::Error> {
+    ) -> Result<PlantCommandPositionalArg, clap::Error> {
         match value.to_str().filter(|text| text.contains('@')) {
-            Some(machine) => Ok(PlantTargetOrSizeArg::Machine(machine.to_owned())),
-            None => EnumValueParser::<PlantTargetOrSizeArg>::new().parse_ref(command, arg, value),
+            Some(machine) => Ok(PlantCommandPositionalArg::Machine(machine.to_owned())),
+            None => EnumValueParser::<PlantCommandPositionalArg>::new().parse_ref(command, arg, value),
         }
     }
 
     fn possible_values(&self) -> Option<Box<dyn Iterator<Item = PossibleValue> + '_>> {
-        Some(Box::new(PlantTargetOrSizeArg::value_variants().iter().filter_map(ValueEnum::to_possible_value)))
+        Some(Box::new(
+            PlantCommandPositionalArg::value_variants().iter().filter_map(ValueEnum::to_possible_value),
+        ))
     }
 }
 
@@ -75,7 +77,7 @@ impl TypedValueParser for PlantTargetOrSizeParser {
 pub struct PlantForestArgs {
     /// Target (local, ssh or cloud) and size (small is 1 node, medium 3, large 5)
     #[arg(value_name = "TARGET|SIZE", num_args = 0.., value_parser = PlantTargetOrSizeParser)]
-    pub positionals: Vec<PlantTargetOrSizeArg>,
+    pub positionals: Vec<PlantCommandPositionalArg>,
     /// Number of nodes, instead of a size such as small or large
     #[arg(long, short, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=100))]
     pub nodes: Option<u8>,
@@ -94,10 +96,10 @@ pub struct PlantForestArgs {
     pub timeout: TimeoutArg,
     /// Binaries that the nodes run
     #[command(flatten)]
-    pub binaries: args::NodeBinaryArgs,
+    pub binaries: args::NodeBinaryAndMachineArgs,
     /// Environment variables and files for the engines
     #[command(flatten)]
-    pub launch_options: args::EngineLaunchOptionArgs,
+    pub launch_options: args::EngineEnvAndFileArgs,
 }
 
 /// The error message for when neither the command line nor the configuration names where to plant the forest.
@@ -112,7 +114,7 @@ const SIZE_WITH_MACHINES_MESSAGE: &str = "each listed machine becomes one node, 
 pub(super) async fn run(
     args: &PlantForestArgs,
     cx: &CliCommandContext<'_>,
-) -> Result<CommandOutput, CliError> {
+) -> Result<CliCommandResult, CliError> {
     let config = match locate_config(cx.config_path, cx.env).path {
         Some(path) => CliConfig::load(&path, cx.env)?,
         None => CliConfig::default(),
@@ -120,7 +122,7 @@ pub(super) async fn run(
     let (target, size) = parse_target_and_size(&args.positionals)?;
     let mut binaries = args.binaries.clone();
     binaries.machines.extend(args.positionals.iter().filter_map(|positional| match positional {
-        PlantTargetOrSizeArg::Machine(machine) => Some(machine.clone()),
+        PlantCommandPositionalArg::Machine(machine) => Some(machine.clone()),
         _ => None,
     }));
     let node_count = match u8::try_from(binaries.machines.len()).unwrap_or(u8::MAX) {
@@ -148,19 +150,19 @@ pub(super) async fn run(
 }
 
 fn parse_target_and_size(
-    positionals: &[PlantTargetOrSizeArg],
+    positionals: &[PlantCommandPositionalArg],
 ) -> Result<(Option<MachineProviderKind>, Option<u8>), CliError> {
     let mut target = None;
     let mut size = None;
     for positional in positionals {
         let is_duplicate = match positional {
-            PlantTargetOrSizeArg::Cloud => target.replace(MachineProviderKind::Hetzner).is_some(),
-            PlantTargetOrSizeArg::Local => target.replace(MachineProviderKind::Local).is_some(),
-            PlantTargetOrSizeArg::Ssh => target.replace(MachineProviderKind::Ssh).is_some(),
-            PlantTargetOrSizeArg::Machine(_) => false,
-            PlantTargetOrSizeArg::Small => size.replace(1).is_some(),
-            PlantTargetOrSizeArg::Medium => size.replace(3).is_some(),
-            PlantTargetOrSizeArg::Large => size.replace(5).is_some(),
+            PlantCommandPositionalArg::Cloud => target.replace(MachineProviderKind::Hetzner).is_some(),
+            PlantCommandPositionalArg::Local => target.replace(MachineProviderKind::Local).is_some(),
+            PlantCommandPositionalArg::Ssh => target.replace(MachineProviderKind::Ssh).is_some(),
+            PlantCommandPositionalArg::Machine(_) => false,
+            PlantCommandPositionalArg::Small => size.replace(1).is_some(),
+            PlantCommandPositionalArg::Medium => size.replace(3).is_some(),
+            PlantCommandPositionalArg::Large => size.replace(5).is_some(),
         };
         if is_duplicate {
             let message =
@@ -181,7 +183,7 @@ fn node_count(size: Option<u8>, nodes: Option<u8>) -> Result<u8, CliError> {
 /// One run of `morpheus plant`, with the forest that the operator asked for.
 struct PlantForestOperation<'a> {
     args: &'a PlantForestArgs,
-    binaries: args::NodeBinaryArgs,
+    binaries: args::NodeBinaryAndMachineArgs,
     node_count: u8,
 }
 
@@ -191,7 +193,7 @@ impl PlantForestCommand for PlantForestOperation<'_> {
         provider: &P,
         taken_names: &[String],
         cx: &CliCommandContext<'_>,
-    ) -> Result<CommandOutput, CliError> {
+    ) -> Result<CliCommandResult, CliError> {
         let args = self.args;
         let registry = provider.read()?;
         let forest = self.choose_name(&registry, taken_names)?;
@@ -293,13 +295,13 @@ fn dry_run_output<P: Provider>(
     provider: &P,
     record: &ForestRegistryRecord<P::Binaries>,
     prepared: &P::Preflight,
-) -> Result<CommandOutput, CliError> {
+) -> Result<CliCommandResult, CliError> {
     let nodes = record.members.iter().map(|node| PerNodeCommandResult {
         node_id: node.to_string(),
         ip: record.address(node).map(|ip| ip.to_string()).unwrap_or_default(),
         status: "planned".to_owned(),
     });
-    let mut report = NodeCommandReport::new(&record.id, "plant", nodes.collect(), None);
+    let mut report = MultiNodeCommandReport::new(&record.id, "plant", nodes.collect(), None);
     let text = match provider.preview(record, prepared)? {
         Some((details, text)) => {
             report.plan = Some(details);
@@ -307,7 +309,7 @@ fn dry_run_output<P: Provider>(
         }
         None => format!("would plant forest {}:\n{}", record.id, report.render_table()),
     };
-    Ok(CommandOutput::new(super::to_json(&report), text))
+    Ok(CliCommandResult::new(super::to_json(&report), text))
 }
 
 /// Builds the output of `plant`. `resume_command` is the command that resumes an unfinished plant.
@@ -316,7 +318,7 @@ async fn build_output<P: Provider>(
     forest: &ForestId,
     outcome: &ProvisionOutcome,
     resume_command: &str,
-) -> CommandOutput {
+) -> CliCommandResult {
     let nodes = outcome.nodes.iter().map(|node| PerNodeCommandResult {
         node_id: node.to_string(),
         ip: outcome.addresses.get(node).map(ToString::to_string).unwrap_or_default(),
@@ -327,7 +329,7 @@ async fn build_output<P: Provider>(
             .to_owned(),
     });
     let problem = outcome.to_error(resume_command);
-    let report = NodeCommandReport::new(forest, "plant", nodes.collect(), problem.as_ref());
+    let report = MultiNodeCommandReport::new(forest, "plant", nodes.collect(), problem.as_ref());
     let mut text = report.render_table();
     if problem.is_none() {
         // Only local nodes accept clients directly. Remote nodes need a tunnel.
@@ -343,7 +345,7 @@ async fn build_output<P: Provider>(
         text = format!("{forest} is ready\n{text}{client_hint}");
     }
     let report = report.with_cost(provider.cost().await, &mut text);
-    CommandOutput::new(super::to_json(&report), text).with_error(problem)
+    CliCommandResult::new(super::to_json(&report), text).with_error(problem)
 }
 
 /// Returns the client URLs and a sample `nats` command, or an empty string if there is no URL.
@@ -363,13 +365,14 @@ mod tests {
     #[test]
     fn plant_command_rejects_more_than_one_provider_or_cluster_size_argument() {
         assert_eq!(
-            parse_target_and_size(&[PlantTargetOrSizeArg::Local, PlantTargetOrSizeArg::Large]).unwrap(),
+            parse_target_and_size(&[PlantCommandPositionalArg::Local, PlantCommandPositionalArg::Large])
+                .unwrap(),
             (Some(MachineProviderKind::Local), Some(5))
         );
-        assert_eq!(parse_target_and_size(&[PlantTargetOrSizeArg::Medium]).unwrap(), (None, Some(3)));
+        assert_eq!(parse_target_and_size(&[PlantCommandPositionalArg::Medium]).unwrap(), (None, Some(3)));
         for conflicting in [
-            [PlantTargetOrSizeArg::Local, PlantTargetOrSizeArg::Cloud],
-            [PlantTargetOrSizeArg::Small, PlantTargetOrSizeArg::Large],
+            [PlantCommandPositionalArg::Local, PlantCommandPositionalArg::Cloud],
+            [PlantCommandPositionalArg::Small, PlantCommandPositionalArg::Large],
         ] {
             assert_eq!(parse_target_and_size(&conflicting).unwrap_err().reason, Reason::Usage);
         }

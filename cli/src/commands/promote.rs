@@ -9,9 +9,9 @@ use crate::args::TimeoutArg;
 use crate::error::CliError;
 use crate::forest::provider::{ForestWithNodeAddresses, Provider};
 use crate::forest::record::ForestRegistryRecord;
-use crate::forest::report::{NodeCommandReport, PerNodeCommandResult};
+use crate::forest::report::{MultiNodeCommandReport, PerNodeCommandResult};
 use crate::provider::{CliCommandContext, ExistingForestCommand};
-use crate::ui::CommandOutput;
+use crate::ui::CliCommandResult;
 
 /// Arguments of `morpheus promote`.
 #[derive(Debug, Args)]
@@ -34,7 +34,7 @@ impl ExistingForestCommand for PromoteStandbyNodeArgs {
         registry: Registry,
         record: ForestRegistryRecord<P::Binaries>,
         cx: &CliCommandContext<'_>,
-    ) -> Result<CommandOutput, CliError> {
+    ) -> Result<CliCommandResult, CliError> {
         let forest = ForestWithNodeAddresses::locate(provider, &registry, record).await;
         let target = forest.target(&self.node)?;
         let mut progress = cx.ui.progress();
@@ -56,8 +56,9 @@ impl ExistingForestCommand for PromoteStandbyNodeArgs {
         let ip = target.ip.to_string();
         let status = "pass".to_owned();
         let nodes = vec![PerNodeCommandResult { node_id, ip, status }];
-        let mut output = super::to_json(&NodeCommandReport::new(&forest.record.id, "promote", nodes, None));
+        let mut output =
+            super::to_json(&MultiNodeCommandReport::new(&forest.record.id, "promote", nodes, None));
         output["seconds"] = json!(duration_secs);
-        Ok(CommandOutput::new(output, text))
+        Ok(CliCommandResult::new(output, text))
     }
 }

@@ -16,9 +16,9 @@ use crate::error::CliError;
 use crate::forest::provider::{Provider, update_record};
 use crate::forest::provision::ProvisionOutcome;
 use crate::forest::record::{self, ForestRegistryRecord, RegistryChangeAuthor};
-use crate::forest::report::{GrowCommandReport, NodeLoad};
+use crate::forest::report::{GrowCommandNodeEntry, GrowCommandReport};
 use crate::provider::{CliCommandContext, ExistingForestCommand};
-use crate::ui::CommandOutput;
+use crate::ui::CliCommandResult;
 
 /// Default wait for a forest to become healthy after a repair.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
@@ -40,7 +40,7 @@ pub struct RepairForestArgs {
     pub timeout: TimeoutArg,
     /// Binaries for recreated nodes, if the forest's own are no longer available
     #[command(flatten)]
-    pub binaries: args::NodeBinaryArgs,
+    pub binaries: args::NodeBinaryAndMachineArgs,
 }
 
 impl ExistingForestCommand for RepairForestArgs {
@@ -50,7 +50,7 @@ impl ExistingForestCommand for RepairForestArgs {
         _: Registry,
         record: ForestRegistryRecord<P::Binaries>,
         cx: &CliCommandContext<'_>,
-    ) -> Result<CommandOutput, CliError> {
+    ) -> Result<CliCommandResult, CliError> {
         let operation = GrowOrRepairContext {
             provider,
             forest: &record.id,
@@ -123,7 +123,7 @@ fn resume_command(forest: &ForestId) -> String {
 }
 
 /// Returns the first node that responds with the health status `fail`.
-fn first_failing_node(report: &GrowCommandReport) -> Option<&NodeLoad> {
+fn first_failing_node(report: &GrowCommandReport) -> Option<&GrowCommandNodeEntry> {
     report.nodes.iter().find(|node| node.health == Some(HealthStatus::Fail))
 }
 

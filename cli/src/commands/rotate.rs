@@ -11,10 +11,10 @@ use crate::forest::keyring::ClientCredentialStore;
 use crate::forest::probe::NodeProbeAddress;
 use crate::forest::provider::{ForestWithNodeAddresses, Provider};
 use crate::forest::record::ForestRegistryRecord;
-use crate::forest::report::{NodeCommandReport, PerNodeCommandResult};
+use crate::forest::report::{MultiNodeCommandReport, PerNodeCommandResult};
 use crate::forest::rotation::SecretRotator;
 use crate::provider::{CliCommandContext, ExistingForestCommand};
-use crate::ui::CommandOutput;
+use crate::ui::CliCommandResult;
 use crate::ui::interrupt::InterruptedCommandHint;
 
 /// Arguments of `morpheus rotate-secrets`.
@@ -43,7 +43,7 @@ impl ExistingForestCommand for RotateSecretsArgs {
         _: Registry,
         record: ForestRegistryRecord<P::Binaries>,
         cx: &CliCommandContext<'_>,
-    ) -> Result<CommandOutput, CliError> {
+    ) -> Result<CliCommandResult, CliError> {
         let id = &record.id;
         let _lock = provider.lock(id, false)?;
         let registry = provider.read()?;
@@ -93,15 +93,15 @@ impl ExistingForestCommand for RotateSecretsArgs {
             ));
         }
         let nodes = rotation_targets.iter().map(|target| node_result(target, result.is_ok())).collect();
-        let report = NodeCommandReport::new(id, "rotate-secrets", nodes, result.as_ref().err());
-        Ok(CommandOutput::new(super::to_json(&report), report.render_table()).with_error(result.err()))
+        let report = MultiNodeCommandReport::new(id, "rotate-secrets", nodes, result.as_ref().err());
+        Ok(CliCommandResult::new(super::to_json(&report), report.render_table()).with_error(result.err()))
     }
 }
 
 async fn rotate_share_accounts<P: Provider>(
     forest: &ForestWithNodeAddresses<'_, P>,
     cx: &CliCommandContext<'_>,
-) -> Result<CommandOutput, CliError> {
+) -> Result<CliCommandResult, CliError> {
     let id = &forest.record.id;
     let mut progress = cx.ui.progress().with_resume_hint(InterruptedCommandHint {
         notice: "every node can still mount the share, with either its old or its new account".to_owned(),
@@ -116,8 +116,8 @@ async fn rotate_share_accounts<P: Provider>(
         nodes.push(node_result(target, result.is_ok()));
         problem = problem.or(result.err());
     }
-    let report = NodeCommandReport::new(id, "rotate-secrets", nodes, problem.as_ref());
-    Ok(CommandOutput::new(super::to_json(&report), report.render_table()).with_error(problem))
+    let report = MultiNodeCommandReport::new(id, "rotate-secrets", nodes, problem.as_ref());
+    Ok(CliCommandResult::new(super::to_json(&report), report.render_table()).with_error(problem))
 }
 
 fn node_result(target: &NodeProbeAddress, succeeded: bool) -> PerNodeCommandResult {

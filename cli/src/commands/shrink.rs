@@ -10,10 +10,10 @@ use crate::forest::ingress::refresh_client_contexts;
 use crate::forest::probe::NodeProbeAddress;
 use crate::forest::provider::{ForestWithNodeAddresses, Provider};
 use crate::forest::record::ForestRegistryRecord;
-use crate::forest::report::{NodeCommandReport, node_actions};
+use crate::forest::report::{MultiNodeCommandReport, node_actions};
 use crate::forest::shrink::resume_hint;
 use crate::provider::{CliCommandContext, ExistingForestCommand};
-use crate::ui::{CommandOutput, format_node_list};
+use crate::ui::{CliCommandResult, format_node_list};
 
 /// Maximum wait for the remaining nodes to become healthy again after a node was removed.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(20);
@@ -41,7 +41,7 @@ impl ExistingForestCommand for ShrinkForestArgs {
         registry: Registry,
         record: ForestRegistryRecord<P::Binaries>,
         cx: &CliCommandContext<'_>,
-    ) -> Result<CommandOutput, CliError> {
+    ) -> Result<CliCommandResult, CliError> {
         let id = record.id.clone();
         let force = self.force;
         let forest = ForestWithNodeAddresses::locate(
@@ -72,7 +72,7 @@ impl ExistingForestCommand for ShrinkForestArgs {
                 .await;
         }
         refresh_client_contexts(provider, &id, cx.env, cx.ui).await;
-        let mut report = NodeCommandReport::new(
+        let mut report = MultiNodeCommandReport::new(
             &id,
             "shrink",
             node_actions(&outcome.outcomes, "removed"),
@@ -87,6 +87,6 @@ impl ExistingForestCommand for ShrinkForestArgs {
         }
         report.lost = outcome.lost_streams;
         let report = report.with_cost(provider.cost().await, &mut text);
-        Ok(CommandOutput::new(super::to_json(&report), text).with_error(problem))
+        Ok(CliCommandResult::new(super::to_json(&report), text).with_error(problem))
     }
 }

@@ -23,7 +23,7 @@ use crate::forest::record::{self, ForestRegistryRecord};
 use crate::forest::report::{self, OrphanedResource, StatusReport};
 use crate::provider::{CliCommandContext, ExistingForestCommand, run_on_forest};
 use crate::sanitize;
-use crate::ui::CommandOutput;
+use crate::ui::CliCommandResult;
 use crate::ui::table::{or_dash, render_table};
 
 /// Arguments of `morpheus status`.
@@ -44,7 +44,10 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
 
 impl StatusArgs {
     /// Shows the forest's status once, or repeatedly with `--watch`.
-    pub(super) async fn run_or_watch(&self, cx: &CliCommandContext<'_>) -> Result<CommandOutput, CliError> {
+    pub(super) async fn run_or_watch(
+        &self,
+        cx: &CliCommandContext<'_>,
+    ) -> Result<CliCommandResult, CliError> {
         if !self.watch {
             return run_on_forest(&self.forest, self, cx).await;
         }
@@ -55,7 +58,7 @@ impl StatusArgs {
                 () = tokio::time::sleep(REFRESH_INTERVAL) => {}
             }
         }
-        Ok(CommandOutput::new(Value::Null, ""))
+        Ok(CliCommandResult::new(Value::Null, ""))
     }
 }
 
@@ -66,7 +69,7 @@ impl ExistingForestCommand for StatusArgs {
         registry: Registry,
         record: ForestRegistryRecord<P::Binaries>,
         cx: &CliCommandContext<'_>,
-    ) -> Result<CommandOutput, CliError> {
+    ) -> Result<CliCommandResult, CliError> {
         let forest = ForestWithNodeAddresses::locate(provider, &registry, record).await;
         let name = forest.record.id.as_str();
         let has_no_drift = forest.nodes.orphans.is_empty()
@@ -102,7 +105,7 @@ impl ExistingForestCommand for StatusArgs {
         registry: &Registry,
         forest: &ForestId,
         cx: &CliCommandContext<'_>,
-    ) -> Result<CommandOutput, CliError> {
+    ) -> Result<CliCommandResult, CliError> {
         let (targets, orphans) = targets_from_entries(registry, forest);
         let provider = registry.forest(forest).and_then(|record| record.get("provider")?.as_str());
         let probes = NodeProbeHttpClient::new()?.probe_all(&targets).await;
@@ -140,7 +143,7 @@ fn render_status(
     client_hint: &str,
     advice: &str,
     wide: bool,
-) -> CommandOutput {
+) -> CliCommandResult {
     let name = &report.forest_id;
     let has_roles = probes.iter().any(|probe| probe.role() != NimsforestRole::None);
     let rows = report.nodes.iter().map(|node| {
@@ -174,7 +177,7 @@ fn render_status(
     text.push_str(client_hint);
     let problem = (report.status != HealthStatus::Pass)
         .then(|| CliError::new(Reason::NotHealthy, format!("forest {name} is not healthy; next: {advice}")));
-    CommandOutput::new(super::to_json(report), text).with_error(problem)
+    CliCommandResult::new(super::to_json(report), text).with_error(problem)
 }
 
 /// Returns a line with the CA and the shortest remaining certificate lifetime of the nodes that encrypt their routes.

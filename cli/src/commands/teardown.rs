@@ -10,11 +10,11 @@ use crate::error::CliError;
 use crate::forest::keyring::ClientCredentialStore;
 use crate::forest::provider::{MachineTeardownOptions, Provider};
 use crate::forest::record::ForestRegistryRecord;
-use crate::forest::report::{NodeCommandReport, node_actions};
+use crate::forest::report::{MultiNodeCommandReport, node_actions};
 use crate::forest::teardown::{NodeOutcome, known_nodes, teardown};
 use crate::provider::{CliCommandContext, ExistingForestCommand};
 use crate::ui::interrupt::InterruptedCommandHint;
-use crate::ui::{CommandOutput, format_node_list};
+use crate::ui::{CliCommandResult, format_node_list};
 
 /// Arguments of `morpheus teardown`.
 #[derive(Debug, Args)]
@@ -39,7 +39,7 @@ impl ExistingForestCommand for TeardownArgs {
         registry: Registry,
         record: ForestRegistryRecord<P::Binaries>,
         cx: &CliCommandContext<'_>,
-    ) -> Result<CommandOutput, CliError> {
+    ) -> Result<CliCommandResult, CliError> {
         let id = &record.id;
         let name = record.id.as_str();
         let nodes = format_node_list(&record.members);
@@ -78,13 +78,13 @@ impl ExistingForestCommand for TeardownArgs {
             }
         };
         let report =
-            NodeCommandReport::new(id, "teardown", node_actions(&outcomes, "removed"), problem.as_ref());
+            MultiNodeCommandReport::new(id, "teardown", node_actions(&outcomes, "removed"), problem.as_ref());
         let mut text = match problem {
             None => format!("{name} has been torn down"),
             Some(_) => report.render_table(),
         };
         let report = report.with_cost(provider.cost().await, &mut text);
-        Ok(CommandOutput::new(super::to_json(&report), text).with_error(problem))
+        Ok(CliCommandResult::new(super::to_json(&report), text).with_error(problem))
     }
 }
 

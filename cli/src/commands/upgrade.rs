@@ -10,14 +10,14 @@ use crate::args::TimeoutArg;
 use crate::error::CliError;
 use crate::forest::provider::{ForestWithNodeAddresses, Provider, UpgradeBinaryPaths, UpgradeRestartOptions};
 use crate::forest::record::ForestRegistryRecord;
-use crate::forest::report::{NodeCommandReport, node_actions};
+use crate::forest::report::{MultiNodeCommandReport, node_actions};
 use crate::forest::teardown::NodeOutcome;
 use crate::forest::upgrade_check::{
     self, PostUpgradeCheckResult, PreUpgradeForestState, ServerVersionChange,
 };
 use crate::provider::{CliCommandContext, ExistingForestCommand};
 use crate::ui::table::{or_dash, render_table};
-use crate::ui::{CommandOutput, pluralize};
+use crate::ui::{CliCommandResult, pluralize};
 
 /// Arguments of `morpheus upgrade`.
 #[derive(Debug, Args)]
@@ -48,7 +48,7 @@ impl ExistingForestCommand for UpgradeArgs {
         _: Registry,
         record: ForestRegistryRecord<P::Binaries>,
         cx: &CliCommandContext<'_>,
-    ) -> Result<CommandOutput, CliError> {
+    ) -> Result<CliCommandResult, CliError> {
         let id = record.id;
         let _lock = provider.lock(&id, false)?;
         let registry = provider.read()?;
@@ -93,7 +93,7 @@ impl UpgradeArgs {
         forest: &ForestWithNodeAddresses<'_, P>,
         outcomes: &[NodeOutcome],
         comparison: &PostUpgradeCheckResult,
-    ) -> CommandOutput {
+    ) -> CliCommandResult {
         let remaining = pluralize(forest.record.members.len().saturating_sub(outcomes.len()), "node");
         let problem = outcomes.iter().find_map(|(node, _, result)| {
             let error = result.as_ref().err()?;
@@ -115,7 +115,7 @@ impl UpgradeArgs {
             Some(CliError::new(error.reason, message))
         });
         let problem = problem.or_else(|| comparison.data_loss_error());
-        let report = NodeCommandReport::new(
+        let report = MultiNodeCommandReport::new(
             &forest.record.id,
             "upgrade",
             node_actions(outcomes, "pass"),
@@ -124,11 +124,11 @@ impl UpgradeArgs {
         let mut json = super::to_json(&report);
         json["engines"] = comparison.changes.iter().map(ServerVersionChange::to_json).collect();
         json["stream_losses"] = comparison.stream_losses.clone().into();
-        CommandOutput::new(json, render_report(&report, comparison)).with_error(problem)
+        CliCommandResult::new(json, render_report(&report, comparison)).with_error(problem)
     }
 }
 
-fn render_report(report: &NodeCommandReport, comparison: &PostUpgradeCheckResult) -> String {
+fn render_report(report: &MultiNodeCommandReport, comparison: &PostUpgradeCheckResult) -> String {
     if comparison.changes.is_empty() {
         return report.render_table();
     }

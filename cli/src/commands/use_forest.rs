@@ -8,7 +8,7 @@ use crate::atomic_file;
 use crate::environment::EnvironmentVariables;
 use crate::error::CliError;
 use crate::provider::{self, CliCommandContext};
-use crate::ui::CommandOutput;
+use crate::ui::CliCommandResult;
 
 /// Arguments of `morpheus use`.
 #[derive(Debug, Args)]
@@ -44,13 +44,13 @@ pub(crate) fn default_forest(env: &EnvironmentVariables) -> Option<String> {
 pub(super) fn run(
     args: &SetDefaultForestArgs,
     cx: &CliCommandContext<'_>,
-) -> Result<CommandOutput, CliError> {
+) -> Result<CliCommandResult, CliError> {
     let Some(forest) = &args.forest else {
         let current = selected_forest(cx.env);
         let text = current
             .clone()
             .unwrap_or_else(|| "no default forest; set one with `morpheus use FOREST`".to_owned());
-        return Ok(CommandOutput::new(json!({"forest_id": current}), text));
+        return Ok(CliCommandResult::new(json!({"forest_id": current}), text));
     };
     let (forests, problem) = provider::list_forests(cx)?;
     let forests: Vec<String> = forests.into_iter().map(|listing| listing.forest_id).collect();
@@ -74,5 +74,5 @@ pub(super) fn run(
     if let Some(overriding) = cx.env.get(FOREST_VARIABLE).filter(|overriding| overriding != forest) {
         text.push_str(&format!(", but {FOREST_VARIABLE}={overriding} overrides it in this shell"));
     }
-    Ok(CommandOutput::new(json!({"forest_id": forest}), text))
+    Ok(CliCommandResult::new(json!({"forest_id": forest}), text))
 }

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use clap::{Args, Subcommand};
 use forest_core::ca::NO_CA_REMEDY;
 use forest_core::cluster_record::{
-    ClusterRecordDocument, ExternalNatsUser as UserEntry, PublicNkey, UserName,
+    ClusterRecordDocument, ExternalNatsUser as UserEntry, NatsUserName, PublicNkey,
 };
 use forest_core::health::{HealthCheckName, HealthReport};
 use forest_core::id::ForestId;
@@ -30,7 +30,7 @@ use crate::forest::provider::{ForestWithNodeAddresses, Provider};
 use crate::forest::readiness::describe_worst_check;
 use crate::forest::record::ForestRegistryRecord;
 use crate::provider::{CliCommandContext, ExistingForestCommand};
-use crate::ui::CommandOutput;
+use crate::ui::CliCommandResult;
 use crate::ui::progress::ProgressReporter;
 use crate::ui::table::render_table;
 
@@ -61,7 +61,7 @@ pub enum UserCommand {
         forest: String,
         /// Name of the user
         #[arg(value_name = "NAME")]
-        user: UserName,
+        user: NatsUserName,
     },
     /// List the users and their permissions
     #[command(after_help = "Examples:\n  morpheus user list grove")]
@@ -101,7 +101,7 @@ pub struct UserAddArgs {
     pub forest: String,
     /// Name of the user
     #[arg(value_name = "NAME")]
-    pub user: UserName,
+    pub user: NatsUserName,
     #[command(flatten)]
     permissions: UserPermissionArgs,
 }
@@ -139,7 +139,7 @@ impl ExistingForestCommand for UserCommand {
         registry: Registry,
         record: ForestRegistryRecord<P::Binaries>,
         cx: &CliCommandContext<'_>,
-    ) -> Result<CommandOutput, CliError> {
+    ) -> Result<CliCommandResult, CliError> {
         match self {
             Self::List { .. } => {
                 Ok(list_users(&record.id, &provider.registry_client().read_secrets(&record.id)?))
@@ -194,7 +194,7 @@ async fn locate_forest<'a, P: Provider>(
 fn find_user(
     forest: &ForestId,
     secrets: &ClusterRecordDocument,
-    name: &UserName,
+    name: &NatsUserName,
 ) -> Result<Option<UserEntry>, CliError> {
     let user = secrets.clients().users.into_iter().find(|user| user.name == *name);
     if user.is_none() && secrets.has_user_entry(name) {
@@ -238,7 +238,7 @@ impl UserAddArgs {
         forest: &ForestWithNodeAddresses<'_, P>,
         keyring: &ClientCredentialStore,
         progress: &mut ProgressReporter,
-    ) -> Result<CommandOutput, CliError> {
+    ) -> Result<CliCommandResult, CliError> {
         let id = &forest.record.id;
         let name = &self.user;
         let registry_client = forest.provider.registry_client();
@@ -302,7 +302,7 @@ impl UserAddArgs {
             "context": context, "inbox_prefix": user.inbox().as_str(),
             "permissions": user.permissions.to_json(), "warnings": warnings,
         });
-        Ok(CommandOutput::new(json, text).with_error(problem))
+        Ok(CliCommandResult::new(json, text).with_error(problem))
     }
 }
 
@@ -424,13 +424,13 @@ async fn remove_user<P: Provider>(
     keyring: &ClientCredentialStore,
     name: &str,
     progress: &mut ProgressReporter,
-) -> Result<CommandOutput, CliError> {
+) -> Result<CliCommandResult, CliError> {
     let id = &forest.record.id;
     let registry_client = forest.provider.registry_client();
     let clients = registry_client.read_secrets(id)?.clients();
     let valid = clients.users.iter().map(|user| user.name.to_string());
     let names: Vec<String> = valid.chain(clients.invalid_entries).collect();
-    let user: Option<UserName> = name.parse().ok();
+    let user: Option<NatsUserName> = name.parse().ok();
     let has_local_key = user.as_ref().is_some_and(|user| keyring.users().contains(user));
     if !names.iter().any(|known| known == name) && !has_local_key {
         return Err(CliError::not_found(Reason::UserUnknown, name, &names));
@@ -448,7 +448,7 @@ async fn remove_user<P: Provider>(
         let command = permissions::add_command(id, removed);
         text.push_str(&format!("\nto add it again with a new key and the same permissions: {command}"));
     }
-    Ok(CommandOutput::new(json!({"forest_id": id.as_str(), "user": name}), text).with_error(problem))
+    Ok(CliCommandResult::new(json!({"forest_id": id.as_str(), "user": name}), text).with_error(problem))
 }
 
 /// Returns the client networks to allow, or `None` for `any`. Rejects `any` next to a network, because it would cancel
@@ -465,7 +465,7 @@ fn allowed_networks(sources: &[ClientNetwork]) -> Result<Option<Vec<String>>, Cl
 async fn set_allowed_networks<P: Provider>(
     forest: &ForestWithNodeAddresses<'_, P>,
     networks: Option<Vec<String>>,
-) -> Result<CommandOutput, CliError> {
+) -> Result<CliCommandResult, CliError> {
     let id = &forest.record.id;
     let registry_client = forest.provider.registry_client();
     registry_client.update_secrets(id, |secrets| Ok(secrets.with_clients_from(networks.as_deref())))?;
@@ -486,7 +486,7 @@ async fn set_allowed_networks<P: Provider>(
             without_firewall.join(", ")
         ));
     }
-    Ok(CommandOutput::new(
+    Ok(CliCommandResult::new(
         json!({"forest_id": id.as_str(), "from": networks, "no_firewall": without_firewall}),
         text,
     ))
@@ -496,7 +496,7 @@ async fn set_allowed_networks<P: Provider>(
 fn require_user(
     forest: &ForestId,
     secrets: &ClusterRecordDocument,
-    name: &UserName,
+    name: &NatsUserName,
 ) -> Result<UserEntry, CliError> {
     find_user(forest, secrets, name)?.ok_or_else(|| {
         let names: Vec<String> = secrets.clients().users.iter().map(|user| user.name.to_string()).collect();
@@ -508,8 +508,8 @@ fn require_user(
 fn show_user(
     forest: &ForestId,
     secrets: &ClusterRecordDocument,
-    name: &UserName,
-) -> Result<CommandOutput, CliError> {
+    name: &NatsUserName,
+) -> Result<CliCommandResult, CliError> {
     let user = require_user(forest, secrets, name)?;
     let allowed_from = secrets.clients().from;
     let warnings = permissions::warnings(&user.permissions);
@@ -529,10 +529,10 @@ fn show_user(
         "forest_id": forest.as_str(), "user": name.as_str(), "nkey": user.key.as_str(),
         "permissions": user.permissions.to_json(), "inbox_prefix": user.inbox().as_str(), "from": allowed_from, "warnings": warnings,
     });
-    Ok(CommandOutput::new(json, text))
+    Ok(CliCommandResult::new(json, text))
 }
 
-fn list_users(forest: &ForestId, secrets: &ClusterRecordDocument) -> CommandOutput {
+fn list_users(forest: &ForestId, secrets: &ClusterRecordDocument) -> CliCommandResult {
     let clients = secrets.clients();
     let users = clients
         .users
@@ -550,7 +550,7 @@ fn list_users(forest: &ForestId, secrets: &ClusterRecordDocument) -> CommandOutp
         let text = format!(
             "forest {forest} has no users; add one with `morpheus user add {forest} NAME`{invalid_note}"
         );
-        return CommandOutput::new(json, text);
+        return CliCommandResult::new(json, text);
     }
     let rows =
         clients.users.iter().map(|user| vec![user.name.to_string(), permissions::summary(&user.permissions)]);
@@ -560,7 +560,7 @@ fn list_users(forest: &ForestId, secrets: &ClusterRecordDocument) -> CommandOutp
         "{}\nclients may connect from {allowed_from}{invalid_note}",
         render_table(&["user", "permissions"], rows)
     );
-    CommandOutput::new(json, text)
+    CliCommandResult::new(json, text)
 }
 
 #[cfg(test)]

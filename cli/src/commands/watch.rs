@@ -22,7 +22,7 @@ use crate::forest::record::ForestRegistryRecord;
 use crate::forest::report::NodeWithoutAddress;
 use crate::provider::{CliCommandContext, ExistingForestCommand};
 use crate::sanitize;
-use crate::ui::{CommandOutput, Ui};
+use crate::ui::{CliCommandResult, Ui};
 use tasks::DashboardBackgroundResult;
 
 /// Arguments of `morpheus watch`.
@@ -131,7 +131,7 @@ impl ExistingForestCommand for WatchDashboardArgs {
         registry: Registry,
         record: ForestRegistryRecord<P::Binaries>,
         cx: &CliCommandContext<'_>,
-    ) -> Result<CommandOutput, CliError> {
+    ) -> Result<CliCommandResult, CliError> {
         let forest = record.id.clone();
         let located = ForestWithNodeAddresses::locate(provider, &registry, record).await.nodes;
         let nodes = DashboardNodeList { targets: located.targets, absent: located.absent };
@@ -143,7 +143,7 @@ impl ExistingForestCommand for WatchDashboardArgs {
         registry: &Registry,
         forest: &ForestId,
         cx: &CliCommandContext<'_>,
-    ) -> Result<CommandOutput, CliError> {
+    ) -> Result<CliCommandResult, CliError> {
         let nodes =
             DashboardNodeList { targets: targets_from_entries(registry, forest).0, absent: Vec::new() };
         self.watch(
@@ -161,12 +161,12 @@ impl WatchDashboardArgs {
         source: &impl DashboardDataSource,
         nodes: DashboardNodeList,
         ui: &Ui,
-    ) -> Result<CommandOutput, CliError> {
+    ) -> Result<CliCommandResult, CliError> {
         let interrupted = ui.interrupt_signal()?;
         match ui.open_full_screen()? {
             Some(terminal) => tasks::run(source, &self.forest, nodes, terminal, interrupted).await?,
             None => lines::print_changes(source, nodes, ui, interrupted).await?,
         }
-        Ok(CommandOutput::new(Value::Null, ""))
+        Ok(CliCommandResult::new(Value::Null, ""))
     }
 }

@@ -2,7 +2,7 @@
 //! current keys. The remaining legacy sections are ignored, and reported once.
 
 use forest_core::yaml::raw::{self, YamlKey, YamlNode, YamlValue};
-use forest_core::yaml::{ConfigProblem, FilePosition};
+use forest_core::yaml::{ConfigProblem, YamlLineAndColumn};
 
 /// Top-level configuration sections that only the legacy version of morpheus uses.
 const LEGACY_SECTIONS: [&str; 6] =
@@ -128,7 +128,7 @@ fn insert_if_absent(node: &mut YamlNode, path: &str, value: YamlNode) {
 /// Fills in `registry.url` for a Storage Box that has none. The legacy version of morpheus always stores the registry
 /// at the same path.
 fn fill_in_registry_url(root: &mut YamlNode) {
-    let text = |root: &YamlNode, path: &str| -> Option<(FilePosition, String)> {
+    let text = |root: &YamlNode, path: &str| -> Option<(YamlLineAndColumn, String)> {
         let mut node = root;
         for part in path.split('.') {
             let YamlValue::Map(entries) = &node.kind else { return None };

@@ -4,7 +4,7 @@
 use std::path::{Path, PathBuf};
 
 use forest_core::secret::Secret;
-use forest_core::yaml::{ConfigError, ConfigProblem, ConfigTable};
+use forest_core::yaml::{ConfigError, ConfigProblem, KeyCheckedYamlMapping};
 
 use super::{CONFIG_KEYS, expand, legacy, read_config_file};
 use crate::environment::EnvironmentVariables;
@@ -56,20 +56,21 @@ pub fn load_api_token(path: &Path, env: &EnvironmentVariables) -> Result<Option<
 
 fn with_root_table<T>(
     path: &Path,
-    read: impl Fn(&ConfigTable<'_>) -> Result<T, ConfigProblem>,
+    read: impl Fn(&KeyCheckedYamlMapping<'_>) -> Result<T, ConfigProblem>,
 ) -> Result<T, ConfigError> {
     let text = read_config_file(path)?;
-    let result = legacy::parse_config(&text).and_then(|node| read(&ConfigTable::root(&node, &CONFIG_KEYS)?));
+    let result =
+        legacy::parse_config(&text).and_then(|node| read(&KeyCheckedYamlMapping::root(&node, &CONFIG_KEYS)?));
     result.map_err(|problem| ConfigError::invalid(path, problem))
 }
 
 fn parse_machine_section(
-    machine: &ConfigTable<'_>,
+    machine: &KeyCheckedYamlMapping<'_>,
     env: &EnvironmentVariables,
 ) -> Result<CloudMachineConfig, ConfigProblem> {
     let hetzner = machine.section("hetzner")?;
     let ssh = machine.section("ssh")?;
-    let text = |table: &ConfigTable<'_>, key| {
+    let text = |table: &KeyCheckedYamlMapping<'_>, key| {
         table.get(key).map(|field| expand::expand_field(&field, env)).transpose()
     };
     let defaults = CloudMachineConfig::default();
@@ -94,7 +95,7 @@ fn parse_machine_section(
 /// Reads the configured Hetzner API token unless `HCLOUD_TOKEN` overrides it. An overridden value may refer to an unset
 /// variable.
 fn configured_token(
-    root: &ConfigTable<'_>,
+    root: &KeyCheckedYamlMapping<'_>,
     env: &EnvironmentVariables,
 ) -> Result<Option<Secret>, ConfigProblem> {
     if env.get("HCLOUD_TOKEN").is_some() {

@@ -16,12 +16,12 @@ use std::path::{Path, PathBuf};
 
 use forest_core::binary::ParseSha256Error;
 use forest_core::yaml::raw::YamlNode;
-use forest_core::yaml::{ConfigError, ConfigField, ConfigProblem, ConfigTable};
+use forest_core::yaml::{ConfigError, ConfigField, ConfigProblem, KeyCheckedYamlMapping};
 use url::Url;
 
 pub use expand::find_disallowed_variable;
 pub use find::{locate_config, read_config_file};
-pub use forest_core::binary::{DownloadSource, EngineKind};
+pub use forest_core::binary::{BinaryDownloadUrlAndDigest, EngineKind};
 pub use keys::{CONFIG_KEYS, is_secret};
 pub use machine::{CloudMachineConfig, load_api_token, load_machine_config};
 pub use registry::RegistryConfig;
@@ -41,7 +41,7 @@ pub struct CliConfig {
     /// Existing machines, as SSH destinations.
     pub machines: Vec<String>,
     /// The engine that nodes run.
-    pub engine: EngineConfig,
+    pub engine: EngineBinarySelectionConfig,
 }
 
 /// The kind of provider that supplies machines for nodes, as set by `machine.provider`.
@@ -57,13 +57,13 @@ pub enum MachineProviderKind {
 
 /// The `engine` section of the configuration file, which selects the binary that nodes run.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct EngineConfig {
+pub struct EngineBinarySelectionConfig {
     /// The kind of engine, `nats-server` or `nimsforest`, if specified.
     pub kind: Option<EngineKind>,
     /// Absolute path of the engine binary.
     pub binary: Option<PathBuf>,
     /// Download URL and checksum of the engine binary.
-    pub download: Option<DownloadSource>,
+    pub download: Option<BinaryDownloadUrlAndDigest>,
 }
 
 impl CliConfig {
@@ -87,7 +87,7 @@ impl CliConfig {
 }
 
 fn parse_root(node: &YamlNode, env: &EnvironmentVariables) -> Result<CliConfig, ConfigProblem> {
-    let root = ConfigTable::root(node, &CONFIG_KEYS)?;
+    let root = KeyCheckedYamlMapping::root(node, &CONFIG_KEYS)?;
     let machine = root.section("machine")?;
     check_machine_section(&machine)?;
     let table = root.section("registry")?;
@@ -108,7 +108,7 @@ fn parse_root(node: &YamlNode, env: &EnvironmentVariables) -> Result<CliConfig, 
 }
 
 /// Checks the structure of the configuration's `machine` section, except for `provider`.
-fn check_machine_section(machine: &ConfigTable<'_>) -> Result<(), ConfigProblem> {
+fn check_machine_section(machine: &KeyCheckedYamlMapping<'_>) -> Result<(), ConfigProblem> {
     let hetzner = machine.section("hetzner")?;
     require_strings(&hetzner, &["server_type", "image", "location"])?;
     if let Some(field) = hetzner.get("server_type_fallback") {
@@ -123,7 +123,7 @@ fn check_machine_section(machine: &ConfigTable<'_>) -> Result<(), ConfigProblem>
     Ok(())
 }
 
-fn require_strings(table: &ConfigTable<'_>, keys: &[&'static str]) -> Result<(), ConfigProblem> {
+fn require_strings(table: &KeyCheckedYamlMapping<'_>, keys: &[&'static str]) -> Result<(), ConfigProblem> {
     keys.iter().filter_map(|key| table.get(key)).try_for_each(|field| field.text().map(drop))
 }
 
@@ -149,7 +149,10 @@ fn parse_provider(
     })
 }
 
-fn parse_engine(table: &ConfigTable<'_>, env: &EnvironmentVariables) -> Result<EngineConfig, ConfigProblem> {
+fn parse_engine(
+    table: &KeyCheckedYamlMapping<'_>,
+    env: &EnvironmentVariables,
+) -> Result<EngineBinarySelectionConfig, ConfigProblem> {
     let text = |key| table.get(key).map(|field| expand::expand_field(&field, env)).transpose();
     let kind = match table.get("kind") {
         None => None,
@@ -185,11 +188,15 @@ fn parse_engine(table: &ConfigTable<'_>, env: &EnvironmentVariables) -> Result<E
             ));
         }
     };
-    Ok(EngineConfig { kind, binary, download })
+    Ok(EngineBinarySelectionConfig { kind, binary, download })
 }
 
 /// Validates the engine's download URL and checksum. Errors never include the URL because it may contain a token.
-fn parse_download(table: &ConfigTable<'_>, url: &str, sha256: &str) -> Result<DownloadSource, ConfigProblem> {
+fn parse_download(
+    table: &KeyCheckedYamlMapping<'_>,
+    url: &str,
+    sha256: &str,
+) -> Result<BinaryDownloadUrlAndDigest, ConfigProblem> {
     let parsed = Url::parse(url).ok().filter(|url| matches!(url.scheme(), "https" | "http" | "file"));
     let Some(url) = parsed else {
         return Err(table.problem(
@@ -205,7 +212,7 @@ fn parse_download(table: &ConfigTable<'_>, url: &str, sha256: &str) -> Result<Do
     let sha256 = sha256.parse().map_err(|err: ParseSha256Error| {
         table.problem("engine.sha256", err.to_string(), "use the output of `sha256sum FILE`")
     })?;
-    Ok(DownloadSource { url, sha256 })
+    Ok(BinaryDownloadUrlAndDigest { url, sha256 })
 }
 
 #[cfg(test)]

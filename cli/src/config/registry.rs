@@ -4,7 +4,7 @@
 use std::path::{Path, PathBuf};
 
 use forest_core::secret::Secret;
-use forest_core::yaml::{ConfigError, ConfigProblem, ConfigTable};
+use forest_core::yaml::{ConfigError, ConfigProblem, KeyCheckedYamlMapping};
 
 use super::{CONFIG_KEYS, expand, legacy, require_one_of};
 use crate::environment::EnvironmentVariables;
@@ -31,7 +31,7 @@ pub fn load(path: &Path, env: &EnvironmentVariables) -> Result<Option<RegistryCo
 
 pub(super) fn parse(text: &str, env: &EnvironmentVariables) -> Result<Option<RegistryConfig>, ConfigProblem> {
     let node = legacy::parse_config(text)?;
-    let root = ConfigTable::root(&node, &CONFIG_KEYS)?;
+    let root = KeyCheckedYamlMapping::root(&node, &CONFIG_KEYS)?;
     let table = root.section("registry")?;
     let Some(field) = table.get("type") else {
         return Ok(None);
@@ -47,7 +47,7 @@ pub(super) fn parse(text: &str, env: &EnvironmentVariables) -> Result<Option<Reg
 /// incomplete.
 pub fn password(text: &str, env: &EnvironmentVariables) -> Option<Secret> {
     let node = legacy::parse_config(text).ok()?;
-    let table = ConfigTable::root(&node, &CONFIG_KEYS).ok()?.section("registry").ok()?;
+    let table = KeyCheckedYamlMapping::root(&node, &CONFIG_KEYS).ok()?.section("registry").ok()?;
     table.get("password").and_then(|field| expand::expand_field(&field, env).ok()).map(Secret::from)
 }
 
@@ -79,7 +79,7 @@ pub(super) fn parse_storage_box(
         return Ok(None);
     };
     let node = legacy::parse_config(text)?;
-    let table = ConfigTable::root(&node, &CONFIG_KEYS)?.section("registry")?;
+    let table = KeyCheckedYamlMapping::root(&node, &CONFIG_KEYS)?.section("registry")?;
     let host = table.get("storagebox_host").map(|field| expand::expand_field(&field, env)).transpose()?;
     let host = host.unwrap_or_else(|| location.host().to_owned());
     let share = SmbShare {
@@ -99,7 +99,7 @@ pub fn smb_source(host: &str, username: &str, dir_segments: &[String]) -> String
 }
 
 fn parse_directory_registry(
-    table: &ConfigTable<'_>,
+    table: &KeyCheckedYamlMapping<'_>,
     env: &EnvironmentVariables,
 ) -> Result<Option<RegistryConfig>, ConfigProblem> {
     let Some(field) = table.get("path") else {
@@ -114,7 +114,7 @@ fn parse_directory_registry(
 }
 
 fn parse_webdav_registry(
-    table: &ConfigTable<'_>,
+    table: &KeyCheckedYamlMapping<'_>,
     env: &EnvironmentVariables,
 ) -> Result<RegistryConfig, ConfigProblem> {
     let text = |key, example| {

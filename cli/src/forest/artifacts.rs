@@ -1,6 +1,6 @@
 //! The binaries and other artifacts that nodes fetch from the share, as listed in forest records.
 
-use forest_core::binary::{DownloadSource, ParseSha256Error, Sha256};
+use forest_core::binary::{BinaryDownloadUrlAndDigest, ParseSha256Error, Sha256};
 use forest_core::reason::Reason;
 use forest_core::registry::Registry;
 use serde::{Deserialize, Serialize};
@@ -16,19 +16,19 @@ pub struct NodeBinariesOnShare {
     /// The CPU architecture as a compiler names it, such as `x86_64`.
     pub architecture: String,
     /// The forest-agent binary.
-    pub agent: ShareArtifactFile,
+    pub agent: ShareArtifactRef,
     /// The kind of engine.
     pub engine_kind: EngineKind,
     /// The engine binary.
-    pub engine: ShareArtifactFile,
+    pub engine: ShareArtifactRef,
     /// The nats-server binary for the witness, if the engine is not nats-server itself.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub witness: Option<ShareArtifactFile>,
+    pub witness: Option<ShareArtifactRef>,
 }
 
 /// A binary or engine file that is stored on the share for nodes to fetch.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ShareArtifactFile {
+pub struct ShareArtifactRef {
     /// The artifact's file name in the share's `bin/` directory.
     pub file: String,
     /// The artifact's SHA-256 digest, as 64 hexadecimal digits.
@@ -37,7 +37,7 @@ pub struct ShareArtifactFile {
 
 impl NodeBinariesOnShare {
     /// Returns the agent, engine and witness binaries.
-    pub fn all(&self) -> impl Iterator<Item = &ShareArtifactFile> {
+    pub fn all(&self) -> impl Iterator<Item = &ShareArtifactRef> {
         [&self.agent, &self.engine].into_iter().chain(&self.witness)
     }
 }
@@ -49,10 +49,10 @@ impl record::ForestBinariesSpec for Option<NodeBinariesOnShare> {
     }
 
     fn sanitize(self) -> Self {
-        self.filter(|binaries| binaries.all().all(ShareArtifactFile::is_valid))
+        self.filter(|binaries| binaries.all().all(ShareArtifactRef::is_valid))
     }
 
-    fn artifacts(&self) -> Vec<ShareArtifactFile> {
+    fn artifacts(&self) -> Vec<ShareArtifactRef> {
         self.iter().flat_map(NodeBinariesOnShare::all).cloned().collect()
     }
 
@@ -61,12 +61,12 @@ impl record::ForestBinariesSpec for Option<NodeBinariesOnShare> {
     }
 }
 
-impl ShareArtifactFile {
+impl ShareArtifactRef {
     /// Returns the `file://` URL and the digest with which an agent fetches the artifact from `dir` on its machine.
     ///
     /// # Errors
     /// Returns a [`CliError`] if the recorded name or digest is invalid.
-    pub fn to_download(&self, dir: &str) -> Result<DownloadSource, CliError> {
+    pub fn to_download(&self, dir: &str) -> Result<BinaryDownloadUrlAndDigest, CliError> {
         let invalid = |cause: String| {
             CliError::new(Reason::LocalState, format!("invalid artifact record for {}: {cause}", self.file))
         };
@@ -76,7 +76,7 @@ impl ShareArtifactFile {
             .sha256
             .parse()
             .map_err(|err: ParseSha256Error| invalid(format!("invalid SHA-256 digest: {err}")))?;
-        Ok(DownloadSource { url, sha256 })
+        Ok(BinaryDownloadUrlAndDigest { url, sha256 })
     }
 
     /// Returns whether the artifact's file name is safe and its SHA-256 digest is well-formed.
@@ -96,8 +96,8 @@ pub fn is_safe_file_name(text: &str) -> bool {
 
 /// Returns the artifacts among `files` that no forest in the registry uses.
 #[must_use]
-pub fn unused_artifacts(registry: &Registry, files: &[ShareArtifactFile]) -> Vec<ShareArtifactFile> {
-    let used: Vec<ShareArtifactFile> = ForestRegistryRecord::<Option<NodeBinariesOnShare>>::all(registry)
+pub fn unused_artifacts(registry: &Registry, files: &[ShareArtifactRef]) -> Vec<ShareArtifactRef> {
+    let used: Vec<ShareArtifactRef> = ForestRegistryRecord::<Option<NodeBinariesOnShare>>::all(registry)
         .flat_map(|record| record.artifacts())
         .collect();
     files.iter().filter(|file| !used.iter().any(|artifact| artifact.file == file.file)).cloned().collect()

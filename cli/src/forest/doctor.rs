@@ -1,7 +1,7 @@
 //! The analysis behind `morpheus doctor`. It turns the responses of the nodes and the provider into findings, and
 //! reports root causes instead of their consequences. This module does no I/O.
 
-use forest_core::health::{HealthCheck, HealthCheckName, HealthReport, HealthStatus};
+use forest_core::health::{HealthCheckName, HealthReport, HealthStatus, ReportedHealthCheckResult};
 use forest_core::reason::{Reason, ReceivedReasonCode};
 use jiff::Timestamp;
 use serde::Serialize;
@@ -228,7 +228,12 @@ impl ObservedForestState<'_> {
     }
 
     /// Returns whether a health check's problem is a consequence of another one that is already reported.
-    fn is_consequence(&self, report: &HealthReport, name: HealthCheckName, check: &HealthCheck) -> bool {
+    fn is_consequence(
+        &self,
+        report: &HealthReport,
+        name: HealthCheckName,
+        check: &ReportedHealthCheckResult,
+    ) -> bool {
         let fails = |name: HealthCheckName| report.checks[name].status == HealthStatus::Fail;
         let is_degraded = |name: HealthCheckName| report.checks[name].status != HealthStatus::Pass;
         let lost_quorum = || {

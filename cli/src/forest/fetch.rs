@@ -5,7 +5,7 @@ use std::time::Duration;
 use forest_core::binary::{Sha256, redact_url};
 use forest_core::reason::Reason;
 
-use crate::config::DownloadSource;
+use crate::config::BinaryDownloadUrlAndDigest;
 use crate::download;
 use crate::error::CliError;
 use crate::ui::progress::ProgressReporter;
@@ -16,7 +16,7 @@ const NETWORK_TIMEOUT: Duration = Duration::from_secs(30);
 /// Downloads the engine binary, and returns its contents after verifying them against the configured SHA-256.
 pub(crate) async fn download_verified(
     name: &str,
-    source: &DownloadSource,
+    source: &BinaryDownloadUrlAndDigest,
     progress: &mut ProgressReporter,
 ) -> Result<Vec<u8>, CliError> {
     let display_url = redact_url(&source.url);

@@ -11,9 +11,9 @@ use forest_core::id::NodeId;
 /// A machine's IP address that is trusted because it comes from the provider, not from the registry, which any node can
 /// write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct TrustedMachineAddress(IpAddr);
+pub struct ProviderReportedAddress(IpAddr);
 
-impl TrustedMachineAddress {
+impl ProviderReportedAddress {
     pub(crate) fn from_provider(ip: IpAddr) -> Self {
         Self(ip)
     }
@@ -25,22 +25,22 @@ impl TrustedMachineAddress {
 
 /// The machines of a forest by node ID, including machines that belong to no member.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct TrustedMachineAddresses(BTreeMap<NodeId, TrustedMachineAddress>);
+pub struct ProviderReportedAddresses(BTreeMap<NodeId, ProviderReportedAddress>);
 
-impl FromIterator<(NodeId, TrustedMachineAddress)> for TrustedMachineAddresses {
-    fn from_iter<T: IntoIterator<Item = (NodeId, TrustedMachineAddress)>>(machines: T) -> Self {
+impl FromIterator<(NodeId, ProviderReportedAddress)> for ProviderReportedAddresses {
+    fn from_iter<T: IntoIterator<Item = (NodeId, ProviderReportedAddress)>>(machines: T) -> Self {
         Self(machines.into_iter().collect())
     }
 }
 
-impl TrustedMachineAddresses {
+impl ProviderReportedAddresses {
     /// Returns the IDs of the nodes that have a machine.
     pub fn nodes(&self) -> impl Iterator<Item = &NodeId> {
         self.0.keys()
     }
 
     /// Returns the machine of a node, if it has one.
-    pub fn get(&self, node: &NodeId) -> Option<TrustedMachineAddress> {
+    pub fn get(&self, node: &NodeId) -> Option<ProviderReportedAddress> {
         self.0.get(node).copied()
     }
 }

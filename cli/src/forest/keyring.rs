@@ -5,7 +5,7 @@ use std::fs;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
-use forest_core::cluster_record::{PublicNkey, UserName};
+use forest_core::cluster_record::{NatsUserName, PublicNkey};
 use forest_core::id::ForestId;
 use forest_core::reason::Reason;
 use nkeys::KeyPair;
@@ -45,7 +45,7 @@ impl ClientCredentialStore {
     }
 
     /// Returns the path of a user's nkey seed file.
-    pub(crate) fn seed_path(&self, name: &UserName) -> PathBuf {
+    pub(crate) fn seed_path(&self, name: &NatsUserName) -> PathBuf {
         self.dir.join(format!("{name}.nk"))
     }
 
@@ -56,13 +56,13 @@ impl ClientCredentialStore {
 
     /// Returns the name of a user's `nats` CLI context, `FOREST.USER`. It is unambiguous because neither part contains
     /// a dot.
-    pub(crate) fn context_name(&self, name: &UserName) -> String {
+    pub(crate) fn context_name(&self, name: &NatsUserName) -> String {
         format!("{}.{name}", self.forest)
     }
 
     /// Returns the description that marks a `nats` CLI context as written by morpheus. A context without it belongs to
     /// the operator.
-    fn description(&self, name: Option<&UserName>) -> String {
+    fn description(&self, name: Option<&NatsUserName>) -> String {
         match name {
             Some(name) => format!("morpheus: user {name} of forest {}", self.forest),
             None => format!("morpheus: local forest {}", self.forest),
@@ -73,7 +73,7 @@ impl ClientCredentialStore {
     ///
     /// # Errors
     /// Returns a [`CliError`] if the file is unreadable or does not contain a valid seed.
-    pub(crate) fn read_public_key(&self, name: &UserName) -> Result<Option<PublicNkey>, CliError> {
+    pub(crate) fn read_public_key(&self, name: &NatsUserName) -> Result<Option<PublicNkey>, CliError> {
         let path = self.seed_path(name);
         let text = match fs::read_to_string(&path) {
             Ok(text) => text,
@@ -91,7 +91,7 @@ impl ClientCredentialStore {
     }
 
     /// Generates an nkey for a user, saves the seed, and returns the public key.
-    pub(crate) fn generate_key(&self, name: &UserName) -> Result<PublicNkey, CliError> {
+    pub(crate) fn generate_key(&self, name: &NatsUserName) -> Result<PublicNkey, CliError> {
         let key = KeyPair::new_user();
         let seed = key.seed().map_err(|err| CliError::new(Reason::LocalState, err.to_string()))?;
         atomic_file::create_private_dir(&self.dir)?;
@@ -115,7 +115,7 @@ impl ClientCredentialStore {
     /// if the operator has their own context of that name.
     pub(crate) fn write_user_context(
         &self,
-        name: &UserName,
+        name: &NatsUserName,
         inbox: &str,
         servers: &str,
     ) -> Result<Option<String>, CliError> {
@@ -147,7 +147,7 @@ impl ClientCredentialStore {
 
     /// Deletes a user's nkey seed and `nats` CLI context. Deleting the last user also removes the forest's key
     /// directory.
-    pub(crate) fn delete_user(&self, name: &UserName) -> Result<(), CliError> {
+    pub(crate) fn delete_user(&self, name: &NatsUserName) -> Result<(), CliError> {
         let context = Some(self.context_path(&self.context_name(name)))
             .filter(|path| has_description(path, &self.description(Some(name))));
         [Some(self.seed_path(name)), context]
@@ -167,7 +167,7 @@ impl ClientCredentialStore {
     }
 
     /// Returns the users whose nkey seeds are on this machine, sorted by name.
-    pub(crate) fn users(&self) -> Vec<UserName> {
+    pub(crate) fn users(&self) -> Vec<NatsUserName> {
         let files = fs::read_dir(&self.dir).into_iter().flatten().flatten();
         let name = |file: fs::DirEntry| file.file_name().to_str()?.strip_suffix(".nk")?.parse().ok();
         let mut users: Vec<_> = files.filter_map(name).collect();
@@ -210,8 +210,8 @@ mod tests {
         let home = tempfile::tempdir().unwrap();
         let env = EnvironmentVariables::from([("XDG_CONFIG_HOME", home.path().to_str().unwrap())]);
         let keyring = ClientCredentialStore::for_forest(&"grove".parse().unwrap(), &env).unwrap();
-        let app: UserName = "app".parse().unwrap();
-        let shop: UserName = "shop".parse().unwrap();
+        let app: NatsUserName = "app".parse().unwrap();
+        let shop: NatsUserName = "shop".parse().unwrap();
         assert_eq!(keyring.read_public_key(&app).unwrap(), None);
         let key = keyring.generate_key(&app).unwrap();
         assert_eq!(keyring.read_public_key(&app).unwrap(), Some(key));

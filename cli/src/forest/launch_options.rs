@@ -10,13 +10,13 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use forest_core::agent_yaml;
-use forest_core::binary::{DownloadSource, Sha256};
+use forest_core::binary::{BinaryDownloadUrlAndDigest, Sha256};
 use forest_core::env_var;
 use forest_core::reason::Reason;
 use forest_core::secret::Secret;
 use serde::{Deserialize, Serialize};
 
-use super::artifacts::ShareArtifactFile;
+use super::artifacts::ShareArtifactRef;
 use crate::args;
 use crate::environment::EnvironmentVariables;
 use crate::error::CliError;
@@ -33,17 +33,17 @@ pub struct StoredEngineLaunchOptions {
     /// The names of the engines' environment variables.
     pub secrets: Vec<String>,
     /// The configuration files of NimsForest.
-    pub files: Vec<StoredEngineConfigFile>,
+    pub files: Vec<ShareEngineFileRef>,
 }
 
 /// A file that is delivered to the engines.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct StoredEngineConfigFile {
+pub struct ShareEngineFileRef {
     /// The engine file's destination path, relative to the directory of `forest.yaml`.
     pub path: String,
     /// The name and SHA-256 digest under which the engine file is stored on the share.
     #[serde(flatten)]
-    pub artifact: ShareArtifactFile,
+    pub artifact: ShareArtifactRef,
 }
 
 impl StoredEngineLaunchOptions {
@@ -59,8 +59,8 @@ impl StoredEngineLaunchOptions {
     /// # Errors
     /// Returns a [`CliError`] if a recorded name or digest is invalid.
     pub fn agent_yaml_files(&self, dir: &str) -> Result<Vec<agent_yaml::EngineFileEntry>, CliError> {
-        let file = |engine_file: &StoredEngineConfigFile| {
-            let DownloadSource { sha256, .. } = engine_file.artifact.to_download(dir)?;
+        let file = |engine_file: &ShareEngineFileRef| {
+            let BinaryDownloadUrlAndDigest { sha256, .. } = engine_file.artifact.to_download(dir)?;
             let source = format!("{dir}/{}", engine_file.artifact.file).into();
             Ok(agent_yaml::EngineFileEntry { path: engine_file.path.clone().into(), source, sha256 })
         };
@@ -89,7 +89,7 @@ pub fn restart_instructions(
 }
 
 /// A file to store on the share: its name and digest, and its contents.
-pub type ArtifactContents = (ShareArtifactFile, Arc<Vec<u8>>);
+pub type ArtifactContents = (ShareArtifactRef, Arc<Vec<u8>>);
 
 /// The engine environment variables and files that a command read from its arguments, including values and file
 /// contents.
@@ -108,7 +108,7 @@ impl EngineEnvAndFiles {
     ///
     /// # Errors
     /// Returns a [`CliError`] that names the missing or invalid input.
-    pub fn read(args: &args::EngineLaunchOptionArgs, env: &EnvironmentVariables) -> Result<Self, CliError> {
+    pub fn read(args: &args::EngineEnvAndFileArgs, env: &EnvironmentVariables) -> Result<Self, CliError> {
         let values = read_variables(&args.env, args.env_file.as_deref(), env)?;
         let secrets = values.iter().map(|(name, _)| name.clone()).collect();
         let (files, contents) = read_engine_files(&args.files)?.into_iter().unzip();
@@ -172,7 +172,7 @@ fn read_private_file(path: &Path) -> Result<Secret, CliError> {
 
 /// Reads NimsForest's configuration files and records each path relative to `forest.yaml`, which is how NimsForest
 /// resolves it.
-fn read_engine_files(paths: &[PathBuf]) -> Result<Vec<(StoredEngineConfigFile, ArtifactContents)>, CliError> {
+fn read_engine_files(paths: &[PathBuf]) -> Result<Vec<(ShareEngineFileRef, ArtifactContents)>, CliError> {
     let usage = |message: String| CliError::new(Reason::Usage, message);
     let mut resolved = Vec::new();
     for path in paths {
@@ -205,12 +205,12 @@ fn read_engine_files(paths: &[PathBuf]) -> Result<Vec<(StoredEngineConfigFile, A
             return Err(usage(format!("{} is larger than 4 MiB", path.display())));
         }
         let sha256 = Sha256::digest(&bytes);
-        let artifact = ShareArtifactFile {
+        let artifact = ShareArtifactRef {
             file: format!("engine-file-{}", sha256.hex_prefix(8)),
             sha256: sha256.to_string(),
         };
         Ok((
-            StoredEngineConfigFile { path: relative_path.to_owned(), artifact: artifact.clone() },
+            ShareEngineFileRef { path: relative_path.to_owned(), artifact: artifact.clone() },
             (artifact, Arc::new(bytes)),
         ))
     };

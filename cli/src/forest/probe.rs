@@ -63,7 +63,7 @@ impl NodeProbeAddress {
 
 /// An agent's `/health` response.
 #[derive(Debug, Clone, PartialEq)]
-pub struct HealthResponse {
+pub struct FetchedAgentHealthReport {
     /// The agent's parsed health report.
     pub report: HealthReport,
     /// The raw JSON body of the `/health` response.
@@ -100,7 +100,7 @@ impl VarzResponse {
 pub struct NodeProbeResult {
     pub target: NodeProbeAddress,
     /// The agent's `/health` response, or the reason that the request failed.
-    pub health: Result<HealthResponse, String>,
+    pub health: Result<FetchedAgentHealthReport, String>,
     /// The engine's `/varz` response, or the reason that the request failed.
     pub varz: Result<VarzResponse, String>,
 }
@@ -268,7 +268,7 @@ impl NodeProbeHttpClient {
     ///
     /// # Errors
     /// Returns a message with the URL if the request fails, the body is invalid, or a different node responds.
-    pub async fn health(&self, target: &NodeProbeAddress) -> Result<HealthResponse, String> {
+    pub async fn health(&self, target: &NodeProbeAddress) -> Result<FetchedAgentHealthReport, String> {
         let request = self.prepare_request(target, target.health_port, "health")?;
         let url = &request.display_url;
         // A 503 response also contains a report.
@@ -278,7 +278,7 @@ impl NodeProbeHttpClient {
         if report.node_id != target.node.as_str() {
             return Err(format!("{url} belongs to a different node, {}", report.node_id.escape_default()));
         }
-        Ok(HealthResponse { report, body })
+        Ok(FetchedAgentHealthReport { report, body })
     }
 
     async fn varz(&self, target: &NodeProbeAddress) -> Result<VarzResponse, String> {

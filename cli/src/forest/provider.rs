@@ -17,9 +17,9 @@ use serde_json::Value;
 use tokio::process::Command;
 
 use super::agent_exec;
-use super::artifacts::ShareArtifactFile;
+use super::artifacts::ShareArtifactRef;
 use super::cost::MonthlyCost;
-use super::hosts::{TrustedMachineAddress, TrustedMachineAddresses};
+use super::hosts::{ProviderReportedAddress, ProviderReportedAddresses};
 use super::launch_options::EngineEnvAndFiles;
 use super::logs::LogLine;
 use super::probe::{NodeProbeAddress, NodeProbeHttpClient};
@@ -40,7 +40,7 @@ use crate::ui::progress::ProgressReporter;
 pub type RegistryEdit<'a> = &'a mut dyn FnMut(&Registry) -> Result<Option<Registry>, CliError>;
 
 /// Access to the registry and the forests' secrets, independent of the storage backend.
-pub trait RegistryAccess {
+pub trait RegistryAndSecretsStore {
     /// Reads the current registry.
     ///
     /// # Errors
@@ -63,15 +63,15 @@ pub trait RegistryAccess {
     ///
     /// It is called under the registry's write lease, so a forest that is being recorded concurrently is either seen
     /// here or finds the artifacts already gone.
-    fn delete_unused_artifacts(&self, registry: &Registry, forest: &ForestId, files: &[ShareArtifactFile]);
+    fn delete_unused_artifacts(&self, registry: &Registry, forest: &ForestId, files: &[ShareArtifactRef]);
 }
 
 /// Applies a change to a forest record, and returns the new record and the nodes to provision.
 ///
 /// # Errors
-/// Returns the change's own error, or an error of [`RegistryAccess::update`].
+/// Returns the change's own error, or an error of [`RegistryAndSecretsStore::update`].
 pub fn update_record<P>(
-    access: &(impl RegistryAccess + ?Sized),
+    access: &(impl RegistryAndSecretsStore + ?Sized),
     change: impl Fn(&Registry) -> Result<ForestRecordChange<P>, CliError>,
 ) -> Result<(ForestRegistryRecord<P>, Vec<NodeId>), CliError> {
     let mut applied = None;
@@ -109,7 +109,7 @@ pub(crate) struct UpgradeBinaryPaths<'a> {
 }
 
 /// A source of machines for a forest's nodes.
-pub(crate) trait Provider: RegistryAccess {
+pub(crate) trait Provider: RegistryAndSecretsStore {
     /// The description of the nodes' binaries that this provider stores in the forest record.
     type Binaries: ForestBinariesSpec;
     /// The result of the preflight checks that run before nodes are created.
@@ -156,7 +156,7 @@ pub(crate) trait Provider: RegistryAccess {
         &self,
         record: &ForestRegistryRecord<Self::Binaries>,
         node: &NodeId,
-        host: TrustedMachineAddress,
+        host: ProviderReportedAddress,
         args: &[&str],
     ) -> Result<Command, CliError>;
 
@@ -164,7 +164,7 @@ pub(crate) trait Provider: RegistryAccess {
     fn tunnel_command(
         &self,
         record: &ForestRegistryRecord<Self::Binaries>,
-        host: TrustedMachineAddress,
+        host: ProviderReportedAddress,
         forward: &str,
     ) -> Result<Option<Command>, CliError>;
 
@@ -189,7 +189,7 @@ pub(crate) trait Provider: RegistryAccess {
         forest: &ForestId,
         record: Option<&ForestRegistryRecord<Self::Binaries>>,
         additional_nodes: usize,
-        binaries: &args::NodeBinaryArgs,
+        binaries: &args::NodeBinaryAndMachineArgs,
         downloader: NatsServerDownloader<'_>,
     ) -> Result<Self::Preflight, CliError>;
 
@@ -233,7 +233,7 @@ pub(crate) trait Provider: RegistryAccess {
     async fn repair(
         &self,
         forest: &ForestId,
-        binaries: &args::NodeBinaryArgs,
+        binaries: &args::NodeBinaryAndMachineArgs,
         ui: &Ui,
     ) -> Result<Vec<NodeId>, CliError>;
 
@@ -356,7 +356,7 @@ pub(crate) struct NodeDiscoveryResult {
     /// Leftover servers, directories or registry entries that belong to no node.
     pub(crate) orphans: Vec<OrphanedResource>,
     /// The nodes' machines, or the reason that the provider could not list them.
-    pub(crate) hosts: Result<TrustedMachineAddresses, CliError>,
+    pub(crate) hosts: Result<ProviderReportedAddresses, CliError>,
 }
 
 /// Sets the forest's CA on the non-loopback probe targets that serve HTTPS, because their traffic could be intercepted.
@@ -445,7 +445,7 @@ impl<'a, P: Provider> ForestWithNodeAddresses<'a, P> {
     ///
     /// # Errors
     /// Returns a [`CliError`] if the node has no machine, or the provider could not list the machines.
-    pub(crate) fn host(&self, node: &NodeId) -> Result<TrustedMachineAddress, CliError> {
+    pub(crate) fn host(&self, node: &NodeId) -> Result<ProviderReportedAddress, CliError> {
         let hosts = self.nodes.hosts.as_ref().map_err(Clone::clone)?;
         hosts.get(node).ok_or_else(|| {
             let message = format!(

@@ -1,6 +1,8 @@
 //! Decides from a health report whether a node is ready, and explains why if it is not. This module does no I/O.
 
-use forest_core::health::{HealthCheck, HealthCheckName, HealthReport, HealthStatus, PeerConnectivityReport};
+use forest_core::health::{
+    HealthCheckName, HealthReport, HealthStatus, PeerConnectivityReport, ReportedHealthCheckResult,
+};
 use forest_core::id::NodeId;
 use forest_core::reason::Reason;
 
@@ -125,7 +127,7 @@ pub fn describe_root_cause(report: &HealthReport) -> String {
 }
 
 /// Returns the health check that belongs to the agent's current reconcile step, if that check reports a problem.
-fn failing_check_of_step(report: &HealthReport) -> Option<(HealthCheckName, &HealthCheck)> {
+fn failing_check_of_step(report: &HealthReport) -> Option<(HealthCheckName, &ReportedHealthCheckResult)> {
     let name = match report.step.as_str() {
         "share" => HealthCheckName::ShareMounted,
         "registry" | "secrets" => HealthCheckName::RegistryEntry,
@@ -147,7 +149,7 @@ pub fn describe_worst_check(report: &HealthReport) -> String {
     )
 }
 
-fn describe_check(check_name: HealthCheckName, check: &HealthCheck) -> String {
+fn describe_check(check_name: HealthCheckName, check: &ReportedHealthCheckResult) -> String {
     let reason = check.reason.as_ref().map_or_else(String::new, |reason| format!(" ({reason})"));
     let output = if check.output.is_empty() { "unhealthy" } else { &check.output };
     sanitize::line(&format!("{check_name}: {output}{reason}"))

@@ -25,7 +25,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
-use super::artifacts::{ShareArtifactFile, is_safe_file_name};
+use super::artifacts::{ShareArtifactRef, is_safe_file_name};
 use super::launch_options::StoredEngineLaunchOptions;
 use super::loopback::LoopbackNetwork;
 use crate::args::{MonitoringPortAccess, nth_node_id};
@@ -54,7 +54,7 @@ pub trait ForestBinariesSpec: Clone + PartialEq + Serialize + DeserializeOwned {
     }
 
     /// Returns the binaries that are stored on the share.
-    fn artifacts(&self) -> Vec<ShareArtifactFile> {
+    fn artifacts(&self) -> Vec<ShareArtifactRef> {
         Vec::new()
     }
 
@@ -88,7 +88,7 @@ pub struct ForestRegistryRecord<P> {
     pub upgrading: Option<NodeId>,
     /// Binaries from before an upgrade that some nodes may still run.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub previous: Vec<ShareArtifactFile>,
+    pub previous: Vec<ShareArtifactRef>,
     /// The access policy for the engines' monitoring port.
     #[serde(default, skip_serializing_if = "is_default_monitoring")]
     pub monitoring: MonitoringPortAccess,
@@ -212,18 +212,18 @@ impl<P: ForestBinariesSpec> ForestRegistryRecord<P> {
         if record.network.is_none() && !is_safe_file_name(&record.provisioning_id) {
             return None;
         }
-        record.previous.retain(ShareArtifactFile::is_valid);
+        record.previous.retain(ShareArtifactRef::is_valid);
         record.launch_options.files.retain(|engine_file| engine_file.artifact.is_valid());
         record.binaries = record.binaries.sanitize();
         Some(record)
     }
 
     /// Returns the forest's binaries and engine files on the share, without duplicates.
-    pub fn artifacts(&self) -> Vec<ShareArtifactFile> {
+    pub fn artifacts(&self) -> Vec<ShareArtifactRef> {
         if self.network.is_some() {
             return Vec::new();
         }
-        let mut files: Vec<ShareArtifactFile> = self.previous.clone();
+        let mut files: Vec<ShareArtifactRef> = self.previous.clone();
         files.extend(self.binaries.artifacts());
         files.extend(self.launch_options.files.iter().map(|engine_file| engine_file.artifact.clone()));
         files.sort_by(|one, other| one.file.cmp(&other.file));

@@ -42,13 +42,13 @@ pub struct StatusReport {
     pub provider: String,
     /// The client URLs of the engines that are reachable from this machine.
     pub client_urls: Vec<String>,
-    pub nodes: Vec<NodeStatus>,
+    pub nodes: Vec<StatusCommandNodeEntry>,
     /// Leftover servers, directories or registry entries that belong to no node.
     pub orphans: Vec<OrphanedResource>,
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize)]
-pub struct NodeStatus {
+pub struct StatusCommandNodeEntry {
     pub node_id: String,
     pub ip: String,
     /// Whether the node's agent responds.
@@ -83,7 +83,7 @@ pub struct GrowCommandReport {
     pub cpu_high: bool,
     /// The CPU load, in percent, above which `grow` considers the load high.
     pub threshold: f64,
-    pub nodes: Vec<NodeLoad>,
+    pub nodes: Vec<GrowCommandNodeEntry>,
     pub added: Vec<String>,
     /// Sentences that explain the decision to add a node or not, and any health problems.
     pub reasons: Vec<String>,
@@ -97,7 +97,7 @@ pub struct GrowCommandReport {
 
 /// One node in the output of `grow`.
 #[derive(Debug, Clone, PartialEq, Serialize)]
-pub struct NodeLoad {
+pub struct GrowCommandNodeEntry {
     pub node_id: String,
     pub ip: String,
     /// Whether the node's agent responds.
@@ -123,7 +123,7 @@ pub fn unreachable_node_remedy(forest: &str, node: &str) -> String {
 
 /// The output of commands that act on nodes, such as `plant`, `shrink` and `teardown`.
 #[derive(Debug, Clone, PartialEq, Serialize)]
-pub struct NodeCommandReport {
+pub struct MultiNodeCommandReport {
     pub forest_id: String,
     pub action: &'static str,
     /// The nodes that the command acted on.
@@ -149,7 +149,7 @@ pub struct PerNodeCommandResult {
     pub status: String,
 }
 
-impl NodeCommandReport {
+impl MultiNodeCommandReport {
     /// Creates a command's report from the nodes' results and the overall error.
     pub fn new(
         forest: &ForestId,
@@ -201,7 +201,7 @@ pub fn status_report(
     probes: &[NodeProbeResult],
     orphans: Vec<OrphanedResource>,
 ) -> StatusReport {
-    let node = |probe: &NodeProbeResult| NodeStatus {
+    let node = |probe: &NodeProbeResult| StatusCommandNodeEntry {
         node_id: probe.target.node.to_string(),
         ip: probe.target.ip.to_string(),
         reachable: probe.health.is_ok(),
@@ -258,7 +258,7 @@ impl GrowCommandReport {
     /// Adds the nodes without a known address to the `grow` report as unreachable.
     pub fn with_absent(mut self, absent: Vec<NodeWithoutAddress>) -> Self {
         self.total_nodes += absent.len();
-        self.nodes.extend(absent.into_iter().map(|node| NodeLoad {
+        self.nodes.extend(absent.into_iter().map(|node| GrowCommandNodeEntry {
             node_id: node.node_id,
             ip: String::new(),
             reachable: false,
@@ -316,7 +316,7 @@ pub struct NodeWithoutAddress {
 impl StatusReport {
     /// Adds the nodes without a known address to the `status` report as unreachable, and recomputes the overall status.
     pub fn with_absent(mut self, absent: Vec<NodeWithoutAddress>) -> Self {
-        self.nodes.extend(absent.into_iter().map(|node| NodeStatus {
+        self.nodes.extend(absent.into_iter().map(|node| StatusCommandNodeEntry {
             node_id: node.node_id,
             ip: String::new(),
             reachable: false,
@@ -324,7 +324,7 @@ impl StatusReport {
             error: Some(node.error),
         }));
         self.nodes.sort_by_key(|node| node_number(&node.node_id).unwrap_or(u64::MAX));
-        let status = |node: &NodeStatus| {
+        let status = |node: &StatusCommandNodeEntry| {
             let status = node.health.as_ref().and_then(|health| health.get("status"));
             status.and_then(|status| serde_json::from_value(status.clone()).ok())
         };
@@ -333,12 +333,12 @@ impl StatusReport {
     }
 }
 
-fn node_load(probe: &NodeProbeResult) -> NodeLoad {
+fn node_load(probe: &NodeProbeResult) -> GrowCommandNodeEntry {
     let load = probe.load();
     let health = probe.health.as_ref().ok();
     // A failed `/varz` request is not an error if the agent reported the load instead.
     let varz_error = probe.varz.as_ref().err().filter(|_| load.cpu_percent.is_none());
-    NodeLoad {
+    GrowCommandNodeEntry {
         node_id: probe.target.node.to_string(),
         ip: probe.target.ip.to_string(),
         reachable: health.is_some(),
@@ -374,7 +374,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::forest::probe::{HealthResponse, NodeProbeAddress, VarzResponse};
+    use crate::forest::probe::{FetchedAgentHealthReport, NodeProbeAddress, VarzResponse};
 
     fn fake_probe(n: u8, cpu: Option<f64>) -> NodeProbeResult {
         NodeProbeResult {
@@ -430,7 +430,8 @@ mod tests {
             "checks": checks,
         });
         let report = serde_json::from_value(body.clone()).unwrap();
-        let closed = NodeProbeResult { health: Ok(HealthResponse { report, body }), ..fake_probe(1, None) };
+        let closed =
+            NodeProbeResult { health: Ok(FetchedAgentHealthReport { report, body }), ..fake_probe(1, None) };
         let report = grow_report("grove", &[closed, fake_probe(2, Some(81.0))], 80.0);
         assert_eq!((report.avg_cpu_percent, report.avg_mem_mb, report.total_connections), (86.0, 11.0, 7));
         let node = &report.nodes[0];

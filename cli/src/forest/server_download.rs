@@ -12,7 +12,7 @@ use crate::elf;
 use crate::environment::EnvironmentVariables;
 use crate::error::{CliError, format_error_chain};
 use crate::forest::upgrade_check;
-use crate::nats_release::{self, BASE_URL_VARIABLE, NatsRelease, NatsReleaseDownloadError};
+use crate::nats_release::{self, BASE_URL_VARIABLE, NatsReleaseDownloadError, NatsServerReleaseArchive};
 use crate::ui::Ui;
 
 /// Maximum wait for a connection, and for each read, while downloading nats-server.
@@ -62,7 +62,7 @@ impl NatsServerDownloader<'_> {
                 Err(error) => self.ui.print_info(&format!("note: ignoring the cached download: {error}")),
             }
         }
-        let release = NatsRelease::new(self.env.get(BASE_URL_VARIABLE), version, architecture)
+        let release = NatsServerReleaseArchive::new(self.env.get(BASE_URL_VARIABLE), version, architecture)
             .map_err(|err| download_failure(&err, &not_found))?;
         let url = release.url();
         if self.dry_run {

@@ -12,7 +12,7 @@ use forest_core::registry::remove_node;
 use jiff::Timestamp;
 
 use super::agent_exec;
-use super::hosts::TrustedMachineAddress;
+use super::hosts::ProviderReportedAddress;
 use super::provider::{ForestWithNodeAddresses, Provider};
 use super::record::{self, removed_nodes};
 use super::teardown::NodeOutcome;
@@ -72,7 +72,7 @@ impl<P: Provider> ForestWithNodeAddresses<'_, P> {
                 .as_ref()
                 .ok()
                 .and_then(|hosts| hosts.get(node))
-                .map(TrustedMachineAddress::ip);
+                .map(ProviderReportedAddress::ip);
             let ip = ip.or(self.record.address(node).map(Into::into)).map(|ip| ip.to_string());
             let failed = result.is_err();
             outcome.outcomes.push((node.clone(), ip.unwrap_or_default(), result));

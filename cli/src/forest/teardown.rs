@@ -7,7 +7,7 @@ use forest_core::reason::Reason;
 use forest_core::registry::{Registry, remove_forest};
 use jiff::Timestamp;
 
-use super::provider::RegistryAccess;
+use super::provider::RegistryAndSecretsStore;
 use super::record::{self, ForestBinariesSpec, ForestRegistryRecord};
 use crate::error::CliError;
 
@@ -21,7 +21,7 @@ pub type NodeOutcome = (NodeId, String, Result<(), CliError>);
 /// Returns a [`CliError`] if the forest does not exist or a step fails. The record is kept, so the command can be run
 /// again.
 pub async fn teardown<P: ForestBinariesSpec>(
-    access: &impl RegistryAccess,
+    access: &impl RegistryAndSecretsStore,
     forest: &ForestId,
     destroy_all: impl AsyncFnOnce(&Registry, &ForestRegistryRecord<P>) -> Result<Vec<NodeOutcome>, CliError>,
 ) -> Result<Vec<NodeOutcome>, CliError> {

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use forest_core::binary::DownloadSource;
+use forest_core::binary::BinaryDownloadUrlAndDigest;
 use forest_core::id::NodeId;
 use forest_core::reason::Reason;
 use jiff::Timestamp;
@@ -50,7 +50,7 @@ impl<P: Provider> ForestWithNodeAddresses<'_, P> {
                     .await
             }
         };
-        let upgrade_order = NodeUpgradeOrder { interrupted_at, down_nodes };
+        let upgrade_order = NodeUpgradeOrderInputs { interrupted_at, down_nodes };
         let previous = self.record.artifacts();
         let order = upgrade_order.sort(&targets, |target| &target.node);
         let nodes_to_check = upgrade_order.nodes_to_check(order.iter().map(|target| &target.node));
@@ -99,7 +99,7 @@ impl<P: Provider> ForestWithNodeAddresses<'_, P> {
     pub(crate) async fn check_upgrade(
         &self,
         node: &NodeId,
-        binaries: &[(&str, DownloadSource)],
+        binaries: &[(&str, BinaryDownloadUrlAndDigest)],
         restart: UpgradeRestartOptions,
         progress: &mut ProgressReporter,
     ) -> Result<(), CliError> {
@@ -115,7 +115,7 @@ impl<P: Provider> ForestWithNodeAddresses<'_, P> {
     pub(crate) async fn run_agent_upgrade(
         &self,
         node: &NodeId,
-        binaries: &[(&str, DownloadSource)],
+        binaries: &[(&str, BinaryDownloadUrlAndDigest)],
         restart: UpgradeRestartOptions,
         progress: &mut ProgressReporter,
     ) -> Result<(), CliError> {
@@ -141,7 +141,10 @@ impl<P: Provider> ForestWithNodeAddresses<'_, P> {
 }
 
 /// Returns the arguments of `forest-agent` that upgrade a node to `binaries`.
-fn upgrade_arguments(binaries: &[(&str, DownloadSource)], restart: UpgradeRestartOptions) -> Vec<String> {
+fn upgrade_arguments(
+    binaries: &[(&str, BinaryDownloadUrlAndDigest)],
+    restart: UpgradeRestartOptions,
+) -> Vec<String> {
     let mut args = vec!["upgrade".to_owned()];
     for (name, download) in binaries {
         args.extend([format!("--{name}"), download.url.to_string()]);
@@ -154,14 +157,14 @@ fn upgrade_arguments(binaries: &[(&str, DownloadSource)], restart: UpgradeRestar
 
 /// The state that determines the order of nodes when an upgrade is resumed.
 #[derive(Debug, Default)]
-struct NodeUpgradeOrder {
+struct NodeUpgradeOrderInputs {
     /// The node at which the previous upgrade run stopped.
     interrupted_at: Option<NodeId>,
     /// Nodes whose servers are down, with the reasons.
     down_nodes: Vec<(NodeId, String)>,
 }
 
-impl NodeUpgradeOrder {
+impl NodeUpgradeOrderInputs {
     fn is_down(&self, node: &NodeId) -> bool {
         self.down_nodes.iter().any(|(id, _)| id == node)
     }
@@ -197,7 +200,7 @@ mod tests {
     fn rolling_upgrade_starts_with_down_nodes_then_the_node_whose_upgrade_was_interrupted() {
         let ids: Vec<NodeId> = ["n-1", "n-2", "n-3", "n-4"].map(|id| id.parse().unwrap()).into();
         let order = |interrupted_at: Option<usize>, down_nodes: &[usize]| {
-            let upgrade_order = NodeUpgradeOrder {
+            let upgrade_order = NodeUpgradeOrderInputs {
                 interrupted_at: interrupted_at.map(|index| ids[index].clone()),
                 down_nodes: down_nodes
                     .iter()
@@ -215,10 +218,10 @@ mod tests {
     #[test]
     fn rolling_upgrade_health_check_skips_all_down_nodes_except_the_first() {
         let ids: [NodeId; 3] = ["n-1", "n-2", "n-3"].map(|id| id.parse().unwrap());
-        assert_eq!(NodeUpgradeOrder::default().nodes_to_check(ids.iter()), [&ids[0], &ids[1], &ids[2]]);
+        assert_eq!(NodeUpgradeOrderInputs::default().nodes_to_check(ids.iter()), [&ids[0], &ids[1], &ids[2]]);
         let down_nodes = ids[..2].iter().map(|id| (id.clone(), "down".to_owned())).collect();
         assert_eq!(
-            NodeUpgradeOrder { interrupted_at: None, down_nodes }.nodes_to_check(ids.iter()),
+            NodeUpgradeOrderInputs { interrupted_at: None, down_nodes }.nodes_to_check(ids.iter()),
             [&ids[0], &ids[2]]
         );
     }

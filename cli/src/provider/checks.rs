@@ -11,7 +11,7 @@ use crate::config::locate_config;
 use crate::environment::EnvironmentVariables;
 use crate::error::CliError;
 use crate::ui::table::render_table;
-use crate::ui::{CommandOutput, pluralize};
+use crate::ui::{CliCommandResult, pluralize};
 
 /// The area that `morpheus check` examines.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -28,7 +28,7 @@ pub enum SetupCheckArea {
 
 /// Result of one check of the operator's setup by `morpheus check`.
 #[derive(Debug, Serialize)]
-struct SetupCheckResult {
+struct OperatorSetupCheckResult {
     part: &'static str,
     name: &'static str,
     status: &'static str,
@@ -38,7 +38,7 @@ struct SetupCheckResult {
 
 /// Collector of the results of `morpheus check`.
 pub(super) struct SetupCheckCollector<'a> {
-    results: Vec<SetupCheckResult>,
+    results: Vec<OperatorSetupCheckResult>,
     pub(super) config_path: Option<&'a Path>,
     pub(super) env: &'a EnvironmentVariables,
 }
@@ -56,8 +56,8 @@ impl<'a> SetupCheckCollector<'a> {
         result: Result<String, CliError>,
     ) {
         self.results.push(match result {
-            Ok(detail) => SetupCheckResult { part, name, status: "pass", detail, reason: None },
-            Err(err) => SetupCheckResult {
+            Ok(detail) => OperatorSetupCheckResult { part, name, status: "pass", detail, reason: None },
+            Err(err) => OperatorSetupCheckResult {
                 part,
                 name,
                 status: "fail",
@@ -68,7 +68,7 @@ impl<'a> SetupCheckCollector<'a> {
     }
 
     pub(super) fn warn(&mut self, part: &'static str, name: &'static str, detail: String) {
-        self.results.push(SetupCheckResult { part, name, status: "warn", detail, reason: None });
+        self.results.push(OperatorSetupCheckResult { part, name, status: "warn", detail, reason: None });
     }
 
     pub(super) fn find_config_file(&self) -> Result<PathBuf, CliError> {
@@ -91,7 +91,7 @@ impl<'a> SetupCheckCollector<'a> {
         }
     }
 
-    pub(super) fn into_output(self) -> CommandOutput {
+    pub(super) fn into_output(self) -> CliCommandResult {
         let first_failure = self.results.iter().find(|result| result.status == "fail");
         let has_warning = self.results.iter().any(|result| result.status == "warn");
         let status = if first_failure.is_some() {
@@ -118,6 +118,6 @@ impl<'a> SetupCheckCollector<'a> {
             ]
         });
         let text = render_table(&["part", "check", "status", ""], rows);
-        CommandOutput::new(json!({"status": status, "checks": self.results}), text).with_error(problem)
+        CliCommandResult::new(json!({"status": status, "checks": self.results}), text).with_error(problem)
     }
 }

@@ -15,14 +15,14 @@ use forest_core::registry::Registry;
 use forest_core::secret::Secret;
 use serde_json::Value;
 
-use crate::config::{self, EngineConfig, locate_config, registry};
+use crate::config::{self, EngineBinarySelectionConfig, locate_config, registry};
 use crate::environment::EnvironmentVariables;
 use crate::error::CliError;
 use crate::forest::provider::Provider;
 use crate::forest::record::ForestRegistryRecord;
 use crate::forest::report::ForestListing;
 use crate::registry_client::RegistryClient;
-use crate::ui::{CommandOutput, Ui};
+use crate::ui::{CliCommandResult, Ui};
 use checks::{SetupCheckArea, SetupCheckCollector};
 use hetzner::accounts::{ShareAccount, StorageBoxSubaccountManager};
 use hetzner::api::storage::StorageBoxClient;
@@ -48,7 +48,7 @@ pub(crate) trait ExistingForestCommand {
         registry: Registry,
         record: ForestRegistryRecord<P::Binaries>,
         cx: &CliCommandContext<'_>,
-    ) -> Result<CommandOutput, CliError>;
+    ) -> Result<CliCommandResult, CliError>;
 
     /// Runs the command on an unmanaged forest, whose nodes registered themselves. By default this is unsupported.
     async fn run_on_unmanaged(
@@ -56,7 +56,7 @@ pub(crate) trait ExistingForestCommand {
         _: &Registry,
         forest: &ForestId,
         _: &CliCommandContext<'_>,
-    ) -> Result<CommandOutput, CliError> {
+    ) -> Result<CliCommandResult, CliError> {
         Err(unmanaged_forest_error(forest))
     }
 }
@@ -115,7 +115,7 @@ pub(crate) async fn check_setup(
     fix: bool,
     config_path: Option<&Path>,
     env: &EnvironmentVariables,
-) -> CommandOutput {
+) -> CliCommandResult {
     let mut checks = SetupCheckCollector::new(config_path, env);
     let is_selected = |area| selected_area.is_none_or(|selected_area| selected_area == area);
     let config =
@@ -174,7 +174,7 @@ pub(crate) async fn run_on_forest(
     name: &str,
     command: &impl ExistingForestCommand,
     cx: &CliCommandContext<'_>,
-) -> Result<CommandOutput, CliError> {
+) -> Result<CliCommandResult, CliError> {
     let mut known_names = Vec::new();
     let id = name.parse::<ForestId>().ok();
     if let Some(local) = open_local_provider(cx.env)? {
@@ -210,7 +210,7 @@ pub(crate) trait PlantForestCommand {
         provider: &P,
         taken_names: &[String],
         cx: &CliCommandContext<'_>,
-    ) -> Result<CommandOutput, CliError>;
+    ) -> Result<CliCommandResult, CliError>;
 }
 
 /// Runs a command that creates a forest at the provider `provider_kind`. `engine` is the default engine for a local
@@ -220,10 +220,10 @@ pub(crate) trait PlantForestCommand {
 /// Returns the command's error, or a [`CliError`] if the provider is not configured.
 pub(crate) async fn run_with_provider(
     provider_kind: config::MachineProviderKind,
-    engine: EngineConfig,
+    engine: EngineBinarySelectionConfig,
     command: &impl PlantForestCommand,
     cx: &CliCommandContext<'_>,
-) -> Result<CommandOutput, CliError> {
+) -> Result<CliCommandResult, CliError> {
     match provider_kind {
         config::MachineProviderKind::Local => {
             command.run(&LocalForestProvider::open(cx.env)?.with_engine(engine), &[], cx).await

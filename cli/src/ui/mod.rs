@@ -30,7 +30,7 @@ const CLEAR_SCREEN: &str = "\u{1b}[H\u{1b}[2J";
 
 /// The output of a command.
 #[derive(Debug, Clone)]
-pub struct CommandOutput {
+pub struct CliCommandResult {
     /// The command's result for `--json`. Null means that the output has already been streamed.
     pub json: Value,
     /// The command's result as text, which may be empty.
@@ -42,7 +42,7 @@ pub struct CommandOutput {
     pub always_json: bool,
 }
 
-impl CommandOutput {
+impl CliCommandResult {
     /// Creates the output of a command that succeeded.
     pub fn new(json: impl Into<Value>, text: impl Into<String>) -> Self {
         Self { json: json.into(), text: text.into(), error: None, always_json: false }
@@ -283,7 +283,7 @@ impl Ui {
 
     /// Prints a command's result in place of the previous one, or below it if stdout is not a terminal. Returns `false`
     /// if the reader has closed the pipe.
-    pub fn redraw_result(&self, output: &CommandOutput) -> Result<bool, CliError> {
+    pub fn redraw_result(&self, output: &CliCommandResult) -> Result<bool, CliError> {
         if self.is_machine_readable() {
             return print_stdout(&self.serialize_stream_item(&output.json));
         }
@@ -295,7 +295,7 @@ impl Ui {
     }
 
     /// Prints a command's result and returns the exit code. A write error is a failure, even if the command succeeded.
-    pub fn print_result(&self, output: &CommandOutput) -> ExitCode {
+    pub fn print_result(&self, output: &CliCommandResult) -> ExitCode {
         let write_result = if output.json.is_null() {
             // The output has already been streamed.
             Ok(true)

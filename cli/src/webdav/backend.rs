@@ -39,10 +39,10 @@ use url::Url;
 
 use super::conformance;
 use super::etag::HttpCacheValidators;
-use super::http::{HttpError, HttpRequest, HttpResponse, HttpTransport};
+use super::http::{HttpRequest, HttpResponse, HttpTransport, HttpTransportError};
 use super::location::WebDavRegistryUrl;
 use super::propfind::{self, WebDavListingError};
-use super::status::{HttpStatusError, error_kind, is_success};
+use super::status::{WebDavStatusError, error_kind, is_success};
 
 /// Name prefix of WebDAV directories that were moved away for deletion. Later holders of the registry lease clean up
 /// any leftovers.
@@ -117,7 +117,7 @@ impl WebDavBackend {
                 let kind = err.kind(self.has_responded.load(Ordering::Relaxed));
                 let source = match err {
                     // The size message is complete without further context.
-                    HttpError::ResponseTooLarge(..) => err.to_string().into(),
+                    HttpTransportError::ResponseTooLarge(..) => err.to_string().into(),
                     err => err.into(),
                 };
                 Err(RegistryBackendError { op, path, kind, source })
@@ -158,7 +158,7 @@ impl WebDavBackend {
         if is_success(response.status) {
             return Ok(response);
         }
-        let source = HttpStatusError::new(method, &response).into();
+        let source = WebDavStatusError::new(method, &response).into();
         Err(RegistryBackendError { op, path, kind: error_kind(op, response.status), source })
     }
 
@@ -226,7 +226,8 @@ impl WebDavBackend {
             // The parent directory is missing too.
             Err(err) if err.kind == RegistryBackendErrorKind::NotFound => Ok(()),
             Err(err)
-                if err.kind == RegistryBackendErrorKind::Ambiguous && !err.source.is::<HttpStatusError>() =>
+                if err.kind == RegistryBackendErrorKind::Ambiguous
+                    && !err.source.is::<WebDavStatusError>() =>
             {
                 Err(err)
             }
@@ -271,7 +272,7 @@ impl WebDavBackend {
         if response.status == 207 {
             return Ok(response.body);
         }
-        let source = HttpStatusError::new("PROPFIND", &response).into();
+        let source = WebDavStatusError::new("PROPFIND", &response).into();
         Err(RegistryBackendError { op, path: url.to_string(), kind: error_kind(op, response.status), source })
     }
 

@@ -10,7 +10,7 @@ use forest_core::registry::{
 };
 
 use super::backend::{TRASH_PREFIX, WebDavBackend};
-use super::status::HttpStatusError;
+use super::status::WebDavStatusError;
 
 /// Number of consecutive WebDAV conformance checks with a rejected request after which the failure is considered
 /// permanent. With the delays between attempts, this takes several seconds.
@@ -44,7 +44,8 @@ pub(super) fn check_once(backend: &WebDavBackend) -> Result<(), RegistryBackendE
 /// Classifies a failed WebDAV conformance check. A reachable server that keeps rejecting a test request for seconds is
 /// declared unsuitable.
 fn classify_failure(backend: &WebDavBackend, err: RegistryBackendError) -> RegistryBackendError {
-    let is_rejection = err.kind == RegistryBackendErrorKind::Ambiguous && err.source.is::<HttpStatusError>();
+    let is_rejection =
+        err.kind == RegistryBackendErrorKind::Ambiguous && err.source.is::<WebDavStatusError>();
     if !is_rejection || backend.list("").is_err() {
         backend.conformance_failures.store(0, Ordering::Relaxed);
         return err;

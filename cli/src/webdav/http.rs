@@ -57,19 +57,19 @@ pub trait HttpTransport: Send + Sync {
     /// Sends `request` once and returns the response, whatever its status.
     ///
     /// # Errors
-    /// Returns an [`HttpError`] if no complete response arrives.
-    fn send(&self, request: HttpRequest) -> Result<HttpResponse, HttpError>;
+    /// Returns an [`HttpTransportError`] if no complete response arrives.
+    fn send(&self, request: HttpRequest) -> Result<HttpResponse, HttpTransportError>;
 }
 
 impl<H: HttpTransport + ?Sized> HttpTransport for Arc<H> {
-    fn send(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
+    fn send(&self, request: HttpRequest) -> Result<HttpResponse, HttpTransportError> {
         (**self).send(request)
     }
 }
 
 /// A request that got no usable response. The messages omit the URL, which the caller adds.
 #[derive(Debug, thiserror::Error)]
-pub enum HttpError {
+pub enum HttpTransportError {
     /// The host name did not resolve.
     #[error("failed to resolve the host name; check its spelling and this machine's DNS settings")]
     DnsFailed,
@@ -90,7 +90,7 @@ pub enum HttpError {
     ResponseTooLarge(u64, u64),
 }
 
-impl HttpError {
+impl HttpTransportError {
     /// Returns the registry backend's error kind for an HTTP failure. `has_responded` is whether the server has
     /// responded before, in which case a connection failure is treated as transient.
     pub fn kind(&self, has_responded: bool) -> RegistryBackendErrorKind {
@@ -154,14 +154,15 @@ impl WebDavClient {
 }
 
 impl HttpTransport for WebDavClient {
-    fn send(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
+    fn send(&self, request: HttpRequest) -> Result<HttpResponse, HttpTransportError> {
         let HttpRequest { method, url, headers, body } = request;
         let started_at = Instant::now();
         let request_line = format!("{method} {url}");
         let max_bytes = if method == "PROPFIND" { MAX_LISTING_BYTES } else { MAX_DOCUMENT_BYTES };
         let is_empty_put = method == "PUT" && body.is_empty();
-        let method =
-            method.parse().map_err(|_| HttpError::NoResponse(format!("invalid HTTP method {method}")))?;
+        let method = method
+            .parse()
+            .map_err(|_| HttpTransportError::NoResponse(format!("invalid HTTP method {method}")))?;
         let mut request = self
             .client
             .request(method, url)
@@ -175,15 +176,19 @@ impl HttpTransport for WebDavClient {
         }
         let response_future = send_and_read(request.body(body), max_bytes);
         let response = self.runtime.block_on(response_future);
-        let response = response
-            .unwrap_or_else(|| Err(HttpError::NoResponse("the HTTP client thread has exited".to_owned())));
+        let response = response.unwrap_or_else(|| {
+            Err(HttpTransportError::NoResponse("the HTTP client thread has exited".to_owned()))
+        });
         let status = response.as_ref().map_or(0, |response| response.status);
         tracing::debug!("{request_line}: {status} in {} ms", started_at.elapsed().as_millis());
         response
     }
 }
 
-async fn send_and_read(request: reqwest::RequestBuilder, max_bytes: u64) -> Result<HttpResponse, HttpError> {
+async fn send_and_read(
+    request: reqwest::RequestBuilder,
+    max_bytes: u64,
+) -> Result<HttpResponse, HttpTransportError> {
     let mut response = request.send().await.map_err(|err| classify_error(&err))?;
     let header = |headers: &HeaderMap, name| {
         headers.get(name).and_then(|value| value.to_str().ok()).map(str::to_owned)
@@ -198,19 +203,19 @@ async fn send_and_read(request: reqwest::RequestBuilder, max_bytes: u64) -> Resu
         body: Vec::new(),
     };
     if content_length > max_bytes {
-        return Err(HttpError::ResponseTooLarge(content_length, max_bytes));
+        return Err(HttpTransportError::ResponseTooLarge(content_length, max_bytes));
     }
     while let Some(chunk) = response.chunk().await.map_err(|err| classify_error(&err))? {
         result.body.extend_from_slice(&chunk);
         if result.body.len() as u64 > max_bytes {
-            return Err(HttpError::ResponseTooLarge(result.body.len() as u64, max_bytes));
+            return Err(HttpTransportError::ResponseTooLarge(result.body.len() as u64, max_bytes));
         }
     }
     Ok(result)
 }
 
 /// Classifies an HTTP client error by its root cause. The rest of the error chain adds little besides the URL.
-fn classify_error(err: &reqwest::Error) -> HttpError {
+fn classify_error(err: &reqwest::Error) -> HttpTransportError {
     let mut causes = Vec::new();
     let mut tls = None;
     let mut next: Option<&(dyn Error + 'static)> = err.source();
@@ -221,16 +226,18 @@ fn classify_error(err: &reqwest::Error) -> HttpError {
     }
     let root_cause = causes.last().cloned().unwrap_or_else(|| "unknown cause".to_owned());
     match tls {
-        Some(cause) => HttpError::Tls(cause),
-        None if causes.iter().any(|inner_error| inner_error.contains("dns error")) => HttpError::DnsFailed,
+        Some(cause) => HttpTransportError::Tls(cause),
+        None if causes.iter().any(|inner_error| inner_error.contains("dns error")) => {
+            HttpTransportError::DnsFailed
+        }
         None if err.is_connect() && err.is_timeout() => {
-            HttpError::ConnectFailed(format!("timed out after {} s", CONNECT_TIMEOUT.as_secs()))
+            HttpTransportError::ConnectFailed(format!("timed out after {} s", CONNECT_TIMEOUT.as_secs()))
         }
-        None if err.is_connect() => HttpError::ConnectFailed(root_cause),
+        None if err.is_connect() => HttpTransportError::ConnectFailed(root_cause),
         None if err.is_timeout() => {
-            HttpError::NoResponse(format!("timed out after {} s", REQUEST_TIMEOUT.as_secs()))
+            HttpTransportError::NoResponse(format!("timed out after {} s", REQUEST_TIMEOUT.as_secs()))
         }
-        None => HttpError::NoResponse(root_cause),
+        None => HttpTransportError::NoResponse(root_cause),
     }
 }
 

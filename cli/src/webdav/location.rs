@@ -19,7 +19,7 @@ pub struct WebDavRegistryUrl {
 pub struct InvalidRegistryUrlError {
     /// Description of what is wrong with the registry URL. It omits the URL, which may contain a password.
     pub problem: &'static str,
-    /// Suggested correction of an invalid registry URL.
+    /// Fixed advice on how to write a valid registry URL.
     pub remedy: &'static str,
 }
 

@@ -23,6 +23,8 @@ pub mod status;
 pub mod upload;
 
 pub use backend::WebDavBackend;
-pub use http::{HttpError, HttpRequest, HttpResponse, HttpTransport, WebDavClient, WebDavCredentials};
+pub use http::{
+    HttpRequest, HttpResponse, HttpTransport, HttpTransportError, WebDavClient, WebDavCredentials,
+};
 pub use location::WebDavRegistryUrl;
 pub use upload::WebDavArtifactStore;

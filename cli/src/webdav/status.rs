@@ -7,13 +7,13 @@ use super::http::HttpResponse;
 /// Error for an unsuccessful WebDAV response. Its message includes a remedy.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("the server returned HTTP {status}{}", status_explanation(*.status, .method, .location.as_deref()))]
-pub struct HttpStatusError {
+pub struct WebDavStatusError {
     status: u16,
     method: &'static str,
     location: Option<String>,
 }
 
-impl HttpStatusError {
+impl WebDavStatusError {
     pub fn new(method: &'static str, response: &HttpResponse) -> Self {
         Self { status: response.status, method, location: response.location.clone() }
     }
@@ -107,7 +107,7 @@ mod tests {
     fn webdav_http_error_suggests_a_remedy_and_hides_the_query_string_of_a_redirect_url() {
         let error_message = |status, location: Option<&str>| {
             let location = location.map(str::to_owned);
-            HttpStatusError::new("PUT", &HttpResponse { status, location, ..HttpResponse::default() })
+            WebDavStatusError::new("PUT", &HttpResponse { status, location, ..HttpResponse::default() })
                 .to_string()
         };
         assert!(error_message(401, None).ends_with("check registry.username and registry.password"));

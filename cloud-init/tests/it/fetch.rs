@@ -16,7 +16,7 @@ use super::{DIGEST, example_inputs, render};
 const FAKE_BINARY: &str = "hello\n";
 
 #[derive(Deserialize)]
-struct CloudConfig {
+struct CloudInitConfigDocument {
     write_files: Vec<CloudInitWriteFile>,
     runcmd: Vec<Vec<String>>,
 }
@@ -52,7 +52,7 @@ fn serve_once(status: &'static str) -> (String, thread::JoinHandle<Option<String
 /// Runs the script that cloud-init would generate, with all paths moved below `dir` and the agent downloaded from
 /// `url`. The VM tests cover TLS.
 fn run_script(dir: &Path, user_data: &str, url: &str) -> Output {
-    let config: CloudConfig = serde_saphyr::from_str(user_data).unwrap();
+    let config: CloudInitConfigDocument = serde_saphyr::from_str(user_data).unwrap();
     let relocate = |text: &str| {
         let prefix_path = |from: &str, text: String| text.replace(from, &format!("{}{from}", dir.display()));
         prefix_path("/run/forest-plant", prefix_path("/usr/local/bin", text.to_owned()))

@@ -9,7 +9,7 @@ use super::{example_inputs, render};
 /// The user data as cloud-init parses it.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct CloudConfig {
+struct CloudInitConfigDocument {
     write_files: Vec<CloudInitWriteFile>,
     runcmd: Vec<Vec<String>>,
 }
@@ -22,7 +22,7 @@ struct CloudInitWriteFile {
     content: String,
 }
 
-impl CloudConfig {
+impl CloudInitConfigDocument {
     fn parse(text: &str) -> Self {
         serde_saphyr::from_str(text).unwrap_or_else(|err| panic!("{err}:\n{text}"))
     }
@@ -109,11 +109,11 @@ proptest! {
         inputs.share.source = format!("//box.example/backup/x{subdir}");
         // Another test covers rejected values.
         prop_assume!(inputs.render().is_ok());
-        let config = CloudConfig::parse(&render(&inputs));
+        let config = CloudInitConfigDocument::parse(&render(&inputs));
         prop_assert_eq!(config.file("/etc/morpheus/storagebox.password"), &password);
         let agent: AgentYaml = serde_saphyr::from_str(config.file("/etc/morpheus/agent.yaml")).unwrap();
         prop_assert_eq!(agent.share.source, inputs.share.source);
         prop_assert_eq!(agent.share.username, username);
-        prop_assert_eq!(config.runcmd, CloudConfig::parse(&render(&example_inputs())).runcmd);
+        prop_assert_eq!(config.runcmd, CloudInitConfigDocument::parse(&render(&example_inputs())).runcmd);
     }
 }

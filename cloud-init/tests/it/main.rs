@@ -8,8 +8,10 @@ mod hostile;
 #[cfg(test)]
 mod shape;
 
-use forest_cloud_init::{AgentDownloadSource, CloudInitInputs, EngineInstallSource, ShareLogin};
-use forest_core::binary::{DownloadSource, EngineKind};
+use forest_cloud_init::{
+    AgentDownloadSource, CloudInitInputs, EngineInstallSource, ShareSourceAndCredentials,
+};
+use forest_core::binary::{BinaryDownloadUrlAndDigest, EngineKind};
 use forest_core::secret::Secret;
 
 const DIGEST: &str = "5891b5b522d5df086d0ff0b110fbd9d21bb4fc7163af34d08286a2e846f6be03";
@@ -19,7 +21,7 @@ fn example_inputs() -> CloudInitInputs {
     CloudInitInputs {
         forest: "grove".parse().expect("a valid id"),
         node: "grove-node-1".parse().expect("a valid id"),
-        share: ShareLogin {
+        share: ShareSourceAndCredentials {
             source: "//u12345.your-storagebox.de/backup/morpheus".into(),
             username: "u12345".into(),
             password: Secret::from("correct horse"),
@@ -38,8 +40,8 @@ fn example_inputs() -> CloudInitInputs {
     }
 }
 
-fn download(url: &str) -> DownloadSource {
-    DownloadSource { url: url.parse().expect("a URL"), sha256: DIGEST.parse().expect("a digest") }
+fn download(url: &str) -> BinaryDownloadUrlAndDigest {
+    BinaryDownloadUrlAndDigest { url: url.parse().expect("a URL"), sha256: DIGEST.parse().expect("a digest") }
 }
 
 fn render(inputs: &CloudInitInputs) -> String {

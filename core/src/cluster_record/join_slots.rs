@@ -9,7 +9,7 @@ use serde_json::{Map, Value, json};
 
 use super::{ClusterRecordDocument, bootstrap_pair, parse_url_safe};
 use crate::id::NodeId;
-use crate::registry::CorruptDocument;
+use crate::registry::CorruptDocumentError;
 
 /// The cluster record's key for the permits to join the meta group: a list of `{"node", "expected_voters"}`, oldest
 /// first.
@@ -36,11 +36,11 @@ pub fn may_join(expected_voters: Option<usize>, others: &[ClusterJoinSlot]) -> b
     others.is_empty() || others.iter().map(|slot| slot.expected_voters).chain([expected_voters]).all(is_safe)
 }
 
-pub(super) fn parse_slots(json: &Map<String, Value>) -> Result<Vec<ClusterJoinSlot>, CorruptDocument> {
+pub(super) fn parse_slots(json: &Map<String, Value>) -> Result<Vec<ClusterJoinSlot>, CorruptDocumentError> {
     let slots = match json.get(JOIN_SLOTS_KEY) {
         None | Some(Value::Null) => return Ok(Vec::new()),
         Some(Value::Array(slots)) => slots,
-        Some(_) => return Err(CorruptDocument(format!("{JOIN_SLOTS_KEY} must be a list"))),
+        Some(_) => return Err(CorruptDocumentError(format!("{JOIN_SLOTS_KEY} must be a list"))),
     };
     let read_slot = |slot: &Value| {
         let node = parse_url_safe(slot.get("node"), "join_slots.node")?;

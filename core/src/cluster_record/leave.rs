@@ -10,7 +10,7 @@ use super::{
     parse_witness, witness_to_json,
 };
 use crate::id::NodeId;
-use crate::registry::CorruptDocument;
+use crate::registry::CorruptDocumentError;
 use crate::time::rfc3339;
 
 /// The stage of a leaving node. Stages only advance, but a leave can be cancelled during [`NodeLeaveStage::Moving`].
@@ -57,14 +57,14 @@ impl LeavingNode {
         json!({"node": node, "since": since, "stage": stage.as_str(), "witness": witness_to_json(witness.as_ref())})
     }
 
-    pub(super) fn from_json(value: &Value) -> Result<Self, CorruptDocument> {
+    pub(super) fn from_json(value: &Value) -> Result<Self, CorruptDocumentError> {
         let stage = value.get("stage").and_then(Value::as_str);
         let stage = NodeLeaveStage::ALL.into_iter().find(|candidate| Some(candidate.as_str()) == stage);
         Ok(Self {
             node: parse_url_safe(value.get("node"), "leaving.node")?,
             since: value.get("since").and_then(Value::as_str).unwrap_or_default().to_owned(),
             stage: stage.ok_or_else(|| {
-                CorruptDocument("leaving.stage must be moving, stopping or stopped".to_owned())
+                CorruptDocumentError("leaving.stage must be moving, stopping or stopped".to_owned())
             })?,
             witness: match value.get("witness") {
                 None | Some(Value::Null) => None,

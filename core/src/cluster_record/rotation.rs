@@ -27,7 +27,7 @@ use serde_json::{Map, Value, json};
 
 use super::{ClusterRecordDocument, Credentials, SharedClusterRecord, parse_ca, parse_credentials};
 use crate::ca::CertificateAuthority;
-use crate::registry::CorruptDocument;
+use crate::registry::CorruptDocumentError;
 use crate::time::rfc3339;
 
 /// The stage of a credential rotation. Stages only advance.
@@ -92,7 +92,7 @@ pub struct CredentialRotation {
 
 /// The currently active credentials.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct ActiveCredentials<'a> {
+pub struct ActiveRouteAndSystemCredentials<'a> {
     /// The credentials with which a server accepts and dials routes.
     pub accept: &'a Credentials,
     /// Additional credentials with which a server dials routes during a credential rotation.
@@ -149,14 +149,16 @@ impl SharedClusterRecord {
 
     /// Returns the currently active credentials.
     #[must_use]
-    pub fn active_credentials(&self) -> ActiveCredentials<'_> {
-        let old = ActiveCredentials { accept: &self.route, also_dial: None, sys: &self.sys };
+    pub fn active_credentials(&self) -> ActiveRouteAndSystemCredentials<'_> {
+        let old = ActiveRouteAndSystemCredentials { accept: &self.route, also_dial: None, sys: &self.sys };
         match &self.rotation {
             None => old,
             Some(CredentialRotation { progress, route, sys, .. }) => match progress.stage {
-                CredentialRotationStage::Offered => ActiveCredentials { also_dial: Some(route), ..old },
+                CredentialRotationStage::Offered => {
+                    ActiveRouteAndSystemCredentials { also_dial: Some(route), ..old }
+                }
                 CredentialRotationStage::Accepted | CredentialRotationStage::Done => {
-                    ActiveCredentials { accept: route, also_dial: Some(&self.route), sys }
+                    ActiveRouteAndSystemCredentials { accept: route, also_dial: Some(&self.route), sys }
                 }
             },
         }
@@ -230,12 +232,12 @@ fn replace_credentials(json: &mut Map<String, Value>, key: &str, credentials: &C
 
 pub(super) fn parse_rotation(
     json: &Map<String, Value>,
-) -> Result<(u64, Option<CredentialRotation>, bool), CorruptDocument> {
+) -> Result<(u64, Option<CredentialRotation>, bool), CorruptDocumentError> {
     let number = |value: Option<&Value>, key_path: &str| match value {
         None | Some(Value::Null) => Ok(0),
         Some(value) => value
             .as_u64()
-            .ok_or_else(|| CorruptDocument(format!("{key_path} must be a non-negative integer"))),
+            .ok_or_else(|| CorruptDocumentError(format!("{key_path} must be a non-negative integer"))),
     };
     let rotations = number(json.get("rotations"), "rotations")?;
     let value = match json.get("rotation") {
@@ -245,7 +247,7 @@ pub(super) fn parse_rotation(
     let stage = value.get("stage").and_then(Value::as_str);
     let stage = CredentialRotationStage::ALL.into_iter().find(|candidate| Some(candidate.as_str()) == stage);
     let stage = stage
-        .ok_or_else(|| CorruptDocument("rotation.stage must be offered, accepted or done".to_owned()))?;
+        .ok_or_else(|| CorruptDocumentError("rotation.stage must be offered, accepted or done".to_owned()))?;
     if stage == CredentialRotationStage::Done {
         return Ok((rotations, None, true));
     }

@@ -21,7 +21,7 @@ const DEFAULT_INBOX: &str = "_INBOX";
 
 /// A user's name: letters, digits, `-` and `_`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct UserName(String);
+pub struct NatsUserName(String);
 
 /// A NATS subject: dot-separated tokens, where `*` matches one token and a final `>` matches the rest.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -43,7 +43,7 @@ pub struct PublicNkey(String);
 #[error("{0}")]
 pub struct InvalidUserField(&'static str);
 
-impl FromStr for UserName {
+impl FromStr for NatsUserName {
     type Err = InvalidUserField;
 
     fn from_str(text: &str) -> Result<Self, InvalidUserField> {
@@ -132,7 +132,7 @@ macro_rules! text {
     )*};
 }
 
-text! { UserName NatsSubject InboxPrefix PublicNkey }
+text! { NatsUserName NatsSubject InboxPrefix PublicNkey }
 
 /// A user's permissions.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -206,7 +206,7 @@ fn parse_list<T: FromStr>(list: &Value) -> Option<Vec<T>> {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ExternalNatsUser {
     /// The user name.
-    pub name: UserName,
+    pub name: NatsUserName,
     /// The public nkey that identifies the user.
     pub key: PublicNkey,
     /// The user's permissions.
@@ -280,7 +280,7 @@ impl ClusterRecordDocument {
     /// Returns whether an external user's entry is stored under `name`, even one that [`Self::clients`] rejects as
     /// invalid.
     #[must_use]
-    pub fn has_user_entry(&self, name: &UserName) -> bool {
+    pub fn has_user_entry(&self, name: &NatsUserName) -> bool {
         self.json.get(CLIENTS_KEY).is_some_and(|clients| clients["users"].get(name.as_str()).is_some())
     }
 

@@ -11,7 +11,7 @@ use crate::size;
 
 /// JetStream usage on one node.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct JetStreamReport {
+pub struct JetStreamUsageReport {
     /// File storage in use, in bytes.
     pub storage_bytes: u64,
     /// File storage limit, in bytes.
@@ -33,7 +33,7 @@ pub struct JetStreamReport {
     pub details: Vec<StreamReport>,
 }
 
-impl JetStreamReport {
+impl JetStreamUsageReport {
     /// Maximum number of streams that are listed individually.
     pub const MAX_LISTED_STREAMS: usize = 50;
 
@@ -134,7 +134,8 @@ mod tests {
             bytes: *bytes,
             ..StreamReport::default()
         });
-        let jetstream = JetStreamReport { details: details.collect(), ..JetStreamReport::default() };
+        let jetstream =
+            JetStreamUsageReport { details: details.collect(), ..JetStreamUsageReport::default() };
         serde_json::from_value(json!({
             "status": "pass", "version": "1", "releaseId": "0.1.0", "serviceId": "n", "forest_id": "grove", "node_id": "n",
             "role": "none", "cpu_history": [], "routes_encrypted": false, "founder": false, "witness": false,

@@ -11,7 +11,7 @@ use std::fmt;
 use jiff::Timestamp;
 
 use super::clock::Clock;
-use super::flock::RegistryQueueGuard;
+use super::flock::RegistryLeaseQueueHeadGuard;
 use super::timeouts::RegistryTimeouts;
 use crate::reason::Reason;
 
@@ -59,7 +59,7 @@ pub trait RegistryBackend: Send + Sync {
         _timeouts: &RegistryTimeouts,
         _label: &str,
         _should_stop: &mut dyn FnMut() -> bool,
-    ) -> Option<RegistryQueueGuard> {
+    ) -> Option<RegistryLeaseQueueHeadGuard> {
         None
     }
 

@@ -35,7 +35,7 @@ impl RegistryEntryAction {
 
 /// The computed result of registering a node in the registry.
 #[derive(Debug, Clone, PartialEq)]
-pub struct NodeRegistrationResult {
+pub struct ComputedNodeRegistration {
     /// The updated registry, or `None` if nothing changes.
     pub registry: Option<Registry>,
     /// The kind of change to the node's registry entry.
@@ -51,12 +51,12 @@ pub(super) fn build_change(
     now: Timestamp,
     action: RegistryEntryAction,
     entry: Value,
-) -> NodeRegistrationResult {
+) -> ComputedNodeRegistration {
     if after == *before {
-        return NodeRegistrationResult { registry: None, action: RegistryEntryAction::None, entry };
+        return ComputedNodeRegistration { registry: None, action: RegistryEntryAction::None, entry };
     }
     after.touch(now);
-    NodeRegistrationResult { registry: Some(after), action, entry }
+    ComputedNodeRegistration { registry: Some(after), action, entry }
 }
 
 /// Returns the registry without the node's entry, or `None` if the node has no entry.

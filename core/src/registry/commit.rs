@@ -5,7 +5,7 @@ use super::backend::{
     ignore_not_found,
 };
 use super::document::SharedDocumentPaths;
-use super::lease::{RegistryLease, RegistryUpdateContext};
+use super::lease::{HeldRegistryWriteLease, RegistryUpdateContext};
 
 /// Replaces a shared document and its last good copy, and reads it back (update steps 4 and 5). Returns `false` if the
 /// lease was lost or another writer replaced the document.
@@ -14,7 +14,7 @@ use super::lease::{RegistryLease, RegistryUpdateContext};
 /// good copy is replaced last. When restoring from the copy (`is_restore`), the document is therefore written first.
 pub(super) fn commit_document(
     cx: &RegistryUpdateContext<'_>,
-    lease: &RegistryLease<'_>,
+    lease: &HeldRegistryWriteLease<'_>,
     files: &SharedDocumentPaths,
     bytes: &[u8],
     base: &FileReplacePrecondition,
@@ -63,7 +63,7 @@ pub(super) fn commit_document(
 /// to replace a file that a client has open.
 fn publish_with_retry(
     cx: &RegistryUpdateContext<'_>,
-    lease: &RegistryLease<'_>,
+    lease: &HeldRegistryWriteLease<'_>,
     publish: &ReplaceFileRequest<'_>,
 ) -> Result<(), RegistryBackendError> {
     let mut backoff = cx.backoff();

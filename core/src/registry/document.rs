@@ -11,9 +11,9 @@ const MAX_JSON_VALUES: usize = 50_000;
 /// may be secret.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
-pub struct CorruptDocument(pub String);
+pub struct CorruptDocumentError(pub String);
 
-impl CorruptDocument {
+impl CorruptDocumentError {
     /// Returns the error for a shared document's file that is empty.
     pub(super) fn empty() -> Self {
         Self("the file is empty".to_owned())
@@ -22,9 +22,9 @@ impl CorruptDocument {
 
 /// Checks that a shared document's content is small enough to parse in little memory. Writers check it too, so that
 /// they never write a document that readers reject.
-pub(crate) fn check_size(bytes: &[u8]) -> Result<(), CorruptDocument> {
+pub(crate) fn check_size(bytes: &[u8]) -> Result<(), CorruptDocumentError> {
     if bytes.len() as u64 > MAX_DOCUMENT_BYTES {
-        return Err(CorruptDocument(format!(
+        return Err(CorruptDocumentError(format!(
             "too large: {} bytes exceed the limit of {MAX_DOCUMENT_BYTES}",
             bytes.len()
         )));
@@ -42,7 +42,7 @@ pub(crate) fn check_size(bytes: &[u8]) -> Result<(), CorruptDocument> {
         }
     }
     if value_count > MAX_JSON_VALUES {
-        return Err(CorruptDocument(format!(
+        return Err(CorruptDocumentError(format!(
             "too large: {value_count} values exceed the limit of {MAX_JSON_VALUES}"
         )));
     }
@@ -54,8 +54,8 @@ pub trait SharedDocument: Clone {
     /// Parses the document from a file's bytes.
     ///
     /// # Errors
-    /// Returns [`CorruptDocument`] if the bytes are not a valid document.
-    fn parse(bytes: &[u8]) -> Result<Self, CorruptDocument>;
+    /// Returns [`CorruptDocumentError`] if the bytes are not a valid document.
+    fn parse(bytes: &[u8]) -> Result<Self, CorruptDocumentError>;
 
     /// Returns the complete file content of the shared document.
     fn render(&self) -> String;
@@ -76,9 +76,9 @@ pub trait SharedDocument: Clone {
     /// can apply it.
     ///
     /// # Errors
-    /// Returns [`CorruptDocument`] if the intent is invalid or not completely written yet.
-    fn with_intent(&self, _intent: &[u8]) -> Result<Option<Self>, CorruptDocument> {
-        Err(CorruptDocument("this kind of shared document does not support queued changes".to_owned()))
+    /// Returns [`CorruptDocumentError`] if the intent is invalid or not completely written yet.
+    fn with_intent(&self, _intent: &[u8]) -> Result<Option<Self>, CorruptDocumentError> {
+        Err(CorruptDocumentError("this kind of shared document does not support queued changes".to_owned()))
     }
 
     /// Returns whether the shared document's content suggests that another program has dropped keys that it does not

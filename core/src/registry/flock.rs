@@ -62,7 +62,7 @@ pub struct RegistryUpdateQueue {
 
 /// Guard for the head of the queue for the registry lease. Dropping it admits the next updater.
 #[derive(Debug)]
-pub struct RegistryQueueGuard {
+pub struct RegistryLeaseQueueHeadGuard {
     // The drop order matters: the share's file must be closed before the next updater on this host opens it.
     _share: LockedFile,
     _local: LockedFile,
@@ -99,7 +99,7 @@ impl RegistryUpdateQueue {
         timeouts: &RegistryTimeouts,
         label: &str,
         should_stop: &mut dyn FnMut() -> bool,
-    ) -> Option<RegistryQueueGuard> {
+    ) -> Option<RegistryLeaseQueueHeadGuard> {
         let start = clock.boottime();
         if start < *self.bypass_until.lock().unwrap_or_else(PoisonError::into_inner) {
             return None;
@@ -125,7 +125,7 @@ impl RegistryUpdateQueue {
         let local = self.lock(open, &wait, timeouts, label, should_stop)?;
         let wait = FileLockPollParams { intervals: (timeouts.retry_min, timeouts.retry_max), ..wait };
         let share = self.lock(share, &wait, timeouts, label, should_stop)?;
-        Some(RegistryQueueGuard { _share: share, _local: local })
+        Some(RegistryLeaseQueueHeadGuard { _share: share, _local: local })
     }
 
     fn lock(
@@ -162,7 +162,7 @@ struct FileLockPollParams<'a> {
     intervals: (Duration, Duration),
 }
 
-/// The result of polling a file lock.
+/// The final result of polling a file lock until it is acquired, the timeout expires or the wait is cancelled.
 enum FileLockPollOutcome {
     Acquired(File),
     /// The wait for the file lock timed out. The value names the holder.

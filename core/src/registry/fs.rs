@@ -19,8 +19,8 @@ use super::backend::{
     ReplaceFileRequest,
 };
 use super::clock::Clock;
-use super::flock::{RegistryQueueGuard, RegistryUpdateQueue};
-use super::safe_open::{self, UnreadableFile};
+use super::flock::{RegistryLeaseQueueHeadGuard, RegistryUpdateQueue};
+use super::safe_open::{self, FileReadRefusalReason};
 use super::timeouts::RegistryTimeouts;
 
 /// The lock file on the share on which registry updaters queue. It is never renamed, replaced or removed.
@@ -227,7 +227,7 @@ impl RegistryBackend for FsRegistryBackend {
         timeouts: &RegistryTimeouts,
         label: &str,
         should_stop: &mut dyn FnMut() -> bool,
-    ) -> Option<RegistryQueueGuard> {
+    ) -> Option<RegistryLeaseQueueHeadGuard> {
         let open = || self.open_file(QUEUE_LOCK_FILE, OFlags::RDWR | OFlags::CREATE);
         self.queue.as_ref()?.wait_for_head(open, clock, timeouts, label, should_stop)
     }
@@ -356,9 +356,9 @@ fn is_unsupported(err: &io::Error) -> bool {
 }
 
 fn classify_io_error(err: &io::Error) -> RegistryBackendErrorKind {
-    match UnreadableFile::from_io_error(err) {
-        Some(UnreadableFile::NotRegular(_)) => RegistryBackendErrorKind::NotRegularFile,
-        Some(UnreadableFile::TooLarge(_)) => RegistryBackendErrorKind::TooLarge,
+    match FileReadRefusalReason::from_io_error(err) {
+        Some(FileReadRefusalReason::NotRegular(_)) => RegistryBackendErrorKind::NotRegularFile,
+        Some(FileReadRefusalReason::TooLarge(_)) => RegistryBackendErrorKind::TooLarge,
         None => Errno::from_io_error(err).map_or(RegistryBackendErrorKind::Other, classify_errno),
     }
 }

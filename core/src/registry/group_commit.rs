@@ -9,7 +9,7 @@
 use super::backend::{RegistryBackend, RegistryBackendErrorKind};
 use super::document::{SharedDocument, SharedDocumentPaths, check_size};
 use super::fs::temp_file_suffix;
-use super::lease::{RegistryLease, RegistryUpdateContext, new_nonce};
+use super::lease::{HeldRegistryWriteLease, RegistryUpdateContext, new_nonce};
 
 /// Name prefix of intent files, in which waiting updaters queue their registry changes.
 pub(super) const INTENT_PREFIX: &str = ".registry.intent.";
@@ -21,7 +21,7 @@ const MAX_INTENT_BYTES: usize = 16 << 10;
 
 /// The state of an updater's own intent: a registry change queued for the lease holder to commit.
 #[derive(Debug, Default)]
-pub(super) enum QueuedRegistrationState {
+pub(super) enum QueuedRegistryChangeState {
     /// The registry change is not queued, because the updater has not had to wait for the lease yet.
     #[default]
     NotSubmitted,
@@ -31,7 +31,7 @@ pub(super) enum QueuedRegistrationState {
     Finished,
 }
 
-impl QueuedRegistrationState {
+impl QueuedRegistryChangeState {
     /// Writes the intent file, which queues a registry change for the lease holder. A failure is detected later,
     /// because the file is then missing.
     pub(super) fn submit(cx: &RegistryUpdateContext<'_>, files: &SharedDocumentPaths, intent: &str) -> Self {
@@ -66,7 +66,7 @@ impl QueuedRegistrationState {
 }
 
 /// The registry changes (intents) that other updaters have queued, as processed by the lease holder.
-pub(super) struct QueuedRegistrationBatch<D> {
+pub(super) struct ProcessedRegistryChangeBatch<D> {
     /// The shared document with all applicable queued changes applied, or `None` if it is unchanged.
     pub(super) doc: Option<D>,
     /// The files of queued registry changes (intents) that were processed.
@@ -75,18 +75,18 @@ pub(super) struct QueuedRegistrationBatch<D> {
     pub(super) other_files: Vec<String>,
 }
 
-impl<D: SharedDocument> QueuedRegistrationBatch<D> {
+impl<D: SharedDocument> ProcessedRegistryChangeBatch<D> {
     /// Applies the queued registry changes (intents) to `current`, except for the lease holder's `own`.
     pub(super) fn apply_pending(
-        lease: &RegistryLease<'_>,
+        lease: &HeldRegistryWriteLease<'_>,
         cx: &RegistryUpdateContext<'_>,
         files: &SharedDocumentPaths,
-        own: &QueuedRegistrationState,
+        own: &QueuedRegistryChangeState,
         current: &D,
     ) -> Self {
         let suffix = temp_file_suffix(&files.file);
         let is_pending = |name: &String| {
-            let is_own = matches!(own, QueuedRegistrationState::Submitted(own) if own == name);
+            let is_own = matches!(own, QueuedRegistryChangeState::Submitted(own) if own == name);
             name.starts_with(INTENT_PREFIX) && name.ends_with(&suffix) && !is_own
         };
         let (pending, other_files) =

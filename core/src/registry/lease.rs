@@ -127,7 +127,7 @@ impl fmt::Display for RegistryLeaseHolder {
 }
 
 /// A registry lease that this process holds, unless another updater has broken it since.
-pub(super) struct RegistryLease<'a> {
+pub(super) struct HeldRegistryWriteLease<'a> {
     cx: RegistryUpdateContext<'a>,
     nonce: String,
     record: Vec<u8>,
@@ -135,7 +135,7 @@ pub(super) struct RegistryLease<'a> {
     acquired_at: Duration,
 }
 
-impl<'a> RegistryLease<'a> {
+impl<'a> HeldRegistryWriteLease<'a> {
     pub(super) fn new(
         cx: RegistryUpdateContext<'a>,
         nonce: String,

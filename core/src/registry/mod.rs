@@ -44,17 +44,19 @@ pub use backend::{
     RegistryBackendErrorKind, RegistryBackendOp, ReplaceFileRequest,
 };
 pub use change::{
-    NodeRegistrationResult, RegistryEntryAction, add_tombstone, remove_entry, remove_node, remove_tombstone,
+    ComputedNodeRegistration, RegistryEntryAction, add_tombstone, remove_entry, remove_node, remove_tombstone,
 };
 pub use clock::{Clock, SystemClock};
-pub use document::{CorruptDocument, SharedDocument, SharedDocumentPaths};
-pub use flock::{RegistryQueueGuard, RegistryUpdateQueue, SingleInstanceLock, SingleInstanceLockError};
+pub use document::{CorruptDocumentError, SharedDocument, SharedDocumentPaths};
+pub use flock::{
+    RegistryLeaseQueueHeadGuard, RegistryUpdateQueue, SingleInstanceLock, SingleInstanceLockError,
+};
 pub use forests::{edit_forest, remove_forest};
 pub use fs::FsRegistryBackend;
 pub use lease::RegistryLeaseHolder;
 pub use model::{Registry, RegistryNodeEntry};
 pub use owner::ProcessIdentity;
-pub use peers::{PeerNode, PeerSet, SkippedRegistryEntries};
+pub use peers::{PeerSet, RegisteredNode, SkippedRegistryEntries};
 pub use quarantine::RegistryRestoreDetails;
 pub use read::{
     DocumentReadError, DocumentSnapshot, MissingDocument, list_quarantined, read, repair_from_last_good,

@@ -21,7 +21,7 @@ const MAX_REPORTED_ENTRIES: usize = 8;
 
 /// A node with a valid registry entry.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct PeerNode {
+pub struct RegisteredNode {
     /// The node id.
     pub id: NodeId,
     /// The address at which peers reach the node.
@@ -32,7 +32,7 @@ pub struct PeerNode {
     pub ports: NodePorts,
 }
 
-impl PeerNode {
+impl RegisteredNode {
     /// Returns the address on which the node's server accepts routes.
     #[must_use]
     pub fn cluster_addr(&self) -> SocketAddr {
@@ -76,7 +76,7 @@ pub struct PeerSet {
     /// The node's own id, if it is listed in the registry and has no tombstone.
     pub own_id: Option<NodeId>,
     /// The peers, in the registry's order.
-    pub peers: Vec<PeerNode>,
+    pub peers: Vec<RegisteredNode>,
     /// The registry entries that were excluded from the peers.
     pub skipped: SkippedRegistryEntries,
 }
@@ -131,7 +131,7 @@ impl Registry {
             if entry.ip.is_empty() {
                 continue;
             }
-            match PeerNode::from_entry(&entry) {
+            match RegisteredNode::from_entry(&entry) {
                 Ok(peer) if has_tombstone(&peer.id) => {}
                 Ok(peer) if peer_set.peers.len() < MAX_PEER_SET_SIZE - 1 => peer_set.peers.push(peer),
                 Ok(_) => peer_set.skipped.record(&entry, "too many peers"),

@@ -4,7 +4,7 @@ use super::backend::{
     FileVersionTag, RegistryBackend, RegistryBackendError, RegistryBackendErrorKind, ignore_not_found,
 };
 use super::clock::{Backoff, Clock};
-use super::document::{CorruptDocument, SharedDocument, SharedDocumentPaths, join};
+use super::document::{CorruptDocumentError, SharedDocument, SharedDocumentPaths, join};
 use super::format;
 use super::timeouts::RegistryTimeouts;
 use crate::reason::Reason;
@@ -50,7 +50,7 @@ pub enum DocumentReadError {
         file: String,
         /// The location and nature of the document's corruption.
         #[source]
-        cause: CorruptDocument,
+        cause: CorruptDocumentError,
         /// Whether the corrupt document's last good copy is valid.
         copy: bool,
     },
@@ -121,7 +121,7 @@ fn classify_read(
 }
 
 /// The result of one attempt to read a shared document.
-pub(super) enum DocumentParseOutcome<D> {
+pub(super) enum SharedDocumentParseOutcome<D> {
     Valid(DocumentSnapshot<D>),
     Invalid(InvalidDocumentContent),
 }
@@ -130,7 +130,7 @@ pub(super) enum DocumentParseOutcome<D> {
 pub(super) struct InvalidDocumentContent {
     pub(super) content: RawDocumentContent,
     pub(super) tag: FileVersionTag,
-    pub(super) cause: CorruptDocument,
+    pub(super) cause: CorruptDocumentError,
 }
 
 impl InvalidDocumentContent {
@@ -149,7 +149,7 @@ impl InvalidDocumentContent {
 pub(super) fn read_once<D: SharedDocument>(
     backend: &dyn RegistryBackend,
     files: &SharedDocumentPaths,
-) -> Result<DocumentParseOutcome<D>, RegistryBackendError> {
+) -> Result<SharedDocumentParseOutcome<D>, RegistryBackendError> {
     parse_content(backend, files, read_raw(backend, &files.file)?)
 }
 
@@ -157,7 +157,7 @@ pub(super) fn read_once<D: SharedDocument>(
 pub(super) fn read_latest<D: SharedDocument>(
     backend: &dyn RegistryBackend,
     files: &SharedDocumentPaths,
-) -> Result<DocumentParseOutcome<D>, RegistryBackendError> {
+) -> Result<SharedDocumentParseOutcome<D>, RegistryBackendError> {
     parse_content(backend, files, classify_read(backend.read_latest(&files.file))?)
 }
 
@@ -165,22 +165,26 @@ fn parse_content<D: SharedDocument>(
     backend: &dyn RegistryBackend,
     files: &SharedDocumentPaths,
     (content, tag): (RawDocumentContent, FileVersionTag),
-) -> Result<DocumentParseOutcome<D>, RegistryBackendError> {
+) -> Result<SharedDocumentParseOutcome<D>, RegistryBackendError> {
     if let RawDocumentContent::Bytes(bytes) = &content {
         format::check_format_version(backend, &files.file, bytes)?;
     }
     let cause = match &content {
-        RawDocumentContent::Missing => CorruptDocument("the file is missing".to_owned()),
-        RawDocumentContent::Unreadable(cause) => CorruptDocument(cause.clone()),
-        RawDocumentContent::Bytes(_) if content.is_blank() => CorruptDocument::empty(),
+        RawDocumentContent::Missing => CorruptDocumentError("the file is missing".to_owned()),
+        RawDocumentContent::Unreadable(cause) => CorruptDocumentError(cause.clone()),
+        RawDocumentContent::Bytes(_) if content.is_blank() => CorruptDocumentError::empty(),
         RawDocumentContent::Bytes(bytes) => match D::parse(bytes) {
             Ok(doc) => {
-                return Ok(DocumentParseOutcome::Valid(DocumentSnapshot { doc, bytes: bytes.clone(), tag }));
+                return Ok(SharedDocumentParseOutcome::Valid(DocumentSnapshot {
+                    doc,
+                    bytes: bytes.clone(),
+                    tag,
+                }));
             }
             Err(cause) => cause,
         },
     };
-    Ok(DocumentParseOutcome::Invalid(InvalidDocumentContent { content, tag, cause }))
+    Ok(SharedDocumentParseOutcome::Invalid(InvalidDocumentContent { content, tag, cause }))
 }
 
 /// Reads and parses a shared document's last good copy.
@@ -243,8 +247,8 @@ pub fn read<D: SharedDocument>(
     loop {
         let mut are_both_missing = false;
         let (err, is_retryable) = match read_once::<D>(backend, files) {
-            Ok(DocumentParseOutcome::Valid(snapshot)) => return Ok(snapshot),
-            Ok(DocumentParseOutcome::Invalid(invalid)) => match read_last_good::<D>(backend, files) {
+            Ok(SharedDocumentParseOutcome::Valid(snapshot)) => return Ok(snapshot),
+            Ok(SharedDocumentParseOutcome::Invalid(invalid)) => match read_last_good::<D>(backend, files) {
                 Ok(copy) => {
                     are_both_missing = invalid.content == RawDocumentContent::Missing
                         && matches!(copy, LastGoodDocumentCopy::Missing);

@@ -11,7 +11,7 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-use super::change::{NodeRegistrationResult, RegistryEntryAction, build_change};
+use super::change::{ComputedNodeRegistration, RegistryEntryAction, build_change};
 use super::model::{
     CLONE_ADDRESS_KEY, CLUSTER_PORT, ENGINE_ACCEPTED_KEY, ENGINE_VERSION_KEY, HEALTH_PORT, HTTPS_KEY,
     MONITOR_PORT, Registry, RegistryNodeEntry, ensure_object,
@@ -165,7 +165,7 @@ impl std::fmt::Display for RegistryEntryDisplay<'_> {
 pub fn register(
     registry: &Registry,
     registration: &NodeRegistration,
-) -> Result<NodeRegistrationResult, RegistrationError> {
+) -> Result<ComputedNodeRegistration, RegistrationError> {
     if let Some(since) = registry.tombstone(&registration.forest, &registration.node) {
         let forest = registration.forest.clone();
         let node = registration.node.clone();

@@ -25,7 +25,7 @@ const RESOLVE_FLAGS: ResolveFlags =
 
 /// The reason for refusing to read a path. It is returned inside an [`io::Error`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum UnreadableFile {
+pub enum FileReadRefusalReason {
     /// The path is not a regular file. The value describes its type.
     #[error("expected a regular file, found {0}")]
     NotRegular(&'static str),
@@ -34,7 +34,7 @@ pub enum UnreadableFile {
     TooLarge(u64),
 }
 
-impl UnreadableFile {
+impl FileReadRefusalReason {
     /// Extracts the reason for refusing to read a file from `err`, if it has one.
     #[must_use]
     pub fn from_io_error(err: &io::Error) -> Option<Self> {
@@ -42,8 +42,8 @@ impl UnreadableFile {
     }
 }
 
-impl From<UnreadableFile> for io::Error {
-    fn from(error: UnreadableFile) -> Self {
+impl From<FileReadRefusalReason> for io::Error {
+    fn from(error: FileReadRefusalReason) -> Self {
         Self::other(error)
     }
 }
@@ -51,14 +51,14 @@ impl From<UnreadableFile> for io::Error {
 /// Opens the regular file at `path` beneath `dir`. `mode` applies only if `flags` create the file.
 ///
 /// # Errors
-/// Returns the system error, or [`UnreadableFile::NotRegular`] if the path is not a regular file.
+/// Returns the system error, or [`FileReadRefusalReason::NotRegular`] if the path is not a regular file.
 pub fn open(dir: impl AsFd, path: &str, flags: OFlags, mode: Mode) -> io::Result<File> {
     let dir = dir.as_fd();
     let mode = if flags.contains(OFlags::CREATE) { mode } else { Mode::empty() };
     match open_beneath(dir, path, flags | BASE_OPEN_FLAGS, mode) {
         Ok(fd) => require_regular(File::from(fd)),
-        Err(Errno::LOOP) => Err(UnreadableFile::NotRegular("a symbolic link").into()),
-        Err(Errno::ISDIR) => Err(UnreadableFile::NotRegular("a directory").into()),
+        Err(Errno::LOOP) => Err(FileReadRefusalReason::NotRegular("a symbolic link").into()),
+        Err(Errno::ISDIR) => Err(FileReadRefusalReason::NotRegular("a directory").into()),
         // Some special files fail with these errors. `statat` is safe here, because the open just found no link in the
         // path.
         Err(errno @ (Errno::NXIO | Errno::NODEV | Errno::ACCESS)) => {
@@ -66,8 +66,10 @@ pub fn open(dir: impl AsFd, path: &str, flags: OFlags, mode: Mode) -> io::Result
             let special_type = stat_result
                 .ok()
                 .and_then(|stat| describe_special_file(FileType::from_raw_mode(stat.st_mode)));
-            Err(special_type
-                .map_or_else(|| errno.into(), |description| UnreadableFile::NotRegular(description).into()))
+            Err(special_type.map_or_else(
+                || errno.into(),
+                |description| FileReadRefusalReason::NotRegular(description).into(),
+            ))
         }
         Err(errno) => Err(errno.into()),
     }
@@ -86,7 +88,7 @@ pub fn open_dir(dir: impl AsFd, path: &str) -> io::Result<OwnedFd> {
 /// Reads the whole file at `path` beneath `dir`, opening it with the access mode `mode`.
 ///
 /// # Errors
-/// Fails like [`open`], or with [`UnreadableFile::TooLarge`]. At most one byte more than the size limit is read.
+/// Fails like [`open`], or with [`FileReadRefusalReason::TooLarge`]. At most one byte more than the size limit is read.
 pub fn read(dir: impl AsFd, path: &str, mode: OFlags) -> io::Result<Vec<u8>> {
     let file = open(dir, path, mode, Mode::empty())?;
     let size = file.metadata()?.len();
@@ -97,7 +99,7 @@ pub fn read(dir: impl AsFd, path: &str, mode: OFlags) -> io::Result<Vec<u8>> {
         file.take(MAX_DOCUMENT_BYTES + 1).read_to_end(&mut bytes)?;
     }
     let size = size.max(bytes.len() as u64);
-    if size > MAX_DOCUMENT_BYTES { Err(UnreadableFile::TooLarge(size).into()) } else { Ok(bytes) }
+    if size > MAX_DOCUMENT_BYTES { Err(FileReadRefusalReason::TooLarge(size).into()) } else { Ok(bytes) }
 }
 
 /// Opens a file whose full path comes from the configuration, such as a binary on the share, for reading.
@@ -106,7 +108,7 @@ pub fn read(dir: impl AsFd, path: &str, mode: OFlags) -> io::Result<Vec<u8>> {
 /// regular file.
 ///
 /// # Errors
-/// Returns the system error, or [`UnreadableFile::NotRegular`] if the path is not a regular file.
+/// Returns the system error, or [`FileReadRefusalReason::NotRegular`] if the path is not a regular file.
 pub fn open_configured(path: &Path) -> io::Result<File> {
     let flags = i32::try_from((OFlags::NONBLOCK | OFlags::NOCTTY).bits()).unwrap_or_default();
     require_regular(OpenOptions::new().read(true).custom_flags(flags).open(path)?)
@@ -115,7 +117,7 @@ pub fn open_configured(path: &Path) -> io::Result<File> {
 fn require_regular(file: File) -> io::Result<File> {
     match describe_special_file(FileType::from_raw_mode(rustix::fs::fstat(&file)?.st_mode)) {
         None => Ok(file),
-        Some(description) => Err(UnreadableFile::NotRegular(description).into()),
+        Some(description) => Err(FileReadRefusalReason::NotRegular(description).into()),
     }
 }
 

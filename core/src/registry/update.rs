@@ -20,16 +20,16 @@ use super::backend::{
 use super::cleanup::remove_leftovers;
 use super::clock::Clock;
 use super::commit::commit_document;
-use super::document::{CorruptDocument, SharedDocument, SharedDocumentPaths, check_size};
+use super::document::{CorruptDocumentError, SharedDocument, SharedDocumentPaths, check_size};
 use super::fs::{REPLACED_PREFIX, temp_file_suffix};
-use super::group_commit::{QueuedRegistrationBatch, QueuedRegistrationState};
-use super::lease::acquire::{self, LeaseAcquireError};
-use super::lease::{RegistryLease, RegistryLeaseHolder, RegistryUpdateContext};
+use super::group_commit::{ProcessedRegistryChangeBatch, QueuedRegistryChangeState};
+use super::lease::acquire::{self, RegistryLeaseAcquireError};
+use super::lease::{HeldRegistryWriteLease, RegistryLeaseHolder, RegistryUpdateContext};
 use super::owner::ProcessIdentity;
 use super::quarantine::{CorruptFileTimer, RegistryRestoreDetails, quarantine, quarantine_by_rename};
 use super::read::{
-    DocumentParseOutcome, DocumentSnapshot, InvalidDocumentContent, LastGoodDocumentCopy, MissingDocument,
-    RawDocumentContent, read_last_good, read_latest, repair_from_last_good,
+    DocumentSnapshot, InvalidDocumentContent, LastGoodDocumentCopy, MissingDocument, RawDocumentContent,
+    SharedDocumentParseOutcome, read_last_good, read_latest, repair_from_last_good,
 };
 use super::timeouts::RegistryTimeouts;
 use crate::reason::Reason;
@@ -87,7 +87,7 @@ pub enum DocumentUpdateError<E: std::error::Error + 'static> {
         /// The corrupt document's full path or URL.
         file: String,
         /// The location and nature of the document's corruption.
-        source: CorruptDocument,
+        source: CorruptDocumentError,
     },
     /// The shared document is corrupt and has no valid copy.
     #[error("{file} is corrupt and has no last good copy")]
@@ -95,7 +95,7 @@ pub enum DocumentUpdateError<E: std::error::Error + 'static> {
         /// The corrupt document's full path or URL.
         file: String,
         /// The location and nature of the document's corruption.
-        source: CorruptDocument,
+        source: CorruptDocumentError,
     },
     /// A registry storage operation failed.
     #[error(transparent)]
@@ -154,11 +154,11 @@ pub fn update_with_cache<D: SharedDocument, E: std::error::Error + 'static>(
     let deadline = clock.boottime() + timeouts.overall;
     let cx = RegistryUpdateContext { backend, clock, owner, timeouts, deadline };
     let intent_state = if options.intent.is_some() {
-        QueuedRegistrationState::NotSubmitted
+        QueuedRegistryChangeState::NotSubmitted
     } else {
-        QueuedRegistrationState::Finished
+        QueuedRegistryChangeState::Finished
     };
-    let mut update = SharedDocumentUpdate {
+    let mut update = SharedDocumentUpdateInProgress {
         cx,
         options,
         cached,
@@ -174,20 +174,20 @@ pub fn update_with_cache<D: SharedDocument, E: std::error::Error + 'static>(
     result
 }
 
-enum UpdateAttemptOutcome {
+enum DocumentUpdateAttemptOutcome {
     Done(DocumentUpdateOutcome),
     /// The registry lease was lost or the document changed, so the update must start over.
     Retry,
     /// The shared document is corrupt. Retry once it changes or has been unchanged for this long.
-    Corrupt(CorruptDocument, Duration),
+    Corrupt(CorruptDocumentError, Duration),
 }
 
-struct SharedDocumentUpdate<'a, D, F> {
+struct SharedDocumentUpdateInProgress<'a, D, F> {
     cx: RegistryUpdateContext<'a>,
     options: &'a DocumentUpdateOptions,
     cached: Option<&'a D>,
     change: F,
-    intent_state: QueuedRegistrationState,
+    intent_state: QueuedRegistryChangeState,
     /// Whether another updater has applied the change that this update queued (its intent).
     is_applied: bool,
     /// The last listing of the registry's directory made while holding the lease.
@@ -197,7 +197,7 @@ struct SharedDocumentUpdate<'a, D, F> {
     saw_corruption: bool,
 }
 
-impl<D, E, F> SharedDocumentUpdate<'_, D, F>
+impl<D, E, F> SharedDocumentUpdateInProgress<'_, D, F>
 where
     D: SharedDocument,
     E: std::error::Error + 'static,
@@ -214,15 +214,15 @@ where
                     backoff.wait(self.cx.clock);
                 }
                 Err(err) => return Err(err),
-                Ok(UpdateAttemptOutcome::Done(outcome)) => return Ok(outcome),
-                Ok(UpdateAttemptOutcome::Retry) if self.cx.is_past_deadline() => {
+                Ok(DocumentUpdateAttemptOutcome::Done(outcome)) => return Ok(outcome),
+                Ok(DocumentUpdateAttemptOutcome::Retry) if self.cx.is_past_deadline() => {
                     return Err(DocumentUpdateError::LeaseLost(self.display_path()));
                 }
-                Ok(UpdateAttemptOutcome::Retry) => backoff.wait(self.cx.clock),
-                Ok(UpdateAttemptOutcome::Corrupt(source, _)) if self.cx.is_past_deadline() => {
+                Ok(DocumentUpdateAttemptOutcome::Retry) => backoff.wait(self.cx.clock),
+                Ok(DocumentUpdateAttemptOutcome::Corrupt(source, _)) if self.cx.is_past_deadline() => {
                     return Err(DocumentUpdateError::Corrupt { file: self.display_path(), source });
                 }
-                Ok(UpdateAttemptOutcome::Corrupt(_, timeout)) => self.wait_for_change(timeout)?,
+                Ok(DocumentUpdateAttemptOutcome::Corrupt(_, timeout)) => self.wait_for_change(timeout)?,
             }
         }
     }
@@ -232,23 +232,25 @@ where
         self.cx.backend.display_path(&self.options.files.file)
     }
 
-    fn attempt(&mut self) -> Result<UpdateAttemptOutcome, DocumentUpdateError<E>> {
+    fn attempt(&mut self) -> Result<DocumentUpdateAttemptOutcome, DocumentUpdateError<E>> {
         let cx = self.cx;
         cx.backend.verify_exclusion()?;
         let _queue_guard =
             cx.backend.wait_in_queue(cx.clock, cx.timeouts, &cx.owner.label, &mut || self.poll_intent());
         let lease = if self.is_applied { Ok(None) } else { acquire::acquire(cx, &mut || self.poll_intent()) };
         let lease = lease.map_err(|err| match err {
-            LeaseAcquireError::Held(holder) => {
+            RegistryLeaseAcquireError::Held(holder) => {
                 DocumentUpdateError::LeaseHeld { holder, waited: cx.timeouts.overall }
             }
-            LeaseAcquireError::Backend(err) => err.into(),
+            RegistryLeaseAcquireError::Backend(err) => err.into(),
         })?;
         let Some(lease) = lease else {
-            return Ok(UpdateAttemptOutcome::Done(DocumentUpdateOutcome::Committed { restored: None }));
+            return Ok(DocumentUpdateAttemptOutcome::Done(DocumentUpdateOutcome::Committed {
+                restored: None,
+            }));
         };
         let attempt = self.update_under_lease(&lease);
-        if let Ok(UpdateAttemptOutcome::Done(DocumentUpdateOutcome::Committed { .. })) = attempt {
+        if let Ok(DocumentUpdateAttemptOutcome::Done(DocumentUpdateOutcome::Committed { .. })) = attempt {
             remove_leftovers(&cx, self.listing.take());
         }
         lease.release();
@@ -260,17 +262,17 @@ where
     fn poll_intent(&mut self) -> bool {
         let cx = self.cx;
         match (&self.intent_state, &self.options.intent) {
-            (QueuedRegistrationState::NotSubmitted, Some(intent)) => {
+            (QueuedRegistryChangeState::NotSubmitted, Some(intent)) => {
                 self.intent_state = match self.dry_run_change() {
                     // The document is missing or incomplete, so try again on a later poll.
                     None => return false,
-                    Some(Ok(Some(_))) => QueuedRegistrationState::submit(&cx, &self.options.files, intent),
+                    Some(Ok(Some(_))) => QueuedRegistryChangeState::submit(&cx, &self.options.files, intent),
                     // No intent is needed. Errors and required probes are handled under the lease.
-                    Some(_) => QueuedRegistrationState::Finished,
+                    Some(_) => QueuedRegistryChangeState::Finished,
                 };
             }
-            (QueuedRegistrationState::Submitted(_), _) if self.intent_state.is_processed(cx.backend) => {
-                self.intent_state = QueuedRegistrationState::Finished;
+            (QueuedRegistryChangeState::Submitted(_), _) if self.intent_state.is_processed(cx.backend) => {
+                self.intent_state = QueuedRegistryChangeState::Finished;
                 // The change may be visible before it is durable, so sync it.
                 self.is_applied = matches!(self.dry_run_change(), Some(Ok(None)))
                     && cx.backend.sync(&self.options.files.file).is_ok();
@@ -283,7 +285,7 @@ where
     /// Runs the change function on the current document without writing. Returns `None` if the document is unreadable
     /// or needs repair.
     fn dry_run_change(&mut self) -> Option<Result<Option<D>, E>> {
-        let Ok(DocumentParseOutcome::Valid(DocumentSnapshot { doc, .. })) =
+        let Ok(SharedDocumentParseOutcome::Valid(DocumentSnapshot { doc, .. })) =
             read_latest::<D>(self.cx.backend, &self.options.files)
         else {
             return None;
@@ -295,17 +297,17 @@ where
     /// Reads, changes and commits the shared document while holding the lease (update steps 3 to 5).
     fn update_under_lease(
         &mut self,
-        lease: &RegistryLease<'_>,
-    ) -> Result<UpdateAttemptOutcome, DocumentUpdateError<E>> {
+        lease: &HeldRegistryWriteLease<'_>,
+    ) -> Result<DocumentUpdateAttemptOutcome, DocumentUpdateError<E>> {
         let files = &self.options.files;
         let InvalidDocumentContent { content, tag, cause } =
             match self.cx.retry_read(|| read_latest::<D>(self.cx.backend, files))? {
-                DocumentParseOutcome::Valid(DocumentSnapshot { doc, tag, .. }) => {
+                SharedDocumentParseOutcome::Valid(DocumentSnapshot { doc, tag, .. }) => {
                     self.corruption_timer = None;
                     let repaired = self.repair(&doc)?;
                     return self.apply(lease, &doc, repaired, &FileReplacePrecondition::Tag(tag));
                 }
-                DocumentParseOutcome::Invalid(invalid) => invalid,
+                SharedDocumentParseOutcome::Invalid(invalid) => invalid,
             };
         let is_missing = content == RawDocumentContent::Missing;
         let base =
@@ -339,12 +341,12 @@ where
             {
                 self.restore(lease, &doc, &content, base)
             }
-            LastGoodDocumentCopy::Valid(_) => Ok(UpdateAttemptOutcome::Corrupt(cause, stale_after)),
+            LastGoodDocumentCopy::Valid(_) => Ok(DocumentUpdateAttemptOutcome::Corrupt(cause, stale_after)),
             _ if age >= torn_read => Err(DocumentUpdateError::NoCopy {
                 file: self.cx.backend.display_path(&files.file),
                 source: cause,
             }),
-            _ => Ok(UpdateAttemptOutcome::Corrupt(cause, torn_read)),
+            _ => Ok(DocumentUpdateAttemptOutcome::Corrupt(cause, torn_read)),
         }
     }
 
@@ -380,13 +382,13 @@ where
     /// result. If `repaired` is given, it is used instead and is always written.
     fn apply(
         &mut self,
-        lease: &RegistryLease<'_>,
+        lease: &HeldRegistryWriteLease<'_>,
         current: &D,
         repaired: Option<D>,
         base: &FileReplacePrecondition,
-    ) -> Result<UpdateAttemptOutcome, DocumentUpdateError<E>> {
+    ) -> Result<DocumentUpdateAttemptOutcome, DocumentUpdateError<E>> {
         let start = repaired.as_ref().unwrap_or(current);
-        let mut batch = QueuedRegistrationBatch::apply_pending(
+        let mut batch = ProcessedRegistryChangeBatch::apply_pending(
             lease,
             &self.cx,
             &self.options.files,
@@ -403,35 +405,37 @@ where
             );
         }
         let attempt = match next.or_else(|| batch.doc.take()).or(repaired) {
-            None => UpdateAttemptOutcome::Done(DocumentUpdateOutcome::Unchanged),
+            None => DocumentUpdateAttemptOutcome::Done(DocumentUpdateOutcome::Unchanged),
             Some(next) => self.commit(lease, &next.with_next_revision(current), base, None)?,
         };
-        if matches!(attempt, UpdateAttemptOutcome::Done(_)) {
+        if matches!(attempt, DocumentUpdateAttemptOutcome::Done(_)) {
             batch.remove_files(self.cx.backend);
         }
-        Ok(if has_own_change || matches!(attempt, UpdateAttemptOutcome::Retry) {
+        Ok(if has_own_change || matches!(attempt, DocumentUpdateAttemptOutcome::Retry) {
             attempt
         } else {
-            UpdateAttemptOutcome::Done(DocumentUpdateOutcome::Unchanged)
+            DocumentUpdateAttemptOutcome::Done(DocumentUpdateOutcome::Unchanged)
         })
     }
 
     /// Quarantines the corrupt shared document and commits the last good copy, with the change applied unless it fails.
     fn restore(
         &mut self,
-        lease: &RegistryLease<'_>,
+        lease: &HeldRegistryWriteLease<'_>,
         last_good: &D,
         corrupt_content: &RawDocumentContent,
         mut base: FileReplacePrecondition,
-    ) -> Result<UpdateAttemptOutcome, DocumentUpdateError<E>> {
+    ) -> Result<DocumentUpdateAttemptOutcome, DocumentUpdateError<E>> {
         let files = &self.options.files;
         let quarantined = match corrupt_content {
             RawDocumentContent::Missing => None,
             RawDocumentContent::Bytes(bytes) => Some(quarantine(&self.cx, files, bytes)?),
-            RawDocumentContent::Unreadable(_) if !lease.is_held()? => return Ok(UpdateAttemptOutcome::Retry),
+            RawDocumentContent::Unreadable(_) if !lease.is_held()? => {
+                return Ok(DocumentUpdateAttemptOutcome::Retry);
+            }
             RawDocumentContent::Unreadable(_) => {
                 let Some(name) = quarantine_by_rename(&self.cx, files)? else {
-                    return Ok(UpdateAttemptOutcome::Retry);
+                    return Ok(DocumentUpdateAttemptOutcome::Retry);
                 };
                 base = FileReplacePrecondition::Absent;
                 Some(name)
@@ -455,11 +459,11 @@ where
 
     fn commit(
         &self,
-        lease: &RegistryLease<'_>,
+        lease: &HeldRegistryWriteLease<'_>,
         doc: &D,
         base: &FileReplacePrecondition,
         restored: Option<RegistryRestoreDetails>,
-    ) -> Result<UpdateAttemptOutcome, RegistryBackendError> {
+    ) -> Result<DocumentUpdateAttemptOutcome, RegistryBackendError> {
         let files = &self.options.files;
         let text = doc.render();
         check_size(text.as_bytes()).map_err(|cause| RegistryBackendError {
@@ -470,9 +474,9 @@ where
         })?;
         let committed = commit_document(&self.cx, lease, files, text.as_bytes(), base, restored.is_some())?;
         Ok(if committed {
-            UpdateAttemptOutcome::Done(DocumentUpdateOutcome::Committed { restored })
+            DocumentUpdateAttemptOutcome::Done(DocumentUpdateOutcome::Committed { restored })
         } else {
-            UpdateAttemptOutcome::Retry
+            DocumentUpdateAttemptOutcome::Retry
         })
     }
 }

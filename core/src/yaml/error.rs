@@ -10,14 +10,14 @@ use crate::reason::Reason;
 
 /// A position in a YAML configuration file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct FilePosition {
+pub struct YamlLineAndColumn {
     /// The line, starting at 1.
     pub line: u64,
     /// The column in characters, starting at 1.
     pub column: u64,
 }
 
-impl FilePosition {
+impl YamlLineAndColumn {
     /// The position reported for a problem with the configuration file as a whole.
     pub const START: Self = Self { line: 1, column: 1 };
 }
@@ -43,7 +43,7 @@ enum ConfigErrorKind {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ConfigProblem {
     /// The position of the problem in the configuration file.
-    pub position: FilePosition,
+    pub position: YamlLineAndColumn,
     /// The full dotted configuration key, such as `share.source`, or empty if no key is responsible.
     pub key: String,
     /// The description of the configuration problem, as a lowercase sentence fragment.
@@ -81,7 +81,7 @@ impl ConfigError {
 
     /// Returns the position of the problem in the configuration file, or `None` if the file could not be read.
     #[must_use]
-    pub fn position(&self) -> Option<FilePosition> {
+    pub fn position(&self) -> Option<YamlLineAndColumn> {
         match &self.kind {
             ConfigErrorKind::Unreadable { .. } => None,
             ConfigErrorKind::Invalid(problem) => Some(problem.position),
@@ -101,7 +101,7 @@ impl ConfigError {
 impl ConfigProblem {
     /// Creates a configuration problem that belongs to no key.
     pub(crate) fn without_key(
-        position: FilePosition,
+        position: YamlLineAndColumn,
         message: impl Into<String>,
         remedy: impl Into<String>,
     ) -> Self {

@@ -1,6 +1,6 @@
 //! Reads YAML configuration files. Every error names the key, line and column, and never shows another line.
 //!
-//! The text is parsed into an unvalidated tree ([`raw`]). A [`ConfigTable`] checks its keys, and each program converts
+//! The text is parsed into an unvalidated tree ([`raw`]). A [`KeyCheckedYamlMapping`] checks its keys, and each program converts
 //! the fields to its own configuration types. Invalid input yields a [`ConfigProblem`], which becomes a [`ConfigError`]
 //! once the file's path is added.
 
@@ -14,9 +14,9 @@ use std::path::Path;
 
 use serde::Serialize;
 
-pub use error::{ConfigError, ConfigProblem, FilePosition};
+pub use error::{ConfigError, ConfigProblem, YamlLineAndColumn};
 pub use serde_saphyr::SerializeError as YamlWriteError;
-pub use table::{ConfigField, ConfigKeySchema, ConfigTable};
+pub use table::{ConfigField, ConfigKeySchema, KeyCheckedYamlMapping};
 
 /// Maximum size of a configuration file, in bytes. A larger file is assumed to be the wrong file.
 const MAX_FILE_BYTES: u64 = 1 << 20;
@@ -85,8 +85,10 @@ fn read_error(path: &Path, err: &io::Error) -> ConfigError {
 fn invalid_utf8_problem(valid: &[u8]) -> ConfigProblem {
     let text = String::from_utf8_lossy(valid);
     let line = text.rsplit('\n').next().unwrap_or_default();
-    let position =
-        FilePosition { line: text.matches('\n').count() as u64 + 1, column: line.chars().count() as u64 + 1 };
+    let position = YamlLineAndColumn {
+        line: text.matches('\n').count() as u64 + 1,
+        column: line.chars().count() as u64 + 1,
+    };
     ConfigProblem::without_key(position, "invalid UTF-8", "save the file as UTF-8")
 }
 

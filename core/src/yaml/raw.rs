@@ -11,7 +11,7 @@ use serde_saphyr::budget::BudgetBreach;
 use serde_saphyr::options::{MergeKeyPolicy, NonFiniteFloatPolicy, Options};
 use serde_saphyr::{Error, Location, Spanned};
 
-use super::error::{ConfigProblem, FilePosition};
+use super::error::{ConfigProblem, YamlLineAndColumn};
 
 /// Maximum length of a YAML scalar in bytes, equal to the limit for a path.
 const MAX_SCALAR_BYTES: usize = 4096;
@@ -27,7 +27,7 @@ const MAX_NESTING_DEPTH: usize = 16;
 #[derive(Debug)]
 pub struct YamlNode {
     /// The position at which the YAML value starts.
-    pub position: FilePosition,
+    pub position: YamlLineAndColumn,
     /// The YAML value's type and content.
     pub kind: YamlValue,
 }
@@ -51,7 +51,7 @@ pub enum YamlValue {
 #[derive(Debug)]
 pub struct YamlKey {
     /// The position at which the YAML key starts.
-    pub position: FilePosition,
+    pub position: YamlLineAndColumn,
     /// The YAML key's text.
     pub name: String,
 }
@@ -131,14 +131,14 @@ fn validate_scalar(text: Option<String>) -> YamlValue {
     }
 }
 
-fn to_position(location: Location) -> FilePosition {
-    FilePosition { line: location.line().max(1), column: location.column().max(1) }
+fn to_position(location: Location) -> YamlLineAndColumn {
+    YamlLineAndColumn { line: location.line().max(1), column: location.column().max(1) }
 }
 
 /// Converts a YAML parser error to a configuration problem. The parser's own message is used only if it is fixed text
 /// that cannot quote the file.
 fn to_problem(err: &Error, source: &str) -> ConfigProblem {
-    let position = err.location().map_or(FilePosition::START, to_position);
+    let position = err.location().map_or(YamlLineAndColumn::START, to_position);
     let (message, remedy) = match err {
         Error::DuplicateMappingKey { key, .. } => {
             let mut problem =
@@ -165,7 +165,7 @@ fn to_problem(err: &Error, source: &str) -> ConfigProblem {
     ConfigProblem::without_key(position, message, remedy)
 }
 
-fn line_at(source: &str, position: FilePosition) -> &str {
+fn line_at(source: &str, position: YamlLineAndColumn) -> &str {
     let index = usize::try_from(position.line).map_or(0, |line| line.saturating_sub(1));
     source.lines().nth(index).unwrap_or_default()
 }

@@ -4,7 +4,7 @@
 use std::fmt::Display;
 use std::str::FromStr;
 
-use super::error::{ConfigProblem, FilePosition};
+use super::error::{ConfigProblem, YamlLineAndColumn};
 use super::raw::{self, YamlKey, YamlNode, YamlValue};
 use crate::env_var::is_valid_name;
 use crate::suggest::closest_match;
@@ -37,10 +37,10 @@ impl ConfigKeySchema {
 
 /// A mapping of a configuration file that has been checked to contain only known keys.
 #[derive(Debug)]
-pub struct ConfigTable<'a> {
+pub struct KeyCheckedYamlMapping<'a> {
     schema: &'static ConfigKeySchema,
     path: String,
-    position: FilePosition,
+    position: YamlLineAndColumn,
     entries: &'a [(YamlKey, YamlNode)],
 }
 
@@ -52,7 +52,7 @@ pub struct ConfigField<'a> {
     node: &'a YamlNode,
 }
 
-impl<'a> ConfigTable<'a> {
+impl<'a> KeyCheckedYamlMapping<'a> {
     /// Returns the configuration file's top-level mapping. `schema` defines its keys and those of all nested mappings.
     ///
     /// # Errors
@@ -222,14 +222,14 @@ impl<'a> ConfigField<'a> {
     ///
     /// # Errors
     /// Returns [`ConfigProblem`] if the value is not a mapping or has an unknown key.
-    pub fn table(self) -> Result<ConfigTable<'a>, ConfigProblem> {
+    pub fn table(self) -> Result<KeyCheckedYamlMapping<'a>, ConfigProblem> {
         let YamlValue::Map(entries) = &self.node.kind else {
             return Err(self.type_mismatch("a mapping of `key: value` lines"));
         };
         let valid_keys = self.schema.keys(&self.path).unwrap_or_default();
         match entries.iter().find(|(key, _)| !valid_keys.contains(&key.name.as_str())) {
             Some((key, _)) => Err(unknown_key_problem(self.schema, &self.path, key)),
-            None => Ok(ConfigTable {
+            None => Ok(KeyCheckedYamlMapping {
                 schema: self.schema,
                 path: self.path,
                 position: self.node.position,

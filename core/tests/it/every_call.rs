@@ -9,7 +9,7 @@ use forest_core::registry::{
 use forest_core::testing::{VirtualClock, unique_registration};
 use jiff::Timestamp;
 
-use crate::faulty::{FaultyBackend, InjectedFault, is_publish_op};
+use crate::faulty::{FaultyBackend, TestInjectedFault, is_publish_op};
 use crate::fixture::{
     RegistryFixture, dead_owner, grove, has_marker, leftover_expiry, remote_owner, write_marker,
 };
@@ -63,17 +63,17 @@ fn prepare(
             write_marker(&*backend, clock, &ProcessIdentity::current("first"), timeouts, "second").unwrap(),
         ),
         InitialRegistryState::DeadLease => {
-            crash_updaters_until(fixture, clock, timeouts, InjectedFault::CrashBefore, || {
+            crash_updaters_until(fixture, clock, timeouts, TestInjectedFault::CrashBefore, || {
                 fixture.dir().join(".registry.lease").exists()
             });
         }
         InitialRegistryState::HalfReplaced => {
-            crash_updaters_until(fixture, clock, timeouts, InjectedFault::CrashBetweenRenames, || {
+            crash_updaters_until(fixture, clock, timeouts, TestInjectedFault::CrashBetweenRenames, || {
                 fixture.read_file("registry.json").is_none()
             });
         }
         InitialRegistryState::HalfCommitted => {
-            crash_updaters_until(fixture, clock, timeouts, InjectedFault::CrashBefore, || {
+            crash_updaters_until(fixture, clock, timeouts, TestInjectedFault::CrashBefore, || {
                 fixture.read_file(".registry.last-good.json") != fixture.read_file("registry.json")
             });
         }
@@ -93,13 +93,13 @@ fn crash_updaters_until(
     fixture: &impl RegistryFixture,
     clock: &dyn Clock,
     timeouts: &RegistryTimeouts,
-    fault: InjectedFault,
+    fault: TestInjectedFault,
     reached: impl Fn() -> bool,
 ) {
     let no_op = || {};
     for fault_at in 0..200 {
         let faulty = FaultyBackend::new(fixture.other_backend(), fault_at, fault, &no_op);
-        if fault == InjectedFault::CrashBetweenRenames {
+        if fault == TestInjectedFault::CrashBetweenRenames {
             // Clear the previous updater's lease, which would shift the call numbers.
             write_marker(
                 &*fixture.other_backend(),
@@ -112,7 +112,7 @@ fn crash_updaters_until(
         }
         // This fault affects only publish calls, so the update may succeed.
         let result = write_marker(&faulty, clock, &dead_owner("dead"), timeouts, &format!("dead-{fault_at}"));
-        assert!(result.is_err() || fault == InjectedFault::CrashBetweenRenames, "at call {fault_at}");
+        assert!(result.is_err() || fault == TestInjectedFault::CrashBetweenRenames, "at call {fault_at}");
         if reached() {
             return;
         }
@@ -125,7 +125,7 @@ fn crash_updaters_until(
 fn run_with_fault<B: RegistryFixture>(
     new_fixture: &impl Fn() -> B,
     start: InitialRegistryState,
-    fault: InjectedFault,
+    fault: TestInjectedFault,
     fault_at: usize,
 ) -> bool {
     let fixture = new_fixture();
@@ -142,7 +142,7 @@ fn run_with_fault<B: RegistryFixture>(
         };
         let registry = Registry::parse(&bytes).unwrap_or_else(|err| panic!("{case}: {err}"));
         let Some(copy) = fixture.read_file(".registry.last-good.json") else {
-            assert!(fault == InjectedFault::CrashBetweenRenames, "{case}: the last good copy is missing");
+            assert!(fault == TestInjectedFault::CrashBetweenRenames, "{case}: the last good copy is missing");
             return;
         };
         let copy = Registry::parse(&copy).expect("the last good copy parses");
@@ -209,18 +209,18 @@ fn run_with_fault<B: RegistryFixture>(
 
 /// Returns whether a registry update must survive this fault. It must survive a lost response before publishing, and a
 /// failed read.
-fn must_survive(fault: InjectedFault, op: RegistryBackendOp) -> bool {
+fn must_survive(fault: TestInjectedFault, op: RegistryBackendOp) -> bool {
     match fault {
-        InjectedFault::RequestLost | InjectedFault::ResponseLost => !is_publish_op(op),
-        InjectedFault::Refused => op == RegistryBackendOp::Read,
+        TestInjectedFault::RequestLost | TestInjectedFault::ResponseLost => !is_publish_op(op),
+        TestInjectedFault::Refused => op == RegistryBackendOp::Read,
         // A torn read of the last good copy makes it appear corrupt, so the update may fail.
-        InjectedFault::TornRead
-        | InjectedFault::CrashBefore
-        | InjectedFault::CrashAfter
-        | InjectedFault::CrashBetweenRenames
-        | InjectedFault::Outage(_)
-        | InjectedFault::IntermittentOutage
-        | InjectedFault::TargetOpen(_) => false,
+        TestInjectedFault::TornRead
+        | TestInjectedFault::CrashBefore
+        | TestInjectedFault::CrashAfter
+        | TestInjectedFault::CrashBetweenRenames
+        | TestInjectedFault::Outage(_)
+        | TestInjectedFault::IntermittentOutage
+        | TestInjectedFault::TargetOpen(_) => false,
     }
 }
 
@@ -229,7 +229,7 @@ pub(crate) fn inject_faults_at_every_call<B: RegistryFixture>(
     new_fixture: &impl Fn() -> B,
     start: InitialRegistryState,
 ) {
-    for fault in InjectedFault::ALL {
+    for fault in TestInjectedFault::ALL {
         let calls = (0..).take_while(|fault_at| run_with_fault(new_fixture, start, fault, *fault_at)).count();
         assert!((10..200).contains(&calls), "{start:?}, {fault:?}: {calls} calls");
     }

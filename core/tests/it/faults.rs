@@ -7,7 +7,7 @@ use forest_core::testing::VirtualClock;
 use jiff::Timestamp;
 
 use crate::every_call::{INITIAL_STATES, inject_faults_at_every_call};
-use crate::faulty::{FaultInjector as _, FaultyBackend, InjectedFault};
+use crate::faulty::{FaultInjector as _, FaultyBackend, TestInjectedFault};
 use crate::fixture::{RegistryFixture, TempDirFixture, has_marker, remote_owner, write_marker};
 
 /// An abandoned registry lease is recognized as stale after a minute, however often the share is unresponsive.
@@ -23,7 +23,7 @@ fn stale_registry_write_lease_is_taken_over_despite_intermittent_storage_outages
         backend.mkdir(".registry.lease").unwrap();
         backend.write_new(&format!(".registry.lease/{}", "0".repeat(32)), b"").unwrap();
         let faulty =
-            FaultyBackend::new(fixture.backend(), outage_len, InjectedFault::IntermittentOutage, &no_op);
+            FaultyBackend::new(fixture.backend(), outage_len, TestInjectedFault::IntermittentOutage, &no_op);
         write_marker(&faulty, &clock, &remote_owner("me"), &timeouts, "second")
             .unwrap_or_else(|err| panic!("{outage_len}: {err}"));
         assert!(faulty.faulted_op().is_some() && has_marker(&fixture.registry(), "second"));
@@ -42,8 +42,12 @@ fn registry_update_retries_replacing_a_file_held_open_elsewhere_for_a_limited_ti
         let timeouts = RegistryTimeouts::default();
         write_marker(&*fixture.backend(), &clock, &ProcessIdentity::current("first"), &timeouts, "first")
             .unwrap();
-        let faulty =
-            FaultyBackend::new(fixture.backend(), usize::MAX, InjectedFault::TargetOpen(refusals), &no_op);
+        let faulty = FaultyBackend::new(
+            fixture.backend(),
+            usize::MAX,
+            TestInjectedFault::TargetOpen(refusals),
+            &no_op,
+        );
         let started_at = clock.boottime();
         let result = write_marker(&faulty, &clock, &ProcessIdentity::current("me"), &timeouts, "second");
         assert_eq!(result.is_ok(), should_succeed, "{refusals}");
@@ -68,7 +72,7 @@ fn process_does_not_wait_for_a_registry_lease_it_abandoned_during_a_storage_outa
         let clock = VirtualClock::new(Timestamp::now());
         let timeouts = RegistryTimeouts::default();
         let backend = fixture.backend();
-        let faulty = FaultyBackend::new(fixture.backend(), *fault_at, InjectedFault::Outage(20), &no_op);
+        let faulty = FaultyBackend::new(fixture.backend(), *fault_at, TestInjectedFault::Outage(20), &no_op);
         for (name, backend) in [("first", &faulty as &dyn RegistryBackend), ("second", &*backend)] {
             write_marker(backend, &clock, &remote_owner("me"), &timeouts, name)
                 .unwrap_or_else(|err| panic!("{fault_at}: {err}"));
@@ -110,7 +114,7 @@ fn registry_file_left_moved_aside_by_a_crashed_writer_is_restored_immediately() 
         )
         .unwrap();
         let faulty =
-            FaultyBackend::new(fixture.backend(), fault_at, InjectedFault::CrashBetweenRenames, &no_op);
+            FaultyBackend::new(fixture.backend(), fault_at, TestInjectedFault::CrashBetweenRenames, &no_op);
         let _ = write_marker(&faulty, &clock, &remote_owner("dead"), &timeouts, &format!("dead-{fault_at}"));
         if fixture.read_file("registry.json").is_none() {
             let started_at = clock.boottime();
@@ -144,7 +148,7 @@ fn registry_update_succeeds_when_the_response_to_a_completed_file_operation_is_l
         let clock = VirtualClock::new(Timestamp::now());
         let timeouts = RegistryTimeouts::default();
         let no_op = || {};
-        let faulty = FaultyBackend::new(fixture.backend(), fault_at, InjectedFault::ResponseLost, &no_op);
+        let faulty = FaultyBackend::new(fixture.backend(), fault_at, TestInjectedFault::ResponseLost, &no_op);
         let result = write_marker(
             &faulty as &dyn RegistryBackend,
             &clock,

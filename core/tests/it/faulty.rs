@@ -11,7 +11,7 @@ use forest_core::registry::{
 use jiff::Timestamp;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum InjectedFault {
+pub(crate) enum TestInjectedFault {
     /// The storage call fails and has no effect.
     Refused,
     /// The storage request is lost, so the call has no effect.
@@ -37,15 +37,15 @@ pub(crate) enum InjectedFault {
     IntermittentOutage,
 }
 
-impl InjectedFault {
-    pub(crate) const ALL: [InjectedFault; 7] = [
-        InjectedFault::Refused,
-        InjectedFault::RequestLost,
-        InjectedFault::ResponseLost,
-        InjectedFault::CrashBefore,
-        InjectedFault::CrashAfter,
-        InjectedFault::CrashBetweenRenames,
-        InjectedFault::TornRead,
+impl TestInjectedFault {
+    pub(crate) const ALL: [TestInjectedFault; 7] = [
+        TestInjectedFault::Refused,
+        TestInjectedFault::RequestLost,
+        TestInjectedFault::ResponseLost,
+        TestInjectedFault::CrashBefore,
+        TestInjectedFault::CrashAfter,
+        TestInjectedFault::CrashBetweenRenames,
+        TestInjectedFault::TornRead,
     ];
 }
 
@@ -61,7 +61,7 @@ pub(crate) trait FaultInjector {
 pub(crate) struct FaultyBackend<'a> {
     inner: Box<dyn RegistryBackend + 'a>,
     fault_at: usize,
-    fault: InjectedFault,
+    fault: TestInjectedFault,
     calls: AtomicUsize,
     refusals: AtomicUsize,
     dead: AtomicBool,
@@ -74,7 +74,7 @@ impl<'a> FaultyBackend<'a> {
     pub(crate) fn new(
         inner: Box<dyn RegistryBackend + 'a>,
         fault_at: usize,
-        fault: InjectedFault,
+        fault: TestInjectedFault,
         after_call: &'a (dyn Fn() + Sync),
     ) -> Self {
         let calls = AtomicUsize::new(0);
@@ -98,10 +98,10 @@ impl<'a> FaultyBackend<'a> {
         }
         let call = self.calls.fetch_add(1, Ordering::SeqCst);
         let is_triggered = match self.fault {
-            InjectedFault::IntermittentOutage => {
+            TestInjectedFault::IntermittentOutage => {
                 (call / self.fault_at).is_multiple_of(2) && !is_publish_op(op)
             }
-            InjectedFault::Outage(calls) => {
+            TestInjectedFault::Outage(calls) => {
                 (self.fault_at..self.fault_at + calls).contains(&call) && !is_publish_op(op)
             }
             _ => call == self.fault_at,
@@ -110,24 +110,26 @@ impl<'a> FaultyBackend<'a> {
             let _ = self.faulted_op.set(op);
         }
         let crashes = match self.fault {
-            InjectedFault::CrashBefore | InjectedFault::CrashAfter => is_triggered,
-            InjectedFault::CrashBetweenRenames => is_triggered && op == RegistryBackendOp::Publish,
+            TestInjectedFault::CrashBefore | TestInjectedFault::CrashAfter => is_triggered,
+            TestInjectedFault::CrashBetweenRenames => is_triggered && op == RegistryBackendOp::Publish,
             _ => false,
         };
         self.dead.store(crashes, Ordering::SeqCst);
         let result = match self.fault {
-            InjectedFault::Refused | InjectedFault::CrashBefore if is_triggered => {
+            TestInjectedFault::Refused | TestInjectedFault::CrashBefore if is_triggered => {
                 err(RegistryBackendErrorKind::Other)
             }
-            InjectedFault::RequestLost | InjectedFault::Outage(_) | InjectedFault::IntermittentOutage
+            TestInjectedFault::RequestLost
+            | TestInjectedFault::Outage(_)
+            | TestInjectedFault::IntermittentOutage
                 if is_triggered =>
             {
                 err(RegistryBackendErrorKind::Ambiguous)
             }
-            InjectedFault::ResponseLost if is_triggered => {
+            TestInjectedFault::ResponseLost if is_triggered => {
                 run().and_then(|_| err(RegistryBackendErrorKind::Ambiguous))
             }
-            InjectedFault::CrashAfter | InjectedFault::CrashBetweenRenames if crashes => {
+            TestInjectedFault::CrashAfter | TestInjectedFault::CrashBetweenRenames if crashes => {
                 run().and_then(|_| err(RegistryBackendErrorKind::Other))
             }
             _ => run(),
@@ -144,7 +146,7 @@ impl FaultyBackend<'_> {
         read: impl FnOnce() -> Result<(Vec<u8>, FileVersionTag), RegistryBackendError>,
     ) -> Result<(Vec<u8>, FileVersionTag), RegistryBackendError> {
         let torn =
-            self.fault == InjectedFault::TornRead && self.calls.load(Ordering::SeqCst) == self.fault_at;
+            self.fault == TestInjectedFault::TornRead && self.calls.load(Ordering::SeqCst) == self.fault_at;
         let (mut bytes, tag) = self.call(RegistryBackendOp::Read, path, read)?;
         if torn {
             bytes.truncate(bytes.len() / 2);
@@ -237,7 +239,7 @@ impl RegistryBackend for FaultyBackend<'_> {
     }
 
     fn publish(&self, request: &ReplaceFileRequest<'_>) -> Result<(), RegistryBackendError> {
-        if let InjectedFault::TargetOpen(times) = self.fault
+        if let TestInjectedFault::TargetOpen(times) = self.fault
             && self.refusals.fetch_add(1, Ordering::SeqCst) < times
         {
             let _ = self.inner.remove(request.target);
@@ -251,7 +253,7 @@ impl RegistryBackend for FaultyBackend<'_> {
             });
         }
         self.call(RegistryBackendOp::Publish, request.target, || {
-            if self.fault == InjectedFault::CrashBetweenRenames && self.dead.load(Ordering::SeqCst) {
+            if self.fault == TestInjectedFault::CrashBetweenRenames && self.dead.load(Ordering::SeqCst) {
                 let replaced_name = FsRegistryBackend::replaced_file_name(request.staged, request.target);
                 return self.inner.move_new(request.target, &replaced_name);
             }

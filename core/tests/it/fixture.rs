@@ -14,7 +14,7 @@ use forest_core::registry::{
 };
 use forest_core::testing::unique_registration;
 
-use crate::faulty::{FaultInjector, FaultyBackend, InjectedFault};
+use crate::faulty::{FaultInjector, FaultyBackend, TestInjectedFault};
 
 /// A test directory that is accessible through a registry backend.
 pub(crate) trait RegistryFixture: Sync {
@@ -29,7 +29,7 @@ pub(crate) trait RegistryFixture: Sync {
     fn faulty_backend<'a>(
         &'a self,
         fault_at: usize,
-        fault: InjectedFault,
+        fault: TestInjectedFault,
         after_call: &'a (dyn Fn() + Sync),
     ) -> Box<dyn FaultInjector + 'a> {
         Box::new(FaultyBackend::new(self.backend(), fault_at, fault, after_call))

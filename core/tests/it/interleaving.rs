@@ -83,9 +83,9 @@ impl BackendCallScheduler {
 }
 
 /// Marks an updater as finished when its thread exits, even by a panic.
-struct UpdaterThreadExitGuard<'a>(&'a BackendCallScheduler, usize);
+struct RegistryUpdaterThreadExitGuard<'a>(&'a BackendCallScheduler, usize);
 
-impl Drop for UpdaterThreadExitGuard<'_> {
+impl Drop for RegistryUpdaterThreadExitGuard<'_> {
     fn drop(&mut self) {
         self.0.state().done[self.1] = true;
         self.0.changed.notify_all();
@@ -93,7 +93,7 @@ impl Drop for UpdaterThreadExitGuard<'_> {
 }
 
 /// One registry updater's backend and clock. Each call first waits to be scheduled.
-struct ScheduledRegistryUpdater<'a> {
+struct InterleavedUpdaterBackendAndClock<'a> {
     inner: &'a dyn RegistryBackend,
     clock: &'a VirtualClock,
     scheduler: &'a BackendCallScheduler,
@@ -102,7 +102,7 @@ struct ScheduledRegistryUpdater<'a> {
     unfenced: Option<&'a TempDirFixture>,
 }
 
-impl Clock for ScheduledRegistryUpdater<'_> {
+impl Clock for InterleavedUpdaterBackendAndClock<'_> {
     fn boottime(&self) -> Duration {
         self.clock.boottime()
     }
@@ -126,7 +126,7 @@ macro_rules! scheduled_calls {
     };
 }
 
-impl RegistryBackend for ScheduledRegistryUpdater<'_> {
+impl RegistryBackend for InterleavedUpdaterBackendAndClock<'_> {
     fn display_path(&self, path: &str) -> String {
         self.inner.display_path(path)
     }
@@ -179,8 +179,8 @@ fn lost_updates(seed: u64, fenced: bool) -> Vec<String> {
             let scheduler = &scheduler;
             let timeouts = &timeouts;
             scope.spawn(move || {
-                let _guard = UpdaterThreadExitGuard(scheduler, updater);
-                let scheduled = ScheduledRegistryUpdater {
+                let _guard = RegistryUpdaterThreadExitGuard(scheduler, updater);
+                let scheduled = InterleavedUpdaterBackendAndClock {
                     inner,
                     clock,
                     scheduler,

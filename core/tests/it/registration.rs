@@ -45,7 +45,7 @@ fn node_ids(registry: &Registry) -> Vec<String> {
 fn register_with_probe_result(
     registry: &Registry,
     responded: bool,
-) -> Result<forest_core::registry::NodeRegistrationResult, RegistrationError> {
+) -> Result<forest_core::registry::ComputedNodeRegistration, RegistrationError> {
     let Err(RegistrationError::NeedsProbe(entries)) = register(registry, &n1_registration()) else {
         panic!("expected conflicting entries to probe");
     };

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use crate::netns::TestNetwork;
+use crate::netns::SimulatedHostsBridgeNetwork;
 
 /// Builds a node's health report from its name and address.
 pub type HealthReportFn = Arc<dyn Fn(&str, Ipv6Addr) -> Value + Send + Sync>;
@@ -94,7 +94,7 @@ pub(super) struct FakeAgent {
 
 impl FakeAgent {
     pub(super) fn start(
-        network: &TestNetwork,
+        network: &SimulatedHostsBridgeNetwork,
         host: usize,
         ip: Ipv6Addr,
         node: &str,

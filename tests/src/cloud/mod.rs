@@ -26,7 +26,7 @@ pub use tunnel::SshTunnel;
 
 use crate::apache::{ApacheOptions, ApacheServer, USER};
 use crate::fake_hetzner::{FakeHetzner, FakeHetznerCallbacks, StorageBoxSubaccountLogin};
-use crate::netns::TestNetwork;
+use crate::netns::SimulatedHostsBridgeNetwork;
 use crate::wait::wait_until;
 
 /// The index of the operator's host in the simulated network.
@@ -60,11 +60,11 @@ pub struct SimulatedCloud {
     pub api: FakeHetzner,
     /// The Apache WebDAV server that simulates the Hetzner Storage Box.
     pub storage: ApacheServer,
-    servers: Arc<SimulatedServerPool>,
+    servers: Arc<SimulatedCloudMachinePool>,
 }
 
-struct SimulatedServerPool {
-    network: TestNetwork,
+struct SimulatedCloudMachinePool {
+    network: SimulatedHostsBridgeNetwork,
     backing: Mutex<CloudServerSimulationMode>,
     /// The number of simulated cloud servers that are being created or deleted.
     operations_in_progress: AtomicUsize,
@@ -80,8 +80,8 @@ impl SimulatedCloud {
     /// Panics without root, iproute2 or Apache.
     #[must_use]
     pub fn new(backing: CloudServerSimulationMode) -> Self {
-        let network =
-            TestNetwork::new(2).expect("failed to create the test network, which needs root and iproute2");
+        let network = SimulatedHostsBridgeNetwork::new(2)
+            .expect("failed to create the test network, which needs root and iproute2");
         for host in [CLI_HOST, STORAGE_BOX_HOST] {
             network
                 .add_address(host, host_address(0, host), PREFIX_LEN)
@@ -100,7 +100,7 @@ impl SimulatedCloud {
         let backing = Mutex::new(backing);
         let running = Mutex::default();
         let operations_in_progress = AtomicUsize::new(0);
-        let servers = Arc::new(SimulatedServerPool {
+        let servers = Arc::new(SimulatedCloudMachinePool {
             network,
             backing,
             operations_in_progress,
@@ -272,7 +272,7 @@ impl Drop for SimulatedCloud {
     }
 }
 
-impl SimulatedServerPool {
+impl SimulatedCloudMachinePool {
     fn running(&self) -> std::sync::MutexGuard<'_, BTreeMap<u64, (usize, RunningServerSimulation)>> {
         self.running.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -317,7 +317,7 @@ impl SimulatedServerPool {
     }
 }
 
-fn api_hooks(servers: &Arc<SimulatedServerPool>) -> FakeHetznerCallbacks {
+fn api_hooks(servers: &Arc<SimulatedCloudMachinePool>) -> FakeHetznerCallbacks {
     let on_create = Arc::clone(servers);
     let on_delete = Arc::clone(servers);
     FakeHetznerCallbacks {

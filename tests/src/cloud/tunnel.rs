@@ -5,7 +5,7 @@ use std::net::{Ipv4Addr, TcpListener, TcpStream};
 use std::sync::Arc;
 use std::thread;
 
-use super::{CLI_HOST, OperatorMachineFixture, SimulatedCloud, SimulatedServerPool};
+use super::{CLI_HOST, OperatorMachineFixture, SimulatedCloud, SimulatedCloudMachinePool};
 use crate::process;
 use crate::wait::{sleep_poll_interval, wait_until};
 
@@ -60,7 +60,7 @@ impl SimulatedCloud {
     }
 }
 
-impl SimulatedServerPool {
+impl SimulatedCloudMachinePool {
     /// Forwards connections to `port` on the simulated machine until the process `ssh` exits.
     fn forward(&self, listener: &TcpListener, ssh: u32, machine: u32, port: u16) {
         listener.set_nonblocking(true).expect("failed to set the socket's blocking mode");

@@ -24,7 +24,7 @@ const OK_BODY: &str = r#"{"status":"ok"}"#;
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 struct NimsforestConfigFile {
-    sources: BTreeMap<String, NimsforestSourceConfig>,
+    sources: BTreeMap<String, NimsforestDataSourceConfig>,
     trees: BTreeMap<String, NimsforestTreeConfig>,
     treehouses: BTreeMap<String, NimsforestComponentConfig>,
     nims: BTreeMap<String, NimsforestComponentConfig>,
@@ -32,7 +32,7 @@ struct NimsforestConfigFile {
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-struct NimsforestSourceConfig {
+struct NimsforestDataSourceConfig {
     r#type: String,
     publishes: String,
     path: String,

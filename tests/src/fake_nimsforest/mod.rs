@@ -17,7 +17,7 @@
 //! - Half a second later it prints `NimsForest is fully operational!`.
 //!
 //! SIGTERM and SIGINT stop it with exit code 0, SIGHUP is ignored, and SIGUSR2 starts lame duck mode. Its nats-server
-//! always exits with it. It writes an event log, which [`crate::nimsforest::NimsforestEventLog`] reads.
+//! always exits with it. It writes an event log, which [`crate::nimsforest::FakeNimsforestEventLog`] reads.
 //!
 //! Besides NimsForest's own variables, it reads the `FAKE_NIMSFOREST_` variables of the `settings` module, including
 //! the ones that select a fault from the `fault` module.

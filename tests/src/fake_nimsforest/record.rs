@@ -1,5 +1,5 @@
 //! Writes the fake's event log: JSON lines that record when each run started and stopped, and which messages the
-//! application received. All nodes of a forest can append to one file. [`crate::nimsforest::NimsforestEventLog`] reads it.
+//! application received. All nodes of a forest can append to one file. [`crate::nimsforest::FakeNimsforestEventLog`] reads it.
 
 use std::fs::{self, File};
 use std::io::Write;

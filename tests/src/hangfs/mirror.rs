@@ -74,7 +74,7 @@ impl PassthroughFuseFilesystem {
         rustix::fs::renameat_with(self.nodes.get(from.0)?, from.1, self.nodes.get(to.0)?, to.1, flags)
     }
 
-    fn set_attr(&self, ino: INodeNo, change: &FileAttributeChange) -> SysResult<FileAttr> {
+    fn set_attr(&self, ino: INodeNo, change: &FuseSetattrRequest) -> SysResult<FileAttr> {
         let node = self.nodes.get(ino)?;
         if let Some(size) = change.size {
             rustix::fs::ftruncate(handles::reopen(&node, OFlags::WRONLY)?, size)?;
@@ -123,7 +123,7 @@ impl PassthroughFuseFilesystem {
 }
 
 /// The supported parts of a setattr request. Changes of times and owners are ignored.
-struct FileAttributeChange {
+struct FuseSetattrRequest {
     size: Option<u64>,
     mode: Option<u32>,
 }
@@ -187,7 +187,7 @@ impl Filesystem for PassthroughFuseFilesystem {
         _: Option<BsdFileFlags>,
         reply: ReplyAttr,
     ) {
-        let change = FileAttributeChange { size, mode };
+        let change = FuseSetattrRequest { size, mode };
         respond!(self, reply, self.set_attr(ino, &change), attr => reply.attr(&TTL, &attr));
     }
 

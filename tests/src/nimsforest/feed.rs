@@ -12,9 +12,9 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use serde_json::{Value, json};
 
-use crate::client::JetStreamClient;
+use crate::client::BlockingJetStreamTestClient;
 use crate::http;
-use crate::netns::TestNetwork;
+use crate::netns::SimulatedHostsBridgeNetwork;
 
 /// The subject on which tests publish messages to NimsForest.
 pub const SUBJECT: &str = "river.general.test";
@@ -27,7 +27,7 @@ static NEXT_RANGE_START: AtomicU64 = AtomicU64::new(1_000_000);
 
 /// The statistics of a test publisher's run.
 #[derive(Debug, Clone, Default)]
-pub struct NimsforestLoadStats {
+pub struct NimsforestTestPublisherStats {
     /// The sequence numbers of the messages that were acknowledged.
     pub acknowledged: Vec<u64>,
     /// The longest time between two JetStream publish acknowledgements.
@@ -40,7 +40,7 @@ pub struct NimsforestLoadStats {
 pub struct NimsforestLoadPublisher {
     stop: Arc<AtomicBool>,
     acknowledged_count: Arc<AtomicUsize>,
-    thread: JoinHandle<NimsforestLoadStats>,
+    thread: JoinHandle<NimsforestTestPublisherStats>,
 }
 
 impl NimsforestLoadPublisher {
@@ -49,7 +49,7 @@ impl NimsforestLoadPublisher {
     /// # Panics
     /// Panics if the host does not exist.
     #[must_use]
-    pub fn start(network: &TestNetwork, n: usize) -> Self {
+    pub fn start(network: &SimulatedHostsBridgeNetwork, n: usize) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let acknowledged_count = Arc::new(AtomicUsize::new(0));
         let stop_flag = Arc::clone(&stop);
@@ -75,14 +75,14 @@ impl NimsforestLoadPublisher {
     /// # Panics
     /// Panics if the publisher thread panicked.
     #[must_use]
-    pub fn stop(self) -> NimsforestLoadStats {
+    pub fn stop(self) -> NimsforestTestPublisherStats {
         self.stop.store(true, Ordering::Relaxed);
         self.thread.join().expect("the publisher thread panicked")
     }
 }
 
-async fn publish_loop(stop: &AtomicBool, count: &AtomicUsize) -> NimsforestLoadStats {
-    let mut stats = NimsforestLoadStats::default();
+async fn publish_loop(stop: &AtomicBool, count: &AtomicUsize) -> NimsforestTestPublisherStats {
+    let mut stats = NimsforestTestPublisherStats::default();
     let mut connection = None;
     let mut last_ack = Instant::now();
     let first = NEXT_RANGE_START.fetch_add(1_000_000, Ordering::Relaxed);
@@ -154,7 +154,7 @@ async fn try_publish(client: &Connection, headers: &HeaderMap, message: &str) ->
 /// Returns the numbers of the test messages stored in NimsForest's input stream RIVER, or `None` if the stream cannot
 /// be read.
 #[must_use]
-pub fn stored_river_numbers(client: &JetStreamClient) -> Option<HashSet<u64>> {
+pub fn stored_river_numbers(client: &BlockingJetStreamTestClient) -> Option<HashSet<u64>> {
     client.run(async |jetstream| {
         let mut numbers = HashSet::new();
         let mut next = 1;

@@ -14,11 +14,13 @@ use std::path::{Path, PathBuf};
 
 use serde_json::Value;
 
-pub use feed::{NimsforestLoadPublisher, NimsforestLoadStats, SUBJECT, river_message, stored_river_numbers};
-pub use record::{NimsforestEventLog, NimsforestProcessRun};
+pub use feed::{
+    NimsforestLoadPublisher, NimsforestTestPublisherStats, SUBJECT, river_message, stored_river_numbers,
+};
+pub use record::{FakeNimsforestEventLog, RecordedNimsforestProcessLifetime};
 
-use crate::client::JetStreamClient;
-use crate::netns::TestNetwork;
+use crate::client::BlockingJetStreamTestClient;
+use crate::netns::SimulatedHostsBridgeNetwork;
 use crate::node::{Node, TestNodeBuilder, node_builder};
 use crate::wait::{wait_for_value, wait_until};
 use crate::{executables, fake_nimsforest, nats};
@@ -46,7 +48,7 @@ pub struct NimsforestFixture {
     /// The test forest's nodes. Node `n`, counted from 1, runs on host `n`.
     pub nodes: Vec<Node>,
     /// The network of simulated hosts that the nodes run on.
-    pub network: TestNetwork,
+    pub network: SimulatedHostsBridgeNetwork,
     /// The directory that holds the registry directory `share`, the wrapper script `forest` and the fake NimsForest's
     /// event log.
     pub dir: tempfile::TempDir,
@@ -59,7 +61,7 @@ impl NimsforestFixture {
     /// Creates a test forest with `hosts` simulated hosts and no nodes.
     ///
     /// # Panics
-    /// Panics if [`TestNetwork::new`] fails. It requires root.
+    /// Panics if [`SimulatedHostsBridgeNetwork::new`] fails. It requires root.
     #[must_use]
     pub fn new(hosts: usize) -> Self {
         Self::with_env(hosts, &[])
@@ -74,7 +76,7 @@ impl NimsforestFixture {
         let dir = tempfile::tempdir().expect("failed to create a temporary directory");
         let forest = Self {
             nodes: Vec::new(),
-            network: TestNetwork::new(hosts).expect("failed to create the simulated hosts"),
+            network: SimulatedHostsBridgeNetwork::new(hosts).expect("failed to create the simulated hosts"),
             dir,
             server: nats::oldest_supported(),
         };
@@ -157,18 +159,18 @@ impl NimsforestFixture {
     /// Waits for a server on host `n` and connects an anonymous client to it.
     #[must_use]
     #[track_caller]
-    pub fn client(&self, n: usize) -> JetStreamClient {
+    pub fn client(&self, n: usize) -> BlockingJetStreamTestClient {
         self.network.in_namespace(n, || {
             let port = wait_until("a server on the host accepts client connections", feed::client_port);
             // NimsForest picks a new port when it restarts. The agent forwards the fixed port 4222 to it.
-            JetStreamClient::connect(&[port, 4222].map(|port| (Ipv4Addr::LOCALHOST, port).into()))
+            BlockingJetStreamTestClient::connect(&[port, 4222].map(|port| (Ipv4Addr::LOCALHOST, port).into()))
         })
     }
 
     /// Returns the events that all fake NimsForest processes of this forest have logged so far.
     #[must_use]
-    pub fn event_log(&self) -> NimsforestEventLog {
-        NimsforestEventLog::read(&self.path("events.jsonl"))
+    pub fn event_log(&self) -> FakeNimsforestEventLog {
+        FakeNimsforestEventLog::read(&self.path("events.jsonl"))
     }
 
     /// Returns the number of NimsForest runs that became operational.
@@ -182,7 +184,7 @@ impl NimsforestFixture {
     /// Waits until every acknowledged message has reached NimsForest or is stored in its input stream RIVER, as read
     /// through host `n`. Then asserts that no two NimsForest runs overlapped.
     #[track_caller]
-    pub fn assert_no_messages_lost(&self, n: usize, stats: &NimsforestLoadStats) {
+    pub fn assert_no_messages_lost(&self, n: usize, stats: &NimsforestTestPublisherStats) {
         let client = self.client(n);
         wait_for_value(
             &format!("all {} acknowledged messages are consumed or stored", stats.acknowledged.len()),

@@ -8,7 +8,7 @@ use serde_json::Value;
 
 /// One run of NimsForest. Times are in milliseconds since the Unix epoch.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct NimsforestProcessRun {
+pub struct RecordedNimsforestProcessLifetime {
     /// The id of the node that the NimsForest process ran on.
     pub node: String,
     /// The process id.
@@ -24,11 +24,11 @@ pub struct NimsforestProcessRun {
 
 /// A snapshot of the event log that the fake NimsForest processes write.
 #[derive(Debug, Clone, Default)]
-pub struct NimsforestEventLog {
+pub struct FakeNimsforestEventLog {
     events: Vec<Value>,
 }
 
-impl NimsforestEventLog {
+impl FakeNimsforestEventLog {
     /// Reads the fake NimsForest's event log at `path`. A missing file counts as empty.
     #[must_use]
     pub fn read(path: &Path) -> Self {
@@ -43,15 +43,15 @@ impl NimsforestEventLog {
 
     /// Returns all logged runs of the NimsForest process, in the order in which they started.
     #[must_use]
-    pub fn runs(&self) -> Vec<NimsforestProcessRun> {
-        let mut runs: Vec<NimsforestProcessRun> = Vec::new();
+    pub fn runs(&self) -> Vec<RecordedNimsforestProcessLifetime> {
+        let mut runs: Vec<RecordedNimsforestProcessLifetime> = Vec::new();
         for line in &self.events {
             let pid = line["pid"].as_u64().and_then(|pid| u32::try_from(pid).ok()).unwrap_or_default();
             let node = line["node"].as_str().unwrap_or_default();
             let time = line["time"].as_i64();
             if line["event"] == "started" {
                 let started_at = time.unwrap_or_default();
-                runs.push(NimsforestProcessRun {
+                runs.push(RecordedNimsforestProcessLifetime {
                     node: node.to_owned(),
                     pid,
                     started_at,
@@ -134,15 +134,15 @@ mod tests {
 {"time":5,"node":"b","pid":6,"event":"exited"}
 {"time":6,"no"#;
         fs::write(&path, text).unwrap();
-        let log = NimsforestEventLog::read(&path);
-        let first = NimsforestProcessRun {
+        let log = FakeNimsforestEventLog::read(&path);
+        let first = RecordedNimsforestProcessLifetime {
             node: "a".to_owned(),
             pid: 5,
             started_at: 1,
             operational_at: Some(2),
             exited_at: None,
         };
-        let second = NimsforestProcessRun {
+        let second = RecordedNimsforestProcessLifetime {
             node: "b".to_owned(),
             pid: 6,
             started_at: 4,

@@ -9,7 +9,7 @@ use std::time::Duration;
 use async_nats::jetstream::{Context, consumer, object_store, stream};
 use forest_agent::testing::supervisor::ChildCommand;
 use forest_tests::child_guard::ChildGuard;
-use forest_tests::client::{JetStreamClient, create_stream_with_retry};
+use forest_tests::client::{BlockingJetStreamTestClient, create_stream_with_retry};
 use forest_tests::node::{Node, node_builder};
 use forest_tests::wait::{wait_for_value, wait_until};
 use futures::StreamExt;
@@ -189,7 +189,7 @@ pub(crate) fn node_with_store_written_by(
 ) -> (Node, BTreeMap<String, Vec<String>>) {
     let node = node_builder("grove-node-1", &forest.server).registry(forest.registry()).prepare();
     let old = StandaloneNatsServer::start(&node, writer, "");
-    let client = JetStreamClient::connect(&[node.client_address()]);
+    let client = BlockingJetStreamTestClient::connect(&[node.client_address()]);
     client.run(|js| fill_store(js, size));
     let before = client.run(store_summary);
     drop(client);
@@ -225,7 +225,7 @@ pub(crate) fn import_refused(node: &Node, args: &[&str], reason: &str) -> String
 
 #[track_caller]
 pub(crate) fn assert_store_intact(node: &Node, before: &BTreeMap<String, Vec<String>>, size: TestDataSize) {
-    let client = JetStreamClient::connect(&[node.client_address()]);
+    let client = BlockingJetStreamTestClient::connect(&[node.client_address()]);
     // Consumers are restored shortly after their stream.
     wait_for_value(
         &format!("the store matches its earlier summary: {before:#?}"),

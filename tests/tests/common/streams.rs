@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use async_nats::jetstream::{consumer, stream};
 use forest_tests::client::{
-    JetStreamClient, create_stream_with_retry, get_stream_with_retry, publish_with_retry,
+    BlockingJetStreamTestClient, create_stream_with_retry, get_stream_with_retry, publish_with_retry,
 };
 use forest_tests::node::Node;
 use forest_tests::stream_contents::stored_numbers;
@@ -24,7 +24,11 @@ pub(crate) fn replicated_stream_config(name: &str, replicas: usize) -> stream::C
 }
 
 /// Scales streams up to `replicas` and waits until all replicas are current.
-pub(crate) fn scale_up_streams(client: &JetStreamClient, names: &[&'static str], replicas: usize) {
+pub(crate) fn scale_up_streams(
+    client: &BlockingJetStreamTestClient,
+    names: &[&'static str],
+    replicas: usize,
+) {
     for name in names {
         wait_until(&format!("{name} has {replicas} current replicas"), || {
             client.run(|js| async move {
@@ -55,7 +59,7 @@ pub(crate) async fn consume_exactly(worker: &consumer::PullConsumer, numbers: st
 }
 
 /// Creates the compressed stream `orders` and publishes [`MESSAGE_COUNT`] messages to it.
-pub(crate) fn create_compressed_orders(client: &JetStreamClient, replicas: usize) {
+pub(crate) fn create_compressed_orders(client: &BlockingJetStreamTestClient, replicas: usize) {
     client.run(|js| async move {
         let config = stream::Config {
             name: "orders".to_owned(),
@@ -72,13 +76,13 @@ pub(crate) fn create_compressed_orders(client: &JetStreamClient, replicas: usize
     });
 }
 
-pub(crate) fn orders_message_count(client: &JetStreamClient) -> u64 {
+pub(crate) fn orders_message_count(client: &BlockingJetStreamTestClient) -> u64 {
     client.run(|js| async move { get_stream_with_retry(&js, "orders").await.cached_info().state.messages })
 }
 
 /// Creates a stream that holds one message.
 pub(crate) fn create_stream_with_one_message(node: &Node, stream: &'static str) {
-    let client = JetStreamClient::connect(&[node.client_address()]);
+    let client = BlockingJetStreamTestClient::connect(&[node.client_address()]);
     let config = stream::Config {
         name: stream.to_owned(),
         subjects: vec![stream.to_owned()],
@@ -93,11 +97,11 @@ pub(crate) fn create_stream_with_one_message(node: &Node, stream: &'static str) 
 
 /// Returns the number of messages in `stream`.
 pub(crate) fn message_count(node: &Node, stream: &'static str) -> u64 {
-    JetStreamClient::connect(&[node.client_address()])
+    BlockingJetStreamTestClient::connect(&[node.client_address()])
         .run(async |jetstream| jetstream.get_stream(stream).await.unwrap().cached_info().state.messages)
 }
 
-pub(crate) fn create_orders_stream(client: &JetStreamClient) {
+pub(crate) fn create_orders_stream(client: &BlockingJetStreamTestClient) {
     client.run(|js| async move {
         let config = stream::Config {
             name: "orders".to_owned(),
@@ -110,7 +114,7 @@ pub(crate) fn create_orders_stream(client: &JetStreamClient) {
 }
 
 #[track_caller]
-pub(crate) fn assert_none_lost(client: &JetStreamClient, acknowledged: &[u64]) {
+pub(crate) fn assert_none_lost(client: &BlockingJetStreamTestClient, acknowledged: &[u64]) {
     let stored: HashSet<u64> = client.run(|js| async move { stored_numbers(&js, "orders").await });
     let lost: Vec<_> = acknowledged.iter().filter(|number| !stored.contains(number)).collect();
     assert_eq!(lost, [&0; 0], "acknowledged messages are missing from the stream");

@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use forest_tests::client::JetStreamClient;
+use forest_tests::client::BlockingJetStreamTestClient;
 use forest_tests::node::{Node, node_builder};
 use forest_tests::wait::wait_until;
 use forest_tests::{executables, nats, process};
@@ -24,13 +24,13 @@ fn assert_names_both_versions(text: &Value) {
 }
 
 /// Starts a node with a private copy of the engine binary, and publishes messages to it.
-fn start_node_with_stream(new: &Path) -> (Node, PathBuf, JetStreamClient) {
+fn start_node_with_stream(new: &Path) -> (Node, PathBuf, BlockingJetStreamTestClient) {
     let dir = tempfile::tempdir().unwrap().keep();
     let engine = dir.join("nats-server");
     executables::copy_executable(new, &engine);
     let grove = node_builder("grove-node-1", &engine).start();
     grove.wait_until_healthy();
-    let client = JetStreamClient::connect(&[grove.client_address()]);
+    let client = BlockingJetStreamTestClient::connect(&[grove.client_address()]);
     create_compressed_orders(&client, 1);
     (grove, engine, client)
 }

@@ -4,16 +4,17 @@ use std::path::Path;
 
 use forest_agent::testing::config::{AgentSettings, FirewallAllowedSources};
 use forest_cloud_init::{
-    AgentDownloadSource, CloudInitInputs, EngineInstallSource, EngineSecretAndFileRefs, ShareLogin,
+    AgentDownloadSource, CloudInitInputs, EngineInstallSource, EngineSecretAndFileRefs,
+    ShareSourceAndCredentials,
 };
 use forest_core::agent_yaml::EngineFileEntry;
-use forest_core::binary::{DownloadSource, EngineKind};
+use forest_core::binary::{BinaryDownloadUrlAndDigest, EngineKind};
 use forest_core::secret::Secret;
 
 const DIGEST: &str = "5891b5b522d5df086d0ff0b110fbd9d21bb4fc7163af34d08286a2e846f6be03";
 
-fn download(url: &str) -> DownloadSource {
-    DownloadSource { url: url.parse().unwrap(), sha256: DIGEST.parse().unwrap() }
+fn download(url: &str) -> BinaryDownloadUrlAndDigest {
+    BinaryDownloadUrlAndDigest { url: url.parse().unwrap(), sha256: DIGEST.parse().unwrap() }
 }
 
 /// Renders the user data, extracts the `content: |` block of `agent.yaml` as cloud-init would, and parses it.
@@ -21,7 +22,7 @@ fn config_from_user_data(username: &str) -> AgentSettings {
     let inputs = CloudInitInputs {
         forest: "grove".parse().unwrap(),
         node: "grove-node-1".parse().unwrap(),
-        share: ShareLogin {
+        share: ShareSourceAndCredentials {
             source: "//u12345.your-storagebox.de/backup/morpheus".into(),
             username: username.into(),
             password: Secret::from("correct horse"),

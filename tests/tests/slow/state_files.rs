@@ -12,7 +12,7 @@ use forest_core::registry::{
     RegistryTimeouts, SystemClock, add_tombstone, edit_forest, update,
 };
 use forest_core::time::rfc3339;
-use forest_tests::client::{JetStreamClient, create_stream_with_retry};
+use forest_tests::client::{BlockingJetStreamTestClient, create_stream_with_retry};
 use forest_tests::node::{Node, node_builder};
 use forest_tests::wait::{wait_for_value, wait_until};
 use forest_tests::{http, nats};
@@ -167,7 +167,7 @@ impl StateFileCorruptionFixture {
         let outcome =
             update(&backend, &SystemClock, &owner, &RegistryTimeouts::default(), &options, change).unwrap();
         assert_eq!(outcome, DocumentUpdateOutcome::Committed { restored: None });
-        let client = JetStreamClient::connect(&[self.grove.client_address()]);
+        let client = BlockingJetStreamTestClient::connect(&[self.grove.client_address()]);
         client.run(|js| async move {
             let subjects = vec!["orders.>".to_owned()];
             let config = stream::Config { name: "orders".to_owned(), subjects, ..stream::Config::default() };

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use async_nats::jetstream::stream;
-use forest_tests::client::{BackgroundPublisher, JetStreamClient, create_stream_with_retry};
+use forest_tests::client::{BackgroundPublisher, BlockingJetStreamTestClient, create_stream_with_retry};
 use forest_tests::disk::SizeLimitedTmpfs;
 use forest_tests::node::{Node, node_builder};
 use forest_tests::stream_contents::stored_numbers;
@@ -13,7 +13,7 @@ use rustix::process::Signal;
 
 /// Creates a stream with one replica and starts a publisher for it.
 fn start_publisher(node: &Node) -> BackgroundPublisher {
-    JetStreamClient::connect(&[node.client_address()]).run(|js| async move {
+    BlockingJetStreamTestClient::connect(&[node.client_address()]).run(|js| async move {
         let name = "orders".to_owned();
         let subjects = vec!["orders".to_owned()];
         create_stream_with_retry(&js, stream::Config { name, subjects, ..stream::Config::default() }).await;
@@ -33,7 +33,7 @@ fn wait_for_more_acks(publisher: &BackgroundPublisher, more: usize) {
 #[track_caller]
 fn assert_no_message_lost(node: &Node, publisher: BackgroundPublisher) {
     let published = publisher.stop();
-    let stored = JetStreamClient::connect(&[node.client_address()])
+    let stored = BlockingJetStreamTestClient::connect(&[node.client_address()])
         .run(|js| async move { stored_numbers(&js, "orders").await });
     let lost: Vec<_> = published.acknowledged.iter().filter(|number| !stored.contains(number)).collect();
     assert!(lost.is_empty(), "lost out of {} messages: {lost:?}", published.acknowledged.len());

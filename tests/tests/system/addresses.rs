@@ -3,19 +3,19 @@
 use std::process::Output;
 
 use forest_tests::nats;
-use forest_tests::netns::TestNetwork;
+use forest_tests::netns::SimulatedHostsBridgeNetwork;
 use forest_tests::node::{Node, node_builder};
 use serde_json::Value;
 
 /// A host with a node that is configured but not started.
 struct AddressSelectionFixture {
-    network: TestNetwork,
+    network: SimulatedHostsBridgeNetwork,
     node: Node,
 }
 
 impl AddressSelectionFixture {
     fn new() -> Self {
-        let network = TestNetwork::new(1).unwrap();
+        let network = SimulatedHostsBridgeNetwork::new(1).unwrap();
         let node = node_builder("grove-node-1", &nats::server())
             .host(&network.namespace(1), network.address(1))
             .auto_address()

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use forest_tests::nats;
-use forest_tests::netns::TestNetwork;
+use forest_tests::netns::SimulatedHostsBridgeNetwork;
 use forest_tests::node::{Node, node_builder};
 use forest_tests::wait::{wait_for_value, wait_until};
 
@@ -21,7 +21,7 @@ fn unreachable_peers(node: &Node) -> Vec<String> {
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
 fn network_partition_is_reported_on_both_sides_and_the_cluster_recovers_afterwards() {
-    let network = TestNetwork::new(3).unwrap();
+    let network = SimulatedHostsBridgeNetwork::new(3).unwrap();
     let share = tempfile::tempdir().unwrap();
     let server = nats::server();
     let mut nodes: Vec<Node> = (1..=3)

@@ -4,7 +4,7 @@ use std::fs::{self, Permissions};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::Path;
 
-use forest_tests::client::JetStreamClient;
+use forest_tests::client::BlockingJetStreamTestClient;
 use forest_tests::node::node_builder;
 use forest_tests::wait::wait_for_value;
 use forest_tests::{executables, nats, process};
@@ -41,7 +41,7 @@ fn nats_server_run_as_root_restarts_as_the_service_user_who_then_owns_its_store(
     fs::write(&config, &text).unwrap();
     grove.start();
     grove.wait_until_healthy();
-    let client = JetStreamClient::connect(&[grove.client_address()]);
+    let client = BlockingJetStreamTestClient::connect(&[grove.client_address()]);
     create_compressed_orders(&client, 1);
     let engine = grove.engine_pid();
     assert_eq!(uid_and_capabilities(engine).unwrap().0, 0);

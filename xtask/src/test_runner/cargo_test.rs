@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::{Context as _, anyhow, ensure};
 
 use super::orphans;
-use super::report::TestReport;
+use super::report::CargoTestResults;
 use crate::interrupt;
 
 /// Interval at which the test runner checks for an interrupt and collects exited orphan processes.
@@ -18,7 +18,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 ///
 /// # Errors
 /// Fails if the run is interrupted, or if the results are incomplete.
-pub(super) fn execute(mut command: Command) -> anyhow::Result<TestReport> {
+pub(super) fn execute(mut command: Command) -> anyhow::Result<CargoTestResults> {
     let spawned = command.stdin(Stdio::null()).stdout(Stdio::piped()).spawn();
     let mut cargo = spawned.context("failed to start cargo")?;
     let stdout = cargo.stdout.take().context("cargo has no standard output")?;
@@ -35,7 +35,7 @@ pub(super) fn execute(mut command: Command) -> anyhow::Result<TestReport> {
     orphans::kill_all()?;
     let output = reader.join().map_err(|_| anyhow!("failed to read the output of cargo"))?;
     ensure!(!interrupt::received(), "the test run was interrupted");
-    TestReport::parse(
+    CargoTestResults::parse(
         &String::from_utf8_lossy(&output),
         status.is_some_and(|status| status.exit_status() == Some(0)),
     )

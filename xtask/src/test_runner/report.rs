@@ -6,7 +6,7 @@ use anyhow::ensure;
 
 /// The outcome of one or more runs of `cargo test`.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct TestReport {
+pub(super) struct CargoTestResults {
     pub(super) passed: usize,
     /// Names of the tests that failed.
     pub(super) failed: Vec<String>,
@@ -16,7 +16,7 @@ pub(super) struct TestReport {
     pub(super) skipped: Vec<String>,
 }
 
-impl TestReport {
+impl CargoTestResults {
     /// Reads the standard output of `cargo test --no-fail-fast`, which exited with 0 if `succeeded`.
     ///
     /// # Errors
@@ -69,7 +69,7 @@ impl TestReport {
     }
 }
 
-impl fmt::Display for TestReport {
+impl fmt::Display for CargoTestResults {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (label, names) in [("skipped", &self.skipped), ("flaky", &self.flaky), ("failed", &self.failed)] {
             for name in names {
@@ -103,15 +103,15 @@ mod tests {
         test result: FAILED. 1 passed; 2 failed; 0 ignored; 0 measured; 0 filtered out; finished in 0.00s\n";
     const CRASHED: &str = "running 5 tests\ntest e ... ok\n";
 
-    fn report(passed: usize, failed: &[&str]) -> TestReport {
+    fn report(passed: usize, failed: &[&str]) -> CargoTestResults {
         let failed = failed.iter().map(ToString::to_string).collect();
-        TestReport { passed, failed, ..TestReport::default() }
+        CargoTestResults { passed, failed, ..CargoTestResults::default() }
     }
 
     #[test]
     fn test_report_sums_all_test_binaries_and_does_not_count_ignored_tests_as_passed() {
         let output = [PASSING, FAILING, PASSING].concat();
-        assert_eq!(TestReport::parse(&output, false).unwrap(), report(3, &["x::c", "x::d"]));
+        assert_eq!(CargoTestResults::parse(&output, false).unwrap(), report(3, &["x::c", "x::d"]));
     }
 
     #[test]
@@ -119,7 +119,7 @@ mod tests {
         for output in
             [String::new(), PASSING.to_owned(), [FAILING, CRASHED].concat(), [CRASHED, FAILING].concat()]
         {
-            assert!(TestReport::parse(&output, false).is_err(), "{output}");
+            assert!(CargoTestResults::parse(&output, false).is_err(), "{output}");
         }
     }
 

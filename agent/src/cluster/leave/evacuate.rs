@@ -14,10 +14,10 @@ use crate::fault::Fault;
 use crate::nats::client::{CachedNatsClient, NatsClient};
 use crate::nats::evacuation::untagged;
 use crate::nats::evacuation::{
-    StreamEvacuationContext, StreamEvacuationStep, StreamStatus, next_evacuation_step,
+    NextStreamEvacuationAction, StreamEvacuationContext, StreamStatus, next_evacuation_step,
 };
 use crate::nats::jetstream::StreamListing;
-use crate::nats::monitor::{RequestError, check_all_caught_up};
+use crate::nats::monitor::{NatsServerRequestError, check_all_caught_up};
 use crate::nats::system::{self, MetaGroup};
 use crate::node::{ObservedNodeState, SystemAccountEndpoint};
 
@@ -64,7 +64,7 @@ type StreamTopology = (Option<String>, BTreeSet<String>, bool);
 #[derive(Debug, Default)]
 pub struct StreamEvacuator {
     refusals: BTreeMap<String, (usize, String)>,
-    last_requests: BTreeMap<String, (Instant, StreamEvacuationStep)>,
+    last_requests: BTreeMap<String, (Instant, NextStreamEvacuationAction)>,
     topologies: BTreeMap<String, (Instant, StreamTopology)>,
     leaderless_since: Option<Instant>,
     /// Time for which a stream must be unchanged before the next evacuation request, or `None` if it is not determined
@@ -214,8 +214,8 @@ impl StreamEvacuator {
             let step = match &stream {
                 stream if self.nimsforest_streams.contains(&stream.name.as_str()) => {
                     match stream.has_replica_on(leaving_node) {
-                        true => StreamEvacuationStep::Wait,
-                        false => StreamEvacuationStep::Done,
+                        true => NextStreamEvacuationAction::Wait,
+                        false => NextStreamEvacuationAction::Done,
                     }
                 }
                 stream
@@ -226,7 +226,7 @@ impl StreamEvacuator {
                 }
                 stream => next_evacuation_step(stream, context),
             };
-            if step == StreamEvacuationStep::Done {
+            if step == NextStreamEvacuationAction::Done {
                 self.refusals.remove(&stream.name);
                 continue;
             }
@@ -236,10 +236,10 @@ impl StreamEvacuator {
             let too_soon = self.last_requests.get(&stream.name).is_some_and(|(sent_at, last_step)| {
                 sent_at.elapsed() < if *last_step == step { REPEAT_REQUEST_DELAY } else { settle_delay }
             });
-            if step == StreamEvacuationStep::Wait || too_soon || !is_stable {
+            if step == NextStreamEvacuationAction::Wait || too_soon || !is_stable {
                 continue;
             }
-            if matches!(step, StreamEvacuationStep::ScaleUp(_))
+            if matches!(step, NextStreamEvacuationAction::ScaleUp(_))
                 && let Err(err) = check_all_caught_up(observed.monitor_addresses(settings)).await
             {
                 tracing::info!(stream = stream.name, %err, "postponing scale-up until all servers have caught up");
@@ -247,7 +247,7 @@ impl StreamEvacuator {
             }
             let result = self.request_step(nats, leaving_node, file, request, &stream, &step).await?;
             // A refused request may be retried sooner.
-            let last_step = if result.is_ok() { step.clone() } else { StreamEvacuationStep::Wait };
+            let last_step = if result.is_ok() { step.clone() } else { NextStreamEvacuationAction::Wait };
             self.last_requests.insert(stream.name.clone(), (Instant::now(), last_step));
             match result {
                 Ok(()) => self.refusals.remove(&stream.name),
@@ -306,11 +306,11 @@ impl StreamEvacuator {
         file: &LeaveRequestFile,
         request: &mut NodeLeaveRequest,
         stream: &StreamStatus,
-        step: &StreamEvacuationStep,
+        step: &NextStreamEvacuationAction,
     ) -> Result<Result<(), String>, Fault> {
-        if matches!(step, StreamEvacuationStep::PinToNode(_) | StreamEvacuationStep::ScaleUp(_)) {
+        if matches!(step, NextStreamEvacuationAction::PinToNode(_) | NextStreamEvacuationAction::ScaleUp(_)) {
             // A retry with another target node keeps the original placement that was recorded first.
-            let replicas = matches!(step, StreamEvacuationStep::ScaleUp(_)).then_some(stream.replicas);
+            let replicas = matches!(step, NextStreamEvacuationAction::ScaleUp(_)).then_some(stream.replicas);
             let pin = OriginalStreamPlacement {
                 placement: stream.placement(),
                 last_seq: stream.last_seq,
@@ -321,7 +321,7 @@ impl StreamEvacuator {
         }
         let pin = request.pinned.get(&stream.name);
         let original_config = pin.map_or_else(|| stream.config.clone(), |pin| pin.restored_config(stream));
-        if let (StreamEvacuationStep::RestoreConfig, Some(pin)) = (step, pin)
+        if let (NextStreamEvacuationAction::RestoreConfig, Some(pin)) = (step, pin)
             && stream.last_seq < pin.last_seq
         {
             return Ok(Err(format!(
@@ -334,12 +334,12 @@ impl StreamEvacuator {
             return Ok(Err(err.cause));
         }
         match step {
-            StreamEvacuationStep::RestoreConfig => {
+            NextStreamEvacuationAction::RestoreConfig => {
                 request.pinned.remove(&stream.name);
                 push_unique(&mut request.moved, &stream.name);
                 file.write(request)?;
             }
-            StreamEvacuationStep::ScaleDown(_) => {
+            NextStreamEvacuationAction::ScaleDown(_) => {
                 push_unique(&mut request.scaled_down, &stream.name);
                 file.write(request)?;
             }
@@ -447,6 +447,6 @@ fn push_unique(list: &mut Vec<String>, name: &str) {
     }
 }
 
-fn leave_fault(err: &RequestError) -> Fault {
+fn leave_fault(err: &NatsServerRequestError) -> Fault {
     Fault::new(Reason::Leaving, err.to_string())
 }

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::nats::evacuation::StreamStatus;
-use crate::state_file::{StateFile, StateFileContents, StateFileKind};
+use crate::state_file::{AgentStateFile, AgentStateFileContents, StateFileKind};
 
 /// The status of an operator's request that this node leave the forest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -77,7 +77,7 @@ pub struct NodeLeaveRequest {
     pub evacuated: bool,
 }
 
-impl StateFileContents for NodeLeaveRequest {
+impl AgentStateFileContents for NodeLeaveRequest {
     const KIND: StateFileKind = StateFileKind::LeaveRequest;
 
     fn owner_ids(&self) -> Option<(&str, &str)> {
@@ -86,7 +86,7 @@ impl StateFileContents for NodeLeaveRequest {
 }
 
 /// The state file that holds this node's request to leave the forest.
-pub type LeaveRequestFile = StateFile<NodeLeaveRequest>;
+pub type LeaveRequestFile = AgentStateFile<NodeLeaveRequest>;
 
 impl LeaveRequestFile {
     /// Builds a new leave request with a random id, without writing it to the state file.

@@ -27,7 +27,7 @@ struct SimulatedNatsServer {
 }
 
 #[derive(Debug, Clone, Default)]
-struct NodeModel {
+struct SimulatedNodeState {
     agent_running: bool,
     registered: bool,
     cache: Option<(ClusterRecordDocument, BTreeSet<String>)>,
@@ -37,8 +37,8 @@ struct NodeModel {
 }
 
 #[derive(Debug, Clone)]
-struct ForestModel {
-    nodes: BTreeMap<String, NodeModel>,
+struct ForestPropertyTestModel {
+    nodes: BTreeMap<String, SimulatedNodeState>,
     share: Option<(ClusterRecordDocument, BTreeSet<String>)>,
     share_unreachable: bool,
     voters: BTreeSet<String>,
@@ -51,7 +51,7 @@ struct ForestModel {
 }
 
 #[derive(Debug, Clone)]
-enum InjectedFault {
+enum TestInjectedFault {
     KillAgent(usize),
     KillEngine(usize),
     KillWitness(usize),
@@ -62,9 +62,9 @@ enum InjectedFault {
     BootstrapPeerTimeout,
 }
 
-impl ForestModel {
+impl ForestPropertyTestModel {
     fn new(count: usize, planted_together: bool) -> Self {
-        let nodes = (1..=count).map(|n| (format!("n{n}"), NodeModel::default())).collect();
+        let nodes = (1..=count).map(|n| (format!("n{n}"), SimulatedNodeState::default())).collect();
         Self {
             nodes,
             share: Some((ClusterRecordDocument::empty(), BTreeSet::new())),
@@ -191,7 +191,7 @@ impl ForestModel {
     fn plan(
         &self,
         id: &str,
-        node: &NodeModel,
+        node: &SimulatedNodeState,
         record: Option<&SharedClusterRecord>,
         entries: &BTreeSet<String>,
         is_fresh: bool,
@@ -227,9 +227,9 @@ impl ForestModel {
             is_fresh,
             marker: node.marker.as_ref(),
             store: match node.engine {
-                SimulatedNatsServer { group: Some(_), .. } => JetStreamStoreKind::Clustered,
-                SimulatedNatsServer { has_store: true, .. } => JetStreamStoreKind::NeverJoined,
-                SimulatedNatsServer { .. } => JetStreamStoreKind::Empty,
+                SimulatedNatsServer { group: Some(_), .. } => JetStreamStoreContentKind::Clustered,
+                SimulatedNatsServer { has_store: true, .. } => JetStreamStoreContentKind::NeverJoined,
+                SimulatedNatsServer { .. } => JetStreamStoreContentKind::Empty,
             },
             engine_running: node.engine.running,
             witness: LocalQuorumWitnessState {
@@ -244,7 +244,7 @@ impl ForestModel {
         })
     }
 
-    fn apply_witness_plan(&mut self, node: &mut NodeModel, id: &str, plan: &QuorumWitnessPlan) {
+    fn apply_witness_plan(&mut self, node: &mut SimulatedNodeState, id: &str, plan: &QuorumWitnessPlan) {
         match plan {
             QuorumWitnessPlan::NoChange | QuorumWitnessPlan::Wait(_) => {}
             QuorumWitnessPlan::Absent => node.witnesses.clear(),
@@ -298,25 +298,25 @@ impl ForestModel {
         }
     }
 
-    fn inject(&mut self, fault: &InjectedFault, count: usize) {
+    fn inject(&mut self, fault: &TestInjectedFault, count: usize) {
         let id = |n: &usize| format!("n{}", n % count + 1);
         match fault {
-            InjectedFault::ShareUnreachable(unreachable) => self.share_unreachable = *unreachable,
-            InjectedFault::BootstrapPeerTimeout => self.bootstrap_peer_overdue = true,
-            InjectedFault::KillAgent(n) => self.nodes.get_mut(&id(n)).unwrap().agent_running = false,
-            InjectedFault::KillEngine(n) => self.nodes.get_mut(&id(n)).unwrap().engine.running = false,
-            InjectedFault::KillWitness(n) => {
+            TestInjectedFault::ShareUnreachable(unreachable) => self.share_unreachable = *unreachable,
+            TestInjectedFault::BootstrapPeerTimeout => self.bootstrap_peer_overdue = true,
+            TestInjectedFault::KillAgent(n) => self.nodes.get_mut(&id(n)).unwrap().agent_running = false,
+            TestInjectedFault::KillEngine(n) => self.nodes.get_mut(&id(n)).unwrap().engine.running = false,
+            TestInjectedFault::KillWitness(n) => {
                 let node = self.nodes.get_mut(&id(n)).unwrap();
                 node.witnesses.values_mut().for_each(|server| server.running = false);
             }
-            InjectedFault::KillHost(n) => {
+            TestInjectedFault::KillHost(n) => {
                 let node = self.nodes.get_mut(&id(n)).unwrap();
                 node.agent_running = false;
                 node.engine.running = false;
                 node.witnesses.values_mut().for_each(|server| server.running = false);
             }
             // Wipe a node only if the quorum survives. Permanent data loss needs the operator.
-            InjectedFault::WipeNode(n) => {
+            TestInjectedFault::WipeNode(n) => {
                 let id = id(n);
                 let voters = self.voters.clone();
                 let servers = self.servers();
@@ -329,22 +329,22 @@ impl ForestModel {
                     && !hosts_witness
                     && self.nodes[&id].engine.group == Some(1)
                 {
-                    *self.nodes.get_mut(&id).unwrap() = NodeModel::default();
+                    *self.nodes.get_mut(&id).unwrap() = SimulatedNodeState::default();
                 }
             }
         }
     }
 }
 
-fn faults() -> impl Strategy<Value = InjectedFault> {
+fn faults() -> impl Strategy<Value = TestInjectedFault> {
     prop_oneof![
-        any::<usize>().prop_map(InjectedFault::KillAgent),
-        any::<usize>().prop_map(InjectedFault::KillEngine),
-        any::<usize>().prop_map(InjectedFault::KillWitness),
-        any::<usize>().prop_map(InjectedFault::KillHost),
-        any::<bool>().prop_map(InjectedFault::ShareUnreachable),
-        any::<usize>().prop_map(InjectedFault::WipeNode),
-        Just(InjectedFault::BootstrapPeerTimeout),
+        any::<usize>().prop_map(TestInjectedFault::KillAgent),
+        any::<usize>().prop_map(TestInjectedFault::KillEngine),
+        any::<usize>().prop_map(TestInjectedFault::KillWitness),
+        any::<usize>().prop_map(TestInjectedFault::KillHost),
+        any::<bool>().prop_map(TestInjectedFault::ShareUnreachable),
+        any::<usize>().prop_map(TestInjectedFault::WipeNode),
+        Just(TestInjectedFault::BootstrapPeerTimeout),
     ]
 }
 
@@ -359,7 +359,7 @@ proptest! {
         together in any::<bool>(),
         steps in proptest::collection::vec((any::<u8>(), proptest::option::weighted(0.3, faults())), 0..80),
     ) {
-        let mut forest = ForestModel::new(count, together);
+        let mut forest = ForestPropertyTestModel::new(count, together);
         for (choice, fault) in &steps {
             let id = format!("n{}", usize::from(*choice) % count + 1);
             forest.nodes.get_mut(&id).unwrap().agent_running = true;

@@ -23,12 +23,12 @@ pub(super) fn record(witness_host: Option<&str>) -> SharedClusterRecord {
 }
 
 #[derive(Debug, Clone)]
-struct MembershipScenario {
+struct MembershipPlannerTestInputs {
     nodes: BTreeSet<String>,
     record: Option<SharedClusterRecord>,
     is_fresh: bool,
     marker: Option<MetaGroupJoinProgress>,
-    store: JetStreamStoreKind,
+    store: JetStreamStoreContentKind,
     engine_running: bool,
     witness: LocalQuorumWitnessState,
     peer_reports_leader: bool,
@@ -37,7 +37,7 @@ struct MembershipScenario {
     group: Option<MetaGroup>,
 }
 
-impl MembershipScenario {
+impl MembershipPlannerTestInputs {
     fn plan(&self) -> MembershipPlan {
         let slots = self.record.iter().flat_map(|record| &record.join_slots);
         let stale = slots.filter(|_| self.slot_is_stale).map(|slot| slot.node.clone()).collect();
@@ -65,7 +65,7 @@ impl MembershipScenario {
             record: Some(record(Some("n1"))),
             is_fresh: true,
             marker: marker("f1", MetaGroupJoinPhase::Bootstrapping),
-            store: JetStreamStoreKind::Empty,
+            store: JetStreamStoreContentKind::Empty,
             engine_running: false,
             witness: LocalQuorumWitnessState::default(),
             peer_reports_leader: false,
@@ -85,7 +85,7 @@ impl MembershipScenario {
         Self {
             nodes: names(node_count),
             marker: marker("f1", MetaGroupJoinPhase::Member),
-            store: JetStreamStoreKind::Clustered,
+            store: JetStreamStoreContentKind::Clustered,
             engine_running: true,
             witness: LocalQuorumWitnessState { running: true, has_store: true },
             local_reports_leader: true,
@@ -116,13 +116,13 @@ fn group(node_count: usize, extra_members: &[&str]) -> MetaGroup {
 
 #[test]
 fn founding_node_starts_its_server_and_quorum_witness_and_is_a_member_once_a_leader_exists() {
-    let plan = MembershipScenario::founder().plan();
+    let plan = MembershipPlannerTestInputs::founder().plan();
     assert_eq!(plan.engine, EngineJoinPlan::Run);
     assert!(matches!(plan.witness, QuorumWitnessPlan::Run(assignment) if assignment.name == "w-n1-1"));
-    let plan = MembershipScenario {
+    let plan = MembershipPlannerTestInputs {
         engine_running: true,
         local_reports_leader: true,
-        ..MembershipScenario::founder()
+        ..MembershipPlannerTestInputs::founder()
     }
     .plan();
     assert_eq!(plan.phase, Some(MetaGroupJoinPhase::Member));
@@ -130,9 +130,10 @@ fn founding_node_starts_its_server_and_quorum_witness_and_is_a_member_once_a_lea
 
 #[test]
 fn bootstrapping_servers_get_no_routes_to_other_nodes_until_a_meta_leader_is_elected() {
-    let mut scenario = MembershipScenario { nodes: names(3), ..MembershipScenario::founder() };
+    let mut scenario =
+        MembershipPlannerTestInputs { nodes: names(3), ..MembershipPlannerTestInputs::founder() };
     assert!(scenario.plan().is_bootstrapping);
-    (scenario.engine_running, scenario.store) = (true, JetStreamStoreKind::NeverJoined);
+    (scenario.engine_running, scenario.store) = (true, JetStreamStoreContentKind::NeverJoined);
     assert!(scenario.plan().is_bootstrapping);
     scenario.local_reports_leader = true;
     let plan = scenario.plan();
@@ -146,7 +147,7 @@ fn bootstrapping_servers_get_no_routes_to_other_nodes_until_a_meta_leader_is_ele
 
 #[test]
 fn founding_node_with_a_wiped_store_waits_for_a_meta_leader_and_then_rejoins() {
-    let rebuilt = MembershipScenario { marker: None, ..MembershipScenario::founder() };
+    let rebuilt = MembershipPlannerTestInputs { marker: None, ..MembershipPlannerTestInputs::founder() };
     assert_eq!(rebuilt.plan().engine, EngineJoinPlan::Wait(ClusterJoinWaitReason::FounderStoreLost));
     let mut joiner = rebuilt.clone();
     joiner.record.as_mut().unwrap().founder = "n2".to_owned();
@@ -154,7 +155,7 @@ fn founding_node_with_a_wiped_store_waits_for_a_meta_leader_and_then_rejoins() {
         joiner.plan().engine,
         EngineJoinPlan::Wait(ClusterJoinWaitReason::NoMetaLeader("n2".to_owned()))
     );
-    let mut joining = MembershipScenario { peer_reports_leader: true, ..rebuilt };
+    let mut joining = MembershipPlannerTestInputs { peer_reports_leader: true, ..rebuilt };
     assert_eq!(joining.plan().engine, EngineJoinPlan::AcquireJoinSlot(Vec::new()));
     joining.give_join_slot("n2");
     assert_eq!(
@@ -167,7 +168,7 @@ fn founding_node_with_a_wiped_store_waits_for_a_meta_leader_and_then_rejoins() {
         joining.plan().engine,
         EngineJoinPlan::Wait(ClusterJoinWaitReason::JoinSlotHeld("n2".to_owned()))
     );
-    let stale = MembershipScenario { slot_is_stale: true, ..joining.clone() };
+    let stale = MembershipPlannerTestInputs { slot_is_stale: true, ..joining.clone() };
     assert_eq!(stale.plan().engine, EngineJoinPlan::AcquireJoinSlot(vec!["n2".to_owned()]));
     joining.give_join_slot("n1");
     let plan = joining.plan();
@@ -175,7 +176,7 @@ fn founding_node_with_a_wiped_store_waits_for_a_meta_leader_and_then_rejoins() {
         (plan.engine, plan.phase, plan.releases_join_slot),
         (EngineJoinPlan::Run, Some(MetaGroupJoinPhase::Joining), false)
     );
-    let joined = MembershipScenario {
+    let joined = MembershipPlannerTestInputs {
         engine_running: true,
         local_reports_leader: true,
         group: Some(group(2, &[])),
@@ -186,11 +187,11 @@ fn founding_node_with_a_wiped_store_waits_for_a_meta_leader_and_then_rejoins() {
 
 #[test]
 fn nodes_join_concurrently_with_a_raised_expected_voter_count() {
-    let mut joining = MembershipScenario {
+    let mut joining = MembershipPlannerTestInputs {
         marker: None,
         peer_reports_leader: true,
         nodes: names(3),
-        ..MembershipScenario::founder()
+        ..MembershipPlannerTestInputs::founder()
     };
     let slot = ClusterJoinSlot { node: "n2".to_owned(), expected_voters: expected_voter_count(2, true) };
     joining.record.as_mut().unwrap().join_slots = vec![slot];
@@ -203,7 +204,7 @@ fn nodes_join_concurrently_with_a_raised_expected_voter_count() {
         .push(ClusterJoinSlot { node: "n1".to_owned(), expected_voters: Some(14) });
     let plan = joining.plan();
     assert_eq!((plan.engine, plan.expected_voters), (EngineJoinPlan::Run, Some(14)));
-    let joined = MembershipScenario {
+    let joined = MembershipPlannerTestInputs {
         engine_running: true,
         local_reports_leader: true,
         group: Some(group(3, &[])),
@@ -214,10 +215,10 @@ fn nodes_join_concurrently_with_a_raised_expected_voter_count() {
 
 #[test]
 fn node_that_never_finished_joining_the_cluster_waits_for_a_meta_leader_again() {
-    let halfway = MembershipScenario {
+    let halfway = MembershipPlannerTestInputs {
         marker: marker("f1", MetaGroupJoinPhase::Joining),
-        store: JetStreamStoreKind::NeverJoined,
-        ..MembershipScenario::founder()
+        store: JetStreamStoreContentKind::NeverJoined,
+        ..MembershipPlannerTestInputs::founder()
     };
     assert!(matches!(halfway.plan().engine, EngineJoinPlan::Wait(ClusterJoinWaitReason::FounderStoreLost)));
 }
@@ -225,27 +226,31 @@ fn node_that_never_finished_joining_the_cluster_waits_for_a_meta_leader_again() 
 #[test]
 fn joining_server_stops_when_another_node_has_the_exclusive_turn_to_join() {
     let marker = marker("f1", MetaGroupJoinPhase::Joining);
-    let mut joining = MembershipScenario {
+    let mut joining = MembershipPlannerTestInputs {
         marker,
-        store: JetStreamStoreKind::NeverJoined,
+        store: JetStreamStoreContentKind::NeverJoined,
         engine_running: true,
-        ..MembershipScenario::founder()
+        ..MembershipPlannerTestInputs::founder()
     };
     joining.give_join_slot("n1");
     assert_eq!(joining.plan().engine, EngineJoinPlan::Run);
     joining.give_join_slot("n2");
     assert_eq!(joining.plan().engine, EngineJoinPlan::YieldJoinSlot("n2".to_owned()));
     assert_eq!(
-        MembershipScenario { local_reports_leader: true, ..joining.clone() }.plan().engine,
+        MembershipPlannerTestInputs { local_reports_leader: true, ..joining.clone() }.plan().engine,
         EngineJoinPlan::Run
     );
     assert_eq!(
-        MembershipScenario { is_fresh: false, ..joining.clone() }.plan().engine,
+        MembershipPlannerTestInputs { is_fresh: false, ..joining.clone() }.plan().engine,
         EngineJoinPlan::Run,
         "a stale record must not stop the engine"
     );
-    let waiting =
-        MembershipScenario { engine_running: false, peer_reports_leader: true, nodes: names(2), ..joining };
+    let waiting = MembershipPlannerTestInputs {
+        engine_running: false,
+        peer_reports_leader: true,
+        nodes: names(2),
+        ..joining
+    };
     assert_eq!(
         waiting.plan().engine,
         EngineJoinPlan::Wait(ClusterJoinWaitReason::JoinSlotHeld("n2".to_owned()))
@@ -254,17 +259,17 @@ fn joining_server_stops_when_another_node_has_the_exclusive_turn_to_join() {
 
 #[test]
 fn clustered_server_does_not_start_on_a_standalone_store_or_one_from_a_previous_cluster() {
-    let standalone = MembershipScenario {
-        store: JetStreamStoreKind::Standalone,
+    let standalone = MembershipPlannerTestInputs {
+        store: JetStreamStoreContentKind::Standalone,
         peer_reports_leader: true,
-        ..MembershipScenario::founder()
+        ..MembershipPlannerTestInputs::founder()
     };
     assert_eq!(standalone.plan().engine, EngineJoinPlan::Wait(ClusterJoinWaitReason::StandaloneStore));
     assert_eq!(standalone.plan().witness, QuorumWitnessPlan::Wait(ClusterJoinWaitReason::StandaloneStore));
-    let other = MembershipScenario {
-        store: JetStreamStoreKind::Clustered,
+    let other = MembershipPlannerTestInputs {
+        store: JetStreamStoreContentKind::Clustered,
         marker: marker("f0", MetaGroupJoinPhase::Member),
-        ..MembershipScenario::founder()
+        ..MembershipPlannerTestInputs::founder()
     };
     assert_eq!(other.plan().engine, EngineJoinPlan::Wait(ClusterJoinWaitReason::BootstrapIdMismatch));
 }
@@ -273,17 +278,19 @@ fn clustered_server_does_not_start_on_a_standalone_store_or_one_from_a_previous_
 fn quorum_witness_steps_down_is_peer_removed_and_stops_once_there_are_three_nodes() {
     let assignment = record(Some("n1")).witness.unwrap();
     assert_eq!(
-        MembershipScenario::healthy_with_witness(3).plan().witness,
+        MembershipPlannerTestInputs::healthy_with_witness(3).plan().witness,
         QuorumWitnessPlan::MarkRetiring(assignment)
     );
-    let retiring =
-        MembershipScenario { record: Some(retiring_record()), ..MembershipScenario::healthy_with_witness(3) };
-    let witness_leads = MembershipScenario {
+    let retiring = MembershipPlannerTestInputs {
+        record: Some(retiring_record()),
+        ..MembershipPlannerTestInputs::healthy_with_witness(3)
+    };
+    let witness_leads = MembershipPlannerTestInputs {
         group: Some(MetaGroup { leader: "w-n1-1".into(), ..group(3, &["w-n1-1"]) }),
         ..retiring.clone()
     };
-    let removed = MembershipScenario { group: Some(group(3, &[])), ..retiring.clone() };
-    let stopped = MembershipScenario {
+    let removed = MembershipPlannerTestInputs { group: Some(group(3, &[])), ..retiring.clone() };
+    let stopped = MembershipPlannerTestInputs {
         witness: LocalQuorumWitnessState { running: false, has_store: true },
         ..removed.clone()
     };
@@ -292,7 +299,7 @@ fn quorum_witness_steps_down_is_peer_removed_and_stops_once_there_are_three_node
     assert_eq!(retiring.plan().witness, QuorumWitnessPlan::PeerRemove(assignment.clone()));
     assert_eq!(removed.plan().witness, QuorumWitnessPlan::Stop(assignment.clone()));
     assert_eq!(stopped.plan().witness, QuorumWitnessPlan::Unassign(assignment));
-    let done = MembershipScenario { record: Some(record(None)), ..stopped };
+    let done = MembershipPlannerTestInputs { record: Some(record(None)), ..stopped };
     assert_eq!(done.plan().witness, QuorumWitnessPlan::Absent);
 }
 
@@ -314,23 +321,25 @@ fn quorum_witness_is_replaced_if_it_was_peer_removed_as_a_node_began_leaving() {
     };
     let record = SharedClusterRecord { leaving: Some(leaving), ..retiring_record() };
     let assignment = record.witness.clone().unwrap();
-    let still_voter =
-        MembershipScenario { record: Some(record), ..MembershipScenario::healthy_with_witness(3) };
+    let still_voter = MembershipPlannerTestInputs {
+        record: Some(record),
+        ..MembershipPlannerTestInputs::healthy_with_witness(3)
+    };
     assert_eq!(
         still_voter.plan().witness,
         QuorumWitnessPlan::Run(assignment.clone()),
         "two nodes need the witness"
     );
-    let peer_removed = MembershipScenario { group: Some(group(3, &[])), ..still_voter };
+    let peer_removed = MembershipPlannerTestInputs { group: Some(group(3, &[])), ..still_voter };
     assert_eq!(peer_removed.plan().witness, QuorumWitnessPlan::Stop(assignment.clone()));
-    let stopped = MembershipScenario {
+    let stopped = MembershipPlannerTestInputs {
         witness: LocalQuorumWitnessState { running: false, has_store: true },
         ..peer_removed
     };
     assert_eq!(stopped.plan().witness, QuorumWitnessPlan::Unassign(assignment.clone()));
     let unassigned = SharedClusterRecord { witness: None, ..stopped.record.clone().unwrap() };
     assert_eq!(
-        MembershipScenario { record: Some(unassigned), ..stopped.clone() }.plan().witness,
+        MembershipPlannerTestInputs { record: Some(unassigned), ..stopped.clone() }.plan().witness,
         QuorumWitnessPlan::AssignHere
     );
     // A new witness is also missing from the meta group, but it must be started.
@@ -339,32 +348,35 @@ fn quorum_witness_is_replaced_if_it_was_peer_removed_as_a_node_began_leaving() {
         ..stopped.record.clone().unwrap()
     };
     assert!(matches!(
-        MembershipScenario { record: Some(fresh), ..stopped }.plan().witness,
+        MembershipPlannerTestInputs { record: Some(fresh), ..stopped }.plan().witness,
         QuorumWitnessPlan::Run(_)
     ));
 }
 
 #[test]
 fn cluster_that_shrinks_below_three_nodes_gets_a_quorum_witness_again() {
-    let shrunk = MembershipScenario {
+    let shrunk = MembershipPlannerTestInputs {
         nodes: names(2),
         record: Some(record(None)),
-        ..MembershipScenario::healthy_with_witness(3)
+        ..MembershipPlannerTestInputs::healthy_with_witness(3)
     };
     assert_eq!(shrunk.plan().witness, QuorumWitnessPlan::AssignHere);
-    assert_eq!(MembershipScenario { is_fresh: false, ..shrunk }.plan().witness, QuorumWitnessPlan::NoChange);
+    assert_eq!(
+        MembershipPlannerTestInputs { is_fresh: false, ..shrunk }.plan().witness,
+        QuorumWitnessPlan::NoChange
+    );
 }
 
 #[test]
 fn missing_quorum_witness_store_with_stale_cluster_state_is_an_error_only_without_a_leader() {
     // The cached record predates the witness's removal, its store is deleted, and the share is unreachable.
-    let scenario = MembershipScenario {
+    let scenario = MembershipPlannerTestInputs {
         is_fresh: false,
         witness: LocalQuorumWitnessState::default(),
-        ..MembershipScenario::healthy_with_witness(3)
+        ..MembershipPlannerTestInputs::healthy_with_witness(3)
     };
     assert_eq!(scenario.plan().witness, QuorumWitnessPlan::NoChange);
-    let leaderless = MembershipScenario { local_reports_leader: false, group: None, ..scenario };
+    let leaderless = MembershipPlannerTestInputs { local_reports_leader: false, group: None, ..scenario };
     assert_eq!(
         leaderless.plan().witness,
         QuorumWitnessPlan::Wait(ClusterJoinWaitReason::WitnessStoreLost("w-n1-1".to_owned()))
@@ -375,15 +387,15 @@ fn missing_quorum_witness_store_with_stale_cluster_state_is_an_error_only_withou
 fn orphaned_quorum_witness_is_peer_removed_only_by_the_meta_leaders_node() {
     let mut with_orphan = group(3, &["w-n2-1"]);
     with_orphan.members[3].current = false;
-    let scenario = MembershipScenario {
+    let scenario = MembershipPlannerTestInputs {
         record: Some(record(None)),
         group: Some(with_orphan.clone()),
-        ..MembershipScenario::healthy_with_witness(3)
+        ..MembershipPlannerTestInputs::healthy_with_witness(3)
     };
     assert_eq!(scenario.plan().witness, QuorumWitnessPlan::PeerRemoveOrphan("w-n2-1".to_owned()));
     let other = MetaGroup { leader: "n2".to_owned(), ..with_orphan };
     assert_eq!(
-        MembershipScenario { group: Some(other), ..scenario }.plan().witness,
+        MembershipPlannerTestInputs { group: Some(other), ..scenario }.plan().witness,
         QuorumWitnessPlan::Absent
     );
 }
@@ -395,7 +407,7 @@ fn lost_shared_cluster_state_file_is_not_regenerated_while_other_nodes_exist() {
     assert_eq!(plan_cluster_record(false, false, false), ClusterRecordSetupAction::Bootstrap);
 }
 
-fn scenarios() -> impl Strategy<Value = MembershipScenario> {
+fn scenarios() -> impl Strategy<Value = MembershipPlannerTestInputs> {
     let phases = prop_oneof![
         Just(MetaGroupJoinPhase::Bootstrapping),
         Just(MetaGroupJoinPhase::Joining),
@@ -416,10 +428,10 @@ fn scenarios() -> impl Strategy<Value = MembershipScenario> {
     });
     let records = proptest::option::of(records);
     let stores = prop_oneof![
-        Just(JetStreamStoreKind::Empty),
-        Just(JetStreamStoreKind::NeverJoined),
-        Just(JetStreamStoreKind::Clustered),
-        Just(JetStreamStoreKind::Standalone)
+        Just(JetStreamStoreContentKind::Empty),
+        Just(JetStreamStoreContentKind::NeverJoined),
+        Just(JetStreamStoreContentKind::Clustered),
+        Just(JetStreamStoreContentKind::Standalone)
     ];
     let members = proptest::collection::vec((1usize..6, any::<bool>()), 0..6);
     let groups =
@@ -450,7 +462,7 @@ fn scenarios() -> impl Strategy<Value = MembershipScenario> {
                 slot_is_stale,
             ],
         )| {
-            MembershipScenario {
+            MembershipPlannerTestInputs {
                 nodes: names(count),
                 record,
                 is_fresh,
@@ -476,7 +488,7 @@ proptest! {
     #[test]
     fn server_starts_on_an_empty_store_only_to_bootstrap_or_when_a_meta_leader_exists(mut scenario in scenarios()) {
         scenario.engine_running = false;
-        scenario.store = JetStreamStoreKind::Empty;
+        scenario.store = JetStreamStoreContentKind::Empty;
         let plan = scenario.plan();
         if plan.engine == EngineJoinPlan::Run && !scenario.peer_reports_leader {
             prop_assert_eq!(&scenario.record.as_ref().unwrap().founder, "n1");
@@ -493,7 +505,7 @@ proptest! {
 
     #[test]
     fn clustered_server_is_never_started_on_a_standalone_jetstream_store(mut scenario in scenarios()) {
-        scenario.store = JetStreamStoreKind::Standalone;
+        scenario.store = JetStreamStoreContentKind::Standalone;
         if scenario.record.is_some() {
             prop_assert_eq!(scenario.plan().engine, EngineJoinPlan::Wait(ClusterJoinWaitReason::StandaloneStore));
         }

@@ -14,7 +14,7 @@ fn exclusive_slot(node: &str) -> ClusterJoinSlot {
     ClusterJoinSlot { node: node.to_owned(), expected_voters: None }
 }
 
-struct ForestModel {
+struct ForestPropertyTestModel {
     nodes: BTreeSet<String>,
     /// Nodes that still have to restart. `down` holds those that are down, each with the step at which it returns.
     pending: BTreeSet<String>,
@@ -27,7 +27,7 @@ struct ForestModel {
     api_unreachable: bool,
 }
 
-impl ForestModel {
+impl ForestPropertyTestModel {
     fn new(count: usize, jetstream_available: bool, is_fresh: bool, api_unreachable: bool) -> Self {
         let nodes: BTreeSet<String> = (1..=count).map(|n| format!("n{n}")).collect();
         Self {
@@ -102,7 +102,7 @@ proptest! {
         api_unreachable in any::<bool>(),
         order in proptest::collection::vec(any::<prop::sample::Index>(), 16),
     ) {
-        let mut forest = ForestModel::new(count, jetstream_available, is_fresh, api_unreachable);
+        let mut forest = ForestPropertyTestModel::new(count, jetstream_available, is_fresh, api_unreachable);
         let names: Vec<String> = forest.nodes.iter().cloned().collect();
         for step in 0..600 {
             forest.finish_restarts(step);

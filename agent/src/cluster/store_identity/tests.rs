@@ -14,8 +14,8 @@ fn store_marker(id: &str, node: &str, starts: u64) -> NodeStoreIdentityMarker {
 }
 
 fn store_record(id: &str, starts: u64, on_separate_volume: bool) -> ExpectedStoreIdentity {
-    let volume =
-        on_separate_volume.then(|| StoreVolume { mountpoint: "/data".into(), source: "/dev/sdb".to_owned() });
+    let volume = on_separate_volume
+        .then(|| StoreFilesystemMount { mountpoint: "/data".into(), source: "/dev/sdb".to_owned() });
     ExpectedStoreIdentity {
         id: id.to_owned(),
         starts,
@@ -29,7 +29,7 @@ fn store_record(id: &str, starts: u64, on_separate_volume: bool) -> ExpectedStor
 fn member_evidence<'a>(
     record: Option<&'a ExpectedStoreIdentity>,
     marker: Option<&'a NodeStoreIdentityMarker>,
-    store: JetStreamStoreKind,
+    store: JetStreamStoreContentKind,
 ) -> NodeStoreIdentityEvidence<'a> {
     NodeStoreIdentityEvidence {
         record,
@@ -54,7 +54,7 @@ fn jetstream_store_ownership_check_detects_unmounted_foreign_and_outdated_volume
                          expected: Result<bool, StoreIdentityMismatch>| {
         assert_eq!(verify_store(&evidence), expected, "{evidence:?}");
     };
-    let clustered = JetStreamStoreKind::Clustered;
+    let clustered = JetStreamStoreContentKind::Clustered;
     assert_result(member_evidence(Some(&known), Some(&own_marker), clustered), Ok(true));
     // The volume is unmounted. The directory under it is empty, has a store created by mistake, or has an old copy.
     let unmounted = |evidence: NodeStoreIdentityEvidence<'static>| NodeStoreIdentityEvidence {
@@ -66,7 +66,7 @@ fn jetstream_store_ownership_check_detects_unmounted_foreign_and_outdated_volume
     };
     let static_record = leak(&known);
     assert_result(
-        unmounted(member_evidence(Some(static_record), None, JetStreamStoreKind::Empty)),
+        unmounted(member_evidence(Some(static_record), None, JetStreamStoreContentKind::Empty)),
         Err(StoreIdentityMismatch::Missing),
     );
     assert_result(
@@ -100,7 +100,7 @@ fn jetstream_store_ownership_check_detects_unmounted_foreign_and_outdated_volume
         Err(StoreIdentityMismatch::Unrecognized),
     );
     assert_result(
-        member_evidence(Some(&known), Some(&own_marker), JetStreamStoreKind::Empty),
+        member_evidence(Some(&known), Some(&own_marker), JetStreamStoreContentKind::Empty),
         Err(StoreIdentityMismatch::Emptied),
     );
     // The machine was rebuilt and kept its volume.
@@ -118,7 +118,7 @@ fn jetstream_store_ownership_check_detects_unmounted_foreign_and_outdated_volume
         Err(StoreIdentityMismatch::Unrecognized),
     );
     assert_result(
-        member_evidence(None, None, JetStreamStoreKind::Empty),
+        member_evidence(None, None, JetStreamStoreContentKind::Empty),
         Err(StoreIdentityMismatch::Missing),
     );
     // A new node, or one whose store loss was accepted.
@@ -126,14 +126,14 @@ fn jetstream_store_ownership_check_detects_unmounted_foreign_and_outdated_volume
         assert_result(
             NodeStoreIdentityEvidence {
                 was_member: false,
-                ..member_evidence(record, None, JetStreamStoreKind::Empty)
+                ..member_evidence(record, None, JetStreamStoreContentKind::Empty)
             },
             Ok(false),
         );
         assert_result(
             NodeStoreIdentityEvidence {
                 was_member: false,
-                ..member_evidence(record, Some(&n2_marker), JetStreamStoreKind::Empty)
+                ..member_evidence(record, Some(&n2_marker), JetStreamStoreContentKind::Empty)
             },
             Ok(false),
         );
@@ -149,7 +149,7 @@ proptest! {
     ) {
         let marker = store_marker(&id, &node, starts);
         let record = store_record("a", recorded_starts, was_on_separate_volume);
-        let store = if empty { JetStreamStoreKind::Empty } else { JetStreamStoreKind::Clustered };
+        let store = if empty { JetStreamStoreContentKind::Empty } else { JetStreamStoreContentKind::Clustered };
         let marker = has_marker.then_some(&marker);
         let evidence = NodeStoreIdentityEvidence { record: Some(&record), marker, store, local_ids: LOCAL_IDS, was_member, listed_in_meta_group, on_separate_volume };
         let is_own_store = marker.is_some_and(|marker| marker.id == "a" && marker.node_id == "n1");

@@ -1,7 +1,7 @@
 //! Decides whether the store on disk belongs to this node. Pure.
 
 use super::{ExpectedStoreIdentity, NodeStoreIdentityMarker};
-use crate::engine::store::JetStreamStoreKind;
+use crate::engine::store::JetStreamStoreContentKind;
 
 #[derive(Debug, Clone, Copy)]
 pub(super) struct NodeStoreIdentityEvidence<'a> {
@@ -9,7 +9,7 @@ pub(super) struct NodeStoreIdentityEvidence<'a> {
     pub(super) record: Option<&'a ExpectedStoreIdentity>,
     /// The marker file inside the store, which says which node the store belongs to.
     pub(super) marker: Option<&'a NodeStoreIdentityMarker>,
-    pub(super) store: JetStreamStoreKind,
+    pub(super) store: JetStreamStoreContentKind,
     /// The forest id and node id of this node.
     pub(super) local_ids: (&'a str, &'a str),
     /// Whether `cluster.json` records the node as a member of the meta group.
@@ -44,7 +44,7 @@ pub(super) fn verify_store(evidence: &NodeStoreIdentityEvidence<'_>) -> Result<b
         .filter(|marker| (marker.forest_id.as_str(), marker.node_id.as_str()) != evidence.local_ids);
     let own_marker = evidence.marker.filter(|_| foreign.is_none());
     let ids_match = previous.zip(own_marker).is_some_and(|(record, marker)| record.id == marker.id);
-    if evidence.store == JetStreamStoreKind::Empty {
+    if evidence.store == JetStreamStoreContentKind::Empty {
         return match previous {
             // A member's store is never empty, but that of a standalone NimsForest may be.
             _ if evidence.was_member && (ids_match || (previous.is_none() && own_marker.is_some())) => {

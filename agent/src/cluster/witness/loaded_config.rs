@@ -9,7 +9,7 @@ use forest_core::binary::Sha256;
 use serde::{Deserialize, Serialize};
 
 use crate::fault::Fault;
-use crate::state_file::{StateFile, StateFileContents, StateFileKind};
+use crate::state_file::{AgentStateFile, AgentStateFileContents, StateFileKind};
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LoadedQuorumWitnessConfig {
@@ -26,7 +26,7 @@ pub struct LoadedQuorumWitnessConfig {
     pub config_sha256: Option<String>,
 }
 
-impl StateFileContents for LoadedQuorumWitnessConfig {
+impl AgentStateFileContents for LoadedQuorumWitnessConfig {
     const KIND: StateFileKind = StateFileKind::WitnessCredentials;
 }
 
@@ -35,7 +35,7 @@ impl StateFileContents for LoadedQuorumWitnessConfig {
 const CREDENTIALS_DIGEST_LEN: usize = 32;
 
 /// The state file that records which configuration and credentials the witness has loaded.
-pub type LoadedWitnessConfigFile = StateFile<LoadedQuorumWitnessConfig>;
+pub type LoadedWitnessConfigFile = AgentStateFile<LoadedQuorumWitnessConfig>;
 
 impl LoadedWitnessConfigFile {
     /// Returns whether a different hash of the witness's credentials is recorded. Without a record, the running witness

@@ -7,12 +7,12 @@ use serde_json::json;
 use tokio::time::{Instant, sleep};
 
 use super::{ImportStoreCommand, POLL_INTERVAL, RESTORE_SETTLE_TIMEOUT, request_error};
-use crate::commands::CommandError;
+use crate::commands::AgentCliCommandError;
 use crate::commands::output::print_diagnostic;
 use crate::fault::Fault;
 use crate::nats::client::NatsClient;
 use crate::store_import::journal::{
-    ConsumerPosition, ImportedStream, StoreImportJournal, StreamRestoreProgress,
+    ImportedConsumerPosition, StoreImportJournal, StreamBeingImported, StreamRestoreStage,
 };
 use crate::store_import::plan::ObservedStream;
 use crate::store_import::snapshot;
@@ -28,11 +28,11 @@ impl ImportStoreCommand<'_> {
         nats: &NatsClient,
         journal: &mut StoreImportJournal,
         name: &str,
-    ) -> Result<(), CommandError> {
+    ) -> Result<(), AgentCliCommandError> {
         let Some(stream) = journal.streams.iter().find(|stream| stream.name == name) else { return Ok(()) };
         let reset_consumers = find_reset_consumers(nats, stream).await;
         if reset_consumers.is_empty() {
-            return self.record_progress(journal, name, StreamRestoreProgress::Restored);
+            return self.record_progress(journal, name, StreamRestoreStage::Restored);
         }
         let reset_consumers = reset_consumers.join(", ");
         if self.retry_count.get() >= MAX_RESTORE_RETRIES {
@@ -45,7 +45,7 @@ impl ImportStoreCommand<'_> {
             "consumers of stream {name} lost their positions ({reset_consumers}); restoring it again"
         ));
         self.retry_count.set(self.retry_count.get() + 1);
-        self.record_progress(journal, name, StreamRestoreProgress::RollingBack)
+        self.record_progress(journal, name, StreamRestoreStage::RollingBack)
     }
 
     /// Deletes a restored stream if it holds exactly the messages of its snapshot. Its subjects are replaced first to
@@ -56,7 +56,7 @@ impl ImportStoreCommand<'_> {
         nats: &NatsClient,
         journal: &mut StoreImportJournal,
         name: &str,
-    ) -> Result<(), CommandError> {
+    ) -> Result<(), AgentCliCommandError> {
         let Some(stream) = journal.streams.iter().find(|stream| stream.name == name) else { return Ok(()) };
         let has_subjects = stream.config.get("subjects").and_then(serde_json::Value::as_array);
         // A mirror, or a stream with only sources, fetches its messages again and needs no write block.
@@ -78,13 +78,13 @@ impl ImportStoreCommand<'_> {
                     .await
                     .map_err(|err| request_error(&err))?;
             }
-            return self.record_progress(journal, name, StreamRestoreProgress::Started);
+            return self.record_progress(journal, name, StreamRestoreStage::Started);
         }
         snapshot::delete_stream(nats, name).await.map_err(|err| request_error(&err))
     }
 }
 
-fn matches_snapshot(stream: &ImportedStream, observed: &BTreeMap<String, ObservedStream>) -> bool {
+fn matches_snapshot(stream: &StreamBeingImported, observed: &BTreeMap<String, ObservedStream>) -> bool {
     let recorded = &stream.range;
     match observed.get(&stream.name) {
         Some(ObservedStream::Present { range, .. }) => {
@@ -97,13 +97,13 @@ fn matches_snapshot(stream: &ImportedStream, observed: &BTreeMap<String, Observe
 
 /// Returns the consumers that have not reached their positions from before the import by the timeout. Consumers appear
 /// shortly after their stream.
-async fn find_reset_consumers(nats: &NatsClient, stream: &ImportedStream) -> Vec<String> {
+async fn find_reset_consumers(nats: &NatsClient, stream: &StreamBeingImported) -> Vec<String> {
     let deadline = Instant::now() + RESTORE_SETTLE_TIMEOUT;
     loop {
         let observed = snapshot::consumer_positions(nats, &stream.name).await;
         let missing: Vec<String> = match &observed {
             Ok(observed) => {
-                let has_position = |recorded: &&ConsumerPosition| {
+                let has_position = |recorded: &&ImportedConsumerPosition| {
                     observed.iter().any(|current| {
                         current.name == recorded.name && current.ack_floor >= recorded.ack_floor
                     })

@@ -11,7 +11,7 @@ use forest_core::reason::Reason;
 use super::{ImportStoreCommand, REQUEST_TIMEOUT};
 use crate::atomic_file::create_private_dir;
 use crate::commands::output::print_diagnostic;
-use crate::commands::{CommandError, status};
+use crate::commands::{AgentCliCommandError, status};
 use crate::config::AgentSettings;
 use crate::engine::store::limits::free_space;
 use crate::engine::version::BinaryVersionCache;
@@ -20,13 +20,13 @@ use crate::fault::{Fault, format_chain};
 use crate::nats::client::NatsClient;
 use crate::nats::monitor::dial_address;
 use crate::node::JetStreamLimits;
-use crate::store_import::journal::{ImportedStream, StoreImportJournal, StoreImportStage};
+use crate::store_import::journal::{StoreImportJournal, StoreImportStage, StreamBeingImported};
 use crate::store_import::preflight::{StoreImportBlocker, StoreImportPreflightFacts, select_streams};
 use crate::store_import::snapshot;
 use crate::store_import::temp_server::{self, TempStoreImportServer};
 
 impl ImportStoreCommand<'_> {
-    pub(super) async fn export_store(&self) -> Result<StoreImportJournal, CommandError> {
+    pub(super) async fn export_store(&self) -> Result<StoreImportJournal, AgentCliCommandError> {
         // The daemon must be running, because it starts the engine afterwards.
         status::fetch_report(self.settings).await?;
         self.check_store_unused().await?;
@@ -49,7 +49,7 @@ impl ImportStoreCommand<'_> {
     }
 
     /// Fails if a server is still running on the JetStream store to be imported, because it would keep writing to it.
-    async fn check_store_unused(&self) -> Result<(), CommandError> {
+    async fn check_store_unused(&self) -> Result<(), AgentCliCommandError> {
         let running_servers = temp_server::stop_leftovers_and_list_processes(self.settings).await?;
         let address = self.settings.listen.client;
         let nats = NatsClient::connect(address, REQUEST_TIMEOUT).await.ok();
@@ -77,7 +77,7 @@ impl ImportStoreCommand<'_> {
         Err(Fault::new(Reason::StoreImportRefused, message).with_remedy(remedy).into())
     }
 
-    async fn snapshot_streams(&self) -> Result<Vec<ImportedStream>, CommandError> {
+    async fn snapshot_streams(&self) -> Result<Vec<StreamBeingImported>, AgentCliCommandError> {
         let binary = &self.settings.engine.binary;
         let data_dir = &self.settings.engine.data_dir;
         check_engine_can_read_store(self.settings)?;
@@ -128,7 +128,10 @@ impl ImportStoreCommand<'_> {
     }
 
     /// Returns the names of the streams to import.
-    fn select_streams(&self, survey: &StoreImportPreflightFacts) -> Result<BTreeSet<String>, CommandError> {
+    fn select_streams(
+        &self,
+        survey: &StoreImportPreflightFacts,
+    ) -> Result<BTreeSet<String>, AgentCliCommandError> {
         let on_disk = survey.on_disk.values().flatten();
         let qualified_names = survey
             .on_disk

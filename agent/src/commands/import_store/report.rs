@@ -4,7 +4,7 @@ use forest_core::time::rfc3339;
 use serde_json::{Value, json};
 
 use crate::config::AgentSettings;
-use crate::store_import::journal::{ImportedStream, StoreImportJournal};
+use crate::store_import::journal::{StoreImportJournal, StreamBeingImported};
 
 /// Returns the `--json` output of `import-store`.
 pub(super) fn format_json(settings: &AgentSettings, completed: Option<&StoreImportJournal>) -> Value {
@@ -39,7 +39,7 @@ pub(super) fn format_text(settings: &AgentSettings, completed: Option<&StoreImpo
         );
     };
     let streams = &journal.streams;
-    let sum = |value_of: fn(&ImportedStream) -> u64| streams.iter().map(value_of).sum::<u64>();
+    let sum = |value_of: fn(&StreamBeingImported) -> u64| streams.iter().map(value_of).sum::<u64>();
     let consumers: usize = streams.iter().map(|stream| stream.consumers.len()).sum();
     let mut text = format!(
         "{} imported {} with {} ({} MiB) and {}",

@@ -5,7 +5,7 @@ use forest_core::reason::Reason;
 
 use super::quote_log_line;
 use crate::fault::Fault;
-use crate::supervisor::LogLineClass;
+use crate::supervisor::ChildLogLineRetentionClass;
 
 /// Prefix with which NimsForest marks non-fatal errors.
 const WARNING_PREFIX: &str = "⚠\u{fe0f}";
@@ -14,14 +14,14 @@ const RETAINED_PATTERNS: [&str; 3] =
     [WARNING_PREFIX, "NimsForest is fully operational", "Management API at "];
 
 /// Classifies a log line as the start of a run, as relevant for the whole run, or as transient.
-pub fn classify_line(line: &str) -> LogLineClass {
+pub fn classify_line(line: &str) -> ChildLogLineRetentionClass {
     let contains_any = |parts: &[&str]| parts.iter().any(|part| line.contains(part));
     if contains_any(&START_PATTERNS) {
-        LogLineClass::RunStart
+        ChildLogLineRetentionClass::RunStart
     } else if contains_any(&RETAINED_PATTERNS) {
-        LogLineClass::Significant
+        ChildLogLineRetentionClass::Significant
     } else {
-        LogLineClass::Ordinary
+        ChildLogLineRetentionClass::Ordinary
     }
 }
 
@@ -78,18 +78,18 @@ mod tests {
 
     #[test]
     fn server_log_lines_are_classified_as_run_start_significant_or_ordinary() {
-        assert_eq!(classify_line("🌲 Starting NimsForest..."), LogLineClass::RunStart);
+        assert_eq!(classify_line("🌲 Starting NimsForest..."), ChildLogLineRetentionClass::RunStart);
         assert_eq!(
             classify_line("[7] 2026/11/22 21:09:51.320897 [INF] Starting nats-server"),
-            LogLineClass::RunStart
+            ChildLogLineRetentionClass::RunStart
         );
         assert_eq!(
             [MISSING_KEY_LINE, RUNTIME_FAILURE_LINE].map(classify_line),
-            [LogLineClass::Significant; 2]
+            [ChildLogLineRetentionClass::Significant; 2]
         );
         assert_eq!(
             classify_line("  🌳 PaymentTree planted (watches: river.stripe.webhook)"),
-            LogLineClass::Ordinary
+            ChildLogLineRetentionClass::Ordinary
         );
     }
 }

@@ -13,7 +13,7 @@ use tokio::sync::mpsc;
 use url::Url;
 
 use crate::atomic_file::{self, AtomicFile, FileError};
-use crate::config::DownloadSource;
+use crate::config::BinaryDownloadUrlAndDigest;
 use crate::fault::{Fault, format_chain};
 
 /// Size limit and timeouts of a download.
@@ -45,7 +45,7 @@ impl Default for DownloadLimits {
 /// # Errors
 /// Fails with [`Reason::DownloadSha256`] if the digest does not match, and with [`Reason::DownloadFailed`] otherwise.
 pub async fn fetch_http(
-    download: &DownloadSource,
+    download: &BinaryDownloadUrlAndDigest,
     target: &Path,
     limits: DownloadLimits,
 ) -> Result<(), Fault> {
@@ -81,7 +81,7 @@ pub async fn fetch_http(
 /// blocks whenever `source` does, so a file on the share must be copied on the share's I/O worker.
 pub fn copy(
     source: &mut dyn Read,
-    download: &DownloadSource,
+    download: &BinaryDownloadUrlAndDigest,
     target: &Path,
     limits: DownloadLimits,
 ) -> Result<(), Fault> {
@@ -157,7 +157,7 @@ enum DownloadWriteOutcome {
 
 fn write_chunks(
     mut chunk_rx: mpsc::Receiver<ChunkMessage>,
-    download: &DownloadSource,
+    download: &BinaryDownloadUrlAndDigest,
     target: &Path,
     max_bytes: u64,
 ) -> DownloadWriteOutcome {
@@ -176,7 +176,7 @@ fn write_chunks(
 
 /// Destination of a download. It enforces the size limit, hashes the data and writes it.
 struct DownloadSink<'a> {
-    download: &'a DownloadSource,
+    download: &'a BinaryDownloadUrlAndDigest,
     pending_file: AtomicFile,
     hasher: Hasher,
     remaining_bytes: u64,
@@ -184,7 +184,11 @@ struct DownloadSink<'a> {
 }
 
 impl<'a> DownloadSink<'a> {
-    fn create(download: &'a DownloadSource, target: &Path, max_bytes: u64) -> Result<Self, Fault> {
+    fn create(
+        download: &'a BinaryDownloadUrlAndDigest,
+        target: &Path,
+        max_bytes: u64,
+    ) -> Result<Self, Fault> {
         atomic_file::create_parent_dirs(target).map_err(disk_fault(&download.url))?;
         Ok(Self {
             download,

@@ -43,7 +43,7 @@ impl TempDownloadDir {
     }
 
     async fn fetch(&self, url: Url, content: &[u8], limits: DownloadLimits) -> Result<(), Fault> {
-        let download = DownloadSource { url, sha256: Sha256::digest(content) };
+        let download = BinaryDownloadUrlAndDigest { url, sha256: Sha256::digest(content) };
         fetch_http(&download, &self.target(), limits).await
     }
 
@@ -60,7 +60,7 @@ fn binary_download_creates_missing_parent_directories_of_the_target() {
     let source = dir.path().join("source");
     fs::write(&source, "program").unwrap();
     let url = Url::from_file_path(&source).unwrap();
-    let download = DownloadSource { url, sha256: Sha256::digest("program") };
+    let download = BinaryDownloadUrlAndDigest { url, sha256: Sha256::digest("program") };
     let target = dir.path().join("opt/nimsforest/bin/engine");
     copy(&mut fs::File::open(&source).unwrap(), &download, &target, DownloadLimits::default()).unwrap();
     assert_eq!(fs::read(target).unwrap(), b"program");
@@ -140,7 +140,7 @@ async fn download_times_out_when_the_server_stalls() {
 #[test]
 fn binary_from_a_file_url_is_checksummed_and_installed_like_an_http_download() {
     let target_dir = TempDownloadDir::with_existing_binary();
-    let mut download = DownloadSource {
+    let mut download = BinaryDownloadUrlAndDigest {
         url: "file:///mnt/forest/bin/engine".parse().unwrap(),
         sha256: Sha256::digest("new"),
     };

@@ -14,7 +14,7 @@ fn record() -> SharedClusterRecord {
     ClusterRecordDocument::parse(text.as_bytes()).unwrap().record().unwrap().clone()
 }
 
-fn render(store_dir: &Path, role: NatsServerKind<'_>, routes: &[SocketAddr]) -> String {
+fn render(store_dir: &Path, role: NatsServerRole<'_>, routes: &[SocketAddr]) -> String {
     let record = record();
     NatsServerConfigInputs {
         name: "grove-node-1",
@@ -38,8 +38,8 @@ fn render(store_dir: &Path, role: NatsServerKind<'_>, routes: &[SocketAddr]) -> 
     .text()
 }
 
-fn engine_role() -> NatsServerKind<'static> {
-    NatsServerKind::Engine {
+fn engine_role() -> NatsServerRole<'static> {
+    NatsServerRole::Engine {
         monitor: "[::]:8222".parse().unwrap(),
         accepts_streams: true,
         has_client_gate: false,
@@ -83,7 +83,7 @@ fn rendered_nats_server_config_matches_the_snapshot() {
 
 #[test]
 fn quorum_witness_config_has_no_server_tags_and_no_monitoring_port() {
-    let text = render(Path::new("/x"), NatsServerKind::Witness, &[]);
+    let text = render(Path::new("/x"), NatsServerRole::Witness, &[]);
     assert!(!text.contains("server_tags") && !text.contains("http"), "{text}");
     assert!(text.contains("unique_tag: \"node:\""));
 }
@@ -132,7 +132,7 @@ fn nats_config_for_external_clients_lists_each_user_with_its_permissions() {
         ca_bundle: file("/run/ca.pem"),
         digest: "c0ffee".to_owned(),
     };
-    insta::assert_snapshot!(render(Path::new("/x"), NatsServerKind::Ingress { users: &users, tls: &tls }, &[]), @r#"
+    insta::assert_snapshot!(render(Path::new("/x"), NatsServerRole::Ingress { users: &users, tls: &tls }, &[]), @r#"
     # written by forest-agent; changes are overwritten
     server_name: "grove-node-1"
     listen: "127.0.0.1:4222"
@@ -200,7 +200,7 @@ fn loopback_client_port_is_not_advertised_in_a_nimsforest_cluster() {
 #[test]
 fn nats_config_includes_the_client_blocking_file_only_when_enabled() {
     let text = |has_client_gate| {
-        let role = NatsServerKind::Engine {
+        let role = NatsServerRole::Engine {
             monitor: "[::]:8222".parse().unwrap(),
             accepts_streams: true,
             has_client_gate,

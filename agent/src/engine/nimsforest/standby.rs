@@ -16,7 +16,7 @@ use crate::config::{AgentSettings, EngineKind};
 use crate::engine::nats_server;
 use crate::engine::version::BinaryVersionCache;
 use crate::fault::Fault;
-use crate::state_file::{StateFile, StateFileContents, StateFileKind};
+use crate::state_file::{AgentStateFile, AgentStateFileContents, StateFileKind};
 
 /// Maximum attempts to read a process's command line from `/proc`, which is briefly empty during an exec.
 const MAX_CMDLINE_READS: u32 = 1000;
@@ -56,9 +56,9 @@ fn kind_from_cmdline(
 
 /// Determines the version of the NATS server embedded in the NimsForest binary.
 #[derive(Debug, Clone)]
-pub struct EmbeddedNatsVersionLookup {
+pub struct EmbeddedNatsVersionResolver {
     binary: PathBuf,
-    state_file: StateFile<ReportedEmbeddedNatsVersion>,
+    state_file: AgentStateFile<ReportedEmbeddedNatsVersion>,
     versions: BinaryVersionCache,
 }
 
@@ -70,16 +70,16 @@ pub(crate) struct ReportedEmbeddedNatsVersion {
     file: String,
 }
 
-impl StateFileContents for ReportedEmbeddedNatsVersion {
+impl AgentStateFileContents for ReportedEmbeddedNatsVersion {
     const KIND: StateFileKind = StateFileKind::NimsforestVersion;
 }
 
-impl EmbeddedNatsVersionLookup {
+impl EmbeddedNatsVersionResolver {
     /// Creates the lookup of the embedded NATS server version for this node's NimsForest binary.
     pub fn new(settings: &AgentSettings, versions: &BinaryVersionCache) -> Self {
         Self {
             binary: settings.engine.binary.clone(),
-            state_file: StateFile::new(settings),
+            state_file: AgentStateFile::new(settings),
             versions: versions.clone(),
         }
     }
@@ -178,7 +178,7 @@ mod tests {
         };
         let same = server("2.12.8");
         let other = server("2.15.1");
-        let embedded = EmbeddedNatsVersionLookup::new(&settings, &BinaryVersionCache::default());
+        let embedded = EmbeddedNatsVersionResolver::new(&settings, &BinaryVersionCache::default());
         fs::write(temp_path("forest"), "no version info").unwrap();
         assert_eq!((embedded.check_standby(&same), embedded.check_standby(&other)), (Ok(()), Ok(())));
         embedded.record_reported(NatsVersion::new(2, 12, 3)).unwrap();

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::engine::nats_config::RenderedNatsConfig;
 use crate::fault::Fault;
-use crate::state_file::{StateFile, StateFileContents, StateFileKind};
+use crate::state_file::{AgentStateFile, AgentStateFileContents, StateFileKind};
 
 /// Record of an engine process whose route list is out of date.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -23,12 +23,12 @@ impl EngineWithOutdatedRoutes {
     }
 }
 
-impl StateFileContents for EngineWithOutdatedRoutes {
+impl AgentStateFileContents for EngineWithOutdatedRoutes {
     const KIND: StateFileKind = StateFileKind::PendingRoutes;
 }
 
 /// State file that holds the pid of an engine whose loaded route list is out of date.
-pub type PendingRoutesFile = StateFile<EngineWithOutdatedRoutes>;
+pub type PendingRoutesFile = AgentStateFile<EngineWithOutdatedRoutes>;
 
 impl PendingRoutesFile {
     /// Returns whether the process `pid` is recorded as having loaded all of `config` except the routes.

@@ -6,7 +6,7 @@ use jiff::Timestamp;
 use proptest::prelude::*;
 
 use super::*;
-use crate::engine::nats_config::{NatsClusterConfig, NatsServerConfigInputs, NatsServerKind};
+use crate::engine::nats_config::{NatsClusterConfig, NatsServerConfigInputs, NatsServerRole};
 use crate::node::JetStreamLimits;
 
 /// Returns the cluster record at each stage of two route password rotations.
@@ -45,7 +45,7 @@ fn config(record: &SharedClusterRecord, new_password_only: bool, nodes: u8) -> R
     let store_dir = Path::new("/s");
     NatsServerConfigInputs {
         name,
-        role: NatsServerKind::Witness,
+        role: NatsServerRole::Witness,
         client_listen,
         store_dir,
         limits,
@@ -55,13 +55,13 @@ fn config(record: &SharedClusterRecord, new_password_only: bool, nodes: u8) -> R
 }
 
 /// Model of nats-server's measured behaviour: the loaded config, and the URL that identifies each route.
-struct SimulatedServerRoutes {
+struct SimulatedNatsClusterRoutes {
     loaded: RenderedNatsConfig,
     connected: Vec<RouteUrl>,
     closed: usize,
 }
 
-impl SimulatedServerRoutes {
+impl SimulatedNatsClusterRoutes {
     fn start(config: &RenderedNatsConfig) -> Self {
         let loaded = config.clone();
         let connected = config.routes.clone();
@@ -104,7 +104,7 @@ impl SimulatedServerRoutes {
 #[test]
 fn route_credential_rotation_closes_no_connected_route_and_reloads_only_as_needed() {
     let records = rotation_stages();
-    let mut model = SimulatedServerRoutes::start(&config(&records[0], false, 3));
+    let mut model = SimulatedNatsClusterRoutes::start(&config(&records[0], false, 3));
     let mut reloads = 0;
     for record in &records {
         let desired = config(record, false, 3);
@@ -128,7 +128,7 @@ fn route_credential_rotation_closes_no_connected_route_and_reloads_only_as_neede
 fn route_that_is_down_after_credential_rotation_causes_all_routes_to_be_redialed() {
     let records = rotation_stages();
     let final_config = config(&records[3], false, 3);
-    let mut model = SimulatedServerRoutes::start(&config(&records[0], false, 3));
+    let mut model = SimulatedNatsClusterRoutes::start(&config(&records[0], false, 3));
     for record in &records[..4] {
         model.reload_if_needed(&config(record, false, 3), true);
     }
@@ -164,11 +164,11 @@ proptest! {
         scenario in proptest::collection::vec((any::<bool>(), any::<bool>(), any::<bool>(), 2u8..5), 7),
     ) {
         let records = rotation_stages();
-        let mut model = SimulatedServerRoutes::start(&config(&records[0], false, 3));
+        let mut model = SimulatedNatsClusterRoutes::start(&config(&records[0], false, 3));
         for (record, (forgets, all_routes_up, restarts, nodes)) in records.iter().zip(&scenario) {
             let desired = config(record, !all_routes_up, *nodes);
             if *restarts {
-                model = SimulatedServerRoutes::start(&desired);
+                model = SimulatedNatsClusterRoutes::start(&desired);
             } else if *forgets {
                 // The agent does not know the loaded config, so it reloads unconditionally.
                 model.reload(&desired);

@@ -12,11 +12,11 @@ use forest_core::version::{NatsVersion, StoreVersionCompatibility};
 use serde::{Deserialize, Serialize};
 
 use crate::config::{AgentSettings, EngineKind};
-use crate::engine::store::{self, JetStreamStoreKind};
+use crate::engine::store::{self, JetStreamStoreContentKind};
 use crate::engine::version::BinaryVersionCache;
 use crate::engine::{store::format, store::log_versions};
 use crate::fault::Fault;
-use crate::state_file::{StateFile, StateFileContents, StateFileKind};
+use crate::state_file::{AgentStateFile, AgentStateFileContents, StateFileKind};
 use crate::supervisor::PreStartHook;
 
 /// Name of a witness's file that records which server version wrote its store. The file is inside the witness's store
@@ -48,7 +48,7 @@ pub fn witness_downgrade_hook(settings: &Arc<AgentSettings>, versions: &BinaryVe
     })
 }
 
-impl StateFileContents for StoreWriterVersions {
+impl AgentStateFileContents for StoreWriterVersions {
     const KIND: StateFileKind = StateFileKind::EngineVersion;
 }
 
@@ -62,14 +62,14 @@ impl StoreWriterVersions {
 
 /// Reads which nats-server versions have written the engine's store, from a small file on the local disk.
 pub fn read_version_record(settings: &AgentSettings) -> Option<StoreWriterVersions> {
-    StateFile::new(settings).read()
+    AgentStateFile::new(settings).read()
 }
 
 /// Prevents an older nats-server from running on a JetStream store that a newer version has written.
 #[derive(Debug, Clone)]
 pub struct StoreDowngradeGuard {
     dir: PathBuf,
-    version_file: StateFile<StoreWriterVersions>,
+    version_file: AgentStateFile<StoreWriterVersions>,
     /// Path of the server's log. The names of rotated logs start with the same file name.
     log: PathBuf,
     kind: EngineKind,
@@ -86,7 +86,7 @@ impl StoreDowngradeGuard {
     pub fn for_engine(settings: &AgentSettings, versions: &BinaryVersionCache) -> Self {
         Self {
             dir: settings.engine.data_dir.clone(),
-            version_file: StateFile::new(settings),
+            version_file: AgentStateFile::new(settings),
             log: settings.state_dir.join("log/engine.log"),
             kind: settings.engine.kind,
             allows_same_minor: settings.engine.kind == EngineKind::Nimsforest,
@@ -105,7 +105,7 @@ impl StoreDowngradeGuard {
     pub fn for_witness(settings: &AgentSettings, dir: &Path, versions: &BinaryVersionCache) -> Self {
         Self {
             dir: dir.to_owned(),
-            version_file: StateFile::new(settings).with_path(dir.join(WITNESS_VERSION_FILE_NAME)),
+            version_file: AgentStateFile::new(settings).with_path(dir.join(WITNESS_VERSION_FILE_NAME)),
             log: settings.state_dir.join("log/witness.log"),
             kind: EngineKind::NatsServer,
             allows_same_minor: false,
@@ -117,7 +117,7 @@ impl StoreDowngradeGuard {
     /// Returns the store's version record, reconstructed from the logs and the store if the file is missing. Returns
     /// `None` if the store is empty or no version can be determined.
     pub fn version_record(&self) -> Result<Option<StoreWriterVersions>, Fault> {
-        if store::classify(&self.dir)? == JetStreamStoreKind::Empty {
+        if store::classify(&self.dir)? == JetStreamStoreContentKind::Empty {
             return Ok(None);
         }
         let recorded = self.version_file.read();

@@ -12,7 +12,7 @@ use crate::config::AgentSettings;
 use crate::engine::store;
 use crate::fault::Fault;
 use crate::node::JetStreamLimits;
-use crate::state_file::{StateFile, StateFileContents, StateFileKind};
+use crate::state_file::{AgentStateFile, AgentStateFileContents, StateFileKind};
 
 const MIB: u64 = 1 << 20;
 const GIB: u64 = 1 << 30;
@@ -34,7 +34,7 @@ impl JetStreamLimits {
     /// # Errors
     /// Fails with [`Reason::StateDir`] if `limits.json` cannot be read.
     pub fn load(settings: &AgentSettings) -> Result<Option<Self>, Fault> {
-        StateFile::new(settings).try_read()
+        AgentStateFile::new(settings).try_read()
     }
 
     /// Returns the persisted JetStream storage limits, or derives new ones for this host. Writes nothing.
@@ -58,11 +58,11 @@ impl JetStreamLimits {
     /// # Errors
     /// Fails with [`Reason::StateDir`] if `limits.json` cannot be read or written.
     pub fn persist_if_absent(self, settings: &AgentSettings) -> Result<(), Fault> {
-        if Self::load(settings)?.is_some() { Ok(()) } else { StateFile::new(settings).write(&self) }
+        if Self::load(settings)?.is_some() { Ok(()) } else { AgentStateFile::new(settings).write(&self) }
     }
 }
 
-impl StateFileContents for JetStreamLimits {
+impl AgentStateFileContents for JetStreamLimits {
     const KIND: StateFileKind = StateFileKind::JetStreamLimits;
 }
 

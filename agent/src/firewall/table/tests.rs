@@ -3,7 +3,7 @@ use std::collections::BTreeSet;
 use proptest::prelude::*;
 
 use super::super::policy::tests::{registry, settings};
-use super::super::simulate::{FirewallPacketVerdict, NftRuleset, SimulatedPacket};
+use super::super::simulate::{NftRuleset, PossibleFirewallVerdicts, SimulatedPacket};
 use super::*;
 use crate::config::AgentSettings;
 
@@ -139,7 +139,7 @@ impl<S: Strategy<Value = BTreeSet<u16>> + 'static> ShuffledListStrategy for S {
     }
 }
 
-fn verdict_for(table: &NftTable, port: u16, from: IpAddr) -> FirewallPacketVerdict {
+fn verdict_for(table: &NftTable, port: u16, from: IpAddr) -> PossibleFirewallVerdicts {
     let ruleset = NftRuleset::from_objects(&table.objects);
     let [input] = ruleset.input_chains() else { panic!("expected exactly one input chain") };
     ruleset.evaluate(input, &SimulatedPacket { port, v6: from.is_ipv6(), from: Some(from) })
@@ -163,7 +163,7 @@ proptest! {
         let witness = settings.witness_listen();
         for peer in &policy.peers {
             for addr in [listen.cluster, witness.cluster, listen.monitor, listen.health] {
-                prop_assert_eq!(verdict_for(&table, addr.port(), *peer), FirewallPacketVerdict::ACCEPTED);
+                prop_assert_eq!(verdict_for(&table, addr.port(), *peer), PossibleFirewallVerdicts::ACCEPTED);
             }
         }
         for port_rule in &policy.rules {
@@ -175,12 +175,12 @@ proptest! {
                 }
             };
             for port in &port_rule.ports {
-                let expected = if is_allowed { FirewallPacketVerdict::ACCEPTED } else { FirewallPacketVerdict::DROPPED };
+                let expected = if is_allowed { PossibleFirewallVerdicts::ACCEPTED } else { PossibleFirewallVerdicts::DROPPED };
                 prop_assert_eq!(verdict_for(&table, *port, source_ip), expected, "{}", port);
             }
         }
         if !policy.ports().contains(&other) {
-            prop_assert_eq!(verdict_for(&table, other, source_ip), FirewallPacketVerdict::ACCEPTED);
+            prop_assert_eq!(verdict_for(&table, other, source_ip), PossibleFirewallVerdicts::ACCEPTED);
         }
     }
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use forest_core::health::{HealthReport, JetStreamReport, ReplicaReport, StreamReport, merge_streams};
+use forest_core::health::{HealthReport, JetStreamUsageReport, ReplicaReport, StreamReport, merge_streams};
 use forest_core::size;
 use maud::{Markup, html};
 
@@ -16,7 +16,7 @@ const MAX_STREAMS: usize = 50;
 pub(super) fn render_table(forest: &str, nodes: &BTreeMap<String, Option<HealthReport>>) -> Markup {
     let streams = merge_streams(nodes.values().flatten());
     let mut jetstream_reports = nodes.values().flatten().filter_map(|report| report.jetstream.as_ref());
-    let is_complete = jetstream_reports.all(JetStreamReport::lists_all_streams);
+    let is_complete = jetstream_reports.all(JetStreamUsageReport::lists_all_streams);
     let is_unreachable = |node: &str| nodes.get(node).is_some_and(Option::is_none);
     html! {
         @if !streams.is_empty() {

@@ -15,7 +15,7 @@ fn stream(replicas: usize, leader: &str, others: &[(&str, bool)]) -> StreamStatu
     }
 }
 
-fn next_step(stream: &StreamStatus, remaining: &[&str], pinned: bool) -> StreamEvacuationStep {
+fn next_step(stream: &StreamStatus, remaining: &[&str], pinned: bool) -> NextStreamEvacuationAction {
     next_step_with_refusal(stream, remaining, pinned, false)
 }
 
@@ -24,7 +24,7 @@ fn next_step_with_refusal(
     remaining: &[&str],
     pinned: bool,
     last_refused: bool,
-) -> StreamEvacuationStep {
+) -> NextStreamEvacuationAction {
     let current: Vec<String> = remaining.iter().map(|name| (*name).to_owned()).collect();
     next_evacuation_step(
         stream,
@@ -43,34 +43,43 @@ fn next_step_with_refusal(
 fn r1_stream_on_a_leaving_node_is_pinned_to_another_node_and_unpinned_after_the_move() {
     assert_eq!(
         next_step(&stream(1, "n1", &[]), &["n2"], false),
-        StreamEvacuationStep::PinToNode("n2".to_owned())
+        NextStreamEvacuationAction::PinToNode("n2".to_owned())
     );
-    assert_eq!(next_step(&stream(1, "n1", &[("n2", true)]), &["n2"], true), StreamEvacuationStep::Wait);
-    assert_eq!(next_step(&stream(1, "n2", &[]), &["n2"], true), StreamEvacuationStep::RestoreConfig);
-    assert_eq!(next_step(&stream(1, "n2", &[]), &["n2"], false), StreamEvacuationStep::Done);
+    assert_eq!(next_step(&stream(1, "n1", &[("n2", true)]), &["n2"], true), NextStreamEvacuationAction::Wait);
+    assert_eq!(next_step(&stream(1, "n2", &[]), &["n2"], true), NextStreamEvacuationAction::RestoreConfig);
+    assert_eq!(next_step(&stream(1, "n2", &[]), &["n2"], false), NextStreamEvacuationAction::Done);
 }
 
 #[test]
 fn stream_on_a_leaving_node_is_scaled_down_only_while_another_node_leads_it() {
-    assert_eq!(next_step(&stream(2, "n1", &[("n2", true)]), &["n2"], false), StreamEvacuationStep::StepDown);
-    assert_eq!(next_step(&stream(2, "n1", &[("n2", false)]), &["n2"], false), StreamEvacuationStep::Wait);
+    assert_eq!(
+        next_step(&stream(2, "n1", &[("n2", true)]), &["n2"], false),
+        NextStreamEvacuationAction::StepDown
+    );
+    assert_eq!(
+        next_step(&stream(2, "n1", &[("n2", false)]), &["n2"], false),
+        NextStreamEvacuationAction::Wait
+    );
     assert_eq!(
         next_step(&stream(2, "n2", &[("n1", true)]), &["n2"], false),
-        StreamEvacuationStep::ScaleDown(1)
+        NextStreamEvacuationAction::ScaleDown(1)
     );
     assert_eq!(
         next_step(&stream(3, "n2", &[("n3", true)]), &["n2", "n3"], false),
-        StreamEvacuationStep::ScaleDown(2)
+        NextStreamEvacuationAction::ScaleDown(2)
     );
     let scaling_up = StreamStatus { is_reconfiguring: true, ..stream(2, "n1", &[("n2", true)]) };
     assert_eq!(
         next_step(&scaling_up, &["n2"], false),
-        StreamEvacuationStep::Wait,
+        NextStreamEvacuationAction::Wait,
         "the new replica has not caught up"
     );
     let all = stream(3, "n2", &[("n1", true), ("n3", true)]);
-    assert_eq!(next_step(&all, &["n2", "n3"], false), StreamEvacuationStep::PeerRemove);
-    assert_eq!(next_step_with_refusal(&all, &["n2", "n3"], false, true), StreamEvacuationStep::ScaleDown(2));
+    assert_eq!(next_step(&all, &["n2", "n3"], false), NextStreamEvacuationAction::PeerRemove);
+    assert_eq!(
+        next_step_with_refusal(&all, &["n2", "n3"], false, true),
+        NextStreamEvacuationAction::ScaleDown(2)
+    );
 }
 
 #[test]
@@ -78,23 +87,23 @@ fn leaving_nodes_replica_is_peer_removed_only_as_follower_and_when_the_others_ar
     let remaining = ["n2", "n3", "n4"];
     assert_eq!(
         next_step(&stream(3, "n1", &[("n2", true), ("n3", true)]), &remaining, false),
-        StreamEvacuationStep::StepDown
+        NextStreamEvacuationAction::StepDown
     );
     assert_eq!(
         next_step(&stream(3, "n2", &[("n1", true), ("n3", true)]), &remaining, false),
-        StreamEvacuationStep::PeerRemove
+        NextStreamEvacuationAction::PeerRemove
     );
     assert_eq!(
         next_step(&stream(3, "n2", &[("n1", true), ("n3", false)]), &remaining, false),
-        StreamEvacuationStep::Wait
+        NextStreamEvacuationAction::Wait
     );
     assert_eq!(
         next_step(&stream(2, "n2", &[("n1", true)]), &remaining, false),
-        StreamEvacuationStep::PeerRemove
+        NextStreamEvacuationAction::PeerRemove
     );
     assert_eq!(
         next_step(&stream(2, "n1", &[("n9", false)]), &remaining, false),
-        StreamEvacuationStep::Wait,
+        NextStreamEvacuationAction::Wait,
         "the only other replica is on a dead node"
     );
 }
@@ -144,22 +153,22 @@ impl StreamModel {
     }
 
     /// Applies a stream evacuation step as a server would. A moved replica catches up before the old one is dropped.
-    fn apply(&mut self, step: &StreamEvacuationStep) {
+    fn apply(&mut self, step: &NextStreamEvacuationAction) {
         self.refused = false;
         match step {
-            StreamEvacuationStep::Wait => self.peers.iter_mut().for_each(|peer| peer.1 = true),
-            StreamEvacuationStep::Done => {}
-            StreamEvacuationStep::StepDown => {
+            NextStreamEvacuationAction::Wait => self.peers.iter_mut().for_each(|peer| peer.1 = true),
+            NextStreamEvacuationAction::Done => {}
+            NextStreamEvacuationAction::StepDown => {
                 let next = self.peers.iter().find(|(name, current)| *name != self.leader && *current);
                 self.leader = next.expect("a current follower exists").0.clone();
             }
-            StreamEvacuationStep::ScaleDown(count) => {
+            NextStreamEvacuationAction::ScaleDown(count) => {
                 self.replicas = *count;
                 // The leader is kept, together with arbitrary other replicas.
                 self.peers.sort_by_key(|(name, _)| *name != self.leader);
                 self.peers.truncate(*count);
             }
-            StreamEvacuationStep::PeerRemove => {
+            NextStreamEvacuationAction::PeerRemove => {
                 let full = self.peers.len() >= self.nodes.len();
                 self.refused = full;
                 if full && self.strict {
@@ -172,13 +181,13 @@ impl StreamModel {
                     .find(|node| **node != "n1" && self.peers.iter().all(|peer| peer.0 != **node));
                 self.peers.extend(free.map(|node| (node.clone(), false)));
             }
-            StreamEvacuationStep::PinToNode(node) => {
+            NextStreamEvacuationAction::PinToNode(node) => {
                 self.peers = vec![(node.clone(), true)];
                 self.leader = node.clone();
                 self.pinned = true;
             }
-            StreamEvacuationStep::RestoreConfig => self.pinned = false,
-            StreamEvacuationStep::TransferLeader(_) | StreamEvacuationStep::ScaleUp(_) => {
+            NextStreamEvacuationAction::RestoreConfig => self.pinned = false,
+            NextStreamEvacuationAction::TransferLeader(_) | NextStreamEvacuationAction::ScaleUp(_) => {
                 panic!("this step is only planned for untagged servers")
             }
         }
@@ -214,7 +223,7 @@ proptest! {
         let expected_replicas = model.replicas.min(model.nodes.len() - 1);
         for slow in slow {
             let step = next_step_with_refusal(&model.status(), &model.remaining_nodes(), model.pinned, model.refused);
-            if step == StreamEvacuationStep::Wait && slow {
+            if step == NextStreamEvacuationAction::Wait && slow {
                 continue;
             }
             model.apply(&step);
@@ -226,7 +235,7 @@ proptest! {
             model.apply(&step);
             prop_assert!(model.current_replica_count() > 0, "{step:?} removed the last current replica: {model:?}");
         }
-        prop_assert_eq!(next_step(&model.status(), &model.remaining_nodes(), model.pinned), StreamEvacuationStep::Done, "{:?}", &model);
+        prop_assert_eq!(next_step(&model.status(), &model.remaining_nodes(), model.pinned), NextStreamEvacuationAction::Done, "{:?}", &model);
         prop_assert!(!model.status().has_replica_on("n1") && !model.pinned);
         prop_assert_eq!(model.peers.len(), expected_replicas);
     }

@@ -2,7 +2,7 @@
 //!
 //! A stream with a single replica is scaled up, leadership moves to a new replica, and the stream is scaled down again.
 
-use crate::nats::evacuation::{StreamEvacuationContext, StreamEvacuationStep, StreamStatus};
+use crate::nats::evacuation::{NextStreamEvacuationAction, StreamEvacuationContext, StreamStatus};
 
 /// Minimum number of remaining nodes for a peer-remove to work. With fewer there is a witness, and the replica would
 /// move to the witness and from there back to the leaving node.
@@ -20,32 +20,32 @@ pub fn needs_untagged_plan(stream: &StreamStatus, context: StreamEvacuationConte
 pub fn next_untagged_step(
     stream: &StreamStatus,
     context: StreamEvacuationContext<'_>,
-) -> StreamEvacuationStep {
-    let Some(leader) = &stream.leader else { return StreamEvacuationStep::Wait };
+) -> NextStreamEvacuationAction {
+    let Some(leader) = &stream.leader else { return NextStreamEvacuationAction::Wait };
     let is_remaining = |node: &String| context.current_nodes.contains(node);
     if stream.is_reconfiguring {
-        return StreamEvacuationStep::Wait;
+        return NextStreamEvacuationAction::Wait;
     }
     if is_remaining(leader) {
         return match context.pinned {
-            true => StreamEvacuationStep::RestoreConfig,
+            true => NextStreamEvacuationAction::RestoreConfig,
             false
                 if stream.replicas > 1
                     && (stream.replicas > context.remaining_count
                         || stream.has_replica_on(context.leaving_node)) =>
             {
-                StreamEvacuationStep::ScaleDown(1)
+                NextStreamEvacuationAction::ScaleDown(1)
             }
             // The replica on the leaving node is already being removed.
-            false if stream.has_replica_on(context.leaving_node) => StreamEvacuationStep::Wait,
-            false => StreamEvacuationStep::Done,
+            false if stream.has_replica_on(context.leaving_node) => NextStreamEvacuationAction::Wait,
+            false => NextStreamEvacuationAction::Done,
         };
     }
     match stream.followers.iter().find(|(node, _)| is_remaining(node)) {
-        Some((node, true)) => StreamEvacuationStep::TransferLeader(node.clone()),
-        Some((_, false)) => StreamEvacuationStep::Wait,
+        Some((node, true)) => NextStreamEvacuationAction::TransferLeader(node.clone()),
+        Some((_, false)) => NextStreamEvacuationAction::Wait,
         // Scale up again if necessary, because the first extra replica may have been placed on a witness.
-        None => StreamEvacuationStep::ScaleUp(stream.replicas + 1),
+        None => NextStreamEvacuationAction::ScaleUp(stream.replicas + 1),
     }
 }
 
@@ -78,28 +78,28 @@ mod tests {
             };
             next_untagged_step(stream, context)
         };
-        assert_eq!(next(&stream("n1", &[]), false), StreamEvacuationStep::ScaleUp(2));
+        assert_eq!(next(&stream("n1", &[]), false), NextStreamEvacuationAction::ScaleUp(2));
         assert_eq!(
             next(&stream("n1", &[("w-n2-2", true)]), true),
-            StreamEvacuationStep::ScaleUp(3),
+            NextStreamEvacuationAction::ScaleUp(3),
             "a witness is not a valid target"
         );
-        assert_eq!(next(&stream("n1", &[("n2", false)]), true), StreamEvacuationStep::Wait);
+        assert_eq!(next(&stream("n1", &[("n2", false)]), true), NextStreamEvacuationAction::Wait);
         assert_eq!(
             next(&stream("n1", &[("n2", true)]), true),
-            StreamEvacuationStep::TransferLeader("n2".to_owned())
+            NextStreamEvacuationAction::TransferLeader("n2".to_owned())
         );
-        assert_eq!(next(&stream("n2", &[("n1", true)]), true), StreamEvacuationStep::RestoreConfig);
+        assert_eq!(next(&stream("n2", &[("n1", true)]), true), NextStreamEvacuationAction::RestoreConfig);
         let scaled_down = StreamStatus { replicas: 1, ..stream("n2", &[("n1", true)]) };
-        assert_eq!(next(&scaled_down, false), StreamEvacuationStep::Wait);
-        assert_eq!(next(&stream("n2", &[]), false), StreamEvacuationStep::Done);
+        assert_eq!(next(&scaled_down, false), NextStreamEvacuationAction::Wait);
+        assert_eq!(next(&stream("n2", &[]), false), NextStreamEvacuationAction::Done);
         assert_eq!(
             next(&StreamStatus { is_reconfiguring: true, ..stream("n1", &[]) }, true),
-            StreamEvacuationStep::Wait
+            NextStreamEvacuationAction::Wait
         );
         assert_eq!(
             next(&StreamStatus { leader: None, ..stream("n1", &[]) }, true),
-            StreamEvacuationStep::Wait
+            NextStreamEvacuationAction::Wait
         );
     }
 
@@ -117,13 +117,16 @@ mod tests {
         let three = [("n2", true), ("n3", true)];
         assert_eq!(
             next_untagged_step(&stream("n1", &three), context),
-            StreamEvacuationStep::TransferLeader("n2".to_owned())
+            NextStreamEvacuationAction::TransferLeader("n2".to_owned())
         );
         assert_eq!(
             next_untagged_step(&stream("n2", &[("n1", true), ("n3", true)]), context),
-            StreamEvacuationStep::ScaleDown(1)
+            NextStreamEvacuationAction::ScaleDown(1)
         );
-        assert_eq!(next_untagged_step(&stream("n2", &[("n3", true)]), context), StreamEvacuationStep::Done);
+        assert_eq!(
+            next_untagged_step(&stream("n2", &[("n3", true)]), context),
+            NextStreamEvacuationAction::Done
+        );
         assert!(needs_untagged_plan(&stream("n1", &three), context));
         assert!(!needs_untagged_plan(
             &stream("n1", &three),

@@ -12,7 +12,7 @@ use serde_json::json;
 use super::{LeaderLease, StoredLeaderLease};
 use crate::fault::format_chain;
 use crate::nats::client::NatsClient;
-use crate::nats::monitor::RequestError;
+use crate::nats::monitor::NatsServerRequestError;
 
 /// Name of the JetStream stream that stores NimsForest's leader lease.
 pub const LEASE_STREAM: &str = "FOREST_AGENTS";
@@ -87,7 +87,7 @@ impl LeaderLeaseStreamClient {
     ///
     /// # Errors
     /// Fails if a request times out or is rejected.
-    pub async fn ensure_exists(&self, replicas: usize) -> Result<(), RequestError> {
+    pub async fn ensure_exists(&self, replicas: usize) -> Result<(), NatsServerRequestError> {
         // Direct gets are disabled so that reads go to the leader, because other replicas may lag.
         let config = json!({
             "name": LEASE_STREAM, "subjects": [format!("{LEASE_STREAM}.>")], "retention": "limits", "storage": "file",
@@ -104,11 +104,13 @@ impl LeaderLeaseStreamClient {
     ///
     /// # Errors
     /// Fails if the stream leader does not respond or the lease cannot be parsed.
-    pub async fn read_lease(&self) -> Result<Option<StoredLeaderLease>, RequestError> {
+    pub async fn read_lease(&self) -> Result<Option<StoredLeaderLease>, NatsServerRequestError> {
         let Some((sequence, content)) = self.last_message(LEASE_SUBJECT).await? else { return Ok(None) };
         let lease = serde_json::from_slice(&content);
-        let lease = lease
-            .map_err(|err| RequestError { request: LEASE_SUBJECT.to_owned(), cause: err.to_string() })?;
+        let lease = lease.map_err(|err| NatsServerRequestError {
+            request: LEASE_SUBJECT.to_owned(),
+            cause: err.to_string(),
+        })?;
         Ok(Some(StoredLeaderLease { lease, sequence }))
     }
 
@@ -121,8 +123,8 @@ impl LeaderLeaseStreamClient {
         &self,
         lease: &LeaderLease,
         expected_sequence: u64,
-    ) -> Result<Option<u64>, RequestError> {
-        let to_error = |cause: String| RequestError { request: LEASE_SUBJECT.to_owned(), cause };
+    ) -> Result<Option<u64>, NatsServerRequestError> {
+        let to_error = |cause: String| NatsServerRequestError { request: LEASE_SUBJECT.to_owned(), cause };
         let content = serde_json::to_vec(lease).map_err(|err| to_error(err.to_string()))?;
         let message =
             PublishMessage::build().payload(content.into()).expected_last_subject_sequence(expected_sequence);
@@ -146,7 +148,7 @@ impl LeaderLeaseStreamClient {
     ///
     /// # Errors
     /// Fails like [`Self::read_lease`].
-    pub async fn read_promote_request(&self) -> Result<Option<(String, u64)>, RequestError> {
+    pub async fn read_promote_request(&self) -> Result<Option<(String, u64)>, NatsServerRequestError> {
         let last = self.last_message(PROMOTE_SUBJECT).await?;
         let node = last.map(|(sequence, content)| (String::from_utf8_lossy(&content).into_owned(), sequence));
         Ok(node.filter(|(node, _)| !node.is_empty()))
@@ -156,8 +158,8 @@ impl LeaderLeaseStreamClient {
     ///
     /// # Errors
     /// Fails if the publish times out or is rejected.
-    pub async fn publish_promote_request(&self, node: &str) -> Result<(), RequestError> {
-        let to_error = |cause: String| RequestError { request: PROMOTE_SUBJECT.to_owned(), cause };
+    pub async fn publish_promote_request(&self, node: &str) -> Result<(), NatsServerRequestError> {
+        let to_error = |cause: String| NatsServerRequestError { request: PROMOTE_SUBJECT.to_owned(), cause };
         let publish = self.jetstream.publish(PROMOTE_SUBJECT, node.to_owned().into()).await;
         publish
             .map_err(|err| to_error(format_chain(&err)))?
@@ -166,10 +168,13 @@ impl LeaderLeaseStreamClient {
             .map_err(|err| to_error(format_chain(&err)))
     }
 
-    async fn last_message(&self, subject: &str) -> Result<Option<(u64, bytes::Bytes)>, RequestError> {
+    async fn last_message(
+        &self,
+        subject: &str,
+    ) -> Result<Option<(u64, bytes::Bytes)>, NatsServerRequestError> {
         /// JetStream's error code for "stream not found".
         const STREAM_NOT_FOUND_CODE: u64 = 10059;
-        let to_error = |cause: String| RequestError { request: subject.to_owned(), cause };
+        let to_error = |cause: String| NatsServerRequestError { request: subject.to_owned(), cause };
         let stream = self
             .jetstream
             .get_stream_no_info(LEASE_STREAM)

@@ -9,7 +9,7 @@ use proptest::prelude::*;
 use super::*;
 use crate::nats::system::MetaGroupMember;
 use crate::nimsforest::lease::{LEASE_RENEWAL_INTERVAL, LeaderLeaseTracker, StoredLeaderLease};
-use crate::nimsforest::streams::{DecomposerConsumerState, HUMUS, SOIL};
+use crate::nimsforest::streams::{HUMUS, NimsforestDecomposerConsumerState, SOIL};
 
 /// Simulated time per step.
 const STEP_INTERVAL: Duration = Duration::from_millis(500);
@@ -19,7 +19,7 @@ const HALF_OPEN_STEPS: u32 = 140;
 const MAX_RECOVERY_STEPS: u32 = 400;
 
 #[derive(Debug, Clone)]
-struct NodeModel {
+struct SimulatedNodeState {
     up: bool,
     connected: bool,
     /// Simulation step until which the whole host is frozen.
@@ -38,9 +38,9 @@ struct NodeModel {
 }
 
 #[derive(Debug, Clone)]
-struct ForestModel {
+struct ForestPropertyTestModel {
     now: u32,
-    nodes: BTreeMap<String, NodeModel>,
+    nodes: BTreeMap<String, SimulatedNodeState>,
     /// The node that is leaving.
     leaving_node: Option<String>,
     /// Number of nodes created so far.
@@ -55,7 +55,7 @@ struct ForestModel {
 }
 
 #[derive(Debug, Clone)]
-enum InjectedFault {
+enum TestInjectedFault {
     KillHost(usize),
     BootHost(usize),
     RestartAgent(usize),
@@ -68,8 +68,8 @@ enum InjectedFault {
     Join,
 }
 
-fn node(name: &str, clock_drift: i32) -> NodeModel {
-    NodeModel {
+fn node(name: &str, clock_drift: i32) -> SimulatedNodeState {
+    SimulatedNodeState {
         up: true,
         connected: true,
         frozen_until: 0,
@@ -84,7 +84,7 @@ fn node(name: &str, clock_drift: i32) -> NodeModel {
     }
 }
 
-impl ForestModel {
+impl ForestPropertyTestModel {
     fn new(count: usize, clock_drift: &[i32]) -> Self {
         let names: Vec<_> = (1..=count).map(|n| format!("n{n}")).collect();
         let others = names[1..3].iter().map(|name| (name.clone(), true)).collect::<Vec<_>>();
@@ -119,7 +119,8 @@ impl ForestModel {
     /// Returns the nodes whose servers are part of a quorum. With fewer than three nodes, the first one also runs a
     /// witness.
     fn quorum_nodes(&self) -> BTreeSet<String> {
-        let is_reachable = |node: &&NodeModel| node.up && node.connected && node.frozen_until <= self.now;
+        let is_reachable =
+            |node: &&SimulatedNodeState| node.up && node.connected && node.frozen_until <= self.now;
         let reachable = self
             .nodes
             .iter()
@@ -165,7 +166,7 @@ impl ForestModel {
     }
 
     fn active_nodes(&self) -> Vec<&String> {
-        let is_running = |node: &&NodeModel| {
+        let is_running = |node: &&SimulatedNodeState| {
             node.process == RunningEngineKind::Nimsforest && node.up && node.frozen_until <= self.now
         };
         self.nodes.iter().filter(|(_, node)| is_running(node)).map(|(name, _)| name).collect()
@@ -201,8 +202,8 @@ impl ForestModel {
         let lease_state = node.tracker.state(now, is_running);
         let action = self.next_action(name, &node, &lease_state, in_quorum);
         let lease_write = match &action {
-            FailoverAction::AcquireLease => Some(node.tracker.prepare_acquire(failover_disabled)),
-            FailoverAction::ReleaseLease(successor) => node.tracker.prepare_release(successor),
+            NimsforestFailoverAction::AcquireLease => Some(node.tracker.prepare_acquire(failover_disabled)),
+            NimsforestFailoverAction::ReleaseLease(successor) => node.tracker.prepare_release(successor),
             _ if lease_state == LeaderLeaseState::Held
                 && now >= node.last_renewal + LEASE_RENEWAL_INTERVAL =>
             {
@@ -231,19 +232,19 @@ impl ForestModel {
     fn next_action(
         &self,
         name: &str,
-        node: &NodeModel,
+        node: &SimulatedNodeState,
         lease_state: &LeaderLeaseState,
         in_quorum: bool,
-    ) -> FailoverAction {
+    ) -> NimsforestFailoverAction {
         let quorum_members = self.quorum_nodes();
         let member =
             |name: &String| MetaGroupMember { name: name.clone(), current: quorum_members.contains(name) };
         let group =
             MetaGroup { leader: self.leader.clone(), members: self.nodes.keys().map(member).collect() };
-        let contents = NimsforestStreams {
+        let contents = NimsforestStreamAndConsumerState {
             streams: self.streams.clone(),
             observers: (0..self.observers).map(|n| format!("observer-{n}")).collect(),
-            decomposer: Some(DecomposerConsumerState {
+            decomposer: Some(NimsforestDecomposerConsumerState {
                 leader: self.streams[2].leader.clone(),
                 bound: self.bound.is_some(),
             }),
@@ -265,18 +266,18 @@ impl ForestModel {
         })
     }
 
-    fn apply_action(&mut self, name: &str, node: &mut NodeModel, action: FailoverAction) {
+    fn apply_action(&mut self, name: &str, node: &mut SimulatedNodeState, action: NimsforestFailoverAction) {
         // A frozen node does not count as a reader, because its agent stops NimsForest first when it resumes.
-        let is_reader = |node: &NodeModel| {
+        let is_reader = |node: &SimulatedNodeState| {
             node.process == RunningEngineKind::Nimsforest && node.connected && node.frozen_until < self.now
         };
         let river_is_read = self.nodes.values().any(is_reader);
         match action {
-            FailoverAction::Stop(_) => {
+            NimsforestFailoverAction::Stop(_) => {
                 (node.process, node.next_process) =
                     (RunningEngineKind::Nothing, Some((RunningEngineKind::Standby, self.now + 2)));
             }
-            FailoverAction::Start => {
+            NimsforestFailoverAction::Start => {
                 assert!(self.observers == 0 && self.bound.is_none());
                 // A leaving node is not a candidate for leadership.
                 let candidates = self.quorum_nodes().intersection(&self.remaining_nodes()).count();
@@ -290,19 +291,19 @@ impl ForestModel {
                 (node.process, node.next_process) =
                     (RunningEngineKind::Nothing, Some((RunningEngineKind::Nimsforest, self.now + 2)));
             }
-            FailoverAction::DeleteOldConsumers => self.observers = 0,
-            FailoverAction::CloseRoutes(_) => {
+            NimsforestFailoverAction::DeleteOldConsumers => self.observers = 0,
+            NimsforestFailoverAction::CloseRoutes(_) => {
                 node.disconnected_term = self.lease.as_ref().map_or(0, |stored| stored.lease.term);
                 self.bound = None;
             }
-            FailoverAction::TransferLeader(RaftGroupKind::Meta, to) => self.leader = to,
-            FailoverAction::TransferLeader(RaftGroupKind::Stream(stream), to) => {
+            NimsforestFailoverAction::TransferLeader(RaftGroupId::Meta, to) => self.leader = to,
+            NimsforestFailoverAction::TransferLeader(RaftGroupId::Stream(stream), to) => {
                 self.update_stream(&stream, |stream| {
                     stream.followers.retain(|(name, _)| *name != to);
                     stream.followers.extend(stream.leader.replace(to).map(|name| (name, true)));
                 });
             }
-            FailoverAction::ScaleUp(stream, count) => {
+            NimsforestFailoverAction::ScaleUp(stream, count) => {
                 let nodes: Vec<_> = self.nodes.keys().cloned().collect();
                 self.update_stream(&stream, |stream| {
                     stream.replicas = count;
@@ -312,7 +313,7 @@ impl ForestModel {
                     stream.followers.extend(free.into_iter().take(more).map(|name| (name, true)));
                 });
             }
-            FailoverAction::ScaleDown(stream) => {
+            NimsforestFailoverAction::ScaleDown(stream) => {
                 assert!(stream == LEASE_STREAM || !river_is_read, "{stream} lost a replica while being read");
                 assert!(
                     stream == RIVER || self.remaining_nodes().len() < MIN_NODES_FOR_FAILOVER,
@@ -320,7 +321,7 @@ impl ForestModel {
                 );
                 self.update_stream(&stream, |stream| (stream.replicas, stream.followers) = (1, Vec::new()));
             }
-            FailoverAction::PeerRemove(stream, leaving_node) => {
+            NimsforestFailoverAction::PeerRemove(stream, leaving_node) => {
                 assert!(stream == LEASE_STREAM || !river_is_read, "{stream} lost a replica while being read");
                 let nodes: Vec<_> = self.nodes.keys().cloned().collect();
                 self.update_stream(&stream, |stream| {
@@ -330,12 +331,12 @@ impl ForestModel {
                     stream.followers.extend(free.map(|name| (name, true)));
                 });
             }
-            FailoverAction::CreateStreams(_) => panic!("the streams already exist"),
-            FailoverAction::TransferLeader(RaftGroupKind::Decomposer, _)
-            | FailoverAction::Idle
-            | FailoverAction::Wait(_)
-            | FailoverAction::AcquireLease
-            | FailoverAction::ReleaseLease(_) => {}
+            NimsforestFailoverAction::CreateStreams(_) => panic!("the streams already exist"),
+            NimsforestFailoverAction::TransferLeader(RaftGroupId::Decomposer, _)
+            | NimsforestFailoverAction::Idle
+            | NimsforestFailoverAction::Wait(_)
+            | NimsforestFailoverAction::AcquireLease
+            | NimsforestFailoverAction::ReleaseLease(_) => {}
         }
     }
 
@@ -352,54 +353,56 @@ impl ForestModel {
         can_start
     }
 
-    fn inject(&mut self, fault: &InjectedFault) {
-        if matches!(fault, InjectedFault::Join) && self.nodes.len() < 5 && !self.quorum_nodes().is_empty() {
+    fn inject(&mut self, fault: &TestInjectedFault) {
+        if matches!(fault, TestInjectedFault::Join) && self.nodes.len() < 5 && !self.quorum_nodes().is_empty()
+        {
             self.nodes_created += 1;
             let name = format!("n{}", self.nodes_created);
             self.nodes.insert(name.clone(), node(&name, 0));
         }
-        let (InjectedFault::KillHost(n)
-        | InjectedFault::BootHost(n)
-        | InjectedFault::RestartAgent(n)
-        | InjectedFault::KillEngine(n)
-        | InjectedFault::Partition(n)
-        | InjectedFault::Reconnect(n)
-        | InjectedFault::Freeze(n, _)
-        | InjectedFault::StallAgent(n, _)
-        | InjectedFault::Leave(n)) = fault
+        let (TestInjectedFault::KillHost(n)
+        | TestInjectedFault::BootHost(n)
+        | TestInjectedFault::RestartAgent(n)
+        | TestInjectedFault::KillEngine(n)
+        | TestInjectedFault::Partition(n)
+        | TestInjectedFault::Reconnect(n)
+        | TestInjectedFault::Freeze(n, _)
+        | TestInjectedFault::StallAgent(n, _)
+        | TestInjectedFault::Leave(n)) = fault
         else {
             return;
         };
         let name = self.nodes.keys().nth(n % self.nodes.len()).cloned().unwrap_or_default();
         let now = self.now;
-        if matches!(fault, InjectedFault::Leave(_)) && self.leaving_node.is_none() && self.nodes.len() > 1 {
+        if matches!(fault, TestInjectedFault::Leave(_)) && self.leaving_node.is_none() && self.nodes.len() > 1
+        {
             self.leaving_node = Some(name.clone());
         }
         let Some(node) = self.nodes.get_mut(&name) else { return };
         let fresh = LeaderLeaseTracker::new(&name, None);
         match fault {
-            InjectedFault::KillHost(_) => {
+            TestInjectedFault::KillHost(_) => {
                 (node.up, node.process, node.next_process, node.tracker) =
                     (false, RunningEngineKind::Nothing, None, fresh);
             }
-            InjectedFault::BootHost(_) if !node.up => {
+            TestInjectedFault::BootHost(_) if !node.up => {
                 (node.up, node.next_process) = (true, Some((RunningEngineKind::Standby, now + 4)));
             }
-            InjectedFault::BootHost(_) => {}
+            TestInjectedFault::BootHost(_) => {}
             // A restarted agent reloads its persisted lease.
-            InjectedFault::RestartAgent(_) => {
+            TestInjectedFault::RestartAgent(_) => {
                 node.tracker = LeaderLeaseTracker::new(&name, node.tracker.held().cloned());
             }
-            InjectedFault::KillEngine(_) if node.process != RunningEngineKind::Nothing => {
+            TestInjectedFault::KillEngine(_) if node.process != RunningEngineKind::Nothing => {
                 (node.process, node.next_process) =
                     (RunningEngineKind::Nothing, Some((RunningEngineKind::Standby, now + 2)));
             }
-            InjectedFault::KillEngine(_) => {}
-            InjectedFault::Partition(_) => node.connected = false,
-            InjectedFault::Reconnect(_) => node.connected = true,
-            InjectedFault::Freeze(_, steps) => node.frozen_until = now + steps,
-            InjectedFault::StallAgent(_, steps) => node.stalled_until = now + steps,
-            InjectedFault::Leave(_) | InjectedFault::Join => {}
+            TestInjectedFault::KillEngine(_) => {}
+            TestInjectedFault::Partition(_) => node.connected = false,
+            TestInjectedFault::Reconnect(_) => node.connected = true,
+            TestInjectedFault::Freeze(_, steps) => node.frozen_until = now + steps,
+            TestInjectedFault::StallAgent(_, steps) => node.stalled_until = now + steps,
+            TestInjectedFault::Leave(_) | TestInjectedFault::Join => {}
         }
         self.elect_leaders();
     }
@@ -444,20 +447,20 @@ impl ForestModel {
 /// Initial value of the boot-time clocks.
 const INITIAL_BOOT_TIME: Duration = Duration::from_secs(1000);
 
-fn fault() -> impl Strategy<Value = InjectedFault> {
+fn fault() -> impl Strategy<Value = TestInjectedFault> {
     let node = 0usize..5;
     prop_oneof![
-        2 => node.clone().prop_map(InjectedFault::KillHost),
-        3 => node.clone().prop_map(InjectedFault::BootHost),
-        1 => node.clone().prop_map(InjectedFault::RestartAgent),
-        2 => node.clone().prop_map(InjectedFault::KillEngine),
-        2 => node.clone().prop_map(InjectedFault::Partition),
-        2 => node.clone().prop_map(InjectedFault::Reconnect),
-        1 => (node.clone(), 1u32..120).prop_map(|(node, steps)| InjectedFault::Freeze(node, steps)),
+        2 => node.clone().prop_map(TestInjectedFault::KillHost),
+        3 => node.clone().prop_map(TestInjectedFault::BootHost),
+        1 => node.clone().prop_map(TestInjectedFault::RestartAgent),
+        2 => node.clone().prop_map(TestInjectedFault::KillEngine),
+        2 => node.clone().prop_map(TestInjectedFault::Partition),
+        2 => node.clone().prop_map(TestInjectedFault::Reconnect),
+        1 => (node.clone(), 1u32..120).prop_map(|(node, steps)| TestInjectedFault::Freeze(node, steps)),
         // Stall for less than four seconds, because NimsForest must stop within the five-second margin.
-        1 => (node.clone(), 1u32..8).prop_map(|(node, steps)| InjectedFault::StallAgent(node, steps)),
-        2 => node.prop_map(InjectedFault::Leave),
-        1 => Just(InjectedFault::Join),
+        1 => (node.clone(), 1u32..8).prop_map(|(node, steps)| TestInjectedFault::StallAgent(node, steps)),
+        2 => node.prop_map(TestInjectedFault::Leave),
+        1 => Just(TestInjectedFault::Join),
     ]
 }
 
@@ -469,7 +472,7 @@ proptest! {
         clock_drift in proptest::collection::vec(-10i32..10, 5),
         faults in proptest::collection::vec((fault(), 0u32..60, any::<u64>(), proptest::bool::weighted(0.1)), 0..25),
     ) {
-        let mut forest = ForestModel::new(count, &clock_drift);
+        let mut forest = ForestPropertyTestModel::new(count, &clock_drift);
         for (fault, steps, order, ack_lost) in &faults {
             for step in 0..*steps {
                 forest.step(order.wrapping_add(step.into()), *ack_lost && step % 3 == 0);
@@ -477,8 +480,8 @@ proptest! {
             forest.inject(fault);
         }
         for n in 0..forest.nodes.len() {
-            forest.inject(&InjectedFault::BootHost(n));
-            forest.inject(&InjectedFault::Reconnect(n));
+            forest.inject(&TestInjectedFault::BootHost(n));
+            forest.inject(&TestInjectedFault::Reconnect(n));
         }
         for step in 0..MAX_RECOVERY_STEPS {
             forest.step(step.into(), false);

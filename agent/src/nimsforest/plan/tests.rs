@@ -1,9 +1,9 @@
 use super::*;
 use crate::nats::system::MetaGroupMember;
-use crate::nimsforest::streams::{DecomposerConsumerState, HUMUS, SOIL};
+use crate::nimsforest::streams::{HUMUS, NimsforestDecomposerConsumerState, SOIL};
 
 /// Failover decision inputs of one node. Each test changes the fields that it is about.
-struct FailoverScenario {
+struct FailoverDecisionTestInputs {
     nodes: BTreeSet<String>,
     down: Vec<&'static str>,
     process: RunningEngineKind,
@@ -11,7 +11,7 @@ struct FailoverScenario {
     lease_exists: bool,
     lease: LeaderLease,
     promote_target: Option<&'static str>,
-    contents: NimsforestStreams,
+    contents: NimsforestStreamAndConsumerState,
     group: MetaGroup,
     leaving_node: Option<&'static str>,
     failed_starts: u32,
@@ -31,7 +31,7 @@ fn stream(name: &str, leader: &str, others: &[&str]) -> StreamStatus {
 
 /// Returns the failover inputs of node n1 in a forest of `count` nodes. It holds the lease and is ready to start
 /// NimsForest.
-fn ready_scenario(count: usize) -> FailoverScenario {
+fn ready_scenario(count: usize) -> FailoverDecisionTestInputs {
     let nodes: BTreeSet<String> = (1..=count).map(|n| format!("n{n}")).collect();
     let names = [LEASE_STREAM, RIVER, HUMUS, SOIL];
     let streams = match count {
@@ -40,7 +40,7 @@ fn ready_scenario(count: usize) -> FailoverScenario {
     };
     let leader = if count < MIN_NODES_FOR_FAILOVER { "w" } else { "n2" };
     let members = nodes.iter().map(|name| MetaGroupMember { name: name.clone(), current: true }).collect();
-    FailoverScenario {
+    FailoverDecisionTestInputs {
         nodes,
         down: Vec::new(),
         process: RunningEngineKind::Standby,
@@ -48,10 +48,13 @@ fn ready_scenario(count: usize) -> FailoverScenario {
         lease_exists: true,
         lease: LeaderLease { holder: "n1".to_owned(), term: 1, ..LeaderLease::default() },
         promote_target: None,
-        contents: NimsforestStreams {
+        contents: NimsforestStreamAndConsumerState {
             streams: streams.to_vec(),
             observers: Vec::new(),
-            decomposer: Some(DecomposerConsumerState { leader: Some("n2".to_owned()), bound: false }),
+            decomposer: Some(NimsforestDecomposerConsumerState {
+                leader: Some("n2".to_owned()),
+                bound: false,
+            }),
         },
         group: MetaGroup { leader: leader.to_owned(), members },
         leaving_node: None,
@@ -61,7 +64,7 @@ fn ready_scenario(count: usize) -> FailoverScenario {
     }
 }
 
-impl FailoverScenario {
+impl FailoverDecisionTestInputs {
     fn with(mut self, change: impl FnOnce(&mut Self)) -> Self {
         change(&mut self);
         self
@@ -83,7 +86,7 @@ impl FailoverScenario {
         self
     }
 
-    fn next_action(&self) -> FailoverAction {
+    fn next_action(&self) -> NimsforestFailoverAction {
         let mut group = self.group.clone();
         for member in &mut group.members {
             member.current &= !self.down.contains(&member.name.as_str());
@@ -108,7 +111,7 @@ impl FailoverScenario {
 #[test]
 fn failover_starts_nimsforest_on_a_ready_leader_lease_holder_with_one_to_five_nodes() {
     for count in 1..=5 {
-        assert_eq!(ready_scenario(count).next_action(), FailoverAction::Start, "{count} nodes");
+        assert_eq!(ready_scenario(count).next_action(), NimsforestFailoverAction::Start, "{count} nodes");
     }
 }
 
@@ -116,7 +119,7 @@ fn failover_starts_nimsforest_on_a_ready_leader_lease_holder_with_one_to_five_no
 fn leftover_jetstream_consumers_are_deleted_before_nimsforest_starts() {
     let with_old_consumer =
         ready_scenario(3).with(|scenario| scenario.contents.observers = vec!["observer-1".to_owned()]);
-    assert_eq!(with_old_consumer.next_action(), FailoverAction::DeleteOldConsumers);
+    assert_eq!(with_old_consumer.next_action(), NimsforestFailoverAction::DeleteOldConsumers);
 }
 
 #[test]
@@ -131,7 +134,7 @@ fn nimsforest_neither_starts_nor_keeps_running_without_the_leader_lease() {
         let standby = ready_scenario(3).with(|scenario| scenario.lease_state = lease_state);
         assert_eq!(
             standby.with(|scenario| scenario.group.leader = "n3".to_owned()).next_action(),
-            FailoverAction::Wait(wait)
+            NimsforestFailoverAction::Wait(wait)
         );
     }
     for (lease_state, stop_reason) in [
@@ -142,7 +145,7 @@ fn nimsforest_neither_starts_nor_keeps_running_without_the_leader_lease() {
         let running = ready_scenario(3).with(|scenario| {
             (scenario.lease_state, scenario.process) = (lease_state, RunningEngineKind::Nimsforest);
         });
-        assert_eq!(running.next_action(), FailoverAction::Stop(stop_reason));
+        assert_eq!(running.next_action(), NimsforestFailoverAction::Stop(stop_reason));
     }
 }
 
@@ -155,50 +158,53 @@ fn two_node_cluster_fails_over_only_after_the_unresponsive_active_node_is_remove
     };
     assert_eq!(
         unresponsive().next_action(),
-        FailoverAction::Wait(FailoverWaitReason::HolderUnresponsive("n2".to_owned()))
+        NimsforestFailoverAction::Wait(FailoverWaitReason::HolderUnresponsive("n2".to_owned()))
     );
     assert_eq!(
         unresponsive().with(|scenario| scenario.nodes.retain(|node| node == "n1")).next_action(),
-        FailoverAction::AcquireLease
+        NimsforestFailoverAction::AcquireLease
     );
     // A single node keeps running NimsForest even if the lease cannot be read.
-    let running_without_lease = |scenario: &mut FailoverScenario| {
+    let running_without_lease = |scenario: &mut FailoverDecisionTestInputs| {
         (scenario.lease_state, scenario.process) = (LeaderLeaseState::Unknown, RunningEngineKind::Nimsforest);
     };
     assert_eq!(
         ready_scenario(1).with(running_without_lease).next_action(),
-        FailoverAction::Wait(FailoverWaitReason::StateUnknown)
+        NimsforestFailoverAction::Wait(FailoverWaitReason::StateUnknown)
     );
 }
 
 #[test]
 fn nimsforest_start_waits_until_this_node_and_another_are_current_in_the_meta_group() {
     let free = || ready_scenario(3).with(|scenario| scenario.lease_state = LeaderLeaseState::Available);
-    assert_eq!(free().next_action(), FailoverAction::AcquireLease);
-    assert_eq!(free().down("n1").next_action(), FailoverAction::Wait(FailoverWaitReason::MetaGroup));
+    assert_eq!(free().next_action(), NimsforestFailoverAction::AcquireLease);
+    assert_eq!(
+        free().down("n1").next_action(),
+        NimsforestFailoverAction::Wait(FailoverWaitReason::MetaGroup)
+    );
     assert_eq!(
         ready_scenario(3).down("n1").next_action(),
-        FailoverAction::Wait(FailoverWaitReason::MetaGroup)
+        NimsforestFailoverAction::Wait(FailoverWaitReason::MetaGroup)
     );
     assert_eq!(
         ready_scenario(3).down("n2").down("n3").next_action(),
-        FailoverAction::Wait(FailoverWaitReason::NoPeerAvailable)
+        NimsforestFailoverAction::Wait(FailoverWaitReason::NoPeerAvailable)
     );
 }
 
 #[test]
 fn node_transfers_all_raft_leaderships_away_before_starting_nimsforest() {
-    let transfer = |raft_group| FailoverAction::TransferLeader(raft_group, "n2".to_owned());
+    let transfer = |raft_group| NimsforestFailoverAction::TransferLeader(raft_group, "n2".to_owned());
     let meta = ready_scenario(3).with(|scenario| scenario.group.leader = "n1".to_owned());
-    assert_eq!(meta.next_action(), transfer(RaftGroupKind::Meta));
+    assert_eq!(meta.next_action(), transfer(RaftGroupId::Meta));
     for (index, name) in [LEASE_STREAM, RIVER, HUMUS, SOIL].into_iter().enumerate() {
         let local_leader = ready_scenario(3)
             .with(|scenario| scenario.contents.streams[index] = stream(name, "n1", &["n2", "n3"]));
-        assert_eq!(local_leader.next_action(), transfer(RaftGroupKind::Stream(name.to_owned())));
+        assert_eq!(local_leader.next_action(), transfer(RaftGroupId::Stream(name.to_owned())));
     }
-    let decomposer = Some(DecomposerConsumerState { leader: Some("n1".to_owned()), bound: false });
+    let decomposer = Some(NimsforestDecomposerConsumerState { leader: Some("n1".to_owned()), bound: false });
     let local_leader = ready_scenario(3).with(|scenario| scenario.contents.decomposer = decomposer);
-    assert_eq!(local_leader.next_action(), transfer(RaftGroupKind::Decomposer));
+    assert_eq!(local_leader.next_action(), transfer(RaftGroupId::Decomposer));
 }
 
 #[test]
@@ -209,22 +215,22 @@ fn meta_leadership_moves_off_the_active_node_before_a_planned_nimsforest_stop() 
     };
     assert_eq!(
         led_by("n1").with_nimsforest_running().next_action(),
-        FailoverAction::Wait(FailoverWaitReason::MetaLeaderTransfer)
+        NimsforestFailoverAction::Wait(FailoverWaitReason::MetaLeaderTransfer)
     );
     assert_eq!(
         led_by("n2").with_nimsforest_running().next_action(),
-        FailoverAction::Stop(NimsforestStopReason::ReplicaRemoval)
+        NimsforestFailoverAction::Stop(NimsforestStopReason::ReplicaRemoval)
     );
     assert_eq!(
         led_by("n1")
             .with_nimsforest_running()
             .with(|scenario| scenario.awaits_leader_transfer = false)
             .next_action(),
-        FailoverAction::Stop(NimsforestStopReason::ReplicaRemoval)
+        NimsforestFailoverAction::Stop(NimsforestStopReason::ReplicaRemoval)
     );
     assert_eq!(
         led_by("n1").with_nimsforest_running().down("n2").next_action(),
-        FailoverAction::Stop(NimsforestStopReason::ReplicaRemoval),
+        NimsforestFailoverAction::Stop(NimsforestStopReason::ReplicaRemoval),
         "no other node can lead"
     );
     // Exactly one standby node takes meta leadership from the holder.
@@ -232,10 +238,10 @@ fn meta_leadership_moves_off_the_active_node_before_a_planned_nimsforest_stop() 
         let lease_state = LeaderLeaseState::HeldByOther(holder.to_owned());
         led_by(holder).with(|scenario| scenario.lease_state = lease_state)
     };
-    let transfer = FailoverAction::TransferLeader(RaftGroupKind::Meta, "n1".to_owned());
+    let transfer = NimsforestFailoverAction::TransferLeader(RaftGroupId::Meta, "n1".to_owned());
     assert_eq!(standby("n2").next_action(), transfer);
     let standby_wait =
-        |holder: &str| FailoverAction::Wait(FailoverWaitReason::ActiveElsewhere(holder.to_owned()));
+        |holder: &str| NimsforestFailoverAction::Wait(FailoverWaitReason::ActiveElsewhere(holder.to_owned()));
     assert_eq!(
         standby("n2").with(|scenario| scenario.group.leader = "n1".to_owned()).next_action(),
         standby_wait("n2")
@@ -258,7 +264,7 @@ fn meta_leadership_moves_off_the_active_node_before_a_planned_nimsforest_stop() 
     };
     assert_eq!(
         named("n1").next_action(),
-        FailoverAction::TransferLeader(RaftGroupKind::Meta, "n2".to_owned())
+        NimsforestFailoverAction::TransferLeader(RaftGroupId::Meta, "n2".to_owned())
     );
     assert_eq!(named("n2").next_action(), standby_wait("n2"));
 }
@@ -269,7 +275,7 @@ fn nimsforest_river_stream_is_scaled_down_onto_another_node_while_a_replica_is_d
         let river = stream(RIVER, leader, others);
         ready_scenario(3).with(|scenario| scenario.contents.streams[1] = river)
     };
-    let with_n2_down = |scenario: FailoverScenario| {
+    let with_n2_down = |scenario: FailoverDecisionTestInputs| {
         scenario.down("n2").with(|scenario| {
             scenario.group.leader = "n3".to_owned();
             for stream in &mut scenario.contents.streams {
@@ -280,18 +286,25 @@ fn nimsforest_river_stream_is_scaled_down_onto_another_node_while_a_replica_is_d
             }
         })
     };
-    assert_eq!(with_n2_down(ready_scenario(3)).next_action(), FailoverAction::ScaleDown(RIVER.to_owned()));
-    let transfer = FailoverAction::TransferLeader(RaftGroupKind::Stream(RIVER.to_owned()), "n3".to_owned());
+    assert_eq!(
+        with_n2_down(ready_scenario(3)).next_action(),
+        NimsforestFailoverAction::ScaleDown(RIVER.to_owned())
+    );
+    let transfer =
+        NimsforestFailoverAction::TransferLeader(RaftGroupId::Stream(RIVER.to_owned()), "n3".to_owned());
     assert_eq!(with_n2_down(river("n1", &["n2", "n3"])).next_action(), transfer);
-    assert_eq!(with_n2_down(river("n3", &[])).next_action(), FailoverAction::Start);
+    assert_eq!(with_n2_down(river("n3", &[])).next_action(), NimsforestFailoverAction::Start);
     // While NimsForest runs, the stream is scaled up once the dead node is back, and is never scaled down.
-    let running = |mut scenario: FailoverScenario| {
+    let running = |mut scenario: FailoverDecisionTestInputs| {
         scenario.process = RunningEngineKind::Nimsforest;
         scenario
     };
-    assert_eq!(running(with_n2_down(river("n3", &[]))).next_action(), FailoverAction::Idle);
-    assert_eq!(running(river("n3", &[])).next_action(), FailoverAction::ScaleUp(RIVER.to_owned(), 3));
-    assert_eq!(running(with_n2_down(ready_scenario(3))).next_action(), FailoverAction::Idle);
+    assert_eq!(running(with_n2_down(river("n3", &[]))).next_action(), NimsforestFailoverAction::Idle);
+    assert_eq!(
+        running(river("n3", &[])).next_action(),
+        NimsforestFailoverAction::ScaleUp(RIVER.to_owned(), 3)
+    );
+    assert_eq!(running(with_n2_down(ready_scenario(3))).next_action(), NimsforestFailoverAction::Idle);
 }
 
 #[test]
@@ -299,18 +312,21 @@ fn routes_to_the_dead_previously_active_node_are_closed_to_unbind_its_durable_co
     let bound = |previous_holder: &'static str| {
         ready_scenario(3).with(|scenario| {
             scenario.contents.decomposer =
-                Some(DecomposerConsumerState { leader: Some("n2".to_owned()), bound: true });
+                Some(NimsforestDecomposerConsumerState { leader: Some("n2".to_owned()), bound: true });
             scenario.lease.previous_holder = previous_holder.to_owned();
         })
     };
-    assert_eq!(bound("n3").down("n3").next_action(), FailoverAction::CloseRoutes("n3".to_owned()));
+    assert_eq!(bound("n3").down("n3").next_action(), NimsforestFailoverAction::CloseRoutes("n3".to_owned()));
     assert_eq!(
         bound("n3").down("n3").with(|scenario| scenario.previous_holder_disconnected = true).next_action(),
-        FailoverAction::Wait(FailoverWaitReason::DecomposerBound)
+        NimsforestFailoverAction::Wait(FailoverWaitReason::DecomposerBound)
     );
     // A live previous holder is left alone, because its own agent stops its NimsForest.
-    assert_eq!(bound("n3").next_action(), FailoverAction::Wait(FailoverWaitReason::DecomposerBound));
-    assert_eq!(bound("").next_action(), FailoverAction::Wait(FailoverWaitReason::DecomposerBound));
+    assert_eq!(
+        bound("n3").next_action(),
+        NimsforestFailoverAction::Wait(FailoverWaitReason::DecomposerBound)
+    );
+    assert_eq!(bound("").next_action(), NimsforestFailoverAction::Wait(FailoverWaitReason::DecomposerBound));
 }
 
 #[test]
@@ -320,69 +336,75 @@ fn leader_lease_is_handed_over_on_promotion_node_departure_or_repeated_failure()
         let promoted = ready_scenario(3)
             .with(|scenario| (scenario.promote_target, scenario.process) = (Some("n3"), process));
         let expected = if process == RunningEngineKind::Standby {
-            FailoverAction::ReleaseLease(n3())
+            NimsforestFailoverAction::ReleaseLease(n3())
         } else {
-            FailoverAction::Stop(NimsforestStopReason::Switchover(n3()))
+            NimsforestFailoverAction::Stop(NimsforestStopReason::Switchover(n3()))
         };
         assert_eq!(promoted.next_action(), expected);
         // There is no switchover to a node that is down.
         assert_ne!(promoted.down("n3").next_action(), expected);
     }
     let leaving = |count| ready_scenario(count).with_leaving_node("n1");
-    assert_eq!(leaving(3).next_action(), FailoverAction::ReleaseLease("n2".to_owned()));
+    assert_eq!(leaving(3).next_action(), NimsforestFailoverAction::ReleaseLease("n2".to_owned()));
     assert_eq!(
         leaving(2).with_nimsforest_running().next_action(),
-        FailoverAction::Stop(NimsforestStopReason::Switchover("n2".to_owned()))
+        NimsforestFailoverAction::Stop(NimsforestStopReason::Switchover("n2".to_owned()))
     );
-    assert_eq!(leaving(1).next_action(), FailoverAction::Start);
+    assert_eq!(leaving(1).next_action(), NimsforestFailoverAction::Start);
     let free = || leaving(3).with(|scenario| scenario.lease_state = LeaderLeaseState::Available);
     assert_eq!(
         free().next_action(),
-        FailoverAction::AcquireLease,
+        NimsforestFailoverAction::AcquireLease,
         "the lease is reacquired in order to release it"
     );
     let released = free().with(|scenario| scenario.lease.holder = String::new());
     assert_eq!(
         released.next_action(),
-        FailoverAction::Wait(FailoverWaitReason::PreferredNode("n2".to_owned()))
+        NimsforestFailoverAction::Wait(FailoverWaitReason::PreferredNode("n2".to_owned()))
     );
     let failed = ready_scenario(3).with(|scenario| scenario.failed_starts = MAX_FAILED_STARTS);
-    assert_eq!(failed.next_action(), FailoverAction::ReleaseLease("n2".to_owned()));
+    assert_eq!(failed.next_action(), NimsforestFailoverAction::ReleaseLease("n2".to_owned()));
 }
 
 #[test]
 fn streams_scale_up_before_nimsforest_starts_and_down_only_while_it_is_stopped() {
     let empty = |count| ready_scenario(count).with(|scenario| scenario.contents.streams.truncate(1));
-    assert_eq!(empty(3).next_action(), FailoverAction::CreateStreams(3));
-    assert_eq!(empty(1).next_action(), FailoverAction::CreateStreams(1));
+    assert_eq!(empty(3).next_action(), NimsforestFailoverAction::CreateStreams(3));
+    assert_eq!(empty(1).next_action(), NimsforestFailoverAction::CreateStreams(1));
     // A replica placed on the witness would be lost with it and not be replaced.
     let early = empty(3).with(|scenario| {
         scenario.group.members.push(MetaGroupMember { name: "w-n1-1".to_owned(), current: true });
     });
-    assert_eq!(early.next_action(), FailoverAction::Wait(FailoverWaitReason::WitnessRemoval));
-    let single = |mut scenario: FailoverScenario| {
+    assert_eq!(early.next_action(), NimsforestFailoverAction::Wait(FailoverWaitReason::WitnessRemoval));
+    let single = |mut scenario: FailoverDecisionTestInputs| {
         scenario.contents.streams =
             [LEASE_STREAM, RIVER, HUMUS, SOIL].map(|name| stream(name, "n1", &[])).to_vec();
         scenario
     };
-    assert_eq!(single(ready_scenario(3)).next_action(), FailoverAction::ScaleUp(LEASE_STREAM.to_owned(), 3));
+    assert_eq!(
+        single(ready_scenario(3)).next_action(),
+        NimsforestFailoverAction::ScaleUp(LEASE_STREAM.to_owned(), 3)
+    );
     // One of three nodes leaves. All streams first move to this node, so that they depend on no other.
     let two = || ready_scenario(3).with_leaving_node("n3");
     assert_eq!(
         two().with_nimsforest_running().next_action(),
-        FailoverAction::Stop(NimsforestStopReason::ReplicaRemoval)
+        NimsforestFailoverAction::Stop(NimsforestStopReason::ReplicaRemoval)
     );
     assert_eq!(
         two().next_action(),
-        FailoverAction::TransferLeader(RaftGroupKind::Stream(LEASE_STREAM.to_owned()), "n1".to_owned())
+        NimsforestFailoverAction::TransferLeader(
+            RaftGroupId::Stream(LEASE_STREAM.to_owned()),
+            "n1".to_owned()
+        )
     );
     let local_leader = two().with(|scenario| {
         scenario.contents.streams =
             [LEASE_STREAM, RIVER, HUMUS, SOIL].map(|name| stream(name, "n1", &["n2", "n3"])).to_vec();
     });
-    assert_eq!(local_leader.next_action(), FailoverAction::ScaleDown(LEASE_STREAM.to_owned()));
-    assert_eq!(single(two()).next_action(), FailoverAction::Start);
-    assert_eq!(single(two()).with_nimsforest_running().next_action(), FailoverAction::Idle);
+    assert_eq!(local_leader.next_action(), NimsforestFailoverAction::ScaleDown(LEASE_STREAM.to_owned()));
+    assert_eq!(single(two()).next_action(), NimsforestFailoverAction::Start);
+    assert_eq!(single(two()).with_nimsforest_running().next_action(), NimsforestFailoverAction::Idle);
 }
 
 #[test]
@@ -391,30 +413,31 @@ fn replicas_move_off_a_leaving_fourth_node_only_while_nimsforest_is_stopped() {
         let river = stream(RIVER, leader, others);
         ready_scenario(4).with_leaving_node("n4").with(|scenario| scenario.contents.streams[1] = river)
     };
-    let transfer =
-        |to: &str| FailoverAction::TransferLeader(RaftGroupKind::Stream(RIVER.to_owned()), to.to_owned());
+    let transfer = |to: &str| {
+        NimsforestFailoverAction::TransferLeader(RaftGroupId::Stream(RIVER.to_owned()), to.to_owned())
+    };
     assert_eq!(
         river("n2", &["n1", "n3"]).with_nimsforest_running().next_action(),
-        FailoverAction::Idle,
+        NimsforestFailoverAction::Idle,
         "n4 has no replica"
     );
     assert_eq!(
         river("n2", &["n1", "n4"]).with_nimsforest_running().next_action(),
-        FailoverAction::Stop(NimsforestStopReason::ReplicaRemoval)
+        NimsforestFailoverAction::Stop(NimsforestStopReason::ReplicaRemoval)
     );
-    let peer_remove = FailoverAction::PeerRemove(RIVER.to_owned(), "n4".to_owned());
+    let peer_remove = NimsforestFailoverAction::PeerRemove(RIVER.to_owned(), "n4".to_owned());
     assert_eq!(river("n2", &["n1", "n4"]).next_action(), peer_remove);
     assert_eq!(river("n4", &["n2", "n3"]).next_action(), transfer("n2"));
-    assert_eq!(river("n4", &[]).next_action(), FailoverAction::ScaleUp(RIVER.to_owned(), 2));
+    assert_eq!(river("n4", &[]).next_action(), NimsforestFailoverAction::ScaleUp(RIVER.to_owned(), 2));
     // There is no scale-up, because the new replica could be placed on the leaving node.
-    assert_eq!(river("n2", &[]).with_nimsforest_running().next_action(), FailoverAction::Idle);
+    assert_eq!(river("n2", &[]).with_nimsforest_running().next_action(), NimsforestFailoverAction::Idle);
     // The lease stream can move while NimsForest runs, because it has no reader that could miss a message.
     let lease_stream_case = ready_scenario(4).with_leaving_node("n4").with_nimsforest_running();
     let lease_stream_case = lease_stream_case
         .with(|scenario| scenario.contents.streams[0] = stream(LEASE_STREAM, "n2", &["n1", "n4"]));
     assert_eq!(
         lease_stream_case.next_action(),
-        FailoverAction::PeerRemove(LEASE_STREAM.to_owned(), "n4".to_owned())
+        NimsforestFailoverAction::PeerRemove(LEASE_STREAM.to_owned(), "n4".to_owned())
     );
 }
 
@@ -428,20 +451,23 @@ fn first_leader_lease_goes_to_the_founding_node_even_if_it_is_leaving_the_cluste
     };
     assert_eq!(
         without_lease("n2").next_action(),
-        FailoverAction::Wait(FailoverWaitReason::PreferredNode("n2".to_owned()))
+        NimsforestFailoverAction::Wait(FailoverWaitReason::PreferredNode("n2".to_owned()))
     );
-    assert_eq!(without_lease("n2").down("n2").next_action(), FailoverAction::AcquireLease);
-    assert_eq!(without_lease("n1").with_nimsforest_running().next_action(), FailoverAction::AcquireLease);
+    assert_eq!(without_lease("n2").down("n2").next_action(), NimsforestFailoverAction::AcquireLease);
+    assert_eq!(
+        without_lease("n1").with_nimsforest_running().next_action(),
+        NimsforestFailoverAction::AcquireLease
+    );
     // The leaving holder is unresponsive and may only be partitioned. It has not released the lease yet.
     let unresponsive = ready_scenario(2)
         .with_leaving_node("n2")
         .with(|scenario| scenario.lease_state = LeaderLeaseState::HolderUnresponsive("n2".to_owned()));
     assert_eq!(
         unresponsive.next_action(),
-        FailoverAction::Wait(FailoverWaitReason::HolderUnresponsive("n2".to_owned()))
+        NimsforestFailoverAction::Wait(FailoverWaitReason::HolderUnresponsive("n2".to_owned()))
     );
     assert_eq!(
         unresponsive.with(|scenario| scenario.leaving_node = None).next_action(),
-        FailoverAction::AcquireLease
+        NimsforestFailoverAction::AcquireLease
     );
 }

@@ -31,7 +31,7 @@ pub type ProxyErrorReceiver = watch::Receiver<Option<Arc<str>>>;
 type ReleaseRequests = mpsc::UnboundedReceiver<oneshot::Sender<()>>;
 
 #[derive(Debug)]
-pub struct ClientProxy {
+pub struct NimsforestClientTcpProxy {
     thread: JoinHandle<()>,
     release_tx: mpsc::UnboundedSender<oneshot::Sender<()>>,
     listen_error: ProxyErrorReceiver,
@@ -41,7 +41,7 @@ pub struct ClientProxy {
 #[derive(Debug, Clone)]
 pub struct ProxyPortReleaseHandle(mpsc::UnboundedSender<oneshot::Sender<()>>);
 
-impl ClientProxy {
+impl NimsforestClientTcpProxy {
     /// Starts the proxy thread, which relays from `listen` to NimsForest's most recently observed client address until
     /// `stop` is cancelled.
     pub fn start(

@@ -33,18 +33,18 @@ fn free_address() -> SocketAddr {
     TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap()
 }
 
-struct ProxyFixture {
+struct NimsforestClientProxyFixture {
     listen: SocketAddr,
-    proxy: ClientProxy,
+    proxy: NimsforestClientTcpProxy,
     snapshots: watch::Sender<Arc<NodeStatusSnapshot>>,
     stop: CancellationToken,
 }
 
-impl ProxyFixture {
+impl NimsforestClientProxyFixture {
     fn new(listen: SocketAddr) -> Self {
         let (snapshots, published) = watch::channel(Arc::new(test_snapshot(Instant::now())));
         let stop = CancellationToken::new();
-        let proxy = ClientProxy::start(listen, published, stop.clone()).unwrap();
+        let proxy = NimsforestClientTcpProxy::start(listen, published, stop.clone()).unwrap();
         Self { listen, proxy, snapshots, stop }
     }
 
@@ -65,7 +65,7 @@ impl ProxyFixture {
     }
 }
 
-impl Drop for ProxyFixture {
+impl Drop for NimsforestClientProxyFixture {
     fn drop(&mut self) {
         self.stop.cancel();
     }
@@ -88,7 +88,7 @@ fn is_closed(mut client: TcpStream) -> bool {
 
 #[test]
 fn proxy_relays_data_unchanged_and_supports_half_close() {
-    let fixture = ProxyFixture::new(free_address());
+    let fixture = NimsforestClientProxyFixture::new(free_address());
     assert!(TcpStream::connect(fixture.listen).is_err(), "the proxy must not listen without a target");
     fixture.set_target(1, fake_engine("one"));
     let mut client = fixture.client("one");
@@ -107,7 +107,7 @@ fn proxy_relays_data_unchanged_and_supports_half_close() {
 
 #[test]
 fn client_proxy_switches_to_a_new_server_process_and_closes_old_connections() {
-    let fixture = ProxyFixture::new(free_address());
+    let fixture = NimsforestClientProxyFixture::new(free_address());
     fixture.set_target(1, fake_engine("one"));
     let first = fixture.client("one");
     fixture.set_target(2, fake_engine("two"));
@@ -122,7 +122,7 @@ fn client_proxy_switches_to_a_new_server_process_and_closes_old_connections() {
 
 #[test]
 fn client_proxy_port_can_be_bound_as_soon_as_the_proxy_has_released_it() {
-    let fixture = ProxyFixture::new(free_address());
+    let fixture = NimsforestClientProxyFixture::new(free_address());
     for pid in 1..50 {
         fixture.set_target(pid, fake_engine("one"));
         let client = fixture.client("one");
@@ -139,7 +139,7 @@ fn client_proxy_port_can_be_bound_as_soon_as_the_proxy_has_released_it() {
 #[test]
 fn client_proxy_reports_its_port_in_use_and_binds_it_once_it_is_free() {
     let other = TcpListener::bind("127.0.0.1:0").unwrap();
-    let fixture = ProxyFixture::new(other.local_addr().unwrap());
+    let fixture = NimsforestClientProxyFixture::new(other.local_addr().unwrap());
     let listen_error = fixture.proxy.listen_error();
     assert_eq!(*listen_error.borrow(), None);
     fixture.set_target(1, fake_engine("one"));

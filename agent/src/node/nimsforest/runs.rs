@@ -22,7 +22,7 @@ const MAX_RESTART_DELAY: Duration = Duration::from_secs(60);
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct NimsforestRunHistory {
     /// The current run of the NimsForest process.
-    current: Option<NimsforestRun>,
+    current: Option<SupervisedNimsforestRun>,
     /// Pid of the last NimsForest process that exited.
     last_exited_pid: Option<u32>,
     /// Number of consecutive failed NimsForest runs, which exited with an error or stopped before becoming ready.
@@ -33,7 +33,7 @@ pub struct NimsforestRunHistory {
 }
 
 #[derive(Debug, Clone, PartialEq)]
-struct NimsforestRun {
+struct SupervisedNimsforestRun {
     pid: u32,
     started_at: Instant,
     startup: NimsforestStartupState,
@@ -68,7 +68,13 @@ impl NimsforestRunHistory {
         match &mut self.current {
             Some(run) if run.pid == pid => run.startup = startup,
             run => {
-                *run = Some(NimsforestRun { pid, started_at: now, startup, health: None, ready_since: None });
+                *run = Some(SupervisedNimsforestRun {
+                    pid,
+                    started_at: now,
+                    startup,
+                    health: None,
+                    ready_since: None,
+                });
             }
         }
         self.update_readiness(now);
@@ -135,7 +141,7 @@ impl NimsforestRunHistory {
     }
 }
 
-impl NimsforestRun {
+impl SupervisedNimsforestRun {
     fn not_ready_cause(&self) -> Option<String> {
         match (&self.startup, &self.health) {
             (NimsforestStartupState { runtime_failure: Some(line), .. }, _) => {

@@ -9,7 +9,7 @@ use super::*;
 use crate::nats::monitor::MetaCluster;
 use crate::nats::system::{MetaGroup, MetaGroupMember};
 use crate::node::nats_checks::tests::healthy_probe;
-use crate::node::{ClusterView, PeerReachabilityResult};
+use crate::node::{PeerReachabilityResult, ProbedClusterState};
 use crate::reconciler::state_machine::{ReconcileAction, ReconcileEvent};
 use crate::steps::ReconcileStepSyncStatus;
 
@@ -51,7 +51,7 @@ impl HealthCheckFixture {
             witness: None,
             peers: Vec::new(),
             nimsforest_health: None,
-            view: ClusterView::default(),
+            view: ProbedClusterState::default(),
             jetstream: None,
             proxy_error: None,
             finished_at: fixture.now,
@@ -159,7 +159,8 @@ fn leaderless_jetstream_reports_quorum_lost_after_the_startup_timeout() {
     let probe = fixture.probe.as_mut().unwrap();
     let jsz = probe.engine.as_mut().unwrap().jsz.as_mut().unwrap();
     jsz.meta_cluster = Some(MetaCluster { cluster_size: 3, ..MetaCluster::default() });
-    fixture.observed.view = Arc::new(ClusterView { meta_group_size: 3, ..ClusterView::default() });
+    fixture.observed.view =
+        Arc::new(ProbedClusterState { meta_group_size: 3, ..ProbedClusterState::default() });
     fixture.observed.leaderless_since = Some((7, fixture.now));
     assert_eq!(
         fixture.status_and_reason(HealthCheckName::NatsJetstream),
@@ -180,7 +181,8 @@ fn jetstream_health_check_reports_missing_meta_group_membership_and_lagging_memb
             |(name, current): &(&str, bool)| MetaGroupMember { name: (*name).to_owned(), current: *current };
         let group =
             MetaGroup { leader: "grove-node-2".to_owned(), members: members.iter().map(member).collect() };
-        fixture.observed.view = Arc::new(ClusterView { meta_group: Some(group), ..ClusterView::default() });
+        fixture.observed.view =
+            Arc::new(ProbedClusterState { meta_group: Some(group), ..ProbedClusterState::default() });
         let result = fixture.checks();
         let jetstream = &result[HealthCheckName::NatsJetstream];
         (jetstream.reason, jetstream.not_current.clone(), jetstream.observed_value)

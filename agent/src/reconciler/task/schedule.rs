@@ -10,7 +10,7 @@ use crate::node::ObservedStateUpdate;
 use crate::reconciler::diagnosis::is_port_free;
 use crate::reconciler::state_machine::{ReconcileEvent, ReconcileStepState};
 use crate::state_file::RequestFileIdentities;
-use crate::steps::{ReconcileCheckOutcome, ReconcileStepName, ReconcileStepSyncStatus};
+use crate::steps::{ReconcileStepCheckOutcome, ReconcileStepName, ReconcileStepSyncStatus};
 
 /// Maximum time between reads of the share, even if no change is detected.
 const SHARE_REREAD_INTERVAL: Duration = Duration::from_secs(60);
@@ -55,7 +55,7 @@ impl Reconciler {
     }
 
     /// Returns the cached check result of a reconcile step that reads the share, if this pass skips the share.
-    pub(super) fn cached_check(&self, name: ReconcileStepName) -> Option<ReconcileCheckOutcome> {
+    pub(super) fn cached_check(&self, name: ReconcileStepName) -> Option<ReconcileStepCheckOutcome> {
         let record = self.machine.record(name).filter(|_| self.skip_share_read)?;
         let ReconcileStepState::InSync(detail) = &record.state else { return None };
         let updates = match name {
@@ -72,7 +72,7 @@ impl Reconciler {
             }
             _ => return None,
         };
-        Some(ReconcileCheckOutcome::new(Ok(ReconcileStepSyncStatus::InSync(detail.clone())), updates))
+        Some(ReconcileStepCheckOutcome::new(Ok(ReconcileStepSyncStatus::InSync(detail.clone())), updates))
     }
 
     /// Publishes the idle state, so that the prober slows down too.

@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use super::{ChildSupervisors, HEARTBEAT_INTERVAL, Reconciler, ReconcilerJobResult, ShutdownMode};
+use super::{AgentStopOrReload, ChildSupervisors, HEARTBEAT_INTERVAL, Reconciler, ReconcilerJobResult};
 use crate::node::RELOAD_REFUSED_PREFIX;
 use crate::reconciler::checks::HealthCheckInputs;
 use crate::reconciler::publish::STOPPING_STEP;
@@ -16,14 +16,14 @@ impl Reconciler {
         self.jobs.push(Box::pin(async move { ReconcilerJobResult::ReloadChecked(check.await) }));
     }
 
-    pub(super) fn handle_reload_check(&mut self, allowed: Result<(), String>) -> Option<ShutdownMode> {
+    pub(super) fn handle_reload_check(&mut self, allowed: Result<(), String>) -> Option<AgentStopOrReload> {
         while let Ok(request) = self.signal_requests.try_recv() {
             if request == StopOrReloadSignal::Stop {
-                return Some(ShutdownMode::Stop);
+                return Some(AgentStopOrReload::Stop);
             }
         }
         match allowed {
-            Ok(()) => Some(ShutdownMode::Reload),
+            Ok(()) => Some(AgentStopOrReload::Reload),
             Err(cause) => {
                 let message = format!("{RELOAD_REFUSED_PREFIX}: {cause}; the current agent keeps running");
                 // Record an event, because `systemctl reload` has already returned success.
@@ -35,13 +35,13 @@ impl Reconciler {
     }
 
     /// Stops the child processes or detaches from them, and keeps publishing their state until that is done.
-    pub(super) async fn shut_down(mut self, mode: ShutdownMode) -> ShutdownMode {
+    pub(super) async fn shut_down(mut self, mode: AgentStopOrReload) -> AgentStopOrReload {
         let (step, message) = match mode {
-            ShutdownMode::Stop => {
+            AgentStopOrReload::Stop => {
                 self.systemd.notify_stopping();
                 (STOPPING_STEP, "stopping the agent and its child processes")
             }
-            ShutdownMode::Reload => {
+            AgentStopOrReload::Reload => {
                 self.systemd.notify_reloading();
                 ("reload", "reloading the agent; child processes keep running")
             }
@@ -64,7 +64,7 @@ impl Reconciler {
                 probe: self.last_probe.as_ref(),
                 now: Instant::now(),
             };
-            self.publisher.publish(&inputs, (mode == ShutdownMode::Stop).then_some(STOPPING_STEP));
+            self.publisher.publish(&inputs, (mode == AgentStopOrReload::Stop).then_some(STOPPING_STEP));
             tokio::select! {
                 () = &mut children_done => return mode,
                 _ = heartbeat.tick() => self.systemd.ping_watchdog(),
@@ -74,13 +74,13 @@ impl Reconciler {
     }
 }
 
-async fn stop_or_detach_children(mode: ShutdownMode, children: ChildSupervisors) {
+async fn stop_or_detach_children(mode: AgentStopOrReload, children: ChildSupervisors) {
     let ChildSupervisors { engine, witness, admin_server, ingress } = children;
     match mode {
-        ShutdownMode::Reload => {
+        AgentStopOrReload::Reload => {
             tokio::join!(engine.detach(), witness.detach(), admin_server.detach(), ingress.detach());
         }
-        ShutdownMode::Stop => {
+        AgentStopOrReload::Stop => {
             let (engine, witness, admin_server, ingress) = tokio::join!(
                 engine.shutdown(),
                 witness.shutdown(),

@@ -34,7 +34,7 @@ fn hang_after_probes(
     probes: u32,
     interval: Duration,
     result: LivenessProbeResult,
-) -> Option<ServerHangKind> {
+) -> Option<NatsServerHangKind> {
     for probe_index in 1..=probes {
         watchdog.record_probe(PID, result, from + interval * probe_index);
     }
@@ -49,7 +49,7 @@ fn watchdog_declares_the_server_hung_after_a_minute_without_a_response() {
         assert_eq!(hang_after_probes(&mut watchdog, start, 12, secs(5), liveness(port_status)), None, "55 s");
         assert_eq!(
             hang_after_probes(&mut watchdog, start + secs(60), 1, secs(5), liveness(port_status)),
-            Some(ServerHangKind::Unresponsive)
+            Some(NatsServerHangKind::Unresponsive)
         );
         // A new process starts with no failed probes.
         watchdog.set_process(Some(PID + 1), false);
@@ -112,7 +112,7 @@ fn watchdog_restarts_the_server_after_a_store_write_error_once_the_disk_has_spac
     watchdog.record_disk_space(FreeDiskSpaceLevel::Sufficient, start + HANG_TIMEOUT * 2);
     assert_eq!(watchdog.detect_hang(start + HANG_TIMEOUT * 2), None, "the restart delay has not elapsed");
     let hang = watchdog.detect_hang(start + HANG_TIMEOUT * 2 + INITIAL_RESTART_DELAY).unwrap();
-    assert_eq!(hang.kind, ServerHangKind::StoreFailed);
+    assert_eq!(hang.kind, NatsServerHangKind::StoreFailed);
     assert_eq!(
         watchdog.detect_hang(start + HANG_TIMEOUT * 3),
         Some(hang),
@@ -133,7 +133,7 @@ fn server_that_cannot_reach_its_leader_is_restarted_at_most_twice() {
         watchdog.record_api_reachable(pid, probe_index < 20 && probe_index % 4 == 0, now);
         if let Some(hang) = watchdog.detect_hang(now) {
             assert!(
-                probe_index >= 28 && hang.kind == ServerHangKind::ApiUnreachable,
+                probe_index >= 28 && hang.kind == NatsServerHangKind::ApiUnreachable,
                 "{probe_index}: {hang:?}"
             );
             restarts += 1;
@@ -169,7 +169,7 @@ fn watchdog_ignores_write_errors_that_the_server_logged_before_the_agent_started
     watchdog.record_disk_space(FreeDiskSpaceLevel::Sufficient, start);
     assert_eq!(watchdog.detect_hang(start + HANG_TIMEOUT), None);
     watchdog.record_write_error(Some("no space left on device, today"), start + HANG_TIMEOUT);
-    assert_eq!(watchdog.detect_hang(start + HANG_TIMEOUT * 2).unwrap().kind, ServerHangKind::StoreFailed);
+    assert_eq!(watchdog.detect_hang(start + HANG_TIMEOUT * 2).unwrap().kind, NatsServerHangKind::StoreFailed);
 }
 
 #[test]
@@ -197,13 +197,16 @@ fn watchdog_detects_that_jetstream_became_unavailable_even_without_a_logged_erro
     assert_eq!(hang_after_probes(&mut watchdog, start, 60, secs(1), jetstream_down), None);
     assert!(watchdog.is_stuck_on_full_disk());
     watchdog.record_disk_space(FreeDiskSpaceLevel::Sufficient, start + secs(60));
-    assert_eq!(watchdog.detect_hang(start + secs(70)).unwrap().kind, ServerHangKind::JetStreamUnavailable);
+    assert_eq!(
+        watchdog.detect_hang(start + secs(70)).unwrap().kind,
+        NatsServerHangKind::JetStreamUnavailable
+    );
     // If the disk was never seen full, the long timeout applies.
     let mut watchdog = started_watchdog(HANG_TIMEOUT, start);
     assert_eq!(hang_after_probes(&mut watchdog, start, 60, secs(5), jetstream_down), None);
     assert_eq!(
         hang_after_probes(&mut watchdog, start + secs(300), 2, secs(5), jetstream_down),
-        Some(ServerHangKind::JetStreamUnavailable)
+        Some(NatsServerHangKind::JetStreamUnavailable)
     );
 }
 
@@ -234,7 +237,7 @@ proptest! {
             watchdog.record_probe(PID, liveness(port_status), at);
             if port_status == PortProbeResult::Responding { failed_gaps.clear() } else { failed_gaps.push(gap) }
             let failed_secs: u64 = failed_gaps.iter().skip(1).map(|gap| (*gap).min(MAX_PROBE_DURATION.as_secs())).sum();
-            let is_hung = watchdog.detect_hang(at).is_some_and(|hang| hang.kind == ServerHangKind::Unresponsive);
+            let is_hung = watchdog.detect_hang(at).is_some_and(|hang| hang.kind == NatsServerHangKind::Unresponsive);
             prop_assert!(!is_hung || (failed_gaps.len() >= 5 && failed_secs >= 60), "{failed_gaps:?}");
         }
     }

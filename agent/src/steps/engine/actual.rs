@@ -10,7 +10,7 @@ use super::decide::{EngineReconcileInputs, LaunchOptionsMatch, ObservedEngineSta
 use super::desired::{DesiredEngine, EngineRunSpec, NatsServerBinary, desired_engine};
 use crate::config::EngineKind;
 use crate::engine::launch_digest::EngineLaunchConfigHash;
-use crate::engine::launch_spec::ServerLaunchSpec;
+use crate::engine::launch_spec::EngineOrWitnessLaunchSpec;
 use crate::engine::routes::pending::PendingRoutesFile;
 use crate::fault::Fault;
 use crate::nats::quirks::needs_client_gate;
@@ -107,7 +107,7 @@ impl EngineReconcileStep {
             _ => LaunchOptionsMatch::NoLaunchSpec,
         };
         let (restart, is_restart_complete) = self.pending_restart(observed)?;
-        let written_at = |spec: &ServerLaunchSpec| spec.written_at().filter(|_| spec.is_written());
+        let written_at = |spec: &EngineOrWitnessLaunchSpec| spec.written_at().filter(|_| spec.is_written());
         let previous = self.state().requested_spec().filter(|previous| previous != spec);
         Ok(ObservedEngineState {
             service_user_error: spec.command.service_user().err(),

@@ -6,14 +6,14 @@ use forest_core::cluster_record::ClusterRecordDocument;
 use forest_core::reason::Reason;
 
 use super::EngineReconcileStep;
-use super::decide::{EngineProcessAction, EngineRunRequest, FILE_TIMESTAMP_TOLERANCE};
+use super::decide::{EngineProcessAction, EngineRunOrStopRequest, FILE_TIMESTAMP_TOLERANCE};
 use super::desired::{DesiredEngine, EngineRunSpec};
 use crate::cluster::client_gate::ClientAdmissionGate;
 use crate::cluster::join_marker::JoinMarkerFile;
 use crate::cluster::reload::reload_server;
 use crate::cluster::start_order::wait_for_route_port;
 use crate::config::EngineKind;
-use crate::engine::launch_spec::{DraftServerConfigFile, ServerLaunchSpec};
+use crate::engine::launch_spec::{DraftServerConfigFile, EngineOrWitnessLaunchSpec};
 use crate::engine::nats_config::RenderedNatsConfig;
 use crate::engine::routes::pending::PendingRoutesFile;
 use crate::engine::{lame_duck, nats_server};
@@ -21,7 +21,7 @@ use crate::fault::Fault;
 use crate::node::ObservedNodeState;
 use crate::steps::ReconcileDecision;
 use crate::steps::blocking::run_blocking;
-use crate::supervisor::ChildProcessRunRequest;
+use crate::supervisor::ChildProcessControlRequest;
 
 impl EngineReconcileStep {
     pub(super) async fn run_apply(self, observed: ObservedNodeState) -> Result<String, Fault> {
@@ -88,8 +88,8 @@ impl EngineReconcileStep {
     }
 
     fn request_stop(&self, cause: &str) {
-        self.state().record_request(EngineRunRequest::Stop);
-        self.request_run(ChildProcessRunRequest::Stop { reason: cause.to_owned() });
+        self.state().record_request(EngineRunOrStopRequest::Stop);
+        self.request_run(ChildProcessControlRequest::Stop { reason: cause.to_owned() });
     }
 
     pub(super) async fn update_secrets(
@@ -127,8 +127,8 @@ impl EngineReconcileStep {
                 wait_for_route_port(founder).await;
             }
         }
-        self.state().record_request(EngineRunRequest::Run(Box::new(spec.clone())));
-        self.request_run(ChildProcessRunRequest::Run(spec.command.clone()));
+        self.state().record_request(EngineRunOrStopRequest::Run(Box::new(spec.clone())));
+        self.request_run(ChildProcessControlRequest::Run(spec.command.clone()));
         match action {
             EngineProcessAction::KeepRunning => {
                 Ok(format!("running the engine with config {}", spec.config_path.display()))
@@ -147,7 +147,7 @@ impl EngineReconcileStep {
                 Ok(result)
             }
             EngineProcessAction::SwitchToStandby(pid, cause) => {
-                self.request_run(ChildProcessRunRequest::Replace { pid });
+                self.request_run(ChildProcessControlRequest::Replace { pid });
                 self.state().record_replacement(pid, Instant::now());
                 Ok(format!("replacing NimsForest (pid {pid}) with the standby nats-server: {cause}"))
             }
@@ -179,9 +179,9 @@ impl EngineReconcileStep {
         &self,
         pid: u32,
         config: RenderedNatsConfig,
-        spec: ServerLaunchSpec,
+        spec: EngineOrWitnessLaunchSpec,
     ) -> Result<(), Fault> {
-        let transitional = ServerLaunchSpec { config: config.clone(), ..spec.clone() };
+        let transitional = EngineOrWitnessLaunchSpec { config: config.clone(), ..spec.clone() };
         let pending_routes = PendingRoutesFile::new(&self.settings);
         run_blocking(move || {
             // The pending-routes record refers to the previously loaded configuration.

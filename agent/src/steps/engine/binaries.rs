@@ -9,12 +9,12 @@ use forest_core::version::NatsVersion;
 use super::EngineReconcileStep;
 use super::desired::EngineRunSpec;
 use crate::config::EngineKind;
-use crate::engine::launch_spec::ServerLaunchSpec;
+use crate::engine::launch_spec::EngineOrWitnessLaunchSpec;
 use crate::engine::nimsforest::standby;
 use crate::fault::Fault;
 use crate::node::ObservedNodeState;
 use crate::steps::blocking::run_blocking;
-use crate::supervisor::ChildProcessRunRequest;
+use crate::supervisor::ChildProcessControlRequest;
 
 /// Maximum wait for a running NimsForest to report its embedded server version.
 const VERSION_REPORT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -83,7 +83,7 @@ impl EngineReconcileStep {
     /// prepare its store.
     pub(super) async fn start_without_standby(
         &self,
-        spec: ServerLaunchSpec,
+        spec: EngineOrWitnessLaunchSpec,
         fault: &Fault,
     ) -> Result<String, Fault> {
         let spec_to_write = spec.clone();
@@ -92,7 +92,7 @@ impl EngineReconcileStep {
             "starting NimsForest on an empty store; it cannot be restarted without a standby nats-server: {}",
             fault.message
         );
-        self.request_run(ChildProcessRunRequest::RunOnce {
+        self.request_run(ChildProcessControlRequest::RunOnce {
             replace_pid: None,
             command: spec.command,
             reason: reason.clone(),
@@ -109,10 +109,10 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
-    use crate::config::{AgentSettings, ServerBinarySettings};
-    use crate::engine::certificate::CertificateManager;
+    use crate::config::{AgentSettings, BinaryPathAndDownloadSource};
+    use crate::engine::certificate::NodeCertificateIssuer;
     use crate::engine::version::BinaryVersionCache;
-    use crate::node::{ChildProcessSummary, ClusterView};
+    use crate::node::{ChildProcessSummary, ProbedClusterState};
     use crate::share::io_worker::IoWorker;
     use crate::steps::{AuxiliaryServerBinary, NodeRegistrar, SecretsStore};
 
@@ -132,17 +132,17 @@ mod tests {
         let settings = Arc::new(AgentSettings::parse(&text, Path::new("agent.yaml")).unwrap());
         let server = AuxiliaryServerBinary::new(
             &settings,
-            Ok(ServerBinarySettings { path: temp_path("server"), download: None }),
+            Ok(BinaryPathAndDownloadSource { path: temp_path("server"), download: None }),
         );
         let registrar =
             NodeRegistrar::new(Arc::clone(&settings), Default::default(), Arc::new(IoWorker::new("reads")));
         let supervisor_tx = tokio::sync::mpsc::unbounded_channel().0;
-        let stores = (SecretsStore::new(registrar), CertificateManager::new(Arc::clone(&settings)));
+        let stores = (SecretsStore::new(registrar), NodeCertificateIssuer::new(Arc::clone(&settings)));
         let step =
             EngineReconcileStep::new(settings, server, stores, supervisor_tx, &BinaryVersionCache::default());
         let observed_with = |responding_pid, version| ObservedNodeState {
             engine: ChildProcessSummary { pid: Some(7), active: true, stopped: false },
-            view: Arc::new(ClusterView { responding_pid, version, ..ClusterView::default() }),
+            view: Arc::new(ProbedClusterState { responding_pid, version, ..ProbedClusterState::default() }),
             ..ObservedNodeState::default()
         };
         let refusal_reason =

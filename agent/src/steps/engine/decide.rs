@@ -17,7 +17,7 @@ use crate::cluster::join_marker::MetaGroupJoinPhase;
 use crate::cluster::restart_order;
 use crate::config::EngineKind;
 use crate::engine::launch_digest::EngineLaunchConfigHash;
-use crate::engine::launch_spec::ServerLaunchSpec;
+use crate::engine::launch_spec::EngineOrWitnessLaunchSpec;
 use crate::engine::nats_config::RenderedNatsConfig;
 use crate::engine::routes;
 use crate::fault::Fault;
@@ -33,7 +33,7 @@ const MIN_RELOAD_INTERVAL: Duration = Duration::from_secs(10);
 /// In-memory record of what the reconciler last did to the engine: run requests, reloads and replacements.
 #[derive(Clone, Default)]
 pub(super) struct EngineReconcileState {
-    last_request: Option<EngineRunRequest>,
+    last_request: Option<EngineRunOrStopRequest>,
     /// The engine's pid and configuration of the last confirmed configuration load.
     loaded_config: Option<(u32, RenderedNatsConfig)>,
     /// Time of the last reload signal sent to the engine.
@@ -46,9 +46,9 @@ pub(super) struct EngineReconcileState {
 
 /// A request to the process supervisor to run or stop the engine.
 #[derive(Clone, PartialEq, Eq)]
-pub(super) enum EngineRunRequest {
+pub(super) enum EngineRunOrStopRequest {
     /// Run the engine with this command with this validated configuration.
-    Run(Box<ServerLaunchSpec>),
+    Run(Box<EngineOrWitnessLaunchSpec>),
     /// Stop the engine.
     Stop,
 }
@@ -60,15 +60,15 @@ impl EngineReconcileState {
     }
 
     /// Returns the engine command and config last sent to the supervisor, unless the last request was to stop.
-    pub(super) fn requested_spec(&self) -> Option<ServerLaunchSpec> {
+    pub(super) fn requested_spec(&self) -> Option<EngineOrWitnessLaunchSpec> {
         match &self.last_request {
-            Some(EngineRunRequest::Run(spec)) => Some((**spec).clone()),
+            Some(EngineRunOrStopRequest::Run(spec)) => Some((**spec).clone()),
             _ => None,
         }
     }
 
     /// Records a request to the process supervisor to run or stop the engine.
-    pub(super) fn record_request(&mut self, request: EngineRunRequest) {
+    pub(super) fn record_request(&mut self, request: EngineRunOrStopRequest) {
         self.last_request = Some(request);
     }
 
@@ -170,7 +170,7 @@ pub(super) enum EngineProcessAction {
 }
 
 /// A fact about the engine to persist for later runs of the agent.
-pub(super) enum EngineStateUpdate {
+pub(super) enum EngineFactToPersist {
     /// The engine's storage limits.
     Limits(JetStreamLimits),
     /// Persist the engine's TLS certificate.
@@ -191,15 +191,15 @@ pub(super) fn decide(
     inputs: &EngineReconcileInputs<'_>,
     desired: &DesiredEngine,
     state: &mut EngineReconcileState,
-) -> (ReconcileDecision<EngineProcessAction>, Vec<EngineStateUpdate>) {
+) -> (ReconcileDecision<EngineProcessAction>, Vec<EngineFactToPersist>) {
     let child = inputs.child;
     let drifted = |reason, message: &str| {
         ReconcileDecision::Pending(Fault::new(reason, message), EngineProcessAction::KeepRunning)
     };
     // Persist the version as early as possible, because it keeps older servers off the store.
     let mut updates: Vec<_> =
-        inputs.version.iter().map(|(version, kind)| EngineStateUpdate::Version(*version, *kind)).collect();
-    let is_stopped = state.last_request == Some(EngineRunRequest::Stop);
+        inputs.version.iter().map(|(version, kind)| EngineFactToPersist::Version(*version, *kind)).collect();
+    let is_stopped = state.last_request == Some(EngineRunOrStopRequest::Stop);
     let decision = match desired {
         DesiredEngine::Stop(cause) | DesiredEngine::LameDuckStop(cause) if is_stopped => {
             ReconcileDecision::InSync(format!("stopped: {cause}"))
@@ -215,7 +215,7 @@ pub(super) fn decide(
         }
         // Send an explicit stop, because the supervisor would otherwise restart the engine.
         DesiredEngine::DoNotStart(fault)
-            if matches!(state.last_request, Some(EngineRunRequest::Run(_))) && child.pid.is_none() =>
+            if matches!(state.last_request, Some(EngineRunOrStopRequest::Run(_))) && child.pid.is_none() =>
         {
             ReconcileDecision::Pending(fault.clone(), EngineProcessAction::KeepRunning)
         }
@@ -236,13 +236,13 @@ fn decide_run(
     inputs: &EngineReconcileInputs<'_>,
     run: &EngineRunSpec,
     state: &mut EngineReconcileState,
-    updates: &mut Vec<EngineStateUpdate>,
+    updates: &mut Vec<EngineFactToPersist>,
 ) -> ReconcileDecision<EngineProcessAction> {
     let actual = &inputs.actual;
     let spec = &run.server_spec;
     let process_decision = decide_process(inputs, run, state, updates);
     let is_requested =
-        matches!(&state.last_request, Some(EngineRunRequest::Run(request)) if **request == *spec);
+        matches!(&state.last_request, Some(EngineRunOrStopRequest::Run(request)) if **request == *spec);
     let drift = if run.releases_join_slot {
         "the engine has joined the meta group but has not released its join slot yet"
     } else if let Some(fault) = &actual.service_user_error {
@@ -258,11 +258,11 @@ fn decide_run(
         "the engine must join the meta group again"
     } else {
         // Persist these again in case their files were lost.
-        updates.extend([EngineStateUpdate::Limits(run.limits), EngineStateUpdate::Certificate]);
+        updates.extend([EngineFactToPersist::Limits(run.limits), EngineFactToPersist::Certificate]);
         updates.extend(
             run.join_marker
                 .iter()
-                .map(|(bootstrap_id, phase)| EngineStateUpdate::JoinPhase(bootstrap_id.clone(), *phase)),
+                .map(|(bootstrap_id, phase)| EngineFactToPersist::JoinPhase(bootstrap_id.clone(), *phase)),
         );
         return process_decision;
     };
@@ -279,12 +279,12 @@ fn decide_process(
     inputs: &EngineReconcileInputs<'_>,
     run: &EngineRunSpec,
     state: &mut EngineReconcileState,
-    updates: &mut Vec<EngineStateUpdate>,
+    updates: &mut Vec<EngineFactToPersist>,
 ) -> ReconcileDecision<EngineProcessAction> {
     let actual = &inputs.actual;
     let spec = &run.server_spec;
     if actual.is_restart_complete {
-        updates.push(EngineStateUpdate::RestartCompleted);
+        updates.push(EngineFactToPersist::RestartCompleted);
     }
     let is_waiting = |restart: &&PendingEngineRestart| {
         matches!(restart.action, restart_order::RollingRestartAction::Wait(_))
@@ -301,7 +301,7 @@ fn decide_process(
     if let Some(pid) = inputs.child.pid {
         match &actual.launch_match {
             LaunchOptionsMatch::Matches(digest) => {
-                updates.push(EngineStateUpdate::LaunchDigest(pid, digest.clone()));
+                updates.push(EngineFactToPersist::LaunchDigest(pid, digest.clone()));
             }
             LaunchOptionsMatch::Differs => return ReconcileDecision::Waiting(restart_needed_fault(pid)),
             LaunchOptionsMatch::NoLaunchSpec => {}
@@ -356,10 +356,10 @@ fn restart_needed_fault(pid: u32) -> Fault {
 /// Returns a reload decision if the server `pid` needs one.
 fn decide_reload(
     inputs: &EngineReconcileInputs<'_>,
-    spec: &ServerLaunchSpec,
+    spec: &EngineOrWitnessLaunchSpec,
     pid: u32,
     state: &mut EngineReconcileState,
-    updates: &mut Vec<EngineStateUpdate>,
+    updates: &mut Vec<EngineFactToPersist>,
 ) -> Option<ReconcileDecision<EngineProcessAction>> {
     let fault = if is_config_stale(inputs, spec, pid, state, updates) {
         Fault::new(Reason::EngineReloadUnconfirmed, "the engine has not reloaded its new configuration yet")
@@ -380,10 +380,10 @@ fn decide_reload(
 /// Returns whether the server may not have loaded the required parts of its configuration.
 fn is_config_stale(
     inputs: &EngineReconcileInputs<'_>,
-    spec: &ServerLaunchSpec,
+    spec: &EngineOrWitnessLaunchSpec,
     pid: u32,
     state: &mut EngineReconcileState,
-    updates: &mut Vec<EngineStateUpdate>,
+    updates: &mut Vec<EngineFactToPersist>,
 ) -> bool {
     if state.loaded_config(pid).is_none() {
         if inputs.all_routes_up && inputs.actual.has_pending_routes {
@@ -402,7 +402,7 @@ fn is_config_stale(
     let Some(loaded) = state.loaded_config(pid) else { return true };
     let needs_reload = routes::needs_reload(loaded, &spec.config, inputs.all_routes_up);
     if !needs_reload && *loaded != spec.config {
-        updates.push(EngineStateUpdate::PendingRoutes(pid, spec.config.clone()));
+        updates.push(EngineFactToPersist::PendingRoutes(pid, spec.config.clone()));
     }
     needs_reload
 }

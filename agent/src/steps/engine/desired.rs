@@ -6,15 +6,15 @@ use std::path::Path;
 use forest_core::address::NodeAddress;
 use forest_core::cluster_record::{NodeLeaveStage, SharedClusterRecord};
 use forest_core::reason::Reason;
-use forest_core::registry::PeerNode;
+use forest_core::registry::RegisteredNode;
 
 use crate::cluster::inputs::MembershipPlanWithInputs;
 use crate::cluster::join_marker::MetaGroupJoinPhase;
 use crate::cluster::membership::{ClusterJoinWaitReason, EngineJoinPlan, expected_voter_count};
 use crate::config::{AgentSettings, EngineKind};
-use crate::engine::certificate::{CertificateManager, TlsFiles};
-use crate::engine::launch_spec::ServerLaunchSpec;
-use crate::engine::nats_config::{NatsClusterConfig, NatsServerConfigInputs, NatsServerKind};
+use crate::engine::certificate::{NodeCertificateIssuer, TlsFiles};
+use crate::engine::launch_spec::EngineOrWitnessLaunchSpec;
+use crate::engine::nats_config::{NatsClusterConfig, NatsServerConfigInputs, NatsServerRole};
 use crate::engine::{launch_options, nats_server, nimsforest, routes};
 use crate::fault::Fault;
 use crate::node::{JetStreamLimits, ObservedNodeState};
@@ -24,7 +24,7 @@ pub(super) enum DesiredEngine {
     Run(Box<EngineRunSpec>),
     /// Start NimsForest once on an empty store. The fault explains why no standby server could prepare the store for a
     /// restart.
-    RunWithoutStandby(Box<ServerLaunchSpec>, Fault),
+    RunWithoutStandby(Box<EngineOrWitnessLaunchSpec>, Fault),
     /// Acquire a join slot (permission to join the meta group now), revoking those of the listed nodes. The number is
     /// the expected voter count, or `None` for an exclusive slot.
     AcquireJoinSlot(Vec<String>, Option<usize>),
@@ -51,9 +51,9 @@ pub(super) struct NatsServerBinary<'a> {
 
 /// Everything needed to start the engine or keep it running.
 pub(super) struct EngineRunSpec {
-    pub(super) server_spec: ServerLaunchSpec,
+    pub(super) server_spec: EngineOrWitnessLaunchSpec,
     /// The launch spec of NimsForest, which replaces the standby server, if this node should run it.
-    pub(super) nimsforest_spec: Option<ServerLaunchSpec>,
+    pub(super) nimsforest_spec: Option<EngineOrWitnessLaunchSpec>,
     /// The JetStream storage limits in the configuration. They are fixed, because recomputed limits would vary with
     /// free space and a running server rejects changes to them.
     pub(super) limits: JetStreamLimits,
@@ -67,7 +67,7 @@ pub(super) struct EngineRunSpec {
 
 impl EngineRunSpec {
     /// Returns the command and config for an engine process of this kind, if there is one.
-    pub(super) fn spec_for(&self, kind: Option<EngineKind>) -> Option<&ServerLaunchSpec> {
+    pub(super) fn spec_for(&self, kind: Option<EngineKind>) -> Option<&EngineOrWitnessLaunchSpec> {
         match kind? {
             EngineKind::NatsServer => Some(&self.server_spec),
             EngineKind::Nimsforest => self.nimsforest_spec.as_ref(),
@@ -85,7 +85,7 @@ pub(super) fn desired_engine(
     server: Result<NatsServerBinary<'_>, Fault>,
     observed: &ObservedNodeState,
     new_password_only: bool,
-    certificates: &CertificateManager,
+    certificates: &NodeCertificateIssuer,
 ) -> Result<DesiredEngine, Fault> {
     if let Some(since) = &observed.removed_at {
         return Ok(DesiredEngine::Stop(format!("the node was removed from the forest at {since}")));
@@ -102,9 +102,9 @@ pub(super) fn desired_engine(
         return Err(Fault::new(Reason::AddressNone, "the node's address is not known yet"));
     };
     let membership = MembershipPlanWithInputs::collect(settings, observed)?;
-    let with_launch_options = |spec: ServerLaunchSpec| -> Result<ServerLaunchSpec, Fault> {
+    let with_launch_options = |spec: EngineOrWitnessLaunchSpec| -> Result<EngineOrWitnessLaunchSpec, Fault> {
         let secrets = observed.secrets.as_ref().map(|last_read| &last_read.secrets);
-        Ok(ServerLaunchSpec {
+        Ok(EngineOrWitnessLaunchSpec {
             command: launch_options::apply_launch_options(spec.command, settings, secrets)?,
             ..spec
         })
@@ -233,7 +233,7 @@ fn member_spec(
     record: &SharedClusterRecord,
     limits: JetStreamLimits,
     RouteConfigInputs { address, new_password_only, tls }: RouteConfigInputs<'_>,
-) -> ServerLaunchSpec {
+) -> EngineOrWitnessLaunchSpec {
     let credentials = record.active_credentials();
     let listen = settings.listen;
     let requires_route_auth = settings.engine.kind == EngineKind::NatsServer;
@@ -264,12 +264,12 @@ fn server_launch_spec(
     limits: JetStreamLimits,
     accepts_streams: bool,
     cluster: Option<NatsClusterConfig<'_>>,
-) -> ServerLaunchSpec {
+) -> EngineOrWitnessLaunchSpec {
     let engine = &settings.engine;
     let listen = settings.listen;
     let config = NatsServerConfigInputs {
         name: settings.node.as_str(),
-        role: NatsServerKind::Engine { monitor: listen.monitor, accepts_streams, has_client_gate },
+        role: NatsServerRole::Engine { monitor: listen.monitor, accepts_streams, has_client_gate },
         client_listen: listen.client,
         store_dir: &engine.data_dir,
         limits,
@@ -279,15 +279,15 @@ fn server_launch_spec(
     let command = nats_server::command(binary, &config_path, &engine.data_dir)
         .run_as(engine.user.as_deref(), Some(&engine.data_dir));
     let extra_files = cluster.and_then(|cluster| cluster.tls).map(TlsFiles::files).unwrap_or_default();
-    ServerLaunchSpec { command, config_path, config: config.render(), extra_files }
+    EngineOrWitnessLaunchSpec { command, config_path, config: config.render(), extra_files }
 }
 
 fn nimsforest_launch_spec(
     settings: &AgentSettings,
-    peers: &[PeerNode],
+    peers: &[RegisteredNode],
     address: NodeAddress,
     single_node_mode: nimsforest::SingleNodeClusterPortMode,
-) -> Result<ServerLaunchSpec, Fault> {
+) -> Result<EngineOrWitnessLaunchSpec, Fault> {
     let first_ipv6 = nimsforest::own_ipv6()?;
     let text = nimsforest::render_registry_view(
         &settings.forest,
@@ -305,5 +305,5 @@ fn nimsforest_launch_spec(
         data_dir: &settings.engine.data_dir,
     });
     let command = command.run_as(settings.engine.user.as_deref(), Some(&settings.engine.data_dir));
-    Ok(ServerLaunchSpec { command, config: text.into(), config_path, extra_files: Vec::new() })
+    Ok(EngineOrWitnessLaunchSpec { command, config: text.into(), config_path, extra_files: Vec::new() })
 }

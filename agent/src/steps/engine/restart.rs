@@ -18,10 +18,10 @@ use crate::engine::restart_request::{EngineRestartRequest, RestartRequestFile};
 use crate::engine::version::runs_different_binary;
 use crate::fault::Fault;
 use crate::nats::monitor::{Jsz, MonitoringClient};
-use crate::node::{DetectedServerHang, ObservedNodeState, ServerHangKind};
+use crate::node::{DetectedServerHang, NatsServerHangKind, ObservedNodeState};
 use crate::service_user::ServiceUser;
 use crate::steps::blocking::run_blocking;
-use crate::supervisor::ChildProcessRunRequest;
+use crate::supervisor::ChildProcessControlRequest;
 
 /// Number of bytes that must be writable before a server is restarted after a disk failure.
 const WRITE_TEST_BYTES: usize = 1 << 20;
@@ -36,7 +36,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 pub(super) struct PendingEngineRestart {
     pid: u32,
     /// The failure that requires the engine restart, or `None` if the operator requested it.
-    hang_kind: Option<ServerHangKind>,
+    hang_kind: Option<NatsServerHangKind>,
     /// Whether the engine restart may proceed now or must wait for other nodes.
     pub(super) action: RollingRestartAction,
     /// The fault that is reported while the engine restart is pending.
@@ -91,7 +91,7 @@ impl EngineReconcileStep {
         observed: &ObservedNodeState,
         hang: &DetectedServerHang,
     ) -> Result<RollingRestartAction, Fault> {
-        if hang.kind == ServerHangKind::Unresponsive {
+        if hang.kind == NatsServerHangKind::Unresponsive {
             return Ok(RollingRestartAction::Restart);
         }
         let membership = MembershipPlanWithInputs::collect(&self.settings, observed)?;
@@ -103,7 +103,7 @@ impl EngineReconcileStep {
             is_fresh: is_share_data_fresh(&self.settings, observed),
             follows_leader: observed.view.reported_leader.is_some(),
             group: observed.view.meta_group.as_ref(),
-            api_unreachable: hang.kind == ServerHangKind::ApiUnreachable,
+            api_unreachable: hang.kind == NatsServerHangKind::ApiUnreachable,
             fully_routed: observed.has_all_routes,
             waited: hang.since.elapsed(),
             unix_time: u64::try_from(Timestamp::now().as_second()).unwrap_or_default(),
@@ -122,11 +122,11 @@ impl EngineReconcileStep {
                 let restart =
                     EngineRestartRequest { engine: pid, witness: self.outdated_witness_pid(observed) };
                 RestartRequestFile::new(&self.settings).write(&restart)?;
-                self.request_run(ChildProcessRunRequest::ExpectExit { pid });
+                self.request_run(ChildProcessControlRequest::ExpectExit { pid });
                 self.stop_process(pid, observed.runs_nats_server(&self.settings)).await;
                 Ok(format!("restarting the engine (pid {pid}) as requested"))
             }
-            Some(ServerHangKind::Unresponsive) => {
+            Some(NatsServerHangKind::Unresponsive) => {
                 self.stop_process(pid, false).await;
                 Ok(format!("restarting the engine (pid {pid}) because it stopped responding"))
             }
@@ -153,7 +153,7 @@ impl EngineReconcileStep {
         &self,
         observed: &ObservedNodeState,
         pid: u32,
-        hang_kind: ServerHangKind,
+        hang_kind: NatsServerHangKind,
         action: RollingRestartAction,
     ) -> Result<String, Fault> {
         let dir = self.settings.engine.data_dir.clone();
@@ -168,8 +168,9 @@ impl EngineReconcileStep {
             }
             holds_slot = true;
         }
-        let use_lame_duck = matches!(hang_kind, ServerHangKind::StoreFailed | ServerHangKind::ApiUnreachable)
-            && observed.runs_nats_server(&self.settings);
+        let use_lame_duck =
+            matches!(hang_kind, NatsServerHangKind::StoreFailed | NatsServerHangKind::ApiUnreachable)
+                && observed.runs_nats_server(&self.settings);
         self.stop_process(pid, use_lame_duck).await;
         self.wait_until_restarted(pid, observed.view.reported_leader.is_some()).await;
         if holds_slot {
@@ -184,7 +185,7 @@ impl EngineReconcileStep {
     async fn stop_process(&self, pid: u32, use_lame_duck: bool) {
         let log = self.settings.state_dir.join("log/engine.log");
         if !(use_lame_duck && lame_duck::shut_down(pid, &log).await) {
-            self.request_run(ChildProcessRunRequest::Replace { pid });
+            self.request_run(ChildProcessControlRequest::Replace { pid });
         }
     }
 

@@ -11,15 +11,15 @@ use tokio::time::{sleep, timeout};
 
 use super::EngineReconcileStep;
 use super::desired::EngineRunSpec;
-use crate::engine::launch_spec::ServerLaunchSpec;
+use crate::engine::launch_spec::EngineOrWitnessLaunchSpec;
 use crate::fault::Fault;
 use crate::nats::client::NatsClient;
-use crate::nats::monitor::RequestError;
+use crate::nats::monitor::NatsServerRequestError;
 use crate::nats::system;
 use crate::nimsforest::streams;
 use crate::node::{DesiredNimsforestRole, NimsforestRunHistory, ObservedNodeState, SystemAccountEndpoint};
 use crate::steps::blocking::run_blocking;
-use crate::supervisor::ChildProcessRunRequest;
+use crate::supervisor::ChildProcessControlRequest;
 
 /// Timeout for a running NimsForest to become operational. It exits much sooner by itself if JetStream does not
 /// respond.
@@ -139,7 +139,7 @@ impl EngineReconcileStep {
     pub(super) async fn switch_to_nimsforest(
         &self,
         pid: u32,
-        nimsforest_spec: &ServerLaunchSpec,
+        nimsforest_spec: &EngineOrWitnessLaunchSpec,
         observed: &ObservedNodeState,
     ) -> Result<String, Fault> {
         let downgrade_guard = self.downgrade_guard.clone();
@@ -150,7 +150,8 @@ impl EngineReconcileStep {
             spec.write()
         })
         .await?;
-        let to_fault = |err: RequestError| Fault::new(Reason::NimsforestPreparingStore, err.to_string());
+        let to_fault =
+            |err: NatsServerRequestError| Fault::new(Reason::NimsforestPreparingStore, err.to_string());
         let client =
             NatsClient::connect(self.settings.listen.client, REQUEST_TIMEOUT).await.map_err(to_fault)?;
         let deleted_consumers = streams::delete_observers(&client).await.map_err(to_fault)?;
@@ -165,7 +166,7 @@ impl EngineReconcileStep {
         let reason =
             format!("replacing the standby nats-server (pid {pid}) with NimsForest; {cleanup_summary}");
         let command = nimsforest_spec.command.clone();
-        self.request_run(ChildProcessRunRequest::RunOnce {
+        self.request_run(ChildProcessControlRequest::RunOnce {
             replace_pid: Some(pid),
             command,
             reason: reason.clone(),
@@ -191,7 +192,7 @@ impl EngineReconcileStep {
                 system::step_down_meta_leader(&client, REQUEST_TIMEOUT).await?;
                 sleep(POLL_INTERVAL).await;
             }
-            Ok::<_, RequestError>(())
+            Ok::<_, NatsServerRequestError>(())
         };
         if let Ok(Err(err)) = timeout(2 * REQUEST_TIMEOUT, transfer).await {
             tracing::debug!(%err, "failed to step down as meta leader before starting NimsForest");
@@ -200,7 +201,7 @@ impl EngineReconcileStep {
 }
 
 /// Waits until no client is bound to NimsForest's exclusive consumer.
-async fn wait_until_consumer_unbound(client: &NatsClient) -> Result<(), RequestError> {
+async fn wait_until_consumer_unbound(client: &NatsClient) -> Result<(), NatsServerRequestError> {
     let started_at = Instant::now();
     loop {
         let state = streams::fetch_state(client, &[]).await;
@@ -211,7 +212,7 @@ async fn wait_until_consumer_unbound(client: &NatsClient) -> Result<(), RequestE
             Err(err) if started_at.elapsed() >= CONSUMER_UNBIND_TIMEOUT => return Err(err),
             Ok(_) if started_at.elapsed() >= CONSUMER_UNBIND_TIMEOUT => {
                 let request = format!("consumer {} of stream {}", streams::DECOMPOSER, streams::HUMUS);
-                return Err(RequestError {
+                return Err(NatsServerRequestError {
                     request,
                     cause: "a client is still bound to the consumer".to_owned(),
                 });

@@ -79,7 +79,7 @@ impl FakeFirewallState {
     }
 }
 
-impl FirewallTools for FakeFirewall {
+impl FirewallSystemOperations for FakeFirewall {
     fn run(
         &self,
         binary: &'static str,

@@ -19,12 +19,12 @@ pub(super) struct ObservedQuorumWitnessState {
     /// Streams with a replica on the witness.
     pub(super) streams_on_witness: Vec<String>,
     /// Further observed state that matters only if the witness should run.
-    pub(super) run_state: QuorumWitnessRunState,
+    pub(super) run_state: QuorumWitnessLaunchFacts,
 }
 
 /// The actual state that matters when the witness should run.
 #[derive(Debug, Clone, Default)]
-pub(super) struct QuorumWitnessRunState {
+pub(super) struct QuorumWitnessLaunchFacts {
     /// A problem with the witness's nats-server binary that a download would fix.
     pub(super) binary_problem: Option<Fault>,
     /// Whether the running process is a witness with a different name.
@@ -56,14 +56,14 @@ pub(super) enum QuorumWitnessAction {
     /// Mark the named witness as retiring in the cluster record.
     Retire(String),
     /// Send this request about the named witness to the meta leader.
-    SendMetaRequest(WitnessMetaLeaderRequest, String),
+    SendMetaRequest(WitnessStepDownOrRemoval, String),
     /// Delete the named witness's assignment from the cluster record.
     Unassign(String),
 }
 
 /// A request to the meta leader about a witness.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum WitnessMetaLeaderRequest {
+pub(super) enum WitnessStepDownOrRemoval {
     /// Make the witness step down as meta leader.
     StepDown,
     /// Peer-remove the witness from the meta group.
@@ -91,7 +91,7 @@ pub(super) fn decide(
             let message = format!("previous witness {name} is still a member of the meta group");
             pending(
                 message,
-                QuorumWitnessAction::SendMetaRequest(WitnessMetaLeaderRequest::PeerRemove, name.clone()),
+                QuorumWitnessAction::SendMetaRequest(WitnessStepDownOrRemoval::PeerRemove, name.clone()),
             )
         }
         QuorumWitnessPlan::AssignHere => pending(
@@ -107,7 +107,7 @@ pub(super) fn decide(
         }
         QuorumWitnessPlan::StepDown(assignment) => unneeded(
             assignment,
-            QuorumWitnessAction::SendMetaRequest(WitnessMetaLeaderRequest::StepDown, assignment.name.clone()),
+            QuorumWitnessAction::SendMetaRequest(WitnessStepDownOrRemoval::StepDown, assignment.name.clone()),
         ),
         // Move streams first, because one whose only replica is on the witness would be lost.
         QuorumWitnessPlan::PeerRemove(assignment) if !actual.streams_on_witness.is_empty() => {
@@ -116,7 +116,7 @@ pub(super) fn decide(
         QuorumWitnessPlan::PeerRemove(assignment) => unneeded(
             assignment,
             QuorumWitnessAction::SendMetaRequest(
-                WitnessMetaLeaderRequest::PeerRemove,
+                WitnessStepDownOrRemoval::PeerRemove,
                 assignment.name.clone(),
             ),
         ),
@@ -237,7 +237,7 @@ mod tests {
         );
         actual.streams_on_witness.clear();
         let request =
-            QuorumWitnessAction::SendMetaRequest(WitnessMetaLeaderRequest::PeerRemove, name.clone());
+            QuorumWitnessAction::SendMetaRequest(WitnessStepDownOrRemoval::PeerRemove, name.clone());
         assert_eq!(action_of(&QuorumWitnessPlan::PeerRemove(test_assignment()), &actual), Some(request));
         assert!(matches!(
             action_of(&QuorumWitnessPlan::Unassign(test_assignment()), &actual),
@@ -253,7 +253,7 @@ mod tests {
     #[test]
     fn quorum_witness_is_configured_before_it_is_restarted_or_its_streams_are_moved() {
         let fault = Fault::new(Reason::DownloadFailed, "not found");
-        let run_state = QuorumWitnessRunState {
+        let run_state = QuorumWitnessLaunchFacts {
             binary_problem: Some(fault),
             is_other_witness: true,
             is_prepared: false,

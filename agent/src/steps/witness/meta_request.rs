@@ -9,14 +9,14 @@ use futures::FutureExt;
 use tokio::time::timeout;
 
 use super::QuorumWitnessReconcileStep;
-use super::decide::WitnessMetaLeaderRequest;
-use crate::cluster::admin_server::ClusterToJoin;
+use super::decide::WitnessStepDownOrRemoval;
+use crate::cluster::admin_server::AdminServerClusterJoinInputs;
 use crate::cluster::inputs::MembershipPlanWithInputs;
 use crate::cluster::membership::{can_remove_witness, remaining_nodes};
 use crate::config::EngineKind;
 use crate::fault::Fault;
 use crate::nats::client::NatsClient;
-use crate::nats::monitor::RequestError;
+use crate::nats::monitor::NatsServerRequestError;
 use crate::nats::peer_remove::PeerRemover;
 use crate::nats::system;
 use crate::node::{ObservedNodeState, SystemAccountEndpoint};
@@ -32,10 +32,10 @@ impl QuorumWitnessReconcileStep {
         &self,
         membership: &MembershipPlanWithInputs,
         observed: &ObservedNodeState,
-        request: WitnessMetaLeaderRequest,
+        request: WitnessStepDownOrRemoval,
         name: &str,
     ) -> Result<String, Fault> {
-        let to_fault = |err: RequestError| Fault::new(Reason::WitnessDown, err.to_string());
+        let to_fault = |err: NatsServerRequestError| Fault::new(Reason::WitnessDown, err.to_string());
         let Some(record) = membership.record.clone() else {
             return Err(Fault::new(Reason::SecretsMissing, "the forest's secrets are no longer available"));
         };
@@ -60,10 +60,10 @@ impl QuorumWitnessReconcileStep {
             ", through a temporary admin server"
         };
         Ok(match request {
-            WitnessMetaLeaderRequest::StepDown => {
+            WitnessStepDownOrRemoval::StepDown => {
                 format!("asked witness {name} to step down as meta leader{via}")
             }
-            WitnessMetaLeaderRequest::PeerRemove => {
+            WitnessStepDownOrRemoval::PeerRemove => {
                 format!("peer-removed witness {name} from the meta group{via}")
             }
         })
@@ -75,20 +75,20 @@ impl QuorumWitnessReconcileStep {
         &self,
         membership: &'a MembershipPlanWithInputs,
         observed: &'a ObservedNodeState,
-    ) -> Result<ClusterToJoin<'a>, Fault> {
+    ) -> Result<AdminServerClusterJoinInputs<'a>, Fault> {
         let cluster = observed.view.cluster_name.as_str();
         match (&membership.record, observed.address) {
             (Some(record), Some(address))
                 if self.settings.engine.kind == EngineKind::Nimsforest && !cluster.is_empty() =>
             {
-                Ok(ClusterToJoin { cluster, routes: &membership.routes, address, record })
+                Ok(AdminServerClusterJoinInputs { cluster, routes: &membership.routes, address, record })
             }
             _ => Err(Fault::new(Reason::SecretsMissing, "no local server accepts system account requests")),
         }
     }
 }
 
-impl WitnessMetaLeaderRequest {
+impl WitnessStepDownOrRemoval {
     /// Sends the step-down or peer-remove request for the witness `name`. The meta group is queried again first,
     /// because the observed state may be one poll interval old. A server is not removed if it is now the leader or if
     /// `nodes` still need its vote.
@@ -98,9 +98,11 @@ impl WitnessMetaLeaderRequest {
         name: String,
         (nodes, record): (BTreeSet<String>, SharedClusterRecord),
         remover: PeerRemover,
-    ) -> Result<(), RequestError> {
-        let refusal =
-            |cause: &str| RequestError { request: format!("peer-remove of {name}"), cause: cause.to_owned() };
+    ) -> Result<(), NatsServerRequestError> {
+        let refusal = |cause: &str| NatsServerRequestError {
+            request: format!("peer-remove of {name}"),
+            cause: cause.to_owned(),
+        };
         match self {
             // Step down only if the witness is still the leader, so that a new leader does not step down too.
             Self::StepDown => match system::fetch_meta_group(&client, STEP_DOWN_TIMEOUT).await? {

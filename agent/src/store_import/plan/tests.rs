@@ -5,7 +5,7 @@ use proptest::prelude::*;
 use serde_json::Value;
 
 use super::*;
-use crate::store_import::journal::ConsumerPosition;
+use crate::store_import::journal::ImportedConsumerPosition;
 
 const STREAM_NAMES: [&str; 3] = ["a", "b", "empty"];
 
@@ -17,9 +17,9 @@ enum StreamModel {
 }
 
 #[derive(Debug, Clone)]
-struct NodeModel {
+struct SimulatedNodeState {
     journal: Option<StoreImportJournal>,
-    store: JetStreamStoreKind,
+    store: JetStreamStoreContentKind,
     store_moved: bool,
     streams: BTreeMap<String, StreamModel>,
     /// Streams whose consumer positions are wrong.
@@ -71,23 +71,23 @@ fn snapshot_last_seq(name: &str) -> u64 {
     }
 }
 
-fn imported_stream(name: &str) -> ImportedStream {
-    ImportedStream {
+fn imported_stream(name: &str) -> StreamBeingImported {
+    StreamBeingImported {
         name: name.to_owned(),
         snapshot: name.to_owned(),
         config: Value::Null,
         state: Value::Null,
         range: message_range(name, true, snapshot_last_seq(name)),
-        consumers: vec![ConsumerPosition { name: "worker".to_owned(), ack_floor: 1, delivered: 1 }],
-        progress: StreamRestoreProgress::Pending,
+        consumers: vec![ImportedConsumerPosition { name: "worker".to_owned(), ack_floor: 1, delivered: 1 }],
+        progress: StreamRestoreStage::Pending,
     }
 }
 
-impl NodeModel {
+impl SimulatedNodeState {
     fn new() -> Self {
         Self {
             journal: None,
-            store: JetStreamStoreKind::Standalone,
+            store: JetStreamStoreContentKind::Standalone,
             store_moved: false,
             streams: BTreeMap::new(),
             wrong_positions: BTreeSet::new(),
@@ -115,7 +115,7 @@ impl NodeModel {
 
     fn next_action(&self) -> StoreImportAction {
         let streams = self.observed_streams();
-        let streams = (self.store == JetStreamStoreKind::Clustered).then_some(&streams);
+        let streams = (self.store == JetStreamStoreContentKind::Clustered).then_some(&streams);
         next_import_action(&StoreImportInputs {
             journal: self.journal.as_ref(),
             store: self.store,
@@ -124,7 +124,7 @@ impl NodeModel {
         })
     }
 
-    fn set_progress(&mut self, name: &str, progress: StreamRestoreProgress) {
+    fn set_progress(&mut self, name: &str, progress: StreamRestoreStage) {
         let streams = self.journal.as_mut().unwrap().streams.iter_mut();
         streams.filter(|stream| stream.name == name).for_each(|stream| stream.progress = progress);
     }
@@ -134,7 +134,7 @@ impl NodeModel {
     }
 
     fn inject(&mut self, event: &InjectedImportFault) {
-        let moved = self.store == JetStreamStoreKind::Clustered;
+        let moved = self.store == JetStreamStoreContentKind::Clustered;
         match event {
             InjectedImportFault::CreateStream(index, last_seq) if moved => {
                 let created = StreamModel::Present { from_snapshot: false, last_seq: *last_seq };
@@ -205,16 +205,16 @@ impl NodeModel {
                         journal.streams = STREAM_NAMES.map(imported_stream).to_vec();
                         journal.stage = StoreImportStage::Moving;
                     });
-                    interruptible!((self.store, self.store_moved) = (JetStreamStoreKind::Empty, true));
+                    interruptible!((self.store, self.store_moved) = (JetStreamStoreContentKind::Empty, true));
                 }
                 StoreImportAction::RecordMoved => {
                     interruptible!(self.set_stage(StoreImportStage::Restoring));
                 }
                 // The agent has bootstrapped the meta group by now.
-                StoreImportAction::QueryStreams => self.store = JetStreamStoreKind::Clustered,
+                StoreImportAction::QueryStreams => self.store = JetStreamStoreContentKind::Clustered,
                 StoreImportAction::Restore(name) => {
                     assert!(!self.streams.contains_key(&name));
-                    interruptible!(self.set_progress(&name, StreamRestoreProgress::Started));
+                    interruptible!(self.set_progress(&name, StreamRestoreStage::Started));
                     // The restore is refused if another client created the stream first.
                     if !self.streams.contains_key(&name) {
                         interruptible!({
@@ -246,7 +246,7 @@ impl NodeModel {
                     interruptible!(self.streams.remove(&name));
                 }
                 StoreImportAction::RollBack(name) => {
-                    interruptible!(self.set_progress(&name, StreamRestoreProgress::Started));
+                    interruptible!(self.set_progress(&name, StreamRestoreStage::Started));
                 }
                 StoreImportAction::Finish => {
                     interruptible!(self.set_stage(StoreImportStage::Done));
@@ -266,12 +266,12 @@ impl NodeModel {
     }
 
     /// Returns the restore progress to record after verifying an imported stream.
-    fn progress_after_verify(&self, name: &str) -> StreamRestoreProgress {
+    fn progress_after_verify(&self, name: &str) -> StreamRestoreStage {
         let matches_snapshot = self.streams.get(name) == Some(&restored_stream(name));
         if matches_snapshot && self.wrong_positions.contains(name) {
-            StreamRestoreProgress::RollingBack
+            StreamRestoreStage::RollingBack
         } else {
-            StreamRestoreProgress::Restored
+            StreamRestoreStage::Restored
         }
     }
 }
@@ -306,7 +306,7 @@ proptest! {
 
     #[test]
     fn jetstream_store_import_finishes_without_data_loss_however_often_it_is_killed(events in events()) {
-        let mut node = NodeModel::new();
+        let mut node = SimulatedNodeState::new();
         let mut events = events.into_iter();
         while !node.run(&mut events) {}
         prop_assert_eq!(node.lost_messages, 0, "another client's messages were deleted");
@@ -324,7 +324,7 @@ proptest! {
 
 fn import_inputs<'a>(
     journal: Option<&'a StoreImportJournal>,
-    store: JetStreamStoreKind,
+    store: JetStreamStoreContentKind,
     old_store_path_exists: bool,
 ) -> StoreImportInputs<'a> {
     StoreImportInputs { journal, store, old_store_path_exists, streams: None }
@@ -333,30 +333,30 @@ fn import_inputs<'a>(
 #[test]
 fn store_import_reports_missing_unexpected_and_already_imported_jetstream_stores() {
     assert_eq!(
-        next_import_action(&import_inputs(None, JetStreamStoreKind::Empty, false)),
+        next_import_action(&import_inputs(None, JetStreamStoreContentKind::Empty, false)),
         StoreImportAction::Nothing
     );
     assert_eq!(
-        next_import_action(&import_inputs(None, JetStreamStoreKind::Clustered, false)),
+        next_import_action(&import_inputs(None, JetStreamStoreContentKind::Clustered, false)),
         StoreImportAction::Nothing
     );
     let mut journal = journal();
     assert_eq!(
-        next_import_action(&import_inputs(Some(&journal), JetStreamStoreKind::Empty, false)),
+        next_import_action(&import_inputs(Some(&journal), JetStreamStoreContentKind::Empty, false)),
         StoreImportAction::StoreMissing
     );
     journal.stage = StoreImportStage::Restoring;
     assert_eq!(
-        next_import_action(&import_inputs(Some(&journal), JetStreamStoreKind::Standalone, true)),
+        next_import_action(&import_inputs(Some(&journal), JetStreamStoreContentKind::Standalone, true)),
         StoreImportAction::UnexpectedStore
     );
     journal.stage = StoreImportStage::Done;
     assert_eq!(
-        next_import_action(&import_inputs(Some(&journal), JetStreamStoreKind::Clustered, true)),
+        next_import_action(&import_inputs(Some(&journal), JetStreamStoreContentKind::Clustered, true)),
         StoreImportAction::AlreadyDone
     );
     assert_eq!(
-        next_import_action(&import_inputs(Some(&journal), JetStreamStoreKind::Standalone, true)),
+        next_import_action(&import_inputs(Some(&journal), JetStreamStoreContentKind::Standalone, true)),
         StoreImportAction::TakeSnapshots,
         "a later standalone store is imported too"
     );
@@ -383,12 +383,12 @@ fn partially_restored_stream_is_replaced_unless_a_client_wrote_to_it() {
         last_ts: format!("{year}-01-01T00:00:00Z"),
         ..message_range("a", from_snapshot, last_seq)
     };
-    let mut node = NodeModel::new();
+    let mut node = SimulatedNodeState::new();
     node.run(&mut std::iter::empty());
     let mut journal = node.journal.unwrap();
-    journal.streams = vec![ImportedStream {
+    journal.streams = vec![StreamBeingImported {
         range: range_until(true, 5, 2025),
-        progress: StreamRestoreProgress::Started,
+        progress: StreamRestoreStage::Started,
         ..imported_stream("a")
     }];
     let action_for = |range| {

@@ -16,7 +16,7 @@ use crate::atomic_file::{self, FileError};
 
 /// An open log file and its read offset.
 #[derive(Debug)]
-pub(super) struct LogFile {
+pub(super) struct LogFileReadCursor {
     path: PathBuf,
     file: File,
     offset: u64,
@@ -54,7 +54,7 @@ fn position_path(log: &Path) -> PathBuf {
     log.with_extension("position")
 }
 
-impl LogFile {
+impl LogFileReadCursor {
     /// Opens or creates the log file at `path` and resumes at the saved position. Starts at the end if no position is
     /// saved for this file, and at the beginning if the file has since been truncated.
     pub(super) fn open(path: &Path) -> io::Result<Self> {

@@ -7,7 +7,7 @@ const MAX_RETAINED_LINES: usize = 20;
 
 /// Classification of a log line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum LogLineClass {
+pub enum ChildLogLineRetentionClass {
     /// The log line starts a new run of the child process. The lines retained from the previous run are discarded.
     RunStart,
     /// The log line is significant and is retained for the rest of the child process's run.
@@ -20,12 +20,12 @@ pub enum LogLineClass {
 pub struct ChildLogFilter {
     pub redactor: Redactor,
     /// Classifies a log line as the start of a run, significant or ordinary.
-    pub classify: fn(&str) -> LogLineClass,
+    pub classify: fn(&str) -> ChildLogLineRetentionClass,
 }
 
 impl Default for ChildLogFilter {
     fn default() -> Self {
-        Self { redactor: Redactor::default(), classify: |_| LogLineClass::Ordinary }
+        Self { redactor: Redactor::default(), classify: |_| ChildLogLineRetentionClass::Ordinary }
     }
 }
 
@@ -34,8 +34,8 @@ impl ChildLogFilter {
     /// that starts a run replaces them.
     pub(super) fn retain_if_significant(&self, retained: &mut Vec<String>, line: &str) {
         match (self.classify)(line) {
-            LogLineClass::RunStart => retained.clear(),
-            LogLineClass::Significant if retained.len() < MAX_RETAINED_LINES => {}
+            ChildLogLineRetentionClass::RunStart => retained.clear(),
+            ChildLogLineRetentionClass::Significant if retained.len() < MAX_RETAINED_LINES => {}
             _ => return,
         }
         retained.push(line.to_owned());
@@ -49,9 +49,9 @@ mod tests {
     #[test]
     fn log_filter_retains_the_first_significant_lines_since_the_latest_process_start() {
         let classify = |line: &str| match line {
-            "start" => LogLineClass::RunStart,
-            "ordinary" => LogLineClass::Ordinary,
-            _ => LogLineClass::Significant,
+            "start" => ChildLogLineRetentionClass::RunStart,
+            "ordinary" => ChildLogLineRetentionClass::Ordinary,
+            _ => ChildLogLineRetentionClass::Significant,
         };
         let filter = ChildLogFilter { classify, ..ChildLogFilter::default() };
         let mut retained = Vec::new();

@@ -20,14 +20,14 @@ use std::sync::mpsc;
 use tokio::sync::{oneshot, watch};
 
 pub(super) use self::file::open_or_create;
-pub use self::filter::{ChildLogFilter, LogLineClass};
+pub use self::filter::{ChildLogFilter, ChildLogLineRetentionClass};
 pub(super) use self::thread::LogThread;
 pub use forest_core::redact::Redactor;
 
 use self::thread::{LogSyncOrCloseRequest, LogTailerThreadCommand};
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct ChildLogState {
+pub(super) struct ChildProcessLogSummary {
     /// The last lines of the child process's log, oldest first.
     pub(super) tail: Vec<String>,
     /// Significant log lines of the child process's current or most recent run, beginning with its start line.
@@ -60,13 +60,13 @@ pub(super) fn create_dir(state_dir: &Path) -> io::Result<()> {
 /// Handle of a tailed log. Dropping it polls the file once more, saves the position and stops tailing.
 pub(super) struct LogTailerHandle {
     id: u64,
-    state: watch::Receiver<ChildLogState>,
+    state: watch::Receiver<ChildProcessLogSummary>,
     commands: mpsc::Sender<LogTailerThreadCommand>,
 }
 
 impl LogTailerHandle {
     /// Returns a receiver for the log's state, which changes as the child process writes.
-    pub(super) fn state(&self) -> watch::Receiver<ChildLogState> {
+    pub(super) fn state(&self) -> watch::Receiver<ChildProcessLogSummary> {
         self.state.clone()
     }
 

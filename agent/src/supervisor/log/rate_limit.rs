@@ -10,12 +10,12 @@ pub(super) struct LineRateLimiter {
     lines_per_window: u32,
     window_start: Instant,
     lines_passed: u32,
-    suppressed: SuppressedLogOutput,
+    suppressed: SuppressedLogCounts,
 }
 
 /// Amount of log output that the rate limiter suppressed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(super) struct SuppressedLogOutput {
+pub(super) struct SuppressedLogCounts {
     pub(super) lines: u64,
     /// Log bytes that were skipped without being split into lines.
     pub(super) bytes: u64,
@@ -28,7 +28,7 @@ impl LineRateLimiter {
             lines_per_window,
             window_start: now,
             lines_passed: 0,
-            suppressed: SuppressedLogOutput::default(),
+            suppressed: SuppressedLogCounts::default(),
         }
     }
 
@@ -49,14 +49,14 @@ impl LineRateLimiter {
 
     /// Starts the next rate limit window if the current one has elapsed, and returns what was suppressed in it, if
     /// anything.
-    pub(super) fn advance_window(&mut self, now: Instant) -> Option<SuppressedLogOutput> {
+    pub(super) fn advance_window(&mut self, now: Instant) -> Option<SuppressedLogCounts> {
         if now.duration_since(self.window_start) < RATE_WINDOW {
             return None;
         }
         self.window_start = now;
         self.lines_passed = 0;
         Some(std::mem::take(&mut self.suppressed))
-            .filter(|suppressed| *suppressed != SuppressedLogOutput::default())
+            .filter(|suppressed| *suppressed != SuppressedLogCounts::default())
     }
 }
 
@@ -101,7 +101,7 @@ mod tests {
         let mut limiter = LineRateLimiter::new(2, start);
         assert_eq!([(); 5].map(|()| limiter.try_pass()), [true, true, false, false, false]);
         assert_eq!(limiter.advance_window(start), None);
-        let suppressed = SuppressedLogOutput { lines: 3, bytes: 0 };
+        let suppressed = SuppressedLogCounts { lines: 3, bytes: 0 };
         assert_eq!(limiter.advance_window(start + RATE_WINDOW), Some(suppressed));
         assert!(limiter.try_pass());
         assert_eq!(limiter.advance_window(start + 2 * RATE_WINDOW), None);

@@ -8,10 +8,10 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::watch;
 
-use super::file::{LogFile, LogReadPosition};
+use super::file::{LogFileReadCursor, LogReadPosition};
 use super::lines::{LineSplitter, sanitize_line};
-use super::rate_limit::{LineRateLimiter, LogFloodDetector, SuppressedLogOutput};
-use super::{ChildLogFilter, ChildLogState, LineSink};
+use super::rate_limit::{LineRateLimiter, LogFloodDetector, SuppressedLogCounts};
+use super::{ChildLogFilter, ChildProcessLogSummary, LineSink};
 use crate::supervisor::limits::ChildLogLimits;
 
 /// Size of one log read in bytes, and the amount that is read from the end of a flooded log.
@@ -29,7 +29,7 @@ const POSITION_SAVE_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(super) struct LogTailer {
     limits: ChildLogLimits,
-    file: LogFile,
+    file: LogFileReadCursor,
     splitter: LineSplitter,
     outputs: LogLineDestinations,
     flood_detector: LogFloodDetector,
@@ -39,7 +39,7 @@ pub(super) struct LogTailer {
     new_bytes: u64,
     last_save: (Option<LogReadPosition>, Instant),
     buffer: Vec<u8>,
-    state: watch::Sender<ChildLogState>,
+    state: watch::Sender<ChildProcessLogSummary>,
 }
 
 /// Destinations of a child process's log lines: the rate-limited sink, the tail and the retained lines.
@@ -82,7 +82,7 @@ impl LogLineDestinations {
     }
 
     fn report_suppressed(&mut self, now: Instant, path: &Path) {
-        let Some(SuppressedLogOutput { lines, bytes }) = self.rate_limiter.advance_window(now) else {
+        let Some(SuppressedLogCounts { lines, bytes }) = self.rate_limiter.advance_window(now) else {
             return;
         };
         let unread = match bytes {
@@ -96,11 +96,11 @@ impl LogLineDestinations {
 impl LogTailer {
     /// Creates a tailer for `file`. Lines before the file's current offset are not forwarded again.
     pub(super) fn new(
-        file: LogFile,
+        file: LogFileReadCursor,
         limits: ChildLogLimits,
         filter: ChildLogFilter,
         sink: LineSink,
-        state: watch::Sender<ChildLogState>,
+        state: watch::Sender<ChildProcessLogSummary>,
     ) -> Self {
         let now = Instant::now();
         let outputs = LogLineDestinations {

@@ -5,7 +5,7 @@ use std::io::Write;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use super::file::LogFile;
+use super::file::LogFileReadCursor;
 use super::tailer::LogTailer;
 use super::*;
 use crate::supervisor::limits::ChildLogLimits;
@@ -28,11 +28,11 @@ impl LogFixture {
         self.dir.path().join("engine.log")
     }
 
-    fn tailer(&self) -> (LogTailer, watch::Receiver<ChildLogState>) {
-        let (sender, state) = watch::channel(ChildLogState::default());
+    fn tailer(&self) -> (LogTailer, watch::Receiver<ChildProcessLogSummary>) {
+        let (sender, state) = watch::channel(ChildProcessLogSummary::default());
         let forwarded = Arc::clone(&self.forwarded);
         let sink: LineSink = Box::new(move |line| forwarded.lock().unwrap().push(line.to_owned()));
-        let file = LogFile::open(&self.path()).unwrap();
+        let file = LogFileReadCursor::open(&self.path()).unwrap();
         let mut tailer = LogTailer::new(file, self.limits.clone(), ChildLogFilter::default(), sink, sender);
         tailer.refill_tail().unwrap();
         (tailer, state)

@@ -11,9 +11,9 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::{oneshot, watch};
 
-use super::file::LogFile;
+use super::file::LogFileReadCursor;
 use super::tailer::{LogTailer, READ_CHUNK_BYTES};
-use super::{ChildLogFilter, ChildLogState, LineSink, LogTailerHandle};
+use super::{ChildLogFilter, ChildProcessLogSummary, LineSink, LogTailerHandle};
 use crate::supervisor::limits::ChildLogLimits;
 
 /// Bytes per poll above which a log is polled faster.
@@ -61,7 +61,7 @@ impl LogThread {
     ) -> LogTailerHandle {
         static NEXT: AtomicU64 = AtomicU64::new(0);
         let id = NEXT.fetch_add(1, Ordering::Relaxed);
-        let (sender, state) = watch::channel(ChildLogState::default());
+        let (sender, state) = watch::channel(ChildProcessLogSummary::default());
         let log = TailedLog {
             path,
             limits,
@@ -118,7 +118,7 @@ pub(super) struct TailedLog {
     path: PathBuf,
     limits: ChildLogLimits,
     /// Arguments for the log tailer, held until the file has been opened.
-    tailer_args: Option<(ChildLogFilter, LineSink, watch::Sender<ChildLogState>)>,
+    tailer_args: Option<(ChildLogFilter, LineSink, watch::Sender<ChildProcessLogSummary>)>,
     tailer: Option<LogTailer>,
     /// Whether the current failure to tail the log has been logged. Reset by the next success.
     error_logged: bool,
@@ -180,7 +180,7 @@ impl TailedLog {
     }
 
     fn open(&mut self) -> io::Result<LogTailer> {
-        let file = LogFile::open(&self.path)?;
+        let file = LogFileReadCursor::open(&self.path)?;
         let (filter, sink, state) = self
             .tailer_args
             .take()

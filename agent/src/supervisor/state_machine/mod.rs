@@ -134,7 +134,7 @@ pub(super) enum SupervisorEvent {
 
 /// The time and randomness that accompany a supervisor event.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub(super) struct SupervisorEventTime {
+pub(super) struct SupervisorEventTimeAndJitter {
     /// Monotonic time since the start of the supervisor.
     pub(super) at: Duration,
     /// A random number from 0 to 1, used to jitter the restart backoff.
@@ -156,7 +156,7 @@ pub(super) enum SupervisorAction {
 pub(super) fn step(
     mut state: SupervisorState,
     event: SupervisorEvent,
-    now: SupervisorEventTime,
+    now: SupervisorEventTimeAndJitter,
     limits: &SupervisorLimits,
 ) -> (SupervisorState, Vec<SupervisorAction>) {
     state.reset_failures_if_stable(now.at, limits);
@@ -188,7 +188,7 @@ impl SupervisorState {
     fn apply(
         &mut self,
         event: SupervisorEvent,
-        now: SupervisorEventTime,
+        now: SupervisorEventTimeAndJitter,
         limits: &SupervisorLimits,
     ) -> Option<SupervisorAction> {
         match (event, self.phase) {
@@ -315,7 +315,7 @@ impl SupervisorState {
 
     /// Handles an unexpected exit. A child process that was healthy for a long time gets a minimal backoff, because the
     /// exit was probably a one-off and its streams are unavailable until it is back.
-    fn handle_unexpected_exit(&mut self, now: SupervisorEventTime, limits: &SupervisorLimits) {
+    fn handle_unexpected_exit(&mut self, now: SupervisorEventTimeAndJitter, limits: &SupervisorLimits) {
         let was_stable = self.is_stable(now.at, limits);
         self.record_exit(now.at, limits);
         self.back_off(now, limits);
@@ -335,7 +335,7 @@ impl SupervisorState {
         self.crash_loop |= self.exits.len() >= limits.crash_loop_threshold;
     }
 
-    fn back_off(&mut self, now: SupervisorEventTime, limits: &SupervisorLimits) {
+    fn back_off(&mut self, now: SupervisorEventTimeAndJitter, limits: &SupervisorLimits) {
         let delay = backoff_delay(self.attempt, self.crash_loop, now.jitter, limits);
         self.attempt = self.attempt.saturating_add(1);
         self.phase = SupervisorPhase::Backoff { until: now.at + delay };

@@ -63,7 +63,7 @@ impl SupervisorTestModel {
         let previous_phase = self.state.phase;
         let was_stable = self.state.is_stable(self.now, &self.limits);
         let state = std::mem::take(&mut self.state);
-        let now = SupervisorEventTime { at: self.now, jitter };
+        let now = SupervisorEventTimeAndJitter { at: self.now, jitter };
         let (state, actions) = step(state, event, now, &self.limits);
         self.state = state;
         for action in actions {

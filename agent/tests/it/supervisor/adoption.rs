@@ -5,7 +5,7 @@ use std::os::unix::process::CommandExt;
 use std::process::Command;
 use std::time::Duration;
 
-use forest_agent::testing::supervisor::{ChildProcessRunRequest, ChildProcessStatus};
+use forest_agent::testing::supervisor::{ChildProcessControlRequest, ChildProcessStatus};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
@@ -39,7 +39,7 @@ async fn next_agent_adopts_the_child_of_a_killed_agent_and_resumes_its_log() {
 
     let handle = fixture.supervise();
     assert_eq!(wait_until_running(&handle).await, pid);
-    handle.set_desired(ChildProcessRunRequest::Run(fixture.command()));
+    handle.set_desired(ChildProcessControlRequest::Run(fixture.command()));
     let status = handle.status().borrow().clone();
     assert!(status.adopted && status.restarts == 0, "{status:?}");
     let initial_lines = status.log_tail.len();
@@ -62,7 +62,7 @@ async fn next_agent_adopts_the_child_of_a_killed_agent_and_resumes_its_log() {
 async fn new_agent_adopts_a_running_child_with_an_intact_incomplete_damaged_or_missing_pid_file() {
     let fixture = ChildProcessFixture::new(LONG_RUNNING_SCRIPT);
     let handle = fixture.supervise();
-    handle.set_desired(ChildProcessRunRequest::Run(fixture.command()));
+    handle.set_desired(ChildProcessControlRequest::Run(fixture.command()));
     let pid = wait_until_running(&handle).await;
     handle.detach().await;
     let without_pid = || {
@@ -92,7 +92,7 @@ async fn new_agent_adopts_a_running_child_with_an_intact_incomplete_damaged_or_m
 async fn child_process_of_another_agent_installation_at_the_same_path_is_left_alone() {
     let fixture = ChildProcessFixture::new(LONG_RUNNING_SCRIPT);
     let handle = fixture.supervise();
-    handle.set_desired(ChildProcessRunRequest::Run(fixture.command()));
+    handle.set_desired(ChildProcessControlRequest::Run(fixture.command()));
     let pid = wait_until_running(&handle).await;
     handle.detach().await;
     // Simulate another mount namespace, which has its own files at the same path.
@@ -100,7 +100,7 @@ async fn child_process_of_another_agent_installation_at_the_same_path_is_left_al
     std::fs::remove_file(fixture.records_path()).unwrap();
 
     let handle = fixture.supervise();
-    handle.set_desired(ChildProcessRunRequest::Run(fixture.command()));
+    handle.set_desired(ChildProcessControlRequest::Run(fixture.command()));
     assert_ne!(wait_until_running(&handle).await, pid);
     assert!(is_alive(pid));
     handle.shutdown().await.unwrap();
@@ -119,7 +119,7 @@ async fn new_agent_kills_orphaned_descendants_of_a_dead_child_instead_of_adoptin
     eventually("the child to exit", || !is_alive(pid)).await;
 
     let handle = fixture.supervise();
-    handle.set_desired(ChildProcessRunRequest::Run(fixture.command()));
+    handle.set_desired(ChildProcessControlRequest::Run(fixture.command()));
     let new_pid = wait_until_running(&handle).await;
     assert!(!leftovers.contains(&new_pid) && !handle.status().borrow().adopted);
     assert!(!is_alive(leftovers[0]));
@@ -131,7 +131,7 @@ async fn new_agent_kills_orphaned_descendants_of_a_dead_child_instead_of_adoptin
 async fn deleted_log_directory_is_recreated_when_the_child_process_restarts() {
     let fixture = ChildProcessFixture::new("echo up; exec sleep 1000");
     let handle = fixture.supervise();
-    handle.set_desired(ChildProcessRunRequest::Run(fixture.command()));
+    handle.set_desired(ChildProcessControlRequest::Run(fixture.command()));
     let pid = wait_until_running(&handle).await;
     wait_for(&handle, "the first log line", |status| status.log_tail == ["up"]).await;
     std::fs::remove_dir_all(fixture.dir.path().join("log")).unwrap();
@@ -145,9 +145,9 @@ async fn deleted_log_directory_is_recreated_when_the_child_process_restarts() {
 async fn changed_command_line_takes_effect_only_at_the_next_start_of_the_child_process() {
     let fixture = ChildProcessFixture::new(LONG_RUNNING_SCRIPT);
     let handle = fixture.supervise();
-    handle.set_desired(ChildProcessRunRequest::Run(fixture.command()));
+    handle.set_desired(ChildProcessControlRequest::Run(fixture.command()));
     let pid = wait_until_running(&handle).await;
-    handle.set_desired(ChildProcessRunRequest::Run(fixture.command().args(["--new"])));
+    handle.set_desired(ChildProcessControlRequest::Run(fixture.command().args(["--new"])));
     let status = wait_for(&handle, "the pending change", |status| status.pending_change).await;
     assert_eq!(status.pid(), Some(pid.unsigned_abs()));
     send_signal(pid, Signal::KILL);
@@ -171,7 +171,7 @@ async fn process_that_reused_the_recorded_pid_is_neither_adopted_nor_killed() {
     std::fs::write(fixture.records_path(), records.to_string()).unwrap();
 
     let handle = fixture.supervise();
-    handle.set_desired(ChildProcessRunRequest::Run(fixture.command()));
+    handle.set_desired(ChildProcessControlRequest::Run(fixture.command()));
     let pid = wait_until_running(&handle).await;
     assert_ne!(pid, other.pid());
     assert!(!handle.status().borrow().adopted);
@@ -183,7 +183,7 @@ async fn process_that_reused_the_recorded_pid_is_neither_adopted_nor_killed() {
 async fn new_agent_kills_a_duplicate_child_process_that_is_not_in_the_pid_file() {
     let fixture = ChildProcessFixture::new(LONG_RUNNING_SCRIPT);
     let handle = fixture.supervise();
-    handle.set_desired(ChildProcessRunRequest::Run(fixture.command()));
+    handle.set_desired(ChildProcessControlRequest::Run(fixture.command()));
     let pid = wait_until_running(&handle).await;
     handle.detach().await;
     let records: Value = serde_json::from_slice(&std::fs::read(fixture.records_path()).unwrap()).unwrap();
@@ -213,7 +213,7 @@ async fn killing_the_agent_during_a_spawn_never_duplicates_the_child() {
         drop(agent);
 
         let handle = fixture.supervise();
-        handle.set_desired(ChildProcessRunRequest::Run(fixture.command()));
+        handle.set_desired(ChildProcessControlRequest::Run(fixture.command()));
         let pid = wait_until_running(&handle).await;
         assert_eq!(fixture.group_leaders(), [pid], "delay step {delay}");
         handle.shutdown().await.unwrap();

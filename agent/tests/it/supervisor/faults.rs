@@ -4,7 +4,8 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
 use forest_agent::testing::supervisor::{
-    ChildProcessPhase, ChildProcessRunRequest, ChildProcessStatus, LaunchOptions, SpawnErrorKind,
+    ChildProcessControlRequest, ChildProcessPhase, ChildProcessStatus, OperatorChildProcessOptions,
+    SpawnErrorKind,
 };
 use forest_core::testing::write_script;
 
@@ -12,8 +13,8 @@ use super::kit::{
     ChildProcessFixture, LONG_RUNNING_SCRIPT, eventually, is_alive, wait_for, wait_until_running,
 };
 
-fn stop_request() -> ChildProcessRunRequest {
-    ChildProcessRunRequest::Stop { reason: "a test".to_owned() }
+fn stop_request() -> ChildProcessControlRequest {
+    ChildProcessControlRequest::Stop { reason: "a test".to_owned() }
 }
 
 fn has_logged(status: &ChildProcessStatus, line: &str) -> bool {
@@ -24,7 +25,7 @@ fn has_logged(status: &ChildProcessStatus, line: &str) -> bool {
 async fn child_that_exits_immediately_is_in_a_crash_loop_until_fixed_and_healthy() {
     let fixture = ChildProcessFixture::new("echo boom >&2; exit 3");
     let handle = fixture.supervise();
-    handle.set_desired(ChildProcessRunRequest::Run(fixture.command()));
+    handle.set_desired(ChildProcessControlRequest::Run(fixture.command()));
     let status = wait_for(&handle, "the crash loop", |status| status.crash_loop).await;
     assert!(status.restarts >= 4, "{status:?}");
     let exit = status.last_exit.clone().unwrap();
@@ -69,7 +70,7 @@ async fn spawn_failure_reports_its_cause_and_the_child_starts_once_fixed() {
         let fixture = ChildProcessFixture::new(LONG_RUNNING_SCRIPT);
         break_binary(&fixture.script_path());
         let handle = fixture.supervise();
-        handle.set_desired(ChildProcessRunRequest::Run(fixture.command()));
+        handle.set_desired(ChildProcessControlRequest::Run(fixture.command()));
         let status = wait_for(&handle, expected_text, |status| status.spawn_error.is_some()).await;
         let err = status.spawn_error.unwrap();
         assert_eq!(err.kind, kind, "{err}");
@@ -93,7 +94,7 @@ fn make_directory(path: &Path) {
 async fn missing_working_directory_is_distinguished_from_a_missing_binary() {
     let fixture = ChildProcessFixture::new(LONG_RUNNING_SCRIPT);
     let handle = fixture.supervise();
-    handle.set_desired(ChildProcessRunRequest::Run(fixture.command().cwd("/nonexistent")));
+    handle.set_desired(ChildProcessControlRequest::Run(fixture.command().cwd("/nonexistent")));
     let status = wait_for(&handle, "the spawn error", |status| status.spawn_error.is_some()).await;
     assert_eq!(status.spawn_error.unwrap().kind, SpawnErrorKind::WorkingDirectory);
 }
@@ -103,7 +104,7 @@ async fn child_that_ignores_sigterm_is_flagged_then_killed_with_its_group() {
     let fixture =
         ChildProcessFixture::new("trap '' TERM; sleep 1000 & echo up; while :; do sleep 1000; done");
     let handle = fixture.supervise();
-    handle.set_desired(ChildProcessRunRequest::Run(fixture.command()));
+    handle.set_desired(ChildProcessControlRequest::Run(fixture.command()));
     wait_for(&handle, "the first log line", |status| has_logged(status, "up")).await;
     eventually("the child and two grandchildren", || fixture.pids().len() == 3).await;
     handle.set_desired(stop_request());
@@ -120,7 +121,7 @@ async fn child_that_ignores_sigterm_is_flagged_then_killed_with_its_group() {
     fixture.wait_until_all_exited().await;
 
     fixture.write_script(LONG_RUNNING_SCRIPT);
-    handle.set_desired(ChildProcessRunRequest::Run(fixture.command()));
+    handle.set_desired(ChildProcessControlRequest::Run(fixture.command()));
     wait_until_running(&handle).await;
     assert!(!handle.status().borrow().ignores_sigterm);
     handle.shutdown().await.unwrap();
@@ -131,7 +132,7 @@ async fn child_that_ignores_sigterm_is_flagged_then_killed_with_its_group() {
 async fn orphaned_descendants_of_an_exited_child_process_are_killed_before_it_restarts() {
     let fixture = ChildProcessFixture::new("sleep 1000 & setsid sleep 1000 & echo up; exec sleep 1000");
     let handle = fixture.supervise();
-    handle.set_desired(ChildProcessRunRequest::Run(fixture.command()));
+    handle.set_desired(ChildProcessControlRequest::Run(fixture.command()));
     let leader = wait_until_running(&handle).await;
     eventually("the child and two grandchildren", || fixture.sleep_pids().len() == 3).await;
     let original_pids = fixture.pids();
@@ -146,7 +147,7 @@ async fn orphaned_descendants_of_an_exited_child_process_are_killed_before_it_re
 async fn stop_request_terminates_the_child_process_and_its_status_shows_the_reason() {
     let fixture = ChildProcessFixture::new(LONG_RUNNING_SCRIPT);
     let handle = fixture.supervise();
-    handle.set_desired(ChildProcessRunRequest::Run(fixture.command()));
+    handle.set_desired(ChildProcessControlRequest::Run(fixture.command()));
     let pid = wait_until_running(&handle).await;
     handle.set_desired(stop_request());
     let stopped = |status: &ChildProcessStatus| matches!(&status.phase, ChildProcessPhase::Stopped { reason } if reason == "a test");
@@ -162,7 +163,7 @@ async fn log_flood_of_100_mb_neither_fills_the_disk_nor_blocks_the_child() {
     let fixture =
         ChildProcessFixture::new("yes floooooood | head -c 104857600; echo; echo over; exec sleep 1000");
     let handle = fixture.supervise();
-    handle.set_desired(ChildProcessRunRequest::Run(fixture.command()));
+    handle.set_desired(ChildProcessControlRequest::Run(fixture.command()));
     wait_for(&handle, "the flood", |status| status.log_flood).await;
     let status = wait_for(&handle, "the end of the flood", |status| has_logged(status, "over")).await;
     assert!(status.log_tail.len() <= 20);
@@ -183,9 +184,9 @@ async fn configured_env_values_are_redacted_from_child_logs_in_one_off_and_regul
     let handle = fixture.supervise();
     let command_with_key = |value: &str| {
         let env = vec![("KEY".to_owned(), value.into())];
-        fixture.command().with_launch_options(LaunchOptions { env, file_digests: Vec::new() })
+        fixture.command().with_launch_options(OperatorChildProcessOptions { env, file_digests: Vec::new() })
     };
-    let run_once = |replace_pid, value| ChildProcessRunRequest::RunOnce {
+    let run_once = |replace_pid, value| ChildProcessControlRequest::RunOnce {
         replace_pid,
         command: command_with_key(value),
         reason: String::new(),
@@ -200,8 +201,8 @@ async fn configured_env_values_are_redacted_from_child_logs_in_one_off_and_regul
     wait_for(&handle, "the first run's output", has_line_count(1)).await;
     handle.set_desired(run_once(Some(first), "second-canary"));
     wait_for(&handle, "the second run's output", has_line_count(2)).await;
-    handle.set_desired(ChildProcessRunRequest::Run(command_with_key("third-canary")));
-    handle.set_desired(ChildProcessRunRequest::Replace {
+    handle.set_desired(ChildProcessControlRequest::Run(command_with_key("third-canary")));
+    handle.set_desired(ChildProcessControlRequest::Replace {
         pid: wait_until_running(&handle).await.cast_unsigned(),
     });
     let status = wait_for(&handle, "the third run's output", has_line_count(3)).await;

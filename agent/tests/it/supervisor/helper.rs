@@ -5,7 +5,7 @@ use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Child, ChildStdout, Command, Stdio};
 
-use forest_agent::testing::supervisor::ChildProcessRunRequest;
+use forest_agent::testing::supervisor::ChildProcessControlRequest;
 
 use super::kit::{ChildProcessFixture, supervise, wait_for, wait_until_running};
 
@@ -61,7 +61,7 @@ async fn agent() {
     let dir = Path::new(&dir);
     let handle = supervise(dir);
     let command = forest_agent::testing::supervisor::ChildCommand::new(dir.join("script")).cwd(dir);
-    handle.set_desired(ChildProcessRunRequest::Run(command));
+    handle.set_desired(ChildProcessControlRequest::Run(command));
     let pid = wait_until_running(&handle).await;
     println!("@{pid}");
     if std::env::var_os(REEXEC_ENV_VAR).is_some_and(|value| value == "yes") {

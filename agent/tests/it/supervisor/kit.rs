@@ -5,7 +5,7 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use forest_agent::testing::supervisor::{
-    ChildCommand, ChildProcessPhase, ChildProcessStatus, SupervisorFactory, SupervisorHandle,
+    ChildCommand, ChildProcessPhase, ChildProcessStatus, ChildProcessSupervisorHandle, SupervisorFactory,
     SupervisorLimits,
 };
 use forest_core::testing::write_script;
@@ -50,7 +50,7 @@ impl ChildProcessFixture {
     }
 
     /// Starts a new supervisor, as the next agent would.
-    pub(super) fn supervise(&self) -> SupervisorHandle {
+    pub(super) fn supervise(&self) -> ChildProcessSupervisorHandle {
         supervise(self.dir.path())
     }
 
@@ -114,7 +114,7 @@ impl Drop for UnrelatedProcess {
 }
 
 /// Starts a supervisor for the child process in `dir`, with short timeouts.
-pub(super) fn supervise(dir: &Path) -> SupervisorHandle {
+pub(super) fn supervise(dir: &Path) -> ChildProcessSupervisorHandle {
     let env = vec![("PATH".into(), "/usr/bin:/bin".into())];
     let factory = SupervisorFactory::open(dir, dir, env).unwrap();
     factory.supervise("engine", limits())
@@ -136,7 +136,7 @@ fn limits() -> SupervisorLimits {
 
 /// Waits until the child process's status satisfies `predicate`.
 pub(super) async fn wait_for(
-    handle: &SupervisorHandle,
+    handle: &ChildProcessSupervisorHandle,
     description: &str,
     predicate: impl Fn(&ChildProcessStatus) -> bool,
 ) -> ChildProcessStatus {
@@ -149,7 +149,7 @@ pub(super) async fn wait_for(
 }
 
 /// Waits until the child process is running, and returns its pid.
-pub(super) async fn wait_until_running(handle: &SupervisorHandle) -> i32 {
+pub(super) async fn wait_until_running(handle: &ChildProcessSupervisorHandle) -> i32 {
     let is_running = |status: &ChildProcessStatus| matches!(status.phase, ChildProcessPhase::Running { .. });
     let status = wait_for(handle, "the child to run", is_running).await;
     status.pid().unwrap().cast_signed()

@@ -1,6 +1,6 @@
 //! `status -o wide`: details of each node, and the placement of each stream.
 
-use forest_core::health::{self, JetStreamReport, StreamReport, merge_streams};
+use forest_core::health::{self, JetStreamUsageReport, StreamReport, merge_streams};
 use forest_core::id::NodeId;
 use forest_core::size;
 
@@ -30,7 +30,7 @@ pub(super) fn render_tables(probes: &[NodeProbeResult]) -> String {
     let nodes = render_table(&headers, probes.iter().map(|probe| node_row(probe, leader)));
     let streams = merge_streams(reports());
     let jetstream_reports = || reports().filter_map(|report| report.jetstream.as_ref());
-    let is_complete = jetstream_reports().all(JetStreamReport::lists_all_streams);
+    let is_complete = jetstream_reports().all(JetStreamUsageReport::lists_all_streams);
     if streams.is_empty() {
         let hint = "nodes report stream details only to their own machines; run `forest-agent status --json` on a \
              node";
@@ -61,7 +61,7 @@ fn node_row(probe: &NodeProbeResult, leader: Option<&str>) -> Vec<String> {
         or_dash(load.mem_mb.map(|memory| format!("{memory:.1}"))),
         or_dash(load.connections),
         or_dash(jetstream.map(|jetstream| jetstream.streams)),
-        or_dash(jetstream.map(JetStreamReport::format_storage_usage)),
+        or_dash(jetstream.map(JetStreamUsageReport::format_storage_usage)),
         or_dash(expiry_date),
     ]
 }

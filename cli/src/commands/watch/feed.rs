@@ -10,7 +10,7 @@ use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval, sleep};
 
 use crate::forest::probe::{
-    HealthResponse, NodeEvent, NodeProbeAddress, NodeProbeHttpClient, NodeProbeResult,
+    FetchedAgentHealthReport, NodeEvent, NodeProbeAddress, NodeProbeHttpClient, NodeProbeResult,
 };
 use crate::forest::report::NodeWithoutAddress;
 
@@ -99,7 +99,7 @@ pub(super) fn has_membership_changed<'a>(
     let mut reported = BTreeSet::new();
     for probe in probes {
         watched.insert(probe.target.node.as_str());
-        if let Ok(HealthResponse { report, .. }) = &probe.health {
+        if let Ok(FetchedAgentHealthReport { report, .. }) = &probe.health {
             let peers = report.checks[HealthCheckName::PeersReachable].peers.iter().flatten();
             reported.extend(peers.map(|peer| peer.node_id.as_str()).chain([report.node_id.as_str()]));
         }

@@ -33,7 +33,7 @@ pub(super) struct NodeLoadSample {
 }
 
 #[derive(Debug)]
-pub(super) struct DashboardNodeState {
+pub(super) struct TerminalDashboardNodeState {
     pub(super) probe: NodeProbeResult,
     /// The node's recent load samples, oldest first.
     pub(super) samples: VecDeque<NodeLoadSample>,
@@ -54,7 +54,7 @@ pub(super) enum DashboardSortColumn {
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) enum DashboardPage {
+pub(super) enum TerminalDashboardScreen {
     /// The dashboard page with the table of all nodes, and the recent events.
     #[default]
     Forest,
@@ -74,20 +74,20 @@ pub(super) enum DashboardKeyPressAction {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct DashboardState {
+pub(super) struct TerminalDashboardState {
     pub(super) forest: String,
     pub(super) sort: DashboardSortColumn,
-    pub(super) page: DashboardPage,
+    pub(super) page: TerminalDashboardScreen,
     pub(super) log: VecDeque<String>,
     /// Nodes without a known address.
     pub(super) absent: Vec<NodeWithoutAddress>,
-    nodes: Vec<DashboardNodeState>,
+    nodes: Vec<TerminalDashboardNodeState>,
     history: NodeEventHistory,
     /// The node that is selected in the dashboard.
     selected: Option<NodeId>,
 }
 
-impl DashboardState {
+impl TerminalDashboardState {
     pub(super) fn new(forest: &str, absent: Vec<NodeWithoutAddress>) -> Self {
         Self { forest: forest.to_owned(), absent, ..Self::default() }
     }
@@ -106,7 +106,7 @@ impl DashboardState {
             match existing {
                 Some(node) => node.record_probe(probe, now),
                 None => {
-                    let mut node = DashboardNodeState {
+                    let mut node = TerminalDashboardNodeState {
                         probe: probe.clone(),
                         samples: VecDeque::new(),
                         last_message_count: None,
@@ -131,7 +131,7 @@ impl DashboardState {
 
     /// Appends a line to the node log that the dashboard shows. Late lines from a previously selected node are dropped.
     pub(super) fn append_log_line(&mut self, node: &NodeId, line: String) {
-        if self.page != DashboardPage::Log || self.selected.as_ref() != Some(node) {
+        if self.page != TerminalDashboardScreen::Log || self.selected.as_ref() != Some(node) {
             return;
         }
         self.log.push_back(line);
@@ -141,12 +141,15 @@ impl DashboardState {
     }
 
     /// Returns the dashboard's nodes in the selected sort order.
-    pub(super) fn nodes(&self) -> Vec<&DashboardNodeState> {
+    pub(super) fn nodes(&self) -> Vec<&TerminalDashboardNodeState> {
         let mut nodes: Vec<_> = self.nodes.iter().collect();
         // Nodes without a measurement sort last.
         let descending_by = |metric: fn(&NodeLoadSample) -> Option<f64>| {
-            let value = move |node: &&DashboardNodeState| metric(&node.latest_sample()).unwrap_or(-1.0);
-            move |a: &&DashboardNodeState, b: &&DashboardNodeState| value(b).total_cmp(&value(a))
+            let value =
+                move |node: &&TerminalDashboardNodeState| metric(&node.latest_sample()).unwrap_or(-1.0);
+            move |a: &&TerminalDashboardNodeState, b: &&TerminalDashboardNodeState| {
+                value(b).total_cmp(&value(a))
+            }
         };
         match self.sort {
             DashboardSortColumn::Node => {}
@@ -166,7 +169,7 @@ impl DashboardState {
     /// Returns the index of the selected node in [`Self::nodes`].
     pub(super) fn selected(&self) -> usize {
         let is_selected =
-            |node: &&DashboardNodeState| Some(&node.probe.target.node) == self.selected.as_ref();
+            |node: &&TerminalDashboardNodeState| Some(&node.probe.target.node) == self.selected.as_ref();
         self.nodes().iter().position(is_selected).unwrap_or_default()
     }
 
@@ -185,14 +188,14 @@ impl DashboardState {
             KeyCode::Down | KeyCode::Char('j') => return self.move_selection(1),
             KeyCode::Up | KeyCode::Char('k') => return self.move_selection(-1),
             KeyCode::Char('s') => self.sort = self.sort.next(),
-            KeyCode::Enter | KeyCode::Right if self.page == DashboardPage::Forest => {
+            KeyCode::Enter | KeyCode::Right if self.page == TerminalDashboardScreen::Forest => {
                 self.pin_selection()?;
-                self.page = DashboardPage::Node;
+                self.page = TerminalDashboardScreen::Node;
             }
             KeyCode::Char('l') => return self.open_log_page(),
             KeyCode::Esc | KeyCode::Left | KeyCode::Backspace => {
                 let previous_page = std::mem::take(&mut self.page);
-                return (previous_page == DashboardPage::Log)
+                return (previous_page == TerminalDashboardScreen::Log)
                     .then_some(DashboardKeyPressAction::StopFollowingLog);
             }
             _ => {}
@@ -204,7 +207,7 @@ impl DashboardState {
         let last = self.nodes.len().checked_sub(1)?;
         let next = self.selected().saturating_add_signed(offset).min(last);
         let node = self.nodes().get(next)?.probe.target.node.clone();
-        if self.selected.replace(node.clone()) == Some(node) || self.page != DashboardPage::Log {
+        if self.selected.replace(node.clone()) == Some(node) || self.page != TerminalDashboardScreen::Log {
             return None;
         }
         self.open_log_page()
@@ -219,7 +222,7 @@ impl DashboardState {
 
     fn open_log_page(&mut self) -> Option<DashboardKeyPressAction> {
         let node = self.pin_selection()?;
-        self.page = DashboardPage::Log;
+        self.page = TerminalDashboardScreen::Log;
         self.log.clear();
         Some(DashboardKeyPressAction::FollowLog(node))
     }
@@ -250,7 +253,7 @@ impl DashboardSortColumn {
     }
 }
 
-impl DashboardNodeState {
+impl TerminalDashboardNodeState {
     pub(super) fn report(&self) -> Option<&HealthReport> {
         self.probe.health.as_ref().ok().map(|health| &health.report)
     }
@@ -307,8 +310,8 @@ pub(super) mod tests {
     }
 
     /// Returns a dashboard with two samples of three nodes, the third of which is down.
-    pub(in crate::commands::watch) fn sample_dashboard() -> DashboardState {
-        let mut dashboard = DashboardState::new("grove", Vec::new());
+    pub(in crate::commands::watch) fn sample_dashboard() -> TerminalDashboardState {
+        let mut dashboard = TerminalDashboardState::new("grove", Vec::new());
         let now = Instant::now();
         for (seconds, messages) in [(0, 100), (2, 300)] {
             let probes = vec![
@@ -361,7 +364,10 @@ pub(super) mod tests {
         );
         assert!(dashboard.log.is_empty());
         assert_eq!(dashboard.handle_key(KeyCode::Esc), Some(DashboardKeyPressAction::StopFollowingLog));
-        assert_eq!((dashboard.page, dashboard.handle_key(KeyCode::Esc)), (DashboardPage::Forest, None));
+        assert_eq!(
+            (dashboard.page, dashboard.handle_key(KeyCode::Esc)),
+            (TerminalDashboardScreen::Forest, None)
+        );
         assert_eq!(dashboard.handle_key(KeyCode::Char('q')), Some(DashboardKeyPressAction::Quit));
     }
 

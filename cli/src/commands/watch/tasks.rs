@@ -12,7 +12,7 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use super::feed::LiveDashboardFeed;
-use super::state::{DashboardKeyPressAction, DashboardState};
+use super::state::{DashboardKeyPressAction, TerminalDashboardState};
 use super::{DashboardDataSource, DashboardNodeList, view};
 use crate::error::CliError;
 use crate::forest::probe::NodeProbeHttpClient;
@@ -47,7 +47,7 @@ pub(super) async fn run(
     let (request_tx, mut request_rx) = mpsc::unbounded_channel();
     let (result_tx, result_rx) = mpsc::unbounded_channel();
     let http = source.http().clone();
-    let dashboard = DashboardState::new(forest, nodes.absent.clone());
+    let dashboard = TerminalDashboardState::new(forest, nodes.absent.clone());
     let screen_task = DashboardRenderTask {
         dashboard,
         feed: LiveDashboardFeed::spawn(&http, &nodes.targets),
@@ -87,7 +87,7 @@ pub(super) async fn run(
 }
 
 struct DashboardRenderTask {
-    dashboard: DashboardState,
+    dashboard: TerminalDashboardState,
     feed: LiveDashboardFeed,
     http: NodeProbeHttpClient,
     nodes: DashboardNodeList,

@@ -1,6 +1,6 @@
 //! Draws the dashboard. Text that comes from nodes is sanitized first.
 
-use forest_core::health::{HealthCheck, HealthCheckName, HealthStatus};
+use forest_core::health::{HealthCheckName, HealthStatus, ReportedHealthCheckResult};
 use forest_core::reason::ReceivedReasonCode;
 use ratatui::Frame;
 use ratatui::layout::{Constraint, Layout, Rect};
@@ -8,7 +8,9 @@ use ratatui::style::{Color, Style, Stylize as _};
 use ratatui::text::{Line, Span};
 use ratatui::widgets::{Paragraph, RenderDirection, Sparkline, Wrap};
 
-use super::state::{DashboardNodeState, DashboardPage, DashboardState, NodeLoadSample};
+use super::state::{
+    NodeLoadSample, TerminalDashboardNodeState, TerminalDashboardScreen, TerminalDashboardState,
+};
 use crate::commands::events::format_event;
 use crate::commands::status::{node_health_summary, status_label};
 use crate::sanitize;
@@ -29,31 +31,33 @@ const COLUMNS: [(&str, u16); 8] = [
 const SPARKLINE_COLUMN: usize = 2;
 const COLUMN_GAP: u16 = 2;
 
-pub(super) fn draw(dashboard: &DashboardState, frame: &mut Frame<'_>) {
+pub(super) fn draw(dashboard: &TerminalDashboardState, frame: &mut Frame<'_>) {
     let rows = [Constraint::Length(1), Constraint::Fill(1), Constraint::Length(1)];
     let [header, body, footer] = Layout::vertical(rows).areas(frame.area());
     frame.render_widget(header_line(dashboard), header);
     let keys = match dashboard.page {
-        DashboardPage::Forest => "up/down: select node   enter: details   l: log   s: sort   q: quit",
-        DashboardPage::Node => "up/down: select node   l: log   esc: back   q: quit",
-        DashboardPage::Log => "up/down: select node   esc: back   q: quit",
+        TerminalDashboardScreen::Forest => {
+            "up/down: select node   enter: details   l: log   s: sort   q: quit"
+        }
+        TerminalDashboardScreen::Node => "up/down: select node   l: log   esc: back   q: quit",
+        TerminalDashboardScreen::Log => "up/down: select node   esc: back   q: quit",
     };
     frame.render_widget(Line::from(keys).dim(), footer);
     match dashboard.page {
-        DashboardPage::Forest => draw_forest_page(dashboard, frame, body),
-        DashboardPage::Node => {
+        TerminalDashboardScreen::Forest => draw_forest_page(dashboard, frame, body),
+        TerminalDashboardScreen::Node => {
             if let Some(node) = dashboard.nodes().get(dashboard.selected()) {
                 draw_node_page(node, frame, body);
             }
         }
-        DashboardPage::Log => {
+        TerminalDashboardScreen::Log => {
             frame.render_widget(Paragraph::new(visible_log_lines(dashboard, body)), body);
         }
     }
 }
 
 /// Returns the end of a node's log, wrapped at the terminal width so that whole lines are readable.
-fn visible_log_lines(dashboard: &DashboardState, area: Rect) -> Vec<Line<'static>> {
+fn visible_log_lines(dashboard: &TerminalDashboardState, area: Rect) -> Vec<Line<'static>> {
     let width = usize::from(area.width).max(1);
     let height = usize::from(area.height);
     let mut rows = Vec::new();
@@ -78,7 +82,7 @@ fn colored_status(status: &str) -> Span<'static> {
     Span::styled(status.to_owned(), colour)
 }
 
-fn header_line(dashboard: &DashboardState) -> Line<'static> {
+fn header_line(dashboard: &TerminalDashboardState) -> Line<'static> {
     let nodes = dashboard.nodes();
     let statuses = nodes.iter().map(|node| node.report().map_or(HealthStatus::Fail, |report| report.status));
     let healthy_count = statuses.filter(|status| *status == HealthStatus::Pass).count();
@@ -86,8 +90,8 @@ fn header_line(dashboard: &DashboardState) -> Line<'static> {
     let leader =
         leader.map(|leader| format!("   meta leader: {}", sanitize_line(&leader))).unwrap_or_default();
     let breadcrumb = match dashboard.page {
-        DashboardPage::Forest => String::new(),
-        DashboardPage::Node | DashboardPage::Log => nodes
+        TerminalDashboardScreen::Forest => String::new(),
+        TerminalDashboardScreen::Node | TerminalDashboardScreen::Log => nodes
             .get(dashboard.selected())
             .map(|node| format!(" > {}", node.probe.target.node))
             .unwrap_or_default(),
@@ -98,7 +102,7 @@ fn header_line(dashboard: &DashboardState) -> Line<'static> {
     ])
 }
 
-fn draw_forest_page(dashboard: &DashboardState, frame: &mut Frame<'_>, area: Rect) {
+fn draw_forest_page(dashboard: &TerminalDashboardState, frame: &mut Frame<'_>, area: Rect) {
     let nodes = dashboard.nodes();
     let height = u16::try_from(nodes.len()).unwrap_or(u16::MAX).saturating_add(2).min(area.height * 2 / 3);
     let absent = dashboard.absent.iter().map(|absent| {
@@ -127,8 +131,8 @@ fn draw_forest_page(dashboard: &DashboardState, frame: &mut Frame<'_>, area: Rec
 }
 
 fn draw_node_table(
-    dashboard: &DashboardState,
-    nodes: &[&DashboardNodeState],
+    dashboard: &TerminalDashboardState,
+    nodes: &[&TerminalDashboardNodeState],
     frame: &mut Frame<'_>,
     area: Rect,
 ) {
@@ -170,7 +174,7 @@ fn draw_node_table(
 }
 
 /// Returns the text of a cell in the dashboard's node table. The column `None` is the node name.
-fn cell_text(node: &DashboardNodeState, column: Option<usize>) -> Span<'static> {
+fn cell_text(node: &TerminalDashboardNodeState, column: Option<usize>) -> Span<'static> {
     let latest = node.latest_sample();
     let load = node.probe.load();
     let number = |value: Option<f64>| value.map_or_else(|| "-".to_owned(), |value| format!("{value:.1}"));
@@ -192,7 +196,7 @@ fn cell_text(node: &DashboardNodeState, column: Option<usize>) -> Span<'static> 
 /// Builds a sparkline with the newest sample on the right and a dot for each missing one. It is scaled to the largest
 /// visible value, but at least to `min_scale`.
 fn sparkline(
-    node: &DashboardNodeState,
+    node: &TerminalDashboardNodeState,
     area: Rect,
     metric: impl Fn(&NodeLoadSample) -> Option<f64>,
     min_scale: f64,
@@ -228,7 +232,7 @@ const CHARTS: [ChartSpec; 4] = [
 ];
 
 /// Draws the dashboard page of one node: its health checks, and charts of the last few minutes.
-fn draw_node_page(node: &DashboardNodeState, frame: &mut Frame<'_>, area: Rect) {
+fn draw_node_page(node: &TerminalDashboardNodeState, frame: &mut Frame<'_>, area: Rect) {
     let rows = [Constraint::Fill(1), Constraint::Length(8)];
     let [checks, charts] = Layout::vertical(rows).areas(area);
     let check_lines = match node.report() {
@@ -250,7 +254,7 @@ fn draw_node_page(node: &DashboardNodeState, frame: &mut Frame<'_>, area: Rect) 
     }
 }
 
-fn check_line(name: HealthCheckName, check: &HealthCheck) -> Line<'static> {
+fn check_line(name: HealthCheckName, check: &ReportedHealthCheckResult) -> Line<'static> {
     let remedy = check
         .reason
         .as_ref()
@@ -272,7 +276,7 @@ mod tests {
     use super::super::state::tests::sample_dashboard;
     use super::*;
 
-    fn render_to_string(dashboard: &DashboardState, width: u16, height: u16) -> String {
+    fn render_to_string(dashboard: &TerminalDashboardState, width: u16, height: u16) -> String {
         let mut terminal = Terminal::new(TestBackend::new(width, height)).unwrap();
         terminal.draw(|frame| draw(dashboard, frame)).unwrap();
         terminal.backend().to_string()

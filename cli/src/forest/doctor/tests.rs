@@ -1,9 +1,9 @@
-use forest_core::health::JetStreamReport;
+use forest_core::health::JetStreamUsageReport;
 use forest_core::id::NodeId;
 use serde_json::{Value, json};
 
 use super::*;
-use crate::forest::probe::{HealthResponse, NodeProbeAddress, VarzResponse};
+use crate::forest::probe::{FetchedAgentHealthReport, NodeProbeAddress, VarzResponse};
 
 use HealthCheckName::{EngineProcess, FirewallRules, NatsJetstream, NatsServer, RegistryEntry, ShareMounted};
 use HealthStatus::{Fail, Warn};
@@ -31,7 +31,11 @@ fn healthy_probe(n: u8) -> NodeProbeResult {
     });
     let report = serde_json::from_value(body.clone()).unwrap();
     let target = NodeProbeAddress::with_default_ports(node(n), [127, 1, 1, n].into());
-    NodeProbeResult { target, health: Ok(HealthResponse { report, body }), varz: Ok(VarzResponse::default()) }
+    NodeProbeResult {
+        target,
+        health: Ok(FetchedAgentHealthReport { report, body }),
+        varz: Ok(VarzResponse::default()),
+    }
 }
 
 fn report_mut(probe: &mut NodeProbeResult) -> &mut HealthReport {
@@ -257,7 +261,7 @@ fn doctor_command_reports_a_leaderless_stream_only_if_no_other_fault_explains_it
     for probe in &mut probes {
         report_mut(probe).leader = Some("grove-node-1".to_owned());
     }
-    let jetstream = JetStreamReport { leaderless: 1, ..JetStreamReport::default() };
+    let jetstream = JetStreamUsageReport { leaderless: 1, ..JetStreamUsageReport::default() };
     report_mut(&mut probes[1]).jetstream = Some(jetstream);
     let actual = findings(&probes);
     assert!(actual[0].message.starts_with("1 stream has no leader"), "{actual:?}");

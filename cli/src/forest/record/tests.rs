@@ -5,7 +5,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::forest::artifacts;
-use crate::forest::launch_options::StoredEngineConfigFile;
+use crate::forest::launch_options::ShareEngineFileRef;
 
 const NOW: Timestamp = Timestamp::UNIX_EPOCH;
 
@@ -160,7 +160,7 @@ fn cluster_state_stored_in_the_registry_matches_the_golden_file() {
         image: "i".to_owned(),
     };
     let writer = RegistryChangeAuthor { owner, now: NOW };
-    let artifact = |name: &str| ShareArtifactFile { file: name.to_owned(), sha256: "a".repeat(64) };
+    let artifact = |name: &str| ShareArtifactRef { file: name.to_owned(), sha256: "a".repeat(64) };
     let binaries = |agent| -> TestBinaries {
         Some(artifacts::NodeBinariesOnShare {
             architecture: "x86_64".to_owned(),
@@ -198,7 +198,7 @@ fn cluster_state_stored_in_the_registry_matches_the_golden_file() {
     let next = remove_member::<TestBinaries>(&registry, &grove, &members[0], NOW);
     record_step("shrunk", &mut registry, next);
     let engine_file =
-        StoredEngineConfigFile { path: "forest.yaml".to_owned(), artifact: artifact("engine-file-a") };
+        ShareEngineFileRef { path: "forest.yaml".to_owned(), artifact: artifact("engine-file-a") };
     let launch_options =
         StoredEngineLaunchOptions { secrets: vec!["KEY".to_owned()], files: vec![engine_file] };
     let plant_request =

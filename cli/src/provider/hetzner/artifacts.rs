@@ -13,11 +13,11 @@ use forest_core::reason::Reason;
 use forest_core::version::NatsVersion;
 
 use crate::args;
-use crate::config::{DownloadSource, EngineConfig, EngineKind};
+use crate::config::{BinaryDownloadUrlAndDigest, EngineBinarySelectionConfig, EngineKind};
 use crate::elf::{self, CpuArchitecture};
 use crate::environment::EnvironmentVariables;
 use crate::error::CliError;
-use crate::forest::artifacts::{NodeBinariesOnShare, ShareArtifactFile};
+use crate::forest::artifacts::{NodeBinariesOnShare, ShareArtifactRef};
 use crate::forest::server_download::{NatsServerDownloadOutcome, NatsServerDownloader};
 use crate::forest::{fetch, upgrade_check};
 use crate::nats_release;
@@ -41,14 +41,14 @@ enum BinarySource {
     File(PathBuf),
     /// The binary is already on the share.
     Share,
-    Url(DownloadSource),
+    Url(BinaryDownloadUrlAndDigest),
 }
 
 /// A binary for new nodes, and where it comes from.
 #[derive(Debug, Clone)]
 pub struct BinaryWithSource {
     /// The binary's file name and SHA-256 digest on the share.
-    pub artifact: ShareArtifactFile,
+    pub artifact: ShareArtifactRef,
     /// The validated contents of the binary, or `None` if the binary has not been loaded or downloaded.
     bytes: Option<Arc<Vec<u8>>>,
     source: BinarySource,
@@ -73,8 +73,8 @@ impl NodeBinarySet {
     /// # Errors
     /// Returns a [`CliError`] that names the binary that is missing or cannot run on the target platform.
     pub(crate) async fn find(
-        args: &args::NodeBinaryArgs,
-        engine: &EngineConfig,
+        args: &args::NodeBinaryAndMachineArgs,
+        engine: &EngineBinarySelectionConfig,
         platform: TargetPlatform,
         env: &EnvironmentVariables,
         downloader: NatsServerDownloader<'_>,
@@ -128,7 +128,7 @@ impl NodeBinarySet {
         engine: Option<&Path>,
         platform: TargetPlatform,
     ) -> Result<Self, CliError> {
-        let binary = |name, file: Option<&Path>, option, artifact: &ShareArtifactFile| match file {
+        let binary = |name, file: Option<&Path>, option, artifact: &ShareArtifactRef| match file {
             Some(file) => BinaryWithSource::from_file(name, resolve_file(file, option)?, &platform),
             // This binary is already on the share.
             None => Ok(BinaryWithSource::from_share(name, artifact)),
@@ -167,7 +167,7 @@ impl NodeBinarySet {
     /// Returns a [`CliError`] if the CLI host does not have the binary or cannot download it.
     pub async fn load_contents(
         &self,
-        artifact: &ShareArtifactFile,
+        artifact: &ShareArtifactRef,
         progress: &mut ProgressReporter,
     ) -> Result<Arc<Vec<u8>>, CliError> {
         let Some(binary) = self.all().find(|binary| binary.artifact == *artifact) else {
@@ -206,11 +206,15 @@ impl BinaryWithSource {
         })
     }
 
-    fn from_share(name: &'static str, artifact: &ShareArtifactFile) -> Self {
+    fn from_share(name: &'static str, artifact: &ShareArtifactRef) -> Self {
         Self { artifact: artifact.clone(), bytes: None, source: BinarySource::Share, name }
     }
 
-    fn from_url(name: &'static str, download: &DownloadSource, platform: &TargetPlatform) -> Self {
+    fn from_url(
+        name: &'static str,
+        download: &BinaryDownloadUrlAndDigest,
+        platform: &TargetPlatform,
+    ) -> Self {
         let artifact = artifact_for(name, platform, download.sha256);
         Self { artifact, bytes: None, source: BinarySource::Url(download.clone()), name }
     }
@@ -240,14 +244,16 @@ async fn find_or_download_server(
     match downloader.obtain(version, platform.architecture.name(), not_found).await? {
         NatsServerDownloadOutcome::Cached(path) => BinaryWithSource::from_file(name, path, platform),
         // The digest is unknown until the download, so the dry run shows zeros. They match no file.
-        NatsServerDownloadOutcome::Planned(url) => {
-            Ok(BinaryWithSource::from_url(name, &DownloadSource { url, sha256: Sha256([0; 32]) }, platform))
-        }
+        NatsServerDownloadOutcome::Planned(url) => Ok(BinaryWithSource::from_url(
+            name,
+            &BinaryDownloadUrlAndDigest { url, sha256: Sha256([0; 32]) },
+            platform,
+        )),
     }
 }
 
 /// Returns the configured engine kind, or infers it from the file name of the binary or download.
-fn infer_engine_kind(engine: &EngineConfig) -> EngineKind {
+fn infer_engine_kind(engine: &EngineBinarySelectionConfig) -> EngineKind {
     let file_name = engine
         .binary
         .as_ref()
@@ -271,8 +277,8 @@ fn engine_binary_name(kind: EngineKind) -> &'static str {
     }
 }
 
-fn artifact_for(name: &str, platform: &TargetPlatform, sha256: Sha256) -> ShareArtifactFile {
-    ShareArtifactFile {
+fn artifact_for(name: &str, platform: &TargetPlatform, sha256: Sha256) -> ShareArtifactRef {
+    ShareArtifactRef {
         file: format!("{name}-{}-{}", platform.architecture, sha256.hex_prefix(DIGEST_PREFIX_BYTES)),
         sha256: sha256.to_string(),
     }

@@ -13,17 +13,17 @@ use super::accounts::StorageBoxSubaccountManager;
 use super::api::storage::StorageBoxClient;
 use super::api::{HetznerApiCredentials, HetznerClient, HetznerErrorCode, credentials};
 use super::artifacts::SHARE_BIN_DIR;
-use super::artifacts::trust::DeployedBinariesStore;
+use super::artifacts::trust::DeployedBinaryRecordStore;
 use crate::config::registry::{SmbShare, load_storage_box};
 use crate::config::{
-    CliConfig, CloudMachineConfig, EngineConfig, RegistryConfig, load_api_token, load_machine_config,
-    locate_config,
+    CliConfig, CloudMachineConfig, EngineBinarySelectionConfig, RegistryConfig, load_api_token,
+    load_machine_config, locate_config,
 };
 use crate::environment::EnvironmentVariables;
 use crate::error::{CliError, format_error_chain};
-use crate::forest::artifacts::{self, ShareArtifactFile};
+use crate::forest::artifacts::{self, ShareArtifactRef};
 use crate::forest::probe::NodeProbeHttpClient;
-use crate::forest::provider::{RegistryAccess, RegistryEdit};
+use crate::forest::provider::{RegistryAndSecretsStore, RegistryEdit};
 use crate::registry_client::{RegistryClient, backend_error, run_trial_update};
 use crate::webdav::upload::PARTIAL_UPLOAD_PREFIX;
 use crate::webdav::{WebDavArtifactStore, WebDavBackend, WebDavClient, WebDavRegistryUrl, dirs};
@@ -34,7 +34,7 @@ pub const MAX_SHARE_CONNECTIONS: usize = 10;
 /// The Hetzner provider: its configuration and clients.
 pub struct HetznerProvider {
     pub machine: CloudMachineConfig,
-    pub engine: EngineConfig,
+    pub engine: EngineBinarySelectionConfig,
     /// The SMB share that nodes mount.
     pub share: SmbShare,
     /// The registry's WebDAV location.
@@ -45,7 +45,7 @@ pub struct HetznerProvider {
     /// HTTP client for querying nodes.
     pub http: NodeProbeHttpClient,
     /// Local records of the binaries that this CLI host has deployed.
-    pub deployment_records: DeployedBinariesStore,
+    pub deployment_records: DeployedBinaryRecordStore,
     pub(super) env: EnvironmentVariables,
     backend: WebDavBackend,
     /// The Hetzner Cloud API client, or the error from creating it.
@@ -83,7 +83,7 @@ impl HetznerProvider {
                 credentials,
             ))?,
             http: NodeProbeHttpClient::new()?,
-            deployment_records: DeployedBinariesStore::new(env),
+            deployment_records: DeployedBinaryRecordStore::new(env),
             env: env.clone(),
             config_path,
             backend: WebDavBackend::new(location.clone(), Box::new(Arc::new(client))),
@@ -170,7 +170,7 @@ impl HetznerProvider {
     }
 }
 
-impl RegistryAccess for HetznerProvider {
+impl RegistryAndSecretsStore for HetznerProvider {
     fn read(&self) -> Result<Registry, CliError> {
         self.read_registry()
     }
@@ -185,7 +185,7 @@ impl RegistryAccess for HetznerProvider {
 
     /// Deletes unused binaries and abandoned uploads from the share. After the last forest is torn down, also deletes
     /// their directories. Failures are not fatal.
-    fn delete_unused_artifacts(&self, registry: &Registry, _: &ForestId, files: &[ShareArtifactFile]) {
+    fn delete_unused_artifacts(&self, registry: &Registry, _: &ForestId, files: &[ShareArtifactRef]) {
         for file in artifacts::unused_artifacts(registry, files) {
             self.remove_share_file(&format!("{SHARE_BIN_DIR}/{}", file.file));
         }

@@ -13,7 +13,7 @@ use futures::FutureExt as _;
 use futures::future::{LocalBoxFuture, join_all, ready};
 use tokio::time::Instant;
 
-use self::plan::{DesiredCloudResources, ServerCreationFailures, ServerCreationStep};
+use self::plan::{DesiredCloudResources, ServerCreationStep, SoldOutOffersAndTakenNames};
 use super::accounts;
 use super::api::types::{
     CloudFirewallRef, CloudServer, CreateServerRequest, HetznerAction, NewServerIpFamilies,
@@ -23,7 +23,7 @@ use super::destroy::{delete_servers, delete_unused_ssh_keys, destroy_resources};
 use super::inventory::CloudInventory;
 use super::labels::ForestCloudLabels;
 use super::offers::HetznerServerOffer;
-use super::record::NewNodesMembershipStatus;
+use super::record::NewNodesConcurrentRemovalStatus;
 use crate::error::CliError;
 use crate::ui::pluralize;
 use crate::ui::progress::ProgressReporter;
@@ -32,7 +32,7 @@ use crate::ui::progress::ProgressReporter;
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Per-node inputs for a new server.
-pub struct NodeCloudInitData {
+pub struct NodeUserDataAndSubaccount {
     /// User data for cloud-init.
     pub user_data: Secret,
     /// ID of the node's own Storage Box subaccount, if it has one.
@@ -40,19 +40,19 @@ pub struct NodeCloudInitData {
 }
 
 /// Source of the user data for new servers. It is called immediately before each attempt to create a server.
-pub trait CloudInitDataSource {
+pub trait CloudInitUserDataGenerator {
     fn user_data_for<'a>(
         &'a self,
         node: &'a NodeId,
-    ) -> LocalBoxFuture<'a, Result<NodeCloudInitData, CliError>>;
+    ) -> LocalBoxFuture<'a, Result<NodeUserDataAndSubaccount, CliError>>;
 }
 
-impl<F: Fn(&NodeId) -> Secret> CloudInitDataSource for F {
+impl<F: Fn(&NodeId) -> Secret> CloudInitUserDataGenerator for F {
     fn user_data_for<'a>(
         &'a self,
         node: &'a NodeId,
-    ) -> LocalBoxFuture<'a, Result<NodeCloudInitData, CliError>> {
-        ready(Ok(NodeCloudInitData { user_data: self(node), account: None })).boxed_local()
+    ) -> LocalBoxFuture<'a, Result<NodeUserDataAndSubaccount, CliError>> {
+        ready(Ok(NodeUserDataAndSubaccount { user_data: self(node), account: None })).boxed_local()
     }
 }
 
@@ -64,11 +64,11 @@ pub struct CloudServerCreation<'a> {
     /// Candidate server types and locations, best first.
     pub offers: &'a [HetznerServerOffer],
     /// Source of each server's cloud-init user data.
-    pub user_data_source: &'a dyn CloudInitDataSource,
+    pub user_data_source: &'a dyn CloudInitUserDataGenerator,
     /// Whether servers get an IPv4 address in addition to IPv6.
     pub ipv4: bool,
     /// Reads from the registry whether the nodes being created are still members of the forest.
-    pub check_membership: &'a dyn Fn() -> Result<NewNodesMembershipStatus, CliError>,
+    pub check_membership: &'a dyn Fn() -> Result<NewNodesConcurrentRemovalStatus, CliError>,
 }
 
 impl CloudServerCreation<'_> {
@@ -88,7 +88,7 @@ impl CloudServerCreation<'_> {
     ) -> Result<Vec<CloudServer>, CliError> {
         let result = self.create_missing(timeout, progress).await;
         match (self.check_membership)() {
-            Ok(NewNodesMembershipStatus::AllMembers) => result,
+            Ok(NewNodesConcurrentRemovalStatus::AllMembers) => result,
             Ok(membership) => Err(self.roll_back(&membership, timeout).await),
             Err(read_error) => result.and(Err(read_error)),
         }
@@ -99,7 +99,7 @@ impl CloudServerCreation<'_> {
         timeout: Duration,
         progress: &mut ProgressReporter,
     ) -> Result<Vec<CloudServer>, CliError> {
-        let mut failed_attempts = ServerCreationFailures::default();
+        let mut failed_attempts = SoldOutOffersAndTakenNames::default();
         let deadline = Instant::now() + timeout;
         loop {
             let inventory = CloudInventory::fetch(self.api, &self.desired.forest_labels).await?;
@@ -114,7 +114,7 @@ impl CloudServerCreation<'_> {
                 return Err(timeout_error(&self.desired.forest_labels, timeout));
             }
             let membership = (self.check_membership)()?;
-            if membership != NewNodesMembershipStatus::AllMembers {
+            if membership != NewNodesConcurrentRemovalStatus::AllMembers {
                 return Err(removed_concurrently_error(&self.desired.forest_labels, &membership));
             }
             for step in &steps {
@@ -129,7 +129,7 @@ impl CloudServerCreation<'_> {
     async fn build_user_data(
         &self,
         steps: &[ServerCreationStep],
-    ) -> Result<BTreeMap<NodeId, NodeCloudInitData>, CliError> {
+    ) -> Result<BTreeMap<NodeId, NodeUserDataAndSubaccount>, CliError> {
         let nodes = steps.iter().filter_map(|step| match step {
             ServerCreationStep::CreateServer { node, .. } => Some(node),
             _ => None,
@@ -144,13 +144,13 @@ impl CloudServerCreation<'_> {
 
     /// Deletes the Hetzner resources of nodes that another command removed during their creation, and returns the error
     /// to report.
-    async fn roll_back(&self, membership: &NewNodesMembershipStatus, timeout: Duration) -> CliError {
+    async fn roll_back(&self, membership: &NewNodesConcurrentRemovalStatus, timeout: Duration) -> CliError {
         let forest_labels = &self.desired.forest_labels;
         let failure = removed_concurrently_error(forest_labels, membership);
         let delete_result = match membership {
-            NewNodesMembershipStatus::AllMembers => Ok(()),
-            NewNodesMembershipStatus::ForestRemoved => self.roll_back_forest(timeout).await,
-            NewNodesMembershipStatus::NodesRemoved(nodes) => {
+            NewNodesConcurrentRemovalStatus::AllMembers => Ok(()),
+            NewNodesConcurrentRemovalStatus::ForestRemoved => self.roll_back_forest(timeout).await,
+            NewNodesConcurrentRemovalStatus::NodesRemoved(nodes) => {
                 self.roll_back_servers(nodes, timeout).await.map_err(CliError::from)
             }
         };
@@ -182,8 +182,8 @@ impl CloudServerCreation<'_> {
     async fn run_round(
         &self,
         steps: &[ServerCreationStep],
-        user_data: &BTreeMap<NodeId, NodeCloudInitData>,
-        failed_attempts: &mut ServerCreationFailures,
+        user_data: &BTreeMap<NodeId, NodeUserDataAndSubaccount>,
+        failed_attempts: &mut SoldOutOffersAndTakenNames,
         remaining: Duration,
     ) -> Result<(), HetznerApiError> {
         let results = join_all(steps.iter().map(|step| self.run_step(step, user_data))).await;
@@ -220,8 +220,8 @@ impl CloudServerCreation<'_> {
     async fn run_step(
         &self,
         step: &ServerCreationStep,
-        user_data: &BTreeMap<NodeId, NodeCloudInitData>,
-    ) -> Result<StartedServerCreationStep, HetznerApiError> {
+        user_data: &BTreeMap<NodeId, NodeUserDataAndSubaccount>,
+    ) -> Result<PendingHetznerCreationActions, HetznerApiError> {
         let forest_labels = &self.desired.forest_labels;
         let actions = match step {
             ServerCreationStep::UploadSshKey => {
@@ -255,7 +255,7 @@ impl CloudServerCreation<'_> {
                 let created =
                     self.api.create_server(&self.server_params(step, node, *offer, &user_data[node])).await?;
                 let server = Some((created.server.id, *offer));
-                return Ok(StartedServerCreationStep {
+                return Ok(PendingHetznerCreationActions {
                     actions: created.actions().cloned().collect(),
                     server,
                 });
@@ -269,7 +269,7 @@ impl CloudServerCreation<'_> {
                 Vec::new()
             }
         };
-        Ok(StartedServerCreationStep { actions, server: None })
+        Ok(PendingHetznerCreationActions { actions, server: None })
     }
 
     fn server_params(
@@ -277,7 +277,7 @@ impl CloudServerCreation<'_> {
         step: &ServerCreationStep,
         node: &NodeId,
         offer: usize,
-        user_data: &NodeCloudInitData,
+        user_data: &NodeUserDataAndSubaccount,
     ) -> CreateServerRequest {
         let mut labels = self.desired.forest_labels.node_labels(node);
         labels.extend(
@@ -315,19 +315,19 @@ impl CloudServerCreation<'_> {
 
 /// The asynchronous Hetzner actions that a server creation step started, and the ID and offer index of the server that
 /// it created, if any.
-struct StartedServerCreationStep {
+struct PendingHetznerCreationActions {
     actions: Vec<HetznerAction>,
     server: Option<(u64, usize)>,
 }
 
 fn removed_concurrently_error(
     forest_labels: &ForestCloudLabels,
-    membership: &NewNodesMembershipStatus,
+    membership: &NewNodesConcurrentRemovalStatus,
 ) -> CliError {
     let forest = &forest_labels.forest;
     let reason = Reason::TornDown;
     let event = match membership {
-        NewNodesMembershipStatus::NodesRemoved(nodes) => {
+        NewNodesConcurrentRemovalStatus::NodesRemoved(nodes) => {
             let names: Vec<&str> = nodes.iter().map(NodeId::as_str).collect();
             format!("another command removed {} from forest {forest}", names.join(", "))
         }

@@ -2,16 +2,16 @@
 
 use super::api::types::{CloudServer, CloudServerStatus};
 use super::labels::ForestCloudLabels;
-use crate::forest::hosts::{TrustedMachineAddress, TrustedMachineAddresses};
+use crate::forest::hosts::{ProviderReportedAddress, ProviderReportedAddresses};
 
 /// Returns the address at which to reach a server. Prefers IPv4 if `has_ipv6` is false, meaning that this host has no
 /// IPv6.
-pub fn server_host(server: &CloudServer, has_ipv6: bool) -> Option<TrustedMachineAddress> {
+pub fn server_host(server: &CloudServer, has_ipv6: bool) -> Option<ProviderReportedAddress> {
     let ip = match has_ipv6 {
         true => server.address(),
         false => server.address_v4().or(server.address_v6()),
     };
-    ip.map(TrustedMachineAddress::from_provider)
+    ip.map(ProviderReportedAddress::from_provider)
 }
 
 /// Returns the addresses of the servers that have this forest instance's labels and are not being deleted.
@@ -19,7 +19,7 @@ pub fn node_hosts(
     servers: &[CloudServer],
     forest_labels: &ForestCloudLabels,
     has_ipv6: bool,
-) -> TrustedMachineAddresses {
+) -> ProviderReportedAddresses {
     let is_not_deleting = |server: &&CloudServer| server.status != CloudServerStatus::Deleting;
     let owned = servers.iter().filter(|server| forest_labels.matches(&server.labels)).filter(is_not_deleting);
     owned.filter_map(|server| Some((server.name.parse().ok()?, server_host(server, has_ipv6)?))).collect()

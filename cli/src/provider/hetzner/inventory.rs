@@ -2,7 +2,9 @@
 
 use futures::try_join;
 
-use super::api::types::{CloudFirewall, CloudServer, HetznerPlacementGroup, ResourceLabels, SshKey};
+use super::api::types::{
+    CloudFirewall, CloudServer, HetznerPlacementGroup, HetznerSshPublicKey, ResourceLabels,
+};
 use super::api::{HetznerApiError, HetznerClient};
 use super::labels::ForestCloudLabels;
 
@@ -13,7 +15,7 @@ pub struct CloudInventory {
     pub firewalls: Vec<CloudFirewall>,
     pub placement_groups: Vec<HetznerPlacementGroup>,
     /// All SSH keys in the project, including those that morpheus did not upload.
-    pub ssh_keys: Vec<SshKey>,
+    pub ssh_keys: Vec<HetznerSshPublicKey>,
 }
 
 impl CloudInventory {

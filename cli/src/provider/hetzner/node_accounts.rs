@@ -13,7 +13,7 @@ use super::accounts::{ACCOUNT_LABEL, ShareAccount, StorageBoxSubaccountManager, 
 use super::api::subaccounts::StorageBoxSubaccount;
 use super::api::types::CloudServer;
 use super::context::HetznerProvider;
-use super::create::{CloudInitDataSource, NodeCloudInitData};
+use super::create::{CloudInitUserDataGenerator, NodeUserDataAndSubaccount};
 use super::destroy::destroy_forest;
 use super::labels::ForestCloudLabels;
 use super::provider::SERVER_DELETE_TIMEOUT;
@@ -33,19 +33,19 @@ pub(super) struct CloudInitDataBuilder<'a> {
     pub(super) forest_labels: ForestCloudLabels,
 }
 
-impl CloudInitDataSource for CloudInitDataBuilder<'_> {
+impl CloudInitUserDataGenerator for CloudInitDataBuilder<'_> {
     fn user_data_for<'a>(
         &'a self,
         node: &'a NodeId,
-    ) -> LocalBoxFuture<'a, Result<NodeCloudInitData, CliError>> {
+    ) -> LocalBoxFuture<'a, Result<NodeUserDataAndSubaccount, CliError>> {
         let future = async move {
             let Some(accounts) = self.accounts else {
                 let user_data = self.inputs.render(node, &self.provider.share, &self.provider.location)?;
-                return Ok(NodeCloudInitData { user_data, account: None });
+                return Ok(NodeUserDataAndSubaccount { user_data, account: None });
             };
             let account = accounts.ensure_node_account(&self.forest_labels, node).await?;
             let user_data = self.inputs.render(node, &account.share, &account.location)?;
-            Ok(NodeCloudInitData { user_data, account: Some(account.id) })
+            Ok(NodeUserDataAndSubaccount { user_data, account: Some(account.id) })
         };
         future.boxed_local()
     }

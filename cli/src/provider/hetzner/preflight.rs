@@ -57,7 +57,7 @@ impl HetznerProvider {
         registry: &Registry,
         record: Option<&HetznerForestRecord>,
         count: usize,
-        args: &args::NodeBinaryArgs,
+        args: &args::NodeBinaryAndMachineArgs,
         downloader: NatsServerDownloader<'_>,
     ) -> Result<HetznerPreflightResult, CliError> {
         let catalogue = HetznerServerCatalogue::fetch(self.api()?, &self.machine.image).await?;
@@ -125,7 +125,7 @@ impl HetznerProvider {
         &self,
         existing: Option<(&NodeBinariesOnShare, &ForestCloudLabels)>,
         offer: &HetznerServerOffer,
-        args: &args::NodeBinaryArgs,
+        args: &args::NodeBinaryAndMachineArgs,
         downloader: NatsServerDownloader<'_>,
     ) -> Result<(NodeBinariesOnShare, Option<NodeBinarySet>), CliError> {
         let existing = existing.map(|(recorded, forest_labels)| {

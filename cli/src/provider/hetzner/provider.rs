@@ -28,13 +28,13 @@ use crate::args::{self, MonitoringPortAccess};
 use crate::error::CliError;
 use crate::forest::artifacts::NodeBinariesOnShare;
 use crate::forest::cost::MonthlyCost;
-use crate::forest::hosts::TrustedMachineAddress;
+use crate::forest::hosts::ProviderReportedAddress;
 use crate::forest::launch_options::{EngineEnvAndFiles, StoredEngineLaunchOptions, restart_instructions};
 use crate::forest::logs::LogLine;
 use crate::forest::probe::{NodeProbeAddress, NodeProbeHttpClient, has_ipv6};
 use crate::forest::provider::{
     ForestWithNodeAddresses, LogQuery, MachineTeardownOptions, NodeDiscoveryResult, Provider,
-    RegistryAccess as _, UpgradeBinaryPaths, UpgradeRestartOptions,
+    RegistryAndSecretsStore as _, UpgradeBinaryPaths, UpgradeRestartOptions,
 };
 use crate::forest::record::{NewForestSettings, RegistryChangeAuthor};
 use crate::forest::report::{NodeWithoutAddress, OrphanedResource};
@@ -137,7 +137,7 @@ impl Provider for HetznerProvider {
         &self,
         record: &HetznerForestRecord,
         _: &NodeId,
-        host: TrustedMachineAddress,
+        host: ProviderReportedAddress,
         cli_args: &[&str],
     ) -> Result<Command, CliError> {
         Ok(self.ssh_client(record)?.command(
@@ -150,7 +150,7 @@ impl Provider for HetznerProvider {
     fn tunnel_command(
         &self,
         record: &HetznerForestRecord,
-        host: TrustedMachineAddress,
+        host: ProviderReportedAddress,
         forward: &str,
     ) -> Result<Option<Command>, CliError> {
         let options = ["-o", "ExitOnForwardFailure=yes", "-N", "-L", forward];
@@ -178,7 +178,7 @@ impl Provider for HetznerProvider {
         forest: &ForestId,
         record: Option<&HetznerForestRecord>,
         new_nodes: usize,
-        binary_args: &args::NodeBinaryArgs,
+        binary_args: &args::NodeBinaryAndMachineArgs,
         downloader: NatsServerDownloader<'_>,
     ) -> Result<HetznerPreflightResult, CliError> {
         // An interrupted `plant` resumes from its existing record.
@@ -299,7 +299,7 @@ impl Provider for HetznerProvider {
     async fn repair(
         &self,
         forest: &ForestId,
-        _: &args::NodeBinaryArgs,
+        _: &args::NodeBinaryAndMachineArgs,
         ui: &Ui,
     ) -> Result<Vec<NodeId>, CliError> {
         self.repair_drift(forest, SERVER_DELETE_TIMEOUT, ui).await
@@ -461,7 +461,7 @@ impl HetznerProvider {
 
 /// Explains why a node cannot be queried. `host` is `None` if the API was unavailable, and `Some(None)` if the node has
 /// no server.
-fn absent_node(node: &NodeId, host: Option<Option<TrustedMachineAddress>>) -> NodeWithoutAddress {
+fn absent_node(node: &NodeId, host: Option<Option<ProviderReportedAddress>>) -> NodeWithoutAddress {
     let error = match host {
         Some(None) => "the node has no server; run `morpheus repair FOREST` to create one".to_owned(),
         Some(Some(host)) => format!("the node's server at {} has not registered itself yet", host.ip()),

@@ -26,7 +26,7 @@ impl HetznerForestRecord {
 
 /// Whether the registry record still includes the nodes that are being created.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum NewNodesMembershipStatus {
+pub enum NewNodesConcurrentRemovalStatus {
     AllMembers,
     /// Another command removed the listed nodes from the forest while their servers were being created.
     NodesRemoved(Vec<NodeId>),
@@ -39,17 +39,17 @@ pub fn membership_status(
     registry: &Registry,
     forest_labels: &ForestCloudLabels,
     nodes: &[NodeId],
-) -> NewNodesMembershipStatus {
+) -> NewNodesConcurrentRemovalStatus {
     let Ok(record) = HetznerForestRecord::require_live(registry, &forest_labels.forest) else {
-        return NewNodesMembershipStatus::ForestRemoved;
+        return NewNodesConcurrentRemovalStatus::ForestRemoved;
     };
     if record.provisioning_id != forest_labels.instance_id {
-        return NewNodesMembershipStatus::ForestRemoved;
+        return NewNodesConcurrentRemovalStatus::ForestRemoved;
     }
     let removed: Vec<NodeId> = nodes.iter().filter(|node| !record.members.contains(node)).cloned().collect();
     if removed.is_empty() {
-        NewNodesMembershipStatus::AllMembers
+        NewNodesConcurrentRemovalStatus::AllMembers
     } else {
-        NewNodesMembershipStatus::NodesRemoved(removed)
+        NewNodesConcurrentRemovalStatus::NodesRemoved(removed)
     }
 }

@@ -9,12 +9,12 @@ use forest_core::reason::Reason;
 use super::api::HetznerClient;
 use super::api::types::CloudServer;
 use super::create::plan::{DesiredCloudResources, SshPublicKey};
-use super::create::{CloudInitDataSource, CloudServerCreation};
+use super::create::{CloudInitUserDataGenerator, CloudServerCreation};
 use super::labels::firewall_rules;
 use super::offers::HetznerServerOffer;
 use super::record::{self, HetznerForestRecord};
 use crate::error::CliError;
-use crate::forest::provider::RegistryAccess;
+use crate::forest::provider::RegistryAndSecretsStore;
 use crate::ui::progress::ProgressReporter;
 
 /// Settings shared by all of a forest's new Hetzner servers.
@@ -24,7 +24,7 @@ pub struct CloudServerTemplate<'a> {
     /// SSH key that may log in to the new servers.
     pub key: Option<SshPublicKey>,
     /// Source of each server's cloud-init user data.
-    pub user_data_source: &'a dyn CloudInitDataSource,
+    pub user_data_source: &'a dyn CloudInitUserDataGenerator,
     /// Whether servers get an IPv4 address in addition to IPv6.
     pub ipv4: bool,
 }
@@ -32,7 +32,7 @@ pub struct CloudServerTemplate<'a> {
 /// The Hetzner Cloud API and registry clients that are used to create a forest's servers.
 pub struct CloudServerProvisioner<'a> {
     pub api: &'a HetznerClient,
-    pub registry_access: &'a dyn RegistryAccess,
+    pub registry_access: &'a dyn RegistryAndSecretsStore,
 }
 
 impl CloudServerProvisioner<'_> {

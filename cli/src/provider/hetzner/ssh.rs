@@ -14,7 +14,7 @@ use crate::atomic_file;
 use crate::config::CloudMachineConfig;
 use crate::environment::EnvironmentVariables;
 use crate::error::CliError;
-use crate::forest::hosts::TrustedMachineAddress;
+use crate::forest::hosts::ProviderReportedAddress;
 use crate::shell_quote;
 
 /// Path of the agent binary on a node.
@@ -78,7 +78,7 @@ impl CloudSshClient {
     /// Returns an ssh command that runs `remote_args` on `host`. `extra_options` holds additional ssh options.
     pub fn command(
         &self,
-        host: TrustedMachineAddress,
+        host: ProviderReportedAddress,
         extra_options: &[&str],
         remote_args: &[&str],
     ) -> Command {
@@ -97,7 +97,7 @@ impl CloudSshClient {
     /// Returns the ssh arguments that run `remote_args` on `host`. `extra_options` holds additional ssh options.
     pub fn arguments(
         &self,
-        host: TrustedMachineAddress,
+        host: ProviderReportedAddress,
         extra_options: &[&str],
         remote_args: &[&str],
     ) -> Vec<String> {
@@ -184,10 +184,10 @@ mod tests {
     use super::*;
 
     /// Returns a home directory that contains a fake `ssh`, and a host address.
-    fn fake_home() -> (tempfile::TempDir, TrustedMachineAddress) {
+    fn fake_home() -> (tempfile::TempDir, ProviderReportedAddress) {
         let home = tempfile::tempdir().unwrap();
         std::fs::write(home.path().join("ssh"), "").unwrap();
-        (home, TrustedMachineAddress::from_provider("2001:db8::1".parse().unwrap()))
+        (home, ProviderReportedAddress::from_provider("2001:db8::1".parse().unwrap()))
     }
 
     fn sample_labels() -> ForestCloudLabels {

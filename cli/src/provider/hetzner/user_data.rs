@@ -1,7 +1,9 @@
 //! Renders a new node's cloud-init user data from the forest's binaries and the share's access details.
 
-use forest_cloud_init::{AgentDownloadSource, CloudInitInputs, EngineInstallSource, ShareLogin};
-use forest_core::binary::{DownloadSource, ParseSha256Error};
+use forest_cloud_init::{
+    AgentDownloadSource, CloudInitInputs, EngineInstallSource, ShareSourceAndCredentials,
+};
+use forest_core::binary::{BinaryDownloadUrlAndDigest, ParseSha256Error};
 use forest_core::id::{ForestId, NodeId};
 use forest_core::reason::Reason;
 use forest_core::secret::Secret;
@@ -11,7 +13,7 @@ use super::artifacts::SHARE_BIN_DIR;
 use crate::args::MonitoringPortAccess;
 use crate::config::registry::SmbShare;
 use crate::error::CliError;
-use crate::forest::artifacts::{NodeBinariesOnShare, ShareArtifactFile};
+use crate::forest::artifacts::{NodeBinariesOnShare, ShareArtifactRef};
 use crate::forest::launch_options::StoredEngineLaunchOptions;
 use crate::webdav::WebDavRegistryUrl;
 
@@ -57,7 +59,7 @@ impl CloudInitDataInputs<'_> {
         let data = CloudInitInputs {
             forest: self.forest.clone(),
             node: node.clone(),
-            share: ShareLogin {
+            share: ShareSourceAndCredentials {
                 source: share.source.clone(),
                 username: share.username.clone(),
                 password: share.password.clone(),
@@ -79,7 +81,7 @@ impl CloudInitDataInputs<'_> {
 ///
 /// # Errors
 /// Returns a [`CliError`] if the binary's record is corrupt.
-pub fn download_from_share(binary: &ShareArtifactFile) -> Result<DownloadSource, CliError> {
+pub fn download_from_share(binary: &ShareArtifactRef) -> Result<BinaryDownloadUrlAndDigest, CliError> {
     binary.to_download(&mounted_bin_dir())
 }
 
@@ -87,12 +89,12 @@ fn mounted_bin_dir() -> String {
     format!("{MOUNTPOINT}/{SHARE_BIN_DIR}")
 }
 
-fn download_with_digest(url: Url, binary: &ShareArtifactFile) -> Result<DownloadSource, CliError> {
+fn download_with_digest(url: Url, binary: &ShareArtifactRef) -> Result<BinaryDownloadUrlAndDigest, CliError> {
     let sha256 = binary.sha256.parse();
     let sha256 = sha256.map_err(|err: ParseSha256Error| {
         user_data_error(&format!("invalid SHA-256 digest for {}: {err}", binary.file))
     })?;
-    Ok(DownloadSource { url, sha256 })
+    Ok(BinaryDownloadUrlAndDigest { url, sha256 })
 }
 
 fn user_data_error(cause: &str) -> CliError {

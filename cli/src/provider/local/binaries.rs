@@ -8,7 +8,7 @@ use forest_core::reason::Reason;
 use serde::{Deserialize, Serialize};
 
 use crate::args;
-use crate::config::{DownloadSource, EngineConfig, EngineKind};
+use crate::config::{BinaryDownloadUrlAndDigest, EngineBinarySelectionConfig, EngineKind};
 use crate::environment::EnvironmentVariables;
 use crate::error::CliError;
 use crate::forest::server_download::{NatsServerDownloadOutcome, NatsServerDownloader};
@@ -29,7 +29,7 @@ pub struct LocalForestBinaries {
     pub binary: Option<PathBuf>,
     /// Download URL and checksum of the engine binary.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub download: Option<DownloadSource>,
+    pub download: Option<BinaryDownloadUrlAndDigest>,
 }
 
 impl record::ForestBinariesSpec for LocalForestBinaries {
@@ -44,8 +44,8 @@ impl record::ForestBinariesSpec for LocalForestBinaries {
 /// # Errors
 /// Returns a [`CliError`] that names the missing binary and how to get it.
 pub(crate) async fn find_binaries(
-    args: &args::NodeBinaryArgs,
-    engine: &EngineConfig,
+    args: &args::NodeBinaryAndMachineArgs,
+    engine: &EngineBinarySelectionConfig,
     count: usize,
     env: &EnvironmentVariables,
     downloader: NatsServerDownloader<'_>,
@@ -64,10 +64,10 @@ pub(crate) async fn find_binaries(
     Ok(LocalForestBinaries { agent, engine: kind, binary, download })
 }
 
-type EngineChoice = (EngineKind, Option<PathBuf>, Option<DownloadSource>);
+type EngineChoice = (EngineKind, Option<PathBuf>, Option<BinaryDownloadUrlAndDigest>);
 
 async fn configured_engine(
-    engine: &EngineConfig,
+    engine: &EngineBinarySelectionConfig,
     env: &EnvironmentVariables,
     downloader: NatsServerDownloader<'_>,
 ) -> Result<EngineChoice, CliError> {
@@ -112,7 +112,10 @@ async fn find_or_download_server(
     }
 }
 
-fn find_agent_binary(args: &args::NodeBinaryArgs, env: &EnvironmentVariables) -> Result<PathBuf, CliError> {
+fn find_agent_binary(
+    args: &args::NodeBinaryAndMachineArgs,
+    env: &EnvironmentVariables,
+) -> Result<PathBuf, CliError> {
     if let Some(path) = &args.agent_binary {
         return resolve_executable(path, "--agent-binary");
     }
@@ -155,13 +158,16 @@ mod tests {
     use super::*;
     use crate::ui::Ui;
 
-    fn args_with_fake_agent() -> args::NodeBinaryArgs {
-        args::NodeBinaryArgs { agent_binary: Some("/bin/true".into()), ..args::NodeBinaryArgs::default() }
+    fn args_with_fake_agent() -> args::NodeBinaryAndMachineArgs {
+        args::NodeBinaryAndMachineArgs {
+            agent_binary: Some("/bin/true".into()),
+            ..args::NodeBinaryAndMachineArgs::default()
+        }
     }
 
     fn find_binaries(
-        args: &args::NodeBinaryArgs,
-        engine: &EngineConfig,
+        args: &args::NodeBinaryAndMachineArgs,
+        engine: &EngineBinarySelectionConfig,
         count: usize,
         env: &EnvironmentVariables,
     ) -> Result<LocalForestBinaries, CliError> {
@@ -174,20 +180,21 @@ mod tests {
     #[test]
     fn missing_binary_error_names_the_binary_or_a_remedy() {
         let env = EnvironmentVariables::from([("PATH", "/nonexistent:relative"), ("HOME", "/nonexistent")]);
-        let err = find_binaries(&args_with_fake_agent(), &EngineConfig::default(), 1, &env).unwrap_err();
+        let err = find_binaries(&args_with_fake_agent(), &EngineBinarySelectionConfig::default(), 1, &env)
+            .unwrap_err();
         assert!(err.reason == Reason::BinaryMissing && err.message.contains("nats-server/releases"));
-        let args = args::NodeBinaryArgs {
+        let args = args::NodeBinaryAndMachineArgs {
             agent_binary: Some("/nonexistent/a".into()),
-            ..args::NodeBinaryArgs::default()
+            ..args::NodeBinaryAndMachineArgs::default()
         };
-        let err = find_binaries(&args, &EngineConfig::default(), 1, &env).unwrap_err();
+        let err = find_binaries(&args, &EngineBinarySelectionConfig::default(), 1, &env).unwrap_err();
         assert!(err.message.starts_with("/nonexistent/a does not exist"), "{err}");
     }
 
     #[test]
     fn engine_binary_flag_overrides_the_server_binary_set_in_the_config_file() {
         let env = EnvironmentVariables::default();
-        let engine = EngineConfig {
+        let engine = EngineBinarySelectionConfig {
             kind: Some(EngineKind::Nimsforest),
             binary: Some("/bin/true".into()),
             download: None,
@@ -200,7 +207,10 @@ mod tests {
             find_binaries(&args_with_fake_agent(), &engine, 3, &env).unwrap_err().reason,
             Reason::NotSupported
         );
-        let args = args::NodeBinaryArgs { engine_binary: Some("/bin/sh".into()), ..args_with_fake_agent() };
+        let args = args::NodeBinaryAndMachineArgs {
+            engine_binary: Some("/bin/sh".into()),
+            ..args_with_fake_agent()
+        };
         let binaries = find_binaries(&args, &engine, 3, &env).unwrap();
         assert_eq!((binaries.engine, binaries.binary), (EngineKind::NatsServer, Some("/bin/sh".into())));
     }

@@ -129,7 +129,7 @@ pub fn remove_unused(layout: &LocalForestDirLayout, forest: &ForestId, binaries:
 pub async fn replace_missing_binaries(
     forest: &ForestId,
     binaries: &LocalForestBinaries,
-    overrides: &args::NodeBinaryArgs,
+    overrides: &args::NodeBinaryAndMachineArgs,
 ) -> Result<Option<LocalForestBinaries>, CliError> {
     let replacement = |missing: &Path, overrides: &Option<PathBuf>, option: &str| match overrides {
         Some(path) => resolve_executable(path, option),
@@ -259,21 +259,24 @@ mod tests {
         forest_core::testing::write_script(&agent, "#!/bin/sh\necho forest-agent 0\n");
         let present = binaries_with_agent(&agent);
         let missing = binaries_with_agent("/nowhere/forest-agent".as_ref());
-        let overrides =
-            args::NodeBinaryArgs { agent_binary: Some(agent.clone()), ..args::NodeBinaryArgs::default() };
+        let overrides = args::NodeBinaryAndMachineArgs {
+            agent_binary: Some(agent.clone()),
+            ..args::NodeBinaryAndMachineArgs::default()
+        };
         assert_eq!(replace_missing_binaries(&grove, &present, &overrides).await.unwrap(), None);
         assert_eq!(
             replace_missing_binaries(&grove, &missing, &overrides).await.unwrap().unwrap().agent,
             agent
         );
-        let other = args::NodeBinaryArgs {
+        let other = args::NodeBinaryAndMachineArgs {
             agent_binary: Some("/bin/true".into()),
-            ..args::NodeBinaryArgs::default()
+            ..args::NodeBinaryAndMachineArgs::default()
         };
         let rejection = replace_missing_binaries(&grove, &missing, &other).await.unwrap_err();
         assert!(rejection.message.starts_with("/bin/true is not a forest-agent binary"), "{rejection}");
-        let error =
-            replace_missing_binaries(&grove, &missing, &args::NodeBinaryArgs::default()).await.unwrap_err();
+        let error = replace_missing_binaries(&grove, &missing, &args::NodeBinaryAndMachineArgs::default())
+            .await
+            .unwrap_err();
         assert!(error.message.contains("repair grove --agent-binary FILE"), "{error}");
         let other = LocalForestBinaries { binary: Some("/bin/true".into()), ..present };
         assert_eq!(verify_binaries(&other).await.unwrap_err().reason, Reason::EngineNotExecutable);

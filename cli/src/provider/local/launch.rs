@@ -11,7 +11,7 @@ use std::process::{Child, Command, ExitCode, Stdio};
 use forest_core::reason::Reason;
 
 use super::binaries::LocalForestBinaries;
-use super::layout::NodeDir;
+use super::layout::LocalForestNodeDir;
 use crate::error::CliError;
 use crate::forest::launch_options::StoredEngineLaunchOptions;
 
@@ -24,7 +24,7 @@ const EXCLUDED_ENV_VARS: [&str; 4] =
 const DETACH_SUBCOMMAND: &str = "detach";
 
 /// Atomically points the node's agent symlink at `binary`.
-pub fn link_agent_binary(binary: &Path, node: &NodeDir) -> Result<(), CliError> {
+pub fn link_agent_binary(binary: &Path, node: &LocalForestNodeDir) -> Result<(), CliError> {
     let link = node.agent();
     if std::fs::read_link(&link).is_ok_and(|target| target == binary) {
         return Ok(());
@@ -47,7 +47,7 @@ pub fn link_agent_binary(binary: &Path, node: &NodeDir) -> Result<(), CliError> 
 pub fn spawn_agent(
     binaries: &LocalForestBinaries,
     launch_options: &StoredEngineLaunchOptions,
-    node: &NodeDir,
+    node: &LocalForestNodeDir,
 ) -> Result<Child, CliError> {
     link_agent_binary(&binaries.agent, node)?;
     let path = node.agent_log();

@@ -10,7 +10,7 @@ use forest_core::registry::{Registry, SharedDocument as _};
 pub struct LocalForestDirLayout(PathBuf);
 
 impl LocalForestDirLayout {
-    /// Creates the directory layout of local forests under `root`.
+    /// Returns the paths of local forests under `root`. It creates no directories.
     pub fn new(root: PathBuf) -> Self {
         Self(root)
     }
@@ -50,7 +50,7 @@ impl LocalForestDirLayout {
         let list_dir =
             |dir: &Path| std::fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
         let nodes = list_dir(&self.forests()).flat_map(|forest| list_dir(&forest).collect::<Vec<_>>());
-        let files = nodes.map(|node| NodeDir(node).state().join("registry.json"));
+        let files = nodes.map(|node| LocalForestNodeDir(node).state().join("registry.json"));
         files.filter_map(|file| Registry::parse(&std::fs::read(file).ok()?).ok()).collect()
     }
 
@@ -65,16 +65,16 @@ impl LocalForestDirLayout {
     }
 
     /// Returns a node's directory.
-    pub fn node(&self, forest: &ForestId, node: &NodeId) -> NodeDir {
-        NodeDir(self.forest(forest).join(node.as_str()))
+    pub fn node(&self, forest: &ForestId, node: &NodeId) -> LocalForestNodeDir {
+        LocalForestNodeDir(self.forest(forest).join(node.as_str()))
     }
 }
 
 /// The directory of one node of a local forest.
 #[derive(Debug, Clone)]
-pub struct NodeDir(PathBuf);
+pub struct LocalForestNodeDir(PathBuf);
 
-impl NodeDir {
+impl LocalForestNodeDir {
     pub fn path(&self) -> &Path {
         &self.0
     }

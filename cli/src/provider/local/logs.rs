@@ -23,7 +23,7 @@ const AGENT_SOURCE_NAME: &str = "agent";
 
 /// Reader for the logs of a set of nodes, with its position in each file.
 pub struct LocalLogReader {
-    nodes: Vec<(NodeId, super::layout::NodeDir)>,
+    nodes: Vec<(NodeId, super::layout::LocalForestNodeDir)>,
     sources: BTreeMap<PathBuf, LogFileCursor>,
     /// Redacts the secret values passed to the engines, which may log them.
     redactor: Redactor,

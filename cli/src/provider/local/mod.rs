@@ -23,7 +23,7 @@ use forest_core::reason::Reason;
 use forest_core::registry::Registry;
 
 use crate::atomic_file;
-use crate::config::{EngineConfig, EngineKind};
+use crate::config::{EngineBinarySelectionConfig, EngineKind};
 use crate::environment::EnvironmentVariables;
 use crate::error::CliError;
 use crate::forest::launch_options::EngineEnvAndFiles;
@@ -34,7 +34,7 @@ use crate::forest::wait::NodeAwaitingReadiness;
 use crate::name_generator;
 use crate::registry_client::RegistryClient;
 use binaries::LocalForestBinaries;
-use layout::{LocalForestDirLayout, NodeDir};
+use layout::{LocalForestDirLayout, LocalForestNodeDir};
 
 /// Poll interval while an agent is being replaced.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -52,7 +52,7 @@ pub struct LocalForestProvider {
     http: NodeProbeHttpClient,
     env: EnvironmentVariables,
     /// Configured engine for new forests.
-    engine: EngineConfig,
+    engine: EngineBinarySelectionConfig,
 }
 
 impl LocalForestProvider {
@@ -73,12 +73,12 @@ impl LocalForestProvider {
             registry_client,
             http: NodeProbeHttpClient::new()?,
             env: env.clone(),
-            engine: EngineConfig::default(),
+            engine: EngineBinarySelectionConfig::default(),
         })
     }
 
     /// Sets the engine for new forests.
-    pub fn with_engine(self, engine: EngineConfig) -> Self {
+    pub fn with_engine(self, engine: EngineBinarySelectionConfig) -> Self {
         Self { engine, ..self }
     }
 
@@ -185,7 +185,7 @@ impl LocalForestProvider {
         &self,
         record: &LocalForestRecord,
         node: &NodeId,
-        dir: &NodeDir,
+        dir: &LocalForestNodeDir,
     ) -> Result<(), CliError> {
         let binaries = &record.binaries;
         let signal_error = |err: std::io::Error| {
@@ -225,7 +225,7 @@ impl LocalForestProvider {
         &self,
         binaries: &LocalForestBinaries,
         target: &NodeProbeAddress,
-        dir: &NodeDir,
+        dir: &LocalForestNodeDir,
         requested_at: Instant,
     ) -> bool {
         let runs_new_binary =

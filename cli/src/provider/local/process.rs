@@ -17,7 +17,7 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 
-use super::layout::NodeDir;
+use super::layout::LocalForestNodeDir;
 
 /// Marker variable in the environment of every child of an agent.
 const CHILD_ENV_MARKER: &[u8] = b"FOREST_AGENT_CHILD=";
@@ -28,13 +28,13 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const MAX_EXEC_POLLS: u32 = 500;
 
 #[derive(Debug)]
-pub struct ProcessHandle {
+pub struct ProcessPidfdHandle {
     pid: i32,
     fd: OwnedFd,
 }
 
 /// Finds a node's agent processes. There is normally at most one.
-pub fn find_agents(node: &NodeDir) -> Vec<ProcessHandle> {
+pub fn find_agents(node: &LocalForestNodeDir) -> Vec<ProcessPidfdHandle> {
     let config = node.config();
     find_processes(|pid| {
         let arguments = command_line(pid);
@@ -46,7 +46,7 @@ pub fn find_agents(node: &NodeDir) -> Vec<ProcessHandle> {
 }
 
 /// Finds a node's running agent commands other than `run`, such as a `leave` that has outlived its caller.
-pub fn find_agent_commands(node: &NodeDir) -> Vec<ProcessHandle> {
+pub fn find_agent_commands(node: &LocalForestNodeDir) -> Vec<ProcessPidfdHandle> {
     let config = node.config();
     find_processes(|pid| {
         let arguments = command_line(pid);
@@ -58,7 +58,7 @@ pub fn find_agent_commands(node: &NodeDir) -> Vec<ProcessHandle> {
 }
 
 /// Finds the processes that a node's agents started (engine and witness) and their descendants.
-pub fn find_children(node: &NodeDir) -> Vec<ProcessHandle> {
+pub fn find_children(node: &LocalForestNodeDir) -> Vec<ProcessPidfdHandle> {
     let mut node_path_prefix = node.path().as_os_str().as_bytes().to_owned();
     node_path_prefix.push(b'/');
     find_processes(|pid| {
@@ -105,7 +105,7 @@ fn retry_during_exec(
     Vec::new()
 }
 
-fn find_processes(predicate: impl Fn(i32) -> bool) -> Vec<ProcessHandle> {
+fn find_processes(predicate: impl Fn(i32) -> bool) -> Vec<ProcessPidfdHandle> {
     let Ok(entries) = std::fs::read_dir("/proc") else {
         return Vec::new();
     };
@@ -113,14 +113,14 @@ fn find_processes(predicate: impl Fn(i32) -> bool) -> Vec<ProcessHandle> {
     let pids = entries.flatten().filter_map(|entry| pid(&entry.file_name()));
     pids.filter(|pid| predicate(*pid))
         .filter_map(|pid| {
-            Some(ProcessHandle { pid, fd: pidfd_open(Pid::from_raw(pid)?, PidfdFlags::empty()).ok()? })
+            Some(ProcessPidfdHandle { pid, fd: pidfd_open(Pid::from_raw(pid)?, PidfdFlags::empty()).ok()? })
         })
         // Check again now that the pidfd is open, in case the PID was reused.
         .filter(|process| predicate(process.pid))
         .collect()
 }
 
-impl ProcessHandle {
+impl ProcessPidfdHandle {
     pub fn pid(&self) -> i32 {
         self.pid
     }
@@ -218,7 +218,7 @@ mod tests {
         let leave = ["leave", "--json", "--config"].map(OsStr::new);
         let mut command = sleeper(wait, &leave).arg(config.as_os_str()).spawn().unwrap();
 
-        let pids = |processes: &[ProcessHandle]| {
+        let pids = |processes: &[ProcessPidfdHandle]| {
             processes.iter().map(|process| process.pid.unsigned_abs()).collect::<Vec<_>>()
         };
         // A process briefly has no command line during exec.

@@ -19,14 +19,14 @@ use crate::args::{self, MonitoringPortAccess};
 use crate::atomic_file;
 use crate::config::EngineKind;
 use crate::error::CliError;
-use crate::forest::artifacts::ShareArtifactFile;
-use crate::forest::hosts::TrustedMachineAddress;
+use crate::forest::artifacts::ShareArtifactRef;
+use crate::forest::hosts::ProviderReportedAddress;
 use crate::forest::launch_options::{EngineEnvAndFiles, StoredEngineLaunchOptions};
 use crate::forest::logs::{LogLine, keep_newest};
 use crate::forest::probe::NodeProbeHttpClient;
 use crate::forest::provider::{
-    ForestWithNodeAddresses, LogQuery, MachineTeardownOptions, NodeDiscoveryResult, Provider, RegistryAccess,
-    RegistryEdit, UpgradeBinaryPaths, UpgradeRestartOptions,
+    ForestWithNodeAddresses, LogQuery, MachineTeardownOptions, NodeDiscoveryResult, Provider,
+    RegistryAndSecretsStore, RegistryEdit, UpgradeBinaryPaths, UpgradeRestartOptions,
 };
 use crate::forest::record::{self, NewForestSettings};
 use crate::forest::report::OrphanedResource;
@@ -41,7 +41,7 @@ use crate::ui::progress::ProgressReporter;
 /// Number of past lines shown when following logs, as in `journalctl`.
 const DEFAULT_TAIL_LINES: usize = 10;
 
-impl RegistryAccess for LocalForestProvider {
+impl RegistryAndSecretsStore for LocalForestProvider {
     fn read(&self) -> Result<Registry, CliError> {
         self.registry_client.read()
     }
@@ -54,7 +54,7 @@ impl RegistryAccess for LocalForestProvider {
         self.registry_client.delete_secrets(forest)
     }
 
-    fn delete_unused_artifacts(&self, registry: &Registry, forest: &ForestId, _: &[ShareArtifactFile]) {
+    fn delete_unused_artifacts(&self, registry: &Registry, forest: &ForestId, _: &[ShareArtifactRef]) {
         if let Some(record) = LocalForestRecord::find(registry, forest) {
             binary_cache::remove_unused(&self.layout, forest, &record.binaries);
         }
@@ -120,7 +120,7 @@ impl Provider for LocalForestProvider {
             orphans: orphans.filter(|orphan| is_orphan(&orphan.id)).collect(),
             hosts: Ok(running
                 .filter_map(|node| {
-                    Some((node.clone(), TrustedMachineAddress::from_provider(record.address(node)?.into())))
+                    Some((node.clone(), ProviderReportedAddress::from_provider(record.address(node)?.into())))
                 })
                 .collect()),
         }
@@ -130,7 +130,7 @@ impl Provider for LocalForestProvider {
         &self,
         record: &LocalForestRecord,
         node: &NodeId,
-        _: TrustedMachineAddress,
+        _: ProviderReportedAddress,
         agent_args: &[&str],
     ) -> Result<Command, CliError> {
         Ok(self.agent_command(record, node, agent_args))
@@ -139,7 +139,7 @@ impl Provider for LocalForestProvider {
     fn tunnel_command(
         &self,
         _: &LocalForestRecord,
-        _: TrustedMachineAddress,
+        _: ProviderReportedAddress,
         _: &str,
     ) -> Result<Option<Command>, CliError> {
         Ok(None)
@@ -180,7 +180,7 @@ impl Provider for LocalForestProvider {
         forest: &ForestId,
         record: Option<&LocalForestRecord>,
         new_nodes: usize,
-        binary_args: &args::NodeBinaryArgs,
+        binary_args: &args::NodeBinaryAndMachineArgs,
         downloader: NatsServerDownloader<'_>,
     ) -> Result<LocalForestBinaries, CliError> {
         let Some(record) = record else {
@@ -262,7 +262,7 @@ impl Provider for LocalForestProvider {
     async fn repair(
         &self,
         forest: &ForestId,
-        binary_args: &args::NodeBinaryArgs,
+        binary_args: &args::NodeBinaryAndMachineArgs,
         ui: &Ui,
     ) -> Result<Vec<NodeId>, CliError> {
         let mut record = LocalForestRecord::require_live(&self.registry_client.read()?, forest)?;

@@ -7,7 +7,7 @@ use forest_core::reason::Reason;
 use futures::future::join_all;
 
 use super::LocalForestProvider;
-use super::process::{self, ProcessHandle};
+use super::process::{self, ProcessPidfdHandle};
 use crate::atomic_file;
 use crate::error::CliError;
 
@@ -33,7 +33,7 @@ impl LocalForestProvider {
 /// Sends SIGTERM to all matching processes, and SIGKILL after `grace`. Repeats for processes that started in the
 /// meantime.
 async fn stop_processes(
-    find: impl Fn() -> Vec<ProcessHandle>,
+    find: impl Fn() -> Vec<ProcessPidfdHandle>,
     grace: Duration,
     node: &NodeId,
 ) -> Result<(), CliError> {
@@ -53,7 +53,7 @@ async fn stop_processes(
     }
 }
 
-async fn stop_process(process: &ProcessHandle, grace: Duration, node: &NodeId) -> Result<(), CliError> {
+async fn stop_process(process: &ProcessPidfdHandle, grace: Duration, node: &NodeId) -> Result<(), CliError> {
     let signal_error = |err: std::io::Error| {
         still_running_error(process, node, &format!("the process could not be signalled: {err}"))
     };
@@ -68,7 +68,7 @@ async fn stop_process(process: &ProcessHandle, grace: Duration, node: &NodeId) -
     Err(still_running_error(process, node, "the process is still running after SIGKILL"))
 }
 
-fn still_running_error(process: &ProcessHandle, node: &NodeId, cause: &str) -> CliError {
+fn still_running_error(process: &ProcessPidfdHandle, node: &NodeId, cause: &str) -> CliError {
     CliError::new(
         Reason::StillRunning,
         format!("failed to stop process {} of {node}: {cause}", process.pid()),

@@ -4,8 +4,8 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::args::MonitoringPortAccess;
-use crate::forest::artifacts::ShareArtifactFile;
-use crate::forest::launch_options::{StoredEngineConfigFile, StoredEngineLaunchOptions};
+use crate::forest::artifacts::ShareArtifactRef;
+use crate::forest::launch_options::{ShareEngineFileRef, StoredEngineLaunchOptions};
 use crate::forest::record::{
     NewForestSettings, RegistryChangeAuthor, grow, mark_ready, mark_removing, plant, remove_member,
     set_binaries, set_launch_options,
@@ -89,8 +89,8 @@ fn local_cluster_state_stored_in_the_registry_matches_the_golden_file() {
     };
     let members = find_record(&registry).members;
     let upgraded_binaries = LocalForestBinaries { agent: "/bin/newer".into(), ..request(3, 7).binaries };
-    let artifact = ShareArtifactFile { file: "engine-file-a".to_owned(), sha256: "a".repeat(64) };
-    let file = StoredEngineConfigFile { path: "forest.yaml".to_owned(), artifact };
+    let artifact = ShareArtifactRef { file: "engine-file-a".to_owned(), sha256: "a".repeat(64) };
+    let file = ShareEngineFileRef { path: "forest.yaml".to_owned(), artifact };
     let launch_options = StoredEngineLaunchOptions { secrets: vec!["KEY".to_owned()], files: vec![file] };
     let next = mark_nodes_ready(&registry, &members[..1]);
     record_state("one of three is healthy", &mut registry, next);

@@ -1,7 +1,7 @@
 //! Checks the operator's setup for the SSH provider.
 
 use super::SshProvider;
-use crate::forest::provider::RegistryAccess as _;
+use crate::forest::provider::RegistryAndSecretsStore as _;
 use crate::provider::checks::{SetupCheckArea, SetupCheckCollector};
 use crate::ui::pluralize;
 

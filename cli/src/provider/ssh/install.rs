@@ -7,10 +7,10 @@ use forest_core::agent_yaml::{AgentYaml, DEFAULT_SHARE_PASSWORD_FILE, EngineSect
 use forest_core::id::NodeId;
 use forest_core::reason::Reason;
 
-use super::{NodeRegistryAccess, SshForestRecord, SshProvider};
+use super::{NodeRegistryAccessMethod, SshForestRecord, SshProvider};
 use crate::args::MonitoringPortAccess;
 use crate::error::CliError;
-use crate::forest::artifacts::{NodeBinariesOnShare, ShareArtifactFile};
+use crate::forest::artifacts::{NodeBinariesOnShare, ShareArtifactRef};
 use crate::forest::launch_options::StoredEngineLaunchOptions;
 use crate::sanitize;
 
@@ -83,7 +83,7 @@ rmdir /opt/nimsforest/bin /opt/nimsforest /etc/morpheus 2>/dev/null || true"#;
 
 /// What an SSH probe found on a machine: its CPU architecture and any installed node.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct MachineFacts {
+pub(super) struct MachineArchAndInstalledNode {
     /// CPU architecture, as printed by `uname -m`.
     pub(super) architecture: String,
     /// Forest ID and node ID of the installed node, if there is one.
@@ -92,10 +92,13 @@ pub(super) struct MachineFacts {
 
 impl SshProvider {
     /// Gathers a machine's architecture and installed node over SSH, and checks that `forest-agent` can run there.
-    pub(super) async fn gather_facts(&self, destination: &str) -> Result<MachineFacts, CliError> {
+    pub(super) async fn gather_facts(
+        &self,
+        destination: &str,
+    ) -> Result<MachineArchAndInstalledNode, CliError> {
         let dir = match &self.node_access {
-            NodeRegistryAccess::SmbShare(_) => Path::new("/"),
-            NodeRegistryAccess::MountedPath(registry) => registry.parent().unwrap_or(Path::new("/")),
+            NodeRegistryAccessMethod::SmbShare(_) => Path::new("/"),
+            NodeRegistryAccessMethod::MountedPath(registry) => registry.parent().unwrap_or(Path::new("/")),
         };
         let text =
             self.ssh.run_script(destination, GATHER_FACTS_SCRIPT, &[&dir.display().to_string()], b"").await?;
@@ -137,10 +140,10 @@ impl SshProvider {
         &self,
         destination: &str,
         (instance_id, config): (&str, &AgentYaml),
-        agent: &ShareArtifactFile,
-        files: &[(ShareArtifactFile, Arc<Vec<u8>>)],
+        agent: &ShareArtifactRef,
+        files: &[(ShareArtifactRef, Arc<Vec<u8>>)],
     ) -> Result<(), CliError> {
-        if let NodeRegistryAccess::MountedPath(registry) = &self.node_access {
+        if let NodeRegistryAccessMethod::MountedPath(registry) = &self.node_access {
             self.ssh
                 .run_script(
                     destination,
@@ -156,7 +159,7 @@ impl SshProvider {
         self.ssh.run_script(destination, MOVE_OLD_DATA_ASIDE_SCRIPT, &[], b"").await?;
         let agent = format!("{REMOTE_ARTIFACT_DIR}/{}", agent.file);
         self.check_state(destination, &agent).await?;
-        if let NodeRegistryAccess::SmbShare(share) = &self.node_access {
+        if let NodeRegistryAccessMethod::SmbShare(share) = &self.node_access {
             let password = share.password.expose().as_bytes();
             self.write_remote_file(destination, DEFAULT_SHARE_PASSWORD_FILE, "600", password).await?;
         }
@@ -210,10 +213,10 @@ impl SshProvider {
             .map(|artifact| artifact.to_download(REMOTE_ARTIFACT_DIR))
             .transpose()?;
         let (share, registry) = match &self.node_access {
-            NodeRegistryAccess::SmbShare(smb_share) => {
+            NodeRegistryAccessMethod::SmbShare(smb_share) => {
                 (Some(ShareSection::new(smb_share.source.clone(), smb_share.username.clone())), None)
             }
-            NodeRegistryAccess::MountedPath(path) => (None, Some(path.clone())),
+            NodeRegistryAccessMethod::MountedPath(path) => (None, Some(path.clone())),
         };
         let node = AgentYaml::new(record.id.clone(), node.clone());
         Ok(AgentYaml { share, registry, ..node }.with_binaries(
@@ -224,7 +227,7 @@ impl SshProvider {
     }
 }
 
-fn parse_facts(text: &str, dir: &Path) -> Result<MachineFacts, String> {
+fn parse_facts(text: &str, dir: &Path) -> Result<MachineArchAndInstalledNode, String> {
     let mut lines = text.lines().map(str::trim);
     let mut next = || lines.next().unwrap_or_default().to_owned();
     let architecture = next();
@@ -244,7 +247,10 @@ fn parse_facts(text: &str, dir: &Path) -> Result<MachineFacts, String> {
             "the registry directory {dir} does not exist; mount the shared directory at that path"
         ));
     }
-    Ok(MachineFacts { architecture, installed_node: Some(node).filter(|node| !node.is_empty()) })
+    Ok(MachineArchAndInstalledNode {
+        architecture,
+        installed_node: Some(node).filter(|node| !node.is_empty()),
+    })
 }
 
 #[cfg(test)]
@@ -272,7 +278,7 @@ mod tests {
             "monitoring": "closed",
         });
         let record: SshForestRecord = serde_json::from_value(stored).unwrap();
-        let artifact = |file: &str| ShareArtifactFile { file: file.to_owned(), sha256: "a".repeat(64) };
+        let artifact = |file: &str| ShareArtifactRef { file: file.to_owned(), sha256: "a".repeat(64) };
         let binaries = NodeBinariesOnShare {
             architecture: "x86_64".to_owned(),
             agent: artifact("agent"),

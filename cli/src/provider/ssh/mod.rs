@@ -21,7 +21,7 @@ use forest_core::registry::{Registry, RegistryBackend as _, RegistryBackendError
 use self::client::SshClient;
 use self::inventory::SshInventoryStore;
 use crate::config::registry::{SmbShare, load, load_storage_box};
-use crate::config::{CliConfig, EngineConfig, RegistryConfig, locate_config};
+use crate::config::{CliConfig, EngineBinarySelectionConfig, RegistryConfig, locate_config};
 use crate::environment::EnvironmentVariables;
 use crate::error::{CliError, format_error_chain};
 use crate::forest::probe::NodeProbeHttpClient;
@@ -42,7 +42,7 @@ pub(super) fn find_record(registry: &Registry, forest: &ForestId) -> Option<SshF
 }
 
 /// The way in which nodes access the registry.
-enum NodeRegistryAccess {
+enum NodeRegistryAccessMethod {
     /// The agents mount this SMB share.
     SmbShare(SmbShare),
     /// The registry's directory is already mounted at the same path on the CLI host and the machines. Holds the path of
@@ -54,8 +54,8 @@ enum NodeRegistryAccess {
 pub struct SshProvider {
     /// SSH destinations from the configuration.
     configured_machines: Vec<String>,
-    engine: EngineConfig,
-    node_access: NodeRegistryAccess,
+    engine: EngineBinarySelectionConfig,
+    node_access: NodeRegistryAccessMethod,
     /// WebDAV backend for creating the share's directory, if the registry is on a Storage Box.
     backend: Option<WebDavBackend>,
     registry_client: RegistryClient,
@@ -80,12 +80,12 @@ impl SshProvider {
                 let backend = WebDavBackend::new(location.clone(), Box::new(client));
                 (
                     RegistryConfig::Storagebox(location, credentials),
-                    NodeRegistryAccess::SmbShare(share),
+                    NodeRegistryAccessMethod::SmbShare(share),
                     Some(backend),
                 )
             }
             (None, Some(RegistryConfig::Directory(file))) => {
-                (RegistryConfig::Directory(file.clone()), NodeRegistryAccess::MountedPath(file), None)
+                (RegistryConfig::Directory(file.clone()), NodeRegistryAccessMethod::MountedPath(file), None)
             }
             _ => {
                 let message = format!(

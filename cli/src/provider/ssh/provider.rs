@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use forest_core::binary::DownloadSource;
+use forest_core::binary::BinaryDownloadUrlAndDigest;
 use forest_core::id::{ForestId, NodeId};
 use forest_core::reason::Reason;
 use forest_core::registry::{Registry, SingleInstanceLock};
@@ -18,14 +18,14 @@ use super::{PROVIDER_NAME, SshForestRecord, SshProvider, find_record};
 use crate::args::{self, MonitoringPortAccess};
 use crate::elf::CpuArchitecture;
 use crate::error::CliError;
-use crate::forest::artifacts::{NodeBinariesOnShare, ShareArtifactFile};
-use crate::forest::hosts::TrustedMachineAddress;
+use crate::forest::artifacts::{NodeBinariesOnShare, ShareArtifactRef};
+use crate::forest::hosts::ProviderReportedAddress;
 use crate::forest::launch_options::{EngineEnvAndFiles, StoredEngineLaunchOptions, restart_instructions};
 use crate::forest::logs::LogLine;
 use crate::forest::probe::{NodeProbeAddress, NodeProbeHttpClient};
 use crate::forest::provider::{
-    ForestWithNodeAddresses, LogQuery, MachineTeardownOptions, NodeDiscoveryResult, Provider, RegistryAccess,
-    RegistryEdit, UpgradeBinaryPaths, UpgradeRestartOptions,
+    ForestWithNodeAddresses, LogQuery, MachineTeardownOptions, NodeDiscoveryResult, Provider,
+    RegistryAndSecretsStore, RegistryEdit, UpgradeBinaryPaths, UpgradeRestartOptions,
 };
 use crate::forest::record::NewForestSettings;
 use crate::forest::report::{NodeWithoutAddress, OrphanedResource};
@@ -50,10 +50,10 @@ pub(crate) struct SshPreflightResult {
 /// The binaries of an upgrade: the complete set, and those that the operator specified.
 pub(crate) struct SshUpgradeBinaries {
     binary_set: NodeBinarySet,
-    changed_binaries: Vec<(&'static str, ShareArtifactFile)>,
+    changed_binaries: Vec<(&'static str, ShareArtifactRef)>,
 }
 
-impl RegistryAccess for SshProvider {
+impl RegistryAndSecretsStore for SshProvider {
     fn read(&self) -> Result<Registry, CliError> {
         self.read_registry()
     }
@@ -67,7 +67,7 @@ impl RegistryAccess for SshProvider {
     }
 
     /// Does nothing, because binaries are stored on the machines and not on the share.
-    fn delete_unused_artifacts(&self, _: &Registry, _: &ForestId, _: &[ShareArtifactFile]) {}
+    fn delete_unused_artifacts(&self, _: &Registry, _: &ForestId, _: &[ShareArtifactRef]) {}
 }
 
 impl Provider for SshProvider {
@@ -136,7 +136,7 @@ impl Provider for SshProvider {
         let is_orphan = |id: &String| record.members.iter().all(|node| node.as_str() != id);
         let orphan_ids = entries.into_iter().map(|entry| entry.id).filter(is_orphan);
         let hosts = machines.iter().filter_map(|(node, machine)| {
-            Some((node.parse().ok()?, TrustedMachineAddress::from_provider(machine.ip)))
+            Some((node.parse().ok()?, ProviderReportedAddress::from_provider(machine.ip)))
         });
         let orphans = orphan_ids.map(|id| OrphanedResource { kind: "entry", id }).collect();
         let hosts = Ok(hosts.collect());
@@ -147,7 +147,7 @@ impl Provider for SshProvider {
         &self,
         record: &SshForestRecord,
         node: &NodeId,
-        _: TrustedMachineAddress,
+        _: ProviderReportedAddress,
         agent_args: &[&str],
     ) -> Result<Command, CliError> {
         let machine = self.find_machine(record, |(id, _)| id == node.as_str())?;
@@ -161,7 +161,7 @@ impl Provider for SshProvider {
     fn tunnel_command(
         &self,
         record: &SshForestRecord,
-        host: TrustedMachineAddress,
+        host: ProviderReportedAddress,
         forward: &str,
     ) -> Result<Option<Command>, CliError> {
         let machine = self.find_machine(record, |(_, machine)| machine.ip == host.ip())?;
@@ -189,7 +189,7 @@ impl Provider for SshProvider {
         forest: &ForestId,
         record: Option<&SshForestRecord>,
         new_nodes: usize,
-        binary_args: &args::NodeBinaryArgs,
+        binary_args: &args::NodeBinaryAndMachineArgs,
         downloader: NatsServerDownloader<'_>,
     ) -> Result<SshPreflightResult, CliError> {
         // An interrupted `plant` resumes with the machines that it already has.
@@ -306,7 +306,7 @@ impl Provider for SshProvider {
     async fn repair(
         &self,
         forest: &ForestId,
-        _: &args::NodeBinaryArgs,
+        _: &args::NodeBinaryAndMachineArgs,
         _: &Ui,
     ) -> Result<Vec<NodeId>, CliError> {
         let registry = self.read_registry()?;
@@ -447,7 +447,7 @@ impl SshProvider {
         node: &NodeId,
         upgrade: &SshUpgradeBinaries,
         progress: &mut ProgressReporter,
-    ) -> Result<Vec<(&'static str, DownloadSource)>, CliError> {
+    ) -> Result<Vec<(&'static str, BinaryDownloadUrlAndDigest)>, CliError> {
         let destination = self.find_machine(record, |(id, _)| id == node.as_str())?.destination;
         let mut binaries = Vec::new();
         for (option, binary) in &upgrade.changed_binaries {

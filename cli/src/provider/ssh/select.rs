@@ -20,7 +20,7 @@ impl SshProvider {
         &self,
         record: Option<&SshForestRecord>,
         new_nodes: usize,
-        binary_args: &args::NodeBinaryArgs,
+        binary_args: &args::NodeBinaryAndMachineArgs,
     ) -> Result<(Vec<SshMachine>, CpuArchitecture), CliError> {
         let assigned = record.map(|record| self.inventories.load(record).machines).unwrap_or_default();
         let is_unassigned = |node: &&NodeBeingCreated| !assigned.contains_key(node.id().as_str());
@@ -54,7 +54,7 @@ impl SshProvider {
     async fn find_available_machines(
         &self,
         count: usize,
-        binary_args: &args::NodeBinaryArgs,
+        binary_args: &args::NodeBinaryAndMachineArgs,
     ) -> Result<Vec<(SshMachine, String)>, CliError> {
         let candidates =
             if binary_args.machines.is_empty() { &self.configured_machines } else { &binary_args.machines };

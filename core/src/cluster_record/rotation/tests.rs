@@ -131,7 +131,7 @@ fn unknown_credential_rotation_stage_fails_to_parse_and_debug_hides_new_password
 }
 
 #[derive(Debug, Clone, Copy)]
-enum ClusterRecordChange {
+enum RotationTestRecordOperation {
     Begin,
     Advance { epoch: u64, stage: usize },
     AcquireSlot,
@@ -140,14 +140,14 @@ enum ClusterRecordChange {
     CancelLeave,
 }
 
-fn any_change() -> impl Strategy<Value = ClusterRecordChange> {
+fn any_change() -> impl Strategy<Value = RotationTestRecordOperation> {
     prop_oneof![
-        2 => Just(ClusterRecordChange::Begin),
-        6 => (0u64..4, 0usize..3).prop_map(|(epoch, stage)| ClusterRecordChange::Advance { epoch, stage }),
-        1 => Just(ClusterRecordChange::AcquireSlot),
-        1 => Just(ClusterRecordChange::ReleaseSlot),
-        1 => Just(ClusterRecordChange::Leave),
-        1 => Just(ClusterRecordChange::CancelLeave),
+        2 => Just(RotationTestRecordOperation::Begin),
+        6 => (0u64..4, 0usize..3).prop_map(|(epoch, stage)| RotationTestRecordOperation::Advance { epoch, stage }),
+        1 => Just(RotationTestRecordOperation::AcquireSlot),
+        1 => Just(RotationTestRecordOperation::ReleaseSlot),
+        1 => Just(RotationTestRecordOperation::Leave),
+        1 => Just(RotationTestRecordOperation::CancelLeave),
     ]
 }
 
@@ -165,14 +165,14 @@ proptest! {
             let n2 = node("n2");
             let now = Timestamp::UNIX_EPOCH;
             let next = match change {
-                ClusterRecordChange::Begin => document.begin_rotation(None, now),
-                ClusterRecordChange::Advance { epoch, stage } => {
+                RotationTestRecordOperation::Begin => document.begin_rotation(None, now),
+                RotationTestRecordOperation::Advance { epoch, stage } => {
                     document.advance_rotation(CredentialRotationProgress { epoch, stage: CredentialRotationStage::ALL[stage] })
                 }
-                ClusterRecordChange::AcquireSlot => document.acquire_join_slot(&n2, None, &[]),
-                ClusterRecordChange::ReleaseSlot => document.release_join_slot(&n2),
-                ClusterRecordChange::Leave => document.begin_leave(&n2, now),
-                ClusterRecordChange::CancelLeave => document.cancel_leave(&n2),
+                RotationTestRecordOperation::AcquireSlot => document.acquire_join_slot(&n2, None, &[]),
+                RotationTestRecordOperation::ReleaseSlot => document.release_join_slot(&n2),
+                RotationTestRecordOperation::Leave => document.begin_leave(&n2, now),
+                RotationTestRecordOperation::CancelLeave => document.cancel_leave(&n2),
             };
             let Some(next) = next else { continue };
             prop_assert_eq!(ClusterRecordDocument::parse(next.render().as_bytes()), Ok(next.clone()));
@@ -181,8 +181,8 @@ proptest! {
             let from = before.rotation_progress();
             let to = after.rotation_progress();
             match change {
-                ClusterRecordChange::Begin => prop_assert_eq!(to, CredentialRotationProgress { epoch: from.epoch + 1, stage: CredentialRotationStage::Offered }),
-                ClusterRecordChange::Advance { .. } => {
+                RotationTestRecordOperation::Begin => prop_assert_eq!(to, CredentialRotationProgress { epoch: from.epoch + 1, stage: CredentialRotationStage::Offered }),
+                RotationTestRecordOperation::Advance { .. } => {
                     prop_assert_eq!(to, CredentialRotationProgress { epoch: from.epoch, stage: from.stage.next().unwrap_or(CredentialRotationStage::Done) });
                     prop_assert_eq!(after.is_rotating, from.stage != CredentialRotationStage::Done);
                 }

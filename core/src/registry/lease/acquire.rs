@@ -8,19 +8,19 @@ use crate::registry::backend::{
 };
 use crate::registry::document::join;
 use crate::registry::lease::{
-    LEASE_DIR, PREPARED_PREFIX, RegistryLease, RegistryLeaseFile, RegistryLeaseHolder, RegistryUpdateContext,
-    break_lease, is_abandoned, is_nonce, mark_abandoned, new_nonce, release,
+    HeldRegistryWriteLease, LEASE_DIR, PREPARED_PREFIX, RegistryLeaseFile, RegistryLeaseHolder,
+    RegistryUpdateContext, break_lease, is_abandoned, is_nonce, mark_abandoned, new_nonce, release,
 };
 use crate::time::rfc3339;
 
 /// Error returned when the registry lease cannot be acquired.
 #[derive(Debug)]
-pub(crate) enum LeaseAcquireError {
+pub(crate) enum RegistryLeaseAcquireError {
     Held(Option<Box<RegistryLeaseHolder>>),
     Backend(RegistryBackendError),
 }
 
-impl From<RegistryBackendError> for LeaseAcquireError {
+impl From<RegistryBackendError> for RegistryLeaseAcquireError {
     fn from(err: RegistryBackendError) -> Self {
         Self::Backend(err)
     }
@@ -31,7 +31,7 @@ impl From<RegistryBackendError> for LeaseAcquireError {
 pub(crate) fn acquire<'a>(
     cx: RegistryUpdateContext<'a>,
     should_stop: &mut dyn FnMut() -> bool,
-) -> Result<Option<RegistryLease<'a>>, LeaseAcquireError> {
+) -> Result<Option<HeldRegistryWriteLease<'a>>, RegistryLeaseAcquireError> {
     let mut waiter = RegistryLeaseWaiter { cx, prepared: None, observed: None };
     let mut backoff = cx.backoff();
     let result = loop {
@@ -39,7 +39,9 @@ pub(crate) fn acquire<'a>(
             Ok(Some(lease)) => return Ok(Some(lease)),
             Ok(None) if should_stop() => break Ok(None),
             Ok(None) if cx.is_past_deadline() => {
-                break Err(LeaseAcquireError::Held(waiter.observed.map(|observed| observed.holder().into())));
+                break Err(RegistryLeaseAcquireError::Held(
+                    waiter.observed.map(|observed| observed.holder().into()),
+                ));
             }
             Err(err) if cx.is_past_deadline() || !err.is_retryable() => break Err(err.into()),
             // After a transient error the state of the lease is unknown, so poll again.
@@ -53,7 +55,7 @@ pub(crate) fn acquire<'a>(
 }
 
 /// A registry lease's directory, ready to be renamed into place to acquire the lease.
-struct PreparedLeaseDir {
+struct StagedLeaseLockDirectory {
     nonce: String,
     record: Vec<u8>,
     /// The time at which the lease directory was prepared.
@@ -62,27 +64,27 @@ struct PreparedLeaseDir {
     requested_at: Duration,
 }
 
-impl PreparedLeaseDir {
+impl StagedLeaseLockDirectory {
     fn dir(&self) -> String {
         format!("{PREPARED_PREFIX}{}", self.nonce)
     }
 
-    fn into_lease(self, cx: RegistryUpdateContext<'_>) -> RegistryLease<'_> {
+    fn into_lease(self, cx: RegistryUpdateContext<'_>) -> HeldRegistryWriteLease<'_> {
         let Self { nonce, record, requested_at, .. } = self;
-        RegistryLease::new(cx, nonce, record, requested_at)
+        HeldRegistryWriteLease::new(cx, nonce, record, requested_at)
     }
 }
 
 /// Removes a prepared registry lease directory that is no longer needed. It may have become the active lease if the
 /// response to a rename was lost.
-fn abandon(backend: &dyn RegistryBackend, prepared: PreparedLeaseDir) {
+fn abandon(backend: &dyn RegistryBackend, prepared: StagedLeaseLockDirectory) {
     discard(backend, &prepared);
     let _ = release(backend, &prepared.nonce);
     mark_abandoned(prepared.nonce);
 }
 
 /// Removes a prepared lease directory under its temporary name.
-fn discard(backend: &dyn RegistryBackend, prepared: &PreparedLeaseDir) {
+fn discard(backend: &dyn RegistryBackend, prepared: &StagedLeaseLockDirectory) {
     let dir = prepared.dir();
     for suffix in ["", ".json", ".good"] {
         let _ = backend.remove(&format!("{dir}/{}{suffix}", prepared.nonce));
@@ -91,14 +93,14 @@ fn discard(backend: &dyn RegistryBackend, prepared: &PreparedLeaseDir) {
 }
 
 /// Another updater's registry lease, and the time at which this waiter first saw it.
-struct ObservedForeignLease {
+struct ObservedForeignRegistryLease {
     nonce: String,
     since: Duration,
     /// The holder of the observed lease, or `None` until the lease's file has been read.
     holder: Option<RegistryLeaseHolder>,
 }
 
-impl ObservedForeignLease {
+impl ObservedForeignRegistryLease {
     fn holder(self) -> RegistryLeaseHolder {
         self.holder.unwrap_or_default()
     }
@@ -108,13 +110,13 @@ impl ObservedForeignLease {
 /// recognizes a rename whose response was lost, whenever that rename takes effect.
 struct RegistryLeaseWaiter<'a> {
     cx: RegistryUpdateContext<'a>,
-    prepared: Option<PreparedLeaseDir>,
-    observed: Option<ObservedForeignLease>,
+    prepared: Option<StagedLeaseLockDirectory>,
+    observed: Option<ObservedForeignRegistryLease>,
 }
 
 impl<'a> RegistryLeaseWaiter<'a> {
     /// Polls the registry lease once, and tries to acquire it if it is free or stale.
-    fn poll(&mut self) -> Result<Option<RegistryLease<'a>>, RegistryBackendError> {
+    fn poll(&mut self) -> Result<Option<HeldRegistryWriteLease<'a>>, RegistryBackendError> {
         let Some(files) = ignore_not_found(self.cx.retry_read(|| self.cx.backend.list(LEASE_DIR)))? else {
             return self.try_acquire();
         };
@@ -149,7 +151,7 @@ impl<'a> RegistryLeaseWaiter<'a> {
         let cx = self.cx;
         let now = cx.clock.boottime();
         let previous = self.observed.take().filter(|observed| observed.nonce == nonce);
-        let observed = self.observed.insert(previous.unwrap_or_else(|| ObservedForeignLease {
+        let observed = self.observed.insert(previous.unwrap_or_else(|| ObservedForeignRegistryLease {
             nonce: nonce.to_owned(),
             since: now,
             holder: None,
@@ -168,7 +170,7 @@ impl<'a> RegistryLeaseWaiter<'a> {
         has_exited || cx.clock.boottime().saturating_sub(observed.since) >= cx.timeouts.stale_after
     }
 
-    fn try_acquire(&mut self) -> Result<Option<RegistryLease<'a>>, RegistryBackendError> {
+    fn try_acquire(&mut self) -> Result<Option<HeldRegistryWriteLease<'a>>, RegistryBackendError> {
         let cx = self.cx;
         // Replace an old prepared lease, so that its `since` is close to the time of acquisition.
         if let Some(expired) = self
@@ -212,11 +214,11 @@ impl<'a> RegistryLeaseWaiter<'a> {
         }
     }
 
-    fn prepare(&self) -> Result<PreparedLeaseDir, RegistryBackendError> {
+    fn prepare(&self) -> Result<StagedLeaseLockDirectory, RegistryBackendError> {
         let cx = self.cx;
         let record = RegistryLeaseFile { owner: cx.owner.clone(), since: rfc3339(cx.clock.now()) };
         let now = cx.clock.boottime();
-        let prepared = PreparedLeaseDir {
+        let prepared = StagedLeaseLockDirectory {
             nonce: new_nonce(),
             record: serde_json::to_vec(&record).unwrap_or_default(),
             prepared_at: now,

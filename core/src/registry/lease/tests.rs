@@ -4,7 +4,7 @@ use super::*;
 use crate::registry::cleanup::remove_leftovers;
 use crate::registry::document::join;
 use crate::registry::fs::FsRegistryBackend;
-use crate::registry::lease::acquire::{LeaseAcquireError, acquire};
+use crate::registry::lease::acquire::{RegistryLeaseAcquireError, acquire};
 use crate::testing::VirtualClock;
 
 struct LeaseFixture {
@@ -55,11 +55,15 @@ fn remote_owner(label: &str) -> ProcessIdentity {
 }
 
 /// Waits for the registry lease and never cancels the wait.
-fn wait_for_lease(cx: RegistryUpdateContext<'_>) -> Result<RegistryLease<'_>, LeaseAcquireError> {
+fn wait_for_lease(
+    cx: RegistryUpdateContext<'_>,
+) -> Result<HeldRegistryWriteLease<'_>, RegistryLeaseAcquireError> {
     acquire(cx, &mut || false).map(|lease| lease.expect("the wait is never cancelled"))
 }
 
-fn expect_acquired<'a>(result: Result<RegistryLease<'a>, LeaseAcquireError>) -> RegistryLease<'a> {
+fn expect_acquired<'a>(
+    result: Result<HeldRegistryWriteLease<'a>, RegistryLeaseAcquireError>,
+) -> HeldRegistryWriteLease<'a> {
     result.unwrap_or_else(|err| panic!("failed to acquire the lease: {err:?}"))
 }
 
@@ -84,7 +88,7 @@ fn waiting_for_a_held_registry_write_lease_times_out_and_names_the_holding_proce
     let a = remote_owner("morpheus");
     let b = ProcessIdentity::current("b");
     let _lease = expect_acquired(wait_for_lease(fixture.cx(&a)));
-    let Err(LeaseAcquireError::Held(Some(holder))) = wait_for_lease(fixture.cx(&b)) else {
+    let Err(RegistryLeaseAcquireError::Held(Some(holder))) = wait_for_lease(fixture.cx(&b)) else {
         panic!("the waiter must time out");
     };
     assert!(holder.to_string().starts_with("morpheus on "), "{holder}");

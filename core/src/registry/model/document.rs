@@ -2,16 +2,16 @@
 
 use serde_json::{Value, json};
 
-use crate::registry::document::{CorruptDocument, SharedDocument, check_size};
+use crate::registry::document::{CorruptDocumentError, SharedDocument, check_size};
 use crate::registry::model::{Registry, type_mismatch, validate};
 use crate::registry::register::{NodeRegistration, register};
 use crate::registry::revision::increment_revision;
 
 impl SharedDocument for Registry {
-    fn parse(bytes: &[u8]) -> Result<Self, CorruptDocument> {
+    fn parse(bytes: &[u8]) -> Result<Self, CorruptDocumentError> {
         check_size(bytes)?;
-        let value =
-            serde_json::from_slice(bytes).map_err(|err| CorruptDocument(format!("invalid JSON: {err}")))?;
+        let value = serde_json::from_slice(bytes)
+            .map_err(|err| CorruptDocumentError(format!("invalid JSON: {err}")))?;
         let Value::Object(root) = value else {
             return Err(type_mismatch("the file", "an object", &value));
         };
@@ -46,9 +46,9 @@ impl SharedDocument for Registry {
 
     /// Applies a serialized [`NodeRegistration`] that a waiting node has queued. A registration that fails, or needs
     /// liveness probes of conflicting nodes, is left to the node itself.
-    fn with_intent(&self, intent: &[u8]) -> Result<Option<Self>, CorruptDocument> {
+    fn with_intent(&self, intent: &[u8]) -> Result<Option<Self>, CorruptDocumentError> {
         let registration: NodeRegistration = serde_json::from_slice(intent)
-            .map_err(|err| CorruptDocument(format!("invalid queued node registration: {err}")))?;
+            .map_err(|err| CorruptDocumentError(format!("invalid queued node registration: {err}")))?;
         Ok(register(self, &registration).ok().and_then(|change| change.registry))
     }
 }

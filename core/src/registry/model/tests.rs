@@ -1,7 +1,7 @@
 use super::*;
 use crate::registry::document::SharedDocument as _;
 
-fn parse(text: &str) -> Result<Registry, CorruptDocument> {
+fn parse(text: &str) -> Result<Registry, CorruptDocumentError> {
     Registry::parse(text.as_bytes())
 }
 

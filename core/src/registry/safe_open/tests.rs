@@ -61,15 +61,15 @@ fn safe_file_open_rejects_pipes_sockets_directories_and_symlinks_without_blockin
         for mode in [OFlags::RDONLY, OFlags::WRONLY, OFlags::RDWR] {
             let err = open(&fd, name, mode, Mode::empty()).unwrap_err();
             assert_eq!(
-                UnreadableFile::from_io_error(&err),
-                Some(UnreadableFile::NotRegular(description)),
+                FileReadRefusalReason::from_io_error(&err),
+                Some(FileReadRefusalReason::NotRegular(description)),
                 "{name} opened with {mode:?}: {err}"
             );
         }
     }
     for name in ["pipe", "dir", "link"] {
         assert!(
-            UnreadableFile::from_io_error(&open_configured(&path_of(name)).unwrap_err()).is_some(),
+            FileReadRefusalReason::from_io_error(&open_configured(&path_of(name)).unwrap_err()).is_some(),
             "{name}"
         );
     }
@@ -89,6 +89,9 @@ fn registry_file_read_rejects_files_above_the_size_limit() {
     // A sparse file of one terabyte is rejected without being read.
     for size in [MAX_DOCUMENT_BYTES + 1, 1 << 40] {
         file.set_len(size).unwrap();
-        assert_eq!(UnreadableFile::from_io_error(&read().unwrap_err()), Some(UnreadableFile::TooLarge(size)));
+        assert_eq!(
+            FileReadRefusalReason::from_io_error(&read().unwrap_err()),
+            Some(FileReadRefusalReason::TooLarge(size))
+        );
     }
 }

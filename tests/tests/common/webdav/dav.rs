@@ -6,10 +6,10 @@ use std::sync::{Arc, OnceLock};
 
 use forest_core::registry::{FsRegistryBackend, RegistryBackend, RegistryBackendOp};
 use forest_tests::apache::ApacheServer;
-use morpheus::testing::webdav::{HttpError, HttpRequest, HttpResponse, HttpTransport, WebDavClient};
+use morpheus::testing::webdav::{HttpRequest, HttpResponse, HttpTransport, HttpTransportError, WebDavClient};
 use tempfile::TempDir;
 
-use crate::faulty::{FaultInjector, FaultyBackend, InjectedFault};
+use crate::faulty::{FaultInjector, FaultyBackend, TestInjectedFault};
 use crate::fixture::RegistryFixture;
 
 /// One test's private directory on an Apache WebDAV server.
@@ -52,7 +52,7 @@ impl RegistryFixture for WebDavFixture<'_> {
     fn faulty_backend<'a>(
         &'a self,
         fault_index: usize,
-        fault: InjectedFault,
+        fault: TestInjectedFault,
         watch: &'a (dyn Fn() + Sync),
     ) -> Box<dyn FaultInjector + 'a> {
         let http = Arc::new(FaultInjectingHttpClient {
@@ -66,7 +66,7 @@ impl RegistryFixture for WebDavFixture<'_> {
         let backend = FaultyBackend::new(
             self.backend_with_transport(Arc::clone(&http)),
             usize::MAX,
-            InjectedFault::Refused,
+            TestInjectedFault::Refused,
             watch,
         );
         Box::new(WebDavFaultInjector { backend, http })
@@ -100,18 +100,18 @@ impl FaultInjector for WebDavFaultInjector<'_> {
 struct FaultInjectingHttpClient {
     inner: Arc<WebDavClient>,
     fault_index: usize,
-    fault: InjectedFault,
+    fault: TestInjectedFault,
     calls: AtomicUsize,
     dead: AtomicBool,
     op: OnceLock<RegistryBackendOp>,
 }
 
 impl HttpTransport for FaultInjectingHttpClient {
-    fn send(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
+    fn send(&self, request: HttpRequest) -> Result<HttpResponse, HttpTransportError> {
         let status = |status| Ok(HttpResponse { status, ..HttpResponse::default() });
         // Simulates a dead process: its requests have no effect and fail permanently.
         let dead = || status(400);
-        let lost = || Err(HttpError::NoResponse("injected".to_owned()));
+        let lost = || Err(HttpTransportError::NoResponse("injected".to_owned()));
         if self.dead.load(Ordering::SeqCst) {
             return dead();
         }
@@ -120,16 +120,16 @@ impl HttpTransport for FaultInjectingHttpClient {
         }
         let _ = self.op.set(backend_op(&request));
         self.dead.store(
-            matches!(self.fault, InjectedFault::CrashBefore | InjectedFault::CrashAfter),
+            matches!(self.fault, TestInjectedFault::CrashBefore | TestInjectedFault::CrashAfter),
             Ordering::SeqCst,
         );
         match self.fault {
-            InjectedFault::Refused => status(503),
-            InjectedFault::CrashBefore => dead(),
-            InjectedFault::CrashAfter => self.inner.send(request).and_then(|_| dead()),
-            InjectedFault::RequestLost => lost(),
-            InjectedFault::ResponseLost => self.inner.send(request).and_then(|_| lost()),
-            InjectedFault::TornRead if request.method == "GET" => {
+            TestInjectedFault::Refused => status(503),
+            TestInjectedFault::CrashBefore => dead(),
+            TestInjectedFault::CrashAfter => self.inner.send(request).and_then(|_| dead()),
+            TestInjectedFault::RequestLost => lost(),
+            TestInjectedFault::ResponseLost => self.inner.send(request).and_then(|_| lost()),
+            TestInjectedFault::TornRead if request.method == "GET" => {
                 self.inner.send(request).map(|mut response| {
                     response.body.truncate(response.body.len() / 2);
                     response

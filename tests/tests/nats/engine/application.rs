@@ -6,7 +6,7 @@ use std::net::TcpStream;
 use async_nats::jetstream::{self, Context};
 use forest_agent::testing::supervisor::ChildCommand;
 use forest_tests::nats;
-use forest_tests::nimsforest::NimsforestEventLog;
+use forest_tests::nimsforest::FakeNimsforestEventLog;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
@@ -36,8 +36,8 @@ async fn publish_sample(jetstream: &Context, subject: &'static str) {
     jetstream.publish(subject, message.into()).await.unwrap().await.unwrap();
 }
 
-fn read_event_log(fixture: &EngineFixture) -> NimsforestEventLog {
-    NimsforestEventLog::read(&fixture.store().join("fake-nimsforest.jsonl"))
+fn read_event_log(fixture: &EngineFixture) -> FakeNimsforestEventLog {
+    FakeNimsforestEventLog::read(&fixture.store().join("fake-nimsforest.jsonl"))
 }
 
 async fn wait_until_stored_in_soil(fixture: &EngineFixture) {

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use forest_agent::testing::config::EngineKind;
 use forest_agent::testing::engine::diagnose::{EngineExitEvidence, diagnose};
-use forest_agent::testing::engine::probe::{EngineProbe, EngineProbeAddresses};
+use forest_agent::testing::engine::probe::{EngineHealthProber, EngineProbeAddresses};
 use forest_agent::testing::fault::Fault;
 use forest_agent::testing::node::EngineProbeResult;
 use forest_tests::child_guard::{ChildGuard, EXIT_TIMEOUT};
@@ -58,13 +58,13 @@ impl EngineFixture {
     }
 }
 
-fn probe() -> EngineProbe {
-    EngineProbe::new(Duration::from_secs(5)).unwrap()
+fn probe() -> EngineHealthProber {
+    EngineHealthProber::new(Duration::from_secs(5)).unwrap()
 }
 
 /// Probes the engine's health until the result satisfies `condition`, and returns that result.
 async fn probe_until(
-    probe: &mut EngineProbe,
+    probe: &mut EngineHealthProber,
     target: &EngineProbeAddresses,
     condition: impl Fn(&EngineProbeResult) -> bool,
 ) -> EngineProbeResult {

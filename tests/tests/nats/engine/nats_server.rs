@@ -6,7 +6,7 @@ use std::os::unix::ffi::OsStrExt;
 
 use forest_agent::testing::engine::diagnose::find_address_in_use;
 use forest_agent::testing::engine::lame_duck::shut_down;
-use forest_agent::testing::engine::nats_config::{NatsServerConfigInputs, NatsServerKind};
+use forest_agent::testing::engine::nats_config::{NatsServerConfigInputs, NatsServerRole};
 use forest_agent::testing::engine::nats_server::{CONFIG_FILE_NAME, check_config, command};
 use forest_agent::testing::engine::ports::{PortOwner, find_owner};
 use forest_agent::testing::nats::client::NatsClient;
@@ -25,7 +25,7 @@ use super::*;
 fn write_config(fixture: &EngineFixture, store: &Path) -> PathBuf {
     let config = NatsServerConfigInputs {
         name: "grove-node-1",
-        role: NatsServerKind::Engine {
+        role: NatsServerRole::Engine {
             monitor: fixture.address(MONITOR_PORT),
             accepts_streams: true,
             has_client_gate: false,
@@ -141,7 +141,7 @@ async fn probe_reports_a_frozen_server_as_unreachable_until_it_resumes() {
     let server = server();
     let fixture = EngineFixture::new();
     let target = fixture.target(Some(fixture.address(CLIENT_PORT)));
-    let mut probe = EngineProbe::new(Duration::from_millis(500)).unwrap();
+    let mut probe = EngineHealthProber::new(Duration::from_millis(500)).unwrap();
     let running = start(&server, &fixture);
     probe_until(&mut probe, &target, is_healthy).await;
     running.signal(Signal::STOP);
@@ -181,7 +181,7 @@ async fn jetstream_check_distinguishes_disabled_from_leaderless() {
             extra.replace("STORE", fixture.store().to_str().unwrap()).replace("IP", &fixture.ip.to_string()),
         );
         let _running = start_with(&server, &fixture, &config);
-        let mut probe = EngineProbe::new(Duration::from_millis(500)).unwrap();
+        let mut probe = EngineHealthProber::new(Duration::from_millis(500)).unwrap();
         let target = fixture.target(Some(fixture.address(CLIENT_PORT)));
         let observed = probe_until(&mut probe, &target, |observed| {
             check_server(observed).status == HealthStatus::Pass

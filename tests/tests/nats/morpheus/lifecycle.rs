@@ -2,7 +2,7 @@
 
 use std::process::Output;
 
-use forest_tests::client::JetStreamClient;
+use forest_tests::client::BlockingJetStreamTestClient;
 use forest_tests::command;
 use forest_tests::process::signal;
 use forest_tests::wait::wait_until;
@@ -91,7 +91,7 @@ fn three_node_forest_keeps_its_messages_through_grow_kill_and_repair() {
     cli.run_ok(&["plant", "local", "small", "--name", "grove"]);
     cli.run_ok(&["grow", "grove", "--nodes", "2"]);
     assert_eq!(cli.wait_for_members("grove"), numbered_node_ids("grove", 1..=3));
-    let client = JetStreamClient::connect(&cli.addresses("grove", 4222));
+    let client = BlockingJetStreamTestClient::connect(&cli.addresses("grove", 4222));
     create_compressed_orders(&client, 3);
 
     kill_matching(&cli, "/grove-node-1/");

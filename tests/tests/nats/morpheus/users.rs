@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use async_nats::jetstream::{self, stream};
 use async_nats::{Client, ConnectOptions, Message, Subscriber};
-use forest_tests::client::{JetStreamClient, create_stream_with_retry};
+use forest_tests::client::{BlockingJetStreamTestClient, create_stream_with_retry};
 use forest_tests::process::signal;
 use forest_tests::wait::wait_until;
 use futures::StreamExt as _;
@@ -193,7 +193,7 @@ fn external_clients_need_their_key_and_are_limited_to_their_permissions() {
     assert_eq!(cli.wait_for_members("grove"), numbered_node_ids("grove", 1..=3));
     let engines = cli.engine_pids();
     assert_eq!(ingress_pids(&cli), [0; 0]);
-    let local = JetStreamClient::connect(&cli.addresses("grove", 4222));
+    let local = BlockingJetStreamTestClient::connect(&cli.addresses("grove", 4222));
     local.run(|js| async move {
         let name = "orders".to_owned();
         let subjects = vec!["orders.>".to_owned()];

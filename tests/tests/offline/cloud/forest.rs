@@ -9,9 +9,9 @@ use forest_core::registry::{
     Registry, RegistryTimeouts, SharedDocumentPaths, SystemClock, read, update,
 };
 use morpheus::testing::args::MonitoringPortAccess;
-use morpheus::testing::forest::artifacts::{NodeBinariesOnShare, ShareArtifactFile};
+use morpheus::testing::forest::artifacts::{NodeBinariesOnShare, ShareArtifactRef};
 use morpheus::testing::forest::launch_options::StoredEngineLaunchOptions;
-use morpheus::testing::forest::provider::{RegistryAccess, RegistryEdit, update_record};
+use morpheus::testing::forest::provider::{RegistryAndSecretsStore, RegistryEdit, update_record};
 use morpheus::testing::forest::record::{self, NewForestSettings, RegistryChangeAuthor};
 use morpheus::testing::forest::teardown::teardown as teardown_forest;
 use morpheus::testing::provider::hetzner::destroy::destroy_forest;
@@ -53,12 +53,12 @@ impl TempShare {
     }
 
     fn plan(&self) -> Option<HetznerForestRecord> {
-        HetznerForestRecord::find(&RegistryAccess::read(self).unwrap(), &forest_id())
+        HetznerForestRecord::find(&RegistryAndSecretsStore::read(self).unwrap(), &forest_id())
     }
 
     #[track_caller]
     fn assert_empty(&self) {
-        let registry = RegistryAccess::read(self).unwrap();
+        let registry = RegistryAndSecretsStore::read(self).unwrap();
         assert_eq!((registry.forest(&forest_id()), registry.entries(&forest_id()).len()), (None, 0));
         assert!(!self.cluster_record_path().exists());
     }
@@ -72,7 +72,7 @@ fn parse(text: &str) -> Registry {
     forest_core::registry::SharedDocument::parse(text.as_bytes()).unwrap()
 }
 
-impl RegistryAccess for TempShare {
+impl RegistryAndSecretsStore for TempShare {
     fn read(&self) -> Result<Registry, CliError> {
         match read(
             &self.backend(),
@@ -101,7 +101,7 @@ impl RegistryAccess for TempShare {
         Ok(())
     }
 
-    fn delete_unused_artifacts(&self, _: &Registry, _: &ForestId, _: &[ShareArtifactFile]) {}
+    fn delete_unused_artifacts(&self, _: &Registry, _: &ForestId, _: &[ShareArtifactRef]) {}
 }
 
 fn forest_id() -> ForestId {

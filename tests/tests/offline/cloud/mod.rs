@@ -19,7 +19,7 @@ use morpheus::testing::provider::hetzner::create::plan::{DesiredCloudResources, 
 use morpheus::testing::provider::hetzner::destroy::{delete_unused_ssh_keys, destroy_resources};
 use morpheus::testing::provider::hetzner::labels::{ForestCloudLabels, firewall_rules};
 use morpheus::testing::provider::hetzner::offers::{HetznerServerCatalogue, HetznerServerOffer, rank_offers};
-use morpheus::testing::provider::hetzner::record::NewNodesMembershipStatus;
+use morpheus::testing::provider::hetzner::record::NewNodesConcurrentRemovalStatus;
 use morpheus::testing::ui::progress::ProgressReporter;
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -73,7 +73,7 @@ async fn create_servers(
 ) -> Result<Vec<String>, CliError> {
     let api = client(fake);
     let user_data_source = &|node: &NodeId| Secret::from(format!("#cloud-config\n# {node}\n"));
-    let check_membership = &|| Ok(NewNodesMembershipStatus::AllMembers);
+    let check_membership = &|| Ok(NewNodesConcurrentRemovalStatus::AllMembers);
     let creation =
         CloudServerCreation { api: &api, desired, offers, user_data_source, ipv4: false, check_membership };
     let servers = creation.run(WAIT_TIMEOUT, &mut ProgressReporter::silent()).await?;

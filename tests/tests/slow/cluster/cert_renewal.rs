@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use async_nats::jetstream::stream;
-use forest_tests::client::{BackgroundPublisher, JetStreamClient, create_stream_with_retry};
+use forest_tests::client::{BackgroundPublisher, BlockingJetStreamTestClient, create_stream_with_retry};
 use forest_tests::node::{Node, node_builder};
 use forest_tests::stream_contents::stored_numbers;
 use forest_tests::wait::{round_count, wait_for_value, wait_until};
@@ -44,7 +44,7 @@ fn short_lived_certificates_are_renewed_under_load_without_closing_routes() {
         forest.nodes.push(node.config("certificate_lifetime: 1m").start());
     }
     forest.wait_until_healthy();
-    JetStreamClient::connect(&forest.client_addresses()).run(|js| async move {
+    BlockingJetStreamTestClient::connect(&forest.client_addresses()).run(|js| async move {
         let name = "all".to_owned();
         let subjects = vec!["all".to_owned()];
         create_stream_with_retry(
@@ -69,7 +69,7 @@ fn short_lived_certificates_are_renewed_under_load_without_closing_routes() {
     // Each pair of servers has several routes, and some may have been opened after the first snapshot.
     assert!(routes(&forest).is_superset(&routes_before), "{}: a route was closed", server.display());
     let published = publisher.stop();
-    let stored = JetStreamClient::connect(&forest.client_addresses())
+    let stored = BlockingJetStreamTestClient::connect(&forest.client_addresses())
         .run(|js| async move { stored_numbers(&js, "all").await });
     assert_eq!(published.sent, published.acknowledged.len());
     assert!(

@@ -7,7 +7,7 @@ use std::collections::HashSet;
 use std::time::Duration;
 
 use async_nats::jetstream::stream;
-use forest_tests::client::{BackgroundPublisher, JetStreamClient, create_stream_with_retry};
+use forest_tests::client::{BackgroundPublisher, BlockingJetStreamTestClient, create_stream_with_retry};
 use forest_tests::stream_contents::stored_numbers;
 use forest_tests::wait::{sleep_before_fault, wait_until};
 use rand::rngs::StdRng;
@@ -66,7 +66,7 @@ fn grow_while_killing(victim: ChaosKillTarget) {
     run_rounds(&format!("kill -9 of {victim:?}"), (3, 10), |seed, server| {
         let mut random = StdRng::seed_from_u64(seed);
         let mut forest = TestForest::with_healthy_nodes(server, 1);
-        let client = JetStreamClient::connect(&forest.client_addresses());
+        let client = BlockingJetStreamTestClient::connect(&forest.client_addresses());
         client.run(|js| async move {
             let config = stream::Config {
                 name: "orders".into(),

@@ -5,7 +5,7 @@ use std::net::Ipv6Addr;
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 
-use forest_tests::netns::TestNetwork;
+use forest_tests::netns::SimulatedHostsBridgeNetwork;
 use forest_tests::node::{Node, agent_binary, node_builder};
 use forest_tests::wait::{wait_for_value, wait_until};
 use forest_tests::{command, nats, process};
@@ -79,7 +79,7 @@ impl Drop for ClonedNode {
 #[test]
 #[ignore = "slow: make test-full"]
 fn cloned_vm_and_its_original_both_report_the_node_id_conflict_without_flapping() {
-    let network = TestNetwork::new(2).unwrap();
+    let network = SimulatedHostsBridgeNetwork::new(2).unwrap();
     let share = tempfile::tempdir().unwrap();
     let registry = share.path().join("registry.json");
     let mut original = node_builder("grove-node-1", &nats::server())

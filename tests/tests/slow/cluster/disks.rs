@@ -1,7 +1,7 @@
 //! The disks of all nodes fill up, and space is then freed on all of them at once.
 
 use async_nats::jetstream::stream;
-use forest_tests::client::{BackgroundPublisher, JetStreamClient, create_stream_with_retry};
+use forest_tests::client::{BackgroundPublisher, BlockingJetStreamTestClient, create_stream_with_retry};
 use forest_tests::disk::SizeLimitedTmpfs;
 use forest_tests::node::{Node, node_builder};
 use forest_tests::stream_contents::stored_numbers;
@@ -24,7 +24,7 @@ fn engines_restart_one_at_a_time_once_full_disks_have_space() {
         forest.nodes.push(node);
     }
     forest.wait_until_healthy();
-    JetStreamClient::connect(&forest.client_addresses()).run(|js| async move {
+    BlockingJetStreamTestClient::connect(&forest.client_addresses()).run(|js| async move {
         let name = "orders".to_owned();
         let subjects = vec!["orders".to_owned()];
         let config = stream::Config { name, subjects, num_replicas: 3, ..stream::Config::default() };
@@ -62,7 +62,7 @@ fn engines_restart_one_at_a_time_once_full_disks_have_space() {
     forest.wait_until_healthy();
     assert_ne!(forest.engine_pids(), engines);
     let published = publisher.stop();
-    let stored = JetStreamClient::connect(&forest.client_addresses())
+    let stored = BlockingJetStreamTestClient::connect(&forest.client_addresses())
         .run(|js| async move { stored_numbers(&js, "orders").await });
     let lost: Vec<_> = published.acknowledged.iter().filter(|number| !stored.contains(number)).collect();
     assert!(lost.is_empty(), "{lost:?}");

@@ -3,7 +3,7 @@
 use std::fs;
 
 use async_nats::jetstream::stream;
-use forest_tests::client::{BackgroundPublisher, JetStreamClient, create_stream_with_retry};
+use forest_tests::client::{BackgroundPublisher, BlockingJetStreamTestClient, create_stream_with_retry};
 use forest_tests::hangfs::HangingFuseFilesystem;
 use forest_tests::node::{Node, node_builder};
 use forest_tests::stream_contents::stored_numbers;
@@ -131,7 +131,7 @@ fn hung_network_share_is_shown_on_the_status_page_and_does_not_block_nats_publis
         forest.start_node();
     }
     forest.wait_until_healthy();
-    JetStreamClient::connect(&forest.client_addresses()).run(|js| async move {
+    BlockingJetStreamTestClient::connect(&forest.client_addresses()).run(|js| async move {
         let name = "ORDERS".to_owned();
         let subjects = vec!["orders".to_owned()];
         create_stream_with_retry(
@@ -157,7 +157,7 @@ fn hung_network_share_is_shown_on_the_status_page_and_does_not_block_nats_publis
     }
     share.resume();
     let acknowledged = publisher.stop().acknowledged;
-    let stored = JetStreamClient::connect(&forest.client_addresses())
+    let stored = BlockingJetStreamTestClient::connect(&forest.client_addresses())
         .run(|js| async move { stored_numbers(&js, "ORDERS").await });
     assert!(acknowledged.iter().all(|number| stored.contains(number)), "an acknowledged message was lost");
     forest.wait_until_healthy();

@@ -8,7 +8,7 @@ use forest_agent::testing::nats::client::NatsClient;
 use forest_agent::testing::nats::system;
 use forest_core::cluster_record::Credentials;
 use forest_tests::client::{
-    BackgroundConsumer, BackgroundPublisher, JetStreamClient, create_stream_with_retry,
+    BackgroundConsumer, BackgroundPublisher, BlockingJetStreamTestClient, create_stream_with_retry,
 };
 use forest_tests::nats;
 use forest_tests::stream_contents::stored_numbers;
@@ -22,7 +22,7 @@ use crate::common::streams::{consume_exactly, replicated_stream_config, scale_up
 fn growing_from_one_to_five_nodes_under_load_loses_no_messages() {
     let server = nats::server();
     let mut forest = TestForest::with_healthy_nodes(&server, 1);
-    let client = JetStreamClient::connect(&forest.client_addresses());
+    let client = BlockingJetStreamTestClient::connect(&forest.client_addresses());
     client.run(|js| async move {
         create_stream_with_retry(&js, replicated_stream_config("orders", 1)).await;
         let bucket = stream::Config {
@@ -98,7 +98,7 @@ fn stream_replicas_are_never_placed_on_the_quorum_witness_server() {
             forest.start_node();
             forest.wait_until_healthy();
         }
-        let client = JetStreamClient::connect(&forest.client_addresses()[..1]);
+        let client = BlockingJetStreamTestClient::connect(&forest.client_addresses()[..1]);
         for replicas in 1..=3 {
             let name = format!("s{nodes}x{replicas}");
             if replicas > nodes {

@@ -10,7 +10,7 @@ use std::path::Path;
 
 use async_nats::jetstream::{consumer, stream};
 use forest_tests::client::{
-    BackgroundConsumer, BackgroundPublisher, JetStreamClient, create_stream_with_retry,
+    BackgroundConsumer, BackgroundPublisher, BlockingJetStreamTestClient, create_stream_with_retry,
 };
 use forest_tests::nats;
 use forest_tests::node::Node;
@@ -53,7 +53,7 @@ impl TestForest {
 }
 
 /// Creates typical application data: a stream, a KV bucket and a partly consumed work queue.
-fn create_test_data(client: &JetStreamClient, replicas: usize) {
+fn create_test_data(client: &BlockingJetStreamTestClient, replicas: usize) {
     client.run(|js| async move {
         create_stream_with_retry(&js, replicated_stream_config("orders", replicas)).await;
         let bucket = stream::Config {
@@ -84,7 +84,7 @@ fn create_test_data(client: &JetStreamClient, replicas: usize) {
 }
 
 /// Asserts that the bucket and the work queue from [`create_test_data`] are unchanged.
-fn assert_test_data(client: &JetStreamClient) {
+fn assert_test_data(client: &BlockingJetStreamTestClient) {
     client.run(|js| async move {
         let worker = js.get_stream("jobs").await.unwrap().get_consumer("worker").await.unwrap();
         crate::common::streams::consume_exactly(&worker, 9..=20).await;
@@ -93,7 +93,7 @@ fn assert_test_data(client: &JetStreamClient) {
     });
 }
 
-fn scale_up(client: &JetStreamClient, replicas: usize) {
+fn scale_up(client: &BlockingJetStreamTestClient, replicas: usize) {
     client.run(|js| async move {
         for name in ["orders", "KV_settings", "jobs"] {
             let stream = js.get_stream(name).await.unwrap();
@@ -129,7 +129,7 @@ fn forest_grows_and_shrinks_under_load_on_the_oldest_supported_server() {
 
 fn grow_and_shrink(server: &Path, max_nodes: usize) {
     let mut forest = TestForest::with_healthy_nodes(server, 1);
-    let client = JetStreamClient::connect(&forest.client_addresses());
+    let client = BlockingJetStreamTestClient::connect(&forest.client_addresses());
     create_test_data(&client, 1);
     for _ in 0..2 {
         forest.start_node();
@@ -142,7 +142,7 @@ fn grow_and_shrink(server: &Path, max_nodes: usize) {
     forest.wait_until_healthy();
     drop(client);
     let clients = forest.client_addresses();
-    let client = JetStreamClient::connect(&clients);
+    let client = BlockingJetStreamTestClient::connect(&clients);
     let publisher = BackgroundPublisher::start(clients.clone(), "orders.new");
     let reader = BackgroundConsumer::start(clients, "orders");
     // The founder leaves first. Of the last three nodes, the first to leave has no witness, and the second may have

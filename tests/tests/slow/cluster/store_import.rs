@@ -5,7 +5,7 @@ use std::fs;
 use std::process::Stdio;
 use std::time::Duration;
 
-use forest_tests::client::{JetStreamClient, create_stream_with_retry, get_stream_with_retry};
+use forest_tests::client::{BlockingJetStreamTestClient, create_stream_with_retry, get_stream_with_retry};
 use forest_tests::nats;
 use forest_tests::node::node_builder;
 use forest_tests::wait::{sleep_before_fault, wait_for_value};
@@ -97,14 +97,14 @@ fn jetstream_store_import_resumes_when_rerun_after_random_kills() {
 fn jetstream_store_import_does_not_replace_a_stream_that_exists_in_the_cluster() {
     let server = nats::server();
     let mut forest = TestForest::with_healthy_nodes(&server, 1);
-    let forest_client = JetStreamClient::connect(&forest.client_addresses());
+    let forest_client = BlockingJetStreamTestClient::connect(&forest.client_addresses());
     forest_client.run(|js| async move {
         create_stream_with_retry(&js, default_stream_config("orders")).await;
         js.publish("orders.existing", "existing".into()).await.unwrap().await.unwrap();
     });
     let mut old = node_builder("grove-node-2", &server).registry(forest.registry()).prepare();
     let running = StandaloneNatsServer::start(&old, &server, "");
-    let client = JetStreamClient::connect(&[old.client_address()]);
+    let client = BlockingJetStreamTestClient::connect(&[old.client_address()]);
     client.run(|js| fill_store(js, SMALL_STORE));
     drop(client);
     running.stop();
@@ -135,7 +135,7 @@ fn jetstream_store_import_does_not_replace_a_stream_that_exists_in_the_cluster()
 fn resumed_store_import_redoes_a_stream_whose_consumer_was_reset_unless_it_has_new_messages() {
     let server = nats::server();
     let mut forest = TestForest::with_healthy_nodes(&server, 1);
-    let forest_client = JetStreamClient::connect(&forest.client_addresses());
+    let forest_client = BlockingJetStreamTestClient::connect(&forest.client_addresses());
     // Create a conflict for one stream, so that the import stops before it completes.
     forest_client.run(|js| async move {
         create_stream_with_retry(&js, default_stream_config("empty")).await;
@@ -143,7 +143,7 @@ fn resumed_store_import_redoes_a_stream_whose_consumer_was_reset_unless_it_has_n
     });
     let mut old = node_builder("grove-node-2", &server).registry(forest.registry()).prepare();
     let running = StandaloneNatsServer::start(&old, &server, "");
-    let client = JetStreamClient::connect(&[old.client_address()]);
+    let client = BlockingJetStreamTestClient::connect(&[old.client_address()]);
     client.run(|js| fill_store(js, SMALL_STORE));
     let before = client.run(store_summary);
     drop(client);

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use forest_tests::client::{BackgroundPublisher, JetStreamClient};
+use forest_tests::client::{BackgroundPublisher, BlockingJetStreamTestClient};
 use forest_tests::nats;
 use forest_tests::process::signal;
 use forest_tests::wait::{sleep_before_fault, wait_until};
@@ -50,7 +50,7 @@ fn shrink_completes_without_data_loss_after_repeated_kills() {
         cli.run_ok(&["plant", "local", "medium", "--name", "grove"]);
         cli.wait_for_members("grove");
         let clients = cli.addresses("grove", 4222);
-        let client = JetStreamClient::connect(&clients);
+        let client = BlockingJetStreamTestClient::connect(&clients);
         create_orders_stream(&client);
         let publisher = BackgroundPublisher::start(clients, "orders.new");
         let leaving_node = format!("grove-node-{}", random.random_range(1..4));
@@ -89,7 +89,7 @@ fn upgrade_completes_without_data_loss_after_repeated_kills() {
         cli.run_ok(&["plant", "local", "medium", "--name", "grove"]);
         cli.wait_for_members("grove");
         let clients = cli.addresses("grove", 4222);
-        let client = JetStreamClient::connect(&clients);
+        let client = BlockingJetStreamTestClient::connect(&clients);
         create_orders_stream(&client);
         let publisher = BackgroundPublisher::start(clients, "orders.new");
         let upgrade = ["upgrade", "grove", "--engine-binary", new.to_str().unwrap(), "--timeout", "120"];

@@ -12,7 +12,9 @@ use async_nats::jetstream::stream;
 use forest_core::cluster_record::rotation::CredentialRotationStage;
 use forest_core::cluster_record::{ClusterRecordDocument, Credentials, SharedClusterRecord};
 use forest_core::registry::SharedDocument as _;
-use forest_tests::client::{BackgroundPublisher, JetStreamClient, PublishStats, create_stream_with_retry};
+use forest_tests::client::{
+    BackgroundPublisher, BlockingJetStreamTestClient, PublishStats, create_stream_with_retry,
+};
 use forest_tests::process::signal;
 use forest_tests::secret_scan::files_containing;
 use forest_tests::wait::{round_count, sleep_before_fault, wait_until};
@@ -101,7 +103,7 @@ fn accepts_client(address: SocketAddr, credentials: &Credentials) -> bool {
 }
 
 /// Creates one stream with three replicas, and a single-replica stream on each node.
-fn create_streams(client: &JetStreamClient) {
+fn create_streams(client: &BlockingJetStreamTestClient) {
     let stream = |name: &'static str, replicas, tag: Option<String>| stream::Config {
         name: name.to_owned(),
         subjects: vec![format!("{name}.>")],
@@ -181,7 +183,7 @@ fn no_publish_fails_during_credential_rotation() {
     let clients = cli.addresses("grove", 4222);
     let clusters = cli.addresses("grove", 6222);
     let monitors = cli.addresses("grove", 8222);
-    create_streams(&JetStreamClient::connect(&clients));
+    create_streams(&BlockingJetStreamTestClient::connect(&clients));
     let pids = cli.engine_pids();
     let routes_before = routes(&monitors);
     // Rotate twice, because state that the first rotation leaves in the servers must not break the second.
@@ -223,7 +225,7 @@ fn credential_rotation_covers_a_single_node_and_its_quorum_witness() {
     let mut clusters = cli.addresses("grove", 6222);
     clusters.extend(cli.addresses("grove", 6223));
     let old = cli.record();
-    JetStreamClient::connect(&clients).run(|js| async move {
+    BlockingJetStreamTestClient::connect(&clients).run(|js| async move {
         let config = stream::Config {
             name: "all".to_owned(),
             subjects: vec!["all.>".to_owned()],

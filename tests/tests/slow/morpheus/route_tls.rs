@@ -11,7 +11,8 @@ use forest_core::cluster_record::SharedClusterRecord;
 use forest_core::secret::Secret;
 use forest_tests::capture::PacketCapture;
 use forest_tests::client::{
-    BackgroundPublisher, JetStreamClient, create_stream_with_retry, get_stream_with_retry, publish_with_retry,
+    BackgroundPublisher, BlockingJetStreamTestClient, create_stream_with_retry, get_stream_with_retry,
+    publish_with_retry,
 };
 use forest_tests::process::signal;
 use forest_tests::wait::{round_count, sleep_random, wait_until};
@@ -25,7 +26,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Creates a single-replica stream on each of nodes 2 and 3.
 fn create_streams(cli: &LocalForestCliFixture) {
-    JetStreamClient::connect(&cli.addresses("grove", 4222)).run(|js| async move {
+    BlockingJetStreamTestClient::connect(&cli.addresses("grove", 4222)).run(|js| async move {
         for node in [2, 3] {
             let config = stream::Config {
                 name: format!("on{node}"),
@@ -43,7 +44,7 @@ fn create_streams(cli: &LocalForestCliFixture) {
 
 /// Publishes random strings through node 1 to the streams on the other nodes, and returns the strings.
 fn publish_canaries(cli: &LocalForestCliFixture) -> Vec<String> {
-    let client = JetStreamClient::connect(&cli.addresses("grove", 4222)[..1]);
+    let client = BlockingJetStreamTestClient::connect(&cli.addresses("grove", 4222)[..1]);
     let canaries: Vec<String> = (0..20).map(|_| Secret::generate().expose().to_owned()).collect();
     let sent = canaries.clone();
     client.run(|js| async move {
@@ -56,7 +57,7 @@ fn publish_canaries(cli: &LocalForestCliFixture) -> Vec<String> {
 
 /// Returns the message count of the streams on nodes 2 and 3.
 fn stored_counts(cli: &LocalForestCliFixture) -> Vec<u64> {
-    JetStreamClient::connect(&cli.addresses("grove", 4222)).run(|js| async move {
+    BlockingJetStreamTestClient::connect(&cli.addresses("grove", 4222)).run(|js| async move {
         let mut stored = Vec::new();
         for name in ["on2", "on3"] {
             stored.push(get_stream_with_retry(&js, name).await.cached_info().state.messages);

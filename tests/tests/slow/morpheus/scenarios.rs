@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use async_nats::jetstream::stream;
-use forest_tests::client::{BackgroundPublisher, JetStreamClient, create_stream_with_retry};
+use forest_tests::client::{BackgroundPublisher, BlockingJetStreamTestClient, create_stream_with_retry};
 use forest_tests::process::signal;
 use forest_tests::terminal::PtySession;
 use forest_tests::wait::{sleep_random, wait_until};
@@ -69,7 +69,7 @@ fn grow_and_teardown_ask_for_confirmation_on_a_terminal() {
     cli.run_ok(&["plant", "local", "small", "--name", "grove"]);
     let ip = cli.run_ok(&["status", "grove"])["nodes"][0]["ip"].as_str().unwrap().to_owned();
     let addresses = vec![format!("{ip}:4222").parse().unwrap()];
-    JetStreamClient::connect(&addresses).run(|js| async move {
+    BlockingJetStreamTestClient::connect(&addresses).run(|js| async move {
         let name = "orders".to_owned();
         let subjects = vec!["orders.>".to_owned()];
         create_stream_with_retry(&js, stream::Config { name, subjects, ..stream::Config::default() }).await;

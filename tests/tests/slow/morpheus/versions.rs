@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use async_nats::jetstream::response::Response;
 use async_nats::jetstream::stream;
 use forest_core::version::{NatsVersion, StoreVersionCompatibility};
-use forest_tests::client::{JetStreamClient, create_stream_with_retry};
+use forest_tests::client::{BlockingJetStreamTestClient, create_stream_with_retry};
 use forest_tests::nats;
 use forest_tests::wait::wait_for_value;
 use serde_json::{Value, json};
@@ -19,7 +19,7 @@ const MESSAGES: u64 = 400;
 const STREAMS: [(&str, usize, bool); 4] =
     [("one", 1, false), ("one-small", 1, true), ("three", 3, false), ("three-small", 3, true)];
 
-fn fill_streams(client: &JetStreamClient) {
+fn fill_streams(client: &BlockingJetStreamTestClient) {
     client.run(|js| async move {
         for (name, replicas, compressed) in STREAMS {
             let config = stream::Config {
@@ -40,7 +40,7 @@ fn fill_streams(client: &JetStreamClient) {
 }
 
 /// Returns the number of readable messages in each stream.
-fn intact_message_counts(client: &JetStreamClient) -> BTreeMap<&'static str, u64> {
+fn intact_message_counts(client: &BlockingJetStreamTestClient) -> BTreeMap<&'static str, u64> {
     client.run(|js| async move {
         let mut counts = BTreeMap::new();
         for (name, ..) in STREAMS {
@@ -57,7 +57,7 @@ fn intact_message_counts(client: &JetStreamClient) -> BTreeMap<&'static str, u64
 }
 
 #[track_caller]
-fn assert_no_message_lost(client: &JetStreamClient, stage: &str) {
+fn assert_no_message_lost(client: &BlockingJetStreamTestClient, stage: &str) {
     let expected = BTreeMap::from(STREAMS.map(|(name, ..)| (name, MESSAGES)));
     wait_for_value(
         &format!("all messages are readable ({stage})"),
@@ -72,7 +72,7 @@ fn change_version((from, old): (NatsVersion, &Path), (to, new): (NatsVersion, &P
     cli.engine = old.to_owned();
     cli.run_ok(&["plant", "local", "medium", "--name", "grove"]);
     cli.wait_for_members("grove");
-    let client = JetStreamClient::connect(&cli.addresses("grove", 4222));
+    let client = BlockingJetStreamTestClient::connect(&cli.addresses("grove", 4222));
     fill_streams(&client);
     let upgrade = |engine: &Path, extra_args: &[&str]| {
         let args = ["upgrade", "grove", "--engine-binary", engine.to_str().unwrap(), "--timeout", "120"];

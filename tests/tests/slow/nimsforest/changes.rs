@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 
 use async_nats::jetstream::stream::Config;
-use forest_tests::client::{JetStreamClient, create_stream_with_retry, publish_with_retry};
+use forest_tests::client::{BlockingJetStreamTestClient, create_stream_with_retry, publish_with_retry};
 use forest_tests::nimsforest::{NimsforestFixture, NimsforestLoadPublisher};
 use forest_tests::process;
 use forest_tests::wait::{wait_for_value, wait_until};
@@ -28,7 +28,7 @@ fn run(forest: &NimsforestFixture, n: usize, args: &[&str]) -> (bool, Value) {
 /// `(name, replicas)` of streams that belong to other applications. The servers choose their placement.
 const OTHER_STREAMS: [(&str, usize); 4] = [("A", 1), ("B", 1), ("C", 1), ("D", 3)];
 
-fn create_other_streams(client: &JetStreamClient) {
+fn create_other_streams(client: &BlockingJetStreamTestClient) {
     client.run(async |jetstream| {
         for (name, num_replicas) in OTHER_STREAMS {
             let subjects = vec![format!("{name}.>")];
@@ -40,7 +40,7 @@ fn create_other_streams(client: &JetStreamClient) {
 }
 
 /// Returns the total message count of the other applications' streams, or `None` if one is unavailable.
-fn other_streams_message_count(client: &JetStreamClient) -> Option<u64> {
+fn other_streams_message_count(client: &BlockingJetStreamTestClient) -> Option<u64> {
     client.run(async |jetstream| {
         let mut count = 0;
         for (name, _) in OTHER_STREAMS {

@@ -12,7 +12,7 @@ use forest_agent::testing::nats::monitor::check_all_caught_up;
 use forest_agent::testing::nimsforest::lease::stream::{LEASE_STREAM, LeaderLeaseStreamClient};
 use forest_agent::testing::nimsforest::lease::{LeaderLease, LeaderLeaseState, LeaderLeaseTracker};
 use forest_agent::testing::nimsforest::streams::{
-    self, DECOMPOSER, HUMUS, NIMSFOREST_STREAMS, NimsforestStreams, RIVER, StreamChange,
+    self, DECOMPOSER, HUMUS, NIMSFOREST_STREAMS, NimsforestStreamAndConsumerState, RIVER, StreamChange,
 };
 use forest_agent::testing::supervisor::ChildCommand;
 use forest_core::cluster_record::Credentials;
@@ -93,8 +93,8 @@ async fn until<T>(description: &str, mut poll: impl AsyncFnMut() -> Option<T>) -
 async fn wait_for_streams(
     api: &NatsClient,
     description: &str,
-    condition: impl Fn(&NimsforestStreams) -> bool,
-) -> NimsforestStreams {
+    condition: impl Fn(&NimsforestStreamAndConsumerState) -> bool,
+) -> NimsforestStreamAndConsumerState {
     until(description, async || {
         let observed = streams::fetch_state(api, &NIMSFOREST_STREAMS).await.ok()?;
         (condition(&observed) && observed.streams.len() == 3).then_some(observed)
@@ -135,8 +135,9 @@ async fn jetstream_client_deletes_observer_consumers_moves_stream_leaders_and_sc
     for n in 0..10 {
         publish_with_retry(&jetstream, &format!("river.{}", n % 3 + 1), "leaf").await;
     }
-    let bound =
-        |contents: &NimsforestStreams| contents.decomposer.as_ref().map(|decomposer| decomposer.bound);
+    let bound = |contents: &NimsforestStreamAndConsumerState| {
+        contents.decomposer.as_ref().map(|decomposer| decomposer.bound)
+    };
     wait_for_streams(&api, "three observers exist and the decomposer is unbound", |observed| {
         observed.observers.len() == 3 && bound(observed) == Some(false)
     })
@@ -188,7 +189,7 @@ async fn jetstream_client_deletes_observer_consumers_moves_stream_leaders_and_sc
         streams::apply_change(&api, RIVER, StreamChange::ScaleDown(1)).await.ok()
     })
     .await;
-    let river = |observed: &NimsforestStreams| observed.stream(RIVER).cloned().unwrap();
+    let river = |observed: &NimsforestStreamAndConsumerState| observed.stream(RIVER).cloned().unwrap();
     let scaled_down =
         wait_for_streams(&api, "RIVER has one replica", |observed| river(observed).followers.is_empty())
             .await;

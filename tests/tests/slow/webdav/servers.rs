@@ -31,7 +31,7 @@ const TABLE_MARKER: &str = "<!-- The table below is generated. To update it, run
 
 /// The compatibility result for one WebDAV server implementation.
 #[derive(Debug, PartialEq, Eq)]
-enum WebDavServerCompatibility {
+enum WebDavCompatibilityTestResult {
     Works {
         /// Whether the server enforces `If-Match` on PUT.
         honors_conditions: bool,
@@ -67,7 +67,7 @@ fn run_storage_check(server: &WebDavServer) -> (String, Option<String>) {
     (text("status").unwrap(), text("reason"))
 }
 
-fn test_server(server_kind: WebDavImplementation, updates: usize) -> WebDavServerCompatibility {
+fn test_server(server_kind: WebDavImplementation, updates: usize) -> WebDavCompatibilityTestResult {
     let server = WebDavServer::start(server_kind);
     let backend = server.backend("registry.json");
     let started_at = Instant::now();
@@ -93,7 +93,7 @@ fn test_server(server_kind: WebDavImplementation, updates: usize) -> WebDavServe
                 "second",
             )
             .unwrap();
-            WebDavServerCompatibility::Works {
+            WebDavCompatibilityTestResult::Works {
                 honors_conditions: backend.supports_if_match(),
                 replaces_atomically: inode() != before,
             }
@@ -111,11 +111,11 @@ fn test_server(server_kind: WebDavImplementation, updates: usize) -> WebDavServe
                 started_at.elapsed()
             );
             assert!(!server.root().join("registry.json").exists());
-            WebDavServerCompatibility::Refused(err.reason())
+            WebDavCompatibilityTestResult::Refused(err.reason())
         }
         Err(err) => panic!("{server_kind:?}: {err}"),
     };
-    if matches!(compatibility, WebDavServerCompatibility::Works { .. }) {
+    if matches!(compatibility, WebDavCompatibilityTestResult::Works { .. }) {
         contend(server_kind, &server, updates);
     }
     assert_eq!(leftovers(server.root()), [""; 0], "{server_kind:?}: the updates left files behind");
@@ -175,7 +175,7 @@ fn registry_on_lighttpd_or_nginx_webdav_loses_no_concurrent_update() {
     {
         assert_eq!(
             test_server(server_kind, 5),
-            WebDavServerCompatibility::Works { honors_conditions, replaces_atomically: true }
+            WebDavCompatibilityTestResult::Works { honors_conditions, replaces_atomically: true }
         );
     }
 }
@@ -220,12 +220,12 @@ fn webdav_server_compatibility_table_in_the_docs_matches_observed_behaviour() {
             continue;
         };
         let row = match compatibility {
-            WebDavServerCompatibility::Works { honors_conditions, replaces_atomically } => format!(
+            WebDavCompatibilityTestResult::Works { honors_conditions, replaces_atomically } => format!(
                 "no update lost | {} | {}",
                 if replaces_atomically { "replaced atomically" } else { "overwritten in place" },
                 if honors_conditions { "the server (`If-Match`)" } else { "a read just before the write" },
             ),
-            WebDavServerCompatibility::Refused(reason) => format!("refused: `{reason}` | | "),
+            WebDavCompatibilityTestResult::Refused(reason) => format!("refused: `{reason}` | | "),
         };
         table.push_str(&format!("| {} | {row} |\n", server_kind.name()));
     }

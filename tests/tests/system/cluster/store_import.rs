@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 
 use async_nats::jetstream::stream;
-use forest_tests::client::{JetStreamClient, create_stream_with_retry};
+use forest_tests::client::{BlockingJetStreamTestClient, create_stream_with_retry};
 use forest_tests::nats;
 use forest_tests::node::node_builder;
 use serde_json::Value;
@@ -39,13 +39,13 @@ fn jetstream_store_import_lists_all_blockers_and_changes_nothing_until_they_are_
     let accounts = "accounts { APP: { jetstream: enabled, users: [{ user: app, password: app }] }, DEF: { jetstream: \
                     enabled, users: [{ user: def, password: def }] } }\nno_auth_user: app\n";
     let running = StandaloneNatsServer::start(&old, &server, accounts);
-    let client = JetStreamClient::connect(&[old.client_address()]);
+    let client = BlockingJetStreamTestClient::connect(&[old.client_address()]);
     client
         .run(|js| async move { js.create_stream(default_stream_config("ledger")).await.map(drop).unwrap() });
     drop(client);
     running.stop();
     let running = StandaloneNatsServer::start(&old, &server, "");
-    let client = JetStreamClient::connect(&[old.client_address()]);
+    let client = BlockingJetStreamTestClient::connect(&[old.client_address()]);
     client.run(|js| async move {
         for name in ["orders", "damaged"] {
             create_stream_with_retry(&js, default_stream_config(name)).await;
@@ -96,7 +96,7 @@ fn jetstream_store_import_lists_all_blockers_and_changes_nothing_until_they_are_
     let args: Vec<&str> = skipped.iter().flat_map(|name| ["--leave-behind", name]).collect();
     let result = import_ok(&old, &args);
     assert_eq!(result["left_behind"], Value::from(skipped.to_vec()));
-    let client = JetStreamClient::connect(&[old.client_address()]);
+    let client = BlockingJetStreamTestClient::connect(&[old.client_address()]);
     let summary = client.run(store_summary);
     assert_eq!(summary.keys().collect::<Vec<_>>(), ["orders"]);
     assert_eq!(sorted_dir_entries(&original_store_path(&old)), ["$G", "APP"]);
@@ -113,7 +113,7 @@ fn jetstream_store_import_refuses_an_older_nats_server_and_never_modifies_the_or
     let config = fs::read_to_string(node.path("agent.yaml")).unwrap();
     fs::write(node.path("agent.yaml"), config.replace("ENGINE", engine.to_str().unwrap())).unwrap();
     let running = StandaloneNatsServer::start(&node, &new, "");
-    let client = JetStreamClient::connect(&[node.client_address()]);
+    let client = BlockingJetStreamTestClient::connect(&[node.client_address()]);
     create_compressed_orders(&client, 1);
     drop(client);
     running.stop();

@@ -12,7 +12,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
 use forest_tests::nats;
-use forest_tests::netns::{TcpConnectOutcome, TestNetwork};
+use forest_tests::netns::{SimulatedHostsBridgeNetwork, TcpConnectOutcome};
 use forest_tests::node::{Node, TestNodeBuilder, node_builder};
 use forest_tests::wait::{wait_for_value, wait_until};
 use serde_json::Value;
@@ -20,13 +20,16 @@ use tempfile::TempDir;
 
 /// Simulated hosts and their share, for firewall tests. Host n runs `grove-node-n`.
 struct FirewallFixture {
-    network: TestNetwork,
+    network: SimulatedHostsBridgeNetwork,
     share: TempDir,
 }
 
 impl FirewallFixture {
     fn new(hosts: usize) -> Self {
-        Self { network: TestNetwork::new(hosts).unwrap(), share: tempfile::tempdir().unwrap() }
+        Self {
+            network: SimulatedHostsBridgeNetwork::new(hosts).unwrap(),
+            share: tempfile::tempdir().unwrap(),
+        }
     }
 
     fn registry(&self) -> PathBuf {

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::PathBuf;
 use std::process::Command;
 
-use forest_tests::netns::{TcpConnectOutcome, TestNetwork};
+use forest_tests::netns::{SimulatedHostsBridgeNetwork, TcpConnectOutcome};
 use forest_tests::wait::wait_for_value;
 
 use super::{FirewallFixture, disable_firewall_management, wait_for_peer, wait_for_rules};
@@ -16,7 +16,7 @@ struct UfwFixture {
 
 impl UfwFixture {
     /// Enables a fresh ufw that allows only SSH.
-    fn enable(network: &TestNetwork, n: usize) -> Self {
+    fn enable(network: &SimulatedHostsBridgeNetwork, n: usize) -> Self {
         let ufw = Self { dir: PathBuf::from("/etc/netns").join(network.namespace(n)) };
         fs::create_dir_all(&ufw.dir).unwrap();
         let copied = Command::new("cp").arg("-a").arg("/etc/ufw").arg(ufw.dir.join("ufw")).status().unwrap();

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use forest_tests::client::{BackgroundPublisher, JetStreamClient};
+use forest_tests::client::{BackgroundPublisher, BlockingJetStreamTestClient};
 use forest_tests::{http, nats};
 
 use crate::common::cli_host::{LocalForestCliFixture, numbered_node_ids};
@@ -21,7 +21,7 @@ fn shrink_loses_no_messages_even_if_it_is_killed_and_rerun() {
     cli.run_ok(&["plant", "local", "medium", "--name", "grove"]);
     cli.wait_for_members("grove");
     let clients = cli.addresses("grove", 4222);
-    let client = JetStreamClient::connect(&clients);
+    let client = BlockingJetStreamTestClient::connect(&clients);
     create_orders_stream(&client);
     let (code, result) = cli.run(&["shrink", "grove", "grove-node-9"]);
     assert_eq!((code, &result["error"]["reason"]), (Some(3), &"node_unknown".into()), "{result:#}");
@@ -56,10 +56,10 @@ fn rolling_upgrade_under_load_has_at_most_one_server_down() {
     cli.wait_for_members("grove");
     let before = cli.engine_versions("grove");
     let clients = cli.addresses("grove", 4222);
-    let client = JetStreamClient::connect(&clients);
+    let client = BlockingJetStreamTestClient::connect(&clients);
     create_orders_stream(&client);
     let publisher = BackgroundPublisher::start(clients, "orders.new");
-    let watcher = ServerOutageMonitor::start(cli.addresses("grove", 8222));
+    let watcher = MaxServersDownRecorder::start(cli.addresses("grove", 8222));
     // With a binary that cannot start, the first node keeps its current server and the others are not touched.
     let result = cli.upgrade_to_broken_engine("grove-node-1", "5");
     assert_eq!(result["nodes"].as_array().unwrap().len(), 1, "{result:#}");
@@ -115,7 +115,7 @@ fn engine_upgrade_loses_nothing_and_downgrade_is_refused_without_changes() {
     let mut cli = LocalForestCliFixture::new();
     cli.engine.clone_from(&old);
     cli.run_ok(&["plant", "local", "medium", "--name", "grove"]);
-    let client = JetStreamClient::connect(&cli.addresses("grove", 4222));
+    let client = BlockingJetStreamTestClient::connect(&cli.addresses("grove", 4222));
     create_orders_stream(&client);
     let result =
         cli.run_ok(&["upgrade", "grove", "--engine-binary", new.to_str().unwrap(), "--timeout", "120"]);
@@ -170,12 +170,12 @@ fn upgrade_changes_nothing_if_the_new_agent_cannot_read_the_state() {
 }
 
 /// Records the maximum number of servers that are down at the same time.
-struct ServerOutageMonitor {
+struct MaxServersDownRecorder {
     stop: Arc<AtomicBool>,
     thread: std::thread::JoinHandle<usize>,
 }
 
-impl ServerOutageMonitor {
+impl MaxServersDownRecorder {
     fn start(monitor: Vec<SocketAddr>) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let stopped = Arc::clone(&stop);

@@ -4,7 +4,7 @@ use std::net::TcpStream;
 
 use async_nats::jetstream::stream::Config;
 use forest_tests::client::{
-    BackgroundConsumer, BackgroundPublisher, JetStreamClient, create_stream_with_retry,
+    BackgroundConsumer, BackgroundPublisher, BlockingJetStreamTestClient, create_stream_with_retry,
 };
 use forest_tests::nimsforest::write_wrapper_script;
 use forest_tests::node::Node;
@@ -35,7 +35,7 @@ fn clients_use_one_fixed_port_and_lose_no_messages_across_nimsforest_restarts() 
         assert_eq!(grove.wait_until_healthy()["role"], "active");
         let address = grove.client_address();
         wait_until("the client port is open", || TcpStream::connect(address).ok());
-        let client = JetStreamClient::connect(&[address]);
+        let client = BlockingJetStreamTestClient::connect(&[address]);
         client.run(async |jetstream| {
             let subjects = vec!["orders.>".to_owned()];
             let config = Config { name: "ORDERS".to_owned(), subjects, ..Config::default() };

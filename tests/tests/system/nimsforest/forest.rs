@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 
 use async_nats::jetstream::stream::Config;
-use forest_tests::client::{JetStreamClient, create_stream_with_retry, publish_with_retry};
+use forest_tests::client::{BlockingJetStreamTestClient, create_stream_with_retry, publish_with_retry};
 use forest_tests::nimsforest::NimsforestFixture;
 use forest_tests::node::Node;
 use forest_tests::wait::{wait_for_value, wait_until};
@@ -45,7 +45,7 @@ fn stop(mut forest: NimsforestFixture) {
 }
 
 /// Creates a stream with two replicas and one message.
-fn create_stream(client: &JetStreamClient, name: &str) {
+fn create_stream(client: &BlockingJetStreamTestClient, name: &str) {
     client.run(async |jetstream| {
         let subjects = vec![format!("{name}.>")];
         let config = Config { name: name.to_owned(), subjects, num_replicas: 2, ..Config::default() };
@@ -55,7 +55,7 @@ fn create_stream(client: &JetStreamClient, name: &str) {
 }
 
 /// Returns the servers that hold a replica of the stream, leader first, and its message count.
-fn replicas(client: &JetStreamClient, name: &str) -> Option<(Vec<String>, u64)> {
+fn replicas(client: &BlockingJetStreamTestClient, name: &str) -> Option<(Vec<String>, u64)> {
     client.run(async |jetstream| {
         let mut stream = jetstream.get_stream(name).await.ok()?;
         let info = stream.info().await.ok()?;
@@ -65,7 +65,7 @@ fn replicas(client: &JetStreamClient, name: &str) -> Option<(Vec<String>, u64)> 
     })
 }
 
-fn wait_until_off_witness(client: &JetStreamClient, name: &str, count: usize) {
+fn wait_until_off_witness(client: &BlockingJetStreamTestClient, name: &str, count: usize) {
     wait_for_value(
         "the stream has no replica on the witness",
         || replicas(client, name),

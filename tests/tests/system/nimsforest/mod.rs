@@ -7,7 +7,7 @@ mod view;
 use std::fs;
 use std::path::Path;
 
-use forest_tests::netns::TestNetwork;
+use forest_tests::netns::SimulatedHostsBridgeNetwork;
 use forest_tests::nimsforest::{NimsforestFixture, NimsforestLoadPublisher, write_wrapper_script};
 use forest_tests::node::{Node, node_builder};
 use forest_tests::ports::{self, ReservedPort};
@@ -17,7 +17,7 @@ use rustix::process::Signal;
 
 /// Runs `test` in a network namespace that has an IPv6 address, which NimsForest requires and the host may lack.
 fn on_ipv6_host(test: impl FnOnce() + Send) {
-    TestNetwork::new(1).unwrap().in_namespace(1, test);
+    SimulatedHostsBridgeNetwork::new(1).unwrap().in_namespace(1, test);
 }
 
 /// Starts a node in the caller's network namespace, on unused ports, with `fault` injected into the fake NimsForest.
@@ -49,7 +49,7 @@ fn start_nimsforest_node(fault: &str) -> (Node, [ReservedPort; 2]) {
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
 fn agent_reports_that_the_host_lacks_the_ipv6_address_that_nimsforest_needs() {
-    let network = TestNetwork::new(1).unwrap();
+    let network = SimulatedHostsBridgeNetwork::new(1).unwrap();
     network.run(1, &["ip", "link", "delete", "eth0"]).unwrap();
     network.in_namespace(1, || {
         let (mut grove, _ports) = start_nimsforest_node("server_only");

@@ -9,7 +9,7 @@ use forest_core::registry::{Clock as _, RegistryBackendErrorKind, RegistryTimeou
 use forest_core::testing::VirtualClock;
 use forest_tests::apache::{ApacheOptions, ApacheServer};
 use jiff::Timestamp;
-use morpheus::testing::webdav::{HttpError, HttpRequest, HttpResponse, HttpTransport, WebDavClient};
+use morpheus::testing::webdav::{HttpRequest, HttpResponse, HttpTransport, HttpTransportError, WebDavClient};
 
 use crate::fixture::{RegistryFixture, has_marker, remote_owner, write_marker};
 use crate::webdav_common::dav::WebDavFixture;
@@ -38,7 +38,7 @@ impl PausingHttpClient {
 }
 
 impl HttpTransport for PausingHttpClient {
-    fn send(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
+    fn send(&self, request: HttpRequest) -> Result<HttpResponse, HttpTransportError> {
         if self.calls.fetch_add(1, Ordering::SeqCst) == self.pause_at {
             (self.during_pause)();
         }
@@ -132,10 +132,10 @@ fn webdav_directory_that_gains_a_file_during_removal_is_restored() {
 /// An HTTP client that simulates a nonconforming WebDAV server.
 struct InterceptingHttpClient<F>(Arc<WebDavClient>, F);
 
-impl<F: Fn(&WebDavClient, HttpRequest) -> Result<HttpResponse, HttpError> + Send + Sync> HttpTransport
-    for InterceptingHttpClient<F>
+impl<F: Fn(&WebDavClient, HttpRequest) -> Result<HttpResponse, HttpTransportError> + Send + Sync>
+    HttpTransport for InterceptingHttpClient<F>
 {
-    fn send(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
+    fn send(&self, request: HttpRequest) -> Result<HttpResponse, HttpTransportError> {
         (self.1)(&self.0, request)
     }
 }

@@ -14,7 +14,7 @@ use anyhow::Context as _;
 use forest_tests::{http, nats, process};
 
 use crate::build::builds_to_compare;
-use crate::plant::ChildProcesses;
+use crate::plant::BenchmarkServerProcesses;
 
 /// Warm-up time for startup activity to finish before idle resource usage is measured.
 const WARM_UP_DELAY: Duration = Duration::from_secs(60);
@@ -37,7 +37,7 @@ pub(crate) fn run() -> anyhow::Result<()> {
     }
     let ip = cli_envs[0].node_addresses(subjects[0].0)?[0];
     let metrics = SocketAddr::new(ip, 9100);
-    let mut daemons = ChildProcesses(vec![start_monit(dir.path(), ip)?]);
+    let mut daemons = BenchmarkServerProcesses(vec![start_monit(dir.path(), ip)?]);
     daemons.0.push(spawn_quietly(
         Command::new("prometheus-node-exporter").arg(format!("--web.listen-address={metrics}")),
     )?);

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use anyhow::Context as _;
 use async_nats::jetstream::stream;
 use forest_tests::client::{
-    BackgroundPublisher, JetStreamClient, create_stream_with_retry, get_stream_with_retry,
+    BackgroundPublisher, BlockingJetStreamTestClient, create_stream_with_retry, get_stream_with_retry,
 };
 use forest_tests::node::{Node, node_builder};
 use forest_tests::wait::{sleep_before_fault, wait_until};
@@ -144,7 +144,7 @@ fn client_address(server: &impl SupervisedServer) -> SocketAddr {
 fn create_stream_on<S: SupervisedServer>(servers: Vec<S>) -> Vec<S> {
     wait_until("all servers are healthy", || servers.iter().all(S::is_healthy).then_some(()));
     let config = stream::Config { name: STREAM.to_owned(), num_replicas: 3, ..Default::default() };
-    JetStreamClient::connect(&[client_address(&servers[0])])
+    BlockingJetStreamTestClient::connect(&[client_address(&servers[0])])
         .run(|jetstream| async move { create_stream_with_retry(&jetstream, config).await });
     servers
 }
@@ -155,7 +155,7 @@ fn kill_and_time_recovery<S: SupervisedServer>(
     servers: &[S],
     kill_leader: bool,
 ) -> anyhow::Result<(Duration, Duration)> {
-    let client = JetStreamClient::connect(&[client_address(&servers[0])]);
+    let client = BlockingJetStreamTestClient::connect(&[client_address(&servers[0])]);
     let stream = client.run(|jetstream| async move { get_stream_with_retry(&jetstream, STREAM).await });
     let leader = stream
         .cached_info()

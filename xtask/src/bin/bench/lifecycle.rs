@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, ensure};
 use async_nats::jetstream::stream;
 use forest_tests::client::{
-    BackgroundPublisher, JetStreamClient, create_stream_with_retry, get_stream_with_retry,
+    BackgroundPublisher, BlockingJetStreamTestClient, create_stream_with_retry, get_stream_with_retry,
 };
 use forest_tests::nats;
 use forest_tests::stream_contents::stored_numbers;
@@ -50,7 +50,7 @@ fn run_lifecycle(cli: &BenchmarkCliSandbox) -> anyhow::Result<LabeledDurations> 
     cli.run_morpheus(&["plant", "local", "medium", "--name", "bench", "--engine-binary", &old_binary])?;
     let addresses: Vec<_> =
         cli.node_addresses("bench")?.into_iter().map(|ip| SocketAddr::new(ip, 4222)).collect();
-    let client = JetStreamClient::connect(&addresses);
+    let client = BlockingJetStreamTestClient::connect(&addresses);
     for (name, replicas) in STREAMS {
         let config = stream::Config { name: name.to_owned(), num_replicas: replicas, ..Default::default() };
         client.run(|jetstream| async move { create_stream_with_retry(&jetstream, config).await });
@@ -66,7 +66,7 @@ fn run_lifecycle(cli: &BenchmarkCliSandbox) -> anyhow::Result<LabeledDurations> 
     let first =
         (0..3).find(|index| host_node == Some(node(*index))).context("no node hosts the R1 stream")?;
     let idle_clients: Vec<_> =
-        (0..IDLE_CLIENTS).map(|_| JetStreamClient::connect(&addresses[first..=first])).collect();
+        (0..IDLE_CLIENTS).map(|_| BlockingJetStreamTestClient::connect(&addresses[first..=first])).collect();
     times.extend(measure_under_load("restart", &addresses, || {
         cli.run_agent_command("bench", &node(first), "restart")
     })?);
@@ -90,7 +90,7 @@ fn measure_under_load<T>(
     addresses: &[SocketAddr],
     change: impl FnOnce() -> anyhow::Result<T>,
 ) -> anyhow::Result<LabeledDurations> {
-    let client = JetStreamClient::connect(addresses);
+    let client = BlockingJetStreamTestClient::connect(addresses);
     for (name, _) in STREAMS {
         // Purge the stream, because each publisher numbers its messages from 1.
         client.run(|jetstream| async move { get_stream_with_retry(&jetstream, name).await.purge().await })?;

@@ -62,9 +62,9 @@ fn time_plant(build: &BenchmarkedBinaries, nodes: u8, server: &Path) -> anyhow::
 }
 
 /// The server processes of one benchmark round, which are killed on drop.
-pub(crate) struct ChildProcesses(pub(crate) Vec<Child>);
+pub(crate) struct BenchmarkServerProcesses(pub(crate) Vec<Child>);
 
-impl Drop for ChildProcesses {
+impl Drop for BenchmarkServerProcesses {
     fn drop(&mut self) {
         for child in &mut self.0 {
             let _ = child.kill();
@@ -76,7 +76,7 @@ impl Drop for ChildProcesses {
 fn time_bare_cluster(nodes: u8) -> anyhow::Result<Duration> {
     let dir = tempfile::tempdir()?;
     let address = |n: u8| Ipv4Addr::new(127, 200, 200, n);
-    let mut servers = ChildProcesses(Vec::new());
+    let mut servers = BenchmarkServerProcesses(Vec::new());
     let started_at = Instant::now();
     for n in 1..=nodes {
         let config = dir.path().join(format!("{n}.conf"));

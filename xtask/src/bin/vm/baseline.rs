@@ -14,7 +14,7 @@ use anyhow::ensure;
 use forest_core::secret::Secret;
 use forest_tests::http;
 
-use crate::fixture::{FOREST, VmFixture, env_number, print_observation};
+use crate::fixture::{FOREST, VmNetworkAndBinariesFixture, env_number, print_observation};
 
 const BASELINE_USER_DATA: &str = include_str!("../../../vm/baseline.yaml");
 /// A share password that needs no escaping in fstab. The VM lab's default password contains spaces, punctuation and
@@ -35,7 +35,7 @@ bootcmd:
 ";
 
 #[derive(Debug, Clone, Copy)]
-struct BootTimes {
+struct VmBootToServingDurations {
     /// Time from power-on until NATS and JetStream respond and the node is in the registry.
     until_serving: Duration,
     /// Time until NATS and JetStream respond and the node is in the registry, counted from the VM's first response on
@@ -45,7 +45,10 @@ struct BootTimes {
     until_cloud_init_done: Duration,
 }
 
-pub(super) fn run(fixture: &mut VmFixture, guests: &mut Vec<GuestVm>) -> anyhow::Result<()> {
+pub(super) fn run(
+    fixture: &mut VmNetworkAndBinariesFixture,
+    guests: &mut Vec<GuestVm>,
+) -> anyhow::Result<()> {
     forest_tests::wait::disable_backoff();
     let mut baseline_times = Vec::new();
     let mut agent_times = Vec::new();
@@ -61,12 +64,12 @@ pub(super) fn run(fixture: &mut VmFixture, guests: &mut Vec<GuestVm>) -> anyhow:
         }
     }
     for (name, samples) in [("baseline", &baseline_times), ("forest-agent", &agent_times)] {
-        let median_of = |pick: fn(&BootTimes) -> Duration| {
+        let median_of = |pick: fn(&VmBootToServingDurations) -> Duration| {
             let mut samples: Vec<_> = samples.iter().map(pick).collect();
             samples.sort();
             samples[samples.len() / 2]
         };
-        let median = BootTimes {
+        let median = VmBootToServingDurations {
             until_serving: median_of(|times| times.until_serving),
             since_network: median_of(|times| times.since_network),
             until_cloud_init_done: median_of(|times| times.until_cloud_init_done),
@@ -84,7 +87,11 @@ pub(super) fn run(fixture: &mut VmFixture, guests: &mut Vec<GuestVm>) -> anyhow:
 }
 
 /// Resets the Storage Box and powers on VM 1, with the agent's or the baseline's user data.
-fn boot_vm(fixture: &mut VmFixture, with_agent: bool, vendor_data: &str) -> anyhow::Result<GuestVm> {
+fn boot_vm(
+    fixture: &mut VmNetworkAndBinariesFixture,
+    with_agent: bool,
+    vendor_data: &str,
+) -> anyhow::Result<GuestVm> {
     fixture.reset()?;
     fixture.lab.storage.set_password(PASSWORD)?;
     let mut guest = if with_agent {
@@ -101,7 +108,10 @@ fn boot_vm(fixture: &mut VmFixture, with_agent: bool, vendor_data: &str) -> anyh
     Ok(guest)
 }
 
-fn measure_boot(fixture: &VmFixture, guest: &mut GuestVm) -> anyhow::Result<BootTimes> {
+fn measure_boot(
+    fixture: &VmNetworkAndBinariesFixture,
+    guest: &mut GuestVm,
+) -> anyhow::Result<VmBootToServingDurations> {
     let started_at = Instant::now();
     let monitor = SocketAddr::new(guest.ip().into(), 8222);
     guest.wait_until("the VM's network is up", |_| {
@@ -118,7 +128,7 @@ fn measure_boot(fixture: &VmFixture, guest: &mut GuestVm) -> anyhow::Result<Boot
     })?;
     let until_serving = started_at.elapsed();
     guest.wait_until_booted()?;
-    Ok(BootTimes {
+    Ok(VmBootToServingDurations {
         until_serving,
         since_network: until_serving - network,
         until_cloud_init_done: started_at.elapsed(),
@@ -164,7 +174,7 @@ fn check_password_exposure(guest: &GuestVm, with_agent: bool) -> anyhow::Result<
     Ok(())
 }
 
-impl BootTimes {
+impl VmBootToServingDurations {
     fn summary(&self) -> String {
         format!(
             "serving after {:.1} s ({:.1} s after the network came up); cloud-init done after {:.1} s",

@@ -7,8 +7,10 @@ use std::process::Command;
 use crate::machines::storage_box::{PASSWORD, USER};
 use crate::machines::{GuestVm, VmTestEnvironment};
 use anyhow::{Context, ensure};
-use forest_cloud_init::{AgentDownloadSource, CloudInitInputs, EngineInstallSource, ShareLogin};
-use forest_core::binary::{DownloadSource, EngineKind, Sha256};
+use forest_cloud_init::{
+    AgentDownloadSource, CloudInitInputs, EngineInstallSource, ShareSourceAndCredentials,
+};
+use forest_core::binary::{BinaryDownloadUrlAndDigest, EngineKind, Sha256};
 use forest_core::secret::Secret;
 use forest_tests::executables::built_binary;
 use forest_tests::nats;
@@ -18,7 +20,7 @@ use serde_json::{Value, json};
 pub(super) const FOREST: &str = "grove";
 
 /// The VM test network with its simulated Storage Box, and the binaries for the VMs.
-pub(super) struct VmFixture {
+pub(super) struct VmNetworkAndBinariesFixture {
     pub(super) lab: VmTestEnvironment,
     pub(super) dir: PathBuf,
     agent: ExecutableWithChecksum,
@@ -30,7 +32,7 @@ struct ExecutableWithChecksum {
     sha256: Sha256,
 }
 
-impl VmFixture {
+impl VmNetworkAndBinariesFixture {
     /// Creates the VM test fixture, with the workspace's own agent build and the newest nats-server.
     pub(super) fn new(dir: &Path, image: &Path, log_dir: &Path) -> anyhow::Result<Self> {
         let agent = dir.join("forest-agent");
@@ -74,7 +76,7 @@ impl VmFixture {
         CloudInitInputs {
             forest: FOREST.parse().expect("invalid ID"),
             node: format!("{FOREST}-node-{n}").parse().expect("invalid ID"),
-            share: ShareLogin {
+            share: ShareSourceAndCredentials {
                 source: "//box.test/backup/morpheus".into(),
                 username: USER.into(),
                 password: Secret::from(PASSWORD),
@@ -141,8 +143,8 @@ impl ExecutableWithChecksum {
         Ok(Self { sha256: Sha256::digest(&bytes), bytes })
     }
 
-    fn download_from(&self, url: &str) -> DownloadSource {
-        DownloadSource { url: url.parse().expect("invalid URL"), sha256: self.sha256 }
+    fn download_from(&self, url: &str) -> BinaryDownloadUrlAndDigest {
+        BinaryDownloadUrlAndDigest { url: url.parse().expect("invalid URL"), sha256: self.sha256 }
     }
 }
 

@@ -8,7 +8,7 @@ use anyhow::ensure;
 use forest_tests::wait::sleep_before_fault;
 use serde_json::json;
 
-use crate::fixture::{FOREST, VmFixture, print_observation};
+use crate::fixture::{FOREST, VmNetworkAndBinariesFixture, print_observation};
 
 /// Time for an inactive node to switch to its slower idle polling schedule.
 const IDLE_DELAY: Duration = Duration::from_secs(45);
@@ -18,7 +18,10 @@ const MEASUREMENT_MINUTES: u64 = 2;
 const SMB_COUNTERS_COMMAND: &str = "awk '/^SMBs:/ { n += $2 } END { print n }' /proc/fs/cifs/Stats; \
     ss -Hti dport = :445 | grep -o 'data_segs_out:[0-9]*' | cut -d: -f2";
 
-pub(super) fn run(fixture: &mut VmFixture, guests: &mut Vec<GuestVm>) -> anyhow::Result<()> {
+pub(super) fn run(
+    fixture: &mut VmNetworkAndBinariesFixture,
+    guests: &mut Vec<GuestVm>,
+) -> anyhow::Result<()> {
     guests.push(fixture.boot_guest(1, &fixture.user_data(1))?);
     let guest = &mut guests[0];
     guest.wait_until_healthy()?;

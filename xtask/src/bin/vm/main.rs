@@ -25,10 +25,11 @@ use std::time::Instant;
 
 use crate::machines::GuestVm;
 use anyhow::{Context, ensure};
-use fixture::VmFixture;
+use fixture::VmNetworkAndBinariesFixture;
 
 /// A VM test scenario, as (name, the parallel lane in which `make vm` runs it by default, function).
-type Scenario = (&'static str, Option<u8>, fn(&mut VmFixture, &mut Vec<GuestVm>) -> anyhow::Result<()>);
+type Scenario =
+    (&'static str, Option<u8>, fn(&mut VmNetworkAndBinariesFixture, &mut Vec<GuestVm>) -> anyhow::Result<()>);
 
 /// All VM test scenarios. The default ones form two parallel lanes of similar duration, for two cores.
 const SCENARIOS: &[Scenario] = &[
@@ -62,7 +63,7 @@ fn run_scenarios(args: &[String]) -> anyhow::Result<bool> {
         anyhow::bail!("missing arguments; start this program with `make vm`")
     };
     let selected = select_scenarios(names)?;
-    let mut fixture = VmFixture::new(Path::new(dir), Path::new(image), Path::new(log_dir))?;
+    let mut fixture = VmNetworkAndBinariesFixture::new(Path::new(dir), Path::new(image), Path::new(log_dir))?;
     let mut passed = 0;
     let mut failures = Vec::new();
     for scenario in selected {
@@ -95,7 +96,7 @@ fn join_lines(failures: &[String]) -> String {
 /// Runs a VM test scenario once. The inner error is the scenario's failure. The outer error means that its logs could
 /// not be saved.
 fn run_attempt(
-    fixture: &mut VmFixture,
+    fixture: &mut VmNetworkAndBinariesFixture,
     (name, _, scenario): &Scenario,
 ) -> anyhow::Result<Result<(), String>> {
     println!("\n==> {name}");

@@ -7,13 +7,13 @@ use std::time::Instant;
 
 use crate::machines::GuestVm;
 use anyhow::{Context, ensure};
-use forest_core::binary::{DownloadSource, EngineKind, Sha256};
-use forest_tests::client::JetStreamClient;
+use forest_core::binary::{BinaryDownloadUrlAndDigest, EngineKind, Sha256};
+use forest_tests::client::BlockingJetStreamTestClient;
 use forest_tests::nats;
-use forest_tests::nimsforest::{NimsforestEventLog, SUBJECT, river_message, stored_river_numbers};
+use forest_tests::nimsforest::{FakeNimsforestEventLog, SUBJECT, river_message, stored_river_numbers};
 use forest_tests::wait::wait_for_value;
 
-use crate::fixture::{VmFixture, env_number, print_observation};
+use crate::fixture::{VmNetworkAndBinariesFixture, env_number, print_observation};
 
 const ROUNDS: u64 = 2;
 /// The number of messages published before each reboot.
@@ -30,7 +30,10 @@ export FAKE_NIMSFOREST_EVENT_LOG=/var/lib/nimsforest/home/events.jsonl
 exec /opt/fake/fake-nimsforest \"$@\"
 ";
 
-pub(super) fn run(fixture: &mut VmFixture, guests: &mut Vec<GuestVm>) -> anyhow::Result<()> {
+pub(super) fn run(
+    fixture: &mut VmNetworkAndBinariesFixture,
+    guests: &mut Vec<GuestVm>,
+) -> anyhow::Result<()> {
     let rounds = env_number("FOREST_VM_ROUNDS").unwrap_or(ROUNDS);
     guests.push(boot_vm(fixture)?);
     let guest = &mut guests[0];
@@ -49,13 +52,13 @@ pub(super) fn run(fixture: &mut VmFixture, guests: &mut Vec<GuestVm>) -> anyhow:
     check_no_message_lost(fixture, guest, &sent)
 }
 
-fn boot_vm(fixture: &VmFixture) -> anyhow::Result<GuestVm> {
+fn boot_vm(fixture: &VmNetworkAndBinariesFixture) -> anyhow::Result<GuestVm> {
     let server = fs::read(nats::oldest_supported())?;
     fixture.lab.storage.put(&format!("bin/{SERVER_BINARY}"), &server)?;
     fixture.lab.storage.put("bin/forest", ENGINE_SCRIPT.as_bytes())?;
     fixture.upload_binary(FAKE_NIMSFOREST)?;
-    let download_for = |name: &str, bytes: &[u8]| -> anyhow::Result<DownloadSource> {
-        Ok(DownloadSource {
+    let download_for = |name: &str, bytes: &[u8]| -> anyhow::Result<BinaryDownloadUrlAndDigest> {
+        Ok(BinaryDownloadUrlAndDigest {
             url: format!("file:///mnt/forest/bin/{name}").parse()?,
             sha256: Sha256::digest(bytes),
         })
@@ -73,9 +76,9 @@ fn boot_vm(fixture: &VmFixture) -> anyhow::Result<GuestVm> {
     Ok(guest)
 }
 
-fn connect_client(guest: &GuestVm) -> anyhow::Result<(impl Drop + use<>, JetStreamClient)> {
+fn connect_client(guest: &GuestVm) -> anyhow::Result<(impl Drop + use<>, BlockingJetStreamTestClient)> {
     let tunnel = guest.forward_port(4222)?;
-    Ok((tunnel, JetStreamClient::connect(&[SocketAddr::from((Ipv4Addr::LOCALHOST, 4222))])))
+    Ok((tunnel, BlockingJetStreamTestClient::connect(&[SocketAddr::from((Ipv4Addr::LOCALHOST, 4222))])))
 }
 
 fn publish(guest: &GuestVm, sent: &mut Vec<u64>) -> anyhow::Result<()> {
@@ -91,12 +94,16 @@ fn publish(guest: &GuestVm, sent: &mut Vec<u64>) -> anyhow::Result<()> {
 }
 
 /// Checks that every message has reached the application or is still in the stream.
-fn check_no_message_lost(fixture: &VmFixture, guest: &GuestVm, sent: &[u64]) -> anyhow::Result<()> {
+fn check_no_message_lost(
+    fixture: &VmNetworkAndBinariesFixture,
+    guest: &GuestVm,
+    sent: &[u64],
+) -> anyhow::Result<()> {
     let (_tunnel, client) = connect_client(guest)?;
     let path = fixture.dir.join("events.jsonl");
-    let event_log = || -> anyhow::Result<NimsforestEventLog> {
+    let event_log = || -> anyhow::Result<FakeNimsforestEventLog> {
         fs::write(&path, guest.sh(&format!("cat {EVENT_LOG}"))?)?;
-        Ok(NimsforestEventLog::read(&path))
+        Ok(FakeNimsforestEventLog::read(&path))
     };
     wait_for_value(
         "none of the acknowledged messages is missing",

@@ -15,7 +15,7 @@ use forest_tests::http;
 use forest_tests::wait::sleep_before_fault;
 use serde_json::Value;
 
-use crate::fixture::{FOREST, VmFixture, print_observation};
+use crate::fixture::{FOREST, VmNetworkAndBinariesFixture, print_observation};
 
 /// The minimum duration of a simulated share outage.
 const MIN_OUTAGE_DURATION: Duration = Duration::from_secs(60);
@@ -23,20 +23,20 @@ const MIN_OUTAGE_DURATION: Duration = Duration::from_secs(60);
 /// milliseconds.
 const MAX_HEALTH_LATENCY: Duration = Duration::from_secs(5);
 
-struct ShareOutage {
+struct ShareOutageScenario {
     name: &'static str,
-    begin: fn(&mut VmFixture, &GuestVm) -> anyhow::Result<()>,
+    begin: fn(&mut VmNetworkAndBinariesFixture, &GuestVm) -> anyhow::Result<()>,
     /// The health check that must report the share outage, with one of the codes in `reasons`.
     check: &'static str,
     reasons: &'static [&'static str],
-    end: fn(&mut VmFixture, &GuestVm) -> anyhow::Result<()>,
+    end: fn(&mut VmNetworkAndBinariesFixture, &GuestVm) -> anyhow::Result<()>,
 }
 
 const SHARE_CHECK: &str = "share:mounted";
 const ENTRY_CHECK: &str = "registry:entry";
 
-const OUTAGES: &[ShareOutage] = &[
-    ShareOutage {
+const OUTAGES: &[ShareOutageScenario] = &[
+    ShareOutageScenario {
         name: "Samba killed",
         begin: |fixture, _| {
             fixture.lab.storage.kill_samba();
@@ -46,14 +46,14 @@ const OUTAGES: &[ShareOutage] = &[
         reasons: &["share_dead", "share_unreachable"],
         end: |fixture, _| fixture.lab.storage.start_samba(false),
     },
-    ShareOutage {
+    ShareOutageScenario {
         name: "packets dropped",
         begin: |fixture, _| fixture.lab.storage.set_reachable(false),
         check: SHARE_CHECK,
         reasons: &["share_hung", "share_dead", "share_unreachable"],
         end: |fixture, _| fixture.lab.storage.set_reachable(true),
     },
-    ShareOutage {
+    ShareOutageScenario {
         name: "share password changed, then restored",
         begin: |fixture, _| {
             fixture.lab.storage.kill_samba();
@@ -64,7 +64,7 @@ const OUTAGES: &[ShareOutage] = &[
         reasons: &["share_wrong_password"],
         end: |fixture, _| fixture.lab.storage.set_samba_password(PASSWORD),
     },
-    ShareOutage {
+    ShareOutageScenario {
         name: "share password changed, then updated on the node",
         begin: |fixture, _| {
             fixture.lab.storage.kill_samba();
@@ -75,7 +75,7 @@ const OUTAGES: &[ShareOutage] = &[
         reasons: &["share_wrong_password"],
         end: |_, guest| guest.sh_with_stdin("cat >/etc/morpheus/storagebox.password", "another\n").map(drop),
     },
-    ShareOutage {
+    ShareOutageScenario {
         name: "share full",
         begin: |fixture, _| {
             fixture.lab.storage.fill()?;
@@ -87,7 +87,7 @@ const OUTAGES: &[ShareOutage] = &[
         reasons: &["registry_full"],
         end: |fixture, _| fixture.lab.storage.remove_filler(),
     },
-    ShareOutage {
+    ShareOutageScenario {
         name: "share read-only",
         begin: |fixture, _| {
             fixture.lab.storage.kill_samba();
@@ -103,7 +103,10 @@ const OUTAGES: &[ShareOutage] = &[
     },
 ];
 
-pub(super) fn run(fixture: &mut VmFixture, guests: &mut Vec<GuestVm>) -> anyhow::Result<()> {
+pub(super) fn run(
+    fixture: &mut VmNetworkAndBinariesFixture,
+    guests: &mut Vec<GuestVm>,
+) -> anyhow::Result<()> {
     guests.push(fixture.boot_guest(1, &fixture.user_data(1))?);
     let guest = &mut guests[0];
     guest.wait_until_healthy()?;
@@ -131,8 +134,12 @@ fn process_ids(guest: &GuestVm) -> anyhow::Result<String> {
     guest.sh(line)
 }
 
-fn run_outage(fixture: &mut VmFixture, guest: &mut GuestVm, outage: &ShareOutage) -> anyhow::Result<()> {
-    let poller = HealthPoller::start(SocketAddr::new(guest.ip().into(), 8223));
+fn run_outage(
+    fixture: &mut VmNetworkAndBinariesFixture,
+    guest: &mut GuestVm,
+    outage: &ShareOutageScenario,
+) -> anyhow::Result<()> {
+    let poller = BackgroundHealthTestPoller::start(SocketAddr::new(guest.ip().into(), 8223));
     let started_at = Instant::now();
     (outage.begin)(fixture, guest)?;
     let is_reported = |health: &Value| {
@@ -176,14 +183,14 @@ fn run_outage(fixture: &mut VmFixture, guest: &mut GuestVm, outage: &ShareOutage
 }
 
 /// Removes all node entries from the registry, so that the agent has to write to the share.
-fn delete_registry_entries(fixture: &VmFixture) -> anyhow::Result<()> {
+fn delete_registry_entries(fixture: &VmNetworkAndBinariesFixture) -> anyhow::Result<()> {
     let mut registry = fixture.registry()?;
     registry["nodes"][FOREST] = Value::Array(Vec::new());
     fixture.lab.storage.replace("registry.json", format!("{registry:#}\n").as_bytes())
 }
 
 /// A background poller of `/health`.
-struct HealthPoller {
+struct BackgroundHealthTestPoller {
     stop: Arc<AtomicBool>,
     thread: JoinHandle<anyhow::Result<HealthPollStats>>,
 }
@@ -196,7 +203,7 @@ struct HealthPollStats {
     reasons: BTreeMap<String, u32>,
 }
 
-impl HealthPoller {
+impl BackgroundHealthTestPoller {
     fn start(address: SocketAddr) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let stopped = Arc::clone(&stop);

@@ -8,13 +8,16 @@ use std::process::Command;
 use crate::machines::GuestVm;
 use anyhow::{Context, ensure};
 
-use crate::fixture::{VmFixture, print_observation};
+use crate::fixture::{VmNetworkAndBinariesFixture, print_observation};
 use crate::unit::{server_processes, unit_property};
 
 /// The paths of the node's data, state and configuration.
 const DATA_PATHS: &str = "/var/lib/nimsforest/jetstream /var/lib/forest-agent /etc/morpheus/agent.yaml";
 
-pub(super) fn run(fixture: &mut VmFixture, guests: &mut Vec<GuestVm>) -> anyhow::Result<()> {
+pub(super) fn run(
+    fixture: &mut VmNetworkAndBinariesFixture,
+    guests: &mut Vec<GuestVm>,
+) -> anyhow::Result<()> {
     let old_package = publish_package(fixture, "0.1.0", false)?;
     let new_package = publish_package(fixture, "0.1.1", true)?;
     guests.push(fixture.boot_guest(1, &fixture.user_data(1))?);
@@ -47,7 +50,11 @@ pub(super) fn run(fixture: &mut VmFixture, guests: &mut Vec<GuestVm>) -> anyhow:
 }
 
 /// Builds a Debian package of the current agent and puts it on the share. Returns the path to which the VM copies it.
-fn publish_package(fixture: &VmFixture, version: &str, is_newer: bool) -> anyhow::Result<String> {
+fn publish_package(
+    fixture: &VmNetworkAndBinariesFixture,
+    version: &str,
+    is_newer: bool,
+) -> anyhow::Result<String> {
     let build_dir = fixture.dir.join(version);
     fs::create_dir_all(&build_dir)?;
     let mut agent = fs::read(fixture.agent())?;

@@ -7,12 +7,12 @@ use std::time::{Duration, Instant};
 use crate::machines::GuestVm;
 use anyhow::{Context, ensure};
 use async_nats::jetstream::stream;
-use forest_tests::client::JetStreamClient;
+use forest_tests::client::BlockingJetStreamTestClient;
 use forest_tests::wait::sleep_before_fault;
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 
-use crate::fixture::{FOREST, VmFixture, env_number, print_observation};
+use crate::fixture::{FOREST, VmNetworkAndBinariesFixture, env_number, print_observation};
 
 /// The default number of simulated VM power cuts, one of each kind. `FOREST_VM_ROUNDS` overrides it.
 const ROUNDS: u64 = 2;
@@ -24,18 +24,21 @@ const REREGISTRATION_WINDOW: Duration = Duration::from_millis(100);
 const MESSAGES: u64 = 50;
 const STREAM: &str = "orders";
 
-pub(super) fn run(fixture: &mut VmFixture, guests: &mut Vec<GuestVm>) -> anyhow::Result<()> {
+pub(super) fn run(
+    fixture: &mut VmNetworkAndBinariesFixture,
+    guests: &mut Vec<GuestVm>,
+) -> anyhow::Result<()> {
     let seed = env_number("FOREST_VM_SEED").unwrap_or_else(rand::random);
     let rounds = env_number("FOREST_VM_ROUNDS").unwrap_or(ROUNDS);
     print_observation("seed", format!("FOREST_VM_SEED={seed}; {rounds} power cuts"));
     let mut random = StdRng::seed_from_u64(seed);
-    let mut node = ExpectedNodeState::default();
+    let mut node = StateExpectedAfterPowerCut::default();
     for round in 0..rounds {
         let is_first = round % 2 == 0;
         if is_first {
             guests.clear();
             fixture.reset()?;
-            node = ExpectedNodeState::default();
+            node = StateExpectedAfterPowerCut::default();
             guests.push(fixture.boot_guest(1, &fixture.user_data(1))?);
         } else {
             delete_registry_entry(fixture)?;
@@ -69,14 +72,14 @@ pub(super) fn run(fixture: &mut VmFixture, guests: &mut Vec<GuestVm>) -> anyhow:
 }
 
 /// Removes the node's registry entry, so that it registers again.
-fn delete_registry_entry(fixture: &VmFixture) -> anyhow::Result<()> {
+fn delete_registry_entry(fixture: &VmNetworkAndBinariesFixture) -> anyhow::Result<()> {
     let mut registry = fixture.registry()?;
     registry["nodes"][FOREST] = serde_json::json!([]);
     fixture.lab.storage.replace("registry.json", format!("{registry:#}\n").as_bytes())
 }
 
 /// Waits until the node starts to acquire the registry lease.
-fn wait_until_registering(fixture: &VmFixture, guest: &mut GuestVm) -> anyhow::Result<()> {
+fn wait_until_registering(fixture: &VmNetworkAndBinariesFixture, guest: &mut GuestVm) -> anyhow::Result<()> {
     let dir = fixture.lab.storage.forest_dir();
     let started_at = Instant::now();
     loop {
@@ -94,7 +97,7 @@ fn wait_until_registering(fixture: &VmFixture, guest: &mut GuestVm) -> anyhow::R
 }
 
 /// Describes the state of the share after the power cut.
-fn describe_share_state(fixture: &VmFixture) -> String {
+fn describe_share_state(fixture: &VmNetworkAndBinariesFixture) -> String {
     let exists = |name: &str| fixture.lab.storage.forest_dir().join(name).exists();
     let entries =
         fixture.entries().map_or_else(|err| format!("{err:#}"), |entries| entries.len().to_string());
@@ -105,14 +108,18 @@ fn describe_share_state(fixture: &VmFixture) -> String {
 
 /// The node state that must survive a power cut.
 #[derive(Default)]
-struct ExpectedNodeState {
+struct StateExpectedAfterPowerCut {
     instance_id: Option<String>,
     bootstrapped_at: Option<String>,
     messages: u64,
 }
 
-impl ExpectedNodeState {
-    fn check_unchanged(&mut self, fixture: &VmFixture, guest: &GuestVm) -> anyhow::Result<()> {
+impl StateExpectedAfterPowerCut {
+    fn check_unchanged(
+        &mut self,
+        fixture: &VmNetworkAndBinariesFixture,
+        guest: &GuestVm,
+    ) -> anyhow::Result<()> {
         let id = format!("{FOREST}-node-1");
         let info: serde_json::Value = serde_json::from_str(&guest.sh("cat /etc/morpheus/node-info.json")?)?;
         ensure!(info["node_id"] == *id, "{info}");
@@ -190,7 +197,7 @@ fn with_jetstream<T, F: Future<Output = anyhow::Result<T>>>(
     job: impl FnOnce(async_nats::jetstream::Context) -> F,
 ) -> anyhow::Result<T> {
     let _tunnel = guest.forward_port(4222)?;
-    JetStreamClient::connect(&[SocketAddr::from((Ipv4Addr::LOCALHOST, 4222))]).run(job)
+    BlockingJetStreamTestClient::connect(&[SocketAddr::from((Ipv4Addr::LOCALHOST, 4222))]).run(job)
 }
 
 fn reboot(guest: &mut GuestVm) -> anyhow::Result<()> {

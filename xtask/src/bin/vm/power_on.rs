@@ -7,9 +7,12 @@ use crate::machines::storage_box::PASSWORD_FRAGMENT;
 use anyhow::{Context, ensure};
 use serde_json::Value;
 
-use crate::fixture::{FOREST, VmFixture, print_observation};
+use crate::fixture::{FOREST, VmNetworkAndBinariesFixture, print_observation};
 
-pub(super) fn run(fixture: &mut VmFixture, guests: &mut Vec<GuestVm>) -> anyhow::Result<()> {
+pub(super) fn run(
+    fixture: &mut VmNetworkAndBinariesFixture,
+    guests: &mut Vec<GuestVm>,
+) -> anyhow::Result<()> {
     let started_at = Instant::now();
     guests.push(fixture.boot_guest(1, &fixture.user_data(1))?);
     let guest = &mut guests[0];
@@ -86,7 +89,7 @@ fn check_share(guest: &GuestVm) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn check_node(fixture: &VmFixture, guest: &GuestVm) -> anyhow::Result<()> {
+fn check_node(fixture: &VmNetworkAndBinariesFixture, guest: &GuestVm) -> anyhow::Result<()> {
     let id = format!("{FOREST}-node-1");
     let info: Value = serde_json::from_str(&guest.sh("cat /etc/morpheus/node-info.json")?)?;
     print_observation("node-info.json", &info);

@@ -26,7 +26,7 @@ use forest_tests::wait::sleep_before_fault;
 use morpheus::testing::webdav::{WebDavBackend, WebDavClient, WebDavCredentials, WebDavRegistryUrl};
 use serde_json::Value;
 
-use crate::fixture::{FOREST, VmFixture, print_observation};
+use crate::fixture::{FOREST, VmNetworkAndBinariesFixture, print_observation};
 
 /// The number of registry updates per writer in the VM test.
 const UPDATES: usize = 100;
@@ -39,7 +39,10 @@ const NODES_PER_VM: usize = 50;
 /// Delay between registry reads on the VM host.
 const READ_INTERVAL: Duration = Duration::from_millis(20);
 
-pub(super) fn run(fixture: &mut VmFixture, guests: &mut Vec<GuestVm>) -> anyhow::Result<()> {
+pub(super) fn run(
+    fixture: &mut VmNetworkAndBinariesFixture,
+    guests: &mut Vec<GuestVm>,
+) -> anyhow::Result<()> {
     for n in [1, 2] {
         guests.push(fixture.boot_guest(n, &fixture.user_data(n))?);
     }
@@ -49,13 +52,13 @@ pub(super) fn run(fixture: &mut VmFixture, guests: &mut Vec<GuestVm>) -> anyhow:
         guest.wait_until_booted()?;
         guest.sh("install -m 755 /mnt/forest/bin/share-client /usr/local/bin/")?;
     }
-    let readers = RegistryReaders::start(fixture, guests)?;
+    let readers = BackgroundRegistryTestReaders::start(fixture, guests)?;
     let acknowledged = write_during_samba_outage(fixture, guests)?;
     check_no_update_lost(fixture, &acknowledged)?;
     readers.stop("with three writers and a Samba outage")?;
     register_concurrently(fixture, guests)?;
 
-    let readers = RegistryReaders::start(fixture, &guests[..1])?;
+    let readers = BackgroundRegistryTestReaders::start(fixture, &guests[..1])?;
     let acknowledged = kill_lease_holder(fixture, guests)?;
     check_no_update_lost(fixture, &acknowledged)?;
     readers.stop("while the lease holder lost power")?;
@@ -66,7 +69,7 @@ pub(super) fn run(fixture: &mut VmFixture, guests: &mut Vec<GuestVm>) -> anyhow:
 }
 
 /// Registers 100 nodes concurrently, half from each VM, first with one commit per node and then with group commit.
-fn register_concurrently(fixture: &VmFixture, guests: &[GuestVm]) -> anyhow::Result<()> {
+fn register_concurrently(fixture: &VmNetworkAndBinariesFixture, guests: &[GuestVm]) -> anyhow::Result<()> {
     for mode in ["alone", "together"] {
         let started_at = Instant::now();
         let register = |guest: &GuestVm, half| {
@@ -94,14 +97,19 @@ fn register_concurrently(fixture: &VmFixture, guests: &[GuestVm]) -> anyhow::Res
     Ok(())
 }
 
-fn write_during_samba_outage(fixture: &mut VmFixture, guests: &[GuestVm]) -> anyhow::Result<Vec<String>> {
+fn write_during_samba_outage(
+    fixture: &mut VmNetworkAndBinariesFixture,
+    guests: &[GuestVm],
+) -> anyhow::Result<Vec<String>> {
     let started_at = Instant::now();
     let writers = [
-        RegistryWriter::start_on_vm(&guests[0], "a")?,
-        RegistryWriter::start_on_vm(&guests[1], "b")?,
-        RegistryWriter::start_over_webdav("cli")?,
+        BackgroundRegistryTestWriter::start_on_vm(&guests[0], "a")?,
+        BackgroundRegistryTestWriter::start_on_vm(&guests[1], "b")?,
+        BackgroundRegistryTestWriter::start_over_webdav("cli")?,
     ];
-    let total_updates = |writers: &[RegistryWriter]| writers.iter().map(RegistryWriter::count).sum::<usize>();
+    let total_updates = |writers: &[BackgroundRegistryTestWriter]| {
+        writers.iter().map(BackgroundRegistryTestWriter::count).sum::<usize>()
+    };
     wait_for("a third of the updates", || total_updates(&writers) > UPDATES)?;
     fixture.lab.storage.kill_samba();
     sleep_before_fault(SAMBA_OUTAGE_DURATION);
@@ -140,7 +148,10 @@ fn write_during_samba_outage(fixture: &mut VmFixture, guests: &[GuestVm]) -> any
 
 /// Cuts the power of the VM that holds the registry's write lease. The VM may release the lease between the check and
 /// the cut, in which case the attempt is repeated.
-fn kill_lease_holder(fixture: &mut VmFixture, guests: &mut [GuestVm]) -> anyhow::Result<Vec<String>> {
+fn kill_lease_holder(
+    fixture: &mut VmNetworkAndBinariesFixture,
+    guests: &mut [GuestVm],
+) -> anyhow::Result<Vec<String>> {
     let mut acknowledged = Vec::new();
     for round in 1..=MAX_POWER_CUTS {
         if try_kill_lease_holder(fixture, guests, round, &mut acknowledged)? {
@@ -159,16 +170,16 @@ fn kill_lease_holder(fixture: &mut VmFixture, guests: &mut [GuestVm]) -> anyhow:
 /// Makes one attempt to cut the power of the VM that holds the registry's write lease. Returns `false` if the VM did
 /// not hold the lease when it died.
 fn try_kill_lease_holder(
-    fixture: &VmFixture,
+    fixture: &VmNetworkAndBinariesFixture,
     guests: &mut [GuestVm],
     round: usize,
     acknowledged: &mut Vec<String>,
 ) -> anyhow::Result<bool> {
     let victim_name = format!("d{round}");
     let writers = [
-        RegistryWriter::start_on_vm(&guests[0], &format!("c{round}"))?,
-        RegistryWriter::start_on_vm(&guests[1], &victim_name)?,
-        RegistryWriter::start_over_webdav(&format!("cli{}", round + 1))?,
+        BackgroundRegistryTestWriter::start_on_vm(&guests[0], &format!("c{round}"))?,
+        BackgroundRegistryTestWriter::start_on_vm(&guests[1], &victim_name)?,
+        BackgroundRegistryTestWriter::start_over_webdav(&format!("cli{}", round + 1))?,
     ];
     wait_for("the first updates from vm2", || writers[1].count() > 5)?;
     let lease = fixture.lab.storage.forest_dir().join(".registry.lease");
@@ -223,7 +234,7 @@ fn lease_holder(lease: &std::path::Path) -> Option<String> {
 }
 
 /// Checks that the registry contains every acknowledged update.
-fn check_no_update_lost(fixture: &VmFixture, names: &[String]) -> anyhow::Result<()> {
+fn check_no_update_lost(fixture: &VmNetworkAndBinariesFixture, names: &[String]) -> anyhow::Result<()> {
     let text = std::fs::read(fixture.lab.storage.forest_dir().join("registry.json"))?;
     let registry = Registry::parse(&text)?;
     let forest = FOREST.parse()?;
@@ -244,7 +255,7 @@ fn check_no_update_lost(fixture: &VmFixture, names: &[String]) -> anyhow::Result
 }
 
 /// A registry writer that runs on its own thread.
-struct RegistryWriter {
+struct BackgroundRegistryTestWriter {
     name: String,
     count: Arc<AtomicUsize>,
     thread: JoinHandle<anyhow::Result<RegistryWriterResult>>,
@@ -256,7 +267,7 @@ struct RegistryWriterResult {
     errors: String,
 }
 
-impl RegistryWriter {
+impl BackgroundRegistryTestWriter {
     fn start_on_vm(guest: &GuestVm, name: &str) -> anyhow::Result<Self> {
         let mut child =
             guest.spawn_ssh(&format!("share-client update /etc/morpheus/agent.yaml {name} {UPDATES}"))?;
@@ -342,14 +353,14 @@ fn webdav_backend() -> anyhow::Result<WebDavBackend> {
 }
 
 /// Registry readers in the VMs, over WebDAV, and directly in the Storage Box's directory.
-struct RegistryReaders {
+struct BackgroundRegistryTestReaders {
     vm_readers: Vec<(String, Child)>,
     stop: Arc<AtomicBool>,
     host_readers: Vec<(&'static str, JoinHandle<RegistryReadStats>)>,
 }
 
-impl RegistryReaders {
-    fn start(fixture: &VmFixture, guests: &[GuestVm]) -> anyhow::Result<Self> {
+impl BackgroundRegistryTestReaders {
+    fn start(fixture: &VmNetworkAndBinariesFixture, guests: &[GuestVm]) -> anyhow::Result<Self> {
         let mut vm_readers = Vec::new();
         for guest in guests {
             vm_readers.push((guest.name(), guest.spawn_ssh("share-client read /etc/morpheus/agent.yaml")?));

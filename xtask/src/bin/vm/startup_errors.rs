@@ -8,7 +8,7 @@ use forest_cloud_init::CloudInitInputs;
 use forest_core::secret::Secret;
 use serde_json::Value;
 
-use crate::fixture::{VmFixture, print_observation};
+use crate::fixture::{VmNetworkAndBinariesFixture, print_observation};
 
 /// A VM test case: an injected node startup error and its expected symptoms.
 struct StartupErrorCase {
@@ -20,21 +20,21 @@ struct StartupErrorCase {
     /// Cloud-init vendor data that introduces the startup error under test into the VM.
     vendor_data: &'static str,
     /// Introduces the startup error under test into the Storage Box before the node boots.
-    inject_fault: fn(&VmFixture, &GuestVm) -> anyhow::Result<()>,
+    inject_fault: fn(&VmNetworkAndBinariesFixture, &GuestVm) -> anyhow::Result<()>,
     /// Text that must appear on the VM's console after the injected startup error.
     console_text: &'static [&'static str],
     /// The agent's expected report, or `None` if the injected startup error prevents the agent from being installed.
-    agent: Option<ExpectedStartupErrorReport>,
+    agent: Option<ExpectedStartupErrorDiagnosis>,
 }
 
 /// The agent's expected report of an injected startup error, and the fix.
-struct ExpectedStartupErrorReport {
+struct ExpectedStartupErrorDiagnosis {
     /// The `/health` check that reports the injected startup error.
     check: &'static str,
     /// The reason code that `/health` and `forest-agent check` must report for the injected startup error.
     reason: &'static str,
     /// Fixes the injected startup error, so that the node can recover.
-    fix: fn(&VmFixture, &GuestVm) -> anyhow::Result<()>,
+    fix: fn(&VmNetworkAndBinariesFixture, &GuestVm) -> anyhow::Result<()>,
 }
 
 /// The startup errors to inject, grouped into rounds. The VMs of one round run concurrently, because their errors do
@@ -52,7 +52,7 @@ const ROUNDS: &[&[StartupErrorCase]] = &[
                 "//box.test/nothing/morpheus",
                 "share or directory does not exist",
             ],
-            agent: Some(ExpectedStartupErrorReport {
+            agent: Some(ExpectedStartupErrorDiagnosis {
                 check: "share:mounted",
                 reason: "share_not_found",
                 fix: |_, guest| {
@@ -68,7 +68,7 @@ const ROUNDS: &[&[StartupErrorCase]] = &[
             vendor_data: "",
             inject_fault: no_fault,
             console_text: &["share_name_not_resolved", "nowhere.test"],
-            agent: Some(ExpectedStartupErrorReport {
+            agent: Some(ExpectedStartupErrorDiagnosis {
                 check: "share:mounted",
                 reason: "share_name_not_resolved",
                 fix: |_, guest| guest.sh("echo fd77::1 nowhere.test >>/etc/hosts").map(drop),
@@ -81,7 +81,7 @@ const ROUNDS: &[&[StartupErrorCase]] = &[
             vendor_data: "#cloud-config\nbootcmd:\n- [sh, -c, 'mv $(find /lib/modules -name \"cifs.ko*\") /root/; depmod -a']\n",
             inject_fault: no_fault,
             console_text: &["share_no_cifs", "the kernel does not support CIFS"],
-            agent: Some(ExpectedStartupErrorReport {
+            agent: Some(ExpectedStartupErrorDiagnosis {
                 check: "share:mounted",
                 reason: "share_no_cifs",
                 fix: |_, guest| guest.sh("mv /root/cifs.ko* /lib/modules/*/; depmod -a").map(drop),
@@ -96,7 +96,7 @@ const ROUNDS: &[&[StartupErrorCase]] = &[
             vendor_data: "",
             inject_fault: |fixture, guest| fixture.lab.storage.block_smb_from(guest.ip()),
             console_text: &["share_unreachable", "box.test", "445"],
-            agent: Some(ExpectedStartupErrorReport {
+            agent: Some(ExpectedStartupErrorDiagnosis {
                 check: "share:mounted",
                 reason: "share_unreachable",
                 fix: |fixture, _| fixture.lab.storage.set_reachable(true),
@@ -124,7 +124,7 @@ const ROUNDS: &[&[StartupErrorCase]] = &[
             vendor_data: "",
             inject_fault: no_fault,
             console_text: &["download_sha256", "nats-server"],
-            agent: Some(ExpectedStartupErrorReport {
+            agent: Some(ExpectedStartupErrorDiagnosis {
                 check: "engine:process",
                 reason: "download_sha256",
                 fix: |_, guest| {
@@ -158,7 +158,7 @@ const ROUNDS: &[&[StartupErrorCase]] = &[
             vendor_data: "",
             inject_fault: |fixture, _| fixture.lab.storage.set_samba_password("another"),
             console_text: &["share_wrong_password", "rejected the user name or password"],
-            agent: Some(ExpectedStartupErrorReport {
+            agent: Some(ExpectedStartupErrorDiagnosis {
                 check: "share:mounted",
                 reason: "share_wrong_password",
                 fix: |fixture, _| fixture.lab.storage.set_samba_password(PASSWORD),
@@ -183,7 +183,7 @@ const ROUNDS: &[&[StartupErrorCase]] = &[
             vendor_data: "",
             inject_fault: no_fault,
             console_text: &["nft_unsupported", "boot a kernel with nf_tables and its inet family"],
-            agent: Some(ExpectedStartupErrorReport {
+            agent: Some(ExpectedStartupErrorDiagnosis {
                 check: "firewall:rules",
                 reason: "nft_unsupported",
                 fix: |_, guest| {
@@ -194,11 +194,14 @@ const ROUNDS: &[&[StartupErrorCase]] = &[
     ],
 ];
 
-fn no_fault(_: &VmFixture, _: &GuestVm) -> anyhow::Result<()> {
+fn no_fault(_: &VmNetworkAndBinariesFixture, _: &GuestVm) -> anyhow::Result<()> {
     Ok(())
 }
 
-pub(super) fn run(fixture: &mut VmFixture, guests: &mut Vec<GuestVm>) -> anyhow::Result<()> {
+pub(super) fn run(
+    fixture: &mut VmNetworkAndBinariesFixture,
+    guests: &mut Vec<GuestVm>,
+) -> anyhow::Result<()> {
     for round in ROUNDS {
         guests.clear();
         fixture.reset()?;
@@ -261,7 +264,7 @@ fn check_agent_not_installed(guest: &GuestVm) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn check_reason_reported(agent: &ExpectedStartupErrorReport, guest: &mut GuestVm) -> anyhow::Result<()> {
+fn check_reason_reported(agent: &ExpectedStartupErrorDiagnosis, guest: &mut GuestVm) -> anyhow::Result<()> {
     let has_reason = |health: &Value| health["checks"][agent.check][0]["reason"] == agent.reason;
     let health = guest.wait_for_health(agent.reason, has_reason)?;
     print_observation("    /health", &health["checks"][agent.check][0]["output"]);

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use crate::machines::GuestVm;
 use anyhow::{Context, ensure};
 
-use crate::fixture::{VmFixture, print_observation};
+use crate::fixture::{VmNetworkAndBinariesFixture, print_observation};
 
 /// The maximum exposure level that `systemd-analyze security` may report for the agent's unit.
 const MAX_EXPOSURE: f32 = 3.0;
@@ -16,7 +16,10 @@ const UNIT_DIR: &str = "/etc/systemd/system";
 /// The bit for `CAP_SYS_ADMIN` in a capability mask.
 const CAP_SYS_ADMIN_BIT: u64 = 1 << 21;
 
-pub(super) fn run(fixture: &mut VmFixture, guests: &mut Vec<GuestVm>) -> anyhow::Result<()> {
+pub(super) fn run(
+    fixture: &mut VmNetworkAndBinariesFixture,
+    guests: &mut Vec<GuestVm>,
+) -> anyhow::Result<()> {
     guests.push(fixture.boot_guest(1, &fixture.user_data(1))?);
     let guest = &mut guests[0];
     guest.wait_until_healthy()?;
@@ -162,7 +165,10 @@ fn check_restart_after_kill(guest: &mut GuestVm) -> anyhow::Result<()> {
 }
 
 /// systemd builds a mount namespace for every start of the agent. A mounted share that hangs must not block that.
-fn check_restart_while_share_hangs(fixture: &VmFixture, guest: &mut GuestVm) -> anyhow::Result<()> {
+fn check_restart_while_share_hangs(
+    fixture: &VmNetworkAndBinariesFixture,
+    guest: &mut GuestVm,
+) -> anyhow::Result<()> {
     let pid = unit_property(guest, "MainPID")?;
     let servers_before = server_processes(guest)?;
     fixture.lab.storage.set_reachable(false)?;

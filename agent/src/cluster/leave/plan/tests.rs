@@ -6,7 +6,7 @@ use proptest::prelude::*;
 use super::*;
 use crate::cluster::join_marker::{MetaGroupJoinPhase, MetaGroupJoinProgress};
 use crate::cluster::membership::{self, EngineJoinPlan, LocalQuorumWitnessState, QuorumWitnessPlan};
-use crate::engine::store::JetStreamStoreKind;
+use crate::engine::store::JetStreamStoreContentKind;
 use crate::nats::system::MetaGroupMember;
 
 fn bootstrapped_document() -> ClusterRecordDocument {
@@ -117,7 +117,7 @@ fn remaining_node_peer_removes_a_dead_node_and_its_quorum_witness() {
 /// Model of a forest with one leaving node. Agents follow the membership and leave plans, and servers vote and get
 /// killed.
 #[derive(Debug, Clone)]
-struct ForestModel {
+struct ForestPropertyTestModel {
     document: ClusterRecordDocument,
     nodes: BTreeSet<String>,
     has_tombstone: bool,
@@ -130,7 +130,7 @@ struct ForestModel {
     leaving_node: String,
 }
 
-impl ForestModel {
+impl ForestPropertyTestModel {
     /// Creates the model of a forest with one leaving node. `just_grew` means that the forest has just grown and still
     /// has its witness.
     fn new(count: usize, leaving_node: usize, witness_host: usize, just_grew: bool) -> Self {
@@ -236,7 +236,7 @@ impl ForestModel {
             record: Some(record),
             is_fresh: true,
             marker: Some(&marker),
-            store: JetStreamStoreKind::Clustered,
+            store: JetStreamStoreContentKind::Clustered,
             engine_running: self.up.contains(local_node),
             witness: LocalQuorumWitnessState {
                 running: self.up.contains(&witness_name),
@@ -356,7 +356,7 @@ proptest! {
         just_grew in any::<bool>(),
         steps in proptest::collection::vec((any::<usize>(), proptest::option::weighted(0.2, any::<usize>())), 0..60),
     ) {
-        let mut forest = ForestModel::new(count, leaving_node, witness_host, just_grew);
+        let mut forest = ForestPropertyTestModel::new(count, leaving_node, witness_host, just_grew);
         let ids: Vec<String> = forest.nodes.iter().cloned().collect();
         for (node_index, kill) in steps {
             forest.reconcile(&ids[node_index % ids.len()]);

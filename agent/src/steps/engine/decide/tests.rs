@@ -22,7 +22,7 @@ struct SimulatedEngineProcess {
 struct EngineReconcileSimulation {
     now: Instant,
     time: Timestamp,
-    spec: ServerLaunchSpec,
+    spec: EngineOrWitnessLaunchSpec,
     file: Option<(RenderedNatsConfig, Timestamp)>,
     server: Option<SimulatedEngineProcess>,
     /// Whether the supervisor restarts the server automatically.
@@ -37,7 +37,7 @@ struct EngineReconcileSimulation {
 impl EngineReconcileSimulation {
     fn new() -> Self {
         let command = crate::supervisor::ChildCommand::new("/opt/nats-server");
-        let spec = ServerLaunchSpec {
+        let spec = EngineOrWitnessLaunchSpec {
             command,
             config_path: "/run/nats.conf".into(),
             config: config(0, 1, "a"),
@@ -58,7 +58,7 @@ impl EngineReconcileSimulation {
         }
     }
 
-    fn decide(&mut self) -> (ReconcileDecision<EngineProcessAction>, Vec<EngineStateUpdate>) {
+    fn decide(&mut self) -> (ReconcileDecision<EngineProcessAction>, Vec<EngineFactToPersist>) {
         let server = self.server.as_ref();
         let responding = server.filter(|server| server.is_responding);
         let pid = server.map(|server| server.pid);
@@ -91,7 +91,7 @@ impl EngineReconcileSimulation {
         self.advance_time(1000);
         let (decision, updates) = self.decide();
         for update in updates {
-            if let EngineStateUpdate::PendingRoutes(pid, config) = update {
+            if let EngineFactToPersist::PendingRoutes(pid, config) = update {
                 self.pending_routes = Some((pid, config.without_routes()));
             }
         }
@@ -105,7 +105,7 @@ impl EngineReconcileSimulation {
             self.file = Some((self.spec.config.clone(), self.time));
         }
         self.advance_time(60);
-        self.state.record_request(EngineRunRequest::Run(Box::new(self.spec.clone())));
+        self.state.record_request(EngineRunOrStopRequest::Run(Box::new(self.spec.clone())));
         self.auto_restart = true;
         self.start();
         if let EngineProcessAction::Reload(pid, config) = action {
@@ -218,7 +218,7 @@ fn launch_digest() -> EngineLaunchConfigHash {
     EngineLaunchConfigHash::new(&settings, &crate::supervisor::ChildCommand::new("/opt/nats-server"))
 }
 
-fn desired_run(spec: &ServerLaunchSpec) -> DesiredEngine {
+fn desired_run(spec: &EngineOrWitnessLaunchSpec) -> DesiredEngine {
     DesiredEngine::Run(Box::new(EngineRunSpec {
         server_spec: spec.clone(),
         nimsforest_spec: None,
@@ -281,7 +281,7 @@ fn running_server_is_stopped_by_a_duplicate_node_id_but_not_by_an_unmet_start_co
     let state = &mut EngineReconcileState::default();
     let [do_not_start, id_conflict] =
         [DesiredEngine::DoNotStart(fault.clone()), DesiredEngine::IdConflict(fault)];
-    state.record_request(EngineRunRequest::Run(Box::new(EngineReconcileSimulation::new().spec)));
+    state.record_request(EngineRunOrStopRequest::Run(Box::new(EngineReconcileSimulation::new().spec)));
     assert!(matches!(
         decide_with(&do_not_start, RUNNING, state, ObservedEngineState::default()),
         ReconcileDecision::Waiting(_)
@@ -298,7 +298,7 @@ fn running_server_is_stopped_by_a_duplicate_node_id_but_not_by_an_unmet_start_co
         ),
         "without a stop request the supervisor would restart the engine"
     );
-    state.record_request(EngineRunRequest::Stop);
+    state.record_request(EngineRunOrStopRequest::Stop);
     for desired in [&do_not_start, &id_conflict] {
         assert!(matches!(
             decide_with(desired, exited, state, ObservedEngineState::default()),
@@ -312,7 +312,7 @@ fn running_server_is_stopped_by_a_duplicate_node_id_but_not_by_an_unmet_start_co
 fn running_nimsforest_is_not_flagged_for_restart_while_its_desired_command_is_unknown() {
     let spec = EngineReconcileSimulation::new().spec;
     let state = &mut EngineReconcileState::default();
-    state.record_request(EngineRunRequest::Run(Box::new(spec.clone())));
+    state.record_request(EngineRunOrStopRequest::Run(Box::new(spec.clone())));
     let DesiredEngine::Run(mut run) = desired_run(&spec) else { unreachable!() };
     assert!(run.spec_for(Some(EngineKind::Nimsforest)).is_none() && run.spec_for(None).is_none());
     assert!(run.spec_for(Some(EngineKind::NatsServer)) == Some(&spec));
@@ -330,7 +330,7 @@ fn running_nimsforest_is_not_flagged_for_restart_while_its_desired_command_is_un
 fn server_is_not_restarted_if_its_binary_could_not_start_again() {
     let model = EngineReconcileSimulation::new();
     let state = &mut EngineReconcileState::default();
-    state.record_request(EngineRunRequest::Run(Box::new(model.spec.clone())));
+    state.record_request(EngineRunOrStopRequest::Run(Box::new(model.spec.clone())));
     let actual = |blocker: Option<Reason>| ObservedEngineState {
         config_written_at: Some(Timestamp::UNIX_EPOCH),
         launch_match: LaunchOptionsMatch::Matches(launch_digest()),

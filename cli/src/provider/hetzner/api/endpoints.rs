@@ -10,7 +10,7 @@ use super::error::{HetznerApiError, HetznerErrorCode};
 use super::transport::{HetznerApiRequest, HetznerApiTiming, HetznerHttpTransport};
 use super::types::{
     CloudFirewall, CloudServer, CreateServerRequest, DatacenterLocation, FirewallRule, HetznerAction,
-    HetznerPlacementGroup, HetznerServerType, OsImage, ResourceLabels, SshKey,
+    HetznerPlacementGroup, HetznerServerType, HetznerSshPublicKey, OsImage, ResourceLabels,
 };
 use crate::error::CliError;
 
@@ -122,7 +122,7 @@ impl HetznerClient {
     }
 
     /// Lists all SSH public keys of the Hetzner project.
-    pub async fn ssh_keys(&self) -> Result<Vec<SshKey>, HetznerApiError> {
+    pub async fn ssh_keys(&self) -> Result<Vec<HetznerSshPublicKey>, HetznerApiError> {
         self.list_all_pages("ssh_keys", &[]).await
     }
 
@@ -132,7 +132,7 @@ impl HetznerClient {
         name: &str,
         public_key: &str,
         labels: &ResourceLabels,
-    ) -> Result<SshKey, HetznerApiError> {
+    ) -> Result<HetznerSshPublicKey, HetznerApiError> {
         let body = json!({"name": name, "public_key": public_key, "labels": labels});
         self.post_and_extract("/ssh_keys", body, "ssh_key").await
     }

@@ -13,7 +13,7 @@ use super::endpoints::HetznerClient;
 use super::error::HetznerApiError;
 use super::transport::HetznerApiTiming;
 use super::types::{
-    HetznerAction, HetznerLocationPrice, HetznerResourceName, ResourceLabels, ServerTypeDeprecation,
+    HetznerAction, HetznerLocationPrice, NamedHetznerResource, ResourceLabels, ServerTypeDeprecation,
 };
 use crate::error::CliError;
 
@@ -36,9 +36,9 @@ pub struct StorageBox {
     #[serde(default, deserialize_with = "or_default")]
     pub protection: StorageBoxDeleteProtection,
     #[serde(default, deserialize_with = "or_default")]
-    pub storage_box_type: HetznerResourceName,
+    pub storage_box_type: NamedHetznerResource,
     #[serde(default, deserialize_with = "or_default")]
-    pub location: HetznerResourceName,
+    pub location: NamedHetznerResource,
 }
 
 /// Access settings of a Storage Box or subaccount. All are disabled by default.

@@ -30,9 +30,9 @@ pub struct CloudServer {
     #[serde(default, deserialize_with = "or_default")]
     pub public_net: ServerPublicAddresses,
     #[serde(default, deserialize_with = "or_default")]
-    pub server_type: HetznerResourceName,
+    pub server_type: NamedHetznerResource,
     #[serde(default, deserialize_with = "or_default")]
-    pub location: HetznerResourceName,
+    pub location: NamedHetznerResource,
     #[serde(default, deserialize_with = "or_default")]
     pub labels: ResourceLabels,
 }
@@ -60,15 +60,15 @@ pub enum CloudServerStatus {
 pub struct ServerPublicAddresses {
     /// The public IPv4 address, if the Hetzner server has one.
     #[serde(default)]
-    pub ipv4: Option<PublicAddress>,
+    pub ipv4: Option<HetznerServerPublicIp>,
     /// The Hetzner server's public IPv6 network. The server uses its first address.
     #[serde(default)]
-    pub ipv6: Option<PublicAddress>,
+    pub ipv6: Option<HetznerServerPublicIp>,
 }
 
 /// A Hetzner server's public IPv4 address or IPv6 network.
 #[derive(Debug, Clone, Default, PartialEq, Deserialize)]
-pub struct PublicAddress {
+pub struct HetznerServerPublicIp {
     /// The server's public IP address or CIDR network, unparsed.
     #[serde(default, deserialize_with = "or_default")]
     pub ip: String,
@@ -99,7 +99,7 @@ fn first_host_address(network: &str) -> Option<Ipv6Addr> {
 
 /// A Hetzner API resource of which only the name is needed.
 #[derive(Debug, Clone, Default, PartialEq, Deserialize)]
-pub struct HetznerResourceName {
+pub struct NamedHetznerResource {
     #[serde(default)]
     pub name: String,
 }
@@ -226,7 +226,7 @@ pub struct OsImage {
 
 /// An SSH public key in the Hetzner project.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
-pub struct SshKey {
+pub struct HetznerSshPublicKey {
     pub id: u64,
     #[serde(default, deserialize_with = "or_default")]
     pub name: String,

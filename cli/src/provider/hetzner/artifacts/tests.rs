@@ -29,14 +29,14 @@ fn platform(architecture: CpuArchitecture) -> TargetPlatform {
 
 fn find(
     dir: &TempDir,
-    engine: &EngineConfig,
+    engine: &EngineBinarySelectionConfig,
     architecture: CpuArchitecture,
 ) -> Result<NodeBinarySet, CliError> {
     let path = dir.path().to_str().unwrap();
     let env = EnvironmentVariables::from([("PATH", path), ("XDG_CACHE_HOME", path)]);
-    let args = args::NodeBinaryArgs {
+    let args = args::NodeBinaryAndMachineArgs {
         agent_binary: Some(dir.path().join("forest-agent")),
-        ..args::NodeBinaryArgs::default()
+        ..args::NodeBinaryAndMachineArgs::default()
     };
     let downloader = NatsServerDownloader { ui: &Ui::non_interactive(), env: &env, dry_run: false };
     tokio::runtime::Runtime::new().unwrap().block_on(NodeBinarySet::find(
@@ -54,11 +54,12 @@ fn binary_for_the_nodes_cpu_architecture_is_found_by_its_file_name_suffix() {
     write_executable(&dir, "forest-agent", ARM);
     write_executable(&dir, "nats-server-aarch64", ARM);
     write_executable(&dir, "nats-server", X86);
-    let binaries = find(&dir, &EngineConfig::default(), CpuArchitecture::Arm).unwrap().to_record();
+    let binaries =
+        find(&dir, &EngineBinarySelectionConfig::default(), CpuArchitecture::Arm).unwrap().to_record();
     assert!(binaries.engine.file.starts_with("nats-server-aarch64-"), "{binaries:?}");
     assert_eq!(binaries.engine.file.len(), "nats-server-aarch64-".len() + 2 * DIGEST_PREFIX_BYTES);
     assert!(binaries.engine.sha256.starts_with(binaries.engine.file.rsplit('-').next().unwrap()));
-    let err = find(&dir, &EngineConfig::default(), CpuArchitecture::X86).unwrap_err();
+    let err = find(&dir, &EngineBinarySelectionConfig::default(), CpuArchitecture::X86).unwrap_err();
     assert_eq!(err.reason, Reason::BinaryArchitecture);
     assert!(err.message.contains("is built for aarch64, but the nodes are x86_64 machines"), "{err}");
 }
@@ -68,7 +69,7 @@ fn missing_binary_error_lists_rejected_candidates_and_a_remedy() {
     let dir = tempfile::tempdir().unwrap();
     write_executable(&dir, "forest-agent", ARM);
     write_executable(&dir, "nats-server", X86);
-    let err = find(&dir, &EngineConfig::default(), CpuArchitecture::Arm).unwrap_err();
+    let err = find(&dir, &EngineBinarySelectionConfig::default(), CpuArchitecture::Arm).unwrap_err();
     assert_eq!(err.reason, Reason::BinaryArchitecture);
     for part in [
         "no nats-server binary for the nodes' architecture aarch64 found",
@@ -77,7 +78,10 @@ fn missing_binary_error_lists_rejected_candidates_and_a_remedy() {
     ] {
         assert!(err.message.contains(part), "{err}");
     }
-    let engine = EngineConfig { kind: Some(EngineKind::Nimsforest), ..EngineConfig::default() };
+    let engine = EngineBinarySelectionConfig {
+        kind: Some(EngineKind::Nimsforest),
+        ..EngineBinarySelectionConfig::default()
+    };
     assert_eq!(find(&dir, &engine, CpuArchitecture::Arm).unwrap_err().reason, Reason::BinaryMissing);
 }
 
@@ -90,7 +94,7 @@ fn outdated_nats_server_for_another_cpu_architecture_is_refused_without_running_
         let module = "github.com/nats-io/nats-server/v2";
         let build_info = format!("path\t{module}\nmod\t{module}\t{version}\t\n{struct_tag}");
         fs::write(&server, [executable(ARM), build_info.into_bytes()].concat()).unwrap();
-        find(&dir, &EngineConfig::default(), CpuArchitecture::Arm)
+        find(&dir, &EngineBinarySelectionConfig::default(), CpuArchitecture::Arm)
     };
     for (version, expected) in [("v2.11.11", "nats-server 2.11.11"), ("(devel)", "an old nats-server")] {
         let err = find_with(version, "").unwrap_err();
@@ -107,7 +111,10 @@ fn deploying_nimsforest_also_ships_a_nats_server_binary_for_the_quorum_witness()
     for name in ["forest-agent", "nats-server", "nims"] {
         write_executable(&dir, name, X86);
     }
-    let engine = EngineConfig { binary: Some(dir.path().join("nims")), ..EngineConfig::default() };
+    let engine = EngineBinarySelectionConfig {
+        binary: Some(dir.path().join("nims")),
+        ..EngineBinarySelectionConfig::default()
+    };
     let binaries = find(&dir, &engine, CpuArchitecture::X86).unwrap().to_record();
     assert_eq!(binaries.engine_kind, EngineKind::Nimsforest);
     assert!(binaries.engine.file.starts_with("forest-x86_64-"), "{binaries:?}");
@@ -138,7 +145,7 @@ fn nats_server_download_is_offered_for_the_cpu_architecture_of_the_cloud_nodes()
     write_executable(&dir, "forest-agent", ARM);
     write_executable(&dir, "nats-server", X86);
 
-    let err = find(&dir, &EngineConfig::default(), CpuArchitecture::Arm).unwrap_err();
+    let err = find(&dir, &EngineBinarySelectionConfig::default(), CpuArchitecture::Arm).unwrap_err();
 
     let archive = format!("nats-server-v{}-linux-arm64.tar.gz", nats_release::DEFAULT_VERSION);
     assert!(err.message.contains(&archive) && err.message.contains("--yes"), "{err}");
@@ -157,7 +164,7 @@ fn cached_nats_server_release_is_used_when_the_one_in_path_is_too_old() {
         ARM,
     );
 
-    let binary_set = find(&dir, &EngineConfig::default(), CpuArchitecture::Arm).unwrap();
+    let binary_set = find(&dir, &EngineBinarySelectionConfig::default(), CpuArchitecture::Arm).unwrap();
 
     assert_eq!(binary_set.engine.source, BinarySource::File(cached));
 }
@@ -166,8 +173,10 @@ fn cached_nats_server_release_is_used_when_the_one_in_path_is_too_old() {
 fn nats_server_download_for_the_quorum_witness_has_the_minor_version_nimsforest_embeds() {
     let dir = tempfile::tempdir().unwrap();
     write_executable(&dir, "forest-agent", X86);
-    let engine =
-        EngineConfig { binary: Some(write_executable(&dir, "nims", X86)), ..EngineConfig::default() };
+    let engine = EngineBinarySelectionConfig {
+        binary: Some(write_executable(&dir, "nims", X86)),
+        ..EngineBinarySelectionConfig::default()
+    };
 
     let err = find(&dir, &engine, CpuArchitecture::X86).unwrap_err();
 

@@ -14,7 +14,7 @@ use crate::atomic_file;
 use crate::config::EngineKind;
 use crate::environment::EnvironmentVariables;
 use crate::error::CliError;
-use crate::forest::artifacts::{NodeBinariesOnShare, ShareArtifactFile};
+use crate::forest::artifacts::{NodeBinariesOnShare, ShareArtifactRef};
 use crate::forest::launch_options::StoredEngineLaunchOptions;
 use crate::provider::hetzner::labels::ForestCloudLabels;
 
@@ -52,7 +52,7 @@ impl NodeBinaryKind {
         }
     }
 
-    fn is_specified(self, args: &args::NodeBinaryArgs) -> bool {
+    fn is_specified(self, args: &args::NodeBinaryAndMachineArgs) -> bool {
         match self {
             Self::Agent => args.agent_binary.is_some(),
             Self::Engine(EngineKind::NatsServer) => args.engine_binary.is_some(),
@@ -64,14 +64,14 @@ impl NodeBinaryKind {
 
 impl NodeBinariesOnShare {
     /// Returns each binary with its role: agent, engine or witness.
-    pub fn with_roles(&self) -> impl Iterator<Item = (NodeBinaryKind, &ShareArtifactFile)> {
+    pub fn with_roles(&self) -> impl Iterator<Item = (NodeBinaryKind, &ShareArtifactRef)> {
         let witness = self.witness.iter().map(|binary| (NodeBinaryKind::Witness, binary));
         [(NodeBinaryKind::Agent, &self.agent), (NodeBinaryKind::Engine(self.engine_kind), &self.engine)]
             .into_iter()
             .chain(witness)
     }
 
-    fn by_role_mut(&mut self, role: NodeBinaryKind) -> Option<&mut ShareArtifactFile> {
+    fn by_role_mut(&mut self, role: NodeBinaryKind) -> Option<&mut ShareArtifactRef> {
         match role {
             NodeBinaryKind::Agent => Some(&mut self.agent),
             NodeBinaryKind::Engine(_) => Some(&mut self.engine),
@@ -79,19 +79,19 @@ impl NodeBinariesOnShare {
         }
     }
 
-    fn by_role(&self, role: NodeBinaryKind) -> Option<&ShareArtifactFile> {
+    fn by_role(&self, role: NodeBinaryKind) -> Option<&ShareArtifactRef> {
         self.with_roles().find(|(other, _)| *other == role).map(|(_, binary)| binary)
     }
 }
 
 /// The binaries that this CLI host last deployed to a forest instance, by role (agent, engine or witness).
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct DeployedBinaries(BTreeMap<String, ShareArtifactFile>);
+pub struct DeployedBinaries(BTreeMap<String, ShareArtifactRef>);
 
 impl DeployedBinaries {
     /// Returns whether this CLI host deployed the given binary in the given role (agent, engine or witness).
     #[must_use]
-    pub fn contains(&self, role: NodeBinaryKind, binary: &ShareArtifactFile) -> bool {
+    pub fn contains(&self, role: NodeBinaryKind, binary: &ShareArtifactRef) -> bool {
         self.0.get(role.key()) == Some(binary)
     }
 
@@ -112,7 +112,7 @@ pub fn select_trusted_binaries(
     recorded: &NodeBinariesOnShare,
     deployed: &DeployedBinaries,
     local: Option<&NodeBinariesOnShare>,
-    args: &args::NodeBinaryArgs,
+    args: &args::NodeBinaryAndMachineArgs,
 ) -> Result<NodeBinariesOnShare, CliError> {
     let mut trusted = recorded.clone();
     let mut untrusted = Vec::new();
@@ -142,9 +142,9 @@ pub fn select_trusted_binaries(
 
 /// Local records of the binaries and launch options that this CLI host has deployed to each forest.
 #[derive(Debug, Clone)]
-pub struct DeployedBinariesStore(Option<PathBuf>);
+pub struct DeployedBinaryRecordStore(Option<PathBuf>);
 
-impl DeployedBinariesStore {
+impl DeployedBinaryRecordStore {
     /// Opens the deployment records in the user's state directory. If there is none, nothing is recorded.
     #[must_use]
     pub fn new(env: &EnvironmentVariables) -> Self {
@@ -169,7 +169,7 @@ impl DeployedBinariesStore {
     pub fn record_binaries<'a>(
         &self,
         forest_labels: &ForestCloudLabels,
-        binaries: impl IntoIterator<Item = (NodeBinaryKind, &'a ShareArtifactFile)>,
+        binaries: impl IntoIterator<Item = (NodeBinaryKind, &'a ShareArtifactRef)>,
     ) -> Result<(), CliError> {
         let (Some(dir), Some(path)) = (&self.0, self.path(forest_labels)) else { return Ok(()) };
         let previous = self.deployed_binaries(forest_labels);
@@ -227,8 +227,8 @@ impl DeployedBinariesStore {
 mod tests {
     use super::*;
 
-    fn artifact(name: &str, digit: char) -> ShareArtifactFile {
-        ShareArtifactFile { file: format!("{name}-{digit}"), sha256: digit.to_string().repeat(64) }
+    fn artifact(name: &str, digit: char) -> ShareArtifactRef {
+        ShareArtifactRef { file: format!("{name}-{digit}"), sha256: digit.to_string().repeat(64) }
     }
 
     fn binaries(agent: char, engine: char) -> NodeBinariesOnShare {
@@ -247,12 +247,12 @@ mod tests {
         )
     }
 
-    fn binary_args(agent: bool, engine: bool) -> args::NodeBinaryArgs {
+    fn binary_args(agent: bool, engine: bool) -> args::NodeBinaryAndMachineArgs {
         let file = |is_specified: bool| is_specified.then(|| PathBuf::from("/file"));
-        args::NodeBinaryArgs {
+        args::NodeBinaryAndMachineArgs {
             agent_binary: file(agent),
             engine_binary: file(engine),
-            ..args::NodeBinaryArgs::default()
+            ..args::NodeBinaryAndMachineArgs::default()
         }
     }
 
@@ -263,7 +263,7 @@ mod tests {
         let no_args = binary_args(false, false);
         let rejection = |deployed: &DeployedBinaries,
                          local: Option<&NodeBinariesOnShare>,
-                         args: &args::NodeBinaryArgs| {
+                         args: &args::NodeBinaryAndMachineArgs| {
             select_trusted_binaries(&recorded, deployed, local, args).unwrap_err().message
         };
         let message = rejection(&DeployedBinaries::default(), None, &no_args);
@@ -309,7 +309,7 @@ mod tests {
     fn local_list_of_deployed_binaries_has_private_file_permissions_and_is_deleted_on_teardown() {
         use std::os::unix::fs::PermissionsExt as _;
         let home = tempfile::tempdir().unwrap();
-        let records = DeployedBinariesStore::new(&EnvironmentVariables::from([(
+        let records = DeployedBinaryRecordStore::new(&EnvironmentVariables::from([(
             "XDG_STATE_HOME",
             home.path().to_str().unwrap(),
         )]));

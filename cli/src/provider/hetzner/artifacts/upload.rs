@@ -3,14 +3,14 @@
 
 use std::path::Path;
 
-use forest_core::binary::DownloadSource;
+use forest_core::binary::BinaryDownloadUrlAndDigest;
 use forest_core::reason::Reason;
 use forest_core::size;
 use jiff::Timestamp;
 
 use crate::elf::CpuArchitecture;
 use crate::error::CliError;
-use crate::forest::artifacts::{NodeBinariesOnShare, ShareArtifactFile};
+use crate::forest::artifacts::{NodeBinariesOnShare, ShareArtifactRef};
 use crate::forest::launch_options::{EngineEnvAndFiles, StoredEngineLaunchOptions};
 use crate::forest::provider::UpgradeBinaryPaths;
 use crate::forest::record;
@@ -29,12 +29,12 @@ pub(crate) struct HetznerUpgradeBinaries {
     pub(crate) binary_set: NodeBinarySet,
     /// The binaries that nodes are asked to upgrade to. These are only the ones that the operator specified on this CLI
     /// host, now or in the upgrade being resumed. The registry alone cannot cause an upgrade.
-    pub(crate) changed_binaries: Vec<(NodeBinaryKind, ShareArtifactFile)>,
+    pub(crate) changed_binaries: Vec<(NodeBinaryKind, ShareArtifactRef)>,
 }
 
 impl HetznerUpgradeBinaries {
     /// Returns each changed binary as the name of its `forest-agent upgrade` option and its location on a node.
-    pub(crate) fn downloads(&self) -> Result<Vec<(&'static str, DownloadSource)>, CliError> {
+    pub(crate) fn downloads(&self) -> Result<Vec<(&'static str, BinaryDownloadUrlAndDigest)>, CliError> {
         let option = |role| if role == NodeBinaryKind::Agent { "agent" } else { "engine" };
         self.changed_binaries
             .iter()
@@ -136,7 +136,7 @@ impl HetznerProvider {
     /// Atomically uploads each binary that is not on the share yet.
     pub(crate) async fn upload_missing_binaries(
         &self,
-        binaries: impl IntoIterator<Item = &ShareArtifactFile>,
+        binaries: impl IntoIterator<Item = &ShareArtifactRef>,
         binary_set: Option<&NodeBinarySet>,
         progress: &mut ProgressReporter,
     ) -> Result<(), CliError> {
@@ -174,11 +174,11 @@ fn select_changed_binaries(
     record: &HetznerForestRecord,
     binaries: &NodeBinariesOnShare,
     deployed: &DeployedBinaries,
-) -> Vec<(NodeBinaryKind, ShareArtifactFile)> {
-    let is_specified = |file: Option<&Path>, role, binary: &ShareArtifactFile| {
+) -> Vec<(NodeBinaryKind, ShareArtifactRef)> {
+    let is_specified = |file: Option<&Path>, role, binary: &ShareArtifactRef| {
         file.is_some() || record.upgrading.is_some() && deployed.contains(role, binary)
     };
-    let should_upgrade = |role: NodeBinaryKind, binary: &ShareArtifactFile| match role {
+    let should_upgrade = |role: NodeBinaryKind, binary: &ShareArtifactRef| match role {
         NodeBinaryKind::Agent => is_specified(files.agent, role, binary),
         NodeBinaryKind::Engine(_) => is_specified(files.engine, role, binary),
         NodeBinaryKind::Witness => false,

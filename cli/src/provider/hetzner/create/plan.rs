@@ -8,7 +8,7 @@ use forest_core::reason::Reason;
 
 use crate::error::CliError;
 use crate::provider::hetzner::api::types::{
-    CloudFirewall, CloudServer, CloudServerStatus, FirewallRule, SshKey,
+    CloudFirewall, CloudServer, CloudServerStatus, FirewallRule, HetznerSshPublicKey,
 };
 use crate::provider::hetzner::api::{HetznerApiError, HetznerErrorCode};
 use crate::provider::hetzner::inventory::CloudInventory;
@@ -38,7 +38,7 @@ pub struct SshPublicKey {
 
 impl SshPublicKey {
     /// Finds this SSH public key in `keys` by its key data, ignoring name and comment.
-    pub fn find_in<'a>(&self, keys: &'a [SshKey]) -> Option<&'a SshKey> {
+    pub fn find_in<'a>(&self, keys: &'a [HetznerSshPublicKey]) -> Option<&'a HetznerSshPublicKey> {
         let data = |text: &str| text.split_whitespace().nth(1).map(str::to_owned);
         let own_data = data(&self.text)?;
         keys.iter().find(|key| data(&key.public_key).as_ref() == Some(&own_data))
@@ -74,7 +74,7 @@ pub enum ServerCreationStep {
 
 /// Server creation failures that this command has encountered and that Hetzner's API listings do not reveal.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub struct ServerCreationFailures {
+pub struct SoldOutOffersAndTakenNames {
     /// Indexes of the offers (pairs of server type and location) that are sold out.
     pub sold_out_offers: BTreeSet<usize>,
     /// Resource names that the Hetzner API rejected as already in use.
@@ -113,7 +113,7 @@ impl From<ServerCreationBlocker> for CliError {
     }
 }
 
-impl ServerCreationFailures {
+impl SoldOutOffersAndTakenNames {
     /// Records a failed server creation step. Returns `false` if planning again cannot help, in which case the command
     /// must fail.
     pub fn record_failure(
@@ -162,7 +162,7 @@ pub fn next_steps(
     desired: &DesiredCloudResources,
     offer_count: usize,
     inventory: &CloudInventory,
-    failed_attempts: &ServerCreationFailures,
+    failed_attempts: &SoldOutOffersAndTakenNames,
 ) -> Result<Vec<ServerCreationStep>, ServerCreationBlocker> {
     let names = inventory.foreign_names(&desired.forest_labels);
     if !names.is_empty() {
@@ -225,7 +225,7 @@ fn server_steps(
     desired: &DesiredCloudResources,
     offer_count: usize,
     inventory: &CloudInventory,
-    failed_attempts: &ServerCreationFailures,
+    failed_attempts: &SoldOutOffersAndTakenNames,
     prerequisites: &CloudServerPrerequisites<'_>,
 ) -> Result<Vec<ServerCreationStep>, ServerCreationBlocker> {
     let mut steps = Vec::new();
@@ -253,7 +253,7 @@ fn server_steps(
 /// Returns the step, such as powering on, that an existing Hetzner server still needs, if any.
 fn step_for_existing_server(
     server: &CloudServer,
-    failed_attempts: &ServerCreationFailures,
+    failed_attempts: &SoldOutOffersAndTakenNames,
 ) -> Option<ServerCreationStep> {
     match server.status {
         CloudServerStatus::Deleting => Some(ServerCreationStep::Wait),

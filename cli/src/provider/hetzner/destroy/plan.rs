@@ -1,7 +1,7 @@
 //! Plans the deletion of a forest's cloud resources. The module is pure, like
 //! [`crate::provider::hetzner::create::plan`]. An empty plan means that everything is gone.
 
-use crate::provider::hetzner::api::types::{CloudServerStatus, SshKey};
+use crate::provider::hetzner::api::types::{CloudServerStatus, HetznerSshPublicKey};
 use crate::provider::hetzner::inventory::CloudInventory;
 use crate::provider::hetzner::labels::{ForestCloudLabels, MANAGED_BY_LABEL};
 
@@ -42,8 +42,9 @@ pub fn next_steps(forest_labels: &ForestCloudLabels, inventory: &CloudInventory)
 
 /// Returns the IDs of the SSH keys that morpheus uploaded. They are deleted with the last Hetzner server that morpheus
 /// manages.
-pub fn managed_key_ids(keys: &[SshKey]) -> Vec<u64> {
-    let is_managed =
-        |key: &&SshKey| key.labels.get(MANAGED_BY_LABEL.0).map(String::as_str) == Some(MANAGED_BY_LABEL.1);
+pub fn managed_key_ids(keys: &[HetznerSshPublicKey]) -> Vec<u64> {
+    let is_managed = |key: &&HetznerSshPublicKey| {
+        key.labels.get(MANAGED_BY_LABEL.0).map(String::as_str) == Some(MANAGED_BY_LABEL.1)
+    };
     keys.iter().filter(is_managed).map(|key| key.id).collect()
 }

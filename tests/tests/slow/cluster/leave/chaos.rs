@@ -5,7 +5,7 @@ use std::collections::HashSet;
 use std::time::Duration;
 
 use forest_tests::client::{
-    BackgroundPublisher, JetStreamClient, create_stream_with_retry, publish_with_retry,
+    BackgroundPublisher, BlockingJetStreamTestClient, create_stream_with_retry, publish_with_retry,
 };
 use forest_tests::command::RunningCommand;
 use forest_tests::stream_contents::stored_numbers;
@@ -25,7 +25,7 @@ fn node_leaves_the_cluster_without_data_loss_despite_random_process_kills() {
         let count = random.random_range(2..4);
         let leaving_node = random.random_range(0..count);
         let mut forest = TestForest::with_healthy_nodes(server, count);
-        let client = JetStreamClient::connect(&forest.client_addresses());
+        let client = BlockingJetStreamTestClient::connect(&forest.client_addresses());
         client.run(|js| async move {
             create_stream_with_retry(&js, replicated_stream_config("orders", 2)).await;
             // This single replica can be on any node, including the one that leaves.

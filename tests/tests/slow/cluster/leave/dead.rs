@@ -4,7 +4,7 @@ use std::collections::HashSet;
 use std::time::Instant;
 
 use async_nats::jetstream::stream;
-use forest_tests::client::{JetStreamClient, create_stream_with_retry};
+use forest_tests::client::{BlockingJetStreamTestClient, create_stream_with_retry};
 use forest_tests::nats;
 use forest_tests::stream_contents::stored_numbers;
 
@@ -43,7 +43,7 @@ fn two_node_cluster_recovers_lost_quorum_after_the_first_node_and_its_quorum_wit
     let dead_index = forest.nodes.iter().position(|node| node.id == founder).unwrap();
     let survivor_index = 1 - dead_index;
     let id = forest.nodes[survivor_index].id.clone();
-    let client = JetStreamClient::connect(&[forest.nodes[survivor_index].client_address()]);
+    let client = BlockingJetStreamTestClient::connect(&[forest.nodes[survivor_index].client_address()]);
     client.run(|js| async move {
         let tags = vec![format!("node:{id}")];
         let placement = stream::Placement { tags, ..Default::default() };

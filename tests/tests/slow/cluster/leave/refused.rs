@@ -1,7 +1,7 @@
 //! A `leave` or `forget` that would lose data or quorum is refused with a reason, and changes nothing.
 
 use async_nats::jetstream::stream;
-use forest_tests::client::{JetStreamClient, create_stream_with_retry};
+use forest_tests::client::{BlockingJetStreamTestClient, create_stream_with_retry};
 use forest_tests::{http, nats, process};
 use rustix::process::Signal;
 use serde_json::Value;
@@ -27,7 +27,7 @@ fn entry_count(forest: &TestForest) -> usize {
 #[ignore = "slow: make test-full"]
 fn last_node_can_leave_a_cluster_that_still_has_streams_only_with_force() {
     let mut forest = TestForest::with_healthy_nodes(&nats::server(), 1);
-    let client = JetStreamClient::connect(&forest.client_addresses());
+    let client = BlockingJetStreamTestClient::connect(&forest.client_addresses());
     client
         .run(|js| async move { create_stream_with_retry(&js, replicated_stream_config("orders", 1)).await });
     let error = run_expecting_error(&forest, 0, &["leave"]);
@@ -75,7 +75,7 @@ fn node_may_not_leave_the_cluster_if_that_would_break_quorum() {
 #[ignore = "slow: make test-full"]
 fn node_may_not_leave_the_cluster_if_no_other_node_has_space_for_its_stream() {
     let mut forest = TestForest::with_healthy_nodes(&nats::server(), 2);
-    let client = JetStreamClient::connect(&forest.client_addresses());
+    let client = BlockingJetStreamTestClient::connect(&forest.client_addresses());
     let jsz = http::get((forest.nodes[0].ip, 8222).into(), "/jsz").unwrap().json();
     let capacity = jsz["config"]["max_storage"].as_i64().unwrap();
     for (name, node) in [("on-first", "grove-node-1"), ("on-second", "grove-node-2")] {

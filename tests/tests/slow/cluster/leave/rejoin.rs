@@ -1,6 +1,6 @@
 //! Nodes rejoin a forest after they have left or were forgotten.
 
-use forest_tests::client::{JetStreamClient, create_stream_with_retry};
+use forest_tests::client::{BlockingJetStreamTestClient, create_stream_with_retry};
 use forest_tests::nats;
 use forest_tests::stream_contents::stored_numbers;
 use serde_json::Value;
@@ -54,7 +54,7 @@ fn rejoining_node_reports_not_member_while_the_meta_group_rejects_it_after_peer_
 #[ignore = "slow: make test-full"]
 fn node_rejoins_the_cluster_after_leaving_gracefully_and_after_being_removed_as_dead() {
     let mut forest = TestForest::with_healthy_nodes(&nats::server(), 2);
-    let client = JetStreamClient::connect(&[forest.nodes[0].client_address()]);
+    let client = BlockingJetStreamTestClient::connect(&[forest.nodes[0].client_address()]);
     client.run(|js| async move {
         create_stream_with_retry(&js, replicated_stream_config("orders", 1)).await;
         for number in 1..=10 {

@@ -21,7 +21,7 @@ use forest_tests::nats;
 use forest_tests::wait::{WAIT_TIMEOUT, sleep_poll_interval};
 use serde_json::Value;
 
-use crate::fixture::{FOREST, VmFixture, print_observation};
+use crate::fixture::{FOREST, VmNetworkAndBinariesFixture, print_observation};
 use project::{FakeHetznerCloudProject, MorpheusRunResult};
 
 /// The number of nodes in a `medium` forest.
@@ -30,7 +30,10 @@ const NODES: usize = 3;
 const FILES_AFTER_TEARDOWN: [&str; 4] =
     ["registry.json", ".registry.last-good.json", ".registry.flock", ".DAV"];
 
-pub(super) fn run(fixture: &mut VmFixture, guests: &mut Vec<GuestVm>) -> anyhow::Result<()> {
+pub(super) fn run(
+    fixture: &mut VmNetworkAndBinariesFixture,
+    guests: &mut Vec<GuestVm>,
+) -> anyhow::Result<()> {
     // Start from a Storage Box that has never had a forest.
     fixture.lab.storage.reset()?;
     fs::remove_dir_all(fixture.lab.storage.forest_dir())?;
@@ -47,7 +50,7 @@ pub(super) fn run(fixture: &mut VmFixture, guests: &mut Vec<GuestVm>) -> anyhow:
 
 /// Makes the Storage Box's name resolve for the CLI as it does in the VMs, by bind-mounting over `/etc/hosts` in this
 /// process's mount namespace.
-fn override_hosts_file(fixture: &VmFixture) -> anyhow::Result<()> {
+fn override_hosts_file(fixture: &VmNetworkAndBinariesFixture) -> anyhow::Result<()> {
     let hosts = fixture.dir.join("hosts");
     fs::write(&hosts, format!("127.0.0.1 localhost\n::1 localhost\n{STORAGE_BOX_IP} box.test\n"))?;
     let status = std::process::Command::new("mount").arg("--bind").arg(&hosts).arg("/etc/hosts").status()?;
@@ -66,7 +69,7 @@ fn report_and_check_success(result: &MorpheusRunResult, command_line: &str) -> a
 }
 
 fn init_and_plant(
-    fixture: &VmFixture,
+    fixture: &VmNetworkAndBinariesFixture,
     guests: &mut Vec<GuestVm>,
     project: &mut FakeHetznerCloudProject,
 ) -> anyhow::Result<()> {
@@ -117,7 +120,7 @@ fn check_user_data(guests: &[GuestVm], project: &FakeHetznerCloudProject) -> any
 }
 
 /// Checks that each VM booted without errors, runs the uploaded agent under an active unit, and has the share mounted.
-fn check_machines(fixture: &VmFixture, guests: &mut [GuestVm]) -> anyhow::Result<()> {
+fn check_machines(fixture: &VmNetworkAndBinariesFixture, guests: &mut [GuestVm]) -> anyhow::Result<()> {
     let artifacts = list_file_names(&fixture.lab.storage.forest_dir().join("bin"))?;
     print_observation("bin/ on the share", artifacts.iter().cloned().collect::<Vec<_>>().join(", "));
     for guest in guests {
@@ -148,7 +151,7 @@ fn check_machines(fixture: &VmFixture, guests: &mut [GuestVm]) -> anyhow::Result
 /// Checks that the three nodes form one cluster, that the registry has their VMs' addresses, and that `status`
 /// succeeds.
 fn check_cluster(
-    fixture: &VmFixture,
+    fixture: &VmNetworkAndBinariesFixture,
     guests: &mut Vec<GuestVm>,
     project: &mut FakeHetznerCloudProject,
 ) -> anyhow::Result<()> {
@@ -182,7 +185,7 @@ fn check_cluster(
 
 /// Checks that `morpheus logs` fetches every node's log over ssh, with the operator's key.
 fn check_logs(
-    fixture: &VmFixture,
+    fixture: &VmNetworkAndBinariesFixture,
     guests: &mut Vec<GuestVm>,
     project: &mut FakeHetznerCloudProject,
 ) -> anyhow::Result<()> {
@@ -199,7 +202,7 @@ fn check_logs(
 /// Checks that each node has its own sub-account on the share. Credential rotation replaces it while the node runs and
 /// revokes the old one. Removing the node revokes the new one.
 fn check_subaccounts(
-    fixture: &VmFixture,
+    fixture: &VmNetworkAndBinariesFixture,
     guests: &mut Vec<GuestVm>,
     project: &mut FakeHetznerCloudProject,
 ) -> anyhow::Result<()> {
@@ -261,7 +264,7 @@ fn probe_share_access(guest: &GuestVm, account: &StorageBoxSubaccountLogin) -> a
 /// Runs teardown and checks that no server, firewall, placement group, ssh key, registry record, secret or binary
 /// remains.
 fn check_teardown(
-    fixture: &VmFixture,
+    fixture: &VmNetworkAndBinariesFixture,
     guests: &mut Vec<GuestVm>,
     project: &mut FakeHetznerCloudProject,
 ) -> anyhow::Result<()> {

@@ -17,7 +17,7 @@ use forest_tests::executables::built_binary;
 use forest_tests::fake_hetzner::{FakeHetzner, FakeHetznerCallbacks, TOKEN};
 use serde_json::Value;
 
-use crate::fixture::VmFixture;
+use crate::fixture::VmNetworkAndBinariesFixture;
 
 /// Prefix length of the network that contains all servers. Each server gets a /64, as with a real provider.
 const PREFIX_LEN: u8 = 48;
@@ -42,12 +42,12 @@ bootcmd:
 "#;
 
 /// A VM creation or deletion requested through the fake Hetzner API, and the channel that reports its completion.
-struct VmLifecycleRequest {
-    event: CloudServerLifecycleEvent,
+struct VmCreateOrDeleteRequest {
+    event: FakeHetznerServerLifecycleEvent,
     done: Sender<()>,
 }
 
-enum CloudServerLifecycleEvent {
+enum FakeHetznerServerLifecycleEvent {
     /// A server was created through the fake Hetzner API. Holds its id and the request body.
     Created(u64, Value),
     /// The server with this id was deleted through the fake Hetzner API.
@@ -59,7 +59,7 @@ pub(super) struct FakeHetznerCloudProject {
     pub(super) api: FakeHetzner,
     /// Every server that was created through the fake Hetzner API, as (id, request body).
     pub(super) created_servers: Vec<(u64, Value)>,
-    requests: Receiver<VmLifecycleRequest>,
+    requests: Receiver<VmCreateOrDeleteRequest>,
     home: PathBuf,
     certificate: PathBuf,
 }
@@ -76,7 +76,7 @@ pub(super) struct MorpheusRunResult {
 
 impl FakeHetznerCloudProject {
     /// Creates an empty fake Hetzner Cloud project and a new CLI environment.
-    pub(super) fn new(fixture: &VmFixture) -> anyhow::Result<Self> {
+    pub(super) fn new(fixture: &VmNetworkAndBinariesFixture) -> anyhow::Result<Self> {
         // Add a route to the servers' networks, and a default route so that the CLI sees IPv6 connectivity.
         run_ip(&["-6", "route", "replace", &format!("{}/{PREFIX_LEN}", lab_address(0, 0)), "dev", "br0"])?;
         run_ip(&["-6", "route", "replace", "default", "dev", "br0"])?;
@@ -115,7 +115,7 @@ impl FakeHetznerCloudProject {
     /// Hetzner API.
     pub(super) fn run(
         &mut self,
-        fixture: &VmFixture,
+        fixture: &VmNetworkAndBinariesFixture,
         guests: &mut Vec<GuestVm>,
         command: &mut Command,
     ) -> anyhow::Result<MorpheusRunResult> {
@@ -146,7 +146,7 @@ impl FakeHetznerCloudProject {
     /// Processes server deletions from the fake Hetzner API until no VM is left.
     pub(super) fn wait_until_all_deleted(
         &mut self,
-        fixture: &VmFixture,
+        fixture: &VmNetworkAndBinariesFixture,
         guests: &mut Vec<GuestVm>,
     ) -> anyhow::Result<()> {
         while !guests.is_empty() {
@@ -160,16 +160,16 @@ impl FakeHetznerCloudProject {
 
     fn handle_request(
         &mut self,
-        fixture: &VmFixture,
+        fixture: &VmNetworkAndBinariesFixture,
         guests: &mut Vec<GuestVm>,
-        vm_request: VmLifecycleRequest,
+        vm_request: VmCreateOrDeleteRequest,
     ) -> anyhow::Result<()> {
         match vm_request.event {
-            CloudServerLifecycleEvent::Created(id, request) => {
+            FakeHetznerServerLifecycleEvent::Created(id, request) => {
                 guests.push(self.boot_vm(fixture, id, &request)?);
                 self.created_servers.push((id, request));
             }
-            CloudServerLifecycleEvent::Deleted(id) => {
+            FakeHetznerServerLifecycleEvent::Deleted(id) => {
                 guests.retain(|guest| guest.ip() != lab_address(subnet_number(id), 1));
             }
         }
@@ -179,7 +179,12 @@ impl FakeHetznerCloudProject {
     }
 
     /// Powers on the VM for a new server, with the request's user data and the server's name and address.
-    fn boot_vm(&self, fixture: &VmFixture, id: u64, request: &Value) -> anyhow::Result<GuestVm> {
+    fn boot_vm(
+        &self,
+        fixture: &VmNetworkAndBinariesFixture,
+        id: u64,
+        request: &Value,
+    ) -> anyhow::Result<GuestVm> {
         let text =
             |key: &str| request[key].as_str().with_context(|| format!("the create request has no `{key}`"));
         let host = VmNetworkIdentity {
@@ -197,25 +202,25 @@ impl FakeHetznerCloudProject {
 
 /// Returns hooks that forward server creation and deletion to `sender`, and make the fake Hetzner API report each VM's
 /// real address.
-fn hooks(sender: Sender<VmLifecycleRequest>) -> FakeHetznerCallbacks {
+fn hooks(sender: Sender<VmCreateOrDeleteRequest>) -> FakeHetznerCallbacks {
     let created_sender = sender.clone();
     let deleted_sender = sender;
     FakeHetznerCallbacks {
         server_network: Arc::new(|id| format!("{}/64", lab_address(subnet_number(id), 0))),
         on_server_created: Some(Arc::new(move |id, request| {
-            send_and_wait(&created_sender, CloudServerLifecycleEvent::Created(id, request));
+            send_and_wait(&created_sender, FakeHetznerServerLifecycleEvent::Created(id, request));
         })),
         on_server_deleted: Arc::new(move |id| {
-            send_and_wait(&deleted_sender, CloudServerLifecycleEvent::Deleted(id));
+            send_and_wait(&deleted_sender, FakeHetznerServerLifecycleEvent::Deleted(id));
         }),
         ..FakeHetznerCallbacks::default()
     }
 }
 
 /// Sends a request to create or delete a VM and waits until it is complete or the receiver is gone.
-fn send_and_wait(requests: &Sender<VmLifecycleRequest>, event: CloudServerLifecycleEvent) {
+fn send_and_wait(requests: &Sender<VmCreateOrDeleteRequest>, event: FakeHetznerServerLifecycleEvent) {
     let (done, completion) = channel();
-    if requests.send(VmLifecycleRequest { event, done }).is_ok() {
+    if requests.send(VmCreateOrDeleteRequest { event, done }).is_ok() {
         let _ = completion.recv();
     }
 }

@@ -18,11 +18,11 @@ const SIGALRM_BIT: u64 = 1 << 13;
 
 /// A background thread that sends SIGALRM to a VM every second, until this value is dropped.
 #[derive(Debug)]
-pub(super) struct VmTimerSignalSender(
+pub(super) struct PeriodicVmSigalrmSender(
     #[expect(dead_code, reason = "dropping the sender stops the thread")] Sender<()>,
 );
 
-impl VmTimerSignalSender {
+impl PeriodicVmSigalrmSender {
     /// Starts sending periodic SIGALRM ticks to the VM whose kernel process is `child`. It stops if that process exits.
     pub(super) fn start(child: &Child) -> io::Result<Self> {
         let pid =

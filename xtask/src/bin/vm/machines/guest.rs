@@ -12,7 +12,7 @@ use anyhow::{Context, bail, ensure};
 use rustix::process::{Pid, Signal};
 use serde_json::Value;
 
-use super::clock_tick::VmTimerSignalSender;
+use super::clock_tick::PeriodicVmSigalrmSender;
 use super::run;
 use forest_tests::http;
 use forest_tests::wait::{sleep_poll_interval, sleep_poll_intervals, wait_until};
@@ -47,7 +47,7 @@ pub(crate) struct GuestVm {
     dir: PathBuf,
     image: PathBuf,
     process: Option<Child>,
-    clock_ticker: Option<VmTimerSignalSender>,
+    clock_ticker: Option<PeriodicVmSigalrmSender>,
 }
 
 impl GuestVm {
@@ -151,7 +151,7 @@ impl GuestVm {
             .process_group(0)
             .spawn()
             .context("failed to start linux.uml")?;
-        self.clock_ticker = Some(VmTimerSignalSender::start(&child)?);
+        self.clock_ticker = Some(PeriodicVmSigalrmSender::start(&child)?);
         self.process = Some(child);
         Ok(())
     }

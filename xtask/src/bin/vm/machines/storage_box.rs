@@ -34,12 +34,12 @@ const SHARE_SIZE_MB: u32 = 192;
 
 /// A handle for managing the simulated Storage Box's sub-accounts.
 #[derive(Debug, Clone)]
-pub(crate) struct StorageBoxSubaccounts {
+pub(crate) struct SimulatedStorageBoxSubaccountManager {
     dir: PathBuf,
     samba_config: String,
 }
 
-impl StorageBoxSubaccounts {
+impl SimulatedStorageBoxSubaccountManager {
     /// Sets a Storage Box sub-account's password, or deletes the sub-account if `password` is `None`. Existing sessions
     /// stay open.
     ///
@@ -99,8 +99,11 @@ impl SimulatedHetznerStorageBox {
     ///
     /// # Errors
     /// Fails if Samba's configuration cannot be written.
-    pub(crate) fn subaccounts(&self) -> anyhow::Result<StorageBoxSubaccounts> {
-        Ok(StorageBoxSubaccounts { dir: self.dir.clone(), samba_config: self.write_samba_config(false)? })
+    pub(crate) fn subaccounts(&self) -> anyhow::Result<SimulatedStorageBoxSubaccountManager> {
+        Ok(SimulatedStorageBoxSubaccountManager {
+            dir: self.dir.clone(),
+            samba_config: self.write_samba_config(false)?,
+        })
     }
 
     /// Returns the directory that nodes mount, which the CLI sees as `/morpheus`.

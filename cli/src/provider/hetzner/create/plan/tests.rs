@@ -7,7 +7,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::provider::hetzner::api::types::{
-    CloudFirewallTarget, HetznerPlacementGroup, HetznerResourceName, ResourceLabels, ServerPublicAddresses,
+    CloudFirewallTarget, HetznerPlacementGroup, NamedHetznerResource, ResourceLabels, ServerPublicAddresses,
 };
 use crate::provider::hetzner::destroy::plan::{self, CloudTeardownStep};
 use crate::provider::hetzner::labels::firewall_rules;
@@ -49,8 +49,8 @@ fn server(id: u64, name: &str, labels: ResourceLabels) -> CloudServer {
         name: name.to_owned(),
         status: CloudServerStatus::Running,
         public_net: ServerPublicAddresses::default(),
-        server_type: HetznerResourceName::default(),
-        location: HetznerResourceName::default(),
+        server_type: NamedHetznerResource::default(),
+        location: NamedHetznerResource::default(),
         labels,
     }
 }
@@ -59,7 +59,7 @@ impl InMemoryHetznerProject {
     fn with_stock(stock: Vec<usize>) -> Self {
         let mut project = Self { stock, ..Self::default() };
         // An unrelated key, which must survive.
-        project.inventory.ssh_keys.push(SshKey {
+        project.inventory.ssh_keys.push(HetznerSshPublicKey {
             id: 900,
             name: "unrelated".to_owned(),
             public_key: "ssh-rsa BBBB".to_owned(),
@@ -95,7 +95,12 @@ impl InMemoryHetznerProject {
         match step {
             ServerCreationStep::UploadSshKey => {
                 let key = desired.key.clone().unwrap();
-                self.inventory.ssh_keys.push(SshKey { id, name: key.name, public_key: key.text, labels });
+                self.inventory.ssh_keys.push(HetznerSshPublicKey {
+                    id,
+                    name: key.name,
+                    public_key: key.text,
+                    labels,
+                });
             }
             ServerCreationStep::CreateFirewall => self.inventory.firewalls.push(CloudFirewall {
                 id,
@@ -182,13 +187,13 @@ impl InMemoryHetznerProject {
 /// One simulated CLI command that creates servers, with its recorded failures and the remaining steps of its current
 /// round.
 #[derive(Debug, Default)]
-struct SimulatedServerCreation {
-    failed_attempts: ServerCreationFailures,
+struct SimulatedServerCreatingCommand {
+    failed_attempts: SoldOutOffersAndTakenNames,
     todo: Vec<ServerCreationStep>,
     outcome: Option<Result<(), ServerCreationBlocker>>,
 }
 
-impl SimulatedServerCreation {
+impl SimulatedServerCreatingCommand {
     /// Executes one server creation step of a simulated command, or plans the next round if none is left.
     fn advance(
         &mut self,
@@ -251,13 +256,15 @@ fn run(
     project: &mut InMemoryHetznerProject,
     desired: &DesiredCloudResources,
     events: &[ServerCreationTestEvent],
-) -> [SimulatedServerCreation; 2] {
-    let mut commands = [SimulatedServerCreation::default(), SimulatedServerCreation::default()];
+) -> [SimulatedServerCreatingCommand; 2] {
+    let mut commands = [SimulatedServerCreatingCommand::default(), SimulatedServerCreatingCommand::default()];
     for event in events {
         match *event {
             ServerCreationTestEvent::Advance(index) => commands[index].advance(project, desired, false),
             ServerCreationTestEvent::LoseResponse(index) => commands[index].advance(project, desired, true),
-            ServerCreationTestEvent::Kill(index) => commands[index] = SimulatedServerCreation::default(),
+            ServerCreationTestEvent::Kill(index) => {
+                commands[index] = SimulatedServerCreatingCommand::default();
+            }
         }
     }
     for _ in 0..1000 {
@@ -291,7 +298,7 @@ proptest! {
         let desired = desired_servers(nodes);
         let mut project = InMemoryHetznerProject::with_stock(vec![nodes + failing_creations]);
         project.failing_creations.insert(0, failing_creations);
-        let mut command = SimulatedServerCreation::default();
+        let mut command = SimulatedServerCreatingCommand::default();
         while command.outcome.is_none() {
             command.advance(&mut project, &desired, false);
         }
@@ -338,7 +345,7 @@ fn hetzner_server_creation_is_blocked_by_sold_out_server_types_and_name_conflict
     assert_eq!(project.created_names, [""; 0]);
 
     // An unlabelled resource is missing from the listing but still occupies the name.
-    let mut failed_attempts = ServerCreationFailures::default();
+    let mut failed_attempts = SoldOutOffersAndTakenNames::default();
     let project = InMemoryHetznerProject::with_stock(vec![9]);
     assert!(failed_attempts.record_failure(
         &desired,
@@ -357,7 +364,7 @@ fn hetzner_provisioning_powers_on_servers_awaits_deletions_and_repairs_firewall_
     let mut project = InMemoryHetznerProject::with_stock(vec![9]);
     run(&mut project, &desired, &[]);
     let next = |project: &InMemoryHetznerProject| {
-        next_steps(&desired, 1, &project.inventory, &ServerCreationFailures::default()).unwrap()
+        next_steps(&desired, 1, &project.inventory, &SoldOutOffersAndTakenNames::default()).unwrap()
     };
     project.inventory.servers[0].status = CloudServerStatus::Off;
     assert_eq!(next(&project), [ServerCreationStep::PowerOn(project.inventory.servers[0].id)]);

@@ -101,7 +101,7 @@ def publish(ip):
         client = Client(ip)
         for _ in range(count):
             client.publish(name.lower(), bytes(2048))
-        client.read_reply()
+            client.read_reply()
 
 
 def main(url, pictures, pages, upgrade, kill_command):

@@ -47,12 +47,13 @@ capture_screen unreachable | render_svg watch "morpheus watch grove"
 run_tmux kill-server
 
 cat >"$dir/commands" <<'END'
-for args in "status grove" "doctor grove" "repair grove" "status grove"; do
+for args in "doctor grove" "repair grove" "status grove"; do
     printf '\033[1m$ morpheus %s\033[0m\n' "$args"
     morpheus $args
 done
 printf 'Ready.'
 sleep 1000
 END
-run_tmux new-session -d -x 100 -y 46 "sh $dir/commands"
+# The terminal is wider than any line, so that lines are wrapped between words when the picture is rendered.
+run_tmux new-session -d -x 300 -y 46 "sh $dir/commands"
 capture_screen '^Ready.' | sed '$!b; /Ready/d' | grep -v '^Ready' | render_svg terminal "repairing a failed node"

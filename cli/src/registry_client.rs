@@ -224,7 +224,7 @@ impl RegistryClient {
 /// names its holder.
 pub fn run_trial_update(backend: &dyn RegistryBackend) -> Result<(), CliError> {
     // Delay an interruption until the scratch files are deleted.
-    let _update_guard = interrupt::RegistryUpdateInProgressMarker::new();
+    let _update_guard = interrupt::DelayExitDuringUpdateGuard::new();
     // Later lease holders clean up files with this prefix.
     let file = format!(".registry.gone.{:032x}.json", rand::random::<u128>());
     let files = SharedDocumentPaths { last_good: format!("{file}.good"), file };
@@ -259,7 +259,7 @@ fn run_update<D: SharedDocument>(
     options: &DocumentUpdateOptions,
     change: impl FnMut(&D) -> Result<Option<D>, CliError>,
 ) -> Result<(), CliError> {
-    let _update_guard = interrupt::RegistryUpdateInProgressMarker::new();
+    let _update_guard = interrupt::DelayExitDuringUpdateGuard::new();
     match update(backend, &SystemClock, &ProcessIdentity::current("morpheus"), timeouts, options, change) {
         Ok(DocumentUpdateOutcome::Unchanged | DocumentUpdateOutcome::Committed { .. }) => Ok(()),
         Err(DocumentUpdateError::Change(error)) => Err(error),

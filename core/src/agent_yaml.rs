@@ -99,7 +99,7 @@ mapping! {
         certificate_lifetime: Option<&'static str>,
         /// The share to mount. If absent, the registry is in a plain directory.
         share: Option<ShareSection>,
-        /// The engine: the process that provides the NATS server.
+        /// The `engine` section, which configures the process that provides the NATS server.
         engine: Option<EngineSection>,
         /// The witness: a small second server for forests with fewer than three nodes.
         witness: Option<WitnessSection>,

@@ -60,8 +60,8 @@ pub fn trusted_tls_config(record: &SharedClusterRecord, ip: IpAddr, dir: &Path) 
 }
 
 /// A bidirectional byte stream.
-pub trait ReadWrite: Read + Write {}
-impl<T: Read + Write> ReadWrite for T {}
+pub trait DuplexByteStream: Read + Write {}
+impl<T: Read + Write> DuplexByteStream for T {}
 
 /// Connects to a cluster port as a server of the forest would, with TLS if the forest has a CA.
 ///
@@ -74,7 +74,7 @@ pub fn connect_to_cluster_port(
     address: SocketAddr,
     record: &SharedClusterRecord,
     read_timeout: Duration,
-) -> io::Result<Box<dyn ReadWrite>> {
+) -> io::Result<Box<dyn DuplexByteStream>> {
     let stream = TcpStream::connect(address)?;
     stream.set_read_timeout(Some(read_timeout))?;
     let Some(ca) = &record.ca else { return Ok(Box::new(stream)) };

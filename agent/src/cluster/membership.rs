@@ -68,7 +68,7 @@ pub struct LocalQuorumWitnessState {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MembershipPlan {
-    pub engine: EngineJoinPlan,
+    pub engine: NextClusterJoinAction,
     pub witness: QuorumWitnessPlan,
     /// The join progress to write to this node's state file before any server is started.
     pub phase: Option<MetaGroupJoinPhase>,
@@ -84,7 +84,7 @@ pub struct MembershipPlan {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum EngineJoinPlan {
+pub enum NextClusterJoinAction {
     Run,
     /// Acquire a join slot (a turn to join the meta group) before starting the engine, and revoke the slots of the
     /// listed nodes.
@@ -195,9 +195,9 @@ impl ClusterJoinWaitReason {
 pub fn plan_membership(inputs: &MembershipPlanInputs<'_>) -> MembershipPlan {
     let Some(record) = inputs.record else {
         let engine = if inputs.engine_running {
-            EngineJoinPlan::Run
+            NextClusterJoinAction::Run
         } else {
-            EngineJoinPlan::Wait(ClusterJoinWaitReason::CredentialsMissing)
+            NextClusterJoinAction::Wait(ClusterJoinWaitReason::CredentialsMissing)
         };
         let witness = QuorumWitnessPlan::NoChange;
         return MembershipPlan {
@@ -289,7 +289,7 @@ fn should_fall_back_to_witness(inputs: &MembershipPlanInputs<'_>, record: &Share
     record.is_pair_bootstrap && is_bootstrapping_founder(inputs, record) && is_late && !has_voted
 }
 
-fn plan_engine(inputs: &MembershipPlanInputs<'_>, record: &SharedClusterRecord) -> EngineJoinPlan {
+fn plan_engine(inputs: &MembershipPlanInputs<'_>, record: &SharedClusterRecord) -> NextClusterJoinAction {
     let is_previous_forest = inputs.marker.is_some_and(|marker| marker.bootstrap_id != record.bootstrap_id);
     let member = match inputs.store {
         JetStreamStoreContentKind::Clustered => true,
@@ -299,29 +299,30 @@ fn plan_engine(inputs: &MembershipPlanInputs<'_>, record: &SharedClusterRecord) 
         JetStreamStoreContentKind::Empty | JetStreamStoreContentKind::Standalone => false,
     };
     match inputs.store {
-        JetStreamStoreContentKind::Standalone => EngineJoinPlan::Wait(ClusterJoinWaitReason::StandaloneStore),
+        JetStreamStoreContentKind::Standalone => {
+            NextClusterJoinAction::Wait(ClusterJoinWaitReason::StandaloneStore)
+        }
         JetStreamStoreContentKind::Clustered | JetStreamStoreContentKind::NeverJoined
             if is_previous_forest =>
         {
-            EngineJoinPlan::Wait(ClusterJoinWaitReason::BootstrapIdMismatch)
+            NextClusterJoinAction::Wait(ClusterJoinWaitReason::BootstrapIdMismatch)
         }
         // If started alone, the server would hold a failed election, and the next one follows 4 to 9 s later.
         JetStreamStoreContentKind::Empty
             if is_bootstrapping_founder(inputs, record) && record.needs_bootstrap_peer() =>
         {
-            EngineJoinPlan::Wait(ClusterJoinWaitReason::BootstrapPeer)
+            NextClusterJoinAction::Wait(ClusterJoinWaitReason::BootstrapPeer)
         }
-        _ if member || is_bootstrapping_founder(inputs, record) => EngineJoinPlan::Run,
-        _ if inputs.is_fresh && is_bootstrap_peer(inputs, record) => EngineJoinPlan::Run,
-        _ if inputs.engine_running => {
-            competing_slot_holder(inputs, record).map_or(EngineJoinPlan::Run, EngineJoinPlan::YieldJoinSlot)
-        }
+        _ if member || is_bootstrapping_founder(inputs, record) => NextClusterJoinAction::Run,
+        _ if inputs.is_fresh && is_bootstrap_peer(inputs, record) => NextClusterJoinAction::Run,
+        _ if inputs.engine_running => competing_slot_holder(inputs, record)
+            .map_or(NextClusterJoinAction::Run, NextClusterJoinAction::YieldJoinSlot),
         _ if inputs.peer_reports_leader && inputs.is_fresh => plan_join(inputs, record),
         _ if record.founder == inputs.local_node => {
-            EngineJoinPlan::Wait(ClusterJoinWaitReason::FounderStoreLost)
+            NextClusterJoinAction::Wait(ClusterJoinWaitReason::FounderStoreLost)
         }
-        _ if may_become_bootstrap_peer(inputs, record) => EngineJoinPlan::BecomeBootstrapPeer,
-        _ => EngineJoinPlan::Wait(ClusterJoinWaitReason::NoMetaLeader(record.founder.clone())),
+        _ if may_become_bootstrap_peer(inputs, record) => NextClusterJoinAction::BecomeBootstrapPeer,
+        _ => NextClusterJoinAction::Wait(ClusterJoinWaitReason::NoMetaLeader(record.founder.clone())),
     }
 }
 
@@ -337,12 +338,12 @@ fn competing_slot_holder(inputs: &MembershipPlanInputs<'_>, record: &SharedClust
 
 /// Plans the start of a server on an empty store when a meta leader exists, based on who holds a join slot (a turn to
 /// join).
-fn plan_join(inputs: &MembershipPlanInputs<'_>, record: &SharedClusterRecord) -> EngineJoinPlan {
+fn plan_join(inputs: &MembershipPlanInputs<'_>, record: &SharedClusterRecord) -> NextClusterJoinAction {
     let is_expired = |slot: &ClusterJoinSlot| {
         inputs.stale_slot_holders.contains(&slot.node) || !inputs.nodes.contains(&slot.node)
     };
     if record.join_slots.iter().any(|slot| slot.node == inputs.local_node) {
-        return EngineJoinPlan::Run;
+        return NextClusterJoinAction::Run;
     }
     let (expired, active): (Vec<_>, Vec<_>) = record.join_slots.iter().cloned().partition(is_expired);
     match active.first() {
@@ -352,19 +353,19 @@ fn plan_join(inputs: &MembershipPlanInputs<'_>, record: &SharedClusterRecord) ->
                 &active,
             ) =>
         {
-            EngineJoinPlan::Wait(ClusterJoinWaitReason::JoinSlotHeld(slot.node.clone()))
+            NextClusterJoinAction::Wait(ClusterJoinWaitReason::JoinSlotHeld(slot.node.clone()))
         }
-        _ => EngineJoinPlan::AcquireJoinSlot(expired.into_iter().map(|slot| slot.node).collect()),
+        _ => NextClusterJoinAction::AcquireJoinSlot(expired.into_iter().map(|slot| slot.node).collect()),
     }
 }
 
 fn next_marker_phase(
     inputs: &MembershipPlanInputs<'_>,
     record: &SharedClusterRecord,
-    engine: &EngineJoinPlan,
+    engine: &NextClusterJoinAction,
 ) -> Option<MetaGroupJoinPhase> {
     let previous = marker_phase(inputs, record);
-    if *engine != EngineJoinPlan::Run {
+    if *engine != NextClusterJoinAction::Run {
         return None;
     }
     let desired = if inputs.engine_running && inputs.local_reports_leader {
@@ -383,7 +384,7 @@ fn next_marker_phase(
 fn plan_witness(
     inputs: &MembershipPlanInputs<'_>,
     record: &SharedClusterRecord,
-    engine: &EngineJoinPlan,
+    engine: &NextClusterJoinAction,
 ) -> QuorumWitnessPlan {
     if let Some(orphan) = orphaned_witness(inputs, record) {
         return QuorumWitnessPlan::PeerRemoveOrphan(orphan);
@@ -433,7 +434,7 @@ fn plan_witness(
     let has_leader = inputs.peer_reports_leader || inputs.local_reports_leader;
     let active = record.join_slots.iter().find(|slot| !inputs.stale_slot_holders.contains(&slot.node));
     match engine {
-        EngineJoinPlan::Wait(
+        NextClusterJoinAction::Wait(
             wait @ (ClusterJoinWaitReason::StandaloneStore | ClusterJoinWaitReason::BootstrapIdMismatch),
         ) => QuorumWitnessPlan::Wait(wait.clone()),
         _ if inputs.witness.has_store

@@ -26,17 +26,8 @@ const MAX_LATENCY_LABELS: usize = 5;
 const MAX_EVENTS: usize = 30;
 
 /// Column headings of the status page's node table.
-const NODE_TABLE_HEADINGS: [&str; 9] = [
-    "node",
-    "health",
-    "server",
-    "CPU",
-    "CPU, last hour",
-    "memory",
-    "clients",
-    "stored",
-    "certificate expires",
-];
+const NODE_TABLE_HEADINGS: [&str; 9] =
+    ["node", "health", "server", "CPU", "CPU (1 h)", "memory", "clients", "stored", "cert expiry"];
 
 /// The data that the HTML status page shows.
 pub(super) struct StatusPage<'a> {

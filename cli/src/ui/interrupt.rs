@@ -107,16 +107,16 @@ fn quote_if_needed(arg: &str) -> String {
 }
 
 /// A guard that marks a registry update as in progress until it is dropped.
-pub(crate) struct RegistryUpdateInProgressMarker(());
+pub(crate) struct DelayExitDuringUpdateGuard(());
 
-impl RegistryUpdateInProgressMarker {
+impl DelayExitDuringUpdateGuard {
     pub(crate) fn new() -> Self {
         UPDATES_IN_PROGRESS.fetch_add(1, Ordering::SeqCst);
         Self(())
     }
 }
 
-impl Drop for RegistryUpdateInProgressMarker {
+impl Drop for DelayExitDuringUpdateGuard {
     fn drop(&mut self) {
         UPDATES_IN_PROGRESS.fetch_sub(1, Ordering::SeqCst);
     }

@@ -162,23 +162,23 @@ impl ForestPropertyTestModel {
         if let (Some(phase), Some(record)) = (plan.phase, &record) {
             node.marker = Some(MetaGroupJoinProgress { bootstrap_id: record.bootstrap_id.clone(), phase });
         }
-        if plan.engine == EngineJoinPlan::Run && record.is_some() {
+        if plan.engine == NextClusterJoinAction::Run && record.is_some() {
             if !node.engine.has_store {
                 node.engine.expected_voters = plan.expected_voters.unwrap_or(2);
             }
             node.engine.running = true;
             node.engine.has_store = true;
         }
-        if let EngineJoinPlan::YieldJoinSlot(_) = &plan.engine {
+        if let NextClusterJoinAction::YieldJoinSlot(_) = &plan.engine {
             node.engine.running = false;
         }
-        if let EngineJoinPlan::AcquireJoinSlot(stale) = &plan.engine {
+        if let NextClusterJoinAction::AcquireJoinSlot(stale) = &plan.engine {
             let expected_voters = expected_voter_count(entries.len(), !node.engine.has_store);
             self.update_document(|document| {
                 document.acquire_join_slot(&id.parse().unwrap(), expected_voters, stale)
             });
         }
-        if plan.engine == EngineJoinPlan::BecomeBootstrapPeer {
+        if plan.engine == NextClusterJoinAction::BecomeBootstrapPeer {
             self.update_document(|document| document.set_bootstrap_peer(&id.parse().unwrap()));
         }
         if plan.releases_join_slot {

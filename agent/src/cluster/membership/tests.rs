@@ -117,7 +117,7 @@ fn group(node_count: usize, extra_members: &[&str]) -> MetaGroup {
 #[test]
 fn founding_node_starts_its_server_and_quorum_witness_and_is_a_member_once_a_leader_exists() {
     let plan = MembershipPlannerTestInputs::founder().plan();
-    assert_eq!(plan.engine, EngineJoinPlan::Run);
+    assert_eq!(plan.engine, NextClusterJoinAction::Run);
     assert!(matches!(plan.witness, QuorumWitnessPlan::Run(assignment) if assignment.name == "w-n1-1"));
     let plan = MembershipPlannerTestInputs {
         engine_running: true,
@@ -148,33 +148,33 @@ fn bootstrapping_servers_get_no_routes_to_other_nodes_until_a_meta_leader_is_ele
 #[test]
 fn founding_node_with_a_wiped_store_waits_for_a_meta_leader_and_then_rejoins() {
     let rebuilt = MembershipPlannerTestInputs { marker: None, ..MembershipPlannerTestInputs::founder() };
-    assert_eq!(rebuilt.plan().engine, EngineJoinPlan::Wait(ClusterJoinWaitReason::FounderStoreLost));
+    assert_eq!(rebuilt.plan().engine, NextClusterJoinAction::Wait(ClusterJoinWaitReason::FounderStoreLost));
     let mut joiner = rebuilt.clone();
     joiner.record.as_mut().unwrap().founder = "n2".to_owned();
     assert_eq!(
         joiner.plan().engine,
-        EngineJoinPlan::Wait(ClusterJoinWaitReason::NoMetaLeader("n2".to_owned()))
+        NextClusterJoinAction::Wait(ClusterJoinWaitReason::NoMetaLeader("n2".to_owned()))
     );
     let mut joining = MembershipPlannerTestInputs { peer_reports_leader: true, ..rebuilt };
-    assert_eq!(joining.plan().engine, EngineJoinPlan::AcquireJoinSlot(Vec::new()));
+    assert_eq!(joining.plan().engine, NextClusterJoinAction::AcquireJoinSlot(Vec::new()));
     joining.give_join_slot("n2");
     assert_eq!(
         joining.plan().engine,
-        EngineJoinPlan::AcquireJoinSlot(vec!["n2".to_owned()]),
+        NextClusterJoinAction::AcquireJoinSlot(vec!["n2".to_owned()]),
         "n2 is no longer registered"
     );
     joining.nodes = names(2);
     assert_eq!(
         joining.plan().engine,
-        EngineJoinPlan::Wait(ClusterJoinWaitReason::JoinSlotHeld("n2".to_owned()))
+        NextClusterJoinAction::Wait(ClusterJoinWaitReason::JoinSlotHeld("n2".to_owned()))
     );
     let stale = MembershipPlannerTestInputs { slot_is_stale: true, ..joining.clone() };
-    assert_eq!(stale.plan().engine, EngineJoinPlan::AcquireJoinSlot(vec!["n2".to_owned()]));
+    assert_eq!(stale.plan().engine, NextClusterJoinAction::AcquireJoinSlot(vec!["n2".to_owned()]));
     joining.give_join_slot("n1");
     let plan = joining.plan();
     assert_eq!(
         (plan.engine, plan.phase, plan.releases_join_slot),
-        (EngineJoinPlan::Run, Some(MetaGroupJoinPhase::Joining), false)
+        (NextClusterJoinAction::Run, Some(MetaGroupJoinPhase::Joining), false)
     );
     let joined = MembershipPlannerTestInputs {
         engine_running: true,
@@ -195,7 +195,7 @@ fn nodes_join_concurrently_with_a_raised_expected_voter_count() {
     };
     let slot = ClusterJoinSlot { node: "n2".to_owned(), expected_voters: expected_voter_count(2, true) };
     joining.record.as_mut().unwrap().join_slots = vec![slot];
-    assert_eq!(joining.plan().engine, EngineJoinPlan::AcquireJoinSlot(Vec::new()));
+    assert_eq!(joining.plan().engine, NextClusterJoinAction::AcquireJoinSlot(Vec::new()));
     joining
         .record
         .as_mut()
@@ -203,7 +203,7 @@ fn nodes_join_concurrently_with_a_raised_expected_voter_count() {
         .join_slots
         .push(ClusterJoinSlot { node: "n1".to_owned(), expected_voters: Some(14) });
     let plan = joining.plan();
-    assert_eq!((plan.engine, plan.expected_voters), (EngineJoinPlan::Run, Some(14)));
+    assert_eq!((plan.engine, plan.expected_voters), (NextClusterJoinAction::Run, Some(14)));
     let joined = MembershipPlannerTestInputs {
         engine_running: true,
         local_reports_leader: true,
@@ -220,7 +220,10 @@ fn node_that_never_finished_joining_the_cluster_waits_for_a_meta_leader_again() 
         store: JetStreamStoreContentKind::NeverJoined,
         ..MembershipPlannerTestInputs::founder()
     };
-    assert!(matches!(halfway.plan().engine, EngineJoinPlan::Wait(ClusterJoinWaitReason::FounderStoreLost)));
+    assert!(matches!(
+        halfway.plan().engine,
+        NextClusterJoinAction::Wait(ClusterJoinWaitReason::FounderStoreLost)
+    ));
 }
 
 #[test]
@@ -233,16 +236,16 @@ fn joining_server_stops_when_another_node_has_the_exclusive_turn_to_join() {
         ..MembershipPlannerTestInputs::founder()
     };
     joining.give_join_slot("n1");
-    assert_eq!(joining.plan().engine, EngineJoinPlan::Run);
+    assert_eq!(joining.plan().engine, NextClusterJoinAction::Run);
     joining.give_join_slot("n2");
-    assert_eq!(joining.plan().engine, EngineJoinPlan::YieldJoinSlot("n2".to_owned()));
+    assert_eq!(joining.plan().engine, NextClusterJoinAction::YieldJoinSlot("n2".to_owned()));
     assert_eq!(
         MembershipPlannerTestInputs { local_reports_leader: true, ..joining.clone() }.plan().engine,
-        EngineJoinPlan::Run
+        NextClusterJoinAction::Run
     );
     assert_eq!(
         MembershipPlannerTestInputs { is_fresh: false, ..joining.clone() }.plan().engine,
-        EngineJoinPlan::Run,
+        NextClusterJoinAction::Run,
         "a stale record must not stop the engine"
     );
     let waiting = MembershipPlannerTestInputs {
@@ -253,7 +256,7 @@ fn joining_server_stops_when_another_node_has_the_exclusive_turn_to_join() {
     };
     assert_eq!(
         waiting.plan().engine,
-        EngineJoinPlan::Wait(ClusterJoinWaitReason::JoinSlotHeld("n2".to_owned()))
+        NextClusterJoinAction::Wait(ClusterJoinWaitReason::JoinSlotHeld("n2".to_owned()))
     );
 }
 
@@ -264,14 +267,14 @@ fn clustered_server_does_not_start_on_a_standalone_store_or_one_from_a_previous_
         peer_reports_leader: true,
         ..MembershipPlannerTestInputs::founder()
     };
-    assert_eq!(standalone.plan().engine, EngineJoinPlan::Wait(ClusterJoinWaitReason::StandaloneStore));
+    assert_eq!(standalone.plan().engine, NextClusterJoinAction::Wait(ClusterJoinWaitReason::StandaloneStore));
     assert_eq!(standalone.plan().witness, QuorumWitnessPlan::Wait(ClusterJoinWaitReason::StandaloneStore));
     let other = MembershipPlannerTestInputs {
         store: JetStreamStoreContentKind::Clustered,
         marker: marker("f0", MetaGroupJoinPhase::Member),
         ..MembershipPlannerTestInputs::founder()
     };
-    assert_eq!(other.plan().engine, EngineJoinPlan::Wait(ClusterJoinWaitReason::BootstrapIdMismatch));
+    assert_eq!(other.plan().engine, NextClusterJoinAction::Wait(ClusterJoinWaitReason::BootstrapIdMismatch));
 }
 
 #[test]
@@ -490,15 +493,15 @@ proptest! {
         scenario.engine_running = false;
         scenario.store = JetStreamStoreContentKind::Empty;
         let plan = scenario.plan();
-        if plan.engine == EngineJoinPlan::Run && !scenario.peer_reports_leader {
+        if plan.engine == NextClusterJoinAction::Run && !scenario.peer_reports_leader {
             prop_assert_eq!(&scenario.record.as_ref().unwrap().founder, "n1");
             prop_assert_eq!(&scenario.marker, &marker("f1", MetaGroupJoinPhase::Bootstrapping));
         }
-        if plan.engine == EngineJoinPlan::Run && scenario.marker != marker("f1", MetaGroupJoinPhase::Bootstrapping) {
+        if plan.engine == NextClusterJoinAction::Run && scenario.marker != marker("f1", MetaGroupJoinPhase::Bootstrapping) {
             prop_assert_eq!(&scenario.record.as_ref().unwrap().join_slots, &[exclusive_slot("n1")]);
         }
         // A joining node writes its join marker before it starts.
-        if plan.engine == EngineJoinPlan::Run && scenario.marker != marker("f1", MetaGroupJoinPhase::Bootstrapping) {
+        if plan.engine == NextClusterJoinAction::Run && scenario.marker != marker("f1", MetaGroupJoinPhase::Bootstrapping) {
             prop_assert!(plan.phase == Some(MetaGroupJoinPhase::Joining) || scenario.marker == marker("f1", MetaGroupJoinPhase::Joining));
         }
     }
@@ -507,7 +510,7 @@ proptest! {
     fn clustered_server_is_never_started_on_a_standalone_jetstream_store(mut scenario in scenarios()) {
         scenario.store = JetStreamStoreContentKind::Standalone;
         if scenario.record.is_some() {
-            prop_assert_eq!(scenario.plan().engine, EngineJoinPlan::Wait(ClusterJoinWaitReason::StandaloneStore));
+            prop_assert_eq!(scenario.plan().engine, NextClusterJoinAction::Wait(ClusterJoinWaitReason::StandaloneStore));
         }
     }
 
@@ -534,7 +537,7 @@ proptest! {
     #[test]
     fn running_server_is_held_back_only_by_a_standalone_store_or_one_from_a_previous_cluster(mut scenario in scenarios()) {
         scenario.engine_running = true;
-        if let EngineJoinPlan::Wait(wait) = scenario.plan().engine {
+        if let NextClusterJoinAction::Wait(wait) = scenario.plan().engine {
             prop_assert!(matches!(wait, ClusterJoinWaitReason::StandaloneStore | ClusterJoinWaitReason::BootstrapIdMismatch), "{wait:?}");
         }
     }

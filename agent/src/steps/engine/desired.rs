@@ -10,7 +10,7 @@ use forest_core::registry::RegisteredNode;
 
 use crate::cluster::inputs::MembershipPlanWithInputs;
 use crate::cluster::join_marker::MetaGroupJoinPhase;
-use crate::cluster::membership::{ClusterJoinWaitReason, EngineJoinPlan, expected_voter_count};
+use crate::cluster::membership::{ClusterJoinWaitReason, NextClusterJoinAction, expected_voter_count};
 use crate::config::{AgentSettings, EngineKind};
 use crate::engine::certificate::{NodeCertificateIssuer, TlsFiles};
 use crate::engine::launch_spec::EngineOrWitnessLaunchSpec;
@@ -115,7 +115,9 @@ pub(super) fn desired_engine(
     };
     let server = match server {
         Ok(server) => server,
-        Err(fault) if membership.has_empty_store() && membership.plan.engine == EngineJoinPlan::Run => {
+        Err(fault)
+            if membership.has_empty_store() && membership.plan.engine == NextClusterJoinAction::Run =>
+        {
             // Start standalone, because a single node in cluster mode has no quorum and would never elect a leader.
             return Ok(DesiredEngine::RunWithoutStandby(
                 Box::new(build_nimsforest_spec(nimsforest::SingleNodeClusterPortMode::Standalone)?),
@@ -143,7 +145,7 @@ pub(super) fn desired_engine(
         return Ok(DesiredEngine::Run(Box::new(run)));
     }
     match (&membership.plan.engine, &membership.record) {
-        (EngineJoinPlan::Wait(ClusterJoinWaitReason::StandaloneStore), _)
+        (NextClusterJoinAction::Wait(ClusterJoinWaitReason::StandaloneStore), _)
             if settings.engine.kind == EngineKind::Nimsforest =>
         {
             let remedy = "remove the other nodes with `morpheus shrink`: NimsForest's store on this node is \
@@ -152,19 +154,19 @@ pub(super) fn desired_engine(
                 ClusterJoinWaitReason::StandaloneStore.to_fault().with_remedy(remedy),
             ))
         }
-        (EngineJoinPlan::Wait(wait), _) => Ok(DesiredEngine::DoNotStart(wait.to_fault())),
-        (EngineJoinPlan::AcquireJoinSlot(stale_slots), _) => Ok(DesiredEngine::AcquireJoinSlot(
+        (NextClusterJoinAction::Wait(wait), _) => Ok(DesiredEngine::DoNotStart(wait.to_fault())),
+        (NextClusterJoinAction::AcquireJoinSlot(stale_slots), _) => Ok(DesiredEngine::AcquireJoinSlot(
             stale_slots.clone(),
             expected_voter_count(membership.nodes.len(), membership.has_empty_store()),
         )),
-        (EngineJoinPlan::BecomeBootstrapPeer, _) => Ok(DesiredEngine::BecomeBootstrapPeer),
-        (EngineJoinPlan::YieldJoinSlot(node), _) => Ok(DesiredEngine::Stop(format!(
+        (NextClusterJoinAction::BecomeBootstrapPeer, _) => Ok(DesiredEngine::BecomeBootstrapPeer),
+        (NextClusterJoinAction::YieldJoinSlot(node), _) => Ok(DesiredEngine::Stop(format!(
             "{node} holds the slot to join the meta group, and this node has not joined yet"
         ))),
-        (EngineJoinPlan::Run, None) => {
+        (NextClusterJoinAction::Run, None) => {
             Ok(DesiredEngine::DoNotStart(ClusterJoinWaitReason::CredentialsMissing.to_fault()))
         }
-        (EngineJoinPlan::Run, Some(record)) => {
+        (NextClusterJoinAction::Run, Some(record)) => {
             let join_marker = membership.plan.phase.map(|phase| (record.bootstrap_id.clone(), phase));
             let Some(limits) = storage_limits(settings, observed)? else { return Ok(limits_unknown()) };
             let tls = certificates.current(record, address)?;

@@ -16,8 +16,8 @@ use crate::fixture::{FOREST, VmNetworkAndBinariesFixture, env_number, print_obse
 
 /// The default number of simulated VM power cuts, one of each kind. `FOREST_VM_ROUNDS` overrides it.
 const ROUNDS: u64 = 2;
-/// The maximum duration of a first registration, which also bootstraps the forest and starts the engine. Later ones are
-/// shorter.
+/// Window in which the power is cut at random during a first registration, which also bootstraps the forest. Later
+/// registrations are shorter.
 const FIRST_REGISTRATION_WINDOW: Duration = Duration::from_millis(1500);
 const REREGISTRATION_WINDOW: Duration = Duration::from_millis(100);
 /// The number of messages published in each round of the power cut test.

@@ -5,7 +5,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::cluster::join_marker::{MetaGroupJoinPhase, MetaGroupJoinProgress};
-use crate::cluster::membership::{self, EngineJoinPlan, LocalQuorumWitnessState, QuorumWitnessPlan};
+use crate::cluster::membership::{self, LocalQuorumWitnessState, NextClusterJoinAction, QuorumWitnessPlan};
 use crate::engine::store::JetStreamStoreContentKind;
 use crate::nats::system::MetaGroupMember;
 
@@ -247,7 +247,7 @@ impl ForestPropertyTestModel {
             local_reports_leader: group.is_some(),
             group: group.as_ref(),
         });
-        assert_eq!(plan.engine, EngineJoinPlan::Run);
+        assert_eq!(plan.engine, NextClusterJoinAction::Run);
         let id = local_node.parse().unwrap();
         match plan.witness {
             QuorumWitnessPlan::NoChange | QuorumWitnessPlan::Wait(_) => {}

@@ -187,13 +187,13 @@ impl InMemoryHetznerProject {
 /// One simulated CLI command that creates servers, with its recorded failures and the remaining steps of its current
 /// round.
 #[derive(Debug, Default)]
-struct SimulatedServerCreatingCommand {
+struct SimulatedPlantCommand {
     failed_attempts: SoldOutOffersAndTakenNames,
     todo: Vec<ServerCreationStep>,
     outcome: Option<Result<(), ServerCreationBlocker>>,
 }
 
-impl SimulatedServerCreatingCommand {
+impl SimulatedPlantCommand {
     /// Executes one server creation step of a simulated command, or plans the next round if none is left.
     fn advance(
         &mut self,
@@ -256,14 +256,14 @@ fn run(
     project: &mut InMemoryHetznerProject,
     desired: &DesiredCloudResources,
     events: &[ServerCreationTestEvent],
-) -> [SimulatedServerCreatingCommand; 2] {
-    let mut commands = [SimulatedServerCreatingCommand::default(), SimulatedServerCreatingCommand::default()];
+) -> [SimulatedPlantCommand; 2] {
+    let mut commands = [SimulatedPlantCommand::default(), SimulatedPlantCommand::default()];
     for event in events {
         match *event {
             ServerCreationTestEvent::Advance(index) => commands[index].advance(project, desired, false),
             ServerCreationTestEvent::LoseResponse(index) => commands[index].advance(project, desired, true),
             ServerCreationTestEvent::Kill(index) => {
-                commands[index] = SimulatedServerCreatingCommand::default();
+                commands[index] = SimulatedPlantCommand::default();
             }
         }
     }
@@ -298,7 +298,7 @@ proptest! {
         let desired = desired_servers(nodes);
         let mut project = InMemoryHetznerProject::with_stock(vec![nodes + failing_creations]);
         project.failing_creations.insert(0, failing_creations);
-        let mut command = SimulatedServerCreatingCommand::default();
+        let mut command = SimulatedPlantCommand::default();
         while command.outcome.is_none() {
             command.advance(&mut project, &desired, false);
         }

@@ -75,7 +75,8 @@ for suite in "$@"; do
         test) as_user "$root" "make demo && make test" ;;
         newcomer)
             as_user "$root" "sh tools/newcomer.sh"
-            cp "$root/home/you/transcript.txt" docs/transcripts/newcomer.txt
+            # The lines about downloading nats-server depend on the network of the machine that records them.
+            sed -E '/^  (skipped|installed) /d' "$root/home/you/transcript.txt" >docs/transcripts/newcomer.txt
             ;;
         installed)
             rm -rf "$root/forest"

@@ -329,7 +329,7 @@ impl NimsforestFailoverController {
         }
     }
 
-    /// Decides the next failover action and tells the reconciler whether to run NimsForest or the standby server. Also
+    /// Decides the next failover action and signals to the reconciler whether to run NimsForest or the standby server. Also
     /// stops NimsForest if it has lost the lease.
     fn decide_role(
         &mut self,

@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn cluster_bootstrap_ends_for_good_when_the_second_node_releases_its_join_reservation() {
+    fn cluster_bootstrap_ends_permanently_when_the_second_node_releases_its_join_reservation() {
         let bootstrapped =
             awaiting_peer().set_bootstrap_peer(&node(2)).unwrap().release_join_slot(&node(2)).unwrap();
         assert_eq!(ClusterRecordDocument::parse(bootstrapped.render().as_bytes()).unwrap(), bootstrapped);

@@ -227,7 +227,7 @@ fn node_that_never_finished_joining_the_cluster_waits_for_a_meta_leader_again() 
 }
 
 #[test]
-fn joining_server_stops_when_another_node_has_the_exclusive_turn_to_join() {
+fn joining_server_stops_when_another_node_holds_the_exclusive_join_slot() {
     let marker = marker("f1", MetaGroupJoinPhase::Joining);
     let mut joining = MembershipPlannerTestInputs {
         marker,

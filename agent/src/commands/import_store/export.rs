@@ -179,7 +179,8 @@ fn check_engine_can_read_store(settings: &AgentSettings) -> Result<(), Fault> {
     let Some(engine) = BinaryVersionCache::default().require_supported(binary, settings.engine.kind)? else {
         return Ok(());
     };
-    let (binary_path, store) = (binary.display(), dir.display());
+    let binary_path = binary.display();
+    let store = dir.display();
     let message = match format::min_writer_version(dir)? {
         Some(writer_version) if engine < writer_version => format!(
             "{binary_path} is version {engine}, but version {writer_version} or newer wrote the store in {store}"

@@ -144,7 +144,7 @@ fn agent_repairs_a_store_on_which_nimsforest_cannot_start() {
 /// minor version than the embedded one. The agent reports this.
 #[test]
 #[ignore = "slow: make test-full"]
-fn nimsforest_is_not_restarted_if_the_stand_in_nats_server_differs_from_its_embedded_version() {
+fn nimsforest_is_not_restarted_if_the_standby_nats_server_differs_from_its_embedded_version() {
     let mut forest = NimsforestFixture::new(1);
     forest.start_node();
     forest.wait_until_healthy(2);

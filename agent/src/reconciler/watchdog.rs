@@ -1,5 +1,5 @@
 //! Watchdog: detects a server that is still running but hung. It does no I/O. The caller supplies probe results and
-//! times, and [`Watchdog::detect_hang`] returns the result. A server counts as hung in these cases:
+//! times, and [`ServerHangWatchdog::detect_hang`] returns the result. A server counts as hung in these cases:
 //!
 //! - Neither its monitoring port nor its client port responds to repeated probes.
 //! - Its store stays unusable after the disk was full or failed. No server version recovers from that on its own

@@ -37,7 +37,7 @@ pub enum FileReplacePrecondition {
 /// A request to replace a file with a staged one.
 #[derive(Debug, Clone, Copy)]
 pub struct ReplaceFileRequest<'a> {
-    /// The file in the registry lease's directory that [`Backend::stage`] wrote.
+    /// The file in the registry lease's directory that [`RegistryBackend::stage`] wrote.
     pub staged: &'a str,
     /// The destination path of the staged file.
     pub target: &'a str,

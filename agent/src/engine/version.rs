@@ -178,7 +178,11 @@ mod tests {
         let path = dir.path().join("engine");
         let versions = BinaryVersionCache::default();
         let version_of_content = |content: &str, kind| {
-            forest_core::testing::write_script(&path, content);
+            match kind {
+                EngineKind::NatsServer => forest_core::testing::write_script(&path, content),
+                // A NimsForest binary is only read, and its content has NUL bytes, which a script cannot have.
+                EngineKind::Nimsforest => std::fs::write(&path, content).unwrap(),
+            }
             versions.version_of(&path, kind).unwrap().map(|version| version.to_string())
         };
         let nats = EngineKind::NatsServer;

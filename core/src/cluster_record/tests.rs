@@ -29,7 +29,7 @@ fn cluster_bootstrap_can_be_recorded_only_once_and_round_trips_through_json() {
 }
 
 #[test]
-fn cluster_record_without_a_founding_node_counts_as_not_bootstrapped() {
+fn cluster_record_without_a_founder_node_counts_as_not_bootstrapped() {
     for text in ["{}", r#"{"founder":null,"note":1}"#] {
         assert_eq!(ClusterRecordDocument::parse(text.as_bytes()).unwrap().record(), None);
     }

@@ -115,7 +115,7 @@ fn group(node_count: usize, extra_members: &[&str]) -> MetaGroup {
 }
 
 #[test]
-fn founding_node_starts_its_server_and_quorum_witness_and_is_a_member_once_a_leader_exists() {
+fn founder_node_starts_its_server_and_quorum_witness_and_is_a_member_once_a_leader_exists() {
     let plan = MembershipPlannerTestInputs::founder().plan();
     assert_eq!(plan.engine, NextClusterJoinAction::Run);
     assert!(matches!(plan.witness, QuorumWitnessPlan::Run(assignment) if assignment.name == "w-n1-1"));
@@ -146,7 +146,7 @@ fn bootstrapping_servers_get_no_routes_to_other_nodes_until_a_meta_leader_is_ele
 }
 
 #[test]
-fn founding_node_with_a_wiped_store_waits_for_a_meta_leader_and_then_rejoins() {
+fn founder_node_with_a_wiped_store_waits_for_a_meta_leader_and_then_rejoins() {
     let rebuilt = MembershipPlannerTestInputs { marker: None, ..MembershipPlannerTestInputs::founder() };
     assert_eq!(rebuilt.plan().engine, NextClusterJoinAction::Wait(ClusterJoinWaitReason::FounderStoreLost));
     let mut joiner = rebuilt.clone();

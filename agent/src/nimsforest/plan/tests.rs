@@ -442,7 +442,7 @@ fn replicas_move_off_a_leaving_fourth_node_only_while_nimsforest_is_stopped() {
 }
 
 #[test]
-fn first_leader_lease_goes_to_the_founding_node_even_if_it_is_leaving_the_cluster() {
+fn first_leader_lease_goes_to_the_founder_node_even_if_it_is_leaving_the_cluster() {
     let without_lease = |founder| {
         ready_scenario(2).with_leaving_node("n2").with(|scenario| {
             (scenario.lease_state, scenario.promote_target, scenario.lease_exists) =

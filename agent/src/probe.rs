@@ -67,9 +67,9 @@ pub async fn run(
         let pid = *engine_pid.borrow_and_update();
         status.mark_unchanged();
         let state = observed.borrow().clone();
-        let targets = state.peers().peers.clone();
+        let targets = state.share.peers().peers.clone();
         let system_endpoint = SystemAccountEndpoint::select(&settings, &state);
-        let startup = state.nimsforest_runs.startup().filter(|_| state.nimsforest_runs.pid() == pid);
+        let startup = state.nimsforest.runs.startup().filter(|_| state.nimsforest.runs.pid() == pid);
         probe.set_pid(pid);
         let servers = async {
             let engine = if pid.is_some() { Some(probe.run(&target).await) } else { None };
@@ -124,11 +124,12 @@ pub async fn run(
             proxy_error,
             finished_at,
         };
-        let is_nimsforest_ok = !state.is_active_node(&settings)
+        let is_nimsforest_ok = !state.nimsforest.is_active_node(&settings, &state.share)
             || state
-                .nimsforest_runs
+                .nimsforest
+                .runs
                 .pid()
-                .is_some_and(|_| state.nimsforest_runs.not_ready_fault(started_at).is_none());
+                .is_some_and(|_| state.nimsforest.runs.not_ready_fault(started_at).is_none());
         let is_engine_ok = result.is_engine_healthy() && result.is_jetstream_healthy() && is_nimsforest_ok;
         let trigger = ClusterMembershipFingerprint::from_observed(&state);
         // Probe faster during transitions that finish within seconds, because something is waiting for them.
@@ -187,7 +188,7 @@ async fn probe_witness(
     view: &ProbedClusterState,
 ) -> Option<(u32, LivenessProbeResult)> {
     let pid = observed.witness.pid?;
-    let assignment = witness_assignment_for(observed.cluster_record()?, settings.node.as_str())?;
+    let assignment = witness_assignment_for(observed.share.cluster_record()?, settings.node.as_str())?;
     let jetstream_available = match &view.meta_group {
         Some(group) => Some(group.has_current_member(&assignment.name)),
         // Without a meta leader, the witness counts as failing only if the engine's own JetStream is up.

@@ -94,8 +94,9 @@ impl ClientAdmissionGate {
 
 /// Admits clients (opens the client gate) to each new server process once it has caught up. Runs until the agent exits.
 pub async fn run_client_gate(settings: Arc<AgentSettings>, mut observed: watch::Receiver<ObservedNodeState>) {
-    let server_pid =
-        |observed: &ObservedNodeState| observed.engine.pid.filter(|_| observed.runs_nats_server(&settings));
+    let server_pid = |observed: &ObservedNodeState| {
+        observed.engine.pid().filter(|_| observed.engine.runs_nats_server(&settings))
+    };
     loop {
         let result = observed
             .wait_for(|observed| server_pid(observed).is_some())
@@ -129,7 +130,7 @@ async fn open_when_caught_up(
             let since = *first_response_at.get_or_insert_with(Instant::now);
             let is_open = varz.max_connections >= 0;
             // Without peers, no other server can be the real leader of one of its streams.
-            let peer_count = observed.borrow().peers().peers.len();
+            let peer_count = observed.borrow().share.peers().peers.len();
             if is_open
                 || peer_count == 0
                 || monitor.check_caught_up(addr).await.is_ok()

@@ -116,7 +116,7 @@ impl NatsHealthReportExchange {
     }
 
     async fn collect_all(self) -> BTreeMap<String, Option<NodeHealth>> {
-        let peers = self.observed.borrow().peers().peers.clone().into_iter();
+        let peers = self.observed.borrow().share.peers().peers.clone().into_iter();
         let local = self.local_health();
         let mut responses: BTreeMap<_, _> = match self.settings.engine.kind {
             EngineKind::NatsServer => peers.map(|node| (node.id.into(), None)).collect(),

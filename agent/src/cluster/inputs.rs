@@ -20,9 +20,6 @@ use crate::engine::store::{self, JetStreamStoreContentKind};
 use crate::fault::Fault;
 use crate::node::ObservedNodeState;
 
-/// Data from the share is stale once it is older than this many poll intervals plus a fixed slack.
-const MAX_FRESH_POLL_INTERVALS: u32 = 3;
-const FRESHNESS_MARGIN: Duration = Duration::from_secs(5);
 /// Maximum time that the founder waits for a second node to bootstrap the meta group with. Starting a witness costs
 /// less than waiting longer.
 const BOOTSTRAP_PEER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -51,10 +48,10 @@ impl MembershipPlanWithInputs {
     /// # Errors
     /// Fails if a store or that file cannot be read, because no decision is safe without them.
     pub fn collect(settings: &AgentSettings, observed: &ObservedNodeState) -> Result<Self, Fault> {
-        let stale = observed.join_slot_tracker.expired(Instant::now());
-        let record = observed.secrets.as_ref().and_then(|read| read.secrets.record().cloned());
+        let stale = observed.cluster.join_slot_tracker.expired(Instant::now());
+        let record = observed.share.cluster_record().cloned();
         let marker = JoinMarkerFile::new(settings).try_read()?;
-        let peer_set = observed.peers();
+        let peer_set = observed.share.peers();
         let nodes = peer_set.node_ids();
         let assignment =
             record.as_ref().and_then(|record| witness_assignment_for(record, settings.node.as_str()));
@@ -66,28 +63,28 @@ impl MembershipPlanWithInputs {
             None => false,
         };
         let store = store::classify(&settings.engine.data_dir)?;
-        let view = &observed.view;
+        let view = &observed.cluster.view;
         let mut plan = plan_membership(&MembershipPlanInputs {
             local_node: settings.node.as_str(),
             nodes: &nodes,
             record: record.as_ref(),
-            is_fresh: is_share_data_fresh(settings, observed),
+            is_fresh: observed.share.is_fresh(settings),
             marker: marker.as_ref(),
             store,
-            engine_running: observed.engine.pid.is_some(),
+            engine_running: observed.engine.pid().is_some(),
             witness: LocalQuorumWitnessState { running: observed.witness.active, has_store },
             peer_reports_leader: view.peer_reported_leader.is_some(),
             stale_slot_holders: &stale,
             bootstrap_peer_overdue: record.as_ref().is_some_and(is_bootstrap_peer_overdue),
             local_reports_leader: view.reported_leader.is_some()
-                && view.responding_pid == observed.engine.pid,
+                && view.responding_pid == observed.engine.pid(),
             group: view.meta_group.as_ref(),
         });
         let has_peers = !peer_set.peers.is_empty();
         let is_nimsforest_cluster = has_peers && settings.engine.kind == EngineKind::Nimsforest;
         if plan.witness == QuorumWitnessPlan::AssignHere
             && is_nimsforest_cluster
-            && !observed.is_active_node(settings)
+            && !observed.nimsforest.is_active_node(settings, &observed.share)
         {
             // With fewer than three nodes, all data is on the node that runs NimsForest, so the witness belongs there
             // too.
@@ -100,7 +97,7 @@ impl MembershipPlanWithInputs {
         } else {
             &peer_set.peers
         };
-        let routes = route_addresses(settings, observed.address, route_peers);
+        let routes = route_addresses(settings, observed.network.address(), route_peers);
         let founder_route = founder.map(RegisteredNode::cluster_addr);
         Ok(Self { routes, founder_route, plan, record, nodes, store, has_peers })
     }
@@ -145,12 +142,4 @@ pub(crate) fn route_addresses(
     let routes: BTreeSet<_> =
         own_address.into_iter().chain(others.iter().map(RegisteredNode::cluster_addr)).collect();
     routes.into_iter().collect()
-}
-
-/// Returns whether both the registry and the cluster record were read recently.
-pub(crate) fn is_share_data_fresh(settings: &AgentSettings, observed: &ObservedNodeState) -> bool {
-    let limit = settings.poll_interval * MAX_FRESH_POLL_INTERVALS + FRESHNESS_MARGIN;
-    let is_recent = |time: Option<Instant>| time.is_some_and(|time| time.elapsed() <= limit);
-    is_recent(observed.registry.as_ref().and_then(|read| read.read_at))
-        && is_recent(observed.secrets.as_ref().and_then(|read| read.read_at))
 }

@@ -138,7 +138,8 @@ async fn predict_steps(
     // Like `run`, fall back to the cached registry if the registry cannot be read.
     let registry =
         cache.registry().map(|registry| Arc::new(RegistrySnapshot::new(settings, (*registry).clone(), None)));
-    let mut observed = ObservedNodeState { registry, ..ObservedNodeState::default() };
+    let mut observed = ObservedNodeState::default();
+    observed.share.registry = registry;
     let agent_report = fetch_agent_report(settings).await;
     let mut lines = vec![
         DryRunStepPrediction::new(

@@ -26,8 +26,9 @@ use crate::health::HealthServer;
 use crate::nimsforest::controller;
 use crate::nimsforest::proxy::NimsforestClientTcpProxy;
 use crate::node::{
-    CheckResults, EngineStatusSnapshot, FailoverStatusReceiver, HealthCheckResult, NimsforestFailoverStatus,
-    NodeStatusSnapshot, ObservedNodeState, ReconcileStatsByStep, RegistrySnapshot, SecretsSnapshot,
+    AgentInstanceInfo, CheckResults, ClusterStatusSnapshot, EngineStatusSnapshot, FailoverStatusReceiver,
+    HealthCheckResult, NimsforestFailoverStatus, NodeStatusSnapshot, ObservedNetwork, ObservedNodeState,
+    ObservedShare, ReconcileStatsByStep, RegistrySnapshot, SecretsSnapshot,
 };
 use crate::poll_schedule::idle_poll_interval;
 use crate::reconciler::{AgentStopOrReload, ChildSupervisors, Reconciler, ReconcilerDeps, ReloadCheck};
@@ -168,10 +169,9 @@ async fn serve(
     };
     let cache = RegistryCache::new(&settings);
     let (failover_tx, failover_rx) = watch::channel(NimsforestFailoverStatus::default());
-    let observed = ObservedNodeState {
-        failover_status: FailoverStatusReceiver(failover_rx),
-        ..restore_observed_state(&settings, &cache)
-    };
+    let mut observed =
+        ObservedNodeState { share: restore_cached_share(&settings, &cache), ..ObservedNodeState::default() };
+    observed.nimsforest.failover_status = FailoverStatusReceiver(failover_rx);
     let (observed_tx, observed_rx) = watch::channel(observed.clone());
     let event_log_task = tokio::spawn(event_log::run_event_writer(
         settings.state_dir.clone(),
@@ -272,17 +272,17 @@ fn build_log_filter(settings: &AgentSettings) -> ChildLogFilter {
     ChildLogFilter { redactor, classify: diagnose::classify_line }
 }
 
-/// Restores the observed state that a previous run cached: the registry, the cluster secrets and the marker that says
-/// that this node was removed.
-fn restore_observed_state(settings: &AgentSettings, cache: &RegistryCache) -> ObservedNodeState {
-    ObservedNodeState {
+/// Restores what a previous run cached from the share: the registry, the cluster secrets and the marker that says that
+/// this node was removed.
+fn restore_cached_share(settings: &AgentSettings, cache: &RegistryCache) -> ObservedShare {
+    ObservedShare {
         registry: cache
             .registry()
             .map(|registry| Arc::new(RegistrySnapshot::new(settings, (*registry).clone(), None))),
         secrets: steps::cached_secrets(&settings.state_dir)
             .map(|secrets| Arc::new(SecretsSnapshot { secrets, read_at: None, is_cached: true })),
         removed_at: cache.cached_removal_time().map(Into::into),
-        ..ObservedNodeState::default()
+        ..ObservedShare::default()
     }
 }
 
@@ -291,13 +291,16 @@ fn initial_snapshot(settings: &AgentSettings) -> NodeStatusSnapshot {
     let mut events = event_log::load_events(&settings.state_dir);
     events.push("agent", "info", None, &format!("forest-agent {} started", env!("CARGO_PKG_VERSION")));
     NodeStatusSnapshot {
-        forest: settings.forest.clone(),
-        node: settings.node.clone(),
-        instance: steps::instance_digest(&settings.state_dir).into(),
-        started_at: now,
-        poll_interval: idle_poll_interval(settings.poll_interval).max(Duration::from_secs(1)),
+        agent: AgentInstanceInfo {
+            forest: settings.forest.clone(),
+            node: settings.node.clone(),
+            instance: steps::instance_digest(&settings.state_dir).into(),
+            started_at: now,
+            poll_interval: idle_poll_interval(settings.poll_interval).max(Duration::from_secs(1)),
+            certificate_lifetime: settings.certificate_lifetime,
+        },
         last_heartbeat: now,
-        address: None,
+        network: ObservedNetwork::default(),
         step: "starting",
         engine: EngineStatusSnapshot {
             kind: settings.engine.kind.as_str(),
@@ -306,16 +309,7 @@ fn initial_snapshot(settings: &AgentSettings) -> NodeStatusSnapshot {
         role: NimsforestRole::None,
         proxy_target: None,
         checks: CheckResults::new(|_| HealthCheckResult::starting()),
-        peer_ips: Arc::default(),
-        routes_encrypted: None,
-        leader: None,
-        is_founder: false,
-        runs_witness: false,
-        jetstream: None,
-        certificate: None,
-        certificate_lifetime: settings.certificate_lifetime,
-        ingress: None,
-        rotation: None,
+        cluster: ClusterStatusSnapshot::default(),
         events,
         step_stats: ReconcileStatsByStep::default(),
     }

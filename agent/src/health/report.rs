@@ -39,8 +39,8 @@ impl HttpCallerTrustLevel {
     #[must_use]
     pub fn for_address(ip: IpAddr, snapshot: &NodeStatusSnapshot) -> Self {
         let ip = ip.to_canonical();
-        let is_own_address = snapshot.address.is_some_and(|address| address.ip() == ip);
-        let trusted = is_own_address || ip.is_loopback() || snapshot.peer_ips.contains(&ip);
+        let is_own_address = snapshot.network.address().is_some_and(|address| address.ip() == ip);
+        let trusted = is_own_address || ip.is_loopback() || snapshot.cluster.peer_ips.contains(&ip);
         if trusted { Self::Trusted } else { Self::Untrusted }
     }
 }
@@ -58,24 +58,24 @@ pub fn build_report(
         status: checks.overall_status(),
         version: "1".to_owned(),
         release_id: env!("CARGO_PKG_VERSION").to_owned(),
-        service_id: snapshot.node.to_string(),
-        forest_id: snapshot.forest.to_string(),
-        node_id: snapshot.node.to_string(),
-        address: snapshot.address.map(|address| address.to_string()),
-        uptime_seconds: now.saturating_duration_since(snapshot.started_at).as_secs(),
+        service_id: snapshot.agent.node.to_string(),
+        forest_id: snapshot.agent.forest.to_string(),
+        node_id: snapshot.agent.node.to_string(),
+        address: snapshot.network.address().map(|address| address.to_string()),
+        uptime_seconds: now.saturating_duration_since(snapshot.agent.started_at).as_secs(),
         step: snapshot.step.to_owned(),
         engine: build_engine_report(snapshot),
         role: snapshot.role,
         load: snapshot.engine.load,
         cpu_history: snapshot.engine.cpu_history.peaks(),
-        rotation: snapshot.rotation,
-        routes_encrypted: snapshot.routes_encrypted == Some(true),
-        leader: snapshot.leader.clone(),
-        founder: snapshot.is_founder,
-        witness: snapshot.runs_witness,
-        jetstream: snapshot.jetstream.as_deref().cloned(),
-        certificate: snapshot.certificate.clone(),
-        ingress: snapshot.ingress.clone(),
+        rotation: snapshot.cluster.rotation,
+        routes_encrypted: snapshot.network.routes_encrypted == Some(true),
+        leader: snapshot.cluster.leader.clone(),
+        founder: snapshot.cluster.is_founder,
+        witness: snapshot.cluster.runs_witness,
+        jetstream: snapshot.cluster.jetstream.as_deref().cloned(),
+        certificate: snapshot.network.certificate.clone(),
+        ingress: snapshot.network.ingress_endpoint.clone(),
         notes: build_notes(snapshot),
         checks,
     };
@@ -86,13 +86,13 @@ pub fn build_report(
 }
 
 fn build_notes(snapshot: &NodeStatusSnapshot) -> Vec<InformationalHealthNotice> {
-    if snapshot.peer_ips.is_empty() {
+    if snapshot.cluster.peer_ips.is_empty() {
         return Vec::new();
     }
     let output = if snapshot.engine.kind == EngineKind::Nimsforest.as_str() {
         "the routes to other nodes are not encrypted; NimsForest supports neither TLS nor a route password, \
          so only the firewall protects them"
-    } else if snapshot.routes_encrypted == Some(false) {
+    } else if snapshot.network.routes_encrypted == Some(false) {
         "the routes to other nodes are not encrypted; they require a password, but the forest has no CA for TLS"
     } else {
         return Vec::new();
@@ -144,7 +144,7 @@ fn build_checks(
     now: Instant,
     wall_clock: Timestamp,
 ) -> HealthChecks {
-    let max_age = snapshot.poll_interval * STALE_INTERVALS_THRESHOLD + MAX_PROBE_DURATION;
+    let max_age = snapshot.agent.poll_interval * STALE_INTERVALS_THRESHOLD + MAX_PROBE_DURATION;
     HealthChecks::new(|name| {
         let result = &snapshot.checks[name];
         let age = result.checked_at.map(|at| now.saturating_duration_since(at));
@@ -189,10 +189,10 @@ fn build_checks(
 
 /// Returns the certificate's remaining validity in days, if it is about to expire.
 fn days_until_expiry(snapshot: &NodeStatusSnapshot, wall_clock: Timestamp) -> Option<i64> {
-    let not_after: Timestamp = snapshot.certificate.as_ref()?.not_after.parse().ok()?;
+    let not_after: Timestamp = snapshot.network.certificate.as_ref()?.not_after.parse().ok()?;
     let remaining = not_after.duration_since(wall_clock);
-    let sixth =
-        SignedDuration::try_from(snapshot.certificate_lifetime / 6).unwrap_or(CERTIFICATE_EXPIRY_THRESHOLD);
+    let sixth = SignedDuration::try_from(snapshot.agent.certificate_lifetime / 6)
+        .unwrap_or(CERTIFICATE_EXPIRY_THRESHOLD);
     (remaining < CERTIFICATE_EXPIRY_THRESHOLD.min(sixth)).then(|| remaining.as_hours() / 24)
 }
 

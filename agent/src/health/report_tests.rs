@@ -7,20 +7,29 @@ use super::*;
 use crate::fault::Fault;
 use crate::health::report_cache::HealthReportCache;
 use crate::node::{
-    AgentEventLog, CheckResults, EngineStatusSnapshot, HealthCheckResult, PeerReachabilityResult,
-    ReconcileStatsByStep,
+    AgentEventLog, AgentInstanceInfo, CheckResults, ClusterStatusSnapshot, EngineStatusSnapshot,
+    HealthCheckResult, NodeAddresses, ObservedNetwork, PeerReachabilityResult, ReconcileStatsByStep,
 };
 
 pub(crate) fn healthy_snapshot(now: Instant) -> NodeStatusSnapshot {
     let pass = |observed| HealthCheckResult::pass(observed, "fine", now);
     NodeStatusSnapshot {
-        forest: "grove".parse().unwrap(),
-        node: "grove-node-1".parse().unwrap(),
-        instance: "i".into(),
-        started_at: now,
-        poll_interval: Duration::from_secs(5),
+        agent: AgentInstanceInfo {
+            forest: "grove".parse().unwrap(),
+            node: "grove-node-1".parse().unwrap(),
+            instance: "i".into(),
+            started_at: now,
+            poll_interval: Duration::from_secs(5),
+            certificate_lifetime: forest_core::ca::DEFAULT_CERTIFICATE_TTL,
+        },
         last_heartbeat: now,
-        address: Some("fd00::2".parse().unwrap()),
+        network: ObservedNetwork {
+            addresses: Some(NodeAddresses {
+                address: "fd00::2".parse().unwrap(),
+                source_addresses: Arc::default(),
+            }),
+            ..ObservedNetwork::default()
+        },
         step: "ready",
         role: forest_core::health::NimsforestRole::None,
         proxy_target: None,
@@ -47,16 +56,10 @@ pub(crate) fn healthy_snapshot(now: Instant) -> NodeStatusSnapshot {
             HealthCheckName::RegistryEntry => pass(HealthCheckMeasurement::Since(now)),
             _ => pass(HealthCheckMeasurement::Absent),
         }),
-        routes_encrypted: None,
-        leader: None,
-        is_founder: false,
-        runs_witness: false,
-        jetstream: None,
-        certificate: None,
-        certificate_lifetime: forest_core::ca::DEFAULT_CERTIFICATE_TTL,
-        ingress: None,
-        peer_ips: Arc::from(vec!["fd00::3".parse().unwrap()]),
-        rotation: None,
+        cluster: ClusterStatusSnapshot {
+            peer_ips: Arc::from(vec!["fd00::3".parse().unwrap()]),
+            ..ClusterStatusSnapshot::default()
+        },
         events: AgentEventLog::default(),
         step_stats: ReconcileStatsByStep::default(),
     }
@@ -133,7 +136,8 @@ fn certificate_warning_starts_14_days_before_expiry() {
         let not_after = (wall_clock() + SignedDuration::from_hours(days * 24 + 1)).to_string();
         let certificate =
             CertificateReport { fingerprint: "f".to_owned(), ca_fingerprint: "a".to_owned(), not_after };
-        let snapshot = NodeStatusSnapshot { certificate: Some(certificate), ..healthy_snapshot(now) };
+        let mut snapshot = healthy_snapshot(now);
+        snapshot.network.certificate = Some(certificate);
         build_report(&snapshot, HttpCallerTrustLevel::Trusted, now, wall_clock()).checks
             [HealthCheckName::PeersReachable]
             .clone()
@@ -270,7 +274,8 @@ fn health_report_notes_unencrypted_cluster_routes_for_nats_server_and_nimsforest
         ("nimsforest", None, Some("only the firewall protects them")),
     ];
     for (kind, routes_encrypted, expected) in cases {
-        let mut snapshot = NodeStatusSnapshot { routes_encrypted, ..healthy_snapshot(now) };
+        let mut snapshot = healthy_snapshot(now);
+        snapshot.network.routes_encrypted = routes_encrypted;
         snapshot.engine.kind = kind;
         let notes = build_report(&snapshot, HttpCallerTrustLevel::Trusted, now, wall_clock()).notes;
         assert_eq!(notes.len(), usize::from(expected.is_some()), "{kind}, {routes_encrypted:?}: {notes:?}");

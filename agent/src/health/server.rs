@@ -206,9 +206,9 @@ async fn get_livez(
     let alive = snapshot.last_heartbeat.elapsed() <= HEARTBEAT_TIMEOUT;
     let body = json!({
         "status": if alive { "pass" } else { "fail" },
-        "forest_id": snapshot.forest.as_str(),
-        "node_id": snapshot.node.as_str(),
-        "instance": &*snapshot.instance,
+        "forest_id": snapshot.agent.forest.as_str(),
+        "node_id": snapshot.agent.node.as_str(),
+        "instance": &*snapshot.agent.instance,
         "process": crate::instance_id::process_instance_id(),
         "caller": caller.ip().to_canonical(),
     });
@@ -249,8 +249,8 @@ async fn get_page(
         redact_events(trust, health.events.clone()).into_iter().map(|event| (node.as_str(), event))
     });
     let page = StatusPage {
-        forest: snapshot.forest.as_str(),
-        node: snapshot.node.as_str(),
+        forest: snapshot.agent.forest.as_str(),
+        node: snapshot.agent.node.as_str(),
         status: forest_status(&health_by_node),
         nodes: &nodes,
         events: &events.collect::<Vec<_>>(),
@@ -296,7 +296,7 @@ async fn get_forest(
         })
         .collect();
     Json(
-        json!({"forest_id": snapshot.forest.as_str(), "status": status, "nodes": nodes, "unreachable": unreachable}),
+        json!({"forest_id": snapshot.agent.forest.as_str(), "status": status, "nodes": nodes, "unreachable": unreachable}),
     )
 }
 

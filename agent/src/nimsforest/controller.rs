@@ -24,7 +24,6 @@ use super::plan::{
 };
 use super::streams::{self, NimsforestStreamAndConsumerState, StreamChange};
 use crate::atomic_file;
-use crate::cluster::inputs::is_share_data_fresh;
 use crate::config::{AgentSettings, EngineKind};
 use crate::nats::client::{CachedNatsClient, NatsClient};
 use crate::nats::evacuation::StreamStatus;
@@ -161,7 +160,7 @@ pub async fn run_failover_controller(
             tokio::select! {
                 () = controller.reconcile(&current, &observed) => {}
                 // Abandon the iteration if the engine exits, because each remaining request would time out.
-                () = wait_for_engine_change(observed.clone(), current.engine.pid) => {}
+                () = wait_for_engine_change(observed.clone(), current.engine.pid()) => {}
             }
             let is_preparing = controller.role_tx.borrow().role == DesiredNimsforestRole::Preparing;
             sleep(if is_preparing { FAST_POLL_INTERVAL } else { POLL_INTERVAL }).await;
@@ -172,7 +171,7 @@ pub async fn run_failover_controller(
 
 /// Waits until the engine's pid differs from `pid`.
 async fn wait_for_engine_change(mut observed: watch::Receiver<ObservedNodeState>, pid: Option<u32>) {
-    if observed.wait_for(|observed| observed.engine.pid != pid).await.is_err() {
+    if observed.wait_for(|observed| observed.engine.pid() != pid).await.is_err() {
         // The agent is shutting down.
         std::future::pending::<()>().await;
     }
@@ -185,8 +184,8 @@ fn boot_id() -> String {
 fn running_process(settings: &AgentSettings, observed: &ObservedNodeState) -> RunningEngineKind {
     match nimsforest_pid(observed) {
         Some(_) => RunningEngineKind::Nimsforest,
-        None if observed.runs_nats_server(settings)
-            && observed.view.responding_pid == observed.engine.pid =>
+        None if observed.engine.runs_nats_server(settings)
+            && observed.cluster.view.responding_pid == observed.engine.pid() =>
         {
             RunningEngineKind::Standby
         }
@@ -205,12 +204,12 @@ impl NimsforestFailoverController {
     }
 
     async fn reconcile(&mut self, observed: &ObservedNodeState, latest: &watch::Receiver<ObservedNodeState>) {
-        if observed.registry.is_none() {
+        if observed.share.registry.is_none() {
             return;
         }
-        let record = observed.cluster_record();
+        let record = observed.share.cluster_record();
         let local_node = self.settings.node.to_string();
-        let nodes = ForestMembers::new(&self.settings, observed.peers().node_ids(), record);
+        let nodes = ForestMembers::new(&self.settings, observed.share.peers().node_ids(), record);
         let lease_exists = self.tracker.held().is_some() || self.tracker.last_lease().is_some();
         if nodes.remaining.len() < 2 && nodes.founder_runs_by_default && !lease_exists {
             return self.publish_role(DesiredNimsforestRole::Founder);
@@ -316,7 +315,7 @@ impl NimsforestFailoverController {
     /// Refreshes the meta leader in `observed` if the next failover decision depends on it. The observed value may be a
     /// poll interval old.
     async fn refresh_meta_leader(&self, observed: &mut ObservedNodeState) {
-        let (Some(group), Some(monitor)) = (&observed.view.meta_group, &self.monitor) else { return };
+        let (Some(group), Some(monitor)) = (&observed.cluster.view.meta_group, &self.monitor) else { return };
         let lease = self.tracker.last_lease().map(|stored| &stored.lease);
         let depends_on_leader =
             |lease: &LeaderLease| lease.holder == group.leader || !lease.requested_meta_leader.is_empty();
@@ -325,7 +324,8 @@ impl NimsforestFailoverController {
             && !meta.leader.is_empty()
         {
             let meta_group = Some(MetaGroup { leader: meta.leader, ..group.clone() });
-            observed.view = Arc::new(ProbedClusterState { meta_group, ..(*observed.view).clone() });
+            observed.cluster.view =
+                Arc::new(ProbedClusterState { meta_group, ..(*observed.cluster.view).clone() });
         }
     }
 
@@ -341,7 +341,7 @@ impl NimsforestFailoverController {
         let process = running_process(&self.settings, observed);
         let nimsforest_running = process == RunningEngineKind::Nimsforest;
         let lease_state = self.tracker.state(SystemClock.boottime(), nimsforest_running);
-        if let Some(group) = &observed.view.meta_group {
+        if let Some(group) = &observed.cluster.view.meta_group {
             self.pending_leaders.observe(group, &nodes.remaining);
         }
         let lease = self.tracker.last_lease().map(|stored| &stored.lease);
@@ -361,9 +361,9 @@ impl NimsforestFailoverController {
             lease_state: &lease_state,
             lease,
             promote_target,
-            group: observed.view.meta_group.as_ref(),
+            group: observed.cluster.view.meta_group.as_ref(),
             contents,
-            failed_starts: observed.nimsforest_runs.failures,
+            failed_starts: observed.nimsforest.runs.failures,
             previous_holder_disconnected: lease
                 .and_then(|lease| self.down_nodes.get(&lease.previous_holder))
                 .is_some_and(|(_, routes_closed)| *routes_closed),
@@ -382,10 +382,10 @@ impl NimsforestFailoverController {
         };
         // Never remove replicas based on a registry that a previous run of the agent cached.
         let is_stale = action == NimsforestFailoverAction::Stop(NimsforestStopReason::ReplicaRemoval)
-            && !is_share_data_fresh(&self.settings, observed);
+            && !observed.share.is_fresh(&self.settings);
         let action = if is_stale { NimsforestFailoverAction::Idle } else { action };
         let previous_role = self.role_tx.borrow().role;
-        let pid = observed.engine.pid.unwrap_or_default();
+        let pid = observed.engine.pid().unwrap_or_default();
         let role = match (&action, process) {
             (NimsforestFailoverAction::Stop(NimsforestStopReason::ReplicaRemoval), _) => {
                 DesiredNimsforestRole::Preparing
@@ -452,7 +452,8 @@ impl NimsforestFailoverController {
     ) -> Result<(), NatsServerRequestError> {
         if let Some((stream, change)) = action.stream_change() {
             if matches!(change, StreamChange::ScaleUp(_)) {
-                check_all_caught_up(observed.monitor_addresses(&self.settings)).await?;
+                check_all_caught_up(observed.cluster.monitor_addresses(&self.settings, &observed.share))
+                    .await?;
             }
             if matches!(change, StreamChange::ScaleUp(MIN_NODES_FOR_FAILOVER..)) {
                 let single_replica_stream =
@@ -508,7 +509,7 @@ impl NimsforestFailoverController {
                 streams::transfer_decomposer_leader(nats, target).await
             }
             NimsforestFailoverAction::TransferLeader(RaftGroupId::Meta, target) => {
-                let Some(record) = observed.cluster_record() else {
+                let Some(record) = observed.share.cluster_record() else {
                     return Ok(());
                 };
                 let addr = self.settings.listen.client;
@@ -565,14 +566,15 @@ impl NimsforestFailoverController {
     /// Closes leftover routes to the current or previous holder of NimsForest's leader lease if that node is down. They
     /// would keep it from reconnecting, and would keep its consumer bound for more than a minute.
     async fn close_routes_to_dead_holders(&mut self, observed: &ObservedNodeState) {
-        let (Some(stored), Some(group)) = (self.tracker.last_lease(), &observed.view.meta_group) else {
+        let (Some(stored), Some(group)) = (self.tracker.last_lease(), &observed.cluster.view.meta_group)
+        else {
             return;
         };
         let lease = &stored.lease;
         let is_recent_holder = |node: &&RegisteredNode| {
             [&lease.holder, &lease.previous_holder].iter().any(|name| **name == node.id.as_str())
         };
-        for node in observed.peers().peers.iter().filter(is_recent_holder) {
+        for node in observed.share.peers().peers.iter().filter(is_recent_holder) {
             if group.has_current_member(node.id.as_str()) {
                 self.down_nodes.remove(node.id.as_str());
                 continue;

@@ -39,7 +39,7 @@ pub(super) async fn run_fence(
 
 /// Returns the engine's pid if that process is NimsForest.
 pub(super) fn nimsforest_pid(observed: &ObservedNodeState) -> Option<u32> {
-    observed.nimsforest_runs.pid().filter(|pid| observed.engine.pid == Some(*pid))
+    observed.nimsforest.runs.pid().filter(|pid| observed.engine.pid() == Some(*pid))
 }
 
 /// Asks the supervisor to replace the NimsForest process `pid` with the standby nats-server, and kills it if it still

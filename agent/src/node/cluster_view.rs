@@ -55,14 +55,14 @@ impl SystemAccountEndpoint {
     /// cluster record yet.
     #[must_use]
     pub fn select(settings: &AgentSettings, observed: &ObservedNodeState) -> Option<Self> {
-        let record = observed.cluster_record()?;
+        let record = observed.share.cluster_record()?;
         let (address, witness) = match settings.engine.kind {
             EngineKind::NatsServer => (settings.listen.client, None),
             EngineKind::Nimsforest => {
                 let assignment =
                     record.witness.as_ref().filter(|assignment| assignment.node == settings.node.as_str());
-                let is_standby_serving = observed.runs_nats_server(settings)
-                    && observed.view.responding_pid == observed.engine.pid;
+                let is_standby_serving = observed.engine.runs_nats_server(settings)
+                    && observed.cluster.view.responding_pid == observed.engine.pid();
                 match observed.witness.pid {
                     Some(_) => (
                         settings.witness_listen().client,

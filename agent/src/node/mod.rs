@@ -3,33 +3,39 @@
 //! Only the reconciler updates [`ObservedNodeState`] and publishes a [`NodeStatusSnapshot`]. All other code gets copies. This
 //! module does not depend on the code that probes, decides or applies.
 
+mod child_process;
+mod cluster;
 mod cluster_view;
 mod cpu_history;
 mod events;
 mod hang;
 mod join_slots;
 pub mod nats_checks;
+mod network;
 pub(crate) mod nimsforest;
 mod observed;
 mod probe_result;
+mod share;
 mod snapshot;
 mod step_stats;
 
+pub use child_process::{ChildProcessName, DesiredRunSender, ObservedChildProcess, ObservedEngine};
+pub use cluster::ObservedCluster;
 pub use cluster_view::{JetStreamLimits, ProbedClusterState, SystemAccountEndpoint};
 pub use cpu_history::CpuHistory;
 pub use events::{AgentEventLog, AgentEventLogEntry, RELOAD_REFUSED_PREFIX};
 pub use hang::{DetectedServerHang, NatsServerHangKind};
 pub use join_slots::ClusterJoinSlotTracker;
+pub use network::{NodeAddresses, ObservedNetwork};
+pub use nimsforest::ObservedNimsforest;
 pub use nimsforest::role::{DesiredNimsforestRole, FailoverStatusReceiver, NimsforestFailoverStatus};
 pub use nimsforest::runs::NimsforestRunHistory;
 pub use nimsforest::startup::NimsforestStartupState;
-pub use observed::{
-    ChildProcessName, ChildProcessSummary, DesiredRunSender, NodeAddresses, ObservedNodeState,
-    ObservedStateUpdate, RegistrySnapshot, SecretsSnapshot,
-};
+pub use observed::{ObservedNodeState, ObservedStateUpdate};
 pub use probe_result::{EngineProbeResult, MAX_PROBE_DURATION, NodeHealthProbeResult};
+pub use share::{ObservedShare, RegistrySnapshot, SecretsSnapshot};
 pub use snapshot::{
-    CheckResults, ClientProxyTarget, EngineStatusSnapshot, HealthCheckMeasurement, HealthCheckResult,
-    NodeStatusSnapshot, PeerReachabilityResult,
+    AgentInstanceInfo, CheckResults, ClientProxyTarget, ClusterStatusSnapshot, EngineStatusSnapshot,
+    HealthCheckMeasurement, HealthCheckResult, NodeStatusSnapshot, PeerReachabilityResult,
 };
 pub use step_stats::ReconcileStatsByStep;

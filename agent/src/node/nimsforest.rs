@@ -3,3 +3,30 @@
 pub(super) mod role;
 pub(super) mod runs;
 pub(super) mod startup;
+
+use crate::config::{AgentSettings, EngineKind};
+use crate::node::{DesiredNimsforestRole, FailoverStatusReceiver, NimsforestRunHistory, ObservedShare};
+
+/// The role and the runs of NimsForest on this node. Both stay empty on a node with another engine.
+#[derive(Debug, Clone, Default)]
+pub struct ObservedNimsforest {
+    /// Desired NimsForest role, from the failover controller.
+    pub failover_status: FailoverStatusReceiver,
+    /// Run history of NimsForest on this node.
+    pub runs: NimsforestRunHistory,
+}
+
+impl ObservedNimsforest {
+    /// Returns whether this is the active NimsForest node, as opposed to a standby node.
+    #[must_use]
+    pub fn is_active_node(&self, settings: &AgentSettings, share: &ObservedShare) -> bool {
+        let record = share.cluster_record();
+        let is_founder = || record.is_none_or(|record| record.founder == settings.node.as_str());
+        settings.engine.kind == EngineKind::Nimsforest
+            && match self.failover_status.desired_role() {
+                DesiredNimsforestRole::Unknown | DesiredNimsforestRole::Founder => is_founder(),
+                DesiredNimsforestRole::Standby => false,
+                DesiredNimsforestRole::Preparing | DesiredNimsforestRole::Active(_) => true,
+            }
+    }
+}

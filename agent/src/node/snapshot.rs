@@ -4,21 +4,42 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use forest_core::address::NodeAddress;
 use forest_core::cluster_record::CredentialRotationProgress;
 use forest_core::health::{
-    CertificateReport, EngineLoad, HealthStatus, IngressServerReport, JetStreamUsageReport, LastEngineExit,
-    NimsforestRole, PerHealthCheck,
+    EngineLoad, HealthStatus, JetStreamUsageReport, LastEngineExit, NimsforestRole, PerHealthCheck,
 };
 use forest_core::id::{ForestId, NodeId};
 use forest_core::reason::Reason;
 
 use crate::fault::Fault;
-use crate::node::{AgentEventLog, CpuHistory, ReconcileStatsByStep};
+use crate::node::{AgentEventLog, CpuHistory, ObservedNetwork, ReconcileStatsByStep};
 
 /// A published state of the node. Cloning is cheap, because large fields are shared.
 #[derive(Debug, Clone)]
 pub struct NodeStatusSnapshot {
+    pub agent: AgentInstanceInfo,
+    /// Time at which the reconciler last made progress.
+    pub last_heartbeat: Instant,
+    /// Name of the node's current reconcile step, or `ready`.
+    pub step: &'static str,
+    pub network: ObservedNetwork,
+    pub engine: EngineStatusSnapshot,
+    pub cluster: ClusterStatusSnapshot,
+    /// This node's NimsForest role.
+    pub role: NimsforestRole,
+    /// Target of the client proxy. It is `None` if the engine listens on the client port itself or is not running.
+    pub proxy_target: Option<ClientProxyTarget>,
+    /// Results of the seven health checks.
+    pub checks: CheckResults,
+    /// Recent state changes of the node.
+    pub events: AgentEventLog,
+    /// Counts and durations of the reconcile steps applied so far.
+    pub step_stats: ReconcileStatsByStep,
+}
+
+/// The identity and settings of the agent, which do not change while it runs.
+#[derive(Debug, Clone)]
+pub struct AgentInstanceInfo {
     pub forest: ForestId,
     pub node: NodeId,
     /// Id that distinguishes this agent from another one with the same node id.
@@ -27,22 +48,15 @@ pub struct NodeStatusSnapshot {
     pub started_at: Instant,
     /// The poll interval. A health check result older than three intervals is stale.
     pub poll_interval: Duration,
-    /// Time at which the reconciler last made progress.
-    pub last_heartbeat: Instant,
-    pub address: Option<NodeAddress>,
-    /// Name of the node's current reconcile step, or `ready`.
-    pub step: &'static str,
-    pub engine: EngineStatusSnapshot,
-    /// This node's NimsForest role.
-    pub role: NimsforestRole,
-    /// Target of the client proxy. It is `None` if the engine listens on the client port itself or is not running.
-    pub proxy_target: Option<ClientProxyTarget>,
-    /// Results of the seven health checks.
-    pub checks: CheckResults,
+    /// Configured lifetime of a certificate.
+    pub certificate_lifetime: Duration,
+}
+
+/// This node's part in the cluster, for `/health`.
+#[derive(Debug, Clone, Default)]
+pub struct ClusterStatusSnapshot {
     /// Addresses of the peers, which may see more detail than untrusted callers.
     pub peer_ips: Arc<[IpAddr]>,
-    /// Whether the engine's routes use TLS, or `None` if no running engine has been checked.
-    pub routes_encrypted: Option<bool>,
     /// Name of the meta leader.
     pub leader: Option<String>,
     /// Whether this node bootstrapped the cluster.
@@ -51,18 +65,8 @@ pub struct NodeStatusSnapshot {
     pub runs_witness: bool,
     /// JetStream usage on this node.
     pub jetstream: Option<Arc<JetStreamUsageReport>>,
-    /// Details of this node's certificate.
-    pub certificate: Option<CertificateReport>,
-    /// Configured lifetime of a certificate.
-    pub certificate_lifetime: Duration,
-    /// Endpoint for external clients.
-    pub ingress: Option<IngressServerReport>,
     /// Stage of the credential rotation that this node has applied, or `None` if it lags behind the secrets.
     pub rotation: Option<CredentialRotationProgress>,
-    /// Recent state changes of the node.
-    pub events: AgentEventLog,
-    /// Counts and durations of the reconcile steps applied so far.
-    pub step_stats: ReconcileStatsByStep,
 }
 
 /// NimsForest process and port to which the client proxy relays clients.

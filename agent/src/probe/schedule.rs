@@ -26,8 +26,12 @@ pub(super) struct ClusterMembershipFingerprint {
 
 impl ClusterMembershipFingerprint {
     pub(super) fn from_observed(observed: &ObservedNodeState) -> Self {
-        let server_pids = [observed.engine.pid, observed.witness.pid];
-        Self { record: observed.cluster_record().cloned(), nodes: observed.peers().node_ids(), server_pids }
+        let server_pids = [observed.engine.pid(), observed.witness.pid];
+        Self {
+            record: observed.share.cluster_record().cloned(),
+            nodes: observed.share.peers().node_ids(),
+            server_pids,
+        }
     }
 
     /// Returns whether a server is joining, leaving or catching up. Always false on a node without an engine, because

@@ -12,7 +12,7 @@ use crate::node::ObservedNodeState;
 
 /// Returns this node's registry entry, which is also what the peers know about it.
 pub(super) fn own_entry(settings: &AgentSettings, observed: &ObservedNodeState) -> Option<RegistryNodeEntry> {
-    let entries = observed.registry.as_ref()?.registry.entries(&settings.forest);
+    let entries = observed.share.registry.as_ref()?.registry.entries(&settings.forest);
     entries.into_iter().find(|entry| entry.id == settings.node.as_str())
 }
 

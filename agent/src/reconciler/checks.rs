@@ -79,7 +79,8 @@ fn check_engine_process(inputs: &HealthCheckInputs<'_>) -> HealthCheckResult {
             let detail =
                 if status.adopted { "adopted from the previous agent" } else { "started by this agent" };
             let kind = inputs.settings.engine.kind;
-            let text = if kind == EngineKind::Nimsforest && inputs.observed.runs_nats_server(inputs.settings)
+            let text = if kind == EngineKind::Nimsforest
+                && inputs.observed.engine.runs_nats_server(inputs.settings)
             {
                 let is_two_node_standby = nimsforest::is_two_node_standby(inputs);
                 let failover_note =
@@ -142,7 +143,7 @@ fn engine_process_fault(inputs: &HealthCheckInputs<'_>) -> Option<Fault> {
             .or_else(dependency_fault)
             .or_else(warning);
     }
-    if let Some(removed_at) = &inputs.observed.removed_at {
+    if let Some(removed_at) = &inputs.observed.share.removed_at {
         return Some(removal_marker::removed_fault(inputs.settings, removed_at));
     }
     if let ChildProcessPhase::Stopping { reason, .. } = &status.phase {
@@ -164,7 +165,7 @@ fn engine_process_fault(inputs: &HealthCheckInputs<'_>) -> Option<Fault> {
 
 /// Returns the fault of a hung engine. If something prevents its restart, that is reported instead.
 fn hang_fault(inputs: &HealthCheckInputs<'_>) -> Option<Fault> {
-    let hang = inputs.observed.engine_hang?;
+    let hang = inputs.observed.engine.process.hang?;
     let restart_blocker = failed_step_fault(inputs, ReconcileStepName::Engine)
         .filter(|fault| fault.reason == Reason::EngineHung);
     Some(restart_blocker.unwrap_or_else(|| hang.fault(inputs.settings.hung_after)))
@@ -256,7 +257,8 @@ fn check_nats_jetstream(inputs: &HealthCheckInputs<'_>) -> HealthCheckResult {
         Some(_) => None,
     };
     // Use the leader's member count, because a stale follower may still count removed members.
-    let group = inputs.observed.view.meta_group.as_ref().filter(|_| base_result.status != HealthStatus::Fail);
+    let group =
+        inputs.observed.cluster.view.meta_group.as_ref().filter(|_| base_result.status != HealthStatus::Fail);
     let members = group.and_then(|group| u64::try_from(group.members.len()).ok());
     let observed_value = members.map_or(base_result.observed_value, HealthCheckMeasurement::Count);
     match fault {
@@ -283,10 +285,13 @@ fn leave_fault(inputs: &HealthCheckInputs<'_>) -> Option<Fault> {
 
 /// Returns a fault if too few members are reachable to elect a meta leader. Call this only when there is no leader.
 fn quorum_lost_fault(inputs: &HealthCheckInputs<'_>) -> Option<Fault> {
-    let view = &inputs.observed.view;
+    let view = &inputs.observed.cluster.view;
     let probe = inputs.probe?;
-    let leaderless_for =
-        inputs.observed.leaderless_since.map(|(_, since)| inputs.now.saturating_duration_since(since));
+    let leaderless_for = inputs
+        .observed
+        .cluster
+        .leaderless_since
+        .map(|(_, since)| inputs.now.saturating_duration_since(since));
     if leaderless_for.is_some_and(|leaderless_for| leaderless_for < STARTUP_ELECTION_TIMEOUT) {
         return None;
     }
@@ -312,7 +317,7 @@ fn quorum_lost_fault(inputs: &HealthCheckInputs<'_>) -> Option<Fault> {
 /// Returns a fault if the server appears healthy but is not a member of the meta group. A leader does not readmit a
 /// server within five minutes of its peer-remove.
 fn not_member_fault(inputs: &HealthCheckInputs<'_>) -> Option<Fault> {
-    let group = inputs.observed.view.meta_group.as_ref()?;
+    let group = inputs.observed.cluster.view.meta_group.as_ref()?;
     let own_id = inputs.settings.node.as_str();
     let is_member = group.members.iter().any(|member| member.name == own_id);
     (inputs.settings.engine.kind == EngineKind::NatsServer && !is_member).then(|| {
@@ -323,7 +328,7 @@ fn not_member_fault(inputs: &HealthCheckInputs<'_>) -> Option<Fault> {
 
 /// Returns a fault if the meta leader reports members as not current, which is the first reliable sign of a dead node.
 fn lagging_members_fault(inputs: &HealthCheckInputs<'_>) -> Option<Fault> {
-    let group = inputs.observed.view.meta_group.as_ref()?;
+    let group = inputs.observed.cluster.view.meta_group.as_ref()?;
     let lagging = members_not_current(inputs).join(", ");
     (!lagging.is_empty()).then(|| {
         let message = format!("meta leader {} reports these members as not current: {lagging}", group.leader);
@@ -332,7 +337,7 @@ fn lagging_members_fault(inputs: &HealthCheckInputs<'_>) -> Option<Fault> {
 }
 
 fn members_not_current(inputs: &HealthCheckInputs<'_>) -> Vec<String> {
-    let members = inputs.observed.view.meta_group.iter().flat_map(|group| &group.members);
+    let members = inputs.observed.cluster.view.meta_group.iter().flat_map(|group| &group.members);
     members.filter(|member| !member.current).map(|member| member.name.clone()).collect()
 }
 
@@ -355,15 +360,15 @@ fn witness_fault(inputs: &HealthCheckInputs<'_>) -> Option<Fault> {
         Fault::new(Reason::WitnessDown, format!("witness {} is not running{detail}", assignment.name))
     };
     // A NimsForest that started without a cluster needs no witness.
-    let is_standalone =
-        inputs.settings.engine.kind == EngineKind::Nimsforest && inputs.observed.view.cluster_name.is_empty();
+    let is_standalone = inputs.settings.engine.kind == EngineKind::Nimsforest
+        && inputs.observed.cluster.view.cluster_name.is_empty();
     fault_from_step
         .filter(|fault| fault.reason != Reason::WitnessDown)
         .or_else(|| (should_run && !is_standalone).then(down_fault))
 }
 
 fn witness_assignment<'a>(inputs: &HealthCheckInputs<'a>) -> Option<&'a QuorumWitnessAssignment> {
-    inputs.observed.cluster_record()?.witness.as_ref()
+    inputs.observed.share.cluster_record()?.witness.as_ref()
 }
 
 fn check_from_probe(
@@ -469,12 +474,12 @@ fn source_mismatch_fault(peers: &[crate::node::PeerReachabilityResult]) -> Optio
 
 /// Describes the registry entries of this forest that are not used as peers.
 fn describe_ignored_entries(inputs: &HealthCheckInputs<'_>) -> Option<String> {
-    let ignored = &inputs.observed.peers().skipped;
+    let ignored = &inputs.observed.share.peers().skipped;
     (ignored.count > 0).then(|| format!("some registry entries are ignored: {ignored}"))
 }
 
 fn check_registry(inputs: &HealthCheckInputs<'_>) -> HealthCheckResult {
-    let last_read = inputs.observed.registry.as_ref().and_then(|snapshot| snapshot.read_at);
+    let last_read = inputs.observed.share.registry.as_ref().and_then(|snapshot| snapshot.read_at);
     let observed_value = last_read.map_or(HealthCheckMeasurement::Absent, HealthCheckMeasurement::Since);
     let Some(record) = inputs.machine.record(ReconcileStepName::Registry) else {
         return HealthCheckResult::starting();
@@ -482,8 +487,8 @@ fn check_registry(inputs: &HealthCheckInputs<'_>) -> HealthCheckResult {
     let at = record.checked_at.unwrap_or(inputs.now);
     match &record.state {
         ReconcileStepState::Unknown => HealthCheckResult::starting(),
-        ReconcileStepState::InSync(_) if !inputs.observed.quarantined_files.is_empty() => {
-            let quarantined = &inputs.observed.quarantined_files;
+        ReconcileStepState::InSync(_) if !inputs.observed.share.quarantined_files.is_empty() => {
+            let quarantined = &inputs.observed.share.quarantined_files;
             let last = quarantined.last().map_or("", String::as_str);
             let others = match quarantined.len() - 1 {
                 0 => String::new(),
@@ -543,10 +548,10 @@ fn check_share(inputs: &HealthCheckInputs<'_>) -> HealthCheckResult {
     let Some(record) = inputs.machine.record(ReconcileStepName::Share) else {
         return HealthCheckResult::starting();
     };
-    let latency = inputs
-        .observed
-        .share_latency
-        .map_or(HealthCheckMeasurement::Absent, |t| HealthCheckMeasurement::Millis(t.as_secs_f64() * 1e3));
+    let latency =
+        inputs.observed.share.latency.map_or(HealthCheckMeasurement::Absent, |t| {
+            HealthCheckMeasurement::Millis(t.as_secs_f64() * 1e3)
+        });
     let at = record.checked_at.unwrap_or(inputs.now);
     if inputs.settings.share.is_none() {
         // The registry check covers a plain directory. There is no share that could fail.
@@ -570,8 +575,11 @@ fn check_firewall(inputs: &HealthCheckInputs<'_>) -> HealthCheckResult {
         return HealthCheckResult::starting();
     };
     let at = record.checked_at.unwrap_or(inputs.now);
-    let rules =
-        inputs.observed.firewall_rules.map_or(HealthCheckMeasurement::Absent, HealthCheckMeasurement::Count);
+    let rules = inputs
+        .observed
+        .network
+        .firewall_rules
+        .map_or(HealthCheckMeasurement::Absent, HealthCheckMeasurement::Count);
     match &record.state {
         ReconcileStepState::Unknown | ReconcileStepState::Blocked(_) => HealthCheckResult::starting(),
         ReconcileStepState::InSync(detail) => HealthCheckResult::pass(rules, detail.clone(), at),

@@ -9,8 +9,8 @@ use tokio::sync::watch;
 use crate::config::EngineKind;
 use crate::firewall::policy::peer_addresses;
 use crate::node::{
-    AgentEventLog, CheckResults, ClientProxyTarget, EngineStatusSnapshot, HealthCheckResult,
-    NodeHealthProbeResult, NodeStatusSnapshot,
+    AgentEventLog, CheckResults, ClientProxyTarget, ClusterStatusSnapshot, EngineStatusSnapshot,
+    HealthCheckResult, NodeHealthProbeResult, NodeStatusSnapshot,
 };
 use crate::reconciler::checks::{HealthCheckInputs, compute_checks};
 use crate::reconciler::log_policy::{HealthChangeLogAction, HealthChangeLogPolicy};
@@ -68,7 +68,7 @@ impl NodeStatusPublisher {
         cpu_history.record(load.cpu_percent, inputs.now);
         let snapshot = NodeStatusSnapshot {
             last_heartbeat: inputs.now,
-            address: inputs.observed.address,
+            network: inputs.observed.network.clone(),
             step,
             engine: EngineStatusSnapshot {
                 kind: inputs.settings.engine.kind.as_str(),
@@ -82,16 +82,15 @@ impl NodeStatusPublisher {
             },
             role: nimsforest_role(inputs),
             proxy_target: proxy_target(inputs),
-            rotation: inputs.observed.applied_rotation(),
             checks,
-            routes_encrypted: inputs.observed.routes_encrypted,
-            leader: inputs.observed.view.reported_leader.clone(),
-            is_founder: is_founder(inputs),
-            runs_witness: inputs.observed.witness.pid.is_some(),
-            jetstream: inputs.probe.and_then(|probe| probe.jetstream.clone()),
-            certificate: inputs.observed.certificate.clone(),
-            ingress: inputs.observed.ingress.clone(),
-            peer_ips: peer_addresses(&inputs.observed.peers()).into_iter().collect(),
+            cluster: ClusterStatusSnapshot {
+                peer_ips: peer_addresses(&inputs.observed.share.peers()).into_iter().collect(),
+                leader: inputs.observed.cluster.view.reported_leader.clone(),
+                is_founder: is_founder(inputs),
+                runs_witness: inputs.observed.witness.pid.is_some(),
+                jetstream: inputs.probe.and_then(|probe| probe.jetstream.clone()),
+                rotation: inputs.observed.applied_rotation(),
+            },
             events,
             ..(*previous).clone()
         };
@@ -116,7 +115,7 @@ impl NodeStatusPublisher {
     }
 
     fn report_witness_fallback(&mut self, inputs: &HealthCheckInputs<'_>, events: &mut AgentEventLog) {
-        let Some(record) = inputs.observed.cluster_record() else { return };
+        let Some(record) = inputs.observed.share.cluster_record() else { return };
         if std::mem::replace(&mut self.was_awaiting_bootstrap_peers, record.is_pair_bootstrap)
             && record.witness.is_some()
         {
@@ -169,8 +168,8 @@ fn proxy_target(inputs: &HealthCheckInputs<'_>) -> Option<ClientProxyTarget> {
 fn nimsforest_role(inputs: &HealthCheckInputs<'_>) -> NimsforestRole {
     let observed = inputs.observed;
     let runs_nimsforest = |pid| {
-        observed.running_engine == Some((pid, EngineKind::Nimsforest))
-            || observed.is_active_node(inputs.settings)
+        observed.engine.program == Some((pid, EngineKind::Nimsforest))
+            || observed.nimsforest.is_active_node(inputs.settings, &observed.share)
     };
     match (inputs.settings.engine.kind, inputs.engine.pid()) {
         (EngineKind::Nimsforest, Some(pid)) if runs_nimsforest(pid) => NimsforestRole::Active,
@@ -181,7 +180,7 @@ fn nimsforest_role(inputs: &HealthCheckInputs<'_>) -> NimsforestRole {
 
 /// Returns whether this node bootstrapped its cluster.
 fn is_founder(inputs: &HealthCheckInputs<'_>) -> bool {
-    let record = inputs.observed.cluster_record();
+    let record = inputs.observed.share.cluster_record();
     record.is_some_and(|record| record.founder == inputs.settings.node.as_str())
 }
 

@@ -12,9 +12,7 @@ use tokio::time::MissedTickBehavior;
 
 use crate::config::AgentSettings;
 use crate::fault::Fault;
-use crate::node::{
-    ChildProcessName, ChildProcessSummary, NodeHealthProbeResult, NodeStatusSnapshot, ObservedNodeState,
-};
+use crate::node::{ChildProcessName, NodeHealthProbeResult, NodeStatusSnapshot, ObservedNodeState};
 use crate::poll_schedule::IdlePollingTracker;
 use crate::reconciler::checks::HealthCheckInputs;
 use crate::reconciler::crash_cause::LastEngineCrashCause;
@@ -236,7 +234,7 @@ impl Reconciler {
                 Ok(()) = self.witness.changed() => self.handle_witness_status(),
                 Ok(()) = self.ingress.changed() => self.handle_ingress_status(),
                 Some(()) = self.registry_changes.next() => self.reconcile_now(),
-                Ok(()) = self.observed.failover_status.0.changed() => self.reconcile_now(),
+                Ok(()) = self.observed.nimsforest.failover_status.0.changed() => self.reconcile_now(),
                 Some(probe) = self.probe_results.recv() => self.handle_probe(probe),
                 Some((child, desired)) = self.desired_runs.recv() => self.set_desired_run(child, desired),
                 request = self.signal_requests.recv() => match request {
@@ -315,14 +313,14 @@ impl Reconciler {
     }
 
     fn handle_checked(&mut self, name: ReconcileStepName, outcome: ReconcileStepCheckOutcome) {
-        let binary = self.observed.binary_identity;
-        let addresses = self.observed.addresses();
+        let binary = self.observed.engine.binary_identity;
+        let addresses = self.observed.network.addresses.clone();
         for update in outcome.updates {
             self.observed.apply_update(update);
         }
         // If the node's addresses changed, its registry entry must be updated.
-        self.skip_share_read &= self.observed.addresses() == addresses;
-        if binary.is_some() && self.observed.binary_identity != binary {
+        self.skip_share_read &= self.observed.network.addresses == addresses;
+        if binary.is_some() && self.observed.engine.binary_identity != binary {
             // The binary changed, so the previous one's crashes are no reason to back off.
             self.children.engine.retry_now();
         }
@@ -360,7 +358,7 @@ impl Reconciler {
 
     /// Stops the engine if the node was removed on purpose, regardless of the state of the other reconcile steps.
     fn stop_engine_if_removed(&self) {
-        if let Some(removed_at) = &self.observed.removed_at {
+        if let Some(removed_at) = &self.observed.share.removed_at {
             let reason = format!("the node was removed from the forest at {removed_at}");
             self.children.engine.set_desired(ChildProcessControlRequest::Stop { reason });
         }
@@ -368,19 +366,19 @@ impl Reconciler {
 
     fn handle_engine_status(&mut self) {
         let status = self.engine.borrow_and_update().clone();
-        let previous = std::mem::replace(&mut self.observed.engine, ChildProcessSummary::from(&status));
-        let previous_engine = self.observed.running_engine;
+        let previous = self.observed.engine;
+        let has_changed = self.observed.engine.process.merge_status(&status);
         self.track_nimsforest_runs(&status);
         let pid = status.pid();
         self.engine_pid_tx.send_if_modified(|published| std::mem::replace(published, pid) != pid);
-        if previous != self.observed.engine || previous_engine != self.observed.running_engine {
+        if has_changed || previous.program != self.observed.engine.program {
             // Notify the prober immediately.
             self.observed_tx.send_replace(self.observed.clone());
             self.reconcile_now();
         }
         self.update_watchdog_processes();
         // Probe results of an exited engine do not apply to the next one. The results for the peers remain valid.
-        if let Some(probe) = self.last_probe.as_mut().filter(|_| pid.is_none() || pid != previous.pid) {
+        if let Some(probe) = self.last_probe.as_mut().filter(|_| pid.is_none() || pid != previous.pid()) {
             probe.engine = None;
             probe.jetstream = None;
         }
@@ -402,16 +400,15 @@ impl Reconciler {
     }
 
     fn handle_witness_status(&mut self) {
-        let summary = ChildProcessSummary::from(&*self.witness.borrow_and_update());
+        let has_changed = self.observed.witness.merge_status(&self.witness.borrow_and_update());
         self.update_watchdog_processes();
-        if std::mem::replace(&mut self.observed.witness, summary) != summary {
+        if has_changed {
             self.reconcile_now();
         }
     }
 
     fn handle_ingress_status(&mut self) {
-        let summary = ChildProcessSummary::from(&*self.ingress.borrow_and_update());
-        if std::mem::replace(&mut self.observed.ingress_server, summary) != summary {
+        if self.observed.ingress.merge_status(&self.ingress.borrow_and_update()) {
             self.reconcile_now();
         }
     }
@@ -423,7 +420,7 @@ impl Reconciler {
         }
         let is_healthy = self.record_nimsforest_health(&probe);
         // A leaving engine exits before its supervisor is asked to stop it, and must not be restarted in that window.
-        let leaving = self.observed.cluster_record().and_then(|record| record.leaving.as_ref());
+        let leaving = self.observed.share.cluster_record().and_then(|record| record.leaving.as_ref());
         let is_staying = leaving.is_none_or(|leaving| leaving.node != self.settings.node.as_str());
         self.children.engine.report_health(is_healthy && is_staying);
         self.update_watchdog_probes(&probe);
@@ -446,7 +443,7 @@ impl Reconciler {
         match child {
             // Ignore a request that was made before the node was removed.
             ChildProcessName::Engine
-                if self.observed.removed_at.is_some()
+                if self.observed.share.removed_at.is_some()
                     && !matches!(desired, ChildProcessControlRequest::Stop { .. }) => {}
             ChildProcessName::Engine => self.children.engine.set_desired(desired),
             ChildProcessName::Witness => self.children.witness.set_desired(desired),

@@ -131,7 +131,7 @@ fn is_host_booting() -> bool {
 
 impl ReconcileStep for NodeAddressSelectionStep {
     fn check(&self, observed: ObservedNodeState) -> BoxFuture<'static, ReconcileStepCheckOutcome> {
-        let registry = observed.registry.as_ref().map(|last_read| &last_read.registry);
+        let registry = observed.share.registry.as_ref().map(|last_read| &last_read.registry);
         let outcome = match self.resolve(registry) {
             Ok((addresses, explanation)) => ReconcileStepCheckOutcome::new(
                 Ok(ReconcileStepSyncStatus::InSync(explanation)),

@@ -91,11 +91,11 @@ impl BinaryDownloadStep {
         let sha256 = self.download.as_ref().map(|download| download.sha256);
         let state =
             self.inspector.lock().unwrap_or_else(PoisonError::into_inner).inspect(&self.binary, sha256);
-        let unavailable_share = self.share.as_ref().filter(|_| observed.share_dir.is_none());
+        let unavailable_share = self.share.as_ref().filter(|_| observed.share.dir.is_none());
         let result = match state.fault(&self.binary) {
             None => {
                 let files =
-                    self.files.as_ref().map_or(Ok(None), |files| files.compare(observed.share_dir.is_some()));
+                    self.files.as_ref().map_or(Ok(None), |files| files.compare(observed.share.dir.is_some()));
                 files.map(|drift| {
                     drift.map_or(
                         ReconcileStepSyncStatus::InSync(self.binary.display().to_string()),
@@ -204,10 +204,8 @@ mod tests {
     async fn binary_download_from_the_network_share_waits_until_the_share_is_mounted() {
         let without_share = ObservedNodeState::default();
         let dir = tempfile::tempdir().unwrap();
-        let with_share = ObservedNodeState {
-            share_dir: Some(Arc::new(ShareDir::open_local(dir.path()).unwrap())),
-            ..ObservedNodeState::default()
-        };
+        let mut with_share = ObservedNodeState::default();
+        with_share.share.dir = Some(Arc::new(ShareDir::open_local(dir.path()).unwrap()));
         let on_share = || binaries_step("file:///mnt/forest/bin/nats-server");
         let fault = on_share().check(without_share.clone()).await.result.unwrap_err();
         assert!(fault.remedy().contains("/mnt/forest"), "{fault}");

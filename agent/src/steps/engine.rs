@@ -105,7 +105,7 @@ impl EngineReconcileStep {
         let snapshot = observed.clone();
         let comparison = run_blocking(move || {
             // Read this first, because the next configuration does not apply to the running server yet.
-            let routes_encrypted = snapshot.engine.pid.map(|_| routes_use_tls(&step.settings));
+            let routes_encrypted = snapshot.engine.pid().map(|_| routes_use_tls(&step.settings));
             Ok((routes_encrypted, step.compare(&snapshot, id_conflict)))
         })
         .await;
@@ -115,9 +115,9 @@ impl EngineReconcileStep {
             |(_, decision, updates)| (decision.into(), updates),
         );
         let is_responding =
-            observed.engine.pid.is_some() && observed.view.responding_pid == observed.engine.pid;
+            observed.engine.pid().is_some() && observed.cluster.view.responding_pid == observed.engine.pid();
         let is_config_loaded = is_responding && matches!(result, Ok(ReconcileStepSyncStatus::InSync(_)));
-        let rotation_progress = is_config_loaded.then(|| observed.rotation_progress()).flatten();
+        let rotation_progress = is_config_loaded.then(|| observed.share.rotation_progress()).flatten();
         let certificate = ObservedStateUpdate::Certificate(self.certificates.report());
         let observed_updates = vec![
             ObservedStateUpdate::RotationApplied(ChildProcessName::Engine, rotation_progress),

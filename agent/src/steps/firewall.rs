@@ -43,14 +43,14 @@ impl FirewallReconcileStep {
         if !self.settings.firewall.manage {
             return DesiredFirewall::NoRules("not managed: firewall.manage is false");
         }
-        if observed.removed_at.is_some() {
+        if observed.share.removed_at.is_some() {
             return DesiredFirewall::NoRules(
                 "no firewall rules needed: the node was removed from the forest",
             );
         }
-        let registry = observed.registry.as_ref().map(|last_read| &last_read.registry);
-        let policy = FirewallPolicy::for_node(&self.settings, registry, observed.client_port);
-        let clients = observed.secrets.as_ref().map(|last_read| last_read.secrets.clients());
+        let registry = observed.share.registry.as_ref().map(|last_read| &last_read.registry);
+        let policy = FirewallPolicy::for_node(&self.settings, registry, observed.network.client_port);
+        let clients = observed.share.secrets.as_ref().map(|last_read| last_read.secrets.clients());
         DesiredFirewall::Rules(match clients.filter(|clients| !clients.users.is_empty()) {
             Some(clients) => policy.with_ingress(self.settings.ingress_listen(), clients.from.as_deref()),
             None => policy,
@@ -61,7 +61,7 @@ impl FirewallReconcileStep {
         match self.desired_state(&observed) {
             DesiredFirewall::Rules(policy) => {
                 self.rules_absent.store(false, Ordering::Relaxed);
-                let own_ip = observed.address.map(NodeAddress::ip);
+                let own_ip = observed.network.address().map(NodeAddress::ip);
                 self.check_rules(&policy, own_ip).await
             }
             DesiredFirewall::NoRules(cause) => ReconcileStepCheckOutcome::new(

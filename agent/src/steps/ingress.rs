@@ -29,7 +29,7 @@ use crate::engine::version::{BinaryVersionCache, runs_different_binary};
 use crate::engine::{nats_server, routes};
 use crate::fault::Fault;
 use crate::node::{
-    ChildProcessName, ChildProcessSummary, DesiredRunSender, ObservedNodeState, ObservedStateUpdate,
+    ChildProcessName, DesiredRunSender, ObservedChildProcess, ObservedNodeState, ObservedStateUpdate,
 };
 use crate::steps::{ReconcileDecision, ReconcileStep, ReconcileStepCheckOutcome, ReconcileStepSyncStatus};
 use crate::supervisor::ChildProcessControlRequest;
@@ -118,11 +118,11 @@ impl IngressServerReconcileStep {
 
     /// Computes the ingress server's desired state from the observed state. Blocks, but writes nothing.
     fn desired_state(&self, observed: &ObservedNodeState) -> Result<DesiredIngressServer, Fault> {
-        let Some(secrets) = observed.secrets.as_ref().map(|last_read| &last_read.secrets) else {
+        let Some(secrets) = observed.share.secrets.as_ref().map(|last_read| &last_read.secrets) else {
             return Ok(DesiredIngressServer::Unknown);
         };
         let clients = secrets.clients();
-        if observed.removed_at.is_some() {
+        if observed.share.removed_at.is_some() {
             return Ok(DesiredIngressServer::Stopped("the node was removed from the forest"));
         }
         if clients.users.is_empty() {
@@ -137,7 +137,7 @@ impl IngressServerReconcileStep {
                  ssh",
             ));
         }
-        let (Some(record), Some(addresses)) = (secrets.record(), observed.addresses()) else {
+        let (Some(record), Some(addresses)) = (secrets.record(), observed.network.addresses.clone()) else {
             return Err(ingress_fault(
                 "cannot start the ingress server: the forest is not bootstrapped yet, or the node's \
                  address is unknown",
@@ -154,7 +154,11 @@ impl IngressServerReconcileStep {
             binary: &self.binary.path.clone()?,
             record,
             address: addresses.address,
-            routes: &route_addresses(&self.settings, observed.address, &observed.peers().peers),
+            routes: &route_addresses(
+                &self.settings,
+                observed.network.address(),
+                &observed.share.peers().peers,
+            ),
             users: &clients.users,
             tls: &tls,
         };
@@ -174,11 +178,11 @@ impl IngressServerReconcileStep {
             DesiredIngressServer::Stopped(cause) => {
                 let is_stop_requested =
                     matches!(self.state().last_request, Some(ChildProcessControlRequest::Stop { .. }));
-                decide_stop(observed.ingress_server, is_stop_requested, cause)
+                decide_stop(observed.ingress, is_stop_requested, cause)
             }
             DesiredIngressServer::Run(spec, clients) => {
                 let binary_problem = self.binary.pending_download(observed)?;
-                let method = self.update_method(spec, observed.ingress_server.pid)?;
+                let method = self.update_method(spec, observed.ingress.pid)?;
                 let is_requested = self.state().last_request.as_ref()
                     == Some(&ChildProcessControlRequest::Run(spec.command.clone()));
                 let is_configured = binary_problem.is_none()
@@ -191,7 +195,7 @@ impl IngressServerReconcileStep {
                          first",
                     ))
                 } else {
-                    decide_run(observed.ingress_server, is_configured, clients.users.len())
+                    decide_run(observed.ingress, is_configured, clients.users.len())
                 }
             }
         };
@@ -235,7 +239,7 @@ impl IngressServerReconcileStep {
         if state.pending_restart.as_ref().is_none_or(|(config, _)| *config != spec.config) {
             state.pending_restart = Some((spec.config.clone(), Instant::now()));
         }
-        let names = observed.peers().node_ids();
+        let names = observed.share.peers().node_ids();
         let preceding_nodes =
             names.iter().take_while(|name| name.as_str() < self.settings.node.as_str()).count();
         let delay = RESTART_STAGGER_DELAY * u32::try_from(preceding_nodes).unwrap_or(u32::MAX);
@@ -248,7 +252,7 @@ impl IngressServerReconcileStep {
         let comparison = run_blocking(move || step.compare(&snapshot)).await;
         let (result, report) = match comparison {
             Ok((DesiredIngressServer::Run(_, clients), ReconcileDecision::InSync(detail))) => {
-                let probe_result = self.probe_client_port(observed.ingress_server).await;
+                let probe_result = self.probe_client_port(observed.ingress).await;
                 let port = self.settings.ingress_listen().client.port();
                 let report = probe_result
                     .is_ok()
@@ -261,8 +265,10 @@ impl IngressServerReconcileStep {
             Ok((_, decision)) => (decision.into(), None),
             Err(fault) => (Err(fault), None),
         };
-        let rotation_progress =
-            observed.rotation_progress().filter(|_| matches!(result, Ok(ReconcileStepSyncStatus::InSync(_))));
+        let rotation_progress = observed
+            .share
+            .rotation_progress()
+            .filter(|_| matches!(result, Ok(ReconcileStepSyncStatus::InSync(_))));
         ReconcileStepCheckOutcome::new(
             result,
             vec![
@@ -273,7 +279,7 @@ impl IngressServerReconcileStep {
     }
 
     /// Checks that the ingress server accepts client connections.
-    async fn probe_client_port(&self, child: ChildProcessSummary) -> Result<(), Fault> {
+    async fn probe_client_port(&self, child: ObservedChildProcess) -> Result<(), Fault> {
         let address = self.settings.ingress_listen().client;
         let name = cluster::ingress::ingress_server_name(&self.settings.node);
         let is_responding = client_port::accepts_clients(address, &name, GREETING_TIMEOUT).await;
@@ -326,7 +332,7 @@ impl IngressServerReconcileStep {
         clients: &ExternalClientSettings,
         observed: &ObservedNodeState,
     ) -> Result<String, Fault> {
-        if observed.ingress_server.active && observed.ingress_server.pid.is_none() {
+        if observed.ingress.active && observed.ingress.pid.is_none() {
             // Wait for the pid, because it would be unclear which configuration a starting process has loaded.
             return Err(Fault::new(
                 Reason::IngressUnavailable,
@@ -336,7 +342,7 @@ impl IngressServerReconcileStep {
         self.binary.download_if_needed(observed).await?;
         let step = self.clone();
         let blocking_spec = spec.clone();
-        let pid = observed.ingress_server.pid;
+        let pid = observed.ingress.pid;
         let method = run_blocking(move || step.update_method(&blocking_spec, pid)).await?;
         let step = self.clone();
         let spec_to_write = spec.clone();
@@ -349,7 +355,7 @@ impl IngressServerReconcileStep {
         let spec_to_write = spec.clone();
         run_blocking(move || spec_to_write.write()).await?;
         self.request_run(ChildProcessControlRequest::Run(spec.command.clone()));
-        match (method, observed.ingress_server.pid) {
+        match (method, observed.ingress.pid) {
             (ServerConfigUpdateMethod::Reload, Some(pid)) => {
                 reload_server(pid, &self.settings.state_dir.join("log/ingress.log")).await?;
             }
@@ -404,11 +410,11 @@ fn last_logged_error(log: &Path) -> Option<String> {
 }
 
 fn decide_stop(
-    child: ChildProcessSummary,
+    child: ObservedChildProcess,
     is_stop_requested: bool,
     cause: &str,
 ) -> ReconcileDecision<IngressServerAction> {
-    if child == ChildProcessSummary::default() || is_stop_requested && child.stopped {
+    if child == ObservedChildProcess::default() || is_stop_requested && child.stopped {
         return ReconcileDecision::InSync(cause.to_owned());
     }
     ReconcileDecision::Pending(
@@ -418,7 +424,7 @@ fn decide_stop(
 }
 
 fn decide_run(
-    child: ChildProcessSummary,
+    child: ObservedChildProcess,
     is_configured: bool,
     count: usize,
 ) -> ReconcileDecision<IngressServerAction> {
@@ -451,8 +457,8 @@ impl ReconcileStep for IngressServerReconcileStep {
 mod tests {
     use super::*;
 
-    const RUNNING: ChildProcessSummary = ChildProcessSummary { pid: Some(7), active: true, stopped: false };
-    const EXITED: ChildProcessSummary = ChildProcessSummary { pid: None, active: false, stopped: true };
+    const RUNNING: ObservedChildProcess = ObservedChildProcess::RUNNING;
+    const EXITED: ObservedChildProcess = ObservedChildProcess::EXITED;
 
     fn action_of(decision: &ReconcileDecision<IngressServerAction>) -> Option<IngressServerAction> {
         match decision {
@@ -463,7 +469,7 @@ mod tests {
 
     #[test]
     fn unneeded_server_for_external_clients_is_stopped_even_if_a_previous_agent_started_it() {
-        assert_eq!(action_of(&decide_stop(ChildProcessSummary::default(), false, "")), None);
+        assert_eq!(action_of(&decide_stop(ObservedChildProcess::default(), false, "")), None);
         assert_eq!(action_of(&decide_stop(RUNNING, false, "")), Some(IngressServerAction::Stop));
         assert_eq!(
             action_of(&decide_stop(RUNNING, true, "")),

@@ -15,7 +15,6 @@ use tokio::sync::Mutex;
 use super::blocking::run_blocking;
 use super::registry::NodeRegistrar;
 use super::secrets::SecretsStore;
-use crate::cluster::inputs::is_share_data_fresh;
 use crate::cluster::join_marker::JoinMarkerFile;
 use crate::cluster::leave::evacuate::{StreamEvacuationProgress, StreamEvacuator};
 use crate::cluster::leave::plan::{
@@ -102,22 +101,23 @@ impl NodeLeaveReconcileStep {
 
     fn pending_work(&self, observed: &ObservedNodeState) -> PendingNodeLeaveWork {
         let request = self.request_file.read().filter(|request| request.state == NodeLeaveStatus::Requested);
-        if observed.removed_at.is_some() {
+        if observed.share.removed_at.is_some() {
             return match request {
-                Some(request) if observed.engine.pid.is_none() && observed.engine.stopped => {
+                Some(request) if observed.engine.pid().is_none() && observed.engine.process.stopped => {
                     PendingNodeLeaveWork::Finish(Box::new(request))
                 }
                 Some(_) => PendingNodeLeaveWork::FinishAfterEngineStops,
                 None => PendingNodeLeaveWork::Nothing("the node has left the forest"),
             };
         }
-        let record = observed.secrets.as_ref().and_then(|last_read| last_read.secrets.record().cloned());
-        let (Some(record), Some(last_read)) = (record, &observed.registry) else {
+        let record =
+            observed.share.secrets.as_ref().and_then(|last_read| last_read.secrets.record().cloned());
+        let (Some(record), Some(last_read)) = (record, &observed.share.registry) else {
             return PendingNodeLeaveWork::Nothing(
                 "nothing to do: the registry or the cluster record has not been read yet",
             );
         };
-        let nodes = observed.peers().node_ids();
+        let nodes = observed.share.peers().node_ids();
         let is_registered = record.leaving.as_ref().is_some_and(|leaving| {
             let id = leaving.node.parse::<NodeId>();
             let has_entry = last_read
@@ -131,10 +131,10 @@ impl NodeLeaveReconcileStep {
             local_node: self.settings.node.as_str(),
             nodes: &nodes,
             record: &record,
-            is_fresh: is_share_data_fresh(&self.settings, observed),
+            is_fresh: observed.share.is_fresh(&self.settings),
             requested_force: request.as_ref().map(|request| request.force),
-            group: observed.view.meta_group.as_ref(),
-            engine_running: observed.engine.active,
+            group: observed.cluster.view.meta_group.as_ref(),
+            engine_running: observed.engine.process.active,
             is_registered,
             has_system_access: (self.settings.engine.kind == EngineKind::Nimsforest)
                 .then(|| SystemAccountEndpoint::select(&self.settings, observed).is_some()),
@@ -238,7 +238,7 @@ impl NodeLeaveReconcileStep {
                     .get_or_connect(address, Some(&credentials), META_REQUEST_TIMEOUT)
                     .await
                     .map_err(to_fault)?;
-                let leader = observed.view.meta_group.as_ref().map_or("", |group| &group.leader);
+                let leader = observed.cluster.view.meta_group.as_ref().map_or("", |group| &group.leader);
                 self.remover.remove(&client, &name, leader, META_REQUEST_TIMEOUT).await.map_err(to_fault)?;
                 Ok(format!("peer-removed {name} from the meta group"))
             }
@@ -303,7 +303,7 @@ impl NodeLeaveReconcileStep {
         record: &SharedClusterRecord,
     ) -> Result<String, Fault> {
         let mut request = request.unwrap_or_else(|| self.request_file.new_request(false));
-        let remaining = remaining_nodes(&observed.peers().node_ids(), record);
+        let remaining = remaining_nodes(&observed.share.peers().node_ids(), record);
         let mut evacuator = self.evacuator.lock().await;
         let node = self.settings.node.clone();
         match evacuator.run(&self.settings, observed, &self.request_file, &mut request, &remaining).await? {
@@ -337,6 +337,7 @@ impl NodeLeaveReconcileStep {
             }
             StreamEvacuationProgress::Complete
                 if observed
+                    .cluster
                     .view
                     .meta_group
                     .as_ref()
@@ -398,7 +399,7 @@ fn defer_quorum_refusal(
 }
 
 fn share_dir(observed: &ObservedNodeState) -> Result<&ShareDir, Fault> {
-    observed.share_dir.as_deref().ok_or_else(|| leaving_fault("the share directory is no longer available"))
+    observed.share.dir.as_deref().ok_or_else(|| leaving_fault("the share directory is no longer available"))
 }
 
 fn parse_node_id(text: &str) -> Result<NodeId, Fault> {

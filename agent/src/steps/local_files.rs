@@ -159,7 +159,7 @@ impl DataDirReconcileStep {
 impl ReconcileStep for DataDirReconcileStep {
     fn check(&self, observed: ObservedNodeState) -> BoxFuture<'static, ReconcileStepCheckOutcome> {
         let step = self.clone();
-        run_blocking(move || step.compare(observed.engine.pid.is_some()))
+        run_blocking(move || step.compare(observed.engine.pid().is_some()))
             .map(ReconcileStepCheckOutcome::from)
             .boxed()
     }
@@ -172,7 +172,7 @@ impl ReconcileStep for DataDirReconcileStep {
             store.check()?;
             let result = create_parent_dirs(&path).and_then(|()| create_private_dir(&path));
             result.map_err(|err| Fault::new(Reason::DataDir, format_chain(&err)))?;
-            if observed.engine.pid.is_none() {
+            if observed.engine.pid().is_none() {
                 return Ok(format!("created {}", path.display()));
             }
             store.restore_identity_files()?;

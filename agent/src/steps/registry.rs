@@ -358,13 +358,14 @@ impl ReconcileStep for RegistryEntryReconcileStep {
         let registrar = self.registrar.clone();
         let cached = self.cache.registry_with_own_entry();
         async move {
-            let (Some(dir), Some(addresses)) = (&observed.share_dir, observed.addresses()) else {
+            let (Some(dir), Some(addresses)) = (&observed.share.dir, observed.network.addresses.clone())
+            else {
                 return Err(Fault::new(
                     Reason::EntryMissing,
                     "the share directory or the node's address is no longer available",
                 ));
             };
-            if observed.secrets.is_none() {
+            if observed.share.secrets.is_none() {
                 return registrar.repair(dir).await;
             }
             let registered = match registrar.register(dir, &addresses, cached).await {
@@ -390,7 +391,7 @@ async fn check_registry(
     cache: RegistryCache,
     observed: ObservedNodeState,
 ) -> ReconcileStepCheckOutcome {
-    let (Some(dir), Some(addresses)) = (&observed.share_dir, observed.addresses()) else {
+    let (Some(dir), Some(addresses)) = (&observed.share.dir, observed.network.addresses.clone()) else {
         return Err(Fault::new(
             Reason::EntryMissing,
             "the share directory or the node's address is not available yet",
@@ -406,7 +407,7 @@ async fn check_registry(
         Ok(snapshot) => snapshot,
         // The forest's secrets are written before a new registry is created.
         Err(DocumentReadError::Missing(_))
-            if observed.secrets.is_none() && registrar.settings.share.is_none() =>
+            if observed.share.secrets.is_none() && registrar.settings.share.is_none() =>
         {
             let message = "waiting for the forest's secrets before creating the registry";
             return ReconcileStepCheckOutcome::new(Err(Fault::new(Reason::SecretsMissing, message)), updates);
@@ -414,7 +415,7 @@ async fn check_registry(
         Err(err) => {
             let result = match check_from_read_error(&registrar, &err) {
                 // The secrets come first, and an apply would only report that they are missing.
-                Ok(ReconcileStepSyncStatus::Drifted(fault)) if observed.secrets.is_none() => Err(fault),
+                Ok(ReconcileStepSyncStatus::Drifted(fault)) if observed.share.secrets.is_none() => Err(fault),
                 result => result,
             };
             return ReconcileStepCheckOutcome::new(result, updates);
@@ -435,7 +436,7 @@ async fn check_registry(
     updates.push(ObservedStateUpdate::Removed(removed_at.clone()));
     let result = match removed_at {
         Some(since) => Err(removal_marker::removed_fault(&registrar.settings, &since)),
-        None if has_lost_data && observed.secrets.is_some() => {
+        None if has_lost_data && observed.share.secrets.is_some() => {
             let path = registrar.settings.registry.display();
             let message = format!(
                 "{path} has lost data: another program dropped keys it does not know, or an old copy was \
@@ -443,7 +444,7 @@ async fn check_registry(
             );
             Ok(ReconcileStepSyncStatus::Drifted(Fault::new(Reason::RegistryRolledBack, message)))
         }
-        None => check_entry(&registrar, &registry, &addresses, observed.secrets.is_some()).await,
+        None => check_entry(&registrar, &registry, &addresses, observed.share.secrets.is_some()).await,
     };
     ReconcileStepCheckOutcome::new(result, updates).with_persist(move || {
         cache.persist((!has_lost_data).then_some(&bytes), tombstone.as_deref());

@@ -176,11 +176,11 @@ impl SecretsStore {
 
     async fn run_check(self, observed: ObservedNodeState) -> ReconcileStepCheckOutcome {
         let settings = &self.registrar.settings;
-        if let Some(since) = &observed.removed_at {
+        if let Some(since) = &observed.share.removed_at {
             let message = format!("{} was removed from the forest at {since}", settings.node);
             return Err(Fault::new(Reason::Removed, message)).into();
         }
-        let Some(dir) = &observed.share_dir else {
+        let Some(dir) = &observed.share.dir else {
             return Err(Fault::new(Reason::SecretsMissing, "the share directory is not available yet"))
                 .into();
         };
@@ -296,7 +296,7 @@ impl ReconcileStep for SecretsReconcileStep {
     fn apply(&self, observed: ObservedNodeState) -> BoxFuture<'static, Result<String, Fault>> {
         let store = self.0.clone();
         async move {
-            let Some(dir) = &observed.share_dir else {
+            let Some(dir) = &observed.share.dir else {
                 return Err(Fault::new(Reason::SecretsMissing, "the share directory is no longer available"));
             };
             Ok(match store.ensure_bootstrapped(dir).await? {

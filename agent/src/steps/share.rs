@@ -77,7 +77,7 @@ impl ReconcileStep for RegistryDirReconcileStep {
         observed: ObservedNodeState,
         is_drifted: bool,
     ) -> BoxFuture<'static, Result<(), Fault>> {
-        match (self, is_drifted, observed.share_dir) {
+        match (self, is_drifted, observed.share.dir) {
             (Self::Mounted { share, .. }, true, _) => {
                 let share = Arc::clone(share);
                 async move { share.preflight().await }.boxed()

@@ -120,14 +120,14 @@ impl QuorumWitnessReconcileStep {
         let mut actual = ObservedQuorumWitnessState {
             child: observed.witness,
             is_stop_requested: matches!(self.last_request(), Some(ChildProcessControlRequest::Stop { .. })),
-            has_store: observed.removed_at.is_none() && witness::has_local_files(&self.settings),
+            has_store: observed.share.removed_at.is_none() && witness::has_local_files(&self.settings),
             streams_on_witness: replicas_to_move(observed)
                 .into_iter()
                 .map(|replica| replica.stream.clone())
                 .collect(),
             run_state: QuorumWitnessLaunchFacts::default(),
         };
-        if observed.removed_at.is_some() {
+        if observed.share.removed_at.is_some() {
             let decision = decide_absent(&actual, "the node was removed from the forest");
             return Ok(QuorumWitnessCheckResult {
                 membership: None,
@@ -167,7 +167,7 @@ impl QuorumWitnessReconcileStep {
         }
         // Check compatibility before the first start, because a running witness would keep running next to an
         // incompatible engine.
-        if membership.will_bootstrap() && observed.engine.pid.is_none() && !observed.witness.active {
+        if membership.will_bootstrap() && observed.engine.pid().is_none() && !observed.witness.active {
             self.check_version_compatible()?;
         }
         let (spec, digest) = self.launch_spec(membership, observed, assignment)?;
@@ -191,7 +191,7 @@ impl QuorumWitnessReconcileStep {
         observed: &ObservedNodeState,
         assignment: &QuorumWitnessAssignment,
     ) -> Result<(EngineOrWitnessLaunchSpec, String), Fault> {
-        let (Some(record), Some(address)) = (&membership.record, observed.address) else {
+        let (Some(record), Some(address)) = (&membership.record, observed.network.address()) else {
             return Err(Fault::new(
                 Reason::SecretsMissing,
                 "the forest's secrets or the node's address are no longer available",
@@ -235,25 +235,26 @@ impl QuorumWitnessReconcileStep {
         if stale_pid.is_some() && stale_pid == observed.witness.pid {
             return stale_pid;
         }
-        if let Some(hang) = observed.witness_hang.filter(|hang| observed.witness.pid == Some(hang.pid)) {
+        if let Some(hang) = observed.witness.current_hang() {
             return Some(hang.pid);
         }
         let restart = RestartRequestFile::new(&self.settings).read()?;
-        let is_engine_ready =
-            observed.view.reported_leader.is_some() && observed.view.responding_pid == observed.engine.pid;
+        let is_engine_ready = observed.cluster.view.reported_leader.is_some()
+            && observed.cluster.view.responding_pid == observed.engine.pid();
         // The witness is still needed while the standby server runs, because NimsForest is about to replace that
         // server.
-        let runs = &observed.nimsforest_runs;
+        let runs = &observed.nimsforest.runs;
         let is_nimsforest_healthy = runs.pid().is_some() && runs.not_ready_fault(Instant::now()).is_none();
-        let is_engine_ready =
-            is_engine_ready && (is_nimsforest_healthy || !observed.is_active_node(&self.settings));
+        let is_engine_ready = is_engine_ready
+            && (is_nimsforest_healthy
+                || !observed.nimsforest.is_active_node(&self.settings, &observed.share));
         let is_engine_replaced =
-            observed.engine.pid.is_some_and(|pid| pid != restart.engine) && is_engine_ready;
+            observed.engine.pid().is_some_and(|pid| pid != restart.engine) && is_engine_ready;
         observed.witness.pid.filter(|pid| is_engine_replaced && restart.witness == Some(*pid))
     }
 
     async fn run_apply(self, observed: ObservedNodeState) -> Result<String, Fault> {
-        if observed.removed_at.is_none()
+        if observed.share.removed_at.is_none()
             && let Some(fault) = self.secrets_store.id_conflict(&observed).await
         {
             self.request_stop(&fault.message);
@@ -330,11 +331,16 @@ impl QuorumWitnessReconcileStep {
     /// The witness must be current in the meta group, because the signal kills a server that is still starting.
     async fn try_reload_certificate(&self, observed: &ObservedNodeState, pid: u32) -> bool {
         let loaded_config = LoadedWitnessConfigFile::new(&self.settings);
-        let record = observed.cluster_record();
+        let record = observed.share.cluster_record();
         let assignment =
             record.and_then(|record| witness_assignment_for(record, self.settings.node.as_str()));
         let is_current_member = |assignment: &QuorumWitnessAssignment| {
-            observed.view.meta_group.as_ref().is_some_and(|group| group.has_current_member(&assignment.name))
+            observed
+                .cluster
+                .view
+                .meta_group
+                .as_ref()
+                .is_some_and(|group| group.has_current_member(&assignment.name))
         };
         if loaded_config.pid_needing_reload() != Some(pid) || !assignment.is_some_and(is_current_member) {
             return false;
@@ -404,7 +410,7 @@ impl QuorumWitnessReconcileStep {
         observed: &ObservedNodeState,
         name: &str,
     ) -> Result<String, Fault> {
-        let members = observed.view.meta_group.iter().flat_map(|group| &group.members);
+        let members = observed.cluster.view.meta_group.iter().flat_map(|group| &group.members);
         let nodes = members.filter(|member| member.current && member.name != name);
         let nodes: Vec<_> = nodes.map(|member| member.name.clone()).collect();
         let to_fault = |err: NatsServerRequestError| Fault::new(Reason::StreamOnWitness, err.to_string());
@@ -423,7 +429,7 @@ impl QuorumWitnessReconcileStep {
         observed: &ObservedNodeState,
         change: impl Fn(&ClusterRecordDocument) -> Option<ClusterRecordDocument> + Send + 'static,
     ) -> Result<(), Fault> {
-        let Some(dir) = &observed.share_dir else {
+        let Some(dir) = &observed.share.dir else {
             return Err(Fault::new(Reason::WitnessDown, "the share directory is no longer available"));
         };
         self.secrets_store.update(dir, move |secrets| Ok(change(secrets))).await.map(drop)
@@ -433,13 +439,13 @@ impl QuorumWitnessReconcileStep {
 /// Returns the streams to move off the local witness. NimsForest's streams are excluded while a node is leaving,
 /// because the node that runs NimsForest moves them, possibly through the witness.
 fn replicas_to_move(observed: &ObservedNodeState) -> Vec<&StreamReplicaOnQuorumWitness> {
-    let record = observed.cluster_record();
+    let record = observed.share.cluster_record();
     let uses_leader_lease = !matches!(
-        observed.failover_status.desired_role(),
+        observed.nimsforest.failover_status.desired_role(),
         DesiredNimsforestRole::Unknown | DesiredNimsforestRole::Founder
     );
     let moved_by_nimsforest_node = uses_leader_lease && record.is_some_and(|record| record.leaving.is_some());
-    let replicas = observed.view.witness_replicas.iter();
+    let replicas = observed.cluster.view.witness_replicas.iter();
     replicas
         .filter(|replica| {
             !moved_by_nimsforest_node || !HOLDER_MANAGED_STREAMS.contains(&replica.stream.as_str())
@@ -463,7 +469,7 @@ impl ReconcileStep for QuorumWitnessReconcileStep {
                 return if is_stopped { Err(fault) } else { Ok(ReconcileStepSyncStatus::Drifted(fault)) }
                     .into();
             }
-            let progress = observed.rotation_progress();
+            let progress = observed.share.rotation_progress();
             let comparison = run_blocking(move || step.compare(&observed)).await;
             let (result, has_loaded_credentials) = comparison.map_or_else(
                 |fault| (Err(fault), false),

@@ -96,7 +96,7 @@ impl StreamEvacuator {
         request: &mut NodeLeaveRequest,
         remaining: &BTreeSet<String>,
     ) -> Result<StreamEvacuationProgress, Fault> {
-        if observed.engine.pid.is_none() {
+        if observed.engine.pid().is_none() {
             return Ok(if request.force {
                 StreamEvacuationProgress::Complete
             } else {
@@ -107,7 +107,8 @@ impl StreamEvacuator {
         let timed_out = request.force && started_at.elapsed() >= FORCED_NIMSFOREST_MOVE_TIMEOUT;
         if settings.engine.kind == EngineKind::Nimsforest
             && !remaining.is_empty()
-            && (observed.is_active_node(settings) || !observed.runs_nats_server(settings))
+            && (observed.nimsforest.is_active_node(settings, &observed.share)
+                || !observed.engine.runs_nats_server(settings))
         {
             let unmovable = self
                 .nimsforest_streams
@@ -240,7 +241,8 @@ impl StreamEvacuator {
                 continue;
             }
             if matches!(step, NextStreamEvacuationAction::ScaleUp(_))
-                && let Err(err) = check_all_caught_up(observed.monitor_addresses(settings)).await
+                && let Err(err) =
+                    check_all_caught_up(observed.cluster.monitor_addresses(settings, &observed.share)).await
             {
                 tracing::info!(stream = stream.name, %err, "postponing scale-up until all servers have caught up");
                 continue;

@@ -20,13 +20,16 @@ const REPEATED_FAILURE_THRESHOLD: u32 = 2;
 pub(super) fn check_not_ready(inputs: &HealthCheckInputs<'_>) -> Option<HealthCheckResult> {
     let observed = inputs.observed;
     let now = inputs.now;
-    let pid = inputs.engine.pid().filter(|_| observed.is_active_node(inputs.settings))?;
+    let pid = inputs
+        .engine
+        .pid()
+        .filter(|_| observed.nimsforest.is_active_node(inputs.settings, &observed.share))?;
     let observed_value = HealthCheckMeasurement::Count(pid.into());
-    if observed.nimsforest_runs.pid() == Some(pid) {
+    if observed.nimsforest.runs.pid() == Some(pid) {
         // A failure of the part configured in `forest.yaml` is reported as a separate warning.
         let runtime_failed =
-            observed.nimsforest_runs.startup().is_some_and(|startup| startup.runtime_failure.is_some());
-        let fault = observed.nimsforest_runs.not_ready_fault(now).filter(|_| !runtime_failed)?;
+            observed.nimsforest.runs.startup().is_some_and(|startup| startup.runtime_failure.is_some());
+        let fault = observed.nimsforest.runs.not_ready_fault(now).filter(|_| !runtime_failed)?;
         return Some(
             HealthCheckResult::from_fault(HealthStatus::Fail, &fault, observed_value, now).in_progress(),
         );
@@ -37,7 +40,8 @@ pub(super) fn check_not_ready(inputs: &HealthCheckInputs<'_>) -> Option<HealthCh
         return Some(HealthCheckResult::from_fault(HealthStatus::Fail, &fault, observed_value, now));
     }
     let last_exit_note = observed
-        .nimsforest_runs
+        .nimsforest
+        .runs
         .last_exit
         .as_ref()
         .map_or(String::new(), |(_, fault)| format!("; previous run: {}", fault.message));
@@ -54,8 +58,8 @@ pub(super) fn check_monitor_port(
     base_result: &HealthCheckResult,
 ) -> Option<HealthCheckResult> {
     let port = inputs.settings.listen.monitor.port();
-    let is_running = inputs.observed.nimsforest_runs.pid().is_some()
-        && inputs.observed.nimsforest_runs.pid() == inputs.engine.pid();
+    let is_running = inputs.observed.nimsforest.runs.pid().is_some()
+        && inputs.observed.nimsforest.runs.pid() == inputs.engine.pid();
     let is_unreachable = base_result.reason == Some(Reason::NatsUnreachable);
     (is_running && is_unreachable && port != NIMSFOREST_MONITOR_PORT).then(|| {
         let message = format!(
@@ -89,13 +93,15 @@ pub(super) fn no_failover_fault(inputs: &HealthCheckInputs<'_>) -> Option<Fault>
 pub(super) fn is_two_node_standby(inputs: &HealthCheckInputs<'_>) -> bool {
     let observed = inputs.observed;
     let settings = inputs.settings;
-    let nodes = observed.peers().node_ids().len();
-    settings.engine.kind == EngineKind::Nimsforest && !observed.is_active_node(settings) && nodes == 2
+    let nodes = observed.share.peers().node_ids().len();
+    settings.engine.kind == EngineKind::Nimsforest
+        && !observed.nimsforest.is_active_node(settings, &observed.share)
+        && nodes == 2
 }
 
 /// Returns a fault on the active node if streams have a single replica and would be lost with the node that holds it.
 pub(super) fn under_replicated_fault(inputs: &HealthCheckInputs<'_>) -> Option<Fault> {
-    let under_replicated = inputs.observed.failover_status.under_replicated();
+    let under_replicated = inputs.observed.nimsforest.failover_status.under_replicated();
     let descriptions: Vec<_> =
         under_replicated.iter().map(|(stream, node)| format!("{stream} on {node}")).collect();
     (!descriptions.is_empty()).then(|| {
@@ -109,7 +115,7 @@ pub(super) fn under_replicated_fault(inputs: &HealthCheckInputs<'_>) -> Option<F
 }
 
 fn repeated_failure_fault(inputs: &HealthCheckInputs<'_>) -> Option<Fault> {
-    let runs = &inputs.observed.nimsforest_runs;
+    let runs = &inputs.observed.nimsforest.runs;
     let (_, fault) = runs.last_exit.as_ref().filter(|_| runs.failures >= REPEATED_FAILURE_THRESHOLD)?;
     let message = format!(
         "NimsForest failed {} times in a row and restarts with backoff; a standby nats-server runs \

@@ -146,7 +146,7 @@ fn server_process_health_check_reports_the_most_direct_cause_of_it_not_running()
         fixture.status_and_reason(HealthCheckName::EngineProcess),
         (HealthStatus::Fail, Some(Reason::EnginePortTaken))
     );
-    fixture.observed.removed_at = Some("2026-11-22T20:16:55Z".into());
+    fixture.observed.share.removed_at = Some("2026-11-22T20:16:55Z".into());
     assert_eq!(
         fixture.status_and_reason(HealthCheckName::EngineProcess),
         (HealthStatus::Fail, Some(Reason::Removed))
@@ -159,9 +159,9 @@ fn leaderless_jetstream_reports_quorum_lost_after_the_startup_timeout() {
     let probe = fixture.probe.as_mut().unwrap();
     let jsz = probe.engine.as_mut().unwrap().jsz.as_mut().unwrap();
     jsz.meta_cluster = Some(MetaCluster { cluster_size: 3, ..MetaCluster::default() });
-    fixture.observed.view =
+    fixture.observed.cluster.view =
         Arc::new(ProbedClusterState { meta_group_size: 3, ..ProbedClusterState::default() });
-    fixture.observed.leaderless_since = Some((7, fixture.now));
+    fixture.observed.cluster.leaderless_since = Some((7, fixture.now));
     assert_eq!(
         fixture.status_and_reason(HealthCheckName::NatsJetstream),
         (HealthStatus::Warn, Some(Reason::JetstreamNoLeader))
@@ -181,7 +181,7 @@ fn jetstream_health_check_reports_missing_meta_group_membership_and_lagging_memb
             |(name, current): &(&str, bool)| MetaGroupMember { name: (*name).to_owned(), current: *current };
         let group =
             MetaGroup { leader: "grove-node-2".to_owned(), members: members.iter().map(member).collect() };
-        fixture.observed.view =
+        fixture.observed.cluster.view =
             Arc::new(ProbedClusterState { meta_group: Some(group), ..ProbedClusterState::default() });
         let result = fixture.checks();
         let jetstream = &result[HealthCheckName::NatsJetstream];
@@ -244,7 +244,7 @@ fn health_checks_report_the_error_of_the_failed_setup_step_they_depend_on() {
         (HealthStatus::Warn, Some(Reason::NftMissing))
     );
     fixture = HealthCheckFixture::healthy_except(&[]);
-    fixture.observed.quarantined_files = vec!["registry.json.corrupt-1".to_owned()].into();
+    fixture.observed.share.quarantined_files = vec!["registry.json.corrupt-1".to_owned()].into();
     assert_eq!(
         fixture.status_and_reason(HealthCheckName::RegistryEntry),
         (HealthStatus::Warn, Some(Reason::RegistryQuarantined))

@@ -13,51 +13,51 @@ use crate::supervisor::{ChildProcessPhase, ChildProcessStatus};
 impl Reconciler {
     /// Returns the kind of the running engine, or of the last one that ran.
     pub(super) fn running_kind(&self) -> EngineKind {
-        self.observed.running_engine.map_or(self.settings.engine.kind, |(_, kind)| kind)
+        self.observed.engine.program.map_or(self.settings.engine.kind, |(_, kind)| kind)
     }
 
     /// Returns the engine's pid if it is not yet known whether the process is NimsForest or the standby server.
     pub(super) fn unidentified_engine_pid(&self) -> Option<u32> {
         self.observed
             .engine
-            .pid
-            .filter(|pid| self.observed.running_engine.is_none_or(|(known_pid, _)| known_pid != *pid))
+            .pid()
+            .filter(|pid| self.observed.engine.program.is_none_or(|(known_pid, _)| known_pid != *pid))
     }
 
     pub(super) fn track_nimsforest_runs(&mut self, status: &ChildProcessStatus) {
         let pid = status.pid();
         let now = Instant::now();
         if let Some(pid) = self.unidentified_engine_pid() {
-            self.observed.running_engine = standby::process_kind(&self.settings, pid).map(|kind| (pid, kind));
+            self.observed.engine.program = standby::process_kind(&self.settings, pid).map(|kind| (pid, kind));
         }
         if self.settings.engine.kind == EngineKind::NatsServer {
             return;
         }
         let nimsforest_pid =
-            pid.filter(|pid| self.observed.running_engine == Some((*pid, EngineKind::Nimsforest)));
+            pid.filter(|pid| self.observed.engine.program == Some((*pid, EngineKind::Nimsforest)));
         if let Some(exited_pid) =
-            status.last_one_off_pid.filter(|exited_pid| !self.observed.nimsforest_runs.has_pid(*exited_pid))
+            status.last_one_off_pid.filter(|exited_pid| !self.observed.nimsforest.runs.has_pid(*exited_pid))
         {
             // A process that exits immediately can start and exit between two status updates.
-            self.observed.nimsforest_runs.record_running(exited_pid, NimsforestStartupState::default(), now);
+            self.observed.nimsforest.runs.record_running(exited_pid, NimsforestStartupState::default(), now);
         }
-        let previous = self.observed.nimsforest_runs.clone();
+        let previous = self.observed.nimsforest.runs.clone();
         let is_stopping = matches!(status.phase, ChildProcessPhase::Stopping { .. });
         if previous.pid().is_some() && previous.pid() != nimsforest_pid && !is_stopping {
-            self.observed.nimsforest_runs.record_exit(
+            self.observed.nimsforest.runs.record_exit(
                 status.last_exit.as_ref(),
                 diagnose_last_exit(status),
                 now,
             );
         }
         if let Some(pid) = nimsforest_pid {
-            self.observed.nimsforest_runs.record_running(
+            self.observed.nimsforest.runs.record_running(
                 pid,
                 NimsforestStartupState::from_log(&status.significant_lines, status.adopted),
                 now,
             );
         }
-        if self.observed.nimsforest_runs != previous {
+        if self.observed.nimsforest.runs != previous {
             // The prober takes the process to probe from the observed state.
             self.observed_tx.send_replace(self.observed.clone());
         }
@@ -68,10 +68,10 @@ impl Reconciler {
     pub(super) fn record_nimsforest_health(&mut self, probe: &NodeHealthProbeResult) -> bool {
         let now = Instant::now();
         if let Some((pid, result)) = probe.pid.zip(probe.nimsforest_health.clone()) {
-            self.observed.nimsforest_runs.record_health(pid, result, now);
+            self.observed.nimsforest.runs.record_health(pid, result, now);
         }
-        let runs = &self.observed.nimsforest_runs;
-        let is_nimsforest_ok = !self.observed.is_active_node(&self.settings)
+        let runs = &self.observed.nimsforest.runs;
+        let is_nimsforest_ok = !self.observed.nimsforest.is_active_node(&self.settings, &self.observed.share)
             || (runs.pid().is_some() && runs.not_ready_fault(now).is_none());
         probe.is_engine_healthy() && is_nimsforest_ok
     }

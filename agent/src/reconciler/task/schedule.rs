@@ -27,7 +27,7 @@ impl Reconciler {
     /// Handles a `poll_interval` tick. Returns whether a reconcile pass was due.
     pub(super) fn handle_poll_tick(&mut self) -> bool {
         let now = Instant::now();
-        if self.machine.first_out_of_sync().is_some() || self.observed.engine.pid.is_none() {
+        if self.machine.first_out_of_sync().is_some() || self.observed.engine.pid().is_none() {
             self.idle_tracker.record_activity(now);
         }
         self.publish_idle(self.idle_tracker.is_idle(now));
@@ -47,7 +47,7 @@ impl Reconciler {
     /// node for as long as it runs. Skipping is safe while the registry watcher works, because it detects changes and
     /// an unresponsive share.
     fn can_skip_share(&self, now: Instant) -> bool {
-        let is_idle = self.observed.is_idle && self.observed.quarantined_files.is_empty();
+        let is_idle = self.observed.is_idle && self.observed.share.quarantined_files.is_empty();
         self.settings.share.is_some()
             && is_idle
             && now < self.last_share_read + SHARE_REREAD_INTERVAL
@@ -61,12 +61,12 @@ impl Reconciler {
         let updates = match name {
             ReconcileStepName::Share => Vec::new(),
             ReconcileStepName::Secrets => {
-                let mut snapshot = self.observed.secrets.clone()?;
+                let mut snapshot = self.observed.share.secrets.clone()?;
                 Arc::make_mut(&mut snapshot).read_at = Some(Instant::now());
                 vec![ObservedStateUpdate::Secrets(snapshot)]
             }
             ReconcileStepName::Registry => {
-                let mut snapshot = self.observed.registry.clone()?;
+                let mut snapshot = self.observed.share.registry.clone()?;
                 Arc::make_mut(&mut snapshot).read_at = Some(Instant::now());
                 vec![ObservedStateUpdate::Registry(snapshot)]
             }

@@ -96,7 +96,7 @@ impl Reconciler {
     fn evaluate_watchdogs(&mut self) {
         let now = Instant::now();
         let hangs = (self.engine_watchdog.detect_hang(now), self.witness_watchdog.detect_hang(now));
-        let previous = (self.observed.engine_hang, self.observed.witness_hang);
+        let previous = (self.observed.engine.process.hang, self.observed.witness.hang);
         if hangs == previous {
             return;
         }
@@ -105,7 +105,7 @@ impl Reconciler {
             let fault = hang.fault(self.settings.hung_after);
             tracing::warn!(reason = fault.reason.code(), pid = hang.pid, "witness needs a restart: {fault}");
         }
-        (self.observed.engine_hang, self.observed.witness_hang) = hangs;
+        (self.observed.engine.process.hang, self.observed.witness.hang) = hangs;
         self.reconcile_now();
     }
 

@@ -25,11 +25,11 @@ const MISSING_ROUTE_THRESHOLD: u32 = 3;
 impl EngineReconcileStep {
     /// Returns the engine's desired state.
     pub(super) fn desired_state(&self, observed: &ObservedNodeState) -> Result<DesiredEngine, Fault> {
-        let record = observed.cluster_record();
+        let record = observed.share.cluster_record();
         let is_rotation_accepted = record
             .is_some_and(|record| record.rotation_progress().stage == CredentialRotationStage::Accepted);
         let new_password_only = self.state().uses_new_route_password(
-            observed.engine.pid.filter(|_| is_rotation_accepted),
+            observed.engine.pid().filter(|_| is_rotation_accepted),
             has_all_routes(observed),
         );
         let binary = self.nats_server_binary(observed);
@@ -45,9 +45,9 @@ impl EngineReconcileStep {
     /// Returns whether the engine needs the client gate, a config include that can lock clients out. The running
     /// server's version takes precedence, because a newer binary may already be installed and waiting for a restart.
     fn requires_client_gate(&self, binary: &Path, observed: &ObservedNodeState) -> Result<bool, Fault> {
-        let is_responding =
-            observed.runs_nats_server(&self.settings) && observed.view.responding_pid == observed.engine.pid;
-        let version = match observed.view.version.filter(|_| is_responding) {
+        let is_responding = observed.engine.runs_nats_server(&self.settings)
+            && observed.cluster.view.responding_pid == observed.engine.pid();
+        let version = match observed.cluster.view.version.filter(|_| is_responding) {
             None => self.versions.version_of(binary, EngineKind::NatsServer)?,
             running_version => running_version,
         };
@@ -60,19 +60,19 @@ impl EngineReconcileStep {
         observed: &'a ObservedNodeState,
         desired: &DesiredEngine,
     ) -> Result<EngineReconcileInputs<'a>, Fault> {
-        let view = &observed.view;
+        let view = &observed.cluster.view;
         let settings = &*self.settings;
-        let responding_pid = observed.engine.pid.filter(|pid| view.responding_pid == Some(*pid));
-        let runs_server = observed.runs_nats_server(settings);
+        let responding_pid = observed.engine.pid().filter(|pid| view.responding_pid == Some(*pid));
+        let runs_server = observed.engine.runs_nats_server(settings);
         let kind = if runs_server { EngineKind::NatsServer } else { settings.engine.kind };
         Ok(EngineReconcileInputs {
             now: Instant::now(),
-            child: observed.engine,
+            child: observed.engine.process,
             server_pid: responding_pid.filter(|_| runs_server),
             version: view.version.filter(|_| responding_pid.is_some()).map(|version| (version, kind)),
             config_loaded_at: view.config_loaded_at,
             all_routes_up: has_all_routes(observed),
-            is_api_unreachable: observed.api_failures >= API_FAILURE_THRESHOLD,
+            is_api_unreachable: observed.cluster.api_failures >= API_FAILURE_THRESHOLD,
             actual: if let DesiredEngine::Run(run) = desired {
                 self.actual_state(run, observed)?
             } else {
@@ -88,11 +88,11 @@ impl EngineReconcileStep {
     ) -> Result<ObservedEngineState<'a>, Fault> {
         let settings = &*self.settings;
         let spec = &run.server_spec;
-        let pid = observed.engine.pid;
+        let pid = observed.engine.pid();
         let running_kind = match settings.engine.kind {
             EngineKind::NatsServer => Some(EngineKind::NatsServer),
             EngineKind::Nimsforest => {
-                observed.running_engine.filter(|(process, _)| Some(*process) == pid).map(|(_, kind)| kind)
+                observed.engine.program.filter(|(process, _)| Some(*process) == pid).map(|(_, kind)| kind)
             }
         };
         let launch_match = match (pid, run.spec_for(running_kind)) {
@@ -127,5 +127,8 @@ impl EngineReconcileStep {
 
 /// Returns whether the engine has a route to every reachable node.
 fn has_all_routes(observed: &ObservedNodeState) -> bool {
-    observed.missing_route_probes.is_none_or(|(failed_probes, _)| failed_probes < MISSING_ROUTE_THRESHOLD)
+    observed
+        .cluster
+        .missing_route_probes
+        .is_none_or(|(failed_probes, _)| failed_probes < MISSING_ROUTE_THRESHOLD)
 }

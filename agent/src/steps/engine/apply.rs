@@ -44,7 +44,9 @@ impl EngineReconcileStep {
                 Ok(format!("stopping the engine: {cause}"))
             }
             DesiredEngine::LameDuckStop(cause) => {
-                if let Some(pid) = observed.engine.pid.filter(|_| observed.runs_nats_server(&self.settings)) {
+                if let Some(pid) =
+                    observed.engine.pid().filter(|_| observed.engine.runs_nats_server(&self.settings))
+                {
                     lame_duck::shut_down(pid, &self.settings.state_dir.join("log/engine.log")).await;
                 }
                 self.request_stop(&cause);
@@ -97,7 +99,7 @@ impl EngineReconcileStep {
         observed: &ObservedNodeState,
         change: impl Fn(&ClusterRecordDocument) -> Option<ClusterRecordDocument> + Send + 'static,
     ) -> Result<bool, Fault> {
-        let Some(dir) = &observed.share_dir else {
+        let Some(dir) = &observed.share.dir else {
             return Err(Fault::new(Reason::WaitsForFounder, "the share directory is no longer available"));
         };
         self.secrets_store.update(dir, move |secrets| Ok(change(secrets))).await
@@ -120,7 +122,7 @@ impl EngineReconcileStep {
             spec_to_write.write()
         })
         .await?;
-        if observed.engine.pid.is_none() {
+        if observed.engine.pid().is_none() {
             // Make the start time clearly later than the file's timestamp, so that no reload is needed afterwards.
             tokio::time::sleep(FILE_TIMESTAMP_TOLERANCE.unsigned_abs()).await;
             if let Some(founder) = run.start_after {

@@ -50,14 +50,15 @@ impl EngineReconcileStep {
     /// Fails with `engine_starting` while a newly started agent is still waiting for that version. No standby server
     /// may replace NimsForest until it is known.
     fn reported_embedded_version(&self, observed: &ObservedNodeState) -> Result<Option<NatsVersion>, Fault> {
-        let Some(pid) = observed.engine.pid.filter(|_| !observed.runs_nats_server(&self.settings)) else {
+        let Some(pid) = observed.engine.pid().filter(|_| !observed.engine.runs_nats_server(&self.settings))
+        else {
             return Ok(None);
         };
-        if observed.view.responding_pid == Some(pid) {
-            return Ok(observed.view.version);
+        if observed.cluster.view.responding_pid == Some(pid) {
+            return Ok(observed.cluster.view.version);
         }
         let is_starting = !self.state().has_sent_request()
-            && observed.nimsforest_runs.uptime(Instant::now()) < VERSION_REPORT_TIMEOUT;
+            && observed.nimsforest.runs.uptime(Instant::now()) < VERSION_REPORT_TIMEOUT;
         if is_starting && self.embedded_version.version().is_none() {
             let message = "NimsForest is running but has not reported its embedded NATS server version yet";
             return Err(Fault::new(Reason::EngineStarting, message));
@@ -112,7 +113,7 @@ mod tests {
     use crate::config::{AgentSettings, BinaryPathAndDownloadSource};
     use crate::engine::certificate::NodeCertificateIssuer;
     use crate::engine::version::BinaryVersionCache;
-    use crate::node::{ChildProcessSummary, ProbedClusterState};
+    use crate::node::{ObservedChildProcess, ProbedClusterState};
     use crate::share::io_worker::IoWorker;
     use crate::steps::{AuxiliaryServerBinary, NodeRegistrar, SecretsStore};
 
@@ -140,10 +141,12 @@ mod tests {
         let stores = (SecretsStore::new(registrar), NodeCertificateIssuer::new(Arc::clone(&settings)));
         let step =
             EngineReconcileStep::new(settings, server, stores, supervisor_tx, &BinaryVersionCache::default());
-        let observed_with = |responding_pid, version| ObservedNodeState {
-            engine: ChildProcessSummary { pid: Some(7), active: true, stopped: false },
-            view: Arc::new(ProbedClusterState { responding_pid, version, ..ProbedClusterState::default() }),
-            ..ObservedNodeState::default()
+        let observed_with = |responding_pid, version| {
+            let mut observed = ObservedNodeState::default();
+            observed.engine.process = ObservedChildProcess::RUNNING;
+            observed.cluster.view =
+                Arc::new(ProbedClusterState { responding_pid, version, ..ProbedClusterState::default() });
+            observed
         };
         let refusal_reason =
             |observed: &ObservedNodeState| step.nats_server_binary(observed).unwrap_err().reason;

@@ -21,7 +21,7 @@ use crate::engine::launch_spec::EngineOrWitnessLaunchSpec;
 use crate::engine::nats_config::RenderedNatsConfig;
 use crate::engine::routes;
 use crate::fault::Fault;
-use crate::node::{ChildProcessSummary, JetStreamLimits};
+use crate::node::{JetStreamLimits, ObservedChildProcess};
 use crate::steps::ReconcileDecision;
 
 /// Allowance for file timestamps, which lag behind the clock by a few milliseconds.
@@ -104,7 +104,7 @@ impl EngineReconcileState {
 
 pub(super) struct EngineReconcileInputs<'a> {
     pub(super) now: Instant,
-    pub(super) child: ChildProcessSummary,
+    pub(super) child: ObservedChildProcess,
     /// The engine's pid, if it is a nats-server configured by the agent and it responds.
     pub(super) server_pid: Option<u32>,
     /// The NATS version and engine kind of the responding engine process.
@@ -207,7 +207,7 @@ pub(super) fn decide(
         DesiredEngine::Stop(cause) | DesiredEngine::LameDuckStop(cause) => {
             drifted(Reason::EngineStopped, cause)
         }
-        DesiredEngine::IdConflict(fault) if is_stopped || child == ChildProcessSummary::default() => {
+        DesiredEngine::IdConflict(fault) if is_stopped || child == ObservedChildProcess::default() => {
             ReconcileDecision::Waiting(fault.clone())
         }
         DesiredEngine::IdConflict(fault) => {
@@ -220,7 +220,7 @@ pub(super) fn decide(
             ReconcileDecision::Pending(fault.clone(), EngineProcessAction::KeepRunning)
         }
         DesiredEngine::DoNotStart(fault) => ReconcileDecision::Waiting(fault.clone()),
-        DesiredEngine::RunWithoutStandby(..) if child == ChildProcessSummary::default() || child.stopped => {
+        DesiredEngine::RunWithoutStandby(..) if child == ObservedChildProcess::default() || child.stopped => {
             drifted(Reason::EngineStarting, "NimsForest has not been started yet")
         }
         DesiredEngine::RunWithoutStandby(_, fault) => ReconcileDecision::Waiting(fault.clone()),

@@ -87,29 +87,29 @@ pub(super) fn desired_engine(
     new_password_only: bool,
     certificates: &NodeCertificateIssuer,
 ) -> Result<DesiredEngine, Fault> {
-    if let Some(since) = &observed.removed_at {
+    if let Some(since) = &observed.share.removed_at {
         return Ok(DesiredEngine::Stop(format!("the node was removed from the forest at {since}")));
     }
     if let Some(since) = leaving_since(settings, observed) {
         return Ok(DesiredEngine::LameDuckStop(format!("the node is leaving the forest (since {since})")));
     }
-    if observed.registry.is_none() {
+    if observed.share.registry.is_none() {
         let message = "the registry has not been read yet and is not cached; starting the engine now could create \
              an isolated node";
         return Err(Fault::new(Reason::EngineWaitsForRegistry, message));
     }
-    let Some(address) = observed.address else {
+    let Some(address) = observed.network.address() else {
         return Err(Fault::new(Reason::AddressNone, "the node's address is not known yet"));
     };
     let membership = MembershipPlanWithInputs::collect(settings, observed)?;
     let with_launch_options = |spec: EngineOrWitnessLaunchSpec| -> Result<EngineOrWitnessLaunchSpec, Fault> {
-        let secrets = observed.secrets.as_ref().map(|last_read| &last_read.secrets);
+        let secrets = observed.share.secrets.as_ref().map(|last_read| &last_read.secrets);
         Ok(EngineOrWitnessLaunchSpec {
             command: launch_options::apply_launch_options(spec.command, settings, secrets)?,
             ..spec
         })
     };
-    let peers = observed.peers();
+    let peers = observed.share.peers();
     let build_nimsforest_spec = |single_node_mode| {
         with_launch_options(nimsforest_launch_spec(settings, &peers.peers, address, single_node_mode)?)
     };
@@ -176,7 +176,8 @@ pub(super) fn desired_engine(
             let is_engine = settings.engine.kind == EngineKind::NatsServer;
             let spec = if is_engine { with_launch_options(spec)? } else { spec };
             let nimsforest_spec = observed
-                .is_active_node(settings)
+                .nimsforest
+                .is_active_node(settings, &observed.share)
                 .then(|| build_nimsforest_spec(nimsforest::SingleNodeClusterPortMode::OpenClusterPort))
                 .transpose()?;
             let releases_join_slot = membership.plan.releases_join_slot;
@@ -200,9 +201,9 @@ fn storage_limits(
     observed: &ObservedNodeState,
 ) -> Result<Option<JetStreamLimits>, Fault> {
     // Ignore the limits that NimsForest reports, because they do not come from the agent's configuration.
-    let runs_server = observed.runs_nats_server(settings);
-    let is_responding = runs_server && observed.view.responding_pid == observed.engine.pid;
-    if let Some(limits) = observed.view.limits.filter(|_| is_responding) {
+    let runs_server = observed.engine.runs_nats_server(settings);
+    let is_responding = runs_server && observed.cluster.view.responding_pid == observed.engine.pid();
+    if let Some(limits) = observed.cluster.view.limits.filter(|_| is_responding) {
         return Ok(Some(limits));
     }
     match JetStreamLimits::load(settings)? {
@@ -213,7 +214,7 @@ fn storage_limits(
 
 /// Returns when this node began leaving, if it has been evacuated and its engine should stop.
 fn leaving_since(settings: &AgentSettings, observed: &ObservedNodeState) -> Option<String> {
-    let leaving = observed.cluster_record()?.leaving.as_ref()?;
+    let leaving = observed.share.cluster_record()?.leaving.as_ref()?;
     let should_stop = leaving.node == settings.node.as_str() && leaving.stage >= NodeLeaveStage::Stopping;
     should_stop.then(|| leaving.since.clone())
 }

@@ -10,7 +10,7 @@ use forest_core::reason::Reason;
 use jiff::Timestamp;
 
 use super::EngineReconcileStep;
-use crate::cluster::inputs::{MembershipPlanWithInputs, is_share_data_fresh};
+use crate::cluster::inputs::MembershipPlanWithInputs;
 use crate::cluster::restart_order::{RollingRestartAction, RollingRestartInputs, next_restart_action};
 use crate::cluster::witness::{self, loaded_config::LoadedWitnessConfigFile};
 use crate::engine::lame_duck;
@@ -60,11 +60,11 @@ impl EngineReconcileStep {
     ) -> Result<(Option<PendingEngineRestart>, bool), Fault> {
         let request = RestartRequestFile::new(&self.settings).read();
         if let Some(pid) =
-            observed.engine.pid.filter(|pid| request.as_ref().is_some_and(|restart| restart.engine == *pid))
+            observed.engine.pid().filter(|pid| request.as_ref().is_some_and(|restart| restart.engine == *pid))
         {
             return Ok((Some(PendingEngineRestart::requested(pid)), false));
         }
-        if let Some(hang) = observed.engine_hang.filter(|hang| observed.engine.pid == Some(hang.pid)) {
+        if let Some(hang) = observed.engine.process.current_hang() {
             let action = self.schedule_restart(observed, &hang)?;
             let hang_fault = hang.fault(self.settings.hung_after);
             let fault = match &action {
@@ -81,7 +81,7 @@ impl EngineReconcileStep {
         let is_witness_replaced = |restart: &EngineRestartRequest| {
             restart.witness.is_none() || restart.witness != observed.witness.pid
         };
-        Ok((None, observed.engine.pid.is_some() && request.as_ref().is_some_and(is_witness_replaced)))
+        Ok((None, observed.engine.pid().is_some() && request.as_ref().is_some_and(is_witness_replaced)))
     }
 
     /// Decides when to restart a hung engine. An unresponsive engine restarts at once because it is already down. Any
@@ -98,13 +98,13 @@ impl EngineReconcileStep {
         Ok(next_restart_action(&RollingRestartInputs {
             local_node: self.settings.node.as_str(),
             nodes: &membership.nodes,
-            join_slots: observed.join_slots(),
-            stale_slot_holders: &observed.join_slot_tracker.expired(Instant::now()),
-            is_fresh: is_share_data_fresh(&self.settings, observed),
-            follows_leader: observed.view.reported_leader.is_some(),
-            group: observed.view.meta_group.as_ref(),
+            join_slots: observed.share.join_slots(),
+            stale_slot_holders: &observed.cluster.join_slot_tracker.expired(Instant::now()),
+            is_fresh: observed.share.is_fresh(&self.settings),
+            follows_leader: observed.cluster.view.reported_leader.is_some(),
+            group: observed.cluster.view.meta_group.as_ref(),
             api_unreachable: hang.kind == NatsServerHangKind::ApiUnreachable,
-            fully_routed: observed.has_all_routes,
+            fully_routed: observed.cluster.has_all_routes,
             waited: hang.since.elapsed(),
             unix_time: u64::try_from(Timestamp::now().as_second()).unwrap_or_default(),
         }))
@@ -123,7 +123,7 @@ impl EngineReconcileStep {
                     EngineRestartRequest { engine: pid, witness: self.outdated_witness_pid(observed) };
                 RestartRequestFile::new(&self.settings).write(&restart)?;
                 self.request_run(ChildProcessControlRequest::ExpectExit { pid });
-                self.stop_process(pid, observed.runs_nats_server(&self.settings)).await;
+                self.stop_process(pid, observed.engine.runs_nats_server(&self.settings)).await;
                 Ok(format!("restarting the engine (pid {pid}) as requested"))
             }
             Some(NatsServerHangKind::Unresponsive) => {
@@ -159,7 +159,7 @@ impl EngineReconcileStep {
         let dir = self.settings.engine.data_dir.clone();
         run_blocking(move || test_writable(&dir)).await?;
         let node = self.settings.node.clone();
-        let mut holds_slot = observed.join_slots().iter().any(|slot| slot.node == node.as_str());
+        let mut holds_slot = observed.share.join_slots().iter().any(|slot| slot.node == node.as_str());
         if let RollingRestartAction::AcquireSlot(stale_slots) = action {
             let take_slot =
                 move |secrets: &ClusterRecordDocument| secrets.acquire_join_slot(&node, None, &stale_slots);
@@ -170,9 +170,9 @@ impl EngineReconcileStep {
         }
         let use_lame_duck =
             matches!(hang_kind, NatsServerHangKind::StoreFailed | NatsServerHangKind::ApiUnreachable)
-                && observed.runs_nats_server(&self.settings);
+                && observed.engine.runs_nats_server(&self.settings);
         self.stop_process(pid, use_lame_duck).await;
-        self.wait_until_restarted(pid, observed.view.reported_leader.is_some()).await;
+        self.wait_until_restarted(pid, observed.cluster.view.reported_leader.is_some()).await;
         if holds_slot {
             let node = self.settings.node.clone();
             self.update_secrets(observed, move |secrets| secrets.release_join_slot(&node)).await?;

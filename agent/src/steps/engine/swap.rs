@@ -113,24 +113,24 @@ impl EngineReconcileStep {
         run: &EngineRunSpec,
     ) -> Option<NimsforestStandbySwitchInputs<'a>> {
         run.nimsforest_spec.as_ref()?;
-        let may_start = match observed.failover_status.desired_role() {
+        let may_start = match observed.nimsforest.failover_status.desired_role() {
             // Another node may be running NimsForest, or it could not start yet.
             DesiredNimsforestRole::Unknown | DesiredNimsforestRole::Preparing => false,
             // Preparations made for a previous process must be checked again.
-            DesiredNimsforestRole::Active(pid) => observed.engine.pid == Some(pid),
+            DesiredNimsforestRole::Active(pid) => observed.engine.pid() == Some(pid),
             DesiredNimsforestRole::Founder | DesiredNimsforestRole::Standby => true,
         };
-        if observed.nimsforest_runs.pid().is_none() && !may_start {
+        if observed.nimsforest.runs.pid().is_none() && !may_start {
             return None;
         }
-        let view = &observed.view;
-        let is_responding = view.responding_pid.is_some() && view.responding_pid == observed.engine.pid;
+        let view = &observed.cluster.view;
+        let is_responding = view.responding_pid.is_some() && view.responding_pid == observed.engine.pid();
         let is_jetstream_ready =
             is_responding && (view.reported_leader.is_some() || view.cluster_name.is_empty());
         Some(NimsforestStandbySwitchInputs {
-            pid: observed.engine.pid,
+            pid: observed.engine.pid(),
             is_jetstream_ready,
-            runs: &observed.nimsforest_runs,
+            runs: &observed.nimsforest.runs,
             now: Instant::now(),
         })
     }

@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use super::*;
 use crate::firewall::policy::tests::{registry, settings};
 use crate::firewall::tools::FirewallToolError;
-use crate::node::RegistrySnapshot;
+use crate::node::{NodeAddresses, RegistrySnapshot};
 
 /// An in-memory fake of a machine's firewall.
 #[derive(Default)]
@@ -116,11 +116,10 @@ impl FirewallFixture {
     fn new(extra_yaml: &str) -> Self {
         let fake = Arc::new(FakeFirewall::default());
         let step = FirewallReconcileStep::new(Arc::new(settings(extra_yaml)), fake.clone());
-        Self {
-            fake,
-            step,
-            observed: ObservedNodeState { address: "fd00::1".parse().ok(), ..ObservedNodeState::default() },
-        }
+        let mut observed = ObservedNodeState::default();
+        observed.network.addresses =
+            Some(NodeAddresses { address: "fd00::1".parse().unwrap(), source_addresses: Arc::default() });
+        Self { fake, step, observed }
     }
 
     /// Returns a fixture with the same fake firewall but different agent settings.
@@ -130,7 +129,7 @@ impl FirewallFixture {
     }
 
     fn set_registry_nodes(&mut self, nodes: &[(&str, &str)]) {
-        self.observed.registry =
+        self.observed.share.registry =
             Some(Arc::new(RegistrySnapshot::new(&self.step.settings, registry(nodes), None)));
     }
 
@@ -164,7 +163,7 @@ async fn firewall_rules_are_updated_as_nodes_join_and_leave_the_node_registry() 
     let mut fixture = FirewallFixture::new("");
     let fault = fixture.converge().await.unwrap();
     assert!(fault.message.contains("is missing; would create it with 7 rules"), "{fault}");
-    assert_eq!(fixture.observed.firewall_rules, Some(7));
+    assert_eq!(fixture.observed.network.firewall_rules, Some(7));
     assert_eq!(fixture.converge().await, None);
 
     fixture.set_registry_nodes(&[
@@ -196,10 +195,10 @@ async fn firewall_rules_are_deleted_when_the_node_is_removed_or_firewall_managem
         fixture.converge().await.unwrap();
         assert!(fixture.has_rules());
         let mut fixture = fixture.with_settings(extra_yaml);
-        fixture.observed.removed_at = removed.then(|| "2026-11-22T20:16:55Z".into());
+        fixture.observed.share.removed_at = removed.then(|| "2026-11-22T20:16:55Z".into());
         fixture.converge().await.unwrap();
         assert!(!fixture.has_rules());
-        assert_eq!(fixture.observed.firewall_rules, None);
+        assert_eq!(fixture.observed.network.firewall_rules, None);
         assert_eq!(fixture.fake.change(|state| state.ufw.clone().unwrap().1.len()), 1);
         // From here on, the step must not call `nft`.
         fixture.fake.change(|state| state.error = Some("Device or resource busy"));
@@ -216,7 +215,7 @@ async fn ufw_gets_rules_only_while_it_is_active() {
     fixture.fake.change(|state| state.ufw.as_mut().unwrap().0 = true);
     let fault = fixture.converge().await.unwrap();
     assert_eq!(fault.message, "would add 2 and delete 0 ufw rules");
-    assert_eq!(fixture.observed.firewall_rules, Some(9));
+    assert_eq!(fixture.observed.network.firewall_rules, Some(9));
     fixture.set_registry_nodes(&[]);
     let fault = fixture.converge().await.unwrap();
     assert_eq!(fault.message, "the firewall would block fd00::2; would add 0 and delete 1 ufw rules");
@@ -267,5 +266,5 @@ async fn third_party_nft_chain_blocking_cluster_ports_is_reported_after_own_rule
     assert_eq!(fault.reason, Reason::FirewallBlockedByOther);
     assert!(fault.message.starts_with("third-party chain in in table inet guard"), "{fault}");
     assert!(fault.message.ends_with("6222, 6223, 8222, 8223"), "{fault}");
-    assert_eq!(fixture.observed.firewall_rules, Some(7));
+    assert_eq!(fixture.observed.network.firewall_rules, Some(7));
 }

@@ -38,12 +38,13 @@ impl NodeRegistrar {
     ///
     /// An engine that was running before the entry was taken over is left alone.
     pub async fn id_conflict(&self, observed: &ObservedNodeState) -> Option<Fault> {
-        let registry = &observed.registry.as_ref()?.registry;
-        let addresses = observed.addresses()?;
+        let registry = &observed.share.registry.as_ref()?.registry;
+        let addresses = observed.network.addresses.clone()?;
         let entries = registry.entries(&self.settings.forest);
         let own_entry = entries.iter().find(|entry| entry.id == self.settings.node.as_str())?;
         let has_other_address = own_entry.address().is_some_and(|address| address != addresses.address);
-        if !has_other_address || (observed.engine.pid.is_some() && self.was_in_sync.load(Ordering::Relaxed)) {
+        if !has_other_address || (observed.engine.pid().is_some() && self.was_in_sync.load(Ordering::Relaxed))
+        {
             return None;
         }
         let plan_result = self.plan(registry, &addresses).await;

@@ -5,13 +5,13 @@ use forest_core::reason::Reason;
 
 use crate::cluster::membership::QuorumWitnessPlan;
 use crate::fault::Fault;
-use crate::node::ChildProcessSummary;
+use crate::node::ObservedChildProcess;
 use crate::steps::ReconcileDecision;
 
 #[derive(Debug, Clone, Default)]
 pub(super) struct ObservedQuorumWitnessState {
     /// The witness's process.
-    pub(super) child: ChildProcessSummary,
+    pub(super) child: ObservedChildProcess,
     /// Whether the last request to the supervisor was to stop the witness.
     pub(super) is_stop_requested: bool,
     /// Whether any witness store exists on this node.
@@ -187,7 +187,7 @@ fn decide_run(
 mod tests {
     use super::*;
 
-    const EXITED: ChildProcessSummary = ChildProcessSummary { pid: None, active: false, stopped: true };
+    const EXITED: ObservedChildProcess = ObservedChildProcess::EXITED;
 
     fn action_of(
         plan: &QuorumWitnessPlan,

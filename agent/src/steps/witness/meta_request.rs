@@ -76,8 +76,8 @@ impl QuorumWitnessReconcileStep {
         membership: &'a MembershipPlanWithInputs,
         observed: &'a ObservedNodeState,
     ) -> Result<AdminServerClusterJoinInputs<'a>, Fault> {
-        let cluster = observed.view.cluster_name.as_str();
-        match (&membership.record, observed.address) {
+        let cluster = observed.cluster.view.cluster_name.as_str();
+        match (&membership.record, observed.network.address()) {
             (Some(record), Some(address))
                 if self.settings.engine.kind == EngineKind::Nimsforest && !cluster.is_empty() =>
             {

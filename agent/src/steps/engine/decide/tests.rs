@@ -69,7 +69,7 @@ impl EngineReconcileSimulation {
             pid.is_some_and(|pid| self.pending_routes == Some((pid, self.spec.config.without_routes())));
         let inputs = EngineReconcileInputs {
             now: self.now,
-            child: ChildProcessSummary { pid, active: pid.is_some(), stopped: false },
+            child: ObservedChildProcess { pid, active: pid.is_some(), ..RUNNING },
             server_pid: responding.map(|server| server.pid),
             version: None,
             config_loaded_at: responding.map(|server| server.loaded_at),
@@ -256,7 +256,7 @@ proptest! {
 
 fn decide_with(
     desired: &DesiredEngine,
-    child: ChildProcessSummary,
+    child: ObservedChildProcess,
     state: &mut EngineReconcileState,
     actual: ObservedEngineState<'_>,
 ) -> ReconcileDecision<EngineProcessAction> {
@@ -273,7 +273,7 @@ fn decide_with(
     decide(&inputs, desired, state).0
 }
 
-const RUNNING: ChildProcessSummary = ChildProcessSummary { pid: Some(7), active: true, stopped: false };
+const RUNNING: ObservedChildProcess = ObservedChildProcess::RUNNING;
 
 #[test]
 fn running_server_is_stopped_by_a_duplicate_node_id_but_not_by_an_unmet_start_condition() {
@@ -290,7 +290,7 @@ fn running_server_is_stopped_by_a_duplicate_node_id_but_not_by_an_unmet_start_co
         decide_with(&id_conflict, RUNNING, state, ObservedEngineState::default()),
         ReconcileDecision::Pending(..)
     ));
-    let exited = ChildProcessSummary { pid: None, ..RUNNING };
+    let exited = ObservedChildProcess { pid: None, ..RUNNING };
     assert!(
         matches!(
             decide_with(&do_not_start, exited, state, ObservedEngineState::default()),

@@ -1,0 +1,94 @@
+//! The observed state of the agent's child processes.
+
+use forest_core::cluster_record::CredentialRotationProgress;
+use tokio::sync::mpsc;
+
+use crate::atomic_file::FileIdentity;
+use crate::config::{AgentSettings, EngineKind};
+use crate::node::DetectedServerHang;
+use crate::supervisor::{ChildProcessControlRequest, ChildProcessPhase, ChildProcessStatus};
+
+/// Identifies a child process of the agent.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ChildProcessName {
+    /// The engine process: the node's main nats-server, or NimsForest.
+    Engine,
+    /// The witness process: an extra nats-server that provides a vote in the meta group.
+    Witness,
+    /// The admin server: a temporary nats-server that runs only while a request needs it.
+    AdminServer,
+    /// The ingress server: the nats-server that accepts external clients.
+    Ingress,
+}
+
+/// Channel on which reconcile steps send the desired state of a child process.
+pub type DesiredRunSender = mpsc::UnboundedSender<(ChildProcessName, ChildProcessControlRequest)>;
+
+/// What is known about the engine, the witness or the ingress server.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct ObservedChildProcess {
+    /// Pid of the child process while it is running and has not been asked to stop.
+    pub pid: Option<u32>,
+    /// Whether the child process is running or its supervisor will start it.
+    pub active: bool,
+    /// Whether the child process has stopped on request.
+    pub stopped: bool,
+    /// The hang that the watchdog has detected. The ingress server has no watchdog.
+    pub hang: Option<DetectedServerHang>,
+    /// Stage of the credential rotation that the server has applied. It is also set if the node needs no such server.
+    pub applied_rotation: Option<CredentialRotationProgress>,
+}
+
+impl ObservedChildProcess {
+    /// Merges the status that the supervisor reports. Returns whether anything has changed.
+    pub(crate) fn merge_status(&mut self, status: &ChildProcessStatus) -> bool {
+        let stopped = matches!(status.phase, ChildProcessPhase::Stopped { .. });
+        let active = !stopped && status.phase != ChildProcessPhase::Idle;
+        let merged = Self { pid: status.pid(), active, stopped, ..*self };
+        std::mem::replace(self, merged) != merged
+    }
+
+    /// Returns the detected hang if it concerns the process that is running now.
+    #[must_use]
+    pub fn current_hang(&self) -> Option<DetectedServerHang> {
+        self.hang.filter(|hang| self.pid == Some(hang.pid))
+    }
+}
+
+#[cfg(test)]
+impl ObservedChildProcess {
+    pub(crate) const RUNNING: Self =
+        Self { pid: Some(7), active: true, stopped: false, hang: None, applied_rotation: None };
+    pub(crate) const EXITED: Self = Self { pid: None, active: false, stopped: true, ..Self::RUNNING };
+}
+
+/// The engine process and the program that it runs.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct ObservedEngine {
+    /// State of the engine process.
+    pub process: ObservedChildProcess,
+    /// Pid and kind of the last engine process that was identified. A NimsForest node sometimes runs a standby server
+    /// instead.
+    pub program: Option<(u32, EngineKind)>,
+    /// File identity of the engine binary.
+    pub binary_identity: Option<FileIdentity>,
+}
+
+impl ObservedEngine {
+    /// Returns the pid of the engine while it is running and has not been asked to stop.
+    #[must_use]
+    pub fn pid(&self) -> Option<u32> {
+        self.process.pid
+    }
+
+    /// Returns whether the engine process is a nats-server, whose config the agent writes. That includes a standby
+    /// server.
+    #[must_use]
+    pub fn runs_nats_server(&self, settings: &AgentSettings) -> bool {
+        let is_server = |(pid, kind)| self.pid() == Some(pid) && kind == EngineKind::NatsServer;
+        match settings.engine.kind {
+            EngineKind::NatsServer => self.pid().is_some(),
+            EngineKind::Nimsforest => self.program.is_some_and(is_server),
+        }
+    }
+}

@@ -1,0 +1,72 @@
+//! The observed state of the cluster: the latest probe of the servers, and what consecutive probes add up to.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use forest_core::registry::RegisteredNode;
+
+use crate::config::AgentSettings;
+use crate::node::{ClusterJoinSlotTracker, NodeHealthProbeResult, ObservedShare, ProbedClusterState};
+
+/// Minimum interval between probes that count towards a missing route. A server redials only once a second.
+const ROUTE_REDIAL_INTERVAL: Duration = Duration::from_millis(900);
+
+/// The cluster as this node's probes have seen it.
+#[derive(Debug, Clone, Default)]
+pub struct ObservedCluster {
+    /// The cluster as the servers last reported it.
+    pub view: Arc<ProbedClusterState>,
+    /// Pid of an engine that has not had a meta leader yet, and the time of its first probe.
+    pub leaderless_since: Option<(u32, Instant)>,
+    /// Pid of the last engine process that has had a meta leader.
+    pub last_pid_with_leader: Option<u32>,
+    /// Join slots (turns to join the cluster) as observed by this node.
+    pub join_slot_tracker: ClusterJoinSlotTracker,
+    /// Number of consecutive probes in which the JetStream API was unreachable despite a meta leader.
+    pub api_failures: u32,
+    /// Number of consecutive probes in which a route to a reachable peer was missing, and the time of the last one
+    /// counted.
+    pub missing_route_probes: Option<(u32, Instant)>,
+    /// Whether this node's server has a route to every peer.
+    pub has_all_routes: bool,
+}
+
+impl ObservedCluster {
+    /// Merges a probe result. Returns `true` if the cluster view has changed.
+    pub(super) fn merge_probe(&mut self, probe: &NodeHealthProbeResult, share: &ObservedShare) -> bool {
+        let is_reachable = |node: &str| probe.peers.iter().any(|peer| peer.node == node && peer.reachable);
+        let holders = share.join_slots().iter().map(|slot| (slot.node.clone(), is_reachable(&slot.node)));
+        self.join_slot_tracker = self.join_slot_tracker.updated(holders, probe.finished_at);
+        self.api_failures = if probe.is_api_unreachable() { self.api_failures.saturating_add(1) } else { 0 };
+        self.has_all_routes = probe.peers.iter().all(|peer| peer.has_route);
+        self.missing_route_probes = probe.has_missing_route().then(|| match self.missing_route_probes {
+            Some((count, at)) if probe.finished_at < at + ROUTE_REDIAL_INTERVAL => (count, at),
+            previous => (previous.map_or(1, |(count, _)| count.saturating_add(1)), probe.finished_at),
+        });
+        if probe.view.reported_leader.is_some() {
+            self.last_pid_with_leader = probe.pid;
+        }
+        self.leaderless_since = probe.pid.filter(|_| self.last_pid_with_leader != probe.pid).map(|pid| {
+            self.leaderless_since
+                .filter(|(known_pid, _)| *known_pid == pid)
+                .unwrap_or((pid, probe.finished_at))
+        });
+        let mut view = probe.view.clone();
+        view.meta_group = view.meta_group.map(|group| group.resolve_names(&share.known_server_names()));
+        let has_changed = *self.view != view;
+        self.view = Arc::new(view);
+        has_changed
+    }
+
+    /// Returns the monitoring addresses of the local server and of all peers that the meta leader reports as current.
+    #[must_use]
+    pub fn monitor_addresses(&self, settings: &AgentSettings, share: &ObservedShare) -> Vec<SocketAddr> {
+        let group = self.view.meta_group.as_ref();
+        let is_current =
+            |node: &&RegisteredNode| group.is_some_and(|group| group.has_current_member(node.id.as_str()));
+        let peers = share.peers();
+        let others = peers.peers.iter().filter(is_current).map(RegisteredNode::monitor_addr);
+        others.chain([settings.listen.monitor]).collect()
+    }
+}

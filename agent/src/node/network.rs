@@ -1,0 +1,41 @@
+//! The observed state of the node's network: its addresses, its open ports and their protection.
+
+use std::sync::Arc;
+
+use forest_core::address::NodeAddress;
+use forest_core::health::{CertificateReport, IngressServerReport};
+
+/// How peers and clients reach this node.
+#[derive(Debug, Clone, Default)]
+pub struct ObservedNetwork {
+    /// The node's addresses, once they are known.
+    pub addresses: Option<NodeAddresses>,
+    /// Client port that the engine reports. NimsForest picks it at random.
+    pub client_port: Option<u16>,
+    /// Endpoint for external clients, once the ingress server accepts them.
+    pub ingress_endpoint: Option<IngressServerReport>,
+    /// Number of the agent's firewall rules that are installed. It is `None` if none are desired or they could not be
+    /// read.
+    pub firewall_rules: Option<u64>,
+    /// Whether the engine's routes use TLS, or `None` if no running engine has been checked.
+    pub routes_encrypted: Option<bool>,
+    /// Details of this node's certificate.
+    pub certificate: Option<CertificateReport>,
+}
+
+impl ObservedNetwork {
+    /// Returns the address that the node advertises, once it is known.
+    #[must_use]
+    pub fn address(&self) -> Option<NodeAddress> {
+        self.addresses.as_ref().map(|addresses| addresses.address)
+    }
+}
+
+/// The addresses under which peers see a node.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct NodeAddresses {
+    /// The address that the node advertises.
+    pub address: NodeAddress,
+    /// Other source addresses from which the node may connect, most important first.
+    pub source_addresses: Arc<[NodeAddress]>,
+}

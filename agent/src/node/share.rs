@@ -1,0 +1,120 @@
+//! The observed state of the share, and the registry and secrets that were last read from it.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use forest_core::cluster_record::{
+    ClusterJoinSlot, ClusterRecordDocument, CredentialRotationProgress, SharedClusterRecord,
+};
+use forest_core::registry::{PeerSet, Registry};
+
+use crate::config::AgentSettings;
+use crate::share::ShareDir;
+
+/// Limit on the number of witness names to generate, because the witness count is written by other nodes.
+const MAX_WITNESS_NAMES: usize = 10_000;
+/// Data from the share is stale once it is older than this many poll intervals plus a fixed slack.
+const MAX_FRESH_POLL_INTERVALS: u32 = 3;
+const FRESHNESS_MARGIN: Duration = Duration::from_secs(5);
+
+/// The share and its contents. The contents remain known while the share is unavailable.
+#[derive(Debug, Clone, Default)]
+pub struct ObservedShare {
+    /// The verified share directory.
+    pub dir: Option<Arc<ShareDir>>,
+    /// Response time of the share, or `None` if no share is configured.
+    pub latency: Option<Duration>,
+    /// The last valid registry, read from the share or cached by a previous run.
+    pub registry: Option<Arc<RegistrySnapshot>>,
+    /// The forest's secrets, read from the share or cached by a previous run.
+    pub secrets: Option<Arc<SecretsSnapshot>>,
+    /// Names of the quarantined corrupt registry files next to the registry.
+    pub quarantined_files: Arc<[String]>,
+    /// Time at which this node was removed from the registry on purpose.
+    pub removed_at: Option<Arc<str>>,
+}
+
+impl ObservedShare {
+    /// Returns whether both the registry and the cluster record were read recently.
+    #[must_use]
+    pub fn is_fresh(&self, settings: &AgentSettings) -> bool {
+        let limit = settings.poll_interval * MAX_FRESH_POLL_INTERVALS + FRESHNESS_MARGIN;
+        let is_recent = |time: Option<Instant>| time.is_some_and(|time| time.elapsed() <= limit);
+        is_recent(self.registry.as_ref().and_then(|read| read.read_at))
+            && is_recent(self.secrets.as_ref().and_then(|read| read.read_at))
+    }
+
+    /// Returns the cluster's bootstrap record from the secrets that were last read.
+    #[must_use]
+    pub fn cluster_record(&self) -> Option<&SharedClusterRecord> {
+        self.secrets.as_ref()?.secrets.record()
+    }
+
+    /// Returns the peer set from the last valid registry.
+    #[must_use]
+    pub fn peers(&self) -> Arc<PeerSet> {
+        self.registry.as_ref().map(|snapshot| Arc::clone(&snapshot.peers)).unwrap_or_default()
+    }
+
+    /// Returns the names of all servers that this forest may have had, including witnesses.
+    pub(super) fn known_server_names(&self) -> BTreeSet<String> {
+        let Some(secrets) = self.secrets.as_ref().map(|snapshot| &snapshot.secrets) else {
+            return BTreeSet::new();
+        };
+        let record = secrets.record();
+        let nodes = self.registry.iter().flat_map(|snapshot| snapshot.registry.all_node_ids());
+        let witness_hosts = record.iter().flat_map(|record| {
+            let assignment = record.witness.as_ref().map(|assignment| assignment.node.clone());
+            assignment.into_iter().chain([record.founder.clone()])
+        });
+        let mut names: BTreeSet<String> = nodes.chain(witness_hosts).collect();
+        let witnesses =
+            secrets.possible_witness_names(names.iter().map(String::as_str)).take(MAX_WITNESS_NAMES);
+        names.extend(witnesses.collect::<Vec<_>>());
+        names
+    }
+
+    /// Returns the join slots (turns to join the cluster) from the secrets that were last read.
+    pub(crate) fn join_slots(&self) -> &[ClusterJoinSlot] {
+        let record = self.cluster_record();
+        record.map_or(&[], |record| &record.join_slots)
+    }
+
+    /// Returns the stage of the credential rotation from the secrets that were last read.
+    #[must_use]
+    pub fn rotation_progress(&self) -> Option<CredentialRotationProgress> {
+        Some(self.cluster_record()?.rotation_progress())
+    }
+}
+
+/// A successfully parsed registry.
+#[derive(Debug, Clone)]
+pub struct RegistrySnapshot {
+    /// The registry's contents.
+    pub registry: Registry,
+    /// Time at which the registry was read from the share, or `None` for the cached copy in `state_dir`.
+    pub read_at: Option<Instant>,
+    /// This node's peer set, derived from the registry and cached because it is needed many times a second.
+    peers: Arc<PeerSet>,
+}
+
+impl RegistrySnapshot {
+    /// Wraps `registry` and derives this node's peer set from it.
+    #[must_use]
+    pub fn new(settings: &AgentSettings, registry: Registry, read_at: Option<Instant>) -> Self {
+        let peers = Arc::new(registry.peer_set(&settings.forest, &settings.node));
+        Self { registry, read_at, peers }
+    }
+}
+
+/// Successfully read secrets, which also hold the cluster's bootstrap record.
+#[derive(Debug, Clone)]
+pub struct SecretsSnapshot {
+    /// The contents of the secrets file.
+    pub secrets: ClusterRecordDocument,
+    /// Time at which the forest's secrets were read from the share, or `None` for the cached copy in `state_dir`.
+    pub read_at: Option<Instant>,
+    /// Whether the cached copy of the forest's secrets in `state_dir` is up to date.
+    pub is_cached: bool,
+}

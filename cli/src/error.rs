@@ -101,7 +101,7 @@ impl CliError {
 
     /// Returns the error as a JSON object with the keys `reason` and `message`.
     pub fn to_json(&self) -> Value {
-        json!({"reason": self.reason.code(), "message": self.message})
+        json!({"reason": self.reason, "message": self.message})
     }
 }
 

@@ -1,26 +1,35 @@
 //! Reason codes: stable, machine-readable identifiers of the failures that a program may need to distinguish. The
 //! message that accompanies a code may change in any release, but the code may not.
+//!
+//! Every code that either program reports is in the table below, from which `docs/health.md` is generated. Errors
+//! carry a [`Reason`], and a code that was read from another program is a [`ReceivedReasonCode`].
 
 use std::fmt;
 
 use serde::{Deserialize, Serialize, Serializer};
 
 macro_rules! reasons {
-    ($($(#[doc = $meaning:literal])+ $variant:ident = $code:literal, $remedy:literal;)*) => {
+    ($(
+        section $title:literal;
+        $($(#[doc = $meaning:literal])+ $variant:ident = $code:literal, $remedy:literal;)+
+    )+) => {
         /// The cause of a warning or failure in a health check, a reconcile step or a command.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
         pub enum Reason {
-            $($(#[doc = $meaning])+ $variant,)*
+            $($($(#[doc = $meaning])+ $variant,)+)+
         }
 
         impl Reason {
             /// All reason codes, in the order of the documentation.
-            pub const ALL: &[Reason] = &[$(Reason::$variant,)*];
+            pub const ALL: &[Reason] = &[$($(Reason::$variant,)+)+];
+
+            /// The sections of the documentation, each with its title and its reason codes.
+            pub const SECTIONS: &[(&str, &[Reason])] = &[$(($title, &[$(Reason::$variant,)+]),)+];
 
             /// Returns the stable snake_case code of the failure reason.
             #[must_use]
             pub fn code(self) -> &'static str {
-                match self { $(Reason::$variant => $code,)* }
+                match self { $($(Reason::$variant => $code,)+)+ }
             }
 
             /// Returns the failure reason with this code, if there is one.
@@ -32,19 +41,20 @@ macro_rules! reasons {
             /// Returns a sentence that explains the failure reason.
             #[must_use]
             pub fn meaning(self) -> &'static str {
-                match self { $(Reason::$variant => concat!($($meaning),+),)* }
+                match self { $($(Reason::$variant => concat!($($meaning),+),)+)+ }
             }
 
             /// Returns the suggested action for the operator, as a sentence without a final period.
             #[must_use]
             pub fn remedy(self) -> &'static str {
-                match self { $(Reason::$variant => $remedy,)* }
+                match self { $($(Reason::$variant => $remedy,)+)+ }
             }
         }
     };
 }
 
 reasons! {
+    section "Agent and configuration";
     /// No health check has completed yet.
     Starting = "starting", "wait for the agent to finish starting";
     /// The last health check is older than three poll intervals plus the maximum duration of a check.
@@ -54,10 +64,13 @@ reasons! {
     ConfigUnreadable = "config_unreadable", "run with sudo, or pass another file with --config";
     /// The configuration is invalid.
     ConfigInvalid = "config_invalid", "fix the reported setting";
+    /// The agent's HTTP server has no endpoint with the requested path.
+    NotFound = "not_found", "request one of the listed endpoints";
 
     /// No network interface has an address that `address: auto` can use.
     AddressNone = "address_none", "set `address` in agent.yaml";
 
+    section "Share";
     /// The kernel does not support the cifs file system.
     ShareNoCifs = "share_no_cifs",
         "install the cifs kernel module (Ubuntu: linux-modules-extra); the agent retries automatically";
@@ -94,6 +107,7 @@ reasons! {
     /// Nothing is mounted at the mountpoint.
     ShareNotMounted = "share_not_mounted", "start the agent (forest-agent run), which mounts the share";
 
+    section "Registry";
     /// registry.json does not exist.
     RegistryMissing = "registry_missing", "create it with morpheus plant, or restore it";
     /// registry.json cannot be parsed.
@@ -143,6 +157,7 @@ reasons! {
     /// The node has been deliberately removed from the forest.
     Removed = "removed", "to add it again, run forest-agent rejoin on that node";
 
+    section "Node directories and store";
     /// node-info.json cannot be written.
     NodeInfoWrite = "node_info_write", "check the directory of node_info and its permissions";
     /// The JetStream store directory cannot be created or written.
@@ -164,6 +179,7 @@ reasons! {
     StateFormat = "state_format",
         "install a forest-agent that reads this format, such as the version that last ran on this node";
 
+    section "Engine";
     /// The engine binary does not exist.
     EngineMissing = "engine_missing", "install the binary at engine.binary, or set engine.download";
     /// The engine binary cannot be executed.
@@ -233,6 +249,7 @@ reasons! {
     /// The engine's store is full or unreadable, or belongs to another server.
     EngineStore = "engine_store", "check the free space and permissions of engine.data_dir";
 
+    section "Cluster membership and access";
     /// The cluster record, which holds the forest's secrets, is not available and has never been read.
     SecretsMissing = "secrets_missing",
         "wait for the first node to create it, or restore access to the share";
@@ -281,8 +298,6 @@ reasons! {
         "start or remove the listed nodes, then run morpheus rotate-secrets again";
     /// The node to be removed as dead is still running.
     NodeAlive = "node_alive", "run forest-agent leave on that node instead";
-    /// No agent is running on this machine.
-    NoAgent = "no_agent", "start it with systemctl start forest-agent, or forest-agent run";
     /// The ingress server on this node is not accepting external clients.
     IngressUnavailable = "ingress_unavailable", "check state_dir/log/ingress.log";
     /// This node's server certificate expires soon and has not been renewed.
@@ -296,6 +311,7 @@ reasons! {
     /// The engine did not confirm the reload of its configuration.
     EngineReloadUnconfirmed = "engine_reload_unconfirmed", "wait for the agent to retry the reload";
 
+    section "NimsForest";
     /// A standby nats-server is preparing the store for the next start of NimsForest.
     NimsforestPreparingStore = "nimsforest_preparing_store",
         "wait for NimsForest to start, which it does as soon as its store is ready";
@@ -336,6 +352,7 @@ reasons! {
         "set ANTHROPIC_API_KEY or OPENAI_API_KEY (in engine.env_file, or with morpheus env FOREST \
          ANTHROPIC_API_KEY), then run forest-agent restart";
 
+    section "NATS and JetStream";
     /// The NATS monitoring port does not respond.
     NatsUnreachable = "nats_unreachable", "check the engine's log";
     /// The NATS server reports that it is unhealthy.
@@ -352,6 +369,7 @@ reasons! {
     /// The JetStream API does not respond.
     JetstreamApiUnreachable = "jetstream_api_unreachable", "wait; if this persists, check the engine's log";
 
+    section "Peers";
     /// A peer's cluster port is unreachable.
     PeerUnreachable = "peer_unreachable",
         "check that the peer is running and that its firewall allows inbound TCP 6222";
@@ -371,6 +389,7 @@ reasons! {
     PeersIgnored = "peers_ignored",
         "remove the entries that are not nodes from registry.json, and check who can write to the share";
 
+    section "Firewall";
     /// The node's firewall rules differ from the desired rules.
     FirewallDrifted = "firewall_drifted", "wait for the agent to update the rules";
     /// Other firewall rules on this machine drop traffic that the forest needs.
@@ -388,6 +407,7 @@ reasons! {
     /// nft or ufw failed for another reason.
     FirewallFailed = "firewall_failed", "fix the reported error; the agent retries automatically";
 
+    section "Commands";
     /// The command line is invalid.
     Usage = "usage", "see the command's --help";
     /// This version does not support the operation.
@@ -445,6 +465,30 @@ reasons! {
     NoIpv6 = "no_ipv6",
         "use a network with IPv6, or set machine.ipv4.enabled to true (for a small extra charge)";
 
+    section "Commands on a node";
+    /// No agent is running on this machine.
+    NoAgent = "no_agent", "start it with systemctl start forest-agent, or forest-agent run";
+    /// The agent that responds on the health port uses a different state directory.
+    OtherAgent = "other_agent",
+        "pass that agent's agent.yaml with --config, or set another port in `listen.health`";
+    /// An agent is already running with this state directory.
+    AlreadyRunning = "already_running", "stop that agent, then run the command again";
+    /// systemd is not running, so the units cannot be installed.
+    NoSystemd = "no_systemd", "run `forest-agent run` under your own process supervisor";
+    /// The units, the service user or their files could not be installed.
+    InstallFailed = "install_failed", "fix the reported error, then run forest-agent install again";
+    /// Some of the agent's units or files could not be removed.
+    UninstallFailed = "uninstall_failed", "fix the reported error, then run forest-agent uninstall again";
+    /// The mount helper cannot accept requests on its socket.
+    NoSocket = "no_socket", "check `systemctl status forest-share.socket`";
+    /// The process cannot start its asynchronous runtime.
+    NoRuntime = "no_runtime", "check the limits on open files and memory";
+    /// The agent cannot start a thread.
+    NoThread = "no_thread", "check the limits on tasks and memory";
+    /// The agent cannot set up its signal handling.
+    NoSignals = "no_signals", "fix the reported error, then start the agent again";
+
+    section "Hetzner Cloud";
     /// No Hetzner Cloud API token was found.
     HetznerNoToken = "hetzner_no_token",
         "create one in the Hetzner console (Security, API tokens, Read & Write) and export HCLOUD_TOKEN";

@@ -44,6 +44,6 @@ mod tests {
         assert!(run(&path, false).is_ok());
 
         std::fs::write(&path, "").unwrap();
-        assert!(run(&path, false).is_err_and(|failure| failure.reason == "state_dir"));
+        assert!(run(&path, false).is_err_and(|failure| failure.reason == Reason::StateDir));
     }
 }

@@ -209,7 +209,7 @@ impl ForgetDeadNodeCommand<'_> {
                 "{} {stage}, and only one node can be removed at a time; retry when it has finished",
                 leaving.node
             );
-            return Err(AgentCliCommandError::new(Reason::Busy.code(), error));
+            return Err(AgentCliCommandError::new(Reason::Busy, error));
         }
         let Some(entry) = self.registry_entry(registry) else {
             if record.leaving.is_some() {

@@ -76,7 +76,7 @@ pub(super) fn run(settings: &AgentSettings, common: &CommonArgs, leave_behind: &
 fn acquire_import_lock(settings: &AgentSettings) -> Result<SingleInstanceLock, AgentCliCommandError> {
     SingleInstanceLock::acquire(&settings.state_dir.join("store-import.lock")).map_err(|err| match err {
         SingleInstanceLockError::Held { .. } => AgentCliCommandError::new(
-            Reason::Busy.code(),
+            Reason::Busy,
             anyhow!("another `forest-agent import-store` is already running: {err}"),
         ),
         SingleInstanceLockError::Io { .. } => Fault::new(Reason::StateDir, format_chain(&err)).into(),
@@ -95,7 +95,7 @@ async fn wait_for_interrupt() -> AgentCliCommandError {
         Ok(()) => anyhow!("import interrupted; run `forest-agent import-store` again to resume"),
         Err(err) => anyhow!("failed to install signal handlers: {err}"),
     };
-    AgentCliCommandError::new(Reason::Interrupted.code(), cause)
+    AgentCliCommandError::new(Reason::Interrupted, cause)
 }
 
 struct ImportStoreCommand<'a> {

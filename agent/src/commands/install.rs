@@ -9,6 +9,7 @@ use std::path::Path;
 use std::process::{Command, ExitCode};
 
 use anyhow::{Context, anyhow, bail};
+use forest_core::reason::Reason;
 use serde_json::json;
 
 pub(super) use self::prerequisites::{HOME_PARENT_DIR, SYSUSERS_CONFIG_PATH};
@@ -27,10 +28,10 @@ pub(super) fn run(settings: &AgentSettings, common: &CommonArgs, environment: &P
     if !Path::new(SYSTEMD_RUNTIME_DIR).is_dir() {
         let message = "cannot install the units: systemd is not running (/run/systemd/system does not \
              exist); run `forest-agent run` under your own process supervisor";
-        return Err(AgentCliCommandError::new("no_systemd", anyhow!(message)));
+        return Err(AgentCliCommandError::new(Reason::NoSystemd, anyhow!(message)));
     }
     let outcome = install(settings, common, environment)
-        .map_err(|err| AgentCliCommandError::new("install_failed", err))?;
+        .map_err(|err| AgentCliCommandError::new(Reason::InstallFailed, err))?;
     let path = format!("{UNIT_DIR}/{UNIT_NAME}");
     if common.json {
         print_json(

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::anyhow;
 use forest_core::health::HealthCheckName;
-use forest_core::reason::Reason;
+use forest_core::reason::{Reason, ReceivedReasonCode};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
@@ -87,7 +87,7 @@ async fn wait_for_completion(
             Some(request) if request.request != request_id => {
                 let error =
                     anyhow!("the leave request in {} was replaced by another one", file.path().display());
-                return Err(AgentCliCommandError::new(Reason::Busy.code(), error));
+                return Err(AgentCliCommandError::new(Reason::Busy, error));
             }
             Some(request) if request.state != NodeLeaveStatus::Requested => return Ok(request),
             _ => {}
@@ -116,8 +116,8 @@ fn to_json(request: &NodeLeaveRequest, status: &str, evacuated: bool, error: &Va
 }
 
 fn report_refusal(common: &CommonArgs, request: &NodeLeaveRequest) -> ExitCode {
-    let code = request.reason.clone().unwrap_or_default();
-    let remedy = Reason::from_code(&code).map_or("", Reason::remedy);
+    let code = request.reason.as_ref().map_or("", ReceivedReasonCode::as_str);
+    let remedy = request.reason.as_ref().and_then(ReceivedReasonCode::known).map_or("", Reason::remedy);
     if common.json {
         print_json(&to_json(request, "refused", false, &json!({"reason": code, "message": request.message})));
     }

@@ -227,7 +227,7 @@ fn print_completions(shell: Shell, json: bool) -> ExitCode {
 
 fn report_config_error(err: &ConfigError, json: bool) -> ExitCode {
     if json {
-        print_json(&json!({"error": {"reason": err.reason().code(), "message": err.to_string()}}));
+        print_json(&json!({"error": {"reason": err.reason(), "message": err.to_string()}}));
     }
     print_diagnostic(&err.to_string());
     ExitCode::from(EXIT_CONFIG)
@@ -237,13 +237,13 @@ fn report_config_error(err: &ConfigError, json: bool) -> ExitCode {
 #[derive(Debug)]
 struct AgentCliCommandError {
     error: anyhow::Error,
-    reason: String,
+    reason: Reason,
     exit_code: u8,
 }
 
 impl AgentCliCommandError {
-    fn new(reason: &str, error: impl Into<anyhow::Error>) -> Self {
-        Self { error: error.into(), reason: reason.to_owned(), exit_code: 1 }
+    fn new(reason: Reason, error: impl Into<anyhow::Error>) -> Self {
+        Self { error: error.into(), reason, exit_code: 1 }
     }
 
     fn with_exit_code(mut self, exit_code: u8) -> Self {
@@ -255,7 +255,7 @@ impl AgentCliCommandError {
 impl From<Fault> for AgentCliCommandError {
     fn from(fault: Fault) -> Self {
         let error = anyhow::anyhow!("{}; {}", fault.message, fault.remedy());
-        Self::new(fault.reason.code(), error)
+        Self::new(fault.reason, error)
     }
 }
 
@@ -271,7 +271,7 @@ impl From<crate::atomic_file::FileError> for AgentCliCommandError {
 /// Runs a future to completion on a new single-threaded runtime. Used by the short-lived commands.
 fn block_on<T>(future: impl Future<Output = T>) -> Result<T, AgentCliCommandError> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    Ok(runtime.map_err(|err| AgentCliCommandError::new("no_runtime", err))?.block_on(future))
+    Ok(runtime.map_err(|err| AgentCliCommandError::new(Reason::NoRuntime, err))?.block_on(future))
 }
 
 type CommandResult = Result<ExitCode, AgentCliCommandError>;

@@ -30,12 +30,12 @@ pub(super) fn run(common: &CommonArgs, environment: &ProcessEnv) -> CommandResul
             "standard input is not a socket ({err}); this command must be started by systemd \
                  through forest-share.socket"
         );
-        AgentCliCommandError::new(Reason::Usage.code(), error).with_exit_code(2)
+        AgentCliCommandError::new(Reason::Usage, error).with_exit_code(2)
     })?;
     let mut cached_step = None;
     while wait_for_request(&listener)? {
         let (mut connection, _) =
-            listener.accept().map_err(|err| AgentCliCommandError::new("no_socket", err))?;
+            listener.accept().map_err(|err| AgentCliCommandError::new(Reason::NoSocket, err))?;
         // Reload `agent.yaml` for every request, so that the helper never uses outdated settings.
         let result = load_share_settings(common).and_then(|share| mount(share, &mut cached_step));
         if let Err(err) = mount_helper::send_response(&mut connection, result) {
@@ -54,7 +54,7 @@ fn listener_from_stdin() -> io::Result<UnixListener> {
 fn wait_for_request(listener: &UnixListener) -> Result<bool, AgentCliCommandError> {
     let timeout = Timespec::try_from(IDLE_TIMEOUT).ok();
     let ready = poll(&mut [PollFd::new(listener, PollFlags::IN)], timeout.as_ref());
-    ready.map(|ready| ready > 0).map_err(|err| AgentCliCommandError::new("no_socket", err))
+    ready.map(|ready| ready > 0).map_err(|err| AgentCliCommandError::new(Reason::NoSocket, err))
 }
 
 fn load_share_settings(common: &CommonArgs) -> Result<ShareSettings, Fault> {

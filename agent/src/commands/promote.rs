@@ -171,5 +171,5 @@ async fn timeout_error(
     let error = anyhow!(
         "timed out after {seconds} s waiting for NimsForest to run on {local_node}: {lease_status}{cause}"
     );
-    AgentCliCommandError::new(Reason::NotHealthy.code(), error)
+    AgentCliCommandError::new(Reason::NotHealthy, error)
 }

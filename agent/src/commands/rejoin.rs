@@ -81,7 +81,7 @@ async fn rejoin(
     }
     if is_tearing_down(settings, &registry) {
         let error = anyhow!("cannot rejoin: forest {forest} is being torn down");
-        return Err(AgentCliCommandError::new(Reason::Removed.code(), error));
+        return Err(AgentCliCommandError::new(Reason::Removed, error));
     }
     let deadline = Instant::now() + REJOIN_TIMEOUT;
     wait_for_engine_stop(settings, deadline).await?;
@@ -158,7 +158,7 @@ async fn wait_for_engine_stop(
 
 async fn sleep_or_time_out(deadline: Instant, timeout_message: &str) -> Result<(), AgentCliCommandError> {
     if Instant::now() >= deadline {
-        return Err(AgentCliCommandError::new(Reason::Busy.code(), anyhow!("{timeout_message}")));
+        return Err(AgentCliCommandError::new(Reason::Busy, anyhow!("{timeout_message}")));
     }
     tokio::time::sleep(POLL_INTERVAL).await;
     Ok(())

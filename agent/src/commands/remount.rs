@@ -83,7 +83,7 @@ fn read_account() -> Result<ShareAccount, AgentCliCommandError> {
             "failed to read an account from standard input ({message}); expected {{\"source\": \
              \"//host/share\", \"username\": …, \"password\": …}}"
         );
-        AgentCliCommandError::new(Reason::Usage.code(), error).with_exit_code(2)
+        AgentCliCommandError::new(Reason::Usage, error).with_exit_code(2)
     };
     let mut text = String::new();
     std::io::stdin()
@@ -267,7 +267,7 @@ fn bracket_ipv6(host: &str) -> String {
 }
 
 fn command_error(reason: Reason, message: &str) -> AgentCliCommandError {
-    AgentCliCommandError::new(reason.code(), anyhow!("{message}"))
+    AgentCliCommandError::new(reason, anyhow!("{message}"))
 }
 
 #[cfg(test)]

@@ -109,7 +109,7 @@ async fn find_lost_streams(
     settings: &AgentSettings,
     accepted_at: Timestamp,
 ) -> Result<Vec<String>, AgentCliCommandError> {
-    let to_error = |err: anyhow::Error| AgentCliCommandError::new(Reason::NatsUnreachable.code(), err);
+    let to_error = |err: anyhow::Error| AgentCliCommandError::new(Reason::NatsUnreachable, err);
     let monitor = MonitoringClient::new(REQUEST_TIMEOUT).map_err(|err| to_error(err.into()))?;
     let mut lost_streams = Vec::new();
     let mut stable_polls = 0;

@@ -70,7 +70,7 @@ pub(super) async fn restart(
     if file.read().is_none() {
         let not_running = || {
             AgentCliCommandError::new(
-                Reason::EngineStarting.code(),
+                Reason::EngineStarting,
                 anyhow!("cannot restart the engine: it is not running"),
             )
         };
@@ -136,7 +136,7 @@ pub(super) async fn wait_until_healthy(
     let cause = cause.map_or_else(|| "the restart is still in progress".to_owned(), |(_, message)| message);
     let error =
         anyhow!("engine still unhealthy {} s after the restart request: {cause}", start.elapsed().as_secs());
-    Err(AgentCliCommandError::new(Reason::NotHealthy.code(), error))
+    Err(AgentCliCommandError::new(Reason::NotHealthy, error))
 }
 
 fn is_engine_healthy(report: &HealthReport) -> bool {

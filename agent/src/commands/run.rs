@@ -59,7 +59,7 @@ pub(super) fn run(
     environment: &ProcessEnv,
 ) -> CommandResult {
     // Block signals before any other thread exists and before any slow work.
-    let signals = BlockedSignals::block().map_err(|err| AgentCliCommandError::new("no_signals", err))?;
+    let signals = BlockedSignals::block().map_err(|err| AgentCliCommandError::new(Reason::NoSignals, err))?;
     logging::init(&environment.log);
     for dir in [&settings.state_dir, &settings.runtime_dir] {
         create_trusted_dir(dir)?;
@@ -79,7 +79,7 @@ pub(super) fn run(
         let mut runtime = tokio::runtime::Builder::new_multi_thread();
         let runtime =
             runtime.worker_threads(2).thread_keep_alive(BLOCKING_THREAD_IDLE_TIMEOUT).enable_all().build();
-        let runtime = runtime.map_err(|err| AgentCliCommandError::new("no_runtime", err))?;
+        let runtime = runtime.map_err(|err| AgentCliCommandError::new(Reason::NoRuntime, err))?;
         let shutdown_mode = runtime.block_on(serve(Arc::clone(settings), common, environment, &signals));
         // A thread that is blocked on the share must not delay the shutdown.
         runtime.shutdown_background();
@@ -116,7 +116,7 @@ fn acquire_instance_lock(path: &Path) -> Result<SingleInstanceLock, AgentCliComm
         }
         let error =
             anyhow::anyhow!("another agent is already running with this state_dir: {}", format_chain(&err));
-        AgentCliCommandError::new("already_running", error)
+        AgentCliCommandError::new(Reason::AlreadyRunning, error)
     })
 }
 
@@ -145,7 +145,8 @@ async fn serve(
         // The send cannot fail, because the receiver is still in scope.
         let _ = signal_tx.send(StopOrReloadSignal::Stop);
     }
-    let listener = signals.listen(signal_tx).map_err(|err| AgentCliCommandError::new("no_signals", err))?;
+    let listener =
+        signals.listen(signal_tx).map_err(|err| AgentCliCommandError::new(Reason::NoSignals, err))?;
     let stop = CancellationToken::new();
     // This also creates the instance id, which identifies the installation to other nodes and to local commands.
     let factory =
@@ -203,7 +204,7 @@ async fn serve(
         proxy_errors,
     ));
     let (_registry_watcher, registry_changes) =
-        RegistryWatcher::start(&settings).map_err(|err| AgentCliCommandError::new("no_thread", err))?;
+        RegistryWatcher::start(&settings).map_err(|err| AgentCliCommandError::new(Reason::NoThread, err))?;
     let (desired_tx, desired_runs) = mpsc::unbounded_channel();
     let step_deps = environment.step_deps(cache, &versions);
     let (steps, registry_updates) = steps::for_daemon(&settings, step_deps, &desired_tx);
@@ -258,7 +259,7 @@ fn start_client_proxy(
         return Ok(None);
     }
     let result = NimsforestClientTcpProxy::start(settings.listen.client, snapshot_rx.clone(), stop.clone());
-    result.map(Some).map_err(|err| AgentCliCommandError::new("no_thread", err))
+    result.map(Some).map_err(|err| AgentCliCommandError::new(Reason::NoThread, err))
 }
 
 /// Builds the log filter. The redactions are set up before any line is read, so that secrets passed to an adopted

@@ -36,8 +36,7 @@ pub(super) fn run(
     let report = block_on(wait_for_passing_report(settings, wait.unwrap_or_default()))??;
     if common.json {
         print_json(
-            &serde_json::to_value(&report)
-                .map_err(|err| AgentCliCommandError::new(Reason::NoAgent.code(), err))?,
+            &serde_json::to_value(&report).map_err(|err| AgentCliCommandError::new(Reason::NoAgent, err))?,
         );
     } else {
         print(&render(&report, should_use_colour(environment)));
@@ -94,7 +93,7 @@ pub(super) async fn fetch_report(settings: &AgentSettings) -> Result<HealthRepor
     loop {
         match fetch_report_once(settings).await {
             Err(failure)
-                if failure.reason == Reason::NoAgent.code()
+                if failure.reason == Reason::NoAgent
                     && start.elapsed() < AGENT_RESPONSE_TIMEOUT
                     && SingleInstanceLock::holder(&lock).is_some() =>
             {
@@ -112,7 +111,7 @@ pub(super) async fn fetch_report_once(
     let address = client::local_address(settings.listen.health);
     let to_error = |err: AgentRequestError| {
         let hint = "check `systemctl status forest-agent`, or start the agent with `forest-agent run`";
-        AgentCliCommandError::new(Reason::NoAgent.code(), anyhow!("{err}; {hint}"))
+        AgentCliCommandError::new(Reason::NoAgent, anyhow!("{err}; {hint}"))
     };
     let identity = client::fetch_identity(address).await.map_err(to_error)?;
     if identity.instance != steps::instance_digest(&settings.state_dir) {
@@ -127,7 +126,7 @@ fn wrong_agent_error(address: SocketAddr, identity: &AgentIdentity) -> AgentCliC
         "a different agent is listening at {address}: {node_id} of forest {forest_id} (instance \
          {instance}); pass its agent.yaml with --config, or set another port in `listen.health`"
     );
-    AgentCliCommandError::new("other_agent", error)
+    AgentCliCommandError::new(Reason::OtherAgent, error)
 }
 
 /// Formats the health report as a headline and a table of checks, followed by the engine's log tail if the node is not

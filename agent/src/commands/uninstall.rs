@@ -93,7 +93,7 @@ pub(super) fn run(
         }
     }
     let mut report = UninstallReport { config: common.config.clone(), ..UninstallReport::default() };
-    remove_units(&mut report).map_err(|err| AgentCliCommandError::new("uninstall_failed", err))?;
+    remove_units(&mut report).map_err(|err| AgentCliCommandError::new(Reason::UninstallFailed, err))?;
     block_on(stop_orphaned_children(settings, environment))??;
     let tools = Arc::new(SystemFirewallTools::new(environment.search_path()));
     let firewall = block_on(remove_firewall_rules(settings, tools))?;
@@ -152,7 +152,7 @@ async fn stop_orphaned_children(
     let _lock = SingleInstanceLock::acquire(&lock).map_err(|err| {
         let message = "an agent is running outside systemd";
         AgentCliCommandError::new(
-            "already_running",
+            Reason::AlreadyRunning,
             anyhow!("{message}: {}; stop that agent and run this command again", format_chain(&err)),
         )
     })?;
@@ -228,7 +228,7 @@ impl UninstallReport {
                 "{}; everything else was removed, so fix the cause and run this command again",
                 failed.join("; ")
             );
-            return Err(AgentCliCommandError::new("uninstall_failed", error));
+            return Err(AgentCliCommandError::new(Reason::UninstallFailed, error));
         }
         if common.json {
             print_json(&json!({"removed": removed, "kept": kept}));

@@ -88,7 +88,7 @@ pub(super) async fn acquire_upgrade_lock(
             }
             Err(err @ SingleInstanceLockError::Held { .. }) => {
                 let error = anyhow!("another forest-agent upgrade or remount is in progress: {err}");
-                return Err(AgentCliCommandError::new(Reason::Busy.code(), error));
+                return Err(AgentCliCommandError::new(Reason::Busy, error));
             }
             Err(err @ SingleInstanceLockError::Io { .. }) => {
                 return Err(Fault::new(Reason::StateDir, format_chain(&err)).into());
@@ -112,7 +112,7 @@ impl NodeBinariesUpgradeCommand<'_> {
                 "nothing to upgrade; pass --agent URL --agent-sha256 HEX, --engine URL --engine-sha256 HEX, \
                  or both"
             );
-            return Err(AgentCliCommandError::new(Reason::Usage.code(), error).with_exit_code(2));
+            return Err(AgentCliCommandError::new(Reason::Usage, error).with_exit_code(2));
         }
         let report = status::fetch_report(self.settings).await?;
         if let Some(engine) = &engine {

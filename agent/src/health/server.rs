@@ -17,6 +17,7 @@ use axum::routing::get;
 use axum::{Json, Router};
 use backon::{BackoffBuilder, ExponentialBuilder};
 use forest_core::health::{CONTENT_TYPE, HealthCheckName, HealthReport, HealthStatus};
+use forest_core::reason::Reason;
 use futures::future::BoxFuture;
 use futures::{Stream, StreamExt as _, stream};
 use jiff::Timestamp;
@@ -352,7 +353,7 @@ async fn not_found(request: Request) -> Response {
          /metrics",
         request.uri().path()
     );
-    (StatusCode::NOT_FOUND, Json(json!({"error": {"reason": "not_found", "message": message}})))
+    (StatusCode::NOT_FOUND, Json(json!({"error": {"reason": Reason::NotFound, "message": message}})))
         .into_response()
 }
 

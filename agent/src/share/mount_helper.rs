@@ -6,7 +6,7 @@ use std::io::Write;
 use std::path::Path;
 use std::time::Duration;
 
-use forest_core::reason::Reason;
+use forest_core::reason::{Reason, ReceivedReasonCode};
 use serde::{Deserialize, Serialize};
 use tokio::io::AsyncReadExt;
 use tokio::net::UnixStream;
@@ -25,7 +25,7 @@ const MAX_RESPONSE_BYTES: u64 = 64 << 10;
 #[serde(rename_all = "snake_case")]
 enum MountHelperResponse {
     Mounted(String),
-    Failed { reason: String, message: String, advice: Option<String>, public: Option<String> },
+    Failed { reason: ReceivedReasonCode, message: String, advice: Option<String>, public: Option<String> },
 }
 
 /// Asks the mount helper at `socket` to mount the share, and returns a description of the mount.
@@ -57,7 +57,7 @@ pub async fn request_mount(socket: &Path) -> Result<String, Fault> {
             advice: remedy_override,
             public: public_override,
         }) => {
-            let reason = Reason::from_code(&reason).unwrap_or(Reason::ShareMountFailed);
+            let reason = reason.known().unwrap_or(Reason::ShareMountFailed);
             Err(Fault { reason, message, remedy_override, public_override })
         }
         Err(err) => Err(helper_fault(format!("invalid response: {err}"))),
@@ -72,7 +72,7 @@ pub fn send_response(connection: &mut impl Write, result: Result<String, Fault>)
     let response = match result {
         Ok(description) => MountHelperResponse::Mounted(description),
         Err(Fault { reason, message, remedy_override, public_override }) => MountHelperResponse::Failed {
-            reason: reason.code().to_owned(),
+            reason: reason.into(),
             message,
             advice: remedy_override,
             public: public_override,

@@ -284,7 +284,7 @@ impl NodeLeaveReconcileStep {
             }
         }
         (request.state, request.reason, request.message) =
-            (NodeLeaveStatus::Refused, Some(reason.code().to_owned()), message.clone());
+            (NodeLeaveStatus::Refused, Some(reason.into()), message.clone());
         if record.leaving.is_some() {
             let node = self.settings.node.clone();
             self.update_secrets(observed, move |secrets| secrets.cancel_leave(&node)).await?;
@@ -318,7 +318,7 @@ impl NodeLeaveReconcileStep {
                     format!("these streams cannot be moved to a remaining node and would be lost: {list}");
                 self.update_secrets(observed, move |secrets| secrets.cancel_leave(&node)).await?;
                 (request.state, request.message) = (NodeLeaveStatus::Refused, message.clone());
-                request.reason = Some(Reason::LeaveStreams.code().to_owned());
+                request.reason = Some(Reason::LeaveStreams.into());
                 request.lost = lost.into_iter().map(|(stream, _)| stream).collect();
                 self.save_request(request).await?;
                 Ok(format!("refused to leave the forest: {message}"))

@@ -116,7 +116,9 @@ pub async fn run(
         return Err(CliError::new(Reason::AgentUnreachable, message));
     }
     let error = &value["error"];
-    let reason = error["reason"].as_str().and_then(Reason::from_code);
+    // If a different agent holds the health port, the node's own agent is unreachable as far as callers are concerned.
+    let reason =
+        error["reason"].as_str().and_then(Reason::from_code).filter(|reason| *reason != Reason::OtherAgent);
     let fallback_reason = if status.code() == Some(SSH_CONNECT_FAILED_EXIT_CODE) {
         Reason::SshFailed
     } else {

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use forest_core::error::root_cause_message;
 use forest_core::health::{EngineLoad, HealthReport, NimsforestRole};
 use forest_core::id::NodeId;
-use forest_core::reason::Reason;
+use forest_core::reason::{Reason, ReceivedReasonCode};
 use forest_core::registry::RegistryNodeEntry;
 use forest_core::registry::model::{HEALTH_PORT, MONITOR_PORT};
 use futures::future::join_all;
@@ -145,7 +145,7 @@ pub struct NodeEvent {
     /// The name of the agent's reconcile step or health check whose state changed.
     pub step: String,
     pub status: String,
-    pub reason: Option<String>,
+    pub reason: Option<ReceivedReasonCode>,
     pub message: String,
 }
 

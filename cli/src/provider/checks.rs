@@ -33,7 +33,7 @@ struct OperatorSetupCheckResult {
     name: &'static str,
     status: &'static str,
     detail: String,
-    reason: Option<&'static str>,
+    reason: Option<Reason>,
 }
 
 /// Collector of the results of `morpheus check`.
@@ -62,7 +62,7 @@ impl<'a> SetupCheckCollector<'a> {
                 name,
                 status: "fail",
                 detail: err.message,
-                reason: Some(err.reason.code()),
+                reason: Some(err.reason),
             },
         });
     }

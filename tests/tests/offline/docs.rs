@@ -6,17 +6,20 @@ use forest_core::reason::Reason;
 
 use crate::repository::{files, read, root};
 
-const TABLE_MARKER: &str = "<!-- The table below is generated. To update it, run: FOREST_WRITE_DOCS=1 cargo test reason_code_table -->";
+const TABLE_MARKER: &str = "<!-- The tables below are generated. To update them, run: FOREST_WRITE_DOCS=1 cargo test reason_code_table -->";
 
 #[test]
 fn health_reason_code_table_in_the_docs_matches_the_reason_enum() {
     let path = root().join("docs/health.md");
     let text = std::fs::read_to_string(&path).unwrap();
     let (before, _) = text.split_once(TABLE_MARKER).expect("docs/health.md should contain the table marker");
-    let mut expected =
-        format!("{before}{TABLE_MARKER}\n\n| Code | Meaning | Remedy |\n| --- | --- | --- |\n");
-    for reason in Reason::ALL {
-        expected.push_str(&format!("| `{reason}` | {} | {} |\n", reason.meaning().trim(), reason.remedy()));
+    let mut expected = format!("{before}{TABLE_MARKER}\n");
+    for (title, reasons) in Reason::SECTIONS {
+        expected.push_str(&format!("\n### {title}\n\n| Code | Meaning | Remedy |\n| --- | --- | --- |\n"));
+        for reason in *reasons {
+            let (meaning, remedy) = (reason.meaning().trim(), reason.remedy());
+            expected.push_str(&format!("| `{reason}` | {meaning} | {remedy} |\n"));
+        }
     }
     if std::env::var_os("FOREST_WRITE_DOCS").is_some() {
         std::fs::write(&path, &expected).unwrap();

@@ -4,6 +4,7 @@
 
 use std::collections::BTreeMap;
 
+use forest_core::reason::ReceivedReasonCode;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -61,7 +62,7 @@ pub struct NodeLeaveRequest {
     /// Status of the request to leave the forest.
     pub state: NodeLeaveStatus,
     /// Stable reason code if the leave request was refused.
-    pub reason: Option<String>,
+    pub reason: Option<ReceivedReasonCode>,
     /// Description of what the node's leave is currently doing, or of its result.
     pub message: String,
     /// Streams that are temporarily reconfigured for a move, by name.

@@ -1,8 +1,8 @@
 //! Types and algorithms shared by all of a forest's programs: ids, addresses, the shared registry, node-info.json, the
 //! health report and configuration parsing.
 //!
-//! This crate uses neither tokio nor HTTP. The registry algorithm accesses files only through the storage backend
-//! ([`registry::RegistryBackend`]) that it is given.
+//! Only the modules `http` and `wait`, which the feature `async` enables, use tokio or HTTP. The registry algorithm
+//! accesses files only through the storage backend ([`registry::RegistryBackend`]) that it is given.
 
 pub mod address;
 pub mod agent_yaml;
@@ -13,6 +13,8 @@ pub mod cluster_record;
 pub mod env_var;
 pub mod error;
 pub mod health;
+#[cfg(feature = "async")]
+pub mod http;
 pub mod id;
 pub mod node_info;
 pub mod proc;
@@ -27,4 +29,6 @@ pub mod testing;
 pub mod time;
 pub mod umask;
 pub mod version;
+#[cfg(feature = "async")]
+pub mod wait;
 pub mod yaml;

@@ -8,11 +8,14 @@ use crate::repository::{files, read, root};
 
 /// Each crate's directory, with the dependencies that are forbidden for it.
 const FORBIDDEN_DEPENDENCIES: [(&str, &[&str]); 4] = [
-    ("core", &["forest-agent", "morpheus", "forest-tests", "tokio", "reqwest", "axum"]),
+    ("core", &["forest-agent", "morpheus", "forest-tests", "axum"]),
     ("agent", &["morpheus", "forest-tests"]),
     ("cli", &["forest-agent", "forest-tests"]),
     ("cloud-init", &["forest-agent", "morpheus", "forest-tests", "tokio", "reqwest", "axum"]),
 ];
+
+/// The modules of forest-core that its feature `async` enables.
+const ASYNC_CORE_MODULES: [&str; 2] = ["core/src/http.rs", "core/src/wait.rs"];
 
 /// The one module that may lock a file.
 const FLOCK_MODULE: &str = "core/src/registry/flock.rs";
@@ -29,6 +32,20 @@ fn crates_have_no_forbidden_dependencies() {
             assert_eq!(lines_with(folder, &path), [""; 0], "{folder} uses {name}");
         }
     }
+}
+
+/// The registry protocol and forest-cloud-init must build without an async runtime or an HTTP client.
+#[test]
+fn core_crate_uses_tokio_and_reqwest_only_in_its_optional_modules() {
+    let manifest = read("core/Cargo.toml");
+    for name in ["tokio", "reqwest"] {
+        let declaration = format!("\n{name} = {{ workspace = true, optional = true }}");
+        assert!(manifest.contains(&declaration), "{name} must be an optional dependency of core");
+        let mut uses = lines_with("core", &format!("{name}::"));
+        uses.retain(|line| !ASYNC_CORE_MODULES.iter().any(|module| line.starts_with(module)));
+        assert_eq!(uses, [""; 0], "{name} is allowed only in {ASYNC_CORE_MODULES:?}");
+    }
+    assert!(read("cloud-init/Cargo.toml").contains("forest-core.workspace = true"));
 }
 
 /// `make demo` builds xtask together with the two programs. Another dependency or feature could change how their shared

@@ -1,0 +1,131 @@
+//! Builds every HTTP client, and reads responses with a size limit.
+//!
+//! Proxies, trust roots and redirects decide who can see or answer a request. A caller must therefore choose the first
+//! two, and a client follows no redirect unless its caller sets a policy. Clippy rejects other ways to create a client.
+
+use std::time::Duration;
+
+use reqwest::{Certificate, Client, ClientBuilder, Response, redirect};
+
+/// Whether a client sends its requests through a proxy.
+#[derive(Debug, Clone, Copy)]
+pub enum ProxyPolicy {
+    /// Always connect directly.
+    Direct,
+    /// Follow `HTTP_PROXY`, `HTTPS_PROXY`, `ALL_PROXY` and `NO_PROXY`.
+    FromEnvironment,
+}
+
+impl ProxyPolicy {
+    /// Returns the policy for a server that the user configured. A proxy cannot reach this machine's loopback
+    /// addresses, and would carry a request for them off the machine, often unencrypted.
+    #[must_use]
+    pub fn unless_loopback(is_loopback: bool) -> Self {
+        if is_loopback { Self::Direct } else { Self::FromEnvironment }
+    }
+}
+
+/// The certificate authorities that a client trusts.
+#[derive(Debug)]
+pub enum TrustRoots {
+    /// None, for a client that uses only plain HTTP. This avoids loading the system's hundreds of certificates.
+    Empty,
+    /// Those of the operating system.
+    System,
+    /// Only the given ones, such as a forest's own CA.
+    Only(Vec<Certificate>),
+}
+
+/// Returns a builder for a client that follows no redirects. It has no timeouts yet, so the caller must set them.
+#[expect(clippy::disallowed_methods, reason = "every client is created here")]
+pub fn client_builder(proxy: ProxyPolicy, roots: TrustRoots) -> ClientBuilder {
+    install_crypto_provider();
+    let builder = Client::builder().redirect(redirect::Policy::none());
+    let builder = match proxy {
+        ProxyPolicy::Direct => builder.no_proxy(),
+        ProxyPolicy::FromEnvironment => builder,
+    };
+    match roots {
+        TrustRoots::Empty => builder.tls_certs_only([]),
+        TrustRoots::System => builder,
+        TrustRoots::Only(certificates) => builder.tls_certs_only(certificates),
+    }
+}
+
+/// Returns a client for a plain HTTP port of a node. `timeout` covers a request and its whole response.
+///
+/// # Errors
+/// Returns an error if the TLS library cannot be initialized.
+pub fn plain_client(timeout: Duration) -> Result<Client, reqwest::Error> {
+    client_builder(ProxyPolicy::Direct, TrustRoots::Empty).timeout(timeout).build()
+}
+
+/// Installs the process-wide cryptography provider of rustls, without which reqwest panics. [`client_builder`] calls
+/// this, so only a program that may first use TLS in another way needs to.
+pub fn install_crypto_provider() {
+    // This fails only if a provider is already installed.
+    let _ = rustls::crypto::ring::default_provider().install_default();
+}
+
+/// The reason why [`read_body`] failed.
+#[derive(Debug, thiserror::Error)]
+pub enum BodyReadError {
+    /// The connection failed or timed out.
+    #[error(transparent)]
+    Transport(#[from] reqwest::Error),
+    /// The body exceeds the limit. The rest of it was not read.
+    #[error("the response body exceeds the size limit")]
+    TooLarge {
+        /// The number of bytes that had arrived.
+        received: usize,
+    },
+}
+
+/// Reads a body of at most `max_bytes`, so that a server cannot exhaust the client's memory.
+///
+/// # Errors
+/// Returns an error if the body is larger or the connection fails.
+pub async fn read_body(mut response: Response, max_bytes: usize) -> Result<Vec<u8>, BodyReadError> {
+    let mut body = Vec::new();
+    while let Some(chunk) = response.chunk().await? {
+        body.extend_from_slice(&chunk);
+        if body.len() > max_bytes {
+            return Err(BodyReadError::TooLarge { received: body.len() });
+        }
+    }
+    Ok(body)
+}
+
+#[cfg(test)]
+mod tests {
+    use reqwest::StatusCode;
+    use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    /// Sends a request to a server that responds once, with a redirect that has a body of five bytes.
+    async fn get_redirect() -> Response {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = format!("http://{}/", listener.local_addr().unwrap());
+        tokio::spawn(async move {
+            let mut lines = BufReader::new(listener.accept().await.unwrap().0).lines();
+            while !lines.next_line().await.unwrap().unwrap().is_empty() {}
+            let response = b"HTTP/1.1 302 Found\r\nlocation: /elsewhere\r\ncontent-length: 5\r\n\r\nmoved";
+            lines.get_mut().write_all(response).await.unwrap();
+        });
+        plain_client(Duration::from_secs(120)).unwrap().get(url).send().await.unwrap()
+    }
+
+    #[tokio::test]
+    async fn client_does_not_follow_redirects_by_default() {
+        assert_eq!(get_redirect().await.status(), StatusCode::FOUND);
+    }
+
+    #[tokio::test]
+    async fn body_is_read_only_up_to_the_size_limit() {
+        assert_eq!(read_body(get_redirect().await, 5).await.unwrap(), b"moved");
+        let result = read_body(get_redirect().await, 4).await;
+        assert!(matches!(result, Err(BodyReadError::TooLarge { received: 5 })), "{result:?}");
+    }
+}

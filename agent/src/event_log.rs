@@ -5,13 +5,14 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use forest_core::output::AgentEventLogEntry;
 use tokio::sync::watch;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use crate::atomic_file::write_atomic_unsynced;
 use crate::fault::format_chain;
-use crate::node::{AgentEventLog, AgentEventLogEntry, NodeStatusSnapshot};
+use crate::node::{AgentEventLog, NodeStatusSnapshot};
 
 /// Name of the event log file in `state_dir`.
 pub const FILE_NAME: &str = "events.json";

@@ -5,17 +5,21 @@
 
 mod aggregate;
 mod jetstream;
+mod schema;
 
 use std::collections::BTreeMap;
 use std::fmt;
 use std::ops::{Index, IndexMut};
 
+use schemars::JsonSchema;
 use serde::de::{DeserializeOwned, Error as _};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::Value;
 
 use crate::cluster_record::CredentialRotationProgress;
+use crate::id::{ForestId, NodeId};
 use crate::reason::{Reason, ReceivedReasonCode};
+use crate::time::Rfc3339Schema;
 
 pub use aggregate::{forest_status, role_labels};
 pub use jetstream::{JetStreamUsageReport, ReplicaReport, StreamReport, merge_streams};
@@ -24,7 +28,7 @@ pub use jetstream::{JetStreamUsageReport, ReplicaReport, StreamReport, merge_str
 pub const CONTENT_TYPE: &str = "application/health+json";
 
 /// A health status, ordered from best to worst.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum HealthStatus {
     /// Healthy.
@@ -36,7 +40,7 @@ pub enum HealthStatus {
 }
 
 /// A node's NimsForest role. NimsForest runs on one node of a forest at a time.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum NimsforestRole {
     /// NimsForest is running or starting on this node.
@@ -62,12 +66,13 @@ impl NimsforestRole {
 }
 
 /// The health report of one node.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct HealthReport {
     /// The node's overall health: `fail` if `engine:process` or `nats:server` fails. Otherwise the worst status of the
     /// checks, capped at `warn`.
     pub status: HealthStatus,
     /// Version of the health report's format: `1`.
+    #[schemars(extend("const" = "1"))]
     pub version: String,
     /// Version of forest-agent.
     #[serde(rename = "releaseId")]
@@ -76,8 +81,10 @@ pub struct HealthReport {
     #[serde(rename = "serviceId")]
     pub service_id: String,
     /// The forest id.
+    #[schemars(with = "ForestId")]
     pub forest_id: String,
     /// The node id.
+    #[schemars(with = "NodeId")]
     pub node_id: String,
     /// The node's canonical address, or `null` while it is unknown.
     pub address: Option<String>,
@@ -93,6 +100,7 @@ pub struct HealthReport {
     pub load: EngineLoad,
     /// The engine's peak CPU load in each minute of the last hour, in percent of one core. At most 60 values, oldest
     /// first.
+    #[schemars(length(max = 60))]
     pub cpu_history: Vec<u16>,
     /// The credential rotation stage that this node has completed. `null` while the node is behind the stage in the
     /// cluster record, and in NimsForest forests.
@@ -119,27 +127,29 @@ pub struct HealthReport {
 }
 
 /// Summary of a server certificate.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct CertificateReport {
     /// The first bytes of the SHA-256 of the certificate's PEM, in hexadecimal.
     pub fingerprint: String,
     /// Fingerprint of the issuing CA, in the same format.
     pub ca_fingerprint: String,
     /// Expiry time of the certificate, RFC 3339. The agent renews the certificate well before it.
+    #[schemars(with = "Rfc3339Schema")]
     pub not_after: String,
 }
 
 /// State of the ingress server, which accepts external clients.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct IngressServerReport {
     /// The port on which the ingress server accepts external NATS clients.
+    #[schemars(range(min = 1))]
     pub port: u16,
     /// Hash of the set of users that the ingress server for external clients accepts.
     pub users_digest: String,
 }
 
 /// An informational note in the health report about a permanent property of the node.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct InformationalHealthNotice {
     /// The stable reason code of the health note.
     pub reason: ReceivedReasonCode,
@@ -148,9 +158,10 @@ pub struct InformationalHealthNotice {
 }
 
 /// State of the engine process, as its supervisor reports it.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct EngineProcessStatusReport {
     /// The engine kind: `nats-server` or `nimsforest`.
+    #[schemars(extend("enum" = ["nats-server", "nimsforest"]))]
     pub kind: String,
     /// The NATS server version reported by the monitoring port, or `null` while it is unknown.
     pub version: Option<String>,
@@ -166,24 +177,27 @@ pub struct EngineProcessStatusReport {
 }
 
 /// The engine's load. The fields are `null` while the engine does not respond.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct EngineLoad {
     /// CPU usage in percent of one core.
+    #[schemars(range(min = 0))]
     pub cpu_percent: Option<f64>,
     /// Resident memory in megabytes.
+    #[schemars(range(min = 0))]
     pub mem_mb: Option<f64>,
     /// Number of client connections.
     pub connections: Option<u64>,
 }
 
 /// The engine's most recent exit. For a process that an earlier agent started, only the time may be known.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct LastEngineExit {
     /// The exit code.
     pub code: Option<i32>,
     /// The signal that terminated the process.
     pub signal: Option<i32>,
     /// Time of the engine's exit, RFC 3339.
+    #[schemars(with = "Rfc3339Schema")]
     pub time: String,
 }
 
@@ -336,14 +350,21 @@ impl HealthChecks {
 }
 
 /// The result of one health check.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[schemars(extend(
+    "if" = {"properties": {"status": {"const": "pass"}}},
+    "then" = {"not": {"required": ["reason"]}},
+    "else" = {"required": ["reason"]},
+))]
 pub struct ReportedHealthCheckResult {
     /// The health check's status.
     pub status: HealthStatus,
     /// Time of the health check, RFC 3339.
+    #[schemars(with = "Rfc3339Schema")]
     pub time: String,
     /// The value that the health check measured, or `null` if there is nothing to measure.
     #[serde(rename = "observedValue")]
+    #[schemars(with = "Option<f64>", range(min = 0))]
     pub observed_value: Value,
     /// The unit of the value that the health check measured.
     #[serde(rename = "observedUnit")]
@@ -359,11 +380,12 @@ pub struct ReportedHealthCheckResult {
     pub peers: Option<Vec<PeerConnectivityReport>>,
     /// Members that the meta leader reports as not current. Only set for `nats:jetstream`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(min = 1))]
     pub not_current: Vec<String>,
 }
 
 /// Connectivity from this node to one peer.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct PeerConnectivityReport {
     /// The peer's node id.
     pub node_id: String,
@@ -374,6 +396,7 @@ pub struct PeerConnectivityReport {
     /// Whether a route to the peer is established.
     pub route: bool,
     /// The route's round-trip time in milliseconds, as last measured by the server.
+    #[schemars(range(min = 0))]
     pub rtt_ms: Option<f64>,
     /// A description of the failure to reach the peer, if any.
     pub error: Option<String>,

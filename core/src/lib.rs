@@ -17,6 +17,7 @@ pub mod health;
 pub mod http;
 pub mod id;
 pub mod node_info;
+pub mod output;
 pub mod proc;
 pub mod reason;
 pub mod redact;

@@ -6,6 +6,7 @@
 
 use std::fmt;
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize, Serializer};
 
 macro_rules! reasons {
@@ -542,8 +543,10 @@ impl Serialize for Reason {
 }
 
 /// A reason code received from another program, which may be newer and use codes that this build does not know.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(from = "String", into = "String")]
+#[schemars(rename = "ReasonCode", description = "A stable reason code. See docs/health.md.")]
+#[schemars(extend("pattern" = "^[a-z0-9_]+$"))]
 pub enum ReceivedReasonCode {
     /// A known reason code, one of [`Reason::ALL`].
     Known(Reason),

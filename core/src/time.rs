@@ -4,6 +4,12 @@
 use std::time::Duration;
 
 use jiff::{SignedDuration, Timestamp, Unit};
+use schemars::JsonSchema;
+
+/// The schema of a string that holds a timestamp. Use it as `#[schemars(with = "Rfc3339Schema")]`.
+#[derive(Debug, JsonSchema)]
+#[schemars(rename = "Timestamp", description = "A time in RFC 3339 format, in UTC.")]
+pub struct Rfc3339Schema(#[schemars(pattern("^[0-9]{4}-[0-9]{2}-[0-9]{2}T[0-9:.]+Z$"))] pub String);
 
 /// Formats `time` as RFC 3339 in UTC with whole seconds, such as `2026-11-22T20:16:55Z`.
 #[must_use]

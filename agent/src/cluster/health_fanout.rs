@@ -10,11 +10,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use forest_core::cluster_record::Credentials;
+use forest_core::output::AgentEventsResponse;
 use forest_core::registry::RegisteredNode;
 use futures::StreamExt;
 use futures::future::{BoxFuture, join_all};
 use jiff::Timestamp;
-use serde::Deserialize;
 use tokio::sync::{Mutex, watch};
 use tokio::time::{timeout, timeout_at};
 
@@ -22,7 +22,7 @@ use crate::config::{AgentSettings, EngineKind};
 use crate::health::{ForestHealthSource, HttpCallerTrustLevel, NodeHealth, build_report, client};
 use crate::nats::client::{CachedNatsClient, NatsClient};
 use crate::nats::monitor::NatsServerRequestError;
-use crate::node::{AgentEventLogEntry, NodeStatusSnapshot, ObservedNodeState, SystemAccountEndpoint};
+use crate::node::{NodeStatusSnapshot, ObservedNodeState, SystemAccountEndpoint};
 
 /// Timeout for collecting the health reports of all nodes.
 const FANOUT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -143,12 +143,8 @@ fn encode_response(node_health: &NodeHealth) -> Vec<u8> {
 }
 
 fn decode_response(body: &[u8]) -> Option<NodeHealth> {
-    #[derive(Deserialize)]
-    struct HealthResponseEvents {
-        events: Vec<AgentEventLogEntry>,
-    }
     let report = serde_json::from_slice(body).ok()?;
-    let HealthResponseEvents { events } = serde_json::from_slice(body).ok()?;
+    let AgentEventsResponse { events } = serde_json::from_slice(body).ok()?;
     Some(NodeHealth { report, events })
 }
 

@@ -6,9 +6,8 @@ use std::sync::Arc;
 use comfy_table::presets::NOTHING;
 use comfy_table::{Cell, Color, Table};
 use forest_core::health::{HealthCheckName, HealthReport, HealthStatus, ReportedHealthCheckResult};
-use forest_core::reason::{Reason, ReceivedReasonCode};
-use serde::Serialize;
-use serde_json::json;
+use forest_core::output::{CheckOutput, DryRunStepOutcome, DryRunStepPrediction};
+use forest_core::reason::Reason;
 
 use super::output::{print, print_json, should_use_colour};
 use super::preflight;
@@ -25,75 +24,57 @@ use crate::node::{JetStreamLimits, ObservedNodeState, RegistrySnapshot};
 use crate::steps::{self, ReconcileStep, ReconcileStepName, ReconcileStepSyncStatus, RegistryCache};
 use crate::supervisor::ChildCommand;
 
-/// Predicted outcome of a reconcile step in the `check` dry run.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "snake_case")]
-enum DryRunStepOutcome {
-    Ok,
-    WouldChange,
-    WouldFail,
-}
-
-/// One line of `forest-agent check` output: a reconcile step and its predicted outcome.
-#[derive(Debug, Serialize)]
-struct DryRunStepPrediction {
-    name: &'static str,
-    status: DryRunStepOutcome,
-    detail: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    reason: Option<ReceivedReasonCode>,
-}
-
-impl DryRunStepPrediction {
-    fn new(name: &'static str, result: Result<ReconcileStepSyncStatus, Fault>) -> Self {
-        match result {
-            Ok(ReconcileStepSyncStatus::InSync(detail)) => {
-                Self { name, status: DryRunStepOutcome::Ok, detail, reason: None }
-            }
-            Ok(ReconcileStepSyncStatus::Drifted(fault)) => {
-                let reason = Some(fault.reason.into());
-                Self { name, status: DryRunStepOutcome::WouldChange, detail: fault.message, reason }
-            }
-            Err(fault) => {
-                let detail = format!("{}; {}", fault.message, fault.remedy());
-                Self { name, status: DryRunStepOutcome::WouldFail, detail, reason: Some(fault.reason.into()) }
-            }
+/// Returns the prediction for the step `name`, given the result of its check.
+fn prediction(name: &str, result: Result<ReconcileStepSyncStatus, Fault>) -> DryRunStepPrediction {
+    let (status, detail, reason) = match result {
+        Ok(ReconcileStepSyncStatus::InSync(detail)) => (DryRunStepOutcome::Ok, detail, None),
+        Ok(ReconcileStepSyncStatus::Drifted(fault)) => {
+            (DryRunStepOutcome::WouldChange, fault.message, Some(fault.reason))
         }
+        Err(fault) => (
+            DryRunStepOutcome::WouldFail,
+            format!("{}; {}", fault.message, fault.remedy()),
+            Some(fault.reason),
+        ),
+    };
+    DryRunStepPrediction { name: name.to_owned(), status, detail, reason: reason.map(Into::into) }
+}
+
+/// Downgrades a predicted failure to "would change" if an earlier pending reconcile step would provide what is missing.
+fn account_for_pending_steps(
+    step: DryRunStepPrediction,
+    earlier: &[DryRunStepPrediction],
+) -> DryRunStepPrediction {
+    let pending = earlier
+        .iter()
+        .find(|line| line.status == DryRunStepOutcome::WouldChange && line.reason == step.reason);
+    match pending.filter(|_| step.reason.is_some()) {
+        Some(line) if step.status == DryRunStepOutcome::WouldFail => {
+            let detail = format!("this step can be checked only after step `{}` is applied", line.name);
+            DryRunStepPrediction { status: DryRunStepOutcome::WouldChange, detail, reason: None, ..step }
+        }
+        _ => step,
     }
 }
 
-impl DryRunStepPrediction {
-    /// Downgrades a predicted failure to "would change" if an earlier pending reconcile step would provide what is
-    /// missing.
-    fn account_for_pending_steps(self, earlier: &[Self]) -> Self {
-        let provides_missing =
-            |line: &&Self| line.status == DryRunStepOutcome::WouldChange && line.reason == self.reason;
-        match earlier.iter().find(provides_missing).filter(|_| self.reason.is_some()) {
-            Some(line) if self.status == DryRunStepOutcome::WouldFail => {
-                let detail = format!("this step can be checked only after step `{}` is applied", line.name);
-                Self { status: DryRunStepOutcome::WouldChange, detail, reason: None, ..self }
-            }
-            _ => self,
-        }
-    }
-
-    /// Turns "would change" into a failure if the running agent has already tried the reconcile step and its health
-    /// check reports an error. A dry run cannot detect, for example, that a server rejects the password.
-    fn account_for_agent_report(self, agent_check: Option<&ReportedHealthCheckResult>) -> Self {
-        let failing_check =
-            agent_check.filter(|check| check.status != HealthStatus::Pass).and_then(|check| {
-                let is_inconclusive = check.has_reason(Reason::Starting) || check.has_reason(Reason::Stale);
-                (!is_inconclusive && self.reason != check.reason).then_some(check)
-            });
-        match failing_check {
-            Some(check) if self.status == DryRunStepOutcome::WouldChange => Self {
-                name: self.name,
-                status: DryRunStepOutcome::WouldFail,
-                detail: format!("the running agent reports: {}", check.output),
-                reason: check.reason.clone(),
-            },
-            _ => self,
-        }
+/// Turns "would change" into a failure if the running agent has already tried the reconcile step and its health check
+/// reports an error. A dry run cannot detect, for example, that a server rejects the password.
+fn account_for_agent_report(
+    step: DryRunStepPrediction,
+    agent_check: Option<&ReportedHealthCheckResult>,
+) -> DryRunStepPrediction {
+    let failing_check = agent_check.filter(|check| {
+        let is_inconclusive = check.has_reason(Reason::Starting) || check.has_reason(Reason::Stale);
+        check.status != HealthStatus::Pass && !is_inconclusive && step.reason != check.reason
+    });
+    match failing_check {
+        Some(check) if step.status == DryRunStepOutcome::WouldChange => DryRunStepPrediction {
+            name: step.name,
+            status: DryRunStepOutcome::WouldFail,
+            detail: format!("the running agent reports: {}", check.output),
+            reason: check.reason.clone(),
+        },
+        _ => step,
     }
 }
 
@@ -114,14 +95,9 @@ pub(super) fn run(
     environment: &ProcessEnv,
 ) -> CommandResult {
     let lines = block_on(predict_steps(settings, common, environment))?;
-    let worst = lines
-        .iter()
-        .map(|line| line.status)
-        .max_by_key(|status| *status as u8)
-        .unwrap_or(DryRunStepOutcome::Ok);
+    let worst = lines.iter().map(|line| line.status).max().unwrap_or(DryRunStepOutcome::Ok);
     if common.json {
-        let value = json!({"status": worst, "steps": lines});
-        print_json(&value);
+        print_json(&CheckOutput { status: worst, steps: lines });
     } else {
         print(&render(&lines, should_use_colour(environment)));
     }
@@ -142,11 +118,8 @@ async fn predict_steps(
     observed.share.registry = registry;
     let agent_report = fetch_agent_report(settings).await;
     let mut lines = vec![
-        DryRunStepPrediction::new(
-            "config",
-            Ok(ReconcileStepSyncStatus::InSync(common.config.display().to_string())),
-        ),
-        DryRunStepPrediction::new("state_dir", preflight::check_agent_dirs(settings)),
+        prediction("config", Ok(ReconcileStepSyncStatus::InSync(common.config.display().to_string()))),
+        prediction("state_dir", preflight::check_agent_dirs(settings)),
     ];
     for (name, step) in steps::for_one_shot_check(settings, environment.step_deps(cache, &versions)) {
         let line = match (name, &agent_report) {
@@ -156,16 +129,17 @@ async fn predict_steps(
             (
                 ReconcileStepName::Leave | ReconcileStepName::StoreImport | ReconcileStepName::Witness,
                 Some(_),
-            ) => DryRunStepPrediction::new(
+            ) => prediction(
                 name.as_str(),
                 Ok(ReconcileStepSyncStatus::InSync("this step is handled by the running agent".to_owned())),
             ),
             _ => match blocked_prediction(name, &lines) {
                 Some(line) => line,
-                None => predict_step(name, &*step, &mut observed).await.account_for_pending_steps(&lines),
+                None => account_for_pending_steps(predict_step(name, &*step, &mut observed).await, &lines),
             },
         };
-        lines.push(line.account_for_agent_report(
+        lines.push(account_for_agent_report(
+            line,
             agent_report.as_ref().and_then(|report| health_check_for_step(name, report)),
         ));
     }
@@ -184,7 +158,7 @@ fn blocked_prediction(
     lines: &[DryRunStepPrediction],
 ) -> Option<DryRunStepPrediction> {
     let dependency =
-        name.dependencies().iter().max_by_key(|dependency| outcome_of_step(**dependency, lines) as u8)?;
+        name.dependencies().iter().max_by_key(|dependency| outcome_of_step(**dependency, lines))?;
     match outcome_of_step(*dependency, lines) {
         DryRunStepOutcome::Ok => None,
         DryRunStepOutcome::WouldChange => Some(would_change(
@@ -228,12 +202,12 @@ async fn predict_step(
         Ok(step_check) => step.preflight(observed.clone(), is_drifted).await.map(|()| step_check),
         Err(fault) => Err(fault),
     };
-    DryRunStepPrediction::new(name.as_str(), result)
+    prediction(name.as_str(), result)
 }
 
 fn would_change(name: ReconcileStepName, detail: &str) -> DryRunStepPrediction {
     DryRunStepPrediction {
-        name: name.as_str(),
+        name: name.as_str().to_owned(),
         status: DryRunStepOutcome::WouldChange,
         detail: detail.to_owned(),
         reason: None,
@@ -242,7 +216,7 @@ fn would_change(name: ReconcileStepName, detail: &str) -> DryRunStepPrediction {
 
 fn would_fail(name: ReconcileStepName, detail: &str) -> DryRunStepPrediction {
     DryRunStepPrediction {
-        name: name.as_str(),
+        name: name.as_str().to_owned(),
         status: DryRunStepOutcome::WouldFail,
         detail: detail.to_owned(),
         reason: None,
@@ -262,7 +236,7 @@ async fn predict_engine(
     if let Err(fault) = preflight::check_binary_versions(settings, environment.search_path())
         && fault.reason == Reason::EngineUnsupported
     {
-        return DryRunStepPrediction::new(name.as_str(), Err(fault));
+        return prediction(name.as_str(), Err(fault));
     }
     // An old binary that a pending download will replace is not a failure.
     let is_binary_in_sync = outcome_of_step(ReconcileStepName::Binaries, lines) == DryRunStepOutcome::Ok;
@@ -270,7 +244,7 @@ async fn predict_engine(
         && (fault.reason == Reason::EngineDowngrade
             || (fault.reason == Reason::EngineUnsupported && is_binary_in_sync))
     {
-        return DryRunStepPrediction::new(name.as_str(), Err(fault));
+        return prediction(name.as_str(), Err(fault));
     }
     if let Some(report) = agent_report {
         let fatal =
@@ -282,10 +256,15 @@ async fn predict_engine(
             DryRunStepOutcome::Ok
         };
         let detail = format!("the running agent reports: {}", worst.output);
-        return DryRunStepPrediction { name: name.as_str(), status, detail, reason: worst.reason.clone() };
+        return DryRunStepPrediction {
+            name: name.as_str().to_owned(),
+            status,
+            detail,
+            reason: worst.reason.clone(),
+        };
     }
     if let Err(fault) = preflight::check_ports(settings) {
-        return DryRunStepPrediction::new(name.as_str(), Err(fault));
+        return prediction(name.as_str(), Err(fault));
     }
     match outcome_of_step(ReconcileStepName::Binaries, lines) {
         DryRunStepOutcome::WouldFail => {
@@ -300,7 +279,7 @@ async fn predict_engine(
     if settings.engine.kind == EngineKind::NatsServer
         && let Err(fault) = validate_server_config(settings).await
     {
-        return DryRunStepPrediction::new(name.as_str(), Err(fault));
+        return prediction(name.as_str(), Err(fault));
     }
     would_change(name, &format!("no agent is running; `forest-agent run` would start {binary}"))
 }
@@ -346,7 +325,7 @@ fn render(lines: &[DryRunStepPrediction], colour: bool) -> String {
         let reason = line.reason.as_ref().map(|reason| format!("[{reason}] ")).unwrap_or_default();
         table.add_row([
             Cell::new(label).fg(status_colour),
-            Cell::new(line.name),
+            Cell::new(&line.name),
             Cell::new(format!("{reason}{}", line.detail)),
         ]);
     }
@@ -359,8 +338,8 @@ mod tests {
 
     #[test]
     fn dry_run_outcomes_are_ordered_ok_then_would_change_then_would_fail() {
-        assert!((DryRunStepOutcome::Ok as u8) < (DryRunStepOutcome::WouldChange as u8));
-        assert!((DryRunStepOutcome::WouldChange as u8) < (DryRunStepOutcome::WouldFail as u8));
+        assert!(DryRunStepOutcome::Ok < DryRunStepOutcome::WouldChange);
+        assert!(DryRunStepOutcome::WouldChange < DryRunStepOutcome::WouldFail);
     }
 
     #[test]
@@ -376,12 +355,12 @@ mod tests {
             not_current: Vec::new(),
         };
         let drifted = || {
-            DryRunStepPrediction::new(
+            prediction(
                 "share",
                 Ok(ReconcileStepSyncStatus::Drifted(Fault::new(Reason::ShareNotMounted, "not mounted"))),
             )
         };
-        let line = drifted().account_for_agent_report(Some(&check(Some(Reason::ShareWrongPassword))));
+        let line = account_for_agent_report(drifted(), Some(&check(Some(Reason::ShareWrongPassword))));
         assert_eq!(
             (line.status, line.reason),
             (DryRunStepOutcome::WouldFail, Some(Reason::ShareWrongPassword.into()))
@@ -389,15 +368,15 @@ mod tests {
         assert_eq!(line.detail, "the running agent reports: the server rejected the password");
         for reason in [None, Some(Reason::ShareNotMounted), Some(Reason::Starting), Some(Reason::Stale)] {
             assert_eq!(
-                drifted().account_for_agent_report(Some(&check(reason))).status,
+                account_for_agent_report(drifted(), Some(&check(reason))).status,
                 DryRunStepOutcome::WouldChange,
                 "{reason:?}"
             );
         }
-        assert_eq!(drifted().account_for_agent_report(None).status, DryRunStepOutcome::WouldChange);
-        let in_sync = DryRunStepPrediction::new("share", Ok(ReconcileStepSyncStatus::InSync(String::new())));
+        assert_eq!(account_for_agent_report(drifted(), None).status, DryRunStepOutcome::WouldChange);
+        let in_sync = prediction("share", Ok(ReconcileStepSyncStatus::InSync(String::new())));
         assert_eq!(
-            in_sync.account_for_agent_report(Some(&check(Some(Reason::ShareDead)))).status,
+            account_for_agent_report(in_sync, Some(&check(Some(Reason::ShareDead)))).status,
             DryRunStepOutcome::Ok
         );
     }
@@ -405,25 +384,18 @@ mod tests {
     #[test]
     fn dry_run_predicts_no_failure_if_an_earlier_setup_step_would_create_what_is_missing() {
         let drifted = |reason| {
-            DryRunStepPrediction::new(
-                "secrets",
-                Ok(ReconcileStepSyncStatus::Drifted(Fault::new(reason, "not created yet"))),
-            )
+            prediction("secrets", Ok(ReconcileStepSyncStatus::Drifted(Fault::new(reason, "not created yet"))))
         };
-        let blocked = || {
-            DryRunStepPrediction::new(
-                "registry",
-                Err(Fault::new(Reason::SecretsMissing, "waiting for the secrets")),
-            )
-        };
-        let line = blocked().account_for_pending_steps(&[drifted(Reason::SecretsMissing)]);
+        let blocked =
+            || prediction("registry", Err(Fault::new(Reason::SecretsMissing, "waiting for the secrets")));
+        let line = account_for_pending_steps(blocked(), &[drifted(Reason::SecretsMissing)]);
         assert_eq!((line.status, line.reason), (DryRunStepOutcome::WouldChange, None));
         assert_eq!(
-            blocked().account_for_pending_steps(&[drifted(Reason::DataDir)]).status,
+            account_for_pending_steps(blocked(), &[drifted(Reason::DataDir)]).status,
             DryRunStepOutcome::WouldFail
         );
         assert_eq!(
-            blocked().account_for_pending_steps(&[blocked()]).status,
+            account_for_pending_steps(blocked(), &[blocked()]).status,
             DryRunStepOutcome::WouldFail,
             "no earlier step provides the secrets"
         );
@@ -432,7 +404,7 @@ mod tests {
     #[test]
     fn dry_run_output_shows_how_to_fix_a_predicted_failure() {
         let fault = Fault::new(Reason::EngineMissing, "/opt/x does not exist");
-        let text = render(&[DryRunStepPrediction::new("binaries", Err(fault))], false);
+        let text = render(&[prediction("binaries", Err(fault))], false);
         assert!(
             text.contains("WOULD FAIL")
                 && text.contains("[engine_missing] /opt/x does not exist; install the binary")

@@ -4,8 +4,8 @@
 use std::path::Path;
 use std::process::ExitCode;
 
+use forest_core::output::CheckStateOutput;
 use forest_core::reason::Reason;
-use serde_json::json;
 
 use super::CommandResult;
 use super::output::{print, print_json};
@@ -23,7 +23,7 @@ pub(super) fn run(state_dir: &Path, json: bool) -> CommandResult {
         return Err(Fault::new(Reason::StateDir, message).into());
     }
     if json {
-        print_json(&json!({"format_version": format::VERSION, "error": null}));
+        print_json(&CheckStateOutput { format_version: format::VERSION, error: () });
     } else if exists {
         print(&format!("this forest-agent can read the state in {}", state_dir.display()));
     } else {

@@ -10,10 +10,11 @@ use std::time::Duration;
 use anyhow::anyhow;
 use forest_core::cluster_record::{NodeLeaveStage, SharedClusterRecord};
 use forest_core::id::NodeId;
+use forest_core::output::{ForgetOutcome, ForgetOutput};
 use forest_core::reason::Reason;
 use forest_core::registry::{Registry, RegistryNodeEntry};
 use jiff::Timestamp;
-use serde_json::{Value, json};
+use serde_json::Value;
 use tokio::time::Instant;
 
 use super::output::{print, print_json};
@@ -61,7 +62,7 @@ pub(super) fn run(
     let command = ForgetDeadNodeCommand { settings, registrar, cluster_records, node, rescue };
     let output = block_on(command.run(io_worker))??;
     if common.json {
-        print_json(&output.to_json(settings, node));
+        print_json(&output.into_output(settings, node));
     } else {
         print(&output.to_text(settings, node));
     }
@@ -86,11 +87,16 @@ struct ForgetDeadNodeOutput {
 }
 
 impl ForgetDeadNodeOutput {
-    fn to_json(&self, settings: &AgentSettings, node: &NodeId) -> Value {
-        json!({
-            "forest_id": settings.forest.as_str(), "node_id": node.as_str(), "status": "forgotten",
-            "rescued": self.rescued, "scaled_down": self.scaled_down, "leaderless": self.leaderless_streams, "error": null,
-        })
+    fn into_output(self, settings: &AgentSettings, node: &NodeId) -> ForgetOutput {
+        ForgetOutput {
+            forest_id: settings.forest.clone(),
+            node_id: node.clone(),
+            status: ForgetOutcome::Forgotten,
+            rescued: self.rescued,
+            scaled_down: self.scaled_down,
+            leaderless: self.leaderless_streams,
+            error: (),
+        }
     }
 
     fn to_text(&self, settings: &AgentSettings, node: &NodeId) -> String {

@@ -65,7 +65,7 @@ pub(super) fn run(settings: &AgentSettings, common: &CommonArgs, leave_behind: &
         }
     })??;
     if common.json {
-        print_json(&report::format_json(settings, result.as_ref()));
+        print_json(&report::to_output(settings, result.as_ref()));
     } else {
         print(&report::format_text(settings, result.as_ref()));
     }

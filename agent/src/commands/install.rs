@@ -9,8 +9,8 @@ use std::path::Path;
 use std::process::{Command, ExitCode};
 
 use anyhow::{Context, anyhow, bail};
+use forest_core::output::{InstallAction, InstallOutput};
 use forest_core::reason::Reason;
-use serde_json::json;
 
 pub(super) use self::prerequisites::{HOME_PARENT_DIR, SYSUSERS_CONFIG_PATH};
 use super::output::{print, print_json};
@@ -34,9 +34,12 @@ pub(super) fn run(settings: &AgentSettings, common: &CommonArgs, environment: &P
         .map_err(|err| AgentCliCommandError::new(Reason::InstallFailed, err))?;
     let path = format!("{UNIT_DIR}/{UNIT_NAME}");
     if common.json {
-        print_json(
-            &json!({"unit": path, "action": if outcome == SystemdInstallOutcome::Unchanged { "none" } else { "written" }}),
-        );
+        let action = if outcome == SystemdInstallOutcome::Unchanged {
+            InstallAction::None
+        } else {
+            InstallAction::Written
+        };
+        print_json(&InstallOutput { unit: path, action });
     } else {
         let summary = match outcome {
             SystemdInstallOutcome::Unchanged => "the systemd units are up to date, enabled and started",

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use anyhow::anyhow;
 use forest_core::health::HealthCheckName;
-use forest_core::reason::{Reason, ReceivedReasonCode};
-use serde_json::{Value, json};
+use forest_core::output::{LeaveOutcome, LeaveOutput, ReportedError};
+use forest_core::reason::Reason;
 use tokio::time::Instant;
 
 use super::output::{print, print_diagnostic, print_json};
@@ -30,7 +30,7 @@ pub(super) fn run(settings: &AgentSettings, common: &CommonArgs, force: bool) ->
     };
     let request = block_on(wait_for_completion(settings, &file, &request_id))??;
     if request.state == NodeLeaveStatus::Refused {
-        return Ok(report_refusal(common, &request));
+        return Ok(report_refusal(settings, common, &request));
     }
     Ok(report_success(settings, common, &request))
 }
@@ -108,18 +108,30 @@ async fn wait_for_completion(
     }
 }
 
-fn to_json(request: &NodeLeaveRequest, status: &str, evacuated: bool, error: &Value) -> Value {
-    json!({
-        "forest_id": request.forest_id, "node_id": request.node_id, "status": status,
-        "moved": request.moved, "scaled_down": request.scaled_down, "lost": request.lost, "evacuated": evacuated, "error": error,
-    })
+/// Returns the result of a finished request, which was refused if there is an `error`.
+fn to_output(
+    settings: &AgentSettings,
+    request: &NodeLeaveRequest,
+    error: Option<ReportedError>,
+) -> LeaveOutput {
+    LeaveOutput {
+        forest_id: settings.forest.clone(),
+        node_id: settings.node.clone(),
+        status: if error.is_some() { LeaveOutcome::Refused } else { LeaveOutcome::Left },
+        moved: request.moved.clone(),
+        scaled_down: request.scaled_down.clone(),
+        lost: request.lost.clone(),
+        evacuated: error.is_none() && is_evacuated(settings, request),
+        error,
+    }
 }
 
-fn report_refusal(common: &CommonArgs, request: &NodeLeaveRequest) -> ExitCode {
-    let code = request.reason.as_ref().map_or("", ReceivedReasonCode::as_str);
-    let remedy = request.reason.as_ref().and_then(ReceivedReasonCode::known).map_or("", Reason::remedy);
+fn report_refusal(settings: &AgentSettings, common: &CommonArgs, request: &NodeLeaveRequest) -> ExitCode {
+    let code = request.reason.clone().unwrap_or_else(|| String::new().into());
+    let remedy = code.known().map_or("", Reason::remedy);
     if common.json {
-        print_json(&to_json(request, "refused", false, &json!({"reason": code, "message": request.message})));
+        let error = ReportedError { reason: code, message: request.message.clone() };
+        print_json(&to_output(settings, request, Some(error)));
     }
     print_diagnostic(&format!("{} cannot leave: {}; {remedy}", request.node_id, request.message));
     ExitCode::FAILURE
@@ -127,7 +139,7 @@ fn report_refusal(common: &CommonArgs, request: &NodeLeaveRequest) -> ExitCode {
 
 fn report_success(settings: &AgentSettings, common: &CommonArgs, request: &NodeLeaveRequest) -> ExitCode {
     if common.json {
-        print_json(&to_json(request, "left", is_evacuated(settings, request), &Value::Null));
+        print_json(&to_output(settings, request, None));
         return ExitCode::SUCCESS;
     }
     let mut text = request.message.clone();

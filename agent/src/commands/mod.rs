@@ -29,9 +29,9 @@ use std::process::ExitCode;
 use std::sync::Arc;
 
 use clap_complete::Shell;
+use forest_core::output::{CompletionsOutput, ErrorOutput};
 use forest_core::reason::Reason;
 use forest_core::registry::RegistryTimeouts;
-use serde_json::json;
 
 use crate::cli::{AgentCli, AgentCliSubcommand};
 use crate::completion;
@@ -198,9 +198,7 @@ fn require_readable_state(state_dir: &Path) -> Result<(), AgentCliCommandError> 
 fn report_result(result: CommandResult, json: bool) -> ExitCode {
     let code = result.unwrap_or_else(|failure| {
         if json {
-            print_json(
-                &json!({"error": {"reason": failure.reason, "message": format!("{:#}", failure.error)}}),
-            );
+            print_json(&ErrorOutput::new(failure.reason, format!("{:#}", failure.error)));
         }
         print_diagnostic(&format!("{:#}", failure.error));
         ExitCode::from(failure.exit_code)
@@ -219,7 +217,7 @@ pub fn print_clap_output(clap_error: &clap::Error) -> ExitCode {
 fn print_completions(shell: Shell, json: bool) -> ExitCode {
     let script = completion::script(shell);
     match json {
-        true => print_json(&json!({"shell": shell.to_string(), "script": script})),
+        true => print_json(&CompletionsOutput { shell: shell.to_string(), script }),
         false => output::print(&script),
     }
     ExitCode::SUCCESS
@@ -227,7 +225,7 @@ fn print_completions(shell: Shell, json: bool) -> ExitCode {
 
 fn report_config_error(err: &ConfigError, json: bool) -> ExitCode {
     if json {
-        print_json(&json!({"error": {"reason": err.reason(), "message": err.to_string()}}));
+        print_json(&ErrorOutput::new(err.reason(), err.to_string()));
     }
     print_diagnostic(&err.to_string());
     ExitCode::from(EXIT_CONFIG)

@@ -5,7 +5,7 @@ use std::io::{self, IsTerminal, Write};
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use serde_json::Value;
+use serde::Serialize;
 
 use super::ProcessEnv;
 
@@ -35,8 +35,11 @@ pub(super) fn final_exit_code(code: ExitCode) -> ExitCode {
 }
 
 /// Prints a command's result as pretty-printed JSON.
-pub(super) fn print_json(value: &Value) {
-    print(&format!("{value:#}"));
+pub(super) fn print_json(value: &impl Serialize) {
+    match serde_json::to_string_pretty(value) {
+        Ok(text) => print(&text),
+        Err(err) => record_write_result(Err(err.into())),
+    }
 }
 
 pub(super) fn print_diagnostic(text: &str) {

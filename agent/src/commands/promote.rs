@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use anyhow::anyhow;
 use forest_core::health::{HealthCheckName, HealthReport, HealthStatus, NimsforestRole};
+use forest_core::output::PromoteOutput;
 use forest_core::reason::Reason;
-use serde_json::json;
 use tokio::time::{Instant, sleep};
 
 use super::output::{print, print_diagnostic, print_json};
@@ -32,7 +32,7 @@ pub(super) fn run(settings: &AgentSettings, common: &CommonArgs, timeout: Durati
     let elapsed = block_on(promote(settings, timeout))??.map(|elapsed| elapsed.as_secs_f64());
     let node = &settings.node;
     match elapsed {
-        _ if common.json => print_json(&json!({"node_id": node, "seconds": elapsed, "error": null})),
+        _ if common.json => print_json(&PromoteOutput { node_id: node.clone(), seconds: elapsed, error: () }),
         Some(elapsed) => print(&format!("NimsForest is now running on {node} (took {elapsed:.1} s)")),
         None => print(&format!("NimsForest is already running on {node}")),
     }

@@ -3,9 +3,10 @@
 use std::process::ExitCode;
 use std::sync::Arc;
 
+use forest_core::output::RegisterOutput;
 use forest_core::reason::Reason;
 use forest_core::registry::{ComputedNodeRegistration, DocumentReadError, Registry, SharedDocument, diff};
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use super::output::{print, print_json};
 use super::{AgentCliCommandError, CommandResult, EXIT_CONFIG, ProcessEnv, block_on};
@@ -42,7 +43,7 @@ pub(super) fn run(
         }
     })??;
     if common.json {
-        print_json(&output.to_json(settings));
+        print_json(&output.into_output(settings));
     } else {
         print(&output.to_text(settings));
     }
@@ -61,15 +62,15 @@ struct RegisterNodeOutput {
 }
 
 impl RegisterNodeOutput {
-    fn to_json(&self, settings: &AgentSettings) -> Value {
-        json!({
-            "registry": settings.registry,
-            "forest_id": settings.forest.as_str(),
-            "node_id": settings.node.as_str(),
-            "action": self.action,
-            "entry": self.entry,
-            "diff": self.diff,
-        })
+    fn into_output(self, settings: &AgentSettings) -> RegisterOutput {
+        RegisterOutput {
+            registry: settings.registry.display().to_string(),
+            forest_id: settings.forest.clone(),
+            node_id: settings.node.clone(),
+            action: self.action.to_owned(),
+            entry: self.entry,
+            diff: self.diff,
+        }
     }
 
     fn to_text(&self, settings: &AgentSettings) -> String {

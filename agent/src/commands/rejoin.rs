@@ -7,10 +7,11 @@ use std::time::Duration;
 
 use anyhow::anyhow;
 use forest_core::health::HealthCheckName;
+use forest_core::output::{RejoinOutcome, RejoinOutput};
 use forest_core::reason::Reason;
 use forest_core::registry::{Registry, remove_tombstone};
 use jiff::Timestamp;
-use serde_json::{Value, json};
+use serde_json::Value;
 use tokio::time::Instant;
 
 use super::output::{print, print_json};
@@ -41,10 +42,8 @@ pub(super) fn run(
     let was_removed = block_on(rejoin(settings, environment))??;
     let AgentSettings { forest, node, .. } = &**settings;
     if common.json {
-        let status = if was_removed { "joining" } else { "member" };
-        print_json(
-            &json!({"forest_id": forest.as_str(), "node_id": node.as_str(), "status": status, "error": null}),
-        );
+        let status = if was_removed { RejoinOutcome::Joining } else { RejoinOutcome::Member };
+        print_json(&RejoinOutput { forest_id: forest.clone(), node_id: node.clone(), status, error: () });
     } else if was_removed {
         print(&format!(
             "{node} will rejoin forest {forest}, no sooner than five minutes after its removal; to wait for \

@@ -10,11 +10,11 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::anyhow;
+use forest_core::output::RemountOutput;
 use forest_core::reason::Reason;
 use forest_core::registry::{Registry, SharedDocument as _};
 use forest_core::secret::Secret;
 use serde::{Deserialize, Deserializer};
-use serde_json::json;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
@@ -67,10 +67,13 @@ pub(super) fn run(settings: &AgentSettings, common: &CommonArgs) -> CommandResul
     })??;
     if common.json {
         let source = format!("//{}/{}", bracket_ipv6(&new.host), new.path);
-        print_json(&json!({
-            "node_id": settings.node, "source": source, "username": new.username, "replaced": old.username,
-            "error": null,
-        }));
+        print_json(&RemountOutput {
+            node_id: settings.node.clone(),
+            source,
+            username: new.username,
+            replaced: old.username,
+            error: (),
+        });
     } else {
         print(&format!("{} now mounts //{}/{} as user {}", settings.node, new.host, new.path, new.username));
     }

@@ -6,13 +6,13 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use forest_core::health::{HealthCheckName, HealthReport};
+use forest_core::output::RestartOutput;
 use forest_core::reason::Reason;
 use jiff::Timestamp;
-use serde_json::json;
 use tokio::time::{Instant, sleep};
 
 use super::output::{print, print_diagnostic, print_json};
-use super::restart::{format_json, format_text, wait_until_healthy};
+use super::restart::{format_text, wait_until_healthy};
 use super::{AgentCliCommandError, CommandResult, block_on, status};
 use crate::cli::CommonArgs;
 use crate::cluster::store_identity::NodeStoreIdentityChecker;
@@ -33,9 +33,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 pub(super) fn run(settings: &AgentSettings, common: &CommonArgs, timeout: Duration) -> CommandResult {
     let (report, lost_streams) = block_on(reset_store(settings, timeout))??;
     if common.json {
-        let mut output = format_json(&report);
-        output["lost"] = json!(lost_streams);
-        print_json(&output);
+        print_json(&RestartOutput { lost: Some(lost_streams), ..RestartOutput::from(&report) });
     } else {
         print(&format_text(&report));
         if !lost_streams.is_empty() {

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use anyhow::anyhow;
 use forest_core::health::{HealthCheckName, HealthReport, HealthStatus, NimsforestRole};
+use forest_core::output::RestartOutput;
 use forest_core::reason::Reason;
-use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use super::output::{print, print_diagnostic, print_json};
@@ -34,18 +34,11 @@ pub(super) fn run(
 ) -> CommandResult {
     let report = block_on(restart(settings, timeout, downgrade))??;
     if common.json {
-        print_json(&format_json(&report));
+        print_json(&RestartOutput::from(&report));
     } else {
         print(&format_text(&report));
     }
     Ok(ExitCode::SUCCESS)
-}
-
-/// Returns the `--json` output that describes the running engine after a restart.
-pub(super) fn format_json(report: &HealthReport) -> Value {
-    let version = &report.engine.version;
-    let pid = report.engine.pid;
-    json!({"node_id": report.node_id, "version": version, "pid": pid, "error": null})
 }
 
 /// Returns the human-readable output that describes the running engine after a restart.

@@ -10,6 +10,7 @@ use comfy_table::{Attribute, Cell, Color, Table};
 use forest_core::health::{
     CertificateReport, HealthReport, HealthStatus, NimsforestRole, ReportedHealthCheckResult,
 };
+use forest_core::output::AgentIdentity;
 use forest_core::reason::Reason;
 use forest_core::registry::SingleInstanceLock;
 use serde_json::Value;
@@ -19,7 +20,7 @@ use super::output::{print, print_json, should_use_colour};
 use super::{AgentCliCommandError, CommandResult, ProcessEnv, block_on};
 use crate::cli::CommonArgs;
 use crate::config::AgentSettings;
-use crate::health::client::{self, AgentIdentity, AgentRequestError};
+use crate::health::client::{self, AgentRequestError};
 use crate::steps;
 
 /// Interval between health polls while `status --wait` waits.
@@ -35,9 +36,7 @@ pub(super) fn run(
 ) -> CommandResult {
     let report = block_on(wait_for_passing_report(settings, wait.unwrap_or_default()))??;
     if common.json {
-        print_json(
-            &serde_json::to_value(&report).map_err(|err| AgentCliCommandError::new(Reason::NoAgent, err))?,
-        );
+        print_json(&report);
     } else {
         print(&render(&report, should_use_colour(environment)));
     }

@@ -8,9 +8,9 @@ use std::process::ExitCode;
 use std::sync::Arc;
 
 use anyhow::anyhow;
+use forest_core::output::UninstallOutput;
 use forest_core::reason::Reason;
 use forest_core::registry::SingleInstanceLock;
-use serde_json::json;
 
 use super::install::{HOME_PARENT_DIR, SYSTEMD_RUNTIME_DIR, SYSUSERS_CONFIG_PATH, UNIT_DIR, systemctl, unit};
 use super::output::{print, print_json};
@@ -231,7 +231,7 @@ impl UninstallReport {
             return Err(AgentCliCommandError::new(Reason::UninstallFailed, error));
         }
         if common.json {
-            print_json(&json!({"removed": removed, "kept": kept}));
+            print_json(&UninstallOutput { removed, kept });
             return Ok(ExitCode::SUCCESS);
         }
         removed.iter().for_each(|item| print(&format!("removed {item}")));

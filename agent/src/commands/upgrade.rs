@@ -10,12 +10,12 @@ use std::time::Duration;
 use anyhow::anyhow;
 use forest_core::binary::redact_url;
 use forest_core::health::{HealthCheckName, HealthReport, NimsforestRole};
+use forest_core::output::{AgentEventLogEntry, UpgradeOutput};
 use forest_core::reason::Reason;
 use forest_core::registry::safe_open::open_configured;
 use forest_core::registry::{SingleInstanceLock, SingleInstanceLockError};
 use jiff::{SignedDuration, Timestamp};
 use rustix::process::{Pid, Signal, kill_process};
-use serde_json::json;
 use tokio::process::Command;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout};
@@ -31,7 +31,7 @@ use crate::engine::store::downgrade_guard::StoreDowngradeGuard;
 use crate::engine::version::BinaryVersionCache;
 use crate::fault::{Fault, SUDO_REMEDY, format_chain};
 use crate::health::client;
-use crate::node::{AgentEventLogEntry, RELOAD_REFUSED_PREFIX};
+use crate::node::RELOAD_REFUSED_PREFIX;
 use crate::state_file::format;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -55,16 +55,12 @@ pub(super) fn run(
         let _lock = acquire_upgrade_lock(settings, args.wait).await?;
         upgrade.run(args).await
     })??;
-    let version = &report.engine.version;
-    let pid = report.engine.pid;
     if common.json {
-        print_json(&json!({
-            "node_id": report.node_id, "agent": report.release_id, "version": version, "pid": pid, "error": null,
-        }));
+        print_json(&UpgradeOutput::from(&report));
     } else if args.dry_run {
         print(&format!("node {} passed the upgrade checks; nothing was changed", report.node_id));
     } else {
-        let version = version.as_deref().unwrap_or("(unknown version)");
+        let version = report.engine.version.as_deref().unwrap_or("(unknown version)");
         print(&format!(
             "{} is running forest-agent {} and {} {version}",
             report.node_id, report.release_id, report.engine.kind

@@ -5,9 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
 use forest_core::health::HealthReport;
-use serde::Deserialize;
-
-use crate::node::AgentEventLogEntry;
+use forest_core::output::{AgentEventLogEntry, AgentEventsResponse, AgentIdentity, ForestHealthResponse};
 
 /// Timeout of an HTTP request to an agent. It is short because the agent responds from memory.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
@@ -26,21 +24,6 @@ pub struct AgentRequestError {
     is_timeout: bool,
 }
 
-/// Identity of an agent, as returned by `/livez`.
-#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
-pub struct AgentIdentity {
-    /// Id of the agent's forest.
-    pub forest_id: String,
-    /// Id of the agent's node.
-    pub node_id: String,
-    /// Instance id of the agent's installation.
-    pub instance: String,
-    /// Random id of the agent process. It distinguishes a cloned machine from the original.
-    pub process: String,
-    /// Source address of the request, as the agent saw it.
-    pub caller: IpAddr,
-}
-
 /// Returns the health report of the agent at `address`, whatever its status.
 ///
 /// # Errors
@@ -54,10 +37,6 @@ pub async fn fetch_health(address: SocketAddr) -> Result<HealthReport, AgentRequ
 /// # Errors
 /// Returns [`AgentRequestError`] if no agent responds in time.
 pub async fn fetch_events(address: SocketAddr) -> Result<Vec<AgentEventLogEntry>, AgentRequestError> {
-    #[derive(Deserialize)]
-    struct AgentEventsResponse {
-        events: Vec<AgentEventLogEntry>,
-    }
     get(address, "events", MAX_RESPONSE_BYTES).await.map(|response: AgentEventsResponse| response.events)
 }
 
@@ -66,14 +45,6 @@ pub async fn fetch_events(address: SocketAddr) -> Result<Vec<AgentEventLogEntry>
 /// # Errors
 /// Returns [`AgentRequestError`] if no agent responds in time.
 pub async fn fetch_forest_health(address: SocketAddr) -> Result<Vec<HealthReport>, AgentRequestError> {
-    #[derive(Deserialize)]
-    struct ForestHealthResponse {
-        nodes: Vec<ForestHealthResponseNode>,
-    }
-    #[derive(Deserialize)]
-    struct ForestHealthResponseNode {
-        health: Option<HealthReport>,
-    }
     let response: ForestHealthResponse = get(address, "forest", MAX_FOREST_RESPONSE_BYTES).await?;
     Ok(response.nodes.into_iter().filter_map(|member| member.health).collect())
 }

@@ -5,12 +5,12 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use forest_core::health::HealthReport;
+use forest_core::output::AgentEventLogEntry;
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, Shared};
 use tokio::time::Instant;
 
 use crate::health::ForestHealthSource;
-use crate::node::AgentEventLogEntry;
 
 /// Time for which the result of querying every node's health is reused.
 const CACHE_TTL: Duration = Duration::from_secs(1);

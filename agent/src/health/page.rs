@@ -8,9 +8,8 @@ mod streams;
 use std::collections::BTreeMap;
 
 use forest_core::health::{self, HealthReport, HealthStatus, JetStreamUsageReport, PeerConnectivityReport};
+use forest_core::output::AgentEventLogEntry;
 use maud::{DOCTYPE, Markup, PreEscaped, html};
-
-use crate::node::AgentEventLogEntry;
 
 const STYLE: &str = include_str!("page/style.css");
 const SCRIPT: &str = include_str!("page/live.js");

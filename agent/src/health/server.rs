@@ -16,12 +16,16 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use axum::{Json, Router};
 use backon::{BackoffBuilder, ExponentialBuilder};
-use forest_core::health::{CONTENT_TYPE, HealthCheckName, HealthReport, HealthStatus};
+use forest_core::health::{CONTENT_TYPE, HealthReport, HealthStatus};
+use forest_core::output::{
+    AgentEventLogEntry, AgentEventsResponse, AgentIdentity, ErrorOutput, ForestHealthResponse,
+    ForestHealthResponseNode, HttpProbeStatus, LivenessResponse, ReadinessResponse, UnmetReadinessCheck,
+};
 use forest_core::reason::Reason;
 use futures::future::BoxFuture;
 use futures::{Stream, StreamExt as _, stream};
 use jiff::Timestamp;
-use serde_json::{Value, json};
+use serde::Serialize;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -32,7 +36,7 @@ use crate::health::page::StatusPage;
 use crate::health::report_cache::HealthReportCache;
 use crate::health::tls::TlsAcceptorCache;
 use crate::health::{HttpCallerTrustLevel, build_report, redact_peer_report};
-use crate::node::{AgentEventLogEntry, NodeStatusSnapshot};
+use crate::node::NodeStatusSnapshot;
 
 type SnapshotReceiver = watch::Receiver<Arc<NodeStatusSnapshot>>;
 
@@ -204,16 +208,15 @@ async fn get_livez(
     ConnectInfo(caller): ConnectInfo<SocketAddr>,
 ) -> Response {
     let snapshot = Arc::clone(&snapshots.borrow());
-    let alive = snapshot.last_heartbeat.elapsed() <= HEARTBEAT_TIMEOUT;
-    let body = json!({
-        "status": if alive { "pass" } else { "fail" },
-        "forest_id": snapshot.agent.forest.as_str(),
-        "node_id": snapshot.agent.node.as_str(),
-        "instance": &*snapshot.agent.instance,
-        "process": crate::instance_id::process_instance_id(),
-        "caller": caller.ip().to_canonical(),
-    });
-    probe_response(alive, body)
+    let status = HttpProbeStatus::pass_if(snapshot.last_heartbeat.elapsed() <= HEARTBEAT_TIMEOUT);
+    let identity = AgentIdentity {
+        forest_id: snapshot.agent.forest.to_string(),
+        node_id: snapshot.agent.node.to_string(),
+        instance: snapshot.agent.instance.to_string(),
+        process: crate::instance_id::process_instance_id().to_owned(),
+        caller: caller.ip().to_canonical(),
+    };
+    probe_response(status, LivenessResponse { status, identity })
 }
 
 /// `GET /readyz`: succeeds if the process, server and JetStream checks all pass.
@@ -222,16 +225,18 @@ async fn get_readyz(
     ConnectInfo(caller): ConnectInfo<SocketAddr>,
 ) -> Response {
     let (_, report) = current_report(&snapshots, caller);
-    let required_checks =
-        [HealthCheckName::EngineProcess, HealthCheckName::NatsServer, HealthCheckName::NatsJetstream];
-    let required_checks = required_checks.map(|name| (name, &report.checks[name]));
-    let missing: Vec<_> = required_checks
-        .iter()
+    let missing: Vec<_> = ReadinessResponse::REQUIRED_CHECKS
+        .into_iter()
+        .map(|name| (name, &report.checks[name]))
         .filter(|(_, check)| check.status != HealthStatus::Pass)
-        .map(|(name, check)| json!({"check": name.as_str(), "reason": check.reason, "output": check.output}))
+        .map(|(name, check)| UnmetReadinessCheck {
+            check: name.to_string(),
+            reason: check.reason.clone(),
+            output: check.output.clone(),
+        })
         .collect();
-    let ready = missing.is_empty();
-    probe_response(ready, json!({"status": if ready { "pass" } else { "fail" }, "missing": missing}))
+    let status = HttpProbeStatus::pass_if(missing.is_empty());
+    probe_response(status, ReadinessResponse { status, missing })
 }
 
 /// `GET /`: the status page. Its Content Security Policy allows only its own script, and requests only to this server.
@@ -282,23 +287,21 @@ fn forest_status(health_by_node: &BTreeMap<String, Option<NodeHealth>>) -> Healt
 async fn get_forest(
     State(state): State<HealthHandlerState>,
     ConnectInfo(caller): ConnectInfo<SocketAddr>,
-) -> Json<Value> {
+) -> Json<ForestHealthResponse> {
     let snapshot = Arc::clone(&state.snapshots.borrow());
     let trust = HttpCallerTrustLevel::for_address(caller.ip(), &snapshot);
     let health_by_node = state.forest_cache.get().await;
     let unreachable: Vec<_> =
-        health_by_node.iter().filter(|(_, health)| health.is_none()).map(|(node, _)| node).collect();
+        health_by_node.iter().filter(|(_, health)| health.is_none()).map(|(node, _)| node.clone()).collect();
     let status = forest_status(&health_by_node);
     let nodes: Vec<_> = health_by_node
         .iter()
         .map(|(node, health)| {
             let report = health.as_ref().map(|health| redact_peer_report(health.report.clone(), trust));
-            json!({"node_id": node, "health": report})
+            ForestHealthResponseNode { node_id: node.clone(), health: report }
         })
         .collect();
-    Json(
-        json!({"forest_id": snapshot.agent.forest.as_str(), "status": status, "nodes": nodes, "unreachable": unreachable}),
-    )
+    Json(ForestHealthResponse { forest_id: snapshot.agent.forest.clone(), status, nodes, unreachable })
 }
 
 /// `GET /events`: the recent events. With `?follow`, streams new events as server-sent events until the client
@@ -313,7 +316,7 @@ async fn get_events(
     }
     let snapshot = Arc::clone(&snapshots.borrow());
     let trust = HttpCallerTrustLevel::for_address(caller.ip(), &snapshot);
-    Json(json!({"events": redact_events(trust, snapshot.events.all())})).into_response()
+    Json(AgentEventsResponse { events: redact_events(trust, snapshot.events.all()) }).into_response()
 }
 
 fn stream_events(
@@ -353,12 +356,11 @@ async fn not_found(request: Request) -> Response {
          /metrics",
         request.uri().path()
     );
-    (StatusCode::NOT_FOUND, Json(json!({"error": {"reason": Reason::NotFound, "message": message}})))
-        .into_response()
+    (StatusCode::NOT_FOUND, Json(ErrorOutput::new(Reason::NotFound, message))).into_response()
 }
 
-fn probe_response(is_ok: bool, body: Value) -> Response {
-    let code = if is_ok { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
+fn probe_response(status: HttpProbeStatus, body: impl Serialize) -> Response {
+    let code = if status == HttpProbeStatus::Pass { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
     (code, Json(body)).into_response()
 }
 

@@ -3,25 +3,11 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use forest_core::reason::{Reason, ReceivedReasonCode};
+use forest_core::output::{AgentEventLogEntry, AgentEventsResponse};
+use forest_core::reason::Reason;
 use jiff::Timestamp;
-use serde::{Deserialize, Serialize};
 
-/// Number of events kept in the agent's event log. That covers months on a quiet node, or a night on a failing one.
-const MAX_EVENTS: usize = 500;
-
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct AgentEventLogEntry {
-    /// Time of the event in RFC 3339 format.
-    pub time: String,
-    /// Name of the reconcile step or health check that the event is about.
-    pub step: String,
-    /// Status of the event: `pass`, `warn` or `fail`, or `info` for progress and for the agent's own actions.
-    pub status: String,
-    /// Stable reason code, if there is one.
-    pub reason: Option<ReceivedReasonCode>,
-    pub message: String,
-}
+const MAX_EVENTS: usize = AgentEventsResponse::MAX_EVENTS;
 
 /// Prefix of the message with which an agent reports that it refused a reload.
 pub const RELOAD_REFUSED_PREFIX: &str = "not reloading";

@@ -22,6 +22,7 @@
 //! one.
 
 use jiff::Timestamp;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
@@ -31,7 +32,7 @@ use crate::registry::CorruptDocumentError;
 use crate::time::rfc3339;
 
 /// The stage of a credential rotation. Stages only advance.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum CredentialRotationStage {
     /// New credentials exist alongside the old ones.
@@ -64,7 +65,7 @@ impl CredentialRotationStage {
 }
 
 /// A credential rotation's number and stage. A forest that was never rotated is at epoch 0, stage `done`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 pub struct CredentialRotationProgress {
     /// The credential rotation's sequence number in the forest.
     pub epoch: u64,

@@ -4,13 +4,14 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::HealthReport;
 use crate::size;
 
 /// JetStream usage on one node.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct JetStreamUsageReport {
     /// File storage in use, in bytes.
     pub storage_bytes: u64,
@@ -28,8 +29,9 @@ pub struct JetStreamUsageReport {
     pub leaderless: u64,
     /// Number of replicas on other nodes that are not current, for the streams that this node leads.
     pub replicas_behind: u64,
-    /// Up to [`Self::MAX_LISTED_STREAMS`] streams with a replica on this node. Leaderless streams come first, then
+    /// The first streams with a replica on this node. Leaderless streams come first, then
     /// those that this node leads, each group largest first. Empty for callers that are neither local nor peers.
+    #[schemars(length(max = JetStreamUsageReport::MAX_LISTED_STREAMS))]
     pub details: Vec<StreamReport>,
 }
 
@@ -55,7 +57,7 @@ impl JetStreamUsageReport {
 }
 
 /// State of one stream, as its leader sees it.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct StreamReport {
     /// The stream name. A stream of another account is named `ACCOUNT/STREAM`.
     pub name: String,
@@ -70,7 +72,7 @@ pub struct StreamReport {
 }
 
 /// A follower replica of a stream.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct ReplicaReport {
     /// The node that hosts the replica.
     pub node_id: String,

@@ -1,33 +1,32 @@
 //! Formats the result of a completed import.
 
+use forest_core::output::{ImportStoreOutcome, ImportStoreOutput, ImportedStream};
 use forest_core::time::rfc3339;
-use serde_json::{Value, json};
 
 use crate::config::AgentSettings;
 use crate::store_import::journal::{StoreImportJournal, StreamBeingImported};
 
 /// Returns the `--json` output of `import-store`.
-pub(super) fn format_json(settings: &AgentSettings, completed: Option<&StoreImportJournal>) -> Value {
-    let streams = completed.map(|journal| &journal.streams[..]).unwrap_or_default();
-    let streams: Vec<Value> = streams
-        .iter()
-        .map(|stream| {
-            let consumers: Vec<&str> =
-                stream.consumers.iter().map(|position| position.name.as_str()).collect();
-            let messages = stream.range.messages;
-            let bytes = stream.range.bytes;
-            json!({"name": stream.name, "messages": messages, "bytes": bytes, "consumers": consumers})
-        })
-        .collect();
-    json!({
-        "forest_id": settings.forest.as_str(), "node_id": settings.node.as_str(),
-        "status": if completed.is_some() { "imported" } else { "nothing_to_do" },
-        "streams": streams,
-        "left_behind": completed.map(|journal| journal.left_behind.clone()).unwrap_or_default(),
-        "old_store_path": completed.map(|journal| journal.old_store_path.display().to_string()),
-        "outage_seconds": completed.and_then(StoreImportJournal::downtime_secs),
-        "error": null,
-    })
+pub(super) fn to_output(
+    settings: &AgentSettings,
+    completed: Option<&StoreImportJournal>,
+) -> ImportStoreOutput {
+    let streams = completed.iter().flat_map(|journal| &journal.streams).map(|stream| ImportedStream {
+        name: stream.name.clone(),
+        messages: stream.range.messages,
+        bytes: stream.range.bytes,
+        consumers: stream.consumers.iter().map(|position| position.name.clone()).collect(),
+    });
+    ImportStoreOutput {
+        forest_id: settings.forest.clone(),
+        node_id: settings.node.clone(),
+        status: completed.map_or(ImportStoreOutcome::NothingToDo, |_| ImportStoreOutcome::Imported),
+        streams: streams.collect(),
+        left_behind: completed.map(|journal| journal.left_behind.clone()).unwrap_or_default(),
+        old_store_path: completed.map(|journal| journal.old_store_path.display().to_string()),
+        outage_seconds: completed.and_then(StoreImportJournal::downtime_secs),
+        error: (),
+    }
 }
 
 /// Returns the human-readable output of `import-store`.

@@ -4,6 +4,7 @@ use std::sync::PoisonError;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
+use forest_core::output::AgentIdentity;
 use forest_core::reason::Reason;
 use forest_core::registry::{self, NodeLivenessResults, RegistryNodeEntry};
 use futures::StreamExt;
@@ -11,7 +12,7 @@ use futures::StreamExt;
 use super::NodeRegistrar;
 use super::duplicate_id::DuplicateNodeIdDetector;
 use crate::fault::Fault;
-use crate::health::client::{self, AgentIdentity};
+use crate::health::client;
 use crate::instance_id;
 use crate::node::{NodeAddresses, ObservedNodeState};
 use crate::share::ShareDir;

@@ -1,0 +1,49 @@
+//! The machine-readable output of forest-agent: what its commands print with `--json`, and the bodies of its HTTP
+//! endpoints. The body of `/health` is in [`crate::health`].
+//!
+//! These types are a public contract. Keys appear in the order of the fields, and `morpheus schema` generates the JSON
+//! schemas from the types, so the doc comments here are also the descriptions that users read. Readers ignore unknown
+//! keys, which a newer agent may add.
+
+mod commands;
+mod endpoints;
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use crate::reason::ReceivedReasonCode;
+
+pub use commands::*;
+pub use endpoints::*;
+
+/// The output of a command or request that failed without a result.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct ErrorOutput {
+    /// The cause of the failure.
+    pub error: ReportedError,
+}
+
+impl ErrorOutput {
+    /// Creates the output for a failure with this reason code and message.
+    pub fn new(reason: impl Into<ReceivedReasonCode>, message: String) -> Self {
+        Self { error: ReportedError { reason: reason.into(), message } }
+    }
+}
+
+/// The cause of a failure.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct ReportedError {
+    /// The reason code, which is stable across releases.
+    pub reason: ReceivedReasonCode,
+    /// An explanation for people, which may change in any release.
+    pub message: String,
+}
+
+/// A shell completion script.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct CompletionsOutput {
+    /// The name of the shell.
+    pub shell: String,
+    /// The script's text.
+    pub script: String,
+}

@@ -44,6 +44,9 @@ pub mod nats {
     pub mod client {
         pub use crate::nats::client::{CachedNatsClient, NatsClient};
     }
+    pub mod error {
+        pub use crate::nats::error::{NatsApiErrorKind, NatsRequestErrorCause};
+    }
     pub mod monitor {
         pub use crate::nats::monitor::{check_all_caught_up, install_crypto_provider};
     }

@@ -91,11 +91,12 @@ impl NatsHealthReportExchange {
 
     async fn system_client(&self) -> Result<NatsClient, NatsServerRequestError> {
         let sys = SystemAccountEndpoint::select(&self.settings, &self.observed.borrow());
-        let SystemAccountEndpoint { address, credentials, .. } =
-            sys.ok_or_else(|| NatsServerRequestError {
-                request: "failed to connect to the system account".to_owned(),
-                cause: "no local server accepts system requests yet".to_owned(),
-            })?;
+        let SystemAccountEndpoint { address, credentials, .. } = sys.ok_or_else(|| {
+            NatsServerRequestError::new(
+                "failed to connect to the system account",
+                "no local server accepts system requests yet",
+            )
+        })?;
         self.cached_client.lock().await.get_or_connect(address, Some(&credentials), CONNECT_TIMEOUT).await
     }
 

@@ -70,7 +70,7 @@ pub async fn transfer_from_older_leader(
         sleep(POLL_INTERVAL).await;
     }
     let cause = format!("timed out after {} s", LEADER_TRANSFER_TIMEOUT.as_secs());
-    Err(NatsServerRequestError { request: "meta leadership transfer to this node".to_owned(), cause })
+    Err(NatsServerRequestError::new("meta leadership transfer to this node", cause))
 }
 
 async fn server_version(

@@ -7,13 +7,14 @@ use std::time::Duration;
 
 use forest_core::cluster_record::SharedClusterRecord;
 use forest_core::reason::Reason;
-use serde_json::{Value, json};
+use serde_json::json;
 use tokio::time::Instant;
 
 use crate::config::{AgentSettings, EngineKind};
 use crate::fault::{Fault, format_chain};
 use crate::nats::client::NatsClient;
-use crate::nats::monitor::{MonitoringClient, NatsServerRequestError};
+use crate::nats::error::{NatsApiError, NatsApiErrorKind, NatsServerRequestError};
+use crate::nats::monitor::MonitoringClient;
 use crate::nats::system;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
@@ -23,9 +24,6 @@ const RESCUE_ELECTION_TIMEOUT: Duration = Duration::from_secs(30);
 /// and later on a busy machine.
 const NORMAL_ELECTION_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
-/// The error code with which nats-server 2.12 answers a JetStream request that it does not know, if the system account
-/// sent it. See `findings/nats-server-blames-the-account-for-an-unknown-request.sh`.
-const NOT_ENABLED_FOR_ACCOUNT: u64 = 10039;
 
 async fn system_client(settings: &AgentSettings, record: &SharedClusterRecord) -> Result<NatsClient, Fault> {
     if settings.engine.kind == EngineKind::Nimsforest {
@@ -105,14 +103,13 @@ pub async fn restore_quorum(settings: &AgentSettings, record: &SharedClusterReco
             "this nats-server cannot restore a lost quorum, because that needs version 2.15 or newer";
         Fault::new(Reason::QuorumLost, message).with_remedy("bring one of the other nodes back")
     };
-    let Some(reply) = response.map_err(|err| to_fault(err.cause))? else { return Err(unsupported()) };
-    if let Some(error) = reply.get("error").filter(|error| !error.is_null()) {
-        if error["err_code"] == NOT_ENABLED_FOR_ACCOUNT {
-            return Err(unsupported());
-        }
-        return Err(to_fault(
-            error.get("description").and_then(Value::as_str).unwrap_or("request rejected").to_owned(),
-        ));
+    let Some(reply) = response.map_err(|err| to_fault(err.cause.to_string()))? else {
+        return Err(unsupported());
+    };
+    match NatsApiError::from_response(&reply) {
+        Some(error) if error.kind() == NatsApiErrorKind::NotEnabledForAccount => return Err(unsupported()),
+        Some(error) => return Err(to_fault(error.to_string())),
+        None => {}
     }
     let deadline = Instant::now() + RESCUE_ELECTION_TIMEOUT;
     while Instant::now() < deadline {

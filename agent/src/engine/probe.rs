@@ -152,19 +152,16 @@ fn resolve_client_address(
 }
 
 fn starting_error(error: &str) -> NatsServerRequestError {
-    NatsServerRequestError { request: "/healthz".to_owned(), cause: error.to_owned() }
+    NatsServerRequestError::new("/healthz", error)
 }
 
 fn no_leader_error() -> NatsServerRequestError {
-    NatsServerRequestError {
-        request: "$JS.API".to_owned(),
-        cause: "probe skipped because /jsz reports no meta leader".to_owned(),
-    }
+    NatsServerRequestError::new("$JS.API", "probe skipped because /jsz reports no meta leader")
 }
 
 fn skipped_error() -> NatsServerRequestError {
-    NatsServerRequestError {
-        request: "client round trip".to_owned(),
-        cause: "probe skipped because this node's server did not respond on the monitoring port".to_owned(),
-    }
+    NatsServerRequestError::new(
+        "client round trip",
+        "probe skipped because this node's server did not respond on the monitoring port",
+    )
 }

@@ -15,8 +15,8 @@ use futures::StreamExt as _;
 use serde_json::Value;
 use tokio::time::{sleep, timeout};
 
-use crate::fault::format_chain;
-use crate::nats::monitor::{NatsServerRequestError, dial_address};
+use crate::nats::error::{NatsApiError, NatsRequestErrorCause, NatsServerRequestError};
+use crate::nats::monitor::dial_address;
 
 const RECONNECT_DELAY: Duration = Duration::from_millis(250);
 /// Reconnect delay that in effect stops reconnecting. The library keeps retrying a connection after its last owner has
@@ -27,14 +27,6 @@ const INTEREST_PROPAGATION_RETRY: (Duration, Duration) = (Duration::from_secs(10
 /// Minimum interval between reconnects of a [`CachedNatsClient`] after timeouts, because every request times out while
 /// there is no leader.
 const MIN_RECONNECT_INTERVAL: Duration = Duration::from_secs(10);
-const NO_RESPONDERS_ERROR: &str = "no responders";
-
-/// The reason that a request got no response.
-enum NoResponseCause {
-    /// The request reached no subscriber.
-    NoResponders,
-    TimedOut,
-}
 
 /// A connection to a NATS server. Clones share it. It reconnects by itself.
 #[derive(Debug, Clone)]
@@ -98,8 +90,8 @@ impl NatsClient {
             .reconnect_delay_callback(delay);
         match timeout(request_timeout, options.connect(format!("nats://{addr}"))).await {
             Ok(Ok(client)) => Ok(Self { client, addr, _owners: owners, had_timeout: Arc::default() }),
-            Ok(Err(err)) => Err(connect_error(addr, format_chain(&err))),
-            Err(_) => Err(connect_error(addr, format!("no response within {request_timeout:?}"))),
+            Ok(Err(err)) => Err(connect_error(addr, NatsRequestErrorCause::other(err))),
+            Err(_) => Err(connect_error(addr, NatsRequestErrorCause::TimedOut(request_timeout))),
         }
     }
 
@@ -117,11 +109,9 @@ impl NatsClient {
         request_timeout: Duration,
     ) -> Result<PubSubRoundTripResult, NatsServerRequestError> {
         let result = timeout(request_timeout, time_inbox_echo(&self.client)).await;
-        let rtt = result.unwrap_or_else(|_| Err(format!("no response within {request_timeout:?}")));
-        let to_error = |cause| NatsServerRequestError {
-            request: format!("round trip through nats://{}", self.addr),
-            cause,
-        };
+        let rtt = result.unwrap_or(Err(NatsRequestErrorCause::TimedOut(request_timeout)));
+        let to_error =
+            |cause| NatsServerRequestError::new(format!("round trip through nats://{}", self.addr), cause);
         Ok(PubSubRoundTripResult {
             rtt: rtt.map_err(to_error)?,
             server_name: self.client.server_info().server_name,
@@ -137,11 +127,8 @@ impl NatsClient {
         request_timeout: Duration,
     ) -> Result<Value, NatsServerRequestError> {
         let reply = self.request_allowing_api_error(subject, payload, request_timeout).await?;
-        match reply.get("error").filter(|error| !error.is_null()) {
-            Some(error) => {
-                let cause = error.get("description").and_then(Value::as_str).unwrap_or("request rejected");
-                Err(self.request_error(subject, cause.to_owned()))
-            }
+        match NatsApiError::from_response(&reply) {
+            Some(error) => Err(self.request_error(subject, error)),
             None => Ok(reply),
         }
     }
@@ -160,7 +147,10 @@ impl NatsClient {
         let (retry_timeout, retry_interval) = INTEREST_PROPAGATION_RETRY;
         loop {
             match self.request(subject, payload.clone(), request_timeout).await {
-                Err(err) if err.cause == NO_RESPONDERS_ERROR && started_at.elapsed() < retry_timeout => {
+                Err(err)
+                    if err.cause == NatsRequestErrorCause::NoResponders
+                        && started_at.elapsed() < retry_timeout =>
+                {
                     sleep(retry_interval).await;
                 }
                 result => return result,
@@ -175,12 +165,23 @@ impl NatsClient {
         payload: Bytes,
         request_timeout: Duration,
     ) -> Result<Value, NatsServerRequestError> {
-        self.send_request(subject, payload, request_timeout).await?.map_err(|no_response| match no_response {
-            NoResponseCause::NoResponders => self.request_error(subject, NO_RESPONDERS_ERROR.to_owned()),
-            NoResponseCause::TimedOut => {
-                self.request_error(subject, format!("no response within {request_timeout:?}"))
+        let to_error = |cause| self.request_error(subject, cause);
+        let message = match timeout(request_timeout, self.client.request(subject.to_owned(), payload)).await {
+            Err(_) => {
+                self.had_timeout.store(true, Ordering::Relaxed);
+                return Err(to_error(NatsRequestErrorCause::TimedOut(request_timeout)));
             }
-        })
+            Ok(Err(err)) if err.kind() == RequestErrorKind::NoResponders => {
+                return Err(to_error(NatsRequestErrorCause::NoResponders));
+            }
+            Ok(Err(err)) => return Err(to_error(NatsRequestErrorCause::other(err))),
+            Ok(Ok(message)) => message,
+        };
+        // The server acknowledges a chunk of a larger transfer with an empty response.
+        if message.payload.is_empty() {
+            return Ok(Value::Null);
+        }
+        serde_json::from_slice(&message.payload).map_err(|err| to_error(NatsRequestErrorCause::other(err)))
     }
 
     /// Sends a request and returns the response, or `None` if there are no responders or `request_timeout` passes.
@@ -193,37 +194,22 @@ impl NatsClient {
         payload: Bytes,
         request_timeout: Duration,
     ) -> Result<Option<Value>, NatsServerRequestError> {
-        Ok(self.send_request(subject, payload, request_timeout).await?.ok())
-    }
-
-    async fn send_request(
-        &self,
-        subject: &str,
-        payload: Bytes,
-        request_timeout: Duration,
-    ) -> Result<Result<Value, NoResponseCause>, NatsServerRequestError> {
-        let message = match timeout(request_timeout, self.client.request(subject.to_owned(), payload)).await {
-            Err(_) => {
-                self.had_timeout.store(true, Ordering::Relaxed);
-                return Ok(Err(NoResponseCause::TimedOut));
-            }
-            Ok(Err(err)) if err.kind() == RequestErrorKind::NoResponders => {
-                return Ok(Err(NoResponseCause::NoResponders));
-            }
-            Ok(Err(err)) => return Err(self.request_error(subject, format_chain(&err))),
-            Ok(Ok(message)) => message,
-        };
-        // The server acknowledges a chunk of a larger transfer with an empty response.
-        if message.payload.is_empty() {
-            return Ok(Ok(Value::Null));
+        match self.request_allowing_api_error(subject, payload, request_timeout).await {
+            Ok(reply) => Ok(Some(reply)),
+            Err(err) => match err.cause {
+                NatsRequestErrorCause::NoResponders | NatsRequestErrorCause::TimedOut(_) => Ok(None),
+                _ => Err(err),
+            },
         }
-        let reply = serde_json::from_slice(&message.payload);
-        reply.map(Ok).map_err(|err| self.request_error(subject, err.to_string()))
     }
 
     /// Builds the error for a failed request to `subject`.
-    pub fn request_error(&self, subject: &str, cause: String) -> NatsServerRequestError {
-        NatsServerRequestError { request: format!("request {subject} to nats://{}", self.addr), cause }
+    pub fn request_error(
+        &self,
+        subject: &str,
+        cause: impl Into<NatsRequestErrorCause>,
+    ) -> NatsServerRequestError {
+        NatsServerRequestError::new(format!("request {subject} to nats://{}", self.addr), cause)
     }
 }
 
@@ -254,7 +240,7 @@ impl CachedNatsClient {
             self.cached.as_mut().filter(|cached| (cached.0, cached.1.as_ref()) == (addr, user))
         {
             if nats.client.connection_state() != State::Connected {
-                return Err(connect_error(nats.addr, "not connected; reconnecting".to_owned()));
+                return Err(connect_error(nats.addr, "not connected; reconnecting"));
             }
             let may_reconnect = self
                 .last_reconnect
@@ -276,20 +262,20 @@ impl CachedNatsClient {
     }
 }
 
-fn connect_error(addr: SocketAddr, cause: String) -> NatsServerRequestError {
-    NatsServerRequestError { request: format!("failed to connect to nats://{addr}"), cause }
+fn connect_error(addr: SocketAddr, cause: impl Into<NatsRequestErrorCause>) -> NatsServerRequestError {
+    NatsServerRequestError::new(format!("failed to connect to nats://{addr}"), cause)
 }
 
 /// Times a message sent to this client's own inbox. A flush alone proves nothing, because it only empties the client's
 /// buffers.
-async fn time_inbox_echo(client: &Client) -> Result<Duration, String> {
+async fn time_inbox_echo(client: &Client) -> Result<Duration, NatsRequestErrorCause> {
     let inbox = client.new_inbox();
-    let mut replies = client.subscribe(inbox.clone()).await.map_err(|err| format_chain(&err))?;
+    let mut replies = client.subscribe(inbox.clone()).await.map_err(NatsRequestErrorCause::other)?;
     let started_at = Instant::now();
-    client.publish(inbox, "".into()).await.map_err(|err| format_chain(&err))?;
-    client.flush().await.map_err(|err| format_chain(&err))?;
+    client.publish(inbox, "".into()).await.map_err(NatsRequestErrorCause::other)?;
+    client.flush().await.map_err(NatsRequestErrorCause::other)?;
     match replies.next().await {
         Some(_) => Ok(started_at.elapsed()),
-        None => Err("the subscription closed before the message arrived".to_owned()),
+        None => Err("the subscription closed before the message arrived".into()),
     }
 }

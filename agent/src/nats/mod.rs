@@ -2,6 +2,7 @@
 //! JetStream API ([`jetstream`], [`client`]). Callers choose which servers to contact.
 
 pub mod client;
+pub mod error;
 pub mod evacuation;
 mod hedge;
 pub mod jetstream;

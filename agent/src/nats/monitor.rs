@@ -12,6 +12,7 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
 use crate::fault::{format_chain, root_cause_message};
+pub use crate::nats::error::NatsServerRequestError;
 
 /// Maximum response size in bytes. It is small because hundreds of peers may be queried at once, and any program could
 /// be listening at a peer's address.
@@ -27,16 +28,6 @@ const ROUTEZ_PATH: &str = "/routez";
 const JSZ_STREAMS_WITH_CONFIG_PATH: &str = "/jsz?accounts=true&streams=true&config=true";
 /// The `/jsz` URL path for stream details without the stream configurations, which make up half of the response.
 const JSZ_STREAMS_PATH: &str = "/jsz?accounts=true&streams=true";
-
-/// A request that failed or got an unusable response.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{request}: {cause}")]
-pub struct NatsServerRequestError {
-    /// Description of the failed request, including the address it was sent to.
-    pub request: String,
-    /// The cause of the request's failure.
-    pub cause: String,
-}
 
 /// The `/varz` response: general server information.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
@@ -92,7 +83,8 @@ pub struct Healthz {
 }
 
 impl Healthz {
-    /// Returns whether the server reports that its listeners are not all ready yet.
+    /// Returns whether the server reports that its listeners are not all ready yet. `/healthz` has no error code for
+    /// this, so its text is classified here.
     pub fn is_starting(&self) -> bool {
         self.status != "ok" && self.error.contains("ready for connections")
     }
@@ -278,10 +270,7 @@ impl RoutezEntry {
 /// # Errors
 /// Fails with the address of a server that has not caught up or does not respond.
 pub async fn check_all_caught_up(servers: Vec<SocketAddr>) -> Result<(), NatsServerRequestError> {
-    let to_error = |err: reqwest::Error| NatsServerRequestError {
-        request: "/healthz".to_owned(),
-        cause: format_chain(&err),
-    };
+    let to_error = |err: reqwest::Error| NatsServerRequestError::new("/healthz", format_chain(&err));
     let monitor = MonitoringClient::new(REQUEST_TIMEOUT).map_err(to_error)?;
     try_join_all(servers.into_iter().map(|addr| monitor.check_caught_up(addr))).await.map(drop)
 }
@@ -348,7 +337,7 @@ impl MonitoringClient {
         if response.status == "ok" {
             Ok(())
         } else {
-            Err(NatsServerRequestError { request: request(), cause: response.error })
+            Err(NatsServerRequestError::new(request(), response.error))
         }
     }
 
@@ -408,7 +397,7 @@ impl MonitoringClient {
         let result = response.and_then(|(status, _)| {
             if status.is_success() { Ok(()) } else { Err(format!("HTTP status {status}")) }
         });
-        result.map_err(|cause| NatsServerRequestError { request: url, cause })
+        result.map_err(|cause| NatsServerRequestError::new(url, cause))
     }
 
     async fn get_json<T: DeserializeOwned>(
@@ -429,7 +418,7 @@ impl MonitoringClient {
                 status => format!("HTTP status {status}"),
             })
         });
-        parsed.map_err(|cause| NatsServerRequestError { request: url, cause })
+        parsed.map_err(|cause| NatsServerRequestError::new(url, cause))
     }
 
     async fn get_bytes(&self, url: &str, max_bytes: usize) -> Result<(StatusCode, Vec<u8>), String> {

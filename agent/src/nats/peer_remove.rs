@@ -8,11 +8,9 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use crate::nats::client::NatsClient;
-use crate::nats::monitor::NatsServerRequestError;
+use crate::nats::error::{NatsApiErrorKind, NatsServerRequestError};
 use crate::nats::system;
 
-/// Error text that the meta leader returns while it considers a membership change to be pending.
-const CHANGE_IN_PROGRESS_ERROR: &str = "member change is in progress";
 /// Time for which a meta leader must keep refusing peer-removes to count as stuck. A real change takes one round of
 /// votes, and a leader that gets no votes for this long steps down by itself.
 const STUCK_LEADER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -55,8 +53,10 @@ impl PeerRemover {
         request_timeout: Duration,
     ) -> Result<(), NatsServerRequestError> {
         let result = system::peer_remove(nats, name, request_timeout).await;
-        let refusing_leader =
-            result.as_ref().is_err_and(|err| err.cause.contains(CHANGE_IN_PROGRESS_ERROR)).then_some(leader);
+        let refusing_leader = result
+            .as_ref()
+            .is_err_and(|err| err.is(NatsApiErrorKind::MemberChangeInProgress))
+            .then_some(leader);
         let is_stuck = {
             let mut refusals = self.refusals.lock().unwrap_or_else(PoisonError::into_inner);
             refusals.record_and_check_stuck(refusing_leader, Instant::now(), self.stuck_timeout)
@@ -70,7 +70,7 @@ impl PeerRemover {
                         err.cause
                     ),
                 };
-                Err(NatsServerRequestError { cause, ..err })
+                Err(NatsServerRequestError::new(err.request, cause))
             }
             result => result,
         }

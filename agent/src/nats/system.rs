@@ -9,11 +9,9 @@ use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
 use crate::nats::client::NatsClient;
+use crate::nats::error::{NatsApiErrorKind, NatsServerRequestError};
 use crate::nats::hedge::hedge_request;
-use crate::nats::monitor::{Jsz, NatsServerRequestError};
-
-/// Error text that the meta leader returns for a server that is not in the meta group.
-const NOT_A_MEMBER_ERROR: &str = "not a member of the cluster";
+use crate::nats::monitor::Jsz;
 
 const META_STEP_DOWN_SUBJECT: &str = "$JS.API.META.LEADER.STEPDOWN";
 
@@ -112,13 +110,13 @@ pub async fn fetch_server_info(
 ) -> Result<ServerPingInfo, NatsServerRequestError> {
     let subject = "$SYS.REQ.SERVER.PING";
     let request = json!({"server_name": name}).to_string();
-    let to_error = |cause: String| nats.request_error(&format!("{subject} for server {name}"), cause);
+    let to_error = |cause| nats.request_error(&format!("{subject} for server {name}"), cause);
     let mut reply = nats
         .request_allowing_api_error(subject, request.into(), request_timeout)
         .await
         .map_err(|err| to_error(err.cause))?;
     let server = reply.get_mut("server").map(Value::take).unwrap_or_default();
-    serde_json::from_value(server).map_err(|err| to_error(err.to_string()))
+    serde_json::from_value(server).map_err(|err| to_error(err.to_string().into()))
 }
 
 /// Asks the meta leader to step down.
@@ -148,7 +146,7 @@ pub(super) async fn peer_remove(
 ) -> Result<(), NatsServerRequestError> {
     let body = json!({"peer": "", "peer_id": peer_id(name)}).to_string();
     match nats.request("$JS.API.SERVER.REMOVE", body.into(), request_timeout).await {
-        Err(err) if err.cause.contains(NOT_A_MEMBER_ERROR) => Ok(()),
+        Err(err) if err.is(NatsApiErrorKind::ServerNotMember) => Ok(()),
         result => result.map(drop),
     }
 }

@@ -12,8 +12,8 @@ use serde_json::{Value, json};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::nats::client::NatsClient;
+use crate::nats::error::{NatsApiErrorKind, NatsServerRequestError};
 use crate::nats::evacuation::StreamStatus;
-use crate::nats::monitor::NatsServerRequestError;
 use crate::nimsforest::lease::stream::LEASE_STREAM;
 
 /// The work queue stream that NimsForest's input processors ("trees") consume.
@@ -40,10 +40,6 @@ const CONSUMER_CLEANUP_TIMEOUT: Duration = Duration::from_secs(20);
 /// Time to wait for the responses to consumer delete requests, which take milliseconds if they come at all.
 const DELETE_RESPONSE_TIMEOUT: Duration = Duration::from_millis(300);
 const RETRY_DELAY: Duration = Duration::from_millis(100);
-
-/// JetStream's error codes for "stream not found" and "consumer not found".
-const STREAM_NOT_FOUND_CODE: u64 = 10059;
-const CONSUMER_NOT_FOUND_CODE: u64 = 10014;
 
 /// State of NimsForest's `decomposer` consumer.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -120,7 +116,7 @@ pub async fn fetch_stream(
         &format!("STREAM.INFO.{name}"),
         &Value::Null,
         QUERY_TIMEOUT,
-        STREAM_NOT_FOUND_CODE,
+        NatsApiErrorKind::StreamNotFound,
     )
     .await?;
     Ok(response.as_ref().and_then(StreamStatus::from_json))
@@ -141,7 +137,7 @@ pub async fn fetch_observer_names(nats: &NatsClient) -> Result<Vec<String>, Nats
             &format!("CONSUMER.NAMES.{RIVER}"),
             &body,
             QUERY_TIMEOUT,
-            STREAM_NOT_FOUND_CODE,
+            NatsApiErrorKind::StreamNotFound,
         )
         .await?;
         let page = page.unwrap_or_default();
@@ -162,12 +158,19 @@ async fn fetch_decomposer(
 ) -> Result<Option<NimsforestDecomposerConsumerState>, NatsServerRequestError> {
     let subject = format!("CONSUMER.INFO.{HUMUS}.{DECOMPOSER}");
     // An error is expected if the stream does not exist, and means that there is no consumer.
-    let response =
-        match request_optional(nats, &subject, &Value::Null, QUERY_TIMEOUT, CONSUMER_NOT_FOUND_CODE).await {
-            Err(err) if fetch_stream(nats, HUMUS).await?.is_some() => return Err(err),
-            Err(_) => None,
-            Ok(response) => response,
-        };
+    let response = match request_optional(
+        nats,
+        &subject,
+        &Value::Null,
+        QUERY_TIMEOUT,
+        NatsApiErrorKind::ConsumerNotFound,
+    )
+    .await
+    {
+        Err(err) if fetch_stream(nats, HUMUS).await?.is_some() => return Err(err),
+        Err(_) => None,
+        Ok(response) => response,
+    };
     Ok(response.map(|response| NimsforestDecomposerConsumerState {
         leader: response.pointer("/cluster/leader").and_then(Value::as_str).map(str::to_owned),
         bound: response.get("push_bound").and_then(Value::as_bool).unwrap_or_default(),
@@ -189,10 +192,10 @@ pub async fn delete_observers(nats: &NatsClient) -> Result<Vec<String>, NatsServ
             Ok(remaining) if remaining.is_empty() => return Ok(deleted_names),
             Ok(remaining) if timed_out => {
                 let cause = format!("timed out while consumers {} still exist", remaining.join(", "));
-                return Err(NatsServerRequestError {
-                    request: format!("failed to delete the consumers of {RIVER}"),
+                return Err(NatsServerRequestError::new(
+                    format!("failed to delete the consumers of {RIVER}"),
                     cause,
-                });
+                ));
             }
             Err(err) if timed_out => return Err(err),
             // A delete request takes effect even if it gets no response.
@@ -200,7 +203,13 @@ pub async fn delete_observers(nats: &NatsClient) -> Result<Vec<String>, NatsServ
                 let delete = |name: &String| format!("CONSUMER.DELETE.{RIVER}.{name}");
                 let subjects: Vec<_> = remaining.iter().map(delete).collect();
                 let deletions = subjects.iter().map(|subject| {
-                    request_optional(nats, subject, &Value::Null, QUERY_TIMEOUT, CONSUMER_NOT_FOUND_CODE)
+                    request_optional(
+                        nats,
+                        subject,
+                        &Value::Null,
+                        QUERY_TIMEOUT,
+                        NatsApiErrorKind::ConsumerNotFound,
+                    )
                 });
                 // No response arrives for a consumer whose leader is down.
                 let _ = timeout(DELETE_RESPONSE_TIMEOUT, futures::future::join_all(deletions)).await;
@@ -242,9 +251,15 @@ pub async fn apply_change(
         }
         StreamChange::PeerRemove(node) => {
             let subject = format!("STREAM.PEER.REMOVE.{name}");
-            request_optional(nats, &subject, &json!({"peer": node}), CHANGE_TIMEOUT, STREAM_NOT_FOUND_CODE)
-                .await
-                .map(drop)
+            request_optional(
+                nats,
+                &subject,
+                &json!({"peer": node}),
+                CHANGE_TIMEOUT,
+                NatsApiErrorKind::StreamNotFound,
+            )
+            .await
+            .map(drop)
         }
         StreamChange::ScaleUp(count) | StreamChange::ScaleDown(count) => {
             let Some(stream) = fetch_stream(nats, name).await? else { return Ok(()) };
@@ -254,7 +269,7 @@ pub async fn apply_change(
                 &format!("STREAM.UPDATE.{name}"),
                 &config,
                 CHANGE_TIMEOUT,
-                STREAM_NOT_FOUND_CODE,
+                NatsApiErrorKind::StreamNotFound,
             )
             .await
             .map(drop)
@@ -289,11 +304,11 @@ async fn transfer_leader(
     let body = json!({"placement": {"preferred": target}}).to_string();
     let reply = nats.request(&format!("$JS.API.{subject}"), body.into(), CHANGE_TIMEOUT).await;
     match reply {
-        Err(err) if err.cause.contains("is already leader") => Ok(()),
-        Err(err) => Err(NatsServerRequestError {
-            request: format!("$JS.API.{subject} (preferred leader {target})"),
-            cause: err.cause,
-        }),
+        Err(err) if err.is(NatsApiErrorKind::AlreadyLeader) => Ok(()),
+        Err(err) => Err(NatsServerRequestError::new(
+            format!("$JS.API.{subject} (preferred leader {target})"),
+            err.cause,
+        )),
         Ok(_) => Ok(()),
     }
 }
@@ -306,7 +321,8 @@ async fn transfer_leader(
 pub async fn create_streams(nats: &NatsClient, replicas: usize) -> Result<(), NatsServerRequestError> {
     for (name, config) in stream_configs(replicas) {
         if fetch_stream(nats, name).await?.is_none() {
-            request_optional(nats, &format!("STREAM.CREATE.{name}"), &config, CHANGE_TIMEOUT, 0).await?;
+            nats.request(&format!("$JS.API.STREAM.CREATE.{name}"), config.to_string().into(), CHANGE_TIMEOUT)
+                .await?;
         }
     }
     Ok(())
@@ -331,23 +347,19 @@ fn stream_configs(replicas: usize) -> [(&'static str, Value); 3] {
     [(RIVER, river), (HUMUS, humus), (SOIL, soil)]
 }
 
-/// Sends a JetStream API request. Returns `None` if the response has the error code `not_found_code`.
+/// Sends a JetStream API request. Returns `None` if the server responds with the error `not_found`.
 async fn request_optional(
     nats: &NatsClient,
     subject: &str,
     body: &Value,
     request_timeout: Duration,
-    not_found_code: u64,
+    not_found: NatsApiErrorKind,
 ) -> Result<Option<Value>, NatsServerRequestError> {
     let body = if body.is_null() { String::new() } else { body.to_string() };
-    let subject = format!("$JS.API.{subject}");
-    let reply = nats.request_allowing_api_error(&subject, body.into(), request_timeout).await?;
-    let Some(error) = reply.get("error").filter(|error| !error.is_null()) else { return Ok(Some(reply)) };
-    if error.get("err_code").and_then(Value::as_u64) == Some(not_found_code) {
-        return Ok(None);
+    match nats.request(&format!("$JS.API.{subject}"), body.into(), request_timeout).await {
+        Err(err) if err.is(not_found) => Ok(None),
+        result => result.map(Some),
     }
-    let cause = error.get("description").and_then(Value::as_str).unwrap_or("request rejected").to_owned();
-    Err(NatsServerRequestError { request: subject, cause })
 }
 
 #[cfg(test)]

@@ -148,10 +148,7 @@ pub(crate) mod tests {
     }
 
     fn request_error() -> NatsServerRequestError {
-        NatsServerRequestError {
-            request: "http://127.0.0.1:8222/x".to_owned(),
-            cause: "connection refused".to_owned(),
-        }
+        NatsServerRequestError::new("http://127.0.0.1:8222/x", "connection refused")
     }
 
     fn probe_with(change: impl FnOnce(&mut EngineProbeResult)) -> EngineProbeResult {

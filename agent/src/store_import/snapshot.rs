@@ -13,7 +13,7 @@ use tokio::time::timeout;
 
 use crate::fault::Fault;
 use crate::nats::client::NatsClient;
-use crate::nats::monitor::NatsServerRequestError;
+use crate::nats::error::{NatsApiErrorKind, NatsServerRequestError};
 use crate::store_import::journal::{
     ImportedConsumerPosition, MessageRange, StreamBeingImported, StreamRestoreStage,
 };
@@ -23,8 +23,6 @@ use crate::store_import::preflight::ImportCandidateStream;
 /// Chunk size for stream snapshots and restores, in bytes. It fits the smallest common `max_payload`.
 const CHUNK_BYTES: usize = 128 << 10;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(8);
-/// Error code for a stream name that the meta group knows but no server has.
-const STREAM_NOT_FOUND_CODE: u64 = 404;
 /// Timeout for the next snapshot chunk, or for the acknowledgement of a restore chunk.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout after the last restore chunk, while the server unpacks and loads the stream and, in a cluster, elects its
@@ -149,7 +147,7 @@ pub async fn restore_stream(
         let fault =
             Fault::new(Reason::StoreImportFailed, format!("failed to restore stream {}: {err}", stream.name));
         // Older servers cannot read snapshots from 2.15, and an older server may be the leader.
-        match fault.message.contains("invalid tar header") {
+        match err.is(NatsApiErrorKind::UnknownSnapshotFormat) {
             true => fault.with_remedy(
                 "run morpheus upgrade, because another server in the forest is older than this node's; then \
                  run forest-agent import-store again (the old store is kept)",
@@ -191,17 +189,15 @@ pub async fn observe_streams(
     let mut observed = BTreeMap::new();
     for name in nats.stream_names().await?.into_iter().filter(|name| names.contains(name)) {
         let subject = format!("$JS.API.STREAM.INFO.{name}");
-        let info = nats.request_allowing_api_error(&subject, Bytes::new(), REQUEST_TIMEOUT).await?;
-        let stream = if u64_at(&info, "/error/code") == STREAM_NOT_FOUND_CODE {
-            ObservedStream::NameOnly
-        } else if info.get("error").is_some_and(|error| !error.is_null()) {
-            let cause =
-                info.pointer("/error/description").and_then(Value::as_str).unwrap_or("request rejected");
-            return Err(NatsServerRequestError { request: subject, cause: cause.to_owned() });
-        } else {
-            let consumers = consumer_positions(nats, &name).await?;
-            let consumers = consumers.into_iter().map(|position| position.name).collect();
-            ObservedStream::Present { range: message_range(info.get("state")), consumers }
+        let stream = match nats.request(&subject, Bytes::new(), REQUEST_TIMEOUT).await {
+            // The meta group knows the name, but no server has the stream.
+            Err(err) if err.is(NatsApiErrorKind::StreamNotFound) => ObservedStream::NameOnly,
+            Err(err) => return Err(err),
+            Ok(info) => {
+                let consumers = consumer_positions(nats, &name).await?;
+                let consumers = consumers.into_iter().map(|position| position.name).collect();
+                ObservedStream::Present { range: message_range(info.get("state")), consumers }
+            }
         };
         observed.insert(name, stream);
     }

@@ -216,20 +216,17 @@ async fn send_and_read(
 
 /// Classifies an HTTP client error by its root cause. The rest of the error chain adds little besides the URL.
 fn classify_error(err: &reqwest::Error) -> HttpTransportError {
-    let mut causes = Vec::new();
+    let mut root_cause = "unknown cause".to_owned();
     let mut tls = None;
     let mut next: Option<&(dyn Error + 'static)> = err.source();
     while let Some(inner_error) = next {
-        causes.push(inner_error.to_string());
+        root_cause = inner_error.to_string();
         tls = tls.or_else(|| tls_cause(inner_error));
         next = inner_error.source();
     }
-    let root_cause = causes.last().cloned().unwrap_or_else(|| "unknown cause".to_owned());
     match tls {
         Some(cause) => HttpTransportError::Tls(cause),
-        None if causes.iter().any(|inner_error| inner_error.contains("dns error")) => {
-            HttpTransportError::DnsFailed
-        }
+        None if err.is_dns() => HttpTransportError::DnsFailed,
         None if err.is_connect() && err.is_timeout() => {
             HttpTransportError::ConnectFailed(format!("timed out after {} s", CONNECT_TIMEOUT.as_secs()))
         }

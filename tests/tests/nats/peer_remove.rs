@@ -1,6 +1,6 @@
 //! The agent's behaviour when the meta leader rejects a peer-remove request or does not respond. A real leader does so
 //! only after a race that cannot be triggered on demand, so a client of a real server acts as the leader, using the
-//! error messages of nats-server 2.12.8.
+//! errors of nats-server 2.12.8.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
@@ -52,9 +52,9 @@ async fn connect(address: SocketAddr) -> NatsClient {
     timeout(WAIT_TIMEOUT, attempts).await.expect("the server should accept connections")
 }
 
-/// Attempts a peer-remove twice, with no grace period, against a leader that responds with the error `description`. Returns
-/// the second error and the subjects of all requests.
-async fn peer_remove_failing_with(description: &str) -> (String, Vec<String>) {
+/// Attempts a peer-remove twice, with no grace period, against a leader that responds with the given error.
+/// Returns the second error and the subjects of all requests.
+async fn peer_remove_failing_with(err_code: u64, description: &str) -> (String, Vec<String>) {
     let server = TestNatsServer::start(10);
     let api = connect(server.address).await;
     let mut requests = api.client().subscribe("$JS.API.>").await.unwrap();
@@ -63,7 +63,7 @@ async fn peer_remove_failing_with(description: &str) -> (String, Vec<String>) {
         while let Some(request) = requests.next().await {
             let is_peer_remove = request.subject.as_str() == PEER_REMOVE_SUBJECT;
             let response = if is_peer_remove {
-                json!({"error": {"description": description}})
+                json!({"error": {"err_code": err_code, "description": description}})
             } else {
                 json!({"success": true})
             };
@@ -86,7 +86,7 @@ async fn peer_remove_failing_with(description: &str) -> (String, Vec<String>) {
 #[tokio::test]
 #[ignore = "needs nats-server: make test"]
 async fn meta_leader_is_asked_to_step_down_if_a_stuck_membership_change_blocks_peer_remove() {
-    let (error, subjects) = peer_remove_failing_with("cluster member change is in progress").await;
+    let (error, subjects) = peer_remove_failing_with(10202, "cluster member change is in progress").await;
     assert_eq!(subjects, [PEER_REMOVE_SUBJECT, PEER_REMOVE_SUBJECT, STEP_DOWN_SUBJECT]);
     assert!(error.contains("made the stuck meta leader n2 step down"), "{error}");
 }
@@ -94,7 +94,7 @@ async fn meta_leader_is_asked_to_step_down_if_a_stuck_membership_change_blocks_p
 #[tokio::test]
 #[ignore = "needs nats-server: make test"]
 async fn peer_remove_error_other_than_a_stuck_membership_change_causes_no_leader_step_down() {
-    let (error, subjects) = peer_remove_failing_with("JetStream system temporarily unavailable").await;
+    let (error, subjects) = peer_remove_failing_with(10008, "JetStream system temporarily unavailable").await;
     assert_eq!(subjects, [PEER_REMOVE_SUBJECT, PEER_REMOVE_SUBJECT]);
     assert!(error.contains("temporarily unavailable"), "{error}");
 }

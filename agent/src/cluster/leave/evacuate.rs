@@ -247,13 +247,13 @@ impl StreamEvacuator {
                 tracing::info!(stream = stream.name, %err, "postponing scale-up until all servers have caught up");
                 continue;
             }
-            let result = self.request_step(nats, leaving_node, file, request, &stream, &step).await?;
+            let refusal = self.request_step(nats, leaving_node, file, request, &stream, &step).await?;
             // A refused request may be retried sooner.
-            let last_step = if result.is_ok() { step.clone() } else { NextStreamEvacuationAction::Wait };
+            let last_step = if refusal.is_none() { step.clone() } else { NextStreamEvacuationAction::Wait };
             self.last_requests.insert(stream.name.clone(), (Instant::now(), last_step));
-            match result {
-                Ok(()) => self.refusals.remove(&stream.name),
-                Err(cause) => {
+            match refusal {
+                None => self.refusals.remove(&stream.name),
+                Some(cause) => {
                     tracing::info!(stream = stream.name, ?step, cause, "stream evacuation step rejected");
                     self.refusals.insert(stream.name, (refusal_count + 1, cause))
                 }
@@ -299,8 +299,8 @@ impl StreamEvacuator {
         Ok(FAST_SETTLE_VERSION_AND_DELAY.1)
     }
 
-    /// Requests one step of a stream's evacuation and persists its effect. The inner error is the reason why the step
-    /// was refused.
+    /// Requests one step of a stream's evacuation and persists its effect. Returns the reason if the step was
+    /// refused.
     async fn request_step(
         &mut self,
         nats: &NatsClient,
@@ -309,7 +309,7 @@ impl StreamEvacuator {
         request: &mut NodeLeaveRequest,
         stream: &StreamStatus,
         step: &NextStreamEvacuationAction,
-    ) -> Result<Result<(), String>, Fault> {
+    ) -> Result<Option<String>, Fault> {
         if matches!(step, NextStreamEvacuationAction::PinToNode(_) | NextStreamEvacuationAction::ScaleUp(_)) {
             // A retry with another target node keeps the original placement that was recorded first.
             let replicas = matches!(step, NextStreamEvacuationAction::ScaleUp(_)).then_some(stream.replicas);
@@ -326,14 +326,14 @@ impl StreamEvacuator {
         if let (NextStreamEvacuationAction::RestoreConfig, Some(pin)) = (step, pin)
             && stream.last_seq < pin.last_seq
         {
-            return Ok(Err(format!(
+            return Ok(Some(format!(
                 "the new replica ends at sequence {}, but the original ended at {}",
                 stream.last_seq, pin.last_seq
             )));
         }
         tracing::info!(stream = stream.name, ?step, "requesting stream evacuation step");
         if let Err(err) = nats.apply_evacuation_step(stream, step, leaving_node, &original_config).await {
-            return Ok(Err(err.cause));
+            return Ok(Some(err.cause.to_string()));
         }
         match step {
             NextStreamEvacuationAction::RestoreConfig => {
@@ -347,7 +347,7 @@ impl StreamEvacuator {
             }
             _ => {}
         }
-        Ok(Ok(()))
+        Ok(None)
     }
 
     fn unmovable_streams(&self, leaderless_names: &[String]) -> Vec<(String, String)> {

@@ -1,18 +1,18 @@
 //! The stream that stores the leader lease and the operator's promote request. Each subject keeps only its latest
 //! message.
 
+use std::error::Error;
 use std::time::{Duration, Instant};
 
-use async_nats::jetstream::Context;
-use async_nats::jetstream::context::{ContextBuilder, PublishErrorKind};
+use async_nats::jetstream::context::ContextBuilder;
 use async_nats::jetstream::message::PublishMessage;
 use async_nats::jetstream::stream::LastRawMessageErrorKind;
+use async_nats::jetstream::{self, Context};
 use serde_json::json;
 
 use super::{LeaderLease, StoredLeaderLease};
-use crate::fault::format_chain;
 use crate::nats::client::NatsClient;
-use crate::nats::monitor::NatsServerRequestError;
+use crate::nats::error::{NatsApiErrorKind, NatsRequestErrorCause, NatsServerRequestError};
 
 /// Name of the JetStream stream that stores NimsForest's leader lease.
 pub const LEASE_STREAM: &str = "FOREST_AGENTS";
@@ -21,8 +21,6 @@ const PROMOTE_SUBJECT: &str = "FOREST_AGENTS.promote";
 /// Timeout for requests to the leader lease stream. A response takes milliseconds, and none arrives during a leader
 /// change.
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(1500);
-/// Text of the server's error for a mismatch of the expected sequence number.
-const WRONG_SEQUENCE_ERROR: &str = "wrong last sequence";
 /// Size limit of the leader lease stream, far more than its two messages need.
 const MAX_STREAM_BYTES: u64 = 64 << 10;
 
@@ -107,10 +105,7 @@ impl LeaderLeaseStreamClient {
     pub async fn read_lease(&self) -> Result<Option<StoredLeaderLease>, NatsServerRequestError> {
         let Some((sequence, content)) = self.last_message(LEASE_SUBJECT).await? else { return Ok(None) };
         let lease = serde_json::from_slice(&content);
-        let lease = lease.map_err(|err| NatsServerRequestError {
-            request: LEASE_SUBJECT.to_owned(),
-            cause: err.to_string(),
-        })?;
+        let lease = lease.map_err(|err| request_error(LEASE_SUBJECT, err))?;
         Ok(Some(StoredLeaderLease { lease, sequence }))
     }
 
@@ -124,8 +119,7 @@ impl LeaderLeaseStreamClient {
         lease: &LeaderLease,
         expected_sequence: u64,
     ) -> Result<Option<u64>, NatsServerRequestError> {
-        let to_error = |cause: String| NatsServerRequestError { request: LEASE_SUBJECT.to_owned(), cause };
-        let content = serde_json::to_vec(lease).map_err(|err| to_error(err.to_string()))?;
+        let content = serde_json::to_vec(lease).map_err(|err| request_error(LEASE_SUBJECT, err))?;
         let message =
             PublishMessage::build().payload(content.into()).expected_last_subject_sequence(expected_sequence);
         let publish = self.jetstream.send_publish(LEASE_SUBJECT, message).await;
@@ -135,11 +129,9 @@ impl LeaderLeaseStreamClient {
         };
         match result {
             Ok(ack) => Ok(Some(ack.sequence)),
-            Err(err) if err.kind() == PublishErrorKind::WrongLastSequence => Ok(None),
-            // A conflict with a write that is still in flight has a different error code but the same text.
-            Err(err) => match format_chain(&err) {
-                cause if cause.contains(WRONG_SEQUENCE_ERROR) => Ok(None),
-                cause => Err(to_error(cause)),
+            Err(err) => match err.source().and_then(|source| source.downcast_ref()).map(api_error_kind) {
+                Some(NatsApiErrorKind::WrongLastSequence) => Ok(None),
+                _ => Err(request_error(LEASE_SUBJECT, err)),
             },
         }
     }
@@ -159,38 +151,42 @@ impl LeaderLeaseStreamClient {
     /// # Errors
     /// Fails if the publish times out or is rejected.
     pub async fn publish_promote_request(&self, node: &str) -> Result<(), NatsServerRequestError> {
-        let to_error = |cause: String| NatsServerRequestError { request: PROMOTE_SUBJECT.to_owned(), cause };
         let publish = self.jetstream.publish(PROMOTE_SUBJECT, node.to_owned().into()).await;
         publish
-            .map_err(|err| to_error(format_chain(&err)))?
+            .map_err(|err| request_error(PROMOTE_SUBJECT, err))?
             .await
             .map(drop)
-            .map_err(|err| to_error(format_chain(&err)))
+            .map_err(|err| request_error(PROMOTE_SUBJECT, err))
     }
 
     async fn last_message(
         &self,
         subject: &str,
     ) -> Result<Option<(u64, bytes::Bytes)>, NatsServerRequestError> {
-        /// JetStream's error code for "stream not found".
-        const STREAM_NOT_FOUND_CODE: u64 = 10059;
-        let to_error = |cause: String| NatsServerRequestError { request: subject.to_owned(), cause };
         let stream = self
             .jetstream
             .get_stream_no_info(LEASE_STREAM)
             .await
-            .map_err(|err| to_error(format_chain(&err)))?;
+            .map_err(|err| request_error(subject, err))?;
         match stream.get_last_raw_message_by_subject(subject).await {
             Ok(message) => Ok(Some((message.sequence, message.payload))),
             Err(err) => match err.kind() {
                 LastRawMessageErrorKind::NoMessageFound => Ok(None),
                 LastRawMessageErrorKind::JetStream(api_error)
-                    if api_error.error_code().0 == STREAM_NOT_FOUND_CODE =>
+                    if api_error_kind(&api_error) == NatsApiErrorKind::StreamNotFound =>
                 {
                     Ok(None)
                 }
-                _ => Err(to_error(format_chain(&err))),
+                _ => Err(request_error(subject, err)),
             },
         }
     }
+}
+
+fn api_error_kind(error: &jetstream::Error) -> NatsApiErrorKind {
+    error.error_code().into()
+}
+
+fn request_error(subject: &str, error: impl Error) -> NatsServerRequestError {
+    NatsServerRequestError::new(subject, NatsRequestErrorCause::other(error))
 }

@@ -212,10 +212,7 @@ async fn wait_until_consumer_unbound(client: &NatsClient) -> Result<(), NatsServ
             Err(err) if started_at.elapsed() >= CONSUMER_UNBIND_TIMEOUT => return Err(err),
             Ok(_) if started_at.elapsed() >= CONSUMER_UNBIND_TIMEOUT => {
                 let request = format!("consumer {} of stream {}", streams::DECOMPOSER, streams::HUMUS);
-                return Err(NatsServerRequestError {
-                    request,
-                    cause: "a client is still bound to the consumer".to_owned(),
-                });
+                return Err(NatsServerRequestError::new(request, "a client is still bound to the consumer"));
             }
             _ => sleep(POLL_INTERVAL).await,
         }

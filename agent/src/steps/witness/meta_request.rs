@@ -99,10 +99,7 @@ impl WitnessStepDownOrRemoval {
         (nodes, record): (BTreeSet<String>, SharedClusterRecord),
         remover: PeerRemover,
     ) -> Result<(), NatsServerRequestError> {
-        let refusal = |cause: &str| NatsServerRequestError {
-            request: format!("peer-remove of {name}"),
-            cause: cause.to_owned(),
-        };
+        let refusal = |cause: &str| NatsServerRequestError::new(format!("peer-remove of {name}"), cause);
         match self {
             // Step down only if the witness is still the leader, so that a new leader does not step down too.
             Self::StepDown => match system::fetch_meta_group(&client, STEP_DOWN_TIMEOUT).await? {

@@ -10,6 +10,7 @@ use forest_agent::testing::engine::nats_config::{NatsServerConfigInputs, NatsSer
 use forest_agent::testing::engine::nats_server::{CONFIG_FILE_NAME, check_config, command};
 use forest_agent::testing::engine::ports::{PortOwner, find_owner};
 use forest_agent::testing::nats::client::NatsClient;
+use forest_agent::testing::nats::error::NatsRequestErrorCause;
 use forest_agent::testing::node::JetStreamLimits;
 use forest_agent::testing::node::nats_checks::{check_jetstream, check_server};
 use forest_agent::testing::supervisor::ChildCommand;
@@ -303,7 +304,7 @@ async fn request_is_delivered_once_when_the_subscriber_appears_late() {
     let late_subscriber = async {
         // This request uses the same connection, so it arrives after the first attempt.
         let error = api.request("late", "".into(), EXIT_TIMEOUT).await.unwrap_err();
-        assert!(error.cause.contains("no responders"), "{error}");
+        assert_eq!(error.cause, NatsRequestErrorCause::NoResponders);
         let mut chunks = api.client().subscribe("late").await.unwrap();
         let chunk = tokio::time::timeout(EXIT_TIMEOUT, chunks.next()).await.unwrap().unwrap();
         api.client().publish(chunk.reply.unwrap(), chunk.payload).await.unwrap();

@@ -7,6 +7,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use forest_agent::testing::nats::client::NatsClient;
+use forest_agent::testing::nats::error::{NatsApiErrorKind, NatsRequestErrorCause};
 use forest_agent::testing::nats::evacuation::StreamStatus;
 use forest_agent::testing::nats::monitor::check_all_caught_up;
 use forest_agent::testing::nimsforest::lease::stream::{LEASE_STREAM, LeaderLeaseStreamClient};
@@ -21,6 +22,7 @@ use forest_tests::child_guard::ChildGuard;
 use forest_tests::client::publish_with_retry;
 use forest_tests::nats;
 use forest_tests::wait::WAIT_TIMEOUT;
+use futures::StreamExt as _;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep, timeout};
@@ -34,6 +36,10 @@ struct TestCluster {
 
 impl TestCluster {
     async fn start() -> Self {
+        Self::start_with(&nats::oldest_supported()).await
+    }
+
+    async fn start_with(binary: &Path) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let [a, b, c] = rand::random::<[u8; 3]>();
         let ips: Vec<IpAddr> =
@@ -48,7 +54,7 @@ impl TestCluster {
             writeln!(text, "cluster {{ name: grove, listen: \"{ip}:6222\", routes: {routes:?} }}").unwrap();
             writeln!(text, "http: \"{ip}:8222\"").unwrap();
             std::fs::write(dir.path().join(format!("{n}.conf")), text).unwrap();
-            start_server(dir.path(), n)
+            start_server(binary, dir.path(), n)
         });
         let cluster = Self { servers: servers.collect(), ips, dir };
         let api = cluster.client(1).await;
@@ -67,15 +73,23 @@ impl TestCluster {
         .await
     }
 
+    async fn system_client(&self) -> NatsClient {
+        let user = Credentials { user: "agent".to_owned(), password: "sys".to_owned().into() };
+        until("the system account accepts connections", async || {
+            NatsClient::connect_as(self.client_address(1), Some(&user), Duration::from_secs(2)).await.ok()
+        })
+        .await
+    }
+
     async fn lease_stream(&self, n: usize) -> LeaderLeaseStreamClient {
         LeaderLeaseStreamClient::new(self.client(n).await)
     }
 }
 
 /// Starts server `n` with its config file in `dir`.
-fn start_server(dir: &Path, n: usize) -> ChildGuard {
+fn start_server(binary: &Path, dir: &Path, n: usize) -> ChildGuard {
     let config = dir.join(format!("{n}.conf"));
-    let command = ChildCommand::new(nats::oldest_supported()).args(["-c".as_ref(), config.as_os_str()]);
+    let command = ChildCommand::new(binary).args(["-c".as_ref(), config.as_os_str()]);
     ChildGuard::start(&command, &dir.join(format!("{n}.log"))).unwrap()
 }
 
@@ -121,6 +135,65 @@ fn is_fully_replicated(stream: &StreamStatus) -> bool {
         && stream.followers.iter().all(|(_, current)| *current)
 }
 
+/// Returns the status code and the kind of the error with which the cluster rejects a request. A request is repeated
+/// while there is no leader to answer it.
+async fn rejection(client: &NatsClient, subject: &str, body: Value) -> (u16, NatsApiErrorKind) {
+    until("the request is rejected", async || {
+        match client.jetstream_request(subject, &body).await.expect_err(subject).cause {
+            NatsRequestErrorCause::Api(error) if error.code != 503 => Some((error.code, error.kind())),
+            _ => None,
+        }
+    })
+    .await
+}
+
+#[tokio::test]
+#[ignore = "slow: make test-full"]
+async fn api_errors_of_the_oldest_and_the_newest_server_are_classified() {
+    for binary in [nats::oldest_supported(), nats::server()] {
+        let cluster = TestCluster::start_with(&binary).await;
+        let (api, sys) = (cluster.client(1).await, cluster.system_client().await);
+        let leader =
+            until("the stream has a leader", async || streams::fetch_stream(&api, RIVER).await.ok()??.leader)
+                .await;
+        let step_down = "STREAM.LEADER.STEPDOWN.RIVER";
+        let prefer = |server: &str| json!({"placement": {"preferred": server}});
+        for (client, subject, body, expected) in [
+            (&api, step_down, prefer(&leader), (400, NatsApiErrorKind::AlreadyLeader)),
+            (&api, step_down, prefer("n4"), (400, NatsApiErrorKind::Other)),
+            (&api, "STREAM.INFO.MISSING", Value::Null, (404, NatsApiErrorKind::StreamNotFound)),
+            (&api, "CONSUMER.INFO.RIVER.missing", Value::Null, (404, NatsApiErrorKind::ConsumerNotFound)),
+            (&sys, "SERVER.REMOVE", json!({"peer": "n4"}), (400, NatsApiErrorKind::ServerNotMember)),
+        ] {
+            assert_eq!(rejection(client, subject, body).await, expected, "{subject} on {binary:?}");
+        }
+
+        let lease_stream = cluster.lease_stream(1).await;
+        until("the lease stream exists", async || lease_stream.ensure_exists(3).await.ok()).await;
+        let lease = LeaderLease::default();
+        let write = until("the write is answered", async || lease_stream.write_lease(&lease, 7).await.ok());
+        assert_eq!(write.await, None, "{binary:?}");
+    }
+}
+
+/// A write that conflicts with one in flight has its own error code. A real server returns it only after a race, so a
+/// client answers in its place.
+#[tokio::test]
+#[ignore = "slow: make test-full"]
+async fn lease_write_that_conflicts_with_a_write_in_flight_is_a_mismatch_and_not_an_error() {
+    let cluster = TestCluster::start().await;
+    let api = cluster.client(1).await;
+    let mut writes = api.client().subscribe(format!("{LEASE_STREAM}.>")).await.unwrap();
+    let reject = async {
+        let reply = writes.next().await.unwrap().reply.unwrap();
+        let error = json!({"error": {"code": 400, "err_code": 10164, "description": "reworded"}});
+        api.client().publish(reply, error.to_string().into()).await.unwrap();
+    };
+    let (lease_stream, lease) = (LeaderLeaseStreamClient::new(api.clone()), LeaderLease::default());
+    let (result, ()) = tokio::join!(lease_stream.write_lease(&lease, 0), reject);
+    assert_eq!(result, Ok(None));
+}
+
 #[tokio::test]
 #[ignore = "slow: make test-full"]
 async fn jetstream_client_deletes_observer_consumers_moves_stream_leaders_and_scales_replicas() {
@@ -156,11 +229,7 @@ async fn jetstream_client_deletes_observer_consumers_moves_stream_leaders_and_sc
     // A new consumer with the same filter is now accepted.
     create_consumer(&api, RIVER, "observer-4", "river.1").await;
 
-    let user = Credentials { user: "agent".to_owned(), password: "sys".to_owned().into() };
-    let connect = async || {
-        NatsClient::connect_as(cluster.client_address(1), Some(&user), Duration::from_secs(2)).await.ok()
-    };
-    let sys = until("the server accepts the system user", connect).await;
+    let sys = cluster.system_client().await;
     for to in ["n3", "n2", "n2"] {
         until("the target server leads all streams and the decomposer", async || {
             for name in NIMSFOREST_STREAMS {
@@ -329,7 +398,7 @@ async fn restarted_nats_server_has_dropped_replicas_removed_in_its_absence_once_
             streams::apply_change(&api, RIVER, StreamChange::ScaleDown(1)).await.ok()
         })
         .await;
-        cluster.servers[2] = start_server(cluster.dir.path(), 3);
+        cluster.servers[2] = start_server(&nats::oldest_supported(), cluster.dir.path(), 3);
         let address = vec![SocketAddr::new(cluster.ips[2], 8222)];
         until("n3 has caught up", async || check_all_caught_up(address.clone()).await.ok()).await;
         assert!(

@@ -132,32 +132,49 @@ pub fn write_atomic_unsynced(target: &Path, bytes: &[u8], mode: u32) -> Result<(
     file.rename_into_place().map(drop)
 }
 
+/// The reason that [`read_secret_file`] failed. It is displayed as a phrase to append to the file's name, and never
+/// includes the file's contents.
+#[derive(Debug, thiserror::Error)]
+pub enum SecretFileError {
+    #[error("is missing")]
+    Missing,
+    #[error("is not valid UTF-8")]
+    NotUtf8,
+    #[error("is not a regular file")]
+    NotRegularFile,
+    #[error("is accessible to other users (mode {mode:04o}); run chmod 600 {}", path.display())]
+    Exposed { path: PathBuf, mode: u32 },
+    #[error("cannot be read: {0}")]
+    Unreadable(io::Error),
+}
+
+impl From<io::Error> for SecretFileError {
+    fn from(err: io::Error) -> Self {
+        match err.kind() {
+            io::ErrorKind::NotFound => Self::Missing,
+            io::ErrorKind::InvalidData => Self::NotUtf8,
+            _ => Self::Unreadable(err),
+        }
+    }
+}
+
 /// Reads a text file that only its owner may access, truncated to `max_bytes`.
 ///
 /// # Errors
-/// Fails if the file is missing, unreadable, not a regular file, not UTF-8 or accessible to others. The error is a
-/// phrase to append to the file's name and never includes its contents.
-pub fn read_secret_file(path: &Path, max_bytes: usize) -> Result<Secret, String> {
-    let map_error = |err: io::Error| match err.kind() {
-        io::ErrorKind::NotFound => "is missing".to_owned(),
-        io::ErrorKind::InvalidData => "is not valid UTF-8".to_owned(),
-        _ => format!("cannot be read: {err}"),
-    };
+/// Fails if the file is missing, unreadable, not a regular file, not UTF-8 or accessible to others.
+pub fn read_secret_file(path: &Path, max_bytes: usize) -> Result<Secret, SecretFileError> {
     // Open with `O_NONBLOCK`, because opening a FIFO would otherwise block.
     let nonblock = i32::try_from(rustix::fs::OFlags::NONBLOCK.bits()).unwrap_or(0);
-    let file = File::options().read(true).custom_flags(nonblock).open(path).map_err(map_error)?;
-    let meta = file.metadata().map_err(map_error)?;
+    let file = File::options().read(true).custom_flags(nonblock).open(path)?;
+    let meta = file.metadata()?;
     if !meta.is_file() {
-        return Err("is not a regular file".to_owned());
+        return Err(SecretFileError::NotRegularFile);
     }
     let mode = meta.mode() & 0o7777;
     if mode & 0o077 != 0 {
-        return Err(format!(
-            "is accessible to other users (mode {mode:04o}); run chmod 600 {}",
-            path.display()
-        ));
+        return Err(SecretFileError::Exposed { path: path.to_owned(), mode });
     }
-    Secret::read(&file, max_bytes).map_err(map_error)
+    Ok(Secret::read(&file, max_bytes)?)
 }
 
 /// Creates `path` and its parents. New directories get mode 0700.

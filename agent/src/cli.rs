@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use anyhow::anyhow;
 use clap::{Args, Parser, Subcommand};
 use clap_complete::Shell;
 use forest_core::binary::Sha256;
@@ -211,11 +212,11 @@ impl UpgradeArgs {
     }
 }
 
-fn parse_url(text: &str) -> Result<Url, String> {
-    let url: Url = text.parse().map_err(|err| format!("{err}; use https://host/path or file:///path"))?;
+fn parse_url(text: &str) -> anyhow::Result<Url> {
+    let url: Url = text.parse().map_err(|err| anyhow!("{err}; use https://host/path or file:///path"))?;
     match url.scheme() {
         "https" | "http" | "file" => Ok(url),
-        other => Err(format!("unsupported URL scheme `{other}`; use https, http or file")),
+        other => Err(anyhow!("unsupported URL scheme `{other}`; use https, http or file")),
     }
 }
 

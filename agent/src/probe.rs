@@ -6,6 +6,7 @@ mod source_mismatch;
 mod usage;
 
 use std::collections::BTreeSet;
+use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -88,9 +89,7 @@ pub async fn run(
         let api_address = startup.and_then(|startup| startup.api_address);
         let nimsforest_probe = async {
             match api_address {
-                Some(address) => {
-                    Some(monitor.check_nimsforest_health(address).await.map_err(|err| err.to_string()))
-                }
+                Some(address) => Some(monitor.check_nimsforest_health(address).await),
                 None => None,
             }
         };
@@ -213,27 +212,41 @@ fn engine_target(settings: &AgentSettings) -> EngineProbeAddresses {
     EngineProbeAddresses { node: settings.node.clone(), monitor: settings.listen.monitor, client }
 }
 
+#[derive(Debug, thiserror::Error)]
+enum PeerConnectError {
+    #[error("TCP {port}: {err}")]
+    Failed { port: u16, err: io::Error },
+    #[error("TCP {port}: connect timed out after {} s", timeout.as_secs())]
+    TimedOut { port: u16, timeout: Duration },
+}
+
+impl PeerConnectError {
+    fn is_refused(&self) -> bool {
+        matches!(self, Self::Failed { err, .. } if err.kind() == io::ErrorKind::ConnectionRefused)
+    }
+}
+
 /// Checks that the peer's cluster port is reachable. If a route to the peer exists, reaching its monitoring port is
 /// enough, because every connection to the cluster port leaves two lines in the peer's log.
-async fn check_peer_reachable(target: &RegisteredNode, has_route: bool) -> Result<(), String> {
+async fn check_peer_reachable(target: &RegisteredNode, has_route: bool) -> Result<(), PeerConnectError> {
     if has_route && try_connect(target.monitor_addr(), REQUEST_TIMEOUT / 2).await.is_ok() {
         return Ok(());
     }
     try_connect(target.cluster_addr(), REQUEST_TIMEOUT).await
 }
 
-async fn try_connect(address: SocketAddr, timeout: Duration) -> Result<(), String> {
+async fn try_connect(address: SocketAddr, timeout: Duration) -> Result<(), PeerConnectError> {
     let port = address.port();
     match tokio::time::timeout(timeout, TcpStream::connect(address)).await {
         Ok(Ok(_)) => Ok(()),
-        Ok(Err(err)) => Err(format!("TCP {port}: {err}")),
-        Err(_) => Err(format!("TCP {port}: connect timed out after {} s", timeout.as_secs())),
+        Ok(Err(err)) => Err(PeerConnectError::Failed { port, err }),
+        Err(_) => Err(PeerConnectError::TimedOut { port, timeout }),
     }
 }
 
 async fn evaluate_peer(
     target: RegisteredNode,
-    connect_result: Result<(), String>,
+    connect_result: Result<(), PeerConnectError>,
     routes: Option<&Routez>,
     own_entry: Option<&RegistryNodeEntry>,
 ) -> PeerReachabilityResult {
@@ -245,7 +258,7 @@ async fn evaluate_peer(
     let rtt = peer_route.and_then(RoutezEntry::round_trip);
     // Suspect a firewall only if the connection was not refused and the peer is not on loopback, because a firewall
     // drops packets silently.
-    let is_dropped = error.as_ref().is_some_and(|error| !error.contains("refused"));
+    let is_dropped = error.as_ref().is_some_and(|error| !error.is_refused());
     let unlisted_source = match own_entry.filter(|_| is_dropped && !target.address.ip().is_loopback()) {
         Some(own_entry) => source_mismatch::unlisted_source_address(target.agent_addr(), own_entry).await,
         None => None,
@@ -255,7 +268,7 @@ async fn evaluate_peer(
             Some(format!("{error}; the peer sees a source address that is not in this node's registry entry"))
         }
         None if !has_route => Some("the peer is reachable but has no route to this node".to_owned()),
-        error => error,
+        error => error.map(|error| error.to_string()),
     };
     PeerReachabilityResult {
         node: target.id.into(),

@@ -8,6 +8,8 @@ use forest_core::id::{ForestId, NodeId};
 use forest_core::time;
 use serde::{Deserialize, Serialize};
 
+use crate::error::CliError;
+
 /// The output format of a command's result.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, ValueEnum)]
 pub enum OutputFormat {
@@ -103,10 +105,10 @@ pub struct TimeoutArg {
 }
 
 /// Parses a timeout between one second and one hour, such as `60`, `60s` or `2m`.
-fn parse_timeout(text: &str) -> Result<Duration, String> {
+fn parse_timeout(text: &str) -> Result<Duration, CliError> {
     match time::parse_duration(text)? {
         timeout if (Duration::from_secs(1)..=Duration::from_hours(1)).contains(&timeout) => Ok(timeout),
-        _ => Err("the timeout must be between 1s and 1h".to_owned()),
+        _ => Err(CliError::usage("the timeout must be between 1s and 1h")),
     }
 }
 
@@ -149,13 +151,14 @@ impl NodeBinaryAndMachineArgs {
 const MAX_FOREST_NAME_LEN: usize = 40;
 
 /// Parses a forest name and enforces the length limit.
-pub(crate) fn parse_forest_name(text: &str) -> Result<ForestId, String> {
-    let name: ForestId = text.parse().map_err(|err: forest_core::id::InvalidIdError| err.to_string())?;
+pub(crate) fn parse_forest_name(text: &str) -> Result<ForestId, CliError> {
+    let name: ForestId =
+        text.parse().map_err(|err: forest_core::id::InvalidIdError| CliError::usage(err.to_string()))?;
     if text.len() > MAX_FOREST_NAME_LEN {
-        return Err(format!(
+        return Err(CliError::usage(format!(
             "a forest name may have at most {MAX_FOREST_NAME_LEN} characters, but this one has {}",
             text.len()
-        ));
+        )));
     }
     Ok(name)
 }
@@ -173,8 +176,8 @@ mod tests {
     #[test]
     fn forest_name_is_limited_to_40_characters_to_leave_room_for_node_ids() {
         assert!(parse_forest_name(&"a".repeat(40)).is_ok());
-        assert!(parse_forest_name(&"a".repeat(41)).unwrap_err().contains("41"));
-        assert!(parse_forest_name("Grove").unwrap_err().contains("capital"));
+        assert!(parse_forest_name(&"a".repeat(41)).unwrap_err().message.contains("41"));
+        assert!(parse_forest_name("Grove").unwrap_err().message.contains("capital"));
         let longest = parse_forest_name(&"a".repeat(40)).unwrap();
         assert!(nth_node_id(&longest, u64::MAX).is_none() || nth_node_id(&longest, 9999).is_some());
     }

@@ -89,13 +89,21 @@ pub async fn get(
     Ok(body)
 }
 
+#[derive(Debug, thiserror::Error)]
+enum RefusedRedirectError {
+    #[error("too many redirects")]
+    TooMany,
+    #[error("refused a redirect to an unencrypted connection")]
+    Unencrypted,
+}
+
 /// Allows a redirect unless it weakens the connection. GitHub redirects every release file to another host.
-fn check_redirect(visited: &[Url], next: &Url) -> Result<(), &'static str> {
+fn check_redirect(visited: &[Url], next: &Url) -> Result<(), RefusedRedirectError> {
     if visited.len() > MAX_REDIRECTS {
-        return Err("too many redirects");
+        return Err(RefusedRedirectError::TooMany);
     }
     if visited.iter().any(|url| DownloadSecurityLevel::for_url(url) > DownloadSecurityLevel::for_url(next)) {
-        return Err("refused a redirect to an unencrypted connection");
+        return Err(RefusedRedirectError::Unencrypted);
     }
     Ok(())
 }

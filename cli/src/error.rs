@@ -4,6 +4,7 @@ use std::io;
 use std::path::Path;
 
 use forest_core::reason::Reason;
+use forest_core::time::InvalidDurationError;
 use forest_core::version::UnsupportedNatsVersion;
 use forest_core::yaml::ConfigError;
 use serde_json::{Value, json};
@@ -46,9 +47,20 @@ impl From<UnsupportedNatsVersion> for CliError {
     }
 }
 
+impl From<InvalidDurationError> for CliError {
+    fn from(error: InvalidDurationError) -> Self {
+        Self::usage(error.to_string())
+    }
+}
+
 impl CliError {
     pub fn new(reason: Reason, message: impl Into<String>) -> Self {
         Self { reason, message: message.into() }
+    }
+
+    /// Creates the error for an invalid command line.
+    pub fn usage(message: impl Into<String>) -> Self {
+        Self::new(Reason::Usage, message)
     }
 
     /// Reports an I/O error on a local file. `operation` is the verb for what failed on `path`.

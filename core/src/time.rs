@@ -23,16 +23,21 @@ pub(crate) fn format_compact(time: Timestamp) -> String {
     time.strftime("%Y%m%dT%H%M%SZ").to_string()
 }
 
+/// The error of [`parse_duration`], which explains the syntax.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("expected a number of seconds, or a duration such as 500ms, 60s or 2m")]
+pub struct InvalidDurationError;
+
 /// Parses a command-line duration such as `60s`, `2m` or `500ms`. A bare number means seconds.
 ///
 /// # Errors
-/// Returns a message that explains the syntax.
-pub fn parse_duration(text: &str) -> Result<Duration, String> {
+/// Fails if the text is not a duration, or is negative.
+pub fn parse_duration(text: &str) -> Result<Duration, InvalidDurationError> {
     if let Ok(seconds) = text.parse() {
         return Ok(Duration::from_secs(seconds));
     }
     let duration = text.parse::<SignedDuration>().ok().and_then(|duration| Duration::try_from(duration).ok());
-    duration.ok_or_else(|| "expected a number of seconds, or a duration such as 500ms, 60s or 2m".to_owned())
+    duration.ok_or(InvalidDurationError)
 }
 
 fn round_to_seconds(time: Timestamp) -> Timestamp {
@@ -49,7 +54,7 @@ mod tests {
             assert_eq!(parse_duration(text), Ok(Duration::from_millis(milliseconds)), "{text}");
         }
         for invalid in ["", "-1", "-1s", "1.5", "soon", "60 x"] {
-            assert!(parse_duration(invalid).unwrap_err().contains("60s"), "{invalid}");
+            assert!(parse_duration(invalid).unwrap_err().to_string().contains("60s"), "{invalid}");
         }
     }
 

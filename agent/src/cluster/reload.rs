@@ -34,8 +34,8 @@ pub async fn reload_server(pid: u32, log: &Path) -> Result<(), Fault> {
     let deadline = Instant::now() + RELOAD_TIMEOUT;
     loop {
         match last_reload_result(&log_cursor.read_lines().await) {
-            Some(Ok(())) => return Ok(()),
-            Some(Err(cause)) => {
+            Some(LoggedReloadResult::Applied) => return Ok(()),
+            Some(LoggedReloadResult::Rejected { cause }) => {
                 let message = format!("nats-server (pid {pid}) rejected the new configuration: {cause}");
                 let public = Reason::EngineReloadRefused.meaning().trim();
                 return Err(Fault::new(Reason::EngineReloadRefused, message).with_public_message(public));
@@ -51,14 +51,20 @@ pub async fn reload_server(pid: u32, log: &Path) -> Result<(), Fault> {
     }
 }
 
+#[derive(Debug, PartialEq, Eq)]
+enum LoggedReloadResult {
+    Applied,
+    Rejected { cause: String },
+}
+
 /// Returns the result of the last configuration reload in nats-server's log text.
-fn last_reload_result(text: &str) -> Option<Result<(), String>> {
+fn last_reload_result(text: &str) -> Option<LoggedReloadResult> {
     text.lines().rev().find_map(|line| {
         if line.contains(RELOAD_SUCCEEDED_LOG) {
-            return Some(Ok(()));
+            return Some(LoggedReloadResult::Applied);
         }
         let (_, cause) = line.split_once(RELOAD_FAILED_LOG)?;
-        Some(Err(cause.trim_start_matches(':').trim().to_owned()))
+        Some(LoggedReloadResult::Rejected { cause: cause.trim_start_matches(':').trim().to_owned() })
     })
 }
 
@@ -71,8 +77,11 @@ mod tests {
         let succeeded = "[1] 2026/11/22 20:00:00.000000 [INF] Reloaded server configuration\n";
         let failed = "[1] [ERR] Failed to reload server configuration: config reload not supported\n";
         assert_eq!(last_reload_result("nothing\n"), None);
-        assert_eq!(last_reload_result(succeeded), Some(Ok(())));
+        assert_eq!(last_reload_result(succeeded), Some(LoggedReloadResult::Applied));
         let cause = "config reload not supported".to_owned();
-        assert_eq!(last_reload_result(&format!("{succeeded}{failed}")), Some(Err(cause)));
+        assert_eq!(
+            last_reload_result(&format!("{succeeded}{failed}")),
+            Some(LoggedReloadResult::Rejected { cause })
+        );
     }
 }

@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::anyhow;
+use anyhow::{anyhow, bail};
 use forest_core::health::HealthCheckName;
 use forest_core::reason::Reason;
 use forest_core::registry::{SingleInstanceLock, SingleInstanceLockError};
@@ -289,7 +289,7 @@ impl ImportStoreCommand<'_> {
         loop {
             let cause = match self.query_streams(&names).await {
                 Ok(observed) => return Ok(observed),
-                Err(cause) => cause,
+                Err(err) => format!("{err:#}"),
             };
             if cause != last_cause {
                 print_diagnostic(&format!("waiting for this node to join the forest: {cause}"));
@@ -309,26 +309,20 @@ impl ImportStoreCommand<'_> {
     async fn query_streams(
         &self,
         names: &BTreeSet<String>,
-    ) -> Result<(NatsClient, BTreeMap<String, ObservedStream>), String> {
-        let health =
-            status::fetch_report(self.settings).await.map_err(|failure| format!("{:#}", failure.error))?;
+    ) -> anyhow::Result<(NatsClient, BTreeMap<String, ObservedStream>)> {
+        let health = status::fetch_report(self.settings).await.map_err(|failure| failure.error)?;
         let jetstream = &health.checks[HealthCheckName::NatsJetstream];
         let is_ready = jetstream.reason.is_none() || jetstream.has_reason(Reason::StoreImporting);
         if health.engine.pid.is_none() || !is_ready {
             // Drop the remedy after the semicolon, which does not apply while this command is waiting.
-            return Err(jetstream.output.split(';').next().unwrap_or_default().to_owned());
+            bail!("{}", jetstream.output.split(';').next().unwrap_or_default());
         }
-        let nats = NatsClient::connect(self.settings.listen.client, REQUEST_TIMEOUT)
-            .await
-            .map_err(|err| err.to_string())?;
+        let nats = NatsClient::connect(self.settings.listen.client, REQUEST_TIMEOUT).await?;
         let server = nats.client().server_info().server_name;
         if server != self.settings.node.as_str() {
-            return Err(format!(
-                "a different server ({server}) is listening at {}",
-                self.settings.listen.client
-            ));
+            bail!("a different server ({server}) is listening at {}", self.settings.listen.client);
         }
-        let observed = snapshot::observe_streams(&nats, names).await.map_err(|err| err.to_string())?;
+        let observed = snapshot::observe_streams(&nats, names).await?;
         Ok((nats, observed))
     }
 

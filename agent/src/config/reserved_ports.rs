@@ -53,10 +53,11 @@ mod tests {
     use std::path::Path;
 
     use super::*;
+    use crate::config::ConfigError;
 
-    fn validate_yaml(lines: &str) -> Result<(), String> {
+    fn validate_yaml(lines: &str) -> Result<(), ConfigError> {
         let text = format!("forest_id: grove\nnode_id: n1\n{lines}");
-        AgentSettings::parse(&text, Path::new("agent.yaml")).map(drop).map_err(|err| err.to_string())
+        AgentSettings::parse(&text, Path::new("agent.yaml")).map(drop)
     }
 
     #[test]
@@ -66,20 +67,17 @@ mod tests {
         let overridden =
             "engine: { kind: nimsforest, env: { FOREST_CONFIG: /f, NIMSFOREST_API: \"127.0.0.1:1\" } }\n";
         let health = |port: &str| format!("listen: {{ health: \"{port}\", monitor: \"127.0.0.2:8222\" }}\n");
-        let error = validate_yaml(&format!("{nimsforest}{}", health("127.0.0.3:8222"))).unwrap_err();
+        let error =
+            validate_yaml(&format!("{nimsforest}{}", health("127.0.0.3:8222"))).unwrap_err().to_string();
         assert!(error.contains("listen.health") && error.contains("8222"), "{error}");
         assert!(error.contains(":4:"), "the error should include the line number: {error}");
-        assert_eq!(
-            validate_yaml(&health("127.0.0.3:8222")),
-            Ok(()),
-            "the addresses should not conflict with nats-server"
-        );
+        validate_yaml(&health("127.0.0.3:8222")).expect("the addresses should not conflict with nats-server");
         assert!(validate_yaml(&format!("{configured}{}", health("[::]:8080"))).is_err());
         for free in [nimsforest, overridden] {
-            assert_eq!(validate_yaml(&format!("{free}{}", health("[::]:8080"))), Ok(()), "{free}");
+            validate_yaml(&format!("{free}{}", health("[::]:8080"))).expect(free);
         }
         // The engine's own addresses may differ from the fixed ports, to monitor another program that listens there.
         let listen = "listen: { monitor: \"127.0.0.2:9222\", cluster: \"127.0.0.2:9223\" }\n";
-        assert_eq!(validate_yaml(&format!("{nimsforest}{listen}")), Ok(()));
+        validate_yaml(&format!("{nimsforest}{listen}")).unwrap();
     }
 }

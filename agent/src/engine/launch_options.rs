@@ -68,7 +68,7 @@ pub fn resolve_env(
         let fault = |problem: String| {
             Fault::new(Reason::EngineEnv, format!("engine.env_file {} {problem}", path.display()))
         };
-        let text = read_secret_file(path, MAX_ENV_FILE_BYTES).map_err(fault)?;
+        let text = read_secret_file(path, MAX_ENV_FILE_BYTES).map_err(|err| fault(err.to_string()))?;
         let parsed = env_var::parse_env_file(text.expose());
         for (name, value) in parsed.map_err(|(line, cause)| fault(format!("line {line}: {cause}")))? {
             set(name, value.into());

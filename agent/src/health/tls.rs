@@ -48,13 +48,12 @@ impl TlsAcceptorCache {
     }
 }
 
-fn build_acceptor(pem: &str) -> Result<TlsAcceptor, String> {
-    let certificate = CertificateDer::from_pem_slice(pem.as_bytes()).map_err(|err| err.to_string())?;
-    let key = PrivateKeyDer::from_pem_slice(pem.as_bytes()).map_err(|err| err.to_string())?;
+fn build_acceptor(pem: &str) -> anyhow::Result<TlsAcceptor> {
+    let certificate = CertificateDer::from_pem_slice(pem.as_bytes())?;
+    let key = PrivateKeyDer::from_pem_slice(pem.as_bytes())?;
     let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let config = ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
-    let config = config.map_err(|err| err.to_string())?.with_no_client_auth();
-    let mut config = config.with_single_cert(vec![certificate], key).map_err(|err| err.to_string())?;
+    let config = ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
+    let mut config = config.with_no_client_auth().with_single_cert(vec![certificate], key)?;
     config.alpn_protocols = vec![b"http/1.1".to_vec()];
     Ok(TlsAcceptor::from(Arc::new(config)))
 }

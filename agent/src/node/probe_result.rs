@@ -26,7 +26,7 @@ pub struct NodeHealthProbeResult {
     pub witness: Option<(u32, LivenessProbeResult)>,
     pub peers: Vec<PeerReachabilityResult>,
     /// Result of NimsForest's own `/health`, if it has one.
-    pub nimsforest_health: Option<Result<(), String>>,
+    pub nimsforest_health: Option<Result<(), NatsServerRequestError>>,
     pub view: ProbedClusterState,
     /// JetStream usage on this node.
     pub jetstream: Option<Arc<JetStreamUsageReport>>,

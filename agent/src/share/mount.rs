@@ -5,6 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::anyhow;
 use forest_core::reason::Reason;
 use forest_core::secret::Secret;
 use rustix::io::Errno;
@@ -183,7 +184,7 @@ impl ShareMountStep {
         for address in self.resolve_addresses().await? {
             match self.connect(address).await {
                 Ok(()) => return Ok(()),
-                Err(cause) => failures.push(cause),
+                Err(cause) => failures.push(cause.to_string()),
             }
         }
         Err(self.unreachable_fault(&failures))
@@ -229,7 +230,7 @@ impl ShareMountStep {
             }
             match self.connect(address).await {
                 Ok(()) => return Ok(()),
-                Err(cause) => failures.push(cause),
+                Err(cause) => failures.push(cause.to_string()),
             }
         }
         Err(self.unreachable_fault(&failures))
@@ -278,7 +279,7 @@ impl ShareMountStep {
         let mut failures = Vec::new();
         for address in self.resolve_addresses().await? {
             if let Err(cause) = self.connect(address).await {
-                failures.push(cause);
+                failures.push(cause.to_string());
                 continue;
             }
             match self.mount_from(address, &password, dead_mount.clone()).await {
@@ -324,11 +325,11 @@ impl ShareMountStep {
 
     /// Tests the SMB server's TCP port before mounting, because the kernel's own attempt takes much longer to fail and
     /// reports less.
-    async fn connect(&self, address: SocketAddr) -> Result<(), String> {
+    async fn connect(&self, address: SocketAddr) -> anyhow::Result<()> {
         match timeout(self.timeouts.connect, TcpStream::connect(address)).await {
             Ok(Ok(_)) => Ok(()),
-            Ok(Err(err)) => Err(format!("{address}: {err}")),
-            Err(_) => Err(format!("{address}: timed out after {:?}", self.timeouts.connect)),
+            Ok(Err(err)) => Err(anyhow!("{address}: {err}")),
+            Err(_) => Err(anyhow!("{address}: timed out after {:?}", self.timeouts.connect)),
         }
     }
 

@@ -5,7 +5,7 @@ use std::path::Path;
 use forest_core::reason::Reason;
 use forest_core::secret::Secret;
 
-use crate::atomic_file::read_secret_file;
+use crate::atomic_file::{SecretFileError, read_secret_file};
 use crate::fault::Fault;
 
 /// Maximum password length that cifs accepts, in bytes.
@@ -21,9 +21,11 @@ pub fn read(path: &Path) -> Result<Secret, Fault> {
         let message = format!("the share's password file {} {problem}", path.display());
         Fault::new(Reason::SharePasswordFile, message)
     };
-    let text = read_secret_file(path, MAX_PASSWORD_BYTES + 3).map_err(|problem| match problem.as_str() {
-        "is missing" => fault("is missing: create it with mode 0600 and write the password to it"),
-        problem => fault(problem),
+    let text = read_secret_file(path, MAX_PASSWORD_BYTES + 3).map_err(|err| match err {
+        SecretFileError::Missing => {
+            fault("is missing: create it with mode 0600 and write the password to it")
+        }
+        err => fault(&err.to_string()),
     })?;
     let line = text.expose().strip_suffix('\n').unwrap_or(text.expose());
     let line = line.strip_suffix('\r').unwrap_or(line);

@@ -32,7 +32,7 @@ pub struct EventsArgs {
     pub since: Option<Timestamp>,
 }
 
-fn parse_since_flag(text: &str) -> Result<Timestamp, String> {
+fn parse_since_flag(text: &str) -> Result<Timestamp, CliError> {
     parse_since(text, Timestamp::now())
 }
 

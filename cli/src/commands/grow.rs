@@ -59,15 +59,15 @@ pub struct GrowForestArgs {
     pub binaries: args::NodeBinaryAndMachineArgs,
 }
 
-pub(super) fn parse_percent(text: &str) -> Result<f64, String> {
+pub(super) fn parse_percent(text: &str) -> Result<f64, CliError> {
     match text.parse::<f64>() {
         Ok(percent) if percent.is_finite() && percent >= 0.0 => Ok(percent),
-        _ => Err("expected a percentage, such as 80".to_owned()),
+        _ => Err(CliError::usage("expected a percentage, such as 80")),
     }
 }
 
-fn parse_seconds(text: &str) -> Result<u32, String> {
-    u32::try_from(time::parse_duration(text)?.as_secs()).map_err(|err| err.to_string())
+fn parse_seconds(text: &str) -> Result<u32, CliError> {
+    u32::try_from(time::parse_duration(text)?.as_secs()).map_err(|err| CliError::usage(err.to_string()))
 }
 
 impl ExistingForestCommand for GrowForestArgs {

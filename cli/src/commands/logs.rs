@@ -1,7 +1,6 @@
 //! `morpheus logs`: prints the logs of a forest's agents and engines.
 
 use clap::Args;
-use forest_core::reason::Reason;
 use forest_core::registry::Registry;
 use jiff::Timestamp;
 use serde_json::Value;
@@ -44,8 +43,7 @@ impl ExistingForestCommand for LogsArgs {
         record: ForestRegistryRecord<P::Binaries>,
         cx: &CliCommandContext<'_>,
     ) -> Result<CliCommandResult, CliError> {
-        let from = self.since.as_deref().map(|text| parse_since(text, Timestamp::now())).transpose();
-        let from = from.map_err(|message| CliError::new(Reason::Usage, message))?;
+        let from = self.since.as_deref().map(|text| parse_since(text, Timestamp::now())).transpose()?;
         let forest = ForestWithNodeAddresses::locate(provider, &registry, record).await;
         let nodes = match &self.node {
             Some(name) => vec![forest.target(name)?.node],

@@ -109,14 +109,14 @@ pub struct UserAddArgs {
 /// A network that clients may connect from. `None` means any address.
 type ClientNetwork = Option<IpNet>;
 
-fn parse_network(text: &str) -> Result<ClientNetwork, String> {
+fn parse_network(text: &str) -> Result<ClientNetwork, CliError> {
     if text == "any" {
         return Ok(None);
     }
     let network = text.parse().or_else(|_| text.parse::<IpAddr>().map(IpNet::from));
     network
         .map(Some)
-        .map_err(|_| "expected a network such as 192.0.2.0/24, an IP address, or `any`".to_owned())
+        .map_err(|_| CliError::usage("expected a network such as 192.0.2.0/24, an IP address, or `any`"))
 }
 
 impl UserCommand {

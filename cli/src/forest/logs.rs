@@ -9,6 +9,8 @@ use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp};
 use serde_json::{Value, json};
 
+use crate::error::CliError;
+
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LogLine {
     /// The node that wrote the log line.
@@ -57,16 +59,16 @@ pub(crate) fn parse_timestamp(line: &str) -> Option<Timestamp> {
 }
 
 /// Parses the value of `--since`: a timestamp, or a duration before `now`.
-pub fn parse_since(text: &str, now: Timestamp) -> Result<Timestamp, String> {
+pub fn parse_since(text: &str, now: Timestamp) -> Result<Timestamp, CliError> {
     if let Ok(time) = text.parse() {
         return Ok(time);
     }
     let invalid = || {
-        format!(
+        CliError::usage(format!(
             "invalid --since value `{}`: expected a timestamp such as 2026-11-22T20:16:55Z or a duration \
              such as 10m",
             text.escape_default()
-        )
+        ))
     };
     let duration: SignedDuration = text.parse().map_err(|_| invalid())?;
     now.checked_sub(duration).map_err(|_| invalid())
@@ -95,9 +97,9 @@ mod tests {
     #[test]
     fn logs_since_flag_accepts_a_timestamp_or_a_duration() {
         let now: Timestamp = "2026-11-22T20:00:00Z".parse().unwrap();
-        assert_eq!(parse_since("10m", now), "2026-11-22T19:50:00Z".parse().map_err(|_| String::new()));
+        assert_eq!(parse_since("10m", now), Ok("2026-11-22T19:50:00Z".parse().unwrap()));
         assert_eq!(parse_since("2026-11-22T19:50:00Z", now), parse_since("10m", now));
-        assert!(parse_since("yesterday", now).unwrap_err().contains("yesterday"));
+        assert!(parse_since("yesterday", now).unwrap_err().message.contains("yesterday"));
     }
 
     #[test]

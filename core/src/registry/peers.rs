@@ -51,13 +51,15 @@ impl RegisteredNode {
         (self.address.ip(), self.ports.health).into()
     }
 
-    /// Validates a node's registry entry. The error describes the invalid field.
-    fn from_entry(entry: &RegistryNodeEntry) -> Result<Self, String> {
-        let id = entry.id.parse().map_err(|_| "invalid node id")?;
-        let port = |key: &str, default| match entry.metadata.get(key).map(|text| text.parse::<NonZeroU16>()) {
-            None => Ok(default),
-            Some(port) => port.map(NonZeroU16::get).map_err(|_| format!("invalid {key}")),
-        };
+    /// Validates a node's registry entry.
+    fn from_entry(entry: &RegistryNodeEntry) -> Result<Self, InvalidEntryFieldError> {
+        let id = entry.id.parse().map_err(|_| InvalidEntryFieldError("node id"))?;
+        let port =
+            |key: &'static str, default| match entry.metadata.get(key).map(|text| text.parse::<NonZeroU16>())
+            {
+                None => Ok(default),
+                Some(port) => port.map(NonZeroU16::get).map_err(|_| InvalidEntryFieldError(key)),
+            };
         let ports = NodePorts {
             cluster: port("cluster_port", CLUSTER_PORT)?,
             monitor: port("monitor_port", MONITOR_PORT)?,
@@ -65,10 +67,15 @@ impl RegisteredNode {
             https: Some(entry.serves_https()),
         };
         let mut addresses = entry.addresses().into_iter();
-        let address = addresses.next().ok_or("invalid ip")?;
+        let address = addresses.next().ok_or(InvalidEntryFieldError("ip"))?;
         Ok(Self { id, address, source_addresses: addresses.collect(), ports })
     }
 }
+
+/// The name of the field that makes a registry entry unusable.
+#[derive(Debug, thiserror::Error)]
+#[error("invalid {0}")]
+struct InvalidEntryFieldError(&'static str);
 
 /// The peers of one node, according to the registry.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -98,7 +105,7 @@ pub struct SkippedRegistryEntries {
 }
 
 impl SkippedRegistryEntries {
-    fn record(&mut self, entry: &RegistryNodeEntry, cause: &str) {
+    fn record(&mut self, entry: &RegistryNodeEntry, cause: impl fmt::Display) {
         self.count += 1;
         if self.descriptions.len() < MAX_REPORTED_ENTRIES {
             self.descriptions.push(format!("{} ({cause})", display_key(&entry.id)));
@@ -135,7 +142,7 @@ impl Registry {
                 Ok(peer) if has_tombstone(&peer.id) => {}
                 Ok(peer) if peer_set.peers.len() < MAX_PEER_SET_SIZE - 1 => peer_set.peers.push(peer),
                 Ok(_) => peer_set.skipped.record(&entry, "too many peers"),
-                Err(cause) => peer_set.skipped.record(&entry, &cause),
+                Err(cause) => peer_set.skipped.record(&entry, cause),
             }
         }
         peer_set

@@ -7,6 +7,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::anyhow;
 use async_nats::{HeaderMap, Message, Subscriber};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
@@ -41,7 +42,7 @@ impl FakeNimsforestApplication {
     pub(super) async fn start(
         library: EmulatedGoJetStreamClient,
         event_log: Arc<NimsforestEventLogWriter>,
-    ) -> Result<Self, String> {
+    ) -> anyhow::Result<Self> {
         let app = Self { library, event_log };
         for (component, config) in
             [("river", river_config()), ("humus", humus_config()), ("soil", soil_config())]
@@ -49,24 +50,24 @@ impl FakeNimsforestApplication {
             let name = config["name"].as_str().unwrap_or_default().to_owned();
             let created = app.library.ensure_stream(config).await;
             let created = created.map_err(|err| {
-                format!("❌ Failed to create {component}: failed to create stream {name}: {err}")
+                anyhow!("❌ Failed to create {component}: failed to create stream {name}: {err}")
             })?;
             log(&format!("{} stream: {name}", if created { "Created" } else { "Using existing" }));
         }
         app.start_decomposer().await.map_err(|err| {
             let context = "failed to start decomposer: failed to decompose with consumer decomposer";
-            format!("❌ Failed to start decomposer: {context}: {err}")
+            anyhow!("❌ Failed to start decomposer: {context}: {err}")
         })?;
         for (name, pattern) in [("payment", "river.stripe.webhook"), ("general", "river.general.>")] {
             app.start_observer(pattern, None).await.map_err(|err| {
-                format!(
+                anyhow!(
                     "❌ Failed to start {name} tree: failed to start {name} tree: tree {name}-tree {}",
                     observer_error(pattern, &err)
                 )
             })?;
             print_line(&format!("  🌳 {name} tree planted (watches: {pattern})"));
         }
-        app.start_nims().await.map_err(|err| format!("❌ Failed to start general nim: {err}"))?;
+        app.start_nims().await.map_err(|err| anyhow!("❌ Failed to start general nim: {err}"))?;
         Ok(app)
     }
 

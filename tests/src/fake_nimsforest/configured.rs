@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
+use anyhow::anyhow;
 use async_nats::HeaderMap;
 use axum::Router;
 use axum::http::StatusCode;
@@ -88,28 +89,28 @@ pub(super) async fn start(settings: &FakeNimsforestConfig, application: &FakeNim
     print_line(&format!("   🔧 Management API at http://{}", settings.api_address));
 }
 
-fn read_config(path: &Path) -> Result<NimsforestConfigFile, String> {
-    let text = std::fs::read_to_string(path).map_err(|err| format!("failed to read config file: {err}"))?;
+fn read_config(path: &Path) -> anyhow::Result<NimsforestConfigFile> {
+    let text = std::fs::read_to_string(path).map_err(|err| anyhow!("failed to read config file: {err}"))?;
     let config: NimsforestConfigFile =
-        serde_saphyr::from_str(&text).map_err(|err| format!("failed to parse config YAML: {err}"))?;
+        serde_saphyr::from_str(&text).map_err(|err| anyhow!("failed to parse config YAML: {err}"))?;
     for (name, tree) in &config.trees {
         let missing = [("watches", tree.watches.is_empty()), ("publishes", tree.publishes.is_empty())];
         if let Some((key, _)) = missing.iter().find(|(_, missing)| *missing) {
-            return Err(format!("invalid config: tree {name:?}: missing {key}"));
+            return Err(anyhow!("invalid config: tree {name:?}: missing {key}"));
         }
     }
     Ok(config)
 }
 
 /// Checks that the script and prompt files of the configured NimsForest components exist.
-fn check_component_files(config: &NimsforestConfigFile, config_dir: &Path) -> Result<(), String> {
+fn check_component_files(config: &NimsforestConfigFile, config_dir: &Path) -> anyhow::Result<()> {
     let houses = config.treehouses.iter().map(|(name, component)| ("treehouse", name, &component.script));
     let nims = config.nims.iter().map(|(name, component)| ("nim", name, &component.prompt));
     for (kind, name, file) in houses.chain(nims) {
         let file = config_dir.join(file);
         if !file.is_file() {
             let file = file.display();
-            return Err(format!("failed to create {kind} {name}: open {file}: no such file or directory"));
+            return Err(anyhow!("failed to create {kind} {name}: open {file}: no such file or directory"));
         }
     }
     Ok(())
@@ -120,7 +121,7 @@ async fn start_trees(
     config: &NimsforestConfigFile,
     config_dir: &Path,
     application: &FakeNimsforestApplication,
-) -> Result<(), String> {
+) -> anyhow::Result<()> {
     for (name, tree) in &config.trees {
         let script = config_dir.join(&tree.script);
         if !script.is_file() {
@@ -131,7 +132,7 @@ async fn start_trees(
             continue;
         }
         let start_error = |err: &dyn std::fmt::Display| {
-            format!("failed to start tree {name}: {}", observer_error(&tree.watches, &err.to_string()))
+            anyhow!("failed to start tree {name}: {}", observer_error(&tree.watches, &err.to_string()))
         };
         if settings.fault == Some(InjectedNimsforestFault::HalfStart) {
             tokio::time::sleep(settings.timeout / 2).await;

@@ -5,6 +5,8 @@ use std::fs;
 use std::path::Path;
 use std::str::FromStr;
 
+use anyhow::anyhow;
+
 /// An injected fault that applies to one start of the fake NimsForest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum InjectedNimsforestFault {
@@ -32,8 +34,8 @@ pub(super) enum InjectedNimsforestFault {
 }
 
 impl FromStr for InjectedNimsforestFault {
-    type Err = String;
-    fn from_str(text: &str) -> Result<Self, String> {
+    type Err = anyhow::Error;
+    fn from_str(text: &str) -> anyhow::Result<Self> {
         match text {
             "consumer_bound" => Ok(Self::ConsumerBound),
             "observer_timeout" => Ok(Self::ObserverTimeout),
@@ -45,7 +47,7 @@ impl FromStr for InjectedNimsforestFault {
             "flood" => Ok(Self::Flood),
             _ => match text.strip_prefix("exit:").map(str::parse) {
                 Some(Ok(code)) => Ok(Self::Exit(code)),
-                _ => Err(format!("unknown fault `{text}`")),
+                _ => Err(anyhow!("unknown fault `{text}`")),
             },
         }
     }
@@ -53,10 +55,10 @@ impl FromStr for InjectedNimsforestFault {
 
 /// Removes the first line of the file at `path`, if there is one, and parses it as the name of a fault to inject, or
 /// `none`.
-pub(super) fn pop_fault(path: &Path) -> Result<Option<InjectedNimsforestFault>, String> {
+pub(super) fn pop_fault(path: &Path) -> anyhow::Result<Option<InjectedNimsforestFault>> {
     let Ok(text) = fs::read_to_string(path) else { return Ok(None) };
     let (first, rest) = text.split_once('\n').unwrap_or((&text, ""));
-    fs::write(path, rest).map_err(|err| format!("{}: {err}", path.display()))?;
+    fs::write(path, rest).map_err(|err| anyhow!("{}: {err}", path.display()))?;
     match first.trim() {
         "" | "none" => Ok(None),
         name => name.parse().map(Some),
@@ -69,8 +71,8 @@ mod tests {
 
     #[test]
     fn fake_nimsforest_parses_injected_fault_names_and_rejects_unknown_ones() {
-        assert_eq!("exit:3".parse(), Ok(InjectedNimsforestFault::Exit(3)));
-        assert_eq!("consumer_bound".parse(), Ok(InjectedNimsforestFault::ConsumerBound));
+        assert_eq!("exit:3".parse().ok(), Some(InjectedNimsforestFault::Exit(3)));
+        assert_eq!("consumer_bound".parse().ok(), Some(InjectedNimsforestFault::ConsumerBound));
         assert!(
             "exit:".parse::<InjectedNimsforestFault>().is_err()
                 && "nope".parse::<InjectedNimsforestFault>().is_err()
@@ -81,7 +83,7 @@ mod tests {
     fn each_start_of_the_fake_nimsforest_consumes_one_line_of_the_fault_injection_file() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("faults");
-        assert_eq!(pop_fault(&path), Ok(None));
+        assert_eq!(pop_fault(&path).unwrap(), None);
         fs::write(&path, "stuck\nnone\nexit:1").unwrap();
         let faults = [(); 4].map(|()| pop_fault(&path).unwrap());
         assert_eq!(

@@ -6,6 +6,7 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::{Context as _, anyhow};
 use rustix::process::Signal;
 use serde_json::json;
 use tokio::process::Child;
@@ -38,12 +39,12 @@ pub(super) async fn run(settings: &FakeNimsforestConfig) -> ExitCode {
     };
     match start(settings) {
         Ok((server, event_log)) => supervise(settings, server, signals, event_log).await,
-        Err(line) => fail(&line),
+        Err(line) => fail(&line.to_string()),
     }
 }
 
 /// Loads the cluster configuration and spawns the embedded nats-server. An error holds the line to log before exiting.
-fn start(settings: &FakeNimsforestConfig) -> Result<(Child, Arc<NimsforestEventLogWriter>), String> {
+fn start(settings: &FakeNimsforestConfig) -> anyhow::Result<(Child, Arc<NimsforestEventLogWriter>)> {
     print_line("Loading cluster configuration...");
     let text = std::fs::read_to_string(&settings.node_info).ok();
     let info = registry::parse_node_info(text.as_deref(), &settings.node_info.to_string_lossy())?;
@@ -51,7 +52,7 @@ fn start(settings: &FakeNimsforestConfig) -> Result<(Child, Arc<NimsforestEventL
     let own_ip = settings
         .address
         .or_else(|| forest_agent::testing::engine::nimsforest::own_ipv6().ok().map(IpAddr::V6));
-    let own_ip = own_ip.ok_or("❌ No IPv6 address found. NimsForest requires IPv6.")?;
+    let own_ip = own_ip.context("❌ No IPv6 address found. NimsForest requires IPv6.")?;
     print_line(&format!("  local_ip: {own_ip}"));
     let text = std::fs::read_to_string(&settings.registry).unwrap_or_default();
     let peers = registry::peer_addresses(&text, &info.forest, own_ip);
@@ -62,7 +63,7 @@ fn start(settings: &FakeNimsforestConfig) -> Result<(Child, Arc<NimsforestEventL
     print_line("Starting embedded NATS server...");
     let child = spawn(settings, &info, own_ip, &peers)?;
     let event_log = NimsforestEventLogWriter::start_run(&settings.event_log, &info.node);
-    let event_log = event_log.map_err(|err| format!("{}: {err}", settings.event_log.display()))?;
+    let event_log = event_log.map_err(|err| anyhow!("{}: {err}", settings.event_log.display()))?;
     Ok((child, Arc::new(event_log)))
 }
 
@@ -71,16 +72,16 @@ fn spawn(
     info: &ForestAndNodeIds,
     own_ip: IpAddr,
     peers: &[String],
-) -> Result<Child, String> {
+) -> anyhow::Result<Child> {
     // An entry with an empty address becomes an unreachable route.
     let peer_ips: Result<Vec<IpAddr>, _> =
         peers.iter().filter(|ip| !ip.is_empty()).map(|ip| ip.parse()).collect();
-    let mut routes = peer_ips.map_err(|err| format!("❌ Failed to create embedded NATS server: {err}"))?;
+    let mut routes = peer_ips.map_err(|err| anyhow!("❌ Failed to create embedded NATS server: {err}"))?;
     if peers.iter().any(String::is_empty) {
         routes.push(IpAddr::from([192, 0, 2, 1]));
     }
     let child = server::spawn(settings, info, own_ip, &routes);
-    child.map_err(|err| format!("❌ Failed to create embedded NATS server: {err}"))
+    child.map_err(|err| anyhow!("❌ Failed to create embedded NATS server: {err}"))
 }
 
 struct UnixSignalListeners {
@@ -164,7 +165,7 @@ async fn run_application(
     let library = EmulatedGoJetStreamClient { client, total_timeout: settings.timeout / 2 };
     let application = match FakeNimsforestApplication::start(library, Arc::clone(event_log)).await {
         Ok(application) => application,
-        Err(line) => return line,
+        Err(line) => return line.to_string(),
     };
     configured::start(settings, &application).await;
     if settings.fault == Some(InjectedNimsforestFault::Flood) {

@@ -52,7 +52,7 @@ pub fn main(args: &[OsString]) -> ExitCode {
     }
     let settings = match FakeNimsforestConfig::from_env(|name| std::env::var(name).ok()) {
         Ok(settings) => settings,
-        Err(err) => return fail(&err),
+        Err(err) => return fail(&err.to_string()),
     };
     // Use a single thread, because the nats-server is killed when the thread that spawned it exits.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();

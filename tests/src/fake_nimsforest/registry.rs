@@ -2,6 +2,7 @@
 
 use std::net::IpAddr;
 
+use anyhow::anyhow;
 use serde_json::Value;
 
 /// This node's forest id and node id.
@@ -13,8 +14,8 @@ pub(super) struct ForestAndNodeIds {
 
 /// Parses `node-info.json`. `text` is `None` if the file is missing. An error holds the line that the real NimsForest
 /// would log before exiting.
-pub(super) fn parse_node_info(text: Option<&str>, path: &str) -> Result<ForestAndNodeIds, String> {
-    let fatal = |message: &str| format!("[NATSClusterConfig] FATAL: {message} {path}");
+pub(super) fn parse_node_info(text: Option<&str>, path: &str) -> anyhow::Result<ForestAndNodeIds> {
+    let fatal = |message: &str| anyhow!("[NATSClusterConfig] FATAL: {message} {path}");
     let value: Value = text
         .and_then(|text| serde_json::from_str(text).ok())
         .ok_or_else(|| fatal("Node configuration required at"))?;
@@ -49,14 +50,14 @@ mod tests {
     fn node_info_json_requires_forest_id_and_node_id_and_ignores_other_keys() {
         let read = |text| parse_node_info(text, "/x.json");
         let expected = ForestAndNodeIds { forest: "grove".to_owned(), node: "grove-node-1".to_owned() };
-        assert_eq!(read(Some(r#"{"forest_id":"grove","node_id":"grove-node-1","a":1}"#)), Ok(expected));
+        assert_eq!(read(Some(r#"{"forest_id":"grove","node_id":"grove-node-1","a":1}"#)).unwrap(), expected);
         for (text, message) in [
             (None, "Node configuration required at /x.json"),
             (Some("{"), "Node configuration required at /x.json"),
             (Some(r#"{"node_id":"n"}"#), "forest_id is required in /x.json"),
             (Some(r#"{"forest_id":"f","node_id":""}"#), "node_id is required in /x.json"),
         ] {
-            assert!(read(text).unwrap_err().ends_with(message));
+            assert!(read(text).unwrap_err().to_string().ends_with(message));
         }
     }
 

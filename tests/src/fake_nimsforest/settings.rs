@@ -6,6 +6,8 @@ use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::time::Duration;
 
+use anyhow::anyhow;
+
 use super::fault::{self, InjectedNimsforestFault};
 
 #[derive(Debug, PartialEq, Eq)]
@@ -45,7 +47,7 @@ pub(super) struct FakeNimsforestConfig {
 }
 
 impl FakeNimsforestConfig {
-    pub(super) fn from_env(var: impl Fn(&str) -> Option<String>) -> Result<Self, String> {
+    pub(super) fn from_env(var: impl Fn(&str) -> Option<String>) -> anyhow::Result<Self> {
         let var = |name: &str| var(name).filter(|value| !value.is_empty());
         let text = |name: &str, default: &str| var(name).unwrap_or(default.to_owned());
         let jetstream_dir = PathBuf::from(text("JETSTREAM_DIR", "/var/lib/nimsforest/jetstream"));
@@ -80,18 +82,18 @@ impl FakeNimsforestConfig {
     }
 }
 
-fn parse_optional<T: FromStr>(name: &str, var: impl Fn(&str) -> Option<String>) -> Result<Option<T>, String>
+fn parse_optional<T: FromStr>(name: &str, var: impl Fn(&str) -> Option<String>) -> anyhow::Result<Option<T>>
 where
     T::Err: ToString,
 {
     var(name).map(|value| parse(name, &value)).transpose()
 }
 
-fn parse<T: FromStr>(name: &str, value: &str) -> Result<T, String>
+fn parse<T: FromStr>(name: &str, value: &str) -> anyhow::Result<T>
 where
     T::Err: ToString,
 {
-    value.parse().map_err(|err: T::Err| format!("{name}: {}", err.to_string()))
+    value.parse().map_err(|err: T::Err| anyhow!("{name}: {}", err.to_string()))
 }
 
 #[cfg(test)]

@@ -7,6 +7,7 @@ use forest_core::health::LastEngineExit;
 use forest_core::reason::Reason;
 
 use crate::fault::Fault;
+use crate::nats::error::NatsServerRequestError;
 use crate::node::NimsforestStartupState;
 
 /// Time for which a NimsForest process must be healthy before earlier failures are forgotten.
@@ -38,7 +39,7 @@ struct SupervisedNimsforestRun {
     started_at: Instant,
     startup: NimsforestStartupState,
     /// Latest result of NimsForest's own `/health`, or `None` if it has not been probed yet.
-    health: Option<Result<(), String>>,
+    health: Option<Result<(), NatsServerRequestError>>,
     ready_since: Option<Instant>,
 }
 
@@ -81,7 +82,7 @@ impl NimsforestRunHistory {
     }
 
     /// Records the result of probing NimsForest's own `/health`.
-    pub fn record_health(&mut self, pid: u32, result: Result<(), String>, now: Instant) {
+    pub fn record_health(&mut self, pid: u32, result: Result<(), NatsServerRequestError>, now: Instant) {
         if let Some(run) = self.current.as_mut().filter(|run| run.pid == pid) {
             run.health = Some(result);
         }
@@ -194,7 +195,7 @@ mod tests {
         history.record_running(7, operational(), now);
         assert!(history.not_ready_fault(now).is_some_and(|fault| fault.message.contains("not been probed")));
         history.record_health(8, Ok(()), now);
-        history.record_health(7, Err("refused".to_owned()), now);
+        history.record_health(7, Err(NatsServerRequestError::new("/health", "refused")), now);
         assert!(history.not_ready_fault(now).is_some_and(|fault| fault.message.contains("refused")));
         history.record_health(7, Ok(()), now);
         assert_eq!(history.not_ready_fault(now), None);

@@ -30,14 +30,19 @@ impl FakeFirewall {
 }
 
 impl FakeFirewallState {
-    fn nft(&mut self, args: &[&str], input: &str) -> Result<String, &'static str> {
+    fn nft(&mut self, args: &[&str], input: &str) -> Result<String, FirewallToolError> {
+        let to_error = |stderr: &str| FirewallToolError::Failed {
+            binary: "nft",
+            args: args.join(" "),
+            stderr: stderr.to_owned(),
+        };
         if let Some(error) = self.error {
-            return Err(error);
+            return Err(to_error(error));
         }
         match args {
             ["-j", "-s", "list", "table", "inet", name] => {
                 let table = self.table.as_ref().filter(|(table_name, _)| table_name == name);
-                let (name, objects) = table.ok_or("No such file or directory")?;
+                let (name, objects) = table.ok_or_else(|| to_error("No such file or directory"))?;
                 let mut listed = vec![json!({"table": {"family": "inet", "name": name}})];
                 listed.extend(objects.iter().cloned());
                 if self.reformats_rules {
@@ -93,12 +98,7 @@ impl FirewallSystemOperations for FakeFirewall {
                 Ok(String::new())
             }
         });
-        let to_error = |stderr: &str| FirewallToolError::Failed {
-            binary,
-            args: args.join(" "),
-            stderr: stderr.to_owned(),
-        };
-        std::future::ready(result.map_err(to_error)).boxed()
+        std::future::ready(result).boxed()
     }
 
     fn read_ufw_state(&self) -> Result<Option<(bool, String)>, Fault> {

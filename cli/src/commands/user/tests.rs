@@ -209,7 +209,7 @@ fn allowed_client_source_flag_accepts_a_cidr_network_an_ip_address_or_the_word_a
     assert_eq!(parse_network("any"), Ok(None));
     assert_eq!(parse_network("192.0.2.7").unwrap().unwrap().to_string(), "192.0.2.7/32");
     assert_eq!(parse_network("fd00::/8").unwrap().unwrap().to_string(), "fd00::/8");
-    assert!(parse_network("home").unwrap_err().contains("192.0.2.0/24"));
+    assert!(parse_network("home").unwrap_err().message.contains("192.0.2.0/24"));
 }
 
 #[test]

@@ -1,5 +1,6 @@
 //! Reads the systemd journals of a forest's nodes concurrently over SSH.
 
+use std::io;
 use std::net::IpAddr;
 use std::process::Stdio;
 
@@ -25,7 +26,7 @@ const MAX_STDERR_BYTES: u64 = 2000;
 /// A line of a node's systemd journal, or the exit result of its ssh process.
 enum JournalctlOutputEvent {
     Line(NodeId, String),
-    Exited(NodeId, Result<(), String>),
+    Exited(NodeId, io::Result<()>),
 }
 
 /// Passes the nodes' journal lines to the callback until it returns `false`. `command` returns a node's address and a
@@ -101,10 +102,9 @@ async fn stream_node_journal(
     sender: mpsc::Sender<JournalctlOutputEvent>,
 ) {
     let result = async {
-        let mut child =
-            command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().map_err(|err| err.to_string())?;
+        let mut child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
         let (Some(stdout), Some(stderr)) = (child.stdout.take(), child.stderr.take()) else {
-            return Err("failed to capture the output of ssh".to_owned());
+            return Err(io::Error::other("failed to capture the output of ssh"));
         };
         let mut stderr_text = String::new();
         let read_stderr = async {
@@ -120,12 +120,13 @@ async fn stream_node_journal(
             }
         };
         futures::join!(read_stdout, read_stderr);
-        let status = child.wait().await.map_err(|err| err.to_string())?;
+        let status = child.wait().await?;
         match status.success() {
             true => Ok(()),
-            false => {
-                Err(format!("ssh root@{ip} failed with {status}: {}", sanitize::line(stderr_text.trim())))
-            }
+            false => Err(io::Error::other(format!(
+                "ssh root@{ip} failed with {status}: {}",
+                sanitize::line(stderr_text.trim())
+            ))),
         }
     }
     .await;

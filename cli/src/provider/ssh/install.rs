@@ -102,8 +102,7 @@ impl SshProvider {
         };
         let text =
             self.ssh.run_script(destination, GATHER_FACTS_SCRIPT, &[&dir.display().to_string()], b"").await?;
-        parse_facts(&text, dir)
-            .map_err(|cause| CliError::new(Reason::NotSupported, format!("{destination}: {cause}")))
+        parse_facts(destination, &text, dir)
     }
 
     /// Uploads a binary to the directory from which the machine's agent fetches it, unless it is already there.
@@ -227,7 +226,8 @@ impl SshProvider {
     }
 }
 
-fn parse_facts(text: &str, dir: &Path) -> Result<MachineArchAndInstalledNode, String> {
+fn parse_facts(destination: &str, text: &str, dir: &Path) -> Result<MachineArchAndInstalledNode, CliError> {
+    let unsupported = |cause: &str| CliError::new(Reason::NotSupported, format!("{destination}: {cause}"));
     let mut lines = text.lines().map(str::trim);
     let mut next = || lines.next().unwrap_or_default().to_owned();
     let architecture = next();
@@ -236,16 +236,18 @@ fn parse_facts(text: &str, dir: &Path) -> Result<MachineArchAndInstalledNode, St
     let dir_status = next();
     let node = next();
     if user != "0" {
-        return Err("installing forest-agent requires root; log in as root, for example root@host".to_owned());
+        return Err(unsupported(
+            "installing forest-agent requires root; log in as root, for example root@host",
+        ));
     }
     if init != "systemd" {
-        return Err("the machine does not run systemd, which forest-agent requires".to_owned());
+        return Err(unsupported("the machine does not run systemd, which forest-agent requires"));
     }
     if dir_status != "exists" {
         let dir = dir.display();
-        return Err(format!(
+        return Err(unsupported(&format!(
             "the registry directory {dir} does not exist; mount the shared directory at that path"
-        ));
+        )));
     }
     Ok(MachineArchAndInstalledNode {
         architecture,
@@ -301,7 +303,7 @@ mod tests {
 
     #[test]
     fn ssh_install_rejects_a_machine_without_root_systemd_or_the_shared_directory_and_says_why() {
-        let facts = |text| parse_facts(text, Path::new("/mnt/forest"));
+        let facts = |text| parse_facts("elm", text, Path::new("/mnt/forest"));
         let parsed = facts("x86_64\n0\nsystemd\nexists\n").unwrap();
         assert_eq!((parsed.architecture.as_str(), parsed.installed_node), ("x86_64", None));
         let parsed = facts("x86_64\n0\nsystemd\nexists\nelm elm-node-1 ").unwrap();
@@ -311,7 +313,7 @@ mod tests {
             ("x86_64\n0\nnone\nexists\n", "systemd"),
             ("x86_64\n0\nsystemd\nmissing\n", "/mnt/forest does not exist"),
         ] {
-            assert!(facts(text).unwrap_err().contains(cause), "{text}");
+            assert!(facts(text).unwrap_err().message.contains(cause), "{text}");
         }
     }
 }

@@ -98,7 +98,7 @@ fn join_lines(failures: &[String]) -> String {
 fn run_attempt(
     fixture: &mut VmNetworkAndBinariesFixture,
     (name, _, scenario): &Scenario,
-) -> anyhow::Result<Result<(), String>> {
+) -> anyhow::Result<anyhow::Result<()>> {
     println!("\n==> {name}");
     let started_at = Instant::now();
     let mut guests = Vec::new();
@@ -116,7 +116,7 @@ fn run_attempt(
         println!("    last output of {}: {}", guest.name(), guest.diagnostics());
     }
     // Truncate the error, because it may contain a complete health report.
-    Ok(Err(format!("{err:#}").chars().take(700).collect()))
+    Ok(Err(anyhow::Error::msg(format!("{err:#}").chars().take(700).collect::<String>())))
 }
 
 fn select_scenarios(args: &[String]) -> anyhow::Result<Vec<&'static Scenario>> {

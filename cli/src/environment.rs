@@ -3,7 +3,10 @@
 use std::collections::HashMap;
 use std::path::PathBuf;
 
+use forest_core::reason::Reason;
 use forest_core::secret::Secret;
+
+use crate::error::CliError;
 
 /// Returns whether an environment variable is reserved for morpheus. The configuration may refer to such a variable,
 /// and it is not passed on to other programs.
@@ -49,6 +52,14 @@ impl EnvironmentVariables {
             }
         }
         directories
+    }
+
+    /// Returns the directory in which morpheus keeps its state on this machine.
+    pub fn state_dir(&self) -> Result<PathBuf, CliError> {
+        let base = self.xdg_dir("XDG_STATE_HOME", ".local/state").ok_or_else(|| {
+            CliError::new(Reason::LocalState, "cannot locate the state directory: set HOME or XDG_STATE_HOME")
+        })?;
+        Ok(base.join("morpheus"))
     }
 
     /// Returns an XDG base directory: `variable` if it is an absolute path, or else `default` under the home directory.

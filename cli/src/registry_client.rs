@@ -22,14 +22,16 @@ use crate::atomic_file;
 use crate::config::RegistryConfig;
 use crate::error::{CliError, format_error_chain};
 use crate::ui::interrupt;
-use crate::webdav::{WebDavBackend, WebDavClient};
+use crate::webdav::{WebDavBackend, WebDavClient, dirs};
 
 /// Maximum wait for the registry's write lease during a trial update, which tests access to the registry.
 const TRIAL_LEASE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A client for the directory that holds the registry and the secrets.
 pub struct RegistryClient {
-    backend: Box<dyn RegistryBackend>,
+    backend: Arc<dyn RegistryBackend>,
+    /// The same backend, if it is a WebDAV server. Only there does morpheus create the share's directory.
+    webdav: Option<Arc<WebDavBackend>>,
     files: SharedDocumentPaths,
     /// The copies of the registry that local nodes have cached.
     node_caches: Vec<Registry>,
@@ -56,11 +58,8 @@ impl RegistryClient {
             RegistryConfig::Storagebox(webdav_location, credentials) => {
                 let client = WebDavClient::new(&webdav_location, credentials)?;
                 let files = SharedDocumentPaths::new(webdav_location.file());
-                Ok(Self {
-                    backend: Box::new(WebDavBackend::new(webdav_location, Box::new(client))),
-                    files,
-                    node_caches: Vec::new(),
-                })
+                let backend = Arc::new(WebDavBackend::new(webdav_location, Box::new(client)));
+                Ok(Self { webdav: Some(Arc::clone(&backend)), backend, files, node_caches: Vec::new() })
             }
         }
     }
@@ -70,7 +69,8 @@ impl RegistryClient {
         let name = file.file_name().unwrap_or_default().to_string_lossy();
         let backend = FsRegistryBackend::open(dir, queue).map_err(|err| backend_error(&err))?;
         Ok(Self {
-            backend: Box::new(backend),
+            backend: Arc::new(backend),
+            webdav: None,
             files: SharedDocumentPaths::new(&name),
             node_caches: Vec::new(),
         })
@@ -99,6 +99,54 @@ impl RegistryClient {
             Err(err) => return Err(CliError::new(err.reason(), self.describe_error(&err))),
         };
         Ok(self.repair_from_caches(&current).unwrap_or(current))
+    }
+
+    /// Reads the registry for a command that may be the first to use the share. A WebDAV directory that does not exist
+    /// yet counts as an empty registry.
+    pub fn read_or_empty(&self) -> Result<Registry, CliError> {
+        if self.webdav.is_some() && !self.directory_exists()? {
+            return Ok(Registry::empty());
+        }
+        self.read()
+    }
+
+    /// Returns whether the share's directory exists.
+    pub fn directory_exists(&self) -> Result<bool, CliError> {
+        match self.backend.list("") {
+            Ok(_) => Ok(true),
+            Err(err) if err.kind == RegistryBackendErrorKind::NotFound => Ok(false),
+            Err(err) => Err(CliError::new(err.reason(), format_error_chain(&err))),
+        }
+    }
+
+    /// Creates the share's directory on a WebDAV server, with `subdirectories` and the directory for secrets. A share
+    /// that the operator has mounted is left unchanged.
+    pub fn create_directories(&self, subdirectories: &[&str]) -> Result<(), CliError> {
+        let Some(webdav) = &self.webdav else { return Ok(()) };
+        dirs::create_dir_all(webdav).map_err(|err| backend_error(&err))?;
+        // Check conformance first, so that nothing is stored on a server that could lose updates.
+        webdav.verify_exclusion().map_err(|err| backend_error(&err))?;
+        subdirectories
+            .iter()
+            .chain(&[cluster_record::RECORD_DIR])
+            .try_for_each(|dir| self.ensure_directory(dir))
+    }
+
+    fn ensure_directory(&self, path: &str) -> Result<(), CliError> {
+        match self.backend.mkdir(path) {
+            Err(err) if err.kind != RegistryBackendErrorKind::Exists => Err(backend_error(&err)),
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns the storage backend, for the files on the share that are not shared documents.
+    pub fn backend(&self) -> &dyn RegistryBackend {
+        &*self.backend
+    }
+
+    /// Returns whether the share is on a WebDAV server that honours `If-Match`. This is known only after an update.
+    pub fn supports_if_match(&self) -> bool {
+        self.webdav.as_ref().is_some_and(|webdav| webdav.supports_if_match())
     }
 
     /// Updates the registry, waiting up to two minutes for other writers.
@@ -160,10 +208,7 @@ impl RegistryClient {
 
     /// Stores environment variables for the engines of `forest`, creating its secrets file if needed.
     pub fn set_variables(&self, forest: &ForestId, values: &[(String, Secret)]) -> Result<(), CliError> {
-        match self.backend.mkdir(cluster_record::RECORD_DIR) {
-            Err(err) if err.kind != RegistryBackendErrorKind::Exists => return Err(backend_error(&err)),
-            _ => {}
-        }
+        self.ensure_directory(cluster_record::RECORD_DIR)?;
         let to_update = |(name, value): &(String, Secret)| (name.clone(), Some(value.clone()));
         let values: Vec<_> = values.iter().map(to_update).collect();
         let options = DocumentUpdateOptions {

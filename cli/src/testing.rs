@@ -5,11 +5,8 @@ pub fn command_line() -> clap::Command {
     <crate::commands::Cli as clap::CommandFactory>::command()
 }
 
-pub mod args {
-    pub use crate::args::MonitoringPortAccess;
-}
 pub mod config {
-    pub use crate::config::{CliConfig, CloudMachineConfig};
+    pub use crate::config::{CliConfig, CloudMachineConfig, RegistryConfig};
 }
 pub mod environment {
     pub use crate::environment::EnvironmentVariables;
@@ -18,14 +15,11 @@ pub mod error {
     pub use crate::error::CliError;
 }
 pub mod forest {
-    pub mod launch_options {
-        pub use crate::forest::launch_options::StoredEngineLaunchOptions;
-    }
     pub mod probe {
         pub use crate::forest::probe::{NodeProbeAddress, NodeProbeHttpClient};
     }
-    pub mod provider {
-        pub use crate::forest::provider::{RegistryAndSecretsStore, RegistryEdit, update_record};
+    pub mod provision {
+        pub use crate::forest::provision::update_record;
     }
     pub mod record {
         pub use crate::forest::record::{NewForestSettings, RegistryChangeAuthor, grow, plant};
@@ -78,6 +72,9 @@ pub mod provider {
             };
         }
     }
+}
+pub mod registry_client {
+    pub use crate::registry_client::RegistryClient;
 }
 pub mod ui {
     pub mod progress {

@@ -19,10 +19,11 @@ use tokio::process::Command;
 use tokio::time::Instant;
 
 use crate::error::CliError;
+use crate::forest::discovery::ForestWithNodeAddresses;
 use crate::forest::hosts::ProviderReportedAddress;
 use crate::forest::keyring::ClientCredentialStore;
 use crate::forest::probe::{NodeProbeAddress, NodeProbeResult};
-use crate::forest::provider::{ForestWithNodeAddresses, Provider};
+use crate::forest::provider::{ForestAccess, NodeAccess};
 use crate::forest::record::ForestRegistryRecord;
 use crate::forest::report::client_urls;
 use crate::provider::{CliCommandContext, ExistingForestCommand};
@@ -59,7 +60,7 @@ pub struct ConnectToForestCommandArgs {
 }
 
 impl ExistingForestCommand for ConnectToForestCommandArgs {
-    async fn run<P: Provider>(
+    async fn run<P: NodeAccess>(
         &self,
         provider: &P,
         registry: Registry,
@@ -79,7 +80,7 @@ impl ExistingForestCommand for ConnectToForestCommandArgs {
         let address = SocketAddr::from((Ipv4Addr::LOCALHOST, self.port.unwrap_or(CLIENT_PORT)));
         let host = forest.host(&target.node)?;
         let Some(tunnel) =
-            provider.tunnel_command(&forest.record, host, &format!("{address}:127.0.0.1:4222"))?
+            provider.tunnel_command(&forest, &target.node, &format!("{address}:127.0.0.1:4222"))?
         else {
             if self.port.is_some() {
                 let message = format!(
@@ -107,7 +108,7 @@ impl ExistingForestCommand for ConnectToForestCommandArgs {
 impl ConnectToForestCommandArgs {
     /// Writes a `nats` CLI context for each user whose key is on this machine. Without any key, only a forest whose
     /// client port is directly reachable gets a context.
-    async fn write_contexts<P: Provider>(
+    async fn write_contexts<P: ForestAccess>(
         &self,
         forest: &ForestWithNodeAddresses<'_, P>,
         keyring: &ClientCredentialStore,
@@ -153,7 +154,7 @@ impl ConnectToForestCommandArgs {
     }
 
     /// Reports the client address of a node that is reachable without a tunnel.
-    async fn connect_directly<P: Provider>(
+    async fn connect_directly<P: ForestAccess>(
         &self,
         provider: &P,
         target: &NodeProbeAddress,

@@ -17,10 +17,11 @@ use serde_json::{Value, json};
 
 use super::status::targets_from_entries;
 use crate::error::CliError;
+use crate::forest::discovery::ForestWithNodeAddresses;
 use crate::forest::doctor::{DoctorFinding, ObservedForestState};
 use crate::forest::logs::LogLine;
 use crate::forest::probe::{NodeProbeAddress, NodeProbeHttpClient, NodeProbeResult};
-use crate::forest::provider::{ForestWithNodeAddresses, LogQuery, Provider};
+use crate::forest::provider::{LogQuery, NodeAccess};
 use crate::forest::record::{self, ForestRegistryRecord};
 use crate::provider::{CliCommandContext, ExistingForestCommand};
 use crate::ui::{CliCommandResult, pluralize};
@@ -45,7 +46,7 @@ const MAX_BUNDLE_LOG_AGE: SignedDuration = SignedDuration::from_mins(15);
 const MAX_BUNDLE_LOG_LINES: usize = 20_000;
 
 impl ExistingForestCommand for DoctorArgs {
-    async fn run<P: Provider>(
+    async fn run<P: NodeAccess>(
         &self,
         provider: &P,
         registry: Registry,
@@ -116,7 +117,7 @@ impl ExistingForestCommand for DoctorArgs {
 }
 
 /// Collects the recent log lines of all nodes. A failure to read them is appended as an `error` entry.
-async fn collect_logs<P: Provider>(provider: &P, forest: &ForestWithNodeAddresses<'_, P>) -> Vec<Value> {
+async fn collect_logs<P: NodeAccess>(provider: &P, forest: &ForestWithNodeAddresses<'_, P>) -> Vec<Value> {
     let nodes = forest.nodes.targets.iter().map(|target| target.node.clone()).collect();
     let from = Timestamp::now().checked_sub(MAX_BUNDLE_LOG_AGE).ok();
     let mut lines = Vec::new();

@@ -8,7 +8,7 @@ use serde_json::json;
 
 use crate::error::CliError;
 use crate::forest::launch_options::read_variables;
-use crate::forest::provider::Provider;
+use crate::forest::provider::ProviderExtras;
 use crate::forest::record::ForestRegistryRecord;
 use crate::provider::{CliCommandContext, ExistingForestCommand};
 use crate::ui::CliCommandResult;
@@ -30,7 +30,7 @@ pub struct EngineEnvArgs {
 }
 
 impl ExistingForestCommand for EngineEnvArgs {
-    async fn run<P: Provider>(
+    async fn run<P: ProviderExtras>(
         &self,
         provider: &P,
         _: Registry,
@@ -40,8 +40,8 @@ impl ExistingForestCommand for EngineEnvArgs {
         let values = read_variables(&self.names, self.env_file.as_deref(), cx.env)?;
         let mut advice = String::new();
         if !values.is_empty() {
-            let _lock = provider.lock(&record.id, false)?;
-            record = ForestRegistryRecord::require_live(&provider.read()?, &record.id)?;
+            let _lock = provider.lock(&record.id)?;
+            record = ForestRegistryRecord::require_live(&provider.registry_client().read()?, &record.id)?;
             provider.registry_client().set_variables(&record.id, &values)?;
             advice = format!("\n{}", provider.set_env(&record, &values, &mut cx.ui.progress()).await?);
         }

@@ -10,9 +10,10 @@ use serde_json::{Value, json};
 
 use super::status::targets_from_entries;
 use crate::error::CliError;
+use crate::forest::discovery::ForestWithNodeAddresses;
 use crate::forest::logs::parse_since;
 use crate::forest::probe::{NodeEvent, NodeProbeAddress, NodeProbeHttpClient};
-use crate::forest::provider::{ForestWithNodeAddresses, Provider};
+use crate::forest::provider::ForestAccess;
 use crate::forest::record::ForestRegistryRecord;
 use crate::provider::{CliCommandContext, ExistingForestCommand};
 use crate::sanitize;
@@ -37,7 +38,7 @@ fn parse_since_flag(text: &str) -> Result<Timestamp, CliError> {
 }
 
 impl ExistingForestCommand for EventsArgs {
-    async fn run<P: Provider>(
+    async fn run<P: ForestAccess>(
         &self,
         provider: &P,
         registry: Registry,

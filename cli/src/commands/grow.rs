@@ -11,11 +11,12 @@ use crate::args::{self, TimeoutArg};
 use crate::config::EngineKind;
 use crate::environment::EnvironmentVariables;
 use crate::error::CliError;
+use crate::forest::discovery::ForestWithNodeAddresses;
 use crate::forest::ingress::refresh_client_contexts;
 use crate::forest::launch_options::EngineEnvAndFiles;
 use crate::forest::probe::NodeProbeHttpClient;
-use crate::forest::provider::{ForestWithNodeAddresses, Provider, update_record};
-use crate::forest::provision::{NodeProvisioner, ProvisionOutcome};
+use crate::forest::provider::{MachineProvisioning, ProviderExtras};
+use crate::forest::provision::{NodeProvisioner, ProvisionOutcome, update_record};
 use crate::forest::record::{self, ForestRegistryRecord, RegistryChangeAuthor};
 use crate::forest::report::{self, GrowCommandReport, cooldown_remaining, should_add_node};
 use crate::forest::server_download::NatsServerDownloader;
@@ -71,7 +72,7 @@ fn parse_seconds(text: &str) -> Result<u32, CliError> {
 }
 
 impl ExistingForestCommand for GrowForestArgs {
-    async fn run<P: Provider>(
+    async fn run<P: MachineProvisioning + ProviderExtras>(
         &self,
         provider: &P,
         _: Registry,
@@ -116,7 +117,7 @@ impl ExistingForestCommand for GrowForestArgs {
 }
 
 /// The context and the steps that `grow` and `repair` share. Both provision nodes and then report the forest's load.
-pub(super) struct GrowOrRepairContext<'a, P: Provider> {
+pub(super) struct GrowOrRepairContext<'a, P> {
     pub(super) provider: &'a P,
     pub(super) forest: &'a ForestId,
     /// The binaries and machines that the command line names for new nodes.
@@ -128,7 +129,7 @@ pub(super) struct GrowOrRepairContext<'a, P: Provider> {
     pub(super) env: &'a EnvironmentVariables,
 }
 
-impl<P: Provider> GrowOrRepairContext<'_, P> {
+impl<P: MachineProvisioning + ProviderExtras> GrowOrRepairContext<'_, P> {
     /// Builds the output of `grow` or `repair`. If nodes were added, it also refreshes the `nats` CLI contexts.
     pub(super) async fn build_output(
         &self,
@@ -158,7 +159,7 @@ impl<P: Provider> GrowOrRepairContext<'_, P> {
 
     /// Reads the registry and the forest's current record in it. Fails if the forest is being torn down.
     pub(super) fn read_record(&self) -> Result<(Registry, ForestRegistryRecord<P::Binaries>), CliError> {
-        let registry = self.provider.read()?;
+        let registry = self.provider.registry_client().read()?;
         let record = ForestRegistryRecord::require_live(&registry, self.forest)?;
         Ok((registry, record))
     }
@@ -175,7 +176,7 @@ impl<P: Provider> GrowOrRepairContext<'_, P> {
         if count == 0 {
             return Ok(0);
         }
-        let _lock = self.provider.lock(self.forest, false)?;
+        let _lock = self.provider.lock(self.forest)?;
         let (registry, record) = self.read_record()?;
         let prepared = self.prepare(&registry, &record, usize::from(count)).await?;
         // Check the names before recording them, because a node whose name is taken would never get a machine.
@@ -184,7 +185,7 @@ impl<P: Provider> GrowOrRepairContext<'_, P> {
         self.provider.check_available(&updated, &nodes).await?;
         // Register the resume hint first, because the recorded nodes outlast an interruption.
         let progress = self.progress(resume_command(self.forest, count));
-        let recorded = update_record(self.provider, |registry| {
+        let recorded = update_record(self.provider.registry_client(), |registry| {
             let record = ForestRegistryRecord::require_live(registry, self.forest)?;
             // If two `--auto` runs see high load at the same time, only one of them adds a node.
             match args.auto && record.grown_at != last_grown_at {
@@ -232,8 +233,7 @@ impl<P: Provider> GrowOrRepairContext<'_, P> {
 
     /// Probes all nodes and returns their load and health.
     pub(super) async fn probe_load(&self) -> Result<GrowCommandReport, CliError> {
-        let (registry, record) = self.read_record()?;
-        let nodes = ForestWithNodeAddresses::locate(self.provider, &registry, record).await.nodes;
+        let nodes = ForestWithNodeAddresses::locate_live(self.provider, self.forest).await?.nodes;
         let probes = self.provider.http().probe_all(&nodes.targets).await;
         Ok(report::grow_report(self.forest.as_str(), &probes, self.threshold).with_absent(nodes.absent))
     }

@@ -6,8 +6,9 @@ use jiff::Timestamp;
 use serde_json::Value;
 
 use crate::error::CliError;
+use crate::forest::discovery::ForestWithNodeAddresses;
 use crate::forest::logs::{LogLine, parse_since};
-use crate::forest::provider::{ForestWithNodeAddresses, LogQuery, Provider};
+use crate::forest::provider::{LogQuery, NodeAccess};
 use crate::forest::record::ForestRegistryRecord;
 use crate::provider::{CliCommandContext, ExistingForestCommand};
 use crate::sanitize;
@@ -36,7 +37,7 @@ pub struct LogsArgs {
 
 impl ExistingForestCommand for LogsArgs {
     /// Streams the nodes' logs line by line. JSON output has one object per line.
-    async fn run<P: Provider>(
+    async fn run<P: NodeAccess>(
         &self,
         provider: &P,
         registry: Registry,

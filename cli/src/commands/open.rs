@@ -11,8 +11,9 @@ use serde_json::json;
 
 use super::status::targets_from_entries;
 use crate::error::CliError;
+use crate::forest::discovery::ForestWithNodeAddresses;
 use crate::forest::probe::{NodeProbeAddress, NodeProbeHttpClient};
-use crate::forest::provider::{ForestWithNodeAddresses, Provider};
+use crate::forest::provider::ForestAccess;
 use crate::forest::record::ForestRegistryRecord;
 use crate::provider::{CliCommandContext, ExistingForestCommand};
 use crate::ui::CliCommandResult;
@@ -30,7 +31,7 @@ pub struct OpenStatusPageArgs {
 }
 
 impl ExistingForestCommand for OpenStatusPageArgs {
-    async fn run<P: Provider>(
+    async fn run<P: ForestAccess>(
         &self,
         provider: &P,
         registry: Registry,

@@ -13,8 +13,8 @@ use crate::config::{CliConfig, EngineKind, MachineProviderKind, locate_config};
 use crate::error::CliError;
 use crate::forest::launch_options::EngineEnvAndFiles;
 use crate::forest::probe::NodeProbeAddress;
-use crate::forest::provider::{Provider, update_record};
-use crate::forest::provision::{NodeProvisioner, ProvisionOutcome};
+use crate::forest::provider::{MachineProvisioning, ProviderExtras};
+use crate::forest::provision::{NodeProvisioner, ProvisionOutcome, update_record};
 use crate::forest::record::{self, ForestRegistryRecord, NewForestSettings, RegistryChangeAuthor};
 use crate::forest::report::{MultiNodeCommandReport, PerNodeCommandResult, client_urls};
 use crate::forest::server_download::NatsServerDownloader;
@@ -188,14 +188,14 @@ struct PlantForestOperation<'a> {
 }
 
 impl PlantForestCommand for PlantForestOperation<'_> {
-    async fn run<P: Provider>(
+    async fn run<P: MachineProvisioning + ProviderExtras>(
         &self,
         provider: &P,
         taken_names: &[String],
         cx: &CliCommandContext<'_>,
     ) -> Result<CliCommandResult, CliError> {
         let args = self.args;
-        let registry = provider.read()?;
+        let registry = provider.registry_client().read_or_empty()?;
         let forest = self.choose_name(&registry, taken_names)?;
         let downloader = NatsServerDownloader { ui: cx.ui, env: cx.env, dry_run: args.dry_run };
         let prepared = provider
@@ -224,7 +224,8 @@ impl PlantForestCommand for PlantForestOperation<'_> {
         for note in provider.notes(&prepared) {
             cx.ui.print_info(&format!("note: {note}"));
         }
-        let _lock = provider.lock(&forest, true)?;
+        let _lock = provider.lock(&forest)?;
+        provider.prepare_share(&forest)?;
         let mut progress = cx.ui.progress();
         let resume_args =
             format!("--nodes {} --name {forest}{}", self.node_count, args.launch_options.to_command_line());
@@ -236,7 +237,7 @@ impl PlantForestCommand for PlantForestOperation<'_> {
             resume_command: resume_command.clone(),
             undo_command,
         });
-        let recorded = update_record(provider, |registry| {
+        let recorded = update_record(provider.registry_client(), |registry| {
             record::plant(registry, &forest, &request(registry)?, &RegistryChangeAuthor::current())
         })?;
         let timeout = args.timeout.unwrap_or(P::PROVISION_TIMEOUT);
@@ -291,7 +292,7 @@ impl PlantForestOperation<'_> {
 }
 
 /// Returns the output of `plant --dry-run`.
-fn dry_run_output<P: Provider>(
+fn dry_run_output<P: MachineProvisioning>(
     provider: &P,
     record: &ForestRegistryRecord<P::Binaries>,
     prepared: &P::Preflight,
@@ -313,7 +314,7 @@ fn dry_run_output<P: Provider>(
 }
 
 /// Builds the output of `plant`. `resume_command` is the command that resumes an unfinished plant.
-async fn build_output<P: Provider>(
+async fn build_output<P: MachineProvisioning + ProviderExtras>(
     provider: &P,
     forest: &ForestId,
     outcome: &ProvisionOutcome,

@@ -7,7 +7,8 @@ use serde_json::json;
 
 use crate::args::TimeoutArg;
 use crate::error::CliError;
-use crate::forest::provider::{ForestWithNodeAddresses, Provider};
+use crate::forest::discovery::ForestWithNodeAddresses;
+use crate::forest::provider::NodeAccess;
 use crate::forest::record::ForestRegistryRecord;
 use crate::forest::report::{MultiNodeCommandReport, PerNodeCommandResult};
 use crate::provider::{CliCommandContext, ExistingForestCommand};
@@ -28,7 +29,7 @@ pub struct PromoteStandbyNodeArgs {
 }
 
 impl ExistingForestCommand for PromoteStandbyNodeArgs {
-    async fn run<P: Provider>(
+    async fn run<P: NodeAccess>(
         &self,
         provider: &P,
         registry: Registry,

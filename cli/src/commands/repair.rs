@@ -13,8 +13,8 @@ use tokio::time::Instant;
 use super::grow::{DEFAULT_CPU_THRESHOLD, GrowOrRepairContext, parse_percent};
 use crate::args::{self, TimeoutArg};
 use crate::error::CliError;
-use crate::forest::provider::{Provider, update_record};
-use crate::forest::provision::ProvisionOutcome;
+use crate::forest::provider::{MachineProvisioning, ProviderExtras};
+use crate::forest::provision::{ProvisionOutcome, update_record};
 use crate::forest::record::{self, ForestRegistryRecord, RegistryChangeAuthor};
 use crate::forest::report::{GrowCommandNodeEntry, GrowCommandReport};
 use crate::provider::{CliCommandContext, ExistingForestCommand};
@@ -44,7 +44,7 @@ pub struct RepairForestArgs {
 }
 
 impl ExistingForestCommand for RepairForestArgs {
-    async fn run<P: Provider>(
+    async fn run<P: MachineProvisioning + ProviderExtras>(
         &self,
         provider: &P,
         _: Registry,
@@ -79,12 +79,12 @@ impl ExistingForestCommand for RepairForestArgs {
 
 /// Repairs provider resources that have drifted from the forest record, and recreates or restarts the nodes that are
 /// missing. Returns `None` if none is missing.
-async fn restore_missing_nodes<P: Provider>(
+async fn restore_missing_nodes<P: MachineProvisioning + ProviderExtras>(
     operation: &GrowOrRepairContext<'_, P>,
 ) -> Result<Option<ProvisionOutcome>, CliError> {
     let provider = operation.provider;
     let forest = operation.forest;
-    let _lock = provider.lock(forest, false)?;
+    let _lock = provider.lock(forest)?;
     let missing = provider.repair(forest, operation.binaries, operation.ui).await?;
     if missing.is_empty() {
         return Ok(None);
@@ -92,7 +92,7 @@ async fn restore_missing_nodes<P: Provider>(
     let (registry, record) = operation.read_record()?;
     let prepared = operation.prepare(&registry, &record, 0).await?;
     let progress = operation.progress(resume_command(forest));
-    let recorded = update_record(provider, |registry| {
+    let recorded = update_record(provider.registry_client(), |registry| {
         record::mark_for_recreation(registry, forest, &missing, &RegistryChangeAuthor::current())
     })?;
     Ok(Some(operation.provision(recorded, &prepared, progress).await))
@@ -100,7 +100,7 @@ async fn restore_missing_nodes<P: Provider>(
 
 /// Probes the nodes until no node reports `fail` or the timeout expires, because a repaired node needs a few seconds to
 /// recover.
-async fn wait_for_recovery<P: Provider>(
+async fn wait_for_recovery<P: MachineProvisioning + ProviderExtras>(
     operation: &GrowOrRepairContext<'_, P>,
 ) -> Result<GrowCommandReport, CliError> {
     let deadline = Instant::now() + operation.timeout.unwrap_or(RECOVERY_TIMEOUT);

@@ -6,10 +6,11 @@ use forest_core::registry::Registry;
 
 use crate::args::TimeoutArg;
 use crate::error::CliError;
+use crate::forest::discovery::ForestWithNodeAddresses;
 use crate::forest::ingress::refresh_client_contexts;
 use crate::forest::keyring::ClientCredentialStore;
 use crate::forest::probe::NodeProbeAddress;
-use crate::forest::provider::{ForestWithNodeAddresses, Provider};
+use crate::forest::provider::ProviderExtras;
 use crate::forest::record::ForestRegistryRecord;
 use crate::forest::report::{MultiNodeCommandReport, PerNodeCommandResult};
 use crate::forest::rotation::SecretRotator;
@@ -37,7 +38,7 @@ pub struct RotateSecretsArgs {
 }
 
 impl ExistingForestCommand for RotateSecretsArgs {
-    async fn run<P: Provider>(
+    async fn run<P: ProviderExtras>(
         &self,
         provider: &P,
         _: Registry,
@@ -45,20 +46,14 @@ impl ExistingForestCommand for RotateSecretsArgs {
         cx: &CliCommandContext<'_>,
     ) -> Result<CliCommandResult, CliError> {
         let id = &record.id;
-        let _lock = provider.lock(id, false)?;
-        let registry = provider.read()?;
-        let forest = ForestWithNodeAddresses::locate(
-            provider,
-            &registry,
-            ForestRegistryRecord::require_live(&registry, id)?,
-        )
-        .await;
+        let _lock = provider.lock(id)?;
+        let forest = ForestWithNodeAddresses::locate_live(provider, id).await?;
         let rotation_targets = forest.all_targets()?;
         if self.share {
             return rotate_share_accounts(&forest, cx).await;
         }
         let targets = || {
-            let registry = provider.read()?;
+            let registry = provider.registry_client().read()?;
             // Reuse the addresses found at the start, but do not wait for a node that has left since.
             let is_member = |target: &NodeProbeAddress| registry.tombstone(id, &target.node).is_none();
             let known = rotation_targets.iter().filter(|target| is_member(target)).cloned().collect();
@@ -98,7 +93,7 @@ impl ExistingForestCommand for RotateSecretsArgs {
     }
 }
 
-async fn rotate_share_accounts<P: Provider>(
+async fn rotate_share_accounts<P: ProviderExtras>(
     forest: &ForestWithNodeAddresses<'_, P>,
     cx: &CliCommandContext<'_>,
 ) -> Result<CliCommandResult, CliError> {

@@ -6,9 +6,10 @@ use clap::Args;
 use forest_core::registry::Registry;
 
 use crate::error::CliError;
+use crate::forest::discovery::ForestWithNodeAddresses;
 use crate::forest::ingress::refresh_client_contexts;
 use crate::forest::probe::NodeProbeAddress;
-use crate::forest::provider::{ForestWithNodeAddresses, Provider};
+use crate::forest::provider::{MachineRemoval, NodeAccess, ProviderExtras};
 use crate::forest::record::ForestRegistryRecord;
 use crate::forest::report::{MultiNodeCommandReport, node_actions};
 use crate::forest::shrink::resume_hint;
@@ -35,7 +36,7 @@ pub struct ShrinkForestArgs {
 }
 
 impl ExistingForestCommand for ShrinkForestArgs {
-    async fn run<P: Provider>(
+    async fn run<P: NodeAccess + MachineRemoval + ProviderExtras>(
         &self,
         provider: &P,
         registry: Registry,
@@ -57,7 +58,7 @@ impl ExistingForestCommand for ShrinkForestArgs {
             format_node_list(&leaving_nodes)
         );
         cx.ui.confirm(&prompt, id.as_str())?;
-        let _lock = provider.lock(&id, false)?;
+        let _lock = provider.lock(&id)?;
         let mut progress = cx.ui.progress().with_resume_hint(resume_hint(&id, &self.nodes, force));
         let outcome = forest.shrink(&leaving_nodes, force, &mut progress).await;
         let problem = outcome.outcomes.iter().find_map(|(_, _, result)| result.clone().err());

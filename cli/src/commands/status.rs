@@ -16,8 +16,9 @@ use serde_json::Value;
 
 use super::plant::format_client_hint;
 use crate::error::CliError;
+use crate::forest::discovery::ForestWithNodeAddresses;
 use crate::forest::probe::{NodeProbeAddress, NodeProbeHttpClient, NodeProbeResult};
-use crate::forest::provider::{ForestWithNodeAddresses, Provider};
+use crate::forest::provider::ForestAccess;
 use crate::forest::readiness::describe_root_cause;
 use crate::forest::record::{self, ForestRegistryRecord};
 use crate::forest::report::{self, OrphanedResource, StatusReport};
@@ -63,7 +64,7 @@ impl StatusArgs {
 }
 
 impl ExistingForestCommand for StatusArgs {
-    async fn run<P: Provider>(
+    async fn run<P: ForestAccess>(
         &self,
         provider: &P,
         registry: Registry,

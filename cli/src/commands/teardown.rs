@@ -8,7 +8,7 @@ use forest_core::registry::Registry;
 use crate::environment::EnvironmentVariables;
 use crate::error::CliError;
 use crate::forest::keyring::ClientCredentialStore;
-use crate::forest::provider::{MachineTeardownOptions, Provider};
+use crate::forest::provider::{ArtifactDelivery, MachineRemoval, MachineTeardownOptions, ProviderExtras};
 use crate::forest::record::ForestRegistryRecord;
 use crate::forest::report::{MultiNodeCommandReport, node_actions};
 use crate::forest::teardown::{NodeOutcome, known_nodes, teardown};
@@ -33,7 +33,7 @@ pub struct TeardownArgs {
 }
 
 impl ExistingForestCommand for TeardownArgs {
-    async fn run<P: Provider>(
+    async fn run<P: MachineRemoval + ArtifactDelivery + ProviderExtras>(
         &self,
         provider: &P,
         registry: Registry,
@@ -58,11 +58,14 @@ impl ExistingForestCommand for TeardownArgs {
             resume_command: format!("morpheus teardown {name}"),
             undo_command: None,
         });
-        let _lock = provider.lock(id, false)?;
+        let _lock = provider.lock(id)?;
         let destroy_all = async |registry: &Registry, record: &ForestRegistryRecord<_>| {
             provider.destroy_all(registry, record, options, &mut progress).await
         };
-        let (outcomes, problem) = match teardown(provider, id, destroy_all).await {
+        let result = teardown(provider.registry_client(), id, destroy_all, |registry, files| {
+            provider.delete_unused_artifacts(registry, id, files);
+        });
+        let (outcomes, problem) = match result.await {
             Ok(outcomes) => match combine_errors(name, &outcomes) {
                 None => {
                     let cleanup = provider.clean_up_after_teardown(&record).await;

@@ -8,7 +8,10 @@ use forest_core::registry::Registry;
 
 use crate::args::TimeoutArg;
 use crate::error::CliError;
-use crate::forest::provider::{ForestWithNodeAddresses, Provider, UpgradeBinaryPaths, UpgradeRestartOptions};
+use crate::forest::discovery::ForestWithNodeAddresses;
+use crate::forest::provider::{
+    ArtifactDelivery, ForestAccess, NodeAccess, UpgradeBinaryPaths, UpgradeRestartOptions,
+};
 use crate::forest::record::ForestRegistryRecord;
 use crate::forest::report::{MultiNodeCommandReport, node_actions};
 use crate::forest::teardown::NodeOutcome;
@@ -42,7 +45,7 @@ pub struct UpgradeArgs {
 }
 
 impl ExistingForestCommand for UpgradeArgs {
-    async fn run<P: Provider>(
+    async fn run<P: NodeAccess + ArtifactDelivery>(
         &self,
         provider: &P,
         _: Registry,
@@ -50,8 +53,8 @@ impl ExistingForestCommand for UpgradeArgs {
         cx: &CliCommandContext<'_>,
     ) -> Result<CliCommandResult, CliError> {
         let id = record.id;
-        let _lock = provider.lock(&id, false)?;
-        let registry = provider.read()?;
+        let _lock = provider.lock(&id)?;
+        let registry = provider.registry_client().read()?;
         let record = ForestRegistryRecord::require_live(&registry, &id)?;
         let paths =
             UpgradeBinaryPaths { agent: self.agent_binary.as_deref(), engine: self.engine_binary.as_deref() };
@@ -88,7 +91,7 @@ impl ExistingForestCommand for UpgradeArgs {
 
 impl UpgradeArgs {
     /// Builds the output of `upgrade`.
-    fn build_output<P: Provider>(
+    fn build_output<P: ForestAccess>(
         &self,
         forest: &ForestWithNodeAddresses<'_, P>,
         outcomes: &[NodeOutcome],

@@ -25,8 +25,9 @@ use tokio::time::timeout;
 
 use self::permissions::UserPermissionArgs;
 use crate::error::CliError;
+use crate::forest::discovery::ForestWithNodeAddresses;
 use crate::forest::keyring::ClientCredentialStore;
-use crate::forest::provider::{ForestWithNodeAddresses, Provider};
+use crate::forest::provider::ForestAccess;
 use crate::forest::readiness::describe_worst_check;
 use crate::forest::record::ForestRegistryRecord;
 use crate::provider::{CliCommandContext, ExistingForestCommand};
@@ -133,10 +134,10 @@ impl UserCommand {
 }
 
 impl ExistingForestCommand for UserCommand {
-    async fn run<P: Provider>(
+    async fn run<P: ForestAccess>(
         &self,
         provider: &P,
-        registry: Registry,
+        _: Registry,
         record: ForestRegistryRecord<P::Binaries>,
         cx: &CliCommandContext<'_>,
     ) -> Result<CliCommandResult, CliError> {
@@ -148,8 +149,8 @@ impl ExistingForestCommand for UserCommand {
                 show_user(&record.id, &provider.registry_client().read_secrets(&record.id)?, user)
             }
             Self::Add(add) => {
-                let _lock = provider.lock(&record.id, false)?;
-                let forest = locate_forest(provider, &registry, &record.id).await?;
+                let _lock = provider.lock(&record.id)?;
+                let forest = ForestWithNodeAddresses::locate_live(provider, &record.id).await?;
                 add.run(
                     &forest,
                     &ClientCredentialStore::for_forest(&record.id, cx.env)?,
@@ -158,8 +159,8 @@ impl ExistingForestCommand for UserCommand {
                 .await
             }
             Self::Remove { user, .. } => {
-                let _lock = provider.lock(&record.id, false)?;
-                let forest = locate_forest(provider, &registry, &record.id).await?;
+                let _lock = provider.lock(&record.id)?;
+                let forest = ForestWithNodeAddresses::locate_live(provider, &record.id).await?;
                 remove_user(
                     &forest,
                     &ClientCredentialStore::for_forest(&record.id, cx.env)?,
@@ -170,22 +171,15 @@ impl ExistingForestCommand for UserCommand {
             }
             Self::From { networks, .. } => {
                 let networks = allowed_networks(networks)?;
-                let _lock = provider.lock(&record.id, false)?;
-                set_allowed_networks(&locate_forest(provider, &registry, &record.id).await?, networks).await
+                let _lock = provider.lock(&record.id)?;
+                set_allowed_networks(
+                    &ForestWithNodeAddresses::locate_live(provider, &record.id).await?,
+                    networks,
+                )
+                .await
             }
         }
     }
-}
-
-/// Locates the forest's nodes. It reads the forest record again, because the record may have changed before the caller
-/// took the lock.
-async fn locate_forest<'a, P: Provider>(
-    provider: &'a P,
-    registry: &Registry,
-    id: &ForestId,
-) -> Result<ForestWithNodeAddresses<'a, P>, CliError> {
-    let record = ForestRegistryRecord::require_live(&provider.read()?, id)?;
-    Ok(ForestWithNodeAddresses::locate(provider, registry, record).await)
 }
 
 /// Returns the user called `name`, or `None` if the forest has no entry for it.
@@ -233,7 +227,7 @@ impl UserAddArgs {
         Ok(UserEntry { name: name.clone(), key: key.clone(), permissions })
     }
 
-    async fn run<P: Provider>(
+    async fn run<P: ForestAccess>(
         &self,
         forest: &ForestWithNodeAddresses<'_, P>,
         keyring: &ClientCredentialStore,
@@ -327,7 +321,7 @@ fn missing_seed_error(forest: &ForestId, user: &UserEntry) -> CliError {
 }
 
 /// Checks that the forest can accept external clients: every reachable node runs nats-server, and there is a CA.
-async fn require_ingress_support<P: Provider>(
+async fn require_ingress_support<P: ForestAccess>(
     forest: &ForestWithNodeAddresses<'_, P>,
     secrets: &ClusterRecordDocument,
 ) -> Result<(), CliError> {
@@ -364,7 +358,7 @@ fn missing_ca_message(id: &ForestId, secrets: &ClusterRecordDocument) -> Option<
 ///
 /// An unreachable node applies the list when it comes back. That is reported as a failure only if no node responds, or
 /// if the user `revoked` may have lost access or permissions.
-async fn wait_for_user_reload<P: Provider>(
+async fn wait_for_user_reload<P: ForestAccess>(
     forest: &ForestWithNodeAddresses<'_, P>,
     secrets: &ClusterRecordDocument,
     revoked: Option<&str>,
@@ -419,7 +413,7 @@ async fn wait_for_user_reload<P: Provider>(
     }
 }
 
-async fn remove_user<P: Provider>(
+async fn remove_user<P: ForestAccess>(
     forest: &ForestWithNodeAddresses<'_, P>,
     keyring: &ClientCredentialStore,
     name: &str,
@@ -462,7 +456,7 @@ fn allowed_networks(sources: &[ClientNetwork]) -> Result<Option<Vec<String>>, Cl
     Ok(sources.iter().map(|source| source.map(|network| network.to_string())).collect())
 }
 
-async fn set_allowed_networks<P: Provider>(
+async fn set_allowed_networks<P: ForestAccess>(
     forest: &ForestWithNodeAddresses<'_, P>,
     networks: Option<Vec<String>>,
 ) -> Result<CliCommandResult, CliError> {

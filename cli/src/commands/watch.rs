@@ -15,9 +15,10 @@ use tokio::sync::mpsc;
 
 use super::status::targets_from_entries;
 use crate::error::CliError;
+use crate::forest::discovery::ForestWithNodeAddresses;
 use crate::forest::logs::LogLine;
 use crate::forest::probe::{NodeProbeAddress, NodeProbeHttpClient};
-use crate::forest::provider::{ForestWithNodeAddresses, LogQuery, Provider};
+use crate::forest::provider::{LogQuery, NodeAccess};
 use crate::forest::record::ForestRegistryRecord;
 use crate::forest::report::NodeWithoutAddress;
 use crate::provider::{CliCommandContext, ExistingForestCommand};
@@ -63,7 +64,7 @@ struct ManagedForestDashboardSource<'a, P> {
     forest: ForestId,
 }
 
-impl<P: Provider> ManagedForestDashboardSource<'_, P> {
+impl<P: NodeAccess> ManagedForestDashboardSource<'_, P> {
     async fn locate(&self) -> Option<ForestWithNodeAddresses<'_, P>> {
         let registry = self.provider.registry_client().read().ok()?;
         let record = ForestRegistryRecord::find(&registry, &self.forest)?;
@@ -71,7 +72,7 @@ impl<P: Provider> ManagedForestDashboardSource<'_, P> {
     }
 }
 
-impl<P: Provider> DashboardDataSource for ManagedForestDashboardSource<'_, P> {
+impl<P: NodeAccess> DashboardDataSource for ManagedForestDashboardSource<'_, P> {
     fn http(&self) -> &NodeProbeHttpClient {
         self.provider.http()
     }
@@ -125,7 +126,7 @@ impl DashboardDataSource for UnmanagedForestDashboardSource {
 }
 
 impl ExistingForestCommand for WatchDashboardArgs {
-    async fn run<P: Provider>(
+    async fn run<P: NodeAccess>(
         &self,
         provider: &P,
         registry: Registry,

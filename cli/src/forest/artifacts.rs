@@ -35,7 +35,26 @@ pub struct ShareArtifactRef {
     pub sha256: String,
 }
 
+/// What a binary runs as on a node: agent, engine or witness.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum NodeBinaryKind {
+    /// The `forest-agent` binary.
+    Agent,
+    /// The binary that provides the NATS server.
+    Engine(EngineKind),
+    /// The nats-server for the witness of a NimsForest forest.
+    Witness,
+}
+
 impl NodeBinariesOnShare {
+    /// Returns each binary with its role: agent, engine or witness.
+    pub fn with_roles(&self) -> impl Iterator<Item = (NodeBinaryKind, &ShareArtifactRef)> {
+        let witness = self.witness.iter().map(|binary| (NodeBinaryKind::Witness, binary));
+        [(NodeBinaryKind::Agent, &self.agent), (NodeBinaryKind::Engine(self.engine_kind), &self.engine)]
+            .into_iter()
+            .chain(witness)
+    }
+
     /// Returns the agent, engine and witness binaries.
     pub fn all(&self) -> impl Iterator<Item = &ShareArtifactRef> {
         [&self.agent, &self.engine].into_iter().chain(&self.witness)

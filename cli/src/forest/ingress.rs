@@ -9,11 +9,11 @@ use forest_core::id::ForestId;
 use forest_core::reason::Reason;
 use futures::future::join_all;
 
+use super::discovery::ForestWithNodeAddresses;
 use super::keyring::ClientCredentialStore;
 use super::probe::NodeProbeAddress;
-use super::provider::{ForestWithNodeAddresses, Provider};
+use super::provider::ForestAccess;
 use super::readiness::describe_worst_check;
-use super::record::ForestRegistryRecord;
 use crate::environment::EnvironmentVariables;
 use crate::error::CliError;
 use crate::ui::Ui;
@@ -24,7 +24,7 @@ const INGRESS_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval between health probes.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-impl<P: Provider> ForestWithNodeAddresses<'_, P> {
+impl<P: ForestAccess> ForestWithNodeAddresses<'_, P> {
     /// Returns the health report of each node, in the order of the targets.
     pub(crate) async fn health_reports(&self) -> Vec<Result<HealthReport, String>> {
         let responses = self.nodes.targets.iter().map(|target| self.provider.http().health(target));
@@ -79,7 +79,7 @@ impl<P: Provider> ForestWithNodeAddresses<'_, P> {
 
 /// Refreshes the `nats` CLI contexts after a forest's nodes have changed. That change has already succeeded, so a
 /// failure here is only printed as a note.
-pub(crate) async fn refresh_client_contexts<P: Provider>(
+pub(crate) async fn refresh_client_contexts<P: ForestAccess>(
     provider: &P,
     id: &ForestId,
     env: &EnvironmentVariables,
@@ -89,12 +89,7 @@ pub(crate) async fn refresh_client_contexts<P: Provider>(
         ClientCredentialStore::for_forest(id, env).ok().filter(|keyring| !keyring.users().is_empty());
     let Some(keyring) = keyring else { return };
     let refresh = async {
-        let registry = provider.read()?;
-        let record = ForestRegistryRecord::require_live(&registry, id)?;
-        ForestWithNodeAddresses::locate(provider, &registry, record)
-            .await
-            .write_client_contexts(&keyring)
-            .await
+        ForestWithNodeAddresses::locate_live(provider, id).await?.write_client_contexts(&keyring).await
     };
     if let Err(error) = refresh.await {
         ui.print_info(&format!("note: failed to update the nats contexts: {}", error.message));

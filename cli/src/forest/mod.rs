@@ -1,8 +1,9 @@
-//! Provider-independent forest logic. This module uses providers only through the `provider::Provider` trait.
+//! Provider-independent forest logic. This module uses providers only through the traits in `provider`.
 
 pub mod agent_exec;
 pub mod artifacts;
 pub mod cost;
+pub(crate) mod discovery;
 pub(crate) mod doctor;
 pub(crate) mod fetch;
 pub mod hosts;
@@ -12,7 +13,7 @@ pub mod launch_options;
 pub mod logs;
 pub mod loopback;
 pub mod probe;
-pub mod provider;
+pub(crate) mod provider;
 pub(crate) mod provision;
 pub mod readiness;
 pub mod record;

@@ -55,6 +55,11 @@ impl NodeProbeAddress {
         })
     }
 
+    /// Builds the probe target for the entry of `node`, if it has registered itself.
+    pub fn from_entries(entries: &[RegistryNodeEntry], node: &NodeId) -> Option<Self> {
+        entries.iter().find(|entry| entry.id == node.as_str()).and_then(Self::from_entry)
+    }
+
     /// Builds a node's probe target with the default ports.
     pub fn with_default_ports(node: NodeId, ip: IpAddr) -> Self {
         Self { node, ip, health_port: HEALTH_PORT, monitor_port: MONITOR_PORT, ca_pem: None }

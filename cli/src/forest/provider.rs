@@ -1,11 +1,11 @@
-//! The interface between forest logic and the providers of machines.
-//!
-//! Provisioning, upgrading, shrinking and teardown are generic over it. Only `crate::provider` knows which provider a
+//! The interfaces between forest logic and the providers of machines. Only `crate::provider` knows which provider a
 //! forest uses.
+//!
+//! Each trait covers one subject and extends [`ForestAccess`]. Code is generic over the traits that it calls, and only
+//! the dispatch of commands needs a complete [`Provider`]. A method with a default is optional.
 
 use std::net::IpAddr;
 use std::path::Path;
-use std::sync::Arc;
 use std::time::Duration;
 
 use forest_core::id::{ForestId, NodeId};
@@ -16,77 +16,21 @@ use jiff::Timestamp;
 use serde_json::Value;
 use tokio::process::Command;
 
-use super::agent_exec;
 use super::artifacts::ShareArtifactRef;
 use super::cost::MonthlyCost;
-use super::hosts::{ProviderReportedAddress, ProviderReportedAddresses};
-use super::launch_options::EngineEnvAndFiles;
+use super::discovery::{ForestWithNodeAddresses, NodeDiscoveryResult};
+use super::launch_options::{EngineEnvAndFiles, restart_instructions};
 use super::logs::LogLine;
-use super::probe::{NodeProbeAddress, NodeProbeHttpClient};
-use super::record::{
-    ForestBinariesSpec, ForestRecordChange, ForestRegistryRecord, NewForestSettings, node_number,
-};
-use super::report::{NodeWithoutAddress, OrphanedResource};
+use super::probe::NodeProbeHttpClient;
+use super::record::{ForestBinariesSpec, ForestRegistryRecord, NewForestSettings};
 use super::server_download::NatsServerDownloader;
 use super::teardown::NodeOutcome;
-use super::wait::{HealthWaiter, NodeAwaitingReadiness};
+use super::wait::NodeAwaitingReadiness;
 use crate::args;
 use crate::error::CliError;
 use crate::registry_client::RegistryClient;
 use crate::ui::Ui;
 use crate::ui::progress::ProgressReporter;
-
-/// An edit of the registry. It may be applied more than once, and returns `None` if it changes nothing.
-pub type RegistryEdit<'a> = &'a mut dyn FnMut(&Registry) -> Result<Option<Registry>, CliError>;
-
-/// Access to the registry and the forests' secrets, independent of the storage backend.
-pub trait RegistryAndSecretsStore {
-    /// Reads the current registry.
-    ///
-    /// # Errors
-    /// Returns a [`CliError`] if the registry cannot be read.
-    fn read(&self) -> Result<Registry, CliError>;
-
-    /// Applies an edit to the registry.
-    ///
-    /// # Errors
-    /// Returns the edit's own error, or a [`CliError`] that explains what blocked the update.
-    fn update(&self, change: RegistryEdit<'_>) -> Result<(), CliError>;
-
-    /// Deletes the secrets of a forest. Missing secrets are not an error.
-    ///
-    /// # Errors
-    /// Returns a [`CliError`] if a file cannot be deleted.
-    fn delete_secrets(&self, forest: &ForestId) -> Result<(), CliError>;
-
-    /// Deletes those of the forest's artifacts (`files`) from the share that no forest in `registry` uses.
-    ///
-    /// It is called under the registry's write lease, so a forest that is being recorded concurrently is either seen
-    /// here or finds the artifacts already gone.
-    fn delete_unused_artifacts(&self, registry: &Registry, forest: &ForestId, files: &[ShareArtifactRef]);
-}
-
-/// Applies a change to a forest record, and returns the new record and the nodes to provision.
-///
-/// # Errors
-/// Returns the change's own error, or an error of [`RegistryAndSecretsStore::update`].
-pub fn update_record<P>(
-    access: &(impl RegistryAndSecretsStore + ?Sized),
-    change: impl Fn(&Registry) -> Result<ForestRecordChange<P>, CliError>,
-) -> Result<(ForestRegistryRecord<P>, Vec<NodeId>), CliError> {
-    let mut applied = None;
-    access.update(&mut |registry| {
-        let (next, record, nodes) = change(registry)?;
-        applied = Some((record, nodes));
-        Ok(next)
-    })?;
-    applied.ok_or_else(|| {
-        CliError::new(
-            Reason::RegistryWrite,
-            "internal error: the registry update finished without applying the change",
-        )
-    })
-}
 
 /// The selection of log lines to show.
 #[derive(Debug, Clone, Copy)]
@@ -108,41 +52,30 @@ pub(crate) struct UpgradeBinaryPaths<'a> {
     pub(crate) engine: Option<&'a Path>,
 }
 
-/// A source of machines for a forest's nodes.
-pub(crate) trait Provider: RegistryAndSecretsStore {
+/// A provider that supports every command.
+pub(crate) trait Provider:
+    NodeAccess + MachineProvisioning + MachineRemoval + ArtifactDelivery + ProviderExtras
+{
+}
+
+impl<P: NodeAccess + MachineProvisioning + MachineRemoval + ArtifactDelivery + ProviderExtras> Provider
+    for P
+{
+}
+
+/// Access to a forest's registry and to the health of its nodes.
+pub(crate) trait ForestAccess: Sized {
     /// The description of the nodes' binaries that this provider stores in the forest record.
     type Binaries: ForestBinariesSpec;
-    /// The result of the preflight checks that run before nodes are created.
-    type Preflight;
-    /// The new binaries for an upgrade, after the provider has inspected and validated them.
-    type UpgradeBinaries;
 
     /// Default wait for new nodes to become healthy.
     const PROVISION_TIMEOUT: Duration;
-    /// Default wait for a restarted node to become healthy.
-    const RESTART_TIMEOUT: Duration;
-    /// Whether a teardown keeps the nodes' data by default.
-    const TEARDOWN_KEEPS_DATA: bool = false;
 
     /// Returns the HTTP client for probing nodes.
     fn http(&self) -> &NodeProbeHttpClient;
 
     /// Returns the client for the registry and the secrets.
     fn registry_client(&self) -> &RegistryClient;
-
-    /// Returns troubleshooting advice for a new machine that does not respond.
-    fn unreachable_hint(ip: IpAddr) -> String;
-
-    /// Describes what remains of the forest if the command is interrupted.
-    fn interrupt_notice(forest: &ForestId) -> String;
-
-    /// Returns the command that resumes a plant: either the original command line (`command_line`), or one built from the
-    /// minimal arguments (`args`).
-    fn resume_command(command_line: String, args: &str) -> String;
-
-    /// Locks the forest for this command, if the provider needs a lock. `is_new` means that the forest is not recorded
-    /// yet.
-    fn lock(&self, forest: &ForestId, is_new: bool) -> Result<Option<SingleInstanceLock>, CliError>;
 
     /// Finds the nodes of a forest, and any missing or leftover resources.
     async fn locate(
@@ -151,22 +84,40 @@ pub(crate) trait Provider: RegistryAndSecretsStore {
         record: &ForestRegistryRecord<Self::Binaries>,
     ) -> NodeDiscoveryResult;
 
+    /// Locks the forest for this command. By default there is no lock: any CLI host may work on the forest, and the
+    /// registry record coordinates them.
+    fn lock(&self, _: &ForestId) -> Result<Option<SingleInstanceLock>, CliError> {
+        Ok(None)
+    }
+
+    /// Returns troubleshooting advice for a machine that does not respond.
+    fn unreachable_hint(_: IpAddr) -> String {
+        String::new()
+    }
+}
+
+/// Access to the machines of a forest's nodes, for commands, tunnels and logs.
+pub(crate) trait NodeAccess: ForestAccess {
+    /// Default wait for a restarted node to become healthy.
+    const RESTART_TIMEOUT: Duration;
+
     /// Builds the command that runs forest-agent on a node with the given arguments.
     fn agent_command(
         &self,
-        record: &ForestRegistryRecord<Self::Binaries>,
+        forest: &ForestWithNodeAddresses<'_, Self>,
         node: &NodeId,
-        host: ProviderReportedAddress,
         args: &[&str],
     ) -> Result<Command, CliError>;
 
-    /// Builds the command that forwards a port from a machine. Returns `None` if local clients can reach it directly.
+    /// Builds the command that forwards a port from a node. Returns `None` if local clients can reach it directly.
     fn tunnel_command(
         &self,
-        record: &ForestRegistryRecord<Self::Binaries>,
-        host: ProviderReportedAddress,
-        forward: &str,
-    ) -> Result<Option<Command>, CliError>;
+        _forest: &ForestWithNodeAddresses<'_, Self>,
+        _node: &NodeId,
+        _forward: &str,
+    ) -> Result<Option<Command>, CliError> {
+        Ok(None)
+    }
 
     /// Passes the log lines of agents and engines to the callback, until it returns `false`.
     async fn stream_logs(
@@ -175,12 +126,16 @@ pub(crate) trait Provider: RegistryAndSecretsStore {
         nodes: Vec<NodeId>,
         query: LogQuery,
         on_line: &mut dyn FnMut(LogLine) -> Result<bool, CliError>,
-    ) -> Result<(), CliError>
-    where
-        Self: Sized;
+    ) -> Result<(), CliError>;
+}
 
-    /// Checks that `additional_nodes` nodes can be created, without changing the forest. `record` is set if the forest is already
-    /// recorded.
+/// The creation and repair of the machines of a forest's nodes.
+pub(crate) trait MachineProvisioning: ForestAccess {
+    /// The result of the preflight checks that run before nodes are created.
+    type Preflight;
+
+    /// Checks that `additional_nodes` nodes can be created, without changing the forest. `record` is set if the forest
+    /// is already recorded.
     ///
     /// If the nodes need a nats-server and none is found, `downloader` may put one into the user's cache.
     async fn prepare(
@@ -193,9 +148,6 @@ pub(crate) trait Provider: RegistryAndSecretsStore {
         downloader: NatsServerDownloader<'_>,
     ) -> Result<Self::Preflight, CliError>;
 
-    /// Returns the notes from the preflight checks to show the operator before nodes are created.
-    fn notes<'a>(&self, prepared: &'a Self::Preflight) -> &'a [String];
-
     /// Returns the settings to record for a new forest.
     fn plant_request(
         &self,
@@ -204,19 +156,8 @@ pub(crate) trait Provider: RegistryAndSecretsStore {
         prepared: &Self::Preflight,
     ) -> Result<NewForestSettings<Self::Binaries>, CliError>;
 
-    /// Checks that the names and ports of these nodes are available.
-    async fn check_available(
-        &self,
-        record: &ForestRegistryRecord<Self::Binaries>,
-        nodes: &[NodeId],
-    ) -> Result<(), CliError>;
-
-    /// Describes everything that [`Self::provision`] would do, as JSON and as text.
-    fn preview(
-        &self,
-        record: &ForestRegistryRecord<Self::Binaries>,
-        prepared: &Self::Preflight,
-    ) -> Result<Option<(Value, String)>, CliError>;
+    /// Prepares the share for a forest that is about to be recorded. The caller holds the forest's lock.
+    fn prepare_share(&self, forest: &ForestId) -> Result<(), CliError>;
 
     /// Creates whatever is missing of these nodes' machines, and starts their agents.
     async fn provision(
@@ -236,6 +177,44 @@ pub(crate) trait Provider: RegistryAndSecretsStore {
         binaries: &args::NodeBinaryAndMachineArgs,
         ui: &Ui,
     ) -> Result<Vec<NodeId>, CliError>;
+
+    /// Describes what remains of the forest if the command is interrupted.
+    fn interrupt_notice(forest: &ForestId) -> String;
+
+    /// Returns the command that resumes a plant: either one built from the minimal arguments, or by default the
+    /// original command line, which may name binaries and machines.
+    fn resume_command(command_line: String, _minimal_args: &str) -> String {
+        command_line
+    }
+
+    /// Returns the notes from the preflight checks to show the operator before nodes are created.
+    fn notes<'a>(&self, _: &'a Self::Preflight) -> &'a [String] {
+        &[]
+    }
+
+    /// Checks that the names and ports of these nodes are available.
+    async fn check_available(
+        &self,
+        _: &ForestRegistryRecord<Self::Binaries>,
+        _: &[NodeId],
+    ) -> Result<(), CliError> {
+        Ok(())
+    }
+
+    /// Describes everything that [`Self::provision`] would do, as JSON and as text.
+    fn preview(
+        &self,
+        _: &ForestRegistryRecord<Self::Binaries>,
+        _: &Self::Preflight,
+    ) -> Result<Option<(Value, String)>, CliError> {
+        Ok(None)
+    }
+}
+
+/// The removal of the machines of a forest's nodes.
+pub(crate) trait MachineRemoval: ForestAccess {
+    /// Whether a teardown keeps the nodes' data by default.
+    const TEARDOWN_KEEPS_DATA: bool = false;
 
     /// Destroys the machine of a node that has left the forest.
     async fn destroy_node(
@@ -258,14 +237,12 @@ pub(crate) trait Provider: RegistryAndSecretsStore {
         &self,
         record: &ForestRegistryRecord<Self::Binaries>,
     ) -> Result<(), CliError>;
+}
 
-    /// Sets environment variables for the forest's engines, and returns a message that explains when they take effect.
-    async fn set_env(
-        &self,
-        record: &ForestRegistryRecord<Self::Binaries>,
-        values: &[(String, Secret)],
-        progress: &mut ProgressReporter,
-    ) -> Result<String, CliError>;
+/// The delivery of new binaries to a forest's nodes, and the removal of those that are no longer needed.
+pub(crate) trait ArtifactDelivery: ForestAccess {
+    /// The new binaries for an upgrade, after the provider has inspected and validated them.
+    type UpgradeBinaries;
 
     /// Inspects and validates the binaries for an upgrade.
     async fn inspect_upgrade(
@@ -276,8 +253,8 @@ pub(crate) trait Provider: RegistryAndSecretsStore {
 
     /// Makes the new binaries available to the nodes, and returns what the registry should record.
     ///
-    /// Unless [`Provider::inspect_upgrade`] could check the nodes itself, each of `nodes` must accept the binaries first. New
-    /// machines boot what is recorded, so a refused binary must not be recorded anywhere.
+    /// Unless [`Self::inspect_upgrade`] could check the nodes itself, each of `nodes` must accept the binaries first.
+    /// New machines boot what is recorded, so a refused binary must not be recorded anywhere.
     async fn upload(
         &self,
         forest: &ForestWithNodeAddresses<'_, Self>,
@@ -285,9 +262,7 @@ pub(crate) trait Provider: RegistryAndSecretsStore {
         new_binaries: &Self::UpgradeBinaries,
         restart: UpgradeRestartOptions,
         progress: &mut ProgressReporter,
-    ) -> Result<Self::Binaries, CliError>
-    where
-        Self: Sized;
+    ) -> Result<Self::Binaries, CliError>;
 
     /// Upgrades one node to the new binaries, which the forest's record already lists.
     async fn upgrade_node(
@@ -297,13 +272,32 @@ pub(crate) trait Provider: RegistryAndSecretsStore {
         new_binaries: &Self::UpgradeBinaries,
         restart: UpgradeRestartOptions,
         progress: &mut ProgressReporter,
-    ) -> Result<(), CliError>
-    where
-        Self: Sized;
+    ) -> Result<(), CliError>;
 
+    /// Deletes those of the forest's artifacts that no forest in the registry uses. By default artifacts are stored on
+    /// the nodes' machines only, so there is nothing to delete.
+    ///
+    /// It is called under the registry's write lease, so a forest that is being recorded concurrently is either seen
+    /// here or finds the artifacts already gone.
+    fn delete_unused_artifacts(&self, _: &Registry, _: &ForestId, _: &[ShareArtifactRef]) {}
+}
+
+/// Features that only some providers have.
+pub(crate) trait ProviderExtras: ForestAccess {
     /// Returns the current cost of the provider's resources, or `None` if there is no cost or it is unknown.
     async fn cost(&self) -> Option<MonthlyCost> {
         None
+    }
+
+    /// Configures the nodes to pass these stored environment variables to their engines, and returns a message that
+    /// explains when they take effect. By default the message asks the operator to configure the nodes.
+    async fn set_env(
+        &self,
+        record: &ForestRegistryRecord<Self::Binaries>,
+        values: &[(String, Secret)],
+        _: &mut ProgressReporter,
+    ) -> Result<String, CliError> {
+        Ok(restart_instructions(&record.launch_options, values))
     }
 
     /// Gives a node a new account for the share, and revokes the old one.
@@ -316,10 +310,7 @@ pub(crate) trait Provider: RegistryAndSecretsStore {
         forest: &ForestWithNodeAddresses<'_, Self>,
         _: &NodeId,
         _: &mut ProgressReporter,
-    ) -> Result<(), CliError>
-    where
-        Self: Sized,
-    {
+    ) -> Result<(), CliError> {
         let message = format!(
             "morpheus does not manage the share accounts of forest {}, so it cannot rotate them",
             forest.record.id
@@ -344,145 +335,4 @@ pub(crate) struct UpgradeRestartOptions {
     pub(crate) timeout: Duration,
     /// Whether an upgrade may switch to an older nats-server version.
     pub(crate) allow_downgrade: bool,
-}
-
-/// The nodes of a forest that the provider found, and any missing or leftover resources.
-#[derive(Debug)]
-pub(crate) struct NodeDiscoveryResult {
-    /// The nodes that can be probed.
-    pub(crate) targets: Vec<NodeProbeAddress>,
-    /// Nodes without a known address.
-    pub(crate) absent: Vec<NodeWithoutAddress>,
-    /// Leftover servers, directories or registry entries that belong to no node.
-    pub(crate) orphans: Vec<OrphanedResource>,
-    /// The nodes' machines, or the reason that the provider could not list them.
-    pub(crate) hosts: Result<ProviderReportedAddresses, CliError>,
-}
-
-/// Sets the forest's CA on the non-loopback probe targets that serve HTTPS, because their traffic could be intercepted.
-/// If the CA cannot be read, they are probed unencrypted.
-fn attach_ca_to_targets(
-    registry_client: &RegistryClient,
-    registry: &Registry,
-    forest: &ForestId,
-    targets: &mut [NodeProbeAddress],
-) {
-    let entries = registry.entries(forest);
-    let serves_https = |target: &NodeProbeAddress| {
-        !target.ip.is_loopback()
-            && entries.iter().any(|entry| entry.id == target.node.as_str() && entry.serves_https())
-    };
-    if !targets.iter().any(serves_https) {
-        return;
-    }
-    let secrets = registry_client.read_secrets(forest).inspect_err(|err| {
-        tracing::debug!(error = err.message.as_str(), "failed to read the CA; probing nodes unencrypted");
-    });
-    let trust = secrets.ok().and_then(|secrets| Some(secrets.record()?.trusted_cas()?.certificates()));
-    let Some(ca_pem) = trust.map(Arc::<str>::from) else { return };
-    for target in targets.iter_mut().filter(|target| serves_https(target)) {
-        target.ca_pem = Some(Arc::clone(&ca_pem));
-    }
-}
-
-/// A forest together with its provider and the addresses of its nodes.
-pub(crate) struct ForestWithNodeAddresses<'a, P: Provider> {
-    pub(crate) provider: &'a P,
-    pub(crate) record: ForestRegistryRecord<P::Binaries>,
-    pub(crate) nodes: NodeDiscoveryResult,
-}
-
-impl<'a, P: Provider> ForestWithNodeAddresses<'a, P> {
-    /// Finds the addresses of a forest's nodes through its provider.
-    pub(crate) async fn locate(
-        provider: &'a P,
-        registry: &Registry,
-        record: ForestRegistryRecord<P::Binaries>,
-    ) -> Self {
-        let mut nodes = provider.locate(registry, &record).await;
-        attach_ca_to_targets(provider.registry_client(), registry, &record.id, &mut nodes.targets);
-        Self { provider, record, nodes }
-    }
-
-    /// Returns a poller that waits up to `timeout` for this forest's nodes to become healthy.
-    pub(crate) fn health_waiter(&self, timeout: Duration) -> HealthWaiter<'a> {
-        HealthWaiter { http: self.provider.http(), timeout, unreachable_hint: P::unreachable_hint }
-    }
-
-    /// Returns the address and ports at which one node is probed.
-    ///
-    /// # Errors
-    /// Returns a [`CliError`] if the node does not exist or has no known address.
-    pub(crate) fn target(&self, name: &str) -> Result<NodeProbeAddress, CliError> {
-        let NodeDiscoveryResult { targets, absent, .. } = &self.nodes;
-        if let Some(target) = targets.iter().find(|target| target.node.as_str() == name) {
-            return Ok(target.clone());
-        }
-        if let Some(absent) = absent.iter().find(|absent| absent.node_id == name) {
-            return Err(CliError::new(Reason::AgentUnreachable, format!("{name}: {}", absent.error)));
-        }
-        let mut known: Vec<String> = targets.iter().map(|target| target.node.to_string()).collect();
-        known.extend(absent.iter().map(|absent| absent.node_id.clone()));
-        known.sort_by_key(|node| node_number(node).unwrap_or(u64::MAX));
-        Err(CliError::not_found(Reason::NodeUnknown, name, &known))
-    }
-
-    /// Returns the addresses and ports at which all nodes are probed.
-    ///
-    /// # Errors
-    /// Returns a [`CliError`] that names the first node without a known address.
-    pub(crate) fn all_targets(&self) -> Result<&[NodeProbeAddress], CliError> {
-        match self.nodes.absent.first() {
-            None => Ok(&self.nodes.targets),
-            Some(absent) => {
-                let message = format!("{}: {}; nothing was changed", absent.node_id, absent.error);
-                Err(CliError::new(Reason::AgentUnreachable, message))
-            }
-        }
-    }
-
-    /// Returns the machine of a node.
-    ///
-    /// # Errors
-    /// Returns a [`CliError`] if the node has no machine, or the provider could not list the machines.
-    pub(crate) fn host(&self, node: &NodeId) -> Result<ProviderReportedAddress, CliError> {
-        let hosts = self.nodes.hosts.as_ref().map_err(Clone::clone)?;
-        hosts.get(node).ok_or_else(|| {
-            let message = format!(
-                "{node} is missing or not running; run `morpheus repair {}` to restore it",
-                self.record.id
-            );
-            CliError::new(Reason::AgentUnreachable, message)
-        })
-    }
-
-    /// Runs an agent command on `node` and returns its JSON result. Progress is shown under the node `progress_node`.
-    ///
-    /// # Errors
-    /// Returns a [`CliError`] with the agent's own reason and message, or if the command cannot be run.
-    pub(crate) async fn exec(
-        &self,
-        node: &NodeId,
-        args: &[&str],
-        progress_node: &NodeId,
-        progress: &mut ProgressReporter,
-    ) -> Result<Value, CliError> {
-        let command = self.provider.agent_command(&self.record, node, self.host(node)?, args)?;
-        agent_exec::run(command, args, None, progress_node.as_str(), progress).await
-    }
-
-    /// Runs an agent command on `node` with a secret on its standard input, and returns its JSON result.
-    ///
-    /// # Errors
-    /// Fails in the same cases as [`Self::exec`].
-    pub(crate) async fn exec_with_secret(
-        &self,
-        node: &NodeId,
-        args: &[&str],
-        input: &Secret,
-        progress: &mut ProgressReporter,
-    ) -> Result<Value, CliError> {
-        let command = self.provider.agent_command(&self.record, node, self.host(node)?, args)?;
-        agent_exec::run(command, args, Some(input), node.as_str(), progress).await
-    }
 }

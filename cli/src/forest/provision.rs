@@ -1,6 +1,6 @@
 //! Provisions nodes that have been recorded, and waits until they are healthy.
 //!
-//! Predictable failures are caught earlier, in [`Provider::prepare`]. Nothing is rolled back once the nodes are
+//! Predictable failures are caught earlier, in [`MachineProvisioning::prepare`]. Nothing is rolled back once the nodes are
 //! recorded: the operator can inspect what exists, and running the same command again resumes the work.
 
 use std::collections::BTreeMap;
@@ -9,17 +9,41 @@ use std::time::Duration;
 
 use forest_core::id::{ForestId, NodeId};
 use forest_core::reason::Reason;
+use forest_core::registry::Registry;
 use jiff::Timestamp;
 
 use super::launch_options::EngineEnvAndFiles;
 use super::probe::{NodeProbeAddress, has_ipv6};
-use super::provider::Provider;
+use super::provider::MachineProvisioning;
 use super::readiness::NodeReadinessCriteria;
-use super::record::{self, ForestRegistryRecord};
+use super::record::{self, ForestRecordChange, ForestRegistryRecord};
 use super::wait::{HealthWaiter, NodeReadinessOutcome};
 use crate::error::CliError;
+use crate::registry_client::RegistryClient;
 use crate::ui::pluralize;
 use crate::ui::progress::ProgressReporter;
+
+/// Applies a change to a forest record, and returns the new record and the nodes to provision.
+///
+/// # Errors
+/// Returns the change's own error, or an error of [`RegistryClient::update`].
+pub fn update_record<P>(
+    registry_client: &RegistryClient,
+    change: impl Fn(&Registry) -> Result<ForestRecordChange<P>, CliError>,
+) -> Result<(ForestRegistryRecord<P>, Vec<NodeId>), CliError> {
+    let mut applied = None;
+    registry_client.update(|registry| {
+        let (next, record, nodes) = change(registry)?;
+        applied = Some((record, nodes));
+        Ok(next)
+    })?;
+    applied.ok_or_else(|| {
+        CliError::new(
+            Reason::RegistryWrite,
+            "internal error: the registry update finished without applying the change",
+        )
+    })
+}
 
 /// The result of provisioning, overall and for each node.
 pub(crate) struct ProvisionOutcome {
@@ -35,7 +59,7 @@ pub(crate) struct ProvisionOutcome {
 }
 
 /// The inputs for provisioning nodes.
-pub(crate) struct NodeProvisioner<'a, P: Provider> {
+pub(crate) struct NodeProvisioner<'a, P: MachineProvisioning> {
     pub(crate) provider: &'a P,
     /// The result of the provider's preflight checks.
     pub(crate) prepared: &'a P::Preflight,
@@ -45,7 +69,7 @@ pub(crate) struct NodeProvisioner<'a, P: Provider> {
     pub(crate) timeout: Duration,
 }
 
-impl<P: Provider> NodeProvisioner<'_, P> {
+impl<P: MachineProvisioning> NodeProvisioner<'_, P> {
     /// Provisions the nodes that were added to the forest record, and waits for them to become healthy.
     pub(crate) async fn run(
         &self,
@@ -71,6 +95,10 @@ impl<P: Provider> NodeProvisioner<'_, P> {
         progress: &mut ProgressReporter,
     ) -> Result<(), CliError> {
         let Self { provider, prepared, launch_inputs, timeout } = *self;
+        // Store the variables before any engine starts and needs them.
+        if !launch_inputs.values.is_empty() {
+            provider.registry_client().set_variables(&record.id, &launch_inputs.values)?;
+        }
         let created = provider.provision(record, &outcome.nodes, prepared, launch_inputs, progress).await?;
         outcome.addresses =
             created.iter().map(|awaited| (awaited.target.node.clone(), awaited.target.ip)).collect();
@@ -83,7 +111,7 @@ impl<P: Provider> NodeProvisioner<'_, P> {
             (*wait_outcome == NodeReadinessOutcome::Ready).then(|| node.clone())
         };
         let healthy: Vec<NodeId> = outcome.wait_outcomes.iter().filter_map(is_ready).collect();
-        provider.update(&mut |registry| {
+        provider.registry_client().update(|registry| {
             Ok(record::mark_ready::<P::Binaries>(registry, &record.id, &healthy, Timestamp::now()))
         })
     }
@@ -94,7 +122,7 @@ impl<P: Provider> NodeProvisioner<'_, P> {
         forest: &ForestId,
         new_nodes: &[NodeId],
     ) -> Result<Vec<NodeId>, CliError> {
-        let entries = self.provider.read()?.entries(forest);
+        let entries = self.provider.registry_client().read()?.entries(forest);
         // Without local IPv6 connectivity, a failed probe of an IPv6 node does not mean that it is down.
         let should_probe =
             |other: &NodeProbeAddress| !new_nodes.contains(&other.node) && (other.ip.is_ipv4() || has_ipv6());

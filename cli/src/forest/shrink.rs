@@ -12,8 +12,9 @@ use forest_core::registry::remove_node;
 use jiff::Timestamp;
 
 use super::agent_exec;
+use super::discovery::ForestWithNodeAddresses;
 use super::hosts::ProviderReportedAddress;
-use super::provider::{ForestWithNodeAddresses, Provider};
+use super::provider::{MachineRemoval, NodeAccess};
 use super::record::{self, removed_nodes};
 use super::teardown::NodeOutcome;
 use crate::error::CliError;
@@ -29,7 +30,7 @@ pub(crate) struct ForestShrinkOutcome {
     pub(crate) lost_streams: Vec<String>,
 }
 
-impl<P: Provider> ForestWithNodeAddresses<'_, P> {
+impl<P: NodeAccess + MachineRemoval> ForestWithNodeAddresses<'_, P> {
     /// Resolves the names of the nodes to remove, without duplicates.
     ///
     /// # Errors
@@ -40,7 +41,7 @@ impl<P: Provider> ForestWithNodeAddresses<'_, P> {
         // Also accept nodes that have already left, so that an interrupted shrink can finish, and machines that belong
         // to no member.
         let mut known = members.clone();
-        known.extend(removed_nodes(&self.provider.read()?, forest));
+        known.extend(removed_nodes(&self.provider.registry_client().read()?, forest));
         known.extend(self.nodes.hosts.iter().flat_map(|hosts| hosts.nodes().cloned()));
         known.sort();
         known.dedup();
@@ -90,10 +91,10 @@ impl<P: Provider> ForestWithNodeAddresses<'_, P> {
         progress: &mut ProgressReporter,
         lost_streams: &mut Vec<String>,
     ) -> Result<(), CliError> {
-        let provider = self.provider;
+        let registry_client = self.provider.registry_client();
         let forest = &self.record.id;
         let hosts = self.nodes.hosts.as_ref().map_err(Clone::clone)?;
-        let registry = provider.read()?;
+        let registry = registry_client.read()?;
         let is_registered = registry.entries(forest).iter().any(|entry| entry.id == node.as_str());
         match registry.tombstone(forest, node) {
             None if !is_registered && !force => {
@@ -107,10 +108,10 @@ impl<P: Provider> ForestWithNodeAddresses<'_, P> {
             _ => lost_streams.extend(self.run_leave(node, force, progress).await?),
         }
         // Write the tombstone before destroying the machine, so that a node that is still booting cannot register.
-        provider.update(&mut |registry| Ok(remove_node(registry, forest, node, Timestamp::now())))?;
+        registry_client.update(|registry| Ok(remove_node(registry, forest, node, Timestamp::now())))?;
         progress.set_status(node.as_str(), "removing the node");
-        provider.destroy_node(&self.record, node).await?;
-        provider.update(&mut |registry| {
+        self.provider.destroy_node(&self.record, node).await?;
+        registry_client.update(|registry| {
             Ok(record::remove_member::<P::Binaries>(registry, forest, node, Timestamp::now()))
         })
     }

@@ -11,8 +11,9 @@ use forest_core::id::NodeId;
 use forest_core::reason::Reason;
 use jiff::Timestamp;
 
+use super::discovery::ForestWithNodeAddresses;
 use super::probe::NodeProbeAddress;
-use super::provider::{ForestWithNodeAddresses, Provider, UpgradeRestartOptions};
+use super::provider::{ArtifactDelivery, NodeAccess, UpgradeRestartOptions};
 use super::record;
 use super::teardown::NodeOutcome;
 use crate::error::CliError;
@@ -21,7 +22,7 @@ use crate::ui::progress::ProgressReporter;
 /// Maximum wait for a killed server to come back before it counts as down.
 const SERVER_RECOVERY_TIMEOUT: Duration = Duration::from_secs(20);
 
-impl<P: Provider> ForestWithNodeAddresses<'_, P> {
+impl<P: NodeAccess + ArtifactDelivery> ForestWithNodeAddresses<'_, P> {
     /// Upgrades every node, and returns the result for each one processed. Stops at the first node that does not
     /// recover.
     ///
@@ -58,7 +59,7 @@ impl<P: Provider> ForestWithNodeAddresses<'_, P> {
             self.provider.upload(self, &nodes_to_check, new_binaries, restart, progress).await?;
         let mut outcomes = Vec::new();
         for target in order {
-            self.provider.update(&mut |registry| {
+            self.provider.registry_client().update(|registry| {
                 let record = &self.record;
                 let node = Some(&target.node);
                 Ok(record::set_binaries(registry, &record.id, &record.binaries, node, Timestamp::now()))
@@ -83,7 +84,7 @@ impl<P: Provider> ForestWithNodeAddresses<'_, P> {
             }
         }
         // Delete the previous binaries unless another forest uses them.
-        self.provider.update(&mut |registry| {
+        self.provider.registry_client().update(|registry| {
             let record = &self.record;
             let next = record::set_binaries(registry, &record.id, &record.binaries, None, Timestamp::now());
             self.provider.delete_unused_artifacts(next.as_ref().unwrap_or(registry), &record.id, &previous);

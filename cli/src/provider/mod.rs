@@ -1,9 +1,10 @@
 //! Providers of machines: the local host, Hetzner Cloud, and existing machines reached over SSH. This is the only
-//! module that distinguishes them. Commands are written once, generic over `Provider`.
+//! module that distinguishes them. Commands are written once, generic over the traits in `forest::provider`.
 
 pub(crate) mod checks;
 pub mod hetzner;
 pub mod local;
+mod remote;
 pub mod ssh;
 
 use std::path::Path;
@@ -40,7 +41,7 @@ pub(crate) struct CliCommandContext<'a> {
     pub(crate) ui: &'a Ui,
 }
 
-/// A command that operates on an existing forest.
+/// A command that operates on an existing forest. An implementation narrows `P` to the traits that it uses.
 pub(crate) trait ExistingForestCommand {
     async fn run<P: Provider>(
         &self,
@@ -150,7 +151,7 @@ pub(crate) async fn wait_for_share(cx: &CliCommandContext<'_>) -> Result<(), Cli
     let started_at = Instant::now();
     let mut progress = cx.ui.progress();
     loop {
-        match provider.share_directory_exists() {
+        match provider.registry_client.directory_exists() {
             Ok(_) => return Ok(()),
             Err(err) if started_at.elapsed() >= DNS_PROPAGATION_TIMEOUT => return Err(err),
             Err(err) => progress.set_status("registry", &err.message),

@@ -36,6 +36,20 @@ pub struct NewForestSettings<P> {
 }
 
 impl<P: ForestBinariesSpec> NewForestSettings<P> {
+    /// Returns the settings of a forest with one node, a new instance ID and default options.
+    pub fn new(provider: &'static str, location: &str, binaries: P) -> Self {
+        Self {
+            provider,
+            location: location.to_owned(),
+            count: 1,
+            provisioning_id: format!("{:016x}", rand::random::<u64>()),
+            network: None,
+            binaries,
+            monitoring: MonitoringPortAccess::Open,
+            launch_options: StoredEngineLaunchOptions::default(),
+        }
+    }
+
     /// Returns a new forest's initial record, which has no members.
     fn initial_record(&self, forest: &ForestId) -> ForestRegistryRecord<P> {
         ForestRegistryRecord {

@@ -20,6 +20,8 @@ use crate::error::CliError;
 use crate::forest::artifacts;
 use crate::forest::probe::has_ipv6;
 use crate::provider::checks::{SetupCheckArea, SetupCheckCollector};
+use crate::provider::remote::ssh::find_ssh_binary;
+use crate::registry_client::{RegistryClient, run_trial_update};
 use crate::ui::pluralize;
 
 /// Timeout for the Hetzner API requests of `morpheus check`. It is short because an operator who is troubleshooting
@@ -119,7 +121,7 @@ async fn check_network(checks: &mut SetupCheckCollector<'_>) {
 
 /// Checks the `ssh` binary and the key for new machines.
 async fn check_ssh(checks: &mut SetupCheckCollector<'_>) {
-    let binary = ssh::find_ssh_binary(checks.env).map(|path| path.display().to_string());
+    let binary = find_ssh_binary(checks.env).map(|path| path.display().to_string());
     checks.record("ssh", "binary", binary);
     let machine = checks
         .find_config_file()
@@ -191,10 +193,10 @@ fn check_storage(checks: &mut SetupCheckCollector<'_>) {
         Ok(provider) => provider,
         Err(err) => return checks.record("storage", "registry", Err(err)),
     };
-    match provider.share_directory_exists() {
+    match provider.registry_client.directory_exists() {
         Ok(true) => {
             checks.record("storage", "directory", Ok(provider.artifact_store.url("").to_string()));
-            check_write_access(checks, &provider);
+            check_write_access(checks, &provider.registry_client);
         }
         Ok(false) => {
             let detail = format!(
@@ -205,7 +207,7 @@ fn check_storage(checks: &mut SetupCheckCollector<'_>) {
         }
         Err(err) => return checks.record("storage", "directory", Err(err)),
     }
-    let registry = provider.read_registry();
+    let registry = provider.registry_client.read_or_empty();
     if let Ok(registry) = &registry {
         let nodes = artifacts::share_connection_count(registry);
         let detail = format!(
@@ -229,8 +231,8 @@ fn check_storage(checks: &mut SetupCheckCollector<'_>) {
 }
 
 /// Runs the steps of a registry update without changing the registry.
-fn check_write_access(checks: &mut SetupCheckCollector<'_>, provider: &HetznerProvider) {
-    match provider.test_write_access() {
+fn check_write_access(checks: &mut SetupCheckCollector<'_>, registry_client: &RegistryClient) {
+    match run_trial_update(registry_client.backend()).map(|()| registry_client.supports_if_match()) {
         // Not a failure: another writer holds the lease, or left a stale one that is taken over within a minute.
         Err(err) if err.reason == Reason::RegistryLeaseHeld => {
             checks.warn("storage", "write access", err.message);

@@ -3,6 +3,7 @@
 use super::api::types::{CloudServer, CloudServerStatus};
 use super::labels::ForestCloudLabels;
 use crate::forest::hosts::{ProviderReportedAddress, ProviderReportedAddresses};
+use crate::forest::probe::{NodeProbeAddress, has_ipv6};
 
 /// Returns the address at which to reach a server. Prefers IPv4 if `has_ipv6` is false, meaning that this host has no
 /// IPv6.
@@ -12,6 +13,12 @@ pub fn server_host(server: &CloudServer, has_ipv6: bool) -> Option<ProviderRepor
         false => server.address_v4().or(server.address_v6()),
     };
     ip.map(ProviderReportedAddress::from_provider)
+}
+
+/// Returns the address and the default ports at which the node on a server is probed.
+pub fn probe_target(server: &CloudServer) -> Option<NodeProbeAddress> {
+    let host = server_host(server, has_ipv6())?;
+    Some(NodeProbeAddress::with_default_ports(server.name.parse().ok()?, host.ip()))
 }
 
 /// Returns the addresses of the servers that have this forest instance's labels and are not being deleted.

@@ -23,7 +23,6 @@ pub mod create;
 pub mod destroy;
 pub mod hosts;
 pub mod inventory;
-pub(crate) mod journal;
 pub mod labels;
 mod node_accounts;
 pub mod offers;

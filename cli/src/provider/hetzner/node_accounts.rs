@@ -20,7 +20,7 @@ use super::provider::SERVER_DELETE_TIMEOUT;
 use super::record::HetznerForestRecord;
 use super::user_data::CloudInitDataInputs;
 use crate::error::CliError;
-use crate::forest::provider::ForestWithNodeAddresses;
+use crate::forest::discovery::ForestWithNodeAddresses;
 use crate::forest::teardown::NodeOutcome;
 use crate::sanitize;
 use crate::ui::progress::ProgressReporter;

@@ -8,8 +8,8 @@ use jiff::Timestamp;
 
 use super::accounts::StorageBoxSubaccountManager;
 use super::api::types::CloudServer;
+use super::artifacts::SHARE_BIN_DIR;
 use super::artifacts::trust::select_trusted_binaries;
-use super::artifacts::{NodeBinarySet, SHARE_BIN_DIR, TargetPlatform};
 use super::context::{HetznerProvider, MAX_SHARE_CONNECTIONS};
 use super::create::plan::SshPublicKey;
 use super::labels::ForestCloudLabels;
@@ -23,6 +23,7 @@ use crate::error::CliError;
 use crate::forest::artifacts::{self, NodeBinariesOnShare};
 use crate::forest::probe::has_ipv6;
 use crate::forest::server_download::NatsServerDownloader;
+use crate::provider::remote::binaries::{NodeBinarySet, TargetPlatform};
 use crate::sanitize;
 use crate::ui::pluralize;
 

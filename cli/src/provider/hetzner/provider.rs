@@ -1,40 +1,38 @@
-//! The `Provider` implementation for Hetzner Cloud servers and their Storage Box share.
+//! The provider traits for Hetzner Cloud servers. `artifacts` delivers their binaries.
 
 use std::net::IpAddr;
 use std::time::Duration;
 
 use forest_core::id::{ForestId, NodeId};
 use forest_core::reason::Reason;
-use forest_core::registry::{Registry, SingleInstanceLock};
-use forest_core::secret::Secret;
+use forest_core::registry::Registry;
 use serde_json::Value;
 use tokio::process::Command;
 
 use super::api::types::CloudServer;
-use super::artifacts::upload::HetznerUpgradeBinaries;
+use super::artifacts::SHARE_BIN_DIR;
 use super::context::HetznerProvider;
 use super::destroy::delete_servers;
-use super::hosts::{node_hosts, server_host};
+use super::hosts::{node_hosts, probe_target, server_host};
 use super::inventory::CloudInventory;
 use super::node_accounts::CloudInitDataBuilder;
 use super::preflight::HetznerPreflightResult;
+use super::preview;
 use super::record::{HetznerForestRecord, PROVIDER_NAME};
 use super::repair::ForestMembershipDrift;
 use super::servers::{CloudServerProvisioner, CloudServerTemplate};
-use super::ssh::{self, CloudSshClient, REMOTE_AGENT_PATH};
+use super::ssh::{self, CloudSshClient};
 use super::user_data::CloudInitDataInputs;
-use super::{journal, preview};
-use crate::args::{self, MonitoringPortAccess};
+use crate::args;
 use crate::error::CliError;
 use crate::forest::artifacts::NodeBinariesOnShare;
 use crate::forest::cost::MonthlyCost;
+use crate::forest::discovery::{ForestWithNodeAddresses, NodeDiscoveryResult};
 use crate::forest::hosts::ProviderReportedAddress;
-use crate::forest::launch_options::{EngineEnvAndFiles, StoredEngineLaunchOptions, restart_instructions};
-use crate::forest::logs::LogLine;
+use crate::forest::launch_options::EngineEnvAndFiles;
 use crate::forest::probe::{NodeProbeAddress, NodeProbeHttpClient, has_ipv6};
 use crate::forest::provider::{
-    ForestWithNodeAddresses, LogQuery, MachineTeardownOptions, NodeDiscoveryResult, Provider,
-    RegistryAndSecretsStore as _, UpgradeBinaryPaths, UpgradeRestartOptions,
+    ForestAccess, MachineProvisioning, MachineRemoval, MachineTeardownOptions, ProviderExtras,
 };
 use crate::forest::record::{NewForestSettings, RegistryChangeAuthor};
 use crate::forest::report::{NodeWithoutAddress, OrphanedResource};
@@ -42,6 +40,7 @@ use crate::forest::server_download::NatsServerDownloader;
 use crate::forest::teardown::NodeOutcome;
 use crate::forest::upgrade_check;
 use crate::forest::wait::NodeAwaitingReadiness;
+use crate::provider::remote::SshAccess;
 use crate::registry_client::RegistryClient;
 use crate::ui::Ui;
 use crate::ui::progress::ProgressReporter;
@@ -53,15 +52,11 @@ const COST_QUERY_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for deleting servers.
 pub(super) const SERVER_DELETE_TIMEOUT: Duration = Duration::from_secs(600);
 
-impl Provider for HetznerProvider {
+impl ForestAccess for HetznerProvider {
     type Binaries = Option<NodeBinariesOnShare>;
-    type Preflight = HetznerPreflightResult;
-    type UpgradeBinaries = HetznerUpgradeBinaries;
 
     /// Provisioning timeout, long enough for new machines to boot, download their binaries and join one at a time.
     const PROVISION_TIMEOUT: Duration = Duration::from_secs(900);
-    /// Timeout for restarting a node, long enough to download binaries, drain clients and restart a server.
-    const RESTART_TIMEOUT: Duration = Duration::from_secs(300);
 
     fn http(&self) -> &NodeProbeHttpClient {
         &self.http
@@ -78,24 +73,6 @@ impl Provider for HetznerProvider {
         )
     }
 
-    fn interrupt_notice(forest: &ForestId) -> String {
-        format!("the servers already created for {forest} keep running and are billed")
-    }
-
-    /// Returns the command line that resumes an interrupted command. It omits the binary options, because the binaries
-    /// are stored on the share.
-    fn resume_command(_: String, cli_args: &str) -> String {
-        format!("morpheus plant cloud {cli_args}")
-    }
-
-    /// Takes no lock. Any CLI host may work on the forest, and the registry record coordinates them.
-    fn lock(&self, _: &ForestId, is_new: bool) -> Result<Option<SingleInstanceLock>, CliError> {
-        if is_new {
-            self.create_share_directories()?;
-        }
-        Ok(None)
-    }
-
     /// Locates nodes from the registry and, if it is available, the Hetzner API's server list. Addresses from the API
     /// take precedence over those that nodes report.
     async fn locate(&self, registry: &Registry, record: &HetznerForestRecord) -> NodeDiscoveryResult {
@@ -106,8 +83,7 @@ impl Provider for HetznerProvider {
         let mut absent = Vec::new();
         let entries = registry.entries(&record.id);
         for node in &record.members {
-            let entry =
-                entries.iter().find(|entry| entry.id == node.as_str()).and_then(NodeProbeAddress::from_entry);
+            let entry = NodeProbeAddress::from_entries(&entries, node);
             match (entry, hosts.as_ref().map(|hosts| hosts.get(node))) {
                 (Some(target), Ok(Some(host))) => targets.push(NodeProbeAddress { ip: host.ip(), ..target }),
                 // The self-reported address is used only for health queries.
@@ -132,44 +108,33 @@ impl Provider for HetznerProvider {
         let orphans = orphan_servers.chain(orphan_entries).collect();
         NodeDiscoveryResult { targets, absent, orphans, hosts: hosts.map_err(Clone::clone) }
     }
+}
 
-    fn agent_command(
-        &self,
-        record: &HetznerForestRecord,
-        _: &NodeId,
-        host: ProviderReportedAddress,
-        cli_args: &[&str],
-    ) -> Result<Command, CliError> {
-        Ok(self.ssh_client(record)?.command(
-            host,
-            &[],
-            &[&[REMOTE_AGENT_PATH], cli_args, &["--json"]].concat(),
-        ))
-    }
-
-    fn tunnel_command(
-        &self,
-        record: &HetznerForestRecord,
-        host: ProviderReportedAddress,
-        forward: &str,
-    ) -> Result<Option<Command>, CliError> {
-        let options = ["-o", "ExitOnForwardFailure=yes", "-N", "-L", forward];
-        Ok(Some(self.ssh_client(record)?.command(host, &options, &[])))
-    }
-
-    async fn stream_logs(
+impl SshAccess for HetznerProvider {
+    fn ssh_command(
         &self,
         forest: &ForestWithNodeAddresses<'_, Self>,
-        nodes: Vec<NodeId>,
-        query: LogQuery,
-        on_line: &mut dyn FnMut(LogLine) -> Result<bool, CliError>,
-    ) -> Result<(), CliError> {
+        node: &NodeId,
+        options: &[&str],
+        remote_args: &[&str],
+    ) -> Result<(IpAddr, Command), CliError> {
         let ssh = self.ssh_client(&forest.record)?;
-        let command = |node: &NodeId, cli_args: &[&str]| {
-            let host = forest.host(node)?;
-            Ok((host.ip(), ssh.command(host, &[], cli_args)))
-        };
-        journal::stream_journals(command, nodes, query, on_line).await
+        let host = forest.host(node)?;
+        Ok((host.ip(), ssh.command(host, options, remote_args)))
+    }
+}
+
+impl MachineProvisioning for HetznerProvider {
+    type Preflight = HetznerPreflightResult;
+
+    fn interrupt_notice(forest: &ForestId) -> String {
+        format!("the servers already created for {forest} keep running and are billed")
+    }
+
+    /// Returns the command line that resumes an interrupted command. It omits the binary options, because the binaries
+    /// are stored on the share.
+    fn resume_command(_: String, cli_args: &str) -> String {
+        format!("morpheus plant cloud {cli_args}")
     }
 
     async fn prepare(
@@ -216,16 +181,15 @@ impl Provider for HetznerProvider {
         _: &ForestId,
         preflight: &HetznerPreflightResult,
     ) -> Result<NewForestSettings<Option<NodeBinariesOnShare>>, CliError> {
-        Ok(NewForestSettings {
-            provider: PROVIDER_NAME,
-            location: preflight.offers[0].location.clone(),
-            count: 1,
-            provisioning_id: format!("{:016x}", rand::random::<u64>()),
-            network: None,
-            binaries: Some(preflight.binaries.clone()),
-            monitoring: MonitoringPortAccess::Open,
-            launch_options: StoredEngineLaunchOptions::default(),
-        })
+        Ok(NewForestSettings::new(
+            PROVIDER_NAME,
+            &preflight.offers[0].location,
+            Some(preflight.binaries.clone()),
+        ))
+    }
+
+    fn prepare_share(&self, _: &ForestId) -> Result<(), CliError> {
+        self.registry_client.create_directories(&[SHARE_BIN_DIR])
     }
 
     async fn check_available(&self, record: &HetznerForestRecord, nodes: &[NodeId]) -> Result<(), CliError> {
@@ -278,22 +242,21 @@ impl Provider for HetznerProvider {
             },
             ipv4: self.machine.ipv4,
         };
-        let provisioner = CloudServerProvisioner { api: self.api()?, registry_access: self };
+        let provisioner = CloudServerProvisioner { api: self.api()?, registry_client: &self.registry_client };
         let result = provisioner
             .create_servers(record, nodes.to_vec(), &template, SERVER_CREATE_TIMEOUT, progress)
             .await;
         if let Some(accounts) = accounts {
             self.clean_up_unused_accounts(accounts, &record.forest_labels(), &previous_accounts).await;
         }
-        let servers = result?;
-        let awaited = |server: &CloudServer| {
-            let target = NodeProbeAddress::with_default_ports(
-                server.name.parse().ok()?,
-                server_host(server, has_ipv6())?.ip(),
-            );
-            Some(NodeAwaitingReadiness { target, agent: None })
-        };
-        Ok(servers.iter().filter_map(awaited).collect())
+        if result.as_ref().is_err_and(|failure| failure.reason == Reason::TornDown) {
+            self.discard_artifacts(&record.id, &record.artifacts())?;
+        }
+        Ok(result?
+            .iter()
+            .filter_map(probe_target)
+            .map(|target| NodeAwaitingReadiness { target, agent: None })
+            .collect())
     }
 
     async fn repair(
@@ -304,7 +267,9 @@ impl Provider for HetznerProvider {
     ) -> Result<Vec<NodeId>, CliError> {
         self.repair_drift(forest, SERVER_DELETE_TIMEOUT, ui).await
     }
+}
 
+impl MachineRemoval for HetznerProvider {
     async fn destroy_node(&self, record: &HetznerForestRecord, node: &NodeId) -> Result<(), CliError> {
         let api = self.api()?;
         let forest_labels = record.forest_labels();
@@ -368,63 +333,9 @@ impl Provider for HetznerProvider {
         );
         Err(CliError::new(Reason::HetznerNameTaken, message))
     }
+}
 
-    async fn set_env(
-        &self,
-        record: &HetznerForestRecord,
-        values: &[(String, Secret)],
-        _: &mut ProgressReporter,
-    ) -> Result<String, CliError> {
-        Ok(restart_instructions(&record.launch_options, values))
-    }
-
-    async fn inspect_upgrade(
-        &self,
-        record: &HetznerForestRecord,
-        files: UpgradeBinaryPaths<'_>,
-    ) -> Result<HetznerUpgradeBinaries, CliError> {
-        self.inspect_upgrade_binaries(record, files)
-    }
-
-    async fn upload(
-        &self,
-        forest: &ForestWithNodeAddresses<'_, Self>,
-        nodes: &[&NodeId],
-        upgrade: &HetznerUpgradeBinaries,
-        restart: UpgradeRestartOptions,
-        progress: &mut ProgressReporter,
-    ) -> Result<Option<NodeBinariesOnShare>, CliError> {
-        let changed = upgrade.changed_binaries.iter().map(|(role, binary)| (*role, binary));
-        let files: Vec<_> = changed.clone().map(|(_, binary)| binary.clone()).collect();
-        self.upload_missing_binaries(&files, Some(&upgrade.binary_set), progress).await?;
-        let downloads = upgrade.downloads()?;
-        for node in nodes {
-            if let Err(refusal) = forest.check_upgrade(node, &downloads, restart, progress).await {
-                let cleanup = self.update(&mut |registry| {
-                    self.delete_unused_artifacts(registry, &forest.record.id, &files);
-                    Ok(None)
-                });
-                if let Err(err) = cleanup {
-                    tracing::warn!(%err, "failed to remove the binaries of a rejected upgrade from the share");
-                }
-                return Err(refusal);
-            }
-        }
-        self.deployment_records.record_binaries(&forest.record.forest_labels(), changed)?;
-        Ok(Some(upgrade.binary_set.to_record()))
-    }
-
-    async fn upgrade_node(
-        &self,
-        forest: &ForestWithNodeAddresses<'_, Self>,
-        node: &NodeId,
-        upgrade: &HetznerUpgradeBinaries,
-        restart: UpgradeRestartOptions,
-        progress: &mut ProgressReporter,
-    ) -> Result<(), CliError> {
-        forest.run_agent_upgrade(node, &upgrade.downloads()?, restart, progress).await
-    }
-
+impl ProviderExtras for HetznerProvider {
     async fn cost(&self) -> Option<MonthlyCost> {
         // The cost is optional, so do not wait long for an unresponsive API.
         let cost = tokio::time::timeout(COST_QUERY_TIMEOUT, self.fetch_cost()).await.ok()?;

@@ -10,12 +10,12 @@ use jiff::Timestamp;
 use super::api::types::CloudServer;
 use super::context::HetznerProvider;
 use super::destroy::delete_servers;
-use super::hosts::server_host;
+use super::hosts::probe_target;
 use super::labels::ForestCloudLabels;
 use super::node_accounts::may_have_accounts;
 use super::record::HetznerForestRecord;
 use crate::error::CliError;
-use crate::forest::probe::{NodeProbeAddress, has_ipv6};
+use crate::forest::probe::NodeProbeAddress;
 use crate::forest::record::{RegistryChangeAuthor, tombstone_and_remove_entries};
 use crate::ui::{Ui, pluralize};
 
@@ -70,11 +70,11 @@ impl HetznerProvider {
         ui: &Ui,
     ) -> Result<Vec<NodeId>, CliError> {
         let api = self.api()?;
-        let selector = HetznerForestRecord::require_live(&self.read_registry()?, forest)?
+        let selector = HetznerForestRecord::require_live(&self.registry_client.read()?, forest)?
             .forest_labels()
             .forest_selector();
         let before = api.servers(&selector).await?;
-        let registry = self.read_registry()?;
+        let registry = self.registry_client.read()?;
         let record = HetznerForestRecord::require_live(&registry, forest)?;
         let after = api.servers(&selector).await?;
         let mut drift = ForestMembershipDrift::detect(
@@ -122,7 +122,7 @@ impl HetznerProvider {
         };
         let Some(accounts) = accounts else { return Ok(()) };
         let node_accounts = accounts.list_node_accounts(&record.forest_labels()).await?;
-        let members = HetznerForestRecord::require_live(&self.read_registry()?, &record.id)?.members;
+        let members = HetznerForestRecord::require_live(&self.registry_client.read()?, &record.id)?.members;
         let is_member = |node: &str| members.iter().any(|member| member.as_str() == node);
         let is_responding = |node: &str| responding.iter().any(|name| name == node);
         let orphans = node_accounts
@@ -142,13 +142,8 @@ impl HetznerProvider {
         ui: &Ui,
     ) -> Vec<String> {
         let is_orphan = |server: &&CloudServer| orphan_servers.iter().any(|(id, _)| *id == server.id);
-        let target = |server: &CloudServer| {
-            Some(NodeProbeAddress::with_default_ports(
-                server.name.parse().ok()?,
-                server_host(server, has_ipv6())?.ip(),
-            ))
-        };
-        let targets: Vec<NodeProbeAddress> = servers.iter().filter(is_orphan).filter_map(target).collect();
+        let targets: Vec<NodeProbeAddress> =
+            servers.iter().filter(is_orphan).filter_map(probe_target).collect();
         let unreachable = self.http.filter_unreachable(targets.clone()).await;
         let responding = targets.into_iter().filter(|target| !unreachable.contains(target));
         let names: Vec<String> = responding.map(|target| target.node.to_string()).collect();

@@ -4,7 +4,6 @@
 use std::time::Duration;
 
 use forest_core::id::NodeId;
-use forest_core::reason::Reason;
 
 use super::api::HetznerClient;
 use super::api::types::CloudServer;
@@ -14,7 +13,7 @@ use super::labels::firewall_rules;
 use super::offers::HetznerServerOffer;
 use super::record::{self, HetznerForestRecord};
 use crate::error::CliError;
-use crate::forest::provider::RegistryAndSecretsStore;
+use crate::registry_client::RegistryClient;
 use crate::ui::progress::ProgressReporter;
 
 /// Settings shared by all of a forest's new Hetzner servers.
@@ -32,7 +31,7 @@ pub struct CloudServerTemplate<'a> {
 /// The Hetzner Cloud API and registry clients that are used to create a forest's servers.
 pub struct CloudServerProvisioner<'a> {
     pub api: &'a HetznerClient,
-    pub registry_access: &'a dyn RegistryAndSecretsStore,
+    pub registry_client: &'a RegistryClient,
 }
 
 impl CloudServerProvisioner<'_> {
@@ -58,7 +57,7 @@ impl CloudServerProvisioner<'_> {
         let CloudServerTemplate { offers, user_data_source, ipv4, .. } = *template;
         let check_membership = || {
             Ok(record::membership_status(
-                &self.registry_access.read()?,
+                &self.registry_client.read()?,
                 &desired.forest_labels,
                 &desired.nodes,
             ))
@@ -71,19 +70,6 @@ impl CloudServerProvisioner<'_> {
             ipv4,
             check_membership: &check_membership,
         };
-        let result = creation.run(timeout, progress).await;
-        if result.as_ref().is_err_and(|failure| failure.reason == Reason::TornDown) {
-            self.remove_unused_artifacts(record)?;
-        }
-        result
-    }
-
-    /// Deletes this forest's binaries from the share, except those that a forest still uses.
-    fn remove_unused_artifacts(&self, record: &HetznerForestRecord) -> Result<(), CliError> {
-        let files = record.artifacts();
-        self.registry_access.update(&mut |registry| {
-            self.registry_access.delete_unused_artifacts(registry, &record.id, &files);
-            Ok(None)
-        })
+        creation.run(timeout, progress).await
     }
 }

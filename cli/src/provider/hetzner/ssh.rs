@@ -1,12 +1,9 @@
 //! Builds SSH commands for cloud nodes. Hetzner reuses the addresses of deleted servers, so each forest instance has
-//! its own `known_hosts` file. A node may be compromised, so neither the SSH agent, nor X11, nor morpheus's environment
-//! variables are forwarded to it.
+//! its own `known_hosts` file.
 
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
-use std::process::Stdio;
 
-use forest_core::reason::Reason;
 use tokio::process::Command;
 
 use super::labels::ForestCloudLabels;
@@ -15,42 +12,27 @@ use crate::config::CloudMachineConfig;
 use crate::environment::EnvironmentVariables;
 use crate::error::CliError;
 use crate::forest::hosts::ProviderReportedAddress;
-use crate::shell_quote;
-
-/// Path of the agent binary on a node.
-pub const REMOTE_AGENT_PATH: &str = "/usr/local/bin/forest-agent";
+use crate::provider::remote::ssh::SshCommandBuilder;
 
 /// SSH login user. Hetzner's images have no other.
 const LOGIN_USER: &str = "root";
 
-/// Options that the user's SSH configuration cannot override, because ssh uses the first value it finds and reads the
-/// command line first.
-const SSH_OPTIONS: [&str; 12] = [
-    "BatchMode=yes",
+/// The ssh options for cloud servers.
+const SSH_OPTIONS: [&str; 5] = [
     "ConnectTimeout=10",
-    "ServerAliveInterval=15",
     "StrictHostKeyChecking=accept-new",
     // A multiplexed connection could still lead to the previous owner of the address.
     "ControlMaster=no",
     "ControlPath=none",
     // Hashed entries could not be removed by address.
     "HashKnownHosts=no",
-    // A compromised node could otherwise log in elsewhere as the operator, or capture keystrokes.
-    "ForwardAgent=no",
-    "ForwardX11=no",
-    "GSSAPIDelegateCredentials=no",
-    "PermitLocalCommand=no",
-    "Tunnel=no",
 ];
 
 /// SSH settings for the nodes of a forest.
 #[derive(Debug, Clone)]
 pub struct CloudSshClient {
-    binary: PathBuf,
-    private_key: Option<PathBuf>,
+    commands: SshCommandBuilder,
     known_hosts: PathBuf,
-    /// Variables removed from ssh's environment, because the user's configuration could forward them.
-    hidden_env_vars: Vec<String>,
 }
 
 impl CloudSshClient {
@@ -63,16 +45,17 @@ impl CloudSshClient {
         forest_labels: &ForestCloudLabels,
         env: &EnvironmentVariables,
     ) -> Result<Self, CliError> {
-        let binary = find_ssh_binary(env)?;
         let dir = known_hosts_dir(env)?;
         atomic_file::create_private_dir(&dir)?;
         let known_hosts = dir.join(known_hosts_file_name(forest_labels));
-        Ok(Self {
-            binary,
-            private_key: private_key_path(machine),
-            known_hosts,
-            hidden_env_vars: env.reserved_names(),
-        })
+        let known_hosts_option = format!("UserKnownHostsFile={}", quote_option_path(&known_hosts));
+        let options = SSH_OPTIONS.into_iter().chain([known_hosts_option.as_str()]);
+        let mut args: Vec<String> = options.flat_map(|option| ["-o", option]).map(str::to_owned).collect();
+        if let Some(key) = private_key_path(machine) {
+            args.extend(["-i".to_owned(), key.display().to_string()]);
+        }
+        args.extend(["-l".to_owned(), LOGIN_USER.to_owned()]);
+        Ok(Self { commands: SshCommandBuilder::new(args, env)?, known_hosts })
     }
 
     /// Returns an ssh command that runs `remote_args` on `host`. `extra_options` holds additional ssh options.
@@ -83,41 +66,9 @@ impl CloudSshClient {
         remote_args: &[&str],
     ) -> Command {
         tracing::debug!("ssh {}: {}", host.ip(), remote_args.join(" "));
-        let mut command = Command::new(&self.binary);
-        command
-            .args(self.arguments(host, extra_options, remote_args))
-            .stdin(Stdio::null())
-            .kill_on_drop(true);
-        for name in &self.hidden_env_vars {
-            command.env_remove(name);
-        }
-        command
+        self.commands.command(&host.ip().to_string(), extra_options, remote_args)
     }
 
-    /// Returns the ssh arguments that run `remote_args` on `host`. `extra_options` holds additional ssh options.
-    pub fn arguments(
-        &self,
-        host: ProviderReportedAddress,
-        extra_options: &[&str],
-        remote_args: &[&str],
-    ) -> Vec<String> {
-        let known_hosts = format!("UserKnownHostsFile={}", quote_option_path(&self.known_hosts));
-        // A remote command must not open the user's configured port forwards. A tunnel has no remote command and needs
-        // forwarding.
-        let forwards = (!remote_args.is_empty()).then_some("ClearAllForwardings=yes");
-        let options = SSH_OPTIONS.iter().copied().chain([known_hosts.as_str()]).chain(forwards);
-        let mut args: Vec<String> = options.flat_map(|option| ["-o", option]).map(str::to_owned).collect();
-        if let Some(key) = &self.private_key {
-            args.extend(["-i".to_owned(), key.display().to_string()]);
-        }
-        args.extend(extra_options.iter().map(|text| (*text).to_owned()));
-        args.extend(["-l".to_owned(), LOGIN_USER.to_owned(), "--".to_owned(), host.ip().to_string()]);
-        args.extend(remote_args.iter().map(|arg| shell_quote::quote(arg)));
-        args
-    }
-}
-
-impl CloudSshClient {
     /// Removes the host key of a deleted server, because a new server may get its address.
     pub fn remove_host_key(&self, ip: IpAddr) {
         let Ok(text) = std::fs::read_to_string(&self.known_hosts) else { return };
@@ -145,10 +96,7 @@ pub fn delete_known_hosts(forest_labels: &ForestCloudLabels, env: &EnvironmentVa
 }
 
 fn known_hosts_dir(env: &EnvironmentVariables) -> Result<PathBuf, CliError> {
-    let state = env.xdg_dir("XDG_STATE_HOME", ".local/state");
-    state.map(|state| state.join("morpheus/known_hosts")).ok_or_else(|| {
-        CliError::new(Reason::LocalState, "cannot locate the state directory: set HOME or XDG_STATE_HOME")
-    })
+    Ok(env.state_dir()?.join("known_hosts"))
 }
 
 fn known_hosts_file_name(forest_labels: &ForestCloudLabels) -> String {
@@ -162,26 +110,14 @@ pub fn private_key_path(machine: &CloudMachineConfig) -> Option<PathBuf> {
     (private != *public && private.exists()).then_some(private)
 }
 
-/// Finds a binary in `PATH`.
-pub fn find_in_path(name: &str, env: &EnvironmentVariables) -> Option<PathBuf> {
-    let dirs = std::env::split_paths(env.get("PATH").unwrap_or_default());
-    dirs.filter(|dir| dir.is_absolute()).map(|dir| dir.join(name)).find(|path: &PathBuf| Path::is_file(path))
-}
-
-/// Returns the path of the `ssh` binary.
-///
-/// # Errors
-/// Returns a [`CliError`] if it is not in `PATH`.
-pub fn find_ssh_binary(env: &EnvironmentVariables) -> Result<PathBuf, CliError> {
-    find_in_path("ssh", env).ok_or_else(|| {
-        let message = "ssh is not in PATH: install it (Debian, Ubuntu: sudo apt-get install openssh-client)";
-        CliError::new(Reason::BinaryMissing, message)
-    })
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::provider::remote::ssh::find_ssh_binary;
+
+    fn arguments(command: &Command) -> Vec<String> {
+        command.as_std().get_args().map(|arg| arg.to_string_lossy().into_owned()).collect()
+    }
 
     /// Returns a home directory that contains a fake `ssh`, and a host address.
     fn fake_home() -> (tempfile::TempDir, ProviderReportedAddress) {
@@ -201,7 +137,7 @@ mod tests {
         let state = format!(r#"{home}/my "own" 100%d\state"#);
         let env = EnvironmentVariables::from([("XDG_STATE_HOME", state.as_str()), ("PATH", home)]);
         let ssh = CloudSshClient::new(&CloudMachineConfig::default(), &sample_labels(), &env).unwrap();
-        let line = ssh.arguments(host, &[], &[]);
+        let line = arguments(&ssh.command(host, &[], &[]));
         let option = line.iter().find_map(|arg| arg.strip_prefix("UserKnownHostsFile=")).unwrap();
         let expected = format!(r#""{home}/my \"own\" 100%%d\\state/morpheus/known_hosts/grove-p1""#);
         assert_eq!(option, expected);
@@ -217,10 +153,10 @@ mod tests {
         let machine =
             CloudMachineConfig { key_path: Some(key.with_extension("pub")), ..CloudMachineConfig::default() };
         let ssh = CloudSshClient::new(&machine, &sample_labels(), &env).unwrap();
-        let line = ssh.arguments(host, &["-N"], &["true", "a;b"]).join(" ");
+        let line = arguments(&ssh.command(host, &["-N"], &["true", "a;b"])).join(" ");
         assert!(line.contains("BatchMode=yes") && line.contains("known_hosts/grove-p1"), "{line}");
         assert!(line.contains(&format!("-i {}", key.display())), "{line}");
-        assert!(line.ends_with("-N -l root -- 2001:db8::1 'true' 'a;b'"), "{line}");
+        assert!(line.ends_with("-l root -N -- 2001:db8::1 'true' 'a;b'"), "{line}");
         let known_hosts_path = home.path().join(".local/state/morpheus/known_hosts/grove-p1");
         std::fs::write(&known_hosts_path, "2001:db8::1 ssh-ed25519 A\n2001:db8::11 ssh-ed25519 B\n").unwrap();
         ssh.remove_host_key(host.ip());

@@ -81,11 +81,12 @@ impl CloudInitDataInputs<'_> {
 ///
 /// # Errors
 /// Returns a [`CliError`] if the binary's record is corrupt.
-pub fn download_from_share(binary: &ShareArtifactRef) -> Result<BinaryDownloadUrlAndDigest, CliError> {
+fn download_from_share(binary: &ShareArtifactRef) -> Result<BinaryDownloadUrlAndDigest, CliError> {
     binary.to_download(&mounted_bin_dir())
 }
 
-fn mounted_bin_dir() -> String {
+/// Returns the directory of the share's binaries on a node.
+pub(super) fn mounted_bin_dir() -> String {
     format!("{MOUNTPOINT}/{SHARE_BIN_DIR}")
 }
 

@@ -140,8 +140,8 @@ impl LocalForestProvider {
         })
     }
 
-    /// Stores the engines' files and variables for a forest that is being planted.
-    fn store_launch_inputs(
+    /// Stores the engines' files for a forest that is being planted.
+    fn store_engine_files(
         &self,
         forest: &ForestId,
         launch_inputs: &EngineEnvAndFiles,
@@ -151,10 +151,7 @@ impl LocalForestProvider {
             atomic_file::create_private_dir(&dir)?;
             atomic_file::replace_bytes(&dir.join(&artifact.file), bytes)?;
         }
-        match launch_inputs.values.is_empty() {
-            true => Ok(()),
-            false => self.registry_client.set_variables(forest, &launch_inputs.values),
-        }
+        Ok(())
     }
 
     /// Starts a node's agent unless it is already running.
@@ -267,8 +264,5 @@ pub fn open_registry(layout: &LocalForestDirLayout) -> Result<RegistryClient, Cl
 /// # Errors
 /// Returns a [`CliError`] if no home directory is known.
 pub fn layout(env: &EnvironmentVariables) -> Result<LocalForestDirLayout, CliError> {
-    let state = env.xdg_dir("XDG_STATE_HOME", ".local/state").ok_or_else(|| {
-        CliError::new(Reason::LocalState, "cannot locate the state directory: set HOME or XDG_STATE_HOME")
-    })?;
-    Ok(LocalForestDirLayout::new(state.join("morpheus/local")))
+    Ok(LocalForestDirLayout::new(env.state_dir()?.join("local")))
 }

@@ -1,7 +1,6 @@
-//! The `Provider` implementation for local forests.
+//! The provider traits for local forests.
 
 use std::collections::BTreeSet;
-use std::net::IpAddr;
 use std::time::Duration;
 
 use forest_core::id::{ForestId, NodeId};
@@ -10,23 +9,23 @@ use forest_core::registry::{Registry, SingleInstanceLock};
 use forest_core::secret::Secret;
 use futures::future::join_all;
 use jiff::Timestamp;
-use serde_json::Value;
 use tokio::process::Command;
 
 use super::binaries::{self, LocalForestBinaries, SINGLE_NIMSFOREST_NODE_MESSAGE};
 use super::{LocalForestProvider, LocalForestRecord, binary_cache, lock, probe_target, process};
-use crate::args::{self, MonitoringPortAccess};
+use crate::args;
 use crate::atomic_file;
 use crate::config::EngineKind;
 use crate::error::CliError;
 use crate::forest::artifacts::ShareArtifactRef;
+use crate::forest::discovery::{ForestWithNodeAddresses, NodeDiscoveryResult, orphaned_entries};
 use crate::forest::hosts::ProviderReportedAddress;
 use crate::forest::launch_options::{EngineEnvAndFiles, StoredEngineLaunchOptions};
 use crate::forest::logs::{LogLine, keep_newest};
 use crate::forest::probe::NodeProbeHttpClient;
 use crate::forest::provider::{
-    ForestWithNodeAddresses, LogQuery, MachineTeardownOptions, NodeDiscoveryResult, Provider,
-    RegistryAndSecretsStore, RegistryEdit, UpgradeBinaryPaths, UpgradeRestartOptions,
+    ArtifactDelivery, ForestAccess, LogQuery, MachineProvisioning, MachineRemoval, MachineTeardownOptions,
+    NodeAccess, ProviderExtras, UpgradeBinaryPaths, UpgradeRestartOptions,
 };
 use crate::forest::record::{self, NewForestSettings};
 use crate::forest::report::OrphanedResource;
@@ -41,33 +40,10 @@ use crate::ui::progress::ProgressReporter;
 /// Number of past lines shown when following logs, as in `journalctl`.
 const DEFAULT_TAIL_LINES: usize = 10;
 
-impl RegistryAndSecretsStore for LocalForestProvider {
-    fn read(&self) -> Result<Registry, CliError> {
-        self.registry_client.read()
-    }
-
-    fn update(&self, change: RegistryEdit<'_>) -> Result<(), CliError> {
-        self.registry_client.update(change)
-    }
-
-    fn delete_secrets(&self, forest: &ForestId) -> Result<(), CliError> {
-        self.registry_client.delete_secrets(forest)
-    }
-
-    fn delete_unused_artifacts(&self, registry: &Registry, forest: &ForestId, _: &[ShareArtifactRef]) {
-        if let Some(record) = LocalForestRecord::find(registry, forest) {
-            binary_cache::remove_unused(&self.layout, forest, &record.binaries);
-        }
-    }
-}
-
-impl Provider for LocalForestProvider {
+impl ForestAccess for LocalForestProvider {
     type Binaries = LocalForestBinaries;
-    type Preflight = LocalForestBinaries;
-    type UpgradeBinaries = LocalForestBinaries;
 
     const PROVISION_TIMEOUT: Duration = Duration::from_secs(60);
-    const RESTART_TIMEOUT: Duration = Duration::from_secs(60);
 
     fn http(&self) -> &NodeProbeHttpClient {
         &self.http
@@ -77,39 +53,22 @@ impl Provider for LocalForestProvider {
         &self.registry_client
     }
 
-    fn unreachable_hint(_: IpAddr) -> String {
-        String::new()
-    }
-
-    fn interrupt_notice(forest: &ForestId) -> String {
-        format!("the nodes already started for forest {forest} keep running")
-    }
-
-    /// Returns the command line that resumes an interrupted command. It is unchanged, because it may specify binaries
-    /// by path.
-    fn resume_command(command_line: String, _: &str) -> String {
-        command_line
-    }
-
-    fn lock(&self, forest: &ForestId, is_new: bool) -> Result<Option<SingleInstanceLock>, CliError> {
-        let lock = lock::acquire(&self.layout, forest)?;
-        if is_new && self.registry_client.read()?.forest(forest).is_none() {
-            // Delete secrets left by a previous forest of this name, because its bootstrap cannot be resumed.
-            self.registry_client.delete_secrets(forest)?;
-        }
-        Ok(Some(lock))
+    fn lock(&self, forest: &ForestId) -> Result<Option<SingleInstanceLock>, CliError> {
+        lock::acquire(&self.layout, forest).map(Some)
     }
 
     async fn locate(&self, registry: &Registry, record: &LocalForestRecord) -> NodeDiscoveryResult {
-        let entries: Vec<String> = registry.entries(&record.id).into_iter().map(|entry| entry.id).collect();
+        let entries = registry.entries(&record.id);
         let directories = self.nodes_with_directory(&record.id);
-        let is_orphan = |id: &str| record.members.iter().all(|member| member.as_str() != id);
-        let orphans = entries.iter().map(|id| OrphanedResource { kind: "entry", id: id.clone() });
-        let orphans = orphans
-            .chain(directories.iter().map(|id| OrphanedResource { kind: "directory", id: id.to_string() }));
+        let mut orphans = orphaned_entries(registry, record);
+        let orphaned_directories = directories.iter().filter(|node| !record.members.contains(node));
+        orphans.extend(
+            orphaned_directories.map(|id| OrphanedResource { kind: "directory", id: id.to_string() }),
+        );
         // A node that has left counts as gone even if its agent is still running.
         let has_left = |node: &NodeId| {
-            registry.tombstone(&record.id, node).is_some() && entries.iter().all(|id| id != node.as_str())
+            registry.tombstone(&record.id, node).is_some()
+                && entries.iter().all(|entry| entry.id != node.as_str())
         };
         let nodes: BTreeSet<&NodeId> = record.members.iter().chain(&directories).collect();
         let running =
@@ -117,7 +76,7 @@ impl Provider for LocalForestProvider {
         NodeDiscoveryResult {
             targets: record.members.iter().filter_map(|node| probe_target(record, node).ok()).collect(),
             absent: Vec::new(),
-            orphans: orphans.filter(|orphan| is_orphan(&orphan.id)).collect(),
+            orphans,
             hosts: Ok(running
                 .filter_map(|node| {
                     Some((node.clone(), ProviderReportedAddress::from_provider(record.address(node)?.into())))
@@ -125,24 +84,21 @@ impl Provider for LocalForestProvider {
                 .collect()),
         }
     }
+}
+
+impl NodeAccess for LocalForestProvider {
+    const RESTART_TIMEOUT: Duration = Duration::from_secs(60);
 
     fn agent_command(
         &self,
-        record: &LocalForestRecord,
+        forest: &ForestWithNodeAddresses<'_, Self>,
         node: &NodeId,
-        _: ProviderReportedAddress,
         agent_args: &[&str],
     ) -> Result<Command, CliError> {
-        Ok(self.agent_command(record, node, agent_args))
-    }
-
-    fn tunnel_command(
-        &self,
-        _: &LocalForestRecord,
-        _: ProviderReportedAddress,
-        _: &str,
-    ) -> Result<Option<Command>, CliError> {
-        Ok(None)
+        let config = self.layout.node(&forest.record.id, node).config();
+        let mut command = Command::new(&forest.record.binaries.agent);
+        command.args(agent_args).args(["--json", "--config"]).arg(config);
+        Ok(command)
     }
 
     async fn stream_logs(
@@ -172,6 +128,14 @@ impl Provider for LocalForestProvider {
             }
             logs.wait_poll_interval().await;
         }
+    }
+}
+
+impl MachineProvisioning for LocalForestProvider {
+    type Preflight = LocalForestBinaries;
+
+    fn interrupt_notice(forest: &ForestId) -> String {
+        format!("the nodes already started for forest {forest} keep running")
     }
 
     async fn prepare(
@@ -209,38 +173,28 @@ impl Provider for LocalForestProvider {
         Ok(binaries.clone())
     }
 
-    fn notes<'a>(&self, _: &'a LocalForestBinaries) -> &'a [String] {
-        &[]
-    }
-
     fn plant_request(
         &self,
         registry: &Registry,
         forest: &ForestId,
         preflight: &LocalForestBinaries,
     ) -> Result<NewForestSettings<LocalForestBinaries>, CliError> {
-        Ok(NewForestSettings {
-            provider: "local",
-            location: "localhost".to_owned(),
-            count: 1,
-            provisioning_id: String::new(),
-            network: Some(self.choose_network(registry, forest)?),
-            binaries: binary_cache::planned_paths(&self.layout, forest, preflight)?,
-            monitoring: MonitoringPortAccess::Open,
-            launch_options: StoredEngineLaunchOptions::default(),
-        })
+        let network = Some(self.choose_network(registry, forest)?);
+        let binaries = binary_cache::planned_paths(&self.layout, forest, preflight)?;
+        let settings = NewForestSettings::new("local", "localhost", binaries);
+        Ok(NewForestSettings { provisioning_id: String::new(), network, ..settings })
+    }
+
+    /// Deletes secrets left by a previous forest of this name, because its bootstrap cannot be resumed.
+    fn prepare_share(&self, forest: &ForestId) -> Result<(), CliError> {
+        if self.registry_client.read()?.forest(forest).is_none() {
+            self.registry_client.delete_secrets(forest)?;
+        }
+        Ok(())
     }
 
     async fn check_available(&self, record: &LocalForestRecord, nodes: &[NodeId]) -> Result<(), CliError> {
         self.check_ports(record, nodes).await
-    }
-
-    fn preview(
-        &self,
-        _: &LocalForestRecord,
-        _: &LocalForestBinaries,
-    ) -> Result<Option<(Value, String)>, CliError> {
-        Ok(None)
     }
 
     async fn provision(
@@ -251,8 +205,8 @@ impl Provider for LocalForestProvider {
         launch_inputs: &EngineEnvAndFiles,
         _: &mut ProgressReporter,
     ) -> Result<Vec<NodeAwaitingReadiness>, CliError> {
-        // Store the launch options before any engine starts and needs them.
-        self.store_launch_inputs(&record.id, launch_inputs)?;
+        // Store the files before any engine starts and needs them.
+        self.store_engine_files(&record.id, launch_inputs)?;
         self.install_binaries(record, preflight)?;
         nodes.iter().map(|node| self.ensure_agent_started(record, node)).collect()
     }
@@ -285,7 +239,9 @@ impl Provider for LocalForestProvider {
         }
         Ok(stopped)
     }
+}
 
+impl MachineRemoval for LocalForestProvider {
     async fn destroy_node(&self, record: &LocalForestRecord, node: &NodeId) -> Result<(), CliError> {
         self.remove_node(&record.id, node).await
     }
@@ -322,7 +278,9 @@ impl Provider for LocalForestProvider {
         let _ = std::fs::remove_dir(self.layout.forests());
         lock::remove(&self.layout, &record.id)
     }
+}
 
+impl ProviderExtras for LocalForestProvider {
     async fn set_env(
         &self,
         record: &LocalForestRecord,
@@ -360,6 +318,16 @@ impl Provider for LocalForestProvider {
             format!(": {} restart --config {}", node.agent().display(), node.config().display())
         });
         Ok(format!("restart each engine to apply {change}{restart_hint}"))
+    }
+}
+
+impl ArtifactDelivery for LocalForestProvider {
+    type UpgradeBinaries = LocalForestBinaries;
+
+    fn delete_unused_artifacts(&self, registry: &Registry, forest: &ForestId, _: &[ShareArtifactRef]) {
+        if let Some(record) = LocalForestRecord::find(registry, forest) {
+            binary_cache::remove_unused(&self.layout, forest, &record.binaries);
+        }
     }
 
     async fn inspect_upgrade(
@@ -414,14 +382,8 @@ impl Provider for LocalForestProvider {
             let seconds = format!("{}s", restart.timeout.as_secs());
             let mut agent_args = vec!["restart", "--wait", &seconds];
             agent_args.extend(restart.allow_downgrade.then_some("--downgrade"));
-            agent_exec::run(
-                self.agent_command(record, node, &agent_args),
-                &agent_args,
-                None,
-                node.as_str(),
-                progress,
-            )
-            .await?;
+            let command = self.agent_command(forest, node, &agent_args)?;
+            agent_exec::run(command, &agent_args, None, node.as_str(), progress).await?;
         }
         Ok(())
     }
@@ -460,16 +422,5 @@ impl LocalForestProvider {
             })?;
         }
         Ok(())
-    }
-
-    /// Builds a `forest-agent` command line for a local node.
-    fn agent_command(&self, record: &LocalForestRecord, node: &NodeId, agent_args: &[&str]) -> Command {
-        let mut command = Command::new(&record.binaries.agent);
-        command
-            .args(agent_args)
-            .arg("--json")
-            .arg("--config")
-            .arg(self.layout.node(&record.id, node).config());
-        command
     }
 }

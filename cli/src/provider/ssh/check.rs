@@ -1,7 +1,6 @@
 //! Checks the operator's setup for the SSH provider.
 
 use super::SshProvider;
-use crate::forest::provider::RegistryAndSecretsStore as _;
 use crate::provider::checks::{SetupCheckArea, SetupCheckCollector};
 use crate::ui::pluralize;
 
@@ -27,7 +26,10 @@ pub(in crate::provider) async fn check_setup(
             .for_each(|result| checks.record("ssh", "machine", result));
     }
     if is_selected(SetupCheckArea::Storage) {
-        let forests = provider.read().map(|registry| pluralize(registry.forest_names().len(), "forest"));
+        let forests = provider
+            .registry_client
+            .read_or_empty()
+            .map(|registry| pluralize(registry.forest_names().len(), "forest"));
         checks.record("storage", "registry", forests);
     }
 }

@@ -2,7 +2,6 @@
 //! never passed as arguments.
 
 use std::net::IpAddr;
-use std::path::PathBuf;
 use std::process::{Output, Stdio};
 
 use forest_core::reason::Reason;
@@ -11,51 +10,24 @@ use tokio::process::Command;
 
 use crate::environment::EnvironmentVariables;
 use crate::error::CliError;
-use crate::provider::hetzner::ssh::find_ssh_binary;
-use crate::{sanitize, shell_quote};
+use crate::provider::remote::ssh::SshCommandBuilder;
+use crate::sanitize;
 
-/// SSH options that disable prompts and forwarding. The user's configuration cannot override them, because ssh uses the
-/// first value it finds and reads the command line first. The 30 s connect timeout is long enough for a busy machine
-/// and limits the wait for a dead one.
-const SSH_OPTIONS: [&str; 8] = [
-    "BatchMode=yes",
-    "ConnectTimeout=30",
-    "ServerAliveInterval=15",
-    "ForwardAgent=no",
-    "ForwardX11=no",
-    "GSSAPIDelegateCredentials=no",
-    "PermitLocalCommand=no",
-    "Tunnel=no",
-];
+/// The connect timeout of ssh. It is long enough for a busy machine and limits the wait for a dead one.
+const CONNECT_TIMEOUT_OPTION: &str = "ConnectTimeout=30";
 /// Exit status of ssh when the connection fails.
 const CONNECTION_FAILED_STATUS: i32 = 255;
 
 /// SSH client for the operator's own machines, on which nodes are installed.
 #[derive(Debug, Clone)]
 pub(super) struct SshClient {
-    binary: PathBuf,
-    /// Variables removed from ssh's environment, because the user's configuration could forward them.
-    hidden_env_vars: Vec<String>,
+    pub(super) commands: SshCommandBuilder,
 }
 
 impl SshClient {
     pub(super) fn new(env: &EnvironmentVariables) -> Result<Self, CliError> {
-        Ok(Self { binary: find_ssh_binary(env)?, hidden_env_vars: env.reserved_names() })
-    }
-
-    /// Returns an ssh command that runs `remote_args` on `destination`. `extra_options` holds additional ssh options.
-    pub(super) fn command(&self, destination: &str, extra_options: &[&str], remote_args: &[&str]) -> Command {
-        let mut command = Command::new(&self.binary);
-        command
-            .args(SSH_OPTIONS.iter().flat_map(|option| ["-o", option]))
-            .args(extra_options)
-            .args(["--", destination]);
-        command.args(remote_args.iter().map(|arg| shell_quote::quote(arg)));
-        command.stdin(Stdio::null()).kill_on_drop(true);
-        for name in &self.hidden_env_vars {
-            command.env_remove(name);
-        }
-        command
+        let args = vec!["-o".to_owned(), CONNECT_TIMEOUT_OPTION.to_owned()];
+        Ok(Self { commands: SshCommandBuilder::new(args, env)? })
     }
 
     /// Runs a shell script on the machine with these arguments and `input` on stdin. Returns its stdout.
@@ -72,11 +44,7 @@ impl SshClient {
     ) -> Result<String, CliError> {
         tracing::debug!("running a script over ssh on {destination} with arguments {arguments:?}");
         let remote_args = [&["sh", "-c", script, "sh"], arguments].concat();
-        let output = run_with_stdin(
-            self.command(destination, &["-o", "ClearAllForwardings=yes"], &remote_args),
-            input,
-        )
-        .await;
+        let output = run_with_stdin(self.commands.command(destination, &[], &remote_args), input).await;
         let output = output.map_err(|err| {
             CliError::new(Reason::SshFailed, format!("failed to run ssh for {destination}: {err}"))
         })?;
@@ -101,8 +69,7 @@ impl SshClient {
 
     /// Resolves the address that ssh would connect to for `destination`.
     pub(super) async fn resolve_address(&self, destination: &str) -> Result<IpAddr, CliError> {
-        let mut command = Command::new(&self.binary);
-        let output = command.args(["-G", "--", destination]).stdin(Stdio::null()).output().await;
+        let output = self.commands.command(destination, &["-G"], &[]).output().await;
         let text =
             output.map(|output| String::from_utf8_lossy(&output.stdout).into_owned()).unwrap_or_default();
         let name = text.lines().find_map(|line| line.strip_prefix("hostname ")).unwrap_or(destination);

@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::PathBuf;
 
-use forest_core::reason::Reason;
 use serde::{Deserialize, Serialize};
 
 use super::SshForestRecord;
@@ -38,10 +37,7 @@ pub(super) struct SshInventoryStore(PathBuf);
 
 impl SshInventoryStore {
     pub(super) fn new(env: &EnvironmentVariables) -> Result<Self, CliError> {
-        let state = env.xdg_dir("XDG_STATE_HOME", ".local/state");
-        state.map(|state| Self(state.join("morpheus/machines"))).ok_or_else(|| {
-            CliError::new(Reason::LocalState, "cannot locate the state directory: set HOME or XDG_STATE_HOME")
-        })
+        Ok(Self(env.state_dir()?.join("machines")))
     }
 
     fn path(&self, record: &SshForestRecord) -> PathBuf {

@@ -13,21 +13,19 @@ mod select;
 
 use std::path::{Path, PathBuf};
 
-use forest_core::cluster_record;
 use forest_core::id::ForestId;
 use forest_core::reason::Reason;
-use forest_core::registry::{Registry, RegistryBackend as _, RegistryBackendErrorKind};
+use forest_core::registry::Registry;
 
 use self::client::SshClient;
 use self::inventory::SshInventoryStore;
 use crate::config::registry::{SmbShare, load, load_storage_box};
 use crate::config::{CliConfig, EngineBinarySelectionConfig, RegistryConfig, locate_config};
 use crate::environment::EnvironmentVariables;
-use crate::error::{CliError, format_error_chain};
+use crate::error::CliError;
 use crate::forest::probe::NodeProbeHttpClient;
 use crate::forest::{artifacts, record};
-use crate::registry_client::{RegistryClient, backend_error};
-use crate::webdav::{WebDavBackend, WebDavClient, dirs};
+use crate::registry_client::RegistryClient;
 
 /// Provider name in the registry records of forests installed over SSH.
 const PROVIDER_NAME: &str = "ssh";
@@ -56,8 +54,6 @@ pub struct SshProvider {
     configured_machines: Vec<String>,
     engine: EngineBinarySelectionConfig,
     node_access: NodeRegistryAccessMethod,
-    /// WebDAV backend for creating the share's directory, if the registry is on a Storage Box.
-    backend: Option<WebDavBackend>,
     registry_client: RegistryClient,
     http: NodeProbeHttpClient,
     inventories: SshInventoryStore,
@@ -73,19 +69,12 @@ impl SshProvider {
     pub(crate) fn open(config_path: Option<&Path>, env: &EnvironmentVariables) -> Result<Self, CliError> {
         let path = locate_config(config_path, env).require_path()?;
         let config = CliConfig::load(&path, env)?;
-        let (registry_config, node_access, backend) = match (load_storage_box(&path, env)?, load(&path, env)?)
-        {
+        let (registry_config, node_access) = match (load_storage_box(&path, env)?, load(&path, env)?) {
             (Some((location, credentials, share)), _) => {
-                let client = WebDavClient::new(&location, credentials.clone())?;
-                let backend = WebDavBackend::new(location.clone(), Box::new(client));
-                (
-                    RegistryConfig::Storagebox(location, credentials),
-                    NodeRegistryAccessMethod::SmbShare(share),
-                    Some(backend),
-                )
+                (RegistryConfig::Storagebox(location, credentials), NodeRegistryAccessMethod::SmbShare(share))
             }
             (None, Some(RegistryConfig::Directory(file))) => {
-                (RegistryConfig::Directory(file.clone()), NodeRegistryAccessMethod::MountedPath(file), None)
+                (RegistryConfig::Directory(file.clone()), NodeRegistryAccessMethod::MountedPath(file))
             }
             _ => {
                 let message = format!(
@@ -102,34 +91,11 @@ impl SshProvider {
             configured_machines: config.machines,
             engine: config.engine,
             node_access,
-            backend,
             registry_client: RegistryClient::open_configured(registry_config)?,
             http: NodeProbeHttpClient::new()?,
             inventories: SshInventoryStore::new(env)?,
             ssh: SshClient::new(env)?,
             env: env.clone(),
         })
-    }
-
-    /// Reads the registry. Returns an empty one if the share's directory does not exist yet.
-    fn read_registry(&self) -> Result<Registry, CliError> {
-        match self.backend.as_ref().map(|backend| backend.list("")) {
-            Some(Err(err)) if err.kind == RegistryBackendErrorKind::NotFound => {
-                Ok(forest_core::registry::SharedDocument::empty())
-            }
-            Some(Err(err)) => Err(CliError::new(err.reason(), format_error_chain(&err))),
-            _ => self.registry_client.read(),
-        }
-    }
-
-    fn create_share_directories(&self) -> Result<(), CliError> {
-        let Some(backend) = &self.backend else { return Ok(()) };
-        dirs::create_dir_all(backend).map_err(|err| backend_error(&err))?;
-        // Check conformance first, so that nothing is stored on a server that could lose updates.
-        backend.verify_exclusion().map_err(|err| backend_error(&err))?;
-        match backend.mkdir(cluster_record::RECORD_DIR) {
-            Err(err) if err.kind != RegistryBackendErrorKind::Exists => Err(backend_error(&err)),
-            _ => Ok(()),
-        }
     }
 }

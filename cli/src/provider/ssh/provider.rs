@@ -1,4 +1,4 @@
-//! The `Provider` implementation for existing machines reached over SSH.
+//! The provider traits for existing machines reached over SSH.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -6,36 +6,32 @@ use std::time::Duration;
 use forest_core::binary::BinaryDownloadUrlAndDigest;
 use forest_core::id::{ForestId, NodeId};
 use forest_core::reason::Reason;
-use forest_core::registry::{Registry, SingleInstanceLock};
-use forest_core::secret::Secret;
+use forest_core::registry::Registry;
 use futures::future::{join_all, try_join_all};
-use serde_json::Value;
 use tokio::process::Command;
 
 use super::install::REMOTE_ARTIFACT_DIR;
 use super::inventory::SshMachine;
 use super::{PROVIDER_NAME, SshForestRecord, SshProvider, find_record};
-use crate::args::{self, MonitoringPortAccess};
-use crate::elf::CpuArchitecture;
+use crate::args;
 use crate::error::CliError;
-use crate::forest::artifacts::{NodeBinariesOnShare, ShareArtifactRef};
+use crate::forest::artifacts::NodeBinariesOnShare;
+use crate::forest::discovery::{ForestWithNodeAddresses, NodeDiscoveryResult, orphaned_entries};
 use crate::forest::hosts::ProviderReportedAddress;
-use crate::forest::launch_options::{EngineEnvAndFiles, StoredEngineLaunchOptions, restart_instructions};
-use crate::forest::logs::LogLine;
+use crate::forest::launch_options::EngineEnvAndFiles;
 use crate::forest::probe::{NodeProbeAddress, NodeProbeHttpClient};
 use crate::forest::provider::{
-    ForestWithNodeAddresses, LogQuery, MachineTeardownOptions, NodeDiscoveryResult, Provider,
-    RegistryAndSecretsStore, RegistryEdit, UpgradeBinaryPaths, UpgradeRestartOptions,
+    ArtifactDelivery, ForestAccess, MachineProvisioning, MachineRemoval, MachineTeardownOptions,
+    ProviderExtras, UpgradeBinaryPaths, UpgradeRestartOptions,
 };
 use crate::forest::record::NewForestSettings;
-use crate::forest::report::{NodeWithoutAddress, OrphanedResource};
+use crate::forest::report::NodeWithoutAddress;
 use crate::forest::server_download::NatsServerDownloader;
 use crate::forest::teardown::NodeOutcome;
 use crate::forest::upgrade_check;
 use crate::forest::wait::NodeAwaitingReadiness;
-use crate::provider::hetzner::artifacts::{NodeBinarySet, TargetPlatform};
-use crate::provider::hetzner::journal;
-use crate::provider::hetzner::ssh::REMOTE_AGENT_PATH;
+use crate::provider::remote::SshAccess;
+use crate::provider::remote::binaries::{NodeBinarySet, RemoteUpgradeBinaries, TargetPlatform};
 use crate::registry_client::RegistryClient;
 use crate::ui::progress::ProgressReporter;
 use crate::ui::{Ui, pluralize, print_stderr};
@@ -47,37 +43,10 @@ pub(crate) struct SshPreflightResult {
     available_machines: Vec<SshMachine>,
 }
 
-/// The binaries of an upgrade: the complete set, and those that the operator specified.
-pub(crate) struct SshUpgradeBinaries {
-    binary_set: NodeBinarySet,
-    changed_binaries: Vec<(&'static str, ShareArtifactRef)>,
-}
-
-impl RegistryAndSecretsStore for SshProvider {
-    fn read(&self) -> Result<Registry, CliError> {
-        self.read_registry()
-    }
-
-    fn update(&self, change: RegistryEdit<'_>) -> Result<(), CliError> {
-        self.registry_client.update(change)
-    }
-
-    fn delete_secrets(&self, forest: &ForestId) -> Result<(), CliError> {
-        self.registry_client.delete_secrets(forest)
-    }
-
-    /// Does nothing, because binaries are stored on the machines and not on the share.
-    fn delete_unused_artifacts(&self, _: &Registry, _: &ForestId, _: &[ShareArtifactRef]) {}
-}
-
-impl Provider for SshProvider {
+impl ForestAccess for SshProvider {
     type Binaries = Option<NodeBinariesOnShare>;
-    type Preflight = SshPreflightResult;
-    type UpgradeBinaries = SshUpgradeBinaries;
 
     const PROVISION_TIMEOUT: Duration = Duration::from_secs(300);
-    const RESTART_TIMEOUT: Duration = Duration::from_secs(300);
-    const TEARDOWN_KEEPS_DATA: bool = true;
 
     fn http(&self) -> &NodeProbeHttpClient {
         &self.http
@@ -91,24 +60,6 @@ impl Provider for SshProvider {
         format!("; to investigate, run: ssh root@{ip} systemctl status forest-agent")
     }
 
-    fn interrupt_notice(forest: &ForestId) -> String {
-        format!("the nodes already installed for {forest} keep running")
-    }
-
-    /// Returns the command line that resumes an interrupted command. It is unchanged, because it may specify the
-    /// machines.
-    fn resume_command(command_line: String, _: &str) -> String {
-        command_line
-    }
-
-    /// Takes no lock. Any CLI host may work on the forest, and the registry record coordinates them.
-    fn lock(&self, _: &ForestId, is_new: bool) -> Result<Option<SingleInstanceLock>, CliError> {
-        if is_new {
-            self.create_share_directories()?;
-        }
-        Ok(None)
-    }
-
     /// Finds the nodes' addresses. The local list of SSH machines takes precedence over self-reported addresses, which
     /// are used only for health queries.
     async fn locate(&self, registry: &Registry, record: &SshForestRecord) -> NodeDiscoveryResult {
@@ -117,9 +68,7 @@ impl Provider for SshProvider {
         let mut targets = Vec::new();
         let mut absent = Vec::new();
         for node in &record.members {
-            let entry =
-                entries.iter().find(|entry| entry.id == node.as_str()).and_then(NodeProbeAddress::from_entry);
-            match (machines.get(node.as_str()), entry) {
+            match (machines.get(node.as_str()), NodeProbeAddress::from_entries(&entries, node)) {
                 (Some(machine), Some(target)) => targets.push(NodeProbeAddress { ip: machine.ip, ..target }),
                 (Some(machine), None) => {
                     targets.push(NodeProbeAddress::with_default_ports(node.clone(), machine.ip));
@@ -133,54 +82,36 @@ impl Provider for SshProvider {
                 }
             }
         }
-        let is_orphan = |id: &String| record.members.iter().all(|node| node.as_str() != id);
-        let orphan_ids = entries.into_iter().map(|entry| entry.id).filter(is_orphan);
         let hosts = machines.iter().filter_map(|(node, machine)| {
             Some((node.parse().ok()?, ProviderReportedAddress::from_provider(machine.ip)))
         });
-        let orphans = orphan_ids.map(|id| OrphanedResource { kind: "entry", id }).collect();
-        let hosts = Ok(hosts.collect());
-        NodeDiscoveryResult { targets, absent, orphans, hosts }
+        NodeDiscoveryResult {
+            targets,
+            absent,
+            orphans: orphaned_entries(registry, record),
+            hosts: Ok(hosts.collect()),
+        }
     }
+}
 
-    fn agent_command(
-        &self,
-        record: &SshForestRecord,
-        node: &NodeId,
-        _: ProviderReportedAddress,
-        agent_args: &[&str],
-    ) -> Result<Command, CliError> {
-        let machine = self.find_machine(record, |(id, _)| id == node.as_str())?;
-        Ok(self.ssh.command(
-            &machine.destination,
-            &["-o", "ClearAllForwardings=yes"],
-            &[&[REMOTE_AGENT_PATH], agent_args, &["--json"]].concat(),
-        ))
-    }
-
-    fn tunnel_command(
-        &self,
-        record: &SshForestRecord,
-        host: ProviderReportedAddress,
-        forward: &str,
-    ) -> Result<Option<Command>, CliError> {
-        let machine = self.find_machine(record, |(_, machine)| machine.ip == host.ip())?;
-        let options = ["-o", "ExitOnForwardFailure=yes", "-N", "-L", forward];
-        Ok(Some(self.ssh.command(&machine.destination, &options, &[])))
-    }
-
-    async fn stream_logs(
+impl SshAccess for SshProvider {
+    fn ssh_command(
         &self,
         forest: &ForestWithNodeAddresses<'_, Self>,
-        nodes: Vec<NodeId>,
-        query: LogQuery,
-        on_line: &mut dyn FnMut(LogLine) -> Result<bool, CliError>,
-    ) -> Result<(), CliError> {
-        let command = |node: &NodeId, remote_args: &[&str]| {
-            let machine = self.find_machine(&forest.record, |(id, _)| id == node.as_str())?;
-            Ok((machine.ip, self.ssh.command(&machine.destination, &[], remote_args)))
-        };
-        journal::stream_journals(command, nodes, query, on_line).await
+        node: &NodeId,
+        options: &[&str],
+        remote_args: &[&str],
+    ) -> Result<(IpAddr, Command), CliError> {
+        let machine = self.find_machine(&forest.record, node)?;
+        Ok((machine.ip, self.ssh.commands.command(&machine.destination, options, remote_args)))
+    }
+}
+
+impl MachineProvisioning for SshProvider {
+    type Preflight = SshPreflightResult;
+
+    fn interrupt_notice(forest: &ForestId) -> String {
+        format!("the nodes already installed for {forest} keep running")
     }
 
     async fn prepare(
@@ -215,38 +146,17 @@ impl Provider for SshProvider {
         Ok(SshPreflightResult { binary_set, available_machines: available })
     }
 
-    fn notes<'a>(&self, _: &'a SshPreflightResult) -> &'a [String] {
-        &[]
-    }
-
     fn plant_request(
         &self,
         _: &Registry,
         _: &ForestId,
         preflight: &SshPreflightResult,
     ) -> Result<NewForestSettings<Option<NodeBinariesOnShare>>, CliError> {
-        Ok(NewForestSettings {
-            provider: PROVIDER_NAME,
-            location: "self-hosted".to_owned(),
-            count: 1,
-            provisioning_id: format!("{:016x}", rand::random::<u64>()),
-            network: None,
-            binaries: Some(preflight.binary_set.to_record()),
-            monitoring: MonitoringPortAccess::Open,
-            launch_options: StoredEngineLaunchOptions::default(),
-        })
+        Ok(NewForestSettings::new(PROVIDER_NAME, "self-hosted", Some(preflight.binary_set.to_record())))
     }
 
-    async fn check_available(&self, _: &SshForestRecord, _: &[NodeId]) -> Result<(), CliError> {
-        Ok(())
-    }
-
-    fn preview(
-        &self,
-        _: &SshForestRecord,
-        _: &SshPreflightResult,
-    ) -> Result<Option<(Value, String)>, CliError> {
-        Ok(None)
+    fn prepare_share(&self, _: &ForestId) -> Result<(), CliError> {
+        self.registry_client.create_directories(&[])
     }
 
     async fn provision(
@@ -277,9 +187,6 @@ impl Provider for SshProvider {
         }
         // Save the inventory before changing any machine.
         self.inventories.save(record, &inventory)?;
-        if !launch_inputs.values.is_empty() {
-            self.registry_client.set_variables(&record.id, &launch_inputs.values)?;
-        }
         let binaries = preflight.binary_set.to_record();
         let mut files = launch_inputs.contents.clone();
         for binary in binaries.all() {
@@ -309,11 +216,15 @@ impl Provider for SshProvider {
         _: &args::NodeBinaryAndMachineArgs,
         _: &Ui,
     ) -> Result<Vec<NodeId>, CliError> {
-        let registry = self.read_registry()?;
+        let registry = self.registry_client.read()?;
         let record = SshForestRecord::require_live(&registry, forest)?;
         let unreachable = self.http.filter_unreachable(self.locate(&registry, &record).await.targets).await;
         Ok(unreachable.into_iter().map(|target| target.node).collect())
     }
+}
+
+impl MachineRemoval for SshProvider {
+    const TEARDOWN_KEEPS_DATA: bool = true;
 
     /// Uninstalls a node. An unreachable machine is skipped, because the node's tombstone keeps it from starting an
     /// engine if it returns.
@@ -374,47 +285,24 @@ impl Provider for SshProvider {
         self.inventories.delete(record);
         Ok(())
     }
+}
 
-    async fn set_env(
-        &self,
-        record: &SshForestRecord,
-        values: &[(String, Secret)],
-        _: &mut ProgressReporter,
-    ) -> Result<String, CliError> {
-        Ok(restart_instructions(&record.launch_options, values))
-    }
+impl ArtifactDelivery for SshProvider {
+    type UpgradeBinaries = RemoteUpgradeBinaries;
 
     async fn inspect_upgrade(
         &self,
         record: &SshForestRecord,
         paths: UpgradeBinaryPaths<'_>,
-    ) -> Result<SshUpgradeBinaries, CliError> {
-        let current = record.binaries.as_ref().ok_or_else(|| {
-            CliError::new(
-                Reason::NotSupported,
-                format!("the registry does not record which binaries the nodes of {} run", record.id),
-            )
-        })?;
-        let architecture = CpuArchitecture::from_target_name(&current.architecture).ok_or_else(|| {
-            CliError::new(
-                Reason::BinaryArchitecture,
-                format!("forest {} has an unsupported architecture in its registry record", record.id),
-            )
-        })?;
-        let platform = TargetPlatform { architecture, image: String::new() };
-        let binary_set = NodeBinarySet::for_upgrade(current, paths.agent, paths.engine, platform)?;
-        let binaries = binary_set.to_record();
-        let agent = paths.agent.map(|_| ("agent", binaries.agent));
-        let changed_binaries =
-            agent.into_iter().chain(paths.engine.map(|_| ("engine", binaries.engine))).collect();
-        Ok(SshUpgradeBinaries { binary_set, changed_binaries })
+    ) -> Result<RemoteUpgradeBinaries, CliError> {
+        RemoteUpgradeBinaries::inspect(record, paths, "", |_, _| false)
     }
 
     async fn upload(
         &self,
         forest: &ForestWithNodeAddresses<'_, Self>,
         nodes: &[&NodeId],
-        upgrade: &SshUpgradeBinaries,
+        upgrade: &RemoteUpgradeBinaries,
         restart: UpgradeRestartOptions,
         progress: &mut ProgressReporter,
     ) -> Result<Option<NodeBinariesOnShare>, CliError> {
@@ -429,7 +317,7 @@ impl Provider for SshProvider {
         &self,
         forest: &ForestWithNodeAddresses<'_, Self>,
         node: &NodeId,
-        upgrade: &SshUpgradeBinaries,
+        upgrade: &RemoteUpgradeBinaries,
         restart: UpgradeRestartOptions,
         progress: &mut ProgressReporter,
     ) -> Result<(), CliError> {
@@ -438,6 +326,8 @@ impl Provider for SshProvider {
     }
 }
 
+impl ProviderExtras for SshProvider {}
+
 impl SshProvider {
     /// Copies the changed binaries to a node's machine unless it has them. Returns each as the name of its
     /// `forest-agent upgrade` option and its location on the machine.
@@ -445,38 +335,24 @@ impl SshProvider {
         &self,
         record: &SshForestRecord,
         node: &NodeId,
-        upgrade: &SshUpgradeBinaries,
+        upgrade: &RemoteUpgradeBinaries,
         progress: &mut ProgressReporter,
     ) -> Result<Vec<(&'static str, BinaryDownloadUrlAndDigest)>, CliError> {
-        let destination = self.find_machine(record, |(id, _)| id == node.as_str())?.destination;
-        let mut binaries = Vec::new();
-        for (option, binary) in &upgrade.changed_binaries {
-            self.upload_binary(
-                &destination,
-                &binary.file,
-                &upgrade.binary_set.load_contents(binary, progress).await?,
-            )
-            .await?;
-            binaries.push((*option, binary.to_download(REMOTE_ARTIFACT_DIR)?));
+        let destination = self.find_machine(record, node)?.destination;
+        for (_, binary) in &upgrade.changed_binaries {
+            let contents = upgrade.binary_set.load_contents(binary, progress).await?;
+            self.upload_binary(&destination, &binary.file, &contents).await?;
         }
-        Ok(binaries)
+        upgrade.downloads(REMOTE_ARTIFACT_DIR)
     }
 
     /// Looks up a node's machine in the local list of SSH machines.
-    fn find_machine(
-        &self,
-        record: &SshForestRecord,
-        predicate: impl Fn(&(String, SshMachine)) -> bool,
-    ) -> Result<SshMachine, CliError> {
-        let entry = self.inventories.load(record).machines.into_iter().find(predicate);
-        entry.map(|(_, machine)| machine).ok_or_else(|| {
-            let message = format!(
-                "the node is not in this machine's SSH inventory for {}; run the command on the machine \
-                 that planted the forest",
-                record.id
-            );
-            CliError::new(Reason::AgentUnreachable, message)
-        })
+    fn find_machine(&self, record: &SshForestRecord, node: &NodeId) -> Result<SshMachine, CliError> {
+        self.inventories
+            .load(record)
+            .machines
+            .remove(node.as_str())
+            .ok_or_else(|| not_in_inventory_error(node))
     }
 }
 

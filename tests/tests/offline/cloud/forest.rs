@@ -4,61 +4,59 @@
 use std::path::PathBuf;
 
 use forest_core::id::ForestId;
-use forest_core::registry::{
-    DocumentReadError, DocumentUpdateError, DocumentUpdateOptions, FsRegistryBackend, ProcessIdentity,
-    Registry, RegistryTimeouts, SharedDocumentPaths, SystemClock, read, update,
-};
-use morpheus::testing::args::MonitoringPortAccess;
-use morpheus::testing::forest::artifacts::{NodeBinariesOnShare, ShareArtifactRef};
-use morpheus::testing::forest::launch_options::StoredEngineLaunchOptions;
-use morpheus::testing::forest::provider::{RegistryAndSecretsStore, RegistryEdit, update_record};
+use forest_core::registry::Registry;
+use morpheus::testing::config::RegistryConfig;
+use morpheus::testing::forest::artifacts::NodeBinariesOnShare;
+use morpheus::testing::forest::provision::update_record;
 use morpheus::testing::forest::record::{self, NewForestSettings, RegistryChangeAuthor};
 use morpheus::testing::forest::teardown::teardown as teardown_forest;
 use morpheus::testing::provider::hetzner::destroy::destroy_forest;
 use morpheus::testing::provider::hetzner::record::HetznerForestRecord;
 use morpheus::testing::provider::hetzner::servers::{CloudServerProvisioner, CloudServerTemplate};
+use morpheus::testing::registry_client::RegistryClient;
 use tempfile::TempDir;
 
 use super::*;
 
 /// A temporary directory that acts as the share.
-struct TempShare(TempDir);
+struct TempShare {
+    dir: TempDir,
+    client: RegistryClient,
+}
 
 impl TempShare {
     fn new() -> Self {
-        let share = Self(tempfile::tempdir().unwrap());
-        std::fs::create_dir(share.0.path().join("secrets")).unwrap();
-        share
-    }
-
-    fn backend(&self) -> FsRegistryBackend {
-        FsRegistryBackend::open(self.0.path(), None).unwrap()
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::create_dir(dir.path().join("secrets")).unwrap();
+        let config = RegistryConfig::Directory(dir.path().join("registry.json"));
+        Self { dir, client: RegistryClient::open_configured(config).unwrap() }
     }
 
     fn cluster_record_path(&self) -> PathBuf {
-        self.0.path().join("secrets/grove.json")
+        self.dir.path().join("secrets/grove.json")
     }
 
     /// Writes the cluster record and a registry entry, as an agent would.
     fn simulate_agent_writes(&self) {
         std::fs::write(self.cluster_record_path(), "{}").unwrap();
-        self.update(&mut |registry| {
-            let text = r#"{"id":"grove-node-1","ip":"2001:db8::1","forest_id":"grove"}"#;
-            let mut value: serde_json::Value = serde_json::from_str(&render(registry)).unwrap();
-            value["nodes"]["grove"] =
-                serde_json::json!([serde_json::from_str::<serde_json::Value>(text).unwrap()]);
-            Ok(Some(parse(&value.to_string())))
-        })
-        .unwrap();
+        self.client
+            .update(|registry| {
+                let text = r#"{"id":"grove-node-1","ip":"2001:db8::1","forest_id":"grove"}"#;
+                let mut value: serde_json::Value = serde_json::from_str(&render(registry)).unwrap();
+                value["nodes"]["grove"] =
+                    serde_json::json!([serde_json::from_str::<serde_json::Value>(text).unwrap()]);
+                Ok(Some(parse(&value.to_string())))
+            })
+            .unwrap();
     }
 
     fn plan(&self) -> Option<HetznerForestRecord> {
-        HetznerForestRecord::find(&RegistryAndSecretsStore::read(self).unwrap(), &forest_id())
+        HetznerForestRecord::find(&self.client.read().unwrap(), &forest_id())
     }
 
     #[track_caller]
     fn assert_empty(&self) {
-        let registry = RegistryAndSecretsStore::read(self).unwrap();
+        let registry = self.client.read().unwrap();
         assert_eq!((registry.forest(&forest_id()), registry.entries(&forest_id()).len()), (None, 0));
         assert!(!self.cluster_record_path().exists());
     }
@@ -70,38 +68,6 @@ fn render(registry: &Registry) -> String {
 
 fn parse(text: &str) -> Registry {
     forest_core::registry::SharedDocument::parse(text.as_bytes()).unwrap()
-}
-
-impl RegistryAndSecretsStore for TempShare {
-    fn read(&self) -> Result<Registry, CliError> {
-        match read(
-            &self.backend(),
-            &SystemClock,
-            &RegistryTimeouts::default(),
-            &SharedDocumentPaths::default(),
-        ) {
-            Ok(snapshot) => Ok(snapshot.doc),
-            Err(DocumentReadError::Missing(_)) => Ok(parse("{}")),
-            Err(err) => Err(CliError::new(err.reason(), err.to_string())),
-        }
-    }
-
-    fn update(&self, change: RegistryEdit<'_>) -> Result<(), CliError> {
-        let options = DocumentUpdateOptions { create_missing: true, ..DocumentUpdateOptions::default() };
-        let owner = ProcessIdentity::current("morpheus");
-        match update(&self.backend(), &SystemClock, &owner, &RegistryTimeouts::default(), &options, change) {
-            Ok(_) => Ok(()),
-            Err(DocumentUpdateError::Change(err)) => Err(err),
-            Err(err) => panic!("{err}"),
-        }
-    }
-
-    fn delete_secrets(&self, _: &ForestId) -> Result<(), CliError> {
-        let _ = std::fs::remove_file(self.cluster_record_path());
-        Ok(())
-    }
-
-    fn delete_unused_artifacts(&self, _: &Registry, _: &ForestId, _: &[ShareArtifactRef]) {}
 }
 
 fn forest_id() -> ForestId {
@@ -117,19 +83,10 @@ async fn plant(
     command: &str,
 ) -> Result<(), CliError> {
     let api = client(fake);
-    let provisioner = CloudServerProvisioner { api: &api, registry_access: share };
-    let location = "fsn1".to_owned();
-    let request = NewForestSettings::<Option<NodeBinariesOnShare>> {
-        provider: "hetzner",
-        count: 2,
-        location,
-        provisioning_id: command.to_owned(),
-        network: None,
-        binaries: None,
-        monitoring: MonitoringPortAccess::Open,
-        launch_options: StoredEngineLaunchOptions::default(),
-    };
-    let (plan, nodes) = update_record(share, |registry| {
+    let provisioner = CloudServerProvisioner { api: &api, registry_client: &share.client };
+    let settings = NewForestSettings::<Option<NodeBinariesOnShare>>::new("hetzner", "fsn1", None);
+    let request = NewForestSettings { count: 2, provisioning_id: command.to_owned(), ..settings };
+    let (plan, nodes) = update_record(&share.client, |registry| {
         record::plant(registry, &forest_id(), &request, &RegistryChangeAuthor::current())
     })?;
     create_servers(&provisioner, &plan, nodes, offers).await
@@ -142,14 +99,14 @@ async fn grow(
     count: u8,
 ) -> Result<(), CliError> {
     let api = client(fake);
-    let provisioner = CloudServerProvisioner { api: &api, registry_access: share };
+    let provisioner = CloudServerProvisioner { api: &api, registry_client: &share.client };
     let (plan, nodes) = record_growth(share, count)?;
     create_servers(&provisioner, &plan, nodes, offers).await
 }
 
 /// Adds `count` nodes to the forest's record in the registry.
 fn record_growth(share: &TempShare, count: u8) -> Result<(HetznerForestRecord, Vec<NodeId>), CliError> {
-    update_record(share, |registry| {
+    update_record(&share.client, |registry| {
         record::grow(registry, &forest_id(), count, &RegistryChangeAuthor::current())
     })
 }
@@ -179,7 +136,7 @@ async fn teardown(fake: &FakeHetzner, share: &TempShare) -> Result<(), CliError>
     let destroy = async |registry: &Registry, plan: &HetznerForestRecord| {
         destroy_forest(&api, registry, plan, WAIT_TIMEOUT).await
     };
-    teardown_forest(share, &forest_id(), destroy).await.map(drop)
+    teardown_forest(&share.client, &forest_id(), destroy, |_, _| ()).await.map(drop)
 }
 
 #[tokio::test]
@@ -286,7 +243,7 @@ async fn cloud_server_is_deleted_if_its_node_is_removed_from_the_cluster_during_
     let offers = server_offers().await;
     plant(&fake, &share, &offers, "one").await.unwrap();
     let api = client(&fake);
-    let provisioner = CloudServerProvisioner { api: &api, registry_access: &share };
+    let provisioner = CloudServerProvisioner { api: &api, registry_client: &share.client };
     let (plan, nodes) = record_growth(&share, 1).unwrap();
     let removal = async {
         while fake.project().resources("servers").len() < 3 {
@@ -297,7 +254,7 @@ async fn cloud_server_is_deleted_if_its_node_is_removed_from_the_cluster_during_
             value["forests"]["grove"]["members"].as_array_mut().unwrap().pop();
             parse(&value.to_string())
         };
-        share.update(&mut |registry| Ok(Some(without_last_member(registry)))).unwrap();
+        share.client.update(|registry| Ok(Some(without_last_member(registry)))).unwrap();
     };
     let (grown, ()) = tokio::join!(create_servers(&provisioner, &plan, nodes, &offers), removal);
     let err = grown.unwrap_err();

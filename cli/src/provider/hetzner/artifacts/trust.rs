@@ -14,23 +14,12 @@ use crate::atomic_file;
 use crate::config::EngineKind;
 use crate::environment::EnvironmentVariables;
 use crate::error::CliError;
-use crate::forest::artifacts::{NodeBinariesOnShare, ShareArtifactRef};
+use crate::forest::artifacts::{NodeBinariesOnShare, NodeBinaryKind, ShareArtifactRef};
 use crate::forest::launch_options::StoredEngineLaunchOptions;
 use crate::provider::hetzner::labels::ForestCloudLabels;
 
-/// Directory of the records of which binaries this CLI host deployed, relative to the user's state directory.
-const RECORDS_DIR: &str = "morpheus/binaries";
-
-/// What a binary runs as on a node: agent, engine or witness.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum NodeBinaryKind {
-    /// The `forest-agent` binary.
-    Agent,
-    /// The binary that provides the NATS server.
-    Engine(EngineKind),
-    /// The nats-server for the witness of a NimsForest forest.
-    Witness,
-}
+/// Directory of the records of which binaries this CLI host deployed, relative to the state directory.
+const RECORDS_DIR: &str = "binaries";
 
 impl NodeBinaryKind {
     /// Returns the key under which the local deployment record stores the binary of this role.
@@ -63,14 +52,6 @@ impl NodeBinaryKind {
 }
 
 impl NodeBinariesOnShare {
-    /// Returns each binary with its role: agent, engine or witness.
-    pub fn with_roles(&self) -> impl Iterator<Item = (NodeBinaryKind, &ShareArtifactRef)> {
-        let witness = self.witness.iter().map(|binary| (NodeBinaryKind::Witness, binary));
-        [(NodeBinaryKind::Agent, &self.agent), (NodeBinaryKind::Engine(self.engine_kind), &self.engine)]
-            .into_iter()
-            .chain(witness)
-    }
-
     fn by_role_mut(&mut self, role: NodeBinaryKind) -> Option<&mut ShareArtifactRef> {
         match role {
             NodeBinaryKind::Agent => Some(&mut self.agent),
@@ -148,7 +129,7 @@ impl DeployedBinaryRecordStore {
     /// Opens the deployment records in the user's state directory. If there is none, nothing is recorded.
     #[must_use]
     pub fn new(env: &EnvironmentVariables) -> Self {
-        Self(env.xdg_dir("XDG_STATE_HOME", ".local/state").map(|state| state.join(RECORDS_DIR)))
+        Self(env.state_dir().ok().map(|state| state.join(RECORDS_DIR)))
     }
 
     fn path(&self, forest_labels: &ForestCloudLabels) -> Option<PathBuf> {

@@ -1,81 +1,103 @@
-//! Uploads binaries and the engines' launch options to the share. Nodes are directed only to files that this CLI host
-//! uploaded or specified itself.
+//! Uploads binaries and the engines' launch options to the share, and deletes those that are no longer used. Nodes are
+//! directed only to files that this CLI host uploaded or specified itself.
 
-use std::path::Path;
-
-use forest_core::binary::BinaryDownloadUrlAndDigest;
+use forest_core::cluster_record;
+use forest_core::id::{ForestId, NodeId};
 use forest_core::reason::Reason;
+use forest_core::registry::{Registry, RegistryBackendErrorKind};
 use forest_core::size;
-use jiff::Timestamp;
+use jiff::{SignedDuration, Timestamp};
 
-use crate::elf::CpuArchitecture;
+use super::SHARE_BIN_DIR;
 use crate::error::CliError;
-use crate::forest::artifacts::{NodeBinariesOnShare, ShareArtifactRef};
+use crate::forest::artifacts::{self, NodeBinariesOnShare, ShareArtifactRef};
+use crate::forest::discovery::ForestWithNodeAddresses;
 use crate::forest::launch_options::{EngineEnvAndFiles, StoredEngineLaunchOptions};
-use crate::forest::provider::UpgradeBinaryPaths;
+use crate::forest::provider::{ArtifactDelivery, UpgradeBinaryPaths, UpgradeRestartOptions};
 use crate::forest::record;
-use crate::provider::hetzner::artifacts::trust::{DeployedBinaries, NodeBinaryKind};
-use crate::provider::hetzner::artifacts::{NodeBinarySet, SHARE_BIN_DIR, TargetPlatform};
 use crate::provider::hetzner::context::HetznerProvider;
 use crate::provider::hetzner::preflight::HetznerPreflightResult;
 use crate::provider::hetzner::record::HetznerForestRecord;
-use crate::provider::hetzner::user_data::download_from_share;
-use crate::sanitize;
+use crate::provider::hetzner::user_data::mounted_bin_dir;
+use crate::provider::remote::binaries::{NodeBinarySet, RemoteUpgradeBinaries};
 use crate::ui::progress::ProgressReporter;
+use crate::webdav::upload::PARTIAL_UPLOAD_PREFIX;
 
-/// The binaries that a Hetzner forest is being upgraded to.
-pub(crate) struct HetznerUpgradeBinaries {
-    /// All binaries that the nodes will run, including the new files.
-    pub(crate) binary_set: NodeBinarySet,
-    /// The binaries that nodes are asked to upgrade to. These are only the ones that the operator specified on this CLI
-    /// host, now or in the upgrade being resumed. The registry alone cannot cause an upgrade.
-    pub(crate) changed_binaries: Vec<(NodeBinaryKind, ShareArtifactRef)>,
-}
+impl ArtifactDelivery for HetznerProvider {
+    type UpgradeBinaries = RemoteUpgradeBinaries;
 
-impl HetznerUpgradeBinaries {
-    /// Returns each changed binary as the name of its `forest-agent upgrade` option and its location on a node.
-    pub(crate) fn downloads(&self) -> Result<Vec<(&'static str, BinaryDownloadUrlAndDigest)>, CliError> {
-        let option = |role| if role == NodeBinaryKind::Agent { "agent" } else { "engine" };
-        self.changed_binaries
-            .iter()
-            .map(|(role, binary)| Ok((option(*role), download_from_share(binary)?)))
-            .collect()
+    async fn inspect_upgrade(
+        &self,
+        record: &HetznerForestRecord,
+        files: UpgradeBinaryPaths<'_>,
+    ) -> Result<RemoteUpgradeBinaries, CliError> {
+        let deployed = self.deployment_records.deployed_binaries(&record.forest_labels());
+        RemoteUpgradeBinaries::inspect(record, files, &self.machine.image, |role, binary| {
+            record.upgrading.is_some() && deployed.contains(role, binary)
+        })
+    }
+
+    async fn upload(
+        &self,
+        forest: &ForestWithNodeAddresses<'_, Self>,
+        nodes: &[&NodeId],
+        upgrade: &RemoteUpgradeBinaries,
+        restart: UpgradeRestartOptions,
+        progress: &mut ProgressReporter,
+    ) -> Result<Option<NodeBinariesOnShare>, CliError> {
+        let changed = upgrade.changed_binaries.iter().map(|(role, binary)| (*role, binary));
+        let files: Vec<_> = changed.clone().map(|(_, binary)| binary.clone()).collect();
+        self.upload_missing_binaries(&files, Some(&upgrade.binary_set), progress).await?;
+        let downloads = upgrade.downloads(&mounted_bin_dir())?;
+        for node in nodes {
+            if let Err(refusal) = forest.check_upgrade(node, &downloads, restart, progress).await {
+                if let Err(err) = self.discard_artifacts(&forest.record.id, &files) {
+                    tracing::warn!(%err, "failed to remove the binaries of a rejected upgrade from the share");
+                }
+                return Err(refusal);
+            }
+        }
+        self.deployment_records.record_binaries(&forest.record.forest_labels(), changed)?;
+        Ok(Some(upgrade.binary_set.to_record()))
+    }
+
+    async fn upgrade_node(
+        &self,
+        forest: &ForestWithNodeAddresses<'_, Self>,
+        node: &NodeId,
+        upgrade: &RemoteUpgradeBinaries,
+        restart: UpgradeRestartOptions,
+        progress: &mut ProgressReporter,
+    ) -> Result<(), CliError> {
+        forest.run_agent_upgrade(node, &upgrade.downloads(&mounted_bin_dir())?, restart, progress).await
+    }
+
+    /// Deletes unused binaries and abandoned uploads from the share. After the last forest is torn down, also deletes
+    /// their directories. Failures are not fatal.
+    fn delete_unused_artifacts(&self, registry: &Registry, _: &ForestId, files: &[ShareArtifactRef]) {
+        for file in artifacts::unused_artifacts(registry, files) {
+            self.remove_share_file(&format!("{SHARE_BIN_DIR}/{}", file.file));
+        }
+        let is_last_forest = artifacts::share_connection_count(registry) == 0;
+        let names = self.registry_client.backend().list(SHARE_BIN_DIR).unwrap_or_default();
+        for name in names.iter().filter(|name| name.starts_with(PARTIAL_UPLOAD_PREFIX)) {
+            let path = format!("{SHARE_BIN_DIR}/{name}");
+            if is_last_forest || self.is_abandoned_upload(&path) {
+                self.remove_share_file(&path);
+            }
+        }
+        if is_last_forest {
+            // This removes only empty directories.
+            for dir in [SHARE_BIN_DIR, cluster_record::RECORD_DIR] {
+                let _ = self.registry_client.backend().rmdir(dir);
+            }
+        }
     }
 }
 
 impl HetznerProvider {
-    /// Validates the given files as replacements for the nodes' current binaries.
-    pub(crate) fn inspect_upgrade_binaries(
-        &self,
-        record: &HetznerForestRecord,
-        files: UpgradeBinaryPaths<'_>,
-    ) -> Result<HetznerUpgradeBinaries, CliError> {
-        let current = record.binaries.as_ref().ok_or_else(|| {
-            let message =
-                format!("the registry does not record which binaries the nodes of {} run", record.id);
-            CliError::new(Reason::NotSupported, message)
-        })?;
-        let architecture = CpuArchitecture::from_target_name(&current.architecture).ok_or_else(|| {
-            let name = sanitize::line(&current.architecture);
-            let message = format!(
-                "forest {} has an unsupported architecture in its registry record: {name}",
-                record.id
-            );
-            CliError::new(Reason::BinaryArchitecture, message)
-        })?;
-        let platform = TargetPlatform { architecture, image: self.machine.image.clone() };
-        let binary_set = NodeBinarySet::for_upgrade(current, files.agent, files.engine, platform)?;
-        let changed_binaries = select_changed_binaries(
-            files,
-            record,
-            &binary_set.to_record(),
-            &self.deployment_records.deployed_binaries(&record.forest_labels()),
-        );
-        Ok(HetznerUpgradeBinaries { binary_set, changed_binaries })
-    }
-
-    /// Uploads the engines' launch options: variables into the forest's secrets, and files next to the binaries.
-    /// Returns the options for new nodes, which never rely on the registry alone.
+    /// Uploads the engines' files next to the binaries. Returns the launch options for new nodes, which never rely on
+    /// the registry alone.
     pub(crate) async fn upload_launch_options(
         &self,
         record: &HetznerForestRecord,
@@ -99,9 +121,6 @@ impl HetznerProvider {
             if self.artifact_store.size(&format!("{SHARE_BIN_DIR}/{}", file.file)).await?.is_none() {
                 self.artifact_store.upload(SHARE_BIN_DIR, &file.file, bytes, |_| ()).await?;
             }
-        }
-        if !launch_inputs.values.is_empty() {
-            self.registry_client.set_variables(forest, &launch_inputs.values)?;
         }
         self.deployment_records.record_launch_options(&forest_labels, &launch_inputs.launch_options)?;
         Ok(launch_inputs.launch_options.clone())
@@ -165,24 +184,30 @@ impl HetznerProvider {
         }
         Ok(())
     }
-}
 
-/// Returns the binaries to upgrade: those specified now and, for an interrupted upgrade, those that this CLI host has
-/// already deployed. Each node keeps its other binaries.
-fn select_changed_binaries(
-    files: UpgradeBinaryPaths<'_>,
-    record: &HetznerForestRecord,
-    binaries: &NodeBinariesOnShare,
-    deployed: &DeployedBinaries,
-) -> Vec<(NodeBinaryKind, ShareArtifactRef)> {
-    let is_specified = |file: Option<&Path>, role, binary: &ShareArtifactRef| {
-        file.is_some() || record.upgrading.is_some() && deployed.contains(role, binary)
-    };
-    let should_upgrade = |role: NodeBinaryKind, binary: &ShareArtifactRef| match role {
-        NodeBinaryKind::Agent => is_specified(files.agent, role, binary),
-        NodeBinaryKind::Engine(_) => is_specified(files.engine, role, binary),
-        NodeBinaryKind::Witness => false,
-    };
-    let changed = binaries.with_roles().filter(|(role, binary)| should_upgrade(*role, binary));
-    changed.map(|(role, binary)| (role, binary.clone())).collect()
+    /// Deletes files that a failed command uploaded from the share, except those that a forest uses.
+    pub(crate) fn discard_artifacts(
+        &self,
+        forest: &ForestId,
+        files: &[ShareArtifactRef],
+    ) -> Result<(), CliError> {
+        self.registry_client.update(|registry| {
+            self.delete_unused_artifacts(registry, forest, files);
+            Ok(None)
+        })
+    }
+
+    /// Returns whether a file on the share is more than 24 hours old, which is longer than any upload takes.
+    fn is_abandoned_upload(&self, path: &str) -> bool {
+        let modified = self.registry_client.backend().modified(path);
+        modified.is_ok_and(|time| Timestamp::now().duration_since(time) > SignedDuration::from_hours(24))
+    }
+
+    fn remove_share_file(&self, path: &str) {
+        match self.registry_client.backend().remove(path) {
+            Err(err) if err.kind != RegistryBackendErrorKind::NotFound => tracing::warn!(%err,
+                "failed to delete a file from the share"),
+            _ => {}
+        }
+    }
 }

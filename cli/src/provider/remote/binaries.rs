@@ -1,8 +1,5 @@
 //! Finds the binaries for the nodes on the CLI host, validates them before any cost is incurred, and provides them for
-//! upload to the share.
-
-pub mod trust;
-pub(super) mod upload;
+//! upload to the share or to the machines.
 
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
@@ -17,14 +14,14 @@ use crate::config::{BinaryDownloadUrlAndDigest, EngineBinarySelectionConfig, Eng
 use crate::elf::{self, CpuArchitecture};
 use crate::environment::EnvironmentVariables;
 use crate::error::CliError;
-use crate::forest::artifacts::{NodeBinariesOnShare, ShareArtifactRef};
+use crate::forest::artifacts::{NodeBinariesOnShare, NodeBinaryKind, ShareArtifactRef};
+use crate::forest::provider::UpgradeBinaryPaths;
+use crate::forest::record::ForestRegistryRecord;
 use crate::forest::server_download::{NatsServerDownloadOutcome, NatsServerDownloader};
 use crate::forest::{fetch, upgrade_check};
-use crate::nats_release;
 use crate::ui::progress::ProgressReporter;
+use crate::{nats_release, sanitize};
 
-/// Directory of binaries on the share.
-pub const SHARE_BIN_DIR: &str = "bin";
 /// Number of bytes of a binary's SHA-256 that appear in its file name.
 const DIGEST_PREFIX_BYTES: usize = 8;
 
@@ -117,35 +114,6 @@ impl NodeBinarySet {
         Ok(Self { engine_kind, agent, engine: engine_binary, witness, platform })
     }
 
-    /// Returns the binaries for an upgrade from `current`. The given files are validated and replace their
-    /// counterparts, and the rest are unchanged.
-    ///
-    /// # Errors
-    /// Returns a [`CliError`] that names the binary that cannot run on the target platform.
-    pub fn for_upgrade(
-        current: &NodeBinariesOnShare,
-        agent: Option<&Path>,
-        engine: Option<&Path>,
-        platform: TargetPlatform,
-    ) -> Result<Self, CliError> {
-        let binary = |name, file: Option<&Path>, option, artifact: &ShareArtifactRef| match file {
-            Some(file) => BinaryWithSource::from_file(name, resolve_file(file, option)?, &platform),
-            // This binary is already on the share.
-            None => Ok(BinaryWithSource::from_share(name, artifact)),
-        };
-        let engine_kind = current.engine_kind;
-        Ok(Self {
-            engine_kind,
-            agent: binary("forest-agent", agent, "--agent-binary", &current.agent)?,
-            engine: binary(engine_binary_name(engine_kind), engine, "--engine-binary", &current.engine)?,
-            witness: current
-                .witness
-                .as_ref()
-                .map(|artifact| BinaryWithSource::from_share("nats-server", artifact)),
-            platform,
-        })
-    }
-
     /// Returns the binaries in the form that the registry stores.
     pub fn to_record(&self) -> NodeBinariesOnShare {
         NodeBinariesOnShare {
@@ -191,6 +159,83 @@ impl NodeBinarySet {
                 Ok(Arc::new(bytes))
             }
         }
+    }
+}
+
+/// The binaries that a forest is being upgraded to.
+pub(crate) struct RemoteUpgradeBinaries {
+    /// All binaries that the nodes will run, including the new files.
+    pub(crate) binary_set: NodeBinarySet,
+    /// The binaries that nodes are asked to upgrade to. These are only the ones that the operator specified on this CLI
+    /// host, now or in the upgrade being resumed. The registry alone cannot cause an upgrade.
+    pub(crate) changed_binaries: Vec<(NodeBinaryKind, ShareArtifactRef)>,
+}
+
+impl RemoteUpgradeBinaries {
+    /// Validates the given files as replacements for the recorded binaries of nodes that run `image`. `is_resumed`
+    /// selects the recorded binaries that an interrupted upgrade on this CLI host specified.
+    ///
+    /// # Errors
+    /// Returns a [`CliError`] if the record names no usable binaries, or a file cannot run on the nodes.
+    pub(crate) fn inspect(
+        record: &ForestRegistryRecord<Option<NodeBinariesOnShare>>,
+        files: UpgradeBinaryPaths<'_>,
+        image: &str,
+        is_resumed: impl Fn(NodeBinaryKind, &ShareArtifactRef) -> bool,
+    ) -> Result<Self, CliError> {
+        let current = record.binaries.as_ref().ok_or_else(|| {
+            let message =
+                format!("the registry does not record which binaries the nodes of {} run", record.id);
+            CliError::new(Reason::NotSupported, message)
+        })?;
+        let architecture = CpuArchitecture::from_target_name(&current.architecture).ok_or_else(|| {
+            let name = sanitize::line(&current.architecture);
+            let message = format!(
+                "forest {} has an unsupported architecture in its registry record: {name}",
+                record.id
+            );
+            CliError::new(Reason::BinaryArchitecture, message)
+        })?;
+        let platform = TargetPlatform { architecture, image: image.to_owned() };
+        let binary = |name, file: Option<&Path>, option, artifact: &ShareArtifactRef| match file {
+            Some(file) => BinaryWithSource::from_file(name, resolve_file(file, option)?, &platform),
+            // This binary is already on the share.
+            None => Ok(BinaryWithSource::from_share(name, artifact)),
+        };
+        let engine_kind = current.engine_kind;
+        let binary_set = NodeBinarySet {
+            engine_kind,
+            agent: binary("forest-agent", files.agent, "--agent-binary", &current.agent)?,
+            engine: binary(
+                engine_binary_name(engine_kind),
+                files.engine,
+                "--engine-binary",
+                &current.engine,
+            )?,
+            witness: current
+                .witness
+                .as_ref()
+                .map(|artifact| BinaryWithSource::from_share("nats-server", artifact)),
+            platform,
+        };
+        let candidates = [
+            (NodeBinaryKind::Agent, files.agent, &binary_set.agent.artifact),
+            (NodeBinaryKind::Engine(engine_kind), files.engine, &binary_set.engine.artifact),
+        ];
+        let changed =
+            candidates.into_iter().filter(|(role, file, binary)| file.is_some() || is_resumed(*role, binary));
+        let changed_binaries = changed.map(|(role, _, binary)| (role, binary.clone())).collect();
+        Ok(Self { binary_set, changed_binaries })
+    }
+
+    /// Returns each changed binary as the name of its `forest-agent upgrade` option and its location in `dir` on a node.
+    pub(crate) fn downloads(
+        &self,
+        dir: &str,
+    ) -> Result<Vec<(&'static str, BinaryDownloadUrlAndDigest)>, CliError> {
+        let option = |role| if role == NodeBinaryKind::Agent { "agent" } else { "engine" };
+        let changed = self.changed_binaries.iter();
+        changed.map(|(role, binary)| Ok((option(*role), binary.to_download(dir)?))).collect()
     }
 }
 

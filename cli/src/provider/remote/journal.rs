@@ -31,7 +31,7 @@ enum JournalctlOutputEvent {
 
 /// Passes the nodes' journal lines to the callback until it returns `false`. `command` returns a node's address and a
 /// command that runs the given arguments there.
-pub(crate) async fn stream_journals(
+pub(super) async fn stream_journals(
     command: impl Fn(&NodeId, &[&str]) -> Result<(IpAddr, Command), CliError>,
     nodes: Vec<NodeId>,
     query: LogQuery,

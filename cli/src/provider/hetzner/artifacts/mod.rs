@@ -1,0 +1,7 @@
+//! The binaries and engine files that cloud nodes fetch from the share.
+
+pub mod trust;
+mod upload;
+
+/// Directory of binaries on the share.
+pub const SHARE_BIN_DIR: &str = "bin";

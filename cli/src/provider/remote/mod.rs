@@ -1,4 +1,4 @@
-//! What the providers of remote machines, Hetzner and SSH, have in common. Their nodes run under systemd, get their
+//! The code that the Hetzner and SSH providers share. Their nodes run under systemd on remote machines, get their
 //! binaries from the CLI host, and are reached over SSH.
 
 pub(super) mod binaries;

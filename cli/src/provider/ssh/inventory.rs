@@ -2,9 +2,11 @@
 //! can write.
 
 use std::collections::BTreeMap;
+use std::io;
 use std::net::IpAddr;
 use std::path::PathBuf;
 
+use forest_core::reason::Reason;
 use serde::{Deserialize, Serialize};
 
 use super::SshForestRecord;
@@ -40,17 +42,30 @@ impl SshInventoryStore {
         Ok(Self(env.state_dir()?.join("machines")))
     }
 
-    fn path(&self, record: &SshForestRecord) -> PathBuf {
+    pub(super) fn path(&self, record: &SshForestRecord) -> PathBuf {
         self.0.join(format!("{}-{}.json", record.id, record.provisioning_id))
     }
 
-    fn read(path: &std::path::Path) -> Option<SshMachineInventory> {
-        serde_json::from_slice(&std::fs::read(path).ok()?).ok()
+    fn read(path: &std::path::Path) -> io::Result<SshMachineInventory> {
+        Ok(serde_json::from_slice(&std::fs::read(path)?)?)
     }
 
-    /// Returns the forest's list of SSH machines, which is empty if another CLI host planted the forest.
-    pub(super) fn load(&self, record: &SshForestRecord) -> SshMachineInventory {
-        Self::read(&self.path(record)).unwrap_or_default()
+    /// Returns the forest's list of SSH machines, which is empty if another CLI host planted the forest. Fails if the
+    /// file is damaged, because saving over it would lose the only record of the machines.
+    pub(super) fn load(&self, record: &SshForestRecord) -> Result<SshMachineInventory, CliError> {
+        let path = self.path(record);
+        match Self::read(&path) {
+            Err(err) if err.kind() == io::ErrorKind::NotFound => Ok(SshMachineInventory::default()),
+            result => result.map_err(|err| {
+                let message = format!(
+                    "cannot read the SSH inventory {}: {err}; repair or restore the file, or abandon the \
+                     machines with `morpheus teardown {} --force`",
+                    path.display(),
+                    record.id
+                );
+                CliError::new(Reason::LocalState, message)
+            }),
+        }
     }
 
     pub(super) fn save(
@@ -67,10 +82,11 @@ impl SshInventoryStore {
         let _ = std::fs::remove_file(self.path(record));
     }
 
-    /// Returns whether a node of any forest uses this SSH destination.
+    /// Returns whether a node of any forest uses this SSH destination. A damaged inventory is skipped, because the
+    /// machine itself is checked for an installed node afterwards.
     pub(super) fn is_in_use(&self, destination: &str) -> bool {
         let files = std::fs::read_dir(&self.0).into_iter().flatten().flatten();
-        let inventory = files.filter_map(|file| Self::read(&file.path()));
+        let inventory = files.filter_map(|file| Self::read(&file.path()).ok());
         inventory
             .flat_map(|inventory| inventory.machines.into_values())
             .any(|machine| machine.destination == destination)

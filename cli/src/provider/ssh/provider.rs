@@ -1,5 +1,6 @@
 //! The provider traits for existing machines reached over SSH.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -17,7 +18,7 @@ use crate::args;
 use crate::error::CliError;
 use crate::forest::artifacts::NodeBinariesOnShare;
 use crate::forest::discovery::{ForestWithNodeAddresses, NodeDiscoveryResult, orphaned_entries};
-use crate::forest::hosts::ProviderReportedAddress;
+use crate::forest::hosts::{ProviderReportedAddress, ProviderReportedAddresses};
 use crate::forest::launch_options::EngineEnvAndFiles;
 use crate::forest::probe::{NodeProbeAddress, NodeProbeHttpClient};
 use crate::forest::provider::{
@@ -63,15 +64,21 @@ impl ForestAccess for SshProvider {
     /// Finds the nodes' addresses. The local list of SSH machines takes precedence over self-reported addresses, which
     /// are used only for health queries.
     async fn locate(&self, registry: &Registry, record: &SshForestRecord) -> NodeDiscoveryResult {
-        let machines = self.inventories.load(record).machines;
+        let hosts = self.inventories.load(record).map(|inventory| {
+            let host = |(node, machine): (String, SshMachine)| {
+                Some((node.parse().ok()?, ProviderReportedAddress::from_provider(machine.ip)))
+            };
+            inventory.machines.into_iter().filter_map(host).collect::<ProviderReportedAddresses>()
+        });
         let entries = registry.entries(&record.id);
         let mut targets = Vec::new();
         let mut absent = Vec::new();
         for node in &record.members {
-            match (machines.get(node.as_str()), NodeProbeAddress::from_entries(&entries, node)) {
-                (Some(machine), Some(target)) => targets.push(NodeProbeAddress { ip: machine.ip, ..target }),
-                (Some(machine), None) => {
-                    targets.push(NodeProbeAddress::with_default_ports(node.clone(), machine.ip));
+            let host = hosts.as_ref().ok().and_then(|hosts| hosts.get(node));
+            match (host, NodeProbeAddress::from_entries(&entries, node)) {
+                (Some(host), Some(target)) => targets.push(NodeProbeAddress { ip: host.ip(), ..target }),
+                (Some(host), None) => {
+                    targets.push(NodeProbeAddress::with_default_ports(node.clone(), host.ip()));
                 }
                 (None, Some(target)) => targets.push(target),
                 (None, None) => {
@@ -82,15 +89,7 @@ impl ForestAccess for SshProvider {
                 }
             }
         }
-        let hosts = machines.iter().filter_map(|(node, machine)| {
-            Some((node.parse().ok()?, ProviderReportedAddress::from_provider(machine.ip)))
-        });
-        NodeDiscoveryResult {
-            targets,
-            absent,
-            orphans: orphaned_entries(registry, record),
-            hosts: Ok(hosts.collect()),
-        }
+        NodeDiscoveryResult { targets, absent, orphans: orphaned_entries(registry, record), hosts }
     }
 }
 
@@ -167,7 +166,7 @@ impl MachineProvisioning for SshProvider {
         launch_inputs: &EngineEnvAndFiles,
         progress: &mut ProgressReporter,
     ) -> Result<Vec<NodeAwaitingReadiness>, CliError> {
-        let mut inventory = self.inventories.load(record);
+        let mut inventory = self.inventories.load(record)?;
         let mut available = preflight.available_machines.iter();
         for node in nodes {
             if !inventory.machines.contains_key(node.as_str()) {
@@ -218,7 +217,9 @@ impl MachineProvisioning for SshProvider {
     ) -> Result<Vec<NodeId>, CliError> {
         let registry = self.registry_client.read()?;
         let record = SshForestRecord::require_live(&registry, forest)?;
-        let unreachable = self.http.filter_unreachable(self.locate(&registry, &record).await.targets).await;
+        let NodeDiscoveryResult { targets, hosts, .. } = self.locate(&registry, &record).await;
+        hosts?;
+        let unreachable = self.http.filter_unreachable(targets).await;
         Ok(unreachable.into_iter().map(|target| target.node).collect())
     }
 }
@@ -229,7 +230,7 @@ impl MachineRemoval for SshProvider {
     /// Uninstalls a node. An unreachable machine is skipped, because the node's tombstone keeps it from starting an
     /// engine if it returns.
     async fn destroy_node(&self, record: &SshForestRecord, node: &NodeId) -> Result<(), CliError> {
-        let mut inventory = self.inventories.load(record);
+        let mut inventory = self.inventories.load(record)?;
         let Some(machine) = inventory.machines.remove(node.as_str()) else { return Ok(()) };
         match self.uninstall(&machine.destination, node.as_str(), false).await {
             Err(error) if error.reason == Reason::SshFailed => warn_machine_skipped(&machine, &error),
@@ -238,8 +239,8 @@ impl MachineRemoval for SshProvider {
         self.inventories.save(record, &inventory)
     }
 
-    /// Uninstalls all nodes. A node that is missing from the local inventory fails unless forced, because it would keep
-    /// running untracked.
+    /// Uninstalls all nodes. A damaged inventory, or a node that is missing from it, is an error unless forced, because
+    /// nodes would keep running untracked.
     async fn destroy_all(
         &self,
         registry: &Registry,
@@ -247,7 +248,15 @@ impl MachineRemoval for SshProvider {
         options: MachineTeardownOptions,
         progress: &mut ProgressReporter,
     ) -> Result<Vec<NodeOutcome>, CliError> {
-        let machines = self.inventories.load(record).machines;
+        let machines = match self.inventories.load(record) {
+            Err(_) if options.force => {
+                let note =
+                    "note: the SSH inventory is unreadable; run on each machine: forest-agent uninstall";
+                print_stderr(note, "\n");
+                BTreeMap::new()
+            }
+            inventory => inventory?.machines,
+        };
         let entries = registry.entries(&record.id);
         let untracked = entries.iter().filter(|entry| !options.force && !machines.contains_key(&entry.id));
         let untracked = untracked.filter_map(|entry| {
@@ -349,7 +358,7 @@ impl SshProvider {
     /// Looks up a node's machine in the local list of SSH machines.
     fn find_machine(&self, record: &SshForestRecord, node: &NodeId) -> Result<SshMachine, CliError> {
         self.inventories
-            .load(record)
+            .load(record)?
             .machines
             .remove(node.as_str())
             .ok_or_else(|| not_in_inventory_error(node))
@@ -373,4 +382,51 @@ fn warn_machine_skipped(machine: &SshMachine, error: &CliError) {
         ),
         "\n",
     );
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use forest_core::registry::SharedDocument as _;
+    use serde_json::json;
+
+    use super::*;
+    use crate::environment::EnvironmentVariables;
+
+    #[tokio::test]
+    async fn damaged_inventory_is_reported_and_kept_until_a_forced_teardown() {
+        crate::install_tls();
+        let dir = tempfile::tempdir().unwrap();
+        let home = dir.path().to_str().unwrap();
+        let config = dir.path().join("config.yaml");
+        fs::write(&config, format!("registry: {{ type: local, path: '{home}/registry.json' }}")).unwrap();
+        fs::write(dir.path().join("ssh"), "").unwrap();
+        let env = EnvironmentVariables::from([("HOME", home), ("PATH", home)]);
+        let provider = SshProvider::open(Some(&config), &env).unwrap();
+        let record: SshForestRecord = serde_json::from_value(json!({
+            "id": "grove", "provider": "ssh", "status": "active", "next_node": 2, "members": ["grove-node-1"],
+        }))
+        .unwrap();
+        let registry = Registry::empty();
+        assert!(provider.locate(&registry, &record).await.hosts.is_ok(), "a missing inventory is empty");
+
+        let path = provider.inventories.path(&record);
+        fs::create_dir_all(path.parent().unwrap()).unwrap();
+        fs::write(&path, "{damaged").unwrap();
+        let error = provider.locate(&registry, &record).await.hosts.unwrap_err();
+        assert_eq!(error.reason, Reason::LocalState);
+        assert!(error.message.contains(path.to_str().unwrap()), "{error}");
+        assert_eq!(provider.destroy_node(&record, &record.members[0]).await, Err(error.clone()));
+        let destroy_all = async |force| {
+            let options = MachineTeardownOptions { delete_data: false, force };
+            provider.destroy_all(&registry, &record, options, &mut ProgressReporter::silent()).await
+        };
+        assert_eq!(destroy_all(false).await, Err(error));
+        assert_eq!(fs::read_to_string(&path).unwrap(), "{damaged");
+
+        assert_eq!(destroy_all(true).await, Ok(Vec::new()));
+        provider.clean_up_after_teardown(&record).await.unwrap();
+        assert!(!path.exists());
+    }
 }

@@ -22,7 +22,8 @@ impl SshProvider {
         new_nodes: usize,
         binary_args: &args::NodeBinaryAndMachineArgs,
     ) -> Result<(Vec<SshMachine>, CpuArchitecture), CliError> {
-        let assigned = record.map(|record| self.inventories.load(record).machines).unwrap_or_default();
+        let inventory = record.map(|record| self.inventories.load(record)).transpose()?;
+        let assigned = inventory.unwrap_or_default().machines;
         let is_unassigned = |node: &&NodeBeingCreated| !assigned.contains_key(node.id().as_str());
         let unassigned = record.map_or(0, |record| record.pending.iter().filter(is_unassigned).count());
         let available = self.find_available_machines(new_nodes.max(unassigned), binary_args).await?;

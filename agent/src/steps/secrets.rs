@@ -9,9 +9,9 @@ use forest_core::ca::CertificateAuthority;
 use forest_core::cluster_record::{self, ClusterRecordDocument};
 use forest_core::reason::Reason;
 use forest_core::registry::{
-    self, DocumentReadError, DocumentUpdateError, DocumentUpdateOptions, DocumentUpdateOutcome,
-    FsRegistryBackend, ProcessIdentity, Registry, RegistryBackend, RegistryBackendErrorKind, SharedDocument,
-    SystemClock,
+    self, DirectoryStorage as _, DocumentReadError, DocumentUpdateError, DocumentUpdateOptions,
+    DocumentUpdateOutcome, FsRegistryBackend, ProcessIdentity, Registry, RegistryBackendErrorKind,
+    SharedDocument, SystemClock,
 };
 use forest_core::secret::Secret;
 use futures::FutureExt;

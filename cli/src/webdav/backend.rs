@@ -31,8 +31,8 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
 use forest_core::registry::{
-    FileReplacePrecondition, FileVersionTag, RegistryBackend, RegistryBackendError, RegistryBackendErrorKind,
-    RegistryBackendOp, ReplaceFileRequest,
+    DirectoryStorage, FileReplacePrecondition, FileVersionTag, RegistryBackend, RegistryBackendError,
+    RegistryBackendErrorKind, RegistryBackendOp, ReplaceFileRequest,
 };
 use jiff::Timestamp;
 use url::Url;
@@ -418,11 +418,7 @@ impl WebDavBackend {
     }
 }
 
-impl RegistryBackend for WebDavBackend {
-    fn verify_exclusion(&self) -> Result<(), RegistryBackendError> {
-        conformance::check_once(self)
-    }
-
+impl DirectoryStorage for WebDavBackend {
     fn display_path(&self, path: &str) -> String {
         self.location.url(path).to_string()
     }
@@ -439,6 +435,46 @@ impl RegistryBackend for WebDavBackend {
         )?;
         let tag = HttpCacheValidators::from_response(&response).to_tag();
         Ok((response.body, tag))
+    }
+
+    fn write_new(&self, path: &str, bytes: &[u8]) -> Result<(), RegistryBackendError> {
+        self.put(RegistryBackendOp::WriteNew, path, Some(("If-None-Match", "*".to_owned())), bytes)
+    }
+
+    fn mkdir(&self, path: &str) -> Result<(), RegistryBackendError> {
+        self.mkcol(&self.location.dir_url(path))
+    }
+
+    fn move_new(&self, from: &str, to: &str) -> Result<(), RegistryBackendError> {
+        self.move_file(RegistryBackendOp::MoveNew, from, to, "F")
+    }
+
+    fn rmdir(&self, path: &str) -> Result<(), RegistryBackendError> {
+        self.remove_dir_if(path, Vec::is_empty)
+    }
+
+    fn remove(&self, path: &str) -> Result<(), RegistryBackendError> {
+        self.send_checked(RegistryBackendOp::Remove, "DELETE", &self.location.url(path), &[], &[]).map(drop)
+    }
+
+    fn list(&self, path: &str) -> Result<Vec<String>, RegistryBackendError> {
+        let url = self.location.dir_url(path);
+        let xml = self.propfind(RegistryBackendOp::List, &url, "1")?;
+        propfind::parse_names(&xml, &url)
+            .map_err(|err| self.listing_error(RegistryBackendOp::List, &url, err))
+    }
+
+    fn modified(&self, path: &str) -> Result<Timestamp, RegistryBackendError> {
+        let url = self.location.url(path);
+        let xml = self.propfind(RegistryBackendOp::Modified, &url, "0")?;
+        propfind::parse_modified(&xml, &url)
+            .map_err(|err| self.listing_error(RegistryBackendOp::Modified, &url, err))
+    }
+}
+
+impl RegistryBackend for WebDavBackend {
+    fn verify_exclusion(&self) -> Result<(), RegistryBackendError> {
+        conformance::check_once(self)
     }
 
     fn read_latest(&self, path: &str) -> Result<(Vec<u8>, FileVersionTag), RegistryBackendError> {
@@ -464,18 +500,6 @@ impl RegistryBackend for WebDavBackend {
         Ok((bytes, tag))
     }
 
-    fn write_new(&self, path: &str, bytes: &[u8]) -> Result<(), RegistryBackendError> {
-        self.put(RegistryBackendOp::WriteNew, path, Some(("If-None-Match", "*".to_owned())), bytes)
-    }
-
-    fn mkdir(&self, path: &str) -> Result<(), RegistryBackendError> {
-        self.mkcol(&self.location.dir_url(path))
-    }
-
-    fn move_new(&self, from: &str, to: &str) -> Result<(), RegistryBackendError> {
-        self.move_file(RegistryBackendOp::MoveNew, from, to, "F")
-    }
-
     fn move_dir(&self, from: &str, to: &str, name: &str) -> Result<(), RegistryBackendError> {
         self.rename_dir(RegistryBackendOp::MoveNew, from, to)?;
         if self.list(to)?.iter().any(|entry| entry == name) {
@@ -495,34 +519,12 @@ impl RegistryBackend for WebDavBackend {
         })
     }
 
-    fn rmdir(&self, path: &str) -> Result<(), RegistryBackendError> {
-        self.remove_dir_if(path, Vec::is_empty)
-    }
-
     fn remove_dir_atomically(&self, dir: &str, name: &str) -> Option<Result<(), RegistryBackendError>> {
         Some(match self.remove_dir_if(dir, |names| names.iter().any(|entry| entry == name)) {
             // The directory belongs to another client.
             Err(err) if err.kind == RegistryBackendErrorKind::NotEmpty => Ok(()),
             result => result,
         })
-    }
-
-    fn remove(&self, path: &str) -> Result<(), RegistryBackendError> {
-        self.send_checked(RegistryBackendOp::Remove, "DELETE", &self.location.url(path), &[], &[]).map(drop)
-    }
-
-    fn list(&self, path: &str) -> Result<Vec<String>, RegistryBackendError> {
-        let url = self.location.dir_url(path);
-        let xml = self.propfind(RegistryBackendOp::List, &url, "1")?;
-        propfind::parse_names(&xml, &url)
-            .map_err(|err| self.listing_error(RegistryBackendOp::List, &url, err))
-    }
-
-    fn modified(&self, path: &str) -> Result<Timestamp, RegistryBackendError> {
-        let url = self.location.url(path);
-        let xml = self.propfind(RegistryBackendOp::Modified, &url, "0")?;
-        propfind::parse_modified(&xml, &url)
-            .map_err(|err| self.listing_error(RegistryBackendOp::Modified, &url, err))
     }
 
     /// Writes a registry update to a staging file, which proves that the share has space. Publishing sends the bytes

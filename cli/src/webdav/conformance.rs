@@ -6,7 +6,8 @@
 use std::sync::atomic::Ordering;
 
 use forest_core::registry::{
-    RegistryBackend as _, RegistryBackendError, RegistryBackendErrorKind, RegistryBackendOp,
+    DirectoryStorage as _, RegistryBackend as _, RegistryBackendError, RegistryBackendErrorKind,
+    RegistryBackendOp,
 };
 
 use super::backend::{TRASH_PREFIX, WebDavBackend};

@@ -1,5 +1,5 @@
 //! The storage backend of the registry: the directory operations that the update algorithm needs, each with one effect.
-//! A file system and WebDAV implement the trait, and all code above it is shared.
+//! A file system and WebDAV implement both traits, and all code above it is shared.
 //!
 //! Paths are relative to the directory and separated by `/`. The empty path is the directory itself. Every operation
 //! may block, and none retries. Operations are atomic except for `write_new` and `stage`, whose files are not read
@@ -47,8 +47,65 @@ pub struct ReplaceFileRequest<'a> {
     pub base: &'a FileReplacePrecondition,
 }
 
-/// Storage operations that the registry needs, on a file system or over WebDAV.
-pub trait RegistryBackend: Send + Sync {
+/// The ordinary file operations in the share's directory.
+pub trait DirectoryStorage: Send + Sync {
+    /// Returns the full path or URL of `path` for messages, without credentials.
+    fn display_path(&self, path: &str) -> String;
+
+    /// Opens the file and reads all of it.
+    ///
+    /// # Errors
+    /// Fails with [`RegistryBackendErrorKind::NotFound`] if the file does not exist.
+    fn read(&self, path: &str) -> Result<(Vec<u8>, FileVersionTag), RegistryBackendError>;
+
+    /// Creates a file durably. Never overwrites.
+    ///
+    /// # Errors
+    /// Fails with [`RegistryBackendErrorKind::Exists`] if the path exists.
+    fn write_new(&self, path: &str, bytes: &[u8]) -> Result<(), RegistryBackendError>;
+
+    /// Creates a directory.
+    ///
+    /// # Errors
+    /// Fails with [`RegistryBackendErrorKind::Exists`] if the path exists.
+    fn mkdir(&self, path: &str) -> Result<(), RegistryBackendError>;
+
+    /// Moves a file or directory to an unused name. Never overwrites a file or a non-empty directory.
+    ///
+    /// # Errors
+    /// Fails with [`RegistryBackendErrorKind::Exists`] or [`RegistryBackendErrorKind::NotEmpty`] if `to` exists, and with
+    /// [`RegistryBackendErrorKind::NotFound`] if `from` does not.
+    fn move_new(&self, from: &str, to: &str) -> Result<(), RegistryBackendError>;
+
+    /// Removes an empty directory.
+    ///
+    /// # Errors
+    /// Fails with [`RegistryBackendErrorKind::NotEmpty`], and changes nothing, if the directory is not empty.
+    fn rmdir(&self, path: &str) -> Result<(), RegistryBackendError>;
+
+    /// Removes a file. The name must be unique to the caller, because some backends would remove a directory of that
+    /// name recursively.
+    ///
+    /// # Errors
+    /// Fails with [`RegistryBackendErrorKind::NotFound`] if the file does not exist.
+    fn remove(&self, path: &str) -> Result<(), RegistryBackendError>;
+
+    /// Returns the names in a directory, in any order.
+    ///
+    /// # Errors
+    /// Fails with [`RegistryBackendErrorKind::NotFound`] if the directory does not exist.
+    fn list(&self, path: &str) -> Result<Vec<String>, RegistryBackendError>;
+
+    /// Returns the modification time of a file or directory, according to the storage's clock.
+    ///
+    /// # Errors
+    /// Fails with [`RegistryBackendErrorKind::NotFound`] if the path does not exist.
+    fn modified(&self, path: &str) -> Result<Timestamp, RegistryBackendError>;
+}
+
+/// The operations that the update algorithm adds to a directory: queueing, taking the lease, and replacing a file under
+/// the lease.
+pub trait RegistryBackend: DirectoryStorage {
     /// Waits in the queue of registry updaters for at most `timeouts.queue_wait`.
     ///
     /// The queue only orders waiters and provides no mutual exclusion. A backend without a queue returns `None`
@@ -72,50 +129,22 @@ pub trait RegistryBackend: Send + Sync {
         Ok(())
     }
 
-    /// Returns the full path or URL of `path` for messages, without credentials.
-    fn display_path(&self, path: &str) -> String;
-
-    /// Opens the file and reads all of it.
-    ///
-    /// # Errors
-    /// Fails with [`RegistryBackendErrorKind::NotFound`] if the file does not exist.
-    fn read(&self, path: &str) -> Result<(Vec<u8>, FileVersionTag), RegistryBackendError>;
-
     /// Reads a file for the holder of the registry lease, whose update is based on the result. It never reuses a handle
     /// that another process on this machine opened earlier.
     ///
     /// # Errors
-    /// Fails like [`read`](Self::read).
+    /// Fails like [`read`](DirectoryStorage::read).
     fn read_latest(&self, path: &str) -> Result<(Vec<u8>, FileVersionTag), RegistryBackendError> {
         self.read(path)
     }
 
-    /// Creates a file durably. Never overwrites.
-    ///
-    /// # Errors
-    /// Fails with [`RegistryBackendErrorKind::Exists`] if the path exists.
-    fn write_new(&self, path: &str, bytes: &[u8]) -> Result<(), RegistryBackendError>;
-
     /// Creates a file that does not need to survive a power failure.
     ///
     /// # Errors
-    /// Fails like [`write_new`](Self::write_new).
+    /// Fails like [`write_new`](DirectoryStorage::write_new).
     fn write_new_unsynced(&self, path: &str, bytes: &[u8]) -> Result<(), RegistryBackendError> {
         self.write_new(path, bytes)
     }
-
-    /// Creates a directory.
-    ///
-    /// # Errors
-    /// Fails with [`RegistryBackendErrorKind::Exists`] if the path exists.
-    fn mkdir(&self, path: &str) -> Result<(), RegistryBackendError>;
-
-    /// Moves a file or directory to an unused name. Never overwrites a file or a non-empty directory.
-    ///
-    /// # Errors
-    /// Fails with [`RegistryBackendErrorKind::Exists`] or [`RegistryBackendErrorKind::NotEmpty`] if `to` exists, and with
-    /// [`RegistryBackendErrorKind::NotFound`] if `from` does not.
-    fn move_new(&self, from: &str, to: &str) -> Result<(), RegistryBackendError>;
 
     /// Moves a directory that contains `name` to an unused name. Exactly one of several concurrent callers succeeds.
     ///
@@ -123,41 +152,16 @@ pub trait RegistryBackend: Send + Sync {
     /// unreliable.
     ///
     /// # Errors
-    /// Fails like [`move_new`](Self::move_new).
+    /// Fails like [`move_new`](DirectoryStorage::move_new).
     fn move_dir(&self, from: &str, to: &str, _name: &str) -> Result<(), RegistryBackendError> {
         self.move_new(from, to)
     }
 
-    /// Removes an empty directory.
-    ///
-    /// # Errors
-    /// Fails with [`RegistryBackendErrorKind::NotEmpty`], and changes nothing, if the directory is not empty.
-    fn rmdir(&self, path: &str) -> Result<(), RegistryBackendError>;
-
     /// Removes a directory and its content if it contains `name`, so that it is never seen empty. Backends whose
-    /// [`rmdir`](Self::rmdir) is not atomic implement this, and others return `None`.
+    /// [`rmdir`](DirectoryStorage::rmdir) is not atomic implement this, and others return `None`.
     fn remove_dir_atomically(&self, _dir: &str, _name: &str) -> Option<Result<(), RegistryBackendError>> {
         None
     }
-
-    /// Removes a file. The name must be unique to the caller, because some backends would remove a directory of that
-    /// name recursively.
-    ///
-    /// # Errors
-    /// Fails with [`RegistryBackendErrorKind::NotFound`] if the file does not exist.
-    fn remove(&self, path: &str) -> Result<(), RegistryBackendError>;
-
-    /// Returns the names in a directory, in any order.
-    ///
-    /// # Errors
-    /// Fails with [`RegistryBackendErrorKind::NotFound`] if the directory does not exist.
-    fn list(&self, path: &str) -> Result<Vec<String>, RegistryBackendError>;
-
-    /// Returns the modification time of a file or directory, according to the storage's clock.
-    ///
-    /// # Errors
-    /// Fails with [`RegistryBackendErrorKind::NotFound`] if the path does not exist.
-    fn modified(&self, path: &str) -> Result<Timestamp, RegistryBackendError>;
 
     /// Writes a staging file in the registry lease's directory durably. The file must exist, so that a holder that has
     /// lost its lease creates nothing.

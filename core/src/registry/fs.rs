@@ -15,8 +15,8 @@ use rustix::fs::{AtFlags, CWD, Dir, FileType, Gid, Mode, OFlags, RenameFlags, St
 use rustix::io::Errno;
 
 use super::backend::{
-    FileVersionTag, RegistryBackend, RegistryBackendError, RegistryBackendErrorKind, RegistryBackendOp,
-    ReplaceFileRequest,
+    DirectoryStorage, FileVersionTag, RegistryBackend, RegistryBackendError, RegistryBackendErrorKind,
+    RegistryBackendOp, ReplaceFileRequest,
 };
 use super::clock::Clock;
 use super::flock::{RegistryLeaseQueueHeadGuard, RegistryUpdateQueue};
@@ -220,18 +220,7 @@ impl FsRegistryBackend {
     }
 }
 
-impl RegistryBackend for FsRegistryBackend {
-    fn wait_in_queue(
-        &self,
-        clock: &dyn Clock,
-        timeouts: &RegistryTimeouts,
-        label: &str,
-        should_stop: &mut dyn FnMut() -> bool,
-    ) -> Option<RegistryLeaseQueueHeadGuard> {
-        let open = || self.open_file(QUEUE_LOCK_FILE, OFlags::RDWR | OFlags::CREATE);
-        self.queue.as_ref()?.wait_for_head(open, clock, timeouts, label, should_stop)
-    }
-
+impl DirectoryStorage for FsRegistryBackend {
     fn display_path(&self, path: &str) -> String {
         self.display_path.join(path).display().to_string()
     }
@@ -240,33 +229,9 @@ impl RegistryBackend for FsRegistryBackend {
         self.read_with_mode(path, OFlags::RDONLY)
     }
 
-    /// Opens the file read-write on CIFS, whereas ordinary readers open it read-only. A CIFS client reuses an open
-    /// handle with the same name and mode, even if another machine has since replaced the file.
-    fn read_latest(&self, path: &str) -> Result<(Vec<u8>, FileVersionTag), RegistryBackendError> {
-        if !self.is_on_cifs() {
-            return self.read(path);
-        }
-        match self.read_with_mode(path, OFlags::RDWR) {
-            Err(err)
-                if matches!(
-                    err.kind,
-                    RegistryBackendErrorKind::Denied | RegistryBackendErrorKind::ReadOnly
-                ) =>
-            {
-                self.read(path)
-            }
-            result => result,
-        }
-    }
-
     fn write_new(&self, path: &str, bytes: &[u8]) -> Result<(), RegistryBackendError> {
         self.write_and_sync(path, OFlags::CREATE | OFlags::EXCL, bytes)
             .map_err(|err| self.error(RegistryBackendOp::WriteNew, path, err))
-    }
-
-    fn write_new_unsynced(&self, path: &str, bytes: &[u8]) -> Result<(), RegistryBackendError> {
-        let result = self.write(path, OFlags::CREATE | OFlags::EXCL, bytes);
-        result.map(drop).map_err(|err| self.error(RegistryBackendOp::WriteNew, path, err))
     }
 
     fn mkdir(&self, path: &str) -> Result<(), RegistryBackendError> {
@@ -315,6 +280,43 @@ impl RegistryBackend for FsRegistryBackend {
             .map_err(|errno| self.error(RegistryBackendOp::Modified, path, errno.into()))?;
         Timestamp::from_second(stat.st_mtime)
             .map_err(|err| self.error(RegistryBackendOp::Modified, path, io::Error::other(err)))
+    }
+}
+
+impl RegistryBackend for FsRegistryBackend {
+    fn wait_in_queue(
+        &self,
+        clock: &dyn Clock,
+        timeouts: &RegistryTimeouts,
+        label: &str,
+        should_stop: &mut dyn FnMut() -> bool,
+    ) -> Option<RegistryLeaseQueueHeadGuard> {
+        let open = || self.open_file(QUEUE_LOCK_FILE, OFlags::RDWR | OFlags::CREATE);
+        self.queue.as_ref()?.wait_for_head(open, clock, timeouts, label, should_stop)
+    }
+
+    /// Opens the file read-write on CIFS, whereas ordinary readers open it read-only. A CIFS client reuses an open
+    /// handle with the same name and mode, even if another machine has since replaced the file.
+    fn read_latest(&self, path: &str) -> Result<(Vec<u8>, FileVersionTag), RegistryBackendError> {
+        if !self.is_on_cifs() {
+            return self.read(path);
+        }
+        match self.read_with_mode(path, OFlags::RDWR) {
+            Err(err)
+                if matches!(
+                    err.kind,
+                    RegistryBackendErrorKind::Denied | RegistryBackendErrorKind::ReadOnly
+                ) =>
+            {
+                self.read(path)
+            }
+            result => result,
+        }
+    }
+
+    fn write_new_unsynced(&self, path: &str, bytes: &[u8]) -> Result<(), RegistryBackendError> {
+        let result = self.write(path, OFlags::CREATE | OFlags::EXCL, bytes);
+        result.map(drop).map_err(|err| self.error(RegistryBackendOp::WriteNew, path, err))
     }
 
     fn stage(&self, path: &str, bytes: &[u8]) -> Result<(), RegistryBackendError> {

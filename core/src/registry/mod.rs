@@ -40,8 +40,8 @@ mod timeouts;
 pub mod update;
 
 pub use backend::{
-    FileReplacePrecondition, FileVersionTag, MAX_DOCUMENT_BYTES, RegistryBackend, RegistryBackendError,
-    RegistryBackendErrorKind, RegistryBackendOp, ReplaceFileRequest,
+    DirectoryStorage, FileReplacePrecondition, FileVersionTag, MAX_DOCUMENT_BYTES, RegistryBackend,
+    RegistryBackendError, RegistryBackendErrorKind, RegistryBackendOp, ReplaceFileRequest,
 };
 pub use change::{
     ComputedNodeRegistration, RegistryEntryAction, add_tombstone, remove_entry, remove_node, remove_tombstone,

@@ -5,8 +5,8 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use forest_core::registry::{
-    FileVersionTag, FsRegistryBackend, RegistryBackend, RegistryBackendError, RegistryBackendErrorKind,
-    RegistryBackendOp, ReplaceFileRequest,
+    DirectoryStorage, FileVersionTag, FsRegistryBackend, RegistryBackend, RegistryBackendError,
+    RegistryBackendErrorKind, RegistryBackendOp, ReplaceFileRequest,
 };
 use jiff::Timestamp;
 
@@ -173,22 +173,13 @@ pub(crate) fn is_publish_op(op: RegistryBackendOp) -> bool {
     matches!(op, RegistryBackendOp::Publish | RegistryBackendOp::Sync)
 }
 
-impl RegistryBackend for FaultyBackend<'_> {
+impl DirectoryStorage for FaultyBackend<'_> {
     fn display_path(&self, path: &str) -> String {
         self.inner.display_path(path)
     }
 
-    fn verify_exclusion(&self) -> Result<(), RegistryBackendError> {
-        // This does not count as a call, like `remove_dir_atomically` below.
-        self.inner.verify_exclusion()
-    }
-
     fn read(&self, path: &str) -> Result<(Vec<u8>, FileVersionTag), RegistryBackendError> {
         self.read_with(path, || self.inner.read(path))
-    }
-
-    fn read_latest(&self, path: &str) -> Result<(Vec<u8>, FileVersionTag), RegistryBackendError> {
-        self.read_with(path, || self.inner.read_latest(path))
     }
 
     fn write_new(&self, path: &str, bytes: &[u8]) -> Result<(), RegistryBackendError> {
@@ -203,23 +194,8 @@ impl RegistryBackend for FaultyBackend<'_> {
         self.call(RegistryBackendOp::MoveNew, from, || self.inner.move_new(from, to))
     }
 
-    fn move_dir(&self, from: &str, to: &str, name: &str) -> Result<(), RegistryBackendError> {
-        self.call(RegistryBackendOp::MoveNew, from, || self.inner.move_dir(from, to, name))
-    }
-
     fn rmdir(&self, path: &str) -> Result<(), RegistryBackendError> {
         self.call(RegistryBackendOp::Rmdir, path, || self.inner.rmdir(path))
-    }
-
-    fn remove_dir_atomically(&self, dir: &str, name: &str) -> Option<Result<(), RegistryBackendError>> {
-        if self.dead.load(Ordering::SeqCst) {
-            return None;
-        }
-        // This does not count as a call. A backend implements it with several requests, which its own suite tests with
-        // faults.
-        let removed = self.inner.remove_dir_atomically(dir, name);
-        (self.after_call)();
-        removed
     }
 
     fn remove(&self, path: &str) -> Result<(), RegistryBackendError> {
@@ -232,6 +208,32 @@ impl RegistryBackend for FaultyBackend<'_> {
 
     fn modified(&self, path: &str) -> Result<Timestamp, RegistryBackendError> {
         self.call(RegistryBackendOp::Modified, path, || self.inner.modified(path))
+    }
+}
+
+impl RegistryBackend for FaultyBackend<'_> {
+    fn verify_exclusion(&self) -> Result<(), RegistryBackendError> {
+        // This does not count as a call, like `remove_dir_atomically` below.
+        self.inner.verify_exclusion()
+    }
+
+    fn read_latest(&self, path: &str) -> Result<(Vec<u8>, FileVersionTag), RegistryBackendError> {
+        self.read_with(path, || self.inner.read_latest(path))
+    }
+
+    fn move_dir(&self, from: &str, to: &str, name: &str) -> Result<(), RegistryBackendError> {
+        self.call(RegistryBackendOp::MoveNew, from, || self.inner.move_dir(from, to, name))
+    }
+
+    fn remove_dir_atomically(&self, dir: &str, name: &str) -> Option<Result<(), RegistryBackendError>> {
+        if self.dead.load(Ordering::SeqCst) {
+            return None;
+        }
+        // This does not count as a call. A backend implements it with several requests, which its own suite tests with
+        // faults.
+        let removed = self.inner.remove_dir_atomically(dir, name);
+        (self.after_call)();
+        removed
     }
 
     fn stage(&self, path: &str, bytes: &[u8]) -> Result<(), RegistryBackendError> {

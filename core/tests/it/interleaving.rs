@@ -7,8 +7,8 @@ use std::thread;
 use std::time::Duration;
 
 use forest_core::registry::{
-    Clock, FileVersionTag, Registry, RegistryBackend, RegistryBackendError, RegistryTimeouts,
-    ReplaceFileRequest, SharedDocument,
+    Clock, DirectoryStorage, FileVersionTag, Registry, RegistryBackend, RegistryBackendError,
+    RegistryTimeouts, ReplaceFileRequest, SharedDocument,
 };
 use forest_core::testing::VirtualClock;
 use jiff::Timestamp;
@@ -126,7 +126,7 @@ macro_rules! scheduled_calls {
     };
 }
 
-impl RegistryBackend for InterleavedUpdaterBackendAndClock<'_> {
+impl DirectoryStorage for InterleavedUpdaterBackendAndClock<'_> {
     fn display_path(&self, path: &str) -> String {
         self.inner.display_path(path)
     }
@@ -140,6 +140,11 @@ impl RegistryBackend for InterleavedUpdaterBackendAndClock<'_> {
         remove(path: &str) -> ();
         list(path: &str) -> Vec<String>;
         modified(path: &str) -> Timestamp;
+    }
+}
+
+impl RegistryBackend for InterleavedUpdaterBackendAndClock<'_> {
+    scheduled_calls! {
         stage(path: &str, bytes: &[u8]) -> ();
         sync(path: &str) -> ();
     }

@@ -122,8 +122,8 @@ impl SimulatedCloud {
         let host = storage.url("").trim_start_matches("https://").trim_end_matches('/').to_owned();
         api.add_storage_box("files", USER, &host);
         api.enable_storage_box_access();
-        api.project().new_storage_box = (USER.to_owned(), host);
-        api.project().subaccount_host = Some(storage.subaccount_host());
+        api.project().storage_box_names.new_box = (USER.to_owned(), host);
+        api.project().storage_box_names.subaccount_host = Some(storage.subaccount_host());
         Self { api, storage, servers }
     }
 

@@ -93,8 +93,8 @@ pub(super) fn create_subaccount(
     let id = project.allocate_id();
     let mut access_settings = disabled_access_settings();
     merge(&mut access_settings, &body["access_settings"]);
-    project.subaccount_count += 1;
-    let username = format!("{main_username}-sub{}", project.subaccount_count);
+    project.storage_box_names.subaccount_count += 1;
+    let username = format!("{main_username}-sub{}", project.storage_box_names.subaccount_count);
     let resource = json!({"id": id, "name": username, "username": null, "server": null, "storage_box": storage_box,
         "home_directory": body["home_directory"], "description": body["description"], "labels": body["labels"],
         "access_settings": access_settings, "created": "2026-11-22T20:16:55+00:00"});

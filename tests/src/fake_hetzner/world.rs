@@ -23,6 +23,16 @@ pub struct RecordedApiRequest {
     pub body: Value,
 }
 
+/// The user and host names of the fake project's Storage Boxes and sub-accounts.
+pub struct FakeStorageBoxNames {
+    /// The (user name, host) that every new Storage Box gets.
+    pub new_box: (String, String),
+    /// The host name of all Storage Box sub-accounts. With `None`, each has a host named after it, as in the real API.
+    pub subaccount_host: Option<String>,
+    /// The number of Storage Box sub-accounts ever created.
+    pub(super) subaccount_count: usize,
+}
+
 /// The state of the fake Hetzner Cloud project.
 pub struct FakeHetznerProject {
     tables: BTreeMap<&'static str, BTreeMap<u64, Value>>,
@@ -49,12 +59,8 @@ pub struct FakeHetznerProject {
     /// The number of cloud servers that can still be created per (server type, location). Pairs that are not listed are
     /// unlimited.
     pub capacity: BTreeMap<(String, String), usize>,
-    /// The (user name, host) that every new Storage Box gets.
-    pub new_storage_box: (String, String),
-    /// The host name of all Storage Box sub-accounts. With `None`, each has a host named after it, as in the real API.
-    pub subaccount_host: Option<String>,
-    /// The number of Storage Box sub-accounts ever created.
-    pub(super) subaccount_count: usize,
+    /// The names that the fake API gives to new Storage Boxes and their sub-accounts.
+    pub storage_box_names: FakeStorageBoxNames,
     /// Asynchronous Hetzner actions that the fake API will fail, as (command, error code). Each entry applies once.
     pub failing_actions: Vec<(&'static str, &'static str)>,
 }
@@ -87,9 +93,11 @@ impl FakeHetznerProject {
             server_limit: 100,
             rate_limit: (3600, 3600),
             capacity: BTreeMap::new(),
-            new_storage_box: ("u1337".to_owned(), "u1337.your-storagebox.test".to_owned()),
-            subaccount_host: None,
-            subaccount_count: 0,
+            storage_box_names: FakeStorageBoxNames {
+                new_box: ("u1337".to_owned(), "u1337.your-storagebox.test".to_owned()),
+                subaccount_host: None,
+                subaccount_count: 0,
+            },
             failing_actions: Vec::new(),
         }
     }
@@ -221,7 +229,7 @@ impl FakeHetznerProject {
         }
         self.update("actions", action, change);
         if (command.as_str(), failure) == ("create_storage_box", None) {
-            let (username, host) = self.new_storage_box.clone();
+            let (username, host) = self.storage_box_names.new_box.clone();
             self.update(
                 "storage_boxes",
                 server,
@@ -233,7 +241,7 @@ impl FakeHetznerProject {
             let name =
                 self.get("subaccounts", id).map(|subaccount| subaccount["name"].clone()).unwrap_or_default();
             let default_host = format!("{}.your-storagebox.test", name.as_str().unwrap_or_default());
-            let host = self.subaccount_host.clone().unwrap_or(default_host);
+            let host = self.storage_box_names.subaccount_host.clone().unwrap_or(default_host);
             self.update("subaccounts", id, json!({"username": name, "server": host}));
         }
         let previous_status =

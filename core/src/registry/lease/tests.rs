@@ -1,6 +1,7 @@
 use jiff::Timestamp;
 
 use super::*;
+use crate::registry::backend::DirectoryStorage as _;
 use crate::registry::cleanup::remove_leftovers;
 use crate::registry::document::join;
 use crate::registry::fs::FsRegistryBackend;

@@ -122,7 +122,7 @@ fn init_enables_access_to_an_existing_storage_box_only_after_confirmation() {
     let (cloud, cli) =
         cloud_with_backing(CloudServerSimulationMode::FakeAgent(FakeAgentResponses::healthy()));
     let operator = FirstTimeUserFixture::new(&cloud, &cli);
-    let host = cloud.api.project().new_storage_box.1.clone();
+    let host = cloud.api.project().storage_box_names.new_box.1.clone();
     cloud.api.add_storage_box("files", USER, &host);
     let run = |args: &[&str]| operator.run(&[&["init", "cloud", "--storage-box", "files"], args].concat());
     let prompt = run(&[]).assert_exit_code(2);

@@ -11,8 +11,8 @@ use std::time::{Duration, Instant};
 
 use forest_core::reason::Reason;
 use forest_core::registry::{
-    DocumentUpdateError, FsRegistryBackend, ProcessIdentity, Registry, RegistryBackend, RegistryTimeouts,
-    RegistryUpdateQueue, SharedDocument as _, SystemClock,
+    DirectoryStorage as _, DocumentUpdateError, FsRegistryBackend, ProcessIdentity, Registry,
+    RegistryBackend, RegistryTimeouts, RegistryUpdateQueue, SharedDocument as _, SystemClock,
 };
 use forest_tests::apache::PASSWORD;
 use forest_tests::dav_servers::{WebDavImplementation, WebDavServer};

@@ -118,7 +118,10 @@ fn cloud_dry_run_shows_servers_prices_and_cloud_init_data_and_creates_nothing() 
     let created = created.unwrap().body["user_data"].as_str().unwrap();
     let redacted = created.replace(&account.password, "********").replace(&account.username, "u12345-subN");
     // In this simulation, all host names of a Storage Box refer to the same server.
-    assert_eq!(redacted.replace(&cloud.storage.subaccount_host(), &project.new_storage_box.1), user_data);
+    assert_eq!(
+        redacted.replace(&cloud.storage.subaccount_host(), &project.storage_box_names.new_box.1),
+        user_data
+    );
     assert_eq!(
         created.matches(&account.password).count(),
         2,

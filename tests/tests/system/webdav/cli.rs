@@ -1,6 +1,6 @@
 //! Runs the morpheus binary against a registry on a WebDAV server.
 
-use forest_core::registry::{DocumentUpdateOptions, RegistryBackend as _, SystemClock};
+use forest_core::registry::{DirectoryStorage as _, DocumentUpdateOptions, SystemClock};
 use forest_core::registry::{
     FsRegistryBackend, ProcessIdentity, Registry, RegistryTimeouts, edit_forest, update,
 };

@@ -8,9 +8,9 @@ use std::sync::Barrier;
 use forest_core::cluster_record::{self, ClusterRecordDocument};
 use forest_core::reason::Reason;
 use forest_core::registry::{
-    DocumentUpdateOptions, FileReplacePrecondition, ProcessIdentity, RegistryBackend, RegistryBackendError,
-    RegistryBackendErrorKind, RegistryTimeouts, ReplaceFileRequest, SharedDocumentPaths, SystemClock, read,
-    update,
+    DirectoryStorage as _, DocumentUpdateOptions, FileReplacePrecondition, ProcessIdentity, RegistryBackend,
+    RegistryBackendError, RegistryBackendErrorKind, RegistryTimeouts, ReplaceFileRequest,
+    SharedDocumentPaths, SystemClock, read, update,
 };
 use forest_core::registry::{FileVersionTag, Registry, SharedDocument as _};
 use forest_tests::apache::{ApacheOptions, ApacheServer, PASSWORD, USER};

@@ -88,8 +88,8 @@ impl FakeHetznerCloudProject {
             accounts.set_or_delete(username, password).expect("failed to update the Storage Box subaccount");
         });
         let api = FakeHetzner::with_hooks(FakeHetznerCallbacks { on_subaccount_changed, ..hooks(sender) });
-        api.project().new_storage_box = (USER.to_owned(), "box.test".to_owned());
-        api.project().subaccount_host = Some(SUBACCOUNT_HOST.to_owned());
+        api.project().storage_box_names.new_box = (USER.to_owned(), "box.test".to_owned());
+        api.project().storage_box_names.subaccount_host = Some(SUBACCOUNT_HOST.to_owned());
         Ok(Self {
             api,
             created_servers: Vec::new(),

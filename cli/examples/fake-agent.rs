@@ -15,7 +15,7 @@ use forest_core::registry::{
     DocumentUpdateOptions, FsRegistryBackend, NodeLivenessResults, NodePorts, NodeRegistration,
     ProcessIdentity, Registry, RegistryTimeouts, SingleInstanceLock, SystemClock, register, update,
 };
-use forest_core::yaml::raw::{self, YamlValue};
+use forest_core::yaml::raw;
 use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 use serde_json::{Value, json};
 use tokio::signal::unix::{SignalKind, signal};
@@ -26,14 +26,7 @@ struct AgentConfigFile(raw::YamlNode);
 
 impl AgentConfigFile {
     fn string_at(&self, key: &str) -> String {
-        let node = key.split('.').fold(&self.0, |node, part| match &node.kind {
-            YamlValue::Map(entries) => &entries.iter().find(|(key, _)| key.name == part).expect(part).1,
-            _ => panic!("the parent of config key {part} is not a mapping"),
-        });
-        match &node.kind {
-            YamlValue::Text(text) => text.clone(),
-            _ => panic!("config key {key} is not a string"),
-        }
+        self.0.find(key).and_then(raw::YamlNode::text).expect(key).to_owned()
     }
 }
 

@@ -6,7 +6,7 @@ pub fn command_line() -> clap::Command {
 }
 
 pub mod config {
-    pub use crate::config::{CliConfig, CloudMachineConfig, RegistryConfig};
+    pub use crate::config::{CliConfig, CloudMachineConfig, ConfigYaml, RegistryConfig};
 }
 pub mod environment {
     pub use crate::environment::EnvironmentVariables;

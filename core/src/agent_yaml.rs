@@ -1,7 +1,6 @@
-//! The schema of agent.yaml, the agent's only configuration file.
+//! The single definition of the keys of agent.yaml, the agent's only configuration file.
 //!
-//! Programs that write the file use the structs. The agent uses the key lists to read it with
-//! [`crate::yaml::KeyCheckedYamlMapping`].
+//! Programs that write the file fill in the structs. The agent takes the valid keys and their defaults from them.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -12,57 +11,28 @@ use serde_saphyr::FlowMap;
 
 use crate::binary::{BinaryDownloadUrlAndDigest, EngineKind, Sha256};
 use crate::id::{ForestId, NodeId};
-use crate::yaml::{ConfigKeySchema, YamlWriteError, to_yaml};
+use crate::yaml::{ConfigFile, YamlWriteError, to_yaml};
 
 /// Default path of the file that contains the share's password.
 pub const DEFAULT_SHARE_PASSWORD_FILE: &str = "/etc/morpheus/storagebox.password";
 
-/// All valid keys of agent.yaml.
-pub const KEY_SCHEMA: ConfigKeySchema = ConfigKeySchema {
-    tables: &[
-        ("", AgentYaml::KEYS),
-        ("share", ShareSection::KEYS),
-        ("engine", EngineSection::KEYS),
-        ("engine.files", EngineFileEntry::KEYS),
-        ("engine.download", BinaryDownloadUrlAndDigest::KEYS),
-        ("engine.server", StandbyServerSection::KEYS),
-        ("engine.server.download", BinaryDownloadUrlAndDigest::KEYS),
-        ("witness", WitnessSection::KEYS),
-        ("witness.download", BinaryDownloadUrlAndDigest::KEYS),
-        ("witness.listen", ServerListenSection::KEYS),
-        ("listen", ListenSection::KEYS),
-        ("ingress", ServerListenSection::KEYS),
-        ("firewall", FirewallSection::KEYS),
-    ],
-    empty_file_remedy: "set at least forest_id and node_id",
-    unknown_key_hint,
-};
+/// The default mount options.
+///
+/// `nolease` avoids a Samba hang: if one node has an SMB lease on a file and another replaces the file at the wrong
+/// moment, Samba never responds to a third open. This was measured with two nodes, whose reads then hung permanently.
+const DEFAULT_MOUNT_OPTIONS: [&str; 8] = [
+    "seal",
+    "vers=3.1.1",
+    "soft",
+    "echo_interval=5",
+    "closetimeo=0",
+    "nolease",
+    "file_mode=0600",
+    "dir_mode=0700",
+];
 
-fn unknown_key_hint(key: &str) -> Option<&'static str> {
-    matches!(key, "password" | "password2" | "pass")
-        .then_some("write the password to a separate file with mode 0600, and set share.password_file to it")
-}
-
-/// Defines the struct for one mapping of agent.yaml. A `None` field is omitted, so the agent uses its default.
-macro_rules! mapping {
-    ($(#[$attr:meta])* $name:ident { $($(#[$field_attr:meta])* $key:ident: $value:ty,)* }) => {
-        $(#[$attr])*
-        #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-        pub struct $name {
-            $($(#[$field_attr])* #[serde(skip_serializing_if = "is_none")] pub $key: $value,)*
-        }
-
-        impl $name {
-            /// The keys of this mapping of agent.yaml.
-            pub(crate) const KEYS: &'static [&'static str] = &[$(stringify!($key)),*];
-        }
-    };
-}
-
-/// Returns whether `value` serializes to null.
-fn is_none(value: &impl Serialize) -> bool {
-    serde_json::to_value(value).is_ok_and(|value| value.is_null())
-}
+const PASSWORD_KEY_REMEDY: &str =
+    "write the password to a separate file with mode 0600, and set share.password_file to it";
 
 #[expect(clippy::ref_option, reason = "serde passes the field by reference")]
 fn serialize_flow_map<S: Serializer>(
@@ -80,159 +50,157 @@ fn serialize_flow_maps<S: Serializer>(
     serializer.collect_seq(files.iter().flatten().cloned().map(FlowMap))
 }
 
-mapping! {
-    /// The top level of agent.yaml.
+crate::config_sections! {
+    /// The configuration of forest-agent, agent.yaml.
     AgentYaml {
-        /// The id of the node's forest.
-        forest_id: ForestId,
-        /// The node id, which is also the NATS server name.
-        node_id: NodeId,
-        /// The node's address. If absent, the agent selects the machine's best address.
-        address: Option<IpAddr>,
-        /// The path of registry.json.
-        registry: Option<PathBuf>,
-        /// Interval between reconcile passes, such as `5s`.
-        poll_interval: Option<&'static str>,
-        /// Time without a response after which the engine counts as hung, such as `60s`.
-        hung_after: Option<&'static str>,
-        /// Validity period of the certificate of this node's servers, such as `2160h`.
-        certificate_lifetime: Option<&'static str>,
-        /// The share to mount. If absent, the registry is in a plain directory.
+        /// Name of the forest.
+        forest_id: ForestId as "ID",
+        /// Name of the node, and its NATS `server_name`.
+        node_id: NodeId as "ID",
+        /// Address at which the other nodes reach this one. With `auto`, the agent selects it.
+        #[schemars(with = "Option<String>")]
+        address: Option<IpAddr> as "IP address or `auto`" = "auto",
+        /// The registry file. With a share, it must be below the mountpoint, and defaults to `registry.json` there.
+        registry: Option<PathBuf> as "path" = "/mnt/forest/registry.json",
+        /// Interval between reconcile passes, `100ms` to `10m`.
+        poll_interval: Option<&'static str> as "duration" = "5s",
+        /// Time without a response after which the watchdog restarts the engine, `1s` to `1h`. `0` disables it.
+        #[schemars(extend("type" = ["string", "integer"]))]
+        hung_after: Option<&'static str> as "duration" = "60s",
+        /// Validity of the node's TLS certificate, `1m` to `8760h`.
+        certificate_lifetime: Option<&'static str> as "duration" = "2160h",
+        /// The CIFS share to mount. Omit it if the registry is in a local or already mounted directory.
         share: Option<ShareSection>,
-        /// The `engine` section, which configures the process that provides the NATS server.
+        /// The process that provides the NATS server.
         engine: Option<EngineSection>,
         /// The witness: a small second server for forests with fewer than three nodes.
         witness: Option<WitnessSection>,
         /// The node's listen addresses.
         listen: Option<ListenSection>,
-        /// Listen addresses of the ingress server for external clients.
-        ingress: Option<ServerListenSection>,
+        /// Listen addresses of the ingress server, which accepts external clients over TLS.
+        ingress: Option<AuxServerListenAddresses>,
         /// Host firewall settings.
         firewall: Option<FirewallSection>,
         /// Directory for state that survives a reboot.
-        state_dir: Option<PathBuf>,
-        /// Directory for state that lasts until the next boot.
-        runtime_dir: Option<PathBuf>,
-        /// The path of node-info.json.
-        node_info: Option<PathBuf>,
+        state_dir: Option<PathBuf> as "path" = "/var/lib/forest-agent",
+        /// Directory for state that lasts until the next boot. It must differ from `state_dir`.
+        runtime_dir: Option<PathBuf> as "path" = "/run/forest-agent",
+        /// File to which the agent writes both IDs.
+        node_info: Option<PathBuf> as "path" = "/etc/morpheus/node-info.json",
     }
-}
 
-mapping! {
     /// The `share` section of agent.yaml.
     ShareSection {
-        /// The share's location, as `//host/share/directory`.
+        /// Location of the share, as `//host/share` or `//host/share/directory`.
         source: String,
-        /// The directory on which the share is mounted.
-        mountpoint: Option<PathBuf>,
-        /// The SMB user.
+        /// Directory on which the share is mounted.
+        mountpoint: Option<PathBuf> as "path" = "/mnt/forest",
+        /// SMB user, without `,` or `%`.
         username: String,
-        /// Path of the file that contains the SMB password.
-        password_file: Option<PathBuf>,
-        /// CIFS mount options.
-        options: Option<Vec<String>>,
+        /// File that contains only the SMB password, mode 0600.
+        password_file: Option<PathBuf> as "path" = DEFAULT_SHARE_PASSWORD_FILE,
+        /// Mount options, which replace the default list.
+        options: Option<Vec<String>> = DEFAULT_MOUNT_OPTIONS,
     }
-}
 
-mapping! {
     /// The `engine` section of agent.yaml.
+    #[derive(Default)]
     EngineSection {
-        /// The kind of engine.
-        kind: EngineKind,
-        /// Path of the engine binary.
-        binary: Option<PathBuf>,
+        /// Program that provides the NATS server.
+        kind: Option<EngineKind> = "nats-server",
+        /// The engine binary.
+        /// Default: `/opt/nimsforest/bin/nats-server`, or `/opt/nimsforest/bin/forest` for NimsForest.
+        binary: Option<PathBuf> as "path",
         /// Download source of the engine binary.
         #[serde(serialize_with = "serialize_flow_map")]
         download: Option<BinaryDownloadUrlAndDigest>,
         /// The standby nats-server, which runs while NimsForest is not active on this node.
         server: Option<StandbyServerSection>,
-        /// The JetStream store directory.
-        data_dir: Option<PathBuf>,
-        /// The user that the engine runs as.
+        /// JetStream store directory.
+        data_dir: Option<PathBuf> as "path" = "/var/lib/nimsforest/jetstream",
+        /// User that runs the servers and owns `data_dir`.
+        /// Default: `nimsforest` under systemd, and otherwise the agent's own user.
         user: Option<String>,
         /// Environment variables for the engine.
-        env: Option<BTreeMap<String, String>>,
-        /// Path of a file with more environment variables for the engine.
-        env_file: Option<PathBuf>,
-        /// Names of environment variables whose values come from the forest's secrets.
-        secrets: Option<Vec<String>>,
-        /// Command-line arguments for the engine.
-        args: Option<Vec<String>>,
-        /// NimsForest's forest.yaml and the files that it references.
+        env: Option<BTreeMap<String, String>> = {},
+        /// File with more environment variables as `NAME=value` lines, mode 0600.
+        env_file: Option<PathBuf> as "path",
+        /// Environment variables to take from the forest's secrets (`plant --env`).
+        secrets: Option<Vec<String>> = [],
+        /// Command-line arguments, which all local users can read.
+        args: Option<Vec<String>> = [],
+        /// NimsForest's `forest.yaml` and the files that it references.
         #[serde(serialize_with = "serialize_flow_maps")]
-        files: Option<Vec<EngineFileEntry>>,
+        files: Option<Vec<EngineFileEntry>> = [],
     }
-}
 
-mapping! {
     /// An item of `engine.files`: a configuration file that the agent copies for NimsForest. The digest is mandatory.
     EngineFileEntry {
-        /// Destination path of the engine's configuration file, relative to the directory of forest.yaml.
-        path: PathBuf,
-        /// Path from which the engine's configuration file is copied.
-        source: PathBuf,
+        /// Destination, relative to the directory of `forest.yaml`.
+        path: PathBuf as "relative path",
+        /// File to copy.
+        source: PathBuf as "path",
         /// SHA-256 digest of the file.
-        sha256: Sha256,
+        sha256: Sha256 as "digest",
     }
-}
 
-mapping! {
     /// The `engine.server` section, which configures the standby nats-server.
     StandbyServerSection {
-        /// Path of the standby server's binary.
-        binary: Option<PathBuf>,
+        /// Binary of the standby nats-server. Default: the witness's binary.
+        binary: Option<PathBuf> as "path",
         /// Download source of the standby server's binary.
         #[serde(serialize_with = "serialize_flow_map")]
         download: Option<BinaryDownloadUrlAndDigest>,
     }
-}
 
-mapping! {
     /// The `witness` section of agent.yaml.
     WitnessSection {
-        /// Path of the witness binary.
-        binary: Option<PathBuf>,
+        /// The witness's nats-server binary. Default: the engine's binary, or `nats-server` in `PATH` for NimsForest.
+        binary: Option<PathBuf> as "path",
         /// Download source of the witness binary.
         #[serde(serialize_with = "serialize_flow_map")]
         download: Option<BinaryDownloadUrlAndDigest>,
         /// Listen addresses of the witness.
-        listen: Option<ServerListenSection>,
+        listen: Option<AuxServerListenAddresses>,
     }
-}
 
-mapping! {
     /// Listen addresses of an auxiliary server: the witness (`witness.listen`) or the ingress server.
-    ServerListenSection {
-        /// Listen address for NATS client connections.
-        client: SocketAddr,
-        /// Listen address for NATS routes.
-        cluster: SocketAddr,
+    #[derive(Copy)]
+    AuxServerListenAddresses {
+        /// Address for this server's NATS clients.
+        client: SocketAddr as "address",
+        /// Address for this server's NATS routes.
+        cluster: SocketAddr as "address",
     }
-}
 
-mapping! {
     /// The `listen` section of agent.yaml.
     ListenSection {
-        /// Address for NATS client connections.
-        client: Option<SocketAddr>,
+        /// Address for NATS clients, which are not authenticated.
+        client: Option<SocketAddr> as "address" = "127.0.0.1:4222",
         /// Address for NATS routes.
-        cluster: Option<SocketAddr>,
-        /// Address of the engine's monitoring endpoint.
-        monitor: Option<SocketAddr>,
+        cluster: Option<SocketAddr> as "address" = "[::]:6222",
+        /// Address for NATS monitoring.
+        monitor: Option<SocketAddr> as "address" = "[::]:8222",
         /// Address of the agent's HTTP server.
-        health: Option<SocketAddr>,
+        health: Option<SocketAddr> as "address" = "[::]:8223",
+    }
+
+    /// The `firewall` section of agent.yaml.
+    FirewallSection {
+        /// Whether the agent manages nftables, and ufw if it is active. `false` removes the rules.
+        manage: Option<bool> = true,
+        /// Sources that may reach the monitoring and health ports: `any`, `peers`, IP addresses or networks.
+        monitoring_from: Option<Vec<String>> = ["any"],
     }
 }
 
-mapping! {
-    /// The `firewall` section of agent.yaml.
-    FirewallSection {
-        /// Whether the agent may write firewall rules.
-        manage: Option<bool>,
-        /// Sources that may reach the monitoring port through the firewall. Each item is `any`, `peers`, an address or
-        /// a network.
-        monitoring_from: Option<Vec<String>>,
-    }
+impl ConfigFile for AgentYaml {
+    const EMPTY_FILE_REMEDY: &'static str = "set at least forest_id and node_id";
+    const UNSUPPORTED_KEYS: &'static [(&'static str, &'static str)] = &[
+        ("password", PASSWORD_KEY_REMEDY),
+        ("password2", PASSWORD_KEY_REMEDY),
+        ("pass", PASSWORD_KEY_REMEDY),
+    ];
 }
 
 impl AgentYaml {
@@ -301,19 +269,7 @@ impl EngineSection {
     /// Creates an engine section that uses the default for every optional key.
     #[must_use]
     pub fn new(kind: EngineKind) -> Self {
-        Self {
-            kind,
-            binary: None,
-            download: None,
-            server: None,
-            data_dir: None,
-            user: None,
-            env: None,
-            env_file: None,
-            secrets: None,
-            args: None,
-            files: None,
-        }
+        Self { kind: Some(kind), ..Self::default() }
     }
 
     /// Sets the names of secret environment variables and the engine's configuration files. An empty list is omitted.
@@ -330,16 +286,6 @@ impl EngineSection {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn agent_yaml_schema_lists_every_section_as_a_key_of_its_parent_section() {
-        for (table, keys) in KEY_SCHEMA.tables {
-            assert!(!keys.is_empty());
-            let (parent, key) = table.rsplit_once('.').unwrap_or(("", table));
-            let is_known = KEY_SCHEMA.keys(parent).is_some_and(|keys| keys.contains(&key));
-            assert!(table.is_empty() || is_known, "{table}");
-        }
-    }
 
     #[test]
     fn unset_keys_are_omitted_when_agent_yaml_is_serialized() {

@@ -4,12 +4,13 @@ use std::fmt;
 use std::io::{self, Read};
 use std::str::FromStr;
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256 as Hasher};
 use url::Url;
 
 /// The program that provides a node's NATS server.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum EngineKind {
     /// nats-server itself, with a configuration that the agent writes.
@@ -39,17 +40,15 @@ impl EngineKind {
 }
 
 /// Download source of an uncompressed binary. The digest is mandatory, because the file will be executed.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(deny_unknown_fields)]
 pub struct BinaryDownloadUrlAndDigest {
-    /// The binary's download location: an `https`, `http` or `file` URL.
+    /// Location from which the binary (not an archive) is downloaded if it is missing.
+    #[schemars(with = "String", extend("x-type" = "URL"))]
     pub url: Url,
-    /// SHA-256 digest of the file.
+    /// SHA-256 digest of the download.
+    #[schemars(extend("x-type" = "digest"))]
     pub sha256: Sha256,
-}
-
-impl BinaryDownloadUrlAndDigest {
-    /// The keys of a download section in a configuration file.
-    pub(crate) const KEYS: &'static [&'static str] = &["url", "sha256"];
 }
 
 /// Formats `url` for messages, without the user, password, query and fragment, which may all contain secrets.
@@ -66,7 +65,7 @@ pub fn redact_url(url: &Url) -> String {
 }
 
 /// A file's digest, read and written as `sha256sum` prints it: 64 hexadecimal digits.
-#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(try_from = "String", into = "String")]
 pub struct Sha256(pub [u8; 32]);
 

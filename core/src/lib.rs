@@ -4,6 +4,9 @@
 //! Only the modules `http` and `wait`, which the feature `async` enables, use tokio or HTTP. The registry algorithm
 //! accesses files only through the storage backend ([`registry::RegistryBackend`]) that it is given.
 
+// Lets the `config_sections!` macro name this crate in a serde attribute, where `$crate` is not expanded.
+extern crate self as forest_core;
+
 pub mod address;
 pub mod agent_yaml;
 pub mod binary;

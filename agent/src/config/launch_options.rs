@@ -22,15 +22,17 @@ pub(super) fn parse_launch_options(
     table: &KeyCheckedYamlMapping<'_>,
     kind: EngineKind,
 ) -> Result<EngineLaunchSettings, ConfigProblem> {
+    let env = table.get_or_default("env").pairs()?;
     let options = EngineLaunchSettings {
-        env: table.get("env").map_or(Ok(Vec::new()), |field| parse_env(&field))?,
-        env_file: table.get("env_file").map(|field| value::parse_absolute_path(&field)).transpose()?,
-        secrets: table.get("secrets").map_or(Ok(Vec::new()), |field| parse_secret_names(&field))?,
-        args: table.get("args").map_or(Ok(Vec::new()), |field| parse_args(&field, kind))?,
+        env: env.iter().map(|(name, value)| parse_variable(name, value)).collect::<Result<_, _>>()?,
+        env_file: value::parse_optional_path(table, "env_file")?,
+        secrets: table
+            .get_or_default("secrets")
+            .parse_list(|item| parse_variable_name(item, item.text()?))?,
+        args: parse_args(&table.get_or_default("args"), kind)?,
         files: table.get("files").map_or(Ok(Vec::new()), |field| parse_files(&field, kind))?,
     };
-    let pairs = table.get("env").map_or(Ok(Vec::new()), |field| field.pairs())?;
-    match pairs.iter().find(|(name, _)| *name == FOREST_CONFIG_VAR && !options.files.is_empty()) {
+    match env.iter().find(|(name, _)| *name == FOREST_CONFIG_VAR && !options.files.is_empty()) {
         None => Ok(options),
         Some((_, value)) => Err(value.problem(
             "conflicts with engine.files, for which the agent sets this variable to the path of forest.yaml",
@@ -39,14 +41,8 @@ pub(super) fn parse_launch_options(
     }
 }
 
-fn parse_env(field: &ConfigField<'_>) -> Result<Vec<(String, Secret)>, ConfigProblem> {
-    let pairs = field.pairs()?;
-    pairs.iter().map(|(name, value)| Ok((parse_variable_name(value, name)?, value.text()?.into()))).collect()
-}
-
-/// Parses a list of environment variable names. Their values are in the forest's secrets.
-fn parse_secret_names(field: &ConfigField<'_>) -> Result<Vec<String>, ConfigProblem> {
-    field.list()?.iter().map(|item| parse_variable_name(item, item.text()?)).collect()
+fn parse_variable(name: &str, value: &ConfigField<'_>) -> Result<(String, Secret), ConfigProblem> {
+    Ok((parse_variable_name(value, name)?, value.text()?.into()))
 }
 
 fn parse_variable_name(field: &ConfigField<'_>, name: &str) -> Result<String, ConfigProblem> {
@@ -60,8 +56,7 @@ fn parse_variable_name(field: &ConfigField<'_>, name: &str) -> Result<String, Co
 }
 
 fn parse_args(field: &ConfigField<'_>, kind: EngineKind) -> Result<Vec<String>, ConfigProblem> {
-    let args: Vec<String> =
-        field.list()?.iter().map(|item| item.text().map(str::to_owned)).collect::<Result<_, _>>()?;
+    let args = field.parse_list(|item| item.text().map(str::to_owned))?;
     let is_allowed =
         |arg: &String| kind == EngineKind::Nimsforest || ALLOWED_NATS_SERVER_ARGS.contains(&arg.as_str());
     match args.iter().all(is_allowed) {

@@ -1,8 +1,9 @@
 //! The agent's configuration. agent.yaml is validated completely before the agent acts, so other modules can trust its
 //! values.
 //!
-//! The text is parsed into a YAML tree ([`forest_core::yaml::raw`]) and then converted to [`AgentSettings`]. Only
-//! `main` reads the environment, so `${VAR}` in a value is not expanded.
+//! The text is parsed into a YAML tree ([`forest_core::yaml::raw`]) and then converted to [`AgentSettings`]. The keys
+//! and their defaults are defined in [`forest_core::agent_yaml`]. Only `main` reads the environment, so `${VAR}` in a
+//! value is not expanded.
 
 mod launch_options;
 mod load;
@@ -20,7 +21,7 @@ use forest_core::id::{ForestId, NodeId};
 use forest_core::secret::Secret;
 use ipnet::IpNet;
 
-pub use forest_core::agent_yaml::EngineFileEntry;
+pub use forest_core::agent_yaml::{AuxServerListenAddresses, EngineFileEntry};
 pub use forest_core::binary::{BinaryDownloadUrlAndDigest, EngineKind};
 pub use forest_core::yaml::ConfigError;
 
@@ -185,15 +186,6 @@ pub struct QuorumWitnessSettings {
     pub download: Option<BinaryDownloadUrlAndDigest>,
     /// Client and cluster listen addresses of the witness. Defaults to ports 4223 and 6223 on the hosts of `listen`.
     pub listen: Option<AuxServerListenAddresses>,
-}
-
-/// Listen addresses of an auxiliary server: the witness (`witness.listen`) or the ingress server.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct AuxServerListenAddresses {
-    /// Listen address for NATS client connections.
-    pub client: SocketAddr,
-    /// Listen address for NATS routes.
-    pub cluster: SocketAddr,
 }
 
 /// `listen:` of agent.yaml.

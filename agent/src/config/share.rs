@@ -7,23 +7,7 @@ use std::path::PathBuf;
 use forest_core::yaml::{ConfigField, ConfigProblem};
 
 use super::ShareSettings;
-use super::validate::path_or;
 use super::value;
-
-/// The default mount options.
-///
-/// `nolease` avoids a Samba hang: if one node has an SMB lease on a file and another replaces the file at the wrong
-/// moment, Samba never responds to a third open. This was measured with two nodes, whose reads then hung permanently.
-const DEFAULT_MOUNT_OPTIONS: [&str; 8] = [
-    "seal",
-    "vers=3.1.1",
-    "soft",
-    "echo_interval=5",
-    "closetimeo=0",
-    "nolease",
-    "file_mode=0600",
-    "dir_mode=0700",
-];
 
 /// Mount options that the agent sets itself, each with the agent.yaml key that provides its value.
 const RESERVED_MOUNT_OPTIONS: [(&str, &str); 15] = [
@@ -51,15 +35,10 @@ pub(super) fn parse_share(field: ConfigField<'_>) -> Result<ShareSettings, Confi
     Ok(ShareSettings {
         host,
         path,
-        mountpoint: table
-            .get("mountpoint")
-            .map_or_else(|| Ok(PathBuf::from("/mnt/forest")), |field| parse_mountpoint(&field))?,
+        mountpoint: parse_mountpoint(&table.get_or_default("mountpoint"))?,
         username: parse_username(&table.require("username", "u12345")?)?,
-        password_file: path_or(&table, "password_file", "/etc/morpheus/storagebox.password")?,
-        options: match table.get("options") {
-            Some(field) => field.list()?.iter().map(parse_mount_option).collect::<Result<_, _>>()?,
-            None => DEFAULT_MOUNT_OPTIONS.map(str::to_owned).to_vec(),
-        },
+        password_file: value::parse_absolute_path(&table.get_or_default("password_file"))?,
+        options: table.get_or_default("options").parse_list(parse_mount_option)?,
     })
 }
 

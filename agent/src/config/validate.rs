@@ -1,12 +1,11 @@
 //! Converts the YAML tree to [`AgentSettings`], applying the defaults and all cross-field rules.
 
 use std::net::{IpAddr, SocketAddr};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
-use forest_core::agent_yaml::KEY_SCHEMA;
-use forest_core::ca::DEFAULT_CERTIFICATE_TTL;
+use forest_core::agent_yaml::AgentYaml;
 use forest_core::yaml::raw::YamlNode;
-use forest_core::yaml::{ConfigField, ConfigProblem, KeyCheckedYamlMapping};
+use forest_core::yaml::{ConfigField, ConfigFile, ConfigProblem, KeyCheckedYamlMapping};
 
 use super::{
     AgentSettings, AuxServerListenAddresses, BinaryDownloadUrlAndDigest, BinaryPathAndDownloadSource,
@@ -17,36 +16,32 @@ use super::{launch_options, reserved_ports, share, value};
 
 /// Validates all of agent.yaml, stopping at the first problem.
 pub(super) fn parse_settings(node: &YamlNode) -> Result<AgentSettings, ConfigProblem> {
-    let root = KeyCheckedYamlMapping::root(node, &KEY_SCHEMA)?;
+    let keys = AgentYaml::key_schema();
+    let root = KeyCheckedYamlMapping::root(node, &keys)?;
     let share = root.get("share").map(share::parse_share).transpose()?;
-    // With a share, the registry defaults to a file at its mountpoint.
-    let registry = match &share {
-        Some(share) => share.mountpoint.join("registry.json"),
-        None => PathBuf::from("/mnt/forest/registry.json"),
-    };
+    let path = |key| value::parse_absolute_path(&root.get_or_default(key));
     let mut settings = AgentSettings {
         forest: root.require("forest_id", "grove")?.parse("")?,
         node: root.require("node_id", "grove-node-1")?.parse("")?,
-        address: root.get("address").map_or(Ok(NodeAddressSetting::Auto), |field| parse_address(&field))?,
-        registry: path_or(&root, "registry", registry)?,
-        poll_interval: root
-            .get("poll_interval")
-            .map_or(Ok(value::DEFAULT_POLL_INTERVAL), |field| value::parse_poll_interval(&field))?,
-        hung_after: root
-            .get("hung_after")
-            .map_or(Ok(value::DEFAULT_HANG_TIMEOUT), |field| value::parse_hang_timeout(&field))?,
-        certificate_lifetime: root
-            .get("certificate_lifetime")
-            .map_or(Ok(DEFAULT_CERTIFICATE_TTL), |field| value::parse_certificate_lifetime(&field))?,
+        address: parse_address(&root.get_or_default("address"))?,
+        registry: match &share {
+            Some(share) if root.get("registry").is_none() => share.mountpoint.join("registry.json"),
+            _ => path("registry")?,
+        },
+        poll_interval: value::parse_poll_interval(&root.get_or_default("poll_interval"))?,
+        hung_after: value::parse_hang_timeout(&root.get_or_default("hung_after"))?,
+        certificate_lifetime: value::parse_certificate_lifetime(
+            &root.get_or_default("certificate_lifetime"),
+        )?,
         share,
         engine: parse_engine(&root.section("engine")?)?,
         witness: parse_witness(&root.section("witness")?)?,
         listen: parse_listen(&root.section("listen")?)?,
         ingress: root.get("ingress").map(parse_aux_addresses).transpose()?,
         firewall: parse_firewall(&root.section("firewall")?)?,
-        state_dir: path_or(&root, "state_dir", "/var/lib/forest-agent")?,
-        runtime_dir: path_or(&root, "runtime_dir", "/run/forest-agent")?,
-        node_info: path_or(&root, "node_info", "/etc/morpheus/node-info.json")?,
+        state_dir: path("state_dir")?,
+        runtime_dir: path("runtime_dir")?,
+        node_info: path("node_info")?,
     };
     // Check the cross-field rules only after each value is known to be valid.
     check_port_conflicts(&root, &settings)?;
@@ -64,15 +59,6 @@ pub(super) fn parse_settings(node: &YamlNode) -> Result<AgentSettings, ConfigPro
     Ok(settings)
 }
 
-/// Returns the path configured at `key`, or the default.
-pub(super) fn path_or(
-    table: &KeyCheckedYamlMapping<'_>,
-    key: &'static str,
-    default: impl Into<PathBuf>,
-) -> Result<PathBuf, ConfigProblem> {
-    table.get(key).map_or_else(|| Ok(default.into()), |field| value::parse_absolute_path(&field))
-}
-
 fn parse_address(field: &ConfigField<'_>) -> Result<NodeAddressSetting, ConfigProblem> {
     match field.text()? {
         "auto" => Ok(NodeAddressSetting::Auto),
@@ -82,17 +68,17 @@ fn parse_address(field: &ConfigField<'_>) -> Result<NodeAddressSetting, ConfigPr
 
 /// Parses the `engine` section of agent.yaml. The default binary depends on the kind.
 fn parse_engine(table: &KeyCheckedYamlMapping<'_>) -> Result<EngineSettings, ConfigProblem> {
-    let kind = table.get("kind").map_or(Ok(EngineKind::NatsServer), |field| parse_engine_kind(&field))?;
+    let kind = parse_engine_kind(&table.get_or_default("kind"))?;
     let binary = match kind {
         EngineKind::NatsServer => "/opt/nimsforest/bin/nats-server",
         EngineKind::Nimsforest => "/opt/nimsforest/bin/forest",
     };
     Ok(EngineSettings {
         kind,
-        binary: path_or(table, "binary", binary)?,
+        binary: value::parse_optional_path(table, "binary")?.unwrap_or_else(|| binary.into()),
         download: table.get("download").map(parse_download).transpose()?,
         server: table.get("server").map(parse_standby_server).transpose()?.flatten(),
-        data_dir: path_or(table, "data_dir", "/var/lib/nimsforest/jetstream")?,
+        data_dir: value::parse_absolute_path(&table.get_or_default("data_dir"))?,
         user: table.get("user").map(|field| parse_user(&field)).transpose()?,
         launch_options: launch_options::parse_launch_options(table, kind)?,
     })
@@ -102,7 +88,7 @@ fn parse_standby_server(
     field: ConfigField<'_>,
 ) -> Result<Option<BinaryPathAndDownloadSource>, ConfigProblem> {
     let table = field.table()?;
-    let binary = table.get("binary").map(|field| value::parse_absolute_path(&field)).transpose()?;
+    let binary = value::parse_optional_path(&table, "binary")?;
     Ok(BinaryPathAndDownloadSource::from_keys(binary, table.get("download").map(parse_download).transpose()?))
 }
 
@@ -137,7 +123,7 @@ fn parse_download(field: ConfigField<'_>) -> Result<BinaryDownloadUrlAndDigest, 
 /// Parses the `witness` section of agent.yaml. Omitted values are derived later from the engine and `listen`.
 fn parse_witness(table: &KeyCheckedYamlMapping<'_>) -> Result<QuorumWitnessSettings, ConfigProblem> {
     Ok(QuorumWitnessSettings {
-        binary: table.get("binary").map(|field| value::parse_absolute_path(&field)).transpose()?,
+        binary: value::parse_optional_path(table, "binary")?,
         download: table.get("download").map(parse_download).transpose()?,
         listen: table.get("listen").map(parse_aux_addresses).transpose()?,
     })
@@ -208,28 +194,21 @@ fn parse_aux_addresses(field: ConfigField<'_>) -> Result<AuxServerListenAddresse
     })
 }
 
-/// Parses `listen`. By default the client port is bound to loopback, and the other ports to all addresses.
 fn parse_listen(table: &KeyCheckedYamlMapping<'_>) -> Result<ListenAddresses, ConfigProblem> {
-    let get = |key, default: SocketAddr| {
-        table.get(key).map_or(Ok(default), |field| value::parse_listen_address(&field))
-    };
-    let loopback = [127, 0, 0, 1];
-    let any = [0; 8];
+    let get = |key| value::parse_listen_address(&table.get_or_default(key));
     Ok(ListenAddresses {
-        client: get("client", (loopback, 4222).into())?,
-        cluster: get("cluster", (any, 6222).into())?,
-        monitor: get("monitor", (any, 8222).into())?,
-        health: get("health", (any, 8223).into())?,
+        client: get("client")?,
+        cluster: get("cluster")?,
+        monitor: get("monitor")?,
+        health: get("health")?,
     })
 }
 
 /// Parses the `firewall` section of agent.yaml. An empty `monitoring_from` is valid and allows only peers.
 fn parse_firewall(table: &KeyCheckedYamlMapping<'_>) -> Result<FirewallSettings, ConfigProblem> {
     Ok(FirewallSettings {
-        manage: table.get("manage").map_or(Ok(true), |field| field.as_bool())?,
-        monitoring_from: table
-            .get("monitoring_from")
-            .map_or(Ok(FirewallAllowedSources::Any), |field| parse_allowed_sources(&field))?,
+        manage: table.get_or_default("manage").as_bool()?,
+        monitoring_from: parse_allowed_sources(&table.get_or_default("monitoring_from"))?,
     })
 }
 

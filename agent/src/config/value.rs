@@ -6,14 +6,10 @@ use std::time::Duration;
 
 use forest_core::address::NodeAddress;
 use forest_core::binary::Sha256;
-use forest_core::yaml::{ConfigField, ConfigProblem};
+use forest_core::yaml::{ConfigField, ConfigProblem, KeyCheckedYamlMapping};
 use ipnet::IpNet;
 use jiff::SignedDuration;
 use url::Url;
-
-pub(super) const DEFAULT_POLL_INTERVAL: Duration = Duration::from_secs(5);
-
-pub(super) const DEFAULT_HANG_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Parses an absolute path without `..`, so that containment can be checked lexically.
 pub(super) fn parse_absolute_path(field: &ConfigField<'_>) -> Result<PathBuf, ConfigProblem> {
@@ -26,6 +22,14 @@ pub(super) fn parse_absolute_path(field: &ConfigField<'_>) -> Result<PathBuf, Co
         return Err(field.problem(format!("`{text}` contains `..`"), "use a path without `..`"));
     }
     Ok(path)
+}
+
+/// Parses the absolute path at `key`, if the mapping has that key.
+pub(super) fn parse_optional_path(
+    table: &KeyCheckedYamlMapping<'_>,
+    key: &str,
+) -> Result<Option<PathBuf>, ConfigProblem> {
+    table.get(key).map(|field| parse_absolute_path(&field)).transpose()
 }
 
 /// Parses a poll interval from 100 ms to 10 min.

@@ -126,11 +126,11 @@ fn set(
 }
 
 fn require_known_key(key: &str) -> Result<(), CliError> {
-    let names: Vec<String> = CONFIG_KEYS.names().collect();
-    if names.iter().any(|name| name == key) {
+    let names: Vec<&str> = CONFIG_KEYS.value_keys().map(|key| key.name.as_str()).collect();
+    if names.contains(&key) {
         return Ok(());
     }
-    let suggestion = closest_match(key, names.iter().map(String::as_str))
+    let suggestion = closest_match(key, names.iter().copied())
         .map(|suggestion| format!(" (did you mean `{suggestion}`?)"));
     let message = format!(
         "unknown configuration key `{}`{}; known keys: {}",

@@ -3,7 +3,7 @@
 //! The text is edited line by line, and the result is parsed again to verify the edit. A file in a style that this
 //! module does not understand is therefore rejected rather than corrupted.
 
-use forest_core::yaml::raw::{self, YamlNode, YamlValue};
+use forest_core::yaml::raw::{self, YamlNode};
 
 /// Returns the YAML text with the dotted key `name` set to `value`, or `None` if the file's style cannot be edited.
 pub fn set(text: &str, name: &str, value: &str) -> Option<String> {
@@ -13,27 +13,15 @@ pub fn set(text: &str, name: &str, value: &str) -> Option<String> {
         None => insert_key(text, root.as_ref(), name, value)?,
     };
     let is_verified =
-        raw::parse(&edited).is_ok_and(|root| lookup(&root, name).is_some_and(|node| has_text(node, value)));
+        raw::parse(&edited).is_ok_and(|root| root.find(name).and_then(YamlNode::text) == Some(value));
     is_verified.then_some(edited)
-}
-
-fn lookup<'a>(root: &'a YamlNode, name: &str) -> Option<&'a YamlNode> {
-    name.split('.').try_fold(root, |node, part| match &node.kind {
-        YamlValue::Map(entries) => entries.iter().find(|(key, _)| key.name == part).map(|(_, node)| node),
-        _ => None,
-    })
 }
 
 /// Returns the zero-based line and column at which the value of the dotted YAML key `name` starts.
 fn value_position(root: &YamlNode, name: &str) -> Option<(usize, usize)> {
-    let node = lookup(root, name)?;
-    matches!(node.kind, YamlValue::Text(_)).then_some(())?;
+    let node = root.find(name).filter(|node| node.text().is_some())?;
     let index = |n: u64| usize::try_from(n - 1).ok();
     Some((index(node.position.line)?, index(node.position.column)?))
-}
-
-fn has_text(node: &YamlNode, value: &str) -> bool {
-    matches!(&node.kind, YamlValue::Text(text) if text == value)
 }
 
 /// Formats a double-quoted scalar, which has the same syntax in YAML and JSON.
@@ -101,15 +89,11 @@ fn insert_key(text: &str, root: Option<&YamlNode>, name: &str, value: &str) -> O
 }
 
 fn is_nonempty_mapping(root: &YamlNode, path: &[&str]) -> bool {
-    lookup(root, &path.join("."))
-        .is_some_and(|node| matches!(&node.kind, YamlValue::Map(entries) if !entries.is_empty()))
+    root.find(&path.join(".")).is_some_and(|node| !node.entries().is_empty())
 }
 
 /// Returns the line and indentation of a YAML mapping's first key. New keys are inserted before it.
 fn first_key_position(root: &YamlNode, path: &[&str]) -> Option<(usize, usize)> {
-    let YamlValue::Map(entries) = &lookup(root, &path.join("."))?.kind else {
-        return None;
-    };
-    let (key, _) = entries.first()?;
+    let (key, _) = root.find(&path.join("."))?.entries().first()?;
     Some((usize::try_from(key.position.line - 1).ok()?, usize::try_from(key.position.column - 1).ok()?))
 }

@@ -2,7 +2,7 @@
 //! intended for morpheus are allowed, so a configuration from an untrusted source cannot exfiltrate the operator's
 //! other secrets.
 
-use forest_core::yaml::{ConfigField, ConfigProblem};
+use forest_core::yaml::{ConfigField, ConfigProblem, KeyCheckedYamlMapping};
 
 use crate::environment::{EnvironmentVariables, is_reserved};
 
@@ -12,6 +12,15 @@ pub(super) fn expand_field(
     env: &EnvironmentVariables,
 ) -> Result<String, ConfigProblem> {
     expand(field.text()?, env).map_err(|(problem, remedy)| field.problem(problem, remedy))
+}
+
+/// Returns the expanded text of `key`, if the mapping has that key.
+pub(super) fn expand_optional(
+    table: &KeyCheckedYamlMapping<'_>,
+    key: &str,
+    env: &EnvironmentVariables,
+) -> Result<Option<String>, ConfigProblem> {
+    table.get(key).map(|field| expand_field(&field, env)).transpose()
 }
 
 fn expand(text: &str, env: &EnvironmentVariables) -> Result<String, (String, String)> {

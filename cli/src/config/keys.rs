@@ -1,25 +1,133 @@
-//! The single definition of the keys of `config.yaml`.
+//! The single definition of the keys of `config.yaml`, with their types, defaults and documentation.
 
-use forest_core::yaml::ConfigKeySchema;
+use std::path::PathBuf;
+use std::sync::LazyLock;
 
-/// All valid configuration keys, by section.
-pub const CONFIG_KEYS: ConfigKeySchema = ConfigKeySchema {
-    tables: &[
-        ("", &["machine", "machines", "registry", "engine", "secrets"]),
-        ("machine", &["provider", "hetzner", "ssh", "ipv4"]),
-        ("machine.hetzner", &["server_type", "server_type_fallback", "image", "location"]),
-        ("machine.ssh", &["key_name", "key_path"]),
-        ("machine.ipv4", &["enabled"]),
-        ("registry", &["type", "url", "path", "storagebox_host", "username", "password"]),
-        ("engine", &["kind", "binary", "download_url", "sha256"]),
-        ("secrets", &["hetzner_api_token"]),
-    ],
-    empty_file_remedy: "add at least `machine: { provider: local }`",
-    unknown_key_hint,
-};
+use forest_core::binary::{EngineKind, Sha256};
+use forest_core::yaml::{ConfigFile, ConfigKeySchema};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
 
-fn unknown_key_hint(_key: &str) -> Option<&'static str> {
-    None
+/// All valid configuration keys.
+pub static CONFIG_KEYS: LazyLock<ConfigKeySchema> = LazyLock::new(ConfigYaml::key_schema);
+
+pub(super) const DEFAULT_IMAGE: &str = "debian-12";
+pub(super) const DEFAULT_LOCATION: &str = "fsn1";
+
+forest_core::config_sections! {
+    /// The configuration of morpheus, config.yaml.
+    ConfigYaml {
+        /// The provider of machines, and the settings of new cloud servers.
+        machine: Option<MachineSection>,
+        /// SSH destinations for `plant ssh`, such as `root@a`.
+        machines: Option<Vec<String>> = [],
+        /// The location of the registry. Local forests do not need it.
+        registry: Option<RegistrySection>,
+        /// The binary that provides the NATS server.
+        engine: Option<EngineBinarySection>,
+        /// Credentials, which morpheus never displays.
+        secrets: Option<SecretsSection>,
+    }
+
+    /// The `machine` section of config.yaml.
+    MachineSection {
+        /// Target of `plant` if the command names none.
+        provider: Option<MachineProviderKind>,
+        /// Settings of new Hetzner Cloud servers.
+        hetzner: Option<HetznerSection>,
+        /// The SSH key for root on new cloud servers.
+        ssh: Option<SshKeySection>,
+        /// IPv4 connectivity of new cloud servers.
+        ipv4: Option<Ipv4Section>,
+    }
+
+    /// The `machine.hetzner` section of config.yaml.
+    HetznerSection {
+        /// Server type, such as `cx23`. Default: the cheapest with 2 cores and 4 GB of memory.
+        server_type: Option<String>,
+        /// Types to try in order if `server_type` is sold out.
+        server_type_fallback: Option<Vec<String>> = [],
+        /// Operating system image.
+        image: Option<String> = DEFAULT_IMAGE,
+        /// Preferred location. Nearby ones are the fallback.
+        location: Option<String> = DEFAULT_LOCATION,
+    }
+
+    /// The `machine.ssh` section of config.yaml.
+    SshKeySection {
+        /// Name of the SSH key in the Hetzner project. Default: automatic.
+        key_name: Option<String>,
+        /// Public key for root on new cloud servers.
+        /// Default: the first of `id_ed25519.pub`, `id_ecdsa.pub` and `id_rsa.pub` in `~/.ssh`.
+        key_path: Option<PathBuf> as "path",
+    }
+
+    /// The `machine.ipv4` section of config.yaml.
+    Ipv4Section {
+        /// Adds an IPv4 address to each server, at extra cost.
+        enabled: Option<bool> = false,
+    }
+
+    /// The `registry` section of config.yaml.
+    RegistrySection {
+        /// Where the registry is stored: on a Storage Box, or in a local or mounted directory.
+        r#type: Option<RegistryStorageKind>,
+        /// For `storagebox`: WebDAV URL of `registry.json`.
+        /// Default: `https://<storagebox_host>/morpheus/registry.json`.
+        url: Option<String> as "URL",
+        /// For `local`: absolute path of the registry's `.json` file.
+        path: Option<PathBuf> as "path",
+        /// For `storagebox`: SMB host that the nodes mount. Default: the host of `url`.
+        storagebox_host: Option<String>,
+        /// Account name, required for `storagebox`.
+        username: Option<String>,
+        /// Account password, required for `storagebox`.
+        password: Option<String>,
+    }
+
+    /// The `engine` section of config.yaml.
+    EngineBinarySection {
+        /// Program that provides the NATS server. Default: `nats-server`.
+        kind: Option<EngineKind>,
+        /// Absolute path of the engine binary. Default: `nats-server` in `PATH`.
+        binary: Option<PathBuf> as "path",
+        /// `https`, `http` or `file` URL of the binary, without credentials.
+        download_url: Option<String> as "URL",
+        /// SHA-256 digest of the download, required with `download_url`.
+        sha256: Option<Sha256>,
+    }
+
+    /// The `secrets` section of config.yaml.
+    SecretsSection {
+        /// Hetzner Cloud API token with Read & Write access.
+        hetzner_api_token: Option<String>,
+    }
+}
+
+impl ConfigFile for ConfigYaml {
+    const EMPTY_FILE_REMEDY: &'static str = "add at least `machine: { provider: local }`";
+}
+
+/// The kind of provider that supplies machines for nodes, as set by `machine.provider`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum MachineProviderKind {
+    /// Nodes run on Hetzner Cloud servers.
+    Hetzner,
+    /// Nodes run on the local machine.
+    Local,
+    /// Nodes run on existing machines, reached over SSH.
+    Ssh,
+}
+
+/// The kind of storage that holds the registry, as set by `registry.type`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum RegistryStorageKind {
+    /// A Storage Box, or another WebDAV server.
+    Storagebox,
+    /// A local or mounted directory.
+    Local,
 }
 
 /// Returns whether the value of this configuration key is a secret that must never be displayed.

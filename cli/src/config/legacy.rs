@@ -1,8 +1,8 @@
 //! Reads a `config.yaml` written for the legacy tool of the same name. Settings that both tools have are mapped to the
 //! current keys. The remaining legacy sections are ignored, and reported once.
 
+use forest_core::yaml::ConfigProblem;
 use forest_core::yaml::raw::{self, YamlKey, YamlNode, YamlValue};
-use forest_core::yaml::{ConfigProblem, YamlLineAndColumn};
 
 /// Top-level configuration sections that only the legacy version of morpheus uses.
 const LEGACY_SECTIONS: [&str; 6] =
@@ -128,25 +128,13 @@ fn insert_if_absent(node: &mut YamlNode, path: &str, value: YamlNode) {
 /// Fills in `registry.url` for a Storage Box that has none. The legacy version of morpheus always stores the registry
 /// at the same path.
 fn fill_in_registry_url(root: &mut YamlNode) {
-    let text = |root: &YamlNode, path: &str| -> Option<(YamlLineAndColumn, String)> {
-        let mut node = root;
-        for part in path.split('.') {
-            let YamlValue::Map(entries) = &node.kind else { return None };
-            node = &entries.iter().find(|(key, _)| key.name == part)?.1;
-        }
-        match &node.kind {
-            YamlValue::Text(text) => Some((node.position, text.clone())),
-            _ => None,
-        }
-    };
-    let is_storage_box = text(root, "registry.type").is_some_and(|(_, kind)| kind == "storagebox");
-    if let Some((source_position, host)) = text(root, "registry.storagebox_host").filter(|_| is_storage_box) {
-        let url = format!("https://{host}/morpheus/registry.json");
-        insert_if_absent(
-            root,
-            "registry.url",
-            YamlNode { position: source_position, kind: YamlValue::Text(url) },
-        );
+    let is_storage_box = root.find("registry.type").and_then(YamlNode::text) == Some("storagebox");
+    if let Some(node) = root.find("registry.storagebox_host").filter(|_| is_storage_box)
+        && let Some(host) = node.text()
+    {
+        let kind = YamlValue::Text(format!("https://{host}/morpheus/registry.json"));
+        let url = YamlNode { position: node.position, kind };
+        insert_if_absent(root, "registry.url", url);
     }
 }
 

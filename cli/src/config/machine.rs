@@ -6,7 +6,9 @@ use std::path::{Path, PathBuf};
 use forest_core::secret::Secret;
 use forest_core::yaml::{ConfigError, ConfigProblem, KeyCheckedYamlMapping};
 
-use super::{CONFIG_KEYS, expand, legacy, read_config_file};
+use super::expand::{expand_field, expand_optional};
+use super::keys::{DEFAULT_IMAGE, DEFAULT_LOCATION};
+use super::{load_with, with_root};
 use crate::environment::EnvironmentVariables;
 
 /// Settings for new cloud servers and for SSH access to them.
@@ -31,8 +33,8 @@ impl Default for CloudMachineConfig {
         Self {
             server_type: None,
             fallback_types: Vec::new(),
-            image: "debian-12".to_owned(),
-            location: "fsn1".to_owned(),
+            image: DEFAULT_IMAGE.to_owned(),
+            location: DEFAULT_LOCATION.to_owned(),
             ipv4: false,
             key_name: None,
             key_path: None,
@@ -45,23 +47,13 @@ pub fn load_machine_config(
     path: &Path,
     env: &EnvironmentVariables,
 ) -> Result<CloudMachineConfig, ConfigError> {
-    with_root_table(path, |root| parse_machine_section(&root.section("machine")?, env))
+    load_with(path, |text| with_root(text, |root| parse_machine_section(&root.section("machine")?, env)))
 }
 
 /// Reads the Hetzner API token from the configuration file at `path`. Returns `None` if the file has none or
 /// `HCLOUD_TOKEN` overrides it.
 pub fn load_api_token(path: &Path, env: &EnvironmentVariables) -> Result<Option<Secret>, ConfigError> {
-    with_root_table(path, |root| configured_token(root, env))
-}
-
-fn with_root_table<T>(
-    path: &Path,
-    read: impl Fn(&KeyCheckedYamlMapping<'_>) -> Result<T, ConfigProblem>,
-) -> Result<T, ConfigError> {
-    let text = read_config_file(path)?;
-    let result =
-        legacy::parse_config(&text).and_then(|node| read(&KeyCheckedYamlMapping::root(&node, &CONFIG_KEYS)?));
-    result.map_err(|problem| ConfigError::invalid(path, problem))
+    load_with(path, |text| with_root(text, |root| configured_token(root, env)))
 }
 
 fn parse_machine_section(
@@ -70,25 +62,16 @@ fn parse_machine_section(
 ) -> Result<CloudMachineConfig, ConfigProblem> {
     let hetzner = machine.section("hetzner")?;
     let ssh = machine.section("ssh")?;
-    let text = |table: &KeyCheckedYamlMapping<'_>, key| {
-        table.get(key).map(|field| expand::expand_field(&field, env)).transpose()
-    };
-    let defaults = CloudMachineConfig::default();
-    let mut fallback_types = Vec::new();
-    if let Some(field) = hetzner.get("server_type_fallback") {
-        for item in field.list()? {
-            fallback_types.push(expand::expand_field(&item, env)?);
-        }
-    }
-    let ipv4 = machine.section("ipv4")?.get("enabled").map(|field| field.as_bool()).transpose()?;
     Ok(CloudMachineConfig {
-        server_type: text(&hetzner, "server_type")?,
-        fallback_types,
-        image: text(&hetzner, "image")?.unwrap_or(defaults.image),
-        location: text(&hetzner, "location")?.unwrap_or(defaults.location),
-        ipv4: ipv4.unwrap_or_default(),
-        key_name: text(&ssh, "key_name")?,
-        key_path: text(&ssh, "key_path")?.map(PathBuf::from),
+        server_type: expand_optional(&hetzner, "server_type", env)?,
+        fallback_types: hetzner
+            .get_or_default("server_type_fallback")
+            .parse_list(|item| expand_field(item, env))?,
+        image: expand_field(&hetzner.get_or_default("image"), env)?,
+        location: expand_field(&hetzner.get_or_default("location"), env)?,
+        ipv4: machine.section("ipv4")?.get_or_default("enabled").as_bool()?,
+        key_name: expand_optional(&ssh, "key_name", env)?,
+        key_path: expand_optional(&ssh, "key_path", env)?.map(PathBuf::from),
     })
 }
 
@@ -101,8 +84,7 @@ fn configured_token(
     if env.get("HCLOUD_TOKEN").is_some() {
         return Ok(None);
     }
-    let field = root.section("secrets")?.get("hetzner_api_token");
-    Ok(field.map(|field| expand::expand_field(&field, env)).transpose()?.map(Secret::from))
+    Ok(expand_optional(&root.section("secrets")?, "hetzner_api_token", env)?.map(Secret::from))
 }
 
 #[cfg(test)]

@@ -15,14 +15,14 @@ mod show;
 use std::path::{Path, PathBuf};
 
 use forest_core::binary::ParseSha256Error;
-use forest_core::yaml::raw::YamlNode;
-use forest_core::yaml::{ConfigError, ConfigField, ConfigProblem, KeyCheckedYamlMapping};
+use forest_core::yaml::{ConfigError, ConfigKey, ConfigProblem, KeyCheckedYamlMapping};
+use serde::de::DeserializeOwned;
 use url::Url;
 
 pub use expand::find_disallowed_variable;
 pub use find::{locate_config, read_config_file};
 pub use forest_core::binary::{BinaryDownloadUrlAndDigest, EngineKind};
-pub use keys::{CONFIG_KEYS, is_secret};
+pub use keys::{CONFIG_KEYS, ConfigYaml, MachineProviderKind, is_secret};
 pub use machine::{CloudMachineConfig, load_api_token, load_machine_config};
 pub use registry::RegistryConfig;
 pub use show::{display_value, display_values};
@@ -42,17 +42,6 @@ pub struct CliConfig {
     pub machines: Vec<String>,
     /// The engine that nodes run.
     pub engine: EngineBinarySelectionConfig,
-}
-
-/// The kind of provider that supplies machines for nodes, as set by `machine.provider`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum MachineProviderKind {
-    /// Nodes run on Hetzner Cloud servers.
-    Hetzner,
-    /// Nodes run on the local machine.
-    Local,
-    /// Nodes run on existing machines, reached over SSH.
-    Ssh,
 }
 
 /// The `engine` section of the configuration file, which selects the binary that nodes run.
@@ -80,72 +69,47 @@ impl CliConfig {
     /// # Errors
     /// Returns a [`ConfigError`] with the line and column of the problem.
     pub fn parse(text: &str, path: &Path, env: &EnvironmentVariables) -> Result<Self, ConfigError> {
-        legacy::parse_config(text)
-            .and_then(|node| parse_root(&node, env))
-            .map_err(|problem| ConfigError::invalid(path, problem))
+        with_root(text, |root| parse_root(root, env)).map_err(|problem| ConfigError::invalid(path, problem))
     }
 }
 
-fn parse_root(node: &YamlNode, env: &EnvironmentVariables) -> Result<CliConfig, ConfigProblem> {
-    let root = KeyCheckedYamlMapping::root(node, &CONFIG_KEYS)?;
-    let machine = root.section("machine")?;
-    check_machine_section(&machine)?;
-    let table = root.section("registry")?;
-    if let Some(field) = table.get("type") {
-        require_one_of(&field, &registry::REGISTRY_TYPES, expand::expand_field(&field, env)?.as_str())?;
-    }
-    require_strings(&table, &["url", "path", "storagebox_host", "username", "password"])?;
-    require_strings(&root.section("secrets")?, &["hetzner_api_token"])?;
-    let provider = machine.get("provider").map(|field| parse_provider(&field, env)).transpose()?;
-    let engine = parse_engine(&root.section("engine")?, env)?;
-    let machines = match root.get("machines") {
-        Some(field) => {
-            field.list()?.iter().map(|item| expand::expand_field(item, env)).collect::<Result<_, _>>()?
-        }
-        None => Vec::new(),
-    };
-    Ok(CliConfig { provider, machines, engine })
-}
-
-/// Checks the structure of the configuration's `machine` section, except for `provider`.
-fn check_machine_section(machine: &KeyCheckedYamlMapping<'_>) -> Result<(), ConfigProblem> {
-    let hetzner = machine.section("hetzner")?;
-    require_strings(&hetzner, &["server_type", "image", "location"])?;
-    if let Some(field) = hetzner.get("server_type_fallback") {
-        for item in field.list()? {
-            item.text()?;
-        }
-    }
-    require_strings(&machine.section("ssh")?, &["key_name", "key_path"])?;
-    if let Some(field) = machine.section("ipv4")?.get("enabled") {
-        field.as_bool()?;
-    }
-    Ok(())
-}
-
-fn require_strings(table: &KeyCheckedYamlMapping<'_>, keys: &[&'static str]) -> Result<(), ConfigProblem> {
-    keys.iter().filter_map(|key| table.get(key)).try_for_each(|field| field.text().map(drop))
-}
-
-fn require_one_of<'a>(
-    field: &ConfigField<'_>,
-    allowed: &[&'a str],
+/// Parses the configuration `text`, in the current or the legacy format, and passes its top level to `read`.
+fn with_root<T>(
     text: &str,
-) -> Result<&'a str, ConfigProblem> {
-    allowed.iter().copied().find(|allowed| *allowed == text).ok_or_else(|| {
-        field.problem(format!("unknown value `{text}`"), format!("use {}", allowed.join(" or ")))
+    read: impl FnOnce(&KeyCheckedYamlMapping<'_>) -> Result<T, ConfigProblem>,
+) -> Result<T, ConfigProblem> {
+    read(&KeyCheckedYamlMapping::root(&legacy::parse_config(text)?, &CONFIG_KEYS)?)
+}
+
+/// Reads the configuration file at `path`, and passes its text to `parse`.
+fn load_with<T>(path: &Path, parse: impl FnOnce(&str) -> Result<T, ConfigProblem>) -> Result<T, ConfigError> {
+    parse(&read_config_file(path)?).map_err(|problem| ConfigError::invalid(path, problem))
+}
+
+fn parse_root(
+    root: &KeyCheckedYamlMapping<'_>,
+    env: &EnvironmentVariables,
+) -> Result<CliConfig, ConfigProblem> {
+    root.check_types()?;
+    parse_choice::<keys::RegistryStorageKind>(&root.section("registry")?, "type", env)?;
+    Ok(CliConfig {
+        provider: parse_choice(&root.section("machine")?, "provider", env)?,
+        engine: parse_engine(&root.section("engine")?, env)?,
+        machines: root.get_or_default("machines").parse_list(|item| expand::expand_field(item, env))?,
     })
 }
 
-fn parse_provider(
-    field: &ConfigField<'_>,
+/// Parses the value of `key`, if present, as a variant of the enum `T`.
+fn parse_choice<T: DeserializeOwned>(
+    table: &KeyCheckedYamlMapping<'_>,
+    key: &str,
     env: &EnvironmentVariables,
-) -> Result<MachineProviderKind, ConfigProblem> {
-    let text = expand::expand_field(field, env)?;
-    Ok(match require_one_of(field, &["hetzner", "local", "ssh"], &text)? {
-        "local" => MachineProviderKind::Local,
-        "ssh" => MachineProviderKind::Ssh,
-        _ => MachineProviderKind::Hetzner,
+) -> Result<Option<T>, ConfigProblem> {
+    let Some(field) = table.get(key) else { return Ok(None) };
+    let text = expand::expand_field(&field, env)?;
+    serde_json::from_value(text.as_str().into()).map_err(|_| {
+        let allowed = field.key().map(ConfigKey::allowed_values).unwrap_or_default();
+        field.problem(format!("unknown value `{text}`"), format!("use {}", allowed.join(" or ")))
     })
 }
 
@@ -153,15 +117,8 @@ fn parse_engine(
     table: &KeyCheckedYamlMapping<'_>,
     env: &EnvironmentVariables,
 ) -> Result<EngineBinarySelectionConfig, ConfigProblem> {
-    let text = |key| table.get(key).map(|field| expand::expand_field(&field, env)).transpose();
-    let kind = match table.get("kind") {
-        None => None,
-        Some(field) => EngineKind::from_name(require_one_of(
-            &field,
-            &EngineKind::NAMES,
-            &expand::expand_field(&field, env)?,
-        )?),
-    };
+    let text = |key| expand::expand_optional(table, key, env);
+    let kind = parse_choice(table, "kind", env)?;
     let binary = text("binary")?.map(PathBuf::from);
     if binary.as_ref().is_some_and(|path| !path.is_absolute()) {
         return Err(table.problem(

@@ -6,12 +6,10 @@ use std::path::{Path, PathBuf};
 use forest_core::secret::Secret;
 use forest_core::yaml::{ConfigError, ConfigProblem, KeyCheckedYamlMapping};
 
-use super::{CONFIG_KEYS, expand, legacy, require_one_of};
+use super::keys::RegistryStorageKind;
+use super::{expand, load_with, parse_choice, with_root};
 use crate::environment::EnvironmentVariables;
 use crate::webdav::{WebDavCredentials, WebDavRegistryUrl};
-
-/// Valid values of `registry.type`.
-pub(super) const REGISTRY_TYPES: [&str; 2] = ["storagebox", "local"];
 
 /// Location of the registry.
 #[derive(Debug)]
@@ -25,30 +23,32 @@ pub enum RegistryConfig {
 /// Reads the `registry` section of the configuration file at `path`. Returns `None` if only the default registry for
 /// local forests applies.
 pub fn load(path: &Path, env: &EnvironmentVariables) -> Result<Option<RegistryConfig>, ConfigError> {
-    let text = super::read_config_file(path)?;
-    parse(&text, env).map_err(|problem| ConfigError::invalid(path, problem))
+    load_with(path, |text| parse(text, env))
 }
 
 pub(super) fn parse(text: &str, env: &EnvironmentVariables) -> Result<Option<RegistryConfig>, ConfigProblem> {
-    let node = legacy::parse_config(text)?;
-    let root = KeyCheckedYamlMapping::root(&node, &CONFIG_KEYS)?;
-    let table = root.section("registry")?;
-    let Some(field) = table.get("type") else {
-        return Ok(None);
-    };
-    let kind = expand::expand_field(&field, env)?;
-    match require_one_of(&field, &REGISTRY_TYPES, &kind)? {
-        "local" => parse_directory_registry(&table, env),
-        _ => parse_webdav_registry(&table, env).map(Some),
-    }
+    with_root(text, |root| {
+        let table = root.section("registry")?;
+        match parse_choice(&table, "type", env)? {
+            None => Ok(None),
+            Some(RegistryStorageKind::Local) => parse_directory_registry(&table, env),
+            Some(RegistryStorageKind::Storagebox) => parse_webdav_registry(&table, env).map(Some),
+        }
+    })
 }
 
 /// Returns the registry password in the configuration `text`, if there is one, even if the rest of the section is
 /// incomplete.
 pub fn password(text: &str, env: &EnvironmentVariables) -> Option<Secret> {
-    let node = legacy::parse_config(text).ok()?;
-    let table = KeyCheckedYamlMapping::root(&node, &CONFIG_KEYS).ok()?.section("registry").ok()?;
-    table.get("password").and_then(|field| expand::expand_field(&field, env).ok()).map(Secret::from)
+    expanded_value(text, "password", env).ok()?.map(Secret::from)
+}
+
+fn expanded_value(
+    text: &str,
+    key: &str,
+    env: &EnvironmentVariables,
+) -> Result<Option<String>, ConfigProblem> {
+    with_root(text, |root| expand::expand_optional(&root.section("registry")?, key, env))
 }
 
 /// SMB access to the registry's directory, which nodes use to mount the share.
@@ -67,8 +67,7 @@ pub fn load_storage_box(
     path: &Path,
     env: &EnvironmentVariables,
 ) -> Result<Option<(WebDavRegistryUrl, WebDavCredentials, SmbShare)>, ConfigError> {
-    let text = super::read_config_file(path)?;
-    parse_storage_box(&text, env).map_err(|problem| ConfigError::invalid(path, problem))
+    load_with(path, |text| parse_storage_box(text, env))
 }
 
 pub(super) fn parse_storage_box(
@@ -78,10 +77,7 @@ pub(super) fn parse_storage_box(
     let Some(RegistryConfig::Storagebox(location, credentials)) = parse(text, env)? else {
         return Ok(None);
     };
-    let node = legacy::parse_config(text)?;
-    let table = KeyCheckedYamlMapping::root(&node, &CONFIG_KEYS)?.section("registry")?;
-    let host = table.get("storagebox_host").map(|field| expand::expand_field(&field, env)).transpose()?;
-    let host = host.unwrap_or_else(|| location.host().to_owned());
+    let host = expanded_value(text, "storagebox_host", env)?.unwrap_or_else(|| location.host().to_owned());
     let share = SmbShare {
         source: smb_source(&host, &credentials.username, &location.dir_segments()),
         username: credentials.username.clone(),

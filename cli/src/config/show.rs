@@ -18,19 +18,12 @@ pub struct RedactedConfigValue {
 
 /// Returns all values in the configuration file, in the order in which the known keys are declared.
 pub fn display_values(root: &YamlNode) -> Vec<RedactedConfigValue> {
-    CONFIG_KEYS.names().filter_map(|name| display_value(root, &name)).collect()
+    CONFIG_KEYS.value_keys().filter_map(|key| display_value(root, &key.name)).collect()
 }
 
 /// Returns the value of the dotted key `name`, if the configuration file has it.
 pub fn display_value(root: &YamlNode, name: &str) -> Option<RedactedConfigValue> {
-    let mut node = root;
-    for part in name.split('.') {
-        let YamlValue::Map(entries) = &node.kind else {
-            return None;
-        };
-        node = &entries.iter().find(|(key, _)| key.name == part)?.1;
-    }
-    let text = node_text(node)?;
+    let text = node_text(root.find(name)?)?;
     let text = match (is_secret(name), is_reference(&text)) {
         (true, true) => format!("{MASK} (from {text})"),
         (true, false) => MASK.to_owned(),

@@ -48,6 +48,10 @@ fn config_errors_name_the_key_line_and_column_but_never_a_secret() {
         ),
         ("engine: { download_url: \"https://x/y\", sha256: \"00\" }", "engine.sha256: has 2 characters"),
         ("machine: { ipv4: { enabled: perhaps } }", "neither true nor false"),
+        ("machine: { hetzner: { imag: x } }", "machine.hetzner.imag: unknown key; did you mean `image`?"),
+        ("machine: { hetzner: { server_type_fallback: [[a]] } }", "server_type_fallback: is a list"),
+        ("secrets: { hetzner_api_token: [hunter2] }", "secrets.hetzner_api_token: is a list"),
+        ("  type: nfs", "registry.type: unknown value `nfs`; use storagebox or local"),
         ("machine: [", "invalid YAML"),
     ] {
         let message = error_message(&format!("{password}{lines}\n"));
@@ -122,7 +126,7 @@ fn config_edit_is_refused_for_invalid_yaml_or_a_new_key_in_an_inline_map() {
 proptest! {
     #[test]
     fn any_non_secret_config_value_that_is_set_can_be_read_back(value in "[^\\x00-\\x1f\\x7f-\\x9f]{1,30}", name in 0usize..18) {
-        let name = CONFIG_KEYS.names().nth(name % CONFIG_KEYS.names().count()).unwrap();
+        let name = CONFIG_KEYS.value_keys().nth(name % CONFIG_KEYS.value_keys().count()).unwrap().name.clone();
         if let Some(text) = edit::set(TEMPLATE, &name, &value) {
             let root = raw::parse(&text).unwrap();
             if !is_secret(&name) {

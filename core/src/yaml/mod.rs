@@ -1,11 +1,12 @@
 //! Reads YAML configuration files. Every error names the key, line and column, and never shows another line.
 //!
-//! The text is parsed into an unvalidated tree ([`raw`]). A [`KeyCheckedYamlMapping`] checks its keys, and each program converts
-//! the fields to its own configuration types. Invalid input yields a [`ConfigProblem`], which becomes a [`ConfigError`]
-//! once the file's path is added.
+//! The text is parsed into an unvalidated tree ([`raw`]). A [`KeyCheckedYamlMapping`] checks its keys against the
+//! file's definition ([`ConfigFile`]), and each program converts the fields to its validated settings. Invalid input
+//! yields a [`ConfigProblem`], which becomes a [`ConfigError`] once the file's path is added.
 
 mod error;
 pub mod raw;
+mod schema;
 mod table;
 
 use std::fs::{File, Metadata};
@@ -15,8 +16,9 @@ use std::path::Path;
 use serde::Serialize;
 
 pub use error::{ConfigError, ConfigProblem, YamlLineAndColumn};
+pub use schema::{ConfigFile, ConfigKey, ConfigKeySchema, is_unset};
 pub use serde_saphyr::SerializeError as YamlWriteError;
-pub use table::{ConfigField, ConfigKeySchema, KeyCheckedYamlMapping};
+pub use table::{ConfigField, KeyCheckedYamlMapping};
 
 /// Maximum size of a configuration file, in bytes. A larger file is assumed to be the wrong file.
 const MAX_FILE_BYTES: u64 = 1 << 20;

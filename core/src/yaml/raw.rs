@@ -7,6 +7,7 @@
 use std::fmt;
 
 use serde::de::{Deserialize, Deserializer, MapAccess, SeqAccess, Visitor};
+use serde_json::Value;
 use serde_saphyr::budget::BudgetBreach;
 use serde_saphyr::options::{MergeKeyPolicy, NonFiniteFloatPolicy, Options};
 use serde_saphyr::{Error, Location, Spanned};
@@ -83,6 +84,47 @@ fn parser_options() -> Options {
 }
 
 impl YamlNode {
+    /// Returns the value at the dotted `name` below this mapping, if there is one.
+    #[must_use]
+    pub fn find(&self, name: &str) -> Option<&Self> {
+        name.split('.').try_fold(self, |node, part| {
+            node.entries().iter().find(|(key, _)| key.name == part).map(|(_, value)| value)
+        })
+    }
+
+    /// Returns the entries of a mapping. Any other value has none.
+    #[must_use]
+    pub fn entries(&self) -> &[(YamlKey, Self)] {
+        match &self.kind {
+            YamlValue::Map(entries) => entries,
+            _ => &[],
+        }
+    }
+
+    /// Returns the text of a scalar, or `None` for any other value.
+    #[must_use]
+    pub fn text(&self) -> Option<&str> {
+        match &self.kind {
+            YamlValue::Text(text) => Some(text),
+            _ => None,
+        }
+    }
+
+    /// Converts a default value from a JSON schema, so that it can be read like a value from a file.
+    pub(super) fn from_json(value: &Value) -> Self {
+        let position = YamlLineAndColumn::START;
+        let entry =
+            |(name, value): (&String, _)| (YamlKey { position, name: name.clone() }, Self::from_json(value));
+        let kind = match value {
+            Value::Null => YamlValue::Empty,
+            Value::String(text) => YamlValue::Text(text.clone()),
+            Value::Bool(_) | Value::Number(_) => YamlValue::Text(value.to_string()),
+            Value::Array(items) => YamlValue::List(items.iter().map(Self::from_json).collect()),
+            Value::Object(entries) => YamlValue::Map(entries.iter().map(entry).collect()),
+        };
+        Self { position, kind }
+    }
+
     fn new(yaml: Spanned<ParsedYaml>, source: &str) -> Self {
         let kind = match yaml.value {
             ParsedYaml::Null => YamlValue::Empty,

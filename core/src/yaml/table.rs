@@ -6,48 +6,26 @@ use std::str::FromStr;
 
 use super::error::{ConfigProblem, YamlLineAndColumn};
 use super::raw::{self, YamlKey, YamlNode, YamlValue};
+use super::schema::{ConfigKey, ConfigKeySchema, join};
 use crate::env_var::is_valid_name;
 use crate::suggest::closest_match;
 
-/// The valid keys of one kind of configuration file.
-#[derive(Debug)]
-pub struct ConfigKeySchema {
-    /// The dotted name and the keys of every mapping of the configuration file. The top level has the empty name.
-    pub tables: &'static [(&'static str, &'static [&'static str])],
-    /// The remedy to suggest for an empty configuration file.
-    pub empty_file_remedy: &'static str,
-    /// Returns the remedy for a configuration key that is deliberately unsupported. For `None`, the error suggests a
-    /// similar key.
-    pub unknown_key_hint: fn(&str) -> Option<&'static str>,
-}
-
-impl ConfigKeySchema {
-    /// Returns the valid keys of the YAML mapping at `path`, or `None` if there is no such mapping.
-    #[must_use]
-    pub fn keys(&self, path: &str) -> Option<&'static [&'static str]> {
-        self.tables.iter().find(|(name, _)| *name == path).map(|(_, keys)| *keys)
-    }
-
-    /// Returns the dotted names of all configuration keys that are not mappings, in order.
-    pub fn names(&self) -> impl Iterator<Item = String> {
-        let names = self.tables.iter().flat_map(|(table, keys)| keys.iter().map(move |key| join(table, key)));
-        names.filter(|name| self.keys(name).is_none())
-    }
-}
+/// Stands in for a value that is neither in the file nor has a default.
+static ABSENT: YamlNode = YamlNode { position: YamlLineAndColumn::START, kind: YamlValue::Empty };
 
 /// A mapping of a configuration file that has been checked to contain only known keys.
 #[derive(Debug)]
 pub struct KeyCheckedYamlMapping<'a> {
-    schema: &'static ConfigKeySchema,
+    schema: &'a ConfigKeySchema,
     path: String,
     position: YamlLineAndColumn,
-    entries: &'a [(YamlKey, YamlNode)],
+    node: &'a YamlNode,
 }
 
 /// A value in a configuration file, with its dotted key.
 #[derive(Debug)]
 pub struct ConfigField<'a> {
-    schema: &'static ConfigKeySchema,
+    schema: &'a ConfigKeySchema,
     path: String,
     node: &'a YamlNode,
 }
@@ -57,22 +35,27 @@ impl<'a> KeyCheckedYamlMapping<'a> {
     ///
     /// # Errors
     /// Returns [`ConfigProblem`] if the top level is not a mapping or has an unknown key.
-    pub fn root(node: &'a YamlNode, schema: &'static ConfigKeySchema) -> Result<Self, ConfigProblem> {
+    pub fn root(node: &'a YamlNode, schema: &'a ConfigKeySchema) -> Result<Self, ConfigProblem> {
         let path = String::new();
         ConfigField { schema, path, node }.table()
     }
 
     /// Returns the value of `key`, if present. An empty mapping counts as absent, because all its lines may be
     /// commented out. Any other empty value is returned, and fails when it is read.
-    pub fn get(&self, key: &'static str) -> Option<ConfigField<'a>> {
-        let path = join(&self.path, key);
-        let schema = self.schema;
-        let is_table = schema.keys(&path).is_some();
-        self.entries
-            .iter()
-            .find(|(entry_key, _)| entry_key.name == key)
-            .filter(|(_, node)| !(is_table && matches!(node.kind, YamlValue::Empty)))
-            .map(|(_, node)| ConfigField { schema, path, node })
+    pub fn get(&self, key: &str) -> Option<ConfigField<'a>> {
+        let field =
+            ConfigField { schema: self.schema, path: join(&self.path, key), node: self.node.find(key)? };
+        let is_empty = matches!(field.node.kind, YamlValue::Empty);
+        (!is_empty || valid_keys(self.schema, &field.path).is_empty()).then_some(field)
+    }
+
+    /// Returns the value of `key`, or else the default in its definition. Without either, reading the value fails.
+    pub fn get_or_default(&self, key: &'static str) -> ConfigField<'a> {
+        self.get(key).unwrap_or_else(|| {
+            let path = join(&self.path, key);
+            let node = self.schema.key(&path).map_or(&ABSENT, |key| &key.default);
+            ConfigField { schema: self.schema, path, node }
+        })
     }
 
     /// Returns the mapping at `key`. An absent mapping is returned as empty, so that its keys use their defaults.
@@ -80,33 +63,26 @@ impl<'a> KeyCheckedYamlMapping<'a> {
     /// # Errors
     /// Returns [`ConfigProblem`] if the value is not a mapping or has an unknown key.
     pub fn section(&self, key: &'static str) -> Result<Self, ConfigProblem> {
-        self.get(key).map_or_else(
-            || {
-                Ok(Self {
-                    schema: self.schema,
-                    path: join(&self.path, key),
-                    position: self.position,
-                    entries: &[],
-                })
-            },
-            ConfigField::table,
-        )
+        match self.get(key) {
+            Some(field) => field.table(),
+            None => Ok(Self { path: join(&self.path, key), node: &ABSENT, ..*self }),
+        }
+    }
+
+    /// Checks the keys and the types of all values in this mapping at any depth, but not the content of strings. It
+    /// supports sections, strings, booleans and lists of strings.
+    ///
+    /// # Errors
+    /// Returns [`ConfigProblem`] for the first unknown key or value of the wrong type.
+    pub fn check_types(&self) -> Result<(), ConfigProblem> {
+        let keys = valid_keys(self.schema, &self.path);
+        keys.into_iter().filter_map(|key| self.get(key)).try_for_each(ConfigField::check_type)
     }
 
     /// Returns the configuration value at the dotted `name`, if present. Use it for cross-field rules after each value
     /// has been validated.
     pub fn find(&self, name: &str) -> Option<ConfigField<'a>> {
-        let mut entries = self.entries;
-        let mut current = None;
-        for part in name.split('.') {
-            let (_, node) = entries.iter().find(|(key, _)| key.name == part)?;
-            current = Some(node);
-            entries = match &node.kind {
-                YamlValue::Map(entries) => entries,
-                _ => &[],
-            };
-        }
-        current.map(|node| ConfigField { schema: self.schema, path: name.to_owned(), node })
+        self.node.find(name).map(|node| ConfigField { schema: self.schema, path: name.to_owned(), node })
     }
 
     /// Creates a configuration error for the value at `name`. If the value is a default, the position is that of this
@@ -143,6 +119,12 @@ impl<'a> KeyCheckedYamlMapping<'a> {
 }
 
 impl<'a> ConfigField<'a> {
+    /// Returns the definition of this value's key, or `None` inside a mapping with arbitrary keys.
+    #[must_use]
+    pub fn key(&self) -> Option<&'a ConfigKey> {
+        self.schema.key(&self.path)
+    }
+
     /// Creates a configuration error for this value.
     pub fn problem(&self, message: impl Into<String>, remedy: impl Into<String>) -> ConfigProblem {
         ConfigProblem {
@@ -201,6 +183,17 @@ impl<'a> ConfigField<'a> {
         Ok(items.iter().map(item).collect())
     }
 
+    /// Converts each item of a list with `parse`.
+    ///
+    /// # Errors
+    /// Returns [`ConfigProblem`] if the value is not a list or `parse` rejects an item.
+    pub fn parse_list<T>(
+        &self,
+        parse: impl Fn(&Self) -> Result<T, ConfigProblem>,
+    ) -> Result<Vec<T>, ConfigProblem> {
+        self.list()?.iter().map(parse).collect()
+    }
+
     /// Returns the names and values of a mapping with arbitrary keys, in file order.
     ///
     /// # Errors
@@ -226,15 +219,24 @@ impl<'a> ConfigField<'a> {
         let YamlValue::Map(entries) = &self.node.kind else {
             return Err(self.type_mismatch("a mapping of `key: value` lines"));
         };
-        let valid_keys = self.schema.keys(&self.path).unwrap_or_default();
+        let valid_keys = valid_keys(self.schema, &self.path);
         match entries.iter().find(|(key, _)| !valid_keys.contains(&key.name.as_str())) {
-            Some((key, _)) => Err(unknown_key_problem(self.schema, &self.path, key)),
+            Some((key, _)) => Err(unknown_key_problem(self.schema, &self.path, key, &valid_keys)),
             None => Ok(KeyCheckedYamlMapping {
                 schema: self.schema,
                 path: self.path,
                 position: self.node.position,
-                entries,
+                node: self.node,
             }),
+        }
+    }
+
+    fn check_type(self) -> Result<(), ConfigProblem> {
+        match self.key().map_or("string", ConfigKey::json_type) {
+            "object" => self.table()?.check_types(),
+            "array" => self.parse_list(Self::text).map(drop),
+            "boolean" => self.as_bool().map(drop),
+            _ => self.text().map(drop),
         }
     }
 
@@ -259,15 +261,18 @@ impl<'a> ConfigField<'a> {
     }
 }
 
-fn join(path: &str, key: &str) -> String {
-    match path {
-        "" => key.to_owned(),
-        path => format!("{path}.{key}"),
-    }
+/// Returns the keys that the mapping with the dotted name `path` may contain.
+fn valid_keys<'a>(schema: &'a ConfigKeySchema, path: &str) -> Vec<&'a str> {
+    let keys = schema.keys.iter().map(ConfigKey::split_name);
+    keys.filter(|(section, _)| *section == path).map(|(_, key)| key).collect()
 }
 
-fn unknown_key_problem(schema: &ConfigKeySchema, path: &str, key: &YamlKey) -> ConfigProblem {
-    let valid_keys = schema.keys(path).unwrap_or_default();
+fn unknown_key_problem(
+    schema: &ConfigKeySchema,
+    path: &str,
+    key: &YamlKey,
+    valid_keys: &[&str],
+) -> ConfigProblem {
     if !raw::is_plain_key(&key.name) {
         return ConfigProblem::without_key(
             key.position,
@@ -279,19 +284,18 @@ fn unknown_key_problem(schema: &ConfigKeySchema, path: &str, key: &YamlKey) -> C
         position: key.position,
         key: join(path, &key.name),
         message: "unknown key".to_owned(),
-        remedy: unknown_key_remedy(schema, path, &key.name, valid_keys),
+        remedy: unknown_key_remedy(schema, &key.name, valid_keys),
     }
 }
 
-fn unknown_key_remedy(schema: &ConfigKeySchema, path: &str, key: &str, valid_keys: &[&str]) -> String {
-    if let Some(hint) = (schema.unknown_key_hint)(key) {
-        return hint.to_owned();
+fn unknown_key_remedy(schema: &ConfigKeySchema, key: &str, valid_keys: &[&str]) -> String {
+    if let Some((_, remedy)) = schema.unsupported_keys.iter().find(|(name, _)| *name == key) {
+        return (*remedy).to_owned();
     }
     if let Some(suggestion) = closest_match(key, valid_keys.iter().copied()) {
         return format!("did you mean `{suggestion}`?");
     }
-    let other_table = schema.tables.iter().find(|(table, keys)| *table != path && keys.contains(&key));
-    match other_table {
+    match schema.keys.iter().map(ConfigKey::split_name).find(|(_, name)| *name == key) {
         Some(("", _)) => format!("`{key}` belongs at the top level"),
         Some((table, _)) => format!("`{key}` belongs under `{table}`"),
         None => format!("valid keys: {}", valid_keys.join(", ")),

@@ -4,14 +4,13 @@ use std::path::Path;
 
 use forest_core::reason::Reason;
 
-use crate::repository::{files, read, root};
+use crate::repository::{assert_generated, files, read, root};
 
 const TABLE_MARKER: &str = "<!-- The tables below are generated. To update them, run: FOREST_WRITE_DOCS=1 cargo test reason_code_table -->";
 
 #[test]
 fn health_reason_code_table_in_the_docs_matches_the_reason_enum() {
-    let path = root().join("docs/health.md");
-    let text = std::fs::read_to_string(&path).unwrap();
+    let text = read("docs/health.md");
     let (before, _) = text.split_once(TABLE_MARKER).expect("docs/health.md should contain the table marker");
     let mut expected = format!("{before}{TABLE_MARKER}\n");
     for (title, reasons) in Reason::SECTIONS {
@@ -21,14 +20,7 @@ fn health_reason_code_table_in_the_docs_matches_the_reason_enum() {
             expected.push_str(&format!("| `{reason}` | {meaning} | {remedy} |\n"));
         }
     }
-    if std::env::var_os("FOREST_WRITE_DOCS").is_some() {
-        std::fs::write(&path, &expected).unwrap();
-    }
-    let text = std::fs::read_to_string(&path).unwrap();
-    assert!(
-        text == expected,
-        "docs/health.md is out of date; run FOREST_WRITE_DOCS=1 cargo test reason_code_table"
-    );
+    assert_generated("docs/health.md", &expected, "reason_code_table");
 }
 
 #[test]

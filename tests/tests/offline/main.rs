@@ -7,6 +7,7 @@
 mod architecture;
 mod cloud;
 mod cloud_init;
+mod config_reference;
 mod docs;
 mod hetzner;
 mod install_script;

@@ -14,6 +14,15 @@ pub(crate) fn read(file: &str) -> String {
     fs::read_to_string(root().join(file)).expect("the source file should be readable UTF-8")
 }
 
+/// Asserts that a generated file has the `expected` content, after writing it if `FOREST_WRITE_DOCS` is set. `test`
+/// selects the calling test on the command line.
+pub(crate) fn assert_generated(file: &str, expected: &str, test: &str) {
+    if std::env::var_os("FOREST_WRITE_DOCS").is_some() {
+        fs::write(root().join(file), expected).unwrap();
+    }
+    assert!(read(file) == expected, "{file} is out of date; run FOREST_WRITE_DOCS=1 cargo test {test}");
+}
+
 /// Returns the paths of all project files, relative to the root. Build output and installed tools are excluded.
 pub(crate) fn files() -> BTreeSet<String> {
     let mut paths = BTreeSet::new();

@@ -113,23 +113,9 @@ mod tests {
         let record: LocalForestRecord = serde_json::from_value(stored).unwrap();
         let layout = LocalForestDirLayout::new(PathBuf::from("/home/me: \\x/state"));
         let text = render_agent_yaml(&layout, &record, &record.members[0]).unwrap();
-        let raw::YamlValue::Map(entries) = raw::parse(&text).unwrap().kind else { panic!("{text}") };
-        let find = |entries: &[(raw::YamlKey, raw::YamlNode)], name: &str| match &entries
-            .iter()
-            .find(|(key, _)| key.name == name)
-            .unwrap()
-            .1
-            .kind
-        {
-            raw::YamlValue::Text(text) => text.clone(),
-            _ => String::new(),
-        };
-        assert_eq!(find(&entries, "registry"), "/home/me: \\x/state/registry.json");
-        let raw::YamlValue::Map(engine) =
-            &entries.iter().find(|(key, _)| key.name == "engine").unwrap().1.kind
-        else {
-            panic!()
-        };
-        assert_eq!(find(engine, "binary"), "/opt/a \"b\" #c: {d}");
+        let root = raw::parse(&text).unwrap();
+        let find = |name| root.find(name).and_then(raw::YamlNode::text);
+        assert_eq!(find("registry"), Some("/home/me: \\x/state/registry.json"));
+        assert_eq!(find("engine.binary"), Some("/opt/a \"b\" #c: {d}"));
     }
 }

@@ -24,6 +24,11 @@ pub fn file_identity(path: &Path) -> Option<FileIdentity> {
     fs::metadata(path).ok().as_ref().map(identity_from_metadata)
 }
 
+/// Returns the device and inode of `path`, which change when it is replaced but not when it is modified.
+pub fn device_and_inode(path: &Path) -> Option<(u64, u64)> {
+    fs::metadata(path).ok().map(|meta| (meta.dev(), meta.ino()))
+}
+
 /// Returns the identity of a file from its metadata.
 pub fn identity_from_metadata(meta: &fs::Metadata) -> FileIdentity {
     let ctime_ns = i128::from(meta.ctime()) * 1_000_000_000 + i128::from(meta.ctime_nsec());

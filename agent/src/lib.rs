@@ -12,6 +12,7 @@ mod cluster;
 mod commands;
 mod completion;
 mod config;
+mod control;
 mod engine;
 mod event_log;
 mod fault;

@@ -11,7 +11,7 @@ use forest_core::reason::Reason;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::atomic_file::{FileIdentity, file_identity, write_atomic};
+use crate::atomic_file::write_atomic;
 use crate::config::AgentSettings;
 use crate::fault::{Fault, format_chain};
 
@@ -72,22 +72,6 @@ impl StateFileKind {
             Self::WitnessCredentials => runtime_dir.join("witness-credentials.json"),
         }
     }
-}
-
-/// Identities of the files through which commands send requests to the running agent, and the device and inode of the
-/// store directory.
-pub type RequestFileIdentities = ([Option<FileIdentity>; 4], Option<(u64, u64)>);
-
-/// Returns the current identities of the request files and the store, for change detection. It does not read the files.
-pub fn request_file_identities(settings: &AgentSettings) -> RequestFileIdentities {
-    let files = [
-        StateFileKind::RemovalMarker,
-        StateFileKind::LeaveRequest,
-        StateFileKind::RestartRequest,
-        StateFileKind::StoreImport,
-    ];
-    let store = file_identity(&settings.engine.data_dir).map(|(device, inode, _)| (device, inode));
-    (files.map(|file| file_identity(&file.path(settings))), store)
 }
 
 /// A value that is persisted in a state file.

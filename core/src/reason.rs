@@ -469,9 +469,12 @@ reasons! {
     section "Commands on a node";
     /// No agent is running on this machine.
     NoAgent = "no_agent", "start it with systemctl start forest-agent, or forest-agent run";
-    /// The agent that responds on the health port uses a different state directory.
+    /// The agent that responds on the control socket uses a different state directory.
     OtherAgent = "other_agent",
-        "pass that agent's agent.yaml with --config, or set another port in `listen.health`";
+        "pass that agent's agent.yaml with --config, or set another `runtime_dir`";
+    /// The command and the running agent do not understand each other, because they are different builds.
+    AgentIncompatible = "agent_incompatible",
+        "run the command with the agent's own binary, or reload the agent with systemctl reload forest-agent";
     /// An agent is already running with this state directory.
     AlreadyRunning = "already_running", "stop that agent, then run the command again";
     /// systemd is not running, so the units cannot be installed.

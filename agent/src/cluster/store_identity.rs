@@ -240,8 +240,17 @@ impl NodeStoreIdentityChecker {
     }
 
     /// Deletes `store.json`, the node's record of which store it uses, after the store was removed on purpose.
-    pub fn delete_record(&self) -> Result<(), Fault> {
+    fn delete_record(&self) -> Result<(), Fault> {
         self.record_file.remove()
+    }
+
+    /// Moves the store of a node that has left aside, and returns its new path if there was one. A returning node needs
+    /// an empty store, because the meta group no longer knows this one.
+    pub fn retire_store(&self) -> Result<Option<PathBuf>, Fault> {
+        self.delete_record()?;
+        let moved_to = store::move_aside(&self.data_dir, "left")?;
+        self.join_marker.remove()?;
+        Ok(moved_to)
     }
 
     fn read_marker(&self) -> Result<Option<NodeStoreIdentityMarker>, Fault> {

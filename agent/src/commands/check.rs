@@ -11,9 +11,10 @@ use forest_core::reason::Reason;
 
 use super::output::{print, print_json, should_use_colour};
 use super::preflight;
-use super::{CommandResult, ProcessEnv, block_on, status};
+use super::{CommandResult, ProcessEnv, block_on, call_daemon};
 use crate::cli::CommonArgs;
 use crate::config::{AgentSettings, EngineKind};
+use crate::control::{ControlReply, ControlRequest};
 use crate::engine::launch_spec::EngineOrWitnessLaunchSpec;
 use crate::engine::nats_config::{NatsServerConfigInputs, NatsServerRole};
 use crate::engine::nats_server;
@@ -80,7 +81,7 @@ fn account_for_agent_report(
 
 /// Returns the health report of the local agent, if one is running.
 async fn fetch_agent_report(settings: &AgentSettings) -> Option<HealthReport> {
-    status::fetch_report_once(settings).await.ok()
+    call_daemon(settings, ControlRequest::REPORT).await.and_then(ControlReply::into_report).ok()
 }
 
 /// Returns whether an engine health check reports a problem with the engine's binary.

@@ -13,16 +13,18 @@ use forest_core::id::NodeId;
 use forest_core::output::{ForgetOutcome, ForgetOutput};
 use forest_core::reason::Reason;
 use forest_core::registry::{Registry, RegistryNodeEntry};
+use forest_core::wait::Poller;
 use jiff::Timestamp;
 use serde_json::Value;
 use tokio::time::Instant;
 
 use super::output::{print, print_json};
-use super::{AgentCliCommandError, CommandResult, ProcessEnv, block_on, register, status};
+use super::{AgentCliCommandError, CommandResult, ProcessEnv, block_on, call_daemon, register};
 use crate::atomic_file::create_trusted_dir;
 use crate::cli::CommonArgs;
 use crate::cluster::rescue;
 use crate::config::{AgentSettings, EngineKind};
+use crate::control::ControlRequest;
 use crate::fault::Fault;
 use crate::health::client;
 use crate::nats::client::NatsClient;
@@ -31,7 +33,6 @@ use crate::nats::jetstream::StreamListing;
 use crate::nats::monitor::{MonitoringClient, NatsServerRequestError};
 use crate::nimsforest::streams::HOLDER_MANAGED_STREAMS;
 use crate::share::ShareDir;
-use crate::share::io_worker::IoWorker;
 use crate::steps::{self, NodeRegistrar, SecretsStore};
 
 /// Interval between polls of the dead node's removal progress.
@@ -52,15 +53,10 @@ pub(super) fn run(
     rescue: bool,
 ) -> CommandResult {
     create_trusted_dir(&settings.runtime_dir)?;
-    let io_worker = Arc::new(IoWorker::new("registry-read"));
-    let registrar = NodeRegistrar::new(
-        Arc::clone(settings),
-        environment.registry_timeouts.clone(),
-        Arc::clone(&io_worker),
-    );
+    let registrar = NodeRegistrar::new(Arc::clone(settings), environment.registry_timeouts.clone());
     let cluster_records = SecretsStore::new(registrar.clone());
     let command = ForgetDeadNodeCommand { settings, registrar, cluster_records, node, rescue };
-    let output = block_on(command.run(io_worker))??;
+    let output = block_on(command.run())??;
     if common.json {
         print_json(&output.into_output(settings, node));
     } else {
@@ -127,16 +123,15 @@ impl ForgetDeadNodeOutput {
 }
 
 impl ForgetDeadNodeCommand<'_> {
-    async fn run(self, io_worker: Arc<IoWorker>) -> Result<ForgetDeadNodeOutput, AgentCliCommandError> {
-        let dir = register::open_registry_dir(self.settings, io_worker, false).await?;
-        let dir = dir
-            .ok_or_else(|| Fault::new(Reason::RegistryMissing, "the registry directory no longer exists"))?;
+    async fn run(self) -> Result<ForgetDeadNodeOutput, AgentCliCommandError> {
+        let dir = self.registrar.open_dir().await.map_err(register::to_command_error)?;
         let (registry, record) = self.read_cluster_state(&dir).await?;
         if self.is_removed(&registry, &record) {
             return Ok(ForgetDeadNodeOutput { already_removed: true, ..ForgetDeadNodeOutput::default() });
         }
         self.check_removable(&registry, &record).await?;
-        status::fetch_report(self.settings).await?;
+        // The daemon must be running, because it takes part in the removal.
+        call_daemon(self.settings, ControlRequest::REPORT).await?;
         let leader = rescue::wait_for_meta_leader(self.settings, &record, self.node.as_str()).await?;
         if leader.is_none() && !self.rescue {
             let message = format!("cannot peer-remove {}: the meta group has no leader", self.node);
@@ -256,11 +251,11 @@ impl ForgetDeadNodeCommand<'_> {
     /// Waits until the agents have removed the node and no stream is configured with more replicas than there are
     /// nodes. Returns the streams that were scaled down.
     async fn wait_for_removal(&self, dir: &ShareDir) -> Result<BTreeSet<String>, AgentCliCommandError> {
-        let deadline = Instant::now() + REMOVAL_TIMEOUT;
+        let poller = Poller::new(REMOVAL_TIMEOUT, POLL_INTERVAL);
         let mut scaled_down = BTreeSet::new();
         let mut has_pending_streams = true;
         let mut last_leaving_at = Instant::now();
-        while Instant::now() < deadline {
+        while !poller.has_timed_out() {
             let (registry, record) = self.read_cluster_state(dir).await?;
             if !has_pending_streams && self.is_removed(&registry, &record) {
                 return Ok(scaled_down);
@@ -279,7 +274,7 @@ impl ForgetDeadNodeCommand<'_> {
             if record.leaving.is_some() {
                 last_leaving_at = Instant::now();
             }
-            tokio::time::sleep(POLL_INTERVAL).await;
+            poller.pause().await;
         }
         let message = format!(
             "timed out waiting for {} to be removed; the removal continues in the background",

@@ -1,5 +1,8 @@
 //! `forest-agent import-store`: imports the streams of a standalone store into the forest. If it is killed, running it
 //! again resumes the import.
+//!
+//! The import runs in this process, which is the only writer of its journal. The daemon reads the journal for
+//! `/health`, and starts the engine once the old store has been moved aside.
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -9,18 +12,18 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{anyhow, bail};
-use forest_core::health::HealthCheckName;
 use forest_core::reason::Reason;
 use forest_core::registry::{SingleInstanceLock, SingleInstanceLockError};
+use forest_core::wait::Poller;
 use jiff::Timestamp;
 use tokio::signal::unix::{SignalKind, signal};
-use tokio::time::{Instant, sleep};
 
 use super::output::{print, print_diagnostic, print_json};
-use super::{AgentCliCommandError, CommandResult, block_on, status};
+use super::{AgentCliCommandError, CommandResult, block_on, call_daemon};
 use crate::atomic_file::create_trusted_dir;
 use crate::cli::CommonArgs;
 use crate::config::{AgentSettings, EngineKind};
+use crate::control::ControlRequest;
 use crate::engine::store;
 use crate::fault::{Fault, format_chain};
 use crate::nats::client::NatsClient;
@@ -184,6 +187,8 @@ impl ImportStoreCommand<'_> {
                     journal.finished_at = Some(Timestamp::now());
                     journal.stage = StoreImportStage::Done;
                     self.journal_file.write(journal)?;
+                    // This only updates /health sooner, so the import does not fail with it.
+                    let _ = call_daemon(self.settings, ControlRequest::Reconcile).await;
                 }
                 (action, journal, _) => return Err(self.conflict_error(&action, journal.as_ref())),
             }
@@ -284,10 +289,11 @@ impl ImportStoreCommand<'_> {
         journal: &StoreImportJournal,
     ) -> Result<(NatsClient, BTreeMap<String, ObservedStream>), AgentCliCommandError> {
         let names = journal.streams.iter().map(|stream| stream.name.clone()).collect();
-        let deadline = Instant::now() + JOIN_TIMEOUT;
+        let poller = Poller::new(JOIN_TIMEOUT, POLL_INTERVAL);
         let mut last_cause = String::new();
         loop {
-            let cause = match self.query_streams(&names).await {
+            let cause = match self.query_streams(&names, JOIN_TIMEOUT.saturating_sub(poller.elapsed())).await
+            {
                 Ok(observed) => return Ok(observed),
                 Err(err) => format!("{err:#}"),
             };
@@ -295,28 +301,23 @@ impl ImportStoreCommand<'_> {
                 print_diagnostic(&format!("waiting for this node to join the forest: {cause}"));
                 last_cause = cause;
             }
-            if Instant::now() >= deadline {
+            if !poller.pause().await {
                 let message = format!(
                     "timed out after {} s waiting for this node to join the forest: {last_cause}",
                     JOIN_TIMEOUT.as_secs()
                 );
                 return Err(Fault::new(Reason::StoreImportFailed, message).into());
             }
-            sleep(POLL_INTERVAL).await;
         }
     }
 
+    /// Hands over to the daemon, waits up to `timeout` for its engine to join the forest, and queries the streams.
     async fn query_streams(
         &self,
         names: &BTreeSet<String>,
+        timeout: Duration,
     ) -> anyhow::Result<(NatsClient, BTreeMap<String, ObservedStream>)> {
-        let health = status::fetch_report(self.settings).await.map_err(|failure| failure.error)?;
-        let jetstream = &health.checks[HealthCheckName::NatsJetstream];
-        let is_ready = jetstream.reason.is_none() || jetstream.has_reason(Reason::StoreImporting);
-        if health.engine.pid.is_none() || !is_ready {
-            // Drop the remedy after the semicolon, which does not apply while this command is waiting.
-            bail!("{}", jetstream.output.split(';').next().unwrap_or_default());
-        }
+        call_daemon(self.settings, ControlRequest::AwaitImportTarget { timeout }).await?;
         let nats = NatsClient::connect(self.settings.listen.client, REQUEST_TIMEOUT).await?;
         let server = nats.client().server_info().server_name;
         if server != self.settings.node.as_str() {
@@ -364,9 +365,9 @@ impl ImportStoreCommand<'_> {
         name: &str,
     ) -> Result<(), AgentCliCommandError> {
         print_diagnostic(&format!("the previous restore of stream {name} was interrupted"));
-        let deadline = Instant::now() + RESTORE_SETTLE_TIMEOUT;
+        let poller = Poller::new(RESTORE_SETTLE_TIMEOUT, POLL_INTERVAL);
         let names = BTreeSet::from([name.to_owned()]);
-        while Instant::now() < deadline {
+        while !poller.has_timed_out() {
             let current = snapshot::observe_streams(nats, &names).await.map_err(|err| request_error(&err))?;
             observed.remove(name);
             observed.extend(current);
@@ -380,7 +381,7 @@ impl ImportStoreCommand<'_> {
             if next_import_action(&inputs) != StoreImportAction::Replace(name.to_owned()) {
                 return Ok(());
             }
-            sleep(POLL_INTERVAL).await;
+            poller.pause().await;
         }
         snapshot::delete_stream(nats, name).await.map_err(|err| request_error(&err))?;
         observed.remove(name);

@@ -15,11 +15,9 @@ mod promote;
 mod register;
 mod rejoin;
 mod remount;
-mod reset_store;
 mod restart;
 mod run;
 mod status;
-mod switchover;
 mod uninstall;
 mod upgrade;
 
@@ -36,6 +34,7 @@ use forest_core::registry::RegistryTimeouts;
 use crate::cli::{AgentCli, AgentCliSubcommand};
 use crate::completion;
 use crate::config::{AgentSettings, ConfigError};
+use crate::control::{self, ControlReply, ControlRequest};
 use crate::engine::version::BinaryVersionCache;
 use crate::fault::{Fault, SUDO_REMEDY, format_chain};
 use crate::logging::LoggingEnvVars;
@@ -151,7 +150,7 @@ pub fn run(cli: &AgentCli, environment: &ProcessEnv) -> ExitCode {
         AgentCliSubcommand::Uninstall { data, common } => {
             uninstall::run(&settings, common, environment, *data)
         }
-        AgentCliSubcommand::Rejoin(common) => rejoin::run(&settings, common, environment),
+        AgentCliSubcommand::Rejoin(common) => rejoin::run(&settings, common),
         // These commands were handled above, before the settings were loaded.
         AgentCliSubcommand::Completions { .. } | AgentCliSubcommand::Mount(_) => Ok(ExitCode::SUCCESS),
         AgentCliSubcommand::Register { dry_run, common } => {
@@ -163,10 +162,10 @@ pub fn run(cli: &AgentCli, environment: &ProcessEnv) -> ExitCode {
             forget::run(&settings, common, environment, node, *rescue)
         }
         AgentCliSubcommand::Restart { wait, accept_empty_store: true, common, .. } => {
-            reset_store::run(&settings, common, *wait)
+            restart::run(&settings, common, ControlRequest::AcceptEmptyStore { timeout: *wait })
         }
         AgentCliSubcommand::Restart { wait, downgrade, common, .. } => {
-            restart::run(&settings, common, *wait, *downgrade)
+            restart::run(&settings, common, ControlRequest::Restart { timeout: *wait, downgrade: *downgrade })
         }
         AgentCliSubcommand::Promote { wait, common } => promote::run(&settings, common, *wait),
         AgentCliSubcommand::Remount(common) => remount::run(&settings, common),
@@ -270,6 +269,11 @@ impl From<crate::atomic_file::FileError> for AgentCliCommandError {
 fn block_on<T>(future: impl Future<Output = T>) -> Result<T, AgentCliCommandError> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     Ok(runtime.map_err(|err| AgentCliCommandError::new(Reason::NoRuntime, err))?.block_on(future))
+}
+
+/// Has the daemon perform `request`, and prints its progress to stderr.
+async fn call_daemon(settings: &AgentSettings, request: ControlRequest) -> Result<ControlReply, Fault> {
+    control::send_request(settings, request, print_diagnostic).await
 }
 
 type CommandResult = Result<ExitCode, AgentCliCommandError>;

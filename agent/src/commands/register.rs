@@ -4,7 +4,6 @@ use std::process::ExitCode;
 use std::sync::Arc;
 
 use forest_core::output::RegisterOutput;
-use forest_core::reason::Reason;
 use forest_core::registry::{ComputedNodeRegistration, DocumentReadError, Registry, SharedDocument, diff};
 use serde_json::Value;
 
@@ -14,13 +13,7 @@ use crate::atomic_file::create_trusted_dir;
 use crate::cli::CommonArgs;
 use crate::config::AgentSettings;
 use crate::fault::{Fault, SUDO_REMEDY};
-use crate::node::ObservedStateUpdate;
-use crate::share::ShareDir;
-use crate::share::io_worker::IoWorker;
-use crate::steps::{
-    self, NodeAddressSelectionStep, NodeRegistrar, ReconcileStep, ReconcileStepSyncStatus, RegistryCache,
-    RegistryDirReconcileStep, SecretsStore,
-};
+use crate::steps::{self, NodeAddressSelectionStep, NodeRegistrar, RegistryCache, SecretsStore};
 
 pub(super) fn run(
     settings: &Arc<AgentSettings>,
@@ -28,20 +21,11 @@ pub(super) fn run(
     environment: &ProcessEnv,
     dry_run: bool,
 ) -> CommandResult {
-    let io_worker = Arc::new(IoWorker::new("registry-read"));
-    let registrar = NodeRegistrar::new(
-        Arc::clone(settings),
-        environment.registry_timeouts.clone(),
-        Arc::clone(&io_worker),
-    );
-    let output = block_on(async {
-        let dir = open_registry_dir(settings, io_worker, dry_run).await?;
-        if dry_run {
-            preview(settings, &registrar, dir.as_deref()).await
-        } else {
-            register(settings, &registrar, dir).await
-        }
-    })??;
+    let registrar = NodeRegistrar::new(Arc::clone(settings), environment.registry_timeouts.clone());
+    let output = match dry_run {
+        true => block_on(preview(settings, &registrar))??,
+        false => block_on(register(settings, &registrar))??,
+    };
     if common.json {
         print_json(&output.into_output(settings));
     } else {
@@ -97,41 +81,11 @@ fn describe_action(action: &str, node: &str) -> String {
     }
 }
 
-/// Opens the registry's directory. If no share is configured, a missing directory is created, except that a dry run
-/// returns `None` instead.
-pub(super) async fn open_registry_dir(
-    settings: &AgentSettings,
-    io_worker: Arc<IoWorker>,
-    dry_run: bool,
-) -> Result<Option<Arc<ShareDir>>, AgentCliCommandError> {
-    let step = RegistryDirReconcileStep::new(settings, io_worker);
-    for attempt in 0..2 {
-        let outcome = step.check(crate::node::ObservedNodeState::default()).await;
-        let dir = outcome.updates.into_iter().find_map(|update| match update {
-            ObservedStateUpdate::ShareDir(dir, _) => Some(dir),
-            _ => None,
-        });
-        match outcome.result {
-            Ok(ReconcileStepSyncStatus::InSync(_)) => return Ok(dir),
-            Ok(ReconcileStepSyncStatus::Drifted(_)) if dry_run && settings.share.is_none() => {
-                return Ok(None);
-            }
-            Ok(ReconcileStepSyncStatus::Drifted(_)) if attempt == 0 && settings.share.is_none() => {
-                step.apply(crate::node::ObservedNodeState::default()).await?;
-            }
-            Ok(ReconcileStepSyncStatus::Drifted(fault)) | Err(fault) => return Err(to_command_error(fault)),
-        }
-    }
-    Ok(None)
-}
-
 async fn register(
     settings: &Arc<AgentSettings>,
     registrar: &NodeRegistrar,
-    dir: Option<Arc<ShareDir>>,
 ) -> Result<RegisterNodeOutput, AgentCliCommandError> {
-    let dir =
-        dir.ok_or_else(|| Fault::new(Reason::RegistryMissing, "the registry directory no longer exists"))?;
+    let dir = registrar.open_dir().await.map_err(to_command_error)?;
     // This directory holds the lock that queues this host's registry writers.
     create_trusted_dir(&settings.runtime_dir)?;
     let registry = registrar.read(&dir).await?.0.ok().map(|snapshot| snapshot.doc);
@@ -159,10 +113,9 @@ async fn register(
 async fn preview(
     settings: &Arc<AgentSettings>,
     registrar: &NodeRegistrar,
-    dir: Option<&ShareDir>,
 ) -> Result<RegisterNodeOutput, AgentCliCommandError> {
-    let (before, bytes) = match dir {
-        Some(dir) => registry_or_empty(settings, registrar.read(dir).await?.0)?,
+    let (before, bytes) = match registrar.find_dir().await.map_err(to_command_error)? {
+        Some(dir) => registry_or_empty(settings, registrar.read(&dir).await?.0)?,
         None => (<Registry as SharedDocument>::empty(), Vec::new()),
     };
     let (addresses, address_explanation) =
@@ -208,7 +161,7 @@ fn registry_or_empty(
 
 /// Converts a fault to a command error. A permission error gets the configuration exit code, which signals that a retry
 /// will not help.
-fn to_command_error(fault: Fault) -> AgentCliCommandError {
+pub(super) fn to_command_error(fault: Fault) -> AgentCliCommandError {
     let is_denied = fault.remedy_override.as_deref() == Some(SUDO_REMEDY);
     let error = AgentCliCommandError::from(fault);
     if is_denied { error.with_exit_code(EXIT_CONFIG) } else { error }

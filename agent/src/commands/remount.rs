@@ -19,10 +19,11 @@ use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 use super::output::{print, print_diagnostic, print_json};
-use super::{AgentCliCommandError, CommandResult, block_on, upgrade};
+use super::{AgentCliCommandError, CommandResult, block_on, call_daemon, upgrade};
 use crate::atomic_file;
 use crate::cli::CommonArgs;
 use crate::config::{AgentSettings, ShareSettings};
+use crate::control::ControlRequest;
 use crate::share::ShareMountStep;
 
 /// Maximum number of bytes read from standard input.
@@ -129,7 +130,7 @@ impl RemountShareCommand<'_> {
         atomic_file::write_atomic(self.config, edited_yaml.as_bytes(), mode)?;
         print_diagnostic("remounting the share");
         replace_mount(&new).await?;
-        upgrade::reload_daemon(self.settings).await?;
+        call_daemon(self.settings, ControlRequest::Reload).await?;
         if self.share.password_file != new.password_file {
             // A leftover file does little harm, because the old password will not be valid for long.
             let _ = fs::remove_file(&self.share.password_file);

@@ -8,8 +8,9 @@ use std::time::{Duration, Instant};
 use forest_core::health::NimsforestRole;
 use forest_core::reason::Reason;
 use forest_core::registry::{SingleInstanceLock, SingleInstanceLockError};
+use forest_core::wait::Poller;
 use futures::FutureExt;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{Notify, mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
 use super::{AgentCliCommandError, CommandResult, ProcessEnv};
@@ -18,6 +19,7 @@ use crate::cli::CommonArgs;
 use crate::cluster::health_fanout::NatsHealthReportExchange;
 use crate::cluster::{client_gate, store_identity, witness};
 use crate::config::{AgentSettings, EngineKind};
+use crate::control::{self, DaemonHandles};
 use crate::engine::version::BinaryVersionCache;
 use crate::engine::{certificate, diagnose, launch_options, store::downgrade_guard};
 use crate::event_log;
@@ -145,6 +147,7 @@ async fn serve(
         // The send cannot fail, because the receiver is still in scope.
         let _ = signal_tx.send(StopOrReloadSignal::Stop);
     }
+    let weak_signal_tx = signal_tx.downgrade();
     let listener =
         signals.listen(signal_tx).map_err(|err| AgentCliCommandError::new(Reason::NoSignals, err))?;
     let stop = CancellationToken::new();
@@ -186,8 +189,8 @@ async fn serve(
     let certificate_file = certificate::cert_path(&settings);
     let server = HealthServer::start(
         settings.listen.health,
-        snapshot_rx,
-        Arc::new(health_fanout),
+        snapshot_rx.clone(),
+        Arc::new(health_fanout.clone()),
         certificate_file,
         stop.clone(),
     );
@@ -207,7 +210,7 @@ async fn serve(
         RegistryWatcher::start(&settings).map_err(|err| AgentCliCommandError::new(Reason::NoThread, err))?;
     let (desired_tx, desired_runs) = mpsc::unbounded_channel();
     let step_deps = environment.step_deps(cache, &versions);
-    let (steps, registry_updates) = steps::for_daemon(&settings, step_deps, &desired_tx);
+    let (steps, registrar) = steps::for_daemon(&settings, step_deps, &desired_tx);
     let client_gate_task =
         tokio::spawn(client_gate::run_client_gate(Arc::clone(&settings), shared_observed_rx.clone()));
     let failover_task = tokio::spawn(controller::run_failover_controller(
@@ -216,6 +219,15 @@ async fn serve(
         desired_tx,
         failover_tx,
     ));
+    let reconcile_requests = Arc::new(Notify::new());
+    let control_task = tokio::spawn(control::serve(DaemonHandles {
+        settings: Arc::clone(&settings),
+        snapshots: snapshot_rx,
+        reconcile_requests: Arc::clone(&reconcile_requests),
+        signal_requests: weak_signal_tx,
+        registrar: registrar.clone(),
+        forest_health: Arc::new(health_fanout),
+    }));
     let deps = ReconcilerDeps {
         steps,
         observed,
@@ -227,10 +239,12 @@ async fn serve(
         desired_runs,
         snapshots,
         signal_requests,
+        reconcile_requests,
         reload_check: reload_check(common.config.clone(), environment.executable.clone()),
         settings,
     };
     let shutdown_mode = Reconciler::new(deps, systemd::SystemdNotifier::from_env()).run().await;
+    control_task.abort();
     prober.abort();
     client_gate_task.abort();
     failover_task.abort();
@@ -242,7 +256,7 @@ async fn serve(
     if let Some(proxy) = proxy {
         proxy.join().await;
     }
-    if !registry_updates.wait_until_idle(REGISTRY_UPDATE_TIMEOUT).await {
+    if !registrar.wait_until_idle(REGISTRY_UPDATE_TIMEOUT).await {
         tracing::warn!("stopping with a registry update unfinished; the next writer will break its lease");
     }
     listener.close().await;
@@ -345,6 +359,7 @@ fn reload_check(config: PathBuf, executable: Option<PathBuf>) -> Arc<ReloadCheck
 /// Runs `executable --version`. Retries while the file is busy, because a process that is just being spawned may
 /// briefly hold a newly installed file open for writing.
 async fn run_version_command(executable: &Path) -> std::io::Result<std::process::Output> {
+    let poller = Poller::without_timeout(EXEC_RETRY_DELAY);
     loop {
         let command = tokio::process::Command::new(executable)
             .arg("--version")
@@ -353,7 +368,7 @@ async fn run_version_command(executable: &Path) -> std::io::Result<std::process:
             .output();
         match command.await {
             Err(err) if err.kind() == std::io::ErrorKind::ExecutableFileBusy => {
-                tokio::time::sleep(EXEC_RETRY_DELAY).await;
+                poller.pause().await;
             }
             result => return result,
         }

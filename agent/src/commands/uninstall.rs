@@ -52,6 +52,7 @@ const RUNTIME_DIR_FILES: &[&str] = &[
     "admin-server",
     "children",
     "client-gate",
+    "control",
     "ingress",
     "launch-digest",
     "lease",
@@ -94,7 +95,7 @@ pub(super) fn run(
     }
     let mut report = UninstallReport { config: common.config.clone(), ..UninstallReport::default() };
     remove_units(&mut report).map_err(|err| AgentCliCommandError::new(Reason::UninstallFailed, err))?;
-    block_on(stop_orphaned_children(settings, environment))??;
+    let _lock = block_on(stop_orphaned_children(settings, environment))??;
     let tools = Arc::new(SystemFirewallTools::new(environment.search_path()));
     let firewall = block_on(remove_firewall_rules(settings, tools))?;
     report.record("the firewall rules", firewall);
@@ -139,17 +140,18 @@ fn remove_units(report: &mut UninstallReport) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Checks that no agent is running, and stops any child processes that a killed agent left running.
+/// Checks that no agent is running, and stops any child processes that a killed agent left running. Returns the
+/// instance lock, which keeps an agent from starting while its files are deleted.
 async fn stop_orphaned_children(
     settings: &AgentSettings,
     environment: &ProcessEnv,
-) -> Result<(), AgentCliCommandError> {
+) -> Result<Option<SingleInstanceLock>, AgentCliCommandError> {
     let lock = settings.state_dir.join("agent.lock");
     // Without the lock file, no agent has ever run here.
     if !lock.exists() {
-        return Ok(());
+        return Ok(None);
     }
-    let _lock = SingleInstanceLock::acquire(&lock).map_err(|err| {
+    let lock = SingleInstanceLock::acquire(&lock).map_err(|err| {
         let message = "an agent is running outside systemd";
         AgentCliCommandError::new(
             Reason::AlreadyRunning,
@@ -161,7 +163,7 @@ async fn stop_orphaned_children(
     for name in ["engine", "witness", "admin-server", "ingress"] {
         factory.supervise(name, SupervisorLimits::default()).shutdown().await?;
     }
-    Ok(())
+    Ok(Some(lock))
 }
 
 /// Deletes the binaries that the agent downloaded.

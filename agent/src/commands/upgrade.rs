@@ -1,5 +1,6 @@
-//! `forest-agent upgrade`: downloads, tests and installs new binaries, then switches to them. The agent execs its
-//! successor, and the engine drains its clients and restarts. Running the command again skips what is already done.
+//! `forest-agent upgrade`: downloads, tests and installs new binaries, then switches to them. The downloads
+//! and tests run in this process. The daemon is then asked to exec its successor and to restart the engine. Running the
+//! command again skips what is already done.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
@@ -9,36 +10,32 @@ use std::time::Duration;
 
 use anyhow::anyhow;
 use forest_core::binary::redact_url;
-use forest_core::health::{HealthCheckName, HealthReport, NimsforestRole};
-use forest_core::output::{AgentEventLogEntry, UpgradeOutput};
+use forest_core::health::HealthReport;
+use forest_core::output::UpgradeOutput;
 use forest_core::reason::Reason;
 use forest_core::registry::safe_open::open_configured;
 use forest_core::registry::{SingleInstanceLock, SingleInstanceLockError};
-use jiff::{SignedDuration, Timestamp};
-use rustix::process::{Pid, Signal, kill_process};
+use forest_core::wait::Poller;
 use tokio::process::Command;
 use tokio::task::spawn_blocking;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::timeout;
 
 use super::output::{print, print_diagnostic, print_json};
-use super::{AgentCliCommandError, CommandResult, ProcessEnv, block_on, restart, status};
+use super::{AgentCliCommandError, CommandResult, ProcessEnv, block_on, call_daemon};
 use crate::atomic_file;
 use crate::cli::{CommonArgs, UpgradeArgs};
 use crate::config::{AgentSettings, BinaryDownloadUrlAndDigest};
+use crate::control::ControlRequest;
 use crate::engine::binary::{BinaryInspectionResult, BinaryInspector};
 use crate::engine::download::{DownloadLimits, copy, fetch_http, file_path};
 use crate::engine::store::downgrade_guard::StoreDowngradeGuard;
 use crate::engine::version::BinaryVersionCache;
 use crate::fault::{Fault, SUDO_REMEDY, format_chain};
-use crate::health::client;
-use crate::node::RELOAD_REFUSED_PREFIX;
 use crate::state_file::format;
 
-const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// Timeout for a binary to print its version, and for a new agent to find its engine.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Timeout for the new agent to come up. It includes the minute that the old agent allows for the version check.
-const AGENT_RESTART_TIMEOUT: Duration = Duration::from_secs(90);
+const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// Timeout for a binary to print its version.
+const VERSION_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) fn run(
     settings: &AgentSettings,
@@ -75,16 +72,13 @@ pub(super) async fn acquire_upgrade_lock(
     settings: &AgentSettings,
     wait: Duration,
 ) -> Result<SingleInstanceLock, AgentCliCommandError> {
-    let deadline = Instant::now() + wait;
+    let poller = Poller::new(wait, LOCK_POLL_INTERVAL);
     loop {
         match SingleInstanceLock::acquire(&settings.state_dir.join("upgrade.lock")) {
             Ok(lock) => return Ok(lock),
-            Err(SingleInstanceLockError::Held { .. }) if Instant::now() < deadline => {
-                sleep(POLL_INTERVAL).await;
-            }
             Err(err @ SingleInstanceLockError::Held { .. }) => {
                 let error = anyhow!("another forest-agent upgrade or remount is in progress: {err}");
-                return Err(AgentCliCommandError::new(Reason::Busy, error));
+                poller.pause_or(AgentCliCommandError::new(Reason::Busy, error)).await?;
             }
             Err(err @ SingleInstanceLockError::Io { .. }) => {
                 return Err(Fault::new(Reason::StateDir, format_chain(&err)).into());
@@ -110,7 +104,7 @@ impl NodeBinariesUpgradeCommand<'_> {
             );
             return Err(AgentCliCommandError::new(Reason::Usage, error).with_exit_code(2));
         }
-        let report = status::fetch_report(self.settings).await?;
+        let report = call_daemon(self.settings, ControlRequest::REPORT).await?.into_report()?;
         if let Some(engine) = &engine {
             self.check_engine_compatible(engine, args).await?;
         }
@@ -135,25 +129,9 @@ impl NodeBinariesUpgradeCommand<'_> {
         if needs_reload {
             self.reload_or_roll_back(replaced.as_ref()).await?;
         }
-        match &engine {
-            Some(engine) => self.switch_engine(engine, args).await,
-            None => self.wait_for_engine_adoption().await,
-        }
-    }
-
-    /// Returns the health report once the agent has found its engine, or after a timeout. A newly started agent has not
-    /// found it yet.
-    async fn wait_for_engine_adoption(&self) -> Result<HealthReport, AgentCliCommandError> {
-        let start = Instant::now();
-        loop {
-            let report = status::fetch_report(self.settings).await?;
-            let engine = &report.checks[HealthCheckName::EngineProcess];
-            let is_known = !engine.has_reason(Reason::Starting) && !engine.has_reason(Reason::EngineStarting);
-            if is_known || start.elapsed() >= RESPONSE_TIMEOUT {
-                return Ok(report);
-            }
-            sleep(POLL_INTERVAL).await;
-        }
+        let engine = engine.map(|engine| engine.sha256);
+        let request = ControlRequest::FinishUpgrade { engine, timeout: args.wait, downgrade: args.downgrade };
+        Ok(call_daemon(self.settings, request).await?.into_report()?)
     }
 
     /// Checks that the new engine may run on this store. The binary is downloaded to a temporary path and queried
@@ -163,9 +141,7 @@ impl NodeBinariesUpgradeCommand<'_> {
         engine: &BinaryDownloadUrlAndDigest,
         args: &UpgradeArgs,
     ) -> Result<(), AgentCliCommandError> {
-        let UpgradeArgs { downgrade, dry_run, .. } = *args;
         let binary = &self.settings.engine.binary;
-        let downgrade_guard = StoreDowngradeGuard::for_engine(self.settings, &BinaryVersionCache::default());
         let display_url = redact_url(&engine.url);
         let is_installed = has_digest(binary, engine).await?;
         let path = if is_installed { binary.clone() } else { with_suffix(binary, "candidate") };
@@ -173,22 +149,32 @@ impl NodeBinariesUpgradeCommand<'_> {
             print_diagnostic(&format!("fetching {display_url}"));
             download_to(engine, &path).await?;
         }
-        let candidate = path.clone();
-        let check = move || {
-            if downgrade && dry_run {
-                return downgrade_guard.check_downgrade_acceptable(&candidate);
-            }
-            if downgrade {
-                downgrade_guard.accept_downgrade(&candidate)?;
-            }
-            downgrade_guard.check_candidate(&candidate, &display_url)
-        };
-        let result = spawn_blocking(check).await;
+        let result = self.check_engine_candidate(path.clone(), display_url, args).await;
         if !is_installed {
             // The next upgrade overwrites a file that cannot be removed.
             let _ = fs::remove_file(&path);
         }
-        Ok(result.map_err(|err| agent_update_error(&err.to_string()))??)
+        result
+    }
+
+    /// Checks the version of the engine binary `candidate`. The daemon records an accepted downgrade, because it owns
+    /// the store's version file.
+    async fn check_engine_candidate(
+        &self,
+        candidate: PathBuf,
+        display_url: String,
+        args: &UpgradeArgs,
+    ) -> Result<(), AgentCliCommandError> {
+        let UpgradeArgs { downgrade, dry_run, .. } = *args;
+        if downgrade && !dry_run {
+            call_daemon(self.settings, ControlRequest::AcceptDowngrade { binary: candidate.clone() }).await?;
+        }
+        let downgrade_guard = StoreDowngradeGuard::for_engine(self.settings, &BinaryVersionCache::default());
+        let check = spawn_blocking(move || match downgrade && dry_run {
+            true => downgrade_guard.check_downgrade_acceptable(&candidate),
+            false => downgrade_guard.check_candidate(&candidate, &display_url),
+        });
+        Ok(check.await.map_err(|err| agent_update_error(&err.to_string()))??)
     }
 
     /// Returns the canonical path of this executable.
@@ -201,7 +187,7 @@ impl NodeBinariesUpgradeCommand<'_> {
 
     /// Returns the path of the daemon's executable. The kernel appends ` (deleted)` if the file has been replaced.
     fn daemon_executable(&self) -> Result<PathBuf, AgentCliCommandError> {
-        let pid = daemon_pid(self.settings)?.as_raw_nonzero();
+        let pid = daemon_pid(self.settings)?;
         Ok(fs::read_link(format!("/proc/{pid}/exe")).unwrap_or_default())
     }
 
@@ -315,9 +301,7 @@ impl NodeBinariesUpgradeCommand<'_> {
         replaced: Option<&ReplacedBinaryAndBackupPaths>,
     ) -> Result<(), AgentCliCommandError> {
         print_diagnostic("reloading the agent to apply the upgrade");
-        if signal_reload_and_wait(self.settings).await? {
-            return Ok(());
-        }
+        let Err(fault) = call_daemon(self.settings, ControlRequest::Reload).await else { return Ok(()) };
         let rollback_note = match replaced {
             Some(ReplacedBinaryAndBackupPaths { target, backup }) => match fs::rename(backup, target) {
                 Ok(()) => "; the previous binary was restored".to_owned(),
@@ -328,97 +312,20 @@ impl NodeBinariesUpgradeCommand<'_> {
             None => String::new(),
         };
         Err(agent_update_error(&format!(
-            "the upgraded agent did not start{rollback_note}; see the agent's log for the cause"
+            "the upgraded agent did not start ({fault}){rollback_note}; see the agent's log for details"
         )))
-    }
-
-    /// Waits until the daemon has installed the new engine binary, then restarts the engine unless it already runs that
-    /// binary.
-    async fn switch_engine(
-        &self,
-        engine: &BinaryDownloadUrlAndDigest,
-        args: &UpgradeArgs,
-    ) -> Result<HealthReport, AgentCliCommandError> {
-        let wait = args.wait;
-        let binary = &self.settings.engine.binary;
-        let deadline = Instant::now() + wait;
-        while !has_digest(binary, engine).await? {
-            if Instant::now() >= deadline {
-                let report = status::fetch_report(self.settings).await?;
-                let engine_status = &report.checks[HealthCheckName::EngineProcess].output;
-                let message = format!(
-                    "the agent did not install {} within {} s: {engine_status}",
-                    binary.display(),
-                    wait.as_secs()
-                );
-                return Err(Fault::new(Reason::DownloadFailed, message).into());
-            }
-            sleep(POLL_INTERVAL).await;
-        }
-        let report = status::fetch_report(self.settings).await?;
-        let running_binary = report.engine.pid.and_then(|pid| fs::read_link(format!("/proc/{pid}/exe")).ok());
-        let is_new_binary_running = running_binary.is_some() && running_binary == binary.canonicalize().ok();
-        // A standby node does not run the NimsForest binary until it becomes active.
-        if is_new_binary_running || report.role == NimsforestRole::Standby {
-            return restart::wait_until_healthy(self.settings, &report, deadline, || true).await;
-        }
-        restart::restart(self.settings, wait, args.downgrade).await
     }
 }
 
 /// Returns the pid of the daemon.
-fn daemon_pid(settings: &AgentSettings) -> Result<Pid, AgentCliCommandError> {
+fn daemon_pid(settings: &AgentSettings) -> Result<u32, AgentCliCommandError> {
     let lock = settings.state_dir.join("agent.lock");
     let pid = match SingleInstanceLock::acquire(&lock) {
-        Err(SingleInstanceLockError::Held { pid, .. }) => {
-            pid.and_then(|pid| Pid::from_raw(i32::try_from(pid).ok()?))
-        }
+        Err(SingleInstanceLockError::Held { pid, .. }) => pid,
         Err(err @ SingleInstanceLockError::Io { .. }) => return Err(agent_update_error(&format_chain(&err))),
         Ok(_) => None,
     };
     pid.ok_or_else(|| Fault::new(Reason::NoAgent, "no agent is running on this node").into())
-}
-
-/// Makes the daemon re-exec itself and reload its settings.
-///
-/// # Errors
-/// Fails if no daemon is running or it does not come back in time.
-pub(super) async fn reload_daemon(settings: &AgentSettings) -> Result<(), AgentCliCommandError> {
-    match signal_reload_and_wait(settings).await? {
-        true => Ok(()),
-        false => Err(agent_update_error(&format!(
-            "the agent did not restart within {} s; see its log for the cause",
-            AGENT_RESTART_TIMEOUT.as_secs()
-        ))),
-    }
-}
-
-/// Sends SIGHUP to make the daemon re-exec itself, and returns whether it came back in time.
-async fn signal_reload_and_wait(settings: &AgentSettings) -> Result<bool, AgentCliCommandError> {
-    // Event timestamps have a resolution of one second.
-    let start = Instant::now();
-    let since = Timestamp::now() - SignedDuration::from_secs(1);
-    kill_process(daemon_pid(settings)?, Signal::HUP)
-        .map_err(|err| agent_update_error(&format!("failed to send SIGHUP to the agent: {err}")))?;
-    while start.elapsed() < AGENT_RESTART_TIMEOUT {
-        sleep(POLL_INTERVAL).await;
-        let report = status::fetch_report_once(settings).await;
-        if report.is_ok_and(|report| report.uptime_seconds <= start.elapsed().as_secs()) {
-            return Ok(true);
-        }
-        if has_refused_reload(settings, since).await {
-            return Ok(false);
-        }
-    }
-    Ok(false)
-}
-
-/// Returns whether the daemon has reported a refused reload at or after `since`.
-async fn has_refused_reload(settings: &AgentSettings, since: Timestamp) -> bool {
-    let events =
-        client::fetch_events(client::local_address(settings.listen.health)).await.unwrap_or_default();
-    let is_new = |event: &AgentEventLogEntry| event.time.parse::<Timestamp>().is_ok_and(|time| time >= since);
-    events.iter().any(|event| event.message.starts_with(RELOAD_REFUSED_PREFIX) && is_new(event))
 }
 
 /// The path of a replaced binary and the path of its backup.
@@ -475,7 +382,7 @@ async fn download_to(
 /// Checks that the binary runs on this machine and is a `forest-agent`. Deletes it otherwise.
 async fn verify_agent_binary(path: &Path) -> Result<(), AgentCliCommandError> {
     let command = Command::new(path).arg("--version").stdin(Stdio::null()).kill_on_drop(true).output();
-    let cause = match timeout(RESPONSE_TIMEOUT, command).await {
+    let cause = match timeout(VERSION_TIMEOUT, command).await {
         Ok(Ok(output)) if output.status.success() && output.stdout.starts_with(b"forest-agent ") => {
             return Ok(());
         }
@@ -486,7 +393,7 @@ async fn verify_agent_binary(path: &Path) -> Result<(), AgentCliCommandError> {
             )
         }
         Ok(Err(err)) => err.to_string(),
-        Err(_) => format!("the binary's --version timed out after {} s", RESPONSE_TIMEOUT.as_secs()),
+        Err(_) => format!("the binary's --version timed out after {} s", VERSION_TIMEOUT.as_secs()),
     };
     let _ = fs::remove_file(path);
     Err(agent_update_error(&format!(

@@ -1,5 +1,5 @@
-//! Restart request: a file in `state_dir` that asks for one restart with the current configuration. `forest-agent
-//! restart` writes it. The daemon performs the restart and deletes the file once both listed processes have been
+//! Restart request: a file in `state_dir` that asks for one restart with the current configuration. The daemon
+//! writes it before it acknowledges `forest-agent restart`, and deletes it once both listed processes have been
 //! replaced.
 
 use serde::{Deserialize, Serialize};

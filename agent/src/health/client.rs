@@ -1,18 +1,16 @@
-//! HTTP client for an agent's health port. Commands use it to query the local agent, and the agent uses it to probe
-//! another node before replacing that node's registry entry.
+//! HTTP client for an agent's health port. The agent uses it to query other nodes, for example before it replaces
+//! their registry entries.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
 use forest_core::health::HealthReport;
-use forest_core::output::{AgentEventLogEntry, AgentEventsResponse, AgentIdentity, ForestHealthResponse};
+use forest_core::output::{AgentEventLogEntry, AgentEventsResponse, AgentIdentity};
 
 /// Timeout of an HTTP request to an agent. It is short because the agent responds from memory.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum response size in bytes. Any server could be listening at the address in a registry entry.
 const MAX_RESPONSE_BYTES: usize = 1 << 20;
-/// Maximum size in bytes of a `/forest` response.
-const MAX_FOREST_RESPONSE_BYTES: usize = 16 << 20;
 
 /// Error for a request that got no valid response from an agent. It includes the URL.
 #[derive(Debug, thiserror::Error)]
@@ -29,7 +27,7 @@ pub struct AgentRequestError {
 /// # Errors
 /// Returns [`AgentRequestError`] if no valid report arrives in time.
 pub async fn fetch_health(address: SocketAddr) -> Result<HealthReport, AgentRequestError> {
-    get(address, "health", MAX_RESPONSE_BYTES).await
+    get(address, "health").await
 }
 
 /// Returns the recent events of the agent at `address`, oldest first.
@@ -37,16 +35,7 @@ pub async fn fetch_health(address: SocketAddr) -> Result<HealthReport, AgentRequ
 /// # Errors
 /// Returns [`AgentRequestError`] if no agent responds in time.
 pub async fn fetch_events(address: SocketAddr) -> Result<Vec<AgentEventLogEntry>, AgentRequestError> {
-    get(address, "events", MAX_RESPONSE_BYTES).await.map(|response: AgentEventsResponse| response.events)
-}
-
-/// Returns the health reports of all reachable nodes, as collected by the agent at `address`.
-///
-/// # Errors
-/// Returns [`AgentRequestError`] if no agent responds in time.
-pub async fn fetch_forest_health(address: SocketAddr) -> Result<Vec<HealthReport>, AgentRequestError> {
-    let response: ForestHealthResponse = get(address, "forest", MAX_FOREST_RESPONSE_BYTES).await?;
-    Ok(response.nodes.into_iter().filter_map(|member| member.health).collect())
+    get(address, "events").await.map(|response: AgentEventsResponse| response.events)
 }
 
 /// Returns the identity of the agent at `address`.
@@ -54,7 +43,7 @@ pub async fn fetch_forest_health(address: SocketAddr) -> Result<Vec<HealthReport
 /// # Errors
 /// Returns [`AgentRequestError`] if no agent responds in time.
 pub async fn fetch_identity(address: SocketAddr) -> Result<AgentIdentity, AgentRequestError> {
-    get(address, "livez", MAX_RESPONSE_BYTES).await
+    get(address, "livez").await
 }
 
 /// Returns the address at which this host reaches a server that listens on `listen`.
@@ -84,10 +73,9 @@ fn can_bind(ip: Ipv6Addr) -> bool {
 async fn get<T: serde::de::DeserializeOwned>(
     address: SocketAddr,
     path: &str,
-    max_bytes: usize,
 ) -> Result<T, AgentRequestError> {
-    match get_once(address, path, max_bytes).await {
-        Err(err) if err.is_timeout => get_once(address, path, max_bytes).await,
+    match get_once(address, path).await {
+        Err(err) if err.is_timeout => get_once(address, path).await,
         result => result,
     }
 }
@@ -95,7 +83,6 @@ async fn get<T: serde::de::DeserializeOwned>(
 async fn get_once<T: serde::de::DeserializeOwned>(
     address: SocketAddr,
     path: &str,
-    max_bytes: usize,
 ) -> Result<T, AgentRequestError> {
     let url = format!("http://{address}/{path}");
     let to_error = |err: &reqwest::Error| AgentRequestError {
@@ -114,9 +101,11 @@ async fn get_once<T: serde::de::DeserializeOwned>(
     let mut body = Vec::new();
     while let Some(chunk) = response.chunk().await.map_err(|err| to_error(&err))? {
         body.extend_from_slice(&chunk);
-        if body.len() > max_bytes {
-            let cause =
-                format!("the response is not from a forest-agent (larger than {} MiB)", max_bytes >> 20);
+        if body.len() > MAX_RESPONSE_BYTES {
+            let cause = format!(
+                "the response is not from a forest-agent (larger than {} MiB)",
+                MAX_RESPONSE_BYTES >> 20
+            );
             return Err(AgentRequestError { url, cause, is_timeout: false });
         }
     }

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use forest_core::reason::Reason;
 use futures::future::{BoxFuture, FutureExt};
 use futures::stream::{FuturesUnordered, StreamExt};
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::MissedTickBehavior;
 
 use crate::config::AgentSettings;
@@ -23,7 +23,6 @@ use crate::reconciler::state_machine::{ReconcileAction, ReconcileEvent, Reconcil
 use crate::reconciler::watchdog::{FreeDiskSpaceLevel, ServerHangWatchdog};
 use crate::registry_watcher::RegistryChangeReceiver;
 use crate::signals::StopOrReloadSignal;
-use crate::state_file::RequestFileIdentities;
 use crate::steps::{ReconcileStep, ReconcileStepCheckOutcome, ReconcileStepName, ReconcileStepSyncStatus};
 use crate::supervisor::{
     ChildProcessControlRequest, ChildProcessPhase, ChildProcessStatus, ChildProcessSupervisorHandle,
@@ -31,7 +30,6 @@ use crate::supervisor::{
 use crate::systemd;
 
 mod nimsforest;
-mod request_watch;
 mod schedule;
 mod shutdown;
 mod watchdog;
@@ -84,6 +82,8 @@ pub struct ReconcilerDeps {
     pub desired_runs: mpsc::UnboundedReceiver<(ChildProcessName, ChildProcessControlRequest)>,
     /// Stop and reload requests from signals.
     pub signal_requests: mpsc::UnboundedReceiver<StopOrReloadSignal>,
+    /// Requests for a reconcile pass, from the control socket.
+    pub reconcile_requests: Arc<Notify>,
     /// Check that must pass before the agent reloads by re-executing itself.
     pub reload_check: Arc<ReloadCheck>,
 }
@@ -102,7 +102,7 @@ enum ReconcilerJobResult {
         engine: FreeDiskSpaceLevel,
         witness: FreeDiskSpaceLevel,
         log_and_store_full: bool,
-        request_files: RequestFileIdentities,
+        store_inode: Option<(u64, u64)>,
     },
     ReloadChecked(Result<(), String>),
 }
@@ -117,6 +117,7 @@ pub struct Reconciler {
     engine_pid_tx: watch::Sender<Option<u32>>,
     desired_runs: mpsc::UnboundedReceiver<(ChildProcessName, ChildProcessControlRequest)>,
     signal_requests: mpsc::UnboundedReceiver<StopOrReloadSignal>,
+    reconcile_requests: Arc<Notify>,
     reload_check: Arc<ReloadCheck>,
     steps: HashMap<ReconcileStepName, Arc<dyn ReconcileStep>>,
     machine: ReconcileStateMachine,
@@ -145,8 +146,8 @@ pub struct Reconciler {
     last_share_read: Instant,
     /// Whether the current reconcile pass assumes that the share is unchanged and skips reading it.
     skip_share_read: bool,
-    /// File identities of the CLI's request files and the store at the last disk check.
-    request_files: RequestFileIdentities,
+    /// Device and inode of the store directory at the last disk check.
+    store_inode: Option<(u64, u64)>,
 }
 
 impl Reconciler {
@@ -184,6 +185,7 @@ impl Reconciler {
             engine_pid_tx,
             desired_runs,
             signal_requests,
+            reconcile_requests: deps.reconcile_requests,
             reload_check,
             observed,
             last_probe: None,
@@ -196,7 +198,7 @@ impl Reconciler {
             idle_tracker: IdlePollingTracker::new(Instant::now()),
             last_share_read: Instant::now(),
             skip_share_read: false,
-            request_files: RequestFileIdentities::default(),
+            store_inode: None,
         }
     }
 
@@ -209,7 +211,6 @@ impl Reconciler {
         poll_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut heartbeat = tokio::time::interval(HEARTBEAT_INTERVAL.min(self.settings.poll_interval));
         heartbeat.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let request_watch = request_watch::OperatorRequestFileWatcher::new(&self.settings.state_dir);
         self.systemd.notify_ready();
         self.stop_engine_if_removed();
         loop {
@@ -222,7 +223,7 @@ impl Reconciler {
                     // The state is published when the disk check finishes.
                     skip_publish = self.start_disk_check();
                 }
-                Some(()) = request_watch.changed(), if !self.disk_check_running => skip_publish = self.start_disk_check(),
+                () = self.reconcile_requests.notified() => self.reconcile_now(),
                 Some(job) = self.jobs.next() => {
                     // Do not publish in the middle of a pass. The next check starts at once, and the heartbeat
                     // publishes if one hangs.
@@ -303,9 +304,9 @@ impl Reconciler {
             }
             ReconcilerJobResult::PortChecked { free: true } => self.children.engine.retry_now(),
             ReconcilerJobResult::PortChecked { free: false } => {}
-            ReconcilerJobResult::DisksChecked { engine, witness, log_and_store_full, request_files } => {
+            ReconcilerJobResult::DisksChecked { engine, witness, log_and_store_full, store_inode } => {
                 self.handle_disk_check(engine, witness, log_and_store_full);
-                self.handle_request_files(request_files);
+                self.handle_store_inode(store_inode);
             }
             ReconcilerJobResult::ReloadChecked(allowed) => return self.handle_reload_check(allowed),
         }

@@ -10,12 +10,12 @@ use tokio::task::spawn_blocking;
 use crate::fault::{Fault, SUDO_REMEDY};
 
 /// Runs `work` on the blocking thread pool.
-pub(super) async fn run_blocking<T: Send + 'static>(
+pub async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, Fault> + Send + 'static,
 ) -> Result<T, Fault> {
     let join_result = spawn_blocking(work).await;
     join_result.unwrap_or_else(|err| {
-        Err(Fault::new(Reason::StateDir, format!("a reconcile step panicked or was cancelled: {err}")))
+        Err(Fault::new(Reason::StateDir, format!("a background task panicked or was cancelled: {err}")))
     })
 }
 

@@ -15,7 +15,6 @@ use tokio::sync::Mutex;
 use super::blocking::run_blocking;
 use super::registry::NodeRegistrar;
 use super::secrets::SecretsStore;
-use crate::cluster::join_marker::JoinMarkerFile;
 use crate::cluster::leave::evacuate::{StreamEvacuationProgress, StreamEvacuator};
 use crate::cluster::leave::plan::{
     NodeLeaveAction, NodeLeaveInputs, NodeLeaveRefusal, NodeLeaveWaitReason, next_leave_action,
@@ -24,7 +23,6 @@ use crate::cluster::leave::request::{LeaveRequestFile, NodeLeaveRequest, NodeLea
 use crate::cluster::membership::remaining_nodes;
 use crate::cluster::store_identity::NodeStoreIdentityChecker;
 use crate::config::{AgentSettings, EngineKind};
-use crate::engine::store;
 use crate::fault::Fault;
 use crate::nats::client::CachedNatsClient;
 use crate::nats::monitor::NatsServerRequestError;
@@ -290,7 +288,7 @@ impl NodeLeaveReconcileStep {
             self.update_secrets(observed, move |secrets| secrets.cancel_leave(&node)).await?;
         }
         let file = self.request_file.clone();
-        run_blocking(move || file.write(&request)).await?;
+        run_blocking(move || file.save(&request)).await?;
         Ok(format!("refused to leave the forest: {message}"))
     }
 
@@ -360,21 +358,18 @@ impl NodeLeaveReconcileStep {
 
     async fn save_request(&self, request: NodeLeaveRequest) -> Result<(), Fault> {
         let file = self.request_file.clone();
-        run_blocking(move || file.write(&request)).await
+        run_blocking(move || file.save(&request)).await
     }
 
-    /// Finishes this node's departure from the forest and moves the store aside. A returning node needs an empty store,
-    /// because the meta group no longer knows this one.
+    /// Finishes this node's departure from the forest and moves the store aside.
     fn finish_leave(&self, mut request: NodeLeaveRequest) -> Result<String, Fault> {
-        NodeStoreIdentityChecker::new(&self.settings).delete_record()?;
-        let moved_to = store::move_aside(&self.settings.engine.data_dir, "left")?;
-        JoinMarkerFile::new(&self.settings).remove()?;
+        let moved_to = NodeStoreIdentityChecker::new(&self.settings).retire_store()?;
         let store_note =
             moved_to.map_or(String::new(), |path| format!("; its store was moved to {}", path.display()));
         request.state = NodeLeaveStatus::Left;
         request.message =
             format!("{} has left forest {}{store_note}", self.settings.node, self.settings.forest);
-        self.request_file.write(&request)?;
+        self.request_file.save(&request)?;
         Ok(request.message)
     }
 }

@@ -30,11 +30,10 @@ use crate::engine::certificate::NodeCertificateIssuer;
 use crate::engine::version::BinaryVersionCache;
 use crate::firewall::tools::SystemFirewallTools;
 use crate::node::DesiredRunSender;
-use crate::share::io_worker::IoWorker;
 
 pub use address::NodeAddressSelectionStep;
 pub use binaries::BinaryDownloadStep;
-pub use blocking::ensure_dir_creatable;
+pub use blocking::{ensure_dir_creatable, run_blocking};
 pub use engine::EngineReconcileStep;
 pub use firewall::{FirewallReconcileStep, remove_rules as remove_firewall_rules};
 pub use ingress::IngressServerReconcileStep;
@@ -45,7 +44,6 @@ pub use registry::queue_lock::lock_path as queue_lock_path;
 pub use registry::{NodeRegistrar, RegistryEntryReconcileStep, read_fault};
 pub use secrets::{SecretsReconcileStep, SecretsStore, read_cached_secrets as cached_secrets};
 pub use server_binary::AuxiliaryServerBinary;
-pub use share::RegistryDirReconcileStep;
 pub use step::{
     ReconcileDecision, ReconcileStep, ReconcileStepCheckOutcome, ReconcileStepName, ReconcileStepSyncStatus,
 };
@@ -67,13 +65,13 @@ pub struct ReconcileStepDeps<'a> {
     pub share_socket: Option<&'a Path>,
 }
 
-/// Builds all reconcile steps for the daemon, in order, and also returns the I/O worker that updates the registry. The
+/// Builds all reconcile steps for the daemon, in order, and also returns the registry client that they share. The
 /// steps send the desired state of child processes to `supervisor_tx`.
 pub fn for_daemon(
     settings: &Arc<AgentSettings>,
     deps: ReconcileStepDeps<'_>,
     supervisor_tx: &DesiredRunSender,
-) -> (OrderedSteps, Arc<IoWorker>) {
+) -> (OrderedSteps, NodeRegistrar) {
     let address = NodeAddressSelectionStep::new(settings, deps.registry_cache.registry().as_deref());
     build_steps(settings, deps, supervisor_tx, address, BinaryDownloadStep::new(settings))
 }
@@ -93,10 +91,9 @@ fn build_steps(
     supervisor_tx: &DesiredRunSender,
     address: NodeAddressSelectionStep,
     binaries: BinaryDownloadStep,
-) -> (OrderedSteps, Arc<IoWorker>) {
+) -> (OrderedSteps, NodeRegistrar) {
     let ReconcileStepDeps { timeouts, registry_cache, search_path, versions, share_socket } = deps;
-    let read_worker = Arc::new(IoWorker::new("registry-read"));
-    let registrar = NodeRegistrar::new(Arc::clone(settings), timeouts, Arc::clone(&read_worker));
+    let registrar = NodeRegistrar::new(Arc::clone(settings), timeouts);
     let secrets_store = SecretsStore::new(registrar.clone());
     let certificates = NodeCertificateIssuer::new(Arc::clone(settings));
     let auxiliary_binary =
@@ -135,13 +132,9 @@ fn build_steps(
         FirewallReconcileStep::new(Arc::clone(settings), Arc::new(SystemFirewallTools::new(search_path)));
     let forest = settings.forest.clone();
     let node = settings.node.clone();
-    let update_worker = Arc::clone(&registrar.update_worker);
     let steps: OrderedSteps = vec![
         (ReconcileStepName::Address, Arc::new(address)),
-        (
-            ReconcileStepName::Share,
-            Arc::new(RegistryDirReconcileStep::new(settings, read_worker).with_mount_helper(share_socket)),
-        ),
+        (ReconcileStepName::Share, Arc::new(registrar.dir_step().with_mount_helper(share_socket))),
         (
             ReconcileStepName::NodeInfo,
             Arc::new(NodeInfoFileReconcileStep::new(settings.node_info.clone(), forest, node)),
@@ -149,7 +142,10 @@ fn build_steps(
         (ReconcileStepName::DataDir, Arc::new(DataDirReconcileStep::new(settings))),
         (ReconcileStepName::Binaries, Arc::new(binaries)),
         (ReconcileStepName::Secrets, Arc::new(SecretsReconcileStep::new(secrets_store))),
-        (ReconcileStepName::Registry, Arc::new(RegistryEntryReconcileStep::new(registrar, registry_cache))),
+        (
+            ReconcileStepName::Registry,
+            Arc::new(RegistryEntryReconcileStep::new(registrar.clone(), registry_cache)),
+        ),
         (ReconcileStepName::Firewall, Arc::new(firewall)),
         (ReconcileStepName::Leave, Arc::new(leave)),
         (ReconcileStepName::StoreImport, Arc::new(StoreImportReconcileStep::new(settings))),
@@ -157,7 +153,7 @@ fn build_steps(
         (ReconcileStepName::Engine, Arc::new(engine)),
         (ReconcileStepName::Ingress, Arc::new(ingress)),
     ];
-    (steps, update_worker)
+    (steps, registrar)
 }
 
 /// Returns a digest of the machine id and `state_dir` that distinguishes installations with the same node id.

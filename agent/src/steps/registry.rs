@@ -69,11 +69,11 @@ pub struct AppliedNodeRegistration {
 }
 
 impl NodeRegistrar {
-    /// Creates this node's registry client. `read_worker` is the I/O worker shared by all checks, so a hung share
-    /// blocks only one thread.
-    pub fn new(settings: Arc<AgentSettings>, timeouts: RegistryTimeouts, read_worker: Arc<IoWorker>) -> Self {
+    /// Creates this node's registry client. All its reads share one I/O worker, so a hung share blocks only one thread.
+    pub fn new(settings: Arc<AgentSettings>, timeouts: RegistryTimeouts) -> Self {
         let queue = Arc::new(RegistryUpdateQueue::new(queue_lock::lock_path(&settings)));
         let instance = super::instance_digest(&settings.state_dir).into();
+        let read_worker = Arc::new(IoWorker::new("registry-read"));
         let update_worker = Arc::new(IoWorker::new("registry-update"));
         let duplicate_detector = Arc::default();
         let was_in_sync = Arc::default();
@@ -87,6 +87,11 @@ impl NodeRegistrar {
             duplicate_detector,
             was_in_sync,
         }
+    }
+
+    /// Waits up to `timeout` for the update that is in progress, and returns whether none is running any more.
+    pub async fn wait_until_idle(&self, timeout: Duration) -> bool {
+        self.update_worker.wait_until_idle(timeout).await
     }
 
     pub(super) fn files(&self) -> SharedDocumentPaths {

@@ -17,7 +17,7 @@ use crate::node::{ObservedNodeState, ObservedStateUpdate};
 use crate::share::dir::ShareDirError;
 use crate::share::io_worker::{IoWorker, IoWorkerError};
 use crate::share::{ShareDir, ShareMountStep, mount_helper};
-use crate::steps::{ReconcileStep, ReconcileStepCheckOutcome, ReconcileStepSyncStatus};
+use crate::steps::{NodeRegistrar, ReconcileStep, ReconcileStepCheckOutcome, ReconcileStepSyncStatus};
 
 /// Timeout for opening or creating a local directory.
 const LOCAL_DIR_TIMEOUT: Duration = Duration::from_secs(3);
@@ -68,6 +68,42 @@ impl RegistryDirReconcileStep {
             }
             local @ Self::Local { .. } => local,
         }
+    }
+}
+
+impl NodeRegistrar {
+    /// Opens the registry's directory outside a reconcile pass, and changes nothing. Returns `None` if no share is
+    /// configured and the directory does not exist yet.
+    ///
+    /// # Errors
+    /// Fails if the share is not mounted or the directory cannot be opened.
+    pub async fn find_dir(&self) -> Result<Option<Arc<ShareDir>>, Fault> {
+        let outcome = self.dir_step().check(ObservedNodeState::default()).await;
+        match outcome.result? {
+            ReconcileStepSyncStatus::Drifted(fault) if self.settings.share.is_some() => Err(fault),
+            ReconcileStepSyncStatus::Drifted(_) => Ok(None),
+            ReconcileStepSyncStatus::InSync(_) => {
+                Ok(outcome.updates.into_iter().find_map(|update| match update {
+                    ObservedStateUpdate::ShareDir(dir, _) => Some(dir),
+                    _ => None,
+                }))
+            }
+        }
+    }
+
+    /// Opens the registry's directory like [`Self::find_dir`], but creates a missing local directory.
+    pub async fn open_dir(&self) -> Result<Arc<ShareDir>, Fault> {
+        if let Some(dir) = self.find_dir().await? {
+            return Ok(dir);
+        }
+        self.dir_step().apply(ObservedNodeState::default()).await?;
+        let dir = self.find_dir().await?;
+        dir.ok_or_else(|| Fault::new(Reason::RegistryMissing, "the registry directory no longer exists"))
+    }
+
+    /// Returns the reconcile step that provides the registry's directory.
+    pub(super) fn dir_step(&self) -> RegistryDirReconcileStep {
+        RegistryDirReconcileStep::new(&self.settings, Arc::clone(&self.read_worker))
     }
 }
 

@@ -58,23 +58,25 @@ fn status_without_an_agent_says_how_to_start_one() {
     let output = grove.run(&["status"]);
     assert_eq!(output.status.code(), Some(1));
     let stderr = String::from_utf8_lossy(&output.stderr);
-    assert!(stderr.contains(&grove.ip.to_string()) && stderr.contains("forest-agent run"), "{stderr}");
+    assert!(
+        stderr.contains(grove.path("run/control.sock").to_str().unwrap())
+            && stderr.contains("forest-agent run"),
+        "{stderr}"
+    );
 }
 
 #[test]
 #[ignore = "needs nats-server: make test"]
 fn status_command_fails_and_names_the_responder_if_another_nodes_agent_answers() {
     let other = node_builder("grove-node-2", &nats::server()).start();
-    wait_until("the other node's agent responds", || other.get("/livez"));
+    wait_until("the other node's agent responds", || {
+        (!other.run(&["status"]).stdout.is_empty()).then_some(())
+    });
     let grove = node_builder("grove-node-1", "/bin/true".as_ref()).prepare();
     let config = fs::read_to_string(grove.path("agent.yaml")).unwrap();
-    let health = |ip| format!("health: \"{ip}:8223\"");
-    fs::write(grove.path("agent.yaml"), config.replace(&health(grove.ip), &health(other.ip))).unwrap();
-    // Retry, because a response that takes more than two seconds is reported as a timeout.
-    let output = wait_until("`status` reaches the other node's agent", || {
-        let output = grove.run(&["status"]);
-        (!String::from_utf8_lossy(&output.stderr).contains("timed out after")).then_some(output)
-    });
+    let runtime_dir = |node: &Node| format!("runtime_dir: {}", node.path("run").display());
+    fs::write(grove.path("agent.yaml"), config.replace(&runtime_dir(&grove), &runtime_dir(&other))).unwrap();
+    let output = grove.run(&["status"]);
     assert_eq!(output.status.code(), Some(1));
     let stderr = String::from_utf8_lossy(&output.stderr);
     assert!(stderr.contains("grove-node-2") && output.stdout.is_empty(), "{stderr}");

@@ -4,6 +4,7 @@
 #![cfg(test)]
 
 mod cli_errors;
+mod control_socket;
 mod corruption;
 mod engine;
 mod engine_faults;

@@ -319,7 +319,7 @@ impl StreamEvacuator {
                 replicas,
             };
             request.pinned.entry(stream.name.clone()).or_insert(pin);
-            file.write(request)?;
+            file.save(request)?;
         }
         let pin = request.pinned.get(&stream.name);
         let original_config = pin.map_or_else(|| stream.config.clone(), |pin| pin.restored_config(stream));
@@ -339,11 +339,11 @@ impl StreamEvacuator {
             NextStreamEvacuationAction::RestoreConfig => {
                 request.pinned.remove(&stream.name);
                 push_unique(&mut request.moved, &stream.name);
-                file.write(request)?;
+                file.save(request)?;
             }
             NextStreamEvacuationAction::ScaleDown(_) => {
                 push_unique(&mut request.scaled_down, &stream.name);
-                file.write(request)?;
+                file.save(request)?;
             }
             _ => {}
         }

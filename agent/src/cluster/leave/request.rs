@@ -1,13 +1,16 @@
 //! The leave request: a file in `state_dir` that records that this node should leave, and the result.
 //!
-//! `forest-agent leave` writes the request and the daemon updates it, so it survives the exit of either process.
+//! The daemon writes it before it acknowledges `forest-agent leave`, so the request survives the exit of either
+//! process. The `leave` step records its progress there.
 
 use std::collections::BTreeMap;
+use std::sync::{Mutex, PoisonError};
 
 use forest_core::reason::ReceivedReasonCode;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use crate::fault::Fault;
 use crate::nats::evacuation::StreamStatus;
 use crate::state_file::{AgentStateFile, AgentStateFileContents, StateFileKind};
 
@@ -89,7 +92,27 @@ impl AgentStateFileContents for NodeLeaveRequest {
 /// The state file that holds this node's request to leave the forest.
 pub type LeaveRequestFile = AgentStateFile<NodeLeaveRequest>;
 
+/// Serializes updates of the file, because an operator may add `--force` while the `leave` step records its progress.
+static UPDATE_LOCK: Mutex<()> = Mutex::new(());
+
 impl LeaveRequestFile {
+    /// Durably records a new request, or joins the one in progress, and returns its id. `force` is never withdrawn.
+    pub fn submit(&self, force: bool) -> Result<String, Fault> {
+        let _guard = UPDATE_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
+        let in_progress = self.read().filter(|request| request.state == NodeLeaveStatus::Requested);
+        let mut request = in_progress.unwrap_or_else(|| self.new_request(force));
+        request.force |= force;
+        self.write(&request)?;
+        Ok(request.request)
+    }
+
+    /// Durably records the progress of `request`. It keeps a `force` that was submitted after `request` was read.
+    pub fn save(&self, request: &NodeLeaveRequest) -> Result<(), Fault> {
+        let _guard = UPDATE_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_forced = self.read().is_some_and(|stored| stored.request == request.request && stored.force);
+        self.write(&NodeLeaveRequest { force: request.force || is_forced, ..request.clone() })
+    }
+
     /// Builds a new leave request with a random id, without writing it to the state file.
     #[must_use]
     pub fn new_request(&self, force: bool) -> NodeLeaveRequest {
@@ -108,5 +131,23 @@ impl LeaveRequestFile {
             lost: Vec::new(),
             evacuated: false,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn force_that_is_added_during_a_leave_survives_the_next_progress_update() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = LeaveRequestFile::new(&crate::state_file::tests::settings(dir.path()));
+        let id = file.submit(false).unwrap();
+        let progress = NodeLeaveRequest { moved: vec!["orders".to_owned()], ..file.read().unwrap() };
+
+        assert_eq!(file.submit(true), Ok(id.clone()));
+        file.save(&progress).unwrap();
+        assert_eq!(file.submit(false), Ok(id));
+        assert_eq!(file.read(), Some(NodeLeaveRequest { force: true, ..progress }));
     }
 }

@@ -11,8 +11,9 @@ use forest_core::reason::Reason;
 use super::{ImportStoreCommand, REQUEST_TIMEOUT};
 use crate::atomic_file::create_private_dir;
 use crate::commands::output::print_diagnostic;
-use crate::commands::{AgentCliCommandError, status};
+use crate::commands::{AgentCliCommandError, call_daemon};
 use crate::config::AgentSettings;
+use crate::control::ControlRequest;
 use crate::engine::store::limits::free_space;
 use crate::engine::version::BinaryVersionCache;
 use crate::engine::{store, store::format};
@@ -28,7 +29,7 @@ use crate::store_import::temp_server::{self, TempStoreImportServer};
 impl ImportStoreCommand<'_> {
     pub(super) async fn export_store(&self) -> Result<StoreImportJournal, AgentCliCommandError> {
         // The daemon must be running, because it starts the engine afterwards.
-        status::fetch_report(self.settings).await?;
+        call_daemon(self.settings, ControlRequest::REPORT).await?;
         self.check_store_unused().await?;
         let mut journal = self.journal_file.new_journal(self.excluded.iter().cloned().collect());
         self.journal_file.write(&journal)?;

@@ -219,7 +219,7 @@ impl StoreDowngradeGuard {
     pub fn record_running(&self, version: NatsVersion) -> Result<(), Fault> {
         let previous = self.version_record()?.filter(|record| record.newest >= version);
         let record = previous.unwrap_or(StoreWriterVersions { newest: version, accepted: None });
-        // Write only on a change, because a command may be recording an accepted downgrade at the same time.
+        // Write only on a change, because a control request may be recording an accepted downgrade at the same time.
         if self.version_file.read() == Some(record) { Ok(()) } else { self.version_file.write(&record) }
     }
 

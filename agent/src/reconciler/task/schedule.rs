@@ -9,7 +9,6 @@ use super::{Reconciler, ReconcilerJobResult};
 use crate::node::ObservedStateUpdate;
 use crate::reconciler::diagnosis::is_port_free;
 use crate::reconciler::state_machine::{ReconcileEvent, ReconcileStepState};
-use crate::state_file::RequestFileIdentities;
 use crate::steps::{ReconcileStepCheckOutcome, ReconcileStepName, ReconcileStepSyncStatus};
 
 /// Maximum time between reads of the share, even if no change is detected.
@@ -82,10 +81,9 @@ impl Reconciler {
         }
     }
 
-    /// Starts a reconcile pass immediately if a request file from an agent command has changed, or the store directory
-    /// has disappeared or been replaced.
-    pub(super) fn handle_request_files(&mut self, identities: RequestFileIdentities) {
-        if std::mem::replace(&mut self.request_files, identities) != identities {
+    /// Starts a reconcile pass immediately if the store directory has disappeared or been replaced.
+    pub(super) fn handle_store_inode(&mut self, inode: Option<(u64, u64)>) {
+        if std::mem::replace(&mut self.store_inode, inode) != inode {
             self.reconcile_now();
         }
     }

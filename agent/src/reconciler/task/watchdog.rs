@@ -7,23 +7,23 @@ use forest_core::reason::Reason;
 use tokio::task::spawn_blocking;
 
 use super::{Reconciler, ReconcilerJobResult};
+use crate::atomic_file::device_and_inode;
 use crate::config::EngineKind;
 use crate::fault::Fault;
 use crate::node::NodeHealthProbeResult;
 use crate::reconciler::diagnosis::{disk_space, has_no_free_blocks};
 use crate::reconciler::log_errors::store_write_error_line;
 use crate::reconciler::watchdog::FreeDiskSpaceLevel;
-use crate::state_file::request_file_identities;
 
 impl Reconciler {
-    /// Starts a background check of the free disk space and the request files. Only one runs at a time, because a disk
+    /// Starts a background check of the free disk space and the store's inode. Only one runs at a time, because a disk
     /// may hang. Returns `false` if the previous one is still running.
     pub(super) fn start_disk_check(&mut self) -> bool {
         if std::mem::replace(&mut self.disk_check_running, true) {
             return false;
         }
         let settings = Arc::clone(&self.settings);
-        let previous = self.request_files;
+        let previous = self.store_inode;
         let disk_check = spawn_blocking(move || {
             let store = &settings.engine.data_dir;
             let state = &settings.state_dir;
@@ -32,14 +32,14 @@ impl Reconciler {
                 engine: disk_space(store),
                 witness: disk_space(state),
                 log_and_store_full,
-                request_files: request_file_identities(&settings),
+                store_inode: device_and_inode(store),
             }
         });
         let fallback = ReconcilerJobResult::DisksChecked {
             engine: FreeDiskSpaceLevel::Sufficient,
             witness: FreeDiskSpaceLevel::Sufficient,
             log_and_store_full: false,
-            request_files: previous,
+            store_inode: previous,
         };
         self.jobs.push(Box::pin(async move { disk_check.await.unwrap_or(fallback) }));
         true

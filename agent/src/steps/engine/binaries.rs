@@ -114,7 +114,6 @@ mod tests {
     use crate::engine::certificate::NodeCertificateIssuer;
     use crate::engine::version::BinaryVersionCache;
     use crate::node::{ObservedChildProcess, ProbedClusterState};
-    use crate::share::io_worker::IoWorker;
     use crate::steps::{AuxiliaryServerBinary, NodeRegistrar, SecretsStore};
 
     /// In this test the embedded NATS server version cannot be read from the NimsForest binary, and no previous agent
@@ -135,8 +134,7 @@ mod tests {
             &settings,
             Ok(BinaryPathAndDownloadSource { path: temp_path("server"), download: None }),
         );
-        let registrar =
-            NodeRegistrar::new(Arc::clone(&settings), Default::default(), Arc::new(IoWorker::new("reads")));
+        let registrar = NodeRegistrar::new(Arc::clone(&settings), Default::default());
         let supervisor_tx = tokio::sync::mpsc::unbounded_channel().0;
         let stores = (SecretsStore::new(registrar), NodeCertificateIssuer::new(Arc::clone(&settings)));
         let step =

@@ -5,18 +5,18 @@
 use std::time::Duration;
 
 use forest_core::health::NimsforestRole;
-use tokio::time::{Instant, sleep};
+use forest_core::wait::Poller;
+use tokio::time::Instant;
 
-use super::output::print_diagnostic;
+use super::ControlOperation;
 use super::promote::is_nimsforest_active;
-use super::status;
 use crate::config::AgentSettings;
-use crate::health::client;
 use crate::nats::client::NatsClient;
 use crate::nimsforest::lease::stream::{LeaderLeaseStreamClient, NimsforestSwitchoverRequest};
 use crate::nimsforest::streams::{self, HOLDER_MANAGED_STREAMS, NimsforestStreamAndConsumerState};
 
-const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// Interval between queries of the successor's health, which this node's snapshot does not show.
+const SUCCESSOR_POLL_INTERVAL: Duration = Duration::from_millis(250);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for moving NimsForest to another node, which normally takes five to six seconds. If it fails, NimsForest is
 /// restarted on this node.
@@ -25,45 +25,50 @@ const SWITCHOVER_TIMEOUT: Duration = Duration::from_secs(45);
 /// server was busy.
 const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Moves NimsForest to another node. Returns `true` if it has left this node, and `false` if no other node took it
-/// over.
-pub(super) async fn switch_over(settings: &AgentSettings, timeout: Duration) -> bool {
-    let search_start = Instant::now();
-    let (lease_stream, successor) = loop {
-        match find_successor(settings).await {
-            SwitchoverTargetSearchResult::Ready(lease_stream, successor) => break (lease_stream, successor),
-            SwitchoverTargetSearchResult::NotReady
-                if search_start.elapsed() < timeout.min(SUCCESSOR_TIMEOUT) =>
-            {
-                sleep(POLL_INTERVAL).await;
+impl ControlOperation {
+    /// Moves NimsForest to another node. Returns `true` if it has left this node, and `false` if no other node took it
+    /// over.
+    pub(super) async fn switch_over(&mut self, timeout: Duration) -> bool {
+        let search_deadline = Instant::now() + timeout.min(SUCCESSOR_TIMEOUT);
+        let (lease_stream, successor) = loop {
+            match find_successor(&self.daemon.settings).await {
+                SwitchoverTargetSearchResult::Ready(lease_stream, successor) => {
+                    break (lease_stream, successor);
+                }
+                SwitchoverTargetSearchResult::NotReady if self.wait_for_snapshot(search_deadline).await => {}
+                SwitchoverTargetSearchResult::NotReady | SwitchoverTargetSearchResult::NotApplicable => {
+                    return false;
+                }
             }
-            SwitchoverTargetSearchResult::NotReady | SwitchoverTargetSearchResult::NotApplicable => {
-                return false;
+        };
+        self.note(format!(
+            "moving NimsForest to {successor} first; it will be unavailable for a few seconds"
+        ));
+        let deadline = Instant::now() + timeout.min(SWITCHOVER_TIMEOUT);
+        let mut request = NimsforestSwitchoverRequest::new(&lease_stream, &successor);
+        let poller = Poller::with_deadline(deadline, SUCCESSOR_POLL_INTERVAL);
+        while !poller.has_timed_out() {
+            if self.report().role == NimsforestRole::Active {
+                request.refresh().await;
+                self.wait_for_snapshot(deadline).await;
+            } else if self.is_active_on(&successor).await {
+                return true;
+            } else {
+                poller.pause().await;
             }
         }
-    };
-    print_diagnostic(&format!(
-        "moving NimsForest to {successor} first; it will be unavailable for a few seconds"
-    ));
-    let switchover_start = Instant::now();
-    let mut request = NimsforestSwitchoverRequest::new(&lease_stream, &successor);
-    while switchover_start.elapsed() < timeout.min(SWITCHOVER_TIMEOUT) {
-        let has_moved =
-            status::fetch_report(settings).await.is_ok_and(|report| report.role != NimsforestRole::Active);
-        if !has_moved {
-            request.refresh().await;
-        } else if is_active_on(settings, &successor).await {
-            return true;
+        request.withdraw().await;
+        let is_still_active = self.report().role == NimsforestRole::Active;
+        if is_still_active {
+            self.note(format!("switchover to {successor} failed; restarting NimsForest on this node"));
         }
-        sleep(POLL_INTERVAL).await;
+        !is_still_active
     }
-    request.withdraw().await;
-    let is_still_active =
-        status::fetch_report(settings).await.is_ok_and(|report| report.role == NimsforestRole::Active);
-    if is_still_active {
-        print_diagnostic(&format!("switchover to {successor} failed; restarting NimsForest on this node"));
+
+    async fn is_active_on(&self, node: &str) -> bool {
+        let health = self.daemon.forest_health.query_all_nodes().await.remove(node).flatten();
+        health.is_some_and(|health| is_nimsforest_active(&health.report))
     }
-    !is_still_active
 }
 
 enum SwitchoverTargetSearchResult {
@@ -104,12 +109,6 @@ fn select_successor(stream_state: &NimsforestStreamAndConsumerState, local_node:
     let first = stream_state.streams.first()?;
     let nodes = first.leader.iter().chain(first.followers.iter().map(|(node, _)| node));
     nodes.filter(|node| *node != local_node).find(|node| has_all_replicas(node)).cloned()
-}
-
-async fn is_active_on(settings: &AgentSettings, node: &str) -> bool {
-    let reports =
-        client::fetch_forest_health(client::local_address(settings.listen.health)).await.unwrap_or_default();
-    reports.iter().any(|report| report.node_id == node && is_nimsforest_active(report))
 }
 
 #[cfg(test)]

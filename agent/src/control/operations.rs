@@ -1,0 +1,180 @@
+//! The operations that the daemon performs for commands.
+//!
+//! An operation records what the operator wants in a state file, wakes the reconciler, and follows the node snapshot
+//! until the reconciler has done it. It can be cancelled at any `await`, and the same request then resumes it.
+
+mod leave;
+mod promote;
+mod rejoin;
+mod reset_store;
+mod restart;
+mod status;
+mod switchover;
+mod upgrade;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use forest_core::health::{HealthCheckName, HealthReport};
+use forest_core::reason::Reason;
+use jiff::Timestamp;
+use tokio::sync::{Notify, mpsc, watch};
+use tokio::time::{Instant, sleep_until};
+
+use super::protocol::{ControlProgress, ControlReply, ControlRequest};
+use crate::config::AgentSettings;
+use crate::fault::Fault;
+use crate::health::{ForestHealthSource, HttpCallerTrustLevel, build_report};
+use crate::node::NodeStatusSnapshot;
+use crate::signals::StopOrReloadSignal;
+use crate::steps::{NodeRegistrar, run_blocking};
+
+pub use leave::already_left;
+
+/// Remedy for an operation that timed out waiting for the node.
+const STATUS_REMEDY: &str = "run `forest-agent status` for details";
+
+/// The parts of the running daemon that operations use.
+#[derive(Clone)]
+pub struct DaemonHandles {
+    pub settings: Arc<AgentSettings>,
+    pub snapshots: watch::Receiver<Arc<NodeStatusSnapshot>>,
+    /// Makes the reconciler start a pass.
+    pub reconcile_requests: Arc<Notify>,
+    /// Reaches the reconciler like a signal. It is weak, because the reconciler stops once signals cannot reach it.
+    pub signal_requests: mpsc::WeakUnboundedSender<StopOrReloadSignal>,
+    /// The reconciler's registry client, so that the daemon's registry updates share one queue.
+    pub registrar: NodeRegistrar,
+    pub forest_health: Arc<dyn ForestHealthSource>,
+}
+
+/// The work for one request.
+pub(super) struct ControlOperation {
+    daemon: DaemonHandles,
+    progress: mpsc::UnboundedSender<ControlProgress>,
+    last_note: String,
+}
+
+impl ControlOperation {
+    pub(super) fn new(daemon: DaemonHandles, progress: mpsc::UnboundedSender<ControlProgress>) -> Self {
+        Self { daemon, progress, last_note: String::new() }
+    }
+
+    pub(super) async fn perform(mut self, request: ControlRequest) -> Result<ControlReply, Fault> {
+        match request {
+            ControlRequest::Status { wait } => Ok(self.wait_for_passing_report(wait).await.into()),
+            ControlRequest::Reconcile => {
+                self.wake_reconciler();
+                Ok(ControlReply::Done)
+            }
+            ControlRequest::Reload => Err(self.reload_or_fail().await),
+            ControlRequest::Leave { force } => self.leave(force).await,
+            ControlRequest::AwaitLeave { request_id } => self.wait_for_leave(&request_id).await,
+            ControlRequest::Rejoin => self.rejoin().await,
+            ControlRequest::Restart { timeout, downgrade } => {
+                self.restart(timeout, downgrade).await.map(Into::into)
+            }
+            ControlRequest::AwaitHealthyEngine { timeout, must_be_active } => {
+                self.wait_for_healthy_engine(Instant::now() + timeout, must_be_active).await.map(Into::into)
+            }
+            ControlRequest::AcceptEmptyStore { timeout } => self.accept_empty_store(timeout).await,
+            ControlRequest::AcceptDowngrade { binary } => self.accept_downgrade(binary).await,
+            ControlRequest::FinishUpgrade { engine: Some(sha256), timeout, downgrade } => {
+                self.switch_engine(sha256, timeout, downgrade).await.map(Into::into)
+            }
+            ControlRequest::FinishUpgrade { engine: None, .. } => {
+                Ok(self.wait_for_engine_adoption().await.into())
+            }
+            ControlRequest::Promote { timeout } => self.promote(timeout).await,
+            ControlRequest::AwaitImportTarget { timeout } => self.wait_for_import_target(timeout).await,
+        }
+    }
+
+    /// Waits until the engine runs on its new, empty store and has joined the forest. The fault's message says what it
+    /// was still waiting for.
+    async fn wait_for_import_target(&mut self, timeout: Duration) -> Result<ControlReply, Fault> {
+        let deadline = Instant::now() + timeout;
+        self.wake_reconciler();
+        loop {
+            let report = self.report();
+            let jetstream = &report.checks[HealthCheckName::NatsJetstream];
+            let is_ready = jetstream.reason.is_none() || jetstream.has_reason(Reason::StoreImporting);
+            if report.engine.pid.is_some() && is_ready {
+                return Ok(ControlReply::Done);
+            }
+            // Drop the remedy after the semicolon, which does not apply during an import.
+            let cause = jetstream.output.split(';').next().unwrap_or_default();
+            self.note(format!("waiting for this node to join the forest: {cause}"));
+            if !self.wait_for_snapshot(deadline).await {
+                return Err(Fault::new(Reason::StoreImportFailed, cause));
+            }
+        }
+    }
+
+    /// Sends a line to the operator, unless it repeats the previous one.
+    fn note(&mut self, note: impl Into<String>) {
+        let note = note.into();
+        if note != self.last_note {
+            self.last_note.clone_from(&note);
+            // The receiver lives as long as the operation.
+            let _ = self.progress.send(ControlProgress::Note(note));
+        }
+    }
+
+    /// Tells the command that its request is persisted, and that `resume` continues the operation on the next daemon.
+    fn acknowledge(&self, resume: ControlRequest) {
+        // The receiver lives as long as the operation.
+        let _ = self.progress.send(ControlProgress::Accepted { resume });
+    }
+
+    fn wake_reconciler(&self) {
+        self.daemon.reconcile_requests.notify_one();
+    }
+
+    /// Runs `work`, which may block on the local disk, off the async threads. It completes even if the operation is
+    /// cancelled.
+    fn run_blocking<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&AgentSettings) -> Result<T, Fault> + Send + 'static,
+    ) -> impl Future<Output = Result<T, Fault>> + Send {
+        let settings = Arc::clone(&self.daemon.settings);
+        run_blocking(move || work(&settings))
+    }
+
+    /// Returns the current health report.
+    fn report(&self) -> HealthReport {
+        let snapshot = Arc::clone(&self.daemon.snapshots.borrow());
+        build_report(&snapshot, HttpCallerTrustLevel::Trusted, std::time::Instant::now(), Timestamp::now())
+    }
+
+    /// Waits for the next snapshot. The reconciler publishes one after every change, and at least once a second.
+    async fn next_snapshot(&mut self) {
+        if self.daemon.snapshots.changed().await.is_err() {
+            // The daemon is exiting. It closes the connection, and the command resumes on the next daemon.
+            std::future::pending::<()>().await;
+        }
+    }
+
+    /// Waits for the next snapshot, and returns `false` if `deadline` comes first.
+    async fn wait_for_snapshot(&mut self, deadline: Instant) -> bool {
+        tokio::select! {
+            biased;
+            () = sleep_until(deadline) => false,
+            () = self.next_snapshot() => true,
+        }
+    }
+
+    /// Returns the first health report that meets `condition`, or the latest one at `deadline`.
+    async fn wait_for_report(
+        &mut self,
+        deadline: Instant,
+        condition: impl Fn(&HealthReport) -> bool,
+    ) -> HealthReport {
+        loop {
+            let report = self.report();
+            if condition(&report) || !self.wait_for_snapshot(deadline).await {
+                return report;
+            }
+        }
+    }
+}

@@ -1,0 +1,77 @@
+//! `Leave`: persists the request that this node leave its forest, and follows the `leave` step, which carries it out.
+
+use forest_core::health::HealthCheckName;
+use forest_core::reason::Reason;
+
+use super::ControlOperation;
+use crate::cluster::leave::request::{LeaveRequestFile, NodeLeaveRequest, NodeLeaveStatus};
+use crate::config::AgentSettings;
+use crate::control::protocol::{ControlReply, ControlRequest};
+use crate::engine::store::{self, JetStreamStoreContentKind};
+use crate::fault::Fault;
+use crate::removal_marker::RemovalMarker;
+
+impl ControlOperation {
+    pub(super) async fn leave(&mut self, force: bool) -> Result<ControlReply, Fault> {
+        if let Some(result) = self.run_blocking(|settings| Ok(already_left(settings))).await? {
+            return Ok(ControlReply::Leave(Box::new(result)));
+        }
+        let request_id =
+            self.run_blocking(move |settings| LeaveRequestFile::new(settings).submit(force)).await?;
+        self.wake_reconciler();
+        self.acknowledge(ControlRequest::AwaitLeave { request_id: request_id.clone() });
+        self.wait_for_leave(&request_id).await
+    }
+
+    /// Waits until the node has left or the request `request_id` has been refused.
+    pub(super) async fn wait_for_leave(&mut self, request_id: &str) -> Result<ControlReply, Fault> {
+        let file = LeaveRequestFile::new(&self.daemon.settings);
+        loop {
+            let request = self.run_blocking(|settings| LeaveRequestFile::new(settings).try_read()).await?;
+            let request = request.filter(|request| request.request == request_id).ok_or_else(|| {
+                let message = format!("the leave request in {} was replaced or lost", file.path().display());
+                Fault::new(Reason::Busy, message).with_remedy("run the command again")
+            })?;
+            if request.state != NodeLeaveStatus::Requested {
+                let result = self.run_blocking(|settings| Ok(confirm_evacuation(settings, request))).await?;
+                return Ok(ControlReply::Leave(Box::new(result)));
+            }
+            let report = self.report();
+            let check = &report.checks[HealthCheckName::NatsJetstream];
+            if check.has_reason(Reason::Leaving) {
+                self.note(&check.output);
+            }
+            self.next_snapshot().await;
+        }
+    }
+}
+
+/// Returns the result of a request to leave if the node has already left its forest. It only reads files, so a command
+/// can call it without a daemon.
+pub fn already_left(settings: &AgentSettings) -> Option<NodeLeaveRequest> {
+    RemovalMarker::new(settings).read()?;
+    let file = LeaveRequestFile::new(settings);
+    let request = match file.read() {
+        Some(request) if request.state == NodeLeaveStatus::Requested => return None,
+        request => request.unwrap_or_else(|| file.new_request(false)),
+    };
+    let mut message = format!("{} has already left forest {}", settings.node, settings.forest);
+    if !is_store_empty(settings) {
+        let dir = settings.engine.data_dir.display();
+        message.push_str(&format!(
+            "; the node was removed by other nodes, so the data in {dir} was not evacuated"
+        ));
+    }
+    Some(confirm_evacuation(settings, NodeLeaveRequest { message, state: NodeLeaveStatus::Left, ..request }))
+}
+
+/// Keeps `evacuated` set only if the node has left and its store is still empty. Deleting the machine then loses no
+/// data.
+fn confirm_evacuation(settings: &AgentSettings, request: NodeLeaveRequest) -> NodeLeaveRequest {
+    let evacuated = request.evacuated && request.state == NodeLeaveStatus::Left && is_store_empty(settings);
+    NodeLeaveRequest { evacuated, ..request }
+}
+
+fn is_store_empty(settings: &AgentSettings) -> bool {
+    store::classify(&settings.engine.data_dir) == Ok(JetStreamStoreContentKind::Empty)
+}

@@ -1,0 +1,164 @@
+//! `Promote`: moves NimsForest to this node by writing a promote request to the leader lease stream. The active node
+//! sees it, lets NimsForest finish its work in progress, and releases the lease. This node's failover controller then
+//! takes over. The request expires unless the operation keeps repeating it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use forest_core::health::{HealthCheckName, HealthReport, HealthStatus, NimsforestRole};
+use forest_core::reason::Reason;
+use tokio::time::Instant;
+
+use super::{ControlOperation, STATUS_REMEDY};
+use crate::config::{AgentSettings, EngineKind};
+use crate::control::protocol::ControlReply;
+use crate::fault::Fault;
+use crate::nats::client::NatsClient;
+use crate::nats::evacuation::StreamStatus;
+use crate::nats::monitor::NatsServerRequestError;
+use crate::nimsforest::lease::stream::{LeaderLeaseStreamClient, NimsforestSwitchoverRequest};
+use crate::nimsforest::plan::MIN_NODES_FOR_FAILOVER;
+use crate::nimsforest::streams;
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// Maximum wait for leader elections to finish and replicas to catch up.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(15);
+
+impl ControlOperation {
+    pub(super) async fn promote(&mut self, timeout: Duration) -> Result<ControlReply, Fault> {
+        let settings = Arc::clone(&self.daemon.settings);
+        if settings.engine.kind != EngineKind::Nimsforest {
+            let message = format!(
+                "nothing to promote: forest {} uses nats-server, which runs on every node",
+                settings.forest
+            );
+            return Err(Fault::new(Reason::NotSupported, message)
+                .with_remedy("use `promote` only with `engine.kind: nimsforest`"));
+        }
+        let start = Instant::now();
+        let report = self.report();
+        if is_nimsforest_active(&report) {
+            return Ok(ControlReply::Promoted { elapsed: None });
+        }
+        let nodes = 1 + report.checks[HealthCheckName::PeersReachable].peers.as_ref().map_or(0, Vec::len);
+        if nodes < MIN_NODES_FOR_FAILOVER && report.role != NimsforestRole::Active {
+            return Err(too_few_nodes_fault());
+        }
+        let lease_stream = self.wait_until_promotable(start + CATCH_UP_TIMEOUT.min(timeout)).await?;
+        let mut request = NimsforestSwitchoverRequest::new(&lease_stream, settings.node.as_str());
+        let mut cause = None;
+        loop {
+            let report = self.report();
+            if is_nimsforest_active(&report) {
+                return Ok(ControlReply::Promoted { elapsed: Some(start.elapsed()) });
+            }
+            if report.role == NimsforestRole::Active {
+                cause = Some(report.checks[HealthCheckName::EngineProcess].output.clone());
+            } else {
+                request.refresh().await;
+            }
+            if !self.wait_for_snapshot(start + timeout).await {
+                request.withdraw().await;
+                return Err(timeout_fault(&settings, &lease_stream, timeout, cause).await);
+            }
+        }
+    }
+
+    /// Repeats [`check_promotable`] until it succeeds, can never succeed, or `deadline` has passed.
+    async fn wait_until_promotable(&mut self, deadline: Instant) -> Result<LeaderLeaseStreamClient, Fault> {
+        loop {
+            match check_promotable(&self.daemon.settings).await {
+                Ok((lease_stream, holder)) => {
+                    if let Some(holder) = holder {
+                        self.note(format!(
+                            "waiting for {holder} to finish its work in progress and release the leader lease"
+                        ));
+                    }
+                    return Ok(lease_stream);
+                }
+                Err(fault) => {
+                    if fault.reason == Reason::NotSupported || !self.wait_for_snapshot(deadline).await {
+                        return Err(fault);
+                    }
+                }
+            }
+        }
+    }
+}
+
+/// Returns whether NimsForest is active and working on the reporting node. Warnings are ignored, except
+/// `nimsforest_runtime`.
+pub(super) fn is_nimsforest_active(report: &HealthReport) -> bool {
+    let check = &report.checks[HealthCheckName::EngineProcess];
+    let is_degraded = check.has_reason(Reason::NimsforestRuntime);
+    report.role == NimsforestRole::Active && check.status != HealthStatus::Fail && !is_degraded
+}
+
+/// Checks that this node can take over NimsForest. Returns the leader lease's stream, to which the promote request is
+/// written, and the other node that holds the lease, if any.
+async fn check_promotable(
+    settings: &AgentSettings,
+) -> Result<(LeaderLeaseStreamClient, Option<String>), Fault> {
+    let local_node = settings.node.as_str();
+    let to_fault = |err: NatsServerRequestError| {
+        let message = format!("failed to query NimsForest's streams, which may have lost quorum: {err}");
+        Fault::new(Reason::JetstreamNoLeader, message)
+    };
+    let nats = NatsClient::connect(settings.listen.client, CONNECT_TIMEOUT).await.map_err(|err| {
+        Fault::new(Reason::NatsUnreachable, format!("failed to connect to this node's NATS server: {err}"))
+    })?;
+    let lease_stream = LeaderLeaseStreamClient::new(nats.clone());
+    let Some(current) = lease_stream.read_lease().await.map_err(to_fault)? else {
+        return Err(Fault::new(Reason::EngineStarting, "no node has started NimsForest yet"));
+    };
+    if current.lease.holder == local_node {
+        return Ok((lease_stream, None));
+    }
+    if current.lease.failover_disabled {
+        return Err(too_few_nodes_fault());
+    }
+    let stream_state =
+        streams::fetch_state(&nats, &streams::HOLDER_MANAGED_STREAMS).await.map_err(to_fault)?;
+    let is_lagging = |stream: &&_| has_lagging_replica(stream, local_node);
+    if let Some(stream) = stream_state.streams.iter().find(is_lagging) {
+        let message = format!("the replica of stream {} on {local_node} is not current", stream.name);
+        return Err(
+            Fault::new(Reason::MemberNotCurrent, message).with_remedy("retry when the replica has caught up")
+        );
+    }
+    Ok((lease_stream, Some(current.lease.holder).filter(|holder| !holder.is_empty())))
+}
+
+fn has_lagging_replica(stream: &StreamStatus, local_node: &str) -> bool {
+    stream.has_replica_on(local_node) && !streams::has_current_replica_on(stream, local_node)
+}
+
+fn too_few_nodes_fault() -> Fault {
+    let message = "NimsForest cannot move to another node in a forest with fewer than three nodes";
+    Fault::new(Reason::NotSupported, message).with_remedy("add nodes with `morpheus grow FOREST --nodes 1`")
+}
+
+/// Builds the fault for a move of NimsForest to this node that timed out.
+async fn timeout_fault(
+    settings: &AgentSettings,
+    lease_stream: &LeaderLeaseStreamClient,
+    timeout: Duration,
+    cause: Option<String>,
+) -> Fault {
+    let local_node = settings.node.as_str();
+    let holder = lease_stream.read_lease().await.ok().flatten().map(|current| current.lease.holder);
+    let lease_status = match holder.as_deref() {
+        None => "the leader lease cannot be read".to_owned(),
+        Some("") => "the leader lease is free, and a node will acquire it automatically".to_owned(),
+        Some(holder) if holder == local_node => {
+            "this node holds the leader lease, and startup continues in the background".to_owned()
+        }
+        Some(holder) => format!("{holder} still holds the leader lease"),
+    };
+    let cause = cause.map_or(String::new(), |cause| format!("; {cause}"));
+    let seconds = timeout.as_secs();
+    let message = format!(
+        "timed out after {seconds} s waiting for NimsForest to run on {local_node}: {lease_status}{cause}"
+    );
+    Fault::new(Reason::NotHealthy, message).with_remedy(STATUS_REMEDY)
+}

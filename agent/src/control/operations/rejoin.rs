@@ -1,0 +1,104 @@
+//! `Rejoin`: brings back a node that left its forest or was removed from it. It joins like a new node, with an empty
+//! store, because the meta group no longer knows the old one. The old store is moved aside and kept.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use forest_core::health::HealthCheckName;
+use forest_core::reason::Reason;
+use forest_core::registry::{Registry, remove_tombstone};
+use jiff::Timestamp;
+use serde_json::Value;
+use tokio::time::Instant;
+
+use super::{ControlOperation, STATUS_REMEDY};
+use crate::cluster::leave::request::{LeaveRequestFile, NodeLeaveStatus};
+use crate::cluster::store_identity::NodeStoreIdentityChecker;
+use crate::config::AgentSettings;
+use crate::control::protocol::ControlReply;
+use crate::fault::Fault;
+use crate::removal_marker::RemovalMarker;
+use crate::share::ShareDir;
+use crate::steps::{SecretsStore, read_fault};
+
+/// Overall timeout of `rejoin`. It allows for the engine's lame duck period and for the few seconds between the agent's
+/// registry reads.
+const REJOIN_TIMEOUT: Duration = Duration::from_secs(120);
+
+impl ControlOperation {
+    pub(super) async fn rejoin(&mut self) -> Result<ControlReply, Fault> {
+        let settings = Arc::clone(&self.daemon.settings);
+        let registrar = self.daemon.registrar.clone();
+        let dir = registrar.open_dir().await?;
+        let registry = registrar.read(&dir).await?.0.map_err(|err| read_fault(&settings, &err))?.doc;
+        let forest = settings.forest.clone();
+        let node = settings.node.clone();
+        if registry.tombstone(&forest, &node).is_none() && !self.has_removal_marker().await? {
+            return Ok(ControlReply::Rejoined { was_removed: false });
+        }
+        if is_tearing_down(&settings, &registry) {
+            let message = format!("cannot rejoin: forest {forest} is being torn down");
+            return Err(Fault::new(Reason::Removed, message).with_remedy("plant a new forest"));
+        }
+        let deadline = Instant::now() + REJOIN_TIMEOUT;
+        self.wait_until_left(&dir, deadline).await?;
+        self.run_blocking(|settings| NodeStoreIdentityChecker::new(settings).retire_store()).await?;
+        registrar
+            .apply_change(&dir, move |registry| remove_tombstone(registry, &forest, &node, Timestamp::now()))
+            .await?;
+        loop {
+            // Check every time, because a pass that read the old registry may write the marker again.
+            if self.has_removal_marker().await? {
+                self.run_blocking(|settings| RemovalMarker::new(settings).remove()).await?;
+                self.wake_reconciler();
+            }
+            if !self.report().checks[HealthCheckName::EngineProcess].has_reason(Reason::Removed) {
+                return Ok(ControlReply::Rejoined { was_removed: true });
+            }
+            if !self.wait_for_snapshot(deadline).await {
+                return Err(Fault::new(Reason::Busy, "the agent still reports this node as removed")
+                    .with_remedy(STATUS_REMEDY));
+            }
+        }
+    }
+
+    async fn has_removal_marker(&self) -> Result<bool, Fault> {
+        self.run_blocking(|settings| Ok(RemovalMarker::new(settings).read().is_some())).await
+    }
+
+    /// Waits until this node's engine has stopped and the other nodes have finished removing it. Until they finish,
+    /// they would restore its tombstone in the registry.
+    async fn wait_until_left(&mut self, dir: &ShareDir, deadline: Instant) -> Result<(), Fault> {
+        loop {
+            let request = self.run_blocking(|settings| Ok(LeaveRequestFile::new(settings).read())).await?;
+            let is_leaving = request.is_some_and(|request| request.state == NodeLeaveStatus::Requested);
+            let (message, remedy) = if is_leaving || self.report().engine.pid.is_some() {
+                ("this node is still leaving the forest", "retry when its engine has stopped")
+            } else if self.is_removal_in_progress(dir).await? {
+                ("the other nodes are still removing this node", "retry when they have finished")
+            } else {
+                return Ok(());
+            };
+            if !self.wait_for_snapshot(deadline).await {
+                return Err(Fault::new(Reason::Busy, message).with_remedy(remedy));
+            }
+        }
+    }
+
+    async fn is_removal_in_progress(&self, dir: &ShareDir) -> Result<bool, Fault> {
+        match SecretsStore::new(self.daemon.registrar.clone()).read_current(dir).await {
+            Ok(secrets) => {
+                let leaving = secrets.record().and_then(|record| record.leaving.as_ref());
+                Ok(leaving.is_some_and(|leaving| leaving.node == self.daemon.settings.node.as_str()))
+            }
+            Err(fault) if fault.reason == Reason::SecretsMissing => Ok(false),
+            Err(fault) => Err(fault),
+        }
+    }
+}
+
+/// Returns whether the whole forest is being torn down.
+fn is_tearing_down(settings: &AgentSettings, registry: &Registry) -> bool {
+    let status = registry.forest(&settings.forest).and_then(|record| record.get("status"));
+    status.and_then(Value::as_str) == Some("removing")
+}

@@ -1,0 +1,98 @@
+//! `AcceptEmptyStore`: the operator confirms that the node's store is permanently lost. The node rejoins its forest
+//! with an empty store under its old name. Streams that had no other replica are recreated empty.
+
+use std::time::Duration;
+
+use forest_core::health::{HealthCheckName, HealthReport};
+use forest_core::reason::Reason;
+use forest_core::wait::Poller;
+use jiff::Timestamp;
+use tokio::time::Instant;
+
+use super::ControlOperation;
+use crate::cluster::store_identity::NodeStoreIdentityChecker;
+use crate::config::AgentSettings;
+use crate::control::protocol::ControlReply;
+use crate::fault::{Fault, format_chain};
+use crate::nats::monitor::MonitoringClient;
+
+/// Timeout of a request to the engine.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+/// Number of seconds that the stream list must stay unchanged to count as complete. Streams appear one by one as the
+/// meta leader assigns them.
+const STABLE_POLLS_THRESHOLD: u32 = 10;
+/// Maximum wait for a peer to be reported reachable. The agent probes its peers every few seconds, or less often on a
+/// busy machine.
+const PEER_WAIT_TIMEOUT: Duration = Duration::from_secs(20);
+
+impl ControlOperation {
+    pub(super) async fn accept_empty_store(&mut self, timeout: Duration) -> Result<ControlReply, Fault> {
+        let deadline = Instant::now() + timeout;
+        match self.with_store_identity(NodeStoreIdentityChecker::check).await {
+            Err(fault) if fault.reason == Reason::StoreMissing => self.accept_store_loss().await?,
+            result => drop(result?),
+        }
+        // The time is kept until the loss has been reported, so a repeated request resumes an interrupted one.
+        let Some(accepted_at) = self.with_store_identity(|identity| Ok(identity.loss_accepted_at())).await?
+        else {
+            self.note("this node's store still exists, so there is no loss to accept; nothing was changed");
+            return Ok(ControlReply::EmptyStoreAccepted {
+                report: self.report().into(),
+                lost_streams: Vec::new(),
+            });
+        };
+        let report = self.wait_for_healthy_engine(deadline, false).await?;
+        let lost_streams = find_lost_streams(&self.daemon.settings, accepted_at).await?;
+        self.with_store_identity(NodeStoreIdentityChecker::mark_loss_reported).await?;
+        Ok(ControlReply::EmptyStoreAccepted { report: report.into(), lost_streams })
+    }
+
+    /// Records that the store is lost, provided that a peer is reachable from which the node can rejoin.
+    async fn accept_store_loss(&mut self) -> Result<(), Fault> {
+        let has_reachable_peer = |report: &HealthReport| {
+            report.checks[HealthCheckName::PeersReachable].peers.iter().flatten().any(|peer| peer.tcp)
+        };
+        let report = self.wait_for_report(Instant::now() + PEER_WAIT_TIMEOUT, has_reachable_peer).await;
+        if !has_reachable_peer(&report) {
+            let message = format!(
+                "cannot rejoin with an empty store: no other node of forest {} is reachable; nothing was changed",
+                report.forest_id
+            );
+            return Err(Fault::new(Reason::FounderLost, message));
+        }
+        self.with_store_identity(NodeStoreIdentityChecker::accept_loss).await?;
+        self.wake_reconciler();
+        self.note("starting the node with an empty store");
+        Ok(())
+    }
+
+    async fn with_store_identity<T: Send + 'static>(
+        &self,
+        work: fn(&NodeStoreIdentityChecker) -> Result<T, Fault>,
+    ) -> Result<T, Fault> {
+        self.run_blocking(move |settings| work(&NodeStoreIdentityChecker::new(settings))).await
+    }
+}
+
+/// Returns the streams whose only replica was in the lost store: the single-replica streams on this node that were
+/// created before the operator accepted the loss.
+async fn find_lost_streams(settings: &AgentSettings, accepted_at: Timestamp) -> Result<Vec<String>, Fault> {
+    let to_error = |err: &dyn std::error::Error| Fault::new(Reason::NatsUnreachable, format_chain(err));
+    let monitor = MonitoringClient::new(REQUEST_TIMEOUT).map_err(|err| to_error(&err))?;
+    let mut lost_streams = Vec::new();
+    let mut stable_polls = 0;
+    let poller = Poller::without_timeout(Duration::from_secs(1));
+    while stable_polls < STABLE_POLLS_THRESHOLD {
+        let streams =
+            monitor.streams_with_config(settings.listen.monitor).await.map_err(|err| to_error(&err))?;
+        let single_replica = streams.into_iter().filter(|stream| stream.replicas <= 1);
+        let preexisting =
+            single_replica.filter(|stream| stream.created.is_none_or(|created| created < accepted_at));
+        let mut names: Vec<_> = preexisting.map(|stream| stream.name).collect();
+        names.sort();
+        stable_polls = if names == lost_streams { stable_polls + 1 } else { 0 };
+        lost_streams = names;
+        poller.pause().await;
+    }
+    Ok(lost_streams)
+}

@@ -1,0 +1,168 @@
+//! `Restart`: persists the request to restart the engine with the current configuration, and waits until the new
+//! process is healthy. The `engine` step drains the clients first. This is how a new engine binary is put into service.
+
+use std::time::Duration;
+
+use forest_core::health::{HealthCheckName, HealthReport, HealthStatus, NimsforestRole};
+use forest_core::reason::Reason;
+use tokio::time::Instant;
+
+use super::{ControlOperation, STATUS_REMEDY};
+use crate::cluster::leader_transfer::{self, LeaderTransferOutcome};
+use crate::config::EngineKind;
+use crate::control::protocol::ControlRequest;
+use crate::engine::restart_request::{EngineRestartRequest, RestartRequestFile};
+use crate::engine::store::downgrade_guard::StoreDowngradeGuard;
+use crate::engine::version::BinaryVersionCache;
+use crate::fault::Fault;
+use crate::steps;
+
+/// Time for which NimsForest must stay healthy. Its server responds before the application has started, and that
+/// startup can still fail.
+const NIMSFOREST_STABILIZE_DELAY: Duration = Duration::from_secs(3);
+
+impl ControlOperation {
+    /// Restarts the engine, or follows the restart that is already pending.
+    pub(super) async fn restart(
+        &mut self,
+        timeout: Duration,
+        downgrade: bool,
+    ) -> Result<HealthReport, Fault> {
+        let deadline = Instant::now() + timeout;
+        // A newly started agent has not adopted its engine yet.
+        let previous = self.wait_for_report(deadline, |report| report.engine.pid.is_some()).await;
+        let mut must_be_active = previous.role == NimsforestRole::Active;
+        if !self.is_restart_pending().await? {
+            let not_running =
+                || Fault::new(Reason::EngineStarting, "cannot restart the engine: it is not running");
+            let pid = previous.engine.pid.ok_or_else(not_running)?;
+            self.check_engine_can_start(downgrade).await?;
+            if must_be_active && self.switch_over(timeout).await {
+                // The switchover started a new server here with the current configuration, which serves as the restart.
+                must_be_active = false;
+            } else {
+                let request = EngineRestartRequest { engine: pid, witness: None };
+                self.run_blocking(move |settings| RestartRequestFile::new(settings).write(&request)).await?;
+                self.wake_reconciler();
+                self.note("draining clients and restarting the engine");
+            }
+        }
+        self.acknowledge(ControlRequest::AwaitHealthyEngine { timeout, must_be_active });
+        self.wait_for_healthy_engine(deadline, must_be_active).await
+    }
+
+    async fn is_restart_pending(&self) -> Result<bool, Fault> {
+        self.run_blocking(|settings| Ok(RestartRequestFile::new(settings).read().is_some())).await
+    }
+
+    /// Checks that the installed binary may use the store, so that no engine is stopped that could not be started
+    /// again. With `downgrade`, an older version is accepted first.
+    async fn check_engine_can_start(&self, downgrade: bool) -> Result<(), Fault> {
+        self.run_blocking(move |settings| {
+            let downgrade_guard = StoreDowngradeGuard::for_engine(settings, &BinaryVersionCache::default());
+            if downgrade {
+                downgrade_guard.accept_downgrade(&settings.engine.binary)?;
+            }
+            downgrade_guard.check_binary(&settings.engine.binary).map(drop)
+        })
+        .await
+    }
+
+    /// Waits until no restart is pending and the engine is healthy. With `must_be_active`, the healthy standby server
+    /// that runs while NimsForest's next start is prepared does not count.
+    pub(super) async fn wait_for_healthy_engine(
+        &mut self,
+        deadline: Instant,
+        must_be_active: bool,
+    ) -> Result<HealthReport, Fault> {
+        let start = Instant::now();
+        let stabilize_delay = if self.daemon.settings.engine.kind == EngineKind::Nimsforest {
+            NIMSFOREST_STABILIZE_DELAY
+        } else {
+            Duration::ZERO
+        };
+        // Pid of the healthy process, and the time since which it has been healthy.
+        let mut healthy_since: Option<(Option<u32>, Instant)> = None;
+        let mut cause = first_failing_check(&self.report())
+            .map(|(_, message)| (UnhealthyEngineCauseRank::Transient, message));
+        loop {
+            // Evaluate this before building the report, because an older report could describe the previous process.
+            let is_restarted = !self.is_restart_pending().await?;
+            let report = self.report();
+            let pid = report.engine.pid;
+            let since = healthy_since
+                .filter(|(healthy_pid, _)| *healthy_pid == pid)
+                .map_or_else(Instant::now, |(_, since)| since);
+            let has_role = !must_be_active || report.role == NimsforestRole::Active;
+            healthy_since = (is_restarted && has_role && is_engine_healthy(&report)).then_some((pid, since));
+            if healthy_since.is_some() && since.elapsed() >= stabilize_delay {
+                self.move_leadership_to_newest().await?;
+                return Ok(report);
+            }
+            let previous_rank = cause.as_ref().map(|(rank, _)| *rank);
+            cause = first_failing_check(&report).filter(|(rank, _)| Some(*rank) >= previous_rank).or(cause);
+            if !self.wait_for_snapshot(deadline).await {
+                break;
+            }
+        }
+        let cause =
+            cause.map_or_else(|| "the restart is still in progress".to_owned(), |(_, message)| message);
+        let message = format!(
+            "engine still unhealthy {} s after the restart request: {cause}",
+            start.elapsed().as_secs()
+        );
+        Err(Fault::new(Reason::NotHealthy, message).with_remedy(STATUS_REMEDY))
+    }
+
+    /// Moves meta leadership off an older server, so that an upgraded one leads while versions are mixed. A failed
+    /// transfer is only reported.
+    async fn move_leadership_to_newest(&mut self) -> Result<(), Fault> {
+        let secrets = self.run_blocking(|settings| Ok(steps::cached_secrets(&settings.state_dir))).await?;
+        match leader_transfer::transfer_from_older_leader(&self.daemon.settings, secrets.as_ref()).await {
+            Ok(LeaderTransferOutcome::NotNeeded) => {}
+            Ok(LeaderTransferOutcome::TransferredFrom(old_leader)) => {
+                self.note(format!(
+                    "moved meta leadership off {old_leader}, which runs an older server version"
+                ));
+            }
+            Err(err) => {
+                self.note(format!(
+                    "failed to ensure that the meta leader runs the newest server version: {err}"
+                ));
+            }
+        }
+        Ok(())
+    }
+}
+
+fn is_engine_healthy(report: &HealthReport) -> bool {
+    let required_checks =
+        [HealthCheckName::EngineProcess, HealthCheckName::NatsServer, HealthCheckName::NatsJetstream];
+    required_checks.iter().all(|name| report.checks[*name].is_settled())
+}
+
+/// Rank of a failing health check by how well it explains why the engine is not healthy.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum UnhealthyEngineCauseRank {
+    /// The failing health check's problem is transient, or existed before the restart.
+    Transient,
+    /// The failing health check concerns the running engine process.
+    RunningProcess,
+    /// The failing health check explains why the engine exited.
+    EngineExit,
+}
+
+/// Returns the first health check that does not pass, ranked by how well it explains the unhealthy engine. Returns
+/// `None` if that check only reports the expected stop or start.
+fn first_failing_check(report: &HealthReport) -> Option<(UnhealthyEngineCauseRank, String)> {
+    let (key, check) =
+        report.checks.iter().into_iter().find(|(_, check)| check.status != HealthStatus::Pass)?;
+    let expected_reasons = [Reason::Starting, Reason::EngineStarting, Reason::EngineStopped];
+    let rank = match report.engine.pid {
+        _ if check.has_reason(Reason::NimsforestPreparingStore) => UnhealthyEngineCauseRank::Transient,
+        None => UnhealthyEngineCauseRank::EngineExit,
+        _ => UnhealthyEngineCauseRank::RunningProcess,
+    };
+    (!expected_reasons.iter().any(|reason| check.has_reason(*reason)))
+        .then(|| (rank, format!("{key}: {}", check.output)))
+}

@@ -1,0 +1,115 @@
+//! The daemon's part of an upgrade. The command has downloaded and tested the binaries, and has edited `agent.yaml`.
+
+use std::fs;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use forest_core::binary::Sha256;
+use forest_core::health::{HealthCheckName, HealthReport, NimsforestRole};
+use forest_core::reason::Reason;
+use tokio::time::Instant;
+
+use super::ControlOperation;
+use crate::control::protocol::{ControlReply, ControlRequest};
+use crate::engine::binary::{BinaryInspectionResult, BinaryInspector};
+use crate::engine::store::downgrade_guard::StoreDowngradeGuard;
+use crate::engine::version::BinaryVersionCache;
+use crate::fault::Fault;
+use crate::node::RELOAD_REFUSED_PREFIX;
+use crate::signals::StopOrReloadSignal;
+
+/// Timeout for the daemon to exec its successor. It includes the minute that it allows for the version check.
+const RELOAD_TIMEOUT: Duration = Duration::from_secs(90);
+/// Timeout for a new agent to find its engine.
+const ADOPTION_TIMEOUT: Duration = Duration::from_secs(10);
+
+impl ControlOperation {
+    /// Asks the reconciler to reload the agent, as SIGHUP does. Returns only on failure. After a successful exec, the
+    /// new daemon replies.
+    pub(super) async fn reload_or_fail(&mut self) -> Fault {
+        let deadline = Instant::now() + RELOAD_TIMEOUT;
+        let earlier_events = self.daemon.snapshots.borrow().events.count();
+        if let Some(signal_requests) = self.daemon.signal_requests.upgrade() {
+            // Sending fails only if the daemon is exiting already.
+            let _ = signal_requests.send(StopOrReloadSignal::Reload);
+        }
+        self.acknowledge(ControlRequest::REPORT);
+        let mut message = format!("the agent did not restart within {} s", RELOAD_TIMEOUT.as_secs());
+        while self.wait_for_snapshot(deadline).await {
+            let events = self.daemon.snapshots.borrow().events.after(earlier_events);
+            if let Some(refusal) =
+                events.into_iter().find(|event| event.message.starts_with(RELOAD_REFUSED_PREFIX))
+            {
+                message = refusal.message;
+                break;
+            }
+        }
+        Fault::new(Reason::AgentStart, message)
+    }
+
+    pub(super) async fn accept_downgrade(&self, binary: PathBuf) -> Result<ControlReply, Fault> {
+        self.run_blocking(move |settings| {
+            StoreDowngradeGuard::for_engine(settings, &BinaryVersionCache::default())
+                .accept_downgrade(&binary)
+        })
+        .await?;
+        Ok(ControlReply::Done)
+    }
+
+    /// Returns the health report once the agent has found its engine, or after a timeout. A newly started agent has not
+    /// found it yet.
+    pub(super) async fn wait_for_engine_adoption(&mut self) -> HealthReport {
+        let is_engine_known = |report: &HealthReport| {
+            let engine = &report.checks[HealthCheckName::EngineProcess];
+            !engine.has_reason(Reason::Starting) && !engine.has_reason(Reason::EngineStarting)
+        };
+        self.wait_for_report(Instant::now() + ADOPTION_TIMEOUT, is_engine_known).await
+    }
+
+    /// Waits until the reconciler has installed the engine binary with the digest `sha256`, then restarts the engine
+    /// unless it already runs that binary.
+    pub(super) async fn switch_engine(
+        &mut self,
+        sha256: Sha256,
+        timeout: Duration,
+        downgrade: bool,
+    ) -> Result<HealthReport, Fault> {
+        let deadline = Instant::now() + timeout;
+        self.wait_for_engine_binary(sha256, timeout).await?;
+        let report = self.wait_for_engine_adoption().await;
+        let running_binary = report.engine.pid.and_then(|pid| fs::read_link(format!("/proc/{pid}/exe")).ok());
+        let is_new_binary_running = running_binary.is_some()
+            && running_binary == self.daemon.settings.engine.binary.canonicalize().ok();
+        // A standby node does not run the NimsForest binary until it becomes active.
+        if is_new_binary_running || report.role == NimsforestRole::Standby {
+            return self.wait_for_healthy_engine(deadline, report.role == NimsforestRole::Active).await;
+        }
+        self.restart(timeout, downgrade).await
+    }
+
+    async fn wait_for_engine_binary(&mut self, sha256: Sha256, timeout: Duration) -> Result<(), Fault> {
+        let deadline = Instant::now() + timeout;
+        // The inspector hashes the file again only after it has changed.
+        let mut inspector = BinaryInspector::default();
+        loop {
+            let inspection;
+            (inspection, inspector) = self
+                .run_blocking(move |settings| {
+                    Ok((inspector.inspect(&settings.engine.binary, Some(sha256)), inspector))
+                })
+                .await?;
+            if inspection == BinaryInspectionResult::Present {
+                return Ok(());
+            }
+            if !self.wait_for_snapshot(deadline).await {
+                let message = format!(
+                    "the agent did not install {} within {} s: {}",
+                    self.daemon.settings.engine.binary.display(),
+                    timeout.as_secs(),
+                    self.report().checks[HealthCheckName::EngineProcess].output
+                );
+                return Err(Fault::new(Reason::DownloadFailed, message));
+            }
+        }
+    }
+}

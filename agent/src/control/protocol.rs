@@ -1,0 +1,215 @@
+//! The messages of the control socket. Each is one line of JSON.
+//!
+//! During an upgrade, the old `forest-agent upgrade` talks to the new daemon. Both sides therefore ignore unknown
+//! fields, and a new field needs a default.
+
+use std::fmt::Display;
+use std::io;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use forest_core::binary::Sha256;
+use forest_core::health::HealthReport;
+use forest_core::reason::{Reason, ReceivedReasonCode};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
+use tokio::net::UnixStream;
+
+use crate::cluster::leave::request::NodeLeaveRequest;
+use crate::config::AgentSettings;
+use crate::fault::Fault;
+use crate::steps;
+
+/// An operation that a command asks the daemon to perform. A request may arrive twice, because a command repeats it if
+/// the connection is lost before [`ControlProgress::Accepted`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ControlRequest {
+    /// Returns the health report as soon as it passes, or once it has not improved for `wait`.
+    Status { wait: Duration },
+    /// Starts a reconcile pass, without waiting for it.
+    Reconcile,
+    /// Makes the daemon exec the installed binary, and returns the new daemon's health report.
+    Reload,
+    /// Takes this node out of its forest. With `force`, it leaves even if data is lost.
+    Leave { force: bool },
+    /// Waits for the result of an accepted `Leave`.
+    AwaitLeave { request_id: String },
+    /// Readmits this node after it has left or was removed.
+    Rejoin,
+    /// Restarts the engine, and returns the health report once the new process is healthy.
+    Restart { timeout: Duration, downgrade: bool },
+    /// Waits until no restart is pending and the engine is healthy. With `must_be_active`, it must be NimsForest
+    /// rather than a standby server.
+    AwaitHealthyEngine { timeout: Duration, must_be_active: bool },
+    /// Accepts the loss of this node's store, and starts the engine with an empty one.
+    AcceptEmptyStore { timeout: Duration },
+    /// Allows the older server `binary` to run on this node's store, if it can read every stream.
+    AcceptDowngrade { binary: PathBuf },
+    /// Puts the engine binary with the digest `engine` into service, if there is one, and returns the health report.
+    FinishUpgrade { engine: Option<Sha256>, timeout: Duration, downgrade: bool },
+    /// Moves NimsForest to this node.
+    Promote { timeout: Duration },
+    /// Waits until this node can receive imported streams, after `import-store` has moved the old store aside.
+    AwaitImportTarget { timeout: Duration },
+}
+
+impl ControlRequest {
+    /// The request for the current health report.
+    pub const REPORT: Self = Self::Status { wait: Duration::ZERO };
+}
+
+/// A message from the daemon to a command.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum DaemonMessage {
+    /// The first message. A command sends its request only afterwards, so a daemon that was frozen never performs the
+    /// request of a command that has given up.
+    Hello(DaemonIdentity),
+    Progress(ControlProgress),
+    /// The last message of an operation that succeeded.
+    Reply(ControlReply),
+    /// The last message of an operation that failed or was not understood.
+    Failed(ControlFailure),
+}
+
+/// A message about an operation that is still running.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum ControlProgress {
+    /// The request no longer depends on this connection. After reconnecting, the command sends `resume` instead.
+    Accepted { resume: ControlRequest },
+    /// A line for the operator.
+    Note(String),
+    /// Shows the command that the daemon is alive. A failure to send it shows the daemon that the command is gone.
+    Heartbeat,
+}
+
+/// The result of an operation.
+#[derive(Debug, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ControlReply {
+    Done,
+    Report(Box<HealthReport>),
+    /// The finished request to leave: the node has left, or the request was refused.
+    Leave(Box<NodeLeaveRequest>),
+    /// `was_removed` is `false` if the node was still a member.
+    Rejoined {
+        was_removed: bool,
+    },
+    /// `lost_streams` had no other replica and are now empty.
+    EmptyStoreAccepted {
+        report: Box<HealthReport>,
+        lost_streams: Vec<String>,
+    },
+    /// `elapsed` is `None` if NimsForest was already running on this node.
+    Promoted {
+        elapsed: Option<Duration>,
+    },
+}
+
+impl ControlReply {
+    /// Returns the health report with which most requests are answered.
+    pub fn into_report(self) -> Result<HealthReport, Fault> {
+        match self {
+            Self::Report(report) => Ok(*report),
+            _ => Err(unexpected_reply_fault()),
+        }
+    }
+}
+
+impl From<HealthReport> for ControlReply {
+    fn from(report: HealthReport) -> Self {
+        Self::Report(Box::new(report))
+    }
+}
+
+/// The node that a daemon manages.
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct DaemonIdentity {
+    pub forest_id: String,
+    pub node_id: String,
+    /// Digest that distinguishes installations on one machine. See [`steps::instance_digest`].
+    pub instance: String,
+}
+
+impl DaemonIdentity {
+    pub(super) fn new(settings: &AgentSettings) -> Self {
+        Self {
+            forest_id: settings.forest.to_string(),
+            node_id: settings.node.to_string(),
+            instance: steps::instance_digest(&settings.state_dir),
+        }
+    }
+}
+
+/// A [`Fault`] in transit. Its reason code may be one that the command's build does not know.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct ControlFailure {
+    reason: ReceivedReasonCode,
+    message: String,
+    remedy: String,
+}
+
+impl From<Fault> for ControlFailure {
+    fn from(fault: Fault) -> Self {
+        Self { reason: fault.reason.into(), remedy: fault.remedy().to_owned(), message: fault.message }
+    }
+}
+
+impl From<ControlFailure> for Fault {
+    fn from(ControlFailure { reason, message, remedy }: ControlFailure) -> Self {
+        Self::new(reason.known().unwrap_or(Reason::AgentIncompatible), message).with_remedy(remedy)
+    }
+}
+
+/// Returns the fault for a message from the daemon that this build cannot interpret.
+pub(super) fn incompatible_daemon_fault(cause: impl Display) -> Fault {
+    Fault::new(Reason::AgentIncompatible, format!("failed to interpret the agent's response: {cause}"))
+}
+
+/// Returns the fault for a reply that belongs to another kind of request.
+pub fn unexpected_reply_fault() -> Fault {
+    incompatible_daemon_fault("it does not match the request")
+}
+
+/// One end of a connection to the control socket.
+pub(super) struct ControlConnection(BufReader<UnixStream>);
+
+impl ControlConnection {
+    pub(super) fn new(stream: UnixStream) -> Self {
+        Self(BufReader::new(stream))
+    }
+
+    pub(super) async fn send(&mut self, message: &impl Serialize) -> io::Result<()> {
+        let mut line = serde_json::to_vec(message)?;
+        line.push(b'\n');
+        self.0.write_all(&line).await
+    }
+
+    /// Receives one message of at most `max_bytes`.
+    ///
+    /// # Errors
+    /// Fails with [`io::ErrorKind::InvalidData`] if the message is too long or malformed. Any other error means that
+    /// the peer is gone or has sent nothing for `timeout`.
+    pub(super) async fn receive<T: DeserializeOwned>(
+        &mut self,
+        max_bytes: u64,
+        timeout: Duration,
+    ) -> io::Result<T> {
+        let mut line = Vec::new();
+        let mut reader = (&mut self.0).take(max_bytes);
+        tokio::time::timeout(timeout, reader.read_until(b'\n', &mut line)).await.map_err(|_| {
+            io::Error::new(io::ErrorKind::TimedOut, format!("no response within {} s", timeout.as_secs()))
+        })??;
+        let invalid = |cause: String| io::Error::new(io::ErrorKind::InvalidData, cause);
+        if line.ends_with(b"\n") {
+            serde_json::from_slice(&line).map_err(|err| invalid(err.to_string()))
+        } else if reader.limit() == 0 {
+            Err(invalid(format!("the message is longer than {max_bytes} bytes")))
+        } else {
+            Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the connection was closed"))
+        }
+    }
+}

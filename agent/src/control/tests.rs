@@ -1,0 +1,240 @@
+//! Tests of the client, the server and the operations together. The test plays the part of the reconciler.
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::fs;
+use std::os::unix::fs::PermissionsExt as _;
+use std::sync::Arc;
+use std::time::Duration;
+
+use forest_core::reason::Reason;
+use forest_core::registry::RegistryTimeouts;
+use futures::FutureExt as _;
+use futures::future::BoxFuture;
+use serde_json::json;
+use tempfile::TempDir;
+use tokio::io::AsyncWriteExt as _;
+use tokio::sync::{mpsc, watch};
+use tokio::task::JoinHandle;
+
+use super::protocol::{ControlConnection, ControlProgress, DaemonMessage};
+use super::*;
+use crate::cluster::leave::request::{LeaveRequestFile, NodeLeaveRequest, NodeLeaveStatus};
+use crate::config::AgentSettings;
+use crate::fault::Fault;
+use crate::health::{ForestHealthSource, NodeHealth, test_snapshot};
+use crate::node::{NodeStatusSnapshot, RELOAD_REFUSED_PREFIX};
+use crate::signals::StopOrReloadSignal;
+use crate::steps::NodeRegistrar;
+
+const TIMEOUT: Duration = Duration::from_secs(60);
+/// A request that waits for the socket to appear. The test snapshot is healthy, so it returns at once.
+const AWAIT_DAEMON: ControlRequest = ControlRequest::Status { wait: TIMEOUT };
+
+struct EmptyForest;
+
+impl ForestHealthSource for EmptyForest {
+    fn query_all_nodes(&self) -> BoxFuture<'static, BTreeMap<String, Option<NodeHealth>>> {
+        std::future::ready(BTreeMap::new()).boxed()
+    }
+}
+
+/// A control socket with the channels that the reconciler would hold.
+struct TestDaemon {
+    handles: DaemonHandles,
+    snapshots: watch::Sender<Arc<NodeStatusSnapshot>>,
+    signals: (mpsc::UnboundedSender<StopOrReloadSignal>, mpsc::UnboundedReceiver<StopOrReloadSignal>),
+    server: JoinHandle<Infallible>,
+}
+
+impl TestDaemon {
+    async fn start(settings: &Arc<AgentSettings>) -> Self {
+        let (snapshots, snapshot_rx) = watch::channel(Arc::new(test_snapshot(std::time::Instant::now())));
+        let signals = mpsc::unbounded_channel();
+        let handles = DaemonHandles {
+            settings: Arc::clone(settings),
+            snapshots: snapshot_rx,
+            reconcile_requests: Arc::default(),
+            signal_requests: signals.0.downgrade(),
+            registrar: NodeRegistrar::new(Arc::clone(settings), RegistryTimeouts::default()),
+            forest_health: Arc::new(EmptyForest),
+        };
+        let server = tokio::spawn(serve(handles.clone()));
+        request(settings, AWAIT_DAEMON).await.unwrap();
+        Self { handles, snapshots, signals, server }
+    }
+
+    /// Closes all connections and leaves the socket file behind, as SIGKILL does.
+    async fn kill(self) {
+        self.server.abort();
+        assert!(self.server.await.unwrap_err().is_cancelled());
+    }
+}
+
+fn node_settings() -> (TempDir, Arc<AgentSettings>) {
+    let dir = tempfile::tempdir().unwrap();
+    let settings = Arc::new(crate::state_file::tests::settings(dir.path()));
+    (dir, settings)
+}
+
+fn request(
+    settings: &Arc<AgentSettings>,
+    request: ControlRequest,
+) -> impl Future<Output = Result<ControlReply, Fault>> + use<> {
+    let settings = Arc::clone(settings);
+    let task = tokio::spawn(async move { send_request(&settings, request, |_| {}).await });
+    async { tokio::time::timeout(TIMEOUT, task).await.unwrap().unwrap() }
+}
+
+/// Connects, sends `bytes`, and returns the connection after the daemon's greeting.
+async fn send_raw(settings: &AgentSettings, bytes: &[u8]) -> ControlConnection {
+    let mut stream = socket::connect(settings).await.unwrap();
+    stream.write_all(bytes).await.unwrap();
+    let mut connection = ControlConnection::new(stream);
+    assert!(matches!(next_message(&mut connection).await, DaemonMessage::Hello(_)));
+    connection
+}
+
+async fn next_message(connection: &mut ControlConnection) -> DaemonMessage {
+    loop {
+        match connection.receive(u64::MAX, TIMEOUT).await.unwrap() {
+            DaemonMessage::Progress(ControlProgress::Heartbeat) => {}
+            message => return message,
+        }
+    }
+}
+
+#[tokio::test]
+async fn control_socket_admits_only_its_owner_and_root() {
+    let (_dir, settings) = node_settings();
+    let _daemon = TestDaemon::start(&settings).await;
+    assert_eq!(fs::metadata(socket::path(&settings)).unwrap().permissions().mode() & 0o7777, 0o600);
+    assert!(socket::is_authorized(1000, 1000) && socket::is_authorized(0, 1000));
+    assert!(!socket::is_authorized(1001, 1000) && !socket::is_authorized(1000, 0));
+}
+
+#[tokio::test]
+async fn control_socket_works_in_a_directory_whose_path_exceeds_the_address_limit() {
+    let dir = tempfile::tempdir().unwrap();
+    let nested = dir.path().join("x".repeat(200));
+    fs::create_dir(&nested).unwrap();
+    let settings = Arc::new(crate::state_file::tests::settings(&nested));
+    let _daemon = TestDaemon::start(&settings).await;
+    assert_eq!(request(&settings, ControlRequest::Reconcile).await, Ok(ControlReply::Done));
+}
+
+#[tokio::test]
+async fn request_fails_with_the_socket_path_if_no_daemon_runs_and_succeeds_once_a_stale_socket_is_replaced() {
+    let (_dir, settings) = node_settings();
+    let assert_no_agent = async || {
+        let fault = request(&settings, ControlRequest::REPORT).await.unwrap_err();
+        assert_eq!(fault.reason, Reason::NoAgent);
+        assert!(fault.message.contains("control.sock") && fault.remedy().contains("forest-agent run"));
+    };
+    assert_no_agent().await;
+    TestDaemon::start(&settings).await.kill().await;
+    assert!(socket::path(&settings).exists());
+    assert_no_agent().await;
+
+    let _daemon = TestDaemon::start(&settings).await;
+    assert!(matches!(request(&settings, ControlRequest::REPORT).await, Ok(ControlReply::Report(_))));
+}
+
+#[tokio::test]
+async fn deleted_control_socket_is_created_again() {
+    let (_dir, settings) = node_settings();
+    let _daemon = TestDaemon::start(&settings).await;
+    fs::remove_file(socket::path(&settings)).unwrap();
+    assert!(request(&settings, AWAIT_DAEMON).await.is_ok());
+}
+
+#[tokio::test]
+async fn second_daemon_with_the_same_runtime_directory_does_not_take_over_the_socket() {
+    let (dir, settings) = node_settings();
+    let _daemon = TestDaemon::start(&settings).await;
+    let other = Arc::new(AgentSettings { state_dir: dir.path().join("other"), ..(*settings).clone() });
+    assert_eq!(socket::listen(&other).await.unwrap_err().kind(), std::io::ErrorKind::AddrInUse);
+    let fault = request(&other, ControlRequest::Leave { force: true }).await.unwrap_err();
+    assert_eq!(fault.reason, Reason::OtherAgent);
+    assert_eq!(LeaveRequestFile::new(&settings).read(), None);
+}
+
+#[tokio::test]
+async fn malformed_unknown_and_oversized_requests_are_refused_while_an_idle_client_is_connected() {
+    let (_dir, settings) = node_settings();
+    let _daemon = TestDaemon::start(&settings).await;
+    let _idle = send_raw(&settings, b"{\"leave\":").await;
+    let oversized = " ".repeat(usize::try_from(server::MAX_REQUEST_BYTES).unwrap()) + "\"reconcile\"\n";
+    for text in ["GET / HTTP/1.1\n", "{\"defragment\":{}}\n", "{\"leave\":{}}\n", &oversized] {
+        let DaemonMessage::Failed(failure) =
+            next_message(&mut send_raw(&settings, text.as_bytes()).await).await
+        else {
+            panic!("{text} should be refused");
+        };
+        assert_eq!(Fault::from(failure).reason, Reason::AgentIncompatible);
+    }
+}
+
+#[test]
+fn messages_of_a_newer_build_may_have_unknown_fields_and_reason_codes() {
+    let request = serde_json::from_value(json!({"leave": {"force": true, "drain": "slow"}}));
+    assert_eq!(request.ok(), Some(ControlRequest::Leave { force: true }));
+    let failed = json!({"failed": {"reason": "moon_too_full", "message": "too bright", "remedy": "wait"}});
+    let Ok(DaemonMessage::Failed(failure)) = serde_json::from_value(failed) else { panic!("not a failure") };
+    assert_eq!(Fault::from(failure), Fault::new(Reason::AgentIncompatible, "too bright").with_remedy("wait"));
+}
+
+#[tokio::test]
+async fn leave_request_is_on_disk_when_it_is_acknowledged_and_is_not_acknowledged_if_it_cannot_be_written() {
+    let (_dir, settings) = node_settings();
+    let _daemon = TestDaemon::start(&settings).await;
+    let file = LeaveRequestFile::new(&settings);
+    let leave = b"{\"leave\":{\"force\":false}}\n";
+    fs::create_dir(file.path()).unwrap();
+    assert!(matches!(next_message(&mut send_raw(&settings, leave).await).await, DaemonMessage::Failed(_)));
+
+    fs::remove_dir(file.path()).unwrap();
+    let message = next_message(&mut send_raw(&settings, leave).await).await;
+    let DaemonMessage::Progress(ControlProgress::Accepted { resume }) = message else {
+        panic!("{message:?}")
+    };
+    assert_eq!(resume, ControlRequest::AwaitLeave { request_id: file.read().unwrap().request });
+}
+
+#[tokio::test]
+async fn command_gets_the_result_of_its_leave_from_the_next_daemon_after_a_kill() {
+    let (_dir, settings) = node_settings();
+    let daemon = TestDaemon::start(&settings).await;
+    let reply = request(&settings, ControlRequest::Leave { force: false });
+    daemon.handles.reconcile_requests.notified().await;
+    // Another exchange lets the acknowledgement reach the command first.
+    request(&settings, AWAIT_DAEMON).await.unwrap();
+    daemon.kill().await;
+
+    let file = LeaveRequestFile::new(&settings);
+    let refused = NodeLeaveRequest { state: NodeLeaveStatus::Refused, ..file.read().unwrap() };
+    file.save(&refused).unwrap();
+    let _daemon = TestDaemon::start(&settings).await;
+    assert_eq!(reply.await, Ok(ControlReply::Leave(Box::new(refused))));
+}
+
+#[tokio::test]
+async fn reload_request_reports_a_refusal_and_is_not_repeated_to_the_next_daemon() {
+    let (_dir, settings) = node_settings();
+    let mut daemon = TestDaemon::start(&settings).await;
+    let reply = request(&settings, ControlRequest::Reload);
+    assert_eq!(daemon.signals.1.recv().await, Some(StopOrReloadSignal::Reload));
+    let refusal = format!("{RELOAD_REFUSED_PREFIX}: agent.yaml is invalid");
+    daemon
+        .snapshots
+        .send_modify(|snapshot| Arc::make_mut(snapshot).events.push("reload", "info", None, &refusal));
+    assert_eq!(reply.await.unwrap_err().message, refusal);
+
+    let reply = request(&settings, ControlRequest::Reload);
+    assert_eq!(daemon.signals.1.recv().await, Some(StopOrReloadSignal::Reload));
+    request(&settings, AWAIT_DAEMON).await.unwrap();
+    daemon.kill().await;
+    let daemon = TestDaemon::start(&settings).await;
+    assert!(matches!(reply.await, Ok(ControlReply::Report(_))));
+    assert!(daemon.signals.1.is_empty());
+}

@@ -29,6 +29,7 @@ pub fn load_events(state_dir: &Path) -> AgentEventLog {
 }
 
 /// Persists the events whenever they change, until `stop` is cancelled. Pending events are written before returning.
+#[expect(clippy::disallowed_methods, reason = "the delay debounces writes")]
 pub async fn run_event_writer(
     state_dir: PathBuf,
     mut snapshots: watch::Receiver<Arc<NodeStatusSnapshot>>,

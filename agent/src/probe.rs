@@ -11,6 +11,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use forest_core::nats_monitor::{Routez, RoutezEntry};
 use forest_core::registry::{RegisteredNode, RegistryNodeEntry};
 use futures::future::join_all;
 use tokio::net::TcpStream;
@@ -22,7 +23,7 @@ use crate::config::{AgentSettings, EngineKind};
 use crate::engine::probe::{EngineHealthProber, EngineProbeAddresses};
 use crate::nats::client::CachedNatsClient;
 use crate::nats::liveness::{LivenessProbeResult, PortProbeResult, probe_client_port};
-use crate::nats::monitor::{MonitoringClient, Routez, RoutezEntry, dial_address};
+use crate::nats::monitor::{MonitoringClient, dial_address};
 use crate::nimsforest::proxy::ProxyErrorReceiver;
 use crate::node::{
     EngineProbeResult, NodeHealthProbeResult, ObservedNodeState, PeerReachabilityResult, ProbedClusterState,
@@ -40,6 +41,7 @@ const LOG_TRIGGER_DELAY: Duration = Duration::from_secs(1);
 
 /// Runs the probe loop until the reconciler closes its channels. `engine_pid` carries the engine's pid, `status` its
 /// supervisor's status, and `observed` the observed state, which lists the peers.
+#[expect(clippy::disallowed_methods, reason = "probing is a periodic task")]
 pub async fn run(
     settings: Arc<AgentSettings>,
     mut engine_pid: watch::Receiver<Option<u32>>,
@@ -174,6 +176,7 @@ async fn wait_for_state(
 }
 
 /// Waits until the engine logs a line, as it does when a route closes or the leader changes.
+#[expect(clippy::disallowed_methods, reason = "the delay debounces log lines")]
 async fn wait_for_log_line(status: &mut watch::Receiver<ChildProcessStatus>) {
     tokio::time::sleep(LOG_TRIGGER_DELAY).await;
     let _ = status.changed().await;

@@ -48,7 +48,7 @@ pub mod nats {
         pub use crate::nats::error::{NatsApiErrorKind, NatsRequestErrorCause};
     }
     pub mod monitor {
-        pub use crate::nats::monitor::{check_all_caught_up, install_crypto_provider};
+        pub use crate::nats::monitor::check_all_caught_up;
     }
     pub mod peer_remove {
         pub use crate::nats::peer_remove::PeerRemover;

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use forest_core::error::root_cause_message;
+use forest_core::http::{self, ProxyPolicy, TrustRoots};
 use reqwest::StatusCode;
 use reqwest::redirect::Policy;
 use url::{Host, Url};
@@ -67,13 +68,10 @@ pub async fn get(
         Ok(()) => attempt.follow(),
         Err(cause) => attempt.error(cause),
     });
-    let mut client =
-        reqwest::Client::builder().connect_timeout(timeout).read_timeout(timeout).redirect(redirects);
-    if DownloadSecurityLevel::for_url(url) == DownloadSecurityLevel::Loopback {
-        // A proxy would carry the unencrypted request off this machine.
-        client = client.no_proxy();
-    }
-    let mut response = client.build()?.get(url.clone()).send().await?;
+    let is_loopback = DownloadSecurityLevel::for_url(url) == DownloadSecurityLevel::Loopback;
+    let builder = http::client_builder(ProxyPolicy::unless_loopback(is_loopback), TrustRoots::System);
+    let client = builder.connect_timeout(timeout).read_timeout(timeout).redirect(redirects).build()?;
+    let mut response = client.get(url.clone()).send().await?;
     if !response.status().is_success() {
         return Err(DownloadError::Status(response.status()));
     }

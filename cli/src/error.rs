@@ -54,6 +54,14 @@ impl From<InvalidDurationError> for CliError {
 }
 
 impl CliError {
+    /// Returns the error for an HTTP client that could not be built.
+    pub(crate) fn http_client_setup(err: &reqwest::Error) -> Self {
+        Self::new(
+            Reason::NotSupported,
+            format!("failed to create the HTTP client: {}", format_error_chain(err)),
+        )
+    }
+
     pub fn new(reason: Reason, message: impl Into<String>) -> Self {
         Self { reason, message: message.into() }
     }

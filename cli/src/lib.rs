@@ -60,9 +60,3 @@ pub fn main() -> ExitCode {
         Err(exit) => exit.print(),
     }
 }
-
-/// Installs the process-wide TLS provider. Further calls have no effect.
-pub fn install_tls() {
-    // An error only means that a provider is already installed.
-    let _ = rustls::crypto::ring::default_provider().install_default();
-}

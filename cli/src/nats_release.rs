@@ -104,7 +104,7 @@ impl NatsServerReleaseArchive {
     /// Downloads and verifies the release archive, and returns the contents of the nats-server binary in it.
     ///
     /// `timeout` applies to connecting and to each read. `on_progress` receives the number of archive bytes so far and
-    /// the total, which is 0 if unknown. Call [`install_tls`](crate::install_tls) first.
+    /// the total, which is 0 if unknown.
     ///
     /// # Errors
     /// [`NatsReleaseDownloadError`] if a file is unavailable, the checksum is missing or wrong, or the archive has no binary.
@@ -237,7 +237,6 @@ mod tests {
 
     #[tokio::test]
     async fn nats_server_download_times_out_when_the_http_server_never_responds() {
-        crate::install_tls();
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let base_url = format!("http://{}", listener.local_addr().unwrap());
         let release = NatsServerReleaseArchive::new(Some(&base_url), DEFAULT_VERSION, "x86_64").unwrap();

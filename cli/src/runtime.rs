@@ -32,7 +32,6 @@ pub fn run(cli: Cli, env: EnvironmentVariables, ui: &Ui) -> ExitCode {
 }
 
 fn run_with_runtime(cli: Cli, env: EnvironmentVariables, ui: &Ui) -> CommandResult {
-    crate::install_tls();
     let runtime = Builder::new_multi_thread()
         .worker_threads(1)
         .enable_all()

@@ -180,7 +180,6 @@ impl ApacheServer {
     /// Panics if the client cannot be created.
     #[must_use]
     pub fn client(&self) -> WebDavClient {
-        morpheus::install_tls();
         let login = WebDavCredentials { username: USER.to_owned(), password: PASSWORD.into() };
         WebDavClient::new(&self.location("registry.json"), login).expect("failed to create the WebDAV client")
     }

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use forest_agent::testing::supervisor::ChildCommand;
 use forest_core::health::LastEngineExit;
+use forest_core::wait::Poller;
 use rustix::process::{Pid, Signal};
-use tokio::time::{Instant, sleep};
 
 /// Timeout for waiting on a child process to exit. Only a hang reaches it.
 pub const EXIT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -71,17 +71,16 @@ impl ChildGuard {
     /// # Panics
     /// Panics if the process does not exit within [`EXIT_TIMEOUT`].
     pub async fn wait_for_exit(&mut self) -> LastEngineExit {
-        let start = Instant::now();
+        let poller = Poller::new(EXIT_TIMEOUT, Duration::from_millis(5));
         loop {
             if let Some(status) = self.child.try_wait().expect("failed to query the child's exit status") {
                 return LastEngineExit { code: status.code(), signal: status.signal(), time: String::new() };
             }
             assert!(
-                start.elapsed() < EXIT_TIMEOUT,
+                poller.pause().await,
                 "timed out waiting for the child process to exit; its log:\n{}",
                 self.log_lines().join("\n")
             );
-            sleep(Duration::from_millis(5)).await;
         }
     }
 

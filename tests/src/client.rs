@@ -12,6 +12,7 @@ use async_nats::jetstream::context::{PublishAckFuture, PublishError};
 use async_nats::jetstream::message::PublishMessage as Publish;
 use async_nats::jetstream::stream::{self, Stream};
 use async_nats::jetstream::{self, Context, consumer};
+use forest_core::wait::Poller;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use tokio::runtime::Runtime;
@@ -54,19 +55,8 @@ impl BlockingJetStreamTestClient {
 /// # Panics
 /// Panics if the request still fails at the timeout.
 pub async fn create_stream_with_retry(jetstream: &Context, config: stream::Config) -> Stream {
-    let start = Instant::now();
-    loop {
-        // Retrying is safe, because creating a stream with the same configuration is idempotent.
-        match jetstream.create_stream(config.clone()).await {
-            Ok(stream) => return stream,
-            Err(err) => assert!(
-                start.elapsed() < crate::wait::WAIT_TIMEOUT,
-                "failed to create stream {}: {err}",
-                config.name
-            ),
-        }
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
+    // Retrying is safe, because creating a stream with the same configuration is idempotent.
+    retry(&format!("create stream {}", config.name), || jetstream.create_stream(config.clone())).await
 }
 
 /// Returns an existing stream. Retries, because a server that has just started or just discovered a peer does not
@@ -75,16 +65,7 @@ pub async fn create_stream_with_retry(jetstream: &Context, config: stream::Confi
 /// # Panics
 /// Panics if the stream is not found before the timeout.
 pub async fn get_stream_with_retry(jetstream: &Context, name: &str) -> Stream {
-    let start = Instant::now();
-    loop {
-        match jetstream.get_stream(name).await {
-            Ok(stream) => return stream,
-            Err(err) => {
-                assert!(start.elapsed() < crate::wait::WAIT_TIMEOUT, "failed to get stream {name}: {err}");
-            }
-        }
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
+    retry(&format!("get stream {name}"), || jetstream.get_stream(name)).await
 }
 
 /// Publishes one message to a stream, with a message id that deduplicates retries.
@@ -95,18 +76,21 @@ pub async fn get_stream_with_retry(jetstream: &Context, name: &str) -> Stream {
 /// # Panics
 /// Panics if the message is not acknowledged before the timeout.
 pub async fn publish_with_retry(jetstream: &Context, subject: &str, payload: &str) {
-    let start = Instant::now();
     let id = format!("{:016x}", rand::random::<u64>());
-    loop {
+    let publish = || async {
         let message = Publish::build().payload(payload.to_owned().into()).message_id(&id);
-        let response = match jetstream.send_publish(subject.to_owned(), message).await {
-            Ok(response) => response.await.map(drop),
-            Err(err) => Err(err),
-        };
-        let Err(err) = response else { return };
-        assert!(start.elapsed() < crate::wait::WAIT_TIMEOUT, "failed to publish to {subject}: {err}");
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
+        jetstream.send_publish(subject.to_owned(), message).await?.await
+    };
+    retry(&format!("publish to {subject}"), publish).await;
+}
+
+/// Calls `attempt` until it succeeds, and panics with its last error if the wait times out.
+async fn retry<T, E: std::fmt::Display, F>(action: &str, attempt: impl FnMut() -> F) -> T
+where
+    F: Future<Output = Result<T, E>>,
+{
+    let result = Poller::new(crate::wait::WAIT_TIMEOUT, Duration::from_millis(100)).until(attempt).await;
+    result.unwrap_or_else(|err| panic!("failed to {action}: {err}"))
 }
 
 async fn connect(addresses: &[SocketAddr]) -> Context {
@@ -118,22 +102,15 @@ async fn connect(addresses: &[SocketAddr]) -> Context {
                 .expect("invalid NATS server address")
         })
         .collect();
-    let start = Instant::now();
-    let client = loop {
-        let options = async_nats::ConnectOptions::new()
+    let attempt = || {
+        async_nats::ConnectOptions::new()
             .max_reconnects(None)
             .reconnect_delay_callback(|_| Duration::from_millis(100))
-            .request_timeout(Some(Duration::from_secs(5)));
-        match options.connect(servers.clone()).await {
-            Ok(client) => break client,
-            // A test may kill a server during the initial connection too.
-            Err(err) => assert!(
-                start.elapsed() < crate::wait::WAIT_TIMEOUT,
-                "failed to connect to any of {addresses:?}: {err}"
-            ),
-        }
-        tokio::time::sleep(Duration::from_millis(100)).await;
+            .request_timeout(Some(Duration::from_secs(5)))
+            .connect(servers.clone())
     };
+    // A test may kill a server during the initial connection too.
+    let client = retry(&format!("connect to any of {addresses:?}"), attempt).await;
     let mut jetstream = jetstream::new(client);
     jetstream.set_timeout(Duration::from_secs(5));
     jetstream
@@ -251,6 +228,7 @@ impl BackgroundConsumer {
     }
 }
 
+#[expect(clippy::disallowed_methods, reason = "the delay limits the rate of fetches")]
 async fn consume_loop(
     addresses: &[SocketAddr],
     stream: &str,
@@ -286,6 +264,7 @@ async fn consume_batch(
     Ok(())
 }
 
+#[expect(clippy::disallowed_methods, reason = "the delay limits the message rate")]
 async fn publish_loop(
     addresses: &[SocketAddr],
     subject: &'static str,
@@ -323,7 +302,8 @@ async fn send_until_acknowledged<F>(message: impl Fn() -> F, timeout: Duration) 
 where
     F: Future<Output = Result<PublishAckFuture, PublishError>>,
 {
-    let deadline = Instant::now() + timeout;
+    // An attempt can fail instantly when there are no responders, so avoid a busy loop.
+    let poller = Poller::new(timeout, Duration::from_millis(2));
     let mut attempts = FuturesUnordered::new();
     for number in 1.. {
         let attempt = tokio::time::timeout(timeout.min(ATTEMPT_TIMEOUT), async {
@@ -338,9 +318,8 @@ where
                 let first = attempts.any(async |(number, is_acknowledged)| number == 1 && is_acknowledged);
                 return (true, !tokio::time::timeout(ATTEMPT_TIMEOUT, first).await.unwrap_or(false));
             }
-            None if Instant::now() >= deadline => break,
-            // An attempt can fail instantly when there are no responders, so avoid a busy loop.
-            None => tokio::time::sleep(Duration::from_millis(2)).await,
+            None if poller.pause().await => {}
+            None => break,
         }
     }
     (false, true)

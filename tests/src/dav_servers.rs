@@ -109,7 +109,6 @@ impl WebDavServer {
     /// Panics if `path` does not name a document, or if the client cannot be created.
     #[must_use]
     pub fn backend(&self, path: &str) -> WebDavBackend {
-        morpheus::install_tls();
         let location = WebDavRegistryUrl::parse(&self.url(path)).expect("invalid WebDAV URL");
         let login = WebDavCredentials { username: USER.to_owned(), password: PASSWORD.into() };
         let client = WebDavClient::new(&location, login).expect("failed to create the WebDAV client");

@@ -1,11 +1,11 @@
 //! Reads back the numbered messages that a [`crate::client::BackgroundPublisher`] sent to a stream.
 
 use std::collections::HashSet;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use async_nats::jetstream::{Context, consumer, stream};
+use forest_core::wait::Poller;
 use futures::StreamExt as _;
-use tokio::time::sleep;
 
 use crate::wait::WAIT_TIMEOUT;
 
@@ -15,16 +15,17 @@ use crate::wait::WAIT_TIMEOUT;
 /// # Panics
 /// Panics if the stream cannot be read before the timeout.
 pub async fn stored_numbers(js: &Context, name: &str) -> HashSet<u64> {
-    let start = Instant::now();
+    let poller = Poller::new(WAIT_TIMEOUT, Duration::from_millis(200));
     loop {
-        match tokio::time::timeout(Duration::from_secs(20), read_all(js, name)).await {
+        let failure = match tokio::time::timeout(Duration::from_secs(20), read_all(js, name)).await {
             Ok(Ok(numbers)) => return numbers,
-            result if start.elapsed() < WAIT_TIMEOUT => drop(result),
-            result => {
-                panic!("failed to read stream {name}: {result:?}\n{:#?}", stream_diagnostics(js, name).await)
-            }
-        }
-        sleep(Duration::from_millis(200)).await;
+            result => format!("{result:?}"),
+        };
+        assert!(
+            poller.pause().await,
+            "failed to read stream {name}: {failure}\n{:#?}",
+            stream_diagnostics(js, name).await
+        );
     }
 }
 

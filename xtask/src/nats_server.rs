@@ -138,7 +138,6 @@ fn install_from(
 fn fetch_official_release(version: NatsVersion, scratch: &Path) -> Result<PathBuf, NatsServerDownloadError> {
     let base_url = std::env::var(BASE_URL_VARIABLE).ok().filter(|url| !url.is_empty());
     let release = NatsServerReleaseArchive::new(base_url.as_deref(), version, std::env::consts::ARCH)?;
-    morpheus::install_tls();
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()

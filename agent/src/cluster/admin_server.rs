@@ -11,8 +11,8 @@ use std::time::Duration;
 use forest_core::address::NodeAddress;
 use forest_core::cluster_record::SharedClusterRecord;
 use forest_core::reason::Reason;
+use forest_core::wait::Poller;
 use futures::future::BoxFuture;
-use tokio::time::{Instant, sleep};
 
 use crate::config::AgentSettings;
 use crate::engine::launch_spec::EngineOrWitnessLaunchSpec;
@@ -98,7 +98,7 @@ impl TempSystemAccountServerLauncher {
             .supervisor_tx
             .send((ChildProcessName::AdminServer, ChildProcessControlRequest::Run(spec.command)));
         let mut cached_client = CachedNatsClient::default();
-        let deadline = Instant::now() + ADMIN_REQUEST_TIMEOUT;
+        let poller = Poller::new(ADMIN_REQUEST_TIMEOUT, RETRY_INTERVAL);
         loop {
             // Retry, because the server has no routes just after it starts and the request then has no responders.
             let addr = self.settings.witness_listen().client;
@@ -112,11 +112,8 @@ impl TempSystemAccountServerLauncher {
                 },
                 Err(err) => err,
             };
-            if Instant::now() >= deadline {
-                let message = format!("system account request through the admin server failed: {error}");
-                return Err(Fault::new(Reason::WitnessDown, message));
-            }
-            sleep(RETRY_INTERVAL).await;
+            let message = format!("system account request through the admin server failed: {error}");
+            poller.pause_or(Fault::new(Reason::WitnessDown, message)).await?;
         }
     }
 

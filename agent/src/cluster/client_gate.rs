@@ -17,8 +17,10 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use forest_core::nats_monitor::Varz;
+use forest_core::wait::Poller;
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use crate::cluster::reload::reload_server;
 use crate::config::AgentSettings;
@@ -26,7 +28,7 @@ use crate::engine::launch_spec::write_for_user;
 use crate::engine::nats_server::CLIENT_GATE_FILE_NAME;
 use crate::engine::store::{self, JetStreamStoreContentKind};
 use crate::fault::Fault;
-use crate::nats::monitor::{MonitoringClient, Varz};
+use crate::nats::monitor::MonitoringClient;
 use crate::node::ObservedNodeState;
 
 const GATE_CLOSED_CONFIG: &str = "max_connections: -1\n";
@@ -125,6 +127,7 @@ async fn open_when_caught_up(
     let addr = settings.listen.monitor;
     let log = settings.state_dir.join("log/engine.log");
     let mut first_response_at = None;
+    let poller = Poller::without_timeout(POLL_INTERVAL);
     loop {
         if let Some(varz) = varz_once_listening(&monitor, settings).await {
             let since = *first_response_at.get_or_insert_with(Instant::now);
@@ -149,12 +152,12 @@ async fn open_when_caught_up(
                     }
                     Err(fault) => {
                         tracing::warn!(%fault, "failed to make the server admit clients; retrying");
-                        sleep(RETRY_DELAY).await;
+                        poller.with_interval(RETRY_DELAY).pause().await;
                     }
                 }
             }
         }
-        sleep(POLL_INTERVAL).await;
+        poller.pause().await;
     }
 }
 

@@ -54,6 +54,7 @@ impl NatsHealthReportExchange {
     }
 
     /// Serves health requests forever, reconnecting after the server has been down.
+    #[expect(clippy::disallowed_methods, reason = "the delay limits the rate of reconnects")]
     pub async fn serve_requests(self) {
         loop {
             let user = self.credentials();

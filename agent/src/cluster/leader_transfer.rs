@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use forest_core::cluster_record::ClusterRecordDocument;
 use forest_core::version::NatsVersion;
-use tokio::time::{Instant, sleep};
+use forest_core::wait::Poller;
 
 use crate::config::{AgentSettings, EngineKind};
 use crate::nats::client::NatsClient;
@@ -52,9 +52,9 @@ pub async fn transfer_from_older_leader(
     .await?;
     let local_node = settings.node.as_str();
     let local_version = server_version(&nats, local_node).await?;
-    let deadline = Instant::now() + LEADER_TRANSFER_TIMEOUT;
+    let poller = Poller::new(LEADER_TRANSFER_TIMEOUT, POLL_INTERVAL);
     let mut older_leader = None;
-    while Instant::now() < deadline {
+    loop {
         // There is no response during an election.
         if let Some(group) = system::fetch_meta_group(&nats, META_GROUP_QUERY_TIMEOUT).await? {
             let leader_version = server_version(&nats, &group.leader).await?;
@@ -67,7 +67,9 @@ pub async fn transfer_from_older_leader(
                 older_leader = Some(group.leader);
             }
         }
-        sleep(POLL_INTERVAL).await;
+        if !poller.pause().await {
+            break;
+        }
     }
     let cause = format!("timed out after {} s", LEADER_TRANSFER_TIMEOUT.as_secs());
     Err(NatsServerRequestError::new("meta leadership transfer to this node", cause))

@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
+use forest_core::nats_monitor::Jsz;
 use forest_core::registry::RegisteredNode;
 use futures::future::join_all;
 
 use crate::nats::client::CachedNatsClient;
-use crate::nats::monitor::{Jsz, MonitoringClient};
+use crate::nats::monitor::MonitoringClient;
 use crate::nats::system::{self, MetaGroup};
 use crate::nats::witness_replicas::{self, StreamReplicaOnQuorumWitness};
 use crate::node::{EngineProbeResult, JetStreamLimits, ProbedClusterState, SystemAccountEndpoint};

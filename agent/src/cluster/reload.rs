@@ -1,9 +1,10 @@
 //! Reloads a running nats-server and reads the result from its log, the only place where it reports a failed reload.
 
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use forest_core::reason::Reason;
+use forest_core::wait::Poller;
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::engine::log_cursor::LogCursor;
@@ -31,22 +32,18 @@ pub async fn reload_server(pid: u32, log: &Path) -> Result<(), Fault> {
         .ok_or_else(|| unconfirmed(format!("invalid pid {pid}")))?;
     kill_process(target, Signal::HUP)
         .map_err(|err| unconfirmed(format!("failed to send SIGHUP to pid {pid}: {err}")))?;
-    let deadline = Instant::now() + RELOAD_TIMEOUT;
-    loop {
-        match last_reload_result(&log_cursor.read_lines().await) {
-            Some(LoggedReloadResult::Applied) => return Ok(()),
-            Some(LoggedReloadResult::Rejected { cause }) => {
-                let message = format!("nats-server (pid {pid}) rejected the new configuration: {cause}");
-                let public = Reason::EngineReloadRefused.meaning().trim();
-                return Err(Fault::new(Reason::EngineReloadRefused, message).with_public_message(public));
-            }
-            None if Instant::now() >= deadline => {
-                let seconds = RELOAD_TIMEOUT.as_secs();
-                let message =
-                    format!("nats-server (pid {pid}) did not confirm the reload within {seconds} s");
-                return Err(unconfirmed(message));
-            }
-            None => tokio::time::sleep(POLL_INTERVAL).await,
+    let read_result = || async {
+        last_reload_result(&log_cursor.read_lines().await).ok_or_else(|| {
+            let seconds = RELOAD_TIMEOUT.as_secs();
+            unconfirmed(format!("nats-server (pid {pid}) did not confirm the reload within {seconds} s"))
+        })
+    };
+    match Poller::new(RELOAD_TIMEOUT, POLL_INTERVAL).until(read_result).await? {
+        LoggedReloadResult::Applied => Ok(()),
+        LoggedReloadResult::Rejected { cause } => {
+            let message = format!("nats-server (pid {pid}) rejected the new configuration: {cause}");
+            let public = Reason::EngineReloadRefused.meaning().trim();
+            Err(Fault::new(Reason::EngineReloadRefused, message).with_public_message(public))
         }
     }
 }

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use forest_core::cluster_record::SharedClusterRecord;
 use forest_core::reason::Reason;
+use forest_core::wait::Poller;
 use serde_json::json;
 use tokio::time::Instant;
 
@@ -67,15 +68,15 @@ pub async fn wait_for_meta_leader(
 async fn poll_for_leader(
     query: impl AsyncFn() -> Result<Option<String>, Fault>,
 ) -> Result<Option<String>, Fault> {
-    let started_at = Instant::now();
-    let mut leaderless_since = started_at;
+    let poller = Poller::without_timeout(POLL_INTERVAL);
+    let mut leaderless_since = Instant::now();
     loop {
         match query().await {
-            Err(_) if started_at.elapsed() < NORMAL_ELECTION_TIMEOUT => leaderless_since = Instant::now(),
+            Err(_) if poller.elapsed() < NORMAL_ELECTION_TIMEOUT => leaderless_since = Instant::now(),
             Ok(None) if leaderless_since.elapsed() < NORMAL_ELECTION_TIMEOUT => {}
             result => return result,
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
+        poller.pause().await;
     }
 }
 
@@ -111,22 +112,19 @@ pub async fn restore_quorum(settings: &AgentSettings, record: &SharedClusterReco
         Some(error) => return Err(to_fault(error.to_string())),
         None => {}
     }
-    let deadline = Instant::now() + RESCUE_ELECTION_TIMEOUT;
-    while Instant::now() < deadline {
-        if system::fetch_meta_group(&nats, REQUEST_TIMEOUT)
-            .await
-            .map_err(|err| unreachable_fault(&err))?
-            .is_some()
-        {
-            return Ok(());
-        }
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
     // See `findings/nats-server-accepts-a-rescue-that-it-cannot-finish.sh`.
     let remedy = "bring one of the other nodes back; a server that has had no route since it started \
                   does not hold an election";
-    Err(to_fault(format!("no meta leader elected within {} s", RESCUE_ELECTION_TIMEOUT.as_secs()))
-        .with_remedy(remedy))
+    let poller = Poller::new(RESCUE_ELECTION_TIMEOUT, POLL_INTERVAL);
+    while system::fetch_meta_group(&nats, REQUEST_TIMEOUT)
+        .await
+        .map_err(|err| unreachable_fault(&err))?
+        .is_none()
+    {
+        let cause = format!("no meta leader elected within {} s", RESCUE_ELECTION_TIMEOUT.as_secs());
+        poller.pause_or(to_fault(cause).with_remedy(remedy)).await?;
+    }
+    Ok(())
 }
 
 fn unreachable_fault(err: &NatsServerRequestError) -> Fault {

@@ -6,8 +6,9 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use forest_core::wait::Poller;
 use tokio::net::TcpStream;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 use crate::nats::monitor::dial_address;
 
@@ -19,10 +20,8 @@ const DIAL_INTERVAL: Duration = Duration::from_millis(10);
 /// Waits briefly for a server to accept routes at `addr`. A timeout is ignored, so a missing server does not block the
 /// start.
 pub async fn wait_for_route_port(addr: SocketAddr) {
-    let poll = async {
-        while TcpStream::connect(dial_address(addr)).await.is_err() {
-            sleep(DIAL_INTERVAL).await;
-        }
-    };
-    let _ = timeout(ROUTE_PORT_TIMEOUT, poll).await;
+    let is_listening = || async { TcpStream::connect(dial_address(addr)).await.is_ok() };
+    // The timeout is outside the poller so that it also ends a connection attempt that gets no response.
+    let _ =
+        timeout(ROUTE_PORT_TIMEOUT, Poller::without_timeout(DIAL_INTERVAL).until_true(is_listening)).await;
 }

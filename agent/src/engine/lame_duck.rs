@@ -8,6 +8,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use forest_core::proc::stat;
+use forest_core::wait::Poller;
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::engine::log_cursor::LogCursor;
@@ -35,11 +36,11 @@ pub async fn shut_down(pid: u32, log: &Path) -> bool {
         return false;
     };
     let cursor = LogCursor::at_end(pid, log).await;
-    let started_at = Instant::now();
+    let poller = Poller::new(EXIT_TIMEOUT, POLL_INTERVAL);
     let mut signalled_at = None::<Instant>;
     let mut confirmed_at = None::<Instant>;
     let mut is_stopping = false;
-    while started_at.elapsed() < EXIT_TIMEOUT {
+    while !poller.has_timed_out() {
         match process_state(pid) {
             // A zombie has exited and only remains to be reaped.
             None | Some('Z' | 'X') => return true,
@@ -72,7 +73,7 @@ pub async fn shut_down(pid: u32, log: &Path) -> bool {
             }
             (signalled_at, is_stopping) = (Some(Instant::now()), signal == Signal::INT);
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
+        poller.pause().await;
     }
     tracing::warn!(
         pid,

@@ -5,11 +5,12 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use forest_core::id::NodeId;
+use forest_core::nats_monitor::Varz;
 
 use crate::engine::nimsforest::client_port;
 use crate::nats::client::{CachedNatsClient, PubSubRoundTripResult};
 use crate::nats::liveness::{self, PortProbeResult};
-use crate::nats::monitor::{MonitoringClient, NatsServerRequestError, Varz, dial_address};
+use crate::nats::monitor::{MonitoringClient, NatsServerRequestError, dial_address};
 use crate::node::EngineProbeResult;
 
 #[derive(Debug, Clone, PartialEq, Eq)]

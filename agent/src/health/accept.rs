@@ -69,6 +69,7 @@ pub(super) fn listen(address: SocketAddr) -> io::Result<TcpListener> {
 }
 
 /// Serves `app` forever. Dropping the future closes all connections.
+#[expect(clippy::disallowed_methods, reason = "the delay backs off after a failed accept")]
 pub(super) async fn accept(
     listener: TcpListener,
     app: Router,

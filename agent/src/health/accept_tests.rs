@@ -3,12 +3,12 @@ use std::path::PathBuf;
 
 use axum::routing::get;
 use forest_core::ca::{CertificateAuthority, DEFAULT_CERTIFICATE_TTL};
+use forest_core::http::{self, ProxyPolicy, TrustRoots};
 use jiff::Timestamp;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::timeout;
 
 use super::*;
-use crate::nats::monitor::install_crypto_provider;
 
 /// A timeout that only a hung test reaches.
 const TEST_TIMEOUT: Duration = Duration::from_secs(60);
@@ -91,7 +91,6 @@ async fn health_port_connection_serves_multiple_requests_and_exposes_the_client_
 
 #[tokio::test]
 async fn health_port_serves_both_plain_http_and_tls_with_the_node_certificate() {
-    install_crypto_provider();
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("routes.pem");
     let forest = "grove".parse().unwrap();
@@ -106,8 +105,8 @@ async fn health_port_serves_both_plain_http_and_tls_with_the_node_certificate() 
     .await;
     let get_with_ca = async |ca: &CertificateAuthority| {
         let root = reqwest::Certificate::from_pem(ca.certificate.as_bytes()).unwrap();
-        let client =
-            reqwest::Client::builder().no_proxy().tls_certs_only([root]).resolve("n1", server.address);
+        let client = http::client_builder(ProxyPolicy::Direct, TrustRoots::Only(vec![root]))
+            .resolve("n1", server.address);
         client.build().unwrap().get(format!("https://n1:{}/", server.address.port())).send().await
     };
     get_with_ca(&forest_ca).await.expect_err("TLS should fail before a certificate exists");
@@ -146,6 +145,7 @@ async fn health_port_connection_over_the_limit_evicts_an_older_one() {
 }
 
 #[tokio::test]
+#[expect(clippy::disallowed_methods, reason = "the delays make a client slow or idle")]
 async fn health_port_has_separate_timeouts_for_partial_requests_and_idle_connections() {
     // Long enough for a response on a busy machine.
     let request_timeout = Duration::from_secs(1);

@@ -4,7 +4,9 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
+use forest_core::error::root_cause_message;
 use forest_core::health::HealthReport;
+use forest_core::http::{self, BodyReadError};
 use forest_core::output::{AgentEventLogEntry, AgentEventsResponse, AgentIdentity};
 
 /// Timeout of an HTTP request to an agent. It is short because the agent responds from memory.
@@ -90,29 +92,20 @@ async fn get_once<T: serde::de::DeserializeOwned>(
         cause: root_cause(err),
         is_timeout: err.is_timeout(),
     };
-    let client = reqwest::Client::builder()
-        .no_proxy()
-        .tls_certs_only([])
-        .timeout(REQUEST_TIMEOUT)
-        .redirect(reqwest::redirect::Policy::none())
-        .build()
-        .map_err(|err| to_error(&err))?;
-    let mut response = client.get(&url).send().await.map_err(|err| to_error(&err))?;
-    let mut body = Vec::new();
-    while let Some(chunk) = response.chunk().await.map_err(|err| to_error(&err))? {
-        body.extend_from_slice(&chunk);
-        if body.len() > MAX_RESPONSE_BYTES {
-            let cause = format!(
-                "the response is not from a forest-agent (larger than {} MiB)",
-                MAX_RESPONSE_BYTES >> 20
-            );
-            return Err(AgentRequestError { url, cause, is_timeout: false });
+    let client = http::plain_client(REQUEST_TIMEOUT).map_err(|err| to_error(&err))?;
+    let response = client.get(&url).send().await.map_err(|err| to_error(&err))?;
+    let foreign_response = |detail: String| AgentRequestError {
+        url: url.clone(),
+        cause: format!("the response is not from a forest-agent ({detail})"),
+        is_timeout: false,
+    };
+    let body = http::read_body(response, MAX_RESPONSE_BYTES).await.map_err(|err| match err {
+        BodyReadError::Transport(err) => to_error(&err),
+        BodyReadError::TooLarge { .. } => {
+            foreign_response(format!("larger than {} MiB", MAX_RESPONSE_BYTES >> 20))
         }
-    }
-    serde_json::from_slice(&body).map_err(|err| {
-        let cause = format!("the response is not from a forest-agent ({err})");
-        AgentRequestError { url: url.clone(), cause, is_timeout: false }
-    })
+    })?;
+    serde_json::from_slice(&body).map_err(|err| foreign_response(err.to_string()))
 }
 
 /// Returns only the innermost cause, because reqwest's outer errors repeat the URL.
@@ -120,9 +113,5 @@ fn root_cause(err: &reqwest::Error) -> String {
     if err.is_timeout() {
         return format!("timed out after {} s", REQUEST_TIMEOUT.as_secs());
     }
-    let mut source: &dyn std::error::Error = err;
-    while let Some(inner) = source.source() {
-        source = inner;
-    }
-    source.to_string()
+    root_cause_message(err)
 }

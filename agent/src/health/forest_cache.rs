@@ -79,6 +79,8 @@ impl ForestHealthCache {
 
 #[cfg(test)]
 mod tests {
+    #![expect(clippy::disallowed_methods, reason = "the sleeps advance a paused clock")]
+
     use std::sync::atomic::{AtomicU32, Ordering};
 
     use futures::future::join_all;

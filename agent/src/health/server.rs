@@ -98,6 +98,7 @@ impl HealthServer {
 }
 
 /// Serves the health endpoints forever, retrying with backoff while the port cannot be bound.
+#[expect(clippy::disallowed_methods, reason = "the delay is an exponential backoff")]
 async fn serve(address: SocketAddr, app: Router, tls: TlsAcceptorCache) {
     let backoff = ExponentialBuilder::default()
         .with_max_delay(Duration::from_secs(30))

@@ -29,6 +29,7 @@ pub(super) struct TimeoutStream<S> {
 }
 
 impl<S> TimeoutStream<S> {
+    #[expect(clippy::disallowed_methods, reason = "the timer is the connection's deadline")]
     pub(super) fn new(stream: S, timeouts: ConnTimeouts) -> Self {
         Self { stream, timeouts, is_request_pending: false, deadline: Box::pin(sleep(timeouts.idle)) }
     }

@@ -11,9 +11,11 @@ use async_nats::connection::State;
 use async_nats::{Client, ConnectOptions};
 use bytes::Bytes;
 use forest_core::cluster_record::Credentials;
+use forest_core::wait::Poller;
 use futures::StreamExt as _;
+use serde::de::DeserializeOwned;
 use serde_json::Value;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 use crate::nats::error::{NatsApiError, NatsRequestErrorCause, NatsServerRequestError};
 use crate::nats::monitor::dial_address;
@@ -143,16 +145,11 @@ impl NatsClient {
         payload: Bytes,
         request_timeout: Duration,
     ) -> Result<Value, NatsServerRequestError> {
-        let started_at = Instant::now();
         let (retry_timeout, retry_interval) = INTEREST_PROPAGATION_RETRY;
+        let poller = Poller::new(retry_timeout, retry_interval);
         loop {
             match self.request(subject, payload.clone(), request_timeout).await {
-                Err(err)
-                    if err.cause == NatsRequestErrorCause::NoResponders
-                        && started_at.elapsed() < retry_timeout =>
-                {
-                    sleep(retry_interval).await;
-                }
+                Err(err) if err.cause == NatsRequestErrorCause::NoResponders => poller.pause_or(err).await?,
                 result => return result,
             }
         }
@@ -201,6 +198,15 @@ impl NatsClient {
                 _ => Err(err),
             },
         }
+    }
+
+    /// Parses the `response` to a request to `subject`.
+    pub fn parse_response<T: DeserializeOwned>(
+        &self,
+        subject: &str,
+        response: Value,
+    ) -> Result<T, NatsServerRequestError> {
+        serde_json::from_value(response).map_err(|err| self.request_error(subject, err.to_string()))
     }
 
     /// Builds the error for a failed request to `subject`.

@@ -10,6 +10,8 @@
 
 pub mod untagged;
 
+use forest_core::nats_monitor::{RaftGroup, StreamInfo};
+use serde::Deserialize as _;
 use serde_json::Value;
 
 /// The state of a stream, as reported by its leader.
@@ -32,36 +34,17 @@ pub struct StreamStatus {
 impl StreamStatus {
     /// Parses an item of a `$JS.API.STREAM.LIST` response. Returns `None` if the item has no configuration or name.
     pub fn from_json(item: &Value) -> Option<Self> {
-        let config = item.get("config")?;
-        let cluster = item.get("cluster");
-        let text = |value: Option<&Value>| {
-            value.and_then(Value::as_str).filter(|text| !text.is_empty()).map(str::to_owned)
-        };
-        let followers = cluster.and_then(|cluster| cluster.get("replicas")).and_then(Value::as_array);
-        let leader = text(cluster.and_then(|cluster| cluster.get("leader")));
-        let parse_follower = |replica: &Value| {
-            let flag = |key: &str| replica.get(key).and_then(Value::as_bool).unwrap_or_default();
-            Some((text(replica.get("name"))?, flag("current") && !flag("offline")))
-        };
-        let followers = followers.into_iter().flatten().filter_map(parse_follower);
+        let StreamInfo { config, state, cluster } = StreamInfo::deserialize(item).ok()?;
+        let RaftGroup { leader, replicas, desired } = cluster.unwrap_or_default();
+        let followers = replicas.iter().filter(|replica| !replica.name.is_empty() && replica.name != leader);
         Some(Self {
-            name: text(config.get("name"))?,
-            replicas: config
-                .get("num_replicas")
-                .and_then(Value::as_u64)
-                .and_then(|n| usize::try_from(n).ok())
-                .unwrap_or(1),
-            followers: followers.filter(|(name, _)| leader.as_ref() != Some(name)).collect(),
-            leader,
-            is_reconfiguring: cluster
-                .and_then(|cluster| cluster.get("desired"))
-                .is_some_and(|desired| !desired.is_null()),
-            last_seq: item
-                .get("state")
-                .and_then(|state| state.get("last_seq"))
-                .and_then(Value::as_u64)
-                .unwrap_or_default(),
-            config: config.clone(),
+            name: Some(config.name).filter(|name| !name.is_empty())?,
+            config: item.get("config")?.clone(),
+            replicas: config.num_replicas.max(1),
+            followers: followers.map(|replica| (replica.name.clone(), replica.is_in_sync())).collect(),
+            leader: Some(leader).filter(|leader| !leader.is_empty()),
+            is_reconfiguring: desired.is_some(),
+            last_seq: state.last_seq,
         })
     }
 

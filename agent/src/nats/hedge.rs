@@ -35,6 +35,7 @@ mod tests {
 
     /// Simulates a server that drops requests for `drop_period`. Returns whether a response arrived, and the elapsed
     /// time.
+    #[expect(clippy::disallowed_methods, reason = "the delay simulates a request timeout")]
     async fn run_against_dropping_server(drop_period: Duration) -> (bool, Duration) {
         let started_at = Instant::now();
         let send = || async {

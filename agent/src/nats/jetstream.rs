@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use forest_core::nats_monitor::JetStreamListPage;
+use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use crate::nats::client::NatsClient;
@@ -33,7 +35,7 @@ pub struct StreamListing {
 impl NatsClient {
     /// Lists all streams.
     pub async fn list_streams(&self) -> Result<StreamListing, NatsServerRequestError> {
-        let items = self.fetch_all_pages("STREAM.LIST", "streams").await?;
+        let items: Vec<Value> = self.fetch_all_pages("STREAM.LIST").await?;
         let mut streams: Vec<_> = items.iter().filter_map(StreamStatus::from_json).collect();
         // `STREAM.LIST` omits a stream that has no leader, and lists a stream twice if two servers claim to lead it.
         let has_one_leader =
@@ -53,23 +55,18 @@ impl NatsClient {
 
     /// Returns the names of all streams known to the meta group.
     pub async fn stream_names(&self) -> Result<Vec<String>, NatsServerRequestError> {
-        let names = hedge_request(|| self.fetch_all_pages("STREAM.NAMES", "streams")).await?;
-        Ok(names.iter().filter_map(Value::as_str).map(str::to_owned).collect())
+        hedge_request(|| self.fetch_all_pages("STREAM.NAMES")).await
     }
 
-    /// Fetches every page of a paginated JetStream API list and returns the items found under `key`.
-    pub async fn fetch_all_pages(
+    /// Fetches every page of a paginated JetStream API list and returns the items.
+    pub async fn fetch_all_pages<T: DeserializeOwned>(
         &self,
         subject: &str,
-        key: &str,
-    ) -> Result<Vec<Value>, NatsServerRequestError> {
+    ) -> Result<Vec<T>, NatsServerRequestError> {
         let mut collected = Vec::new();
         loop {
-            let page = self.jetstream_request(subject, &json!({"offset": collected.len()})).await?;
-            let items = page.get(key).and_then(Value::as_array).map_or(&[][..], Vec::as_slice);
-            collected.extend_from_slice(items);
-            let total = page.get("total").and_then(Value::as_u64).unwrap_or_default();
-            if items.is_empty() || u64::try_from(collected.len()).is_ok_and(|count| count >= total) {
+            let response = self.jetstream_request(subject, &json!({"offset": collected.len()})).await?;
+            if self.parse_response::<JetStreamListPage<T>>(subject, response)?.append_to(&mut collected) {
                 return Ok(collected);
             }
         }

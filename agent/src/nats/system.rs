@@ -4,14 +4,15 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
+use forest_core::nats_monitor::Jsz;
+use forest_core::nats_monitor::ServerPingInfo;
+use serde::Serialize;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
 use crate::nats::client::NatsClient;
 use crate::nats::error::{NatsApiErrorKind, NatsServerRequestError};
 use crate::nats::hedge::hedge_request;
-use crate::nats::monitor::Jsz;
 
 const META_STEP_DOWN_SUBJECT: &str = "$JS.API.META.LEADER.STEPDOWN";
 
@@ -36,10 +37,8 @@ impl MetaGroup {
     pub fn from_jsz(jsz: &Jsz) -> Option<Self> {
         let meta = jsz.meta_cluster.as_ref().filter(|meta| !meta.leader.is_empty())?;
         let others = meta.replicas.iter();
-        let others = others.map(|replica| MetaGroupMember {
-            name: replica.name.clone(),
-            current: replica.current && !replica.offline,
-        });
+        let others = others
+            .map(|replica| MetaGroupMember { name: replica.name.clone(), current: replica.is_in_sync() });
         let leader = MetaGroupMember { name: meta.leader.clone(), current: true };
         Some(Self { leader: meta.leader.clone(), members: std::iter::once(leader).chain(others).collect() })
     }
@@ -89,17 +88,7 @@ pub async fn fetch_meta_group(
     let response = hedge_request(|| nats.try_request(subject, request.clone().into(), request_timeout));
     let Some(mut reply) = response.await? else { return Ok(None) };
     let data = reply.get_mut("data").map(Value::take).unwrap_or_else(|| json!({}));
-    let jsz = serde_json::from_value(data).map_err(|err| nats.request_error(subject, err.to_string()))?;
-    Ok(MetaGroup::from_jsz(&jsz))
-}
-
-/// Server information from a `$SYS.REQ.SERVER.PING` response.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
-#[serde(default)]
-pub struct ServerPingInfo {
-    /// The server tags used for stream placement.
-    pub tags: Vec<String>,
-    pub ver: String,
+    Ok(MetaGroup::from_jsz(&nats.parse_response(subject, data)?))
 }
 
 /// Fetches the tags and version of the server `name`.

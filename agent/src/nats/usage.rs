@@ -3,12 +3,11 @@
 use std::cmp::Reverse;
 
 use forest_core::health::{JetStreamUsageReport, ReplicaReport, StreamReport};
-
-use crate::nats::monitor::{HostedStream, Jsz};
+use forest_core::nats_monitor::{Jsz, StreamDetail};
 
 /// Builds the JetStream usage report from the `/jsz` response of the server `node` and the streams that it has a
 /// replica of.
-pub fn usage_report(node: &str, jsz: &Jsz, hosted: &[HostedStream]) -> JetStreamUsageReport {
+pub fn usage_report(node: &str, jsz: &Jsz, hosted: &[StreamDetail]) -> JetStreamUsageReport {
     let mut details: Vec<_> = hosted.iter().map(|stream| stream_report(node, stream)).collect();
     let leaderless = details.iter().filter(|stream| stream.leader.is_none()).count();
     let replicas_behind =
@@ -35,14 +34,14 @@ pub fn usage_report(node: &str, jsz: &Jsz, hosted: &[HostedStream]) -> JetStream
     }
 }
 
-fn stream_report(node: &str, stream: &HostedStream) -> StreamReport {
-    let leader = stream.group.as_ref().map_or(node, |group| &group.leader);
-    let others = stream.group.iter().flat_map(|group| &group.replicas);
+fn stream_report(node: &str, stream: &StreamDetail) -> StreamReport {
+    let leader = stream.cluster.as_ref().map_or(node, |group| &group.leader);
+    let others = stream.cluster.iter().flat_map(|group| &group.replicas);
     let replicas = match leader == node {
         true => others
             .map(|replica| ReplicaReport {
                 node_id: replica.name.clone(),
-                current: replica.current && !replica.offline,
+                current: replica.is_in_sync(),
                 lag: replica.lag,
             })
             .collect(),
@@ -52,8 +51,8 @@ fn stream_report(node: &str, stream: &HostedStream) -> StreamReport {
     StreamReport {
         name: stream.name.clone(),
         leader: (!leader.is_empty()).then(|| leader.to_owned()),
-        messages: stream.messages,
-        bytes: stream.bytes,
+        messages: stream.state.messages,
+        bytes: stream.state.bytes,
         replicas,
     }
 }
@@ -64,25 +63,20 @@ fn to_u64(value: usize) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::nats::monitor::{StreamRaftGroup, StreamReplica};
+    use forest_core::nats_monitor::{RaftGroup, RaftPeer, StreamState};
 
-    fn hosted_stream(name: &str, bytes: u64, leader: &str, followers: &[(&str, bool)]) -> HostedStream {
-        let replicas = followers.iter().map(|(name, current)| StreamReplica {
+    use super::*;
+
+    fn hosted_stream(name: &str, bytes: u64, leader: &str, followers: &[(&str, bool)]) -> StreamDetail {
+        let replicas = followers.iter().map(|(name, current)| RaftPeer {
             name: (*name).to_owned(),
             current: *current,
             offline: false,
             lag: if *current { 0 } else { 7 },
         });
-        let group = StreamRaftGroup { leader: leader.to_owned(), replicas: replicas.collect() };
-        HostedStream {
-            name: name.to_owned(),
-            replicas: 3,
-            created: None,
-            messages: 1,
-            bytes,
-            group: Some(group),
-        }
+        let group = RaftGroup { leader: leader.to_owned(), replicas: replicas.collect(), desired: None };
+        let state = StreamState { messages: 1, bytes, ..StreamState::default() };
+        StreamDetail { name: name.to_owned(), state, cluster: Some(group), ..StreamDetail::default() }
     }
 
     #[test]
@@ -92,7 +86,7 @@ mod tests {
             hosted_stream("LARGE", 9, "n1", &[]),
             hosted_stream("ELSEWHERE", 50, "n2", &[("n1", true)]),
             hosted_stream("LOST", 3, "", &[("n2", false)]),
-            HostedStream { group: None, ..hosted_stream("ALONE", 2, "", &[]) },
+            StreamDetail { cluster: None, ..hosted_stream("ALONE", 2, "", &[]) },
         ];
         let usage = usage_report("n1", &Jsz::default(), &streams);
         let names = usage.details.iter().map(|stream| (&*stream.name, stream.leader.as_deref()));

@@ -4,10 +4,11 @@
 
 use std::time::Duration;
 
+use forest_core::nats_monitor::{AccountDetail, GLOBAL_ACCOUNT, Jsz};
 use forest_core::reason::Reason;
+use forest_core::wait::Poller;
 use serde::Deserialize;
 use serde_json::{Value, json};
-use tokio::time::{Instant, sleep};
 
 use crate::fault::Fault;
 use crate::nats::client::NatsClient;
@@ -15,9 +16,6 @@ use crate::nats::evacuation::untagged;
 use crate::nats::evacuation::{self, NextStreamEvacuationAction, StreamEvacuationContext, StreamStatus};
 use crate::nats::monitor::NatsServerRequestError;
 
-/// The global account, used by clients without credentials, including NimsForest's. The agent can change only its
-/// streams.
-const GLOBAL_ACCOUNT: &str = "$G";
 /// Timeout for moving one stream off the witness.
 const MOVE_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -37,34 +35,16 @@ pub async fn list_replicas_on(
 ) -> Result<Vec<StreamReplicaOnQuorumWitness>, NatsServerRequestError> {
     #[derive(Deserialize)]
     struct JszReply {
-        data: JszReplyData,
-    }
-    #[derive(Deserialize)]
-    struct JszReplyData {
-        #[serde(default)]
-        account_details: Vec<JszAccountStreams>,
-    }
-    #[derive(Deserialize)]
-    struct JszAccountStreams {
-        name: String,
-        #[serde(default)]
-        stream_detail: Vec<JszStreamName>,
-    }
-    #[derive(Deserialize)]
-    struct JszStreamName {
-        name: String,
+        data: Jsz,
     }
     let subject = "$SYS.REQ.SERVER.PING.JSZ";
     let request = json!({"server_name": name, "accounts": true, "streams": true}).to_string();
     let reply = nats.request_allowing_api_error(subject, request.into(), request_timeout).await?;
-    let reply: JszReply =
-        serde_json::from_value(reply).map_err(|err| nats.request_error(subject, err.to_string()))?;
-    let to_replicas = |JszAccountStreams { name: account, stream_detail }| {
-        let replica = move |JszStreamName { name: stream }| StreamReplicaOnQuorumWitness {
-            account: account.clone(),
-            stream,
-        };
-        stream_detail.into_iter().map(replica)
+    let reply: JszReply = nats.parse_response(subject, reply)?;
+    let to_replicas = |AccountDetail { name: account, stream_detail }| {
+        stream_detail
+            .into_iter()
+            .map(move |stream| StreamReplicaOnQuorumWitness { account: account.clone(), stream: stream.name })
     };
     let mut replicas: Vec<_> = reply.data.account_details.into_iter().flat_map(to_replicas).collect();
     replicas.sort();
@@ -90,10 +70,11 @@ pub async fn move_off_witness(
             format!("stream {stream} has a replica on the witness {witness}: {cause}"),
         )
     };
+    // The agent has no credentials for other accounts.
     if account != GLOBAL_ACCOUNT {
         return Err(to_fault(format!("only a user of account {account} can move the stream")));
     }
-    let deadline = Instant::now() + MOVE_TIMEOUT;
+    let poller = Poller::new(MOVE_TIMEOUT, POLL_INTERVAL);
     let mut original_config = None;
     let mut refused = false;
     let mut completed_steps = Vec::new();
@@ -131,11 +112,8 @@ pub async fn move_off_witness(
             Ok(None) => Ok(()),
             Err(err) => Err(err),
         };
-        if Instant::now() >= deadline {
-            let cause = result.err().map_or("timed out moving the replica".to_owned(), |err| err.to_string());
-            return Err(to_fault(cause));
-        }
-        sleep(POLL_INTERVAL).await;
+        let cause = result.err().map_or("timed out moving the replica".to_owned(), |err| err.to_string());
+        poller.pause_or(to_fault(cause)).await?;
     }
 }
 

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use forest_core::cluster_record::{NodeLeaveStage, SharedClusterRecord};
+use forest_core::nats_monitor::Jsz;
 use forest_core::registry::{Clock, RegisteredNode, SystemClock};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
@@ -27,7 +28,7 @@ use crate::atomic_file;
 use crate::config::{AgentSettings, EngineKind};
 use crate::nats::client::{CachedNatsClient, NatsClient};
 use crate::nats::evacuation::StreamStatus;
-use crate::nats::monitor::{Jsz, MonitoringClient, NatsServerRequestError, check_all_caught_up};
+use crate::nats::monitor::{MonitoringClient, NatsServerRequestError, check_all_caught_up};
 use crate::nats::system::MetaGroup;
 use crate::node::{
     DesiredNimsforestRole, DesiredRunSender, NimsforestFailoverStatus, ObservedNodeState, ProbedClusterState,
@@ -119,6 +120,7 @@ impl ForestMembers {
 
 /// Runs the failover controller, and the task that stops NimsForest when its lease expires, for the lifetime of the
 /// agent. Returns immediately unless the engine is NimsForest.
+#[expect(clippy::disallowed_methods, reason = "the controller is a periodic task")]
 pub async fn run_failover_controller(
     settings: Arc<AgentSettings>,
     observed: watch::Receiver<ObservedNodeState>,
@@ -442,6 +444,7 @@ impl NimsforestFailoverController {
         });
     }
 
+    #[expect(clippy::disallowed_methods, reason = "the delay lets NimsForest finish its messages")]
     async fn apply_action(
         &mut self,
         observed: &ObservedNodeState,

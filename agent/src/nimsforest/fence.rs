@@ -19,6 +19,7 @@ pub(super) const KILL_DELAY: Duration = Duration::from_secs(2);
 
 /// Stops NimsForest whenever its leader lease expires. Runs indefinitely. `lease_expiry` carries the time since boot at
 /// which NimsForest must stop, if there is one.
+#[expect(clippy::disallowed_methods, reason = "the fence is a periodic task")]
 pub(super) async fn run_fence(
     lease_expiry: watch::Receiver<Option<Duration>>,
     observed: watch::Receiver<ObservedNodeState>,
@@ -44,6 +45,7 @@ pub(super) fn nimsforest_pid(observed: &ObservedNodeState) -> Option<u32> {
 
 /// Asks the supervisor to replace the NimsForest process `pid` with the standby nats-server, and kills it if it still
 /// runs after `kill_delay`.
+#[expect(clippy::disallowed_methods, reason = "the delay is a grace period")]
 pub(super) fn stop_nimsforest(supervisor_tx: &DesiredRunSender, pid: u32, kill_delay: Duration) {
     // Open a pidfd before the process exits, because its pid may be reused by the time of the SIGKILL.
     let process = i32::try_from(pid).ok().and_then(Pid::from_raw);

@@ -8,8 +8,10 @@
 
 use std::time::Duration;
 
+use forest_core::nats_monitor::{ConsumerInfo, JetStreamListPage};
+use forest_core::wait::Poller;
 use serde_json::{Value, json};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::timeout;
 
 use crate::nats::client::NatsClient;
 use crate::nats::error::{NatsApiErrorKind, NatsServerRequestError};
@@ -128,29 +130,19 @@ pub async fn fetch_stream(
 /// # Errors
 /// Fails if a request times out or is rejected.
 pub async fn fetch_observer_names(nats: &NatsClient) -> Result<Vec<String>, NatsServerRequestError> {
-    let mut observer_names = Vec::new();
-    let mut offset = 0;
+    let subject = format!("CONSUMER.NAMES.{RIVER}");
+    let mut names: Vec<String> = Vec::new();
     loop {
-        let body = json!({"offset": offset});
-        let page = request_optional(
-            nats,
-            &format!("CONSUMER.NAMES.{RIVER}"),
-            &body,
-            QUERY_TIMEOUT,
-            NatsApiErrorKind::StreamNotFound,
-        )
-        .await?;
-        let page = page.unwrap_or_default();
-        let names = page.get("consumers").and_then(Value::as_array).map_or(&[][..], Vec::as_slice);
-        observer_names.extend(
-            names.iter().filter_map(Value::as_str).filter(|name| is_observer_name(name)).map(str::to_owned),
-        );
-        offset += names.len();
-        let total = page.get("total").and_then(Value::as_u64).and_then(|total| usize::try_from(total).ok());
-        if names.is_empty() || offset >= total.unwrap_or_default() {
-            return Ok(observer_names);
+        let body = json!({"offset": names.len()});
+        let response =
+            request_optional(nats, &subject, &body, QUERY_TIMEOUT, NatsApiErrorKind::StreamNotFound).await?;
+        let Some(response) = response else { break };
+        if nats.parse_response::<JetStreamListPage<_>>(&subject, response)?.append_to(&mut names) {
+            break;
         }
     }
+    names.retain(|name| is_observer_name(name));
+    Ok(names)
 }
 
 async fn fetch_decomposer(
@@ -171,10 +163,10 @@ async fn fetch_decomposer(
         Err(_) => None,
         Ok(response) => response,
     };
-    Ok(response.map(|response| NimsforestDecomposerConsumerState {
-        leader: response.pointer("/cluster/leader").and_then(Value::as_str).map(str::to_owned),
-        bound: response.get("push_bound").and_then(Value::as_bool).unwrap_or_default(),
-    }))
+    let Some(response) = response else { return Ok(None) };
+    let consumer: ConsumerInfo = nats.parse_response(&subject, response)?;
+    let leader = consumer.cluster.map(|group| group.leader).filter(|leader| !leader.is_empty());
+    Ok(Some(NimsforestDecomposerConsumerState { leader, bound: consumer.push_bound }))
 }
 
 /// Deletes NimsForest's consumers on `RIVER` until none is listed, and returns their names. Unacknowledged messages
@@ -184,20 +176,17 @@ async fn fetch_decomposer(
 /// Fails if the consumers are not gone within the timeout.
 pub async fn delete_observers(nats: &NatsClient) -> Result<Vec<String>, NatsServerRequestError> {
     let mut deleted_names = Vec::new();
-    let deadline = Instant::now() + CONSUMER_CLEANUP_TIMEOUT;
+    let poller = Poller::new(CONSUMER_CLEANUP_TIMEOUT, RETRY_DELAY);
     loop {
-        let remaining = fetch_observer_names(nats).await;
-        let timed_out = Instant::now() >= deadline;
-        match remaining {
+        match fetch_observer_names(nats).await {
             Ok(remaining) if remaining.is_empty() => return Ok(deleted_names),
-            Ok(remaining) if timed_out => {
+            Ok(remaining) if poller.has_timed_out() => {
                 let cause = format!("timed out while consumers {} still exist", remaining.join(", "));
                 return Err(NatsServerRequestError::new(
                     format!("failed to delete the consumers of {RIVER}"),
                     cause,
                 ));
             }
-            Err(err) if timed_out => return Err(err),
             // A delete request takes effect even if it gets no response.
             Ok(remaining) => {
                 let delete = |name: &String| format!("CONSUMER.DELETE.{RIVER}.{name}");
@@ -217,7 +206,7 @@ pub async fn delete_observers(nats: &NatsClient) -> Result<Vec<String>, NatsServ
                     remaining.into_iter().filter(|name| !deleted_names.contains(name)).collect::<Vec<_>>(),
                 );
             }
-            Err(_) => sleep(RETRY_DELAY).await,
+            Err(err) => poller.pause_or(err).await?,
         }
     }
 }

@@ -1,10 +1,10 @@
 //! Computes the `nats:server` and `nats:jetstream` checks from a probe of the engine. This module does no I/O.
 
 use forest_core::health::HealthStatus;
+use forest_core::nats_monitor::{Healthz, Jsz};
 use forest_core::reason::Reason;
 use serde_json::Value;
 
-use crate::nats::monitor::{Healthz, Jsz};
 use crate::node::EngineProbeResult;
 
 /// The outcome of one health check of the NATS server.
@@ -123,10 +123,12 @@ fn format_usage(jsz: &Jsz) -> String {
 pub(crate) mod tests {
     use std::time::Duration;
 
+    use forest_core::nats_monitor::{MetaCluster, Routez};
+
     use super::*;
     use crate::nats::client::PubSubRoundTripResult;
     use crate::nats::liveness::PortProbeResult;
-    use crate::nats::monitor::{MetaCluster, NatsServerRequestError, Routez};
+    use crate::nats::monitor::NatsServerRequestError;
 
     pub(crate) fn healthy_probe() -> EngineProbeResult {
         EngineProbeResult {

@@ -6,10 +6,11 @@ use std::time::{Duration, Instant};
 
 use forest_core::health::{EngineLoad, JetStreamUsageReport};
 use forest_core::id::NodeId;
+use forest_core::nats_monitor::{Healthz, Jsz, Routez, Varz};
 
 use crate::nats::client::PubSubRoundTripResult;
 use crate::nats::liveness::{LivenessProbeResult, PortProbeResult};
-use crate::nats::monitor::{Healthz, Jsz, NatsServerRequestError, Routez, Varz, dial_address};
+use crate::nats::monitor::{NatsServerRequestError, dial_address};
 use crate::node::nats_checks::{check_jetstream, check_server};
 use crate::node::{PeerReachabilityResult, ProbedClusterState};
 
@@ -51,7 +52,8 @@ impl NodeHealthProbeResult {
         match response.filter(|(engine, varz)| varz.server_name == engine.node.as_str()) {
             Some((_, varz)) => EngineLoad {
                 cpu_percent: Some(varz.cpu),
-                mem_mb: Some(to_mib(varz.mem)),
+                // One decimal place is enough for a report.
+                mem_mb: Some((varz.memory_mib() * 10.0).round() / 10.0),
                 connections: Some(varz.connections),
             },
             None => EngineLoad::default(),
@@ -103,12 +105,6 @@ impl NodeHealthProbeResult {
         let engine = self.engine.as_ref();
         engine.is_some_and(|engine| check_server(engine).reason.is_none())
     }
-}
-
-/// Converts bytes to MiB, rounded to one decimal place.
-#[expect(clippy::cast_precision_loss, reason = "no server has petabytes of memory")]
-fn to_mib(bytes: u64) -> f64 {
-    (bytes as f64 / 1_048_576.0 * 10.0).round() / 10.0
 }
 
 /// The responses from one probe of the engine.

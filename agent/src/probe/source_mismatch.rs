@@ -33,12 +33,10 @@ mod tests {
     use tokio::net::TcpListener;
 
     use super::*;
-    use crate::nats::monitor::install_crypto_provider;
 
     /// Queries a fake agent that adds `extra_json` to its identity response, from a node whose entry has `ip` and
     /// `addresses`.
     async fn query_fake_agent(extra_json: &str, ip: &str, addresses: &str) -> Option<String> {
-        install_crypto_provider();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let agent = listener.local_addr().unwrap();
         let body = format!(
@@ -69,7 +67,6 @@ mod tests {
 
     #[tokio::test]
     async fn no_source_ip_mismatch_is_reported_when_the_peer_does_not_respond() {
-        install_crypto_provider();
         let closed = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
         assert_eq!(unlisted_source_address(closed, &RegistryNodeEntry::default()).await, None);
     }

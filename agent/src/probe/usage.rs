@@ -6,8 +6,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use forest_core::health::JetStreamUsageReport;
+use forest_core::nats_monitor::{Jsz, StreamDetail};
 
-use crate::nats::monitor::{HostedStream, Jsz, MonitoringClient};
+use crate::nats::monitor::MonitoringClient;
 use crate::nats::usage;
 use crate::node::EngineProbeResult;
 
@@ -17,7 +18,7 @@ const STREAM_REFRESH_INTERVAL: Duration = Duration::from_secs(10);
 /// Collector of JetStream usage, with a cached stream list.
 #[derive(Debug, Default)]
 pub(super) struct JetStreamUsageProber {
-    streams: Vec<HostedStream>,
+    streams: Vec<StreamDetail>,
     /// Time of the last stream list query, with the server's pid, stream count and meta leader at that time.
     last_query: Option<(Instant, StreamListCacheKey)>,
 }
@@ -47,7 +48,7 @@ impl JetStreamUsageProber {
         // Bypass the cache while a stream has no leader, because an election takes seconds and callers are waiting for
         // it.
         let has_leader =
-            |stream: &HostedStream| stream.group.as_ref().is_none_or(|group| !group.leader.is_empty());
+            |stream: &StreamDetail| stream.cluster.as_ref().is_none_or(|group| !group.leader.is_empty());
         let is_fresh = |(queried_at, cached_key): &(Instant, StreamListCacheKey)| {
             queried_at.elapsed() < STREAM_REFRESH_INTERVAL && *cached_key == key
         };

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The only account that can be imported. The forest's clients could not see the streams of any other.
-pub const IMPORTABLE_ACCOUNT: &str = "$G";
+pub const IMPORTABLE_ACCOUNT: &str = forest_core::nats_monitor::GLOBAL_ACCOUNT;
 /// Free disk space that a store import requires in addition to the stream data, in bytes.
 const FREE_SPACE_MARGIN_BYTES: u64 = 64 << 20;
 

@@ -5,8 +5,10 @@ use std::path::Path;
 use std::time::Duration;
 
 use bytes::Bytes;
+use forest_core::nats_monitor::{ConsumerInfo, StreamInfo};
 use forest_core::reason::Reason;
 use futures::StreamExt as _;
+use serde::Deserialize as _;
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::timeout;
@@ -31,26 +33,19 @@ const RESTORE_COMPLETION_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Returns all streams as reported by `STREAM.LIST`.
 pub async fn list_streams(nats: &NatsClient) -> Result<Vec<Value>, NatsServerRequestError> {
-    nats.fetch_all_pages("STREAM.LIST", "streams").await
+    nats.fetch_all_pages("STREAM.LIST").await
 }
 
 /// Extracts the facts that the store import's preflight checks need from a `STREAM.LIST` item.
 pub fn reported_stream(stream: &Value) -> ImportCandidateStream {
+    let StreamInfo { config, state, .. } = StreamInfo::deserialize(stream).unwrap_or_default();
     ImportCandidateStream {
-        name: stream_name(stream),
-        in_memory: stream.pointer("/config/storage").and_then(Value::as_str) == Some("memory"),
-        bytes: u64_at(stream, "/state/bytes"),
+        name: config.name,
+        in_memory: config.storage == "memory",
+        bytes: state.bytes,
         // The server reports -1 if nothing is reserved, which becomes 0 here.
-        max_bytes: u64_at(stream, "/config/max_bytes"),
+        max_bytes: config.max_bytes.try_into().unwrap_or_default(),
     }
-}
-
-fn stream_name(stream: &Value) -> String {
-    stream.pointer("/config/name").and_then(Value::as_str).unwrap_or_default().to_owned()
-}
-
-fn u64_at(value: &Value, pointer: &str) -> u64 {
-    value.pointer(pointer).and_then(Value::as_u64).unwrap_or_default()
 }
 
 fn message_range(state: Option<&Value>) -> MessageRange {
@@ -62,18 +57,17 @@ pub async fn consumer_positions(
     nats: &NatsClient,
     stream: &str,
 ) -> Result<Vec<ImportedConsumerPosition>, NatsServerRequestError> {
-    let consumers = nats.fetch_all_pages(&format!("CONSUMER.LIST.{stream}"), "consumers").await?;
-    let mut positions: Vec<_> = consumers.iter().filter_map(parse_position).collect();
+    let consumers = nats.fetch_all_pages(&format!("CONSUMER.LIST.{stream}")).await?;
+    let mut positions: Vec<_> = consumers.into_iter().filter_map(durable_position).collect();
     positions.sort_by(|one, other| one.name.cmp(&other.name));
     Ok(positions)
 }
 
-fn parse_position(consumer: &Value) -> Option<ImportedConsumerPosition> {
-    let durable = consumer.pointer("/config/durable_name").and_then(Value::as_str)?;
+fn durable_position(consumer: ConsumerInfo) -> Option<ImportedConsumerPosition> {
     Some(ImportedConsumerPosition {
-        name: durable.to_owned(),
-        ack_floor: u64_at(consumer, "/ack_floor/stream_seq"),
-        delivered: u64_at(consumer, "/delivered/stream_seq"),
+        name: consumer.config.durable_name?,
+        ack_floor: consumer.ack_floor.stream_seq,
+        delivered: consumer.delivered.stream_seq,
     })
 }
 
@@ -87,7 +81,7 @@ pub async fn snapshot_stream(
     dir: &Path,
     file: &str,
 ) -> Result<StreamBeingImported, Fault> {
-    let name = stream_name(stream);
+    let name = reported_stream(stream).name;
     let snapshot_fault =
         |cause: String| Fault::new(Reason::EngineStore, format!("failed to snapshot stream {name}: {cause}"));
     let consumers = consumer_positions(nats, &name).await.map_err(|err| snapshot_fault(err.to_string()))?;

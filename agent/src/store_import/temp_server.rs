@@ -4,15 +4,16 @@
 //! It keeps running if the command is killed. The next run finds it by its configuration path and stops it.
 
 use std::fs;
+use std::future::ready;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use forest_core::cluster_record::Credentials;
 use forest_core::reason::Reason;
+use forest_core::wait::Poller;
 use serde::Deserialize;
-use tokio::time::sleep;
 
 use crate::atomic_file;
 use crate::config::AgentSettings;
@@ -94,8 +95,8 @@ impl TempStoreImportServer {
         struct NatsServerPortsFile {
             nats: Vec<String>,
         }
-        let deadline = Instant::now() + START_TIMEOUT;
-        while Instant::now() < deadline {
+        let poller = Poller::new(START_TIMEOUT, POLL_INTERVAL);
+        loop {
             if let Ok(Some(status)) = self.child.try_wait() {
                 return Err(self.fault_with_log_tail(&format!(
                     "the temporary import server exited with {}",
@@ -109,12 +110,13 @@ impl TempStoreImportServer {
             if let Some(addr) = addr {
                 return Ok(addr);
             }
-            sleep(POLL_INTERVAL).await;
+            if !poller.pause().await {
+                return Err(self.fault_with_log_tail(&format!(
+                    "the temporary import server did not start listening within {} s",
+                    START_TIMEOUT.as_secs()
+                )));
+            }
         }
-        Err(self.fault_with_log_tail(&format!(
-            "the temporary import server did not start listening within {} s",
-            START_TIMEOUT.as_secs()
-        )))
     }
 
     fn fault_with_log_tail(&self, problem: &str) -> Fault {
@@ -131,12 +133,9 @@ impl TempStoreImportServer {
     /// Fails with `engine_store` if it does not exit in time.
     pub async fn stop(mut self) -> Result<(), Fault> {
         crate::engine::lame_duck::terminate(self.child.id());
-        let deadline = Instant::now() + STOP_TIMEOUT;
-        while Instant::now() < deadline {
-            if let Ok(Some(_)) = self.child.try_wait() {
-                return Ok(());
-            }
-            sleep(POLL_INTERVAL).await;
+        let has_exited = || ready(matches!(self.child.try_wait(), Ok(Some(_))));
+        if Poller::new(STOP_TIMEOUT, POLL_INTERVAL).until_true(has_exited).await {
+            return Ok(());
         }
         Err(self.fault_with_log_tail(&format!(
             "the temporary import server did not stop within {} s",
@@ -197,7 +196,7 @@ pub async fn stop_leftovers_and_list_processes(
     settings: &AgentSettings,
 ) -> Result<Vec<ProcessUsingStore>, Fault> {
     let config = config_path(settings);
-    let deadline = Instant::now() + STOP_TIMEOUT;
+    let poller = Poller::new(STOP_TIMEOUT, POLL_INTERVAL);
     loop {
         let processes = running_servers::find_store_processes(&settings.engine.data_dir);
         let is_temp_server =
@@ -207,16 +206,11 @@ pub async fn stop_leftovers_and_list_processes(
         if leftovers.is_empty() {
             return Ok(foreign);
         }
-        if Instant::now() >= deadline {
-            let message = format!(
-                "leftover import server {} ({}) did not stop",
-                leftovers[0].pid, leftovers[0].command
-            );
-            return Err(Fault::new(Reason::EngineStore, message));
-        }
-        for process in leftovers {
+        for process in &leftovers {
             crate::engine::lame_duck::terminate(process.pid);
         }
-        sleep(POLL_INTERVAL).await;
+        let message =
+            format!("leftover import server {} ({}) did not stop", leftovers[0].pid, leftovers[0].command);
+        poller.pause_or(Fault::new(Reason::EngineStore, message)).await?;
     }
 }

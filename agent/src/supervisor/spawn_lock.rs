@@ -12,9 +12,9 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::time::Duration;
 
+use forest_core::wait::Poller;
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
-use tokio::time::Instant;
 
 /// Maximum wait for the exec of a process that a previous agent forked. The binary may be on a slow disk.
 const EXEC_TIMEOUT: Duration = Duration::from_secs(10);
@@ -42,11 +42,11 @@ pub(super) fn try_lock(path: &Path) -> io::Result<Option<ProcessSpawnLockGuard>>
 
 /// Waits, with a timeout, until no spawn is in progress.
 pub(super) async fn wait_until_free(path: &Path) {
-    let deadline = Instant::now() + EXEC_TIMEOUT;
+    let poller = Poller::new(EXEC_TIMEOUT, Duration::from_millis(5));
     loop {
         match try_lock(path) {
             Ok(Some(_)) => return,
-            Ok(None) if Instant::now() < deadline => tokio::time::sleep(Duration::from_millis(5)).await,
+            Ok(None) if poller.pause().await => {}
             Ok(None) => {
                 tracing::warn!(path = %path.display(), "timed out waiting for the previous agent to finish spawning a child process");
                 return;
@@ -69,7 +69,7 @@ mod tests {
         let path = dir.path().join("children.lock");
         let lock = try_lock(&path).unwrap();
         assert!(lock.is_some() && try_lock(&path).unwrap().is_none());
-        let start = Instant::now();
+        let start = tokio::time::Instant::now();
         wait_until_free(&path).await;
         assert!(start.elapsed() >= EXEC_TIMEOUT);
         drop(lock);

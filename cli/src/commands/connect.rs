@@ -199,6 +199,7 @@ fn command_argv(command: &Command) -> Vec<String> {
 }
 
 /// Opens the SSH tunnel to a node and keeps it open until ssh exits or the operator interrupts the command.
+#[expect(clippy::disallowed_methods, reason = "the timer competes with the exit of ssh and Ctrl-C")]
 async fn run_tunnel(
     mut command: Command,
     target: &NodeProbeAddress,

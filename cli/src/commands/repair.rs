@@ -8,7 +8,7 @@ use forest_core::health::HealthStatus;
 use forest_core::id::ForestId;
 use forest_core::reason::Reason;
 use forest_core::registry::Registry;
-use tokio::time::Instant;
+use forest_core::wait::Poller;
 
 use super::grow::{DEFAULT_CPU_THRESHOLD, GrowOrRepairContext, parse_percent};
 use crate::args::{self, TimeoutArg};
@@ -103,17 +103,17 @@ async fn restore_missing_nodes<P: MachineProvisioning + ProviderExtras>(
 async fn wait_for_recovery<P: MachineProvisioning + ProviderExtras>(
     operation: &GrowOrRepairContext<'_, P>,
 ) -> Result<GrowCommandReport, CliError> {
-    let deadline = Instant::now() + operation.timeout.unwrap_or(RECOVERY_TIMEOUT);
+    let poller = Poller::new(operation.timeout.unwrap_or(RECOVERY_TIMEOUT), POLL_INTERVAL);
     let mut progress = operation.progress(resume_command(operation.forest));
     loop {
         let report = operation.probe_load().await?;
         match first_failing_node(&report) {
-            Some(node) if Instant::now() < deadline => {
+            Some(node) if !poller.has_timed_out() => {
                 progress.set_status(&node.node_id, "the node is not healthy yet");
             }
             _ => return Ok(report),
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
+        poller.pause().await;
     }
 }
 

@@ -45,6 +45,7 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
 
 impl StatusArgs {
     /// Shows the forest's status once, or repeatedly with `--watch`.
+    #[expect(clippy::disallowed_methods, reason = "the output is refreshed periodically")]
     pub(super) async fn run_or_watch(
         &self,
         cx: &CliCommandContext<'_>,

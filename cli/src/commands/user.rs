@@ -6,7 +6,7 @@
 mod permissions;
 
 use std::net::IpAddr;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use forest_core::ca::NO_CA_REMEDY;
@@ -17,6 +17,7 @@ use forest_core::health::{HealthCheckName, HealthReport};
 use forest_core::id::ForestId;
 use forest_core::reason::Reason;
 use forest_core::registry::Registry;
+use forest_core::wait::Poller;
 use futures::future::join_all;
 use ipnet::IpNet;
 use serde_json::json;
@@ -366,7 +367,7 @@ async fn wait_for_user_reload<P: ForestAccess>(
 ) -> Option<CliError> {
     let clients = secrets.clients();
     let expected_digest = (!clients.users.is_empty()).then(|| clients.digest());
-    let started_at = Instant::now();
+    let poller = Poller::new(USER_RELOAD_TIMEOUT, POLL_INTERVAL);
     loop {
         let mut pending = Vec::new();
         let mut unreachable = Vec::new();
@@ -389,7 +390,7 @@ async fn wait_for_user_reload<P: ForestAccess>(
         if pending.is_empty() && (unreachable.is_empty() || revoked.is_none() && any_reachable) {
             return None;
         }
-        if pending.is_empty() && started_at.elapsed() > UNREACHABLE_TIMEOUT {
+        if pending.is_empty() && poller.elapsed() > UNREACHABLE_TIMEOUT {
             let id = &forest.record.id;
             let nodes = unreachable.join(", ");
             let message = match revoked {
@@ -404,12 +405,11 @@ async fn wait_for_user_reload<P: ForestAccess>(
             };
             return Some(CliError::new(Reason::AgentUnreachable, message));
         }
-        if started_at.elapsed() > USER_RELOAD_TIMEOUT {
+        if !poller.pause().await {
             let message =
                 format!("timed out waiting for all nodes to reload their users: {}", pending.join("; "));
             return Some(CliError::new(Reason::NotHealthy, message));
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 

@@ -1,12 +1,13 @@
 //! Finds the ingress addresses of a forest, and keeps the client contexts on the operator's machine up to date.
 
 use std::net::SocketAddr;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use forest_core::cluster_record::{ExternalNatsUser, SharedClusterRecord};
 use forest_core::health::HealthReport;
 use forest_core::id::ForestId;
 use forest_core::reason::Reason;
+use forest_core::wait::Poller;
 use futures::future::join_all;
 
 use super::discovery::ForestWithNodeAddresses;
@@ -63,17 +64,12 @@ impl<P: ForestAccess> ForestWithNodeAddresses<'_, P> {
     }
 
     async fn wait_for_ingress_urls(&self) -> Result<String, CliError> {
-        let started_at = Instant::now();
-        loop {
+        let fetch_urls = || async {
             let reports = self.health_reports().await;
-            if let Some(urls) = ingress_urls(&self.nodes.targets, &reports) {
-                return Ok(urls);
-            }
-            if started_at.elapsed() > INGRESS_TIMEOUT {
-                return Err(no_ingress_error(self.record.id.as_str(), &reports));
-            }
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
+            ingress_urls(&self.nodes.targets, &reports)
+                .ok_or_else(|| no_ingress_error(self.record.id.as_str(), &reports))
+        };
+        Poller::new(INGRESS_TIMEOUT, POLL_INTERVAL).until(fetch_urls).await
     }
 }
 

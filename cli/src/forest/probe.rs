@@ -7,17 +7,19 @@ use std::time::{Duration, Instant};
 
 use forest_core::error::root_cause_message;
 use forest_core::health::{EngineLoad, HealthReport, NimsforestRole};
+use forest_core::http::{self, BodyReadError, ProxyPolicy, TrustRoots};
 use forest_core::id::NodeId;
-use forest_core::reason::{Reason, ReceivedReasonCode};
+use forest_core::nats_monitor::{Jsz, Varz};
+use forest_core::reason::ReceivedReasonCode;
 use forest_core::registry::RegistryNodeEntry;
 use forest_core::registry::model::{HEALTH_PORT, MONITOR_PORT};
+use forest_core::wait::Poller;
 use futures::future::join_all;
-use reqwest::{Certificate, Client, ClientBuilder, Response};
+use reqwest::{Certificate, Client, ClientBuilder, Response, redirect};
 use serde::Deserialize;
 use serde_json::Value;
 
-use crate::error::{CliError, format_error_chain};
-use crate::forest::stream_stats::JszResponse;
+use crate::error::CliError;
 
 /// The NATS client port of the nodes that morpheus creates.
 const CLIENT_PORT: u16 = 4222;
@@ -75,31 +77,6 @@ pub struct FetchedAgentHealthReport {
     pub body: Value,
 }
 
-/// The fields of an engine's `/varz` response that morpheus uses.
-#[derive(Debug, Clone, Default, PartialEq, Deserialize)]
-#[serde(default)]
-pub struct VarzResponse {
-    pub version: String,
-    /// The NATS server's listen address for clients.
-    pub host: String,
-    /// The NATS server's client port.
-    pub port: u16,
-    /// The NATS server's CPU load, in percent of one core.
-    pub cpu: f64,
-    /// The NATS server's resident memory in bytes.
-    pub mem: f64,
-    pub connections: u64,
-    /// Total number of messages that the NATS server has received.
-    pub in_msgs: u64,
-}
-
-impl VarzResponse {
-    /// Returns whether the server accepts clients from other machines.
-    fn accepts_remote_clients(&self) -> bool {
-        self.host != "localhost" && !self.host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
-    }
-}
-
 /// The result of probing one node.
 #[derive(Debug, Clone, PartialEq)]
 pub struct NodeProbeResult {
@@ -107,7 +84,7 @@ pub struct NodeProbeResult {
     /// The agent's `/health` response, or the reason that the request failed.
     pub health: Result<FetchedAgentHealthReport, String>,
     /// The engine's `/varz` response, or the reason that the request failed.
-    pub varz: Result<VarzResponse, String>,
+    pub varz: Result<Varz, String>,
 }
 
 impl NodeProbeResult {
@@ -124,7 +101,9 @@ impl NodeProbeResult {
             // NimsForest uses a different port after each start, so its agent forwards a fixed port to it.
             return ip.is_loopback().then(|| SocketAddr::new(ip, CLIENT_PORT));
         }
-        let is_reachable = varz.port != 0 && (ip.is_loopback() || varz.accepts_remote_clients());
+        let is_local_only =
+            varz.host == "localhost" || varz.host.parse().is_ok_and(|host: IpAddr| host.is_loopback());
+        let is_reachable = varz.port != 0 && (ip.is_loopback() || !is_local_only);
         is_reachable.then(|| SocketAddr::new(ip, varz.port))
     }
 
@@ -133,7 +112,7 @@ impl NodeProbeResult {
         match &self.varz {
             Ok(varz) => EngineLoad {
                 cpu_percent: Some(varz.cpu),
-                mem_mb: Some(varz.mem / 1_048_576.0),
+                mem_mb: Some(varz.memory_mib()),
                 connections: Some(varz.connections),
             },
             Err(_) => self.health.as_ref().map(|health| health.report.load).unwrap_or_default(),
@@ -199,16 +178,11 @@ pub struct NodeProbeHttpClient {
 }
 
 impl NodeProbeHttpClient {
-    /// Creates an HTTP client for probing nodes. The process-wide TLS provider must already be installed.
+    /// Creates an HTTP client for probing nodes.
     pub fn new() -> Result<Self, CliError> {
-        // This client is for plain HTTP, so skip loading the system's certificates.
-        let client = client_builder().tls_certs_only([]).build();
-        client.map(|plain_client| Self { plain_client, tls_clients: Arc::default() }).map_err(|err| {
-            CliError::new(
-                Reason::NotSupported,
-                format!("failed to create the HTTP client: {}", format_error_chain(&err)),
-            )
-        })
+        let plain_client =
+            client_builder(TrustRoots::Empty).build().map_err(|err| CliError::http_client_setup(&err))?;
+        Ok(Self { plain_client, tls_clients: Arc::default() })
     }
 
     /// Chooses the HTTP client and the URL for a request to a port of a node.
@@ -238,8 +212,7 @@ impl NodeProbeHttpClient {
             format!("failed to create a TLS client for {display_url}: {}", root_cause_message(&err))
         };
         let roots = Certificate::from_pem_bundle(ca_pem.as_bytes()).map_err(tls_error)?;
-        let client = client_builder()
-            .tls_certs_only(roots)
+        let client = client_builder(TrustRoots::Only(roots))
             .resolve(target.node.as_str(), address)
             .build()
             .map_err(tls_error)?;
@@ -259,9 +232,10 @@ impl NodeProbeHttpClient {
     /// Returns the nodes whose agents fail three probes in a row. A node that is only slow or being upgraded responds
     /// within that time.
     pub async fn filter_unreachable(&self, mut targets: Vec<NodeProbeAddress>) -> Vec<NodeProbeAddress> {
+        let poller = Poller::without_timeout(REQUEST_TIMEOUT);
         for attempt in 0..3 {
             if attempt > 0 && !targets.is_empty() {
-                tokio::time::sleep(REQUEST_TIMEOUT).await;
+                poller.pause().await;
             }
             let probes = self.probe_all(&targets).await.into_iter();
             targets = probes.filter(|probe| probe.health.is_err()).map(|probe| probe.target).collect();
@@ -286,7 +260,7 @@ impl NodeProbeHttpClient {
         Ok(FetchedAgentHealthReport { report, body })
     }
 
-    async fn varz(&self, target: &NodeProbeAddress) -> Result<VarzResponse, String> {
+    async fn varz(&self, target: &NodeProbeAddress) -> Result<Varz, String> {
         self.prepare_request(target, target.monitor_port, "varz")?.fetch_json().await
     }
 
@@ -321,7 +295,7 @@ impl NodeProbeHttpClient {
     ///
     /// # Errors
     /// Returns a message with the URL if the request fails.
-    pub async fn jsz(&self, target: &NodeProbeAddress) -> Result<JszResponse, String> {
+    pub async fn jsz(&self, target: &NodeProbeAddress) -> Result<Jsz, String> {
         let path = "jsz?streams=true&consumers=true&config=true";
         self.prepare_request(target, target.monitor_port, path)?.fetch_json().await
     }
@@ -335,9 +309,12 @@ impl NodeProbeHttpClient {
     }
 }
 
-fn client_builder() -> ClientBuilder {
-    // The connect timeout allows for one lost packet, which is retransmitted after a second.
-    Client::builder().no_proxy().connect_timeout(REQUEST_TIMEOUT * 3 / 4).timeout(REQUEST_TIMEOUT)
+fn client_builder(roots: TrustRoots) -> ClientBuilder {
+    http::client_builder(ProxyPolicy::Direct, roots)
+        .redirect(redirect::Policy::default())
+        // The connect timeout allows for one lost packet, which is retransmitted after a second.
+        .connect_timeout(REQUEST_TIMEOUT * 3 / 4)
+        .timeout(REQUEST_TIMEOUT)
 }
 
 /// A prepared GET request to a node's agent or engine.
@@ -359,36 +336,28 @@ impl NodeProbeHttpRequest {
         let is_slow =
             |err: &reqwest::Error| err.is_timeout() && (!err.is_connect() || self.url.starts_with("https:"));
         let mut response = self.fetch_body().await;
-        if response.as_ref().is_err_and(is_slow) {
+        if matches!(&response, Err(BodyReadError::Transport(err)) if is_slow(err)) {
             response = self.fetch_body().await;
         }
-        let body = response.map_err(|err| match err.is_timeout() {
-            true => format!("request to {url} timed out after {} s", REQUEST_TIMEOUT.as_secs()),
+        let body = response.map_err(|err| match err {
+            BodyReadError::Transport(err) if err.is_timeout() => {
+                format!("request to {url} timed out after {} s", REQUEST_TIMEOUT.as_secs())
+            }
             // The outer errors only repeat the URL.
-            false => format!("request to {url} failed: {}", root_cause_message(&err)),
+            BodyReadError::Transport(err) => format!("request to {url} failed: {}", root_cause_message(&err)),
+            BodyReadError::TooLarge { .. } => format!("the response from {url} exceeds the size limit"),
         })?;
-        if body.len() > MAX_BODY_BYTES {
-            return Err(format!("the response from {url} exceeds the size limit"));
-        }
         serde_json::from_slice(&body).map_err(|err| format!("{url} returned invalid JSON: {err}"))
     }
 
-    /// Returns the response body. Reading stops as soon as it exceeds the size limit.
-    async fn fetch_body(&self) -> Result<Vec<u8>, reqwest::Error> {
+    async fn fetch_body(&self) -> Result<Vec<u8>, BodyReadError> {
         let started_at = Instant::now();
         let result = self.client.get(&self.url).send().await;
         let outcome = result
             .as_ref()
             .map_or_else(|err| root_cause_message(err), |response| response.status().to_string());
         tracing::debug!("GET {}: {outcome} in {} ms", self.display_url, started_at.elapsed().as_millis());
-        let mut response = result?;
-        let mut body = Vec::new();
-        while body.len() <= MAX_BODY_BYTES
-            && let Some(chunk) = response.chunk().await?
-        {
-            body.extend_from_slice(&chunk);
-        }
-        Ok(body)
+        http::read_body(result?, MAX_BODY_BYTES).await
     }
 }
 

@@ -370,11 +370,12 @@ fn round_to_tenths(value: f64) -> f64 {
 
 #[cfg(test)]
 mod tests {
+    use forest_core::nats_monitor::Varz;
     use proptest::prelude::*;
     use serde_json::json;
 
     use super::*;
-    use crate::forest::probe::{FetchedAgentHealthReport, NodeProbeAddress, VarzResponse};
+    use crate::forest::probe::{FetchedAgentHealthReport, NodeProbeAddress};
 
     fn fake_probe(n: u8, cpu: Option<f64>) -> NodeProbeResult {
         NodeProbeResult {
@@ -384,14 +385,14 @@ mod tests {
             ),
             health: Err("connection refused".to_owned()),
             varz: cpu
-                .map(|cpu| VarzResponse {
-                    in_msgs: 0,
+                .map(|cpu| Varz {
                     version: "2.15.1".to_owned(),
                     host: "127.0.0.1".to_owned(),
                     port: 4222,
                     cpu,
-                    mem: 1_572_864.0,
+                    mem: 1_572_864,
                     connections: 3,
+                    ..Varz::default()
                 })
                 .ok_or_else(|| "unreachable".to_owned()),
         }

@@ -4,13 +4,14 @@
 //! their progress in `/health`. This module starts a rotation, advances it once every node has completed the current
 //! stage, and waits for the last stage. If the command is killed, running it again resumes the same rotation.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use forest_core::ca::{CertificateAuthority, NO_CA_REMEDY};
 use forest_core::cluster_record::{ClusterRecordDocument, CredentialRotationProgress, SharedClusterRecord};
 use forest_core::health::{HealthCheckName, HealthReport, HealthStatus};
 use forest_core::id::{ForestId, NodeId};
 use forest_core::reason::Reason;
+use forest_core::wait::Poller;
 use futures::future::join_all;
 use jiff::Timestamp;
 
@@ -166,8 +167,8 @@ impl SecretRotator<'_> {
         timeout: Duration,
         progress: &mut progress::ProgressReporter,
     ) -> Result<(Vec<NodeProbeAddress>, Result<(), CliError>), CliError> {
-        let deadline = Instant::now() + timeout;
-        let health_deadline = Instant::now() + HEALTH_WAIT_TIMEOUT;
+        let poller = Poller::new(timeout, POLL_INTERVAL);
+        let health_poller = Poller::new(timeout.min(HEALTH_WAIT_TIMEOUT), POLL_INTERVAL);
         let mut secrets = self.registry_client.read_secrets(self.forest)?;
         let mut targets = (self.targets)()?;
         let current = self.require_record(&secrets)?;
@@ -188,14 +189,12 @@ impl SecretRotator<'_> {
                         start_blocker(self.forest, &node_health, record.rotation_progress())
                     {
                         // Wait for nodes that are still settling, but fail immediately for unreachable ones.
-                        if blocker.reason != Reason::NotHealthy
-                            || Instant::now() >= deadline.min(health_deadline)
-                        {
+                        if blocker.reason != Reason::NotHealthy || health_poller.has_timed_out() {
                             return Err(blocker);
                         }
                         let cause = blocker.message.trim_end_matches(UNCHANGED_SUFFIX);
                         progress.set_status(self.forest.as_str(), cause);
-                        tokio::time::sleep(POLL_INTERVAL).await;
+                        health_poller.pause().await;
                         continue;
                     }
                     secrets = self.begin(record.rotation_progress())?;
@@ -210,10 +209,9 @@ impl SecretRotator<'_> {
                     for (node, cause) in &lagging {
                         progress.set_status(node.as_str(), cause);
                     }
-                    if Instant::now() >= deadline {
+                    if !poller.pause().await {
                         return Ok((targets, Err(self.timeout_error(&record, &lagging))));
                     }
-                    tokio::time::sleep(POLL_INTERVAL).await;
                     probe_count += 1;
                     if probe_count % PROBES_PER_READ == 0 {
                         secrets = self.registry_client.read_secrets(self.forest)?;

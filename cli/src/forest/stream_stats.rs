@@ -4,58 +4,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use forest_core::id::NodeId;
-use serde::Deserialize;
-use serde_json::Value;
-
-/// The fields of a server's `/jsz` response that morpheus uses.
-#[derive(Debug, Clone, Default, PartialEq, Deserialize)]
-#[serde(default)]
-pub struct JszResponse {
-    account_details: Vec<JszAccount>,
-}
-
-#[derive(Debug, Clone, Default, PartialEq, Deserialize)]
-#[serde(default)]
-struct JszAccount {
-    name: String,
-    stream_detail: Vec<JszStream>,
-}
-
-#[derive(Debug, Clone, Default, PartialEq, Deserialize)]
-#[serde(default)]
-struct JszStream {
-    name: String,
-    cluster: JszCluster,
-    config: Value,
-    state: JszStreamState,
-    consumer_detail: Vec<JszConsumer>,
-}
-
-#[derive(Debug, Clone, Default, PartialEq, Deserialize)]
-#[serde(default)]
-struct JszCluster {
-    leader: String,
-}
-
-#[derive(Debug, Clone, Copy, Default, PartialEq, Deserialize)]
-#[serde(default)]
-struct JszStreamState {
-    messages: u64,
-    first_seq: u64,
-    last_seq: u64,
-}
-
-#[derive(Debug, Clone, Default, PartialEq, Deserialize)]
-#[serde(default)]
-struct JszConsumer {
-    name: String,
-    config: Value,
-}
+use forest_core::nats_monitor::{Jsz, StreamDetail, StreamState};
 
 /// The statistics of one stream.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct StreamStats {
-    state: JszStreamState,
+    state: StreamState,
     /// Whether the stream's state was reported by the stream's leader.
     is_from_leader: bool,
     /// Whether retention or limits remove the stream's messages automatically.
@@ -72,14 +26,13 @@ pub struct StreamInventory(BTreeMap<String, StreamStats>);
 impl StreamInventory {
     /// Merges the `/jsz` responses of all servers. A stream's state comes from its leader, or from the replica with the
     /// most messages if it has no leader.
-    pub fn from_responses(responses: &[(NodeId, JszResponse)]) -> Self {
+    pub fn from_responses(responses: impl IntoIterator<Item = (NodeId, Jsz)>) -> Self {
         let mut streams: BTreeMap<String, StreamStats> = BTreeMap::new();
         for (node, jsz) in responses {
-            for account in &jsz.account_details {
-                for stream in &account.stream_detail {
-                    let stats = streams.entry(qualified_name(&account.name, &stream.name)).or_default();
-                    stats.merge_replica(stream, stream.cluster.leader == node.as_str());
-                }
+            for stream in jsz.into_streams() {
+                let is_from_leader =
+                    stream.cluster.as_ref().is_some_and(|group| group.leader == node.as_str());
+                streams.entry(stream.name.clone()).or_default().merge_replica(&stream, is_from_leader);
             }
         }
         Self(streams)
@@ -96,23 +49,19 @@ impl StreamInventory {
     }
 }
 
-fn qualified_name(account: &str, stream: &str) -> String {
-    if account == "$G" { stream.to_owned() } else { format!("{account}/{stream}") }
-}
-
 impl StreamStats {
-    fn merge_replica(&mut self, stream: &JszStream, is_from_leader: bool) {
+    fn merge_replica(&mut self, stream: &StreamDetail, is_from_leader: bool) {
         let has_more_messages = stream.state.messages > self.state.messages;
         if is_from_leader || (!self.is_from_leader && has_more_messages) {
             self.state = stream.state;
             self.is_from_leader = is_from_leader;
         }
-        self.removes_messages |= removes_messages(&stream.config);
-        self.api_level = self.api_level.max(required_api_level(&stream.config));
+        self.removes_messages |= stream.config.removes_messages();
+        self.api_level = self.api_level.max(stream.config.metadata.required_api_level());
         for consumer in &stream.consumer_detail {
-            self.api_level = self.api_level.max(required_api_level(&consumer.config));
+            self.api_level = self.api_level.max(consumer.config.metadata.required_api_level());
             // Ephemeral consumers disappear with their clients, so they are not tracked.
-            if consumer.config.get("durable_name").is_some() {
+            if consumer.config.durable_name.is_some() {
                 self.consumers.insert(consumer.name.clone());
             }
         }
@@ -142,26 +91,13 @@ impl StreamStats {
     }
 }
 
-fn removes_messages(config: &Value) -> bool {
-    let is_limited = |key: &str| config.get(key).and_then(Value::as_i64).is_some_and(|limit| limit > 0);
-    let retention = config.get("retention").and_then(Value::as_str);
-    retention.is_some_and(|retention| retention != "limits")
-        || ["max_age", "max_msgs", "max_bytes", "max_msgs_per_subject"].into_iter().any(is_limited)
-        || config.get("allow_msg_ttl") == Some(&Value::Bool(true))
-}
-
-fn required_api_level(config: &Value) -> u32 {
-    let metadata_value = config.pointer("/metadata/_nats.req.level").and_then(Value::as_str);
-    metadata_value.and_then(|level| level.parse().ok()).unwrap_or_default()
-}
-
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use serde_json::{Value, json};
 
     use super::*;
 
-    fn jsz_response(node: &str, leader: &str, messages: u64, config: &Value) -> (NodeId, JszResponse) {
+    fn jsz_response(node: &str, leader: &str, messages: u64, config: &Value) -> (NodeId, Jsz) {
         // A shortened response of nats-server 2.15.1.
         let jsz = json!({"server_id": "N", "account_details": [{"name": "$G", "id": "$G", "stream_detail": [{
             "name": "orders", "cluster": {"name": "grove", "leader": leader}, "config": config,
@@ -175,7 +111,7 @@ mod tests {
     }
 
     fn inventory(messages: u64, config: &Value) -> StreamInventory {
-        StreamInventory::from_responses(&[
+        StreamInventory::from_responses([
             jsz_response("n-1", "n-2", 399, config),
             jsz_response("n-2", "n-2", messages, config),
         ])

@@ -4,12 +4,13 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::process::Stdio;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use forest_core::id::{ForestId, NodeId};
 use forest_core::reason::Reason;
 use forest_core::registry::Registry;
 use forest_core::version::{NatsVersion, StoreVersionCompatibility, UnsupportedNatsVersion};
+use forest_core::wait::Poller;
 use futures::future::join_all;
 use memchr::memmem;
 use serde_json::{Value, json};
@@ -143,10 +144,9 @@ impl PreUpgradeForestState {
         registry: &Registry,
         forest: &ForestId,
     ) -> Self {
-        let deadline = Instant::now() + REPORT_TIMEOUT;
+        let poller = Poller::new(REPORT_TIMEOUT, POLL_INTERVAL);
         let mut running_versions = fetch_versions(http, targets).await;
-        while running_versions.values().any(Option::is_none) && Instant::now() < deadline {
-            tokio::time::sleep(POLL_INTERVAL).await;
+        while running_versions.values().any(Option::is_none) && poller.pause().await {
             running_versions = fetch_versions(http, targets).await;
         }
         let running_versions: BTreeMap<NodeId, NatsVersion> =
@@ -224,31 +224,23 @@ impl PreUpgradeForestState {
             after: after.get(&target.node).copied().flatten(),
         };
         let changes = targets.iter().map(change).collect();
-        let before = match self.streams {
-            Ok(before) => before,
-            Err(cause) => {
-                return PostUpgradeCheckResult {
-                    changes,
-                    comparison_error: Some(cause),
-                    ..PostUpgradeCheckResult::default()
-                };
+        let losses = match self.streams {
+            Ok(before) => {
+                let poller = Poller::new(REPORT_TIMEOUT, POLL_INTERVAL);
+                loop {
+                    let losses =
+                        fetch_stream_stats(http, targets).await.map(|current| before.losses_in(&current));
+                    if losses.as_ref().is_ok_and(Vec::is_empty) || !poller.pause().await {
+                        break losses;
+                    }
+                }
             }
+            Err(cause) => Err(cause),
         };
-        let deadline = Instant::now() + REPORT_TIMEOUT;
-        loop {
-            let result = fetch_stream_stats(http, targets).await.map(|current| before.losses_in(&current));
-            match result {
-                Ok(stream_losses) if stream_losses.is_empty() || Instant::now() >= deadline => {
-                    return PostUpgradeCheckResult { changes, stream_losses, comparison_error: None };
-                }
-                Err(cause) if Instant::now() >= deadline => {
-                    return PostUpgradeCheckResult {
-                        changes,
-                        comparison_error: Some(cause),
-                        ..PostUpgradeCheckResult::default()
-                    };
-                }
-                _ => tokio::time::sleep(POLL_INTERVAL).await,
+        match losses {
+            Ok(stream_losses) => PostUpgradeCheckResult { changes, stream_losses, comparison_error: None },
+            Err(cause) => {
+                PostUpgradeCheckResult { changes, stream_losses: Vec::new(), comparison_error: Some(cause) }
             }
         }
     }
@@ -283,7 +275,7 @@ async fn fetch_stream_stats(
 ) -> Result<StreamInventory, String> {
     let requests = targets.iter().map(|target| async { Ok((target.node.clone(), http.jsz(target).await?)) });
     let responses: Result<Vec<_>, String> = join_all(requests).await.into_iter().collect();
-    Ok(StreamInventory::from_responses(&responses?))
+    Ok(StreamInventory::from_responses(responses?))
 }
 
 impl PostUpgradeCheckResult {

@@ -9,6 +9,7 @@ use std::time::Duration;
 use forest_core::health::{HealthCheckName, HealthReport, HealthStatus};
 use forest_core::id::{ForestId, NodeId};
 use forest_core::reason::Reason;
+use forest_core::wait::Poller;
 use futures::future::join_all;
 use tokio::time::Instant;
 
@@ -124,7 +125,7 @@ impl HealthWaiter<'_> {
                 let message = format!("not all nodes of {forest} are healthy: {}", unhealthy.join("; "));
                 return Err(CliError::new(Reason::NotHealthy, message));
             }
-            tokio::time::sleep(poll_interval(targets)).await;
+            Poller::without_timeout(poll_interval(targets)).pause().await;
         }
         Ok(())
     }
@@ -132,7 +133,7 @@ impl HealthWaiter<'_> {
     /// Waits until the NATS servers of these nodes respond, ignoring all other checks. Returns the nodes that did not
     /// in time, with the reasons.
     pub async fn wait_until_serving(&self, targets: &[NodeProbeAddress]) -> Vec<(NodeId, String)> {
-        let deadline = Instant::now() + self.timeout;
+        let poller = Poller::new(self.timeout, poll_interval(targets));
         loop {
             let responses = join_all(targets.iter().map(|target| self.http.health(target))).await;
             let responses = responses.into_iter().map(|response| response.map(|health| health.report));
@@ -140,10 +141,9 @@ impl HealthWaiter<'_> {
                 Some((target.node.clone(), server_unavailable_cause(&response)?))
             };
             let unavailable: Vec<_> = targets.iter().zip(responses).filter_map(unavailable).collect();
-            if unavailable.is_empty() || Instant::now() >= deadline {
+            if unavailable.is_empty() || !poller.pause().await {
                 return unavailable;
             }
-            tokio::time::sleep(poll_interval(targets)).await;
         }
     }
 
@@ -153,10 +153,10 @@ impl HealthWaiter<'_> {
         criteria: &NodeReadinessCriteria,
         progress: &mut ProgressReporter,
     ) -> BTreeMap<NodeId, NodeReadinessOutcome> {
-        let started_at = Instant::now();
+        let poller = Poller::new(self.timeout, poll_interval(nodes.iter().map(|node| &node.target)));
         let mut stages: BTreeMap<NodeId, ObservedNodeStartupStage> = BTreeMap::new();
         loop {
-            let timed_out = started_at.elapsed() >= self.timeout;
+            let timed_out = poller.has_timed_out();
             let responses = join_all(nodes.iter().map(|node| self.http.health(&node.target))).await;
             let mut outcomes = BTreeMap::new();
             for (node, response) in nodes.iter_mut().zip(responses) {
@@ -191,7 +191,7 @@ impl HealthWaiter<'_> {
             if outcomes.len() == nodes.len() {
                 return outcomes;
             }
-            tokio::time::sleep(poll_interval(nodes.iter().map(|node| &node.target))).await;
+            poller.pause().await;
         }
     }
 

@@ -8,12 +8,13 @@ mod remote;
 pub mod ssh;
 
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use forest_core::id::{ForestId, NodeId};
 use forest_core::reason::Reason;
 use forest_core::registry::Registry;
 use forest_core::secret::Secret;
+use forest_core::wait::Poller;
 use serde_json::Value;
 
 use crate::config::{self, EngineBinarySelectionConfig, locate_config, registry};
@@ -148,16 +149,13 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Returns the last error if the share is still unavailable after the timeout.
 pub(crate) async fn wait_for_share(cx: &CliCommandContext<'_>) -> Result<(), CliError> {
     let provider = HetznerProvider::open(cx.config_path, cx.env)?;
-    let started_at = Instant::now();
+    let poller = Poller::new(DNS_PROPAGATION_TIMEOUT, POLL_INTERVAL);
     let mut progress = cx.ui.progress();
-    loop {
-        match provider.registry_client.directory_exists() {
-            Ok(_) => return Ok(()),
-            Err(err) if started_at.elapsed() >= DNS_PROPAGATION_TIMEOUT => return Err(err),
-            Err(err) => progress.set_status("registry", &err.message),
-        }
-        tokio::time::sleep(POLL_INTERVAL).await;
+    while let Err(err) = provider.registry_client.directory_exists() {
+        progress.set_status("registry", &err.message);
+        poller.pause_or(err).await?;
     }
+    Ok(())
 }
 
 /// Returns the error for an operation on a forest that morpheus did not plant.
@@ -298,8 +296,6 @@ pub(crate) fn forest_members(registry: &Registry, id: &ForestId) -> Option<Vec<N
 
 /// Returns the name of the only local forest, if there is exactly one and no other registry is configured.
 pub(crate) fn sole_local_forest(env: &EnvironmentVariables) -> Option<String> {
-    // Opening the local provider creates an HTTP client, which needs the TLS provider.
-    crate::install_tls();
     let configured_registry =
         locate_config(None, env).path.filter(|path| path.exists()).map(|path| registry::load(&path, env));
     let mut names = local_forest_names(env).ok()?;

@@ -6,7 +6,9 @@
 use std::fmt;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
+
+use forest_core::wait::Poller;
 
 use crate::sanitize;
 use crate::shell_quote::quote;
@@ -125,10 +127,8 @@ impl Drop for DelayExitDuringUpdateGuard {
 /// Waits for running registry updates to finish. The wait is short, because an update may itself be blocked on the
 /// lease.
 pub(crate) async fn wait_for_registry_updates() {
-    let deadline = Instant::now() + REGISTRY_UPDATE_TIMEOUT;
-    while UPDATES_IN_PROGRESS.load(Ordering::SeqCst) > 0 && Instant::now() < deadline {
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
+    let is_idle = || async { UPDATES_IN_PROGRESS.load(Ordering::SeqCst) == 0 };
+    Poller::new(REGISTRY_UPDATE_TIMEOUT, POLL_INTERVAL).until_true(is_idle).await;
 }
 
 #[cfg(test)]

@@ -7,16 +7,15 @@ use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use forest_core::reason::Reason;
+use forest_core::http::{self, BodyReadError, ProxyPolicy, TrustRoots};
 use forest_core::registry::{MAX_DOCUMENT_BYTES, RegistryBackendErrorKind};
 use forest_core::secret::Secret;
 use reqwest::header::{CONTENT_LENGTH, ETAG, HeaderMap, LAST_MODIFIED, LOCATION};
-use reqwest::redirect::Policy;
 use url::Url;
 
 use super::blocking::AsyncRuntimeThread;
 use super::location::WebDavRegistryUrl;
-use crate::error::{CliError, format_error_chain};
+use crate::error::CliError;
 
 /// Timeout for a whole WebDAV request. It is much shorter than the age at which the registry lease is considered
 /// abandoned.
@@ -126,25 +125,16 @@ pub struct WebDavClient {
 }
 
 impl WebDavClient {
-    /// Creates a WebDAV client for the server of `location`. The process's TLS provider must already be installed.
+    /// Creates a WebDAV client for the server of `location`.
     ///
     /// # Errors
     /// Returns a [`CliError`] if TLS cannot be initialized or the thread cannot be started.
     pub fn new(location: &WebDavRegistryUrl, credentials: WebDavCredentials) -> Result<Self, CliError> {
-        let builder = reqwest::Client::builder()
-            .redirect(Policy::none())
-            .http1_only()
+        let builder = client_builder(location)
             .connect_timeout(CONNECT_TIMEOUT)
             .timeout(REQUEST_TIMEOUT)
             .pool_idle_timeout(POOL_IDLE_TIMEOUT);
-        // A proxy cannot reach this host's loopback addresses.
-        let builder = if location.is_local() { builder.no_proxy() } else { builder };
-        let client = builder.build().map_err(|err| {
-            CliError::new(
-                Reason::NotSupported,
-                format!("failed to create the HTTP client: {}", format_error_chain(&err)),
-            )
-        })?;
+        let client = builder.build().map_err(|err| CliError::http_client_setup(&err))?;
         Ok(Self {
             runtime: AsyncRuntimeThread::start().map_err(CliError::runtime_setup)?,
             client,
@@ -189,7 +179,7 @@ async fn send_and_read(
     request: reqwest::RequestBuilder,
     max_bytes: u64,
 ) -> Result<HttpResponse, HttpTransportError> {
-    let mut response = request.send().await.map_err(|err| classify_error(&err))?;
+    let response = request.send().await.map_err(|err| classify_error(&err))?;
     let header = |headers: &HeaderMap, name| {
         headers.get(name).and_then(|value| value.to_str().ok()).map(str::to_owned)
     };
@@ -205,12 +195,13 @@ async fn send_and_read(
     if content_length > max_bytes {
         return Err(HttpTransportError::ResponseTooLarge(content_length, max_bytes));
     }
-    while let Some(chunk) = response.chunk().await.map_err(|err| classify_error(&err))? {
-        result.body.extend_from_slice(&chunk);
-        if result.body.len() as u64 > max_bytes {
-            return Err(HttpTransportError::ResponseTooLarge(result.body.len() as u64, max_bytes));
+    let body = http::read_body(response, usize::try_from(max_bytes).unwrap_or(usize::MAX)).await;
+    result.body = body.map_err(|err| match err {
+        BodyReadError::Transport(err) => classify_error(&err),
+        BodyReadError::TooLarge { received } => {
+            HttpTransportError::ResponseTooLarge(received as u64, max_bytes)
         }
-    }
+    })?;
     Ok(result)
 }
 
@@ -236,6 +227,11 @@ fn classify_error(err: &reqwest::Error) -> HttpTransportError {
         }
         None => HttpTransportError::NoResponse(root_cause),
     }
+}
+
+/// Returns a builder for a client of the WebDAV server at `location`.
+pub(super) fn client_builder(location: &WebDavRegistryUrl) -> reqwest::ClientBuilder {
+    http::client_builder(ProxyPolicy::unless_loopback(location.is_local()), TrustRoots::System).http1_only()
 }
 
 /// Finds a rustls error inside nested I/O errors, which do not expose it through `source`.

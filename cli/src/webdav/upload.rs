@@ -11,13 +11,12 @@ use backon::{ExponentialBuilder, Retryable as _};
 use forest_core::reason::Reason;
 use futures::stream;
 use reqwest::header::CONTENT_LENGTH;
-use reqwest::redirect::Policy;
 use reqwest::{Body, Method, StatusCode};
 use url::Url;
 
 use super::http::WebDavCredentials;
 use super::location::WebDavRegistryUrl;
-use crate::error::{CliError, format_error_chain};
+use crate::error::CliError;
 
 /// Timeout for connecting to the WebDAV server, and for requests without a body.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -41,18 +40,10 @@ pub struct WebDavArtifactStore {
 }
 
 impl WebDavArtifactStore {
-    /// Creates a WebDAV upload client for the directory of `location`. The process's TLS provider must already be
-    /// installed.
+    /// Creates a WebDAV upload client for the directory of `location`.
     pub fn new(location: WebDavRegistryUrl, credentials: WebDavCredentials) -> Result<Self, CliError> {
-        let builder =
-            reqwest::Client::builder().redirect(Policy::none()).http1_only().connect_timeout(REQUEST_TIMEOUT);
-        let builder = if location.is_local() { builder.no_proxy() } else { builder };
-        let client = builder.build().map_err(|err| {
-            CliError::new(
-                Reason::NotSupported,
-                format!("failed to create the HTTP client: {}", format_error_chain(&err)),
-            )
-        })?;
+        let builder = super::http::client_builder(&location).connect_timeout(REQUEST_TIMEOUT);
+        let client = builder.build().map_err(|err| CliError::http_client_setup(&err))?;
         Ok(Self { location, credentials, client })
     }
 
@@ -108,6 +99,7 @@ impl WebDavArtifactStore {
         move_result
     }
 
+    #[expect(clippy::disallowed_methods, reason = "progress is reported periodically")]
     async fn put_chunked(
         &self,
         path: &str,

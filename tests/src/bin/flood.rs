@@ -60,6 +60,7 @@ fn run(args: &[&str]) -> anyhow::Result<()> {
     Ok(())
 }
 
+#[expect(clippy::disallowed_methods, reason = "the delay limits the connection rate")]
 async fn reconnect_loop(
     target: SocketAddr,
     source: IpAddr,

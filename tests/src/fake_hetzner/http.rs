@@ -8,6 +8,7 @@ use axum::body::{Body, Bytes};
 use axum::extract::State;
 use axum::http::{HeaderMap, Method, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
+use forest_core::wait::Poller;
 use serde_json::{Value, json};
 
 use super::faults::InjectedApiFault;
@@ -46,9 +47,9 @@ async fn handle(
         (project.record_request(request), project.consume_rate_limit(), authorized)
     };
     if fault == Some(InjectedApiFault::Hold) {
-        while shared.project().fault_rules.iter().any(|rule| rule.fault == InjectedApiFault::Hold) {
-            tokio::time::sleep(HOLD_POLL_INTERVAL).await;
-        }
+        let is_released =
+            || async { shared.project().fault_rules.iter().all(|rule| rule.fault != InjectedApiFault::Hold) };
+        Poller::without_timeout(HOLD_POLL_INTERVAL).until_true(is_released).await;
     }
     let reject = |status, code: &'static str| Err((status, code, format!("refused: {code}")));
     let result = match &fault {

@@ -116,6 +116,7 @@ fn check_component_files(config: &NimsforestConfigFile, config_dir: &Path) -> an
     Ok(())
 }
 
+#[expect(clippy::disallowed_methods, reason = "the delay imitates NimsForest's timeout")]
 async fn start_trees(
     settings: &FakeNimsforestConfig,
     config: &NimsforestConfigFile,

@@ -105,6 +105,7 @@ impl EmulatedGoJetStreamClient {
     }
 
     /// Publishes to a stream and waits for the acknowledgement.
+    #[expect(clippy::disallowed_methods, reason = "the delay imitates the Go client's retries")]
     pub(super) async fn publish(
         &self,
         subject: &str,
@@ -129,6 +130,7 @@ impl EmulatedGoJetStreamClient {
         }
     }
 
+    #[expect(clippy::disallowed_methods, reason = "the delay imitates the Go client's retries")]
     async fn request(&self, api_subject: &str, body: &Value) -> Result<Value, EmulatedGoClientError> {
         let deadline = Instant::now() + self.total_timeout;
         loop {

@@ -135,6 +135,7 @@ async fn supervise(
 
 /// Starts and runs the fake NimsForest application on top of its embedded nats-server. Returns only on a fatal error,
 /// with the line to log before exiting.
+#[expect(clippy::disallowed_methods, reason = "the delay imitates NimsForest's start")]
 async fn run_application(
     settings: &FakeNimsforestConfig,
     server: u32,
@@ -182,6 +183,7 @@ async fn report_operational(event_log: &NimsforestEventLogWriter) -> String {
 }
 
 /// Applies the injected faults that abort or block startup. Returns the line to log before exiting if one aborts it.
+#[expect(clippy::disallowed_methods, reason = "the delays imitate NimsForest's timeouts")]
 async fn apply_startup_fault(settings: &FakeNimsforestConfig) -> Option<String> {
     match settings.fault? {
         InjectedNimsforestFault::NoRoute => {

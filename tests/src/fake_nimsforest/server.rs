@@ -6,6 +6,7 @@ use std::os::unix::process::CommandExt;
 use std::process::{ExitCode, Stdio};
 use std::time::Duration;
 
+use forest_core::wait::Poller;
 use rustix::process::Signal;
 use serde_json::Value;
 use tokio::process::{Child, Command};
@@ -87,6 +88,7 @@ fn config_text(
 /// because it reports port 0 permanently if it is queried before the port is bound.
 pub(super) async fn client_port(settings: &FakeNimsforestConfig, server: u32) -> u16 {
     let suffix = format!("_{server}.ports");
+    let poller = Poller::without_timeout(Duration::from_millis(5));
     loop {
         let files = std::fs::read_dir(&settings.jetstream_dir).into_iter().flatten().flatten();
         let file = files.map(|file| file.path()).find(|path| path.to_string_lossy().ends_with(&suffix));
@@ -97,7 +99,7 @@ pub(super) async fn client_port(settings: &FakeNimsforestConfig, server: u32) ->
             let _ = std::fs::remove_file(path);
             return port;
         }
-        tokio::time::sleep(Duration::from_millis(5)).await;
+        poller.pause().await;
     }
 }
 

@@ -81,6 +81,7 @@ impl NimsforestLoadPublisher {
     }
 }
 
+#[expect(clippy::disallowed_methods, reason = "the delay limits the message rate")]
 async fn publish_loop(stop: &AtomicBool, count: &AtomicUsize) -> NimsforestTestPublisherStats {
     let mut stats = NimsforestTestPublisherStats::default();
     let mut connection = None;

@@ -8,12 +8,12 @@ use std::time::Duration;
 use forest_agent::testing::nats::client::{CachedNatsClient, NatsClient};
 use forest_agent::testing::nats::peer_remove::PeerRemover;
 use forest_agent::testing::supervisor::ChildCommand;
+use forest_core::wait::Poller;
 use forest_tests::child_guard::ChildGuard;
 use forest_tests::wait::WAIT_TIMEOUT;
 use forest_tests::{nats, ports};
 use futures::StreamExt as _;
 use serde_json::json;
-use tokio::time::{sleep, timeout};
 
 const PEER_REMOVE_SUBJECT: &str = "$JS.API.SERVER.REMOVE";
 const STEP_DOWN_SUBJECT: &str = "$JS.API.META.LEADER.STEPDOWN";
@@ -41,15 +41,11 @@ impl TestNatsServer {
 }
 
 async fn connect(address: SocketAddr) -> NatsClient {
-    let attempts = async {
-        loop {
-            match NatsClient::connect(address, WAIT_TIMEOUT).await {
-                Ok(api) => return api,
-                Err(_) => sleep(Duration::from_millis(50)).await,
-            }
-        }
-    };
-    timeout(WAIT_TIMEOUT, attempts).await.expect("the server should accept connections")
+    let poller = Poller::new(WAIT_TIMEOUT, Duration::from_millis(50));
+    poller
+        .until(|| NatsClient::connect(address, WAIT_TIMEOUT))
+        .await
+        .expect("the server should accept connections")
 }
 
 /// Attempts a peer-remove twice, with no grace period, against a leader that responds with the given error.

@@ -28,7 +28,6 @@ fn timing() -> HetznerApiTiming {
 }
 
 fn client_for(endpoint: &str, token: &str, timing: HetznerApiTiming) -> HetznerClient {
-    let _ = rustls::crypto::ring::default_provider().install_default();
     HetznerClient::new(HetznerApiCredentials::new(endpoint, token.into()).unwrap(), timing).unwrap()
 }
 

@@ -7,9 +7,10 @@ mod forest;
 mod sandbox;
 mod single_node;
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context as _, bail};
+use forest_core::wait::Poller;
 use tokio::signal::unix::{SignalKind, signal};
 
 use self::sandbox::DemoSandbox;
@@ -52,16 +53,8 @@ async fn show(sandbox: &DemoSandbox) -> anyhow::Result<()> {
 
 /// Repeats `attempt` until it succeeds. After [`STEP_TIMEOUT`], returns its last error with `goal` as context.
 async fn retry<T>(goal: &str, attempt: impl AsyncFn() -> anyhow::Result<T>) -> anyhow::Result<T> {
-    let started = Instant::now();
-    loop {
-        match attempt().await {
-            Ok(value) => return Ok(value),
-            Err(error) if started.elapsed() > STEP_TIMEOUT => {
-                return Err(error.context(format!("timed out waiting for {goal}")));
-            }
-            Err(_) => tokio::time::sleep(RETRY_INTERVAL).await,
-        }
-    }
+    let result = Poller::new(STEP_TIMEOUT, RETRY_INTERVAL).until(|| attempt()).await;
+    result.map_err(|error| error.context(format!("timed out waiting for {goal}")))
 }
 
 fn print_heading(text: &str) {

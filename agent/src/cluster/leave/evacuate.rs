@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use forest_core::cluster_record::Credentials;
 use forest_core::reason::Reason;
 use forest_core::version::NatsVersion;
+use forest_core::wait::Poller;
 
 use crate::cluster::leave::request::{LeaveRequestFile, NodeLeaveRequest, OriginalStreamPlacement};
 use crate::config::{AgentSettings, EngineKind};
@@ -133,7 +134,7 @@ impl StreamEvacuator {
         let nats = NatsClient::connect(settings.listen.client, CONNECT_TIMEOUT)
             .await
             .map_err(|err| leave_fault(&err))?;
-        let deadline = Instant::now() + APPLY_TIMEOUT;
+        let poller = Poller::new(APPLY_TIMEOUT, POLL_INTERVAL);
         let mut settled_since = None;
         loop {
             let listing = nats.list_streams().await.map_err(|err| leave_fault(&err))?;
@@ -169,14 +170,13 @@ impl StreamEvacuator {
             {
                 return Ok(StreamEvacuationProgress::Complete);
             }
-            if Instant::now() >= deadline {
+            if !poller.pause().await {
                 let names: Vec<_> = pending.into_iter().chain(listing.leaderless).collect();
                 return Ok(StreamEvacuationProgress::Pending(format!(
                     "streams still to be moved: {}",
                     names.join(", ")
                 )));
             }
-            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 

@@ -85,7 +85,7 @@ async fn find_lost_streams(settings: &AgentSettings, accepted_at: Timestamp) -> 
     while stable_polls < STABLE_POLLS_THRESHOLD {
         let streams =
             monitor.streams_with_config(settings.listen.monitor).await.map_err(|err| to_error(&err))?;
-        let single_replica = streams.into_iter().filter(|stream| stream.replicas <= 1);
+        let single_replica = streams.into_iter().filter(|stream| stream.config.num_replicas <= 1);
         let preexisting =
             single_replica.filter(|stream| stream.created.is_none_or(|created| created < accepted_at));
         let mut names: Vec<_> = preexisting.map(|stream| stream.name).collect();

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use forest_core::binary::{Sha256, redact_url};
+use forest_core::http::{self, ProxyPolicy, TrustRoots};
 use forest_core::reason::Reason;
 use reqwest::{Client, Response, StatusCode, redirect};
 use sha2::{Digest as _, Sha256 as Hasher};
@@ -118,8 +119,7 @@ async fn send_request(url: &Url, limits: DownloadLimits) -> Result<Response, Fau
 }
 
 fn build_client(limits: DownloadLimits) -> Result<Client, reqwest::Error> {
-    crate::nats::monitor::install_crypto_provider();
-    Client::builder()
+    http::client_builder(ProxyPolicy::FromEnvironment, TrustRoots::System)
         .connect_timeout(limits.connect_timeout)
         .read_timeout(limits.stall_timeout)
         .timeout(limits.total_timeout)

@@ -6,6 +6,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use forest_core::wait::Poller;
 use rustix::process::{Resource, getrlimit};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::sync::watch;
@@ -58,6 +59,7 @@ pub(super) struct ProxyListener {
 impl ProxyListener {
     /// Accepts clients and relays them to `target` indefinitely. Dropping the future closes the port and all
     /// connections.
+    #[expect(clippy::disallowed_methods, reason = "the delay backs off after a failed accept")]
     pub(super) async fn forward(&self, target: Option<ClientProxyTarget>) -> Infallible {
         let Some(target) = target else {
             self.error_tx.send_if_modified(|error| error.take().is_some());
@@ -93,6 +95,7 @@ impl ProxyListener {
 
     /// Binds the proxy's client port, retrying until it succeeds.
     async fn bind_with_retry(&self) -> TcpListener {
+        let poller = Poller::without_timeout(BIND_RETRY_INTERVAL);
         loop {
             match bind_listener(self.listen) {
                 Ok(listener) => return listener,
@@ -108,7 +111,7 @@ impl ProxyListener {
                     }
                 }
             }
-            sleep(BIND_RETRY_INTERVAL).await;
+            poller.pause().await;
         }
     }
 }

@@ -3,10 +3,10 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use forest_core::nats_monitor::MetaCluster;
 use jiff::Timestamp;
 
 use super::*;
-use crate::nats::monitor::MetaCluster;
 use crate::nats::system::{MetaGroup, MetaGroupMember};
 use crate::node::nats_checks::tests::healthy_probe;
 use crate::node::{PeerReachabilityResult, ProbedClusterState};

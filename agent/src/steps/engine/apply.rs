@@ -106,6 +106,7 @@ impl EngineReconcileStep {
     }
 
     /// Validates and writes the engine's configuration, requests a run from the supervisor, and then performs `action`.
+    #[expect(clippy::disallowed_methods, reason = "the delay separates two timestamps")]
     async fn configure_and_run(
         &self,
         run: EngineRunSpec,

@@ -6,7 +6,9 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use forest_core::cluster_record::ClusterRecordDocument;
+use forest_core::nats_monitor::Jsz;
 use forest_core::reason::Reason;
+use forest_core::wait::Poller;
 use jiff::Timestamp;
 
 use super::EngineReconcileStep;
@@ -17,7 +19,7 @@ use crate::engine::lame_duck;
 use crate::engine::restart_request::{EngineRestartRequest, RestartRequestFile};
 use crate::engine::version::runs_different_binary;
 use crate::fault::Fault;
-use crate::nats::monitor::{Jsz, MonitoringClient};
+use crate::nats::monitor::MonitoringClient;
 use crate::node::{DetectedServerHang, NatsServerHangKind, ObservedNodeState};
 use crate::service_user::ServiceUser;
 use crate::steps::blocking::run_blocking;
@@ -196,15 +198,10 @@ impl EngineReconcileStep {
         let is_serving = |jsz: Jsz| {
             !jsz.disabled && (!requires_leader || jsz.meta_cluster.is_none_or(|meta| !meta.leader.is_empty()))
         };
-        let started_at = Instant::now();
-        while started_at.elapsed() < RESTART_TIMEOUT {
-            if !lame_duck::is_alive(pid)
-                && monitor.jsz(self.settings.listen.monitor).await.is_ok_and(is_serving)
-            {
-                return;
-            }
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
+        let has_restarted = || async {
+            !lame_duck::is_alive(pid) && monitor.jsz(self.settings.listen.monitor).await.is_ok_and(is_serving)
+        };
+        Poller::new(RESTART_TIMEOUT, POLL_INTERVAL).until_true(has_restarted).await;
     }
 }
 

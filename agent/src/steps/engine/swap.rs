@@ -7,7 +7,8 @@
 use std::time::{Duration, Instant};
 
 use forest_core::reason::Reason;
-use tokio::time::{sleep, timeout};
+use forest_core::wait::Poller;
+use tokio::time::timeout;
 
 use super::EngineReconcileStep;
 use super::desired::EngineRunSpec;
@@ -185,12 +186,13 @@ impl EngineReconcileStep {
         };
         let transfer = async {
             let client = NatsClient::connect_as(address, Some(&credentials), REQUEST_TIMEOUT).await?;
+            let poller = Poller::without_timeout(POLL_INTERVAL);
             while system::fetch_meta_group(&client, REQUEST_TIMEOUT)
                 .await?
                 .is_some_and(|group| group.leader == own_name)
             {
                 system::step_down_meta_leader(&client, REQUEST_TIMEOUT).await?;
-                sleep(POLL_INTERVAL).await;
+                poller.pause().await;
             }
             Ok::<_, NatsServerRequestError>(())
         };
@@ -202,21 +204,15 @@ impl EngineReconcileStep {
 
 /// Waits until no client is bound to NimsForest's exclusive consumer.
 async fn wait_until_consumer_unbound(client: &NatsClient) -> Result<(), NatsServerRequestError> {
-    let started_at = Instant::now();
-    loop {
-        let state = streams::fetch_state(client, &[]).await;
-        match state {
-            Ok(state) if !state.decomposer.as_ref().is_some_and(|decomposer| decomposer.bound) => {
-                return Ok(());
-            }
-            Err(err) if started_at.elapsed() >= CONSUMER_UNBIND_TIMEOUT => return Err(err),
-            Ok(_) if started_at.elapsed() >= CONSUMER_UNBIND_TIMEOUT => {
-                let request = format!("consumer {} of stream {}", streams::DECOMPOSER, streams::HUMUS);
-                return Err(NatsServerRequestError::new(request, "a client is still bound to the consumer"));
-            }
-            _ => sleep(POLL_INTERVAL).await,
+    let check_unbound = || async {
+        let state = streams::fetch_state(client, &[]).await?;
+        if !state.decomposer.is_some_and(|decomposer| decomposer.bound) {
+            return Ok(());
         }
-    }
+        let request = format!("consumer {} of stream {}", streams::DECOMPOSER, streams::HUMUS);
+        Err(NatsServerRequestError::new(request, "a client is still bound to the consumer"))
+    };
+    Poller::new(CONSUMER_UNBIND_TIMEOUT, POLL_INTERVAL).until(check_unbound).await
 }
 
 #[cfg(test)]

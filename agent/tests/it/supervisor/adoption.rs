@@ -200,6 +200,7 @@ async fn new_agent_kills_a_duplicate_child_process_that_is_not_in_the_pid_file()
 }
 
 #[tokio::test]
+#[expect(clippy::disallowed_methods, reason = "the delay times a fault")]
 async fn killing_the_agent_during_a_spawn_never_duplicates_the_child() {
     for delay in 0..24 {
         let fixture = ChildProcessFixture::new(LONG_RUNNING_SCRIPT);

@@ -9,6 +9,7 @@ use forest_agent::testing::supervisor::{
     SupervisorLimits,
 };
 use forest_core::testing::write_script;
+use forest_core::wait::Poller;
 use rustix::process::{Pid, Signal, kill_process};
 
 /// Timeout after which a test counts as hung.
@@ -157,10 +158,9 @@ pub(super) async fn wait_until_running(handle: &ChildProcessSupervisorHandle) ->
 
 /// Waits until `condition` holds.
 pub(super) async fn eventually(description: &str, condition: impl Fn() -> bool) {
-    let started = std::time::Instant::now();
+    let poller = Poller::new(TEST_TIMEOUT, Duration::from_millis(5));
     while !condition() {
-        assert!(started.elapsed() < TEST_TIMEOUT, "timed out waiting for {description}");
-        tokio::time::sleep(Duration::from_millis(5)).await;
+        assert!(poller.pause().await, "timed out waiting for {description}");
     }
 }
 

@@ -65,6 +65,7 @@ async fn probe_periodically(
     }
 }
 
+#[expect(clippy::disallowed_methods, reason = "the delay limits the rate of reconnects")]
 async fn follow_events(
     http: NodeProbeHttpClient,
     target: NodeProbeAddress,

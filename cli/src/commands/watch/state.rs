@@ -294,14 +294,16 @@ impl TerminalDashboardNodeState {
 pub(super) mod tests {
     use std::time::Duration;
 
+    use forest_core::nats_monitor::Varz;
+
     use super::*;
-    use crate::forest::probe::{NodeProbeAddress, VarzResponse};
+    use crate::forest::probe::NodeProbeAddress;
 
     fn fake_probe(n: u64, cpu: Option<f64>, in_msgs: u64) -> NodeProbeResult {
         let node: NodeId = format!("grove-node-{n}").parse().unwrap();
         let ip = format!("127.0.0.{n}").parse().unwrap();
         let error = "request to http://127.0.0.1:8223/health failed".to_owned();
-        let varz = cpu.map(|cpu| VarzResponse { cpu, in_msgs, connections: n, ..VarzResponse::default() });
+        let varz = cpu.map(|cpu| Varz { cpu, in_msgs, connections: n, ..Varz::default() });
         NodeProbeResult {
             target: NodeProbeAddress::with_default_ports(node, ip),
             health: Err(error.clone()),

@@ -1,9 +1,10 @@
 use forest_core::health::JetStreamUsageReport;
 use forest_core::id::NodeId;
+use forest_core::nats_monitor::Varz;
 use serde_json::{Value, json};
 
 use super::*;
-use crate::forest::probe::{FetchedAgentHealthReport, NodeProbeAddress, VarzResponse};
+use crate::forest::probe::{FetchedAgentHealthReport, NodeProbeAddress};
 
 use HealthCheckName::{EngineProcess, FirewallRules, NatsJetstream, NatsServer, RegistryEntry, ShareMounted};
 use HealthStatus::{Fail, Warn};
@@ -34,7 +35,7 @@ fn healthy_probe(n: u8) -> NodeProbeResult {
     NodeProbeResult {
         target,
         health: Ok(FetchedAgentHealthReport { report, body }),
-        varz: Ok(VarzResponse::default()),
+        varz: Ok(Varz::default()),
     }
 }
 

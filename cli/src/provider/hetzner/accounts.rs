@@ -8,10 +8,11 @@
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use forest_core::id::NodeId;
 use forest_core::secret::Secret;
+use forest_core::wait::Poller;
 use jiff::{SignedDuration, Timestamp};
 use sha2::{Digest as _, Sha256};
 
@@ -127,7 +128,7 @@ impl StorageBoxSubaccountManager {
     pub async fn ensure_cli_account(&self, password: &Secret) -> Result<ShareAccount, HetznerApiError> {
         let host_digest = const_hex::encode(Sha256::digest(password.expose()));
         let host_labels = [MANAGED_BY_LABEL, (CLI_HOST_LABEL, &host_digest[..16])];
-        let started_at = Instant::now();
+        let poller = Poller::new(ACCOUNT_CREATE_TIMEOUT, self.api.poll_interval());
         loop {
             let existing =
                 self.api.subaccounts(self.storage_box.id, &endpoints::label_selector(&host_labels)).await?;
@@ -135,13 +136,9 @@ impl StorageBoxSubaccountManager {
                 Some(existing) if existing.username.is_some() && existing.server.is_some() => {
                     return self.to_share_account(existing, password.clone());
                 }
-                Some(_) if started_at.elapsed() < ACCOUNT_CREATE_TIMEOUT => {
-                    tokio::time::sleep(self.api.poll_interval()).await;
-                }
                 Some(_) => {
-                    return Err(
-                        self.invalid_response_error("timed out waiting for a subaccount to become ready")
-                    );
+                    let cause = "timed out waiting for a subaccount to become ready";
+                    poller.pause_or(self.invalid_response_error(cause)).await?;
                 }
                 None => {
                     let labels = host_labels.map(|(key, value)| (key.to_owned(), value.to_owned())).into();

@@ -9,6 +9,7 @@ use std::time::Duration;
 use forest_core::id::NodeId;
 use forest_core::reason::Reason;
 use forest_core::secret::Secret;
+use forest_core::wait::Poller;
 use futures::FutureExt as _;
 use futures::future::{LocalBoxFuture, join_all, ready};
 use tokio::time::Instant;
@@ -265,7 +266,7 @@ impl CloudServerCreation<'_> {
                 self.api.delete_server(*server).await?.into_iter().collect()
             }
             ServerCreationStep::Wait => {
-                tokio::time::sleep(POLL_INTERVAL).await;
+                Poller::without_timeout(POLL_INTERVAL).pause().await;
                 Vec::new()
             }
         };

@@ -6,8 +6,8 @@ pub mod plan;
 use std::time::Duration;
 
 use forest_core::registry::Registry;
+use forest_core::wait::Poller;
 use futures::future::join_all;
-use tokio::time::Instant;
 
 use self::plan::CloudTeardownStep;
 use super::api::types::HetznerAction;
@@ -32,25 +32,26 @@ pub async fn destroy_resources(
     forest_labels: &ForestCloudLabels,
     timeout: Duration,
 ) -> Result<(), CliError> {
-    let deadline = Instant::now() + timeout;
+    let poller = Poller::new(timeout, POLL_INTERVAL);
     loop {
         let inventory = CloudInventory::fetch(api, forest_labels).await?;
         let steps = plan::next_steps(forest_labels, &inventory);
         if steps.is_empty() {
             return Ok(());
         }
-        let remaining = deadline.saturating_duration_since(Instant::now());
+        let remaining = timeout.saturating_sub(poller.elapsed());
         if remaining.is_zero() {
             return Err(timeout_error(forest_labels, timeout));
         }
-        let results = join_all(steps.iter().map(|step| run_destroy_step(api, forest_labels, *step))).await;
+        let results =
+            join_all(steps.iter().map(|step| run_destroy_step(api, forest_labels, *step, poller))).await;
         let mut actions = Vec::new();
         let mut failure = None;
         for result in results {
             match result {
                 Ok(started) => actions.extend(started),
                 // The firewall stays attached for a moment after its last server is deleted.
-                Err(err) if err.has_code(&HetznerErrorCode::InUse) => tokio::time::sleep(POLL_INTERVAL).await,
+                Err(err) if err.has_code(&HetznerErrorCode::InUse) => _ = poller.pause().await,
                 Err(err) => failure = failure.or(Some(err)),
             }
         }
@@ -66,6 +67,7 @@ async fn run_destroy_step(
     api: &HetznerClient,
     forest_labels: &ForestCloudLabels,
     step: CloudTeardownStep,
+    poller: Poller,
 ) -> Result<Vec<HetznerAction>, HetznerApiError> {
     match step {
         CloudTeardownStep::DeleteServer(id) => Ok(api.delete_server(id).await?.into_iter().collect()),
@@ -77,7 +79,7 @@ async fn run_destroy_step(
             api.delete_placement_group(id).await.map(|()| Vec::new())
         }
         CloudTeardownStep::Wait => {
-            tokio::time::sleep(POLL_INTERVAL).await;
+            poller.pause().await;
             Ok(Vec::new())
         }
     }

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use forest_core::reason::Reason;
 use forest_core::secret::Secret;
+use forest_core::wait::Poller;
 use jiff::Timestamp;
 
 use super::accounts::main_account_name;
@@ -139,6 +140,7 @@ pub async fn ensure_storage_box(
     before_order: impl Fn() -> Result<(), CliError>,
 ) -> Result<StorageBox, CliError> {
     let mut progress = ui.progress();
+    let poller = Poller::without_timeout(api.poll_interval());
     loop {
         let (boxes, types) = futures::try_join!(api.list_boxes(), api.list_box_types())?;
         match next_step(&desired, &boxes, &types, currency, Timestamp::now())? {
@@ -163,7 +165,7 @@ pub async fn ensure_storage_box(
             }
             StorageBoxSetupStep::Wait(_) => {
                 progress.set_status(DEFAULT_BOX_NAME, "waiting for the Storage Box to be created");
-                tokio::time::sleep(api.poll_interval()).await;
+                poller.pause().await;
             }
             StorageBoxSetupStep::EnableAccess { id, prompt } => {
                 if let Some(prompt) = prompt {

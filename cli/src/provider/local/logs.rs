@@ -80,6 +80,7 @@ impl LocalLogReader {
     }
 
     /// Sleeps for one interval between polls of the log files.
+    #[expect(clippy::disallowed_methods, reason = "following logs is a periodic task")]
     pub async fn wait_poll_interval(&self) {
         tokio::time::sleep(POLL_INTERVAL).await;
     }

@@ -21,6 +21,7 @@ use std::time::{Duration, Instant};
 use forest_core::id::{ForestId, NodeId};
 use forest_core::reason::Reason;
 use forest_core::registry::Registry;
+use forest_core::wait::Poller;
 
 use crate::atomic_file;
 use crate::config::{EngineBinarySelectionConfig, EngineKind};
@@ -201,8 +202,9 @@ impl LocalForestProvider {
             None => _ = launch::spawn_agent(binaries, &record.launch_options, dir)?,
         }
         let target = probe_target(record, node)?;
+        let poller = Poller::with_deadline(requested_at + AGENT_RESTART_TIMEOUT, POLL_INTERVAL);
         while !self.is_new_agent_running(binaries, &target, dir, requested_at).await {
-            if requested_at.elapsed() >= AGENT_RESTART_TIMEOUT {
+            if !poller.pause().await {
                 let message = format!(
                     "timed out waiting for the agent of {node} to restart as {}; see its log for the cause: \
                      {}",
@@ -211,7 +213,6 @@ impl LocalForestProvider {
                 );
                 return Err(CliError::new(Reason::AgentStart, message));
             }
-            tokio::time::sleep(POLL_INTERVAL).await;
         }
         Ok(())
     }

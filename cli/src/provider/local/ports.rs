@@ -3,9 +3,10 @@
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use forest_core::reason::Reason;
+use forest_core::wait::Poller;
 
 use crate::error::CliError;
 use crate::forest::loopback::LoopbackNetwork;
@@ -22,13 +23,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// # Errors
 /// Fails in the same cases as [`check_free`].
 pub async fn wait_until_free(ip: Ipv4Addr, is_nimsforest: bool) -> Result<(), CliError> {
-    let started_at = Instant::now();
-    loop {
-        match check_free(ip, is_nimsforest) {
-            Err(_) if started_at.elapsed() < PORT_RELEASE_TIMEOUT => tokio::time::sleep(POLL_INTERVAL).await,
-            result => return result,
-        }
-    }
+    Poller::new(PORT_RELEASE_TIMEOUT, POLL_INTERVAL).until(|| async { check_free(ip, is_nimsforest) }).await
 }
 
 /// Checks that a node can listen at `ip`. NimsForest also needs its monitoring port on all addresses.
@@ -80,6 +75,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
+    #[expect(clippy::disallowed_methods, reason = "the delay times the release of the port")]
     async fn free_port_check_waits_for_a_listener_to_release_the_port() {
         let ip = Ipv4Addr::new(127, 231, 77, 2);
         let listener = TcpListener::bind((ip, 8223)).unwrap();

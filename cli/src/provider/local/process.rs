@@ -11,8 +11,9 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use forest_core::wait::Poller;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
@@ -168,19 +169,14 @@ impl ProcessPidfdHandle {
 
     /// Waits up to `timeout` for the process to exit, and returns whether it did.
     pub async fn wait_for_exit(&self, timeout: Duration) -> bool {
-        let deadline = Instant::now() + timeout;
-        while !self.has_exited() {
-            if Instant::now() >= deadline {
-                return false;
-            }
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
-        true
+        Poller::new(timeout, POLL_INTERVAL).until_true(|| async { self.has_exited() }).await
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::time::Instant;
+
     use std::process::{Command, Stdio};
 
     use super::super::layout::LocalForestDirLayout;

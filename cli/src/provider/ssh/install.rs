@@ -263,7 +263,6 @@ mod tests {
 
     #[test]
     fn agent_config_for_an_ssh_host_names_the_shared_storage_binaries_and_monitoring_access() {
-        crate::install_tls();
         let home = tempfile::tempdir().unwrap();
         let config = home.path().join("config.yaml");
         let text = "registry: { type: storagebox, url: 'https://u1.example.org/m/registry.json', username: u1, \

@@ -396,7 +396,6 @@ mod tests {
 
     #[tokio::test]
     async fn damaged_inventory_is_reported_and_kept_until_a_forced_teardown() {
-        crate::install_tls();
         let dir = tempfile::tempdir().unwrap();
         let home = dir.path().to_str().unwrap();
         let config = dir.path().join("config.yaml");

@@ -5,6 +5,7 @@ use std::net::TcpStream;
 
 use async_nats::jetstream::{self, Context};
 use forest_agent::testing::supervisor::ChildCommand;
+use forest_core::wait::Poller;
 use forest_tests::nats;
 use forest_tests::nimsforest::FakeNimsforestEventLog;
 use rustix::process::Signal;
@@ -41,10 +42,9 @@ fn read_event_log(fixture: &EngineFixture) -> FakeNimsforestEventLog {
 }
 
 async fn wait_until_stored_in_soil(fixture: &EngineFixture) {
-    let started_at = Instant::now();
+    let poller = Poller::new(EXIT_TIMEOUT, Duration::from_millis(20));
     while !read_event_log(fixture).stored_numbers().contains(&7) {
-        assert!(started_at.elapsed() < EXIT_TIMEOUT, "{:?}", read_event_log(fixture));
-        sleep(Duration::from_millis(20)).await;
+        assert!(poller.pause().await, "{:?}", read_event_log(fixture));
     }
 }
 

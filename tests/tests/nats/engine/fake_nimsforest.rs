@@ -1,5 +1,6 @@
 //! Checks that the fake NimsForest behaves in the way that was measured for the real one.
 
+use forest_core::wait::Poller;
 use rustix::process::Signal;
 
 use super::nimsforest::{fake_command, start};
@@ -12,7 +13,7 @@ pub(super) fn write_registry(fixture: &EngineFixture, ips: &[String]) {
 }
 
 pub(super) async fn wait_for_log_line(running: &mut ChildGuard, part: &str) {
-    let started_at = Instant::now();
+    let poller = Poller::new(EXIT_TIMEOUT, Duration::from_millis(5));
     loop {
         // Check liveness before reading the log, so that the last lines before an exit are not missed.
         let is_running = running.is_running();
@@ -20,12 +21,7 @@ pub(super) async fn wait_for_log_line(running: &mut ChildGuard, part: &str) {
             return;
         }
         assert!(is_running, "the process exited without logging `{part}`: {:?}", running.log_lines());
-        assert!(
-            started_at.elapsed() < EXIT_TIMEOUT,
-            "timed out waiting for `{part}`: {:?}",
-            running.log_lines()
-        );
-        sleep(Duration::from_millis(5)).await;
+        assert!(poller.pause().await, "timed out waiting for `{part}`: {:?}", running.log_lines());
     }
 }
 
@@ -43,17 +39,12 @@ async fn one_of_two_clustered_fake_nimsforests_exits_with_a_jetstream_consumer_c
         command.args.clear();
         nodes.push(ChildGuard::start(&command, &fixture.path("log")).unwrap());
     }
-    let started_at = Instant::now();
+    let poller = Poller::new(EXIT_TIMEOUT, Duration::from_millis(20));
     let dead = loop {
         if let Some(n) = nodes.iter_mut().position(|node| !node.is_running()) {
             break n;
         }
-        assert!(
-            started_at.elapsed() < EXIT_TIMEOUT,
-            "both processes are still running: {:?}",
-            nodes[0].log_lines()
-        );
-        sleep(Duration::from_millis(20)).await;
+        assert!(poller.pause().await, "both processes are still running: {:?}", nodes[0].log_lines());
     };
     let log = nodes[dead].log_lines().join("\n");
     // Both start at once. The slower one fails on the decomposer consumer or, if it checked that too early, on the
@@ -125,11 +116,10 @@ async fn fake_nimsforest_can_be_configured_to_ignore_sigterm_or_flood_its_log() 
 
     let fixture = EngineFixture::new();
     let running = start(&fixture, &[("FAKE_NIMSFOREST_FAULT", "flood")]);
-    let started_at = Instant::now();
+    let poller = Poller::new(EXIT_TIMEOUT, Duration::from_millis(20));
     let log = fixture.path("log");
     while std::fs::metadata(&log).map_or(0, |log| log.len()) < 100_000_000 {
-        assert!(started_at.elapsed() < EXIT_TIMEOUT, "the log flood stopped early");
-        sleep(Duration::from_millis(20)).await;
+        assert!(poller.pause().await, "the log flood stopped early");
     }
     drop(running);
 }

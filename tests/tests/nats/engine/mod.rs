@@ -14,8 +14,8 @@ use forest_agent::testing::engine::diagnose::{EngineExitEvidence, diagnose};
 use forest_agent::testing::engine::probe::{EngineHealthProber, EngineProbeAddresses};
 use forest_agent::testing::fault::Fault;
 use forest_agent::testing::node::EngineProbeResult;
+use forest_core::wait::Poller;
 use forest_tests::child_guard::{ChildGuard, EXIT_TIMEOUT};
-use tokio::time::{Instant, sleep};
 
 const CLIENT_PORT: u16 = 24222;
 const CLUSTER_PORT: u16 = 26222;
@@ -68,14 +68,13 @@ async fn probe_until(
     target: &EngineProbeAddresses,
     condition: impl Fn(&EngineProbeResult) -> bool,
 ) -> EngineProbeResult {
-    let started_at = Instant::now();
+    let poller = Poller::new(EXIT_TIMEOUT, Duration::from_millis(20));
     loop {
         let observed = probe.run(target).await;
         if condition(&observed) {
             return observed;
         }
-        assert!(started_at.elapsed() < EXIT_TIMEOUT, "timed out; last probe result: {observed:#?}");
-        sleep(Duration::from_millis(20)).await;
+        assert!(poller.pause().await, "timed out; last probe result: {observed:#?}");
     }
 }
 

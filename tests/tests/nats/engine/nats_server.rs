@@ -255,9 +255,7 @@ async fn lame_duck_signal_is_repeated_until_the_server_reacts() {
     forest_tests::executables::write_script(&binary, &format!("#!/bin/sh\n{body}"));
     let spec = ChildCommand::new(binary);
     let mut starting_server = ChildGuard::start(&spec, &log).unwrap();
-    while starting_server.log_lines().is_empty() {
-        sleep(Duration::from_millis(20)).await;
-    }
+    forest_tests::wait::wait_until("the script has set its trap", || starting_server.log_lines().pop());
     assert!(shut_down(starting_server.pid(), &log).await);
     starting_server.wait_for_exit().await;
     let server = server();
@@ -275,6 +273,7 @@ async fn lame_duck_signal_is_repeated_until_the_server_reacts() {
 /// responds.
 #[tokio::test]
 #[ignore = "needs nats-server: make test"]
+#[expect(clippy::disallowed_methods, reason = "the delay makes the responder slow")]
 async fn nats_request_waits_for_the_full_timeout_given_by_the_caller() {
     let fixture = EngineFixture::new();
     let mut running = start(&server(), &fixture);
@@ -283,7 +282,7 @@ async fn nats_request_waits_for_the_full_timeout_given_by_the_caller() {
     let mut requests = api.client().subscribe("slow").await.unwrap();
     let responder = async {
         let request = requests.next().await.unwrap();
-        sleep(Duration::from_secs(11)).await;
+        tokio::time::sleep(Duration::from_secs(11)).await;
         api.client().publish(request.reply.unwrap(), "{\"state\": 1}".into()).await.unwrap();
     };
     let (response, ()) = tokio::join!(api.request("slow", "".into(), EXIT_TIMEOUT), responder);

@@ -1,5 +1,7 @@
 //! Tests how the agent starts, probes and diagnoses NimsForest, using the fake NimsForest.
 
+use std::time::Instant;
+
 use forest_agent::testing::engine::nimsforest::{NimsforestPaths, command};
 use forest_agent::testing::node::nats_checks::{check_jetstream, check_server};
 use forest_agent::testing::supervisor::ChildCommand;

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use async_nats::jetstream::{self, stream};
 use async_nats::{Client, ConnectOptions, Message, Subscriber};
+use forest_core::wait::Poller;
 use forest_tests::client::{BlockingJetStreamTestClient, create_stream_with_retry};
 use forest_tests::process::signal;
 use forest_tests::wait::wait_until;
@@ -163,6 +164,7 @@ fn adding_an_existing_nats_user_again_without_flags_keeps_its_key_and_permission
 }
 
 /// Publishes to `news` and `hello` as `limited`, and returns the first of these subjects that `client` receives.
+#[expect(clippy::disallowed_methods, reason = "the delay limits the message rate")]
 async fn first_delivered_subject(client: &Client, limited: &Client) -> String {
     // The wildcard also matches server advisories and replies to other clients.
     let is_test_subject =
@@ -267,12 +269,9 @@ fn external_clients_need_their_key_and_are_limited_to_their_permissions() {
 
         schema::assert_matches_schema("user-remove", &cli.run_ok(&["user", "remove", "grove", "app"]));
         assert!(!Path::new(app.text("nkey")).exists());
-        let closed = async {
-            while client.connection_state() == async_nats::connection::State::Connected {
-                sleep(Duration::from_millis(50)).await;
-            }
-        };
-        timeout(WAIT_TIMEOUT, closed).await.expect("the revoked user should be disconnected");
+        let is_closed = || async { client.connection_state() != async_nats::connection::State::Connected };
+        let poller = Poller::new(WAIT_TIMEOUT, Duration::from_millis(50));
+        assert!(poller.until_true(is_closed).await, "the revoked user should be disconnected");
         publish(&limited, "orders.new").await;
     });
     cli.run_ok(&["user", "remove", "grove", "shop"]);

@@ -10,6 +10,7 @@ use std::time::Duration;
 use forest_core::id::NodeId;
 use forest_core::reason::Reason;
 use forest_core::secret::Secret;
+use forest_core::wait::Poller;
 use forest_tests::fake_hetzner::{ApiFaultInjectionRule, FakeHetzner, InjectedApiFault, TOKEN};
 use morpheus::testing::config::CloudMachineConfig;
 use morpheus::testing::error::CliError;
@@ -25,7 +26,6 @@ use morpheus::testing::ui::progress::ProgressReporter;
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 fn client(fake: &FakeHetzner) -> HetznerClient {
-    let _ = rustls::crypto::ring::default_provider().install_default();
     let delay = Duration::from_millis(2);
     let timing = HetznerApiTiming {
         request_timeout: WAIT_TIMEOUT,
@@ -119,14 +119,11 @@ async fn killed_after(fake: &FakeHetzner, n: u64, work: impl Future) -> bool {
     let skip = usize::try_from(n).unwrap();
     fake.inject(ApiFaultInjectionRule::next_request(InjectedApiFault::HangAfterExecuting).after(skip));
     fake.inject(ApiFaultInjectionRule::next_request(InjectedApiFault::Hang).after(skip).always());
-    let reached = async {
-        while fake.project().request_count <= before + n {
-            tokio::time::sleep(Duration::from_millis(1)).await;
-        }
-    };
+    let is_reached = || async { fake.project().request_count > before + n };
+    let reached = Poller::without_timeout(Duration::from_millis(1)).until_true(is_reached);
     let killed = tokio::select! {
         _ = work => false,
-        () = reached => true,
+        _ = reached => true,
     };
     fake.project().fault_rules.clear();
     killed

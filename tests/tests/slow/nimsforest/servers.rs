@@ -18,6 +18,7 @@ use forest_agent::testing::nimsforest::streams::{
 use forest_agent::testing::supervisor::ChildCommand;
 use forest_core::cluster_record::Credentials;
 use forest_core::registry::{Clock, SystemClock};
+use forest_core::wait::Poller;
 use forest_tests::child_guard::ChildGuard;
 use forest_tests::client::publish_with_retry;
 use forest_tests::nats;
@@ -25,7 +26,7 @@ use forest_tests::wait::WAIT_TIMEOUT;
 use futures::StreamExt as _;
 use rustix::process::Signal;
 use serde_json::{Value, json};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::timeout;
 
 /// A cluster of three servers named n1, n2 and n3.
 struct TestCluster {
@@ -94,13 +95,12 @@ fn start_server(binary: &Path, dir: &Path, n: usize) -> ChildGuard {
 }
 
 async fn until<T>(description: &str, mut poll: impl AsyncFnMut() -> Option<T>) -> T {
-    let started_at = Instant::now();
+    let poller = Poller::new(WAIT_TIMEOUT, Duration::from_millis(50));
     loop {
         if let Some(observed) = poll().await {
             return observed;
         }
-        assert!(started_at.elapsed() < WAIT_TIMEOUT, "timed out waiting until {description}");
-        sleep(Duration::from_millis(50)).await;
+        assert!(poller.pause().await, "timed out waiting until {description}");
     }
 }
 

@@ -146,7 +146,6 @@ impl Drop for RegistryWriterProcess {
 
 /// Updates the registry in a loop until the process is killed.
 fn run_writer(url: &str) -> ! {
-    morpheus::install_tls();
     let location = WebDavRegistryUrl::parse(url).unwrap();
     let credentials = WebDavCredentials {
         username: forest_tests::apache::USER.to_owned(),

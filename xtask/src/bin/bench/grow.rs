@@ -87,6 +87,7 @@ fn node_address(network: u8, n: u8) -> IpAddr {
     Ipv4Addr::new(127, network, 7, n).into()
 }
 
+#[expect(clippy::disallowed_methods, reason = "the delay makes a node slow")]
 async fn serve_fake_node(listener: TcpListener, n: u8, port: u16) {
     let mut stalled_connections = Vec::new();
     while let Ok((stream, _)) = listener.accept().await {
@@ -120,7 +121,6 @@ async fn respond(mut stream: TcpStream, n: u8, port: u16) -> std::io::Result<()>
 
 /// Probes the nodes sequentially and returns the number of agents that responded.
 async fn probe_sequentially(network: u8) -> anyhow::Result<usize> {
-    morpheus::install_tls();
     let http = NodeProbeHttpClient::new()?;
     let mut response_count = 0;
     for n in 1..=NODES {

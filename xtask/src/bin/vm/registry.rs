@@ -346,7 +346,6 @@ impl BackgroundRegistryTestWriter {
 
 fn webdav_backend() -> anyhow::Result<WebDavBackend> {
     let location = WebDavRegistryUrl::parse(&format!("https://[{STORAGE_BOX_IP}]/morpheus/registry.json"))?;
-    forest_agent::testing::nats::monitor::install_crypto_provider();
     let login = WebDavCredentials { username: USER.into(), password: Secret::from(PASSWORD) };
     let client = WebDavClient::new(&location, login).map_err(|err| anyhow::anyhow!("{err:?}"))?;
     Ok(WebDavBackend::new(location, Box::new(client)))

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use tokio::time::Instant;
+use forest_core::wait::Poller;
 
 use super::endpoints::HetznerClient;
 use super::error::{HetznerApiError, HetznerErrorCode};
@@ -41,7 +41,8 @@ impl HetznerClient {
     ) -> Result<BTreeMap<u64, HetznerAction>, HetznerApiError> {
         let mut actions_by_id: BTreeMap<u64, HetznerAction> =
             actions.into_iter().map(|action| (action.id, action)).collect();
-        let started_at = Instant::now();
+        let min_interval = self.transport.timing.poll_interval;
+        let poller = Poller::new(timeout, min_interval);
         loop {
             let is_running = |action: &&HetznerAction| action.status == HetznerActionStatus::Running;
             let pending_ids: Vec<String> =
@@ -49,7 +50,7 @@ impl HetznerClient {
             if pending_ids.is_empty() {
                 return Ok(actions_by_id);
             }
-            if started_at.elapsed() >= timeout {
+            if !poller.with_interval(min_interval.max(poller.elapsed() / 20)).pause().await {
                 let commands: Vec<&str> =
                     actions_by_id.values().filter(is_running).map(|action| action.command.as_str()).collect();
                 return Err(HetznerApiError::ActionTimeout {
@@ -57,7 +58,6 @@ impl HetznerClient {
                     waited: timeout,
                 });
             }
-            tokio::time::sleep(self.transport.timing.poll_interval.max(started_at.elapsed() / 20)).await;
             for ids in pending_ids.chunks(MAX_ACTIONS_PER_POLL) {
                 let query: Vec<(&'static str, &str)> = ids.iter().map(|id| ("id", id.as_str())).collect();
                 let polled: Vec<HetznerAction> = self.list_all_pages(self.actions_path, &query).await?;

@@ -47,7 +47,7 @@ pub fn label_selector(labels: &[(&str, &str)]) -> String {
 }
 
 impl HetznerClient {
-    /// Creates a Hetzner Cloud API client. The TLS provider must already be installed.
+    /// Creates a Hetzner Cloud API client.
     pub fn new(credentials: HetznerApiCredentials, timing: HetznerApiTiming) -> Result<Self, CliError> {
         Ok(Self { transport: HetznerHttpTransport::new(credentials, timing)?, actions_path: "actions" })
     }

@@ -115,7 +115,7 @@ pub(super) struct StorageBoxActionResponse {
 pub struct StorageBoxClient(pub(super) HetznerClient);
 
 impl StorageBoxClient {
-    /// Creates a client for Hetzner's Storage Box API. The TLS provider must already be installed.
+    /// Creates a client for Hetzner's Storage Box API.
     pub fn new(credentials: HetznerApiCredentials, timing: HetznerApiTiming) -> Result<Self, CliError> {
         Ok(Self(HetznerClient {
             actions_path: "storage_boxes/actions",

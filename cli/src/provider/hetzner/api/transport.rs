@@ -1,13 +1,13 @@
 //! Sends API requests, with authentication, rate limiting, retries, and limits on time, response size and concurrency.
 
-use std::error::Error as _;
 use std::fmt;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use backon::{BackoffBuilder as _, ConstantBuilder, ExponentialBackoff, ExponentialBuilder, Retryable as _};
-use forest_core::reason::Reason;
-use reqwest::{Client, Method, redirect};
+use forest_core::error::root_cause_message;
+use forest_core::http::{self, BodyReadError, ProxyPolicy, TrustRoots};
+use reqwest::{Client, Method};
 use serde_json::Value;
 use tokio::sync::Semaphore;
 use url::Url;
@@ -15,7 +15,7 @@ use url::Url;
 use super::credentials::HetznerApiCredentials;
 use super::error::{HetznerApiError, HetznerErrorCode, HttpNoResponseCause};
 use super::rate_limit::HetznerRateLimiter;
-use crate::error::{CliError, format_error_chain};
+use crate::error::CliError;
 
 /// Maximum size of a Hetzner API response body, in bytes.
 const MAX_BODY_BYTES: usize = 16 << 20;
@@ -125,20 +125,12 @@ impl HetznerHttpTransport {
         credentials: HetznerApiCredentials,
         timing: HetznerApiTiming,
     ) -> Result<Self, CliError> {
-        let builder = Client::builder()
+        let roots = if credentials.is_plain_http { TrustRoots::Empty } else { TrustRoots::System };
+        // The client must not follow redirects, which could leak the token to another host.
+        let builder = http::client_builder(ProxyPolicy::unless_loopback(credentials.is_loopback), roots)
             .user_agent(concat!("morpheus/", env!("CARGO_PKG_VERSION")))
-            .timeout(timing.request_timeout)
-            // A redirect could leak the token to another host.
-            .redirect(redirect::Policy::none());
-        let builder = if credentials.is_loopback { builder.no_proxy() } else { builder };
-        // Plain HTTP needs no trust roots, so skip loading the system's certificates.
-        let builder = if credentials.is_plain_http { builder.tls_certs_only([]) } else { builder };
-        let client = builder.build().map_err(|err| {
-            CliError::new(
-                Reason::NotSupported,
-                format!("failed to create the HTTP client: {}", format_error_chain(&err)),
-            )
-        })?;
+            .timeout(timing.request_timeout);
+        let client = builder.build().map_err(|err| CliError::http_client_setup(&err))?;
         Ok(Self {
             client,
             credentials,
@@ -183,6 +175,7 @@ impl HetznerHttpTransport {
             .await
     }
 
+    #[expect(clippy::disallowed_methods, reason = "the delay enforces the rate limit")]
     async fn send_once(&self, api_request: &HetznerApiRequest<'_>) -> Result<Value, HetznerApiError> {
         let request_line = self.request_line(api_request);
         let url = Url::parse_with_params(&request_line.url, &api_request.query).map_err(|err| {
@@ -200,20 +193,16 @@ impl HetznerHttpTransport {
         }
         let to_error =
             |err: reqwest::Error| no_response_error(request_line.clone(), &err, self.timing.request_timeout);
-        let mut response = request.send().await.map_err(to_error)?;
+        let response = request.send().await.map_err(to_error)?;
         self.rate_limiter().update(response.headers());
         let status = response.status();
         tracing::debug!("{request_line}: {} in {} ms", status.as_u16(), started_at.elapsed().as_millis());
-        let mut body = Vec::new();
-        while let Some(chunk) = response.chunk().await.map_err(to_error)? {
-            body.extend_from_slice(&chunk);
-            if body.len() > MAX_BODY_BYTES {
-                return Err(HetznerApiError::InvalidResponse {
-                    request: request_line,
-                    cause: "the response body exceeds the size limit".to_owned(),
-                });
+        let body = http::read_body(response, MAX_BODY_BYTES).await.map_err(|err| match err {
+            BodyReadError::Transport(err) => to_error(err),
+            BodyReadError::TooLarge { .. } => {
+                HetznerApiError::InvalidResponse { request: request_line.clone(), cause: err.to_string() }
             }
-        }
+        })?;
         match status.is_success() {
             true if body.is_empty() => Ok(Value::Null),
             true => serde_json::from_slice(&body).map_err(|err| HetznerApiError::InvalidResponse {
@@ -261,11 +250,7 @@ fn no_response_error(
     let cause = match err.is_timeout() {
         true => format!("timed out after {} s", timeout.as_secs_f32()),
         // Report only the root cause, because the outer errors repeat the URL.
-        false => err.source().map_or_else(|| err.to_string(), root_cause),
+        false => root_cause_message(err),
     };
     HetznerApiError::NoResponse { request: request_line, kind, cause }
-}
-
-fn root_cause(err: &(dyn std::error::Error + 'static)) -> String {
-    err.source().map_or_else(|| err.to_string(), root_cause)
 }

@@ -1,0 +1,269 @@
+//! Responses about JetStream: the meta group, streams and consumers.
+
+use std::collections::BTreeMap;
+
+use jiff::Timestamp;
+use serde::Deserialize;
+use serde_json::Value;
+
+/// The account of clients without credentials, including NimsForest's.
+pub const GLOBAL_ACCOUNT: &str = "$G";
+
+/// The `/jsz` response: one server's JetStream usage and its view of the meta group.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
+#[serde(default)]
+pub struct Jsz {
+    /// Whether JetStream is disabled.
+    pub disabled: bool,
+    /// Bytes in memory streams.
+    pub memory: u64,
+    /// Bytes in file streams.
+    pub storage: u64,
+    /// The server's limits.
+    pub config: JszConfig,
+    /// Number of streams on the server.
+    pub streams: u64,
+    /// Number of consumers on the server.
+    pub consumers: u64,
+    /// Number of messages on the server.
+    pub messages: u64,
+    /// The meta group; `None` on a standalone server.
+    pub meta_cluster: Option<MetaCluster>,
+    /// Empty unless the request has `accounts=true` or `streams=true`.
+    pub account_details: Vec<AccountDetail>,
+}
+
+impl Jsz {
+    /// Returns whether the server is in a meta group that has no leader.
+    #[must_use]
+    pub fn lacks_meta_leader(&self) -> bool {
+        self.meta_cluster.as_ref().is_some_and(|meta| meta.leader.is_empty())
+    }
+
+    /// Returns the streams of all accounts. A stream outside the global account is named `ACCOUNT/STREAM`.
+    pub fn into_streams(self) -> impl Iterator<Item = StreamDetail> {
+        self.account_details.into_iter().flat_map(|AccountDetail { name: account, stream_detail }| {
+            stream_detail.into_iter().map(move |stream| match account.as_str() {
+                GLOBAL_ACCOUNT => stream,
+                _ => StreamDetail { name: format!("{account}/{}", stream.name), ..stream },
+            })
+        })
+    }
+}
+
+/// The `config` section of `/jsz`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
+#[serde(default)]
+pub struct JszConfig {
+    /// The server's limit for memory streams, in bytes.
+    pub max_memory: u64,
+    /// The server's limit for file streams, in bytes.
+    pub max_storage: u64,
+}
+
+/// The meta group, as reported by one server.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
+#[serde(default)]
+pub struct MetaCluster {
+    /// Name of the meta leader; empty while there is none.
+    pub leader: String,
+    /// Number of servers in the meta group.
+    pub cluster_size: u64,
+    /// The members other than the reporting server. Only the leader reports them.
+    pub replicas: Vec<RaftPeer>,
+}
+
+/// The Raft group of a stream or a consumer, as reported by one of its servers.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
+#[serde(default)]
+pub struct RaftGroup {
+    /// Name of the leader; empty while there is none.
+    pub leader: String,
+    /// The replicas on other servers. Only the leader knows their state.
+    pub replicas: Vec<RaftPeer>,
+    /// The target of a change of the replica set, while one is in progress.
+    pub desired: Option<Value>,
+}
+
+/// A member of a Raft group, as reported by the group's leader.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
+#[serde(default)]
+pub struct RaftPeer {
+    /// The server name.
+    pub name: String,
+    /// Whether the member had caught up with the leader at their last contact.
+    pub current: bool,
+    /// Whether the member is unreachable. The leader can take minutes to notice.
+    pub offline: bool,
+    /// Number of operations by which the member is behind the leader.
+    pub lag: u64,
+}
+
+impl RaftPeer {
+    /// Returns whether the member is online and has caught up with the leader.
+    #[must_use]
+    pub fn is_in_sync(&self) -> bool {
+        self.current && !self.offline
+    }
+}
+
+/// An account in `/jsz`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
+#[serde(default)]
+pub struct AccountDetail {
+    /// The account name.
+    pub name: String,
+    /// The streams that the server has a replica of. Empty unless the request has `streams=true`.
+    pub stream_detail: Vec<StreamDetail>,
+}
+
+/// One server's replica of a stream in `/jsz`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
+#[serde(default)]
+pub struct StreamDetail {
+    /// The stream name.
+    pub name: String,
+    /// Creation time of the stream.
+    pub created: Option<Timestamp>,
+    /// The default value unless the request has `config=true`.
+    pub config: StreamConfig,
+    /// The contents of this replica.
+    pub state: StreamState,
+    /// The stream's leader and replicas. `None` on a standalone server.
+    pub cluster: Option<RaftGroup>,
+    /// Empty unless the request has `consumers=true`.
+    pub consumer_detail: Vec<ConsumerInfo>,
+}
+
+/// The response to `STREAM.INFO`, or an item of `STREAM.LIST`. It comes from the stream leader.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
+#[serde(default)]
+pub struct StreamInfo {
+    /// The stream's configuration, which includes its name.
+    pub config: StreamConfig,
+    /// The contents of the leader's replica.
+    pub state: StreamState,
+    /// The stream's leader and replicas. `None` on a standalone server.
+    pub cluster: Option<RaftGroup>,
+}
+
+/// The configuration of a stream. A limit applies only if it is positive.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
+#[serde(default)]
+pub struct StreamConfig {
+    /// The stream name.
+    pub name: String,
+    /// Configured number of replicas.
+    pub num_replicas: usize,
+    /// Either `file` or `memory`.
+    pub storage: String,
+    /// One of `limits`, `interest` and `workqueue`.
+    pub retention: Option<String>,
+    /// Maximum age of a message in nanoseconds.
+    pub max_age: i64,
+    /// Maximum number of messages.
+    pub max_msgs: i64,
+    /// Maximum number of messages with the same subject.
+    pub max_msgs_per_subject: i64,
+    /// Maximum size in bytes, which the server reserves.
+    pub max_bytes: i64,
+    /// Whether a message may have its own time to live.
+    pub allow_msg_ttl: bool,
+    /// Annotations by the user and the server.
+    pub metadata: JetStreamMetadata,
+}
+
+impl StreamConfig {
+    /// Returns whether retention or limits remove the stream's messages automatically.
+    #[must_use]
+    pub fn removes_messages(&self) -> bool {
+        let limits = [self.max_age, self.max_msgs, self.max_bytes, self.max_msgs_per_subject];
+        self.retention.as_ref().is_some_and(|retention| retention != "limits")
+            || limits.into_iter().any(|limit| limit > 0)
+            || self.allow_msg_ttl
+    }
+}
+
+/// The contents of one replica of a stream.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]
+#[serde(default)]
+pub struct StreamState {
+    /// Number of stored messages.
+    pub messages: u64,
+    /// Size of the stored messages in bytes.
+    pub bytes: u64,
+    /// Sequence number of the first stored message.
+    pub first_seq: u64,
+    /// Sequence number of the last message, even if that message has been deleted.
+    pub last_seq: u64,
+}
+
+/// The response to `CONSUMER.INFO`, an item of `CONSUMER.LIST`, or a consumer in `/jsz`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
+#[serde(default)]
+pub struct ConsumerInfo {
+    /// The consumer name.
+    pub name: String,
+    /// In `/jsz`, the default value unless the request has `config=true`.
+    pub config: ConsumerConfig,
+    /// The last delivered message.
+    pub delivered: ConsumerPosition,
+    /// The message up to which all have been acknowledged.
+    pub ack_floor: ConsumerPosition,
+    /// Whether a subscriber is bound to this push consumer.
+    pub push_bound: bool,
+    /// The consumer's leader and replicas. `None` on a standalone server.
+    pub cluster: Option<RaftGroup>,
+}
+
+/// The configuration of a consumer.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
+#[serde(default)]
+pub struct ConsumerConfig {
+    /// `None` for an ephemeral consumer, which disappears with its clients.
+    pub durable_name: Option<String>,
+    /// Annotations by the user and the server.
+    pub metadata: JetStreamMetadata,
+}
+
+/// A position of a consumer in its stream.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]
+#[serde(default)]
+pub struct ConsumerPosition {
+    /// The message's sequence number in the stream.
+    pub stream_seq: u64,
+}
+
+/// The metadata of a stream or a consumer.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
+pub struct JetStreamMetadata(BTreeMap<String, String>);
+
+impl JetStreamMetadata {
+    /// Returns the JetStream API level that a server needs to load the stream or consumer.
+    #[must_use]
+    pub fn required_api_level(&self) -> u32 {
+        self.0.get("_nats.req.level").and_then(|level| level.parse().ok()).unwrap_or_default()
+    }
+}
+
+/// One page of the response to a `LIST` or `NAMES` request for streams or consumers.
+#[derive(Debug, Deserialize)]
+pub struct JetStreamListPage<T> {
+    /// Number of items on all pages.
+    #[serde(default)]
+    total: usize,
+    /// The server sends null for an empty list of names.
+    #[serde(rename = "streams", alias = "consumers")]
+    items: Option<Vec<T>>,
+}
+
+impl<T> JetStreamListPage<T> {
+    /// Appends the items to those of the previous pages, and returns whether this is the last page.
+    #[must_use]
+    pub fn append_to(self, collected: &mut Vec<T>) -> bool {
+        let items = self.items.unwrap_or_default();
+        let is_empty = items.is_empty();
+        collected.extend(items);
+        is_empty || collected.len() >= self.total
+    }
+}

@@ -1,0 +1,118 @@
+//! Responses about one server and its routes.
+
+use std::time::Duration;
+
+use jiff::SignedDuration;
+use serde::Deserialize;
+
+/// The `/varz` response: general server information.
+#[derive(Debug, Clone, Default, PartialEq, Deserialize)]
+#[serde(default)]
+pub struct Varz {
+    /// The server name. An engine is named after its node id.
+    pub server_name: String,
+    /// The server version, such as `2.15.1`.
+    pub version: String,
+    /// Address that clients connect to; may be unspecified.
+    pub host: String,
+    /// Port that clients connect to. A random port is reported as 0 permanently if `/varz` was queried before the
+    /// server chose it.
+    pub port: u16,
+    /// Time of the last configuration load, in RFC 3339 format.
+    pub config_load_time: String,
+    /// The server's cluster. A standalone server has the default value.
+    pub cluster: VarzCluster,
+    /// CPU usage in percent of one core.
+    pub cpu: f64,
+    /// Resident memory of the server process in bytes.
+    pub mem: u64,
+    /// Number of connected clients.
+    pub connections: u64,
+    /// Maximum number of client connections. A negative value means that no clients are accepted.
+    pub max_connections: i64,
+    /// Total number of messages that the server has received.
+    pub in_msgs: u64,
+}
+
+impl Varz {
+    /// Returns the resident memory of the server process in MiB.
+    #[must_use]
+    #[expect(clippy::cast_precision_loss, reason = "no server has petabytes of memory")]
+    pub fn memory_mib(&self) -> f64 {
+        self.mem as f64 / 1_048_576.0
+    }
+}
+
+/// The `cluster` section of `/varz`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
+#[serde(default)]
+pub struct VarzCluster {
+    /// The cluster name.
+    pub name: String,
+}
+
+/// The `/healthz` response: the server's own health check.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+pub struct Healthz {
+    /// Either `ok` or an error status. It is required, so that another program's JSON is not taken for a response.
+    pub status: String,
+    /// Description of the error. Empty if the server is healthy.
+    #[serde(default)]
+    pub error: String,
+}
+
+impl Healthz {
+    /// Returns whether the server reports that its listeners are not all ready yet. `/healthz` has no error code for
+    /// this, so its text is classified here.
+    #[must_use]
+    pub fn is_starting(&self) -> bool {
+        self.status != "ok" && self.error.contains("ready for connections")
+    }
+
+    /// Returns whether the response is inconclusive, so that the request should be repeated.
+    ///
+    /// The server allows one millisecond for checking its listeners. On a busy machine that can expire before the check
+    /// has run. A healthy server then returns an error that names no listener (seen with 2.15.1).
+    #[must_use]
+    pub fn is_inconclusive(&self) -> bool {
+        self.is_starting() && self.error.trim_end().ends_with(':')
+    }
+}
+
+/// The `/routez` response.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
+#[serde(default)]
+pub struct Routez {
+    /// The connections to the peers.
+    pub routes: Vec<RoutezEntry>,
+}
+
+/// One route connection to a peer server.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
+#[serde(default)]
+pub struct RoutezEntry {
+    /// The peer's `server_id`.
+    pub remote_id: String,
+    /// The peer's `server_name`.
+    pub remote_name: String,
+    /// The route's round-trip time in Go's duration format, such as `1.234ms`.
+    pub rtt: String,
+}
+
+impl RoutezEntry {
+    /// Returns the route's round-trip time, or `None` if it has not been measured yet.
+    #[must_use]
+    pub fn round_trip(&self) -> Option<Duration> {
+        self.rtt.parse::<SignedDuration>().ok()?.try_into().ok()
+    }
+}
+
+/// The `server` section of a response to `$SYS.REQ.SERVER.PING`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
+#[serde(default)]
+pub struct ServerPingInfo {
+    /// The server tags used for stream placement.
+    pub tags: Vec<String>,
+    /// The server version, such as `2.15.1`.
+    pub ver: String,
+}

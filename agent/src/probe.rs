@@ -1,6 +1,7 @@
 //! The prober: periodically probes the engine and the peers, and sends the results to the reconciler. It changes
 //! nothing.
 
+pub(crate) mod engine;
 mod schedule;
 mod source_mismatch;
 mod usage;
@@ -19,8 +20,8 @@ use tokio::sync::{mpsc, watch};
 
 use crate::cluster::membership::witness_assignment_for;
 use crate::cluster::observe;
-use crate::config::{AgentSettings, EngineKind};
-use crate::engine::probe::{EngineHealthProber, EngineProbeAddresses};
+use crate::config::AgentSettings;
+use crate::engine::EngineProperties;
 use crate::nats::client::CachedNatsClient;
 use crate::nats::liveness::{LivenessProbeResult, PortProbeResult, probe_client_port};
 use crate::nats::monitor::{MonitoringClient, dial_address};
@@ -31,6 +32,7 @@ use crate::node::{
 };
 use crate::poll_schedule::idle_poll_interval;
 use crate::supervisor::ChildProcessStatus;
+use engine::{EngineHealthProber, EngineProbeAddresses};
 use schedule::{ClusterMembershipFingerprint, MIN_PROBE_INTERVAL, fast_probe_interval};
 use usage::JetStreamUsageProber;
 
@@ -207,11 +209,7 @@ async fn probe_witness(
 }
 
 fn engine_target(settings: &AgentSettings) -> EngineProbeAddresses {
-    let client = match settings.engine.kind {
-        EngineKind::NatsServer => Some(settings.listen.client),
-        // NimsForest picks a random client port and reports it in `/varz`.
-        EngineKind::Nimsforest => None,
-    };
+    let client = EngineProperties::of(settings).has_fixed_client_port.then_some(settings.listen.client);
     EngineProbeAddresses { node: settings.node.clone(), monitor: settings.listen.monitor, client }
 }
 

@@ -13,6 +13,7 @@ pub mod supervisor {
     };
 }
 pub mod engine {
+    pub use crate::engine::Engine;
     pub mod diagnose {
         pub use crate::engine::diagnose::{EngineExitEvidence, diagnose, find_address_in_use};
     }
@@ -23,18 +24,19 @@ pub mod engine {
         pub use crate::engine::nats_config::{NatsServerConfigInputs, NatsServerRole};
     }
     pub mod nats_server {
-        pub use crate::engine::nats_server::{CONFIG_FILE_NAME, check_config, command};
+        pub use crate::engine::nats_server::{CONFIG_FILE_NAME, NatsServerEngine, check_config, command};
     }
     pub mod nimsforest {
+        pub use crate::engine::launch_spec::SingleNodeClusterPortMode;
         pub use crate::engine::nimsforest::{
-            NimsforestPaths, SingleNodeClusterPortMode, command, own_ipv6, render_registry_view,
+            NimsforestEngine, NimsforestPaths, command, own_ipv6, render_registry_view,
         };
     }
     pub mod ports {
         pub use crate::engine::ports::{PortOwner, find_owner};
     }
     pub mod probe {
-        pub use crate::engine::probe::{EngineHealthProber, EngineProbeAddresses};
+        pub use crate::probe::engine::{EngineHealthProber, EngineProbeAddresses};
     }
 }
 pub mod fault {
@@ -83,7 +85,7 @@ pub mod node {
 }
 pub mod config {
     pub use crate::config::{
-        AgentSettings, ConfigError, EngineKind, FirewallAllowedSources, NodeAddressSetting, ShareSettings,
+        AgentSettings, ConfigError, FirewallAllowedSources, NodeAddressSetting, ShareSettings,
     };
 }
 pub mod share {

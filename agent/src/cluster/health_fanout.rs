@@ -18,7 +18,8 @@ use jiff::Timestamp;
 use tokio::sync::{Mutex, watch};
 use tokio::time::{timeout, timeout_at};
 
-use crate::config::{AgentSettings, EngineKind};
+use crate::config::AgentSettings;
+use crate::engine::EngineProperties;
 use crate::health::{ForestHealthSource, HttpCallerTrustLevel, NodeHealth, build_report, client};
 use crate::nats::client::{CachedNatsClient, NatsClient};
 use crate::nats::monitor::NatsServerRequestError;
@@ -120,12 +121,14 @@ impl NatsHealthReportExchange {
     async fn collect_all(self) -> BTreeMap<String, Option<NodeHealth>> {
         let peers = self.observed.borrow().share.peers().peers.clone().into_iter();
         let local = self.local_health();
-        let mut responses: BTreeMap<_, _> = match self.settings.engine.kind {
-            EngineKind::NatsServer => peers.map(|node| (node.id.into(), None)).collect(),
-            EngineKind::Nimsforest => join_all(peers.map(query_over_http)).await.into_iter().collect(),
+        let has_system_user = EngineProperties::of(&self.settings).has_system_user;
+        let mut responses: BTreeMap<_, _> = if has_system_user {
+            peers.map(|node| (node.id.into(), None)).collect()
+        } else {
+            join_all(peers.map(query_over_http)).await.into_iter().collect()
         };
         responses.insert(local.report.node_id.clone(), Some(local));
-        if self.settings.engine.kind == EngineKind::NatsServer {
+        if has_system_user {
             // If the request fails, the other nodes are reported as unreachable.
             let _ = self.query_over_nats(&mut responses).await;
         }

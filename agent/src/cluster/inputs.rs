@@ -15,7 +15,8 @@ use crate::cluster::membership::{
     witness_assignment_for,
 };
 use crate::cluster::witness;
-use crate::config::{AgentSettings, EngineKind};
+use crate::config::AgentSettings;
+use crate::engine::EngineProperties;
 use crate::engine::store::{self, JetStreamStoreContentKind};
 use crate::fault::Fault;
 use crate::node::ObservedNodeState;
@@ -81,10 +82,9 @@ impl MembershipPlanWithInputs {
             group: view.meta_group.as_ref(),
         });
         let has_peers = !peer_set.peers.is_empty();
-        let is_nimsforest_cluster = has_peers && settings.engine.kind == EngineKind::Nimsforest;
         if plan.witness == QuorumWitnessPlan::AssignHere
-            && is_nimsforest_cluster
-            && !observed.nimsforest.is_active_node(settings, &observed.share)
+            && has_peers
+            && observed.nimsforest.is_standby_node(settings, &observed.share)
         {
             // With fewer than three nodes, all data is on the node that runs NimsForest, so the witness belongs there
             // too.
@@ -108,12 +108,11 @@ impl MembershipPlanWithInputs {
         self.store == JetStreamStoreContentKind::Empty && self.plan.is_bootstrapping
     }
 
-    /// Returns whether the engine is a NimsForest that started standalone and has no peers. It keeps running
-    /// standalone.
+    /// Returns whether the engine has started standalone, has no peers, and therefore keeps running standalone.
     #[must_use]
     pub fn is_permanently_standalone(&self, settings: &AgentSettings) -> bool {
         let started_standalone = self.store == JetStreamStoreContentKind::Standalone && !self.has_peers;
-        started_standalone && settings.engine.kind == EngineKind::Nimsforest
+        started_standalone && EngineProperties::of(settings).may_run_standalone
     }
 
     /// Returns whether the engine's store is empty.

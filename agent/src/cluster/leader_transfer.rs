@@ -8,7 +8,8 @@ use forest_core::cluster_record::ClusterRecordDocument;
 use forest_core::version::NatsVersion;
 use forest_core::wait::Poller;
 
-use crate::config::{AgentSettings, EngineKind};
+use crate::config::AgentSettings;
+use crate::engine::EngineProperties;
 use crate::nats::client::NatsClient;
 use crate::nats::jetstream::node_tag;
 use crate::nats::monitor::NatsServerRequestError;
@@ -38,7 +39,7 @@ pub async fn transfer_from_older_leader(
     settings: &AgentSettings,
     document: Option<&ClusterRecordDocument>,
 ) -> Result<LeaderTransferOutcome, NatsServerRequestError> {
-    if settings.engine.kind != EngineKind::NatsServer {
+    if !EngineProperties::of(settings).has_system_user {
         return Ok(LeaderTransferOutcome::NotNeeded);
     }
     let Some(record) = document.and_then(ClusterRecordDocument::record) else {

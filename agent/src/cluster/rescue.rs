@@ -11,7 +11,8 @@ use forest_core::wait::Poller;
 use serde_json::json;
 use tokio::time::Instant;
 
-use crate::config::{AgentSettings, EngineKind};
+use crate::config::AgentSettings;
+use crate::engine::EngineProperties;
 use crate::fault::{Fault, format_chain};
 use crate::nats::client::NatsClient;
 use crate::nats::error::{NatsApiError, NatsApiErrorKind, NatsServerRequestError};
@@ -27,8 +28,10 @@ const NORMAL_ELECTION_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
 
 async fn system_client(settings: &AgentSettings, record: &SharedClusterRecord) -> Result<NatsClient, Fault> {
-    if settings.engine.kind == EngineKind::Nimsforest {
-        let message = "cannot restore the quorum: NimsForest's server has no system account user";
+    let engine = EngineProperties::of(settings);
+    if !engine.has_system_user {
+        let message =
+            format!("cannot restore the quorum: {}'s server has no system account user", engine.display_name);
         return Err(Fault::new(Reason::NotSupported, message));
     }
     let addr = settings.listen.client;
@@ -48,15 +51,14 @@ pub async fn wait_for_meta_leader(
     dead_node: &str,
 ) -> Result<Option<String>, Fault> {
     poll_for_leader(async || {
-        let leader = match settings.engine.kind {
-            EngineKind::NatsServer => {
-                let nats = system_client(settings, record).await?;
-                system::fetch_meta_group(&nats, REQUEST_TIMEOUT)
-                    .await
-                    .map_err(|err| unreachable_fault(&err))?
-                    .map(|group| group.leader)
-            }
-            EngineKind::Nimsforest => leader_from_jsz(settings).await?,
+        let leader = if EngineProperties::of(settings).has_system_user {
+            let nats = system_client(settings, record).await?;
+            system::fetch_meta_group(&nats, REQUEST_TIMEOUT)
+                .await
+                .map_err(|err| unreachable_fault(&err))?
+                .map(|group| group.leader)
+        } else {
+            leader_from_jsz(settings).await?
         };
         Ok(leader.filter(|leader| leader != dead_node))
     })

@@ -22,12 +22,12 @@ use serde::{Deserialize, Serialize};
 use crate::atomic_file;
 use crate::cluster::client_gate::ClientAdmissionGate;
 use crate::cluster::join_marker::{JoinMarkerFile, MetaGroupJoinPhase};
-use crate::config::{AgentSettings, EngineKind};
-use crate::engine::nats_server;
-use crate::engine::nimsforest::standby::EmbeddedNatsVersionResolver;
+use crate::config::AgentSettings;
+use crate::engine::nats_server::{self, NatsServerEngine};
 use crate::engine::store::downgrade_guard::StoreDowngradeGuard;
 use crate::engine::store::{self, JetStreamStoreContentKind};
 use crate::engine::version::BinaryVersionCache;
+use crate::engine::{EngineProperties, configured_engine};
 use crate::fault::{Fault, format_chain};
 use crate::nats::quirks::needs_client_gate;
 use crate::nats::system::peer_id;
@@ -90,7 +90,8 @@ pub struct NodeStoreIdentityChecker {
     join_marker: JoinMarkerFile,
     forest: ForestId,
     node: NodeId,
-    kind: EngineKind,
+    /// Whether the agent names the server after the node. A server that configures itself may have used another name.
+    is_named_after_node: bool,
 }
 
 /// Returns the hook that runs before each engine start.
@@ -100,22 +101,21 @@ pub struct NodeStoreIdentityChecker {
 pub fn engine_pre_start_hook(settings: &AgentSettings, versions: &BinaryVersionCache) -> PreStartHook {
     let identity = NodeStoreIdentityChecker::new(settings);
     let downgrade_guard = StoreDowngradeGuard::for_engine(settings, versions);
-    let embedded_version = (settings.engine.kind == EngineKind::Nimsforest)
-        .then(|| EmbeddedNatsVersionResolver::new(settings, versions));
     let config = settings.runtime_dir.join(nats_server::CONFIG_FILE_NAME);
     let gate = ClientAdmissionGate::new(settings);
+    let settings = settings.clone();
     let versions = versions.clone();
     PreStartHook::new(move |command| {
         identity.check()?;
         let is_nats_server = command.args.iter().any(|arg| *arg == *config);
-        if let Some(embedded_version) = embedded_version.as_ref().filter(|_| is_nats_server) {
-            embedded_version.check_standby(&command.binary)?;
+        if is_nats_server {
+            configured_engine(&settings).check_server_compatible(&settings, &versions, &command.binary)?;
         }
         let downgrade_guard =
-            if is_nats_server { downgrade_guard.for_standby() } else { downgrade_guard.clone() };
+            if is_nats_server { downgrade_guard.for_nats_server() } else { downgrade_guard.clone() };
         downgrade_guard.check_and_record(&command.binary)?;
         if is_nats_server
-            && versions.version_of(&command.binary, EngineKind::NatsServer)?.is_some_and(needs_client_gate)
+            && versions.version_of(&command.binary, &NatsServerEngine)?.is_some_and(needs_client_gate)
         {
             gate.close()?;
         }
@@ -131,7 +131,7 @@ impl NodeStoreIdentityChecker {
             join_marker: JoinMarkerFile::new(settings),
             forest: settings.forest.clone(),
             node: settings.node.clone(),
-            kind: settings.engine.kind,
+            is_named_after_node: EngineProperties::of(settings).reads_generated_config,
         }
     }
 
@@ -268,7 +268,7 @@ impl NodeStoreIdentityChecker {
         let Ok(peers) = fs::read(self.data_dir.join(META_PEERS_PATH)) else { return true };
         // The file has the expected and actual peer counts, 4 bytes each, followed by the peer ids.
         let ids = peers.get(8..).unwrap_or_default().chunks_exact(8);
-        self.kind == EngineKind::Nimsforest
+        !self.is_named_after_node
             || peers.len() < 16
             || ids.into_iter().any(|id| id == peer_id(self.node.as_str()).as_bytes())
     }

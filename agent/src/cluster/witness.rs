@@ -4,16 +4,15 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use forest_core::address::NodeAddress;
-use forest_core::cluster_record::{Credentials, SharedClusterRecord};
+use forest_core::cluster_record::SharedClusterRecord;
 use forest_core::reason::Reason;
 
 use crate::atomic_file::{FileError, allow_traversal};
-use crate::config::{AgentSettings, BinaryPathAndDownloadSource, EngineKind};
+use crate::config::AgentSettings;
+use crate::engine::EngineProperties;
 use crate::engine::certificate::TlsFiles;
 use crate::engine::launch_spec::EngineOrWitnessLaunchSpec;
-use crate::engine::nats_config::{
-    NatsClusterConfig, NatsServerConfigInputs, NatsServerRole, RouteDialCredentials,
-};
+use crate::engine::nats_config::{NatsClusterConfig, NatsServerConfigInputs, NatsServerRole};
 use crate::engine::store::downgrade_guard::witness_stores_dir;
 use crate::engine::{nats_server, routes};
 use crate::fault::{Fault, format_chain};
@@ -67,48 +66,6 @@ pub fn allow_store_traversal(settings: &AgentSettings) -> Result<(), FileError> 
     if settings.engine.user.is_some() && root.exists() { allow_traversal(&root) } else { Ok(()) }
 }
 
-/// Returns the witness's binary. In order of preference, this is the configured one, the engine's if that is a
-/// nats-server, that of NimsForest's standby server, or the first `nats-server` in `path`.
-///
-/// # Errors
-/// Fails with `no_witness` if there is none.
-pub fn witness_binary(
-    settings: &AgentSettings,
-    path: Option<&std::ffi::OsStr>,
-) -> Result<BinaryPathAndDownloadSource, Fault> {
-    if settings.engine.kind == EngineKind::NatsServer {
-        let binary = settings.witness.binary.clone().unwrap_or_else(|| settings.engine.binary.clone());
-        return Ok(BinaryPathAndDownloadSource { path: binary, download: settings.witness.download.clone() });
-    }
-    let configured = settings.witness.configured_binary().or_else(|| settings.engine.server.clone());
-    configured.map_or_else(|| find_nats_server_in_path(path), Ok)
-}
-
-/// Returns the binary of the standby server, the nats-server that runs on a node while another node runs NimsForest.
-/// In order of preference, this is the configured one, the witness's, or the first `nats-server` in `path`.
-///
-/// # Errors
-/// Fails with `no_witness` if there is none.
-pub fn standby_binary(
-    settings: &AgentSettings,
-    path: Option<&std::ffi::OsStr>,
-) -> Result<BinaryPathAndDownloadSource, Fault> {
-    let configured = settings.engine.server.clone().or_else(|| settings.witness.configured_binary());
-    configured.map_or_else(|| find_nats_server_in_path(path), Ok)
-}
-
-fn find_nats_server_in_path(path: Option<&std::ffi::OsStr>) -> Result<BinaryPathAndDownloadSource, Fault> {
-    let dirs = path.map(|path| std::env::split_paths(path).collect::<Vec<_>>()).unwrap_or_default();
-    let binary = dirs.iter().map(|dir| dir.join("nats-server")).find(|file| file.is_file());
-    binary.map(|path| BinaryPathAndDownloadSource { path, download: None }).ok_or_else(|| {
-        Fault::new(Reason::NoWitness, "no nats-server found in PATH; NimsForest needs one for the witness")
-            .with_remedy(
-                "install nats-server in PATH or set witness.binary; it must have the same minor version as \
-             NimsForest's embedded server (see /health)",
-            )
-    })
-}
-
 /// Inputs for the witness's command line and configuration.
 #[derive(Debug, Clone, Copy)]
 pub struct QuorumWitnessLaunchInputs<'a> {
@@ -122,23 +79,12 @@ pub struct QuorumWitnessLaunchInputs<'a> {
 }
 
 impl QuorumWitnessLaunchInputs<'_> {
-    /// Returns the launch spec for a nats-server cluster, where routes require the forest's password.
-    pub fn launch_spec_for_nats_server(&self, routes: &[SocketAddr]) -> EngineOrWitnessLaunchSpec {
-        let dial = routes::witness_dial_credentials(self.record);
-        self.launch_spec(routes, Some((self.record.active_credentials().accept, &dial)))
-    }
-
-    /// Returns the launch spec for a NimsForest cluster, which is also named after the forest but has no route
-    /// password.
-    pub fn launch_spec_for_nimsforest(&self, routes: &[SocketAddr]) -> EngineOrWitnessLaunchSpec {
-        self.launch_spec(routes, None)
-    }
-
-    fn launch_spec(
-        &self,
-        routes: &[SocketAddr],
-        route: Option<(&Credentials, &[RouteDialCredentials<'_>])>,
-    ) -> EngineOrWitnessLaunchSpec {
+    /// Returns the witness's launch spec. Its routes require the forest's password if those of the engine do.
+    pub fn launch_spec(&self, routes: &[SocketAddr]) -> EngineOrWitnessLaunchSpec {
+        let secures_routes = EngineProperties::of(self.settings).secures_routes;
+        let credentials = self.record.active_credentials();
+        let dial_credentials =
+            if secures_routes { routes::witness_dial_credentials(self.record) } else { Vec::new() };
         let listen = self.settings.witness_listen();
         let store_dir = store_dir(self.settings, self.name);
         let config = NatsServerConfigInputs {
@@ -153,9 +99,9 @@ impl QuorumWitnessLaunchInputs<'_> {
                 advertise: SocketAddr::new(self.address.ip(), listen.cluster.port()),
                 routes,
                 expected_voters: 0,
-                route_auth: route.map(|(accept, _)| accept),
-                dial_credentials: route.map_or(&[], |(_, dial)| dial),
-                system_user: self.record.active_credentials().sys,
+                route_auth: secures_routes.then_some(credentials.accept),
+                dial_credentials: &dial_credentials,
+                system_user: credentials.sys,
                 tls: self.tls,
             }),
         };

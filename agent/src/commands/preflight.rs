@@ -8,8 +8,9 @@ use std::net::SocketAddr;
 use forest_core::reason::Reason;
 
 use crate::atomic_file;
-use crate::cluster::witness;
-use crate::config::{AgentSettings, EngineKind};
+use crate::config::AgentSettings;
+use crate::engine::configured_engine;
+use crate::engine::nats_server::NatsServerEngine;
 use crate::engine::ports::{PortOwner, find_owner};
 use crate::engine::version::BinaryVersionCache;
 use crate::fault::{Fault, format_chain};
@@ -37,13 +38,14 @@ pub(super) fn check_agent_dirs(settings: &AgentSettings) -> Result<ReconcileStep
 pub(super) fn check_binary_versions(settings: &AgentSettings, path: Option<&OsStr>) -> Result<(), Fault> {
     let versions = BinaryVersionCache::default();
     let engine = &settings.engine;
+    let program = configured_engine(settings);
     if engine.download.is_none() {
-        versions.require_supported(&engine.binary, engine.kind)?;
+        versions.require_supported(&engine.binary, program)?;
     }
-    let standby = (engine.kind == EngineKind::Nimsforest).then(|| witness::standby_binary(settings, path));
-    for server in std::iter::once(witness::witness_binary(settings, path)).chain(standby).flatten() {
+    let standby = program.standby_binary(settings, path);
+    for server in std::iter::once(program.witness_binary(settings, path)).chain(standby).flatten() {
         if server.download.is_none() && server.path != engine.binary {
-            versions.require_supported(&server.path, EngineKind::NatsServer)?;
+            versions.require_supported(&server.path, &NatsServerEngine)?;
         }
     }
     Ok(())

@@ -18,8 +18,9 @@ use crate::atomic_file::{allow_traversal, create_trusted_dir};
 use crate::cli::CommonArgs;
 use crate::cluster::health_fanout::NatsHealthReportExchange;
 use crate::cluster::{client_gate, store_identity, witness};
-use crate::config::{AgentSettings, EngineKind};
+use crate::config::AgentSettings;
 use crate::control::{self, DaemonHandles};
+use crate::engine::EngineProperties;
 use crate::engine::version::BinaryVersionCache;
 use crate::engine::{certificate, diagnose, launch_options, store::downgrade_guard};
 use crate::event_log;
@@ -263,13 +264,13 @@ async fn serve(
     Ok(shutdown_mode)
 }
 
-/// Starts the client proxy if the engine is NimsForest.
+/// Starts the client proxy if the engine does not listen on `listen.client` itself.
 fn start_client_proxy(
     settings: &AgentSettings,
     snapshot_rx: &watch::Receiver<Arc<NodeStatusSnapshot>>,
     stop: &CancellationToken,
 ) -> Result<Option<NimsforestClientTcpProxy>, AgentCliCommandError> {
-    if settings.engine.kind != EngineKind::Nimsforest {
+    if EngineProperties::of(settings).has_fixed_client_port {
         return Ok(None);
     }
     let result = NimsforestClientTcpProxy::start(settings.listen.client, snapshot_rx.clone(), stop.clone());
@@ -318,7 +319,7 @@ fn initial_snapshot(settings: &AgentSettings) -> NodeStatusSnapshot {
         network: ObservedNetwork::default(),
         step: "starting",
         engine: EngineStatusSnapshot {
-            kind: settings.engine.kind.as_str(),
+            properties: EngineProperties::of(settings),
             ..EngineStatusSnapshot::default()
         },
         role: NimsforestRole::None,

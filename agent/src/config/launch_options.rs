@@ -8,7 +8,7 @@ use forest_core::secret::Secret;
 use forest_core::yaml::{ConfigField, ConfigProblem, KeyCheckedYamlMapping};
 
 use super::value;
-use super::{EngineFileEntry, EngineKind, EngineLaunchSettings};
+use super::{EngineFileEntry, EngineLaunchSettings};
 
 /// NimsForest's main configuration file, which references all its other files.
 pub(super) const FOREST_YAML: &str = "forest.yaml";
@@ -20,7 +20,6 @@ const ALLOWED_NATS_SERVER_ARGS: [&str; 7] = ["-D", "-V", "-VV", "-DV", "-DVV", "
 /// Validates the engine's launch options in agent.yaml: `env`, `env_file`, `secrets`, `args` and `files`.
 pub(super) fn parse_launch_options(
     table: &KeyCheckedYamlMapping<'_>,
-    kind: EngineKind,
 ) -> Result<EngineLaunchSettings, ConfigProblem> {
     let env = table.get_or_default("env").pairs()?;
     let options = EngineLaunchSettings {
@@ -29,8 +28,8 @@ pub(super) fn parse_launch_options(
         secrets: table
             .get_or_default("secrets")
             .parse_list(|item| parse_variable_name(item, item.text()?))?,
-        args: parse_args(&table.get_or_default("args"), kind)?,
-        files: table.get("files").map_or(Ok(Vec::new()), |field| parse_files(&field, kind))?,
+        args: parse_args(&table.get_or_default("args"))?,
+        files: table.get("files").map_or(Ok(Vec::new()), |field| parse_files(&field))?,
     };
     match env.iter().find(|(name, _)| *name == FOREST_CONFIG_VAR && !options.files.is_empty()) {
         None => Ok(options),
@@ -55,26 +54,30 @@ fn parse_variable_name(field: &ConfigField<'_>, name: &str) -> Result<String, Co
     }
 }
 
-fn parse_args(field: &ConfigField<'_>, kind: EngineKind) -> Result<Vec<String>, ConfigProblem> {
-    let args = field.parse_list(|item| item.text().map(str::to_owned))?;
-    let is_allowed =
-        |arg: &String| kind == EngineKind::Nimsforest || ALLOWED_NATS_SERVER_ARGS.contains(&arg.as_str());
-    match args.iter().all(is_allowed) {
-        true => Ok(args),
-        false => Err(field.problem(
+fn parse_args(field: &ConfigField<'_>) -> Result<Vec<String>, ConfigProblem> {
+    field.parse_list(|item| item.text().map(str::to_owned))
+}
+
+/// Rejects the launch options that would bypass the configuration that the agent generates for a nats-server.
+pub(super) fn check_nats_server_options(table: &KeyCheckedYamlMapping<'_>) -> Result<(), ConfigProblem> {
+    if let Some(field) = table.get("args")
+        && !parse_args(&field)?.iter().all(|arg| ALLOWED_NATS_SERVER_ARGS.contains(&arg.as_str()))
+    {
+        return Err(field.problem(
             "nats-server accepts only debug flags here, because the agent generates its configuration",
             format!("use only {}", ALLOWED_NATS_SERVER_ARGS.join(", ")),
+        ));
+    }
+    match table.get("files") {
+        None => Ok(()),
+        Some(field) => Err(field.problem(
+            "extra files are not supported for nats-server, which reads only the configuration that the agent generates",
+            "remove engine.files, or set engine.kind to nimsforest",
         )),
     }
 }
 
-fn parse_files(field: &ConfigField<'_>, kind: EngineKind) -> Result<Vec<EngineFileEntry>, ConfigProblem> {
-    if kind == EngineKind::NatsServer {
-        return Err(field.problem(
-            "extra files are not supported for nats-server, which reads only the configuration that the agent generates",
-            "remove engine.files, or set engine.kind to nimsforest",
-        ));
-    }
+fn parse_files(field: &ConfigField<'_>) -> Result<Vec<EngineFileEntry>, ConfigProblem> {
     let mut files: Vec<EngineFileEntry> = Vec::new();
     for item in field.list()? {
         let table = item.table()?;

@@ -4,8 +4,8 @@ use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use forest_core::yaml::{ConfigProblem, KeyCheckedYamlMapping};
 
+use super::AgentSettings;
 use super::validate::addresses_conflict;
-use super::{AgentSettings, EngineKind};
 
 /// NimsForest's monitoring and cluster ports, which it binds on all addresses.
 const WILDCARD_PORTS: [(&str, u16); 2] = [("listen.monitor", 8222), ("listen.cluster", 6222)];
@@ -20,9 +20,6 @@ pub(super) fn check_nimsforest_ports(
     addresses: &[(&'static str, SocketAddr)],
 ) -> Result<(), ConfigProblem> {
     let launch_options = &settings.engine.launch_options;
-    if settings.engine.kind != EngineKind::Nimsforest {
-        return Ok(());
-    }
     let is_variable_set = |name: &str| {
         launch_options.env.iter().any(|(variable, _)| variable == name)
             || launch_options.secrets.iter().any(|variable| variable == name)

@@ -70,7 +70,10 @@ fn parse_address(field: &ConfigField<'_>) -> Result<NodeAddressSetting, ConfigPr
 fn parse_engine(table: &KeyCheckedYamlMapping<'_>) -> Result<EngineSettings, ConfigProblem> {
     let kind = parse_engine_kind(&table.get_or_default("kind"))?;
     let binary = match kind {
-        EngineKind::NatsServer => "/opt/nimsforest/bin/nats-server",
+        EngineKind::NatsServer => {
+            launch_options::check_nats_server_options(table)?;
+            "/opt/nimsforest/bin/nats-server"
+        }
         EngineKind::Nimsforest => "/opt/nimsforest/bin/forest",
     };
     Ok(EngineSettings {
@@ -80,7 +83,7 @@ fn parse_engine(table: &KeyCheckedYamlMapping<'_>) -> Result<EngineSettings, Con
         server: table.get("server").map(parse_standby_server).transpose()?.flatten(),
         data_dir: value::parse_absolute_path(&table.get_or_default("data_dir"))?,
         user: table.get("user").map(|field| parse_user(&field)).transpose()?,
-        launch_options: launch_options::parse_launch_options(table, kind)?,
+        launch_options: launch_options::parse_launch_options(table)?,
     })
 }
 
@@ -254,7 +257,10 @@ fn check_port_conflicts(
             }
         }
     }
-    reserved_ports::check_nimsforest_ports(root, settings, &addresses)
+    match settings.engine.kind {
+        EngineKind::NatsServer => Ok(()),
+        EngineKind::Nimsforest => reserved_ports::check_nimsforest_ports(root, settings, &addresses),
+    }
 }
 
 /// Returns whether binding both addresses would fail. `::` also covers IPv4.

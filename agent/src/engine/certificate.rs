@@ -18,9 +18,9 @@ use forest_core::time::rfc3339;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
-use crate::config::{AgentSettings, EngineKind};
+use crate::config::AgentSettings;
+use crate::engine::EngineProperties;
 use crate::fault::Fault;
-use crate::node::NodeAddresses;
 use crate::state_file::{AgentStateFile, AgentStateFileContents, StateFileKind};
 
 /// Names of the TLS PEM files in `runtime_dir` that the servers read.
@@ -117,18 +117,12 @@ impl NodeCertificateIssuer {
     pub fn for_clients(
         &self,
         record: &SharedClusterRecord,
-        addresses: &NodeAddresses,
+        address: NodeAddress,
+        source_addresses: &[NodeAddress],
     ) -> Result<Option<TlsFiles>, Fault> {
-        let extra_addresses = addresses
-            .source_addresses
-            .iter()
-            .map(|address| address.ip())
-            .filter(|ip| *ip != addresses.address.ip());
-        self.ensure_valid(
-            record,
-            addresses.address,
-            Some(extra_addresses.take(MAX_SOURCE_ADDRESSES).collect()),
-        )
+        let extra_addresses =
+            source_addresses.iter().map(|source| source.ip()).filter(|ip| *ip != address.ip());
+        self.ensure_valid(record, address, Some(extra_addresses.take(MAX_SOURCE_ADDRESSES).collect()))
     }
 
     /// Returns the certificate details for `/health`.
@@ -150,7 +144,7 @@ impl NodeCertificateIssuer {
         extra_addresses: Option<Vec<IpAddr>>,
     ) -> Result<Option<TlsFiles>, Fault> {
         let Some(trust) = record.trusted_cas() else { return Ok(None) };
-        if self.settings.engine.kind == EngineKind::Nimsforest {
+        if !EngineProperties::of(&self.settings).secures_routes {
             return Ok(None);
         }
         let now = Timestamp::now();
@@ -292,14 +286,12 @@ mod tests {
         let record =
             record_with_ca(&CertificateAuthority::generate(&settings.forest, Timestamp::now()).unwrap());
         let certificates = NodeCertificateIssuer::new(settings);
-        let addresses = |others: &[&str]| NodeAddresses {
-            address: "fd00::1".parse().unwrap(),
-            source_addresses: others.iter().map(|other| other.parse().unwrap()).collect(),
-        };
+        let address = "fd00::1".parse().unwrap();
+        let sources = |others: &[&str]| others.iter().map(|other| other.parse().unwrap()).collect::<Vec<_>>();
         let digest = |others: Option<&[&str]>| {
             let tls = match others {
-                Some(others) => certificates.for_clients(&record, &addresses(others)),
-                None => certificates.current(&record, "fd00::1".parse().unwrap()),
+                Some(others) => certificates.for_clients(&record, address, &sources(others)),
+                None => certificates.current(&record, address),
             };
             tls.unwrap().unwrap().digest
         };
@@ -349,7 +341,8 @@ mod tests {
             NodeCertificateIssuer::new(Arc::new(settings.clone())).current(record, address)
         };
         assert!(tls_for(&settings, &without_ca).unwrap().is_none());
-        settings.engine.kind = EngineKind::Nimsforest;
+        let nimsforest = "{forest_id: f, node_id: n, engine: {kind: nimsforest}}";
+        settings.engine = AgentSettings::parse(nimsforest, "agent.yaml".as_ref()).unwrap().engine;
         assert!(tls_for(&settings, &with_ca).unwrap().is_none());
     }
 }

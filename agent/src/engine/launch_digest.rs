@@ -5,6 +5,7 @@ use forest_core::binary::Sha256;
 use serde::{Deserialize, Serialize};
 
 use crate::config::AgentSettings;
+use crate::engine::EngineProperties;
 use crate::fault::Fault;
 use crate::state_file::{AgentStateFile, AgentStateFileContents, StateFileKind};
 use crate::supervisor::ChildCommand;
@@ -35,7 +36,7 @@ impl EngineLaunchConfigHash {
             listen.client,
             listen.cluster,
             listen.monitor,
-            engine.kind.as_str(),
+            EngineProperties::of(settings).name,
             engine.data_dir,
             command.binary,
             command.args

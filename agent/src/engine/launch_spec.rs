@@ -13,6 +13,16 @@ use crate::fault::{Fault, format_chain};
 use crate::service_user::ServiceUser;
 use crate::supervisor::ChildCommand;
 
+/// Whether an application that embeds its server opens its cluster port on a node without peers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum SingleNodeClusterPortMode {
+    /// Start without the cluster port. This is required while no other server can form a quorum with it, because a
+    /// single server that expects a cluster never elects a meta leader.
+    Standalone,
+    /// Open the cluster port, by listing `::1` as a peer.
+    OpenClusterPort,
+}
+
 /// Desired command and files of a server. The type has no `Debug`, because the files may contain passwords.
 #[derive(Clone, PartialEq, Eq)]
 pub struct EngineOrWitnessLaunchSpec {

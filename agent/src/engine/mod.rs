@@ -1,11 +1,13 @@
 //! The engine: the child process that contains the NATS server, either nats-server itself or NimsForest.
 //!
-//! This module covers:
+//! Everything that differs between the two is behind the [`Engine`] trait, which [`nats_server`] and [`nimsforest`]
+//! implement. Other code calls its methods or reads an [`EngineProperties`] field, and never asks which engine it has.
+//! The other submodules are shared:
 //!
-//! - the command line ([`nats_server`], [`nimsforest`]) and the binary ([`binary`], [`download`])
+//! - the binary ([`binary`], [`download`], [`version`]) and the generated configuration ([`nats_config`])
 //! - the kind of store on disk ([`store`]) and the downgrade guard ([`store::downgrade_guard`])
 //! - route credentials ([`routes`]) and the node's [`certificate`]
-//! - health probes ([`probe`]) and the diagnosis of exits ([`diagnose`], [`ports`])
+//! - the diagnosis of exits ([`diagnose`], [`ports`])
 //!
 //! The supervisor runs the process, and the reconciler decides when. Nothing here deletes data or accesses the share.
 
@@ -22,8 +24,104 @@ pub mod nats_config;
 pub mod nats_server;
 pub mod nimsforest;
 pub mod ports;
-pub mod probe;
+mod properties;
 pub mod restart_request;
 pub mod routes;
 pub mod store;
 pub mod version;
+
+use std::ffi::OsStr;
+use std::fmt;
+use std::path::Path;
+
+use forest_core::address::NodeAddress;
+use forest_core::binary::EngineKind;
+use forest_core::registry::RegisteredNode;
+use forest_core::version::NatsVersion;
+
+use crate::config::{AgentSettings, BinaryPathAndDownloadSource};
+use crate::fault::Fault;
+use diagnose::EngineLogDiagnosisRule;
+use launch_spec::{EngineOrWitnessLaunchSpec, SingleNodeClusterPortMode};
+pub use properties::EngineProperties;
+use version::BinaryVersionCache;
+
+/// Returns the engine that agent.yaml selects. The process that runs at a given moment may be its standby server
+/// instead; see [`Engine::identify_process`].
+pub fn configured_engine(settings: &AgentSettings) -> &'static dyn Engine {
+    match settings.engine.kind {
+        EngineKind::NatsServer => &nats_server::NatsServerEngine,
+        EngineKind::Nimsforest => &nimsforest::NimsforestEngine,
+    }
+}
+
+/// A program that provides a node's NATS server. Implementations have no state.
+pub trait Engine: fmt::Debug + Sync {
+    /// Returns the fixed facts about this program.
+    fn properties(&self) -> &'static EngineProperties;
+
+    /// Returns the NATS server version in `binary`, or `None` if it cannot be determined. This call blocks, so use it
+    /// through [`BinaryVersionCache`].
+    ///
+    /// # Errors
+    /// Fails with `engine_not_executable` if the version may be available on a later attempt.
+    fn read_version(&self, binary: &Path) -> Result<Option<NatsVersion>, Fault>;
+
+    /// Returns the command and files that start this program on a node with `address` and `peers`. Returns `None` if
+    /// the program [reads the generated configuration](EngineProperties::reads_generated_config), in which case the
+    /// cluster's state determines its launch spec.
+    ///
+    /// # Errors
+    /// Fails if the program cannot run on this host.
+    fn application_launch_spec(
+        &self,
+        settings: &AgentSettings,
+        address: NodeAddress,
+        peers: &[RegisteredNode],
+        single_node_mode: SingleNodeClusterPortMode,
+    ) -> Result<Option<EngineOrWitnessLaunchSpec>, Fault>;
+
+    /// Returns the program that the engine process `pid` runs: this one or its standby server. Returns `None` during an
+    /// exec, and the caller should then retry.
+    fn identify_process(&self, settings: &AgentSettings, pid: u32) -> Option<&'static dyn Engine>;
+
+    /// Returns the nats-server binary of the witness and the ingress server. `search_path` is the value of `PATH`.
+    ///
+    /// # Errors
+    /// Fails with `no_witness` if there is none.
+    fn witness_binary(
+        &self,
+        settings: &AgentSettings,
+        search_path: Option<&OsStr>,
+    ) -> Result<BinaryPathAndDownloadSource, Fault>;
+
+    /// Returns the binary of the standby server like [`Self::witness_binary`], or `None` if this engine
+    /// [has no standby server](EngineProperties::has_standby_server).
+    fn standby_binary(
+        &self,
+        settings: &AgentSettings,
+        search_path: Option<&OsStr>,
+    ) -> Option<Result<BinaryPathAndDownloadSource, Fault>>;
+
+    /// Checks that the nats-server `binary` can be in one cluster with this engine, as a witness or a standby server.
+    /// This call blocks.
+    ///
+    /// # Errors
+    /// Fails if the versions are incompatible, or if one of them cannot be read now.
+    fn check_server_compatible(
+        &self,
+        settings: &AgentSettings,
+        versions: &BinaryVersionCache,
+        binary: &Path,
+    ) -> Result<(), Fault>;
+
+    /// Returns the index of the line in `log_tail` with which this program's last run began, if it is still there.
+    fn find_run_start(&self, log_tail: &[String]) -> Option<usize>;
+
+    /// Returns the groups of rules that explain a failure from this program's log, most informative first.
+    fn diagnosis_rules(&self) -> &'static [&'static [EngineLogDiagnosisRule]];
+
+    /// Returns the most severe problem that this program has logged without exiting. `retained_lines` are the lines of
+    /// its current run that [`diagnose::classify_line`] marks as significant.
+    fn find_warning(&self, retained_lines: &[String]) -> Option<Fault>;
+}

@@ -14,8 +14,8 @@ use forest_core::secret::Secret;
 
 use crate::engine::certificate::TlsFiles;
 use crate::engine::nats_server::CLIENT_GATE_FILE_NAME;
+use crate::engine::store::limits::JetStreamLimits;
 use crate::nats::jetstream::{NODE_TAG_PREFIX, node_tag};
-use crate::node::JetStreamLimits;
 
 /// Inputs from which a server's configuration is rendered.
 #[derive(Debug, Clone, Copy)]

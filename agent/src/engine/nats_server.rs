@@ -1,4 +1,6 @@
-//! The nats-server command line, the names of its config files, and config validation.
+//! The nats-server engine: its command line, the names of its config files, and config validation.
+
+mod version_query;
 
 use std::ffi::OsStr;
 use std::io;
@@ -6,12 +8,19 @@ use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
+use forest_core::address::NodeAddress;
+use forest_core::binary::EngineKind;
 use forest_core::reason::Reason;
+use forest_core::registry::RegisteredNode;
+use forest_core::version::NatsVersion;
 use tokio::process::Command as Process;
 use tokio::time::timeout;
 
-use crate::config::EngineKind;
+use crate::config::{AgentSettings, BinaryPathAndDownloadSource};
+use crate::engine::diagnose::{self, EngineLogDiagnosisRule};
+use crate::engine::launch_spec::{EngineOrWitnessLaunchSpec, SingleNodeClusterPortMode};
 use crate::engine::version::BinaryVersionCache;
+use crate::engine::{Engine, EngineProperties};
 use crate::fault::Fault;
 use crate::service_user::ServiceUser;
 use crate::supervisor::ChildCommand;
@@ -23,8 +32,93 @@ pub const CONFIG_FILE_NAME: &str = "nats-server.conf";
 /// admitted.
 pub const CLIENT_GATE_FILE_NAME: &str = "client-gate.conf";
 
+/// Part of the first line that a server logs.
+pub(super) const START_LOG_PATTERN: &str = "[INF] Starting nats-server";
+
 /// Timeout of `nats-server -t`, which takes milliseconds on a healthy host.
 const CONFIG_CHECK_TIMEOUT: Duration = Duration::from_secs(10);
+
+const PROPERTIES: EngineProperties = EngineProperties {
+    name: EngineKind::NatsServer.as_str(),
+    display_name: "nats-server",
+    reads_generated_config: true,
+    has_standby_server: false,
+    has_system_user: true,
+    secures_routes: true,
+    has_placement_tags: true,
+    has_fixed_client_port: true,
+    may_run_standalone: false,
+    supports_ingress: true,
+    self_managed_streams: &[],
+};
+
+/// nats-server itself. It is also the program of the witness, the standby server and the other auxiliary servers.
+#[derive(Debug)]
+pub struct NatsServerEngine;
+
+impl Engine for NatsServerEngine {
+    fn properties(&self) -> &'static EngineProperties {
+        &PROPERTIES
+    }
+
+    fn read_version(&self, binary: &Path) -> Result<Option<NatsVersion>, Fault> {
+        version_query::query_version(binary)
+    }
+
+    fn application_launch_spec(
+        &self,
+        _: &AgentSettings,
+        _: NodeAddress,
+        _: &[RegisteredNode],
+        _: SingleNodeClusterPortMode,
+    ) -> Result<Option<EngineOrWitnessLaunchSpec>, Fault> {
+        Ok(None)
+    }
+
+    fn identify_process(&self, _: &AgentSettings, _: u32) -> Option<&'static dyn Engine> {
+        Some(&Self)
+    }
+
+    /// The witness uses the engine's binary unless it has its own.
+    fn witness_binary(
+        &self,
+        settings: &AgentSettings,
+        _: Option<&OsStr>,
+    ) -> Result<BinaryPathAndDownloadSource, Fault> {
+        let path = settings.witness.binary.clone().unwrap_or_else(|| settings.engine.binary.clone());
+        Ok(BinaryPathAndDownloadSource { path, download: settings.witness.download.clone() })
+    }
+
+    fn standby_binary(
+        &self,
+        _: &AgentSettings,
+        _: Option<&OsStr>,
+    ) -> Option<Result<BinaryPathAndDownloadSource, Fault>> {
+        None
+    }
+
+    /// All supported versions can be in one cluster.
+    fn check_server_compatible(
+        &self,
+        _: &AgentSettings,
+        _: &BinaryVersionCache,
+        _: &Path,
+    ) -> Result<(), Fault> {
+        Ok(())
+    }
+
+    fn find_run_start(&self, log_tail: &[String]) -> Option<usize> {
+        log_tail.iter().rposition(|line| line.contains(START_LOG_PATTERN))
+    }
+
+    fn diagnosis_rules(&self) -> &'static [&'static [EngineLogDiagnosisRule]] {
+        &[diagnose::SERVER_RULES, diagnose::CRASH_RULES]
+    }
+
+    fn find_warning(&self, _: &[String]) -> Option<Fault> {
+        None
+    }
+}
 
 /// Validates the config at `path` with `-t`, using the binary and user of `command`. No server is started.
 ///
@@ -65,7 +159,7 @@ pub async fn check_config(command: &ChildCommand, path: &Path) -> Result<(), Fau
     // An old server may reject a valid configuration. Its version is then the cause to report.
     let binary_path = binary.clone();
     let version_check =
-        move || BinaryVersionCache::default().require_supported(&binary_path, EngineKind::NatsServer);
+        move || BinaryVersionCache::default().require_supported(&binary_path, &NatsServerEngine);
     if let Ok(Err(fault)) = tokio::task::spawn_blocking(version_check).await
         && fault.reason == Reason::EngineUnsupported
     {

@@ -1,4 +1,4 @@
-//! The NimsForest command line, and the local copy of the registry that NimsForest reads.
+//! The NimsForest engine: its command line, and the local copy of the registry that it reads.
 //!
 //! NimsForest reads its registry once, treats an unreadable one as empty, and takes the host's first IPv6 address as
 //! its own. It therefore gets a generated view instead of the shared file. The view is always complete and is built
@@ -6,23 +6,155 @@
 //! entries that would crash NimsForest.
 
 pub mod client_port;
+pub(super) mod log_patterns;
 pub mod standby;
+pub mod stream_names;
 
+use std::ffi::OsStr;
+use std::fs::File;
+use std::io::BufReader;
 use std::net::{IpAddr, Ipv6Addr};
 use std::path::Path;
 
 use forest_core::address::NodeAddress;
+use forest_core::binary::EngineKind;
 use forest_core::id::{ForestId, NodeId};
 use forest_core::reason::Reason;
 use forest_core::registry::RegisteredNode;
+use forest_core::version::NatsVersion;
 use serde_json::{Value, json};
 
+use crate::config::{AgentSettings, BinaryPathAndDownloadSource};
+use crate::engine::diagnose::{self, EngineLogDiagnosisRule};
+use crate::engine::launch_spec::{EngineOrWitnessLaunchSpec, SingleNodeClusterPortMode};
+use crate::engine::nats_server::NatsServerEngine;
+use crate::engine::version::BinaryVersionCache;
+use crate::engine::{Engine, EngineProperties};
 use crate::fault::Fault;
 use crate::network::netlink;
 use crate::supervisor::ChildCommand;
 
 /// Name of the file in `runtime_dir` that lists this node and its peers for NimsForest.
-pub const REGISTRY_VIEW_FILE_NAME: &str = "registry.json";
+const REGISTRY_VIEW_FILE_NAME: &str = "registry.json";
+
+const PROPERTIES: EngineProperties = EngineProperties {
+    name: EngineKind::Nimsforest.as_str(),
+    display_name: "NimsForest",
+    reads_generated_config: false,
+    has_standby_server: true,
+    has_system_user: false,
+    secures_routes: false,
+    has_placement_tags: false,
+    has_fixed_client_port: false,
+    may_run_standalone: true,
+    supports_ingress: false,
+    self_managed_streams: &stream_names::HOLDER_MANAGED_STREAMS,
+};
+
+/// NimsForest, an application that embeds a NATS server and configures it itself.
+#[derive(Debug)]
+pub struct NimsforestEngine;
+
+impl Engine for NimsforestEngine {
+    fn properties(&self) -> &'static EngineProperties {
+        &PROPERTIES
+    }
+
+    /// Reads the Go build info. NimsForest is not run, because its reaction to `--version` is unknown.
+    fn read_version(&self, binary: &Path) -> Result<Option<NatsVersion>, Fault> {
+        let version =
+            File::open(binary).and_then(|file| NatsVersion::from_go_build_info(BufReader::new(file)));
+        Ok(version.unwrap_or_default())
+    }
+
+    fn application_launch_spec(
+        &self,
+        settings: &AgentSettings,
+        address: NodeAddress,
+        peers: &[RegisteredNode],
+        single_node_mode: SingleNodeClusterPortMode,
+    ) -> Result<Option<EngineOrWitnessLaunchSpec>, Fault> {
+        let AgentSettings { forest, node, engine, .. } = settings;
+        let view = render_registry_view(forest, node, address, own_ipv6()?, peers, single_node_mode);
+        let config_path = settings.runtime_dir.join(REGISTRY_VIEW_FILE_NAME);
+        let paths = NimsforestPaths {
+            binary: &engine.binary,
+            node_info: &settings.node_info,
+            registry_view: &config_path,
+            data_dir: &engine.data_dir,
+        };
+        let command = command(paths).run_as(engine.user.as_deref(), Some(&engine.data_dir));
+        Ok(Some(EngineOrWitnessLaunchSpec {
+            command,
+            config: view.into(),
+            config_path,
+            extra_files: Vec::new(),
+        }))
+    }
+
+    fn identify_process(&self, settings: &AgentSettings, pid: u32) -> Option<&'static dyn Engine> {
+        Some(if standby::is_standby_process(settings, pid)? { &NatsServerEngine } else { &Self })
+    }
+
+    /// In order of preference, this is the configured binary, the standby server's, or the first in `PATH`.
+    fn witness_binary(
+        &self,
+        settings: &AgentSettings,
+        search_path: Option<&OsStr>,
+    ) -> Result<BinaryPathAndDownloadSource, Fault> {
+        let configured = settings.witness.configured_binary().or_else(|| settings.engine.server.clone());
+        configured.map_or_else(|| find_nats_server_in_path(search_path), Ok)
+    }
+
+    /// In order of preference, this is the configured binary, the witness's, or the first in `PATH`.
+    fn standby_binary(
+        &self,
+        settings: &AgentSettings,
+        search_path: Option<&OsStr>,
+    ) -> Option<Result<BinaryPathAndDownloadSource, Fault>> {
+        Some(settings.engine.server.clone().map_or_else(|| self.witness_binary(settings, search_path), Ok))
+    }
+
+    fn check_server_compatible(
+        &self,
+        settings: &AgentSettings,
+        versions: &BinaryVersionCache,
+        binary: &Path,
+    ) -> Result<(), Fault> {
+        standby::EmbeddedNatsVersionResolver::new(settings, versions).check_standby(binary)
+    }
+
+    /// NimsForest logs its own start before that of its embedded server.
+    fn find_run_start(&self, log_tail: &[String]) -> Option<usize> {
+        let own_start = log_tail.iter().rposition(|line| line.contains(log_patterns::START_PATTERN));
+        own_start.or_else(|| NatsServerEngine.find_run_start(log_tail))
+    }
+
+    fn diagnosis_rules(&self) -> &'static [&'static [EngineLogDiagnosisRule]] {
+        &[
+            log_patterns::APPLICATION_RULES,
+            diagnose::SERVER_RULES,
+            log_patterns::TIMEOUT_RULES,
+            diagnose::CRASH_RULES,
+        ]
+    }
+
+    fn find_warning(&self, retained_lines: &[String]) -> Option<Fault> {
+        log_patterns::find_warning(retained_lines)
+    }
+}
+
+fn find_nats_server_in_path(path: Option<&OsStr>) -> Result<BinaryPathAndDownloadSource, Fault> {
+    let dirs = path.map(|path| std::env::split_paths(path).collect::<Vec<_>>()).unwrap_or_default();
+    let binary = dirs.iter().map(|dir| dir.join("nats-server")).find(|file| file.is_file());
+    binary.map(|path| BinaryPathAndDownloadSource { path, download: None }).ok_or_else(|| {
+        Fault::new(Reason::NoWitness, "no nats-server found in PATH; NimsForest needs one for the witness")
+            .with_remedy(
+                "install nats-server in PATH or set witness.binary; it must have the same minor version as \
+             NimsForest's embedded server (see /health)",
+            )
+    })
+}
 
 /// Paths that are passed to NimsForest.
 #[derive(Debug, Clone, Copy)]
@@ -43,16 +175,6 @@ pub fn command(paths: NimsforestPaths<'_>) -> ChildCommand {
     ];
     let command = ChildCommand::new(paths.binary).args(["run"]).cwd(paths.data_dir);
     env.into_iter().fold(command, |command, (name, path)| command.env(name, path))
-}
-
-/// Whether a NimsForest node without peers opens its cluster port.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum SingleNodeClusterPortMode {
-    /// Start without the cluster port. This is required while no other server can form a quorum with it, because a
-    /// single server that expects a cluster never elects a meta leader.
-    Standalone,
-    /// Open the cluster port, by listing `::1` as a peer.
-    OpenClusterPort,
 }
 
 /// Renders the registry view (NimsForest's peer list file) for `node` and its `peers`. `own_address` is the node's

@@ -7,7 +7,8 @@ use std::net::{IpAddr, SocketAddr};
 use forest_core::registry::{PeerSet, Registry};
 use ipnet::IpNet;
 
-use crate::config::{AgentSettings, AuxServerListenAddresses, EngineKind, FirewallAllowedSources};
+use crate::config::{AgentSettings, AuxServerListenAddresses, FirewallAllowedSources};
+use crate::engine::EngineProperties;
 
 /// Maximum total number of additional peer addresses, beyond each node's primary address. The limit exists because
 /// anyone with access to the share can add addresses.
@@ -55,9 +56,9 @@ impl FirewallPolicy {
                 (PortAllowedSources::PeersAndNetworks(nets.clone()), vec![listen.monitor])
             }
         };
-        // NimsForest chooses its own client port, listens on all addresses and requires no password. That port
+        // An engine that chooses its own client port listens on all addresses and requires no password. That port
         // therefore gets the same access as the configured client port.
-        let engine = engine_port.filter(|_| settings.engine.kind == EngineKind::Nimsforest);
+        let engine = engine_port.filter(|_| !EngineProperties::of(settings).has_fixed_client_port);
         let engine = engine.map(|port| SocketAddr::new(listen.client.ip(), port));
         let clients = [Some(listen.client), Some(witness.client), engine].into_iter().flatten();
         let (closed, open): (Vec<_>, Vec<_>) = clients.partition(|addr| addr.ip().is_loopback());

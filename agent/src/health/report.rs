@@ -12,7 +12,6 @@ use forest_core::time::rfc3339;
 use jiff::{SignedDuration, Timestamp};
 use serde_json::Value;
 
-use crate::config::EngineKind;
 use crate::node::{HealthCheckMeasurement, MAX_PROBE_DURATION, NodeStatusSnapshot};
 
 /// Remaining validity below which a certificate is reported as expiring. Renewal is due a month before expiry, so by
@@ -89,15 +88,19 @@ fn build_notes(snapshot: &NodeStatusSnapshot) -> Vec<InformationalHealthNotice> 
     if snapshot.cluster.peer_ips.is_empty() {
         return Vec::new();
     }
-    let output = if snapshot.engine.kind == EngineKind::Nimsforest.as_str() {
-        "the routes to other nodes are not encrypted; NimsForest supports neither TLS nor a route password, \
-         so only the firewall protects them"
+    let engine = snapshot.engine.properties;
+    let cause = if !engine.secures_routes {
+        format!(
+            "{} supports neither TLS nor a route password, so only the firewall protects them",
+            engine.display_name
+        )
     } else if snapshot.network.routes_encrypted == Some(false) {
-        "the routes to other nodes are not encrypted; they require a password, but the forest has no CA for TLS"
+        "they require a password, but the forest has no CA for TLS".to_owned()
     } else {
         return Vec::new();
     };
-    vec![InformationalHealthNotice { reason: Reason::RoutesUnencrypted.into(), output: output.to_owned() }]
+    let output = format!("the routes to other nodes are not encrypted; {cause}");
+    vec![InformationalHealthNotice { reason: Reason::RoutesUnencrypted.into(), output }]
 }
 
 /// Redacts another node's full health report for a caller. An untrusted caller gets the generic description of each
@@ -129,7 +132,7 @@ fn strip_private_fields(mut report: HealthReport) -> HealthReport {
 fn build_engine_report(snapshot: &NodeStatusSnapshot) -> EngineProcessStatusReport {
     let engine = &snapshot.engine;
     EngineProcessStatusReport {
-        kind: engine.kind.to_owned(),
+        kind: engine.properties.name.to_owned(),
         version: engine.version.clone(),
         pid: engine.pid,
         restarts: engine.restarts,

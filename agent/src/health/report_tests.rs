@@ -4,6 +4,9 @@ use std::time::Duration;
 use forest_core::health::CertificateReport;
 
 use super::*;
+use crate::engine::Engine;
+use crate::engine::nats_server::NatsServerEngine;
+use crate::engine::nimsforest::NimsforestEngine;
 use crate::fault::Fault;
 use crate::health::report_cache::HealthReportCache;
 use crate::node::{
@@ -34,7 +37,7 @@ pub(crate) fn healthy_snapshot(now: Instant) -> NodeStatusSnapshot {
         role: forest_core::health::NimsforestRole::None,
         proxy_target: None,
         engine: EngineStatusSnapshot {
-            kind: "nats-server",
+            properties: NatsServerEngine.properties(),
             log_tail: Arc::from(vec!["listening on 10.0.0.7".to_owned()]),
             ..EngineStatusSnapshot::default()
         },
@@ -265,20 +268,27 @@ fn health_report_gives_untrusted_callers_the_redacted_version_of_an_error_messag
 #[test]
 fn health_report_notes_unencrypted_cluster_routes_for_nats_server_and_nimsforest() {
     let now = Instant::now();
+    let nats_server = NatsServerEngine.properties();
+    let nimsforest = NimsforestEngine.properties();
     let cases = [
-        ("nats-server", Some(false), Some("the forest has no CA")),
-        ("nats-server", Some(true), None),
+        (nats_server, Some(false), Some("the forest has no CA")),
+        (nats_server, Some(true), None),
         // A stopped server has no routes, which says nothing about the forest's CA.
-        ("nats-server", None, None),
-        ("nimsforest", Some(false), Some("only the firewall protects them")),
-        ("nimsforest", None, Some("only the firewall protects them")),
+        (nats_server, None, None),
+        (nimsforest, Some(false), Some("only the firewall protects them")),
+        (nimsforest, None, Some("only the firewall protects them")),
     ];
-    for (kind, routes_encrypted, expected) in cases {
+    for (engine, routes_encrypted, expected) in cases {
         let mut snapshot = healthy_snapshot(now);
         snapshot.network.routes_encrypted = routes_encrypted;
-        snapshot.engine.kind = kind;
+        snapshot.engine.properties = engine;
         let notes = build_report(&snapshot, HttpCallerTrustLevel::Trusted, now, wall_clock()).notes;
-        assert_eq!(notes.len(), usize::from(expected.is_some()), "{kind}, {routes_encrypted:?}: {notes:?}");
+        assert_eq!(
+            notes.len(),
+            usize::from(expected.is_some()),
+            "{}, {routes_encrypted:?}: {notes:?}",
+            engine.name
+        );
         if let Some(cause) = expected {
             assert_eq!(notes[0].reason.known(), Some(Reason::RoutesUnencrypted));
             assert!(notes[0].output.contains(cause), "{notes:?}");

@@ -25,7 +25,8 @@ use super::plan::{
 };
 use super::streams::{self, NimsforestStreamAndConsumerState, StreamChange};
 use crate::atomic_file;
-use crate::config::{AgentSettings, EngineKind};
+use crate::config::AgentSettings;
+use crate::engine::EngineProperties;
 use crate::nats::client::{CachedNatsClient, NatsClient};
 use crate::nats::evacuation::StreamStatus;
 use crate::nats::monitor::{MonitoringClient, NatsServerRequestError, check_all_caught_up};
@@ -119,7 +120,7 @@ impl ForestMembers {
 }
 
 /// Runs the failover controller, and the task that stops NimsForest when its lease expires, for the lifetime of the
-/// agent. Returns immediately unless the engine is NimsForest.
+/// agent. Returns immediately unless the engine has a standby server.
 #[expect(clippy::disallowed_methods, reason = "the controller is a periodic task")]
 pub async fn run_failover_controller(
     settings: Arc<AgentSettings>,
@@ -127,7 +128,7 @@ pub async fn run_failover_controller(
     supervisor_tx: DesiredRunSender,
     role_tx: watch::Sender<NimsforestFailoverStatus>,
 ) {
-    if settings.engine.kind != EngineKind::Nimsforest {
+    if !EngineProperties::of(&settings).has_standby_server {
         return;
     }
     let held = std::fs::read(settings.runtime_dir.join(HELD_LEASE_FILE_NAME)).ok();

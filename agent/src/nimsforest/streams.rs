@@ -13,21 +13,13 @@ use forest_core::wait::Poller;
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
+pub use crate::engine::nimsforest::stream_names::{HOLDER_MANAGED_STREAMS, HUMUS, RIVER, SOIL};
 use crate::nats::client::NatsClient;
 use crate::nats::error::{NatsApiErrorKind, NatsServerRequestError};
 use crate::nats::evacuation::StreamStatus;
-use crate::nimsforest::lease::stream::LEASE_STREAM;
 
-/// The work queue stream that NimsForest's input processors ("trees") consume.
-pub const RIVER: &str = "RIVER";
-/// The stream that NimsForest's `decomposer` consumer reads.
-pub const HUMUS: &str = "HUMUS";
-/// The key-value bucket that holds NimsForest's state.
-pub const SOIL: &str = "KV_SOIL";
 /// The streams that NimsForest creates itself if they are missing.
 pub const NIMSFOREST_STREAMS: [&str; 3] = [RIVER, HUMUS, SOIL];
-/// The streams whose replicas only the holder of NimsForest's leader lease may move.
-pub const HOLDER_MANAGED_STREAMS: [&str; 4] = [LEASE_STREAM, RIVER, HUMUS, SOIL];
 /// The only consumer that is kept across runs of NimsForest.
 pub const DECOMPOSER: &str = "decomposer";
 

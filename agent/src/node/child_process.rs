@@ -4,7 +4,8 @@ use forest_core::cluster_record::CredentialRotationProgress;
 use tokio::sync::mpsc;
 
 use crate::atomic_file::FileIdentity;
-use crate::config::{AgentSettings, EngineKind};
+use crate::config::AgentSettings;
+use crate::engine::{Engine, configured_engine};
 use crate::node::DetectedServerHang;
 use crate::supervisor::{ChildProcessControlRequest, ChildProcessPhase, ChildProcessStatus};
 
@@ -67,9 +68,8 @@ impl ObservedChildProcess {
 pub struct ObservedEngine {
     /// State of the engine process.
     pub process: ObservedChildProcess,
-    /// Pid and kind of the last engine process that was identified. A NimsForest node sometimes runs a standby server
-    /// instead.
-    pub program: Option<(u32, EngineKind)>,
+    /// Pid and program of the last engine process that was identified. It may be the engine's standby server.
+    pub program: Option<(u32, &'static dyn Engine)>,
     /// File identity of the engine binary.
     pub binary_identity: Option<FileIdentity>,
 }
@@ -81,14 +81,33 @@ impl ObservedEngine {
         self.process.pid
     }
 
-    /// Returns whether the engine process is a nats-server, whose config the agent writes. That includes a standby
-    /// server.
+    /// Returns the pid of the last engine process that was identified.
+    #[must_use]
+    pub fn identified_pid(&self) -> Option<u32> {
+        self.program.map(|(pid, _)| pid)
+    }
+
+    /// Returns the program of the engine process, or `None` if there is no process or it is not identified yet.
+    #[must_use]
+    pub fn running_program(&self, settings: &AgentSettings) -> Option<&'static dyn Engine> {
+        let pid = self.pid()?;
+        let configured = configured_engine(settings);
+        if configured.properties().has_standby_server { self.program_of(pid) } else { Some(configured) }
+    }
+
+    /// Returns whether the engine process reads the config that the agent generates. A standby server does.
     #[must_use]
     pub fn runs_nats_server(&self, settings: &AgentSettings) -> bool {
-        let is_server = |(pid, kind)| self.pid() == Some(pid) && kind == EngineKind::NatsServer;
-        match settings.engine.kind {
-            EngineKind::NatsServer => self.pid().is_some(),
-            EngineKind::Nimsforest => self.program.is_some_and(is_server),
-        }
+        self.running_program(settings).is_some_and(|program| program.properties().reads_generated_config)
+    }
+
+    /// Returns whether the engine process `pid` is known to be an application that embeds and configures its server.
+    #[must_use]
+    pub fn is_application_process(&self, pid: u32) -> bool {
+        self.program_of(pid).is_some_and(|program| !program.properties().reads_generated_config)
+    }
+
+    fn program_of(&self, pid: u32) -> Option<&'static dyn Engine> {
+        self.program.filter(|(identified_pid, _)| *identified_pid == pid).map(|(_, program)| program)
     }
 }

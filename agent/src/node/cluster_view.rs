@@ -5,9 +5,10 @@ use std::net::SocketAddr;
 use forest_core::cluster_record::Credentials;
 use forest_core::version::NatsVersion;
 use jiff::Timestamp;
-use serde::{Deserialize, Serialize};
 
-use crate::config::{AgentSettings, EngineKind};
+use crate::config::AgentSettings;
+use crate::engine::EngineProperties;
+use crate::engine::store::limits::JetStreamLimits;
 use crate::nats::system::MetaGroup;
 use crate::nats::witness_replicas::StreamReplicaOnQuorumWitness;
 use crate::node::ObservedNodeState;
@@ -50,38 +51,25 @@ pub struct SystemAccountEndpoint {
 }
 
 impl SystemAccountEndpoint {
-    /// Returns the endpoint for system account requests, which is normally the engine. NimsForest has no system user,
-    /// so its nodes use the local witness or the standby server. Returns `None` if neither is available or there is no
+    /// Returns the endpoint for system account requests, which is normally the engine. If that has no system user,
+    /// the node uses the local witness or the standby server. Returns `None` if neither is available or there is no
     /// cluster record yet.
     #[must_use]
     pub fn select(settings: &AgentSettings, observed: &ObservedNodeState) -> Option<Self> {
         let record = observed.share.cluster_record()?;
-        let (address, witness) = match settings.engine.kind {
-            EngineKind::NatsServer => (settings.listen.client, None),
-            EngineKind::Nimsforest => {
-                let assignment =
-                    record.witness.as_ref().filter(|assignment| assignment.node == settings.node.as_str());
-                let is_standby_serving = observed.engine.runs_nats_server(settings)
-                    && observed.cluster.view.responding_pid == observed.engine.pid();
-                match observed.witness.pid {
-                    Some(_) => (
-                        settings.witness_listen().client,
-                        assignment.map(|assignment| assignment.name.clone()),
-                    ),
-                    None if is_standby_serving => (settings.listen.client, None),
-                    None => return None,
-                }
-            }
+        let is_standby_serving = observed.engine.runs_nats_server(settings)
+            && observed.cluster.view.responding_pid == observed.engine.pid();
+        let (address, witness) = if EngineProperties::of(settings).has_system_user {
+            (settings.listen.client, None)
+        } else if observed.witness.pid.is_some() {
+            let assignment =
+                record.witness.as_ref().filter(|assignment| assignment.node == settings.node.as_str());
+            (settings.witness_listen().client, assignment.map(|assignment| assignment.name.clone()))
+        } else if is_standby_serving {
+            (settings.listen.client, None)
+        } else {
+            return None;
         };
         Some(Self { address, credentials: record.active_credentials().sys.clone(), witness })
     }
-}
-
-/// JetStream's limits, in bytes.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct JetStreamLimits {
-    /// JetStream limit in bytes for memory-based streams.
-    pub max_memory: u64,
-    /// JetStream limit in bytes for file-based streams.
-    pub max_file: u64,
 }

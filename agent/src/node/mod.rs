@@ -19,9 +19,10 @@ mod share;
 mod snapshot;
 mod step_stats;
 
+pub use crate::engine::store::limits::JetStreamLimits;
 pub use child_process::{ChildProcessName, DesiredRunSender, ObservedChildProcess, ObservedEngine};
 pub use cluster::ObservedCluster;
-pub use cluster_view::{JetStreamLimits, ProbedClusterState, SystemAccountEndpoint};
+pub use cluster_view::{ProbedClusterState, SystemAccountEndpoint};
 pub use cpu_history::CpuHistory;
 pub use events::{AgentEventLog, RELOAD_REFUSED_PREFIX};
 pub use hang::{DetectedServerHang, NatsServerHangKind};

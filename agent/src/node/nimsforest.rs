@@ -4,7 +4,8 @@ pub(super) mod role;
 pub(super) mod runs;
 pub(super) mod startup;
 
-use crate::config::{AgentSettings, EngineKind};
+use crate::config::AgentSettings;
+use crate::engine::EngineProperties;
 use crate::node::{DesiredNimsforestRole, FailoverStatusReceiver, NimsforestRunHistory, ObservedShare};
 
 /// The role and the runs of NimsForest on this node. Both stay empty on a node with another engine.
@@ -22,11 +23,17 @@ impl ObservedNimsforest {
     pub fn is_active_node(&self, settings: &AgentSettings, share: &ObservedShare) -> bool {
         let record = share.cluster_record();
         let is_founder = || record.is_none_or(|record| record.founder == settings.node.as_str());
-        settings.engine.kind == EngineKind::Nimsforest
+        EngineProperties::of(settings).has_standby_server
             && match self.failover_status.desired_role() {
                 DesiredNimsforestRole::Unknown | DesiredNimsforestRole::Founder => is_founder(),
                 DesiredNimsforestRole::Standby => false,
                 DesiredNimsforestRole::Preparing | DesiredNimsforestRole::Active(_) => true,
             }
+    }
+
+    /// Returns whether this node should run the standby server, because another node runs NimsForest.
+    #[must_use]
+    pub fn is_standby_node(&self, settings: &AgentSettings, share: &ObservedShare) -> bool {
+        EngineProperties::of(settings).has_standby_server && !self.is_active_node(settings, share)
     }
 }

@@ -11,6 +11,7 @@ use forest_core::health::{
 use forest_core::id::{ForestId, NodeId};
 use forest_core::reason::Reason;
 
+use crate::engine::EngineProperties;
 use crate::fault::Fault;
 use crate::node::{AgentEventLog, CpuHistory, ObservedNetwork, ReconcileStatsByStep};
 
@@ -80,8 +81,8 @@ pub struct ClientProxyTarget {
 /// Engine details for `/health`.
 #[derive(Debug, Clone, Default)]
 pub struct EngineStatusSnapshot {
-    /// Kind of engine: `nats-server` or `nimsforest`.
-    pub kind: &'static str,
+    /// Properties of the configured engine.
+    pub properties: &'static EngineProperties,
     /// Server version, as reported on the monitoring port.
     pub version: Option<String>,
     pub pid: Option<u32>,

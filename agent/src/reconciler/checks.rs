@@ -7,8 +7,8 @@ use forest_core::cluster_record::QuorumWitnessAssignment;
 use forest_core::health::{HealthCheckName, HealthStatus};
 use forest_core::reason::Reason;
 
-use crate::config::{AgentSettings, EngineKind};
-use crate::engine::diagnose::find_nimsforest_warning;
+use crate::config::AgentSettings;
+use crate::engine::{EngineProperties, configured_engine};
 use crate::fault::Fault;
 use crate::node::nats_checks::{NatsHealthCheckResult, check_jetstream, check_server};
 use crate::node::{
@@ -78,8 +78,8 @@ fn check_engine_process(inputs: &HealthCheckInputs<'_>) -> HealthCheckResult {
         Some(pid) => {
             let detail =
                 if status.adopted { "adopted from the previous agent" } else { "started by this agent" };
-            let kind = inputs.settings.engine.kind;
-            let text = if kind == EngineKind::Nimsforest
+            let engine = EngineProperties::of(inputs.settings);
+            let text = if engine.has_standby_server
                 && inputs.observed.engine.runs_nats_server(inputs.settings)
             {
                 let is_two_node_standby = nimsforest::is_two_node_standby(inputs);
@@ -89,7 +89,7 @@ fn check_engine_process(inputs: &HealthCheckInputs<'_>) -> HealthCheckResult {
                     "standby nats-server is running (pid {pid}, {detail}); another node runs NimsForest{failover_note}"
                 )
             } else {
-                format!("{} is running (pid {pid}, {detail})", kind.as_str())
+                format!("{} is running (pid {pid}, {detail})", engine.name)
             };
             HealthCheckResult::pass(HealthCheckMeasurement::Count(pid.into()), text, inputs.now)
         }
@@ -135,7 +135,8 @@ fn engine_process_fault(inputs: &HealthCheckInputs<'_>) -> Option<Fault> {
         ];
         let dependency_fault = || steps.into_iter().find_map(|step| failed_step_fault(inputs, step));
         let warning = || {
-            find_nimsforest_warning(&status.significant_lines)
+            configured_engine(inputs.settings)
+                .find_warning(&status.significant_lines)
                 .or_else(|| nimsforest::no_failover_fault(inputs))
         };
         return hang_fault(inputs)
@@ -320,7 +321,8 @@ fn not_member_fault(inputs: &HealthCheckInputs<'_>) -> Option<Fault> {
     let group = inputs.observed.cluster.view.meta_group.as_ref()?;
     let own_id = inputs.settings.node.as_str();
     let is_member = group.members.iter().any(|member| member.name == own_id);
-    (inputs.settings.engine.kind == EngineKind::NatsServer && !is_member).then(|| {
+    // Only a generated configuration guarantees that the server is named after the node.
+    (EngineProperties::of(inputs.settings).reads_generated_config && !is_member).then(|| {
         let message = format!("this node is not yet a member of the meta group led by {}", group.leader);
         Fault::new(Reason::NotMember, message).mark_public()
     })
@@ -359,8 +361,8 @@ fn witness_fault(inputs: &HealthCheckInputs<'_>) -> Option<Fault> {
         let detail = exit.map_or(String::new(), |exit| format!(" (exited at {})", exit.time));
         Fault::new(Reason::WitnessDown, format!("witness {} is not running{detail}", assignment.name))
     };
-    // A NimsForest that started without a cluster needs no witness.
-    let is_standalone = inputs.settings.engine.kind == EngineKind::Nimsforest
+    // An engine that started without a cluster needs no witness.
+    let is_standalone = EngineProperties::of(inputs.settings).may_run_standalone
         && inputs.observed.cluster.view.cluster_name.is_empty();
     fault_from_step
         .filter(|fault| fault.reason != Reason::WitnessDown)

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use forest_core::reason::Reason;
 
-use crate::config::EngineKind;
+use crate::engine::Engine;
 use crate::engine::diagnose::{
     EngineExitEvidence, SpawnFailureKind, diagnose as diagnose_evidence, find_address_in_use,
 };
@@ -16,7 +16,7 @@ use crate::supervisor::{ChildProcessPhase, ChildProcessStatus, SpawnError, Spawn
 
 /// Returns why the engine is not running, based on its spawn error, exit status and log tail. Returns `None` unless it
 /// is waiting to start after an exit or a failed spawn.
-pub(super) fn diagnose(kind: EngineKind, status: &ChildProcessStatus) -> Option<Fault> {
+pub(super) fn diagnose(program: &dyn Engine, status: &ChildProcessStatus) -> Option<Fault> {
     let is_waiting = matches!(status.phase, ChildProcessPhase::Backoff { .. } | ChildProcessPhase::Starting);
     if !is_waiting || (status.last_exit.is_none() && status.spawn_error.is_none()) {
         return None;
@@ -44,7 +44,7 @@ pub(super) fn diagnose(kind: EngineKind, status: &ChildProcessStatus) -> Option<
     });
     let exit = status.last_exit.as_ref();
     let fault = diagnose_evidence(&EngineExitEvidence {
-        kind,
+        program,
         exit,
         log_tail: &status.log_tail,
         spawn_failure,

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use forest_core::health::{HealthCheckName, HealthStatus, NimsforestRole};
 use tokio::sync::watch;
 
-use crate::config::EngineKind;
+use crate::engine::EngineProperties;
 use crate::firewall::policy::peer_addresses;
 use crate::node::{
     AgentEventLog, CheckResults, ClientProxyTarget, ClusterStatusSnapshot, EngineStatusSnapshot,
@@ -71,7 +71,7 @@ impl NodeStatusPublisher {
             network: inputs.observed.network.clone(),
             step,
             engine: EngineStatusSnapshot {
-                kind: inputs.settings.engine.kind.as_str(),
+                properties: EngineProperties::of(inputs.settings),
                 version: version.or_else(|| previous.engine.version.clone()),
                 pid: engine.pid(),
                 restarts: engine.restarts,
@@ -156,8 +156,7 @@ fn current_step(inputs: &HealthCheckInputs<'_>, checks: &CheckResults) -> &'stat
 /// Returns the proxy target: the random client port of a running NimsForest. Returns `None` for a standby server, which
 /// listens on the configured port.
 fn proxy_target(inputs: &HealthCheckInputs<'_>) -> Option<ClientProxyTarget> {
-    let is_nimsforest = inputs.settings.engine.kind == EngineKind::Nimsforest;
-    let pid = inputs.engine.pid().filter(|_| is_nimsforest)?;
+    let pid = inputs.engine.pid().filter(|_| !EngineProperties::of(inputs.settings).has_fixed_client_port)?;
     let probe = inputs.probe.filter(|probe| probe.pid == Some(pid))?;
     let address = probe.client_address()?;
     (address.port() != inputs.settings.listen.client.port()).then_some(ClientProxyTarget { pid, address })
@@ -167,14 +166,15 @@ fn proxy_target(inputs: &HealthCheckInputs<'_>) -> Option<ClientProxyTarget> {
 /// read the leader lease yet.
 fn nimsforest_role(inputs: &HealthCheckInputs<'_>) -> NimsforestRole {
     let observed = inputs.observed;
-    let runs_nimsforest = |pid| {
-        observed.engine.program == Some((pid, EngineKind::Nimsforest))
-            || observed.nimsforest.is_active_node(inputs.settings, &observed.share)
-    };
-    match (inputs.settings.engine.kind, inputs.engine.pid()) {
-        (EngineKind::Nimsforest, Some(pid)) if runs_nimsforest(pid) => NimsforestRole::Active,
-        (EngineKind::Nimsforest, Some(_)) => NimsforestRole::Standby,
-        _ => NimsforestRole::None,
+    match inputs.engine.pid().filter(|_| EngineProperties::of(inputs.settings).has_standby_server) {
+        Some(pid)
+            if observed.engine.is_application_process(pid)
+                || observed.nimsforest.is_active_node(inputs.settings, &observed.share) =>
+        {
+            NimsforestRole::Active
+        }
+        Some(_) => NimsforestRole::Standby,
+        None => NimsforestRole::None,
     }
 }
 

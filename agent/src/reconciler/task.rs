@@ -372,7 +372,7 @@ impl Reconciler {
         self.track_nimsforest_runs(&status);
         let pid = status.pid();
         self.engine_pid_tx.send_if_modified(|published| std::mem::replace(published, pid) != pid);
-        if has_changed || previous.program != self.observed.engine.program {
+        if has_changed || previous.identified_pid() != self.observed.engine.identified_pid() {
             // Notify the prober immediately.
             self.observed_tx.send_replace(self.observed.clone());
             self.reconcile_now();
@@ -387,14 +387,14 @@ impl Reconciler {
             self.diagnosis = None;
             return;
         }
-        let kind = self.running_kind();
+        let program = self.last_program();
         if status.phase == ChildProcessPhase::Starting {
             // The process is being replaced, or its exit was already diagnosed. One that cannot be restarted enters
             // backoff instead.
             return;
         }
         // The diagnosis may scan `/proc` for the owner of a port, which blocks.
-        let diagnosis = tokio::task::spawn_blocking(move || diagnose(kind, &status));
+        let diagnosis = tokio::task::spawn_blocking(move || diagnose(program, &status));
         self.jobs.push(Box::pin(async move {
             ReconcilerJobResult::Diagnosed(diagnosis.await.unwrap_or_default())
         }));

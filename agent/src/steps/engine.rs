@@ -12,7 +12,7 @@ use super::blocking::run_blocking;
 use super::secrets::SecretsStore;
 use super::server_binary::AuxiliaryServerBinary;
 use crate::cluster::join_marker::JoinMarkerFile;
-use crate::config::{AgentSettings, EngineKind};
+use crate::config::AgentSettings;
 use crate::engine::certificate::NodeCertificateIssuer;
 use crate::engine::nimsforest::standby::EmbeddedNatsVersionResolver;
 use crate::engine::restart_request::RestartRequestFile;
@@ -40,8 +40,10 @@ mod swap;
 #[derive(Clone)]
 pub struct EngineReconcileStep {
     settings: Arc<AgentSettings>,
-    /// The binary of NimsForest's standby server, or of the witness if the engine is a nats-server.
-    server_binary: AuxiliaryServerBinary,
+    /// The binary of the witness, which a restart of the engine also restarts if it is outdated.
+    witness_binary: AuxiliaryServerBinary,
+    /// The binary of the standby server, if the engine has one.
+    standby_binary: Option<AuxiliaryServerBinary>,
     embedded_version: EmbeddedNatsVersionResolver,
     secrets_store: SecretsStore,
     certificates: NodeCertificateIssuer,
@@ -54,7 +56,8 @@ pub struct EngineReconcileStep {
 impl EngineReconcileStep {
     pub fn new(
         settings: Arc<AgentSettings>,
-        server_binary: AuxiliaryServerBinary,
+        witness_binary: AuxiliaryServerBinary,
+        standby_binary: Option<AuxiliaryServerBinary>,
         (secrets_store, certificates): (SecretsStore, NodeCertificateIssuer),
         supervisor_tx: DesiredRunSender,
         versions: &BinaryVersionCache,
@@ -64,7 +67,8 @@ impl EngineReconcileStep {
         let versions = versions.clone();
         Self {
             settings,
-            server_binary,
+            witness_binary,
+            standby_binary,
             embedded_version,
             secrets_store,
             certificates,
@@ -144,14 +148,8 @@ impl EngineReconcileStep {
                 PendingRoutesFile::new(settings).record(pid, &config)
             }
             EngineFactToPersist::RestartCompleted => RestartRequestFile::new(settings).remove(),
-            EngineFactToPersist::Version(version, kind) => {
-                self.downgrade_guard.record_running(version)?;
-                if kind == EngineKind::Nimsforest {
-                    self.embedded_version.record_reported(version)
-                } else {
-                    Ok(())
-                }
-            }
+            EngineFactToPersist::Version(version) => self.downgrade_guard.record_running(version),
+            EngineFactToPersist::EmbeddedVersion(version) => self.embedded_version.record_reported(version),
         }
     }
 }

@@ -20,10 +20,12 @@ use crate::cluster;
 use crate::cluster::ingress::IngressServerLaunchInputs;
 use crate::cluster::inputs::route_addresses;
 use crate::cluster::reload::reload_server;
-use crate::config::{AgentSettings, EngineKind};
+use crate::config::AgentSettings;
+use crate::engine::EngineProperties;
 use crate::engine::certificate::NodeCertificateIssuer;
 use crate::engine::launch_spec::EngineOrWitnessLaunchSpec;
 use crate::engine::nats_config::RenderedNatsConfig;
+use crate::engine::nats_server::NatsServerEngine;
 use crate::engine::nimsforest::client_port;
 use crate::engine::version::{BinaryVersionCache, runs_different_binary};
 use crate::engine::{nats_server, routes};
@@ -128,10 +130,12 @@ impl IngressServerReconcileStep {
         if clients.users.is_empty() {
             return Ok(DesiredIngressServer::Stopped("no external users are configured"));
         }
-        if self.settings.engine.kind == EngineKind::Nimsforest {
-            let fault = ingress_fault(
-                "external users are configured, but a NimsForest forest does not support external clients",
-            );
+        let engine = EngineProperties::of(&self.settings);
+        if !engine.supports_ingress {
+            let fault = ingress_fault(&format!(
+                "external users are configured, but a {} forest does not support external clients",
+                engine.display_name
+            ));
             return Err(fault.with_remedy(
                 "remove the users with `morpheus user remove`, and use `morpheus connect` to connect over \
                  ssh",
@@ -143,7 +147,9 @@ impl IngressServerReconcileStep {
                  address is unknown",
             ));
         };
-        let Some(tls) = self.certificates.for_clients(record, &addresses)? else {
+        let Some(tls) =
+            self.certificates.for_clients(record, addresses.address, &addresses.source_addresses)?
+        else {
             let fault = ingress_fault(
                 "cannot start the ingress server: the forest has no CA to issue its TLS certificate",
             );
@@ -209,7 +215,7 @@ impl IngressServerReconcileStep {
         pid: Option<u32>,
     ) -> Result<ServerConfigUpdateMethod, Fault> {
         let binary = &spec.command.binary;
-        self.versions.require_supported(binary, EngineKind::NatsServer)?;
+        self.versions.require_supported(binary, &NatsServerEngine)?;
         let Some(pid) = pid else { return Ok(ServerConfigUpdateMethod::None) };
         let (unresponsive, is_first_check, loaded) = {
             let state = self.state();

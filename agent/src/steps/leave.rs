@@ -22,12 +22,12 @@ use crate::cluster::leave::plan::{
 use crate::cluster::leave::request::{LeaveRequestFile, NodeLeaveRequest, NodeLeaveStatus};
 use crate::cluster::membership::remaining_nodes;
 use crate::cluster::store_identity::NodeStoreIdentityChecker;
-use crate::config::{AgentSettings, EngineKind};
+use crate::config::AgentSettings;
+use crate::engine::EngineProperties;
 use crate::fault::Fault;
 use crate::nats::client::CachedNatsClient;
 use crate::nats::monitor::NatsServerRequestError;
 use crate::nats::peer_remove::PeerRemover;
-use crate::nimsforest::streams;
 use crate::node::{ObservedNodeState, SystemAccountEndpoint};
 use crate::share::ShareDir;
 use crate::steps::{ReconcileStep, ReconcileStepCheckOutcome, ReconcileStepSyncStatus};
@@ -78,13 +78,7 @@ impl NodeLeaveReconcileStep {
         let request_file = LeaveRequestFile::new(&settings);
         let client = Arc::default();
         let quorum_short_since = Arc::default();
-        let is_nimsforest = settings.engine.kind == EngineKind::Nimsforest;
-        let evacuator = StreamEvacuator::with_nimsforest_streams(if is_nimsforest {
-            &streams::HOLDER_MANAGED_STREAMS
-        } else {
-            &[]
-        });
-        let evacuator = Arc::new(Mutex::new(evacuator));
+        let evacuator = Arc::default();
         Self {
             settings,
             registrar,
@@ -134,7 +128,7 @@ impl NodeLeaveReconcileStep {
             group: observed.cluster.view.meta_group.as_ref(),
             engine_running: observed.engine.process.active,
             is_registered,
-            has_system_access: (self.settings.engine.kind == EngineKind::Nimsforest)
+            has_system_access: (!EngineProperties::of(&self.settings).has_system_user)
                 .then(|| SystemAccountEndpoint::select(&self.settings, observed).is_some()),
         };
         let mut quorum_short_since = self.quorum_short_since.lock().unwrap_or_else(PoisonError::into_inner);

@@ -25,8 +25,9 @@ use std::sync::Arc;
 use forest_core::registry::RegistryTimeouts;
 use sha2::{Digest, Sha256};
 
-use crate::config::{AgentSettings, EngineKind};
+use crate::config::AgentSettings;
 use crate::engine::certificate::NodeCertificateIssuer;
+use crate::engine::configured_engine;
 use crate::engine::version::BinaryVersionCache;
 use crate::firewall::tools::SystemFirewallTools;
 use crate::node::DesiredRunSender;
@@ -96,15 +97,12 @@ fn build_steps(
     let registrar = NodeRegistrar::new(Arc::clone(settings), timeouts);
     let secrets_store = SecretsStore::new(registrar.clone());
     let certificates = NodeCertificateIssuer::new(Arc::clone(settings));
+    let program = configured_engine(settings);
     let auxiliary_binary =
-        AuxiliaryServerBinary::new(settings, crate::cluster::witness::witness_binary(settings, search_path));
-    let engine_server_binary = match settings.engine.kind {
-        EngineKind::NatsServer => auxiliary_binary.clone(),
-        EngineKind::Nimsforest => AuxiliaryServerBinary::new(
-            settings,
-            crate::cluster::witness::standby_binary(settings, search_path),
-        ),
-    };
+        AuxiliaryServerBinary::new(settings, program.witness_binary(settings, search_path));
+    let standby_binary = program
+        .standby_binary(settings, search_path)
+        .map(|binary| AuxiliaryServerBinary::new(settings, binary));
     let stores = || (secrets_store.clone(), certificates.clone());
     let witness = QuorumWitnessReconcileStep::new(
         Arc::clone(settings),
@@ -115,7 +113,8 @@ fn build_steps(
     );
     let engine = EngineReconcileStep::new(
         Arc::clone(settings),
-        engine_server_binary,
+        auxiliary_binary.clone(),
+        standby_binary,
         stores(),
         supervisor_tx.clone(),
         versions,

@@ -24,7 +24,7 @@ use super::share::hung_fault;
 use crate::atomic_file::write_atomic;
 use crate::cluster::join_marker::{JoinMarkerFile, MetaGroupJoinPhase};
 use crate::cluster::membership::{ClusterRecordSetupAction, MIN_NODES_WITHOUT_WITNESS, plan_cluster_record};
-use crate::config::EngineKind;
+use crate::engine::EngineProperties;
 use crate::fault::{Fault, format_chain};
 use crate::node::{ObservedNodeState, ObservedStateUpdate, SecretsSnapshot};
 use crate::share::ShareDir;
@@ -99,16 +99,18 @@ impl SecretsStore {
                     let node = &settings.node;
                     let now = Timestamp::now();
                     let bootstrapped = shared.bootstrap(node, &bootstrap_id, now);
-                    if settings.engine.kind == EngineKind::Nimsforest {
-                        return Ok(bootstrapped);
-                    }
-                    let needs_bootstrap_peer =
-                        registry.founders(&settings.forest).len() >= MIN_NODES_WITHOUT_WITNESS;
+                    let engine = EngineProperties::of(&settings);
+                    // A pair bootstrap relies on the generated configuration of the first two servers.
+                    let needs_bootstrap_peer = engine.reads_generated_config
+                        && registry.founders(&settings.forest).len() >= MIN_NODES_WITHOUT_WITNESS;
                     let bootstrapped = if needs_bootstrap_peer {
                         bootstrapped.and_then(|document| document.with_pair_bootstrap())
                     } else {
                         bootstrapped
                     };
+                    if !engine.secures_routes {
+                        return Ok(bootstrapped);
+                    }
                     let ca = CertificateAuthority::generate(&settings.forest, now)
                         .map_err(|err| Fault::new(Reason::SecretsMissing, err.to_string()))?;
                     Ok(bootstrapped.and_then(|bootstrapped| bootstrapped.with_ca(&ca)))

@@ -21,10 +21,10 @@ use crate::cluster::reload::reload_server;
 use crate::cluster::start_order::wait_for_route_port;
 use crate::cluster::witness;
 use crate::cluster::witness::loaded_config::{LoadedWitnessConfigFile, sha256_of};
-use crate::config::{AgentSettings, EngineKind};
+use crate::config::AgentSettings;
 use crate::engine::certificate::NodeCertificateIssuer;
+use crate::engine::configured_engine;
 use crate::engine::launch_spec::EngineOrWitnessLaunchSpec;
-use crate::engine::nimsforest::standby::EmbeddedNatsVersionResolver;
 use crate::engine::restart_request::RestartRequestFile;
 use crate::engine::version::BinaryVersionCache;
 use crate::engine::{nats_server, routes};
@@ -205,23 +205,15 @@ impl QuorumWitnessReconcileStep {
         let tls = tls.as_ref();
         let inputs =
             witness::QuorumWitnessLaunchInputs { settings, binary: &binary, name, record, address, tls };
-        let spec = match self.settings.engine.kind {
-            EngineKind::NatsServer => inputs.launch_spec_for_nats_server(&membership.routes),
-            EngineKind::Nimsforest => inputs.launch_spec_for_nimsforest(&membership.routes),
-        };
+        let spec = inputs.launch_spec(&membership.routes);
         let certificate = tls.map(|tls| tls.digest.as_str()).unwrap_or_default();
         Ok((spec, routes::credentials_digest(credentials.accept, credentials.sys) + certificate))
     }
 
     /// Checks that the witness's version can form a meta group with the engine.
     fn check_version_compatible(&self) -> Result<(), Fault> {
-        let binary = self.binary.path.as_deref().ok();
-        match (self.settings.engine.kind, binary) {
-            (EngineKind::Nimsforest, Some(binary)) => {
-                EmbeddedNatsVersionResolver::new(&self.settings, &self.versions).check_standby(binary)
-            }
-            _ => Ok(()),
-        }
+        let Ok(binary) = &self.binary.path else { return Ok(()) };
+        configured_engine(&self.settings).check_server_compatible(&self.settings, &self.versions, binary)
     }
 
     /// Returns the witness's pid if it must be restarted, which is the case if:

@@ -4,9 +4,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use forest_agent::testing::config::{
-    AgentSettings, ConfigError, EngineKind, FirewallAllowedSources, NodeAddressSetting,
-};
+use forest_agent::testing::config::{AgentSettings, ConfigError, FirewallAllowedSources, NodeAddressSetting};
+use forest_core::binary::EngineKind;
 use forest_core::reason::Reason;
 use proptest::prelude::*;
 

@@ -10,7 +10,8 @@ use forest_core::version::NatsVersion;
 use forest_core::wait::Poller;
 
 use crate::cluster::leave::request::{LeaveRequestFile, NodeLeaveRequest, OriginalStreamPlacement};
-use crate::config::{AgentSettings, EngineKind};
+use crate::config::AgentSettings;
+use crate::engine::EngineProperties;
 use crate::fault::Fault;
 use crate::nats::client::{CachedNatsClient, NatsClient};
 use crate::nats::evacuation::untagged;
@@ -72,18 +73,10 @@ pub struct StreamEvacuator {
     /// yet.
     settle_delay: Option<Duration>,
     cached_client: CachedNatsClient,
-    /// Names of NimsForest's streams, which are moved by the node that runs NimsForest.
-    nimsforest_streams: &'static [&'static str],
     started_at: Option<Instant>,
 }
 
 impl StreamEvacuator {
-    /// Creates an evacuator that waits for `nimsforest_streams` to be moved instead of moving them itself.
-    #[must_use]
-    pub fn with_nimsforest_streams(nimsforest_streams: &'static [&'static str]) -> Self {
-        Self { nimsforest_streams, ..Self::default() }
-    }
-
     /// Continues moving streams off this node for about 20 seconds at most and returns its progress. `remaining` holds
     /// the remaining nodes.
     ///
@@ -106,13 +99,14 @@ impl StreamEvacuator {
         }
         let started_at = *self.started_at.get_or_insert_with(Instant::now);
         let timed_out = request.force && started_at.elapsed() >= FORCED_NIMSFOREST_MOVE_TIMEOUT;
-        if settings.engine.kind == EngineKind::Nimsforest
+        let engine = EngineProperties::of(settings);
+        if engine.has_standby_server
             && !remaining.is_empty()
             && (observed.nimsforest.is_active_node(settings, &observed.share)
                 || !observed.engine.runs_nats_server(settings))
         {
-            let unmovable = self
-                .nimsforest_streams
+            let unmovable = engine
+                .self_managed_streams
                 .iter()
                 .map(|name| ((*name).to_owned(), NO_SUCCESSOR_MESSAGE.to_owned()));
             return Ok(match timed_out {
@@ -122,9 +116,7 @@ impl StreamEvacuator {
                 ),
             });
         }
-        if settings.engine.kind == EngineKind::NatsServer
-            && self.has_placement_tags(settings, observed).await?
-        {
+        if engine.has_placement_tags && self.has_placement_tags(settings, observed).await? {
             return Ok(StreamEvacuationProgress::Pending(
                 "waiting for the engine to drop its placement tag".to_owned(),
             ));
@@ -153,8 +145,9 @@ impl StreamEvacuator {
                 (_, since) => since.or(Some(Instant::now())),
             };
             let mut unmovable = self.unmovable_streams(&listing.leaderless);
-            let without_successor =
-                pending.iter().filter(|name| timed_out && self.nimsforest_streams.contains(&name.as_str()));
+            let without_successor = pending
+                .iter()
+                .filter(|name| timed_out && engine.self_managed_streams.contains(&name.as_str()));
             unmovable.extend(without_successor.map(|name| (name.clone(), NO_SUCCESSOR_MESSAGE.to_owned())));
             if !unmovable.is_empty()
                 && (!request.force || unmovable.len() >= pending.len() + listing.leaderless.len())
@@ -194,6 +187,7 @@ impl StreamEvacuator {
         group: &MetaGroup,
         streams: Vec<StreamStatus>,
     ) -> Result<Vec<String>, Fault> {
+        let engine = EngineProperties::of(settings);
         let leaving_node = settings.node.as_str();
         let current: Vec<String> =
             remaining.iter().filter(|node| group.has_current_member(node)).cloned().collect();
@@ -213,16 +207,13 @@ impl StreamEvacuator {
                 spread_index,
             };
             let step = match &stream {
-                stream if self.nimsforest_streams.contains(&stream.name.as_str()) => {
+                stream if engine.self_managed_streams.contains(&stream.name.as_str()) => {
                     match stream.has_replica_on(leaving_node) {
                         true => NextStreamEvacuationAction::Wait,
                         false => NextStreamEvacuationAction::Done,
                     }
                 }
-                stream
-                    if settings.engine.kind == EngineKind::Nimsforest
-                        && untagged::needs_untagged_plan(stream, context) =>
-                {
+                stream if !engine.has_placement_tags && untagged::needs_untagged_plan(stream, context) => {
                     untagged::next_untagged_step(stream, context)
                 }
                 stream => next_evacuation_step(stream, context),

@@ -14,6 +14,7 @@ use crate::commands::output::print_diagnostic;
 use crate::commands::{AgentCliCommandError, call_daemon};
 use crate::config::AgentSettings;
 use crate::control::ControlRequest;
+use crate::engine::configured_engine;
 use crate::engine::store::limits::free_space;
 use crate::engine::version::BinaryVersionCache;
 use crate::engine::{store, store::format};
@@ -177,7 +178,9 @@ impl ImportStoreCommand<'_> {
 fn check_engine_can_read_store(settings: &AgentSettings) -> Result<(), Fault> {
     let binary = &settings.engine.binary;
     let dir = &settings.engine.data_dir;
-    let Some(engine) = BinaryVersionCache::default().require_supported(binary, settings.engine.kind)? else {
+    let Some(engine) =
+        BinaryVersionCache::default().require_supported(binary, configured_engine(settings))?
+    else {
         return Ok(());
     };
     let binary_path = binary.display();

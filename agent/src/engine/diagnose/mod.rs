@@ -3,18 +3,17 @@
 //! Only lines from the last run are considered, and only the most informative one is quoted. If no rule matches, the
 //! fault reports the exit status and the last error line.
 
-mod log_patterns;
-
 use std::net::IpAddr;
 
 use forest_core::health::LastEngineExit;
 use forest_core::reason::Reason;
 
-use crate::config::EngineKind;
+use crate::engine::Engine;
+use crate::engine::nats_server::{self, NatsServerEngine};
+use crate::engine::nimsforest::log_patterns;
 use crate::engine::ports::PortOwner;
 use crate::fault::Fault;
-
-pub use log_patterns::{classify_line, find_nimsforest_warning};
+use crate::supervisor::ChildLogLineRetentionClass;
 
 /// Maximum length of a quoted log line, in characters.
 const MAX_QUOTE_CHARS: usize = 300;
@@ -31,7 +30,8 @@ pub enum SpawnFailureKind {
 
 #[derive(Debug, Clone, Copy)]
 pub struct EngineExitEvidence<'a> {
-    pub kind: EngineKind,
+    /// The program that ran, which may be the configured engine's standby server.
+    pub program: &'a dyn Engine,
     /// The engine's exit status, or `None` if the process has not exited.
     pub exit: Option<&'a LastEngineExit>,
     /// Last lines of the engine's log, oldest first.
@@ -52,42 +52,39 @@ pub fn diagnose(evidence: &EngineExitEvidence<'_>) -> Fault {
         };
         return Fault::new(reason, message);
     }
-    let run = last_run_lines(evidence.kind, evidence.log_tail);
+    let run = last_run_lines(evidence.program, evidence.log_tail);
     if let Some(in_use) = parse_address_in_use(run) {
         return Fault::new(Reason::EnginePortTaken, in_use.describe(evidence.port_owner));
     }
-    match_rules(evidence.kind, run, |_| true)
+    match_rules(evidence.program, run, |_| true)
         .map_or_else(|| generic_exit_fault(evidence, run), |(fault, _)| fault)
 }
 
 /// Returns a store error from the log of a running engine, together with the log line. Probes miss these errors,
 /// because a server with a full store keeps responding but stores nothing.
-pub fn find_store_error(kind: EngineKind, tail: &[String]) -> Option<(Fault, &str)> {
+pub fn find_store_error<'a>(program: &dyn Engine, tail: &'a [String]) -> Option<(Fault, &'a str)> {
     let is_store_reason = |reason| matches!(reason, Reason::EngineStore | Reason::StandaloneStore);
-    match_rules(kind, last_run_lines(kind, tail), is_store_reason)
+    match_rules(program, last_run_lines(program, tail), is_store_reason)
 }
 
 /// Finds the first log diagnosis rule whose reason satisfies `is_relevant` and that matches a line of `run`. Returns
 /// its fault and the latest matching line.
-fn match_rules(
-    kind: EngineKind,
-    run: &[String],
+fn match_rules<'a>(
+    program: &dyn Engine,
+    run: &'a [String],
     is_relevant: impl Fn(Reason) -> bool,
-) -> Option<(Fault, &str)> {
-    RULES
-        .iter()
-        .filter(|rule| is_relevant(rule.reason) && rule.kind.is_none_or(|rule_kind| rule_kind == kind))
-        .find_map(|rule| {
-            let line = run.iter().rev().find(|line| rule.matches(line))?;
-            let fault = Fault::new(rule.reason, format!("{}: {}", rule.summary, quote_log_line(line)));
-            Some((fault.with_public_message(rule.summary), line.as_str()))
-        })
+) -> Option<(Fault, &'a str)> {
+    let rules = program.diagnosis_rules().iter().copied().flatten();
+    rules.filter(|rule| is_relevant(rule.reason)).find_map(|rule| {
+        let line = run.iter().rev().find(|line| rule.matches(line))?;
+        let fault = Fault::new(rule.reason, format!("{}: {}", rule.summary, quote_log_line(line)));
+        Some((fault.with_public_message(rule.summary), line.as_str()))
+    })
 }
 
-/// A log pattern: a line that begins with `prefix` and contains all `parts` indicates `reason`. Rules are listed from
-/// most to least informative.
-struct EngineLogDiagnosisRule {
-    kind: Option<EngineKind>,
+/// A log pattern: a line that begins with `prefix` and contains all `parts` indicates `reason`.
+#[derive(Debug)]
+pub struct EngineLogDiagnosisRule {
     prefix: &'static str,
     parts: &'static [&'static str],
     reason: Reason,
@@ -100,83 +97,53 @@ impl EngineLogDiagnosisRule {
     }
 }
 
-const fn any_engine_rule(
+/// Returns a rule for a line that contains all `parts`.
+pub(super) const fn substring_rule(
     parts: &'static [&'static str],
     reason: Reason,
     summary: &'static str,
 ) -> EngineLogDiagnosisRule {
-    EngineLogDiagnosisRule { kind: None, prefix: "", parts, reason, summary }
-}
-
-const fn nimsforest_rule(
-    parts: &'static [&'static str],
-    reason: Reason,
-    summary: &'static str,
-) -> EngineLogDiagnosisRule {
-    EngineLogDiagnosisRule { kind: Some(EngineKind::Nimsforest), ..any_engine_rule(parts, reason, summary) }
+    EngineLogDiagnosisRule { prefix: "", parts, reason, summary }
 }
 
 const fn prefix_rule(prefix: &'static str, reason: Reason, summary: &'static str) -> EngineLogDiagnosisRule {
-    EngineLogDiagnosisRule { prefix, ..any_engine_rule(&[], reason, summary) }
+    EngineLogDiagnosisRule { prefix, ..substring_rule(&[], reason, summary) }
 }
 
-const RULES: &[EngineLogDiagnosisRule] = &[
-    nimsforest_rule(
-        &["filtered consumer not unique on workqueue stream"],
-        Reason::NimsforestWorkQueue,
-        "NimsForest cannot start because consumers from its previous run still exist",
-    ),
-    nimsforest_rule(
-        &["consumer is already bound to a subscription"],
-        Reason::NimsforestConsumerBound,
-        "another node in the cluster is already running NimsForest",
-    ),
-    nimsforest_rule(
-        &["Node configuration required"],
-        Reason::NimsforestNodeInfo,
-        "NimsForest cannot read its node-info.json",
-    ),
-    nimsforest_rule(
-        &["_id is required in"],
-        Reason::NimsforestNodeInfo,
-        "NimsForest's node-info.json lacks a required id",
-    ),
-    nimsforest_rule(
-        &["No IPv6 address found"],
-        Reason::NimsforestNoAddress,
-        "NimsForest found no IPv6 address on this machine",
-    ),
-    any_engine_rule(
+/// Rules for the errors of a NATS server, embedded or not, from most to least informative.
+pub(super) const SERVER_RULES: &[EngineLogDiagnosisRule] = &[
+    substring_rule(
         &["[FTL]", "cannot assign requested address"],
         Reason::EngineListen,
         LISTEN_FAILED_SUMMARY,
     ),
-    any_engine_rule(&["[FTL]", "bind: permission denied"], Reason::EngineListen, LISTEN_FAILED_SUMMARY),
-    any_engine_rule(&["[FTL]", "listen tcp"], Reason::EngineListen, LISTEN_FAILED_SUMMARY),
-    any_engine_rule(&["no space left on device"], Reason::EngineStore, "the JetStream store is full"),
-    any_engine_rule(&["Can't start JetStream"], Reason::EngineStore, "JetStream cannot use its store"),
-    any_engine_rule(
+    substring_rule(&["[FTL]", "bind: permission denied"], Reason::EngineListen, LISTEN_FAILED_SUMMARY),
+    substring_rule(&["[FTL]", "listen tcp"], Reason::EngineListen, LISTEN_FAILED_SUMMARY),
+    substring_rule(&["no space left on device"], Reason::EngineStore, "the JetStream store is full"),
+    substring_rule(&["Can't start JetStream"], Reason::EngineStore, "JetStream cannot use its store"),
+    substring_rule(
         &["Detected orphaned stream"],
         Reason::StandaloneStore,
         "the store was written by a standalone server",
     ),
     // "DISABLED" alone is not enough, because a peer-remove also disables JetStream.
-    any_engine_rule(
+    substring_rule(
         &["JetStream out of", "DISABLED"],
         Reason::EngineStore,
         "JetStream ran out of resources and was disabled",
     ),
-    any_engine_rule(&["Critical write error"], Reason::EngineStore, "the JetStream store is not writable"),
-    any_engine_rule(
+    substring_rule(&["Critical write error"], Reason::EngineStore, "the JetStream store is not writable"),
+    substring_rule(
         &[": input/output error"],
         Reason::EngineStore,
         "I/O error on the disk of the JetStream store",
     ),
-    any_engine_rule(&[": read-only file system"], Reason::EngineStore, "the JetStream store is not writable"),
-    any_engine_rule(&[": disk quota exceeded"], Reason::EngineStore, "the JetStream store is full"),
-    nimsforest_rule(&["failed to start within timeout"], Reason::NimsforestNoRoute, NO_ROUTE_SUMMARY),
-    nimsforest_rule(&["Failed to create", "timeout"], Reason::NimsforestNoRoute, NO_ROUTE_SUMMARY),
-    nimsforest_rule(&["Failed to create", "deadline exceeded"], Reason::NimsforestNoRoute, NO_ROUTE_SUMMARY),
+    substring_rule(&[": read-only file system"], Reason::EngineStore, "the JetStream store is not writable"),
+    substring_rule(&[": disk quota exceeded"], Reason::EngineStore, "the JetStream store is full"),
+];
+
+/// Rules for a process that has crashed or has not started its server at all.
+pub(super) const CRASH_RULES: &[EngineLogDiagnosisRule] = &[
     prefix_rule("panic: ", Reason::EngineExited, "the engine panicked"),
     prefix_rule("fatal error: ", Reason::EngineExited, "the engine crashed with a fatal error"),
     prefix_rule("goroutine ", Reason::EngineExited, "the engine panicked; the cause is earlier in its log"),
@@ -184,16 +151,21 @@ const RULES: &[EngineLogDiagnosisRule] = &[
 ];
 
 const LISTEN_FAILED_SUMMARY: &str = "the engine cannot listen on its configured address";
-const NO_ROUTE_SUMMARY: &str = "NimsForest could not reach any peer on the cluster port";
 
 /// Returns the log lines since the engine's last start, or all lines if the start is no longer in the tail.
-fn last_run_lines(kind: EngineKind, tail: &[String]) -> &[String] {
-    let last_index_of = |marker: &str| tail.iter().rposition(|line| line.contains(marker));
-    let nimsforest_start = last_index_of("Starting NimsForest").filter(|_| kind == EngineKind::Nimsforest);
-    // NimsForest logs its own start before that of its embedded server.
-    match nimsforest_start.or_else(|| last_index_of("[INF] Starting nats-server")) {
-        Some(start) => &tail[start..],
-        None => tail,
+fn last_run_lines<'a>(program: &dyn Engine, tail: &'a [String]) -> &'a [String] {
+    &tail[program.find_run_start(tail).unwrap_or(0)..]
+}
+
+/// Classifies a log line of any child process as the start of a run, as relevant for the whole run, or as transient.
+pub fn classify_line(line: &str) -> ChildLogLineRetentionClass {
+    let contains_any = |parts: &[&str]| parts.iter().any(|part| line.contains(part));
+    if contains_any(&[log_patterns::START_PATTERN, nats_server::START_LOG_PATTERN]) {
+        ChildLogLineRetentionClass::RunStart
+    } else if contains_any(&log_patterns::RETAINED_PATTERNS) {
+        ChildLogLineRetentionClass::Significant
+    } else {
+        ChildLogLineRetentionClass::Ordinary
     }
 }
 
@@ -218,8 +190,8 @@ impl AddressInUse {
 
 /// Returns the address that the engine's last run found in use. [`crate::engine::ports::find_owner`] finds its owner.
 pub fn find_address_in_use(tail: &[String]) -> Option<AddressInUse> {
-    // This works for both engine kinds, because the bind error follows the server's start line in either case.
-    parse_address_in_use(last_run_lines(EngineKind::NatsServer, tail))
+    // This works for every engine, because the bind error follows the server's start line even if it is embedded.
+    parse_address_in_use(last_run_lines(&NatsServerEngine, tail))
 }
 
 fn parse_address_in_use(run: &[String]) -> Option<AddressInUse> {
@@ -235,7 +207,7 @@ fn parse_address_in_use(run: &[String]) -> Option<AddressInUse> {
 const PROBE_HANDSHAKE_ERROR: &str = "TLS route handshake error: EOF";
 
 fn generic_exit_fault(evidence: &EngineExitEvidence<'_>, run: &[String]) -> Fault {
-    let name = evidence.kind.as_str();
+    let name = evidence.program.properties().name;
     let exit_summary = match evidence.exit {
         Some(LastEngineExit { signal: Some(9), .. }) => {
             format!("{name} was killed (signal 9), possibly by the kernel's OOM killer")
@@ -268,7 +240,7 @@ fn generic_exit_fault(evidence: &EngineExitEvidence<'_>, run: &[String]) -> Faul
 
 /// Formats a log line for quoting: removes the timestamp, truncates it, escapes control characters and adds quotation
 /// marks.
-fn quote_log_line(line: &str) -> String {
+pub(super) fn quote_log_line(line: &str) -> String {
     let text = ["[FTL] ", "[ERR] ", "[WRN] ", "[INF] "]
         .iter()
         .find_map(|marker| line.split_once(marker))

@@ -1,6 +1,7 @@
 //! Diagnosis tests. The nats-server lines were captured from real failures, and the NimsForest lines match its output.
 
 use super::*;
+use crate::engine::nimsforest::NimsforestEngine;
 
 const START_LINE: &str = "[11579] 2026/11/22 21:09:51.320897 [INF] Starting nats-server";
 const LOG_PREFIX: &str = "[11579] 2026/11/22 21:09:51.322511";
@@ -9,10 +10,10 @@ fn log_tail(lines: &[&str]) -> Vec<String> {
     lines.iter().map(|line| (*line).to_owned()).collect()
 }
 
-fn fault_of(kind: EngineKind, lines: &[&str]) -> Fault {
+fn fault_of(program: &dyn Engine, lines: &[&str]) -> Fault {
     let exit = LastEngineExit { code: Some(1), signal: None, time: "2026-11-22T21:09:51Z".to_owned() };
     diagnose(&EngineExitEvidence {
-        kind,
+        program,
         exit: Some(&exit),
         log_tail: &log_tail(lines),
         spawn_failure: None,
@@ -21,11 +22,11 @@ fn fault_of(kind: EngineKind, lines: &[&str]) -> Fault {
 }
 
 fn nats_server_fault(line: &str) -> Fault {
-    fault_of(EngineKind::NatsServer, &[START_LINE, &format!("{LOG_PREFIX} {line}")])
+    fault_of(&NatsServerEngine, &[START_LINE, &format!("{LOG_PREFIX} {line}")])
 }
 
 fn nimsforest_fault(line: &str) -> Fault {
-    fault_of(EngineKind::Nimsforest, &["🌲 Starting NimsForest...", line])
+    fault_of(&NimsforestEngine, &["🌲 Starting NimsForest...", line])
 }
 
 #[test]
@@ -59,7 +60,7 @@ fn bind_error_in_the_server_log_is_diagnosed_as_port_in_use_with_its_address() {
 fn port_in_use_diagnosis_names_the_process_that_holds_the_port() {
     let owner = PortOwner::Process { pid: 123, name: "nginx".to_owned() };
     let fault = diagnose(&EngineExitEvidence {
-        kind: EngineKind::NatsServer,
+        program: &NatsServerEngine,
         exit: None,
         log_tail: &log_tail(&["[FTL] x: listen tcp 127.0.0.1:4222: bind: address already in use"]),
         spawn_failure: None,
@@ -110,14 +111,14 @@ fn full_jetstream_disk_is_detected_from_the_log_of_the_running_server() {
     let disk_full_line = "[31181] 2026/11/22 21:33:01.043086 [ERR] Filestore [S] Critical write error: \
                 write /srv/js/jetstream/$G/streams/S/msgs/1.blk: no space left on device";
     let lines = log_tail(&[START_LINE, disk_full_line, "[INF] something else"]);
-    let (fault, line) = find_store_error(EngineKind::NatsServer, &lines).unwrap();
+    let (fault, line) = find_store_error(&NatsServerEngine, &lines).unwrap();
     assert_eq!(line, disk_full_line);
     assert_eq!(fault.reason, Reason::EngineStore);
     assert!(fault.message.starts_with("the JetStream store is full"), "{fault}");
     let previous_run = log_tail(&[disk_full_line, START_LINE]);
-    assert_eq!(find_store_error(EngineKind::NatsServer, &previous_run), None);
+    assert_eq!(find_store_error(&NatsServerEngine, &previous_run), None);
     assert_eq!(
-        find_store_error(EngineKind::NatsServer, &log_tail(&[START_LINE, "[FTL] bind: permission denied"])),
+        find_store_error(&NatsServerEngine, &log_tail(&[START_LINE, "[FTL] bind: permission denied"])),
         None
     );
 }
@@ -125,7 +126,7 @@ fn full_jetstream_disk_is_detected_from_the_log_of_the_running_server() {
 #[test]
 fn server_crash_diagnosis_quotes_the_first_line_of_a_go_panic() {
     let line = "fatal error: failed to reserve page summary memory";
-    let fault = fault_of(EngineKind::NatsServer, &[START_LINE, line, "", "runtime stack:"]);
+    let fault = fault_of(&NatsServerEngine, &[START_LINE, line, "", "runtime stack:"]);
     assert_eq!(fault.reason, Reason::EngineExited);
     assert_eq!(fault.message, format!("the engine crashed with a fatal error: \"{line}\""));
 }
@@ -133,7 +134,7 @@ fn server_crash_diagnosis_quotes_the_first_line_of_a_go_panic() {
 #[test]
 fn rejected_nats_config_is_diagnosed_from_a_log_without_a_server_startup_line() {
     let rejection_line = "nats-server: bad.conf:1:0: unknown field \"jetstreem\"";
-    let fault = fault_of(EngineKind::NatsServer, &[rejection_line, ""]);
+    let fault = fault_of(&NatsServerEngine, &[rejection_line, ""]);
     assert_eq!(fault.reason, Reason::EngineConfigRefused);
     assert!(fault.message.ends_with("\"bad.conf:1:0: unknown field \"jetstreem\"\""), "{fault}");
 }
@@ -172,7 +173,7 @@ fn known_nimsforest_startup_errors_in_the_log_map_to_their_own_reason_codes() {
     ] {
         assert_eq!(nimsforest_fault(line).reason, reason, "{line}");
         assert_eq!(
-            fault_of(EngineKind::NatsServer, &[line]).reason,
+            fault_of(&NatsServerEngine, &[line]).reason,
             Reason::EngineExited,
             "a NimsForest rule must not apply to nats-server: {line}"
         );
@@ -182,7 +183,7 @@ fn known_nimsforest_startup_errors_in_the_log_map_to_their_own_reason_codes() {
 #[test]
 fn exit_diagnosis_prefers_port_in_use_over_the_resulting_startup_timeout() {
     let fault = fault_of(
-        EngineKind::Nimsforest,
+        &NimsforestEngine,
         &[
             "🌲 Starting NimsForest...",
             START_LINE,
@@ -196,7 +197,7 @@ fn exit_diagnosis_prefers_port_in_use_over_the_resulting_startup_timeout() {
 #[test]
 fn server_exit_diagnosis_ignores_log_errors_from_a_previous_run() {
     let fault = fault_of(
-        EngineKind::NatsServer,
+        &NatsServerEngine,
         &[
             START_LINE,
             "[FTL] x: listen tcp 127.0.0.1:4222: bind: address already in use",
@@ -209,20 +210,20 @@ fn server_exit_diagnosis_ignores_log_errors_from_a_previous_run() {
 
 #[test]
 fn unrecognized_server_failure_is_reported_with_the_exit_status_and_last_logged_error() {
-    let fault = fault_of(EngineKind::Nimsforest, &["❌ something new", "goodbye\u{1b}[0m"]);
+    let fault = fault_of(&NimsforestEngine, &["❌ something new", "goodbye\u{1b}[0m"]);
     assert_eq!(fault.reason, Reason::EngineExited);
     assert_eq!(fault.message, "nimsforest exited with code 1; from its log: \"❌ something new\"");
-    let fault = fault_of(EngineKind::Nimsforest, &["goodbye\u{1b}[0m"]);
+    let fault = fault_of(&NimsforestEngine, &["goodbye\u{1b}[0m"]);
     assert_eq!(fault.message, "nimsforest exited with code 1; from its log: \"goodbye\\u{1b}[0m\"");
     let probe_line = "[7] [ERR] 127.0.0.1:47782 - rid:12 - TLS route handshake error: EOF";
-    let fault = fault_of(EngineKind::NatsServer, &["[7] [ERR] real error", probe_line]);
+    let fault = fault_of(&NatsServerEngine, &["[7] [ERR] real error", probe_line]);
     assert!(fault.message.ends_with("from its log: \"real error\""), "{}", fault.message);
 }
 
 #[test]
 fn server_exit_diagnosis_reports_sigkill_and_failure_to_spawn() {
     let mut evidence = EngineExitEvidence {
-        kind: EngineKind::NatsServer,
+        program: &NatsServerEngine,
         exit: None,
         log_tail: &[],
         spawn_failure: Some((SpawnFailureKind::Missing, "/opt/nats-server does not exist")),
@@ -237,6 +238,6 @@ fn server_exit_diagnosis_reports_sigkill_and_failure_to_spawn() {
 
 #[test]
 fn long_log_lines_are_truncated_when_quoted_in_a_server_exit_diagnosis() {
-    let fault = fault_of(EngineKind::NatsServer, &[&"x".repeat(5000)]);
+    let fault = fault_of(&NatsServerEngine, &[&"x".repeat(5000)]);
     assert!(fault.message.chars().count() < MAX_QUOTE_CHARS + 80, "{}", fault.message.len());
 }

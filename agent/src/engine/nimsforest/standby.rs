@@ -12,8 +12,9 @@ use forest_core::reason::Reason;
 use forest_core::version::NatsVersion;
 use serde::{Deserialize, Serialize};
 
-use crate::config::{AgentSettings, EngineKind};
-use crate::engine::nats_server;
+use crate::config::AgentSettings;
+use crate::engine::nats_server::{self, NatsServerEngine};
+use crate::engine::nimsforest::NimsforestEngine;
 use crate::engine::version::BinaryVersionCache;
 use crate::fault::Fault;
 use crate::state_file::{AgentStateFile, AgentStateFileContents, StateFileKind};
@@ -21,24 +22,20 @@ use crate::state_file::{AgentStateFile, AgentStateFileContents, StateFileKind};
 /// Maximum attempts to read a process's command line from `/proc`, which is briefly empty during an exec.
 const MAX_CMDLINE_READS: u32 = 1000;
 
-/// Returns the kind of the engine process `pid`, read from `/proc`. Returns `None` during an exec, and the caller
-/// should then retry.
-pub fn process_kind(settings: &AgentSettings, pid: u32) -> Option<EngineKind> {
-    if settings.engine.kind == EngineKind::NatsServer {
-        return Some(EngineKind::NatsServer);
-    }
-    kind_from_cmdline(
+/// Returns whether the engine process `pid` is the standby server, read from `/proc`. Returns `None` during an exec.
+pub(super) fn is_standby_process(settings: &AgentSettings, pid: u32) -> Option<bool> {
+    is_standby_cmdline(
         &settings.runtime_dir.join(nats_server::CONFIG_FILE_NAME),
         || fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default(),
         || forest_core::proc::stat(pid).is_ok_and(|stat| stat.state != 'Z'),
     )
 }
 
-fn kind_from_cmdline(
+fn is_standby_cmdline(
     config: &Path,
     read_cmdline: impl Fn() -> Vec<u8>,
     is_alive: impl Fn() -> bool,
-) -> Option<EngineKind> {
+) -> Option<bool> {
     let config = config.as_os_str().as_encoded_bytes();
     for _ in 0..MAX_CMDLINE_READS {
         let cmdline = read_cmdline();
@@ -46,12 +43,11 @@ fn kind_from_cmdline(
             std::thread::yield_now();
             continue;
         }
-        let is_standby = cmdline.split(|byte| *byte == 0).any(|arg| arg == config);
-        return Some(if is_standby { EngineKind::NatsServer } else { EngineKind::Nimsforest });
+        return Some(cmdline.split(|byte| *byte == 0).any(|arg| arg == config));
     }
     // Do not guess for a live process. On a busy host an exec can outlast any number of attempts, and a wrong result
     // would be cached until the process exits.
-    (!is_alive()).then_some(EngineKind::NatsServer)
+    (!is_alive()).then_some(true)
 }
 
 /// Determines the version of the NATS server embedded in the NimsForest binary.
@@ -93,8 +89,7 @@ impl EmbeddedNatsVersionResolver {
     /// Returns the NATS server version embedded in NimsForest, or `None` if it is unknown until NimsForest has run.
     /// This call blocks.
     pub fn version(&self) -> Option<NatsVersion> {
-        let from_build_info =
-            self.versions.version_of(&self.binary, EngineKind::Nimsforest).unwrap_or_default();
+        let from_build_info = self.versions.version_of(&self.binary, &NimsforestEngine).unwrap_or_default();
         let recorded = || {
             self.state_file
                 .read()
@@ -120,7 +115,7 @@ impl EmbeddedNatsVersionResolver {
         reported: Option<NatsVersion>,
         standby_binary: &Path,
     ) -> Result<(), Fault> {
-        let server = self.versions.version_of(standby_binary, EngineKind::NatsServer)?;
+        let server = self.versions.version_of(standby_binary, &NatsServerEngine)?;
         let Some(embedded) = self.version().or(reported) else { return Ok(()) };
         embedded.require_supported(self.binary.display())?;
         let Some(server) = server else { return Ok(()) };
@@ -156,8 +151,8 @@ fn file_fingerprint(path: &Path) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-
     use super::*;
+    use crate::engine::configured_engine;
 
     #[test]
     fn standby_nats_server_must_match_the_minor_version_embedded_in_the_nimsforest_binary() {
@@ -198,17 +193,19 @@ mod tests {
 
     #[test]
     fn server_process_is_identified_as_nimsforest_only_on_a_node_configured_to_run_it() {
-        let settings = AgentSettings::parse("{forest_id: f, node_id: n}", Path::new("agent.yaml")).unwrap();
-        assert_eq!(process_kind(&settings, std::process::id()), Some(EngineKind::NatsServer));
-        let text = "{forest_id: f, node_id: n, engine: {kind: nimsforest}}";
-        let settings = AgentSettings::parse(text, Path::new("agent.yaml")).unwrap();
-        assert_eq!(process_kind(&settings, std::process::id()), Some(EngineKind::Nimsforest));
+        let own_program_name = |text| {
+            let settings = AgentSettings::parse(text, Path::new("agent.yaml")).unwrap();
+            let program = configured_engine(&settings).identify_process(&settings, std::process::id());
+            program.unwrap().properties().name
+        };
+        assert_eq!(own_program_name("{forest_id: f, node_id: n}"), "nats-server");
+        assert_eq!(own_program_name("{forest_id: f, node_id: n, engine: {kind: nimsforest}}"), "nimsforest");
     }
 
     #[test]
     fn process_is_not_classified_as_nats_server_or_nimsforest_while_exec_leaves_cmdline_empty() {
         let config = Path::new("/run/nats.conf");
-        assert_eq!(kind_from_cmdline(config, Vec::new, || true), None);
-        assert_eq!(kind_from_cmdline(config, Vec::new, || false), Some(EngineKind::NatsServer));
+        assert_eq!(is_standby_cmdline(config, Vec::new, || true), None);
+        assert_eq!(is_standby_cmdline(config, Vec::new, || false), Some(true));
     }
 }

@@ -7,7 +7,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::engine::nats_config::{NatsClusterConfig, NatsServerConfigInputs, NatsServerRole};
-use crate::node::JetStreamLimits;
+use crate::engine::store::limits::JetStreamLimits;
 
 /// Returns the cluster record at each stage of two route password rotations.
 fn rotation_stages() -> Vec<SharedClusterRecord> {

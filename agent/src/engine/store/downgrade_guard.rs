@@ -11,9 +11,11 @@ use forest_core::reason::Reason;
 use forest_core::version::{NatsVersion, StoreVersionCompatibility};
 use serde::{Deserialize, Serialize};
 
-use crate::config::{AgentSettings, EngineKind};
+use crate::config::AgentSettings;
+use crate::engine::nats_server::NatsServerEngine;
 use crate::engine::store::{self, JetStreamStoreContentKind};
 use crate::engine::version::BinaryVersionCache;
+use crate::engine::{Engine, configured_engine};
 use crate::engine::{store::format, store::log_versions};
 use crate::fault::Fault;
 use crate::state_file::{AgentStateFile, AgentStateFileContents, StateFileKind};
@@ -72,8 +74,9 @@ pub struct StoreDowngradeGuard {
     version_file: AgentStateFile<StoreWriterVersions>,
     /// Path of the server's log. The names of rotated logs start with the same file name.
     log: PathBuf,
-    kind: EngineKind,
-    /// Whether NimsForest and a standby server alternate on the store. Any patch release of the same minor version is
+    /// The program in the binaries that are checked.
+    program: &'static dyn Engine,
+    /// Whether the engine and a standby server alternate on the store. Any patch release of the same minor version is
     /// then allowed.
     allows_same_minor: bool,
     versions: BinaryVersionCache,
@@ -84,21 +87,24 @@ pub struct StoreDowngradeGuard {
 impl StoreDowngradeGuard {
     /// Returns the downgrade guard for the engine's store.
     pub fn for_engine(settings: &AgentSettings, versions: &BinaryVersionCache) -> Self {
+        let engine = configured_engine(settings);
         Self {
             dir: settings.engine.data_dir.clone(),
             version_file: AgentStateFile::new(settings),
             log: settings.state_dir.join("log/engine.log"),
-            kind: settings.engine.kind,
-            allows_same_minor: settings.engine.kind == EngineKind::Nimsforest,
+            program: engine,
+            allows_same_minor: engine.properties().has_standby_server,
             versions: versions.clone(),
-            witness_stores_dir: (settings.engine.kind == EngineKind::NatsServer)
+            witness_stores_dir: engine
+                .properties()
+                .reads_generated_config
                 .then(|| witness_stores_dir(settings)),
         }
     }
 
-    /// Returns the downgrade guard for the engine's store when a standby nats-server runs on it in NimsForest's place.
-    pub fn for_standby(&self) -> Self {
-        Self { kind: EngineKind::NatsServer, ..self.clone() }
+    /// Returns the downgrade guard for the engine's store when a nats-server runs on it, as the engine or on standby.
+    pub fn for_nats_server(&self) -> Self {
+        Self { program: &NatsServerEngine, ..self.clone() }
     }
 
     /// Returns the downgrade guard for the witness store in `dir`.
@@ -107,7 +113,7 @@ impl StoreDowngradeGuard {
             dir: dir.to_owned(),
             version_file: AgentStateFile::new(settings).with_path(dir.join(WITNESS_VERSION_FILE_NAME)),
             log: settings.state_dir.join("log/witness.log"),
-            kind: EngineKind::NatsServer,
+            program: &NatsServerEngine,
             allows_same_minor: false,
             versions: versions.clone(),
             witness_stores_dir: None,
@@ -150,7 +156,7 @@ impl StoreDowngradeGuard {
     /// than the minimum supported version. Fails with `data_dir` or `engine_not_executable` if the store or the version
     /// cannot be read.
     pub fn check_binary(&self, binary: &Path) -> Result<Option<NatsVersion>, Fault> {
-        let candidate = self.versions.require_supported(binary, self.kind);
+        let candidate = self.versions.require_supported(binary, self.program);
         let Some(record) = self.version_record()? else {
             // An empty store is not at risk, so a binary that does not answer `--version` may start.
             return match candidate {
@@ -166,7 +172,7 @@ impl StoreDowngradeGuard {
     /// Checks that a binary about to be installed as the engine is not a downgrade, like `check_binary`. Error messages
     /// refer to it as `display_name`.
     pub fn check_candidate(&self, binary: &Path, display_name: &str) -> Result<(), Fault> {
-        let Some(candidate) = self.versions.version_of(binary, self.kind)? else { return Ok(()) };
+        let Some(candidate) = self.versions.version_of(binary, self.program)? else { return Ok(()) };
         candidate.require_supported(display_name)?;
         self.version_record()?.map_or(Ok(()), |record| self.check_version(record, candidate, &display_name))
     }
@@ -245,7 +251,7 @@ impl StoreDowngradeGuard {
     /// downgrade.
     fn plan_downgrades(&self, binary: &Path) -> Result<Vec<(Self, StoreWriterVersions)>, Fault> {
         let mut downgrades = Vec::new();
-        let Some(candidate) = self.versions.require_supported(binary, self.kind)? else {
+        let Some(candidate) = self.versions.require_supported(binary, self.program)? else {
             return Ok(downgrades);
         };
         let witnesses = self.witness_stores_dir.iter().flat_map(|root| self.witness_guards(root));

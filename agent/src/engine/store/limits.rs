@@ -7,15 +7,24 @@
 use std::path::Path;
 
 use forest_core::reason::Reason;
+use serde::{Deserialize, Serialize};
 
 use crate::config::AgentSettings;
 use crate::engine::store;
 use crate::fault::Fault;
-use crate::node::JetStreamLimits;
 use crate::state_file::{AgentStateFile, AgentStateFileContents, StateFileKind};
 
 const MIB: u64 = 1 << 20;
 const GIB: u64 = 1 << 30;
+
+/// JetStream's limits, in bytes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct JetStreamLimits {
+    /// JetStream limit in bytes for memory-based streams.
+    pub max_memory: u64,
+    /// JetStream limit in bytes for file-based streams.
+    pub max_file: u64,
+}
 
 impl JetStreamLimits {
     /// Derives the JetStream storage limits from `memory` bytes of RAM and `disk` bytes available to the store: a

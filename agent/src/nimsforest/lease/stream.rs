@@ -11,11 +11,10 @@ use async_nats::jetstream::{self, Context};
 use serde_json::json;
 
 use super::{LeaderLease, StoredLeaderLease};
+pub use crate::engine::nimsforest::stream_names::LEASE_STREAM;
 use crate::nats::client::NatsClient;
 use crate::nats::error::{NatsApiErrorKind, NatsRequestErrorCause, NatsServerRequestError};
 
-/// Name of the JetStream stream that stores NimsForest's leader lease.
-pub const LEASE_STREAM: &str = "FOREST_AGENTS";
 const LEASE_SUBJECT: &str = "FOREST_AGENTS.lease";
 const PROMOTE_SUBJECT: &str = "FOREST_AGENTS.promote";
 /// Timeout for requests to the leader lease stream. A response takes milliseconds, and none arrives during a leader

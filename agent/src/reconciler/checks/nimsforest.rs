@@ -5,7 +5,6 @@ use forest_core::health::HealthStatus;
 use forest_core::reason::Reason;
 
 use super::{HealthCheckInputs, failed_step_fault};
-use crate::config::EngineKind;
 use crate::fault::Fault;
 use crate::node::{HealthCheckMeasurement, HealthCheckResult};
 use crate::steps::ReconcileStepName;
@@ -91,12 +90,8 @@ pub(super) fn no_failover_fault(inputs: &HealthCheckInputs<'_>) -> Option<Fault>
 
 /// Returns whether this node is the standby in a two-node forest.
 pub(super) fn is_two_node_standby(inputs: &HealthCheckInputs<'_>) -> bool {
-    let observed = inputs.observed;
-    let settings = inputs.settings;
-    let nodes = observed.share.peers().node_ids().len();
-    settings.engine.kind == EngineKind::Nimsforest
-        && !observed.nimsforest.is_active_node(settings, &observed.share)
-        && nodes == 2
+    inputs.observed.nimsforest.is_standby_node(inputs.settings, &inputs.observed.share)
+        && inputs.observed.share.peers().node_ids().len() == 2
 }
 
 /// Returns a fault on the active node if streams have a single replica and would be lost with the node that holds it.

@@ -1,19 +1,18 @@
-//! Tracks which kind of engine process is running on a node that alternates between NimsForest and a standby server.
+//! Tracks which program the engine process runs on a node that alternates between NimsForest and a standby server.
 
 use std::time::Instant;
 
 use super::Reconciler;
-use crate::config::EngineKind;
 use crate::engine::diagnose::{EngineExitEvidence, diagnose};
-use crate::engine::nimsforest::standby;
+use crate::engine::{Engine, configured_engine};
 use crate::fault::Fault;
 use crate::node::{NimsforestStartupState, NodeHealthProbeResult};
 use crate::supervisor::{ChildProcessPhase, ChildProcessStatus};
 
 impl Reconciler {
-    /// Returns the kind of the running engine, or of the last one that ran.
-    pub(super) fn running_kind(&self) -> EngineKind {
-        self.observed.engine.program.map_or(self.settings.engine.kind, |(_, kind)| kind)
+    /// Returns the program of the running engine process, or of the last one that ran.
+    pub(super) fn last_program(&self) -> &'static dyn Engine {
+        self.observed.engine.program.map_or(configured_engine(&self.settings), |(_, program)| program)
     }
 
     /// Returns the engine's pid if it is not yet known whether the process is NimsForest or the standby server.
@@ -27,14 +26,15 @@ impl Reconciler {
     pub(super) fn track_nimsforest_runs(&mut self, status: &ChildProcessStatus) {
         let pid = status.pid();
         let now = Instant::now();
+        let engine = configured_engine(&self.settings);
         if let Some(pid) = self.unidentified_engine_pid() {
-            self.observed.engine.program = standby::process_kind(&self.settings, pid).map(|kind| (pid, kind));
+            self.observed.engine.program =
+                engine.identify_process(&self.settings, pid).map(|program| (pid, program));
         }
-        if self.settings.engine.kind == EngineKind::NatsServer {
+        if !engine.properties().has_standby_server {
             return;
         }
-        let nimsforest_pid =
-            pid.filter(|pid| self.observed.engine.program == Some((*pid, EngineKind::Nimsforest)));
+        let nimsforest_pid = pid.filter(|pid| self.observed.engine.is_application_process(*pid));
         if let Some(exited_pid) =
             status.last_one_off_pid.filter(|exited_pid| !self.observed.nimsforest.runs.has_pid(*exited_pid))
         {
@@ -46,7 +46,7 @@ impl Reconciler {
         if previous.pid().is_some() && previous.pid() != nimsforest_pid && !is_stopping {
             self.observed.nimsforest.runs.record_exit(
                 status.last_exit.as_ref(),
-                diagnose_last_exit(status),
+                diagnose_last_exit(engine, status),
                 now,
             );
         }
@@ -77,10 +77,10 @@ impl Reconciler {
     }
 }
 
-/// Diagnoses NimsForest's last exit from its exit status and final log lines.
-fn diagnose_last_exit(status: &ChildProcessStatus) -> Fault {
+/// Diagnoses the last exit of `program` from its exit status and final log lines.
+fn diagnose_last_exit(program: &dyn Engine, status: &ChildProcessStatus) -> Fault {
     diagnose(&EngineExitEvidence {
-        kind: EngineKind::Nimsforest,
+        program,
         exit: status.last_exit.as_ref(),
         log_tail: &status.exit_log_tail,
         spawn_failure: None,

@@ -8,7 +8,7 @@ use tokio::task::spawn_blocking;
 
 use super::{Reconciler, ReconcilerJobResult};
 use crate::atomic_file::device_and_inode;
-use crate::config::EngineKind;
+use crate::engine::nats_server::NatsServerEngine;
 use crate::fault::Fault;
 use crate::node::NodeHealthProbeResult;
 use crate::reconciler::diagnosis::{disk_space, has_no_free_blocks};
@@ -69,14 +69,14 @@ impl Reconciler {
     pub(super) fn update_watchdog_processes(&mut self) {
         let engine = self.engine.borrow().clone();
         let witness = self.witness.borrow().clone();
-        let kind = self.running_kind();
+        let program = self.last_program();
         let now = Instant::now();
-        self.log_errors.update(kind, &engine.log_tail, now);
+        self.log_errors.update(program, &engine.log_tail, now);
         self.engine_watchdog.set_process(engine.pid(), engine.adopted);
-        self.engine_watchdog.record_write_error(store_write_error_line(kind, &engine.log_tail), now);
+        self.engine_watchdog.record_write_error(store_write_error_line(program, &engine.log_tail), now);
         self.witness_watchdog.set_process(witness.pid(), witness.adopted);
         self.witness_watchdog
-            .record_write_error(store_write_error_line(EngineKind::NatsServer, &witness.log_tail), now);
+            .record_write_error(store_write_error_line(&NatsServerEngine, &witness.log_tail), now);
         self.evaluate_watchdogs();
     }
 

@@ -8,9 +8,9 @@ use forest_core::cluster_record::rotation::CredentialRotationStage;
 use super::EngineReconcileStep;
 use super::decide::{EngineReconcileInputs, LaunchOptionsMatch, ObservedEngineState};
 use super::desired::{DesiredEngine, EngineRunSpec, NatsServerBinary, desired_engine};
-use crate::config::EngineKind;
 use crate::engine::launch_digest::EngineLaunchConfigHash;
 use crate::engine::launch_spec::EngineOrWitnessLaunchSpec;
+use crate::engine::nats_server::NatsServerEngine;
 use crate::engine::routes::pending::PendingRoutesFile;
 use crate::fault::Fault;
 use crate::nats::quirks::needs_client_gate;
@@ -48,7 +48,7 @@ impl EngineReconcileStep {
         let is_responding = observed.engine.runs_nats_server(&self.settings)
             && observed.cluster.view.responding_pid == observed.engine.pid();
         let version = match observed.cluster.view.version.filter(|_| is_responding) {
-            None => self.versions.version_of(binary, EngineKind::NatsServer)?,
+            None => self.versions.version_of(binary, &NatsServerEngine)?,
             running_version => running_version,
         };
         Ok(version.is_some_and(needs_client_gate))
@@ -64,12 +64,11 @@ impl EngineReconcileStep {
         let settings = &*self.settings;
         let responding_pid = observed.engine.pid().filter(|pid| view.responding_pid == Some(*pid));
         let runs_server = observed.engine.runs_nats_server(settings);
-        let kind = if runs_server { EngineKind::NatsServer } else { settings.engine.kind };
         Ok(EngineReconcileInputs {
             now: Instant::now(),
             child: observed.engine.process,
             server_pid: responding_pid.filter(|_| runs_server),
-            version: view.version.filter(|_| responding_pid.is_some()).map(|version| (version, kind)),
+            version: view.version.filter(|_| responding_pid.is_some()),
             config_loaded_at: view.config_loaded_at,
             all_routes_up: has_all_routes(observed),
             is_api_unreachable: observed.cluster.api_failures >= API_FAILURE_THRESHOLD,
@@ -89,13 +88,7 @@ impl EngineReconcileStep {
         let settings = &*self.settings;
         let spec = &run.server_spec;
         let pid = observed.engine.pid();
-        let running_kind = match settings.engine.kind {
-            EngineKind::NatsServer => Some(EngineKind::NatsServer),
-            EngineKind::Nimsforest => {
-                observed.engine.program.filter(|(process, _)| Some(*process) == pid).map(|(_, kind)| kind)
-            }
-        };
-        let launch_match = match (pid, run.spec_for(running_kind)) {
+        let launch_match = match (pid, run.spec_for(observed.engine.running_program(settings))) {
             (Some(pid), Some(process_spec)) => {
                 let digest = EngineLaunchConfigHash::new(settings, &process_spec.command);
                 if digest.matches_process(pid)? {

@@ -12,9 +12,9 @@ use crate::cluster::client_gate::ClientAdmissionGate;
 use crate::cluster::join_marker::JoinMarkerFile;
 use crate::cluster::reload::reload_server;
 use crate::cluster::start_order::wait_for_route_port;
-use crate::config::EngineKind;
 use crate::engine::launch_spec::{DraftServerConfigFile, EngineOrWitnessLaunchSpec};
 use crate::engine::nats_config::RenderedNatsConfig;
+use crate::engine::nats_server::NatsServerEngine;
 use crate::engine::routes::pending::PendingRoutesFile;
 use crate::engine::{lame_duck, nats_server};
 use crate::fault::Fault;
@@ -26,9 +26,9 @@ use crate::supervisor::ChildProcessControlRequest;
 impl EngineReconcileStep {
     pub(super) async fn run_apply(self, observed: ObservedNodeState) -> Result<String, Fault> {
         let id_conflict = self.secrets_store.id_conflict(&observed).await;
-        if id_conflict.is_none() && self.settings.engine.kind == EngineKind::Nimsforest {
+        if let Some(standby_binary) = self.standby_binary.as_ref().filter(|_| id_conflict.is_none()) {
             // Ignore a failed download here, because the check below reports the missing binary.
-            let _ = self.server_binary.download_if_needed(&observed).await;
+            let _ = standby_binary.download_if_needed(&observed).await;
         }
         let step = self.clone();
         let snapshot = observed.clone();
@@ -161,7 +161,7 @@ impl EngineReconcileStep {
     fn prepare_start(&self, run: EngineRunSpec) -> Result<(EngineRunSpec, DraftServerConfigFile), Fault> {
         // An old server may reject the configuration, which would hide the real cause.
         if let Err(fault) =
-            self.versions.require_supported(&run.server_spec.command.binary, EngineKind::NatsServer)
+            self.versions.require_supported(&run.server_spec.command.binary, &NatsServerEngine)
             && fault.reason == Reason::EngineUnsupported
         {
             return Err(fault);

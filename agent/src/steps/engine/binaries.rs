@@ -8,7 +8,6 @@ use forest_core::version::NatsVersion;
 
 use super::EngineReconcileStep;
 use super::desired::EngineRunSpec;
-use crate::config::EngineKind;
 use crate::engine::launch_spec::EngineOrWitnessLaunchSpec;
 use crate::engine::nimsforest::standby;
 use crate::fault::Fault;
@@ -22,11 +21,11 @@ const VERSION_REPORT_TIMEOUT: Duration = Duration::from_secs(60);
 impl EngineReconcileStep {
     /// Returns the nats-server binary to run. A standby server must be compatible with NimsForest's embedded server.
     pub(super) fn nats_server_binary(&self, observed: &ObservedNodeState) -> Result<PathBuf, Fault> {
-        if self.settings.engine.kind == EngineKind::NatsServer {
+        let Some(standby_binary) = &self.standby_binary else {
             return Ok(self.settings.engine.binary.clone());
-        }
-        let path = self.server_binary.path.clone()?;
-        if self.server_binary.pending_download(observed)?.is_none() {
+        };
+        let path = standby_binary.path.clone()?;
+        if standby_binary.pending_download(observed)?.is_none() {
             if !path.exists() {
                 let message = format!(
                     "the standby nats-server binary {} for NimsForest does not exist",
@@ -68,16 +67,10 @@ impl EngineReconcileStep {
 
     /// Checks that each binary in `run` is new enough to use the JetStream store.
     pub(super) fn check_downgrades(&self, run: &EngineRunSpec) -> Result<(), Fault> {
-        let server = &run.server_spec.command.binary;
-        match (self.settings.engine.kind, &run.nimsforest_spec) {
-            (EngineKind::NatsServer, _) => self.downgrade_guard.check_binary(server).map(drop),
-            (EngineKind::Nimsforest, nimsforest_spec) => {
-                self.downgrade_guard.for_standby().check_binary(server)?;
-                nimsforest_spec
-                    .as_ref()
-                    .map_or(Ok(()), |spec| self.downgrade_guard.check_binary(&spec.command.binary).map(drop))
-            }
-        }
+        self.downgrade_guard.for_nats_server().check_binary(&run.server_spec.command.binary)?;
+        run.nimsforest_spec
+            .iter()
+            .try_for_each(|spec| self.downgrade_guard.check_binary(&spec.command.binary).map(drop))
     }
 
     /// Starts NimsForest once without a standby server. It is never restarted automatically, because nothing could
@@ -137,8 +130,14 @@ mod tests {
         let registrar = NodeRegistrar::new(Arc::clone(&settings), Default::default());
         let supervisor_tx = tokio::sync::mpsc::unbounded_channel().0;
         let stores = (SecretsStore::new(registrar), NodeCertificateIssuer::new(Arc::clone(&settings)));
-        let step =
-            EngineReconcileStep::new(settings, server, stores, supervisor_tx, &BinaryVersionCache::default());
+        let step = EngineReconcileStep::new(
+            settings,
+            server.clone(),
+            Some(server),
+            stores,
+            supervisor_tx,
+            &BinaryVersionCache::default(),
+        );
         let observed_with = |responding_pid, version| {
             let mut observed = ObservedNodeState::default();
             observed.engine.process = ObservedChildProcess::RUNNING;

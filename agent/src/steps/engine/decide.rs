@@ -15,7 +15,6 @@ use super::restart::PendingEngineRestart;
 use super::swap;
 use crate::cluster::join_marker::MetaGroupJoinPhase;
 use crate::cluster::restart_order;
-use crate::config::EngineKind;
 use crate::engine::launch_digest::EngineLaunchConfigHash;
 use crate::engine::launch_spec::EngineOrWitnessLaunchSpec;
 use crate::engine::nats_config::RenderedNatsConfig;
@@ -107,8 +106,8 @@ pub(super) struct EngineReconcileInputs<'a> {
     pub(super) child: ObservedChildProcess,
     /// The engine's pid, if it is a nats-server configured by the agent and it responds.
     pub(super) server_pid: Option<u32>,
-    /// The NATS version and engine kind of the responding engine process.
-    pub(super) version: Option<(NatsVersion, EngineKind)>,
+    /// The NATS version of the responding engine process.
+    pub(super) version: Option<NatsVersion>,
     /// The time of the last configuration load, as reported by the server.
     pub(super) config_loaded_at: Option<Timestamp>,
     /// Whether the server has a route to every reachable node.
@@ -181,8 +180,10 @@ pub(super) enum EngineFactToPersist {
     LaunchDigest(u32, EngineLaunchConfigHash),
     /// Persist that the engine process has loaded all of this configuration except the routes.
     PendingRoutes(u32, RenderedNatsConfig),
-    /// Persist the version and kind of the server that writes to the store.
-    Version(NatsVersion, EngineKind),
+    /// Persist the version of the server that writes to the store.
+    Version(NatsVersion),
+    /// Persist the version of the server that the engine embeds, which its standby server must match.
+    EmbeddedVersion(NatsVersion),
     /// Persist that the engine restart which the operator requested has completed.
     RestartCompleted,
 }
@@ -197,8 +198,10 @@ pub(super) fn decide(
         ReconcileDecision::Pending(Fault::new(reason, message), EngineProcessAction::KeepRunning)
     };
     // Persist the version as early as possible, because it keeps older servers off the store.
-    let mut updates: Vec<_> =
-        inputs.version.iter().map(|(version, kind)| EngineFactToPersist::Version(*version, *kind)).collect();
+    let mut updates = Vec::from_iter(inputs.version.map(EngineFactToPersist::Version));
+    updates.extend(
+        inputs.version.filter(|_| inputs.server_pid.is_none()).map(EngineFactToPersist::EmbeddedVersion),
+    );
     let is_stopped = state.last_request == Some(EngineRunOrStopRequest::Stop);
     let decision = match desired {
         DesiredEngine::Stop(cause) | DesiredEngine::LameDuckStop(cause) if is_stopped => {

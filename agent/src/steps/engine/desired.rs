@@ -6,16 +6,15 @@ use std::path::Path;
 use forest_core::address::NodeAddress;
 use forest_core::cluster_record::{NodeLeaveStage, SharedClusterRecord};
 use forest_core::reason::Reason;
-use forest_core::registry::RegisteredNode;
 
 use crate::cluster::inputs::MembershipPlanWithInputs;
 use crate::cluster::join_marker::MetaGroupJoinPhase;
 use crate::cluster::membership::{ClusterJoinWaitReason, NextClusterJoinAction, expected_voter_count};
-use crate::config::{AgentSettings, EngineKind};
+use crate::config::AgentSettings;
 use crate::engine::certificate::{NodeCertificateIssuer, TlsFiles};
-use crate::engine::launch_spec::EngineOrWitnessLaunchSpec;
+use crate::engine::launch_spec::{EngineOrWitnessLaunchSpec, SingleNodeClusterPortMode};
 use crate::engine::nats_config::{NatsClusterConfig, NatsServerConfigInputs, NatsServerRole};
-use crate::engine::{launch_options, nats_server, nimsforest, routes};
+use crate::engine::{Engine, EngineProperties, configured_engine, launch_options, nats_server, routes};
 use crate::fault::Fault;
 use crate::node::{JetStreamLimits, ObservedNodeState};
 
@@ -66,11 +65,12 @@ pub(super) struct EngineRunSpec {
 }
 
 impl EngineRunSpec {
-    /// Returns the command and config for an engine process of this kind, if there is one.
-    pub(super) fn spec_for(&self, kind: Option<EngineKind>) -> Option<&EngineOrWitnessLaunchSpec> {
-        match kind? {
-            EngineKind::NatsServer => Some(&self.server_spec),
-            EngineKind::Nimsforest => self.nimsforest_spec.as_ref(),
+    /// Returns the command and config for an engine process that runs `program`, if there is one.
+    pub(super) fn spec_for(&self, program: Option<&dyn Engine>) -> Option<&EngineOrWitnessLaunchSpec> {
+        if program?.properties().reads_generated_config {
+            Some(&self.server_spec)
+        } else {
+            self.nimsforest_spec.as_ref()
         }
     }
 }
@@ -110,8 +110,10 @@ pub(super) fn desired_engine(
         })
     };
     let peers = observed.share.peers();
-    let build_nimsforest_spec = |single_node_mode| {
-        with_launch_options(nimsforest_launch_spec(settings, &peers.peers, address, single_node_mode)?)
+    let engine = configured_engine(settings);
+    let application_spec = |single_node_mode| {
+        let spec = engine.application_launch_spec(settings, address, &peers.peers, single_node_mode)?;
+        spec.map(with_launch_options).transpose()
     };
     let server = match server {
         Ok(server) => server,
@@ -119,10 +121,10 @@ pub(super) fn desired_engine(
             if membership.has_empty_store() && membership.plan.engine == NextClusterJoinAction::Run =>
         {
             // Start standalone, because a single node in cluster mode has no quorum and would never elect a leader.
-            return Ok(DesiredEngine::RunWithoutStandby(
-                Box::new(build_nimsforest_spec(nimsforest::SingleNodeClusterPortMode::Standalone)?),
-                fault,
-            ));
+            return Ok(match application_spec(SingleNodeClusterPortMode::Standalone)? {
+                Some(spec) => DesiredEngine::RunWithoutStandby(Box::new(spec), fault),
+                None => DesiredEngine::DoNotStart(fault),
+            });
         }
         Err(fault) => return Ok(DesiredEngine::DoNotStart(fault)),
     };
@@ -133,7 +135,7 @@ pub(super) fn desired_engine(
     if membership.is_permanently_standalone(settings) {
         let Some(limits) = storage_limits(settings, observed)? else { return Ok(limits_unknown()) };
         let spec = server_launch_spec(settings, server, limits, true, None);
-        let nimsforest_spec = Some(build_nimsforest_spec(nimsforest::SingleNodeClusterPortMode::Standalone)?);
+        let nimsforest_spec = application_spec(SingleNodeClusterPortMode::Standalone)?;
         let run = EngineRunSpec {
             server_spec: spec,
             nimsforest_spec,
@@ -146,7 +148,7 @@ pub(super) fn desired_engine(
     }
     match (&membership.plan.engine, &membership.record) {
         (NextClusterJoinAction::Wait(ClusterJoinWaitReason::StandaloneStore), _)
-            if settings.engine.kind == EngineKind::Nimsforest =>
+            if engine.properties().may_run_standalone =>
         {
             let remedy = "remove the other nodes with `morpheus shrink`: NimsForest's store on this node is \
                  standalone and cannot join a cluster. NimsForest then starts automatically";
@@ -173,13 +175,13 @@ pub(super) fn desired_engine(
             let routes = RouteConfigInputs { address, new_password_only, tls: tls.as_ref() };
             let spec = member_spec(settings, server, &membership, record, limits, routes);
             // The launch options apply to the engine only, and not to a standby server.
-            let is_engine = settings.engine.kind == EngineKind::NatsServer;
+            let is_engine = !engine.properties().has_standby_server;
             let spec = if is_engine { with_launch_options(spec)? } else { spec };
-            let nimsforest_spec = observed
-                .nimsforest
-                .is_active_node(settings, &observed.share)
-                .then(|| build_nimsforest_spec(nimsforest::SingleNodeClusterPortMode::OpenClusterPort))
-                .transpose()?;
+            let nimsforest_spec = if observed.nimsforest.is_active_node(settings, &observed.share) {
+                application_spec(SingleNodeClusterPortMode::OpenClusterPort)?
+            } else {
+                None
+            };
             let releases_join_slot = membership.plan.releases_join_slot;
             let run = EngineRunSpec {
                 server_spec: spec,
@@ -227,8 +229,7 @@ struct RouteConfigInputs<'a> {
     tls: Option<&'a TlsFiles>,
 }
 
-/// Returns the launch spec of a cluster member. Routes in a NimsForest cluster have no password, because NimsForest
-/// cannot send one.
+/// Returns the launch spec of a cluster member. Its routes have no password if the engine cannot send one.
 fn member_spec(
     settings: &AgentSettings,
     server: NatsServerBinary<'_>,
@@ -239,7 +240,7 @@ fn member_spec(
 ) -> EngineOrWitnessLaunchSpec {
     let credentials = record.active_credentials();
     let listen = settings.listen;
-    let requires_route_auth = settings.engine.kind == EngineKind::NatsServer;
+    let requires_route_auth = EngineProperties::of(settings).secures_routes;
     let dial_credentials = if requires_route_auth {
         routes::engine_dial_credentials(record, new_password_only)
     } else {
@@ -283,30 +284,4 @@ fn server_launch_spec(
         .run_as(engine.user.as_deref(), Some(&engine.data_dir));
     let extra_files = cluster.and_then(|cluster| cluster.tls).map(TlsFiles::files).unwrap_or_default();
     EngineOrWitnessLaunchSpec { command, config_path, config: config.render(), extra_files }
-}
-
-fn nimsforest_launch_spec(
-    settings: &AgentSettings,
-    peers: &[RegisteredNode],
-    address: NodeAddress,
-    single_node_mode: nimsforest::SingleNodeClusterPortMode,
-) -> Result<EngineOrWitnessLaunchSpec, Fault> {
-    let first_ipv6 = nimsforest::own_ipv6()?;
-    let text = nimsforest::render_registry_view(
-        &settings.forest,
-        &settings.node,
-        address,
-        first_ipv6,
-        peers,
-        single_node_mode,
-    );
-    let config_path = settings.runtime_dir.join(nimsforest::REGISTRY_VIEW_FILE_NAME);
-    let command = nimsforest::command(nimsforest::NimsforestPaths {
-        binary: &settings.engine.binary,
-        node_info: &settings.node_info,
-        registry_view: &config_path,
-        data_dir: &settings.engine.data_dir,
-    });
-    let command = command.run_as(settings.engine.user.as_deref(), Some(&settings.engine.data_dir));
-    Ok(EngineOrWitnessLaunchSpec { command, config: text.into(), config_path, extra_files: Vec::new() })
 }

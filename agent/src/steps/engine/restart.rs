@@ -142,7 +142,7 @@ impl EngineReconcileStep {
         let account = ServiceUser::lookup(self.settings.engine.user.as_deref()).ok()?;
         let user = account.map_or_else(|| rustix::process::geteuid().as_raw(), |account| account.uid);
         let is_current = |pid| {
-            let binary = self.server_binary.path.as_deref();
+            let binary = self.witness_binary.path.as_deref();
             binary.is_ok_and(|binary| !runs_different_binary(pid, binary))
                 && std::fs::metadata(format!("/proc/{pid}")).is_ok_and(|process| process.uid() == user)
                 && LoadedWitnessConfigFile::new(&self.settings)

@@ -13,7 +13,7 @@ use super::decide::WitnessStepDownOrRemoval;
 use crate::cluster::admin_server::AdminServerClusterJoinInputs;
 use crate::cluster::inputs::MembershipPlanWithInputs;
 use crate::cluster::membership::{can_remove_witness, remaining_nodes};
-use crate::config::EngineKind;
+use crate::engine::EngineProperties;
 use crate::fault::Fault;
 use crate::nats::client::NatsClient;
 use crate::nats::monitor::NatsServerRequestError;
@@ -70,7 +70,7 @@ impl QuorumWitnessReconcileStep {
     }
 
     /// Returns the cluster that the admin server, a temporary nats-server that relays system requests, must join. Only
-    /// NimsForest clusters need one.
+    /// an engine without a system user needs one.
     fn admin_server_target<'a>(
         &self,
         membership: &'a MembershipPlanWithInputs,
@@ -79,7 +79,7 @@ impl QuorumWitnessReconcileStep {
         let cluster = observed.cluster.view.cluster_name.as_str();
         match (&membership.record, observed.network.address()) {
             (Some(record), Some(address))
-                if self.settings.engine.kind == EngineKind::Nimsforest && !cluster.is_empty() =>
+                if !EngineProperties::of(&self.settings).has_system_user && !cluster.is_empty() =>
             {
                 Ok(AdminServerClusterJoinInputs { cluster, routes: &membership.routes, address, record })
             }

@@ -4,6 +4,7 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 
 use async_nats::jetstream::{self, Context};
+use forest_agent::testing::engine::nimsforest::NimsforestEngine;
 use forest_agent::testing::supervisor::ChildCommand;
 use forest_core::wait::Poller;
 use forest_tests::nats;
@@ -106,7 +107,7 @@ async fn nimsforest_cannot_restart_until_the_observer_consumers_of_its_last_run_
         probe_until(&mut probe(), &fixture.target(None), |observed| observed.varz.is_err()).await;
         for _ in 0..2 {
             let mut restarted = start(&fixture, &[]);
-            let fault = diagnose_exit(EngineKind::Nimsforest, &mut restarted).await;
+            let fault = diagnose_exit(&NimsforestEngine, &mut restarted).await;
             assert!(fault.message.contains("filtered consumer not unique on workqueue stream"), "{fault}");
         }
         // Start a standby server on the same store to delete the consumers.

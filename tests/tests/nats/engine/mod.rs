@@ -9,7 +9,7 @@ use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use forest_agent::testing::config::EngineKind;
+use forest_agent::testing::engine::Engine;
 use forest_agent::testing::engine::diagnose::{EngineExitEvidence, diagnose};
 use forest_agent::testing::engine::probe::{EngineHealthProber, EngineProbeAddresses};
 use forest_agent::testing::fault::Fault;
@@ -79,11 +79,11 @@ async fn probe_until(
 }
 
 /// Waits for the engine process `running` to exit and returns the agent's diagnosis of the cause.
-async fn diagnose_exit(kind: EngineKind, running: &mut ChildGuard) -> Fault {
+async fn diagnose_exit(program: &dyn Engine, running: &mut ChildGuard) -> Fault {
     let exit = running.wait_for_exit().await;
     let lines = running.log_lines();
     diagnose(&EngineExitEvidence {
-        kind,
+        program,
         exit: Some(&exit),
         log_tail: &lines[lines.len().saturating_sub(20)..],
         spawn_failure: None,

@@ -7,7 +7,7 @@ use std::os::unix::ffi::OsStrExt;
 use forest_agent::testing::engine::diagnose::find_address_in_use;
 use forest_agent::testing::engine::lame_duck::shut_down;
 use forest_agent::testing::engine::nats_config::{NatsServerConfigInputs, NatsServerRole};
-use forest_agent::testing::engine::nats_server::{CONFIG_FILE_NAME, check_config, command};
+use forest_agent::testing::engine::nats_server::{CONFIG_FILE_NAME, NatsServerEngine, check_config, command};
 use forest_agent::testing::engine::ports::{PortOwner, find_owner};
 use forest_agent::testing::nats::client::NatsClient;
 use forest_agent::testing::nats::error::NatsRequestErrorCause;
@@ -115,7 +115,7 @@ async fn invalid_config_is_reported_with_the_server_error_message() {
     assert_eq!(fault.reason, Reason::EngineConfigRefused);
     assert!(fault.message.contains("unknown field \"jetstreem\""), "{fault}");
     let mut running = start_with(&server, &fixture, "jetstreem: { x: 1 }\n");
-    let fault = diagnose_exit(EngineKind::NatsServer, &mut running).await;
+    let fault = diagnose_exit(&NatsServerEngine, &mut running).await;
     assert_eq!(fault.reason, Reason::EngineConfigRefused, "{fault}");
 }
 
@@ -208,7 +208,7 @@ async fn nats_server_exit_on_a_port_conflict_is_diagnosed_with_the_process_using
         let fixture = EngineFixture::new();
         let _socket = TcpListener::bind(fixture.address(port)).unwrap();
         let mut running = start(&server, &fixture);
-        let fault = diagnose_exit(EngineKind::NatsServer, &mut running).await;
+        let fault = diagnose_exit(&NatsServerEngine, &mut running).await;
         assert_eq!(fault.reason, Reason::EnginePortTaken, "{fault}");
         let conflict = find_address_in_use(&running.log_lines()).unwrap();
         assert_eq!((conflict.ip, conflict.port), (Some(fixture.ip), port));
@@ -228,7 +228,7 @@ async fn nats_server_exit_on_an_unusable_jetstream_store_directory_is_diagnosed(
     let config = write_config(&fixture, &fixture.path("file"));
     let spec = ChildCommand { cwd: fixture.store(), ..command(&server, &config, Path::new("/")) };
     let mut running = ChildGuard::start(&spec, &fixture.path("log")).unwrap();
-    let fault = diagnose_exit(EngineKind::NatsServer, &mut running).await;
+    let fault = diagnose_exit(&NatsServerEngine, &mut running).await;
     assert_eq!(fault.reason, Reason::EngineStore, "{fault}");
     assert!(fault.message.contains("not a directory"), "{fault}");
 }
@@ -239,7 +239,7 @@ async fn nats_server_exit_on_a_non_local_listen_address_is_diagnosed() {
     let server = server();
     let fixture = EngineFixture::new();
     let mut running = start_with(&server, &fixture, "listen: \"192.0.2.1:24222\"\n");
-    let fault = diagnose_exit(EngineKind::NatsServer, &mut running).await;
+    let fault = diagnose_exit(&NatsServerEngine, &mut running).await;
     assert_eq!(fault.reason, Reason::EngineListen, "{fault}");
 }
 

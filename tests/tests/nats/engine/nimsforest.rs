@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use forest_agent::testing::engine::nimsforest::{NimsforestPaths, command};
+use forest_agent::testing::engine::nimsforest::{NimsforestEngine, NimsforestPaths, command};
 use forest_agent::testing::node::nats_checks::{check_jetstream, check_server};
 use forest_agent::testing::supervisor::ChildCommand;
 use forest_core::health::HealthStatus;
@@ -94,7 +94,7 @@ async fn nimsforest_exit_is_diagnosed_from_its_log_as_bound_consumer_no_route_or
         let timeout = if fault == "no_route" { "1000" } else { "60000" };
         let mut running =
             start(&fixture, &[("FAKE_NIMSFOREST_FAULT", fault), ("FAKE_NIMSFOREST_TIMEOUT", timeout)]);
-        let diagnosis = diagnose_exit(EngineKind::Nimsforest, &mut running).await;
+        let diagnosis = diagnose_exit(&NimsforestEngine, &mut running).await;
         assert_eq!(diagnosis.reason, reason, "{diagnosis}");
     }
 }
@@ -106,7 +106,7 @@ async fn nimsforest_exit_on_a_missing_node_info_file_is_diagnosed() {
     let command = fake_command(&fixture, &[]);
     std::fs::remove_file(fixture.path("node-info.json")).unwrap();
     let mut running = ChildGuard::start(&command, &fixture.path("log")).unwrap();
-    let fault = diagnose_exit(EngineKind::Nimsforest, &mut running).await;
+    let fault = diagnose_exit(&NimsforestEngine, &mut running).await;
     assert_eq!(fault.reason, Reason::NimsforestNodeInfo);
     assert!(fault.message.contains("node-info.json"), "{fault}");
 }
@@ -118,6 +118,6 @@ async fn nimsforest_exit_on_a_monitoring_port_conflict_is_diagnosed() {
     let _socket = std::net::TcpListener::bind(fixture.address(MONITOR_PORT)).unwrap();
     // The fake waits for its inner server, which has already failed, so shorten the timeout.
     let mut running = start(&fixture, &[("FAKE_NIMSFOREST_TIMEOUT", "1000")]);
-    let fault = diagnose_exit(EngineKind::Nimsforest, &mut running).await;
+    let fault = diagnose_exit(&NimsforestEngine, &mut running).await;
     assert_eq!(fault.reason, Reason::EnginePortTaken, "{fault}");
 }

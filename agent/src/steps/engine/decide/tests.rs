@@ -7,6 +7,8 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::engine::nats_config::RouteUrl;
+use crate::engine::nats_server::NatsServerEngine;
+use crate::engine::nimsforest::NimsforestEngine;
 
 /// Upper limit on the consecutive reconcile checks that any change to the simulated engine needs to converge.
 const MAX_CHECKS_TO_CONVERGE: usize = 6;
@@ -314,10 +316,10 @@ fn running_nimsforest_is_not_flagged_for_restart_while_its_desired_command_is_un
     let state = &mut EngineReconcileState::default();
     state.record_request(EngineRunOrStopRequest::Run(Box::new(spec.clone())));
     let DesiredEngine::Run(mut run) = desired_run(&spec) else { unreachable!() };
-    assert!(run.spec_for(Some(EngineKind::Nimsforest)).is_none() && run.spec_for(None).is_none());
-    assert!(run.spec_for(Some(EngineKind::NatsServer)) == Some(&spec));
+    assert!(run.spec_for(Some(&NimsforestEngine)).is_none() && run.spec_for(None).is_none());
+    assert!(run.spec_for(Some(&NatsServerEngine)) == Some(&spec));
     run.nimsforest_spec = Some(spec.clone());
-    assert!(run.spec_for(Some(EngineKind::Nimsforest)).is_some());
+    assert!(run.spec_for(Some(&NimsforestEngine)).is_some());
     let actual = ObservedEngineState {
         config_written_at: Some(Timestamp::UNIX_EPOCH),
         launch_match: LaunchOptionsMatch::NoLaunchSpec,

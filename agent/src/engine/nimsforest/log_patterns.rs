@@ -1,32 +1,57 @@
-//! Recognizes log lines that NimsForest or a server prints once but that apply for the whole run. This module does no
-//! I/O.
+//! Recognizes the lines in NimsForest's log that explain a failure or apply for the whole run. This module does no I/O.
 
 use forest_core::reason::Reason;
 
-use super::quote_log_line;
+use crate::engine::diagnose::{EngineLogDiagnosisRule, quote_log_line, substring_rule};
 use crate::fault::Fault;
-use crate::supervisor::ChildLogLineRetentionClass;
 
 /// Prefix with which NimsForest marks non-fatal errors.
 const WARNING_PREFIX: &str = "⚠\u{fe0f}";
-const START_PATTERNS: [&str; 2] = ["Starting NimsForest", "[INF] Starting nats-server"];
-const RETAINED_PATTERNS: [&str; 3] =
+/// Part of the first line that NimsForest logs.
+pub(in crate::engine) const START_PATTERN: &str = "Starting NimsForest";
+/// Parts of the lines that NimsForest logs once but that apply for the whole run.
+pub(in crate::engine) const RETAINED_PATTERNS: [&str; 3] =
     [WARNING_PREFIX, "NimsForest is fully operational", "Management API at "];
 
-/// Classifies a log line as the start of a run, as relevant for the whole run, or as transient.
-pub fn classify_line(line: &str) -> ChildLogLineRetentionClass {
-    let contains_any = |parts: &[&str]| parts.iter().any(|part| line.contains(part));
-    if contains_any(&START_PATTERNS) {
-        ChildLogLineRetentionClass::RunStart
-    } else if contains_any(&RETAINED_PATTERNS) {
-        ChildLogLineRetentionClass::Significant
-    } else {
-        ChildLogLineRetentionClass::Ordinary
-    }
-}
+/// Rules for the errors of the application itself.
+pub(super) const APPLICATION_RULES: &[EngineLogDiagnosisRule] = &[
+    substring_rule(
+        &["filtered consumer not unique on workqueue stream"],
+        Reason::NimsforestWorkQueue,
+        "NimsForest cannot start because consumers from its previous run still exist",
+    ),
+    substring_rule(
+        &["consumer is already bound to a subscription"],
+        Reason::NimsforestConsumerBound,
+        "another node in the cluster is already running NimsForest",
+    ),
+    substring_rule(
+        &["Node configuration required"],
+        Reason::NimsforestNodeInfo,
+        "NimsForest cannot read its node-info.json",
+    ),
+    substring_rule(
+        &["_id is required in"],
+        Reason::NimsforestNodeInfo,
+        "NimsForest's node-info.json lacks a required id",
+    ),
+    substring_rule(
+        &["No IPv6 address found"],
+        Reason::NimsforestNoAddress,
+        "NimsForest found no IPv6 address on this machine",
+    ),
+];
+
+/// Rules for timeouts at startup. An error of the embedded server also causes them, and is then the better explanation.
+pub(super) const TIMEOUT_RULES: &[EngineLogDiagnosisRule] = &[
+    substring_rule(&["failed to start within timeout"], Reason::NimsforestNoRoute, NO_ROUTE_SUMMARY),
+    substring_rule(&["Failed to create", "timeout"], Reason::NimsforestNoRoute, NO_ROUTE_SUMMARY),
+    substring_rule(&["Failed to create", "deadline exceeded"], Reason::NimsforestNoRoute, NO_ROUTE_SUMMARY),
+];
+const NO_ROUTE_SUMMARY: &str = "NimsForest could not reach any peer on the cluster port";
 
 /// Returns the most severe problem of a running NimsForest, given the log lines retained from its run.
-pub fn find_nimsforest_warning(retained_lines: &[String]) -> Option<Fault> {
+pub(super) fn find_warning(retained_lines: &[String]) -> Option<Fault> {
     let warning = |parts: &[&str]| {
         retained_lines
             .iter()
@@ -52,6 +77,8 @@ pub fn find_nimsforest_warning(retained_lines: &[String]) -> Option<Fault> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::engine::diagnose::classify_line;
+    use crate::supervisor::ChildLogLineRetentionClass;
 
     const MISSING_KEY_LINE: &str =
         "2026/12/17 20:00:00 ⚠️  Failed to create AI brain: no AI API key found (set ANTHROPIC_API_KEY)";
@@ -59,9 +86,8 @@ mod tests {
 
     #[test]
     fn most_severe_warning_in_the_nimsforest_log_is_reported_with_its_line() {
-        let warning_in = |lines: &[&str]| {
-            find_nimsforest_warning(&lines.iter().map(|line| (*line).to_owned()).collect::<Vec<_>>())
-        };
+        let warning_in =
+            |lines: &[&str]| find_warning(&lines.iter().map(|line| (*line).to_owned()).collect::<Vec<_>>());
         assert_eq!(warning_in(&["🌲 Starting NimsForest...", "🌲 NimsForest is fully operational!"]), None);
         let fault = warning_in(&[MISSING_KEY_LINE]).unwrap();
         assert_eq!(fault.reason, Reason::NimsforestNoKey);

@@ -1,7 +1,7 @@
 //! Provisions nodes that have been recorded, and waits until they are healthy.
 //!
-//! Predictable failures are caught earlier, in [`MachineProvisioning::prepare`]. Nothing is rolled back once the nodes are
-//! recorded: the operator can inspect what exists, and running the same command again resumes the work.
+//! Predictable failures are caught earlier, in [`MachineProvisioning::prepare`]. Nothing is rolled back once the nodes
+//! are recorded: the operator can inspect what exists, and running the same command again resumes the work.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

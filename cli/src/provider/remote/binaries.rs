@@ -228,7 +228,7 @@ impl RemoteUpgradeBinaries {
         Ok(Self { binary_set, changed_binaries })
     }
 
-    /// Returns each changed binary as the name of its `forest-agent upgrade` option and its location in `dir` on a node.
+    /// Returns each changed binary as the name of its `forest-agent upgrade` option and its URL in a node's `dir`.
     pub(crate) fn downloads(
         &self,
         dir: &str,

@@ -400,6 +400,7 @@ mod tests {
         let home = dir.path().to_str().unwrap();
         let config = dir.path().join("config.yaml");
         fs::write(&config, format!("registry: {{ type: local, path: '{home}/registry.json' }}")).unwrap();
+        fs::set_permissions(&config, std::os::unix::fs::PermissionsExt::from_mode(0o600)).unwrap();
         fs::write(dir.path().join("ssh"), "").unwrap();
         let env = EnvironmentVariables::from([("HOME", home), ("PATH", home)]);
         let provider = SshProvider::open(Some(&config), &env).unwrap();

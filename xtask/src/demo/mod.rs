@@ -52,8 +52,11 @@ async fn show(sandbox: &DemoSandbox) -> anyhow::Result<()> {
 }
 
 /// Repeats `attempt` until it succeeds. After [`STEP_TIMEOUT`], returns its last error with `goal` as context.
-async fn retry<T>(goal: &str, attempt: impl AsyncFn() -> anyhow::Result<T>) -> anyhow::Result<T> {
-    let result = Poller::new(STEP_TIMEOUT, RETRY_INTERVAL).until(|| attempt()).await;
+async fn retry<T, F>(goal: &str, attempt: impl FnMut() -> F) -> anyhow::Result<T>
+where
+    F: Future<Output = anyhow::Result<T>>,
+{
+    let result = Poller::new(STEP_TIMEOUT, RETRY_INTERVAL).until(attempt).await;
     result.map_err(|error| error.context(format!("timed out waiting for {goal}")))
 }
 

@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use forest_core::reason::Reason;
+use forest_core::wait::Poller;
 use serde_json::json;
-use tokio::time::{Instant, sleep};
 
 use super::{ImportStoreCommand, POLL_INTERVAL, RESTORE_SETTLE_TIMEOUT, request_error};
 use crate::commands::AgentCliCommandError;
@@ -98,7 +98,7 @@ fn matches_snapshot(stream: &StreamBeingImported, observed: &BTreeMap<String, Ob
 /// Returns the consumers that have not reached their positions from before the import by the timeout. Consumers appear
 /// shortly after their stream.
 async fn find_reset_consumers(nats: &NatsClient, stream: &StreamBeingImported) -> Vec<String> {
-    let deadline = Instant::now() + RESTORE_SETTLE_TIMEOUT;
+    let poller = Poller::new(RESTORE_SETTLE_TIMEOUT, POLL_INTERVAL);
     loop {
         let observed = snapshot::consumer_positions(nats, &stream.name).await;
         let missing: Vec<String> = match &observed {
@@ -113,9 +113,8 @@ async fn find_reset_consumers(nats: &NatsClient, stream: &StreamBeingImported) -
             }
             Err(_) => vec!["possibly all consumers, because listing them failed".to_owned()],
         };
-        if missing.is_empty() || Instant::now() >= deadline {
+        if missing.is_empty() || !poller.pause().await {
             return missing;
         }
-        sleep(POLL_INTERVAL).await;
     }
 }

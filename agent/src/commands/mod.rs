@@ -271,7 +271,7 @@ fn block_on<T>(future: impl Future<Output = T>) -> Result<T, AgentCliCommandErro
     Ok(runtime.map_err(|err| AgentCliCommandError::new(Reason::NoRuntime, err))?.block_on(future))
 }
 
-/// Has the daemon perform `request`, and prints its progress to stderr.
+/// Sends `request` to the daemon, and prints its progress to stderr.
 async fn call_daemon(settings: &AgentSettings, request: ControlRequest) -> Result<ControlReply, Fault> {
     control::send_request(settings, request, print_diagnostic).await
 }

@@ -25,7 +25,7 @@ const RECONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 const MAX_CONNECTIONS: u32 = 10;
 const CONNECT_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Has the daemon of `settings` perform `request`, and passes each progress note to `on_note`. If the connection is
+/// Sends `request` to the daemon of `settings`, and passes each progress note to `on_note`. If the connection is
 /// lost, the operation is resumed on the next daemon, where its timeout starts again.
 ///
 /// # Errors

@@ -2,12 +2,13 @@
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 
 use forest_tests::client::BlockingJetStreamTestClient;
-use forest_tests::node::node_builder;
+use forest_tests::node::{agent_binary, node_builder};
 use forest_tests::wait::wait_for_value;
-use forest_tests::{executables, nats, process};
+use forest_tests::{command, executables, nats, process};
 use rustix::process::Signal;
 
 use crate::common::streams::{MESSAGE_COUNT, create_compressed_orders, orders_message_count};
@@ -91,4 +92,27 @@ fn unknown_service_user_is_reported_and_the_agent_keeps_running() {
     grove.start();
     let check = grove.wait_for_reason("engine:process", "engine_user");
     assert!(check["output"].as_str().unwrap().contains("nobody-here"), "{check}");
+}
+
+#[test]
+#[ignore = "needs root and system packages: make test-system"]
+fn control_socket_refuses_another_user_even_if_its_mode_allows_the_connection() {
+    let mut grove = node_builder("grove-node-1", &nats::server()).start();
+    grove.retry_until_success(&["status"]);
+    let agent = grove.path("forest-agent");
+    executables::copy_executable(&agent_binary(), &agent);
+    let set_mode = |name, mode| fs::set_permissions(grove.path(name), Permissions::from_mode(mode)).unwrap();
+    for name in [".", "run", "forest-agent", "agent.yaml"] {
+        set_mode(name, 0o755);
+    }
+
+    for socket_mode in [0o600, 0o666] {
+        set_mode("run/control.sock", socket_mode);
+        let mut status = grove.command_with_binary(&agent, &["status"]);
+        let output = command::run_with_timeout(status.uid(UNPRIVILEGED_UID).gid(UNPRIVILEGED_UID));
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        assert!(stderr.contains("only the agent's user and root may use"), "{socket_mode:o}: {output:?}");
+        assert!(output.stdout.is_empty());
+    }
+    assert_eq!(grove.stop(), Some(0));
 }

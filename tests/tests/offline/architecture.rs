@@ -159,6 +159,26 @@ fn lints_are_never_suppressed_with_allow() {
 }
 
 #[test]
+fn errors_are_never_plain_strings() {
+    for file in sources().iter().filter(|file| *file != file!()) {
+        assert_eq!(
+            string_errors(&read(file)),
+            [""; 0],
+            "{file} uses a string as an error; use an enum if callers distinguish cases, `Fault` or \
+             `CliError` if it becomes one, or anyhow if it is only reported"
+        );
+    }
+}
+
+#[test]
+fn string_errors_are_found_in_nested_and_multi_line_types() {
+    let code =
+        "Result<Result<(), String>, Fault> Result<\n(A, fn() -> B),\n&'static str,\n> type Err = String;";
+    assert_eq!(string_errors(code), ["String", "&'staticstr", "String"]);
+    assert_eq!(string_errors("Result<String> Result<(u8, String), E> io::Result<Map<K, String>>"), [""; 0]);
+}
+
+#[test]
 fn only_one_source_module_uses_the_file_locking_crate() {
     let is_elsewhere = |line: &String| {
         line.contains("/src/") && !line.starts_with("tests/") && !line.starts_with(FLOCK_MODULE)
@@ -278,6 +298,26 @@ fn is_method(line: &str) -> bool {
 fn is_field(line: &str) -> bool {
     line.split_once(':')
         .is_some_and(|(name, _)| name.chars().all(|c| c.is_alphanumeric() || "_#".contains(c)))
+}
+
+/// Returns the string types, without whitespace, that `text` uses as the error of a `Result` or of a trait.
+fn string_errors(text: &str) -> Vec<String> {
+    let lines = text.lines().filter(|line| !line.trim_start().starts_with("//"));
+    let code =
+        lines.flat_map(str::split_whitespace).collect::<String>().replace("->", "").replace("::<", "<");
+    let after = |prefix| code.match_indices(prefix).map(|(at, prefix)| &code[at + prefix.len()..]);
+    let of_results = ["Result<", "Ok<"].into_iter().flat_map(after).filter_map(|arguments| {
+        let mut depth = 0;
+        let (_, error) = arguments.split_once(|c| {
+            depth += i32::from("<([".contains(c)) - i32::from(">)]".contains(c));
+            depth < 0 || (depth == 0 && c == ',')
+        })?;
+        (depth == 0).then_some(error)
+    });
+    let of_traits = ["typeErr=", "typeError="].into_iter().flat_map(after);
+    let names = of_results.chain(of_traits).filter_map(|rest| rest.split([',', '>', ';']).next());
+    let is_string = |name: &&str| *name == "String" || (name.starts_with('&') && name.ends_with("str"));
+    names.filter(is_string).map(str::to_owned).collect()
 }
 
 fn sources() -> Vec<String> {

@@ -5,6 +5,7 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use anyhow::{Context as _, anyhow};
 use forest_core::health::NimsforestRole;
 use forest_core::reason::Reason;
 use forest_core::registry::{SingleInstanceLock, SingleInstanceLockError};
@@ -117,8 +118,7 @@ fn acquire_instance_lock(path: &Path) -> Result<SingleInstanceLock, AgentCliComm
             let is_denied = source.kind() == std::io::ErrorKind::PermissionDenied;
             return if is_denied { fault.with_remedy(SUDO_REMEDY).into() } else { fault.into() };
         }
-        let error =
-            anyhow::anyhow!("another agent is already running with this state_dir: {}", format_chain(&err));
+        let error = anyhow!("another agent is already running with this state_dir: {}", format_chain(&err));
         AgentCliCommandError::new(Reason::AlreadyRunning, error)
     })
 }
@@ -338,19 +338,19 @@ fn reload_check(config: PathBuf, executable: Option<PathBuf>) -> Arc<ReloadCheck
         let config = config.clone();
         let executable = executable.clone();
         async move {
-            let settings = AgentSettings::load(&config).map_err(|err| err.to_string())?;
-            let executable = executable.ok_or("failed to determine the path of this executable")?;
+            let settings = AgentSettings::load(&config)?;
+            let executable = executable.context("failed to determine the path of this executable")?;
             let path = executable.display();
             match tokio::time::timeout(VERSION_TIMEOUT, run_version_command(&executable)).await {
                 Ok(Ok(output)) if output.stdout.starts_with(b"forest-agent ") => {
-                    format::check_with(&executable, &settings.state_dir).await.map_err(|fault| fault.message)
+                    Ok(format::check_with(&executable, &settings.state_dir).await?)
                 }
                 Ok(Ok(output)) if output.status.success() => {
-                    Err(format!("{path} is not a forest-agent binary: unexpected --version output"))
+                    Err(anyhow!("{path} is not a forest-agent binary: unexpected --version output"))
                 }
-                Ok(Ok(output)) => Err(format!("`{path} --version` failed ({})", output.status)),
-                Ok(Err(err)) => Err(format!("failed to execute {path}: {err}")),
-                Err(_) => Err(format!("`{path} --version` timed out after {} s", VERSION_TIMEOUT.as_secs())),
+                Ok(Ok(output)) => Err(anyhow!("`{path} --version` failed ({})", output.status)),
+                Ok(Err(err)) => Err(anyhow!("failed to execute {path}: {err}")),
+                Err(_) => Err(anyhow!("`{path} --version` timed out after {} s", VERSION_TIMEOUT.as_secs())),
             }
         }
         .boxed()

@@ -147,11 +147,10 @@ impl MonitoringClient {
     /// Checks that NimsForest's own `/health` endpoint at `addr` returns a success status.
     pub async fn check_nimsforest_health(&self, addr: SocketAddr) -> Result<(), NatsServerRequestError> {
         let url = format!("http://{}/health", dial_address(addr));
-        let response = self.get_bytes(&url, MAX_PEER_RESPONSE_BYTES).await;
-        let result = response.and_then(|(status, _)| {
-            if status.is_success() { Ok(()) } else { Err(format!("HTTP status {status}")) }
-        });
-        result.map_err(|cause| NatsServerRequestError::new(url, cause))
+        match self.get_bytes(&url, MAX_PEER_RESPONSE_BYTES).await? {
+            (status, _) if status.is_success() => Ok(()),
+            (status, _) => Err(NatsServerRequestError::new(url, format!("HTTP status {status}"))),
+        }
     }
 
     async fn get_json<T: DeserializeOwned>(
@@ -165,30 +164,35 @@ impl MonitoringClient {
         } else {
             MAX_PEER_RESPONSE_BYTES
         };
-        let response = self.get_bytes(&url, max_bytes).await;
-        let parsed = response.and_then(|(status, body)| {
-            serde_json::from_slice(&body).map_err(|err| match status {
-                StatusCode::OK => format!("not a valid nats-server response: {err}"),
-                status => format!("HTTP status {status}"),
-            })
+        let (status, body) = self.get_bytes(&url, max_bytes).await?;
+        let parsed = serde_json::from_slice(&body).map_err(|err| match status {
+            StatusCode::OK => format!("not a valid nats-server response: {err}"),
+            status => format!("HTTP status {status}"),
         });
         parsed.map_err(|cause| NatsServerRequestError::new(url, cause))
     }
 
-    async fn get_bytes(&self, url: &str, max_bytes: usize) -> Result<(StatusCode, Vec<u8>), String> {
+    async fn get_bytes(
+        &self,
+        url: &str,
+        max_bytes: usize,
+    ) -> Result<(StatusCode, Vec<u8>), NatsServerRequestError> {
         let describe_error = |err: reqwest::Error| {
-            if err.is_timeout() {
+            let cause = if err.is_timeout() {
                 format!("no response within {} ms", self.request_timeout.as_millis())
             } else {
                 root_cause_message(&err.without_url())
-            }
+            };
+            NatsServerRequestError::new(url, cause)
         };
         let response = self.http.get(url).send().await.map_err(describe_error)?;
         let status = response.status();
         match http::read_body(response, max_bytes).await {
             Ok(body) => Ok((status, body)),
             Err(BodyReadError::Transport(err)) => Err(describe_error(err)),
-            Err(BodyReadError::TooLarge { .. }) => Err(format!("response exceeds {} KiB", max_bytes >> 10)),
+            Err(BodyReadError::TooLarge { .. }) => {
+                Err(NatsServerRequestError::new(url, format!("response exceeds {} KiB", max_bytes >> 10)))
+            }
         }
     }
 }

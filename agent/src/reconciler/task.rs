@@ -89,7 +89,7 @@ pub struct ReconcilerDeps {
 }
 
 /// Checks whether an agent reload (re-exec) may proceed. The error gives the reason for a refusal.
-pub type ReloadCheck = dyn Fn() -> BoxFuture<'static, Result<(), String>> + Send + Sync;
+pub type ReloadCheck = dyn Fn() -> BoxFuture<'static, anyhow::Result<()>> + Send + Sync;
 
 enum ReconcilerJobResult {
     Checked(ReconcileStepName, ReconcileStepCheckOutcome),
@@ -104,7 +104,7 @@ enum ReconcilerJobResult {
         log_and_store_full: bool,
         store_inode: Option<(u64, u64)>,
     },
-    ReloadChecked(Result<(), String>),
+    ReloadChecked(anyhow::Result<()>),
 }
 
 /// The reconciler. [`Reconciler::run`] is its main loop.

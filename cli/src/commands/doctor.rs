@@ -198,7 +198,10 @@ async fn collect_node_state(http: &NodeProbeHttpClient, probe: &NodeProbeResult)
     ];
     let responses = join_all(endpoints.map(async |(port, path)| {
         let response = http.get_json(&probe.target, *port, path).await;
-        (path.split('?').next().unwrap_or(path).to_owned(), response.unwrap_or_else(Value::String))
+        (
+            path.split('?').next().unwrap_or(path).to_owned(),
+            response.unwrap_or_else(|err| err.to_string().into()),
+        )
     }));
     let mut state: serde_json::Map<_, _> = responses.await.into_iter().collect();
     state.insert("node_id".to_owned(), json!(node));

@@ -71,7 +71,7 @@ impl EventsArgs {
         for (target, response) in targets.iter().zip(responses) {
             match response {
                 Ok(events) => entries.extend(events.into_iter().map(|event| (target.node.as_str(), event))),
-                Err(cause) => unreachable.push((target.node.as_str(), cause)),
+                Err(cause) => unreachable.push((target.node.as_str(), cause.to_string())),
             }
         }
         let entries = sort_and_filter_events(entries, self.since);

@@ -40,8 +40,7 @@ impl ExistingForestCommand for PromoteStandbyNodeArgs {
         let target = forest.target(&self.node)?;
         let mut progress = cx.ui.progress();
         let node = &target.node;
-        let unreachable_error =
-            |cause: String| CliError::new(Reason::AgentUnreachable, format!("{node}: {cause}"));
+        let unreachable_error = |cause| CliError::new(Reason::AgentUnreachable, format!("{node}: {cause}"));
         provider.http().health(&target).await.map_err(unreachable_error)?;
         let wait_arg = format!("{}s", self.timeout.unwrap_or(P::RESTART_TIMEOUT).as_secs());
         let response = forest.exec(node, &["promote", "--wait", &wait_arg], node, &mut progress).await?;

@@ -213,7 +213,7 @@ pub(super) fn node_health_summary(probe: &NodeProbeResult) -> (&'static str, Str
         Err(_) if probe.varz.is_ok() => {
             ("no agent", "the agent is unreachable, but the NATS server is still running".to_owned())
         }
-        Err(error) => ("unreachable", error.clone()),
+        Err(error) => ("unreachable", error.to_string()),
         Ok(health) if health.report.status == HealthStatus::Pass => ("pass", String::new()),
         Ok(health) => (status_label(health.report.status), describe_root_cause(&health.report)),
     }

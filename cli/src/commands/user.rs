@@ -377,7 +377,7 @@ async fn wait_for_user_reload<P: ForestAccess>(
                 Ok(report) => report,
                 Err(err) => {
                     unreachable.push(target.node.to_string());
-                    last_error = err;
+                    last_error = err.to_string();
                     continue;
                 }
             };

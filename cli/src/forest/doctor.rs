@@ -153,7 +153,7 @@ impl ObservedForestState<'_> {
         for probe in self.probes {
             let Err(cause) = &probe.health else { continue };
             let group = if probe.varz.is_ok() { &mut agent_only } else { &mut dead };
-            group.push((probe.target.node.to_string(), cause.clone()));
+            group.push((probe.target.node.to_string(), cause.to_string()));
         }
         dead.extend(self.absent.iter().map(|absent| (absent.node_id.clone(), absent.error.clone())));
         let total = self.probes.len() + self.absent.len();

@@ -12,7 +12,7 @@ use futures::future::join_all;
 
 use super::discovery::ForestWithNodeAddresses;
 use super::keyring::ClientCredentialStore;
-use super::probe::NodeProbeAddress;
+use super::probe::{NodeProbeAddress, NodeProbeError};
 use super::provider::ForestAccess;
 use super::readiness::describe_worst_check;
 use crate::environment::EnvironmentVariables;
@@ -27,7 +27,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 impl<P: ForestAccess> ForestWithNodeAddresses<'_, P> {
     /// Returns the health report of each node, in the order of the targets.
-    pub(crate) async fn health_reports(&self) -> Vec<Result<HealthReport, String>> {
+    pub(crate) async fn health_reports(&self) -> Vec<Result<HealthReport, NodeProbeError>> {
         let responses = self.nodes.targets.iter().map(|target| self.provider.http().health(target));
         join_all(responses).await.into_iter().map(|response| response.map(|health| health.report)).collect()
     }
@@ -93,7 +93,7 @@ pub(crate) async fn refresh_client_contexts<P: ForestAccess>(
 }
 
 /// Builds the error for a forest in which no node accepts external clients.
-fn no_ingress_error(forest: &str, reports: &[Result<HealthReport, String>]) -> CliError {
+fn no_ingress_error(forest: &str, reports: &[Result<HealthReport, NodeProbeError>]) -> CliError {
     let advice = format!("when a node is ready, run `morpheus connect {forest} --context`");
     match reports.iter().find_map(|report| report.as_ref().ok()) {
         Some(report) => {
@@ -105,7 +105,7 @@ fn no_ingress_error(forest: &str, reports: &[Result<HealthReport, String>]) -> C
         }
         None => {
             let cause = reports.iter().find_map(|report| report.as_ref().err());
-            let cause = cause.map_or("the forest has no nodes", String::as_str);
+            let cause = cause.map_or_else(|| "the forest has no nodes".to_owned(), ToString::to_string);
             CliError::new(
                 Reason::AgentUnreachable,
                 format!("no agent of forest {forest} is reachable: {cause}; {advice}"),
@@ -116,8 +116,12 @@ fn no_ingress_error(forest: &str, reports: &[Result<HealthReport, String>]) -> C
 
 /// Returns the comma-separated URLs of the ingress servers, which accept external clients, or `None` if no node reports
 /// one. An unreachable node is listed with the port of the others, because it may come back.
-fn ingress_urls(targets: &[NodeProbeAddress], reports: &[Result<HealthReport, String>]) -> Option<String> {
-    let port = |report: &Result<HealthReport, String>| Some(report.as_ref().ok()?.ingress.as_ref()?.port);
+fn ingress_urls(
+    targets: &[NodeProbeAddress],
+    reports: &[Result<HealthReport, NodeProbeError>],
+) -> Option<String> {
+    let port =
+        |report: &Result<HealthReport, NodeProbeError>| Some(report.as_ref().ok()?.ingress.as_ref()?.port);
     let default_port = reports.iter().find_map(port)?;
     let urls = targets.iter().zip(reports).map(|(target, report)| {
         format!("tls://{}", SocketAddr::new(target.ip, port(report).unwrap_or(default_port)))

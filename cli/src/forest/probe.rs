@@ -77,14 +77,41 @@ pub struct FetchedAgentHealthReport {
     pub body: Value,
 }
 
+/// A failed request to a node's agent or engine. `url` has the node's IP address, and `cause` is the root cause only,
+/// because the outer errors of the HTTP client repeat the URL.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum NodeProbeError {
+    #[error("failed to create a TLS client for {url}: {cause}")]
+    TlsSetup { url: String, cause: String },
+    #[error("request to {url} failed: {cause}")]
+    Transport { url: String, cause: String },
+    #[error("request to {url} timed out after {} s", REQUEST_TIMEOUT.as_secs())]
+    TimedOut { url: String },
+    #[error("the response from {url} exceeds the size limit")]
+    TooLarge { url: String },
+    #[error("{url} returned invalid JSON: {cause}")]
+    InvalidJson { url: String, cause: String },
+    #[error("{url} returned an invalid health report: {cause}")]
+    InvalidReport { url: String, cause: String },
+    #[error("{url} belongs to a different node, {}", node.escape_default())]
+    DifferentNode { url: String, node: String },
+}
+
+#[cfg(test)]
+impl NodeProbeError {
+    pub fn refused() -> Self {
+        Self::Transport { url: "http://node/health".to_owned(), cause: "connection refused".to_owned() }
+    }
+}
+
 /// The result of probing one node.
 #[derive(Debug, Clone, PartialEq)]
 pub struct NodeProbeResult {
     pub target: NodeProbeAddress,
     /// The agent's `/health` response, or the reason that the request failed.
-    pub health: Result<FetchedAgentHealthReport, String>,
+    pub health: Result<FetchedAgentHealthReport, NodeProbeError>,
     /// The engine's `/varz` response, or the reason that the request failed.
-    pub varz: Result<Varz, String>,
+    pub varz: Result<Varz, NodeProbeError>,
 }
 
 impl NodeProbeResult {
@@ -191,7 +218,7 @@ impl NodeProbeHttpClient {
         target: &NodeProbeAddress,
         port: u16,
         path: &str,
-    ) -> Result<NodeProbeHttpRequest, String> {
+    ) -> Result<NodeProbeHttpRequest, NodeProbeError> {
         let address = SocketAddr::new(target.ip, port);
         let Some(ca_pem) = target.ca_pem.as_ref().filter(|_| port == target.health_port) else {
             let url = format!("http://{address}/{path}");
@@ -208,8 +235,9 @@ impl NodeProbeHttpClient {
         if let Some((_, client)) = tls_clients.iter().find(|(key, _)| *key == cache_key) {
             return Ok(NodeProbeHttpRequest { client: client.clone(), url, display_url });
         }
-        let tls_error = |err: reqwest::Error| {
-            format!("failed to create a TLS client for {display_url}: {}", root_cause_message(&err))
+        let tls_error = |err: reqwest::Error| NodeProbeError::TlsSetup {
+            url: display_url.clone(),
+            cause: root_cause_message(&err),
         };
         let roots = Certificate::from_pem_bundle(ca_pem.as_bytes()).map_err(tls_error)?;
         let client = client_builder(TrustRoots::Only(roots))
@@ -246,29 +274,32 @@ impl NodeProbeHttpClient {
     /// Fetches the health report of one agent.
     ///
     /// # Errors
-    /// Returns a message with the URL if the request fails, the body is invalid, or a different node responds.
-    pub async fn health(&self, target: &NodeProbeAddress) -> Result<FetchedAgentHealthReport, String> {
+    /// Returns an error if the request fails, the body is invalid, or a different node responds.
+    pub async fn health(
+        &self,
+        target: &NodeProbeAddress,
+    ) -> Result<FetchedAgentHealthReport, NodeProbeError> {
         let request = self.prepare_request(target, target.health_port, "health")?;
-        let url = &request.display_url;
         // A 503 response also contains a report.
         let body: Value = request.fetch_json().await?;
+        let url = request.display_url;
         let report = HealthReport::deserialize(&body)
-            .map_err(|err| format!("{url} returned an invalid health report: {err}"))?;
+            .map_err(|err| NodeProbeError::InvalidReport { url: url.clone(), cause: err.to_string() })?;
         if report.node_id != target.node.as_str() {
-            return Err(format!("{url} belongs to a different node, {}", report.node_id.escape_default()));
+            return Err(NodeProbeError::DifferentNode { url, node: report.node_id });
         }
         Ok(FetchedAgentHealthReport { report, body })
     }
 
-    async fn varz(&self, target: &NodeProbeAddress) -> Result<Varz, String> {
+    async fn varz(&self, target: &NodeProbeAddress) -> Result<Varz, NodeProbeError> {
         self.prepare_request(target, target.monitor_port, "varz")?.fetch_json().await
     }
 
     /// Fetches the recent events of a node, oldest first.
     ///
     /// # Errors
-    /// Returns a message with the URL if the request fails.
-    pub async fn events(&self, target: &NodeProbeAddress) -> Result<Vec<NodeEvent>, String> {
+    /// Returns an error if the request fails.
+    pub async fn events(&self, target: &NodeProbeAddress) -> Result<Vec<NodeEvent>, NodeProbeError> {
         let response: NodeEventsResponse =
             self.prepare_request(target, target.health_port, "events")?.fetch_json().await?;
         Ok(response.events)
@@ -277,25 +308,26 @@ impl NodeProbeHttpClient {
     /// Subscribes to the future events of a node.
     ///
     /// # Errors
-    /// Returns a message with the URL if the request fails.
-    pub async fn subscribe_events(&self, target: &NodeProbeAddress) -> Result<NodeEventStream, String> {
+    /// Returns an error if the request fails.
+    pub async fn subscribe_events(
+        &self,
+        target: &NodeProbeAddress,
+    ) -> Result<NodeEventStream, NodeProbeError> {
         let NodeProbeHttpRequest { client, url, display_url } =
             self.prepare_request(target, target.health_port, "events?follow")?;
         let request = client.get(&url).timeout(EVENT_STREAM_TIMEOUT).send();
         let response = tokio::time::timeout(REQUEST_TIMEOUT, request).await;
-        let response = response.map_err(|_| {
-            format!("request to {display_url} timed out after {} s", REQUEST_TIMEOUT.as_secs())
-        })?;
+        let response = response.map_err(|_| NodeProbeError::TimedOut { url: display_url.clone() })?;
         let response = response
-            .map_err(|err| format!("request to {display_url} failed: {}", root_cause_message(&err)))?;
+            .map_err(|err| NodeProbeError::Transport { url: display_url, cause: root_cause_message(&err) })?;
         Ok(NodeEventStream { response, buffer: Vec::new() })
     }
 
     /// Fetches the streams and consumers of one engine.
     ///
     /// # Errors
-    /// Returns a message with the URL if the request fails.
-    pub async fn jsz(&self, target: &NodeProbeAddress) -> Result<Jsz, String> {
+    /// Returns an error if the request fails.
+    pub async fn jsz(&self, target: &NodeProbeAddress) -> Result<Jsz, NodeProbeError> {
         let path = "jsz?streams=true&consumers=true&config=true";
         self.prepare_request(target, target.monitor_port, path)?.fetch_json().await
     }
@@ -303,8 +335,13 @@ impl NodeProbeHttpClient {
     /// Fetches the raw JSON at `path` from a port of a node.
     ///
     /// # Errors
-    /// Returns a message with the URL if the request fails.
-    pub async fn get_json(&self, target: &NodeProbeAddress, port: u16, path: &str) -> Result<Value, String> {
+    /// Returns an error if the request fails.
+    pub async fn get_json(
+        &self,
+        target: &NodeProbeAddress,
+        port: u16,
+        path: &str,
+    ) -> Result<Value, NodeProbeError> {
         self.prepare_request(target, port, path)?.fetch_json().await
     }
 }
@@ -331,8 +368,8 @@ impl NodeProbeHttpRequest {
     /// A timeout after connecting is retried once, because either side may just have been slow. With TLS a connect
     /// timeout is retried too: the handshake is part of connecting, so a slow server cannot be distinguished from a
     /// dead one.
-    async fn fetch_json<T: for<'de> Deserialize<'de>>(&self) -> Result<T, String> {
-        let url = &self.display_url;
+    async fn fetch_json<T: for<'de> Deserialize<'de>>(&self) -> Result<T, NodeProbeError> {
+        let url = || self.display_url.clone();
         let is_slow =
             |err: &reqwest::Error| err.is_timeout() && (!err.is_connect() || self.url.starts_with("https:"));
         let mut response = self.fetch_body().await;
@@ -340,14 +377,14 @@ impl NodeProbeHttpRequest {
             response = self.fetch_body().await;
         }
         let body = response.map_err(|err| match err {
-            BodyReadError::Transport(err) if err.is_timeout() => {
-                format!("request to {url} timed out after {} s", REQUEST_TIMEOUT.as_secs())
+            BodyReadError::Transport(err) if err.is_timeout() => NodeProbeError::TimedOut { url: url() },
+            BodyReadError::Transport(err) => {
+                NodeProbeError::Transport { url: url(), cause: root_cause_message(&err) }
             }
-            // The outer errors only repeat the URL.
-            BodyReadError::Transport(err) => format!("request to {url} failed: {}", root_cause_message(&err)),
-            BodyReadError::TooLarge { .. } => format!("the response from {url} exceeds the size limit"),
+            BodyReadError::TooLarge { .. } => NodeProbeError::TooLarge { url: url() },
         })?;
-        serde_json::from_slice(&body).map_err(|err| format!("{url} returned invalid JSON: {err}"))
+        serde_json::from_slice(&body)
+            .map_err(|err| NodeProbeError::InvalidJson { url: url(), cause: err.to_string() })
     }
 
     async fn fetch_body(&self) -> Result<Vec<u8>, BodyReadError> {

@@ -206,7 +206,7 @@ pub fn status_report(
         ip: probe.target.ip.to_string(),
         reachable: probe.health.is_ok(),
         health: probe.health.as_ref().ok().map(|health| health.body.clone()),
-        error: probe.health.as_ref().err().cloned(),
+        error: probe.health.as_ref().err().map(ToString::to_string),
     };
     StatusReport {
         forest_id: forest.to_owned(),
@@ -346,7 +346,7 @@ fn node_load(probe: &NodeProbeResult) -> GrowCommandNodeEntry {
         mem_mb: load.mem_mb.map(round_to_tenths),
         connections: load.connections,
         health: health.map(|health| health.report.status),
-        error: probe.health.as_ref().err().or(varz_error).cloned(),
+        error: probe.health.as_ref().err().or(varz_error).map(ToString::to_string),
     }
 }
 
@@ -375,6 +375,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::forest::probe::NodeProbeError;
     use crate::forest::probe::{FetchedAgentHealthReport, NodeProbeAddress};
 
     fn fake_probe(n: u8, cpu: Option<f64>) -> NodeProbeResult {
@@ -383,7 +384,7 @@ mod tests {
                 format!("n{n}").parse().unwrap(),
                 [127, 1, 1, n].into(),
             ),
-            health: Err("connection refused".to_owned()),
+            health: Err(NodeProbeError::refused()),
             varz: cpu
                 .map(|cpu| Varz {
                     version: "2.15.1".to_owned(),
@@ -394,7 +395,7 @@ mod tests {
                     connections: 3,
                     ..Varz::default()
                 })
-                .ok_or_else(|| "unreachable".to_owned()),
+                .ok_or_else(NodeProbeError::refused),
         }
     }
 
@@ -408,7 +409,10 @@ mod tests {
         assert_eq!((report.total_nodes, report.reachable_nodes, report.total_connections), (3, 0, 6));
         assert_eq!((report.avg_cpu_percent, report.avg_mem_mb, report.cpu_high), (85.0, 1.5, true));
         assert!(should_add_node(&report, 4) && !should_add_node(&report, 3));
-        assert_eq!(report.nodes[2].error.as_deref(), Some("connection refused"));
+        assert_eq!(
+            report.nodes[2].error.as_deref(),
+            Some("request to http://node/health failed: connection refused")
+        );
         let unreachable = grow_report("grove", &[fake_probe(1, None)], 0.0);
         assert_eq!((unreachable.avg_cpu_percent, unreachable.cpu_high), (0.0, false));
     }

@@ -15,7 +15,7 @@ use forest_core::wait::Poller;
 use futures::future::join_all;
 use jiff::Timestamp;
 
-use super::probe::{NodeProbeAddress, NodeProbeHttpClient};
+use super::probe::{NodeProbeAddress, NodeProbeError, NodeProbeHttpClient};
 use super::readiness::{describe_worst_check, undiscovered_peer_count};
 use crate::error::CliError;
 use crate::registry_client::RegistryClient;
@@ -36,7 +36,7 @@ const PROBES_PER_READ: u32 = 8;
 pub struct NodeHealth {
     pub node: NodeId,
     /// The health report, or the reason that the request failed.
-    pub health: Result<HealthReport, String>,
+    pub health: Result<HealthReport, NodeProbeError>,
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -80,7 +80,7 @@ fn next_action(
 fn lag_cause(node_health: &NodeHealth, progress: CredentialRotationProgress) -> Option<String> {
     let stage = progress.stage.as_str();
     match &node_health.health {
-        Err(cause) => Some(cause.clone()),
+        Err(cause) => Some(cause.to_string()),
         Ok(report) if report.rotation == Some(progress) && is_fully_connected(report) => None,
         Ok(report) if report.status == HealthStatus::Pass => {
             Some(format!("the node has not reached rotation stage {stage} yet"))

@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 use tokio::process::Command;
 
 use crate::error::CliError;
-use crate::forest::probe::{NodeProbeAddress, NodeProbeHttpClient};
+use crate::forest::probe::{NodeProbeAddress, NodeProbeError, NodeProbeHttpClient};
 use crate::forest::stream_stats::StreamInventory;
 
 /// Maximum time for `nats-server --version`.
@@ -103,7 +103,7 @@ pub struct PreUpgradeForestState {
     /// Nodes for which it is unknown which nats-server version wrote the store.
     unknown_store_nodes: Vec<NodeId>,
     /// The forest's streams, or the reason that they could not be listed.
-    streams: Result<StreamInventory, String>,
+    streams: Result<StreamInventory, NodeProbeError>,
 }
 
 /// The change of server version on one node.
@@ -239,9 +239,11 @@ impl PreUpgradeForestState {
         };
         match losses {
             Ok(stream_losses) => PostUpgradeCheckResult { changes, stream_losses, comparison_error: None },
-            Err(cause) => {
-                PostUpgradeCheckResult { changes, stream_losses: Vec::new(), comparison_error: Some(cause) }
-            }
+            Err(cause) => PostUpgradeCheckResult {
+                changes,
+                stream_losses: Vec::new(),
+                comparison_error: Some(cause.to_string()),
+            },
         }
     }
 }
@@ -272,9 +274,9 @@ async fn fetch_versions(
 async fn fetch_stream_stats(
     http: &NodeProbeHttpClient,
     targets: &[NodeProbeAddress],
-) -> Result<StreamInventory, String> {
+) -> Result<StreamInventory, NodeProbeError> {
     let requests = targets.iter().map(|target| async { Ok((target.node.clone(), http.jsz(target).await?)) });
-    let responses: Result<Vec<_>, String> = join_all(requests).await.into_iter().collect();
+    let responses: Result<Vec<_>, NodeProbeError> = join_all(requests).await.into_iter().collect();
     Ok(StreamInventory::from_responses(responses?))
 }
 
@@ -335,7 +337,10 @@ mod tests {
         assert_eq!(error.reason, Reason::EngineUnsupported);
     }
 
-    fn baseline(store_version: &str, streams: Result<StreamInventory, String>) -> PreUpgradeForestState {
+    fn baseline(
+        store_version: &str,
+        streams: Result<StreamInventory, NodeProbeError>,
+    ) -> PreUpgradeForestState {
         let store_versions = BTreeMap::from([("n-1".parse().unwrap(), store_version.parse().unwrap())]);
         PreUpgradeForestState {
             running_versions: store_versions.clone(),
@@ -374,7 +379,7 @@ mod tests {
             unknown.check_target_version("2.15.1".parse().unwrap(), true).unwrap_err().reason,
             Reason::AgentUnreachable
         );
-        let without_streams = baseline("2.15.1", Err("no response".to_owned()));
+        let without_streams = baseline("2.15.1", Err(NodeProbeError::refused()));
         assert!(without_streams.check_target_version("2.14.6".parse().unwrap(), true).is_err());
     }
 }

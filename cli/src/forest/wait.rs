@@ -13,7 +13,7 @@ use forest_core::wait::Poller;
 use futures::future::join_all;
 use tokio::time::Instant;
 
-use super::probe::{NodeProbeAddress, NodeProbeHttpClient};
+use super::probe::{NodeProbeAddress, NodeProbeError, NodeProbeHttpClient};
 use super::readiness::{NodeReadinessCriteria, startup_progress_message};
 use crate::error::CliError;
 use crate::ui::progress::ProgressReporter;
@@ -198,7 +198,7 @@ impl HealthWaiter<'_> {
     fn timeout_outcome(
         &self,
         target: &NodeProbeAddress,
-        response: &Result<HealthReport, String>,
+        response: &Result<HealthReport, NodeProbeError>,
         description: &str,
         time_in_stage: Duration,
     ) -> NodeReadinessOutcome {
@@ -225,7 +225,7 @@ fn poll_interval<'a>(targets: impl IntoIterator<Item = &'a NodeProbeAddress>) ->
 /// Describes a node's startup stage. The text changes only when the node's state does.
 fn describe_stage(
     target: &NodeProbeAddress,
-    response: &Result<HealthReport, String>,
+    response: &Result<HealthReport, NodeProbeError>,
     criteria: &NodeReadinessCriteria,
 ) -> String {
     match response {
@@ -237,7 +237,7 @@ fn describe_stage(
 
 /// Returns the progress line for a node. Normal startup states get a short message until they last too long.
 fn progress_line(
-    response: &Result<HealthReport, String>,
+    response: &Result<HealthReport, NodeProbeError>,
     description: &str,
     time_in_stage: Duration,
 ) -> String {
@@ -263,13 +263,13 @@ fn last_log_line(log: &Path) -> String {
 }
 
 /// Returns the reason that a node's server is unavailable, or `None` if it responds.
-fn server_unavailable_cause(response: &Result<HealthReport, String>) -> Option<String> {
+fn server_unavailable_cause(response: &Result<HealthReport, NodeProbeError>) -> Option<String> {
     match response {
         Ok(report) => {
             let server = &report.checks[HealthCheckName::NatsServer];
             (server.status == HealthStatus::Fail).then(|| server.output.clone())
         }
-        Err(cause) => Some(cause.clone()),
+        Err(cause) => Some(cause.to_string()),
     }
 }
 
@@ -307,7 +307,7 @@ mod tests {
 
     #[test]
     fn progress_line_of_an_unreachable_node_shows_the_elapsed_time_only_after_normal_boot_time() {
-        let unreachable: Result<HealthReport, String> = Err("connection refused".to_owned());
+        let unreachable = Err(NodeProbeError::refused());
         let target = NodeProbeAddress::with_default_ports("a-1".parse().unwrap(), "::9".parse().unwrap());
         let description = describe_stage(&target, &unreachable, &NodeReadinessCriteria::default());
         assert_eq!(progress_line(&unreachable, &description, Duration::from_secs(10)), description);

@@ -16,7 +16,7 @@ impl Reconciler {
         self.jobs.push(Box::pin(async move { ReconcilerJobResult::ReloadChecked(check.await) }));
     }
 
-    pub(super) fn handle_reload_check(&mut self, allowed: Result<(), String>) -> Option<AgentStopOrReload> {
+    pub(super) fn handle_reload_check(&mut self, allowed: anyhow::Result<()>) -> Option<AgentStopOrReload> {
         while let Ok(request) = self.signal_requests.try_recv() {
             if request == StopOrReloadSignal::Stop {
                 return Some(AgentStopOrReload::Stop);

@@ -297,17 +297,16 @@ pub(super) mod tests {
     use forest_core::nats_monitor::Varz;
 
     use super::*;
-    use crate::forest::probe::NodeProbeAddress;
+    use crate::forest::probe::{NodeProbeAddress, NodeProbeError};
 
     fn fake_probe(n: u64, cpu: Option<f64>, in_msgs: u64) -> NodeProbeResult {
         let node: NodeId = format!("grove-node-{n}").parse().unwrap();
         let ip = format!("127.0.0.{n}").parse().unwrap();
-        let error = "request to http://127.0.0.1:8223/health failed".to_owned();
         let varz = cpu.map(|cpu| Varz { cpu, in_msgs, connections: n, ..Varz::default() });
         NodeProbeResult {
             target: NodeProbeAddress::with_default_ports(node, ip),
-            health: Err(error.clone()),
-            varz: varz.ok_or(error),
+            health: Err(NodeProbeError::refused()),
+            varz: varz.ok_or_else(NodeProbeError::refused),
         }
     }
 

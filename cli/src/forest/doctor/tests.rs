@@ -4,7 +4,7 @@ use forest_core::nats_monitor::Varz;
 use serde_json::{Value, json};
 
 use super::*;
-use crate::forest::probe::{FetchedAgentHealthReport, NodeProbeAddress};
+use crate::forest::probe::{FetchedAgentHealthReport, NodeProbeAddress, NodeProbeError};
 
 use HealthCheckName::{EngineProcess, FirewallRules, NatsJetstream, NatsServer, RegistryEntry, ShareMounted};
 use HealthStatus::{Fail, Warn};
@@ -52,8 +52,8 @@ fn set_check(probe: &mut NodeProbeResult, name: HealthCheckName, status: HealthS
 
 /// Simulates the loss of a node's machine, which its peers notice.
 fn kill_node(probes: &mut [NodeProbeResult], n: usize) {
-    probes[n].health = Err("refused".to_owned());
-    probes[n].varz = Err("refused".to_owned());
+    probes[n].health = Err(NodeProbeError::refused());
+    probes[n].varz = Err(NodeProbeError::refused());
     mark_unreachable_on_peers(probes, n);
 }
 
@@ -101,7 +101,7 @@ const FAULTS: &[(&str, FaultInjector, usize, &str)] = &[
         1,
         "agent_unreachable",
     ),
-    ("an agent is down", |nodes| nodes[0].health = Err("refused".to_owned()), 1, "agent_unreachable"),
+    ("an agent is down", |nodes| nodes[0].health = Err(NodeProbeError::refused()), 1, "agent_unreachable"),
     (
         "the share hangs on all nodes",
         |nodes| {

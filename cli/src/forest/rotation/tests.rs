@@ -33,7 +33,7 @@ fn report(node: u8, others: u8, rotation: Option<CredentialRotationProgress>) ->
 fn parse_reports(reports: &[Value]) -> Vec<NodeHealth> {
     let read = |report: &Value| NodeHealth {
         node: report["node_id"].as_str().unwrap().parse().unwrap(),
-        health: serde_json::from_value(report.clone()).map_err(|err| err.to_string()),
+        health: serde_json::from_value(report.clone()).map_err(|_| NodeProbeError::refused()),
     };
     reports.iter().map(read).collect()
 }

@@ -127,13 +127,9 @@ pub async fn run(
             proxy_error,
             finished_at,
         };
-        let is_nimsforest_ok = !state.nimsforest.is_active_node(&settings, &state.share)
-            || state
-                .nimsforest
-                .runs
-                .pid()
-                .is_some_and(|_| state.nimsforest.runs.not_ready_fault(started_at).is_none());
-        let is_engine_ok = result.is_engine_healthy() && result.is_jetstream_healthy() && is_nimsforest_ok;
+        let is_engine_ok = result.is_engine_healthy()
+            && result.is_jetstream_healthy()
+            && state.nimsforest.is_ready_if_active(&settings, &state.share, started_at);
         let trigger = ClusterMembershipFingerprint::from_observed(&state);
         // Probe faster during transitions that finish within seconds, because something is waiting for them.
         let is_transitioning =

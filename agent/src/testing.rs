@@ -22,6 +22,7 @@ pub mod engine {
     }
     pub mod nats_config {
         pub use crate::engine::nats_config::{NatsServerConfigInputs, NatsServerRole};
+        pub use crate::engine::store::limits::JetStreamLimits;
     }
     pub mod nats_server {
         pub use crate::engine::nats_server::{CONFIG_FILE_NAME, NatsServerEngine, check_config, command};
@@ -78,7 +79,7 @@ pub mod nimsforest {
     }
 }
 pub mod node {
-    pub use crate::node::{EngineProbeResult, JetStreamLimits};
+    pub use crate::node::EngineProbeResult;
     pub mod nats_checks {
         pub use crate::node::nats_checks::{check_jetstream, check_server};
     }

@@ -18,10 +18,11 @@ use crate::config::AgentSettings;
 use crate::engine::launch_spec::EngineOrWitnessLaunchSpec;
 use crate::engine::nats_config::{NatsClusterConfig, NatsServerConfigInputs, NatsServerRole};
 use crate::engine::nats_server;
+use crate::engine::store::limits::JetStreamLimits;
 use crate::fault::Fault;
 use crate::nats::client::{CachedNatsClient, NatsClient};
 use crate::nats::monitor::NatsServerRequestError;
-use crate::node::{ChildProcessName, DesiredRunSender, JetStreamLimits};
+use crate::node::{ChildProcessName, DesiredRunSender};
 use crate::supervisor::ChildProcessControlRequest;
 
 /// Name of the admin server's configuration file in `runtime_dir`.

@@ -97,7 +97,7 @@ impl ClientAdmissionGate {
 /// Admits clients (opens the client gate) to each new server process once it has caught up. Runs until the agent exits.
 pub async fn run_client_gate(settings: Arc<AgentSettings>, mut observed: watch::Receiver<ObservedNodeState>) {
     let server_pid = |observed: &ObservedNodeState| {
-        observed.engine.pid().filter(|_| observed.engine.runs_nats_server(&settings))
+        observed.engine.pid().filter(|_| observed.engine.runs_generated_config(&settings))
     };
     loop {
         let result = observed

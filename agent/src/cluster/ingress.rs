@@ -13,8 +13,8 @@ use crate::config::AgentSettings;
 use crate::engine::certificate::TlsFiles;
 use crate::engine::launch_spec::EngineOrWitnessLaunchSpec;
 use crate::engine::nats_config::{NatsClusterConfig, NatsServerConfigInputs, NatsServerRole};
+use crate::engine::store::limits::JetStreamLimits;
 use crate::engine::{nats_server, routes};
-use crate::node::JetStreamLimits;
 
 /// Name of the configuration file, in `runtime_dir`, of the ingress nats-server for external clients.
 const CONFIG_FILE_NAME: &str = "ingress.conf";

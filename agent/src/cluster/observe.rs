@@ -6,11 +6,12 @@ use forest_core::nats_monitor::Jsz;
 use forest_core::registry::RegisteredNode;
 use futures::future::join_all;
 
+use crate::engine::store::limits::JetStreamLimits;
 use crate::nats::client::CachedNatsClient;
 use crate::nats::monitor::MonitoringClient;
 use crate::nats::system::{self, MetaGroup};
 use crate::nats::witness_replicas::{self, StreamReplicaOnQuorumWitness};
-use crate::node::{EngineProbeResult, JetStreamLimits, ProbedClusterState, SystemAccountEndpoint};
+use crate::node::{EngineProbeResult, ProbedClusterState, SystemAccountEndpoint};
 
 /// Probes the cluster. `engine` is the latest probe result of the local engine, with its pid at that time.
 pub async fn observe_cluster(

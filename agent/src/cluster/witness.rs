@@ -14,9 +14,9 @@ use crate::engine::certificate::TlsFiles;
 use crate::engine::launch_spec::EngineOrWitnessLaunchSpec;
 use crate::engine::nats_config::{NatsClusterConfig, NatsServerConfigInputs, NatsServerRole};
 use crate::engine::store::downgrade_guard::witness_stores_dir;
+use crate::engine::store::limits::JetStreamLimits;
 use crate::engine::{nats_server, routes};
 use crate::fault::{Fault, format_chain};
-use crate::node::JetStreamLimits;
 
 pub mod loaded_config;
 

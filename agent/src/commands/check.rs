@@ -13,15 +13,17 @@ use super::output::{print, print_json, should_use_colour};
 use super::preflight;
 use super::{CommandResult, ProcessEnv, block_on, call_daemon};
 use crate::cli::CommonArgs;
-use crate::config::{AgentSettings, EngineKind};
+use crate::config::AgentSettings;
 use crate::control::{ControlReply, ControlRequest};
+use crate::engine::EngineProperties;
 use crate::engine::launch_spec::EngineOrWitnessLaunchSpec;
 use crate::engine::nats_config::{NatsServerConfigInputs, NatsServerRole};
 use crate::engine::nats_server;
 use crate::engine::store::downgrade_guard::StoreDowngradeGuard;
+use crate::engine::store::limits::JetStreamLimits;
 use crate::engine::version::BinaryVersionCache;
 use crate::fault::{Fault, format_chain};
-use crate::node::{JetStreamLimits, ObservedNodeState, RegistrySnapshot};
+use crate::node::{ObservedNodeState, RegistrySnapshot};
 use crate::steps::{self, ReconcileStep, ReconcileStepName, ReconcileStepSyncStatus, RegistryCache};
 use crate::supervisor::ChildCommand;
 
@@ -277,7 +279,7 @@ async fn predict_engine(
         DryRunStepOutcome::Ok => {}
     }
     let binary = settings.engine.binary.display();
-    if settings.engine.kind == EngineKind::NatsServer
+    if EngineProperties::of(settings).reads_generated_config
         && let Err(fault) = validate_server_config(settings).await
     {
         return prediction(name.as_str(), Err(fault));

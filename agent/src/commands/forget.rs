@@ -23,15 +23,15 @@ use super::{AgentCliCommandError, CommandResult, ProcessEnv, block_on, call_daem
 use crate::atomic_file::create_trusted_dir;
 use crate::cli::CommonArgs;
 use crate::cluster::rescue;
-use crate::config::{AgentSettings, EngineKind};
+use crate::config::AgentSettings;
 use crate::control::ControlRequest;
+use crate::engine::EngineProperties;
 use crate::fault::Fault;
 use crate::health::client;
 use crate::nats::client::NatsClient;
-use crate::nats::evacuation::{NextStreamEvacuationAction, StreamStatus};
+use crate::nats::evacuation::NextStreamEvacuationAction;
 use crate::nats::jetstream::StreamListing;
 use crate::nats::monitor::{MonitoringClient, NatsServerRequestError};
-use crate::nimsforest::streams::HOLDER_MANAGED_STREAMS;
 use crate::share::ShareDir;
 use crate::steps::{self, NodeRegistrar, SecretsStore};
 
@@ -135,16 +135,11 @@ impl ForgetDeadNodeCommand<'_> {
         let leader = rescue::wait_for_meta_leader(self.settings, &record, self.node.as_str()).await?;
         if leader.is_none() && !self.rescue {
             let message = format!("cannot peer-remove {}: the meta group has no leader", self.node);
-            let remedy = match self.settings.engine.kind {
-                EngineKind::NatsServer => {
-                    format!(
-                        "if the node is permanently lost, run `forest-agent forget {} --rescue`",
-                        self.node
-                    )
-                }
-                EngineKind::Nimsforest => {
-                    "restart the dead node; --rescue is not supported with NimsForest".to_owned()
-                }
+            let engine = EngineProperties::of(self.settings);
+            let remedy = if engine.has_system_user {
+                format!("if the node is permanently lost, run `forest-agent forget {} --rescue`", self.node)
+            } else {
+                format!("restart the dead node; --rescue is not supported with {}", engine.display_name)
             };
             return Err(Fault::new(Reason::QuorumLost, message).with_remedy(remedy).into());
         }
@@ -304,14 +299,10 @@ impl ForgetDeadNodeCommand<'_> {
         let nats = NatsClient::connect(self.settings.listen.client, REQUEST_TIMEOUT).await?;
         let listing = nats.list_streams().await?;
         let mut has_pending_streams = !listing.leaderless.is_empty();
-        // The node that runs NimsForest scales down these streams, and stops NimsForest to do so.
-        let is_nimsforest_stream = |stream: &StreamStatus| {
-            self.settings.engine.kind == EngineKind::Nimsforest
-                && HOLDER_MANAGED_STREAMS.contains(&stream.name.as_str())
-        };
+        let self_managed_streams = EngineProperties::of(self.settings).self_managed_streams;
         for stream in listing.streams.iter().filter(|stream| stream.replicas > max_replicas) {
             has_pending_streams = true;
-            if stream.leader.is_none() || is_nimsforest_stream(stream) {
+            if stream.leader.is_none() || self_managed_streams.contains(&stream.name.as_str()) {
                 continue;
             }
             let is_led_by_node = stream.leader.as_deref() == Some(self.node.as_str());

@@ -22,8 +22,9 @@ use super::output::{print, print_diagnostic, print_json};
 use super::{AgentCliCommandError, CommandResult, block_on, call_daemon};
 use crate::atomic_file::create_trusted_dir;
 use crate::cli::CommonArgs;
-use crate::config::{AgentSettings, EngineKind};
+use crate::config::AgentSettings;
 use crate::control::ControlRequest;
+use crate::engine::EngineProperties;
 use crate::engine::store;
 use crate::fault::{Fault, format_chain};
 use crate::nats::client::NatsClient;
@@ -47,8 +48,9 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(300);
 const RESTORE_SETTLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(super) fn run(settings: &AgentSettings, common: &CommonArgs, leave_behind: &[String]) -> CommandResult {
-    if settings.engine.kind == EngineKind::Nimsforest {
-        let message = "importing a store is not supported with the NimsForest engine";
+    let engine = EngineProperties::of(settings);
+    if !engine.supports_store_import {
+        let message = format!("importing a store is not supported with the {} engine", engine.display_name);
         return Err(Fault::new(Reason::NotSupported, message).into());
     }
     create_trusted_dir(&settings.runtime_dir)?;

@@ -17,12 +17,13 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use forest_core::address::NodeAddress;
+use forest_core::binary::EngineKind;
 use forest_core::id::{ForestId, NodeId};
 use forest_core::secret::Secret;
 use ipnet::IpNet;
 
 pub use forest_core::agent_yaml::{AuxServerListenAddresses, EngineFileEntry};
-pub use forest_core::binary::{BinaryDownloadUrlAndDigest, EngineKind};
+pub use forest_core::binary::BinaryDownloadUrlAndDigest;
 pub use forest_core::yaml::ConfigError;
 
 /// The validated content of agent.yaml.
@@ -134,7 +135,7 @@ pub struct ShareSettings {
 /// `engine:` of agent.yaml.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EngineSettings {
-    /// The kind of engine.
+    /// The kind of engine. Other modules use `engine::configured_engine` instead.
     pub kind: EngineKind,
     /// Path of the engine binary.
     pub binary: PathBuf,

@@ -4,13 +4,14 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 
 use forest_core::agent_yaml::AgentYaml;
+use forest_core::binary::EngineKind;
 use forest_core::yaml::raw::YamlNode;
 use forest_core::yaml::{ConfigField, ConfigFile, ConfigProblem, KeyCheckedYamlMapping};
 
 use super::{
     AgentSettings, AuxServerListenAddresses, BinaryDownloadUrlAndDigest, BinaryPathAndDownloadSource,
-    EngineKind, EngineSettings, FirewallAllowedSources, FirewallSettings, ListenAddresses,
-    NodeAddressSetting, QuorumWitnessSettings, ShareSettings,
+    EngineSettings, FirewallAllowedSources, FirewallSettings, ListenAddresses, NodeAddressSetting,
+    QuorumWitnessSettings, ShareSettings,
 };
 use super::{launch_options, reserved_ports, share, value};
 

@@ -49,6 +49,8 @@ const PROPERTIES: EngineProperties = EngineProperties {
     has_fixed_client_port: true,
     may_run_standalone: false,
     supports_ingress: true,
+    supports_store_import: true,
+    stabilization_delay: Duration::ZERO,
     self_managed_streams: &[],
 };
 

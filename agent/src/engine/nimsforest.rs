@@ -15,6 +15,7 @@ use std::fs::File;
 use std::io::BufReader;
 use std::net::{IpAddr, Ipv6Addr};
 use std::path::Path;
+use std::time::Duration;
 
 use forest_core::address::NodeAddress;
 use forest_core::binary::EngineKind;
@@ -48,6 +49,9 @@ const PROPERTIES: EngineProperties = EngineProperties {
     has_fixed_client_port: false,
     may_run_standalone: true,
     supports_ingress: false,
+    supports_store_import: false,
+    // The server responds before the application has started, and that startup can still fail.
+    stabilization_delay: Duration::from_secs(3),
     self_managed_streams: &stream_names::HOLDER_MANAGED_STREAMS,
 };
 

@@ -3,6 +3,8 @@
 //! Each field names one property. If new code depends on a difference that no field describes, add a field for it
 //! instead of using one that happens to have the right values.
 
+use std::time::Duration;
+
 use crate::config::AgentSettings;
 use crate::engine::nats_server::NatsServerEngine;
 use crate::engine::{Engine, configured_engine};
@@ -32,6 +34,10 @@ pub struct EngineProperties {
     pub may_run_standalone: bool,
     /// Whether an ingress server for external clients can join the engine's cluster.
     pub supports_ingress: bool,
+    /// Whether the streams of a standalone store can be imported into the engine's cluster.
+    pub supports_store_import: bool,
+    /// Time for which a restarted engine must stay healthy before the restart counts as successful.
+    pub stabilization_delay: Duration,
     /// The streams that only the node that runs the engine may move or scale, because it must stop the engine to do so.
     pub self_managed_streams: &'static [&'static str],
 }

@@ -187,7 +187,7 @@ fn boot_id() -> String {
 fn running_process(settings: &AgentSettings, observed: &ObservedNodeState) -> RunningEngineKind {
     match nimsforest_pid(observed) {
         Some(_) => RunningEngineKind::Nimsforest,
-        None if observed.engine.runs_nats_server(settings)
+        None if observed.engine.runs_generated_config(settings)
             && observed.cluster.view.responding_pid == observed.engine.pid() =>
         {
             RunningEngineKind::Standby

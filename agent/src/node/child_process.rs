@@ -97,7 +97,7 @@ impl ObservedEngine {
 
     /// Returns whether the engine process reads the config that the agent generates. A standby server does.
     #[must_use]
-    pub fn runs_nats_server(&self, settings: &AgentSettings) -> bool {
+    pub fn runs_generated_config(&self, settings: &AgentSettings) -> bool {
         self.running_program(settings).is_some_and(|program| program.properties().reads_generated_config)
     }
 
@@ -109,5 +109,33 @@ impl ObservedEngine {
 
     fn program_of(&self, pid: u32) -> Option<&'static dyn Engine> {
         self.program.filter(|(identified_pid, _)| *identified_pid == pid).map(|(_, program)| program)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::engine::nats_server::NatsServerEngine;
+    use crate::engine::nimsforest::NimsforestEngine;
+
+    #[test]
+    fn engine_with_a_standby_server_has_no_running_program_until_its_current_process_is_identified() {
+        let settings_with = |kind: &str| {
+            let text = format!("{{forest_id: f, node_id: n, engine: {{kind: {kind}}}}}");
+            AgentSettings::parse(&text, "agent.yaml".as_ref()).unwrap()
+        };
+        let running_name = |kind, program| {
+            let engine = ObservedEngine {
+                process: ObservedChildProcess::RUNNING,
+                program,
+                ..ObservedEngine::default()
+            };
+            engine.running_program(&settings_with(kind)).map(|program| program.properties().name)
+        };
+        assert_eq!(running_name("nats-server", None), Some("nats-server"));
+        assert_eq!(running_name("nimsforest", None), None);
+        assert_eq!(running_name("nimsforest", Some((6, &NimsforestEngine))), None);
+        assert_eq!(running_name("nimsforest", Some((7, &NimsforestEngine))), Some("nimsforest"));
+        assert_eq!(running_name("nimsforest", Some((7, &NatsServerEngine))), Some("nats-server"));
     }
 }

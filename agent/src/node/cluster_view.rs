@@ -57,7 +57,7 @@ impl SystemAccountEndpoint {
     #[must_use]
     pub fn select(settings: &AgentSettings, observed: &ObservedNodeState) -> Option<Self> {
         let record = observed.share.cluster_record()?;
-        let is_standby_serving = observed.engine.runs_nats_server(settings)
+        let is_standby_serving = observed.engine.runs_generated_config(settings)
             && observed.cluster.view.responding_pid == observed.engine.pid();
         let (address, witness) = if EngineProperties::of(settings).has_system_user {
             (settings.listen.client, None)

@@ -19,7 +19,6 @@ mod share;
 mod snapshot;
 mod step_stats;
 
-pub use crate::engine::store::limits::JetStreamLimits;
 pub use child_process::{ChildProcessName, DesiredRunSender, ObservedChildProcess, ObservedEngine};
 pub use cluster::ObservedCluster;
 pub use cluster_view::{ProbedClusterState, SystemAccountEndpoint};

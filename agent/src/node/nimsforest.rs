@@ -4,6 +4,8 @@ pub(super) mod role;
 pub(super) mod runs;
 pub(super) mod startup;
 
+use std::time::Instant;
+
 use crate::config::AgentSettings;
 use crate::engine::EngineProperties;
 use crate::node::{DesiredNimsforestRole, FailoverStatusReceiver, NimsforestRunHistory, ObservedShare};
@@ -35,5 +37,12 @@ impl ObservedNimsforest {
     #[must_use]
     pub fn is_standby_node(&self, settings: &AgentSettings, share: &ObservedShare) -> bool {
         EngineProperties::of(settings).has_standby_server && !self.is_active_node(settings, share)
+    }
+
+    /// Returns whether NimsForest is running and ready at `now`, or is not meant to run on this node.
+    #[must_use]
+    pub fn is_ready_if_active(&self, settings: &AgentSettings, share: &ObservedShare, now: Instant) -> bool {
+        !self.is_active_node(settings, share)
+            || (self.runs.pid().is_some() && self.runs.not_ready_fault(now).is_none())
     }
 }

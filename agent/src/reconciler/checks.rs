@@ -80,7 +80,7 @@ fn check_engine_process(inputs: &HealthCheckInputs<'_>) -> HealthCheckResult {
                 if status.adopted { "adopted from the previous agent" } else { "started by this agent" };
             let engine = EngineProperties::of(inputs.settings);
             let text = if engine.has_standby_server
-                && inputs.observed.engine.runs_nats_server(inputs.settings)
+                && inputs.observed.engine.runs_generated_config(inputs.settings)
             {
                 let is_two_node_standby = nimsforest::is_two_node_standby(inputs);
                 let failover_note =

@@ -10,7 +10,7 @@ use crate::engine::nimsforest::standby::ReportedEmbeddedNatsVersion;
 use crate::engine::restart_request::EngineRestartRequest;
 use crate::engine::routes::pending::EngineWithOutdatedRoutes;
 use crate::engine::store::downgrade_guard::StoreWriterVersions;
-use crate::node::JetStreamLimits;
+use crate::engine::store::limits::JetStreamLimits;
 use crate::removal_marker::{NodeRemovedMarkerFile, RemovalMarker};
 use crate::store_import::journal::StoreImportJournal;
 

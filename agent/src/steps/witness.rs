@@ -235,11 +235,8 @@ impl QuorumWitnessReconcileStep {
             && observed.cluster.view.responding_pid == observed.engine.pid();
         // The witness is still needed while the standby server runs, because NimsForest is about to replace that
         // server.
-        let runs = &observed.nimsforest.runs;
-        let is_nimsforest_healthy = runs.pid().is_some() && runs.not_ready_fault(Instant::now()).is_none();
         let is_engine_ready = is_engine_ready
-            && (is_nimsforest_healthy
-                || !observed.nimsforest.is_active_node(&self.settings, &observed.share));
+            && observed.nimsforest.is_ready_if_active(&self.settings, &observed.share, Instant::now());
         let is_engine_replaced =
             observed.engine.pid().is_some_and(|pid| pid != restart.engine) && is_engine_ready;
         observed.witness.pid.filter(|pid| is_engine_replaced && restart.witness == Some(*pid))

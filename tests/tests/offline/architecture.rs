@@ -20,6 +20,10 @@ const ASYNC_CORE_MODULES: [&str; 2] = ["core/src/http.rs", "core/src/wait.rs"];
 /// The one module that may lock a file.
 const FLOCK_MODULE: &str = "core/src/registry/flock.rs";
 
+/// Path prefixes of the implementations of the agent's `Engine` trait.
+const ENGINE_IMPLEMENTATIONS: [&str; 3] =
+    ["agent/src/engine/nats_server", "agent/src/engine/nimsforest", "agent/src/nimsforest/"];
+
 /// The structs that mirror a configuration file or a wire format, and therefore have as many fields as that has keys.
 const WIDE_FORMAT_STRUCTS: [&str; 2] = ["AgentSettings", "HealthReport"];
 
@@ -176,6 +180,21 @@ fn string_errors_are_found_in_nested_and_multi_line_types() {
         "Result<Result<(), String>, Fault> Result<\n(A, fn() -> B),\n&'static str,\n> type Err = String;";
     assert_eq!(string_errors(code), ["String", "&'staticstr", "String"]);
     assert_eq!(string_errors("Result<String> Result<(u8, String), E> io::Result<Map<K, String>>"), [""; 0]);
+}
+
+#[test]
+fn at_most_four_agent_files_outside_the_engine_implementations_mention_the_engine_kind() {
+    let lines = ["EngineKind", "settings.engine.kind"].map(|text| lines_with("agent", text)).concat();
+    let files: BTreeSet<_> = lines
+        .iter()
+        .filter_map(|line| line.split(':').next())
+        .filter(|file| !ENGINE_IMPLEMENTATIONS.iter().any(|prefix| file.starts_with(prefix)))
+        .collect();
+    assert!(files.contains("agent/src/engine/mod.rs"), "the search no longer finds the engine kind");
+    assert!(
+        files.len() <= 4,
+        "{files:?} mention the engine kind; use a method of `Engine` or a field of `EngineProperties` instead"
+    );
 }
 
 #[test]

@@ -103,7 +103,7 @@ impl StreamEvacuator {
         if engine.has_standby_server
             && !remaining.is_empty()
             && (observed.nimsforest.is_active_node(settings, &observed.share)
-                || !observed.engine.runs_nats_server(settings))
+                || !observed.engine.runs_generated_config(settings))
         {
             let unmovable = engine
                 .self_managed_streams

@@ -10,8 +10,9 @@ use forest_core::reason::Reason;
 use tokio::time::Instant;
 
 use super::{ControlOperation, STATUS_REMEDY};
-use crate::config::{AgentSettings, EngineKind};
+use crate::config::AgentSettings;
 use crate::control::protocol::ControlReply;
+use crate::engine::EngineProperties;
 use crate::fault::Fault;
 use crate::nats::client::NatsClient;
 use crate::nats::evacuation::StreamStatus;
@@ -27,10 +28,11 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(15);
 impl ControlOperation {
     pub(super) async fn promote(&mut self, timeout: Duration) -> Result<ControlReply, Fault> {
         let settings = Arc::clone(&self.daemon.settings);
-        if settings.engine.kind != EngineKind::Nimsforest {
+        let engine = EngineProperties::of(&settings);
+        if !engine.has_standby_server {
             let message = format!(
-                "nothing to promote: forest {} uses nats-server, which runs on every node",
-                settings.forest
+                "nothing to promote: forest {} uses {}, which runs on every node",
+                settings.forest, engine.display_name
             );
             return Err(Fault::new(Reason::NotSupported, message)
                 .with_remedy("use `promote` only with `engine.kind: nimsforest`"));

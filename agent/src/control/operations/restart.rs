@@ -9,17 +9,13 @@ use tokio::time::Instant;
 
 use super::{ControlOperation, STATUS_REMEDY};
 use crate::cluster::leader_transfer::{self, LeaderTransferOutcome};
-use crate::config::EngineKind;
 use crate::control::protocol::ControlRequest;
+use crate::engine::EngineProperties;
 use crate::engine::restart_request::{EngineRestartRequest, RestartRequestFile};
 use crate::engine::store::downgrade_guard::StoreDowngradeGuard;
 use crate::engine::version::BinaryVersionCache;
 use crate::fault::Fault;
 use crate::steps;
-
-/// Time for which NimsForest must stay healthy. Its server responds before the application has started, and that
-/// startup can still fail.
-const NIMSFOREST_STABILIZE_DELAY: Duration = Duration::from_secs(3);
 
 impl ControlOperation {
     /// Restarts the engine, or follows the restart that is already pending.
@@ -76,11 +72,7 @@ impl ControlOperation {
         must_be_active: bool,
     ) -> Result<HealthReport, Fault> {
         let start = Instant::now();
-        let stabilize_delay = if self.daemon.settings.engine.kind == EngineKind::Nimsforest {
-            NIMSFOREST_STABILIZE_DELAY
-        } else {
-            Duration::ZERO
-        };
+        let stabilization_delay = EngineProperties::of(&self.daemon.settings).stabilization_delay;
         // Pid of the healthy process, and the time since which it has been healthy.
         let mut healthy_since: Option<(Option<u32>, Instant)> = None;
         let mut cause = first_failing_check(&self.report())
@@ -95,7 +87,7 @@ impl ControlOperation {
                 .map_or_else(Instant::now, |(_, since)| since);
             let has_role = !must_be_active || report.role == NimsforestRole::Active;
             healthy_since = (is_restarted && has_role && is_engine_healthy(&report)).then_some((pid, since));
-            if healthy_since.is_some() && since.elapsed() >= stabilize_delay {
+            if healthy_since.is_some() && since.elapsed() >= stabilization_delay {
                 self.move_leadership_to_newest().await?;
                 return Ok(report);
             }

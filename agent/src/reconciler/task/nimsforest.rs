@@ -70,10 +70,8 @@ impl Reconciler {
         if let Some((pid, result)) = probe.pid.zip(probe.nimsforest_health.clone()) {
             self.observed.nimsforest.runs.record_health(pid, result, now);
         }
-        let runs = &self.observed.nimsforest.runs;
-        let is_nimsforest_ok = !self.observed.nimsforest.is_active_node(&self.settings, &self.observed.share)
-            || (runs.pid().is_some() && runs.not_ready_fault(now).is_none());
-        probe.is_engine_healthy() && is_nimsforest_ok
+        probe.is_engine_healthy()
+            && self.observed.nimsforest.is_ready_if_active(&self.settings, &self.observed.share, now)
     }
 }
 

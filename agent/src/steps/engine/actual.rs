@@ -45,7 +45,7 @@ impl EngineReconcileStep {
     /// Returns whether the engine needs the client gate, a config include that can lock clients out. The running
     /// server's version takes precedence, because a newer binary may already be installed and waiting for a restart.
     fn requires_client_gate(&self, binary: &Path, observed: &ObservedNodeState) -> Result<bool, Fault> {
-        let is_responding = observed.engine.runs_nats_server(&self.settings)
+        let is_responding = observed.engine.runs_generated_config(&self.settings)
             && observed.cluster.view.responding_pid == observed.engine.pid();
         let version = match observed.cluster.view.version.filter(|_| is_responding) {
             None => self.versions.version_of(binary, &NatsServerEngine)?,
@@ -63,7 +63,7 @@ impl EngineReconcileStep {
         let view = &observed.cluster.view;
         let settings = &*self.settings;
         let responding_pid = observed.engine.pid().filter(|pid| view.responding_pid == Some(*pid));
-        let runs_server = observed.engine.runs_nats_server(settings);
+        let runs_server = observed.engine.runs_generated_config(settings);
         Ok(EngineReconcileInputs {
             now: Instant::now(),
             child: observed.engine.process,

@@ -45,7 +45,7 @@ impl EngineReconcileStep {
             }
             DesiredEngine::LameDuckStop(cause) => {
                 if let Some(pid) =
-                    observed.engine.pid().filter(|_| observed.engine.runs_nats_server(&self.settings))
+                    observed.engine.pid().filter(|_| observed.engine.runs_generated_config(&self.settings))
                 {
                     lame_duck::shut_down(pid, &self.settings.state_dir.join("log/engine.log")).await;
                 }

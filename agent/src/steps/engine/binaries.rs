@@ -49,7 +49,8 @@ impl EngineReconcileStep {
     /// Fails with `engine_starting` while a newly started agent is still waiting for that version. No standby server
     /// may replace NimsForest until it is known.
     fn reported_embedded_version(&self, observed: &ObservedNodeState) -> Result<Option<NatsVersion>, Fault> {
-        let Some(pid) = observed.engine.pid().filter(|_| !observed.engine.runs_nats_server(&self.settings))
+        let Some(pid) =
+            observed.engine.pid().filter(|_| !observed.engine.runs_generated_config(&self.settings))
         else {
             return Ok(None);
         };

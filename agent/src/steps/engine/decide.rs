@@ -19,8 +19,9 @@ use crate::engine::launch_digest::EngineLaunchConfigHash;
 use crate::engine::launch_spec::EngineOrWitnessLaunchSpec;
 use crate::engine::nats_config::RenderedNatsConfig;
 use crate::engine::routes;
+use crate::engine::store::limits::JetStreamLimits;
 use crate::fault::Fault;
-use crate::node::{JetStreamLimits, ObservedChildProcess};
+use crate::node::ObservedChildProcess;
 use crate::steps::ReconcileDecision;
 
 /// Allowance for file timestamps, which lag behind the clock by a few milliseconds.

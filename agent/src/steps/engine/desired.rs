@@ -14,9 +14,10 @@ use crate::config::AgentSettings;
 use crate::engine::certificate::{NodeCertificateIssuer, TlsFiles};
 use crate::engine::launch_spec::{EngineOrWitnessLaunchSpec, SingleNodeClusterPortMode};
 use crate::engine::nats_config::{NatsClusterConfig, NatsServerConfigInputs, NatsServerRole};
+use crate::engine::store::limits::JetStreamLimits;
 use crate::engine::{Engine, EngineProperties, configured_engine, launch_options, nats_server, routes};
 use crate::fault::Fault;
-use crate::node::{JetStreamLimits, ObservedNodeState};
+use crate::node::ObservedNodeState;
 
 /// The engine's desired state.
 pub(super) enum DesiredEngine {
@@ -203,7 +204,7 @@ fn storage_limits(
     observed: &ObservedNodeState,
 ) -> Result<Option<JetStreamLimits>, Fault> {
     // Ignore the limits that NimsForest reports, because they do not come from the agent's configuration.
-    let runs_server = observed.engine.runs_nats_server(settings);
+    let runs_server = observed.engine.runs_generated_config(settings);
     let is_responding = runs_server && observed.cluster.view.responding_pid == observed.engine.pid();
     if let Some(limits) = observed.cluster.view.limits.filter(|_| is_responding) {
         return Ok(Some(limits));

@@ -125,7 +125,7 @@ impl EngineReconcileStep {
                     EngineRestartRequest { engine: pid, witness: self.outdated_witness_pid(observed) };
                 RestartRequestFile::new(&self.settings).write(&restart)?;
                 self.request_run(ChildProcessControlRequest::ExpectExit { pid });
-                self.stop_process(pid, observed.engine.runs_nats_server(&self.settings)).await;
+                self.stop_process(pid, observed.engine.runs_generated_config(&self.settings)).await;
                 Ok(format!("restarting the engine (pid {pid}) as requested"))
             }
             Some(NatsServerHangKind::Unresponsive) => {
@@ -172,7 +172,7 @@ impl EngineReconcileStep {
         }
         let use_lame_duck =
             matches!(hang_kind, NatsServerHangKind::StoreFailed | NatsServerHangKind::ApiUnreachable)
-                && observed.engine.runs_nats_server(&self.settings);
+                && observed.engine.runs_generated_config(&self.settings);
         self.stop_process(pid, use_lame_duck).await;
         self.wait_until_restarted(pid, observed.cluster.view.reported_leader.is_some()).await;
         if holds_slot {

@@ -6,12 +6,11 @@ use std::os::unix::ffi::OsStrExt;
 
 use forest_agent::testing::engine::diagnose::find_address_in_use;
 use forest_agent::testing::engine::lame_duck::shut_down;
-use forest_agent::testing::engine::nats_config::{NatsServerConfigInputs, NatsServerRole};
+use forest_agent::testing::engine::nats_config::{JetStreamLimits, NatsServerConfigInputs, NatsServerRole};
 use forest_agent::testing::engine::nats_server::{CONFIG_FILE_NAME, NatsServerEngine, check_config, command};
 use forest_agent::testing::engine::ports::{PortOwner, find_owner};
 use forest_agent::testing::nats::client::NatsClient;
 use forest_agent::testing::nats::error::NatsRequestErrorCause;
-use forest_agent::testing::node::JetStreamLimits;
 use forest_agent::testing::node::nats_checks::{check_jetstream, check_server};
 use forest_agent::testing::supervisor::ChildCommand;
 use forest_core::health::HealthStatus;

@@ -278,6 +278,28 @@ fn decide_with(
 const RUNNING: ObservedChildProcess = ObservedChildProcess::RUNNING;
 
 #[test]
+fn reported_version_is_persisted_as_the_embedded_version_only_if_no_nats_server_reported_it() {
+    let persists_embedded_version = |server_pid| {
+        let inputs = EngineReconcileInputs {
+            now: Instant::now(),
+            child: RUNNING,
+            server_pid,
+            version: Some(NatsVersion::new(2, 12, 3)),
+            config_loaded_at: None,
+            all_routes_up: true,
+            is_api_unreachable: false,
+            actual: ObservedEngineState::default(),
+        };
+        let (_, facts) =
+            decide(&inputs, &DesiredEngine::BecomeBootstrapPeer, &mut EngineReconcileState::default());
+        assert!(facts.iter().any(|fact| matches!(fact, EngineFactToPersist::Version(_))));
+        facts.iter().any(|fact| matches!(fact, EngineFactToPersist::EmbeddedVersion(_)))
+    };
+    assert!(persists_embedded_version(None));
+    assert!(!persists_embedded_version(RUNNING.pid));
+}
+
+#[test]
 fn running_server_is_stopped_by_a_duplicate_node_id_but_not_by_an_unmet_start_condition() {
     let fault = Fault::new(Reason::NoWitness, "none");
     let state = &mut EngineReconcileState::default();

@@ -35,7 +35,10 @@ use crate::node::{
     ObservedShare, ReconcileStatsByStep, RegistrySnapshot, SecretsSnapshot,
 };
 use crate::poll_schedule::idle_poll_interval;
-use crate::reconciler::{AgentStopOrReload, ChildSupervisors, Reconciler, ReconcilerDeps, ReloadCheck};
+use crate::reconciler::{
+    AgentStopOrReload, ChildSupervisors, Reconciler, ReconcilerInbox, ReconcilerOutputs, ReloadCheck,
+    ShutdownRequests,
+};
 use crate::registry_watcher::RegistryWatcher;
 use crate::signals::{BlockedSignals, StopOrReloadSignal, exec_replace};
 use crate::state_file::format;
@@ -177,7 +180,7 @@ async fn serve(
     let mut observed =
         ObservedNodeState { share: restore_cached_share(&settings, &cache), ..ObservedNodeState::default() };
     observed.nimsforest.failover_status = FailoverStatusReceiver(failover_rx);
-    let (observed_tx, observed_rx) = watch::channel(observed.clone());
+    let (observed_tx, observed_rx) = watch::channel(observed);
     let event_log_task = tokio::spawn(event_log::run_event_writer(
         settings.state_dir.clone(),
         snapshot_rx.clone(),
@@ -229,22 +232,19 @@ async fn serve(
         registrar: registrar.clone(),
         forest_health: Arc::new(health_fanout),
     }));
-    let deps = ReconcilerDeps {
-        steps,
-        observed,
-        children,
+    let reload_check = reload_check(common.config.clone(), environment.executable.clone());
+    let shutdown_requests = ShutdownRequests::new(signal_requests, reload_check);
+    let inbox = ReconcilerInbox {
         probe_results,
         registry_changes,
-        observed_tx,
-        engine_pid_tx,
         desired_runs,
-        snapshots,
-        signal_requests,
         reconcile_requests,
-        reload_check: reload_check(common.config.clone(), environment.executable.clone()),
-        settings,
+        shutdown_requests,
     };
-    let shutdown_mode = Reconciler::new(deps, systemd::SystemdNotifier::from_env()).run().await;
+    let outputs = ReconcilerOutputs { observed: observed_tx, snapshots, engine_pid: engine_pid_tx };
+    let reconciler =
+        Reconciler::new(settings, steps, children, outputs, systemd::SystemdNotifier::from_env());
+    let shutdown_mode = reconciler.run(inbox).await;
     control_task.abort();
     prober.abort();
     client_gate_task.abort();

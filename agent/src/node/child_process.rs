@@ -81,10 +81,26 @@ impl ObservedEngine {
         self.process.pid
     }
 
-    /// Returns the pid of the last engine process that was identified.
+    /// Merges the status that the supervisor reports, and identifies the program of a new process. Returns whether
+    /// either has changed.
+    pub(crate) fn merge_status(&mut self, settings: &AgentSettings, status: &ChildProcessStatus) -> bool {
+        let has_changed = self.process.merge_status(status);
+        let Some(pid) = self.unidentified_pid() else { return has_changed };
+        let program = configured_engine(settings).identify_process(settings, pid);
+        let previous = std::mem::replace(&mut self.program, program.map(|program| (pid, program)));
+        has_changed || previous.is_some() || program.is_some()
+    }
+
+    /// Returns the engine's pid if it is not yet known whether the process is NimsForest or the standby server.
     #[must_use]
-    pub fn identified_pid(&self) -> Option<u32> {
-        self.program.map(|(pid, _)| pid)
+    pub fn unidentified_pid(&self) -> Option<u32> {
+        self.pid().filter(|pid| self.program_of(*pid).is_none())
+    }
+
+    /// Returns the program of the running engine process, or of the last one that ran.
+    #[must_use]
+    pub fn last_program(&self, settings: &AgentSettings) -> &'static dyn Engine {
+        self.program.map_or(configured_engine(settings), |(_, program)| program)
     }
 
     /// Returns the program of the engine process, or `None` if there is no process or it is not identified yet.

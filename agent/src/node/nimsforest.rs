@@ -8,7 +8,9 @@ use std::time::Instant;
 
 use crate::config::AgentSettings;
 use crate::engine::EngineProperties;
-use crate::node::{DesiredNimsforestRole, FailoverStatusReceiver, NimsforestRunHistory, ObservedShare};
+use crate::node::{
+    DesiredNimsforestRole, FailoverStatusReceiver, NimsforestRunHistory, NodeHealthProbeResult, ObservedShare,
+};
 
 /// The role and the runs of NimsForest on this node. Both stay empty on a node with another engine.
 #[derive(Debug, Clone, Default)]
@@ -20,6 +22,21 @@ pub struct ObservedNimsforest {
 }
 
 impl ObservedNimsforest {
+    /// Records the result of the NimsForest API probe. Returns `false` if this is the active node and NimsForest does
+    /// not work.
+    pub(crate) fn merge_probe(
+        &mut self,
+        settings: &AgentSettings,
+        share: &ObservedShare,
+        probe: &NodeHealthProbeResult,
+    ) -> bool {
+        let now = Instant::now();
+        if let Some((pid, result)) = probe.pid.zip(probe.nimsforest_health.clone()) {
+            self.runs.record_health(pid, result, now);
+        }
+        self.is_ready_if_active(settings, share, now)
+    }
+
     /// Returns whether this is the active NimsForest node, as opposed to a standby node.
     #[must_use]
     pub fn is_active_node(&self, settings: &AgentSettings, share: &ObservedShare) -> bool {

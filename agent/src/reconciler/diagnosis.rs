@@ -1,9 +1,9 @@
-//! Diagnoses why the engine is not running or is unhealthy, and whether the cause persists. These functions change
-//! nothing, but they read `/proc` and the disk and must run off the async threads.
+//! Diagnoses why the engine is not running, and whether the cause persists. It changes nothing.
 
-use std::path::Path;
+use std::time::Instant;
 
 use forest_core::reason::Reason;
+use tokio::task::JoinSet;
 
 use crate::engine::Engine;
 use crate::engine::diagnose::{
@@ -11,12 +11,76 @@ use crate::engine::diagnose::{
 };
 use crate::engine::ports;
 use crate::fault::Fault;
-use crate::reconciler::watchdog::FreeDiskSpaceLevel;
+use crate::reconciler::crash_cause::LastEngineCrashCause;
 use crate::supervisor::{ChildProcessPhase, ChildProcessStatus, SpawnError, SpawnErrorKind};
+
+/// Owner of the diagnosis of an engine that is not running. It may scan `/proc` for the owner of a port, which blocks,
+/// so it works in the background.
+#[derive(Default)]
+pub(super) struct EngineExitDiagnoser {
+    fault: Option<Fault>,
+    crash_cause: LastEngineCrashCause,
+    jobs: JoinSet<DiagnosisJobResult>,
+}
+
+/// The result of an [`EngineExitDiagnoser`]'s background job.
+pub(super) enum DiagnosisJobResult {
+    Diagnosed(Option<Fault>),
+    PortChecked { is_free: bool },
+}
+
+impl EngineExitDiagnoser {
+    /// Returns why the engine is not running, if that is known.
+    pub(super) fn fault(&self) -> Option<&Fault> {
+        self.fault.as_ref()
+    }
+
+    /// Returns whether the engine is not running for one of `reasons`.
+    pub(super) fn has_reason(&self, reasons: &[Reason]) -> bool {
+        self.fault.as_ref().is_some_and(|fault| reasons.contains(&fault.reason))
+    }
+
+    /// Clears the diagnosis if the engine is running, and starts a new one if it has exited.
+    pub(super) fn record_status(&mut self, program: &'static dyn Engine, status: ChildProcessStatus) {
+        if status.pid().is_some() {
+            self.fault = None;
+        } else if status.phase != ChildProcessPhase::Starting {
+            // A starting process is being replaced, or its exit was already diagnosed. One that cannot be restarted
+            // enters backoff instead.
+            self.jobs.spawn_blocking(move || DiagnosisJobResult::Diagnosed(diagnose(program, &status)));
+        }
+    }
+
+    /// Starts to check whether the port that prevented the engine from starting is now free.
+    pub(super) fn recheck_port_in_use(&mut self, status: &ChildProcessStatus) {
+        if self.has_reason(&[Reason::EnginePortTaken]) {
+            let tail = status.log_tail.clone();
+            self.jobs
+                .spawn_blocking(move || DiagnosisJobResult::PortChecked { is_free: is_port_free(&tail) });
+        }
+    }
+
+    /// Waits for a background job to finish. Returns `None` if none is running. Cancel safe.
+    pub(super) async fn next_finished(&mut self) -> Option<DiagnosisJobResult> {
+        self.jobs.join_next().await?.ok()
+    }
+
+    /// Records the result of a background job. Returns whether the cause is gone, so that the engine can be retried.
+    pub(super) fn record_result(&mut self, result: DiagnosisJobResult, is_crash_loop: bool) -> bool {
+        match result {
+            DiagnosisJobResult::Diagnosed(fault) => {
+                self.fault =
+                    fault.map(|fault| self.crash_cause.resolve(fault, is_crash_loop, Instant::now()));
+                false
+            }
+            DiagnosisJobResult::PortChecked { is_free } => is_free,
+        }
+    }
+}
 
 /// Returns why the engine is not running, based on its spawn error, exit status and log tail. Returns `None` unless it
 /// is waiting to start after an exit or a failed spawn.
-pub(super) fn diagnose(program: &dyn Engine, status: &ChildProcessStatus) -> Option<Fault> {
+fn diagnose(program: &dyn Engine, status: &ChildProcessStatus) -> Option<Fault> {
     let is_waiting = matches!(status.phase, ChildProcessPhase::Backoff { .. } | ChildProcessPhase::Starting);
     if !is_waiting || (status.last_exit.is_none() && status.spawn_error.is_none()) {
         return None;
@@ -60,24 +124,6 @@ pub(super) fn diagnose(program: &dyn Engine, status: &ChildProcessStatus) -> Opt
 }
 
 /// Returns whether the port that prevented the engine from starting is now free.
-pub(super) fn is_port_free(tail: &[String]) -> bool {
+fn is_port_free(tail: &[String]) -> bool {
     find_address_in_use(tail).is_some_and(|address| ports::find_owner(address.ip, address.port).is_none())
-}
-
-/// Free bytes below which JetStream's next writes are likely to fail.
-const DISK_FULL_THRESHOLD: u64 = 32 << 20;
-
-/// Classifies the free space on the file system of `dir`.
-pub(super) fn disk_space(dir: &Path) -> FreeDiskSpaceLevel {
-    match rustix::fs::statvfs(dir).map(|stat| stat.f_bavail.saturating_mul(stat.f_frsize)) {
-        Ok(free) if free < DISK_FULL_THRESHOLD => FreeDiskSpaceLevel::Full,
-        Ok(free) if free < 2 * DISK_FULL_THRESHOLD => FreeDiskSpaceLevel::Low,
-        _ => FreeDiskSpaceLevel::Sufficient,
-    }
-}
-
-/// Returns whether the file system of `dir` has no free blocks. A file system that does not report its size returns 0
-/// for every count and is not considered full.
-pub(super) fn has_no_free_blocks(dir: &Path) -> bool {
-    rustix::fs::statvfs(dir).is_ok_and(|stat| stat.f_blocks > 0 && stat.f_bavail == 0)
 }

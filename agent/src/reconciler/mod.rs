@@ -1,17 +1,28 @@
 //! The reconciler: the task that checks and applies the node's steps.
 //!
-//! [`state_machine`] is the pure state machine that decides what to do. [`task::Reconciler`] performs its actions,
-//! merges the results into the observed state and publishes a [`crate::node::NodeStatusSnapshot`] for the rest of the agent
-//! to read. [`checks`] computes the health checks from that state.
+//! [`task::Reconciler`] is the loop and owns the observed state. Each of its components owns its own state and
+//! background jobs: [`step_runner`] performs what the pure [`state_machine`] decides, [`schedule`] times the periodic
+//! passes, [`children`] holds the supervisors, [`server_monitor`] detects hung servers, [`diagnosis`] explains why the
+//! engine is not running, [`shutdown`] decides when to exit, and [`publish`] publishes the health [`checks`] in a
+//! [`crate::node::NodeStatusSnapshot`] for the rest of the agent to read.
 
 mod checks;
+mod children;
 mod crash_cause;
 mod diagnosis;
 mod log_errors;
 mod log_policy;
+mod nimsforest_runs;
 mod publish;
+mod schedule;
+mod server_monitor;
+mod shutdown;
 pub mod state_machine;
+mod step_runner;
 mod task;
 mod watchdog;
 
-pub use task::{AgentStopOrReload, ChildSupervisors, Reconciler, ReconcilerDeps, ReloadCheck};
+pub use children::ChildSupervisors;
+pub use publish::ReconcilerOutputs;
+pub use shutdown::{AgentStopOrReload, ReloadCheck, ShutdownRequests};
+pub use task::{Reconciler, ReconcilerInbox};

@@ -10,7 +10,7 @@ use crate::engine::EngineProperties;
 use crate::firewall::policy::peer_addresses;
 use crate::node::{
     AgentEventLog, CheckResults, ClientProxyTarget, ClusterStatusSnapshot, EngineStatusSnapshot,
-    HealthCheckResult, NodeHealthProbeResult, NodeStatusSnapshot,
+    HealthCheckResult, NodeHealthProbeResult, NodeStatusSnapshot, ObservedNodeState,
 };
 use crate::reconciler::checks::{HealthCheckInputs, compute_checks};
 use crate::reconciler::log_policy::{HealthChangeLogAction, HealthChangeLogPolicy};
@@ -20,9 +20,20 @@ use crate::systemd;
 /// Step name that `/health` shows while the child processes are being stopped.
 pub(super) const STOPPING_STEP: &str = "stopping";
 
+/// The channels on which the reconciler publishes its state.
+pub struct ReconcilerOutputs {
+    /// The observed state, from which the prober takes its targets. The reconciler starts from the channel's initial
+    /// value, which holds what a previous run cached.
+    pub observed: watch::Sender<ObservedNodeState>,
+    /// The snapshot that `/health` reports.
+    pub snapshots: watch::Sender<Arc<NodeStatusSnapshot>>,
+    /// The engine's pid.
+    pub engine_pid: watch::Sender<Option<u32>>,
+}
+
 /// Publisher of the reconciler's state. It emits events, log messages and status lines only for changes.
 pub(super) struct NodeStatusPublisher {
-    snapshots: watch::Sender<Arc<NodeStatusSnapshot>>,
+    outputs: ReconcilerOutputs,
     systemd: systemd::SystemdNotifier,
     status_line: String,
     log_policy: HealthChangeLogPolicy,
@@ -31,12 +42,9 @@ pub(super) struct NodeStatusPublisher {
 }
 
 impl NodeStatusPublisher {
-    pub(super) fn new(
-        snapshots: watch::Sender<Arc<NodeStatusSnapshot>>,
-        systemd: systemd::SystemdNotifier,
-    ) -> Self {
+    pub(super) fn new(outputs: ReconcilerOutputs, systemd: systemd::SystemdNotifier) -> Self {
         Self {
-            snapshots,
+            outputs,
             systemd,
             status_line: String::new(),
             log_policy: HealthChangeLogPolicy::default(),
@@ -44,10 +52,18 @@ impl NodeStatusPublisher {
         }
     }
 
+    pub(super) fn publish_observed(&self, observed: &ObservedNodeState) {
+        self.outputs.observed.send_replace(observed.clone());
+    }
+
+    pub(super) fn publish_engine_pid(&self, pid: Option<u32>) {
+        self.outputs.engine_pid.send_if_modified(|published| std::mem::replace(published, pid) != pid);
+    }
+
     /// Publishes the current state. `step_override` replaces the reconcile step name during shutdown.
     pub(super) fn publish(&mut self, inputs: &HealthCheckInputs<'_>, step_override: Option<&'static str>) {
         let checks = compute_checks(inputs);
-        let previous = Arc::clone(&self.snapshots.borrow());
+        let previous = Arc::clone(&self.outputs.snapshots.borrow());
         let mut events = previous.events.clone();
         self.report_check_changes(&previous.checks, &checks, &mut events, inputs.now);
         self.report_witness_fallback(inputs, &mut events);
@@ -94,7 +110,7 @@ impl NodeStatusPublisher {
             events,
             ..(*previous).clone()
         };
-        self.snapshots.send_replace(Arc::new(snapshot));
+        self.outputs.snapshots.send_replace(Arc::new(snapshot));
     }
 
     fn report_check_changes(
@@ -129,14 +145,15 @@ impl NodeStatusPublisher {
 
     /// Records the outcome and duration of applying a reconcile step in the statistics.
     pub(super) fn record_apply(&self, step: ReconcileStepName, succeeded: bool, duration: Duration) {
-        self.snapshots.send_modify(|snapshot| {
+        self.outputs.snapshots.send_modify(|snapshot| {
             Arc::make_mut(snapshot).step_stats.record(step.as_str(), succeeded, duration);
         });
     }
 
     /// Records an event for an action of the agent itself.
     pub(super) fn record_event(&self, step: &str, message: &str) {
-        self.snapshots
+        self.outputs
+            .snapshots
             .send_modify(|snapshot| Arc::make_mut(snapshot).events.push(step, "info", None, message));
     }
 }

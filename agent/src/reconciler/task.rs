@@ -1,212 +1,93 @@
-//! The reconciler task: runs checks and applies, tracks the child processes and probe results, and publishes the state.
+//! The reconciler's loop. It is the only writer of the observed state: it waits for an event from one of its
+//! components, merges it into that state, passes it on to the other components, and publishes the result.
 
-use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use forest_core::reason::Reason;
-use futures::future::{BoxFuture, FutureExt};
-use futures::stream::{FuturesUnordered, StreamExt};
-use tokio::sync::{Notify, mpsc, watch};
+use futures::FutureExt;
+use tokio::sync::{Notify, mpsc};
 use tokio::time::MissedTickBehavior;
 
 use crate::config::AgentSettings;
-use crate::fault::Fault;
-use crate::node::{ChildProcessName, NodeHealthProbeResult, NodeStatusSnapshot, ObservedNodeState};
-use crate::poll_schedule::IdlePollingTracker;
+use crate::engine::configured_engine;
+use crate::node::{ChildProcessName, NodeHealthProbeResult, ObservedNodeState, RELOAD_REFUSED_PREFIX};
 use crate::reconciler::checks::HealthCheckInputs;
-use crate::reconciler::crash_cause::LastEngineCrashCause;
-use crate::reconciler::diagnosis::diagnose;
-use crate::reconciler::log_errors::EngineLogErrorTracker;
-use crate::reconciler::publish::NodeStatusPublisher;
-use crate::reconciler::state_machine::{ReconcileAction, ReconcileEvent, ReconcileStateMachine};
-use crate::reconciler::watchdog::{FreeDiskSpaceLevel, ServerHangWatchdog};
+use crate::reconciler::children::{ChildStatusReceivers, ChildSupervisors};
+use crate::reconciler::diagnosis::EngineExitDiagnoser;
+use crate::reconciler::nimsforest_runs::track_runs;
+use crate::reconciler::publish::{NodeStatusPublisher, ReconcilerOutputs, STOPPING_STEP};
+use crate::reconciler::schedule::PeriodicPassSchedule;
+use crate::reconciler::server_monitor::RunningServerMonitor;
+use crate::reconciler::shutdown::{AgentStopOrReload, ShutdownRequests};
+use crate::reconciler::step_runner::{FinishedStepJob, ReconcileStepRunner, ShareAccess};
 use crate::registry_watcher::RegistryChangeReceiver;
-use crate::signals::StopOrReloadSignal;
-use crate::steps::{ReconcileStep, ReconcileStepCheckOutcome, ReconcileStepName, ReconcileStepSyncStatus};
-use crate::supervisor::{
-    ChildProcessControlRequest, ChildProcessPhase, ChildProcessStatus, ChildProcessSupervisorHandle,
-};
-use crate::systemd;
-
-mod nimsforest;
-mod schedule;
-mod shutdown;
-mod watchdog;
+use crate::steps::{OrderedSteps, ReconcileStepCheckOutcome, ReconcileStepName, ReconcileStepSyncStatus};
+use crate::supervisor::ChildProcessControlRequest;
+use crate::systemd::SystemdNotifier;
 
 /// Heartbeat interval. The reconciler signals liveness at least this often, regardless of `poll_interval`.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
-/// Timeout of a reconcile step's check. It exceeds every check's own timeouts and ensures that a pass ends even if one
-/// is missing.
-const CHECK_TIMEOUT: Duration = Duration::from_secs(20);
-/// Timeout of applying a reconcile step. It is long because a registry update may wait minutes for another holder of
-/// the registry lease or on corrupt contents.
-const APPLY_TIMEOUT: Duration = Duration::from_secs(600);
 
-#[derive(Debug)]
-pub struct ChildSupervisors {
-    pub engine: ChildProcessSupervisorHandle,
-    pub witness: ChildProcessSupervisorHandle,
-    /// Supervisor of the admin server, which runs only while a request needs it.
-    pub admin_server: ChildProcessSupervisorHandle,
-    /// Supervisor of the ingress server, which accepts external clients.
-    pub ingress: ChildProcessSupervisorHandle,
-}
-
-/// The way in which the reconciler exits.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum AgentStopOrReload {
-    /// On exit, the child processes are stopped.
-    Stop,
-    /// The child processes keep running and are adopted by the next agent.
-    Reload,
-}
-
-pub struct ReconcilerDeps {
-    pub settings: Arc<AgentSettings>,
-    pub steps: Vec<(ReconcileStepName, Arc<dyn ReconcileStep>)>,
-    /// Initial observed state, such as the cached registry and a removal marker.
-    pub observed: ObservedNodeState,
-    pub children: ChildSupervisors,
+/// The channels on which the rest of the agent notifies the reconciler.
+pub struct ReconcilerInbox {
     /// Probe results from the prober.
     pub probe_results: mpsc::Receiver<NodeHealthProbeResult>,
     /// Notifications of writes to the registry or the secrets.
     pub registry_changes: RegistryChangeReceiver,
-    /// Sends the observed state to the prober, which takes its targets from it.
-    pub observed_tx: watch::Sender<ObservedNodeState>,
-    /// Channel on which snapshots are published.
-    pub snapshots: watch::Sender<Arc<NodeStatusSnapshot>>,
-    /// Channel on which the engine's pid is published.
-    pub engine_pid_tx: watch::Sender<Option<u32>>,
     /// Desired states of the child processes, sent by the reconcile steps.
     pub desired_runs: mpsc::UnboundedReceiver<(ChildProcessName, ChildProcessControlRequest)>,
-    /// Stop and reload requests from signals.
-    pub signal_requests: mpsc::UnboundedReceiver<StopOrReloadSignal>,
     /// Requests for a reconcile pass, from the control socket.
     pub reconcile_requests: Arc<Notify>,
-    /// Check that must pass before the agent reloads by re-executing itself.
-    pub reload_check: Arc<ReloadCheck>,
-}
-
-/// Checks whether an agent reload (re-exec) may proceed. The error gives the reason for a refusal.
-pub type ReloadCheck = dyn Fn() -> BoxFuture<'static, anyhow::Result<()>> + Send + Sync;
-
-enum ReconcilerJobResult {
-    Checked(ReconcileStepName, ReconcileStepCheckOutcome),
-    Applied(ReconcileStepName, Result<String, Fault>, Duration),
-    Diagnosed(Option<Fault>),
-    PortChecked {
-        free: bool,
-    },
-    DisksChecked {
-        engine: FreeDiskSpaceLevel,
-        witness: FreeDiskSpaceLevel,
-        log_and_store_full: bool,
-        store_inode: Option<(u64, u64)>,
-    },
-    ReloadChecked(anyhow::Result<()>),
+    /// Stop and reload requests from signals.
+    pub shutdown_requests: ShutdownRequests,
 }
 
 /// The reconciler. [`Reconciler::run`] is its main loop.
 pub struct Reconciler {
     settings: Arc<AgentSettings>,
-    children: ChildSupervisors,
-    probe_results: mpsc::Receiver<NodeHealthProbeResult>,
-    registry_changes: RegistryChangeReceiver,
-    observed_tx: watch::Sender<ObservedNodeState>,
-    engine_pid_tx: watch::Sender<Option<u32>>,
-    desired_runs: mpsc::UnboundedReceiver<(ChildProcessName, ChildProcessControlRequest)>,
-    signal_requests: mpsc::UnboundedReceiver<StopOrReloadSignal>,
-    reconcile_requests: Arc<Notify>,
-    reload_check: Arc<ReloadCheck>,
-    steps: HashMap<ReconcileStepName, Arc<dyn ReconcileStep>>,
-    machine: ReconcileStateMachine,
     observed: ObservedNodeState,
-    engine: watch::Receiver<ChildProcessStatus>,
-    witness: watch::Receiver<ChildProcessStatus>,
-    ingress: watch::Receiver<ChildProcessStatus>,
     last_probe: Option<NodeHealthProbeResult>,
-    diagnosis: Option<Fault>,
-    crash_cause: LastEngineCrashCause,
-    log_errors: EngineLogErrorTracker,
-    engine_watchdog: ServerHangWatchdog,
-    witness_watchdog: ServerHangWatchdog,
-    /// Whether a background check of free disk space is in progress.
-    disk_check_running: bool,
-    /// Whether the file systems of both the engine's log and its store are completely full.
-    log_and_store_full: bool,
-    /// Last error of each reconcile step whose apply has not succeeded since, used to avoid logging the same error
-    /// twice.
-    last_apply_errors: HashMap<ReconcileStepName, String>,
-    jobs: FuturesUnordered<BoxFuture<'static, ReconcilerJobResult>>,
+    steps: ReconcileStepRunner,
+    schedule: PeriodicPassSchedule,
+    children: ChildSupervisors,
+    status: ChildStatusReceivers,
+    monitor: RunningServerMonitor,
+    diagnoser: EngineExitDiagnoser,
     publisher: NodeStatusPublisher,
-    systemd: systemd::SystemdNotifier,
-    idle_tracker: IdlePollingTracker,
-    /// Start time of the last scheduled reconcile pass that read the share.
-    last_share_read: Instant,
-    /// Whether the current reconcile pass assumes that the share is unchanged and skips reading it.
-    skip_share_read: bool,
-    /// Device and inode of the store directory at the last disk check.
-    store_inode: Option<(u64, u64)>,
+    systemd: SystemdNotifier,
 }
 
 impl Reconciler {
     /// Creates a reconciler that has not checked any reconcile step yet.
-    pub fn new(deps: ReconcilerDeps, systemd: systemd::SystemdNotifier) -> Self {
-        let ReconcilerDeps {
-            settings,
-            steps,
-            observed,
-            children,
-            probe_results,
-            registry_changes,
-            observed_tx,
-            ..
-        } = deps;
-        let ReconcilerDeps { snapshots, engine_pid_tx, desired_runs, signal_requests, reload_check, .. } =
-            deps;
-        let names: Vec<ReconcileStepName> = steps.iter().map(|(name, _)| *name).collect();
+    pub fn new(
+        settings: Arc<AgentSettings>,
+        steps: OrderedSteps,
+        children: ChildSupervisors,
+        outputs: ReconcilerOutputs,
+        systemd: SystemdNotifier,
+    ) -> Self {
+        let observed = outputs.observed.borrow().clone();
         Self {
-            machine: ReconcileStateMachine::new(&names, settings.poll_interval.max(Duration::from_secs(1))),
-            engine: children.engine.status(),
-            witness: children.witness.status(),
-            ingress: children.ingress.status(),
-            steps: steps.into_iter().collect(),
-            publisher: NodeStatusPublisher::new(snapshots, systemd),
-            engine_watchdog: ServerHangWatchdog::new(settings.hung_after),
-            witness_watchdog: ServerHangWatchdog::new(settings.hung_after),
-            disk_check_running: false,
-            log_and_store_full: false,
-            settings,
-            children,
-            probe_results,
-            registry_changes,
-            observed_tx,
-            engine_pid_tx,
-            desired_runs,
-            signal_requests,
-            reconcile_requests: deps.reconcile_requests,
-            reload_check,
             observed,
             last_probe: None,
-            diagnosis: None,
-            crash_cause: LastEngineCrashCause::default(),
-            log_errors: EngineLogErrorTracker::default(),
-            last_apply_errors: HashMap::new(),
-            jobs: FuturesUnordered::new(),
+            steps: ReconcileStepRunner::new(steps, settings.poll_interval.max(Duration::from_secs(1))),
+            schedule: PeriodicPassSchedule::new(settings.poll_interval, Instant::now()),
+            status: children.subscribe(),
+            children,
+            monitor: RunningServerMonitor::new(Arc::clone(&settings)),
+            diagnoser: EngineExitDiagnoser::default(),
+            publisher: NodeStatusPublisher::new(outputs, systemd),
             systemd,
-            idle_tracker: IdlePollingTracker::new(Instant::now()),
-            last_share_read: Instant::now(),
-            skip_share_read: false,
-            store_inode: None,
+            settings,
         }
     }
 
     /// Reconciles the node until a stop or reload is requested, then stops the child processes or detaches from them.
     ///
-    /// Cancel safety: every `select!` branch awaits only a receiver, a timer or the job set, none of which loses data
-    /// when another branch completes first.
-    pub async fn run(mut self) -> AgentStopOrReload {
+    /// Cancel safety: every `select!` branch awaits only a receiver, a timer or a background job, none of which loses
+    /// data when another branch completes first.
+    pub async fn run(mut self, mut inbox: ReconcilerInbox) -> AgentStopOrReload {
         let mut poll_timer = tokio::time::interval(self.settings.poll_interval);
         poll_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut heartbeat = tokio::time::interval(HEARTBEAT_INTERVAL.min(self.settings.poll_interval));
@@ -214,37 +95,55 @@ impl Reconciler {
         self.systemd.notify_ready();
         self.stop_engine_if_removed();
         loop {
-            let mut shutdown = None;
             let mut skip_publish = false;
             tokio::select! {
-                _ = poll_timer.tick() => skip_publish = !self.handle_poll_tick(),
+                _ = poll_timer.tick() => skip_publish = !self.handle_poll_tick(&inbox.registry_changes),
                 _ = heartbeat.tick() => {
                     self.systemd.ping_watchdog();
                     // The state is published when the disk check finishes.
-                    skip_publish = self.start_disk_check();
+                    skip_publish = self.monitor.start_disk_check();
                 }
-                () = self.reconcile_requests.notified() => self.reconcile_now(),
-                Some(job) = self.jobs.next() => {
-                    // Do not publish in the middle of a pass. The next check starts at once, and the heartbeat
-                    // publishes if one hangs.
-                    let is_check = matches!(job, ReconcilerJobResult::Checked(..));
-                    shutdown = self.handle_job_result(job);
-                    skip_publish = is_check && self.machine.is_in_pass();
+                Some(has_store_changed) = self.monitor.finish_disk_check() => {
+                    self.update_hangs();
+                    if has_store_changed {
+                        self.reconcile_now();
+                    }
                 }
-                Ok(()) = self.engine.changed() => self.handle_engine_status(),
-                Ok(()) = self.witness.changed() => self.handle_witness_status(),
-                Ok(()) = self.ingress.changed() => self.handle_ingress_status(),
-                Some(()) = self.registry_changes.next() => self.reconcile_now(),
-                Ok(()) = self.observed.nimsforest.failover_status.0.changed() => self.reconcile_now(),
-                Some(probe) = self.probe_results.recv() => self.handle_probe(probe),
-                Some((child, desired)) = self.desired_runs.recv() => self.set_desired_run(child, desired),
-                request = self.signal_requests.recv() => match request {
-                    Some(StopOrReloadSignal::Reload) => self.check_reload(),
-                    Some(StopOrReloadSignal::Stop) | None => shutdown = Some(AgentStopOrReload::Stop),
+                Some(job) = self.steps.next_finished() => match job {
+                    FinishedStepJob::Checked(name, outcome) => {
+                        self.handle_checked(name, outcome);
+                        // Do not publish in the middle of a pass. The next check starts at once, and the heartbeat
+                        // publishes if one hangs.
+                        skip_publish = self.steps.machine().is_in_pass();
+                    }
+                    FinishedStepJob::Applied(name, result, duration) => {
+                        self.publisher.record_apply(name, result.is_ok(), duration);
+                        self.steps.record_apply(name, result, &self.observed);
+                    }
                 },
-            }
-            if let Some(shutdown) = shutdown {
-                return self.shut_down(shutdown).await;
+                Some(result) = self.diagnoser.next_finished() => {
+                    let is_crash_loop = self.status.engine.borrow().crash_loop;
+                    if self.diagnoser.record_result(result, is_crash_loop) {
+                        self.children.engine.retry_now();
+                    }
+                }
+                Ok(()) = self.status.engine.changed() => self.handle_engine_status(),
+                Ok(()) = self.status.witness.changed() => self.handle_witness_status(),
+                Ok(()) = self.status.ingress.changed() => self.handle_ingress_status(),
+                Ok(()) = self.observed.nimsforest.failover_status.0.changed() => self.reconcile_now(),
+                Some(()) = inbox.registry_changes.next() => self.reconcile_now(),
+                () = inbox.reconcile_requests.notified() => self.reconcile_now(),
+                Some(probe) = inbox.probe_results.recv() => self.handle_probe(probe),
+                Some((child, desired)) = inbox.desired_runs.recv() => self.set_desired_run(child, desired),
+                request = inbox.shutdown_requests.next() => match request {
+                    Ok(mode) => return self.shut_down(mode).await,
+                    Err(cause) => {
+                        let message = format!("{RELOAD_REFUSED_PREFIX}: {cause}; the current agent keeps running");
+                        // Record an event, because `systemctl reload` has already returned success.
+                        self.publisher.record_event("reload", &message);
+                        tracing::error!("{message}");
+                    }
+                },
             }
             if !skip_publish {
                 self.publish();
@@ -252,65 +151,35 @@ impl Reconciler {
         }
     }
 
-    fn handle_event(&mut self, event: ReconcileEvent) {
-        let actions = self.machine.handle_event(event, Instant::now(), rand::random());
-        for action in actions {
-            match action {
-                ReconcileAction::Check(name) => self.start_check(name),
-                ReconcileAction::Apply(name) => self.start_apply(name),
-            }
+    /// Starts a full reconcile pass immediately and ends the idle period.
+    fn reconcile_now(&mut self) {
+        self.schedule.activity.record_activity(Instant::now());
+        self.set_idle(false);
+        self.steps.request_pass(ShareAccess::Read, &self.observed);
+    }
+
+    /// Handles a `poll_interval` tick. Returns whether a reconcile pass was due.
+    fn handle_poll_tick(&mut self, registry_changes: &RegistryChangeReceiver) -> bool {
+        let now = Instant::now();
+        if self.steps.machine().first_out_of_sync().is_some() || self.observed.engine.pid().is_none() {
+            self.schedule.activity.record_activity(now);
         }
+        self.set_idle(self.schedule.activity.is_idle(now));
+        // The watcher does not notice when a quarantined file is deleted.
+        let is_share_watched = self.settings.share.is_some()
+            && self.observed.share.quarantined_files.is_empty()
+            && registry_changes.is_watcher_healthy(now);
+        let Some(share_access) = self.schedule.try_start_pass(is_share_watched, now) else { return false };
+        self.diagnoser.recheck_port_in_use(&self.status.engine.borrow());
+        self.steps.request_pass(share_access, &self.observed);
+        true
     }
 
-    fn start_check(&mut self, name: ReconcileStepName) {
-        let Some(step) = self.steps.get(&name) else { return };
-        let check = match self.cached_check(name) {
-            Some(outcome) => std::future::ready(outcome).boxed(),
-            None => step.check(self.observed.clone()),
-        };
-        self.jobs.push(Box::pin(async move {
-            let outcome =
-                tokio::time::timeout(CHECK_TIMEOUT, check.then(ReconcileStepCheckOutcome::persist)).await;
-            ReconcilerJobResult::Checked(
-                name,
-                outcome.unwrap_or_else(|_| Err(step_timeout_fault(name, CHECK_TIMEOUT)).into()),
-            )
-        }));
-    }
-
-    fn start_apply(&mut self, name: ReconcileStepName) {
-        let Some(step) = self.steps.get(&name) else { return };
-        tracing::debug!(step = name.as_str(), "applying step");
-        let apply = step.apply(self.observed.clone());
-        self.jobs.push(Box::pin(async move {
-            let started_at = Instant::now();
-            let result = tokio::time::timeout(APPLY_TIMEOUT, apply).await;
-            let result = result.unwrap_or_else(|_| Err(step_timeout_fault(name, APPLY_TIMEOUT)));
-            ReconcilerJobResult::Applied(name, result, started_at.elapsed())
-        }));
-    }
-
-    fn handle_job_result(&mut self, job: ReconcilerJobResult) -> Option<AgentStopOrReload> {
-        match job {
-            ReconcilerJobResult::Checked(name, outcome) => self.handle_checked(name, outcome),
-            ReconcilerJobResult::Applied(name, result, duration) => {
-                self.publisher.record_apply(name, result.is_ok(), duration);
-                self.handle_applied(name, result);
-            }
-            ReconcilerJobResult::Diagnosed(fault) => {
-                let is_crash_loop = self.engine.borrow().crash_loop;
-                self.diagnosis =
-                    fault.map(|fault| self.crash_cause.resolve(fault, is_crash_loop, Instant::now()));
-            }
-            ReconcilerJobResult::PortChecked { free: true } => self.children.engine.retry_now(),
-            ReconcilerJobResult::PortChecked { free: false } => {}
-            ReconcilerJobResult::DisksChecked { engine, witness, log_and_store_full, store_inode } => {
-                self.handle_disk_check(engine, witness, log_and_store_full);
-                self.handle_store_inode(store_inode);
-            }
-            ReconcilerJobResult::ReloadChecked(allowed) => return self.handle_reload_check(allowed),
+    /// Publishes the idle state, so that the prober slows down too.
+    fn set_idle(&mut self, is_idle: bool) {
+        if std::mem::replace(&mut self.observed.is_idle, is_idle) != is_idle {
+            self.publisher.publish_observed(&self.observed);
         }
-        None
     }
 
     fn handle_checked(&mut self, name: ReconcileStepName, outcome: ReconcileStepCheckOutcome) {
@@ -319,42 +188,21 @@ impl Reconciler {
         for update in outcome.updates {
             self.observed.apply_update(update);
         }
-        // If the node's addresses changed, its registry entry must be updated.
-        self.skip_share_read &= self.observed.network.addresses == addresses;
-        if binary.is_some() && self.observed.engine.binary_identity != binary {
-            // The binary changed, so the previous one's crashes are no reason to back off.
-            self.children.engine.retry_now();
+        if self.observed.network.addresses != addresses {
+            // The node's registry entry must be updated.
+            self.steps.require_share_read();
         }
-        let is_store_fault =
-            |fault: &Fault| [Reason::StoreMissing, Reason::StoreMismatch].contains(&fault.reason);
-        if name == ReconcileStepName::DataDir
+        // The crashes of a previous binary or on a missing store are no reason to back off any longer.
+        let has_binary_changed = binary.is_some() && self.observed.engine.binary_identity != binary;
+        let has_store_returned = name == ReconcileStepName::DataDir
             && matches!(outcome.result, Ok(ReconcileStepSyncStatus::InSync(_)))
-            && self.diagnosis.as_ref().is_some_and(is_store_fault)
-        {
-            // The store is available again.
+            && self.diagnoser.has_reason(&[Reason::StoreMissing, Reason::StoreMismatch]);
+        if has_binary_changed || has_store_returned {
             self.children.engine.retry_now();
         }
         self.stop_engine_if_removed();
-        self.observed_tx.send_replace(self.observed.clone());
-        self.handle_event(ReconcileEvent::Checked(name, outcome.result));
-    }
-
-    fn handle_applied(&mut self, name: ReconcileStepName, result: Result<String, Fault>) {
-        let step = name.as_str();
-        match &result {
-            Ok(summary) => {
-                self.last_apply_errors.remove(&name);
-                tracing::info!(step, "{summary}");
-            }
-            Err(fault) => {
-                let previous_error = self.last_apply_errors.insert(name, fault.message.clone());
-                if previous_error.as_ref() != Some(&fault.message) {
-                    tracing::warn!(step, reason = fault.reason.code(), "{fault}");
-                }
-            }
-        }
-        self.skip_share_read = false;
-        self.handle_event(ReconcileEvent::Applied(name, result));
+        self.publisher.publish_observed(&self.observed);
+        self.steps.record_check(name, outcome.result, &self.observed);
     }
 
     /// Stops the engine if the node was removed on purpose, regardless of the state of the other reconcile steps.
@@ -365,112 +213,143 @@ impl Reconciler {
         }
     }
 
+    fn set_desired_run(&self, child: ChildProcessName, desired: ChildProcessControlRequest) {
+        if let ChildProcessControlRequest::RunOnce { reason, .. } = &desired {
+            self.publisher.record_event(ReconcileStepName::Engine.as_str(), reason);
+        }
+        let is_engine_start =
+            child == ChildProcessName::Engine && !matches!(desired, ChildProcessControlRequest::Stop { .. });
+        // Ignore a request that was made before the node was removed.
+        if !is_engine_start || self.observed.share.removed_at.is_none() {
+            self.children.get(child).set_desired(desired);
+        }
+    }
+
     fn handle_engine_status(&mut self) {
-        let status = self.engine.borrow_and_update().clone();
-        let previous = self.observed.engine;
-        let has_changed = self.observed.engine.process.merge_status(&status);
-        self.track_nimsforest_runs(&status);
+        let status = self.status.engine.borrow_and_update().clone();
+        let ObservedNodeState { engine, nimsforest, .. } = &mut self.observed;
+        let previous_pid = engine.pid();
+        let has_changed = engine.merge_status(&self.settings, &status);
+        let have_runs_changed =
+            track_runs(&mut nimsforest.runs, configured_engine(&self.settings), engine, &status);
+        let program = engine.last_program(&self.settings);
         let pid = status.pid();
-        self.engine_pid_tx.send_if_modified(|published| std::mem::replace(published, pid) != pid);
-        if has_changed || previous.identified_pid() != self.observed.engine.identified_pid() {
-            // Notify the prober immediately.
-            self.observed_tx.send_replace(self.observed.clone());
+        if has_changed || have_runs_changed {
+            // The prober takes the process to probe from the observed state.
+            self.publisher.publish_observed(&self.observed);
+        }
+        self.publisher.publish_engine_pid(pid);
+        if has_changed {
             self.reconcile_now();
         }
-        self.update_watchdog_processes();
+        self.monitor.record_status(program, &self.status);
+        self.update_hangs();
         // Probe results of an exited engine do not apply to the next one. The results for the peers remain valid.
-        if let Some(probe) = self.last_probe.as_mut().filter(|_| pid.is_none() || pid != previous.pid()) {
+        if let Some(probe) = self.last_probe.as_mut().filter(|_| pid.is_none() || pid != previous_pid) {
             probe.engine = None;
             probe.jetstream = None;
         }
-        if pid.is_some() {
-            self.diagnosis = None;
-            return;
-        }
-        let program = self.last_program();
-        if status.phase == ChildProcessPhase::Starting {
-            // The process is being replaced, or its exit was already diagnosed. One that cannot be restarted enters
-            // backoff instead.
-            return;
-        }
-        // The diagnosis may scan `/proc` for the owner of a port, which blocks.
-        let diagnosis = tokio::task::spawn_blocking(move || diagnose(program, &status));
-        self.jobs.push(Box::pin(async move {
-            ReconcilerJobResult::Diagnosed(diagnosis.await.unwrap_or_default())
-        }));
+        self.diagnoser.record_status(program, status);
     }
 
     fn handle_witness_status(&mut self) {
-        let has_changed = self.observed.witness.merge_status(&self.witness.borrow_and_update());
-        self.update_watchdog_processes();
+        let has_changed = self.observed.witness.merge_status(&self.status.witness.borrow_and_update());
+        let program = self.observed.engine.last_program(&self.settings);
+        self.monitor.record_status(program, &self.status);
+        self.update_hangs();
         if has_changed {
             self.reconcile_now();
         }
     }
 
     fn handle_ingress_status(&mut self) {
-        if self.observed.ingress.merge_status(&self.ingress.borrow_and_update()) {
+        if self.observed.ingress.merge_status(&self.status.ingress.borrow_and_update()) {
             self.reconcile_now();
         }
     }
 
     fn handle_probe(&mut self, probe: NodeHealthProbeResult) {
-        if self.unidentified_engine_pid().is_some() {
+        if self.observed.engine.unidentified_pid().is_some() {
             // Determine the kind of process before any step learns that it responds.
             self.handle_engine_status();
         }
-        let is_healthy = self.record_nimsforest_health(&probe);
+        let ObservedNodeState { share, nimsforest, .. } = &mut self.observed;
+        let is_healthy = nimsforest.merge_probe(&self.settings, share, &probe) && probe.is_engine_healthy();
         // A leaving engine exits before its supervisor is asked to stop it, and must not be restarted in that window.
-        let leaving = self.observed.share.cluster_record().and_then(|record| record.leaving.as_ref());
+        let leaving = share.cluster_record().and_then(|record| record.leaving.as_ref());
         let is_staying = leaving.is_none_or(|leaving| leaving.node != self.settings.node.as_str());
         self.children.engine.report_health(is_healthy && is_staying);
-        self.update_watchdog_probes(&probe);
+        self.monitor.record_probe(&probe);
+        self.update_hangs();
         // Steps wait for changes such as a new leader or a member becoming current.
-        let changed = self.observed.merge_probe(&probe);
-        self.last_probe = Some(probe);
-        if changed {
+        if self.observed.merge_probe(&probe) {
             self.reconcile_now();
-        } else if !is_healthy
-            || self.last_probe.as_ref().is_some_and(NodeHealthProbeResult::has_connectivity_problem)
-        {
-            self.idle_tracker.record_activity(Instant::now());
+        } else if !is_healthy || probe.has_connectivity_problem() {
+            self.schedule.activity.record_activity(Instant::now());
         }
+        self.last_probe = Some(probe);
     }
 
-    fn set_desired_run(&self, child: ChildProcessName, desired: ChildProcessControlRequest) {
-        if let ChildProcessControlRequest::RunOnce { reason, .. } = &desired {
-            self.publisher.record_event(ReconcileStepName::Engine.as_str(), reason);
-        }
-        match child {
-            // Ignore a request that was made before the node was removed.
-            ChildProcessName::Engine
-                if self.observed.share.removed_at.is_some()
-                    && !matches!(desired, ChildProcessControlRequest::Stop { .. }) => {}
-            ChildProcessName::Engine => self.children.engine.set_desired(desired),
-            ChildProcessName::Witness => self.children.witness.set_desired(desired),
-            ChildProcessName::AdminServer => self.children.admin_server.set_desired(desired),
-            ChildProcessName::Ingress => self.children.ingress.set_desired(desired),
+    /// Starts a reconcile pass immediately if a server has begun or ceased to hang.
+    fn update_hangs(&mut self) {
+        if self.monitor.update_hangs(&mut self.observed.engine.process, &mut self.observed.witness) {
+            self.reconcile_now();
         }
     }
 
     fn publish(&mut self) {
-        let log_error = self.engine_log_error();
+        let log_error = self.monitor.engine_error();
+        let engine = self.status.engine.borrow().clone();
+        let witness = self.status.witness.borrow().clone();
         let inputs = HealthCheckInputs {
             settings: &self.settings,
-            machine: &self.machine,
+            machine: self.steps.machine(),
             observed: &self.observed,
-            engine: &self.engine.borrow().clone(),
-            witness: &self.witness.borrow().clone(),
-            diagnosis: self.diagnosis.as_ref(),
+            engine: &engine,
+            witness: &witness,
+            diagnosis: self.diagnoser.fault(),
             log_error: log_error.as_ref(),
             probe: self.last_probe.as_ref(),
             now: Instant::now(),
         };
         self.publisher.publish(&inputs, None);
     }
-}
 
-fn step_timeout_fault(name: ReconcileStepName, timeout: Duration) -> Fault {
-    let message = format!("step {} timed out after {} s", name.as_str(), timeout.as_secs());
-    Fault::new(Reason::Stale, message)
+    /// Stops the child processes or detaches from them, and keeps publishing their state until that is done.
+    async fn shut_down(mut self, mode: AgentStopOrReload) -> AgentStopOrReload {
+        let mut children_done = match mode {
+            AgentStopOrReload::Stop => {
+                self.systemd.notify_stopping();
+                self.publisher.record_event(STOPPING_STEP, "stopping the agent and its child processes");
+                self.children.stop().boxed()
+            }
+            AgentStopOrReload::Reload => {
+                self.systemd.notify_reloading();
+                self.publisher.record_event("reload", "reloading the agent; child processes keep running");
+                self.children.detach().boxed()
+            }
+        };
+        let mut heartbeat = tokio::time::interval(HEARTBEAT_INTERVAL);
+        loop {
+            let engine = self.status.engine.borrow_and_update().clone();
+            let witness = self.status.witness.borrow().clone();
+            let inputs = HealthCheckInputs {
+                settings: &self.settings,
+                machine: self.steps.machine(),
+                observed: &self.observed,
+                engine: &engine,
+                witness: &witness,
+                diagnosis: None,
+                log_error: None,
+                probe: self.last_probe.as_ref(),
+                now: Instant::now(),
+            };
+            self.publisher.publish(&inputs, (mode == AgentStopOrReload::Stop).then_some(STOPPING_STEP));
+            tokio::select! {
+                () = &mut children_done => return mode,
+                _ = heartbeat.tick() => self.systemd.ping_watchdog(),
+                Ok(()) = self.status.engine.changed() => {}
+            }
+        }
+    }
 }

@@ -42,13 +42,14 @@ const MAX_INEFFECTIVE_RESTARTS: u32 = 2;
 const MAX_RESTART_DELAY: Duration = Duration::from_hours(1);
 
 /// Free space on a disk.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) enum FreeDiskSpaceLevel {
     /// The disk is full, so the next write may fail.
     Full,
     /// There is too little free disk space to restart the server.
     Low,
     /// There is enough free disk space, or the amount is unknown.
+    #[default]
     Sufficient,
 }
 

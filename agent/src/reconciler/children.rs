@@ -1,0 +1,68 @@
+//! The supervisors of the agent's child processes, and the channels on which they report their status.
+
+use tokio::sync::watch;
+
+use crate::node::ChildProcessName;
+use crate::supervisor::{ChildProcessStatus, ChildProcessSupervisorHandle};
+
+#[derive(Debug)]
+pub struct ChildSupervisors {
+    pub engine: ChildProcessSupervisorHandle,
+    pub witness: ChildProcessSupervisorHandle,
+    /// Supervisor of the admin server, which runs only while a request needs it.
+    pub admin_server: ChildProcessSupervisorHandle,
+    /// Supervisor of the ingress server, which accepts external clients.
+    pub ingress: ChildProcessSupervisorHandle,
+}
+
+/// The latest status of each child process that is part of the observed state.
+pub(super) struct ChildStatusReceivers {
+    pub(super) engine: watch::Receiver<ChildProcessStatus>,
+    pub(super) witness: watch::Receiver<ChildProcessStatus>,
+    pub(super) ingress: watch::Receiver<ChildProcessStatus>,
+}
+
+impl ChildSupervisors {
+    pub(super) fn get(&self, child: ChildProcessName) -> &ChildProcessSupervisorHandle {
+        match child {
+            ChildProcessName::Engine => &self.engine,
+            ChildProcessName::Witness => &self.witness,
+            ChildProcessName::AdminServer => &self.admin_server,
+            ChildProcessName::Ingress => &self.ingress,
+        }
+    }
+
+    pub(super) fn subscribe(&self) -> ChildStatusReceivers {
+        ChildStatusReceivers {
+            engine: self.engine.status(),
+            witness: self.witness.status(),
+            ingress: self.ingress.status(),
+        }
+    }
+
+    /// Ends supervision and leaves the child processes running for the next agent to adopt.
+    pub(super) async fn detach(self) {
+        let Self { engine, witness, admin_server, ingress } = self;
+        tokio::join!(engine.detach(), witness.detach(), admin_server.detach(), ingress.detach());
+    }
+
+    /// Stops all child processes concurrently and logs the result for each.
+    pub(super) async fn stop(self) {
+        let Self { engine, witness, admin_server, ingress } = self;
+        let (engine, witness, admin_server, ingress) =
+            tokio::join!(engine.shutdown(), witness.shutdown(), admin_server.shutdown(), ingress.shutdown());
+        for (name, result) in [
+            ("engine", engine),
+            ("witness", witness),
+            ("admin server", admin_server),
+            ("ingress server", ingress),
+        ] {
+            match result {
+                Ok(()) => tracing::info!("{name} stopped"),
+                Err(fault) => {
+                    tracing::error!(reason = fault.reason.code(), "failed to stop the {name}: {fault}");
+                }
+            }
+        }
+    }
+}

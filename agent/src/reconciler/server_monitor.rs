@@ -1,0 +1,163 @@
+//! Watches the running engine and witness for hangs and store errors. It feeds their status, their probes and the free
+//! disk space to a [watchdog](super::watchdog) for each.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Instant;
+
+use forest_core::reason::Reason;
+use tokio::task::{JoinHandle, spawn_blocking};
+
+use crate::atomic_file::device_and_inode;
+use crate::config::AgentSettings;
+use crate::engine::Engine;
+use crate::engine::nats_server::NatsServerEngine;
+use crate::fault::Fault;
+use crate::node::{NodeHealthProbeResult, ObservedChildProcess};
+use crate::reconciler::children::ChildStatusReceivers;
+use crate::reconciler::log_errors::{EngineLogErrorTracker, store_write_error_line};
+use crate::reconciler::watchdog::{FreeDiskSpaceLevel, ServerHangWatchdog};
+
+/// Free bytes below which JetStream's next writes are likely to fail.
+const DISK_FULL_THRESHOLD: u64 = 32 << 20;
+
+/// Owner of the hang watchdogs and of the disk check that they depend on.
+pub(super) struct RunningServerMonitor {
+    settings: Arc<AgentSettings>,
+    engine: ServerHangWatchdog,
+    witness: ServerHangWatchdog,
+    log_errors: EngineLogErrorTracker,
+    /// The disk check in progress. Only one runs at a time, because a disk may hang.
+    disk_check: Option<JoinHandle<DiskCheckResult>>,
+    last_disk_check: DiskCheckResult,
+}
+
+#[derive(Debug, Clone, Copy, Default)]
+struct DiskCheckResult {
+    engine: FreeDiskSpaceLevel,
+    witness: FreeDiskSpaceLevel,
+    /// Whether the file systems of both the engine's log and its store are completely full. Failed writes are then not
+    /// logged.
+    log_and_store_full: bool,
+    /// Device and inode of the store directory.
+    store_inode: Option<(u64, u64)>,
+}
+
+impl RunningServerMonitor {
+    pub(super) fn new(settings: Arc<AgentSettings>) -> Self {
+        Self {
+            engine: ServerHangWatchdog::new(settings.hung_after),
+            witness: ServerHangWatchdog::new(settings.hung_after),
+            log_errors: EngineLogErrorTracker::default(),
+            disk_check: None,
+            last_disk_check: DiskCheckResult::default(),
+            settings,
+        }
+    }
+
+    /// Starts a disk check in the background. Returns `false` if the previous one is still running.
+    pub(super) fn start_disk_check(&mut self) -> bool {
+        if self.disk_check.is_some() {
+            return false;
+        }
+        let settings = Arc::clone(&self.settings);
+        self.disk_check = Some(spawn_blocking(move || {
+            let store = &settings.engine.data_dir;
+            let state = &settings.state_dir;
+            DiskCheckResult {
+                engine: disk_space(store),
+                witness: disk_space(state),
+                log_and_store_full: has_no_free_blocks(store) && has_no_free_blocks(state),
+                store_inode: device_and_inode(store),
+            }
+        }));
+        true
+    }
+
+    /// Waits for the disk check and records its result. Returns whether the store directory has disappeared or been
+    /// replaced, or `None` if no check is running. Cancel safe.
+    pub(super) async fn finish_disk_check(&mut self) -> Option<bool> {
+        let store_inode = self.last_disk_check.store_inode;
+        let fallback = DiskCheckResult { store_inode, ..DiskCheckResult::default() };
+        let result = self.disk_check.as_mut()?.await.unwrap_or(fallback);
+        self.disk_check = None;
+        self.last_disk_check = result;
+        let now = Instant::now();
+        if result.log_and_store_full {
+            self.engine.record_unlogged_write_error(now);
+        }
+        self.log_errors.set_store_full(result.engine == FreeDiskSpaceLevel::Full);
+        self.engine.record_disk_space(result.engine, now);
+        self.witness.record_disk_space(result.witness, now);
+        Some(result.store_inode != store_inode)
+    }
+
+    /// Records the current pids and log tails of the engine, which runs `program`, and of the witness.
+    pub(super) fn record_status(&mut self, program: &dyn Engine, status: &ChildStatusReceivers) {
+        let engine = status.engine.borrow().clone();
+        let witness = status.witness.borrow().clone();
+        let now = Instant::now();
+        self.log_errors.update(program, &engine.log_tail, now);
+        self.engine.set_process(engine.pid(), engine.adopted);
+        self.engine.record_write_error(store_write_error_line(program, &engine.log_tail), now);
+        self.witness.set_process(witness.pid(), witness.adopted);
+        self.witness.record_write_error(store_write_error_line(&NatsServerEngine, &witness.log_tail), now);
+    }
+
+    pub(super) fn record_probe(&mut self, probe: &NodeHealthProbeResult) {
+        if let Some((pid, engine)) = probe.pid.zip(probe.engine.as_ref()) {
+            self.engine.record_probe(pid, engine.liveness(), probe.finished_at);
+            self.engine.record_api_reachable(pid, !probe.is_api_unreachable(), probe.finished_at);
+        }
+        if let Some((pid, liveness)) = probe.witness {
+            self.witness.record_probe(pid, liveness, probe.finished_at);
+        }
+    }
+
+    /// Evaluates the watchdogs and stores the hangs that they detect. Returns whether either has changed.
+    pub(super) fn update_hangs(
+        &mut self,
+        engine: &mut ObservedChildProcess,
+        witness: &mut ObservedChildProcess,
+    ) -> bool {
+        let now = Instant::now();
+        let hangs = (self.engine.detect_hang(now), self.witness.detect_hang(now));
+        if hangs == (engine.hang, witness.hang) {
+            return false;
+        }
+        (engine.hang, witness.hang) = hangs;
+        // Only the witness is logged here, because a health check reports a hung engine.
+        if let Some(hang) = witness.hang {
+            let fault = hang.fault(self.settings.hung_after);
+            tracing::warn!(reason = fault.reason.code(), pid = hang.pid, "witness needs a restart: {fault}");
+        }
+        true
+    }
+
+    /// Returns the running engine's current error. It also reports a full disk that may have kept the engine from
+    /// logging.
+    pub(super) fn engine_error(&self) -> Option<Fault> {
+        let logged = self.log_errors.fault(Instant::now()).cloned();
+        logged.or_else(|| {
+            let message =
+                "the disk is full, so JetStream cannot write to its store; it recovers once space is freed";
+            let is_stuck = self.last_disk_check.log_and_store_full || self.engine.is_stuck_on_full_disk();
+            is_stuck.then(|| Fault::new(Reason::EngineStore, message).mark_public())
+        })
+    }
+}
+
+/// Classifies the free space on the file system of `dir`.
+fn disk_space(dir: &Path) -> FreeDiskSpaceLevel {
+    match rustix::fs::statvfs(dir).map(|stat| stat.f_bavail.saturating_mul(stat.f_frsize)) {
+        Ok(free) if free < DISK_FULL_THRESHOLD => FreeDiskSpaceLevel::Full,
+        Ok(free) if free < 2 * DISK_FULL_THRESHOLD => FreeDiskSpaceLevel::Low,
+        _ => FreeDiskSpaceLevel::Sufficient,
+    }
+}
+
+/// Returns whether the file system of `dir` has no free blocks. A file system that does not report its size returns 0
+/// for every count and is not considered full.
+fn has_no_free_blocks(dir: &Path) -> bool {
+    rustix::fs::statvfs(dir).is_ok_and(|stat| stat.f_blocks > 0 && stat.f_bavail == 0)
+}

@@ -1,0 +1,88 @@
+//! Turns stop and reload signals into the decision to exit. A reload must pass a check first, and a stop request always
+//! takes priority over it.
+
+use std::sync::Arc;
+
+use futures::future::BoxFuture;
+use futures::stream::{FuturesUnordered, StreamExt};
+use tokio::sync::mpsc;
+
+use crate::signals::StopOrReloadSignal;
+
+/// The way in which the reconciler exits.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum AgentStopOrReload {
+    /// On exit, the child processes are stopped.
+    Stop,
+    /// The child processes keep running and are adopted by the next agent.
+    Reload,
+}
+
+/// Checks whether an agent reload (re-exec) may proceed. The error gives the reason for a refusal.
+pub type ReloadCheck = dyn Fn() -> BoxFuture<'static, anyhow::Result<()>> + Send + Sync;
+
+/// The requests to stop or reload the agent.
+pub struct ShutdownRequests {
+    signals: mpsc::UnboundedReceiver<StopOrReloadSignal>,
+    reload_check: Arc<ReloadCheck>,
+    /// The checks run in the background, because the new binary may be slow.
+    running_checks: FuturesUnordered<BoxFuture<'static, anyhow::Result<()>>>,
+}
+
+impl ShutdownRequests {
+    /// Takes requests from `signals`. `reload_check` must pass before the agent reloads by re-executing itself.
+    pub fn new(signals: mpsc::UnboundedReceiver<StopOrReloadSignal>, reload_check: Arc<ReloadCheck>) -> Self {
+        Self { signals, reload_check, running_checks: FuturesUnordered::new() }
+    }
+
+    /// Waits until the agent must exit. Cancel safe.
+    ///
+    /// # Errors
+    /// Fails with the reason if a reload was refused. The agent then keeps running.
+    pub(super) async fn next(&mut self) -> anyhow::Result<AgentStopOrReload> {
+        loop {
+            tokio::select! {
+                signal = self.signals.recv() => match signal {
+                    Some(StopOrReloadSignal::Reload) => self.running_checks.push((self.reload_check)()),
+                    Some(StopOrReloadSignal::Stop) | None => return Ok(AgentStopOrReload::Stop),
+                },
+                Some(result) = self.running_checks.next() => {
+                    while let Ok(signal) = self.signals.try_recv() {
+                        if signal == StopOrReloadSignal::Stop {
+                            return Ok(AgentStopOrReload::Stop);
+                        }
+                    }
+                    return result.map(|()| AgentStopOrReload::Reload);
+                }
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use anyhow::Context as _;
+    use futures::FutureExt;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn reload_proceeds_only_if_its_check_passes_and_no_stop_was_requested() {
+        use StopOrReloadSignal::{Reload, Stop};
+        for (signals, is_allowed, expected) in [
+            (&[Reload][..], true, Some(AgentStopOrReload::Reload)),
+            (&[Reload], false, None),
+            (&[Reload, Stop], true, Some(AgentStopOrReload::Stop)),
+        ] {
+            let (sender, receiver) = mpsc::unbounded_channel();
+            for signal in signals {
+                sender.send(*signal).unwrap();
+            }
+            let check = move || {
+                async move { is_allowed.then_some(()).context("the new binary does not run") }.boxed()
+            };
+            let mut requests = ShutdownRequests::new(receiver, Arc::new(check));
+            assert_eq!(requests.next().await.ok(), expected, "{signals:?}");
+        }
+    }
+}

@@ -1,0 +1,182 @@
+//! Runs the checks and applies that the [state machine](super::state_machine) asks for. They run concurrently with the
+//! reconciler's loop and have timeouts, so a step that hangs blocks nothing else.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use forest_core::reason::Reason;
+use futures::future::{BoxFuture, FutureExt};
+use futures::stream::{FuturesUnordered, StreamExt};
+
+use crate::fault::Fault;
+use crate::node::{ObservedNodeState, ObservedShare, ObservedStateUpdate};
+use crate::reconciler::state_machine::{
+    ReconcileAction, ReconcileEvent, ReconcileStateMachine, ReconcileStepState,
+};
+use crate::steps::{OrderedSteps, ReconcileStepCheckOutcome, ReconcileStepName, ReconcileStepSyncStatus};
+
+/// Timeout of a reconcile step's check. It exceeds every check's own timeouts and ensures that a pass ends even if one
+/// is missing.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(20);
+/// Timeout of applying a reconcile step. It is long because a registry update may wait minutes for another holder of
+/// the registry lease or on corrupt contents.
+const APPLY_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// Whether a reconcile pass reads the share.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum ShareAccess {
+    Read,
+    /// The pass assumes that the share is unchanged, and reuses the last results of the steps that read it.
+    Skip,
+}
+
+/// A check or an apply that has finished.
+pub(super) enum FinishedStepJob {
+    Checked(ReconcileStepName, ReconcileStepCheckOutcome),
+    Applied(ReconcileStepName, Result<String, Fault>, Duration),
+}
+
+/// Owner of the reconcile steps, their state and their running jobs.
+pub(super) struct ReconcileStepRunner {
+    steps: OrderedSteps,
+    machine: ReconcileStateMachine,
+    jobs: FuturesUnordered<BoxFuture<'static, FinishedStepJob>>,
+    share_access: ShareAccess,
+    /// Last error of each reconcile step whose apply has not succeeded since, used to avoid logging the same error
+    /// twice.
+    last_apply_errors: HashMap<ReconcileStepName, String>,
+}
+
+impl ReconcileStepRunner {
+    /// Creates a runner that has not checked any step yet. A failed apply is first retried after `initial_retry_delay`.
+    pub(super) fn new(steps: OrderedSteps, initial_retry_delay: Duration) -> Self {
+        let names: Vec<ReconcileStepName> = steps.iter().map(|(name, _)| *name).collect();
+        Self {
+            steps,
+            machine: ReconcileStateMachine::new(&names, initial_retry_delay),
+            jobs: FuturesUnordered::new(),
+            share_access: ShareAccess::Read,
+            last_apply_errors: HashMap::new(),
+        }
+    }
+
+    pub(super) fn machine(&self) -> &ReconcileStateMachine {
+        &self.machine
+    }
+
+    /// Starts a pass over all steps, or schedules one if a pass is in progress.
+    pub(super) fn request_pass(&mut self, share_access: ShareAccess, observed: &ObservedNodeState) {
+        self.share_access = share_access;
+        self.advance(ReconcileEvent::PassRequested, observed);
+    }
+
+    /// Makes the rest of the current pass read the share.
+    pub(super) fn require_share_read(&mut self) {
+        self.share_access = ShareAccess::Read;
+    }
+
+    /// Waits for a check or an apply to finish. Returns `None` if none is running. Cancel safe.
+    pub(super) async fn next_finished(&mut self) -> Option<FinishedStepJob> {
+        self.jobs.next().await
+    }
+
+    /// Continues the pass after a check, whose updates must already be merged into `observed`.
+    pub(super) fn record_check(
+        &mut self,
+        name: ReconcileStepName,
+        result: Result<ReconcileStepSyncStatus, Fault>,
+        observed: &ObservedNodeState,
+    ) {
+        self.advance(ReconcileEvent::Checked(name, result), observed);
+    }
+
+    /// Logs the result of an apply and continues the pass.
+    pub(super) fn record_apply(
+        &mut self,
+        name: ReconcileStepName,
+        result: Result<String, Fault>,
+        observed: &ObservedNodeState,
+    ) {
+        let step = name.as_str();
+        match &result {
+            Ok(summary) => {
+                self.last_apply_errors.remove(&name);
+                tracing::info!(step, "{summary}");
+            }
+            Err(fault) => {
+                let previous_error = self.last_apply_errors.insert(name, fault.message.clone());
+                if previous_error.as_ref() != Some(&fault.message) {
+                    tracing::warn!(step, reason = fault.reason.code(), "{fault}");
+                }
+            }
+        }
+        self.require_share_read();
+        self.advance(ReconcileEvent::Applied(name, result), observed);
+    }
+
+    fn advance(&mut self, event: ReconcileEvent, observed: &ObservedNodeState) {
+        for action in self.machine.handle_event(event, Instant::now(), rand::random()) {
+            let (ReconcileAction::Check(name) | ReconcileAction::Apply(name)) = action;
+            let Some((_, step)) = self.steps.iter().find(|(known, _)| *known == name) else { continue };
+            self.jobs.push(match action {
+                ReconcileAction::Check(_) => match self.cached_check(name, &observed.share) {
+                    Some(outcome) => std::future::ready(FinishedStepJob::Checked(name, outcome)).boxed(),
+                    None => run_check(name, step.check(observed.clone())).boxed(),
+                },
+                ReconcileAction::Apply(_) => {
+                    tracing::debug!(step = name.as_str(), "applying step");
+                    run_apply(name, step.apply(observed.clone())).boxed()
+                }
+            });
+        }
+    }
+
+    /// Returns the cached check result of a reconcile step that reads the share, if this pass skips the share.
+    fn cached_check(
+        &self,
+        name: ReconcileStepName,
+        share: &ObservedShare,
+    ) -> Option<ReconcileStepCheckOutcome> {
+        let record = self.machine.record(name).filter(|_| self.share_access == ShareAccess::Skip)?;
+        let ReconcileStepState::InSync(detail) = &record.state else { return None };
+        let updates = match name {
+            ReconcileStepName::Share => Vec::new(),
+            ReconcileStepName::Secrets => {
+                let mut snapshot = share.secrets.clone()?;
+                Arc::make_mut(&mut snapshot).read_at = Some(Instant::now());
+                vec![ObservedStateUpdate::Secrets(snapshot)]
+            }
+            ReconcileStepName::Registry => {
+                let mut snapshot = share.registry.clone()?;
+                Arc::make_mut(&mut snapshot).read_at = Some(Instant::now());
+                vec![ObservedStateUpdate::Registry(snapshot)]
+            }
+            _ => return None,
+        };
+        Some(ReconcileStepCheckOutcome::new(Ok(ReconcileStepSyncStatus::InSync(detail.clone())), updates))
+    }
+}
+
+async fn run_check(
+    name: ReconcileStepName,
+    check: BoxFuture<'static, ReconcileStepCheckOutcome>,
+) -> FinishedStepJob {
+    let outcome = tokio::time::timeout(CHECK_TIMEOUT, check.then(ReconcileStepCheckOutcome::persist)).await;
+    FinishedStepJob::Checked(name, outcome.unwrap_or_else(|_| Err(timeout_fault(name, CHECK_TIMEOUT)).into()))
+}
+
+async fn run_apply(
+    name: ReconcileStepName,
+    apply: BoxFuture<'static, Result<String, Fault>>,
+) -> FinishedStepJob {
+    let started_at = Instant::now();
+    let result = tokio::time::timeout(APPLY_TIMEOUT, apply).await;
+    let result = result.unwrap_or_else(|_| Err(timeout_fault(name, APPLY_TIMEOUT)));
+    FinishedStepJob::Applied(name, result, started_at.elapsed())
+}
+
+fn timeout_fault(name: ReconcileStepName, timeout: Duration) -> Fault {
+    let message = format!("step {} timed out after {} s", name.as_str(), timeout.as_secs());
+    Fault::new(Reason::Stale, message)
+}

@@ -27,8 +27,8 @@ use crate::nats::liveness::{LivenessProbeResult, PortProbeResult, probe_client_p
 use crate::nats::monitor::{MonitoringClient, dial_address};
 use crate::nimsforest::proxy::ProxyErrorReceiver;
 use crate::node::{
-    EngineProbeResult, NodeHealthProbeResult, ObservedNodeState, PeerReachabilityResult, ProbedClusterState,
-    SystemAccountEndpoint,
+    EngineProbeResult, NodeHealthProbeResult, ObservedNodeState, ObservedShare, PeerReachabilityResult,
+    ProbedClusterState, SystemAccountEndpoint,
 };
 use crate::poll_schedule::idle_poll_interval;
 use crate::supervisor::ChildProcessStatus;
@@ -73,7 +73,7 @@ pub async fn run(
         status.mark_unchanged();
         let state = observed.borrow().clone();
         let targets = state.share.peers().peers.clone();
-        let system_endpoint = SystemAccountEndpoint::select(&settings, &state);
+        let system_endpoint = SystemAccountEndpoint::select(&settings, &state.cluster_member());
         let startup = state.nimsforest.runs.startup().filter(|_| state.nimsforest.runs.pid() == pid);
         probe.set_pid(pid);
         let servers = async {
@@ -105,13 +105,13 @@ pub async fn run(
         };
         let routes = engine.as_ref().and_then(|engine| engine.routez.as_ref().ok());
         let peers = targets.into_iter().zip(peer_connects);
-        let own_entry = source_mismatch::own_entry(&settings, &state);
+        let own_entry = source_mismatch::own_entry(&settings, &state.share);
         let own_entry = own_entry.as_ref();
         let peers = join_all(
             peers.map(|(peer, connect_result)| evaluate_peer(peer, connect_result, routes, own_entry)),
         );
         let usage = usage.probe(&monitor, target.monitor, pid, engine.as_ref());
-        let witness = probe_witness(&settings, &state, engine.as_ref(), &view);
+        let witness = probe_witness(&settings, &state.share, state.witness.pid, engine.as_ref(), &view);
         let (peers, witness, jetstream) = tokio::join!(peers, witness, usage);
         routed_peers = peers.iter().filter(|peer| peer.has_route).map(|peer| peer.node.clone()).collect();
         let proxy_error = proxy_errors.as_ref().and_then(|proxy_errors| proxy_errors.borrow().clone());
@@ -183,12 +183,13 @@ async fn wait_for_log_line(status: &mut watch::Receiver<ChildProcessStatus>) {
 /// Probes the local witness. Its port is probed only if the meta group does not list it as current.
 async fn probe_witness(
     settings: &AgentSettings,
-    observed: &ObservedNodeState,
+    share: &ObservedShare,
+    pid: Option<u32>,
     engine: Option<&EngineProbeResult>,
     view: &ProbedClusterState,
 ) -> Option<(u32, LivenessProbeResult)> {
-    let pid = observed.witness.pid?;
-    let assignment = witness_assignment_for(observed.share.cluster_record()?, settings.node.as_str())?;
+    let pid = pid?;
+    let assignment = witness_assignment_for(share.cluster_record()?, settings.node.as_str())?;
     let jetstream_available = match &view.meta_group {
         Some(group) => Some(group.has_current_member(&assignment.name)),
         // Without a meta leader, the witness counts as failing only if the engine's own JetStream is up.

@@ -92,7 +92,7 @@ impl NatsHealthReportExchange {
     }
 
     async fn system_client(&self) -> Result<NatsClient, NatsServerRequestError> {
-        let sys = SystemAccountEndpoint::select(&self.settings, &self.observed.borrow());
+        let sys = SystemAccountEndpoint::select(&self.settings, &self.observed.borrow().cluster_member());
         let SystemAccountEndpoint { address, credentials, .. } = sys.ok_or_else(|| {
             NatsServerRequestError::new(
                 "failed to connect to the system account",
@@ -137,7 +137,7 @@ impl NatsHealthReportExchange {
 }
 
 fn system_credentials(settings: &AgentSettings, observed: &ObservedNodeState) -> Option<Credentials> {
-    SystemAccountEndpoint::select(settings, observed).map(|endpoint| endpoint.credentials)
+    SystemAccountEndpoint::select(settings, &observed.cluster_member()).map(|endpoint| endpoint.credentials)
 }
 
 /// Serializes the health report with the recent events under the extra key `events`.

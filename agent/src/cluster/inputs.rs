@@ -19,7 +19,7 @@ use crate::config::AgentSettings;
 use crate::engine::EngineProperties;
 use crate::engine::store::{self, JetStreamStoreContentKind};
 use crate::fault::Fault;
-use crate::node::ObservedNodeState;
+use crate::node::ObservedClusterMember;
 
 /// Maximum time that the founder waits for a second node to bootstrap the meta group with. Starting a witness costs
 /// less than waiting longer.
@@ -48,7 +48,7 @@ impl MembershipPlanWithInputs {
     ///
     /// # Errors
     /// Fails if a store or that file cannot be read, because no decision is safe without them.
-    pub fn collect(settings: &AgentSettings, observed: &ObservedNodeState) -> Result<Self, Fault> {
+    pub fn collect(settings: &AgentSettings, observed: &ObservedClusterMember) -> Result<Self, Fault> {
         let stale = observed.cluster.join_slot_tracker.expired(Instant::now());
         let record = observed.share.cluster_record().cloned();
         let marker = JoinMarkerFile::new(settings).try_read()?;
@@ -97,7 +97,7 @@ impl MembershipPlanWithInputs {
         } else {
             &peer_set.peers
         };
-        let routes = route_addresses(settings, observed.network.address(), route_peers);
+        let routes = route_addresses(settings, observed.address(), route_peers);
         let founder_route = founder.map(RegisteredNode::cluster_addr);
         Ok(Self { routes, founder_route, plan, record, nodes, store, has_peers })
     }

@@ -24,7 +24,7 @@ use crate::engine::store::limits::JetStreamLimits;
 use crate::engine::version::BinaryVersionCache;
 use crate::fault::{Fault, format_chain};
 use crate::node::{ObservedNodeState, RegistrySnapshot};
-use crate::steps::{self, ReconcileStep, ReconcileStepName, ReconcileStepSyncStatus, RegistryCache};
+use crate::steps::{self, ErasedReconcileStep, ReconcileStepName, ReconcileStepSyncStatus, RegistryCache};
 use crate::supervisor::ChildCommand;
 
 /// Returns the prediction for the step `name`, given the result of its check.
@@ -193,16 +193,16 @@ fn health_check_for_step(
 
 async fn predict_step(
     name: ReconcileStepName,
-    step: &dyn ReconcileStep,
+    step: &dyn ErasedReconcileStep,
     observed: &mut ObservedNodeState,
 ) -> DryRunStepPrediction {
-    let outcome = step.check(observed.clone()).await;
+    let outcome = step.check_with(observed).await;
     for update in outcome.updates {
         observed.apply_update(update);
     }
     let is_drifted = matches!(outcome.result, Ok(ReconcileStepSyncStatus::Drifted(_)));
     let result = match outcome.result {
-        Ok(step_check) => step.preflight(observed.clone(), is_drifted).await.map(|()| step_check),
+        Ok(step_check) => step.preflight_with(observed, is_drifted).await.map(|()| step_check),
         Err(fault) => Err(fault),
     };
     prediction(name.as_str(), result)

@@ -11,7 +11,7 @@ use crate::engine::EngineProperties;
 use crate::engine::store::limits::JetStreamLimits;
 use crate::nats::system::MetaGroup;
 use crate::nats::witness_replicas::StreamReplicaOnQuorumWitness;
-use crate::node::ObservedNodeState;
+use crate::node::ObservedClusterMember;
 
 /// The state of the cluster as one health probe of the servers observed it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -55,7 +55,7 @@ impl SystemAccountEndpoint {
     /// the node uses the local witness or the standby server. Returns `None` if neither is available or there is no
     /// cluster record yet.
     #[must_use]
-    pub fn select(settings: &AgentSettings, observed: &ObservedNodeState) -> Option<Self> {
+    pub fn select(settings: &AgentSettings, observed: &ObservedClusterMember) -> Option<Self> {
         let record = observed.share.cluster_record()?;
         let is_standby_serving = observed.engine.runs_generated_config(settings)
             && observed.cluster.view.responding_pid == observed.engine.pid();

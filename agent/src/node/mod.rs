@@ -31,7 +31,7 @@ pub use nimsforest::ObservedNimsforest;
 pub use nimsforest::role::{DesiredNimsforestRole, FailoverStatusReceiver, NimsforestFailoverStatus};
 pub use nimsforest::runs::NimsforestRunHistory;
 pub use nimsforest::startup::NimsforestStartupState;
-pub use observed::{ObservedNodeState, ObservedStateUpdate};
+pub use observed::{ObservedClusterMember, ObservedNodeState, ObservedStateUpdate};
 pub use probe_result::{EngineProbeResult, MAX_PROBE_DURATION, NodeHealthProbeResult};
 pub use share::{ObservedShare, RegistrySnapshot, SecretsSnapshot};
 pub use snapshot::{

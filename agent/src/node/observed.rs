@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use forest_core::address::NodeAddress;
 use forest_core::cluster_record::CredentialRotationProgress;
 use forest_core::health::{CertificateReport, IngressServerReport};
 
@@ -33,6 +34,26 @@ pub struct ObservedNodeState {
     pub nimsforest: ObservedNimsforest,
     /// Whether the node is idle and is therefore polled less often.
     pub is_idle: bool,
+}
+
+/// The subjects on which this node's part in the cluster depends. The steps that start and stop members of the meta
+/// group decide on all of them together, because they share one membership plan.
+#[derive(Debug, Clone, Default)]
+pub struct ObservedClusterMember {
+    pub addresses: Option<NodeAddresses>,
+    pub share: ObservedShare,
+    pub engine: ObservedEngine,
+    pub witness: ObservedChildProcess,
+    pub cluster: ObservedCluster,
+    pub nimsforest: ObservedNimsforest,
+}
+
+impl ObservedClusterMember {
+    /// Returns the address that the node advertises, once it is known.
+    #[must_use]
+    pub fn address(&self) -> Option<NodeAddress> {
+        self.addresses.as_ref().map(|addresses| addresses.address)
+    }
 }
 
 /// An update to the observed state, produced by a reconcile step's check.
@@ -67,6 +88,19 @@ pub enum ObservedStateUpdate {
 }
 
 impl ObservedNodeState {
+    /// Copies the subjects on which this node's part in the cluster depends.
+    #[must_use]
+    pub fn cluster_member(&self) -> ObservedClusterMember {
+        ObservedClusterMember {
+            addresses: self.network.addresses.clone(),
+            share: self.share.clone(),
+            engine: self.engine,
+            witness: self.witness,
+            cluster: self.cluster.clone(),
+            nimsforest: self.nimsforest.clone(),
+        }
+    }
+
     /// Merges a probe result. Returns `true` if the cluster view or the client port has changed, which the reconcile
     /// steps must see.
     pub(crate) fn merge_probe(&mut self, probe: &NodeHealthProbeResult) -> bool {

@@ -8,11 +8,11 @@ use forest_core::registry::RegistryNodeEntry;
 
 use crate::config::AgentSettings;
 use crate::health::client;
-use crate::node::ObservedNodeState;
+use crate::node::ObservedShare;
 
 /// Returns this node's registry entry, which is also what the peers know about it.
-pub(super) fn own_entry(settings: &AgentSettings, observed: &ObservedNodeState) -> Option<RegistryNodeEntry> {
-    let entries = observed.share.registry.as_ref()?.registry.entries(&settings.forest);
+pub(super) fn own_entry(settings: &AgentSettings, share: &ObservedShare) -> Option<RegistryNodeEntry> {
+    let entries = share.registry.as_ref()?.registry.entries(&settings.forest);
     entries.into_iter().find(|entry| entry.id == settings.node.as_str())
 }
 

@@ -13,6 +13,7 @@ use crate::fault::Fault;
 use crate::node::nats_checks::{NatsHealthCheckResult, check_jetstream, check_server};
 use crate::node::{
     CheckResults, HealthCheckMeasurement, HealthCheckResult, NodeHealthProbeResult, ObservedNodeState,
+    ObservedShare, ProbedClusterState,
 };
 use crate::reconciler::state_machine::{ReconcileStateMachine, ReconcileStepState};
 use crate::removal_marker;
@@ -251,9 +252,9 @@ fn check_nats_jetstream(inputs: &HealthCheckInputs<'_>) -> HealthCheckResult {
             .or_else(|| quorum_lost_fault(inputs)),
         None => leave_fault(inputs)
             .or_else(|| step_fault(inputs, ReconcileStepName::StoreImport))
-            .or_else(|| nimsforest::under_replicated_fault(inputs))
+            .or_else(|| nimsforest::under_replicated_fault(&inputs.observed.nimsforest))
             .or_else(|| not_member_fault(inputs))
-            .or_else(|| lagging_members_fault(inputs))
+            .or_else(|| lagging_members_fault(&inputs.observed.cluster.view))
             .or_else(|| witness_fault(inputs)),
         Some(_) => None,
     };
@@ -265,7 +266,11 @@ fn check_nats_jetstream(inputs: &HealthCheckInputs<'_>) -> HealthCheckResult {
     match fault {
         Some(fault) => {
             let has_lagging_members = fault.reason == Reason::MemberNotCurrent;
-            let not_current = if has_lagging_members { members_not_current(inputs) } else { Vec::new() };
+            let not_current = if has_lagging_members {
+                members_not_current(&inputs.observed.cluster.view)
+            } else {
+                Vec::new()
+            };
             let result = HealthCheckResult::from_fault(
                 HealthStatus::Warn,
                 &fault,
@@ -299,7 +304,7 @@ fn quorum_lost_fault(inputs: &HealthCheckInputs<'_>) -> Option<Fault> {
     let reachable: Vec<&str> =
         probe.peers.iter().filter(|peer| peer.reachable).map(|peer| peer.node.as_str()).collect();
     let own_id = inputs.settings.node.as_str();
-    let is_witness_reachable = match witness_assignment(inputs) {
+    let is_witness_reachable = match witness_assignment(&inputs.observed.share) {
         Some(assignment) if assignment.node == own_id => inputs.witness.pid().is_some(),
         Some(assignment) => reachable.contains(&assignment.node.as_str()),
         None => false,
@@ -329,24 +334,24 @@ fn not_member_fault(inputs: &HealthCheckInputs<'_>) -> Option<Fault> {
 }
 
 /// Returns a fault if the meta leader reports members as not current, which is the first reliable sign of a dead node.
-fn lagging_members_fault(inputs: &HealthCheckInputs<'_>) -> Option<Fault> {
-    let group = inputs.observed.cluster.view.meta_group.as_ref()?;
-    let lagging = members_not_current(inputs).join(", ");
+fn lagging_members_fault(view: &ProbedClusterState) -> Option<Fault> {
+    let group = view.meta_group.as_ref()?;
+    let lagging = members_not_current(view).join(", ");
     (!lagging.is_empty()).then(|| {
         let message = format!("meta leader {} reports these members as not current: {lagging}", group.leader);
         Fault::new(Reason::MemberNotCurrent, message).mark_public()
     })
 }
 
-fn members_not_current(inputs: &HealthCheckInputs<'_>) -> Vec<String> {
-    let members = inputs.observed.cluster.view.meta_group.iter().flat_map(|group| &group.members);
+fn members_not_current(view: &ProbedClusterState) -> Vec<String> {
+    let members = view.meta_group.iter().flat_map(|group| &group.members);
     members.filter(|member| !member.current).map(|member| member.name.clone()).collect()
 }
 
 /// Returns the fault of the witness assigned to this node: it is not running, or it holds a stream replica.
 fn witness_fault(inputs: &HealthCheckInputs<'_>) -> Option<Fault> {
-    let assignment =
-        witness_assignment(inputs).filter(|assignment| assignment.node == inputs.settings.node.as_str())?;
+    let assignment = witness_assignment(&inputs.observed.share)
+        .filter(|assignment| assignment.node == inputs.settings.node.as_str())?;
     let fault_from_step = step_fault(inputs, ReconcileStepName::Witness);
     if inputs.witness.pid().is_some() {
         return fault_from_step.filter(|fault| fault.reason == Reason::StreamOnWitness);
@@ -369,8 +374,8 @@ fn witness_fault(inputs: &HealthCheckInputs<'_>) -> Option<Fault> {
         .or_else(|| (should_run && !is_standalone).then(down_fault))
 }
 
-fn witness_assignment<'a>(inputs: &HealthCheckInputs<'a>) -> Option<&'a QuorumWitnessAssignment> {
-    inputs.observed.share.cluster_record()?.witness.as_ref()
+fn witness_assignment(share: &ObservedShare) -> Option<&QuorumWitnessAssignment> {
+    share.cluster_record()?.witness.as_ref()
 }
 
 fn check_from_probe(
@@ -427,7 +432,7 @@ fn check_peers(inputs: &HealthCheckInputs<'_>) -> HealthCheckResult {
     };
     let unreachable = list(|peer| !peer.reachable && peer.unlisted_source.is_none());
     let unrouted = list(|peer| peer.reachable && !peer.has_route);
-    let ignored = describe_ignored_entries(inputs);
+    let ignored = describe_ignored_entries(&inputs.observed.share);
     let ignored_note = ignored.as_ref().map_or(String::new(), |ignored| format!("; {ignored}"));
     let warn = |reason, message| {
         HealthCheckResult::from_fault(
@@ -475,8 +480,8 @@ fn source_mismatch_fault(peers: &[crate::node::PeerReachabilityResult]) -> Optio
 }
 
 /// Describes the registry entries of this forest that are not used as peers.
-fn describe_ignored_entries(inputs: &HealthCheckInputs<'_>) -> Option<String> {
-    let ignored = &inputs.observed.share.peers().skipped;
+fn describe_ignored_entries(share: &ObservedShare) -> Option<String> {
+    let ignored = &share.peers().skipped;
     (ignored.count > 0).then(|| format!("some registry entries are ignored: {ignored}"))
 }
 

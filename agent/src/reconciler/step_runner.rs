@@ -122,11 +122,11 @@ impl ReconcileStepRunner {
             self.jobs.push(match action {
                 ReconcileAction::Check(_) => match self.cached_check(name, &observed.share) {
                     Some(outcome) => std::future::ready(FinishedStepJob::Checked(name, outcome)).boxed(),
-                    None => run_check(name, step.check(observed.clone())).boxed(),
+                    None => run_check(name, step.check_with(observed)).boxed(),
                 },
                 ReconcileAction::Apply(_) => {
                     tracing::debug!(step = name.as_str(), "applying step");
-                    run_apply(name, step.apply(observed.clone())).boxed()
+                    run_apply(name, step.apply_with(observed)).boxed()
                 }
             });
         }

@@ -17,7 +17,7 @@ use crate::network::select::SelectedNodeAddress;
 use crate::network::source_addresses::source_addresses;
 use crate::network::sticky::StickyAddressSelector;
 use crate::network::{HostNetwork, netlink};
-use crate::node::{NodeAddresses, ObservedNodeState, ObservedStateUpdate};
+use crate::node::{NodeAddresses, ObservedNodeState, ObservedStateUpdate, RegistrySnapshot};
 use crate::steps::{ReconcileStep, ReconcileStepCheckOutcome, ReconcileStepSyncStatus};
 
 /// Time after boot during which the machine's IP addresses may still appear, one address family after another.
@@ -130,8 +130,14 @@ fn is_host_booting() -> bool {
 }
 
 impl ReconcileStep for NodeAddressSelectionStep {
-    fn check(&self, observed: ObservedNodeState) -> BoxFuture<'static, ReconcileStepCheckOutcome> {
-        let registry = observed.share.registry.as_ref().map(|last_read| &last_read.registry);
+    type Inputs = Option<Arc<RegistrySnapshot>>;
+
+    fn select_inputs(observed: &ObservedNodeState) -> Self::Inputs {
+        observed.share.registry.clone()
+    }
+
+    fn check(&self, registry: Self::Inputs) -> BoxFuture<'static, ReconcileStepCheckOutcome> {
+        let registry = registry.as_ref().map(|last_read| &last_read.registry);
         let outcome = match self.resolve(registry) {
             Ok((addresses, explanation)) => ReconcileStepCheckOutcome::new(
                 Ok(ReconcileStepSyncStatus::InSync(explanation)),
@@ -142,7 +148,7 @@ impl ReconcileStep for NodeAddressSelectionStep {
         std::future::ready(outcome).boxed()
     }
 
-    fn apply(&self, _observed: ObservedNodeState) -> BoxFuture<'static, Result<String, Fault>> {
+    fn apply(&self, _: Self::Inputs) -> BoxFuture<'static, Result<String, Fault>> {
         std::future::ready(Ok(String::new())).boxed()
     }
 }

@@ -86,16 +86,15 @@ impl BinaryDownloadStep {
     /// while a changed file is hashed.
     pub(super) fn compare(
         &self,
-        observed: &ObservedNodeState,
+        is_share_available: bool,
     ) -> (Result<ReconcileStepSyncStatus, Fault>, Option<FileIdentity>) {
         let sha256 = self.download.as_ref().map(|download| download.sha256);
         let state =
             self.inspector.lock().unwrap_or_else(PoisonError::into_inner).inspect(&self.binary, sha256);
-        let unavailable_share = self.share.as_ref().filter(|_| observed.share.dir.is_none());
+        let unavailable_share = self.share.as_ref().filter(|_| !is_share_available);
         let result = match state.fault(&self.binary) {
             None => {
-                let files =
-                    self.files.as_ref().map_or(Ok(None), |files| files.compare(observed.share.dir.is_some()));
+                let files = self.files.as_ref().map_or(Ok(None), |files| files.compare(is_share_available));
                 files.map(|drift| {
                     drift.map_or(
                         ReconcileStepSyncStatus::InSync(self.binary.display().to_string()),
@@ -115,14 +114,21 @@ impl BinaryDownloadStep {
 }
 
 impl ReconcileStep for BinaryDownloadStep {
-    fn check(&self, observed: ObservedNodeState) -> BoxFuture<'static, ReconcileStepCheckOutcome> {
+    /// Whether the share is available.
+    type Inputs = bool;
+
+    fn select_inputs(observed: &ObservedNodeState) -> Self::Inputs {
+        observed.share.dir.is_some()
+    }
+
+    fn check(&self, is_share_available: bool) -> BoxFuture<'static, ReconcileStepCheckOutcome> {
         let step = self.clone();
         async move {
-            let (result, identity) = match tokio::task::spawn_blocking(move || step.compare(&observed)).await
-            {
-                Ok(comparison) => comparison,
-                Err(err) => (Err(Fault::new(Reason::EngineNotExecutable, err.to_string())), None),
-            };
+            let (result, identity) =
+                match tokio::task::spawn_blocking(move || step.compare(is_share_available)).await {
+                    Ok(comparison) => comparison,
+                    Err(err) => (Err(Fault::new(Reason::EngineNotExecutable, err.to_string())), None),
+                };
             ReconcileStepCheckOutcome::new(
                 result,
                 identity.map(ObservedStateUpdate::Binary).into_iter().collect(),
@@ -131,7 +137,7 @@ impl ReconcileStep for BinaryDownloadStep {
         .boxed()
     }
 
-    fn apply(&self, _observed: ObservedNodeState) -> BoxFuture<'static, Result<String, Fault>> {
+    fn apply(&self, _: bool) -> BoxFuture<'static, Result<String, Fault>> {
         let step = self.clone();
         async move {
             let blocking_step = step.clone();
@@ -189,7 +195,6 @@ fn copy_file(source: &Path, download: &BinaryDownloadUrlAndDigest, target: &Path
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::share::ShareDir;
 
     fn binaries_step(url: &str) -> BinaryDownloadStep {
         let text = format!(
@@ -202,22 +207,20 @@ mod tests {
 
     #[tokio::test]
     async fn binary_download_from_the_network_share_waits_until_the_share_is_mounted() {
-        let without_share = ObservedNodeState::default();
-        let dir = tempfile::tempdir().unwrap();
-        let mut with_share = ObservedNodeState::default();
-        with_share.share.dir = Some(Arc::new(ShareDir::open_local(dir.path()).unwrap()));
+        let without_share = false;
+        let with_share = true;
         let on_share = || binaries_step("file:///mnt/forest/bin/nats-server");
-        let fault = on_share().check(without_share.clone()).await.result.unwrap_err();
+        let fault = on_share().check(without_share).await.result.unwrap_err();
         assert!(fault.remedy().contains("/mnt/forest"), "{fault}");
         assert!(matches!(on_share().check(with_share).await.result, Ok(ReconcileStepSyncStatus::Drifted(_))));
         assert!(matches!(
-            on_share().assume_share_mounted().check(without_share.clone()).await.result,
+            on_share().assume_share_mounted().check(without_share).await.result,
             Ok(ReconcileStepSyncStatus::Drifted(_))
         ));
         for other_url in ["https://x.example/nats-server", "file:///mnt/forest2/nats-server"] {
             assert!(
                 matches!(
-                    binaries_step(other_url).check(without_share.clone()).await.result,
+                    binaries_step(other_url).check(without_share).await.result,
                     Ok(ReconcileStepSyncStatus::Drifted(_))
                 ),
                 "{other_url}"

@@ -21,7 +21,9 @@ use crate::engine::routes::tls_state::routes_use_tls;
 use crate::engine::store::downgrade_guard::StoreDowngradeGuard;
 use crate::engine::version::BinaryVersionCache;
 use crate::fault::Fault;
-use crate::node::{ChildProcessName, DesiredRunSender, ObservedNodeState, ObservedStateUpdate};
+use crate::node::{
+    ChildProcessName, DesiredRunSender, ObservedClusterMember, ObservedNodeState, ObservedStateUpdate,
+};
 use crate::steps::{ReconcileDecision, ReconcileStep, ReconcileStepCheckOutcome, ReconcileStepSyncStatus};
 use crate::supervisor::ChildProcessControlRequest;
 use decide::{EngineFactToPersist, EngineProcessAction, EngineReconcileState, decide};
@@ -92,7 +94,7 @@ impl EngineReconcileStep {
     /// writes nothing.
     fn compare(
         &self,
-        observed: &ObservedNodeState,
+        observed: &ObservedClusterMember,
         id_conflict: Option<Fault>,
     ) -> Result<(DesiredEngine, ReconcileDecision<EngineProcessAction>, Vec<EngineFactToPersist>), Fault>
     {
@@ -103,7 +105,7 @@ impl EngineReconcileStep {
         Ok((desired, decision, updates))
     }
 
-    async fn run_check(self, observed: ObservedNodeState) -> ReconcileStepCheckOutcome {
+    async fn run_check(self, observed: ObservedClusterMember) -> ReconcileStepCheckOutcome {
         let id_conflict = self.secrets_store.id_conflict(&observed).await;
         let step = self.clone();
         let snapshot = observed.clone();
@@ -155,11 +157,17 @@ impl EngineReconcileStep {
 }
 
 impl ReconcileStep for EngineReconcileStep {
-    fn check(&self, observed: ObservedNodeState) -> BoxFuture<'static, ReconcileStepCheckOutcome> {
+    type Inputs = ObservedClusterMember;
+
+    fn select_inputs(observed: &ObservedNodeState) -> Self::Inputs {
+        observed.cluster_member()
+    }
+
+    fn check(&self, observed: ObservedClusterMember) -> BoxFuture<'static, ReconcileStepCheckOutcome> {
         self.clone().run_check(observed).boxed()
     }
 
-    fn apply(&self, observed: ObservedNodeState) -> BoxFuture<'static, Result<String, Fault>> {
+    fn apply(&self, observed: ObservedClusterMember) -> BoxFuture<'static, Result<String, Fault>> {
         self.clone().run_apply(observed).boxed()
     }
 }

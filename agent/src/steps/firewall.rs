@@ -14,7 +14,7 @@ use crate::fault::Fault;
 use crate::firewall::policy::FirewallPolicy;
 use crate::firewall::sync::NftablesAndUfwRuleManager;
 use crate::firewall::tools::FirewallSystemOperations;
-use crate::node::{ObservedNodeState, ObservedStateUpdate};
+use crate::node::{ObservedNetwork, ObservedNodeState, ObservedShare, ObservedStateUpdate};
 use crate::steps::{ReconcileStep, ReconcileStepCheckOutcome, ReconcileStepSyncStatus};
 
 #[derive(Clone)]
@@ -39,29 +39,29 @@ impl FirewallReconcileStep {
         Self { settings, sync, rules_absent: Arc::default() }
     }
 
-    fn desired_state(&self, observed: &ObservedNodeState) -> DesiredFirewall {
+    fn desired_state(&self, network: &ObservedNetwork, share: &ObservedShare) -> DesiredFirewall {
         if !self.settings.firewall.manage {
             return DesiredFirewall::NoRules("not managed: firewall.manage is false");
         }
-        if observed.share.removed_at.is_some() {
+        if share.removed_at.is_some() {
             return DesiredFirewall::NoRules(
                 "no firewall rules needed: the node was removed from the forest",
             );
         }
-        let registry = observed.share.registry.as_ref().map(|last_read| &last_read.registry);
-        let policy = FirewallPolicy::for_node(&self.settings, registry, observed.network.client_port);
-        let clients = observed.share.secrets.as_ref().map(|last_read| last_read.secrets.clients());
+        let registry = share.registry.as_ref().map(|last_read| &last_read.registry);
+        let policy = FirewallPolicy::for_node(&self.settings, registry, network.client_port);
+        let clients = share.secrets.as_ref().map(|last_read| last_read.secrets.clients());
         DesiredFirewall::Rules(match clients.filter(|clients| !clients.users.is_empty()) {
             Some(clients) => policy.with_ingress(self.settings.ingress_listen(), clients.from.as_deref()),
             None => policy,
         })
     }
 
-    async fn run_check(self, observed: ObservedNodeState) -> ReconcileStepCheckOutcome {
-        match self.desired_state(&observed) {
+    async fn run_check(self, network: ObservedNetwork, share: ObservedShare) -> ReconcileStepCheckOutcome {
+        match self.desired_state(&network, &share) {
             DesiredFirewall::Rules(policy) => {
                 self.rules_absent.store(false, Ordering::Relaxed);
-                let own_ip = observed.network.address().map(NodeAddress::ip);
+                let own_ip = network.address().map(NodeAddress::ip);
                 self.check_rules(&policy, own_ip).await
             }
             DesiredFirewall::NoRules(cause) => ReconcileStepCheckOutcome::new(
@@ -120,8 +120,8 @@ impl FirewallReconcileStep {
         }
     }
 
-    async fn run_apply(self, observed: ObservedNodeState) -> Result<String, Fault> {
-        match self.desired_state(&observed) {
+    async fn run_apply(self, network: ObservedNetwork, share: ObservedShare) -> Result<String, Fault> {
+        match self.desired_state(&network, &share) {
             DesiredFirewall::Rules(policy) => self.sync.apply(&policy).await,
             DesiredFirewall::NoRules(_) => {
                 self.sync.remove_rules().await?;
@@ -160,12 +160,18 @@ fn is_firewall_inaccessible(fault: &Fault) -> bool {
 }
 
 impl ReconcileStep for FirewallReconcileStep {
-    fn check(&self, observed: ObservedNodeState) -> BoxFuture<'static, ReconcileStepCheckOutcome> {
-        self.clone().run_check(observed).boxed()
+    type Inputs = (ObservedNetwork, ObservedShare);
+
+    fn select_inputs(observed: &ObservedNodeState) -> Self::Inputs {
+        (observed.network.clone(), observed.share.clone())
     }
 
-    fn apply(&self, observed: ObservedNodeState) -> BoxFuture<'static, Result<String, Fault>> {
-        self.clone().run_apply(observed).boxed()
+    fn check(&self, (network, share): Self::Inputs) -> BoxFuture<'static, ReconcileStepCheckOutcome> {
+        self.clone().run_check(network, share).boxed()
+    }
+
+    fn apply(&self, (network, share): Self::Inputs) -> BoxFuture<'static, Result<String, Fault>> {
+        self.clone().run_apply(network, share).boxed()
     }
 }
 

@@ -31,7 +31,8 @@ use crate::engine::version::{BinaryVersionCache, runs_different_binary};
 use crate::engine::{nats_server, routes};
 use crate::fault::Fault;
 use crate::node::{
-    ChildProcessName, DesiredRunSender, ObservedChildProcess, ObservedNodeState, ObservedStateUpdate,
+    ChildProcessName, DesiredRunSender, NodeAddresses, ObservedChildProcess, ObservedEngine,
+    ObservedNodeState, ObservedShare, ObservedStateUpdate,
 };
 use crate::steps::{ReconcileDecision, ReconcileStep, ReconcileStepCheckOutcome, ReconcileStepSyncStatus};
 use crate::supervisor::ChildProcessControlRequest;
@@ -119,7 +120,7 @@ impl IngressServerReconcileStep {
     }
 
     /// Computes the ingress server's desired state from the observed state. Blocks, but writes nothing.
-    fn desired_state(&self, observed: &ObservedNodeState) -> Result<DesiredIngressServer, Fault> {
+    fn desired_state(&self, observed: &IngressStepInputs) -> Result<DesiredIngressServer, Fault> {
         let Some(secrets) = observed.share.secrets.as_ref().map(|last_read| &last_read.secrets) else {
             return Ok(DesiredIngressServer::Unknown);
         };
@@ -141,7 +142,7 @@ impl IngressServerReconcileStep {
                  ssh",
             ));
         }
-        let (Some(record), Some(addresses)) = (secrets.record(), observed.network.addresses.clone()) else {
+        let (Some(record), Some(addresses)) = (secrets.record(), observed.addresses.clone()) else {
             return Err(ingress_fault(
                 "cannot start the ingress server: the forest is not bootstrapped yet, or the node's \
                  address is unknown",
@@ -160,11 +161,7 @@ impl IngressServerReconcileStep {
             binary: &self.binary.path.clone()?,
             record,
             address: addresses.address,
-            routes: &route_addresses(
-                &self.settings,
-                observed.network.address(),
-                &observed.share.peers().peers,
-            ),
+            routes: &route_addresses(&self.settings, Some(addresses.address), &observed.share.peers().peers),
             users: &clients.users,
             tls: &tls,
         };
@@ -174,7 +171,7 @@ impl IngressServerReconcileStep {
     /// Compares the ingress server's actual state with its desired state. Blocks, but writes nothing.
     fn compare(
         &self,
-        observed: &ObservedNodeState,
+        observed: &IngressStepInputs,
     ) -> Result<(DesiredIngressServer, ReconcileDecision<IngressServerAction>), Fault> {
         let desired = self.desired_state(observed)?;
         let decision = match &desired {
@@ -187,7 +184,7 @@ impl IngressServerReconcileStep {
                 decide_stop(observed.ingress, is_stop_requested, cause)
             }
             DesiredIngressServer::Run(spec, clients) => {
-                let binary_problem = self.binary.pending_download(observed)?;
+                let binary_problem = self.binary.pending_download(&observed.share)?;
                 let method = self.update_method(spec, observed.ingress.pid)?;
                 let is_requested = self.state().last_request.as_ref()
                     == Some(&ChildProcessControlRequest::Run(spec.command.clone()));
@@ -195,7 +192,9 @@ impl IngressServerReconcileStep {
                     && is_requested
                     && method == ServerConfigUpdateMethod::None
                     && spec.is_written();
-                if method == ServerConfigUpdateMethod::Restart && !self.has_stagger_elapsed(spec, observed) {
+                if method == ServerConfigUpdateMethod::Restart
+                    && !self.has_stagger_elapsed(spec, &observed.share)
+                {
                     ReconcileDecision::Waiting(ingress_fault(
                         "the ingress server restart is delayed so that the preceding nodes restart theirs \
                          first",
@@ -240,19 +239,19 @@ impl IngressServerReconcileStep {
 
     /// Returns whether this node may restart its ingress server now. Restarts are staggered, so it first waits for the
     /// nodes that precede it.
-    fn has_stagger_elapsed(&self, spec: &EngineOrWitnessLaunchSpec, observed: &ObservedNodeState) -> bool {
+    fn has_stagger_elapsed(&self, spec: &EngineOrWitnessLaunchSpec, share: &ObservedShare) -> bool {
         let mut state = self.state();
         if state.pending_restart.as_ref().is_none_or(|(config, _)| *config != spec.config) {
             state.pending_restart = Some((spec.config.clone(), Instant::now()));
         }
-        let names = observed.share.peers().node_ids();
+        let names = share.peers().node_ids();
         let preceding_nodes =
             names.iter().take_while(|name| name.as_str() < self.settings.node.as_str()).count();
         let delay = RESTART_STAGGER_DELAY * u32::try_from(preceding_nodes).unwrap_or(u32::MAX);
         state.pending_restart.as_ref().is_some_and(|(_, since)| since.elapsed() >= delay)
     }
 
-    async fn run_check(self, observed: ObservedNodeState) -> ReconcileStepCheckOutcome {
+    async fn run_check(self, observed: IngressStepInputs) -> ReconcileStepCheckOutcome {
         let step = self.clone();
         let snapshot = observed.clone();
         let comparison = run_blocking(move || step.compare(&snapshot)).await;
@@ -308,8 +307,10 @@ impl IngressServerReconcileStep {
         Err(ingress_fault(&message).with_remedy(format!("check the log {}", log.display())))
     }
 
-    async fn run_apply(self, observed: ObservedNodeState) -> Result<String, Fault> {
-        if let Some(fault) = self.secrets_store.id_conflict(&observed).await {
+    async fn run_apply(self, observed: IngressStepInputs) -> Result<String, Fault> {
+        let IngressStepInputs { addresses, share, engine, .. } = &observed;
+        if let Some(fault) = self.secrets_store.registrar.id_conflict(addresses.as_ref(), share, engine).await
+        {
             self.request_run(ChildProcessControlRequest::Stop { reason: fault.message.clone() });
             return Err(fault);
         }
@@ -336,7 +337,7 @@ impl IngressServerReconcileStep {
         &self,
         spec: EngineOrWitnessLaunchSpec,
         clients: &ExternalClientSettings,
-        observed: &ObservedNodeState,
+        observed: &IngressStepInputs,
     ) -> Result<String, Fault> {
         if observed.ingress.active && observed.ingress.pid.is_none() {
             // Wait for the pid, because it would be unclear which configuration a starting process has loaded.
@@ -345,7 +346,7 @@ impl IngressServerReconcileStep {
                 "waiting for the ingress server to start before updating its configuration",
             ));
         }
-        self.binary.download_if_needed(observed).await?;
+        self.binary.download_if_needed(&observed.share).await?;
         let step = self.clone();
         let blocking_spec = spec.clone();
         let pid = observed.ingress.pid;
@@ -449,12 +450,33 @@ fn format_user_count(count: usize) -> String {
     if count == 1 { "1 user".to_owned() } else { format!("{count} users") }
 }
 
+/// The part of the observed state that the ingress step reads.
+#[derive(Clone)]
+pub struct IngressStepInputs {
+    addresses: Option<NodeAddresses>,
+    share: ObservedShare,
+    ingress: ObservedChildProcess,
+    /// Needed only to detect a duplicate node id.
+    engine: ObservedEngine,
+}
+
 impl ReconcileStep for IngressServerReconcileStep {
-    fn check(&self, observed: ObservedNodeState) -> BoxFuture<'static, ReconcileStepCheckOutcome> {
+    type Inputs = IngressStepInputs;
+
+    fn select_inputs(observed: &ObservedNodeState) -> Self::Inputs {
+        IngressStepInputs {
+            addresses: observed.network.addresses.clone(),
+            share: observed.share.clone(),
+            ingress: observed.ingress,
+            engine: observed.engine,
+        }
+    }
+
+    fn check(&self, observed: IngressStepInputs) -> BoxFuture<'static, ReconcileStepCheckOutcome> {
         self.clone().run_check(observed).boxed()
     }
 
-    fn apply(&self, observed: ObservedNodeState) -> BoxFuture<'static, Result<String, Fault>> {
+    fn apply(&self, observed: IngressStepInputs) -> BoxFuture<'static, Result<String, Fault>> {
         self.clone().run_apply(observed).boxed()
     }
 }

@@ -28,7 +28,7 @@ use crate::fault::Fault;
 use crate::nats::client::CachedNatsClient;
 use crate::nats::monitor::NatsServerRequestError;
 use crate::nats::peer_remove::PeerRemover;
-use crate::node::{ObservedNodeState, SystemAccountEndpoint};
+use crate::node::{ObservedClusterMember, ObservedNodeState, ObservedShare, SystemAccountEndpoint};
 use crate::share::ShareDir;
 use crate::steps::{ReconcileStep, ReconcileStepCheckOutcome, ReconcileStepSyncStatus};
 
@@ -91,7 +91,7 @@ impl NodeLeaveReconcileStep {
         }
     }
 
-    fn pending_work(&self, observed: &ObservedNodeState) -> PendingNodeLeaveWork {
+    fn pending_work(&self, observed: &ObservedClusterMember) -> PendingNodeLeaveWork {
         let request = self.request_file.read().filter(|request| request.state == NodeLeaveStatus::Requested);
         if observed.share.removed_at.is_some() {
             return match request {
@@ -137,7 +137,7 @@ impl NodeLeaveReconcileStep {
         PendingNodeLeaveWork::FollowPlan(Box::new(PlannedNodeLeaveAction { action, request, record }))
     }
 
-    fn compare(&self, observed: &ObservedNodeState) -> Result<ReconcileStepSyncStatus, Fault> {
+    fn compare(&self, observed: &ObservedClusterMember) -> Result<ReconcileStepSyncStatus, Fault> {
         let (action, record) = match self.pending_work(observed) {
             PendingNodeLeaveWork::Nothing(cause) => {
                 return Ok(ReconcileStepSyncStatus::InSync(cause.to_owned()));
@@ -185,7 +185,7 @@ impl NodeLeaveReconcileStep {
         }
     }
 
-    async fn run_apply(self, observed: ObservedNodeState) -> Result<String, Fault> {
+    async fn run_apply(self, observed: ObservedClusterMember) -> Result<String, Fault> {
         let step = self.clone();
         let snapshot = observed.clone();
         let work = run_blocking(move || Ok(step.pending_work(&snapshot))).await?;
@@ -203,15 +203,19 @@ impl NodeLeaveReconcileStep {
         match action {
             NodeLeaveAction::Nothing => Ok("no node departure needs any action".to_owned()),
             NodeLeaveAction::Wait(wait) => Err(leaving_fault(describe_wait(&wait))),
-            NodeLeaveAction::Refuse(refusal) => self.refuse(&observed, request, &record, &refusal).await,
+            NodeLeaveAction::Refuse(refusal) => {
+                self.refuse(&observed.share, request, &record, &refusal).await
+            }
             NodeLeaveAction::Begin => {
-                self.update_secrets(&observed, move |secrets| secrets.begin_leave(&node, Timestamp::now()))
-                    .await?;
+                self.update_secrets(&observed.share, move |secrets| {
+                    secrets.begin_leave(&node, Timestamp::now())
+                })
+                .await?;
                 Ok("recorded that this node is leaving".to_owned())
             }
             NodeLeaveAction::Evacuate => self.evacuate(&observed, request, &record).await,
             NodeLeaveAction::RecordStopped => {
-                self.update_secrets(&observed, move |secrets| {
+                self.update_secrets(&observed.share, move |secrets| {
                     secrets.advance_leave(&node, NodeLeaveStage::Stopped)
                 })
                 .await?;
@@ -239,12 +243,12 @@ impl NodeLeaveReconcileStep {
                 let id = parse_node_id(&departed)?;
                 let remove_entry =
                     move |registry: &_| registry::remove_node(registry, &forest, &id, Timestamp::now());
-                self.registrar.apply_change(share_dir(&observed)?, remove_entry).await?;
+                self.registrar.apply_change(share_dir(&observed.share)?, remove_entry).await?;
                 Ok(format!("removed {departed} from the registry"))
             }
             NodeLeaveAction::ClearLeave(departed) => {
                 let id = parse_node_id(&departed)?;
-                self.update_secrets(&observed, move |secrets| secrets.finish_leave(&id, &node)).await?;
+                self.update_secrets(&observed.share, move |secrets| secrets.finish_leave(&id, &node)).await?;
                 Ok(format!("{departed} has left the forest"))
             }
         }
@@ -252,15 +256,15 @@ impl NodeLeaveReconcileStep {
 
     async fn update_secrets(
         &self,
-        observed: &ObservedNodeState,
+        share: &ObservedShare,
         change: impl Fn(&ClusterRecordDocument) -> Option<ClusterRecordDocument> + Send + 'static,
     ) -> Result<(), Fault> {
-        self.secrets_store.update(share_dir(observed)?, move |secrets| Ok(change(secrets))).await.map(drop)
+        self.secrets_store.update(share_dir(share)?, move |secrets| Ok(change(secrets))).await.map(drop)
     }
 
     async fn refuse(
         &self,
-        observed: &ObservedNodeState,
+        share: &ObservedShare,
         request: Option<NodeLeaveRequest>,
         record: &SharedClusterRecord,
         refusal: &NodeLeaveRefusal,
@@ -279,7 +283,7 @@ impl NodeLeaveReconcileStep {
             (NodeLeaveStatus::Refused, Some(reason.into()), message.clone());
         if record.leaving.is_some() {
             let node = self.settings.node.clone();
-            self.update_secrets(observed, move |secrets| secrets.cancel_leave(&node)).await?;
+            self.update_secrets(share, move |secrets| secrets.cancel_leave(&node)).await?;
         }
         let file = self.request_file.clone();
         run_blocking(move || file.save(&request)).await?;
@@ -290,7 +294,7 @@ impl NodeLeaveReconcileStep {
     /// its engine should stop.
     async fn evacuate(
         &self,
-        observed: &ObservedNodeState,
+        observed: &ObservedClusterMember,
         request: Option<NodeLeaveRequest>,
         record: &SharedClusterRecord,
     ) -> Result<String, Fault> {
@@ -308,7 +312,7 @@ impl NodeLeaveReconcileStep {
                     .join(", ");
                 let message =
                     format!("these streams cannot be moved to a remaining node and would be lost: {list}");
-                self.update_secrets(observed, move |secrets| secrets.cancel_leave(&node)).await?;
+                self.update_secrets(&observed.share, move |secrets| secrets.cancel_leave(&node)).await?;
                 (request.state, request.message) = (NodeLeaveStatus::Refused, message.clone());
                 request.reason = Some(Reason::LeaveStreams.into());
                 request.lost = lost.into_iter().map(|(stream, _)| stream).collect();
@@ -321,7 +325,7 @@ impl NodeLeaveReconcileStep {
                 let message =
                     format!("forced leave: these streams will be lost: {}", request.lost.join(", "));
                 self.save_request(request).await?;
-                self.update_secrets(observed, move |secrets| {
+                self.update_secrets(&observed.share, move |secrets| {
                     secrets.advance_leave(&node, NodeLeaveStage::Stopping)
                 })
                 .await?;
@@ -341,7 +345,7 @@ impl NodeLeaveReconcileStep {
             StreamEvacuationProgress::Complete => {
                 request.evacuated = true;
                 self.save_request(request).await?;
-                self.update_secrets(observed, move |secrets| {
+                self.update_secrets(&observed.share, move |secrets| {
                     secrets.advance_leave(&node, NodeLeaveStage::Stopping)
                 })
                 .await?;
@@ -387,8 +391,8 @@ fn defer_quorum_refusal(
     }
 }
 
-fn share_dir(observed: &ObservedNodeState) -> Result<&ShareDir, Fault> {
-    observed.share.dir.as_deref().ok_or_else(|| leaving_fault("the share directory is no longer available"))
+fn share_dir(share: &ObservedShare) -> Result<&ShareDir, Fault> {
+    share.dir.as_deref().ok_or_else(|| leaving_fault("the share directory is no longer available"))
 }
 
 fn parse_node_id(text: &str) -> Result<NodeId, Fault> {
@@ -441,7 +445,13 @@ fn describe_refusal(refusal: &NodeLeaveRefusal, node: &str) -> (Reason, String) 
 }
 
 impl ReconcileStep for NodeLeaveReconcileStep {
-    fn check(&self, observed: ObservedNodeState) -> BoxFuture<'static, ReconcileStepCheckOutcome> {
+    type Inputs = ObservedClusterMember;
+
+    fn select_inputs(observed: &ObservedNodeState) -> Self::Inputs {
+        observed.cluster_member()
+    }
+
+    fn check(&self, observed: ObservedClusterMember) -> BoxFuture<'static, ReconcileStepCheckOutcome> {
         let step = self.clone();
         if let Some(endpoint) = SystemAccountEndpoint::select(&self.settings, &observed) {
             if let Ok(mut client) = self.client.try_lock() {
@@ -454,7 +464,7 @@ impl ReconcileStep for NodeLeaveReconcileStep {
         run_blocking(move || step.compare(&observed)).map(ReconcileStepCheckOutcome::from).boxed()
     }
 
-    fn apply(&self, observed: ObservedNodeState) -> BoxFuture<'static, Result<String, Fault>> {
+    fn apply(&self, observed: ObservedClusterMember) -> BoxFuture<'static, Result<String, Fault>> {
         self.clone().run_apply(observed).boxed()
     }
 }

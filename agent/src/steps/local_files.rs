@@ -80,21 +80,21 @@ impl NodeInfoFileReconcileStep {
 }
 
 impl ReconcileStep for NodeInfoFileReconcileStep {
-    fn check(&self, _observed: ObservedNodeState) -> BoxFuture<'static, ReconcileStepCheckOutcome> {
+    type Inputs = ();
+
+    fn select_inputs(_: &ObservedNodeState) {}
+
+    fn check(&self, (): ()) -> BoxFuture<'static, ReconcileStepCheckOutcome> {
         let step = self.clone();
         run_blocking(move || step.compare()).map(ReconcileStepCheckOutcome::from).boxed()
     }
 
-    fn apply(&self, _observed: ObservedNodeState) -> BoxFuture<'static, Result<String, Fault>> {
+    fn apply(&self, (): ()) -> BoxFuture<'static, Result<String, Fault>> {
         let step = self.clone();
         run_blocking(move || step.write()).boxed()
     }
 
-    fn preflight(
-        &self,
-        _observed: ObservedNodeState,
-        is_drifted: bool,
-    ) -> BoxFuture<'static, Result<(), Fault>> {
+    fn preflight(&self, (): (), is_drifted: bool) -> BoxFuture<'static, Result<(), Fault>> {
         let parent = self.path.parent().filter(|_| is_drifted).map(Path::to_owned);
         run_blocking(move || parent.map_or(Ok(()), |dir| ensure_dir_creatable(&dir, Reason::NodeInfoWrite)))
             .boxed()
@@ -157,14 +157,19 @@ impl DataDirReconcileStep {
 }
 
 impl ReconcileStep for DataDirReconcileStep {
-    fn check(&self, observed: ObservedNodeState) -> BoxFuture<'static, ReconcileStepCheckOutcome> {
-        let step = self.clone();
-        run_blocking(move || step.compare(observed.engine.pid().is_some()))
-            .map(ReconcileStepCheckOutcome::from)
-            .boxed()
+    /// Whether the engine is running.
+    type Inputs = bool;
+
+    fn select_inputs(observed: &ObservedNodeState) -> Self::Inputs {
+        observed.engine.pid().is_some()
     }
 
-    fn apply(&self, observed: ObservedNodeState) -> BoxFuture<'static, Result<String, Fault>> {
+    fn check(&self, is_engine_running: bool) -> BoxFuture<'static, ReconcileStepCheckOutcome> {
+        let step = self.clone();
+        run_blocking(move || step.compare(is_engine_running)).map(ReconcileStepCheckOutcome::from).boxed()
+    }
+
+    fn apply(&self, is_engine_running: bool) -> BoxFuture<'static, Result<String, Fault>> {
         let path = self.path.clone();
         let store = self.store.clone();
         let create = move || {
@@ -172,7 +177,7 @@ impl ReconcileStep for DataDirReconcileStep {
             store.check()?;
             let result = create_parent_dirs(&path).and_then(|()| create_private_dir(&path));
             result.map_err(|err| Fault::new(Reason::DataDir, format_chain(&err)))?;
-            if observed.engine.pid().is_none() {
+            if !is_engine_running {
                 return Ok(format!("created {}", path.display()));
             }
             store.restore_identity_files()?;
@@ -181,11 +186,7 @@ impl ReconcileStep for DataDirReconcileStep {
         run_blocking(create).boxed()
     }
 
-    fn preflight(
-        &self,
-        _observed: ObservedNodeState,
-        is_drifted: bool,
-    ) -> BoxFuture<'static, Result<(), Fault>> {
+    fn preflight(&self, _: bool, is_drifted: bool) -> BoxFuture<'static, Result<(), Fault>> {
         let path = Some(self.path.clone()).filter(|_| is_drifted);
         run_blocking(move || path.map_or(Ok(()), |dir| ensure_dir_creatable(&dir, Reason::DataDir))).boxed()
     }
@@ -194,9 +195,10 @@ impl ReconcileStep for DataDirReconcileStep {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::steps::ErasedReconcileStep;
 
     async fn check_step(step: &impl ReconcileStep) -> Result<ReconcileStepSyncStatus, Fault> {
-        step.check(ObservedNodeState::default()).await.result
+        step.check_with(&ObservedNodeState::default()).await.result
     }
 
     #[tokio::test]
@@ -209,14 +211,14 @@ mod tests {
             "grove-node-1".parse().unwrap(),
         );
         assert!(matches!(check_step(&step).await, Ok(ReconcileStepSyncStatus::Drifted(_))));
-        step.apply(ObservedNodeState::default()).await.unwrap();
+        step.apply_with(&ObservedNodeState::default()).await.unwrap();
         assert!(matches!(check_step(&step).await, Ok(ReconcileStepSyncStatus::InSync(_))));
         std::fs::write(&path, r#"{"node_id":"other","zone":"fsn1"}"#).unwrap();
-        step.apply(ObservedNodeState::default()).await.unwrap();
+        step.apply_with(&ObservedNodeState::default()).await.unwrap();
         let text = std::fs::read_to_string(&path).unwrap();
         assert!(text.contains("\"zone\": \"fsn1\"") && text.contains("\"node_id\": \"grove-node-1\""));
         std::fs::write(&path, "[]").unwrap();
-        let summary = step.apply(ObservedNodeState::default()).await.unwrap();
+        let summary = step.apply_with(&ObservedNodeState::default()).await.unwrap();
         assert!(
             summary.ends_with("because it was invalid: expected a JSON object, found a list"),
             "{summary}"
@@ -234,7 +236,7 @@ mod tests {
         );
         let step = DataDirReconcileStep::new(&AgentSettings::parse(&text, Path::new("agent.yaml")).unwrap());
         assert!(matches!(check_step(&step).await, Ok(ReconcileStepSyncStatus::Drifted(_))));
-        step.apply(ObservedNodeState::default()).await.unwrap();
+        step.apply_with(&ObservedNodeState::default()).await.unwrap();
         assert!(matches!(check_step(&step).await, Ok(ReconcileStepSyncStatus::InSync(_))));
         std::fs::remove_dir(&path).unwrap();
         std::fs::write(&path, "").unwrap();

@@ -46,13 +46,14 @@ pub use registry::{NodeRegistrar, RegistryEntryReconcileStep, read_fault};
 pub use secrets::{SecretsReconcileStep, SecretsStore, read_cached_secrets as cached_secrets};
 pub use server_binary::AuxiliaryServerBinary;
 pub use step::{
-    ReconcileDecision, ReconcileStep, ReconcileStepCheckOutcome, ReconcileStepName, ReconcileStepSyncStatus,
+    ErasedReconcileStep, ReconcileDecision, ReconcileStep, ReconcileStepCheckOutcome, ReconcileStepName,
+    ReconcileStepSyncStatus,
 };
 pub use store_import::StoreImportReconcileStep;
 pub use witness::QuorumWitnessReconcileStep;
 
 /// The reconcile steps in execution order.
-pub type OrderedSteps = Vec<(ReconcileStepName, Arc<dyn ReconcileStep>)>;
+pub type OrderedSteps = Vec<(ReconcileStepName, Arc<dyn ErasedReconcileStep>)>;
 
 /// The dependencies of the reconcile steps, other than the settings.
 pub struct ReconcileStepDeps<'a> {

@@ -28,7 +28,7 @@ use super::share::hung_fault;
 use crate::config::AgentSettings;
 use crate::engine::{certificate, store::downgrade_guard};
 use crate::fault::{Fault, SUDO_REMEDY, format_chain};
-use crate::node::{NodeAddresses, ObservedNodeState, ObservedStateUpdate, RegistrySnapshot};
+use crate::node::{NodeAddresses, ObservedNodeState, ObservedShare, ObservedStateUpdate, RegistrySnapshot};
 use crate::removal_marker;
 use crate::share::ShareDir;
 use crate::share::io_worker::IoWorker;
@@ -355,22 +355,27 @@ impl RegistryEntryReconcileStep {
 }
 
 impl ReconcileStep for RegistryEntryReconcileStep {
-    fn check(&self, observed: ObservedNodeState) -> BoxFuture<'static, ReconcileStepCheckOutcome> {
-        check_registry(self.registrar.clone(), self.cache.clone(), observed).boxed()
+    type Inputs = (ObservedShare, Option<NodeAddresses>);
+
+    fn select_inputs(observed: &ObservedNodeState) -> Self::Inputs {
+        (observed.share.clone(), observed.network.addresses.clone())
     }
 
-    fn apply(&self, observed: ObservedNodeState) -> BoxFuture<'static, Result<String, Fault>> {
+    fn check(&self, (share, addresses): Self::Inputs) -> BoxFuture<'static, ReconcileStepCheckOutcome> {
+        check_registry(self.registrar.clone(), self.cache.clone(), share, addresses).boxed()
+    }
+
+    fn apply(&self, (share, addresses): Self::Inputs) -> BoxFuture<'static, Result<String, Fault>> {
         let registrar = self.registrar.clone();
         let cached = self.cache.registry_with_own_entry();
         async move {
-            let (Some(dir), Some(addresses)) = (&observed.share.dir, observed.network.addresses.clone())
-            else {
+            let (Some(dir), Some(addresses)) = (&share.dir, addresses) else {
                 return Err(Fault::new(
                     Reason::EntryMissing,
                     "the share directory or the node's address is no longer available",
                 ));
             };
-            if observed.share.secrets.is_none() {
+            if share.secrets.is_none() {
                 return registrar.repair(dir).await;
             }
             let registered = match registrar.register(dir, &addresses, cached).await {
@@ -394,9 +399,10 @@ impl ReconcileStep for RegistryEntryReconcileStep {
 async fn check_registry(
     registrar: NodeRegistrar,
     cache: RegistryCache,
-    observed: ObservedNodeState,
+    share: ObservedShare,
+    addresses: Option<NodeAddresses>,
 ) -> ReconcileStepCheckOutcome {
-    let (Some(dir), Some(addresses)) = (&observed.share.dir, observed.network.addresses.clone()) else {
+    let (Some(dir), Some(addresses)) = (&share.dir, addresses) else {
         return Err(Fault::new(
             Reason::EntryMissing,
             "the share directory or the node's address is not available yet",
@@ -412,7 +418,7 @@ async fn check_registry(
         Ok(snapshot) => snapshot,
         // The forest's secrets are written before a new registry is created.
         Err(DocumentReadError::Missing(_))
-            if observed.share.secrets.is_none() && registrar.settings.share.is_none() =>
+            if share.secrets.is_none() && registrar.settings.share.is_none() =>
         {
             let message = "waiting for the forest's secrets before creating the registry";
             return ReconcileStepCheckOutcome::new(Err(Fault::new(Reason::SecretsMissing, message)), updates);
@@ -420,7 +426,7 @@ async fn check_registry(
         Err(err) => {
             let result = match check_from_read_error(&registrar, &err) {
                 // The secrets come first, and an apply would only report that they are missing.
-                Ok(ReconcileStepSyncStatus::Drifted(fault)) if observed.share.secrets.is_none() => Err(fault),
+                Ok(ReconcileStepSyncStatus::Drifted(fault)) if share.secrets.is_none() => Err(fault),
                 result => result,
             };
             return ReconcileStepCheckOutcome::new(result, updates);
@@ -441,7 +447,7 @@ async fn check_registry(
     updates.push(ObservedStateUpdate::Removed(removed_at.clone()));
     let result = match removed_at {
         Some(since) => Err(removal_marker::removed_fault(&registrar.settings, &since)),
-        None if has_lost_data && observed.share.secrets.is_some() => {
+        None if has_lost_data && share.secrets.is_some() => {
             let path = registrar.settings.registry.display();
             let message = format!(
                 "{path} has lost data: another program dropped keys it does not know, or an old copy was \
@@ -449,7 +455,7 @@ async fn check_registry(
             );
             Ok(ReconcileStepSyncStatus::Drifted(Fault::new(Reason::RegistryRolledBack, message)))
         }
-        None => check_entry(&registrar, &registry, &addresses, observed.share.secrets.is_some()).await,
+        None => check_entry(&registrar, &registry, &addresses, share.secrets.is_some()).await,
     };
     ReconcileStepCheckOutcome::new(result, updates).with_persist(move || {
         cache.persist((!has_lost_data).then_some(&bytes), tombstone.as_deref());

@@ -26,14 +26,16 @@ use crate::cluster::join_marker::{JoinMarkerFile, MetaGroupJoinPhase};
 use crate::cluster::membership::{ClusterRecordSetupAction, MIN_NODES_WITHOUT_WITNESS, plan_cluster_record};
 use crate::engine::EngineProperties;
 use crate::fault::{Fault, format_chain};
-use crate::node::{ObservedNodeState, ObservedStateUpdate, SecretsSnapshot};
+use crate::node::{
+    ObservedClusterMember, ObservedNodeState, ObservedShare, ObservedStateUpdate, SecretsSnapshot,
+};
 use crate::share::ShareDir;
 use crate::steps::{ReconcileStep, ReconcileStepCheckOutcome, ReconcileStepSyncStatus};
 
 /// One node's access to the forest's secrets, on the share and in the local cache.
 #[derive(Debug, Clone)]
 pub struct SecretsStore {
-    registrar: NodeRegistrar,
+    pub(super) registrar: NodeRegistrar,
     cache_path: PathBuf,
 }
 
@@ -44,8 +46,8 @@ impl SecretsStore {
     }
 
     /// Returns a fault if another live machine holds this node's registry entry. See [`NodeRegistrar::id_conflict`].
-    pub async fn id_conflict(&self, observed: &ObservedNodeState) -> Option<Fault> {
-        self.registrar.id_conflict(observed).await
+    pub async fn id_conflict(&self, observed: &ObservedClusterMember) -> Option<Fault> {
+        self.registrar.id_conflict(observed.addresses.as_ref(), &observed.share, &observed.engine).await
     }
 
     /// Returns whether the share currently has a cluster record, which means that the forest is bootstrapped.
@@ -176,13 +178,13 @@ impl SecretsStore {
         })
     }
 
-    async fn run_check(self, observed: ObservedNodeState) -> ReconcileStepCheckOutcome {
+    async fn run_check(self, share: ObservedShare) -> ReconcileStepCheckOutcome {
         let settings = &self.registrar.settings;
-        if let Some(since) = &observed.share.removed_at {
+        if let Some(since) = &share.removed_at {
             let message = format!("{} was removed from the forest at {since}", settings.node);
             return Err(Fault::new(Reason::Removed, message)).into();
         }
-        let Some(dir) = &observed.share.dir else {
+        let Some(dir) = &share.dir else {
             return Err(Fault::new(Reason::SecretsMissing, "the share directory is not available yet"))
                 .into();
         };
@@ -291,14 +293,20 @@ impl SecretsReconcileStep {
 }
 
 impl ReconcileStep for SecretsReconcileStep {
-    fn check(&self, observed: ObservedNodeState) -> BoxFuture<'static, ReconcileStepCheckOutcome> {
-        self.0.clone().run_check(observed).boxed()
+    type Inputs = ObservedShare;
+
+    fn select_inputs(observed: &ObservedNodeState) -> Self::Inputs {
+        observed.share.clone()
     }
 
-    fn apply(&self, observed: ObservedNodeState) -> BoxFuture<'static, Result<String, Fault>> {
+    fn check(&self, share: ObservedShare) -> BoxFuture<'static, ReconcileStepCheckOutcome> {
+        self.0.clone().run_check(share).boxed()
+    }
+
+    fn apply(&self, share: ObservedShare) -> BoxFuture<'static, Result<String, Fault>> {
         let store = self.0.clone();
         async move {
-            let Some(dir) = &observed.share.dir else {
+            let Some(dir) = &share.dir else {
                 return Err(Fault::new(Reason::SecretsMissing, "the share directory is no longer available"));
             };
             Ok(match store.ensure_bootstrapped(dir).await? {

@@ -9,7 +9,7 @@ use super::binaries::BinaryDownloadStep;
 use super::blocking::run_blocking;
 use crate::config::{AgentSettings, BinaryPathAndDownloadSource};
 use crate::fault::Fault;
-use crate::node::ObservedNodeState;
+use crate::node::ObservedShare;
 use crate::steps::{ReconcileStep, ReconcileStepSyncStatus};
 
 #[derive(Clone)]
@@ -36,11 +36,11 @@ impl AuxiliaryServerBinary {
     ///
     /// # Errors
     /// Fails if there is a problem that a download cannot fix now.
-    pub(super) fn pending_download(&self, observed: &ObservedNodeState) -> Result<Option<Fault>, Fault> {
+    pub(super) fn pending_download(&self, share: &ObservedShare) -> Result<Option<Fault>, Fault> {
         let Some(downloader) = &self.downloader else {
             return Ok(None);
         };
-        match downloader.compare(observed).0 {
+        match downloader.compare(share.dir.is_some()).0 {
             Ok(ReconcileStepSyncStatus::InSync(_)) => Ok(None),
             Ok(ReconcileStepSyncStatus::Drifted(fault)) => Ok(Some(adapt_fault(fault))),
             Err(fault) => Err(adapt_fault(fault)),
@@ -48,14 +48,14 @@ impl AuxiliaryServerBinary {
     }
 
     /// Downloads the nats-server binary for the witness, ingress or standby server if necessary.
-    pub(super) async fn download_if_needed(&self, observed: &ObservedNodeState) -> Result<(), Fault> {
+    pub(super) async fn download_if_needed(&self, share: &ObservedShare) -> Result<(), Fault> {
         let this = self.clone();
-        let snapshot = observed.clone();
+        let snapshot = share.clone();
         let pending = run_blocking(move || this.pending_download(&snapshot)).await?;
         let (Some(_), Some(downloader)) = (pending, &self.downloader) else {
             return Ok(());
         };
-        let summary = downloader.apply(observed.clone()).await.map_err(adapt_fault)?;
+        let summary = downloader.apply(share.dir.is_some()).await.map_err(adapt_fault)?;
         tracing::info!("{summary} (nats-server binary for the witness, ingress or standby server)");
         Ok(())
     }

@@ -78,7 +78,7 @@ impl NodeRegistrar {
     /// # Errors
     /// Fails if the share is not mounted or the directory cannot be opened.
     pub async fn find_dir(&self) -> Result<Option<Arc<ShareDir>>, Fault> {
-        let outcome = self.dir_step().check(ObservedNodeState::default()).await;
+        let outcome = self.dir_step().check(None).await;
         match outcome.result? {
             ReconcileStepSyncStatus::Drifted(fault) if self.settings.share.is_some() => Err(fault),
             ReconcileStepSyncStatus::Drifted(_) => Ok(None),
@@ -96,7 +96,7 @@ impl NodeRegistrar {
         if let Some(dir) = self.find_dir().await? {
             return Ok(dir);
         }
-        self.dir_step().apply(ObservedNodeState::default()).await?;
+        self.dir_step().apply(None).await?;
         let dir = self.find_dir().await?;
         dir.ok_or_else(|| Fault::new(Reason::RegistryMissing, "the registry directory no longer exists"))
     }
@@ -108,12 +108,14 @@ impl NodeRegistrar {
 }
 
 impl ReconcileStep for RegistryDirReconcileStep {
-    fn preflight(
-        &self,
-        observed: ObservedNodeState,
-        is_drifted: bool,
-    ) -> BoxFuture<'static, Result<(), Fault>> {
-        match (self, is_drifted, observed.share.dir) {
+    type Inputs = Option<Arc<ShareDir>>;
+
+    fn select_inputs(observed: &ObservedNodeState) -> Self::Inputs {
+        observed.share.dir.clone()
+    }
+
+    fn preflight(&self, dir: Self::Inputs, is_drifted: bool) -> BoxFuture<'static, Result<(), Fault>> {
+        match (self, is_drifted, dir) {
             (Self::Mounted { share, .. }, true, _) => {
                 let share = Arc::clone(share);
                 async move { share.preflight().await }.boxed()
@@ -125,7 +127,7 @@ impl ReconcileStep for RegistryDirReconcileStep {
         }
     }
 
-    fn check(&self, _observed: ObservedNodeState) -> BoxFuture<'static, ReconcileStepCheckOutcome> {
+    fn check(&self, _: Self::Inputs) -> BoxFuture<'static, ReconcileStepCheckOutcome> {
         match self {
             Self::Mounted { share, relative_dir, .. } => {
                 check_mounted(Arc::clone(share), relative_dir.clone()).boxed()
@@ -134,7 +136,7 @@ impl ReconcileStep for RegistryDirReconcileStep {
         }
     }
 
-    fn apply(&self, _observed: ObservedNodeState) -> BoxFuture<'static, Result<String, Fault>> {
+    fn apply(&self, _: Self::Inputs) -> BoxFuture<'static, Result<String, Fault>> {
         match self {
             Self::Mounted { share, helper_socket, .. } => {
                 let share = Arc::clone(share);

@@ -180,20 +180,53 @@ impl ReconcileStepCheckOutcome {
 /// A reconcile step. Both check and apply are idempotent, and a check writes nothing. [`ReconcileStepName`] lists the steps,
 /// their order and their dependencies.
 pub trait ReconcileStep: Send + Sync {
+    /// The part of the observed state that the step reads. It has no access to the rest.
+    type Inputs;
+
+    /// Copies the step's inputs from the observed state.
+    fn select_inputs(observed: &ObservedNodeState) -> Self::Inputs;
+
     /// Compares the actual state with the desired state.
-    fn check(&self, observed: ObservedNodeState) -> BoxFuture<'static, ReconcileStepCheckOutcome>;
+    fn check(&self, inputs: Self::Inputs) -> BoxFuture<'static, ReconcileStepCheckOutcome>;
 
     /// Moves the actual state towards the desired state, and returns a description of what was done.
-    fn apply(&self, observed: ObservedNodeState) -> BoxFuture<'static, Result<String, Fault>>;
+    fn apply(&self, inputs: Self::Inputs) -> BoxFuture<'static, Result<String, Fault>>;
 
     /// Preflight check: reports problems that the agent would run into, without side effects. `is_drifted` says whether
     /// the step has drifted.
-    fn preflight(
+    fn preflight(&self, _: Self::Inputs, _is_drifted: bool) -> BoxFuture<'static, Result<(), Fault>> {
+        std::future::ready(Ok(())).boxed()
+    }
+}
+
+/// A [`ReconcileStep`] whose input type is erased, so that all steps fit in one list. Each method selects the inputs
+/// from the observed state and calls the step.
+pub trait ErasedReconcileStep: Send + Sync {
+    fn check_with(&self, observed: &ObservedNodeState) -> BoxFuture<'static, ReconcileStepCheckOutcome>;
+
+    fn apply_with(&self, observed: &ObservedNodeState) -> BoxFuture<'static, Result<String, Fault>>;
+
+    fn preflight_with(
         &self,
-        observed: ObservedNodeState,
+        observed: &ObservedNodeState,
+        is_drifted: bool,
+    ) -> BoxFuture<'static, Result<(), Fault>>;
+}
+
+impl<S: ReconcileStep> ErasedReconcileStep for S {
+    fn check_with(&self, observed: &ObservedNodeState) -> BoxFuture<'static, ReconcileStepCheckOutcome> {
+        self.check(S::select_inputs(observed))
+    }
+
+    fn apply_with(&self, observed: &ObservedNodeState) -> BoxFuture<'static, Result<String, Fault>> {
+        self.apply(S::select_inputs(observed))
+    }
+
+    fn preflight_with(
+        &self,
+        observed: &ObservedNodeState,
         is_drifted: bool,
     ) -> BoxFuture<'static, Result<(), Fault>> {
-        drop((observed, is_drifted));
-        std::future::ready(Ok(())).boxed()
+        self.preflight(S::select_inputs(observed), is_drifted)
     }
 }

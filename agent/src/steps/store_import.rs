@@ -24,7 +24,11 @@ impl StoreImportReconcileStep {
 }
 
 impl ReconcileStep for StoreImportReconcileStep {
-    fn check(&self, _observed: ObservedNodeState) -> BoxFuture<'static, ReconcileStepCheckOutcome> {
+    type Inputs = ();
+
+    fn select_inputs(_: &ObservedNodeState) {}
+
+    fn check(&self, (): ()) -> BoxFuture<'static, ReconcileStepCheckOutcome> {
         let file = self.journal_file.clone();
         let step_check =
             run_blocking(move || match file.read()?.and_then(|journal| journal.describe_progress()) {
@@ -34,7 +38,7 @@ impl ReconcileStep for StoreImportReconcileStep {
         step_check.map(ReconcileStepCheckOutcome::from).boxed()
     }
 
-    fn apply(&self, _observed: ObservedNodeState) -> BoxFuture<'static, Result<String, Fault>> {
+    fn apply(&self, (): ()) -> BoxFuture<'static, Result<String, Fault>> {
         std::future::ready(Ok("no store import needs any action".to_owned())).boxed()
     }
 }

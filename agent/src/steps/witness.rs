@@ -35,8 +35,8 @@ use crate::nats::peer_remove::PeerRemover;
 use crate::nats::witness_replicas::{self, StreamReplicaOnQuorumWitness};
 use crate::nimsforest::streams::HOLDER_MANAGED_STREAMS;
 use crate::node::{
-    ChildProcessName, DesiredNimsforestRole, DesiredRunSender, ObservedNodeState, ObservedStateUpdate,
-    SystemAccountEndpoint,
+    ChildProcessName, DesiredNimsforestRole, DesiredRunSender, ObservedClusterMember, ObservedNodeState,
+    ObservedShare, ObservedStateUpdate, SystemAccountEndpoint,
 };
 use crate::steps::{ReconcileDecision, ReconcileStep, ReconcileStepCheckOutcome, ReconcileStepSyncStatus};
 use crate::supervisor::ChildProcessControlRequest;
@@ -116,7 +116,7 @@ impl QuorumWitnessReconcileStep {
     }
 
     /// Compares the witness's actual state with its desired state. Blocks, but writes nothing.
-    fn compare(&self, observed: &ObservedNodeState) -> Result<QuorumWitnessCheckResult, Fault> {
+    fn compare(&self, observed: &ObservedClusterMember) -> Result<QuorumWitnessCheckResult, Fault> {
         let mut actual = ObservedQuorumWitnessState {
             child: observed.witness,
             is_stop_requested: matches!(self.last_request(), Some(ChildProcessControlRequest::Stop { .. })),
@@ -156,10 +156,10 @@ impl QuorumWitnessReconcileStep {
     fn actual_run_state(
         &self,
         membership: &MembershipPlanWithInputs,
-        observed: &ObservedNodeState,
+        observed: &ObservedClusterMember,
         assignment: &QuorumWitnessAssignment,
     ) -> Result<QuorumWitnessLaunchFacts, Fault> {
-        if let Some(fault) = self.binary.pending_download(observed)? {
+        if let Some(fault) = self.binary.pending_download(&observed.share)? {
             return Ok(QuorumWitnessLaunchFacts {
                 binary_problem: Some(fault),
                 ..QuorumWitnessLaunchFacts::default()
@@ -188,10 +188,10 @@ impl QuorumWitnessReconcileStep {
     fn launch_spec(
         &self,
         membership: &MembershipPlanWithInputs,
-        observed: &ObservedNodeState,
+        observed: &ObservedClusterMember,
         assignment: &QuorumWitnessAssignment,
     ) -> Result<(EngineOrWitnessLaunchSpec, String), Fault> {
-        let (Some(record), Some(address)) = (&membership.record, observed.network.address()) else {
+        let (Some(record), Some(address)) = (&membership.record, observed.address()) else {
             return Err(Fault::new(
                 Reason::SecretsMissing,
                 "the forest's secrets or the node's address are no longer available",
@@ -222,7 +222,7 @@ impl QuorumWitnessReconcileStep {
     /// - it is hung, so that stopping it cannot affect the quorum, or
     /// - the operator requested a restart and the new engine is healthy. Until then the witness is needed for the
     ///   quorum.
-    fn pid_needing_restart(&self, observed: &ObservedNodeState) -> Option<u32> {
+    fn pid_needing_restart(&self, observed: &ObservedClusterMember) -> Option<u32> {
         let stale_pid = LoadedWitnessConfigFile::new(&self.settings).stale_pid();
         if stale_pid.is_some() && stale_pid == observed.witness.pid {
             return stale_pid;
@@ -242,7 +242,7 @@ impl QuorumWitnessReconcileStep {
         observed.witness.pid.filter(|pid| is_engine_replaced && restart.witness == Some(*pid))
     }
 
-    async fn run_apply(self, observed: ObservedNodeState) -> Result<String, Fault> {
+    async fn run_apply(self, observed: ObservedClusterMember) -> Result<String, Fault> {
         if observed.share.removed_at.is_none()
             && let Some(fault) = self.secrets_store.id_conflict(&observed).await
         {
@@ -279,11 +279,11 @@ impl QuorumWitnessReconcileStep {
                 self.move_replicas_off_witness(&observed, &name).await
             }
             (QuorumWitnessAction::AssignToSelf, _) => {
-                self.update_secrets(&observed, move |secrets| secrets.assign_witness(&node)).await?;
+                self.update_secrets(&observed.share, move |secrets| secrets.assign_witness(&node)).await?;
                 Ok("assigned the witness to this node".to_owned())
             }
             (QuorumWitnessAction::BootstrapWithWitness(bootstrap_peer), _) => {
-                self.update_secrets(&observed, move |secrets| {
+                self.update_secrets(&observed.share, move |secrets| {
                     secrets.fall_back_to_witness(&node, bootstrap_peer.as_deref())
                 })
                 .await?;
@@ -291,12 +291,12 @@ impl QuorumWitnessReconcileStep {
             }
             (QuorumWitnessAction::Retire(name), _) => {
                 let summary = format!("marked witness {name} as retiring");
-                self.update_secrets(&observed, move |secrets| secrets.retire_witness(&name)).await?;
+                self.update_secrets(&observed.share, move |secrets| secrets.retire_witness(&name)).await?;
                 Ok(summary)
             }
             (QuorumWitnessAction::Unassign(name), _) => {
                 let summary = format!("removed the assignment of witness {name}");
-                self.update_secrets(&observed, move |secrets| {
+                self.update_secrets(&observed.share, move |secrets| {
                     secrets.unassign_witness(&name).or_else(|| secrets.clear_leaving_witness(&name))
                 })
                 .await?;
@@ -318,7 +318,7 @@ impl QuorumWitnessReconcileStep {
     /// the witness must be restarted instead, as for a new password.
     ///
     /// The witness must be current in the meta group, because the signal kills a server that is still starting.
-    async fn try_reload_certificate(&self, observed: &ObservedNodeState, pid: u32) -> bool {
+    async fn try_reload_certificate(&self, observed: &ObservedClusterMember, pid: u32) -> bool {
         let loaded_config = LoadedWitnessConfigFile::new(&self.settings);
         let record = observed.share.cluster_record();
         let assignment =
@@ -355,10 +355,10 @@ impl QuorumWitnessReconcileStep {
     async fn configure_and_run(
         &self,
         membership: &MembershipPlanWithInputs,
-        observed: &ObservedNodeState,
+        observed: &ObservedClusterMember,
         assignment: &QuorumWitnessAssignment,
     ) -> Result<String, Fault> {
-        self.binary.download_if_needed(observed).await?;
+        self.binary.download_if_needed(&observed.share).await?;
         let (spec, digest) = self.launch_spec(membership, observed, assignment)?;
         let settings = Arc::clone(&self.settings);
         let name = assignment.name.clone();
@@ -396,7 +396,7 @@ impl QuorumWitnessReconcileStep {
     /// Moves stream replicas off the witness `name`.
     async fn move_replicas_off_witness(
         &self,
-        observed: &ObservedNodeState,
+        observed: &ObservedClusterMember,
         name: &str,
     ) -> Result<String, Fault> {
         let members = observed.cluster.view.meta_group.iter().flat_map(|group| &group.members);
@@ -415,10 +415,10 @@ impl QuorumWitnessReconcileStep {
 
     async fn update_secrets(
         &self,
-        observed: &ObservedNodeState,
+        share: &ObservedShare,
         change: impl Fn(&ClusterRecordDocument) -> Option<ClusterRecordDocument> + Send + 'static,
     ) -> Result<(), Fault> {
-        let Some(dir) = &observed.share.dir else {
+        let Some(dir) = &share.dir else {
             return Err(Fault::new(Reason::WitnessDown, "the share directory is no longer available"));
         };
         self.secrets_store.update(dir, move |secrets| Ok(change(secrets))).await.map(drop)
@@ -427,7 +427,7 @@ impl QuorumWitnessReconcileStep {
 
 /// Returns the streams to move off the local witness. NimsForest's streams are excluded while a node is leaving,
 /// because the node that runs NimsForest moves them, possibly through the witness.
-fn replicas_to_move(observed: &ObservedNodeState) -> Vec<&StreamReplicaOnQuorumWitness> {
+fn replicas_to_move(observed: &ObservedClusterMember) -> Vec<&StreamReplicaOnQuorumWitness> {
     let record = observed.share.cluster_record();
     let uses_leader_lease = !matches!(
         observed.nimsforest.failover_status.desired_role(),
@@ -443,7 +443,13 @@ fn replicas_to_move(observed: &ObservedNodeState) -> Vec<&StreamReplicaOnQuorumW
 }
 
 impl ReconcileStep for QuorumWitnessReconcileStep {
-    fn check(&self, observed: ObservedNodeState) -> BoxFuture<'static, ReconcileStepCheckOutcome> {
+    type Inputs = ObservedClusterMember;
+
+    fn select_inputs(observed: &ObservedNodeState) -> Self::Inputs {
+        observed.cluster_member()
+    }
+
+    fn check(&self, observed: ObservedClusterMember) -> BoxFuture<'static, ReconcileStepCheckOutcome> {
         let step = self.clone();
         if let (Some(endpoint), Ok(mut client)) =
             (SystemAccountEndpoint::select(&self.settings, &observed), self.client.try_lock())
@@ -477,7 +483,7 @@ impl ReconcileStep for QuorumWitnessReconcileStep {
         .boxed()
     }
 
-    fn apply(&self, observed: ObservedNodeState) -> BoxFuture<'static, Result<String, Fault>> {
+    fn apply(&self, observed: ObservedClusterMember) -> BoxFuture<'static, Result<String, Fault>> {
         self.clone().run_apply(observed).boxed()
     }
 }

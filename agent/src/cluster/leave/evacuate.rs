@@ -21,7 +21,7 @@ use crate::nats::evacuation::{
 use crate::nats::jetstream::StreamListing;
 use crate::nats::monitor::{NatsServerRequestError, check_all_caught_up};
 use crate::nats::system::{self, MetaGroup};
-use crate::node::{ObservedNodeState, SystemAccountEndpoint};
+use crate::node::{ObservedClusterMember, SystemAccountEndpoint};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -85,7 +85,7 @@ impl StreamEvacuator {
     pub async fn run(
         &mut self,
         settings: &AgentSettings,
-        observed: &ObservedNodeState,
+        observed: &ObservedClusterMember,
         file: &LeaveRequestFile,
         request: &mut NodeLeaveRequest,
         remaining: &BTreeSet<String>,
@@ -180,7 +180,7 @@ impl StreamEvacuator {
         &mut self,
         nats: &NatsClient,
         settings: &AgentSettings,
-        observed: &ObservedNodeState,
+        observed: &ObservedClusterMember,
         file: &LeaveRequestFile,
         request: &mut NodeLeaveRequest,
         remaining: &BTreeSet<String>,
@@ -275,7 +275,7 @@ impl StreamEvacuator {
         &mut self,
         group: &MetaGroup,
         settings: &AgentSettings,
-        observed: &ObservedNodeState,
+        observed: &ObservedClusterMember,
     ) -> Result<Duration, Fault> {
         let nats = self.system_client(settings, observed).await?;
         for member in &group.members {
@@ -362,7 +362,7 @@ impl StreamEvacuator {
     async fn meta_group(
         &mut self,
         settings: &AgentSettings,
-        observed: &ObservedNodeState,
+        observed: &ObservedClusterMember,
     ) -> Result<MetaGroup, Fault> {
         let nats = self.system_client(settings, observed).await?;
         let group =
@@ -373,7 +373,7 @@ impl StreamEvacuator {
     async fn system_client(
         &mut self,
         settings: &AgentSettings,
-        observed: &ObservedNodeState,
+        observed: &ObservedClusterMember,
     ) -> Result<NatsClient, Fault> {
         let SystemAccountEndpoint { address, credentials, .. } =
             SystemAccountEndpoint::select(settings, observed).ok_or_else(|| {
@@ -388,7 +388,7 @@ impl StreamEvacuator {
     async fn has_placement_tags(
         &mut self,
         settings: &AgentSettings,
-        observed: &ObservedNodeState,
+        observed: &ObservedClusterMember,
     ) -> Result<bool, Fault> {
         let nats = self.system_client(settings, observed).await?;
         let info = system::fetch_server_info(&nats, settings.node.as_str(), REQUEST_TIMEOUT)
@@ -405,7 +405,7 @@ impl StreamEvacuator {
     pub async fn step_down_if_meta_leader(
         &mut self,
         settings: &AgentSettings,
-        observed: &ObservedNodeState,
+        observed: &ObservedClusterMember,
     ) -> Result<(), Fault> {
         let group = self.meta_group(settings, observed).await?;
         if group.leader != settings.node.as_str() {

@@ -6,7 +6,7 @@ use forest_core::reason::Reason;
 
 use super::{HealthCheckInputs, failed_step_fault};
 use crate::fault::Fault;
-use crate::node::{HealthCheckMeasurement, HealthCheckResult};
+use crate::node::{HealthCheckMeasurement, HealthCheckResult, ObservedNimsforest};
 use crate::steps::ReconcileStepName;
 
 /// NimsForest's fixed monitoring port, on which it listens on all addresses.
@@ -35,7 +35,7 @@ pub(super) fn check_not_ready(inputs: &HealthCheckInputs<'_>) -> Option<HealthCh
     }
     let engine_fault = failed_step_fault(inputs, ReconcileStepName::Engine)
         .filter(|fault| fault.reason != Reason::NimsforestPreparingStore);
-    if let Some(fault) = engine_fault.or_else(|| repeated_failure_fault(inputs)) {
+    if let Some(fault) = engine_fault.or_else(|| repeated_failure_fault(&inputs.observed.nimsforest)) {
         return Some(HealthCheckResult::from_fault(HealthStatus::Fail, &fault, observed_value, now));
     }
     let last_exit_note = observed
@@ -95,8 +95,8 @@ pub(super) fn is_two_node_standby(inputs: &HealthCheckInputs<'_>) -> bool {
 }
 
 /// Returns a fault on the active node if streams have a single replica and would be lost with the node that holds it.
-pub(super) fn under_replicated_fault(inputs: &HealthCheckInputs<'_>) -> Option<Fault> {
-    let under_replicated = inputs.observed.nimsforest.failover_status.under_replicated();
+pub(super) fn under_replicated_fault(nimsforest: &ObservedNimsforest) -> Option<Fault> {
+    let under_replicated = nimsforest.failover_status.under_replicated();
     let descriptions: Vec<_> =
         under_replicated.iter().map(|(stream, node)| format!("{stream} on {node}")).collect();
     (!descriptions.is_empty()).then(|| {
@@ -109,8 +109,8 @@ pub(super) fn under_replicated_fault(inputs: &HealthCheckInputs<'_>) -> Option<F
     })
 }
 
-fn repeated_failure_fault(inputs: &HealthCheckInputs<'_>) -> Option<Fault> {
-    let runs = &inputs.observed.nimsforest.runs;
+fn repeated_failure_fault(nimsforest: &ObservedNimsforest) -> Option<Fault> {
+    let runs = &nimsforest.runs;
     let (_, fault) = runs.last_exit.as_ref().filter(|_| runs.failures >= REPEATED_FAILURE_THRESHOLD)?;
     let message = format!(
         "NimsForest failed {} times in a row and restarts with backoff; a standby nats-server runs \

@@ -8,8 +8,8 @@ use jiff::Timestamp;
 
 use super::*;
 use crate::nats::system::{MetaGroup, MetaGroupMember};
+use crate::node::PeerReachabilityResult;
 use crate::node::nats_checks::tests::healthy_probe;
-use crate::node::{PeerReachabilityResult, ProbedClusterState};
 use crate::reconciler::state_machine::{ReconcileAction, ReconcileEvent};
 use crate::steps::ReconcileStepSyncStatus;
 

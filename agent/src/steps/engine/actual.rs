@@ -14,7 +14,7 @@ use crate::engine::nats_server::NatsServerEngine;
 use crate::engine::routes::pending::PendingRoutesFile;
 use crate::fault::Fault;
 use crate::nats::quirks::needs_client_gate;
-use crate::node::ObservedNodeState;
+use crate::node::{ObservedCluster, ObservedClusterMember};
 
 /// Consecutive failed JetStream API probes before the agent acts. A single failure may be a leader election.
 const API_FAILURE_THRESHOLD: u32 = 2;
@@ -24,13 +24,13 @@ const MISSING_ROUTE_THRESHOLD: u32 = 3;
 
 impl EngineReconcileStep {
     /// Returns the engine's desired state.
-    pub(super) fn desired_state(&self, observed: &ObservedNodeState) -> Result<DesiredEngine, Fault> {
+    pub(super) fn desired_state(&self, observed: &ObservedClusterMember) -> Result<DesiredEngine, Fault> {
         let record = observed.share.cluster_record();
         let is_rotation_accepted = record
             .is_some_and(|record| record.rotation_progress().stage == CredentialRotationStage::Accepted);
         let new_password_only = self.state().uses_new_route_password(
             observed.engine.pid().filter(|_| is_rotation_accepted),
-            has_all_routes(observed),
+            has_all_routes(&observed.cluster),
         );
         let binary = self.nats_server_binary(observed);
         let server = match &binary {
@@ -44,7 +44,7 @@ impl EngineReconcileStep {
 
     /// Returns whether the engine needs the client gate, a config include that can lock clients out. The running
     /// server's version takes precedence, because a newer binary may already be installed and waiting for a restart.
-    fn requires_client_gate(&self, binary: &Path, observed: &ObservedNodeState) -> Result<bool, Fault> {
+    fn requires_client_gate(&self, binary: &Path, observed: &ObservedClusterMember) -> Result<bool, Fault> {
         let is_responding = observed.engine.runs_generated_config(&self.settings)
             && observed.cluster.view.responding_pid == observed.engine.pid();
         let version = match observed.cluster.view.version.filter(|_| is_responding) {
@@ -57,7 +57,7 @@ impl EngineReconcileStep {
     /// Collects the engine's actual state to compare with `desired`.
     pub(super) fn collect_inputs<'a>(
         &self,
-        observed: &'a ObservedNodeState,
+        observed: &'a ObservedClusterMember,
         desired: &DesiredEngine,
     ) -> Result<EngineReconcileInputs<'a>, Fault> {
         let view = &observed.cluster.view;
@@ -70,7 +70,7 @@ impl EngineReconcileStep {
             server_pid: responding_pid.filter(|_| runs_server),
             version: view.version.filter(|_| responding_pid.is_some()),
             config_loaded_at: view.config_loaded_at,
-            all_routes_up: has_all_routes(observed),
+            all_routes_up: has_all_routes(&observed.cluster),
             is_api_unreachable: observed.cluster.api_failures >= API_FAILURE_THRESHOLD,
             actual: if let DesiredEngine::Run(run) = desired {
                 self.actual_state(run, observed)?
@@ -83,7 +83,7 @@ impl EngineReconcileStep {
     fn actual_state<'a>(
         &self,
         run: &EngineRunSpec,
-        observed: &'a ObservedNodeState,
+        observed: &'a ObservedClusterMember,
     ) -> Result<ObservedEngineState<'a>, Fault> {
         let settings = &*self.settings;
         let spec = &run.server_spec;
@@ -119,9 +119,6 @@ impl EngineReconcileStep {
 }
 
 /// Returns whether the engine has a route to every reachable node.
-fn has_all_routes(observed: &ObservedNodeState) -> bool {
-    observed
-        .cluster
-        .missing_route_probes
-        .is_none_or(|(failed_probes, _)| failed_probes < MISSING_ROUTE_THRESHOLD)
+fn has_all_routes(cluster: &ObservedCluster) -> bool {
+    cluster.missing_route_probes.is_none_or(|(failed_probes, _)| failed_probes < MISSING_ROUTE_THRESHOLD)
 }

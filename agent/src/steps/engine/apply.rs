@@ -18,17 +18,17 @@ use crate::engine::nats_server::NatsServerEngine;
 use crate::engine::routes::pending::PendingRoutesFile;
 use crate::engine::{lame_duck, nats_server};
 use crate::fault::Fault;
-use crate::node::ObservedNodeState;
+use crate::node::{ObservedClusterMember, ObservedShare};
 use crate::steps::ReconcileDecision;
 use crate::steps::blocking::run_blocking;
 use crate::supervisor::ChildProcessControlRequest;
 
 impl EngineReconcileStep {
-    pub(super) async fn run_apply(self, observed: ObservedNodeState) -> Result<String, Fault> {
+    pub(super) async fn run_apply(self, observed: ObservedClusterMember) -> Result<String, Fault> {
         let id_conflict = self.secrets_store.id_conflict(&observed).await;
         if let Some(standby_binary) = self.standby_binary.as_ref().filter(|_| id_conflict.is_none()) {
             // Ignore a failed download here, because the check below reports the missing binary.
-            let _ = standby_binary.download_if_needed(&observed).await;
+            let _ = standby_binary.download_if_needed(&observed.share).await;
         }
         let step = self.clone();
         let snapshot = observed.clone();
@@ -61,7 +61,7 @@ impl EngineReconcileStep {
                 let take_slot = move |secrets: &ClusterRecordDocument| {
                     secrets.acquire_join_slot(&node, expected_voters, &stale_slots)
                 };
-                let holder = if self.update_secrets(&observed, take_slot).await? {
+                let holder = if self.update_secrets(&observed.share, take_slot).await? {
                     "this node"
                 } else {
                     "another node"
@@ -70,8 +70,9 @@ impl EngineReconcileStep {
             }
             DesiredEngine::BecomeBootstrapPeer => {
                 let node = self.settings.node.clone();
-                let is_bootstrap_peer =
-                    self.update_secrets(&observed, move |secrets| secrets.set_bootstrap_peer(&node)).await?;
+                let is_bootstrap_peer = self
+                    .update_secrets(&observed.share, move |secrets| secrets.set_bootstrap_peer(&node))
+                    .await?;
                 let holder = if is_bootstrap_peer { "this node" } else { "another server" };
                 Ok(format!("{holder} bootstraps the meta group together with the founder"))
             }
@@ -82,7 +83,8 @@ impl EngineReconcileStep {
                 if releases_join_slot {
                     // Release the join slot last, so that an unwritable share does not keep the engine from its peers.
                     let node = self.settings.node.clone();
-                    self.update_secrets(&observed, move |secrets| secrets.release_join_slot(&node)).await?;
+                    self.update_secrets(&observed.share, move |secrets| secrets.release_join_slot(&node))
+                        .await?;
                 }
                 result
             }
@@ -96,10 +98,10 @@ impl EngineReconcileStep {
 
     pub(super) async fn update_secrets(
         &self,
-        observed: &ObservedNodeState,
+        share: &ObservedShare,
         change: impl Fn(&ClusterRecordDocument) -> Option<ClusterRecordDocument> + Send + 'static,
     ) -> Result<bool, Fault> {
-        let Some(dir) = &observed.share.dir else {
+        let Some(dir) = &share.dir else {
             return Err(Fault::new(Reason::WaitsForFounder, "the share directory is no longer available"));
         };
         self.secrets_store.update(dir, move |secrets| Ok(change(secrets))).await
@@ -111,7 +113,7 @@ impl EngineReconcileStep {
         &self,
         run: EngineRunSpec,
         action: EngineProcessAction,
-        observed: &ObservedNodeState,
+        observed: &ObservedClusterMember,
     ) -> Result<String, Fault> {
         let step = self.clone();
         let (run, draft) = run_blocking(move || step.prepare_start(run)).await?;

@@ -11,7 +11,7 @@ use super::desired::EngineRunSpec;
 use crate::engine::launch_spec::EngineOrWitnessLaunchSpec;
 use crate::engine::nimsforest::standby;
 use crate::fault::Fault;
-use crate::node::ObservedNodeState;
+use crate::node::ObservedClusterMember;
 use crate::steps::blocking::run_blocking;
 use crate::supervisor::ChildProcessControlRequest;
 
@@ -20,12 +20,12 @@ const VERSION_REPORT_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl EngineReconcileStep {
     /// Returns the nats-server binary to run. A standby server must be compatible with NimsForest's embedded server.
-    pub(super) fn nats_server_binary(&self, observed: &ObservedNodeState) -> Result<PathBuf, Fault> {
+    pub(super) fn nats_server_binary(&self, observed: &ObservedClusterMember) -> Result<PathBuf, Fault> {
         let Some(standby_binary) = &self.standby_binary else {
             return Ok(self.settings.engine.binary.clone());
         };
         let path = standby_binary.path.clone()?;
-        if standby_binary.pending_download(observed)?.is_none() {
+        if standby_binary.pending_download(&observed.share)?.is_none() {
             if !path.exists() {
                 let message = format!(
                     "the standby nats-server binary {} for NimsForest does not exist",
@@ -48,7 +48,10 @@ impl EngineReconcileStep {
     /// # Errors
     /// Fails with `engine_starting` while a newly started agent is still waiting for that version. No standby server
     /// may replace NimsForest until it is known.
-    fn reported_embedded_version(&self, observed: &ObservedNodeState) -> Result<Option<NatsVersion>, Fault> {
+    fn reported_embedded_version(
+        &self,
+        observed: &ObservedClusterMember,
+    ) -> Result<Option<NatsVersion>, Fault> {
         let Some(pid) =
             observed.engine.pid().filter(|_| !observed.engine.runs_generated_config(&self.settings))
         else {
@@ -140,14 +143,14 @@ mod tests {
             &BinaryVersionCache::default(),
         );
         let observed_with = |responding_pid, version| {
-            let mut observed = ObservedNodeState::default();
+            let mut observed = ObservedClusterMember::default();
             observed.engine.process = ObservedChildProcess::RUNNING;
             observed.cluster.view =
                 Arc::new(ProbedClusterState { responding_pid, version, ..ProbedClusterState::default() });
             observed
         };
         let refusal_reason =
-            |observed: &ObservedNodeState| step.nats_server_binary(observed).unwrap_err().reason;
+            |observed: &ObservedClusterMember| step.nats_server_binary(observed).unwrap_err().reason;
         assert_eq!(refusal_reason(&observed_with(None, None)), Reason::EngineStarting);
         assert_eq!(
             refusal_reason(&observed_with(Some(7), Some(NatsVersion::new(2, 12, 3)))),
@@ -158,7 +161,7 @@ mod tests {
             Ok(temp_path("server"))
         );
         assert_eq!(
-            step.nats_server_binary(&ObservedNodeState::default()),
+            step.nats_server_binary(&ObservedClusterMember::default()),
             Ok(temp_path("server")),
             "any standby server is accepted if the embedded version is unknown"
         );

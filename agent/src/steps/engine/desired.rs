@@ -17,7 +17,7 @@ use crate::engine::nats_config::{NatsClusterConfig, NatsServerConfigInputs, Nats
 use crate::engine::store::limits::JetStreamLimits;
 use crate::engine::{Engine, EngineProperties, configured_engine, launch_options, nats_server, routes};
 use crate::fault::Fault;
-use crate::node::ObservedNodeState;
+use crate::node::{ObservedClusterMember, ObservedShare};
 
 /// The engine's desired state.
 pub(super) enum DesiredEngine {
@@ -84,14 +84,14 @@ impl EngineRunSpec {
 pub(super) fn desired_engine(
     settings: &AgentSettings,
     server: Result<NatsServerBinary<'_>, Fault>,
-    observed: &ObservedNodeState,
+    observed: &ObservedClusterMember,
     new_password_only: bool,
     certificates: &NodeCertificateIssuer,
 ) -> Result<DesiredEngine, Fault> {
     if let Some(since) = &observed.share.removed_at {
         return Ok(DesiredEngine::Stop(format!("the node was removed from the forest at {since}")));
     }
-    if let Some(since) = leaving_since(settings, observed) {
+    if let Some(since) = leaving_since(settings, &observed.share) {
         return Ok(DesiredEngine::LameDuckStop(format!("the node is leaving the forest (since {since})")));
     }
     if observed.share.registry.is_none() {
@@ -99,7 +99,7 @@ pub(super) fn desired_engine(
              an isolated node";
         return Err(Fault::new(Reason::EngineWaitsForRegistry, message));
     }
-    let Some(address) = observed.network.address() else {
+    let Some(address) = observed.address() else {
         return Err(Fault::new(Reason::AddressNone, "the node's address is not known yet"));
     };
     let membership = MembershipPlanWithInputs::collect(settings, observed)?;
@@ -201,7 +201,7 @@ pub(super) fn desired_engine(
 /// none are persisted and the running server has not responded yet.
 fn storage_limits(
     settings: &AgentSettings,
-    observed: &ObservedNodeState,
+    observed: &ObservedClusterMember,
 ) -> Result<Option<JetStreamLimits>, Fault> {
     // Ignore the limits that NimsForest reports, because they do not come from the agent's configuration.
     let runs_server = observed.engine.runs_generated_config(settings);
@@ -216,8 +216,8 @@ fn storage_limits(
 }
 
 /// Returns when this node began leaving, if it has been evacuated and its engine should stop.
-fn leaving_since(settings: &AgentSettings, observed: &ObservedNodeState) -> Option<String> {
-    let leaving = observed.share.cluster_record()?.leaving.as_ref()?;
+fn leaving_since(settings: &AgentSettings, share: &ObservedShare) -> Option<String> {
+    let leaving = share.cluster_record()?.leaving.as_ref()?;
     let should_stop = leaving.node == settings.node.as_str() && leaving.stage >= NodeLeaveStage::Stopping;
     should_stop.then(|| leaving.since.clone())
 }

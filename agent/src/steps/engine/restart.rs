@@ -20,7 +20,7 @@ use crate::engine::restart_request::{EngineRestartRequest, RestartRequestFile};
 use crate::engine::version::runs_different_binary;
 use crate::fault::Fault;
 use crate::nats::monitor::MonitoringClient;
-use crate::node::{DetectedServerHang, NatsServerHangKind, ObservedNodeState};
+use crate::node::{DetectedServerHang, NatsServerHangKind, ObservedClusterMember};
 use crate::service_user::ServiceUser;
 use crate::steps::blocking::run_blocking;
 use crate::supervisor::ChildProcessControlRequest;
@@ -58,7 +58,7 @@ impl EngineReconcileStep {
     /// nothing.
     pub(super) fn pending_restart(
         &self,
-        observed: &ObservedNodeState,
+        observed: &ObservedClusterMember,
     ) -> Result<(Option<PendingEngineRestart>, bool), Fault> {
         let request = RestartRequestFile::new(&self.settings).read();
         if let Some(pid) =
@@ -90,7 +90,7 @@ impl EngineReconcileStep {
     /// other may still be needed for the quorum.
     fn schedule_restart(
         &self,
-        observed: &ObservedNodeState,
+        observed: &ObservedClusterMember,
         hang: &DetectedServerHang,
     ) -> Result<RollingRestartAction, Fault> {
         if hang.kind == NatsServerHangKind::Unresponsive {
@@ -115,7 +115,7 @@ impl EngineReconcileStep {
     /// Restarts the engine by stopping its process. The supervisor already has the command and starts the next one.
     pub(super) async fn restart(
         &self,
-        observed: &ObservedNodeState,
+        observed: &ObservedClusterMember,
         pending: PendingEngineRestart,
     ) -> Result<String, Fault> {
         let PendingEngineRestart { pid, hang_kind, action, .. } = pending;
@@ -138,7 +138,7 @@ impl EngineReconcileStep {
 
     /// Returns the witness's pid if a restart would change its binary, user or configuration. It is not restarted
     /// otherwise, because each restart may cause an election.
-    fn outdated_witness_pid(&self, observed: &ObservedNodeState) -> Option<u32> {
+    fn outdated_witness_pid(&self, observed: &ObservedClusterMember) -> Option<u32> {
         let account = ServiceUser::lookup(self.settings.engine.user.as_deref()).ok()?;
         let user = account.map_or_else(|| rustix::process::geteuid().as_raw(), |account| account.uid);
         let is_current = |pid| {
@@ -153,7 +153,7 @@ impl EngineReconcileStep {
 
     async fn restart_after_jetstream_failure(
         &self,
-        observed: &ObservedNodeState,
+        observed: &ObservedClusterMember,
         pid: u32,
         hang_kind: NatsServerHangKind,
         action: RollingRestartAction,
@@ -165,7 +165,7 @@ impl EngineReconcileStep {
         if let RollingRestartAction::AcquireSlot(stale_slots) = action {
             let take_slot =
                 move |secrets: &ClusterRecordDocument| secrets.acquire_join_slot(&node, None, &stale_slots);
-            if !self.update_secrets(observed, take_slot).await? {
+            if !self.update_secrets(&observed.share, take_slot).await? {
                 return Ok("engine restart postponed: another node is joining or restarting".to_owned());
             }
             holds_slot = true;
@@ -177,7 +177,7 @@ impl EngineReconcileStep {
         self.wait_until_restarted(pid, observed.cluster.view.reported_leader.is_some()).await;
         if holds_slot {
             let node = self.settings.node.clone();
-            self.update_secrets(observed, move |secrets| secrets.release_join_slot(&node)).await?;
+            self.update_secrets(&observed.share, move |secrets| secrets.release_join_slot(&node)).await?;
         }
         Ok(format!("restarted the engine (pid {pid}) because its JetStream was not working"))
     }

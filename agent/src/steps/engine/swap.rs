@@ -18,7 +18,9 @@ use crate::nats::client::NatsClient;
 use crate::nats::monitor::NatsServerRequestError;
 use crate::nats::system;
 use crate::nimsforest::streams;
-use crate::node::{DesiredNimsforestRole, NimsforestRunHistory, ObservedNodeState, SystemAccountEndpoint};
+use crate::node::{
+    DesiredNimsforestRole, NimsforestRunHistory, ObservedClusterMember, SystemAccountEndpoint,
+};
 use crate::steps::blocking::run_blocking;
 use crate::supervisor::ChildProcessControlRequest;
 
@@ -110,7 +112,7 @@ impl EngineReconcileStep {
     /// should not run NimsForest or another node may be running it.
     pub(super) fn swap_inputs<'a>(
         &self,
-        observed: &'a ObservedNodeState,
+        observed: &'a ObservedClusterMember,
         run: &EngineRunSpec,
     ) -> Option<NimsforestStandbySwitchInputs<'a>> {
         run.nimsforest_spec.as_ref()?;
@@ -141,7 +143,7 @@ impl EngineReconcileStep {
         &self,
         pid: u32,
         nimsforest_spec: &EngineOrWitnessLaunchSpec,
-        observed: &ObservedNodeState,
+        observed: &ObservedClusterMember,
     ) -> Result<String, Fault> {
         let downgrade_guard = self.downgrade_guard.clone();
         let spec = nimsforest_spec.clone();
@@ -177,7 +179,7 @@ impl EngineReconcileStep {
 
     /// Transfers meta leadership away from this node's server, so that the meta group keeps a leader during the switch.
     /// If that fails, the next process waits for an election.
-    async fn transfer_meta_leadership(&self, observed: &ObservedNodeState) {
+    async fn transfer_meta_leadership(&self, observed: &ObservedClusterMember) {
         let own_name = self.settings.node.as_str();
         let Some(SystemAccountEndpoint { address, credentials, witness: Some(_) }) =
             SystemAccountEndpoint::select(&self.settings, observed)

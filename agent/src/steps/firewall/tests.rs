@@ -6,6 +6,7 @@ use super::*;
 use crate::firewall::policy::tests::{registry, settings};
 use crate::firewall::tools::FirewallToolError;
 use crate::node::{NodeAddresses, RegistrySnapshot};
+use crate::steps::ErasedReconcileStep;
 
 /// An in-memory fake of a machine's firewall.
 #[derive(Default)]
@@ -134,7 +135,7 @@ impl FirewallFixture {
     }
 
     async fn check(&mut self) -> Result<ReconcileStepSyncStatus, Fault> {
-        let outcome = self.step.check(self.observed.clone()).await;
+        let outcome = self.step.check_with(&self.observed).await;
         outcome.updates.into_iter().for_each(|update| self.observed.apply_update(update));
         outcome.result
     }
@@ -142,7 +143,7 @@ impl FirewallFixture {
     /// Applies the firewall reconcile step if it has drifted, and returns the fault that described the drift.
     async fn converge(&mut self) -> Option<Fault> {
         let ReconcileStepSyncStatus::Drifted(fault) = self.check().await.unwrap() else { return None };
-        self.step.apply(self.observed.clone()).await.unwrap();
+        self.step.apply_with(&self.observed).await.unwrap();
         let second_check = self.check().await.unwrap();
         assert!(
             matches!(second_check, ReconcileStepSyncStatus::InSync(_)),
@@ -246,7 +247,7 @@ async fn firewall_reconciliation_converges_when_nft_lists_the_rules_in_a_differe
     fixture.fake.change(|state| state.reformats_rules = true);
     // A different listing that is seen only once could be a manual change.
     assert!(matches!(fixture.check().await, Ok(ReconcileStepSyncStatus::Drifted(_))));
-    fixture.step.apply(fixture.observed.clone()).await.unwrap();
+    fixture.step.apply_with(&fixture.observed).await.unwrap();
     assert!(fixture.converge().await.is_some());
     assert_eq!(fixture.converge().await, None);
     fixture.fake.change(|state| drop(state.table.as_mut().unwrap().1.pop()));
@@ -261,7 +262,7 @@ async fn third_party_nft_chain_blocking_cluster_ports_is_reported_after_own_rule
             "type": "filter", "hook": "input", "prio": 0, "policy": "drop"}})];
     });
     assert!(matches!(fixture.check().await, Ok(ReconcileStepSyncStatus::Drifted(_))));
-    fixture.step.apply(fixture.observed.clone()).await.unwrap();
+    fixture.step.apply_with(&fixture.observed).await.unwrap();
     let fault = fixture.check().await.unwrap_err();
     assert_eq!(fault.reason, Reason::FirewallBlockedByOther);
     assert!(fault.message.starts_with("third-party chain in in table inet guard"), "{fault}");

@@ -14,7 +14,7 @@ use super::duplicate_id::DuplicateNodeIdDetector;
 use crate::fault::Fault;
 use crate::health::client;
 use crate::instance_id;
-use crate::node::{NodeAddresses, ObservedNodeState};
+use crate::node::{NodeAddresses, ObservedEngine, ObservedShare};
 use crate::share::ShareDir;
 
 /// Maximum number of concurrent liveness probes of nodes with conflicting registry entries.
@@ -38,17 +38,21 @@ impl NodeRegistrar {
     /// then, because two servers with one name would act as one meta group member.
     ///
     /// An engine that was running before the entry was taken over is left alone.
-    pub async fn id_conflict(&self, observed: &ObservedNodeState) -> Option<Fault> {
-        let registry = &observed.share.registry.as_ref()?.registry;
-        let addresses = observed.network.addresses.clone()?;
+    pub async fn id_conflict(
+        &self,
+        addresses: Option<&NodeAddresses>,
+        share: &ObservedShare,
+        engine: &ObservedEngine,
+    ) -> Option<Fault> {
+        let registry = &share.registry.as_ref()?.registry;
+        let addresses = addresses?;
         let entries = registry.entries(&self.settings.forest);
         let own_entry = entries.iter().find(|entry| entry.id == self.settings.node.as_str())?;
         let has_other_address = own_entry.address().is_some_and(|address| address != addresses.address);
-        if !has_other_address || (observed.engine.pid().is_some() && self.was_in_sync.load(Ordering::Relaxed))
-        {
+        if !has_other_address || (engine.pid().is_some() && self.was_in_sync.load(Ordering::Relaxed)) {
             return None;
         }
-        let plan_result = self.plan(registry, &addresses).await;
+        let plan_result = self.plan(registry, addresses).await;
         plan_result.err().filter(|fault| fault.reason == Reason::IdConflict)
     }
 

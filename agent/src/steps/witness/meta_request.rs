@@ -19,7 +19,7 @@ use crate::nats::client::NatsClient;
 use crate::nats::monitor::NatsServerRequestError;
 use crate::nats::peer_remove::PeerRemover;
 use crate::nats::system;
-use crate::node::{ObservedNodeState, SystemAccountEndpoint};
+use crate::node::{ObservedClusterMember, SystemAccountEndpoint};
 
 /// Timeout for a request to the meta leader.
 pub(super) const META_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -31,7 +31,7 @@ impl QuorumWitnessReconcileStep {
     pub(super) async fn send_meta_request(
         &self,
         membership: &MembershipPlanWithInputs,
-        observed: &ObservedNodeState,
+        observed: &ObservedClusterMember,
         request: WitnessStepDownOrRemoval,
         name: &str,
     ) -> Result<String, Fault> {
@@ -55,7 +55,7 @@ impl QuorumWitnessReconcileStep {
             ""
         } else {
             let target = self.admin_server_target(membership, observed)?;
-            self.binary.download_if_needed(observed).await?;
+            self.binary.download_if_needed(&observed.share).await?;
             self.admin_server.run_request(target, send).await?;
             ", through a temporary admin server"
         };
@@ -74,10 +74,10 @@ impl QuorumWitnessReconcileStep {
     fn admin_server_target<'a>(
         &self,
         membership: &'a MembershipPlanWithInputs,
-        observed: &'a ObservedNodeState,
+        observed: &'a ObservedClusterMember,
     ) -> Result<AdminServerClusterJoinInputs<'a>, Fault> {
         let cluster = observed.cluster.view.cluster_name.as_str();
-        match (&membership.record, observed.network.address()) {
+        match (&membership.record, observed.address()) {
             (Some(record), Some(address))
                 if !EngineProperties::of(&self.settings).has_system_user && !cluster.is_empty() =>
             {

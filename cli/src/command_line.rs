@@ -7,7 +7,6 @@ use std::process::ExitCode;
 use clap::Parser;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use forest_core::reason::Reason;
-use serde_json::json;
 
 use crate::commands::{Cli, Command};
 use crate::error::{CliError, CliExitCode};
@@ -77,7 +76,7 @@ impl CliParseEarlyExit {
     pub fn print(&self) -> ExitCode {
         if self.json && self.error.use_stderr() {
             let error = CliError::new(Reason::Usage, self.error.render().to_string().trim());
-            let text = json!({"error": error.to_json()});
+            let text = ui::to_json(&error.to_output());
             // The exit code reports the failure even if printing fails.
             let _ = ui::print_stdout(&format!("{text:#}"));
             return ExitCode::from(CliExitCode::Usage as u8);

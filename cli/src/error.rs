@@ -3,11 +3,11 @@
 use std::io;
 use std::path::Path;
 
+use forest_core::output::{ErrorOutput, ReportedError};
 use forest_core::reason::Reason;
 use forest_core::time::InvalidDurationError;
 use forest_core::version::UnsupportedNatsVersion;
 use forest_core::yaml::ConfigError;
-use serde_json::{Value, json};
 
 use crate::sanitize;
 
@@ -119,9 +119,14 @@ impl CliError {
         }
     }
 
-    /// Returns the error as a JSON object with the keys `reason` and `message`.
-    pub fn to_json(&self) -> Value {
-        json!({"reason": self.reason, "message": self.message})
+    /// Returns the error in the form that is part of a command's result.
+    pub fn to_reported(&self) -> ReportedError {
+        ReportedError { reason: self.reason.into(), message: self.message.clone() }
+    }
+
+    /// Returns the machine-readable output of a command that failed with this error and has no result.
+    pub fn to_output(&self) -> ErrorOutput {
+        ErrorOutput { error: self.to_reported() }
     }
 }
 

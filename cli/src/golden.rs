@@ -1,5 +1,5 @@
-//! Compares the registry after each change to a forest record with a golden file. A missing golden file is created,
-//! and the test fails.
+//! Compares text, such as the registry after each change to a forest record, with a golden file. A missing golden file
+//! is created, and the test fails.
 
 use std::fmt::Write as _;
 use std::path::Path;
@@ -13,9 +13,15 @@ pub(crate) fn assert_matches_golden_file(name: &str, states: &[(&str, Registry)]
     for (label, registry) in states {
         write!(actual, "== {label}\n{}", registry.render()).unwrap();
     }
+    assert_text_matches_golden_file(name, &actual);
+}
+
+/// Compares `actual` with `tests/golden/NAME`.
+#[track_caller]
+pub(crate) fn assert_text_matches_golden_file(name: &str, actual: &str) {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden").join(name);
     if !path.exists() {
-        std::fs::write(&path, &actual).unwrap();
+        std::fs::write(&path, actual).unwrap();
         panic!("golden file {} was missing and has been created; review it", path.display());
     }
     let expected = std::fs::read_to_string(path).unwrap();

@@ -5,6 +5,8 @@ pub fn command_line() -> clap::Command {
     <crate::commands::Cli as clap::CommandFactory>::command()
 }
 
+pub use crate::commands::schema::find_schema;
+
 pub mod config {
     pub use crate::config::{CliConfig, CloudMachineConfig, ConfigYaml, RegistryConfig};
 }

@@ -27,7 +27,7 @@ pub use rotation::{
 };
 pub use users::{
     ExternalClientSettings, ExternalNatsUser, InboxPrefix, InvalidUserField, NatsSubject, NatsUserName,
-    PublicNkey, SubjectAllowLists, UserPermissions,
+    PublicNkey, SubjectAllowLists, UserPermissions, UserPermissionsListing,
 };
 
 mod bootstrap_pair;

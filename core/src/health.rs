@@ -39,6 +39,18 @@ pub enum HealthStatus {
     Fail,
 }
 
+impl HealthStatus {
+    /// Returns the name that JSON and text output use for the status.
+    #[must_use]
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Pass => "pass",
+            Self::Warn => "warn",
+            Self::Fail => "fail",
+        }
+    }
+}
+
 /// A node's NimsForest role. NimsForest runs on one node of a forest at a time.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
@@ -374,9 +386,11 @@ pub struct ReportedHealthCheckResult {
     pub output: String,
     /// The reason code of the health check. Only set if the status is not `pass`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "ReceivedReasonCode")]
     pub reason: Option<ReceivedReasonCode>,
     /// The state of each peer. Only set for `peers:reachable`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "Vec<PeerConnectivityReport>")]
     pub peers: Option<Vec<PeerConnectivityReport>>,
     /// Members that the meta leader reports as not current. Only set for `nats:jetstream`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]

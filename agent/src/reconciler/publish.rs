@@ -125,7 +125,7 @@ impl NodeStatusPublisher {
                 log_check(key, new, action);
             }
             if (old.status, old.reason) != (new.status, new.reason) {
-                events.push(key.as_str(), status_str(new), new.reason, &new.output);
+                events.push(key.as_str(), new.status.as_str(), new.reason, &new.output);
             }
         }
     }
@@ -210,13 +210,5 @@ fn log_check(key: HealthCheckName, check: &HealthCheckResult, action: HealthChan
         HealthChangeLogAction::Warning(reason) => {
             tracing::warn!(reason = reason.code(), "{key}: {}", check.output);
         }
-    }
-}
-
-fn status_str(check: &HealthCheckResult) -> &'static str {
-    match check.status {
-        HealthStatus::Pass => "pass",
-        HealthStatus::Warn => "warn",
-        HealthStatus::Fail => "fail",
     }
 }

@@ -10,7 +10,8 @@ use forest_core::suggest::closest_match;
 use forest_core::yaml::ConfigError;
 use forest_core::yaml::raw::YamlNode;
 use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
-use serde_json::json;
+use schemars::JsonSchema;
+use serde::Serialize;
 
 use crate::atomic_file;
 use crate::config::{self, CONFIG_KEYS, CliConfig, edit, is_secret, legacy, locate_config};
@@ -49,6 +50,51 @@ pub enum ConfigCommand {
     List,
 }
 
+/// The location of the configuration file.
+#[derive(Debug, Serialize, JsonSchema)]
+pub(super) struct ConfigPathOutput {
+    pub(super) path: String,
+    /// The name of the Storage Box that holds the registry. Only `init cloud` prints it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "String")]
+    pub(super) storage_box: Option<String>,
+}
+
+impl ConfigPathOutput {
+    pub(super) fn new(path: &Path) -> Self {
+        Self { path: path.display().to_string(), storage_box: None }
+    }
+}
+
+/// One setting of the configuration file.
+#[derive(Debug, Serialize, JsonSchema)]
+pub(super) struct ConfigValueOutput<'a> {
+    key: &'a str,
+    /// The value. Secrets are masked.
+    value: &'a str,
+    secret: bool,
+}
+
+impl<'a> ConfigValueOutput<'a> {
+    fn new(key: &'a str, value: &'a str) -> Self {
+        Self { key, value, secret: is_secret(key) }
+    }
+}
+
+/// All settings of the configuration file.
+#[derive(Debug, Serialize, JsonSchema)]
+pub(super) struct ConfigListOutput<'a> {
+    path: String,
+    values: Vec<ConfigValueOutput<'a>>,
+}
+
+/// The setting that was changed.
+#[derive(Debug, Serialize, JsonSchema)]
+pub(super) struct ConfigSetOutput<'a> {
+    path: String,
+    key: &'a str,
+}
+
 pub(super) fn run(
     args: &ConfigCommand,
     config_path: Option<&Path>,
@@ -56,7 +102,9 @@ pub(super) fn run(
 ) -> Result<CliCommandResult, CliError> {
     let path = active_config_path(config_path, env)?;
     match args {
-        ConfigCommand::Path => Ok(CliCommandResult::new(json!({"path": path}), path.display().to_string())),
+        ConfigCommand::Path => {
+            Ok(CliCommandResult::new(&ConfigPathOutput::new(&path), path.display().to_string()))
+        }
         ConfigCommand::Get { key } => get(&path, key),
         ConfigCommand::Set { key, value } => set(&path, key, value.as_deref(), env),
         ConfigCommand::List => list(&path, env),
@@ -74,19 +122,19 @@ fn get(path: &Path, key: &str) -> Result<CliCommandResult, CliError> {
             format!("{}: {key} is not set; set it with `morpheus config set {key}`", path.display());
         return Err(CliError::new(Reason::ConfigInvalid, message));
     };
-    Ok(CliCommandResult::new(json!({"key": key, "value": entry.text, "secret": is_secret(key)}), entry.text))
+    Ok(CliCommandResult::new(&ConfigValueOutput::new(key, &entry.text), &entry.text))
 }
 
 fn list(path: &Path, env: &EnvironmentVariables) -> Result<CliCommandResult, CliError> {
     let text = config::read_config_file(path)?;
     CliConfig::parse(&text, path, env)?;
     let values = config::display_values(&parse_yaml(path, &text)?);
-    let json: Vec<_> = values
-        .iter()
-        .map(|entry| json!({"key": entry.name, "value": entry.text, "secret": is_secret(&entry.name)}))
-        .collect();
-    let rows = values.into_iter().map(|entry| vec![entry.name, entry.text]);
-    Ok(CliCommandResult::new(json!({"path": path, "values": json}), render_table(&["key", "value"], rows)))
+    let output = ConfigListOutput {
+        path: path.display().to_string(),
+        values: values.iter().map(|entry| ConfigValueOutput::new(&entry.name, &entry.text)).collect(),
+    };
+    let rows = values.iter().map(|entry| vec![entry.name.clone(), entry.text.clone()]);
+    Ok(CliCommandResult::new(&output, render_table(&["key", "value"], rows)))
 }
 
 fn set(
@@ -122,7 +170,8 @@ fn set(
     };
     CliConfig::parse(&new_text, path, env)?;
     atomic_file::replace(&absolute_path(path)?, &new_text)?;
-    Ok(CliCommandResult::new(json!({"path": path, "key": key}), format!("set {key} in {}", path.display())))
+    let output = ConfigSetOutput { path: path.display().to_string(), key };
+    Ok(CliCommandResult::new(&output, format!("set {key} in {}", path.display())))
 }
 
 fn require_known_key(key: &str) -> Result<(), CliError> {

@@ -13,7 +13,8 @@ use clap::Args;
 use forest_core::health::HealthStatus;
 use forest_core::reason::Reason;
 use forest_core::registry::Registry;
-use serde_json::{Value, json};
+use schemars::JsonSchema;
+use serde::Serialize;
 use tokio::io::{AsyncRead, AsyncReadExt as _};
 use tokio::process::Command;
 use tokio::time::Instant;
@@ -59,6 +60,26 @@ pub struct ConnectToForestCommandArgs {
     pub context: bool,
 }
 
+/// How a client reaches a forest.
+#[derive(Debug, Serialize, JsonSchema)]
+pub(super) struct ConnectOutput<'a> {
+    forest_id: &'a str,
+    node_id: &'a str,
+    /// The URL to which a client connects while `command` is running.
+    #[schemars(pattern("^nats://"))]
+    client_url: &'a str,
+    /// The ssh command that opens the tunnel, or `null` if no tunnel is needed.
+    command: Option<&'a [String]>,
+}
+
+/// The `nats` CLI contexts that were written.
+#[derive(Debug, Serialize, JsonSchema)]
+pub(super) struct ConnectContextOutput<'a> {
+    forest_id: &'a str,
+    /// The names of the contexts.
+    contexts: &'a [String],
+}
+
 impl ExistingForestCommand for ConnectToForestCommandArgs {
     async fn run<P: NodeAccess>(
         &self,
@@ -101,7 +122,7 @@ impl ExistingForestCommand for ConnectToForestCommandArgs {
             return Err(CliError::new(Reason::PortTaken, message));
         }
         run_tunnel(tunnel, &target, host, address, cx.ui).await?;
-        Ok(CliCommandResult::new(Value::Null, ""))
+        Ok(CliCommandResult::streamed())
     }
 }
 
@@ -136,7 +157,10 @@ impl ConnectToForestCommandArgs {
             return Err(CliError::new(Reason::NameTaken, message));
         };
         let text = format!("contexts: {}\ntry:      nats --context {first} rtt", contexts.join(", "));
-        Ok(CliCommandResult::new(json!({"forest_id": name, "contexts": contexts}), text))
+        Ok(CliCommandResult::new(
+            &ConnectContextOutput { forest_id: name.as_str(), contexts: &contexts },
+            text,
+        ))
     }
 
     /// Returns the first node whose health is not `fail`, or else the first whose agent responds.
@@ -177,17 +201,17 @@ impl ConnectToForestCommandArgs {
         command: Option<&[String]>,
     ) -> CliCommandResult {
         let url = format!("nats://{address}");
-        let json = json!({
-            "forest_id": self.forest,
-            "node_id": target.node.as_str(),
-            "client_url": url,
-            "command": command,
-        });
+        let output = ConnectOutput {
+            forest_id: &self.forest,
+            node_id: target.node.as_str(),
+            client_url: &url,
+            command,
+        };
         let text = format!(
             "{} accepts clients at {url}\ntry:      nats --server {url} pub hello world",
             target.node
         );
-        CliCommandResult::new(json, text)
+        CliCommandResult::new(&output, text)
     }
 }
 
@@ -227,7 +251,7 @@ async fn run_tunnel(
                  --server nats://{address} pub hello world",
                 target.node
             );
-            ui.print_stream_item(&json!(null), &text)?;
+            ui.print_stream_item(&(), &text)?;
         }
         if !announced && started_at.elapsed() > TUNNEL_OPEN_TIMEOUT {
             return Err(tunnel_error("timed out waiting for the tunnel to accept connections"));

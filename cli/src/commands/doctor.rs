@@ -13,6 +13,8 @@ use forest_core::registry::Registry;
 use forest_core::time::rfc3339;
 use futures::future::join_all;
 use jiff::{SignedDuration, Timestamp};
+use schemars::JsonSchema;
+use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::status::targets_from_entries;
@@ -38,6 +40,14 @@ pub struct DoctorArgs {
     /// variable values are redacted, but addresses and names are not
     #[arg(long, value_name = "FILE")]
     pub bundle: Option<PathBuf>,
+}
+
+/// The diagnosis of a forest.
+#[derive(Debug, Serialize, JsonSchema)]
+pub(super) struct DoctorOutput<'a> {
+    forest_id: &'a str,
+    /// Problems that need action, most urgent first. Empty if there are none.
+    findings: &'a [DoctorFinding],
 }
 
 /// Maximum age of the log lines in a support bundle.
@@ -122,7 +132,7 @@ async fn collect_logs<P: NodeAccess>(provider: &P, forest: &ForestWithNodeAddres
     let from = Timestamp::now().checked_sub(MAX_BUNDLE_LOG_AGE).ok();
     let mut lines = Vec::new();
     let mut on_line = |line: LogLine| {
-        lines.push(line.to_json());
+        lines.push(json!(line));
         Ok(true)
     };
     if let Err(err) =
@@ -157,7 +167,7 @@ impl DoctorArgs {
         let problem = findings.first().map(|first| {
             CliError::new(Reason::NotHealthy, format!("forest {forest} has problems; next: {}", first.next))
         });
-        CliCommandResult::new(json!({"forest_id": forest, "findings": findings}), text).with_error(problem)
+        CliCommandResult::new(&DoctorOutput { forest_id: forest, findings }, text).with_error(problem)
     }
 
     /// Writes the support bundle to a new file with mode 0600. Fails if the file exists.

@@ -4,7 +4,8 @@ use std::path::PathBuf;
 
 use clap::Args;
 use forest_core::registry::Registry;
-use serde_json::json;
+use schemars::JsonSchema;
+use serde::Serialize;
 
 use crate::error::CliError;
 use crate::forest::launch_options::read_variables;
@@ -29,6 +30,16 @@ pub struct EngineEnvArgs {
     pub env_file: Option<PathBuf>,
 }
 
+/// The environment variables of a forest's engines. Their values are never printed.
+#[derive(Debug, Serialize, JsonSchema)]
+pub(super) struct EnvOutput<'a> {
+    forest_id: &'a str,
+    /// The names of all variables.
+    variables: Vec<&'a str>,
+    /// The names of the variables that this command set.
+    changed: Vec<&'a str>,
+}
+
 impl ExistingForestCommand for EngineEnvArgs {
     async fn run<P: ProviderExtras>(
         &self,
@@ -51,9 +62,6 @@ impl ExistingForestCommand for EngineEnvArgs {
         let changed: Vec<&str> = values.iter().map(|(name, _)| name.as_str()).collect();
         let listing = if names.is_empty() { "none".to_owned() } else { names.join(", ") };
         let text = format!("engine environment variables of {forest}: {listing}{advice}");
-        Ok(CliCommandResult::new(
-            json!({"forest_id": forest.as_str(), "variables": names, "changed": changed}),
-            text,
-        ))
+        Ok(CliCommandResult::new(&EnvOutput { forest_id: forest.as_str(), variables: names, changed }, text))
     }
 }

@@ -2,17 +2,19 @@
 
 use clap::Args;
 use forest_core::id::ForestId;
+use forest_core::output::AgentEventLogEntry;
 use forest_core::reason::Reason;
 use forest_core::registry::Registry;
 use futures::future::join_all;
 use jiff::Timestamp;
-use serde_json::{Value, json};
+use schemars::JsonSchema;
+use serde::Serialize;
 
 use super::status::targets_from_entries;
 use crate::error::CliError;
 use crate::forest::discovery::ForestWithNodeAddresses;
 use crate::forest::logs::parse_since;
-use crate::forest::probe::{NodeEvent, NodeProbeAddress, NodeProbeHttpClient};
+use crate::forest::probe::{NodeProbeAddress, NodeProbeHttpClient};
 use crate::forest::provider::ForestAccess;
 use crate::forest::record::ForestRegistryRecord;
 use crate::provider::{CliCommandContext, ExistingForestCommand};
@@ -31,6 +33,24 @@ pub struct EventsArgs {
     /// 2026-11-22T20:16:55Z (default: all retained events)
     #[arg(long, value_name = "TIME", value_parser = parse_since_flag)]
     pub since: Option<Timestamp>,
+}
+
+/// The recent events of a forest.
+#[derive(Debug, Serialize, JsonSchema)]
+pub(super) struct ForestEventsOutput<'a> {
+    forest_id: &'a str,
+    /// The events of all nodes, oldest first.
+    events: Vec<NodeEventOutput<'a>>,
+    /// Nodes that did not respond.
+    unreachable: Vec<&'a str>,
+}
+
+/// An event that a node reported. In `watch`, the step `health` is the node's status as morpheus observes it.
+#[derive(Debug, Serialize, JsonSchema)]
+pub(super) struct NodeEventOutput<'a> {
+    pub(super) node_id: &'a str,
+    #[serde(flatten)]
+    pub(super) event: AgentEventLogEntry,
 }
 
 fn parse_since_flag(text: &str) -> Result<Timestamp, CliError> {
@@ -79,38 +99,33 @@ impl EventsArgs {
         let unreachable_lines = unreachable.iter().map(|(node, cause)| format!("{node}: {cause}"));
         let text = lines.chain(unreachable_lines).collect::<Vec<_>>().join("\n");
         let text = if text.is_empty() { "no recent events".to_owned() } else { text };
-        let events: Vec<_> = entries.into_iter().map(|(node, event)| event_json(node, event)).collect();
+        let events = entries.into_iter().map(|(node_id, event)| NodeEventOutput { node_id, event }).collect();
         let problem = (unreachable.len() == targets.len()).then(|| {
             let message =
                 format!("all nodes of forest {0} are unreachable; run `morpheus status {0}`", self.forest);
             CliError::new(Reason::AgentUnreachable, message)
         });
-        let unreachable: Vec<_> = unreachable.iter().map(|(node, _)| node).collect();
-        let json = json!({"forest_id": self.forest, "events": events, "unreachable": unreachable});
-        CliCommandResult::new(json, text).with_error(problem)
+        let unreachable = unreachable.iter().map(|(node, _)| *node).collect();
+        let output = ForestEventsOutput { forest_id: &self.forest, events, unreachable };
+        CliCommandResult::new(&output, text).with_error(problem)
     }
 }
 
 /// Sorts events by time. Drops those that are older than `since` or have no valid timestamp.
 pub(super) fn sort_and_filter_events(
-    events: Vec<(&str, NodeEvent)>,
+    events: Vec<(&str, AgentEventLogEntry)>,
     since: Option<Timestamp>,
-) -> Vec<(&str, NodeEvent)> {
+) -> Vec<(&str, AgentEventLogEntry)> {
     let dated = events.into_iter().filter_map(|(node, event)| Some((event.time.parse().ok()?, node, event)));
-    let mut dated: Vec<(Timestamp, &str, NodeEvent)> =
+    let mut dated: Vec<(Timestamp, &str, AgentEventLogEntry)> =
         dated.filter(|(time, ..)| since.is_none_or(|since| *time >= since)).collect();
     // The sort is stable, so events within the same second keep the order that their node reported.
     dated.sort_by_key(|(time, ..)| *time);
     dated.into_iter().map(|(_, node, event)| (node, event)).collect()
 }
 
-pub(super) fn event_json(node: &str, event: NodeEvent) -> Value {
-    let NodeEvent { time, step, status, reason, message } = event;
-    json!({"node_id": node, "time": time, "step": step, "status": status, "reason": reason, "message": message})
-}
-
-pub(super) fn format_event(node: &str, event: &NodeEvent) -> String {
-    let NodeEvent { time, step, status, reason, message } = event;
+pub(super) fn format_event(node: &str, event: &AgentEventLogEntry) -> String {
+    let AgentEventLogEntry { time, step, status, reason, message } = event;
     let reason = reason.as_ref().map(|reason| format!(" ({reason})")).unwrap_or_default();
     let message = if message.is_empty() { String::new() } else { format!(": {message}") };
     sanitize::line(&format!("{time}  {node}  {step} {status}{reason}{message}"))
@@ -122,7 +137,8 @@ mod tests {
 
     #[test]
     fn events_of_all_nodes_are_sorted_and_filtered_by_time() {
-        let event = |time: &str| NodeEvent { time: time.to_owned(), ..NodeEvent::default() };
+        let event =
+            |time: &str| AgentEventLogEntry { time: time.to_owned(), ..AgentEventLogEntry::default() };
         let events = vec![
             ("a", event("2026-11-22T20:16:55Z")),
             ("a", event("2026-11-22T20:16:59Z")),

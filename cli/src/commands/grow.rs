@@ -1,12 +1,13 @@
 //! `morpheus grow`: reports the load of a forest and adds nodes.
 
 use clap::Args;
+use forest_core::health::HealthStatus;
 use forest_core::id::ForestId;
 use forest_core::registry::Registry;
 use forest_core::time;
 use jiff::Timestamp;
 
-use super::status::{status_label, targets_from_entries};
+use super::status::targets_from_entries;
 use crate::args::{self, TimeoutArg};
 use crate::config::EngineKind;
 use crate::environment::EnvironmentVariables;
@@ -97,7 +98,7 @@ impl ExistingForestCommand for GrowForestArgs {
         let mut report = operation.probe_load().await.map_err(|err| problem.clone().unwrap_or(err))?;
         report.reasons.append(&mut reasons);
         let output = operation.build_output(report, &outcomes, problem).await;
-        Ok(CliCommandResult { always_json: self.auto, ..output })
+        Ok(output.with_always_json(self.auto))
     }
 
     /// Reports the load of a forest that morpheus did not plant. Adding nodes is refused.
@@ -112,7 +113,7 @@ impl ExistingForestCommand for GrowForestArgs {
         }
         let probes = NodeProbeHttpClient::new()?.probe_all(&targets_from_entries(registry, forest).0).await;
         let report = report::grow_report(forest.as_str(), &probes, self.threshold);
-        Ok(CliCommandResult::new(super::to_json(&report), render_report(&report)))
+        Ok(CliCommandResult::new(&report, render_report(&report)))
     }
 }
 
@@ -139,7 +140,7 @@ impl<P: MachineProvisioning + ProviderExtras> GrowOrRepairContext<'_, P> {
     ) -> CliCommandResult {
         report.added =
             outcomes.iter().flat_map(ProvisionOutcome::ready_nodes).map(ToString::to_string).collect();
-        report.error = problem.as_ref().map(CliError::to_json);
+        report.error = problem.as_ref().map(CliError::to_reported);
         if !report.added.is_empty() {
             refresh_client_contexts(self.provider, self.forest, self.env, self.ui).await;
         }
@@ -154,7 +155,7 @@ impl<P: MachineProvisioning + ProviderExtras> GrowOrRepairContext<'_, P> {
         if let Some(line) = current_cost.and_then(|cost| cost.summary()) {
             text.push_str(&format!("\n{line}"));
         }
-        CliCommandResult::new(super::to_json(&report), text).with_error(problem)
+        CliCommandResult::new(&report, text).with_error(problem)
     }
 
     /// Reads the registry and the forest's current record in it. Fails if the forest is being torn down.
@@ -319,7 +320,7 @@ fn render_report(report: &GrowCommandReport) -> String {
         vec![
             node.node_id.clone(),
             node.ip.clone(),
-            node.health.map_or("unreachable", status_label).to_owned(),
+            node.health.map_or("unreachable", HealthStatus::as_str).to_owned(),
             or_dash(node.cpu_percent),
             or_dash(node.mem_mb),
             or_dash(node.connections),

@@ -5,9 +5,8 @@ use std::path::Path;
 use clap::{Args, ValueEnum};
 use forest_core::reason::Reason;
 use forest_core::secret::Secret;
-use serde_json::json;
 
-use super::config::{absolute_path, prompt_for_value};
+use super::config::{ConfigPathOutput, absolute_path, prompt_for_value};
 use crate::atomic_file;
 use crate::config::{self, CliConfig, edit, load_api_token, load_machine_config, locate_config};
 use crate::error::CliError;
@@ -66,7 +65,7 @@ fn write_template(cx: &CliCommandContext<'_>) -> Result<CliCommandResult, CliErr
         "wrote {}; next: run `morpheus plant local`, or `morpheus init cloud` to set up Hetzner Cloud",
         path.display()
     );
-    Ok(CliCommandResult::new(json!({"path": path}), text))
+    Ok(CliCommandResult::new(&ConfigPathOutput::new(&path), text))
 }
 
 fn write_config(path: &Path, text: &str) -> Result<(), CliError> {
@@ -131,7 +130,8 @@ impl InitConfigArgs {
              plant cloud medium --name grove --dry-run",
             path.display()
         );
-        Ok(CliCommandResult::new(json!({"path": path, "storage_box": name}), text))
+        let output = ConfigPathOutput { storage_box: Some(name), ..ConfigPathOutput::new(&path) };
+        Ok(CliCommandResult::new(&output, text))
     }
 }
 

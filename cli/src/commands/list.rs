@@ -1,12 +1,24 @@
 //! `morpheus list`: lists the forests in the local and the configured registry.
 
-use serde_json::json;
+use forest_core::output::ReportedError;
+use schemars::JsonSchema;
+use serde::Serialize;
 
 use crate::error::CliError;
 use crate::forest::report::ForestListing;
 use crate::provider::{self, CliCommandContext};
 use crate::ui::CliCommandResult;
 use crate::ui::table::{or_dash, render_table};
+
+/// The forests in the local and the configured registry.
+#[derive(Debug, Serialize, JsonSchema)]
+pub(super) struct ListOutput {
+    forests: Vec<ForestListing>,
+    /// Set if the configured registry could not be read. Local forests are still listed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "ReportedError")]
+    error: Option<ReportedError>,
+}
 
 pub(super) fn run(cx: &CliCommandContext<'_>) -> Result<CliCommandResult, CliError> {
     let (forests, problem) = provider::list_forests(cx)?;
@@ -30,11 +42,8 @@ pub(super) fn run(cx: &CliCommandContext<'_>) -> Result<CliCommandResult, CliErr
             render_table(&["forest", "provider", "location", "size", "nodes", "status", "created"], rows)
         }
     };
-    let mut output = json!({"forests": super::to_json(&forests)});
-    if let Some(problem) = &problem {
-        output["error"] = problem.to_json();
-    }
-    Ok(CliCommandResult::new(output, text).with_error(problem))
+    let output = ListOutput { forests, error: problem.as_ref().map(CliError::to_reported) };
+    Ok(CliCommandResult::new(&output, text).with_error(problem))
 }
 
 /// Returns the status column of `morpheus list`: the lifecycle status, or how many nodes are running if an active

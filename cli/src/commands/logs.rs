@@ -3,7 +3,6 @@
 use clap::Args;
 use forest_core::registry::Registry;
 use jiff::Timestamp;
-use serde_json::Value;
 
 use crate::error::CliError;
 use crate::forest::discovery::ForestWithNodeAddresses;
@@ -59,11 +58,10 @@ impl ExistingForestCommand for LogsArgs {
         };
         let mut on_line = |line: LogLine| {
             let LogLine { node, source, text, .. } = &line;
-            cx.ui.print_stream_item(&line.to_json(), &format!("{node} {source} | {}", sanitize::line(text)))
+            cx.ui.print_stream_item(&line, &format!("{node} {source} | {}", sanitize::line(text)))
         };
         let query = LogQuery { from, follow: self.follow, tail: self.tail };
         provider.stream_logs(&forest, nodes, query, &mut on_line).await?;
-        // Everything was printed already.
-        Ok(CliCommandResult::new(Value::Null, ""))
+        Ok(CliCommandResult::streamed())
     }
 }

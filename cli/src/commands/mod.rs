@@ -16,6 +16,7 @@ mod plant;
 mod promote;
 mod repair;
 mod rotate;
+pub mod schema;
 mod shrink;
 mod status;
 mod teardown;
@@ -28,8 +29,10 @@ use std::path::Path;
 
 use clap::{Parser, Subcommand};
 use forest_core::build;
+use forest_core::output::CompletionsOutput;
 use forest_core::reason::Reason;
-use serde_json::{Value, json};
+use schemars::JsonSchema;
+use serde::Serialize;
 
 use crate::args::GlobalArgs;
 use crate::environment::EnvironmentVariables;
@@ -102,6 +105,8 @@ pub enum Command {
     /// Show or edit the configuration
     #[command(subcommand)]
     Config(config::ConfigCommand),
+    /// List the JSON schemas of morpheus and forest-agent, or print one
+    Schema(schema::SchemaArgs),
     /// Print the version (same as --version)
     #[command(after_help = "Examples:\n  morpheus version\n  morpheus version --json")]
     Version,
@@ -148,10 +153,14 @@ pub async fn run(cli: Cli, env: &EnvironmentVariables, ui: &Ui) -> Result<CliCom
         Command::Check(args) => Ok(check::run(&args, config_path, env).await),
         Command::Init(args) => init::run(&args, cx).await,
         Command::Config(args) => config::run(&args, config_path, env),
+        Command::Schema(args) => schema::run(&args),
         Command::Version => Ok(version_output()),
         Command::Completions(args) => {
-            let script = completions::registration_script(args.shell);
-            Ok(CliCommandResult::new(json!({"shell": args.shell.to_string(), "script": script}), script))
+            let output = CompletionsOutput {
+                shell: args.shell.to_string(),
+                script: completions::registration_script(args.shell),
+            };
+            Ok(CliCommandResult::new(&output, &output.script))
         }
     }
 }
@@ -167,17 +176,26 @@ fn ignored_sections_warning(config_path: Option<&Path>, env: &EnvironmentVariabl
         .then(|| format!("{path}: these sections are ignored and can be deleted: {sections}"))
 }
 
-fn version_output() -> CliCommandResult {
-    let version = build::VERSION;
-    let commit = build::COMMIT;
-    let date = build::DATE;
-    let output = json!({"version": version, "commit": commit, "date": date, "target": build::target()});
-    CliCommandResult::new(output, format!("morpheus {}", *build::FULL_VERSION))
+/// The version of morpheus.
+#[derive(Debug, Serialize, JsonSchema)]
+struct VersionOutput {
+    version: &'static str,
+    /// The commit from which a release was built.
+    commit: Option<&'static str>,
+    /// The date of that commit.
+    date: Option<&'static str>,
+    /// The platform for which the binary was built, such as `x86_64-linux`.
+    target: String,
 }
 
-/// Serializes a report to JSON.
-fn to_json(report: &impl serde::Serialize) -> Value {
-    serde_json::to_value(report).unwrap_or_default()
+fn version_output() -> CliCommandResult {
+    let output = VersionOutput {
+        version: build::VERSION,
+        commit: build::COMMIT,
+        date: build::DATE,
+        target: build::target(),
+    };
+    CliCommandResult::new(&output, format!("morpheus {}", *build::FULL_VERSION))
 }
 
 #[cfg(test)]

@@ -7,7 +7,8 @@ use clap::Args;
 use forest_core::id::ForestId;
 use forest_core::reason::Reason;
 use forest_core::registry::Registry;
-use serde_json::json;
+use schemars::JsonSchema;
+use serde::Serialize;
 
 use super::status::targets_from_entries;
 use crate::error::CliError;
@@ -28,6 +29,16 @@ const BROWSER_LAUNCHERS: [&str; 2] = ["xdg-open", "open"];
 pub struct OpenStatusPageArgs {
     /// Name of the forest; optional if there is a default (see `morpheus use`)
     pub forest: String,
+}
+
+/// The status page of a forest.
+#[derive(Debug, Serialize, JsonSchema)]
+pub(super) struct OpenOutput<'a> {
+    forest_id: &'a str,
+    /// The node that serves the page.
+    node_id: &'a str,
+    #[schemars(pattern("^http://"))]
+    url: &'a str,
 }
 
 impl ExistingForestCommand for OpenStatusPageArgs {
@@ -85,7 +96,7 @@ impl OpenStatusPageArgs {
             // The URL is printed anyway, so a missing browser is not an error.
             let _ = BROWSER_LAUNCHERS.iter().any(try_launch);
         }
-        let json = json!({"forest_id": self.forest, "node_id": target.node.as_str(), "url": url});
-        Ok(CliCommandResult::new(json, format!("the status page of {} is at {url}", self.forest)))
+        let output = OpenOutput { forest_id: &self.forest, node_id: target.node.as_str(), url: &url };
+        Ok(CliCommandResult::new(&output, format!("the status page of {} is at {url}", self.forest)))
     }
 }

@@ -310,7 +310,7 @@ fn dry_run_output<P: MachineProvisioning>(
         }
         None => format!("would plant forest {}:\n{}", record.id, report.render_table()),
     };
-    Ok(CliCommandResult::new(super::to_json(&report), text))
+    Ok(CliCommandResult::new(&report, text))
 }
 
 /// Builds the output of `plant`. `resume_command` is the command that resumes an unfinished plant.
@@ -346,7 +346,7 @@ async fn build_output<P: MachineProvisioning + ProviderExtras>(
         text = format!("{forest} is ready\n{text}{client_hint}");
     }
     let report = report.with_cost(provider.cost().await, &mut text);
-    CliCommandResult::new(super::to_json(&report), text).with_error(problem)
+    CliCommandResult::new(&report, text).with_error(problem)
 }
 
 /// Returns the client URLs and a sample `nats` command, or an empty string if there is no URL.

@@ -1,9 +1,9 @@
 //! `morpheus promote`: switches NimsForest over to another node. The agent of that node performs the switchover.
 
 use clap::Args;
+use forest_core::output::PromoteOutput;
 use forest_core::reason::Reason;
 use forest_core::registry::Registry;
-use serde_json::json;
 
 use crate::args::TimeoutArg;
 use crate::error::CliError;
@@ -43,12 +43,11 @@ impl ExistingForestCommand for PromoteStandbyNodeArgs {
         let unreachable_error = |cause| CliError::new(Reason::AgentUnreachable, format!("{node}: {cause}"));
         provider.http().health(&target).await.map_err(unreachable_error)?;
         let wait_arg = format!("{}s", self.timeout.unwrap_or(P::RESTART_TIMEOUT).as_secs());
-        let response = forest.exec(node, &["promote", "--wait", &wait_arg], node, &mut progress).await?;
-        // The duration is absent if NimsForest was already running on the node.
-        let duration_secs = response["seconds"].as_f64();
-        let text = match duration_secs {
-            Some(duration_secs) => {
-                format!("NimsForest now runs on {node}; the switchover took {duration_secs:.1} s")
+        let PromoteOutput { seconds, .. } =
+            forest.exec(node, &["promote", "--wait", &wait_arg], node, &mut progress).await?;
+        let text = match seconds {
+            Some(seconds) => {
+                format!("NimsForest now runs on {node}; the switchover took {seconds:.1} s")
             }
             None => format!("NimsForest already runs on {node}"),
         };
@@ -56,9 +55,8 @@ impl ExistingForestCommand for PromoteStandbyNodeArgs {
         let ip = target.ip.to_string();
         let status = "pass".to_owned();
         let nodes = vec![PerNodeCommandResult { node_id, ip, status }];
-        let mut output =
-            super::to_json(&MultiNodeCommandReport::new(&forest.record.id, "promote", nodes, None));
-        output["seconds"] = json!(duration_secs);
-        Ok(CliCommandResult::new(output, text))
+        let mut report = MultiNodeCommandReport::new(&forest.record.id, "promote", nodes, None);
+        report.seconds = Some(seconds);
+        Ok(CliCommandResult::new(&report, text))
     }
 }

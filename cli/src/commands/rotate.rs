@@ -89,7 +89,7 @@ impl ExistingForestCommand for RotateSecretsArgs {
         }
         let nodes = rotation_targets.iter().map(|target| node_result(target, result.is_ok())).collect();
         let report = MultiNodeCommandReport::new(id, "rotate-secrets", nodes, result.as_ref().err());
-        Ok(CliCommandResult::new(super::to_json(&report), report.render_table()).with_error(result.err()))
+        Ok(CliCommandResult::new(&report, report.render_table()).with_error(result.err()))
     }
 }
 
@@ -112,7 +112,7 @@ async fn rotate_share_accounts<P: ProviderExtras>(
         problem = problem.or(result.err());
     }
     let report = MultiNodeCommandReport::new(id, "rotate-secrets", nodes, problem.as_ref());
-    Ok(CliCommandResult::new(super::to_json(&report), report.render_table()).with_error(problem))
+    Ok(CliCommandResult::new(&report, report.render_table()).with_error(problem))
 }
 
 fn node_result(target: &NodeProbeAddress, succeeded: bool) -> PerNodeCommandResult {

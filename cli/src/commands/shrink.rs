@@ -88,6 +88,6 @@ impl ExistingForestCommand for ShrinkForestArgs {
         }
         report.lost = outcome.lost_streams;
         let report = report.with_cost(provider.cost().await, &mut text);
-        Ok(CliCommandResult::new(super::to_json(&report), text).with_error(problem))
+        Ok(CliCommandResult::new(&report, text).with_error(problem))
     }
 }

@@ -12,7 +12,6 @@ use forest_core::id::ForestId;
 use forest_core::reason::Reason;
 use forest_core::registry::Registry;
 use jiff::Timestamp;
-use serde_json::Value;
 
 use super::plant::format_client_hint;
 use crate::error::CliError;
@@ -60,7 +59,7 @@ impl StatusArgs {
                 () = tokio::time::sleep(REFRESH_INTERVAL) => {}
             }
         }
-        Ok(CliCommandResult::new(Value::Null, ""))
+        Ok(CliCommandResult::streamed())
     }
 }
 
@@ -163,7 +162,7 @@ fn render_status(
     } else {
         &["node", "address", "health", ""]
     };
-    let mut text = format!("{name}: {}\n{}", status_label(report.status), render_table(headers, rows));
+    let mut text = format!("{name}: {}\n{}", report.status.as_str(), render_table(headers, rows));
     if wide {
         text.push_str(&format!("\n\n{}\n", wide::render_tables(probes)));
     }
@@ -179,7 +178,7 @@ fn render_status(
     text.push_str(client_hint);
     let problem = (report.status != HealthStatus::Pass)
         .then(|| CliError::new(Reason::NotHealthy, format!("forest {name} is not healthy; next: {advice}")));
-    CliCommandResult::new(super::to_json(report), text).with_error(problem)
+    CliCommandResult::new(report, text).with_error(problem)
 }
 
 /// Returns a line with the CA and the shortest remaining certificate lifetime of the nodes that encrypt their routes.
@@ -215,16 +214,7 @@ pub(super) fn node_health_summary(probe: &NodeProbeResult) -> (&'static str, Str
         }
         Err(error) => ("unreachable", error.to_string()),
         Ok(health) if health.report.status == HealthStatus::Pass => ("pass", String::new()),
-        Ok(health) => (status_label(health.report.status), describe_root_cause(&health.report)),
-    }
-}
-
-/// Returns the display name of a health status.
-pub(super) fn status_label(status: HealthStatus) -> &'static str {
-    match status {
-        HealthStatus::Pass => "pass",
-        HealthStatus::Warn => "warn",
-        HealthStatus::Fail => "fail",
+        Ok(health) => (health.report.status.as_str(), describe_root_cause(&health.report)),
     }
 }
 

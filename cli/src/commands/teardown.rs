@@ -87,7 +87,7 @@ impl ExistingForestCommand for TeardownArgs {
             Some(_) => report.render_table(),
         };
         let report = report.with_cost(provider.cost().await, &mut text);
-        Ok(CliCommandResult::new(super::to_json(&report), text).with_error(problem))
+        Ok(CliCommandResult::new(&report, text).with_error(problem))
     }
 }
 

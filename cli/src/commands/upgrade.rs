@@ -15,9 +15,7 @@ use crate::forest::provider::{
 use crate::forest::record::ForestRegistryRecord;
 use crate::forest::report::{MultiNodeCommandReport, node_actions};
 use crate::forest::teardown::NodeOutcome;
-use crate::forest::upgrade_check::{
-    self, PostUpgradeCheckResult, PreUpgradeForestState, ServerVersionChange,
-};
+use crate::forest::upgrade_check::{self, PostUpgradeCheckResult, PreUpgradeForestState};
 use crate::provider::{CliCommandContext, ExistingForestCommand};
 use crate::ui::table::{or_dash, render_table};
 use crate::ui::{CliCommandResult, pluralize};
@@ -118,16 +116,15 @@ impl UpgradeArgs {
             Some(CliError::new(error.reason, message))
         });
         let problem = problem.or_else(|| comparison.data_loss_error());
-        let report = MultiNodeCommandReport::new(
+        let mut report = MultiNodeCommandReport::new(
             &forest.record.id,
             "upgrade",
             node_actions(outcomes, "pass"),
             problem.as_ref(),
         );
-        let mut json = super::to_json(&report);
-        json["engines"] = comparison.changes.iter().map(ServerVersionChange::to_json).collect();
-        json["stream_losses"] = comparison.stream_losses.clone().into();
-        CliCommandResult::new(json, render_report(&report, comparison)).with_error(problem)
+        report.engines = Some(comparison.changes.clone());
+        report.stream_losses = Some(comparison.stream_losses.clone());
+        CliCommandResult::new(&report, render_report(&report, comparison)).with_error(problem)
     }
 }
 

@@ -2,7 +2,8 @@
 
 use clap::Args;
 use forest_core::reason::Reason;
-use serde_json::json;
+use schemars::JsonSchema;
+use serde::Serialize;
 
 use crate::atomic_file;
 use crate::environment::EnvironmentVariables;
@@ -41,6 +42,13 @@ pub(crate) fn default_forest(env: &EnvironmentVariables) -> Option<String> {
     selected_forest(env).or_else(|| provider::sole_local_forest(env))
 }
 
+/// The default forest for commands that do not name one.
+#[derive(Debug, Serialize, JsonSchema)]
+pub(super) struct UseOutput<'a> {
+    /// The forest, or `null` if there is no default.
+    forest_id: Option<&'a str>,
+}
+
 pub(super) fn run(
     args: &SetDefaultForestArgs,
     cx: &CliCommandContext<'_>,
@@ -50,7 +58,7 @@ pub(super) fn run(
         let text = current
             .clone()
             .unwrap_or_else(|| "no default forest; set one with `morpheus use FOREST`".to_owned());
-        return Ok(CliCommandResult::new(json!({"forest_id": current}), text));
+        return Ok(CliCommandResult::new(&UseOutput { forest_id: current.as_deref() }, text));
     };
     let (forests, problem) = provider::list_forests(cx)?;
     let forests: Vec<String> = forests.into_iter().map(|listing| listing.forest_id).collect();
@@ -74,5 +82,5 @@ pub(super) fn run(
     if let Some(overriding) = cx.env.get(FOREST_VARIABLE).filter(|overriding| overriding != forest) {
         text.push_str(&format!(", but {FOREST_VARIABLE}={overriding} overrides it in this shell"));
     }
-    Ok(CliCommandResult::new(json!({"forest_id": forest}), text))
+    Ok(CliCommandResult::new(&UseOutput { forest_id: Some(forest) }, text))
 }

@@ -3,6 +3,7 @@
 //! Each user has an nkey. The public key is stored in the forest's secrets, which all agents watch. The seed stays on
 //! the operator's machine.
 
+pub(super) mod output;
 mod permissions;
 
 use std::net::IpAddr;
@@ -20,10 +21,12 @@ use forest_core::registry::Registry;
 use forest_core::wait::Poller;
 use futures::future::join_all;
 use ipnet::IpNet;
-use serde_json::json;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
+use self::output::{
+    UserAddOutput, UserFromOutput, UserListEntry, UserListOutput, UserRemoveOutput, UserShowOutput,
+};
 use self::permissions::UserPermissionArgs;
 use crate::error::CliError;
 use crate::forest::discovery::ForestWithNodeAddresses;
@@ -292,12 +295,18 @@ impl UserAddArgs {
             let example = if user.permissions.allow_lists().is_some() { "rtt" } else { "pub hello world" };
             text.push_str(&format!("\ntry:      nats --context {context} {example}"));
         }
-        let json = json!({
-            "forest_id": id.as_str(), "user": name.as_str(), "servers": urls, "key_file": seed, "ca_file": ca,
-            "context": context, "inbox_prefix": user.inbox().as_str(),
-            "permissions": user.permissions.to_json(), "warnings": warnings,
-        });
-        Ok(CliCommandResult::new(json, text).with_error(problem))
+        let output = UserAddOutput {
+            forest_id: id.as_str(),
+            user: name.as_str(),
+            servers: urls,
+            key_file: seed.display().to_string(),
+            ca_file: ca.display().to_string(),
+            context,
+            inbox_prefix: user.inbox().as_str().to_owned(),
+            permissions: user.permissions.listing(),
+            warnings,
+        };
+        Ok(CliCommandResult::new(&output, text).with_error(problem))
     }
 }
 
@@ -442,7 +451,8 @@ async fn remove_user<P: ForestAccess>(
         let command = permissions::add_command(id, removed);
         text.push_str(&format!("\nto add it again with a new key and the same permissions: {command}"));
     }
-    Ok(CliCommandResult::new(json!({"forest_id": id.as_str(), "user": name}), text).with_error(problem))
+    let output = UserRemoveOutput { forest_id: id.as_str(), user: name };
+    Ok(CliCommandResult::new(&output, text).with_error(problem))
 }
 
 /// Returns the client networks to allow, or `None` for `any`. Rejects `any` next to a network, because it would cancel
@@ -480,10 +490,8 @@ async fn set_allowed_networks<P: ForestAccess>(
             without_firewall.join(", ")
         ));
     }
-    Ok(CliCommandResult::new(
-        json!({"forest_id": id.as_str(), "from": networks, "no_firewall": without_firewall}),
-        text,
-    ))
+    let output = UserFromOutput { forest_id: id.as_str(), from: networks, no_firewall: without_firewall };
+    Ok(CliCommandResult::new(&output, text))
 }
 
 /// Returns the user called `name`, or an error that lists the forest's users.
@@ -498,7 +506,7 @@ fn require_user(
     })
 }
 
-/// Runs `user show`. The JSON is described in docs/schemas/user-show.json.
+/// Runs `user show`.
 fn show_user(
     forest: &ForestId,
     secrets: &ClusterRecordDocument,
@@ -519,11 +527,16 @@ fn show_user(
         allowed_from.as_ref().map_or_else(|| "any address".to_owned(), |networks| networks.join(", "))
     );
     text.extend(warnings.iter().map(|warning| format!("\nwarning:  {warning}")));
-    let json = json!({
-        "forest_id": forest.as_str(), "user": name.as_str(), "nkey": user.key.as_str(),
-        "permissions": user.permissions.to_json(), "inbox_prefix": user.inbox().as_str(), "from": allowed_from, "warnings": warnings,
-    });
-    Ok(CliCommandResult::new(json, text))
+    let output = UserShowOutput {
+        forest_id: forest.as_str(),
+        user: name.as_str(),
+        nkey: user.key.as_str(),
+        permissions: user.permissions.listing(),
+        inbox_prefix: user.inbox().as_str().to_owned(),
+        from: allowed_from,
+        warnings,
+    };
+    Ok(CliCommandResult::new(&output, text))
 }
 
 fn list_users(forest: &ForestId, secrets: &ClusterRecordDocument) -> CliCommandResult {
@@ -531,8 +544,13 @@ fn list_users(forest: &ForestId, secrets: &ClusterRecordDocument) -> CliCommandR
     let users = clients
         .users
         .iter()
-        .map(|user| json!({"name": user.name.as_str(), "permissions": user.permissions.to_json()}));
-    let json = json!({"forest_id": forest.as_str(), "users": users.collect::<Vec<_>>(), "from": clients.from, "unreadable": clients.invalid_entries});
+        .map(|user| UserListEntry { name: user.name.as_str(), permissions: user.permissions.listing() });
+    let output = UserListOutput {
+        forest_id: forest.as_str(),
+        users: users.collect(),
+        from: clients.from.as_deref(),
+        unreadable: &clients.invalid_entries,
+    };
     let invalid_note = match &clients.invalid_entries[..] {
         [] => String::new(),
         names => format!(
@@ -544,7 +562,7 @@ fn list_users(forest: &ForestId, secrets: &ClusterRecordDocument) -> CliCommandR
         let text = format!(
             "forest {forest} has no users; add one with `morpheus user add {forest} NAME`{invalid_note}"
         );
-        return CliCommandResult::new(json, text);
+        return CliCommandResult::new(&output, text);
     }
     let rows =
         clients.users.iter().map(|user| vec![user.name.to_string(), permissions::summary(&user.permissions)]);
@@ -554,7 +572,7 @@ fn list_users(forest: &ForestId, secrets: &ClusterRecordDocument) -> CliCommandR
         "{}\nclients may connect from {allowed_from}{invalid_note}",
         render_table(&["user", "permissions"], rows)
     );
-    CliCommandResult::new(json, text)
+    CliCommandResult::new(&output, text)
 }
 
 #[cfg(test)]

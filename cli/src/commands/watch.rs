@@ -10,7 +10,6 @@ use clap::Args;
 use forest_core::id::{ForestId, NodeId};
 use forest_core::reason::Reason;
 use forest_core::registry::Registry;
-use serde_json::Value;
 use tokio::sync::mpsc;
 
 use super::status::targets_from_entries;
@@ -168,6 +167,6 @@ impl WatchDashboardArgs {
             Some(terminal) => tasks::run(source, &self.forest, nodes, terminal, interrupted).await?,
             None => lines::print_changes(source, nodes, ui, interrupted).await?,
         }
-        Ok(CliCommandResult::new(Value::Null, ""))
+        Ok(CliCommandResult::streamed())
     }
 }

@@ -5,9 +5,11 @@ use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
+use forest_core::output::ErrorOutput;
 use forest_core::reason::Reason;
 use forest_core::secret::Secret;
-use serde_json::Value;
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::process::Command;
 
@@ -57,20 +59,25 @@ pub async fn check_state(path: &Path, node: &str, state_dir: &Path) -> Result<()
     Err(CliError::new(Reason::StateFormat, message))
 }
 
-/// Runs an agent command and returns its JSON result.
+/// The result of an agent command whose caller needs only to know that it succeeded. It accepts any JSON object, so it
+/// works with every version of the agent.
+#[derive(Debug, Deserialize)]
+pub struct IgnoredOutput {}
+
+/// Runs an agent command and returns its JSON result, which is a type from [`forest_core::output`] or [`IgnoredOutput`].
 ///
 /// `arguments` is used only in error messages. `input` is written to the command's standard input. Progress is shown
 /// under the name `node`.
 ///
 /// # Errors
 /// Returns a [`CliError`] with the agent's own reason and message, or if the command cannot be run.
-pub async fn run(
+pub async fn run<T: DeserializeOwned>(
     mut command: Command,
     arguments: &[&str],
     input: Option<&Secret>,
     node: &str,
     progress: &mut ProgressReporter,
-) -> Result<Value, CliError> {
+) -> Result<T, CliError> {
     let io_error = |err: std::io::Error| {
         let message = format!("failed to run `forest-agent {}` on {node}: {err}", arguments.join(" "));
         CliError::new(Reason::AgentStart, message)
@@ -103,40 +110,57 @@ pub async fn run(
     let ((), stdout_result) = futures::join!(read_stderr, read_stdout);
     stdout_result.map_err(io_error)?;
     let status = child.wait().await.map_err(io_error)?;
-    let value: Value = serde_json::from_str(&stdout_text).unwrap_or_default();
     if status.success() {
-        if value.is_object() {
-            return Ok(value);
-        }
-        let message = format!(
-            "{node}: `forest-agent {}` did not print a JSON result, so the binary may not be \
-                 forest-agent",
-            arguments.join(" ")
-        );
-        return Err(CliError::new(Reason::AgentUnreachable, message));
+        return serde_json::from_str(&stdout_text).map_err(|err| {
+            let message = format!(
+                "{node}: `forest-agent {}` did not print a JSON result, so the binary may not be \
+                 forest-agent ({})",
+                arguments.join(" "),
+                sanitize::line(&err.to_string())
+            );
+            CliError::new(Reason::AgentUnreachable, message)
+        });
     }
-    let error = &value["error"];
-    // If a different agent holds the health port, the node's own agent is unreachable as far as callers are concerned.
-    let reason =
-        error["reason"].as_str().and_then(Reason::from_code).filter(|reason| *reason != Reason::OtherAgent);
+    let error = serde_json::from_str(&stdout_text).ok().map(|output: ErrorOutput| output.error);
+    let reason = error.as_ref().and_then(|error| error.reason.known());
     let fallback_reason = if status.code() == Some(SSH_CONNECT_FAILED_EXIT_CODE) {
         Reason::SshFailed
     } else {
         Reason::AgentUnreachable
     };
     let reason = reason.unwrap_or(fallback_reason);
-    let message = error["message"].as_str().map_or(last_stderr_line, str::to_owned);
+    let message = error.map_or(last_stderr_line, |error| error.message);
     Err(CliError::new(reason, format!("{node}: {}", sanitize::line(&message))))
 }
 
-/// Returns whether the JSON result of `forest-agent leave` confirms that the node has moved or given up all its data.
-pub fn is_evacuated(result: &Value) -> bool {
-    result["evacuated"] == true
-}
+#[cfg(test)]
+mod tests {
+    use forest_core::output::PromoteOutput;
 
-/// Returns the streams that `forest-agent leave` destroyed or that `forest-agent forget` (the peer-remove of a dead
-/// node) left without a leader, from the command's JSON result.
-pub fn lost_streams(result: &Value) -> Vec<String> {
-    let names = ["lost", "leaderless"].into_iter().filter_map(|key| result[key].as_array()).flatten();
-    names.filter_map(|name| name.as_str().map(str::to_owned)).collect()
+    use super::*;
+    use crate::ui::Ui;
+
+    async fn run_script<T: DeserializeOwned>(stdout: &str, exit_code: u8) -> Result<T, CliError> {
+        let mut command = Command::new("sh");
+        command.arg("-c").arg(format!("echo '{stdout}'; echo progress >&2; exit {exit_code}"));
+        run(command, &["promote"], None, "n1", &mut Ui::non_interactive().progress()).await
+    }
+
+    #[tokio::test]
+    async fn agent_result_may_have_unknown_keys_but_must_have_the_expected_ones() {
+        let newer = r#"{"node_id": "n1", "seconds": 1.5, "error": null, "added_later": 1}"#;
+        assert_eq!(run_script::<PromoteOutput>(newer, 0).await.unwrap().seconds, Some(1.5));
+        assert_eq!(run_script::<PromoteOutput>("{}", 0).await.unwrap_err().reason, Reason::AgentUnreachable);
+        assert!(run_script::<IgnoredOutput>(newer, 0).await.is_ok());
+        assert!(run_script::<IgnoredOutput>("welcome", 0).await.is_err());
+    }
+
+    #[tokio::test]
+    async fn failed_agent_command_reports_the_agents_error_or_else_its_last_diagnostic() {
+        let refusal = r#"{"status": "refused", "error": {"reason": "busy", "message": "try later"}}"#;
+        let error = run_script::<IgnoredOutput>(refusal, 1).await.unwrap_err();
+        assert_eq!((error.reason, error.message.as_str()), (Reason::Busy, "n1: try later"));
+        let error = run_script::<IgnoredOutput>("", 255).await.unwrap_err();
+        assert_eq!((error.reason, error.message.as_str()), (Reason::SshFailed, "n1: progress"));
+    }
 }

@@ -1,11 +1,12 @@
 //! The billable resources at a provider, and their monthly cost.
 
+use schemars::JsonSchema;
 use serde::Serialize;
 
 use crate::ui::pluralize;
 
 /// The cost of all resources in a cloud project that have the morpheus label, across all forests.
-#[derive(Debug, Clone, PartialEq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, JsonSchema)]
 pub struct MonthlyCost {
     pub servers: usize,
     /// Number of Storage Boxes. They hold the registry, so they remain after the last forest is torn down.

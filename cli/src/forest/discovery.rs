@@ -8,7 +8,7 @@ use forest_core::id::{ForestId, NodeId};
 use forest_core::reason::Reason;
 use forest_core::registry::Registry;
 use forest_core::secret::Secret;
-use serde_json::Value;
+use serde::de::DeserializeOwned;
 use tokio::process::Command;
 
 use super::agent_exec;
@@ -168,13 +168,13 @@ impl<P: NodeAccess> ForestWithNodeAddresses<'_, P> {
     ///
     /// # Errors
     /// Returns a [`CliError`] with the agent's own reason and message, or if the command cannot be run.
-    pub(crate) async fn exec(
+    pub(crate) async fn exec<T: DeserializeOwned>(
         &self,
         node: &NodeId,
         args: &[&str],
         progress_node: &NodeId,
         progress: &mut ProgressReporter,
-    ) -> Result<Value, CliError> {
+    ) -> Result<T, CliError> {
         agent_exec::run(self.agent_command(node, args)?, args, None, progress_node.as_str(), progress).await
     }
 
@@ -182,13 +182,13 @@ impl<P: NodeAccess> ForestWithNodeAddresses<'_, P> {
     ///
     /// # Errors
     /// Fails in the same cases as [`Self::exec`].
-    pub(crate) async fn exec_with_secret(
+    pub(crate) async fn exec_with_secret<T: DeserializeOwned>(
         &self,
         node: &NodeId,
         args: &[&str],
         input: &Secret,
         progress: &mut ProgressReporter,
-    ) -> Result<Value, CliError> {
+    ) -> Result<T, CliError> {
         agent_exec::run(self.agent_command(node, args)?, args, Some(input), node.as_str(), progress).await
     }
 

@@ -4,6 +4,7 @@
 use forest_core::health::{HealthCheckName, HealthReport, HealthStatus, ReportedHealthCheckResult};
 use forest_core::reason::{Reason, ReceivedReasonCode};
 use jiff::Timestamp;
+use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::probe::NodeProbeResult;
@@ -44,9 +45,10 @@ pub struct ObservedForestState<'a> {
 }
 
 /// A problem that `morpheus doctor` found, and its remedy.
-#[derive(Debug, Clone, PartialEq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, JsonSchema)]
 pub struct DoctorFinding {
     /// The severity: `fail` if something is broken, `warn` if it still works but is at risk.
+    #[schemars(extend("enum" = ["warn", "fail"]))]
     pub status: HealthStatus,
     /// The nodes that the problem affects. The list is empty if the problem concerns the whole forest.
     pub nodes: Vec<String>,

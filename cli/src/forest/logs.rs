@@ -3,32 +3,37 @@
 use std::collections::BTreeMap;
 
 use forest_core::id::NodeId;
-use forest_core::time::rfc3339;
+use forest_core::time::{Rfc3339Schema, rfc3339};
 use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp};
-use serde_json::{Value, json};
+use schemars::JsonSchema;
+use serde::{Serialize, Serializer};
 
 use crate::error::CliError;
 
-#[derive(Debug, Clone, PartialEq, Eq)]
+/// One line of a node's logs.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct LogLine {
     /// The node that wrote the log line.
+    #[serde(rename = "node_id")]
     pub node: NodeId,
     /// The process that wrote the log line: `agent`, `engine` or another child of the agent.
     pub source: String,
     /// The timestamp of this log line, or of the last earlier line that had one.
+    #[serde(serialize_with = "serialize_whole_seconds")]
+    #[schemars(with = "Option<Rfc3339Schema>")]
     pub time: Option<Timestamp>,
     /// The text of the log line.
+    #[serde(rename = "line")]
     pub text: String,
 }
 
-impl LogLine {
-    /// Returns the log line as a JSON object for machine-readable output.
-    pub(crate) fn to_json(&self) -> Value {
-        let Self { node, source, time, text } = self;
-        json!({"node_id": node.as_str(), "source": source, "time": time.map(rfc3339), "line": text})
-    }
+fn serialize_whole_seconds<S: Serializer>(
+    time: &Option<Timestamp>,
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
+    time.map(rfc3339).serialize(serializer)
 }
 
 /// Keeps the newest `limit` log lines of each node, in their original order. `None` keeps all lines.

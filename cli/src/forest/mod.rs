@@ -12,6 +12,7 @@ pub(crate) mod keyring;
 pub mod launch_options;
 pub mod logs;
 pub mod loopback;
+pub mod plant_preview;
 pub mod probe;
 pub(crate) mod provider;
 pub(crate) mod provision;

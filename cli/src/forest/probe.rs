@@ -10,7 +10,7 @@ use forest_core::health::{EngineLoad, HealthReport, NimsforestRole};
 use forest_core::http::{self, BodyReadError, ProxyPolicy, TrustRoots};
 use forest_core::id::NodeId;
 use forest_core::nats_monitor::{Jsz, Varz};
-use forest_core::reason::ReceivedReasonCode;
+use forest_core::output::{AgentEventLogEntry, AgentEventsResponse};
 use forest_core::registry::RegistryNodeEntry;
 use forest_core::registry::model::{HEALTH_PORT, MONITOR_PORT};
 use forest_core::wait::Poller;
@@ -147,24 +147,6 @@ impl NodeProbeResult {
     }
 }
 
-/// A state change on a node, as reported by its agent. Only the node's own host and its peers receive the message text.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
-#[serde(default)]
-pub struct NodeEvent {
-    /// The time of the event, in RFC 3339.
-    pub time: String,
-    /// The name of the agent's reconcile step or health check whose state changed.
-    pub step: String,
-    pub status: String,
-    pub reason: Option<ReceivedReasonCode>,
-    pub message: String,
-}
-
-#[derive(Deserialize)]
-struct NodeEventsResponse {
-    events: Vec<NodeEvent>,
-}
-
 /// A stream of server-sent events, each of which carries one state change of a node.
 pub struct NodeEventStream {
     response: Response,
@@ -173,7 +155,7 @@ pub struct NodeEventStream {
 
 impl NodeEventStream {
     /// Returns the next event, or `None` if the stream has closed, timed out or exceeded the size limit.
-    pub async fn next(&mut self) -> Option<NodeEvent> {
+    pub async fn next(&mut self) -> Option<AgentEventLogEntry> {
         loop {
             while let Some(end) = self.buffer.iter().position(|byte| *byte == b'\n') {
                 let line: Vec<u8> = self.buffer.drain(..=end).collect();
@@ -299,8 +281,8 @@ impl NodeProbeHttpClient {
     ///
     /// # Errors
     /// Returns an error if the request fails.
-    pub async fn events(&self, target: &NodeProbeAddress) -> Result<Vec<NodeEvent>, NodeProbeError> {
-        let response: NodeEventsResponse =
+    pub async fn events(&self, target: &NodeProbeAddress) -> Result<Vec<AgentEventLogEntry>, NodeProbeError> {
+        let response: AgentEventsResponse =
             self.prepare_request(target, target.health_port, "events")?.fetch_json().await?;
         Ok(response.events)
     }

@@ -13,7 +13,6 @@ use forest_core::reason::Reason;
 use forest_core::registry::{Registry, SingleInstanceLock};
 use forest_core::secret::Secret;
 use jiff::Timestamp;
-use serde_json::Value;
 use tokio::process::Command;
 
 use super::artifacts::ShareArtifactRef;
@@ -21,6 +20,7 @@ use super::cost::MonthlyCost;
 use super::discovery::{ForestWithNodeAddresses, NodeDiscoveryResult};
 use super::launch_options::{EngineEnvAndFiles, restart_instructions};
 use super::logs::LogLine;
+use super::plant_preview::CloudPlantPreview;
 use super::probe::NodeProbeHttpClient;
 use super::record::{ForestBinariesSpec, ForestRegistryRecord, NewForestSettings};
 use super::server_download::NatsServerDownloader;
@@ -206,7 +206,7 @@ pub(crate) trait MachineProvisioning: ForestAccess {
         &self,
         _: &ForestRegistryRecord<Self::Binaries>,
         _: &Self::Preflight,
-    ) -> Result<Option<(Value, String)>, CliError> {
+    ) -> Result<Option<(CloudPlantPreview, String)>, CliError> {
         Ok(None)
     }
 }

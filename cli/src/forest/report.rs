@@ -1,22 +1,26 @@
 //! The JSON reports of the commands, and the pure functions that build them from probe results. The formats are a
-//! public contract, described in `docs/schemas`.
+//! public contract, and `morpheus schema` generates their schemas from these types.
 
-use forest_core::health::{HealthStatus, forest_status};
+use forest_core::health::{HealthReport, HealthStatus, forest_status};
 use forest_core::id::ForestId;
+use forest_core::output::ReportedError;
 use jiff::{SignedDuration, Timestamp};
+use schemars::JsonSchema;
 use serde::Serialize;
 use serde_json::Value;
 
 use super::cost::MonthlyCost;
+use super::plant_preview::CloudPlantPreview;
 use super::probe::NodeProbeResult;
 use super::readiness::describe_root_cause;
 use super::record::node_number;
 use super::teardown::NodeOutcome;
+use super::upgrade_check::ServerVersionChange;
 use crate::error::CliError;
 use crate::ui::table::render_table;
 
 /// One forest in the output of `list`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct ForestListing {
     pub forest_id: String,
     /// The provider of the forest's machines.
@@ -28,46 +32,51 @@ pub struct ForestListing {
     /// The forest's creation time, in RFC 3339.
     pub created_at: Option<String>,
     pub nodes: usize,
-    /// Number of nodes with a running agent. It is `None` for a remote forest.
+    /// Number of nodes with a running agent. It is `null` for a remote forest.
     pub running: Option<usize>,
 }
 
 /// The output of `status`.
-#[derive(Debug, Clone, PartialEq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, JsonSchema)]
 pub struct StatusReport {
     pub forest_id: String,
-    /// The forest's overall health, as computed by [`forest_status`].
+    /// The forest's overall health: `pass` if all nodes pass, `fail` without a working majority, otherwise `warn`.
     pub status: HealthStatus,
     /// The provider of the forest's machines.
     pub provider: String,
     /// The client URLs of the engines that are reachable from this machine.
+    #[schemars(inner(pattern("^nats://")))]
     pub client_urls: Vec<String>,
     pub nodes: Vec<StatusCommandNodeEntry>,
     /// Leftover servers, directories or registry entries that belong to no node.
     pub orphans: Vec<OrphanedResource>,
 }
 
-#[derive(Debug, Clone, PartialEq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, JsonSchema)]
 pub struct StatusCommandNodeEntry {
     pub node_id: String,
     pub ip: String,
     /// Whether the node's agent responds.
     pub reachable: bool,
-    /// The body of the agent's `/health` response.
+    /// The body of the agent's `/health` response, or `null` if the node is unreachable.
+    // The body is passed on unparsed, so that it keeps any keys that a newer agent adds.
+    #[schemars(with = "Option<HealthReport>")]
     pub health: Option<Value>,
     pub error: Option<String>,
+    #[serde(skip)]
+    status: Option<HealthStatus>,
 }
 
 /// A leftover server, directory or registry entry that belongs to no node.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct OrphanedResource {
-    /// The kind of leftover resource: `entry`, `directory` or `server`.
+    #[schemars(extend("enum" = ["entry", "directory", "server"]))]
     pub kind: &'static str,
     pub id: String,
 }
 
 /// The output of `grow`.
-#[derive(Debug, Clone, PartialEq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, JsonSchema)]
 pub struct GrowCommandReport {
     pub forest_id: String,
     pub total_nodes: usize,
@@ -87,16 +96,17 @@ pub struct GrowCommandReport {
     pub added: Vec<String>,
     /// Sentences that explain the decision to add a node or not, and any health problems.
     pub reasons: Vec<String>,
-    /// A JSON object with `reason` and `message`, if `grow` failed.
+    /// Set if the requested change was not made.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub error: Option<Value>,
+    #[schemars(with = "ReportedError")]
+    pub error: Option<ReportedError>,
     /// Descriptions of the unhealthy nodes, which are included in the reasons that `grow` prints.
     #[serde(skip)]
     unhealthy_nodes: Vec<String>,
 }
 
 /// One node in the output of `grow`.
-#[derive(Debug, Clone, PartialEq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, JsonSchema)]
 pub struct GrowCommandNodeEntry {
     pub node_id: String,
     pub ip: String,
@@ -122,30 +132,45 @@ pub fn unreachable_node_remedy(forest: &str, node: &str) -> String {
 }
 
 /// The output of commands that act on nodes, such as `plant`, `shrink` and `teardown`.
-#[derive(Debug, Clone, PartialEq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, JsonSchema)]
 pub struct MultiNodeCommandReport {
     pub forest_id: String,
+    #[schemars(extend("enum" = ["plant", "shrink", "upgrade", "promote", "rotate-secrets", "teardown"]))]
     pub action: &'static str,
     /// The nodes that the command acted on.
     pub nodes: Vec<PerNodeCommandResult>,
-    /// The command's error as a JSON object with `reason` and `message`, or null on success.
-    pub error: Option<Value>,
+    /// The command's error, or `null` on success.
+    pub error: Option<ReportedError>,
     /// The machines, prices and user data that a dry run on a cloud provider would use.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub plan: Option<Value>,
+    #[schemars(with = "CloudPlantPreview")]
+    pub plan: Option<CloudPlantPreview>,
     /// Streams that a forced shrink destroyed or left without a leader.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub lost: Vec<String>,
     /// The current cost of the resources at the provider.
     #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "MonthlyCost")]
     pub cost: Option<MonthlyCost>,
+    /// Only for `promote`: its duration in seconds, or `null` if NimsForest was already running on the node.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub seconds: Option<Option<f64>>,
+    /// Only for `upgrade`: the server version of each node before and after an engine upgrade.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "Vec<ServerVersionChange>")]
+    pub engines: Option<Vec<ServerVersionChange>>,
+    /// Only for `upgrade`: one message for each stream that has fewer messages or consumers afterwards.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "Vec<String>")]
+    pub stream_losses: Option<Vec<String>>,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct PerNodeCommandResult {
     pub node_id: String,
     pub ip: String,
-    /// The result of the command for this node, such as `failed`.
+    /// The result of the command for this node.
+    #[schemars(extend("enum" = ["planned", "pass", "warn", "fail", "unreachable", "exited", "removed", "failed"]))]
     pub status: String,
 }
 
@@ -157,8 +182,18 @@ impl MultiNodeCommandReport {
         nodes: Vec<PerNodeCommandResult>,
         problem: Option<&CliError>,
     ) -> Self {
-        let error = problem.map(CliError::to_json);
-        Self { forest_id: forest.to_string(), action, nodes, error, plan: None, lost: Vec::new(), cost: None }
+        Self {
+            forest_id: forest.to_string(),
+            action,
+            nodes,
+            error: problem.map(CliError::to_reported),
+            plan: None,
+            lost: Vec::new(),
+            cost: None,
+            seconds: None,
+            engines: None,
+            stream_losses: None,
+        }
     }
 
     /// Adds the current monthly cloud cost to the report, and appends its summary to `text`.
@@ -207,6 +242,7 @@ pub fn status_report(
         reachable: probe.health.is_ok(),
         health: probe.health.as_ref().ok().map(|health| health.body.clone()),
         error: probe.health.as_ref().err().map(ToString::to_string),
+        status: probe.health.as_ref().ok().map(|health| health.report.status),
     };
     StatusReport {
         forest_id: forest.to_owned(),
@@ -321,14 +357,11 @@ impl StatusReport {
             ip: String::new(),
             reachable: false,
             health: None,
+            status: None,
             error: Some(node.error),
         }));
         self.nodes.sort_by_key(|node| node_number(&node.node_id).unwrap_or(u64::MAX));
-        let status = |node: &StatusCommandNodeEntry| {
-            let status = node.health.as_ref().and_then(|health| health.get("status"));
-            status.and_then(|status| serde_json::from_value(status.clone()).ok())
-        };
-        self.status = forest_status(&self.nodes.iter().map(status).collect::<Vec<_>>());
+        self.status = forest_status(&self.nodes.iter().map(|node| node.status).collect::<Vec<_>>());
         self
     }
 }

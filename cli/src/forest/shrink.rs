@@ -7,11 +7,11 @@
 //! `--force`.
 
 use forest_core::id::{ForestId, NodeId};
+use forest_core::output::{ForgetOutput, LeaveOutput};
 use forest_core::reason::Reason;
 use forest_core::registry::remove_node;
 use jiff::Timestamp;
 
-use super::agent_exec;
 use super::discovery::ForestWithNodeAddresses;
 use super::hosts::ProviderReportedAddress;
 use super::provider::{MachineRemoval, NodeAccess};
@@ -126,9 +126,7 @@ impl<P: NodeAccess + MachineRemoval> ForestWithNodeAddresses<'_, P> {
         let args: &[&str] = if force { &["leave", "--force"] } else { &["leave"] };
         let has_machine = self.host(node).is_ok();
         let unreachable_error = match self.exec(node, args, node, progress).await {
-            Ok(output) if force || agent_exec::is_evacuated(&output) => {
-                return Ok(agent_exec::lost_streams(&output));
-            }
+            Ok(LeaveOutput { evacuated, lost, .. }) if force || evacuated => return Ok(lost),
             Ok(_) => {
                 let message = format!(
                     "{node} is marked as removed in the registry, which any node can write, but its agent \
@@ -167,7 +165,7 @@ impl<P: NodeAccess + MachineRemoval> ForestWithNodeAddresses<'_, P> {
                 Err(error) if [Reason::SshFailed, Reason::AgentUnreachable].contains(&error.reason) => {
                     last_error = error;
                 }
-                result => return result.map(|output| agent_exec::lost_streams(&output)),
+                result => return result.map(|output: ForgetOutput| output.leaderless),
             }
         }
         let message = format!(

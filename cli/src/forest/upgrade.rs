@@ -11,6 +11,7 @@ use forest_core::id::NodeId;
 use forest_core::reason::Reason;
 use jiff::Timestamp;
 
+use super::agent_exec::IgnoredOutput;
 use super::discovery::ForestWithNodeAddresses;
 use super::probe::NodeProbeAddress;
 use super::provider::{ArtifactDelivery, NodeAccess, UpgradeRestartOptions};
@@ -106,7 +107,7 @@ impl<P: NodeAccess + ArtifactDelivery> ForestWithNodeAddresses<'_, P> {
     ) -> Result<(), CliError> {
         let arguments = upgrade_arguments(binaries, restart);
         let arguments: Vec<&str> = arguments.iter().map(String::as_str).chain(["--dry-run"]).collect();
-        match self.exec(node, &arguments, node, progress).await {
+        match self.exec::<IgnoredOutput>(node, &arguments, node, progress).await {
             Ok(_) => Ok(()),
             Err(error) => Err(CliError::new(error.reason, format!("{}; nothing was changed", error.message))),
         }
@@ -122,9 +123,9 @@ impl<P: NodeAccess + ArtifactDelivery> ForestWithNodeAddresses<'_, P> {
     ) -> Result<(), CliError> {
         let args = upgrade_arguments(binaries, restart);
         let args: Vec<&str> = args.iter().map(String::as_str).collect();
-        self.exec(node, &args, node, progress).await?;
+        self.exec::<IgnoredOutput>(node, &args, node, progress).await?;
         if binaries.iter().any(|(name, _)| *name == "agent")
-            && let Err(error) = self.exec(node, &["install"], node, progress).await
+            && let Err(error) = self.exec::<IgnoredOutput>(node, &["install"], node, progress).await
         {
             // This is not fatal: the agent keeps running under its previous systemd unit, with that unit's permissions.
             progress.set_status(node.as_str(), &error.message);

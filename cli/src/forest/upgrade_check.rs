@@ -13,7 +13,8 @@ use forest_core::version::{NatsVersion, StoreVersionCompatibility, UnsupportedNa
 use forest_core::wait::Poller;
 use futures::future::join_all;
 use memchr::memmem;
-use serde_json::{Value, json};
+use schemars::JsonSchema;
+use serde::Serialize;
 use tokio::process::Command;
 
 use crate::error::CliError;
@@ -107,12 +108,15 @@ pub struct PreUpgradeForestState {
 }
 
 /// The change of server version on one node.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct ServerVersionChange {
+    #[serde(rename = "node_id")]
     pub node: NodeId,
     /// The node's nats-server version before the upgrade.
+    #[schemars(with = "Option<String>")]
     pub before: Option<NatsVersion>,
     /// The node's nats-server version after the upgrade.
+    #[schemars(with = "Option<String>")]
     pub after: Option<NatsVersion>,
 }
 
@@ -125,14 +129,6 @@ pub struct PostUpgradeCheckResult {
     pub stream_losses: Vec<String>,
     /// The reason that the streams could not be compared before and after the upgrade.
     pub comparison_error: Option<String>,
-}
-
-impl ServerVersionChange {
-    /// Returns a node's version change as a JSON object with the keys `node_id`, `before` and `after`.
-    pub fn to_json(&self) -> Value {
-        let Self { node, before, after } = self;
-        json!({"node_id": node.as_str(), "before": before, "after": after})
-    }
 }
 
 impl PreUpgradeForestState {

@@ -3,9 +3,10 @@
 use std::path::{Path, PathBuf};
 
 use clap::ValueEnum;
-use forest_core::reason::Reason;
+use forest_core::health::HealthStatus;
+use forest_core::reason::{Reason, ReceivedReasonCode};
+use schemars::JsonSchema;
 use serde::Serialize;
-use serde_json::json;
 
 use crate::config::locate_config;
 use crate::environment::EnvironmentVariables;
@@ -26,14 +27,24 @@ pub enum SetupCheckArea {
     Storage,
 }
 
+/// The results of checking the operator's setup.
+#[derive(Debug, Serialize, JsonSchema)]
+pub struct SetupCheckOutput {
+    /// The worst status of the checks.
+    status: HealthStatus,
+    #[schemars(length(min = 1))]
+    checks: Vec<OperatorSetupCheckResult>,
+}
+
 /// Result of one check of the operator's setup by `morpheus check`.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, JsonSchema)]
 struct OperatorSetupCheckResult {
+    #[schemars(extend("enum" = ["config", "network", "ssh", "storage"]))]
     part: &'static str,
     name: &'static str,
-    status: &'static str,
+    status: HealthStatus,
     detail: String,
-    reason: Option<Reason>,
+    reason: Option<ReceivedReasonCode>,
 }
 
 /// Collector of the results of `morpheus check`.
@@ -56,19 +67,27 @@ impl<'a> SetupCheckCollector<'a> {
         result: Result<String, CliError>,
     ) {
         self.results.push(match result {
-            Ok(detail) => OperatorSetupCheckResult { part, name, status: "pass", detail, reason: None },
+            Ok(detail) => {
+                OperatorSetupCheckResult { part, name, status: HealthStatus::Pass, detail, reason: None }
+            }
             Err(err) => OperatorSetupCheckResult {
                 part,
                 name,
-                status: "fail",
+                status: HealthStatus::Fail,
                 detail: err.message,
-                reason: Some(err.reason),
+                reason: Some(err.reason.into()),
             },
         });
     }
 
     pub(super) fn warn(&mut self, part: &'static str, name: &'static str, detail: String) {
-        self.results.push(OperatorSetupCheckResult { part, name, status: "warn", detail, reason: None });
+        self.results.push(OperatorSetupCheckResult {
+            part,
+            name,
+            status: HealthStatus::Warn,
+            detail,
+            reason: None,
+        });
     }
 
     pub(super) fn find_config_file(&self) -> Result<PathBuf, CliError> {
@@ -92,17 +111,10 @@ impl<'a> SetupCheckCollector<'a> {
     }
 
     pub(super) fn into_output(self) -> CliCommandResult {
-        let first_failure = self.results.iter().find(|result| result.status == "fail");
-        let has_warning = self.results.iter().any(|result| result.status == "warn");
-        let status = if first_failure.is_some() {
-            "fail"
-        } else if has_warning {
-            "warn"
-        } else {
-            "pass"
-        };
+        let first_failure = self.results.iter().find(|result| result.status == HealthStatus::Fail);
+        let status = self.results.iter().map(|result| result.status).max().unwrap_or(HealthStatus::Pass);
         let problem = first_failure.map(|result| {
-            let count = self.results.iter().filter(|result| result.status == "fail").count();
+            let count = self.results.iter().filter(|result| result.status == HealthStatus::Fail).count();
             let first_name = format!("{} {}", result.part, result.name);
             CliError::new(
                 Reason::CheckFailed,
@@ -113,11 +125,11 @@ impl<'a> SetupCheckCollector<'a> {
             vec![
                 result.part.to_owned(),
                 result.name.to_owned(),
-                result.status.to_owned(),
+                result.status.as_str().to_owned(),
                 result.detail.clone(),
             ]
         });
         let text = render_table(&["part", "check", "status", ""], rows);
-        CliCommandResult::new(json!({"status": status, "checks": self.results}), text).with_error(problem)
+        CliCommandResult::new(&SetupCheckOutput { status, checks: self.results }, text).with_error(problem)
     }
 }

@@ -14,7 +14,8 @@ use std::io::{self, IsTerminal, Write};
 use std::process::ExitCode;
 
 use rustix::termios::{LocalModes, OptionalActions, Termios, tcgetattr, tcsetattr};
-use serde_json::{Value, json};
+use serde::Serialize;
+use serde_json::Value;
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::args::{GlobalArgs, OutputFormat};
@@ -32,25 +33,41 @@ const CLEAR_SCREEN: &str = "\u{1b}[H\u{1b}[2J";
 #[derive(Debug, Clone)]
 pub struct CliCommandResult {
     /// The command's result for `--json`. Null means that the output has already been streamed.
-    pub json: Value,
+    json: Value,
     /// The command's result as text, which may be empty.
     pub text: String,
     /// An error that accompanies the command's result and determines the exit code. The JSON includes it only if its
     /// format has a field for it.
     pub error: Option<CliError>,
     /// Whether to print JSON even if it was not requested.
-    pub always_json: bool,
+    always_json: bool,
 }
 
 impl CliCommandResult {
-    /// Creates the output of a command that succeeded.
-    pub fn new(json: impl Into<Value>, text: impl Into<String>) -> Self {
-        Self { json: json.into(), text: text.into(), error: None, always_json: false }
+    /// Creates the result of a command that succeeded. `output` is one of the types that `morpheus schema` describes.
+    pub fn new(output: &impl Serialize, text: impl Into<String>) -> Self {
+        Self { json: to_json(output), text: text.into(), error: None, always_json: false }
+    }
+
+    /// Creates the result of a command that has already printed everything.
+    pub fn streamed() -> Self {
+        Self::new(&Value::Null, "")
     }
 
     pub fn with_error(self, error: Option<CliError>) -> Self {
         Self { error, ..self }
     }
+
+    /// If `always_json` is set, the result is printed as JSON even if that was not requested.
+    pub fn with_always_json(self, always_json: bool) -> Self {
+        Self { always_json, ..self }
+    }
+}
+
+/// Converts a command's output to JSON. This cannot fail, because the output types have only string keys and hold paths
+/// as text.
+pub(crate) fn to_json(output: &impl Serialize) -> Value {
+    serde_json::to_value(output).unwrap_or_default()
 }
 
 /// The user interface: output format, prompts, progress and interruption handling.
@@ -196,7 +213,7 @@ impl Ui {
         self.restore_echo();
         if self.is_machine_readable() {
             let message = if hint.is_empty() { "interrupted" } else { &hint };
-            let error = json!({"error": CliError::new(Reason::Interrupted, message).to_json()});
+            let error = to_json(&CliError::new(Reason::Interrupted, message).to_output());
             // The process is about to exit, so a write error is ignored.
             let _ = print_stdout(&self.serialize(&error));
         } else if self.stderr_is_terminal || !hint.is_empty() {
@@ -274,9 +291,9 @@ impl Ui {
     }
 
     /// Prints one line of streamed output, such as a log. Returns `false` if the reader has closed the pipe.
-    pub fn print_stream_item(&self, json: &Value, text: &str) -> Result<bool, CliError> {
+    pub fn print_stream_item(&self, item: &impl Serialize, text: &str) -> Result<bool, CliError> {
         match self.is_machine_readable() {
-            true => print_stdout(&self.serialize_stream_item(json)),
+            true => print_stdout(&self.serialize_stream_item(&to_json(item))),
             false => print_stdout(&sanitize::text(text)),
         }
     }
@@ -321,7 +338,7 @@ impl Ui {
 
     /// Prints an error and returns its exit code.
     pub fn report_error(&self, error: &CliError) -> ExitCode {
-        let json = json!({"error": error.to_json()});
+        let json = to_json(&error.to_output());
         if !self.is_machine_readable() || print_stdout(&self.serialize(&json)).is_err() {
             self.print_error(error);
         }

@@ -4,6 +4,8 @@
 use std::fmt;
 use std::str::FromStr;
 
+use schemars::JsonSchema;
+use serde::Serialize;
 use serde_json::{Map, Value, json};
 
 use super::ClusterRecordDocument;
@@ -154,6 +156,19 @@ pub struct SubjectAllowLists {
     pub respond: Vec<InboxPrefix>,
 }
 
+/// What a user may do.
+#[derive(Debug, Serialize, JsonSchema)]
+pub struct UserPermissionsListing {
+    /// If `true`, the user may use every subject and the lists are empty. If `false`, an empty list allows nothing.
+    unrestricted: bool,
+    /// Subjects that the user may publish to.
+    publish: Vec<String>,
+    /// Subjects that the user may subscribe to, in addition to its own inbox.
+    subscribe: Vec<String>,
+    /// Inbox prefixes, such as `_INBOX`, below which the user may publish replies.
+    respond: Vec<String>,
+}
+
 impl UserPermissions {
     /// Returns the user's subject allow lists, or `None` for an unrestricted user.
     #[must_use]
@@ -164,21 +179,19 @@ impl UserPermissions {
         }
     }
 
-    /// Returns `{"unrestricted": bool, "publish": [], "subscribe": [], "respond": []}`, the form of a user's
-    /// permissions that is stored on the share and printed by `morpheus user`. The lists of an unrestricted user are
-    /// empty.
+    /// Returns the form of the permissions that is stored on the share and printed by `morpheus user`.
     #[must_use]
-    pub fn to_json(&self) -> Value {
+    pub fn listing(&self) -> UserPermissionsListing {
         let lists = self.allow_lists().cloned().unwrap_or_default();
-        json!({
-            "unrestricted": *self == Self::Unrestricted,
-            "publish": lists.publish.iter().map(NatsSubject::as_str).collect::<Value>(),
-            "subscribe": lists.subscribe.iter().map(NatsSubject::as_str).collect::<Value>(),
-            "respond": lists.respond.iter().map(InboxPrefix::as_str).collect::<Value>(),
-        })
+        UserPermissionsListing {
+            unrestricted: *self == Self::Unrestricted,
+            publish: lists.publish.iter().map(|subject| subject.as_str().to_owned()).collect(),
+            subscribe: lists.subscribe.iter().map(|subject| subject.as_str().to_owned()).collect(),
+            respond: lists.respond.iter().map(|inbox| inbox.as_str().to_owned()).collect(),
+        }
     }
 
-    /// Parses a user's permissions in the form of [`Self::to_json`]. A missing key grants nothing, so a damaged entry
+    /// Parses a user's permissions in the form of [`Self::listing`]. A missing key grants nothing, so a damaged entry
     /// never gains permissions.
     fn from_json(entry: &Value) -> Option<Self> {
         let lists = SubjectAllowLists {
@@ -336,7 +349,7 @@ fn ensure_object(value: &mut Value) -> &mut Map<String, Value> {
 }
 
 fn user_to_json(user: &ExternalNatsUser) -> Value {
-    let mut entry = user.permissions.to_json();
+    let mut entry = json!(user.permissions.listing());
     entry["nkey"] = user.key.as_str().into();
     entry
 }
@@ -449,7 +462,7 @@ mod tests {
             UserPermissions::Limited(SubjectAllowLists::default()),
             UserPermissions::Limited(responder),
         ] {
-            assert_eq!(UserPermissions::from_json(&permissions.to_json()), Some(permissions));
+            assert_eq!(UserPermissions::from_json(&json!(permissions.listing())), Some(permissions));
         }
     }
 

@@ -49,6 +49,7 @@ pub struct DryRunStepPrediction {
     pub detail: String,
     /// Why the step would change the node or fail, if that is known.
     #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "ReceivedReasonCode")]
     pub reason: Option<ReceivedReasonCode>,
 }
 
@@ -168,6 +169,8 @@ pub struct LeaveOutput {
     /// Streams that would be lost, or that were lost because of `--force`.
     pub lost: Vec<String>,
     /// Whether the node has moved, or abandoned by force, all data that only it had, and has not rejoined since.
+    // Callers delete the machine if this is set, so an agent that omits it confirms nothing.
+    #[serde(default)]
     pub evacuated: bool,
     /// Why the node refused to leave, or `null` if it has left.
     pub error: Option<ReportedError>,
@@ -286,6 +289,7 @@ pub struct RestartOutput {
     pub error: (),
     /// With `--accept-empty-store`: streams that had no other replica and are now empty.
     #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "Vec<String>")]
     pub lost: Option<Vec<String>>,
 }
 

@@ -96,7 +96,7 @@ impl AgentEventsResponse {
 }
 
 /// A change in the state of a node.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct AgentEventLogEntry {
     /// Time of the event.
     #[schemars(with = "Rfc3339Schema")]

@@ -59,7 +59,7 @@ pub fn health_report(node: &str, ip: Ipv6Addr, step: &str, failing_checks: &[[&s
         "forest_id": node.rsplit_once("-node-").map_or("", |(forest, _)| forest), "node_id": node,
         "address": ip.to_string(), "uptime_seconds": 12, "step": step,
         "engine": {"kind": "nats-server", "version": "2.15.1", "pid": 4711, "restarts": 0, "last_exit": null, "log_tail": []},
-        "rotation": null,
+        "rotation": null, "leader": null, "jetstream": null, "certificate": null, "ingress": null,
         "checks": {},
     });
     let keys = [

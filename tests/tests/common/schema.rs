@@ -1,18 +1,14 @@
-//! Validates JSON output against the schemas in `docs/schemas`.
-
-use std::path::Path;
+//! Validates JSON output against the schemas that `morpheus schema` prints.
 
 use serde_json::Value;
 
-/// Checks `value` against docs/schemas/NAME.json.
+/// Checks `value` against the schema called `name`.
 ///
 /// # Panics
 /// Panics if the schema does not exist, or if `value` violates it. The message lists every violation.
 #[track_caller]
 pub(crate) fn assert_matches_schema(name: &str, value: &Value) {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/schemas").join(format!("{name}.json"));
-    let schema = std::fs::read(&path).unwrap_or_else(|err| panic!("{}: {err}", path.display()));
-    let schema: Value = serde_json::from_slice(&schema).expect("the schema is not valid JSON");
+    let schema = morpheus::testing::find_schema(name).expect("there is no such schema").to_value();
     let validator = jsonschema::validator_for(&schema).expect("the schema is invalid");
     let violations: Vec<String> =
         validator.iter_errors(value).map(|err| format!("{}: {err}", err.instance_path())).collect();

@@ -1,4 +1,4 @@
-//! The agent's machine-readable output: all JSON matches `docs/schemas`, and `/metrics` is valid OpenMetrics.
+//! The agent's machine-readable output: all JSON matches its schema, and `/metrics` is valid OpenMetrics.
 
 use std::collections::BTreeMap;
 use std::panic::catch_unwind;
@@ -74,13 +74,18 @@ fn all_agent_json_output_matches_its_schema() {
 #[test]
 #[ignore = "needs nats-server: make test"]
 fn json_schema_of_the_livez_endpoint_rejects_invalid_responses() {
-    let good = json!({"status": "pass", "forest_id": "grove", "node_id": "grove-node-1", "instance": "i"});
+    let good = json!({
+        "status": "pass", "forest_id": "grove", "node_id": "grove-node-1", "instance": "i", "process": "p", "caller": "::1",
+    });
     assert_matches_schema("livez", &good);
-    for wrong in [
-        json!({"status": "warn", "forest_id": "grove", "node_id": "grove-node-1", "instance": "i"}),
-        json!({"status": "pass", "forest_id": "Grove", "node_id": "grove-node-1", "instance": "i"}),
-        json!({"status": "pass", "forest_id": "grove", "node_id": "grove-node-1"}),
-    ] {
+    let with = |key: &str, value: &str| {
+        let mut response = good.clone();
+        response[key] = value.into();
+        response
+    };
+    let mut incomplete = good.clone();
+    incomplete.as_object_mut().unwrap().remove("instance");
+    for wrong in [with("status", "warn"), with("forest_id", "Grove"), incomplete] {
         assert!(catch_unwind(|| assert_matches_schema("livez", &wrong)).is_err(), "{wrong}");
     }
 }

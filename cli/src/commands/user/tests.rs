@@ -2,7 +2,7 @@ use clap::Parser;
 use forest_core::cluster_record::UserPermissions;
 use forest_core::registry::SharedDocument as _;
 use nkeys::KeyPair;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::*;
 use crate::error::CliExitCode;

@@ -5,12 +5,13 @@ use std::time::Duration;
 
 use forest_core::health::HealthCheckName;
 use forest_core::id::NodeId;
+use forest_core::output::AgentEventLogEntry;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval, sleep};
 
 use crate::forest::probe::{
-    FetchedAgentHealthReport, NodeEvent, NodeProbeAddress, NodeProbeHttpClient, NodeProbeResult,
+    FetchedAgentHealthReport, NodeProbeAddress, NodeProbeHttpClient, NodeProbeResult,
 };
 use crate::forest::report::NodeWithoutAddress;
 
@@ -22,9 +23,9 @@ pub(super) enum DashboardFeedUpdate {
     /// The results of one probe of all nodes.
     Probes(Vec<NodeProbeResult>),
     /// The event history of a node, fetched on connecting. It may repeat known events.
-    History(NodeId, Vec<NodeEvent>),
+    History(NodeId, Vec<AgentEventLogEntry>),
     /// A live event of a node. It may repeat an event from the history.
-    Event(NodeId, NodeEvent),
+    Event(NodeId, AgentEventLogEntry),
 }
 
 /// A live stream of the nodes' probe results and events for `morpheus watch`. Dropping it stops all requests.
@@ -110,7 +111,7 @@ pub(super) fn has_membership_changed<'a>(
 
 /// The events received from each node, without duplicates.
 #[derive(Debug, Default)]
-pub(super) struct NodeEventHistory(BTreeMap<NodeId, Vec<NodeEvent>>);
+pub(super) struct NodeEventHistory(BTreeMap<NodeId, Vec<AgentEventLogEntry>>);
 
 impl NodeEventHistory {
     /// Number of events kept per node, which matches the agent's own limit.
@@ -121,7 +122,11 @@ impl NodeEventHistory {
     }
 
     /// Records a node's events and returns those that are new.
-    pub(super) fn record(&mut self, node: &NodeId, events: Vec<NodeEvent>) -> Vec<NodeEvent> {
+    pub(super) fn record(
+        &mut self,
+        node: &NodeId,
+        events: Vec<AgentEventLogEntry>,
+    ) -> Vec<AgentEventLogEntry> {
         let known = self.0.entry(node.clone()).or_default();
         let unseen: Vec<_> = events.into_iter().filter(|event| !known.contains(event)).collect();
         known.extend(unseen.iter().cloned());
@@ -130,8 +135,8 @@ impl NodeEventHistory {
     }
 
     /// Returns the latest `limit` events of each node.
-    pub(super) fn latest(&self, limit: usize) -> impl Iterator<Item = (&str, &NodeEvent)> {
-        let first_index = move |events: &'_ [NodeEvent]| events.len().saturating_sub(limit);
+    pub(super) fn latest(&self, limit: usize) -> impl Iterator<Item = (&str, &AgentEventLogEntry)> {
+        let first_index = move |events: &'_ [AgentEventLogEntry]| events.len().saturating_sub(limit);
         self.0.iter().flat_map(move |(node, events)| {
             events[first_index(events)..].iter().map(|event| (node.as_str(), event))
         })
@@ -144,7 +149,7 @@ mod tests {
 
     #[test]
     fn dashboard_event_history_drops_duplicates_and_is_capped_per_node() {
-        let event = |n: usize| NodeEvent { time: n.to_string(), ..NodeEvent::default() };
+        let event = |n: usize| AgentEventLogEntry { time: n.to_string(), ..AgentEventLogEntry::default() };
         let mut history = NodeEventHistory::default();
         let node = "a".parse().unwrap();
         assert_eq!(history.record(&node, vec![event(1), event(2)]).len(), 2);

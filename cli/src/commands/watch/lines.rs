@@ -5,15 +5,16 @@ use std::future::Future;
 use std::pin::pin;
 
 use forest_core::id::NodeId;
+use forest_core::output::AgentEventLogEntry;
 use forest_core::time::rfc3339;
 use jiff::Timestamp;
 
 use super::feed::{DashboardFeedUpdate, LiveDashboardFeed, NodeEventHistory, has_membership_changed};
 use super::{DashboardDataSource, DashboardNodeList};
-use crate::commands::events::{event_json, format_event};
+use crate::commands::events::{NodeEventOutput, format_event};
 use crate::commands::status::node_health_summary;
 use crate::error::CliError;
-use crate::forest::probe::{NodeEvent, NodeProbeResult};
+use crate::forest::probe::NodeProbeResult;
 use crate::ui::Ui;
 
 /// Minimum number of probes between registry reads that look for added or removed nodes.
@@ -35,7 +36,7 @@ pub(super) async fn print_changes(
             () = &mut interrupted => return Ok(()),
             Some(update) = feed.next() => update,
         };
-        let changes: Vec<(NodeId, NodeEvent)> = match update {
+        let changes: Vec<(NodeId, AgentEventLogEntry)> = match update {
             DashboardFeedUpdate::Probes(probes) => {
                 probe_count += 1;
                 if probe_count >= PROBES_PER_LOCATE && has_membership_changed(&probes, &nodes.absent) {
@@ -59,7 +60,7 @@ pub(super) async fn print_changes(
         };
         for (node, event) in changes {
             let text = format_event(node.as_str(), &event);
-            if !ui.print_stream_item(&event_json(node.as_str(), event), &text)? {
+            if !ui.print_stream_item(&NodeEventOutput { node_id: node.as_str(), event }, &text)? {
                 return Ok(());
             }
         }
@@ -72,13 +73,13 @@ struct HealthChangeTracker(BTreeMap<NodeId, (&'static str, String)>);
 
 impl HealthChangeTracker {
     /// Returns a health event if the probed status or reason of the node has changed.
-    fn detect_change(&mut self, probe: &NodeProbeResult) -> Option<(NodeId, NodeEvent)> {
+    fn detect_change(&mut self, probe: &NodeProbeResult) -> Option<(NodeId, AgentEventLogEntry)> {
         let node = probe.target.node.clone();
         let summary = node_health_summary(probe);
         if self.0.insert(node.clone(), summary.clone()) == Some(summary.clone()) {
             return None;
         }
-        let event = NodeEvent {
+        let event = AgentEventLogEntry {
             time: rfc3339(Timestamp::now()),
             step: "health".to_owned(),
             status: summary.0.to_owned(),

@@ -7,11 +7,12 @@ use std::time::Instant;
 use crossterm::event::KeyCode;
 use forest_core::health::{HealthCheckName, HealthReport, HealthStatus};
 use forest_core::id::NodeId;
+use forest_core::output::AgentEventLogEntry;
 
 use super::DashboardNodeList;
 use super::feed::{self, DashboardFeedUpdate, NodeEventHistory};
 use crate::commands::events::sort_and_filter_events;
-use crate::forest::probe::{NodeEvent, NodeProbeResult};
+use crate::forest::probe::NodeProbeResult;
 use crate::forest::report::NodeWithoutAddress;
 
 /// Number of load samples that the dashboard keeps per node, at one sample per second.
@@ -174,7 +175,7 @@ impl TerminalDashboardState {
     }
 
     /// Returns the latest `limit` events of all nodes, newest first.
-    pub(super) fn events(&self, limit: usize) -> Vec<(&str, NodeEvent)> {
+    pub(super) fn events(&self, limit: usize) -> Vec<(&str, AgentEventLogEntry)> {
         let latest = self.history.latest(limit).map(|(node, event)| (node, event.clone())).collect();
         let mut latest = sort_and_filter_events(latest, None);
         latest.reverse();
@@ -322,10 +323,10 @@ pub(super) mod tests {
             ];
             dashboard.record_probes(probes, now + Duration::from_secs(seconds));
         }
-        let event = NodeEvent {
+        let event = AgentEventLogEntry {
             time: "2026-11-22T20:16:55Z".to_owned(),
             step: "engine".to_owned(),
-            ..NodeEvent::default()
+            ..AgentEventLogEntry::default()
         };
         dashboard.apply_update(DashboardFeedUpdate::Event("grove-node-2".parse().unwrap(), event));
         dashboard

@@ -12,7 +12,7 @@ use super::state::{
     NodeLoadSample, TerminalDashboardNodeState, TerminalDashboardScreen, TerminalDashboardState,
 };
 use crate::commands::events::format_event;
-use crate::commands::status::{node_health_summary, status_label};
+use crate::commands::status::node_health_summary;
 use crate::sanitize;
 
 /// The header and width of each column of the dashboard's node table. On a narrow terminal, columns are dropped from
@@ -261,7 +261,7 @@ fn check_line(name: HealthCheckName, check: &ReportedHealthCheckResult) -> Line<
         .and_then(ReceivedReasonCode::known)
         .map(|reason| format!("; {}", reason.remedy()));
     Line::from(vec![
-        colored_status(status_label(check.status)),
+        colored_status(check.status.as_str()),
         Span::from(format!("  {name}  ")),
         Span::from(sanitize_line(&format!("{}{}", check.output, remedy.unwrap_or_default()))),
     ])

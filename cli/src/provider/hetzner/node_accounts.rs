@@ -2,6 +2,7 @@
 //! those accounts.
 
 use forest_core::id::NodeId;
+use forest_core::output::RemountOutput;
 use forest_core::reason::Reason;
 use forest_core::registry::Registry;
 use forest_core::secret::Secret;
@@ -20,6 +21,7 @@ use super::provider::SERVER_DELETE_TIMEOUT;
 use super::record::HetznerForestRecord;
 use super::user_data::CloudInitDataInputs;
 use crate::error::CliError;
+use crate::forest::agent_exec::IgnoredOutput;
 use crate::forest::discovery::ForestWithNodeAddresses;
 use crate::forest::teardown::NodeOutcome;
 use crate::sanitize;
@@ -114,7 +116,7 @@ impl HetznerProvider {
             CliError::new(Reason::NotSupported, message)
         })?;
         // Create no account for a node that is unreachable or would refuse `remount`.
-        forest.exec(node, &["check-state"], node, progress).await?;
+        forest.exec::<IgnoredOutput>(node, &["check-state"], node, progress).await?;
         progress.set_status(node.as_str(), "creating a Storage Box subaccount");
         let previous = accounts.list_node_accounts(&forest_labels).await?;
         let ShareAccount { id, share, .. } = accounts.ensure_node_account(&forest_labels, node).await?;
@@ -122,25 +124,24 @@ impl HetznerProvider {
             "source": share.source, "username": share.username, "password": share.password.expose(),
         });
         // If this fails, the remount may still have happened, so the new account is kept.
-        let response =
+        let RemountOutput { replaced, .. } =
             forest.exec_with_secret(node, &["remount"], &Secret::from(payload.to_string()), progress).await?;
         self.label_server_with_account(&forest_labels, node, id).await?;
-        let replaced = response["replaced"].as_str().unwrap_or_default();
         let is_old = |account: &StorageBoxSubaccount| {
             account.node() == node.as_str()
-                && (account.username.as_deref() == Some(replaced) || is_past_assignment_window(account))
+                && (account.username.as_ref() == Some(&replaced) || is_past_assignment_window(account))
         };
         accounts
             .delete_accounts(
                 previous.iter().filter(|account| is_old(account)).map(|account| account.id).collect(),
             )
             .await?;
-        let had_own_account = previous.iter().any(|account| account.username.as_deref() == Some(replaced));
+        let had_own_account = previous.iter().any(|account| account.username.as_ref() == Some(&replaced));
         let warning = match had_own_account || replaced.is_empty() || replaced == share.username {
             true => String::new(),
             false => format!(
                 "; the node also knew the password of {}, so change that password",
-                sanitize::line(replaced)
+                sanitize::line(&replaced)
             ),
         };
         progress.finish(node.as_str(), &format!("share mounted as {}{warning}", share.username));

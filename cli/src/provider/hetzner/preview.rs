@@ -1,7 +1,6 @@
 //! Renders the dry run of a cloud `plant`: server types, locations, prices and user data.
 
 use forest_core::id::NodeId;
-use serde_json::{Value, json};
 
 use super::api::types::PriceAmount;
 use super::artifacts::SHARE_BIN_DIR;
@@ -12,6 +11,9 @@ use super::record::HetznerForestRecord;
 use super::user_data::{CloudInitDataInputs, MASK};
 use crate::config::registry::SmbShare;
 use crate::error::CliError;
+use crate::forest::plant_preview::{
+    CloudPlantPreview, CloudServerOffer, NetAndGrossPrice, PlannedCloudServer, ServerPrices,
+};
 use crate::ui::pluralize;
 use crate::ui::table::render_table;
 
@@ -20,7 +22,7 @@ pub(super) fn render(
     provider: &HetznerProvider,
     record: &HetznerForestRecord,
     preflight: &HetznerPreflightResult,
-) -> Result<(Value, String), CliError> {
+) -> Result<(CloudPlantPreview, String), CliError> {
     let binaries = &preflight.binaries;
     let launch_options = &record.launch_options;
     let monitoring = record.monitoring;
@@ -34,23 +36,27 @@ pub(super) fn render(
         node_user_data.push((node, inputs.render(node, &share, &location)?.expose().to_owned()));
     }
     let offer = &preflight.offers[0];
-    let json = json!({
-        "currency": preflight.currency,
-        "servers": node_user_data.iter().map(|(node, text)| {
-            let mut server = offer_json(offer);
-            server["node_id"] = node.as_str().into();
-            server["user_data"] = text.as_str().into();
-            server
-        }).collect::<Vec<_>>(),
-        "total": { "hourly": price_json(&multiply_price(&offer.hourly, node_user_data.len())), "monthly": price_json(&multiply_price(&offer.monthly, node_user_data.len())) },
-        "alternatives": preflight.offers[1..].iter().map(offer_json).collect::<Vec<_>>(),
-        "ssh_key": preflight.key.name,
-        "image": provider.machine.image,
-        "ipv4": provider.machine.ipv4,
-        "binaries": binaries.all().map(|binary| format!("{SHARE_BIN_DIR}/{}", binary.file)).collect::<Vec<_>>(),
-        "notes": preflight.notes,
+    let servers = node_user_data.iter().map(|(node, text)| PlannedCloudServer {
+        offer: describe_offer(offer),
+        node_id: (*node).clone(),
+        user_data: text.clone(),
     });
-    Ok((json, render_text(provider, record, preflight, &node_user_data)))
+    let count = node_user_data.len();
+    let preview = CloudPlantPreview {
+        currency: preflight.currency.clone(),
+        servers: servers.collect(),
+        total: ServerPrices {
+            hourly: multiply_price(&offer.hourly, count),
+            monthly: multiply_price(&offer.monthly, count),
+        },
+        alternatives: preflight.offers[1..].iter().map(describe_offer).collect(),
+        ssh_key: preflight.key.name.clone(),
+        image: provider.machine.image.clone(),
+        ipv4: provider.machine.ipv4,
+        binaries: binaries.all().map(|binary| format!("{SHARE_BIN_DIR}/{}", binary.file)).collect(),
+        notes: preflight.notes.clone(),
+    };
+    Ok((preview, render_text(provider, record, preflight, &node_user_data)))
 }
 
 fn render_text(
@@ -73,10 +79,7 @@ fn render_text(
     });
     let header =
         ["node", "type", "location", "image", &format!("{currency}/hour"), &format!("{currency}/month")];
-    let (net, gross) = {
-        let monthly_total = multiply_price(&offer.monthly, node_user_data.len());
-        (monthly_total.net, monthly_total.gross)
-    };
+    let NetAndGrossPrice { net, gross } = multiply_price(&offer.monthly, node_user_data.len());
     let mut text = format!(
         "dry run: {} would be planted on Hetzner Cloud with {}\n{}\n\ntotal until teardown: at most {net} \
          {currency} per month excluding VAT ({gross} including VAT)",
@@ -121,27 +124,24 @@ fn render_text(
     text
 }
 
-fn offer_json(offer: &HetznerServerOffer) -> Value {
-    json!({
-        "server_type": offer.server_type,
-        "location": offer.location,
-        "hourly": price_json(&offer.hourly),
-        "monthly": price_json(&offer.monthly),
-        "reported_available": offer.reported_available,
-    })
-}
-
-fn price_json(price: &PriceAmount) -> Value {
-    json!({"net": price.net, "gross": price.gross})
+fn describe_offer(offer: &HetznerServerOffer) -> CloudServerOffer {
+    let price =
+        |amount: &PriceAmount| NetAndGrossPrice { net: amount.net.clone(), gross: amount.gross.clone() };
+    CloudServerOffer {
+        server_type: offer.server_type.clone(),
+        location: offer.location.clone(),
+        prices: ServerPrices { hourly: price(&offer.hourly), monthly: price(&offer.monthly) },
+        reported_available: offer.reported_available,
+    }
 }
 
 /// Multiplies a price by `count`.
-fn multiply_price(price: &PriceAmount, count: usize) -> PriceAmount {
+fn multiply_price(price: &PriceAmount, count: usize) -> NetAndGrossPrice {
     #[expect(clippy::cast_precision_loss, reason = "a server count fits in an f64")]
     let multiply = |text: &str| {
         text.parse::<f64>().map_or_else(|_| "?".to_owned(), |price| format!("{:.4}", price * count as f64))
     };
-    PriceAmount { net: multiply(&price.net), gross: multiply(&price.gross) }
+    NetAndGrossPrice { net: multiply(&price.net), gross: multiply(&price.gross) }
 }
 
 /// Rounds a price to four decimals. The Hetzner API returns ten.

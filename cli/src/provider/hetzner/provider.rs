@@ -6,7 +6,6 @@ use std::time::Duration;
 use forest_core::id::{ForestId, NodeId};
 use forest_core::reason::Reason;
 use forest_core::registry::Registry;
-use serde_json::Value;
 use tokio::process::Command;
 
 use super::api::types::CloudServer;
@@ -30,6 +29,7 @@ use crate::forest::cost::MonthlyCost;
 use crate::forest::discovery::{ForestWithNodeAddresses, NodeDiscoveryResult};
 use crate::forest::hosts::ProviderReportedAddress;
 use crate::forest::launch_options::EngineEnvAndFiles;
+use crate::forest::plant_preview::CloudPlantPreview;
 use crate::forest::probe::{NodeProbeAddress, NodeProbeHttpClient, has_ipv6};
 use crate::forest::provider::{
     ForestAccess, MachineProvisioning, MachineRemoval, MachineTeardownOptions, ProviderExtras,
@@ -200,7 +200,7 @@ impl MachineProvisioning for HetznerProvider {
         &self,
         record: &HetznerForestRecord,
         preflight: &HetznerPreflightResult,
-    ) -> Result<Option<(Value, String)>, CliError> {
+    ) -> Result<Option<(CloudPlantPreview, String)>, CliError> {
         preview::render(self, record, preflight).map(Some)
     }
 

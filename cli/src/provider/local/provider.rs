@@ -17,6 +17,7 @@ use crate::args;
 use crate::atomic_file;
 use crate::config::EngineKind;
 use crate::error::CliError;
+use crate::forest::agent_exec::IgnoredOutput;
 use crate::forest::artifacts::ShareArtifactRef;
 use crate::forest::discovery::{ForestWithNodeAddresses, NodeDiscoveryResult, orphaned_entries};
 use crate::forest::hosts::ProviderReportedAddress;
@@ -383,7 +384,7 @@ impl ArtifactDelivery for LocalForestProvider {
             let mut agent_args = vec!["restart", "--wait", &seconds];
             agent_args.extend(restart.allow_downgrade.then_some("--downgrade"));
             let command = self.agent_command(forest, node, &agent_args)?;
-            agent_exec::run(command, &agent_args, None, node.as_str(), progress).await?;
+            agent_exec::run::<IgnoredOutput>(command, &agent_args, None, node.as_str(), progress).await?;
         }
         Ok(())
     }

@@ -116,7 +116,10 @@ fn forged_node_removal_in_the_registry_does_not_get_the_cloud_server_deleted() {
         cli.run(&[&["shrink", "grove", "grove-node-2", "--yes", "--json"], extra_args].concat())
     };
     let set_leave_response = |extra_fields: &str| {
-        let response = format!(r#"{{"status": "left", "lost": []{extra_fields}}}"#);
+        let response = format!(
+            r#"{{"forest_id": "grove", "node_id": "grove-node-2", "status": "left",
+                "moved": [], "scaled_down": [], "lost": []{extra_fields}}}"#
+        );
         write_script(&cli.path("bin/ssh"), &format!("#!/bin/sh\necho '{response}'\n"));
     };
     // Only an explicit confirmation from the agent allows the deletion.

@@ -1,0 +1,214 @@
+//! `morpheus schema`: lists and prints the JSON schemas of morpheus and forest-agent.
+//!
+//! The schemas are generated from the types that the programs serialize, so they always describe this version.
+
+use clap::Args;
+use forest_core::health::HealthReport;
+use forest_core::output::{self as agent, CompletionsOutput, ErrorOutput};
+use forest_core::reason::Reason;
+use forest_core::suggest::closest_match;
+use schemars::generate::SchemaSettings;
+use schemars::transform::RecursiveTransform;
+use schemars::{JsonSchema, Schema};
+use serde::Serialize;
+
+use super::user::output::{UserAddOutput, UserFromOutput, UserListOutput, UserRemoveOutput, UserShowOutput};
+use super::{VersionOutput, config, connect, doctor, env, events, list, open, use_forest};
+use crate::error::CliError;
+use crate::forest::logs::LogLine;
+use crate::forest::report::{GrowCommandReport, MultiNodeCommandReport, StatusReport};
+use crate::provider::checks::SetupCheckOutput;
+use crate::ui::CliCommandResult;
+use crate::ui::table::render_table;
+
+/// Arguments of `morpheus schema`.
+#[derive(Debug, Args)]
+#[command(after_help = "Examples:
+  morpheus schema
+  morpheus schema status > status.schema.json")]
+pub struct SchemaArgs {
+    /// Name of the schema to print (default: list the names)
+    pub name: Option<String>,
+}
+
+/// The outputs of morpheus, then those of forest-agent's commands, then the bodies of its endpoints.
+const SCHEMAS: &[NamedSchema] = &[
+    output::<MultiNodeCommandReport>(
+        "action",
+        "morpheus plant, shrink, upgrade, promote, rotate-secrets, teardown",
+    ),
+    output::<CompletionsOutput>("completions", "morpheus completions, forest-agent completions"),
+    output::<config::ConfigValueOutput<'_>>("config-get", "morpheus config get"),
+    output::<config::ConfigListOutput<'_>>("config-list", "morpheus config list"),
+    output::<config::ConfigPathOutput>("config-path", "morpheus config path, morpheus init"),
+    output::<config::ConfigSetOutput<'_>>("config-set", "morpheus config set"),
+    output::<connect::ConnectOutput<'_>>("connect", "morpheus connect"),
+    output::<connect::ConnectContextOutput<'_>>("connect-context", "morpheus connect --context"),
+    output::<doctor::DoctorOutput<'_>>("doctor", "morpheus doctor"),
+    output::<env::EnvOutput<'_>>("env", "morpheus env"),
+    output::<ErrorOutput>("error", "any command or request that fails without a result"),
+    output::<events::ForestEventsOutput<'_>>("forest-events", "morpheus events"),
+    output::<GrowCommandReport>("grow", "morpheus grow, morpheus repair"),
+    output::<list::ListOutput>("list", "morpheus list"),
+    output::<LogLine>("logs", "one line of morpheus logs"),
+    output::<open::OpenOutput<'_>>("open", "morpheus open"),
+    output::<SchemaListOutput>("schema", "morpheus schema"),
+    output::<SetupCheckOutput>("setup-check", "morpheus check"),
+    output::<StatusReport>("status", "morpheus status"),
+    output::<use_forest::UseOutput<'_>>("use", "morpheus use"),
+    output::<UserAddOutput<'_>>("user-add", "morpheus user add"),
+    output::<UserFromOutput<'_>>("user-from", "morpheus user from"),
+    output::<UserListOutput<'_>>("user-list", "morpheus user list"),
+    output::<UserRemoveOutput<'_>>("user-remove", "morpheus user remove"),
+    output::<UserShowOutput<'_>>("user-show", "morpheus user show"),
+    output::<VersionOutput>("version", "morpheus version"),
+    output::<events::NodeEventOutput<'_>>("watch", "one line of morpheus watch"),
+    output::<agent::CheckOutput>("check", "forest-agent check"),
+    output::<agent::CheckStateOutput>("check-state", "forest-agent check-state"),
+    output::<agent::ForgetOutput>("forget", "forest-agent forget"),
+    output::<agent::ImportStoreOutput>("import-store", "forest-agent import-store"),
+    output::<agent::InstallOutput>("install", "forest-agent install"),
+    output::<agent::LeaveOutput>("leave", "forest-agent leave"),
+    output::<agent::PromoteOutput>("promote", "forest-agent promote"),
+    output::<agent::RegisterOutput>("register", "forest-agent register"),
+    output::<agent::RejoinOutput>("rejoin", "forest-agent rejoin"),
+    output::<agent::RemountOutput>("remount", "forest-agent remount"),
+    output::<agent::RestartOutput>("restart", "forest-agent restart"),
+    output::<agent::UninstallOutput>("uninstall", "forest-agent uninstall"),
+    output::<agent::UpgradeOutput>("upgrade", "forest-agent upgrade"),
+    output::<agent::AgentEventsResponse>("events", "GET /events"),
+    output::<agent::ForestHealthResponse>("forest", "GET /forest"),
+    output::<HealthReport>("health", "GET /health, forest-agent status"),
+    output::<agent::LivenessResponse>("livez", "GET /livez"),
+    output::<agent::ReadinessResponse>("readyz", "GET /readyz"),
+];
+
+/// The schemas that `morpheus schema` can print.
+#[derive(Debug, Serialize, JsonSchema)]
+struct SchemaListOutput {
+    schemas: &'static [NamedSchema],
+}
+
+/// A JSON schema and its name.
+#[derive(Debug, Serialize, JsonSchema)]
+struct NamedSchema {
+    /// The argument for `morpheus schema`.
+    name: &'static str,
+    /// What the schema describes.
+    title: &'static str,
+    #[serde(skip)]
+    generate: fn() -> Schema,
+}
+
+/// Declares that the commands or endpoints in `title` print a `T`.
+const fn output<T: Serialize + JsonSchema>(name: &'static str, title: &'static str) -> NamedSchema {
+    NamedSchema { name, title, generate: output_schema::<T> }
+}
+
+/// Returns the schema of a serialized `T`, in which a key is required unless serialization may skip it.
+fn output_schema<T: JsonSchema>() -> Schema {
+    let settings = SchemaSettings::draft2020_12().for_serialize();
+    settings
+        .with_transform(RecursiveTransform(forbid_unknown_keys))
+        .into_generator()
+        .into_root_schema_for::<T>()
+}
+
+/// Makes an object's schema reject the keys that it does not list, unless it explicitly allows them. The types cannot
+/// say this with `deny_unknown_fields`, because they must still parse the output of a newer agent.
+fn forbid_unknown_keys(schema: &mut Schema) {
+    if schema.get("type").is_some_and(|kind| kind == "object") && schema.get("properties").is_some() {
+        schema.ensure_object().entry("additionalProperties").or_insert(false.into());
+    }
+}
+
+/// Returns the schema called `name`.
+///
+/// # Errors
+/// `usage` if there is none. The message suggests a similar name.
+pub fn find_schema(name: &str) -> Result<Schema, CliError> {
+    let Some(named) = SCHEMAS.iter().find(|named| named.name == name) else {
+        let suggestion = closest_match(name, SCHEMAS.iter().map(|named| named.name));
+        let suggestion = suggestion.map(|name| format!(" (did you mean `{name}`?)")).unwrap_or_default();
+        let message = format!(
+            "there is no schema `{}`{suggestion}; to list the names, run `morpheus schema`",
+            name.escape_default()
+        );
+        return Err(CliError::new(Reason::Usage, message));
+    };
+    let mut schema = (named.generate)();
+    schema.insert("title".to_owned(), named.title.into());
+    Ok(schema)
+}
+
+pub(super) fn run(args: &SchemaArgs) -> Result<CliCommandResult, CliError> {
+    if let Some(name) = &args.name {
+        return Ok(CliCommandResult::new(&find_schema(name)?, "").with_always_json(true));
+    }
+    let rows = SCHEMAS.iter().map(|named| vec![named.name.to_owned(), named.title.to_owned()]);
+    Ok(CliCommandResult::new(
+        &SchemaListOutput { schemas: SCHEMAS },
+        render_table(&["name", "describes"], rows),
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use serde_json::Value;
+
+    use super::*;
+    use crate::golden::assert_text_matches_golden_file;
+
+    /// Writes a schema in a notation like TypeScript's, such as `{name: string, tags?: [string]}`.
+    fn summarize(schema: &Value) -> String {
+        let list = |key: &str| schema[key].as_array().map(|items| items.iter());
+        let alternatives = |items: Vec<String>| items.join(" | ");
+        if let Some(values) = list("enum") {
+            return alternatives(values.map(Value::to_string).collect());
+        }
+        if let Some(value) = schema.get("const") {
+            return value.to_string();
+        }
+        if let Some(path) = schema["$ref"].as_str() {
+            return path.trim_start_matches("#/$defs/").to_owned();
+        }
+        if let Some(variants) = list("oneOf").or_else(|| list("anyOf")) {
+            return alternatives(variants.map(summarize).collect());
+        }
+        let summarize_type = |kind: &Value| match (kind.as_str(), schema["properties"].as_object()) {
+            (Some("array"), _) => format!("[{}]", summarize(&schema["items"])),
+            (Some("object"), Some(properties)) => {
+                let keys = properties.iter().map(|(key, value)| {
+                    let is_required = list("required").is_some_and(|mut keys| keys.any(|name| name == key));
+                    format!("{key}{}: {}", if is_required { "" } else { "?" }, summarize(value))
+                });
+                format!("{{{}}}", keys.collect::<Vec<_>>().join(", "))
+            }
+            (kind, _) => kind.unwrap_or("any").to_owned(),
+        };
+        match list("type") {
+            Some(kinds) => alternatives(kinds.map(summarize_type).collect()),
+            None => summarize_type(&schema["type"]),
+        }
+    }
+
+    /// The output and its schema come from the same type, so validating one against the other cannot detect a renamed
+    /// key. Scripts depend on the keys: a change to the golden file other than an addition breaks them.
+    #[test]
+    fn keys_and_types_of_all_json_output_match_the_recorded_contract() {
+        let mut outputs = String::new();
+        let mut types = BTreeSet::new();
+        for named in SCHEMAS {
+            let schema = (named.generate)().to_value();
+            outputs.push_str(&format!("{} = {}\n", named.name, summarize(&schema)));
+            let definitions = schema["$defs"].as_object().into_iter().flatten();
+            types.extend(
+                definitions.map(|(name, definition)| format!("{name} = {}\n", summarize(definition))),
+            );
+        }
+        let types: String = types.into_iter().collect();
+        assert_text_matches_golden_file("json-contract.txt", &format!("{outputs}\n{types}"));
+    }
+}

@@ -1,12 +1,14 @@
 //! `morpheus schema`: lists and prints the JSON schemas of morpheus and forest-agent.
 //!
-//! The schemas are generated from the types that the programs serialize, so they always describe this version.
+//! The schemas are generated from the types that the programs read and write, so they always describe this version.
 
 use clap::Args;
+use forest_core::agent_yaml::AgentYaml;
 use forest_core::health::HealthReport;
 use forest_core::output::{self as agent, CompletionsOutput, ErrorOutput};
 use forest_core::reason::Reason;
 use forest_core::suggest::closest_match;
+use forest_core::yaml::ConfigFile;
 use schemars::generate::SchemaSettings;
 use schemars::transform::RecursiveTransform;
 use schemars::{JsonSchema, Schema};
@@ -14,6 +16,7 @@ use serde::Serialize;
 
 use super::user::output::{UserAddOutput, UserFromOutput, UserListOutput, UserRemoveOutput, UserShowOutput};
 use super::{VersionOutput, config, connect, doctor, env, events, list, open, use_forest};
+use crate::config::ConfigYaml;
 use crate::error::CliError;
 use crate::forest::logs::LogLine;
 use crate::forest::report::{GrowCommandReport, MultiNodeCommandReport, StatusReport};
@@ -31,8 +34,13 @@ pub struct SchemaArgs {
     pub name: Option<String>,
 }
 
+const CONFIG_FILE_SCHEMAS: &[NamedSchema] = &[
+    NamedSchema { name: "config", title: "config.yaml", generate: ConfigYaml::file_schema },
+    NamedSchema { name: "agent-config", title: "agent.yaml", generate: AgentYaml::file_schema },
+];
+
 /// The outputs of morpheus, then those of forest-agent's commands, then the bodies of its endpoints.
-const SCHEMAS: &[NamedSchema] = &[
+const OUTPUT_SCHEMAS: &[NamedSchema] = &[
     output::<MultiNodeCommandReport>(
         "action",
         "morpheus plant, shrink, upgrade, promote, rotate-secrets, teardown",
@@ -86,7 +94,7 @@ const SCHEMAS: &[NamedSchema] = &[
 /// The schemas that `morpheus schema` can print.
 #[derive(Debug, Serialize, JsonSchema)]
 struct SchemaListOutput {
-    schemas: &'static [NamedSchema],
+    schemas: Vec<&'static NamedSchema>,
 }
 
 /// A JSON schema and its name.
@@ -98,6 +106,10 @@ struct NamedSchema {
     title: &'static str,
     #[serde(skip)]
     generate: fn() -> Schema,
+}
+
+fn all_schemas() -> impl Iterator<Item = &'static NamedSchema> {
+    CONFIG_FILE_SCHEMAS.iter().chain(OUTPUT_SCHEMAS)
 }
 
 /// Declares that the commands or endpoints in `title` print a `T`.
@@ -127,8 +139,8 @@ fn forbid_unknown_keys(schema: &mut Schema) {
 /// # Errors
 /// `usage` if there is none. The message suggests a similar name.
 pub fn find_schema(name: &str) -> Result<Schema, CliError> {
-    let Some(named) = SCHEMAS.iter().find(|named| named.name == name) else {
-        let suggestion = closest_match(name, SCHEMAS.iter().map(|named| named.name));
+    let Some(named) = all_schemas().find(|named| named.name == name) else {
+        let suggestion = closest_match(name, all_schemas().map(|named| named.name));
         let suggestion = suggestion.map(|name| format!(" (did you mean `{name}`?)")).unwrap_or_default();
         let message = format!(
             "there is no schema `{}`{suggestion}; to list the names, run `morpheus schema`",
@@ -145,9 +157,9 @@ pub(super) fn run(args: &SchemaArgs) -> Result<CliCommandResult, CliError> {
     if let Some(name) = &args.name {
         return Ok(CliCommandResult::new(&find_schema(name)?, "").with_always_json(true));
     }
-    let rows = SCHEMAS.iter().map(|named| vec![named.name.to_owned(), named.title.to_owned()]);
+    let rows = all_schemas().map(|named| vec![named.name.to_owned(), named.title.to_owned()]);
     Ok(CliCommandResult::new(
-        &SchemaListOutput { schemas: SCHEMAS },
+        &SchemaListOutput { schemas: all_schemas().collect() },
         render_table(&["name", "describes"], rows),
     ))
 }
@@ -200,7 +212,7 @@ mod tests {
     fn keys_and_types_of_all_json_output_match_the_recorded_contract() {
         let mut outputs = String::new();
         let mut types = BTreeSet::new();
-        for named in SCHEMAS {
+        for named in OUTPUT_SCHEMAS {
             let schema = (named.generate)().to_value();
             outputs.push_str(&format!("{} = {}\n", named.name, summarize(&schema)));
             let definitions = schema["$defs"].as_object().into_iter().flatten();

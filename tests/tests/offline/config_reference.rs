@@ -3,6 +3,7 @@
 use forest_core::agent_yaml::AgentYaml;
 use forest_core::yaml::{ConfigFile, ConfigKey, ConfigKeySchema};
 use morpheus::testing::config::ConfigYaml;
+use morpheus::testing::find_schema;
 use serde_json::{Value, json};
 
 use crate::repository::{assert_generated, read};
@@ -17,12 +18,9 @@ fn config_reference_tables_match_the_definitions_of_the_files() {
 
 #[test]
 fn example_config_files_match_their_schemas_unless_a_key_or_value_is_wrong() {
-    let examples = [
-        ("cli/config.example.yaml", ConfigYaml::file_schema()),
-        ("agent/agent.example.yaml", AgentYaml::file_schema()),
-    ];
-    for (file, schema) in examples {
-        let validator = jsonschema::validator_for(schema.as_value()).unwrap();
+    for (file, name) in [("cli/config.example.yaml", "config"), ("agent/agent.example.yaml", "agent-config")]
+    {
+        let validator = jsonschema::validator_for(find_schema(name).unwrap().as_value()).unwrap();
         let mut example: Value = serde_saphyr::from_str(&read(file)).unwrap();
         assert_eq!(validator.validate(&example).map_err(|err| err.to_string()), Ok(()), "{file}");
         for engine in [json!({"knid": "nimsforest"}), json!({"kind": "nats"}), json!({"binary": []})] {

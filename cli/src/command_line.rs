@@ -6,7 +6,6 @@ use std::process::ExitCode;
 
 use clap::Parser;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
-use forest_core::reason::Reason;
 
 use crate::commands::{Cli, Command};
 use crate::error::{CliError, CliExitCode};
@@ -75,7 +74,7 @@ impl CliParseEarlyExit {
     /// requested, the error goes to stdout as JSON.
     pub fn print(&self) -> ExitCode {
         if self.json && self.error.use_stderr() {
-            let error = CliError::new(Reason::Usage, self.error.render().to_string().trim());
+            let error = CliError::usage(self.error.render().to_string().trim());
             let text = ui::to_json(&error.to_output());
             // The exit code reports the failure even if printing fails.
             let _ = ui::print_stdout(&format!("{text:#}"));

@@ -277,8 +277,7 @@ pub fn run_trial_update(backend: &dyn RegistryBackend) -> Result<(), CliError> {
     let timeouts = RegistryTimeouts { overall: TRIAL_LEASE_TIMEOUT, ..RegistryTimeouts::default() };
     let result = ["first", "second"].into_iter().try_for_each(|status| {
         run_update(backend, &timeouts, &options, |registry: &Registry| {
-            let forest =
-                ForestId::from_str("check").map_err(|err| CliError::new(Reason::Usage, err.to_string()))?;
+            let forest = ForestId::from_str("check").map_err(|err| CliError::usage(err.to_string()))?;
             let edit =
                 |record: &mut Map<String, Value>| drop(record.insert("status".to_owned(), status.into()));
             Ok(edit_forest(registry, &forest, SystemClock.now(), edit))

@@ -21,7 +21,7 @@ use crate::engine::nats_server;
 use crate::engine::store::limits::JetStreamLimits;
 use crate::fault::Fault;
 use crate::nats::client::{CachedNatsClient, NatsClient};
-use crate::nats::monitor::NatsServerRequestError;
+use crate::nats::error::NatsServerRequestError;
 use crate::node::{ChildProcessName, DesiredRunSender};
 use crate::supervisor::ChildProcessControlRequest;
 

@@ -22,7 +22,7 @@ use crate::config::AgentSettings;
 use crate::engine::EngineProperties;
 use crate::health::{ForestHealthSource, HttpCallerTrustLevel, NodeHealth, build_report, client};
 use crate::nats::client::{CachedNatsClient, NatsClient};
-use crate::nats::monitor::NatsServerRequestError;
+use crate::nats::error::NatsServerRequestError;
 use crate::node::{NodeStatusSnapshot, ObservedNodeState, SystemAccountEndpoint};
 
 /// Timeout for collecting the health reports of all nodes.

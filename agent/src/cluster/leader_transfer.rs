@@ -11,8 +11,8 @@ use forest_core::wait::Poller;
 use crate::config::AgentSettings;
 use crate::engine::EngineProperties;
 use crate::nats::client::NatsClient;
+use crate::nats::error::NatsServerRequestError;
 use crate::nats::jetstream::node_tag;
-use crate::nats::monitor::NatsServerRequestError;
 use crate::nats::system;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);

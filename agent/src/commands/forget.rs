@@ -29,9 +29,10 @@ use crate::engine::EngineProperties;
 use crate::fault::Fault;
 use crate::health::client;
 use crate::nats::client::NatsClient;
+use crate::nats::error::NatsServerRequestError;
 use crate::nats::evacuation::NextStreamEvacuationAction;
 use crate::nats::jetstream::StreamListing;
-use crate::nats::monitor::{MonitoringClient, NatsServerRequestError};
+use crate::nats::monitor::MonitoringClient;
 use crate::share::ShareDir;
 use crate::steps::{self, NodeRegistrar, SecretsStore};
 

@@ -28,7 +28,7 @@ use crate::engine::EngineProperties;
 use crate::engine::store;
 use crate::fault::{Fault, format_chain};
 use crate::nats::client::NatsClient;
-use crate::nats::monitor::NatsServerRequestError;
+use crate::nats::error::NatsServerRequestError;
 use crate::store_import::journal::{
     MessageRange, SNAPSHOT_DIR_NAME, StoreImportJournal, StoreImportJournalFile, StoreImportStage,
     StreamBeingImported, StreamRestoreStage,

@@ -7,9 +7,9 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use crate::nats::client::NatsClient;
+use crate::nats::error::NatsServerRequestError;
 use crate::nats::evacuation::{NextStreamEvacuationAction, StreamStatus};
 use crate::nats::hedge::hedge_request;
-use crate::nats::monitor::NatsServerRequestError;
 
 /// Timeout for one JetStream API request. It allows for list requests, where the servers wait for each other's partial
 /// results.

@@ -10,7 +10,7 @@ use reqwest::{Client, StatusCode};
 use serde::de::DeserializeOwned;
 
 use crate::fault::{format_chain, root_cause_message};
-pub use crate::nats::error::NatsServerRequestError;
+use crate::nats::error::NatsServerRequestError;
 
 /// Maximum response size in bytes. It is small because hundreds of peers may be queried at once, and any program could
 /// be listening at a peer's address.

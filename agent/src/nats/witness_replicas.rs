@@ -12,9 +12,9 @@ use serde_json::{Value, json};
 
 use crate::fault::Fault;
 use crate::nats::client::NatsClient;
+use crate::nats::error::NatsServerRequestError;
 use crate::nats::evacuation::untagged;
 use crate::nats::evacuation::{self, NextStreamEvacuationAction, StreamEvacuationContext, StreamStatus};
-use crate::nats::monitor::NatsServerRequestError;
 
 /// Timeout for moving one stream off the witness.
 const MOVE_TIMEOUT: Duration = Duration::from_secs(30);

@@ -28,8 +28,9 @@ use crate::atomic_file;
 use crate::config::AgentSettings;
 use crate::engine::EngineProperties;
 use crate::nats::client::{CachedNatsClient, NatsClient};
+use crate::nats::error::NatsServerRequestError;
 use crate::nats::evacuation::StreamStatus;
-use crate::nats::monitor::{MonitoringClient, NatsServerRequestError, check_all_caught_up};
+use crate::nats::monitor::{MonitoringClient, check_all_caught_up};
 use crate::nats::system::MetaGroup;
 use crate::node::{
     DesiredNimsforestRole, DesiredRunSender, NimsforestFailoverStatus, ObservedNodeState, ProbedClusterState,

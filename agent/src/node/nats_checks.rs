@@ -127,8 +127,8 @@ pub(crate) mod tests {
 
     use super::*;
     use crate::nats::client::PubSubRoundTripResult;
+    use crate::nats::error::NatsServerRequestError;
     use crate::nats::liveness::PortProbeResult;
-    use crate::nats::monitor::NatsServerRequestError;
 
     pub(crate) fn healthy_probe() -> EngineProbeResult {
         EngineProbeResult {

@@ -9,8 +9,9 @@ use forest_core::id::NodeId;
 use forest_core::nats_monitor::{Healthz, Jsz, Routez, Varz};
 
 use crate::nats::client::PubSubRoundTripResult;
+use crate::nats::error::NatsServerRequestError;
 use crate::nats::liveness::{LivenessProbeResult, PortProbeResult};
-use crate::nats::monitor::{NatsServerRequestError, dial_address};
+use crate::nats::monitor::dial_address;
 use crate::node::nats_checks::{check_jetstream, check_server};
 use crate::node::{PeerReachabilityResult, ProbedClusterState};
 

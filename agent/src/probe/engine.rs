@@ -9,8 +9,9 @@ use forest_core::nats_monitor::Varz;
 
 use crate::engine::nimsforest::client_port;
 use crate::nats::client::{CachedNatsClient, PubSubRoundTripResult};
+use crate::nats::error::NatsServerRequestError;
 use crate::nats::liveness::{self, PortProbeResult};
-use crate::nats::monitor::{MonitoringClient, NatsServerRequestError, dial_address};
+use crate::nats::monitor::{MonitoringClient, dial_address};
 use crate::node::EngineProbeResult;
 
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -26,7 +26,7 @@ use crate::config::AgentSettings;
 use crate::engine::EngineProperties;
 use crate::fault::Fault;
 use crate::nats::client::CachedNatsClient;
-use crate::nats::monitor::NatsServerRequestError;
+use crate::nats::error::NatsServerRequestError;
 use crate::nats::peer_remove::PeerRemover;
 use crate::node::{ObservedClusterMember, ObservedNodeState, ObservedShare, SystemAccountEndpoint};
 use crate::share::ShareDir;

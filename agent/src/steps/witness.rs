@@ -30,7 +30,7 @@ use crate::engine::version::BinaryVersionCache;
 use crate::engine::{nats_server, routes};
 use crate::fault::Fault;
 use crate::nats::client::{CachedNatsClient, NatsClient};
-use crate::nats::monitor::NatsServerRequestError;
+use crate::nats::error::NatsServerRequestError;
 use crate::nats::peer_remove::PeerRemover;
 use crate::nats::witness_replicas::{self, StreamReplicaOnQuorumWitness};
 use crate::nimsforest::streams::HOLDER_MANAGED_STREAMS;

@@ -150,13 +150,13 @@ fn set(
                 "other users can read a secret on the command line; omit the value to be prompted for it, \
                  or refer to an environment variable: morpheus config set {key} '${{MORPHEUS_SECRET}}'"
             );
-            return Err(CliError::new(Reason::Usage, message));
+            return Err(CliError::usage(message));
         }
         Some(value) => value.into(),
         None => prompt_for_value(key, key)?,
     };
     if let Some((problem, remedy)) = config::find_disallowed_variable(input.expose()) {
-        return Err(CliError::new(Reason::Usage, format!("{key}: {problem}; {remedy}")));
+        return Err(CliError::usage(format!("{key}: {problem}; {remedy}")));
     }
     let old_text = config::read_config_file(path)?;
     CliConfig::parse(&old_text, path, env)?;
@@ -187,7 +187,7 @@ fn require_known_key(key: &str) -> Result<(), CliError> {
         suggestion.unwrap_or_default(),
         names.join(", ")
     );
-    Err(CliError::new(Reason::Usage, message))
+    Err(CliError::usage(message))
 }
 
 fn parse_yaml(path: &Path, text: &str) -> Result<YamlNode, CliError> {
@@ -220,14 +220,13 @@ pub(super) fn prompt_for_value(key: &str, prompt: &str) -> Result<Secret, CliErr
     }
     result.map_err(|err| stdin_error(key, &err))?;
     match Secret::from(line).expose().trim_end_matches(['\r', '\n']) {
-        "" => Err(CliError::new(
-            Reason::Usage,
-            format!("no value for {key}; pass it as an argument or on standard input"),
-        )),
+        "" => {
+            Err(CliError::usage(format!("no value for {key}; pass it as an argument or on standard input")))
+        }
         value => Ok(value.into()),
     }
 }
 
 fn stdin_error(key: &str, err: &std::io::Error) -> CliError {
-    CliError::new(Reason::Usage, format!("failed to read the value of {key} from standard input: {err}"))
+    CliError::usage(format!("failed to read the value of {key} from standard input: {err}"))
 }

@@ -109,7 +109,7 @@ impl ExistingForestCommand for ConnectToForestCommandArgs {
                      without a tunnel",
                     self.forest
                 );
-                return Err(CliError::new(Reason::Usage, message));
+                return Err(CliError::usage(message));
             }
             return self.connect_directly(provider, &target).await;
         };

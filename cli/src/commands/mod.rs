@@ -30,7 +30,6 @@ use std::path::Path;
 use clap::{Parser, Subcommand};
 use forest_core::build;
 use forest_core::output::CompletionsOutput;
-use forest_core::reason::Reason;
 use schemars::JsonSchema;
 use serde::Serialize;
 
@@ -132,7 +131,7 @@ pub async fn run(cli: Cli, env: &EnvironmentVariables, ui: &Ui) -> Result<CliCom
         Command::Repair(args) => run_on_forest(&args.forest, &args, cx).await,
         Command::Upgrade(args) if args.agent_binary.is_none() && args.engine_binary.is_none() => {
             let message = "specify what to upgrade: --agent-binary FILE, --engine-binary FILE, or both";
-            Err(CliError::new(Reason::Usage, message))
+            Err(CliError::usage(message))
         }
         Command::Upgrade(args) => run_on_forest(&args.forest, &args, cx).await,
         Command::RotateSecrets(args) => run_on_forest(&args.forest, &args, cx).await,

@@ -128,18 +128,14 @@ pub(super) async fn run(
     let node_count = match u8::try_from(binaries.machines.len()).unwrap_or(u8::MAX) {
         0 => node_count(size, args.nodes)?,
         _ if target != Some(MachineProviderKind::Ssh) => {
-            return Err(CliError::new(
-                Reason::Usage,
-                "machines can be listed only with `morpheus plant ssh`",
-            ));
+            return Err(CliError::usage("machines can be listed only with `morpheus plant ssh`"));
         }
         _ if size.or(args.nodes).is_some() => {
-            return Err(CliError::new(Reason::Usage, SIZE_WITH_MACHINES_MESSAGE));
+            return Err(CliError::usage(SIZE_WITH_MACHINES_MESSAGE));
         }
         machines => machines,
     };
-    let target =
-        target.or(config.provider).ok_or_else(|| CliError::new(Reason::Usage, MISSING_TARGET_MESSAGE))?;
+    let target = target.or(config.provider).ok_or_else(|| CliError::usage(MISSING_TARGET_MESSAGE))?;
     provider::run_with_provider(
         target,
         config.engine,
@@ -167,7 +163,7 @@ fn parse_target_and_size(
         if is_duplicate {
             let message =
                 "specify at most one target (cloud, local, ssh) and one size (small, medium, large)";
-            return Err(CliError::new(Reason::Usage, message));
+            return Err(CliError::usage(message));
         }
     }
     Ok((target, size))
@@ -175,7 +171,7 @@ fn parse_target_and_size(
 
 fn node_count(size: Option<u8>, nodes: Option<u8>) -> Result<u8, CliError> {
     match (size, nodes) {
-        (Some(_), Some(_)) => Err(CliError::new(Reason::Usage, "specify either a size or --nodes, not both")),
+        (Some(_), Some(_)) => Err(CliError::usage("specify either a size or --nodes, not both")),
         (size, nodes) => Ok(size.or(nodes).unwrap_or(1)),
     }
 }
@@ -287,7 +283,7 @@ impl PlantForestOperation<'_> {
         } else {
             return Ok(());
         };
-        Err(CliError::new(Reason::Usage, message))
+        Err(CliError::usage(message))
     }
 }
 

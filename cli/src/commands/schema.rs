@@ -6,7 +6,6 @@ use clap::Args;
 use forest_core::agent_yaml::AgentYaml;
 use forest_core::health::HealthReport;
 use forest_core::output::{self as agent, CompletionsOutput, ErrorOutput};
-use forest_core::reason::Reason;
 use forest_core::suggest::closest_match;
 use forest_core::yaml::ConfigFile;
 use schemars::generate::SchemaSettings;
@@ -146,7 +145,7 @@ pub fn find_schema(name: &str) -> Result<Schema, CliError> {
             "there is no schema `{}`{suggestion}; to list the names, run `morpheus schema`",
             name.escape_default()
         );
-        return Err(CliError::new(Reason::Usage, message));
+        return Err(CliError::usage(message));
     };
     let mut schema = (named.generate)();
     schema.insert("title".to_owned(), named.title.into());

@@ -461,7 +461,7 @@ fn allowed_networks(sources: &[ClientNetwork]) -> Result<Option<Vec<String>>, Cl
     if sources.contains(&None) && sources.iter().any(Option::is_some) {
         let message =
             "`any` allows every address and cannot be combined with networks; pass one or the other";
-        return Err(CliError::new(Reason::Usage, message));
+        return Err(CliError::usage(message));
     }
     Ok(sources.iter().map(|source| source.map(|network| network.to_string())).collect())
 }

@@ -12,7 +12,6 @@ use std::sync::Arc;
 use forest_core::agent_yaml;
 use forest_core::binary::{BinaryDownloadUrlAndDigest, Sha256};
 use forest_core::env_var;
-use forest_core::reason::Reason;
 use forest_core::secret::Secret;
 use serde::{Deserialize, Serialize};
 
@@ -126,7 +125,6 @@ pub fn read_variables(
     file: Option<&Path>,
     env: &EnvironmentVariables,
 ) -> Result<Vec<(String, Secret)>, CliError> {
-    let usage = |message: String| CliError::new(Reason::Usage, message);
     let mut variables: Vec<(String, Secret)> = Vec::new();
     let mut set = |name: &str, value: Secret| {
         variables.retain(|(existing, _)| existing != name);
@@ -134,23 +132,25 @@ pub fn read_variables(
     };
     if let Some(path) = file {
         let text = read_private_file(path)?;
-        let line_error = |(line, cause)| usage(format!("{}: line {line}: {cause}", path.display()));
+        let line_error = |(line, cause)| CliError::usage(format!("{}: line {line}: {cause}", path.display()));
         for (name, value) in env_var::parse_env_file(text.expose()).map_err(line_error)? {
             set(name, value.into());
         }
     }
     for name in names {
         match env_var::name_error(name) {
-            Some(cause) if env_var::is_valid_name(name) => return Err(usage(format!("{name} {cause}"))),
+            Some(cause) if env_var::is_valid_name(name) => {
+                return Err(CliError::usage(format!("{name} {cause}")));
+            }
             Some(_) => {
                 let message = "pass only the name of a variable and export its value in the environment, because \
                      other users on this machine can read command-line arguments";
-                return Err(usage(message.to_owned()));
+                return Err(CliError::usage(message));
             }
             None => {}
         }
         let value = env.get(name).ok_or_else(|| {
-            usage(format!("environment variable {name} is not set; run `export {name}=…` first"))
+            CliError::usage(format!("environment variable {name} is not set; run `export {name}=…` first"))
         })?;
         set(name, value.into());
     }
@@ -165,7 +165,7 @@ fn read_private_file(path: &Path) -> Result<Secret, CliError> {
         let path = path.display();
         let message =
             format!("{path} is accessible to other users (mode {mode:04o}); run `chmod 600 {path}`");
-        return Err(CliError::new(Reason::Usage, message));
+        return Err(CliError::usage(message));
     }
     Secret::read(file, MAX_FILE_BYTES).map_err(read_error)
 }
@@ -173,7 +173,6 @@ fn read_private_file(path: &Path) -> Result<Secret, CliError> {
 /// Reads NimsForest's configuration files and records each path relative to `forest.yaml`, which is how NimsForest
 /// resolves it.
 fn read_engine_files(paths: &[PathBuf]) -> Result<Vec<(ShareEngineFileRef, ArtifactContents)>, CliError> {
-    let usage = |message: String| CliError::new(Reason::Usage, message);
     let mut resolved = Vec::new();
     for path in paths {
         resolved.push(path.canonicalize().map_err(|err| CliError::local_io("resolve", path, &err))?);
@@ -182,7 +181,7 @@ fn read_engine_files(paths: &[PathBuf]) -> Result<Vec<(ShareEngineFileRef, Artif
     let Some(base) = forest_yaml.and_then(|path| path.parent()) else {
         return match resolved.is_empty() {
             true => Ok(Vec::new()),
-            false => Err(usage(
+            false => Err(CliError::usage(
                 "one --file must be forest.yaml, because NimsForest locates all other files relative to it"
                     .to_owned(),
             )),
@@ -192,7 +191,7 @@ fn read_engine_files(paths: &[PathBuf]) -> Result<Vec<(ShareEngineFileRef, Artif
         let relative_path = path.strip_prefix(base).ok().and_then(Path::to_str).ok_or_else(|| {
             let path = path.display();
             let base = base.display();
-            usage(format!(
+            CliError::usage(format!(
                 "{path} is outside {base}, the directory of forest.yaml; NimsForest locates its files \
                  relative to that directory"
             ))
@@ -202,7 +201,7 @@ fn read_engine_files(paths: &[PathBuf]) -> Result<Vec<(ShareEngineFileRef, Artif
             File::open(path).and_then(|file| file.take(MAX_FILE_BYTES as u64 + 1).read_to_end(&mut bytes));
         result.map_err(|err| CliError::local_io("read", path, &err))?;
         if bytes.len() > MAX_FILE_BYTES {
-            return Err(usage(format!("{} is larger than 4 MiB", path.display())));
+            return Err(CliError::usage(format!("{} is larger than 4 MiB", path.display())));
         }
         let sha256 = Sha256::digest(&bytes);
         let artifact = ShareArtifactRef {
@@ -219,6 +218,8 @@ fn read_engine_files(paths: &[PathBuf]) -> Result<Vec<(ShareEngineFileRef, Artif
 
 #[cfg(test)]
 mod tests {
+    use forest_core::reason::Reason;
+
     use super::*;
 
     #[test]

@@ -16,7 +16,8 @@ fn health_reason_code_table_in_the_docs_matches_the_reason_enum() {
     for (title, reasons) in Reason::SECTIONS {
         expected.push_str(&format!("\n### {title}\n\n| Code | Meaning | Remedy |\n| --- | --- | --- |\n"));
         for reason in *reasons {
-            let (meaning, remedy) = (reason.meaning().trim(), reason.remedy());
+            let meaning = reason.meaning().trim();
+            let remedy = reason.remedy();
             expected.push_str(&format!("| `{reason}` | {meaning} | {remedy} |\n"));
         }
     }

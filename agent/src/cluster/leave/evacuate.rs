@@ -14,12 +14,13 @@ use crate::config::AgentSettings;
 use crate::engine::EngineProperties;
 use crate::fault::Fault;
 use crate::nats::client::{CachedNatsClient, NatsClient};
+use crate::nats::error::NatsServerRequestError;
 use crate::nats::evacuation::untagged;
 use crate::nats::evacuation::{
     NextStreamEvacuationAction, StreamEvacuationContext, StreamStatus, next_evacuation_step,
 };
 use crate::nats::jetstream::StreamListing;
-use crate::nats::monitor::{NatsServerRequestError, check_all_caught_up};
+use crate::nats::monitor::check_all_caught_up;
 use crate::nats::system::{self, MetaGroup};
 use crate::node::{ObservedClusterMember, SystemAccountEndpoint};
 

@@ -15,7 +15,7 @@ use super::desired::EngineRunSpec;
 use crate::engine::launch_spec::EngineOrWitnessLaunchSpec;
 use crate::fault::Fault;
 use crate::nats::client::NatsClient;
-use crate::nats::monitor::NatsServerRequestError;
+use crate::nats::error::NatsServerRequestError;
 use crate::nats::system;
 use crate::nimsforest::streams;
 use crate::node::{

@@ -16,7 +16,7 @@ use crate::cluster::membership::{can_remove_witness, remaining_nodes};
 use crate::engine::EngineProperties;
 use crate::fault::Fault;
 use crate::nats::client::NatsClient;
-use crate::nats::monitor::NatsServerRequestError;
+use crate::nats::error::NatsServerRequestError;
 use crate::nats::peer_remove::PeerRemover;
 use crate::nats::system;
 use crate::node::{ObservedClusterMember, SystemAccountEndpoint};

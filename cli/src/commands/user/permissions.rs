@@ -7,7 +7,6 @@ use forest_core::cluster_record::{
     ExternalNatsUser, InboxPrefix, NatsSubject, SubjectAllowLists, UserPermissions,
 };
 use forest_core::id::ForestId;
-use forest_core::reason::Reason;
 
 use crate::error::CliError;
 use crate::shell_quote;
@@ -83,7 +82,7 @@ impl UserPermissionArgs {
             Some(UserPermissions::Unrestricted) if self.no_respond && !self.changes_publish() => {
                 let message = "--no-respond has no effect on an unrestricted user, which may publish to every subject; \
                                add --publish SUBJECT or --no-publish";
-                return Err(CliError::new(Reason::Usage, message));
+                return Err(CliError::usage(message));
             }
             Some(UserPermissions::Unrestricted) if !self.changes_publish() && !self.changes_subscribe() => {
                 return Ok(UserPermissions::Unrestricted);

@@ -121,10 +121,7 @@ fn unknown_box_error(name: &str, boxes: &[StorageBox]) -> CliError {
     } else {
         known_names.join(", ")
     };
-    CliError::new(
-        Reason::Usage,
-        format!("no Storage Box named {}; known: {known_names}", name.escape_default()),
-    )
+    CliError::usage(format!("no Storage Box named {}; known: {known_names}", name.escape_default()))
 }
 
 /// Returns a usable Storage Box, ordering or configuring it as needed. `before_order` is called before an order. The

@@ -70,7 +70,7 @@ impl SshProvider {
                 pluralize(count, "machine"),
                 available.len()
             );
-            return Err(CliError::new(Reason::Usage, message));
+            return Err(CliError::usage(message));
         }
         available.truncate(count);
         let available =
@@ -83,7 +83,7 @@ impl SshProvider {
                     "{} and {} are the same machine, which can host only one node",
                     duplicate.destination, machine.destination
                 );
-                return Err(CliError::new(Reason::Usage, message));
+                return Err(CliError::usage(message));
             }
         }
         Ok(available)

@@ -152,7 +152,8 @@ async fn rejection(client: &NatsClient, subject: &str, body: Value) -> (u16, Nat
 async fn api_errors_of_the_oldest_and_the_newest_server_are_classified() {
     for binary in [nats::oldest_supported(), nats::server()] {
         let cluster = TestCluster::start_with(&binary).await;
-        let (api, sys) = (cluster.client(1).await, cluster.system_client().await);
+        let api = cluster.client(1).await;
+        let sys = cluster.system_client().await;
         let leader =
             until("the stream has a leader", async || streams::fetch_stream(&api, RIVER).await.ok()??.leader)
                 .await;
@@ -189,7 +190,8 @@ async fn lease_write_that_conflicts_with_a_write_in_flight_is_a_mismatch_and_not
         let error = json!({"error": {"code": 400, "err_code": 10164, "description": "reworded"}});
         api.client().publish(reply, error.to_string().into()).await.unwrap();
     };
-    let (lease_stream, lease) = (LeaderLeaseStreamClient::new(api.clone()), LeaderLease::default());
+    let lease_stream = LeaderLeaseStreamClient::new(api.clone());
+    let lease = LeaderLease::default();
     let (result, ()) = tokio::join!(lease_stream.write_lease(&lease, 0), reject);
     assert_eq!(result, Ok(None));
 }

@@ -88,7 +88,7 @@ impl ExistingForestCommand for ConnectToForestCommandArgs {
         record: ForestRegistryRecord<P::Binaries>,
         cx: &CliCommandContext<'_>,
     ) -> Result<CliCommandResult, CliError> {
-        let forest = ForestWithNodeAddresses::locate(provider, &registry, record).await?;
+        let forest = ForestWithNodeAddresses::locate(provider, &registry, record).await;
         if self.context {
             return self
                 .write_contexts(&forest, &ClientCredentialStore::for_forest(&forest.record.id, cx.env)?)

@@ -63,7 +63,7 @@ impl ExistingForestCommand for DoctorArgs {
         record: ForestRegistryRecord<P::Binaries>,
         _: &CliCommandContext<'_>,
     ) -> Result<CliCommandResult, CliError> {
-        let forest = ForestWithNodeAddresses::locate(provider, &registry, record).await?;
+        let forest = ForestWithNodeAddresses::locate(provider, &registry, record).await;
         if forest.record.status == record::ForestLifecycleStatus::Removing {
             let name = &forest.record.id;
             let message =

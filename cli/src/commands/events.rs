@@ -65,7 +65,7 @@ impl ExistingForestCommand for EventsArgs {
         record: ForestRegistryRecord<P::Binaries>,
         _: &CliCommandContext<'_>,
     ) -> Result<CliCommandResult, CliError> {
-        let forest = ForestWithNodeAddresses::locate(provider, &registry, record).await?;
+        let forest = ForestWithNodeAddresses::locate(provider, &registry, record).await;
         Ok(self.fetch_events(provider.http(), &forest.nodes.targets).await)
     }
 

@@ -44,9 +44,7 @@ impl ExistingForestCommand for LogsArgs {
         cx: &CliCommandContext<'_>,
     ) -> Result<CliCommandResult, CliError> {
         let from = self.since.as_deref().map(|text| parse_since(text, Timestamp::now())).transpose()?;
-        // No node is probed, so the logs stay available when the forest's CA cannot be read.
-        let forest =
-            ForestWithNodeAddresses { provider, nodes: provider.locate(&registry, &record).await, record };
+        let forest = ForestWithNodeAddresses::locate(provider, &registry, record).await;
         let nodes = match &self.node {
             Some(name) => vec![forest.target(name)?.node],
             None => {

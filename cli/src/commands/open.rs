@@ -49,7 +49,7 @@ impl ExistingForestCommand for OpenStatusPageArgs {
         record: ForestRegistryRecord<P::Binaries>,
         cx: &CliCommandContext<'_>,
     ) -> Result<CliCommandResult, CliError> {
-        let forest = ForestWithNodeAddresses::locate(provider, &registry, record).await?;
+        let forest = ForestWithNodeAddresses::locate(provider, &registry, record).await;
         self.show_status_page(provider.http(), &forest.nodes.targets, cx.ui.can_prompt()).await
     }
 

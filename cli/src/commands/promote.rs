@@ -36,7 +36,7 @@ impl ExistingForestCommand for PromoteStandbyNodeArgs {
         record: ForestRegistryRecord<P::Binaries>,
         cx: &CliCommandContext<'_>,
     ) -> Result<CliCommandResult, CliError> {
-        let forest = ForestWithNodeAddresses::locate(provider, &registry, record).await?;
+        let forest = ForestWithNodeAddresses::locate(provider, &registry, record).await;
         let target = forest.target(&self.node)?;
         let mut progress = cx.ui.progress();
         let node = &target.node;

@@ -50,7 +50,7 @@ impl ExistingForestCommand for ShrinkForestArgs {
             &registry,
             ForestRegistryRecord::require_live(&registry, &id)?,
         )
-        .await?;
+        .await;
         let leaving_nodes = forest.resolve_leaving_nodes(&self.nodes)?;
         let loss_warning = if force { ", and data that has no other replica will be lost" } else { "" };
         let prompt = format!(

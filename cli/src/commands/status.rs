@@ -71,7 +71,7 @@ impl ExistingForestCommand for StatusArgs {
         record: ForestRegistryRecord<P::Binaries>,
         cx: &CliCommandContext<'_>,
     ) -> Result<CliCommandResult, CliError> {
-        let forest = ForestWithNodeAddresses::locate(provider, &registry, record).await?;
+        let forest = ForestWithNodeAddresses::locate(provider, &registry, record).await;
         let name = forest.record.id.as_str();
         let has_no_drift = forest.nodes.orphans.is_empty()
             && forest

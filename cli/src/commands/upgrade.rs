@@ -57,7 +57,7 @@ impl ExistingForestCommand for UpgradeArgs {
         let paths =
             UpgradeBinaryPaths { agent: self.agent_binary.as_deref(), engine: self.engine_binary.as_deref() };
         let new_binaries = provider.inspect_upgrade(&record, paths).await?;
-        let mut forest = ForestWithNodeAddresses::locate(provider, &registry, record).await?;
+        let mut forest = ForestWithNodeAddresses::locate(provider, &registry, record).await;
         let targets = forest.all_targets()?.to_vec();
         let baseline = match &self.engine_binary {
             Some(engine) => {

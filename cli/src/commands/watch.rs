@@ -67,7 +67,7 @@ impl<P: NodeAccess> ManagedForestDashboardSource<'_, P> {
     async fn locate(&self) -> Option<ForestWithNodeAddresses<'_, P>> {
         let registry = self.provider.registry_client().read().ok()?;
         let record = ForestRegistryRecord::find(&registry, &self.forest)?;
-        ForestWithNodeAddresses::locate(self.provider, &registry, record).await.ok()
+        Some(ForestWithNodeAddresses::locate(self.provider, &registry, record).await)
     }
 }
 
@@ -133,7 +133,7 @@ impl ExistingForestCommand for WatchDashboardArgs {
         cx: &CliCommandContext<'_>,
     ) -> Result<CliCommandResult, CliError> {
         let forest = record.id.clone();
-        let located = ForestWithNodeAddresses::locate(provider, &registry, record).await?.nodes;
+        let located = ForestWithNodeAddresses::locate(provider, &registry, record).await.nodes;
         let nodes = DashboardNodeList { targets: located.targets, absent: located.absent };
         self.watch(&ManagedForestDashboardSource { provider, forest }, nodes, cx.ui).await
     }

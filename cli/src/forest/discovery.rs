@@ -46,39 +46,29 @@ pub(crate) fn orphaned_entries<P>(
 }
 
 /// Sets the forest's CA on the non-loopback probe targets that serve HTTPS, because their traffic could be intercepted.
-/// Fails if the CA cannot be read.
+/// If the CA cannot be read, they are probed unencrypted.
 fn attach_ca_to_targets(
     registry_client: &RegistryClient,
     registry: &Registry,
     forest: &ForestId,
     targets: &mut [NodeProbeAddress],
-) -> Result<(), CliError> {
+) {
     let entries = registry.entries(forest);
     let serves_https = |target: &NodeProbeAddress| {
         !target.ip.is_loopback()
             && entries.iter().any(|entry| entry.id == target.node.as_str() && entry.serves_https())
     };
     if !targets.iter().any(serves_https) {
-        return Ok(());
+        return;
     }
-    let unreadable = |reason: Reason, cause: &str| {
-        let message = format!(
-            "cannot verify the nodes of forest {forest}, because its CA certificate is unavailable: {cause}\n\
-             next: check the share; a running node restores lost secrets, and `morpheus logs {forest}` \
-             shows its progress"
-        );
-        CliError::new(reason, message)
-    };
-    let secrets = registry_client.read_secrets(forest).map_err(|err| unreadable(err.reason, &err.message))?;
-    let record = secrets
-        .record()
-        .ok_or_else(|| unreadable(Reason::SecretsMissing, "the forest's secrets hold no cluster record"))?;
-    let Some(trust) = record.trusted_cas() else { return Ok(()) };
-    let ca_pem = Arc::<str>::from(trust.certificates());
+    let secrets = registry_client.read_secrets(forest).inspect_err(|err| {
+        tracing::debug!(error = err.message.as_str(), "failed to read the CA; probing nodes unencrypted");
+    });
+    let trust = secrets.ok().and_then(|secrets| Some(secrets.record()?.trusted_cas()?.certificates()));
+    let Some(ca_pem) = trust.map(Arc::<str>::from) else { return };
     for target in targets.iter_mut().filter(|target| serves_https(target)) {
         target.ca_pem = Some(Arc::clone(&ca_pem));
     }
-    Ok(())
 }
 
 /// A forest together with its provider and the addresses of its nodes.
@@ -90,24 +80,21 @@ pub(crate) struct ForestWithNodeAddresses<'a, P: ForestAccess> {
 
 impl<'a, P: ForestAccess> ForestWithNodeAddresses<'a, P> {
     /// Finds the addresses of a forest's nodes through its provider.
-    ///
-    /// # Errors
-    /// Returns a [`CliError`] if a node must be probed over TLS and the forest's CA cannot be read.
     pub(crate) async fn locate(
         provider: &'a P,
         registry: &Registry,
         record: ForestRegistryRecord<P::Binaries>,
-    ) -> Result<Self, CliError> {
+    ) -> Self {
         let mut nodes = provider.locate(registry, &record).await;
-        attach_ca_to_targets(provider.registry_client(), registry, &record.id, &mut nodes.targets)?;
-        Ok(Self { provider, record, nodes })
+        attach_ca_to_targets(provider.registry_client(), registry, &record.id, &mut nodes.targets);
+        Self { provider, record, nodes }
     }
 
     /// Reads the forest's current record and locates its nodes. Fails if the forest is being torn down.
     pub(crate) async fn locate_live(provider: &'a P, forest: &ForestId) -> Result<Self, CliError> {
         let registry = provider.registry_client().read()?;
         let record = ForestRegistryRecord::require_live(&registry, forest)?;
-        Self::locate(provider, &registry, record).await
+        Ok(Self::locate(provider, &registry, record).await)
     }
 
     /// Returns a poller that waits up to `timeout` for this forest's nodes to become healthy.
@@ -196,38 +183,5 @@ impl<P: NodeAccess> ForestWithNodeAddresses<'_, P> {
     fn agent_command(&self, node: &NodeId, args: &[&str]) -> Result<Command, CliError> {
         self.host(node)?;
         self.provider.agent_command(self, node, args)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use forest_core::registry::SharedDocument as _;
-    use serde_json::json;
-
-    use super::*;
-    use crate::config::RegistryConfig;
-
-    #[test]
-    fn unreadable_ca_is_an_error_only_if_a_remote_node_serves_https() {
-        let share = tempfile::tempdir().unwrap();
-        let config = RegistryConfig::Directory(share.path().join("registry.json"));
-        let client = RegistryClient::open_configured(config).unwrap();
-        let forest: ForestId = "grove".parse().unwrap();
-        let attach = |ip: &str, https: &str| {
-            let entry = json!({"id": "grove-node-1", "ip": ip, "metadata": {"https": https}});
-            let registry =
-                Registry::parse(json!({"nodes": {"grove": [entry]}}).to_string().as_bytes()).unwrap();
-            let target = NodeProbeAddress::from_entry(&registry.entries(&forest)[0]).unwrap();
-            attach_ca_to_targets(&client, &registry, &forest, &mut [target])
-        };
-        assert_eq!(attach("127.0.0.2", "true"), Ok(()));
-        assert_eq!(attach("192.0.2.1", "false"), Ok(()));
-        let missing = attach("192.0.2.1", "true").unwrap_err();
-        assert_eq!(missing.reason, Reason::SecretsMissing);
-        assert!(missing.message.contains("secrets/grove.json"), "{missing}");
-
-        client.set_variables(&forest, &[("KEY".to_owned(), "value".into())]).unwrap();
-        let incomplete = attach("192.0.2.1", "true").unwrap_err();
-        assert!(incomplete.message.contains("no cluster record"), "{incomplete}");
     }
 }

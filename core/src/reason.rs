@@ -174,8 +174,10 @@ reasons! {
     StoreMismatch = "store_mismatch",
         "mount the correct volume, and the agent resumes automatically; to start with an empty store \
          instead, move the directory's contents aside and run forest-agent restart --accept-empty-store";
-    /// state_dir or runtime_dir cannot be written.
+    /// state_dir or runtime_dir cannot be written, or this user may not use the control socket.
     StateDir = "state_dir", "check the permissions and free space of state_dir and runtime_dir";
+    /// The agent refused to reload, because agent.yaml or the installed binary failed its check. It keeps running.
+    ReloadRefused = "reload_refused", "fix the reported error, then run systemctl reload forest-agent";
     /// The node's state has a format that this forest-agent cannot read. Nothing was changed.
     StateFormat = "state_format",
         "install a forest-agent that reads this format, such as the version that last ran on this node";
@@ -421,7 +423,7 @@ reasons! {
     UserUnknown = "user_unknown", "choose one of the listed users";
     /// The command needs confirmation, but is not running interactively.
     ConfirmationNeeded = "confirmation_needed", "run it in a terminal, or pass --yes";
-    /// Another morpheus command is working on the same forest.
+    /// Another command or operation is working on the same forest or node.
     Busy = "busy", "wait for the other command to finish";
     /// A required binary was not found.
     BinaryMissing = "binary_missing", "install it, or specify its path";

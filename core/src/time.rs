@@ -23,6 +23,9 @@ pub(crate) fn format_compact(time: Timestamp) -> String {
     time.strftime("%Y%m%dT%H%M%SZ").to_string()
 }
 
+/// The longest duration that is accepted, so that adding it to the current time cannot overflow.
+const MAX_DURATION: Duration = Duration::from_hours(100 * 365 * 24);
+
 /// The error of [`parse_duration`], which explains the syntax.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("expected a number of seconds, or a duration such as 500ms, 60s or 2m")]
@@ -31,13 +34,11 @@ pub struct InvalidDurationError;
 /// Parses a command-line duration such as `60s`, `2m` or `500ms`. A bare number means seconds.
 ///
 /// # Errors
-/// Fails if the text is not a duration, or is negative.
+/// Fails if the text is not a duration, is negative, or exceeds 100 years.
 pub fn parse_duration(text: &str) -> Result<Duration, InvalidDurationError> {
-    if let Ok(seconds) = text.parse() {
-        return Ok(Duration::from_secs(seconds));
-    }
-    let duration = text.parse::<SignedDuration>().ok().and_then(|duration| Duration::try_from(duration).ok());
-    duration.ok_or(InvalidDurationError)
+    let with_unit = || Duration::try_from(text.parse::<SignedDuration>().ok()?).ok();
+    let duration = text.parse().ok().map(Duration::from_secs).or_else(with_unit);
+    duration.filter(|duration| *duration <= MAX_DURATION).ok_or(InvalidDurationError)
 }
 
 fn round_to_seconds(time: Timestamp) -> Timestamp {
@@ -53,7 +54,7 @@ mod tests {
         for (text, milliseconds) in [("60", 60_000), ("60s", 60_000), ("2m", 120_000), ("1m 500ms", 60_500)] {
             assert_eq!(parse_duration(text), Ok(Duration::from_millis(milliseconds)), "{text}");
         }
-        for invalid in ["", "-1", "-1s", "1.5", "soon", "60 x"] {
+        for invalid in ["", "-1", "-1s", "1.5", "soon", "60 x", "18446744073709551615"] {
             assert!(parse_duration(invalid).unwrap_err().to_string().contains("60s"), "{invalid}");
         }
     }

@@ -12,7 +12,7 @@ use tokio::time::Instant;
 
 /// The timing of one wait. The timeout starts when the poller is created.
 ///
-/// Pass the check to [`until`](Self::until) if it only reads. If it updates state or can fail for good, write a loop
+/// Pass the check to [`until`](Self::until) if it only reads. If it updates state or can fail permanently, write a loop
 /// that ends with [`pause_or`](Self::pause_or):
 ///
 /// ```text

@@ -11,7 +11,7 @@ use crate::config::AgentSettings;
 use crate::control::{ControlReply, ControlRequest, unexpected_reply_fault};
 
 pub(super) fn run(settings: &AgentSettings, common: &CommonArgs) -> CommandResult {
-    let reply = block_on(call_daemon(settings, ControlRequest::Rejoin))??;
+    let reply = block_on(call_daemon(settings, ControlRequest::Rejoin { is_resumed: false }))??;
     let ControlReply::Rejoined { was_removed } = reply else { return Err(unexpected_reply_fault().into()) };
     let AgentSettings { forest, node, .. } = settings;
     if common.json {

@@ -5,7 +5,7 @@ use std::process::ExitCode;
 
 use forest_core::output::RestartOutput;
 
-use super::output::{print, print_json};
+use super::output::{print, print_diagnostic, print_json};
 use super::{CommandResult, block_on, call_daemon};
 use crate::cli::CommonArgs;
 use crate::config::AgentSettings;
@@ -17,6 +17,12 @@ pub(super) fn run(settings: &AgentSettings, common: &CommonArgs, request: Contro
         ControlReply::EmptyStoreAccepted { report, lost_streams } => (report, Some(lost_streams)),
         _ => return Err(unexpected_reply_fault().into()),
     };
+    if lost.is_some() {
+        // The daemon keeps the list until a command has received it, so an interrupt does not lose it.
+        if let Err(fault) = block_on(call_daemon(settings, ControlRequest::MarkStoreLossReported))? {
+            print_diagnostic(&format!("failed to record that the lost streams were reported: {fault}"));
+        }
+    }
     if common.json {
         print_json(&RestartOutput { lost, ..RestartOutput::from(&*report) });
         return Ok(ExitCode::SUCCESS);

@@ -226,6 +226,7 @@ async fn serve(
     let reconcile_requests = Arc::new(Notify::new());
     let control_task = tokio::spawn(control::serve(DaemonHandles {
         settings: Arc::clone(&settings),
+        process_id: crate::instance_id::process_instance_id(),
         snapshots: snapshot_rx,
         reconcile_requests: Arc::clone(&reconcile_requests),
         signal_requests: weak_signal_tx,

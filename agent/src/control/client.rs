@@ -19,7 +19,7 @@ use crate::fault::Fault;
 const MAX_MESSAGE_BYTES: u64 = 16 << 20;
 /// Maximum wait for a running daemon to respond. It may be executing a newer binary, or its machine may be busy.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
-/// Maximum wait for the next daemon after the connection was lost during an operation.
+/// Maximum wait for the next daemon after the connection was lost, unless the request's own timeout is longer.
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum number of connections for one request, so that a command gives up on a daemon that keeps crashing.
 const MAX_CONNECTIONS: u32 = 10;
@@ -48,7 +48,7 @@ pub async fn send_request(
             Err(err) if err.kind() == io::ErrorKind::InvalidData => {
                 return Err(incompatible_daemon_fault(err));
             }
-            Err(_) => startup_timeout = startup_timeout.max(RECONNECT_TIMEOUT),
+            Err(_) => startup_timeout = request.timeout().max(RECONNECT_TIMEOUT),
         }
     }
     Err(no_agent_fault(settings, &io::Error::other(format!("lost the connection {MAX_CONNECTIONS} times"))))

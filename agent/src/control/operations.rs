@@ -38,6 +38,8 @@ const STATUS_REMEDY: &str = "run `forest-agent status` for details";
 #[derive(Clone)]
 pub struct DaemonHandles {
     pub settings: Arc<AgentSettings>,
+    /// Distinguishes this daemon from its successor, which has the same pid after an exec.
+    pub process_id: &'static str,
     pub snapshots: watch::Receiver<Arc<NodeStatusSnapshot>>,
     /// Makes the reconciler start a pass.
     pub reconcile_requests: Arc<Notify>,
@@ -67,10 +69,16 @@ impl ControlOperation {
                 self.wake_reconciler();
                 Ok(ControlReply::Done)
             }
-            ControlRequest::Reload => Err(self.reload_or_fail().await),
+            ControlRequest::Reload => self.reload().await,
+            ControlRequest::AwaitReload { process, .. } if process != self.daemon.process_id => {
+                Ok(self.report().into())
+            }
+            ControlRequest::AwaitReload { earlier_events, .. } => {
+                Err(self.wait_for_reload_failure(earlier_events).await)
+            }
             ControlRequest::Leave { force } => self.leave(force).await,
             ControlRequest::AwaitLeave { request_id } => self.wait_for_leave(&request_id).await,
-            ControlRequest::Rejoin => self.rejoin().await,
+            ControlRequest::Rejoin { is_resumed } => self.rejoin(is_resumed).await,
             ControlRequest::Restart { timeout, downgrade } => {
                 self.restart(timeout, downgrade).await.map(Into::into)
             }
@@ -78,6 +86,7 @@ impl ControlOperation {
                 self.wait_for_healthy_engine(Instant::now() + timeout, must_be_active).await.map(Into::into)
             }
             ControlRequest::AcceptEmptyStore { timeout } => self.accept_empty_store(timeout).await,
+            ControlRequest::MarkStoreLossReported => self.mark_store_loss_reported().await,
             ControlRequest::AcceptDowngrade { binary } => self.accept_downgrade(binary).await,
             ControlRequest::FinishUpgrade { engine: Some(sha256), timeout, downgrade } => {
                 self.switch_engine(sha256, timeout, downgrade).await.map(Into::into)

@@ -21,6 +21,10 @@ use crate::config::AgentSettings;
 use crate::fault::Fault;
 use crate::steps;
 
+/// Timeout for the daemon to exec its successor, which includes the minute that it allows for the version check. The
+/// successor has the same time to start.
+pub(super) const RELOAD_TIMEOUT: Duration = Duration::from_secs(90);
+
 /// An operation that a command asks the daemon to perform. A request may arrive twice, because a command repeats it if
 /// the connection is lost before [`ControlProgress::Accepted`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -32,12 +36,16 @@ pub enum ControlRequest {
     Reconcile,
     /// Makes the daemon exec the installed binary, and returns the new daemon's health report.
     Reload,
+    /// Waits for the result of a `Reload` that the daemon `process` accepted after it had recorded `earlier_events`
+    /// events.
+    AwaitReload { process: String, earlier_events: usize },
     /// Takes this node out of its forest. With `force`, it leaves even if data is lost.
     Leave { force: bool },
     /// Waits for the result of an accepted `Leave`.
     AwaitLeave { request_id: String },
-    /// Readmits this node after it has left or was removed.
-    Rejoin,
+    /// Readmits this node after it has left or was removed. `is_resumed` is set if an earlier daemon found the node
+    /// removed and may have readmitted it already.
+    Rejoin { is_resumed: bool },
     /// Restarts the engine, and returns the health report once the new process is healthy.
     Restart { timeout: Duration, downgrade: bool },
     /// Waits until no restart is pending and the engine is healthy. With `must_be_active`, it must be NimsForest
@@ -45,6 +53,8 @@ pub enum ControlRequest {
     AwaitHealthyEngine { timeout: Duration, must_be_active: bool },
     /// Accepts the loss of this node's store, and starts the engine with an empty one.
     AcceptEmptyStore { timeout: Duration },
+    /// Records that the operator has seen the lost streams. Until then, `AcceptEmptyStore` lists them again.
+    MarkStoreLossReported,
     /// Allows the older server `binary` to run on this node's store, if it can read every stream.
     AcceptDowngrade { binary: PathBuf },
     /// Puts the engine binary with the digest `engine` into service, if there is one, and returns the health report.
@@ -58,6 +68,21 @@ pub enum ControlRequest {
 impl ControlRequest {
     /// The request for the current health report.
     pub const REPORT: Self = Self::Status { wait: Duration::ZERO };
+
+    /// Returns how long the request may take, or zero if it sets no limit.
+    pub(super) fn timeout(&self) -> Duration {
+        match self {
+            Self::Reload | Self::AwaitReload { .. } => RELOAD_TIMEOUT,
+            Self::Status { wait: timeout }
+            | Self::Restart { timeout, .. }
+            | Self::AwaitHealthyEngine { timeout, .. }
+            | Self::AcceptEmptyStore { timeout }
+            | Self::FinishUpgrade { timeout, .. }
+            | Self::Promote { timeout }
+            | Self::AwaitImportTarget { timeout } => *timeout,
+            _ => Duration::ZERO,
+        }
+    }
 }
 
 /// A message from the daemon to a command.

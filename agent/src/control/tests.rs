@@ -23,7 +23,8 @@ use crate::cluster::leave::request::{LeaveRequestFile, NodeLeaveRequest, NodeLea
 use crate::config::AgentSettings;
 use crate::fault::Fault;
 use crate::health::{ForestHealthSource, NodeHealth, test_snapshot};
-use crate::node::{NodeStatusSnapshot, RELOAD_REFUSED_PREFIX};
+use crate::node::NodeStatusSnapshot;
+use crate::removal_marker::RemovalMarker;
 use crate::signals::StopOrReloadSignal;
 use crate::steps::NodeRegistrar;
 
@@ -53,6 +54,7 @@ impl TestDaemon {
         let signals = mpsc::unbounded_channel();
         let handles = DaemonHandles {
             settings: Arc::clone(settings),
+            process_id: rand::random::<u64>().to_string().leak(),
             snapshots: snapshot_rx,
             reconcile_requests: Arc::default(),
             signal_requests: signals.0.downgrade(),
@@ -219,17 +221,25 @@ async fn command_gets_the_result_of_its_leave_from_the_next_daemon_after_a_kill(
 }
 
 #[tokio::test]
-async fn reload_request_reports_a_refusal_and_is_not_repeated_to_the_next_daemon() {
+async fn reload_request_reports_a_refusal_even_if_the_connection_was_lost_meanwhile() {
     let (_dir, settings) = node_settings();
     let mut daemon = TestDaemon::start(&settings).await;
     let reply = request(&settings, ControlRequest::Reload);
     assert_eq!(daemon.signals.1.recv().await, Some(StopOrReloadSignal::Reload));
-    let refusal = format!("{RELOAD_REFUSED_PREFIX}: agent.yaml is invalid");
-    daemon
-        .snapshots
-        .send_modify(|snapshot| Arc::make_mut(snapshot).events.push("reload", "info", None, &refusal));
-    assert_eq!(reply.await.unwrap_err().message, refusal);
+    request(&settings, AWAIT_DAEMON).await.unwrap();
+    daemon.server.abort();
+    assert!((&mut daemon.server).await.unwrap_err().is_cancelled());
+    daemon.snapshots.send_modify(|snapshot| {
+        Arc::make_mut(snapshot).events.push("reload", "info", Some(Reason::ReloadRefused), "invalid config");
+    });
+    daemon.server = tokio::spawn(serve(daemon.handles.clone()));
+    assert_eq!(reply.await.unwrap_err().message, "invalid config");
+}
 
+#[tokio::test]
+async fn reload_request_is_answered_by_the_next_daemon_and_not_repeated() {
+    let (_dir, settings) = node_settings();
+    let mut daemon = TestDaemon::start(&settings).await;
     let reply = request(&settings, ControlRequest::Reload);
     assert_eq!(daemon.signals.1.recv().await, Some(StopOrReloadSignal::Reload));
     request(&settings, AWAIT_DAEMON).await.unwrap();
@@ -237,4 +247,13 @@ async fn reload_request_reports_a_refusal_and_is_not_repeated_to_the_next_daemon
     let daemon = TestDaemon::start(&settings).await;
     assert!(matches!(reply.await, Ok(ControlReply::Report(_))));
     assert!(daemon.signals.1.is_empty());
+}
+
+#[tokio::test]
+async fn restart_of_a_removed_node_fails_without_waiting_for_an_engine() {
+    let (_dir, settings) = node_settings();
+    let _daemon = TestDaemon::start(&settings).await;
+    RemovalMarker::new(&settings).record("2026-11-22T20:16:55Z").unwrap();
+    let restart = ControlRequest::Restart { timeout: 10 * TIMEOUT, downgrade: false };
+    assert_eq!(request(&settings, restart).await.unwrap_err().reason, Reason::Removed);
 }

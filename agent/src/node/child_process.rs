@@ -49,6 +49,12 @@ impl ObservedChildProcess {
         std::mem::replace(self, merged) != merged
     }
 
+    /// Returns whether the supervisor has been asked neither to run nor to stop this child process.
+    #[must_use]
+    pub fn is_unsupervised(&self) -> bool {
+        !self.active && !self.stopped
+    }
+
     /// Returns the detected hang if it concerns the process that is running now.
     #[must_use]
     pub fn current_hang(&self) -> Option<DetectedServerHang> {

@@ -9,9 +9,6 @@ use jiff::Timestamp;
 
 const MAX_EVENTS: usize = AgentEventsResponse::MAX_EVENTS;
 
-/// Prefix of the message with which an agent reports that it refused a reload.
-pub const RELOAD_REFUSED_PREFIX: &str = "not reloading";
-
 /// Ring buffer of recent events, oldest first. Clones share it until one is modified.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct AgentEventLog {

@@ -23,7 +23,7 @@ pub use child_process::{ChildProcessName, DesiredRunSender, ObservedChildProcess
 pub use cluster::ObservedCluster;
 pub use cluster_view::{ProbedClusterState, SystemAccountEndpoint};
 pub use cpu_history::CpuHistory;
-pub use events::{AgentEventLog, RELOAD_REFUSED_PREFIX};
+pub use events::AgentEventLog;
 pub use hang::{DetectedServerHang, NatsServerHangKind};
 pub use join_slots::ClusterJoinSlotTracker;
 pub use network::{NodeAddresses, ObservedNetwork};

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use forest_core::health::{HealthCheckName, HealthStatus, NimsforestRole};
+use forest_core::reason::Reason;
 use tokio::sync::watch;
 
 use crate::engine::EngineProperties;
@@ -151,10 +152,10 @@ impl NodeStatusPublisher {
     }
 
     /// Records an event for an action of the agent itself.
-    pub(super) fn record_event(&self, step: &str, message: &str) {
+    pub(super) fn record_event(&self, step: &str, reason: Option<Reason>, message: &str) {
         self.outputs
             .snapshots
-            .send_modify(|snapshot| Arc::make_mut(snapshot).events.push(step, "info", None, message));
+            .send_modify(|snapshot| Arc::make_mut(snapshot).events.push(step, "info", reason, message));
     }
 }
 

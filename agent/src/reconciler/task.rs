@@ -11,7 +11,7 @@ use tokio::time::MissedTickBehavior;
 
 use crate::config::AgentSettings;
 use crate::engine::configured_engine;
-use crate::node::{ChildProcessName, NodeHealthProbeResult, ObservedNodeState, RELOAD_REFUSED_PREFIX};
+use crate::node::{ChildProcessName, NodeHealthProbeResult, ObservedNodeState};
 use crate::reconciler::checks::HealthCheckInputs;
 use crate::reconciler::children::{ChildStatusReceivers, ChildSupervisors};
 use crate::reconciler::diagnosis::EngineExitDiagnoser;
@@ -138,9 +138,9 @@ impl Reconciler {
                 request = inbox.shutdown_requests.next() => match request {
                     Ok(mode) => return self.shut_down(mode).await,
                     Err(cause) => {
-                        let message = format!("{RELOAD_REFUSED_PREFIX}: {cause}; the current agent keeps running");
+                        let message = format!("not reloading: {cause}; the current agent keeps running");
                         // Record an event, because `systemctl reload` has already returned success.
-                        self.publisher.record_event("reload", &message);
+                        self.publisher.record_event("reload", Some(Reason::ReloadRefused), &message);
                         tracing::error!("{message}");
                     }
                 },
@@ -215,7 +215,7 @@ impl Reconciler {
 
     fn set_desired_run(&self, child: ChildProcessName, desired: ChildProcessControlRequest) {
         if let ChildProcessControlRequest::RunOnce { reason, .. } = &desired {
-            self.publisher.record_event(ReconcileStepName::Engine.as_str(), reason);
+            self.publisher.record_event(ReconcileStepName::Engine.as_str(), None, reason);
         }
         let is_engine_start =
             child == ChildProcessName::Engine && !matches!(desired, ChildProcessControlRequest::Stop { .. });
@@ -320,12 +320,20 @@ impl Reconciler {
         let mut children_done = match mode {
             AgentStopOrReload::Stop => {
                 self.systemd.notify_stopping();
-                self.publisher.record_event(STOPPING_STEP, "stopping the agent and its child processes");
+                self.publisher.record_event(
+                    STOPPING_STEP,
+                    None,
+                    "stopping the agent and its child processes",
+                );
                 self.children.stop().boxed()
             }
             AgentStopOrReload::Reload => {
                 self.systemd.notify_reloading();
-                self.publisher.record_event("reload", "reloading the agent; child processes keep running");
+                self.publisher.record_event(
+                    "reload",
+                    None,
+                    "reloading the agent; child processes keep running",
+                );
                 self.children.detach().boxed()
             }
         };

@@ -421,7 +421,7 @@ fn decide_stop(
     is_stop_requested: bool,
     cause: &str,
 ) -> ReconcileDecision<IngressServerAction> {
-    if child == ObservedChildProcess::default() || is_stop_requested && child.stopped {
+    if child.is_unsupervised() || is_stop_requested && child.stopped {
         return ReconcileDecision::InSync(cause.to_owned());
     }
     ReconcileDecision::Pending(

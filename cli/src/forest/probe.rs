@@ -15,7 +15,7 @@ use forest_core::registry::RegistryNodeEntry;
 use forest_core::registry::model::{HEALTH_PORT, MONITOR_PORT};
 use forest_core::wait::Poller;
 use futures::future::join_all;
-use reqwest::{Certificate, Client, ClientBuilder, Response, redirect};
+use reqwest::{Certificate, Client, ClientBuilder, Response};
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -330,7 +330,6 @@ impl NodeProbeHttpClient {
 
 fn client_builder(roots: TrustRoots) -> ClientBuilder {
     http::client_builder(ProxyPolicy::Direct, roots)
-        .redirect(redirect::Policy::default())
         // The connect timeout allows for one lost packet, which is retransmitted after a second.
         .connect_timeout(REQUEST_TIMEOUT * 3 / 4)
         .timeout(REQUEST_TIMEOUT)

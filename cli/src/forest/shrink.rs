@@ -136,7 +136,7 @@ impl<P: NodeAccess + MachineRemoval> ForestWithNodeAddresses<'_, P> {
                 return Err(CliError::new(Reason::LeaveStreams, message));
             }
             Err(error) if !has_machine || error.reason == Reason::SshFailed => error,
-            Err(error) if error.reason == Reason::AgentUnreachable && force => error,
+            Err(error) if force && is_agent_unavailable(error.reason) => error,
             Err(error) => return Err(error),
         };
         if !force {
@@ -162,9 +162,7 @@ impl<P: NodeAccess + MachineRemoval> ForestWithNodeAddresses<'_, P> {
         let mut last_error = unreachable_error;
         for other in self.record.members.iter().filter(|other| *other != dead && self.host(other).is_ok()) {
             match self.exec(other, &["forget", dead.as_str()], dead, progress).await {
-                Err(error) if [Reason::SshFailed, Reason::AgentUnreachable].contains(&error.reason) => {
-                    last_error = error;
-                }
+                Err(error) if is_agent_unavailable(error.reason) => last_error = error,
                 result => return result.map(|output: ForgetOutput| output.leaderless),
             }
         }
@@ -174,6 +172,11 @@ impl<P: NodeAccess + MachineRemoval> ForestWithNodeAddresses<'_, P> {
         );
         Err(CliError::new(last_error.reason, message))
     }
+}
+
+/// Returns whether a command failed with `reason` because it did not reach the node's own daemon.
+fn is_agent_unavailable(reason: Reason) -> bool {
+    matches!(reason, Reason::SshFailed | Reason::AgentUnreachable | Reason::NoAgent | Reason::OtherAgent)
 }
 
 /// Resolves node names to members of the forest, without duplicates. Fails if a name is unknown or all members are

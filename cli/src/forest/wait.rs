@@ -115,6 +115,7 @@ impl HealthWaiter<'_> {
             |target: &NodeProbeAddress| NodeAwaitingReadiness { target: target.clone(), agent: None };
         let mut nodes: Vec<NodeAwaitingReadiness> = targets.iter().map(to_awaited).collect();
         // Check twice, because the first report may be stale.
+        let poller = Poller::without_timeout(poll_interval(targets));
         for _ in 0..2 {
             let outcomes = self.poll_until_done(&mut nodes, &criteria, progress).await;
             let describe = |(node, outcome): (&NodeId, &NodeReadinessOutcome)| {
@@ -125,7 +126,7 @@ impl HealthWaiter<'_> {
                 let message = format!("not all nodes of {forest} are healthy: {}", unhealthy.join("; "));
                 return Err(CliError::new(Reason::NotHealthy, message));
             }
-            Poller::without_timeout(poll_interval(targets)).pause().await;
+            poller.pause().await;
         }
         Ok(())
     }

@@ -90,6 +90,25 @@ fn json_schema_of_the_livez_endpoint_rejects_invalid_responses() {
     }
 }
 
+#[test]
+#[ignore = "needs nats-server: make test"]
+fn node_without_external_users_never_applies_the_ingress_step() {
+    let node = node_builder("grove-node-1", &nats::server()).start();
+    node.wait_until_healthy();
+    // Each repair of node-info.json takes another reconcile pass.
+    let node_info = node.path("node-info.json");
+    for _ in 0..3 {
+        std::fs::remove_file(&node_info).unwrap();
+        wait_until("node-info.json is written again", || node_info.exists().then_some(()));
+    }
+    let samples = parse_metrics(&node.wait_for_status_code("/metrics", 200).body);
+    let applies = |step: &str| {
+        let name = format!("forest_agent_step_applies_total{{step=\"{step}\",outcome=\"done\"}}");
+        samples.get(&name).copied().unwrap_or(0.0)
+    };
+    assert!(applies("node_info") >= 3.0 && applies("ingress") == 0.0, "{samples:#?}");
+}
+
 fn assert_metrics_match_health(node: &Node) {
     // Under load, a healthy node may briefly fail a check.
     let (response, health) = wait_until("/metrics and /health both report a healthy node", || {

@@ -140,3 +140,18 @@ fn upgrade_and_repair_over_ssh_keep_the_installed_agent_if_the_new_binary_is_ref
     fs::write(&version_file, r#"{"format_version":1}"#).unwrap();
     let _ = run_plant(&machines, repair).assert_exit_code(0);
 }
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn forced_shrink_removes_a_node_whose_machine_is_up_but_whose_agent_is_stopped() {
+    let machines = machines_with_share(3);
+    let _ = run_plant(&machines, "plant ssh root@m1 root@m2 root@m3 --name grove --json --yes")
+        .assert_exit_code(0);
+    let _ = machines.run(3, "systemctl stop forest-agent").assert_exit_code(0);
+
+    let refused =
+        run_morpheus(&machines, "shrink grove grove-node-3 --yes --json").assert_exit_code(1).json();
+    assert_eq!(refused["error"]["reason"], "no_agent", "{refused:#}");
+    let _ = retry_until_success(&machines, "shrink grove grove-node-3 --force --yes --json");
+    assert_uninstalled(&machines, 3);
+}

@@ -15,7 +15,7 @@ use super::{ControlOperation, STATUS_REMEDY};
 use crate::cluster::leave::request::{LeaveRequestFile, NodeLeaveStatus};
 use crate::cluster::store_identity::NodeStoreIdentityChecker;
 use crate::config::AgentSettings;
-use crate::control::protocol::ControlReply;
+use crate::control::protocol::{ControlReply, ControlRequest};
 use crate::fault::Fault;
 use crate::removal_marker::RemovalMarker;
 use crate::share::ShareDir;
@@ -26,7 +26,7 @@ use crate::steps::{SecretsStore, read_fault};
 const REJOIN_TIMEOUT: Duration = Duration::from_secs(120);
 
 impl ControlOperation {
-    pub(super) async fn rejoin(&mut self) -> Result<ControlReply, Fault> {
+    pub(super) async fn rejoin(&mut self, is_resumed: bool) -> Result<ControlReply, Fault> {
         let settings = Arc::clone(&self.daemon.settings);
         let registrar = self.daemon.registrar.clone();
         let dir = registrar.open_dir().await?;
@@ -34,12 +34,13 @@ impl ControlOperation {
         let forest = settings.forest.clone();
         let node = settings.node.clone();
         if registry.tombstone(&forest, &node).is_none() && !self.has_removal_marker().await? {
-            return Ok(ControlReply::Rejoined { was_removed: false });
+            return Ok(ControlReply::Rejoined { was_removed: is_resumed });
         }
         if is_tearing_down(&settings, &registry) {
             let message = format!("cannot rejoin: forest {forest} is being torn down");
             return Err(Fault::new(Reason::Removed, message).with_remedy("plant a new forest"));
         }
+        self.acknowledge(ControlRequest::Rejoin { is_resumed: true });
         let deadline = Instant::now() + REJOIN_TIMEOUT;
         self.wait_until_left(&dir, deadline).await?;
         self.run_blocking(|settings| NodeStoreIdentityChecker::new(settings).retire_store()).await?;

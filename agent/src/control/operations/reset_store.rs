@@ -43,8 +43,12 @@ impl ControlOperation {
         };
         let report = self.wait_for_healthy_engine(deadline, false).await?;
         let lost_streams = find_lost_streams(&self.daemon.settings, accepted_at).await?;
-        self.with_store_identity(NodeStoreIdentityChecker::mark_loss_reported).await?;
         Ok(ControlReply::EmptyStoreAccepted { report: report.into(), lost_streams })
+    }
+
+    pub(super) async fn mark_store_loss_reported(&self) -> Result<ControlReply, Fault> {
+        self.with_store_identity(NodeStoreIdentityChecker::mark_loss_reported).await?;
+        Ok(ControlReply::Done)
     }
 
     /// Records that the store is lost, provided that a peer is reachable from which the node can rejoin.

@@ -15,6 +15,7 @@ use crate::engine::restart_request::{EngineRestartRequest, RestartRequestFile};
 use crate::engine::store::downgrade_guard::StoreDowngradeGuard;
 use crate::engine::version::BinaryVersionCache;
 use crate::fault::Fault;
+use crate::removal_marker::{RemovalMarker, removed_fault};
 use crate::steps;
 
 impl ControlOperation {
@@ -25,6 +26,10 @@ impl ControlOperation {
         downgrade: bool,
     ) -> Result<HealthReport, Fault> {
         let deadline = Instant::now() + timeout;
+        let removed_at = self.run_blocking(|settings| Ok(RemovalMarker::new(settings).removed_at())).await?;
+        if let Some(removed_at) = removed_at {
+            return Err(removed_fault(&self.daemon.settings, &removed_at));
+        }
         // A newly started agent has not adopted its engine yet.
         let previous = self.wait_for_report(deadline, |report| report.engine.pid.is_some()).await;
         let mut must_be_active = previous.role == NimsforestRole::Active;

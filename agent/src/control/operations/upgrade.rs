@@ -10,41 +10,45 @@ use forest_core::reason::Reason;
 use tokio::time::Instant;
 
 use super::ControlOperation;
-use crate::control::protocol::{ControlReply, ControlRequest};
+use crate::control::protocol::{ControlReply, ControlRequest, RELOAD_TIMEOUT};
 use crate::engine::binary::{BinaryInspectionResult, BinaryInspector};
 use crate::engine::store::downgrade_guard::StoreDowngradeGuard;
 use crate::engine::version::BinaryVersionCache;
 use crate::fault::Fault;
-use crate::node::RELOAD_REFUSED_PREFIX;
 use crate::signals::StopOrReloadSignal;
 
-/// Timeout for the daemon to exec its successor. It includes the minute that it allows for the version check.
-const RELOAD_TIMEOUT: Duration = Duration::from_secs(90);
 /// Timeout for a new agent to find its engine.
 const ADOPTION_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl ControlOperation {
     /// Asks the reconciler to reload the agent, as SIGHUP does. Returns only on failure. After a successful exec, the
     /// new daemon replies.
-    pub(super) async fn reload_or_fail(&mut self) -> Fault {
-        let deadline = Instant::now() + RELOAD_TIMEOUT;
+    pub(super) async fn reload(&mut self) -> Result<ControlReply, Fault> {
         let earlier_events = self.daemon.snapshots.borrow().events.count();
         if let Some(signal_requests) = self.daemon.signal_requests.upgrade() {
             // Sending fails only if the daemon is exiting already.
             let _ = signal_requests.send(StopOrReloadSignal::Reload);
         }
-        self.acknowledge(ControlRequest::REPORT);
-        let mut message = format!("the agent did not restart within {} s", RELOAD_TIMEOUT.as_secs());
-        while self.wait_for_snapshot(deadline).await {
+        // A lost connection does not prove an exec: the command also reconnects to a daemon that was frozen.
+        let process = self.daemon.process_id.to_owned();
+        self.acknowledge(ControlRequest::AwaitReload { process, earlier_events });
+        Err(self.wait_for_reload_failure(earlier_events).await)
+    }
+
+    /// Waits until the reconciler refuses the reload in an event after the first `earlier_events`, or for the timeout.
+    pub(super) async fn wait_for_reload_failure(&mut self, earlier_events: usize) -> Fault {
+        let deadline = Instant::now() + RELOAD_TIMEOUT;
+        let refused = Some(Reason::ReloadRefused.into());
+        loop {
             let events = self.daemon.snapshots.borrow().events.after(earlier_events);
-            if let Some(refusal) =
-                events.into_iter().find(|event| event.message.starts_with(RELOAD_REFUSED_PREFIX))
-            {
-                message = refusal.message;
-                break;
+            if let Some(refusal) = events.into_iter().find(|event| event.reason == refused) {
+                return Fault::new(Reason::AgentStart, refusal.message);
+            }
+            if !self.wait_for_snapshot(deadline).await {
+                let message = format!("the agent did not restart within {} s", RELOAD_TIMEOUT.as_secs());
+                return Fault::new(Reason::AgentStart, message);
             }
         }
-        Fault::new(Reason::AgentStart, message)
     }
 
     pub(super) async fn accept_downgrade(&self, binary: PathBuf) -> Result<ControlReply, Fault> {

@@ -211,7 +211,7 @@ pub(super) fn decide(
         DesiredEngine::Stop(cause) | DesiredEngine::LameDuckStop(cause) => {
             drifted(Reason::EngineStopped, cause)
         }
-        DesiredEngine::IdConflict(fault) if is_stopped || child == ObservedChildProcess::default() => {
+        DesiredEngine::IdConflict(fault) if is_stopped || child.is_unsupervised() => {
             ReconcileDecision::Waiting(fault.clone())
         }
         DesiredEngine::IdConflict(fault) => {
@@ -224,7 +224,7 @@ pub(super) fn decide(
             ReconcileDecision::Pending(fault.clone(), EngineProcessAction::KeepRunning)
         }
         DesiredEngine::DoNotStart(fault) => ReconcileDecision::Waiting(fault.clone()),
-        DesiredEngine::RunWithoutStandby(..) if child == ObservedChildProcess::default() || child.stopped => {
+        DesiredEngine::RunWithoutStandby(..) if child.is_unsupervised() || child.stopped => {
             drifted(Reason::EngineStarting, "NimsForest has not been started yet")
         }
         DesiredEngine::RunWithoutStandby(_, fault) => ReconcileDecision::Waiting(fault.clone()),

@@ -51,14 +51,13 @@ pub async fn run_event_writer(
         }
         let events = snapshots.borrow().events.clone();
         if events != last_written {
-            let result = serde_json::to_vec(&events.all()).map_err(|err| err.to_string());
-            let result = result.and_then(|text| {
-                write_atomic_unsynced(&path, &text, 0o600).map_err(|err| format_chain(&err))
-            });
+            let result = serde_json::to_vec(&events.all())
+                .map_err(anyhow::Error::from)
+                .and_then(|text| Ok(write_atomic_unsynced(&path, &text, 0o600)?));
             if let Err(err) = &result
                 && !last_write_failed
             {
-                tracing::warn!(path = %path.display(), %err, "failed to write the event log");
+                tracing::warn!(path = %path.display(), err = format_chain(err.as_ref()), "failed to write the event log");
             }
             last_write_failed = result.is_err();
             last_written = events;

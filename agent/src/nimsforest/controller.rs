@@ -595,15 +595,13 @@ impl NimsforestFailoverController {
 
     fn persist_held_lease(&self) {
         let path: PathBuf = self.settings.runtime_dir.join(HELD_LEASE_FILE_NAME);
-        let serialized = match self.tracker.held() {
-            Some(held) => serde_json::to_vec(&(boot_id(), held)).map_err(|err| err.to_string()),
-            None => {
-                let _ = std::fs::remove_file(&path);
-                return;
-            }
+        let Some(held) = self.tracker.held() else {
+            let _ = std::fs::remove_file(&path);
+            return;
         };
-        let result = serialized
-            .and_then(|text| atomic_file::write_atomic(&path, &text, 0o600).map_err(|err| err.to_string()));
+        let result = serde_json::to_vec(&(boot_id(), held))
+            .map_err(anyhow::Error::from)
+            .and_then(|text| Ok(atomic_file::write_atomic(&path, &text, 0o600)?));
         if let Err(err) = result {
             tracing::warn!(path = %path.display(), %err, "failed to persist the leader lease");
         }

@@ -251,6 +251,11 @@ reasons! {
          --leave-behind STREAM; then run forest-agent import-store again";
     /// The engine's store is full or unreadable, or belongs to another server.
     EngineStore = "engine_store", "check the free space and permissions of engine.data_dir";
+    /// The engine does not start, because its snapshot of the JetStream meta group is damaged. The streams are
+    /// intact.
+    MetaSnapshotDamaged = "meta_snapshot_damaged",
+        "with the forest's other nodes running, move the directory `jetstream/$SYS/_js_/_meta_/snapshots` out of \
+         engine.data_dir, and nothing else; the engine then starts and fetches the metadata again";
 
     section "Cluster membership and access";
     /// The cluster record, which holds the forest's secrets, is not available and has never been read.

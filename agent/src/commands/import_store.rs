@@ -34,11 +34,13 @@ use crate::store_import::journal::{
     StreamBeingImported, StreamRestoreStage,
 };
 use crate::store_import::plan::{ObservedStream, StoreImportAction, StoreImportInputs, next_import_action};
+use crate::store_import::restore_plan::origin_names;
 use crate::store_import::snapshot;
 
 mod consumers;
 mod export;
 mod report;
+mod survey;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -162,12 +164,12 @@ impl ImportStoreCommand<'_> {
                 (StoreImportAction::Replace(name), Some(journal), Some((nats, observed))) => {
                     self.recover_interrupted_restore(nats, journal, observed, &name).await?;
                 }
-                (StoreImportAction::RecordRestored(name), Some(journal), Some((_, observed)))
+                (StoreImportAction::RecordRestored(name), Some(journal), Some((nats, observed)))
                     if has_new_messages(journal, observed, &name) =>
                 {
                     // Skip verifying the consumers, because clients that already write to the stream may have changed
                     // them.
-                    self.record_progress(journal, &name, StreamRestoreStage::Restored)?;
+                    self.complete_restore(nats, journal, &name).await?;
                 }
                 (StoreImportAction::RecordRestored(name), Some(journal), Some((_, observed)))
                     if unconfirmed.contains(&name) && has_no_consumers(observed, &name) =>
@@ -189,7 +191,7 @@ impl ImportStoreCommand<'_> {
                     journal.finished_at = Some(Timestamp::now());
                     journal.stage = StoreImportStage::Done;
                     self.journal_file.write(journal)?;
-                    // This only updates /health sooner, so the import does not fail with it.
+                    // This only updates /health and resets `max_payload` sooner, so the import does not fail with it.
                     let _ = call_daemon(self.settings, ControlRequest::Reconcile).await;
                 }
                 (action, journal, _) => return Err(self.conflict_error(&action, journal.as_ref())),
@@ -216,6 +218,14 @@ impl ImportStoreCommand<'_> {
             return Ok(());
         }
         journal.streams.retain(|stream| !names.contains(&stream.name));
+        // Positions in an excluded stream do not apply to the forest's stream of that name.
+        for stream in
+            journal.streams.iter_mut().filter(|stream| stream.progress == StreamRestoreStage::Pending)
+        {
+            stream.adjustments.retain(|adjustment| {
+                adjustment.origin().is_none_or(|origin| !self.excluded.contains(origin))
+            });
+        }
         journal.left_behind.extend(names);
         Ok(self.journal_file.write(journal)?)
     }
@@ -336,13 +346,31 @@ impl ImportStoreCommand<'_> {
         journal: &mut StoreImportJournal,
         name: &str,
     ) -> Result<Option<(String, ObservedStream)>, AgentCliCommandError> {
+        check_subjects_unused(nats, journal, name).await?;
         self.record_progress(journal, name, StreamRestoreStage::Started)?;
         let Some(stream) = journal.streams.iter().find(|stream| stream.name == name) else { return Ok(None) };
         print_diagnostic(&format!("restoring stream {name}: {} messages", stream.range.messages));
-        let restored = snapshot::restore_stream(nats, stream, &self.snapshot_dir()).await?;
+        let config = stream.request_config(self.settings.node.as_str());
+        let restored = snapshot::restore_stream(nats, stream, &config, &self.snapshot_dir()).await?;
         verify_restored_range(stream, &restored).map_err(AgentCliCommandError::from)?;
         self.verify_consumers(nats, journal, name).await?;
         Ok(Some((name.to_owned(), ObservedStream::Present { range: restored, consumers: BTreeSet::new() })))
+    }
+
+    /// Reinstates the settings that were lifted for the restore of a stream, and records that it is restored.
+    async fn complete_restore(
+        &self,
+        nats: &NatsClient,
+        journal: &mut StoreImportJournal,
+        name: &str,
+    ) -> Result<(), AgentCliCommandError> {
+        let Some(stream) = journal.streams.iter().find(|stream| stream.name == name) else { return Ok(()) };
+        let config = stream.final_config();
+        if config != stream.request_config(self.settings.node.as_str()) {
+            let result = nats.jetstream_request(&format!("STREAM.UPDATE.{name}"), &config).await;
+            result.map_err(|err| request_error(&err))?;
+        }
+        self.record_progress(journal, name, StreamRestoreStage::Restored)
     }
 
     fn record_progress(
@@ -391,6 +419,32 @@ impl ImportStoreCommand<'_> {
     }
 }
 
+/// Fails if a stream that is not part of the import listens on a subject of the stream `name`.
+async fn check_subjects_unused(
+    nats: &NatsClient,
+    journal: &StoreImportJournal,
+    name: &str,
+) -> Result<(), AgentCliCommandError> {
+    let Some(stream) = journal.streams.iter().find(|stream| stream.name == name) else { return Ok(()) };
+    let overlapping =
+        snapshot::find_overlapping_streams(nats, stream).await.map_err(|err| request_error(&err))?;
+    let is_foreign = |other: &String| journal.streams.iter().all(|imported| imported.name != *other);
+    let foreign: Vec<String> = overlapping.into_iter().filter(is_foreign).collect();
+    if foreign.is_empty() {
+        return Ok(());
+    }
+    let message = format!(
+        "the subjects of stream {name} overlap with those of the forest's streams {}; the old store is kept at {}",
+        foreign.join(", "),
+        journal.old_store_path.display()
+    );
+    let remedy = format!(
+        "change the subjects of the forest's streams and run `forest-agent import-store` again, or run \
+         `forest-agent import-store --leave-behind {name}`"
+    );
+    Err(Fault::new(Reason::StoreImportConflict, message).with_remedy(remedy).into())
+}
+
 fn request_error(err: &NatsServerRequestError) -> AgentCliCommandError {
     Fault::new(Reason::StoreImportFailed, format_chain(err)).into()
 }
@@ -415,15 +469,21 @@ fn has_new_messages(
     }
 }
 
-/// Checks that the restored stream matches its entry in the import journal. A stream with `max_age` may have fewer
-/// messages, because some may have expired.
+/// Checks that the restored stream matches its entry in the import journal. Messages may have expired since the
+/// snapshot, and sources, a mirror or schedules may already have added some.
 fn verify_restored_range(stream: &StreamBeingImported, restored: &MessageRange) -> Result<(), Fault> {
     let recorded = &stream.range;
-    let has_max_age =
-        stream.config.get("max_age").and_then(serde_json::Value::as_u64).is_some_and(|age| age > 0);
+    let config = &stream.config;
+    let has_schedules = config["allow_msg_schedules"] == true;
+    let may_expire = config["max_age"].as_u64().is_some_and(|age| age > 0)
+        || config["allow_msg_ttl"] == true
+        || has_schedules;
+    let may_grow = may_expire || origin_names(config).next().is_some();
     let is_count_expected =
-        restored.messages == recorded.messages || (has_max_age && restored.messages < recorded.messages);
-    if restored.last_seq == recorded.last_seq && is_count_expected {
+        restored.messages == recorded.messages || (may_expire && restored.messages < recorded.messages);
+    if (restored.last_seq == recorded.last_seq && is_count_expected)
+        || (may_grow && restored.last_seq > recorded.last_seq)
+    {
         return Ok(());
     }
     let message = format!(

@@ -41,6 +41,8 @@ pub enum NatsServerRole<'a> {
         accepts_streams: bool,
         /// Whether the config includes the client gate file, which controls whether clients are admitted.
         has_client_gate: bool,
+        /// The largest message that the server accepts, in bytes, or `None` for its default.
+        max_payload: Option<u64>,
     },
     /// The witness, which votes in the meta group but holds no streams.
     Witness,
@@ -129,13 +131,16 @@ impl NatsServerConfigInputs<'_> {
         text.comment("written by forest-agent; changes are overwritten");
         text.value("server_name", &quote(self.name.as_bytes()));
         text.value("listen", &quote(self.client_listen.to_string().as_bytes()));
-        if let NatsServerRole::Engine { monitor, accepts_streams, has_client_gate } = self.role {
+        if let NatsServerRole::Engine { monitor, accepts_streams, has_client_gate, max_payload } = self.role {
             if has_client_gate {
                 text.line(&format!("include {}", quote(CLIENT_GATE_FILE_NAME.as_bytes())));
             }
             text.value("http", &quote(monitor.to_string().as_bytes()));
             let tag = if accepts_streams { quote(node_tag(self.name).as_bytes()) } else { String::new() };
             text.value("server_tags", &format!("[{tag}]"));
+            if let Some(bytes) = max_payload {
+                text.value("max_payload", &bytes.to_string());
+            }
             text.value("lame_duck_duration", "\"30s\"");
             text.value("lame_duck_grace_period", "\"3s\"");
         }

@@ -104,6 +104,7 @@ impl NatsApiError {
 pub enum NatsApiErrorKind {
     StreamNotFound,
     ConsumerNotFound,
+    MessageNotFound,
     /// A compare-and-set publish expected a different sequence number, or conflicts with a write that is in flight.
     WrongLastSequence,
     /// The server to be peer-removed is not in the meta group.
@@ -124,6 +125,7 @@ impl From<ErrorCode> for NatsApiErrorKind {
     fn from(err_code: ErrorCode) -> Self {
         match err_code {
             ErrorCode::STREAM_NOT_FOUND => Self::StreamNotFound,
+            ErrorCode::NO_MESSAGE_FOUND => Self::MessageNotFound,
             ErrorCode::CONSUMER_NOT_FOUND => Self::ConsumerNotFound,
             ErrorCode::STREAM_WRONG_LAST_SEQUENCE | ErrorCode::STREAM_WRONG_LAST_SEQUENCE_CONSTANT => {
                 Self::WrongLastSequence

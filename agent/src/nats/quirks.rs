@@ -11,6 +11,12 @@ pub fn needs_client_gate(version: NatsVersion) -> bool {
     (MIN_SUPPORTED_VERSION..FIRST_RESTART_SAFE_VERSION).contains(&version)
 }
 
+/// Returns whether a server of this version treats a restored stream as a new one, so that a stream that sources from
+/// it reads all of it again.
+pub fn restarts_sourcing_after_restore(version: NatsVersion) -> bool {
+    version >= NatsVersion::new(2, 15, 0)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

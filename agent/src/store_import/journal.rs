@@ -12,6 +12,7 @@ use serde_json::Value;
 use crate::config::AgentSettings;
 use crate::fault::Fault;
 use crate::state_file::{AgentStateFile, AgentStateFileContents, StateFileKind};
+use crate::store_import::restore_plan::{self, RestoreAdjustment};
 
 /// Name of the directory for a store import's stream snapshots. It is in `engine.data_dir`, because that disk is sized
 /// for the store.
@@ -103,10 +104,23 @@ pub struct StreamBeingImported {
     pub range: MessageRange,
     /// Positions of the stream's durable consumers.
     pub consumers: Vec<ImportedConsumerPosition>,
+    /// How the restore differs from a plain one.
+    #[serde(default)]
+    pub adjustments: Vec<RestoreAdjustment>,
     pub progress: StreamRestoreStage,
 }
 
 impl StreamBeingImported {
+    /// Returns the configuration for the stream's restore request, which the import sends on `node`.
+    pub fn request_config(&self, node: &str) -> Value {
+        restore_plan::request_config(&self.config, &self.adjustments, node)
+    }
+
+    /// Returns the configuration that the stream has after the import.
+    pub fn final_config(&self) -> Value {
+        restore_plan::final_config(&self.config, &self.adjustments)
+    }
+
     /// Returns whether the stream's restore from its snapshot was never seen to finish and cannot be verified now.
     ///
     /// If a restore lacks only its final message, nats-server 2.15 keeps all the stream's messages but never serves
@@ -131,6 +145,7 @@ pub struct StoreImportJournal {
     pub stage: StoreImportStage,
     /// The path that the standalone store is moved to during its import.
     pub old_store_path: PathBuf,
+    /// The streams, in the order in which they are restored.
     pub streams: Vec<StreamBeingImported>,
     /// Streams that the operator chose not to import. They remain in the old store.
     pub left_behind: Vec<String>,
@@ -140,6 +155,17 @@ impl StoreImportJournal {
     /// Returns the downtime of the streams during the store import, in seconds, or `None` if it has not ended.
     pub fn downtime_secs(&self) -> Option<f64> {
         Some(self.finished_at?.duration_since(self.started_at).as_secs_f64())
+    }
+
+    /// Returns the `max_payload` in bytes that this node's engine needs until the import is done, or `None` if the
+    /// default is enough.
+    pub fn required_max_payload(&self) -> Option<u64> {
+        let adjustments = self.streams.iter().flat_map(|stream| &stream.adjustments);
+        let sizes = adjustments.filter_map(|adjustment| match adjustment {
+            RestoreAdjustment::LiftMaxPayload { message_bytes } => Some(*message_bytes),
+            _ => None,
+        });
+        sizes.max().filter(|_| self.stage != StoreImportStage::Done)
     }
 
     /// Marks restored streams for verification, because a power cut may have lost data that the server had not flushed.

@@ -13,6 +13,7 @@ use crate::engine::store::JetStreamStoreContentKind;
 use crate::store_import::journal::{
     MessageRange, StoreImportJournal, StoreImportStage, StreamBeingImported, StreamRestoreStage,
 };
+use crate::store_import::restore_plan::origin_names;
 
 /// The observed state of a stream in the forest.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -56,8 +57,8 @@ pub enum StoreImportAction {
     RecordRestored(String),
     /// Delete this restored stream because its consumer positions are wrong, unless it has been written to.
     RollBack(String),
-    /// All streams are restored except these, whose names are taken by other streams. Each comes with that stream's
-    /// last sequence number.
+    /// All streams are restored except these, whose names are taken by other streams, and those that read from them.
+    /// Each comes with the other stream's last sequence number.
     Conflict(Vec<(String, u64)>),
     /// Finish the store import, because all streams are restored.
     Finish,
@@ -96,9 +97,12 @@ fn plan_restore(
     }
     let Some(streams) = streams else { return StoreImportAction::QueryStreams };
     let mut conflicts = Vec::new();
+    let mut blocked: BTreeSet<&str> = BTreeSet::new();
     for stream in pending {
         let name = stream.name.clone();
         match (stream.progress, streams.get(&name)) {
+            // The stream would read the forest's stream of that name, at a position that belongs to the old one.
+            (_, None) if origin_names(&stream.config).any(|origin| blocked.contains(origin)) => {}
             (_, None) => return StoreImportAction::Restore(name),
             (StreamRestoreStage::Started, Some(observed)) if is_fully_restored(stream, observed) => {
                 return StoreImportAction::RecordRestored(name);
@@ -116,6 +120,7 @@ fn plan_restore(
             (StreamRestoreStage::RollingBack, Some(_)) => return StoreImportAction::RollBack(name),
             (_, Some(observed)) => conflicts.push((name, last_seq(observed))),
         }
+        blocked.insert(&stream.name);
     }
     StoreImportAction::Conflict(conflicts)
 }

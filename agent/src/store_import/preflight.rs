@@ -25,6 +25,8 @@ pub struct StoreImportPreflightFacts {
     pub on_disk: BTreeMap<String, BTreeSet<String>>,
     /// The streams that the temporary server on the standalone store reports.
     pub reported: Vec<ImportCandidateStream>,
+    /// The interest streams from which the temporary server dropped messages while it loaded them, with their number.
+    pub dropped_messages: BTreeMap<String, u64>,
     /// Free bytes on the store's file system.
     pub free_bytes: u64,
     /// Bytes that the engine may store.
@@ -40,6 +42,8 @@ pub enum StoreImportBlocker {
     InMemory(String),
     /// A stream that exists on disk but that the server cannot read.
     Unreadable(String),
+    /// An interest stream from which this number of messages would be missing.
+    DropsMessages(String, u64),
     /// Not enough disk space for the snapshots and restored streams, as (needed, free) bytes.
     InsufficientSpace(u64, u64),
     /// The streams hold or reserve more than the engine may store, as (needed, limit) bytes.
@@ -59,6 +63,10 @@ impl StoreImportBlocker {
             Self::Unreadable(name) => {
                 format!("stream {name} is unreadable (encrypted, corrupt, or written by a newer server)")
             }
+            Self::DropsMessages(name, count) => format!(
+                "interest stream {name} would lose {count} messages that its mirrors or sourcing streams \
+                 have not read yet"
+            ),
             Self::InsufficientSpace(needed, free) => format!(
                 "snapshots and restored streams need {} MiB on the store's disk, but only {} MiB are free",
                 needed.div_ceil(MIB),
@@ -75,7 +83,10 @@ impl StoreImportBlocker {
     /// Returns the stream name that the operator can exclude from the import to resolve this problem.
     pub fn stream_name(&self) -> Option<&str> {
         match self {
-            Self::OtherAccount(name) | Self::InMemory(name) | Self::Unreadable(name) => Some(name),
+            Self::OtherAccount(name)
+            | Self::InMemory(name)
+            | Self::Unreadable(name)
+            | Self::DropsMessages(name, _) => Some(name),
             Self::InsufficientSpace(..) | Self::StoreLimitExceeded(..) => None,
         }
     }
@@ -105,6 +116,12 @@ pub fn select_streams(
             .iter()
             .filter(|reported| reported.in_memory)
             .map(|reported| StoreImportBlocker::InMemory(reported.name.clone())),
+    );
+    blockers.extend(
+        survey
+            .dropped_messages
+            .iter()
+            .map(|(name, count)| StoreImportBlocker::DropsMessages(name.clone(), *count)),
     );
     blockers.retain(|blocker| blocker.stream_name().is_none_or(|name| !left_behind.contains(name)));
     let sum = |field: fn(&ImportCandidateStream) -> u64| {
@@ -137,6 +154,7 @@ mod tests {
         StoreImportPreflightFacts {
             on_disk: [(IMPORTABLE_ACCOUNT.to_owned(), ["a", "b"].map(str::to_owned).into())].into(),
             reported: vec![reported_stream("a", 10 << 20), reported_stream("b", 0)],
+            dropped_messages: BTreeMap::new(),
             free_bytes: 1 << 30,
             limit_bytes: 1 << 30,
         }
@@ -151,11 +169,13 @@ mod tests {
         blocked.on_disk.entry(IMPORTABLE_ACCOUNT.to_owned()).or_default().insert("d".to_owned());
         blocked.reported[1].in_memory = true;
         blocked.reported[0].max_bytes = 2 << 30;
+        blocked.dropped_messages.insert("a".to_owned(), 2);
         blocked.free_bytes = 80 << 20;
         let blockers = [
             StoreImportBlocker::Unreadable("d".to_owned()),
             StoreImportBlocker::OtherAccount("APP/c".to_owned()),
             StoreImportBlocker::InMemory("b".to_owned()),
+            StoreImportBlocker::DropsMessages("a".to_owned(), 2),
             StoreImportBlocker::InsufficientSpace(84 << 20, 80 << 20),
             StoreImportBlocker::StoreLimitExceeded(2 << 30, 1 << 30),
         ];

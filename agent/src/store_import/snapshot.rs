@@ -125,16 +125,28 @@ pub async fn snapshot_stream(
     let state = field("state");
     let range = message_range(Some(&state));
     let progress = StreamRestoreStage::Pending;
-    Ok(StreamBeingImported { name, snapshot: file.to_owned(), config, state, range, consumers, progress })
+    let snapshot = file.to_owned();
+    Ok(StreamBeingImported {
+        name,
+        snapshot,
+        config,
+        state,
+        range,
+        consumers,
+        adjustments: Vec::new(),
+        progress,
+    })
 }
 
-/// Restores a stream from its snapshot in `dir` and returns the message range that the server reports.
+/// Restores a stream from its snapshot in `dir` with the configuration `config`, and returns the message
+/// range that the server reports.
 ///
 /// # Errors
 /// Fails with `store_import_failed` and the server's message, or with `data_dir` if the snapshot cannot be read.
 pub async fn restore_stream(
     nats: &NatsClient,
     stream: &StreamBeingImported,
+    config: &Value,
     dir: &Path,
 ) -> Result<MessageRange, Fault> {
     let restore_fault = |err: NatsServerRequestError| {
@@ -149,7 +161,7 @@ pub async fn restore_stream(
             false => fault,
         }
     };
-    let request = json!({"config": stream.config, "state": stream.state});
+    let request = json!({"config": config, "state": stream.state});
     let reply = nats
         .jetstream_request(&format!("STREAM.RESTORE.{}", stream.name), &request)
         .await
@@ -196,6 +208,21 @@ pub async fn observe_streams(
         observed.insert(name, stream);
     }
     Ok(observed)
+}
+
+/// Returns the other streams in the forest that listen on any subject of `stream`. A cluster does not check this on a
+/// restore, and both streams would store and acknowledge the same messages.
+pub async fn find_overlapping_streams(
+    nats: &NatsClient,
+    stream: &StreamBeingImported,
+) -> Result<BTreeSet<String>, NatsServerRequestError> {
+    let mut names = BTreeSet::new();
+    for subject in stream.config["subjects"].as_array().into_iter().flatten() {
+        let reply = nats.jetstream_request("STREAM.NAMES", &json!({"subject": subject})).await?;
+        let listed = reply["streams"].as_array().into_iter().flatten().filter_map(Value::as_str);
+        names.extend(listed.filter(|name| *name != stream.name).map(str::to_owned));
+    }
+    Ok(names)
 }
 
 /// Deletes a stream.

@@ -39,26 +39,30 @@ pub struct TempStoreImportServer {
     log: PathBuf,
     /// Directory for the temporary import server's configuration and ports file.
     dir: PathBuf,
+    addr: SocketAddr,
+    /// The credentials of the global account. Each other account has a user of its own name with the same password.
+    credentials: Credentials,
 }
 
 impl TempStoreImportServer {
-    /// Starts `binary` as a temporary nats-server on the store in `dir` and connects to it.
+    /// Starts `binary` as a temporary nats-server on the store in `dir`, with JetStream for each of `accounts`.
     ///
     /// # Errors
     /// Fails with `engine_missing` or `engine_not_executable` if the binary cannot be run, and with `state_dir` if the
-    /// configuration cannot be written. Fails with `engine_store` and the last log lines if the server does not accept
-    /// clients.
+    /// configuration cannot be written. Fails with `engine_store` and the last log lines if the server does not start
+    /// listening.
     pub async fn start(
         settings: &AgentSettings,
         binary: &Path,
         dir: &Path,
-    ) -> Result<(Self, NatsClient), Fault> {
+        accounts: &[&str],
+    ) -> Result<Self, Fault> {
         let config = config_path(settings);
         let credentials = Credentials::generate("store-import");
         let log = settings.state_dir.join("log/store-import.log");
         let write_fault = |err: atomic_file::FileError| Fault::new(Reason::StateDir, format_chain(&err));
         atomic_file::create_parent_dirs(&log).map_err(write_fault)?;
-        let text = render_config(settings, &credentials, &log, dir);
+        let text = render_config(settings, &credentials, &log, dir, accounts);
         atomic_file::write_atomic(&config, text.as_bytes(), 0o600).map_err(write_fault)?;
         // Remove the log of a previous run.
         let _ = fs::remove_file(&log);
@@ -71,15 +75,33 @@ impl TempStoreImportServer {
             .stderr(Stdio::null())
             .spawn()
             .map_err(|err| spawn_fault(binary, &err))?;
-        let mut server = Self { child, log, dir: settings.runtime_dir.clone() };
-        let addr = server.wait_until_listening().await?;
-        let nats = NatsClient::connect_as(addr, Some(&credentials), CONNECT_TIMEOUT).await;
-        let nats = nats.map_err(|err| {
-            server.fault_with_log_tail(&format!(
+        let addr = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
+        let mut server = Self { child, log, dir: settings.runtime_dir.clone(), addr, credentials };
+        server.addr = server.wait_until_listening().await?;
+        Ok(server)
+    }
+
+    /// Connects to one of the server's accounts.
+    ///
+    /// # Errors
+    /// Fails with `engine_store` and the last log lines if the server does not accept the connection.
+    pub async fn connect(&self, account: &str) -> Result<NatsClient, Fault> {
+        let credentials =
+            Credentials { user: account.to_owned(), password: self.credentials.password.clone() };
+        NatsClient::connect_as(self.addr, Some(&credentials), CONNECT_TIMEOUT).await.map_err(|err| {
+            self.fault_with_log_tail(&format!(
                 "the temporary import server did not accept a connection: {err}"
             ))
-        })?;
-        Ok((server, nats))
+        })
+    }
+
+    /// Returns the number of messages that the only stream of `account` had before the server loaded its consumers.
+    /// Only the log reports it.
+    pub fn stored_message_count(&self, account: &str) -> Option<u64> {
+        let text = fs::read_to_string(&self.log).ok()?;
+        let marker = format!(" messages for stream '{account} > ");
+        let (before, _) = text.lines().find_map(|line| line.split_once(&marker))?;
+        before.rsplit_once("Restored ")?.1.replace(',', "").parse().ok()
     }
 
     /// Returns the ports file that the temporary nats-server writes. It is found by pid, because the rest of its name
@@ -171,15 +193,27 @@ fn describe_exit(status: ExitStatus) -> String {
     status.code().map_or_else(|| status.to_string(), |code| format!("code {code}"))
 }
 
-fn render_config(settings: &AgentSettings, credentials: &Credentials, log: &Path, store: &Path) -> String {
+fn render_config(
+    settings: &AgentSettings,
+    credentials: &Credentials,
+    log: &Path,
+    store: &Path,
+    accounts: &[&str],
+) -> String {
     use std::os::unix::ffi::OsStrExt as _;
     let quoted = |path: &Path| quote(path.as_os_str().as_bytes());
     let user = quote(credentials.user.as_bytes());
     let password = quote(credentials.password.expose().as_bytes());
+    let render_account = |account: &&str| {
+        let name = quote(account.as_bytes());
+        format!("  {name}: {{ jetstream: enabled, users: [{{ user: {name}, password: {password} }}] }}\n")
+    };
+    let accounts: String = accounts.iter().map(render_account).collect();
     format!(
         "# written by forest-agent import-store\nserver_name: \"store-import\"\n\
          listen: \"{listen}:-1\"\nlog_file: {log}\n\
-         ports_file_dir: {dir}\nauthorization {{ user: {user}, password: {password} }}\njetstream {{ store_dir: {store}, \
+         ports_file_dir: {dir}\nauthorization {{ users: [{{ user: {user}, password: {password} }}] }}\n\
+         accounts {{\n{accounts}}}\njetstream {{ store_dir: {store}, \
          max_memory_store: {UNLIMITED_STORAGE_BYTES}, max_file_store: {UNLIMITED_STORAGE_BYTES} }}\n",
         listen = Ipv4Addr::LOCALHOST,
         log = quoted(log),

@@ -132,6 +132,10 @@ pub struct ImportedStream {
     pub bytes: u64,
     /// Names of the durable consumers.
     pub consumers: Vec<String>,
+    /// Lasting changes that the import made to the stream's configuration, one sentence each.
+    pub config_changes: Vec<String>,
+    /// Consequences of the import that may need attention, one sentence each.
+    pub warnings: Vec<String>,
 }
 
 /// The result of installing the systemd units.

@@ -6,6 +6,7 @@ pub(crate) mod cloud;
 pub(crate) mod cluster;
 pub(crate) mod faulty_engine;
 pub(crate) mod incompatible;
+pub(crate) mod meta_snapshot;
 pub(crate) mod registrars;
 pub(crate) mod schema;
 pub(crate) mod ssh;

@@ -12,6 +12,7 @@ mod hostile_share;
 mod launch_options;
 mod lifecycle;
 mod manual_reset;
+mod meta_snapshot;
 mod morpheus;
 mod outputs;
 mod ownership;
@@ -19,6 +20,7 @@ mod peer_remove;
 mod register;
 mod rogue;
 mod state_format;
+mod store_import;
 mod versions;
 mod witness_binary;
 

@@ -32,7 +32,7 @@ impl ImportStoreCommand<'_> {
         let Some(stream) = journal.streams.iter().find(|stream| stream.name == name) else { return Ok(()) };
         let reset_consumers = find_reset_consumers(nats, stream).await;
         if reset_consumers.is_empty() {
-            return self.record_progress(journal, name, StreamRestoreStage::Restored);
+            return self.complete_restore(nats, journal, name).await;
         }
         let reset_consumers = reset_consumers.join(", ");
         if self.retry_count.get() >= MAX_RESTORE_RETRIES {
@@ -63,7 +63,7 @@ impl ImportStoreCommand<'_> {
         let has_subjects = has_subjects.is_some_and(|subjects| !subjects.is_empty());
         let update_subject = format!("STREAM.UPDATE.{name}");
         if has_subjects {
-            let mut write_blocked_config = stream.config.clone();
+            let mut write_blocked_config = stream.final_config();
             write_blocked_config["subjects"] = json!([format!("store-import.{name}")]);
             nats.jetstream_request(&update_subject, &write_blocked_config)
                 .await
@@ -74,7 +74,7 @@ impl ImportStoreCommand<'_> {
         if !matches_snapshot(stream, &observed) {
             print_diagnostic(&format!("stream {name} received new messages after the restore; keeping it"));
             if has_subjects {
-                nats.jetstream_request(&update_subject, &stream.config)
+                nats.jetstream_request(&update_subject, &stream.final_config())
                     .await
                     .map_err(|err| request_error(&err))?;
             }

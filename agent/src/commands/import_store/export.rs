@@ -1,13 +1,16 @@
-//! First phase of an import: takes snapshots of all streams, then moves the store aside. Nothing is changed before the
-//! move, and an earlier failure leaves nothing behind.
+//! First phase of an import: takes snapshots of all streams, plans their restore, then moves the store aside. Nothing
+//! is changed before the move, and an earlier failure leaves nothing behind.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use forest_core::health::HealthCheckName;
 use forest_core::reason::Reason;
+use forest_core::version::NatsVersion;
 
+use super::survey::{LoadedStream, survey_streams};
 use super::{ImportStoreCommand, REQUEST_TIMEOUT};
 use crate::atomic_file::create_private_dir;
 use crate::commands::output::print_diagnostic;
@@ -22,19 +25,27 @@ use crate::engine::{store, store::format};
 use crate::fault::{Fault, format_chain};
 use crate::nats::client::NatsClient;
 use crate::nats::monitor::dial_address;
+use crate::nats::quirks::restarts_sourcing_after_restore;
 use crate::store_import::journal::{StoreImportJournal, StoreImportStage, StreamBeingImported};
-use crate::store_import::preflight::{StoreImportBlocker, StoreImportPreflightFacts, select_streams};
+use crate::store_import::preflight::{
+    IMPORTABLE_ACCOUNT, StoreImportBlocker, StoreImportPreflightFacts, select_streams,
+};
+use crate::store_import::restore_plan::{RestoreTarget, plan_restores};
 use crate::store_import::snapshot;
+use crate::store_import::store_copy::{IsolatedStream, isolate_streams};
 use crate::store_import::temp_server::{self, TempStoreImportServer};
 
 impl ImportStoreCommand<'_> {
     pub(super) async fn export_store(&self) -> Result<StoreImportJournal, AgentCliCommandError> {
         // The daemon must be running, because it starts the engine afterwards.
-        call_daemon(self.settings, ControlRequest::REPORT).await?;
+        let report = call_daemon(self.settings, ControlRequest::REPORT).await?.into_report()?;
+        let peers = report.checks[HealthCheckName::PeersReachable].peers.iter().flatten();
+        let node_names =
+            peers.map(|peer| peer.node_id.clone()).chain([self.settings.node.to_string()]).collect();
         self.check_store_unused().await?;
         let mut journal = self.journal_file.new_journal(self.excluded.iter().cloned().collect());
         self.journal_file.write(&journal)?;
-        match self.snapshot_streams().await {
+        match self.snapshot_streams(node_names).await {
             Ok(streams) => journal.streams = streams,
             Err(failure) => {
                 self.delete_snapshots();
@@ -79,10 +90,14 @@ impl ImportStoreCommand<'_> {
         Err(Fault::new(Reason::StoreImportRefused, message).with_remedy(remedy).into())
     }
 
-    async fn snapshot_streams(&self) -> Result<Vec<StreamBeingImported>, AgentCliCommandError> {
+    /// Takes the snapshots, and returns the streams in the order in which to restore them onto the nodes `node_names`.
+    async fn snapshot_streams(
+        &self,
+        node_names: Vec<String>,
+    ) -> Result<Vec<StreamBeingImported>, AgentCliCommandError> {
         let binary = &self.settings.engine.binary;
         let data_dir = &self.settings.engine.data_dir;
-        check_engine_can_read_store(self.settings)?;
+        let version = check_engine_can_read_store(self.settings)?;
         let dir = self.snapshot_dir();
         // Remove any snapshots left by a killed run.
         self.delete_snapshots();
@@ -95,38 +110,44 @@ impl ImportStoreCommand<'_> {
         let from = data_dir.join("jetstream");
         let to = copy.join("jetstream");
         copy_store(from, to).await?;
-        let (server, nats) = TempStoreImportServer::start(self.settings, binary, &copy).await?;
-        let listing = snapshot::list_streams(&nats)
-            .await
-            .map_err(|err| Fault::new(Reason::EngineStore, err.to_string()))?;
+        let on_disk = store::streams_by_account(data_dir)?;
+        let isolated = isolate_streams(&copy, on_disk.get(IMPORTABLE_ACCOUNT).into_iter().flatten())?;
+        let accounts: Vec<&str> = isolated.values().map(|stream| stream.account.as_str()).collect();
+        let server = TempStoreImportServer::start(self.settings, binary, &copy, &accounts).await?;
+        let mut streams = list_loaded_streams(&server, isolated).await?;
         let survey = StoreImportPreflightFacts {
-            on_disk: store::streams_by_account(data_dir)?,
-            reported: listing.iter().map(snapshot::reported_stream).collect(),
+            on_disk,
+            reported: streams.values().map(|stream| snapshot::reported_stream(&stream.info)).collect(),
+            dropped_messages: count_dropped_messages(&server, &streams),
             free_bytes,
             limit_bytes: JetStreamLimits::load_or_derive(self.settings)?.max_file,
         };
         let names = self.select_streams(&survey)?;
-        let mut snapshots = Vec::new();
-        for (index, stream) in listing.iter().enumerate() {
-            let info = snapshot::reported_stream(stream);
-            if names.contains(&info.name) {
-                print_diagnostic(&format!(
-                    "taking a snapshot of stream {}: {} MiB",
-                    info.name,
-                    info.bytes.div_ceil(1 << 20)
-                ));
-                snapshots.push(
-                    snapshot::snapshot_stream(&nats, stream, &dir, &format!("{index}.snapshot")).await?,
-                );
-            }
+        streams.retain(|name, _| names.contains(name));
+        let mut snapshots = BTreeMap::new();
+        for (index, (name, stream)) in streams.iter().enumerate() {
+            let mebibytes = snapshot::reported_stream(&stream.info).bytes.div_ceil(1 << 20);
+            print_diagnostic(&format!("taking a snapshot of stream {name}: {mebibytes} MiB"));
+            let nats = server.connect(&stream.location.account).await?;
+            let file = format!("{index}.snapshot");
+            snapshots.insert(name, snapshot::snapshot_stream(&nats, &stream.info, &dir, &file).await?);
         }
         let sync_fault =
             |err: io::Error| Fault::new(Reason::DataDir, format!("failed to sync {}: {err}", dir.display()));
         fs::File::open(&dir).and_then(|dir| dir.sync_all()).map_err(sync_fault)?;
-        server.stop().await?;
+        let facts = survey_streams(server, &streams).await?;
         // Free the space for the restored streams. Anything left is deleted with the snapshots.
         let _ = fs::remove_dir_all(&copy);
-        Ok(snapshots)
+        let target = RestoreTarget {
+            cluster_name: self.settings.forest.to_string(),
+            node_names,
+            restarts_sourcing: version.is_none_or(restarts_sourcing_after_restore),
+        };
+        let planned = plan_restores(&facts, &target).into_iter().filter_map(|plan| {
+            let stream = snapshots.remove(&plan.name)?;
+            Some(StreamBeingImported { adjustments: plan.adjustments, ..stream })
+        });
+        Ok(planned.collect())
     }
 
     /// Returns the names of the streams to import.
@@ -174,14 +195,46 @@ impl ImportStoreCommand<'_> {
     }
 }
 
-/// Checks that the engine is new enough for the old store. An engine that is too old would silently lose messages.
-fn check_engine_can_read_store(settings: &AgentSettings) -> Result<(), Fault> {
+/// Returns those of the streams `isolated` that the temporary server could load.
+async fn list_loaded_streams(
+    server: &TempStoreImportServer,
+    isolated: BTreeMap<String, IsolatedStream>,
+) -> Result<BTreeMap<String, LoadedStream>, Fault> {
+    let mut loaded = BTreeMap::new();
+    for (name, location) in isolated {
+        let nats = server.connect(&location.account).await?;
+        let listing = snapshot::list_streams(&nats).await;
+        if let Some(info) = listing.map_err(|err| Fault::new(Reason::EngineStore, err.to_string()))?.pop() {
+            loaded.insert(name, LoadedStream { location, info });
+        }
+    }
+    Ok(loaded)
+}
+
+/// Returns how many messages each interest stream lost while it was loaded, because only other streams still needed
+/// them.
+fn count_dropped_messages(
+    server: &TempStoreImportServer,
+    streams: &BTreeMap<String, LoadedStream>,
+) -> BTreeMap<String, u64> {
+    let at_risk = streams.iter().filter(|(_, stream)| stream.location.is_sourced_interest_stream);
+    let dropped = at_risk.filter_map(|(name, stream)| {
+        let stored = server.stored_message_count(&stream.location.account)?;
+        let count = stored.saturating_sub(stream.info["state"]["messages"].as_u64()?);
+        (count > 0).then(|| (name.clone(), count))
+    });
+    dropped.collect()
+}
+
+/// Checks that the engine is new enough for the old store, and returns its version if that is known. An engine that is
+/// too old would silently lose messages.
+fn check_engine_can_read_store(settings: &AgentSettings) -> Result<Option<NatsVersion>, Fault> {
     let binary = &settings.engine.binary;
     let dir = &settings.engine.data_dir;
     let Some(engine) =
         BinaryVersionCache::default().require_supported(binary, configured_engine(settings))?
     else {
-        return Ok(());
+        return Ok(None);
     };
     let binary_path = binary.display();
     let store = dir.display();
@@ -190,7 +243,7 @@ fn check_engine_can_read_store(settings: &AgentSettings) -> Result<(), Fault> {
             "{binary_path} is version {engine}, but version {writer_version} or newer wrote the store in {store}"
         ),
         _ => match format::streams_above_level(dir, engine.api_level())? {
-            streams if streams.is_empty() => return Ok(()),
+            streams if streams.is_empty() => return Ok(Some(engine)),
             streams => format!(
                 "{binary_path} is version {engine}, which cannot read streams {} of the store in {store}",
                 streams.join(", ")

@@ -5,6 +5,7 @@ use forest_core::time::rfc3339;
 
 use crate::config::AgentSettings;
 use crate::store_import::journal::{StoreImportJournal, StreamBeingImported};
+use crate::store_import::restore_plan::RestoreAdjustment;
 
 /// Returns the `--json` output of `import-store`.
 pub(super) fn to_output(
@@ -16,6 +17,12 @@ pub(super) fn to_output(
         messages: stream.range.messages,
         bytes: stream.range.bytes,
         consumers: stream.consumers.iter().map(|position| position.name.clone()).collect(),
+        config_changes: stream
+            .adjustments
+            .iter()
+            .filter_map(RestoreAdjustment::describe_config_change)
+            .collect(),
+        warnings: stream.adjustments.iter().filter_map(RestoreAdjustment::describe_warning).collect(),
     });
     ImportStoreOutput {
         forest_id: settings.forest.clone(),
@@ -53,6 +60,14 @@ pub(super) fn format_text(settings: &AgentSettings, completed: Option<&StoreImpo
             "\nthe streams were unavailable for {outage:.1} s, starting at {}",
             rfc3339(journal.started_at)
         ));
+    }
+    for stream in streams {
+        for change in stream.adjustments.iter().filter_map(RestoreAdjustment::describe_config_change) {
+            text.push_str(&format!("\nchanged stream {}: {change}", stream.name));
+        }
+        for warning in stream.adjustments.iter().filter_map(RestoreAdjustment::describe_warning) {
+            text.push_str(&format!("\nwarning for stream {}: {warning}", stream.name));
+        }
     }
     if !journal.left_behind.is_empty() {
         text.push_str(&format!("\nskipped streams: {}", journal.left_behind.join(", ")));

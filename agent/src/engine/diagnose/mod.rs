@@ -63,7 +63,9 @@ pub fn diagnose(evidence: &EngineExitEvidence<'_>) -> Fault {
 /// Returns a store error from the log of a running engine, together with the log line. Probes miss these errors,
 /// because a server with a full store keeps responding but stores nothing.
 pub fn find_store_error<'a>(program: &dyn Engine, tail: &'a [String]) -> Option<(Fault, &'a str)> {
-    let is_store_reason = |reason| matches!(reason, Reason::EngineStore | Reason::StandaloneStore);
+    let is_store_reason = |reason| {
+        matches!(reason, Reason::EngineStore | Reason::MetaSnapshotDamaged | Reason::StandaloneStore)
+    };
     match_rules(program, last_run_lines(program, tail), is_store_reason)
 }
 
@@ -120,6 +122,12 @@ pub(super) const SERVER_RULES: &[EngineLogDiagnosisRule] = &[
     substring_rule(&["[FTL]", "bind: permission denied"], Reason::EngineListen, LISTEN_FAILED_SUMMARY),
     substring_rule(&["[FTL]", "listen tcp"], Reason::EngineListen, LISTEN_FAILED_SUMMARY),
     substring_rule(&["no space left on device"], Reason::EngineStore, "the JetStream store is full"),
+    // Only the meta group's snapshot stops the server. With a damaged snapshot of a stream, the server still starts.
+    substring_rule(
+        &["Can't start JetStream", "snapshot corrupt"],
+        Reason::MetaSnapshotDamaged,
+        "the snapshot of the JetStream meta group is damaged",
+    ),
     substring_rule(&["Can't start JetStream"], Reason::EngineStore, "JetStream cannot use its store"),
     substring_rule(
         &["Detected orphaned stream"],

@@ -97,6 +97,11 @@ fn each_known_fatal_server_log_line_maps_to_its_reason_code_and_is_quoted() {
             "[FTL] Can't start JetStream: storage directory is not writable",
             "not writable",
         ),
+        (
+            Reason::MetaSnapshotDamaged,
+            "[FTL] Can't start JetStream: raft: snapshot corrupt",
+            "snapshot corrupt",
+        ),
         (Reason::StandaloneStore, "[WRN] Detected orphaned stream 'G > ORDERS', will cleanup", "ORDERS"),
     ] {
         let fault = nats_server_fault(line);

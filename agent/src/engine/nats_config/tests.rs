@@ -43,6 +43,7 @@ fn engine_role() -> NatsServerRole<'static> {
         monitor: "[::]:8222".parse().unwrap(),
         accepts_streams: true,
         has_client_gate: false,
+        max_payload: None,
     }
 }
 
@@ -204,6 +205,7 @@ fn nats_config_includes_the_client_blocking_file_only_when_enabled() {
             monitor: "[::]:8222".parse().unwrap(),
             accepts_streams: true,
             has_client_gate,
+            max_payload: None,
         };
         render(Path::new("/x"), role, &[])
     };

@@ -15,6 +15,7 @@ use crate::engine::routes::pending::PendingRoutesFile;
 use crate::fault::Fault;
 use crate::nats::quirks::needs_client_gate;
 use crate::node::{ObservedCluster, ObservedClusterMember};
+use crate::store_import::journal::StoreImportJournalFile;
 
 /// Consecutive failed JetStream API probes before the agent acts. A single failure may be a leader election.
 const API_FAILURE_THRESHOLD: u32 = 2;
@@ -33,10 +34,15 @@ impl EngineReconcileStep {
             has_all_routes(&observed.cluster),
         );
         let binary = self.nats_server_binary(observed);
+        // The `store_import` step reports a journal that cannot be read.
+        let import = StoreImportJournalFile::new(&self.settings).read().ok().flatten();
+        let max_payload = import.and_then(|journal| journal.required_max_payload());
         let server = match &binary {
-            Ok(binary) => {
-                Ok(NatsServerBinary { binary, has_client_gate: self.requires_client_gate(binary, observed)? })
-            }
+            Ok(binary) => Ok(NatsServerBinary {
+                binary,
+                has_client_gate: self.requires_client_gate(binary, observed)?,
+                max_payload,
+            }),
             Err(fault) => Err(fault.clone()),
         };
         desired_engine(&self.settings, server, observed, new_password_only, &self.certificates)

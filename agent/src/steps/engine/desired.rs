@@ -47,6 +47,8 @@ pub(super) struct NatsServerBinary<'a> {
     /// Whether this nats-server needs the client gate, a config include that can lock clients out. See
     /// [`needs_client_gate`](crate::nats::quirks::needs_client_gate).
     pub(super) has_client_gate: bool,
+    /// The `max_payload` in bytes that an unfinished store import needs, if the default is too small for it.
+    pub(super) max_payload: Option<u64>,
 }
 
 /// Everything needed to start the engine or keep it running.
@@ -265,7 +267,7 @@ fn member_spec(
 
 fn server_launch_spec(
     settings: &AgentSettings,
-    NatsServerBinary { binary, has_client_gate }: NatsServerBinary<'_>,
+    NatsServerBinary { binary, has_client_gate, max_payload }: NatsServerBinary<'_>,
     limits: JetStreamLimits,
     accepts_streams: bool,
     cluster: Option<NatsClusterConfig<'_>>,
@@ -274,7 +276,12 @@ fn server_launch_spec(
     let listen = settings.listen;
     let config = NatsServerConfigInputs {
         name: settings.node.as_str(),
-        role: NatsServerRole::Engine { monitor: listen.monitor, accepts_streams, has_client_gate },
+        role: NatsServerRole::Engine {
+            monitor: listen.monitor,
+            accepts_streams,
+            has_client_gate,
+            max_payload,
+        },
         client_listen: listen.client,
         store_dir: &engine.data_dir,
         limits,

@@ -79,6 +79,7 @@ fn imported_stream(name: &str) -> StreamBeingImported {
         state: Value::Null,
         range: message_range(name, true, snapshot_last_seq(name)),
         consumers: vec![ImportedConsumerPosition { name: "worker".to_owned(), ack_floor: 1, delivered: 1 }],
+        adjustments: Vec::new(),
         progress: StreamRestoreStage::Pending,
     }
 }
@@ -375,6 +376,18 @@ fn restored_stream_is_distinguished_from_a_new_stream_with_the_same_name() {
     // All of the original messages have been consumed since.
     let consumed = MessageRange { first_seq: 8, first_ts: "x".to_owned(), ..message_range("a", true, 9) };
     assert!(consumed.is_continuation_of(&original));
+}
+
+#[test]
+fn stream_is_not_restored_while_the_name_of_its_origin_is_taken() {
+    let config = serde_json::json!({"sources": [{"name": "a"}]});
+    let streams = vec![imported_stream("a"), StreamBeingImported { config, ..imported_stream("b") }];
+    let journal = StoreImportJournal { streams, ..journal() };
+    let taken = ObservedStream::Present { range: message_range("a", false, 3), consumers: BTreeSet::new() };
+    assert_eq!(
+        plan_restore(&journal, Some(&[("a".to_owned(), taken)].into())),
+        StoreImportAction::Conflict(vec![("a".to_owned(), 3)])
+    );
 }
 
 #[test]

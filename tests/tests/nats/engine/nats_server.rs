@@ -29,6 +29,7 @@ fn write_config(fixture: &EngineFixture, store: &Path) -> PathBuf {
             monitor: fixture.address(MONITOR_PORT),
             accepts_streams: true,
             has_client_gate: false,
+            max_payload: None,
         },
         client_listen: fixture.address(CLIENT_PORT),
         store_dir: store,

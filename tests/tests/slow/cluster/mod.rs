@@ -9,4 +9,5 @@ mod faults;
 mod growth;
 mod leave;
 mod lost_store;
+mod meta_snapshot;
 mod store_import;

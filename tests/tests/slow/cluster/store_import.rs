@@ -178,3 +178,31 @@ fn resumed_store_import_redoes_a_stream_whose_consumer_was_reset_unless_it_has_n
     forest.wait_until_healthy();
     forest.stop();
 }
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn store_import_does_not_restore_a_stream_whose_subjects_the_forest_already_stores() {
+    let server = nats::server();
+    let mut forest = TestForest::with_healthy_nodes(&server, 1);
+    BlockingJetStreamTestClient::connect(&forest.client_addresses()).run(|js| async move {
+        let mut config = default_stream_config("sales");
+        config.subjects = vec!["orders.*".to_owned()];
+        create_stream_with_retry(&js, config).await;
+    });
+    let mut old = node_builder("grove-node-2", &server).registry(forest.registry()).prepare();
+    let running = StandaloneNatsServer::start(&old, &server, "");
+    BlockingJetStreamTestClient::connect(&[old.client_address()]).run(|js| async move {
+        create_stream_with_retry(&js, default_stream_config("orders")).await;
+    });
+    running.stop();
+    old.start();
+    old.wait_for_reason("engine:process", "standalone_store");
+
+    let message = import_refused(&old, &[], "store_import_conflict");
+
+    assert!(message.contains("orders overlap with those of the forest's streams sales"), "{message}");
+    import_ok(&old, &["--leave-behind", "orders"]);
+    forest.nodes.push(old);
+    forest.wait_until_healthy();
+    forest.stop();
+}

@@ -1,0 +1,166 @@
+//! Reads the headers and sizes of a stream's messages, which the stream's state does not report.
+//!
+//! A scan consumes the messages of a work queue, so it is only for a disposable copy whose snapshot has been taken.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use async_nats::Message;
+use bytes::Bytes;
+use futures::StreamExt as _;
+use serde_json::{Value, json};
+use tokio::time::{Instant, timeout};
+
+use crate::nats::client::NatsClient;
+use crate::nats::error::{NatsRequestErrorCause, NatsServerRequestError};
+use crate::store_import::restore_plan::SourcedMessage;
+use crate::store_import::store_copy::source_key;
+
+/// Maximum number of unacknowledged messages. It is far below the number that the client buffers before it drops any.
+const MAX_ACK_PENDING: u64 = 10_000;
+const MESSAGES_PER_ACK: u64 = 1_000;
+/// Time without a message after which the scan asks whether any are left. They may have expired.
+const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const STALL_TIMEOUT: Duration = Duration::from_secs(60);
+/// An hour in nanoseconds, which prevents redeliveries.
+const ACK_WAIT_NANOS: u64 = 3_600_000_000_000;
+const SIZE_HEADER: &str = "Nats-Msg-Size";
+
+/// The result of reading all messages of a stream.
+#[derive(Debug, Default)]
+pub struct MessageScan {
+    /// Size of the largest message with its headers, in bytes.
+    pub largest_message_bytes: u64,
+    /// The newest message of each source with its stream sequence, by [`source_key`]. Before 2.10, the header names
+    /// only the origin, which is then the key.
+    newest_by_source: BTreeMap<String, (u64, SourcedMessage)>,
+    last_seq: u64,
+    /// The highest sequence below `last_seq` that has no message.
+    last_gap_seq: u64,
+}
+
+impl MessageScan {
+    /// Returns the newest message from `source`, an item of `sources` in the configuration of the scanned stream.
+    /// `stream` is that stream's item in `STREAM.LIST`.
+    pub fn newest_message(&self, stream: &Value, source: &Value) -> Option<SourcedMessage> {
+        let by_origin = || self.newest_by_source.get(source["name"].as_str()?);
+        let (stream_seq, message) = self.newest_by_source.get(&source_key(source)).or_else(by_origin)?;
+        let has_later_gap =
+            self.last_gap_seq > *stream_seq || stream["state"]["last_seq"].as_u64() > Some(self.last_seq);
+        let precedes_consumed_messages = has_later_gap && stream["config"]["retention"] != "limits";
+        Some(SourcedMessage { precedes_consumed_messages, ..*message })
+    }
+
+    fn record(&mut self, message: &Message, stream_seq: u64) {
+        if stream_seq > self.last_seq + 1 {
+            self.last_gap_seq = stream_seq - 1;
+        }
+        self.last_seq = stream_seq;
+        self.largest_message_bytes = self.largest_message_bytes.max(stored_size(message).unwrap_or_default());
+        let header = message.headers.as_ref().and_then(|headers| headers.get("Nats-Stream-Source"));
+        if let Some((key, sourced)) = header.and_then(|header| parse_source_header(header.as_str())) {
+            self.newest_by_source.insert(key, (stream_seq, sourced));
+        }
+    }
+}
+
+/// Reads the headers of all messages of the stream `name`, whose configuration is `stream_config`. Its
+/// `max_consumers` is removed first.
+///
+/// # Errors
+/// Fails if the server refuses a request or stops delivering messages.
+pub async fn scan_messages(
+    nats: &NatsClient,
+    name: &str,
+    stream_config: &Value,
+) -> Result<MessageScan, NatsServerRequestError> {
+    if stream_config["max_consumers"].as_i64() > Some(0) {
+        // nats-server 2.12 counts the scan's consumer towards this limit.
+        let mut unlimited = stream_config.clone();
+        unlimited["max_consumers"] = json!(-1);
+        nats.jetstream_request(&format!("STREAM.UPDATE.{name}"), &unlimited).await?;
+    }
+    let stream_limit =
+        stream_config["consumer_limits"]["max_ack_pending"].as_u64().filter(|limit| *limit > 0);
+    let window = stream_limit.unwrap_or(u64::MAX).min(MAX_ACK_PENDING);
+    let subject = format!("CONSUMER.CREATE.{name}");
+    let client = nats.client();
+    let inbox = client.new_inbox();
+    let mut messages =
+        client.subscribe(inbox.clone()).await.map_err(|err| nats.request_error(&subject, err.to_string()))?;
+    // A direct consumer is exempt from the rule that a work queue's consumers must not overlap.
+    let config = json!({
+        "deliver_subject": inbox, "direct": true, "headers_only": true, "mem_storage": true,
+        "ack_policy": "all", "ack_wait": ACK_WAIT_NANOS, "max_ack_pending": window,
+    });
+    let consumer = nats.jetstream_request(&subject, &json!({"stream_name": name, "config": config})).await?;
+    let info_subject = format!("CONSUMER.INFO.{name}.{}", consumer["name"].as_str().unwrap_or_default());
+    let mut scan = MessageScan::default();
+    let mut count = 0_u64;
+    let mut last_progress = Instant::now();
+    loop {
+        let Ok(message) = timeout(IDLE_CHECK_INTERVAL, messages.next()).await else {
+            let info = nats.jetstream_request(&info_subject, &Value::Null).await?;
+            if info["num_pending"] == 0 && info["delivered"]["consumer_seq"] == count {
+                return Ok(scan);
+            }
+            if last_progress.elapsed() > STALL_TIMEOUT {
+                return Err(nats.request_error(&subject, NatsRequestErrorCause::TimedOut(STALL_TIMEOUT)));
+            }
+            continue;
+        };
+        let message = message.ok_or_else(|| nats.request_error(&subject, "the connection closed"))?;
+        let Some(reply) = message.reply.clone() else { continue };
+        let Some((stream_seq, pending)) = parse_ack_subject(reply.as_str()) else { continue };
+        scan.record(&message, stream_seq);
+        if pending == 0 {
+            return Ok(scan);
+        }
+        count += 1;
+        last_progress = Instant::now();
+        if count.is_multiple_of(MESSAGES_PER_ACK.min(window)) {
+            let result = client.publish(reply, Bytes::new()).await;
+            result.map_err(|err| nats.request_error(&subject, err.to_string()))?;
+        }
+    }
+}
+
+/// Returns the stored size of a message that was delivered without its payload, in bytes.
+fn stored_size(message: &Message) -> Option<u64> {
+    let headers = message.headers.as_ref()?;
+    let payload_size = headers.get_last(SIZE_HEADER)?.as_str();
+    let subjects = message.subject.len() + message.reply.as_ref().map_or(0, |reply| reply.len());
+    let added_line = SIZE_HEADER.len() + ": \r\n".len() + payload_size.len();
+    let stored_headers =
+        if headers.len() == 1 { 0 } else { message.length.saturating_sub(subjects + added_line) };
+    Some(payload_size.parse::<u64>().ok()? + stored_headers as u64)
+}
+
+/// Returns the stream sequence and the number of pending messages from a delivery's reply subject, which has
+/// [two formats](https://github.com/nats-io/nats-architecture-and-design/blob/main/adr/ADR-15.md).
+fn parse_ack_subject(subject: &str) -> Option<(u64, u64)> {
+    let tokens: Vec<&str> = subject.split('.').collect();
+    let offset = if tokens.len() == 9 { 5 } else { 7 };
+    Some((tokens.get(offset)?.parse().ok()?, tokens.get(offset + 3)?.parse().ok()?))
+}
+
+/// Parses `ORIGIN SEQUENCE [FILTERS DESTINATIONS [SUBJECT [IDENTITY]]]` into the source's key and the message.
+fn parse_source_header(header: &str) -> Option<(String, SourcedMessage)> {
+    let fields: Vec<&str> = header.split(' ').collect();
+    let (key, sequence) = match fields[..] {
+        [origin, sequence] => (origin.to_owned(), sequence),
+        [origin, sequence, filters, destinations, ..] => {
+            (format!("{origin} {filters} {destinations}"), sequence)
+        }
+        _ => return None,
+    };
+    let origin_seq = sequence.parse().ok()?;
+    Some((
+        key,
+        SourcedMessage {
+            origin_seq,
+            identifies_origin: fields.len() >= 6,
+            precedes_consumed_messages: false,
+        },
+    ))
+}

@@ -55,6 +55,11 @@ engine:
   # Defaults to the witness's binary. It also accepts `download`, as the witness does.
   # server: { binary: /opt/nimsforest/bin/nats-server }
 
+# Durability and size limits of the JetStream store. Run `forest-agent restart` to apply a change.
+# sync: `always` syncs each message to disk before it is acknowledged. An interval such as 2m is faster, but a power
+# failure can then lose acknowledged messages. A limit is a size or a percentage. NimsForest accepts only `sync: 2m`.
+# jetstream: { sync: always, max_file_store: 75%, max_memory_store: 1GiB }
+
 # The witness: a small second nats-server that a forest with fewer than three nodes needs. Its binary defaults to the
 # engine's for kind nats-server, and otherwise to nats-server in PATH. By default it listens on the hosts of `listen`.
 # Only the node that runs the witness fetches `download`: to `binary`, or for kind nimsforest by default to

@@ -48,3 +48,8 @@ machine:
 # release.
 # engine: { kind: nats-server, binary: /usr/sbin/nats-server }
 # engine: { kind: nimsforest, download_url: "https://example.org/forest", sha256: "output of sha256sum" }
+
+# Durability and size limits of the JetStream stores of new forests.
+# sync: `always` syncs each message to disk before it is acknowledged. An interval such as 2m is faster, but a power
+# failure can then lose acknowledged messages. A limit is a size or a percentage. NimsForest accepts only `sync: 2m`.
+# jetstream: { sync: always, max_file_store: 75%, max_memory_store: 1GiB }

@@ -23,9 +23,9 @@ pub enum StateFileKind {
     /// Marker that this node has joined its cluster. If it is lost, the store shows whether this node is a member, and
     /// no bootstrap happens without consulting the store.
     JoinMarker,
-    /// The node's persisted JetStream storage limits. If they are lost, they are taken from the running server or
-    /// derived again before a start.
-    JetStreamLimits,
+    /// The memory that the node's memory streams hold or reserve. If it is lost, the running server reports it again,
+    /// and a start before that uses the configured limit.
+    MemoryStreamDemand,
     /// Identity of this node's JetStream store. If it is lost, the marker inside the store is used.
     StoreIdentity,
     /// Server version that last used the store, kept to prevent downgrades. If it is lost, the server's log and the
@@ -58,7 +58,7 @@ impl StateFileKind {
     fn path(self, AgentSettings { state_dir, runtime_dir, .. }: &AgentSettings) -> PathBuf {
         match self {
             Self::JoinMarker => state_dir.join("cluster.json"),
-            Self::JetStreamLimits => state_dir.join("limits.json"),
+            Self::MemoryStreamDemand => state_dir.join("memory-streams.json"),
             Self::StoreIdentity => state_dir.join("store.json"),
             Self::EngineVersion => state_dir.join("engine-version.json"),
             Self::NimsforestVersion => state_dir.join("nimsforest-version.json"),

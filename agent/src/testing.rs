@@ -21,8 +21,8 @@ pub mod engine {
         pub use crate::engine::lame_duck::shut_down;
     }
     pub mod nats_config {
-        pub use crate::engine::nats_config::{NatsServerConfigInputs, NatsServerRole};
-        pub use crate::engine::store::limits::JetStreamLimits;
+        pub use crate::engine::nats_config::{NatsServerConfigInputs, NatsServerRole, StoreOptionsSource};
+        pub use crate::engine::store::options::JetStreamStoreOptions;
     }
     pub mod nats_server {
         pub use crate::engine::nats_server::{CONFIG_FILE_NAME, NatsServerEngine, check_config, command};

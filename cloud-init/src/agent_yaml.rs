@@ -14,5 +14,6 @@ pub(crate) fn render(inputs: &CloudInitInputs) -> Result<String, YamlWriteError>
     let node = AgentYaml::new(inputs.forest.clone(), inputs.node.clone());
     AgentYaml { share: Some(share), ..node }
         .with_binaries(engine, inputs.witness.clone(), inputs.monitoring_peers_only)
+        .with_jetstream(inputs.jetstream)
         .to_yaml()
 }

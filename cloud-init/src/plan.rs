@@ -4,6 +4,7 @@
 use forest_core::agent_yaml::EngineFileEntry;
 use forest_core::binary::{BinaryDownloadUrlAndDigest, EngineKind};
 use forest_core::id::{ForestId, NodeId};
+use forest_core::jetstream_config::JetStreamSection;
 use forest_core::secret::Secret;
 use forest_core::yaml::YamlWriteError;
 use url::Url;
@@ -32,6 +33,8 @@ pub struct CloudInitInputs {
     pub witness: Option<BinaryDownloadUrlAndDigest>,
     /// The engine's launch options.
     pub launch_options: EngineSecretAndFileRefs,
+    /// Durability and size limits of the JetStream store.
+    pub jetstream: JetStreamSection,
     /// Whether only the forest's nodes may reach the engine's monitoring port.
     pub monitoring_peers_only: bool,
 }

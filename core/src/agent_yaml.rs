@@ -11,6 +11,7 @@ use serde_saphyr::FlowMap;
 
 use crate::binary::{BinaryDownloadUrlAndDigest, EngineKind, Sha256};
 use crate::id::{ForestId, NodeId};
+use crate::jetstream_config::JetStreamSection;
 use crate::yaml::{ConfigFile, YamlWriteError, to_yaml};
 
 /// Default path of the file that contains the share's password.
@@ -73,6 +74,8 @@ crate::config_sections! {
         share: Option<ShareSection>,
         /// The process that provides the NATS server.
         engine: Option<EngineSection>,
+        /// Durability and size limits of the JetStream store.
+        jetstream: Option<JetStreamSection>,
         /// The witness: a small second server for forests with fewer than three nodes.
         witness: Option<WitnessSection>,
         /// The node's listen addresses.
@@ -217,6 +220,7 @@ impl AgentYaml {
             certificate_lifetime: None,
             share: None,
             engine: None,
+            jetstream: None,
             witness: None,
             listen: None,
             ingress: None,
@@ -240,6 +244,12 @@ impl AgentYaml {
             witness.map(|download| WitnessSection { binary: None, download: Some(download), listen: None });
         let peers = || FirewallSection { manage: None, monitoring_from: Some(vec!["peers".to_owned()]) };
         Self { engine: Some(engine), witness, firewall: peers_only.then(peers), ..self }
+    }
+
+    /// Sets the `jetstream` section. An empty one is omitted.
+    #[must_use]
+    pub fn with_jetstream(self, jetstream: JetStreamSection) -> Self {
+        Self { jetstream: (!jetstream.is_empty()).then_some(jetstream), ..self }
     }
 
     /// Serializes the configuration as YAML.

@@ -19,6 +19,7 @@ pub mod health;
 #[cfg(feature = "async")]
 pub mod http;
 pub mod id;
+pub mod jetstream_config;
 pub mod nats_monitor;
 pub mod node_info;
 pub mod output;

@@ -46,6 +46,16 @@ impl SizeLimitedTmpfs {
         self.mounts.push(mountpoint);
     }
 
+    /// Changes the size of the mounted test disk to `size_mib`.
+    ///
+    /// # Panics
+    /// Panics if the disk cannot be remounted.
+    pub fn resize(&self, size_mib: usize) {
+        let options = format!("remount,size={size_mib}m");
+        let status = Command::new("mount").args(["-o", &options]).arg(&self.mounts[0]).status();
+        assert!(status.expect("failed to run mount").success(), "failed to resize the test disk");
+    }
+
     /// Fills all remaining space on the test disk. Processes may free some again, for example by removing a partly
     /// written file.
     ///

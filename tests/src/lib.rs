@@ -18,6 +18,7 @@ pub mod flood;
 pub mod hangfs;
 pub mod http;
 pub mod logs;
+pub mod loop_disk;
 pub mod nats;
 pub mod netns;
 pub mod nimsforest;

@@ -155,7 +155,7 @@ impl SimulatedSshMachines {
     }
 
     /// Kills all processes on simulated machine `n` at once.
-    pub fn power_off(&mut self, n: usize) {
+    pub fn kill(&mut self, n: usize) {
         self.machines[n - 1].kill();
     }
 

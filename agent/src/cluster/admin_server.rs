@@ -16,9 +16,10 @@ use futures::future::BoxFuture;
 
 use crate::config::AgentSettings;
 use crate::engine::launch_spec::EngineOrWitnessLaunchSpec;
-use crate::engine::nats_config::{NatsClusterConfig, NatsServerConfigInputs, NatsServerRole};
+use crate::engine::nats_config::{
+    NatsClusterConfig, NatsServerConfigInputs, NatsServerRole, StoreOptionsSource,
+};
 use crate::engine::nats_server;
-use crate::engine::store::limits::JetStreamLimits;
 use crate::fault::Fault;
 use crate::nats::client::{CachedNatsClient, NatsClient};
 use crate::nats::error::NatsServerRequestError;
@@ -131,7 +132,7 @@ impl TempSystemAccountServerLauncher {
             role: NatsServerRole::Admin,
             client_listen: listen.client,
             store_dir: &settings.state_dir,
-            limits: JetStreamLimits { max_memory: 0, max_file: 0 },
+            store_options: StoreOptionsSource::WITHOUT_STREAMS,
             cluster: Some(NatsClusterConfig {
                 name: target.cluster,
                 listen: listen.cluster,

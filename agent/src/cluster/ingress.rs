@@ -12,8 +12,9 @@ use forest_core::id::NodeId;
 use crate::config::AgentSettings;
 use crate::engine::certificate::TlsFiles;
 use crate::engine::launch_spec::EngineOrWitnessLaunchSpec;
-use crate::engine::nats_config::{NatsClusterConfig, NatsServerConfigInputs, NatsServerRole};
-use crate::engine::store::limits::JetStreamLimits;
+use crate::engine::nats_config::{
+    NatsClusterConfig, NatsServerConfigInputs, NatsServerRole, StoreOptionsSource,
+};
 use crate::engine::{nats_server, routes};
 
 /// Name of the configuration file, in `runtime_dir`, of the ingress nats-server for external clients.
@@ -49,7 +50,7 @@ impl IngressServerLaunchInputs<'_> {
             role: NatsServerRole::Ingress { users, tls },
             client_listen: listen.client,
             store_dir: &settings.state_dir,
-            limits: JetStreamLimits { max_memory: 0, max_file: 0 },
+            store_options: StoreOptionsSource::WITHOUT_STREAMS,
             cluster: Some(NatsClusterConfig {
                 name: settings.forest.as_str(),
                 listen: listen.cluster,

@@ -6,7 +6,7 @@ use forest_core::nats_monitor::Jsz;
 use forest_core::registry::RegisteredNode;
 use futures::future::join_all;
 
-use crate::engine::store::limits::JetStreamLimits;
+use crate::engine::store::options::ReportedJetStreamStore;
 use crate::nats::client::CachedNatsClient;
 use crate::nats::monitor::MonitoringClient;
 use crate::nats::system::{self, MetaGroup};
@@ -28,9 +28,6 @@ pub async fn observe_cluster(
     let config_loaded_at = varz.and_then(|varz| varz.config_load_time.parse().ok());
     let jsz = local_engine.and_then(|(probe, _)| probe.jsz.as_ref().ok());
     let reported_leader = jsz.and_then(meta_leader_name);
-    let enabled = jsz.filter(|jsz| !jsz.disabled && jsz.config.max_storage > 0);
-    let limits = enabled
-        .map(|jsz| JetStreamLimits { max_memory: jsz.config.max_memory, max_file: jsz.config.max_storage });
     let meta_group_size = jsz.and_then(|jsz| jsz.meta_cluster.as_ref()).map_or(0, |meta| meta.cluster_size);
     let mut peer_reported_leader = None;
     let mut meta_group = None;
@@ -55,7 +52,7 @@ pub async fn observe_cluster(
         config_loaded_at,
         cluster_name: cluster.unwrap_or_default(),
         reported_leader,
-        limits,
+        store: jsz.and_then(ReportedJetStreamStore::from_jsz),
         meta_group_size,
         peer_reported_leader,
         meta_group,

@@ -25,6 +25,7 @@ use crate::cluster::join_marker::{JoinMarkerFile, MetaGroupJoinPhase};
 use crate::config::AgentSettings;
 use crate::engine::nats_server::{self, NatsServerEngine};
 use crate::engine::store::downgrade_guard::StoreDowngradeGuard;
+use crate::engine::store::options_file::StoreOptionsFile;
 use crate::engine::store::{self, JetStreamStoreContentKind};
 use crate::engine::version::BinaryVersionCache;
 use crate::engine::{EngineProperties, configured_engine};
@@ -97,7 +98,8 @@ pub struct NodeStoreIdentityChecker {
 /// Returns the hook that runs before each engine start.
 ///
 /// The hook checks that the store belongs to this node and that the binary may use it, including as NimsForest's
-/// standby server. It then closes the client gate if the version needs that, and counts the start.
+/// standby server. It then chooses the sync policy and the store limits, closes the client gate if the version needs
+/// that, and counts the start.
 pub fn engine_pre_start_hook(settings: &AgentSettings, versions: &BinaryVersionCache) -> PreStartHook {
     let identity = NodeStoreIdentityChecker::new(settings);
     let downgrade_guard = StoreDowngradeGuard::for_engine(settings, versions);
@@ -114,6 +116,9 @@ pub fn engine_pre_start_hook(settings: &AgentSettings, versions: &BinaryVersionC
         let downgrade_guard =
             if is_nats_server { downgrade_guard.for_nats_server() } else { downgrade_guard.clone() };
         downgrade_guard.check_and_record(&command.binary)?;
+        if is_nats_server {
+            StoreOptionsFile::new(&settings).write_for_next_start()?;
+        }
         if is_nats_server
             && versions.version_of(&command.binary, &NatsServerEngine)?.is_some_and(needs_client_gate)
         {

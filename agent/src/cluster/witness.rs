@@ -12,16 +12,14 @@ use crate::config::AgentSettings;
 use crate::engine::EngineProperties;
 use crate::engine::certificate::TlsFiles;
 use crate::engine::launch_spec::EngineOrWitnessLaunchSpec;
-use crate::engine::nats_config::{NatsClusterConfig, NatsServerConfigInputs, NatsServerRole};
+use crate::engine::nats_config::{
+    NatsClusterConfig, NatsServerConfigInputs, NatsServerRole, StoreOptionsSource,
+};
 use crate::engine::store::downgrade_guard::witness_stores_dir;
-use crate::engine::store::limits::JetStreamLimits;
 use crate::engine::{nats_server, routes};
 use crate::fault::{Fault, format_chain};
 
 pub mod loaded_config;
-
-/// The smallest JetStream limits that both the oldest and the newest supported version accept.
-const WITNESS_JETSTREAM_LIMITS: JetStreamLimits = JetStreamLimits { max_memory: 1 << 20, max_file: 1 << 20 };
 
 /// Returns the path of the witness's configuration file.
 pub fn config_path(settings: &AgentSettings) -> PathBuf {
@@ -92,7 +90,7 @@ impl QuorumWitnessLaunchInputs<'_> {
             role: NatsServerRole::Witness,
             client_listen: listen.client,
             store_dir: &store_dir,
-            limits: WITNESS_JETSTREAM_LIMITS,
+            store_options: StoreOptionsSource::WITHOUT_STREAMS,
             cluster: Some(NatsClusterConfig {
                 name: self.settings.forest.as_str(),
                 listen: listen.cluster,

@@ -17,10 +17,9 @@ use crate::config::AgentSettings;
 use crate::control::{ControlReply, ControlRequest};
 use crate::engine::EngineProperties;
 use crate::engine::launch_spec::EngineOrWitnessLaunchSpec;
-use crate::engine::nats_config::{NatsServerConfigInputs, NatsServerRole};
+use crate::engine::nats_config::{NatsServerConfigInputs, NatsServerRole, StoreOptionsSource};
 use crate::engine::nats_server;
 use crate::engine::store::downgrade_guard::StoreDowngradeGuard;
-use crate::engine::store::limits::JetStreamLimits;
 use crate::engine::version::BinaryVersionCache;
 use crate::fault::{Fault, format_chain};
 use crate::node::{ObservedNodeState, RegistrySnapshot};
@@ -301,7 +300,7 @@ async fn validate_server_config(settings: &AgentSettings) -> Result<(), Fault> {
         },
         client_listen: settings.listen.client,
         store_dir: dir.path(),
-        limits: JetStreamLimits::derive(0, 0),
+        store_options: StoreOptionsSource::WITHOUT_STREAMS,
         cluster: None,
     };
     let command = ChildCommand::new(&settings.engine.binary);

@@ -19,6 +19,7 @@ use std::time::Duration;
 use forest_core::address::NodeAddress;
 use forest_core::binary::EngineKind;
 use forest_core::id::{ForestId, NodeId};
+use forest_core::jetstream_config::JetStreamSection;
 use forest_core::secret::Secret;
 use ipnet::IpNet;
 
@@ -145,6 +146,8 @@ pub struct EngineSettings {
     pub server: Option<BinaryPathAndDownloadSource>,
     /// The JetStream store directory.
     pub data_dir: PathBuf,
+    /// Durability and size limits of the store, from the top-level `jetstream` section.
+    pub jetstream: JetStreamSection,
     /// The user that the engine and witness run as. Defaults to the user named in the systemd unit, or else the agent's
     /// own user.
     pub user: Option<String>,

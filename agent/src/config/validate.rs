@@ -5,6 +5,7 @@ use std::path::Path;
 
 use forest_core::agent_yaml::AgentYaml;
 use forest_core::binary::EngineKind;
+use forest_core::jetstream_config::JetStreamSection;
 use forest_core::yaml::raw::YamlNode;
 use forest_core::yaml::{ConfigField, ConfigFile, ConfigProblem, KeyCheckedYamlMapping};
 
@@ -35,7 +36,7 @@ pub(super) fn parse_settings(node: &YamlNode) -> Result<AgentSettings, ConfigPro
             &root.get_or_default("certificate_lifetime"),
         )?,
         share,
-        engine: parse_engine(&root.section("engine")?)?,
+        engine: parse_engine(&root.section("engine")?, parse_jetstream(&root.section("jetstream")?)?)?,
         witness: parse_witness(&root.section("witness")?)?,
         listen: parse_listen(&root.section("listen")?)?,
         ingress: root.get("ingress").map(parse_aux_addresses).transpose()?,
@@ -49,6 +50,7 @@ pub(super) fn parse_settings(node: &YamlNode) -> Result<AgentSettings, ConfigPro
     check_paths(&root, &settings)?;
     check_witness_download(&root, &settings)?;
     check_standby_server(&root, &settings)?;
+    check_jetstream_is_configurable(&root, &settings)?;
     let server = settings.engine.server.as_ref().map(|server| &server.path);
     let binaries = [Some(&settings.engine.binary), settings.witness.binary.as_ref(), server];
     if let Some(share) = &mut settings.share
@@ -68,7 +70,10 @@ fn parse_address(field: &ConfigField<'_>) -> Result<NodeAddressSetting, ConfigPr
 }
 
 /// Parses the `engine` section of agent.yaml. The default binary depends on the kind.
-fn parse_engine(table: &KeyCheckedYamlMapping<'_>) -> Result<EngineSettings, ConfigProblem> {
+fn parse_engine(
+    table: &KeyCheckedYamlMapping<'_>,
+    jetstream: JetStreamSection,
+) -> Result<EngineSettings, ConfigProblem> {
     let kind = parse_engine_kind(&table.get_or_default("kind"))?;
     let binary = match kind {
         EngineKind::NatsServer => {
@@ -83,9 +88,29 @@ fn parse_engine(table: &KeyCheckedYamlMapping<'_>) -> Result<EngineSettings, Con
         download: table.get("download").map(parse_download).transpose()?,
         server: table.get("server").map(parse_standby_server).transpose()?.flatten(),
         data_dir: value::parse_absolute_path(&table.get_or_default("data_dir"))?,
+        jetstream,
         user: table.get("user").map(|field| parse_user(&field)).transpose()?,
         launch_options: launch_options::parse_launch_options(table)?,
     })
+}
+
+fn parse_jetstream(table: &KeyCheckedYamlMapping<'_>) -> Result<JetStreamSection, ConfigProblem> {
+    JetStreamSection::parse(table, |field| field.text().map(str::to_owned))
+}
+
+/// Rejects JetStream settings that NimsForest would ignore, so that the operator does not rely on them.
+fn check_jetstream_is_configurable(
+    root: &KeyCheckedYamlMapping<'_>,
+    settings: &AgentSettings,
+) -> Result<(), ConfigProblem> {
+    match settings.engine.jetstream.key_ignored_by_embedded_server() {
+        Some(key) if settings.engine.kind == EngineKind::Nimsforest => Err(root.problem(
+            key,
+            "NimsForest's embedded server cannot be configured: it syncs every 2m and chooses its own limits",
+            "remove the key, or set engine.kind to nats-server",
+        )),
+        _ => Ok(()),
+    }
 }
 
 fn parse_standby_server(

@@ -44,15 +44,7 @@ impl EngineOrWitnessLaunchSpec {
     }
 
     fn has_contents(&self, file: &Path, text: &str) -> bool {
-        let is_readable_by = |account: &ServiceUser| {
-            let on_disk = std::fs::metadata(file);
-            on_disk.is_ok_and(|on_disk| {
-                on_disk.gid() == account.gid && on_disk.permissions().mode() & 0o040 != 0
-            })
-        };
-        std::fs::read(file).is_ok_and(|on_disk| on_disk == text.as_bytes())
-            && ServiceUser::lookup(self.command.user.as_deref())
-                .is_ok_and(|account| account.iter().all(is_readable_by))
+        is_written_for_user(self.command.user.as_deref(), file, text)
     }
 
     /// Returns whether a [`DraftServerConfigFile`] exists, which means that the server may not have loaded the latest config yet.
@@ -97,6 +89,16 @@ impl EngineOrWitnessLaunchSpec {
             write_for_user(self.command.user.as_deref(), file, text)
         }
     }
+}
+
+/// Returns whether `file` contains `text` and is readable by a server that runs as `user`.
+pub fn is_written_for_user(user: Option<&str>, file: &Path, text: &str) -> bool {
+    let is_readable_by = |account: &ServiceUser| {
+        let on_disk = std::fs::metadata(file);
+        on_disk.is_ok_and(|on_disk| on_disk.gid() == account.gid && on_disk.permissions().mode() & 0o040 != 0)
+    };
+    std::fs::read(file).is_ok_and(|on_disk| on_disk == text.as_bytes())
+        && ServiceUser::lookup(user).is_ok_and(|account| account.iter().all(is_readable_by))
 }
 
 /// Writes a file for a server that runs as `user`, with mode 0600, or 0640 for that user's group.

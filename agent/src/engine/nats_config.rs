@@ -14,8 +14,11 @@ use forest_core::secret::Secret;
 
 use crate::engine::certificate::TlsFiles;
 use crate::engine::nats_server::CLIENT_GATE_FILE_NAME;
-use crate::engine::store::limits::JetStreamLimits;
+use crate::engine::store::options::JetStreamStoreOptions;
 use crate::nats::jetstream::{NODE_TAG_PREFIX, node_tag};
+
+/// Name of the file with the engine's sync policy and store limits, next to its configuration file.
+pub const STORE_OPTIONS_FILE_NAME: &str = "store-options.conf";
 
 /// Inputs from which a server's configuration is rendered.
 #[derive(Debug, Clone, Copy)]
@@ -26,9 +29,24 @@ pub struct NatsServerConfigInputs<'a> {
     pub client_listen: SocketAddr,
     /// JetStream's store directory. nats-server creates `jetstream` inside it.
     pub store_dir: &'a Path,
-    pub limits: JetStreamLimits,
+    /// The sync policy and the store limits. A server without JetStream ignores them.
+    pub store_options: StoreOptionsSource,
     /// Cluster settings, or `None` for a standalone server.
     pub cluster: Option<NatsClusterConfig<'a>>,
+}
+
+/// The source of the sync policy and the store limits in a server's configuration.
+#[derive(Debug, Clone, Copy)]
+pub enum StoreOptionsSource {
+    /// The configuration contains these options.
+    Inline(JetStreamStoreOptions),
+    /// The configuration includes the file [`STORE_OPTIONS_FILE_NAME`].
+    IncludeFile,
+}
+
+impl StoreOptionsSource {
+    /// The source for a server that holds no streams.
+    pub const WITHOUT_STREAMS: Self = Self::Inline(JetStreamStoreOptions::WITHOUT_STREAMS);
 }
 
 /// Role of a server in the forest.
@@ -147,8 +165,14 @@ impl NatsServerConfigInputs<'_> {
         if matches!(self.role, NatsServerRole::Engine { .. } | NatsServerRole::Witness) {
             text.block("jetstream", |block| {
                 block.value("store_dir", &quote(self.store_dir.as_os_str().as_bytes()));
-                block.value("max_memory_store", &self.limits.max_memory.to_string());
-                block.value("max_file_store", &self.limits.max_file.to_string());
+                match self.store_options {
+                    StoreOptionsSource::Inline(options) => {
+                        store_option_lines(options).iter().for_each(|line| block.line(line));
+                    }
+                    StoreOptionsSource::IncludeFile => {
+                        block.line(&format!("include {}", quote(STORE_OPTIONS_FILE_NAME.as_bytes())));
+                    }
+                }
                 // NimsForest has no server tags, so `unique_tag` would make stream placement fail in its cluster.
                 if self.cluster.is_some_and(|cluster| cluster.route_auth.is_some()) {
                     block.value("unique_tag", &quote(NODE_TAG_PREFIX.as_bytes()));
@@ -223,6 +247,15 @@ impl NatsClusterConfig<'_> {
         routes.extend(own_route.into_iter().cycle().take(missing).enumerate().map(numbered_copy));
         routes
     }
+}
+
+/// Returns the lines of the `jetstream` block that set `options`.
+pub fn store_option_lines(options: JetStreamStoreOptions) -> [String; 3] {
+    [
+        format!("sync_interval: \"{}\"", options.sync),
+        format!("max_memory_store: {}", options.max_memory),
+        format!("max_file_store: {}", options.max_file),
+    ]
 }
 
 fn render_route_tls(block: &mut NatsConfigTextBuilder, tls: &TlsFiles) {

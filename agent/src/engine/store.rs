@@ -2,13 +2,13 @@
 
 pub mod downgrade_guard;
 pub mod format;
-pub mod limits;
 pub(super) mod log_versions;
+pub mod options;
+pub mod options_file;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io;
-use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use forest_core::reason::Reason;
@@ -98,21 +98,26 @@ pub fn streams_by_account(dir: &Path) -> Result<BTreeMap<String, BTreeSet<String
     Ok(by_account)
 }
 
-/// Returns the disk usage of a store, in bytes.
-pub fn disk_usage(dir: &Path) -> Result<u64, Fault> {
-    let mut bytes = 0;
-    let mut pending_dirs = vec![dir.join(STORE_SUBDIR)];
-    while let Some(dir) = pending_dirs.pop() {
-        for path in list_dir(&dir)? {
-            match fs::symlink_metadata(&path) {
-                Ok(metadata) if metadata.is_dir() => pending_dirs.push(path),
-                Ok(metadata) => bytes += metadata.blocks() * 512,
-                // A running server may delete files at any time.
-                Err(_) => {}
-            }
-        }
-    }
-    Ok(bytes)
+/// Returns the free bytes on the file system of the store in `dir`.
+///
+/// # Errors
+/// Fails with `data_dir` if the file system cannot be queried.
+pub fn free_space(dir: &Path) -> Result<u64, Fault> {
+    file_system_stats(dir).map(|stats| stats.f_bavail.saturating_mul(stats.f_frsize))
+}
+
+/// Returns the size in bytes of the file system of the store in `dir`.
+///
+/// # Errors
+/// Fails with `data_dir` if the file system cannot be queried.
+pub fn file_system_size(dir: &Path) -> Result<u64, Fault> {
+    file_system_stats(dir).map(|stats| stats.f_blocks.saturating_mul(stats.f_frsize))
+}
+
+fn file_system_stats(dir: &Path) -> Result<rustix::fs::StatVfs, Fault> {
+    rustix::fs::statvfs(dir).map_err(|err| {
+        Fault::new(Reason::DataDir, format!("failed to measure the file system of {}: {err}", dir.display()))
+    })
 }
 
 /// Returns whether `dir` contains a non-empty Raft log block or snapshot.
@@ -166,7 +171,5 @@ mod tests {
         assert_eq!(classify(dir.path()), Ok(JetStreamStoreContentKind::NeverJoined));
         fs::write(log.join("1.blk"), "x").unwrap();
         assert_eq!(classify(dir.path()), Ok(JetStreamStoreContentKind::Clustered));
-        fs::write(log.join("2.blk"), vec![1; 1 << 20]).unwrap();
-        assert!((1 << 20..2 << 20).contains(&disk_usage(dir.path()).unwrap()));
     }
 }

@@ -25,6 +25,7 @@ pub fn usage_report(node: &str, jsz: &Jsz, hosted: &[StreamDetail]) -> JetStream
         storage_bytes: jsz.storage,
         storage_limit_bytes: jsz.config.max_storage,
         memory_bytes: jsz.memory,
+        sync: jsz.config.sync_policy().map(String::from),
         streams: jsz.streams,
         consumers: jsz.consumers,
         messages: jsz.messages,

@@ -8,7 +8,7 @@ use jiff::Timestamp;
 
 use crate::config::AgentSettings;
 use crate::engine::EngineProperties;
-use crate::engine::store::limits::JetStreamLimits;
+use crate::engine::store::options::ReportedJetStreamStore;
 use crate::nats::system::MetaGroup;
 use crate::nats::witness_replicas::StreamReplicaOnQuorumWitness;
 use crate::node::ObservedClusterMember;
@@ -26,8 +26,8 @@ pub struct ProbedClusterState {
     pub cluster_name: String,
     /// The meta leader that the local server reports.
     pub reported_leader: Option<String>,
-    /// JetStream limits that the local server reports, or `None` while its JetStream is disabled.
-    pub limits: Option<JetStreamLimits>,
+    /// The local server's report about its store, or `None` while its JetStream is disabled.
+    pub store: Option<ReportedJetStreamStore>,
     /// Size of the meta group, as reported by the local server.
     pub meta_group_size: u64,
     /// A peer and the meta leader that it reports. Peers are queried only while the local server reports no leader.

@@ -10,7 +10,7 @@ use crate::engine::nimsforest::standby::ReportedEmbeddedNatsVersion;
 use crate::engine::restart_request::EngineRestartRequest;
 use crate::engine::routes::pending::EngineWithOutdatedRoutes;
 use crate::engine::store::downgrade_guard::StoreWriterVersions;
-use crate::engine::store::limits::JetStreamLimits;
+use crate::engine::store::options::MemoryStreamDemand;
 use crate::removal_marker::{NodeRemovedMarkerFile, RemovalMarker};
 use crate::store_import::journal::StoreImportJournal;
 
@@ -44,10 +44,7 @@ fn agent_state_files_round_trip_through_the_json_of_the_current_format_version()
         "cluster.json",
         r#"{"bootstrap_id":"NKhIHEz8XFfU","phase":"member"}"#,
     );
-    assert_round_trip::<JetStreamLimits>(
-        "limits.json",
-        r#"{"max_memory":4294967296,"max_file":52159315968}"#,
-    );
+    assert_round_trip::<MemoryStreamDemand>("memory-streams.json", r#"{"bytes":16777216}"#);
     assert_round_trip::<ExpectedStoreIdentity>(
         "store.json",
         r#"{"id":"967bf7ab08e3ca95","starts":1,"data_dir":"/var/jetstream"}"#,

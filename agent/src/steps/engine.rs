@@ -28,6 +28,7 @@ use crate::steps::{ReconcileDecision, ReconcileStep, ReconcileStepCheckOutcome, 
 use crate::supervisor::ChildProcessControlRequest;
 use decide::{EngineFactToPersist, EngineProcessAction, EngineReconcileState, decide};
 use desired::DesiredEngine;
+use store_options::RunningEngineStore;
 
 mod actual;
 mod apply;
@@ -35,6 +36,7 @@ mod binaries;
 mod decide;
 mod desired;
 mod restart;
+mod store_options;
 mod swap;
 
 /// The reconcile step that keeps the engine configured and running. It sends the desired run state to the reconciler,
@@ -109,13 +111,16 @@ impl EngineReconcileStep {
         let id_conflict = self.secrets_store.id_conflict(&observed).await;
         let step = self.clone();
         let snapshot = observed.clone();
+        let store = RunningEngineStore::observe(&self.settings, &observed);
         let comparison = run_blocking(move || {
             // Read this first, because the next configuration does not apply to the running server yet.
             let routes_encrypted = snapshot.engine.pid().map(|_| routes_use_tls(&step.settings));
-            Ok((routes_encrypted, step.compare(&snapshot, id_conflict)))
+            let restart_needed = store.and_then(|store| store.restart_needed_fault(&step.settings));
+            Ok((routes_encrypted, restart_needed, step.compare(&snapshot, id_conflict)))
         })
         .await;
-        let (routes_encrypted, comparison) = comparison.unwrap_or_else(|fault| (None, Err(fault)));
+        let (routes_encrypted, restart_needed, comparison) =
+            comparison.unwrap_or_else(|fault| (None, None, Err(fault)));
         let (result, updates) = comparison.map_or_else(
             |fault| (Err(fault), Vec::new()),
             |(_, decision, updates)| (decision.into(), updates),
@@ -124,6 +129,11 @@ impl EngineReconcileStep {
             observed.engine.pid().is_some() && observed.cluster.view.responding_pid == observed.engine.pid();
         let is_config_loaded = is_responding && matches!(result, Ok(ReconcileStepSyncStatus::InSync(_)));
         let rotation_progress = is_config_loaded.then(|| observed.share.rotation_progress()).flatten();
+        // Report changed store options last, so that they hold up neither a reload nor a credential rotation.
+        let result = match restart_needed.filter(|_| is_config_loaded) {
+            Some(fault) => Err(fault),
+            None => result,
+        };
         let certificate = ObservedStateUpdate::Certificate(self.certificates.report());
         let observed_updates = vec![
             ObservedStateUpdate::RotationApplied(ChildProcessName::Engine, rotation_progress),
@@ -132,15 +142,15 @@ impl EngineReconcileStep {
         ];
         let outcome = ReconcileStepCheckOutcome::new(result, observed_updates);
         outcome.with_persist(move || {
-            updates.into_iter().try_for_each(|update| self.persist(update)).map(|()| Vec::new())
+            updates.into_iter().try_for_each(|update| self.persist(update))?;
+            store.map_or(Ok(()), |store| store.persist(&self.settings)).map(|()| Vec::new())
         })
     }
 
-    /// Persists a fact about the engine, such as its limits or version, for later runs of the agent.
+    /// Persists a fact about the engine, such as its version, for later runs of the agent.
     fn persist(&self, update: EngineFactToPersist) -> Result<(), Fault> {
         let settings = &*self.settings;
         match update {
-            EngineFactToPersist::Limits(limits) => limits.persist_if_absent(settings),
             EngineFactToPersist::Certificate => self.certificates.persist(),
             EngineFactToPersist::JoinPhase(bootstrap_id, phase) => {
                 JoinMarkerFile::new(settings).write_phase(&bootstrap_id, phase)

@@ -113,7 +113,22 @@ fn unknown_config_keys_are_reported_with_their_position_and_a_suggestion() {
     insta::assert_snapshot!(parse_error_with_ids("data_dir: /x\n"), @"3:1: data_dir: unknown key; `data_dir` belongs under `engine`");
     insta::assert_snapshot!(parse_error_with_ids("listen: { gossip: \"[::]:1\" }\n"), @"3:11: listen.gossip: unknown key; valid keys: client, cluster, monitor, health");
     insta::assert_snapshot!(parse_error_with_ids("firewall:\n  witness: 1\n"), @"4:3: firewall.witness: unknown key; `witness` belongs at the top level");
-    insta::assert_snapshot!(parse_error_with_ids("? \"hunter2 and more\"\n: 1\n"), @"3:3: invalid key; valid keys: forest_id, node_id, address, registry, poll_interval, hung_after, certificate_lifetime, share, engine, witness, listen, ingress, firewall, state_dir, runtime_dir, node_info");
+    insta::assert_snapshot!(parse_error_with_ids("? \"hunter2 and more\"\n: 1\n"), @"3:3: invalid key; valid keys: forest_id, node_id, address, registry, poll_interval, hung_after, certificate_lifetime, share, engine, jetstream, witness, listen, ingress, firewall, state_dir, runtime_dir, node_info");
+}
+
+#[test]
+fn jetstream_values_are_validated_and_refused_if_nimsforest_would_ignore_them() {
+    for (lines, expected) in [
+        ("jetstream: { sync: never }\n", "jetstream.sync: the value is not a sync policy; use `always`"),
+        ("jetstream: { max_file_store: 80 }\n", "jetstream.max_file_store: the value is not a store limit"),
+        (
+            "engine: { kind: nimsforest }\njetstream: { sync: always }\n",
+            "jetstream.sync: NimsForest's embedded",
+        ),
+    ] {
+        let message = parse_error_with_ids(lines);
+        assert!(message.contains(expected), "{message}");
+    }
 }
 
 #[test]

@@ -5,6 +5,7 @@ use std::ffi::OsStr;
 use clap::builder::{EnumValueParser, PossibleValue, TypedValueParser};
 use clap::{Arg, Args, ValueEnum};
 use forest_core::id::ForestId;
+use forest_core::jetstream_config::{JetStreamSection, JetStreamSyncPolicy};
 use forest_core::reason::Reason;
 use forest_core::registry::Registry;
 
@@ -88,6 +89,10 @@ pub struct PlantForestArgs {
     /// (default), or closed to all but the forest's nodes
     #[arg(long, value_name = "open|closed", hide_possible_values = true)]
     pub monitoring: Option<MonitoringPortAccess>,
+    /// When the servers sync messages to disk: always, before each acknowledgement (default), or at an interval
+    /// such as 2m, which is faster but can lose acknowledged messages in a power failure
+    #[arg(long, value_name = "always|DURATION")]
+    pub sync: Option<JetStreamSyncPolicy>,
     /// Show what would be created, without changing anything
     #[arg(long)]
     pub dry_run: bool,
@@ -136,10 +141,11 @@ pub(super) async fn run(
         machines => machines,
     };
     let target = target.or(config.provider).ok_or_else(|| CliError::usage(MISSING_TARGET_MESSAGE))?;
+    let jetstream = JetStreamSection { sync: args.sync.or(config.jetstream.sync), ..config.jetstream };
     provider::run_with_provider(
         target,
         config.engine,
-        &PlantForestOperation { args, binaries, node_count },
+        &PlantForestOperation { args, binaries, node_count, jetstream },
         cx,
     )
     .await
@@ -181,6 +187,8 @@ struct PlantForestOperation<'a> {
     args: &'a PlantForestArgs,
     binaries: args::NodeBinaryAndMachineArgs,
     node_count: u8,
+    /// The `jetstream` section of the configuration file, overridden by the command line.
+    jetstream: JetStreamSection,
 }
 
 impl PlantForestCommand for PlantForestOperation<'_> {
@@ -206,6 +214,7 @@ impl PlantForestCommand for PlantForestOperation<'_> {
                 count: self.node_count,
                 monitoring,
                 launch_options,
+                jetstream: self.jetstream,
                 ..request
             })
         };
@@ -223,8 +232,12 @@ impl PlantForestCommand for PlantForestOperation<'_> {
         let _lock = provider.lock(&forest)?;
         provider.prepare_share(&forest)?;
         let mut progress = cx.ui.progress();
-        let resume_args =
-            format!("--nodes {} --name {forest}{}", self.node_count, args.launch_options.to_command_line());
+        let sync_arg = args.sync.map(|sync| format!(" --sync {sync}")).unwrap_or_default();
+        let resume_args = format!(
+            "--nodes {} --name {forest}{sync_arg}{}",
+            self.node_count,
+            args.launch_options.to_command_line()
+        );
         let resume_command =
             P::resume_command(progress.resume_command(&[("--name", forest.as_str())]), &resume_args);
         let undo_command = Some(format!("morpheus teardown {forest}"));
@@ -279,6 +292,20 @@ impl PlantForestOperation<'_> {
                 "the unfinished plant of forest {} used a different --monitoring value; resume without \
                  --monitoring, or tear the forest down and plant it again",
                 record.id
+            )
+        } else if record.binaries.engine_kind() == Some(EngineKind::Nimsforest)
+            && let Some(key) = self.jetstream.key_ignored_by_embedded_server()
+        {
+            format!(
+                "{key} cannot be applied, because NimsForest's embedded server syncs every 2m and chooses its own \
+                 limits; plant without --sync and without the `jetstream` section of config.yaml, or use nats-server"
+            )
+        } else if self.args.sync.is_some_and(|requested| requested != record.jetstream.sync_policy()) {
+            format!(
+                "the unfinished plant of forest {} used --sync {}; resume without --sync, or tear the forest down \
+                 and plant it again",
+                record.id,
+                record.jetstream.sync_policy()
             )
         } else {
             return Ok(());

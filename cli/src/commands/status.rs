@@ -1,5 +1,6 @@
 //! `morpheus status`: shows the health of a forest and of each node.
 
+mod sync;
 mod wide;
 
 use std::collections::BTreeSet;
@@ -168,6 +169,9 @@ fn render_status(
     }
     for orphan in &report.orphans {
         text.push_str(&format!("\norphaned: {} {}", orphan.kind, sanitize::line(&orphan.id)));
+    }
+    if let Some(sync) = sync::summary(probes) {
+        text.push_str(&format!("\n{sync}"));
     }
     if let Some(encryption) = encryption_summary(probes) {
         text.push_str(&format!("\n{encryption}"));

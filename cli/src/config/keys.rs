@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::sync::LazyLock;
 
 use forest_core::binary::{EngineKind, Sha256};
+use forest_core::jetstream_config::JetStreamSection;
 use forest_core::yaml::{ConfigFile, ConfigKeySchema};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -25,6 +26,8 @@ forest_core::config_sections! {
         registry: Option<RegistrySection>,
         /// The binary that provides the NATS server.
         engine: Option<EngineBinarySection>,
+        /// Durability and size limits of the JetStream stores of new forests.
+        jetstream: Option<JetStreamSection>,
         /// Credentials, which morpheus never displays.
         secrets: Option<SecretsSection>,
     }

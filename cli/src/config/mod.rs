@@ -15,6 +15,7 @@ mod show;
 use std::path::{Path, PathBuf};
 
 use forest_core::binary::ParseSha256Error;
+use forest_core::jetstream_config::JetStreamSection;
 use forest_core::yaml::{ConfigError, ConfigKey, ConfigProblem, KeyCheckedYamlMapping};
 use serde::de::DeserializeOwned;
 use url::Url;
@@ -32,8 +33,8 @@ use crate::environment::EnvironmentVariables;
 /// The configuration template that `morpheus init` writes.
 pub const TEMPLATE: &str = include_str!("../../config.example.yaml");
 
-/// The general settings in the morpheus configuration file: provider, machines and engine. The other sections are only
-/// checked for their structure here.
+/// The general settings in the morpheus configuration file: provider, machines, engine and JetStream. The other
+/// sections are only checked for their structure here.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct CliConfig {
     /// The provider of machines, or `None` if none is configured.
@@ -42,6 +43,8 @@ pub struct CliConfig {
     pub machines: Vec<String>,
     /// The engine that nodes run.
     pub engine: EngineBinarySelectionConfig,
+    /// Durability and size limits of the JetStream stores of new forests.
+    pub jetstream: JetStreamSection,
 }
 
 /// The `engine` section of the configuration file, which selects the binary that nodes run.
@@ -95,6 +98,9 @@ fn parse_root(
     Ok(CliConfig {
         provider: parse_choice(&root.section("machine")?, "provider", env)?,
         engine: parse_engine(&root.section("engine")?, env)?,
+        jetstream: JetStreamSection::parse(&root.section("jetstream")?, |field| {
+            expand::expand_field(field, env)
+        })?,
         machines: root.get_or_default("machines").parse_list(|item| expand::expand_field(item, env))?,
     })
 }

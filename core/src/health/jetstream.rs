@@ -19,6 +19,8 @@ pub struct JetStreamUsageReport {
     pub storage_limit_bytes: u64,
     /// Memory storage in use, in bytes.
     pub memory_bytes: u64,
+    /// When the running server syncs messages to disk: `always`, or an interval such as `2m`. It is `null` if unknown.
+    pub sync: Option<String>,
     /// Number of streams with a replica on this node.
     pub streams: u64,
     /// Number of consumers of the streams with a replica on this node.

@@ -1,10 +1,13 @@
 //! Responses about JetStream: the meta group, streams and consumers.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use jiff::Timestamp;
 use serde::Deserialize;
 use serde_json::Value;
+
+use crate::jetstream_config::JetStreamSyncPolicy;
 
 /// The account of clients without credentials, including NimsForest's.
 pub const GLOBAL_ACCOUNT: &str = "$G";
@@ -17,6 +20,8 @@ pub struct Jsz {
     pub disabled: bool,
     /// Bytes in memory streams.
     pub memory: u64,
+    /// Bytes that memory streams reserve with `max_bytes`.
+    pub reserved_memory: u64,
     /// Bytes in file streams.
     pub storage: u64,
     /// The server's limits.
@@ -59,6 +64,22 @@ pub struct JszConfig {
     pub max_memory: u64,
     /// The server's limit for file streams, in bytes.
     pub max_storage: u64,
+    /// Interval of the background sync, in nanoseconds. The server also reports it with `sync_always`.
+    pub sync_interval: u64,
+    /// Whether the server syncs every write.
+    pub sync_always: bool,
+}
+
+impl JszConfig {
+    /// Returns the sync policy that the server runs with, or `None` if it reports none.
+    #[must_use]
+    pub fn sync_policy(&self) -> Option<JetStreamSyncPolicy> {
+        match (self.sync_always, self.sync_interval) {
+            (true, _) => Some(JetStreamSyncPolicy::Always),
+            (false, 0) => None,
+            (false, nanos) => Some(JetStreamSyncPolicy::Interval(Duration::from_nanos(nanos))),
+        }
+    }
 }
 
 /// The meta group, as reported by one server.

@@ -9,6 +9,7 @@ mod corruption;
 mod engine;
 mod engine_faults;
 mod hostile_share;
+mod jetstream_config;
 mod launch_options;
 mod lifecycle;
 mod manual_reset;

@@ -75,7 +75,7 @@ fn cluster_creation_over_ssh_resumes_after_a_kill_and_refuses_machines_of_anothe
     fs::write(&known_hosts, "").unwrap();
     assert_eq!(run_plant(&machines, line).assert_exit_code(1).json()["error"]["reason"], "ssh_failed");
     fs::write(&known_hosts, keys).unwrap();
-    machines.power_off(2);
+    machines.kill(2);
     assert_eq!(run_plant(&machines, line).assert_exit_code(1).json()["error"]["reason"], "ssh_failed");
     assert_eq!(read_registry(&machines), Value::Null, "a failed plant should not create the registry");
     machines.power_on(2);
@@ -98,7 +98,7 @@ fn cluster_creation_over_ssh_resumes_after_a_kill_and_refuses_machines_of_anothe
     assert!(refused.contains("for grove grove-node-2"), "{refused}");
     fs::rename(&other, &own).unwrap();
 
-    machines.power_off(2);
+    machines.kill(2);
     assert!(run_morpheus(&machines, "teardown grove --yes").assert_exit_code(1).stderr.contains("--force"));
     let _ = run_morpheus(&machines, "teardown grove --yes --force").assert_exit_code(0);
     assert_uninstalled(&machines, 1);

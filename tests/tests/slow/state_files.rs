@@ -31,7 +31,7 @@ use ExpectedDamagedFileRecovery::{Restored, Tolerated};
 
 /// Groups of state files that are damaged together, with the expected outcome.
 const DAMAGE_CASES: &[(&[&str], ExpectedDamagedFileRecovery)] = &[
-    (&["state/limits.json"], Restored),
+    (&["state/memory-streams.json"], Tolerated),
     (&["state/cluster.json"], Restored),
     (&["state/engine-version.json"], Restored),
     (&["state/store.json"], Restored),
@@ -48,6 +48,7 @@ const DAMAGE_CASES: &[(&[&str], ExpectedDamagedFileRecovery)] = &[
     (&["state/log/engine.log"], Tolerated),
     (&["state/log/engine.position"], Tolerated),
     (&["run/nats-server.conf"], Restored),
+    (&["run/store-options.conf"], Restored),
     (&["run/client-gate.conf"], Tolerated),
     (&["run/witness.conf"], Restored),
     (&["run/witness-credentials.json"], Restored),
@@ -91,12 +92,8 @@ fn node_recovers_from_rolled_back_state_files() {
 }
 
 fn assert_recovers_from(damage: DamageFn) {
-    let mut grove = node_builder("grove-node-1", &nats::server()).short_lease(1500).prepare();
-    // This limit exceeds any real disk. Recomputed limits would be lower, which a running server does not accept.
-    fs::create_dir(grove.path("state")).unwrap();
-    fs::write(grove.path("state/limits.json"), r#"{"max_memory":67108864,"max_file":2199023255552}"#)
-        .unwrap();
-    grove.start();
+    let limits = "jetstream: { max_memory_store: 64MiB, max_file_store: 2TiB }";
+    let grove = node_builder("grove-node-1", &nats::server()).short_lease(1500).config(limits).start();
     grove.wait_until_healthy();
     let mut fixture = StateFileCorruptionFixture { before: all_files(&grove), grove };
     fixture.advance_state();

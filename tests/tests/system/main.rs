@@ -9,6 +9,7 @@ mod addresses;
 mod bare_machine;
 mod cluster;
 mod debian_package;
+mod durability;
 mod firewall;
 mod hang;
 mod hangfs;

@@ -16,7 +16,7 @@ fn cluster_on_existing_machines_is_created_grown_shrunk_and_torn_down_over_ssh()
     let nodes = planted["nodes"].as_array().unwrap();
     assert!(nodes.len() == 3 && nodes.iter().all(|node| node["status"] == "pass"), "{planted:#}");
 
-    machines.power_off(3);
+    machines.kill(3);
     let status = run_morpheus(&machines, "status grove").assert_exit_code(4);
     assert!(status.stderr.contains("morpheus shrink grove grove-node-3 --force"), "{status:?}");
     let _ = retry_until_success(&machines, "shrink grove grove-node-3 --force --yes --json");

@@ -39,9 +39,7 @@ pub(super) async fn show(sandbox: &DemoSandbox) -> anyhow::Result<()> {
     publish(&jetstream, 0..BATCH_SIZE).await?;
     println!("    Messages acknowledged by a quorum: {}", count_messages(&jetstream).await?);
 
-    print_heading(
-        "Simulate a power failure: kill the agent and the NATS server of grove-node-2 with SIGKILL.",
-    );
+    print_heading("Simulate a crash: kill the agent and the NATS server of grove-node-2 with SIGKILL.");
     let node_directory = sandbox.path().join("morpheus/local/forests/grove/grove-node-2");
     ensure!(sandbox.kill_processes(&node_directory) > 0, "no process runs in {}", node_directory.display());
 

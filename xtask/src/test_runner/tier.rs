@@ -8,6 +8,7 @@ const SYSTEM_TEST_PACKAGES: &[&str] = &[
     "apache2-bin",
     "bash",
     "binutils",
+    "e2fsprogs",
     "iproute2",
     "libfaketime",
     "mount",
@@ -20,6 +21,7 @@ const SYSTEM_TEST_PACKAGES: &[&str] = &[
     "tcpdump",
     "ufw",
     "util-linux",
+    "xfsprogs",
 ];
 const WEBDAV_SERVER_PACKAGES: &[&str] =
     &["libnginx-mod-http-dav-ext", "lighttpd-mod-webdav", "nginx", "python3-pip", "rclone"];

@@ -18,8 +18,8 @@ use crate::commands::{AgentCliCommandError, call_daemon};
 use crate::config::AgentSettings;
 use crate::control::ControlRequest;
 use crate::engine::configured_engine;
-use crate::engine::store::limits::JetStreamLimits;
-use crate::engine::store::limits::free_space;
+use crate::engine::store::free_space;
+use crate::engine::store::options::JetStreamStoreOptions;
 use crate::engine::version::BinaryVersionCache;
 use crate::engine::{store, store::format};
 use crate::fault::{Fault, format_chain};
@@ -120,7 +120,7 @@ impl ImportStoreCommand<'_> {
             reported: streams.values().map(|stream| snapshot::reported_stream(&stream.info)).collect(),
             dropped_messages: count_dropped_messages(&server, &streams),
             free_bytes,
-            limit_bytes: JetStreamLimits::load_or_derive(self.settings)?.max_file,
+            limit_bytes: JetStreamStoreOptions::configured(self.settings)?.max_file,
         };
         let names = self.select_streams(&survey)?;
         streams.retain(|name, _| names.contains(name));

@@ -21,7 +21,7 @@ fn render(store_dir: &Path, role: NatsServerRole<'_>, routes: &[SocketAddr]) -> 
         role,
         client_listen: "127.0.0.1:4222".parse().unwrap(),
         store_dir,
-        limits: JetStreamLimits { max_memory: 1 << 28, max_file: 1 << 33 },
+        store_options: StoreOptionsSource::IncludeFile,
         cluster: Some(NatsClusterConfig {
             name: "grove",
             listen: "[::]:6222".parse().unwrap(),
@@ -60,8 +60,7 @@ fn rendered_nats_server_config_matches_the_snapshot() {
     lame_duck_grace_period: "3s"
     jetstream {
       store_dir: "/var/lib/nimsforest/jetstream"
-      max_memory_store: 268435456
-      max_file_store: 8589934592
+      include "store-options.conf"
       unique_tag: "node:"
     }
     accounts {
@@ -177,7 +176,7 @@ fn loopback_client_port_is_not_advertised_in_a_nimsforest_cluster() {
             system_user: &record.sys,
             tls: None,
         };
-        let limits = JetStreamLimits { max_memory: 1, max_file: 1 };
+        let store_options = StoreOptionsSource::WITHOUT_STREAMS;
         let client_listen = client.parse().unwrap();
         let store_dir = Path::new("/x");
         NatsServerConfigInputs {
@@ -185,7 +184,7 @@ fn loopback_client_port_is_not_advertised_in_a_nimsforest_cluster() {
             role: engine_role(),
             client_listen,
             store_dir,
-            limits,
+            store_options,
             cluster: Some(cluster),
         }
         .render()

@@ -6,8 +6,9 @@ use jiff::Timestamp;
 use proptest::prelude::*;
 
 use super::*;
-use crate::engine::nats_config::{NatsClusterConfig, NatsServerConfigInputs, NatsServerRole};
-use crate::engine::store::limits::JetStreamLimits;
+use crate::engine::nats_config::{
+    NatsClusterConfig, NatsServerConfigInputs, NatsServerRole, StoreOptionsSource,
+};
 
 /// Returns the cluster record at each stage of two route password rotations.
 fn rotation_stages() -> Vec<SharedClusterRecord> {
@@ -39,7 +40,7 @@ fn config(record: &SharedClusterRecord, new_password_only: bool, nodes: u8) -> R
         system_user: credentials.sys,
         tls: None,
     };
-    let limits = JetStreamLimits { max_memory: 1, max_file: 1 };
+    let store_options = StoreOptionsSource::WITHOUT_STREAMS;
     let name = "n1";
     let client_listen = ([127, 0, 0, 1], 4222).into();
     let store_dir = Path::new("/s");
@@ -48,7 +49,7 @@ fn config(record: &SharedClusterRecord, new_password_only: bool, nodes: u8) -> R
         role: NatsServerRole::Witness,
         client_listen,
         store_dir,
-        limits,
+        store_options,
         cluster: Some(cluster),
     }
     .render()

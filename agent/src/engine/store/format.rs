@@ -82,6 +82,18 @@ fn streams_matching(
     Ok(names)
 }
 
+/// Returns the bytes that the file streams in the store `dir` reserve with `max_bytes`. A stream whose metadata cannot
+/// be read is not counted.
+///
+/// # Errors
+/// Fails with `data_dir` if the store cannot be listed.
+pub fn reserved_bytes(dir: &Path) -> Result<u64, Fault> {
+    // A consumer's metadata has a `max_bytes` too, which limits a pull request. Only a stream's has `storage`.
+    let streams = read_metadata(dir)?.into_iter().filter_map(|(_, metadata)| metadata);
+    let file_streams = streams.filter(|metadata| metadata["storage"] == "file");
+    Ok(file_streams.filter_map(|metadata| metadata["max_bytes"].as_u64()).fold(0, u64::saturating_add))
+}
+
 /// Returns the metadata of every stream and consumer with the stream's name, or `None` for unreadable metadata. Names
 /// are prefixed with the account unless it is `$G`.
 fn read_metadata(dir: &Path) -> Result<Vec<(String, Option<Value>)>, Fault> {

@@ -8,6 +8,7 @@ use forest_core::reason::Reason;
 use super::EngineReconcileStep;
 use super::decide::{EngineProcessAction, EngineRunOrStopRequest, FILE_TIMESTAMP_TOLERANCE};
 use super::desired::{DesiredEngine, EngineRunSpec};
+use super::store_options::RunningEngineStore;
 use crate::cluster::client_gate::ClientAdmissionGate;
 use crate::cluster::join_marker::JoinMarkerFile;
 use crate::cluster::reload::reload_server;
@@ -16,6 +17,7 @@ use crate::engine::launch_spec::{DraftServerConfigFile, EngineOrWitnessLaunchSpe
 use crate::engine::nats_config::RenderedNatsConfig;
 use crate::engine::nats_server::NatsServerEngine;
 use crate::engine::routes::pending::PendingRoutesFile;
+use crate::engine::store::options_file::StoreOptionsFile;
 use crate::engine::{lame_duck, nats_server};
 use crate::fault::Fault;
 use crate::node::{ObservedClusterMember, ObservedShare};
@@ -116,7 +118,8 @@ impl EngineReconcileStep {
         observed: &ObservedClusterMember,
     ) -> Result<String, Fault> {
         let step = self.clone();
-        let (run, draft) = run_blocking(move || step.prepare_start(run)).await?;
+        let store = RunningEngineStore::observe(&self.settings, observed);
+        let (run, draft) = run_blocking(move || step.prepare_start(run, store)).await?;
         let spec = run.server_spec;
         nats_server::check_config(&spec.command, draft.path()).await?;
         let spec_to_write = spec.clone();
@@ -160,7 +163,11 @@ impl EngineReconcileStep {
     }
 
     /// Persists the state that must exist before the engine starts, and writes a draft of the configuration.
-    fn prepare_start(&self, run: EngineRunSpec) -> Result<(EngineRunSpec, DraftServerConfigFile), Fault> {
+    fn prepare_start(
+        &self,
+        run: EngineRunSpec,
+        store: Option<RunningEngineStore>,
+    ) -> Result<(EngineRunSpec, DraftServerConfigFile), Fault> {
         // An old server may reject the configuration, which would hide the real cause.
         if let Err(fault) =
             self.versions.require_supported(&run.server_spec.command.binary, &NatsServerEngine)
@@ -171,7 +178,10 @@ impl EngineReconcileStep {
         if let Some((bootstrap_id, phase)) = &run.join_marker {
             JoinMarkerFile::new(&self.settings).write_phase(bootstrap_id, *phase)?;
         }
-        run.limits.persist_if_absent(&self.settings)?;
+        if let Some(store) = store {
+            store.persist(&self.settings)?;
+        }
+        StoreOptionsFile::new(&self.settings).ensure_exists()?;
         self.certificates.persist()?;
         // The configuration may include the client gate file, so it must exist.
         ClientAdmissionGate::new(&self.settings).ensure_file()?;

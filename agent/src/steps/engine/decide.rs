@@ -19,7 +19,6 @@ use crate::engine::launch_digest::EngineLaunchConfigHash;
 use crate::engine::launch_spec::EngineOrWitnessLaunchSpec;
 use crate::engine::nats_config::RenderedNatsConfig;
 use crate::engine::routes;
-use crate::engine::store::limits::JetStreamLimits;
 use crate::fault::Fault;
 use crate::node::ObservedChildProcess;
 use crate::steps::ReconcileDecision;
@@ -171,8 +170,6 @@ pub(super) enum EngineProcessAction {
 
 /// A fact about the engine to persist for later runs of the agent.
 pub(super) enum EngineFactToPersist {
-    /// The engine's storage limits.
-    Limits(JetStreamLimits),
     /// Persist the engine's TLS certificate.
     Certificate,
     /// Persist the id of the forest's bootstrap and how far this node has got in joining the meta group.
@@ -262,7 +259,7 @@ fn decide_run(
         "the engine must join the meta group again"
     } else {
         // Persist these again in case their files were lost.
-        updates.extend([EngineFactToPersist::Limits(run.limits), EngineFactToPersist::Certificate]);
+        updates.push(EngineFactToPersist::Certificate);
         updates.extend(
             run.join_marker
                 .iter()

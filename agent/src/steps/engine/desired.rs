@@ -13,8 +13,9 @@ use crate::cluster::membership::{ClusterJoinWaitReason, NextClusterJoinAction, e
 use crate::config::AgentSettings;
 use crate::engine::certificate::{NodeCertificateIssuer, TlsFiles};
 use crate::engine::launch_spec::{EngineOrWitnessLaunchSpec, SingleNodeClusterPortMode};
-use crate::engine::nats_config::{NatsClusterConfig, NatsServerConfigInputs, NatsServerRole};
-use crate::engine::store::limits::JetStreamLimits;
+use crate::engine::nats_config::{
+    NatsClusterConfig, NatsServerConfigInputs, NatsServerRole, StoreOptionsSource,
+};
 use crate::engine::{Engine, EngineProperties, configured_engine, launch_options, nats_server, routes};
 use crate::fault::Fault;
 use crate::node::{ObservedClusterMember, ObservedShare};
@@ -56,9 +57,6 @@ pub(super) struct EngineRunSpec {
     pub(super) server_spec: EngineOrWitnessLaunchSpec,
     /// The launch spec of NimsForest, which replaces the standby server, if this node should run it.
     pub(super) nimsforest_spec: Option<EngineOrWitnessLaunchSpec>,
-    /// The JetStream storage limits in the configuration. They are fixed, because recomputed limits would vary with
-    /// free space and a running server rejects changes to them.
-    pub(super) limits: JetStreamLimits,
     /// The bootstrap id and meta group join phase to persist in the join marker file before the engine starts.
     pub(super) join_marker: Option<(String, MetaGroupJoinPhase)>,
     /// Whether the node has joined the meta group and must release its join slot, so that the next node can join.
@@ -131,18 +129,12 @@ pub(super) fn desired_engine(
         }
         Err(fault) => return Ok(DesiredEngine::DoNotStart(fault)),
     };
-    let limits_unknown = || {
-        let message = "waiting for the running engine to report its JetStream storage limits";
-        DesiredEngine::DoNotStart(Fault::new(Reason::EngineStarting, message))
-    };
     if membership.is_permanently_standalone(settings) {
-        let Some(limits) = storage_limits(settings, observed)? else { return Ok(limits_unknown()) };
-        let spec = server_launch_spec(settings, server, limits, true, None);
+        let spec = server_launch_spec(settings, server, true, None);
         let nimsforest_spec = application_spec(SingleNodeClusterPortMode::Standalone)?;
         let run = EngineRunSpec {
             server_spec: spec,
             nimsforest_spec,
-            limits,
             join_marker: None,
             releases_join_slot: false,
             start_after: None,
@@ -173,10 +165,9 @@ pub(super) fn desired_engine(
         }
         (NextClusterJoinAction::Run, Some(record)) => {
             let join_marker = membership.plan.phase.map(|phase| (record.bootstrap_id.clone(), phase));
-            let Some(limits) = storage_limits(settings, observed)? else { return Ok(limits_unknown()) };
             let tls = certificates.current(record, address)?;
             let routes = RouteConfigInputs { address, new_password_only, tls: tls.as_ref() };
-            let spec = member_spec(settings, server, &membership, record, limits, routes);
+            let spec = member_spec(settings, server, &membership, record, routes);
             // The launch options apply to the engine only, and not to a standby server.
             let is_engine = !engine.properties().has_standby_server;
             let spec = if is_engine { with_launch_options(spec)? } else { spec };
@@ -189,31 +180,12 @@ pub(super) fn desired_engine(
             let run = EngineRunSpec {
                 server_spec: spec,
                 nimsforest_spec,
-                limits,
                 join_marker,
                 releases_join_slot,
                 start_after: membership.founder_route,
             };
             Ok(DesiredEngine::Run(Box::new(run)))
         }
-    }
-}
-
-/// Returns the engine's storage limits as reported by the server, or else as persisted or derived. Returns `None` if
-/// none are persisted and the running server has not responded yet.
-fn storage_limits(
-    settings: &AgentSettings,
-    observed: &ObservedClusterMember,
-) -> Result<Option<JetStreamLimits>, Fault> {
-    // Ignore the limits that NimsForest reports, because they do not come from the agent's configuration.
-    let runs_server = observed.engine.runs_generated_config(settings);
-    let is_responding = runs_server && observed.cluster.view.responding_pid == observed.engine.pid();
-    if let Some(limits) = observed.cluster.view.limits.filter(|_| is_responding) {
-        return Ok(Some(limits));
-    }
-    match JetStreamLimits::load(settings)? {
-        None if runs_server && !is_responding => Ok(None),
-        _ => JetStreamLimits::load_or_derive(settings).map(Some),
     }
 }
 
@@ -238,7 +210,6 @@ fn member_spec(
     server: NatsServerBinary<'_>,
     membership: &MembershipPlanWithInputs,
     record: &SharedClusterRecord,
-    limits: JetStreamLimits,
     RouteConfigInputs { address, new_password_only, tls }: RouteConfigInputs<'_>,
 ) -> EngineOrWitnessLaunchSpec {
     let credentials = record.active_credentials();
@@ -262,13 +233,12 @@ fn member_spec(
         system_user: credentials.sys,
         tls,
     };
-    server_launch_spec(settings, server, limits, accepts_streams, Some(cluster))
+    server_launch_spec(settings, server, accepts_streams, Some(cluster))
 }
 
 fn server_launch_spec(
     settings: &AgentSettings,
     NatsServerBinary { binary, has_client_gate, max_payload }: NatsServerBinary<'_>,
-    limits: JetStreamLimits,
     accepts_streams: bool,
     cluster: Option<NatsClusterConfig<'_>>,
 ) -> EngineOrWitnessLaunchSpec {
@@ -284,7 +254,7 @@ fn server_launch_spec(
         },
         client_listen: listen.client,
         store_dir: &engine.data_dir,
-        limits,
+        store_options: StoreOptionsSource::IncludeFile,
         cluster,
     };
     let config_path = settings.runtime_dir.join(nats_server::CONFIG_FILE_NAME);

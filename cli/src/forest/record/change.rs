@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use forest_core::id::{ForestId, NodeId};
+use forest_core::jetstream_config::JetStreamSection;
 use forest_core::registry::{Registry, add_tombstone, edit_forest, remove_entry};
 use forest_core::time::rfc3339;
 use jiff::Timestamp;
@@ -33,6 +34,8 @@ pub struct NewForestSettings<P> {
     pub monitoring: MonitoringPortAccess,
     /// The environment variables and files of the engines.
     pub launch_options: StoredEngineLaunchOptions,
+    /// Durability and size limits of the nodes' JetStream stores.
+    pub jetstream: JetStreamSection,
 }
 
 impl<P: ForestBinariesSpec> NewForestSettings<P> {
@@ -47,6 +50,7 @@ impl<P: ForestBinariesSpec> NewForestSettings<P> {
             binaries,
             monitoring: MonitoringPortAccess::Open,
             launch_options: StoredEngineLaunchOptions::default(),
+            jetstream: JetStreamSection::default(),
         }
     }
 
@@ -66,6 +70,7 @@ impl<P: ForestBinariesSpec> NewForestSettings<P> {
             previous: Vec::new(),
             monitoring: self.monitoring,
             launch_options: self.launch_options.clone(),
+            jetstream: self.jetstream,
             grown_at: None,
         }
     }

@@ -48,6 +48,7 @@ fn request(count: u8) -> NewForestSettings<TestBinaries> {
         binaries: None,
         monitoring: MonitoringPortAccess::Open,
         launch_options: StoredEngineLaunchOptions::default(),
+        jetstream: JetStreamSection::default(),
     }
 }
 

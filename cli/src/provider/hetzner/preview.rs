@@ -26,7 +26,13 @@ pub(super) fn render(
     let binaries = &preflight.binaries;
     let launch_options = &record.launch_options;
     let monitoring = record.monitoring;
-    let inputs = CloudInitDataInputs { forest: &record.id, binaries, launch_options, monitoring };
+    let inputs = CloudInitDataInputs {
+        forest: &record.id,
+        binaries,
+        launch_options,
+        monitoring,
+        jetstream: record.jetstream,
+    };
     let example = preflight.accounts.as_ref().and_then(|accounts| accounts.placeholder_account(MASK.into()));
     let configured_account =
         || (SmbShare { password: MASK.into(), ..provider.share.clone() }, provider.location.clone());

@@ -221,6 +221,7 @@ impl MachineProvisioning for HetznerProvider {
             binaries,
             launch_options: &launch_options,
             monitoring: record.monitoring,
+            jetstream: record.jetstream,
         };
         // Detect invalid user data before any server is created.
         for node in nodes {

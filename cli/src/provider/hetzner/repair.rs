@@ -204,6 +204,7 @@ mod tests {
             binaries: None,
             monitoring: MonitoringPortAccess::Open,
             launch_options: crate::forest::launch_options::StoredEngineLaunchOptions::default(),
+            jetstream: forest_core::jetstream_config::JetStreamSection::default(),
         };
         let (registry, record, _) = plant(&Registry::empty(), &grove(), &request, writer).unwrap();
         (registry.unwrap(), record)

@@ -5,6 +5,7 @@ use forest_cloud_init::{
 };
 use forest_core::binary::{BinaryDownloadUrlAndDigest, ParseSha256Error};
 use forest_core::id::{ForestId, NodeId};
+use forest_core::jetstream_config::JetStreamSection;
 use forest_core::reason::Reason;
 use forest_core::secret::Secret;
 use url::Url;
@@ -32,6 +33,8 @@ pub struct CloudInitDataInputs<'a> {
     pub launch_options: &'a StoredEngineLaunchOptions,
     /// Access policy for the engines' NATS monitoring port.
     pub monitoring: MonitoringPortAccess,
+    /// Durability and size limits of the JetStream stores.
+    pub jetstream: JetStreamSection,
 }
 
 impl CloudInitDataInputs<'_> {
@@ -71,6 +74,7 @@ impl CloudInitDataInputs<'_> {
             },
             witness: binaries.witness.as_ref().map(download_from_share).transpose()?,
             launch_options,
+            jetstream: self.jetstream,
             monitoring_peers_only: self.monitoring == MonitoringPortAccess::Closed,
         };
         data.render().map_err(|err| user_data_error(&err.to_string()))

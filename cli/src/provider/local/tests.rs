@@ -33,6 +33,7 @@ fn request(count: u8, seed: u64) -> NewForestSettings<LocalForestBinaries> {
         binaries,
         monitoring: MonitoringPortAccess::Open,
         launch_options: StoredEngineLaunchOptions::default(),
+        jetstream: forest_core::jetstream_config::JetStreamSection::default(),
     }
 }
 

@@ -217,7 +217,7 @@ impl SshProvider {
             }
             NodeRegistryAccessMethod::MountedPath(path) => (None, Some(path.clone())),
         };
-        let node = AgentYaml::new(record.id.clone(), node.clone());
+        let node = AgentYaml::new(record.id.clone(), node.clone()).with_jetstream(record.jetstream);
         Ok(AgentYaml { share, registry, ..node }.with_binaries(
             engine,
             witness,

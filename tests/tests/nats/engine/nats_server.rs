@@ -6,7 +6,9 @@ use std::os::unix::ffi::OsStrExt;
 
 use forest_agent::testing::engine::diagnose::find_address_in_use;
 use forest_agent::testing::engine::lame_duck::shut_down;
-use forest_agent::testing::engine::nats_config::{JetStreamLimits, NatsServerConfigInputs, NatsServerRole};
+use forest_agent::testing::engine::nats_config::{
+    JetStreamStoreOptions, NatsServerConfigInputs, NatsServerRole, StoreOptionsSource,
+};
 use forest_agent::testing::engine::nats_server::{CONFIG_FILE_NAME, NatsServerEngine, check_config, command};
 use forest_agent::testing::engine::ports::{PortOwner, find_owner};
 use forest_agent::testing::nats::client::NatsClient;
@@ -33,7 +35,11 @@ fn write_config(fixture: &EngineFixture, store: &Path) -> PathBuf {
         },
         client_listen: fixture.address(CLIENT_PORT),
         store_dir: store,
-        limits: JetStreamLimits { max_memory: 32 << 20, max_file: 64 << 20 },
+        store_options: StoreOptionsSource::Inline(JetStreamStoreOptions {
+            max_memory: 32 << 20,
+            max_file: 64 << 20,
+            ..JetStreamStoreOptions::WITHOUT_STREAMS
+        }),
         cluster: None,
     };
     let path = fixture.path(CONFIG_FILE_NAME);

@@ -13,7 +13,7 @@ use serde_json::Value;
 use sha2::{Digest, Sha256};
 
 use super::failover::{
-    HOSTS, power_off, wait_for_active_host, wait_for_meta_leadership_after_scale_up, wait_until_replicated,
+    HOSTS, kill_host, wait_for_active_host, wait_for_meta_leadership_after_scale_up, wait_until_replicated,
 };
 use crate::common::schema;
 
@@ -140,7 +140,7 @@ fn dead_node_that_ran_nimsforest_is_removed_from_the_cluster_and_replaced_withou
     let others: Vec<_> = HOSTS.into_iter().filter(|n| *n != first).collect();
     let publisher = NimsforestLoadPublisher::start(&forest.network, others[0]);
     wait_for_more_acks(&publisher);
-    power_off(&mut forest, first);
+    kill_host(&mut forest, first);
     let active_host = wait_for_active_host(&forest, &others);
     let dead = forest.nodes[first - 1].id.clone();
     let (succeeded, result) = run(&forest, active_host, &["forget", &dead, "--json"]);

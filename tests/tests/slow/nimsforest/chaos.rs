@@ -8,7 +8,7 @@ use forest_tests::process;
 use forest_tests::wait::{round_count, sleep_random, wait_until};
 use rustix::process::Signal;
 
-use super::failover::{HOSTS, power_off, three_node_forest, wait_for_active_host, wait_until_replicated};
+use super::failover::{HOSTS, kill_host, three_node_forest, wait_for_active_host, wait_until_replicated};
 
 /// Applies `kill` to the host that runs NimsForest `kill_count` times. `restore` restores that host once NimsForest
 /// runs again on any node.
@@ -53,10 +53,10 @@ fn repeated_kills_of_the_active_nimsforest_process_lose_no_messages() {
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn power_loss_of_the_host_running_nimsforest_loses_no_messages() {
+fn kill_of_the_host_running_nimsforest_loses_no_messages() {
     // Only `make test-full FOREST_CHAOS=long` runs more than one round, because a second host failure occasionally
     // leaves RIVER without a leader (`docs/limits.md`).
-    assert_failover_loses_nothing(round_count(1, 30), power_off, |forest, n| {
+    assert_failover_loses_nothing(round_count(1, 30), kill_host, |forest, n| {
         forest.network.reconnect(n).unwrap();
         forest.nodes[n - 1].start();
     });

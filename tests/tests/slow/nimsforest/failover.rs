@@ -1,4 +1,4 @@
-//! A three-node NimsForest cluster whose hosts can be powered off.
+//! A three-node NimsForest cluster whose hosts can be killed.
 
 use std::fs;
 
@@ -44,8 +44,8 @@ pub(super) fn wait_until_replicated(forest: &NimsforestFixture, n: usize) {
     }
 }
 
-/// Simulates a power loss: disconnects host `n` and kills all of its processes.
-pub(super) fn power_off(forest: &mut NimsforestFixture, n: usize) {
+/// Disconnects host `n` and kills all of its processes. Data that they have written but not synced survives.
+pub(super) fn kill_host(forest: &mut NimsforestFixture, n: usize) {
     forest.network.disconnect(n).unwrap();
     let node = &mut forest.nodes[n - 1];
     node.signal(Signal::KILL);

@@ -10,7 +10,7 @@ use forest_tests::wait::{wait_for_value, wait_until};
 use rustix::process::Signal;
 use serde_json::Value;
 
-use super::failover::{HOSTS, power_off, three_node_forest, wait_for_active_host, wait_until_replicated};
+use super::failover::{HOSTS, kill_host, three_node_forest, wait_for_active_host, wait_until_replicated};
 use crate::common::schema;
 
 /// Time after which a leader lease that was not renewed passes to another node.
@@ -52,7 +52,7 @@ fn nimsforest_fails_over_from_a_dead_node_which_later_returns_as_a_passive_stand
     wait_until_replicated(&forest, first);
 
     let started_at = Instant::now();
-    power_off(&mut forest, first);
+    kill_host(&mut forest, first);
     let second = wait_for_active_host(&forest, &others);
     eprintln!("failed over after {:?}", started_at.elapsed());
 

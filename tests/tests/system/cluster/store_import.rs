@@ -71,7 +71,8 @@ fn jetstream_store_import_lists_all_blockers_and_changes_nothing_until_they_are_
     assert!(parts.iter().all(|part| message.contains(part)), "{message}");
     running.stop();
     fs::write(old.path("jetstream/jetstream/$G/streams/damaged/meta.inf"), "{").unwrap();
-    fs::write(old.path("state/limits.json"), r#"{"max_memory": 33554432, "max_file": 1073741824}"#).unwrap();
+    let config = fs::read_to_string(old.path("agent.yaml")).unwrap();
+    fs::write(old.path("agent.yaml"), config + "jetstream: { max_file_store: 1GiB }\n").unwrap();
     let before = sorted_dir_entries(&old.path("jetstream/jetstream/$G/streams"));
     let message = import_refused(&old, &[], "store_import_refused");
     for part in [

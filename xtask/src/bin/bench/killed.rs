@@ -122,6 +122,7 @@ fn start_agent_nodes(registry: &Path) -> Vec<Node> {
         node_builder(&format!("grove-node-{n}"), &nats::server())
             .registry(registry)
             .poll_interval("5s")
+            .config(crate::build::BASELINE_SYNC_CONFIG)
             .start()
     };
     (1..=3).map(start_node).collect()

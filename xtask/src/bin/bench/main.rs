@@ -81,7 +81,7 @@ fn bench_startup() -> anyhow::Result<()> {
     let mut baseline_times = Vec::new();
     for _ in 0..PAIRS {
         let started_at = Instant::now();
-        let mut node = node_builder("grove-node-1", &server).start();
+        let mut node = node_builder("grove-node-1", &server).config(build::BASELINE_SYNC_CONFIG).start();
         wait_until("the agent is ready", || node.get("/readyz").filter(|response| response.code == 200));
         times.push(started_at.elapsed());
         let ip = node.ip;

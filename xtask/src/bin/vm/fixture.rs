@@ -91,6 +91,7 @@ impl VmNetworkAndBinariesFixture {
             },
             witness: None,
             launch_options: forest_cloud_init::EngineSecretAndFileRefs::default(),
+            jetstream: forest_core::jetstream_config::JetStreamSection::default(),
             monitoring_peers_only: false,
         }
     }

@@ -224,7 +224,6 @@ fn desired_run(spec: &EngineOrWitnessLaunchSpec) -> DesiredEngine {
     DesiredEngine::Run(Box::new(EngineRunSpec {
         server_spec: spec.clone(),
         nimsforest_spec: None,
-        limits: JetStreamLimits { max_memory: 1, max_file: 1 },
         join_marker: None,
         releases_join_slot: false,
         start_after: None,

@@ -1,0 +1,62 @@
+//! The line of `status` that shows when the running servers sync messages to disk. Pure.
+
+use std::collections::BTreeMap;
+
+use forest_core::health::NimsforestRole;
+use forest_core::jetstream_config::JetStreamSyncPolicy;
+
+use crate::forest::probe::NodeProbeResult;
+use crate::sanitize;
+
+/// Returns the line for the probed nodes, or `None` if none of them reports its sync policy.
+pub(super) fn summary(probes: &[NodeProbeResult]) -> Option<String> {
+    let policies = probes.iter().filter_map(|probe| {
+        let sync = probe.health.as_ref().ok()?.report.jetstream.as_ref()?.sync.as_deref()?;
+        Some((probe.target.node.as_str(), sync))
+    });
+    describe(policies, probes.iter().any(|probe| probe.role() != NimsforestRole::None))
+}
+
+/// Describes the (node, policy) pairs. The nodes are named only if their policies differ.
+fn describe<'a>(policies: impl Iterator<Item = (&'a str, &'a str)>, runs_nimsforest: bool) -> Option<String> {
+    let mut nodes_by_policy: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+    for (node, policy) in policies {
+        nodes_by_policy.entry(policy).or_default().push(node);
+    }
+    let groups: Vec<String> = match nodes_by_policy.len() {
+        0 => return None,
+        1 => nodes_by_policy.keys().map(|policy| (*policy).to_owned()).collect(),
+        _ => nodes_by_policy
+            .iter()
+            .map(|(policy, nodes)| format!("{policy} on {}", nodes.join(", ")))
+            .collect(),
+    };
+    let meaning = if runs_nimsforest {
+        "NimsForest cannot be configured to sync always, so a power failure can lose acknowledged messages"
+    } else if nodes_by_policy.keys().all(|policy| policy.parse() == Ok(JetStreamSyncPolicy::Always)) {
+        "messages in file streams are on disk when they are acknowledged"
+    } else {
+        "a power failure can lose acknowledged messages"
+    };
+    Some(format!("sync: {} ({meaning})", sanitize::line(&groups.join("; "))))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sync_line_names_nodes_only_if_they_differ_and_promises_durability_only_if_all_sync_always() {
+        let line = |policies: &[(&str, &str)], nimsforest| describe(policies.iter().copied(), nimsforest);
+        assert_eq!(line(&[], false), None);
+        assert_eq!(
+            line(&[("a", "always"), ("b", "always")], false).unwrap(),
+            "sync: always (messages in file streams are on disk when they are acknowledged)"
+        );
+        assert_eq!(
+            line(&[("a", "always"), ("b", "2m"), ("c", "always")], false).unwrap(),
+            "sync: 2m on b; always on a, c (a power failure can lose acknowledged messages)"
+        );
+        assert!(line(&[("a", "always")], true).unwrap().contains("NimsForest cannot be configured"));
+    }
+}

@@ -80,10 +80,13 @@ def scrape(nodes, time_offset=0):
     series, now = {}, time.time() + time_offset
     for ip in nodes.values():
         request = urllib.request.Request(f"http://{ip}:8223/metrics", headers={"Accept": "text/plain"})
+        up = f'up{{instance="{ip}:8223",job="forest"}}'
+        series[up] = 0
         try:
             text = urllib.request.urlopen(request, timeout=5).read().decode()
         except OSError:
             continue
+        series[up] = 1
         for line in text.splitlines():
             sample = re.match(r"(\w+)(?:\{(.*)\})? (\S+)$", line)
             if sample:
@@ -156,11 +159,13 @@ def main(state):
     expect_alerts("healthy", nodes, {})
     expect_alerts("80 days later without certificate renewal", nodes, {"ForestCertificateExpiring": 3}, time_offset=80 * DAY)
     kill_node(state, third)
-    expect_alerts("one node is down", nodes, {"ForestNodeUnreachable": 2})
+    expect_alerts("one node is down", nodes, {"ForestNodeUnreachable": 2, "ForestStreamUnderReplicated": 1})
     kill_node(state, second)
     expect_alerts("two nodes are down", nodes, {"ForestNodeUnreachable": 1, "ForestLeaderless": 1, "ForestStreamLeaderless": 1})
+    kill_node(state, first)
+    expect_alerts("all nodes are down", nodes, {"ForestDown": 1})
     subprocess.run([MORPHEUS, "repair", "grove"], check=True, stdout=subprocess.DEVNULL)
-    expect_alerts("both nodes are repaired", nodes, {})
+    expect_alerts("all nodes are repaired", nodes, {})
     if os.path.ismount(state):
         fill_disk(state, nodes[first])
         wait_until(

@@ -163,6 +163,9 @@ pub enum AgentCliSubcommand {
         #[command(flatten)]
         common: CommonArgs,
     },
+    /// List the streams of the whole forest and the state of their replicas (/streams)
+    #[command(after_help = "Examples:\n  forest-agent streams\n  forest-agent streams --json")]
+    Streams(CommonArgs),
     /// Print a shell completion script
     #[command(after_help = "Examples:\n  forest-agent completions bash >> ~/.bashrc")]
     Completions {
@@ -240,7 +243,10 @@ impl AgentCliSubcommand {
     /// Returns whether the command must be refused if the node's state has an unknown format. Only commands that cannot
     /// change the state are exempt, so that an operator can still diagnose the node.
     pub fn needs_readable_state(&self) -> bool {
-        !matches!(self, Self::Check(_) | Self::Status { .. } | Self::Register { dry_run: true, .. })
+        !matches!(
+            self,
+            Self::Check(_) | Self::Streams(_) | Self::Status { .. } | Self::Register { dry_run: true, .. }
+        )
     }
 
     /// Returns the options that all commands share.
@@ -251,6 +257,7 @@ impl AgentCliSubcommand {
             | Self::Mount(common)
             | Self::Check(common)
             | Self::Rejoin(common)
+            | Self::Streams(common)
             | Self::Remount(common) => common,
             Self::Register { common, .. }
             | Self::CheckState { common, .. }

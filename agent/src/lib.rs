@@ -35,6 +35,7 @@ mod signals;
 mod state_file;
 mod steps;
 mod store_import;
+mod stream_inventory;
 mod supervisor;
 mod systemd;
 #[doc(hidden)]

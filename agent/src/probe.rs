@@ -4,7 +4,6 @@
 pub(crate) mod engine;
 mod schedule;
 mod source_mismatch;
-mod usage;
 
 use std::collections::BTreeSet;
 use std::io;
@@ -31,10 +30,10 @@ use crate::node::{
     ProbedClusterState, SystemAccountEndpoint,
 };
 use crate::poll_schedule::idle_poll_interval;
+use crate::stream_inventory::StreamHealthReceiver;
 use crate::supervisor::ChildProcessStatus;
 use engine::{EngineHealthProber, EngineProbeAddresses};
 use schedule::{ClusterMembershipFingerprint, MIN_PROBE_INTERVAL, fast_probe_interval};
-use usage::JetStreamUsageProber;
 
 /// Timeout of a single request in a health probe.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
@@ -42,7 +41,8 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 const LOG_TRIGGER_DELAY: Duration = Duration::from_secs(1);
 
 /// Runs the probe loop until the reconciler closes its channels. `engine_pid` carries the engine's pid, `status` its
-/// supervisor's status, and `observed` the observed state, which lists the peers.
+/// supervisor's status, and `observed` the observed state, which lists the peers. The results include the latest
+/// `stream_health`.
 #[expect(clippy::disallowed_methods, reason = "probing is a periodic task")]
 pub async fn run(
     settings: Arc<AgentSettings>,
@@ -51,6 +51,7 @@ pub async fn run(
     mut observed: watch::Receiver<ObservedNodeState>,
     results: mpsc::Sender<NodeHealthProbeResult>,
     proxy_errors: Option<ProxyErrorReceiver>,
+    mut stream_health: StreamHealthReceiver,
 ) {
     let (mut probe, monitor) =
         match (EngineHealthProber::new(REQUEST_TIMEOUT), MonitoringClient::new(REQUEST_TIMEOUT)) {
@@ -62,7 +63,6 @@ pub async fn run(
         };
     let target = engine_target(&settings);
     let mut client = CachedNatsClient::default();
-    let mut usage = JetStreamUsageProber::default();
     let mut fast_probes = 0;
     let mut previous_trigger = ClusterMembershipFingerprint::default();
     // Peers that had a route at the previous probe.
@@ -110,9 +110,11 @@ pub async fn run(
         let peers = join_all(
             peers.map(|(peer, connect_result)| evaluate_peer(peer, connect_result, routes, own_entry)),
         );
-        let usage = usage.probe(&monitor, target.monitor, pid, engine.as_ref());
         let witness = probe_witness(&settings, &state.share, state.witness.pid, engine.as_ref(), &view);
-        let (peers, witness, jetstream) = tokio::join!(peers, witness, usage);
+        let (peers, witness) = tokio::join!(peers, witness);
+        let latest_stream_health = stream_health.borrow_and_update().clone();
+        let jetstream =
+            engine.as_ref().and_then(|engine| engine.jetstream_usage(latest_stream_health)).map(Arc::new);
         routed_peers = peers.iter().filter(|peer| peer.has_route).map(|peer| peer.node.clone()).collect();
         let proxy_error = proxy_errors.as_ref().and_then(|proxy_errors| proxy_errors.borrow().clone());
         let finished_at = Instant::now();
@@ -158,6 +160,7 @@ pub async fn run(
             () = tokio::time::sleep(delay.max(MIN_PROBE_INTERVAL.min(settings.poll_interval))) => {}
             changed = engine_pid.changed() => if changed.is_err() { return },
             () = wait_for_state(&mut observed, |observed| ClusterMembershipFingerprint::from_observed(observed) != previous_trigger || (is_idle && !observed.is_idle)) => {}
+            Ok(()) = stream_health.changed() => {}
             // An unhealthy engine may log endlessly and is already probed often enough.
             () = wait_for_log_line(&mut status), if is_healthy => {}
         }

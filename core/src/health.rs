@@ -22,7 +22,7 @@ use crate::reason::{Reason, ReceivedReasonCode};
 use crate::time::Rfc3339Schema;
 
 pub use aggregate::{forest_status, role_labels};
-pub use jetstream::{JetStreamUsageReport, ReplicaReport, StreamReport, merge_streams};
+pub use jetstream::JetStreamUsageReport;
 
 /// The media type of the health endpoint's response.
 pub const CONTENT_TYPE: &str = "application/health+json";
@@ -423,11 +423,18 @@ impl ReportedHealthCheckResult {
         self.reason == Some(reason.into())
     }
 
-    /// Returns whether the health check passes, or only warns about a missing AI service key. Only the operator can
-    /// supply that key, and the engine runs without it.
+    /// Returns whether the health check passes, or only reports a full store. Nothing may wait for a full store to
+    /// clear, because consumers, restarts and new nodes are the ways to clear it.
+    #[must_use]
+    pub fn passes_apart_from_full_store(&self) -> bool {
+        self.status == HealthStatus::Pass || self.has_reason(Reason::StoreFull)
+    }
+
+    /// Returns whether the health check passes, or only warns about a full store or a missing AI service key. Only the
+    /// operator can resolve those, and the engine keeps running.
     #[must_use]
     pub fn is_settled(&self) -> bool {
-        self.status == HealthStatus::Pass
+        self.passes_apart_from_full_store()
             || (self.status == HealthStatus::Warn && self.has_reason(Reason::NimsforestNoKey))
     }
 }

@@ -377,6 +377,46 @@ reasons! {
     /// The JetStream API does not respond.
     JetstreamApiUnreachable = "jetstream_api_unreachable", "wait; if this persists, check the engine's log";
 
+    section "Streams and consumers";
+    /// A stream exists, but no responding server runs a replica of it.
+    StreamOffline = "stream_offline",
+        "bring its node back with morpheus repair FOREST, and do not remove that node, which would discard the \
+         messages; if all nodes are up, look for the stream's name in morpheus logs FOREST";
+    /// A stream has had no leader for ten seconds, and cannot accept messages.
+    StreamLeaderless = "stream_leaderless",
+        "bring back a majority of its nodes with morpheus repair FOREST; if they are all up and no store \
+         is full, look for the stream's name in morpheus logs FOREST";
+    /// A stream works, but one of its replicas is on an unreachable node or is not running.
+    StreamReplicaDown = "stream_replica_down",
+        "run morpheus repair FOREST before you stop another node; if the node is up, look for the stream's name \
+         in morpheus logs FOREST";
+    /// A stream is assigned to fewer nodes than its configured number of replicas.
+    StreamUnderReplicated = "stream_under_replicated",
+        "add a node with morpheus grow FOREST --nodes 1, and the server places the missing replica on it";
+    /// A stream has fewer than three replicas in a forest of three or more nodes. This is only a notice.
+    StreamNotFaultTolerant = "stream_not_fault_tolerant",
+        "to keep a stream available when a node fails, run nats stream edit STREAM --replicas 3";
+    /// A consumer has been offline or without a leader for 20 seconds, although its stream works.
+    ConsumerUnavailable = "consumer_unavailable",
+        "bring its node back with morpheus repair FOREST; if all nodes are up, look for the consumer's name in \
+         morpheus logs FOREST";
+    /// A consumer has been at `max_ack_pending` for a minute without progress, and delivers no new messages.
+    ConsumerStuck = "consumer_stuck",
+        "check that its application is running and acknowledges messages, or raise the limit with nats consumer \
+         edit STREAM CONSUMER --max-pending N";
+    /// A node's file or memory store is above 85 % of its limit.
+    StoreNearlyFull = "store_nearly_full",
+        "limit the largest streams with nats stream edit STREAM --max-age AGE, or delete messages with nats \
+         stream purge STREAM --keep N; to keep them, enlarge the disk or raise the limit in the jetstream section of \
+         agent.yaml";
+    /// A node's file or memory store has reached its limit, so its server refuses new messages.
+    StoreFull = "store_full",
+        "discard a large stream's oldest messages with nats stream edit STREAM --max-bytes SIZE, which takes effect \
+         even if it times out; to keep them, raise jetstream.max_file_store or max_memory_store in \
+         agent.yaml, reload the agent and run forest-agent restart";
+    /// The stream inventory was requested by a caller that is neither local nor a peer.
+    StreamsHidden = "streams_hidden", "run morpheus streams FOREST, or forest-agent streams on a node";
+
     section "Peers";
     /// A peer's cluster port is unreachable.
     PeerUnreachable = "peer_unreachable",

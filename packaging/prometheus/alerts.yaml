@@ -5,9 +5,19 @@
 #     scrape_configs:
 #       - job_name: forest
 #         static_configs: [{targets: ["[NODE]:8223", ...]}]
+#
+# Use one job for each forest, with a name that starts with "forest". ForestDown relies on this, because a forest that
+# is completely down exports no metrics that could identify it.
 groups:
   - name: forest
     rules:
+      - alert: ForestDown
+        expr: max by (job) (up{job=~"forest.*"}) == 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "no node of the scrape job {{ $labels.job }} responds"
+          next: "morpheus doctor"
       - alert: ForestNodeFailing
         expr: (forest_agent_health_status == 2) * on (instance, job) group_left (forest_id, node_id) forest_agent_node_info
         for: 1m
@@ -29,12 +39,47 @@ groups:
         annotations:
           summary: "JetStream is unavailable in {{ $labels.forest_id }}: {{ $labels.node_id }} sees no meta leader"
           next: "morpheus doctor {{ $labels.forest_id }}"
-      - alert: ForestStreamLeaderless
-        expr: (forest_agent_jetstream_leaderless_streams > 0) * on (instance, job) group_left (forest_id, node_id) forest_agent_node_info
+      - alert: ForestStreamOffline
+        expr: max by (forest_id) (forest_agent_stream_problems{reason="stream_offline"} * on (instance, job) group_left (forest_id) forest_agent_node_info) > 0
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: "{{ $value }} streams of {{ $labels.forest_id }} have no leader and cannot accept messages (reported by {{ $labels.node_id }})"
+          summary: "offline streams in {{ $labels.forest_id }}: {{ $value }}"
+          next: "morpheus doctor {{ $labels.forest_id }}"
+      - alert: ForestStreamLeaderless
+        expr: max by (forest_id) (forest_agent_stream_problems{reason="stream_leaderless"} * on (instance, job) group_left (forest_id) forest_agent_node_info) > 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "streams without a leader in {{ $labels.forest_id }}: {{ $value }}"
+          next: "morpheus doctor {{ $labels.forest_id }}"
+      - alert: ForestStreamUnderReplicated
+        expr: max by (forest_id) (forest_agent_stream_problems{reason=~"stream_replica_down|stream_under_replicated"} * on (instance, job) group_left (forest_id) forest_agent_node_info) > 0
+        for: 3m
+        labels: { severity: warning }
+        annotations:
+          summary: "streams with missing replicas in {{ $labels.forest_id }}: {{ $value }}"
+          next: "morpheus doctor {{ $labels.forest_id }}"
+      - alert: ForestConsumerUnavailable
+        expr: max by (forest_id) (forest_agent_stream_problems{reason="consumer_unavailable"} * on (instance, job) group_left (forest_id) forest_agent_node_info) > 0
+        for: 3m
+        labels: { severity: warning }
+        annotations:
+          summary: "offline or leaderless consumers in {{ $labels.forest_id }}: {{ $value }}"
+          next: "morpheus doctor {{ $labels.forest_id }}"
+      - alert: ForestConsumerStuck
+        expr: max by (forest_id) (forest_agent_stream_problems{reason="consumer_stuck"} * on (instance, job) group_left (forest_id) forest_agent_node_info) > 0
+        for: 3m
+        labels: { severity: warning }
+        annotations:
+          summary: "consumers stuck at max_ack_pending in {{ $labels.forest_id }}: {{ $value }}"
+          next: "morpheus doctor {{ $labels.forest_id }}"
+      - alert: ForestStoreFull
+        expr: (forest_agent_jetstream_storage_bytes / forest_agent_jetstream_storage_limit_bytes >= 1 or forest_agent_jetstream_memory_bytes / forest_agent_jetstream_memory_limit_bytes >= 1) * on (instance, job) group_left (forest_id, node_id) forest_agent_node_info
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "a JetStream store on {{ $labels.node_id }} has reached its limit and refuses messages"
           next: "morpheus doctor {{ $labels.forest_id }}"
       - alert: ForestStoreFailing
         expr: (forest_agent_check_reason{reason="engine_store"} == 1) * on (instance, job) group_left (forest_id, node_id) forest_agent_node_info
@@ -44,11 +89,11 @@ groups:
           summary: "the JetStream store on {{ $labels.node_id }} cannot accept messages: its disk is full or failing"
           next: "morpheus doctor {{ $labels.forest_id }}"
       - alert: ForestStoreFillingUp
-        expr: (forest_agent_jetstream_storage_bytes / forest_agent_jetstream_storage_limit_bytes > 0.85) * on (instance, job) group_left (forest_id, node_id) forest_agent_node_info
+        expr: (forest_agent_jetstream_storage_bytes / forest_agent_jetstream_storage_limit_bytes > 0.85 or forest_agent_jetstream_memory_bytes / forest_agent_jetstream_memory_limit_bytes > 0.85) * on (instance, job) group_left (forest_id, node_id) forest_agent_node_info
         for: 15m
         labels: { severity: warning }
         annotations:
-          summary: "the JetStream store on {{ $labels.node_id }} is at {{ $value | humanizePercentage }} of its limit"
+          summary: "a JetStream store on {{ $labels.node_id }} is at {{ $value | humanizePercentage }} of its limit"
           next: "morpheus status {{ $labels.forest_id }} -o wide"
       - alert: ForestEngineRestarting
         expr: (increase(forest_agent_engine_restarts_total[15m]) > 3) * on (instance, job) group_left (forest_id, node_id) forest_agent_node_info

@@ -18,6 +18,7 @@ mod remount;
 mod restart;
 mod run;
 mod status;
+mod streams;
 mod uninstall;
 mod upgrade;
 
@@ -174,6 +175,7 @@ pub fn run(cli: &AgentCli, environment: &ProcessEnv) -> ExitCode {
             import_store::run(&settings, common, leave_behind)
         }
         AgentCliSubcommand::Upgrade { args, common } => upgrade::run(&settings, common, environment, args),
+        AgentCliSubcommand::Streams(common) => streams::run(&settings, common),
         AgentCliSubcommand::Status { wait, common } => status::run(&settings, common, environment, *wait),
     };
     report_result(result, common.json)

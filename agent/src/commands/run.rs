@@ -12,6 +12,7 @@ use forest_core::registry::{SingleInstanceLock, SingleInstanceLockError};
 use forest_core::wait::Poller;
 use futures::FutureExt;
 use tokio::sync::{Notify, mpsc, watch};
+use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
 use super::{AgentCliCommandError, CommandResult, ProcessEnv};
@@ -43,6 +44,7 @@ use crate::registry_watcher::RegistryWatcher;
 use crate::signals::{BlockedSignals, StopOrReloadSignal, exec_replace};
 use crate::state_file::format;
 use crate::steps::{self, RegistryCache};
+use crate::stream_inventory::{StreamHealthReceiver, StreamInventoryGatherer, run_stream_monitor};
 use crate::supervisor::{ChildLogFilter, Redactor, SupervisorFactory, SupervisorLimits};
 use crate::{logging, probe, systemd};
 
@@ -181,35 +183,36 @@ async fn serve(
         ObservedNodeState { share: restore_cached_share(&settings, &cache), ..ObservedNodeState::default() };
     observed.nimsforest.failover_status = FailoverStatusReceiver(failover_rx);
     let (observed_tx, observed_rx) = watch::channel(observed);
-    let event_log_task = tokio::spawn(event_log::run_event_writer(
-        settings.state_dir.clone(),
-        snapshot_rx.clone(),
-        stop.clone(),
-    ));
+    let event_writer =
+        event_log::run_event_writer(settings.state_dir.clone(), snapshot_rx.clone(), stop.clone());
+    let event_log_task = tokio::spawn(event_writer);
     let shared_observed_rx = observed_rx.clone();
     let health_fanout =
         NatsHealthReportExchange::new(Arc::clone(&settings), observed_rx.clone(), snapshot_rx.clone());
     let health_responder_task = tokio::spawn(health_fanout.clone().serve_requests());
-    let certificate_file = certificate::cert_path(&settings);
+    let (streams, stream_health, stream_task) = start_stream_monitor(&settings, &observed_rx, &snapshot_rx);
     let server = HealthServer::start(
         settings.listen.health,
         snapshot_rx.clone(),
         Arc::new(health_fanout.clone()),
-        certificate_file,
+        streams,
+        certificate::cert_path(&settings),
         stop.clone(),
     );
     let (engine_pid_tx, engine_pid_rx) = watch::channel(None);
     let (probe_tx, probe_results) = mpsc::channel(4);
     let proxy_errors = proxy.as_ref().map(NimsforestClientTcpProxy::listen_error);
     let status = children.engine.status();
-    let prober = tokio::spawn(probe::run(
+    let prober = probe::run(
         Arc::clone(&settings),
         engine_pid_rx,
         status,
         observed_rx,
         probe_tx,
         proxy_errors,
-    ));
+        stream_health,
+    );
+    let prober = tokio::spawn(prober);
     let (_registry_watcher, registry_changes) =
         RegistryWatcher::start(&settings).map_err(|err| AgentCliCommandError::new(Reason::NoThread, err))?;
     let (desired_tx, desired_runs) = mpsc::unbounded_channel();
@@ -217,12 +220,13 @@ async fn serve(
     let (steps, registrar) = steps::for_daemon(&settings, step_deps, &desired_tx);
     let client_gate_task =
         tokio::spawn(client_gate::run_client_gate(Arc::clone(&settings), shared_observed_rx.clone()));
-    let failover_task = tokio::spawn(controller::run_failover_controller(
+    let failover = controller::run_failover_controller(
         Arc::clone(&settings),
         shared_observed_rx,
         desired_tx,
         failover_tx,
-    ));
+    );
+    let failover_task = tokio::spawn(failover);
     let reconcile_requests = Arc::new(Notify::new());
     let control_task = tokio::spawn(control::serve(DaemonHandles {
         settings: Arc::clone(&settings),
@@ -251,6 +255,7 @@ async fn serve(
     client_gate_task.abort();
     failover_task.abort();
     health_responder_task.abort();
+    stream_task.abort();
     stop.cancel();
     server.wait_until_stopped().await;
     // The task exits by itself after the cancellation.
@@ -263,6 +268,19 @@ async fn serve(
     }
     listener.close().await;
     Ok(shutdown_mode)
+}
+
+/// Starts the task that monitors the forest's streams. Returns its gatherer, its results and the task.
+fn start_stream_monitor(
+    settings: &Arc<AgentSettings>,
+    observed_rx: &watch::Receiver<ObservedNodeState>,
+    snapshot_rx: &watch::Receiver<Arc<NodeStatusSnapshot>>,
+) -> (StreamInventoryGatherer, StreamHealthReceiver, JoinHandle<()>) {
+    let gatherer =
+        StreamInventoryGatherer::new(Arc::clone(settings), observed_rx.clone(), snapshot_rx.clone());
+    let (health_tx, health_rx) = watch::channel(None);
+    let task = tokio::spawn(run_stream_monitor(gatherer.clone(), snapshot_rx.clone(), health_tx));
+    (gatherer, health_rx, task)
 }
 
 /// Starts the client proxy if the engine does not listen on `listen.client` itself.

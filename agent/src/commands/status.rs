@@ -66,6 +66,16 @@ fn render(report: &HealthReport, colour: bool) -> String {
             ingress.port
         ));
     }
+    let stream_health = report.jetstream.iter().filter_map(|usage| usage.stream_health.as_ref());
+    for problem in stream_health.flat_map(|health| &health.problems) {
+        // Clients choose the names, so control characters must not reach the terminal.
+        let description = problem.describe_with_nodes().replace(char::is_control, "?");
+        text.push_str(&format!(
+            "\n\nstreams: [{}] {description}; {}",
+            problem.reason,
+            problem.remedy(&report.forest_id)
+        ));
+    }
     for note in &report.notes {
         text.push_str(&format!("\n\nnote: [{}] {}", note.reason, note.output));
     }

@@ -8,11 +8,16 @@ use forest_core::error::root_cause_message;
 use forest_core::health::HealthReport;
 use forest_core::http::{self, BodyReadError};
 use forest_core::output::{AgentEventLogEntry, AgentEventsResponse, AgentIdentity};
+use forest_core::streams::StreamInventory;
 
 /// Timeout of an HTTP request to an agent. It is short because the agent responds from memory.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum response size in bytes. Any server could be listening at the address in a registry entry.
 const MAX_RESPONSE_BYTES: usize = 1 << 20;
+/// Timeout of a request for the stream inventory, which the agent gathers from all servers first.
+const STREAMS_TIMEOUT: Duration = Duration::from_secs(6);
+/// Maximum size of the stream inventory in bytes. It is requested only from the local agent.
+const MAX_STREAMS_BYTES: usize = 64 << 20;
 
 /// Error for a request that got no valid response from an agent. It includes the URL.
 #[derive(Debug, thiserror::Error)]
@@ -48,6 +53,14 @@ pub async fn fetch_identity(address: SocketAddr) -> Result<AgentIdentity, AgentR
     get(address, "livez").await
 }
 
+/// Returns the forest's stream inventory from the agent at `address`.
+///
+/// # Errors
+/// Returns [`AgentRequestError`] if no inventory arrives in time.
+pub async fn fetch_streams(address: SocketAddr) -> Result<StreamInventory, AgentRequestError> {
+    get_once(address, "streams", STREAMS_TIMEOUT, MAX_STREAMS_BYTES).await
+}
+
 /// Returns the address at which this host reaches a server that listens on `listen`.
 #[must_use]
 pub fn local_address(listen: SocketAddr) -> SocketAddr {
@@ -76,8 +89,8 @@ async fn get<T: serde::de::DeserializeOwned>(
     address: SocketAddr,
     path: &str,
 ) -> Result<T, AgentRequestError> {
-    match get_once(address, path).await {
-        Err(err) if err.is_timeout => get_once(address, path).await,
+    match get_once(address, path, REQUEST_TIMEOUT, MAX_RESPONSE_BYTES).await {
+        Err(err) if err.is_timeout => get_once(address, path, REQUEST_TIMEOUT, MAX_RESPONSE_BYTES).await,
         result => result,
     }
 }
@@ -85,33 +98,33 @@ async fn get<T: serde::de::DeserializeOwned>(
 async fn get_once<T: serde::de::DeserializeOwned>(
     address: SocketAddr,
     path: &str,
+    timeout: Duration,
+    max_bytes: usize,
 ) -> Result<T, AgentRequestError> {
     let url = format!("http://{address}/{path}");
     let to_error = |err: &reqwest::Error| AgentRequestError {
         url: url.clone(),
-        cause: root_cause(err),
+        cause: root_cause(err, timeout),
         is_timeout: err.is_timeout(),
     };
-    let client = http::plain_client(REQUEST_TIMEOUT).map_err(|err| to_error(&err))?;
+    let client = http::plain_client(timeout).map_err(|err| to_error(&err))?;
     let response = client.get(&url).send().await.map_err(|err| to_error(&err))?;
     let foreign_response = |detail: String| AgentRequestError {
         url: url.clone(),
         cause: format!("the response is not from a forest-agent ({detail})"),
         is_timeout: false,
     };
-    let body = http::read_body(response, MAX_RESPONSE_BYTES).await.map_err(|err| match err {
+    let body = http::read_body(response, max_bytes).await.map_err(|err| match err {
         BodyReadError::Transport(err) => to_error(&err),
-        BodyReadError::TooLarge { .. } => {
-            foreign_response(format!("larger than {} MiB", MAX_RESPONSE_BYTES >> 20))
-        }
+        BodyReadError::TooLarge { .. } => foreign_response(format!("larger than {} MiB", max_bytes >> 20)),
     })?;
     serde_json::from_slice(&body).map_err(|err| foreign_response(err.to_string()))
 }
 
 /// Returns only the innermost cause, because reqwest's outer errors repeat the URL.
-fn root_cause(err: &reqwest::Error) -> String {
+fn root_cause(err: &reqwest::Error, timeout: Duration) -> String {
     if err.is_timeout() {
-        return format!("timed out after {} s", REQUEST_TIMEOUT.as_secs());
+        return format!("timed out after {} s", timeout.as_secs());
     }
     root_cause_message(err)
 }

@@ -9,6 +9,7 @@ use forest_core::health::{
     EngineLoad, HealthCheckName, HealthReport, HealthStatus, JetStreamUsageReport, NimsforestRole,
     PeerConnectivityReport,
 };
+use forest_core::streams::{InventoryCompleteness, StreamHealthReport};
 use jiff::Timestamp;
 use prometheus_client::encoding::{EncodeLabelSet, text::encode};
 use prometheus_client::metrics::counter::Counter;
@@ -51,6 +52,11 @@ struct HealthCheckMetricLabels {
 struct HealthReasonMetricLabels {
     check: &'static str,
     reason: String,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct StreamProblemMetricLabels {
+    reason: &'static str,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
@@ -199,31 +205,44 @@ fn register_jetstream_metrics(registry: &mut Registry, report: &HealthReport) {
         storage_bytes,
         storage_limit_bytes,
         memory_bytes,
+        memory_limit_bytes,
         streams,
         consumers,
         messages,
+        stream_health,
         ..
     } = jetstream;
     for (name, help, value) in [
         ("storage_bytes", "JetStream file storage in use", storage_bytes),
         ("storage_limit_bytes", "JetStream file storage limit", storage_limit_bytes),
         ("memory_bytes", "JetStream memory storage in use", memory_bytes),
+        ("memory_limit_bytes", "JetStream memory storage limit", memory_limit_bytes),
         ("streams", "Streams with a replica on this node", streams),
         ("consumers", "Consumers of the streams on this node", consumers),
         ("messages", "Messages in the streams on this node", messages),
-        (
-            "leaderless_streams",
-            "Streams on this node that have no leader and cannot accept messages",
-            &jetstream.leaderless,
-        ),
-        (
-            "replicas_behind",
-            "Lagging replicas of the streams that this node leads",
-            &jetstream.replicas_behind,
-        ),
     ] {
         register_gauge(registry, &format!("jetstream_{name}"), help, Some(count_to_f64(*value)));
     }
+    if let Some(health) = stream_health {
+        register_stream_metrics(registry, health);
+    }
+}
+
+/// Registers the metrics about all streams of the forest. They have no stream names, because any caller may read them.
+fn register_stream_metrics(registry: &mut Registry, health: &StreamHealthReport) {
+    let counts = Family::<StreamProblemMetricLabels, FloatGauge>::default();
+    for (reason, _) in StreamHealthReport::REASONS {
+        let problem = health.problems.iter().find(|problem| problem.reason.known() == Some(reason));
+        let count = problem.map_or(0, |problem| problem.count);
+        counts.get_or_create(&StreamProblemMetricLabels { reason: reason.code() }).set(count_to_f64(count));
+    }
+    let help = "Streams, consumers or stores of the whole forest that have a lasting problem, by reason code";
+    registry.register("stream_problems", help, counts);
+    let help = "Stream replicas of the whole forest that have not caught up with their leaders";
+    register_gauge(registry, "stream_replicas_behind", help, Some(count_to_f64(health.replicas_behind)));
+    let is_complete = health.completeness == InventoryCompleteness::Complete;
+    let help = "1 if the meta leader and every server reported their streams, otherwise 0";
+    register_gauge(registry, "stream_inventory_complete", help, Some(f64::from(u8::from(is_complete))));
 }
 
 fn register_peer_metrics(registry: &mut Registry, report: &HealthReport) {

@@ -1,5 +1,5 @@
 //! The agent's HTTP endpoints, such as `/health`. Reports are built from the snapshot that the reconciler publishes, so
-//! the server responds from memory.
+//! the server responds from memory. Only the views of the whole forest query other nodes.
 
 mod accept;
 pub mod client;

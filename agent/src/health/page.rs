@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 
 use forest_core::health::{self, HealthReport, HealthStatus, JetStreamUsageReport, PeerConnectivityReport};
 use forest_core::output::AgentEventLogEntry;
+use forest_core::streams::{StreamHealthReport, StreamInventory, format_count};
 use maud::{DOCTYPE, Markup, PreEscaped, html};
 
 const STYLE: &str = include_str!("page/style.css");
@@ -36,6 +37,8 @@ pub(super) struct StatusPage<'a> {
     pub(super) status: HealthStatus,
     /// Health report of each node, or `None` if the node did not respond in time.
     pub(super) nodes: &'a BTreeMap<String, Option<HealthReport>>,
+    /// The forest's streams, or `None` if the caller may not see their names.
+    pub(super) streams: Option<&'a StreamInventory>,
     /// Recent events, each with the name of its node.
     pub(super) events: &'a [(&'a str, AgentEventLogEntry)],
 }
@@ -63,12 +66,14 @@ impl StatusPage<'_> {
     }
 
     fn render_main(&self, label: &str) -> Markup {
+        let stream_health =
+            StreamHealthReport::select(self.nodes.values().flatten()).map(|(_, health)| health);
         html! {
             main {
                 h1 { (self.forest) ": " span class=(label) { (label) } }
                 p .muted { "as seen from " (self.node) }
                 div .parts { (self.render_diagram()) (self.render_node_table()) }
-                (streams::render_table(self.forest, self.nodes))
+                (streams::render_section(self.forest, stream_health, self.streams))
                 h2 { "Health checks by node" }
                 @for (node, report) in self.nodes { (self.render_checks(node, report.as_ref())) }
                 @if !self.events.is_empty() { (self.render_events()) }
@@ -86,8 +91,8 @@ impl StatusPage<'_> {
             .collect();
         let leader = self.meta_leader();
         let description = format!(
-            "{} nodes; {}",
-            positions.len(),
+            "{}; {}",
+            format_count(positions.len() as u64, "node"),
             leader.map_or("no meta leader".to_owned(), |name| format!("{name} is the meta leader"))
         );
         html! {
@@ -306,7 +311,9 @@ fn status_label(status: Option<HealthStatus>) -> &'static str {
 mod tests {
     use std::time::Instant;
 
-    use forest_core::health::{ReplicaReport, StreamReport};
+    use forest_core::streams::{
+        DataAvailability, InventoryReplica, InventoryStream, ReplicaState, ReplicationState,
+    };
     use jiff::Timestamp;
 
     use super::*;
@@ -316,8 +323,23 @@ mod tests {
         nodes: &BTreeMap<String, Option<HealthReport>>,
         events: &[(&str, AgentEventLogEntry)],
     ) -> String {
-        let page =
-            StatusPage { forest: "grove", node: "grove-node-1", status: HealthStatus::Warn, nodes, events };
+        render_page_with_streams(nodes, events, Vec::new())
+    }
+
+    fn render_page_with_streams(
+        nodes: &BTreeMap<String, Option<HealthReport>>,
+        events: &[(&str, AgentEventLogEntry)],
+        streams: Vec<InventoryStream>,
+    ) -> String {
+        let inventory = StreamInventory { streams, ..StreamInventory::default() };
+        let page = StatusPage {
+            forest: "grove",
+            node: "grove-node-1",
+            status: HealthStatus::Warn,
+            nodes,
+            streams: Some(&inventory),
+            events,
+        };
         page.render("n0nce").into_string()
     }
 
@@ -328,13 +350,28 @@ mod tests {
         HealthReport { cpu_history: vec![0, 130, 50], ..report }
     }
 
-    fn stream_report(name: &str, leader: Option<&str>) -> StreamReport {
-        let replicas = vec![ReplicaReport { node_id: "grove-node-2".to_owned(), current: false, lag: 12 }];
-        StreamReport {
-            name: name.to_owned(),
+    fn stream(name: &str, leader: Option<&str>) -> InventoryStream {
+        let replica = |node: &str, state, lag| InventoryReplica {
+            node_id: node.to_owned(),
+            state,
+            lag,
+            contents: None,
+        };
+        let replication = ReplicationState {
+            availability: leader.map_or(DataAvailability::Leaderless, |_| DataAvailability::UnderReplicated),
+            desired_replicas: Some(3),
             leader: leader.map(str::to_owned),
-            replicas,
-            ..StreamReport::default()
+            replicas: vec![
+                replica("grove-node-2", ReplicaState::Behind, 12),
+                replica("grove-node-3", ReplicaState::Unreachable, 0),
+            ],
+        };
+        InventoryStream {
+            name: name.to_owned(),
+            replication,
+            settings: None,
+            contents: None,
+            consumers: Vec::new(),
         }
     }
 
@@ -370,8 +407,6 @@ mod tests {
             output: injection.to_owned(),
         });
         report.engine.version = Some(injection.to_owned());
-        let details = vec![stream_report(injection, Some(injection))];
-        report.jetstream = Some(JetStreamUsageReport { details, ..JetStreamUsageReport::default() });
         let event = AgentEventLogEntry {
             time: injection.to_owned(),
             step: injection.to_owned(),
@@ -380,24 +415,26 @@ mod tests {
             message: injection.to_owned(),
         };
         let nodes = [(injection.to_owned(), Some(report))].into();
-        let page = render_page(&nodes, &[(injection, event)]);
+        let page =
+            render_page_with_streams(&nodes, &[(injection, event)], vec![stream(injection, Some(injection))]);
         assert_eq!(page.matches("<script").count(), 1, "{page}");
         assert!(!page.contains("\" onload=\"x"), "{page}");
     }
 
     #[test]
     fn html_status_page_lists_leaderless_streams_first_and_shows_replica_lag() {
-        let details = vec![stream_report("ORDERS", Some("grove-node-1")), stream_report("LOST", None)];
+        let streams = vec![stream("ORDERS", Some("grove-node-1")), stream("LOST", None)];
         let jetstream =
-            Some(JetStreamUsageReport { storage_limit_bytes: 5_000_000_000, details, ..Default::default() });
+            Some(JetStreamUsageReport { storage_limit_bytes: 5_000_000_000, ..Default::default() });
         let nodes = [(
             "grove-node-1".to_owned(),
             Some(HealthReport { jetstream, founder: true, ..healthy_report() }),
         )]
         .into();
-        let page = render_page(&nodes, &[]);
+        let page = render_page_with_streams(&nodes, &[], streams);
+        assert!(page.contains("node-3 <span class=\"warn\">unreachable</span>"), "{page}");
         assert!(page.contains("<span class=\"warn\">12 behind</span>"), "{page}");
-        assert!(page.find("none (cannot accept messages)") < page.find("ORDERS"), "{page}");
+        assert!(page.find(">leaderless<").unwrap() < page.find("ORDERS").unwrap(), "{page}");
         assert!(page.contains("0 kB of 5.0 GB") && page.contains("(founder)"), "{page}");
     }
 

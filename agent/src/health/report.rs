@@ -123,7 +123,8 @@ fn strip_private_fields(mut report: HealthReport) -> HealthReport {
     report.engine.log_tail.clear();
     report.engine.pid = None;
     report.checks[HealthCheckName::EngineProcess].observed_value = Value::Null;
-    report.jetstream.iter_mut().for_each(|jetstream| jetstream.details.clear());
+    let stream_health = report.jetstream.iter_mut().filter_map(|usage| usage.stream_health.as_mut());
+    stream_health.flat_map(|health| &mut health.problems).for_each(|problem| problem.names.clear());
     let peers = report.checks[HealthCheckName::PeersReachable].peers.iter_mut();
     peers.flatten().for_each(|peer| peer.address = None);
     report
@@ -178,6 +179,17 @@ fn build_checks(
                 Reason::CertificateExpiring.remedy()
             );
         }
+        if name == HealthCheckName::NatsJetstream
+            && check.status == HealthStatus::Pass
+            && let Some(store) = full_store(snapshot)
+        {
+            check.status = HealthStatus::Warn;
+            check.reason = Some(Reason::StoreFull.into());
+            check.output = format!(
+                "the {store} store has reached its limit, so the server refuses new messages; {}",
+                Reason::StoreFull.remedy()
+            );
+        }
         if let Some(age) = age.filter(|age| *age > max_age) {
             check.status =
                 if name.is_fatal() { HealthStatus::Fail } else { check.status.max(HealthStatus::Warn) };
@@ -188,6 +200,12 @@ fn build_checks(
         }
         check
     })
+}
+
+/// Returns the name of a store of this node that has reached its limit.
+fn full_store(snapshot: &NodeStatusSnapshot) -> Option<&'static str> {
+    let stores = snapshot.cluster.jetstream.as_ref()?.stores();
+    stores.into_iter().find(|(_, usage)| usage.is_full()).map(|(name, _)| name)
 }
 
 /// Returns the certificate's remaining validity in days, if it is about to expire.

@@ -295,3 +295,33 @@ fn health_report_notes_unencrypted_cluster_routes_for_nats_server_and_nimsforest
         }
     }
 }
+
+#[test]
+fn full_store_is_a_settled_warning_and_untrusted_callers_see_no_stream_names() {
+    use forest_core::health::JetStreamUsageReport;
+    use forest_core::streams::{StreamHealthReport, StreamProblem};
+
+    let now = Instant::now();
+    let mut snapshot = healthy_snapshot(now);
+    let problem = StreamProblem {
+        reason: Reason::StoreFull.into(),
+        status: HealthStatus::Fail,
+        count: 1,
+        names: vec!["PAYROLL".to_owned()],
+        nodes: Vec::new(),
+    };
+    let usage = JetStreamUsageReport {
+        storage_bytes: 1001,
+        storage_limit_bytes: 1000,
+        stream_health: Some(StreamHealthReport { problems: vec![problem], ..StreamHealthReport::default() }),
+        ..JetStreamUsageReport::default()
+    };
+    snapshot.cluster.jetstream = Some(usage.into());
+    let report = build_report(&snapshot, HttpCallerTrustLevel::Trusted, now, wall_clock());
+    assert!(report.checks[HealthCheckName::NatsJetstream].has_reason(Reason::StoreFull));
+    assert_eq!((report.status, report.is_settled()), (HealthStatus::Warn, true));
+    let names_stream = |report: &HealthReport| serde_json::to_string(report).unwrap().contains("PAYROLL");
+    assert!(names_stream(&report));
+    assert!(!names_stream(&build_report(&snapshot, HttpCallerTrustLevel::Untrusted, now, wall_clock())));
+    assert!(!names_stream(&redact_peer_report(report, HttpCallerTrustLevel::Untrusted)));
+}

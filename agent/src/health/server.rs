@@ -22,6 +22,7 @@ use forest_core::output::{
     ForestHealthResponseNode, HttpProbeStatus, LivenessResponse, ReadinessResponse, UnmetReadinessCheck,
 };
 use forest_core::reason::Reason;
+use forest_core::streams::StreamHealthReport;
 use futures::future::BoxFuture;
 use futures::{Stream, StreamExt as _, stream};
 use jiff::Timestamp;
@@ -37,6 +38,7 @@ use crate::health::report_cache::HealthReportCache;
 use crate::health::tls::TlsAcceptorCache;
 use crate::health::{HttpCallerTrustLevel, build_report, redact_peer_report};
 use crate::node::NodeStatusSnapshot;
+use crate::stream_inventory::StreamInventoryGatherer;
 
 type SnapshotReceiver = watch::Receiver<Arc<NodeStatusSnapshot>>;
 
@@ -52,6 +54,7 @@ struct HealthHandlerState {
     snapshots: SnapshotReceiver,
     forest_cache: Arc<ForestHealthCache>,
     report_cache: Arc<HealthReportCache>,
+    streams: StreamInventoryGatherer,
 }
 
 impl FromRef<HealthHandlerState> for SnapshotReceiver {
@@ -78,12 +81,13 @@ impl HealthServer {
         address: SocketAddr,
         snapshots: SnapshotReceiver,
         forest: Arc<dyn ForestHealthSource>,
+        streams: StreamInventoryGatherer,
         certificate: PathBuf,
         stop: CancellationToken,
     ) -> Self {
         let task = tokio::spawn(async move {
             tokio::select! {
-                () = serve(address, router(snapshots, forest), TlsAcceptorCache::new(certificate)) => {}
+                () = serve(address, router(snapshots, forest, streams), TlsAcceptorCache::new(certificate)) => {}
                 () = stop.cancelled() => {}
             }
         });
@@ -118,7 +122,11 @@ async fn serve(address: SocketAddr, app: Router, tls: TlsAcceptorCache) {
 }
 
 /// Builds the HTTP router of the health endpoints. The handlers require [`SocketAddr`] connect info.
-pub fn router(snapshots: SnapshotReceiver, forest: Arc<dyn ForestHealthSource>) -> Router {
+pub fn router(
+    snapshots: SnapshotReceiver,
+    forest: Arc<dyn ForestHealthSource>,
+    streams: StreamInventoryGatherer,
+) -> Router {
     let forest_cache = Arc::new(ForestHealthCache::new(forest));
     Router::new()
         .route("/", get(get_page))
@@ -127,10 +135,11 @@ pub fn router(snapshots: SnapshotReceiver, forest: Arc<dyn ForestHealthSource>) 
         .route("/readyz", get(get_readyz))
         .route("/events", get(get_events))
         .route("/forest", get(get_forest))
+        .route("/streams", get(get_streams))
         .route("/metrics", get(get_metrics))
         .fallback(not_found)
         .layer(middleware::map_request(guard_against_dns_rebinding))
-        .with_state(HealthHandlerState { snapshots, forest_cache, report_cache: Arc::default() })
+        .with_state(HealthHandlerState { snapshots, forest_cache, report_cache: Arc::default(), streams })
 }
 
 /// Treats a request as untrusted if its `Host` header is a name other than `localhost`. This prevents DNS rebinding: a
@@ -220,7 +229,8 @@ async fn get_livez(
     probe_response(status, LivenessResponse { status, identity })
 }
 
-/// `GET /readyz`: succeeds if the process, server and JetStream checks all pass.
+/// `GET /readyz`: succeeds if the process, server and JetStream checks all pass. A full store does not count,
+/// because consumers must still reach the node to drain it.
 async fn get_readyz(
     State(snapshots): State<SnapshotReceiver>,
     ConnectInfo(caller): ConnectInfo<SocketAddr>,
@@ -229,7 +239,7 @@ async fn get_readyz(
     let missing: Vec<_> = ReadinessResponse::REQUIRED_CHECKS
         .into_iter()
         .map(|name| (name, &report.checks[name]))
-        .filter(|(_, check)| check.status != HealthStatus::Pass)
+        .filter(|(_, check)| !check.passes_apart_from_full_store())
         .map(|(name, check)| UnmetReadinessCheck {
             check: name.to_string(),
             reason: check.reason.clone(),
@@ -247,7 +257,13 @@ async fn get_page(
 ) -> Response {
     let snapshot = Arc::clone(&state.snapshots.borrow());
     let trust = HttpCallerTrustLevel::for_address(caller.ip(), &snapshot);
-    let health_by_node = state.forest_cache.get().await;
+    let streams = async {
+        match trust {
+            HttpCallerTrustLevel::Trusted => Some(state.streams.gather().await),
+            HttpCallerTrustLevel::Untrusted => None,
+        }
+    };
+    let (health_by_node, streams) = tokio::join!(state.forest_cache.get(), streams);
     let redact = |health: &NodeHealth| redact_peer_report(health.report.clone(), trust);
     let nodes =
         health_by_node.iter().map(|(node, health)| (node.clone(), health.as_ref().map(redact))).collect();
@@ -260,6 +276,7 @@ async fn get_page(
         node: snapshot.agent.node.as_str(),
         status: forest_status(&health_by_node),
         nodes: &nodes,
+        streams: streams.as_deref(),
         events: &events.collect::<Vec<_>>(),
     };
     let nonce = format!("{:032x}", rand::random::<u128>());
@@ -281,7 +298,24 @@ async fn get_page(
 fn forest_status(health_by_node: &BTreeMap<String, Option<NodeHealth>>) -> HealthStatus {
     let statuses: Vec<_> =
         health_by_node.values().map(|health| health.as_ref().map(|health| health.report.status)).collect();
-    forest_core::health::forest_status(&statuses)
+    let streams = StreamHealthReport::select(health_by_node.values().flatten().map(|health| &health.report));
+    let streams = streams.map_or(HealthStatus::Pass, |(_, health)| health.forest_status());
+    forest_core::health::forest_status(&statuses).max(streams)
+}
+
+/// `GET /streams`: the current inventory of the forest's streams and consumers, for trusted callers only.
+async fn get_streams(
+    State(state): State<HealthHandlerState>,
+    ConnectInfo(caller): ConnectInfo<SocketAddr>,
+) -> Response {
+    let trust = HttpCallerTrustLevel::for_address(caller.ip(), &state.snapshots.borrow());
+    if trust == HttpCallerTrustLevel::Untrusted {
+        let reason = Reason::StreamsHidden;
+        let message = format!("only this host and its peers may list the streams; {}", reason.remedy());
+        return (StatusCode::FORBIDDEN, Json(ErrorOutput::new(reason, message))).into_response();
+    }
+    let inventory = state.streams.gather().await;
+    Json(&*inventory).into_response()
 }
 
 /// `GET /forest`: the health of every node, and the names of the unreachable ones. Concurrent callers share one query.
@@ -353,8 +387,8 @@ fn redact_events(
 
 async fn not_found(request: Request) -> Response {
     let message = format!(
-        "unknown path {}; the endpoints are / (status page), /health, /livez, /readyz, /events, /forest and \
-         /metrics",
+        "unknown path {}; the endpoints are / (status page), /health, /livez, /readyz, /events, /forest, \
+         /streams and /metrics",
         request.uri().path()
     );
     (StatusCode::NOT_FOUND, Json(ErrorOutput::new(Reason::NotFound, message))).into_response()

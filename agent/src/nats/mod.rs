@@ -11,5 +11,4 @@ pub mod monitor;
 pub mod peer_remove;
 pub mod quirks;
 pub mod system;
-pub mod usage;
 pub mod witness_replicas;

@@ -24,8 +24,9 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 const MAX_HEALTHZ_ATTEMPTS: usize = 5;
 const ROUTEZ_PATH: &str = "/routez";
 const JSZ_STREAMS_WITH_CONFIG_PATH: &str = "/jsz?accounts=true&streams=true&config=true";
-/// The `/jsz` URL path for stream details without the stream configurations, which make up half of the response.
-const JSZ_STREAMS_PATH: &str = "/jsz?accounts=true&streams=true";
+const JSZ_CONSUMERS_PATH: &str = "/jsz?accounts=true&streams=true&consumers=true&config=true";
+/// Maximum size in bytes of a `/jsz` response with consumers. Each stream and each consumer takes about 1 kB.
+const MAX_CONSUMERS_RESPONSE_BYTES: usize = 32 << 20;
 
 /// Checks that the servers at these monitoring addresses have all caught up with the meta group. Call this before
 /// scaling a stream up.
@@ -120,23 +121,12 @@ impl MonitoringClient {
         &self,
         addr: SocketAddr,
     ) -> Result<Vec<StreamDetail>, NatsServerRequestError> {
-        self.fetch_streams(addr, JSZ_STREAMS_WITH_CONFIG_PATH).await
+        Ok(self.get_json::<Jsz>(addr, JSZ_STREAMS_WITH_CONFIG_PATH).await?.into_streams().collect())
     }
 
-    /// Returns the streams on the server at `addr` without their configurations, which makes the request cheaper.
-    pub async fn streams_without_config(
-        &self,
-        addr: SocketAddr,
-    ) -> Result<Vec<StreamDetail>, NatsServerRequestError> {
-        self.fetch_streams(addr, JSZ_STREAMS_PATH).await
-    }
-
-    async fn fetch_streams(
-        &self,
-        addr: SocketAddr,
-        path: &str,
-    ) -> Result<Vec<StreamDetail>, NatsServerRequestError> {
-        Ok(self.get_json::<Jsz>(addr, path).await?.into_streams().collect())
+    /// Fetches `/jsz` with all streams, consumers and their configurations from the server at `addr`.
+    pub async fn jsz_with_consumers(&self, addr: SocketAddr) -> Result<Jsz, NatsServerRequestError> {
+        self.get_json(addr, JSZ_CONSUMERS_PATH).await
     }
 
     /// Fetches `/routez` from the server at `addr`.
@@ -159,10 +149,10 @@ impl MonitoringClient {
         path: &str,
     ) -> Result<T, NatsServerRequestError> {
         let url = format!("http://{}{path}", dial_address(addr));
-        let max_bytes = if [ROUTEZ_PATH, JSZ_STREAMS_WITH_CONFIG_PATH, JSZ_STREAMS_PATH].contains(&path) {
-            MAX_LOCAL_RESPONSE_BYTES
-        } else {
-            MAX_PEER_RESPONSE_BYTES
+        let max_bytes = match path {
+            JSZ_CONSUMERS_PATH => MAX_CONSUMERS_RESPONSE_BYTES,
+            ROUTEZ_PATH | JSZ_STREAMS_WITH_CONFIG_PATH => MAX_LOCAL_RESPONSE_BYTES,
+            _ => MAX_PEER_RESPONSE_BYTES,
         };
         let (status, body) = self.get_bytes(&url, max_bytes).await?;
         let parsed = serde_json::from_slice(&body).map_err(|err| match status {

@@ -3,6 +3,7 @@
 use forest_core::health::HealthStatus;
 use forest_core::nats_monitor::{Healthz, Jsz};
 use forest_core::reason::Reason;
+use forest_core::streams::format_count;
 use serde_json::Value;
 
 use crate::node::EngineProbeResult;
@@ -110,8 +111,8 @@ pub fn check_jetstream(probe: &EngineProbeResult) -> NatsHealthCheckResult {
 fn format_usage(jsz: &Jsz) -> String {
     let mib = |bytes: u64| bytes >> 20;
     format!(
-        "{} streams, {} of {} MiB on disk, {} of {} MiB in memory",
-        jsz.streams,
+        "{}, {} of {} MiB on disk, {} of {} MiB in memory",
+        format_count(jsz.streams, "stream"),
         mib(jsz.storage),
         mib(jsz.config.max_storage),
         mib(jsz.memory),

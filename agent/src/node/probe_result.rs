@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use forest_core::health::{EngineLoad, JetStreamUsageReport};
 use forest_core::id::NodeId;
 use forest_core::nats_monitor::{Healthz, Jsz, Routez, Varz};
+use forest_core::streams::StreamHealthReport;
 
 use crate::nats::client::PubSubRoundTripResult;
 use crate::nats::error::NatsServerRequestError;
@@ -125,6 +126,24 @@ pub struct EngineProbeResult {
 }
 
 impl EngineProbeResult {
+    /// Returns the JetStream section of `/health`. Returns `None` if the probe failed, JetStream is disabled, or the
+    /// server is not this node's.
+    pub fn jetstream_usage(&self, stream_health: Option<StreamHealthReport>) -> Option<JetStreamUsageReport> {
+        self.varz.as_ref().ok().filter(|varz| varz.server_name == self.node.as_str())?;
+        let jsz = self.jsz.as_ref().ok().filter(|jsz| !jsz.disabled)?;
+        Some(JetStreamUsageReport {
+            storage_bytes: jsz.storage,
+            storage_limit_bytes: jsz.config.max_storage,
+            memory_bytes: jsz.memory,
+            memory_limit_bytes: jsz.config.max_memory,
+            sync: jsz.config.sync_policy().map(String::from),
+            streams: jsz.streams,
+            consumers: jsz.consumers,
+            messages: jsz.messages,
+            stream_health,
+        })
+    }
+
     /// Returns the liveness signals that the watchdog evaluates to detect a hung server.
     pub fn liveness(&self) -> LivenessProbeResult {
         let is_serving = self.healthz.as_ref().is_ok_and(|health| !health.is_starting());

@@ -10,6 +10,7 @@ use forest_core::id::ForestId;
 use forest_core::reason::Reason;
 use forest_core::redact::Redactor;
 use forest_core::registry::Registry;
+use forest_core::streams::StreamProblem;
 use forest_core::time::rfc3339;
 use futures::future::join_all;
 use jiff::{SignedDuration, Timestamp};
@@ -17,7 +18,7 @@ use schemars::JsonSchema;
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use super::status::targets_from_entries;
+use super::status::{format_stream_problem, targets_from_entries};
 use crate::error::CliError;
 use crate::forest::discovery::ForestWithNodeAddresses;
 use crate::forest::doctor::{DoctorFinding, ObservedForestState};
@@ -25,6 +26,7 @@ use crate::forest::logs::LogLine;
 use crate::forest::probe::{NodeProbeAddress, NodeProbeHttpClient, NodeProbeResult};
 use crate::forest::provider::{LogQuery, NodeAccess};
 use crate::forest::record::{self, ForestRegistryRecord};
+use crate::forest::streams::reported_stream_health;
 use crate::provider::{CliCommandContext, ExistingForestCommand};
 use crate::ui::{CliCommandResult, pluralize};
 
@@ -48,6 +50,8 @@ pub(super) struct DoctorOutput<'a> {
     forest_id: &'a str,
     /// Problems that need action, most urgent first. Empty if there are none.
     findings: &'a [DoctorFinding],
+    /// Information about streams that requires no action.
+    notices: Vec<&'a StreamProblem>,
 }
 
 /// Maximum age of the log lines in a support bundle.
@@ -61,7 +65,7 @@ impl ExistingForestCommand for DoctorArgs {
         provider: &P,
         registry: Registry,
         record: ForestRegistryRecord<P::Binaries>,
-        _: &CliCommandContext<'_>,
+        cx: &CliCommandContext<'_>,
     ) -> Result<CliCommandResult, CliError> {
         let forest = ForestWithNodeAddresses::locate(provider, &registry, record).await;
         if forest.record.status == record::ForestLifecycleStatus::Removing {
@@ -71,16 +75,20 @@ impl ExistingForestCommand for DoctorArgs {
             return Err(CliError::new(Reason::NotHealthy, message));
         }
         let probes = provider.http().probe_all(&forest.nodes.targets).await;
+        let stream_problems = forest.stream_health(&probes, cx.ui).await.unwrap_or_default().problems;
         let findings = ObservedForestState {
             forest: forest.record.id.as_str(),
             probes: &probes,
             absent: &forest.nodes.absent,
             orphans: &forest.nodes.orphans,
+            stream_problems: &stream_problems,
             provider_error: forest.nodes.hosts.as_ref().err(),
             now: Timestamp::now(),
         }
         .findings();
-        let Some(path) = &self.bundle else { return Ok(self.build_output(&findings, probes.len())) };
+        let Some(path) = &self.bundle else {
+            return Ok(self.build_output(&findings, &stream_problems, probes.len()));
+        };
         let redactor = Redactor::default();
         match provider.registry_client().read_secrets(&forest.record.id) {
             Ok(secrets) => redactor.add_secrets(&secrets.secret_values()),
@@ -96,7 +104,7 @@ impl ExistingForestCommand for DoctorArgs {
         }
         let logs = collect_logs(provider, &forest).await;
         self.write_bundle(path, &findings, &probes, provider.http(), logs, &redactor).await?;
-        Ok(self.build_output(&findings, probes.len()))
+        Ok(self.build_output(&findings, &stream_problems, probes.len()))
     }
 
     async fn run_on_unmanaged(
@@ -110,11 +118,13 @@ impl ExistingForestCommand for DoctorArgs {
         let probes = http.probe_all(&targets).await;
         let forest = forest.as_str();
         let now = Timestamp::now();
+        let stream_problems = reported_stream_health(&probes).unwrap_or_default().problems;
         let snapshot = ObservedForestState {
             forest,
             probes: &probes,
             absent: &[],
             orphans: &orphans,
+            stream_problems: &stream_problems,
             provider_error: None,
             now,
         };
@@ -122,7 +132,7 @@ impl ExistingForestCommand for DoctorArgs {
         if let Some(path) = &self.bundle {
             self.write_bundle(path, &findings, &probes, &http, Vec::new(), &Redactor::default()).await?;
         }
-        Ok(self.build_output(&findings, probes.len()))
+        Ok(self.build_output(&findings, &stream_problems, probes.len()))
     }
 }
 
@@ -144,7 +154,12 @@ async fn collect_logs<P: NodeAccess>(provider: &P, forest: &ForestWithNodeAddres
 }
 
 impl DoctorArgs {
-    fn build_output(&self, findings: &[DoctorFinding], nodes: usize) -> CliCommandResult {
+    fn build_output(
+        &self,
+        findings: &[DoctorFinding],
+        stream_problems: &[StreamProblem],
+        nodes: usize,
+    ) -> CliCommandResult {
         let forest = &self.forest;
         let mut text = match findings.len() {
             0 => {
@@ -157,6 +172,10 @@ impl DoctorArgs {
             let prefix = if nodes.is_empty() { String::new() } else { format!("{}: ", nodes.join(", ")) };
             text.push_str(&format!("\n\n{}. {prefix}{message}\n   next: {next}", index + 1));
         }
+        let notices: Vec<_> = stream_problems.iter().filter(|problem| problem.is_notice()).collect();
+        for notice in &notices {
+            text.push_str(&format!("\n\n{}", format_stream_problem(notice, forest)));
+        }
         if let Some(path) = &self.bundle {
             let path = path.display();
             text.push_str(&format!(
@@ -167,7 +186,8 @@ impl DoctorArgs {
         let problem = findings.first().map(|first| {
             CliError::new(Reason::NotHealthy, format!("forest {forest} has problems; next: {}", first.next))
         });
-        CliCommandResult::new(&DoctorOutput { forest_id: forest, findings }, text).with_error(problem)
+        CliCommandResult::new(&DoctorOutput { forest_id: forest, findings, notices }, text)
+            .with_error(problem)
     }
 
     /// Writes the support bundle to a new file with mode 0600. Fails if the file exists.

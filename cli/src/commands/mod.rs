@@ -19,6 +19,7 @@ mod rotate;
 pub mod schema;
 mod shrink;
 mod status;
+mod streams;
 mod teardown;
 mod upgrade;
 mod use_forest;
@@ -82,6 +83,8 @@ pub enum Command {
     Use(use_forest::SetDefaultForestArgs),
     /// Show the health of a forest
     Status(status::StatusArgs),
+    /// List the streams and consumers of a forest, and the state of their replicas
+    Streams(streams::ListStreamsArgs),
     /// Show a live dashboard of a forest's nodes, load and events
     Watch(watch::WatchDashboardArgs),
     /// Diagnose a forest and list its problems with remedies, the most urgent first
@@ -141,6 +144,7 @@ pub async fn run(cli: Cli, env: &EnvironmentVariables, ui: &Ui) -> Result<CliCom
         Command::List => list::run(cx),
         Command::Use(args) => use_forest::run(&args, cx),
         Command::Status(args) => args.run_or_watch(cx).await,
+        Command::Streams(args) => run_on_forest(&args.forest, &args, cx).await,
         Command::Watch(args) => run_on_forest(&args.forest, &args, cx).await,
         Command::Open(args) => run_on_forest(&args.forest, &args, cx).await,
         Command::Doctor(args) => run_on_forest(&args.forest, &args, cx).await,

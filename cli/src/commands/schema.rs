@@ -6,6 +6,7 @@ use clap::Args;
 use forest_core::agent_yaml::AgentYaml;
 use forest_core::health::HealthReport;
 use forest_core::output::{self as agent, CompletionsOutput, ErrorOutput};
+use forest_core::streams::StreamInventory;
 use forest_core::suggest::closest_match;
 use forest_core::yaml::ConfigFile;
 use schemars::generate::SchemaSettings;
@@ -14,7 +15,7 @@ use schemars::{JsonSchema, Schema};
 use serde::Serialize;
 
 use super::user::output::{UserAddOutput, UserFromOutput, UserListOutput, UserRemoveOutput, UserShowOutput};
-use super::{VersionOutput, config, connect, doctor, env, events, list, open, use_forest};
+use super::{VersionOutput, config, connect, doctor, env, events, list, open, streams, use_forest};
 use crate::config::ConfigYaml;
 use crate::error::CliError;
 use crate::forest::logs::LogLine;
@@ -62,6 +63,7 @@ const OUTPUT_SCHEMAS: &[NamedSchema] = &[
     output::<SchemaListOutput>("schema", "morpheus schema"),
     output::<SetupCheckOutput>("setup-check", "morpheus check"),
     output::<StatusReport>("status", "morpheus status"),
+    output::<streams::StreamsOutput<'_>>("streams", "morpheus streams"),
     output::<use_forest::UseOutput<'_>>("use", "morpheus use"),
     output::<UserAddOutput<'_>>("user-add", "morpheus user add"),
     output::<UserFromOutput<'_>>("user-from", "morpheus user from"),
@@ -88,6 +90,7 @@ const OUTPUT_SCHEMAS: &[NamedSchema] = &[
     output::<HealthReport>("health", "GET /health, forest-agent status"),
     output::<agent::LivenessResponse>("livez", "GET /livez"),
     output::<agent::ReadinessResponse>("readyz", "GET /readyz"),
+    output::<StreamInventory>("stream-inventory", "GET /streams, forest-agent streams"),
 ];
 
 /// The schemas that `morpheus schema` can print.

@@ -12,16 +12,18 @@ use forest_core::health::{HealthStatus, InformationalHealthNotice, NimsforestRol
 use forest_core::id::ForestId;
 use forest_core::reason::Reason;
 use forest_core::registry::Registry;
+use forest_core::streams::{InventoryCompleteness, StreamHealthReport, StreamProblem};
 use jiff::Timestamp;
 
 use super::plant::format_client_hint;
 use crate::error::CliError;
 use crate::forest::discovery::ForestWithNodeAddresses;
 use crate::forest::probe::{NodeProbeAddress, NodeProbeHttpClient, NodeProbeResult};
-use crate::forest::provider::ForestAccess;
+use crate::forest::provider::NodeAccess;
 use crate::forest::readiness::describe_root_cause;
 use crate::forest::record::{self, ForestRegistryRecord};
 use crate::forest::report::{self, OrphanedResource, StatusReport};
+use crate::forest::streams::{reported_stream_health, unmanaged_stream_inventory};
 use crate::provider::{CliCommandContext, ExistingForestCommand, run_on_forest};
 use crate::sanitize;
 use crate::ui::CliCommandResult;
@@ -65,7 +67,7 @@ impl StatusArgs {
 }
 
 impl ExistingForestCommand for StatusArgs {
-    async fn run<P: ForestAccess>(
+    async fn run<P: NodeAccess>(
         &self,
         provider: &P,
         registry: Registry,
@@ -81,10 +83,18 @@ impl ExistingForestCommand for StatusArgs {
                 .iter()
                 .all(|node| forest.nodes.hosts.is_err() || forest.host(node).is_ok());
         let probes = provider.http().probe_all(&forest.nodes.targets).await;
+        let stream_health = forest.stream_health(&probes, cx.ui).await;
+        let details = match cx.ui.is_wide() {
+            true => Some(wide::render_tables(&probes, &forest.stream_inventory(&probes, cx.ui).await)),
+            false => None,
+        };
+        let stream_status = stream_health.as_ref().map(StreamHealthReport::forest_status);
         let advice = match has_no_drift {
             _ if forest.record.status == record::ForestLifecycleStatus::Removing => {
                 format!("the forest is partly torn down; run `morpheus teardown {name}` to finish")
             }
+            // The usual advice for a dead node includes removing it, which could discard the affected streams.
+            _ if stream_status == Some(HealthStatus::Warn) => format!("run `morpheus doctor {name}`"),
             true => match probes.iter().find(|probe| probe.health.is_err()) {
                 Some(NodeProbeResult { target, .. }) => {
                     report::unreachable_node_remedy(name, target.node.as_str())
@@ -94,12 +104,12 @@ impl ExistingForestCommand for StatusArgs {
             false => format!("run `morpheus repair {name}`, then check `morpheus logs {name}`"),
         };
         let report = report::status_report(name, &forest.record.provider, &probes, forest.nodes.orphans);
-        let report = report.with_absent(forest.nodes.absent);
+        let report = report.with_absent(forest.nodes.absent).with_stream_health(stream_health);
         let client_hint = match format_client_hint(&report.client_urls) {
             client_hint if client_hint.is_empty() => format!("\n\nclients:  morpheus connect {name}"),
             client_hint => client_hint,
         };
-        Ok(render_status(&report, &probes, &client_hint, &advice, cx.ui.is_wide()))
+        Ok(render_status(&report, &probes, &client_hint, &advice, details))
     }
 
     async fn run_on_unmanaged(
@@ -110,15 +120,24 @@ impl ExistingForestCommand for StatusArgs {
     ) -> Result<CliCommandResult, CliError> {
         let (targets, orphans) = targets_from_entries(registry, forest);
         let provider = registry.forest(forest).and_then(|record| record.get("provider")?.as_str());
-        let probes = NodeProbeHttpClient::new()?.probe_all(&targets).await;
+        let http = NodeProbeHttpClient::new()?;
+        let probes = http.probe_all(&targets).await;
+        let details = match cx.ui.is_wide() {
+            true => Some(wide::render_tables(
+                &probes,
+                &unmanaged_stream_inventory(&http, forest.as_str(), &probes).await,
+            )),
+            false => None,
+        };
         let report = report::status_report(forest.as_str(), provider.unwrap_or("unknown"), &probes, orphans);
+        let report = report.with_stream_health(reported_stream_health(&probes));
         let client_hint = format_client_hint(&report.client_urls);
         Ok(render_status(
             &report,
             &probes,
             &client_hint,
-            "investigate the unhealthy nodes listed above",
-            cx.ui.is_wide(),
+            "investigate the unhealthy nodes and streams listed above",
+            details,
         ))
     }
 }
@@ -137,14 +156,14 @@ pub(super) fn targets_from_entries(
 
 /// Renders the status report.
 ///
-/// `client_hint` explains how clients connect, `advice` is the advice for an unhealthy forest, and `wide` adds the detailed
-/// tables.
+/// `client_hint` explains how clients connect, `advice` is the advice for an unhealthy forest, and `details` are
+/// the tables of `-o wide`.
 fn render_status(
     report: &StatusReport,
     probes: &[NodeProbeResult],
     client_hint: &str,
     advice: &str,
-    wide: bool,
+    details: Option<String>,
 ) -> CliCommandResult {
     let name = &report.forest_id;
     let has_roles = probes.iter().any(|probe| probe.role() != NimsforestRole::None);
@@ -164,8 +183,15 @@ fn render_status(
         &["node", "address", "health", ""]
     };
     let mut text = format!("{name}: {}\n{}", report.status.as_str(), render_table(headers, rows));
-    if wide {
-        text.push_str(&format!("\n\n{}\n", wide::render_tables(probes)));
+    if let Some(details) = details {
+        text.push_str(&format!("\n\n{details}\n"));
+    }
+    for problem in report.stream_health.iter().flat_map(|health| &health.problems) {
+        text.push_str(&format!("\n{}", format_stream_problem(problem, name)));
+    }
+    let completeness = report.stream_health.as_ref().map(|health| health.completeness);
+    if report.status != HealthStatus::Pass && completeness == Some(InventoryCompleteness::Unknown) {
+        text.push_str("\nwarn: more streams may be affected, because the meta leader did not list them");
     }
     for orphan in &report.orphans {
         text.push_str(&format!("\norphaned: {} {}", orphan.kind, sanitize::line(&orphan.id)));
@@ -183,6 +209,12 @@ fn render_status(
     let problem = (report.status != HealthStatus::Pass)
         .then(|| CliError::new(Reason::NotHealthy, format!("forest {name} is not healthy; next: {advice}")));
     CliCommandResult::new(report, text).with_error(problem)
+}
+
+/// Formats a stream problem of `forest` as one line, with its severity and its remedy.
+pub(super) fn format_stream_problem(problem: &StreamProblem, forest: &str) -> String {
+    let label = if problem.is_notice() { "note" } else { problem.status.as_str() };
+    sanitize::line(&format!("{label}: {}; {}", problem.describe_with_nodes(), problem.remedy(forest)))
 }
 
 /// Returns a line with the CA and the shortest remaining certificate lifetime of the nodes that encrypt their routes.

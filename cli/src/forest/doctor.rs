@@ -3,6 +3,7 @@
 
 use forest_core::health::{HealthCheckName, HealthReport, HealthStatus, ReportedHealthCheckResult};
 use forest_core::reason::{Reason, ReceivedReasonCode};
+use forest_core::streams::StreamProblem;
 use jiff::Timestamp;
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -38,6 +39,8 @@ pub struct ObservedForestState<'a> {
     pub absent: &'a [NodeWithoutAddress],
     /// Leftover servers, directories or registry entries that belong to no node.
     pub orphans: &'a [OrphanedResource],
+    /// The lasting problems of the streams, consumers and stores.
+    pub stream_problems: &'a [StreamProblem],
     /// The error, if the provider failed to list the forest's machines.
     pub provider_error: Option<&'a CliError>,
     /// The current time on the operator's machine.
@@ -67,7 +70,7 @@ impl ObservedForestState<'_> {
             self.provider_error.map(|err| self.provider_finding(err)).into_iter().collect();
         findings.extend(self.unreachable_node_findings());
         findings.extend(self.failing_check_findings());
-        findings.extend(self.leaderless_stream_finding());
+        findings.extend(self.stream_findings());
         findings.extend(self.clock_skew_finding());
         findings.extend(self.version_skew_findings());
         findings.extend(self.orphans.iter().map(|orphan| DoctorFinding {
@@ -120,32 +123,21 @@ impl ObservedForestState<'_> {
         self.reports().any(|report| report.node_id == node && has_problem(report))
     }
 
-    /// Reports leaderless streams, but only if all nodes are up and the meta group has a leader. Otherwise the streams
-    /// are a consequence of those problems.
-    fn leaderless_stream_finding(&self) -> Option<DoctorFinding> {
-        let all_reachable = self.probes.iter().all(|probe| probe.health.is_ok()) && self.absent.is_empty();
-        let has_meta_leader = self.reports().all(|report| report.leader.is_some() && is_server_up(report));
-        let affected = || {
-            self.reports()
-                .filter(|report| report.jetstream.as_ref().is_some_and(|jetstream| jetstream.leaderless > 0))
-        };
-        let leaderless_count = affected()
-            .filter_map(|report| report.jetstream.as_ref())
-            .map(|jetstream| jetstream.leaderless)
-            .max()?;
-        (all_reachable && has_meta_leader).then(|| DoctorFinding {
-            status: HealthStatus::Warn,
-            nodes: affected().map(|report| report.node_id.clone()).collect(),
-            reason: None,
-            message: match leaderless_count {
-                1 => "1 stream has no leader and rejects writes".to_owned(),
-                _ => format!("{leaderless_count} streams have no leader and reject writes"),
-            },
-            next:
-                "wait a minute; if the problem persists, run `forest-agent restart` on these nodes, one at \
-                 a time"
-                    .to_owned(),
+    /// Reports the problems of streams, consumers and stores. They are listed even if a dead node explains them,
+    /// because they decide whether that node may be removed.
+    fn stream_findings(&self) -> impl Iterator<Item = DoctorFinding> {
+        self.stream_problems.iter().filter(|problem| !problem.is_notice()).map(|problem| DoctorFinding {
+            status: problem.status,
+            nodes: problem.nodes.iter().map(|node| sanitize::line(node)).collect(),
+            reason: Some(problem.reason.clone()),
+            message: sanitize::line(&problem.describe()),
+            next: problem.remedy(self.forest),
         })
+    }
+
+    /// Returns whether the stream problems include one with this reason.
+    fn has_stream_problem(&self, reason: Reason) -> bool {
+        self.stream_problems.iter().any(|problem| problem.reason.known() == Some(reason))
     }
 
     /// Reports the nodes whose agents are unreachable.
@@ -175,7 +167,10 @@ impl ObservedForestState<'_> {
         };
         let first_dead = dead.first().map_or_else(String::new, |(node, _)| node.clone());
         let next = match total {
-            1 => format!("run `morpheus repair {forest}`"),
+            // Removing the node would discard the streams that only it has.
+            _ if total == 1 || self.has_stream_problem(Reason::StreamOffline) => {
+                format!("run `morpheus repair {forest}`")
+            }
             _ => format!(
                 "run `morpheus repair {forest}`; if the machine is permanently lost, run `morpheus shrink \
                  {forest} {first_dead} --force`"
@@ -257,6 +252,7 @@ impl ObservedForestState<'_> {
                     || fails(HealthCheckName::NatsServer)
                     || (!affected.is_empty() && affected.iter().all(|node| self.is_node_down(node)))
                     || lost_quorum()
+                    || (check.has_reason(Reason::StoreFull) && self.has_stream_problem(Reason::StoreFull))
             }
             HealthCheckName::PeersReachable => {
                 let peers = check.peers.as_deref().unwrap_or_default();

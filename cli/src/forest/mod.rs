@@ -22,7 +22,7 @@ pub mod report;
 pub mod rotation;
 pub(crate) mod server_download;
 pub(crate) mod shrink;
-pub mod stream_stats;
+pub(crate) mod streams;
 pub mod teardown;
 mod upgrade;
 pub mod upgrade_check;

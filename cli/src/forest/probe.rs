@@ -13,6 +13,7 @@ use forest_core::nats_monitor::{Jsz, Varz};
 use forest_core::output::{AgentEventLogEntry, AgentEventsResponse};
 use forest_core::registry::RegistryNodeEntry;
 use forest_core::registry::model::{HEALTH_PORT, MONITOR_PORT};
+use forest_core::streams::StreamInventory;
 use forest_core::wait::Poller;
 use futures::future::join_all;
 use reqwest::{Certificate, Client, ClientBuilder, Response};
@@ -33,6 +34,10 @@ const EVENT_STREAM_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 const IPV6_ROUTE_CHECK_ADDRESS: &str = "[2a01:4f8::1]:443";
 /// Maximum size of a node's HTTP response, in bytes.
 const MAX_BODY_BYTES: usize = 4 << 20;
+/// Timeout of a request for the stream inventory, which the agent gathers from all servers first.
+const STREAMS_TIMEOUT: Duration = Duration::from_secs(6);
+/// Maximum size of the stream inventory, in bytes.
+const MAX_STREAMS_BYTES: usize = 16 << 20;
 
 /// The address and ports at which a node is probed.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -303,6 +308,27 @@ impl NodeProbeHttpClient {
         let response = response
             .map_err(|err| NodeProbeError::Transport { url: display_url, cause: root_cause_message(&err) })?;
         Ok(NodeEventStream { response, buffer: Vec::new() })
+    }
+
+    /// Fetches the forest's stream inventory from one agent.
+    ///
+    /// # Errors
+    /// Returns an error if the request fails, or if the agent does not trust this machine.
+    pub async fn streams(&self, target: &NodeProbeAddress) -> Result<StreamInventory, NodeProbeError> {
+        let NodeProbeHttpRequest { client, url, display_url } =
+            self.prepare_request(target, target.health_port, "streams")?;
+        let failed = |err: &reqwest::Error| NodeProbeError::Transport {
+            url: display_url.clone(),
+            cause: root_cause_message(err),
+        };
+        let response = client.get(&url).timeout(STREAMS_TIMEOUT).send().await;
+        let response = response.and_then(Response::error_for_status).map_err(|err| failed(&err))?;
+        let body = http::read_body(response, MAX_STREAMS_BYTES).await.map_err(|err| match err {
+            BodyReadError::Transport(err) => failed(&err),
+            BodyReadError::TooLarge { .. } => NodeProbeError::TooLarge { url: display_url.clone() },
+        })?;
+        serde_json::from_slice(&body)
+            .map_err(|err| NodeProbeError::InvalidJson { url: display_url, cause: err.to_string() })
     }
 
     /// Fetches the streams and consumers of one engine.

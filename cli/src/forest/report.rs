@@ -4,6 +4,7 @@
 use forest_core::health::{HealthReport, HealthStatus, forest_status};
 use forest_core::id::ForestId;
 use forest_core::output::ReportedError;
+use forest_core::streams::StreamHealthReport;
 use jiff::{SignedDuration, Timestamp};
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -40,7 +41,8 @@ pub struct ForestListing {
 #[derive(Debug, Clone, PartialEq, Serialize, JsonSchema)]
 pub struct StatusReport {
     pub forest_id: String,
-    /// The forest's overall health: `pass` if all nodes pass, `fail` without a working majority, otherwise `warn`.
+    /// The forest's overall health: `pass` if all nodes pass and no stream or store has a problem, `fail` without a
+    /// working majority, otherwise `warn`.
     pub status: HealthStatus,
     /// The provider of the forest's machines.
     pub provider: String,
@@ -50,6 +52,10 @@ pub struct StatusReport {
     pub nodes: Vec<StatusCommandNodeEntry>,
     /// Leftover servers, directories or registry entries that belong to no node.
     pub orphans: Vec<OrphanedResource>,
+    /// The problems of the streams, consumers and stores. Omitted if no node reports on them.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "StreamHealthReport")]
+    pub stream_health: Option<StreamHealthReport>,
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, JsonSchema)]
@@ -251,6 +257,7 @@ pub fn status_report(
         client_urls: client_urls(probes),
         nodes: probes.iter().map(node).collect(),
         orphans,
+        stream_health: None,
     }
 }
 
@@ -362,6 +369,14 @@ impl StatusReport {
         }));
         self.nodes.sort_by_key(|node| node_number(&node.node_id).unwrap_or(u64::MAX));
         self.status = forest_status(&self.nodes.iter().map(|node| node.status).collect::<Vec<_>>());
+        self
+    }
+
+    /// Adds the health of the streams to the finished `status` report, which may worsen the overall status.
+    pub fn with_stream_health(mut self, health: Option<StreamHealthReport>) -> Self {
+        self.status =
+            self.status.max(health.as_ref().map_or(HealthStatus::Pass, StreamHealthReport::forest_status));
+        self.stream_health = health;
         self
     }
 }

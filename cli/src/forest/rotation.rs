@@ -93,7 +93,7 @@ fn lag_cause(node_health: &NodeHealth, progress: CredentialRotationProgress) -> 
 fn is_fully_connected(report: &HealthReport) -> bool {
     let required_checks = [HealthCheckName::PeersReachable, HealthCheckName::NatsJetstream];
     report.status != HealthStatus::Fail
-        && required_checks.iter().all(|name| report.checks[*name].status == HealthStatus::Pass)
+        && required_checks.iter().all(|name| report.checks[*name].passes_apart_from_full_store())
 }
 
 /// Returns why a credential rotation cannot start, naming the first node that prevents it. Unreachable nodes come

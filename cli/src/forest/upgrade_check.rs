@@ -9,6 +9,7 @@ use std::time::Duration;
 use forest_core::id::{ForestId, NodeId};
 use forest_core::reason::Reason;
 use forest_core::registry::Registry;
+use forest_core::streams::{AssignedStreams, StreamInventory, StreamServerResponses};
 use forest_core::version::{NatsVersion, StoreVersionCompatibility, UnsupportedNatsVersion};
 use forest_core::wait::Poller;
 use futures::future::join_all;
@@ -19,7 +20,6 @@ use tokio::process::Command;
 
 use crate::error::CliError;
 use crate::forest::probe::{NodeProbeAddress, NodeProbeError, NodeProbeHttpClient};
-use crate::forest::stream_stats::StreamInventory;
 
 /// Maximum time for `nats-server --version`.
 const VERSION_TIMEOUT: Duration = Duration::from_secs(5);
@@ -147,7 +147,7 @@ impl PreUpgradeForestState {
         }
         let running_versions: BTreeMap<NodeId, NatsVersion> =
             running_versions.into_iter().filter_map(|(node, version)| Some((node, version?))).collect();
-        let streams = fetch_stream_stats(http, targets).await;
+        let streams = read_all_servers(http, targets).await;
         let mut store_versions = running_versions.clone();
         for entry in registry.entries(forest) {
             if let (Ok(node), Some(version)) = (entry.id.parse(), entry.min_engine_version()) {
@@ -225,7 +225,7 @@ impl PreUpgradeForestState {
                 let poller = Poller::new(REPORT_TIMEOUT, POLL_INTERVAL);
                 loop {
                     let losses =
-                        fetch_stream_stats(http, targets).await.map(|current| before.losses_in(&current));
+                        read_all_servers(http, targets).await.map(|current| before.losses_in(&current));
                     if losses.as_ref().is_ok_and(Vec::is_empty) || !poller.pause().await {
                         break losses;
                     }
@@ -267,13 +267,17 @@ async fn fetch_versions(
     responses.collect()
 }
 
-async fn fetch_stream_stats(
+/// Builds the stream inventory from the servers directly, because the agents that are being upgraded may be down. It
+/// covers the streams that some server runs, and fails unless every server responds.
+async fn read_all_servers(
     http: &NodeProbeHttpClient,
     targets: &[NodeProbeAddress],
 ) -> Result<StreamInventory, NodeProbeError> {
-    let requests = targets.iter().map(|target| async { Ok((target.node.clone(), http.jsz(target).await?)) });
-    let responses: Result<Vec<_>, NodeProbeError> = join_all(requests).await.into_iter().collect();
-    Ok(StreamInventory::from_responses(responses?))
+    let requests =
+        targets.iter().map(|target| async { Ok((target.node.to_string(), http.jsz(target).await?)) });
+    let servers: Result<_, NodeProbeError> = join_all(requests).await.into_iter().collect();
+    let responses = StreamServerResponses { servers: servers?, unread_nodes: Vec::new() };
+    Ok(StreamInventory::build(&responses, &AssignedStreams::Unlisted("it was not asked".to_owned())))
 }
 
 impl PostUpgradeCheckResult {

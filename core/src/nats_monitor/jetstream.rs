@@ -47,11 +47,9 @@ impl Jsz {
 
     /// Returns the streams of all accounts. A stream outside the global account is named `ACCOUNT/STREAM`.
     pub fn into_streams(self) -> impl Iterator<Item = StreamDetail> {
-        self.account_details.into_iter().flat_map(|AccountDetail { name: account, stream_detail }| {
-            stream_detail.into_iter().map(move |stream| match account.as_str() {
-                GLOBAL_ACCOUNT => stream,
-                _ => StreamDetail { name: format!("{account}/{}", stream.name), ..stream },
-            })
+        self.account_details.into_iter().flat_map(|mut account| {
+            let streams = std::mem::take(&mut account.stream_detail).into_iter();
+            streams.map(move |stream| StreamDetail { name: account.qualified_name(&stream), ..stream })
         })
     }
 }
@@ -138,6 +136,17 @@ pub struct AccountDetail {
     pub stream_detail: Vec<StreamDetail>,
 }
 
+impl AccountDetail {
+    /// Returns the name of one of the account's streams, as `ACCOUNT/STREAM` outside the global account.
+    #[must_use]
+    pub fn qualified_name(&self, stream: &StreamDetail) -> String {
+        match self.name.as_str() {
+            GLOBAL_ACCOUNT => stream.name.clone(),
+            account => format!("{account}/{}", stream.name),
+        }
+    }
+}
+
 /// One server's replica of a stream in `/jsz`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
@@ -190,8 +199,32 @@ pub struct StreamConfig {
     pub max_bytes: i64,
     /// Whether a message may have its own time to live.
     pub allow_msg_ttl: bool,
+    /// The restriction on the servers that may host a replica.
+    pub placement: Option<StreamPlacement>,
+    /// The stream that this one mirrors.
+    pub mirror: Option<StreamOrigin>,
+    /// The streams from which this one sources messages.
+    pub sources: Vec<StreamOrigin>,
     /// Annotations by the user and the server.
     pub metadata: JetStreamMetadata,
+}
+
+/// The servers that may host a stream.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
+#[serde(default)]
+pub struct StreamPlacement {
+    /// The cluster name, or empty for any cluster.
+    pub cluster: String,
+    /// The tags that a server must have.
+    pub tags: Vec<String>,
+}
+
+/// A stream that another one mirrors or sources.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
+#[serde(default)]
+pub struct StreamOrigin {
+    /// The name of the origin stream.
+    pub name: String,
 }
 
 impl StreamConfig {
@@ -231,6 +264,12 @@ pub struct ConsumerInfo {
     pub delivered: ConsumerPosition,
     /// The message up to which all have been acknowledged.
     pub ack_floor: ConsumerPosition,
+    /// Number of delivered messages that await an acknowledgement.
+    pub num_ack_pending: u64,
+    /// Number of messages that have not been delivered yet. A follower reports 0.
+    pub num_pending: u64,
+    /// Whether delivery is paused.
+    pub paused: bool,
     /// Whether a subscriber is bound to this push consumer.
     pub push_bound: bool,
     /// The consumer's leader and replicas. `None` on a standalone server.
@@ -243,6 +282,12 @@ pub struct ConsumerInfo {
 pub struct ConsumerConfig {
     /// `None` for an ephemeral consumer, which disappears with its clients.
     pub durable_name: Option<String>,
+    /// Configured number of replicas, or 0 for the server's default.
+    pub num_replicas: usize,
+    /// Whether the consumer keeps its state in memory even if its stream uses files.
+    pub mem_storage: bool,
+    /// Number of unacknowledged messages at which delivery stops. It applies only if it is positive.
+    pub max_ack_pending: i64,
     /// Annotations by the user and the server.
     pub metadata: JetStreamMetadata,
 }

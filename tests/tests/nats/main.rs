@@ -22,6 +22,7 @@ mod register;
 mod rogue;
 mod state_format;
 mod store_import;
+mod stream_health;
 mod versions;
 mod witness_binary;
 

@@ -23,6 +23,7 @@ fn check_endpoints(node: &Node) {
     for name in ["forest", "events", "livez", "readyz"] {
         assert_matches_schema(name, &node.get(&format!("/{name}")).unwrap().json());
     }
+    assert_matches_schema("stream-inventory", &node.get("/streams").unwrap().json());
     assert_matches_schema("error", &node.get("/nothing").unwrap().json());
     let page = node.get("/").unwrap();
     assert!(page.head.contains("text/html") && page.head.contains("default-src 'none'"), "{}", page.head);
@@ -114,7 +115,9 @@ fn assert_metrics_match_health(node: &Node) {
     let (response, health) = wait_until("/metrics and /health both report a healthy node", || {
         let response = node.get("/metrics")?;
         let health = node.health();
-        let passes = parse_metrics(&response.body).get("forest_agent_health_status") == Some(&0.0);
+        let samples = parse_metrics(&response.body);
+        let passes = samples.get("forest_agent_health_status") == Some(&0.0)
+            && samples.contains_key("forest_agent_stream_inventory_complete");
         (passes && health["status"] == "pass").then_some((response, health))
     });
     assert!(response.head.contains("application/openmetrics-text; version=1.0.0"), "{}", response.head);
@@ -138,10 +141,8 @@ fn assert_metrics_match_health(node: &Node) {
     assert!(value("forest_agent_nats_rtt_seconds") > 0.0);
     assert_eq!(value("forest_agent_jetstream_meta_members"), 2.0);
     assert!(value("forest_agent_jetstream_storage_limit_bytes") > 1e6);
-    assert_eq!(
-        (value("forest_agent_jetstream_streams"), value("forest_agent_jetstream_leaderless_streams")),
-        (0.0, 0.0)
-    );
+    assert_eq!(value("forest_agent_jetstream_streams"), 0.0);
+    assert_eq!(value("forest_agent_stream_problems{reason=\"stream_leaderless\"}"), 0.0);
     let now = std::time::UNIX_EPOCH.elapsed().unwrap().as_secs_f64();
     assert!(value("forest_agent_certificate_expiry_timestamp_seconds") > now);
     assert!(value("forest_agent_step_applies_total{step=\"registry\",outcome=\"done\"}") >= 1.0);

@@ -1,6 +1,8 @@
 // Keeps the page current: fetches it again on every event and at a fixed interval, and replaces its content. Without
 // this script the page shows the state at the time of the request.
 const REFRESH_INTERVAL_MS = 3000;
+// The agent needs up to four seconds to gather the streams while a server hangs.
+const REQUEST_TIMEOUT_MS = 5000;
 let isRefreshing = false;
 let isRefreshQueued = false;
 let eventSource;
@@ -10,7 +12,7 @@ async function refresh() {
   if (isRefreshing) { isRefreshQueued = true; return; }
   isRefreshing = true;
   try {
-    const response = await fetch("/", { cache: "no-store", signal: AbortSignal.timeout(REFRESH_INTERVAL_MS) });
+    const response = await fetch("/", { cache: "no-store", signal: AbortSignal.timeout(REQUEST_TIMEOUT_MS) });
     const newPage = new DOMParser().parseFromString(await response.text(), "text/html");
     const oldMain = document.querySelector("main");
     const newMain = newPage.querySelector("main");

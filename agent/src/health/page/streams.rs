@@ -1,58 +1,76 @@
-//! The stream table of the status page.
+//! The stream section of the status page.
 
-use std::collections::BTreeMap;
-
-use forest_core::health::{HealthReport, JetStreamUsageReport, ReplicaReport, StreamReport, merge_streams};
 use forest_core::size;
+use forest_core::streams::{
+    DataAvailability, InventoryStream, StreamHealthReport, StreamInventory, format_count,
+};
 use maud::{Markup, html};
 
-use super::short_node_name;
+use super::{short_node_name, status_label};
 
 /// Maximum number of streams shown on the status page.
 const MAX_STREAMS: usize = 50;
+const TABLE_HEADINGS: [&str; 7] =
+    ["stream", "state", "replicas", "leader", "other replicas", "messages", "size"];
 
-/// Renders the status page's table of streams. It is omitted if there are no streams or the caller may not see their
-/// names.
-pub(super) fn render_table(forest: &str, nodes: &BTreeMap<String, Option<HealthReport>>) -> Markup {
-    let streams = merge_streams(nodes.values().flatten());
-    let mut jetstream_reports = nodes.values().flatten().filter_map(|report| report.jetstream.as_ref());
-    let is_complete = jetstream_reports.all(JetStreamUsageReport::lists_all_streams);
-    let is_unreachable = |node: &str| nodes.get(node).is_some_and(Option::is_none);
+/// Renders the stream problems, and the table of streams if the caller may see the `inventory`. The section is omitted
+/// if there is nothing to show.
+pub(super) fn render_section(
+    forest: &str,
+    health: Option<&StreamHealthReport>,
+    inventory: Option<&StreamInventory>,
+) -> Markup {
+    let problems = health.map_or(&[][..], |health| &health.problems);
+    let streams = inventory.map(StreamInventory::streams_by_urgency).unwrap_or_default();
+    let gaps = inventory.and_then(StreamInventory::describe_gaps);
     html! {
+        @if !streams.is_empty() || !problems.is_empty() || gaps.is_some() { h2 { "Streams" } }
+        @for problem in problems {
+            p {
+                @if problem.is_notice() { "note:" } @else { span class=(status_label(Some(problem.status))) { (status_label(Some(problem.status))) } }
+                " " (problem.describe_with_nodes()) "; " (problem.remedy(forest))
+            }
+        }
         @if !streams.is_empty() {
-            h2 { "Streams" }
             div .scrollable tabindex="0" {
                 table {
-                    thead { tr { @for head in ["stream", "leader", "other replicas", "messages", "size"] { th scope="col" { (head) } } } }
-                    tbody { @for stream in streams.iter().take(MAX_STREAMS) { (render_row(forest, stream, &is_unreachable)) } }
+                    thead { tr { @for head in TABLE_HEADINGS { th scope="col" { (head) } } } }
+                    tbody { @for stream in streams.iter().take(MAX_STREAMS) { (render_row(forest, stream)) } }
                 }
             }
-            @if streams.len() > MAX_STREAMS || !is_complete { p .muted { "Only the largest streams are shown." } }
         }
+        @if streams.len() > MAX_STREAMS {
+            p .muted { "Not shown: " (format_count((streams.len() - MAX_STREAMS) as u64, "stream")) ". To list all, run: morpheus streams " (forest) }
+        }
+        @if let Some(gaps) = gaps { p .warn { "Incomplete: " (gaps) } }
     }
 }
 
-fn render_row(forest: &str, stream: &StreamReport, is_unreachable: &dyn Fn(&str) -> bool) -> Markup {
+fn render_row(forest: &str, stream: &InventoryStream) -> Markup {
+    let replication = &stream.replication;
+    let class = match replication.availability {
+        DataAvailability::Offline | DataAvailability::Leaderless => "fail",
+        DataAvailability::UnderReplicated => "warn",
+        DataAvailability::Available => "pass",
+    };
     html! {
         tr {
             th scope="row" { (stream.name) }
-            @match &stream.leader {
-                Some(leader) => td { (short_node_name(leader, forest)) @if is_unreachable(leader) { " " span .warn { "unreachable" } } },
-                None => td .fail { "none (cannot accept messages)" },
-            }
+            td class=(class) { (replication.availability.label()) }
+            td { (replication.format_replica_count()) }
+            td { (replication.leader.as_deref().map_or("-", |leader| short_node_name(leader, forest))) }
             td {
-                @if stream.replicas.is_empty() { "-" }
-                @for (n, replica) in stream.replicas.iter().enumerate() { @if n > 0 { ", " } (render_replica(forest, replica, is_unreachable(&replica.node_id))) }
+                @if replication.followers().next().is_none() { "-" }
+                @for (n, replica) in replication.followers().enumerate() {
+                    @if n > 0 { ", " }
+                    (short_node_name(&replica.node_id, forest))
+                    @if let Some(remark) = replica.remark() { " " span .warn { (remark) } }
+                }
             }
-            td { (stream.messages) }
-            td { (size::format_bytes(stream.bytes)) }
+            @if let Some(contents) = stream.contents {
+                td { (contents.messages) }
+                td { (size::format_bytes(contents.bytes)) }
+            } @else { td { "-" } td { "-" } }
         }
-    }
-}
-
-fn render_replica(forest: &str, replica: &ReplicaReport, is_unreachable: bool) -> Markup {
-    html! {
-        (short_node_name(&replica.node_id, forest))
-        @if is_unreachable { " " span .warn { "unreachable" } } @else if !replica.current { " " span .warn { @if replica.lag > 0 { (replica.lag) " behind" } @else { "behind" } } }
     }
 }

@@ -4,8 +4,10 @@ use std::collections::BTreeMap;
 use std::future::Future;
 use std::pin::pin;
 
+use forest_core::health::HealthStatus;
 use forest_core::id::NodeId;
 use forest_core::output::AgentEventLogEntry;
+use forest_core::streams::{StreamHealthReport, StreamProblem};
 use forest_core::time::rfc3339;
 use jiff::Timestamp;
 
@@ -30,6 +32,7 @@ pub(super) async fn print_changes(
     let mut feed = LiveDashboardFeed::spawn(source.http(), &nodes.targets);
     let mut history = NodeEventHistory::default();
     let mut health_tracker = HealthChangeTracker::default();
+    let mut stream_tracker = StreamProblemChangeTracker::default();
     let mut probe_count = 0;
     loop {
         let update = tokio::select! {
@@ -46,7 +49,8 @@ pub(super) async fn print_changes(
                         nodes = located;
                     }
                 }
-                probes.iter().filter_map(|probe| health_tracker.detect_change(probe)).collect()
+                let node_changes = probes.iter().filter_map(|probe| health_tracker.detect_change(probe));
+                node_changes.chain(stream_tracker.detect_changes(&probes)).collect()
             }
             DashboardFeedUpdate::History(node, events) => {
                 // Skip the history from before the watch began. `morpheus events` shows it.
@@ -64,6 +68,34 @@ pub(super) async fn print_changes(
                 return Ok(());
             }
         }
+    }
+}
+
+/// The stream problems that were last printed.
+#[derive(Default)]
+struct StreamProblemChangeTracker(Vec<StreamProblem>);
+
+impl StreamProblemChangeTracker {
+    /// Returns an event for each stream problem that has appeared, changed or cleared, under the node that reports it.
+    fn detect_changes(&mut self, probes: &[NodeProbeResult]) -> Vec<(NodeId, AgentEventLogEntry)> {
+        let reports =
+            probes.iter().filter_map(|probe| probe.health.as_ref().ok()).map(|health| &health.report);
+        let Some((node, health)) = StreamHealthReport::select(reports) else { return Vec::new() };
+        let Ok(node) = node.parse::<NodeId>() else { return Vec::new() };
+        let current = health.problems.iter().filter(|problem| !problem.is_notice()).cloned().collect();
+        let previous = std::mem::replace(&mut self.0, current);
+        let event = |problem: &StreamProblem, status: HealthStatus, prefix: &str| AgentEventLogEntry {
+            time: rfc3339(Timestamp::now()),
+            step: "streams".to_owned(),
+            status: status.as_str().to_owned(),
+            reason: Some(problem.reason.clone()),
+            message: format!("{prefix}{}", problem.describe_with_nodes()),
+        };
+        let raised = self.0.iter().filter(|problem| !previous.contains(problem));
+        let cleared = previous.iter().filter(|old| self.0.iter().all(|problem| problem.reason != old.reason));
+        let raised = raised.map(|problem| event(problem, problem.status, ""));
+        let cleared = cleared.map(|problem| event(problem, HealthStatus::Pass, "resolved: "));
+        raised.chain(cleared).map(|event| (node.clone(), event)).collect()
     }
 }
 

@@ -2,6 +2,7 @@
 
 use forest_core::health::{HealthCheckName, HealthStatus, ReportedHealthCheckResult};
 use forest_core::reason::ReceivedReasonCode;
+use forest_core::streams::StreamHealthReport;
 use ratatui::Frame;
 use ratatui::layout::{Constraint, Layout, Rect};
 use ratatui::style::{Color, Style, Stylize as _};
@@ -109,16 +110,22 @@ fn draw_forest_page(dashboard: &TerminalDashboardState, frame: &mut Frame<'_>, a
         let detail = format!("{}  {}", absent.node_id, absent.error);
         Line::from(vec![colored_status("missing"), Span::from(format!("  {}", sanitize_line(&detail)))])
     });
-    let absent: Vec<_> = absent.collect();
-    let absent_height = u16::try_from(absent.len()).unwrap_or(u16::MAX).min(area.height / 4);
+    let stream_health = StreamHealthReport::select(nodes.iter().filter_map(|node| node.report()));
+    let stream_problems = stream_health.iter().flat_map(|(_, health)| &health.problems);
+    let stream_problems = stream_problems.filter(|problem| !problem.is_notice()).map(|problem| {
+        let description = sanitize_line(&problem.describe_with_nodes());
+        Line::from(vec![colored_status(problem.status.as_str()), Span::from(format!("  {description}"))])
+    });
+    let problems: Vec<_> = absent.chain(stream_problems).collect();
+    let problems_height = u16::try_from(problems.len()).unwrap_or(u16::MAX).min(area.height / 4);
     let rows = [
         Constraint::Length(height),
-        Constraint::Length(absent_height),
+        Constraint::Length(problems_height),
         Constraint::Length(2),
         Constraint::Fill(1),
     ];
-    let [table, absent_area, detail, events] = Layout::vertical(rows).areas(area);
-    frame.render_widget(Paragraph::new(absent), absent_area);
+    let [table, problems_area, detail, events] = Layout::vertical(rows).areas(area);
+    frame.render_widget(Paragraph::new(problems), problems_area);
     draw_node_table(dashboard, &nodes, frame, table);
     if let Some((_, summary)) = nodes.get(dashboard.selected()).map(|node| node_health_summary(&node.probe)) {
         frame.render_widget(Paragraph::new(sanitize_line(&summary)).wrap(Wrap { trim: true }), detail);

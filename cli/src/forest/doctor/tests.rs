@@ -1,4 +1,3 @@
-use forest_core::health::JetStreamUsageReport;
 use forest_core::id::NodeId;
 use forest_core::nats_monitor::Varz;
 use serde_json::{Value, json};
@@ -81,8 +80,16 @@ fn mark_unreachable_on_peers(probes: &mut [NodeProbeResult], n: usize) {
 
 fn findings(probes: &[NodeProbeResult]) -> Vec<DoctorFinding> {
     let now = NOW.parse().unwrap();
-    ObservedForestState { forest: "grove", probes, absent: &[], orphans: &[], provider_error: None, now }
-        .findings()
+    ObservedForestState {
+        forest: "grove",
+        probes,
+        absent: &[],
+        orphans: &[],
+        stream_problems: &[],
+        provider_error: None,
+        now,
+    }
+    .findings()
 }
 
 type FaultInjector = fn(&mut [NodeProbeResult]);
@@ -257,21 +264,31 @@ fn doctor_command_reports_the_root_cause_of_each_fault_first_and_omits_its_conse
 }
 
 #[test]
-fn doctor_command_reports_a_leaderless_stream_only_if_no_other_fault_explains_it() {
-    let mut probes = vec![healthy_probe(1), healthy_probe(2), healthy_probe(3)];
-    for probe in &mut probes {
-        report_mut(probe).leader = Some("grove-node-1".to_owned());
-    }
-    let jetstream = JetStreamUsageReport { leaderless: 1, ..JetStreamUsageReport::default() };
-    report_mut(&mut probes[1]).jetstream = Some(jetstream);
-    let actual = findings(&probes);
-    assert!(actual[0].message.starts_with("1 stream has no leader"), "{actual:?}");
-    assert_eq!(actual[0].nodes, ["grove-node-2"]);
+fn doctor_command_names_an_offline_stream_and_does_not_advise_removing_its_node() {
+    let mut probes = [1, 2, 3].map(healthy_probe);
     kill_node(&mut probes, 2);
-    assert!(
-        findings(&probes).iter().all(|finding| !finding.message.contains("stream")),
-        "the unreachable node explains the leaderless stream"
-    );
+    let problem = |reason: Reason, status| StreamProblem {
+        reason: reason.into(),
+        status,
+        count: 1,
+        names: vec!["LOGS".to_owned()],
+        nodes: vec!["grove-node-3".to_owned()],
+    };
+    let problems =
+        [problem(Reason::StreamOffline, Fail), problem(Reason::StreamNotFaultTolerant, HealthStatus::Pass)];
+    let state = ObservedForestState {
+        forest: "grove",
+        probes: &probes,
+        absent: &[],
+        orphans: &[],
+        stream_problems: &problems,
+        provider_error: None,
+        now: NOW.parse().unwrap(),
+    };
+    let actual = state.findings();
+    assert_eq!(actual.len(), 2, "a notice is not a finding: {actual:?}");
+    assert_eq!(actual[0].next, "run `morpheus repair grove`");
+    assert_eq!(actual[1].message, "1 stream is offline: LOGS");
 }
 
 #[test]

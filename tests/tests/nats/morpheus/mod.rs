@@ -2,5 +2,6 @@
 
 mod doctor;
 mod lifecycle;
+mod streams;
 mod unsupported;
 mod users;

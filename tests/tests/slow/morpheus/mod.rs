@@ -6,5 +6,6 @@ mod registry;
 mod rotation;
 mod route_tls;
 mod scenarios;
+mod streams;
 mod tty;
 mod versions;

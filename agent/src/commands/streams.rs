@@ -1,0 +1,38 @@
+//! `forest-agent streams`: shows the streams of the whole forest. morpheus runs it over ssh, because the agent reveals
+//! stream names only to its own host and to its peers.
+
+use std::process::ExitCode;
+
+use comfy_table::Table;
+use comfy_table::presets::NOTHING;
+use forest_core::reason::Reason;
+use forest_core::streams::{InventoryStream, StreamInventory};
+
+use super::output::{print, print_json};
+use super::{CommandResult, block_on};
+use crate::cli::CommonArgs;
+use crate::config::AgentSettings;
+use crate::fault::Fault;
+use crate::health::client;
+
+pub(super) fn run(settings: &AgentSettings, common: &CommonArgs) -> CommandResult {
+    let inventory = block_on(client::fetch_streams(client::local_address(settings.listen.health)))?;
+    let inventory = inventory.map_err(|err| Fault::new(Reason::AgentUnreachable, err.to_string()))?;
+    if common.json {
+        print_json(&inventory);
+    } else {
+        print(&render(&inventory));
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+fn render(inventory: &StreamInventory) -> String {
+    let mut table = Table::new();
+    table.load_preset(NOTHING).set_header(InventoryStream::TABLE_HEADERS.map(str::to_uppercase));
+    for stream in inventory.streams_by_urgency() {
+        // Clients choose the names, so control characters must not reach the terminal.
+        table.add_row(stream.table_row().map(|cell| cell.replace(char::is_control, "?")));
+    }
+    let gaps = inventory.describe_gaps().map(|gaps| format!("\n\nincomplete: {gaps}"));
+    format!("{}{}", table.trim_fmt(), gaps.unwrap_or_default())
+}

@@ -1,0 +1,222 @@
+//! Reads the streams and consumers of every server of the forest.
+//!
+//! The details come from each server's `/jsz`, and the names from the meta leader. `STREAM.LIST` and `CONSUMER.LIST`
+//! are not used: while a node is dead, each takes four seconds and adds only the names under `missing`, which
+//! `STREAM.NAMES` and `CONSUMER.NAMES` return at once (measured with 2.12.8 and 2.15.1).
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use forest_core::nats_monitor::Jsz;
+use forest_core::registry::RegisteredNode;
+use forest_core::streams::{AssignedStreams, StreamInventory, StreamServerResponses, UnreadNode};
+use futures::future::{join_all, try_join_all};
+use serde_json::json;
+use tokio::sync::{Mutex, watch};
+use tokio::time::timeout;
+
+use crate::config::AgentSettings;
+use crate::engine::EngineProperties;
+use crate::nats::client::NatsClient;
+use crate::nats::error::{NatsApiErrorKind, NatsRequestErrorCause, NatsServerRequestError};
+use crate::nats::monitor::MonitoringClient;
+use crate::node::{NodeStatusSnapshot, ObservedNodeState, SystemAccountEndpoint};
+
+/// Timeout for reading the servers, and again for listing the consumers. Both together must stay below the five seconds
+/// in which the health server has to respond.
+const PHASE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time for which an inventory is reused, so that many callers put no more load on the servers than one.
+const CACHE_TTL: Duration = Duration::from_secs(1);
+/// Number of `CONSUMER.NAMES` requests that are in flight at once.
+const MAX_CONCURRENT_LISTINGS: usize = 32;
+
+/// Gathers stream inventories on request. Clones share the most recent one.
+#[derive(Debug, Clone)]
+pub struct StreamInventoryGatherer {
+    settings: Arc<AgentSettings>,
+    observed: watch::Receiver<ObservedNodeState>,
+    snapshots: watch::Receiver<Arc<NodeStatusSnapshot>>,
+    latest: Arc<Mutex<Option<CachedInventory>>>,
+}
+
+#[derive(Debug)]
+struct CachedInventory {
+    finished_at: Instant,
+    inventory: Arc<StreamInventory>,
+}
+
+impl StreamInventoryGatherer {
+    pub fn new(
+        settings: Arc<AgentSettings>,
+        observed: watch::Receiver<ObservedNodeState>,
+        snapshots: watch::Receiver<Arc<NodeStatusSnapshot>>,
+    ) -> Self {
+        Self { settings, observed, snapshots, latest: Arc::default() }
+    }
+
+    /// Returns an inventory that was finished at most a second ago. It takes at most four seconds, and records in the
+    /// inventory whatever could not be read.
+    pub async fn gather(&self) -> Arc<StreamInventory> {
+        let mut latest = self.latest.lock().await;
+        if let Some(cached) = latest.as_ref().filter(|cached| cached.finished_at.elapsed() < CACHE_TTL) {
+            return Arc::clone(&cached.inventory);
+        }
+        let (responses, names) = tokio::join!(self.read_servers(), within_timeout(self.list_streams()));
+        let assigned = match names {
+            Ok((nats, names)) => within_timeout(list_consumers(&nats, names, &responses)).await,
+            Err(err) => Err(err),
+        };
+        let assigned = assigned
+            .map_or_else(|err| AssignedStreams::Unlisted(err.cause.to_string()), AssignedStreams::Listed);
+        let inventory = Arc::new(StreamInventory::build(&responses, &assigned));
+        *latest = Some(CachedInventory { finished_at: Instant::now(), inventory: Arc::clone(&inventory) });
+        inventory
+    }
+
+    /// Asks the meta leader for the names of all streams, and returns them with the connection that was used.
+    async fn list_streams(&self) -> Result<(NatsClient, Vec<String>), NatsServerRequestError> {
+        // NimsForest listens on a random port.
+        let address =
+            self.snapshots.borrow().proxy_target.map_or(self.settings.listen.client, |target| target.address);
+        let nats = NatsClient::connect(address, PHASE_TIMEOUT).await?;
+        let names = nats.stream_names().await?;
+        Ok((nats, names))
+    }
+
+    async fn read_servers(&self) -> StreamServerResponses {
+        let peers = self.observed.borrow().share.peers().peers.clone();
+        let started_at = Instant::now();
+        let reader = within_timeout(self.connect_reader()).await;
+        let remaining = PHASE_TIMEOUT.saturating_sub(started_at.elapsed());
+        let local = (self.settings.node.to_string(), None);
+        let nodes = peers.iter().map(|peer| (peer.id.to_string(), Some(peer))).chain([local]);
+        let mut reads = Vec::new();
+        for (node, peer) in nodes {
+            let reader = &reader;
+            reads.push(async move {
+                let result = match reader {
+                    Ok(reader) => {
+                        timeout(remaining, reader.read(peer)).await.unwrap_or_else(|_| Err(timed_out()))
+                    }
+                    Err(err) => Err(err.clone()),
+                };
+                (node, result)
+            });
+        }
+        let mut responses = StreamServerResponses::default();
+        for (node_id, result) in join_all(reads).await {
+            match result {
+                Ok(jsz) => drop(responses.servers.insert(node_id, jsz)),
+                Err(err) => responses.unread_nodes.push(UnreadNode { node_id, error: err.cause.to_string() }),
+            }
+        }
+        responses
+    }
+
+    async fn connect_reader(&self) -> Result<ServerStreamReader<'_>, NatsServerRequestError> {
+        let settings = &*self.settings;
+        let local_error = |cause: String| {
+            NatsServerRequestError::new(
+                "/routez",
+                format!("the server of {} is unavailable: {cause}", settings.node),
+            )
+        };
+        let monitor = MonitoringClient::new(PHASE_TIMEOUT).map_err(|err| local_error(err.to_string()))?;
+        let routez = monitor
+            .routez(settings.listen.monitor)
+            .await
+            .map_err(|err| local_error(err.cause.to_string()))?;
+        let routed: Vec<_> = routez.routes.into_iter().map(|route| route.remote_name).collect();
+        let endpoint = SystemAccountEndpoint::select(settings, &self.observed.borrow().cluster_member());
+        let system = match endpoint {
+            Some(endpoint) if EngineProperties::of(settings).has_system_user && !routed.is_empty() => Some(
+                NatsClient::connect_as(endpoint.address, Some(&endpoint.credentials), PHASE_TIMEOUT).await?,
+            ),
+            _ => None,
+        };
+        Ok(ServerStreamReader { settings, monitor, system, routed })
+    }
+}
+
+/// The connections through which the servers' `/jsz` is read.
+struct ServerStreamReader<'a> {
+    settings: &'a AgentSettings,
+    monitor: MonitoringClient,
+    /// The system account is preferred, because its requests travel over the encrypted routes. NimsForest's server has
+    /// no user in it, so there the peers' monitoring ports are read instead.
+    system: Option<NatsClient>,
+    /// Names of the servers to which the local server has a route.
+    routed: Vec<String>,
+}
+
+impl ServerStreamReader<'_> {
+    /// Reads the server of `peer`, or the local one.
+    async fn read(&self, peer: Option<&RegisteredNode>) -> Result<Jsz, NatsServerRequestError> {
+        const SUBJECT: &str = "$SYS.REQ.SERVER.PING.JSZ";
+        let jsz: Jsz = match (peer, &self.system) {
+            (None, _) => self.monitor.jsz_with_consumers(self.settings.listen.monitor).await?,
+            // A request to a dead server would only time out.
+            (Some(peer), _) if !self.routed.iter().any(|name| name == peer.id.as_str()) => {
+                return Err(NatsServerRequestError::new(SUBJECT, "there is no route to its server"));
+            }
+            (Some(peer), None) => self.monitor.jsz_with_consumers(peer.monitor_addr()).await?,
+            (Some(peer), Some(system)) => {
+                // Without `exact_match`, the name `node-1` would also select `node-10`.
+                let request = json!({
+                    "server_name": peer.id, "exact_match": true,
+                    "accounts": true, "streams": true, "consumer": true, "config": true,
+                });
+                let mut response = system.request(SUBJECT, request.to_string().into(), PHASE_TIMEOUT).await?;
+                let data = response.get_mut("data").map(serde_json::Value::take).unwrap_or_default();
+                system.parse_response(SUBJECT, data)?
+            }
+        };
+        if jsz.disabled {
+            Err(NatsServerRequestError::new("/jsz", "JetStream is not enabled"))
+        } else {
+            Ok(jsz)
+        }
+    }
+}
+
+/// Returns the consumer names by stream. They are requested only for streams with a replica that was not read, so a
+/// healthy forest needs no request.
+async fn list_consumers(
+    nats: &NatsClient,
+    streams: Vec<String>,
+    responses: &StreamServerResponses,
+) -> Result<BTreeMap<String, Vec<String>>, NatsServerRequestError> {
+    let reported = responses.fully_reported_streams();
+    let (reported, unreported): (Vec<_>, Vec<_>) =
+        streams.into_iter().partition(|name| reported.contains(name));
+    let mut consumers: BTreeMap<_, _> = reported.into_iter().map(|name| (name, Vec::new())).collect();
+    for batch in unreported.chunks(MAX_CONCURRENT_LISTINGS) {
+        let listings: Vec<_> = batch.iter().map(|stream| consumer_names(nats, stream)).collect();
+        for (stream, names) in batch.iter().zip(try_join_all(listings).await?) {
+            consumers.extend(names.map(|names| (stream.clone(), names)));
+        }
+    }
+    Ok(consumers)
+}
+
+/// Returns the names of a stream's consumers, or `None` if the stream has just been deleted.
+async fn consumer_names(
+    nats: &NatsClient,
+    stream: &str,
+) -> Result<Option<Vec<String>>, NatsServerRequestError> {
+    match nats.fetch_all_pages(&format!("CONSUMER.NAMES.{stream}")).await {
+        Err(err) if err.is(NatsApiErrorKind::StreamNotFound) => Ok(None),
+        result => result.map(Some),
+    }
+}
+
+async fn within_timeout<T>(
+    requests: impl Future<Output = Result<T, NatsServerRequestError>>,
+) -> Result<T, NatsServerRequestError> {
+    timeout(PHASE_TIMEOUT, requests).await.unwrap_or_else(|_| Err(timed_out()))
+}
+
+fn timed_out() -> NatsServerRequestError {
+    NatsServerRequestError::new("the stream inventory", NatsRequestErrorCause::TimedOut(PHASE_TIMEOUT))
+}

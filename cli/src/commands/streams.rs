@@ -1,0 +1,149 @@
+//! `morpheus streams`: lists every stream and consumer of a forest, with the state of their replicas.
+
+use clap::Args;
+use forest_core::id::ForestId;
+use forest_core::reason::Reason;
+use forest_core::registry::Registry;
+use forest_core::streams::{InventoryCompleteness, InventoryConsumer, InventoryStream, StreamInventory};
+use schemars::JsonSchema;
+use serde::Serialize;
+
+use super::status::targets_from_entries;
+use crate::error::CliError;
+use crate::forest::discovery::ForestWithNodeAddresses;
+use crate::forest::probe::NodeProbeHttpClient;
+use crate::forest::provider::NodeAccess;
+use crate::forest::record::ForestRegistryRecord;
+use crate::forest::streams::unmanaged_stream_inventory;
+use crate::provider::{CliCommandContext, ExistingForestCommand};
+use crate::sanitize;
+use crate::ui::CliCommandResult;
+use crate::ui::table::{or_dash, render_table};
+
+/// Maximum number of characters shown of a stream name outside `morpheus streams`.
+const MAX_SHORT_NAME_CHARS: usize = 40;
+
+/// Arguments of `morpheus streams`.
+#[derive(Debug, Args)]
+#[command(after_help = "Examples:
+  morpheus streams grove
+  morpheus streams grove --consumers
+  morpheus streams grove -o wide")]
+pub struct ListStreamsArgs {
+    /// Name of the forest; optional if there is a default (see `morpheus use`)
+    pub forest: String,
+    /// Also list the consumers and their positions (JSON output always has them)
+    #[arg(long)]
+    pub consumers: bool,
+}
+
+/// The streams and consumers of a forest.
+#[derive(Debug, Serialize, JsonSchema)]
+pub(super) struct StreamsOutput<'a> {
+    forest_id: &'a str,
+    #[serde(flatten)]
+    inventory: &'a StreamInventory,
+}
+
+impl ExistingForestCommand for ListStreamsArgs {
+    async fn run<P: NodeAccess>(
+        &self,
+        provider: &P,
+        registry: Registry,
+        record: ForestRegistryRecord<P::Binaries>,
+        cx: &CliCommandContext<'_>,
+    ) -> Result<CliCommandResult, CliError> {
+        let forest = ForestWithNodeAddresses::locate(provider, &registry, record).await?;
+        let probes = provider.http().probe_all(&forest.nodes.targets).await;
+        Ok(self.build_output(&forest.stream_inventory(&probes, cx.ui).await?, cx.ui.is_wide()))
+    }
+
+    async fn run_on_unmanaged(
+        &self,
+        registry: &Registry,
+        forest: &ForestId,
+        cx: &CliCommandContext<'_>,
+    ) -> Result<CliCommandResult, CliError> {
+        let http = NodeProbeHttpClient::new()?;
+        let probes = http.probe_all(&targets_from_entries(registry, forest).0).await;
+        let inventory = unmanaged_stream_inventory(&http, forest.as_str(), &probes).await?;
+        Ok(self.build_output(&inventory, cx.ui.is_wide()))
+    }
+}
+
+impl ListStreamsArgs {
+    fn build_output(&self, inventory: &StreamInventory, wide: bool) -> CliCommandResult {
+        let forest = &self.forest;
+        let is_listed = inventory.completeness != InventoryCompleteness::Unknown;
+        let mut sections = Vec::new();
+        if !inventory.streams.is_empty() {
+            let headers =
+                [&InventoryStream::TABLE_HEADERS[..], if wide { &WIDE_HEADERS } else { &[] }].concat();
+            let rows = inventory.streams.iter().map(|stream| {
+                stream
+                    .table_row()
+                    .into_iter()
+                    .chain(wide.then(|| wide_cells(stream)).into_iter().flatten())
+                    .collect()
+            });
+            sections.push(render_table(&headers, rows));
+        } else if is_listed {
+            sections.push(format!("{forest} has no streams"));
+        }
+        let consumers = inventory.streams.iter().flat_map(|stream| {
+            stream.consumers.iter().map(|consumer| consumer.table_row(&stream.name).to_vec())
+        });
+        let consumers: Vec<_> = consumers.collect();
+        if self.consumers && !consumers.is_empty() {
+            sections.push(render_table(&InventoryConsumer::TABLE_HEADERS, consumers));
+        }
+        sections.extend(describe_gaps(inventory));
+        // A script must not mistake a partial list for all streams.
+        let problem = (!is_listed).then(|| {
+            let message = format!(
+                "the streams of {forest} could not all be listed; next: run `morpheus doctor {forest}`"
+            );
+            CliError::new(Reason::NotHealthy, message)
+        });
+        CliCommandResult::new(&StreamsOutput { forest_id: forest, inventory }, sections.join("\n\n"))
+            .with_error(problem)
+    }
+}
+
+/// The headers of [`wide_cells`].
+const WIDE_HEADERS: [&str; 4] = ["sequences", "retention", "placement", "sources"];
+
+fn wide_cells(stream: &InventoryStream) -> [String; 4] {
+    let settings = stream.settings.as_ref();
+    let list = |items: Vec<String>| or_dash((!items.is_empty()).then(|| items.join(", ")));
+    let placement = settings
+        .iter()
+        .flat_map(|settings| settings.placement_cluster.iter().chain(&settings.placement_tags));
+    let mirror =
+        settings.and_then(|settings| settings.mirror.as_ref()).map(|origin| format!("mirror of {origin}"));
+    let sources = settings.iter().flat_map(|settings| settings.sources.iter().cloned());
+    [
+        or_dash(stream.contents.map(|contents| format!("{}-{}", contents.first_seq, contents.last_seq))),
+        or_dash(settings.map(|settings| &settings.retention)),
+        list(placement.cloned().collect()),
+        list(mirror.into_iter().chain(sources).collect()),
+    ]
+}
+
+fn describe_gaps(inventory: &StreamInventory) -> Option<String> {
+    inventory.describe_gaps().map(|gaps| format!("incomplete: {}", sanitize::line(&gaps)))
+}
+
+/// Renders the streams for `status -o wide`, the least available first, followed by what could not be read.
+pub(super) fn render_overview(inventory: &StreamInventory) -> Vec<String> {
+    let rows = inventory.streams_by_urgency().into_iter().map(|stream| {
+        let mut row = stream.table_row();
+        // A stream name can be up to 255 characters long.
+        if let Some((end, _)) = stream.name.char_indices().nth(MAX_SHORT_NAME_CHARS) {
+            row[0] = format!("{}…", &stream.name[..end]);
+        }
+        row.to_vec()
+    });
+    let table = (!inventory.streams.is_empty()).then(|| render_table(&InventoryStream::TABLE_HEADERS, rows));
+    table.into_iter().chain(describe_gaps(inventory)).collect()
+}

@@ -1,0 +1,130 @@
+//! Fetches the stream inventory and the stream problems from a forest's agents.
+//!
+//! An agent reveals stream names only to its own host and to its peers. For a forest that morpheus planted, the names
+//! are therefore read by running forest-agent on a node, over ssh if the node is remote.
+
+use std::time::Duration;
+
+use forest_core::health::{HealthReport, HealthStatus};
+use forest_core::id::NodeId;
+use forest_core::reason::Reason;
+use forest_core::streams::{InventoryCompleteness, StreamHealthReport, StreamInventory};
+use serde::de::DeserializeOwned;
+
+use super::discovery::ForestWithNodeAddresses;
+use super::probe::{NodeProbeAddress, NodeProbeHttpClient, NodeProbeResult};
+use super::provider::NodeAccess;
+use crate::error::CliError;
+use crate::ui::Ui;
+
+/// Timeout for one agent command, including the ssh connection.
+const AGENT_COMMAND_TIMEOUT: Duration = Duration::from_secs(20);
+/// Number of nodes that are asked for the inventory. A second one helps if the first is cut off from the quorum.
+const MAX_INVENTORY_ATTEMPTS: usize = 2;
+
+fn reports(probes: &[NodeProbeResult]) -> impl Iterator<Item = &HealthReport> {
+    probes.iter().filter_map(|probe| probe.health.as_ref().ok()).map(|health| &health.report)
+}
+
+/// Returns the stream health in the nodes' health reports. It lacks the stream names if the nodes are remote.
+pub(crate) fn reported_stream_health(probes: &[NodeProbeResult]) -> Option<StreamHealthReport> {
+    StreamHealthReport::select(reports(probes)).map(|(_, health)| health.clone())
+}
+
+impl<P: NodeAccess> ForestWithNodeAddresses<'_, P> {
+    /// Returns the stream health with the names of the affected streams. A command runs on a node only if a problem
+    /// lacks its names. If that fails, the problems are returned without them.
+    pub(crate) async fn stream_health(
+        &self,
+        probes: &[NodeProbeResult],
+        ui: &Ui,
+    ) -> Option<StreamHealthReport> {
+        let (node, health) = StreamHealthReport::select(reports(probes))?;
+        if health.problems.iter().any(|problem| !problem.is_notice() && problem.names.is_empty())
+            && let Ok(node) = node.parse()
+            && let Ok(report) = self.query_agent::<HealthReport>(&node, "status", ui).await
+            && let Some(named) = report.jetstream.and_then(|usage| usage.stream_health)
+        {
+            return Some(named);
+        }
+        Some(health.clone())
+    }
+
+    /// Returns the current stream inventory.
+    ///
+    /// # Errors
+    /// Fails if no agent responds, or if the command cannot be run on a node.
+    pub(crate) async fn stream_inventory(
+        &self,
+        probes: &[NodeProbeResult],
+        ui: &Ui,
+    ) -> Result<StreamInventory, CliError> {
+        let fetch = async |target: &NodeProbeAddress| self.query_agent(&target.node, "streams", ui).await;
+        best_inventory(self.record.id.as_str(), probes, fetch).await
+    }
+
+    async fn query_agent<T: DeserializeOwned>(
+        &self,
+        node: &NodeId,
+        command: &str,
+        ui: &Ui,
+    ) -> Result<T, CliError> {
+        let mut progress = ui.progress();
+        let result =
+            tokio::time::timeout(AGENT_COMMAND_TIMEOUT, self.exec(node, &[command], node, &mut progress))
+                .await;
+        result.unwrap_or_else(|_| {
+            let message = format!(
+                "`forest-agent {command}` on {node} timed out after {} s; run `morpheus logs {} {node}`",
+                AGENT_COMMAND_TIMEOUT.as_secs(),
+                self.record.id
+            );
+            Err(CliError::new(Reason::AgentUnreachable, message))
+        })
+    }
+}
+
+/// Returns the stream inventory of a forest that morpheus did not plant, and on whose nodes it cannot run commands.
+///
+/// # Errors
+/// Fails if no agent responds, or if the agents do not trust this machine.
+pub(crate) async fn unmanaged_stream_inventory(
+    http: &NodeProbeHttpClient,
+    forest: &str,
+    probes: &[NodeProbeResult],
+) -> Result<StreamInventory, CliError> {
+    let fetch = async |target: &NodeProbeAddress| {
+        http.streams(target).await.map_err(|err| {
+            let message = format!("failed to list the streams: {err}; run `forest-agent streams` on a node");
+            CliError::new(Reason::AgentUnreachable, message)
+        })
+    };
+    best_inventory(forest, probes, fetch).await
+}
+
+/// Asks the nodes that are most likely to see the whole forest, and returns the first inventory that lists every stream,
+/// or else the one that covers the most servers.
+async fn best_inventory(
+    forest: &str,
+    probes: &[NodeProbeResult],
+    fetch: impl AsyncFn(&NodeProbeAddress) -> Result<StreamInventory, CliError>,
+) -> Result<StreamInventory, CliError> {
+    let mut candidates: Vec<_> = probes
+        .iter()
+        .filter_map(|probe| Some((&probe.target, &probe.health.as_ref().ok()?.report)))
+        .collect();
+    candidates.sort_by_key(|(_, report)| (report.status == HealthStatus::Fail, report.leader.is_none()));
+    let message = format!(
+        "cannot list the streams, because no node of {forest} responds; run `morpheus doctor {forest}`"
+    );
+    let mut best: Result<StreamInventory, _> = Err(CliError::new(Reason::AgentUnreachable, message));
+    for (target, _) in candidates.into_iter().take(MAX_INVENTORY_ATTEMPTS) {
+        best = match (best, fetch(target).await) {
+            (_, Ok(new)) if new.completeness != InventoryCompleteness::Unknown => return Ok(new),
+            (Ok(old), Ok(new)) if new.stores.len() > old.stores.len() => Ok(new),
+            (Ok(old), _) => Ok(old),
+            (Err(_), new) => new,
+        };
+    }
+    best
+}

@@ -1,0 +1,257 @@
+//! Builds the stream inventory from the servers' responses.
+//!
+//! No single response can be trusted (measured with 2.12.8 and 2.15.1):
+//!
+//! - A server's `/jsz` lists only the streams and consumers that it runs. Only the meta leader knows the others.
+//! - A follower reports the other followers as not current, and keeps naming a leader that has died.
+//! - The leader of an idle stream still reports a follower as current ten seconds after it has died (2.15.1).
+//!
+//! A server therefore leads only if it says so itself, and a replica runs only if its own server lists it.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::{
+    ConsumerProgress, ConsumerSettings, DataAvailability, InventoryCompleteness, InventoryConsumer,
+    InventoryReplica, InventoryStream, NodeStoreUsage, ReplicaState, ReplicationState, StoreUsage,
+    StreamContents, StreamInventory, StreamSettings, UnreadNode,
+};
+use crate::nats_monitor::{ConsumerInfo, Jsz, RaftGroup, StreamDetail, StreamState};
+
+/// The responses from which a stream inventory is built. Every node of the forest is either in `servers` or in
+/// `unread_nodes`.
+#[derive(Debug, Clone, Default)]
+pub struct StreamServerResponses {
+    /// Each responding node's `/jsz`, with streams, consumers and their configurations.
+    pub servers: BTreeMap<String, Jsz>,
+    /// The nodes whose servers did not respond.
+    pub unread_nodes: Vec<UnreadNode>,
+}
+
+/// The streams and consumers that the meta leader knows, whether or not a server runs them.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum AssignedStreams {
+    /// The consumer names by stream name. Consumers that a responding server runs may be omitted.
+    Listed(BTreeMap<String, Vec<String>>),
+    /// The reason why there is no list.
+    Unlisted(String),
+}
+
+/// The servers that run a stream or a consumer, each with its report of it.
+type ReportsByNode<'a, T> = BTreeMap<&'a str, &'a T>;
+
+impl StreamServerResponses {
+    /// Returns the names of the streams whose replicas all run on responding servers. Those servers also report all of
+    /// their consumers, so the meta leader need not be asked for them.
+    #[must_use]
+    pub fn fully_reported_streams(&self) -> BTreeSet<String> {
+        let inventory = StreamInventory::build(self, &AssignedStreams::Listed(BTreeMap::new()));
+        let is_reported = |stream: &InventoryStream| {
+            stream.replication.availability == DataAvailability::Available
+                && stream.replication.replicas.iter().all(|replica| replica.contents.is_some())
+        };
+        inventory.streams.into_iter().filter(is_reported).map(|stream| stream.name).collect()
+    }
+
+    fn is_unread(&self, node: &str) -> bool {
+        self.unread_nodes.iter().any(|unread| unread.node_id == node)
+    }
+
+    /// Determines the leader and the replicas of one Raft group from the `views` of the servers that run it, the most
+    /// advanced first. A server without a view is standalone.
+    fn replication(&self, views: &[(&str, Option<&RaftGroup>)], desired: Option<usize>) -> ReplicationState {
+        if views.is_empty() {
+            return ReplicationState::default();
+        }
+        let leader_view = views.iter().find(|(node, view)| leads(node, *view));
+        // A witness is not a node and is never read, so only its followers can tell that it leads.
+        let is_witness =
+            |name: &&str| !name.is_empty() && !self.servers.contains_key(*name) && !self.is_unread(name);
+        let named_witness =
+            || views.iter().filter_map(|(_, view)| Some((*view)?.leader.as_str())).find(is_witness);
+        let leader = leader_view.map(|(node, _)| *node).or_else(named_witness);
+        let trusted_views = leader_view.map_or(views, std::slice::from_ref);
+        let peers = || trusted_views.iter().filter_map(|(_, view)| *view).flat_map(|view| &view.replicas);
+        let mut nodes: BTreeSet<&str> = trusted_views.iter().map(|(node, _)| *node).collect();
+        nodes.extend(peers().map(|peer| peer.name.as_str()));
+        let to_replica = |node: &str| {
+            let peer = peers().find(|peer| peer.name == node);
+            let is_listed = views.iter().any(|(name, _)| *name == node);
+            let state = match peer {
+                _ if !is_listed && self.servers.contains_key(node) => ReplicaState::Stopped,
+                _ if self.is_unread(node) => ReplicaState::Unreachable,
+                Some(peer) if peer.offline && !is_listed => ReplicaState::Unreachable,
+                _ if leader.is_none() => ReplicaState::Leaderless,
+                Some(peer) if !peer.is_in_sync() => ReplicaState::Behind,
+                _ => ReplicaState::Current,
+            };
+            let lag = peer.filter(|_| leader_view.is_some()).map_or(0, |peer| peer.lag);
+            InventoryReplica { node_id: node.to_owned(), state, lag, contents: None }
+        };
+        let replicas: Vec<_> = nodes.into_iter().map(to_replica).collect();
+        let running = replicas.iter().filter(|replica| replica.is_running()).count();
+        let availability = match leader {
+            None => DataAvailability::Leaderless,
+            Some(_) if running < desired.unwrap_or(1) => DataAvailability::UnderReplicated,
+            Some(_) => DataAvailability::Available,
+        };
+        ReplicationState {
+            availability,
+            desired_replicas: desired,
+            leader: leader.map(str::to_owned),
+            replicas,
+        }
+    }
+
+    fn stream(
+        &self,
+        name: &str,
+        reports: &ReportsByNode<'_, StreamDetail>,
+        assigned: &[String],
+    ) -> InventoryStream {
+        let mut ranked: Vec<_> = reports.iter().map(|(node, report)| (*node, *report)).collect();
+        ranked.sort_by_key(|(node, report)| {
+            std::cmp::Reverse((
+                leads(node, report.cluster.as_ref()),
+                report.state.last_seq,
+                report.state.messages,
+            ))
+        });
+        let best = ranked.first().map(|(_, report)| *report);
+        let views: Vec<_> = ranked.iter().map(|(node, report)| (*node, report.cluster.as_ref())).collect();
+        let mut replication = self.replication(&views, best.map(|best| best.config.num_replicas.max(1)));
+        for replica in &mut replication.replicas {
+            replica.contents = reports.get(replica.node_id.as_str()).map(|report| report.state.into());
+        }
+        let mut consumers: BTreeMap<&str, ReportsByNode<'_, ConsumerInfo>> =
+            assigned.iter().map(|name| (name.as_str(), BTreeMap::new())).collect();
+        for (node, report) in &ranked {
+            for consumer in &report.consumer_detail {
+                consumers.entry(&consumer.name).or_default().insert(node, consumer);
+            }
+        }
+        InventoryStream {
+            name: name.to_owned(),
+            replication,
+            settings: best.map(stream_settings),
+            contents: best.map(|best| best.state.into()),
+            consumers: consumers.iter().map(|(name, reports)| self.consumer(name, reports, best)).collect(),
+        }
+    }
+
+    fn consumer(
+        &self,
+        name: &str,
+        reports: &ReportsByNode<'_, ConsumerInfo>,
+        stream: Option<&StreamDetail>,
+    ) -> InventoryConsumer {
+        let mut ranked: Vec<_> = reports.iter().map(|(node, report)| (*node, *report)).collect();
+        ranked.sort_by_key(|(node, report)| {
+            std::cmp::Reverse((leads(node, report.cluster.as_ref()), report.delivered.stream_seq))
+        });
+        let best = ranked.first().map(|(_, report)| *report);
+        let views: Vec<_> = ranked.iter().map(|(node, report)| (*node, report.cluster.as_ref())).collect();
+        let desired = best.zip(stream).map(|(consumer, stream)| desired_consumer_replicas(consumer, stream));
+        InventoryConsumer {
+            name: name.to_owned(),
+            replication: self.replication(&views, desired),
+            settings: best.map(|best| ConsumerSettings {
+                durable: best.config.durable_name.is_some(),
+                memory_storage: best.config.mem_storage,
+                paused: best.paused,
+                max_ack_pending: u64::try_from(best.config.max_ack_pending).ok().filter(|limit| *limit > 0),
+                required_api_level: best.config.metadata.required_api_level(),
+            }),
+            progress: best.map(|best| ConsumerProgress {
+                delivered_seq: best.delivered.stream_seq,
+                ack_floor_seq: best.ack_floor.stream_seq,
+                ack_pending: best.num_ack_pending,
+                undelivered: best.num_pending,
+            }),
+        }
+    }
+}
+
+impl StreamInventory {
+    /// Builds the inventory of every stream that a server runs or the meta leader lists.
+    #[must_use]
+    pub fn build(responses: &StreamServerResponses, assigned: &AssignedStreams) -> Self {
+        let (listed, listing_error) = match assigned {
+            AssignedStreams::Listed(listed) => (Some(listed), None),
+            AssignedStreams::Unlisted(error) => (None, Some(error.clone())),
+        };
+        let mut reports: BTreeMap<String, ReportsByNode<'_, StreamDetail>> =
+            listed.into_iter().flatten().map(|(name, _)| (name.clone(), BTreeMap::new())).collect();
+        for (node, jsz) in &responses.servers {
+            for account in &jsz.account_details {
+                for stream in &account.stream_detail {
+                    reports.entry(account.qualified_name(stream)).or_default().insert(node, stream);
+                }
+            }
+        }
+        let streams = reports.iter().map(|(name, reports)| {
+            let consumers = listed.and_then(|listed| listed.get(name)).map_or(&[][..], Vec::as_slice);
+            responses.stream(name, reports, consumers)
+        });
+        let stores = responses.servers.iter().map(|(node, jsz)| NodeStoreUsage {
+            node_id: node.clone(),
+            file: StoreUsage { used_bytes: jsz.storage, limit_bytes: jsz.config.max_storage },
+            memory: StoreUsage { used_bytes: jsz.memory, limit_bytes: jsz.config.max_memory },
+        });
+        Self {
+            completeness: match listed {
+                None => InventoryCompleteness::Unknown,
+                Some(_) if responses.unread_nodes.is_empty() => InventoryCompleteness::Complete,
+                Some(_) => InventoryCompleteness::Partial,
+            },
+            listing_error,
+            unread_nodes: responses.unread_nodes.clone(),
+            stores: stores.collect(),
+            streams: streams.collect(),
+        }
+    }
+}
+
+impl From<StreamState> for StreamContents {
+    fn from(state: StreamState) -> Self {
+        Self {
+            messages: state.messages,
+            bytes: state.bytes,
+            first_seq: state.first_seq,
+            last_seq: state.last_seq,
+        }
+    }
+}
+
+/// Returns whether `node` claims to lead the group. A standalone server reports no group and always leads.
+fn leads(node: &str, view: Option<&RaftGroup>) -> bool {
+    view.is_none_or(|view| view.leader == node)
+}
+
+fn stream_settings(stream: &StreamDetail) -> StreamSettings {
+    let config = &stream.config;
+    let placement = config.placement.clone().unwrap_or_default();
+    StreamSettings {
+        created: stream.created.map(|created| created.to_string()),
+        storage: config.storage.clone(),
+        retention: config.retention.clone().unwrap_or_else(|| "limits".to_owned()),
+        removes_messages: config.removes_messages(),
+        placement_cluster: Some(placement.cluster).filter(|cluster| !cluster.is_empty()),
+        placement_tags: placement.tags,
+        mirror: config.mirror.as_ref().map(|origin| origin.name.clone()),
+        sources: config.sources.iter().map(|origin| origin.name.clone()).collect(),
+        required_api_level: config.metadata.required_api_level(),
+    }
+}
+
+/// Returns the number of replicas that the server gives a consumer. One that names no number inherits its stream's,
+/// except for an ephemeral consumer of a stream with `limits` retention, which gets one replica.
+fn desired_consumer_replicas(consumer: &ConsumerInfo, stream: &StreamDetail) -> usize {
+    let stream_replicas = stream.config.num_replicas.max(1);
+    let has_limits_retention =
+        stream.config.retention.as_deref().is_none_or(|retention| retention == "limits");
+    match consumer.config.num_replicas {
+        0 if consumer.config.durable_name.is_none() && has_limits_retention => 1,
+        0 => stream_replicas,
+        count => count.min(stream_replicas),
+    }
+}

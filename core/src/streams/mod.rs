@@ -1,0 +1,336 @@
+//! The model of a forest's data: every stream and consumer, with the location and state of each replica.
+//!
+//! This module does no I/O. [`StreamInventory::build`] turns the servers' responses into the model, and everything that
+//! reports on streams reads it. The model lists a stream even if no running server has it, and
+//! [`StreamInventory::completeness`] says how much could be read.
+
+mod build;
+mod compare;
+mod problems;
+mod table;
+#[cfg(test)]
+mod tests;
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+pub use build::{AssignedStreams, StreamServerResponses};
+pub use problems::{StreamHealthReport, StreamProblem, StreamProblemTracker};
+
+/// Formats a count with a regular noun, such as `1 stream` or `2 streams`.
+#[must_use]
+pub fn format_count(count: u64, noun: &str) -> String {
+    if count == 1 { format!("1 {noun}") } else { format!("{count} {noun}s") }
+}
+
+/// All streams and consumers of a forest at one moment.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct StreamInventory {
+    /// How much of the forest could be read.
+    pub completeness: InventoryCompleteness,
+    /// The reason why the meta leader did not list the streams, or `null` if it did.
+    pub listing_error: Option<String>,
+    /// The nodes whose servers did not respond.
+    pub unread_nodes: Vec<UnreadNode>,
+    /// The stores of the nodes whose servers responded.
+    pub stores: Vec<NodeStoreUsage>,
+    /// The streams, sorted by name.
+    pub streams: Vec<InventoryStream>,
+}
+
+/// How much of a forest a stream inventory covers.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum InventoryCompleteness {
+    /// The meta leader did not respond, as after a lost quorum. Streams and consumers may be missing from the list.
+    #[default]
+    Unknown,
+    /// Every stream and consumer is listed, but some servers did not respond, so details are missing.
+    Partial,
+    /// The meta leader and every server responded.
+    Complete,
+}
+
+/// A node whose server did not report its streams.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct UnreadNode {
+    /// The node id.
+    pub node_id: String,
+    /// The reason why the server could not be read.
+    pub error: String,
+}
+
+/// The usage of one node's JetStream stores.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct NodeStoreUsage {
+    /// The node id.
+    pub node_id: String,
+    /// The store of file streams.
+    pub file: StoreUsage,
+    /// The store of memory streams.
+    pub memory: StoreUsage,
+}
+
+/// The usage and the limit of a file or memory store.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct StoreUsage {
+    /// Bytes in use.
+    pub used_bytes: u64,
+    /// The server's limit in bytes. It is 0 if the server has no store of this type.
+    pub limit_bytes: u64,
+}
+
+impl StoreUsage {
+    /// Percentage of its limit above which a store is reported as nearly full.
+    const NEARLY_FULL_PERCENT: u128 = 85;
+
+    /// Returns whether the server refuses messages. It accepts the message that crosses the limit, so a full store is
+    /// slightly above it (measured with 2.12.8 and 2.15.1).
+    #[must_use]
+    pub fn is_full(self) -> bool {
+        self.limit_bytes > 0 && self.used_bytes >= self.limit_bytes
+    }
+
+    /// Returns whether the store is above 85 % of its limit.
+    #[must_use]
+    pub fn is_nearly_full(self) -> bool {
+        self.limit_bytes > 0
+            && u128::from(self.used_bytes) * 100 > u128::from(self.limit_bytes) * Self::NEARLY_FULL_PERCENT
+    }
+}
+
+/// One stream of a forest.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct InventoryStream {
+    /// The stream name. A stream of another account is named `ACCOUNT/STREAM`.
+    pub name: String,
+    /// Whether the stream works, and where its replicas are.
+    pub replication: ReplicationState,
+    /// The stream's configuration, or `null` if the stream is offline.
+    pub settings: Option<StreamSettings>,
+    /// The leader's contents, or those of the most advanced replica if there is no leader. `null` if the stream is
+    /// offline.
+    pub contents: Option<StreamContents>,
+    /// The stream's consumers, sorted by name.
+    pub consumers: Vec<InventoryConsumer>,
+}
+
+/// The parts of a stream's configuration that determine where its messages are and how long they stay.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct StreamSettings {
+    /// The stream's creation time, RFC 3339. A stream that was recreated under the same name has a later one.
+    pub created: Option<String>,
+    /// Either `file` or `memory`.
+    pub storage: String,
+    /// One of `limits`, `interest` and `workqueue`.
+    pub retention: String,
+    /// Whether retention or limits remove messages automatically.
+    pub removes_messages: bool,
+    /// The cluster to which the stream is restricted, if any.
+    pub placement_cluster: Option<String>,
+    /// The tags that a server needs to host a replica.
+    pub placement_tags: Vec<String>,
+    /// The stream that this one mirrors, if any.
+    pub mirror: Option<String>,
+    /// The streams from which this one sources messages.
+    pub sources: Vec<String>,
+    /// The JetStream API level that a server needs to load the stream.
+    pub required_api_level: u32,
+}
+
+/// The messages in one replica of a stream.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct StreamContents {
+    /// Number of stored messages.
+    pub messages: u64,
+    /// Size of the stored messages in bytes.
+    pub bytes: u64,
+    /// Sequence number of the first stored message.
+    pub first_seq: u64,
+    /// Sequence number of the last message, even if that message has been deleted.
+    pub last_seq: u64,
+}
+
+/// One consumer of a stream.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct InventoryConsumer {
+    /// The consumer name.
+    pub name: String,
+    /// Whether the consumer works, and where its replicas are.
+    pub replication: ReplicationState,
+    /// The consumer's configuration, or `null` if the consumer is offline.
+    pub settings: Option<ConsumerSettings>,
+    /// The consumer's position, or `null` if the consumer is offline.
+    pub progress: Option<ConsumerProgress>,
+}
+
+/// The parts of a consumer's configuration that determine whether it survives and delivers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct ConsumerSettings {
+    /// Whether the consumer has a durable name. Other consumers disappear with their clients.
+    pub durable: bool,
+    /// Whether the consumer keeps its state in memory even if its stream uses files.
+    pub memory_storage: bool,
+    /// Whether delivery is paused.
+    pub paused: bool,
+    /// Number of unacknowledged messages at which delivery stops, or `null` if there is no limit.
+    pub max_ack_pending: Option<u64>,
+    /// The JetStream API level that a server needs to load the consumer.
+    pub required_api_level: u32,
+}
+
+/// The position of a consumer in its stream.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct ConsumerProgress {
+    /// Stream sequence number of the last delivered message.
+    pub delivered_seq: u64,
+    /// Stream sequence number up to which all messages have been acknowledged.
+    pub ack_floor_seq: u64,
+    /// Number of delivered messages that await an acknowledgement.
+    pub ack_pending: u64,
+    /// Number of messages that have not been delivered yet. Only a leader counts them, so it is 0 without one.
+    pub undelivered: u64,
+}
+
+/// The replicas of a stream or a consumer.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct ReplicationState {
+    /// Whether the stream or consumer works.
+    pub availability: DataAvailability,
+    /// The configured number of replicas, or `null` if the stream or consumer is offline.
+    pub desired_replicas: Option<usize>,
+    /// The leader's node id, or `null` if there is none.
+    pub leader: Option<String>,
+    /// All assigned replicas, including the leader's, sorted by node. Empty if the stream or consumer is offline,
+    /// because only the servers that host it reveal where it is.
+    pub replicas: Vec<InventoryReplica>,
+}
+
+/// Whether a stream or a consumer works.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum DataAvailability {
+    /// It exists, but no responding server runs a replica.
+    #[default]
+    Offline,
+    /// Some replicas are running, but they have no leader.
+    Leaderless,
+    /// It works, but fewer replicas are running than are configured.
+    UnderReplicated,
+    /// It has a leader, and all configured replicas are running.
+    Available,
+}
+
+impl DataAvailability {
+    /// Returns the word that tables show.
+    #[must_use]
+    pub fn label(self) -> &'static str {
+        match self {
+            Self::Offline => "offline",
+            Self::Leaderless => "leaderless",
+            Self::UnderReplicated => "under-replicated",
+            Self::Available => "ok",
+        }
+    }
+}
+
+/// One replica of a stream or a consumer.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct InventoryReplica {
+    /// The node that hosts the replica.
+    pub node_id: String,
+    /// The state of the replica.
+    pub state: ReplicaState,
+    /// Number of Raft log entries by which the replica is behind the leader.
+    pub lag: u64,
+    /// The messages that this replica itself holds. `null` for a consumer, and for a replica that was not read.
+    pub contents: Option<StreamContents>,
+}
+
+/// The state of one replica.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum ReplicaState {
+    /// The replica is the leader, or has caught up with it.
+    Current,
+    /// The replica is running, but has not caught up with the leader.
+    Behind,
+    /// The replica is running, but there is no leader to compare it with.
+    Leaderless,
+    /// The node's server responds, but does not run the replica.
+    Stopped,
+    /// The node's server does not respond.
+    Unreachable,
+}
+
+impl InventoryReplica {
+    /// Returns whether a responding server runs the replica.
+    #[must_use]
+    pub fn is_running(&self) -> bool {
+        !matches!(self.state, ReplicaState::Stopped | ReplicaState::Unreachable)
+    }
+
+    /// Describes what is wrong with this replica in particular, such as `12 behind`.
+    #[must_use]
+    pub fn remark(&self) -> Option<String> {
+        match self.state {
+            ReplicaState::Current | ReplicaState::Leaderless => None,
+            ReplicaState::Behind if self.lag > 0 => Some(format!("{} behind", self.lag)),
+            ReplicaState::Behind => Some("behind".to_owned()),
+            ReplicaState::Stopped => Some("stopped".to_owned()),
+            ReplicaState::Unreachable => Some("unreachable".to_owned()),
+        }
+    }
+}
+
+impl ReplicationState {
+    /// Returns the number of running replicas.
+    #[must_use]
+    pub fn running_replicas(&self) -> usize {
+        self.replicas.iter().filter(|replica| replica.is_running()).count()
+    }
+
+    /// Returns the replicas other than the leader's.
+    pub fn followers(&self) -> impl Iterator<Item = &InventoryReplica> {
+        self.replicas.iter().filter(|replica| self.leader.as_ref() != Some(&replica.node_id))
+    }
+
+    /// Formats the running and the configured number of replicas, such as `2/3`.
+    #[must_use]
+    pub fn format_replica_count(&self) -> String {
+        let desired = self.desired_replicas.map_or_else(|| "?".to_owned(), |count| count.to_string());
+        format!("{}/{desired}", self.running_replicas())
+    }
+}
+
+impl StreamInventory {
+    /// Returns the stream called `name`.
+    #[must_use]
+    pub fn stream(&self, name: &str) -> Option<&InventoryStream> {
+        self.streams.iter().find(|stream| stream.name == name)
+    }
+
+    /// Returns the streams in the order of a table: the least available first, then the largest.
+    #[must_use]
+    pub fn streams_by_urgency(&self) -> Vec<&InventoryStream> {
+        let mut streams: Vec<_> = self.streams.iter().collect();
+        streams.sort_by_key(|stream| {
+            (stream.replication.availability, std::cmp::Reverse(stream.contents.unwrap_or_default().bytes))
+        });
+        streams
+    }
+
+    /// Explains what the inventory lacks. Returns `None` if it is complete.
+    #[must_use]
+    pub fn describe_gaps(&self) -> Option<String> {
+        let listing = self.listing_error.iter().map(|error| {
+            format!(
+                "streams and consumers may be missing, because the meta leader did not list them ({error})"
+            )
+        });
+        let nodes =
+            self.unread_nodes.iter().map(|node| format!("{} was not read ({})", node.node_id, node.error));
+        let gaps: Vec<_> = listing.chain(nodes).collect();
+        (!gaps.is_empty()).then(|| gaps.join("; "))
+    }
+}

@@ -1,0 +1,90 @@
+//! The rows of the stream and consumer tables that the commands print. The cells are not sanitized.
+
+use super::{InventoryConsumer, InventoryStream, ReplicationState};
+use crate::size;
+
+impl InventoryStream {
+    /// The headers of [`Self::table_row`].
+    pub const TABLE_HEADERS: [&str; 9] = [
+        "stream",
+        "state",
+        "replicas",
+        "leader",
+        "other replicas",
+        "storage",
+        "messages",
+        "size",
+        "consumers",
+    ];
+
+    /// Returns the stream's row in a table. An unknown value is a dash.
+    #[must_use]
+    pub fn table_row(&self) -> [String; 9] {
+        let [state, replicas, leader, followers] = self.replication.table_cells();
+        [
+            self.name.clone(),
+            state,
+            replicas,
+            leader,
+            followers,
+            or_dash(self.settings.as_ref().map(|settings| &settings.storage)),
+            or_dash(self.contents.map(|contents| contents.messages)),
+            or_dash(self.contents.map(|contents| size::format_bytes(contents.bytes))),
+            self.consumers.len().to_string(),
+        ]
+    }
+}
+
+impl InventoryConsumer {
+    /// The headers of [`Self::table_row`].
+    pub const TABLE_HEADERS: [&str; 9] = [
+        "consumer",
+        "state",
+        "replicas",
+        "leader",
+        "other replicas",
+        "delivered",
+        "ack floor",
+        "ack pending",
+        "undelivered",
+    ];
+
+    /// Returns the row of this consumer of `stream` in a table. An unknown value is a dash.
+    #[must_use]
+    pub fn table_row(&self, stream: &str) -> [String; 9] {
+        let [state, replicas, leader, followers] = self.replication.table_cells();
+        let limit = self.settings.and_then(|settings| settings.max_ack_pending);
+        let limit = limit.map(|limit| format!("/{limit}")).unwrap_or_default();
+        [
+            format!("{stream} > {}", self.name),
+            state,
+            replicas,
+            leader,
+            followers,
+            or_dash(self.progress.map(|progress| progress.delivered_seq)),
+            or_dash(self.progress.map(|progress| progress.ack_floor_seq)),
+            or_dash(self.progress.map(|progress| format!("{}{limit}", progress.ack_pending))),
+            or_dash(self.progress.map(|progress| progress.undelivered)),
+        ]
+    }
+}
+
+impl ReplicationState {
+    fn table_cells(&self) -> [String; 4] {
+        let followers = self.followers().map(|replica| match replica.remark() {
+            Some(remark) => format!("{} ({remark})", replica.node_id),
+            None => replica.node_id.clone(),
+        });
+        let followers: Vec<_> = followers.collect();
+        [
+            self.availability.label().to_owned(),
+            self.format_replica_count(),
+            or_dash(self.leader.as_ref()),
+            or_dash((!followers.is_empty()).then(|| followers.join(", "))),
+        ]
+    }
+}
+
+fn or_dash(value: Option<impl ToString>) -> String {
+    value.map_or_else(|| "-".to_owned(), |value| value.to_string())
+}

@@ -1,0 +1,192 @@
+use std::time::{Duration, Instant};
+
+use serde_json::{Value, json};
+
+use super::*;
+
+/// Returns one server's report of the stream `ORDERS`, shortened from a response of nats-server 2.15.1.
+fn orders(replicas: usize, leader: &str, peers: &[(&str, bool)]) -> Value {
+    let peers: Vec<_> =
+        peers.iter().map(|(name, current)| json!({"name": name, "current": current})).collect();
+    json!({
+        "name": "ORDERS", "cluster": {"leader": leader, "replicas": peers},
+        "config": {"num_replicas": replicas, "storage": "file", "retention": "limits"},
+        "state": {"messages": 400, "bytes": 900, "first_seq": 1, "last_seq": 400},
+    })
+}
+
+/// Returns a one-replica `ORDERS` on `n1` whose consumer `mail` is at its limit.
+fn orders_with_blocked_consumer(delivered: u64) -> Value {
+    let mut stream = orders(1, "n1", &[]);
+    stream["consumer_detail"] = json!([{
+        "name": "mail", "cluster": {"leader": "n1"}, "delivered": {"stream_seq": delivered},
+        "config": {"durable_name": "mail", "max_ack_pending": 1, "metadata": {"_nats.req.level": "1"}},
+        "num_ack_pending": 1, "num_pending": 4,
+    }]);
+    stream
+}
+
+fn responses(servers: &[(&str, Option<Value>)], dead: &[&str]) -> StreamServerResponses {
+    let servers = servers.iter().map(|(node, stream)| {
+        let account = json!({"name": "$G", "stream_detail": stream.iter().collect::<Vec<_>>()});
+        let jsz = json!({"config": {"max_storage": 1000}, "account_details": [account]});
+        ((*node).to_owned(), serde_json::from_value(jsz).unwrap())
+    });
+    let dead =
+        dead.iter().map(|node| UnreadNode { node_id: (*node).to_owned(), error: "no route".to_owned() });
+    StreamServerResponses { servers: servers.collect(), unread_nodes: dead.collect() }
+}
+
+fn listed(consumers: &[&str]) -> AssignedStreams {
+    let consumers = consumers.iter().map(|name| (*name).to_owned()).collect();
+    AssignedStreams::Listed([("ORDERS".to_owned(), consumers)].into())
+}
+
+fn single_server(stream: Value) -> StreamInventory {
+    StreamInventory::build(&responses(&[("n1", Some(stream))], &[]), &listed(&[]))
+}
+
+fn replica_states(inventory: &StreamInventory) -> Vec<ReplicaState> {
+    inventory.streams[0].replication.replicas.iter().map(|replica| replica.state).collect()
+}
+
+/// Returns the descriptions of the problems after `inventory` has been unchanged for two minutes.
+fn lasting_problems(inventory: &StreamInventory) -> Vec<String> {
+    let mut tracker = StreamProblemTracker::default();
+    let start = Instant::now();
+    tracker.observe(inventory, start);
+    let health = tracker.observe(inventory, start + Duration::from_secs(120));
+    health.problems.iter().map(StreamProblem::describe_with_nodes).collect()
+}
+
+#[test]
+fn stream_whose_only_replica_is_on_a_dead_node_is_listed_as_offline_with_its_consumers() {
+    let inventory =
+        StreamInventory::build(&responses(&[("n1", None), ("n2", None)], &["n3"]), &listed(&["mail"]));
+    assert_eq!(inventory.completeness, InventoryCompleteness::Partial);
+    assert_eq!(inventory.streams[0].consumers[0].replication.availability, DataAvailability::Offline);
+    assert_eq!(lasting_problems(&inventory), ["n3: 1 stream is offline: ORDERS"]);
+}
+
+#[test]
+fn offline_stream_is_still_reported_after_the_meta_leader_is_lost() {
+    let responses = responses(&[("n1", None)], &["n2"]);
+    let mut tracker = StreamProblemTracker::default();
+    let start = Instant::now();
+    tracker.observe(&StreamInventory::build(&responses, &listed(&[])), start);
+    let unlisted = StreamInventory::build(&responses, &AssignedStreams::Unlisted("timed out".to_owned()));
+    assert_eq!(tracker.observe(&unlisted, start + Duration::from_secs(10)).problems[0].names, ["ORDERS"]);
+}
+
+#[test]
+fn replica_is_not_running_unless_its_own_server_lists_it_whatever_the_leader_reports() {
+    let leader = orders(3, "n1", &[("n2", true), ("n3", true)]);
+    let responses = responses(&[("n1", Some(leader)), ("n2", None)], &["n3"]);
+    let inventory = StreamInventory::build(&responses, &listed(&[]));
+    assert_eq!(
+        replica_states(&inventory),
+        [ReplicaState::Current, ReplicaState::Stopped, ReplicaState::Unreachable]
+    );
+    assert_eq!(lasting_problems(&inventory), ["n2, n3: 1 stream has a replica that is not running: ORDERS"]);
+    assert!(responses.fully_reported_streams().is_empty());
+}
+
+#[test]
+fn stream_is_leaderless_and_keeps_its_dead_replicas_when_a_follower_names_a_dead_leader() {
+    let follower = orders(3, "n2", &[("n2", true), ("n3", false)]);
+    let unlisted = AssignedStreams::Unlisted("no meta leader".to_owned());
+    let inventory = StreamInventory::build(&responses(&[("n1", Some(follower))], &["n2", "n3"]), &unlisted);
+    assert_eq!(inventory.completeness, InventoryCompleteness::Unknown);
+    assert!(inventory.describe_gaps().unwrap().contains("may be missing"));
+    assert_eq!(
+        replica_states(&inventory),
+        [ReplicaState::Leaderless, ReplicaState::Unreachable, ReplicaState::Unreachable]
+    );
+    assert_eq!(inventory.streams[0].replication.availability, DataAvailability::Leaderless);
+}
+
+#[test]
+fn stream_with_fewer_peers_than_configured_is_under_replicated() {
+    let servers =
+        [("n1", Some(orders(3, "n1", &[("n2", false)]))), ("n2", Some(orders(3, "n1", &[("n1", true)])))];
+    let inventory = StreamInventory::build(&responses(&servers, &[]), &listed(&[]));
+    assert_eq!(replica_states(&inventory), [ReplicaState::Current, ReplicaState::Behind]);
+    assert_eq!(lasting_problems(&inventory), ["1 stream has fewer replicas than configured: ORDERS"]);
+}
+
+#[test]
+fn one_replica_stream_is_a_notice_only_in_a_forest_of_three_or_more() {
+    assert_eq!(lasting_problems(&single_server(orders(1, "n1", &[]))), [""; 0]);
+    let servers = [("n1", Some(orders(1, "n1", &[]))), ("n2", None), ("n3", None)];
+    let inventory = StreamInventory::build(&responses(&servers, &[]), &listed(&[]));
+    let health = StreamProblemTracker::default().observe(&inventory, Instant::now());
+    assert!(health.problems[0].is_notice());
+    assert_eq!(health.forest_status(), crate::health::HealthStatus::Pass);
+}
+
+#[test]
+fn stream_problem_is_reported_only_after_it_has_lasted_without_interruption() {
+    let electing = single_server(orders(1, "", &[]));
+    let healthy = single_server(orders(1, "n1", &[]));
+    let mut tracker = StreamProblemTracker::default();
+    let start = Instant::now();
+    let timeline =
+        [(0, &electing), (8, &electing), (9, &healthy), (12, &electing), (22, &electing), (23, &healthy)];
+    let counts = timeline.map(|(seconds, inventory)| {
+        tracker.observe(inventory, start + Duration::from_secs(seconds)).problems.len()
+    });
+    assert_eq!(counts, [0, 0, 0, 0, 1, 0]);
+}
+
+#[test]
+fn consumer_at_max_ack_pending_is_stuck_only_if_it_makes_no_progress() {
+    let blocked = single_server(orders_with_blocked_consumer(1));
+    assert_eq!(lasting_problems(&blocked), ["1 consumer is stuck at max_ack_pending: ORDERS > mail"]);
+    let mut tracker = StreamProblemTracker::default();
+    let start = Instant::now();
+    tracker.observe(&blocked, start);
+    let advanced = single_server(orders_with_blocked_consumer(2));
+    assert!(tracker.observe(&advanced, start + Duration::from_secs(120)).problems.is_empty());
+}
+
+#[test]
+fn store_is_reported_with_its_largest_streams_above_85_percent_and_at_its_limit() {
+    let problems_at = |used_bytes| {
+        let mut inventory = single_server(orders(1, "n1", &[]));
+        inventory.stores[0].file.used_bytes = used_bytes;
+        lasting_problems(&inventory)
+    };
+    assert_eq!(problems_at(850), [""; 0]);
+    assert_eq!(problems_at(851), ["n1: 1 store is more than 85 % full; largest streams: ORDERS"]);
+    assert_eq!(
+        problems_at(1001),
+        ["n1: 1 store is full and cannot accept messages; largest streams: ORDERS"]
+    );
+}
+
+#[test]
+fn comparison_reports_lost_messages_and_consumers_but_not_consumed_work_queue_messages() {
+    let inventory = |retention: &str, messages: u64| {
+        let mut stream = orders_with_blocked_consumer(1);
+        stream["config"]["retention"] = retention.into();
+        stream["state"] = json!({"messages": messages, "first_seq": 401 - messages, "last_seq": 400});
+        single_server(stream)
+    };
+    let before = inventory("limits", 400);
+    assert_eq!(before.losses_in(&before), [""; 0]);
+    assert_eq!(before.losses_in(&inventory("limits", 68)), ["stream ORDERS has 68 messages instead of 400"]);
+    assert_eq!(
+        before.losses_in(&StreamInventory::default()),
+        ["stream ORDERS is missing (it had 400 messages)"]
+    );
+    assert_eq!(inventory("workqueue", 400).losses_in(&inventory("workqueue", 68)), [""; 0]);
+    let without_consumer = single_server(orders(1, "n1", &[]));
+    assert_eq!(before.losses_in(&without_consumer), ["stream ORDERS has lost these consumers: mail"]);
+}
+
+#[test]
+fn stream_requires_the_highest_api_level_of_itself_and_its_consumers() {
+    let inventory = single_server(orders_with_blocked_consumer(1));
+    assert_eq!(inventory.streams_above_api_level(0), ["ORDERS"]);
+    assert_eq!(inventory.streams_above_api_level(1), [""; 0]);
+}

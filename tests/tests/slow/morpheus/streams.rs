@@ -1,0 +1,63 @@
+//! The streams of a dead node stay visible, and are named by `status`, `doctor`, the status page and the metrics.
+
+use async_nats::jetstream::stream;
+use forest_tests::client::{BlockingJetStreamTestClient, create_stream_with_retry};
+use forest_tests::http;
+use forest_tests::wait::wait_for_value;
+use serde_json::{Value, json};
+
+use crate::common::cli_host::{LocalForestCliFixture, kill_matching};
+use crate::common::schema::assert_matches_schema;
+use crate::common::streams::{create_orders_stream, replicated_stream_config};
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn one_replica_stream_on_a_dead_node_is_reported_as_offline_until_the_node_returns() {
+    let cli = LocalForestCliFixture::new();
+    cli.run_ok(&["plant", "local", "medium", "--name", "grove"]);
+    cli.wait_for_members("grove");
+    let first_agent = cli.addresses("grove", 8223)[0];
+    let client = BlockingJetStreamTestClient::connect(&cli.addresses("grove", 4222));
+    create_orders_stream(&client);
+    let placement = stream::Placement { cluster: None, tags: vec!["node:grove-node-3".to_owned()] };
+    let logs = stream::Config { placement: Some(placement), ..replicated_stream_config("logs", 1) };
+    client.run(async |js| drop(create_stream_with_retry(&js, logs).await));
+
+    kill_matching(&cli, "grove-node-3");
+    let expected = json!([["stream_offline", ["logs"]], ["stream_replica_down", ["orders"]]]);
+    let names_both_streams = |status: &Value| {
+        let problems = status["stream_health"]["problems"].as_array().into_iter().flatten();
+        problems.map(|problem| json!([problem["reason"], problem["names"]])).collect::<Value>() == expected
+    };
+    let status =
+        wait_for_value("status names both streams", || cli.run(&["status", "grove"]).1, names_both_streams);
+    assert_matches_schema("status", &status);
+    let result = cli.run_ok(&["streams", "grove"]);
+    assert_matches_schema("streams", &result);
+    assert_eq!(result["completeness"], "partial");
+    assert_eq!(result["streams"][0]["replication"]["availability"], "offline", "{result:#}");
+    assert_eq!(result["streams"][1]["replication"]["replicas"][2]["state"], "unreachable", "{result:#}");
+    let findings = cli.run(&["doctor", "grove"]).1["findings"].to_string();
+    assert!(findings.contains("1 stream is offline: logs") && !findings.contains("--force"), "{findings}");
+    let page = http::get(first_agent, "/").unwrap().body;
+    assert!(page.contains(">offline<") && page.contains("node-3 <span class=\"warn\">unreachable"), "{page}");
+    wait_for_value(
+        "the metrics count the offline stream",
+        || http::get(first_agent, "/metrics").unwrap().body,
+        |metrics| metrics.contains("forest_agent_stream_problems{reason=\"stream_offline\"} 1"),
+    );
+
+    kill_matching(&cli, "grove-node-2");
+    let (_, result) = wait_for_value(
+        "the list is reported as incomplete without a quorum",
+        || cli.run(&["streams", "grove"]),
+        |(code, result)| *code == Some(4) && result["completeness"] == "unknown",
+    );
+    assert_eq!(result["streams"][0]["name"], "orders", "{result:#}");
+
+    cli.run_ok(&["repair", "grove"]);
+    cli.wait_until_healthy("grove", 3);
+    let is_available =
+        |result: &Value| (0..2).all(|n| result["streams"][n]["replication"]["availability"] == "available");
+    wait_for_value("both streams are available", || cli.run(&["streams", "grove"]).1, is_available);
+}

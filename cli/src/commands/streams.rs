@@ -53,7 +53,7 @@ impl ExistingForestCommand for ListStreamsArgs {
         record: ForestRegistryRecord<P::Binaries>,
         cx: &CliCommandContext<'_>,
     ) -> Result<CliCommandResult, CliError> {
-        let forest = ForestWithNodeAddresses::locate(provider, &registry, record).await?;
+        let forest = ForestWithNodeAddresses::locate(provider, &registry, record).await;
         let probes = provider.http().probe_all(&forest.nodes.targets).await;
         Ok(self.build_output(&forest.stream_inventory(&probes, cx.ui).await?, cx.ui.is_wide()))
     }

@@ -380,8 +380,9 @@ reasons! {
     section "Streams and consumers";
     /// A stream exists, but no responding server runs a replica of it.
     StreamOffline = "stream_offline",
-        "bring its node back with morpheus repair FOREST, and do not remove that node, which would discard the \
-         messages; if all nodes are up, look for the stream's name in morpheus logs FOREST";
+        "bring its machine back and run morpheus repair FOREST; the messages are lost if the node is removed, \
+         or if repair recreates a missing cloud machine; if all nodes are up, look for the stream's name in \
+         morpheus logs FOREST";
     /// A stream has had no leader for ten seconds, and cannot accept messages.
     StreamLeaderless = "stream_leaderless",
         "bring back a majority of its nodes with morpheus repair FOREST; if they are all up and no store \

@@ -60,6 +60,13 @@ groups:
         annotations:
           summary: "streams with missing replicas in {{ $labels.forest_id }}: {{ $value }}"
           next: "morpheus doctor {{ $labels.forest_id }}"
+      - alert: ForestStreamReplicaBehind
+        expr: max by (forest_id) (forest_agent_stream_replicas_behind * on (instance, job) group_left (forest_id) forest_agent_node_info) > 0
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "stream replicas that have not caught up in {{ $labels.forest_id }}: {{ $value }}"
+          next: "morpheus streams {{ $labels.forest_id }}"
       - alert: ForestConsumerUnavailable
         expr: max by (forest_id) (forest_agent_stream_problems{reason="consumer_unavailable"} * on (instance, job) group_left (forest_id) forest_agent_node_info) > 0
         for: 3m

@@ -4,14 +4,14 @@
 //! are not used: while a node is dead, each takes four seconds and adds only the names under `missing`, which
 //! `STREAM.NAMES` and `CONSUMER.NAMES` return at once (measured with 2.12.8 and 2.15.1).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use forest_core::nats_monitor::Jsz;
 use forest_core::registry::RegisteredNode;
 use forest_core::streams::{AssignedStreams, StreamInventory, StreamServerResponses, UnreadNode};
-use futures::future::{join_all, try_join_all};
+use futures::future::join_all;
 use serde_json::json;
 use tokio::sync::{Mutex, watch};
 use tokio::time::timeout;
@@ -64,11 +64,9 @@ impl StreamInventoryGatherer {
         }
         let (responses, names) = tokio::join!(self.read_servers(), within_timeout(self.list_streams()));
         let assigned = match names {
-            Ok((nats, names)) => within_timeout(list_consumers(&nats, names, &responses)).await,
-            Err(err) => Err(err),
+            Ok((nats, names)) => list_consumers(&nats, names, &responses).await,
+            Err(err) => AssignedStreams::Unlisted(err.cause.to_string()),
         };
-        let assigned = assigned
-            .map_or_else(|err| AssignedStreams::Unlisted(err.cause.to_string()), AssignedStreams::Listed);
         let inventory = Arc::new(StreamInventory::build(&responses, &assigned));
         *latest = Some(CachedInventory { finished_at: Instant::now(), inventory: Arc::clone(&inventory) });
         inventory
@@ -105,11 +103,23 @@ impl StreamInventoryGatherer {
             });
         }
         let mut responses = StreamServerResponses::default();
+        if let Ok(reader) = &reader {
+            responses.routed_servers.clone_from(&reader.routed);
+        }
         for (node_id, result) in join_all(reads).await {
-            match result {
-                Ok(jsz) => drop(responses.servers.insert(node_id, jsz)),
-                Err(err) => responses.unread_nodes.push(UnreadNode { node_id, error: err.cause.to_string() }),
-            }
+            let (error, may_be_running) = match result {
+                Ok(jsz) if jsz.disabled => ("JetStream is not enabled".to_owned(), false),
+                Ok(jsz) => {
+                    responses.servers.insert(node_id, jsz);
+                    continue;
+                }
+                Err(err) => {
+                    let is_local = node_id == self.settings.node.as_str();
+                    let is_routed = responses.routed_servers.contains(&node_id);
+                    (err.cause.to_string(), reader.is_err() || is_local || is_routed)
+                }
+            };
+            responses.unread_nodes.push(UnreadNode { node_id, error, may_be_running });
         }
         responses
     }
@@ -127,7 +137,7 @@ impl StreamInventoryGatherer {
             .routez(settings.listen.monitor)
             .await
             .map_err(|err| local_error(err.cause.to_string()))?;
-        let routed: Vec<_> = routez.routes.into_iter().map(|route| route.remote_name).collect();
+        let routed: BTreeSet<_> = routez.routes.into_iter().map(|route| route.remote_name).collect();
         let endpoint = SystemAccountEndpoint::select(settings, &self.observed.borrow().cluster_member());
         let system = match endpoint {
             Some(endpoint) if EngineProperties::of(settings).has_system_user && !routed.is_empty() => Some(
@@ -147,7 +157,7 @@ struct ServerStreamReader<'a> {
     /// no user in it, so there the peers' monitoring ports are read instead.
     system: Option<NatsClient>,
     /// Names of the servers to which the local server has a route.
-    routed: Vec<String>,
+    routed: BTreeSet<String>,
 }
 
 impl ServerStreamReader<'_> {
@@ -157,7 +167,7 @@ impl ServerStreamReader<'_> {
         let jsz: Jsz = match (peer, &self.system) {
             (None, _) => self.monitor.jsz_with_consumers(self.settings.listen.monitor).await?,
             // A request to a dead server would only time out.
-            (Some(peer), _) if !self.routed.iter().any(|name| name == peer.id.as_str()) => {
+            (Some(peer), _) if !self.routed.contains(peer.id.as_str()) => {
                 return Err(NatsServerRequestError::new(SUBJECT, "there is no route to its server"));
             }
             (Some(peer), None) => self.monitor.jsz_with_consumers(peer.monitor_addr()).await?,
@@ -172,32 +182,42 @@ impl ServerStreamReader<'_> {
                 system.parse_response(SUBJECT, data)?
             }
         };
-        if jsz.disabled {
-            Err(NatsServerRequestError::new("/jsz", "JetStream is not enabled"))
-        } else {
-            Ok(jsz)
-        }
+        Ok(jsz)
     }
 }
 
-/// Returns the consumer names by stream. They are requested only for streams with a replica that was not read, so a
-/// healthy forest needs no request.
+/// Lists the consumers of all streams, because even a running server omits a consumer that it failed to load. An error
+/// or a timeout keeps all stream names and the consumer names that have arrived.
 async fn list_consumers(
     nats: &NatsClient,
-    streams: Vec<String>,
+    mut streams: Vec<String>,
     responses: &StreamServerResponses,
-) -> Result<BTreeMap<String, Vec<String>>, NatsServerRequestError> {
-    let reported = responses.fully_reported_streams();
-    let (reported, unreported): (Vec<_>, Vec<_>) =
-        streams.into_iter().partition(|name| reported.contains(name));
-    let mut consumers: BTreeMap<_, _> = reported.into_iter().map(|name| (name, Vec::new())).collect();
-    for batch in unreported.chunks(MAX_CONCURRENT_LISTINGS) {
-        let listings: Vec<_> = batch.iter().map(|stream| consumer_names(nats, stream)).collect();
-        for (stream, names) in batch.iter().zip(try_join_all(listings).await?) {
-            consumers.extend(names.map(|names| (stream.clone(), names)));
+) -> AssignedStreams {
+    responses.sort_doubtful_first(&mut streams);
+    let mut consumers: BTreeMap<String, Vec<String>> =
+        streams.iter().map(|name| (name.clone(), Vec::new())).collect();
+    let started_at = Instant::now();
+    let mut error = None;
+    for batch in streams.chunks(MAX_CONCURRENT_LISTINGS) {
+        let remaining = PHASE_TIMEOUT.saturating_sub(started_at.elapsed());
+        if remaining.is_zero() {
+            error = Some(timed_out());
+            break;
+        }
+        let listings: Vec<_> =
+            batch.iter().map(|stream| timeout(remaining, consumer_names(nats, stream))).collect();
+        for (stream, result) in batch.iter().zip(join_all(listings).await) {
+            match result.unwrap_or_else(|_| Err(timed_out())) {
+                Ok(Some(names)) => drop(consumers.insert(stream.clone(), names)),
+                Ok(None) => drop(consumers.remove(stream)),
+                Err(err) => error = Some(err),
+            }
         }
     }
-    Ok(consumers)
+    match error {
+        Some(err) => AssignedStreams::PartlyListed(consumers, err.cause.to_string()),
+        None => AssignedStreams::Listed(consumers),
+    }
 }
 
 /// Returns the names of a stream's consumers, or `None` if the stream has just been deleted.

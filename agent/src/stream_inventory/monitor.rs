@@ -18,6 +18,8 @@ use crate::node::NodeStatusSnapshot;
 const MONITORING_NODES: usize = 2;
 /// Minimum interval between two inventories. It applies while a problem is new or the forest is changing.
 const MIN_GATHER_INTERVAL: Duration = Duration::from_secs(2);
+/// Minimum ratio of the pause after an inventory to its duration, which limits the load on a large or slow forest.
+const PAUSE_FACTOR: u32 = 10;
 /// Interval between two inventories while nothing changes.
 const IDLE_GATHER_INTERVAL: Duration = Duration::from_secs(30);
 
@@ -65,6 +67,7 @@ pub async fn run_stream_monitor(
     let mut tracker = StreamProblemTracker::default();
     loop {
         let indicators = StreamChangeIndicators::from_snapshot(&snapshots.borrow());
+        let started_at = Instant::now();
         let report = if indicators.is_monitoring_node {
             let inventory = gatherer.gather().await;
             Some(tracker.observe(&inventory, Instant::now()))
@@ -73,20 +76,37 @@ pub async fn run_stream_monitor(
             tracker = StreamProblemTracker::default();
             None
         };
+        let pause = pause_after(started_at.elapsed());
         if *health.borrow() != report {
             health.send_replace(report);
         }
         if indicators.is_monitoring_node {
-            sleep(MIN_GATHER_INTERVAL).await;
+            sleep(pause).await;
         }
         if !tracker.has_recent_problem(Instant::now()) {
             let change =
                 snapshots.wait_for(|snapshot| StreamChangeIndicators::from_snapshot(snapshot) != indicators);
             let is_stopping =
-                matches!(timeout(IDLE_GATHER_INTERVAL - MIN_GATHER_INTERVAL, change).await, Ok(Err(_)));
+                matches!(timeout(IDLE_GATHER_INTERVAL.saturating_sub(pause), change).await, Ok(Err(_)));
             if is_stopping {
                 return;
             }
         }
+    }
+}
+
+/// Returns the minimum pause after an inventory that took `duration`.
+fn pause_after(duration: Duration) -> Duration {
+    duration.saturating_mul(PAUSE_FACTOR).max(MIN_GATHER_INTERVAL)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pause_is_ten_times_the_duration_of_an_inventory_and_at_least_two_seconds() {
+        assert_eq!(pause_after(Duration::from_millis(5)), Duration::from_secs(2));
+        assert_eq!(pause_after(Duration::from_millis(1500)), Duration::from_secs(15));
     }
 }

@@ -88,19 +88,20 @@ impl ExistingForestCommand for StatusArgs {
             true => Some(wide::render_tables(&probes, &forest.stream_inventory(&probes, cx.ui).await)),
             false => None,
         };
-        let stream_status = stream_health.as_ref().map(StreamHealthReport::forest_status);
+        let has_stream_problem =
+            stream_health.as_ref().map(StreamHealthReport::forest_status) == Some(HealthStatus::Warn);
         let advice = match has_no_drift {
             _ if forest.record.status == record::ForestLifecycleStatus::Removing => {
                 format!("the forest is partly torn down; run `morpheus teardown {name}` to finish")
             }
-            // The usual advice for a dead node includes removing it, which could discard the affected streams.
-            _ if stream_status == Some(HealthStatus::Warn) => format!("run `morpheus doctor {name}`"),
             true => match probes.iter().find(|probe| probe.health.is_err()) {
                 Some(NodeProbeResult { target, .. }) => {
                     report::unreachable_node_remedy(name, target.node.as_str())
                 }
+                None if has_stream_problem => format!("run `morpheus doctor {name}`"),
                 None => format!("run `morpheus logs {name}` or `morpheus connect {name}` to investigate"),
             },
+            false if has_stream_problem => format!("run `morpheus doctor {name}`"),
             false => format!("run `morpheus repair {name}`, then check `morpheus logs {name}`"),
         };
         let report = report::status_report(name, &forest.record.provider, &probes, forest.nodes.orphans);

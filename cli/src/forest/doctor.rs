@@ -9,7 +9,7 @@ use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::probe::NodeProbeResult;
-use super::report::{NodeWithoutAddress, OrphanedResource};
+use super::report::{NodeWithoutAddress, OrphanedResource, unreachable_node_remedy};
 use crate::error::CliError;
 use crate::sanitize;
 
@@ -167,14 +167,8 @@ impl ObservedForestState<'_> {
         };
         let first_dead = dead.first().map_or_else(String::new, |(node, _)| node.clone());
         let next = match total {
-            // Removing the node would discard the streams that only it has.
-            _ if total == 1 || self.has_stream_problem(Reason::StreamOffline) => {
-                format!("run `morpheus repair {forest}`")
-            }
-            _ => format!(
-                "run `morpheus repair {forest}`; if the machine is permanently lost, run `morpheus shrink \
-                 {forest} {first_dead} --force`"
-            ),
+            1 => format!("run `morpheus repair {forest}`"),
+            _ => unreachable_node_remedy(forest, &first_dead),
         };
         let repair = format!("run `morpheus repair {forest}`");
         let agent_only =

@@ -129,11 +129,13 @@ pub struct GrowCommandNodeEntry {
     pub error: Option<String>,
 }
 
-/// Returns the suggested commands for an unreachable node.
+/// Returns the suggested commands for an unreachable node. The warning is unconditional, because the stream health
+/// can be late or incomplete.
 pub fn unreachable_node_remedy(forest: &str, node: &str) -> String {
     format!(
-        "run `morpheus repair {forest}`; if the machine is permanently lost, run `morpheus shrink {forest} \
-         {node} --force`"
+        "run `morpheus repair {forest}`; if the machine is permanently lost, check `morpheus streams \
+         {forest}` first, because offline streams and consumers are lost with it, and run `morpheus shrink \
+         {forest} {node} --force` as a last resort"
     )
 }
 

@@ -276,7 +276,7 @@ async fn read_all_servers(
     let requests =
         targets.iter().map(|target| async { Ok((target.node.to_string(), http.jsz(target).await?)) });
     let servers: Result<_, NodeProbeError> = join_all(requests).await.into_iter().collect();
-    let responses = StreamServerResponses { servers: servers?, unread_nodes: Vec::new() };
+    let responses = StreamServerResponses { servers: servers?, ..StreamServerResponses::default() };
     Ok(StreamInventory::build(&responses, &AssignedStreams::Unlisted("it was not asked".to_owned())))
 }
 

@@ -25,6 +25,8 @@ pub struct StreamServerResponses {
     pub servers: BTreeMap<String, Jsz>,
     /// The nodes whose servers did not respond.
     pub unread_nodes: Vec<UnreadNode>,
+    /// The names of the servers to which the local server has a route, including those that are not nodes.
+    pub routed_servers: BTreeSet<String>,
 }
 
 /// The streams and consumers that the meta leader knows, whether or not a server runs them.
@@ -32,6 +34,8 @@ pub struct StreamServerResponses {
 pub enum AssignedStreams {
     /// The consumer names by stream name. Consumers that a responding server runs may be omitted.
     Listed(BTreeMap<String, Vec<String>>),
+    /// All stream names with the consumer names that were obtained, and the reason why the others were not.
+    PartlyListed(BTreeMap<String, Vec<String>>, String),
     /// The reason why there is no list.
     Unlisted(String),
 }
@@ -40,16 +44,21 @@ pub enum AssignedStreams {
 type ReportsByNode<'a, T> = BTreeMap<&'a str, &'a T>;
 
 impl StreamServerResponses {
-    /// Returns the names of the streams whose replicas all run on responding servers. Those servers also report all of
-    /// their consumers, so the meta leader need not be asked for them.
-    #[must_use]
-    pub fn fully_reported_streams(&self) -> BTreeSet<String> {
+    /// Sorts stream names by how likely the responses are to lack their consumers: first the streams that no server
+    /// reported, and last those that are available.
+    pub fn sort_doubtful_first(&self, streams: &mut [String]) {
         let inventory = StreamInventory::build(self, &AssignedStreams::Listed(BTreeMap::new()));
-        let is_reported = |stream: &InventoryStream| {
-            stream.replication.availability == DataAvailability::Available
-                && stream.replication.replicas.iter().all(|replica| replica.contents.is_some())
-        };
-        inventory.streams.into_iter().filter(is_reported).map(|stream| stream.name).collect()
+        let reported: BTreeMap<_, _> = inventory
+            .streams
+            .iter()
+            .map(|stream| (stream.name.as_str(), stream.replication.availability))
+            .collect();
+        streams.sort_by_key(|name| reported.get(name.as_str()).copied());
+    }
+
+    /// Returns whether `node` was not read although its server may be running.
+    fn is_uncertain(&self, node: &str) -> bool {
+        self.unread_nodes.iter().any(|unread| unread.node_id == node && unread.may_be_running)
     }
 
     fn is_unread(&self, node: &str) -> bool {
@@ -60,12 +69,18 @@ impl StreamServerResponses {
     /// advanced first. A server without a view is standalone.
     fn replication(&self, views: &[(&str, Option<&RaftGroup>)], desired: Option<usize>) -> ReplicationState {
         if views.is_empty() {
-            return ReplicationState::default();
+            let availability = match self.unread_nodes.iter().any(|unread| unread.may_be_running) {
+                true => DataAvailability::Unknown,
+                false => DataAvailability::Offline,
+            };
+            return ReplicationState { availability, ..ReplicationState::default() };
         }
         let leader_view = views.iter().find(|(node, view)| leads(node, *view));
-        // A witness is not a node and is never read, so only its followers can tell that it leads.
-        let is_witness =
-            |name: &&str| !name.is_empty() && !self.servers.contains_key(*name) && !self.is_unread(name);
+        // A witness is not a node and is never read, so only its followers can tell that it leads. They keep naming a
+        // dead leader, so it must also have a route.
+        let is_witness = |name: &&str| {
+            self.routed_servers.contains(*name) && !self.servers.contains_key(*name) && !self.is_unread(name)
+        };
         let named_witness =
             || views.iter().filter_map(|(_, view)| Some((*view)?.leader.as_str())).find(is_witness);
         let leader = leader_view.map(|(node, _)| *node).or_else(named_witness);
@@ -79,6 +94,7 @@ impl StreamServerResponses {
             let state = match peer {
                 _ if !is_listed && self.servers.contains_key(node) => ReplicaState::Stopped,
                 _ if self.is_unread(node) => ReplicaState::Unreachable,
+                _ if !is_listed && !self.routed_servers.contains(node) => ReplicaState::Unreachable,
                 Some(peer) if peer.offline && !is_listed => ReplicaState::Unreachable,
                 _ if leader.is_none() => ReplicaState::Leaderless,
                 Some(peer) if !peer.is_in_sync() => ReplicaState::Behind,
@@ -89,9 +105,14 @@ impl StreamServerResponses {
         };
         let replicas: Vec<_> = nodes.into_iter().map(to_replica).collect();
         let running = replicas.iter().filter(|replica| replica.is_running()).count();
+        let uncertain = replicas.iter().filter(|replica| self.is_uncertain(&replica.node_id)).count();
+        let required = desired.unwrap_or(1);
         let availability = match leader {
+            // An unread server can lead only if enough replicas may be running to elect it.
+            None if uncertain > 0 && (running + uncertain) * 2 > replicas.len() => DataAvailability::Unknown,
             None => DataAvailability::Leaderless,
-            Some(_) if running < desired.unwrap_or(1) => DataAvailability::UnderReplicated,
+            Some(_) if running + uncertain < required => DataAvailability::UnderReplicated,
+            Some(_) if running < required => DataAvailability::Unknown,
             Some(_) => DataAvailability::Available,
         };
         ReplicationState {
@@ -177,6 +198,7 @@ impl StreamInventory {
     pub fn build(responses: &StreamServerResponses, assigned: &AssignedStreams) -> Self {
         let (listed, listing_error) = match assigned {
             AssignedStreams::Listed(listed) => (Some(listed), None),
+            AssignedStreams::PartlyListed(listed, error) => (Some(listed), Some(error.clone())),
             AssignedStreams::Unlisted(error) => (None, Some(error.clone())),
         };
         let mut reports: BTreeMap<String, ReportsByNode<'_, StreamDetail>> =
@@ -200,7 +222,9 @@ impl StreamInventory {
         Self {
             completeness: match listed {
                 None => InventoryCompleteness::Unknown,
-                Some(_) if responses.unread_nodes.is_empty() => InventoryCompleteness::Complete,
+                Some(_) if responses.unread_nodes.is_empty() && listing_error.is_none() => {
+                    InventoryCompleteness::Complete
+                }
                 Some(_) => InventoryCompleteness::Partial,
             },
             listing_error,

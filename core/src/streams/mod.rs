@@ -28,7 +28,7 @@ pub fn format_count(count: u64, noun: &str) -> String {
 pub struct StreamInventory {
     /// How much of the forest could be read.
     pub completeness: InventoryCompleteness,
-    /// The reason why the meta leader did not list the streams, or `null` if it did.
+    /// The reason why the meta leader did not list all streams and consumers, or `null` if it did.
     pub listing_error: Option<String>,
     /// The nodes whose servers did not respond.
     pub unread_nodes: Vec<UnreadNode>,
@@ -45,7 +45,7 @@ pub enum InventoryCompleteness {
     /// The meta leader did not respond, as after a lost quorum. Streams and consumers may be missing from the list.
     #[default]
     Unknown,
-    /// Every stream and consumer is listed, but some servers did not respond, so details are missing.
+    /// Every stream is listed, but some servers did not respond, or the meta leader did not list all consumers.
     Partial,
     /// The meta leader and every server responded.
     Complete,
@@ -58,6 +58,8 @@ pub struct UnreadNode {
     pub node_id: String,
     /// The reason why the server could not be read.
     pub error: String,
+    /// Whether the server has a route, or the agent could not check. If so, the failed read is no evidence of an outage.
+    pub may_be_running: bool,
 }
 
 /// The usage of one node's JetStream stores.
@@ -215,6 +217,8 @@ pub enum DataAvailability {
     Offline,
     /// Some replicas are running, but they have no leader.
     Leaderless,
+    /// Its state depends on a server that may be running but could not be read.
+    Unknown,
     /// It works, but fewer replicas are running than are configured.
     UnderReplicated,
     /// It has a leader, and all configured replicas are running.
@@ -228,6 +232,7 @@ impl DataAvailability {
         match self {
             Self::Offline => "offline",
             Self::Leaderless => "leaderless",
+            Self::Unknown => "unknown",
             Self::UnderReplicated => "under-replicated",
             Self::Available => "ok",
         }
@@ -323,10 +328,12 @@ impl StreamInventory {
     /// Explains what the inventory lacks. Returns `None` if it is complete.
     #[must_use]
     pub fn describe_gaps(&self) -> Option<String> {
+        let missing = match self.completeness {
+            InventoryCompleteness::Unknown => "streams and consumers",
+            InventoryCompleteness::Partial | InventoryCompleteness::Complete => "consumers",
+        };
         let listing = self.listing_error.iter().map(|error| {
-            format!(
-                "streams and consumers may be missing, because the meta leader did not list them ({error})"
-            )
+            format!("{missing} may be missing, because the meta leader did not list them ({error})")
         });
         let nodes =
             self.unread_nodes.iter().map(|node| format!("{} was not read ({})", node.node_id, node.error));

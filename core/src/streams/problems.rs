@@ -152,6 +152,7 @@ impl StreamProblem {
 /// The problem of one stream, consumer or store in one inventory.
 struct ProblemSighting {
     key: ProblemKey,
+    reason: Reason,
     names: Vec<String>,
     nodes: Vec<String>,
 }
@@ -159,7 +160,8 @@ struct ProblemSighting {
 /// What must stay the same for a problem to count as lasting.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct ProblemKey {
-    reason: Reason,
+    /// `None` for a stream's availability, which is one problem even if it changes between its reasons.
+    reason: Option<Reason>,
     subject: String,
     /// The delivered and acknowledged sequence numbers of a stuck consumer. A busy consumer is often at its limit too,
     /// but these advance.
@@ -168,7 +170,16 @@ struct ProblemKey {
 
 impl ProblemSighting {
     fn new(reason: Reason, subject: String, nodes: Vec<String>) -> Self {
-        Self { names: vec![subject.clone()], key: ProblemKey { reason, subject, position: None }, nodes }
+        let is_availability = matches!(
+            reason,
+            Reason::StreamOffline
+                | Reason::StreamLeaderless
+                | Reason::StreamReplicaDown
+                | Reason::StreamUnderReplicated
+        );
+        let names = vec![subject.clone()];
+        let key = ProblemKey { reason: (!is_availability).then_some(reason), subject, position: None };
+        Self { key, reason, names, nodes }
     }
 }
 
@@ -176,6 +187,8 @@ impl ProblemSighting {
 #[derive(Debug, Default)]
 pub struct StreamProblemTracker {
     first_seen: BTreeMap<ProblemKey, Instant>,
+    /// The streams that were offline in the previous inventory.
+    offline_streams: Vec<String>,
 }
 
 impl StreamProblemTracker {
@@ -184,22 +197,22 @@ impl StreamProblemTracker {
         let mut sightings = find_problems(inventory);
         // Only the meta leader lists an offline stream, so its absence from an unlisted inventory is no recovery.
         if inventory.completeness == InventoryCompleteness::Unknown {
-            let offline = self.first_seen.keys().filter(|key| {
-                key.reason == Reason::StreamOffline && inventory.stream(&key.subject).is_none()
-            });
+            let offline = self.offline_streams.iter().filter(|name| inventory.stream(name).is_none());
             let nodes = failed_nodes(inventory, &ReplicationState::default());
             sightings.extend(
-                offline.map(|key| ProblemSighting::new(key.reason, key.subject.clone(), nodes.clone())),
+                offline.map(|name| ProblemSighting::new(Reason::StreamOffline, name.clone(), nodes.clone())),
             );
         }
+        let offline = sightings.iter().filter(|seen| seen.reason == Reason::StreamOffline);
+        self.offline_streams = offline.map(|seen| seen.key.subject.clone()).collect();
         let first_seen = |key: &ProblemKey| self.first_seen.get(key).copied().unwrap_or(now);
         self.first_seen = sightings.iter().map(|seen| (seen.key.clone(), first_seen(&seen.key))).collect();
         sightings.retain(|seen| {
             let age = self.first_seen.get(&seen.key).map(|since| now.saturating_duration_since(*since));
-            age >= Some(grace_period(seen.key.reason))
+            age >= Some(grace_period(seen.reason))
         });
         let problems = StreamHealthReport::REASONS.into_iter().filter_map(|(reason, status)| {
-            let group: Vec<_> = sightings.iter().filter(|seen| seen.key.reason == reason).collect();
+            let group: Vec<_> = sightings.iter().filter(|seen| seen.reason == reason).collect();
             let names: BTreeSet<_> = group.iter().flat_map(|seen| &seen.names).collect();
             let nodes: BTreeSet<_> = group.iter().flat_map(|seen| &seen.nodes).collect();
             (!group.is_empty()).then(|| StreamProblem {
@@ -223,7 +236,7 @@ impl StreamProblemTracker {
     #[must_use]
     pub fn has_recent_problem(&self, now: Instant) -> bool {
         self.first_seen.iter().any(|(key, since)| {
-            !matches!(key.reason, Reason::ConsumerStuck | Reason::StreamNotFaultTolerant)
+            !matches!(key.reason, Some(Reason::ConsumerStuck | Reason::StreamNotFaultTolerant))
                 && now.saturating_duration_since(*since) < RECENT_PROBLEM_AGE
         })
     }
@@ -250,7 +263,7 @@ fn find_problems(inventory: &StreamInventory) -> Vec<ProblemSighting> {
             DataAvailability::Leaderless => Some(Reason::StreamLeaderless),
             DataAvailability::UnderReplicated if nodes.is_empty() => Some(Reason::StreamUnderReplicated),
             DataAvailability::UnderReplicated => Some(Reason::StreamReplicaDown),
-            DataAvailability::Available => None,
+            DataAvailability::Unknown | DataAvailability::Available => None,
         };
         found.extend(reason.map(|reason| ProblemSighting::new(reason, stream.name.clone(), nodes)));
         let has_few_replicas =
@@ -274,7 +287,9 @@ fn failed_nodes(inventory: &StreamInventory, replication: &ReplicationState) -> 
         return inventory.unread_nodes.iter().map(|node| node.node_id.clone()).collect();
     }
     let failed = replication.replicas.iter().filter(|replica| !replica.is_running());
-    failed.map(|replica| replica.node_id.clone()).collect()
+    let may_be_running =
+        |id: &String| inventory.unread_nodes.iter().any(|node| node.may_be_running && node.node_id == *id);
+    failed.map(|replica| replica.node_id.clone()).filter(|id| !may_be_running(id)).collect()
 }
 
 fn consumer_problem(
@@ -283,7 +298,7 @@ fn consumer_problem(
     consumer: &InventoryConsumer,
 ) -> Option<ProblemSighting> {
     let subject = || format!("{} > {}", stream.name, consumer.name);
-    if consumer.replication.leader.is_none() {
+    if matches!(consumer.replication.availability, DataAvailability::Offline | DataAvailability::Leaderless) {
         let nodes = failed_nodes(inventory, &consumer.replication);
         return Some(ProblemSighting::new(Reason::ConsumerUnavailable, subject(), nodes));
     }

@@ -32,9 +32,16 @@ fn responses(servers: &[(&str, Option<Value>)], dead: &[&str]) -> StreamServerRe
         let jsz = json!({"config": {"max_storage": 1000}, "account_details": [account]});
         ((*node).to_owned(), serde_json::from_value(jsz).unwrap())
     });
-    let dead =
-        dead.iter().map(|node| UnreadNode { node_id: (*node).to_owned(), error: "no route".to_owned() });
-    StreamServerResponses { servers: servers.collect(), unread_nodes: dead.collect() }
+    let dead = dead.iter().map(|node| UnreadNode {
+        node_id: (*node).to_owned(),
+        error: "no route".to_owned(),
+        may_be_running: false,
+    });
+    StreamServerResponses {
+        servers: servers.collect(),
+        unread_nodes: dead.collect(),
+        ..StreamServerResponses::default()
+    }
 }
 
 fn listed(consumers: &[&str]) -> AssignedStreams {
@@ -88,7 +95,58 @@ fn replica_is_not_running_unless_its_own_server_lists_it_whatever_the_leader_rep
         [ReplicaState::Current, ReplicaState::Stopped, ReplicaState::Unreachable]
     );
     assert_eq!(lasting_problems(&inventory), ["n2, n3: 1 stream has a replica that is not running: ORDERS"]);
-    assert!(responses.fully_reported_streams().is_empty());
+}
+
+#[test]
+fn failed_read_of_a_server_that_may_be_running_raises_no_problem() {
+    let view = |leader| Some(orders(3, leader, &[("n2", true), ("n3", true)]));
+    for report in [None, view("n1"), view("n2")] {
+        let mut responses = responses(&[("n1", report)], &["n2", "n3"]);
+        for node in &mut responses.unread_nodes {
+            node.may_be_running = true;
+        }
+        let inventory = StreamInventory::build(&responses, &listed(&["mail"]));
+        assert_eq!(inventory.completeness, InventoryCompleteness::Partial);
+        assert_eq!(inventory.streams[0].replication.availability, DataAvailability::Unknown);
+        assert_eq!(lasting_problems(&inventory), [""; 0]);
+    }
+}
+
+#[test]
+fn offline_stream_is_kept_when_its_consumers_could_not_be_listed() {
+    let assigned =
+        AssignedStreams::PartlyListed([("ORDERS".to_owned(), Vec::new())].into(), "timed out".to_owned());
+    let inventory = StreamInventory::build(&responses(&[("n1", None)], &[]), &assigned);
+    assert_eq!(inventory.completeness, InventoryCompleteness::Partial);
+    assert!(inventory.describe_gaps().unwrap().starts_with("consumers may be missing"));
+    assert_eq!(lasting_problems(&inventory), ["1 stream is offline: ORDERS"]);
+}
+
+#[test]
+fn streams_that_no_server_reported_are_sorted_first() {
+    let mut names = ["ORDERS", "TRACES"].map(str::to_owned);
+    responses(&[("n1", Some(orders(1, "n1", &[])))], &[]).sort_doubtful_first(&mut names);
+    assert_eq!(names, ["TRACES", "ORDERS"]);
+}
+
+#[test]
+fn unregistered_server_leads_only_while_it_has_a_route() {
+    let mut responses = responses(&[("n1", Some(orders(2, "w", &[("w", true)])))], &[]);
+    let inventory = StreamInventory::build(&responses, &listed(&[]));
+    assert_eq!(replica_states(&inventory), [ReplicaState::Leaderless, ReplicaState::Unreachable]);
+    responses.routed_servers.insert("w".to_owned());
+    let inventory = StreamInventory::build(&responses, &listed(&[]));
+    assert_eq!(inventory.streams[0].replication.leader.as_deref(), Some("w"));
+}
+
+#[test]
+fn grace_period_continues_when_the_availability_of_a_stream_changes() {
+    let mut tracker = StreamProblemTracker::default();
+    let start = Instant::now();
+    tracker.observe(&single_server(orders(1, "", &[])), start);
+    let offline = StreamInventory::build(&responses(&[("n1", None)], &[]), &listed(&[]));
+    let health = tracker.observe(&offline, start + Duration::from_secs(10));
+    assert_eq!(health.problems[0].describe(), "1 stream is offline: ORDERS");
 }
 
 #[test]

@@ -50,7 +50,7 @@ fn render_row(forest: &str, stream: &InventoryStream) -> Markup {
     let replication = &stream.replication;
     let class = match replication.availability {
         DataAvailability::Offline | DataAvailability::Leaderless => "fail",
-        DataAvailability::UnderReplicated => "warn",
+        DataAvailability::Unknown | DataAvailability::UnderReplicated => "warn",
         DataAvailability::Available => "pass",
     };
     html! {

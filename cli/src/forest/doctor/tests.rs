@@ -264,7 +264,7 @@ fn doctor_command_reports_the_root_cause_of_each_fault_first_and_omits_its_conse
 }
 
 #[test]
-fn doctor_command_names_an_offline_stream_and_does_not_advise_removing_its_node() {
+fn doctor_command_names_an_offline_stream_and_warns_before_advising_to_remove_its_node() {
     let mut probes = [1, 2, 3].map(healthy_probe);
     kill_node(&mut probes, 2);
     let problem = |reason: Reason, status| StreamProblem {
@@ -287,7 +287,8 @@ fn doctor_command_names_an_offline_stream_and_does_not_advise_removing_its_node(
     };
     let actual = state.findings();
     assert_eq!(actual.len(), 2, "a notice is not a finding: {actual:?}");
-    assert_eq!(actual[0].next, "run `morpheus repair grove`");
+    let (warning, _) = actual[0].next.split_once("morpheus shrink grove grove-node-3 --force").unwrap();
+    assert!(warning.contains("`morpheus streams grove` first") && warning.contains("consumers are lost"));
     assert_eq!(actual[1].message, "1 stream is offline: LOGS");
 }
 

@@ -38,7 +38,10 @@ fn one_replica_stream_on_a_dead_node_is_reported_as_offline_until_the_node_retur
     assert_eq!(result["streams"][0]["replication"]["availability"], "offline", "{result:#}");
     assert_eq!(result["streams"][1]["replication"]["replicas"][2]["state"], "unreachable", "{result:#}");
     let findings = cli.run(&["doctor", "grove"]).1["findings"].to_string();
-    assert!(findings.contains("1 stream is offline: logs") && !findings.contains("--force"), "{findings}");
+    assert!(
+        findings.contains("1 stream is offline: logs") && findings.contains("consumers are lost"),
+        "{findings}"
+    );
     let page = http::get(first_agent, "/").unwrap().body;
     assert!(page.contains(">offline<") && page.contains("node-3 <span class=\"warn\">unreachable"), "{page}");
     wait_for_value(

@@ -251,11 +251,12 @@ reasons! {
          --leave-behind STREAM; then run forest-agent import-store again";
     /// The engine's store is full or unreadable, or belongs to another server.
     EngineStore = "engine_store", "check the free space and permissions of engine.data_dir";
-    /// The engine does not start, because its snapshot of the JetStream meta group is damaged. The streams are
-    /// intact.
+    /// The engine does not start, because its snapshot of the JetStream meta group is damaged. The streams' files
+    /// are intact, but the repair needs another server's snapshot.
     MetaSnapshotDamaged = "meta_snapshot_damaged",
-        "with the forest's other nodes running, move the directory `jetstream/$SYS/_js_/_meta_/snapshots` out of \
-         engine.data_dir, and nothing else; the engine then starts and fetches the metadata again";
+        "only while another server of the forest (a witness counts) is running with an intact snapshot, move the \
+         directory `jetstream/$SYS/_js_/_meta_/snapshots` out of engine.data_dir, and nothing else; if every server \
+         reports this, move nothing and copy the stores first, because that step would delete all streams";
 
     section "Cluster membership and access";
     /// The cluster record, which holds the forest's secrets, is not available and has never been read.

@@ -24,7 +24,7 @@ use tokio::time::Instant;
 
 use crate::cluster::reload::reload_server;
 use crate::config::AgentSettings;
-use crate::engine::launch_spec::write_for_user;
+use crate::engine::launch_spec::{is_written_for_user, write_for_user};
 use crate::engine::nats_server::CLIENT_GATE_FILE_NAME;
 use crate::engine::store::{self, JetStreamStoreContentKind};
 use crate::fault::Fault;
@@ -76,16 +76,20 @@ impl ClientAdmissionGate {
     }
 
     /// Recreates a missing or damaged client gate include file so that it admits clients, because a running server has
-    /// already admitted its clients.
+    /// already admitted its clients. An intact file keeps its text, and is made readable for the current `engine.user`.
     ///
     /// # Errors
     /// Fails with `state_dir` if the file cannot be written.
     pub fn ensure_file(&self) -> Result<(), Fault> {
         let contents = std::fs::read(&self.file).unwrap_or_default();
-        if [GATE_CLOSED_CONFIG, GATE_OPEN_CONFIG].iter().any(|text| contents == text.as_bytes()) {
+        let text =
+            if contents == GATE_CLOSED_CONFIG.as_bytes() { GATE_CLOSED_CONFIG } else { GATE_OPEN_CONFIG };
+        // The gate may open at any moment, and a write after that would close it again.
+        let is_current = |text: &str| is_written_for_user(self.user.as_deref(), &self.file, text);
+        if is_current(GATE_CLOSED_CONFIG) || is_current(GATE_OPEN_CONFIG) {
             Ok(())
         } else {
-            self.write_file(GATE_OPEN_CONFIG)
+            self.write_file(text)
         }
     }
 

@@ -16,6 +16,7 @@ use forest_core::reason::Reason;
 use forest_core::registry::{SingleInstanceLock, SingleInstanceLockError};
 use forest_core::wait::Poller;
 use jiff::Timestamp;
+use serde_json::Value;
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::output::{print, print_diagnostic, print_json};
@@ -34,7 +35,7 @@ use crate::store_import::journal::{
     StreamBeingImported, StreamRestoreStage,
 };
 use crate::store_import::plan::{ObservedStream, StoreImportAction, StoreImportInputs, next_import_action};
-use crate::store_import::restore_plan::origin_names;
+use crate::store_import::restore_plan::{origin_names, reinstate_lifted_settings};
 use crate::store_import::snapshot;
 
 mod consumers;
@@ -250,6 +251,18 @@ impl ImportStoreCommand<'_> {
                 );
                 Fault::new(Reason::StoreImportConflict, message)
             }
+            StoreImportAction::OriginConflict(streams) => {
+                let message = format!(
+                    "these streams read from a skipped stream, and would miss messages of the forest's different \
+                     stream with that name: {}",
+                    streams.join(", ")
+                );
+                let remedy = format!(
+                    "skip them too with `forest-agent import-store --leave-behind {}`",
+                    streams.join(" --leave-behind ")
+                );
+                Fault::new(Reason::StoreImportConflict, message).with_remedy(remedy)
+            }
             StoreImportAction::UnexpectedStore => Fault::new(
                 Reason::StoreImportFailed,
                 format!("a standalone server created a new store at {store} during the import"),
@@ -295,12 +308,16 @@ impl ImportStoreCommand<'_> {
         }
     }
 
-    /// Waits until the node has joined its forest, then queries the state of the imported streams.
+    /// Waits until the node has joined its forest, then queries the state of the imported streams, and of their
+    /// origins that were left behind.
     async fn wait_for_forest(
         &self,
         journal: &StoreImportJournal,
     ) -> Result<(NatsClient, BTreeMap<String, ObservedStream>), AgentCliCommandError> {
-        let names = journal.streams.iter().map(|stream| stream.name.clone()).collect();
+        let origins = journal.streams.iter().flat_map(|stream| origin_names(&stream.config));
+        let skipped_origins =
+            origins.map(str::to_owned).filter(|origin| journal.left_behind.contains(origin));
+        let names = journal.streams.iter().map(|stream| stream.name.clone()).chain(skipped_origins).collect();
         let poller = Poller::new(JOIN_TIMEOUT, POLL_INTERVAL);
         let mut last_cause = String::new();
         loop {
@@ -365,10 +382,16 @@ impl ImportStoreCommand<'_> {
         name: &str,
     ) -> Result<(), AgentCliCommandError> {
         let Some(stream) = journal.streams.iter().find(|stream| stream.name == name) else { return Ok(()) };
-        let config = stream.final_config();
-        if config != stream.request_config(self.settings.node.as_str()) {
-            let result = nats.jetstream_request(&format!("STREAM.UPDATE.{name}"), &config).await;
-            result.map_err(|err| request_error(&err))?;
+        let intended = stream.final_config();
+        let requested = stream.request_config(self.settings.node.as_str());
+        if intended != requested {
+            // A resumed import gets here again, possibly after the user has changed the stream.
+            let info = nats.jetstream_request(&format!("STREAM.INFO.{name}"), &Value::Null).await;
+            let info = info.map_err(|err| request_error(&err))?;
+            if let Some(config) = reinstate_lifted_settings(&info["config"], &requested, &intended) {
+                let result = nats.jetstream_request(&format!("STREAM.UPDATE.{name}"), &config).await;
+                result.map_err(|err| request_error(&err))?;
+            }
         }
         self.record_progress(journal, name, StreamRestoreStage::Restored)
     }
@@ -428,7 +451,13 @@ async fn check_subjects_unused(
     let Some(stream) = journal.streams.iter().find(|stream| stream.name == name) else { return Ok(()) };
     let overlapping =
         snapshot::find_overlapping_streams(nats, stream).await.map_err(|err| request_error(&err))?;
-    let is_foreign = |other: &String| journal.streams.iter().all(|imported| imported.name != *other);
+    // If the forest has a stream whose restore was never requested, it only shares the name of an imported one.
+    let is_foreign = |other: &String| {
+        journal
+            .streams
+            .iter()
+            .all(|imported| imported.name != *other || imported.progress == StreamRestoreStage::Pending)
+    };
     let foreign: Vec<String> = overlapping.into_iter().filter(is_foreign).collect();
     if foreign.is_empty() {
         return Ok(());

@@ -65,7 +65,7 @@ impl MessageScan {
 }
 
 /// Reads the headers of all messages of the stream `name`, whose configuration is `stream_config`. Its
-/// `max_consumers` is removed first.
+/// `max_consumers` is removed first if `consumer_count` has reached it.
 ///
 /// # Errors
 /// Fails if the server refuses a request or stops delivering messages.
@@ -73,9 +73,11 @@ pub async fn scan_messages(
     nats: &NatsClient,
     name: &str,
     stream_config: &Value,
+    consumer_count: u64,
 ) -> Result<MessageScan, NatsServerRequestError> {
-    if stream_config["max_consumers"].as_i64() > Some(0) {
-        // nats-server 2.12 counts the scan's consumer towards this limit.
+    if stream_config["max_consumers"].as_u64().is_some_and(|limit| limit > 0 && consumer_count >= limit) {
+        // nats-server 2.12 counts the scan's consumer towards this limit. Versions 2.12.0 to 2.12.4 refuse to change
+        // the limit, so it is lifted only when necessary.
         let mut unlimited = stream_config.clone();
         unlimited["max_consumers"] = json!(-1);
         nats.jetstream_request(&format!("STREAM.UPDATE.{name}"), &unlimited).await?;

@@ -60,6 +60,9 @@ pub enum StoreImportAction {
     /// All streams are restored except these, whose names are taken by other streams, and those that read from them.
     /// Each comes with the other stream's last sequence number.
     Conflict(Vec<(String, u64)>),
+    /// All streams are restored except these. They read, directly or indirectly, from a stream that was left behind,
+    /// and the forest has another stream with its name.
+    OriginConflict(Vec<String>),
     /// Finish the store import, because all streams are restored.
     Finish,
     /// The standalone store being imported is neither in its original place nor at its new path.
@@ -97,12 +100,16 @@ fn plan_restore(
     }
     let Some(streams) = streams else { return StoreImportAction::QueryStreams };
     let mut conflicts = Vec::new();
-    let mut blocked: BTreeSet<&str> = BTreeSet::new();
+    let mut dependants = Vec::new();
+    let left_behind = journal.left_behind.iter().map(String::as_str);
+    let mut blocked: BTreeSet<&str> = left_behind.filter(|name| streams.contains_key(*name)).collect();
     for stream in pending {
         let name = stream.name.clone();
         match (stream.progress, streams.get(&name)) {
             // The stream would read the forest's stream of that name, at a position that belongs to the old one.
-            (_, None) if origin_names(&stream.config).any(|origin| blocked.contains(origin)) => {}
+            (_, None) if origin_names(&stream.config).any(|origin| blocked.contains(origin)) => {
+                dependants.push(name);
+            }
             (_, None) => return StoreImportAction::Restore(name),
             (StreamRestoreStage::Started, Some(observed)) if is_fully_restored(stream, observed) => {
                 return StoreImportAction::RecordRestored(name);
@@ -122,7 +129,11 @@ fn plan_restore(
         }
         blocked.insert(&stream.name);
     }
-    StoreImportAction::Conflict(conflicts)
+    if conflicts.is_empty() {
+        StoreImportAction::OriginConflict(dependants)
+    } else {
+        StoreImportAction::Conflict(conflicts)
+    }
 }
 
 fn is_fully_restored(stream: &StreamBeingImported, observed: &ObservedStream) -> bool {

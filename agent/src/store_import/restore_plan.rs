@@ -210,6 +210,18 @@ pub fn request_config(original: &Value, adjustments: &[RestoreAdjustment], node:
     config
 }
 
+/// Returns the stream's `live` configuration with the `intended` value of each setting that still has the value that
+/// was `requested` for the restore. Returns `None` if that changes nothing.
+pub fn reinstate_lifted_settings(live: &Value, requested: &Value, intended: &Value) -> Option<Value> {
+    let mut config = live.clone();
+    for key in ["max_msg_size", "placement"] {
+        if live[key] == requested[key] && live[key] != intended[key] {
+            config[key] = intended[key].clone();
+        }
+    }
+    (config != *live).then_some(config)
+}
+
 /// Returns the size in bytes above which a stored message of a stream with `config` needs an adjustment.
 pub fn message_size_limit(config: &Value) -> u64 {
     max_msg_size(config).unwrap_or(u64::MAX).min(FOREST_MAX_PAYLOAD_BYTES)

@@ -14,6 +14,7 @@ use crate::common::store_import::{default_stream_config, durable_consumer_config
 const SNAPSHOT_DIR: &str = "jetstream/$SYS/_js_/_meta_/snapshots";
 
 /// Checks that the remedy repairs the first of `node_count` nodes and keeps a stream whose only replica is on it.
+/// The other nodes, or the witness, keep running with an intact snapshot, as the remedy requires.
 pub(crate) fn assert_remedy_keeps_streams(node_count: usize) {
     let mut forest = TestForest::with_healthy_nodes(&nats::server(), node_count);
     let client = BlockingJetStreamTestClient::connect(&[forest.nodes[0].client_address()]);

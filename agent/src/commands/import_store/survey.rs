@@ -48,7 +48,10 @@ pub(super) async fn survey_streams(
         let scan = if bytes > message_size_limit(&facts.config) || (bytes > 0 && !facts.sources.is_empty()) {
             print_diagnostic(&format!("checking the messages of stream {name}"));
             let nats = server.connect(&stream.location.account).await?;
-            scan_messages(&nats, name, &facts.config).await.map_err(|err| read_fault(name, &err))?
+            let consumer_count = stream.info["state"]["consumer_count"].as_u64().unwrap_or_default();
+            scan_messages(&nats, name, &facts.config, consumer_count)
+                .await
+                .map_err(|err| read_fault(name, &err))?
         } else {
             MessageScan::default()
         };

@@ -209,7 +209,7 @@ fn nats_config_includes_the_client_blocking_file_only_when_enabled() {
         render(Path::new("/x"), role, &[])
     };
     assert!(text(true).contains("\ninclude \"client-gate.conf\"\n"));
-    assert!(!text(false).contains("include"));
+    assert!(!text(false).contains("client-gate.conf"));
 }
 
 fn unquote(quoted: &str) -> Vec<u8> {

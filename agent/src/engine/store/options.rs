@@ -13,6 +13,8 @@
 //! A file limit below the stored bytes is applied as configured. Both versions then start and serve all messages, but
 //! refuse new ones.
 
+use std::time::Duration;
+
 use forest_core::jetstream_config::{JetStreamSection, JetStreamSyncPolicy, StoreSizeLimit};
 use forest_core::nats_monitor::Jsz;
 use forest_core::size::format_bytes;
@@ -28,6 +30,8 @@ const DEFAULT_MEMORY_LIMIT: StoreSizeLimit = StoreSizeLimit::Percent(25);
 const MAX_DEFAULT_MEMORY_BYTES: u64 = 4 << 30;
 /// The memory that streams need is recorded in steps of this many bytes, so that the record rarely changes.
 const MEMORY_DEMAND_STEP_BYTES: u64 = 16 << 20;
+/// Time that a server gets to refill its replicas of memory streams before a lower demand is believed.
+const MEMORY_REFILL_PERIOD: Duration = Duration::from_secs(600);
 /// A limit that follows the disk or the memory is outdated once it is off by more than this percentage. The reported
 /// size of a ZFS dataset, or of memory with a balloon driver, varies all the time.
 const CAPACITY_TOLERANCE_PERCENT: u64 = 10;
@@ -160,12 +164,17 @@ impl MemoryStreamDemand {
         AgentStateFile::<Self>::new(settings).read().unwrap_or_default()
     }
 
-    /// Persists the demand if it has changed.
+    /// Persists the demand if it has changed. A lower demand is ignored until `min_uptime`, the time for which the
+    /// server is known to have run, is long enough to refill its replicas.
     ///
     /// # Errors
     /// Fails with `state_dir` if the file cannot be written.
-    pub fn persist(self, settings: &AgentSettings) -> Result<(), Fault> {
-        if Self::load(settings) == self { Ok(()) } else { AgentStateFile::new(settings).write(&self) }
+    pub fn persist(self, settings: &AgentSettings, min_uptime: Duration) -> Result<(), Fault> {
+        let recorded = Self::load(settings);
+        if self == recorded || (self.bytes < recorded.bytes && min_uptime < MEMORY_REFILL_PERIOD) {
+            return Ok(());
+        }
+        AgentStateFile::new(settings).write(&self)
     }
 }
 
@@ -231,11 +240,24 @@ mod tests {
         let config = json!({"max_memory": GIB, "max_storage": GIB, "sync_always": true});
         let jsz = serde_json::from_value(json!({"memory": 1, "reserved_memory": 20 * MIB, "config": config}));
         let reported = ReportedJetStreamStore::from_jsz(&jsz.unwrap()).unwrap();
-        reported.memory_demand.unwrap().persist(&settings).unwrap();
+        reported.memory_demand.unwrap().persist(&settings, Duration::ZERO).unwrap();
 
         assert_eq!((next().max_file, next().max_memory), (50 * MIB, 32 * MIB));
         assert_eq!(next().changes_at_next_start(&settings).unwrap(), [""; 0]);
         assert_eq!(reported.options.changes_at_next_start(&settings).unwrap().len(), 2);
+    }
+
+    #[test]
+    fn memory_demand_is_raised_at_once_but_lowered_only_after_replicas_have_refilled() {
+        let dir = tempfile::tempdir().unwrap();
+        let settings = settings(dir.path());
+        let record = |bytes, min_uptime| {
+            MemoryStreamDemand { bytes }.persist(&settings, min_uptime).unwrap();
+            MemoryStreamDemand::load(&settings).bytes
+        };
+        assert_eq!(record(GIB, Duration::ZERO), GIB);
+        assert_eq!(record(MIB, MEMORY_REFILL_PERIOD / 2), GIB);
+        assert_eq!(record(MIB, MEMORY_REFILL_PERIOD), MIB);
     }
 
     #[test]

@@ -62,12 +62,17 @@ impl<'a> StoreOptionsFile<'a> {
         write_for_user(self.user(), &self.path, &text)
     }
 
-    /// Writes the file if it is missing or damaged, so that the configuration can be validated.
+    /// Writes the file if it is missing or damaged, so that the configuration can be validated. An intact file keeps
+    /// its values, and is made readable for the current `engine.user`.
     ///
     /// # Errors
     /// Fails like [`Self::write_for_next_start`].
     pub fn ensure_exists(&self) -> Result<(), Fault> {
-        if is_complete(&self.path) { Ok(()) } else { self.write_for_next_start() }
+        match read_if_complete(&self.path) {
+            Some(text) if is_written_for_user(self.user(), &self.path, &text) => Ok(()),
+            Some(text) => write_for_user(self.user(), &self.path, &text),
+            None => self.write_for_next_start(),
+        }
     }
 
     fn user(&self) -> Option<&str> {
@@ -79,8 +84,8 @@ fn render(options: JetStreamStoreOptions) -> String {
     format!("{HEADER}{}\n{FOOTER}", store_option_lines(options).join("\n"))
 }
 
-fn is_complete(path: &Path) -> bool {
-    std::fs::read_to_string(path).is_ok_and(|text| text.starts_with(HEADER) && text.ends_with(FOOTER))
+fn read_if_complete(path: &Path) -> Option<String> {
+    std::fs::read_to_string(path).ok().filter(|text| text.starts_with(HEADER) && text.ends_with(FOOTER))
 }
 
 #[cfg(test)]

@@ -1,6 +1,9 @@
 //! Tracks the sync policy and the store limits of the running engine, which only a restart changes.
 
+use std::time::Duration;
+
 use forest_core::reason::Reason;
+use jiff::Timestamp;
 
 use crate::config::AgentSettings;
 use crate::engine::store::options::ReportedJetStreamStore;
@@ -13,6 +16,8 @@ use crate::node::ObservedClusterMember;
 pub(super) struct RunningEngineStore {
     pid: u32,
     reported: ReportedJetStreamStore,
+    /// Time since the server last loaded its configuration, so it has run for at least this long.
+    min_uptime: Duration,
 }
 
 impl RunningEngineStore {
@@ -20,7 +25,13 @@ impl RunningEngineStore {
     pub(super) fn observe(settings: &AgentSettings, observed: &ObservedClusterMember) -> Option<Self> {
         let view = &observed.cluster.view;
         let pid = observed.engine.pid().filter(|pid| view.responding_pid == Some(*pid))?;
-        observed.engine.runs_generated_config(settings).then_some(Self { pid, reported: view.store? })
+        let config_age = view.config_loaded_at.map(|loaded_at| Timestamp::now().duration_since(loaded_at));
+        let min_uptime = config_age.and_then(|age| Duration::try_from(age).ok()).unwrap_or_default();
+        observed.engine.runs_generated_config(settings).then_some(Self {
+            pid,
+            reported: view.store?,
+            min_uptime,
+        })
     }
 
     /// Returns the fault to report if a restart would change the engine's options. Blocks, but writes nothing.
@@ -38,7 +49,9 @@ impl RunningEngineStore {
     pub(super) fn persist(self, settings: &AgentSettings) -> Result<(), Fault> {
         StoreOptionsFile::new(settings).restore(self.pid, self.reported.options)?;
         // A full disk must not prevent a reload. The next pass tries again.
-        if let Some(Err(fault)) = self.reported.memory_demand.map(|demand| demand.persist(settings)) {
+        if let Some(Err(fault)) =
+            self.reported.memory_demand.map(|demand| demand.persist(settings, self.min_uptime))
+        {
             tracing::debug!(%fault, "failed to record the memory that streams need");
         }
         Ok(())

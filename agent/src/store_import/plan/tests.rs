@@ -391,6 +391,39 @@ fn stream_is_not_restored_while_the_name_of_its_origin_is_taken() {
 }
 
 #[test]
+fn stream_is_not_restored_if_the_forest_has_a_stream_named_like_its_skipped_origin() {
+    let config = serde_json::json!({"mirror": {"name": "a"}});
+    let streams = vec![StreamBeingImported { config, ..imported_stream("b") }];
+    let journal = StoreImportJournal { streams, left_behind: vec!["a".to_owned()], ..journal() };
+    let taken = ObservedStream::Present { range: message_range("a", false, 3), consumers: BTreeSet::new() };
+    assert_eq!(
+        plan_restore(&journal, Some(&[("a".to_owned(), taken)].into())),
+        StoreImportAction::OriginConflict(vec!["b".to_owned()])
+    );
+    assert_eq!(plan_restore(&journal, Some(&BTreeMap::new())), StoreImportAction::Restore("b".to_owned()));
+}
+
+#[test]
+fn only_settings_that_still_have_their_lifted_value_are_reinstated() {
+    use serde_json::json;
+
+    use crate::store_import::restore_plan::reinstate_lifted_settings;
+
+    let requested = json!({"max_msg_size": -1, "placement": {"tags": ["node:a"]}, "num_replicas": 1});
+    let intended = json!({"max_msg_size": 100, "num_replicas": 1});
+    let reinstate = |live: Value| reinstate_lifted_settings(&live, &requested, &intended);
+    assert_eq!(
+        reinstate(requested.clone()),
+        Some(json!({"max_msg_size": 100, "placement": null, "num_replicas": 1}))
+    );
+    assert_eq!(
+        reinstate(json!({"max_msg_size": -1, "placement": {"tags": ["ssd"]}, "num_replicas": 3})),
+        Some(json!({"max_msg_size": 100, "placement": {"tags": ["ssd"]}, "num_replicas": 3}))
+    );
+    assert_eq!(reinstate(json!({"max_msg_size": 500, "num_replicas": 3})), None);
+}
+
+#[test]
 fn partially_restored_stream_is_replaced_unless_a_client_wrote_to_it() {
     let range_until = |from_snapshot, last_seq, year: u16| MessageRange {
         last_ts: format!("{year}-01-01T00:00:00Z"),

@@ -202,7 +202,7 @@ pub fn request_config(original: &Value, adjustments: &[RestoreAdjustment], node:
         match adjustment {
             RestoreAdjustment::LiftMaxMsgSize => config["max_msg_size"] = json!(-1),
             RestoreAdjustment::LiftMaxPayload { .. } => {
-                config["placement"] = json!({"tags": [node_tag(node)]})
+                config["placement"] = json!({"tags": [node_tag(node)]});
             }
             _ => {}
         }

@@ -20,6 +20,8 @@ const MONITORING_NODES: usize = 2;
 const MIN_GATHER_INTERVAL: Duration = Duration::from_secs(2);
 /// Minimum ratio of the pause after an inventory to its duration, which limits the load on a large or slow forest.
 const PAUSE_FACTOR: u32 = 10;
+/// Upper limit of that pause. An inventory is also slow when a node has just frozen, which must be reported soon.
+const MAX_PAUSE: Duration = Duration::from_secs(10);
 /// Interval between two inventories while nothing changes.
 const IDLE_GATHER_INTERVAL: Duration = Duration::from_secs(30);
 
@@ -97,7 +99,7 @@ pub async fn run_stream_monitor(
 
 /// Returns the minimum pause after an inventory that took `duration`.
 fn pause_after(duration: Duration) -> Duration {
-    duration.saturating_mul(PAUSE_FACTOR).max(MIN_GATHER_INTERVAL)
+    duration.saturating_mul(PAUSE_FACTOR).clamp(MIN_GATHER_INTERVAL, MAX_PAUSE)
 }
 
 #[cfg(test)]
@@ -105,8 +107,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pause_is_ten_times_the_duration_of_an_inventory_and_at_least_two_seconds() {
+    fn pause_is_ten_times_the_duration_of_an_inventory_within_two_to_ten_seconds() {
         assert_eq!(pause_after(Duration::from_millis(5)), Duration::from_secs(2));
-        assert_eq!(pause_after(Duration::from_millis(1500)), Duration::from_secs(15));
+        assert_eq!(pause_after(Duration::from_millis(500)), Duration::from_secs(5));
+        assert_eq!(pause_after(Duration::from_secs(4)), Duration::from_secs(10));
     }
 }

@@ -62,9 +62,17 @@ impl ImportStoreCommand<'_> {
         // A mirror, or a stream with only sources, fetches its messages again and needs no write block.
         let has_subjects = has_subjects.is_some_and(|subjects| !subjects.is_empty());
         let update_subject = format!("STREAM.UPDATE.{name}");
+        // Start from the live configuration, which the user may have changed before resuming the import.
+        let info = nats.jetstream_request(&format!("STREAM.INFO.{name}"), &serde_json::Value::Null).await;
+        let mut config = info.map_err(|err| request_error(&err))?["config"].take();
+        let blocked_subjects = json!([format!("store-import.{name}")]);
+        if config["subjects"] == blocked_subjects {
+            // An earlier run was interrupted while it blocked writes.
+            config["subjects"] = stream.config["subjects"].clone();
+        }
         if has_subjects {
-            let mut write_blocked_config = stream.final_config();
-            write_blocked_config["subjects"] = json!([format!("store-import.{name}")]);
+            let mut write_blocked_config = config.clone();
+            write_blocked_config["subjects"] = blocked_subjects;
             nats.jetstream_request(&update_subject, &write_blocked_config)
                 .await
                 .map_err(|err| request_error(&err))?;
@@ -74,9 +82,7 @@ impl ImportStoreCommand<'_> {
         if !matches_snapshot(stream, &observed) {
             print_diagnostic(&format!("stream {name} received new messages after the restore; keeping it"));
             if has_subjects {
-                nats.jetstream_request(&update_subject, &stream.final_config())
-                    .await
-                    .map_err(|err| request_error(&err))?;
+                nats.jetstream_request(&update_subject, &config).await.map_err(|err| request_error(&err))?;
             }
             return self.record_progress(journal, name, StreamRestoreStage::Started);
         }

@@ -20,7 +20,7 @@ fn streams_command_lists_replicas_and_consumer_positions_and_new_streams_raise_n
     let client = BlockingJetStreamTestClient::connect(&cli.addresses("grove", 4222));
     for (name, replicas) in [("single", 1), ("orders", 3), ("r3a", 3), ("r3b", 3), ("r3c", 3)] {
         client.run(async |js| {
-            drop(create_stream_with_retry(&js, replicated_stream_config(name, replicas)).await)
+            drop(create_stream_with_retry(&js, replicated_stream_config(name, replicas)).await);
         });
         let (_, result) = cli.run(&["doctor", "grove"]);
         let is_about_streams =

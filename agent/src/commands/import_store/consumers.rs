@@ -15,6 +15,7 @@ use crate::store_import::journal::{
     ImportedConsumerPosition, StoreImportJournal, StreamBeingImported, StreamRestoreStage,
 };
 use crate::store_import::plan::ObservedStream;
+use crate::store_import::restore_plan::reinstate_lifted_settings;
 use crate::store_import::snapshot;
 
 /// Maximum number of retried stream restores in one store import, across all streams.
@@ -82,6 +83,9 @@ impl ImportStoreCommand<'_> {
         if !matches_snapshot(stream, &observed) {
             print_diagnostic(&format!("stream {name} received new messages after the restore; keeping it"));
             if has_subjects {
+                let requested = stream.request_config(self.settings.node.as_str());
+                let config =
+                    reinstate_lifted_settings(&config, &requested, &stream.final_config()).unwrap_or(config);
                 nats.jetstream_request(&update_subject, &config).await.map_err(|err| request_error(&err))?;
             }
             return self.record_progress(journal, name, StreamRestoreStage::Started);

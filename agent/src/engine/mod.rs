@@ -61,14 +61,14 @@ pub trait Engine: fmt::Debug + Sync {
     fn properties(&self) -> &'static EngineProperties;
 
     /// Returns the NATS server version in `binary`, or `None` if it cannot be determined. This call blocks, so use it
-    /// through [`BinaryVersionCache`].
+    /// through `BinaryVersionCache`.
     ///
     /// # Errors
     /// Fails with `engine_not_executable` if the version may be available on a later attempt.
     fn read_version(&self, binary: &Path) -> Result<Option<NatsVersion>, Fault>;
 
     /// Returns the command and files that start this program on a node with `address` and `peers`. Returns `None` if
-    /// the program [reads the generated configuration](EngineProperties::reads_generated_config), in which case the
+    /// the program reads the generated configuration (`reads_generated_config`), in which case the
     /// cluster's state determines its launch spec.
     ///
     /// # Errors
@@ -96,7 +96,7 @@ pub trait Engine: fmt::Debug + Sync {
     ) -> Result<BinaryPathAndDownloadSource, Fault>;
 
     /// Returns the binary of the standby server like [`Self::witness_binary`], or `None` if this engine
-    /// [has no standby server](EngineProperties::has_standby_server).
+    /// has no standby server (`has_standby_server`).
     fn standby_binary(
         &self,
         settings: &AgentSettings,
@@ -122,6 +122,6 @@ pub trait Engine: fmt::Debug + Sync {
     fn diagnosis_rules(&self) -> &'static [&'static [EngineLogDiagnosisRule]];
 
     /// Returns the most severe problem that this program has logged without exiting. `retained_lines` are the lines of
-    /// its current run that [`diagnose::classify_line`] marks as significant.
+    /// its current run that `diagnose::classify_line` marks as significant.
     fn find_warning(&self, retained_lines: &[String]) -> Option<Fault>;
 }

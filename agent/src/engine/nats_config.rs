@@ -40,7 +40,7 @@ pub struct NatsServerConfigInputs<'a> {
 pub enum StoreOptionsSource {
     /// The configuration contains these options.
     Inline(JetStreamStoreOptions),
-    /// The configuration includes the file [`STORE_OPTIONS_FILE_NAME`].
+    /// The configuration includes the file `STORE_OPTIONS_FILE_NAME`.
     IncludeFile,
 }
 

@@ -30,7 +30,7 @@ impl NatsServerRequestError {
     }
 }
 
-/// The cause of a [`NatsServerRequestError`].
+/// The cause of a `NatsServerRequestError`.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum NatsRequestErrorCause {
     /// The server rejected the request.

@@ -7,7 +7,8 @@ cd "$(dirname "$0")/.."
 tools/install.sh pictures
 dir=$(mktemp -d)
 export XDG_STATE_HOME="$dir/state" XDG_CONFIG_HOME="$dir/config" PATH="$PWD/target/debug:$PATH" TERM=xterm-256color
-run_tmux() { tmux -L "forest-$$" "$@"; }
+tmux_socket=forest-$$
+run_tmux() { tmux -L "$tmux_socket" "$@"; }
 cleanup() {
     run_tmux kill-server 2>/dev/null || true
     morpheus teardown grove --yes >/dev/null || true
@@ -45,6 +46,8 @@ upgrade="morpheus upgrade grove --engine-binary $PWD/.tools/nats-server-2.15.1"
 python3 tools/browser.py "$page" "$pictures" "$dir" "$upgrade" "$kill_node"
 capture_screen unreachable | render_svg watch "morpheus watch grove"
 run_tmux kill-server
+# The server exits asynchronously, and a new session on its socket could die with it.
+tmux_socket=forest-$$-commands
 
 cat >"$dir/commands" <<'END'
 for args in "doctor grove" "repair grove" "status grove"; do

@@ -356,6 +356,7 @@ mod tests {
             state,
             lag,
             contents: None,
+            suspicion: None,
         };
         let replication = ReplicationState {
             availability: leader.map_or(DataAvailability::Leaderless, |_| DataAvailability::UnderReplicated),

@@ -101,7 +101,7 @@ impl StreamServerResponses {
                 _ => ReplicaState::Current,
             };
             let lag = peer.filter(|_| leader_view.is_some()).map_or(0, |peer| peer.lag);
-            InventoryReplica { node_id: node.to_owned(), state, lag, contents: None }
+            InventoryReplica { node_id: node.to_owned(), state, lag, contents: None, suspicion: None }
         };
         let replicas: Vec<_> = nodes.into_iter().map(to_replica).collect();
         let running = replicas.iter().filter(|replica| replica.is_running()).count();

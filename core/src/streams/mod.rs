@@ -6,6 +6,7 @@
 
 mod build;
 mod compare;
+mod divergence;
 mod problems;
 mod table;
 #[cfg(test)]
@@ -15,6 +16,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 pub use build::{AssignedStreams, StreamServerResponses};
+pub use divergence::ReplicaSuspicion;
 pub use problems::{StreamHealthReport, StreamProblem, StreamProblemTracker};
 
 /// Formats a count with a regular noun, such as `1 stream` or `2 streams`.
@@ -250,6 +252,8 @@ pub struct InventoryReplica {
     pub lag: u64,
     /// The messages that this replica itself holds. `null` for a consumer, and for a replica that was not read.
     pub contents: Option<StreamContents>,
+    /// The evidence that this replica of a stream has diverged from the others, or `null` if there is none.
+    pub suspicion: Option<ReplicaSuspicion>,
 }
 
 /// The state of one replica.

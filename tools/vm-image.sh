@@ -16,6 +16,8 @@ cd "$(dirname "$0")/.."
 # The parts of a cloud image that our user data relies on: cloud-init, curl, CA certificates and networking.
 PACKAGES=systemd-sysv,systemd-timesyncd,dbus,cloud-init,iproute2,iputils-ping,curl,ca-certificates,netplan.io
 PACKAGES=$PACKAGES,openssh-server,util-linux,procps,kmod,python3-minimal,udev,nftables
+# The `ssh` scenario logs in as an ordinary user.
+PACKAGES=$PACKAGES,sudo
 # Packages that the baseline user data installs. The image contains them, so that downloads do not affect the timings.
 BASELINE_PACKAGES="cifs-utils jq"
 # The address at which the guests reach the Storage Box.

@@ -91,7 +91,10 @@ impl NatsClient {
             NextStreamEvacuationAction::TransferLeader(node) => {
                 (format!("STREAM.LEADER.STEPDOWN.{name}"), json!({"placement": {"preferred": node}}))
             }
-            NextStreamEvacuationAction::ScaleDown(count) | NextStreamEvacuationAction::ScaleUp(count) => {
+            NextStreamEvacuationAction::ScaleDown(count) => {
+                return self.scale_down_stream(&stream.config, *count).await;
+            }
+            NextStreamEvacuationAction::ScaleUp(count) => {
                 (update, stream.config_with("num_replicas", (*count).into()))
             }
             NextStreamEvacuationAction::PeerRemove => {

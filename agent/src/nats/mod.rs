@@ -10,5 +10,6 @@ pub mod liveness;
 pub mod monitor;
 pub mod peer_remove;
 pub mod quirks;
+mod scale_down;
 pub mod system;
 pub mod witness_replicas;

@@ -305,6 +305,12 @@ pub struct ConsumerPosition {
 pub struct JetStreamMetadata(BTreeMap<String, String>);
 
 impl JetStreamMetadata {
+    /// Returns the value of `key`.
+    #[must_use]
+    pub fn get(&self, key: &str) -> Option<&str> {
+        self.0.get(key).map(String::as_str)
+    }
+
     /// Returns the JetStream API level that a server needs to load the stream or consumer.
     #[must_use]
     pub fn required_api_level(&self) -> u32 {

@@ -8,6 +8,7 @@ mod build;
 mod compare;
 mod divergence;
 mod problems;
+pub mod scale_down;
 mod table;
 #[cfg(test)]
 mod tests;

@@ -1,0 +1,47 @@
+//! Scales a stream down so that its replica count and those of its consumers can be restored later.
+//!
+//! Every lasting scale-down goes through [`NatsClient::scale_down_stream`], which leaves the record that
+//! [`forest_core::streams::scale_down`] describes.
+
+use forest_core::streams::scale_down::{config_scaled_to, configured_replicas};
+use serde_json::{Value, json};
+
+use crate::nats::client::NatsClient;
+use crate::nats::error::NatsServerRequestError;
+
+impl NatsClient {
+    /// Scales the stream with the JSON configuration `config` down to `count` replicas, and records the counts that the
+    /// user configured for it and its consumers. It can be repeated after a failure.
+    pub async fn scale_down_stream(
+        &self,
+        config: &Value,
+        count: usize,
+    ) -> Result<(), NatsServerRequestError> {
+        let stream = config["name"].as_str().unwrap_or_default();
+        // The server overwrites the count of each consumer that names a higher one, so the record must be there first.
+        for consumer in self.list_consumer_configs(stream).await? {
+            if configured_replicas(&consumer) > count {
+                // The count itself stays, because a consumer of a work queue must have that of its stream.
+                let mut recorded = config_scaled_to(&consumer, count);
+                recorded["num_replicas"] = consumer["num_replicas"].clone();
+                self.update_consumer(stream, &recorded).await?;
+            }
+        }
+        self.jetstream_request(&format!("STREAM.UPDATE.{stream}"), &config_scaled_to(config, count))
+            .await
+            .map(drop)
+    }
+
+    /// Returns the JSON configurations of the consumers of `stream` that have a leader.
+    async fn list_consumer_configs(&self, stream: &str) -> Result<Vec<Value>, NatsServerRequestError> {
+        let mut consumers: Vec<Value> = self.fetch_all_pages(&format!("CONSUMER.LIST.{stream}")).await?;
+        Ok(consumers.iter_mut().filter_map(|consumer| consumer.get_mut("config").map(Value::take)).collect())
+    }
+
+    /// Applies the JSON configuration `config` to the existing consumer that it names.
+    async fn update_consumer(&self, stream: &str, config: &Value) -> Result<(), NatsServerRequestError> {
+        let name = config["name"].as_str().or(config["durable_name"].as_str()).unwrap_or_default();
+        let request = json!({"stream_name": stream, "config": config, "action": "update"});
+        self.jetstream_request(&format!("CONSUMER.CREATE.{stream}.{name}"), &request).await.map(drop)
+    }
+}

@@ -113,7 +113,9 @@ impl CliError {
         match self.reason {
             Reason::Usage | Reason::ConfirmationNeeded => CliExitCode::Usage,
             Reason::ForestUnknown | Reason::NodeUnknown | Reason::UserUnknown => CliExitCode::NotFound,
-            Reason::NotHealthy | Reason::RotationUnfinished => CliExitCode::Unhealthy,
+            Reason::NotHealthy | Reason::ReplicasBehind | Reason::RotationUnfinished => {
+                CliExitCode::Unhealthy
+            }
             Reason::ConfigInvalid | Reason::ConfigUnreadable => CliExitCode::Config,
             _ => CliExitCode::Failed,
         }

@@ -486,6 +486,12 @@ reasons! {
     StillRunning = "still_running", "inspect the reported process";
     /// Nodes did not become healthy in time.
     NotHealthy = "not_healthy", "check the listed nodes";
+    /// Replicas of streams or consumers did not catch up with their leaders in time.
+    ReplicasBehind = "replicas_behind",
+        "check the listed replicas with morpheus streams FOREST, then run the command again with a longer timeout";
+    /// A stream or consumer that exists only in a server's memory could not be moved before a restart.
+    MemoryStateNotMoved = "memory_state_not_moved",
+        "fix the reported cause and run the command again, or pass --accept-data-loss to restart anyway";
     /// The local state of morpheus cannot be read or written.
     LocalState = "local_state", "check the path and its permissions";
 

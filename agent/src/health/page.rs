@@ -356,6 +356,7 @@ mod tests {
             state,
             lag,
             contents: None,
+            deliveries: None,
             suspicion: None,
         };
         let replication = ReplicationState {

@@ -286,6 +286,8 @@ pub struct ConsumerConfig {
     pub num_replicas: usize,
     /// Whether the consumer keeps its state in memory even if its stream uses files.
     pub mem_storage: bool,
+    /// How messages are acknowledged, such as `explicit` or `none`.
+    pub ack_policy: Option<String>,
     /// Number of unacknowledged messages at which delivery stops. It applies only if it is positive.
     pub max_ack_pending: i64,
     /// Annotations by the user and the server.
@@ -298,6 +300,8 @@ pub struct ConsumerConfig {
 pub struct ConsumerPosition {
     /// The message's sequence number in the stream.
     pub stream_seq: u64,
+    /// The delivery's sequence number in the consumer, which counts redeliveries too.
+    pub consumer_seq: u64,
 }
 
 /// The metadata of a stream or a consumer.

@@ -101,7 +101,14 @@ impl StreamServerResponses {
                 _ => ReplicaState::Current,
             };
             let lag = peer.filter(|_| leader_view.is_some()).map_or(0, |peer| peer.lag);
-            InventoryReplica { node_id: node.to_owned(), state, lag, contents: None, suspicion: None }
+            InventoryReplica {
+                node_id: node.to_owned(),
+                state,
+                lag,
+                contents: None,
+                deliveries: None,
+                suspicion: None,
+            }
         };
         let replicas: Vec<_> = nodes.into_iter().map(to_replica).collect();
         let running = replicas.iter().filter(|replica| replica.is_running()).count();
@@ -172,12 +179,18 @@ impl StreamServerResponses {
         let best = ranked.first().map(|(_, report)| *report);
         let views: Vec<_> = ranked.iter().map(|(node, report)| (*node, report.cluster.as_ref())).collect();
         let desired = best.zip(stream).map(|(consumer, stream)| desired_consumer_replicas(consumer, stream));
+        let mut replication = self.replication(&views, desired);
+        for replica in &mut replication.replicas {
+            replica.deliveries =
+                reports.get(replica.node_id.as_str()).map(|report| report.delivered.consumer_seq);
+        }
         InventoryConsumer {
             name: name.to_owned(),
-            replication: self.replication(&views, desired),
+            replication,
             settings: best.map(|best| ConsumerSettings {
                 durable: best.config.durable_name.is_some(),
                 memory_storage: best.config.mem_storage,
+                expects_acks: best.config.ack_policy.as_deref().is_some_and(|policy| policy != "none"),
                 paused: best.paused,
                 max_ack_pending: u64::try_from(best.config.max_ack_pending).ok().filter(|limit| *limit > 0),
                 required_api_level: best.config.metadata.required_api_level(),

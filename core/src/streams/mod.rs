@@ -8,6 +8,7 @@ mod build;
 mod compare;
 mod divergence;
 mod problems;
+mod restart;
 pub mod scale_down;
 mod table;
 #[cfg(test)]
@@ -19,6 +20,7 @@ use serde::{Deserialize, Serialize};
 pub use build::{AssignedStreams, StreamServerResponses};
 pub use divergence::ReplicaSuspicion;
 pub use problems::{StreamHealthReport, StreamProblem, StreamProblemTracker};
+pub use restart::{CatchUpScope, ReplicaCatchUpTracker, format_name_list};
 
 /// Formats a count with a regular noun, such as `1 stream` or `2 streams`.
 #[must_use]
@@ -176,6 +178,9 @@ pub struct ConsumerSettings {
     pub durable: bool,
     /// Whether the consumer keeps its state in memory even if its stream uses files.
     pub memory_storage: bool,
+    /// Whether clients acknowledge its messages.
+    #[serde(default)]
+    pub expects_acks: bool,
     /// Whether delivery is paused.
     pub paused: bool,
     /// Number of unacknowledged messages at which delivery stops, or `null` if there is no limit.
@@ -253,6 +258,9 @@ pub struct InventoryReplica {
     pub lag: u64,
     /// The messages that this replica itself holds. `null` for a consumer, and for a replica that was not read.
     pub contents: Option<StreamContents>,
+    /// Number of deliveries that this replica itself has recorded. `null` for a stream, and for a replica that was not
+    /// read.
+    pub deliveries: Option<u64>,
     /// The evidence that this replica of a stream has diverged from the others, or `null` if there is none.
     pub suspicion: Option<ReplicaSuspicion>,
 }

@@ -20,8 +20,8 @@ pub struct CliParseEarlyExit {
 
 /// Parses the command line, and returns it together with the effective arguments.
 ///
-/// If only the forest name is missing, the default forest that the callback returns is appended. `teardown` and
-/// `shrink` destroy data, so they always require an explicit name.
+/// If only the forest name is missing, the default forest that the callback returns is appended. `teardown`,
+/// `shrink` and `replace` destroy data, so they always require an explicit name.
 ///
 /// # Errors
 /// Returns a [`CliParseEarlyExit`] for a usage error, and also if help or the version was requested.

@@ -282,7 +282,9 @@ reasons! {
     QuorumLost = "quorum_lost",
         "start the missing members; if they are permanently lost, run forest-agent forget NODE --rescue";
     /// A member of the meta group is lagging or unreachable.
-    MemberNotCurrent = "member_not_current", "check that node; it is never peer-removed automatically";
+    MemberNotCurrent = "member_not_current",
+        "check that node; it is never peer-removed automatically, so run morpheus replace FOREST NODE if it is \
+         permanently lost";
     /// The server is running but is not a member of the meta group yet.
     NotMember = "not_member", "wait for it to join, which takes five minutes after a peer-remove";
     /// The witness, the extra server that gives a small forest its quorum, is not running.
@@ -390,8 +392,8 @@ reasons! {
          is full, look for the stream's name in morpheus logs FOREST";
     /// A stream works, but one of its replicas is on an unreachable node or is not running.
     StreamReplicaDown = "stream_replica_down",
-        "run morpheus repair FOREST before you stop another node; if the node is up, look for the stream's name \
-         in morpheus logs FOREST";
+        "run morpheus repair FOREST before you stop another node, or morpheus replace FOREST NODE if the node is \
+         permanently lost; if the node is up, look for the stream's name in morpheus logs FOREST";
     /// A stream is assigned to fewer nodes than its configured number of replicas.
     StreamUnderReplicated = "stream_under_replicated",
         "add a node with morpheus grow FOREST --nodes 1, and the server places the missing replica on it";
@@ -481,7 +483,8 @@ reasons! {
     /// An agent exited unexpectedly.
     AgentExited = "agent_exited", "check the agent's log";
     /// A node's agent is unreachable.
-    AgentUnreachable = "agent_unreachable", "run morpheus repair FOREST";
+    AgentUnreachable = "agent_unreachable",
+        "run morpheus repair FOREST, or morpheus replace FOREST NODE if the machine is permanently lost";
     /// A process is still running after it was killed.
     StillRunning = "still_running", "inspect the reported process";
     /// Nodes did not become healthy in time.

@@ -17,6 +17,7 @@ pub mod fake_nimsforest;
 pub mod flood;
 pub mod hangfs;
 pub mod http;
+pub mod jetstream_fixture;
 pub mod logs;
 pub mod loop_disk;
 pub mod nats;

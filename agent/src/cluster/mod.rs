@@ -18,6 +18,7 @@
 //! - [`restart_order`] decides when an engine may be restarted to recover its store.
 //! - [`health_fanout`] collects the health of all agents.
 //! - [`leave`] removes a node without data loss, and [`rescue`] restores a quorum that was lost with dead nodes.
+//! - [`replica_restore`] scales streams and consumers back up when nodes have been added.
 //! - [`leader_transfer`] moves meta leadership off older servers during an upgrade.
 //! - [`admin_server`] runs the admin server, which sends system account requests in a NimsForest cluster.
 //! - [`ingress`] configures the ingress server for external clients.
@@ -35,6 +36,7 @@ pub mod leave;
 pub mod membership;
 pub mod observe;
 pub mod reload;
+pub mod replica_restore;
 pub mod rescue;
 pub mod restart_order;
 pub mod start_order;

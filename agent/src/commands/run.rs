@@ -19,6 +19,7 @@ use super::{AgentCliCommandError, CommandResult, ProcessEnv};
 use crate::atomic_file::{allow_traversal, create_trusted_dir};
 use crate::cli::CommonArgs;
 use crate::cluster::health_fanout::NatsHealthReportExchange;
+use crate::cluster::replica_restore::ReplicaCountRestorer;
 use crate::cluster::{client_gate, store_identity, witness};
 use crate::config::AgentSettings;
 use crate::control::{self, DaemonHandles};
@@ -190,7 +191,8 @@ async fn serve(
     let health_fanout =
         NatsHealthReportExchange::new(Arc::clone(&settings), observed_rx.clone(), snapshot_rx.clone());
     let health_responder_task = tokio::spawn(health_fanout.clone().serve_requests());
-    let (streams, stream_health, stream_task) = start_stream_monitor(&settings, &observed_rx, &snapshot_rx);
+    let (events, background_events) = mpsc::unbounded_channel();
+    let (streams, stream_health, stream_task) = watch_streams(&settings, &observed_rx, &snapshot_rx, events);
     let server = HealthServer::start(
         settings.listen.health,
         snapshot_rx.clone(),
@@ -244,6 +246,7 @@ async fn serve(
         registry_changes,
         desired_runs,
         reconcile_requests,
+        background_events,
         shutdown_requests,
     };
     let outputs = ReconcilerOutputs { observed: observed_tx, snapshots, engine_pid: engine_pid_tx };
@@ -270,16 +273,26 @@ async fn serve(
     Ok(shutdown_mode)
 }
 
-/// Starts the task that monitors the forest's streams. Returns its gatherer, its results and the task.
-fn start_stream_monitor(
+/// Starts the task that monitors the forest's streams and restores their replica counts. Returns its gatherer, its
+/// results and the task.
+fn watch_streams(
     settings: &Arc<AgentSettings>,
     observed_rx: &watch::Receiver<ObservedNodeState>,
     snapshot_rx: &watch::Receiver<Arc<NodeStatusSnapshot>>,
+    events: mpsc::UnboundedSender<String>,
 ) -> (StreamInventoryGatherer, StreamHealthReceiver, JoinHandle<()>) {
     let gatherer =
         StreamInventoryGatherer::new(Arc::clone(settings), observed_rx.clone(), snapshot_rx.clone());
     let (health_tx, health_rx) = watch::channel(None);
-    let task = tokio::spawn(run_stream_monitor(gatherer.clone(), snapshot_rx.clone(), health_tx));
+    let monitor = run_stream_monitor(gatherer.clone(), snapshot_rx.clone(), health_tx);
+    let restorer = ReplicaCountRestorer {
+        settings: Arc::clone(settings),
+        observed: observed_rx.clone(),
+        snapshots: snapshot_rx.clone(),
+        gatherer: gatherer.clone(),
+        events,
+    };
+    let task = tokio::spawn(futures::future::join(monitor, restorer.run()).map(drop));
     (gatherer, health_rx, task)
 }
 

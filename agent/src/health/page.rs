@@ -367,6 +367,7 @@ mod tests {
                 replica("grove-node-2", ReplicaState::Behind, 12),
                 replica("grove-node-3", ReplicaState::Unreachable, 0),
             ],
+            ..ReplicationState::default()
         };
         InventoryStream {
             name: name.to_owned(),

@@ -3,7 +3,7 @@
 //! Every lasting scale-down goes through [`NatsClient::scale_down_stream`], which leaves the record that
 //! [`forest_core::streams::scale_down`] describes.
 
-use forest_core::streams::scale_down::{config_scaled_to, configured_replicas};
+use forest_core::streams::scale_down::{ScalableObjectKind, config_scaled_to, configured_replicas};
 use serde_json::{Value, json};
 
 use crate::nats::client::NatsClient;
@@ -22,14 +22,14 @@ impl NatsClient {
         for consumer in self.list_consumer_configs(stream).await? {
             if configured_replicas(&consumer) > count {
                 // The count itself stays, because a consumer of a work queue must have that of its stream.
-                let mut recorded = config_scaled_to(&consumer, count);
+                let mut recorded = config_scaled_to(ScalableObjectKind::Consumer, &consumer, count);
                 recorded["num_replicas"] = consumer["num_replicas"].clone();
-                self.update_consumer(stream, &recorded).await?;
+                let name =
+                    consumer["name"].as_str().or(consumer["durable_name"].as_str()).unwrap_or_default();
+                self.update_config(stream, Some(name), &recorded).await?;
             }
         }
-        self.jetstream_request(&format!("STREAM.UPDATE.{stream}"), &config_scaled_to(config, count))
-            .await
-            .map(drop)
+        self.update_config(stream, None, &config_scaled_to(ScalableObjectKind::Stream, config, count)).await
     }
 
     /// Returns the JSON configurations of the consumers of `stream` that have a leader.
@@ -38,10 +38,33 @@ impl NatsClient {
         Ok(consumers.iter_mut().filter_map(|consumer| consumer.get_mut("config").map(Value::take)).collect())
     }
 
-    /// Applies the JSON configuration `config` to the existing consumer that it names.
-    async fn update_consumer(&self, stream: &str, config: &Value) -> Result<(), NatsServerRequestError> {
-        let name = config["name"].as_str().or(config["durable_name"].as_str()).unwrap_or_default();
-        let request = json!({"stream_name": stream, "config": config, "action": "update"});
-        self.jetstream_request(&format!("CONSUMER.CREATE.{stream}.{name}"), &request).await.map(drop)
+    /// Returns the JSON configuration of `stream`, or of its `consumer`.
+    pub async fn fetch_config(
+        &self,
+        stream: &str,
+        consumer: Option<&str>,
+    ) -> Result<Value, NatsServerRequestError> {
+        let subject = match consumer {
+            Some(consumer) => format!("CONSUMER.INFO.{stream}.{consumer}"),
+            None => format!("STREAM.INFO.{stream}"),
+        };
+        Ok(self.jetstream_request(&subject, &Value::Null).await?["config"].clone())
+    }
+
+    /// Applies the JSON configuration `config` to `stream`, or to its `consumer`. It never creates either.
+    pub async fn update_config(
+        &self,
+        stream: &str,
+        consumer: Option<&str>,
+        config: &Value,
+    ) -> Result<(), NatsServerRequestError> {
+        let (subject, request) = match consumer {
+            Some(consumer) => (
+                format!("CONSUMER.CREATE.{stream}.{consumer}"),
+                json!({"stream_name": stream, "config": config, "action": "update"}),
+            ),
+            None => (format!("STREAM.UPDATE.{stream}"), config.clone()),
+        };
+        self.jetstream_request(&subject, &request).await.map(drop)
     }
 }

@@ -39,6 +39,8 @@ pub struct ReconcilerInbox {
     pub desired_runs: mpsc::UnboundedReceiver<(ChildProcessName, ChildProcessControlRequest)>,
     /// Requests for a reconcile pass, from the control socket.
     pub reconcile_requests: Arc<Notify>,
+    /// Messages for the event log, from the tasks that change streams.
+    pub background_events: mpsc::UnboundedReceiver<String>,
     /// Stop and reload requests from signals.
     pub shutdown_requests: ShutdownRequests,
 }
@@ -135,6 +137,9 @@ impl Reconciler {
                 () = inbox.reconcile_requests.notified() => self.reconcile_now(),
                 Some(probe) = inbox.probe_results.recv() => self.handle_probe(probe),
                 Some((child, desired)) = inbox.desired_runs.recv() => self.set_desired_run(child, desired),
+                Some(message) = inbox.background_events.recv() => {
+                    self.publisher.record_event("streams", None, &message);
+                }
                 request = inbox.shutdown_requests.next() => match request {
                     Ok(mode) => return self.shut_down(mode).await,
                     Err(cause) => {

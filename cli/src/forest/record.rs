@@ -35,8 +35,8 @@ use crate::error::CliError;
 
 pub use change::{
     ForestRecordChange, NewForestSettings, clear_entries, grow, mark_for_recreation, mark_ready,
-    mark_removing, plant, remove_member, set_binaries, set_binaries_for_new_nodes, set_launch_options,
-    tombstone_and_remove_entries,
+    mark_removing, plant, remove_member, replace, set_binaries, set_binaries_for_new_nodes,
+    set_launch_options, tombstone_and_remove_entries,
 };
 
 /// Age after which a node that is still being created counts as abandoned. No command works on a node for longer.
@@ -238,6 +238,11 @@ impl<P: ForestBinariesSpec> ForestRegistryRecord<P> {
     /// Returns the loopback address of a node in a local forest.
     pub fn address(&self, node: &NodeId) -> Option<Ipv4Addr> {
         self.network?.address(node_number(node.as_str())?)
+    }
+
+    /// Returns whether this node has not been seen healthy yet.
+    pub fn is_pending(&self, node: &NodeId) -> bool {
+        self.pending.iter().any(|pending| pending.id() == node)
     }
 
     /// Returns whether a command is still creating this node.

@@ -134,8 +134,8 @@ pub struct GrowCommandNodeEntry {
 pub fn unreachable_node_remedy(forest: &str, node: &str) -> String {
     format!(
         "run `morpheus repair {forest}`; if the machine is permanently lost, check `morpheus streams \
-         {forest}` first, because offline streams and consumers are lost with it, and run `morpheus shrink \
-         {forest} {node} --force` as a last resort"
+         {forest}` first, because offline streams and consumers are lost with it, and then run `morpheus \
+         replace {forest} {node}`"
     )
 }
 
@@ -143,7 +143,7 @@ pub fn unreachable_node_remedy(forest: &str, node: &str) -> String {
 #[derive(Debug, Clone, PartialEq, Serialize, JsonSchema)]
 pub struct MultiNodeCommandReport {
     pub forest_id: String,
-    #[schemars(extend("enum" = ["plant", "shrink", "upgrade", "promote", "rotate-secrets", "teardown"]))]
+    #[schemars(extend("enum" = ["plant", "shrink", "replace", "upgrade", "promote", "rotate-secrets", "teardown"]))]
     pub action: &'static str,
     /// The nodes that the command acted on.
     pub nodes: Vec<PerNodeCommandResult>,

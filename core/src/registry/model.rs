@@ -173,6 +173,18 @@ impl Registry {
         }
     }
 
+    /// Returns each node that `morpheus replace` has replaced or is replacing, with its successor. A replacement whose
+    /// successor has been removed is omitted.
+    #[must_use]
+    pub fn replacements(&self, forest: &ForestId) -> BTreeMap<NodeId, NodeId> {
+        let stored = self.forest(forest).and_then(|record| record.get("replaced")?.as_object());
+        let parse = |(old, new): (&String, &Value)| -> Option<(NodeId, NodeId)> {
+            Some((old.parse().ok()?, new.as_str()?.parse().ok()?))
+        };
+        let pairs = stored.into_iter().flatten().filter_map(parse);
+        pairs.filter(|(old, new)| old != new && self.tombstone(forest, new).is_none()).collect()
+    }
+
     /// Returns the forest's list of node entries in the registry, creating it if necessary.
     pub(super) fn nodes_mut(&mut self, forest: &ForestId) -> &mut Vec<Value> {
         let list = ensure_object(&mut self.0, "nodes").entry(forest.as_str()).or_insert(Value::Null);

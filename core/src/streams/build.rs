@@ -10,12 +10,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::scale_down::{ScalableObjectKind, ScaleDownRecord};
 use super::{
     ConsumerProgress, ConsumerSettings, DataAvailability, InventoryCompleteness, InventoryConsumer,
     InventoryReplica, InventoryStream, NodeStoreUsage, ReplicaState, ReplicationState, StoreUsage,
     StreamContents, StreamInventory, StreamSettings, UnreadNode,
 };
-use crate::nats_monitor::{ConsumerInfo, Jsz, RaftGroup, StreamDetail, StreamState};
+use crate::nats_monitor::{ConsumerInfo, JetStreamMetadata, Jsz, RaftGroup, StreamDetail, StreamState};
 
 /// The responses from which a stream inventory is built. Every node of the forest is either in `servers` or in
 /// `unread_nodes`.
@@ -127,6 +128,7 @@ impl StreamServerResponses {
             desired_replicas: desired,
             leader: leader.map(str::to_owned),
             replicas,
+            ..ReplicationState::default()
         }
     }
 
@@ -147,6 +149,9 @@ impl StreamServerResponses {
         let best = ranked.first().map(|(_, report)| *report);
         let views: Vec<_> = ranked.iter().map(|(node, report)| (*node, report.cluster.as_ref())).collect();
         let mut replication = self.replication(&views, best.map(|best| best.config.num_replicas.max(1)));
+        if let Some(StreamDetail { config, .. }) = best {
+            replication.read_scale_down(ScalableObjectKind::Stream, &config.metadata, config.num_replicas);
+        }
         for replica in &mut replication.replicas {
             replica.contents = reports.get(replica.node_id.as_str()).map(|report| report.state.into());
         }
@@ -183,6 +188,9 @@ impl StreamServerResponses {
         for replica in &mut replication.replicas {
             replica.deliveries =
                 reports.get(replica.node_id.as_str()).map(|report| report.delivered.consumer_seq);
+        }
+        if let Some(ConsumerInfo { config, .. }) = best {
+            replication.read_scale_down(ScalableObjectKind::Consumer, &config.metadata, config.num_replicas);
         }
         InventoryConsumer {
             name: name.to_owned(),
@@ -245,6 +253,19 @@ impl StreamInventory {
             stores: stores.collect(),
             streams: streams.collect(),
         }
+    }
+}
+
+impl ReplicationState {
+    fn read_scale_down(
+        &mut self,
+        kind: ScalableObjectKind,
+        metadata: &JetStreamMetadata,
+        num_replicas: usize,
+    ) {
+        let record = ScaleDownRecord::from_metadata(metadata);
+        self.scaled_down_from = record.and_then(|record| record.count_to_restore(kind, num_replicas));
+        self.has_obsolete_scale_down_record = record.is_some() && self.scaled_down_from.is_none();
     }
 }
 

@@ -209,6 +209,12 @@ pub struct ReplicationState {
     pub availability: DataAvailability,
     /// The configured number of replicas, or `null` if the stream or consumer is offline.
     pub desired_replicas: Option<usize>,
+    /// The number of replicas before an agent scaled the stream or consumer down, or `null` if none did. It is restored
+    /// when the forest has enough nodes.
+    pub scaled_down_from: Option<usize>,
+    /// Whether the metadata has a scale-down record that a later change of the count has made obsolete.
+    #[serde(skip)]
+    pub has_obsolete_scale_down_record: bool,
     /// The leader's node id, or `null` if there is none.
     pub leader: Option<String>,
     /// All assigned replicas, including the leader's, sorted by node. Empty if the stream or consumer is offline,
@@ -313,11 +319,12 @@ impl ReplicationState {
         self.replicas.iter().filter(|replica| self.leader.as_ref() != Some(&replica.node_id))
     }
 
-    /// Formats the running and the configured number of replicas, such as `2/3`.
+    /// Formats the running and the configured number of replicas, such as `2/3` or `1/1 (scaled down from 3)`.
     #[must_use]
     pub fn format_replica_count(&self) -> String {
         let desired = self.desired_replicas.map_or_else(|| "?".to_owned(), |count| count.to_string());
-        format!("{}/{desired}", self.running_replicas())
+        let original = self.scaled_down_from.map(|count| format!(" (scaled down from {count})"));
+        format!("{}/{desired}{}", self.running_replicas(), original.unwrap_or_default())
     }
 }
 

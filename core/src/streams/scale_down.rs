@@ -17,13 +17,22 @@ const DESIRED_REPLICAS_KEY: &str = "forest.desired_replicas";
 /// Metadata key for the number of replicas that the agent set instead.
 const SCALED_DOWN_TO_KEY: &str = "forest.scaled_down_to";
 
+/// The kinds of JetStream objects that have a replica count.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ScalableObjectKind {
+    /// A stream.
+    Stream,
+    /// A consumer. The server changes its count too, to follow that of its stream.
+    Consumer,
+}
+
 /// A reduction of the replica count that the agent made because the forest had too few nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ScaleDownRecord {
     /// The number of replicas that the user configured.
-    pub desired: usize,
+    desired: usize,
     /// The number of replicas that the agent set instead.
-    pub scaled_down_to: usize,
+    scaled_down_to: usize,
 }
 
 impl ScaleDownRecord {
@@ -41,10 +50,16 @@ impl ScaleDownRecord {
         Self::from_metadata(&JetStreamMetadata::deserialize(config.get("metadata")?).ok()?)
     }
 
-    /// Returns the count to restore if `num_replicas` is still the count that the agent set.
+    /// Returns the count to restore, or `None` if `num_replicas` shows that the record is obsolete.
     #[must_use]
-    pub fn count_to_restore(self, num_replicas: usize) -> Option<usize> {
-        (num_replicas == self.scaled_down_to).then_some(self.desired)
+    pub fn count_to_restore(self, kind: ScalableObjectKind, num_replicas: usize) -> Option<usize> {
+        let applies = match kind {
+            ScalableObjectKind::Stream => num_replicas == self.scaled_down_to,
+            // A consumer has a count in between while its stream is scaled down a second time, and when the server has
+            // raised it with a work queue that is partly restored.
+            ScalableObjectKind::Consumer => (self.scaled_down_to..self.desired).contains(&num_replicas),
+        };
+        applies.then_some(self.desired)
     }
 }
 
@@ -54,20 +69,13 @@ pub fn configured_replicas(config: &Value) -> usize {
     usize::deserialize(&config["num_replicas"]).unwrap_or_default()
 }
 
-/// Returns the replica count that the user wants for the stream or consumer with the JSON configuration `config`.
-#[must_use]
-pub fn intended_replicas(config: &Value) -> usize {
-    let configured = configured_replicas(config);
-    ScaleDownRecord::from_config(config)
-        .and_then(|record| record.count_to_restore(configured))
-        .unwrap_or(configured)
-}
-
 /// Returns the JSON configuration of a stream or a consumer with `count` replicas. If the user wants more, the result
 /// has a [`ScaleDownRecord`] that says so, and otherwise it has none.
 #[must_use]
-pub fn config_scaled_to(config: &Value, count: usize) -> Value {
-    let desired = intended_replicas(config);
+pub fn config_scaled_to(kind: ScalableObjectKind, config: &Value, count: usize) -> Value {
+    let configured = configured_replicas(config);
+    let record = ScaleDownRecord::from_config(config);
+    let desired = record.and_then(|record| record.count_to_restore(kind, configured)).unwrap_or(configured);
     let mut config = config.clone();
     let Some(fields) = config.as_object_mut() else { return config };
     fields.insert("num_replicas".to_owned(), count.into());
@@ -83,4 +91,39 @@ pub fn config_scaled_to(config: &Value, count: usize) -> Value {
         fields.insert("metadata".to_owned(), metadata.into());
     }
     config
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::ScalableObjectKind::{Consumer, Stream};
+    use super::*;
+
+    #[test]
+    fn original_configuration_returns_after_any_series_of_partial_steps() {
+        for original in [json!({"num_replicas": 5}), json!({"num_replicas": 5, "metadata": {"team": "shop"}})]
+        {
+            let steps = [3, 1, 2, 1, 4, 5].into_iter();
+            assert_eq!(
+                steps.fold(original.clone(), |config, count| config_scaled_to(Stream, &config, count)),
+                original
+            );
+        }
+    }
+
+    #[test]
+    fn count_that_the_user_sets_becomes_the_one_to_restore_after_the_next_scale_down() {
+        let mut config = config_scaled_to(Stream, &json!({"num_replicas": 5}), 2);
+        config["num_replicas"] = 3.into();
+        let record = ScaleDownRecord::from_config(&config_scaled_to(Stream, &config, 1)).unwrap();
+        assert_eq!(record.count_to_restore(Stream, 1), Some(3));
+    }
+
+    #[test]
+    fn consumer_record_survives_an_unfinished_scale_down_but_not_a_lower_count() {
+        let record = ScaleDownRecord { desired: 5, scaled_down_to: 2 };
+        let counts = [0, 1, 2, 3, 5].map(|count| record.count_to_restore(Consumer, count));
+        assert_eq!(counts, [None, None, Some(5), Some(5), None]);
+    }
 }

@@ -32,7 +32,8 @@ impl LocalForestCliFixture {
             command.arg("--engine-binary").arg(&self.engine);
         }
         // The default timeout of one minute is too short under load. Only a hang reaches this one.
-        let has_timeout_flag = ["plant", "grow", "repair", "rotate-secrets", "upgrade"].contains(&args[0]);
+        let has_timeout_flag =
+            ["plant", "grow", "repair", "replace", "rotate-secrets", "upgrade"].contains(&args[0]);
         if has_timeout_flag && !args.contains(&"--timeout") {
             command.args(["--timeout", "5m"]);
         }

@@ -18,12 +18,11 @@ fn cluster_on_existing_machines_is_created_grown_shrunk_and_torn_down_over_ssh()
 
     machines.kill(3);
     let status = run_morpheus(&machines, "status grove").assert_exit_code(4);
-    assert!(status.stderr.contains("morpheus shrink grove grove-node-3 --force"), "{status:?}");
-    let _ = retry_until_success(&machines, "shrink grove grove-node-3 --force --yes --json");
-    let grown = run_plant(&machines, "grow grove --nodes 1 --machine root@m4 --json --yes")
+    assert!(status.stderr.contains("morpheus replace grove grove-node-3"), "{status:?}");
+    let replaced = run_plant(&machines, "replace grove grove-node-3 --machine root@m4 --json --yes")
         .assert_exit_code(0)
         .json();
-    assert_eq!(grown["added"], json!(["grove-node-4"]), "{grown:#}");
+    assert_eq!(replaced["nodes"][0]["node_id"], json!("grove-node-4"), "{replaced:#}");
     let _ = retry_until_success(&machines, "shrink grove grove-node-2 --yes --json");
     assert_uninstalled(&machines, 2);
 

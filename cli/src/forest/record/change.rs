@@ -4,9 +4,11 @@ use std::collections::BTreeSet;
 
 use forest_core::id::{ForestId, NodeId};
 use forest_core::jetstream_config::JetStreamSection;
+use forest_core::reason::Reason;
 use forest_core::registry::{Registry, add_tombstone, edit_forest, remove_entry};
 use forest_core::time::rfc3339;
 use jiff::Timestamp;
+use serde_json::json;
 
 use super::{
     ForestBinariesSpec, ForestLifecycleStatus, ForestRegistryRecord, LoopbackNetwork, MonitoringPortAccess,
@@ -149,6 +151,37 @@ pub fn grow<P: ForestBinariesSpec>(
         record.grown_at = Some(writer.now);
     }
     Ok((edit_forest(registry, forest, writer.now, |stored| record.write_into(stored)), record, nodes))
+}
+
+/// Adds a node to the forest record as the successor of `old`, or resumes the creation of the recorded successor. There
+/// is no node to provision if the successor has already been healthy.
+///
+/// # Errors
+/// Fails like [`grow`], and with `busy` if another command is creating the successor.
+pub fn replace<P: ForestBinariesSpec>(
+    registry: &Registry,
+    forest: &ForestId,
+    old: &NodeId,
+    writer: &RegistryChangeAuthor,
+) -> Result<ForestRecordChange<P>, CliError> {
+    let mut record = ForestRegistryRecord::require_live(registry, forest)?;
+    let mut replacements = registry.replacements(forest);
+    let nodes = match replacements.get(old).filter(|new| record.members.contains(new)) {
+        Some(new) if record.is_being_created(new, writer) => {
+            let message =
+                format!("another command is creating {new} to replace {old}; wait for it to finish");
+            return Err(CliError::new(Reason::Busy, message));
+        }
+        Some(new) => Vec::from_iter(record.is_pending(new).then(|| new.clone())),
+        None => record.add_members(1, writer)?,
+    };
+    reassign_pending(&mut record, &nodes, writer);
+    replacements.extend(nodes.iter().map(|new| (old.clone(), new.clone())));
+    let next = edit_forest(registry, forest, writer.now, |stored| {
+        record.write_into(stored);
+        stored.insert("replaced".to_owned(), json!(replacements));
+    });
+    Ok((next, record, nodes))
 }
 
 /// Marks `nodes` to be provisioned again, because their machines are gone.

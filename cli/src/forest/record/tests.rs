@@ -252,3 +252,25 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn replacement_adds_one_node_however_often_it_is_resumed_and_another_if_that_node_is_removed() {
+    let writer = writer_on("laptop", NOW);
+    let (planted, _, members) = plant(&Registry::empty(), &grove(), &request(2), &writer).unwrap();
+    let active = mark_ready(&planted.unwrap(), &members).unwrap();
+    let replace_first = |registry: &Registry, writer: &RegistryChangeAuthor| {
+        replace::<TestBinaries>(registry, &grove(), &members[0], writer)
+    };
+    let (begun, _, added) = replace_first(&active, &writer).unwrap();
+    let begun = begun.unwrap();
+    assert_eq!(begun.replacements(&grove())[&members[0]].as_str(), "grove-node-3");
+
+    assert_eq!(replace_first(&begun, &writer_on("phone", NOW)).unwrap_err().reason, Reason::Busy);
+    let later = writer_on("phone", NOW + PENDING_NODE_TTL * 2);
+    assert_eq!(replace_first(&begun, &later).unwrap().2, added);
+    let (_, record, nodes) = replace_first(&mark_ready(&begun, &added).unwrap(), &writer).unwrap();
+    assert_eq!((record.members.len(), nodes.len()), (3, 0));
+
+    let given_up = tombstone_and_remove_entries(&begun, &grove(), &added, NOW).unwrap();
+    assert_eq!(replace_first(&given_up, &writer).unwrap().2[0].as_str(), "grove-node-4");
+}

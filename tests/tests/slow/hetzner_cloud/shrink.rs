@@ -154,3 +154,13 @@ fn forced_shrink_deletes_the_server_of_a_node_that_never_registered() {
     assert_eq!(cloud.api.project().names("servers"), ["grove-node-1".to_owned()].into());
     assert_eq!(cloud.registry()["forests"]["grove"]["members"], json!(["grove-node-1"]));
 }
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn replace_command_creates_a_server_and_deletes_that_of_the_dead_node() {
+    let (cloud, cli) = plant_three_nodes();
+    cloud.crash_machine("grove-node-3");
+    let result = cli.run(&["replace", "grove", "grove-node-3", "--yes", "--json"]).assert_exit_code(0).json();
+    assert_matches_schema("action", &result);
+    assert_members(&cloud, &cli, &["grove-node-1", "grove-node-2", "grove-node-4"]);
+}

@@ -1,8 +1,10 @@
 //! morpheus with real agents and real nats-servers.
 
 mod binary_cache;
+mod every_object;
 mod interrupted;
 mod registry;
+mod replace;
 mod rotation;
 mod route_tls;
 mod scenarios;

@@ -1,0 +1,179 @@
+//! `morpheus replace` in forests of one, two and three nodes, and the restore of replica counts after a shrink.
+
+use std::time::Duration;
+
+use async_nats::jetstream::stream;
+use forest_tests::client::{BlockingJetStreamTestClient, create_stream_with_retry, publish_with_retry};
+use forest_tests::jetstream_fixture::{JetStreamSnapshot, update_stream};
+use forest_tests::wait::wait_for_value;
+use serde_json::{Value, json};
+
+use crate::common::cli_host::{LocalForestCliFixture, kill_matching};
+use crate::common::schema::assert_matches_schema;
+use crate::common::streams::replicated_stream_config;
+
+/// Plants a forest of `nodes` nodes with these streams, each of which gets one message.
+fn plant_with_streams(nodes: usize, streams: Vec<stream::Config>) -> LocalForestCliFixture {
+    let cli = LocalForestCliFixture::new();
+    cli.run_ok(&["plant", "local", "--nodes", &nodes.to_string(), "--name", "grove"]);
+    cli.wait_until_healthy("grove", nodes);
+    connect(&cli).run(async |js| {
+        for config in streams {
+            let subject = format!("{}.new", config.name);
+            create_stream_with_retry(&js, config).await;
+            publish_with_retry(&js, &subject, "1").await;
+        }
+    });
+    cli
+}
+
+fn connect(cli: &LocalForestCliFixture) -> BlockingJetStreamTestClient {
+    BlockingJetStreamTestClient::connect(&cli.addresses("grove", 4222))
+}
+
+fn members(cli: &LocalForestCliFixture) -> Value {
+    let status = cli.run(&["status", "grove"]).1;
+    status["nodes"].as_array().unwrap().iter().map(|node| node["node_id"].clone()).collect()
+}
+
+/// Waits until `morpheus streams` shows `[name, replicas, configured count, count before a scale-down]` for each stream.
+#[track_caller]
+fn wait_for_replica_counts(cli: &LocalForestCliFixture, expected: &Value) {
+    let counts = |stream: &Value| {
+        let replication = &stream["replication"];
+        let replicas = replication["replicas"].as_array().unwrap().iter();
+        let current = replicas.filter(|replica| replica["state"] == "current").count();
+        json!([stream["name"], current, replication["desired_replicas"], replication["scaled_down_from"]])
+    };
+    let list = || {
+        cli.run(&["streams", "grove"]).1["streams"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .map(counts)
+            .collect::<Value>()
+    };
+    wait_for_value("the streams have the expected replica counts", list, |actual| actual == expected);
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn replica_counts_return_after_a_shrink_to_one_and_a_grow_to_three_unless_the_user_has_changed_them() {
+    let cli = plant_with_streams(
+        3,
+        ["edited", "orders", "reapplied"].map(|name| replicated_stream_config(name, 3)).into(),
+    );
+    let original = JetStreamSnapshot::take(&connect(&cli));
+
+    cli.run_ok(&["shrink", "grove", "grove-node-3"]);
+    wait_for_replica_counts(&cli, &json!([["edited", 2, 2, 3], ["orders", 2, 2, 3], ["reapplied", 2, 2, 3]]));
+    connect(&cli).run(async |js| update_stream(&js, "edited", &json!({"num_replicas": 1})).await);
+    cli.run_ok(&["shrink", "grove", "grove-node-2"]);
+    // An application that declares its stream sends a configuration without the agent's metadata.
+    connect(&cli).run(async |js| update_stream(&js, "reapplied", &json!({"metadata": null})).await);
+    let table = forest_tests::command::run_with_timeout(&mut cli.raw_command(&["streams", "grove"])).stdout;
+    assert_eq!(String::from_utf8(table).unwrap().matches("1/1 (scaled down from 3)").count(), 1);
+
+    cli.run_ok(&["grow", "grove", "--nodes", "2"]);
+    wait_for_replica_counts(
+        &cli,
+        &json!([["edited", 1, 1, null], ["orders", 3, 3, null], ["reapplied", 1, 1, null]]),
+    );
+    let is_changed_by_user = |key: &str| !key.starts_with("orders") && key.ends_with("replicas");
+    original.wait_until_matched(&connect(&cli), "after the grow", is_changed_by_user);
+    let events = cli.run_ok(&["events", "grove"]).to_string();
+    assert!(events.contains("scaled stream orders back up"), "{events}");
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn running_node_of_a_small_forest_is_replaced_without_a_change_to_any_stream() {
+    for (nodes, expected_members) in
+        [(1, json!(["grove-node-2"])), (2, json!(["grove-node-2", "grove-node-3"]))]
+    {
+        let cli = plant_with_streams(
+            nodes,
+            vec![replicated_stream_config("logs", 1), replicated_stream_config("orders", nodes)],
+        );
+        let original = JetStreamSnapshot::take(&connect(&cli));
+
+        let result = cli.run_ok(&["replace", "grove", "grove-node-1"]);
+        assert_matches_schema("action", &result);
+        assert_eq!([&result["nodes"][0]["status"], &result["nodes"][1]["status"]], ["pass", "removed"]);
+        assert_eq!(members(&cli), expected_members);
+        original.wait_until_matched(&connect(&cli), "after the replacement", |_| false);
+    }
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn killed_replace_command_resumes_and_never_adds_a_second_node() {
+    let cli = plant_with_streams(3, vec![replicated_stream_config("orders", 3)]);
+    let original = JetStreamSnapshot::take(&connect(&cli));
+    assert_eq!(cli.run(&["replace", "grove", "grove-node-9"]).0, Some(3));
+
+    let replace = ["replace", "grove", "grove-node-2"];
+    cli.kill_and_rerun(&replace, Duration::from_secs(8));
+    assert_eq!(cli.run_ok(&replace)["nodes"][0]["node_id"], "grove-node-4");
+    assert_eq!(members(&cli), json!(["grove-node-1", "grove-node-3", "grove-node-4"]));
+    original.wait_until_matched(&connect(&cli), "after the replacement", |_| false);
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn dead_node_with_the_only_replica_of_a_stream_is_replaced_only_if_the_loss_is_accepted() {
+    let placement = stream::Placement { cluster: None, tags: vec!["node:grove-node-3".to_owned()] };
+    let logs = stream::Config { placement: Some(placement), ..replicated_stream_config("logs", 1) };
+    let cli = plant_with_streams(3, vec![logs, replicated_stream_config("orders", 3)]);
+    cli.wait_for_members("grove");
+    kill_matching(&cli, "grove-node-3");
+
+    let (code, refused) = cli.run(&["replace", "grove", "grove-node-3"]);
+    let refusal = refused.to_string();
+    assert!(
+        code == Some(1) && refusal.contains("logs") && refusal.contains("--accept-data-loss"),
+        "{refused:#}"
+    );
+    assert_eq!(members(&cli), json!(["grove-node-1", "grove-node-2", "grove-node-3"]));
+
+    cli.run_ok(&["replace", "grove", "grove-node-3", "--accept-data-loss"]);
+    assert_eq!(members(&cli), json!(["grove-node-1", "grove-node-2", "grove-node-4"]));
+    let streams = cli.run_ok(&["streams", "grove"]);
+    let orders = streams["streams"].as_array().unwrap().last().unwrap();
+    let replicas = orders["replication"]["replicas"].as_array().unwrap().iter();
+    assert_eq!(
+        replicas.map(|replica| &replica["contents"]["messages"]).collect::<Vec<_>>(),
+        [1, 1, 1],
+        "{orders:#}"
+    );
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn dead_node_of_two_is_replaced_unless_the_quorum_died_with_it() {
+    let cli = plant_with_streams(2, vec![replicated_stream_config("orders", 2)]);
+    let original = JetStreamSnapshot::take(&connect(&cli));
+    let node_with_witness = |has_witness: bool| {
+        let status = cli.run(&["status", "grove"]).1;
+        let mut nodes = status["nodes"].as_array().unwrap().iter();
+        let node = nodes.find(|node| (node["health"]["witness"] == true) == has_witness).unwrap();
+        node["node_id"].as_str().unwrap().to_owned()
+    };
+
+    let dead = node_with_witness(false);
+    kill_matching(&cli, &dead);
+    cli.run_ok(&["replace", "grove", &dead]);
+    original.wait_until_matched(&connect(&cli), "after the replacement", |_| false);
+
+    cli.wait_until_healthy("grove", 2);
+    let (before, dead) = (members(&cli), node_with_witness(true));
+    kill_matching(&cli, &dead);
+    wait_for_value(
+        "the survivor reports the lost quorum",
+        || cli.run(&["status", "grove"]).1.to_string(),
+        |status| status.contains("quorum_lost"),
+    );
+    let (_, refused) = cli.run(&["replace", "grove", &dead, "--accept-data-loss"]);
+    assert_eq!(refused["error"]["reason"], "quorum_lost", "{refused:#}");
+    assert_eq!(members(&cli), before);
+}

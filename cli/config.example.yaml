@@ -12,8 +12,8 @@ machine:
 
   # hetzner:
   #   server_type: cx23               # default: the cheapest type with 2 cores and 4 GB
-  #   server_type_fallback: [cpx22]   # tried in this order if server_type is sold out
-  #   image: debian-12                # or ubuntu-24.04
+  #   server_type_fallback: [cpx22]   # tried, cheapest first, if the preferred type is sold out
+  #   image: debian-13                # or ubuntu-24.04
   #   location: fsn1                  # fsn1, nbg1, hel1, ash, …; nearby locations are used as a fallback
 
   # The SSH key for root on new servers. Default: the first of ~/.ssh/id_ed25519.pub, id_ecdsa.pub, id_rsa.pub.

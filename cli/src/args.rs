@@ -95,6 +95,26 @@ impl EngineEnvAndFileArgs {
     }
 }
 
+/// The type and location of new cloud servers, which override the configuration.
+#[derive(Debug, Clone, Default, Args)]
+pub struct CloudServerArgs {
+    /// Type of the cloud servers, such as cpx22 (default: machine.hetzner.server_type, or the cheapest adequate type)
+    #[arg(long, value_name = "TYPE")]
+    pub server_type: Option<String>,
+    /// Preferred location of the cloud servers, such as hel1 (default: machine.hetzner.location)
+    #[arg(long, value_name = "LOCATION")]
+    pub location: Option<String>,
+}
+
+impl CloudServerArgs {
+    /// Renders the options as command-line arguments, each with a leading space, for a suggested retry command.
+    #[must_use]
+    pub fn to_command_line(&self) -> String {
+        let server_type = self.server_type.iter().map(|name| format!(" --server-type {name}"));
+        server_type.chain(self.location.iter().map(|name| format!(" --location {name}"))).collect()
+    }
+}
+
 /// The `--timeout` option, which limits the wait for nodes to become healthy.
 #[derive(Debug, Clone, Copy, Args)]
 pub struct TimeoutArg {

@@ -55,7 +55,10 @@ pub mod provider {
             pub use crate::provider::hetzner::servers::{CloudServerProvisioner, CloudServerTemplate};
         }
         pub mod labels {
-            pub use crate::provider::hetzner::labels::{ForestCloudLabels, firewall_rules};
+            pub use crate::provider::hetzner::labels::ForestCloudLabels;
+        }
+        pub mod firewall {
+            pub use crate::provider::hetzner::firewall::CloudFirewallPolicy;
         }
         pub mod offers {
             pub use crate::provider::hetzner::offers::{

@@ -5,17 +5,13 @@ use forest_core::secret::Secret;
 
 use crate::plan::CloudInitInputs;
 
-/// A curl `write-out` format that prints the URL to stderr on failure, because curl's own message omits it.
-const FAILURE_MESSAGE_FORMAT: &str = r"%{onerror}%{stderr}failed to download forest-agent from %{url_effective}: %{errormsg} (401: wrong user or password, 404: no such file)\n";
-
 /// Returns the content of the curl config file that downloads the agent on a new machine.
 pub(crate) fn render_config(inputs: &CloudInitInputs) -> Secret {
     let url = quote(&[inputs.agent.download.url.as_str()]);
     let share = &inputs.share;
     let login = quote(&[&share.username, ":", share.password.expose()]);
     let user = if inputs.agent.uses_share_login { ["user = ", login.expose(), "\n"] } else { [""; 3] };
-    let rest = ["write-out = \"", FAILURE_MESSAGE_FORMAT, "\"\n"];
-    [["url = ", url.expose(), "\n"], user, rest].concat().concat().into()
+    [["url = ", url.expose(), "\n"], user].concat().concat().into()
 }
 
 /// Concatenates and quotes `parts` for curl, escaping backslashes, quotes, tabs and line breaks.

@@ -29,6 +29,7 @@ pub mod redact;
 pub mod registry;
 pub mod secret;
 pub mod size;
+pub mod storage_box;
 pub mod streams;
 pub mod suggest;
 #[doc(hidden)]

@@ -509,8 +509,8 @@ reasons! {
         "build it for the machines' architecture, or choose machines that match the binary";
     /// A binary needs a newer glibc than the machine image has.
     BinaryGlibc = "binary_glibc",
-        "build it on an older system or statically (-C target-feature=+crt-static), or choose a newer \
-         machine.hetzner.image";
+        "set machine.hetzner.image to a newer image, or build the binary on the nodes' distribution, for example \
+         in a container";
     /// A binary could not be uploaded to the share.
     UploadFailed = "upload_failed",
         "check the share's free space and permissions and this machine's network, then run the command \
@@ -574,7 +574,8 @@ reasons! {
         "request a higher limit in the Hetzner console (Limits), or delete unused resources";
     /// None of the requested server types is available in any requested location.
     HetznerUnavailable = "hetzner_unavailable",
-        "add more types to machine.hetzner.server_type_fallback, or choose another location";
+        "try again later, pass another --server-type or --location to plant, or add types to \
+         machine.hetzner.server_type_fallback";
     /// A resource that morpheus does not manage already has the requested name.
     HetznerNameTaken = "hetzner_name_taken", "rename it in the Hetzner console, or choose another name";
     /// The Hetzner Cloud resource is locked by another action.
@@ -584,6 +585,9 @@ reasons! {
         "disable the protection in the Hetzner console, then run the command again";
     /// The Storage Box has an access setting disabled that morpheus or the nodes need.
     StorageboxAccessDisabled = "storagebox_access_disabled", "run morpheus check storage --fix to enable it";
+    /// Hetzner has locked the Storage Box.
+    StorageboxLocked = "storagebox_locked",
+        "look for the cause in the Hetzner console or ask Hetzner's support, then run the command again";
     /// Hetzner Cloud rejected the request.
     HetznerRefused = "hetzner_refused", "correct the rejected value";
     /// A Hetzner Cloud action did not finish in time.

@@ -18,15 +18,17 @@ use morpheus::testing::webdav::{
 use rustix::process::{Pid, Signal, kill_process_group};
 use tempfile::TempDir;
 
+use crate::fake_hetzner::STORAGE_BOX_DOMAIN;
 use crate::process;
 use crate::wait::wait_until;
 
 /// Path of the Apache binary. `make test-system` installs it.
 const APACHE_BINARY: &str = "/usr/sbin/apache2";
 const MODULES_DIR: &str = "/usr/lib/apache2/modules";
-const PORT: u16 = 8480;
+/// The WebDAV port of the main account.
+pub const PORT: u16 = 8480;
 /// The WebDAV port for simulated Storage Box sub-accounts, which see only the forests' directory.
-const SUBACCOUNT_PORT: u16 = 8490;
+pub const SUBACCOUNT_PORT: u16 = 8490;
 /// The forests' directory on the simulated Storage Box, which is the home directory of the sub-accounts.
 const SUBACCOUNT_HOME: &str = "morpheus";
 
@@ -261,7 +263,7 @@ impl ApacheServer {
         fs::write(dir.join("users"), format!("{USER}:{PASSWORD_SHA}\n"))?;
         fs::write(self.subaccounts_file(), "")?;
         if self.options.tls {
-            let names = vec![self.address.ip().to_string()];
+            let names = vec![self.address.ip().to_string(), format!("*.{STORAGE_BOX_DOMAIN}")];
             let certified_key = rcgen::generate_simple_self_signed(names)
                 .expect("failed to generate a self-signed certificate");
             fs::write(self.certificate_path(), certified_key.cert.pem())?;

@@ -14,10 +14,13 @@
 
 use std::time::{Duration, Instant};
 
+use forest_core::reason::Reason;
+use forest_core::storage_box::login_retry_delay;
+
 use crate::fault::Fault;
 use crate::steps::{ReconcileStepName, ReconcileStepSyncStatus};
 
-/// Maximum delay between retries of a failing reconcile step.
+/// Maximum delay between retries of a failing reconcile step, unless the share refused the login.
 pub const MAX_RETRY_DELAY: Duration = Duration::from_secs(60);
 /// Upper bound on the number of distinct stages (drift messages and apply results) that a reconcile step goes through
 /// before it is in sync.
@@ -218,11 +221,17 @@ impl ReconcileStateMachine {
                     Some(now + if record.failures > 3 { initial_retry_delay } else { Duration::ZERO });
             }
             Err(fault) => {
+                let reason = fault.reason;
                 record.state = ReconcileStepState::Drifted(fault);
                 record.apply_failed = true;
                 record.checked_at = Some(now);
                 record.failures = record.failures.saturating_add(1);
-                record.retry_at = Some(now + retry_delay(initial_retry_delay, record.failures, jitter));
+                let delay = match reason {
+                    // A Storage Box bans an address after repeated failed logins.
+                    Reason::ShareWrongPassword => login_retry_delay(record.failures),
+                    _ => retry_delay(initial_retry_delay, record.failures, jitter),
+                };
+                record.retry_at = Some(now + delay);
                 return Vec::new();
             }
         }
@@ -392,6 +401,21 @@ mod tests {
         assert_eq!(undelayed_applies(|_| 0), 4);
         assert_eq!(undelayed_applies(|number| number % 2), 5);
         assert_eq!(undelayed_applies(|number| number), MAX_STAGES + 2);
+    }
+
+    #[test]
+    fn refused_share_login_is_retried_more_slowly_than_other_mount_failures() {
+        let delay_after = |reason, failures| {
+            let step = ReconcileStepName::Share;
+            let mut machine = ReconcileStateMachine::new(&[step], Duration::from_secs(5));
+            let now = Instant::now();
+            for _ in 0..failures {
+                machine.handle_applied(step, Err(Fault::new(reason, "failed to mount")), now, 0.0);
+            }
+            (machine.records[0].1.retry_at.unwrap() - now).as_secs()
+        };
+        assert_eq!([1, 20].map(|failures| delay_after(Reason::ShareUnreachable, failures)), [5, 60]);
+        assert_eq!([1, 20].map(|failures| delay_after(Reason::ShareWrongPassword, failures)), [30, 300]);
     }
 
     #[test]

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use forest_core::reason::Reason;
+use forest_core::storage_box;
 
 use super::io_worker::IoWorker;
 use crate::fault::{Fault, format_chain};
@@ -30,7 +31,8 @@ impl HostResolver for SystemResolver {
 }
 
 /// Returns the addresses of `host`, IPv6 first and otherwise in the resolver's order. An IP literal is returned without
-/// a lookup. The resolver runs on the I/O `worker`, so a hung name service costs only one thread.
+/// a lookup. The resolver runs on the I/O `worker`, so a hung name service costs only one thread. While
+/// the name of a Storage Box subaccount does not resolve, the addresses of its Storage Box are returned.
 ///
 /// # Errors
 /// Fails with `share_name_not_resolved` if the lookup fails, times out or returns no address.
@@ -49,8 +51,13 @@ pub async fn resolve_host(
         Fault::new(Reason::ShareNameNotResolved, message)
     };
     let name = host.to_owned();
+    let lookup = move || {
+        resolver.resolve(&name, port).or_else(|err| {
+            storage_box::main_host(&name).and_then(|main| resolver.resolve(&main, port).ok()).ok_or(err)
+        })
+    };
     let resolved = worker
-        .run(&format!("resolving {host}"), timeout, move || resolver.resolve(&name, port))
+        .run(&format!("resolving {host}"), timeout, lookup)
         .await
         .map_err(|err| fault(&format_chain(&err)))?
         .map_err(|err| fault(&format_chain(&err)))?;
@@ -83,6 +90,26 @@ mod tests {
             let texts = self.0.clone()?;
             Ok(texts.iter().map(|text| text.parse().unwrap()).collect())
         }
+    }
+
+    /// A resolver that knows only the main name of a Storage Box.
+    struct MainHostResolver;
+
+    impl HostResolver for MainHostResolver {
+        fn resolve(&self, host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
+            let address = (host == "u1.your-storagebox.de").then(|| SocketAddr::from(([192, 0, 2, 1], port)));
+            address.map(|address| vec![address]).ok_or_else(|| io::ErrorKind::NotFound.into())
+        }
+    }
+
+    #[tokio::test]
+    async fn subaccount_whose_name_does_not_resolve_is_reached_at_the_address_of_its_storage_box() {
+        let worker = IoWorker::new("test-resolve");
+        let resolve =
+            |host| resolve_host(&worker, Arc::new(MainHostResolver), host, 445, Duration::from_secs(60));
+        assert_eq!(resolve("u1-sub2.your-storagebox.de").await.unwrap()[0].to_string(), "192.0.2.1:445");
+        let fault = resolve("u2-sub2.your-storagebox.de").await.unwrap_err();
+        assert!(fault.message.contains("failed to resolve u2-sub2."), "{fault:?}");
     }
 
     async fn resolve_with(

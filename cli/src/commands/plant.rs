@@ -93,6 +93,9 @@ pub struct PlantForestArgs {
     /// such as 2m, which is faster but can lose acknowledged messages in a power failure
     #[arg(long, value_name = "always|DURATION")]
     pub sync: Option<JetStreamSyncPolicy>,
+    /// Type and location of cloud servers
+    #[command(flatten)]
+    pub cloud_servers: args::CloudServerArgs,
     /// Show what would be created, without changing anything
     #[arg(long)]
     pub dry_run: bool,
@@ -141,10 +144,14 @@ pub(super) async fn run(
         machines => machines,
     };
     let target = target.or(config.provider).ok_or_else(|| CliError::usage(MISSING_TARGET_MESSAGE))?;
+    if target != MachineProviderKind::Hetzner && !args.cloud_servers.to_command_line().is_empty() {
+        return Err(CliError::usage("--server-type and --location apply only to `morpheus plant cloud`"));
+    }
     let jetstream = JetStreamSection { sync: args.sync.or(config.jetstream.sync), ..config.jetstream };
     provider::run_with_provider(
         target,
         config.engine,
+        &args.cloud_servers,
         &PlantForestOperation { args, binaries, node_count, jetstream },
         cx,
     )
@@ -234,8 +241,9 @@ impl PlantForestCommand for PlantForestOperation<'_> {
         let mut progress = cx.ui.progress();
         let sync_arg = args.sync.map(|sync| format!(" --sync {sync}")).unwrap_or_default();
         let resume_args = format!(
-            "--nodes {} --name {forest}{sync_arg}{}",
+            "--nodes {} --name {forest}{sync_arg}{}{}",
             self.node_count,
+            args.cloud_servers.to_command_line(),
             args.launch_options.to_command_line()
         );
         let resume_command =

@@ -31,7 +31,7 @@ use self::permissions::UserPermissionArgs;
 use crate::error::CliError;
 use crate::forest::discovery::ForestWithNodeAddresses;
 use crate::forest::keyring::ClientCredentialStore;
-use crate::forest::provider::ForestAccess;
+use crate::forest::provider::{ForestAccess, ProviderExtras};
 use crate::forest::readiness::describe_worst_check;
 use crate::forest::record::ForestRegistryRecord;
 use crate::provider::{CliCommandContext, ExistingForestCommand};
@@ -138,7 +138,7 @@ impl UserCommand {
 }
 
 impl ExistingForestCommand for UserCommand {
-    async fn run<P: ForestAccess>(
+    async fn run<P: ProviderExtras>(
         &self,
         provider: &P,
         _: Registry,
@@ -466,13 +466,14 @@ fn allowed_networks(sources: &[ClientNetwork]) -> Result<Option<Vec<String>>, Cl
     Ok(sources.iter().map(|source| source.map(|network| network.to_string())).collect())
 }
 
-async fn set_allowed_networks<P: ForestAccess>(
+async fn set_allowed_networks<P: ProviderExtras>(
     forest: &ForestWithNodeAddresses<'_, P>,
     networks: Option<Vec<String>>,
 ) -> Result<CliCommandResult, CliError> {
     let id = &forest.record.id;
     let registry_client = forest.provider.registry_client();
     registry_client.update_secrets(id, |secrets| Ok(secrets.with_clients_from(networks.as_deref())))?;
+    forest.provider.apply_client_networks(&forest.record).await?;
     let allowed_from =
         networks.as_ref().map_or_else(|| "any address".to_owned(), |networks| networks.join(", "));
     let mut text = format!(

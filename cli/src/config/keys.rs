@@ -12,7 +12,8 @@ use serde::{Deserialize, Serialize};
 /// All valid configuration keys.
 pub static CONFIG_KEYS: LazyLock<ConfigKeySchema> = LazyLock::new(ConfigYaml::key_schema);
 
-pub(super) const DEFAULT_IMAGE: &str = "debian-12";
+/// The default image has glibc 2.41, so it runs binaries that were built on Debian 13, Ubuntu 24.04 or anything older.
+pub(crate) const DEFAULT_IMAGE: &str = "debian-13";
 pub(super) const DEFAULT_LOCATION: &str = "fsn1";
 
 forest_core::config_sections! {
@@ -48,7 +49,8 @@ forest_core::config_sections! {
     HetznerSection {
         /// Server type, such as `cx23`. Default: the cheapest with 2 cores and 4 GB of memory.
         server_type: Option<String>,
-        /// Types to try in order if `server_type` is sold out.
+        /// Types to try, cheapest first, if the preferred type is sold out. If neither key is set, other adequate
+        /// types are tried.
         server_type_fallback: Option<Vec<String>> = [],
         /// Operating system image.
         image: Option<String> = DEFAULT_IMAGE,

@@ -16,7 +16,7 @@ use crate::environment::EnvironmentVariables;
 pub struct CloudMachineConfig {
     /// Hetzner server type. `None` selects the cheapest adequate type.
     pub server_type: Option<String>,
-    /// Server types to try, in order, if the preferred type is unavailable.
+    /// Server types to try, cheapest first, if the preferred type is unavailable.
     pub fallback_types: Vec<String>,
     /// Name of the OS image for new cloud servers.
     pub image: String,
@@ -109,7 +109,7 @@ mod tests {
         assert_eq!((machine.server_type.as_deref(), machine.location.as_str()), (Some("cx23"), "hel1"));
         assert_eq!(
             (machine.fallback_types.len(), machine.image.as_str(), machine.ipv4),
-            (2, "debian-12", false)
+            (2, "debian-13", false)
         );
         assert_eq!(token.unwrap().expose(), "t0");
         let err = read(&EnvironmentVariables::from([("MORPHEUS_TYPE", "cx23")])).unwrap_err().to_string();

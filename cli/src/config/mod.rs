@@ -23,6 +23,7 @@ use url::Url;
 pub use expand::find_disallowed_variable;
 pub use find::{locate_config, read_config_file};
 pub use forest_core::binary::{BinaryDownloadUrlAndDigest, EngineKind};
+pub(crate) use keys::DEFAULT_IMAGE;
 pub use keys::{CONFIG_KEYS, ConfigYaml, MachineProviderKind, is_secret};
 pub use machine::{CloudMachineConfig, load_api_token, load_machine_config};
 pub use registry::RegistryConfig;

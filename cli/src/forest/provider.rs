@@ -300,6 +300,11 @@ pub(crate) trait ProviderExtras: ForestAccess {
         Ok(restart_instructions(&record.launch_options, values))
     }
 
+    /// Applies the stored networks of external clients to the provider's own firewall. By default there is none.
+    async fn apply_client_networks(&self, _: &ForestRegistryRecord<Self::Binaries>) -> Result<(), CliError> {
+        Ok(())
+    }
+
     /// Gives a node a new account for the share, and revokes the old one.
     ///
     /// # Errors

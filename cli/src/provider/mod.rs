@@ -8,15 +8,14 @@ mod remote;
 pub mod ssh;
 
 use std::path::Path;
-use std::time::Duration;
 
 use forest_core::id::{ForestId, NodeId};
 use forest_core::reason::Reason;
 use forest_core::registry::Registry;
 use forest_core::secret::Secret;
-use forest_core::wait::Poller;
 use serde_json::Value;
 
+use crate::args::CloudServerArgs;
 use crate::config::{self, EngineBinarySelectionConfig, locate_config, registry};
 use crate::environment::EnvironmentVariables;
 use crate::error::CliError;
@@ -24,6 +23,8 @@ use crate::forest::provider::Provider;
 use crate::forest::record::ForestRegistryRecord;
 use crate::forest::report::ForestListing;
 use crate::registry_client::RegistryClient;
+use crate::ui::interrupt::InterruptedCommandHint;
+use crate::ui::progress::ProgressReporter;
 use crate::ui::{CliCommandResult, Ui};
 use checks::{SetupCheckArea, SetupCheckCollector};
 use hetzner::accounts::{ShareAccount, StorageBoxSubaccountManager};
@@ -139,23 +140,19 @@ pub(crate) async fn check_setup(
     checks.into_output()
 }
 
-/// Maximum wait for a newly created host name to propagate through DNS.
-const DNS_PROPAGATION_TIMEOUT: Duration = Duration::from_secs(300);
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
-
-/// Waits until the configured share responds.
+/// Waits until the configured share accepts the account that was just created for it.
 ///
 /// # Errors
-/// Returns the last error if the share is still unavailable after the timeout.
+/// Returns the first error that waiting cannot resolve.
 pub(crate) async fn wait_for_share(cx: &CliCommandContext<'_>) -> Result<(), CliError> {
     let provider = HetznerProvider::open(cx.config_path, cx.env)?;
-    let poller = Poller::new(DNS_PROPAGATION_TIMEOUT, POLL_INTERVAL);
-    let mut progress = cx.ui.progress();
-    while let Err(err) = provider.registry_client.directory_exists() {
-        progress.set_status("registry", &err.message);
-        poller.pause_or(err).await?;
-    }
-    Ok(())
+    let mut progress = cx.ui.progress().with_resume_hint(InterruptedCommandHint {
+        notice: "the configuration is complete, but its Storage Box subaccount does not work yet".to_owned(),
+        resume_command: "morpheus check storage".to_owned(),
+        undo_command: None,
+    });
+    let attempt = async |_: &mut ProgressReporter| provider.registry_client.directory_exists().map(drop);
+    hetzner::activation::retry_until_active(cx.env, "registry", &mut progress, attempt).await
 }
 
 /// Returns the error for an operation on a forest that morpheus did not plant.
@@ -213,13 +210,14 @@ pub(crate) trait PlantForestCommand {
 }
 
 /// Runs a command that creates a forest at the provider `provider_kind`. `engine` is the default engine for a local
-/// forest.
+/// forest. `cloud_servers` overrides the configuration of a cloud forest.
 ///
 /// # Errors
 /// Returns the command's error, or a [`CliError`] if the provider is not configured.
 pub(crate) async fn run_with_provider(
     provider_kind: config::MachineProviderKind,
     engine: EngineBinarySelectionConfig,
+    cloud_servers: &CloudServerArgs,
     command: &impl PlantForestCommand,
     cx: &CliCommandContext<'_>,
 ) -> Result<CliCommandResult, CliError> {
@@ -228,8 +226,13 @@ pub(crate) async fn run_with_provider(
             command.run(&LocalForestProvider::open(cx.env)?.with_engine(engine), &[], cx).await
         }
         config::MachineProviderKind::Hetzner => {
-            let provider = HetznerProvider::open(cx.config_path, cx.env)?;
+            let mut provider = HetznerProvider::open(cx.config_path, cx.env)?;
             provider.api()?;
+            let machine = &mut provider.machine;
+            machine.server_type = cloud_servers.server_type.clone().or(machine.server_type.take());
+            if let Some(location) = &cloud_servers.location {
+                machine.location.clone_from(location);
+            }
             command.run(&provider, &local_forest_names(cx.env)?, cx).await
         }
         config::MachineProviderKind::Ssh => {

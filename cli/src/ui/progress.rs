@@ -127,6 +127,14 @@ impl ProgressReporter {
         }
     }
 
+    /// Removes all spinners, so that they do not draw over a prompt. They return with their next status.
+    pub fn clear(&mut self) {
+        if let ProgressDisplayMode::Spinners(spinners) = &self.mode {
+            drop(spinners.clear_and_lock());
+            self.last_messages.clear();
+        }
+    }
+
     /// Shows the final result for `node`. On a terminal, a permanent line replaces the spinner.
     pub fn finish(&mut self, node: &str, message: &str) {
         let ProgressDisplayMode::Spinners(spinners) = &self.mode else {

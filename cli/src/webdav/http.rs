@@ -10,7 +10,10 @@ use std::time::{Duration, Instant};
 use forest_core::http::{self, BodyReadError, ProxyPolicy, TrustRoots};
 use forest_core::registry::{MAX_DOCUMENT_BYTES, RegistryBackendErrorKind};
 use forest_core::secret::Secret;
+use forest_core::storage_box;
+use reqwest::dns::{Addrs, Name, Resolve, Resolving};
 use reqwest::header::{CONTENT_LENGTH, ETAG, HeaderMap, LAST_MODIFIED, LOCATION};
+use tokio::net::lookup_host;
 use url::Url;
 
 use super::blocking::AsyncRuntimeThread;
@@ -231,7 +234,27 @@ fn classify_error(err: &reqwest::Error) -> HttpTransportError {
 
 /// Returns a builder for a client of the WebDAV server at `location`.
 pub(super) fn client_builder(location: &WebDavRegistryUrl) -> reqwest::ClientBuilder {
-    http::client_builder(ProxyPolicy::unless_loopback(location.is_local()), TrustRoots::System).http1_only()
+    http::client_builder(ProxyPolicy::unless_loopback(location.is_local()), TrustRoots::System)
+        .http1_only()
+        .dns_resolver(Arc::new(StorageBoxResolver))
+}
+
+/// The system's resolver, except that a Storage Box subaccount whose name does not resolve yet gets the addresses of its
+/// Storage Box. TLS still verifies the subaccount's name.
+struct StorageBoxResolver;
+
+impl Resolve for StorageBoxResolver {
+    fn resolve(&self, name: Name) -> Resolving {
+        Box::pin(async move {
+            let host = name.as_str().to_owned();
+            let main_host = storage_box::main_host(&host);
+            let addresses = match (lookup_host((host, 0)).await, main_host) {
+                (Err(_), Some(main_host)) => lookup_host((main_host, 0)).await?,
+                (addresses, _) => addresses?,
+            };
+            Ok(Box::new(addresses) as Addrs)
+        })
+    }
 }
 
 /// Finds a rustls error inside nested I/O errors, which do not expose it through `source`.

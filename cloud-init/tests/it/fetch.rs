@@ -1,4 +1,4 @@
-//! Runs the commands of the user data locally, with the real curl and sha256sum, in a temporary directory.
+//! Runs the script of the user data locally, with the real curl and sha256sum, in a temporary directory.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
@@ -18,7 +18,6 @@ const FAKE_BINARY: &str = "hello\n";
 #[derive(Deserialize)]
 struct CloudInitConfigDocument {
     write_files: Vec<CloudInitWriteFile>,
-    runcmd: Vec<Vec<String>>,
 }
 
 #[derive(Deserialize)]
@@ -27,49 +26,67 @@ struct CloudInitWriteFile {
     content: String,
 }
 
-/// Serves one HTTP request. Returns the URL and a thread that yields the request's Basic credentials.
-fn serve_once(status: &'static str) -> (String, thread::JoinHandle<Option<String>>) {
+/// The path of the installation script, relative to the test's directory.
+const SCRIPT_PATH: &str = "var/lib/cloud/scripts/per-boot/install-forest-agent";
+
+/// Serves one HTTP request for each of `statuses`. Returns the URL and a thread that yields the last request's Basic
+/// credentials.
+fn serve(statuses: &'static [u16]) -> (String, thread::JoinHandle<Option<String>>) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("http://{}/agent", listener.local_addr().unwrap());
     let server_thread = thread::spawn(move || {
-        let (mut stream, _) = listener.accept().unwrap();
-        let head: Vec<String> = BufReader::new(stream.try_clone().unwrap())
-            .lines()
-            .map(Result::unwrap)
-            .take_while(|line| !line.is_empty())
-            .collect();
-        write!(
-            stream,
-            "HTTP/1.1 {status}\r\nContent-Length: {}\r\nConnection: close\r\n\r\n{FAKE_BINARY}",
-            FAKE_BINARY.len()
-        )
-        .unwrap();
-        head.iter().find_map(|line| line.strip_prefix("Authorization: Basic ").map(str::to_owned))
+        let mut credentials = None;
+        for status in statuses {
+            let (mut stream, _) = listener.accept().unwrap();
+            let head: Vec<String> = BufReader::new(stream.try_clone().unwrap())
+                .lines()
+                .map(Result::unwrap)
+                .take_while(|line| !line.is_empty())
+                .collect();
+            let length = FAKE_BINARY.len();
+            let response = format!(
+                "HTTP/1.1 {status} X\r\nContent-Length: {length}\r\nConnection: close\r\n\r\n{FAKE_BINARY}"
+            );
+            stream.write_all(response.as_bytes()).unwrap();
+            credentials =
+                head.iter().find_map(|line| line.strip_prefix("Authorization: Basic ").map(str::to_owned));
+        }
+        credentials
     });
     (url, server_thread)
 }
 
-/// Runs the script that cloud-init would generate, with all paths moved below `dir` and the agent downloaded from
-/// `url`. The VM tests cover TLS.
-fn run_script(dir: &Path, user_data: &str, url: &str) -> Output {
+/// Writes the files of the user data as cloud-init would, with all paths moved below `dir` and the agent downloaded from
+/// `url`. The simulated cloud covers TLS and name lookups.
+fn write_files(dir: &Path, user_data: &str, url: &str) {
     let config: CloudInitConfigDocument = serde_saphyr::from_str(user_data).unwrap();
-    let relocate = |text: &str| {
-        let prefix_path = |from: &str, text: String| text.replace(from, &format!("{}{from}", dir.display()));
-        prefix_path("/run/forest-plant", prefix_path("/usr/local/bin", text.to_owned()))
+    let relocate = |line: &str| {
+        if line.starts_with("url = ") {
+            return format!("url = \"{url}\"\n");
+        }
+        let prefix_path = |text: String, from: &str| text.replace(from, &format!("{}{from}", dir.display()));
+        ["/etc/morpheus", "/usr/local/bin"].into_iter().fold(line.replace("=https", "=http"), prefix_path)
+            + "\n"
     };
-    for folder in ["run/forest-plant", "usr/local/bin"] {
-        fs::create_dir_all(dir.join(folder)).unwrap();
+    fs::create_dir_all(dir.join("usr/local/bin")).unwrap();
+    for file in &config.write_files {
+        let path = dir.join(file.path.trim_start_matches('/'));
+        fs::create_dir_all(path.parent().unwrap()).unwrap();
+        fs::write(path, file.content.lines().map(relocate).collect::<String>()).unwrap();
     }
-    for file in config.write_files.iter().filter(|file| file.path.starts_with("/run")) {
-        let lines = file.content.lines();
-        let lines = lines
-            .map(|line| if line.starts_with("url = ") { format!("url = \"{url}\"") } else { relocate(line) });
-        fs::write(relocate(&file.path), lines.map(|line| line + "\n").collect::<String>()).unwrap();
-    }
-    let quoted =
-        |arg: &String| format!("'{}'", relocate(arg).replace('\'', r"'\''").replace("=https", "=http"));
-    let line = |args: &Vec<String>| args.iter().map(quoted).collect::<Vec<_>>().join(" ") + "\n";
-    Command::new("sh").arg("-c").arg(config.runcmd.iter().map(line).collect::<String>()).output().expect("sh")
+}
+
+/// Runs the installation script below `dir`, with the shell commands `sleep` in place of each delay.
+fn boot(dir: &Path, sleep: &str) -> Output {
+    let mut command = Command::new("sh");
+    command.args(["-ec", &format!("sleep() {{ {sleep}; }}; . \"$0\"")]).arg(dir.join(SCRIPT_PATH));
+    command.env_clear().env("PATH", format!("{}:/usr/bin:/bin", dir.display())).output().expect("sh")
+}
+
+/// Runs a first boot that prints its delays instead of waiting.
+fn run_script(dir: &Path, user_data: &str, url: &str) -> Output {
+    write_files(dir, user_data, url);
+    boot(dir, "echo \"sleep $1\"")
 }
 
 fn lossy_utf8(bytes: &[u8]) -> String {
@@ -84,7 +101,7 @@ fn cloud_init_download_sends_a_password_with_special_characters_unchanged() {
         let dir = tempfile::tempdir().unwrap();
         let mut inputs = example_inputs();
         inputs.share.password = Secret::from(password);
-        let (url, server_thread) = serve_once("200 OK");
+        let (url, server_thread) = serve(&[200]);
         run_script(dir.path(), &render(&inputs), &url);
         let credentials = server_thread.join().unwrap().expect("an Authorization header");
         assert_eq!(decode_base64(&credentials), format!("u12345:{password}"));
@@ -94,7 +111,7 @@ fn cloud_init_download_sends_a_password_with_special_characters_unchanged() {
 #[test]
 fn cloud_init_installs_and_runs_the_downloaded_agent_if_its_sha256_matches() {
     let dir = tempfile::tempdir().unwrap();
-    let (url, _) = serve_once("200 OK");
+    let (url, _) = serve(&[200]);
     let output = run_script(dir.path(), &render(&example_inputs()), &url);
     // The file is not a real binary, so this error proves that it was run.
     assert!(lossy_utf8(&output.stderr).contains("hello: not found"), "{output:?}");
@@ -105,7 +122,7 @@ fn cloud_init_installs_and_runs_the_downloaded_agent_if_its_sha256_matches() {
 fn cloud_init_never_runs_a_downloaded_agent_with_a_wrong_sha256() {
     let dir = tempfile::tempdir().unwrap();
     let user_data = render(&example_inputs()).replace(DIGEST, &"0".repeat(64));
-    let (url, _) = serve_once("200 OK");
+    let (url, _) = serve(&[200]);
     let output = run_script(dir.path(), &user_data, &url);
     assert!(!output.status.success());
     assert!(lossy_utf8(&output.stdout).contains("forest-agent.new: FAILED"), "{output:?}");
@@ -116,15 +133,41 @@ fn cloud_init_never_runs_a_downloaded_agent_with_a_wrong_sha256() {
 #[test]
 fn failed_cloud_init_download_reports_the_url_but_not_the_password() {
     let dir = tempfile::tempdir().unwrap();
-    let (url, _) = serve_once("404 Not Found");
+    let (url, _) = serve(&[404, 200]);
     let output = run_script(dir.path(), &render(&example_inputs()), &url);
-    assert_eq!(output.status.code(), Some(22), "{output:?}");
     let stderr = lossy_utf8(&output.stderr);
     assert!(
         stderr.contains(&format!("failed to download forest-agent from {url}: ")) && stderr.contains("404"),
         "{stderr}"
     );
     assert!(!stderr.contains("horse"), "{stderr}");
+}
+
+#[test]
+fn cloud_init_retries_the_download_until_it_succeeds_and_slows_down_after_refused_logins() {
+    let dir = tempfile::tempdir().unwrap();
+    let (url, _) = serve(&[503, 401, 403, 404, 401, 401, 401, 401, 401, 401, 401, 401, 401, 200]);
+    let stdout = lossy_utf8(&run_script(dir.path(), &render(&example_inputs()), &url).stdout);
+    let delays: Vec<&str> = stdout.lines().filter_map(|line| line.strip_prefix("sleep ")).collect();
+    assert_eq!(delays.join(" "), "5 30 60 5 90 120 150 180 210 240 270 300 300");
+    assert!(dir.path().join("usr/local/bin/forest-agent").exists());
+}
+
+#[test]
+fn cloud_init_resumes_the_installation_after_a_reboot_and_then_removes_its_files() {
+    let dir = tempfile::tempdir().unwrap();
+    let (url, _) = serve(&[401, 200]);
+    write_files(dir.path(), &render(&example_inputs()), &url);
+    // The downloaded agent runs this command, so it succeeds.
+    std::os::unix::fs::symlink("/bin/true", dir.path().join("hello")).unwrap();
+    let leftovers = [SCRIPT_PATH, "etc/morpheus/agent.curl", "usr/local/bin/forest-agent.new"];
+
+    assert_eq!(boot(dir.path(), "exit 99").status.code(), Some(99));
+    let second_boot = boot(dir.path(), "exit 99");
+
+    assert!(second_boot.status.success(), "{second_boot:?}");
+    assert!(dir.path().join("usr/local/bin/forest-agent").exists());
+    assert_eq!(leftovers.map(|path| dir.path().join(path).exists()), [false; 3]);
 }
 
 /// Decodes Base64 with the `base64` command.

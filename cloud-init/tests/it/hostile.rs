@@ -11,7 +11,6 @@ use super::{example_inputs, render};
 #[serde(deny_unknown_fields)]
 struct CloudInitConfigDocument {
     write_files: Vec<CloudInitWriteFile>,
-    runcmd: Vec<Vec<String>>,
 }
 
 #[derive(Debug, Deserialize)]
@@ -25,6 +24,11 @@ struct CloudInitWriteFile {
 impl CloudInitConfigDocument {
     fn parse(text: &str) -> Self {
         serde_saphyr::from_str(text).unwrap_or_else(|err| panic!("{err}:\n{text}"))
+    }
+
+    fn scripts(&self) -> Vec<&str> {
+        let executable = self.write_files.iter().filter(|file| file.permissions != "0600");
+        executable.map(|file| file.content.as_str()).collect()
     }
 
     fn file(&self, path: &str) -> &str {
@@ -114,6 +118,7 @@ proptest! {
         let agent: AgentYaml = serde_saphyr::from_str(config.file("/etc/morpheus/agent.yaml")).unwrap();
         prop_assert_eq!(agent.share.source, inputs.share.source);
         prop_assert_eq!(agent.share.username, username);
-        prop_assert_eq!(config.runcmd, CloudInitConfigDocument::parse(&render(&example_inputs())).runcmd);
+        let example = CloudInitConfigDocument::parse(&render(&example_inputs()));
+        prop_assert_eq!(config.scripts(), example.scripts());
     }
 }

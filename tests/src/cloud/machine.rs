@@ -2,10 +2,10 @@
 //!
 //! It has private `/etc`, `/opt`, `/run`, `/usr/local/bin` and `/var/lib` directories, and the Storage Box directory is
 //! bind-mounted in place of the share. There is no systemd, so `forest-agent install` is replaced with `forest-agent
-//! run`. The rest of the user data runs unchanged, including curl's download over TLS.
+//! run`. Delays are logged and shortened. The rest of the user data runs unchanged, including curl's name lookup and
+//! download over TLS.
 
 use std::ffi::OsStr;
-use std::fmt::Write as _;
 use std::fs;
 use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
 use std::os::unix::process::CommandExt as _;
@@ -18,11 +18,13 @@ use tempfile::TempDir;
 /// The entries of the host's `/etc` that are copied to a new simulated machine.
 const COPIED_ETC_ENTRIES: [&str; 6] = ["passwd", "group", "nsswitch.conf", "hosts", "ssl", "ld.so.cache"];
 
+/// The directory of the scripts that cloud-init runs at every boot.
+const PER_BOOT_SCRIPTS_DIR: &str = "/var/lib/cloud/scripts/per-boot/";
+
 /// The parts of cloud-init user data that a simulated machine executes.
 #[derive(Deserialize)]
 struct CloudInitUserData {
     write_files: Vec<CloudInitFileEntry>,
-    runcmd: Vec<Vec<String>>,
 }
 
 #[derive(Deserialize)]
@@ -51,11 +53,18 @@ impl SimulatedMachine {
         let config: CloudInitUserData =
             serde_saphyr::from_str(user_data).expect("the user data is not a valid cloud-config");
         let mut machine = Self::create(name);
-        for file in &config.write_files {
-            machine.write_file(file);
+        fs::write(machine.path("etc/resolv.conf"), super::resolv_conf())
+            .expect("failed to write resolv.conf");
+        let mut run_scripts = String::new();
+        for mut file in config.write_files {
+            if file.path.starts_with(PER_BOOT_SCRIPTS_DIR) {
+                file.content = adapt_install_script(&file.content);
+                run_scripts = format!("exec {}\n", file.path);
+            }
+            machine.write_file(&file);
         }
         let share = format!("mount --bind {} /mnt/forest\n", share.display());
-        let script = machine.bind_mount_script() + &share + &render_runcmd(&config.runcmd);
+        let script = machine.bind_mount_script() + &share + &run_scripts;
         // A real machine already trusts the CA of the Storage Box's certificate.
         let variables = [("CURL_CA_BUNDLE", certificate.as_os_str())];
         machine.start(namespace, &["--mount"], &script, &variables);
@@ -139,12 +148,12 @@ impl SimulatedMachine {
 
     /// Maps a path inside the simulated machine to its path on the host.
     fn host_path(&self, path: &str) -> PathBuf {
-        for (part, dir) in [("/etc/", "etc"), ("/run/", "run")] {
+        for (part, dir) in [("/etc/", "etc"), ("/var/lib/", "var-lib")] {
             if let Some(rest) = path.strip_prefix(part) {
                 return self.path(dir).join(rest);
             }
         }
-        panic!("the user data writes to {path}, but the simulated machine supports only /etc and /run");
+        panic!("the user data writes to {path}, but the simulated machine supports only /etc and /var/lib");
     }
 
     fn write_file(&self, file: &CloudInitFileEntry) {
@@ -185,21 +194,14 @@ impl SimulatedMachine {
     }
 }
 
-/// Renders the commands of a cloud-config as a shell script.
-fn render_runcmd(commands: &[Vec<String>]) -> String {
-    let mut script = String::new();
-    for command in commands {
-        let args: Vec<String> = match command.as_slice() {
-            // Run the agent as the systemd unit would. The `exec` does not return.
-            [agent, verb] if verb == "install" => {
-                vec!["exec".to_owned(), shell_quote(agent), "run".to_owned()]
-            }
-            args => args.iter().map(|arg| shell_quote(arg)).collect(),
-        };
-        // Writing to a String cannot fail.
-        let _ = writeln!(script, "{}", args.join(" "));
-    }
+/// Adapts the installation script to a machine without systemd, and to a test that must not wait.
+fn adapt_install_script(script: &str) -> String {
+    let shortcuts = "\nsleep() { echo \"sleep $1\"; command sleep 0.1; }\nsync() { :; }\n";
     script
+        .replacen('\n', shortcuts, 1)
+        .replace("/usr/local/bin/forest-agent install\n", "")
+        // Run the agent as the systemd unit would. The `exec` does not return.
+        .replace("/usr/local/bin/forest-agent status --wait 60s", "exec /usr/local/bin/forest-agent run")
 }
 
 impl Drop for SimulatedMachine {
@@ -213,10 +215,6 @@ impl Drop for SimulatedMachine {
         }
         self.kill();
     }
-}
-
-fn shell_quote(arg: &str) -> String {
-    format!("'{}'", arg.replace('\'', r"'\''"))
 }
 
 /// Returns a process that exits immediately, as a placeholder until the simulated machine is started.

@@ -1,4 +1,4 @@
-//! A private cloud for one test: a fake Hetzner Cloud API, a Storage Box (a real Apache), the operator's host and
+//! A private cloud for one test: a fake Hetzner Cloud API, a Storage Box (a real Apache, and DNS), the operator's host and
 //! simulated machines. Each host has its own namespaces. Requires root. Everything is removed on drop.
 //!
 //! ```text
@@ -12,7 +12,7 @@ mod machine;
 mod tunnel;
 
 use std::collections::BTreeMap;
-use std::net::Ipv6Addr;
+use std::net::{Ipv6Addr, UdpSocket};
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -24,8 +24,10 @@ pub use fake_agent::{FakeAgentResponses, HealthReportFn, health_report};
 pub use machine::SimulatedMachine;
 pub use tunnel::SshTunnel;
 
-use crate::apache::{ApacheOptions, ApacheServer, USER};
-use crate::fake_hetzner::{FakeHetzner, FakeHetznerCallbacks, StorageBoxSubaccountLogin};
+use crate::apache::{ApacheOptions, ApacheServer, PORT, SUBACCOUNT_PORT, USER};
+use crate::fake_hetzner::{
+    FakeHetzner, FakeHetznerCallbacks, STORAGE_BOX_DOMAIN, StorageBoxDnsServer, StorageBoxSubaccountLogin,
+};
 use crate::netns::SimulatedHostsBridgeNetwork;
 use crate::wait::wait_until;
 
@@ -58,6 +60,8 @@ enum RunningServerSimulation {
 pub struct SimulatedCloud {
     /// The fake Hetzner API.
     pub api: FakeHetzner,
+    /// The DNS server of all hosts, which also delays new Storage Box sub-accounts.
+    pub dns: StorageBoxDnsServer,
     /// The Apache WebDAV server that simulates the Hetzner Storage Box.
     pub storage: ApacheServer,
     servers: Arc<SimulatedCloudMachinePool>,
@@ -112,19 +116,27 @@ impl SimulatedCloud {
         let on_storage_box_ordered =
             Arc::new(move |password: &str| ApacheServer::change_password(&users, password));
         let accounts = storage.subaccounts_file();
-        let on_subaccount_changed = Arc::new(move |username: &str, password: Option<&str>| {
+        let set_login = Arc::new(move |username: &str, password: Option<&str>| {
             ApacheServer::set_subaccount(&accounts, username, password);
         });
+        let storage_ip = host_address(0, STORAGE_BOX_HOST);
+        let socket = servers.network.in_namespace(STORAGE_BOX_HOST, || UdpSocket::bind((storage_ip, 53)));
+        let dns =
+            StorageBoxDnsServer::start(socket.expect("failed to bind the DNS port"), storage_ip, set_login);
+        let on_subaccount_changed = dns.subaccount_callback();
+        let etc = servers.cli_host_etc_dir();
+        std::fs::create_dir_all(&etc).expect("failed to create a directory");
+        std::fs::write(etc.join("resolv.conf"), resolv_conf()).expect("failed to write resolv.conf");
         let api = FakeHetzner::with_listener(
             listener,
             FakeHetznerCallbacks { on_storage_box_ordered, on_subaccount_changed, ..api_hooks(&servers) },
         );
-        let host = storage.url("").trim_start_matches("https://").trim_end_matches('/').to_owned();
+        let host = format!("{USER}.{STORAGE_BOX_DOMAIN}:{PORT}");
         api.add_storage_box("files", USER, &host);
         api.enable_storage_box_access();
         api.project().storage_box_names.new_box = (USER.to_owned(), host);
-        api.project().storage_box_names.subaccount_host = Some(storage.subaccount_host());
-        Self { api, storage, servers }
+        api.project().storage_box_names.subaccount_port = Some(SUBACCOUNT_PORT);
+        Self { api, dns, storage, servers }
     }
 
     /// Sets how new cloud servers are simulated from now on: as a machine, a fake agent or not at all.
@@ -269,10 +281,16 @@ impl Drop for SimulatedCloud {
         for id in ids {
             self.servers.delete(id);
         }
+        let _ = std::fs::remove_dir_all(self.servers.cli_host_etc_dir());
     }
 }
 
 impl SimulatedCloudMachinePool {
+    /// Returns the directory whose files `ip netns exec` mounts over those in `/etc` on the operator's host.
+    fn cli_host_etc_dir(&self) -> PathBuf {
+        PathBuf::from("/etc/netns").join(self.network.namespace(CLI_HOST))
+    }
+
     fn running(&self) -> std::sync::MutexGuard<'_, BTreeMap<u64, (usize, RunningServerSimulation)>> {
         self.running.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -328,6 +346,11 @@ fn api_hooks(servers: &Arc<SimulatedCloudMachinePool>) -> FakeHetznerCallbacks {
         on_server_deleted: Arc::new(move |id| on_delete.track_operation(|| on_delete.delete(id))),
         ..FakeHetznerCallbacks::default()
     }
+}
+
+/// Returns the `resolv.conf` of the simulated hosts.
+fn resolv_conf() -> String {
+    format!("nameserver {}\n", host_address(0, STORAGE_BOX_HOST))
 }
 
 /// Returns the IPv6 subnet number of the simulated cloud server `id`.

@@ -20,7 +20,7 @@ pub(super) fn types() -> Vec<Value> {
         let price = |(location, ..): &(&str, &str, &str)| {
             json!({"location": location, "price_hourly": {"net": "0.0051", "gross": "0.0061"},
                    "price_monthly": {"net": format!("{net:.4}"), "gross": format!("{:.4}", net * 1.19)},
-                   "setup_fee": {"net": "0.0000", "gross": "0.0000"}})
+                   "setup_fee": {"net": "1.5000", "gross": "1.7850"}})
         };
         json!({"id": 1300 + n, "name": name, "description": name.to_uppercase(), "size": size << 40,
                "snapshot_limit": 10, "automatic_snapshot_limit": 10, "subaccounts_limit": 200,

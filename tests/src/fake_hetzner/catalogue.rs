@@ -12,13 +12,20 @@ pub const LOCATIONS: [(&str, &str, &str); 4] = [
 ];
 
 /// The fake Hetzner API's server types, as (name, cores, memory in GB, architecture, monthly price in cents).
-const SERVER_TYPES: [(&str, u32, u32, &str, u32); 5] = [
+const SERVER_TYPES: [(&str, u32, u32, &str, u32); 6] = [
     ("cx22", 2, 4, "x86", 379),
     ("cx23", 2, 4, "x86", 349),
     ("cpx22", 2, 4, "x86", 649),
     ("cx33", 4, 8, "x86", 549),
     ("cax11", 2, 4, "arm", 379),
+    ("cx43", 8, 16, "x86", 599),
 ];
+
+/// Returns every pair of a CX server type and a location.
+pub(super) fn cx_offers() -> impl Iterator<Item = (String, String)> {
+    let types = SERVER_TYPES.into_iter().filter(|(name, ..)| name.starts_with("cx"));
+    types.flat_map(|(name, ..)| LOCATIONS.map(|(location, ..)| (name.to_owned(), location.to_owned())))
+}
 
 /// Handles `GET /locations` in the fake Hetzner API.
 #[must_use]
@@ -60,15 +67,17 @@ fn server_type(n: usize, (name, cores, memory, arch, cents): (&str, u32, u32, &s
            "architecture": arch, "deprecated": false, "deprecation": null, "prices": prices, "locations": locations})
 }
 
-/// Handles `GET /images` in the fake Hetzner API.
+/// Handles `GET /images` in the fake Hetzner API. `ubuntu-22.04` is deprecated.
 #[must_use]
 pub fn images() -> Vec<Value> {
-    let names = ["debian-12", "debian-13", "ubuntu-24.04"];
+    let names = ["debian-12", "debian-13", "ubuntu-24.04", "ubuntu-22.04"];
     let variants = names.iter().flat_map(|name| ["x86", "arm"].map(|arch| (*name, arch)));
     let image = |(n, (name, arch)): (usize, (&str, &str))| {
-        json!({"id": 1000 + n, "type": "system", "status": "available", "name": name, "description": name,
+        let deprecation =
+            (name == "ubuntu-22.04").then(|| json!({"unavailable_after": "2099-01-01T00:00:00Z"}));
+        json!({"id": 1000 + n, "deprecation": deprecation, "type": "system", "status": "available", "name": name, "description": name,
                "os_flavor": name.split('-').next(), "os_version": name.split('-').next_back(),
-               "architecture": arch, "rapid_deploy": true, "deprecated": null, "labels": {}})
+               "architecture": arch, "rapid_deploy": true, "labels": {}})
     };
     variants.enumerate().map(image).collect()
 }

@@ -137,6 +137,7 @@ fn dispatch(
         ("POST", ["servers", id, "actions", "poweron"]) => {
             servers::power_on(&mut shared.project(), number(id))
         }
+        ("POST", ["servers", id, "actions", "rebuild"]) => servers::rebuild(shared, number(id), body),
         ("POST", ["ssh_keys"]) => keys::create_key(&mut shared.project(), body),
         ("POST", ["firewalls"]) => keys::create_firewall(&mut shared.project(), body),
         ("POST", ["firewalls", id, "actions", action_name]) => {

@@ -1,11 +1,15 @@
 //! A fake Hetzner Cloud API on loopback, with the documented JSON formats. It simulates asynchronous actions,
 //! pagination, rate limits, limited capacity and injected faults. Tests can inspect and change its state.
 //!
+//! By default it is as unhelpful as users describe the live service: every CX type is sold out in every location,
+//! although the catalogue lists them as available. [`StorageBoxDnsServer`] adds the delays of new subaccounts.
+//!
 //! Time is counted in requests: an action finishes a fixed number of requests after it started, so no test waits for a
 //! clock.
 
 mod boxes;
 pub mod catalogue;
+mod dns;
 pub mod faults;
 mod http;
 mod keys;
@@ -20,6 +24,7 @@ use serde_json::{Value, json};
 use tokio::net::TcpListener;
 use tokio::runtime::Runtime;
 
+pub use dns::{STORAGE_BOX_DOMAIN, StorageBoxDnsServer, SubaccountDelays};
 pub use faults::{ApiFaultInjectionRule, InjectedApiFault};
 pub use world::{FakeHetznerProject, RecordedApiRequest};
 
@@ -231,6 +236,31 @@ impl FakeHetzner {
     pub fn disable_webdav(&self) {
         for storage_box in self.project().table("storage_boxes").values_mut() {
             storage_box["access_settings"]["webdav_enabled"] = false.into();
+        }
+    }
+
+    /// Locks every Storage Box, as Hetzner does after an unpaid invoice.
+    pub fn lock_storage_boxes(&self) {
+        for storage_box in self.project().table("storage_boxes").values_mut() {
+            storage_box["status"] = "locked".into();
+        }
+    }
+
+    /// Adds somebody else's SSH key to the fake Hetzner project.
+    pub fn add_unmanaged_ssh_key(&self, name: &str) {
+        let mut project = self.project();
+        let id = project.allocate_id();
+        let key =
+            json!({"id": id, "name": name, "public_key": format!("ssh-ed25519 OTHER{id}"), "labels": {}});
+        project.table("ssh_keys").insert(id, key);
+    }
+
+    /// Sets the net monthly price of a server type in all locations.
+    pub fn set_monthly_price(&self, server_type: &str, net: &str) {
+        let mut project = self.project();
+        let matching = project.table("server_types").values_mut().filter(|kind| kind["name"] == server_type);
+        for price in matching.filter_map(|kind| kind["prices"].as_array_mut()).flatten() {
+            price["price_monthly"]["net"] = net.into();
         }
     }
 

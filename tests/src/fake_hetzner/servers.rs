@@ -1,4 +1,4 @@
-//! The fake API's endpoints for creating, powering on and deleting servers.
+//! The fake API's endpoints for creating, rebuilding, powering on and deleting servers.
 
 use std::sync::Arc;
 
@@ -41,6 +41,29 @@ pub(super) fn create(shared: &Arc<FakeHetznerHandlerState>, body: &Value) -> Han
         });
     }
     Ok((201, response))
+}
+
+/// Replaces a server's simulated machine with one that runs the request's user data.
+pub(super) fn rebuild(shared: &Arc<FakeHetznerHandlerState>, server_id: u64, body: &Value) -> HandlerResult {
+    let mut project = shared.project();
+    let name = project.get("servers", server_id)?["name"].clone();
+    project.get("images", body["image"].as_str().and_then(|id| id.parse().ok()).unwrap_or_default())?;
+    if project.is_locked(server_id) {
+        return Err((423, "locked", "server is locked".to_owned()));
+    }
+    let action = project.start_action("rebuild_server", "server", server_id);
+    if let Some(on_created) = shared.hooks.on_server_created.clone() {
+        project.servers_being_created.insert(server_id);
+        let guard = ServerBeingCreatedGuard(Arc::clone(shared), server_id);
+        let on_deleted = Arc::clone(&shared.hooks.on_server_deleted);
+        let request = json!({"name": name, "user_data": body["user_data"]});
+        tokio::task::spawn_blocking(move || {
+            on_deleted(server_id);
+            on_created(server_id, request);
+            drop(guard);
+        });
+    }
+    Ok((201, json!({"action": action, "root_password": null})))
 }
 
 /// A guard that marks a cloud server's simulated machine as being created, until it is dropped.
@@ -103,7 +126,12 @@ fn is_host_name(name: &str) -> bool {
 fn reserve_capacity(project: &mut FakeHetznerProject, body: &Value) -> Result<(), ApiErrorResponse> {
     let key = |key: &str| body[key].as_str().unwrap_or_default().to_owned();
     match project.capacity.get_mut(&(key("server_type"), key("location"))) {
-        Some(0) => Err((412, "resource_unavailable", "error during placement".to_owned())),
+        // The live API has three ways to say this.
+        Some(0) => Err(match key("location").as_str() {
+            "fsn1" => (422, "invalid_input", "unsupported location for server type".to_owned()),
+            "nbg1" => (403, "maintenance", "cannot perform operation due to maintenance".to_owned()),
+            _ => (412, "resource_unavailable", "error during placement".to_owned()),
+        }),
         Some(remaining) => {
             *remaining -= 1;
             Ok(())

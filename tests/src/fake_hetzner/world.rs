@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Map, Value, json};
 
-use super::catalogue;
 use super::faults::{ApiFaultInjectionRule, InjectedApiFault};
+use super::{STORAGE_BOX_DOMAIN, catalogue};
 
 /// An API error, as (HTTP status, error code, message).
 pub(super) type ApiErrorResponse = (u16, &'static str, String);
@@ -27,8 +27,8 @@ pub struct RecordedApiRequest {
 pub struct FakeStorageBoxNames {
     /// The (user name, host) that every new Storage Box gets.
     pub new_box: (String, String),
-    /// The host name of all Storage Box sub-accounts. With `None`, each has a host named after it, as in the real API.
-    pub subaccount_host: Option<String>,
+    /// The port that is appended to the host names of Storage Box sub-accounts, if WebDAV is not on port 443.
+    pub subaccount_port: Option<u16>,
     /// The number of Storage Box sub-accounts ever created.
     pub(super) subaccount_count: usize,
 }
@@ -57,7 +57,7 @@ pub struct FakeHetznerProject {
     /// The fake API's rate limit, as (requests per hour, requests remaining). It is never replenished.
     pub rate_limit: (u64, u64),
     /// The number of cloud servers that can still be created per (server type, location). Pairs that are not listed are
-    /// unlimited.
+    /// unlimited. At first, all CX types are sold out.
     pub capacity: BTreeMap<(String, String), usize>,
     /// The names that the fake API gives to new Storage Boxes and their sub-accounts.
     pub storage_box_names: FakeStorageBoxNames,
@@ -92,10 +92,10 @@ impl FakeHetznerProject {
             max_page_size: 50,
             server_limit: 100,
             rate_limit: (3600, 3600),
-            capacity: BTreeMap::new(),
+            capacity: catalogue::cx_offers().map(|offer| (offer, 0)).collect(),
             storage_box_names: FakeStorageBoxNames {
                 new_box: ("u1337".to_owned(), "u1337.your-storagebox.test".to_owned()),
-                subaccount_host: None,
+                subaccount_port: None,
                 subaccount_count: 0,
             },
             failing_actions: Vec::new(),
@@ -240,8 +240,9 @@ impl FakeHetznerProject {
             let id = action_json["subaccount_id"].as_u64().unwrap_or_default();
             let name =
                 self.get("subaccounts", id).map(|subaccount| subaccount["name"].clone()).unwrap_or_default();
-            let default_host = format!("{}.your-storagebox.test", name.as_str().unwrap_or_default());
-            let host = self.storage_box_names.subaccount_host.clone().unwrap_or(default_host);
+            let port =
+                self.storage_box_names.subaccount_port.map(|port| format!(":{port}")).unwrap_or_default();
+            let host = format!("{}.{STORAGE_BOX_DOMAIN}{port}", name.as_str().unwrap_or_default());
             self.update("subaccounts", id, json!({"username": name, "server": host}));
         }
         let previous_status =

@@ -42,7 +42,7 @@ fn labels() -> ResourceLabels {
 fn server(name: &str) -> CreateServerRequest {
     CreateServerRequest {
         name: name.to_owned(),
-        server_type: "cx23".to_owned(),
+        server_type: "cpx22".to_owned(),
         location: "fsn1".to_owned(),
         image: 1000,
         ssh_keys: Vec::new(),
@@ -164,6 +164,8 @@ async fn hetzner_request_with_transient_errors_is_attempted_at_most_six_times() 
         InjectedApiFault::Reject(504, "timeout"),
         InjectedApiFault::Reject(502, "bad_gateway"),
         InjectedApiFault::ProxyErrorPage(502),
+        InjectedApiFault::ProxyErrorPage(503),
+        InjectedApiFault::Reject(503, "unavailable"),
         InjectedApiFault::ProxyErrorPage(504),
         InjectedApiFault::LostResponse,
     ] {
@@ -189,7 +191,7 @@ async fn non_transient_hetzner_api_errors_are_not_retried() {
         (InjectedApiFault::Reject(409, "placement_error"), Reason::HetznerUnavailable),
         (InjectedApiFault::Reject(409, "uniqueness_error"), Reason::HetznerNameTaken),
         (InjectedApiFault::Reject(500, "server_error"), Reason::HetznerFault),
-        (InjectedApiFault::ProxyErrorPage(503), Reason::HetznerFault),
+        (InjectedApiFault::ProxyErrorPage(500), Reason::HetznerFault),
         (InjectedApiFault::ProxyErrorPage(200), Reason::HetznerFault),
         (InjectedApiFault::ProxyErrorPage(302), Reason::HetznerRefused),
     ] {

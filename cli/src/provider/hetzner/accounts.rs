@@ -3,8 +3,9 @@
 //!
 //! Only the node knows which account it uses, so passwords are never reset. An account is deleted only if its node is
 //! gone or has a new machine, if the node has just confirmed that it uses another account, or if this command created
-//! it for a machine that was then not created. An account that another command may be assigning to a node is left
-//! alone.
+//! it for a machine that no longer needs it. An account that another command may be assigning to a node is left alone.
+//!
+//! A label holds a digest of each account's random password, so whoever has the password finds the account again.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -21,7 +22,6 @@ use super::api::subaccounts::{CreateSubaccountRequest, StorageBoxSubaccount};
 use super::api::types::{CloudServer, HetznerAction, ResourceLabels};
 use super::api::{HetznerApiError, endpoints};
 use super::labels::{ForestCloudLabels, MANAGED_BY_LABEL};
-use super::storage_box::generate_password;
 use crate::config::registry::{SmbShare, smb_source};
 use crate::webdav::WebDavRegistryUrl;
 
@@ -29,6 +29,8 @@ use crate::webdav::WebDavRegistryUrl;
 pub const ACCOUNT_LABEL: &str = "account";
 /// Storage Box subaccount label that identifies the CLI host that the account belongs to.
 const CLI_HOST_LABEL: &str = "cli-host";
+/// Storage Box subaccount label that identifies a node's account by its password.
+const PASSWORD_DIGEST_LABEL: &str = "password-digest";
 /// Timeout for creating a Storage Box subaccount, longer than any observed duration.
 const ACCOUNT_CREATE_TIMEOUT: Duration = Duration::from_secs(300);
 /// Access settings for the nodes' Storage Box subaccounts. Nodes are inside Hetzner's network, so their passwords need
@@ -42,7 +44,7 @@ pub struct StorageBoxSubaccountManager {
     storage_box: StorageBox,
     /// The subaccounts' home directory, relative to the root of the Storage Box.
     home_dir: String,
-    /// Storage Box subaccounts that this command created. A retried server creation reuses the node's account.
+    /// Storage Box subaccounts that this command created or reused. A retried server creation reuses the node's account.
     created: RefCell<BTreeMap<NodeId, ShareAccount>>,
 }
 
@@ -91,6 +93,10 @@ impl StorageBoxSubaccountManager {
         Self { api, storage_box, home_dir, created: RefCell::default() }
     }
 
+    pub fn storage_box(&self) -> &StorageBox {
+        &self.storage_box
+    }
+
     /// Returns placeholder access details for a node's Storage Box subaccount that does not exist yet, for dry runs.
     pub fn placeholder_account(&self, password: Secret) -> Option<(SmbShare, WebDavRegistryUrl)> {
         let main = self.storage_box.username.as_deref()?;
@@ -99,7 +105,8 @@ impl StorageBoxSubaccountManager {
         Some((SmbShare { source: smb_source(location.host(), &username, &[]), username, password }, location))
     }
 
-    /// Creates a Storage Box subaccount for a node, or returns the one that this command already created for it.
+    /// Returns the node's Storage Box subaccount that has this password, and creates it if necessary. If this command
+    /// already has an account for the node, returns that one.
     ///
     /// # Errors
     /// Returns an [`HetznerApiError`] if a request fails. The account may have been created anyway.
@@ -107,15 +114,16 @@ impl StorageBoxSubaccountManager {
         &self,
         forest_labels: &ForestCloudLabels,
         node: &NodeId,
+        password: &Secret,
     ) -> Result<ShareAccount, HetznerApiError> {
         let created = self.created.borrow().get(node).cloned();
         if let Some(account) = created {
             return Ok(account);
         }
-        let labels = forest_labels.node_labels(node);
+        let mut labels = forest_labels.node_labels(node);
+        labels.insert(PASSWORD_DIGEST_LABEL.to_owned(), password_digest(password));
         let description = format!("node {node} of forest {}", forest_labels.forest);
-        let account =
-            self.create_account(labels, description, generate_password(), NODE_ACCESS_SETTINGS).await?;
+        let account = self.ensure_account(labels, description, password, NODE_ACCESS_SETTINGS).await?;
         self.created.borrow_mut().insert(node.clone(), account.clone());
         Ok(account)
     }
@@ -126,35 +134,35 @@ impl StorageBoxSubaccountManager {
     /// # Errors
     /// Fails in the same cases as [`Self::ensure_node_account`].
     pub async fn ensure_cli_account(&self, password: &Secret) -> Result<ShareAccount, HetznerApiError> {
-        let host_digest = const_hex::encode(Sha256::digest(password.expose()));
-        let host_labels = [MANAGED_BY_LABEL, (CLI_HOST_LABEL, &host_digest[..16])];
+        let digest = password_digest(password);
+        let labels = [MANAGED_BY_LABEL, (CLI_HOST_LABEL, &digest)];
+        let labels = labels.map(|(key, value)| (key.to_owned(), value.to_owned())).into();
+        let description = format!("morpheus on {}", rustix::system::uname().nodename().to_string_lossy());
+        self.ensure_account(labels, description, password, StorageBoxAccessSettings::REQUIRED).await
+    }
+
+    /// Returns the subaccount that has all of `labels`, and creates it if there is none.
+    async fn ensure_account(
+        &self,
+        labels: ResourceLabels,
+        description: String,
+        password: &Secret,
+        access_settings: StorageBoxAccessSettings,
+    ) -> Result<ShareAccount, HetznerApiError> {
+        let pairs: Vec<(&str, &str)> =
+            labels.iter().map(|(key, value)| (key.as_str(), value.as_str())).collect();
+        let selector = endpoints::label_selector(&pairs);
         let poller = Poller::new(ACCOUNT_CREATE_TIMEOUT, self.api.poll_interval());
-        loop {
-            let existing =
-                self.api.subaccounts(self.storage_box.id, &endpoints::label_selector(&host_labels)).await?;
-            match existing.into_iter().next() {
-                Some(existing) if existing.username.is_some() && existing.server.is_some() => {
-                    return self.to_share_account(existing, password.clone());
-                }
-                Some(_) => {
-                    let cause = "timed out waiting for a subaccount to become ready";
-                    poller.pause_or(self.invalid_response_error(cause)).await?;
-                }
-                None => {
-                    let labels = host_labels.map(|(key, value)| (key.to_owned(), value.to_owned())).into();
-                    let description =
-                        format!("morpheus on {}", rustix::system::uname().nodename().to_string_lossy());
-                    return self
-                        .create_account(
-                            labels,
-                            description,
-                            password.clone(),
-                            StorageBoxAccessSettings::REQUIRED,
-                        )
-                        .await;
-                }
+        while let Some(existing) =
+            self.api.subaccounts(self.storage_box.id, &selector).await?.into_iter().next()
+        {
+            if existing.username.is_some() && existing.server.is_some() {
+                return self.to_share_account(existing, password.clone());
             }
+            let cause = "timed out waiting for a subaccount to become ready";
+            poller.pause_or(self.invalid_response_error(cause)).await?;
         }
+        self.create_account(labels, description, password.clone(), access_settings).await
     }
 
     async fn create_account(
@@ -199,20 +207,24 @@ impl StorageBoxSubaccountManager {
     }
 
     /// Deletes the Storage Box subaccounts that this command created but no server references, because another command
-    /// created the server first or no server was created. For each server that does use this command's account, also
-    /// deletes the node's previous accounts listed in `previous`.
+    /// created the server first or the node is no longer wanted. Those of the nodes in `unfinished` are kept for the next
+    /// attempt. For each server that does use this command's account, also deletes the node's previous accounts listed
+    /// in `previous`.
     pub async fn delete_unused(
         &self,
         servers: &[CloudServer],
         previous: &[StorageBoxSubaccount],
+        unfinished: &[NodeId],
     ) -> Result<(), HetznerApiError> {
         let is_referenced =
             |id: u64| servers.iter().any(|server| server.labels.get(ACCOUNT_LABEL) == Some(&id.to_string()));
         let created: BTreeMap<String, u64> =
             self.created.borrow().iter().map(|(node, account)| (node.to_string(), account.id)).collect();
-        let unused = created.values().copied().filter(|id| !is_referenced(*id));
+        let is_unfinished = |name: &str| unfinished.iter().any(|node| node.as_str() == name);
+        let unused = created.iter().filter(|(node, id)| !is_referenced(**id) && !is_unfinished(node));
+        let unused = unused.map(|(_, id)| *id);
         let is_replaced = |account: &&StorageBoxSubaccount| {
-            created.get(account.node()).is_some_and(|id| is_referenced(*id))
+            created.get(account.node()).is_some_and(|id| is_referenced(*id) && *id != account.id)
         };
         let replaced = previous.iter().filter(is_replaced).map(|account| account.id);
         self.delete_accounts(unused.chain(replaced).collect()).await
@@ -253,6 +265,10 @@ impl StorageBoxSubaccountManager {
     fn invalid_response_error(&self, cause: &str) -> HetznerApiError {
         self.api.invalid_response_error(self.storage_box.id, cause)
     }
+}
+
+fn password_digest(password: &Secret) -> String {
+    const_hex::encode(&Sha256::digest(password.expose())[..8])
 }
 
 /// Returns whether a Storage Box subaccount is too old for any command to still be assigning it to a node.

@@ -182,6 +182,7 @@ async fn record_access_settings_check(checks: &mut SetupCheckCollector<'_>, fix:
                 Err(CliError::new(Reason::StorageboxAccessDisabled, message)),
             );
         }
+        Err(err) if err.reason == Reason::StorageboxLocked => checks.record("storage", "status", Err(err)),
         // The token may be limited to servers, or the box may be in another project.
         Ok(None) | Err(_) => {}
     }
@@ -280,8 +281,9 @@ async fn check_api(api: &HetznerClient, machine: &CloudMachineConfig) -> Result<
     let offers = rank_offers(machine, &catalogue, jiff::Timestamp::now())?;
     let best = &offers[0];
     let currency = &catalogue.currency;
+    let warning = catalogue.image_warning(best).map(|warning| format!("; {warning}")).unwrap_or_default();
     Ok(format!(
-        "the token is valid; a {} in {} costs {} {currency} per hour; morpheus manages {} in the project",
+        "the token is valid; a {} in {} costs {} {currency} per hour; morpheus manages {} in the project{warning}",
         best.server_type,
         best.location,
         best.hourly.net,

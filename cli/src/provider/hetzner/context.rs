@@ -1,7 +1,9 @@
 //! The context for commands on cloud forests: the API client, SMB and WebDAV access to the share, and the registry.
 
+use std::cell::RefCell;
 use std::path::{Path, PathBuf};
 
+use forest_core::id::NodeId;
 use forest_core::reason::Reason;
 
 use super::accounts::StorageBoxSubaccountManager;
@@ -37,6 +39,8 @@ pub struct HetznerProvider {
     pub http: NodeProbeHttpClient,
     /// Local records of the binaries that this CLI host has deployed.
     pub deployment_records: DeployedBinaryRecordStore,
+    /// The nodes whose servers `repair` has selected for a rebuild, until they are provisioned.
+    pub(super) failed_boots: RefCell<Vec<NodeId>>,
     pub(super) env: EnvironmentVariables,
     /// The Hetzner Cloud API client, or the error from creating it.
     api: Result<HetznerClient, CliError>,
@@ -73,6 +77,7 @@ impl HetznerProvider {
             ))?,
             http: NodeProbeHttpClient::new()?,
             deployment_records: DeployedBinaryRecordStore::new(env),
+            failed_boots: RefCell::default(),
             env: env.clone(),
             config_path,
             location,

@@ -3,7 +3,7 @@
 
 pub mod plan;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use forest_core::id::NodeId;
@@ -17,9 +17,9 @@ use tokio::time::Instant;
 use self::plan::{DesiredCloudResources, ServerCreationStep, SoldOutOffersAndTakenNames};
 use super::accounts;
 use super::api::types::{
-    CloudFirewallRef, CloudServer, CreateServerRequest, HetznerAction, NewServerIpFamilies,
+    CloudFirewallRef, CloudServer, CreateServerRequest, FirewallRule, HetznerAction, NewServerIpFamilies,
 };
-use super::api::{HetznerApiError, HetznerClient, HetznerErrorCode};
+use super::api::{HetznerApiError, HetznerClient};
 use super::destroy::{delete_servers, delete_unused_ssh_keys, destroy_resources};
 use super::inventory::CloudInventory;
 use super::labels::ForestCloudLabels;
@@ -57,6 +57,9 @@ impl<F: Fn(&NodeId) -> Secret> CloudInitUserDataGenerator for F {
     }
 }
 
+/// A function that asks the operator to agree to an expensive offer, and fails without consent.
+pub type ServerPriceConfirmation<'a> = dyn Fn(&HetznerServerOffer) -> Result<(), CliError> + 'a;
+
 /// An operation that creates the servers for a set of nodes.
 pub struct CloudServerCreation<'a> {
     pub api: &'a HetznerClient,
@@ -64,6 +67,8 @@ pub struct CloudServerCreation<'a> {
     pub desired: &'a DesiredCloudResources,
     /// Candidate server types and locations, best first.
     pub offers: &'a [HetznerServerOffer],
+    /// Asks the operator before an offer is ordered that costs much more than the first one.
+    pub confirm_price: &'a ServerPriceConfirmation<'a>,
     /// Source of each server's cloud-init user data.
     pub user_data_source: &'a dyn CloudInitUserDataGenerator,
     /// Whether servers get an IPv4 address in addition to IPv6.
@@ -101,7 +106,8 @@ impl CloudServerCreation<'_> {
         progress: &mut ProgressReporter,
     ) -> Result<Vec<CloudServer>, CliError> {
         let mut failed_attempts = SoldOutOffersAndTakenNames::default();
-        let deadline = Instant::now() + timeout;
+        let mut confirmed_types = BTreeSet::new();
+        let mut deadline = Instant::now() + timeout;
         loop {
             let inventory = CloudInventory::fetch(self.api, &self.desired.forest_labels).await?;
             let steps = plan::next_steps(self.desired, self.offers.len(), &inventory, &failed_attempts)?;
@@ -114,6 +120,16 @@ impl CloudServerCreation<'_> {
             if remaining.is_zero() {
                 return Err(timeout_error(&self.desired.forest_labels, timeout));
             }
+            // A type that the forest already has needs no confirmation.
+            confirmed_types.extend(inventory.servers.iter().map(|server| server.server_type.name.clone()));
+            if let Some(offer) = self.expensive_offer(&steps)
+                && confirmed_types.insert(offer.server_type.clone())
+            {
+                progress.clear();
+                (self.confirm_price)(offer)?;
+                // The time that the operator takes to answer does not count.
+                deadline = Instant::now() + remaining;
+            }
             let membership = (self.check_membership)()?;
             if membership != NewNodesConcurrentRemovalStatus::AllMembers {
                 return Err(removed_concurrently_error(&self.desired.forest_labels, &membership));
@@ -122,8 +138,18 @@ impl CloudServerCreation<'_> {
                 self.report_progress(step, progress);
             }
             let user_data = self.build_user_data(&steps).await?;
-            self.run_round(&steps, &user_data, &mut failed_attempts, remaining).await?;
+            let rules = self.desired.firewall.rules(&inventory.servers);
+            self.run_round(&steps, &user_data, &rules, &mut failed_attempts, remaining).await?;
         }
+    }
+
+    /// Returns the offer that the given plan steps order, if it costs much more than the first one.
+    fn expensive_offer(&self, steps: &[ServerCreationStep]) -> Option<&HetznerServerOffer> {
+        let mut ordered = steps.iter().filter_map(|step| match step {
+            ServerCreationStep::CreateServer { offer, .. } => Some(&self.offers[*offer]),
+            _ => None,
+        });
+        ordered.find(|offer| offer.costs_much_more_than(&self.offers[0]))
     }
 
     /// Builds the cloud-init user data for the servers that the given plan steps create.
@@ -184,10 +210,11 @@ impl CloudServerCreation<'_> {
         &self,
         steps: &[ServerCreationStep],
         user_data: &BTreeMap<NodeId, NodeUserDataAndSubaccount>,
+        rules: &[FirewallRule],
         failed_attempts: &mut SoldOutOffersAndTakenNames,
         remaining: Duration,
     ) -> Result<(), HetznerApiError> {
-        let results = join_all(steps.iter().map(|step| self.run_step(step, user_data))).await;
+        let results = join_all(steps.iter().map(|step| self.run_step(step, user_data, rules))).await;
         let mut actions = Vec::new();
         let mut failure = None;
         for (step, result) in steps.iter().zip(results) {
@@ -206,7 +233,7 @@ impl CloudServerCreation<'_> {
             match server {
                 Some((server, offer)) => {
                     failed_attempts.failed_servers.insert(server);
-                    if err.has_code(&HetznerErrorCode::Unavailable) {
+                    if err.is_sold_out() {
                         failed_attempts.sold_out_offers.insert(offer);
                     } else if failed_attempts.failed_servers.len() > self.desired.nodes.len() {
                         failure = failure.or(Some(err));
@@ -222,6 +249,7 @@ impl CloudServerCreation<'_> {
         &self,
         step: &ServerCreationStep,
         user_data: &BTreeMap<NodeId, NodeUserDataAndSubaccount>,
+        rules: &[FirewallRule],
     ) -> Result<PendingHetznerCreationActions, HetznerApiError> {
         let forest_labels = &self.desired.forest_labels;
         let actions = match step {
@@ -239,15 +267,13 @@ impl CloudServerCreation<'_> {
                     .create_firewall(
                         &forest_labels.firewall_name(),
                         &forest_labels.labels(),
-                        &self.desired.rules,
+                        rules,
                         &server_selector,
                     )
                     .await?;
                 Vec::new()
             }
-            ServerCreationStep::SetFirewallRules(firewall) => {
-                self.api.set_rules(*firewall, &self.desired.rules).await?
-            }
+            ServerCreationStep::SetFirewallRules(firewall) => self.api.set_rules(*firewall, rules).await?,
             ServerCreationStep::CreatePlacementGroup(name) => {
                 self.api.create_placement_group(name, &forest_labels.labels()).await?;
                 Vec::new()

@@ -3,23 +3,13 @@
 
 use forest_core::id::{ForestId, NodeId};
 
-use super::api::types::{FirewallRule, ResourceLabels};
+use super::api::types::ResourceLabels;
 use crate::forest::record::node_number;
 
 /// Label on every Hetzner resource that morpheus manages.
 pub const MANAGED_BY_LABEL: (&str, &str) = ("managed-by", "morpheus");
 /// Maximum number of servers in a placement group.
 const MAX_PLACEMENT_GROUP_SIZE: u64 = 10;
-/// TCP ports that the cloud firewall opens to all sources. Restricting the sources is left to each node.
-const OPEN_TCP_PORTS: [(&str, &str); 7] = [
-    ("22", "ssh"),
-    ("6222", "NATS cluster routes"),
-    ("6223", "NATS witness routes"),
-    ("4224", "authenticated NATS clients (ingress)"),
-    ("6224", "NATS ingress server routes"),
-    ("8222", "NATS monitoring"),
-    ("8223", "forest-agent health"),
-];
 
 /// Identifies one instance of a forest in the labels of Hetzner resources.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -73,19 +63,6 @@ impl ForestCloudLabels {
         let number = node_number(node.as_str()).unwrap_or(1);
         format!("morpheus-{}-{}", self.forest, number.saturating_sub(1) / MAX_PLACEMENT_GROUP_SIZE + 1)
     }
-}
-
-/// Returns the rules of a forest's firewall.
-pub fn firewall_rules() -> Vec<FirewallRule> {
-    let allow = |protocol: &str, port: Option<&str>, description: &str| FirewallRule {
-        direction: "in".to_owned(),
-        protocol: protocol.to_owned(),
-        port: port.map(str::to_owned),
-        source_ips: vec!["0.0.0.0/0".to_owned(), "::/0".to_owned()],
-        description: Some(description.to_owned()),
-    };
-    let ports = OPEN_TCP_PORTS.iter().map(|(port, description)| allow("tcp", Some(port), description));
-    ports.chain([allow("icmp", None, "ICMP errors and ping")]).collect()
 }
 
 #[cfg(test)]

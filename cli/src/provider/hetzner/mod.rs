@@ -14,6 +14,7 @@
 //! lost response nor two concurrent commands can create a duplicate.
 
 pub mod accounts;
+pub(super) mod activation;
 pub mod api;
 pub mod artifacts;
 pub(super) mod check;
@@ -21,14 +22,17 @@ pub mod context;
 mod cost;
 pub mod create;
 pub mod destroy;
+pub mod firewall;
 pub mod hosts;
 pub mod inventory;
 pub mod labels;
 mod node_accounts;
 pub mod offers;
+mod pending_passwords;
 pub mod preflight;
 mod preview;
 mod provider;
+mod rebuild;
 pub mod record;
 pub mod repair;
 pub mod servers;

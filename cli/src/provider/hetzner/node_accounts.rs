@@ -11,12 +11,14 @@ use futures::future::LocalBoxFuture;
 use serde_json::json;
 
 use super::accounts::{ACCOUNT_LABEL, ShareAccount, StorageBoxSubaccountManager, is_past_assignment_window};
+use super::activation::retry_until_active;
 use super::api::subaccounts::StorageBoxSubaccount;
 use super::api::types::CloudServer;
 use super::context::HetznerProvider;
 use super::create::{CloudInitUserDataGenerator, NodeUserDataAndSubaccount};
 use super::destroy::destroy_forest;
 use super::labels::ForestCloudLabels;
+use super::pending_passwords::{PendingSubaccountPasswords, SubaccountDelivery};
 use super::provider::SERVER_DELETE_TIMEOUT;
 use super::record::HetznerForestRecord;
 use super::user_data::CloudInitDataInputs;
@@ -45,7 +47,9 @@ impl CloudInitUserDataGenerator for CloudInitDataBuilder<'_> {
                 let user_data = self.inputs.render(node, &self.provider.share, &self.provider.location)?;
                 return Ok(NodeUserDataAndSubaccount { user_data, account: None });
             };
-            let account = accounts.ensure_node_account(&self.forest_labels, node).await?;
+            let password = PendingSubaccountPasswords::new(&self.provider.env, &self.forest_labels)?
+                .load_or_generate(node, SubaccountDelivery::UserData)?;
+            let account = accounts.ensure_node_account(&self.forest_labels, node, &password).await?;
             let user_data = self.inputs.render(node, &account.share, &account.location)?;
             Ok(NodeUserDataAndSubaccount { user_data, account: Some(account.id) })
         };
@@ -54,17 +58,25 @@ impl CloudInitUserDataGenerator for CloudInitDataBuilder<'_> {
 }
 
 impl HetznerProvider {
-    /// Deletes the Storage Box subaccounts that this command left unused. A failure is only logged, because the account
-    /// is deleted with its node later.
+    /// Deletes the Storage Box subaccounts that this command left unused, and the saved passwords that servers have
+    /// received. Those of `wanted_nodes` that still have no server keep their accounts for the next attempt. A failure is
+    /// only logged, because the account is deleted with its node later.
     pub(super) async fn clean_up_unused_accounts(
         &self,
         accounts: &StorageBoxSubaccountManager,
         forest_labels: &ForestCloudLabels,
         previous: &[StorageBoxSubaccount],
+        wanted_nodes: &[NodeId],
     ) {
         let cleanup = async {
             let servers = self.api()?.servers(&forest_labels.forest_selector()).await?;
-            Ok::<_, CliError>(accounts.delete_unused(&servers, previous).await?)
+            let has_server = |node: &NodeId| servers.iter().any(|server| server.name == node.as_str());
+            let (finished, unfinished): (Vec<_>, Vec<_>) = wanted_nodes.iter().cloned().partition(has_server);
+            let passwords = PendingSubaccountPasswords::new(&self.env, forest_labels)?;
+            for node in &finished {
+                passwords.delete(node, SubaccountDelivery::UserData)?;
+            }
+            Ok::<_, CliError>(accounts.delete_unused(&servers, previous, &unfinished).await?)
         };
         if let Err(err) = cleanup.await {
             tracing::warn!("failed to delete unused Storage Box subaccounts: {}", err.message);
@@ -99,7 +111,7 @@ impl HetznerProvider {
     }
 
     /// Moves a node to a new account on the share. The node remounts with the new account before the old one is
-    /// deleted.
+    /// deleted. If an earlier attempt on this CLI host did not finish, its account is used.
     pub(super) async fn rotate_node_account(
         &self,
         forest: &ForestWithNodeAddresses<'_, Self>,
@@ -119,23 +131,33 @@ impl HetznerProvider {
         forest.exec::<IgnoredOutput>(node, &["check-state"], node, progress).await?;
         progress.set_status(node.as_str(), "creating a Storage Box subaccount");
         let previous = accounts.list_node_accounts(&forest_labels).await?;
-        let ShareAccount { id, share, .. } = accounts.ensure_node_account(&forest_labels, node).await?;
+        let passwords = PendingSubaccountPasswords::new(&self.env, &forest_labels)?;
+        let password = passwords.load_or_generate(node, SubaccountDelivery::Rotation)?;
+        let ShareAccount { id, share, .. } =
+            accounts.ensure_node_account(&forest_labels, node, &password).await?;
         let payload = json!({
             "source": share.source, "username": share.username, "password": share.password.expose(),
         });
+        let payload = Secret::from(payload.to_string());
+        let remount = async |progress: &mut ProgressReporter| {
+            forest.exec_with_secret::<RemountOutput>(node, &["remount"], &payload, progress).await
+        };
         // If this fails, the remount may still have happened, so the new account is kept.
         let RemountOutput { replaced, .. } =
-            forest.exec_with_secret(node, &["remount"], &Secret::from(payload.to_string()), progress).await?;
-        self.label_server_with_account(&forest_labels, node, id).await?;
-        let is_old = |account: &StorageBoxSubaccount| {
+            retry_until_active(&self.env, node.as_str(), progress, remount).await?;
+        // If an earlier attempt has already remounted, only the server's label still names the old account.
+        let server = self.api()?.server_by_name(node.as_str()).await?;
+        let labelled = server.and_then(|server| server.labels.get(ACCOUNT_LABEL)?.parse::<u64>().ok());
+        let is_old = |account: &&StorageBoxSubaccount| {
             account.node() == node.as_str()
-                && (account.username.as_ref() == Some(&replaced) || is_past_assignment_window(account))
+                && account.id != id
+                && (account.username.as_ref() == Some(&replaced)
+                    || Some(account.id) == labelled
+                    || is_past_assignment_window(account))
         };
-        accounts
-            .delete_accounts(
-                previous.iter().filter(|account| is_old(account)).map(|account| account.id).collect(),
-            )
-            .await?;
+        accounts.delete_accounts(previous.iter().filter(is_old).map(|account| account.id).collect()).await?;
+        self.label_server_with_account(&forest_labels, node, id).await?;
+        passwords.delete(node, SubaccountDelivery::Rotation)?;
         let had_own_account = previous.iter().any(|account| account.username.as_ref() == Some(&replaced));
         let warning = match had_own_account || replaced.is_empty() || replaced == share.username {
             true => String::new(),
@@ -149,7 +171,7 @@ impl HetznerProvider {
     }
 
     /// Records the ID of a node's Storage Box subaccount in a label on the node's server.
-    async fn label_server_with_account(
+    pub(super) async fn label_server_with_account(
         &self,
         forest_labels: &ForestCloudLabels,
         node: &NodeId,

@@ -2,23 +2,28 @@
 //! the API's current catalogue. Apart from fetching the catalogue, the module is pure.
 //!
 //! The availability that the API reports has been observed to be wrong in both directions, so it is only displayed. The
-//! order follows the configuration: every type in the preferred location, then in the neighbouring locations.
+//! preferred type comes first, in the preferred location and then in the nearby ones. All other offers follow in order of
+//! price, because a whole family of types is often sold out in every location.
 
 use forest_core::reason::Reason;
 use forest_core::suggest::closest_match;
 use futures::try_join;
 use jiff::Timestamp;
 
-use super::api::types::{DatacenterLocation, HetznerServerType, OsImage, PriceAmount, ServerTypeDeprecation};
+use super::api::types::{
+    CloudServer, DatacenterLocation, DeprecationNotice, HetznerServerType, OsImage, PriceAmount,
+};
 use super::api::{HetznerApiError, HetznerClient};
-use crate::config::CloudMachineConfig;
+use crate::config::{CloudMachineConfig, DEFAULT_IMAGE};
 use crate::error::CliError;
 
 /// Minimum cores and GB of memory if no Hetzner server type is configured. The cheapest type that meets them is
 /// preferred.
 const MIN_CORES_AND_MEMORY_GB: (u32, f64) = (2, 4.0);
-/// Number of the cheapest Hetzner server types to try if none is configured.
-const MAX_DEFAULT_TYPES: usize = 3;
+/// Number of the cheapest Hetzner server types to try if none is configured. It exceeds the size of a family.
+const MAX_DEFAULT_TYPES: usize = 8;
+/// Factor by which an offer may exceed the price of the planned one before the operator must agree to it.
+const MAX_UNCONFIRMED_PRICE_FACTOR: f64 = 2.0;
 
 /// A server type in a location where it can be ordered.
 #[derive(Debug, Clone, PartialEq)]
@@ -34,6 +39,18 @@ pub struct HetznerServerOffer {
     pub monthly: PriceAmount,
     /// Whether the Hetzner API reports the server type as available in the location, if known.
     pub reported_available: Option<bool>,
+}
+
+impl HetznerServerOffer {
+    /// Returns the maximum price per month without tax. An unreadable price counts as infinite.
+    pub fn monthly_price(&self) -> f64 {
+        self.monthly.net.parse().unwrap_or(f64::INFINITY)
+    }
+
+    /// Returns whether this offer costs so much more than `planned` that the operator must agree to it.
+    pub fn costs_much_more_than(&self, planned: &Self) -> bool {
+        self.monthly_price() > planned.monthly_price() * MAX_UNCONFIRMED_PRICE_FACTOR
+    }
 }
 
 /// The Hetzner API's catalogue of server types, locations and images.
@@ -53,6 +70,44 @@ impl HetznerServerCatalogue {
         let (types, locations, images, currency) =
             try_join!(api.server_types(), api.locations(), api.images(image), api.currency())?;
         Ok(Self { types, locations, images, currency })
+    }
+
+    /// Returns a warning if the OS image of `offer` is deprecated.
+    pub fn image_warning(&self, offer: &HetznerServerOffer) -> Option<String> {
+        let image = self.images.iter().find(|image| image.id == offer.image_id)?;
+        (image.deprecated.is_some() || image.deprecation.is_some()).then(|| {
+            format!(
+                "Hetzner has deprecated the image {}, and no node can be created from it once it is removed; \
+                 set machine.hetzner.image to a newer one",
+                image.name.as_deref().unwrap_or_default()
+            )
+        })
+    }
+
+    /// Returns the settings for more nodes in a forest that already has `server`, which may have been planted with
+    /// options that `config` does not have. The nodes stay in the server's network zone. Unless `config` names a type,
+    /// they get the server's type, or else one that is at least as large.
+    pub fn config_for_forest(
+        &self,
+        config: &CloudMachineConfig,
+        server: &CloudServer,
+        now: Timestamp,
+    ) -> CloudMachineConfig {
+        let mut config = config.clone();
+        let nearby = candidate_locations(&config, self);
+        if nearby.is_ok_and(|nearby| !nearby.contains(&server.location.name.as_str())) {
+            config.location.clone_from(&server.location.name);
+        }
+        let current = self.types.iter().find(|server_type| server_type.name == server.server_type.name);
+        if let (None, Some(current)) = (&config.server_type, current) {
+            if config.fallback_types.is_empty() {
+                let size = (current.cores, current.memory);
+                let larger = cheapest_types(self, &config.location, &current.architecture, size, now);
+                config.fallback_types = larger.into_iter().map(|larger| larger.name.clone()).collect();
+            }
+            config.server_type = Some(current.name.clone());
+        }
+        config
     }
 }
 
@@ -84,6 +139,14 @@ pub fn rank_offers(
             config.location
         )));
     }
+    // The sort is stable, so the preferred location stays first among equal prices.
+    let tier = |offer: &HetznerServerOffer| match offer.server_type == types[0].name {
+        true => u8::from(offer.location != config.location),
+        false => 2,
+    };
+    offers.sort_by(|one, other| {
+        tier(one).cmp(&tier(other)).then(one.monthly_price().total_cmp(&other.monthly_price()))
+    });
     Ok(offers)
 }
 
@@ -105,67 +168,66 @@ fn candidate_locations<'a>(
     Ok(std::iter::once(preferred.name.as_str()).chain(others).collect())
 }
 
-/// Returns the preferred Hetzner server type followed by the fallback types, omitting retired ones. The list is never
-/// empty.
+/// Returns the preferred Hetzner server type followed by the fallback types, omitting retired ones. Without
+/// configured types, both default to the cheapest adequate ones. The list is never empty.
 fn candidate_types<'a>(
     config: &CloudMachineConfig,
     catalogue: &'a HetznerServerCatalogue,
     now: Timestamp,
 ) -> Result<Vec<&'a HetznerServerType>, CliError> {
-    let Some(preferred) = &config.server_type else {
-        return cheapest_types(config, catalogue, now);
-    };
     let mut candidates = Vec::new();
-    for name in std::iter::once(preferred).chain(&config.fallback_types) {
-        let server_type = catalogue.types.iter().find(|server_type| server_type.name == *name);
-        match server_type {
-            Some(server_type) if is_retired(server_type.deprecation.as_ref(), now) => {}
-            Some(server_type) => candidates.push(server_type),
-            None => {
-                let type_names = catalogue.types.iter().map(|server_type| server_type.name.as_str());
-                return Err(unknown_value_error("server_type", name, type_names));
-            }
+    if config.server_type.is_none() {
+        candidates = cheapest_types(catalogue, &config.location, "x86", MIN_CORES_AND_MEMORY_GB, now);
+        if !config.fallback_types.is_empty() {
+            candidates.truncate(1);
         }
     }
-    if candidates.is_empty() {
-        return Err(invalid_config_error(format!(
-            "machine.hetzner.server_type: {preferred} has been retired; choose another type"
-        )));
+    let preferred = config.server_type.iter().map(|name| ("server_type", name));
+    for (key, name) in
+        preferred.chain(config.fallback_types.iter().map(|name| ("server_type_fallback", name)))
+    {
+        let Some(server_type) = catalogue.types.iter().find(|server_type| server_type.name == *name) else {
+            let type_names = catalogue.types.iter().map(|server_type| server_type.name.as_str());
+            return Err(unknown_value_error(key, name, type_names));
+        };
+        if !is_retired(server_type.deprecation.as_ref(), now) && !candidates.contains(&server_type) {
+            candidates.push(server_type);
+        }
     }
-    Ok(candidates)
-}
-
-/// Returns the cheapest x86 server types that have enough cores and memory for a node.
-fn cheapest_types<'a>(
-    config: &CloudMachineConfig,
-    catalogue: &'a HetznerServerCatalogue,
-    now: Timestamp,
-) -> Result<Vec<&'a HetznerServerType>, CliError> {
-    let is_large_enough = |server_type: &&HetznerServerType| {
-        server_type.architecture == "x86"
-            && server_type.cores >= MIN_CORES_AND_MEMORY_GB.0
-            && server_type.memory >= MIN_CORES_AND_MEMORY_GB.1
-            && !is_retired(server_type.deprecation.as_ref(), now)
-    };
-    let price = |server_type: &HetznerServerType| -> Option<f64> {
-        let local_price = server_type.prices.iter().find(|price| price.location == config.location)?;
-        local_price.price_monthly.net.parse().ok()
-    };
-    let is_offered =
-        |server_type: &HetznerServerType| offer_in_location(server_type, &config.location, 0, now).is_some();
-    let candidates =
-        catalogue.types.iter().filter(is_large_enough).filter(|server_type| is_offered(server_type));
-    let mut candidates: Vec<(f64, &HetznerServerType)> =
-        candidates.filter_map(|server_type| Some((price(server_type)?, server_type))).collect();
-    candidates.sort_by(|(one, _), (other, _)| one.total_cmp(other));
-    if candidates.is_empty() {
-        return Err(invalid_config_error(format!(
+    if !candidates.is_empty() {
+        return Ok(candidates);
+    }
+    Err(invalid_config_error(match &config.server_type {
+        Some(name) => format!("machine.hetzner.server_type: {name} has been retired; choose another type"),
+        None => format!(
             "no server type with at least {} cores and {} GB is available in {}; set \
              machine.hetzner.server_type",
             MIN_CORES_AND_MEMORY_GB.0, MIN_CORES_AND_MEMORY_GB.1, config.location
-        )));
-    }
-    Ok(candidates.into_iter().take(MAX_DEFAULT_TYPES).map(|(_, server_type)| server_type).collect())
+        ),
+    }))
+}
+
+/// Returns the cheapest server types in `location` that have this architecture and at least these cores and GB of
+/// memory, cheapest first.
+fn cheapest_types<'a>(
+    catalogue: &'a HetznerServerCatalogue,
+    location: &str,
+    architecture: &str,
+    (cores, memory): (u32, f64),
+    now: Timestamp,
+) -> Vec<&'a HetznerServerType> {
+    let is_adequate = |server_type: &&HetznerServerType| {
+        server_type.architecture == architecture
+            && server_type.cores >= cores
+            && server_type.memory >= memory
+            && !is_retired(server_type.deprecation.as_ref(), now)
+    };
+    let with_price = |server_type: &'a HetznerServerType| {
+        Some((offer_in_location(server_type, location, 0, now)?.monthly_price(), server_type))
+    };
+    let mut candidates: Vec<_> = catalogue.types.iter().filter(is_adequate).filter_map(with_price).collect();
+    candidates.sort_by(|(one, _), (other, _)| one.total_cmp(other));
+    candidates.into_iter().take(MAX_DEFAULT_TYPES).map(|(_, server_type)| server_type).collect()
 }
 
 /// Returns the offer for a Hetzner server type in a location, if the type is offered there.
@@ -202,13 +264,13 @@ fn find_image_id(
     matching_image.map(|image| image.id).ok_or_else(|| {
         let name = &config.image;
         invalid_config_error(format!(
-            "machine.hetzner.image: no image {name} exists for {architecture}; use debian-12"
+            "machine.hetzner.image: no image {name} exists for {architecture}; use {DEFAULT_IMAGE}"
         ))
     })
 }
 
 /// Returns whether a deprecated Hetzner server type can no longer be ordered at `now`.
-pub fn is_retired(deprecation: Option<&ServerTypeDeprecation>, now: Timestamp) -> bool {
+pub fn is_retired(deprecation: Option<&DeprecationNotice>, now: Timestamp) -> bool {
     let end = deprecation.and_then(|notice| notice.unavailable_after.parse::<Timestamp>().ok());
     end.is_some_and(|end| end <= now)
 }

@@ -16,6 +16,7 @@ use super::labels::ForestCloudLabels;
 use super::offers::{HetznerServerCatalogue, HetznerServerOffer, rank_offers};
 use super::record::HetznerForestRecord;
 use super::ssh_key;
+use super::storage_box::require_unlocked;
 use crate::args;
 use crate::config::EngineKind;
 use crate::elf::CpuArchitecture;
@@ -25,7 +26,7 @@ use crate::forest::probe::has_ipv6;
 use crate::forest::server_download::NatsServerDownloader;
 use crate::provider::remote::binaries::{NodeBinarySet, TargetPlatform};
 use crate::sanitize;
-use crate::ui::pluralize;
+use crate::ui::{Ui, pluralize};
 
 /// Results of the checks that run before Hetzner servers are created.
 pub struct HetznerPreflightResult {
@@ -45,6 +46,32 @@ pub struct HetznerPreflightResult {
     pub accounts: Option<StorageBoxSubaccountManager>,
     /// Notes for the operator from the checks that run before servers are created.
     pub notes: Vec<String>,
+    /// The user interface of the command, for the question that comes up if the planned offer is sold out.
+    ui: Ui,
+}
+
+impl HetznerPreflightResult {
+    /// Asks the operator to agree to `offer` in place of the first one.
+    ///
+    /// # Errors
+    /// Fails with `confirmation_needed` if the operator declines or cannot be asked.
+    pub(super) fn confirm_price(&self, offer: &HetznerServerOffer) -> Result<(), CliError> {
+        let describe = |offer: &HetznerServerOffer| {
+            let price = offer.monthly_price();
+            format!("{} in {} ({price:.2} {} per month)", offer.server_type, offer.location, self.currency)
+        };
+        let situation = format!(
+            "{} and all similarly priced offers are sold out; the next offer for each server is {}",
+            describe(&self.offers[0]),
+            describe(offer)
+        );
+        if self.ui.ask_unless_assume_yes(&format!("{situation}\norder it?")) {
+            return Ok(());
+        }
+        let message =
+            format!("{situation}; it was not ordered: add --yes to accept its price, or try again later");
+        Err(CliError::new(Reason::ConfirmationNeeded, message))
+    }
 }
 
 impl HetznerProvider {
@@ -62,7 +89,8 @@ impl HetznerProvider {
         downloader: NatsServerDownloader<'_>,
     ) -> Result<HetznerPreflightResult, CliError> {
         let catalogue = HetznerServerCatalogue::fetch(self.api()?, &self.machine.image).await?;
-        let mut offers = rank_offers(&self.machine, &catalogue, Timestamp::now())?;
+        let forest_labels = record.map(HetznerForestRecord::forest_labels);
+        let mut offers = self.find_offers(&catalogue, forest_labels.as_ref()).await?;
         if !has_ipv6() && !self.machine.ipv4 {
             let message = format!(
                 "this machine has no IPv6 connectivity, and the nodes are IPv6-only; {}",
@@ -75,6 +103,7 @@ impl HetznerProvider {
                 format!("no SSH public key found for the new servers; {}", Reason::SshNoKey.remedy());
             return Err(CliError::new(Reason::SshNoKey, message));
         };
+        let key = self.avoid_key_name_collision(key).await?;
         let recorded_binaries = record.and_then(|record| record.binaries.clone());
         if let Some(binaries) = &recorded_binaries {
             offers.retain(|offer| has_architecture(offer, &binaries.architecture));
@@ -87,16 +116,18 @@ impl HetznerProvider {
                 return Err(CliError::new(Reason::ConfigInvalid, message));
             }
         }
-        let forest_labels = record.map(HetznerForestRecord::forest_labels);
         let existing = recorded_binaries.as_ref().zip(forest_labels.as_ref());
         let (binaries, binary_set) = self.resolve_binaries(existing, &offers[0], args, downloader).await?;
         let total_nodes = count + record.map_or(0, |record| record.members.len());
         let accounts = self.accounts().await?;
+        if let Some(accounts) = &accounts {
+            require_unlocked(accounts.storage_box())?;
+        }
         let account_warning = accounts.is_none().then(|| self.shared_account_warning());
         let notes = connection_limit_warning(registry, count)
             .into_iter()
             .chain(nimsforest_note(binaries.engine_kind, total_nodes));
-        let notes = notes.chain(account_warning).collect();
+        let notes = notes.chain(account_warning).chain(catalogue.image_warning(&offers[0])).collect();
         let currency = catalogue.currency;
         Ok(HetznerPreflightResult {
             offers,
@@ -107,7 +138,35 @@ impl HetznerProvider {
             binary_set,
             accounts,
             notes,
+            ui: downloader.ui.clone(),
         })
+    }
+
+    /// Returns the offers for new nodes, best first. `forest_labels` is set if the forest may already have servers.
+    async fn find_offers(
+        &self,
+        catalogue: &HetznerServerCatalogue,
+        forest_labels: Option<&ForestCloudLabels>,
+    ) -> Result<Vec<HetznerServerOffer>, CliError> {
+        let now = Timestamp::now();
+        let mut machine = self.machine.clone();
+        if let Some(forest_labels) = forest_labels {
+            let servers = self.api()?.servers(&forest_labels.forest_selector()).await?;
+            if let Some(server) = servers.iter().find(|server| forest_labels.matches(&server.labels)) {
+                machine = catalogue.config_for_forest(&machine, server, now);
+            }
+        }
+        rank_offers(&machine, catalogue, now)
+    }
+
+    /// Renames the SSH key if the project has another key under the configured name. A derived name is unique already.
+    async fn avoid_key_name_collision(&self, key: SshPublicKey) -> Result<SshPublicKey, CliError> {
+        if self.machine.key_name.is_none() {
+            return Ok(key);
+        }
+        let keys = self.api()?.ssh_keys().await?;
+        let is_taken = key.find_in(&keys).is_none() && keys.iter().any(|other| other.name == key.name);
+        Ok(if is_taken { key.with_unique_name() } else { key })
     }
 
     /// Returns the warning that all nodes will share the configured Storage Box account.

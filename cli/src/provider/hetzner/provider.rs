@@ -15,6 +15,7 @@ use super::destroy::delete_servers;
 use super::hosts::{node_hosts, probe_target, server_host};
 use super::inventory::CloudInventory;
 use super::node_accounts::CloudInitDataBuilder;
+use super::pending_passwords::PendingSubaccountPasswords;
 use super::preflight::HetznerPreflightResult;
 use super::preview;
 use super::record::{HetznerForestRecord, PROVIDER_NAME};
@@ -232,25 +233,31 @@ impl MachineProvisioning for HetznerProvider {
             Some(accounts) => accounts.list_node_accounts(&record.forest_labels()).await?,
             None => Vec::new(),
         };
+        let forest_labels = record.forest_labels();
         let template = CloudServerTemplate {
             offers: &preflight.offers,
+            confirm_price: &|offer| preflight.confirm_price(offer),
             key: Some(preflight.key.clone()),
             user_data_source: &CloudInitDataBuilder {
                 provider: self,
                 inputs,
                 accounts,
-                forest_labels: record.forest_labels(),
+                forest_labels: forest_labels.clone(),
             },
             ipv4: self.machine.ipv4,
         };
+        self.rebuild_servers(record, preflight.offers[0].image_id, template.user_data_source, progress)
+            .await?;
         let provisioner = CloudServerProvisioner { api: self.api()?, registry_client: &self.registry_client };
         let result = provisioner
             .create_servers(record, nodes.to_vec(), &template, SERVER_CREATE_TIMEOUT, progress)
             .await;
+        let is_torn_down = result.as_ref().is_err_and(|failure| failure.reason == Reason::TornDown);
         if let Some(accounts) = accounts {
-            self.clean_up_unused_accounts(accounts, &record.forest_labels(), &previous_accounts).await;
+            let wanted_nodes = if is_torn_down { &[] } else { nodes };
+            self.clean_up_unused_accounts(accounts, &forest_labels, &previous_accounts, wanted_nodes).await;
         }
-        if result.as_ref().is_err_and(|failure| failure.reason == Reason::TornDown) {
+        if is_torn_down {
             self.discard_artifacts(&record.id, &record.artifacts())?;
         }
         Ok(result?
@@ -292,9 +299,11 @@ impl MachineRemoval for HetznerProvider {
         servers
             .filter_map(|server| server_host(server, has_ipv6()))
             .for_each(|host| ssh.remove_host_key(host.ip()));
-        account_result.map_err(|err| {
+        // Hetzner gives the server's addresses to other customers.
+        let firewall_result = self.update_firewall(record).await;
+        account_result.and(firewall_result).map_err(|err| {
             let context = format!(
-                "{node} was removed, but its Storage Box subaccount was not deleted (run `morpheus repair \
+                "{node} was removed, but its Storage Box subaccount or firewall rules were not deleted (run `morpheus repair \
                  {}` to retry)",
                 record.id
             );
@@ -320,6 +329,7 @@ impl MachineRemoval for HetznerProvider {
         let forest_labels = record.forest_labels();
         ssh::delete_known_hosts(&forest_labels, &self.env);
         self.deployment_records.delete(&forest_labels);
+        PendingSubaccountPasswords::new(&self.env, &forest_labels)?.delete_all()?;
         // Resources that still have the forest's label belong to another instance. Report them and leave them to the
         // operator.
         let inventory = CloudInventory::fetch(self.api()?, &forest_labels).await?;
@@ -343,6 +353,14 @@ impl ProviderExtras for HetznerProvider {
         cost.inspect_err(|err| tracing::info!(%err, "failed to fetch the project's cost")).ok()
     }
 
+    async fn apply_client_networks(&self, record: &HetznerForestRecord) -> Result<(), CliError> {
+        self.update_firewall(record).await.map_err(|err| {
+            let context = "the nodes have the new networks, but the Hetzner firewall was not updated (rerun the \
+                           command to retry)";
+            CliError::new(err.reason, format!("{context}: {}", err.message))
+        })
+    }
+
     async fn rotate_share_account(
         &self,
         forest: &ForestWithNodeAddresses<'_, Self>,
@@ -354,7 +372,7 @@ impl ProviderExtras for HetznerProvider {
 }
 
 impl HetznerProvider {
-    fn ssh_client(&self, record: &HetznerForestRecord) -> Result<CloudSshClient, CliError> {
+    pub(super) fn ssh_client(&self, record: &HetznerForestRecord) -> Result<CloudSshClient, CliError> {
         CloudSshClient::new(&self.machine, &record.forest_labels(), &self.env)
     }
 

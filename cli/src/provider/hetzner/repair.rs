@@ -61,8 +61,8 @@ impl ForestMembershipDrift {
 }
 
 impl HetznerProvider {
-    /// Reconciles a forest's servers, accounts and registry entries with its member list. Returns the members that have
-    /// no server.
+    /// Reconciles a forest's servers, accounts, firewall and registry entries with its member list. Returns the members
+    /// that have no server, or whose server must be rebuilt.
     pub(super) async fn repair_drift(
         &self,
         forest: &ForestId,
@@ -105,6 +105,8 @@ impl HetznerProvider {
                 Ok(tombstone_and_remove_entries(registry, forest, &drift.orphan_entries, Timestamp::now()))
             })?;
         }
+        self.update_firewall(&record).await?;
+        drift.missing_servers.extend(self.find_failed_boots(&registry, &record, &after, ui).await);
         Ok(drift.missing_servers)
     }
 

@@ -8,8 +8,8 @@ use forest_core::id::NodeId;
 use super::api::HetznerClient;
 use super::api::types::CloudServer;
 use super::create::plan::{DesiredCloudResources, SshPublicKey};
-use super::create::{CloudInitUserDataGenerator, CloudServerCreation};
-use super::labels::firewall_rules;
+use super::create::{CloudInitUserDataGenerator, CloudServerCreation, ServerPriceConfirmation};
+use super::firewall::CloudFirewallPolicy;
 use super::offers::HetznerServerOffer;
 use super::record::{self, HetznerForestRecord};
 use crate::error::CliError;
@@ -20,6 +20,8 @@ use crate::ui::progress::ProgressReporter;
 pub struct CloudServerTemplate<'a> {
     /// Candidate server types and locations, best first.
     pub offers: &'a [HetznerServerOffer],
+    /// Asks the operator before an offer is ordered that costs much more than the first one.
+    pub confirm_price: &'a ServerPriceConfirmation<'a>,
     /// SSH key that may log in to the new servers.
     pub key: Option<SshPublicKey>,
     /// Source of each server's cloud-init user data.
@@ -52,9 +54,9 @@ impl CloudServerProvisioner<'_> {
             forest_labels: record.forest_labels(),
             nodes,
             key: template.key.clone(),
-            rules: firewall_rules(),
+            firewall: CloudFirewallPolicy::read(self.registry_client, record)?,
         };
-        let CloudServerTemplate { offers, user_data_source, ipv4, .. } = *template;
+        let CloudServerTemplate { offers, confirm_price, user_data_source, ipv4, .. } = *template;
         let check_membership = || {
             Ok(record::membership_status(
                 &self.registry_client.read()?,
@@ -66,6 +68,7 @@ impl CloudServerProvisioner<'_> {
             api: self.api,
             desired: &desired,
             offers,
+            confirm_price,
             user_data_source,
             ipv4,
             check_membership: &check_membership,

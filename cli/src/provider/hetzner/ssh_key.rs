@@ -31,8 +31,10 @@ pub fn find_public_key(
     };
     let Some(path) = path else { return Ok(None) };
     let text = read_public_key(&path)?;
-    let name = machine.key_name.clone().unwrap_or_else(|| derive_key_name(&text, env));
-    Ok(Some(SshPublicKey { name, text }))
+    Ok(Some(match machine.key_name.clone() {
+        Some(name) => SshPublicKey { name, text },
+        None => SshPublicKey { name: derive_key_name(&text, env), text }.with_unique_name(),
+    }))
 }
 
 fn read_public_key(path: &Path) -> Result<String, CliError> {
@@ -91,7 +93,10 @@ mod tests {
             find_in_temp_home(".ssh/id_rsa.pub", "ssh-rsa AAAA me@here\n", &CloudMachineConfig::default())
                 .unwrap()
                 .unwrap();
-        assert_eq!((key.name.as_str(), key.text.as_str()), ("morpheus-me@here", "ssh-rsa AAAA me@here"));
+        assert_eq!(
+            (key.name.as_str(), key.text.as_str()),
+            ("morpheus-me@here-63c1dd95", "ssh-rsa AAAA me@here")
+        );
         assert_eq!(find_in_temp_home(".ssh/other", "x", &CloudMachineConfig::default()), Ok(None));
     }
 

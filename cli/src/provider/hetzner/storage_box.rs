@@ -14,6 +14,7 @@ use super::api::types::HetznerAction;
 use super::labels::MANAGED_BY_LABEL;
 use super::offers::is_retired;
 use crate::error::CliError;
+use crate::sanitize;
 use crate::ui::Ui;
 
 /// Name of the Storage Box that morpheus orders.
@@ -68,6 +69,7 @@ fn next_step(
     let Some(storage_box) = storage_box else {
         return order_cheapest(types, desired.location, currency, now);
     };
+    require_unlocked(storage_box)?;
     let missing = storage_box.access_settings.disabled_names();
     Ok(match (&storage_box.username, &storage_box.server) {
         (None, _) | (_, None) => StorageBoxSetupStep::Wait(storage_box.id),
@@ -83,6 +85,19 @@ fn next_step(
         }
         _ => StorageBoxSetupStep::Ready(Box::new(storage_box.clone())),
     })
+}
+
+/// Checks that Hetzner has not locked the Storage Box.
+///
+/// # Errors
+/// Fails with `storagebox_locked` if it has.
+pub fn require_unlocked(storage_box: &StorageBox) -> Result<(), CliError> {
+    if storage_box.status != "locked" {
+        return Ok(());
+    }
+    let reason = Reason::StorageboxLocked;
+    let name = sanitize::line(&storage_box.name);
+    Err(CliError::new(reason, format!("Hetzner has locked the Storage Box {name}; {}", reason.remedy())))
 }
 
 fn order_cheapest(
@@ -105,10 +120,15 @@ fn order_cheapest(
         CliError::new(Reason::ConfigInvalid, message)
     })?;
     let size = box_type.size >> 40;
+    let local_price = box_type.prices.iter().find(|price| price.location == location);
+    let setup_fee =
+        local_price.and_then(|price| price.setup_fee.net.parse::<f64>().ok()).filter(|fee| *fee > 0.0);
+    let setup_fee =
+        setup_fee.map(|fee| format!(" and a setup fee of {fee:.2} {currency},")).unwrap_or_default();
     Ok(StorageBoxSetupStep::Order {
         box_type: box_type.name.clone(),
         price: format!(
-            "{} ({size} TB) in {location}, {price:.2} {currency} per month excluding VAT",
+            "{} ({size} TB) in {location}, {price:.2} {currency} per month{setup_fee} excluding VAT",
             box_type.name
         ),
     })
@@ -195,6 +215,7 @@ pub async fn check_access_settings(
     else {
         return Ok(None);
     };
+    require_unlocked(storage_box)?;
     let accounts = if main == username { Vec::new() } else { api.subaccounts(storage_box.id, "").await? };
     let subaccount = accounts.iter().find(|account| account.username.as_deref() == Some(username));
     let subaccount = subaccount.map(|account| (account.id, account.access_settings.disabled_names()));
@@ -309,6 +330,13 @@ mod tests {
                 .message
                 .contains("known: files")
         );
+    }
+
+    #[test]
+    fn locked_storage_box_is_reported_and_neither_used_nor_awaited() {
+        let locked = box_with(&json!({"status": "locked", "server": null}));
+        let err = decide(&desired_box(Some("files")), &[locked]).unwrap_err();
+        assert_eq!(err.reason, Reason::StorageboxLocked);
     }
 
     #[test]

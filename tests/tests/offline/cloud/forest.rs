@@ -121,6 +121,7 @@ async fn create_servers(
         Some(SshPublicKey { name: "workstation".to_owned(), text: "ssh-ed25519 AAAA me@here".to_owned() });
     let template = CloudServerTemplate {
         offers,
+        confirm_price: &|_| Ok(()),
         key,
         user_data_source: &|_: &NodeId| Secret::from("#cloud-config\n"),
         ipv4: false,

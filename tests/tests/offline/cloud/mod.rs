@@ -18,7 +18,8 @@ use morpheus::testing::provider::hetzner::api::{HetznerApiCredentials, HetznerAp
 use morpheus::testing::provider::hetzner::create::CloudServerCreation;
 use morpheus::testing::provider::hetzner::create::plan::{DesiredCloudResources, SshPublicKey};
 use morpheus::testing::provider::hetzner::destroy::{delete_unused_ssh_keys, destroy_resources};
-use morpheus::testing::provider::hetzner::labels::{ForestCloudLabels, firewall_rules};
+use morpheus::testing::provider::hetzner::firewall::CloudFirewallPolicy;
+use morpheus::testing::provider::hetzner::labels::ForestCloudLabels;
 use morpheus::testing::provider::hetzner::offers::{HetznerServerCatalogue, HetznerServerOffer, rank_offers};
 use morpheus::testing::provider::hetzner::record::NewNodesConcurrentRemovalStatus;
 use morpheus::testing::ui::progress::ProgressReporter;
@@ -49,20 +50,22 @@ fn desired_servers(nodes: usize) -> DesiredCloudResources {
             name: "workstation".to_owned(),
             text: "ssh-ed25519 AAAA me@here".to_owned(),
         }),
-        rules: firewall_rules(),
+        firewall: CloudFirewallPolicy::default(),
     }
 }
 
-/// Returns the server types on offer in a fresh fake Hetzner API, before any fault is injected.
+/// Returns the offers of a server type that is in stock.
 async fn server_offers() -> Vec<HetznerServerOffer> {
+    offers_for(Some("cpx22")).await
+}
+
+/// Returns the offers in a fresh fake Hetzner API, before any fault is injected.
+async fn offers_for(server_type: Option<&str>) -> Vec<HetznerServerOffer> {
     let fake = FakeHetzner::start();
     let api = client(&fake);
     let catalogue = HetznerServerCatalogue::fetch(&api, "debian-12").await.unwrap();
-    let machine = CloudMachineConfig {
-        server_type: Some("cx23".to_owned()),
-        fallback_types: vec!["cpx22".to_owned()],
-        ..CloudMachineConfig::default()
-    };
+    let machine =
+        CloudMachineConfig { server_type: server_type.map(str::to_owned), ..CloudMachineConfig::default() };
     rank_offers(&machine, &catalogue, "2026-11-22T20:16:55Z".parse().unwrap()).unwrap()
 }
 
@@ -74,8 +77,15 @@ async fn create_servers(
     let api = client(fake);
     let user_data_source = &|node: &NodeId| Secret::from(format!("#cloud-config\n# {node}\n"));
     let check_membership = &|| Ok(NewNodesConcurrentRemovalStatus::AllMembers);
-    let creation =
-        CloudServerCreation { api: &api, desired, offers, user_data_source, ipv4: false, check_membership };
+    let creation = CloudServerCreation {
+        api: &api,
+        desired,
+        offers,
+        confirm_price: &|_| Ok(()),
+        user_data_source,
+        ipv4: false,
+        check_membership,
+    };
     let servers = creation.run(WAIT_TIMEOUT, &mut ProgressReporter::silent()).await?;
     Ok(servers
         .into_iter()
@@ -134,7 +144,7 @@ async fn creating_and_deleting_three_cloud_servers_is_idempotent() {
     let fake = FakeHetzner::start();
     let offers = server_offers().await;
     let created = create_servers(&fake, &desired_servers(3), &offers).await.unwrap();
-    assert_eq!(created, [1, 2, 3].map(|n| format!("grove-node-{n} cx23 fsn1")));
+    assert_eq!(created, [1, 2, 3].map(|n| format!("grove-node-{n} cpx22 fsn1")));
     assert_complete(&fake, 3);
     let before = fake.project().request_count;
     create_servers(&fake, &desired_servers(3), &offers).await.unwrap();
@@ -220,11 +230,12 @@ async fn sold_out_server_falls_back_to_another_location_or_type() {
     let offers = server_offers().await;
     fake.project().sell_out_except("hel1");
     let created = create_servers(&fake, &desired_servers(3), &offers).await.unwrap();
-    assert_eq!(created, [1, 2, 3].map(|n| format!("grove-node-{n} cx23 hel1")));
+    assert_eq!(created, [1, 2, 3].map(|n| format!("grove-node-{n} cpx22 hel1")));
     assert_complete(&fake, 3);
 
-    // Only one server of the preferred type is in stock, so the second node uses the fallback type.
+    // Only one server of the cheapest type is in stock, so the second node gets the cheapest type of another family.
     let fake = FakeHetzner::start();
+    let offers = offers_for(None).await;
     fake.project().capacity.insert(("cx23".to_owned(), "fsn1".to_owned()), 1);
     let mut created = create_servers(&fake, &desired_servers(2), &offers).await.unwrap();
     created.iter_mut().for_each(|text| *text = text.split_once(' ').unwrap().1.to_owned());
@@ -243,11 +254,11 @@ async fn sold_out_server_falls_back_to_another_location_or_type() {
 #[tokio::test]
 async fn cloud_server_is_created_again_when_hetzners_asynchronous_create_action_fails() {
     let offers = server_offers().await;
-    for (code, expected) in [("resource_unavailable", "cpx22"), ("server_error", "cx23")] {
+    for (code, expected) in [("resource_unavailable", "nbg1"), ("server_error", "fsn1")] {
         let fake = FakeHetzner::start();
         fake.project().failing_actions.push(("create_server", code));
         let created = create_servers(&fake, &desired_servers(1), &offers).await.unwrap();
-        assert_eq!(created, [format!("grove-node-1 {expected} fsn1")]);
+        assert_eq!(created, [format!("grove-node-1 cpx22 {expected}")]);
         assert_complete(&fake, 1);
     }
 }

@@ -1,5 +1,6 @@
 //! morpheus against the fake Hetzner API, with Apache as the Storage Box and simulated machines behind the servers.
 
+mod first_run;
 mod killed;
 mod launch_options;
 mod repair;

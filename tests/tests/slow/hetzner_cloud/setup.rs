@@ -51,7 +51,10 @@ fn init_and_plant_commands_create_a_three_node_cluster_from_only_a_hetzner_api_t
     let (cloud, cli) = cloud_with_backing(CloudServerSimulationMode::Machine);
     let operator = FirstTimeUserFixture::new(&cloud, &cli);
     let prompt = operator.run(&["init", "cloud"]).assert_exit_code(2);
-    assert!(prompt.stderr.contains("bx11 (1 TB) in fsn1, 3.20 EUR per month"), "{prompt:?}");
+    assert!(
+        prompt.stderr.contains("bx11 (1 TB) in fsn1, 3.20 EUR per month and a setup fee of 1.50 EUR"),
+        "{prompt:?}"
+    );
     assert_eq!(operator.boxes(), [Value::Null; 0], "no Storage Box should be ordered without confirmation");
 
     operator.run(&["init", "cloud", "--yes"]).assert_exit_code(0);
@@ -114,6 +117,9 @@ fn cloud_setup_resumes_after_any_failed_api_call_without_ordering_a_second_stora
     );
     operator.run(&["check", "storage", "--fix"]).assert_exit_code(0);
     operator.run(&["check", "storage"]).assert_exit_code(0);
+    cloud.api.lock_storage_boxes();
+    let locked = operator.run(&["check", "storage"]).assert_exit_code(1);
+    assert!(locked.stdout.contains("Hetzner has locked the Storage Box morpheus"), "{locked:?}");
 }
 
 #[test]

@@ -88,7 +88,7 @@ fn cloud_dry_run_shows_servers_prices_and_cloud_init_data_and_creates_nothing() 
     let plan = &json["plan"];
     assert_eq!(plan["servers"].as_array().unwrap().len(), 3);
     assert_eq!(plan["total"]["monthly"]["net"], "10.4700", "expected three servers at 3.49 each");
-    assert_eq!(plan["alternatives"][0]["server_type"], "cpx22");
+    assert_eq!(plan["alternatives"][2]["server_type"], "cpx22");
     let user_data = plan["servers"][1]["user_data"].as_str().unwrap();
     assert!(
         user_data.starts_with("#cloud-config\n") && user_data.contains("node_id: grove-node-2"),
@@ -114,14 +114,11 @@ fn cloud_dry_run_shows_servers_prices_and_cloud_init_data_and_creates_nothing() 
     let created = project
         .request_log
         .iter()
-        .find(|request| request.method == "POST" && request.body["name"] == "grove-node-2");
+        .rfind(|request| request.method == "POST" && request.body["name"] == "grove-node-2");
     let created = created.unwrap().body["user_data"].as_str().unwrap();
     let redacted = created.replace(&account.password, "********").replace(&account.username, "u12345-subN");
-    // In this simulation, all host names of a Storage Box refer to the same server.
-    assert_eq!(
-        redacted.replace(&cloud.storage.subaccount_host(), &project.storage_box_names.new_box.1),
-        user_data
-    );
+    // In this simulation, subaccounts have their own port. URLs have lowercase host names.
+    assert_eq!(redacted.replace(":8490/", ":8480/").replace("-subN.", "-subn."), user_data);
     assert_eq!(
         created.matches(&account.password).count(),
         2,

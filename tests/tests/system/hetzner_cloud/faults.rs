@@ -159,13 +159,13 @@ fn cluster_creation_uses_another_location_or_fails_when_cloud_servers_are_sold_o
     let (cloud, cli) = healthy_cloud();
     cloud.api.project().sell_out_except("ash");
     assert_output_snapshot("sold_out", &plant(&cli));
-    cloud.api.project().capacity.clear();
+    cloud.api.project().capacity.remove(&("cpx22".to_owned(), "hel1".to_owned()));
     cloud.api.project().sell_out_except("hel1");
     assert_output_snapshot("sold_out_but_in_one_location", &plant(&cli));
     let server = cloud.api.project().resources("servers")[0].clone();
     assert_eq!(
         (&server["location"]["name"], &server["server_type"]["name"]),
-        (&json!("hel1"), &json!("cx23"))
+        (&json!("hel1"), &json!("cpx22"))
     );
 }
 

@@ -237,7 +237,16 @@ pub(super) fn run(
 }
 
 fn check_symptoms(case: &StartupErrorCase, guest: &mut GuestVm) -> anyhow::Result<()> {
-    guest.wait_until_booted()?;
+    // A failed download is retried without end, so cloud-init does not finish.
+    let keeps_retrying = case.console_text.iter().any(|text| text.starts_with("failed to download"));
+    if keeps_retrying {
+        let has_retried = |guest: &mut GuestVm| {
+            Ok((guest.console().matches("failed to download").count() > 1).then_some(()))
+        };
+        guest.wait_until("the download is retried", has_retried)?;
+    } else {
+        guest.wait_until_booted()?;
+    }
     let console = normalize_console(&guest.console());
     for message in case.console_text {
         ensure!(console.contains(message), "{message:?} is not on the console:\n{console}");
@@ -246,15 +255,15 @@ fn check_symptoms(case: &StartupErrorCase, guest: &mut GuestVm) -> anyhow::Resul
         |fragment: &&str| console.lines().find(|line| line.contains(fragment)).unwrap_or_default().to_owned();
     print_observation(case.name, case.console_text.first().map(line).unwrap_or_default());
     match &case.agent {
-        None => check_agent_not_installed(guest),
+        None => check_agent_not_installed(guest, if keeps_retrying { "running" } else { "error" }),
         Some(agent) => check_reason_reported(agent, guest),
     }
 }
 
-/// Checks that cloud-init failed and that neither the agent's binary nor its unit was installed.
-fn check_agent_not_installed(guest: &GuestVm) -> anyhow::Result<()> {
+/// Checks that cloud-init has the status `expected` and that neither the agent's binary nor its unit was installed.
+fn check_agent_not_installed(guest: &GuestVm, expected: &str) -> anyhow::Result<()> {
     let status = String::from_utf8_lossy(&guest.ssh("cloud-init status", "")?.stdout).trim().to_owned();
-    ensure!(status.contains("error"), "expected cloud-init to fail, but it reports {status}");
+    ensure!(status.contains(expected), "expected cloud-init to report {expected}, but it reports {status}");
     let listing = guest
         .sh("ls -d /usr/local/bin/forest-agent /etc/systemd/system/forest-agent.service 2>&1 || true")?;
     ensure!(

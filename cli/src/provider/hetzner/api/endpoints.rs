@@ -1,5 +1,6 @@
 //! The Cloud API's endpoints, one function each. Deleting a resource that is already gone succeeds.
 
+use forest_core::secret::Secret;
 use reqwest::Method;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
@@ -81,6 +82,18 @@ impl HetznerClient {
         let response: HetznerActionResponse =
             self.post(format!("/servers/{server}/actions/poweron"), json!({})).await?;
         Ok(response.action)
+    }
+
+    /// Overwrites a Hetzner Cloud server's disk with the OS image `image`, and boots it with new user data. The server
+    /// keeps its addresses.
+    pub async fn rebuild_server(
+        &self,
+        server: u64,
+        image: u64,
+        user_data: &Secret,
+    ) -> Result<HetznerAction, HetznerApiError> {
+        let body = json!({"image": image.to_string(), "user_data": user_data.expose()});
+        self.post_and_extract(format!("/servers/{server}/actions/rebuild"), body, "action").await
     }
 
     /// Replaces a Hetzner Cloud server's labels.

@@ -10,6 +10,10 @@ use serde_json::Value;
 use super::transport::HttpMethodAndUrl;
 use crate::error::CliError;
 
+/// Message of the 422 `invalid_input` with which the API also refuses a server type that is sold out. No code
+/// distinguishes it from other invalid input.
+const UNSUPPORTED_LOCATION_MESSAGE: &str = "unsupported location for server type";
+
 /// An error code returned by the Hetzner API.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum HetznerErrorCode {
@@ -23,6 +27,8 @@ pub enum HetznerErrorCode {
     ResourceLimit,
     /// The Hetzner server type is currently unavailable in the requested location.
     Unavailable,
+    /// The Hetzner service or location is under maintenance.
+    Maintenance,
     /// A new Hetzner resource's name or another unique field is already in use.
     Uniqueness,
     /// Another asynchronous action is running on the Hetzner resource.
@@ -51,6 +57,7 @@ impl HetznerErrorCode {
             "rate_limit_exceeded" | "limit_reached" => Self::RateLimit,
             "resource_limit_exceeded" => Self::ResourceLimit,
             "resource_unavailable" | "placement_error" => Self::Unavailable,
+            "maintenance" => Self::Maintenance,
             "uniqueness_error" => Self::Uniqueness,
             "locked" => Self::Locked,
             "conflict" => Self::Conflict,
@@ -85,7 +92,7 @@ impl HetznerErrorCode {
             Self::Unavailable => Reason::HetznerUnavailable,
             Self::Uniqueness => Reason::HetznerNameTaken,
             Self::Locked | Self::Conflict | Self::InUse => Reason::HetznerLocked,
-            Self::Timeout | Self::BadGateway => Reason::HetznerFault,
+            Self::Timeout | Self::BadGateway | Self::Maintenance => Reason::HetznerFault,
             Self::Protected => Reason::HetznerProtected,
             Self::NotFound => Reason::HetznerRefused,
             Self::Other(_) if status >= 500 => Reason::HetznerFault,
@@ -158,9 +165,16 @@ impl HetznerApiError {
         self.code() == Some(code)
     }
 
+    /// Returns whether the failure to create a server means that its type cannot be ordered in its location now. Users
+    /// report a 403 `maintenance` for this too.
+    pub fn is_sold_out(&self) -> bool {
+        matches!(self.code(), Some(HetznerErrorCode::Unavailable | HetznerErrorCode::Maintenance))
+    }
+
     /// Returns whether the error is transient, so that a retry may succeed.
     pub(super) fn is_transient(&self) -> bool {
         match self {
+            Self::Rejected { status: 503, .. } => true,
             Self::Rejected { code, .. } => {
                 matches!(
                     code,
@@ -177,7 +191,8 @@ impl HetznerApiError {
 
     /// Returns whether the error is transient and the request certainly had no effect.
     pub(super) fn is_transient_without_effect(&self) -> bool {
-        matches!(self.code(), Some(HetznerErrorCode::Conflict | HetznerErrorCode::RateLimit))
+        matches!(self, Self::Rejected { status: 503, .. })
+            || matches!(self.code(), Some(HetznerErrorCode::Conflict | HetznerErrorCode::RateLimit))
     }
 
     pub fn reason(&self) -> Reason {
@@ -194,6 +209,11 @@ impl HetznerApiError {
     pub(super) fn from_response(request: HttpMethodAndUrl, status: u16, body: &[u8]) -> Self {
         let parsed: Option<HetznerErrorResponse> = serde_json::from_slice(body).ok();
         let (code, message) = match parsed {
+            Some(HetznerErrorResponse { error })
+                if error.describe().contains(UNSUPPORTED_LOCATION_MESSAGE) =>
+            {
+                (HetznerErrorCode::Unavailable, error.describe())
+            }
             Some(HetznerErrorResponse { error }) => {
                 (HetznerErrorCode::from_api_code(&error.code), error.describe())
             }
@@ -229,17 +249,26 @@ pub(super) struct HetznerErrorDetails {
 }
 
 impl HetznerErrorDetails {
-    /// Formats a Hetzner API error: the message, the code and the names of any rejected fields.
+    /// Formats a Hetzner API error: the message, the code, and any rejected fields with their messages.
     pub(super) fn describe(&self) -> String {
         let fields = self.details.get("fields").and_then(Value::as_array);
-        let names = fields.into_iter().flatten().filter_map(|field| field.get("name")?.as_str());
-        let names: Vec<String> = names.map(sanitize_line).collect();
-        let fields = if names.is_empty() { String::new() } else { format!(", fields {}", names.join(", ")) };
+        let fields: Vec<String> = fields.into_iter().flatten().filter_map(describe_field).collect();
+        let fields =
+            if fields.is_empty() { String::new() } else { format!(", fields {}", fields.join("; ")) };
         match sanitize_line(&self.message) {
             message if message.is_empty() => format!("{}{fields}", sanitize_line(&self.code)),
             message => format!("{message} ({}{fields})", sanitize_line(&self.code)),
         }
     }
+}
+
+/// Formats an element of `error.details.fields` as the field's name and its messages.
+fn describe_field(field: &Value) -> Option<String> {
+    let name = field.get("name")?.as_str()?;
+    let messages = field.get("messages").and_then(Value::as_array);
+    let messages: Vec<&str> = messages.into_iter().flatten().filter_map(Value::as_str).collect();
+    let separator = if messages.is_empty() { "" } else { ": " };
+    Some(sanitize_line(&format!("{name}{separator}{}", messages.join(", "))))
 }
 
 /// Reduces text from the Hetzner API to one line of at most 300 characters.
@@ -301,7 +330,7 @@ mod tests {
             (502, true, Reason::HetznerFault),
             (504, true, Reason::HetznerFault),
             (500, false, Reason::HetznerFault),
-            (503, false, Reason::HetznerFault),
+            (503, true, Reason::HetznerFault),
             (301, false, Reason::HetznerRefused),
         ] {
             let err = error_from_response(status, "<html>oh no</html>");
@@ -312,12 +341,12 @@ mod tests {
 
     #[test]
     fn hetzner_api_error_message_names_the_request_cause_invalid_fields_and_remedy() {
-        let body = r#"{"error":{"code":"invalid_input","message":"bad\ninput","details":{"fields":[{"name":"image"}]}}}"#;
+        let body = r#"{"error":{"code":"invalid_input","message":"bad\ninput","details":{"fields":[{"name":"image"},{"name":"labels","messages":["too long","invalid"]}]}}}"#;
         assert_eq!(
             CliError::from(error_from_response(422, body)).message,
             format!(
                 "Hetzner Cloud: POST https://x/v1/servers was rejected: bad input (invalid_input, \
-                 fields image); {}",
+                 fields image; labels: too long, invalid); {}",
                 Reason::HetznerRefused.remedy()
             )
         );

@@ -13,7 +13,7 @@ use super::endpoints::HetznerClient;
 use super::error::HetznerApiError;
 use super::transport::HetznerApiTiming;
 use super::types::{
-    HetznerAction, HetznerLocationPrice, NamedHetznerResource, ResourceLabels, ServerTypeDeprecation,
+    DeprecationNotice, HetznerAction, HetznerLocationPrice, NamedHetznerResource, ResourceLabels,
 };
 use crate::error::CliError;
 
@@ -23,6 +23,9 @@ pub struct StorageBox {
     pub id: u64,
     #[serde(default, deserialize_with = "or_default")]
     pub name: String,
+    /// `active`, `initializing` or `locked`.
+    #[serde(default, deserialize_with = "or_default")]
+    pub status: String,
     /// Name of the Storage Box's main account. `None` while the box is being created.
     #[serde(default)]
     pub username: Option<String>,
@@ -87,7 +90,7 @@ pub struct StorageBoxType {
     #[serde(default, deserialize_with = "or_default")]
     pub prices: Vec<HetznerLocationPrice>,
     #[serde(default)]
-    pub deprecation: Option<ServerTypeDeprecation>,
+    pub deprecation: Option<DeprecationNotice>,
 }
 
 pub(super) fn or_default<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(

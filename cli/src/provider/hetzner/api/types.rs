@@ -154,7 +154,7 @@ pub struct HetznerServerType {
     pub locations: Vec<ServerTypeAvailability>,
     /// Deprecation notice, if the Hetzner server type is being retired.
     #[serde(default)]
-    pub deprecation: Option<ServerTypeDeprecation>,
+    pub deprecation: Option<DeprecationNotice>,
 }
 
 /// The price of a Hetzner server or Storage Box type in one location.
@@ -165,6 +165,9 @@ pub struct HetznerLocationPrice {
     pub price_hourly: PriceAmount,
     #[serde(default, deserialize_with = "or_default")]
     pub price_monthly: PriceAmount,
+    /// One-time fee for ordering a Storage Box.
+    #[serde(default, deserialize_with = "or_default")]
+    pub setup_fee: PriceAmount,
 }
 
 /// A price with and without tax, as decimal text.
@@ -187,13 +190,13 @@ pub struct ServerTypeAvailability {
     pub available: Option<bool>,
     /// Deprecation notice, if the Hetzner server type is being retired in this location.
     #[serde(default)]
-    pub deprecation: Option<ServerTypeDeprecation>,
+    pub deprecation: Option<DeprecationNotice>,
 }
 
-/// Hetzner's notice that a server type is being retired.
+/// Hetzner's notice that a server type, Storage Box type or OS image is being retired.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
-pub struct ServerTypeDeprecation {
-    /// RFC 3339 time after which the deprecated server type can no longer be ordered.
+pub struct DeprecationNotice {
+    /// RFC 3339 time after which the deprecated product can no longer be ordered.
     #[serde(default, deserialize_with = "or_default")]
     pub unavailable_after: String,
 }
@@ -222,6 +225,9 @@ pub struct OsImage {
     /// RFC 3339 time of deprecation, if the OS image is deprecated.
     #[serde(default)]
     pub deprecated: Option<String>,
+    /// Deprecation notice, which replaces `deprecated` in newer responses.
+    #[serde(default)]
+    pub deprecation: Option<DeprecationNotice>,
 }
 
 /// An SSH public key in the Hetzner project.

@@ -3,14 +3,16 @@
 
 use std::collections::BTreeSet;
 
+use forest_core::binary::Sha256;
 use forest_core::id::NodeId;
 use forest_core::reason::Reason;
 
 use crate::error::CliError;
 use crate::provider::hetzner::api::types::{
-    CloudFirewall, CloudServer, CloudServerStatus, FirewallRule, HetznerSshPublicKey,
+    CloudFirewall, CloudServer, CloudServerStatus, HetznerSshPublicKey,
 };
 use crate::provider::hetzner::api::{HetznerApiError, HetznerErrorCode};
+use crate::provider::hetzner::firewall::{CloudFirewallPolicy, are_rules_equivalent};
 use crate::provider::hetzner::inventory::CloudInventory;
 use crate::provider::hetzner::labels::ForestCloudLabels;
 
@@ -23,8 +25,8 @@ pub struct DesiredCloudResources {
     pub nodes: Vec<NodeId>,
     /// SSH key that may log in to the new servers.
     pub key: Option<SshPublicKey>,
-    /// Desired rules of the forest's Hetzner firewall.
-    pub rules: Vec<FirewallRule>,
+    /// Policy of the forest's Hetzner firewall. Its rules also depend on the servers that exist.
+    pub firewall: CloudFirewallPolicy,
 }
 
 /// The operator's SSH public key.
@@ -42,6 +44,14 @@ impl SshPublicKey {
         let data = |text: &str| text.split_whitespace().nth(1).map(str::to_owned);
         let own_data = data(&self.text)?;
         keys.iter().find(|key| data(&key.public_key).as_ref() == Some(&own_data))
+    }
+
+    /// Appends a digest of the key data to the name. Names are unique in a project, and different keys often have the
+    /// same comment.
+    #[must_use]
+    pub fn with_unique_name(self) -> Self {
+        let data = self.text.split_whitespace().nth(1).unwrap_or_default();
+        Self { name: format!("{}-{}", self.name, Sha256::digest(data.as_bytes()).hex_prefix(4)), ..self }
     }
 }
 
@@ -123,7 +133,7 @@ impl SoldOutOffersAndTakenNames {
         err: &HetznerApiError,
     ) -> bool {
         match (step, err.code()) {
-            (ServerCreationStep::CreateServer { offer, .. }, Some(HetznerErrorCode::Unavailable)) => {
+            (ServerCreationStep::CreateServer { offer, .. }, _) if err.is_sold_out() => {
                 self.sold_out_offers.insert(*offer);
             }
             (_, Some(HetznerErrorCode::Uniqueness)) => {
@@ -209,7 +219,9 @@ impl<'a> CloudServerPrerequisites<'a> {
         );
         match inventory.firewalls.first() {
             None => missing.push(ServerCreationStep::CreateFirewall),
-            Some(firewall) if !are_rules_equivalent(&firewall.rules, &desired.rules) => {
+            Some(firewall)
+                if !are_rules_equivalent(&firewall.rules, &desired.firewall.rules(&inventory.servers)) =>
+            {
                 missing.push(ServerCreationStep::SetFirewallRules(firewall.id));
             }
             Some(firewall) if missing.is_empty() => {
@@ -263,19 +275,6 @@ fn step_for_existing_server(
         CloudServerStatus::Off => Some(ServerCreationStep::PowerOn(server.id)),
         _ => None,
     }
-}
-
-/// Compares firewall rule sets, ignoring descriptions and the order of rules and source networks.
-fn are_rules_equivalent(one: &[FirewallRule], other: &[FirewallRule]) -> bool {
-    let normalize = |rules: &[FirewallRule]| -> BTreeSet<FirewallRule> {
-        let normalize = |rule: &FirewallRule| {
-            let mut rule = FirewallRule { description: None, ..rule.clone() };
-            rule.source_ips.sort();
-            rule
-        };
-        rules.iter().map(normalize).collect()
-    };
-    normalize(one) == normalize(other)
 }
 
 #[cfg(test)]

@@ -27,9 +27,10 @@ fn catalogue() -> HetznerServerCatalogue {
     };
     let image = |id: u64, arch: &str| OsImage {
         id,
-        name: Some("debian-12".to_owned()),
+        name: Some("debian-13".to_owned()),
         architecture: arch.to_owned(),
         deprecated: None,
+        deprecation: None,
     };
     HetznerServerCatalogue {
         types: vec![
@@ -65,11 +66,11 @@ fn offer_summaries(config: &CloudMachineConfig, catalogue: &HetznerServerCatalog
 }
 
 #[test]
-fn hetzner_server_types_are_all_tried_in_the_preferred_location_before_nearby_locations() {
+fn preferred_hetzner_server_type_is_tried_in_all_nearby_locations_before_other_types() {
     let config = machine(Some("cx23"), &["cpx22"]);
     assert_eq!(
         offer_summaries(&config, &catalogue()),
-        ["cx23@fsn1 1", "cpx22@fsn1 1", "cx23@nbg1 1", "cpx22@hel1 1"]
+        ["cx23@fsn1 1", "cx23@nbg1 1", "cpx22@fsn1 1", "cpx22@hel1 1"]
     );
     assert_eq!(
         offer_summaries(&machine(Some("cax11"), &["cx23"]), &catalogue()),
@@ -78,7 +79,7 @@ fn hetzner_server_types_are_all_tried_in_the_preferred_location_before_nearby_lo
     );
     assert_eq!(
         offer_summaries(&machine(None, &[]), &catalogue()),
-        ["cx23@fsn1 1", "cpx22@fsn1 1", "cx23@nbg1 1", "cpx22@hel1 1"],
+        ["cx23@fsn1 1", "cx23@nbg1 1", "cpx22@fsn1 1", "cpx22@hel1 1"],
         "the cheapest type must come first"
     );
 }
@@ -86,10 +87,10 @@ fn hetzner_server_types_are_all_tried_in_the_preferred_location_before_nearby_lo
 #[test]
 fn retired_hetzner_server_types_are_skipped_when_choosing_what_to_order() {
     let mut catalogue = catalogue();
-    let notice = ServerTypeDeprecation { unavailable_after: "2026-01-01T00:00:00Z".to_owned() };
+    let notice = DeprecationNotice { unavailable_after: "2026-01-01T00:00:00Z".to_owned() };
     catalogue.types[1].locations[0].deprecation = Some(notice.clone());
     let config = machine(Some("cx23"), &["cpx22"]);
-    assert_eq!(offer_summaries(&config, &catalogue), ["cpx22@fsn1 1", "cx23@nbg1 1", "cpx22@hel1 1"]);
+    assert_eq!(offer_summaries(&config, &catalogue), ["cx23@nbg1 1", "cpx22@fsn1 1", "cpx22@hel1 1"]);
     catalogue.types[1].deprecation = Some(notice);
     assert_eq!(offer_summaries(&config, &catalogue), ["cpx22@fsn1 1", "cpx22@hel1 1"]);
     let err = rank_offers(&machine(Some("cx23"), &[]), &catalogue, now()).unwrap_err();
@@ -118,6 +119,62 @@ fn unknown_hetzner_server_type_or_location_in_the_config_is_named_in_the_error()
         rank_offers(&machine(None, &[]), &without_images, now())
             .unwrap_err()
             .message
-            .contains("no image debian-12 exists for x86")
+            .contains("no image debian-13 exists for x86")
     );
+}
+
+/// Returns a catalogue with the prices of June 2026, in which the three cheapest types belong to one family.
+fn catalogue_with_real_prices() -> HetznerServerCatalogue {
+    let types = [("cpx22", "19.49"), ("cx43", "15.99"), ("cx23", "5.49"), ("cx33", "8.49")]
+        .map(|(name, price)| sample_server_type(name, "x86", price, &["fsn1", "ash"]));
+    HetznerServerCatalogue { types: types.into(), ..catalogue() }
+}
+
+#[test]
+fn default_offers_span_families_in_order_of_price_and_the_expensive_ones_need_consent() {
+    let offers = rank_offers(&machine(None, &[]), &catalogue_with_real_prices(), now()).unwrap();
+    let summaries: Vec<_> = offers
+        .iter()
+        .map(|offer| (offer.server_type.as_str(), offer.costs_much_more_than(&offers[0])))
+        .collect();
+    assert_eq!(summaries, [("cx23", false), ("cx33", false), ("cx43", true), ("cpx22", true)]);
+}
+
+#[test]
+fn fallback_types_are_used_without_a_configured_server_type() {
+    let config = machine(None, &["cpx22", "cx23", "cx43"]);
+    assert_eq!(
+        offer_summaries(&config, &catalogue_with_real_prices()),
+        ["cx23@fsn1 1", "cx43@fsn1 1", "cpx22@fsn1 1"]
+    );
+}
+
+#[test]
+fn new_nodes_stay_in_the_zone_of_their_forest_and_are_no_smaller_than_its_servers() {
+    let mut catalogue = catalogue_with_real_prices();
+    catalogue.types[0].cores = 8;
+    catalogue.types[1].cores = 8;
+    let server = json!({"id": 1, "name": "n", "server_type": {"name": "cpx22"}, "location": {"name": "ash"}});
+    let server = serde_json::from_value(server).unwrap();
+    let offers = |config| offer_summaries(&catalogue.config_for_forest(&config, &server, now()), &catalogue);
+    assert_eq!(offers(machine(None, &[])), ["cpx22@ash 1", "cx43@ash 1"]);
+    assert_eq!(offers(machine(Some("cx23"), &[])), ["cx23@ash 1"]);
+}
+
+#[test]
+fn deprecated_image_is_reported_in_both_formats_of_the_api() {
+    let mut catalogue = catalogue();
+    let offer = rank_offers(&machine(None, &[]), &catalogue, now()).unwrap().remove(0);
+    assert_eq!(catalogue.image_warning(&offer), None);
+    for (key, value) in [("deprecated", json!("2026-09-01T00:00:00Z")), ("deprecation", json!({}))] {
+        catalogue.images[0] =
+            serde_json::from_value(json!({"id": 1, "name": "debian-13", key: value})).unwrap();
+        assert!(catalogue.image_warning(&offer).unwrap().contains("deprecated the image debian-13"));
+    }
+}
+
+#[test]
+fn default_image_runs_binaries_that_were_built_on_ubuntu_24_04() {
+    let glibc = |image| crate::elf::image_glibc_version(image).unwrap();
+    assert!(glibc(DEFAULT_IMAGE) >= glibc("ubuntu-24.04"));
 }

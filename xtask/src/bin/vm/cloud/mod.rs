@@ -3,20 +3,23 @@
 //!
 //! It runs the real `morpheus init cloud` and `morpheus plant cloud medium`. cloud-init executes the user data,
 //! binaries are downloaded over TLS and CIFS, and three agents under systemd form one cluster. It then runs `status`,
-//! `logs` over ssh, and `teardown`.
+//! `logs` over ssh, `rotate-secrets --share`, `shrink` and `teardown`.
+//!
+//! The cloud is hostile. All CX types are sold out, the name of each node's subaccount resolves 120 s late, and its first
+//! logins are refused. One VM is also rebooted while it waits.
 
 mod project;
 
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use crate::machines::GuestVm;
 use crate::machines::lab::STORAGE_BOX_IP;
-use crate::machines::storage_box::{SUBACCOUNT_HOST, USER};
+use crate::machines::storage_box::{SUBACCOUNT_PORT, USER};
 use anyhow::{Context, ensure};
-use forest_tests::fake_hetzner::StorageBoxSubaccountLogin;
+use forest_tests::fake_hetzner::{STORAGE_BOX_DOMAIN, StorageBoxSubaccountLogin, SubaccountDelays};
 use forest_tests::nats;
 use forest_tests::wait::{WAIT_TIMEOUT, sleep_poll_interval};
 use serde_json::Value;
@@ -26,6 +29,15 @@ use project::{FakeHetznerCloudProject, MorpheusRunResult};
 
 /// The number of nodes in a `medium` forest.
 const NODES: usize = 3;
+/// The delays of the nodes' first subaccounts. The Storage Box's own name does not help, so the nodes must wait.
+const FIRST_BOOT_DELAYS: SubaccountDelays = SubaccountDelays {
+    name: Duration::from_secs(120),
+    login: Duration::from_secs(145),
+    main_name_resolves: false,
+};
+/// The delays of all other subaccounts, which can be used through the Storage Box's own name before theirs resolves.
+const LATER_DELAYS: SubaccountDelays =
+    SubaccountDelays { login: Duration::from_secs(10), main_name_resolves: true, ..FIRST_BOOT_DELAYS };
 /// The files that remain on the share after teardown: those of the empty registry, and Apache's own.
 const FILES_AFTER_TEARDOWN: [&str; 4] =
     ["registry.json", ".registry.last-good.json", ".registry.flock", ".DAV"];
@@ -37,24 +49,34 @@ pub(super) fn run(
     // Start from a Storage Box that has never had a forest.
     fixture.lab.storage.reset()?;
     fs::remove_dir_all(fixture.lab.storage.forest_dir())?;
-    override_hosts_file(fixture)?;
+    override_name_resolution(fixture)?;
     let mut project = FakeHetznerCloudProject::new(fixture)?;
     init_and_plant(fixture, guests, &mut project)?;
     check_user_data(guests, &project)?;
     check_machines(fixture, guests)?;
+    check_obstacles_were_met(guests, &project)?;
     check_cluster(fixture, guests, &mut project)?;
     check_logs(fixture, guests, &mut project)?;
     check_subaccounts(fixture, guests, &mut project)?;
     check_teardown(fixture, guests, &mut project)
 }
 
-/// Makes the Storage Box's name resolve for the CLI as it does in the VMs, by bind-mounting over `/etc/hosts` in this
-/// process's mount namespace.
-fn override_hosts_file(fixture: &VmNetworkAndBinariesFixture) -> anyhow::Result<()> {
-    let hosts = fixture.dir.join("hosts");
-    fs::write(&hosts, format!("127.0.0.1 localhost\n::1 localhost\n{STORAGE_BOX_IP} box.test\n"))?;
-    let status = std::process::Command::new("mount").arg("--bind").arg(&hosts).arg("/etc/hosts").status()?;
-    ensure!(status.success(), "failed to bind-mount over /etc/hosts: {status}");
+/// Makes the CLI use the lab's DNS server, and always find the Storage Box's own name. The files in `/etc` are replaced
+/// only in this process's mount namespace.
+fn override_name_resolution(fixture: &VmNetworkAndBinariesFixture) -> anyhow::Result<()> {
+    let hosts = format!(
+        "127.0.0.1 localhost\n::1 localhost\n{STORAGE_BOX_IP} box.test {USER}.{STORAGE_BOX_DOMAIN}\n"
+    );
+    for (name, content) in [("hosts", hosts), ("resolv.conf", format!("nameserver {STORAGE_BOX_IP}\n"))] {
+        let file = fixture.dir.join(name);
+        fs::write(&file, content)?;
+        let status = std::process::Command::new("mount")
+            .arg("--bind")
+            .arg(&file)
+            .arg(format!("/etc/{name}"))
+            .status()?;
+        ensure!(status.success(), "failed to bind-mount over /etc/{name}: {status}");
+    }
     Ok(())
 }
 
@@ -73,10 +95,13 @@ fn init_and_plant(
     guests: &mut Vec<GuestVm>,
     project: &mut FakeHetznerCloudProject,
 ) -> anyhow::Result<()> {
+    project.dns.set_delays(LATER_DELAYS);
     let mut init = project.morpheus(&["init", "cloud", "--yes"])?;
     let result = project.run(fixture, guests, &mut init)?;
     report_and_check_success(&result, "morpheus init cloud --yes")?;
-    let mut plant = project.morpheus(&["plant", "cloud", "medium", "--name", FOREST])?;
+    project.dns.set_delays(FIRST_BOOT_DELAYS);
+    project.reboots_waiting_guest = true;
+    let mut plant = project.morpheus(&["plant", "cloud", "medium", "--name", FOREST, "--timeout", "30m"])?;
     plant.arg("--agent-binary").arg(fixture.agent()).arg("--engine-binary").arg(nats::server());
     let result = project.run(fixture, guests, &mut plant)?;
     report_and_check_success(&result, "morpheus plant cloud medium --name grove")?;
@@ -87,6 +112,30 @@ fn init_and_plant(
         "unexpected servers {servers:?} ({} VMs)",
         guests.len()
     );
+    Ok(())
+}
+
+/// Checks that the forest became healthy despite the obstacles, and not because they were missing.
+fn check_obstacles_were_met(guests: &[GuestVm], project: &FakeHetznerCloudProject) -> anyhow::Result<()> {
+    let mut refused_logins = 0;
+    for guest in guests {
+        let log = guest.sh("cat /var/log/cloud-init-output.log")?;
+        let [lookups, logins] =
+            ["Could not resolve host", "error: 401"].map(|text| log.matches(text).count());
+        print_observation(&guest.name(), format!("{lookups} failed lookups, {logins} refused logins"));
+        ensure!(lookups > 0, "{} did not wait for its subaccount's name:\n{log}", guest.name());
+        refused_logins += logins;
+        let leftovers = guest
+            .sh("find /var/lib/cloud/scripts/per-boot /etc/morpheus -name 'install-*' -o -name '*.curl'")?;
+        ensure!(leftovers.is_empty(), "the installation left files on {}: {leftovers}", guest.name());
+    }
+    // The rebooted VM may have been off for as long as its login was refused.
+    ensure!(refused_logins > 0, "no login was refused");
+    ensure!(!project.reboots_waiting_guest, "no VM was rebooted");
+    let attempts = project.api.project().count_requests("POST", "/servers");
+    let types: Vec<_> = project.created_servers.iter().map(|(_, request)| &request["server_type"]).collect();
+    print_observation("server types", format!("{types:?} after {attempts} orders"));
+    ensure!(attempts > NODES && types.iter().all(|name| *name == "cpx22"), "the CX types were not sold out");
     Ok(())
 }
 
@@ -136,7 +185,7 @@ fn check_machines(fixture: &VmNetworkAndBinariesFixture, guests: &mut [GuestVm])
             "the installed agent ({sum}) matches no artifact in bin/: {artifacts:?}"
         );
         let mount = guest.sh("grep ' /mnt/forest ' /proc/self/mounts")?;
-        ensure!(mount.starts_with(&format!("//box.test/{USER}-sub")), "{mount}");
+        ensure!(mount.starts_with(&format!("//{USER}-sub")), "{mount}");
         let unit = guest.sh("systemctl show forest-agent -p ActiveState -p NRestarts")?;
         let is_running =
             ["ActiveState=active", "NRestarts=0"].iter().all(|line| unit.lines().any(|l| l == *line));
@@ -212,9 +261,11 @@ fn check_subaccounts(
         probe_share_access(&guests[0], &old_account)? == [true; 2],
         "{old_account:?} cannot access the share"
     );
+    project.dns.set_delays(LATER_DELAYS);
     let mut rotate = project.morpheus(&["rotate-secrets", FOREST, "--share"])?;
     let result = project.run(fixture, guests, &mut rotate)?;
     report_and_check_success(&result, "morpheus rotate-secrets grove --share")?;
+    ensure!(result.output.contains("waiting for the new subaccount"), "the rotation met no refused login");
     let new_account =
         project.api.subaccount(&last_node).context("the node has no subaccount after the rotation")?;
     ensure!(new_account.username != old_account.username, "{new_account:?}");
@@ -230,7 +281,8 @@ fn check_subaccounts(
         let account = project.api.subaccount(&guest.name()).context("the node has no subaccount")?;
         let mount = guest.sh("grep ' /mnt/forest ' /proc/self/mounts")?;
         ensure!(
-            mount.lines().count() == 1 && mount.starts_with(&format!("//box.test/{} ", account.username)),
+            mount.lines().count() == 1
+                && mount.starts_with(&format!("//{0}.{STORAGE_BOX_DOMAIN}/{0} ", account.username)),
             "{mount}"
         );
         guest.wait_for_health("the node is healthy with its new subaccount", |health| {
@@ -240,7 +292,8 @@ fn check_subaccounts(
     let mut shrink = project.morpheus(&["shrink", FOREST, &last_node, "--yes"])?;
     let result = project.run(fixture, guests, &mut shrink)?;
     report_and_check_success(&result, "morpheus shrink grove grove-node-3 --yes")?;
-    let access = probe_share_access(&guests[0], &new_account)?;
+    let remaining = guests.iter().find(|guest| guest.name() != last_node).context("no VM is left")?;
+    let access = probe_share_access(remaining, &new_account)?;
     print_observation("grove-node-3's credentials still work for [SMB, WebDAV]", format!("{access:?}"));
     ensure!(access == [false; 2], "the removed node's subaccount was not revoked");
     Ok(())
@@ -254,7 +307,7 @@ fn probe_share_access(guest: &GuestVm, account: &StorageBoxSubaccountLogin) -> a
         format!("mkdir -p /tmp/probe && mount -i -t cifs -o {options} //box.test/{username} /tmp/probe");
     let smb_result = guest
         .sh(&format!("if {mount} 2>/dev/null; then umount /tmp/probe; echo allowed; else echo denied; fi"))?;
-    let url = format!("https://{SUBACCOUNT_HOST}/registry.json");
+    let url = format!("https://box.test:{SUBACCOUNT_PORT}/registry.json");
     let webdav_status =
         guest.sh(&format!("curl -s -o /dev/null -w '%{{http_code}}' -u {username}:{password} {url}"))?;
     ensure!(matches!(webdav_status.as_str(), "200" | "401"), "unexpected WebDAV status {webdav_status}");

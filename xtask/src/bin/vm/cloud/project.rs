@@ -2,7 +2,7 @@
 //! configuration and the `morpheus` binary. The fake API listens on the lab's loopback.
 
 use std::fs::{self, File};
-use std::net::Ipv6Addr;
+use std::net::{Ipv6Addr, UdpSocket};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -10,11 +10,13 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::{Duration, Instant};
 
-use crate::machines::storage_box::{PASSWORD_FRAGMENT, SUBACCOUNT_HOST, USER};
+use crate::machines::storage_box::{PASSWORD_FRAGMENT, SUBACCOUNT_PORT, USER};
 use crate::machines::{GuestVm, VmNetworkIdentity};
 use anyhow::{Context, bail, ensure};
 use forest_tests::executables::built_binary;
-use forest_tests::fake_hetzner::{FakeHetzner, FakeHetznerCallbacks, TOKEN};
+use forest_tests::fake_hetzner::{
+    FakeHetzner, FakeHetznerCallbacks, STORAGE_BOX_DOMAIN, StorageBoxDnsServer, TOKEN,
+};
 use serde_json::Value;
 
 use crate::fixture::VmNetworkAndBinariesFixture;
@@ -25,7 +27,8 @@ const PREFIX_LEN: u8 = 48;
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Timeout for a VM's deletion, far longer than it normally takes.
 const DELETE_TIMEOUT: Duration = Duration::from_secs(60);
-/// Vendor data that disables the agent's firewall management before the agent starts, without changing the user data.
+/// Vendor data that selects the lab's DNS server and disables the agent's firewall management before the agent starts,
+/// without changing the user data.
 ///
 /// The VM kernel does not support the nftables inet family, so an agent that manages the firewall would never become
 /// healthy.
@@ -34,6 +37,7 @@ bootcmd:
 - - sh
   - -c
   - |
+    rm -f /etc/resolv.conf; echo nameserver fd77::1 >/etc/resolv.conf
     mkdir -p /etc/systemd/system/forest-agent.service.d
     printf '[Service]\nExecStartPre=+%s\n' /etc/no-firewall >/etc/systemd/system/forest-agent.service.d/lab.conf
     printf '#!/bin/sh\ngrep -q ^firewall: %s || echo "firewall: { manage: false }" >>%s\n' \
@@ -57,6 +61,9 @@ enum FakeHetznerServerLifecycleEvent {
 /// The fake Hetzner Cloud project, and the environment in which morpheus runs against it.
 pub(super) struct FakeHetznerCloudProject {
     pub(super) api: FakeHetzner,
+    pub(super) dns: StorageBoxDnsServer,
+    /// Whether to reboot the next VM that fails to download the agent.
+    pub(super) reboots_waiting_guest: bool,
     /// Every server that was created through the fake Hetzner API, as (id, request body).
     pub(super) created_servers: Vec<(u64, Value)>,
     requests: Receiver<VmCreateOrDeleteRequest>,
@@ -84,14 +91,20 @@ impl FakeHetznerCloudProject {
         let home = fixture.dir.join("cli");
         create_home(&home, fixture.lab.image())?;
         let accounts = fixture.lab.storage.subaccounts()?;
-        let on_subaccount_changed = Arc::new(move |username: &str, password: Option<&str>| {
+        let set_login = Arc::new(move |username: &str, password: Option<&str>| {
             accounts.set_or_delete(username, password).expect("failed to update the Storage Box subaccount");
         });
+        let storage_ip = lab_address(0, 1);
+        let socket = UdpSocket::bind((storage_ip, 53)).context("failed to bind the DNS port")?;
+        let dns = StorageBoxDnsServer::start(socket, storage_ip, set_login);
+        let on_subaccount_changed = dns.subaccount_callback();
         let api = FakeHetzner::with_hooks(FakeHetznerCallbacks { on_subaccount_changed, ..hooks(sender) });
-        api.project().storage_box_names.new_box = (USER.to_owned(), "box.test".to_owned());
-        api.project().storage_box_names.subaccount_host = Some(SUBACCOUNT_HOST.to_owned());
+        api.project().storage_box_names.new_box = (USER.to_owned(), format!("{USER}.{STORAGE_BOX_DOMAIN}"));
+        api.project().storage_box_names.subaccount_port = Some(SUBACCOUNT_PORT);
         Ok(Self {
             api,
+            dns,
+            reboots_waiting_guest: false,
             created_servers: Vec::new(),
             requests,
             home,
@@ -125,9 +138,11 @@ impl FakeHetznerCloudProject {
         command.stdout(output.try_clone()?).stderr(output);
         let mut child = command.spawn().context("failed to start morpheus")?;
         let status = loop {
-            if let Ok(vm_request) = self.requests.recv_timeout(POLL_INTERVAL)
-                && let Err(err) = self.handle_request(fixture, guests, vm_request)
-            {
+            let result = match self.requests.recv_timeout(POLL_INTERVAL) {
+                Ok(vm_request) => self.handle_request(fixture, guests, vm_request),
+                Err(_) => self.reboot_waiting_guest(guests),
+            };
+            if let Err(err) = result {
                 let _ = child.kill();
                 let _ = child.wait();
                 return Err(err);
@@ -141,6 +156,17 @@ impl FakeHetznerCloudProject {
             ensure!(!output.contains(secret), "morpheus printed a secret");
         }
         Ok(MorpheusRunResult { code: status.code(), output, elapsed: started_at.elapsed() })
+    }
+
+    fn reboot_waiting_guest(&mut self, guests: &mut [GuestVm]) -> anyhow::Result<()> {
+        if self.reboots_waiting_guest
+            && let Some(guest) =
+                guests.iter_mut().find(|guest| guest.console().contains("failed to download"))
+        {
+            self.reboots_waiting_guest = false;
+            guest.reboot().context("failed to reboot a VM that waits for its subaccount")?;
+        }
+        Ok(())
     }
 
     /// Processes server deletions from the fake Hetzner API until no VM is left.

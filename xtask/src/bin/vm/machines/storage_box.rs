@@ -27,8 +27,8 @@ pub(crate) const PASSWORD_FRAGMENT: &str = "#: battery";
 const FILE_OWNER: &str = "www-data";
 /// Maximum number of Storage Box sub-accounts. Their names are the main account's plus `-sub1`, `-sub2` and so on.
 const MAX_SUBACCOUNTS: u32 = 40;
-/// The WebDAV host and port at which sub-accounts reach the forests' directory.
-pub(crate) const SUBACCOUNT_HOST: &str = "box.test:8443";
+/// The WebDAV port at which sub-accounts reach the forests' directory.
+pub(crate) const SUBACCOUNT_PORT: u16 = 8443;
 /// Size of the share in MB, enough for the binaries and a registry.
 const SHARE_SIZE_MB: u32 = 192;
 
@@ -316,7 +316,7 @@ impl SimulatedHetznerStorageBox {
              <Directory />\nRequire all denied\n</Directory>\n\
              <Directory {share}>\nDav On\nAuthType Basic\nAuthName box\nAuthUserFile {dir}/users\nRequire valid-user\n\
              </Directory>\n\
-             Listen [{STORAGE_BOX_IP}]:8443\n<VirtualHost [{STORAGE_BOX_IP}]:8443>\nDocumentRoot {share}/morpheus\n\
+             Listen [{STORAGE_BOX_IP}]:{SUBACCOUNT_PORT}\n<VirtualHost [{STORAGE_BOX_IP}]:{SUBACCOUNT_PORT}>\nDocumentRoot {share}/morpheus\n\
              <Directory {share}/morpheus>\nAuthUserFile {dir}/accounts\n</Directory>\n</VirtualHost>\n",
             dir = dir.display(),
             image = image.display(),

@@ -10,7 +10,6 @@ use crate::provider::hetzner::api::types::{
     CloudFirewallTarget, HetznerPlacementGroup, NamedHetznerResource, ResourceLabels, ServerPublicAddresses,
 };
 use crate::provider::hetzner::destroy::plan::{self, CloudTeardownStep};
-use crate::provider::hetzner::labels::firewall_rules;
 
 fn labels_for(instance_id: &str) -> ForestCloudLabels {
     ForestCloudLabels { forest: "grove".parse().unwrap(), instance_id: instance_id.to_owned() }
@@ -24,7 +23,7 @@ fn desired_servers(nodes: usize) -> DesiredCloudResources {
             name: "workstation".to_owned(),
             text: "ssh-ed25519 AAAA me@workstation".to_owned(),
         }),
-        rules: firewall_rules(),
+        firewall: CloudFirewallPolicy::default(),
     }
 }
 
@@ -106,7 +105,7 @@ impl InMemoryHetznerProject {
                 id,
                 name: desired.forest_labels.firewall_name(),
                 labels,
-                rules: desired.rules.clone(),
+                rules: desired.firewall.rules(&self.inventory.servers),
                 applied_to: vec![CloudFirewallTarget {
                     kind: "label_selector".to_owned(),
                     label_selector: None,

@@ -1,0 +1,194 @@
+//! The obstacles that users report from the live service: late subaccounts, sold-out server types and failed boots.
+
+use std::fs;
+use std::process::Command;
+use std::time::Duration;
+
+use forest_tests::cloud::cli_host::{run_command, wait_for_output};
+use forest_tests::cloud::{CloudServerSimulationMode, OperatorMachineFixture, SimulatedCloud};
+use forest_tests::command::RunningCommand;
+use forest_tests::executables::write_script;
+use forest_tests::fake_hetzner::SubaccountDelays;
+use forest_tests::nats;
+use forest_tests::wait::{wait_for_value, wait_until};
+use serde_json::{Value, json};
+
+use crate::common::cloud::{assert_exact_resources, assert_no_leftovers, cloud_with_backing, healthy_cloud};
+
+/// Delays with which no new subaccount ever becomes usable.
+const NEVER_ACTIVE: SubaccountDelays =
+    SubaccountDelays { name: Duration::MAX, login: Duration::MAX, main_name_resolves: false };
+
+/// A fake ssh whose `forest-agent remount` fails with the first reason code in the file `failures`, and removes it.
+const FAKE_REMOUNT_SSH: &str = r#"#!/bin/sh
+case "$*" in *remount*) cat >/dev/null ;; *) echo '{}'; exit ;; esac
+reason=$(head -n 1 "$HOME/failures"); sed -i 1d "$HOME/failures"
+[ -n "$reason" ] && { echo "{\"error\": {\"reason\": \"$reason\", \"message\": \"$reason\"}}"; exit 1; }
+echo '{"node_id": "grove-node-1", "source": "//a/b", "username": "new", "replaced": "u12345-sub1", "error": null}'
+"#;
+
+fn plant(cli: &OperatorMachineFixture, args: &[&str]) -> Command {
+    cli.plant_command(&nats::server(), &[&["--name", "grove"], args].concat())
+}
+
+fn wait_for_console(cloud: &SimulatedCloud, text: &str) {
+    let consoles = || {
+        let mut consoles = String::new();
+        cloud.for_each_machine(|machine| consoles.push_str(&machine.console_log()));
+        consoles
+    };
+    wait_for_value(&format!("a console shows {text:?}"), consoles, |consoles| consoles.contains(text));
+}
+
+/// Returns the `field` of each resource of a kind.
+fn values(cloud: &SimulatedCloud, kind: &str, field: &str) -> Vec<Value> {
+    cloud
+        .api
+        .project()
+        .resources(kind)
+        .iter()
+        .map(|resource| resource.pointer(field).unwrap().clone())
+        .collect()
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn first_boot_waits_for_the_name_and_then_the_login_of_its_subaccount() {
+    let (cloud, cli) = cloud_with_backing(CloudServerSimulationMode::Machine);
+    cloud.dns.set_delays(NEVER_ACTIVE);
+    let planting = RunningCommand::new(&mut plant(&cli, &[]));
+    wait_for_console(&cloud, "Could not resolve host: u12345-sub1.your-storagebox.test");
+    cloud.dns.set_delays(SubaccountDelays { name: Duration::ZERO, ..NEVER_ACTIVE });
+    wait_for_console(&cloud, "error: 401\nsleep 60\n");
+    cloud.dns.set_delays(SubaccountDelays { name: Duration::ZERO, login: Duration::ZERO, ..NEVER_ACTIVE });
+    wait_for_output(planting).assert_exit_code(0);
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn init_and_plant_succeed_although_no_subaccount_name_ever_resolves() {
+    let (cloud, cli) = cloud_with_backing(CloudServerSimulationMode::Machine);
+    cloud.dns.set_delays(SubaccountDelays { name: Duration::MAX, ..SubaccountDelays::default() });
+    cli.write_config("machine:\n  provider: hetzner\n");
+    let init = cli.run(&["init", "cloud", "--storage-box", "files", "--yes"]).assert_exit_code(0);
+    assert!(!init.stderr.contains("failed to resolve"), "{init:?}");
+    run_command(&mut plant(&cli, &[])).assert_exit_code(0);
+    assert_eq!(values(&cloud, "servers", "/server_type/name"), ["cpx22"]);
+    assert_eq!(values(&cloud, "servers", "/image/name"), ["debian-13"]);
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn repair_rebuilds_a_server_whose_first_boot_failed_only_if_it_reports_no_store() {
+    let (cloud, cli) = cloud_with_backing(CloudServerSimulationMode::Machine);
+    cloud.dns.set_delays(NEVER_ACTIVE);
+    run_command(&mut plant(&cli, &["--timeout", "1"])).assert_exit_code(4);
+    let mut disk = None;
+    cloud.for_each_machine(|machine| disk = Some(machine.disk_dir().to_owned()));
+    let disk = disk.unwrap();
+    fs::write(disk.join("etc/morpheus/agent.curl"), "url = \"https://nowhere.test/\"\n").unwrap();
+    cloud.dns.set_delays(SubaccountDelays::default());
+    let server_ids = values(&cloud, "servers", "/id");
+    let rebuilds =
+        || cloud.api.project().count_requests("POST", &format!("/servers/{}/actions/rebuild", server_ids[0]));
+
+    let without_ssh = cli.run(&["repair", "grove"]);
+    assert!(without_ssh.stderr.contains("not rebuilt, because it may hold a store"), "{without_ssh:?}");
+
+    cloud.grant_ssh_access(&cli);
+    let store = disk.join("var-lib/nimsforest/jetstream");
+    fs::create_dir_all(&store).unwrap();
+    fs::write(store.join("1.blk"), "messages").unwrap();
+    let with_store = cli.run(&["repair", "grove"]);
+    assert!(with_store.stderr.contains("not rebuilt, because it holds a store"), "{with_store:?}");
+    assert_eq!(rebuilds(), 0);
+
+    fs::remove_file(store.join("1.blk")).unwrap();
+    cli.run(&["repair", "grove"]).assert_exit_code(0);
+    assert_eq!((rebuilds(), values(&cloud, "servers", "/id")), (1, server_ids.clone()));
+    assert_eq!(values(&cloud, "subaccounts", "/username"), ["u12345-sub2"]);
+    assert_exact_resources(&cloud, 1);
+    wait_until("the forest is healthy", || (cli.run(&["status", "grove"]).code == Some(0)).then_some(()));
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn plant_asks_before_a_much_more_expensive_server_and_its_rerun_reuses_the_subaccount() {
+    let (cloud, cli) = healthy_cloud();
+    cloud.api.set_monthly_price("cpx22", "19.49");
+    let refused = run_command(&mut plant(&cli, &["--json"])).json();
+    assert_eq!(refused["error"]["reason"], "confirmation_needed");
+    let message = refused["error"]["message"].as_str().unwrap();
+    assert!(message.contains("cpx22 in fsn1 (19.49 EUR per month)"), "{message}");
+    assert!(values(&cloud, "servers", "/id").is_empty());
+
+    run_command(&mut plant(&cli, &["--yes"])).assert_exit_code(0);
+    assert_eq!(values(&cloud, "subaccounts", "/username"), ["u12345-sub1"]);
+    // The forest already has a server of this type, so its price is no surprise.
+    cloud.register_members("grove");
+    cli.run(&["grow", "grove", "--nodes", "1"]).assert_exit_code(0);
+    cli.run(&["teardown", "grove", "--yes"]).assert_exit_code(0);
+    assert_no_leftovers(&cloud);
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn plant_uses_its_type_and_location_options_avoids_a_taken_key_name_and_warns_about_an_old_image() {
+    let (cloud, cli) = healthy_cloud();
+    cloud.api.add_unmanaged_ssh_key("laptop");
+    cli.replace_in_config("  provider: hetzner\n", "  provider: hetzner\n  ssh: { key_name: laptop }\n");
+    cli.replace_in_config("debian-12", "ubuntu-22.04");
+    let check = cli.run(&["check", "network"]);
+    assert!(check.stdout.contains("deprecated the image ubuntu-22.04"), "{check:?}");
+    cli.replace_in_config("ubuntu-22.04", "debian-13");
+    cli.run(&["plant", "local", "--location", "ash"]).assert_exit_code(2);
+
+    run_command(&mut plant(&cli, &["--server-type", "cpx22", "--location", "ash"])).assert_exit_code(0);
+    assert_eq!(cloud.api.project().count_requests("POST", "/servers"), 1);
+    assert_eq!(values(&cloud, "ssh_keys", "/name").len(), 2);
+    cloud.register_members("grove");
+    cli.run(&["grow", "grove", "--nodes", "1"]).assert_exit_code(0);
+    assert_eq!(values(&cloud, "servers", "/location/name"), ["ash", "ash"]);
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn share_rotation_waits_for_the_new_subaccount_and_a_rerun_reuses_it() {
+    let (cloud, cli) = healthy_cloud();
+    run_command(&mut plant(&cli, &[])).assert_exit_code(0);
+    cloud.register_members("grove");
+    fs::create_dir(cli.path("bin")).unwrap();
+    write_script(&cli.path("bin/ssh"), FAKE_REMOUNT_SSH);
+    let rotate = |failures: &str| {
+        fs::write(cli.path("failures"), failures).unwrap();
+        cli.run(&["rotate-secrets", "grove", "--share"])
+    };
+    for _ in 0..2 {
+        rotate("share_mount_failed\n").assert_exit_code(1);
+        assert_eq!(values(&cloud, "subaccounts", "/username"), ["u12345-sub1", "u12345-sub2"]);
+    }
+    rotate("share_name_not_resolved\nshare_wrong_password\n").assert_exit_code(0);
+    assert_eq!(values(&cloud, "subaccounts", "/username"), ["u12345-sub2"]);
+    rotate("").assert_exit_code(0);
+    assert_eq!(values(&cloud, "subaccounts", "/username"), ["u12345-sub3"]);
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn cloud_firewall_follows_the_forests_servers_and_client_networks() {
+    let (cloud, cli) = cloud_with_backing(CloudServerSimulationMode::Machine);
+    let sources = |port: &str| {
+        let rules = values(&cloud, "firewalls", "/rules").remove(0);
+        rules.as_array().unwrap().iter().find(|rule| rule["port"] == port).unwrap()["source_ips"].clone()
+    };
+    let networks = || values(&cloud, "servers", "/public_net/ipv6/ip");
+    run_command(&mut plant(&cli, &["--nodes", "2", "--monitoring", "closed"])).assert_exit_code(0);
+    assert_eq!([sources("6222"), sources("8222")], [json!(networks()), json!(networks())]);
+    assert_eq!(sources("4224"), json!(["0.0.0.0/0", "::/0"]));
+
+    cli.run(&["user", "from", "grove", "192.0.2.0/24"]).assert_exit_code(0);
+    cloud.grant_ssh_access(&cli);
+    cli.run(&["shrink", "grove", "grove-node-2", "--yes"]).assert_exit_code(0);
+    assert_eq!(sources("6222"), json!([networks()[0]]));
+    assert_eq!(sources("4224"), json!(["192.0.2.0/24", networks()[0]]));
+}

@@ -76,7 +76,8 @@ impl StorageBoxDnsServer {
             set_login,
         }));
         let running = Arc::new(());
-        let (thread_state, is_running) = (Arc::clone(&state), Arc::downgrade(&running));
+        let thread_state = Arc::clone(&state);
+        let is_running = Arc::downgrade(&running);
         let thread = std::thread::spawn(move || serve(&socket, &thread_state, &is_running));
         Self { state, running: Some(running), thread: Some(thread) }
     }

@@ -246,7 +246,7 @@ impl FakeHetzner {
         }
     }
 
-    /// Adds somebody else's SSH key to the fake Hetzner project.
+    /// Adds another operator's SSH key to the fake Hetzner project.
     pub fn add_unmanaged_ssh_key(&self, name: &str) {
         let mut project = self.project();
         let id = project.allocate_id();

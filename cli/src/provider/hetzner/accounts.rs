@@ -5,7 +5,7 @@
 //! gone or has a new machine, if the node has just confirmed that it uses another account, or if this command created
 //! it for a machine that no longer needs it. An account that another command may be assigning to a node is left alone.
 //!
-//! A label holds a digest of each account's random password, so whoever has the password finds the account again.
+//! A label holds a digest of each account's random password, so a command that has the password finds the account again.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;

@@ -11,5 +11,6 @@ pub mod monitor;
 pub mod peer_remove;
 pub mod quirks;
 mod scale_down;
+pub mod source_position;
 pub mod system;
 pub mod witness_replicas;

@@ -7,7 +7,7 @@ export CARGO_TARGET_DIR := $(CURDIR)/target
 BUILD_TESTS = cargo build --locked --workspace --bins --tests --examples
 TEST_OPTIONS = $(if $(REPEAT),--repeat $(REPEAT)) $(if $(BUSY_THREADS),--busy-threads $(BUSY_THREADS)) $(FILTER)
 
-.PHONY: help build demo test test-system test-full vm lint fmt doc deny tools manual book pictures alerts bench fuzz dist \
+.PHONY: help build demo test test-system test-full test-live vm lint fmt doc deny tools manual book pictures alerts bench fuzz dist \
 	installed fresh newcomer prerequisites require-root build-tests
 
 help: ## show this list
@@ -29,6 +29,11 @@ test-system: require-root build-tests ## run the tests that need root and Debian
 
 test-full: require-root build-tests ## run both tiers, the slow scenarios and the regular virtual machine scenarios (needs root)
 	target/debug/xtask test full $(TEST_OPTIONS)
+
+test-live: prerequisites ## check everything against the real Hetzner Cloud (needs HCLOUD_TOKEN; shows the cost and asks first)
+	$(if $(HCLOUD_TOKEN),,$(error `make test-live` needs the API token of an empty Hetzner Cloud project in HCLOUD_TOKEN))
+	cargo build --locked --release -p forest-agent -p morpheus -p xtask
+	target/release/xtask live
 
 vm: require-root build-tests ## run scenarios on virtual machines with cloud-init, systemd and CIFS (needs root; VM="NAME..." selects some)
 	target/debug/xtask vm $(VM)

@@ -23,6 +23,8 @@ dependencies() {
     printf 'libc6 (>= %s)' "$libc"
     ! objdump -p "$build_dir/$binary" | grep -q 'NEEDED.*libgcc_s' || printf ', libgcc-s1'
     [ ! -e "packaging/$binary/templates" ] || printf ', debconf'
+    # `forest-agent install` cannot install nftables while dpkg is running it.
+    [ "$binary" != forest-agent ] || printf ', nftables'
 }
 
 mkdir -p "$root/DEBIAN" "$root/usr/bin" "$doc_dir" "$root/usr/share/bash-completion/completions" \

@@ -11,9 +11,12 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use forest_core::ca::skew_invalidates_certificates;
+use forest_core::clock_skew::ClockSkew;
 use forest_core::nats_monitor::{Routez, RoutezEntry};
 use forest_core::registry::{RegisteredNode, RegistryNodeEntry};
 use futures::future::join_all;
+use jiff::Timestamp;
 use tokio::net::TcpStream;
 use tokio::sync::{mpsc, watch};
 
@@ -107,9 +110,10 @@ pub async fn run(
         let peers = targets.into_iter().zip(peer_connects);
         let own_entry = source_mismatch::own_entry(&settings, &state.share);
         let own_entry = own_entry.as_ref();
-        let peers = join_all(
-            peers.map(|(peer, connect_result)| evaluate_peer(peer, connect_result, routes, own_entry)),
-        );
+        let peers =
+            join_all(peers.map(|(peer, connect_result)| {
+                evaluate_peer(&settings, peer, connect_result, routes, own_entry)
+            }));
         let witness = probe_witness(&settings, &state.share, state.witness.pid, engine.as_ref(), &view);
         let (peers, witness) = tokio::join!(peers, witness);
         let latest_stream_health = stream_health.borrow_and_update().clone();
@@ -245,7 +249,16 @@ async fn try_connect(address: SocketAddr, timeout: Duration) -> Result<(), PeerC
     }
 }
 
+/// Returns the skew of the peer's clock if it makes the two servers reject each other's certificates.
+async fn harmful_clock_skew(settings: &AgentSettings, peer: &RegisteredNode) -> Option<ClockSkew> {
+    let request = crate::health::client::fetch_identity(peer.agent_addr());
+    let identity = tokio::time::timeout(REQUEST_TIMEOUT / 2, request).await.ok()?.ok()?;
+    ClockSkew::between(&identity.time, Timestamp::now())
+        .filter(|skew| skew_invalidates_certificates(*skew, settings.certificate_lifetime))
+}
+
 async fn evaluate_peer(
+    settings: &AgentSettings,
     target: RegisteredNode,
     connect_result: Result<(), PeerConnectError>,
     routes: Option<&Routez>,
@@ -264,6 +277,8 @@ async fn evaluate_peer(
         Some(own_entry) => source_mismatch::unlisted_source_address(target.agent_addr(), own_entry).await,
         None => None,
     };
+    let needs_tls_route = reachable && !has_route && EngineProperties::of(settings).secures_routes;
+    let clock_skew = if needs_tls_route { harmful_clock_skew(settings, &target).await } else { None };
     let error = match error {
         Some(error) if unlisted_source.is_some() => {
             Some(format!("{error}; the peer sees a source address that is not in this node's registry entry"))
@@ -279,5 +294,6 @@ async fn evaluate_peer(
         rtt,
         error,
         unlisted_source,
+        clock_skew,
     }
 }

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use forest_core::clock_skew::with_clock_hint;
 use forest_core::error::root_cause_message;
 use forest_core::http::{self, ProxyPolicy, TrustRoots};
 use reqwest::StatusCode;
@@ -26,7 +27,7 @@ pub enum DownloadError {
 
 impl From<reqwest::Error> for DownloadError {
     fn from(err: reqwest::Error) -> Self {
-        Self::Transfer(root_cause_message(&err.without_url()))
+        Self::Transfer(with_clock_hint(root_cause_message(&err.without_url()), jiff::Timestamp::now()))
     }
 }
 

@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::binary::Sha256;
+use crate::clock_skew::ClockSkew;
 use crate::id::{ForestId, NodeId};
 use crate::secret::Secret;
 
@@ -27,6 +28,13 @@ pub const DEFAULT_CERTIFICATE_TTL: Duration = Duration::from_secs(90 * 24 * 3600
 /// The advice for an operation that needs a CA in a forest that has none.
 pub const NO_CA_REMEDY: &str = "a forest that was created with NimsForest has no CA and cannot get one: plant a new forest \
                                 with nats-server and restore a backup into it";
+
+/// Returns whether a clock that is off by `skew` can make a machine reject certificates with this `lifetime`, or issue
+/// ones that others reject. Certificates are backdated, and are renewed when a third of their lifetime remains.
+#[must_use]
+pub fn skew_invalidates_certificates(skew: ClockSkew, lifetime: Duration) -> bool {
+    skew.0.unsigned_abs() >= BACKDATE_MARGIN.min(lifetime / 3)
+}
 
 /// Error returned when a certificate cannot be generated.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -98,6 +106,8 @@ impl CertificateAuthority {
     pub fn generate(forest: &ForestId, now: Timestamp) -> Result<Self, CertificateError> {
         let key = KeyPair::generate()?;
         let mut params = certificate_params(forest.as_str(), ValidityPeriod::new(now, CA_CERTIFICATE_TTL));
+        // A founder whose clock is ahead must not create a CA that stays invalid after its clock is corrected.
+        params.not_before = date_time_ymd(1970, 1, 1);
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         let certificate = params.self_signed(&key)?.pem();

@@ -12,6 +12,7 @@ pub mod agent_yaml;
 pub mod binary;
 pub mod build;
 pub mod ca;
+pub mod clock_skew;
 pub mod cluster_record;
 pub mod env_var;
 pub mod error;

@@ -270,8 +270,8 @@ reasons! {
     /// This node bootstrapped the forest, its store is empty, and no member reports a meta leader. Waiting
     /// will not help.
     FounderLost = "founder_lost",
-        "mount the store's volume, or start the nodes that hold the forest's data; if there are none, tear \
-         down the forest and plant it again (manually: stop all agents; remove the forest's registry \
+        "mount the store's volume, or start the nodes that hold the forest's data; only if you have confirmed \
+         that no machine has a store, tear down the forest and plant it again (manually: stop all agents; remove the forest's registry \
          entries, secrets/FOREST.json and secrets/.FOREST.last-good.json from the share; remove \
          registry.json, secrets.json, cluster.json, store.json and the witness's store witness/ from each \
          state_dir)";
@@ -280,11 +280,11 @@ reasons! {
         "back up its data, move engine.data_dir aside, then run forest-agent restart --accept-empty-store";
     /// The meta group has lost its quorum.
     QuorumLost = "quorum_lost",
-        "start the missing members; if they are permanently lost, run forest-agent forget NODE --rescue";
+        "start the missing members, or restore the network between the nodes; docs/scaling.md describes the \
+         recovery from machines that are permanently lost";
     /// A member of the meta group is lagging or unreachable.
     MemberNotCurrent = "member_not_current",
-        "check that node; it is never peer-removed automatically, so run morpheus replace FOREST NODE if it is \
-         permanently lost";
+        "run morpheus doctor FOREST to find out whether that node is down; it is never peer-removed automatically";
     /// The server is running but is not a member of the meta group yet.
     NotMember = "not_member", "wait for it to join, which takes five minutes after a peer-remove";
     /// The witness, the extra server that gives a small forest its quorum, is not running.
@@ -297,7 +297,7 @@ reasons! {
     Leaving = "leaving", "wait for the leave to finish; it continues in the background";
     /// The node cannot leave, because the remaining nodes would have no quorum.
     LeaveQuorum = "leave_quorum",
-        "start the unreachable nodes or forget them first, or use --force to leave anyway";
+        "bring the unreachable nodes back first; morpheus doctor FOREST shows why they are unreachable";
     /// The node cannot leave, because it is the forest's only node.
     LeaveLastNode = "leave_last_node",
         "tear down the whole forest (morpheus teardown), or add a node first; --force destroys the listed \
@@ -306,7 +306,7 @@ reasons! {
     LeaveStreams = "leave_streams", "move or delete the listed streams; --force destroys them";
     /// A credential rotation is waiting for nodes that have not completed its current stage.
     RotationUnfinished = "rotation_unfinished",
-        "start or remove the listed nodes, then run morpheus rotate-secrets again";
+        "fix what morpheus doctor FOREST reports for the listed nodes, then run morpheus rotate-secrets again";
     /// The node to be removed as dead is still running.
     NodeAlive = "node_alive", "run forest-agent leave on that node instead";
     /// The ingress server on this node is not accepting external clients.
@@ -392,8 +392,7 @@ reasons! {
          is full, look for the stream's name in morpheus logs FOREST";
     /// A stream works, but one of its replicas is on an unreachable node or is not running.
     StreamReplicaDown = "stream_replica_down",
-        "run morpheus repair FOREST before you stop another node, or morpheus replace FOREST NODE if the node is \
-         permanently lost; if the node is up, look for the stream's name in morpheus logs FOREST";
+        "run morpheus repair FOREST before you stop another node; if the node is up, look for the stream's name in morpheus logs FOREST";
     /// A stream is assigned to fewer nodes than its configured number of replicas.
     StreamUnderReplicated = "stream_under_replicated",
         "add a node with morpheus grow FOREST --nodes 1, and the server places the missing replica on it";
@@ -431,6 +430,10 @@ reasons! {
         "set `address` in agent.yaml to the address that the peers see; there is NAT between the two nodes";
     /// A peer is reachable, but no route to it is established.
     PeerNoRoute = "peer_no_route", "check that both servers use the same cluster name and credentials";
+    /// The clocks of two machines differ. A large difference makes them reject each other's TLS certificates.
+    ClockSkew = "clock_skew",
+        "compare `date -u` on the machines, and run `timedatectl set-ntp true` where it is wrong; the nodes then \
+         recover automatically";
     /// The routes between the nodes' servers are not encrypted. This is a note in /health, and no check warns
     /// about it.
     RoutesUnencrypted = "routes_unencrypted",
@@ -484,7 +487,7 @@ reasons! {
     AgentExited = "agent_exited", "check the agent's log";
     /// A node's agent is unreachable.
     AgentUnreachable = "agent_unreachable",
-        "run morpheus repair FOREST, or morpheus replace FOREST NODE if the machine is permanently lost";
+        "run morpheus repair FOREST; if that does not help, morpheus doctor FOREST finds out whether the node is down";
     /// A process is still running after it was killed.
     StillRunning = "still_running", "inspect the reported process";
     /// Nodes did not become healthy in time.
@@ -526,7 +529,7 @@ reasons! {
 
     section "Commands on a node";
     /// No agent is running on this machine.
-    NoAgent = "no_agent", "start it with systemctl start forest-agent, or forest-agent run";
+    NoAgent = "no_agent", "run morpheus repair FOREST, or start the agent with forest-agent run";
     /// The agent that responds on the control socket uses a different state directory.
     OtherAgent = "other_agent",
         "pass that agent's agent.yaml with --config, or set another `runtime_dir`";
@@ -678,6 +681,16 @@ mod tests {
                 code.bytes().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'_'),
                 "{code}"
             );
+        }
+    }
+
+    /// A remedy in the table is shown without any knowledge of whether the node is really down.
+    #[test]
+    fn no_fixed_remedy_advises_removing_another_node() {
+        for reason in Reason::ALL {
+            for command in ["morpheus replace", "morpheus shrink", "forest-agent forget", "--rescue"] {
+                assert!(!reason.remedy().contains(command), "{reason}: {}", reason.remedy());
+            }
         }
     }
 

@@ -12,6 +12,7 @@ pub mod concurrent_register;
 pub mod dav_servers;
 pub mod disk;
 pub mod executables;
+pub mod fake_clock;
 pub mod fake_hetzner;
 pub mod fake_nimsforest;
 pub mod flood;

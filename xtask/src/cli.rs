@@ -15,6 +15,8 @@ pub(crate) enum XtaskSubcommand {
         /// The scenarios to run. The default is all regular ones.
         scenarios: Vec<String>,
     },
+    /// Check the two programs next to this executable against the real Hetzner Cloud. Needs HCLOUD_TOKEN, and costs money.
+    Live(crate::live::LiveCheckArgs),
     /// Install the newest and the oldest supported nats-server into .tools/ and print their paths.
     Tools,
     /// Regenerate docs/commands.md from the command lines of both programs.
@@ -35,6 +37,7 @@ impl XtaskSubcommand {
             Self::Demo => crate::demo::run(),
             Self::Test(args) => crate::test_runner::run(&args),
             Self::Vm { scenarios } => crate::vm_runner::run(&scenarios),
+            Self::Live(args) => crate::live::run(&args),
             Self::Tools => install_servers(),
             #[cfg(feature = "manual")]
             Self::Manual => crate::manual::write_command_reference(),

@@ -8,9 +8,12 @@
 mod cli;
 mod demo;
 mod interrupt;
+mod live;
 #[cfg(any(test, feature = "manual"))]
 mod manual;
 mod nats_server;
+mod retry;
+mod sample_stream;
 mod system_packages;
 mod test_runner;
 mod vm_runner;

@@ -2,6 +2,7 @@
 //! command that cloud-init has to call. Running it again with a newer agent updates the machine to that version's
 //! requirements.
 
+mod nftables;
 mod prerequisites;
 pub(super) mod unit;
 
@@ -13,8 +14,8 @@ use forest_core::output::{InstallAction, InstallOutput};
 use forest_core::reason::Reason;
 
 pub(super) use self::prerequisites::{HOME_PARENT_DIR, SYSUSERS_CONFIG_PATH};
-use super::output::{print, print_json};
-use super::{AgentCliCommandError, CommandResult, ProcessEnv, preflight};
+use super::output::{print, print_diagnostic, print_json};
+use super::{AgentCliCommandError, CommandResult, ProcessEnv, block_on, preflight};
 use crate::cli::CommonArgs;
 use crate::config::AgentSettings;
 
@@ -29,6 +30,15 @@ pub(super) fn run(settings: &AgentSettings, common: &CommonArgs, environment: &P
         let message = "cannot install the units: systemd is not running (/run/systemd/system does not \
              exist); run `forest-agent run` under your own process supervisor";
         return Err(AgentCliCommandError::new(Reason::NoSystemd, anyhow!(message)));
+    }
+    // The agent is installed even without nft. It then starts no server, and reports the cause in /health.
+    if settings.firewall.manage
+        && let Err(err) = block_on(nftables::install_if_missing())?
+    {
+        print_diagnostic(&format!(
+            "failed to install nftables: {err:#}; no server starts until you install it or set \
+             firewall.manage to false"
+        ));
     }
     let outcome = install(settings, common, environment)
         .map_err(|err| AgentCliCommandError::new(Reason::InstallFailed, err))?;
@@ -110,6 +120,13 @@ fn needs_daemon_reload() -> anyhow::Result<bool> {
         &[&["show", "--property=NeedDaemonReload", "--value"], &unit::UNIT_NAMES[..]].concat(),
     )?;
     Ok(output.lines().any(|line| line == "yes"))
+}
+
+/// Returns whether `config` is the configuration file of this machine's systemd service, or the default file if there
+/// is no such service.
+pub(super) fn is_system_config(config: &Path) -> bool {
+    let unit = std::fs::read_to_string(Path::new(UNIT_DIR).join(UNIT_NAME)).unwrap_or_default();
+    std::path::absolute(config).is_ok_and(|config| config == unit::config_path(&unit))
 }
 
 pub(super) fn systemctl(args: &[&str]) -> anyhow::Result<()> {

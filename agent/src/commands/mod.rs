@@ -134,7 +134,11 @@ pub fn run(cli: &AgentCli, environment: &ProcessEnv) -> ExitCode {
     if let AgentCliSubcommand::CheckState { state_dir: Some(state_dir), .. } = &cli.command {
         return report_result(check_state::run(state_dir, common.json), common.json);
     }
-    let mut settings = match AgentSettings::load(&common.config) {
+    let loaded = match &cli.command {
+        AgentCliSubcommand::Uninstall { data: false, .. } => uninstall::load_settings(&common.config),
+        _ => AgentSettings::load(&common.config),
+    };
+    let mut settings = match loaded {
         Ok(settings) => settings,
         Err(err) => return report_config_error(&err, common.json),
     };

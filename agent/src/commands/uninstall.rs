@@ -12,11 +12,13 @@ use forest_core::output::UninstallOutput;
 use forest_core::reason::Reason;
 use forest_core::registry::SingleInstanceLock;
 
-use super::install::{HOME_PARENT_DIR, SYSTEMD_RUNTIME_DIR, SYSUSERS_CONFIG_PATH, UNIT_DIR, systemctl, unit};
-use super::output::{print, print_json};
+use super::install::{
+    HOME_PARENT_DIR, SYSTEMD_RUNTIME_DIR, SYSUSERS_CONFIG_PATH, UNIT_DIR, is_system_config, systemctl, unit,
+};
+use super::output::{print, print_diagnostic, print_json};
 use super::{AgentCliCommandError, CommandResult, ProcessEnv, block_on};
 use crate::cli::CommonArgs;
-use crate::config::AgentSettings;
+use crate::config::{AgentSettings, ConfigError};
 use crate::fault::{Fault, SUDO_REMEDY, format_chain};
 use crate::firewall::tools::SystemFirewallTools;
 use crate::share::ShareMountStep;
@@ -80,6 +82,23 @@ struct UninstallReport {
     removed: Vec<String>,
     kept: Vec<String>,
     failed: Vec<String>,
+}
+
+/// Loads the settings for an uninstall that keeps the data. The machine's own agent.yaml may be invalid or missing,
+/// because the package must always be removable. `--data` never gets this far, since it could delete the wrong store.
+///
+/// # Errors
+/// Fails if the file is invalid and belongs to another installation, or if the caller is not root.
+pub(super) fn load_settings(config: &Path) -> Result<AgentSettings, ConfigError> {
+    AgentSettings::load(config).or_else(|err| {
+        if !rustix::process::geteuid().is_root() || !is_system_config(config) {
+            return Err(err);
+        }
+        print_diagnostic(&format!(
+            "{err}\nuninstalling anyway; a mount or a binary that only an unreadable setting names is left in place"
+        ));
+        AgentSettings::salvage(config)
+    })
 }
 
 pub(super) fn run(

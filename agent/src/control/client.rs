@@ -1,6 +1,7 @@
 //! A command's end of the control socket. All waiting for the daemon, and all reconnecting, is here.
 
 use std::io;
+use std::path::Path;
 use std::time::Duration;
 
 use forest_core::reason::Reason;
@@ -24,6 +25,9 @@ const RECONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum number of connections for one request, so that a command gives up on a daemon that keeps crashing.
 const MAX_CONNECTIONS: u32 = 10;
 const CONNECT_RETRY_INTERVAL: Duration = Duration::from_millis(50);
+/// The unit that `forest-agent install` writes, and its `RuntimeDirectory`. A local forest's nodes use neither.
+const SERVICE_UNIT_PATH: &str = "/etc/systemd/system/forest-agent.service";
+const SERVICE_RUNTIME_DIR: &str = "/run/forest-agent";
 
 /// Sends `request` to the daemon of `settings`, and passes each progress note to `on_note`. If the connection is
 /// lost, the operation is resumed on the next daemon, where its timeout starts again.
@@ -120,6 +124,11 @@ fn check_greeting(settings: &AgentSettings, greeting: DaemonMessage) -> Result<(
 
 fn no_agent_fault(settings: &AgentSettings, cause: &io::Error) -> Fault {
     let message = format!("failed to reach the agent at {}: {cause}", socket::path(settings).display());
-    Fault::new(Reason::NoAgent, message)
-        .with_remedy("check `systemctl status forest-agent`, or start the agent with `forest-agent run`")
+    let is_systemd_service =
+        settings.runtime_dir == Path::new(SERVICE_RUNTIME_DIR) && Path::new(SERVICE_UNIT_PATH).exists();
+    let remedy = match is_systemd_service {
+        true => "check `systemctl status forest-agent`, and run `systemctl start forest-agent`".to_owned(),
+        false => Reason::NoAgent.remedy().replace("FOREST", settings.forest.as_str()),
+    };
+    Fault::new(Reason::NoAgent, message).with_remedy(remedy)
 }

@@ -132,6 +132,7 @@ async fn request_fails_with_the_socket_path_if_no_daemon_runs_and_succeeds_once_
         let fault = request(&settings, ControlRequest::REPORT).await.unwrap_err();
         assert_eq!(fault.reason, Reason::NoAgent);
         assert!(fault.message.contains("control.sock") && fault.remedy().contains("forest-agent run"));
+        assert!(fault.remedy().contains("morpheus repair") && !fault.remedy().contains("systemctl"));
     };
     assert_no_agent().await;
     TestDaemon::start(&settings).await.kill().await;

@@ -21,7 +21,7 @@ pub struct ConflictingNftChain {
     pub ports: BTreeSet<u16>,
 }
 
-/// Returns the first chain in `listing` (the output of `nft -j list ruleset`) that is certain to drop traffic which
+/// Returns the first chain in `listing` (the output of `nft -j -t list ruleset`) that is certain to drop traffic which
 /// `policy` allows.
 ///
 /// The agent's own table, `own_table`, is skipped. `own_ip` is the node's address. It selects the IP family of the
@@ -33,7 +33,7 @@ pub fn find_blocking_chain(
     own_ip: Option<IpAddr>,
 ) -> Result<Option<ConflictingNftChain>, serde_json::Error> {
     let listing: Value = serde_json::from_str(listing)?;
-    let ruleset = NftRuleset::from_objects(listing["nftables"].as_array().into_iter().flatten());
+    let ruleset = NftRuleset::from_terse_objects(listing["nftables"].as_array().into_iter().flatten());
     let packets = required_packets(policy, own_ip);
     let foreign = ruleset
         .input_chains()

@@ -88,6 +88,8 @@ pub struct NftRuleset<'a> {
     rules: HashMap<ObjectKey<'a>, Vec<&'a Value>>,
     sets: HashMap<ObjectKey<'a>, &'a Value>,
     input_chains: Vec<NftBaseChain<'a>>,
+    /// Whether the listing omits the elements of named sets. Such a set looks exactly like an empty one.
+    is_terse: bool,
 }
 
 impl<'a> NftRuleset<'a> {
@@ -116,6 +118,11 @@ impl<'a> NftRuleset<'a> {
             }
         }
         ruleset
+    }
+
+    /// Indexes the output of `nft --terse`, in which the contents of named sets are unknown.
+    pub fn from_terse_objects(objects: impl IntoIterator<Item = &'a Value>) -> Self {
+        Self { is_terse: true, ..Self::from_objects(objects) }
     }
 
     /// Returns the nftables filter chains on the input hook.
@@ -302,7 +309,7 @@ impl<'a> NftRuleset<'a> {
             Value::String(name) if name.starts_with('@') => {
                 match self.sets.get(&(chain_key.0, chain_key.1, &name[1..])).copied() {
                     Some(Value::Array(list)) => list.as_slice(),
-                    Some(Value::Null) => &[],
+                    Some(Value::Null) if !self.is_terse => &[],
                     _ => return None,
                 }
             }

@@ -52,6 +52,8 @@ pub struct FirewallDiff {
     desired: NftTable,
     observed: Option<NftTable>,
     table_in_sync: bool,
+    /// Whether the installed table filters every restricted port, so that a server may start.
+    pub is_protected: bool,
     ufw: ufw::UfwPlan,
     ufw_rules: usize,
 }
@@ -119,12 +121,14 @@ impl NftablesAndUfwRuleManager {
             |actual: &NftTable| mismatch.as_ref().is_some_and(|mismatch| mismatch.confirms(&desired, actual));
         let same = |actual: &NftTable| *actual == desired || confirmed(actual);
         let table_in_sync = observed.as_ref().is_some_and(same);
+        let is_protected =
+            table_in_sync || observed.as_ref().is_some_and(|table| table.filters_restricted_ports(policy));
         let (ufw, ufw_rules) = match self.read_ufw()? {
             (true, actual) => (actual.plan(&ufw::desired_rules(policy)), actual.managed.len()),
             // An inactive ufw drops nothing. Its rules are compared again once it is active.
             (false, _) => (ufw::UfwPlan::default(), 0),
         };
-        Ok(FirewallDiff { desired, observed, table_in_sync, ufw, ufw_rules })
+        Ok(FirewallDiff { desired, observed, table_in_sync, is_protected, ufw, ufw_rules })
     }
 
     /// Applies `policy` where the firewall rules have drifted, and returns a one-line summary.

@@ -10,11 +10,14 @@ use ipnet::IpNet;
 use serde_json::{Value, json};
 
 use super::policy::{FirewallPolicy, FirewallPortRule, PortAllowedSources};
+use super::simulate::{NftRuleset, SimulatedPacket};
 
 /// The address family of the agent's nftables table: both IPv4 and IPv6.
 pub const TABLE_FAMILY: &str = "inet";
-/// Address and port of the cloud metadata service. It serves the machine's user data, which contains secrets.
-const METADATA_ENDPOINT: (&str, u16) = ("169.254.169.254", 80);
+/// The addresses of the cloud metadata service, each with its protocol's name in nftables. The service holds the
+/// machine's user data, which contains secrets. Hetzner's IPv6 address is from cloud-init 25.3's `DataSourceHetzner`.
+const METADATA_ADDRESSES: [(&str, &str); 2] = [("ip", "169.254.169.254"), ("ip6", "fe80::a9fe:a9fe")];
+const METADATA_PORT: u16 = 80;
 
 /// A complete nftables table in normalized form.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -39,16 +42,17 @@ impl NftTable {
         for port_rule in &policy.rules {
             objects.extend(render_port_rule(name, port_rule));
         }
-        let (address, port) = METADATA_ENDPOINT;
-        let metadata = vec![
-            match_expr("==", &payload("ip", "daddr"), &json!(address)),
-            match_expr("==", &payload("tcp", "dport"), &json!(port)),
-        ];
-        let not_root = match_expr("!=", &json!({"meta": {"key": "skuid"}}), &json!(0));
-        let non_root_conditions = metadata.iter().cloned().chain([not_root]).collect();
-        objects.push(rule(name, "output", "metadata service: root only", non_root_conditions, "drop"));
-        // Packets from containers and virtual machines on this host are forwarded and have no local user id.
-        objects.push(rule(name, "forward", "metadata service: no containers or VMs", metadata, "drop"));
+        for (protocol, address) in METADATA_ADDRESSES {
+            let metadata = vec![
+                match_expr("==", &payload(protocol, "daddr"), &json!(address)),
+                match_expr("==", &payload("tcp", "dport"), &json!(METADATA_PORT)),
+            ];
+            let not_root = match_expr("!=", &json!({"meta": {"key": "skuid"}}), &json!(0));
+            let non_root_conditions = metadata.iter().cloned().chain([not_root]).collect();
+            objects.push(rule(name, "output", "metadata service: root only", non_root_conditions, "drop"));
+            // Packets from containers and virtual machines on this host are forwarded and have no local user id.
+            objects.push(rule(name, "forward", "metadata service: no containers or VMs", metadata, "drop"));
+        }
         Self { name: name.to_owned(), objects: normalize_objects(objects) }
     }
 
@@ -72,6 +76,17 @@ impl NftTable {
     /// Returns the number of rules in the nftables table.
     pub fn rule_count(&self) -> usize {
         self.objects.iter().filter(|object| object.get("rule").is_some()).count()
+    }
+
+    /// Returns whether the table filters every port that `policy` restricts. Its peers may still be out of date.
+    pub fn filters_restricted_ports(&self, policy: &FirewallPolicy) -> bool {
+        let ruleset = NftRuleset::from_objects(&self.objects);
+        let is_filtered = |port: &u16| {
+            let packet = SimulatedPacket { port: *port, v6: true, from: None };
+            ruleset.input_chains().iter().any(|chain| ruleset.evaluate(chain, &packet).dropped)
+        };
+        let restricted = policy.rules.iter().filter(|rule| rule.sources != PortAllowedSources::Any);
+        restricted.flat_map(|rule| &rule.ports).all(is_filtered)
     }
 
     /// Returns the addresses in the nftables table's peer sets.

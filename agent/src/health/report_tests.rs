@@ -53,6 +53,7 @@ pub(crate) fn healthy_snapshot(now: Instant) -> NodeStatusSnapshot {
                     rtt: Some(Duration::from_micros(312)),
                     error: None,
                     unlisted_source: None,
+                    clock_skew: None,
                 }]),
                 ..pass(HealthCheckMeasurement::Count(1))
             },

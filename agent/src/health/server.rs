@@ -225,6 +225,7 @@ async fn get_livez(
         instance: snapshot.agent.instance.to_string(),
         process: crate::instance_id::process_instance_id().to_owned(),
         caller: caller.ip().to_canonical(),
+        time: forest_core::time::rfc3339(Timestamp::now()),
     };
     probe_response(status, LivenessResponse { status, identity })
 }

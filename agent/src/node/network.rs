@@ -5,6 +5,8 @@ use std::sync::Arc;
 use forest_core::address::NodeAddress;
 use forest_core::health::{CertificateReport, IngressServerReport};
 
+use crate::fault::Fault;
+
 /// How peers and clients reach this node.
 #[derive(Debug, Clone, Default)]
 pub struct ObservedNetwork {
@@ -17,6 +19,8 @@ pub struct ObservedNetwork {
     /// Number of the agent's firewall rules that are installed. It is `None` if none are desired or they could not be
     /// read.
     pub firewall_rules: Option<u64>,
+    /// The reason why no server may start: the firewall is managed, but does not filter the forest's ports.
+    pub firewall_start_blocker: Option<Fault>,
     /// Whether the engine's routes use TLS, or `None` if no running engine has been checked.
     pub routes_encrypted: Option<bool>,
     /// Details of this node's certificate.

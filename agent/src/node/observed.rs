@@ -9,6 +9,7 @@ use forest_core::cluster_record::CredentialRotationProgress;
 use forest_core::health::{CertificateReport, IngressServerReport};
 
 use crate::atomic_file::FileIdentity;
+use crate::fault::Fault;
 use crate::node::{
     ChildProcessName, NodeAddresses, NodeHealthProbeResult, ObservedChildProcess, ObservedCluster,
     ObservedEngine, ObservedNetwork, ObservedNimsforest, ObservedShare, RegistrySnapshot, SecretsSnapshot,
@@ -41,6 +42,7 @@ pub struct ObservedNodeState {
 #[derive(Debug, Clone, Default)]
 pub struct ObservedClusterMember {
     pub addresses: Option<NodeAddresses>,
+    pub firewall_start_blocker: Option<Fault>,
     pub share: ObservedShare,
     pub engine: ObservedEngine,
     pub witness: ObservedChildProcess,
@@ -75,6 +77,8 @@ pub enum ObservedStateUpdate {
     Binary(FileIdentity),
     /// Number of the agent's firewall rules that are installed.
     FirewallRules(Option<u64>),
+    /// The reason why no server may start, or `None` if the forest's ports are filtered or the firewall is not managed.
+    FirewallStartBlocker(Option<Fault>),
     /// Whether the engine's routes use TLS, or `None` if no engine is running.
     RoutesEncrypted(Option<bool>),
     /// Endpoint for external clients.
@@ -93,6 +97,7 @@ impl ObservedNodeState {
     pub fn cluster_member(&self) -> ObservedClusterMember {
         ObservedClusterMember {
             addresses: self.network.addresses.clone(),
+            firewall_start_blocker: self.network.firewall_start_blocker.clone(),
             share: self.share.clone(),
             engine: self.engine,
             witness: self.witness,
@@ -134,6 +139,7 @@ impl ObservedNodeState {
             ObservedStateUpdate::QuarantinedFiles(names) => self.share.quarantined_files = names.into(),
             ObservedStateUpdate::Binary(identity) => self.engine.binary_identity = Some(identity),
             ObservedStateUpdate::FirewallRules(count) => self.network.firewall_rules = count,
+            ObservedStateUpdate::FirewallStartBlocker(fault) => self.network.firewall_start_blocker = fault,
             ObservedStateUpdate::RoutesEncrypted(encrypted) => self.network.routes_encrypted = encrypted,
             ObservedStateUpdate::Ingress(ingress) => self.network.ingress_endpoint = ingress,
             ObservedStateUpdate::Certificate(certificate) => self.network.certificate = certificate,

@@ -4,6 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use forest_core::clock_skew::ClockSkew;
 use forest_core::cluster_record::CredentialRotationProgress;
 use forest_core::health::{
     EngineLoad, HealthStatus, JetStreamUsageReport, LastEngineExit, NimsforestRole, PerHealthCheck,
@@ -142,6 +143,8 @@ pub struct PeerReachabilityResult {
     /// The source address that the peer sees for this node, if the peer rejects it because it is not in this node's
     /// registry entry.
     pub unlisted_source: Option<IpAddr>,
+    /// The skew of the peer's clock, if it is large enough to explain a missing route.
+    pub clock_skew: Option<ClockSkew>,
 }
 
 /// Results of the seven health checks.

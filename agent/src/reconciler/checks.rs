@@ -17,7 +17,7 @@ use crate::node::{
 };
 use crate::reconciler::state_machine::{ReconcileStateMachine, ReconcileStepState};
 use crate::removal_marker;
-use crate::steps::ReconcileStepName;
+use crate::steps::{ReconcileStepName, unprotected_start_fault};
 use crate::supervisor::{ChildProcessPhase, ChildProcessStatus, SpawnError, SpawnErrorKind};
 
 mod nimsforest;
@@ -442,7 +442,13 @@ fn check_peers(inputs: &HealthCheckInputs<'_>) -> HealthCheckResult {
             probe.finished_at,
         )
     };
-    let result = if !unreachable.is_empty() {
+    let describe_skew = |peer: &crate::node::PeerReachabilityResult| {
+        Some(format!("no route to {}, whose clock is {} this node's", peer.node, peer.clock_skew?))
+    };
+    let skewed: Vec<_> = peers.iter().filter_map(describe_skew).collect();
+    let result = if !skewed.is_empty() {
+        warn(Reason::ClockSkew, skewed.join("; "))
+    } else if !unreachable.is_empty() {
         warn(Reason::PeerUnreachable, format!("unreachable peers: {unreachable}{ignored_note}"))
     } else if let Some(fault) = source_mismatch_fault(peers) {
         HealthCheckResult::from_fault(HealthStatus::Warn, &fault, observed_value, probe.finished_at)
@@ -531,11 +537,16 @@ fn check_registry(inputs: &HealthCheckInputs<'_>) -> HealthCheckResult {
     }
 }
 
-/// If `fault` only reports missing secrets, returns the fault that explains why they are missing. Otherwise returns
-/// `fault`.
+/// If `fault` only reports missing secrets or firewall rules, returns the fault that explains why they are missing.
+/// Otherwise returns `fault`.
 fn underlying_fault(inputs: &HealthCheckInputs<'_>, fault: &Fault) -> Fault {
-    let is_missing_secrets = fault.reason == Reason::SecretsMissing;
-    let cause = is_missing_secrets.then(|| failed_step_fault(inputs, ReconcileStepName::Secrets)).flatten();
+    let cause = match fault.reason {
+        Reason::SecretsMissing => failed_step_fault(inputs, ReconcileStepName::Secrets),
+        Reason::FirewallDrifted => {
+            failed_step_fault(inputs, ReconcileStepName::Firewall).as_ref().map(unprotected_start_fault)
+        }
+        _ => None,
+    };
     cause.unwrap_or_else(|| fault.clone())
 }
 

@@ -1,4 +1,7 @@
 //! Step `firewall`: keeps the node's firewall rules in sync with the settings and the registry.
+//!
+//! While the agent manages the firewall and the forest's ports are not filtered, this step blocks the start of every
+//! server. Running servers are left alone.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -66,7 +69,7 @@ impl FirewallReconcileStep {
             }
             DesiredFirewall::NoRules(cause) => ReconcileStepCheckOutcome::new(
                 self.check_no_rules(cause).await,
-                vec![ObservedStateUpdate::FirewallRules(None)],
+                vec![ObservedStateUpdate::FirewallRules(None), start_blocker(None)],
             ),
         }
     }
@@ -79,21 +82,21 @@ impl FirewallReconcileStep {
         let comparison = match self.sync.compare(policy).await {
             Ok(comparison) => comparison,
             Err(fault) => {
-                return ReconcileStepCheckOutcome::new(
-                    Err(fault),
-                    vec![ObservedStateUpdate::FirewallRules(None)],
-                );
+                let updates = vec![ObservedStateUpdate::FirewallRules(None), start_blocker(Some(&fault))];
+                return ReconcileStepCheckOutcome::new(Err(fault), updates);
             }
         };
-        let updates = vec![ObservedStateUpdate::FirewallRules(u64::try_from(comparison.rule_count()).ok())];
+        let rule_count = ObservedStateUpdate::FirewallRules(u64::try_from(comparison.rule_count()).ok());
         if !comparison.is_in_sync() {
             let fault = Fault::new(Reason::FirewallDrifted, comparison.describe_changes(self.sync.tag()));
             // Hide the message from untrusted callers, because it contains the addresses of other nodes.
             let fault = fault.with_public_message(Reason::FirewallDrifted.meaning().trim());
+            let updates = vec![rule_count, start_blocker((!comparison.is_protected).then_some(&fault))];
             return ReconcileStepCheckOutcome::new(Ok(ReconcileStepSyncStatus::Drifted(fault)), updates);
         }
         let status = format!("{} firewall rules installed as {}", comparison.rule_count(), self.sync.tag());
         let result = self.sync.check_conflicts(policy, own_ip).await;
+        let updates = vec![rule_count, start_blocker(None)];
         ReconcileStepCheckOutcome::new(result.map(|()| ReconcileStepSyncStatus::InSync(status)), updates)
     }
 
@@ -131,6 +134,17 @@ impl FirewallReconcileStep {
     }
 }
 
+/// Returns the update that blocks the start of servers because of `cause`, or allows it if there is none.
+fn start_blocker(cause: Option<&Fault>) -> ObservedStateUpdate {
+    ObservedStateUpdate::FirewallStartBlocker(cause.map(unprotected_start_fault))
+}
+
+/// Explains that no server is started because of the firewall fault `cause`, whose reason and remedy are kept.
+pub fn unprotected_start_fault(cause: &Fault) -> Fault {
+    let message = format!("no server is started without its firewall rules: {}", cause.message);
+    Fault { message, ..cause.clone() }
+}
+
 /// Removes all firewall rules of this node's agent, and no others. Returns whether there were any.
 ///
 /// This is for a node that leaves. A running agent removes its rules itself once it observes that the node was removed,
@@ -141,6 +155,8 @@ pub async fn remove_rules(
 ) -> Result<bool, Fault> {
     match firewall_sync(settings, tools).remove_rules().await {
         Err(fault) if is_firewall_inaccessible(&fault) && !settings.firewall.manage => Ok(false),
+        // A node that never started for lack of nft must still be removable.
+        Err(fault) if fault.reason == Reason::NftMissing => Ok(false),
         result => result,
     }
 }

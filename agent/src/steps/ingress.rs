@@ -142,6 +142,9 @@ impl IngressServerReconcileStep {
                  ssh",
             ));
         }
+        if let (Some(fault), None) = (&observed.firewall_start_blocker, observed.ingress.pid) {
+            return Err(fault.clone());
+        }
         let (Some(record), Some(addresses)) = (secrets.record(), observed.addresses.clone()) else {
             return Err(ingress_fault(
                 "cannot start the ingress server: the forest is not bootstrapped yet, or the node's \
@@ -453,6 +456,7 @@ fn format_user_count(count: usize) -> String {
 /// The part of the observed state that the ingress step reads.
 #[derive(Clone)]
 pub struct IngressStepInputs {
+    firewall_start_blocker: Option<Fault>,
     addresses: Option<NodeAddresses>,
     share: ObservedShare,
     ingress: ObservedChildProcess,
@@ -465,6 +469,7 @@ impl ReconcileStep for IngressServerReconcileStep {
 
     fn select_inputs(observed: &ObservedNodeState) -> Self::Inputs {
         IngressStepInputs {
+            firewall_start_blocker: observed.network.firewall_start_blocker.clone(),
             addresses: observed.network.addresses.clone(),
             share: observed.share.clone(),
             ingress: observed.ingress,

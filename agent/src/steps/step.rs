@@ -76,8 +76,8 @@ impl ReconcileStepName {
     /// Returns the reconcile steps that must be in sync before this one is checked.
     ///
     /// The engine needs neither the share nor the registry entry, because it can start from the cached registry and
-    /// reports it if there is none. It does not wait for the firewall either: if rules cannot be written, it is better
-    /// to serve clients and report the problem.
+    /// reports it if there is none. The servers do not depend on the firewall step either, because a running server
+    /// must be managed even if that step fails. The step blocks only their start.
     pub fn dependencies(self) -> &'static [Self] {
         match self {
             Self::Address

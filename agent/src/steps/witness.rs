@@ -145,6 +145,9 @@ impl QuorumWitnessReconcileStep {
             decide_absent(&actual, "a standalone server needs no witness")
         } else {
             if let QuorumWitnessPlan::Run(assignment) = plan {
+                if let (Some(fault), None) = (&observed.firewall_start_blocker, observed.witness.pid) {
+                    return Err(fault.clone());
+                }
                 actual.run_state = self.actual_run_state(&membership, observed, assignment)?;
             }
             decide(plan, &actual)

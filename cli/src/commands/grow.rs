@@ -145,11 +145,8 @@ impl<P: MachineProvisioning + ProviderExtras> GrowOrRepairContext<'_, P> {
             refresh_client_contexts(self.provider, self.forest, self.env, self.ui).await;
         }
         let mut text = render_report(&report);
-        if let Some(unreachable) = report.nodes.iter().find(|node| !node.reachable) {
-            text.push_str(&format!(
-                "\nnext: {}",
-                report::unreachable_node_remedy(self.forest.as_str(), &unreachable.node_id)
-            ));
+        if let Some(remedy) = &report.unreachable_remedy {
+            text.push_str(&format!("\nnext: {remedy}"));
         }
         let current_cost = if outcomes.is_empty() { None } else { self.provider.cost().await };
         if let Some(line) = current_cost.and_then(|cost| cost.summary()) {

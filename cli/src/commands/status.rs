@@ -18,7 +18,8 @@ use jiff::Timestamp;
 use super::plant::format_client_hint;
 use crate::error::CliError;
 use crate::forest::discovery::ForestWithNodeAddresses;
-use crate::forest::probe::{NodeProbeAddress, NodeProbeHttpClient, NodeProbeResult};
+use crate::forest::liveness;
+use crate::forest::probe::{NodeProbeAddress, NodeProbeError, NodeProbeHttpClient, NodeProbeResult};
 use crate::forest::provider::NodeAccess;
 use crate::forest::readiness::describe_root_cause;
 use crate::forest::record::{self, ForestRegistryRecord};
@@ -95,9 +96,7 @@ impl ExistingForestCommand for StatusArgs {
                 format!("the forest is partly torn down; run `morpheus teardown {name}` to finish")
             }
             true => match probes.iter().find(|probe| probe.health.is_err()) {
-                Some(NodeProbeResult { target, .. }) => {
-                    report::unreachable_node_remedy(name, target.node.as_str())
-                }
+                Some(NodeProbeResult { target, .. }) => liveness::remedy(name, target.node.as_str(), &probes),
                 None if has_stream_problem => format!("run `morpheus doctor {name}`"),
                 None => format!("run `morpheus logs {name}` or `morpheus connect {name}` to investigate"),
             },
@@ -246,6 +245,9 @@ fn collect_notes(probes: &[NodeProbeResult]) -> BTreeSet<String> {
 /// Returns a short health status for a node, and the reason for it.
 pub(super) fn node_health_summary(probe: &NodeProbeResult) -> (&'static str, String) {
     match &probe.health {
+        Err(error @ (NodeProbeError::ClockSkew(_) | NodeProbeError::TlsRejected { .. })) => {
+            ("unknown", error.to_string())
+        }
         Err(_) if probe.varz.is_ok() => {
             ("no agent", "the agent is unreachable, but the NATS server is still running".to_owned())
         }

@@ -1,6 +1,7 @@
 //! The analysis behind `morpheus doctor`. It turns the responses of the nodes and the provider into findings, and
 //! reports root causes instead of their consequences. This module does no I/O.
 
+use forest_core::clock_skew::ClockSkew;
 use forest_core::health::{HealthCheckName, HealthReport, HealthStatus, ReportedHealthCheckResult};
 use forest_core::reason::{Reason, ReceivedReasonCode};
 use forest_core::streams::StreamProblem;
@@ -8,14 +9,15 @@ use jiff::Timestamp;
 use schemars::JsonSchema;
 use serde::Serialize;
 
-use super::probe::NodeProbeResult;
-use super::report::{NodeWithoutAddress, OrphanedResource, unreachable_node_remedy};
+use super::liveness::{self, NodeLiveness};
+use super::probe::{NodeProbeError, NodeProbeResult};
+use super::readiness::clock_skew_check;
+use super::report::{NodeWithoutAddress, OrphanedResource};
 use crate::error::CliError;
 use crate::sanitize;
 
-/// Tolerated clock skew in seconds. More lag than lead is tolerated, because checks run every few seconds and their
-/// timestamps are always slightly old.
-const MAX_CLOCK_AHEAD_SECS: i64 = 10;
+/// Tolerated lag of a node's clock in seconds. It is measured by the timestamps of the health checks, which are always
+/// slightly old.
 const MAX_CLOCK_BEHIND_SECS: i64 = 60;
 /// The order in which `doctor` examines health checks: causes come before their consequences.
 const CHECK_ORDER: [HealthCheckName; 7] = [
@@ -68,10 +70,10 @@ impl ObservedForestState<'_> {
     pub fn findings(&self) -> Vec<DoctorFinding> {
         let mut findings: Vec<_> =
             self.provider_error.map(|err| self.provider_finding(err)).into_iter().collect();
+        findings.extend(self.clock_skew_finding());
         findings.extend(self.unreachable_node_findings());
         findings.extend(self.failing_check_findings());
         findings.extend(self.stream_findings());
-        findings.extend(self.clock_skew_finding());
         findings.extend(self.version_skew_findings());
         findings.extend(self.orphans.iter().map(|orphan| DoctorFinding {
             status: HealthStatus::Warn,
@@ -140,40 +142,48 @@ impl ObservedForestState<'_> {
         self.stream_problems.iter().any(|problem| problem.reason.known() == Some(reason))
     }
 
-    /// Reports the nodes whose agents are unreachable.
+    /// Reports the nodes whose agents are unreachable, with one finding for all nodes of which the same is known.
     fn unreachable_node_findings(&self) -> Vec<DoctorFinding> {
-        let mut dead = Vec::new();
-        let mut agent_only = Vec::new();
-        for probe in self.probes {
-            let Err(cause) = &probe.health else { continue };
-            let group = if probe.varz.is_ok() { &mut agent_only } else { &mut dead };
-            group.push((probe.target.node.to_string(), cause.to_string()));
-        }
-        dead.extend(self.absent.iter().map(|absent| (absent.node_id.clone(), absent.error.clone())));
+        let failed = self.probes.iter().filter_map(|probe| {
+            Some((probe.target.node.to_string(), probe.health.as_ref().err()?.to_string()))
+        });
+        let absent = self.absent.iter().map(|absent| (absent.node_id.clone(), absent.error.clone()));
+        let unreachable: Vec<_> = failed.chain(absent).collect();
         let total = self.probes.len() + self.absent.len();
-        let forest = self.forest;
-        let finding = |group: Vec<(String, String)>, prefix: &str, next: String| {
-            let (_, cause) = group.first()?;
-            let message = sanitize::line(&format!("{prefix}{cause}"));
-            let nodes = group.into_iter().map(|(node, _)| node).collect();
-            let reason = Some(Reason::AgentUnreachable.into());
-            Some(DoctorFinding { status: HealthStatus::Fail, nodes, reason, message, next })
+        let finding = |liveness: NodeLiveness| {
+            let group =
+                unreachable.iter().filter(|(node, _)| NodeLiveness::of(node, self.probes) == liveness);
+            let (first, cause) = group.clone().next()?;
+            let nodes: Vec<_> = group.map(|(node, _)| node.clone()).collect();
+            let count = nodes.len();
+            let prefix = match liveness {
+                NodeLiveness::Down if count * 2 >= total => {
+                    format!(
+                        "{count} of {total} nodes are unreachable, so JetStream cannot elect a meta leader: "
+                    )
+                }
+                NodeLiveness::ServerOnly => {
+                    "the agent is unreachable, but the NATS server is still running: ".to_owned()
+                }
+                _ => String::new(),
+            };
+            Some(DoctorFinding {
+                status: HealthStatus::Fail,
+                nodes,
+                reason: Some(Reason::AgentUnreachable.into()),
+                message: sanitize::line(&format!("{prefix}{cause}")),
+                next: liveness::remedy(self.forest, first, self.probes),
+            })
         };
-        let prefix = match dead.len() {
-            count if count * 2 >= total && total > 1 => {
-                format!("{count} of {total} nodes are unreachable, so JetStream cannot elect a meta leader: ")
-            }
-            _ => String::new(),
-        };
-        let first_dead = dead.first().map_or_else(String::new, |(node, _)| node.clone());
-        let next = match total {
-            1 => format!("run `morpheus repair {forest}`"),
-            _ => unreachable_node_remedy(forest, &first_dead),
-        };
-        let repair = format!("run `morpheus repair {forest}`");
-        let agent_only =
-            finding(agent_only, "the agent is unreachable, but the NATS server is still running: ", repair);
-        finding(dead, &prefix, next).into_iter().chain(agent_only).collect()
+        // Nodes with a wrong clock have their own finding.
+        let groups = [
+            NodeLiveness::Down,
+            NodeLiveness::Unconfirmed,
+            NodeLiveness::SeenByPeers,
+            NodeLiveness::ServerOnly,
+            NodeLiveness::Responding,
+        ];
+        groups.into_iter().filter_map(finding).collect()
     }
 
     /// Reports the failing health checks of responding nodes, with one finding for all nodes that share a reason code.
@@ -195,7 +205,9 @@ impl ObservedForestState<'_> {
                     .iter_mut()
                     .find(|existing| check.reason.is_some() && existing.reason == check.reason);
                 if let Some(existing) = existing {
-                    existing.nodes.push(report.node_id.clone());
+                    if !existing.nodes.contains(&report.node_id) {
+                        existing.nodes.push(report.node_id.clone());
+                    }
                     existing.status = existing.status.max(status);
                     continue;
                 }
@@ -246,6 +258,7 @@ impl ObservedForestState<'_> {
                     || fails(HealthCheckName::NatsServer)
                     || (!affected.is_empty() && affected.iter().all(|node| self.is_node_down(node)))
                     || lost_quorum()
+                    || clock_skew_check(report).is_some()
                     || (check.has_reason(Reason::StoreFull) && self.has_stream_problem(Reason::StoreFull))
             }
             HealthCheckName::PeersReachable => {
@@ -255,30 +268,58 @@ impl ObservedForestState<'_> {
                 fails(HealthCheckName::EngineProcess)
                     || fails(HealthCheckName::NatsServer)
                     || (affected.peek().is_some() && affected.all(|peer| is_reported(&peer.node_id)))
+                    || (check.has_reason(Reason::ClockSkew) && self.clock_skew_finding().is_some())
             }
             _ => false,
         }
     }
 
+    /// Returns the skew of a node's clock against this machine's, if the node responds and they differ.
+    fn clock_skew(&self, probe: &NodeProbeResult) -> Option<ClockSkew> {
+        match &probe.health {
+            Err(NodeProbeError::ClockSkew(skew)) => Some(*skew),
+            Err(_) => None,
+            Ok(health) => {
+                let checks = health.report.checks.iter();
+                let latest = checks.iter().map(|(_, check)| check.time.as_str()).max()?;
+                ClockSkew::between(latest, self.now)
+                    .filter(|skew| !(-MAX_CLOCK_BEHIND_SECS..0).contains(&skew.0.as_secs()))
+            }
+        }
+    }
+
+    /// Reports the nodes whose clocks differ from this machine's. If all nodes agree with each other, it blames this
+    /// machine.
     fn clock_skew_finding(&self) -> Option<DoctorFinding> {
-        let clock_skew = |report: &HealthReport| {
-            let checks = report.checks.iter();
-            let latest = checks.iter().filter_map(|(_, check)| check.time.parse::<Timestamp>().ok()).max()?;
-            let seconds = latest.duration_since(self.now).as_secs();
-            (!(-MAX_CLOCK_BEHIND_SECS..=MAX_CLOCK_AHEAD_SECS).contains(&seconds))
-                .then(|| (report.node_id.clone(), seconds))
+        let skewed: Vec<_> =
+            self.probes.iter().filter_map(|probe| Some((probe, self.clock_skew(probe)?))).collect();
+        let (_, skew) = *skewed.first()?;
+        let is_local_clock_wrong = skewed.len() > 1
+            && skewed.len()
+                >= self.reports().count() + skewed.iter().filter(|(probe, _)| probe.health.is_err()).count()
+            && skewed.iter().all(|(_, other)| (other.0 - skew.0).as_secs().abs() <= MAX_CLOCK_BEHIND_SECS);
+        let breaks_tls = skewed.iter().any(|(probe, _)| probe.health.is_err())
+            || self.reports().any(|report| clock_skew_check(report).is_some());
+        let (nodes, message) = match is_local_clock_wrong {
+            true => (
+                Vec::new(),
+                format!("this machine's clock is {} the clocks of all nodes", ClockSkew(-skew.0)),
+            ),
+            false => (
+                skewed.iter().map(|(probe, _)| probe.target.node.to_string()).collect(),
+                format!("the clock is {skew} this machine's"),
+            ),
         };
-        let skews: Vec<_> = self.reports().filter_map(clock_skew).collect();
-        let (_, seconds) = skews.first()?;
-        let direction = if *seconds > 0 { "ahead of" } else { "behind" };
         Some(DoctorFinding {
-            status: HealthStatus::Warn,
-            message: format!("the clock is {} s {direction} this machine's", seconds.abs()),
-            nodes: skews.into_iter().map(|(node, _)| node).collect(),
-            reason: None,
-            next:
-                "run `timedatectl set-ntp true` on each machine whose clock is wrong, which may be this one"
-                    .to_owned(),
+            status: if breaks_tls { HealthStatus::Fail } else { HealthStatus::Warn },
+            nodes,
+            reason: Some(Reason::ClockSkew.into()),
+            message: if breaks_tls {
+                format!("{message}, so TLS certificates are rejected")
+            } else {
+                message
+            },
+            next: self.remedy(Reason::ClockSkew),
         })
     }
 

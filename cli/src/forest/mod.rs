@@ -10,6 +10,7 @@ pub mod hosts;
 pub(crate) mod ingress;
 pub(crate) mod keyring;
 pub mod launch_options;
+pub mod liveness;
 pub mod logs;
 pub mod loopback;
 pub mod plant_preview;

@@ -5,6 +5,7 @@ use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use forest_core::clock_skew::ClockSkew;
 use forest_core::error::root_cause_message;
 use forest_core::health::{EngineLoad, HealthReport, NimsforestRole};
 use forest_core::http::{self, BodyReadError, ProxyPolicy, TrustRoots};
@@ -20,6 +21,7 @@ use reqwest::{Certificate, Client, ClientBuilder, Response};
 use serde::Deserialize;
 use serde_json::Value;
 
+use super::liveness::explain_tls_failure;
 use crate::error::CliError;
 
 /// The NATS client port of the nodes that morpheus creates.
@@ -100,6 +102,10 @@ pub enum NodeProbeError {
     InvalidReport { url: String, cause: String },
     #[error("{url} belongs to a different node, {}", node.escape_default())]
     DifferentNode { url: String, node: String },
+    #[error("the agent is running, but the TLS connection to {url} failed: {cause}")]
+    TlsRejected { url: String, cause: String },
+    #[error("the agent is running, but TLS fails because its clock is {0} this machine's")]
+    ClockSkew(ClockSkew),
 }
 
 #[cfg(test)]
@@ -268,7 +274,10 @@ impl NodeProbeHttpClient {
     ) -> Result<FetchedAgentHealthReport, NodeProbeError> {
         let request = self.prepare_request(target, target.health_port, "health")?;
         // A 503 response also contains a report.
-        let body: Value = request.fetch_json().await?;
+        let body: Value = match request.fetch_json().await {
+            Err(error) => return Err(explain_tls_failure(self, target, error).await),
+            Ok(body) => body,
+        };
         let url = request.display_url;
         let report = HealthReport::deserialize(&body)
             .map_err(|err| NodeProbeError::InvalidReport { url: url.clone(), cause: err.to_string() })?;

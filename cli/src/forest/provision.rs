@@ -48,6 +48,8 @@ pub fn update_record<P>(
 /// The result of provisioning, overall and for each node.
 pub(crate) struct ProvisionOutcome {
     forest: ForestId,
+    /// Whether the forest has never been healthy. Any other forest may hold data, so its teardown is not advised.
+    is_new_forest: bool,
     /// The nodes that were to be provisioned.
     pub(crate) nodes: Vec<NodeId>,
     /// The addresses of the provisioned nodes, where known.
@@ -80,8 +82,15 @@ impl<P: MachineProvisioning> NodeProvisioner<'_, P> {
             nodes.iter().filter_map(|node| Some((node.clone(), record.address(node)?.into())));
         let forest = record.id.clone();
         let addresses = local_addresses.collect();
-        let mut outcome =
-            ProvisionOutcome { forest, nodes, addresses, wait_outcomes: BTreeMap::new(), error: None };
+        let is_new_forest = record.status == record::ForestLifecycleStatus::Provisioning;
+        let mut outcome = ProvisionOutcome {
+            forest,
+            is_new_forest,
+            nodes,
+            addresses,
+            wait_outcomes: BTreeMap::new(),
+            error: None,
+        };
         if !outcome.nodes.is_empty() {
             outcome.error = self.provision_and_wait(&mut record, &mut outcome, progress).await.err();
         }
@@ -152,8 +161,12 @@ impl ProvisionOutcome {
     /// Returns the provisioning error, if any, with the next steps. `resume` is the command that continues the work.
     pub(crate) fn to_error(&self, resume: &str) -> Option<CliError> {
         let forest = &self.forest;
-        let advice =
-            format!("resume with `{resume}`, or destroy the forest with `morpheus teardown {forest}`");
+        let advice = match self.is_new_forest {
+            true => {
+                format!("resume with `{resume}`, or destroy the forest with `morpheus teardown {forest}`")
+            }
+            false => format!("resume with `{resume}`"),
+        };
         if let Some(error) = &self.error {
             if error.reason == Reason::TornDown {
                 return Some(error.clone());
@@ -181,5 +194,26 @@ impl ProvisionOutcome {
             unhealthy.concat()
         );
         Some(CliError::new(Reason::NotHealthy, message))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn failed_provisioning_advises_a_teardown_only_for_a_forest_that_was_being_planted() {
+        let advises_teardown = |is_new_forest| {
+            let outcome = ProvisionOutcome {
+                forest: "grove".parse().unwrap(),
+                is_new_forest,
+                nodes: Vec::new(),
+                addresses: BTreeMap::new(),
+                wait_outcomes: BTreeMap::new(),
+                error: Some(CliError::new(Reason::HetznerLimit, "no more servers")),
+            };
+            outcome.to_error("morpheus …").unwrap().message.contains("teardown")
+        };
+        assert_eq!([true, false].map(advises_teardown), [true, false]);
     }
 }

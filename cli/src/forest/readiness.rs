@@ -90,6 +90,9 @@ pub(super) fn undiscovered_peer_count(report: &HealthReport, peers: usize) -> us
 
 /// Returns a short progress message if the node is in a normal, transient startup state.
 pub(super) fn startup_progress_message(report: &HealthReport) -> Option<&'static str> {
+    if clock_skew_check(report).is_some() {
+        return None;
+    }
     if let Some((_, check)) = failing_check_of_step(report) {
         // The agent or the forest's founder is about to write these.
         let transient_reasons = [Reason::EntryMissing, Reason::EntryDrifted, Reason::SecretsMissing];
@@ -138,8 +141,17 @@ fn failing_check_of_step(report: &HealthReport) -> Option<(HealthCheckName, &Rep
     (check.status != HealthStatus::Pass && !check.has_reason(Reason::Starting)).then_some((name, check))
 }
 
-/// Describes the worst health check that does not pass: its name, output and reason code.
+/// Returns the check that reports a wrong clock, if there is one.
+pub(super) fn clock_skew_check(report: &HealthReport) -> Option<&ReportedHealthCheckResult> {
+    Some(&report.checks[HealthCheckName::PeersReachable]).filter(|check| check.has_reason(Reason::ClockSkew))
+}
+
+/// Describes the worst health check that does not pass: its name, output and reason code. A wrong clock comes first,
+/// because the checks that fail with it do not name it.
 pub fn describe_worst_check(report: &HealthReport) -> String {
+    if let Some(check) = clock_skew_check(report) {
+        return describe_check(HealthCheckName::PeersReachable, check);
+    }
     let checks = report.checks.iter();
     // Take the first of equally bad checks, because the later ones are its consequences.
     let failing = checks.iter().rev().filter(|(_, check)| check.status != HealthStatus::Pass);

@@ -109,6 +109,9 @@ pub struct GrowCommandReport {
     /// Descriptions of the unhealthy nodes, which are included in the reasons that `grow` prints.
     #[serde(skip)]
     unhealthy_nodes: Vec<String>,
+    /// The next step for the first node whose agent does not respond.
+    #[serde(skip)]
+    pub unreachable_remedy: Option<String>,
 }
 
 /// One node in the output of `grow`.
@@ -129,9 +132,9 @@ pub struct GrowCommandNodeEntry {
     pub error: Option<String>,
 }
 
-/// Returns the suggested commands for an unreachable node. The warning is unconditional, because the stream health
-/// can be late or incomplete.
-pub fn unreachable_node_remedy(forest: &str, node: &str) -> String {
+/// Returns the suggested commands for a node that is known to be down. The warning is unconditional, because the
+/// stream health can be late or incomplete.
+pub(super) fn unreachable_node_remedy(forest: &str, node: &str) -> String {
     format!(
         "run `morpheus repair {forest}`; if the machine is permanently lost, check `morpheus streams \
          {forest}` first, because offline streams and consumers are lost with it, and then run `morpheus \
@@ -295,6 +298,10 @@ pub fn grow_report(forest: &str, probes: &[NodeProbeResult], threshold: f64) -> 
         reasons: Vec::new(),
         error: None,
         unhealthy_nodes: probes.iter().filter_map(describe_unhealthy_node).collect(),
+        unreachable_remedy: probes
+            .iter()
+            .find(|probe| probe.health.is_err())
+            .map(|probe| super::liveness::remedy(forest, probe.target.node.as_str(), probes)),
     }
     .with_reasons()
 }
@@ -303,6 +310,9 @@ impl GrowCommandReport {
     /// Adds the nodes without a known address to the `grow` report as unreachable.
     pub fn with_absent(mut self, absent: Vec<NodeWithoutAddress>) -> Self {
         self.total_nodes += absent.len();
+        if !absent.is_empty() {
+            self.unreachable_remedy = Some(format!("run `morpheus repair {}`", self.forest_id));
+        }
         self.nodes.extend(absent.into_iter().map(|node| GrowCommandNodeEntry {
             node_id: node.node_id,
             ip: String::new(),

@@ -108,8 +108,8 @@ fn start_blocker(
         nodes.iter().find_map(|node_health| Some((&node_health.node, node_health.health.as_ref().err()?)));
     if let Some((node, cause)) = unreachable {
         let message = format!(
-            "cannot start the rotation because {node} is unreachable ({cause}); restore it with `morpheus \
-             repair {forest}`, or remove it with `morpheus shrink`"
+            "cannot start the rotation because {node} is unreachable ({cause}); run `morpheus repair \
+             {forest}` if it is down, or `morpheus doctor {forest}` to find the cause"
         );
         return Some(refuse(Reason::AgentUnreachable, message));
     }

@@ -14,6 +14,7 @@ use jiff::Timestamp;
 
 use super::discovery::ForestWithNodeAddresses;
 use super::hosts::ProviderReportedAddress;
+use super::liveness::NodeLiveness;
 use super::provider::{MachineRemoval, NodeAccess};
 use super::record::{self, removed_nodes};
 use super::teardown::NodeOutcome;
@@ -140,11 +141,15 @@ impl<P: NodeAccess + MachineRemoval> ForestWithNodeAddresses<'_, P> {
             Err(error) => return Err(error),
         };
         if !force {
-            let message = format!(
-                "{}; retry when the node is reachable, or pass --force to remove a dead node and lose any \
-                 data that has no other replica",
-                unreachable_error.message
-            );
+            let probes = self.provider.http().probe_all(&self.nodes.targets).await;
+            let advice = match NodeLiveness::of(node.as_str(), &probes) {
+                NodeLiveness::Down => {
+                    "pass --force to remove a dead node and lose any data that has no other replica"
+                }
+                _ => "run `morpheus doctor` to find the cause; the node may still be running",
+            };
+            let message =
+                format!("{}; retry when the node is reachable, or {advice}", unreachable_error.message);
             return Err(CliError::new(unreachable_error.reason, message));
         }
         progress.set_status(node.as_str(), "the node is unreachable; asking another node to peer-remove it");

@@ -230,6 +230,7 @@ fn describe_stage(
     criteria: &NodeReadinessCriteria,
 ) -> String {
     match response {
+        Err(error @ (NodeProbeError::ClockSkew(_) | NodeProbeError::TlsRejected { .. })) => error.to_string(),
         Err(_) if target.ip.is_loopback() => "starting the agent".to_owned(),
         Err(_) => "waiting for the agent: the machine is booting or downloading it".to_owned(),
         Ok(report) => criteria.describe_stage(report),

@@ -7,10 +7,12 @@ use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use forest_core::clock_skew::with_clock_hint;
 use forest_core::http::{self, BodyReadError, ProxyPolicy, TrustRoots};
 use forest_core::registry::{MAX_DOCUMENT_BYTES, RegistryBackendErrorKind};
 use forest_core::secret::Secret;
 use forest_core::storage_box;
+use jiff::Timestamp;
 use reqwest::dns::{Addrs, Name, Resolve, Resolving};
 use reqwest::header::{CONTENT_LENGTH, ETAG, HeaderMap, LAST_MODIFIED, LOCATION};
 use tokio::net::lookup_host;
@@ -219,7 +221,7 @@ fn classify_error(err: &reqwest::Error) -> HttpTransportError {
         next = inner_error.source();
     }
     match tls {
-        Some(cause) => HttpTransportError::Tls(cause),
+        Some(cause) => HttpTransportError::Tls(with_clock_hint(cause, Timestamp::now())),
         None if err.is_dns() => HttpTransportError::DnsFailed,
         None if err.is_connect() && err.is_timeout() => {
             HttpTransportError::ConnectFailed(format!("timed out after {} s", CONNECT_TIMEOUT.as_secs()))

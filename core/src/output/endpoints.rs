@@ -53,6 +53,10 @@ pub struct AgentIdentity {
     pub process: String,
     /// Source address of the request, as the agent saw it.
     pub caller: IpAddr,
+    /// The current time by the node's clock.
+    #[serde(default)]
+    #[schemars(with = "Rfc3339Schema")]
+    pub time: String,
 }
 
 /// Whether the node can serve clients.

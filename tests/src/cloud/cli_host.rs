@@ -145,8 +145,14 @@ impl OperatorMachineFixture {
     /// Returns a morpheus command that inherits none of the test's environment.
     #[must_use]
     pub fn command(&self, args: &[&str]) -> Command {
+        self.command_with_binary(&built_binary("morpheus"), args)
+    }
+
+    /// Returns a command that runs `binary` on the operator's host, in the environment that morpheus gets.
+    #[must_use]
+    pub fn command_with_binary(&self, binary: &Path, args: &[&str]) -> Command {
         let mut command = Command::new("ip");
-        command.args(["netns", "exec", &self.namespace]).arg(built_binary("morpheus")).args(args);
+        command.args(["netns", "exec", &self.namespace]).arg(binary).args(args);
         command.env_clear().current_dir(self.home.path()).stdin(Stdio::null());
         let bin_dir = self.path("bin");
         command.env("HOME", self.home.path()).env("MORPHEUS_CONFIG", "config.yaml");

@@ -46,6 +46,16 @@ pub(super) fn create(shared: &Arc<FakeHetznerHandlerState>, body: &Value) -> Han
     Ok((201, json!({"storage_box": resource, "action": action})))
 }
 
+/// Handles `DELETE /storage_boxes/{id}` in the fake Hetzner API. The box's subaccounts are deleted with it.
+pub(super) fn delete(project: &mut FakeHetznerProject, id: u64) -> HandlerResult {
+    if project.get("storage_boxes", id)?["protection"]["delete"] == true {
+        return Err((423, "protected", "the Storage Box is protected against deletion".to_owned()));
+    }
+    project.table("storage_boxes").remove(&id);
+    project.table("subaccounts").retain(|_, account| account["storage_box"] != id);
+    Ok((200, json!({"action": project.start_action("delete", "storage_box", id)})))
+}
+
 pub(super) fn run_action(
     project: &mut FakeHetznerProject,
     id: u64,

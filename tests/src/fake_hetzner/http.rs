@@ -122,6 +122,7 @@ fn dispatch(
         ("POST", ["storage_boxes", id, "subaccounts", account, "actions", "update_access_settings"]) => {
             boxes::update_subaccount_access(&mut shared.project(), number(id), number(account), body)
         }
+        ("DELETE", ["storage_boxes", id]) => boxes::delete(&mut shared.project(), number(id)),
         ("POST", ["storage_boxes"]) => boxes::create(shared, body),
         ("POST", ["storage_boxes", id, "actions", action_name]) => {
             boxes::run_action(&mut shared.project(), number(id), action_name, body)

@@ -134,7 +134,8 @@ impl FakeHetznerProject {
         }
     }
 
-    pub(super) fn table(&mut self, kind: &'static str) -> &mut BTreeMap<u64, Value> {
+    /// Returns the resources of one kind by id, for changes that bypass the API.
+    pub fn table(&mut self, kind: &'static str) -> &mut BTreeMap<u64, Value> {
         self.tables.entry(kind).or_default()
     }
 

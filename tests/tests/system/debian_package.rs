@@ -1,32 +1,64 @@
-//! The removal scripts of the forest-agent package, run by a real dpkg on packages that contain a fake agent.
+//! The maintainer scripts of the forest-agent package, run by a real dpkg and debconf. The packages contain the real
+//! agent, or a fake one that stands for another version.
 
 use std::fs;
 use std::path::PathBuf;
 use std::process::{Command, Output};
 
+use forest_tests::node::agent_binary;
 use forest_tests::{command, executables};
 use tempfile::TempDir;
 
-/// Runs dpkg with a private database, /etc, /run and /usr/sbin. The fake agent is installed into /usr/sbin because
-/// dpkg and the scripts need the host's /usr/bin.
-const ISOLATED_DPKG: &str = r#"set -e
-for dir in etc run usr/sbin; do mount --bind "$dir" "/$dir"; done
-exec dpkg --admindir "$PWD/dpkg" --log /dev/null --force-bad-path "$@""#;
+/// Runs a shell command with a private dpkg database, network and system directories. The agent is installed into
+/// /usr/sbin because dpkg and the scripts need the host's /usr/bin.
+const ISOLATED_SHELL: &str = r#"set -e
+for dir in etc mnt opt run usr/sbin var/cache var/lib; do mount --bind "$dir" "/$dir"; done
+export DEBIAN_FRONTEND=noninteractive
+dpkg() { command dpkg --log /dev/null --force-bad-path "$@"; }
+eval "$1""#;
 
-/// A temporary root for installing the Debian package. The file `etc/format` holds the format version of the agent's
-/// state.
+/// A `systemctl` for which every service is active. It records its arguments.
+const FAKE_SYSTEMCTL: &str = "#!/bin/sh\necho \"$*\" >>/run/systemctl.log\n";
+const MAINTAINER_SCRIPTS: [(&str, &str); 3] = [
+    ("postinst", include_str!("../../../packaging/forest-agent/postinst")),
+    ("prerm", include_str!("../../../packaging/forest-agent/prerm")),
+    ("postrm", include_str!("../../../packaging/forest-agent/postrm")),
+];
+const CONFIG: &str = "etc/morpheus/agent.yaml";
+const UNIT: &str = "etc/systemd/system/forest-agent.service";
+const STORE: &str = "var/lib/nimsforest/jetstream";
+const VALID_CONFIG: &str =
+    "forest_id: grove\nnode_id: n1\nfirewall: { manage: false }\nengine: { user: root }\n";
+const PURGE_WITH_DATA: &str =
+    "echo forest-agent forest-agent/delete-data boolean true | debconf-set-selections
+dpkg --purge forest-agent";
+
+/// A temporary root for installing the Debian package. The file `etc/format` holds the format version of the fake
+/// agent's state.
 struct DebianPackageInstallFixture(TempDir);
 
 impl DebianPackageInstallFixture {
+    /// Creates a node whose systemd unit runs the packaged agent.
     fn new() -> Self {
         let node = Self(tempfile::tempdir().unwrap());
-        for dir in ["etc/morpheus", "etc/systemd/system", "run/systemd/system", "usr/sbin", "dpkg"] {
+        let system_dirs =
+            ["etc/morpheus", "etc/systemd/system", "mnt", "opt", "run/systemd/system", "usr/sbin"];
+        let package_dirs = ["var/cache/debconf", "var/lib/dpkg", "package/DEBIAN", "package/usr/sbin"];
+        for dir in system_dirs.into_iter().chain(package_dirs).chain([STORE]) {
             fs::create_dir_all(node.path(dir)).unwrap();
         }
-        for file in ["etc/morpheus/agent.yaml", "etc/systemd/system/forest-agent.service", "dpkg/status"] {
-            fs::write(node.path(file), "").unwrap();
+        for file in ["etc/debconf.conf", "etc/passwd", "etc/group"] {
+            fs::copy(format!("/{file}"), node.path(file)).unwrap();
         }
-        fs::write(node.path("etc/format"), "1").unwrap();
+        for (name, script) in MAINTAINER_SCRIPTS {
+            executables::write_script(&node.path(&format!("package/DEBIAN/{name}")), script);
+        }
+        executables::write_script(&node.path("usr/sbin/systemctl"), FAKE_SYSTEMCTL);
+        node.write("package/DEBIAN/templates", include_str!("../../../packaging/forest-agent/templates"));
+        node.write("var/lib/dpkg/status", "");
+        node.write("etc/format", "1");
+        node.write(CONFIG, VALID_CONFIG);
+        node.write(UNIT, "ExecStart=/usr/sbin/forest-agent run\n");
         node
     }
 
@@ -34,60 +66,98 @@ impl DebianPackageInstallFixture {
         self.0.path().join(name)
     }
 
-    fn dpkg(&self, args: &[&str]) -> Output {
+    fn write(&self, name: &str, text: &str) {
+        fs::write(self.path(name), text).unwrap();
+    }
+
+    /// Returns the contents of a file, or an empty string if it does not exist.
+    fn read(&self, name: &str) -> String {
+        fs::read_to_string(self.path(name)).unwrap_or_default()
+    }
+
+    fn sh(&self, line: &str) -> Output {
         let mut command = Command::new("unshare");
-        command.args(["--mount", "sh", "-c", ISOLATED_DPKG, "sh"]).args(args);
+        command.args([
+            "--mount",
+            "--net",
+            "--pid",
+            "--fork",
+            "--mount-proc",
+            "sh",
+            "-c",
+            ISOLATED_SHELL,
+            "sh",
+            line,
+        ]);
         command::run_with_timeout(command.current_dir(self.0.path()))
     }
 
-    /// Builds and installs a Debian package whose agent reads only the on-disk state format version `format`.
-    fn install(&self, version: u8, format: u8) -> Output {
-        for dir in ["package/DEBIAN", "package/usr/sbin"] {
-            fs::create_dir_all(self.path(dir)).unwrap();
-        }
+    /// Runs a shell command that must succeed, and returns its standard error.
+    #[track_caller]
+    fn run(&self, line: &str) -> String {
+        let output = self.sh(line);
+        assert!(output.status.success(), "{line}: {output:?}");
+        String::from_utf8_lossy(&output.stderr).into_owned()
+    }
+
+    /// Builds and installs the package with the agent that is currently staged.
+    fn install_staged(&self, version: u8) -> Output {
         let control = format!(
             "Package: forest-agent\nVersion: {version}\nArchitecture: all\nMaintainer: test\nDescription: test\n"
         );
-        fs::write(self.path("package/DEBIAN/control"), control).unwrap();
-        executables::write_script(
-            &self.path("package/DEBIAN/prerm"),
-            include_str!("../../../packaging/forest-agent/prerm"),
-        );
-        executables::write_script(
-            &self.path("package/DEBIAN/postrm"),
-            include_str!("../../../packaging/forest-agent/postrm"),
-        );
+        self.write("package/DEBIAN/control", &control);
+        self.sh("dpkg-deb -Znone --build package package.deb && dpkg --install package.deb")
+    }
+
+    /// Installs a package whose fake agent reads only the state format `format`, and runs the shell code `prelude` first.
+    fn install_fake(&self, version: u8, format: u8, prelude: &str) -> Output {
         let agent = format!(
-            "#!/bin/sh\n# version {version}\n\
+            "#!/bin/sh\n{prelude}\n\
              [ \"$(cat /etc/format)\" = {format} ] || {{ echo 'state_format: unknown format' >&2; exit 78; }}\n\
              [ \"$1\" != uninstall ] || touch /etc/uninstalled\n"
         );
         executables::write_script(&self.path("package/usr/sbin/forest-agent"), &agent);
-        let built = self.dpkg(&["--build", "package", "package.deb"]);
-        assert!(built.status.success(), "{built:?}");
-        self.dpkg(&["--install", "package.deb"])
+        self.install_staged(version)
+    }
+
+    /// Installs a package with a link to the real agent, and returns dpkg's standard error.
+    #[track_caller]
+    fn install_real(&self, version: u8) -> String {
+        let link = self.path("package/usr/sbin/forest-agent");
+        if !link.exists() {
+            std::os::unix::fs::symlink(agent_binary(), link).unwrap();
+        }
+        let output = self.install_staged(version);
+        assert!(output.status.success(), "{output:?}");
+        self.assert_installed(version, &output);
+        String::from_utf8_lossy(&output.stderr).into_owned()
     }
 
     #[track_caller]
     fn assert_installed(&self, version: u8, output: &Output) {
-        let agent = fs::read_to_string(self.path("usr/sbin/forest-agent")).unwrap_or_default();
-        assert!(agent.contains(&format!("# version {version}\n")), "{agent}\n{output:?}");
-        let status = fs::read_to_string(self.path("dpkg/status")).unwrap();
+        let status = self.read("var/lib/dpkg/status");
+        assert!(status.contains(&format!("\nVersion: {version}\n")), "{status}\n{output:?}");
         assert!(status.contains("Status: install ok installed"), "{status}\n{output:?}");
     }
 }
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn debian_package_upgrade_is_rolled_back_if_the_new_agent_cannot_read_the_node_state() {
+fn debian_package_upgrade_is_rolled_back_if_only_the_new_agent_cannot_read_the_state_or_config() {
     let node = DebianPackageInstallFixture::new();
-    node.assert_installed(1, &node.install(1, 1));
+    let agent = || node.read("usr/sbin/forest-agent");
+    node.assert_installed(1, &node.install_fake(1, 1, ""));
+    let first_agent = agent();
 
-    let refused = node.install(2, 2);
-    assert!(!refused.status.success(), "{refused:?}");
-    node.assert_installed(1, &refused);
+    for (format, prelude) in [(2, ""), (1, "[ \"$2\" != --config ] || exit 78")] {
+        let refused = node.install_fake(2, format, prelude);
+        assert!(!refused.status.success(), "{refused:?}");
+        node.assert_installed(1, &refused);
+        assert_eq!(agent(), first_agent);
+    }
 
-    node.assert_installed(3, &node.install(3, 1));
+    node.assert_installed(3, &node.install_fake(3, 1, "# version 3"));
+    assert!(agent().contains("# version 3"));
 }
 
 #[test]
@@ -95,12 +165,61 @@ fn debian_package_upgrade_is_rolled_back_if_the_new_agent_cannot_read_the_node_s
 fn debian_package_removal_succeeds_but_runs_uninstall_only_if_the_node_state_is_readable() {
     for format in [1, 2] {
         let node = DebianPackageInstallFixture::new();
-        node.assert_installed(1, &node.install(1, format));
+        node.assert_installed(1, &node.install_fake(1, format, ""));
 
-        let removed = node.dpkg(&["--remove", "forest-agent"]);
+        node.run("dpkg --remove forest-agent");
 
-        assert!(!node.path("usr/sbin/forest-agent").exists(), "{removed:?}");
-        assert!(removed.status.success(), "{removed:?}");
+        assert!(!node.path("usr/sbin/forest-agent").exists());
         assert_eq!(node.path("etc/uninstalled").exists(), format == 1);
     }
+}
+
+#[test]
+#[ignore = "needs root and system packages: make test-system"]
+fn debian_package_is_upgraded_removed_and_purged_without_a_valid_config() {
+    for config in [Some(format!("{VALID_CONFIG}colour: green\n")), Some("forest_id: [".to_owned()), None] {
+        let node = DebianPackageInstallFixture::new();
+        match &config {
+            Some(text) => node.write(CONFIG, text),
+            None => fs::remove_file(node.path(CONFIG)).unwrap(),
+        }
+        node.install_real(1);
+
+        let stderr = node.install_real(2);
+        assert!(stderr.contains("agent.yaml") && stderr.contains("keeps running"), "{stderr}");
+        assert!(!node.read("run/systemctl.log").contains("reload"), "the new agent would not start");
+        let refused = node.sh("/usr/sbin/forest-agent uninstall --data");
+        assert_eq!(refused.status.code(), Some(78), "{refused:?}");
+
+        node.run("dpkg --remove forest-agent");
+        assert!(node.read("run/systemctl.log").contains("disable --now --quiet forest-agent.service"));
+        assert!(!node.path(UNIT).exists() && node.path(STORE).exists(), "{config:?}");
+
+        node.run(PURGE_WITH_DATA);
+        assert!(!node.path(STORE).exists(), "{config:?}");
+    }
+}
+
+#[test]
+#[ignore = "needs root and system packages: make test-system"]
+fn debian_package_leaves_a_node_with_its_own_agent_alone_until_the_operator_hands_it_over() {
+    let node = DebianPackageInstallFixture::new();
+    let own_unit = include_str!("../../../systemd/forest-agent.service");
+    node.write(UNIT, own_unit);
+
+    let stderr = node.install_real(1);
+    node.install_real(2);
+    node.run(PURGE_WITH_DATA);
+
+    assert!(stderr.contains("run '/usr/sbin/forest-agent install'"), "{stderr}");
+    assert_eq!(node.read("run/systemctl.log"), "");
+    assert_eq!([node.read(UNIT), node.read(CONFIG)], [own_unit, VALID_CONFIG]);
+    assert!(node.path(STORE).exists());
+
+    node.install_real(2);
+    node.run("/usr/sbin/forest-agent install");
+    node.install_real(3);
+    assert!(node.read("run/systemctl.log").contains("reload forest-agent.service"));
+    node.run("dpkg --remove forest-agent");
+    assert!(!node.path(UNIT).exists());
 }

@@ -1,5 +1,6 @@
 //! `morpheus plant ssh` turns existing machines into nodes through a real sshd, and teardown releases them.
 
+use forest_tests::wait::wait_for_value;
 use serde_json::json;
 
 use crate::common::ssh::{
@@ -17,8 +18,12 @@ fn cluster_on_existing_machines_is_created_grown_shrunk_and_torn_down_over_ssh()
     assert!(nodes.len() == 3 && nodes.iter().all(|node| node["status"] == "pass"), "{planted:#}");
 
     machines.kill(3);
-    let status = run_morpheus(&machines, "status grove").assert_exit_code(4);
-    assert!(status.stderr.contains("morpheus replace grove grove-node-3"), "{status:?}");
+    // The advice to replace the node waits for its peers to confirm that it is down.
+    wait_for_value(
+        "the node is known to be down",
+        || run_morpheus(&machines, "status grove").assert_exit_code(4),
+        |status| status.stderr.contains("morpheus replace grove grove-node-3"),
+    );
     let replaced = run_plant(&machines, "replace grove grove-node-3 --machine root@m4 --json --yes")
         .assert_exit_code(0)
         .json();

@@ -7,9 +7,10 @@ use std::path::Path;
 use forest_core::binary::Sha256;
 use forest_tests::cloud::CapturedCommandOutput;
 use forest_tests::cloud::cli_host::stripped_agent_binary;
-use forest_tests::executables::copy_executable;
+use forest_tests::executables::{copy_executable, write_script};
 use forest_tests::nats;
 use forest_tests::ssh::SimulatedSshMachines;
+use forest_tests::wait::wait_for_value;
 
 use crate::common::schema::assert_matches_schema;
 
@@ -74,4 +75,29 @@ fn uninstall_removes_the_node_and_deletes_its_data_only_on_request() {
     assert_eq!((leftovers(), file_names(&machines.disk_path(1, "var-lib"))), (String::new(), Vec::new()));
     assert_eq!(file_names(&machines.disk_path(1, "etc/morpheus")), ["agent.yaml"]);
     let _ = run("forest-agent uninstall --data").assert_exit_code(0);
+}
+
+/// A fake apt-get that knows no package before an update, and finds its lock taken on the first attempt.
+const FAKE_APT_GET: &str = r#"#!/bin/sh
+[ "$1" = update ] && exec touch /run/package-lists
+[ -e /run/lock-released ] || { touch /run/lock-released; exit 100; }
+case $* in install*nftables) [ -e /run/package-lists ] && umount /usr/sbin/nft ;; *) exit 100 ;; esac
+"#;
+
+#[test]
+#[ignore = "needs root and system packages: make test-system"]
+fn install_adds_nftables_on_a_machine_without_nft() {
+    let machines = SimulatedSshMachines::new(1);
+    copy_executable(&stripped_agent_binary(), &machines.disk_path(1, "usr-local-bin/forest-agent"));
+    write_script(&machines.disk_path(1, "usr-local-bin/apt-get"), FAKE_APT_GET);
+    fs::write(machines.disk_path(1, "etc/morpheus/agent.yaml"), "{forest_id: grove, node_id: n1}").unwrap();
+    let _ = machines.run(1, "mount --bind /dev/null /usr/sbin/nft").assert_exit_code(0);
+
+    let _ = machines.run(1, "forest-agent install").assert_exit_code(0);
+
+    wait_for_value(
+        "the agent has installed its rules",
+        || machines.run(1, "nft list tables"),
+        |tables| tables.stdout.contains("forest_agent"),
+    );
 }

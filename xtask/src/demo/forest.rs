@@ -1,14 +1,13 @@
 //! The first part of the demo: morpheus plants a three-node forest, repairs it after a crash and tears it down.
 
-use std::ops::Range;
-
 use anyhow::{Context as _, ensure};
-use async_nats::{HeaderMap, jetstream};
+use async_nats::jetstream;
 
+use super::print_heading;
 use super::sandbox::{DemoSandbox, MORPHEUS};
-use super::{print_heading, retry};
+use crate::retry::retry;
+use crate::sample_stream::{count_messages, create_stream, publish};
 
-const STREAM: &str = "DEMO";
 /// How many messages the demo publishes before it crashes a node, and again after it.
 const BATCH_SIZE: u64 = 100;
 
@@ -87,38 +86,4 @@ async fn first_client_url(sandbox: &DemoSandbox) -> anyhow::Result<String> {
         serde_json::from_slice(&output.stdout).context("`morpheus status --json` printed invalid JSON")?;
     let url = status["client_urls"][0].as_str().context("`morpheus status --json` lists no client URL")?;
     Ok(url.to_owned())
-}
-
-async fn create_stream(jetstream: &jetstream::Context) -> anyhow::Result<()> {
-    let config = jetstream::stream::Config {
-        name: STREAM.to_owned(),
-        subjects: vec!["demo.>".to_owned()],
-        num_replicas: 3,
-        ..Default::default()
-    };
-    retry("the stream to be created", async || Ok(jetstream.get_or_create_stream(config.clone()).await?))
-        .await?;
-    Ok(())
-}
-
-/// Publishes one message per number and waits for each acknowledgement.
-///
-/// A publish fails while the stream elects a new leader, so it is retried. The number is the message ID, which lets
-/// the server discard the duplicate if only the acknowledgement was lost.
-async fn publish(jetstream: &jetstream::Context, numbers: Range<u64>) -> anyhow::Result<()> {
-    for number in numbers {
-        retry("an acknowledgement", async || {
-            let mut headers = HeaderMap::new();
-            headers.insert("Nats-Msg-Id", number.to_string());
-            let subject = format!("demo.{number}");
-            Ok(jetstream.publish_with_headers(subject, headers, "hello".into()).await?.await?)
-        })
-        .await?;
-    }
-    Ok(())
-}
-
-async fn count_messages(jetstream: &jetstream::Context) -> anyhow::Result<u64> {
-    retry("the stream's state", async || Ok(jetstream.get_stream(STREAM).await?.cached_info().state.messages))
-        .await
 }

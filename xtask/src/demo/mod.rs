@@ -7,19 +7,11 @@ mod forest;
 mod sandbox;
 mod single_node;
 
-use std::time::Duration;
-
 use anyhow::{Context as _, bail};
-use forest_core::wait::Poller;
 use tokio::signal::unix::{SignalKind, signal};
 
 use self::sandbox::DemoSandbox;
 use crate::nats_server::{self, PinnedNatsServerVersion};
-
-/// Timeout for one step of the demo. It is far longer than any step takes on a slow machine, so reaching it means that
-/// the step hangs.
-const STEP_TIMEOUT: Duration = Duration::from_secs(120);
-const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Installs the newest pinned nats-server and runs the demo with the morpheus and forest-agent binaries next to this
 /// executable.
@@ -49,15 +41,6 @@ async fn show(sandbox: &DemoSandbox) -> anyhow::Result<()> {
         "The demo is complete. Continue with README.md, `morpheus --help` or `forest-agent --help`.",
     );
     Ok(())
-}
-
-/// Repeats `attempt` until it succeeds. After [`STEP_TIMEOUT`], returns its last error with `goal` as context.
-async fn retry<T, F>(goal: &str, attempt: impl FnMut() -> F) -> anyhow::Result<T>
-where
-    F: Future<Output = anyhow::Result<T>>,
-{
-    let result = Poller::new(STEP_TIMEOUT, RETRY_INTERVAL).until(attempt).await;
-    result.map_err(|error| error.context(format!("timed out waiting for {goal}")))
 }
 
 fn print_heading(text: &str) {

@@ -10,7 +10,8 @@ use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 use tokio::process::Command;
 
-use super::{RETRY_INTERVAL, print_indented};
+use super::print_indented;
+use crate::retry::RETRY_INTERVAL;
 
 pub(super) const AGENT: &str = "forest-agent";
 pub(super) const MORPHEUS: &str = "morpheus";

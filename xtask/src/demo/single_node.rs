@@ -10,7 +10,8 @@ use serde_json::{Map, Value, json};
 use tokio::process::{Child, Command};
 
 use super::sandbox::{AGENT, DemoSandbox};
-use super::{STEP_TIMEOUT, print_heading, print_indented, retry};
+use super::{print_heading, print_indented};
+use crate::retry::{STEP_TIMEOUT, retry};
 
 const CONFIG_FILE: &str = "agent.yaml";
 

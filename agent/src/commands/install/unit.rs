@@ -47,6 +47,14 @@ fn set_exec_start(unit: &str, subcommand: &str, executable: &Path, config: &Path
     Ok(unit.replace(&format!("{DEFAULT_EXECUTABLE} {subcommand}"), &command))
 }
 
+/// Returns the configuration file that the agent's unit passes to it, or the default if it passes none.
+pub(super) fn config_path(unit: &str) -> &Path {
+    let command = unit.lines().find_map(|line| line.strip_prefix("ExecStart="));
+    Path::new(
+        command.and_then(|command| command.split_once(" --config ")).map_or(DEFAULT_CONFIG, |(_, path)| path),
+    )
+}
+
 /// Makes the systemd unit wait for the file systems of the store and the state directory. A path with special
 /// characters is omitted, and is left to the agent's own check that its store exists.
 fn set_required_mounts(unit: &str, settings: &AgentSettings) -> String {
@@ -153,6 +161,7 @@ mod tests {
         let [_, share, agent] = render_units("", "/opt/fa/forest-agent", "/srv/a.yaml");
         assert!(agent.contains("\nExecStart=/opt/fa/forest-agent run --config /srv/a.yaml\n"), "{agent}");
         assert!(share.contains("\nExecStart=/opt/fa/forest-agent mount --config /srv/a.yaml\n"), "{share}");
+        assert_eq!([&agent[..], AGENT_UNIT].map(config_path), ["/srv/a.yaml", DEFAULT_CONFIG].map(Path::new));
     }
 
     #[test]

@@ -140,3 +140,13 @@ fn blocked_port_check_skips_the_agents_nft_table_and_evaluates_third_party_named
     assert_eq!(blocked_ports(&objects, &PEERS), NO_PORTS);
     assert_eq!(blocked_ports(&objects, &[("n-4", "fd00::4")]), [6222, 6223]);
 }
+
+/// `nft --terse` lists a set without its elements.
+#[test]
+fn third_party_set_whose_elements_are_not_listed_is_not_taken_to_be_empty() {
+    let mut objects =
+        third_party_table("inet", "drop", &[json!([saddr("ip6", &json!("@friends")), {"accept": null}])]);
+    objects
+        .push(json!({"set": {"family": "inet", "table": "guard", "name": "friends", "type": "ipv6_addr"}}));
+    assert_eq!(blocked_ports(&objects, &PEERS), NO_PORTS);
+}

@@ -43,6 +43,7 @@ fn nft_rules_match_the_snapshot_when_monitoring_is_restricted_to_listed_networks
     let extra_config = "firewall: { monitoring_from: [10.1.2.3/8, \"2001:db8::7\"] }\n";
     insta::assert_snapshot!(format_rules(&table(extra_config, &[("n-2", "fd00::2")])).join("\n"), @r"
     forward: ip daddr == 169.254.169.254; tcp dport == 80; drop # metadata service: no containers or VMs
+    forward: ip6 daddr == fe80::a9fe:a9fe; tcp dport == 80; drop # metadata service: no containers or VMs
     input: iifname == lo; accept # loopback
     input: tcp dport == {set:[6222,6223]}; ip saddr == @peers4; accept # routes
     input: tcp dport == {set:[6222,6223]}; ip6 saddr == @peers6; accept # routes
@@ -54,6 +55,7 @@ fn nft_rules_match_the_snapshot_when_monitoring_is_restricted_to_listed_networks
     input: tcp dport == {set:[8222,8223]}; drop # monitoring
     input: tcp dport == {set:[4222,4223]}; drop # clients
     output: ip daddr == 169.254.169.254; tcp dport == 80; skuid != 0; drop # metadata service: root only
+    output: ip6 daddr == fe80::a9fe:a9fe; tcp dport == 80; skuid != 0; drop # metadata service: root only
     ");
 }
 
@@ -193,7 +195,7 @@ proptest! {
         let rules: Vec<_> = table.objects.iter().filter_map(|object| object.get("rule")).collect();
         let (input, others): (Vec<&Value>, Vec<&Value>) =
             rules.into_iter().partition(|rule| rule["chain"] == "input");
-        prop_assert_eq!(others.len(), 2);
+        prop_assert_eq!(others.len(), 4);
         for rule in &input[1..] {
             let first = &rule["expr"][0]["match"];
             prop_assert_eq!(&first["left"]["payload"]["field"], "dport");

@@ -104,6 +104,7 @@ fn peer(reachable: bool, has_route: bool, unlisted_source: Option<&str>) -> Peer
         rtt: None,
         error: None,
         unlisted_source,
+        clock_skew: None,
     }
 }
 

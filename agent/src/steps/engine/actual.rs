@@ -116,7 +116,8 @@ impl EngineReconcileStep {
             has_pending_routes: pid
                 .is_some_and(|pid| PendingRoutesFile::new(settings).is_recorded(pid, &spec.config)),
             launch_match,
-            start_blocker: pid.and_then(|_| self.check_downgrades(run).err()),
+            start_blocker: pid
+                .and_then(|_| self.check_downgrades(run).err().or(observed.firewall_start_blocker.clone())),
             restart,
             is_restart_complete,
             swap: self.swap_inputs(observed, run),

@@ -143,7 +143,8 @@ pub(super) struct ObservedEngineState<'a> {
     /// Whether the engine process is recorded as having loaded the whole configuration except the routes.
     pub(super) has_pending_routes: bool,
     pub(super) launch_match: LaunchOptionsMatch,
-    /// The reason why the engine must not start, because its binary is not allowed to use the JetStream store.
+    /// The reason why the engine must not start, because its binary is not allowed to use the JetStream store or the
+    /// firewall does not protect it.
     pub(super) start_blocker: Option<Fault>,
     /// The reason to restart the engine process, if any.
     pub(super) restart: Option<PendingEngineRestart>,

@@ -102,6 +102,9 @@ pub(super) fn desired_engine(
     let Some(address) = observed.address() else {
         return Err(Fault::new(Reason::AddressNone, "the node's address is not known yet"));
     };
+    if let (Some(fault), None) = (&observed.firewall_start_blocker, observed.engine.pid()) {
+        return Ok(DesiredEngine::DoNotStart(fault.clone()));
+    }
     let membership = MembershipPlanWithInputs::collect(settings, observed)?;
     let with_launch_options = |spec: EngineOrWitnessLaunchSpec| -> Result<EngineOrWitnessLaunchSpec, Fault> {
         let secrets = observed.share.secrets.as_ref().map(|last_read| &last_read.secrets);

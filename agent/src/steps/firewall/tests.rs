@@ -163,8 +163,8 @@ impl FirewallFixture {
 async fn firewall_rules_are_updated_as_nodes_join_and_leave_the_node_registry() {
     let mut fixture = FirewallFixture::new("");
     let fault = fixture.converge().await.unwrap();
-    assert!(fault.message.contains("is missing; would create it with 7 rules"), "{fault}");
-    assert_eq!(fixture.observed.network.firewall_rules, Some(7));
+    assert!(fault.message.contains("is missing; would create it with 9 rules"), "{fault}");
+    assert_eq!(fixture.observed.network.firewall_rules, Some(9));
     assert_eq!(fixture.converge().await, None);
 
     fixture.set_registry_nodes(&[
@@ -216,7 +216,7 @@ async fn ufw_gets_rules_only_while_it_is_active() {
     fixture.fake.change(|state| state.ufw.as_mut().unwrap().0 = true);
     let fault = fixture.converge().await.unwrap();
     assert_eq!(fault.message, "would add 2 and delete 0 ufw rules");
-    assert_eq!(fixture.observed.network.firewall_rules, Some(9));
+    assert_eq!(fixture.observed.network.firewall_rules, Some(11));
     fixture.set_registry_nodes(&[]);
     let fault = fixture.converge().await.unwrap();
     assert_eq!(fault.message, "the firewall would block fd00::2; would add 0 and delete 1 ufw rules");
@@ -267,5 +267,24 @@ async fn third_party_nft_chain_blocking_cluster_ports_is_reported_after_own_rule
     assert_eq!(fault.reason, Reason::FirewallBlockedByOther);
     assert!(fault.message.starts_with("third-party chain in in table inet guard"), "{fault}");
     assert!(fault.message.ends_with("6222, 6223, 8222, 8223"), "{fault}");
-    assert_eq!(fixture.observed.network.firewall_rules, Some(7));
+    assert_eq!(fixture.observed.network.firewall_rules, Some(9));
+}
+
+#[tokio::test]
+async fn servers_may_start_only_while_the_managed_firewall_filters_their_ports() {
+    let blocker = async |fixture: &mut FirewallFixture| {
+        let _ = fixture.check().await;
+        fixture.observed.network.firewall_start_blocker.as_ref().map(|fault| fault.reason)
+    };
+    let mut fixture = FirewallFixture::new("");
+    assert_eq!(blocker(&mut fixture).await, Some(Reason::FirewallDrifted));
+    fixture.converge().await.unwrap();
+    fixture.set_registry_nodes(&[("grove-node-2", "fd00::2")]);
+    assert_eq!(blocker(&mut fixture).await, None, "a peer that is not allowed yet exposes nothing");
+
+    let mut fixture = fixture.with_settings("listen: { cluster: \"[::]:7222\" }\n");
+    assert_eq!(blocker(&mut fixture).await, Some(Reason::FirewallDrifted));
+    fixture.fake.change(|state| state.error = Some("Protocol not supported"));
+    assert_eq!(blocker(&mut fixture).await, Some(Reason::NftUnsupported));
+    assert_eq!(blocker(&mut fixture.with_settings("firewall: { manage: false }\n")).await, None);
 }

@@ -198,7 +198,7 @@ const FAULTS: &[(&str, FaultInjector, usize, &str)] = &[
             }
         },
         1,
-        "",
+        "clock_skew",
     ),
     (
         "an upgrade was not finished",
@@ -315,12 +315,74 @@ fn doctor_command_reports_clock_skew_and_mixed_agent_versions() {
     assert_eq!(
         actual,
         [
-            "the clock is 3600 s ahead of this machine's",
+            "the clock is 60 minutes ahead of this machine's",
             "the nodes run different versions of forest-agent: 0.1.0, 0.2.0"
         ]
     );
-    let value: Value = serde_json::to_value(&findings(&probes)[0]).unwrap();
+    let value: Value = serde_json::to_value(&findings(&probes)[1]).unwrap();
     assert_eq!(value["reason"], Value::Null);
+}
+
+#[test]
+fn doctor_command_blames_the_clock_that_differs_from_all_others() {
+    let skewed = || Err(NodeProbeError::ClockSkew(ClockSkew(jiff::SignedDuration::from_hours(72))));
+    let mut probes = [1, 2, 3].map(healthy_probe);
+    probes[2].health = skewed();
+    set_check(&mut probes[0], HealthCheckName::PeersReachable, Warn, Reason::ClockSkew);
+    set_check(&mut probes[0], NatsJetstream, Warn, Reason::MemberNotCurrent);
+    let [finding] = &findings(&probes)[..] else { panic!("{:#?}", findings(&probes)) };
+    assert_eq!((finding.status, &finding.nodes[..]), (Fail, &["grove-node-3".to_owned()][..]));
+    assert!(finding.message.starts_with("the clock is 3 days ahead of this machine's"), "{finding:?}");
+
+    probes.iter_mut().for_each(|probe| probe.health = skewed());
+    let [finding] = &findings(&probes)[..] else { panic!("{:#?}", findings(&probes)) };
+    assert!(finding.message.starts_with("this machine's clock is 3 days behind"), "{finding:?}");
+}
+
+#[test]
+fn removing_a_node_is_advised_only_if_its_peers_confirm_that_it_is_down() {
+    let cases: [(&str, FaultInjector, NodeLiveness); 5] = [
+        ("the machine is down", |nodes| kill_node(nodes, 2), NodeLiveness::Down),
+        (
+            "this machine is offline",
+            |nodes| (0..3).for_each(|n| kill_node(nodes, n)),
+            NodeLiveness::Unconfirmed,
+        ),
+        (
+            "one peer still reaches the node",
+            |nodes| {
+                kill_node(nodes, 2);
+                let peers = &mut report_mut(&mut nodes[0]).checks[HealthCheckName::PeersReachable].peers;
+                peers.as_mut().unwrap()[0].tcp = true;
+            },
+            NodeLiveness::SeenByPeers,
+        ),
+        (
+            "the node is cut off from its peers, and its agent is down",
+            |nodes| {
+                kill_node(nodes, 2);
+                nodes[2].varz = Ok(Varz::default());
+            },
+            NodeLiveness::ServerOnly,
+        ),
+        (
+            "the node is cut off from its peers, and its certificate is rejected",
+            |nodes| {
+                kill_node(nodes, 2);
+                nodes[2].health =
+                    Err(NodeProbeError::TlsRejected { url: String::new(), cause: String::new() });
+            },
+            NodeLiveness::Responding,
+        ),
+    ];
+    for (description, fault, expected) in cases {
+        let mut probes = [1, 2, 3].map(healthy_probe);
+        fault(&mut probes);
+        assert_eq!(NodeLiveness::of("grove-node-3", &probes), expected, "{description}");
+        let next = &findings(&probes)[0].next;
+        let is_destructive = ["shrink", "replace", "--force"].iter().any(|word| next.contains(word));
+        assert_eq!(is_destructive, expected == NodeLiveness::Down, "{description}: {next}");
+    }
 }
 
 #[test]

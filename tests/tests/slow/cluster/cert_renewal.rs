@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use async_nats::jetstream::stream;
@@ -10,7 +10,7 @@ use forest_tests::client::{BackgroundPublisher, BlockingJetStreamTestClient, cre
 use forest_tests::node::{Node, node_builder};
 use forest_tests::stream_contents::stored_numbers;
 use forest_tests::wait::{round_count, wait_for_value, wait_until};
-use forest_tests::{http, nats, process};
+use forest_tests::{fake_clock, http, nats, process};
 use rustix::process::Signal;
 
 use crate::common::cluster::TestForest;
@@ -82,19 +82,10 @@ fn short_lived_certificates_are_renewed_under_load_without_closing_routes() {
     forest.stop();
 }
 
-/// Returns the path of libfaketime.
-fn faketime_library() -> PathBuf {
-    let dirs = fs::read_dir("/usr/lib").unwrap().flatten();
-    let library = dirs.map(|dir| dir.path().join("faketime/libfaketime.so.1")).find(|file| file.exists());
-    library.expect("libfaketime should be installed; run make test-system")
-}
-
 /// Starts a node whose agent reads its clock offset from the file `clock`.
 fn node_with_fake_clock(forest: &TestForest, clock: &Path) -> Node {
     let node = node_builder("grove-node-2", &forest.server).registry(forest.registry());
-    let node = node.env("LD_PRELOAD", faketime_library().to_str().unwrap());
-    let node = node.env("FAKETIME_TIMESTAMP_FILE", clock.to_str().unwrap()).env("FAKETIME_NO_CACHE", "1");
-    node.env("FAKETIME_DONT_FAKE_MONOTONIC", "1").env("NO_FAKE_STAT", "1").start()
+    fake_clock::environment(clock).iter().fold(node, |node, (name, value)| node.env(name, value)).start()
 }
 
 #[test]

@@ -3,6 +3,7 @@
 mod first_run;
 mod killed;
 mod launch_options;
+mod live_check;
 mod repair;
 mod rotation;
 mod setup;

@@ -113,10 +113,13 @@ fn shrink_command_removes_a_dead_cloud_node_only_with_force() {
     let shrink = |extra_args: &[&str]| {
         cli.run(&[&["shrink", "grove", "grove-node-3", "--yes", "--json"], extra_args].concat())
     };
-    let refused = shrink(&[]).assert_exit_code(1).json();
+    let refused = wait_for_value(
+        "the peers confirm that the node is down",
+        || shrink(&[]).assert_exit_code(1).json(),
+        |refused| refused["error"]["message"].as_str().unwrap().contains("--force"),
+    );
     assert_matches_schema("action", &refused);
     assert_eq!(refused["error"]["reason"], "ssh_failed");
-    assert!(refused["error"]["message"].as_str().unwrap().contains("--force"), "{refused:#}");
     assert_eq!(cloud.api.project().resources("servers").len(), 3);
     // Growing succeeds although the new node cannot reach the dead one.
     cli.run(&["grow", "grove", "--nodes", "1"]).assert_exit_code(0);

@@ -1,12 +1,15 @@
-//! If nft or its kernel support is missing, the node reports the reason and keeps serving.
+//! If nft or its kernel support is missing, the node reports the reason and starts no server.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 
 use forest_tests::nats;
+use forest_tests::netns::TcpConnectOutcome;
 use forest_tests::node::node_builder;
 use forest_tests::wait::wait_for_value;
 use serde_json::Value;
+
+use super::FirewallFixture;
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
@@ -32,7 +35,7 @@ esac
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn kernel_without_nftables_inet_support_is_reported_and_the_nats_server_still_runs() {
+fn kernel_without_nftables_inet_support_is_reported_and_no_server_starts() {
     let bin = tempfile::tempdir().unwrap();
     let nft = bin.path().join("nft");
     fs::write(&nft, NFT_WITHOUT_INET).unwrap();
@@ -45,11 +48,28 @@ fn kernel_without_nftables_inet_support_is_reported_and_the_nats_server_still_ru
     let check = grove.wait_for_reason("firewall:rules", "nft_unsupported");
     assert_eq!(check["status"], "warn");
     assert!(check["output"].as_str().unwrap().contains("Operation not supported"), "{check}");
-    // Wait for the registry step, which runs at the same time and is reported before the firewall step.
-    let only_firewall_warns = |health: &Value| health["status"] == "warn" && health["step"] == "firewall";
-    wait_for_value(
-        "the engine is healthy and only the firewall step warns",
-        || grove.health(),
-        only_firewall_warns,
-    );
+    let engine = grove.wait_for_reason("engine:process", "nft_unsupported");
+    assert_eq!(engine["status"], "fail");
+    // The registry step comes before the firewall step, so nothing else keeps the servers from starting.
+    wait_for_value("the node is registered", || grove.health(), |health| health["step"] == "firewall");
+    let servers: Vec<_> =
+        grove.processes().into_iter().filter(|(_, line)| line.contains("nats-server")).collect();
+    assert_eq!(servers, []);
+}
+
+#[test]
+#[ignore = "needs root and system packages: make test-system"]
+fn servers_start_only_after_the_missing_nft_is_installed() {
+    let fixture = FirewallFixture::new(1);
+    let bin = tempfile::tempdir().unwrap();
+    // The test kit starts the agent through `ip`, which it looks up in the agent's `PATH`.
+    let ip = ["/usr/sbin/ip", "/usr/bin/ip"].into_iter().find(|path| fs::exists(path).unwrap()).unwrap();
+    std::os::unix::fs::symlink(ip, bin.path().join("ip")).unwrap();
+    let grove = fixture.node(1).env("PATH", &bin.path().display().to_string()).start();
+    grove.wait_for_reason("engine:process", "nft_missing");
+    assert_eq!(fixture.connect(1, 6222), TcpConnectOutcome::Refused);
+
+    std::os::unix::fs::symlink("/usr/sbin/nft", bin.path().join("nft")).unwrap();
+
+    grove.wait_until_healthy();
 }

@@ -1,6 +1,7 @@
 //! Checks which connections the firewall allows, and that manual changes to its rules are reverted.
 
 use std::fs;
+use std::net::Ipv6Addr;
 
 use forest_tests::netns::TcpConnectOutcome;
 use forest_tests::wait::{wait_for_value, wait_until};
@@ -14,7 +15,7 @@ fn firewall_drops_untrusted_hosts_and_allows_a_peer_once_it_registers() {
     let fixture = FirewallFixture::new(3);
     let before = fixture.ruleset();
     let mut first = fixture.node(1).start();
-    wait_for_rules(&first, 7);
+    wait_for_rules(&first, 9);
     // The servers accept clients only on loopback, but another program could listen on the public address.
     let _clients = [4222, 4223].map(|port| fixture.network.listen(1, fixture.address(1, port)));
     for from in [2, 3] {
@@ -56,7 +57,7 @@ fn manual_changes_to_the_agents_nftables_rules_are_reverted_and_other_tables_are
     let fixture = FirewallFixture::new(1);
     fixture.network.run(1, &["nft", "add table inet foreign"]).unwrap();
     let node = fixture.node(1).start();
-    wait_for_rules(&node, 7);
+    wait_for_rules(&node, 9);
     let applied_rules = fixture.ruleset();
     let tag = applied_rules.lines().find_map(|line| line.strip_prefix("table inet forest_agent_")).unwrap();
     let agent_table = format!("inet forest_agent_{}", tag.trim_end_matches(" {"));
@@ -74,7 +75,7 @@ fn manual_changes_to_the_agents_nftables_rules_are_reverted_and_other_tables_are
             |observed| *observed == applied_rules,
         );
     }
-    wait_for_rules(&node, 7);
+    wait_for_rules(&node, 9);
 }
 
 #[test]
@@ -87,36 +88,39 @@ fn third_party_nftables_chain_that_drops_cluster_ports_is_reported_until_it_allo
     fixture.network.run(1, &["nft", guard]).unwrap();
     let node = fixture.node(1).start();
     let check = node.wait_for_reason("firewall:rules", "firewall_blocked_by_other");
-    assert_eq!((&check["status"], &check["observedValue"]), (&json!("warn"), &json!(7)));
+    assert_eq!((&check["status"], &check["observedValue"]), (&json!("warn"), &json!(9)));
     let output = check["output"].as_str().unwrap();
     assert!(output.starts_with("third-party chain inbound in table inet guard drops"), "{output}");
     assert!(output.contains("TCP 6222, 6223, 8222, 8223"), "{output}");
-    fixture
-        .network
-        .run(1, &["nft", "add rule inet guard inbound tcp dport { 6222-6223, 8222-8223 } accept"])
-        .unwrap();
-    wait_for_rules(&node, 7);
+    // The agent lists the rules without the elements of named sets.
+    let allow = "add set inet guard ports { type inet_service; elements = { 6222, 6223, 8222, 8223 }; }; \
+                 add rule inet guard inbound tcp dport @ports accept";
+    fixture.network.run(1, &["nft", allow]).unwrap();
+    wait_for_rules(&node, 9);
 }
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
 fn firewall_lets_only_root_reach_the_cloud_metadata_service() {
     let fixture = FirewallFixture::new(2);
-    let metadata = "169.254.169.254";
-    for (n, address) in [(1, "169.254.1.1/16"), (2, "169.254.169.254/16")] {
-        fixture.network.run(n, &["ip", "address", "add", address, "dev", "eth0"]).unwrap();
+    let addresses =
+        [(1, "169.254.1.1/16"), (1, "fe80::1/64"), (2, "169.254.169.254/16"), (2, "fe80::a9fe:a9fe/64")];
+    for (n, address) in addresses {
+        fixture.network.run(n, &["ip", "address", "add", address, "dev", "eth0", "nodad"]).unwrap();
     }
-    let _services = [80, 81].map(|port| fixture.network.listen(2, ([169, 254, 169, 254], port)));
+    let _services = [80, 81].map(|port| fixture.network.listen(2, (Ipv6Addr::UNSPECIFIED, port)));
     let node = fixture.node(1).start();
-    wait_for_rules(&node, 7);
-    let connects = |user: &str, port: u16| {
+    wait_for_rules(&node, 9);
+    let connects = |metadata: &str, user: &str, port: u16| {
         let connect = format!("exec 3<>/dev/tcp/{metadata}/{port}");
         let as_user = ["setpriv", "--reuid", user, "--regid", user, "--clear-groups"];
         let command = [&as_user[..], &["timeout", "3", "bash", "-c", &connect]].concat();
         fixture.network.run(1, &command).is_ok()
     };
-    assert_eq!([connects("0", 80), connects("0", 81)], [true, true]);
-    assert_eq!([connects("65534", 80), connects("65534", 81)], [false, true]);
+    for metadata in ["169.254.169.254", "fe80::a9fe:a9fe%eth0"] {
+        assert_eq!([80, 81].map(|port| connects(metadata, "0", port)), [true, true], "{metadata}");
+        assert_eq!([80, 81].map(|port| connects(metadata, "65534", port)), [false, true], "{metadata}");
+    }
 }
 
 /// The firewall must also block containers from the cloud metadata service. Their packets are forwarded, and belong to
@@ -146,7 +150,7 @@ fn firewall_blocks_containers_from_the_cloud_metadata_service() {
         "the service should be reachable before the agent starts"
     );
     let node = fixture.node(1).start();
-    wait_for_rules(&node, 7);
+    wait_for_rules(&node, 9);
     assert_eq!([80, 81].map(connects), [false, true]);
 }
 
@@ -166,13 +170,13 @@ fn agent_check_reports_pending_firewall_rule_changes_without_applying_them() {
         (&json!("would_change"), &json!("firewall_drifted"))
     );
     assert!(
-        observed["detail"].as_str().unwrap().ends_with("is missing; would create it with 7 rules"),
+        observed["detail"].as_str().unwrap().ends_with("is missing; would create it with 9 rules"),
         "{observed}"
     );
     assert_eq!(fixture.ruleset(), "");
 
     node.start();
-    wait_for_rules(&node, 7);
+    wait_for_rules(&node, 9);
     wait_until("the node's registry entry is written", || fs::read(fixture.registry()).ok());
     assert_eq!(node.stop(), Some(0));
     let applied_rules = fixture.ruleset();

@@ -56,7 +56,7 @@ fn agent_mirrors_its_firewall_rules_into_ufw_and_removes_them_when_management_is
     assert_eq!(fixture.connect(2, 6222), TcpConnectOutcome::Dropped, "ufw should drop other ports");
 
     let mut first = fixture.node(1).start();
-    wait_for_rules(&first, 8);
+    wait_for_rules(&first, 10);
     for port in [8222, 8223] {
         fixture.wait_until_open(3, port);
     }
@@ -65,7 +65,7 @@ fn agent_mirrors_its_firewall_rules_into_ufw_and_removes_them_when_management_is
     fixture.wait_until_registered(2);
     fixture.wait_until_open(2, 6222);
     assert_eq!([4222, 6222, 6223].map(|port| fixture.connect(3, port)), [TcpConnectOutcome::Dropped; 3]);
-    wait_for_rules(&first, 9);
+    wait_for_rules(&first, 11);
     wait_for_peer(&first);
     wait_for_peer(&second);
     assert_ne!(ufw.rules(), before.1);

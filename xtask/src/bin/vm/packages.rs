@@ -1,4 +1,4 @@
-//! Tests the Debian package under systemd: it replaces an agent that cloud-init installed, is upgraded, and is removed.
+//! Tests the Debian package under systemd: it takes over from cloud-init's agent on request, is upgraded, and is removed.
 //! The engine must keep running during upgrades, and the node's data must survive removal.
 
 use std::fs;
@@ -28,6 +28,12 @@ pub(super) fn run(
     // Copy the packages now, because removing the agent unmounts the share.
     guest.sh("cp /mnt/forest/bin/*.deb /root/")?;
 
+    guest.sh(&format!("dpkg -i {old_package} && dpkg --remove forest-agent"))?;
+    ensure!(server_processes(guest)? == servers_before, "the package stopped a node that it does not manage");
+    print_observation("installed and removed", "the node that cloud-init installed kept running");
+
+    guest.sh(&format!("dpkg -i {old_package} && /usr/bin/forest-agent install"))?;
+    guest.wait_until_healthy()?;
     install_and_check(guest, &old_package, &servers_before)?;
     install_and_check(guest, &new_package, &servers_before)?;
 

@@ -5,6 +5,7 @@ use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use backon::{BackoffBuilder as _, ConstantBuilder, ExponentialBackoff, ExponentialBuilder, Retryable as _};
+use forest_core::clock_skew::with_clock_hint;
 use forest_core::error::root_cause_message;
 use forest_core::http::{self, BodyReadError, ProxyPolicy, TrustRoots};
 use reqwest::{Client, Method};
@@ -250,7 +251,7 @@ fn no_response_error(
     let cause = match err.is_timeout() {
         true => format!("timed out after {} s", timeout.as_secs_f32()),
         // Report only the root cause, because the outer errors repeat the URL.
-        false => root_cause_message(err),
+        false => with_clock_hint(root_cause_message(err), jiff::Timestamp::now()),
     };
     HetznerApiError::NoResponse { request: request_line, kind, cause }
 }

@@ -1,0 +1,66 @@
+//! Installs the distribution's nftables package if `nft` is missing, as it is on minimal cloud images.
+
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+use anyhow::{Context, ensure};
+use forest_core::wait::Poller;
+
+use crate::commands::output::print_diagnostic;
+
+/// The directories that systemd puts in the `PATH` of the agent's unit. The caller's `PATH` may lack some of them.
+const SYSTEMD_SEARCH_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
+/// Time after which no further attempt starts. On a new machine, unattended upgrades may hold the package manager's
+/// lock for minutes.
+const INSTALL_TIMEOUT: Duration = Duration::from_secs(180);
+const RETRY_INTERVAL: Duration = Duration::from_secs(3);
+
+/// The supported package managers, each with the arguments that install nftables without a prompt.
+const PACKAGE_MANAGERS: [(&str, &[&str]); 3] = [
+    ("apt-get", &["install", "--yes", "--no-install-recommends", "nftables"]),
+    ("dnf", &["install", "--assumeyes", "nftables"]),
+    ("zypper", &["--non-interactive", "install", "nftables"]),
+];
+
+/// Installs nftables unless the agent's unit would find `nft`.
+///
+/// # Errors
+/// Fails if there is no supported package manager, or if it keeps failing.
+pub(super) async fn install_if_missing() -> anyhow::Result<()> {
+    if find_program("nft").is_some() {
+        return Ok(());
+    }
+    let (program, args) = PACKAGE_MANAGERS
+        .into_iter()
+        .find_map(|(name, args)| Some((find_program(name)?, args)))
+        .context("this machine has none of apt-get, dnf and zypper")?;
+    print_diagnostic(&format!("nft is missing; installing nftables with {}", program.display()));
+    let install = || {
+        if program.ends_with("apt-get") {
+            // A new image has no package lists. One broken source fails the update, but not the installation.
+            let _ = run(&program, &["update"]);
+        }
+        std::future::ready(run(&program, args))
+    };
+    Poller::new(INSTALL_TIMEOUT, RETRY_INTERVAL).until(install).await
+}
+
+fn find_program(name: &str) -> Option<PathBuf> {
+    std::env::split_paths(SYSTEMD_SEARCH_PATH).map(|dir| dir.join(name)).find(|path| path.is_file())
+}
+
+fn run(program: &Path, args: &[&str]) -> anyhow::Result<()> {
+    let command_line = format!("{} {}", program.display(), args.join(" "));
+    let mut command = Command::new(program);
+    command.args(args).stdin(Stdio::null());
+    command.env("PATH", SYSTEMD_SEARCH_PATH).env("DEBIAN_FRONTEND", "noninteractive");
+    let output = command.output().with_context(|| format!("failed to run `{command_line}`"))?;
+    ensure!(
+        output.status.success(),
+        "`{command_line}` failed ({}): {}",
+        output.status,
+        String::from_utf8_lossy(&output.stderr).trim()
+    );
+    Ok(())
+}

@@ -1,0 +1,76 @@
+//! A clock that is wrong by days makes TLS fail. morpheus and the agents name it, and never advise removing the node.
+
+use std::fs;
+
+use forest_tests::cloud::CapturedCommandOutput;
+use forest_tests::cloud::cli_host::run_command;
+use forest_tests::fake_clock;
+use forest_tests::wait::wait_for_value;
+
+use crate::common::cloud::healthy_cloud;
+use crate::common::ssh::{
+    machines_with_share, morpheus_command, retry_until_success, run_morpheus, run_plant,
+};
+
+#[track_caller]
+fn assert_names_clock(output: &CapturedCommandOutput, description: &str) {
+    let text = format!("{}{}", output.stdout, output.stderr);
+    assert!(text.contains(description) && text.contains("timedatectl"), "{text}");
+    for command in ["shrink", "replace", "--force", "forget", "teardown"] {
+        assert!(!text.contains(command), "{text}");
+    }
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn wrong_clock_of_the_operators_machine_or_of_a_node_is_named_as_the_cause() {
+    let machines = machines_with_share(3);
+    let _ = run_plant(&machines, "plant ssh root@m1 root@m2 root@m3 --name grove --yes").assert_exit_code(0);
+    let _ = retry_until_success(&machines, "status grove");
+    let clock = machines.path("clock");
+
+    let with_fake_clock =
+        |line: &str| run_command(morpheus_command(&machines, line).envs(fake_clock::environment(&clock)));
+    for (offset, local, remote) in
+        [("-3d", "3 days behind", "3 days ahead of"), ("+100d", "100 days ahead", "100 days behind")]
+    {
+        fs::write(&clock, offset).unwrap();
+        assert_names_clock(&with_fake_clock("doctor grove"), &format!("this machine's clock is {local}"));
+        for command in ["status grove", "grow grove"] {
+            assert_names_clock(&with_fake_clock(command), remote);
+        }
+    }
+
+    // Restart the third node with a clock that is ahead, so that it issues a certificate from the future.
+    let unit = machines.disk_path(3, "etc/systemd/system/forest-agent.service");
+    let variables =
+        fake_clock::environment(&clock).map(|(name, value)| format!("Environment={name}={value}\n"));
+    fs::write(&unit, fs::read_to_string(&unit).unwrap() + &variables.concat()).unwrap();
+    let _ =
+        machines.run(3, "systemctl stop forest-agent && systemctl start forest-agent").assert_exit_code(0);
+    let peer_status = wait_for_value(
+        "a peer names the clock",
+        || machines.run(1, "forest-agent status"),
+        |status| status.stdout.contains("whose clock is"),
+    );
+    assert_names_clock(&peer_status, "grove-node-3, whose clock is 100 days ahead of this node's");
+    assert_names_clock(&run_morpheus(&machines, "status grove").assert_exit_code(4), "100 days ahead");
+    let doctor = run_morpheus(&machines, "doctor grove").assert_exit_code(4);
+    assert_names_clock(&doctor, "1. grove-node-3: the clock is 100 days ahead of this machine's");
+
+    fs::write(&clock, "+0").unwrap();
+    let _ = retry_until_success(&machines, "status grove");
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn wrong_clock_that_invalidates_the_certificate_of_the_share_is_named() {
+    let (_cloud, cli) = healthy_cloud();
+    let clock = cli.path("clock");
+    // Earlier than any certificate that the test kit issues.
+    fs::write(&clock, "@1971-01-01 00:00:00").unwrap();
+
+    let output = run_command(cli.command(&["list"]).envs(fake_clock::environment(&clock)));
+
+    assert_names_clock(&output, "this machine's clock shows 197");
+}

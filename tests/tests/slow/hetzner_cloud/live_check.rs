@@ -1,0 +1,188 @@
+//! Runs the code of `make test-live` against the fake Hetzner API. However it ends, the project is as it was before.
+
+use std::fs;
+use std::process::Command;
+
+use forest_tests::cloud::cli_host::{run_command, stripped_agent_binary, wait_for_output};
+use forest_tests::cloud::{
+    CapturedCommandOutput, CloudServerSimulationMode, OperatorMachineFixture, SimulatedCloud,
+};
+use forest_tests::command::RunningCommand;
+use forest_tests::executables::{built_binary, write_script};
+use forest_tests::fake_hetzner::{ApiFaultInjectionRule, InjectedApiFault, TOKEN};
+use forest_tests::wait::{sleep_poll_interval, wait_until};
+use forest_tests::{nats, process};
+use rustix::process::Signal;
+use serde_json::{Value, json};
+
+use crate::common::cloud::cloud_with_backing;
+
+const RESOURCE_KINDS: [&str; 6] =
+    ["servers", "firewalls", "placement_groups", "ssh_keys", "storage_boxes", "subaccounts"];
+
+/// A project that contains a Storage Box and an ssh key of its owner, which the check must not touch.
+struct LiveCheckFixture {
+    cloud: SimulatedCloud,
+    cli: OperatorMachineFixture,
+}
+
+impl LiveCheckFixture {
+    fn new(backing: CloudServerSimulationMode) -> Self {
+        let (cloud, cli) = cloud_with_backing(backing);
+        let fixture = Self { cloud, cli };
+        fixture.add_ssh_key(1, &json!({}));
+        // The check gives morpheus a new home directory, but the fake ssh keeps its files in the fixture's.
+        fixture.cloud.grant_ssh_access(&fixture.cli);
+        fs::create_dir(fixture.cli.path("wrapper")).unwrap();
+        let home = fixture.cli.home.path().display();
+        write_script(
+            &fixture.cli.path("wrapper/ssh"),
+            &format!("#!/bin/sh\nHOME={home} exec {home}/bin/ssh \"$@\"\n"),
+        );
+        // The simulated API names every new box like the existing one, which morpheus would then confuse with it.
+        let mut project = fixture.cloud.api.project();
+        project.table("storage_boxes").values_mut().for_each(|existing| existing["username"] = json!("u999"));
+        drop(project);
+        fixture
+    }
+
+    fn add_ssh_key(&self, id: u64, labels: &Value) {
+        let key = json!({"id": id, "name": format!("key-{id}"), "public_key": "ssh-ed25519 AAAA", "labels": labels});
+        self.cloud.api.project().table("ssh_keys").insert(id, key);
+    }
+
+    fn resources(&self) -> [Vec<Value>; 6] {
+        let project = self.cloud.api.project();
+        RESOURCE_KINDS.map(|kind| project.resources(kind))
+    }
+
+    fn command(&self, args: &[&str]) -> Command {
+        // Simulated machines bind-mount the share, so they cannot switch to another account.
+        let options = ["live", "--report", "report.md", "--skip-share-rotation"];
+        let mut command =
+            self.cli.command_with_binary(&built_binary("xtask"), &[&options[..], args].concat());
+        command.arg("--agent-binary").arg(stripped_agent_binary()).arg("--engine-binary").arg(nats::server());
+        command.env_remove("HETZNER_API_TOKEN").env_remove("STORAGEBOX_PASSWORD").env("HCLOUD_TOKEN", TOKEN);
+        command.env("PATH", format!("{}:/usr/sbin:/usr/bin:/sbin:/bin", self.cli.path("wrapper").display()));
+        command
+    }
+
+    /// Runs the check to its end, while giving it ssh access to each new machine. The check has its own time limit.
+    fn run_with_ssh(&self) -> CapturedCommandOutput {
+        let mut check = RunningCommand::new(&mut self.command(&["--yes"]));
+        let mut known_machines = Vec::new();
+        while check.try_wait().is_none() {
+            let mut machines = Vec::new();
+            self.cloud.for_each_machine(|machine| machines.push(machine.pid()));
+            if machines != known_machines {
+                self.cloud.grant_ssh_access(&self.cli);
+                known_machines = machines;
+            }
+            if self.cli.path("tunnel").exists() {
+                let _ = self.cloud.wait_for_tunnel(&self.cli);
+            }
+            sleep_poll_interval();
+        }
+        wait_for_output(check)
+    }
+
+    #[track_caller]
+    fn assert_report_contains(&self, parts: &[&str]) {
+        let report = fs::read_to_string(self.cli.path("report.md")).unwrap();
+        for part in parts {
+            assert!(report.contains(part), "the report lacks `{part}`:\n{report}");
+        }
+        assert!(!report.contains(TOKEN));
+    }
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn live_check_runs_every_step_and_leaves_the_project_as_it_was() {
+    let fixture = LiveCheckFixture::new(CloudServerSimulationMode::Machine);
+    let before = fixture.resources();
+
+    let output = fixture.run_with_ssh();
+
+    let steps =
+        ["morpheus init", "morpheus plant", "morpheus grow", "morpheus replace", "--ca", "morpheus teardown"];
+    fixture.assert_report_contains(&["Result: passed", "found 400 messages", "Cleanup: nothing is left"]);
+    fixture.assert_report_contains(&steps);
+    output.assert_exit_code(0);
+    assert_eq!(fixture.resources(), before);
+    let project = fixture.cloud.api.project();
+    let orders =
+        project.request_log.iter().filter(|request| request.method == "POST" && request.path == "/servers");
+    let names: std::collections::BTreeSet<_> =
+        orders.map(|request| request.body["name"].to_string()).collect();
+    assert_eq!(names.len(), 5, "the maximum cost covers five servers");
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn live_check_cleans_up_after_a_failure_in_the_middle_although_deletions_fail_at_first() {
+    let fixture = LiveCheckFixture::new(CloudServerSimulationMode::Machine);
+    let before = fixture.resources();
+    let fixture = &fixture;
+
+    let output = std::thread::scope(|scope| {
+        let check = scope.spawn(|| fixture.run_with_ssh());
+        let is_planted = || fixture.cloud.api.project().resources("servers").len() == 3;
+        wait_until("the first servers exist", || (is_planted() || check.is_finished()).then_some(()));
+        let limit = InjectedApiFault::Reject(403, "resource_limit_exceeded");
+        fixture.cloud.api.inject(ApiFaultInjectionRule::on("POST", "/servers", limit).always());
+        fixture.cloud.api.inject(
+            ApiFaultInjectionRule::on("DELETE", "/servers", InjectedApiFault::ProxyErrorPage(502)).times(2),
+        );
+        check.join().unwrap()
+    });
+
+    fixture.assert_report_contains(&[
+        "Result: FAILED: `morpheus grow",
+        "morpheus doctor",
+        "Cleanup: nothing is left",
+    ]);
+    output.assert_exit_code(1);
+    assert_eq!(fixture.resources(), before);
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn live_check_cleans_up_after_ctrl_c_but_keeps_what_others_created_meanwhile() {
+    let fixture = LiveCheckFixture::new(CloudServerSimulationMode::NeverBoots);
+    let mut expected = fixture.resources();
+    let mut check = RunningCommand::new(&mut fixture.command(&["--yes"]));
+    wait_until("a server exists", || {
+        (!fixture.cloud.api.project().resources("servers").is_empty() || check.try_wait().is_some())
+            .then_some(())
+    });
+    let labels = json!({"managed-by": "morpheus", "forest": "grove"});
+    let firewall =
+        json!({"id": 2, "name": "morpheus-grove", "labels": labels, "rules": [], "applied_to": []});
+    fixture.cloud.api.project().table("firewalls").insert(2, firewall.clone());
+    expected[1].push(firewall);
+
+    process::signal(check.id(), Signal::INT);
+
+    let output = wait_for_output(check);
+    fixture.assert_report_contains(&["the check was interrupted", "Cleanup: nothing is left"]);
+    output.assert_exit_code(1);
+    assert_eq!(fixture.resources(), expected);
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn live_check_changes_nothing_without_confirmation_or_in_a_project_that_morpheus_uses() {
+    let fixture = LiveCheckFixture::new(CloudServerSimulationMode::NeverBoots);
+
+    let declined = run_command(&mut fixture.command(&[])).assert_exit_code(1);
+    fixture.add_ssh_key(2, &json!({"managed-by": "morpheus"}));
+    let refused = run_command(&mut fixture.command(&["--yes"])).assert_exit_code(1);
+
+    assert!(
+        declined.stdout.contains("Maximum cost: 0.") && declined.stderr.contains("not confirmed"),
+        "{declined:?}"
+    );
+    assert!(refused.stderr.contains("already manages ssh_keys/2"), "{refused:?}");
+    assert!(fixture.cloud.api.project().request_log.iter().all(|request| request.method == "GET"));
+}

@@ -15,7 +15,6 @@ use forest_core::reason::Reason;
 use forest_core::registry::{Registry, RegistryNodeEntry};
 use forest_core::wait::Poller;
 use jiff::Timestamp;
-use serde_json::Value;
 use tokio::time::Instant;
 
 use super::output::{print, print_json};
@@ -30,7 +29,6 @@ use crate::fault::Fault;
 use crate::health::client;
 use crate::nats::client::NatsClient;
 use crate::nats::error::NatsServerRequestError;
-use crate::nats::evacuation::NextStreamEvacuationAction;
 use crate::nats::jetstream::StreamListing;
 use crate::nats::monitor::MonitoringClient;
 use crate::share::ShareDir;
@@ -260,8 +258,9 @@ impl ForgetDeadNodeCommand<'_> {
                 .entries(&self.settings.forest)
                 .into_iter()
                 .filter(|entry| entry.id != self.node.as_str());
+            let is_removed = self.is_removed(&registry, &record);
             has_pending_streams =
-                match self.scale_down_streams(remaining_nodes.count().max(1), &mut scaled_down).await {
+                match self.fit_streams(remaining_nodes.count().max(1), is_removed, &mut scaled_down).await {
                     Ok(has_pending_streams) => {
                         has_pending_streams && last_leaving_at.elapsed() < STREAM_SCALE_DOWN_TIMEOUT
                     }
@@ -289,34 +288,44 @@ impl ForgetDeadNodeCommand<'_> {
         leaderless
     }
 
-    /// Scales down the streams that have more than `max_replicas` replicas. Returns `true` if any such stream was found
-    /// or a stream was missing from the listing. Leaderless streams are not updated, because the server could recreate
-    /// them empty.
-    async fn scale_down_streams(
+    /// Scales down the streams that have more than `max_replicas` replicas, and replaces the replicas that are still
+    /// assigned to the node after it `is_removed`. Returns `true` if any such stream was found or a stream was missing
+    /// from the listing. Leaderless streams are not updated, because the server could recreate them empty.
+    async fn fit_streams(
         &self,
         max_replicas: usize,
+        is_removed: bool,
         scaled_down: &mut BTreeSet<String>,
     ) -> Result<bool, NatsServerRequestError> {
         let nats = NatsClient::connect(self.settings.listen.client, REQUEST_TIMEOUT).await?;
         let listing = nats.list_streams().await?;
         let mut has_pending_streams = !listing.leaderless.is_empty();
         let self_managed_streams = EngineProperties::of(self.settings).self_managed_streams;
-        for stream in listing.streams.iter().filter(|stream| stream.replicas > max_replicas) {
-            has_pending_streams = true;
-            if stream.leader.is_none() || self_managed_streams.contains(&stream.name.as_str()) {
+        let node = self.node.as_str();
+        for stream in &listing.streams {
+            let (is_too_wide, is_on_node) = (stream.replicas > max_replicas, stream.has_replica_on(node));
+            let is_self_managed = self_managed_streams.contains(&stream.name.as_str());
+            has_pending_streams |= is_too_wide || (is_on_node && !is_self_managed);
+            if is_self_managed || stream.leader.as_deref().is_none_or(|leader| leader == node) {
                 continue;
             }
-            let is_led_by_node = stream.leader.as_deref() == Some(self.node.as_str());
-            let step = if is_led_by_node {
-                NextStreamEvacuationAction::StepDown
-            } else {
-                NextStreamEvacuationAction::ScaleDown(max_replicas)
+            // An old server may return an error and still apply a change. The next listing shows the real state.
+            let result = match (is_on_node && !is_removed, is_too_wide) {
+                // The meta leader is about to rebuild the replica. Until then, a scale-down could keep the dead one.
+                (true, _) if stream.config["sources"].is_array() => {
+                    nats.pin_source_positions(&stream.name).await.map(drop)
+                }
+                (false, true) => {
+                    let result = nats.scale_down_stream(&stream.config, max_replicas).await;
+                    scaled_down.extend(result.is_ok().then(|| stream.name.clone()));
+                    result
+                }
+                // A 2.12 meta leader that has no replica itself keeps the dead one if it finds no replacement.
+                (false, false) if is_on_node => nats.peer_remove_replica(&stream.name, node).await,
+                _ => Ok(()),
             };
-            // An old server may return an error and still apply the change. The next listing shows the real state.
-            if nats.apply_evacuation_step(stream, &step, self.node.as_str(), &Value::Null).await.is_ok()
-                && !is_led_by_node
-            {
-                scaled_down.insert(stream.name.clone());
+            if let Err(err) = result {
+                tracing::debug!(stream = stream.name, %err, "failed to update a stream of the dead node");
             }
         }
         Ok(has_pending_streams)

@@ -197,7 +197,7 @@ async fn serve(
         settings.listen.health,
         snapshot_rx.clone(),
         Arc::new(health_fanout.clone()),
-        streams,
+        streams.clone(),
         certificate::cert_path(&settings),
         stop.clone(),
     );
@@ -219,7 +219,7 @@ async fn serve(
         RegistryWatcher::start(&settings).map_err(|err| AgentCliCommandError::new(Reason::NoThread, err))?;
     let (desired_tx, desired_runs) = mpsc::unbounded_channel();
     let step_deps = environment.step_deps(cache, &versions);
-    let (steps, registrar) = steps::for_daemon(&settings, step_deps, &desired_tx);
+    let (steps, registrar) = steps::for_daemon(&settings, step_deps, &desired_tx, streams.clone());
     let client_gate_task =
         tokio::spawn(client_gate::run_client_gate(Arc::clone(&settings), shared_observed_rx.clone()));
     let failover = controller::run_failover_controller(

@@ -8,12 +8,12 @@ use serde_json::{Value, json};
 
 use crate::nats::client::NatsClient;
 use crate::nats::error::NatsServerRequestError;
-use crate::nats::evacuation::{NextStreamEvacuationAction, StreamStatus};
+use crate::nats::evacuation::StreamStatus;
 use crate::nats::hedge::hedge_request;
 
 /// Timeout for one JetStream API request. It allows for list requests, where the servers wait for each other's partial
 /// results.
-const API_REQUEST_TIMEOUT: Duration = Duration::from_secs(8);
+pub(super) const API_REQUEST_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Prefix of the server tag that every node has and the witness lacks. Streams are placed with one replica per tag.
 pub(crate) const NODE_TAG_PREFIX: &str = "node:";
@@ -72,40 +72,24 @@ impl NatsClient {
         }
     }
 
-    /// Sends the request that performs one evacuation step on `stream`.
-    ///
-    /// `leaving_node` is the server being evacuated. `original_config` is the stream's configuration from before the
-    /// move.
-    pub async fn apply_evacuation_step(
+    /// Drops the replica of `stream` on `server` at once, with the state of the consumers there. The meta leader builds a
+    /// new replica on a free server.
+    pub async fn peer_remove_replica(
         &self,
-        stream: &StreamStatus,
-        step: &NextStreamEvacuationAction,
-        leaving_node: &str,
-        original_config: &Value,
+        stream: &str,
+        server: &str,
     ) -> Result<(), NatsServerRequestError> {
-        let name = &stream.name;
-        let update = format!("STREAM.UPDATE.{name}");
-        let (subject, body) = match step {
-            NextStreamEvacuationAction::Done | NextStreamEvacuationAction::Wait => return Ok(()),
-            NextStreamEvacuationAction::StepDown => (format!("STREAM.LEADER.STEPDOWN.{name}"), Value::Null),
-            NextStreamEvacuationAction::TransferLeader(node) => {
-                (format!("STREAM.LEADER.STEPDOWN.{name}"), json!({"placement": {"preferred": node}}))
-            }
-            NextStreamEvacuationAction::ScaleDown(count) => {
-                return self.scale_down_stream(&stream.config, *count).await;
-            }
-            NextStreamEvacuationAction::ScaleUp(count) => {
-                (update, stream.config_with("num_replicas", (*count).into()))
-            }
-            NextStreamEvacuationAction::PeerRemove => {
-                (format!("STREAM.PEER.REMOVE.{name}"), json!({"peer": leaving_node}))
-            }
-            NextStreamEvacuationAction::PinToNode(node) => {
-                (update, stream.config_with("placement", json!({"tags": [node_tag(node)]})))
-            }
-            NextStreamEvacuationAction::RestoreConfig => (update, original_config.clone()),
-        };
-        self.jetstream_request(&subject, &body).await.map(drop)
+        self.jetstream_request(&format!("STREAM.PEER.REMOVE.{stream}"), &json!({"peer": server}))
+            .await
+            .map(drop)
+    }
+
+    /// Starts to move the replica of `stream` on `server` to a free server, together with its consumers. The meta leader
+    /// refuses if there is none. This needs nats-server 2.15.
+    pub async fn evacuate_replica(&self, stream: &str, server: &str) -> Result<(), NatsServerRequestError> {
+        self.jetstream_request(&format!("STREAM.PEER.EVACUATE.{stream}"), &json!({"peer": server}))
+            .await
+            .map(drop)
     }
 
     /// Sends one request to `$JS.API.<subject>`. A null `body` is sent as an empty payload.

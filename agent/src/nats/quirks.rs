@@ -17,6 +17,12 @@ pub fn restarts_sourcing_after_restore(version: NatsVersion) -> bool {
     version >= NatsVersion::new(2, 15, 0)
 }
 
+/// Returns whether a server of this version has `SERVER.EVACUATE` and `STREAM.PEER.EVACUATE`, which move consumers with
+/// their state.
+pub fn has_evacuation_api(version: NatsVersion) -> bool {
+    version >= NatsVersion::new(2, 15, 0)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

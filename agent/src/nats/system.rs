@@ -126,6 +126,17 @@ pub async fn transfer_meta_leader_to_tag(
     nats.request(META_STEP_DOWN_SUBJECT, body.into(), request_timeout).await.map(drop)
 }
 
+/// Starts to take every stream and consumer off the server `name`, which needs nats-server 2.15. A replicated stream
+/// for which there is no free server loses that replica and keeps its configured count.
+pub async fn evacuate_server(
+    nats: &NatsClient,
+    name: &str,
+    request_timeout: Duration,
+) -> Result<(), NatsServerRequestError> {
+    let body = json!({"peer": "", "peer_id": peer_id(name)}).to_string();
+    nats.request("$JS.API.SERVER.EVACUATE", body.into(), request_timeout).await.map(drop)
+}
+
 /// Peer-removes the server `name` from the meta group, which disables JetStream on it if it is running. Succeeds if the
 /// server is no longer a member.
 pub(super) async fn peer_remove(

@@ -8,17 +8,19 @@ use forest_core::nats_monitor::{AccountDetail, GLOBAL_ACCOUNT, Jsz};
 use forest_core::reason::Reason;
 use forest_core::wait::Poller;
 use serde::Deserialize;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::fault::Fault;
 use crate::nats::client::NatsClient;
 use crate::nats::error::NatsServerRequestError;
-use crate::nats::evacuation::untagged;
-use crate::nats::evacuation::{self, NextStreamEvacuationAction, StreamEvacuationContext, StreamStatus};
+use crate::nats::evacuation::mover::StreamMover;
+use crate::nats::evacuation::plan::{
+    NextStreamEvacuationAction, OriginalReplicaCounts, ReplicaReplacementMethod, StreamEvacuationContext,
+};
 
 /// Timeout for moving one stream off the witness.
-const MOVE_TIMEOUT: Duration = Duration::from_secs(30);
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
+const MOVE_TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A stream with a replica on the witness.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -56,7 +58,7 @@ pub async fn list_replicas_on(
 ///
 /// # Errors
 /// Fails with `stream_on_witness` if the stream belongs to another account, the server keeps refusing, or the move
-/// times out.
+/// times out. Temporary changes to the stream and its consumers are then undone.
 pub async fn move_off_witness(
     nats: &NatsClient,
     replica: &StreamReplicaOnQuorumWitness,
@@ -74,119 +76,41 @@ pub async fn move_off_witness(
     if account != GLOBAL_ACCOUNT {
         return Err(to_fault(format!("only a user of account {account} can move the stream")));
     }
-    let poller = Poller::new(MOVE_TIMEOUT, POLL_INTERVAL);
-    let mut original_config = None;
-    let mut refused = false;
-    let mut completed_steps = Vec::new();
-    loop {
-        let info = nats.jetstream_request(&format!("STREAM.INFO.{stream}"), &Value::Null).await;
-        let result = match info.map(|response| StreamStatus::from_json(&response)) {
-            Ok(Some(info)) => {
-                let step = next_step_off_witness(&info, witness, nodes, original_config.is_some(), refused);
-                if step == NextStreamEvacuationAction::Done {
-                    let summary = if completed_steps.is_empty() {
-                        "the stream needed no change".to_owned()
-                    } else {
-                        completed_steps.join(", ")
-                    };
-                    return Ok(format!("moved stream {stream} off the witness: {summary}"));
-                }
-                if matches!(step, NextStreamEvacuationAction::ScaleUp(_)) {
-                    original_config.get_or_insert(info.config.clone());
-                }
-                let result = nats
-                    .apply_evacuation_step(
-                        &info,
-                        &step,
-                        witness,
-                        original_config.as_ref().unwrap_or(&Value::Null),
-                    )
-                    .await;
-                refused = result.is_err();
-                if step == NextStreamEvacuationAction::RestoreConfig && !refused {
-                    original_config = None;
-                }
-                completed_steps.extend(describe_step(&info, &step).filter(|_| !refused));
-                result
-            }
-            Ok(None) => Ok(()),
-            Err(err) => Err(err),
-        };
-        let cause = result.err().map_or("timed out moving the replica".to_owned(), |err| err.to_string());
-        poller.pause_or(to_fault(cause)).await?;
-    }
-}
-
-/// Returns the next step to move `stream` off the witness. `scaled_up` means that its only replica was on the witness
-/// and it has been scaled up for the move.
-fn next_step_off_witness(
-    stream: &StreamStatus,
-    witness: &str,
-    nodes: &[String],
-    scaled_up: bool,
-    last_refused: bool,
-) -> NextStreamEvacuationAction {
-    let remaining_count = nodes.len().max(1);
     let context = StreamEvacuationContext {
         leaving_node: witness,
-        remaining_count,
-        current_nodes: nodes,
-        pinned: scaled_up,
-        last_refused,
-        spread_index: 0,
+        remaining_count: nodes.len().max(1),
+        running_nodes: nodes,
+        method: ReplicaReplacementMethod::PeerRemove,
     };
-    if scaled_up || stream.replicas <= 1 {
-        untagged::next_untagged_step(stream, context)
-    } else {
-        evacuation::next_evacuation_step(stream, context)
+    // The witness is too small to keep the replica, so the move goes ahead even if this fails.
+    if let Err(err) = nats.pin_source_positions(stream).await {
+        tracing::info!(stream, %err, "failed to store the position of the stream's sources");
     }
-}
-
-fn describe_step(stream: &StreamStatus, step: &NextStreamEvacuationAction) -> Option<String> {
-    match step {
-        NextStreamEvacuationAction::StepDown | NextStreamEvacuationAction::TransferLeader(_) => {
-            Some("transferred stream leadership from the witness to a node".to_owned())
-        }
-        NextStreamEvacuationAction::PeerRemove => Some("peer-removed the witness from the stream".to_owned()),
-        NextStreamEvacuationAction::ScaleDown(count) | NextStreamEvacuationAction::ScaleUp(count) => {
-            Some(format!("changed num_replicas from {} to {count}", stream.replicas))
-        }
-        NextStreamEvacuationAction::RestoreConfig => Some("restored the original replica count".to_owned()),
-        NextStreamEvacuationAction::Done
-        | NextStreamEvacuationAction::Wait
-        | NextStreamEvacuationAction::PinToNode(_) => None,
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn replica_leaves_the_quorum_witness_by_step_down_peer_removal_or_scaling_as_needed() {
-        let stream = |replicas, leader: &str, others: &[(&str, bool)]| StreamStatus {
-            replicas,
-            leader: Some(leader.to_owned()).filter(|leader| !leader.is_empty()),
-            followers: others.iter().map(|(name, current)| ((*name).to_owned(), *current)).collect(),
-            ..StreamStatus::default()
+    let poller = Poller::new(MOVE_TIMEOUT, POLL_INTERVAL);
+    let mut mover = StreamMover::default();
+    let mut original = OriginalReplicaCounts::default();
+    let mut summary = format!("moved stream {stream} off the witness");
+    let mut cause = "timed out moving the replica".to_owned();
+    loop {
+        let result = match mover.plan(nats, stream, &mut original, Some(context)).await {
+            Ok(step) if step.action == NextStreamEvacuationAction::Done => return Ok(summary),
+            Ok(step) => mover.send(nats, None, &step, witness).await.map(|()| step.action),
+            Err(err) => Err(err),
         };
-        for (replicas, leader, others, nodes, scaled_up, next) in [
-            (2, "n1", &[("n2", true)][..], 2, false, NextStreamEvacuationAction::Done),
-            (2, "", &[("w", true)], 2, false, NextStreamEvacuationAction::Wait),
-            (2, "n1", &[("w", true)], 2, false, NextStreamEvacuationAction::PeerRemove),
-            (2, "n1", &[("w", true)], 1, false, NextStreamEvacuationAction::ScaleDown(1)),
-            (2, "w", &[("n1", true)], 1, false, NextStreamEvacuationAction::StepDown),
-            (2, "w", &[("n1", false)], 1, false, NextStreamEvacuationAction::Wait),
-            (1, "n1", &[], 1, false, NextStreamEvacuationAction::Done),
-            // A stream whose only replica is on the witness is first scaled up to two replicas.
-            (1, "w", &[], 1, false, NextStreamEvacuationAction::ScaleUp(2)),
-            (2, "w", &[("n1", false)], 1, true, NextStreamEvacuationAction::Wait),
-            (2, "w", &[("n1", true)], 1, true, NextStreamEvacuationAction::TransferLeader("n1".to_owned())),
-            (2, "n1", &[("w", true)], 1, true, NextStreamEvacuationAction::RestoreConfig),
-        ] {
-            let nodes: Vec<String> = (1..=nodes).map(|n| format!("n{n}")).collect();
-            let info = stream(replicas, leader, others);
-            assert_eq!(next_step_off_witness(&info, "w", &nodes, scaled_up, false), next, "{info:?}");
+        match result {
+            Ok(NextStreamEvacuationAction::ScaleDown(count)) => {
+                summary = format!("moved stream {stream} off the witness: changed num_replicas to {count}");
+            }
+            Ok(_) => {}
+            Err(err) => cause = err.to_string(),
+        }
+        if !poller.pause().await {
+            if !mover.roll_back(nats, stream, original).await {
+                cause.push_str(
+                    "; check num_replicas of the stream and its consumers, which may still be raised",
+                );
+            }
+            return Err(to_fault(cause));
         }
     }
 }

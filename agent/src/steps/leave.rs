@@ -31,6 +31,7 @@ use crate::nats::peer_remove::PeerRemover;
 use crate::node::{ObservedClusterMember, ObservedNodeState, ObservedShare, SystemAccountEndpoint};
 use crate::share::ShareDir;
 use crate::steps::{ReconcileStep, ReconcileStepCheckOutcome, ReconcileStepSyncStatus};
+use crate::stream_inventory::StreamInventoryGatherer;
 
 /// Timeout for a request to the meta leader.
 const META_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -72,13 +73,18 @@ struct PlannedNodeLeaveAction {
 }
 
 impl NodeLeaveReconcileStep {
-    /// Creates the reconcile step that handles nodes leaving the forest.
+    /// Creates the reconcile step that handles nodes leaving the forest. A step that only checks needs no `streams`.
     #[must_use]
-    pub fn new(settings: Arc<AgentSettings>, registrar: NodeRegistrar, secrets_store: SecretsStore) -> Self {
+    pub fn new(
+        settings: Arc<AgentSettings>,
+        registrar: NodeRegistrar,
+        secrets_store: SecretsStore,
+        streams: Option<StreamInventoryGatherer>,
+    ) -> Self {
         let request_file = LeaveRequestFile::new(&settings);
         let client = Arc::default();
         let quorum_short_since = Arc::default();
-        let evacuator = Arc::default();
+        let evacuator = Arc::new(Mutex::new(StreamEvacuator::new(streams)));
         Self {
             settings,
             registrar,
@@ -207,6 +213,7 @@ impl NodeLeaveReconcileStep {
                 self.refuse(&observed.share, request, &record, &refusal).await
             }
             NodeLeaveAction::Begin => {
+                self.evacuator.lock().await.reset();
                 self.update_secrets(&observed.share, move |secrets| {
                     secrets.begin_leave(&node, Timestamp::now())
                 })
@@ -304,26 +311,17 @@ impl NodeLeaveReconcileStep {
         let node = self.settings.node.clone();
         match evacuator.run(&self.settings, observed, &self.request_file, &mut request, &remaining).await? {
             StreamEvacuationProgress::Pending(cause) => Ok(cause),
-            StreamEvacuationProgress::Unmovable(lost) if !request.force => {
-                let list = lost
-                    .iter()
-                    .map(|(stream, cause)| format!("{stream} ({cause})"))
-                    .collect::<Vec<_>>()
-                    .join(", ");
-                let message =
-                    format!("these streams cannot be moved to a remaining node and would be lost: {list}");
+            StreamEvacuationProgress::Failed { message, lost } if !request.force => {
                 self.update_secrets(&observed.share, move |secrets| secrets.cancel_leave(&node)).await?;
                 (request.state, request.message) = (NodeLeaveStatus::Refused, message.clone());
                 request.reason = Some(Reason::LeaveStreams.into());
-                request.lost = lost.into_iter().map(|(stream, _)| stream).collect();
+                request.lost = lost;
                 self.save_request(request).await?;
                 Ok(format!("refused to leave the forest: {message}"))
             }
-            StreamEvacuationProgress::Unmovable(lost) => {
-                request.lost = lost.into_iter().map(|(stream, _)| stream).collect();
-                request.evacuated = true;
-                let message =
-                    format!("forced leave: these streams will be lost: {}", request.lost.join(", "));
+            StreamEvacuationProgress::Failed { message, lost } => {
+                (request.lost, request.evacuated) = (lost, true);
+                let message = format!("forced leave: {message}");
                 self.save_request(request).await?;
                 self.update_secrets(&observed.share, move |secrets| {
                     secrets.advance_leave(&node, NodeLeaveStage::Stopping)

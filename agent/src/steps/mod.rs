@@ -31,6 +31,7 @@ use crate::engine::configured_engine;
 use crate::engine::version::BinaryVersionCache;
 use crate::firewall::tools::SystemFirewallTools;
 use crate::node::DesiredRunSender;
+use crate::stream_inventory::StreamInventoryGatherer;
 
 pub use address::NodeAddressSelectionStep;
 pub use binaries::BinaryDownloadStep;
@@ -73,9 +74,10 @@ pub fn for_daemon(
     settings: &Arc<AgentSettings>,
     deps: ReconcileStepDeps<'_>,
     supervisor_tx: &DesiredRunSender,
+    streams: StreamInventoryGatherer,
 ) -> (OrderedSteps, NodeRegistrar) {
     let address = NodeAddressSelectionStep::new(settings, deps.registry_cache.registry().as_deref());
-    build_steps(settings, deps, supervisor_tx, address, BinaryDownloadStep::new(settings))
+    build_steps(settings, deps, supervisor_tx, address, BinaryDownloadStep::new(settings), Some(streams))
 }
 
 /// Builds all reconcile steps for a command that checks only once. These steps do not wait, and assume that the share
@@ -83,8 +85,15 @@ pub fn for_daemon(
 pub fn for_one_shot_check(settings: &Arc<AgentSettings>, deps: ReconcileStepDeps<'_>) -> OrderedSteps {
     let address = NodeAddressSelectionStep::one_shot(settings, deps.registry_cache.registry().as_deref());
     let closed_tx = tokio::sync::mpsc::unbounded_channel().0;
-    build_steps(settings, deps, &closed_tx, address, BinaryDownloadStep::new(settings).assume_share_mounted())
-        .0
+    build_steps(
+        settings,
+        deps,
+        &closed_tx,
+        address,
+        BinaryDownloadStep::new(settings).assume_share_mounted(),
+        None,
+    )
+    .0
 }
 
 fn build_steps(
@@ -93,6 +102,7 @@ fn build_steps(
     supervisor_tx: &DesiredRunSender,
     address: NodeAddressSelectionStep,
     binaries: BinaryDownloadStep,
+    streams: Option<StreamInventoryGatherer>,
 ) -> (OrderedSteps, NodeRegistrar) {
     let ReconcileStepDeps { timeouts, registry_cache, search_path, versions, share_socket } = deps;
     let registrar = NodeRegistrar::new(Arc::clone(settings), timeouts);
@@ -127,7 +137,8 @@ fn build_steps(
         supervisor_tx.clone(),
         versions,
     );
-    let leave = NodeLeaveReconcileStep::new(Arc::clone(settings), registrar.clone(), secrets_store.clone());
+    let leave =
+        NodeLeaveReconcileStep::new(Arc::clone(settings), registrar.clone(), secrets_store.clone(), streams);
     let firewall =
         FirewallReconcileStep::new(Arc::clone(settings), Arc::new(SystemFirewallTools::new(search_path)));
     let forest = settings.forest.clone();

@@ -409,11 +409,13 @@ impl QuorumWitnessReconcileStep {
         let client = NatsClient::connect(self.settings.listen.client, meta_request::META_REQUEST_TIMEOUT)
             .await
             .map_err(to_fault)?;
-        let mut summary = Vec::new();
-        for replica in replicas_to_move(observed) {
-            summary.push(witness_replicas::move_off_witness(&client, replica, name, &nodes).await?);
-        }
-        Ok(summary.join("; "))
+        let moves: Vec<_> = replicas_to_move(observed)
+            .into_iter()
+            .map(|replica| witness_replicas::move_off_witness(&client, replica, name, &nodes))
+            .collect();
+        // Every move runs to its end, because an abandoned one would leave its temporary changes behind.
+        let summaries: Result<Vec<_>, _> = futures::future::join_all(moves).await.into_iter().collect();
+        Ok(summaries?.join("; "))
     }
 
     async fn update_secrets(
@@ -432,6 +434,16 @@ impl QuorumWitnessReconcileStep {
 /// because the node that runs NimsForest moves them, possibly through the witness.
 fn replicas_to_move(observed: &ObservedClusterMember) -> Vec<&StreamReplicaOnQuorumWitness> {
     let record = observed.share.cluster_record();
+    // A leaving node scales streams up to move them, which may put a replica on a remaining witness for a moment.
+    let is_other_node_evacuating = record.is_some_and(|record| {
+        record.leaving.as_ref().is_some_and(|leaving| {
+            leaving.witness.is_none()
+                && record.witness.as_ref().is_some_and(|witness| witness.node != leaving.node)
+        })
+    });
+    if is_other_node_evacuating {
+        return Vec::new();
+    }
     let uses_leader_lease = !matches!(
         observed.nimsforest.failover_status.desired_role(),
         DesiredNimsforestRole::Unknown | DesiredNimsforestRole::Founder

@@ -1,88 +1,116 @@
-//! Evacuates a node by requesting the next step for each stream until none has a replica on it. A stream's original
-//! placement is persisted before the request that changes it.
+//! Takes all streams and consumers off a leaving node, with their positions.
+//!
+//! ```text
+//!   prerequisites ► no obstacle in the inventory ► move the streams that fit ► shorten the others ► complete
+//!         │                     │                             │                        │
+//!         └─────────────────────┴───────── timeout or refusals ──► roll back ► failure that names the streams
+//! ```
+//!
+//! Each round reads the stream inventory once, however many streams there are, and [`requests`] then sends what is due
+//! concurrently. Nothing is changed before the inventory is free of obstacles, no stream is scaled down before the meta
+//! leader has accepted every move, and every wait has a timeout.
+
+mod requests;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use forest_core::cluster_record::Credentials;
 use forest_core::reason::Reason;
-use forest_core::version::NatsVersion;
+use forest_core::streams::{InventoryCompleteness, StreamInventory};
 use forest_core::wait::Poller;
 
-use crate::cluster::leave::request::{LeaveRequestFile, NodeLeaveRequest, OriginalStreamPlacement};
+use super::assess::{self, StreamMoveProgress};
+use crate::cluster::leave::request::{LeaveRequestFile, NodeLeaveRequest};
 use crate::config::AgentSettings;
 use crate::engine::EngineProperties;
 use crate::fault::Fault;
 use crate::nats::client::{CachedNatsClient, NatsClient};
 use crate::nats::error::NatsServerRequestError;
-use crate::nats::evacuation::untagged;
-use crate::nats::evacuation::{
-    NextStreamEvacuationAction, StreamEvacuationContext, StreamStatus, next_evacuation_step,
-};
-use crate::nats::jetstream::StreamListing;
-use crate::nats::monitor::check_all_caught_up;
+use crate::nats::quirks::has_evacuation_api;
 use crate::nats::system::{self, MetaGroup};
 use crate::node::{ObservedClusterMember, SystemAccountEndpoint};
+use crate::stream_inventory::StreamInventoryGatherer;
+use requests::{EvacuationRequestSender, StreamRequestState};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum duration of one round of stream evacuation, after which the reconciler checks the leave again.
+/// Time after which the evacuation reports its progress, and the reconciler checks the leave again.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(20);
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// Minimum time that a stream must be unchanged before the next evacuation request. A request that overtakes the
-/// previous one can leave the stream without a leader, or on the node that is leaving. A shorter wait has not been
-/// tested before 2.15.
-const DEFAULT_SETTLE_DELAY: Duration = Duration::from_secs(3);
-/// A nats-server version, and the shorter delay between evacuation requests used if all servers run at least that
-/// version. With 2.15.1, one second was enough in every test of `make test-full FILTER=cluster::leave`.
-const FAST_SETTLE_VERSION_AND_DELAY: (NatsVersion, Duration) =
-    (NatsVersion::new(2, 15, 0), Duration::from_secs(1));
-/// Delay before the same evacuation request is repeated. Replicas cannot catch up if the leader steps down every few
-/// seconds.
-const REPEAT_REQUEST_DELAY: Duration = Duration::from_secs(15);
-/// Number of consecutively refused evacuation requests after which a stream counts as unmovable.
-const REFUSAL_THRESHOLD: usize = 6;
-/// Time that a forced leave allows for streams that NimsForest's node moves itself. An unforced leave keeps waiting.
-const FORCED_NIMSFOREST_MOVE_TIMEOUT: Duration = Duration::from_secs(90);
-const NO_SUCCESSOR_MESSAGE: &str = "no remaining node runs NimsForest";
-/// Time after which streams without a leader count as unmovable.
-const LEADERLESS_TIMEOUT: Duration = Duration::from_secs(45);
+/// Pause between two rounds. An inventory is reused for this long, so a shorter one would show nothing new.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Timeout for the engine to be ready for an evacuation, which includes the move of NimsForest to another node.
+const PREREQUISITE_TIMEOUT: Duration = Duration::from_secs(300);
+/// The same timeout for a forced leave.
+const FORCED_PREREQUISITE_TIMEOUT: Duration = Duration::from_secs(90);
+/// Time for which obstacles may delay the first request. It covers several elections.
+const OBSTACLE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Time without progress after which a stream counts as unmovable, or the inventory as unreadable.
+const STALL_TIMEOUT: Duration = Duration::from_secs(120);
+/// Maximum number of streams that a message names.
+const MAX_NAMED_STREAMS: usize = 20;
 
 /// The progress of moving all streams off a leaving node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum StreamEvacuationProgress {
-    /// No stream depends on this node any more.
+    /// No stream or consumer depends on this node any more.
     Complete,
     /// Moving the streams off this node is not finished, for the given reason.
     Pending(String),
-    /// Streams that cannot be moved, as (stream, reason) pairs.
-    Unmovable(Vec<(String, String)>),
+    /// Some streams cannot be moved, for the reasons in `message`. Those in `lost` have no running replica elsewhere.
+    Failed { message: String, lost: Vec<String> },
 }
 
-/// A stream's leader, its other replicas, and whether its replica set is changing. The `current` flags are left out
-/// because they change with every message.
-type StreamTopology = (Option<String>, BTreeSet<String>, bool);
+/// A stream that the evacuation has not finished with.
+#[derive(Debug)]
+struct PendingStream {
+    progress: StreamMoveProgress,
+    requests: StreamRequestState,
+    /// Whether the leaving node had the only replica.
+    is_single: bool,
+}
+
+/// The state of one attempt to leave. After a restart of the agent, it is derived from the servers again.
+#[derive(Debug, Default)]
+struct EvacuationAttempt {
+    /// The time since which the prerequisites have been unmet or the inventory unreadable.
+    waiting_since: Option<Instant>,
+    /// The time at which the check for obstacles began.
+    checking_since: Option<Instant>,
+    has_passed_check: bool,
+    pending: BTreeMap<String, PendingStream>,
+    /// The streams that cannot be moved, with the reasons.
+    unmovable: BTreeMap<String, String>,
+    /// Time of the last accepted `SERVER.EVACUATE` request.
+    server_evacuated_at: Option<Instant>,
+    /// Whether the previous round found nothing to do.
+    was_idle: bool,
+}
 
 /// Moves streams off a leaving node, and keeps its progress between reconciler runs.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct StreamEvacuator {
-    refusals: BTreeMap<String, (usize, String)>,
-    last_requests: BTreeMap<String, (Instant, NextStreamEvacuationAction)>,
-    topologies: BTreeMap<String, (Instant, StreamTopology)>,
-    leaderless_since: Option<Instant>,
-    /// Time for which a stream must be unchanged before the next evacuation request, or `None` if it is not determined
-    /// yet.
-    settle_delay: Option<Duration>,
+    gatherer: Option<StreamInventoryGatherer>,
     cached_client: CachedNatsClient,
-    started_at: Option<Instant>,
+    attempt: EvacuationAttempt,
 }
 
 impl StreamEvacuator {
-    /// Continues moving streams off this node for about 20 seconds at most and returns its progress. `remaining` holds
-    /// the remaining nodes.
+    /// Creates an evacuator. Without a `gatherer`, as in a command that only checks, it cannot run.
+    pub fn new(gatherer: Option<StreamInventoryGatherer>) -> Self {
+        Self { gatherer, cached_client: CachedNatsClient::default(), attempt: EvacuationAttempt::default() }
+    }
+
+    /// Forgets the failures and timers of an earlier attempt to leave.
+    pub fn reset(&mut self) {
+        self.attempt = EvacuationAttempt::default();
+    }
+
+    /// Continues moving streams off this node for about 20 seconds and returns its progress. `remaining` holds the
+    /// remaining nodes.
     ///
     /// # Errors
-    /// Fails if the servers cannot be queried or `state_dir` cannot be written.
+    /// Fails if `state_dir` cannot be written.
     pub async fn run(
         &mut self,
         settings: &AgentSettings,
@@ -91,267 +119,121 @@ impl StreamEvacuator {
         request: &mut NodeLeaveRequest,
         remaining: &BTreeSet<String>,
     ) -> Result<StreamEvacuationProgress, Fault> {
-        if observed.engine.pid().is_none() {
-            return Ok(if request.force {
-                StreamEvacuationProgress::Complete
-            } else {
-                StreamEvacuationProgress::Pending("waiting for the engine to start".to_owned())
-            });
+        if observed.engine.pid().is_none() && request.force {
+            return Ok(StreamEvacuationProgress::Complete);
         }
-        let started_at = *self.started_at.get_or_insert_with(Instant::now);
-        let timed_out = request.force && started_at.elapsed() >= FORCED_NIMSFOREST_MOVE_TIMEOUT;
+        let gatherer =
+            self.gatherer.clone().ok_or_else(|| leave_fault("only the daemon can evacuate a node"))?;
+        let node = settings.node.as_str();
+        let sender = match self.prepare(settings, observed, remaining).await {
+            Ok(sender) => sender,
+            Err(fault) => {
+                let timeout = if request.force { FORCED_PREREQUISITE_TIMEOUT } else { PREREQUISITE_TIMEOUT };
+                if !self.attempt.has_waited(timeout) {
+                    return Ok(StreamEvacuationProgress::Pending(fault.message));
+                }
+                return Ok(total_failure(
+                    &*gatherer.gather().await,
+                    node,
+                    &format!("timed out {}", fault.message),
+                ));
+            }
+        };
+        let poller = Poller::new(APPLY_TIMEOUT, POLL_INTERVAL);
+        loop {
+            let inventory = gatherer.gather().await;
+            let is_readable = inventory.completeness != InventoryCompleteness::Unknown
+                && inventory.unread_nodes.iter().all(|unread| unread.node_id != node);
+            let progress = if remaining.is_empty() && is_readable && inventory.streams.is_empty() {
+                StreamEvacuationProgress::Complete
+            } else if remaining.is_empty() && is_readable {
+                total_failure(&inventory, node, "this is the last node")
+            } else if is_readable {
+                self.attempt.waiting_since = None;
+                self.attempt.advance(&sender, &inventory, file, request).await?
+            } else {
+                let cause =
+                    format!("the streams cannot be read: {}", inventory.describe_gaps().unwrap_or_default());
+                if self.attempt.has_waited(STALL_TIMEOUT) {
+                    total_failure(&inventory, node, &cause)
+                } else {
+                    StreamEvacuationProgress::Pending(cause)
+                }
+            };
+            match progress {
+                StreamEvacuationProgress::Pending(_) if poller.pause().await => {}
+                StreamEvacuationProgress::Failed { mut message, lost } => {
+                    sender.roll_back(&mut request.pinned).await;
+                    if !request.pinned.is_empty() {
+                        let streams = format_list(request.pinned.keys().cloned());
+                        message = format!(
+                            "{message}; the replica counts of these streams or their consumers are still raised: {streams}"
+                        );
+                    }
+                    return Ok(StreamEvacuationProgress::Failed { message, lost });
+                }
+                progress => return Ok(progress),
+            }
+        }
+    }
+
+    /// Connects to the servers and chooses the kind of requests. The message of the fault says what to wait for.
+    async fn prepare<'a>(
+        &mut self,
+        settings: &'a AgentSettings,
+        observed: &'a ObservedClusterMember,
+        remaining: &'a BTreeSet<String>,
+    ) -> Result<EvacuationRequestSender<'a>, Fault> {
         let engine = EngineProperties::of(settings);
+        if observed.engine.pid().is_none() {
+            return Err(leave_fault("waiting for the engine to start"));
+        }
         if engine.has_standby_server
             && !remaining.is_empty()
             && (observed.nimsforest.is_active_node(settings, &observed.share)
                 || !observed.engine.runs_generated_config(settings))
         {
-            let unmovable = engine
-                .self_managed_streams
-                .iter()
-                .map(|name| ((*name).to_owned(), NO_SUCCESSOR_MESSAGE.to_owned()));
-            return Ok(match timed_out {
-                true => StreamEvacuationProgress::Unmovable(unmovable.collect()),
-                false => StreamEvacuationProgress::Pending(
-                    "waiting for NimsForest to move to another node".to_owned(),
-                ),
-            });
+            return Err(leave_fault("waiting for NimsForest to move to another node"));
         }
-        if engine.has_placement_tags && self.has_placement_tags(settings, observed).await? {
-            return Ok(StreamEvacuationProgress::Pending(
-                "waiting for the engine to drop its placement tag".to_owned(),
-            ));
+        let unreachable =
+            |err: NatsServerRequestError| leave_fault(format!("waiting for the servers ({err})"));
+        let nats = NatsClient::connect(settings.listen.client, CONNECT_TIMEOUT).await.map_err(unreachable)?;
+        let mut sender = EvacuationRequestSender {
+            settings,
+            observed,
+            remaining,
+            nats,
+            system: None,
+            has_evacuation_api: false,
+        };
+        // Without tags, the meta leader could move a replica to the witness or back to this node.
+        if !engine.has_placement_tags {
+            return Ok(sender);
         }
-        // The server versions may have changed since the last apply.
-        self.settle_delay = None;
-        let nats = NatsClient::connect(settings.listen.client, CONNECT_TIMEOUT)
+        let system = self.system_client(settings, observed).await?;
+        let local = system::fetch_server_info(&system, settings.node.as_str(), REQUEST_TIMEOUT)
             .await
-            .map_err(|err| leave_fault(&err))?;
-        let poller = Poller::new(APPLY_TIMEOUT, POLL_INTERVAL);
-        let mut settled_since = None;
-        loop {
-            let listing = nats.list_streams().await.map_err(|err| leave_fault(&err))?;
-            if remaining.is_empty() {
-                return Ok(progress_for_last_node(listing));
-            }
-            let group = self.meta_group(settings, observed).await?;
-            if self.settle_delay.is_none() {
-                self.settle_delay = Some(self.settle_delay_for(&group, settings, observed).await?);
-            }
-            let pending = self
-                .advance_streams(&nats, settings, observed, file, request, remaining, &group, listing.streams)
-                .await?;
-            self.leaderless_since = match (&listing.leaderless[..], self.leaderless_since) {
-                ([], _) => None,
-                (_, since) => since.or(Some(Instant::now())),
-            };
-            let mut unmovable = self.unmovable_streams(&listing.leaderless);
-            let without_successor = pending
-                .iter()
-                .filter(|name| timed_out && engine.self_managed_streams.contains(&name.as_str()));
-            unmovable.extend(without_successor.map(|name| (name.clone(), NO_SUCCESSOR_MESSAGE.to_owned())));
-            if !unmovable.is_empty()
-                && (!request.force || unmovable.len() >= pending.len() + listing.leaderless.len())
-            {
-                return Ok(StreamEvacuationProgress::Unmovable(unmovable));
-            }
-            // Wait before reporting success. A stream created just before the tag was removed may not be listed yet,
-            // and a moved stream may come back.
-            let is_settled = pending.is_empty() && listing.leaderless.is_empty();
-            settled_since = is_settled.then(|| settled_since.unwrap_or_else(Instant::now));
-            if settled_since
-                .is_some_and(|since| since.elapsed() >= self.settle_delay.unwrap_or(DEFAULT_SETTLE_DELAY) / 2)
-            {
-                return Ok(StreamEvacuationProgress::Complete);
-            }
-            if !poller.pause().await {
-                let names: Vec<_> = pending.into_iter().chain(listing.leaderless).collect();
-                return Ok(StreamEvacuationProgress::Pending(format!(
-                    "streams still to be moved: {}",
-                    names.join(", ")
-                )));
-            }
+            .map_err(unreachable)?;
+        if !local.tags.is_empty() {
+            return Err(leave_fault("waiting for the engine to drop its placement tag"));
         }
-    }
-
-    /// Requests the next evacuation step for each stream that is ready for one. Returns the streams that are not fully
-    /// evacuated.
-    #[expect(clippy::too_many_arguments, reason = "passes the state of one apply from its only caller")]
-    async fn advance_streams(
-        &mut self,
-        nats: &NatsClient,
-        settings: &AgentSettings,
-        observed: &ObservedClusterMember,
-        file: &LeaveRequestFile,
-        request: &mut NodeLeaveRequest,
-        remaining: &BTreeSet<String>,
-        group: &MetaGroup,
-        streams: Vec<StreamStatus>,
-    ) -> Result<Vec<String>, Fault> {
-        let engine = EngineProperties::of(settings);
-        let leaving_node = settings.node.as_str();
-        let current: Vec<String> =
-            remaining.iter().filter(|node| group.has_current_member(node)).cloned().collect();
-        let mut pending = Vec::new();
-        for (index, stream) in streams.into_iter().enumerate() {
-            let refusal_count =
-                self.refusals.get(&stream.name).map_or(0, |(refusal_count, _)| *refusal_count);
-            let pinned = request.pinned.contains_key(&stream.name);
-            let spread_index = index + refusal_count;
-            let last_refused = refusal_count > 0;
-            let context = StreamEvacuationContext {
-                leaving_node,
-                remaining_count: remaining.len(),
-                current_nodes: &current,
-                pinned,
-                last_refused,
-                spread_index,
-            };
-            let step = match &stream {
-                stream if engine.self_managed_streams.contains(&stream.name.as_str()) => {
-                    match stream.has_replica_on(leaving_node) {
-                        true => NextStreamEvacuationAction::Wait,
-                        false => NextStreamEvacuationAction::Done,
-                    }
-                }
-                stream if !engine.has_placement_tags && untagged::needs_untagged_plan(stream, context) => {
-                    untagged::next_untagged_step(stream, context)
-                }
-                stream => next_evacuation_step(stream, context),
-            };
-            if step == NextStreamEvacuationAction::Done {
-                self.refusals.remove(&stream.name);
-                continue;
-            }
-            pending.push(stream.name.clone());
-            let is_stable = self.is_stable(&stream);
-            let settle_delay = self.settle_delay.unwrap_or(DEFAULT_SETTLE_DELAY);
-            let too_soon = self.last_requests.get(&stream.name).is_some_and(|(sent_at, last_step)| {
-                sent_at.elapsed() < if *last_step == step { REPEAT_REQUEST_DELAY } else { settle_delay }
-            });
-            if step == NextStreamEvacuationAction::Wait || too_soon || !is_stable {
-                continue;
-            }
-            if matches!(step, NextStreamEvacuationAction::ScaleUp(_))
-                && let Err(err) =
-                    check_all_caught_up(observed.cluster.monitor_addresses(settings, &observed.share)).await
-            {
-                tracing::info!(stream = stream.name, %err, "postponing scale-up until all servers have caught up");
-                continue;
-            }
-            let refusal = self.request_step(nats, leaving_node, file, request, &stream, &step).await?;
-            // A refused request may be retried sooner.
-            let last_step = if refusal.is_none() { step.clone() } else { NextStreamEvacuationAction::Wait };
-            self.last_requests.insert(stream.name.clone(), (Instant::now(), last_step));
-            match refusal {
-                None => self.refusals.remove(&stream.name),
-                Some(cause) => {
-                    tracing::info!(stream = stream.name, ?step, cause, "stream evacuation step rejected");
-                    self.refusals.insert(stream.name, (refusal_count + 1, cause))
-                }
-            };
-        }
-        Ok(pending)
-    }
-
-    /// Returns whether the stream's leader and replica set have been unchanged long enough for the next evacuation
-    /// request.
-    fn is_stable(&mut self, stream: &StreamStatus) -> bool {
-        let topology = (
-            stream.leader.clone(),
-            stream.followers.iter().map(|(name, _)| name.clone()).collect(),
-            stream.is_reconfiguring,
-        );
-        let (since, previous) =
-            self.topologies.entry(stream.name.clone()).or_insert((Instant::now(), topology.clone()));
-        if *previous != topology {
-            (*since, *previous) = (Instant::now(), topology);
-        }
-        since.elapsed() >= self.settle_delay.unwrap_or(DEFAULT_SETTLE_DELAY)
-    }
-
-    /// Returns the delay between two evacuation requests for a stream, which depends on the oldest server version in
-    /// the meta group.
-    async fn settle_delay_for(
-        &mut self,
-        group: &MetaGroup,
-        settings: &AgentSettings,
-        observed: &ObservedClusterMember,
-    ) -> Result<Duration, Fault> {
-        let nats = self.system_client(settings, observed).await?;
+        let group = observed
+            .cluster
+            .view
+            .meta_group
+            .as_ref()
+            .ok_or_else(|| leave_fault("waiting for a meta leader"))?;
+        sender.has_evacuation_api = true;
         for member in &group.members {
-            let info = system::fetch_server_info(&nats, &member.name, REQUEST_TIMEOUT).await;
-            let is_fast_version = info.is_ok_and(|info| {
-                info.ver.parse().is_ok_and(|version: NatsVersion| version >= FAST_SETTLE_VERSION_AND_DELAY.0)
-            });
-            if !is_fast_version {
-                return Ok(DEFAULT_SETTLE_DELAY);
+            match system::fetch_server_info(&system, &member.name, REQUEST_TIMEOUT).await {
+                Ok(info) => sender.has_evacuation_api &= info.ver.parse().is_ok_and(has_evacuation_api),
+                Err(err) if member.current => return Err(unreachable(err)),
+                // The version of a dead server does not matter.
+                Err(_) => {}
             }
         }
-        Ok(FAST_SETTLE_VERSION_AND_DELAY.1)
-    }
-
-    /// Requests one step of a stream's evacuation and persists its effect. Returns the reason if the step was
-    /// refused.
-    async fn request_step(
-        &mut self,
-        nats: &NatsClient,
-        leaving_node: &str,
-        file: &LeaveRequestFile,
-        request: &mut NodeLeaveRequest,
-        stream: &StreamStatus,
-        step: &NextStreamEvacuationAction,
-    ) -> Result<Option<String>, Fault> {
-        if matches!(step, NextStreamEvacuationAction::PinToNode(_) | NextStreamEvacuationAction::ScaleUp(_)) {
-            // A retry with another target node keeps the original placement that was recorded first.
-            let replicas = matches!(step, NextStreamEvacuationAction::ScaleUp(_)).then_some(stream.replicas);
-            let pin = OriginalStreamPlacement {
-                placement: stream.placement(),
-                last_seq: stream.last_seq,
-                replicas,
-            };
-            request.pinned.entry(stream.name.clone()).or_insert(pin);
-            file.save(request)?;
-        }
-        let pin = request.pinned.get(&stream.name);
-        let original_config = pin.map_or_else(|| stream.config.clone(), |pin| pin.restored_config(stream));
-        if let (NextStreamEvacuationAction::RestoreConfig, Some(pin)) = (step, pin)
-            && stream.last_seq < pin.last_seq
-        {
-            return Ok(Some(format!(
-                "the new replica ends at sequence {}, but the original ended at {}",
-                stream.last_seq, pin.last_seq
-            )));
-        }
-        tracing::info!(stream = stream.name, ?step, "requesting stream evacuation step");
-        if let Err(err) = nats.apply_evacuation_step(stream, step, leaving_node, &original_config).await {
-            return Ok(Some(err.cause.to_string()));
-        }
-        match step {
-            NextStreamEvacuationAction::RestoreConfig => {
-                request.pinned.remove(&stream.name);
-                push_unique(&mut request.moved, &stream.name);
-                file.save(request)?;
-            }
-            NextStreamEvacuationAction::ScaleDown(_) => {
-                push_unique(&mut request.scaled_down, &stream.name);
-                file.save(request)?;
-            }
-            _ => {}
-        }
-        Ok(None)
-    }
-
-    fn unmovable_streams(&self, leaderless_names: &[String]) -> Vec<(String, String)> {
-        let refused =
-            self.refusals.iter().filter(|(_, (refusal_count, _))| *refusal_count >= REFUSAL_THRESHOLD);
-        let refused = refused.map(|(stream, (_, cause))| (stream.clone(), cause.clone()));
-        let timed_out = self.leaderless_since.is_some_and(|since| since.elapsed() >= LEADERLESS_TIMEOUT);
-        let leaderless = leaderless_names
-            .iter()
-            .filter(|_| timed_out)
-            .map(|stream| (stream.clone(), "the stream has no leader".to_owned()));
-        refused.chain(leaderless).collect()
+        sender.system = Some(system);
+        Ok(sender)
     }
 
     /// Drops the cached NATS connection if its credentials are outdated. See
@@ -366,8 +248,9 @@ impl StreamEvacuator {
         observed: &ObservedClusterMember,
     ) -> Result<MetaGroup, Fault> {
         let nats = self.system_client(settings, observed).await?;
-        let group =
-            system::fetch_meta_group(&nats, REQUEST_TIMEOUT).await.map_err(|err| leave_fault(&err))?;
+        let group = system::fetch_meta_group(&nats, REQUEST_TIMEOUT)
+            .await
+            .map_err(|err| leave_fault(err.to_string()))?;
         group.ok_or_else(|| Fault::new(Reason::Leaving, "the meta group currently has no leader"))
     }
 
@@ -383,19 +266,7 @@ impl StreamEvacuator {
         self.cached_client
             .get_or_connect(address, Some(&credentials), REQUEST_TIMEOUT)
             .await
-            .map_err(|err| leave_fault(&err))
-    }
-
-    async fn has_placement_tags(
-        &mut self,
-        settings: &AgentSettings,
-        observed: &ObservedClusterMember,
-    ) -> Result<bool, Fault> {
-        let nats = self.system_client(settings, observed).await?;
-        let info = system::fetch_server_info(&nats, settings.node.as_str(), REQUEST_TIMEOUT)
-            .await
-            .map_err(|err| leave_fault(&err))?;
-        Ok(!info.tags.is_empty())
+            .map_err(|err| leave_fault(err.to_string()))
     }
 
     /// Makes this node's server step down if it is still the meta leader. The leader is queried again first, because
@@ -413,7 +284,9 @@ impl StreamEvacuator {
             return Ok(());
         }
         let nats = self.system_client(settings, observed).await?;
-        system::step_down_meta_leader(&nats, REQUEST_TIMEOUT).await.map_err(|err| leave_fault(&err))
+        system::step_down_meta_leader(&nats, REQUEST_TIMEOUT)
+            .await
+            .map_err(|err| leave_fault(err.to_string()))
     }
 
     /// Returns the names of all streams, or an empty list if the server cannot be queried.
@@ -425,14 +298,156 @@ impl StreamEvacuator {
     }
 }
 
-fn progress_for_last_node(listing: StreamListing) -> StreamEvacuationProgress {
-    let names = listing.streams.into_iter().map(|stream| stream.name).chain(listing.leaderless);
-    let unmovable: Vec<_> = names.map(|name| (name, "this is the last node".to_owned())).collect();
-    if unmovable.is_empty() {
-        StreamEvacuationProgress::Complete
-    } else {
-        StreamEvacuationProgress::Unmovable(unmovable)
+impl EvacuationAttempt {
+    fn has_waited(&mut self, timeout: Duration) -> bool {
+        self.waiting_since.get_or_insert_with(Instant::now).elapsed() >= timeout
     }
+
+    /// Performs one round on a readable `inventory`.
+    async fn advance(
+        &mut self,
+        sender: &EvacuationRequestSender<'_>,
+        inventory: &StreamInventory,
+        file: &LeaveRequestFile,
+        request: &mut NodeLeaveRequest,
+    ) -> Result<StreamEvacuationProgress, Fault> {
+        let node = sender.settings.node.as_str();
+        if let Some(progress) = self.check_obstacles(sender, inventory, request.force) {
+            return Ok(progress);
+        }
+        let saved = request.clone();
+        self.update_pending(sender, inventory, request);
+        if request.force || self.unmovable.is_empty() {
+            sender.send_due_requests(self, inventory, file, request).await?;
+        }
+        if *request != saved {
+            file.save(request)?;
+        }
+        if !self.unmovable.is_empty() && (!request.force || self.pending.is_empty()) {
+            return Ok(failure(inventory, node, &self.unmovable));
+        }
+        // A stream that was created just before the tag was dropped may not have been listed yet, so look twice.
+        let was_idle = std::mem::replace(&mut self.was_idle, self.pending.is_empty());
+        Ok(match (self.pending.is_empty(), was_idle) {
+            (true, true) => StreamEvacuationProgress::Complete,
+            (true, false) => {
+                StreamEvacuationProgress::Pending("confirming that no stream is left".to_owned())
+            }
+            (false, _) => StreamEvacuationProgress::Pending(format!(
+                "streams still to be moved: {}",
+                format_list(self.pending.keys().cloned())
+            )),
+        })
+    }
+
+    /// Returns the progress to report if obstacles still prevent the first request.
+    fn check_obstacles(
+        &mut self,
+        sender: &EvacuationRequestSender<'_>,
+        inventory: &StreamInventory,
+        force: bool,
+    ) -> Option<StreamEvacuationProgress> {
+        if self.has_passed_check {
+            return None;
+        }
+        let node = sender.settings.node.as_str();
+        let affected = inventory
+            .streams
+            .iter()
+            .filter(|stream| sender.is_affected(stream) && !sender.is_self_managed(stream));
+        let mut obstacles: BTreeMap<_, _> = affected
+            .filter_map(|stream| Some((stream.name.clone(), assess::find_obstacle(stream, node)?)))
+            .collect();
+        if !obstacles.is_empty()
+            && self.checking_since.get_or_insert_with(Instant::now).elapsed() < OBSTACLE_TIMEOUT
+        {
+            return Some(StreamEvacuationProgress::Pending(format!(
+                "waiting for streams: {}",
+                format_causes(&obstacles)
+            )));
+        }
+        if !obstacles.is_empty() && !force {
+            return Some(failure(inventory, node, &obstacles));
+        }
+        // A forced leave still tries to move whatever has a leader, which is better than dropping it.
+        obstacles.retain(|name, _| {
+            inventory.stream(name).is_some_and(|stream| stream.replication.leader.is_none())
+        });
+        (self.unmovable, self.has_passed_check) = (obstacles, true);
+        None
+    }
+
+    /// Adds the streams that need work, and removes those that are finished, deleted or unmovable.
+    fn update_pending(
+        &mut self,
+        sender: &EvacuationRequestSender<'_>,
+        inventory: &StreamInventory,
+        request: &mut NodeLeaveRequest,
+    ) {
+        let (node, now) = (sender.settings.node.as_str(), Instant::now());
+        let mut previous = std::mem::take(&mut self.pending);
+        request.pinned.retain(|name, _| inventory.stream(name).is_some());
+        for stream in &inventory.streams {
+            let needs_requests = sender.is_affected(stream) || request.pinned.contains_key(&stream.name);
+            let mut pending = match previous.remove(&stream.name) {
+                Some(pending) => pending,
+                None if needs_requests && !self.unmovable.contains_key(&stream.name) => PendingStream {
+                    progress: StreamMoveProgress::new(stream, node, now),
+                    requests: StreamRequestState::default(),
+                    is_single: stream.replication.desired_replicas == Some(1)
+                        && !sender.is_self_managed(stream),
+                },
+                None => continue,
+            };
+            let stalled_for = pending.progress.observe(stream, node, now);
+            if !needs_requests && pending.progress.has_settled(stream) {
+                if pending.is_single {
+                    push_unique(&mut request.moved, &stream.name);
+                }
+            } else if pending.requests.is_refused() || stalled_for >= STALL_TIMEOUT {
+                let cause = assess::find_obstacle(stream, node).or(pending.requests.last_error);
+                let stall = || format!("its move made no progress for {} s", STALL_TIMEOUT.as_secs());
+                self.unmovable.insert(stream.name.clone(), cause.unwrap_or_else(stall));
+            } else {
+                self.pending.insert(stream.name.clone(), pending);
+            }
+        }
+    }
+}
+
+/// Returns the failure for the streams in `causes`.
+fn failure(
+    inventory: &StreamInventory,
+    node: &str,
+    causes: &BTreeMap<String, String>,
+) -> StreamEvacuationProgress {
+    let lost = causes
+        .keys()
+        .filter(|name| inventory.stream(name).is_some_and(|stream| !assess::runs_elsewhere(stream, node)));
+    let message = format!("these streams cannot be moved to a remaining node: {}", format_causes(causes));
+    StreamEvacuationProgress::Failed { message, lost: lost.cloned().collect() }
+}
+
+/// Returns the failure for a `cause` that stops all streams.
+fn total_failure(inventory: &StreamInventory, node: &str, cause: &str) -> StreamEvacuationProgress {
+    let lost = inventory.streams.iter().filter(|stream| !assess::runs_elsewhere(stream, node));
+    let lost: Vec<_> = lost.map(|stream| stream.name.clone()).collect();
+    let message = if lost.is_empty() {
+        format!("no stream can be moved: {cause}")
+    } else {
+        format!("no stream can be moved: {cause}; no other node runs {}", format_list(lost.iter().cloned()))
+    };
+    StreamEvacuationProgress::Failed { message, lost }
+}
+
+fn format_causes(causes: &BTreeMap<String, String>) -> String {
+    format_list(causes.iter().map(|(stream, cause)| format!("{stream} ({cause})")))
+}
+
+fn format_list(items: impl ExactSizeIterator<Item = String>) -> String {
+    let omitted = items.len().saturating_sub(MAX_NAMED_STREAMS);
+    let list = items.take(MAX_NAMED_STREAMS).collect::<Vec<_>>().join(", ");
+    if omitted == 0 { list } else { format!("{list} and {omitted} more") }
 }
 
 fn push_unique(list: &mut Vec<String>, name: &str) {
@@ -441,6 +456,6 @@ fn push_unique(list: &mut Vec<String>, name: &str) {
     }
 }
 
-fn leave_fault(err: &NatsServerRequestError) -> Fault {
-    Fault::new(Reason::Leaving, err.to_string())
+fn leave_fault(message: impl Into<String>) -> Fault {
+    Fault::new(Reason::Leaving, message)
 }

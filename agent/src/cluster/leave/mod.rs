@@ -14,6 +14,7 @@
 //! Progress is derived from the stored records and the servers' state, so a killed process resumes where it stopped. A
 //! leaving server has no placement tag, so no new replicas are placed on it.
 
+mod assess;
 pub mod evacuate;
 pub mod plan;
 pub mod request;

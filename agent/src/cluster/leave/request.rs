@@ -8,10 +8,9 @@ use std::sync::{Mutex, PoisonError};
 
 use forest_core::reason::ReceivedReasonCode;
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
 
 use crate::fault::Fault;
-use crate::nats::evacuation::StreamStatus;
+use crate::nats::evacuation::plan::OriginalReplicaCounts;
 use crate::state_file::{AgentStateFile, AgentStateFileContents, StateFileKind};
 
 /// The status of an operator's request that this node leave the forest.
@@ -24,31 +23,6 @@ pub enum NodeLeaveStatus {
     Refused,
     /// The node has left the forest.
     Left,
-}
-
-/// The original settings of a stream that was pinned to another node or scaled up in order to move it.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct OriginalStreamPlacement {
-    /// The stream's placement before it was moved off the leaving node.
-    pub placement: Value,
-    /// The stream's last sequence number before it was moved. The new replica must have reached at least this number.
-    pub last_seq: u64,
-    /// The replica count before the move, if the stream was scaled up to move it.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub replicas: Option<usize>,
-}
-
-impl OriginalStreamPlacement {
-    /// Returns the configuration of `stream` with its original placement and replica count.
-    #[must_use]
-    pub fn restored_config(&self, stream: &StreamStatus) -> Value {
-        let replicas = self.replicas.unwrap_or(stream.replicas);
-        let placed = StreamStatus {
-            config: stream.config_with("placement", self.placement.clone()),
-            ..stream.clone()
-        };
-        placed.config_with("num_replicas", replicas.into())
-    }
 }
 
 /// A request that this node leave the forest, and its progress, as stored in a state file.
@@ -69,7 +43,7 @@ pub struct NodeLeaveRequest {
     /// Description of what the node's leave is currently doing, or of its result.
     pub message: String,
     /// Streams that are temporarily reconfigured for a move, by name.
-    pub pinned: BTreeMap<String, OriginalStreamPlacement>,
+    pub pinned: BTreeMap<String, OriginalReplicaCounts>,
     /// Streams whose only replica was moved off the leaving node.
     pub moved: Vec<String>,
     /// Streams that were scaled down because too few nodes remain.
@@ -99,8 +73,14 @@ impl LeaveRequestFile {
     /// Durably records a new request, or joins the one in progress, and returns its id. `force` is never withdrawn.
     pub fn submit(&self, force: bool) -> Result<String, Fault> {
         let _guard = UPDATE_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
-        let in_progress = self.read().filter(|request| request.state == NodeLeaveStatus::Requested);
-        let mut request = in_progress.unwrap_or_else(|| self.new_request(force));
+        let mut request = match self.read() {
+            Some(request) if request.state == NodeLeaveStatus::Requested => request,
+            // The new request undoes the temporary changes that a refused one could not.
+            Some(request) if request.state == NodeLeaveStatus::Refused => {
+                NodeLeaveRequest { pinned: request.pinned, ..self.new_request(force) }
+            }
+            _ => self.new_request(force),
+        };
         request.force |= force;
         self.write(&request)?;
         Ok(request.request)

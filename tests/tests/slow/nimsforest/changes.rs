@@ -15,6 +15,7 @@ use sha2::{Digest, Sha256};
 use super::failover::{
     HOSTS, kill_host, wait_for_active_host, wait_for_meta_leadership_after_scale_up, wait_until_replicated,
 };
+use crate::common::consumer_positions::{consumer_states, create_one_replica_consumers};
 use crate::common::schema;
 
 /// Runs `forest-agent` on host `n`. Returns whether it succeeded, and its JSON output.
@@ -69,6 +70,12 @@ fn forest_grows_shrinks_to_one_node_and_grows_again_without_data_loss() {
     let leaving_host = others[0];
     let last = others[1];
     create_other_streams(&forest.client(last));
+    for (name, _) in OTHER_STREAMS {
+        create_one_replica_consumers(&forest.client(last), name, None, 1);
+    }
+    let all_consumer_states =
+        |client: BlockingJetStreamTestClient| OTHER_STREAMS.map(|(name, _)| consumer_states(&client, name));
+    let consumers_before = all_consumer_states(forest.client(last));
     let publisher = NimsforestLoadPublisher::start(&forest.network, last);
     wait_for_more_acks(&publisher);
 
@@ -97,6 +104,7 @@ fn forest_grows_shrinks_to_one_node_and_grows_again_without_data_loss() {
         || other_streams_message_count(&forest.client(last)),
         |count| *count == Some(4),
     );
+    assert_eq!(all_consumer_states(forest.client(last)), consumers_before);
 
     HOSTS[..2].iter().for_each(|_| forest.start_node());
     wait_until_replicated(&forest, last);

@@ -11,6 +11,7 @@ mod lifecycle;
 mod plant;
 mod register;
 mod routes;
+mod shrink_streams;
 mod webdav;
 
 use std::fs;
@@ -48,7 +49,7 @@ type BenchmarkFn = fn() -> anyhow::Result<()>;
 
 /// Runs the named benchmarks, or all of them if `names` is empty.
 fn run(names: &[String]) -> anyhow::Result<()> {
-    let benchmarks: [(&str, BenchmarkFn); 14] = [
+    let benchmarks: [(&str, BenchmarkFn); 15] = [
         ("start", bench_startup),
         ("health", health::run),
         ("flood", flood::run),
@@ -60,6 +61,7 @@ fn run(names: &[String]) -> anyhow::Result<()> {
         ("routes", routes::run),
         ("grow", grow::run),
         ("lifecycle", lifecycle::run),
+        ("shrink-streams", shrink_streams::run),
         ("killed", killed::run),
         ("idle", idle::run),
         ("register", register::run),

@@ -20,6 +20,7 @@ use crate::config::AgentSettings;
 use crate::engine::EngineProperties;
 use crate::nats::client::NatsClient;
 use crate::nats::error::NatsServerRequestError;
+use crate::nats::source_position::SourcePinOutcome;
 use crate::node::{NodeStatusSnapshot, ObservedNodeState};
 use crate::stream_inventory::StreamInventoryGatherer;
 use plan::{ReplicaCountChange, ReplicaRestoreLimits, plan_replica_restore};
@@ -186,10 +187,24 @@ impl ReplicaCountRestorer {
             }
         };
         let (stream, consumer) = (change.stream.as_str(), change.consumer.as_deref());
-        let Some(config) = change.updated_config(&nats.fetch_config(stream, consumer).await?) else {
+        let mut info = nats.fetch_info(stream, consumer).await?;
+        if consumer.is_none() && info["config"]["sources"].is_array() && change.lowered_count().is_none() {
+            match nats.pin_source_positions(stream).await? {
+                SourcePinOutcome::SourcesBehind => {
+                    let cause = "a source is disconnected or behind, so a new replica would read it again";
+                    return Err(NatsServerRequestError::new(change.subject(), cause));
+                }
+                SourcePinOutcome::Pinned => info = nats.fetch_info(stream, None).await?,
+                SourcePinOutcome::NotNeeded => {}
+            }
+        }
+        let Some(config) = change.updated_config(&info["config"]).filter(|_| change.fits_group(&info)) else {
             return Ok(false);
         };
-        nats.update_config(stream, consumer, &config).await?;
+        match (consumer, change.lowered_count()) {
+            (None, Some(count)) => nats.scale_down_stream(&info["config"], count).await?,
+            _ => nats.update_config(stream, consumer, &config).await?,
+        }
         Ok(true)
     }
 }

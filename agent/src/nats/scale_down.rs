@@ -44,11 +44,20 @@ impl NatsClient {
         stream: &str,
         consumer: Option<&str>,
     ) -> Result<Value, NatsServerRequestError> {
+        Ok(self.fetch_info(stream, consumer).await?["config"].clone())
+    }
+
+    /// Returns the `INFO` response for `stream`, or for its `consumer`.
+    pub async fn fetch_info(
+        &self,
+        stream: &str,
+        consumer: Option<&str>,
+    ) -> Result<Value, NatsServerRequestError> {
         let subject = match consumer {
             Some(consumer) => format!("CONSUMER.INFO.{stream}.{consumer}"),
             None => format!("STREAM.INFO.{stream}"),
         };
-        Ok(self.jetstream_request(&subject, &Value::Null).await?["config"].clone())
+        self.jetstream_request(&subject, &Value::Null).await
     }
 
     /// Applies the JSON configuration `config` to `stream`, or to its `consumer`. It never creates either.

@@ -39,14 +39,14 @@ impl NatsClient {
         &self,
         stream: &str,
     ) -> Result<SourcePinOutcome, NatsServerRequestError> {
-        let info = self.jetstream_request(&format!("STREAM.INFO.{stream}"), &Value::Null).await?;
+        let info = self.fetch_info(stream, None).await?;
         let Some(config) = config_with_start_times(&info) else { return Ok(SourcePinOutcome::NotNeeded) };
         if !has_caught_up_with_sources(&info) {
             // The stored messages show the position of a stream that is busy reading its sources.
             let is_empty = info["state"]["messages"] == 0;
             return Ok(if is_empty { SourcePinOutcome::SourcesBehind } else { SourcePinOutcome::NotNeeded });
         }
-        self.jetstream_request(&format!("STREAM.UPDATE.{stream}"), &config).await?;
+        self.update_config(stream, None, &config).await?;
         Ok(SourcePinOutcome::Pinned)
     }
 }

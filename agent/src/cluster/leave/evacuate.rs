@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 
 use forest_core::cluster_record::Credentials;
 use forest_core::reason::Reason;
-use forest_core::streams::{InventoryCompleteness, StreamInventory};
+use forest_core::streams::{InventoryCompleteness, StreamInventory, format_name_list};
 use forest_core::wait::Poller;
 
 use super::assess::{self, StreamMoveProgress};
@@ -47,8 +47,6 @@ const FORCED_PREREQUISITE_TIMEOUT: Duration = Duration::from_secs(90);
 const OBSTACLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time without progress after which a stream counts as unmovable, or the inventory as unreadable.
 const STALL_TIMEOUT: Duration = Duration::from_secs(120);
-/// Maximum number of streams that a message names.
-const MAX_NAMED_STREAMS: usize = 20;
 
 /// The progress of moving all streams off a leaving node.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -444,10 +442,8 @@ fn format_causes(causes: &BTreeMap<String, String>) -> String {
     format_list(causes.iter().map(|(stream, cause)| format!("{stream} ({cause})")))
 }
 
-fn format_list(items: impl ExactSizeIterator<Item = String>) -> String {
-    let omitted = items.len().saturating_sub(MAX_NAMED_STREAMS);
-    let list = items.take(MAX_NAMED_STREAMS).collect::<Vec<_>>().join(", ");
-    if omitted == 0 { list } else { format!("{list} and {omitted} more") }
+fn format_list(items: impl Iterator<Item = String>) -> String {
+    format_name_list(&items.collect::<Vec<_>>())
 }
 
 fn push_unique(list: &mut Vec<String>, name: &str) {

@@ -2,6 +2,10 @@
 //!
 //! A stream is restored first, and its consumers once all of its replicas are current, because a consumer cannot have
 //! more replicas than its stream. With too few nodes for the whole count, a stream gets one replica for each node.
+//!
+//! The server adds replicas only when the configured count rises. It can leave a group with fewer than that count: 2.12.8
+//! does so with a consumer whose stream was scaled down after a peer-remove, and 2.15.1 with a stream whose server was
+//! evacuated and then stayed. Such a group is first scaled down to the replicas that it has, and then restored.
 
 use forest_core::streams::scale_down::{
     ScalableObjectKind, ScaleDownRecord, config_scaled_to, configured_replicas,
@@ -20,7 +24,7 @@ pub(super) struct ReplicaRestoreLimits {
     pub(super) self_managed_streams: &'static [&'static str],
 }
 
-/// An update of a stream or a consumer that has a scale-down record.
+/// An update of a stream or a consumer that has a scale-down record or lacks replicas.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct ReplicaCountChange {
     pub(super) stream: String,
@@ -28,7 +32,8 @@ pub(super) struct ReplicaCountChange {
     pub(super) consumer: Option<String>,
     /// The replica count that is configured now.
     from: usize,
-    /// The new replica count. If it equals `from`, the update only removes an obsolete record.
+    /// The new replica count. If it equals `from`, the update only removes an obsolete record. If it is lower, it
+    /// is the number of replicas that the meta leader has assigned.
     to: usize,
 }
 
@@ -48,9 +53,26 @@ impl ReplicaCountChange {
             format!(
                 "{subject} has been reconfigured since it was scaled down, and keeps its replica count of {to}"
             )
+        } else if to < from {
+            format!(
+                "{subject} had only {to} of {from} replicas assigned, and is scaled down and up to get the others"
+            )
         } else {
             format!("scaled {subject} back up from {from} to {to} replicas")
         }
+    }
+
+    /// Returns whether the change lowers the replica count, and to what.
+    pub(super) fn lowered_count(&self) -> Option<usize> {
+        (self.to < self.from).then_some(self.to)
+    }
+
+    /// Returns whether the `STREAM.INFO` or `CONSUMER.INFO` response `info` allows the change. A group lacks replicas
+    /// for a good reason while 2.15 is adding them.
+    pub(super) fn fits_group(&self, info: &Value) -> bool {
+        let followers = info["cluster"]["replicas"].as_array().map_or(0, Vec::len);
+        self.lowered_count()
+            .is_none_or(|count| info["cluster"]["desired"].is_null() && followers + 1 == count)
     }
 
     /// Applies the change to the JSON configuration that the server reports now. Returns `None` if the change no longer
@@ -59,6 +81,9 @@ impl ReplicaCountChange {
         let kind =
             if self.consumer.is_some() { ScalableObjectKind::Consumer } else { ScalableObjectKind::Stream };
         let configured = configured_replicas(config);
+        if let Some(count) = self.lowered_count() {
+            return (configured == self.from).then(|| config_scaled_to(kind, config, count));
+        }
         match ScaleDownRecord::from_config(config)?.count_to_restore(kind, configured) {
             Some(desired) if configured == self.from && self.from < self.to && self.to <= desired => {
                 Some(config_scaled_to(kind, config, self.to))
@@ -69,12 +94,12 @@ impl ReplicaCountChange {
     }
 }
 
-/// Returns whether some stream or consumer has a scale-down record, or could have one that was not read.
+/// Returns whether some stream or consumer has a scale-down record, could have one that was not read, or needs one.
 pub(super) fn may_have_records(inventory: &StreamInventory) -> bool {
     let may_have_record = |replication: &ReplicationState| {
         replication.scaled_down_from.is_some()
             || replication.has_obsolete_scale_down_record
-            || replication.desired_replicas.is_none()
+            || replication.desired_replicas.is_none_or(|desired| desired > replication.replicas.len())
     };
     inventory.completeness == InventoryCompleteness::Unknown
         || inventory.streams.iter().any(|stream| {
@@ -106,6 +131,16 @@ pub(super) fn plan_replica_restore(
             let to = target.filter(|to| *to > from).or(is_obsolete.then_some(from))?;
             Some(ReplicaCountChange { stream: stream.name.clone(), consumer: consumer.cloned(), from, to })
         };
+        let fit_to_assigned = |consumer: Option<&String>, replication: &ReplicationState| {
+            let (from, to) = (replication.desired_replicas?, replication.replicas.len());
+            (to < from && from <= nodes && are_assigned_replicas_current(replication)).then(|| {
+                ReplicaCountChange { stream: stream.name.clone(), consumer: consumer.cloned(), from, to }
+            })
+        };
+        if !is_in_sync(&stream.replication) {
+            changes.extend(fit_to_assigned(None, &stream.replication));
+            continue;
+        }
         let target = stream.replication.scaled_down_from.and_then(reachable_count);
         if let Some(change) = change(None, &stream.replication, target) {
             changes.push(change);
@@ -114,6 +149,7 @@ pub(super) fn plan_replica_restore(
         changes.extend(stream.consumers.iter().filter_map(|consumer| {
             let target = consumer.replication.scaled_down_from.min(stream.replication.desired_replicas);
             change(Some(&consumer.name), &consumer.replication, target)
+                .or_else(|| fit_to_assigned(Some(&consumer.name), &consumer.replication))
         }));
     }
     changes
@@ -125,13 +161,17 @@ fn is_scalable(stream: &InventoryStream, limits: &ReplicaRestoreLimits) -> bool 
         && !limits.self_managed_streams.contains(&stream.name.as_str())
         // A new replica is a copy of the leader's.
         && stream.suspect_leader().is_none()
-        && is_in_sync(&stream.replication)
 }
 
 /// Returns whether exactly the configured number of replicas is current, which is not so during a move.
 fn is_in_sync(replication: &ReplicationState) -> bool {
     replication.availability == DataAvailability::Available
         && replication.desired_replicas == Some(replication.replicas.len())
+        && are_assigned_replicas_current(replication)
+}
+
+fn are_assigned_replicas_current(replication: &ReplicationState) -> bool {
+    replication.leader.is_some()
         && replication.replicas.iter().all(|replica| replica.state == ReplicaState::Current)
 }
 
@@ -186,6 +226,25 @@ mod tests {
         assert_eq!(plan(5, &three), [("consumer ORDERS > mail".to_owned(), 3)]);
         assert!(may_have_records(&inventory(3, &three, &one)));
         assert!(!may_have_records(&inventory(3, &three, &three)));
+    }
+
+    #[test]
+    fn group_that_lacks_assigned_replicas_is_scaled_down_to_them_unless_the_server_is_adding_some() {
+        let three = json!({"num_replicas": 3});
+        let mut short = inventory(3, &three, &three);
+        short.streams[0].consumers[0].replication.replicas.pop();
+        assert!(may_have_records(&short));
+        let changes = plan_replica_restore(&short, &ReplicaRestoreLimits::default());
+        assert_eq!(changes[0].subject(), "consumer ORDERS > mail");
+        assert_eq!(
+            changes[0].updated_config(&three),
+            Some(config_scaled_to(ScalableObjectKind::Consumer, &three, 2))
+        );
+        assert!(changes[0].fits_group(&json!({"cluster": {"replicas": [{}]}})));
+        assert!(!changes[0].fits_group(&json!({"cluster": {"replicas": [{}], "desired": {}}})));
+
+        short.streams[0].replication.replicas.pop();
+        assert_eq!(planned(&short, &ReplicaRestoreLimits::default()), [("stream ORDERS".to_owned(), 2)]);
     }
 
     #[test]

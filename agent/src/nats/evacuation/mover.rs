@@ -54,7 +54,7 @@ impl StreamMover {
         original: &mut OriginalReplicaCounts,
         context: Option<StreamEvacuationContext<'_>>,
     ) -> Result<PlannedStreamStep, NatsServerRequestError> {
-        let info = nats.jetstream_request(&format!("STREAM.INFO.{name}"), &Value::Null).await?;
+        let info = nats.fetch_info(name, None).await?;
         let stream = StreamStatus::from_json(&info).unwrap_or_default();
         let consumers = list_consumers(nats, name).await?;
         let topology =

@@ -303,7 +303,8 @@ impl ForgetDeadNodeCommand<'_> {
         let self_managed_streams = EngineProperties::of(self.settings).self_managed_streams;
         let node = self.node.as_str();
         for stream in &listing.streams {
-            let (is_too_wide, is_on_node) = (stream.replicas > max_replicas, stream.has_replica_on(node));
+            let is_too_wide = stream.replicas > max_replicas;
+            let is_on_node = stream.has_replica_on(node);
             let is_self_managed = self_managed_streams.contains(&stream.name.as_str());
             has_pending_streams |= is_too_wide || (is_on_node && !is_self_managed);
             if is_self_managed || stream.leader.as_deref().is_none_or(|leader| leader == node) {

@@ -54,7 +54,8 @@ impl NatsClient {
 /// Returns the configuration in the `STREAM.INFO` response `info` with every source starting at the time of the last
 /// message, or `None` if that is unnecessary.
 fn config_with_start_times(info: &Value) -> Option<Value> {
-    let (state, mut config) = (&info["state"], info["config"].clone());
+    let state = &info["state"];
+    let mut config = info["config"].clone();
     // A stream that has no such time reports the year 1.
     let last_time =
         Timestamp::deserialize(&state["last_ts"]).ok().filter(|time| *time > Timestamp::UNIX_EPOCH)?;

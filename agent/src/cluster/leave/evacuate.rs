@@ -382,7 +382,8 @@ impl EvacuationAttempt {
         inventory: &StreamInventory,
         request: &mut NodeLeaveRequest,
     ) {
-        let (node, now) = (sender.settings.node.as_str(), Instant::now());
+        let node = sender.settings.node.as_str();
+        let now = Instant::now();
         let mut previous = std::mem::take(&mut self.pending);
         request.pinned.retain(|name, _| inventory.stream(name).is_some());
         for stream in &inventory.streams {

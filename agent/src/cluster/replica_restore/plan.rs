@@ -132,7 +132,8 @@ pub(super) fn plan_replica_restore(
             Some(ReplicaCountChange { stream: stream.name.clone(), consumer: consumer.cloned(), from, to })
         };
         let fit_to_assigned = |consumer: Option<&String>, replication: &ReplicationState| {
-            let (from, to) = (replication.desired_replicas?, replication.replicas.len());
+            let from = replication.desired_replicas?;
+            let to = replication.replicas.len();
             (to < from && from <= nodes && are_assigned_replicas_current(replication)).then(|| {
                 ReplicaCountChange { stream: stream.name.clone(), consumer: consumer.cloned(), from, to }
             })

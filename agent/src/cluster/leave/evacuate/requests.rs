@@ -104,7 +104,7 @@ impl EvacuationRequestSender<'_> {
 
     /// Returns whether `stream` must change before this node can leave, or may have to.
     pub(super) fn is_affected(&self, stream: &InventoryStream) -> bool {
-        // Nobody knows where an offline stream is.
+        // The location of an offline stream is unknown.
         stream.replication.replicas.is_empty()
             || assess::count_replicas_on(stream, self.settings.node.as_str()) > 0
             || (self.is_too_wide(stream) && !self.is_self_managed(stream))
@@ -188,7 +188,8 @@ impl EvacuationRequestSender<'_> {
 
     /// Sends the request that the evacuation API needs for `stream` now. Returns its name if it was scaled down.
     async fn evacuate(&self, stream: &InventoryStream, state: &mut StreamRequestState) -> Option<String> {
-        let (name, node) = (stream.name.as_str(), self.settings.node.as_str());
+        let name = stream.name.as_str();
+        let node = self.settings.node.as_str();
         if !is_due(state.accepted_at) {
             return None;
         }

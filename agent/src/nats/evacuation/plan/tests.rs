@@ -132,7 +132,8 @@ fn stream_models() -> impl Strategy<Value = StreamModel> {
         let replicas = place(&nodes, first, configured);
         let mut model = StreamModel { nodes, configured, replicas, consumers: Vec::new() };
         for (index, (is_durable, count, first)) in consumers.into_iter().enumerate() {
-            let (name, count) = (format!("c{index}"), count.min(configured));
+            let name = format!("c{index}");
+            let count = count.min(configured);
             let config =
                 json!({"name": name, "durable_name": is_durable.then_some(&name), "num_replicas": count});
             let width = if count == 0 && is_durable { configured } else { count.max(1) };

@@ -166,6 +166,18 @@ pub enum AgentCliSubcommand {
     /// List the streams of the whole forest and the state of their replicas (/streams)
     #[command(after_help = "Examples:\n  forest-agent streams\n  forest-agent streams --json")]
     Streams(CommonArgs),
+    /// Compare the contents of each stream's replicas in the whole forest, and optionally repair them
+    #[command(
+        after_help = "Examples:\n  forest-agent verify\n  forest-agent verify --stream ORDERS --repair"
+    )]
+    Verify {
+        /// The streams and the repair options.
+        #[command(flatten)]
+        args: VerifyArgs,
+        /// Options shared by all commands.
+        #[command(flatten)]
+        common: CommonArgs,
+    },
     /// Print a shell completion script
     #[command(after_help = "Examples:\n  forest-agent completions bash >> ~/.bashrc")]
     Completions {
@@ -239,6 +251,23 @@ pub struct CommonArgs {
     pub json: bool,
 }
 
+/// Arguments of `forest-agent verify`.
+#[derive(Debug, Args)]
+pub struct VerifyArgs {
+    /// Verify only this stream; can be repeated
+    #[arg(long, value_name = "STREAM")]
+    pub stream: Vec<String>,
+    /// Rebuild each replica that differs from an agreeing majority
+    #[arg(long)]
+    pub repair: bool,
+    /// Repair even if that discards messages that the majority lacks
+    #[arg(long, requires = "repair")]
+    pub accept_data_loss: bool,
+    /// Exit with 0 even if replicas differ or could not be compared
+    #[arg(long)]
+    pub exit_zero: bool,
+}
+
 impl AgentCliSubcommand {
     /// Returns whether the command must be refused if the node's state has an unknown format. Only commands that cannot
     /// change the state are exempt, so that an operator can still diagnose the node.
@@ -265,6 +294,7 @@ impl AgentCliSubcommand {
             | Self::Leave { common, .. }
             | Self::Restart { common, .. }
             | Self::Promote { common, .. }
+            | Self::Verify { common, .. }
             | Self::Forget { common, .. }
             | Self::ImportStore { common, .. }
             | Self::Upgrade { common, .. }

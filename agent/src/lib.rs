@@ -36,6 +36,7 @@ mod state_file;
 mod steps;
 mod store_import;
 mod stream_inventory;
+mod stream_verify;
 mod supervisor;
 mod systemd;
 #[doc(hidden)]

@@ -24,7 +24,7 @@ pub enum CliExitCode {
     Failed = 1,
     /// The command line is invalid.
     Usage = 2,
-    /// The forest, node or user does not exist.
+    /// The forest, node, stream or user does not exist.
     NotFound = 3,
     /// The command ran, but the forest is not healthy.
     Unhealthy = 4,
@@ -112,10 +112,13 @@ impl CliError {
     pub fn exit_kind(&self) -> CliExitCode {
         match self.reason {
             Reason::Usage | Reason::ConfirmationNeeded => CliExitCode::Usage,
-            Reason::ForestUnknown | Reason::NodeUnknown | Reason::UserUnknown => CliExitCode::NotFound,
-            Reason::NotHealthy | Reason::ReplicasBehind | Reason::RotationUnfinished => {
-                CliExitCode::Unhealthy
+            Reason::ForestUnknown | Reason::NodeUnknown | Reason::StreamUnknown | Reason::UserUnknown => {
+                CliExitCode::NotFound
             }
+            Reason::NotHealthy
+            | Reason::ReplicasBehind
+            | Reason::RotationUnfinished
+            | Reason::StreamDiverged => CliExitCode::Unhealthy,
             Reason::ConfigInvalid | Reason::ConfigUnreadable => CliExitCode::Config,
             _ => CliExitCode::Failed,
         }

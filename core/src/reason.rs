@@ -396,6 +396,9 @@ reasons! {
     /// A stream is assigned to fewer nodes than its configured number of replicas.
     StreamUnderReplicated = "stream_under_replicated",
         "add a node with morpheus grow FOREST --nodes 1, and the server places the missing replica on it";
+    /// A replica of a stream lacks messages that another one has, or has other contents.
+    StreamDiverged = "stream_diverged",
+        "run morpheus verify FOREST --repair before you add, remove or replace a node";
     /// A stream has fewer than three replicas in a forest of three or more nodes. This is only a notice.
     StreamNotFaultTolerant = "stream_not_fault_tolerant",
         "to keep a stream available when a node fails, run nats stream edit STREAM --replicas 3";
@@ -471,6 +474,10 @@ reasons! {
     NameTaken = "name_taken", "choose another name";
     /// The forest has no such node.
     NodeUnknown = "node_unknown", "choose one of the listed nodes";
+    /// The forest has no such stream.
+    StreamUnknown = "stream_unknown", "run morpheus streams FOREST to list the streams";
+    /// The replicas of some streams could not be compared, for example because one is not running.
+    VerificationIncomplete = "verification_incomplete", "run morpheus doctor FOREST, and verify again";
     /// The forest has no such user.
     UserUnknown = "user_unknown", "choose one of the listed users";
     /// The command needs confirmation, but is not running interactively.

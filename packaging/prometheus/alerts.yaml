@@ -60,6 +60,13 @@ groups:
         annotations:
           summary: "streams with missing replicas in {{ $labels.forest_id }}: {{ $value }}"
           next: "morpheus doctor {{ $labels.forest_id }}"
+      - alert: ForestStreamDiverged
+        expr: max by (forest_id) (forest_agent_stream_problems{reason="stream_diverged"} * on (instance, job) group_left (forest_id) forest_agent_node_info) > 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "streams whose replicas differ in {{ $labels.forest_id }}: {{ $value }}"
+          next: "morpheus verify {{ $labels.forest_id }} --repair"
       - alert: ForestStreamReplicaBehind
         expr: max by (forest_id) (forest_agent_stream_replicas_behind * on (instance, job) group_left (forest_id) forest_agent_node_info) > 0
         for: 10m

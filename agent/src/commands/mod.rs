@@ -21,6 +21,7 @@ mod status;
 mod streams;
 mod uninstall;
 mod upgrade;
+mod verify;
 
 use std::ffi::{OsStr, OsString};
 use std::path::{Path, PathBuf};
@@ -180,6 +181,7 @@ pub fn run(cli: &AgentCli, environment: &ProcessEnv) -> ExitCode {
         }
         AgentCliSubcommand::Upgrade { args, common } => upgrade::run(&settings, common, environment, args),
         AgentCliSubcommand::Streams(common) => streams::run(&settings, common),
+        AgentCliSubcommand::Verify { args, common } => verify::run(&settings, common, args),
         AgentCliSubcommand::Status { wait, common } => status::run(&settings, common, environment, *wait),
     };
     report_result(result, common.json)

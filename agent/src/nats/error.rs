@@ -126,7 +126,7 @@ impl From<ErrorCode> for NatsApiErrorKind {
         match err_code {
             ErrorCode::STREAM_NOT_FOUND => Self::StreamNotFound,
             ErrorCode::NO_MESSAGE_FOUND => Self::MessageNotFound,
-            ErrorCode::CONSUMER_NOT_FOUND => Self::ConsumerNotFound,
+            ErrorCode::CONSUMER_NOT_FOUND | ErrorCode::CONSUMER_DOES_NOT_EXIST => Self::ConsumerNotFound,
             ErrorCode::STREAM_WRONG_LAST_SEQUENCE | ErrorCode::STREAM_WRONG_LAST_SEQUENCE_CONSTANT => {
                 Self::WrongLastSequence
             }

@@ -53,6 +53,16 @@ impl NatsClient {
         hedge_request(|| self.request("$JS.API.STREAM.NAMES", "".into(), request_timeout)).await.map(drop)
     }
 
+    /// Asks the leader of `stream` to hand over to the replica on `node`.
+    pub async fn transfer_stream_leadership(
+        &self,
+        stream: &str,
+        node: &str,
+    ) -> Result<(), NatsServerRequestError> {
+        let request = json!({"placement": {"preferred": node}});
+        self.jetstream_request(&format!("STREAM.LEADER.STEPDOWN.{stream}"), &request).await.map(drop)
+    }
+
     /// Returns the names of all streams known to the meta group.
     pub async fn stream_names(&self) -> Result<Vec<String>, NatsServerRequestError> {
         hedge_request(|| self.fetch_all_pages("STREAM.NAMES")).await

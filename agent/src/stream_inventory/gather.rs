@@ -14,7 +14,7 @@ use forest_core::streams::{AssignedStreams, StreamInventory, StreamServerRespons
 use futures::future::join_all;
 use serde_json::json;
 use tokio::sync::{Mutex, watch};
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use crate::config::AgentSettings;
 use crate::engine::EngineProperties;
@@ -26,6 +26,8 @@ use crate::node::{NodeStatusSnapshot, ObservedNodeState, SystemAccountEndpoint};
 /// Timeout for reading the servers, and again for listing the consumers. Both together must stay below the five seconds
 /// in which the health server has to respond.
 const PHASE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Pause between the two readings that confirm unequal message counts. Followers apply a change within milliseconds.
+const SECOND_READING_DELAY: Duration = Duration::from_millis(500);
 /// Time for which an inventory is reused, so that many callers put no more load on the servers than one.
 const CACHE_TTL: Duration = Duration::from_secs(1);
 /// Number of `CONSUMER.NAMES` requests that are in flight at once.
@@ -62,31 +64,57 @@ impl StreamInventoryGatherer {
         if let Some(cached) = latest.as_ref().filter(|cached| cached.finished_at.elapsed() < CACHE_TTL) {
             return Arc::clone(&cached.inventory);
         }
-        let (responses, names) = tokio::join!(self.read_servers(), within_timeout(self.list_streams()));
-        let assigned = match names {
-            Ok((nats, names)) => list_consumers(&nats, names, &responses).await,
-            Err(err) => AssignedStreams::Unlisted(err.cause.to_string()),
+        let (responses, names) =
+            tokio::join!(self.read_servers(PHASE_TIMEOUT), within_timeout(self.list_streams()));
+        let listing = async {
+            match names {
+                Ok((nats, names)) => list_consumers(&nats, names, &responses).await,
+                Err(err) => AssignedStreams::Unlisted(err.cause.to_string()),
+            }
         };
-        let inventory = Arc::new(StreamInventory::build(&responses, &assigned));
+        let (assigned, later) = tokio::join!(listing, self.read_again_if_counts_differ(&responses));
+        let mut inventory = StreamInventory::build(&responses, &assigned);
+        if let Some(later) = later {
+            inventory.mark_unequal_counts(&responses, &later);
+        }
+        let inventory = Arc::new(inventory);
         *latest = Some(CachedInventory { finished_at: Instant::now(), inventory: Arc::clone(&inventory) });
         inventory
     }
 
-    /// Asks the meta leader for the names of all streams, and returns them with the connection that was used.
-    async fn list_streams(&self) -> Result<(NatsClient, Vec<String>), NatsServerRequestError> {
+    /// Returns a second reading if one is needed to tell a diverged replica from traffic.
+    #[expect(clippy::disallowed_methods, reason = "the comparison needs a minimum time between the readings")]
+    async fn read_again_if_counts_differ(
+        &self,
+        first: &StreamServerResponses,
+    ) -> Option<StreamServerResponses> {
+        if !first.has_unequal_counts() {
+            return None;
+        }
+        sleep(SECOND_READING_DELAY).await;
+        Some(self.read_servers(PHASE_TIMEOUT.saturating_sub(SECOND_READING_DELAY)).await)
+    }
+
+    /// Connects to the local server as a client of the forest's own account.
+    pub(super) async fn connect(&self) -> Result<NatsClient, NatsServerRequestError> {
         // NimsForest listens on a random port.
         let address =
             self.snapshots.borrow().proxy_target.map_or(self.settings.listen.client, |target| target.address);
-        let nats = NatsClient::connect(address, PHASE_TIMEOUT).await?;
+        NatsClient::connect(address, PHASE_TIMEOUT).await
+    }
+
+    /// Asks the meta leader for the names of all streams, and returns them with the connection that was used.
+    async fn list_streams(&self) -> Result<(NatsClient, Vec<String>), NatsServerRequestError> {
+        let nats = self.connect().await?;
         let names = nats.stream_names().await?;
         Ok((nats, names))
     }
 
-    async fn read_servers(&self) -> StreamServerResponses {
+    async fn read_servers(&self, time_limit: Duration) -> StreamServerResponses {
         let peers = self.observed.borrow().share.peers().peers.clone();
         let started_at = Instant::now();
-        let reader = within_timeout(self.connect_reader()).await;
-        let remaining = PHASE_TIMEOUT.saturating_sub(started_at.elapsed());
+        let reader = timeout(time_limit, self.connect_reader()).await.unwrap_or_else(|_| Err(timed_out()));
+        let remaining = time_limit.saturating_sub(started_at.elapsed());
         let local = (self.settings.node.to_string(), None);
         let nodes = peers.iter().map(|peer| (peer.id.to_string(), Some(peer))).chain([local]);
         let mut reads = Vec::new();

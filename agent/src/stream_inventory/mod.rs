@@ -1,8 +1,9 @@
-//! Gathers the forest's stream inventory ([`forest_core::streams`]) and monitors it for problems. It only reads, and
-//! every request has a timeout.
+//! Gathers the forest's stream inventory ([`forest_core::streams`]) and monitors it for problems. It changes only
+//! streams whose leader is a suspect replica, and every request has a timeout.
 
 mod gather;
 mod monitor;
+mod suspect_leaders;
 
 pub use gather::StreamInventoryGatherer;
 pub use monitor::{StreamHealthReceiver, run_stream_monitor};

@@ -12,6 +12,7 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use super::StreamInventoryGatherer;
+use super::suspect_leaders::SuspectLeaderGuard;
 use crate::node::NodeStatusSnapshot;
 
 /// Number of nodes of a forest that monitor its streams.
@@ -67,11 +68,13 @@ pub async fn run_stream_monitor(
     health: watch::Sender<Option<StreamHealthReport>>,
 ) {
     let mut tracker = StreamProblemTracker::default();
+    let mut suspects = SuspectLeaderGuard::default();
     loop {
         let indicators = StreamChangeIndicators::from_snapshot(&snapshots.borrow());
         let started_at = Instant::now();
         let report = if indicators.is_monitoring_node {
             let inventory = gatherer.gather().await;
+            suspects.observe(&inventory);
             Some(tracker.observe(&inventory, Instant::now()))
         } else {
             // Nothing is known about the time in between, so no problem can count as having lasted through it.
@@ -83,6 +86,7 @@ pub async fn run_stream_monitor(
             health.send_replace(report);
         }
         if indicators.is_monitoring_node {
+            suspects.transfer_leadership(&gatherer).await;
             sleep(pause).await;
         }
         if !tracker.has_recent_problem(Instant::now()) {

@@ -24,6 +24,7 @@ mod teardown;
 mod upgrade;
 mod use_forest;
 mod user;
+mod verify;
 mod watch;
 
 use std::path::Path;
@@ -85,6 +86,8 @@ pub enum Command {
     Status(status::StatusArgs),
     /// List the streams and consumers of a forest, and the state of their replicas
     Streams(streams::ListStreamsArgs),
+    /// Compare the contents of each stream's replicas, and optionally repair them
+    Verify(verify::VerifyStreamsArgs),
     /// Show a live dashboard of a forest's nodes, load and events
     Watch(watch::WatchDashboardArgs),
     /// Diagnose a forest and list its problems with remedies, the most urgent first
@@ -145,6 +148,7 @@ pub async fn run(cli: Cli, env: &EnvironmentVariables, ui: &Ui) -> Result<CliCom
         Command::Use(args) => use_forest::run(&args, cx),
         Command::Status(args) => args.run_or_watch(cx).await,
         Command::Streams(args) => run_on_forest(&args.forest, &args, cx).await,
+        Command::Verify(args) => run_on_forest(&args.forest, &args, cx).await,
         Command::Watch(args) => run_on_forest(&args.forest, &args, cx).await,
         Command::Open(args) => run_on_forest(&args.forest, &args, cx).await,
         Command::Doctor(args) => run_on_forest(&args.forest, &args, cx).await,

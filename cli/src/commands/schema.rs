@@ -7,6 +7,7 @@ use forest_core::agent_yaml::AgentYaml;
 use forest_core::health::HealthReport;
 use forest_core::output::{self as agent, CompletionsOutput, ErrorOutput};
 use forest_core::streams::StreamInventory;
+use forest_core::streams::verification::VerificationReport;
 use forest_core::suggest::closest_match;
 use forest_core::yaml::ConfigFile;
 use schemars::generate::SchemaSettings;
@@ -15,7 +16,7 @@ use schemars::{JsonSchema, Schema};
 use serde::Serialize;
 
 use super::user::output::{UserAddOutput, UserFromOutput, UserListOutput, UserRemoveOutput, UserShowOutput};
-use super::{VersionOutput, config, connect, doctor, env, events, list, open, streams, use_forest};
+use super::{VersionOutput, config, connect, doctor, env, events, list, open, streams, use_forest, verify};
 use crate::config::ConfigYaml;
 use crate::error::CliError;
 use crate::forest::logs::LogLine;
@@ -70,6 +71,7 @@ const OUTPUT_SCHEMAS: &[NamedSchema] = &[
     output::<UserListOutput<'_>>("user-list", "morpheus user list"),
     output::<UserRemoveOutput<'_>>("user-remove", "morpheus user remove"),
     output::<UserShowOutput<'_>>("user-show", "morpheus user show"),
+    output::<verify::VerifyOutput<'_>>("verify", "morpheus verify"),
     output::<VersionOutput>("version", "morpheus version"),
     output::<events::NodeEventOutput<'_>>("watch", "one line of morpheus watch"),
     output::<agent::CheckOutput>("check", "forest-agent check"),
@@ -85,6 +87,7 @@ const OUTPUT_SCHEMAS: &[NamedSchema] = &[
     output::<agent::RestartOutput>("restart", "forest-agent restart"),
     output::<agent::UninstallOutput>("uninstall", "forest-agent uninstall"),
     output::<agent::UpgradeOutput>("upgrade", "forest-agent upgrade"),
+    output::<VerificationReport>("verification-report", "forest-agent verify"),
     output::<agent::AgentEventsResponse>("events", "GET /events"),
     output::<agent::ForestHealthResponse>("forest", "GET /forest"),
     output::<HealthReport>("health", "GET /health, forest-agent status"),

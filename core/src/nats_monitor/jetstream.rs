@@ -231,10 +231,19 @@ impl StreamConfig {
     /// Returns whether retention or limits remove the stream's messages automatically.
     #[must_use]
     pub fn removes_messages(&self) -> bool {
-        let limits = [self.max_age, self.max_msgs, self.max_bytes, self.max_msgs_per_subject];
-        self.retention.as_ref().is_some_and(|retention| retention != "limits")
-            || limits.into_iter().any(|limit| limit > 0)
-            || self.allow_msg_ttl
+        !self.has_limits_retention() || self.removes_oldest_messages() || self.max_msgs_per_subject > 0
+    }
+
+    /// Returns whether the stream's messages expire, or are removed when the whole stream reaches a limit.
+    #[must_use]
+    pub fn removes_oldest_messages(&self) -> bool {
+        self.allow_msg_ttl || [self.max_age, self.max_msgs, self.max_bytes].into_iter().any(|limit| limit > 0)
+    }
+
+    /// Returns whether the stream keeps messages that have been consumed.
+    #[must_use]
+    pub fn has_limits_retention(&self) -> bool {
+        self.retention.as_deref().is_none_or(|retention| retention == "limits")
     }
 }
 

@@ -10,6 +10,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::divergence::{ReplicaSuspicion, failed_replicas};
 use super::scale_down::{ScalableObjectKind, ScaleDownRecord};
 use super::{
     ConsumerProgress, ConsumerSettings, DataAvailability, InventoryCompleteness, InventoryConsumer,
@@ -55,6 +56,19 @@ impl StreamServerResponses {
             .map(|stream| (stream.name.as_str(), stream.replication.availability))
             .collect();
         streams.sort_by_key(|name| reported.get(name.as_str()).copied());
+    }
+
+    /// Returns the reports of each stream that some server runs, by the stream's name in the inventory.
+    pub(super) fn reports_by_stream(&self) -> BTreeMap<String, BTreeMap<&str, &StreamDetail>> {
+        let mut reports: BTreeMap<String, ReportsByNode<'_, StreamDetail>> = BTreeMap::new();
+        for (node, jsz) in &self.servers {
+            for account in &jsz.account_details {
+                for stream in &account.stream_detail {
+                    reports.entry(account.qualified_name(stream)).or_default().insert(node, stream);
+                }
+            }
+        }
+        reports
     }
 
     /// Returns whether `node` was not read although its server may be running.
@@ -152,8 +166,13 @@ impl StreamServerResponses {
         if let Some(StreamDetail { config, .. }) = best {
             replication.read_scale_down(ScalableObjectKind::Stream, &config.metadata, config.num_replicas);
         }
+        // A stream that was scaled down to one replica has nothing left to differ from.
+        let replicated = best.filter(|best| best.config.num_replicas > 1);
+        let failed = replicated.map(|best| failed_replicas(&best.config.metadata)).unwrap_or_default();
         for replica in &mut replication.replicas {
             replica.contents = reports.get(replica.node_id.as_str()).map(|report| report.state.into());
+            replica.suspicion =
+                failed.contains(replica.node_id.as_str()).then_some(ReplicaSuspicion::FailedVerification);
         }
         let mut consumers: BTreeMap<&str, ReportsByNode<'_, ConsumerInfo>> =
             assigned.iter().map(|name| (name.as_str(), BTreeMap::new())).collect();
@@ -222,14 +241,9 @@ impl StreamInventory {
             AssignedStreams::PartlyListed(listed, error) => (Some(listed), Some(error.clone())),
             AssignedStreams::Unlisted(error) => (None, Some(error.clone())),
         };
-        let mut reports: BTreeMap<String, ReportsByNode<'_, StreamDetail>> =
-            listed.into_iter().flatten().map(|(name, _)| (name.clone(), BTreeMap::new())).collect();
-        for (node, jsz) in &responses.servers {
-            for account in &jsz.account_details {
-                for stream in &account.stream_detail {
-                    reports.entry(account.qualified_name(stream)).or_default().insert(node, stream);
-                }
-            }
+        let mut reports = responses.reports_by_stream();
+        for (name, _) in listed.into_iter().flatten() {
+            reports.entry(name.clone()).or_default();
         }
         let streams = reports.iter().map(|(name, reports)| {
             let consumers = listed.and_then(|listed| listed.get(name)).map_or(&[][..], Vec::as_slice);
@@ -305,10 +319,8 @@ fn stream_settings(stream: &StreamDetail) -> StreamSettings {
 /// except for an ephemeral consumer of a stream with `limits` retention, which gets one replica.
 fn desired_consumer_replicas(consumer: &ConsumerInfo, stream: &StreamDetail) -> usize {
     let stream_replicas = stream.config.num_replicas.max(1);
-    let has_limits_retention =
-        stream.config.retention.as_deref().is_none_or(|retention| retention == "limits");
     match consumer.config.num_replicas {
-        0 if consumer.config.durable_name.is_none() && has_limits_retention => 1,
+        0 if consumer.config.durable_name.is_none() && stream.config.has_limits_retention() => 1,
         0 => stream_replicas,
         count => count.min(stream_replicas),
     }

@@ -2,20 +2,57 @@
 //!
 //! The server copies a new replica from the stream's leader, gaps included, and reports a damaged replica as current. A
 //! suspect replica must therefore not lead while another one is built.
+//!
+//! Servers are never read at exactly the same moment, so the counts of a busy stream differ all the time. A replica is
+//! suspected only if two readings, a short time apart, rule that explanation out.
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeSet;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 
-use super::InventoryStream;
+use super::{InventoryStream, ReplicaState, StreamInventory, StreamServerResponses};
+use crate::nats_monitor::{JetStreamMetadata, StreamConfig, StreamDetail, StreamState};
+
+/// Key in a stream's metadata for the comma-separated nodes whose replicas failed verification. Every server reports the
+/// metadata, so all agents know the result, even after they or the servers restart.
+const FAILED_REPLICAS_KEY: &str = "forest.suspect_replicas";
+/// The smallest steady difference that counts as evidence under traffic. A bucket of locks can show a smaller one twice
+/// in a row by chance.
+const MIN_STEADY_DIFFERENCE: u64 = 16;
 
 /// The evidence that a replica has diverged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum ReplicaSuspicion {
-    /// Its message count differs from that of the other replicas at the same position in the stream.
+    /// It has fewer messages than another replica at the same position in the stream.
     MessageCount,
     /// `verify` found that its content differs, and it has not been repaired since.
     FailedVerification,
+}
+
+/// Returns the nodes whose replicas failed the last verification of the stream with this `metadata`.
+#[must_use]
+pub fn failed_replicas(metadata: &JetStreamMetadata) -> BTreeSet<&str> {
+    metadata.get(FAILED_REPLICAS_KEY).into_iter().flat_map(|nodes| nodes.split(',')).collect()
+}
+
+/// Returns the JSON configuration of a stream with the record that exactly the replicas on `nodes` failed verification.
+#[must_use]
+pub fn config_with_failed_replicas(config: &Value, nodes: &BTreeSet<&str>) -> Value {
+    let mut metadata = config["metadata"].as_object().cloned().unwrap_or_default();
+    metadata.retain(|key, _| key != FAILED_REPLICAS_KEY);
+    if !nodes.is_empty() {
+        let nodes: Vec<_> = nodes.iter().copied().collect();
+        metadata.insert(FAILED_REPLICAS_KEY.to_owned(), nodes.join(",").into());
+    }
+    let mut fields = config.as_object().cloned().unwrap_or_default();
+    fields.insert("metadata".to_owned(), metadata.into());
+    fields.into()
 }
 
 impl InventoryStream {
@@ -31,4 +68,120 @@ impl InventoryStream {
     pub fn suspect_leader(&self) -> Option<&str> {
         self.replication.leader.as_deref().filter(|leader| self.suspect_replicas().contains(leader))
     }
+
+    /// Returns the node that should take over from a leader that is suspect now and was so in the `earlier` inventory.
+    #[must_use]
+    pub fn intact_successor(&self, earlier: &Self) -> Option<&str> {
+        self.suspect_leader().filter(|leader| earlier.suspect_replicas().contains(leader))?;
+        // The server can call a new replica current while it is still empty.
+        let required_seq = earlier.contents?.last_seq;
+        let successor = self.replication.followers().find(|replica| {
+            replica.suspicion.is_none()
+                && replica.state == ReplicaState::Current
+                && replica.contents.is_some_and(|contents| contents.last_seq >= required_seq)
+        });
+        successor.map(|replica| replica.node_id.as_str())
+    }
+}
+
+impl StreamServerResponses {
+    /// Returns whether the replicas of some stream differ in a way that a second reading could confirm as divergence.
+    /// Replicas that differ only by the messages that were just appended do not.
+    #[must_use]
+    pub fn has_unequal_counts(&self) -> bool {
+        self.reports_by_stream().values().any(|reports| {
+            let counts: BTreeSet<_> =
+                reports.values().map(|report| (removed(report.state), holes(report.state))).collect();
+            counts.len() > 1
+        })
+    }
+}
+
+impl StreamInventory {
+    /// Marks the replicas that lack messages according to two readings of the servers. The pause between the readings
+    /// must be long enough for a follower to apply what its leader has applied.
+    pub fn mark_unequal_counts(&mut self, earlier: &StreamServerResponses, later: &StreamServerResponses) {
+        let earlier = earlier.reports_by_stream();
+        let later = later.reports_by_stream();
+        for stream in &mut self.streams {
+            let Some((earlier, later)) = earlier.get(&stream.name).zip(later.get(&stream.name)) else {
+                continue;
+            };
+            let newest_seq = earlier.values().map(|report| report.state.last_seq).max().unwrap_or_default();
+            let read_twice = |node: &str| ReplicaReadings::new(earlier.get(node)?, later.get(node)?);
+            let replicas = &mut stream.replication.replicas;
+            let all: Vec<_> = replicas.iter().filter_map(|replica| read_twice(&replica.node_id)).collect();
+            for replica in replicas {
+                if let Some(own) = read_twice(&replica.node_id)
+                    && all.iter().any(|other| own.lacks_messages_of(other, newest_seq))
+                {
+                    replica.suspicion.get_or_insert(ReplicaSuspicion::MessageCount);
+                }
+            }
+        }
+    }
+}
+
+/// The state of one replica in two readings.
+struct ReplicaReadings<'a> {
+    config: &'a StreamConfig,
+    earlier: StreamState,
+    later: StreamState,
+}
+
+impl<'a> ReplicaReadings<'a> {
+    /// Returns `None` if the stream was recreated between the readings.
+    fn new(earlier: &'a StreamDetail, later: &StreamDetail) -> Option<Self> {
+        let readings = Self { config: &earlier.config, earlier: earlier.state, later: later.state };
+        (earlier.created == later.created).then_some(readings)
+    }
+
+    /// Returns whether this replica lacks messages that `other` has. `newest_seq` is the highest last sequence number
+    /// of any replica in the earlier reading.
+    fn lacks_messages_of(&self, other: &Self, newest_seq: u64) -> bool {
+        let is_at_rest = [self, other]
+            .iter()
+            .all(|replica| replica.earlier == replica.later && replica.later.last_seq == newest_seq);
+        // A replica that has stored a later message has also applied every removal that preceded it.
+        if !is_at_rest && other.later.last_seq <= newest_seq {
+            return false;
+        }
+        // Each server applies the limits by itself, with its own clock, so an older tail is no evidence.
+        let older_tail = |own: StreamState, other: StreamState| match self.config.removes_oldest_messages() {
+            true => own.first_seq.saturating_sub(other.first_seq),
+            false => 0,
+        };
+        // The number of removed messages only grows, and appending does not change it.
+        let explained = removed(other.later).saturating_add(older_tail(self.earlier, other.later));
+        if removed(self.earlier) > explained {
+            return true;
+        }
+        // Rapid removals hide a gap from that test. But a key-value bucket keeps its size, and a stream at its limit
+        // keeps its holes, so these can be compared. The size of a queue varies too much.
+        if !self.config.has_limits_retention() || !(is_at_rest || self.later.last_seq > newest_seq) {
+            return false;
+        }
+        let is_steady = |measure: fn(StreamState) -> u64| {
+            [self, other].iter().all(|replica| measure(replica.earlier) == measure(replica.later))
+        };
+        let threshold = if is_at_rest { 1 } else { MIN_STEADY_DIFFERENCE };
+        let tail = older_tail(self.earlier, other.earlier).max(older_tail(self.later, other.later));
+        let fewer_messages = other.later.messages.saturating_sub(self.later.messages).saturating_sub(tail);
+        let own_tail = older_tail(other.later, self.later);
+        // A tail that only this replica still has can contain holes, unless the other replica has none at all.
+        let tail_holes = if holes(other.later) == 0 && self.config.max_age <= 0 { 0 } else { own_tail };
+        let more_holes = holes(self.later).saturating_sub(holes(other.later)).saturating_sub(tail_holes);
+        (is_steady(|state| state.messages) && fewer_messages >= threshold)
+            || (is_steady(holes) && more_holes >= threshold)
+    }
+}
+
+/// Returns the number of messages that a replica no longer has.
+fn removed(state: StreamState) -> u64 {
+    state.last_seq.saturating_sub(state.messages)
+}
+
+/// Returns the number of messages that are absent between a replica's first and last one.
+fn holes(state: StreamState) -> u64 {
+    removed(state).saturating_sub(state.first_seq.saturating_sub(1))
 }

@@ -6,13 +6,14 @@
 
 mod build;
 mod compare;
-mod divergence;
+pub mod divergence;
 mod problems;
 mod restart;
 pub mod scale_down;
 mod table;
 #[cfg(test)]
 mod tests;
+pub mod verification;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -298,6 +299,7 @@ impl InventoryReplica {
     #[must_use]
     pub fn remark(&self) -> Option<String> {
         match self.state {
+            _ if self.suspicion.is_some() && self.is_running() => Some("suspect".to_owned()),
             ReplicaState::Current | ReplicaState::Leaderless => None,
             ReplicaState::Behind if self.lag > 0 => Some(format!("{} behind", self.lag)),
             ReplicaState::Behind => Some("behind".to_owned()),
@@ -317,6 +319,13 @@ impl ReplicationState {
     /// Returns the replicas other than the leader's.
     pub fn followers(&self) -> impl Iterator<Item = &InventoryReplica> {
         self.replicas.iter().filter(|replica| self.leader.as_ref() != Some(&replica.node_id))
+    }
+
+    /// Returns the word that tables show as the state. The lack of a leader takes precedence over divergence.
+    #[must_use]
+    pub fn state_label(&self) -> &'static str {
+        let has_suspect = self.replicas.iter().any(|replica| replica.suspicion.is_some());
+        if has_suspect && self.leader.is_some() { "diverged" } else { self.availability.label() }
     }
 
     /// Formats the running and the configured number of replicas, such as `2/3` or `1/1 (scaled down from 3)`.

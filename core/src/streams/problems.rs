@@ -60,12 +60,13 @@ pub struct StreamProblem {
 
 impl StreamHealthReport {
     /// The reason codes of stream problems with their severities, the most urgent first.
-    pub const REASONS: [(Reason, HealthStatus); 9] = [
+    pub const REASONS: [(Reason, HealthStatus); 10] = [
         // A full store comes first, because it makes its replicated streams leaderless.
         (Reason::StoreFull, HealthStatus::Fail),
         (Reason::StreamOffline, HealthStatus::Fail),
         (Reason::StreamLeaderless, HealthStatus::Fail),
         (Reason::ConsumerUnavailable, HealthStatus::Fail),
+        (Reason::StreamDiverged, HealthStatus::Warn),
         (Reason::StreamReplicaDown, HealthStatus::Warn),
         (Reason::StreamUnderReplicated, HealthStatus::Warn),
         (Reason::StoreNearlyFull, HealthStatus::Warn),
@@ -109,6 +110,7 @@ impl StreamProblem {
             Some(Reason::StreamLeaderless) => {
                 ("stream", format!("{has} no leader and cannot accept messages"))
             }
+            Some(Reason::StreamDiverged) => ("stream", format!("{has} replicas that differ")),
             Some(Reason::StreamReplicaDown) => ("stream", format!("{has} a replica that is not running")),
             Some(Reason::StreamUnderReplicated) => {
                 ("stream", format!("{has} fewer replicas than configured"))
@@ -266,6 +268,10 @@ fn find_problems(inventory: &StreamInventory) -> Vec<ProblemSighting> {
             DataAvailability::Unknown | DataAvailability::Available => None,
         };
         found.extend(reason.map(|reason| ProblemSighting::new(reason, stream.name.clone(), nodes)));
+        let suspects: Vec<_> = stream.suspect_replicas().into_iter().map(str::to_owned).collect();
+        if !suspects.is_empty() {
+            found.push(ProblemSighting::new(Reason::StreamDiverged, stream.name.clone(), suspects));
+        }
         let has_few_replicas =
             replication.desired_replicas.is_some_and(|count| count < FAULT_TOLERANT_REPLICAS);
         if has_few_replicas && node_count >= FAULT_TOLERANT_REPLICAS {

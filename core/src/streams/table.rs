@@ -1,6 +1,6 @@
 //! The rows of the stream and consumer tables that the commands print. The cells are not sanitized.
 
-use super::{InventoryConsumer, InventoryStream, ReplicationState};
+use super::{InventoryConsumer, InventoryReplica, InventoryStream, ReplicationState};
 use crate::size;
 
 impl InventoryStream {
@@ -71,15 +71,16 @@ impl InventoryConsumer {
 
 impl ReplicationState {
     fn table_cells(&self) -> [String; 4] {
-        let followers = self.followers().map(|replica| match replica.remark() {
+        let describe = |replica: &InventoryReplica| match replica.remark() {
             Some(remark) => format!("{} ({remark})", replica.node_id),
             None => replica.node_id.clone(),
-        });
-        let followers: Vec<_> = followers.collect();
+        };
+        let followers: Vec<_> = self.followers().map(describe).collect();
+        let leader = self.replicas.iter().find(|replica| self.leader.as_ref() == Some(&replica.node_id));
         [
-            self.availability.label().to_owned(),
+            self.state_label().to_owned(),
             self.format_replica_count(),
-            or_dash(self.leader.as_ref()),
+            or_dash(leader.filter(|leader| leader.suspicion.is_some()).map(describe).or(self.leader.clone())),
             or_dash((!followers.is_empty()).then(|| followers.join(", "))),
         ]
     }

@@ -51,12 +51,13 @@ fn render_row(forest: &str, stream: &InventoryStream) -> Markup {
     let class = match replication.availability {
         DataAvailability::Offline | DataAvailability::Leaderless => "fail",
         DataAvailability::Unknown | DataAvailability::UnderReplicated => "warn",
+        DataAvailability::Available if !stream.suspect_replicas().is_empty() => "warn",
         DataAvailability::Available => "pass",
     };
     html! {
         tr {
             th scope="row" { (stream.name) }
-            td class=(class) { (replication.availability.label()) }
+            td class=(class) { (replication.state_label()) }
             td { (replication.format_replica_count()) }
             td { (replication.leader.as_deref().map_or("-", |leader| short_node_name(leader, forest))) }
             td {

@@ -11,4 +11,5 @@ mod route_tls;
 mod scenarios;
 mod streams;
 mod tty;
+mod verify;
 mod versions;

@@ -94,6 +94,15 @@ impl BenchmarkCliSandbox {
         Ok(())
     }
 
+    /// Returns the pids of the `forest-agent verify` commands that are running in this benchmark environment.
+    pub(crate) fn verifier_pids(&self) -> Vec<u32> {
+        let processes = process::processes_using(self.state_dir.path()).into_iter();
+        processes
+            .filter(|(_, command_line)| command_line.contains("--exit-zero"))
+            .map(|(pid, _)| pid)
+            .collect()
+    }
+
     /// Returns the pids of the agents started in this benchmark environment.
     pub(crate) fn agent_pids(&self) -> Vec<u32> {
         let processes = process::processes_using(self.state_dir.path()).into_iter();

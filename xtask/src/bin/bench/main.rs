@@ -12,6 +12,7 @@ mod plant;
 mod register;
 mod routes;
 mod shrink_streams;
+mod verify;
 mod webdav;
 
 use std::fs;
@@ -49,7 +50,7 @@ type BenchmarkFn = fn() -> anyhow::Result<()>;
 
 /// Runs the named benchmarks, or all of them if `names` is empty.
 fn run(names: &[String]) -> anyhow::Result<()> {
-    let benchmarks: [(&str, BenchmarkFn); 15] = [
+    let benchmarks: [(&str, BenchmarkFn); 16] = [
         ("start", bench_startup),
         ("health", health::run),
         ("flood", flood::run),
@@ -62,6 +63,7 @@ fn run(names: &[String]) -> anyhow::Result<()> {
         ("grow", grow::run),
         ("lifecycle", lifecycle::run),
         ("shrink-streams", shrink_streams::run),
+        ("verify", verify::run),
         ("killed", killed::run),
         ("idle", idle::run),
         ("register", register::run),

@@ -1,0 +1,43 @@
+//! `forest-agent verify`: compares the replicas of the forest's streams, and repairs them on request. morpheus runs it on
+//! a node, so that the messages stay within the forest.
+
+use std::process::ExitCode;
+
+use comfy_table::Table;
+use comfy_table::presets::NOTHING;
+use forest_core::streams::verification::{StreamVerification, VerificationReport};
+
+use super::output::{print, print_diagnostic, print_json};
+use super::{CommandResult, block_on};
+use crate::cli::{CommonArgs, VerifyArgs};
+use crate::config::AgentSettings;
+use crate::stream_verify::{VerificationOptions, verify_streams};
+
+pub(super) fn run(settings: &AgentSettings, common: &CommonArgs, args: &VerifyArgs) -> CommandResult {
+    let options = VerificationOptions {
+        streams: &args.stream,
+        repair: args.repair,
+        accept_data_loss: args.accept_data_loss,
+    };
+    let report = block_on(verify_streams(settings, options, print_diagnostic))??;
+    if common.json {
+        print_json(&report);
+    } else {
+        print(&render(&report));
+    }
+    let Some((_, message)) = report.problem().filter(|_| !args.exit_zero) else {
+        return Ok(ExitCode::SUCCESS);
+    };
+    print_diagnostic(&message);
+    Ok(ExitCode::FAILURE)
+}
+
+fn render(report: &VerificationReport) -> String {
+    let mut table = Table::new();
+    table.load_preset(NOTHING).set_header(StreamVerification::TABLE_HEADERS.map(str::to_uppercase));
+    for stream in &report.streams {
+        // Clients choose the names, so control characters must not reach the terminal.
+        table.add_row(stream.table_row().map(|cell| cell.replace(char::is_control, "?")));
+    }
+    table.trim_fmt()
+}

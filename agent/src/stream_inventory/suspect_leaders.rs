@@ -1,0 +1,63 @@
+//! Moves the leadership of a stream away from a suspect replica.
+//!
+//! The server builds new replicas without asking the agent, for example when a node joins, and always copies the
+//! leader's. Only a change of leader keeps it from copying the damage.
+
+use std::collections::BTreeMap;
+
+use forest_core::streams::{InventoryStream, StreamInventory};
+
+use super::StreamInventoryGatherer;
+use crate::nats::error::NatsServerRequestError;
+use crate::nats::source_position::SourcePinOutcome;
+
+/// Finds the leaders that are suspect in two consecutive inventories, and replaces them.
+#[derive(Debug, Default)]
+pub(super) struct SuspectLeaderGuard {
+    /// The streams that had a suspect replica in the previous inventory, by name.
+    diverged: BTreeMap<String, InventoryStream>,
+    /// The new leader for each stream that needs one.
+    transfers: Vec<(String, String)>,
+}
+
+impl SuspectLeaderGuard {
+    pub(super) fn observe(&mut self, inventory: &StreamInventory) {
+        // The agent is no client of other accounts, whose streams are named `ACCOUNT/STREAM`.
+        let is_diverged =
+            |stream: &&InventoryStream| !stream.suspect_replicas().is_empty() && !stream.name.contains('/');
+        let diverged = inventory.streams.iter().filter(is_diverged);
+        let transfers = diverged.clone().filter_map(|stream| {
+            let successor = stream.intact_successor(self.diverged.get(&stream.name)?)?;
+            Some((stream.name.clone(), successor.to_owned()))
+        });
+        self.transfers = transfers.collect();
+        self.diverged = diverged.map(|stream| (stream.name.clone(), stream.clone())).collect();
+    }
+
+    /// Requests the transfers that the last inventory called for. One that fails is requested again after the next.
+    pub(super) async fn transfer_leadership(&mut self, gatherer: &StreamInventoryGatherer) {
+        for (stream, successor) in std::mem::take(&mut self.transfers) {
+            match transfer(gatherer, &stream, &successor).await {
+                Ok(true) => {
+                    tracing::warn!(?stream, "asked {successor} to take over from a suspect stream leader")
+                }
+                Ok(false) => {}
+                // The other monitoring node may have been faster.
+                Err(err) => tracing::debug!(?stream, "failed to replace a suspect stream leader: {err}"),
+            }
+        }
+    }
+}
+
+/// Returns `false` if the transfer has to wait, because it would make the stream read its sources again.
+async fn transfer(
+    gatherer: &StreamInventoryGatherer,
+    stream: &str,
+    successor: &str,
+) -> Result<bool, NatsServerRequestError> {
+    let nats = gatherer.connect().await?;
+    if nats.pin_source_positions(stream).await? == SourcePinOutcome::SourcesBehind {
+        return Ok(false);
+    }
+    nats.transfer_stream_leadership(stream, successor).await.map(|()| true)
+}

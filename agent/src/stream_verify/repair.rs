@@ -1,0 +1,236 @@
+//! Discards the bad replicas of a stream, and has the server copy new ones from a leader of the agreeing majority.
+//!
+//! The stream is scaled down and up again, because a peer removal does not work without a spare node: 2.15.1 refuses it,
+//! and 2.12.8 removes the peer, reports a failure and never adds it again. A scale-down keeps the leader, but the server
+//! chooses the other replicas:
+//!
+//! - From 2.15, evacuating a peer while the scale-down is in progress makes it the one that goes.
+//! - Before 2.15, the stream is scaled down further until the bad replica is gone.
+//!
+//! The scale-down is recorded, so the agents restore the replica count if this process is killed.
+
+use std::time::Duration;
+
+use forest_core::nats_monitor::{ConsumerInfo, RaftGroup, RaftPeer, StreamInfo};
+use forest_core::streams::scale_down::{ScalableObjectKind, config_scaled_to, configured_replicas};
+use forest_core::streams::verification::ReplicaRepairPlan;
+use forest_core::wait::Poller;
+use serde_json::Value;
+
+use super::{POLL_INTERVAL, STALL_TIMEOUT, StreamVerifier, StreamVerifyError};
+use crate::health::client;
+use crate::nats::error::{NatsApiErrorKind, NatsServerRequestError};
+use crate::nats::quirks;
+use crate::nats::source_position::SourcePinOutcome;
+
+/// Timeout for a stream to reach a new size. From 2.15, that includes copying its messages.
+const RESIZE_TIMEOUT: Duration = Duration::from_hours(1);
+/// Time after which the agent's inventory shows a change. It reuses one for a second, and gathering it takes time too.
+const INVENTORY_MAX_AGE: Duration = Duration::from_secs(3);
+
+impl StreamVerifier {
+    /// Replaces the replicas that `plan` discards. It tries to restore the original replica counts even if it fails.
+    pub(super) async fn rebuild(
+        &mut self,
+        name: &str,
+        plan: &ReplicaRepairPlan<'_>,
+    ) -> Result<(), StreamVerifyError> {
+        let discarded: Vec<_> = plan.discarded.iter().copied().collect();
+        self.progress.announce(&format!("rebuilding the replica on {}", discarded.join(", ")));
+        // A consumer without a leader could have its only state on a replica that goes.
+        self.inventory = client::fetch_streams(self.agent).await?;
+        if self.stream(name)?.consumers.iter().any(|consumer| consumer.replication.leader.is_none()) {
+            return Err(StreamVerifyError::Unavailable("used by a consumer that has no leader"));
+        }
+        self.pin_sources(name).await?;
+        self.record_failed_replicas(name, &plan.discarded).await?;
+        let info = self.elect_source(name, plan).await?;
+        let consumers: Vec<Value> = self.nats.fetch_all_pages(&format!("CONSUMER.LIST.{name}")).await?;
+        let discarding = self.discard_replicas(&info, &consumers, plan).await;
+        let restoring = self.restore_counts(&info, &consumers, plan).await;
+        discarding.and(restoring)?;
+        // An older inventory would still show the discarded replicas.
+        Poller::without_timeout(INVENTORY_MAX_AGE).pause().await;
+        self.inventory = client::fetch_streams(self.agent).await?;
+        Ok(())
+    }
+
+    /// Keeps a queue with sources from being refilled when its leader or its replicas change.
+    async fn pin_sources(&self, name: &str) -> Result<(), StreamVerifyError> {
+        let poller = Poller::new(STALL_TIMEOUT, POLL_INTERVAL);
+        while self.nats.pin_source_positions(name).await? == SourcePinOutcome::SourcesBehind {
+            poller
+                .pause_or(StreamVerifyError::Stalled("the stream's sources have caught up".to_owned()))
+                .await?;
+        }
+        Ok(())
+    }
+
+    /// Makes a replica of the majority the leader, and returns its report.
+    async fn elect_source(
+        &self,
+        name: &str,
+        plan: &ReplicaRepairPlan<'_>,
+    ) -> Result<StreamInfo, StreamVerifyError> {
+        let poller = Poller::new(STALL_TIMEOUT, POLL_INTERVAL);
+        loop {
+            // Requests fail during the election, so only the result counts.
+            if let Ok(info) = self.stream_info(name).await
+                && let Some(group) = &info.cluster
+            {
+                if plan.sources.contains(group.leader.as_str()) {
+                    return Ok(info);
+                }
+                if let Some(source) =
+                    group.replicas.iter().find(|peer| plan.sources.contains(peer.name.as_str()))
+                {
+                    let _ = self.nats.transfer_stream_leadership(name, &source.name).await;
+                }
+            }
+            poller.pause_or(StreamVerifyError::Stalled("an intact replica leads".to_owned())).await?;
+        }
+    }
+
+    async fn discard_replicas(
+        &mut self,
+        original: &StreamInfo,
+        consumers: &[Value],
+        plan: &ReplicaRepairPlan<'_>,
+    ) -> Result<(), StreamVerifyError> {
+        let name = original.config.name.as_str();
+        let version = self.nats.client().server_info().version.parse().ok();
+        let can_evacuate = version.is_some_and(quirks::has_evacuation_api);
+        for consumer in consumers {
+            self.protect_consumer(original, consumer, can_evacuate).await?;
+        }
+        for count in (1..=plan.sources.len()).rev() {
+            self.elect_source(name, plan).await?;
+            self.nats.scale_down_stream(&self.nats.fetch_config(name, None).await?, count).await?;
+            for node in plan.discarded.iter().filter(|_| can_evacuate) {
+                // This is refused if the scale-down has already dropped the peer.
+                let _ = self.nats.evacuate_replica(name, node).await;
+            }
+            let group = self.wait_for_size(name, count).await?;
+            let mut nodes = group.replicas.iter().map(|peer| &peer.name).chain([&group.leader]);
+            if !nodes.any(|node| plan.discarded.contains(node.as_str())) {
+                return Ok(self.record_failed_replicas(name, &[].into()).await?);
+            }
+        }
+        Err(StreamVerifyError::Unavailable("still on a bad replica"))
+    }
+
+    /// Gives a consumer the replica count with which it keeps its position while its stream is scaled.
+    async fn protect_consumer(
+        &self,
+        stream: &StreamInfo,
+        consumer: &Value,
+        can_evacuate: bool,
+    ) -> Result<(), StreamVerifyError> {
+        let info: ConsumerInfo = self.nats.parse_response("CONSUMER.LIST", consumer.clone())?;
+        let peers = info.cluster.map_or(0, |group| group.replicas.len()) + 1;
+        let is_named = consumer["config"]["name"].is_string() || info.config.durable_name.is_some();
+        let count = match stream.config.has_limits_retention() {
+            // 2.15.1 never finishes scaling up a queue whose consumer names a count.
+            false if info.config.num_replicas > 0 => 0,
+            // 2.12.8 forgets the unacknowledged messages of a consumer that loses all of its replicas.
+            true if !can_evacuate && is_named && peers < stream.config.num_replicas => {
+                stream.config.num_replicas
+            }
+            _ => return Ok(()),
+        };
+        let mut config = consumer["config"].clone();
+        config["num_replicas"] = count.into();
+        let name = &stream.config.name;
+        let subject = format!("CONSUMER.INFO.{name}.{}", info.name);
+        if ignore_deleted(self.nats.update_config(name, Some(&info.name), &config).await)?.is_none() {
+            return Ok(());
+        }
+        let poller = Poller::new(STALL_TIMEOUT, POLL_INTERVAL);
+        loop {
+            match ignore_deleted(self.nats.jetstream_request(&subject, &Value::Null).await) {
+                Ok(None) => return Ok(()),
+                Ok(Some(response)) => {
+                    let current: ConsumerInfo = self.nats.parse_response(&subject, response)?;
+                    if current.cluster.is_some_and(|group| has_settled(&group, stream.config.num_replicas)) {
+                        return Ok(());
+                    }
+                }
+                Err(_) => {}
+            }
+            poller
+                .pause_or(StreamVerifyError::Stalled(format!("consumer {} is replicated", info.name)))
+                .await?;
+        }
+    }
+
+    /// Scales the stream back up, and gives its consumers their original counts and metadata.
+    async fn restore_counts(
+        &mut self,
+        original: &StreamInfo,
+        consumers: &[Value],
+        plan: &ReplicaRepairPlan<'_>,
+    ) -> Result<(), StreamVerifyError> {
+        let name = original.config.name.as_str();
+        let count = original.config.num_replicas;
+        self.elect_source(name, plan).await?;
+        let config =
+            config_scaled_to(ScalableObjectKind::Stream, &self.nats.fetch_config(name, None).await?, count);
+        self.nats.update_config(name, None, &config).await?;
+        self.wait_for_size(name, count).await?;
+        for consumer in consumers {
+            let original = &consumer["config"];
+            let consumer = consumer["name"].as_str();
+            let restore = || async {
+                let mut config = self.nats.fetch_config(name, consumer).await?;
+                if configured_replicas(&config) == configured_replicas(original)
+                    && config["metadata"] == original["metadata"]
+                {
+                    return Ok(());
+                }
+                config["num_replicas"] = configured_replicas(original).into();
+                config["metadata"] = original["metadata"].clone();
+                self.nats.update_config(name, consumer, &config).await
+            };
+            // A consumer does not respond while it elects a leader.
+            Poller::new(STALL_TIMEOUT, POLL_INTERVAL)
+                .until(|| async { ignore_deleted(restore().await) })
+                .await?;
+        }
+        Ok(())
+    }
+
+    /// Waits until the stream has `count` current replicas, and returns its group.
+    async fn wait_for_size(&mut self, name: &str, count: usize) -> Result<RaftGroup, StreamVerifyError> {
+        let condition = format!("the stream's replica count is {count}");
+        let poller = Poller::new(RESIZE_TIMEOUT, POLL_INTERVAL);
+        loop {
+            match self.stream_info(name).await {
+                Ok(info) if info.config.num_replicas != count && poller.elapsed() >= STALL_TIMEOUT => {
+                    return Err(StreamVerifyError::Unavailable("being scaled by someone else"));
+                }
+                Ok(StreamInfo { cluster: Some(group), .. }) if has_settled(&group, count) => {
+                    return Ok(group);
+                }
+                Err(err) if err.is(NatsApiErrorKind::StreamNotFound) => return Err(err.into()),
+                _ => self.progress.update(&format!("waiting until {condition}")),
+            }
+            poller.pause_or(StreamVerifyError::Stalled(condition.clone())).await?;
+        }
+    }
+}
+
+/// Returns whether `group` has exactly `count` members, all of them current, and no change in progress.
+fn has_settled(group: &RaftGroup, count: usize) -> bool {
+    !group.leader.is_empty()
+        && group.desired.is_none()
+        && group.replicas.len() + 1 == count
+        && group.replicas.iter().all(RaftPeer::is_in_sync)
+}
+
+/// Turns the error for a consumer that its client has deleted in the meantime into `None`.
+fn ignore_deleted<T>(result: Result<T, NatsServerRequestError>) -> Result<Option<T>, NatsServerRequestError> {
+    match result {
+        Err(err) if err.is(NatsApiErrorKind::ConsumerNotFound) => Ok(None),
+        result => result.map(Some),
+    }
+}

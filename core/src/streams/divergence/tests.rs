@@ -1,0 +1,139 @@
+use std::time::{Duration, Instant};
+
+use serde_json::json;
+
+use super::*;
+use crate::streams::{AssignedStreams, StreamProblemTracker};
+
+/// The first sequence number, last sequence number and message count of the replicas on `n1`, `n2` and `n3`.
+type ReplicaCounts = [(u64, u64, u64); 3];
+
+const INTACT: (u64, u64, u64) = (1, 2520, 2520);
+const TRUNCATED: (u64, u64, u64) = (1, 2520, 2104);
+
+/// Returns a reading of the stream `ORDERS`, which `n1` leads.
+fn reading(config: &Value, counts: ReplicaCounts) -> StreamServerResponses {
+    let mut config = config.clone();
+    config["num_replicas"] = 3.into();
+    let peers = json!([{"name": "n2", "current": true}, {"name": "n3", "current": true}]);
+    let servers = ["n1", "n2", "n3"].into_iter().zip(counts).map(|(node, (first, last, messages))| {
+        let stream = json!({
+            "name": "ORDERS", "config": config, "cluster": {"leader": "n1", "replicas": peers},
+            "state": {"first_seq": first, "last_seq": last, "messages": messages},
+        });
+        let jsz = json!({"account_details": [{"name": "$G", "stream_detail": [stream]}]});
+        (node.to_owned(), serde_json::from_value(jsz).unwrap())
+    });
+    StreamServerResponses { servers: servers.collect(), ..StreamServerResponses::default() }
+}
+
+fn inventory(config: &Value, earlier: ReplicaCounts, later: ReplicaCounts) -> StreamInventory {
+    let earlier = reading(config, earlier);
+    let later = reading(config, later);
+    let mut inventory = StreamInventory::build(&earlier, &AssignedStreams::Listed([].into()));
+    if earlier.has_unequal_counts() {
+        inventory.mark_unequal_counts(&earlier, &later);
+    }
+    inventory
+}
+
+fn suspects(config: &Value, earlier: ReplicaCounts, later: ReplicaCounts) -> String {
+    inventory(config, earlier, later).streams[0].suspect_replicas().join(",")
+}
+
+#[test]
+fn replica_with_a_gap_is_suspect_at_rest_and_under_a_steady_publisher() {
+    let plain = json!({});
+    assert_eq!(suspects(&plain, [INTACT, INTACT, TRUNCATED], [INTACT, INTACT, TRUNCATED]), "n3");
+    let earlier = [(1, 900, 900), (1, 905, 904), (1, 890, 890)];
+    assert_eq!(suspects(&plain, earlier, [(1, 990, 990), (1, 980, 979), (1, 999, 999)]), "n2");
+}
+
+#[test]
+fn gap_that_was_copied_makes_both_copies_suspect_instead_of_the_intact_minority() {
+    let counts = [TRUNCATED, INTACT, TRUNCATED];
+    assert_eq!(suspects(&json!({}), counts, counts), "n1,n3");
+}
+
+#[test]
+fn gap_is_found_in_a_busy_bucket_and_in_a_stream_at_its_limit() {
+    let bucket = json!({"max_msgs_per_subject": 1});
+    let earlier = [(1, 5000, 800), (1, 5003, 800), (1, 4990, 700)];
+    assert_eq!(suspects(&bucket, earlier, [(1, 9000, 800), (1, 9001, 800), (1, 9007, 700)]), "n3");
+    // The damaged replica has room for older messages than the others.
+    let limited = json!({"max_msgs": 1000});
+    let earlier = [(4001, 5000, 1000), (4001, 5000, 1000), (3901, 5000, 1000)];
+    assert_eq!(suspects(&limited, earlier, earlier), "n3");
+    assert_eq!(
+        suspects(&limited, earlier, [(4501, 5500, 1000), (4503, 5502, 1000), (4401, 5500, 1000)]),
+        "n3"
+    );
+}
+
+#[test]
+fn traffic_expiry_and_catching_up_make_no_replica_suspect() {
+    let queue = json!({"retention": "workqueue"});
+    let expiring = json!({"max_age": 1_000_000_000});
+    let bucket = json!({"max_msgs_per_subject": 1});
+    let clock_ahead = [(50, 100, 51), (60, 100, 41), (50, 100, 51)];
+    let catching_up = [INTACT, INTACT, (1, 700, 700)];
+    for (case, config, earlier, later) in [
+        ("acknowledgements", &queue, [(41, 100, 60), (31, 100, 70), (31, 100, 70)], [(41, 100, 60); 3]),
+        (
+            "stalled follower",
+            &queue,
+            [(41, 100, 60), (41, 100, 60), (31, 100, 70)],
+            [(61, 100, 40), (61, 100, 40), (31, 100, 70)],
+        ),
+        (
+            "busy queue",
+            &queue,
+            [(101, 100, 0), (71, 100, 30), (71, 100, 30)],
+            [(201, 200, 0), (171, 200, 30), (171, 200, 30)],
+        ),
+        ("clock ahead", &expiring, clock_ahead, clock_ahead),
+        (
+            "lock bucket",
+            &bucket,
+            [(1, 100, 5), (1, 100, 6), (1, 100, 6)],
+            [(1, 200, 5), (1, 200, 6), (1, 200, 6)],
+        ),
+        ("catching up", &bucket, catching_up, catching_up),
+        ("purge", &bucket, [(2521, 2520, 0), INTACT, INTACT], [(2521, 2520, 0); 3]),
+    ] {
+        assert_eq!(suspects(config, earlier, later), "", "{case}");
+    }
+}
+
+#[test]
+fn replica_that_failed_verification_is_suspect_until_the_record_is_cleared() {
+    let original = json!({"metadata": {"team": "shop"}});
+    let marked = config_with_failed_replicas(&original, &["n2", "n9"].into());
+    assert_eq!(suspects(&marked, [INTACT; 3], [INTACT; 3]), "n2");
+    assert_eq!(config_with_failed_replicas(&marked, &[].into()), original);
+}
+
+#[test]
+fn suspect_leader_is_succeeded_only_by_an_intact_replica_that_has_caught_up() {
+    let stream = |counts| inventory(&json!({}), counts, counts).streams.remove(0);
+    let damaged = stream([TRUNCATED, TRUNCATED, INTACT]);
+    assert_eq!(damaged.intact_successor(&damaged), Some("n3"));
+    assert_eq!(damaged.intact_successor(&stream([INTACT; 3])), None);
+    let rebuilding = stream([TRUNCATED, (0, 0, 0), INTACT]);
+    assert_eq!(rebuilding.intact_successor(&rebuilding), Some("n3"));
+    let follower = stream([INTACT, INTACT, TRUNCATED]);
+    assert_eq!(follower.intact_successor(&follower), None);
+}
+
+#[test]
+fn diverged_stream_is_reported_with_its_node_once_the_suspicion_has_lasted() {
+    let counts = [INTACT, INTACT, TRUNCATED];
+    let inventory = inventory(&json!({}), counts, counts);
+    assert_eq!(inventory.streams[0].table_row()[1..5], ["diverged", "3/3", "n1", "n2, n3 (suspect)"]);
+    let mut tracker = StreamProblemTracker::default();
+    let start = Instant::now();
+    assert_eq!(tracker.observe(&inventory, start).problems, []);
+    let problems = tracker.observe(&inventory, start + Duration::from_secs(10)).problems;
+    assert_eq!(problems[0].describe_with_nodes(), "n3: 1 stream has replicas that differ: ORDERS");
+    assert!(problems[0].remedy("grove").contains("morpheus verify grove --repair"));
+}

@@ -42,6 +42,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const CONFIRMATION_DELAYS: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(3)];
 /// Time for which a replica that is behind may make no progress.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
+/// Time after which the agent's inventory shows a change. It reuses one for a second, and gathering it takes time too.
+const INVENTORY_MAX_AGE: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Minimum interval between two progress reports about the same step.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
@@ -108,6 +110,10 @@ pub async fn verify_streams(
         streams.push(verifier.verify_and_repair(name, options).await);
     }
     Ok(VerificationReport { listing_error, streams })
+}
+
+fn has_damage(replicas: &[ReplicaVerification]) -> bool {
+    replicas.iter().any(ReplicaVerification::is_damaged)
 }
 
 /// Prints the progress of the current stream.
@@ -190,7 +196,7 @@ impl StreamVerifier {
         if let Some((outcome, detail)) = limitation {
             (result.outcome, result.detail) = (outcome, Some(detail));
         }
-        if result.replicas.iter().any(ReplicaVerification::is_damaged) {
+        if has_damage(&result.replicas) {
             result.outcome = VerificationOutcome::Diverged;
         }
         result
@@ -230,6 +236,15 @@ impl StreamVerifier {
         failed.extend(damaged.map(|replica| replica.node_id.as_str()));
         if failed != failed_replicas(&info.config.metadata) {
             self.record_failed_replicas(name, &failed).await?;
+        }
+        // A replica can miscount although it delivers every message. The agents report that, so it must be repairable.
+        if has_damage(&stream.judge_by_counts()) && is_readable && !has_damage(replicas) {
+            Poller::without_timeout(INVENTORY_MAX_AGE).pause().await;
+            self.inventory = client::fetch_streams(self.agent).await?;
+            let counted = self.stream(name)?.judge_by_counts();
+            if has_damage(&counted) {
+                *replicas = counted;
+            }
         }
         if !unread.is_empty() {
             let detail = format!("no replica is running on {}", unread.join(", "));

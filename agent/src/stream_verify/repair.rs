@@ -1,8 +1,9 @@
 //! Discards the bad replicas of a stream, and has the server copy new ones from a leader of the agreeing majority.
 //!
 //! The stream is scaled down and up again, because a peer removal does not work without a spare node: 2.15.1 refuses it,
-//! and 2.12.8 removes the peer, reports a failure and never adds it again. A scale-down keeps the leader, but the server
-//! chooses the other replicas:
+//! and 2.12.8 removes the peer, reports a failure and does not add it again (see
+//! `findings/nats-server-removes-a-peer-and-reports-failure.sh`). A scale-down keeps the leader, but the server chooses
+//! the other replicas:
 //!
 //! - From 2.15, evacuating a peer while the scale-down is in progress makes it the one that goes.
 //! - Before 2.15, the stream is scaled down further until the bad replica is gone.
@@ -17,7 +18,7 @@ use forest_core::streams::verification::ReplicaRepairPlan;
 use forest_core::wait::Poller;
 use serde_json::Value;
 
-use super::{POLL_INTERVAL, STALL_TIMEOUT, StreamVerifier, StreamVerifyError};
+use super::{INVENTORY_MAX_AGE, POLL_INTERVAL, STALL_TIMEOUT, StreamVerifier, StreamVerifyError};
 use crate::health::client;
 use crate::nats::error::{NatsApiErrorKind, NatsServerRequestError};
 use crate::nats::quirks;
@@ -25,8 +26,6 @@ use crate::nats::source_position::SourcePinOutcome;
 
 /// Timeout for a stream to reach a new size. From 2.15, that includes copying its messages.
 const RESIZE_TIMEOUT: Duration = Duration::from_hours(1);
-/// Time after which the agent's inventory shows a change. It reuses one for a second, and gathering it takes time too.
-const INVENTORY_MAX_AGE: Duration = Duration::from_secs(3);
 
 impl StreamVerifier {
     /// Replaces the replicas that `plan` discards. It tries to restore the original replica counts even if it fails.
@@ -37,11 +36,7 @@ impl StreamVerifier {
     ) -> Result<(), StreamVerifyError> {
         let discarded: Vec<_> = plan.discarded.iter().copied().collect();
         self.progress.announce(&format!("rebuilding the replica on {}", discarded.join(", ")));
-        // A consumer without a leader could have its only state on a replica that goes.
-        self.inventory = client::fetch_streams(self.agent).await?;
-        if self.stream(name)?.consumers.iter().any(|consumer| consumer.replication.leader.is_none()) {
-            return Err(StreamVerifyError::Unavailable("used by a consumer that has no leader"));
-        }
+        self.wait_for_consumer_leaders(name).await?;
         self.pin_sources(name).await?;
         self.record_failed_replicas(name, &plan.discarded).await?;
         let info = self.elect_source(name, plan).await?;
@@ -53,6 +48,21 @@ impl StreamVerifier {
         Poller::without_timeout(INVENTORY_MAX_AGE).pause().await;
         self.inventory = client::fetch_streams(self.agent).await?;
         Ok(())
+    }
+
+    /// Waits until every consumer has a leader. One without could have its only state on a replica that is discarded.
+    async fn wait_for_consumer_leaders(&mut self, name: &str) -> Result<(), StreamVerifyError> {
+        let poller = Poller::new(STALL_TIMEOUT, POLL_INTERVAL);
+        loop {
+            self.inventory = client::fetch_streams(self.agent).await?;
+            let mut consumers = self.stream(name)?.consumers.iter();
+            let Some(consumer) = consumers.find(|consumer| consumer.replication.leader.is_none()) else {
+                return Ok(());
+            };
+            poller
+                .pause_or(StreamVerifyError::Stalled(format!("consumer {} has a leader", consumer.name)))
+                .await?;
+        }
     }
 
     /// Keeps a queue with sources from being refilled when its leader or its replicas change.

@@ -7,8 +7,8 @@
 use forest_core::binary::BinaryDownloadUrlAndDigest;
 use forest_core::storage_box::{LOGIN_RETRY_STEP, MAX_LOGIN_RETRY_DELAY, main_host};
 
-/// cloud-init runs every executable in this directory at every boot. Unlike `runcmd`, this does not replace the commands
-/// in the provider's vendor data.
+/// cloud-init runs every executable in this directory at every boot. Unlike `runcmd`, this does not replace the
+/// commands in the provider's vendor data.
 pub(crate) const SCRIPT_PATH: &str = "/var/lib/cloud/scripts/per-boot/install-forest-agent";
 pub(crate) const CURL_CONFIG_PATH: &str = "/etc/morpheus/agent.curl";
 /// The path to which a new machine downloads the agent. /run would be too small.
@@ -16,8 +16,8 @@ const DOWNLOAD_PATH: &str = "/usr/local/bin/forest-agent.new";
 const AGENT_PATH: &str = "/usr/local/bin/forest-agent";
 
 const CURL_OPTIONS: &str = "--proto =https --globoff --fail --silent --connect-timeout 10 --max-time 600";
-/// A curl `write-out` format that prints the HTTP status to stdout. On failure it also prints the URL to stderr, because
-/// curl's own message omits it.
+/// A curl `write-out` format that prints the HTTP status to stdout. On failure it also prints the URL to stderr,
+/// because curl's own message omits it.
 const CURL_OUTPUT_FORMAT: &str =
     r"%{http_code}%{onerror}%{stderr}failed to download forest-agent from %{url_effective}: %{errormsg}\n";
 

@@ -241,8 +241,8 @@ pub(super) fn client_builder(location: &WebDavRegistryUrl) -> reqwest::ClientBui
         .dns_resolver(Arc::new(StorageBoxResolver))
 }
 
-/// The system's resolver, except that a Storage Box subaccount whose name does not resolve yet gets the addresses of its
-/// Storage Box. TLS still verifies the subaccount's name.
+/// The system's resolver, except that a Storage Box subaccount whose name does not resolve yet gets the addresses of
+/// its Storage Box. TLS still verifies the subaccount's name.
 struct StorageBoxResolver;
 
 impl Resolve for StorageBoxResolver {

@@ -56,8 +56,8 @@ fn serve(statuses: &'static [u16]) -> (String, thread::JoinHandle<Option<String>
     (url, server_thread)
 }
 
-/// Writes the files of the user data as cloud-init would, with all paths moved below `dir` and the agent downloaded from
-/// `url`. The simulated cloud covers TLS and name lookups.
+/// Writes the files of the user data as cloud-init would, with all paths moved below `dir` and the agent downloaded
+/// from `url`. The simulated cloud covers TLS and name lookups.
 fn write_files(dir: &Path, user_data: &str, url: &str) {
     let config: CloudInitConfigDocument = serde_saphyr::from_str(user_data).unwrap();
     let relocate = |line: &str| {

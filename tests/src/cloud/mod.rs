@@ -1,5 +1,5 @@
-//! A private cloud for one test: a fake Hetzner Cloud API, a Storage Box (a real Apache, and DNS), the operator's host and
-//! simulated machines. Each host has its own namespaces. Requires root. Everything is removed on drop.
+//! A private cloud for one test: a fake Hetzner Cloud API, a Storage Box (a real Apache, and DNS), the operator's host
+//! and simulated machines. Each host has its own namespaces. Requires root. Everything is removed on drop.
 //!
 //! ```text
 //!   host 1: the CLI, and the fake API on loopback      host 2: the Storage Box      hosts 3 and up: machines

@@ -61,7 +61,8 @@ pub struct StorageBoxDnsServer {
 }
 
 impl StorageBoxDnsServer {
-    /// Serves the names of the Storage Box at `address` on `socket`. `set_login` is called to activate or delete a login.
+    /// Serves the names of the Storage Box at `address` on `socket`. `set_login` is called to activate or delete a
+    /// login.
     ///
     /// # Panics
     /// Panics if the socket cannot be configured.

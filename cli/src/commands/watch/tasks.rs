@@ -8,6 +8,7 @@ use std::pin::{Pin, pin};
 use std::time::Duration;
 
 use forest_core::id::NodeId;
+use forest_core::storage_box::login_retry_delay;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
@@ -104,6 +105,7 @@ impl DashboardRenderTask {
     ) -> Result<(), CliError> {
         let mut interrupted = pin!(interrupted);
         let mut last_located = Instant::now();
+        let mut unanswered_locates = 0;
         let mut results = Vec::new();
         loop {
             screen.draw(|frame| view::draw(&self.dashboard, frame))?;
@@ -118,10 +120,16 @@ impl DashboardRenderTask {
                 },
                 Some(update) = self.feed.next() => self.dashboard.apply_update(update),
                 1.. = self.result_rx.recv_many(&mut results, MAX_LINES_PER_REDRAW) => {
+                    if results.iter().any(|result| matches!(result, DashboardBackgroundResult::Nodes(_))) {
+                        unanswered_locates = 0;
+                    }
                     results.drain(..).for_each(|result| self.handle_result(result));
                 }
             }
-            if self.dashboard.has_membership_changed() && last_located.elapsed() >= MIN_LOCATE_INTERVAL {
+            // A read may fail because the share refuses the login, and repeating that quickly can cause a ban.
+            let locate_interval = MIN_LOCATE_INTERVAL.max(login_retry_delay(unanswered_locates));
+            if self.dashboard.has_membership_changed() && last_located.elapsed() >= locate_interval {
+                unanswered_locates += 1;
                 last_located = Instant::now();
                 self.send_request(DashboardBackgroundRequest::LocateNodes);
             }

@@ -5,7 +5,8 @@
 //! gone or has a new machine, if the node has just confirmed that it uses another account, or if this command created
 //! it for a machine that no longer needs it. An account that another command may be assigning to a node is left alone.
 //!
-//! A label holds a digest of each account's random password, so a command that has the password finds the account again.
+//! A label holds a digest of each account's random password, so a command that has the password finds the account
+//! again.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -44,7 +45,8 @@ pub struct StorageBoxSubaccountManager {
     storage_box: StorageBox,
     /// The subaccounts' home directory, relative to the root of the Storage Box.
     home_dir: String,
-    /// Storage Box subaccounts that this command created or reused. A retried server creation reuses the node's account.
+    /// Storage Box subaccounts that this command created or reused. A retried server creation reuses the node's
+    /// account.
     created: RefCell<BTreeMap<NodeId, ShareAccount>>,
 }
 
@@ -207,9 +209,9 @@ impl StorageBoxSubaccountManager {
     }
 
     /// Deletes the Storage Box subaccounts that this command created but no server references, because another command
-    /// created the server first or the node is no longer wanted. Those of the nodes in `unfinished` are kept for the next
-    /// attempt. For each server that does use this command's account, also deletes the node's previous accounts listed
-    /// in `previous`.
+    /// created the server first or the node is no longer wanted. Those of the nodes in `unfinished` are kept for the
+    /// next attempt. For each server that does use this command's account, also deletes the node's previous accounts
+    /// listed in `previous`.
     pub async fn delete_unused(
         &self,
         servers: &[CloudServer],

@@ -1,5 +1,5 @@
-//! Derives the rules of a forest's Hetzner firewall from the policy that the agent enforces on each node, so that either
-//! firewall protects a node without the other.
+//! Derives the rules of a forest's Hetzner firewall from the policy that the agent enforces on each node, so that
+//! either firewall protects a node without the other.
 //!
 //! Nodes have no API token. The rules therefore change only when morpheus creates or removes a server, repairs the
 //! forest or sets the networks of its clients.

@@ -59,8 +59,8 @@ impl CloudInitUserDataGenerator for CloudInitDataBuilder<'_> {
 
 impl HetznerProvider {
     /// Deletes the Storage Box subaccounts that this command left unused, and the saved passwords that servers have
-    /// received. Those of `wanted_nodes` that still have no server keep their accounts for the next attempt. A failure is
-    /// only logged, because the account is deleted with its node later.
+    /// received. Those of `wanted_nodes` that still have no server keep their accounts for the next attempt. A failure
+    /// is only logged, because the account is deleted with its node later.
     pub(super) async fn clean_up_unused_accounts(
         &self,
         accounts: &StorageBoxSubaccountManager,

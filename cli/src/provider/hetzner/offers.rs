@@ -2,8 +2,8 @@
 //! the API's current catalogue. Apart from fetching the catalogue, the module is pure.
 //!
 //! The availability that the API reports has been observed to be wrong in both directions, so it is only displayed. The
-//! preferred type comes first, in the preferred location and then in the nearby ones. All other offers follow in order of
-//! price, because a whole family of types is often sold out in every location.
+//! preferred type comes first, in the preferred location and then in the nearby ones. All other offers follow in order
+//! of price, because a whole family of types is often sold out in every location.
 
 use forest_core::reason::Reason;
 use forest_core::suggest::closest_match;

@@ -16,8 +16,8 @@ use crate::atomic_file;
 use crate::environment::EnvironmentVariables;
 use crate::error::CliError;
 
-/// The way in which a node gets a new subaccount. Each has its own password, so that a rotation never reuses the account
-/// that an interrupted `plant` has already given to the node.
+/// The way in which a node gets a new subaccount. Each has its own password, so that a rotation never reuses the
+/// account that an interrupted `plant` has already given to the node.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum SubaccountDelivery {
     UserData,

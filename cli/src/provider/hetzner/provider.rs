@@ -69,8 +69,8 @@ impl ForestAccess for HetznerProvider {
 
     fn unreachable_hint(ip: IpAddr) -> String {
         format!(
-            "; check the server's console in the Hetzner Cloud Console, or run: ssh root@{ip} cloud-init \
-             status --long"
+            "; check the server's console in the Hetzner Cloud Console, or run: ssh root@{ip} tail \
+             /var/log/cloud-init-output.log; `morpheus repair` rebuilds a server whose first boot failed"
         )
     }
 
@@ -303,8 +303,8 @@ impl MachineRemoval for HetznerProvider {
         let firewall_result = self.update_firewall(record).await;
         account_result.and(firewall_result).map_err(|err| {
             let context = format!(
-                "{node} was removed, but its Storage Box subaccount or firewall rules were not deleted (run `morpheus repair \
-                 {}` to retry)",
+                "{node} was removed, but its Storage Box subaccount or firewall rules were not deleted (run \
+                 `morpheus repair {}` to retry)",
                 record.id
             );
             CliError::new(err.reason, format!("{context}: {}", err.message))

@@ -1,8 +1,8 @@
 //! Repairs members whose server exists but whose agent is not working.
 //!
 //! A server whose first boot failed is rebuilt instead of replaced, because another one may not be available. A rebuild
-//! erases the disk, so only the machine itself can clear it: it must report over ssh that it holds no store. The registry
-//! merely selects the machines to ask, because every node can write to it.
+//! erases the disk, so only the machine itself can clear it: it must report over ssh that it holds no store. The
+//! registry merely selects the machines to ask, because every node can write to it.
 
 use std::process::Stdio;
 use std::time::Duration;
@@ -35,15 +35,16 @@ const FIND_STORE_SCRIPT: &str = "grep -qs data_dir /etc/morpheus/agent.yaml && e
     echo no-store";
 
 impl HetznerProvider {
-    /// Examines the members that have a server but do not respond or have never registered. Starts the agent where a store
-    /// exists, and returns the other nodes, whose servers [`Self::rebuild_servers`] rebuilds.
+    /// Examines the members that have a server but do not respond or have never registered. Starts the agent where a
+    /// store exists, and returns each node whose server [`Self::rebuild_servers`] rebuilds, or an error for a node that
+    /// cannot be helped.
     pub(super) async fn find_failed_boots(
         &self,
         registry: &Registry,
         record: &HetznerForestRecord,
         servers: &[CloudServer],
         ui: &Ui,
-    ) -> Vec<NodeId> {
+    ) -> Vec<Result<NodeId, CliError>> {
         let entries = registry.entries(&record.id);
         let forest_labels = record.forest_labels();
         let examine = async |server: &CloudServer| {
@@ -58,11 +59,14 @@ impl HetznerProvider {
             if responds && entries.iter().any(|entry| entry.id == node.as_str()) {
                 return None;
             }
-            let outcome = match self.has_store(record, server).await {
-                Ok(false) => return Some(node),
-                Ok(true) if responds => return None,
+            let cause = match self.has_store(record, server).await {
+                Ok(false) => return Some(Ok(node)),
+                _ if responds => return None,
                 Ok(true) => match self.run_script(record, server, "systemctl start forest-agent").await {
-                    Ok(_) => "it holds a store, and its agent was started".to_owned(),
+                    Ok(_) => {
+                        ui.print_info(&format!("note: started the agent of {node}, which holds a store"));
+                        return None;
+                    }
                     Err(err) => format!("it holds a store, and its agent failed to start: {err}"),
                 },
                 Err(err) => format!(
@@ -71,12 +75,11 @@ impl HetznerProvider {
                     record.id
                 ),
             };
-            ui.print_info(&format!("note: {node} is not rebuilt, because {outcome}"));
-            None
+            Some(Err(CliError::new(Reason::NotHealthy, format!("{node} is not rebuilt, because {cause}"))))
         };
-        let failed: Vec<NodeId> = join_all(servers.iter().map(examine)).await.into_iter().flatten().collect();
-        self.failed_boots.replace(failed.clone());
-        failed
+        let results: Vec<_> = join_all(servers.iter().map(examine)).await.into_iter().flatten().collect();
+        self.failed_boots.replace(results.iter().flatten().cloned().collect());
+        results
     }
 
     /// Rebuilds the servers that [`Self::find_failed_boots`] found, from the OS image `image` and with new user data. A
@@ -101,7 +104,8 @@ impl HetznerProvider {
                 continue;
             }
             progress.set_status(node.as_str(), "rebuilding the server, which holds no store");
-            // Label first. If the response to the rebuild is lost, the account that the machine uses must not look unused.
+            // Label first. If the response to the rebuild is lost, the account that the machine uses must not look
+            // unused.
             if let Some(account) = inputs.account {
                 self.label_server_with_account(&forest_labels, &node, account).await?;
             }

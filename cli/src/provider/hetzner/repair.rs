@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use forest_core::id::{ForestId, NodeId};
+use forest_core::reason::Reason;
 use forest_core::registry::Registry;
 use jiff::Timestamp;
 
@@ -106,7 +107,17 @@ impl HetznerProvider {
             })?;
         }
         self.update_firewall(&record).await?;
-        drift.missing_servers.extend(self.find_failed_boots(&registry, &record, &after, ui).await);
+        let failed_boots = self.find_failed_boots(&registry, &record, &after, ui).await;
+        drift.missing_servers.extend(failed_boots.iter().flatten().cloned());
+        let problems: Vec<String> =
+            failed_boots.into_iter().filter_map(|result| Some(result.err()?.message)).collect();
+        // A node that cannot be helped must not keep the others from being repaired.
+        if drift.missing_servers.is_empty() && !problems.is_empty() {
+            return Err(CliError::new(Reason::NotHealthy, problems.join("\n")));
+        }
+        for problem in problems {
+            ui.print_info(&format!("note: {problem}"));
+        }
         Ok(drift.missing_servers)
     }
 

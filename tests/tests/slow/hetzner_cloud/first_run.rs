@@ -92,14 +92,14 @@ fn repair_rebuilds_a_server_whose_first_boot_failed_only_if_it_reports_no_store(
     let rebuilds =
         || cloud.api.project().count_requests("POST", &format!("/servers/{}/actions/rebuild", server_ids[0]));
 
-    let without_ssh = cli.run(&["repair", "grove"]);
+    let without_ssh = cli.run(&["repair", "grove"]).assert_exit_code(4);
     assert!(without_ssh.stderr.contains("not rebuilt, because it may hold a store"), "{without_ssh:?}");
 
     cloud.grant_ssh_access(&cli);
     let store = disk.join("var-lib/nimsforest/jetstream");
     fs::create_dir_all(&store).unwrap();
     fs::write(store.join("1.blk"), "messages").unwrap();
-    let with_store = cli.run(&["repair", "grove"]);
+    let with_store = cli.run(&["repair", "grove"]).assert_exit_code(4);
     assert!(with_store.stderr.contains("not rebuilt, because it holds a store"), "{with_store:?}");
     assert_eq!(rebuilds(), 0);
 

@@ -5,8 +5,8 @@
 //! binaries are downloaded over TLS and CIFS, and three agents under systemd form one cluster. It then runs `status`,
 //! `logs` over ssh, `rotate-secrets --share`, `shrink` and `teardown`.
 //!
-//! The cloud is hostile. All CX types are sold out, the name of each node's subaccount resolves 120 s late, and its first
-//! logins are refused. One VM is also rebooted while it waits.
+//! The cloud is hostile. All CX types are sold out, the name of each node's subaccount resolves 120 s late, and its
+//! first logins are refused. One VM is also rebooted while it waits.
 
 mod project;
 

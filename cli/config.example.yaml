@@ -23,7 +23,8 @@ machine:
   # Servers are IPv6-only by default. Enable IPv4 if this machine has no IPv6 connectivity. It costs extra.
   # ipv4: { enabled: false }
 
-# Existing machines that can become nodes, as SSH destinations. `ssh root@a true` must work without a prompt.
+# Existing machines that can become nodes, as SSH destinations. Log in as root, or as a user with passwordless sudo.
+# Add `,address=IP` to set the address at which the other nodes reach a machine.
 # machines: [root@a, root@b, root@c]
 
 # The API token of the Hetzner Cloud project: console.hetzner.cloud, the project, Security, API tokens, Read & Write.

@@ -153,8 +153,9 @@ pub struct NodeBinaryAndMachineArgs {
     /// Path of NimsForest, to run instead of nats-server; a local forest is then limited to one node
     #[arg(long, value_name = "FILE")]
     pub forest_binary: Option<PathBuf>,
-    /// SSH destination of an existing machine, for a forest created with `plant ssh`; repeatable (default:
-    /// the machines in the configuration)
+    /// An existing machine, for a forest created with `plant ssh`, as USER@HOST:PORT,address=IP,data_dir=PATH. Only
+    /// HOST is required. With `repair`, the new location of a node's machine; add ,node=NAME if the machine is empty.
+    /// Repeatable (default: the machines in the configuration)
     #[arg(long = "machine", value_name = "USER@HOST")]
     pub machines: Vec<String>,
 }

@@ -75,7 +75,8 @@ pub struct SimulatedSshMachines {
     machines: Vec<SimulatedMachine>,
     /// The operator's home directory.
     pub home: TempDir,
-    network: SimulatedHostsBridgeNetwork,
+    /// The network, on which machine `n` is host `n + 1`.
+    pub network: SimulatedHostsBridgeNetwork,
 }
 
 impl SimulatedSshMachines {
@@ -126,7 +127,7 @@ impl SimulatedSshMachines {
             &format!("#!/bin/sh\nexec /usr/bin/ssh -F {ssh_dir}/config \"$@\"\n"),
         );
         for n in 1..=count {
-            wait_until("sshd accepts logins", || (fixture.run(n, "true").code == Some(0)).then_some(()));
+            fixture.wait_for_sshd(n);
         }
         fixture
     }
@@ -157,6 +158,60 @@ impl SimulatedSshMachines {
     /// Kills all processes on simulated machine `n` at once.
     pub fn kill(&mut self, n: usize) {
         self.machines[n - 1].kill();
+    }
+
+    /// Waits until machine `n` accepts logins.
+    pub fn wait_for_sshd(&self, n: usize) {
+        wait_until("sshd accepts logins", || (self.run(n, "true").code == Some(0)).then_some(()));
+    }
+
+    /// Reinstalls the operating system of machine `n` and boots it. Only `/var/lib/nimsforest`, `/mnt` and the host key
+    /// survive.
+    ///
+    /// # Panics
+    /// Panics if the machine's files cannot be changed.
+    pub fn reinstall(&mut self, n: usize) {
+        let _ = self.run(n, "systemctl stop forest-agent");
+        self.kill(n);
+        for dir in ["etc/morpheus", "etc/systemd/system", "opt", "var-lib/forest-agent"] {
+            let _ = fs::remove_dir_all(self.disk_path(n, dir));
+            fs::create_dir(self.disk_path(n, dir)).expect("failed to create a directory");
+        }
+        let _ = fs::remove_file(self.disk_path(n, "usr-local-bin/forest-agent"));
+        fs::write(self.disk_path(n, "etc/machine-id"), format!("{:032x}\n", rand::random::<u128>()))
+            .expect("failed to write /etc/machine-id");
+        self.power_on(n);
+        self.wait_for_sshd(n);
+    }
+
+    /// Adds a user with the home directory `/mnt/NAME` to machine `n`. Only the user `ops` may use sudo.
+    ///
+    /// # Panics
+    /// Panics if the machine's files cannot be changed.
+    pub fn add_user(&self, n: usize, name: &str, id: u32, shell: &str) {
+        let script = format!(
+            "echo '{name}:x:{id}:{id}::/mnt/{name}:{shell}' >>/etc/passwd; echo '{name}:*:1::::::' >>/etc/shadow
+mkdir -p /mnt/{name} /etc/pam.d
+printf '%s required pam_permit.so\\n' auth account session >/etc/pam.d/sudo
+printf 'Defaults !fqdn, use_pty\\nops ALL=(ALL) NOPASSWD: ALL\\n' >/etc/sudoers; chmod 440 /etc/sudoers"
+        );
+        let _ = self.run(n, &script).assert_exit_code(0);
+    }
+
+    /// Puts `text` at the start of the operator's SSH configuration, where it takes precedence.
+    ///
+    /// # Panics
+    /// Panics if the file cannot be changed.
+    pub fn prepend_ssh_config(&self, text: &str) {
+        let path = self.path(".ssh/config");
+        let config = fs::read_to_string(&path).expect("failed to read the ssh configuration");
+        fs::write(path, format!("{text}\n{config}")).expect("failed to write the ssh configuration");
+    }
+
+    /// Returns the number of logins that the sshd of machine `n` has accepted since it booted.
+    #[must_use]
+    pub fn login_count(&self, n: usize) -> usize {
+        self.machines[n - 1].console_log().matches("Accepted publickey").count()
     }
 
     /// Runs a shell command on machine `n` over ssh.

@@ -21,10 +21,9 @@ use tokio::time::Instant;
 
 use crate::error::CliError;
 use crate::forest::discovery::ForestWithNodeAddresses;
-use crate::forest::hosts::ProviderReportedAddress;
 use crate::forest::keyring::ClientCredentialStore;
 use crate::forest::probe::{NodeProbeAddress, NodeProbeResult};
-use crate::forest::provider::{ForestAccess, NodeAccess};
+use crate::forest::provider::{ForestAccess, NodeAccess, TunnelUse};
 use crate::forest::record::ForestRegistryRecord;
 use crate::forest::report::client_urls;
 use crate::provider::{CliCommandContext, ExistingForestCommand};
@@ -99,10 +98,10 @@ impl ExistingForestCommand for ConnectToForestCommandArgs {
             None => self.select_node(&provider.http().probe_all(&forest.nodes.targets).await)?.target.clone(),
         };
         let address = SocketAddr::from((Ipv4Addr::LOCALHOST, self.port.unwrap_or(CLIENT_PORT)));
-        let host = forest.host(&target.node)?;
-        let Some(tunnel) =
-            provider.tunnel_command(&forest, &target.node, &format!("{address}:127.0.0.1:4222"))?
-        else {
+        forest.host(&target.node)?;
+        let tunnel_use = if cx.ui.is_machine_readable() { TunnelUse::Print } else { TunnelUse::Run };
+        let forward = format!("{address}:127.0.0.1:4222");
+        let Some(tunnel) = provider.tunnel_command(&forest, &target.node, &forward, tunnel_use).await? else {
             if self.port.is_some() {
                 let message = format!(
                     "--port does not apply to forest {}: it runs on this machine, so clients connect \
@@ -121,7 +120,7 @@ impl ExistingForestCommand for ConnectToForestCommandArgs {
                 format!("local port {} is already in use; choose another with --port", address.port());
             return Err(CliError::new(Reason::PortTaken, message));
         }
-        run_tunnel(tunnel, &target, host, address, cx.ui).await?;
+        run_tunnel(tunnel, &target, address, cx.ui).await?;
         Ok(CliCommandResult::streamed())
     }
 }
@@ -227,13 +226,12 @@ fn command_argv(command: &Command) -> Vec<String> {
 async fn run_tunnel(
     mut command: Command,
     target: &NodeProbeAddress,
-    host: ProviderReportedAddress,
     address: SocketAddr,
     ui: &Ui,
 ) -> Result<(), CliError> {
     let tunnel_error = |cause: &str| {
         let message =
-            format!("SSH tunnel to root@{} failed: {cause}; {}", host.ip(), Reason::SshFailed.remedy());
+            format!("SSH tunnel to {} failed: {cause}; {}", target.node, Reason::SshFailed.remedy());
         CliError::new(Reason::SshFailed, message)
     };
     command.stdout(Stdio::null()).stderr(Stdio::piped());

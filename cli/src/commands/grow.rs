@@ -15,6 +15,7 @@ use crate::error::CliError;
 use crate::forest::discovery::ForestWithNodeAddresses;
 use crate::forest::ingress::refresh_client_contexts;
 use crate::forest::launch_options::EngineEnvAndFiles;
+use crate::forest::plant_preview::render_machine_installs;
 use crate::forest::probe::NodeProbeHttpClient;
 use crate::forest::provider::{MachineProvisioning, ProviderExtras};
 use crate::forest::provision::{NodeProvisioner, ProvisionOutcome, update_record};
@@ -53,6 +54,9 @@ pub struct GrowForestArgs {
     /// Average CPU load, in percent, above which the load counts as high
     #[arg(long, value_name = "PERCENT", default_value_t = DEFAULT_CPU_THRESHOLD, value_parser = parse_percent)]
     pub threshold: f64,
+    /// Show which nodes would be added, without changing anything
+    #[arg(long)]
+    pub dry_run: bool,
     /// How long to wait until all nodes are healthy
     #[command(flatten)]
     pub timeout: TimeoutArg,
@@ -89,6 +93,9 @@ impl ExistingForestCommand for GrowForestArgs {
             ui: cx.ui,
             env: cx.env,
         };
+        if self.dry_run {
+            return Ok(operation.preview(self).await?.with_always_json(self.auto));
+        }
         let mut outcomes = Vec::new();
         let mut reasons = Vec::new();
         let count = operation.add_nodes(self, &mut outcomes, &mut reasons).await?;
@@ -160,6 +167,38 @@ impl<P: MachineProvisioning + ProviderExtras> GrowOrRepairContext<'_, P> {
         let registry = self.provider.registry_client().read()?;
         let record = ForestRegistryRecord::require_live(&registry, self.forest)?;
         Ok((registry, record))
+    }
+
+    /// Runs all checks of `grow` and reports what it would add, without changing anything.
+    async fn preview(&self, args: &GrowForestArgs) -> Result<CliCommandResult, CliError> {
+        let mut report = self.probe_load().await?;
+        let (registry, record) = self.read_record()?;
+        let mut count = args.nodes.unwrap_or_default();
+        if args.auto {
+            let (should_add, explanation) = decide_auto_grow(&report, &record, args, Timestamp::now());
+            report.reasons.push(explanation);
+            count = u8::from(should_add);
+        }
+        let mut added = "no node".to_owned();
+        if count > 0 {
+            let downloader = NatsServerDownloader { ui: self.ui, env: self.env, dry_run: true };
+            let prepared = self
+                .provider
+                .prepare(&registry, self.forest, Some(&record), usize::from(count), self.binaries, downloader)
+                .await?;
+            let (_, updated, nodes) =
+                record::grow(&registry, self.forest, count, &RegistryChangeAuthor::current())?;
+            self.provider.check_available(&updated, &nodes).await?;
+            report.reasons.extend_from_slice(self.provider.notes(&prepared));
+            report.machines = self.provider.describe_machines(&updated, &nodes, &prepared)?;
+            added = nodes.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
+        }
+        report.reasons.push(format!("would add {added}; nothing was changed"));
+        let mut text = render_report(&report);
+        if !report.machines.is_empty() {
+            text = format!("{text}\n\n{}", render_machine_installs(&report.machines));
+        }
+        Ok(CliCommandResult::new(&report, text))
     }
 
     /// Adds the requested number of nodes, and returns that number.

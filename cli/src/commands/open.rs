@@ -81,6 +81,14 @@ impl OpenStatusPageArgs {
                 );
                 CliError::new(Reason::AgentUnreachable, message)
             })?;
+        if !http.has_direct_route(target).await {
+            let message = format!(
+                "{0} can be reached only through ssh, which a browser cannot use; run `morpheus watch {1}`, or run \
+                 `ssh -N -L {2}:127.0.0.1:{2} USER@HOST` and open http://127.0.0.1:{2}/",
+                target.node, self.forest, target.health_port
+            );
+            return Err(CliError::new(Reason::NotSupported, message));
+        }
         let url = format!("http://{}/", SocketAddr::new(target.ip, target.health_port));
         if launch_browser {
             let try_launch = |launcher: &&str| {

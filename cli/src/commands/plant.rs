@@ -4,7 +4,7 @@ use std::ffi::OsStr;
 
 use clap::builder::{EnumValueParser, PossibleValue, TypedValueParser};
 use clap::{Arg, Args, ValueEnum};
-use forest_core::id::ForestId;
+use forest_core::id::{ForestId, NodeId};
 use forest_core::jetstream_config::{JetStreamSection, JetStreamSyncPolicy};
 use forest_core::reason::Reason;
 use forest_core::registry::Registry;
@@ -13,6 +13,7 @@ use crate::args::{self, MonitoringPortAccess, TimeoutArg};
 use crate::config::{CliConfig, EngineKind, MachineProviderKind, locate_config};
 use crate::error::CliError;
 use crate::forest::launch_options::EngineEnvAndFiles;
+use crate::forest::plant_preview::render_machine_installs;
 use crate::forest::probe::NodeProbeAddress;
 use crate::forest::provider::{MachineProvisioning, ProviderExtras};
 use crate::forest::provision::{NodeProvisioner, ProvisionOutcome, update_record};
@@ -74,7 +75,7 @@ impl TypedValueParser for PlantTargetOrSizeParser {
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
   morpheus plant local medium --name grove
-  morpheus plant ssh root@host1 root@host2 root@host3")]
+  morpheus plant ssh root@host1 ops@host2:2222 ops@host3,address=10.0.0.3")]
 pub struct PlantForestArgs {
     /// Target (local, ssh or cloud) and size (small is 1 node, medium 3, large 5)
     #[arg(value_name = "TARGET|SIZE", num_args = 0.., value_parser = PlantTargetOrSizeParser)]
@@ -231,7 +232,7 @@ impl PlantForestCommand for PlantForestOperation<'_> {
         self.validate_options(&record, &launch_inputs)?;
         provider.check_available(&record, &nodes).await?;
         if args.dry_run {
-            return dry_run_output(provider, &record, &prepared);
+            return dry_run_output(provider, (&record, &nodes), &prepared);
         }
         for note in provider.notes(&prepared) {
             cx.ui.print_info(&format!("note: {note}"));
@@ -325,7 +326,7 @@ impl PlantForestOperation<'_> {
 /// Returns the output of `plant --dry-run`.
 fn dry_run_output<P: MachineProvisioning>(
     provider: &P,
-    record: &ForestRegistryRecord<P::Binaries>,
+    (record, nodes_to_create): (&ForestRegistryRecord<P::Binaries>, &[NodeId]),
     prepared: &P::Preflight,
 ) -> Result<CliCommandResult, CliError> {
     let nodes = record.members.iter().map(|node| PerNodeCommandResult {
@@ -334,10 +335,14 @@ fn dry_run_output<P: MachineProvisioning>(
         status: "planned".to_owned(),
     });
     let mut report = MultiNodeCommandReport::new(&record.id, "plant", nodes.collect(), None);
+    report.machines = provider.describe_machines(record, nodes_to_create, prepared)?;
     let text = match provider.preview(record, prepared)? {
         Some((details, text)) => {
             report.plan = Some(details);
             text
+        }
+        None if !report.machines.is_empty() => {
+            format!("would plant forest {}:\n{}", record.id, render_machine_installs(&report.machines))
         }
         None => format!("would plant forest {}:\n{}", record.id, report.render_table()),
     };

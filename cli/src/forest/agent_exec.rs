@@ -13,6 +13,7 @@ use serde::de::DeserializeOwned;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::process::Command;
 
+use super::remote_shell::command_output;
 use crate::error::CliError;
 use crate::sanitize;
 use crate::ui::progress::ProgressReporter;
@@ -92,26 +93,29 @@ pub async fn run<T: DeserializeOwned>(
     let stdout = child.stdout.take();
     let stderr = child.stderr.take();
     let mut last_stderr_line = String::new();
-    let mut stdout_text = String::new();
+    let mut stdout_bytes = Vec::new();
     let read_stderr = async {
         let Some(stderr) = stderr else { return };
-        let mut lines = BufReader::new(stderr.take(MAX_OUTPUT_BYTES)).lines();
-        while let Ok(Some(line)) = lines.next_line().await {
+        let mut lines = BufReader::new(stderr.take(MAX_OUTPUT_BYTES)).split(b'\n');
+        while let Ok(Some(line)) = lines.next_segment().await {
+            let line = String::from_utf8_lossy(&line).trim_end().to_owned();
             progress.set_status(node, &line);
             last_stderr_line = line;
         }
     };
     let read_stdout = async {
         match stdout {
-            Some(stdout) => stdout.take(MAX_OUTPUT_BYTES).read_to_string(&mut stdout_text).await.map(drop),
+            Some(stdout) => stdout.take(MAX_OUTPUT_BYTES).read_to_end(&mut stdout_bytes).await.map(drop),
             None => Ok(()),
         }
     };
     let ((), stdout_result) = futures::join!(read_stderr, read_stdout);
     stdout_result.map_err(io_error)?;
     let status = child.wait().await.map_err(io_error)?;
+    let stdout_text = String::from_utf8_lossy(&stdout_bytes);
+    let stdout_text = command_output(&stdout_text).unwrap_or(&stdout_text);
     if status.success() {
-        return serde_json::from_str(&stdout_text).map_err(|err| {
+        return serde_json::from_str(stdout_text).map_err(|err| {
             let message = format!(
                 "{node}: `forest-agent {}` did not print a JSON result, so the binary may not be \
                  forest-agent ({})",
@@ -121,7 +125,7 @@ pub async fn run<T: DeserializeOwned>(
             CliError::new(Reason::AgentUnreachable, message)
         });
     }
-    let error = serde_json::from_str(&stdout_text).ok().map(|output: ErrorOutput| output.error);
+    let error = serde_json::from_str(stdout_text).ok().map(|output: ErrorOutput| output.error);
     let reason = error.as_ref().and_then(|error| error.reason.known());
     let fallback_reason = if status.code() == Some(SSH_CONNECT_FAILED_EXIT_CODE) {
         Reason::SshFailed

@@ -47,7 +47,7 @@ pub(crate) fn orphaned_entries<P>(
 
 /// Sets the forest's CA on the non-loopback probe targets that serve HTTPS, because their traffic could be intercepted.
 /// If the CA cannot be read, they are probed unencrypted.
-fn attach_ca_to_targets(
+pub(super) fn attach_ca_to_targets(
     registry_client: &RegistryClient,
     registry: &Registry,
     forest: &ForestId,
@@ -162,7 +162,8 @@ impl<P: NodeAccess> ForestWithNodeAddresses<'_, P> {
         progress_node: &NodeId,
         progress: &mut ProgressReporter,
     ) -> Result<T, CliError> {
-        agent_exec::run(self.agent_command(node, args)?, args, None, progress_node.as_str(), progress).await
+        agent_exec::run(self.agent_command(node, args).await?, args, None, progress_node.as_str(), progress)
+            .await
     }
 
     /// Runs an agent command on `node` with a secret on its standard input, and returns its JSON result.
@@ -176,12 +177,13 @@ impl<P: NodeAccess> ForestWithNodeAddresses<'_, P> {
         input: &Secret,
         progress: &mut ProgressReporter,
     ) -> Result<T, CliError> {
-        agent_exec::run(self.agent_command(node, args)?, args, Some(input), node.as_str(), progress).await
+        agent_exec::run(self.agent_command(node, args).await?, args, Some(input), node.as_str(), progress)
+            .await
     }
 
     /// Builds an agent command for `node`, which must have a machine.
-    fn agent_command(&self, node: &NodeId, args: &[&str]) -> Result<Command, CliError> {
+    async fn agent_command(&self, node: &NodeId, args: &[&str]) -> Result<Command, CliError> {
         self.host(node)?;
-        self.provider.agent_command(self, node, args)
+        self.provider.agent_command(self, node, args).await
     }
 }

@@ -85,9 +85,12 @@ pub(super) async fn explain_tls_failure(
     target: &NodeProbeAddress,
     error: NodeProbeError,
 ) -> NodeProbeError {
-    let (NodeProbeError::Transport { url, cause }, Some(_)) = (&error, &target.ca_pem) else { return error };
+    let NodeProbeError::Transport { url, cause } = &error else { return error };
+    if !url.starts_with("https:") {
+        return error;
+    }
     let plain_target = NodeProbeAddress { ca_pem: None, ..target.clone() };
-    let response = http.get_json(&plain_target, target.health_port, "livez").await.ok();
+    let response = http.get_json_directly(&plain_target, target.health_port, "livez").await.ok();
     let identity = response.and_then(|body| serde_json::from_value::<AgentIdentity>(body).ok());
     match identity.filter(|identity| identity.node_id == target.node.as_str()) {
         None => error,

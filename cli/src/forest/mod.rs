@@ -19,6 +19,7 @@ pub(crate) mod provider;
 pub(crate) mod provision;
 pub mod readiness;
 pub mod record;
+pub(crate) mod remote_shell;
 pub mod report;
 pub mod rotation;
 pub(crate) mod server_download;

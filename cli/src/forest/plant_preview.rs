@@ -1,8 +1,59 @@
-//! The machine-readable part of a dry run on a cloud provider: the servers that `plant` would create, and their prices.
+//! The details of a dry run: the cloud servers that would be created and their prices, or what would happen on existing
+//! machines.
 
 use forest_core::id::NodeId;
 use schemars::JsonSchema;
 use serde::Serialize;
+
+use crate::ui::table::render_table;
+
+/// The plan for an existing machine.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
+pub struct PlannedMachineInstall {
+    pub node_id: NodeId,
+    /// The machine's SSH destination.
+    pub destination: String,
+    /// The CPU architecture, such as `x86_64`.
+    pub architecture: String,
+    /// The IP address at which the other nodes would reach the machine, or `null` if its agent would select one.
+    pub address: Option<String>,
+    pub store: PlannedStoreUse,
+    /// The agent.yaml that would be written, or `null` if the machine would keep its own.
+    pub agent_yaml: Option<String>,
+}
+
+/// The use that a node makes of the contents of its machine's data directory.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum PlannedStoreUse {
+    /// There is no store, and the node creates an empty one.
+    Create,
+    /// The store is the node's own, and is used again.
+    Reuse,
+    /// The store is from an earlier forest. It is renamed, and the node creates an empty one.
+    MoveAside,
+}
+
+/// Renders the plans for existing machines as a table, followed by each new agent.yaml.
+pub fn render_machine_installs(installs: &[PlannedMachineInstall]) -> String {
+    let row = |install: &PlannedMachineInstall| {
+        let store = match install.store {
+            PlannedStoreUse::Create => "new",
+            PlannedStoreUse::Reuse => "kept",
+            PlannedStoreUse::MoveAside => "new, and the old one is renamed",
+        };
+        let address = install.address.as_deref().unwrap_or("auto");
+        [install.node_id.as_str(), &install.destination, &install.architecture, address, store]
+            .map(str::to_owned)
+            .to_vec()
+    };
+    let table =
+        render_table(&["node", "machine", "architecture", "address", "store"], installs.iter().map(row));
+    let configs = installs.iter().filter_map(|install| {
+        Some(format!("agent.yaml on {}:\n{}", install.destination, install.agent_yaml.as_ref()?.trim_end()))
+    });
+    std::iter::once(table).chain(configs).collect::<Vec<_>>().join("\n\n")
+}
 
 /// The cloud resources that `plant` would create.
 #[derive(Debug, Clone, PartialEq, Serialize, JsonSchema)]

@@ -1,6 +1,8 @@
 //! Probes nodes over HTTP: the agent's `/health` and the engine's `/varz`. All nodes are probed concurrently, with
 //! short timeouts and never through a proxy.
 
+mod route;
+
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -23,6 +25,8 @@ use serde_json::Value;
 
 use super::liveness::explain_tls_failure;
 use crate::error::CliError;
+
+pub(crate) use route::NodePortForwarder;
 
 /// The NATS client port of the nodes that morpheus creates.
 const CLIENT_PORT: u16 = 4222;
@@ -195,6 +199,7 @@ pub struct NodeProbeHttpClient {
     /// One TLS client per node and address, because each certificate is issued for the node's name instead of its
     /// address.
     tls_clients: Arc<Mutex<Vec<(TlsClientKey, Client)>>>,
+    tunnels: route::NodeTunnels,
 }
 
 impl NodeProbeHttpClient {
@@ -202,11 +207,11 @@ impl NodeProbeHttpClient {
     pub fn new() -> Result<Self, CliError> {
         let plain_client =
             client_builder(TrustRoots::Empty).build().map_err(|err| CliError::http_client_setup(&err))?;
-        Ok(Self { plain_client, tls_clients: Arc::default() })
+        Ok(Self { plain_client, tls_clients: Arc::default(), tunnels: route::NodeTunnels::default() })
     }
 
-    /// Chooses the HTTP client and the URL for a request to a port of a node.
-    fn prepare_request(
+    /// Chooses the HTTP client and the URL for a direct request to a port of a node.
+    fn prepare_direct_request(
         &self,
         target: &NodeProbeAddress,
         port: u16,
@@ -272,7 +277,7 @@ impl NodeProbeHttpClient {
         &self,
         target: &NodeProbeAddress,
     ) -> Result<FetchedAgentHealthReport, NodeProbeError> {
-        let request = self.prepare_request(target, target.health_port, "health")?;
+        let request = self.prepare_request(target, target.health_port, "health").await?;
         // A 503 response also contains a report.
         let body: Value = match request.fetch_json().await {
             Err(error) => return Err(explain_tls_failure(self, target, error).await),
@@ -288,7 +293,7 @@ impl NodeProbeHttpClient {
     }
 
     async fn varz(&self, target: &NodeProbeAddress) -> Result<Varz, NodeProbeError> {
-        self.prepare_request(target, target.monitor_port, "varz")?.fetch_json().await
+        self.prepare_request(target, target.monitor_port, "varz").await?.fetch_json().await
     }
 
     /// Fetches the recent events of a node, oldest first.
@@ -297,7 +302,7 @@ impl NodeProbeHttpClient {
     /// Returns an error if the request fails.
     pub async fn events(&self, target: &NodeProbeAddress) -> Result<Vec<AgentEventLogEntry>, NodeProbeError> {
         let response: AgentEventsResponse =
-            self.prepare_request(target, target.health_port, "events")?.fetch_json().await?;
+            self.prepare_request(target, target.health_port, "events").await?.fetch_json().await?;
         Ok(response.events)
     }
 
@@ -310,7 +315,7 @@ impl NodeProbeHttpClient {
         target: &NodeProbeAddress,
     ) -> Result<NodeEventStream, NodeProbeError> {
         let NodeProbeHttpRequest { client, url, display_url } =
-            self.prepare_request(target, target.health_port, "events?follow")?;
+            self.prepare_request(target, target.health_port, "events?follow").await?;
         let request = client.get(&url).timeout(EVENT_STREAM_TIMEOUT).send();
         let response = tokio::time::timeout(REQUEST_TIMEOUT, request).await;
         let response = response.map_err(|_| NodeProbeError::TimedOut { url: display_url.clone() })?;
@@ -325,7 +330,7 @@ impl NodeProbeHttpClient {
     /// Returns an error if the request fails, or if the agent does not trust this machine.
     pub async fn streams(&self, target: &NodeProbeAddress) -> Result<StreamInventory, NodeProbeError> {
         let NodeProbeHttpRequest { client, url, display_url } =
-            self.prepare_request(target, target.health_port, "streams")?;
+            self.prepare_request(target, target.health_port, "streams").await?;
         let failed = |err: &reqwest::Error| NodeProbeError::Transport {
             url: display_url.clone(),
             cause: root_cause_message(err),
@@ -346,7 +351,7 @@ impl NodeProbeHttpClient {
     /// Returns an error if the request fails.
     pub async fn jsz(&self, target: &NodeProbeAddress) -> Result<Jsz, NodeProbeError> {
         let path = "jsz?streams=true&consumers=true&config=true";
-        self.prepare_request(target, target.monitor_port, path)?.fetch_json().await
+        self.prepare_request(target, target.monitor_port, path).await?.fetch_json().await
     }
 
     /// Fetches the raw JSON at `path` from a port of a node.
@@ -359,7 +364,7 @@ impl NodeProbeHttpClient {
         port: u16,
         path: &str,
     ) -> Result<Value, NodeProbeError> {
-        self.prepare_request(target, port, path)?.fetch_json().await
+        self.prepare_request(target, port, path).await?.fetch_json().await
     }
 }
 

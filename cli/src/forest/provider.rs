@@ -20,7 +20,7 @@ use super::cost::MonthlyCost;
 use super::discovery::{ForestWithNodeAddresses, NodeDiscoveryResult};
 use super::launch_options::{EngineEnvAndFiles, restart_instructions};
 use super::logs::LogLine;
-use super::plant_preview::CloudPlantPreview;
+use super::plant_preview::{CloudPlantPreview, PlannedMachineInstall};
 use super::probe::NodeProbeHttpClient;
 use super::record::{ForestBinariesSpec, ForestRegistryRecord, NewForestSettings};
 use super::server_download::NatsServerDownloader;
@@ -41,6 +41,15 @@ pub(crate) struct LogQuery {
     pub(crate) follow: bool,
     /// Number of newest log lines to show per node. `None` selects the provider's default.
     pub(crate) tail: Option<usize>,
+}
+
+/// The purpose of a command that opens a tunnel.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum TunnelUse {
+    /// morpheus runs the command, so it may share a connection that is already open.
+    Run,
+    /// morpheus prints the command, so it must work after morpheus has exited.
+    Print,
 }
 
 /// The paths of the binaries for an upgrade.
@@ -102,7 +111,7 @@ pub(crate) trait NodeAccess: ForestAccess {
     const RESTART_TIMEOUT: Duration;
 
     /// Builds the command that runs forest-agent on a node with the given arguments.
-    fn agent_command(
+    async fn agent_command(
         &self,
         forest: &ForestWithNodeAddresses<'_, Self>,
         node: &NodeId,
@@ -110,11 +119,12 @@ pub(crate) trait NodeAccess: ForestAccess {
     ) -> Result<Command, CliError>;
 
     /// Builds the command that forwards a port from a node. Returns `None` if local clients can reach it directly.
-    fn tunnel_command(
+    async fn tunnel_command(
         &self,
         _forest: &ForestWithNodeAddresses<'_, Self>,
         _node: &NodeId,
         _forward: &str,
+        _: TunnelUse,
     ) -> Result<Option<Command>, CliError> {
         Ok(None)
     }
@@ -199,6 +209,17 @@ pub(crate) trait MachineProvisioning: ForestAccess {
         _: &[NodeId],
     ) -> Result<(), CliError> {
         Ok(())
+    }
+
+    /// Describes what [`Self::provision`] would do on the existing machines of these nodes. A node whose machine cannot
+    /// be used is left out.
+    fn describe_machines(
+        &self,
+        _: &ForestRegistryRecord<Self::Binaries>,
+        _: &[NodeId],
+        _: &Self::Preflight,
+    ) -> Result<Vec<PlannedMachineInstall>, CliError> {
+        Ok(Vec::new())
     }
 
     /// Describes everything that [`Self::provision`] would do, as JSON and as text.

@@ -12,6 +12,7 @@ use forest_core::reason::Reason;
 use forest_core::registry::Registry;
 use jiff::Timestamp;
 
+use super::discovery::attach_ca_to_targets;
 use super::launch_options::EngineEnvAndFiles;
 use super::probe::{NodeProbeAddress, has_ipv6};
 use super::provider::MachineProvisioning;
@@ -131,11 +132,14 @@ impl<P: MachineProvisioning> NodeProvisioner<'_, P> {
         forest: &ForestId,
         new_nodes: &[NodeId],
     ) -> Result<Vec<NodeId>, CliError> {
-        let entries = self.provider.registry_client().read()?.entries(forest);
+        let registry = self.provider.registry_client().read()?;
+        let entries = registry.entries(forest);
         // Without local IPv6 connectivity, a failed probe of an IPv6 node does not mean that it is down.
         let should_probe =
             |other: &NodeProbeAddress| !new_nodes.contains(&other.node) && (other.ip.is_ipv4() || has_ipv6());
-        let others = entries.iter().filter_map(NodeProbeAddress::from_entry).filter(should_probe).collect();
+        let mut others: Vec<_> =
+            entries.iter().filter_map(NodeProbeAddress::from_entry).filter(should_probe).collect();
+        attach_ca_to_targets(self.provider.registry_client(), &registry, forest, &mut others);
         let unreachable = self.provider.http().filter_unreachable(others).await;
         Ok(unreachable.into_iter().map(|other| other.node).collect())
     }

@@ -11,7 +11,7 @@ use serde::Serialize;
 use serde_json::Value;
 
 use super::cost::MonthlyCost;
-use super::plant_preview::CloudPlantPreview;
+use super::plant_preview::{CloudPlantPreview, PlannedMachineInstall};
 use super::probe::NodeProbeResult;
 use super::readiness::describe_root_cause;
 use super::record::node_number;
@@ -100,6 +100,9 @@ pub struct GrowCommandReport {
     pub threshold: f64,
     pub nodes: Vec<GrowCommandNodeEntry>,
     pub added: Vec<String>,
+    /// Only for a dry run on existing machines: what would happen on each.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub machines: Vec<PlannedMachineInstall>,
     /// Sentences that explain the decision to add a node or not, and any health problems.
     pub reasons: Vec<String>,
     /// Set if the requested change was not made.
@@ -156,6 +159,9 @@ pub struct MultiNodeCommandReport {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "CloudPlantPreview")]
     pub plan: Option<CloudPlantPreview>,
+    /// Only for a dry run on existing machines: what would happen on each.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub machines: Vec<PlannedMachineInstall>,
     /// Streams that a forced shrink destroyed or left without a leader.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub lost: Vec<String>,
@@ -199,6 +205,7 @@ impl MultiNodeCommandReport {
             nodes,
             error: problem.map(CliError::to_reported),
             plan: None,
+            machines: Vec::new(),
             lost: Vec::new(),
             cost: None,
             seconds: None,
@@ -295,6 +302,7 @@ pub fn grow_report(forest: &str, probes: &[NodeProbeResult], threshold: f64) -> 
         threshold,
         nodes: probes.iter().map(node_load).collect(),
         added: Vec::new(),
+        machines: Vec::new(),
         reasons: Vec::new(),
         error: None,
         unhealthy_nodes: probes.iter().filter_map(describe_unhealthy_node).collect(),

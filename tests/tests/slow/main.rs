@@ -12,6 +12,7 @@ mod morpheus;
 mod nimsforest;
 mod register;
 mod ssh_forest;
+mod ssh_machines;
 mod state_files;
 mod watchdog;
 mod webdav;

@@ -33,7 +33,7 @@ use crate::forest::launch_options::EngineEnvAndFiles;
 use crate::forest::plant_preview::CloudPlantPreview;
 use crate::forest::probe::{NodeProbeAddress, NodeProbeHttpClient, has_ipv6};
 use crate::forest::provider::{
-    ForestAccess, MachineProvisioning, MachineRemoval, MachineTeardownOptions, ProviderExtras,
+    ForestAccess, MachineProvisioning, MachineRemoval, MachineTeardownOptions, ProviderExtras, TunnelUse,
 };
 use crate::forest::record::{NewForestSettings, RegistryChangeAuthor};
 use crate::forest::report::{NodeWithoutAddress, OrphanedResource};
@@ -112,16 +112,25 @@ impl ForestAccess for HetznerProvider {
 }
 
 impl SshAccess for HetznerProvider {
-    fn ssh_command(
+    async fn ssh_command(
+        &self,
+        forest: &ForestWithNodeAddresses<'_, Self>,
+        node: &NodeId,
+        remote_args: &[&str],
+    ) -> Result<(String, Command), CliError> {
+        let ssh = self.ssh_client(&forest.record)?;
+        let host = forest.host(node)?;
+        Ok((format!("root@{}", host.ip()), ssh.command(host, &[], remote_args)))
+    }
+
+    async fn forwarding_command(
         &self,
         forest: &ForestWithNodeAddresses<'_, Self>,
         node: &NodeId,
         options: &[&str],
-        remote_args: &[&str],
-    ) -> Result<(IpAddr, Command), CliError> {
-        let ssh = self.ssh_client(&forest.record)?;
-        let host = forest.host(node)?;
-        Ok((host.ip(), ssh.command(host, options, remote_args)))
+        _: TunnelUse,
+    ) -> Result<Command, CliError> {
+        Ok(self.ssh_client(&forest.record)?.command(forest.host(node)?, &[&["-N"], options].concat(), &[]))
     }
 }
 

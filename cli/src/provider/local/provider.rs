@@ -90,7 +90,7 @@ impl ForestAccess for LocalForestProvider {
 impl NodeAccess for LocalForestProvider {
     const RESTART_TIMEOUT: Duration = Duration::from_secs(60);
 
-    fn agent_command(
+    async fn agent_command(
         &self,
         forest: &ForestWithNodeAddresses<'_, Self>,
         node: &NodeId,
@@ -383,7 +383,7 @@ impl ArtifactDelivery for LocalForestProvider {
             let seconds = format!("{}s", restart.timeout.as_secs());
             let mut agent_args = vec!["restart", "--wait", &seconds];
             agent_args.extend(restart.allow_downgrade.then_some("--downgrade"));
-            let command = self.agent_command(forest, node, &agent_args)?;
+            let command = self.agent_command(forest, node, &agent_args).await?;
             agent_exec::run::<IgnoredOutput>(command, &agent_args, None, node.as_str(), progress).await?;
         }
         Ok(())

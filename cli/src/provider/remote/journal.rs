@@ -1,7 +1,6 @@
 //! Reads the systemd journals of a forest's nodes concurrently over SSH.
 
 use std::io;
-use std::net::IpAddr;
 use std::process::Stdio;
 
 use forest_core::id::NodeId;
@@ -29,25 +28,26 @@ enum JournalctlOutputEvent {
     Exited(NodeId, io::Result<()>),
 }
 
-/// Passes the nodes' journal lines to the callback until it returns `false`. `command` returns a node's address and a
-/// command that runs the given arguments there.
+/// Passes the nodes' journal lines to the callback until it returns `false`. Each node comes with its SSH destination and
+/// the command that prints its journal. A failed login is reported after the journals of the other nodes.
 pub(super) async fn stream_journals(
-    command: impl Fn(&NodeId, &[&str]) -> Result<(IpAddr, Command), CliError>,
-    nodes: Vec<NodeId>,
-    query: LogQuery,
+    commands: impl Iterator<Item = (NodeId, Result<(String, Command), CliError>)>,
     on_line: &mut dyn FnMut(LogLine) -> Result<bool, CliError>,
 ) -> Result<(), CliError> {
-    let remote_args = journalctl_args(query);
-    let remote_args: Vec<&str> = remote_args.iter().map(String::as_str).collect();
     let (sender, mut events) = mpsc::channel(256);
+    let mut failures = Vec::new();
     // Dropping the set on an early return aborts all readers.
     let mut readers = JoinSet::new();
-    for node in nodes {
-        let (ip, command) = command(&node, &remote_args)?;
-        readers.spawn(stream_node_journal(command, node, ip, sender.clone()));
+    for (node, command) in commands {
+        match command {
+            Ok((destination, command)) => {
+                readers.spawn(stream_node_journal(command, node, destination, sender.clone()));
+            }
+            Err(error) if error.reason == Reason::SshFailed => failures.push(format!("{node}: {error}")),
+            Err(error) => return Err(error),
+        }
     }
     drop(sender);
-    let mut failures = Vec::new();
     while let Some(event) = events.recv().await {
         match event {
             JournalctlOutputEvent::Line(node, text) => {
@@ -68,7 +68,7 @@ pub(super) async fn stream_journals(
 }
 
 /// Returns the `journalctl` command line. The agent's journal also contains the output of its child processes.
-fn journalctl_args(query: LogQuery) -> Vec<String> {
+pub(super) fn journalctl_args(query: LogQuery) -> Vec<String> {
     let since = query.from.map(|from| format!("--since=@{}", from.as_second()));
     let tail = query.tail.map(|tail| tail.to_string());
     let default_lines = since.is_none().then(|| DEFAULT_TAIL_LINES.to_owned());
@@ -98,7 +98,7 @@ fn parse_entry(text: &str) -> Option<(Option<Timestamp>, String)> {
 async fn stream_node_journal(
     mut command: Command,
     node: NodeId,
-    ip: IpAddr,
+    destination: String,
     sender: mpsc::Sender<JournalctlOutputEvent>,
 ) {
     let result = async {
@@ -111,9 +111,10 @@ async fn stream_node_journal(
             // Stderr only adds detail to the error, so a read failure is ignored.
             let _ = stderr.take(MAX_STDERR_BYTES).read_to_string(&mut stderr_text).await;
         };
-        let mut lines = BufReader::new(stdout).lines();
+        let mut lines = BufReader::new(stdout).split(b'\n');
         let read_stdout = async {
-            while let Ok(Some(line)) = lines.next_line().await {
+            while let Ok(Some(line)) = lines.next_segment().await {
+                let line = String::from_utf8_lossy(&line).into_owned();
                 if sender.send(JournalctlOutputEvent::Line(node.clone(), line)).await.is_err() {
                     return;
                 }
@@ -124,7 +125,7 @@ async fn stream_node_journal(
         match status.success() {
             true => Ok(()),
             false => Err(io::Error::other(format!(
-                "ssh root@{ip} failed with {status}: {}",
+                "ssh {destination} failed with {status}: {}",
                 sanitize::line(stderr_text.trim())
             ))),
         }

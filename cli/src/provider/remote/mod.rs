@@ -5,57 +5,65 @@ pub(super) mod binaries;
 mod journal;
 pub(super) mod ssh;
 
-use std::net::IpAddr;
 use std::time::Duration;
 
 use forest_core::id::NodeId;
+use futures::future::join_all;
 use tokio::process::Command;
 
 use crate::error::CliError;
 use crate::forest::discovery::ForestWithNodeAddresses;
 use crate::forest::logs::LogLine;
-use crate::forest::provider::{ForestAccess, LogQuery, NodeAccess};
+use crate::forest::provider::{ForestAccess, LogQuery, NodeAccess, TunnelUse};
 
 /// Path of the agent binary on a node.
 const AGENT_PATH: &str = "/usr/local/bin/forest-agent";
 
 /// SSH access to the machines of a forest's nodes. A provider that has it needs nothing else for [`NodeAccess`].
 pub(crate) trait SshAccess: ForestAccess {
-    /// Returns the address of a node's machine, and an ssh command with the additional `options` that runs
-    /// `remote_args` there. The destination must not come from data that nodes can write.
-    fn ssh_command(
+    /// Returns the SSH destination of a node's machine, and an ssh command that runs `remote_args` there as root. The
+    /// destination must not come from data that nodes can write.
+    async fn ssh_command(
+        &self,
+        forest: &ForestWithNodeAddresses<'_, Self>,
+        node: &NodeId,
+        remote_args: &[&str],
+    ) -> Result<(String, Command), CliError>;
+
+    /// Returns an ssh command with the port forwarding `options` that runs until it is killed.
+    async fn forwarding_command(
         &self,
         forest: &ForestWithNodeAddresses<'_, Self>,
         node: &NodeId,
         options: &[&str],
-        remote_args: &[&str],
-    ) -> Result<(IpAddr, Command), CliError>;
+        tunnel_use: TunnelUse,
+    ) -> Result<Command, CliError>;
 }
 
 impl<P: SshAccess> NodeAccess for P {
     /// Long enough to download binaries, drain clients and restart a server.
     const RESTART_TIMEOUT: Duration = Duration::from_secs(300);
 
-    fn agent_command(
+    async fn agent_command(
         &self,
         forest: &ForestWithNodeAddresses<'_, Self>,
         node: &NodeId,
         args: &[&str],
     ) -> Result<Command, CliError> {
         let (_, command) =
-            self.ssh_command(forest, node, &[], &[&[AGENT_PATH], args, &["--json"]].concat())?;
+            self.ssh_command(forest, node, &[&[AGENT_PATH], args, &["--json"]].concat()).await?;
         Ok(command)
     }
 
-    fn tunnel_command(
+    async fn tunnel_command(
         &self,
         forest: &ForestWithNodeAddresses<'_, Self>,
         node: &NodeId,
         forward: &str,
+        tunnel_use: TunnelUse,
     ) -> Result<Option<Command>, CliError> {
-        let options = ["-o", "ExitOnForwardFailure=yes", "-N", "-L", forward];
-        let (_, command) = self.ssh_command(forest, node, &options, &[])?;
-        Ok(Some(command))
+        let options = ["-o", "ExitOnForwardFailure=yes", "-L", forward];
+        self.forwarding_command(forest, node, &options, tunnel_use).await.map(Some)
     }
 
     async fn stream_logs(
@@ -65,7 +73,9 @@ impl<P: SshAccess> NodeAccess for P {
         query: LogQuery,
         on_line: &mut dyn FnMut(LogLine) -> Result<bool, CliError>,
     ) -> Result<(), CliError> {
-        let command = |node: &NodeId, remote_args: &[&str]| self.ssh_command(forest, node, &[], remote_args);
-        journal::stream_journals(command, nodes, query, on_line).await
+        let remote_args = journal::journalctl_args(query);
+        let remote_args: Vec<&str> = remote_args.iter().map(String::as_str).collect();
+        let commands = join_all(nodes.iter().map(|node| self.ssh_command(forest, node, &remote_args))).await;
+        journal::stream_journals(nodes.into_iter().zip(commands), on_line).await
     }
 }

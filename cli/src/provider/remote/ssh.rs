@@ -13,7 +13,7 @@ use crate::shell_quote;
 
 /// Options that the user's SSH configuration cannot override, because ssh uses the first value it finds and reads the
 /// command line first.
-const SSH_OPTIONS: [&str; 7] = [
+const SSH_OPTIONS: [&str; 9] = [
     "BatchMode=yes",
     "ServerAliveInterval=15",
     // A compromised node could otherwise log in elsewhere as the operator, or capture keystrokes.
@@ -22,6 +22,9 @@ const SSH_OPTIONS: [&str; 7] = [
     "GSSAPIDelegateCredentials=no",
     "PermitLocalCommand=no",
     "Tunnel=no",
+    // A terminal would alter binary input and mix stderr into stdout.
+    "RequestTTY=no",
+    "RemoteCommand=none",
 ];
 
 /// The ssh binary, with the arguments that a provider passes for all its machines.

@@ -1,98 +1,183 @@
-//! Runs commands on existing machines with the operator's own SSH configuration, keys and known hosts. Secrets are
-//! never passed as arguments.
+//! Logs in to existing machines with the operator's own SSH configuration, keys and known hosts.
+//!
+//! A command logs in to each machine at most once while the connection lasts, because hosts limit the rate of logins:
+//! `ufw limit ssh` blocks the sixth in 30 seconds. A failed login is not repeated in that time either.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::process::{Output, Stdio};
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
 
-use forest_core::reason::Reason;
-use tokio::io::AsyncWriteExt as _;
-use tokio::process::Command;
+use forest_core::id::NodeId;
+use futures::FutureExt as _;
+use futures::future::BoxFuture;
 
+use super::connection::{SshConnection, SshLoginTarget};
+use super::inventory::SshMachine;
+use super::settings::SshHostSettings;
 use crate::environment::EnvironmentVariables;
 use crate::error::CliError;
+use crate::forest::probe::NodePortForwarder;
 use crate::provider::remote::ssh::SshCommandBuilder;
-use crate::sanitize;
 
-/// The connect timeout of ssh. It is long enough for a busy machine and limits the wait for a dead one.
-const CONNECT_TIMEOUT_OPTION: &str = "ConnectTimeout=30";
-/// Exit status of ssh when the connection fails.
-const CONNECTION_FAILED_STATUS: i32 = 255;
+/// Time for which a failed login is not repeated.
+const LOGIN_RETRY_DELAY: Duration = Duration::from_secs(30);
+/// Maximum length of `TMPDIR` in bytes. The sockets are created below it, and their paths are limited to 104 bytes.
+const MAX_TEMP_DIR_BYTES: usize = 56;
 
-/// SSH client for the operator's own machines, on which nodes are installed.
+/// The result of the last login to a machine, and the time at which it finished.
+type LastLogin = Arc<tokio::sync::Mutex<Option<(Instant, Result<Arc<SshConnection>, CliError>)>>>;
+
+/// SSH client for the operator's own machines, on which nodes are installed. Its clones share their connections.
 #[derive(Debug, Clone)]
 pub(super) struct SshClient {
-    pub(super) commands: SshCommandBuilder,
+    commands: SshCommandBuilder,
+    temp_dir: PathBuf,
+    cache: Arc<Mutex<SshClientCache>>,
+}
+
+#[derive(Debug, Default)]
+struct SshClientCache {
+    logins: BTreeMap<SshLoginTarget, LastLogin>,
+    settings: BTreeMap<String, SshHostSettings>,
+    /// The addresses that the nodes have written to the registry.
+    registered_addresses: BTreeMap<NodeId, IpAddr>,
 }
 
 impl SshClient {
     pub(super) fn new(env: &EnvironmentVariables) -> Result<Self, CliError> {
-        let args = vec!["-o".to_owned(), CONNECT_TIMEOUT_OPTION.to_owned()];
-        Ok(Self { commands: SshCommandBuilder::new(args, env)? })
+        // ssh gives other characters, such as `%` and `:`, a meaning in the path of a socket.
+        let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"/._-".contains(&byte);
+        let is_usable =
+            |dir: &&str| dir.starts_with('/') && dir.len() <= MAX_TEMP_DIR_BYTES && dir.bytes().all(is_plain);
+        Ok(Self {
+            commands: SshCommandBuilder::new(Vec::new(), env)?,
+            temp_dir: env.get("TMPDIR").filter(is_usable).unwrap_or("/tmp").into(),
+            cache: Arc::default(),
+        })
     }
 
-    /// Runs a shell script on the machine with these arguments and `input` on stdin. Returns its stdout.
+    fn with_cache<T>(&self, access: impl FnOnce(&mut SshClientCache) -> T) -> T {
+        access(&mut self.cache.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    /// Returns the settings that the operator's SSH configuration has for `destination`.
+    async fn settings(&self, destination: &str) -> SshHostSettings {
+        if let Some(settings) = self.with_cache(|cache| cache.settings.get(destination).cloned()) {
+            return settings;
+        }
+        let settings = SshHostSettings::query(&self.commands, destination).await;
+        self.with_cache(|cache| cache.settings.insert(destination.to_owned(), settings.clone()));
+        settings
+    }
+
+    /// Returns the address at which ssh connects to `machine`, unless the connection goes through a proxy or a
+    /// forwarded local port.
+    pub(super) async fn direct_address(&self, machine: &SshMachine) -> Option<IpAddr> {
+        let settings = self.settings(&machine.destination).await;
+        if settings.is_proxied {
+            return None;
+        }
+        let address = match machine.moved_to {
+            Some(address) => address,
+            None => settings.resolve().await?,
+        };
+        (!address.is_loopback()).then_some(address)
+    }
+
+    /// Records the address that `node` has registered, where its machine is looked for if its own address fails.
+    pub(super) fn set_registered_address(&self, node: &NodeId, address: IpAddr) {
+        self.with_cache(|cache| cache.registered_addresses.insert(node.clone(), address));
+    }
+
+    /// Returns the connection to `destination`, and logs in if there is none.
     ///
     /// # Errors
-    /// Fails with `ssh_failed` if the machine is unreachable, and with `agent_start` and the last line of stderr if the
-    /// script fails.
-    pub(super) async fn run_script(
-        &self,
-        destination: &str,
-        script: &str,
-        arguments: &[&str],
-        input: &[u8],
-    ) -> Result<String, CliError> {
-        tracing::debug!("running a script over ssh on {destination} with arguments {arguments:?}");
-        let remote_args = [&["sh", "-c", script, "sh"], arguments].concat();
-        let output = run_with_stdin(self.commands.command(destination, &[], &remote_args), input).await;
-        let output = output.map_err(|err| {
-            CliError::new(Reason::SshFailed, format!("failed to run ssh for {destination}: {err}"))
-        })?;
-        if output.status.success() {
-            return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
-        }
-        let stderr = String::from_utf8_lossy(&output.stderr);
-        let last_line = sanitize::line(
-            stderr.trim().lines().next_back().unwrap_or("the script failed without any output on stderr"),
-        );
-        Err(match output.status.code() {
-            Some(CONNECTION_FAILED_STATUS) => {
-                let message = format!(
-                    "ssh to {destination} failed: {last_line}; make sure that this works without a prompt: ssh \
-                             {destination} true"
-                );
-                CliError::new(Reason::SshFailed, message)
-            }
-            _ => CliError::new(Reason::AgentStart, format!("{destination}: {last_line}")),
-        })
+    /// Fails with `ssh_failed` and what the host printed.
+    pub(super) async fn connect(&self, destination: &str) -> Result<Arc<SshConnection>, CliError> {
+        self.connect_at(destination, None).await
     }
 
-    /// Resolves the address that ssh would connect to for `destination`.
-    pub(super) async fn resolve_address(&self, destination: &str) -> Result<IpAddr, CliError> {
-        let output = self.commands.command(destination, &["-G"], &[]).output().await;
-        let text =
-            output.map(|output| String::from_utf8_lossy(&output.stdout).into_owned()).unwrap_or_default();
-        let name = text.lines().find_map(|line| line.strip_prefix("hostname ")).unwrap_or(destination);
-        let resolved =
-            tokio::net::lookup_host((name, 22)).await.ok().and_then(|mut resolved| resolved.next());
-        resolved.map(|resolved| resolved.ip()).ok_or_else(|| {
-            CliError::new(
-                Reason::SshFailed,
-                format!("{destination}: failed to resolve host name {}", sanitize::line(name)),
-            )
-        })
+    async fn connect_at(
+        &self,
+        destination: &str,
+        moved_to: Option<IpAddr>,
+    ) -> Result<Arc<SshConnection>, CliError> {
+        let target = SshLoginTarget { destination: destination.to_owned(), moved_to };
+        let last_login = self.with_cache(|cache| Arc::clone(cache.logins.entry(target.clone()).or_default()));
+        let mut last_login = last_login.lock().await;
+        match &*last_login {
+            Some((_, Ok(connection))) if connection.is_open() => return Ok(Arc::clone(connection)),
+            Some((failed_at, Err(error))) if failed_at.elapsed() < LOGIN_RETRY_DELAY => {
+                return Err(error.clone());
+            }
+            _ => {}
+        }
+        let settings = self.settings(destination).await;
+        let result =
+            SshConnection::open(&self.commands, target, &settings, &self.temp_dir).await.map(Arc::new);
+        *last_login = Some((Instant::now(), result.clone()));
+        result
+    }
+
+    /// Connects to wherever the machine of `node` is now, without checking that it is still the same installation.
+    ///
+    /// If the destination names an address that the machine had, and that address fails, DHCP may have assigned another.
+    /// The node's registered address is tried then. Any node can write it, so the host there must present the host key
+    /// that is known for the destination.
+    pub(super) async fn connect_to_machine(
+        &self,
+        node: &NodeId,
+        machine: &SshMachine,
+    ) -> Result<Arc<SshConnection>, CliError> {
+        let error = match self.connect_at(&machine.destination, machine.moved_to).await {
+            Ok(connection) => return Ok(connection),
+            Err(error) => error,
+        };
+        let failed_address = match machine.moved_to {
+            Some(address) => Some(address),
+            None => self.settings(&machine.destination).await.resolve().await,
+        };
+        let was_own_address = failed_address.is_some_and(|address| machine.addresses.contains(&address));
+        let registered = self.with_cache(|cache| cache.registered_addresses.get(node).copied());
+        let registered = registered.filter(|_| was_own_address && registered != failed_address);
+        let configured = machine.moved_to.map(|_| None);
+        for moved_to in registered.map(Some).into_iter().chain(configured) {
+            if let Ok(connection) = self.connect_at(&machine.destination, moved_to).await {
+                return Ok(connection);
+            }
+        }
+        Err(error)
+    }
+
+    /// Connects to the machine of `node`, and checks its machine-id and node ID.
+    ///
+    /// # Errors
+    /// Fails with `ssh_failed` if the login fails or leads to another machine.
+    pub(super) async fn connect_to_node(
+        &self,
+        node: &NodeId,
+        machine: &SshMachine,
+    ) -> Result<Arc<SshConnection>, CliError> {
+        let connection = self.connect_to_machine(node, machine).await?;
+        connection.identity.require_machine(node, machine)?;
+        connection.identity.require_node(node, machine)?;
+        Ok(connection)
     }
 }
 
-async fn run_with_stdin(mut command: Command, input: &[u8]) -> std::io::Result<Output> {
-    command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
-    let mut child = command.spawn()?;
-    let stdin = child.stdin.take();
-    let write = async {
-        if let Some(mut stdin) = stdin {
-            // If the child stops reading early, its exit status and stderr explain why.
-            let _ = stdin.write_all(input).await;
-        }
-    };
-    futures::join!(write, child.wait_with_output()).1
+/// Forwards the ports of a node over the connection to its machine, which is opened on first use.
+#[derive(Debug)]
+pub(super) struct SshNodePortForwarder {
+    pub(super) client: SshClient,
+    pub(super) node: NodeId,
+    pub(super) machine: SshMachine,
+}
+
+impl NodePortForwarder for SshNodePortForwarder {
+    fn forward(&self, port: u16) -> BoxFuture<'_, Result<PathBuf, CliError>> {
+        async move { self.client.connect_to_node(&self.node, &self.machine).await?.forward(port).await }
+            .boxed()
+    }
 }

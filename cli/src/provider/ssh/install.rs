@@ -1,12 +1,14 @@
 //! Shell scripts that install a node on a machine and uninstall it. Each script is safe to interrupt and run again.
 
-use std::path::Path;
 use std::sync::Arc;
 
 use forest_core::agent_yaml::{AgentYaml, DEFAULT_SHARE_PASSWORD_FILE, EngineSection, ShareSection};
 use forest_core::id::NodeId;
 use forest_core::reason::Reason;
 
+use super::connection::SshConnection;
+use super::inventory::SshMachine;
+use super::survey::MachinePlan;
 use super::{NodeRegistryAccessMethod, SshForestRecord, SshProvider};
 use crate::args::MonitoringPortAccess;
 use crate::error::CliError;
@@ -17,13 +19,7 @@ use crate::sanitize;
 /// Directory on a machine from which its agent fetches binaries.
 pub(super) const REMOTE_ARTIFACT_DIR: &str = "/opt/nimsforest/binaries";
 /// Path of the agent's configuration file.
-const AGENT_CONFIG_PATH: &str = "/etc/morpheus/agent.yaml";
-
-/// Preflight script. Prints the architecture, the user ID, the init system, whether the directory `$1` exists, and the
-/// IDs of any installed node.
-const GATHER_FACTS_SCRIPT: &str = "uname -m; id -u; test -d /run/systemd/system && echo systemd || echo none
-test -d \"$1\" && echo exists || echo missing
-sed -n 's/^forest_id: *//p; s/^node_id: *//p' /etc/morpheus/agent.yaml 2>/dev/null | tr -d '\"' | tr '\\n' ' '";
+pub(super) const AGENT_CONFIG_PATH: &str = "/etc/morpheus/agent.yaml";
 
 /// Script that waits up to 60 s for the file `$2` to contain `$1`, because writes to a network share may appear with a
 /// delay. A timeout means that the machine has a different file at that path.
@@ -47,11 +43,11 @@ cat >"$new"
 chmod "$2" "$new"
 mv "$new" "$1""#;
 
-/// Script that moves a previous node's store and state aside before a fresh install. Nothing is deleted, and
-/// `uninstall --data` recognizes the new names.
+/// Script that moves a previous node's state and its store in `$1` aside before a node's first installation. Nothing is
+/// deleted, and `uninstall --data` recognizes the new names.
 const MOVE_OLD_DATA_ASIDE_SCRIPT: &str = r#"set -e
 [ ! -e /etc/morpheus/agent.yaml ] || exit 0
-data=/var/lib/nimsforest/jetstream state=/var/lib/forest-agent
+data=$1 state=/var/lib/forest-agent
 before=$data/jetstream.before-$(date +%s)
 [ ! -e "$data/jetstream" ] || mv "$data/jetstream" "$before"
 [ ! -e "$data/forest-store.json" ] || mv "$data/forest-store.json" "$before.json"
@@ -69,134 +65,131 @@ cp "$1" /usr/local/bin/.forest-agent.new
 mv /usr/local/bin/.forest-agent.new /usr/local/bin/forest-agent
 /usr/local/bin/forest-agent install"#;
 
+/// Makes a running agent read agent.yaml again. systemd restarts it, and the new agent adopts the running engine.
+const RESTART_AGENT_SCRIPT: &str = r#"systemctl is-active --quiet forest-agent || exit 0
+systemctl kill --kill-who=main --signal=KILL forest-agent"#;
+
 /// Uninstalls the node `$1`, and deletes its data if `$2` is `--data`. A machine that hosts a different node is left
 /// unchanged.
 const UNINSTALL_SCRIPT: &str = r#"set -e
 agent=/usr/local/bin/forest-agent config=/etc/morpheus/agent.yaml
 if [ -e "$config" ]; then
-    grep -Eqx "node_id: *\"?$1\"?" "$config" || exit 0
+    grep -Eq "^node_id: *[\"']?$1[\"']?( |\$)" "$config" || exit 0
     [ ! -x "$agent" ] || "$agent" uninstall $2 >&2
 fi
 rm -rf /opt/nimsforest/binaries
 rm -f /etc/morpheus/storagebox.password /etc/morpheus/node-info.json "$config" "$agent"
 rmdir /opt/nimsforest/bin /opt/nimsforest /etc/morpheus 2>/dev/null || true"#;
 
-/// What an SSH probe found on a machine: its CPU architecture and any installed node.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct MachineArchAndInstalledNode {
-    /// CPU architecture, as printed by `uname -m`.
-    pub(super) architecture: String,
-    /// Forest ID and node ID of the installed node, if there is one.
-    pub(super) installed_node: Option<String>,
-}
-
-impl SshProvider {
-    /// Gathers a machine's architecture and installed node over SSH, and checks that `forest-agent` can run there.
-    pub(super) async fn gather_facts(
-        &self,
-        destination: &str,
-    ) -> Result<MachineArchAndInstalledNode, CliError> {
-        let dir = match &self.node_access {
-            NodeRegistryAccessMethod::SmbShare(_) => Path::new("/"),
-            NodeRegistryAccessMethod::MountedPath(registry) => registry.parent().unwrap_or(Path::new("/")),
-        };
-        let text =
-            self.ssh.run_script(destination, GATHER_FACTS_SCRIPT, &[&dir.display().to_string()], b"").await?;
-        parse_facts(destination, &text, dir)
-    }
-
+impl SshConnection {
     /// Uploads a binary to the directory from which the machine's agent fetches it, unless it is already there.
-    pub(super) async fn upload_binary(
-        &self,
-        destination: &str,
-        file: &str,
-        bytes: &[u8],
-    ) -> Result<(), CliError> {
-        let exists_script = format!("test -e {REMOTE_ARTIFACT_DIR}/\"$1\" && echo yes || true");
-        if self.ssh.run_script(destination, &exists_script, &[file], b"").await?.is_empty() {
-            self.write_remote_file(destination, &format!("{REMOTE_ARTIFACT_DIR}/{file}"), "755", bytes)
-                .await?;
+    pub(super) async fn upload_binary(&self, file: &str, bytes: &[u8]) -> Result<(), CliError> {
+        let path = format!("{REMOTE_ARTIFACT_DIR}/{file}");
+        if self.run_script(r#"[ ! -e "$1" ] || echo exists"#, &[&path], b"").await?.is_empty() {
+            self.write_file(&path, "755", bytes).await?;
         }
         Ok(())
     }
 
     /// Atomically writes a file on the machine.
-    async fn write_remote_file(
-        &self,
-        destination: &str,
-        path: &str,
-        mode: &str,
-        bytes: &[u8],
-    ) -> Result<(), CliError> {
-        self.ssh
-            .run_script(destination, WRITE_FILE_SCRIPT, &[path, mode, &bytes.len().to_string()], bytes)
-            .await
-            .map(drop)
+    async fn write_file(&self, path: &str, mode: &str, bytes: &[u8]) -> Result<(), CliError> {
+        self.run_script(WRITE_FILE_SCRIPT, &[path, mode, &bytes.len().to_string()], bytes).await.map(drop)
     }
 
-    /// Installs a node on a machine, or reinstalls and starts an existing one.
-    pub(super) async fn install(
-        &self,
-        destination: &str,
-        (instance_id, config): (&str, &AgentYaml),
-        agent: &ShareArtifactRef,
-        files: &[(ShareArtifactRef, Arc<Vec<u8>>)],
-    ) -> Result<(), CliError> {
-        if let NodeRegistryAccessMethod::MountedPath(registry) = &self.node_access {
-            self.ssh
-                .run_script(
-                    destination,
-                    WAIT_FOR_REGISTRY_SCRIPT,
-                    &[instance_id, &registry.display().to_string()],
-                    b"",
-                )
-                .await?;
-        }
-        for (artifact, bytes) in files {
-            self.upload_binary(destination, &artifact.file, bytes).await?;
-        }
-        self.ssh.run_script(destination, MOVE_OLD_DATA_ASIDE_SCRIPT, &[], b"").await?;
-        let agent = format!("{REMOTE_ARTIFACT_DIR}/{}", agent.file);
-        self.check_state(destination, &agent).await?;
-        if let NodeRegistryAccessMethod::SmbShare(share) = &self.node_access {
-            let password = share.password.expose().as_bytes();
-            self.write_remote_file(destination, DEFAULT_SHARE_PASSWORD_FILE, "600", password).await?;
-        }
-        let text = config.to_yaml().map_err(|err| CliError::new(Reason::ConfigInvalid, err.to_string()))?;
-        self.write_remote_file(destination, AGENT_CONFIG_PATH, "600", text.as_bytes()).await?;
-        self.ssh.run_script(destination, INSTALL_AGENT_SCRIPT, &[&agent], b"").await.map(drop)
-    }
-
-    /// Checks that the binary at the path `agent` on the machine `destination` can read the node state on that machine.
-    async fn check_state(&self, destination: &str, agent: &str) -> Result<(), CliError> {
-        let refusal = self.ssh.run_script(destination, CHECK_STATE_SCRIPT, &[agent], b"").await?;
+    /// Checks that the binary at the path `agent` can read the node state on the machine.
+    async fn check_state(&self, agent: &str) -> Result<(), CliError> {
+        let refusal = self.run_script(CHECK_STATE_SCRIPT, &[agent], b"").await?;
         let Some(cause) = refusal.lines().next() else { return Ok(()) };
         let message = format!(
-            "{destination}: the new forest-agent cannot read the node's state ({}); the installed agent and its settings were kept: \
+            "{}: the new forest-agent cannot read the node's state ({}); the installed agent and its settings were kept: \
              pass one that reads the format with --agent-binary",
+            self.target.destination,
             sanitize::line(cause)
         );
         Err(CliError::new(Reason::StateFormat, message))
+    }
+}
+
+impl MachinePlan {
+    /// Writes agent.yaml unless it has this text already, and restarts a running agent.
+    pub(super) async fn write_config(&self, text: &str) -> Result<(), CliError> {
+        if self.facts.config.as_ref().is_some_and(|installed| installed.text == text) {
+            return Ok(());
+        }
+        self.connection.write_file(AGENT_CONFIG_PATH, "600", text.as_bytes()).await?;
+        if self.facts.config.is_some() {
+            self.connection.run_script(RESTART_AGENT_SCRIPT, &[], b"").await?;
+        }
+        Ok(())
+    }
+}
+
+impl SshProvider {
+    /// Uploads `files` to a machine. Before a node's first installation, it also moves the data of earlier forests aside.
+    pub(super) async fn prepare_machine(
+        &self,
+        record: &SshForestRecord,
+        plan: &MachinePlan,
+        files: &[(ShareArtifactRef, Arc<Vec<u8>>)],
+    ) -> Result<(), CliError> {
+        let connection = &plan.connection;
+        if let NodeRegistryAccessMethod::MountedPath(registry) = &self.node_access {
+            let registry = registry.display().to_string();
+            connection
+                .run_script(WAIT_FOR_REGISTRY_SCRIPT, &[&record.provisioning_id, &registry], b"")
+                .await?;
+        }
+        for (artifact, bytes) in files {
+            connection.upload_binary(&artifact.file, bytes).await?;
+        }
+        if !plan.machine.is_installed {
+            let data_dir = plan.machine.data_dir().display().to_string();
+            connection.run_script(MOVE_OLD_DATA_ASIDE_SCRIPT, &[&data_dir], b"").await?;
+        }
+        Ok(())
+    }
+
+    /// Installs the uploaded `agent` with the agent.yaml `config` on a prepared machine, and starts it.
+    pub(super) async fn install(
+        &self,
+        plan: &MachinePlan,
+        config: &str,
+        agent: &ShareArtifactRef,
+    ) -> Result<(), CliError> {
+        let connection = &plan.connection;
+        let agent = format!("{REMOTE_ARTIFACT_DIR}/{}", agent.file);
+        connection.check_state(&agent).await?;
+        if let NodeRegistryAccessMethod::SmbShare(share) = &self.node_access {
+            // The operator may have given the node an account of its own.
+            let username = plan.facts.config.as_ref().map(|installed| installed.value("share.username"));
+            if username.is_none_or(|username| username.as_ref() == Some(&share.username)) {
+                connection
+                    .write_file(DEFAULT_SHARE_PASSWORD_FILE, "600", share.password.expose().as_bytes())
+                    .await?;
+            }
+        }
+        plan.write_config(config).await?;
+        connection.run_script(INSTALL_AGENT_SCRIPT, &[&agent], b"").await.map(drop)
     }
 
     /// Uninstalls a node from its machine. With `delete_data`, also deletes its data.
     pub(super) async fn uninstall(
         &self,
-        destination: &str,
-        node: &str,
+        node: &NodeId,
+        machine: &SshMachine,
         delete_data: bool,
     ) -> Result<(), CliError> {
-        self.ssh
-            .run_script(destination, UNINSTALL_SCRIPT, &[node, if delete_data { "--data" } else { "" }], b"")
-            .await
-            .map(drop)
+        let connection = self.ssh.connect_to_machine(node, machine).await?;
+        connection.identity.require_machine(node, machine)?;
+        let arguments = [node.as_str(), if delete_data { "--data" } else { "" }];
+        connection.run_script(UNINSTALL_SCRIPT, &arguments, b"").await.map(drop)
     }
 
     /// Builds a node's agent configuration.
     pub(super) fn agent_config(
         &self,
         record: &SshForestRecord,
-        node: &NodeId,
+        (node, machine): (&NodeId, &SshMachine),
         binaries: &NodeBinariesOnShare,
         launch_options: &StoredEngineLaunchOptions,
     ) -> Result<AgentYaml, CliError> {
@@ -204,8 +197,8 @@ impl SshProvider {
             &launch_options.secrets,
             &launch_options.agent_yaml_files(REMOTE_ARTIFACT_DIR)?,
         );
-        let engine =
-            EngineSection { download: Some(binaries.engine.to_download(REMOTE_ARTIFACT_DIR)?), ..engine };
+        let download = Some(binaries.engine.to_download(REMOTE_ARTIFACT_DIR)?);
+        let engine = EngineSection { download, data_dir: machine.data_dir.clone(), ..engine };
         let witness = binaries
             .witness
             .as_ref()
@@ -218,41 +211,12 @@ impl SshProvider {
             NodeRegistryAccessMethod::MountedPath(path) => (None, Some(path.clone())),
         };
         let node = AgentYaml::new(record.id.clone(), node.clone()).with_jetstream(record.jetstream);
-        Ok(AgentYaml { share, registry, ..node }.with_binaries(
+        Ok(AgentYaml { address: machine.peer_address.ip(), share, registry, ..node }.with_binaries(
             engine,
             witness,
             record.monitoring == MonitoringPortAccess::Closed,
         ))
     }
-}
-
-fn parse_facts(destination: &str, text: &str, dir: &Path) -> Result<MachineArchAndInstalledNode, CliError> {
-    let unsupported = |cause: &str| CliError::new(Reason::NotSupported, format!("{destination}: {cause}"));
-    let mut lines = text.lines().map(str::trim);
-    let mut next = || lines.next().unwrap_or_default().to_owned();
-    let architecture = next();
-    let user = next();
-    let init = next();
-    let dir_status = next();
-    let node = next();
-    if user != "0" {
-        return Err(unsupported(
-            "installing forest-agent requires root; log in as root, for example root@host",
-        ));
-    }
-    if init != "systemd" {
-        return Err(unsupported("the machine does not run systemd, which forest-agent requires"));
-    }
-    if dir_status != "exists" {
-        let dir = dir.display();
-        return Err(unsupported(&format!(
-            "the registry directory {dir} does not exist; mount the shared directory at that path"
-        )));
-    }
-    Ok(MachineArchAndInstalledNode {
-        architecture,
-        installed_node: Some(node).filter(|node| !node.is_empty()),
-    })
 }
 
 #[cfg(test)]
@@ -288,7 +252,12 @@ mod tests {
             witness: None,
         };
         let agent_yaml = provider
-            .agent_config(&record, &record.members[0], &binaries, &StoredEngineLaunchOptions::default())
+            .agent_config(
+                &record,
+                (&record.members[0], &SshMachine::default()),
+                &binaries,
+                &StoredEngineLaunchOptions::default(),
+            )
             .unwrap();
         let agent_yaml = agent_yaml.to_yaml().unwrap();
         for part in [
@@ -297,22 +266,6 @@ mod tests {
             "monitoring_from:\n  - peers\n",
         ] {
             assert!(agent_yaml.contains(part), "{agent_yaml}");
-        }
-    }
-
-    #[test]
-    fn ssh_install_rejects_a_machine_without_root_systemd_or_the_shared_directory_and_says_why() {
-        let facts = |text| parse_facts("elm", text, Path::new("/mnt/forest"));
-        let parsed = facts("x86_64\n0\nsystemd\nexists\n").unwrap();
-        assert_eq!((parsed.architecture.as_str(), parsed.installed_node), ("x86_64", None));
-        let parsed = facts("x86_64\n0\nsystemd\nexists\nelm elm-node-1 ").unwrap();
-        assert_eq!(parsed.installed_node.as_deref(), Some("elm elm-node-1"));
-        for (text, cause) in [
-            ("x86_64\n1000\nsystemd\nexists\n", "root@host"),
-            ("x86_64\n0\nnone\nexists\n", "systemd"),
-            ("x86_64\n0\nsystemd\nmissing\n", "/mnt/forest does not exist"),
-        ] {
-            assert!(facts(text).unwrap_err().message.contains(cause), "{text}");
         }
     }
 }

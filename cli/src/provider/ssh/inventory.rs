@@ -4,31 +4,61 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::net::IpAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
+use forest_core::id::NodeId;
 use forest_core::reason::Reason;
 use serde::{Deserialize, Serialize};
 
 use super::SshForestRecord;
+use super::facts::DEFAULT_DATA_DIR;
+use super::peer_address::PeerAddress;
 use crate::atomic_file;
 use crate::environment::EnvironmentVariables;
 use crate::error::CliError;
 use crate::forest::launch_options::StoredEngineLaunchOptions;
 
 /// A machine that hosts a node.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct SshMachine {
-    /// SSH destination: `root@host`, or an alias from the SSH configuration.
+    /// The SSH destination: `user@host`, with an optional `:port`, or an alias from the SSH configuration.
     pub(super) destination: String,
-    /// Address for health queries to the machine's agent.
-    pub(super) ip: IpAddr,
+    /// The address at which `repair` found the machine after the destination's own address had stopped working.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) moved_to: Option<IpAddr>,
+    /// The contents of the machine's `/etc/machine-id`.
+    pub(super) machine_id: String,
+    /// The address at which the other nodes reach the machine.
+    pub(super) peer_address: PeerAddress,
+    /// The addresses that the machine had when it was installed or repaired, starting with the most likely peer address.
+    pub(super) addresses: Vec<IpAddr>,
+    /// The node's `engine.data_dir`, unless it is the default.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) data_dir: Option<PathBuf>,
+    /// Whether the data of earlier forests has been moved aside. Any store on the machine is the node's own from then on.
+    pub(super) is_installed: bool,
+}
+
+impl SshMachine {
+    pub(super) fn data_dir(&self) -> &Path {
+        self.data_dir.as_deref().unwrap_or(Path::new(DEFAULT_DATA_DIR))
+    }
+}
+
+/// Returns the error for a node whose machine this CLI host does not know.
+pub(super) fn not_in_inventory_error(node: &NodeId) -> CliError {
+    let message = format!(
+        "{node} is not in this machine's SSH inventory; run the command on the machine that planted the forest, or \
+         first name the node's machine with `morpheus repair --machine USER@HOST`"
+    );
+    CliError::new(Reason::AgentUnreachable, message)
 }
 
 /// The CLI host's list of the SSH machines that host the nodes of one forest instance.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct SshMachineInventory {
     /// The forest's SSH machines, by node ID.
-    pub(super) machines: BTreeMap<String, SshMachine>,
+    pub(super) machines: BTreeMap<NodeId, SshMachine>,
     /// Launch options of the engines.
     pub(super) launch_options: StoredEngineLaunchOptions,
 }
@@ -46,7 +76,7 @@ impl SshInventoryStore {
         self.0.join(format!("{}-{}.json", record.id, record.provisioning_id))
     }
 
-    fn read(path: &std::path::Path) -> io::Result<SshMachineInventory> {
+    fn read(path: &Path) -> io::Result<SshMachineInventory> {
         Ok(serde_json::from_slice(&std::fs::read(path)?)?)
     }
 

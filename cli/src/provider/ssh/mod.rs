@@ -1,15 +1,25 @@
 //! The SSH provider, which installs and uninstalls `forest-agent` on existing machines.
 //!
+//! It keeps three things apart: the SSH destination at which morpheus reaches a machine, the address at which the other
+//! nodes reach it, and its identity, which is its node ID and its machine-id.
+//!
 //! The mapping from nodes to machines is stored only on the CLI host (`inventory`). Nodes can write to the registry, so
 //! a compromised node could otherwise redirect commands that run as root. Binaries also come from the CLI host, over
 //! SSH.
 
 pub(super) mod check;
 mod client;
+mod connection;
+mod facts;
 mod install;
 mod inventory;
+mod peer_address;
+mod plan;
 mod provider;
-mod select;
+mod provisioning;
+mod settings;
+mod spec;
+mod survey;
 
 use std::path::{Path, PathBuf};
 
@@ -50,7 +60,7 @@ enum NodeRegistryAccessMethod {
 
 /// The SSH provider: its configuration and clients.
 pub struct SshProvider {
-    /// SSH destinations from the configuration.
+    /// The machines in the configuration, each as an SSH destination with options.
     configured_machines: Vec<String>,
     engine: EngineBinarySelectionConfig,
     node_access: NodeRegistryAccessMethod,

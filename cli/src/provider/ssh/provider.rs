@@ -1,48 +1,38 @@
-//! The provider traits for existing machines reached over SSH.
+//! The provider traits for existing machines reached over SSH, apart from provisioning.
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
+use std::sync::Arc;
 use std::time::Duration;
 
 use forest_core::binary::BinaryDownloadUrlAndDigest;
-use forest_core::id::{ForestId, NodeId};
+use forest_core::id::NodeId;
 use forest_core::reason::Reason;
 use forest_core::registry::Registry;
-use futures::future::{join_all, try_join_all};
+use futures::future::join_all;
 use tokio::process::Command;
 
+use super::client::SshNodePortForwarder;
+use super::connection::SshConnection;
 use super::install::REMOTE_ARTIFACT_DIR;
-use super::inventory::SshMachine;
-use super::{PROVIDER_NAME, SshForestRecord, SshProvider, find_record};
-use crate::args;
+use super::inventory::{SshMachine, not_in_inventory_error};
+use super::{SshForestRecord, SshProvider};
 use crate::error::CliError;
 use crate::forest::artifacts::NodeBinariesOnShare;
 use crate::forest::discovery::{ForestWithNodeAddresses, NodeDiscoveryResult, orphaned_entries};
 use crate::forest::hosts::{ProviderReportedAddress, ProviderReportedAddresses};
-use crate::forest::launch_options::EngineEnvAndFiles;
 use crate::forest::probe::{NodeProbeAddress, NodeProbeHttpClient};
 use crate::forest::provider::{
-    ArtifactDelivery, ForestAccess, MachineProvisioning, MachineRemoval, MachineTeardownOptions,
-    ProviderExtras, UpgradeBinaryPaths, UpgradeRestartOptions,
+    ArtifactDelivery, ForestAccess, MachineRemoval, MachineTeardownOptions, ProviderExtras, TunnelUse,
+    UpgradeBinaryPaths, UpgradeRestartOptions,
 };
-use crate::forest::record::NewForestSettings;
 use crate::forest::report::NodeWithoutAddress;
-use crate::forest::server_download::NatsServerDownloader;
 use crate::forest::teardown::NodeOutcome;
-use crate::forest::upgrade_check;
-use crate::forest::wait::NodeAwaitingReadiness;
 use crate::provider::remote::SshAccess;
-use crate::provider::remote::binaries::{NodeBinarySet, RemoteUpgradeBinaries, TargetPlatform};
+use crate::provider::remote::binaries::RemoteUpgradeBinaries;
 use crate::registry_client::RegistryClient;
+use crate::ui::print_stderr;
 use crate::ui::progress::ProgressReporter;
-use crate::ui::{Ui, pluralize, print_stderr};
-
-/// Results of the checks that run before nodes are installed over SSH.
-pub(crate) struct SshPreflightResult {
-    binary_set: NodeBinarySet,
-    /// Selected machines that host no node yet.
-    available_machines: Vec<SshMachine>,
-}
 
 impl ForestAccess for SshProvider {
     type Binaries = Option<NodeBinariesOnShare>;
@@ -57,19 +47,17 @@ impl ForestAccess for SshProvider {
         &self.registry_client
     }
 
-    fn unreachable_hint(ip: IpAddr) -> String {
-        format!("; to investigate, run: ssh root@{ip} systemctl status forest-agent")
+    fn unreachable_hint(_: IpAddr) -> String {
+        "; to investigate, run on that machine: sudo systemctl status forest-agent".to_owned()
     }
 
-    /// Finds the nodes' addresses. The local list of SSH machines takes precedence over self-reported addresses, which
-    /// are used only for health queries.
+    /// Finds the nodes' addresses without logging in. The local list of SSH machines takes precedence over
+    /// self-reported addresses, which are queried only for nodes that are not in it.
     async fn locate(&self, registry: &Registry, record: &SshForestRecord) -> NodeDiscoveryResult {
-        let hosts = self.inventories.load(record).map(|inventory| {
-            let host = |(node, machine): (String, SshMachine)| {
-                Some((node.parse().ok()?, ProviderReportedAddress::from_provider(machine.ip)))
-            };
-            inventory.machines.into_iter().filter_map(host).collect::<ProviderReportedAddresses>()
-        });
+        let hosts = match self.inventories.load(record) {
+            Ok(inventory) => Ok(self.locate_machines(registry, record, &inventory.machines).await),
+            Err(error) => Err(error),
+        };
         let entries = registry.entries(&record.id);
         let mut targets = Vec::new();
         let mut absent = Vec::new();
@@ -94,133 +82,24 @@ impl ForestAccess for SshProvider {
 }
 
 impl SshAccess for SshProvider {
-    fn ssh_command(
+    async fn ssh_command(
+        &self,
+        forest: &ForestWithNodeAddresses<'_, Self>,
+        node: &NodeId,
+        remote_args: &[&str],
+    ) -> Result<(String, Command), CliError> {
+        let connection = self.connect(&forest.record, node).await?;
+        Ok((connection.target.destination.clone(), connection.root_command(remote_args)))
+    }
+
+    async fn forwarding_command(
         &self,
         forest: &ForestWithNodeAddresses<'_, Self>,
         node: &NodeId,
         options: &[&str],
-        remote_args: &[&str],
-    ) -> Result<(IpAddr, Command), CliError> {
-        let machine = self.find_machine(&forest.record, node)?;
-        Ok((machine.ip, self.ssh.commands.command(&machine.destination, options, remote_args)))
-    }
-}
-
-impl MachineProvisioning for SshProvider {
-    type Preflight = SshPreflightResult;
-
-    fn interrupt_notice(forest: &ForestId) -> String {
-        format!("the nodes already installed for {forest} keep running")
-    }
-
-    async fn prepare(
-        &self,
-        registry: &Registry,
-        forest: &ForestId,
-        record: Option<&SshForestRecord>,
-        new_nodes: usize,
-        binary_args: &args::NodeBinaryAndMachineArgs,
-        downloader: NatsServerDownloader<'_>,
-    ) -> Result<SshPreflightResult, CliError> {
-        // An interrupted `plant` resumes with the machines that it already has.
-        let interrupted_record = if record.is_none() { find_record(registry, forest) } else { None };
-        let nodes_to_add = if interrupted_record.is_some() { 0 } else { new_nodes };
-        let (available, architecture) =
-            self.select_machines(record.or(interrupted_record.as_ref()), nodes_to_add, binary_args).await?;
-        let platform = TargetPlatform { architecture, image: String::new() };
-        let binary_set =
-            NodeBinarySet::find(binary_args, &self.engine, platform, &self.env, downloader).await?;
-        let recorded = record.and_then(|record| record.binaries.as_ref());
-        if recorded.is_some_and(|recorded| new_nodes > 0 && recorded.engine != binary_set.to_record().engine)
-        {
-            let Some(server) = &binary_args.engine_binary else {
-                let message = format!(
-                    "the nodes of {forest} run a different engine binary than the one found on this \
-                     machine; choose the binary for new nodes with --engine-binary FILE"
-                );
-                return Err(CliError::new(Reason::BinaryMissing, message));
-            };
-            upgrade_check::check_join_version(registry, forest, server).await?;
-        }
-        Ok(SshPreflightResult { binary_set, available_machines: available })
-    }
-
-    fn plant_request(
-        &self,
-        _: &Registry,
-        _: &ForestId,
-        preflight: &SshPreflightResult,
-    ) -> Result<NewForestSettings<Option<NodeBinariesOnShare>>, CliError> {
-        Ok(NewForestSettings::new(PROVIDER_NAME, "self-hosted", Some(preflight.binary_set.to_record())))
-    }
-
-    fn prepare_share(&self, _: &ForestId) -> Result<(), CliError> {
-        self.registry_client.create_directories(&[])
-    }
-
-    async fn provision(
-        &self,
-        record: &mut SshForestRecord,
-        nodes: &[NodeId],
-        preflight: &SshPreflightResult,
-        launch_inputs: &EngineEnvAndFiles,
-        progress: &mut ProgressReporter,
-    ) -> Result<Vec<NodeAwaitingReadiness>, CliError> {
-        let mut inventory = self.inventories.load(record)?;
-        let mut available = preflight.available_machines.iter();
-        for node in nodes {
-            if !inventory.machines.contains_key(node.as_str()) {
-                let machine = available.next().ok_or_else(|| not_in_inventory_error(node))?;
-                inventory.machines.insert(node.to_string(), machine.clone());
-            }
-        }
-        if !launch_inputs.launch_options.is_empty() {
-            inventory.launch_options = launch_inputs.launch_options.clone();
-        } else if !inventory.launch_options.files.is_empty() {
-            let message = format!(
-                "{} was planted with engine files (--file), and copying them to new nodes is not supported \
-                 yet",
-                record.id
-            );
-            return Err(CliError::new(Reason::NotSupported, message));
-        }
-        // Save the inventory before changing any machine.
-        self.inventories.save(record, &inventory)?;
-        let binaries = preflight.binary_set.to_record();
-        let mut files = launch_inputs.contents.clone();
-        for binary in binaries.all() {
-            files.push((binary.clone(), preflight.binary_set.load_contents(binary, progress).await?));
-        }
-        let install = async |node: &NodeId| {
-            let machine = &inventory.machines[node.as_str()];
-            let config = self.agent_config(record, node, &binaries, &inventory.launch_options)?;
-            self.install(&machine.destination, (&record.provisioning_id, &config), &binaries.agent, &files)
-                .await?;
-            Ok::<_, CliError>(NodeAwaitingReadiness {
-                target: NodeProbeAddress::with_default_ports(node.clone(), machine.ip),
-                agent: None,
-            })
-        };
-        let task = format!("installing on {}", pluralize(nodes.len(), "machine"));
-        progress.set_status(&task, "copying binaries");
-        let installed = try_join_all(nodes.iter().map(install)).await;
-        progress.finish(&task, if installed.is_ok() { "done" } else { "failed" });
-        installed
-    }
-
-    /// Returns the unreachable nodes. They are then reinstalled, which starts them.
-    async fn repair(
-        &self,
-        forest: &ForestId,
-        _: &args::NodeBinaryAndMachineArgs,
-        _: &Ui,
-    ) -> Result<Vec<NodeId>, CliError> {
-        let registry = self.registry_client.read()?;
-        let record = SshForestRecord::require_live(&registry, forest)?;
-        let NodeDiscoveryResult { targets, hosts, .. } = self.locate(&registry, &record).await;
-        hosts?;
-        let unreachable = self.http.filter_unreachable(targets).await;
-        Ok(unreachable.into_iter().map(|target| target.node).collect())
+        tunnel_use: TunnelUse,
+    ) -> Result<Command, CliError> {
+        Ok(self.connect(&forest.record, node).await?.tunnel_command(options, tunnel_use == TunnelUse::Print))
     }
 }
 
@@ -231,8 +110,8 @@ impl MachineRemoval for SshProvider {
     /// engine if it returns.
     async fn destroy_node(&self, record: &SshForestRecord, node: &NodeId) -> Result<(), CliError> {
         let mut inventory = self.inventories.load(record)?;
-        let Some(machine) = inventory.machines.remove(node.as_str()) else { return Ok(()) };
-        match self.uninstall(&machine.destination, node.as_str(), false).await {
+        let Some(machine) = inventory.machines.remove(node) else { return Ok(()) };
+        match self.uninstall(node, &machine, false).await {
             Err(error) if error.reason == Reason::SshFailed => warn_machine_skipped(&machine, &error),
             result => result?,
         }
@@ -258,15 +137,15 @@ impl MachineRemoval for SshProvider {
             inventory => inventory?.machines,
         };
         let entries = registry.entries(&record.id);
-        let untracked = entries.iter().filter(|entry| !options.force && !machines.contains_key(&entry.id));
-        let untracked = untracked.filter_map(|entry| {
-            let node: NodeId = entry.id.parse().ok()?;
+        let hosts = self.locate_machines(registry, record, &machines).await;
+        let untracked = entries.iter().filter(|_| !options.force).filter_map(|entry| {
+            let node: NodeId = entry.id.parse().ok().filter(|node| !machines.contains_key(node))?;
             let CliError { reason, message, .. } = not_in_inventory_error(&node);
             let error = CliError::new(reason, format!("{message}, or pass --force to abandon the node"));
             Some((node, entry.ip.clone(), Err(error)))
         });
-        let uninstall_node = async |(node, machine): (&String, &SshMachine)| {
-            let outcome = match self.uninstall(&machine.destination, node, options.delete_data).await {
+        let uninstall_node = async |(node, machine): (&NodeId, &SshMachine)| {
+            let outcome = match self.uninstall(node, machine, options.delete_data).await {
                 Err(error) if error.reason == Reason::SshFailed && options.force => {
                     warn_machine_skipped(machine, &error);
                     Ok(())
@@ -280,11 +159,11 @@ impl MachineRemoval for SshProvider {
                 }
                 result => result,
             };
-            Some((node.parse().ok()?, machine.ip.to_string(), outcome))
+            (node.clone(), hosts.get(node).map(|host| host.ip().to_string()).unwrap_or_default(), outcome)
         };
         progress.set_status(record.id.as_str(), "uninstalling forest-agent from the machines");
         let outcomes = join_all(machines.iter().map(uninstall_node)).await;
-        let node_outcomes: Vec<NodeOutcome> = outcomes.into_iter().flatten().chain(untracked).collect();
+        let node_outcomes: Vec<NodeOutcome> = outcomes.into_iter().chain(untracked).collect();
         let is_done = node_outcomes.iter().all(|(_, _, outcome)| outcome.is_ok());
         progress.finish(record.id.as_str(), if is_done { "removed" } else { "forest not fully removed" });
         Ok(node_outcomes)
@@ -347,37 +226,61 @@ impl SshProvider {
         upgrade: &RemoteUpgradeBinaries,
         progress: &mut ProgressReporter,
     ) -> Result<Vec<(&'static str, BinaryDownloadUrlAndDigest)>, CliError> {
-        let destination = self.find_machine(record, node)?.destination;
+        let connection = self.connect(record, node).await?;
+        connection.check_install_dirs(None).await?;
         for (_, binary) in &upgrade.changed_binaries {
             let contents = upgrade.binary_set.load_contents(binary, progress).await?;
-            self.upload_binary(&destination, &binary.file, &contents).await?;
+            connection.upload_binary(&binary.file, &contents).await?;
         }
         upgrade.downloads(REMOTE_ARTIFACT_DIR)
     }
 
-    /// Looks up a node's machine in the local list of SSH machines.
-    fn find_machine(&self, record: &SshForestRecord, node: &NodeId) -> Result<SshMachine, CliError> {
-        self.inventories
-            .load(record)?
-            .machines
-            .remove(node.as_str())
-            .ok_or_else(|| not_in_inventory_error(node))
+    /// Connects to the machine that the local list of SSH machines has for a node, and checks its identity.
+    async fn connect(&self, record: &SshForestRecord, node: &NodeId) -> Result<Arc<SshConnection>, CliError> {
+        let machine = self.inventories.load(record)?.machines.remove(node);
+        self.ssh.connect_to_node(node, &machine.ok_or_else(|| not_in_inventory_error(node))?).await
     }
-}
 
-fn not_in_inventory_error(node: &NodeId) -> CliError {
-    let message = format!(
-        "{node} is not in this machine's SSH inventory; run the command on the machine that planted \
-                 the forest"
-    );
-    CliError::new(Reason::AgentUnreachable, message)
+    /// Returns the address of each machine, and makes its node's health queries go through ssh where necessary.
+    ///
+    /// A machine is queried directly only at an address at which ssh reaches it and no other machine. Otherwise its peer
+    /// address is shown, and all queries go through ssh.
+    async fn locate_machines(
+        &self,
+        registry: &Registry,
+        record: &SshForestRecord,
+        machines: &BTreeMap<NodeId, SshMachine>,
+    ) -> ProviderReportedAddresses {
+        let entries = registry.entries(&record.id);
+        let ssh_addresses = join_all(machines.values().map(|machine| self.ssh.direct_address(machine))).await;
+        let locate = |((node, machine), ssh_address): ((&NodeId, &SshMachine), &Option<IpAddr>)| {
+            let is_unique = ssh_addresses.iter().filter(|other| *other == ssh_address).count() == 1;
+            let direct_ip = ssh_address.filter(|_| is_unique);
+            let registered = NodeProbeAddress::from_entries(&entries, node).map(|target| target.ip);
+            // Other code takes a loopback address to mean that the node runs on this machine.
+            let registered = registered.filter(|ip| !ip.is_loopback());
+            if let Some(address) = registered {
+                self.ssh.set_registered_address(node, address);
+            }
+            let forwarder = SshNodePortForwarder {
+                client: self.ssh.clone(),
+                node: node.clone(),
+                machine: machine.clone(),
+            };
+            self.http.set_tunnel(node, Arc::new(forwarder), direct_ip);
+            let ip =
+                direct_ip.or(machine.peer_address.ip()).or(registered).or(machine.addresses.first().copied());
+            (node.clone(), ProviderReportedAddress::from_provider(ip.unwrap_or(Ipv4Addr::UNSPECIFIED.into())))
+        };
+        machines.iter().zip(&ssh_addresses).map(locate).collect()
+    }
 }
 
 fn warn_machine_skipped(machine: &SshMachine, error: &CliError) {
     let destination = &machine.destination;
     print_stderr(
         &format!(
-            "note: {}; if {destination} comes back, run on that machine: forest-agent uninstall",
+            "note: {}; if {destination} comes back, run as root on that machine: forest-agent uninstall",
             error.message
         ),
         "\n",

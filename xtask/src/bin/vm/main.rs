@@ -16,6 +16,7 @@ mod packages;
 mod power;
 mod power_on;
 mod registry;
+mod ssh;
 mod startup_errors;
 mod unit;
 
@@ -43,6 +44,7 @@ const SCENARIOS: &[Scenario] = &[
     ("nimsforest", None, nimsforest::run),
     ("baseline", None, baseline::run),
     ("packages", None, packages::run),
+    ("ssh", None, ssh::run),
     ("cloud", None, cloud::run),
 ];
 

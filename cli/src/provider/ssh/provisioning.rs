@@ -1,0 +1,361 @@
+//! Installs and repairs nodes on existing machines, following the plans of a survey.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use forest_core::id::{ForestId, NodeId};
+use forest_core::reason::Reason;
+use forest_core::registry::Registry;
+use futures::future::join_all;
+
+use super::facts::InstalledAgentConfig;
+use super::install::REMOTE_ARTIFACT_DIR;
+use super::inventory::SshMachine;
+use super::peer_address::PeerAddress;
+use super::plan::with_address;
+use super::survey::{MachinePlan, MachineSurvey, SurveyScope};
+use super::{PROVIDER_NAME, SshForestRecord, SshProvider, find_record};
+use crate::args;
+use crate::error::CliError;
+use crate::forest::artifacts::NodeBinariesOnShare;
+use crate::forest::discovery::ForestWithNodeAddresses;
+use crate::forest::launch_options::{EngineEnvAndFiles, StoredEngineLaunchOptions};
+use crate::forest::plant_preview::{PlannedMachineInstall, PlannedStoreUse};
+use crate::forest::probe::NodeProbeAddress;
+use crate::forest::provider::MachineProvisioning;
+use crate::forest::record::NewForestSettings;
+use crate::forest::server_download::NatsServerDownloader;
+use crate::forest::upgrade_check;
+use crate::forest::wait::NodeAwaitingReadiness;
+use crate::provider::remote::binaries::{NodeBinarySet, TargetPlatform};
+use crate::ui::progress::ProgressReporter;
+use crate::ui::{Ui, pluralize};
+
+/// Results of the checks that run before nodes are installed over SSH.
+pub(crate) struct SshPreflightResult {
+    /// The binaries to install. A repair that only rebinds running nodes needs none.
+    binary_set: Option<NodeBinarySet>,
+    /// Whether the operator named the engine binary, which then also replaces that of a repaired node.
+    is_engine_named: bool,
+    survey: MachineSurvey,
+    notes: Vec<String>,
+}
+
+impl MachineProvisioning for SshProvider {
+    type Preflight = SshPreflightResult;
+
+    fn interrupt_notice(forest: &ForestId) -> String {
+        format!("the nodes already installed for {forest} keep running")
+    }
+
+    async fn prepare(
+        &self,
+        registry: &Registry,
+        forest: &ForestId,
+        record: Option<&SshForestRecord>,
+        new_nodes: usize,
+        binary_args: &args::NodeBinaryAndMachineArgs,
+        downloader: NatsServerDownloader<'_>,
+    ) -> Result<SshPreflightResult, CliError> {
+        let is_repair = record.is_some() && new_nodes == 0;
+        // An interrupted `plant` resumes with the machines that it already has.
+        let interrupted = if record.is_none() { find_record(registry, forest) } else { None };
+        let new_nodes = if interrupted.is_some() { 0 } else { new_nodes };
+        let known = record.or(interrupted.as_ref());
+        let running = match known {
+            Some(record) => self.find_running_nodes(registry, record, false).await?,
+            None => BTreeMap::new(),
+        };
+        let scope = SurveyScope {
+            record: known,
+            is_repair,
+            new_nodes,
+            named: &binary_args.machines,
+            running: &running,
+        };
+        let survey = self.survey(&scope).await?;
+        let notes = survey.plans().flat_map(MachinePlan::notes).collect();
+        let is_engine_named = binary_args.engine_binary.is_some() || binary_args.forest_binary.is_some();
+        if is_repair && survey.plans().all(|plan| plan.is_running) {
+            return Ok(SshPreflightResult { binary_set: None, is_engine_named, survey, notes });
+        }
+        let recorded_architecture =
+            known.and_then(|known| Some(known.binaries.as_ref()?.architecture.as_str()));
+        let platform = TargetPlatform {
+            architecture: survey.architecture(recorded_architecture)?,
+            image: String::new(),
+        };
+        let binary_set =
+            NodeBinarySet::find(binary_args, &self.engine, platform, &self.env, downloader).await?;
+        let recorded = record.and_then(|record| record.binaries.as_ref());
+        if recorded.is_some_and(|recorded| recorded.engine != binary_set.to_record().engine)
+            && survey.plans().any(|plan| plan.facts.config.is_none())
+        {
+            if !is_engine_named {
+                let message = format!(
+                    "the nodes of {forest} run a different engine binary than the one found on this \
+                     machine; choose the binary for new nodes with --engine-binary FILE"
+                );
+                return Err(CliError::new(Reason::BinaryMissing, message));
+            }
+            if let Some(server) = &binary_args.engine_binary {
+                upgrade_check::check_join_version(registry, forest, server).await?;
+            }
+        }
+        Ok(SshPreflightResult { binary_set: Some(binary_set), is_engine_named, survey, notes })
+    }
+
+    fn plant_request(
+        &self,
+        _: &Registry,
+        _: &ForestId,
+        preflight: &SshPreflightResult,
+    ) -> Result<NewForestSettings<Option<NodeBinariesOnShare>>, CliError> {
+        Ok(NewForestSettings::new(PROVIDER_NAME, "self-hosted", preflight.binaries()))
+    }
+
+    fn prepare_share(&self, _: &ForestId) -> Result<(), CliError> {
+        self.registry_client.create_directories(&[])
+    }
+
+    fn notes<'a>(&self, preflight: &'a SshPreflightResult) -> &'a [String] {
+        &preflight.notes
+    }
+
+    /// Installs the nodes concurrently. A machine that fails does not keep the others from being installed.
+    async fn provision(
+        &self,
+        record: &mut SshForestRecord,
+        nodes: &[NodeId],
+        preflight: &SshPreflightResult,
+        launch_inputs: &EngineEnvAndFiles,
+        progress: &mut ProgressReporter,
+    ) -> Result<Vec<NodeAwaitingReadiness>, CliError> {
+        let record = &*record;
+        let mut inventory = self.inventories.load(record)?;
+        if !launch_inputs.launch_options.is_empty() {
+            inventory.launch_options = launch_inputs.launch_options.clone();
+        }
+        let lacks_files =
+            launch_inputs.launch_options.is_empty() && !inventory.launch_options.files.is_empty();
+        let mut errors = Vec::new();
+        let mut installs = Vec::new();
+        for (node, plan) in preflight.survey.assign(nodes) {
+            match plan {
+                Ok(plan) if lacks_files && plan.facts.config.is_none() => {
+                    return Err(engine_files_error(record));
+                }
+                Ok(plan) => {
+                    let config =
+                        self.render_config(record, (node, plan), preflight, &inventory.launch_options)?;
+                    inventory.machines.insert(node.clone(), plan.machine.clone());
+                    installs.push((node, plan, config));
+                }
+                Err(error) => errors.push(error),
+            }
+        }
+        // Save the inventory before changing any machine.
+        self.inventories.save(record, &inventory)?;
+        let mut files = launch_inputs.contents.clone();
+        let binaries = preflight.binaries();
+        if let Some((binary_set, binaries)) = preflight.binary_set.as_ref().zip(binaries.as_ref()) {
+            for binary in binaries.all() {
+                files.push((binary.clone(), binary_set.load_contents(binary, progress).await?));
+            }
+        }
+        let install = async |(node, plan, config): &(&NodeId, &MachinePlan, String)| {
+            let Some(binaries) = binaries.as_ref().filter(|_| !plan.is_running) else {
+                return plan.write_config(config).await;
+            };
+            self.prepare_machine(record, plan, &files).await?;
+            // This is recorded before the node can create a store, so that no later run moves that store aside.
+            let mut inventory = self.inventories.load(record)?;
+            inventory
+                .machines
+                .insert((*node).clone(), SshMachine { is_installed: true, ..plan.machine.clone() });
+            self.inventories.save(record, &inventory)?;
+            self.install(plan, config, &binaries.agent).await
+        };
+        let task = format!("installing on {}", pluralize(nodes.len(), "machine"));
+        progress.set_status(&task, "copying binaries");
+        errors.extend(join_all(installs.iter().map(install)).await.into_iter().filter_map(Result::err));
+        progress.finish(&task, if errors.is_empty() { "done" } else { "failed" });
+        if let Some(error) = combine_errors(&errors) {
+            return Err(error);
+        }
+        let forest =
+            ForestWithNodeAddresses::locate(self, &self.registry_client.read()?, record.clone()).await;
+        let awaited =
+            |node: &NodeId| Ok(NodeAwaitingReadiness { target: forest.target(node.as_str())?, agent: None });
+        nodes.iter().map(awaited).collect()
+    }
+
+    /// Returns the nodes that are unreachable or unfinished, or whose machine differs from the inventory. It changes
+    /// nothing: [`Self::provision`] then reinstalls or rebinds them.
+    async fn repair(
+        &self,
+        forest: &ForestId,
+        binary_args: &args::NodeBinaryAndMachineArgs,
+        ui: &Ui,
+    ) -> Result<Vec<NodeId>, CliError> {
+        let registry = self.registry_client.read()?;
+        let record = SshForestRecord::require_live(&registry, forest)?;
+        let running = self.find_running_nodes(&registry, &record, true).await?;
+        let named = &binary_args.machines;
+        let scope =
+            SurveyScope { record: Some(&record), is_repair: true, new_nodes: 0, named, running: &running };
+        let survey = self.survey(&scope).await?;
+        let machines = self.inventories.load(&record)?.machines;
+        let mut nodes = Vec::new();
+        let mut errors = Vec::new();
+        for (node, plan) in survey.members.iter().filter(|(node, _)| record.members.contains(node)) {
+            let is_pending = record.pending.iter().any(|pending| pending.id() == node);
+            match plan {
+                Ok(plan) if plan.is_running && !is_pending && plan.matches(machines.get(node)) => {}
+                Ok(_) => nodes.push(node.clone()),
+                Err(error) if running.contains_key(node) => {
+                    ui.print_info(&format!("note: {node} is running, but was not inspected: {error}"));
+                }
+                Err(error) => {
+                    nodes.push(node.clone());
+                    errors.push(error.clone());
+                }
+            }
+        }
+        match combine_errors(&errors) {
+            Some(error) if errors.len() == nodes.len() => Err(error),
+            _ => Ok(nodes),
+        }
+    }
+
+    fn describe_machines(
+        &self,
+        record: &SshForestRecord,
+        nodes: &[NodeId],
+        preflight: &SshPreflightResult,
+    ) -> Result<Vec<PlannedMachineInstall>, CliError> {
+        let mut installs = Vec::new();
+        for (node, plan) in preflight.survey.assign(nodes) {
+            let Ok(plan) = plan else { continue };
+            // An installed agent.yaml is not shown, because the operator may have put secrets into it.
+            let agent_yaml = match plan.facts.config {
+                Some(_) => None,
+                None => Some(self.render_config(record, (node, plan), preflight, &record.launch_options)?),
+            };
+            installs.push(PlannedMachineInstall {
+                node_id: node.clone(),
+                destination: plan.machine.destination.clone(),
+                architecture: plan.facts.architecture.clone(),
+                address: plan.machine.peer_address.ip().map(|ip| ip.to_string()),
+                store: plan.store,
+                agent_yaml,
+            });
+        }
+        Ok(installs)
+    }
+}
+
+impl SshProvider {
+    /// Returns the nodes whose agents respond, with their registered addresses. With `should_retry`, a node that does
+    /// not respond at once is given a few seconds.
+    async fn find_running_nodes(
+        &self,
+        registry: &Registry,
+        record: &SshForestRecord,
+        should_retry: bool,
+    ) -> Result<BTreeMap<NodeId, Option<IpAddr>>, CliError> {
+        let nodes = ForestWithNodeAddresses::locate(self, registry, record.clone()).await.nodes;
+        nodes.hosts?;
+        let probes = self.http.probe_all(&nodes.targets).await.into_iter();
+        let mut unreachable: Vec<_> =
+            probes.filter(|probe| probe.health.is_err()).map(|probe| probe.target).collect();
+        if should_retry {
+            unreachable = self.http.filter_unreachable(unreachable).await;
+        }
+        let entries = registry.entries(&record.id);
+        let running = nodes.targets.into_iter().filter(|target| !unreachable.contains(target));
+        let registered =
+            |node: &NodeId| NodeProbeAddress::from_entries(&entries, node).map(|target| target.ip);
+        Ok(running.map(|target| (target.node.clone(), registered(&target.node))).collect())
+    }
+
+    /// Returns the text of a node's agent.yaml. Of one that is installed, only the address and the engine's download
+    /// change, and only if necessary.
+    fn render_config(
+        &self,
+        record: &SshForestRecord,
+        (node, plan): (&NodeId, &MachinePlan),
+        preflight: &SshPreflightResult,
+        launch_options: &StoredEngineLaunchOptions,
+    ) -> Result<String, CliError> {
+        let binaries = preflight.binaries();
+        let Some(installed) = &plan.facts.config else {
+            let message = format!("internal error: no binaries were selected for {node}");
+            let binaries = binaries.ok_or_else(|| CliError::new(Reason::BinaryMissing, message))?;
+            let config = self.agent_config(record, (node, &plan.machine), &binaries, launch_options)?;
+            return config.to_yaml().map_err(|err| CliError::new(Reason::ConfigInvalid, err.to_string()));
+        };
+        let text = with_address(installed, plan.machine.peer_address.ip());
+        let named = binaries.filter(|_| preflight.is_engine_named && !plan.is_running);
+        match (named, installed.value("engine.download.url"), installed.value("engine.download.sha256")) {
+            (Some(binaries), Some(url), Some(sha256)) => {
+                let download = binaries.engine.to_download(REMOTE_ARTIFACT_DIR)?;
+                Ok(text.replace(&url, download.url.as_str()).replace(&sha256, &download.sha256.to_string()))
+            }
+            _ => Ok(text),
+        }
+    }
+}
+
+impl SshPreflightResult {
+    fn binaries(&self) -> Option<NodeBinariesOnShare> {
+        self.binary_set.as_ref().map(NodeBinarySet::to_record)
+    }
+}
+
+impl MachinePlan {
+    /// Returns whether the inventory's entry needs no update. Its list of addresses is only a hint.
+    fn matches(&self, recorded: Option<&SshMachine>) -> bool {
+        recorded.is_some_and(|recorded| {
+            *recorded == SshMachine { addresses: recorded.addresses.clone(), ..self.machine.clone() }
+        })
+    }
+
+    /// Returns the decisions that the operator may not expect.
+    fn notes(&self) -> Vec<String> {
+        let destination = &self.machine.destination;
+        let data_dir = self.machine.data_dir().display();
+        let installed_address = self.facts.config.as_ref().and_then(InstalledAgentConfig::address);
+        let address = match self.machine.peer_address {
+            PeerAddress::Selected(ip) if installed_address != Some(ip) => Some(format!(
+                "the other nodes will reach {destination} at {ip}, on the network that they share"
+            )),
+            _ => None,
+        };
+        let store = match self.store {
+            PlannedStoreUse::MoveAside => Some(format!(
+                "{destination} has the store of an earlier forest in {data_dir}, which will be renamed"
+            )),
+            PlannedStoreUse::Reuse if self.facts.config.is_none() => Some(format!(
+                "{destination} has no agent, but still has its store in {data_dir}, which will be used"
+            )),
+            _ => None,
+        };
+        let moved = self.machine.moved_to.map(|ip| format!("{destination} has moved to {ip}"));
+        address.into_iter().chain(store).chain(moved).collect()
+    }
+}
+
+/// Returns one error with the reason of the first of `errors` and the messages of all.
+fn combine_errors(errors: &[CliError]) -> Option<CliError> {
+    let messages: Vec<&str> = errors.iter().map(|error| error.message.as_str()).collect();
+    Some(CliError::new(errors.first()?.reason, messages.join("\n")))
+}
+
+fn engine_files_error(record: &SshForestRecord) -> CliError {
+    let message = format!(
+        "{} was planted with engine files (--file), and copying them to new nodes is not supported yet",
+        record.id
+    );
+    CliError::new(Reason::NotSupported, message)
+}

@@ -1,0 +1,116 @@
+//! Reads the settings that the operator's SSH configuration has for a destination, and derives the options that
+//! override those which would break a command.
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use crate::provider::remote::ssh::SshCommandBuilder;
+
+/// The connect timeout in seconds, unless the operator has configured one. It limits the wait for a dead machine.
+const DEFAULT_CONNECT_TIMEOUT_SECONDS: u32 = 15;
+const RESOLVE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Options that keep a command's input or output from arriving, with their harmless values. OpenSSH before 8.7 rejects
+/// them, so each is passed only if ssh prints it. `IgnoreUnknown` would replace the operator's own list.
+const NEWER_OPTIONS: [(&str, &str); 3] =
+    [("sessiontype", "default"), ("stdinnull", "no"), ("forkafterauthentication", "no")];
+
+/// The effective SSH settings for a destination, as printed by `ssh -G`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct SshHostSettings {
+    host_name: String,
+    /// The name under which `known_hosts` has the host's key.
+    host_key_name: String,
+    /// Whether ssh connects through `ProxyJump` or `ProxyCommand`.
+    pub(super) is_proxied: bool,
+    /// Maximum time to establish the connection.
+    pub(super) connect_timeout: Duration,
+    overrides: Vec<String>,
+}
+
+impl SshHostSettings {
+    /// Queries ssh, which makes no connection for this. If that fails, the login reports why.
+    pub(super) async fn query(commands: &SshCommandBuilder, destination: &str) -> Self {
+        let (host, port) = split_port(destination);
+        let options: Vec<&str> = port.into_iter().flat_map(|port| ["-p", port]).chain(["-G"]).collect();
+        let output = commands.command(&host, &options, &[]).output().await;
+        Self::parse(&String::from_utf8_lossy(&output.map(|output| output.stdout).unwrap_or_default()))
+    }
+
+    fn parse(text: &str) -> Self {
+        let value = |key: &str| text.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix(' '));
+        let host_name = value("hostname").unwrap_or_default().to_owned();
+        let host_key_name = match (value("hostkeyalias"), value("port")) {
+            (Some(alias), _) => alias.to_owned(),
+            (None, None | Some("22")) => host_name.clone(),
+            (None, Some(port)) => format!("[{host_name}]:{port}"),
+        };
+        let timeout = value("connecttimeout").and_then(|seconds| seconds.parse().ok());
+        let timeout: u32 = timeout.unwrap_or(DEFAULT_CONNECT_TIMEOUT_SECONDS);
+        let known = NEWER_OPTIONS.into_iter().filter(|(key, _)| value(key).is_some());
+        let overrides = known.map(|(key, value)| format!("{key}={value}"));
+        Self {
+            host_name,
+            host_key_name,
+            is_proxied: value("proxyjump").or(value("proxycommand")).is_some_and(|proxy| proxy != "none"),
+            connect_timeout: Duration::from_secs(timeout.into()),
+            overrides: overrides.chain([format!("ConnectTimeout={timeout}")]).collect(),
+        }
+    }
+
+    /// Resolves the host name on this machine.
+    pub(super) async fn resolve(&self) -> Option<IpAddr> {
+        let lookup = tokio::net::lookup_host((self.host_name.as_str(), 0));
+        Some(tokio::time::timeout(RESOLVE_TIMEOUT, lookup).await.ok()?.ok()?.next()?.ip())
+    }
+
+    /// Returns the values of the `-o` options for a login. With `moved_to`, ssh connects to that address instead, and
+    /// accepts only the host key that it already knows for the destination.
+    pub(super) fn login_options(&self, moved_to: Option<IpAddr>) -> Vec<String> {
+        let redirect = moved_to.into_iter().flat_map(|address| {
+            [
+                format!("HostName={address}"),
+                format!("HostKeyAlias={}", self.host_key_name),
+                "StrictHostKeyChecking=yes".to_owned(),
+                "NoHostAuthenticationForLocalhost=no".to_owned(),
+                "CheckHostIP=no".to_owned(),
+            ]
+        });
+        self.overrides.iter().cloned().chain(redirect).collect()
+    }
+}
+
+/// Splits `user@host:port` or `user@[address]:port`, which ssh does not accept, into a destination and its port.
+pub(super) fn split_port(destination: &str) -> (String, Option<&str>) {
+    let has_port = |(host, port): &(&str, &str)| {
+        port.parse::<u16>().is_ok() && (host.ends_with(']') || !host.contains(':'))
+    };
+    match destination.rsplit_once(':').filter(has_port).filter(|_| !destination.starts_with("ssh://")) {
+        Some((host, port)) => (host.replace(['[', ']'], ""), Some(port)),
+        None => (destination.to_owned(), None),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn port_is_split_from_a_destination_but_not_from_an_ipv6_address() {
+        assert_eq!(split_port("ops@a:2222"), ("ops@a".to_owned(), Some("2222")));
+        assert_eq!(split_port("ops@[fd00::1]:2222"), ("ops@fd00::1".to_owned(), Some("2222")));
+        for unchanged in ["ops@a", "ops@fd00::1", "ssh://ops@a:2222"] {
+            assert_eq!(split_port(unchanged), (unchanged.to_owned(), None));
+        }
+    }
+
+    #[test]
+    fn only_options_that_the_installed_ssh_knows_are_overridden() {
+        let old = SshHostSettings::parse("hostname a\nport 22\nconnecttimeout none\n");
+        assert_eq!(old.login_options(None), ["ConnectTimeout=15"]);
+        let new =
+            SshHostSettings::parse("hostname a\nport 2222\nconnecttimeout 40\nstdinnull yes\nproxyjump b\n");
+        assert_eq!(new.login_options(None), ["stdinnull=no", "ConnectTimeout=40"]);
+        assert!(new.is_proxied && !old.is_proxied);
+        assert!(new.login_options("10.0.0.2".parse().ok()).contains(&"HostKeyAlias=[a]:2222".to_owned()));
+    }
+}

@@ -1,0 +1,112 @@
+//! Users other than root, login shells that print, and machines on which nothing can be installed.
+
+use std::fs;
+
+use forest_tests::cloud::cli_host::stripped_agent_binary;
+use forest_tests::nats;
+use forest_tests::wait::wait_until;
+use serde_json::Value;
+
+use super::{assert_one_login_each, read_agent_yaml};
+use crate::common::ssh::{
+    assert_uninstalled, dir_entry_names, machines_with_share, read_registry, run_morpheus, run_plant,
+};
+
+/// SSH options, each of which keeps a plain `ssh HOST COMMAND` from being a clean pipe.
+const INTERACTIVE_SSH_OPTIONS: &str = "Host *\n  RequestTTY force\n  RemoteCommand tmux attach\n  StdinNull yes\n  \
+                                       SessionType none\n  ForkAfterAuthentication yes\n  ControlMaster auto\n  \
+                                       ControlPersist 10m\n  LogLevel QUIET\n  LocalForward 7001 localhost:1";
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn forest_is_managed_with_one_login_per_command_through_sudo_tcsh_and_startup_files_that_print() {
+    let machines = machines_with_share(2);
+    machines.add_user(1, "ops", 4001, "/usr/bin/tcsh");
+    fs::write(machines.disk_path(1, "mnt/ops/.cshrc"), "umask 077\necho -n welcome\n").unwrap();
+    let bashrc = "printf 'caf\\351 {'; echo notice >&2; trap 'echo goodbye' EXIT\n";
+    fs::write(machines.disk_path(2, "root/.bashrc"), bashrc).unwrap();
+    let plain_config = fs::read(machines.path(".ssh/config")).unwrap();
+    machines.prepend_ssh_config(INTERACTIVE_SSH_OPTIONS);
+
+    let plant = "plant ssh ops@m1 root@m2 --name grove --yes";
+    let verbose_log =
+        assert_one_login_each(&machines, &[1, 2], || run_plant(&machines, &format!("{plant} -v"))).stderr;
+    assert!(!verbose_log.contains("GET http://[fd5a:f0e5:7::2]:8223"), "health is never queried unencrypted");
+    let logs = assert_one_login_each(&machines, &[1, 2], || run_morpheus(&machines, "logs grove")).stdout;
+    assert!(
+        logs.contains("grove-node-1") && logs.contains("grove-node-2") && !logs.contains("welcome"),
+        "{logs}"
+    );
+    let upgrade = format!(
+        "upgrade grove --engine-binary {} --agent-binary {} --yes --json",
+        nats::server().display(),
+        stripped_agent_binary().display()
+    );
+    let _ = assert_one_login_each(&machines, &[1, 2], || run_morpheus(&machines, &upgrade));
+
+    fs::write(machines.disk_path(1, "usr-local-bin/journalctl"), "#!/bin/sh\nexit 1\n").unwrap();
+    let failure = run_morpheus(&machines, "logs grove grove-node-1").assert_exit_code(1).stderr;
+    assert!(failure.contains("ssh ops@m1 failed"), "{failure}");
+
+    let _ = assert_one_login_each(&machines, &[1, 2], || run_morpheus(&machines, "teardown grove --yes"));
+    fs::write(machines.path(".ssh/config"), plain_config).unwrap();
+    assert_uninstalled(&machines, 1);
+    wait_until("no ssh process outlives morpheus", || {
+        machines.network.run(1, &["ss", "-Htn", "state", "established"]).unwrap().is_empty().then_some(())
+    });
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn unusable_machine_is_refused_with_the_cause_and_a_dry_run_changes_nothing() {
+    let machines = machines_with_share(2);
+    let refusal = |machine: &str| {
+        run_plant(&machines, &format!("plant ssh {machine} --name grove")).assert_exit_code(1).stderr
+    };
+    machines.add_user(1, "guest", 4002, "/bin/sh");
+    let message = refusal("guest@m1");
+    assert!(
+        message.contains("sudo: a password is required") && message.contains("sudo -n true"),
+        "{message}"
+    );
+    // Cloud images refuse root in this way, on stdout.
+    let keys_path = machines.disk_path(1, "etc/ssh/authorized_keys");
+    let key = fs::read_to_string(&keys_path).unwrap();
+    fs::write(&keys_path, format!("command=\"echo Use the account admin instead.; exit 142\" {key}"))
+        .unwrap();
+    let message = refusal("root@m1");
+    assert!(message.contains("Use the account admin instead."), "{message}");
+    fs::write(&keys_path, key).unwrap();
+
+    for (dir, option, problem) in [
+        ("/opt", "noexec", "/opt/nimsforest/binaries is on a noexec"),
+        ("/usr/local/bin", "ro", "/usr/local/bin is on a read-only"),
+        ("/var/lib", "ro", "/var/lib/nimsforest/jetstream is on a read-only"),
+    ] {
+        let _ = machines.run(1, &format!("mount -o remount,bind,{option} {dir}")).assert_exit_code(0);
+        let message = refusal("root@m2 root@m1");
+        assert!(message.contains(problem), "{message}");
+        let _ = machines.run(1, &format!("mount -o remount,bind,rw,exec {dir}")).assert_exit_code(0);
+    }
+    let same = format!("plant ssh root@m1 root@{} --name grove", machines.network.address(2));
+    assert!(run_plant(&machines, &same).assert_exit_code(2).stderr.contains("are the same machine"));
+
+    let address = machines.network.address(3);
+    let line = format!("plant ssh root@m1 root@m2,address={address} --name grove --dry-run");
+    let text = run_plant(&machines, &line).assert_exit_code(0).stdout;
+    assert!(text.contains("agent.yaml on root@m2") && text.contains("node_id: grove-node-2"), "{text}");
+    let plan = run_plant(&machines, &format!("{line} --json")).assert_exit_code(0).json();
+    assert_eq!(plan["machines"][0]["address"], Value::Null, "{plan:#}");
+    assert_eq!(plan["machines"][1]["address"], address.to_string(), "{plan:#}");
+    assert_eq!(read_registry(&machines), Value::Null);
+    assert_eq!(dir_entry_names(&machines.disk_path(1, "opt")), [""; 0]);
+    assert!(!machines.path(".local/state/morpheus/machines").exists());
+
+    let _ = run_plant(&machines, "plant ssh root@m1 --name grove --yes").assert_exit_code(0);
+    let grow = format!("grow grove --nodes 1 --machine root@m2,address={address} --json");
+    let plan = run_plant(&machines, &format!("{grow} --dry-run")).assert_exit_code(0).json();
+    assert_eq!(read_registry(&machines)["forests"]["grove"]["members"].as_array().unwrap().len(), 1);
+    assert_uninstalled(&machines, 2);
+    let _ = run_plant(&machines, &grow).assert_exit_code(0);
+    assert_eq!(plan["machines"][0]["agent_yaml"], read_agent_yaml(&machines, 2), "{plan:#}");
+}

@@ -74,11 +74,14 @@ pub enum AgentCliSubcommand {
         common: CommonArgs,
     },
     /// Remove this node from the forest: evacuate its streams, stop the engine and deregister
-    #[command(after_help = "Examples:\n  forest-agent leave\n  forest-agent leave --force")]
+    #[command(after_help = "Examples:\n  forest-agent leave --dry-run\n  forest-agent leave")]
     Leave {
-        /// Leave even if streams or the quorum would be lost; the lost streams are listed
+        /// Leave even as the last node or if the quorum would be lost; with streams, this also requires --accept-data-loss
         #[arg(long)]
         force: bool,
+        /// Options of the safety check.
+        #[command(flatten)]
+        safety: DataSafetyArgs,
         /// Options shared by all commands.
         #[command(flatten)]
         common: CommonArgs,
@@ -101,6 +104,9 @@ pub enum AgentCliSubcommand {
         /// Accept that this node's store is lost and start with an empty one; streams with no other replica are listed
         #[arg(long, conflicts_with = "downgrade")]
         accept_empty_store: bool,
+        /// Options of the safety check.
+        #[command(flatten)]
+        safety: DataSafetyArgs,
         /// Options shared by all commands.
         #[command(flatten)]
         common: CommonArgs,
@@ -118,13 +124,16 @@ pub enum AgentCliSubcommand {
     /// Remove a permanently dead node from the JetStream meta group and the registry
     #[command(after_help = "Examples:\n  \
         forest-agent forget grove-node-3\n  \
-        forest-agent forget grove-node-2 --rescue")]
+        forest-agent forget grove-node-2 --rescue --accept-data-loss")]
     Forget {
         /// Id of the dead node
         node: NodeId,
         /// Restore the quorum that was lost with the node; use only if the node will never return
         #[arg(long)]
         rescue: bool,
+        /// Options of the safety check.
+        #[command(flatten)]
+        safety: DataSafetyArgs,
         /// Options shared by all commands.
         #[command(flatten)]
         common: CommonArgs,
@@ -137,6 +146,9 @@ pub enum AgentCliSubcommand {
         /// Skip this stream, which then remains only in the old store; can be repeated
         #[arg(long, value_name = "STREAM")]
         leave_behind: Vec<String>,
+        /// Options of the safety check.
+        #[command(flatten)]
+        safety: DataSafetyArgs,
         /// Options shared by all commands.
         #[command(flatten)]
         common: CommonArgs,
@@ -207,9 +219,9 @@ pub struct UpgradeArgs {
     /// Allow an older engine version, if it can read all streams
     #[arg(long, requires = "engine")]
     pub downgrade: bool,
-    /// Fetch and check the binaries, but replace nothing
-    #[arg(long)]
-    pub dry_run: bool,
+    /// Options of the safety check. A dry run also fetches and checks the binaries.
+    #[command(flatten)]
+    pub safety: DataSafetyArgs,
     /// Maximum time to wait for the engine to become healthy
     #[arg(long, value_name = "DURATION", value_parser = time::parse_duration, default_value = "180s")]
     pub wait: Duration,
@@ -233,6 +245,17 @@ fn parse_url(text: &str) -> anyhow::Result<Url> {
         "https" | "http" | "file" => Ok(url),
         other => Err(anyhow!("unsupported URL scheme `{other}`; use https, http or file")),
     }
+}
+
+/// Options of the safety check that precedes every command that stops or removes a server.
+#[derive(Debug, Clone, Copy, Args)]
+pub struct DataSafetyArgs {
+    /// Run the checks, show what would happen to each stream and consumer, and change nothing
+    #[arg(long)]
+    pub dry_run: bool,
+    /// Proceed even if data would be lost or the streams cannot be read; no other option implies this
+    #[arg(long)]
+    pub accept_data_loss: bool,
 }
 
 /// Options that every command takes.

@@ -140,6 +140,25 @@ impl TimeoutArg {
     }
 }
 
+/// The options of the safety check that precedes every command that stops or removes a server.
+#[derive(Debug, Clone, Copy, Default, Args)]
+pub struct DataSafetyArgs {
+    /// Show what would happen to each stream and consumer, and change nothing
+    #[arg(long)]
+    pub dry_run: bool,
+    /// Proceed even if data would be lost or the streams cannot be read; no other option implies this
+    #[arg(long)]
+    pub accept_data_loss: bool,
+}
+
+impl DataSafetyArgs {
+    /// Returns the argument that passes the operator's acceptance on to a forest-agent command.
+    #[must_use]
+    pub fn agent_flag(self) -> Option<&'static str> {
+        self.accept_data_loss.then_some("--accept-data-loss")
+    }
+}
+
 /// The binaries that nodes run, and the existing machines to run them on.
 #[derive(Debug, Clone, Default, Args)]
 pub struct NodeBinaryAndMachineArgs {

@@ -1,8 +1,8 @@
 //! Types and algorithms shared by all of a forest's programs: ids, addresses, the shared registry, node-info.json, the
 //! health report and configuration parsing.
 //!
-//! Only the modules `http` and `wait`, which the feature `async` enables, use tokio or HTTP. The registry algorithm
-//! accesses files only through the storage backend ([`registry::RegistryBackend`]) that it is given.
+//! Only the modules `data_guard`, `http` and `wait`, which the feature `async` enables, use tokio or HTTP. The registry
+//! algorithm accesses files only through the storage backend ([`registry::RegistryBackend`]) that it is given.
 
 // Lets the `config_sections!` macro name this crate in a serde attribute, where `$crate` is not expanded.
 extern crate self as forest_core;
@@ -14,6 +14,8 @@ pub mod build;
 pub mod ca;
 pub mod clock_skew;
 pub mod cluster_record;
+#[cfg(feature = "async")]
+pub mod data_guard;
 pub mod env_var;
 pub mod error;
 pub mod health;

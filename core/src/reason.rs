@@ -300,10 +300,18 @@ reasons! {
         "bring the unreachable nodes back first; morpheus doctor FOREST shows why they are unreachable";
     /// The node cannot leave, because it is the forest's only node.
     LeaveLastNode = "leave_last_node",
-        "tear down the whole forest (morpheus teardown), or add a node first; --force destroys the listed \
-         data";
+        "tear down the whole forest (morpheus teardown), or add a node first; --force --accept-data-loss \
+         destroys the listed data";
     /// The node cannot leave, because streams would be lost.
-    LeaveStreams = "leave_streams", "move or delete the listed streams; --force destroys them";
+    LeaveStreams = "leave_streams",
+        "move or delete the listed streams; --force --accept-data-loss destroys them";
+    /// An operation was refused, because it could lose data or spread the damage of a diverged replica.
+    DataAtRisk = "data_at_risk",
+        "see the plan with --dry-run; remove the cause, or pass --accept-data-loss to accept the listed losses";
+    /// After an operation, a stream or a consumer is worse off than its plan announced.
+    DataRegression = "data_regression",
+        "unless clients deleted that data meanwhile, check morpheus streams and the logs before the next \
+         operation";
     /// A credential rotation is waiting for nodes that have not completed its current stage.
     RotationUnfinished = "rotation_unfinished",
         "fix what morpheus doctor FOREST reports for the listed nodes, then run morpheus rotate-secrets again";

@@ -3,6 +3,7 @@
 //! quorum that was lost with the node.
 
 use std::collections::BTreeSet;
+use std::ops::ControlFlow;
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,14 +14,16 @@ use forest_core::id::NodeId;
 use forest_core::output::{ForgetOutcome, ForgetOutput};
 use forest_core::reason::Reason;
 use forest_core::registry::{Registry, RegistryNodeEntry};
+use forest_core::streams::ServerOperation;
 use forest_core::wait::Poller;
 use jiff::Timestamp;
 use tokio::time::Instant;
 
+use super::data_guard::NodeDataGuard;
 use super::output::{print, print_json};
 use super::{AgentCliCommandError, CommandResult, ProcessEnv, block_on, call_daemon, register};
 use crate::atomic_file::create_trusted_dir;
-use crate::cli::CommonArgs;
+use crate::cli::{CommonArgs, DataSafetyArgs};
 use crate::cluster::rescue;
 use crate::config::AgentSettings;
 use crate::control::ControlRequest;
@@ -50,12 +53,16 @@ pub(super) fn run(
     environment: &ProcessEnv,
     node: &NodeId,
     rescue: bool,
+    safety: DataSafetyArgs,
 ) -> CommandResult {
     create_trusted_dir(&settings.runtime_dir)?;
     let registrar = NodeRegistrar::new(Arc::clone(settings), environment.registry_timeouts.clone());
     let cluster_records = SecretsStore::new(registrar.clone());
-    let command = ForgetDeadNodeCommand { settings, registrar, cluster_records, node, rescue };
-    let output = block_on(command.run())??;
+    let command = ForgetDeadNodeCommand { settings, registrar, cluster_records, node, rescue, safety };
+    let output = match block_on(command.run())?? {
+        ControlFlow::Continue(output) => output,
+        ControlFlow::Break(guard) => return Ok(guard.print_dry_run(common.json)),
+    };
     if common.json {
         print_json(&output.into_output(settings, node));
     } else {
@@ -70,6 +77,7 @@ struct ForgetDeadNodeCommand<'a> {
     cluster_records: SecretsStore,
     node: &'a NodeId,
     rescue: bool,
+    safety: DataSafetyArgs,
 }
 
 /// Result of `forest-agent forget`, which removes a dead node.
@@ -122,26 +130,37 @@ impl ForgetDeadNodeOutput {
 }
 
 impl ForgetDeadNodeCommand<'_> {
-    async fn run(self) -> Result<ForgetDeadNodeOutput, AgentCliCommandError> {
+    /// Removes the node. A dry run breaks off with the plan once all preconditions have been checked.
+    async fn run(self) -> Result<ControlFlow<NodeDataGuard, ForgetDeadNodeOutput>, AgentCliCommandError> {
         let dir = self.registrar.open_dir().await.map_err(register::to_command_error)?;
         let (registry, record) = self.read_cluster_state(&dir).await?;
         if self.is_removed(&registry, &record) {
-            return Ok(ForgetDeadNodeOutput { already_removed: true, ..ForgetDeadNodeOutput::default() });
+            let output = ForgetDeadNodeOutput { already_removed: true, ..ForgetDeadNodeOutput::default() };
+            return Ok(ControlFlow::Continue(output));
         }
         self.check_removable(&registry, &record).await?;
         // The daemon must be running, because it takes part in the removal.
         call_daemon(self.settings, ControlRequest::REPORT).await?;
         let leader = rescue::wait_for_meta_leader(self.settings, &record, self.node.as_str()).await?;
-        if leader.is_none() && !self.rescue {
+        if leader.is_none() && !self.rescue && !self.safety.dry_run {
             let message = format!("cannot peer-remove {}: the meta group has no leader", self.node);
             let engine = EngineProperties::of(self.settings);
             let remedy = if engine.has_system_user {
-                format!("if the node is permanently lost, run `forest-agent forget {} --rescue`", self.node)
+                format!(
+                    "if the node is permanently lost, run `forest-agent forget {} --rescue --accept-data-loss`",
+                    self.node
+                )
             } else {
                 format!("restart the dead node; --rescue is not supported with {}", engine.display_name)
             };
             return Err(Fault::new(Reason::QuorumLost, message).with_remedy(remedy).into());
         }
+        let operation = ServerOperation::Remove { nodes: vec![self.node.to_string()] };
+        let guard = NodeDataGuard::check(self.settings, &operation).await;
+        if self.safety.dry_run {
+            return Ok(ControlFlow::Break(guard));
+        }
+        guard.approve(self.safety)?;
         // The rescue comes first. If it fails, the node must remain a member so that the operator can bring it back.
         let rescued = leader.is_none();
         if rescued {
@@ -152,12 +171,13 @@ impl ForgetDeadNodeCommand<'_> {
             .update(&dir, move |secrets| Ok(secrets.mark_dead(&node, Timestamp::now())))
             .await?;
         let scaled_down = self.wait_for_removal(&dir).await?;
-        Ok(ForgetDeadNodeOutput {
+        guard.verify().await?;
+        Ok(ControlFlow::Continue(ForgetDeadNodeOutput {
             already_removed: false,
             rescued,
             scaled_down,
             leaderless_streams: self.list_leaderless_streams().await,
-        })
+        }))
     }
 
     async fn read_cluster_state(

@@ -14,15 +14,17 @@ use std::time::Duration;
 use anyhow::{anyhow, bail};
 use forest_core::reason::Reason;
 use forest_core::registry::{SingleInstanceLock, SingleInstanceLockError};
+use forest_core::streams::ServerOperation;
 use forest_core::wait::Poller;
 use jiff::Timestamp;
 use serde_json::Value;
 use tokio::signal::unix::{SignalKind, signal};
 
+use super::data_guard::NodeDataGuard;
 use super::output::{print, print_diagnostic, print_json};
 use super::{AgentCliCommandError, CommandResult, block_on, call_daemon};
 use crate::atomic_file::create_trusted_dir;
-use crate::cli::CommonArgs;
+use crate::cli::{CommonArgs, DataSafetyArgs};
 use crate::config::AgentSettings;
 use crate::control::ControlRequest;
 use crate::engine::EngineProperties;
@@ -50,7 +52,12 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(300);
 /// Maximum wait for a partly restored stream to complete, and for consumers to appear after their stream.
 const RESTORE_SETTLE_TIMEOUT: Duration = Duration::from_secs(30);
 
-pub(super) fn run(settings: &AgentSettings, common: &CommonArgs, leave_behind: &[String]) -> CommandResult {
+pub(super) fn run(
+    settings: &AgentSettings,
+    common: &CommonArgs,
+    leave_behind: &[String],
+    safety: DataSafetyArgs,
+) -> CommandResult {
     let engine = EngineProperties::of(settings);
     if !engine.supports_store_import {
         let message = format!("importing a store is not supported with the {} engine", engine.display_name);
@@ -65,12 +72,16 @@ pub(super) fn run(settings: &AgentSettings, common: &CommonArgs, leave_behind: &
         journal_file: StoreImportJournalFile::new(settings),
         excluded,
         retry_count: Cell::default(),
+        safety,
     };
+    if safety.dry_run {
+        return Ok(block_on(until_interrupted(command.plan_dry_run()))??.print_dry_run(common.json));
+    }
+    // The import verifies its own streams. This guard covers those that the forest already has.
+    let guard = block_on(NodeDataGuard::check(settings, &ServerOperation::Import { effects: Vec::new() }))?;
     let result = block_on(async {
-        tokio::select! {
-            result = command.run() => result,
-            err = wait_for_interrupt() => Err(err),
-        }
+        let result = until_interrupted(command.run()).await?;
+        until_interrupted(guard.verify()).await.map(|()| result)
     })??;
     if common.json {
         print_json(&report::to_output(settings, result.as_ref()));
@@ -89,6 +100,16 @@ fn acquire_import_lock(settings: &AgentSettings) -> Result<SingleInstanceLock, A
         ),
         SingleInstanceLockError::Io { .. } => Fault::new(Reason::StateDir, format_chain(&err)).into(),
     })
+}
+
+/// Runs `work` until it ends or a signal interrupts it.
+async fn until_interrupted<T>(
+    work: impl Future<Output = Result<T, AgentCliCommandError>>,
+) -> Result<T, AgentCliCommandError> {
+    tokio::select! {
+        result = work => result,
+        err = wait_for_interrupt() => Err(err),
+    }
 }
 
 /// Waits for SIGTERM or SIGINT. Handling them lets the temporary server stop together with the `import-store` command.
@@ -113,6 +134,7 @@ struct ImportStoreCommand<'a> {
     excluded: BTreeSet<String>,
     /// Number of stream restores that have been undone for a retry.
     retry_count: Cell<u32>,
+    safety: DataSafetyArgs,
 }
 
 impl ImportStoreCommand<'_> {

@@ -1,29 +1,99 @@
 //! `forest-agent leave`: asks the local daemon to remove its node from the forest, and reports progress. The daemon
 //! continues even if this command is interrupted.
 
+use std::cell::Cell;
 use std::process::ExitCode;
+use std::time::Duration;
 
 use forest_core::output::{LeaveOutcome, LeaveOutput, ReportedError};
 use forest_core::reason::Reason;
+use forest_core::streams::{DataSafetyReport, ServerOperation};
+use forest_core::wait::Poller;
 
+use super::data_guard::{NodeDataGuard, require_no_regression};
 use super::output::{print, print_diagnostic, print_json};
 use super::{CommandResult, block_on, call_daemon};
-use crate::cli::CommonArgs;
-use crate::cluster::leave::request::{NodeLeaveRequest, NodeLeaveStatus};
+use crate::cli::{CommonArgs, DataSafetyArgs};
+use crate::cluster::leave::request::{LeaveRequestFile, NodeLeaveRequest, NodeLeaveStatus};
 use crate::config::AgentSettings;
 use crate::control::{ControlReply, ControlRequest, already_left, unexpected_reply_fault};
+use crate::fault::Fault;
 
-pub(super) fn run(settings: &AgentSettings, common: &CommonArgs, force: bool) -> CommandResult {
+/// Interval at which the leave request is read, to notice the end of the evacuation.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+pub(super) fn run(
+    settings: &AgentSettings,
+    common: &CommonArgs,
+    force: bool,
+    safety: DataSafetyArgs,
+) -> CommandResult {
     // The daemon of a node that has left may have been stopped since.
     if let Some(request) = already_left(settings) {
         return Ok(report_success(settings, common, &request));
     }
-    match block_on(call_daemon(settings, ControlRequest::Leave { force }))?? {
-        ControlReply::Leave(request) if request.state == NodeLeaveStatus::Refused => {
-            Ok(report_refusal(settings, common, &request))
+    // Without a daemon the streams cannot be read either, and this error says what to do about it.
+    block_on(call_daemon(settings, ControlRequest::REPORT))??;
+    let is_evacuated = LeaveRequestFile::new(settings).read().is_some_and(|request| is_departing(&request));
+    let nodes = if is_evacuated { Vec::new() } else { vec![settings.node.to_string()] };
+    let guard = block_on(NodeDataGuard::check(settings, &ServerOperation::Remove { nodes }))?;
+    if safety.dry_run {
+        return Ok(guard.print_dry_run(common.json));
+    }
+    // The daemon refuses to let the last node leave without force, and has the better remedy for that.
+    if force || !guard.is_only_node() {
+        guard.approve(safety)?;
+    }
+    // A forced daemon abandons whatever it fails to move, which no plan can rule out.
+    let force = force && (safety.accept_data_loss || guard.affects_no_data());
+    let (request, comparison) = block_on(leave_and_compare(settings, force, &guard))??;
+    if request.state == NodeLeaveStatus::Refused {
+        return Ok(report_refusal(settings, common, &request));
+    }
+    if let Some(mut comparison) = comparison {
+        comparison.regressions.retain(|regression| !request.lost.contains(&regression.stream));
+        require_no_regression(&comparison)?;
+    }
+    Ok(report_success(settings, common, &request))
+}
+
+/// Returns whether the node has been evacuated, and only waits for its removal.
+fn is_departing(request: &NodeLeaveRequest) -> bool {
+    request.state == NodeLeaveStatus::Requested && request.evacuated
+}
+
+/// Asks the daemon to leave, and compares the streams unless it refuses. The comparison starts as soon as the node is
+/// evacuated, because the other agents reveal no stream names to a node that has left.
+async fn leave_and_compare(
+    settings: &AgentSettings,
+    force: bool,
+    guard: &NodeDataGuard,
+) -> Result<(Box<NodeLeaveRequest>, Option<DataSafetyReport>), Fault> {
+    let has_replied = Cell::new(false);
+    let has_left = Cell::new(false);
+    let leave = async {
+        let reply = call_daemon(settings, ControlRequest::Leave { force }).await;
+        has_left.set(
+            matches!(&reply, Ok(ControlReply::Leave(request)) if request.state == NodeLeaveStatus::Left),
+        );
+        has_replied.set(true);
+        reply
+    };
+    let compare = async {
+        let file = LeaveRequestFile::new(settings);
+        let poller = Poller::without_timeout(POLL_INTERVAL);
+        while !has_left.get() && !file.read().is_some_and(|request| is_departing(&request)) {
+            if has_replied.get() {
+                return None;
+            }
+            poller.pause().await;
         }
-        ControlReply::Leave(request) => Ok(report_success(settings, common, &request)),
-        _ => Err(unexpected_reply_fault().into()),
+        Some(guard.compare_through_peers().await)
+    };
+    match tokio::join!(leave, compare) {
+        (Ok(ControlReply::Leave(request)), comparison) => Ok((request, comparison)),
+        (Ok(_), _) => Err(unexpected_reply_fault()),
+        (Err(fault), _) => Err(fault),
     }
 }
 

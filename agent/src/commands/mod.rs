@@ -4,6 +4,7 @@
 
 mod check;
 mod check_state;
+mod data_guard;
 mod forget;
 mod import_store;
 mod install;
@@ -164,20 +165,23 @@ pub fn run(cli: &AgentCli, environment: &ProcessEnv) -> ExitCode {
         }
         AgentCliSubcommand::Check(common) => check::run(&settings, common, environment),
         AgentCliSubcommand::CheckState { common, .. } => check_state::run(&settings.state_dir, common.json),
-        AgentCliSubcommand::Forget { node, rescue, common } => {
-            forget::run(&settings, common, environment, node, *rescue)
+        AgentCliSubcommand::Forget { node, rescue, safety, common } => {
+            forget::run(&settings, common, environment, node, *rescue, *safety)
         }
-        AgentCliSubcommand::Restart { wait, accept_empty_store: true, common, .. } => {
-            restart::run(&settings, common, ControlRequest::AcceptEmptyStore { timeout: *wait })
+        AgentCliSubcommand::Restart { wait, accept_empty_store: true, safety, common, .. } => {
+            restart::accept_empty_store(&settings, common, *wait, *safety)
         }
-        AgentCliSubcommand::Restart { wait, downgrade, common, .. } => {
-            restart::run(&settings, common, ControlRequest::Restart { timeout: *wait, downgrade: *downgrade })
-        }
+        AgentCliSubcommand::Restart { wait, downgrade, safety, common, .. } => restart::run(
+            &settings,
+            common,
+            ControlRequest::Restart { timeout: *wait, downgrade: *downgrade },
+            *safety,
+        ),
         AgentCliSubcommand::Promote { wait, common } => promote::run(&settings, common, *wait),
         AgentCliSubcommand::Remount(common) => remount::run(&settings, common),
-        AgentCliSubcommand::Leave { force, common } => leave::run(&settings, common, *force),
-        AgentCliSubcommand::ImportStore { leave_behind, common } => {
-            import_store::run(&settings, common, leave_behind)
+        AgentCliSubcommand::Leave { force, safety, common } => leave::run(&settings, common, *force, *safety),
+        AgentCliSubcommand::ImportStore { leave_behind, safety, common } => {
+            import_store::run(&settings, common, leave_behind, *safety)
         }
         AgentCliSubcommand::Upgrade { args, common } => upgrade::run(&settings, common, environment, args),
         AgentCliSubcommand::Streams(common) => streams::run(&settings, common),

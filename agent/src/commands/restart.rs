@@ -2,17 +2,53 @@
 //! empty store, and waits until it is healthy.
 
 use std::process::ExitCode;
+use std::time::Duration;
 
 use forest_core::output::RestartOutput;
+use forest_core::streams::ServerOperation;
 
+use super::data_guard::NodeDataGuard;
 use super::output::{print, print_diagnostic, print_json};
 use super::{CommandResult, block_on, call_daemon};
-use crate::cli::CommonArgs;
+use crate::cli::{CommonArgs, DataSafetyArgs};
 use crate::config::AgentSettings;
 use crate::control::{ControlReply, ControlRequest, unexpected_reply_fault};
 
-pub(super) fn run(settings: &AgentSettings, common: &CommonArgs, request: ControlRequest) -> CommandResult {
-    let (report, lost) = match block_on(call_daemon(settings, request))?? {
+pub(super) fn run(
+    settings: &AgentSettings,
+    common: &CommonArgs,
+    request: ControlRequest,
+    safety: DataSafetyArgs,
+) -> CommandResult {
+    // Without a daemon the streams cannot be read either, and this error says what to do about it.
+    block_on(call_daemon(settings, ControlRequest::REPORT))??;
+    let guard = block_on(NodeDataGuard::check_restart(settings))?;
+    if safety.dry_run {
+        return Ok(guard.print_dry_run(common.json));
+    }
+    guard.approve(safety)?;
+    let reply = block_on(call_daemon(settings, request))??;
+    block_on(guard.verify())??;
+    report_reply(settings, common, reply)
+}
+
+/// Starts the engine with an empty store. The option itself accepts that loss, and the daemon lists what was lost.
+pub(super) fn accept_empty_store(
+    settings: &AgentSettings,
+    common: &CommonArgs,
+    timeout: Duration,
+    safety: DataSafetyArgs,
+) -> CommandResult {
+    if safety.dry_run {
+        let operation = ServerOperation::Recreate { nodes: vec![settings.node.to_string()] };
+        return Ok(block_on(NodeDataGuard::check(settings, &operation))?.print_dry_run(common.json));
+    }
+    let reply = block_on(call_daemon(settings, ControlRequest::AcceptEmptyStore { timeout }))??;
+    report_reply(settings, common, reply)
+}
+
+fn report_reply(settings: &AgentSettings, common: &CommonArgs, reply: ControlReply) -> CommandResult {
+    let (report, lost) = match reply {
         ControlReply::Report(report) => (report, None),
         ControlReply::EmptyStoreAccepted { report, lost_streams } => (report, Some(lost_streams)),
         _ => return Err(unexpected_reply_fault().into()),

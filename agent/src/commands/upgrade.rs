@@ -15,11 +15,13 @@ use forest_core::output::UpgradeOutput;
 use forest_core::reason::Reason;
 use forest_core::registry::safe_open::open_configured;
 use forest_core::registry::{SingleInstanceLock, SingleInstanceLockError};
+use forest_core::streams::ServerOperation;
 use forest_core::wait::Poller;
 use tokio::process::Command;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
+use super::data_guard::NodeDataGuard;
 use super::output::{print, print_diagnostic, print_json};
 use super::{AgentCliCommandError, CommandResult, ProcessEnv, block_on, call_daemon};
 use crate::atomic_file;
@@ -48,14 +50,22 @@ pub(super) fn run(
         config: &common.config,
         executable: environment.executable.as_deref(),
     };
-    let report = block_on(async {
-        let _lock = acquire_upgrade_lock(settings, args.wait).await?;
-        upgrade.run(args).await
-    })??;
+    let _lock = block_on(acquire_upgrade_lock(settings, args.wait))??;
+    block_on(upgrade.check_arguments(args))??;
+    // A new agent leaves the engine running.
+    let guard = match args.engine() {
+        Some(_) => block_on(NodeDataGuard::check_restart(settings))?,
+        None => block_on(NodeDataGuard::check(settings, &ServerOperation::Restart { nodes: Vec::new() }))?,
+    };
+    if args.safety.dry_run {
+        block_on(upgrade.check_binaries(args))??;
+        return Ok(guard.print_dry_run(common.json));
+    }
+    guard.approve(args.safety)?;
+    let report = block_on(upgrade.run(args))??;
+    block_on(guard.verify())??;
     if common.json {
         print_json(&UpgradeOutput::from(&report));
-    } else if args.dry_run {
-        print(&format!("node {} passed the upgrade checks; nothing was changed", report.node_id));
     } else {
         let version = report.engine.version.as_deref().unwrap_or("(unknown version)");
         print(&format!(
@@ -94,28 +104,36 @@ struct NodeBinariesUpgradeCommand<'a> {
 }
 
 impl NodeBinariesUpgradeCommand<'_> {
-    async fn run(&self, args: &UpgradeArgs) -> Result<HealthReport, AgentCliCommandError> {
-        let agent = args.agent();
-        let engine = args.engine();
-        if agent.is_none() && engine.is_none() {
+    /// Checks that there is something to upgrade, and a daemon to do it.
+    async fn check_arguments(&self, args: &UpgradeArgs) -> Result<(), AgentCliCommandError> {
+        if args.agent().is_none() && args.engine().is_none() {
             let error = anyhow!(
                 "nothing to upgrade; pass --agent URL --agent-sha256 HEX, --engine URL --engine-sha256 HEX, \
                  or both"
             );
             return Err(AgentCliCommandError::new(Reason::Usage, error).with_exit_code(2));
         }
-        let report = call_daemon(self.settings, ControlRequest::REPORT).await?.into_report()?;
+        call_daemon(self.settings, ControlRequest::REPORT).await?;
+        Ok(())
+    }
+
+    /// Fetches and checks the binaries of a dry run.
+    async fn check_binaries(&self, args: &UpgradeArgs) -> Result<(), AgentCliCommandError> {
+        if let Some(engine) = &args.engine() {
+            self.check_engine_compatible(engine, args).await?;
+            self.config_with_download(engine)?;
+        }
+        if let Some(agent) = &args.agent() {
+            self.check_agent(agent).await?;
+        }
+        Ok(())
+    }
+
+    async fn run(&self, args: &UpgradeArgs) -> Result<HealthReport, AgentCliCommandError> {
+        let agent = args.agent();
+        let engine = args.engine();
         if let Some(engine) = &engine {
             self.check_engine_compatible(engine, args).await?;
-        }
-        if args.dry_run {
-            if let Some(engine) = &engine {
-                self.config_with_download(engine)?;
-            }
-            if let Some(agent) = &agent {
-                self.check_agent(agent).await?;
-            }
-            return Ok(report);
         }
         let mut replaced = None;
         if let Some(agent) = &agent {
@@ -165,7 +183,7 @@ impl NodeBinariesUpgradeCommand<'_> {
         display_url: String,
         args: &UpgradeArgs,
     ) -> Result<(), AgentCliCommandError> {
-        let UpgradeArgs { downgrade, dry_run, .. } = *args;
+        let (downgrade, dry_run) = (args.downgrade, args.safety.dry_run);
         if downgrade && !dry_run {
             call_daemon(self.settings, ControlRequest::AcceptDowngrade { binary: candidate.clone() }).await?;
         }

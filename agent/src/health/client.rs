@@ -16,7 +16,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 const MAX_RESPONSE_BYTES: usize = 1 << 20;
 /// Timeout of a request for the stream inventory, which the agent gathers from all servers first.
 const STREAMS_TIMEOUT: Duration = Duration::from_secs(6);
-/// Maximum size of the stream inventory in bytes. It is requested only from the local agent.
+/// Maximum size of the stream inventory in bytes. It is requested only from the local agent and its peers.
 const MAX_STREAMS_BYTES: usize = 64 << 20;
 
 /// Error for a request that got no valid response from an agent. It includes the URL.

@@ -374,6 +374,7 @@ mod tests {
             replication,
             settings: None,
             contents: None,
+            message_times: forest_core::streams::StreamMessageTimes::default(),
             consumers: Vec::new(),
         }
     }

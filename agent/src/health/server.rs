@@ -315,7 +315,7 @@ async fn get_streams(
         let message = format!("only this host and its peers may list the streams; {}", reason.remedy());
         return (StatusCode::FORBIDDEN, Json(ErrorOutput::new(reason, message))).into_response();
     }
-    let inventory = state.streams.gather().await;
+    let inventory = state.streams.gather_current().await;
     Json(&*inventory).into_response()
 }
 

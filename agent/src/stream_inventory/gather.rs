@@ -60,8 +60,19 @@ impl StreamInventoryGatherer {
     /// Returns an inventory that was finished at most a second ago. It takes at most four seconds, and records in the
     /// inventory whatever could not be read.
     pub async fn gather(&self) -> Arc<StreamInventory> {
+        self.gather_within(CACHE_TTL).await
+    }
+
+    /// Returns an inventory that is finished after this call, because an operation must not be planned from an older
+    /// one. Concurrent callers still share one reading.
+    pub async fn gather_current(&self) -> Arc<StreamInventory> {
+        self.gather_within(Duration::ZERO).await
+    }
+
+    async fn gather_within(&self, max_age: Duration) -> Arc<StreamInventory> {
+        let requested_at = Instant::now();
         let mut latest = self.latest.lock().await;
-        if let Some(cached) = latest.as_ref().filter(|cached| cached.finished_at.elapsed() < CACHE_TTL) {
+        if let Some(cached) = latest.as_ref().filter(|cached| cached.finished_at + max_age > requested_at) {
             return Arc::clone(&cached.inventory);
         }
         let (responses, names) =

@@ -5,15 +5,18 @@ use std::time::Duration;
 
 use clap::Args;
 use forest_core::health::HealthStatus;
-use forest_core::id::ForestId;
+use forest_core::id::{ForestId, NodeId};
 use forest_core::reason::Reason;
 use forest_core::registry::Registry;
+use forest_core::streams::ServerOperation;
 use forest_core::wait::Poller;
 
 use super::grow::{DEFAULT_CPU_THRESHOLD, GrowOrRepairContext, parse_percent};
-use crate::args::{self, TimeoutArg};
+use crate::args::{self, DataSafetyArgs, TimeoutArg};
 use crate::error::CliError;
-use crate::forest::provider::{MachineProvisioning, ProviderExtras};
+use crate::forest::data_guard::{node_names, regression_error};
+use crate::forest::discovery::ForestWithNodeAddresses;
+use crate::forest::provider::{MachineProvisioning, NodeAccess, ProviderExtras};
 use crate::forest::provision::{ProvisionOutcome, update_record};
 use crate::forest::record::{self, ForestRegistryRecord, RegistryChangeAuthor};
 use crate::forest::report::{GrowCommandNodeEntry, GrowCommandReport};
@@ -41,16 +44,31 @@ pub struct RepairForestArgs {
     /// Binaries for recreated nodes, if the forest's own are no longer available
     #[command(flatten)]
     pub binaries: args::NodeBinaryAndMachineArgs,
+    /// Options of the safety check
+    #[command(flatten)]
+    pub safety: DataSafetyArgs,
 }
 
 impl ExistingForestCommand for RepairForestArgs {
-    async fn run<P: MachineProvisioning + ProviderExtras>(
+    async fn run<P: NodeAccess + MachineProvisioning + ProviderExtras>(
         &self,
         provider: &P,
-        _: Registry,
+        registry: Registry,
         record: ForestRegistryRecord<P::Binaries>,
         cx: &CliCommandContext<'_>,
     ) -> Result<CliCommandResult, CliError> {
+        let forest = ForestWithNodeAddresses::locate_live(provider, &record.id).await?;
+        forest.nodes.hosts.as_ref().map_err(Clone::clone)?;
+        // A node that never registered has had no data.
+        let entries = registry.entries(&record.id);
+        let is_emptied = |node: &&NodeId| {
+            entries.iter().any(|entry| entry.id == node.as_str()) && provider.has_lost_store(&forest, node)
+        };
+        let nodes = node_names(forest.record.members.iter().filter(is_emptied));
+        let guard = forest.guard_data(ServerOperation::Recreate { nodes }, self.safety, cx.ui).await;
+        if let Some(dry_run) = guard.approve(cx.ui)? {
+            return Ok(dry_run);
+        }
         let operation = GrowOrRepairContext {
             provider,
             forest: &record.id,
@@ -62,14 +80,22 @@ impl ExistingForestCommand for RepairForestArgs {
         };
         let outcome = restore_missing_nodes(&operation).await?;
         let error = outcome.as_ref().and_then(|outcome| outcome.to_error(&resume_command(&record.id)));
-        let report = match &error {
+        let mut report = match &error {
             None => wait_for_recovery(&operation).await?,
             // The original failure is more useful than the failure to probe the forest afterwards.
             Some(error) => operation.probe_load().await.map_err(|_| error.clone())?,
         };
         let error = error.or_else(|| unhealthy_node_error(&report));
+        let data_safety = match error {
+            None => guard.compare(&forest, cx.ui).await,
+            Some(_) => guard.report_without_comparison(),
+        };
+        let error = error.or_else(|| regression_error(&data_safety));
+        let data_notes = data_safety.render();
+        report.data_safety = Some(data_safety);
         let is_repaired = error.is_none() && report.reachable_nodes == report.total_nodes;
         let mut output = operation.build_output(report, outcome.as_slice(), error).await;
+        output.text.push_str(&data_notes);
         if is_repaired {
             output.text.push_str(&format!("\nrepair of {} finished: all nodes are running", record.id));
         }

@@ -3,14 +3,16 @@
 use clap::Args;
 use forest_core::id::ForestId;
 use forest_core::registry::Registry;
+use forest_core::streams::ServerOperation;
 
-use crate::args::TimeoutArg;
+use crate::args::{DataSafetyArgs, TimeoutArg};
 use crate::error::CliError;
+use crate::forest::data_guard::regression_error;
 use crate::forest::discovery::ForestWithNodeAddresses;
 use crate::forest::ingress::refresh_client_contexts;
 use crate::forest::keyring::ClientCredentialStore;
 use crate::forest::probe::NodeProbeAddress;
-use crate::forest::provider::ProviderExtras;
+use crate::forest::provider::{NodeAccess, ProviderExtras};
 use crate::forest::record::ForestRegistryRecord;
 use crate::forest::report::{MultiNodeCommandReport, PerNodeCommandResult};
 use crate::forest::rotation::SecretRotator;
@@ -35,10 +37,13 @@ pub struct RotateSecretsArgs {
     /// How long to wait until every node has completed the credential rotation
     #[command(flatten)]
     pub timeout: TimeoutArg,
+    /// Options of the safety check
+    #[command(flatten)]
+    pub safety: DataSafetyArgs,
 }
 
 impl ExistingForestCommand for RotateSecretsArgs {
-    async fn run<P: ProviderExtras>(
+    async fn run<P: NodeAccess + ProviderExtras>(
         &self,
         provider: &P,
         _: Registry,
@@ -49,6 +54,12 @@ impl ExistingForestCommand for RotateSecretsArgs {
         let _lock = provider.lock(id)?;
         let forest = ForestWithNodeAddresses::locate_live(provider, id).await?;
         let rotation_targets = forest.all_targets()?;
+        // The engines reload their credentials and keep running, so none restarts.
+        let guard =
+            forest.guard_data(ServerOperation::Restart { nodes: Vec::new() }, self.safety, cx.ui).await;
+        if let Some(dry_run) = guard.approve(cx.ui)? {
+            return Ok(dry_run);
+        }
         if self.share {
             return rotate_share_accounts(&forest, cx).await;
         }
@@ -88,8 +99,15 @@ impl ExistingForestCommand for RotateSecretsArgs {
             ));
         }
         let nodes = rotation_targets.iter().map(|target| node_result(target, result.is_ok())).collect();
-        let report = MultiNodeCommandReport::new(id, "rotate-secrets", nodes, result.as_ref().err());
-        Ok(CliCommandResult::new(&report, report.render_table()).with_error(result.err()))
+        let data_safety = match result {
+            Ok(()) => guard.compare(&forest, cx.ui).await,
+            Err(_) => guard.report_without_comparison(),
+        };
+        let problem = result.err().or_else(|| regression_error(&data_safety));
+        let mut report = MultiNodeCommandReport::new(id, "rotate-secrets", nodes, problem.as_ref());
+        let text = report.render_table() + &data_safety.render();
+        report.data_safety = Some(data_safety);
+        Ok(CliCommandResult::new(&report, text).with_error(problem))
     }
 }
 

@@ -6,8 +6,8 @@ use clap::Args;
 use forest_core::agent_yaml::AgentYaml;
 use forest_core::health::HealthReport;
 use forest_core::output::{self as agent, CompletionsOutput, ErrorOutput};
-use forest_core::streams::StreamInventory;
 use forest_core::streams::verification::VerificationReport;
+use forest_core::streams::{DataSafetyPlan, StreamInventory};
 use forest_core::suggest::closest_match;
 use forest_core::yaml::ConfigFile;
 use schemars::generate::SchemaSettings;
@@ -53,6 +53,7 @@ const OUTPUT_SCHEMAS: &[NamedSchema] = &[
     output::<config::ConfigSetOutput<'_>>("config-set", "morpheus config set"),
     output::<connect::ConnectOutput<'_>>("connect", "morpheus connect"),
     output::<connect::ConnectContextOutput<'_>>("connect-context", "morpheus connect --context"),
+    output::<DataSafetyPlan>("data-plan", "--dry-run of the commands that stop or remove a server"),
     output::<doctor::DoctorOutput<'_>>("doctor", "morpheus doctor"),
     output::<env::EnvOutput<'_>>("env", "morpheus env"),
     output::<ErrorOutput>("error", "any command or request that fails without a result"),

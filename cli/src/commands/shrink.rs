@@ -4,15 +4,18 @@ use std::time::Duration;
 
 use clap::Args;
 use forest_core::registry::Registry;
+use forest_core::streams::ServerOperation;
 
+use crate::args::DataSafetyArgs;
 use crate::error::CliError;
+use crate::forest::data_guard::regression_error;
 use crate::forest::discovery::ForestWithNodeAddresses;
 use crate::forest::ingress::refresh_client_contexts;
 use crate::forest::probe::NodeProbeAddress;
 use crate::forest::provider::{MachineRemoval, NodeAccess, ProviderExtras};
 use crate::forest::record::ForestRegistryRecord;
 use crate::forest::report::{MultiNodeCommandReport, node_actions};
-use crate::forest::shrink::resume_hint;
+use crate::forest::shrink::{ShrinkOptions, resume_hint};
 use crate::provider::{CliCommandContext, ExistingForestCommand};
 use crate::ui::{CliCommandResult, format_node_list};
 
@@ -23,6 +26,7 @@ const RECOVERY_TIMEOUT: Duration = Duration::from_secs(20);
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
   morpheus shrink grove grove-node-4 grove-node-5
+  morpheus shrink grove grove-node-3 --dry-run
   morpheus shrink grove grove-node-3 --force")]
 pub struct ShrinkForestArgs {
     /// Name of the forest
@@ -30,9 +34,12 @@ pub struct ShrinkForestArgs {
     /// Nodes to remove, one at a time
     #[arg(required = true, value_name = "NODE")]
     pub nodes: Vec<String>,
-    /// Remove the nodes even if they are dead, or if streams or the quorum would be lost
+    /// Remove the nodes even if they are dead; losing data or the quorum also requires --accept-data-loss
     #[arg(long)]
     pub force: bool,
+    /// Options of the safety check
+    #[command(flatten)]
+    pub safety: DataSafetyArgs,
 }
 
 impl ExistingForestCommand for ShrinkForestArgs {
@@ -52,16 +59,22 @@ impl ExistingForestCommand for ShrinkForestArgs {
         )
         .await;
         let leaving_nodes = forest.resolve_leaving_nodes(&self.nodes)?;
-        let loss_warning = if force { ", and data that has no other replica will be lost" } else { "" };
-        let prompt = format!(
-            "{} will be permanently removed from forest {id}{loss_warning}",
-            format_node_list(&leaving_nodes)
-        );
+        let nodes = forest.nodes_with_data(&registry, &leaving_nodes, force);
+        if !force && !self.safety.dry_run {
+            forest.require_machines(&nodes).await?;
+        }
+        let guard = forest.guard_data(ServerOperation::Remove { nodes }, self.safety, cx.ui).await;
+        if let Some(dry_run) = guard.approve(cx.ui)? {
+            return Ok(dry_run);
+        }
+        let prompt =
+            format!("{} will be permanently removed from forest {id}", format_node_list(&leaving_nodes));
         cx.ui.confirm(&prompt, id.as_str())?;
         let _lock = provider.lock(&id)?;
-        let mut progress = cx.ui.progress().with_resume_hint(resume_hint(&id, &self.nodes, force));
-        let outcome = forest.shrink(&leaving_nodes, force, &mut progress).await;
-        let problem = outcome.outcomes.iter().find_map(|(_, _, result)| result.clone().err());
+        let options = ShrinkOptions { force, safety: self.safety };
+        let mut progress = cx.ui.progress().with_resume_hint(resume_hint(&id, &self.nodes, options));
+        let outcomes = forest.shrink(&leaving_nodes, options, &mut progress).await;
+        let problem = outcomes.iter().find_map(|(_, _, result)| result.clone().err());
         if problem.is_none() && !force {
             // The remaining nodes normally recover within moments. If they do not, `status` shows the reason.
             let is_remaining = |target: &&NodeProbeAddress| !leaving_nodes.contains(&target.node);
@@ -72,21 +85,16 @@ impl ExistingForestCommand for ShrinkForestArgs {
                 .wait_until_healthy(&id, &remaining, &mut progress)
                 .await;
         }
+        let data_safety = match problem {
+            None => guard.compare(&forest, cx.ui).await,
+            Some(_) => guard.report_without_comparison(),
+        };
+        let problem = problem.or_else(|| regression_error(&data_safety));
         refresh_client_contexts(provider, &id, cx.env, cx.ui).await;
-        let mut report = MultiNodeCommandReport::new(
-            &id,
-            "shrink",
-            node_actions(&outcome.outcomes, "removed"),
-            problem.as_ref(),
-        );
-        let mut text = report.render_table();
-        if !outcome.lost_streams.is_empty() {
-            text.push_str(&format!(
-                "\nstreams lost or left without a leader: {}",
-                outcome.lost_streams.join(", ")
-            ));
-        }
-        report.lost = outcome.lost_streams;
+        let mut report =
+            MultiNodeCommandReport::new(&id, "shrink", node_actions(&outcomes, "removed"), problem.as_ref());
+        let mut text = report.render_table() + &data_safety.render();
+        report.data_safety = Some(data_safety);
         let report = report.with_cost(provider.cost().await, &mut text);
         Ok(CliCommandResult::new(&report, text).with_error(problem))
     }

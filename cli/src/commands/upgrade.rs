@@ -5,9 +5,11 @@ use std::path::PathBuf;
 use clap::Args;
 use forest_core::reason::Reason;
 use forest_core::registry::Registry;
+use forest_core::streams::{DataSafetyReport, ServerOperation};
 
-use crate::args::TimeoutArg;
+use crate::args::{DataSafetyArgs, TimeoutArg};
 use crate::error::CliError;
+use crate::forest::data_guard::{node_names, regression_error};
 use crate::forest::discovery::ForestWithNodeAddresses;
 use crate::forest::provider::{
     ArtifactDelivery, ForestAccess, NodeAccess, UpgradeBinaryPaths, UpgradeRestartOptions,
@@ -15,7 +17,7 @@ use crate::forest::provider::{
 use crate::forest::record::ForestRegistryRecord;
 use crate::forest::report::{MultiNodeCommandReport, node_actions};
 use crate::forest::teardown::NodeOutcome;
-use crate::forest::upgrade_check::{self, PostUpgradeCheckResult, PreUpgradeForestState};
+use crate::forest::upgrade_check::{self, PreUpgradeForestState, ServerVersionChange};
 use crate::provider::{CliCommandContext, ExistingForestCommand};
 use crate::ui::table::{or_dash, render_table};
 use crate::ui::{CliCommandResult, pluralize};
@@ -40,6 +42,9 @@ pub struct UpgradeArgs {
     /// How long to wait after each node until the forest is healthy again
     #[command(flatten)]
     pub timeout: TimeoutArg,
+    /// Options of the safety check
+    #[command(flatten)]
+    pub safety: DataSafetyArgs,
 }
 
 impl ExistingForestCommand for UpgradeArgs {
@@ -59,31 +64,39 @@ impl ExistingForestCommand for UpgradeArgs {
         let new_binaries = provider.inspect_upgrade(&record, paths).await?;
         let mut forest = ForestWithNodeAddresses::locate(provider, &registry, record).await;
         let targets = forest.all_targets()?.to_vec();
-        let baseline = match &self.engine_binary {
+        // A new agent leaves the engine running, but an interrupted upgrade may have been one of the engine.
+        let restarts_engines = self.engine_binary.is_some() || forest.record.upgrading.is_some();
+        let nodes = if restarts_engines { node_names(&forest.record.members) } else { Vec::new() };
+        let guard = forest.guard_data(ServerOperation::Restart { nodes }, self.safety, cx.ui).await;
+        let versions = match &self.engine_binary {
             Some(engine) => {
-                let baseline =
+                let versions =
                     PreUpgradeForestState::capture(provider.http(), &targets, &registry, &id).await;
                 if let Some(new_version) = upgrade_check::query_binary_version(engine).await {
-                    baseline.check_target_version(new_version, self.downgrade)?;
+                    versions.check_target_version(new_version, self.downgrade, guard.baseline())?;
                 }
-                Some(baseline)
+                Some(versions)
             }
             None => None,
         };
+        if let Some(dry_run) = guard.approve(cx.ui)? {
+            return Ok(dry_run);
+        }
         let restart = UpgradeRestartOptions {
             timeout: self.timeout.unwrap_or(P::RESTART_TIMEOUT),
             allow_downgrade: self.downgrade,
+            safety: self.safety,
         };
         let mut progress = cx.ui.progress().with_resume_hint(cx.ui.upgrade_resume_hint());
         let outcomes = forest.upgrade(&new_binaries, restart, &mut progress).await?;
-        // Compare server versions and stream contents only if every node came back.
-        let comparison = match baseline {
-            Some(baseline) if outcomes.iter().all(|(_, _, result)| result.is_ok()) => {
-                baseline.compare(provider.http(), &targets).await
-            }
-            _ => PostUpgradeCheckResult::default(),
+        if outcomes.iter().any(|(_, _, result)| result.is_err()) {
+            return Ok(self.build_output(&forest, &outcomes, Vec::new(), guard.report_without_comparison()));
+        }
+        let changes = match versions {
+            Some(versions) => versions.version_changes(provider.http(), &targets).await,
+            None => Vec::new(),
         };
-        Ok(self.build_output(&forest, &outcomes, &comparison))
+        Ok(self.build_output(&forest, &outcomes, changes, guard.compare(&forest, cx.ui).await))
     }
 }
 
@@ -93,11 +106,15 @@ impl UpgradeArgs {
         &self,
         forest: &ForestWithNodeAddresses<'_, P>,
         outcomes: &[NodeOutcome],
-        comparison: &PostUpgradeCheckResult,
+        changes: Vec<ServerVersionChange>,
+        data_safety: DataSafetyReport,
     ) -> CliCommandResult {
         let remaining = pluralize(forest.record.members.len().saturating_sub(outcomes.len()), "node");
         let problem = outcomes.iter().find_map(|(node, _, result)| {
             let error = result.as_ref().err()?;
+            if matches!(error.reason, Reason::DataAtRisk | Reason::DataRegression) {
+                return Some(CliError::new(error.reason, format!("{}; {remaining} not upgraded", error.message)));
+            }
             if error.reason == Reason::StateFormat {
                 // The node is still running. It was skipped by the initial check, or its state changed afterwards.
                 let message = format!(
@@ -115,30 +132,28 @@ impl UpgradeArgs {
             );
             Some(CliError::new(error.reason, message))
         });
-        let problem = problem.or_else(|| comparison.data_loss_error());
+        let problem = problem.or_else(|| regression_error(&data_safety));
         let mut report = MultiNodeCommandReport::new(
             &forest.record.id,
             "upgrade",
             node_actions(outcomes, "pass"),
             problem.as_ref(),
         );
-        report.engines = Some(comparison.changes.clone());
-        report.stream_losses = Some(comparison.stream_losses.clone());
-        CliCommandResult::new(&report, render_report(&report, comparison)).with_error(problem)
+        let text = render_report(&report, &changes) + &data_safety.render();
+        report.engines = Some(changes);
+        report.data_safety = Some(data_safety);
+        CliCommandResult::new(&report, text).with_error(problem)
     }
 }
 
-fn render_report(report: &MultiNodeCommandReport, comparison: &PostUpgradeCheckResult) -> String {
-    if comparison.changes.is_empty() {
+fn render_report(report: &MultiNodeCommandReport, changes: &[ServerVersionChange]) -> String {
+    if changes.is_empty() {
         return report.render_table();
     }
     let rows = report.nodes.iter().map(|node| {
-        let engine = or_dash(comparison.format_version_change(&node.node_id));
+        let change = changes.iter().find(|change| change.node.as_str() == node.node_id);
+        let engine = or_dash(change.map(ServerVersionChange::describe));
         vec![node.node_id.clone(), node.ip.clone(), node.status.clone(), engine]
     });
-    let mut text = render_table(&["node", "address", "status", "engine"], rows);
-    if let Some(cause) = &comparison.comparison_error {
-        text.push_str(&format!("\ncould not check the streams for data loss: {cause}"));
-    }
-    text
+    render_table(&["node", "address", "status", "engine"], rows)
 }

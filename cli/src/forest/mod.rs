@@ -3,6 +3,7 @@
 pub mod agent_exec;
 pub mod artifacts;
 pub mod cost;
+pub(crate) mod data_guard;
 pub(crate) mod discovery;
 pub(crate) mod doctor;
 pub(crate) mod fetch;

@@ -12,7 +12,7 @@ use forest_core::error::root_cause_message;
 use forest_core::health::{EngineLoad, HealthReport, NimsforestRole};
 use forest_core::http::{self, BodyReadError, ProxyPolicy, TrustRoots};
 use forest_core::id::NodeId;
-use forest_core::nats_monitor::{Jsz, Varz};
+use forest_core::nats_monitor::Varz;
 use forest_core::output::{AgentEventLogEntry, AgentEventsResponse};
 use forest_core::registry::RegistryNodeEntry;
 use forest_core::registry::model::{HEALTH_PORT, MONITOR_PORT};
@@ -343,15 +343,6 @@ impl NodeProbeHttpClient {
         })?;
         serde_json::from_slice(&body)
             .map_err(|err| NodeProbeError::InvalidJson { url: display_url, cause: err.to_string() })
-    }
-
-    /// Fetches the streams and consumers of one engine.
-    ///
-    /// # Errors
-    /// Returns an error if the request fails.
-    pub async fn jsz(&self, target: &NodeProbeAddress) -> Result<Jsz, NodeProbeError> {
-        let path = "jsz?streams=true&consumers=true&config=true";
-        self.prepare_request(target, target.monitor_port, path).await?.fetch_json().await
     }
 
     /// Fetches the raw JSON at `path` from a port of a node.

@@ -310,6 +310,11 @@ pub(crate) trait ProviderExtras: ForestAccess {
         None
     }
 
+    /// Returns whether `node` has lost its store, so that a repair would start it with an empty one.
+    fn has_lost_store(&self, _forest: &ForestWithNodeAddresses<'_, Self>, _node: &NodeId) -> bool {
+        false
+    }
+
     /// Configures the nodes to pass these stored environment variables to their engines, and returns a message that
     /// explains when they take effect. By default the message asks the operator to configure the nodes.
     async fn set_env(
@@ -361,4 +366,6 @@ pub(crate) struct UpgradeRestartOptions {
     pub(crate) timeout: Duration,
     /// Whether an upgrade may switch to an older nats-server version.
     pub(crate) allow_downgrade: bool,
+    /// The operator's options for the safety check, which each node's agent repeats.
+    pub(crate) safety: args::DataSafetyArgs,
 }

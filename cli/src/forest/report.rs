@@ -4,7 +4,7 @@
 use forest_core::health::{HealthReport, HealthStatus, forest_status};
 use forest_core::id::ForestId;
 use forest_core::output::ReportedError;
-use forest_core::streams::StreamHealthReport;
+use forest_core::streams::{DataSafetyReport, StreamHealthReport};
 use jiff::{SignedDuration, Timestamp};
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -109,6 +109,10 @@ pub struct GrowCommandReport {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "ReportedError")]
     pub error: Option<ReportedError>,
+    /// Only for `repair`: the plan for the streams, and their comparison afterwards.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "DataSafetyReport")]
+    pub data_safety: Option<DataSafetyReport>,
     /// Descriptions of the unhealthy nodes, which are included in the reasons that `grow` prints.
     #[serde(skip)]
     unhealthy_nodes: Vec<String>,
@@ -162,9 +166,6 @@ pub struct MultiNodeCommandReport {
     /// Only for a dry run on existing machines: what would happen on each.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub machines: Vec<PlannedMachineInstall>,
-    /// Streams that a forced shrink destroyed or left without a leader.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub lost: Vec<String>,
     /// The current cost of the resources at the provider.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "MonthlyCost")]
@@ -176,10 +177,10 @@ pub struct MultiNodeCommandReport {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "Vec<ServerVersionChange>")]
     pub engines: Option<Vec<ServerVersionChange>>,
-    /// Only for `upgrade`: one message for each stream that has fewer messages or consumers afterwards.
+    /// For commands that stop or remove servers: the plan for the streams, and their comparison afterwards.
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[schemars(with = "Vec<String>")]
-    pub stream_losses: Option<Vec<String>>,
+    #[schemars(with = "DataSafetyReport")]
+    pub data_safety: Option<DataSafetyReport>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
@@ -206,11 +207,10 @@ impl MultiNodeCommandReport {
             error: problem.map(CliError::to_reported),
             plan: None,
             machines: Vec::new(),
-            lost: Vec::new(),
             cost: None,
             seconds: None,
             engines: None,
-            stream_losses: None,
+            data_safety: None,
         }
     }
 
@@ -305,6 +305,7 @@ pub fn grow_report(forest: &str, probes: &[NodeProbeResult], threshold: f64) -> 
         machines: Vec::new(),
         reasons: Vec::new(),
         error: None,
+        data_safety: None,
         unhealthy_nodes: probes.iter().filter_map(describe_unhealthy_node).collect(),
         unreachable_remedy: probes
             .iter()

@@ -7,28 +7,38 @@
 //! `--force`.
 
 use forest_core::id::{ForestId, NodeId};
-use forest_core::output::{ForgetOutput, LeaveOutput};
+use forest_core::output::LeaveOutput;
 use forest_core::reason::Reason;
-use forest_core::registry::remove_node;
+use forest_core::registry::{Registry, remove_node};
 use jiff::Timestamp;
 
+use super::agent_exec::IgnoredOutput;
+use super::data_guard::node_names;
 use super::discovery::ForestWithNodeAddresses;
 use super::hosts::ProviderReportedAddress;
 use super::liveness::NodeLiveness;
 use super::provider::{MachineRemoval, NodeAccess};
 use super::record::{self, removed_nodes};
 use super::teardown::NodeOutcome;
+use crate::args::DataSafetyArgs;
 use crate::error::CliError;
 use crate::ui::interrupt::InterruptedCommandHint;
 use crate::ui::progress::ProgressReporter;
 
-/// The result of removing nodes from a forest with `morpheus shrink`.
-#[derive(Debug, Default)]
-pub(crate) struct ForestShrinkOutcome {
-    /// The result for each node that `shrink` processed. Processing stops at the first failure.
-    pub(crate) outcomes: Vec<NodeOutcome>,
-    /// Streams that `--force` destroyed or left without a leader.
-    pub(crate) lost_streams: Vec<String>,
+/// The operator's options for removing nodes.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct ShrinkOptions {
+    /// Whether dead nodes are abandoned, and nodes leave even if the quorum is lost with them.
+    pub(crate) force: bool,
+    /// The options for the safety check, which the agents repeat for each node.
+    pub(crate) safety: DataSafetyArgs,
+}
+
+impl ShrinkOptions {
+    /// Returns the options as arguments of `morpheus shrink` or `forest-agent leave`.
+    fn flags(self) -> impl Iterator<Item = &'static str> {
+        self.force.then_some("--force").into_iter().chain(self.safety.agent_flag())
+    }
 }
 
 impl<P: NodeAccess + MachineRemoval> ForestWithNodeAddresses<'_, P> {
@@ -56,17 +66,62 @@ impl<P: NodeAccess + MachineRemoval> ForestWithNodeAddresses<'_, P> {
         Ok(leaving_nodes)
     }
 
-    /// Removes these nodes one at a time, and stops at the first failure. `force` accepts data loss and abandons dead
-    /// nodes.
+    /// Returns those of `leaving_nodes` whose removal can affect data. A node that never registered has none. Neither
+    /// has one that has left, but only its agent can confirm that, and `force` does without the confirmation.
+    pub(crate) fn nodes_with_data(
+        &self,
+        registry: &Registry,
+        leaving_nodes: &[NodeId],
+        force: bool,
+    ) -> Vec<String> {
+        let forest = &self.record.id;
+        let entries = registry.entries(forest);
+        let may_have_data = |node: &&NodeId| {
+            entries.iter().any(|entry| entry.id == node.as_str())
+                || (force && registry.tombstone(forest, node).is_some() && self.host(node).is_ok())
+        };
+        node_names(leaving_nodes.iter().filter(may_have_data))
+    }
+
+    /// Checks that each of the registered `nodes` has a machine on which it can be asked to leave.
+    ///
+    /// # Errors
+    /// Returns a [`CliError`] that names the first node that only `--force` can remove.
+    pub(crate) async fn require_machines(&self, nodes: &[String]) -> Result<(), CliError> {
+        self.nodes.hosts.as_ref().map_err(Clone::clone)?;
+        for node in
+            self.record.members.iter().filter(|member| nodes.iter().any(|node| node == member.as_str()))
+        {
+            if let Err(error) = self.host(node) {
+                return Err(self.unreachable_node_error(node, &error).await);
+            }
+        }
+        Ok(())
+    }
+
+    /// Adds the ways to proceed to the error of a node that cannot be asked to leave.
+    async fn unreachable_node_error(&self, node: &NodeId, cause: &CliError) -> CliError {
+        let probes = self.provider.http().probe_all(&self.nodes.targets).await;
+        let advice = match NodeLiveness::of(node.as_str(), &probes) {
+            NodeLiveness::Down => "pass --force to remove a dead node",
+            _ => "run `morpheus doctor` to find the cause; the node may still be running",
+        };
+        CliError::new(
+            cause.reason,
+            format!("{}; retry when the node is reachable, or {advice}", cause.message),
+        )
+    }
+
+    /// Removes these nodes one at a time, stops at the first failure, and returns the result for each node processed.
     pub(crate) async fn shrink(
         &self,
         leaving_nodes: &[NodeId],
-        force: bool,
+        options: ShrinkOptions,
         progress: &mut ProgressReporter,
-    ) -> ForestShrinkOutcome {
-        let mut outcome = ForestShrinkOutcome::default();
+    ) -> Vec<NodeOutcome> {
+        let mut outcomes = Vec::new();
         for node in leaving_nodes {
-            let result = self.remove_node(node, force, progress, &mut outcome.lost_streams).await;
+            let result = self.remove_node(node, options, progress).await;
             progress.finish(node.as_str(), if result.is_ok() { "removed" } else { "not removed" });
             let ip = self
                 .nodes
@@ -77,21 +132,21 @@ impl<P: NodeAccess + MachineRemoval> ForestWithNodeAddresses<'_, P> {
                 .map(ProviderReportedAddress::ip);
             let ip = ip.or(self.record.address(node).map(Into::into)).map(|ip| ip.to_string());
             let failed = result.is_err();
-            outcome.outcomes.push((node.clone(), ip.unwrap_or_default(), result));
+            outcomes.push((node.clone(), ip.unwrap_or_default(), result));
             if failed {
                 break;
             }
         }
-        outcome
+        outcomes
     }
 
     async fn remove_node(
         &self,
         node: &NodeId,
-        force: bool,
+        options: ShrinkOptions,
         progress: &mut ProgressReporter,
-        lost_streams: &mut Vec<String>,
     ) -> Result<(), CliError> {
+        let force = options.force;
         let registry_client = self.provider.registry_client();
         let forest = &self.record.id;
         let hosts = self.nodes.hosts.as_ref().map_err(Clone::clone)?;
@@ -106,7 +161,7 @@ impl<P: NodeAccess + MachineRemoval> ForestWithNodeAddresses<'_, P> {
                 return Err(CliError::new(Reason::AgentUnreachable, message));
             }
             _ if !is_registered && (force || hosts.get(node).is_none()) => {}
-            _ => lost_streams.extend(self.run_leave(node, force, progress).await?),
+            _ => self.run_leave(node, options, progress).await?,
         }
         // Write the tombstone before destroying the machine, so that a node that is still booting cannot register.
         registry_client.update(|registry| Ok(remove_node(registry, forest, node, Timestamp::now())))?;
@@ -117,22 +172,23 @@ impl<P: NodeAccess + MachineRemoval> ForestWithNodeAddresses<'_, P> {
         })
     }
 
-    /// Runs `forest-agent leave` on the node, and returns the streams that were lost.
+    /// Runs `forest-agent leave` on the node, or has another node forget it if it is dead.
     async fn run_leave(
         &self,
         node: &NodeId,
-        force: bool,
+        options: ShrinkOptions,
         progress: &mut ProgressReporter,
-    ) -> Result<Vec<String>, CliError> {
-        let args: &[&str] = if force { &["leave", "--force"] } else { &["leave"] };
+    ) -> Result<(), CliError> {
+        let force = options.force;
+        let args: Vec<&str> = ["leave"].into_iter().chain(options.flags()).collect();
         let has_machine = self.host(node).is_ok();
-        let unreachable_error = match self.exec(node, args, node, progress).await {
-            Ok(LeaveOutput { evacuated, lost, .. }) if force || evacuated => return Ok(lost),
+        let unreachable_error = match self.exec(node, &args, node, progress).await {
+            Ok(LeaveOutput { evacuated, .. }) if force || evacuated => return Ok(()),
             Ok(_) => {
                 let message = format!(
                     "{node} is marked as removed in the registry, which any node can write, but its agent \
                      does not confirm that its streams were evacuated; the machine was kept; pass --force \
-                     to remove it and accept the loss of its data"
+                     to remove it anyway"
                 );
                 return Err(CliError::new(Reason::LeaveStreams, message));
             }
@@ -141,34 +197,26 @@ impl<P: NodeAccess + MachineRemoval> ForestWithNodeAddresses<'_, P> {
             Err(error) => return Err(error),
         };
         if !force {
-            let probes = self.provider.http().probe_all(&self.nodes.targets).await;
-            let advice = match NodeLiveness::of(node.as_str(), &probes) {
-                NodeLiveness::Down => {
-                    "pass --force to remove a dead node and lose any data that has no other replica"
-                }
-                _ => "run `morpheus doctor` to find the cause; the node may still be running",
-            };
-            let message =
-                format!("{}; retry when the node is reachable, or {advice}", unreachable_error.message);
-            return Err(CliError::new(unreachable_error.reason, message));
+            return Err(self.unreachable_node_error(node, &unreachable_error).await);
         }
         progress.set_status(node.as_str(), "the node is unreachable; asking another node to peer-remove it");
-        self.peer_remove_dead_node(node, unreachable_error, progress).await
+        self.peer_remove_dead_node(node, options.safety, unreachable_error, progress).await
     }
 
-    /// Asks another node to peer-remove the dead one, and returns the streams that are left without a leader. That node
-    /// refuses if the dead one turns out to be alive.
+    /// Asks another node to peer-remove the dead one. That node refuses if the dead one turns out to be alive.
     async fn peer_remove_dead_node(
         &self,
         dead: &NodeId,
+        safety: DataSafetyArgs,
         unreachable_error: CliError,
         progress: &mut ProgressReporter,
-    ) -> Result<Vec<String>, CliError> {
+    ) -> Result<(), CliError> {
+        let args: Vec<&str> = ["forget", dead.as_str()].into_iter().chain(safety.agent_flag()).collect();
         let mut last_error = unreachable_error;
         for other in self.record.members.iter().filter(|other| *other != dead && self.host(other).is_ok()) {
-            match self.exec(other, &["forget", dead.as_str()], dead, progress).await {
+            match self.exec::<IgnoredOutput>(other, &args, dead, progress).await {
                 Err(error) if is_agent_unavailable(error.reason) => last_error = error,
-                result => return result.map(|output: ForgetOutput| output.leaderless),
+                result => return result.map(drop),
             }
         }
         let message = format!(
@@ -208,11 +256,15 @@ fn select_nodes(forest: &ForestId, members: &[NodeId], nodes: &[String]) -> Resu
 }
 
 /// Returns the message and the command with which the operator resumes an interrupted shrink.
-pub(crate) fn resume_hint(forest: &ForestId, nodes: &[String], force: bool) -> InterruptedCommandHint {
-    let force = if force { " --force" } else { "" };
+pub(crate) fn resume_hint(
+    forest: &ForestId,
+    nodes: &[String],
+    options: ShrinkOptions,
+) -> InterruptedCommandHint {
+    let arguments: Vec<String> = nodes.iter().cloned().chain(options.flags().map(str::to_owned)).collect();
     InterruptedCommandHint {
         notice: "a node that has started to leave continues in the background".to_owned(),
-        resume_command: format!("morpheus shrink {forest} {}{force}", nodes.join(" ")),
+        resume_command: format!("morpheus shrink {forest} {}", arguments.join(" ")),
         undo_command: None,
     }
 }

@@ -154,6 +154,7 @@ fn upgrade_arguments(
     }
     args.extend(["--wait".to_owned(), format!("{}s", restart.timeout.as_secs())]);
     args.extend(restart.allow_downgrade.then(|| "--downgrade".to_owned()));
+    args.extend(restart.safety.agent_flag().map(str::to_owned));
     args
 }
 

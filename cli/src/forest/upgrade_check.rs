@@ -1,5 +1,5 @@
-//! Safety checks for changing a forest's nats-server: whether the new version can use the existing stores, and whether
-//! any data was lost afterwards.
+//! Safety checks for changing a forest's nats-server: whether the new version is supported and can use the existing
+//! stores.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -9,22 +9,20 @@ use std::time::Duration;
 use forest_core::id::{ForestId, NodeId};
 use forest_core::reason::Reason;
 use forest_core::registry::Registry;
-use forest_core::streams::{AssignedStreams, StreamInventory, StreamServerResponses};
+use forest_core::streams::StreamInventory;
 use forest_core::version::{NatsVersion, StoreVersionCompatibility, UnsupportedNatsVersion};
 use forest_core::wait::Poller;
-use futures::future::join_all;
 use memchr::memmem;
 use schemars::JsonSchema;
 use serde::Serialize;
 use tokio::process::Command;
 
 use crate::error::CliError;
-use crate::forest::probe::{NodeProbeAddress, NodeProbeError, NodeProbeHttpClient};
+use crate::forest::probe::{NodeProbeAddress, NodeProbeHttpClient};
 
 /// Maximum time for `nats-server --version`.
 const VERSION_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum wait for nodes to report their server versions, and for newly elected stream leaders to report their
-/// contents.
+/// Maximum wait for nodes to report their server versions.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -94,7 +92,7 @@ pub async fn check_join_version(
     Err(CliError::new(Reason::EngineDowngrade, message))
 }
 
-/// The state of a forest before its servers are upgraded.
+/// The server versions of a forest before its servers are upgraded.
 #[derive(Debug, Clone)]
 pub struct PreUpgradeForestState {
     /// The server version that runs on each node.
@@ -103,8 +101,6 @@ pub struct PreUpgradeForestState {
     store_versions: BTreeMap<NodeId, NatsVersion>,
     /// Nodes for which it is unknown which nats-server version wrote the store.
     unknown_store_nodes: Vec<NodeId>,
-    /// The forest's streams, or the reason that they could not be listed.
-    streams: Result<StreamInventory, NodeProbeError>,
 }
 
 /// The change of server version on one node.
@@ -120,19 +116,17 @@ pub struct ServerVersionChange {
     pub after: Option<NatsVersion>,
 }
 
-/// The comparison of a forest before and after an upgrade.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct PostUpgradeCheckResult {
-    /// The nats-server version change of every node.
-    pub changes: Vec<ServerVersionChange>,
-    /// One description for each stream that lost messages or consumers during the upgrade.
-    pub stream_losses: Vec<String>,
-    /// The reason that the streams could not be compared before and after the upgrade.
-    pub comparison_error: Option<String>,
+impl ServerVersionChange {
+    /// Formats the change, such as `2.12.8 → 2.15.1`.
+    pub fn describe(&self) -> String {
+        let format_version =
+            |version: Option<NatsVersion>| version.map_or("?".to_owned(), |version| version.to_string());
+        format!("{} → {}", format_version(self.before), format_version(self.after))
+    }
 }
 
 impl PreUpgradeForestState {
-    /// Reads the server versions and streams before an upgrade, from the nodes and their registry entries. It waits for
+    /// Reads the server versions before an upgrade, from the nodes and their registry entries. It waits for
     /// agents that have just started and do not know their server's version yet.
     pub async fn capture(
         http: &NodeProbeHttpClient,
@@ -147,7 +141,6 @@ impl PreUpgradeForestState {
         }
         let running_versions: BTreeMap<NodeId, NatsVersion> =
             running_versions.into_iter().filter_map(|(node, version)| Some((node, version?))).collect();
-        let streams = read_all_servers(http, targets).await;
         let mut store_versions = running_versions.clone();
         for entry in registry.entries(forest) {
             if let (Ok(node), Some(version)) = (entry.id.parse(), entry.min_engine_version()) {
@@ -158,15 +151,21 @@ impl PreUpgradeForestState {
         let is_unknown = |target: &&NodeProbeAddress| !store_versions.contains_key(&target.node);
         let unknown_store_nodes =
             targets.iter().filter(is_unknown).map(|target| target.node.clone()).collect();
-        Self { running_versions, store_versions, unknown_store_nodes, streams }
+        Self { running_versions, store_versions, unknown_store_nodes }
     }
 
-    /// Checks that a server of version `new_version` may be started on every node's store.
+    /// Checks that a server of version `new_version` may be started on every node's store. `streams` is `None` if they
+    /// could not be listed.
     ///
     /// # Errors
     /// Fails with `engine_downgrade`, naming the first affected node and the remedy, or with `agent_unreachable` if a
     /// store's version is unknown and could be newer.
-    pub fn check_target_version(&self, new_version: NatsVersion, downgrade: bool) -> Result<(), CliError> {
+    pub fn check_target_version(
+        &self,
+        new_version: NatsVersion,
+        downgrade: bool,
+        streams: Option<&StreamInventory>,
+    ) -> Result<(), CliError> {
         // Assume that an unreachable node ran no newer version than the others.
         let newest = self.store_versions.values().max();
         if let Some(node) =
@@ -184,17 +183,18 @@ impl PreUpgradeForestState {
                 StoreVersionCompatibility::SameOrNewer => continue,
                 StoreVersionCompatibility::Downgrade(level) => level,
             };
-            let streams = match &self.streams {
+            let streams = match streams {
                 _ if !downgrade => {
                     let cause = "an older server may be unable to read the store; pass --downgrade to check the \
                          streams and continue if they are compatible";
                     return Err(downgrade_error(node, *newest, new_version, cause));
                 }
-                Err(cause) => {
-                    let cause = format!("failed to list the streams to check their compatibility: {cause}");
-                    return Err(downgrade_error(node, *newest, new_version, &cause));
+                None => {
+                    let cause =
+                        "failed to list the streams to check their compatibility; see `morpheus streams`";
+                    return Err(downgrade_error(node, *newest, new_version, cause));
                 }
-                Ok(streams) => streams.streams_above_api_level(level),
+                Some(streams) => streams.streams_above_api_level(level),
             };
             if !streams.is_empty() {
                 let cause = format!(
@@ -207,40 +207,19 @@ impl PreUpgradeForestState {
         Ok(())
     }
 
-    /// Compares the current versions and streams with those before the upgrade.
-    pub async fn compare(
-        self,
+    /// Returns the version of each node before the upgrade and now.
+    pub async fn version_changes(
+        &self,
         http: &NodeProbeHttpClient,
         targets: &[NodeProbeAddress],
-    ) -> PostUpgradeCheckResult {
+    ) -> Vec<ServerVersionChange> {
         let after = fetch_versions(http, targets).await;
         let change = |target: &NodeProbeAddress| ServerVersionChange {
             node: target.node.clone(),
             before: self.running_versions.get(&target.node).copied(),
             after: after.get(&target.node).copied().flatten(),
         };
-        let changes = targets.iter().map(change).collect();
-        let losses = match self.streams {
-            Ok(before) => {
-                let poller = Poller::new(REPORT_TIMEOUT, POLL_INTERVAL);
-                loop {
-                    let losses =
-                        read_all_servers(http, targets).await.map(|current| before.losses_in(&current));
-                    if losses.as_ref().is_ok_and(Vec::is_empty) || !poller.pause().await {
-                        break losses;
-                    }
-                }
-            }
-            Err(cause) => Err(cause),
-        };
-        match losses {
-            Ok(stream_losses) => PostUpgradeCheckResult { changes, stream_losses, comparison_error: None },
-            Err(cause) => PostUpgradeCheckResult {
-                changes,
-                stream_losses: Vec::new(),
-                comparison_error: Some(cause.to_string()),
-            },
-        }
+        targets.iter().map(change).collect()
     }
 }
 
@@ -265,41 +244,6 @@ async fn fetch_versions(
         Some((probe.target.node, reported.and_then(|version| version.parse().ok())))
     });
     responses.collect()
-}
-
-/// Builds the stream inventory from the servers directly, because the agents that are being upgraded may be down. It
-/// covers the streams that some server runs, and fails unless every server responds.
-async fn read_all_servers(
-    http: &NodeProbeHttpClient,
-    targets: &[NodeProbeAddress],
-) -> Result<StreamInventory, NodeProbeError> {
-    let requests =
-        targets.iter().map(|target| async { Ok((target.node.to_string(), http.jsz(target).await?)) });
-    let servers: Result<_, NodeProbeError> = join_all(requests).await.into_iter().collect();
-    let responses = StreamServerResponses { servers: servers?, ..StreamServerResponses::default() };
-    Ok(StreamInventory::build(&responses, &AssignedStreams::Unlisted("it was not asked".to_owned())))
-}
-
-impl PostUpgradeCheckResult {
-    /// Returns an error if any stream lost data.
-    pub fn data_loss_error(&self) -> Option<CliError> {
-        (!self.stream_losses.is_empty()).then(|| {
-            let message = format!(
-                "streams have less data than before the upgrade: {}; unless clients deleted it in the \
-                 meantime, this data was lost",
-                self.stream_losses.join("; ")
-            );
-            CliError::new(Reason::NotHealthy, message)
-        })
-    }
-
-    /// Formats the version change of a node, such as `2.12.8 → 2.15.1`.
-    pub fn format_version_change(&self, node: &str) -> Option<String> {
-        let change = self.changes.iter().find(|change| change.node.as_str() == node)?;
-        let format_version =
-            |version: Option<NatsVersion>| version.map_or("?".to_owned(), |version| version.to_string());
-        Some(format!("{} → {}", format_version(change.before), format_version(change.after)))
-    }
 }
 
 #[cfg(test)]
@@ -337,24 +281,24 @@ mod tests {
         assert_eq!(error.reason, Reason::EngineUnsupported);
     }
 
-    fn baseline(
-        store_version: &str,
-        streams: Result<StreamInventory, NodeProbeError>,
-    ) -> PreUpgradeForestState {
+    fn baseline(store_version: &str) -> PreUpgradeForestState {
         let store_versions = BTreeMap::from([("n-1".parse().unwrap(), store_version.parse().unwrap())]);
         PreUpgradeForestState {
             running_versions: store_versions.clone(),
             store_versions,
             unknown_store_nodes: Vec::new(),
-            streams,
         }
     }
 
     #[test]
     fn upgrade_to_an_older_nats_server_requires_the_downgrade_flag() {
+        let streams = StreamInventory::default();
         let allows = |store_version: &str, new_version: &str, downgrade| {
-            baseline(store_version, Ok(StreamInventory::default()))
-                .check_target_version(new_version.parse().unwrap(), downgrade)
+            baseline(store_version).check_target_version(
+                new_version.parse().unwrap(),
+                downgrade,
+                Some(&streams),
+            )
         };
         assert_eq!(allows("2.12.8", "2.15.1", false), Ok(()));
         assert_eq!(allows("2.15.1", "2.14.6", true), Ok(()));
@@ -364,22 +308,19 @@ mod tests {
             assert!(error.message.contains("2.15.1") && error.message.contains(new_version), "{error}");
         }
         let unknown_store_nodes = vec!["n-2".parse().unwrap()];
-        let partly_unknown = PreUpgradeForestState {
-            unknown_store_nodes: unknown_store_nodes.clone(),
-            ..baseline("2.12.8", Ok(StreamInventory::default()))
-        };
+        let partly_unknown =
+            PreUpgradeForestState { unknown_store_nodes: unknown_store_nodes.clone(), ..baseline("2.12.8") };
         assert_eq!(
-            partly_unknown.check_target_version("2.15.1".parse().unwrap(), false),
+            partly_unknown.check_target_version("2.15.1".parse().unwrap(), false, Some(&streams)),
             Ok(()),
             "the other nodes' versions are sufficient"
         );
         let unknown =
             PreUpgradeForestState { unknown_store_nodes, store_versions: BTreeMap::new(), ..partly_unknown };
         assert_eq!(
-            unknown.check_target_version("2.15.1".parse().unwrap(), true).unwrap_err().reason,
+            unknown.check_target_version("2.15.1".parse().unwrap(), true, Some(&streams)).unwrap_err().reason,
             Reason::AgentUnreachable
         );
-        let without_streams = baseline("2.15.1", Err(NodeProbeError::refused()));
-        assert!(without_streams.check_target_version("2.14.6".parse().unwrap(), true).is_err());
+        assert!(baseline("2.15.1").check_target_version("2.14.6".parse().unwrap(), true, None).is_err());
     }
 }

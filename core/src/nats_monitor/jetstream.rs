@@ -183,6 +183,8 @@ pub struct StreamInfo {
 pub struct StreamConfig {
     /// The stream name.
     pub name: String,
+    /// The subjects on which clients publish to the stream.
+    pub subjects: Vec<String>,
     /// Configured number of replicas.
     pub num_replicas: usize,
     /// Either `file` or `memory`.
@@ -199,6 +201,8 @@ pub struct StreamConfig {
     pub max_bytes: i64,
     /// Whether a message may have its own time to live.
     pub allow_msg_ttl: bool,
+    /// Whether a message may replace earlier ones, as in key-value buckets and object stores.
+    pub allow_rollup_hdrs: bool,
     /// The restriction on the servers that may host a replica.
     pub placement: Option<StreamPlacement>,
     /// The stream that this one mirrors.
@@ -228,10 +232,19 @@ pub struct StreamOrigin {
 }
 
 impl StreamConfig {
-    /// Returns whether retention or limits remove the stream's messages automatically.
+    /// Returns whether retention, limits or rollups remove the stream's messages.
     #[must_use]
     pub fn removes_messages(&self) -> bool {
-        !self.has_limits_retention() || self.removes_oldest_messages() || self.max_msgs_per_subject > 0
+        !self.has_limits_retention()
+            || self.removes_oldest_messages()
+            || self.max_msgs_per_subject > 0
+            || self.allow_rollup_hdrs
+    }
+
+    /// Returns whether messages are removed when they reach an age.
+    #[must_use]
+    pub fn expires_messages(&self) -> bool {
+        self.max_age > 0 || self.allow_msg_ttl
     }
 
     /// Returns whether the stream's messages expire, or are removed when the whole stream reaches a limit.
@@ -259,6 +272,10 @@ pub struct StreamState {
     pub first_seq: u64,
     /// Sequence number of the last message, even if that message has been deleted.
     pub last_seq: u64,
+    /// The time at which the first stored message was stored.
+    pub first_ts: Option<Timestamp>,
+    /// The time at which the last message was stored.
+    pub last_ts: Option<Timestamp>,
 }
 
 /// The response to `CONSUMER.INFO`, an item of `CONSUMER.LIST`, or a consumer in `/jsz`.
@@ -297,6 +314,8 @@ pub struct ConsumerConfig {
     pub mem_storage: bool,
     /// How messages are acknowledged, such as `explicit` or `none`.
     pub ack_policy: Option<String>,
+    /// Nanoseconds without a client after which the server deletes the consumer, or 0 if it never does.
+    pub inactive_threshold: u64,
     /// Number of unacknowledged messages at which delivery stops. It applies only if it is positive.
     pub max_ack_pending: i64,
     /// Annotations by the user and the server.

@@ -10,12 +10,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use jiff::Timestamp;
+
 use super::divergence::{ReplicaSuspicion, failed_replicas};
 use super::scale_down::{ScalableObjectKind, ScaleDownRecord};
 use super::{
     ConsumerProgress, ConsumerSettings, DataAvailability, InventoryCompleteness, InventoryConsumer,
     InventoryReplica, InventoryStream, NodeStoreUsage, ReplicaState, ReplicationState, StoreUsage,
-    StreamContents, StreamInventory, StreamSettings, UnreadNode,
+    StreamContents, StreamInventory, StreamMessageTimes, StreamSettings, UnreadNode,
 };
 use crate::nats_monitor::{ConsumerInfo, JetStreamMetadata, Jsz, RaftGroup, StreamDetail, StreamState};
 
@@ -186,6 +188,7 @@ impl StreamServerResponses {
             replication,
             settings: best.map(stream_settings),
             contents: best.map(|best| best.state.into()),
+            message_times: best.map(|best| best.state.into()).unwrap_or_default(),
             consumers: consumers.iter().map(|(name, reports)| self.consumer(name, reports, best)).collect(),
         }
     }
@@ -218,6 +221,8 @@ impl StreamServerResponses {
                 durable: best.config.durable_name.is_some(),
                 memory_storage: best.config.mem_storage,
                 expects_acks: best.config.ack_policy.as_deref().is_some_and(|policy| policy != "none"),
+                inactive_threshold_ms: Some(best.config.inactive_threshold.div_ceil(1_000_000))
+                    .filter(|ms| *ms > 0),
                 paused: best.paused,
                 max_ack_pending: u64::try_from(best.config.max_ack_pending).ok().filter(|limit| *limit > 0),
                 required_api_level: best.config.metadata.required_api_level(),
@@ -225,6 +230,7 @@ impl StreamServerResponses {
             progress: best.map(|best| ConsumerProgress {
                 delivered_seq: best.delivered.stream_seq,
                 ack_floor_seq: best.ack_floor.stream_seq,
+                deliveries: best.delivered.consumer_seq,
                 ack_pending: best.num_ack_pending,
                 undelivered: best.num_pending,
             }),
@@ -294,19 +300,29 @@ impl From<StreamState> for StreamContents {
     }
 }
 
+impl From<StreamState> for StreamMessageTimes {
+    fn from(state: StreamState) -> Self {
+        // The server reports an unknown time as the year 1 or as the epoch.
+        let known = |time: Option<Timestamp>| time.filter(|time| *time > Timestamp::UNIX_EPOCH);
+        Self { first: known(state.first_ts), last: known(state.last_ts) }
+    }
+}
+
 /// Returns whether `node` claims to lead the group. A standalone server reports no group and always leads.
 fn leads(node: &str, view: Option<&RaftGroup>) -> bool {
     view.is_none_or(|view| view.leader == node)
 }
 
-fn stream_settings(stream: &StreamDetail) -> StreamSettings {
+pub(super) fn stream_settings(stream: &StreamDetail) -> StreamSettings {
     let config = &stream.config;
     let placement = config.placement.clone().unwrap_or_default();
     StreamSettings {
         created: stream.created.map(|created| created.to_string()),
         storage: config.storage.clone(),
         retention: config.retention.clone().unwrap_or_else(|| "limits".to_owned()),
+        subjects: config.subjects.clone(),
         removes_messages: config.removes_messages(),
+        expires_messages: config.expires_messages(),
         placement_cluster: Some(placement.cluster).filter(|cluster| !cluster.is_empty()),
         placement_tags: placement.tags,
         mirror: config.mirror.as_ref().map(|origin| origin.name.clone()),

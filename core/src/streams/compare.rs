@@ -1,6 +1,93 @@
-//! Checks of the stream inventory before and after a change of the servers.
+//! Compares the stream inventory after an operation with the one before it.
+//!
+//! Clients keep publishing and consuming meanwhile, so equal counts are neither required nor sufficient. The comparison
+//! relies on what traffic, limits and expiry cannot do: move a sequence number or a consumer backwards, or give an old
+//! sequence number to a new message.
 
-use super::{InventoryConsumer, InventoryStream, StreamInventory, format_count};
+#[cfg(test)]
+mod tests;
+
+use std::time::Duration;
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use super::plan::format_subject;
+use super::{
+    ConsumerProgress, DataAvailability, DataEffectKind, DataSafetyPlan, InventoryCompleteness,
+    InventoryConsumer, InventoryStream, ReplicationState, StreamContents, StreamInventory, format_count,
+};
+
+/// A stream or a consumer that is worse off after an operation, although the plan did not announce it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct DataRegression {
+    /// The stream name.
+    pub stream: String,
+    /// The consumer name, or `null` if the stream itself is affected.
+    pub consumer: Option<String>,
+    /// The kind of regression.
+    pub kind: DataRegressionKind,
+    /// An explanation for people, which may change in any release.
+    pub detail: String,
+}
+
+/// The way in which a stream or a consumer is worse off after an operation.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum DataRegressionKind {
+    /// It no longer exists, lacks messages or has moved backwards.
+    Lost,
+    /// It has read finished messages from its sources again.
+    Refilled,
+    /// It had a leader and has none now, so its data cannot be compared.
+    Unavailable,
+}
+
+/// The plan of an operation, and the result of comparing the streams and consumers afterwards.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct DataSafetyReport {
+    /// The effects that were announced before the operation.
+    pub plan: DataSafetyPlan,
+    /// The regressions that the plan did not announce.
+    pub regressions: Vec<DataRegression>,
+    /// Why the comparison is missing or incomplete, or `null` if it is complete.
+    pub comparison_error: Option<String>,
+}
+
+impl DataSafetyReport {
+    /// Returns the message of the command's error, if there are regressions.
+    #[must_use]
+    pub fn describe_regressions(&self) -> Option<String> {
+        let describe = |regression: &DataRegression| {
+            let subject = format_subject(&regression.stream, regression.consumer.as_deref());
+            format!("{subject} {}", regression.detail)
+        };
+        let regressions: Vec<_> = self.regressions.iter().map(describe).collect();
+        (!regressions.is_empty()).then(|| {
+            format!(
+                "streams or consumers are worse off than before the operation: {}",
+                regressions.join("; ")
+            )
+        })
+    }
+
+    /// Renders the accepted losses and any gap in the comparison. Each line starts with a newline, so that the text can
+    /// be appended to a command's result.
+    #[must_use]
+    pub fn render(&self) -> String {
+        let losses = self.plan.effects.iter().filter(|effect| effect.kind.is_loss());
+        let names: Vec<_> =
+            losses.map(|effect| format_subject(&effect.stream, effect.consumer.as_deref())).collect();
+        let accepted = (!names.is_empty()).then(|| format!("\naccepted data loss: {}", names.join(", ")));
+        let gap = self
+            .comparison_error
+            .iter()
+            .map(|cause| format!("\ncould not check all streams for data loss: {cause}"));
+        accepted.into_iter().chain(gap).collect()
+    }
+}
+
+type Finding = (DataRegressionKind, String);
 
 impl StreamInventory {
     /// Returns the streams that, or whose consumers, require a higher JetStream API level than `level`.
@@ -14,39 +101,173 @@ impl StreamInventory {
         self.streams.iter().filter(is_above).map(|stream| stream.name.as_str()).collect()
     }
 
-    /// Returns one description for each stream that has lost messages or durable consumers in `after`. A stream that
-    /// was already offline cannot be compared and is skipped.
+    /// Returns the regressions in `after`, which was read `elapsed` later, except those that `plan` announces. What was
+    /// already offline, or is on a server that could not be read, cannot be compared and is skipped.
     #[must_use]
-    pub fn losses_in(&self, after: &Self) -> Vec<String> {
-        self.streams.iter().filter_map(|stream| describe_loss(stream, after.stream(&stream.name))).collect()
+    pub fn regressions_in(
+        &self,
+        after: &Self,
+        plan: &DataSafetyPlan,
+        elapsed: Duration,
+    ) -> Vec<DataRegression> {
+        let mut regressions = Vec::new();
+        for stream in self.streams.iter().filter(|stream| stream.contents.is_some()) {
+            let is_announced = |kind, consumer| plan.announces(kind, &stream.name, consumer);
+            let is_given_up = |consumer| {
+                is_announced(DataEffectKind::Lost, consumer)
+                    || is_announced(DataEffectKind::Stranded, consumer)
+            };
+            if is_given_up(None) {
+                continue;
+            }
+            let mut add = |consumer: Option<&String>, (kind, detail): Finding| {
+                let consumer = consumer.cloned();
+                regressions.push(DataRegression { stream: stream.name.clone(), consumer, kind, detail });
+            };
+            let Some(current) = after.stream(&stream.name) else {
+                if after.completeness != InventoryCompleteness::Unknown {
+                    add(None, (DataRegressionKind::Lost, "no longer exists".to_owned()));
+                }
+                continue;
+            };
+            if let Some(finding) = lost_leader(&stream.replication, &current.replication)
+                .or_else(|| lost_messages(stream, current))
+            {
+                add(None, finding);
+                continue;
+            }
+            if let Some(finding) =
+                self.refill_in(after, stream).filter(|_| !is_announced(DataEffectKind::Refilled, None))
+            {
+                add(None, finding);
+            }
+            for consumer in
+                stream.consumers.iter().filter(|consumer| !is_given_up(Some(consumer.name.as_str())))
+            {
+                let finding = match current.consumers.iter().find(|other| other.name == consumer.name) {
+                    Some(current) => changed_consumer(consumer, current),
+                    None if after.listing_error.is_some() => None,
+                    None => missing_consumer(consumer, elapsed),
+                };
+                if let Some(finding) = finding {
+                    add(Some(&consumer.name), finding);
+                }
+            }
+        }
+        regressions
+    }
+
+    /// Detects that a stream that only sources has received messages that its origins did not.
+    fn refill_in(&self, after: &Self, stream: &InventoryStream) -> Option<Finding> {
+        let settings = stream.settings.as_ref()?;
+        if settings.retention == "limits" || settings.sources.is_empty() || !settings.subjects.is_empty() {
+            return None;
+        }
+        let last_seq = |inventory: &Self, name: &str| Some(inventory.stream(name)?.contents?.last_seq);
+        let origins_last_seq: Option<u64> =
+            settings.sources.iter().map(|origin| last_seq(after, origin)).sum();
+        let read_before = last_seq(self, &stream.name)?;
+        let origins_before: Option<u64> = settings.sources.iter().map(|origin| last_seq(self, origin)).sum();
+        let received = last_seq(after, &stream.name)?.saturating_sub(read_before);
+        // The stream may still have been catching up with its origins, so it can receive whatever it had not read.
+        let unread = origins_before?.saturating_sub(read_before);
+        let published = origins_last_seq?.saturating_sub(origins_before?);
+        // The servers are not read at the same instant, so under traffic a small surplus proves nothing.
+        let repeated = received.checked_sub(unread + published).filter(|repeated| *repeated > published)?;
+        let detail = format!(
+            "has read at least {} from its sources again",
+            format_count(repeated, "finished message")
+        );
+        Some((DataRegressionKind::Refilled, detail))
     }
 }
 
-fn describe_loss(stream: &InventoryStream, after: Option<&InventoryStream>) -> Option<String> {
-    let name = &stream.name;
-    let before = stream.contents?;
-    let Some((after, current)) = after.and_then(|after| Some((after, after.contents?))) else {
-        return Some(format!(
-            "stream {name} is missing (it had {})",
-            format_count(before.messages, "message")
-        ));
+fn lost_leader(before: &ReplicationState, after: &ReplicationState) -> Option<Finding> {
+    let is_down = matches!(after.availability, DataAvailability::Offline | DataAvailability::Leaderless);
+    let detail = format!("is {}", after.availability.label());
+    (before.leader.is_some() && is_down).then_some((DataRegressionKind::Unavailable, detail))
+}
+
+fn lost_messages(stream: &InventoryStream, current: &InventoryStream) -> Option<Finding> {
+    // Without a leader, the contents may be those of a replica that is behind.
+    current.replication.leader.as_ref()?;
+    let (before, after) = (stream.contents?, current.contents?);
+    let detail = if after.last_seq < before.last_seq {
+        format!("has the last sequence {} instead of at least {}", after.last_seq, before.last_seq)
+    } else if has_reused_sequences(stream, current) {
+        format!("was emptied, and new messages have taken the sequences from {}", after.first_seq)
+    } else {
+        let missing = min_message_count(stream, current, before, after).checked_sub(after.messages)?;
+        format!("lacks {}", format_count(Some(missing).filter(|missing| *missing > 0)?, "message"))
     };
-    // Ephemeral consumers disappear with their clients, so they are not compared.
-    let is_lost = |consumer: &&InventoryConsumer| {
-        consumer.settings.is_some_and(|settings| settings.durable)
-            && !after.consumers.iter().any(|other| other.name == consumer.name && other.settings.is_some())
+    Some((DataRegressionKind::Lost, detail))
+}
+
+/// Returns whether the stream's first message has a sequence number from before the operation, but is newer than all
+/// messages of that time. This reveals an emptied stream however many messages have been published since.
+fn has_reused_sequences(stream: &InventoryStream, current: &InventoryStream) -> bool {
+    let newest_before = stream.message_times.first.max(stream.message_times.last);
+    let is_newer =
+        current.message_times.first.zip(newest_before).is_some_and(|(first, newest)| first > newest);
+    let is_old_sequence = |(before, after): (StreamContents, StreamContents)| {
+        after.messages > 0 && after.first_seq <= before.last_seq
     };
-    let lost_consumers: Vec<_> =
-        stream.consumers.iter().filter(is_lost).map(|consumer| consumer.name.as_str()).collect();
-    // Messages that retention or limits removed from the start of the stream are not losses.
-    let removes_messages = stream.settings.as_ref().is_some_and(|settings| settings.removes_messages);
-    let expired = if removes_messages { current.first_seq.saturating_sub(before.first_seq) } else { 0 };
-    let mut parts = Vec::new();
-    if current.last_seq < before.last_seq || current.messages.saturating_add(expired) < before.messages {
-        parts.push(format!("{} instead of {}", format_count(current.messages, "message"), before.messages));
+    is_newer && stream.contents.zip(current.contents).is_some_and(is_old_sequence)
+}
+
+/// Returns how many messages the stream must have, given what its limits and consumers may have removed.
+fn min_message_count(
+    stream: &InventoryStream,
+    current: &InventoryStream,
+    before: StreamContents,
+    after: StreamContents,
+) -> u64 {
+    // A change of the limits removes messages too.
+    let (Some(old_settings), Some(settings)) = (&stream.settings, &current.settings) else { return 0 };
+    let published = after.last_seq.saturating_sub(before.last_seq);
+    if !old_settings.removes_messages && !settings.removes_messages {
+        // A mirror skips the sequences that its origin has deleted.
+        return before.messages + if settings.mirror.is_some() { 0 } else { published };
     }
-    if !lost_consumers.is_empty() {
-        parts.push(format!("lost these consumers: {}", lost_consumers.join(", ")));
+    let positions = |stream: &InventoryStream| -> Vec<_> {
+        let progress = stream.consumers.iter().map(|consumer| consumer.progress);
+        progress
+            .map(|progress| progress.map(|progress| (progress.deliveries, progress.ack_pending)))
+            .collect()
+    };
+    let was_consumed = settings.retention != "limits" && positions(stream) != positions(current);
+    let is_idle =
+        published == 0 && !was_consumed && !settings.expires_messages && old_settings.removes_messages;
+    if is_idle { before.messages } else { 0 }
+}
+
+fn missing_consumer(consumer: &InventoryConsumer, elapsed: Duration) -> Option<Finding> {
+    let settings = consumer.settings.filter(|settings| !settings.is_transient())?;
+    let may_have_expired =
+        settings.inactive_threshold_ms.is_some_and(|ms| Duration::from_millis(ms) <= elapsed);
+    (!may_have_expired).then(|| (DataRegressionKind::Lost, "no longer exists".to_owned()))
+}
+
+fn changed_consumer(consumer: &InventoryConsumer, current: &InventoryConsumer) -> Option<Finding> {
+    consumer.settings.filter(|settings| !settings.is_transient())?;
+    if current.replication.leader.is_none() {
+        return lost_leader(&consumer.replication, &current.replication);
     }
-    (!parts.is_empty()).then(|| format!("stream {name} has {}", parts.join(" and ")))
+    let (before, after) = (consumer.progress?, current.progress?);
+    let detail = format!(
+        "has moved back: it has acknowledged up to sequence {} instead of {}, and delivered up to {} instead of {}",
+        after.ack_floor_seq, before.ack_floor_seq, after.delivered_seq, before.delivered_seq
+    );
+    has_moved_back(before, after).then_some((DataRegressionKind::Lost, detail))
+}
+
+/// A leader skips messages that the consumer's filter excludes without telling its followers, so a new leader can report
+/// lower stream sequences. That is harmless unless deliveries or acknowledgements were forgotten too.
+fn has_moved_back(before: ConsumerProgress, after: ConsumerProgress) -> bool {
+    let has_lower_floor = after.ack_floor_seq < before.ack_floor_seq;
+    let forgot_deliveries = after.deliveries < before.deliveries
+        && (has_lower_floor || after.delivered_seq < before.delivered_seq);
+    let forgot_acks =
+        has_lower_floor && after.deliveries == before.deliveries && after.ack_pending > before.ack_pending;
+    forgot_deliveries || forgot_acks
 }

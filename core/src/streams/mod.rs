@@ -7,19 +7,25 @@
 mod build;
 mod compare;
 pub mod divergence;
+mod plan;
 mod problems;
 mod restart;
 pub mod scale_down;
 mod table;
 #[cfg(test)]
+pub(crate) mod test_inventory;
+#[cfg(test)]
 mod tests;
 pub mod verification;
 
+use jiff::Timestamp;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 pub use build::{AssignedStreams, StreamServerResponses};
+pub use compare::{DataRegression, DataRegressionKind, DataSafetyReport};
 pub use divergence::ReplicaSuspicion;
+pub use plan::{DataAtRiskError, DataEffectKind, DataSafetyPlan, PlannedDataEffect, ServerOperation};
 pub use problems::{StreamHealthReport, StreamProblem, StreamProblemTracker};
 pub use restart::{CatchUpScope, ReplicaCatchUpTracker, format_name_list};
 
@@ -119,6 +125,8 @@ pub struct InventoryStream {
     /// The leader's contents, or those of the most advanced replica if there is no leader. `null` if the stream is
     /// offline.
     pub contents: Option<StreamContents>,
+    /// When the first and the last of those messages were stored.
+    pub message_times: StreamMessageTimes,
     /// The stream's consumers, sorted by name.
     pub consumers: Vec<InventoryConsumer>,
 }
@@ -132,8 +140,12 @@ pub struct StreamSettings {
     pub storage: String,
     /// One of `limits`, `interest` and `workqueue`.
     pub retention: String,
-    /// Whether retention or limits remove messages automatically.
+    /// The subjects on which clients publish to the stream.
+    pub subjects: Vec<String>,
+    /// Whether retention, limits or rollups remove messages.
     pub removes_messages: bool,
+    /// Whether messages are removed when they reach an age.
+    pub expires_messages: bool,
     /// The cluster to which the stream is restricted, if any.
     pub placement_cluster: Option<String>,
     /// The tags that a server needs to host a replica.
@@ -159,6 +171,18 @@ pub struct StreamContents {
     pub last_seq: u64,
 }
 
+/// The times at which a stream's first and last messages were stored. They tell a message from a later one that was
+/// given the same sequence number.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct StreamMessageTimes {
+    /// The time of the first stored message, or `null` if there is none.
+    #[schemars(with = "Option<crate::time::Rfc3339Schema>")]
+    pub first: Option<Timestamp>,
+    /// The time of the last message, even if that message has been deleted, or `null` if it is unknown.
+    #[schemars(with = "Option<crate::time::Rfc3339Schema>")]
+    pub last: Option<Timestamp>,
+}
+
 /// One consumer of a stream.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct InventoryConsumer {
@@ -182,12 +206,27 @@ pub struct ConsumerSettings {
     /// Whether clients acknowledge its messages.
     #[serde(default)]
     pub expects_acks: bool,
+    /// Milliseconds without a client after which the server deletes the consumer, or `null` if it never does.
+    pub inactive_threshold_ms: Option<u64>,
     /// Whether delivery is paused.
     pub paused: bool,
     /// Number of unacknowledged messages at which delivery stops, or `null` if there is no limit.
     pub max_ack_pending: Option<u64>,
     /// The JetStream API level that a server needs to load the consumer.
     pub required_api_level: u32,
+}
+
+impl ConsumerSettings {
+    /// Inactive threshold below which a consumer without a durable name is not meant to outlive its client.
+    const MIN_LASTING_THRESHOLD_MS: u64 = 60_000;
+
+    /// Returns whether the consumer belongs to one client, which replaces it at will. Such are ephemeral consumers, and
+    /// the ordered consumers with which clients read a stream or watch a bucket.
+    #[must_use]
+    pub fn is_transient(self) -> bool {
+        let expires_soon = self.inactive_threshold_ms.is_some_and(|ms| ms < Self::MIN_LASTING_THRESHOLD_MS);
+        !self.durable && (!self.expects_acks || expires_soon)
+    }
 }
 
 /// The position of a consumer in its stream.
@@ -197,6 +236,8 @@ pub struct ConsumerProgress {
     pub delivered_seq: u64,
     /// Stream sequence number up to which all messages have been acknowledged.
     pub ack_floor_seq: u64,
+    /// Number of deliveries so far, including redeliveries. NATS calls it the consumer sequence.
+    pub deliveries: u64,
     /// Number of delivered messages that await an acknowledgement.
     pub ack_pending: u64,
     /// Number of messages that have not been delivered yet. Only a leader counts them, so it is 0 without one.
@@ -342,6 +383,18 @@ impl StreamInventory {
     #[must_use]
     pub fn stream(&self, name: &str) -> Option<&InventoryStream> {
         self.streams.iter().find(|stream| stream.name == name)
+    }
+
+    /// Returns the ids of all nodes, whether or not their servers responded.
+    pub fn node_ids(&self) -> impl Iterator<Item = &str> {
+        let unread = self.unread_nodes.iter().map(|node| node.node_id.as_str());
+        self.stores.iter().map(|store| store.node_id.as_str()).chain(unread)
+    }
+
+    /// Returns whether the server of `node` reported its streams.
+    #[must_use]
+    pub fn has_read(&self, node: &str) -> bool {
+        self.stores.iter().any(|store| store.node_id == node)
     }
 
     /// Returns the streams in the order of a table: the least available first, then the largest.

@@ -223,26 +223,6 @@ fn store_is_reported_with_its_largest_streams_above_85_percent_and_at_its_limit(
 }
 
 #[test]
-fn comparison_reports_lost_messages_and_consumers_but_not_consumed_work_queue_messages() {
-    let inventory = |retention: &str, messages: u64| {
-        let mut stream = orders_with_blocked_consumer(1);
-        stream["config"]["retention"] = retention.into();
-        stream["state"] = json!({"messages": messages, "first_seq": 401 - messages, "last_seq": 400});
-        single_server(stream)
-    };
-    let before = inventory("limits", 400);
-    assert_eq!(before.losses_in(&before), [""; 0]);
-    assert_eq!(before.losses_in(&inventory("limits", 68)), ["stream ORDERS has 68 messages instead of 400"]);
-    assert_eq!(
-        before.losses_in(&StreamInventory::default()),
-        ["stream ORDERS is missing (it had 400 messages)"]
-    );
-    assert_eq!(inventory("workqueue", 400).losses_in(&inventory("workqueue", 68)), [""; 0]);
-    let without_consumer = single_server(orders(1, "n1", &[]));
-    assert_eq!(before.losses_in(&without_consumer), ["stream ORDERS has lost these consumers: mail"]);
-}
-
-#[test]
 fn stream_requires_the_highest_api_level_of_itself_and_its_consumers() {
     let inventory = single_server(orders_with_blocked_consumer(1));
     assert_eq!(inventory.streams_above_api_level(0), ["ORDERS"]);

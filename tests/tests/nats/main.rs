@@ -6,6 +6,7 @@
 mod cli_errors;
 mod control_socket;
 mod corruption;
+mod data_safety;
 mod engine;
 mod engine_faults;
 mod hostile_share;

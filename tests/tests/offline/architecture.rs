@@ -15,7 +15,7 @@ const FORBIDDEN_DEPENDENCIES: [(&str, &[&str]); 4] = [
 ];
 
 /// The modules of forest-core that its feature `async` enables.
-const ASYNC_CORE_MODULES: [&str; 2] = ["core/src/http.rs", "core/src/wait.rs"];
+const ASYNC_CORE_MODULES: [&str; 3] = ["core/src/data_guard.rs", "core/src/http.rs", "core/src/wait.rs"];
 
 /// The one module that may lock a file.
 const FLOCK_MODULE: &str = "core/src/registry/flock.rs";

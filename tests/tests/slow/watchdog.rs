@@ -89,7 +89,7 @@ fn restart_command_replaces_a_frozen_engine() {
     grove.wait_until_healthy();
     let engine = grove.engine_pid();
     process::signal(engine, Signal::STOP);
-    let restarted = grove.run(&["restart"]);
+    let restarted = grove.run(&["restart", "--accept-data-loss"]);
     assert!(restarted.status.success(), "{restarted:?}");
     assert_ne!(grove.engine_pid(), engine);
     assert!(!process::is_running(engine) && !has_reported_hang(&grove));

@@ -8,18 +8,20 @@ use std::path::{Path, PathBuf};
 
 use forest_core::health::HealthCheckName;
 use forest_core::reason::Reason;
+use forest_core::streams::{DataEffectKind, PlannedDataEffect, ServerOperation, format_count};
 use forest_core::version::NatsVersion;
 
 use super::survey::{LoadedStream, survey_streams};
 use super::{ImportStoreCommand, REQUEST_TIMEOUT};
 use crate::atomic_file::create_private_dir;
+use crate::commands::data_guard::NodeDataGuard;
 use crate::commands::output::print_diagnostic;
 use crate::commands::{AgentCliCommandError, call_daemon};
 use crate::config::AgentSettings;
 use crate::control::ControlRequest;
 use crate::engine::configured_engine;
-use crate::engine::store::free_space;
 use crate::engine::store::options::JetStreamStoreOptions;
+use crate::engine::store::{JetStreamStoreContentKind, free_space};
 use crate::engine::version::BinaryVersionCache;
 use crate::engine::{store, store::format};
 use crate::fault::{Fault, format_chain};
@@ -30,22 +32,21 @@ use crate::store_import::journal::{StoreImportJournal, StoreImportStage, StreamB
 use crate::store_import::preflight::{
     IMPORTABLE_ACCOUNT, StoreImportBlocker, StoreImportPreflightFacts, select_streams,
 };
-use crate::store_import::restore_plan::{RestoreTarget, plan_restores};
+use crate::store_import::restore_plan::{RestoreAdjustment, RestoreTarget, plan_restores};
 use crate::store_import::snapshot;
 use crate::store_import::store_copy::{IsolatedStream, isolate_streams};
 use crate::store_import::temp_server::{self, TempStoreImportServer};
 
 impl ImportStoreCommand<'_> {
     pub(super) async fn export_store(&self) -> Result<StoreImportJournal, AgentCliCommandError> {
-        // The daemon must be running, because it starts the engine afterwards.
-        let report = call_daemon(self.settings, ControlRequest::REPORT).await?.into_report()?;
-        let peers = report.checks[HealthCheckName::PeersReachable].peers.iter().flatten();
-        let node_names =
-            peers.map(|peer| peer.node_id.clone()).chain([self.settings.node.to_string()]).collect();
-        self.check_store_unused().await?;
+        let node_names = self.check_preconditions().await?;
         let mut journal = self.journal_file.new_journal(self.excluded.iter().cloned().collect());
         self.journal_file.write(&journal)?;
-        match self.snapshot_streams(node_names).await {
+        let approved_streams = async {
+            let streams = self.snapshot_streams(node_names).await?;
+            self.plan_import(&streams).await.approve(self.safety).map(|()| streams)
+        };
+        match approved_streams.await {
             Ok(streams) => journal.streams = streams,
             Err(failure) => {
                 self.delete_snapshots();
@@ -59,6 +60,66 @@ impl ImportStoreCommand<'_> {
         self.journal_file.write(&journal)?;
         store::move_to(dir, &journal.old_store_path)?;
         Ok(journal)
+    }
+
+    /// Returns the plan of a dry run. It takes the snapshots like an import, because that runs every check, and then
+    /// deletes them.
+    pub(super) async fn plan_dry_run(&self) -> Result<NodeDataGuard, AgentCliCommandError> {
+        let is_standalone =
+            store::classify(&self.settings.engine.data_dir)? == JetStreamStoreContentKind::Standalone;
+        let streams = match self.journal_file.read()? {
+            // An interrupted import still needs its snapshots.
+            Some(journal)
+                if matches!(journal.stage, StoreImportStage::Moving | StoreImportStage::Restoring) =>
+            {
+                journal.streams
+            }
+            _ if is_standalone => {
+                let streams = self.snapshot_streams(self.check_preconditions().await?).await;
+                self.delete_snapshots();
+                streams?
+            }
+            _ => Vec::new(),
+        };
+        Ok(self.plan_import(&streams).await)
+    }
+
+    /// Plans the import of `streams`.
+    async fn plan_import(&self, streams: &[StreamBeingImported]) -> NodeDataGuard {
+        let effect = |kind, stream: &String, detail| PlannedDataEffect {
+            kind,
+            stream: stream.clone(),
+            consumer: None,
+            detail,
+        };
+        let mut effects = Vec::new();
+        for stream in streams {
+            let messages = format_count(stream.range.messages, "message");
+            effects.push(effect(DataEffectKind::Moved, &stream.name, format!("is imported with {messages}")));
+            for adjustment in &stream.adjustments {
+                let change = adjustment.describe_config_change();
+                effects
+                    .extend(change.map(|change| effect(DataEffectKind::Reconfigured, &stream.name, change)));
+                let may_repeat = matches!(adjustment, RestoreAdjustment::SourceMayRepeat { .. });
+                let repetition = adjustment.describe_warning().filter(|_| may_repeat);
+                effects.extend(
+                    repetition.map(|warning| effect(DataEffectKind::Refilled, &stream.name, warning)),
+                );
+            }
+        }
+        let left_behind =
+            |name| effect(DataEffectKind::Unavailable, name, "it stays only in the old store".to_owned());
+        effects.extend(self.excluded.iter().map(left_behind));
+        NodeDataGuard::check(self.settings, &ServerOperation::Import { effects }).await
+    }
+
+    /// Checks that the store can be exported now, and returns the names of the forest's nodes.
+    async fn check_preconditions(&self) -> Result<Vec<String>, AgentCliCommandError> {
+        // The daemon must be running, because it starts the engine afterwards.
+        let report = call_daemon(self.settings, ControlRequest::REPORT).await?.into_report()?;
+        self.check_store_unused().await?;
+        let peers = report.checks[HealthCheckName::PeersReachable].peers.iter().flatten();
+        Ok(peers.map(|peer| peer.node_id.clone()).chain([self.settings.node.to_string()]).collect())
     }
 
     /// Fails if a server is still running on the JetStream store to be imported, because it would keep writing to it.

@@ -356,6 +356,10 @@ impl MachineRemoval for HetznerProvider {
 }
 
 impl ProviderExtras for HetznerProvider {
+    fn has_lost_store(&self, forest: &ForestWithNodeAddresses<'_, Self>, node: &NodeId) -> bool {
+        forest.nodes.hosts.as_ref().is_ok_and(|hosts| hosts.get(node).is_none())
+    }
+
     async fn cost(&self) -> Option<MonthlyCost> {
         // The cost is optional, so do not wait long for an unresponsive API.
         let cost = tokio::time::timeout(COST_QUERY_TIMEOUT, self.fetch_cost()).await.ok()?;

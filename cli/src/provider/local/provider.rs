@@ -282,6 +282,10 @@ impl MachineRemoval for LocalForestProvider {
 }
 
 impl ProviderExtras for LocalForestProvider {
+    fn has_lost_store(&self, forest: &ForestWithNodeAddresses<'_, Self>, node: &NodeId) -> bool {
+        !self.nodes_with_directory(&forest.record.id).contains(node)
+    }
+
     async fn set_env(
         &self,
         record: &LocalForestRecord,
@@ -383,6 +387,7 @@ impl ArtifactDelivery for LocalForestProvider {
             let seconds = format!("{}s", restart.timeout.as_secs());
             let mut agent_args = vec!["restart", "--wait", &seconds];
             agent_args.extend(restart.allow_downgrade.then_some("--downgrade"));
+            agent_args.extend(restart.safety.agent_flag());
             let command = self.agent_command(forest, node, &agent_args).await?;
             agent_exec::run::<IgnoredOutput>(command, &agent_args, None, node.as_str(), progress).await?;
         }

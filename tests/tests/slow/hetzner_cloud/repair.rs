@@ -37,13 +37,17 @@ fn repair_recreates_missing_cloud_servers_and_removes_orphaned_servers_and_regis
         status["orphans"],
         json!([{"kind": "server", "id": "grove-node-9"}, {"kind": "entry", "id": "grove-node-8"}])
     );
-    let unconfirmed = cli.run(&["repair", "grove"]).assert_exit_code(2);
+    // The fake agents list no streams, so what was on the missing server is unknown.
+    let refused = cli.run(&["repair", "grove", "--yes", "--json"]).assert_exit_code(1).json();
+    assert_eq!(refused["error"]["reason"], "data_at_risk", "{refused:#}");
+    let unconfirmed = cli.run(&["repair", "grove", "--accept-data-loss"]).assert_exit_code(2);
     assert!(
         unconfirmed.stderr.contains("will be deleted, including all data: grove-node-9"),
         "{unconfirmed:?}"
     );
     assert!(cloud.api.project().resources("servers").iter().any(|server| server["id"] == orphan));
-    let repaired = cli.run(&["repair", "grove", "--yes", "--json"]).assert_exit_code(0).json();
+    let repaired =
+        cli.run(&["repair", "grove", "--yes", "--accept-data-loss", "--json"]).assert_exit_code(0).json();
     assert_matches_schema("grow", &repaired);
     assert_eq!(repaired["added"], json!(["grove-node-2"]));
     assert_exact_resources(&cloud, 2);
@@ -66,11 +70,11 @@ fn failed_repair_creates_no_additional_nodes_and_can_be_rerun() {
         "/servers",
         InjectedApiFault::Reject(403, "forbidden"),
     ));
-    let failed = cli.run(&["repair", "grove"]).assert_exit_code(1);
+    let failed = cli.run(&["repair", "grove", "--accept-data-loss"]).assert_exit_code(1);
     assert!(failed.stderr.contains("morpheus repair grove"), "{failed:?}");
     assert_eq!(cloud.api.project().names("servers"), ["grove-node-1".to_owned()].into());
     assert_eq!(cloud.registry()["forests"]["grove"]["next_node"], 3);
-    let repaired = cli.run(&["repair", "grove", "--json"]).assert_exit_code(0).json();
+    let repaired = cli.run(&["repair", "grove", "--accept-data-loss", "--json"]).assert_exit_code(0).json();
     assert_eq!(repaired["added"], json!(["grove-node-2"]));
     let grown = cli.run(&["grow", "grove", "--nodes", "1", "--json"]).assert_exit_code(0).json();
     assert_eq!(grown["added"], json!(["grove-node-3"]));

@@ -79,7 +79,11 @@ fn change_version((from, old): (NatsVersion, &Path), (to, new): (NatsVersion, &P
         cli.run(&[&args[..], extra_args].concat())
     };
     let assert_succeeds = |(code, result): (Option<i32>, Value), version: NatsVersion| {
-        assert_eq!((code, &result["stream_losses"]), (Some(0), &json!([])), "{from} to {to}: {result:#}");
+        assert_eq!(
+            (code, &result["data_safety"]["regressions"]),
+            (Some(0), &json!([])),
+            "{from} to {to}: {result:#}"
+        );
         assert_eq!(
             cli.engine_versions("grove"),
             [version.to_string(), version.to_string(), version.to_string()]

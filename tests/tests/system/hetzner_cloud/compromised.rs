@@ -56,7 +56,9 @@ fn binary_injected_into_the_registry_by_a_compromised_node_is_not_installed_on_o
     // Simulate a forest that was planted from another CLI host, so that this one has no record of its binaries.
     let _ = fs::remove_dir_all(cli.path(".local/state/morpheus/binaries"));
     let engine = newer_engine(&cli);
-    cli.run(&["upgrade", "grove", "--engine-binary", engine.to_str().unwrap()]).assert_exit_code(0);
+    // The fake ssh lists no streams, so the commands that stop or recreate a server need the flag.
+    cli.run(&["upgrade", "grove", "--accept-data-loss", "--engine-binary", engine.to_str().unwrap()])
+        .assert_exit_code(0);
     let text = fs::read_to_string(cli.path("ssh.log")).unwrap();
     let upgrades =
         text.lines().filter(|line| line.contains("--engine-sha256") && !line.contains("--dry-run"));
@@ -65,13 +67,14 @@ fn binary_injected_into_the_registry_by_a_compromised_node_is_not_installed_on_o
 
     // The user data of new and recreated servers does not refer to the attacker's binary either.
     cloud.delete_out_of_band("grove-node-2");
-    for args in [&["grow", "grove", "--nodes", "1"][..], &["repair", "grove", "--yes"]] {
+    for args in [&["grow", "grove", "--nodes", "1"][..], &["repair", "grove", "--yes", "--accept-data-loss"]]
+    {
         let refused = cli.run(&[args, &["--json"]].concat()).assert_exit_code(1).json();
         assert_eq!(refused["error"]["reason"], "binary_missing", "{refused:#}");
         let message = refused["error"]["message"].as_str().unwrap();
         assert!(message.contains("--agent-binary FILE") && !message.contains("--engine-binary"), "{message}");
     }
-    let mut repair = cli.command(&["repair", "grove", "--agent-binary"]);
+    let mut repair = cli.command(&["repair", "grove", "--accept-data-loss", "--agent-binary"]);
     run_command(repair.arg(stripped_agent_binary()).arg("--engine-binary").arg(nats::server()))
         .assert_exit_code(0);
     let create_request = cloud

@@ -126,7 +126,11 @@ fn engine_upgrade_loses_nothing_and_downgrade_is_refused_without_changes() {
             && engine["after"] == nats::NEWEST_VERSION),
         "{result:#}"
     );
-    assert_eq!((engines.len(), result["stream_losses"].as_array().unwrap().len()), (3, 0), "{result:#}");
+    assert_eq!(
+        (engines.len(), result["data_safety"]["regressions"].as_array().unwrap().len()),
+        (3, 0),
+        "{result:#}"
+    );
     client.run(|js| async move { js.delete_stream("orders").await.unwrap() });
     create_compressed_orders(&client, 3);
     let before = cli.processes();

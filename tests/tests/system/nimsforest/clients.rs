@@ -104,7 +104,7 @@ fn restart_command_fails_if_nimsforest_does_not_come_back() {
         ];
         write_wrapper_script(&grove.path("forest"), &variables);
         let restart = || {
-            let restarted = grove.run(&["restart", "--wait", "20s", "--json"]);
+            let restarted = grove.run(&["restart", "--accept-data-loss", "--wait", "20s", "--json"]);
             let result: serde_json::Value = serde_json::from_slice(&restarted.stdout).unwrap();
             assert_eq!(restarted.status.code(), Some(1), "{result:#}");
             result["error"].clone()

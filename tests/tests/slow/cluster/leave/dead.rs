@@ -24,7 +24,7 @@ fn lost_quorum_recovery_is_refused_without_changes_on_the_oldest_supported_nats_
     let survivor = &forest.nodes[1 - dead_index];
     survivor.wait_for_reason("nats:jetstream", "quorum_lost");
 
-    let refused = survivor.run(&["forget", &founder, "--rescue"]);
+    let refused = survivor.run(&["forget", &founder, "--rescue", "--accept-data-loss"]);
 
     assert_eq!(refused.status.code(), Some(1));
     assert!(String::from_utf8_lossy(&refused.stderr).contains("2.15 or newer"), "{refused:?}");
@@ -69,8 +69,12 @@ fn two_node_cluster_recovers_lost_quorum_after_the_first_node_and_its_quorum_wit
     let refusal: serde_json::Value = serde_json::from_slice(&refused.stdout).unwrap();
     assert_eq!(refusal["error"]["reason"], "quorum_lost", "{refusal:#}");
     assert!(refusal["error"]["message"].as_str().unwrap().contains("--rescue"), "{refusal:#}");
+    let unaccepted = forest.nodes[survivor_index].run(&["forget", founder, "--rescue"]);
+    let stderr = String::from_utf8_lossy(&unaccepted.stderr);
+    assert!(!unaccepted.status.success() && stderr.contains("the streams cannot be read"), "{stderr}");
     let started_at = Instant::now();
-    let output = forest.nodes[survivor_index].run(&["forget", founder, "--rescue", "--json"]);
+    let output =
+        forest.nodes[survivor_index].run(&["forget", founder, "--rescue", "--accept-data-loss", "--json"]);
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     let result = String::from_utf8_lossy(&output.stdout).into_owned();
     println!("{}: rescued after {:.1?}: {result}", server.display(), started_at.elapsed());

@@ -25,7 +25,7 @@ fn entry_count(forest: &TestForest) -> usize {
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn last_node_can_leave_a_cluster_that_still_has_streams_only_with_force() {
+fn last_node_can_leave_a_cluster_that_still_has_streams_only_if_their_loss_is_accepted() {
     let mut forest = TestForest::with_healthy_nodes(&nats::server(), 1);
     let client = BlockingJetStreamTestClient::connect(&forest.client_addresses());
     client
@@ -34,7 +34,8 @@ fn last_node_can_leave_a_cluster_that_still_has_streams_only_with_force() {
     assert_eq!(error["reason"], "leave_last_node");
     assert!(error["message"].as_str().unwrap().contains("orders"), "{error:#}");
     forest.wait_until_healthy();
-    let output = forest.nodes[0].run(&["leave", "--force", "--json"]);
+    assert_eq!(run_expecting_error(&forest, 0, &["leave", "--force"])["reason"], "data_at_risk");
+    let output = forest.nodes[0].run(&["leave", "--force", "--accept-data-loss", "--json"]);
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     let result: Value = serde_json::from_slice(&output.stdout).unwrap();
     assert_eq!(result["lost"], serde_json::json!(["orders"]), "{result:#}");

@@ -1,0 +1,132 @@
+//! The safety check around the commands that stop or remove a server: the plan and its approval before, and the
+//! comparison afterwards. It only reads.
+
+use std::io::ErrorKind;
+use std::net::SocketAddr;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use anyhow::anyhow;
+use forest_core::data_guard::DataGuard;
+use forest_core::reason::Reason;
+use forest_core::streams::{DataSafetyReport, InventoryCompleteness, ServerOperation, StreamInventory};
+use tokio::net::TcpStream;
+use tokio::time::timeout;
+
+use super::AgentCliCommandError;
+use super::output::{print, print_diagnostic, print_json};
+use crate::cli::DataSafetyArgs;
+use crate::config::AgentSettings;
+use crate::fault::Fault;
+use crate::health::client::{self, AgentRequestError};
+use crate::steps::RegistryCache;
+
+/// Number of other agents that are asked for the inventory if the local one cannot list all streams.
+const MAX_PEERS_ASKED: usize = 3;
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The plan of an agent command, with the state of the streams before it.
+pub(super) struct NodeDataGuard {
+    guard: DataGuard,
+    /// The health ports of the local agent and then its peers. They are kept, because a node that has left has no peers.
+    agents: Vec<SocketAddr>,
+}
+
+impl NodeDataGuard {
+    /// Reads the streams and plans `operation`. If they cannot be read, the plan says so.
+    pub(super) async fn check(settings: &AgentSettings, operation: &ServerOperation) -> Self {
+        let mut agents = vec![client::local_address(settings.listen.health)];
+        agents.extend(peer_agents(settings, operation.nodes()));
+        let guard = DataGuard::check(operation, async || read_streams(&agents).await).await;
+        Self { guard, agents }
+    }
+
+    /// Plans a restart of the local server. A server that is not running has nothing to lose.
+    pub(super) async fn check_restart(settings: &AgentSettings) -> Self {
+        let connection =
+            timeout(CONNECT_TIMEOUT, TcpStream::connect(client::local_address(settings.listen.monitor)));
+        let is_down = matches!(connection.await, Ok(Err(err)) if err.kind() == ErrorKind::ConnectionRefused);
+        let nodes = if is_down { Vec::new() } else { vec![settings.node.to_string()] };
+        Self::check(settings, &ServerOperation::Restart { nodes }).await
+    }
+
+    /// Returns whether the operation is known to affect no stream or consumer.
+    pub(super) fn affects_no_data(&self) -> bool {
+        self.guard.plan().is_empty()
+    }
+
+    /// Returns whether the forest is known to have no other node.
+    pub(super) fn is_only_node(&self) -> bool {
+        self.guard.baseline().is_some_and(|inventory| inventory.node_ids().count() == 1)
+    }
+
+    /// Prints the plan as the result of a dry run.
+    pub(super) fn print_dry_run(&self, json: bool) -> ExitCode {
+        match json {
+            true => print_json(self.guard.plan()),
+            false => print(&self.guard.plan().render_dry_run()),
+        }
+        ExitCode::SUCCESS
+    }
+
+    /// Checks that the command may proceed, and shows the plan if it does.
+    pub(super) fn approve(&self, args: DataSafetyArgs) -> Result<(), AgentCliCommandError> {
+        let plan = self.guard.plan();
+        plan.approve(args.accept_data_loss)
+            .map_err(|err| AgentCliCommandError::new(Reason::DataAtRisk, anyhow!(err)))?;
+        if !plan.is_empty() {
+            print_diagnostic(&format!("plan:\n{}", plan.render()));
+        }
+        Ok(())
+    }
+
+    /// Compares the streams and consumers with their state before the command, and fails if any is worse off.
+    pub(super) async fn verify(&self) -> Result<(), AgentCliCommandError> {
+        require_no_regression(&self.guard.compare(async || read_streams(&self.agents).await).await)
+    }
+
+    /// Compares the streams and consumers as the other nodes see them, for a node whose server is stopping for good.
+    pub(super) async fn compare_through_peers(&self) -> DataSafetyReport {
+        self.guard.compare(async || read_streams(&self.agents[1..]).await).await
+    }
+}
+
+/// Prints any gap in a comparison, and fails if it found a regression.
+pub(super) fn require_no_regression(report: &DataSafetyReport) -> Result<(), AgentCliCommandError> {
+    report.render().lines().filter(|line| !line.is_empty()).for_each(print_diagnostic);
+    report
+        .describe_regressions()
+        .map_or(Ok(()), |message| Err(Fault::new(Reason::DataRegression, message).into()))
+}
+
+/// Returns the health ports of the other nodes in the cached registry, except those in `excluded`.
+fn peer_agents(settings: &AgentSettings, excluded: &[String]) -> Vec<SocketAddr> {
+    let Some(registry) = RegistryCache::new(settings).registry() else { return Vec::new() };
+    let peers = registry.peer_set(&settings.forest, &settings.node).peers.into_iter();
+    let peers = peers.filter(|peer| excluded.iter().all(|node| node != peer.id.as_str()));
+    peers.take(MAX_PEERS_ASKED).map(|peer| peer.agent_addr()).collect()
+}
+
+/// The reason why no agent returned an inventory.
+#[derive(Debug, thiserror::Error)]
+enum InventoryReadError {
+    #[error("no other node is left to ask")]
+    NoAgent,
+    #[error(transparent)]
+    Request(#[from] AgentRequestError),
+}
+
+/// Returns the first inventory of `agents` that lists every stream, or else the first response.
+async fn read_streams(agents: &[SocketAddr]) -> Result<StreamInventory, InventoryReadError> {
+    let mut best = Err(InventoryReadError::NoAgent);
+    for agent in agents {
+        match client::fetch_streams(*agent).await {
+            Ok(inventory) if inventory.completeness != InventoryCompleteness::Unknown => {
+                return Ok(inventory);
+            }
+            result if best.is_err() => best = result.map_err(InventoryReadError::from),
+            _ => {}
+        }
+    }
+    best
+}

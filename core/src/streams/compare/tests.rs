@@ -1,0 +1,129 @@
+use proptest::prelude::*;
+use serde_json::{Value, json};
+
+use super::*;
+use crate::streams::test_inventory::{configured_stream, consumer, forest, set_messages, stream};
+use crate::streams::{ConsumerSettings, ServerOperation};
+
+const ELAPSED: Duration = Duration::from_secs(120);
+
+fn regressions(before: Vec<InventoryStream>, after: Vec<InventoryStream>) -> Vec<String> {
+    let regressions =
+        forest("+", before).regressions_in(&forest("+", after), &DataSafetyPlan::default(), ELAPSED);
+    let describe = |found: &DataRegression| {
+        format!("{} {}", format_subject(&found.stream, found.consumer.as_deref()), found.detail)
+    };
+    regressions.iter().map(describe).collect()
+}
+
+/// Compares a stream of the messages 1 to 100 with the same stream after [`set_messages`].
+fn compare_messages(config: &Value, first_seq: u64, last_seq: u64, epoch: u64) -> Vec<String> {
+    let before = configured_stream("S", "+", config.clone());
+    let mut after = before.clone();
+    set_messages(&mut after, first_seq, last_seq, epoch);
+    regressions(vec![before], vec![after])
+}
+
+fn compare_consumers(before: InventoryConsumer, after: Option<InventoryConsumer>) -> Vec<String> {
+    let with = |consumers| vec![InventoryStream { consumers, ..stream("S", "+") }];
+    regressions(with(vec![before]), with(after.into_iter().collect()))
+}
+
+fn removing_config() -> impl Strategy<Value = Value> {
+    prop::sample::select(vec![
+        json!({"max_msgs": 100}),
+        json!({"max_bytes": 1000}),
+        json!({"max_msgs_per_subject": 1}),
+        json!({"max_age": 1}),
+        json!({"allow_msg_ttl": true}),
+        json!({"allow_rollup_hdrs": true}),
+        json!({"retention": "workqueue"}),
+        json!({"retention": "interest"}),
+    ])
+}
+
+proptest! {
+    #[test]
+    fn traffic_and_limits_are_no_regression(config in removing_config(), published in 1..500_u64, removed in 0..600_u64) {
+        let last_seq = 100 + published;
+        prop_assert_eq!(compare_messages(&config, 1 + removed.min(last_seq), last_seq, 0), [""; 0]);
+        prop_assert_eq!(compare_messages(&json!({}), 1, last_seq, 0), [""; 0]);
+    }
+
+    #[test]
+    fn emptied_stream_is_found_however_many_messages_follow(config in removing_config(), published in 0..500_u64) {
+        for config in [config, json!({})] {
+            prop_assert_eq!(compare_messages(&config, 1, published, 1000).len(), 1);
+        }
+    }
+}
+
+#[test]
+fn missing_messages_are_a_regression_unless_they_can_have_expired() {
+    assert_eq!(compare_messages(&json!({}), 33, 400, 0), ["S lacks 32 messages"]);
+    assert_eq!(compare_messages(&json!({"max_msgs": 100}), 33, 100, 0), ["S lacks 32 messages"]);
+    assert_eq!(compare_messages(&json!({"retention": "workqueue"}), 101, 100, 0), ["S lacks 100 messages"]);
+    assert_eq!(compare_messages(&json!({"max_age": 1}), 101, 100, 0), [""; 0]);
+    assert_eq!(regressions(vec![stream("S", "+")], Vec::new()), ["S no longer exists"]);
+    assert_eq!(regressions(vec![stream("S", "+")], vec![stream("S", "-")]), ["S is offline"]);
+}
+
+#[test]
+fn finished_jobs_are_no_regression_until_the_queue_reads_them_again() {
+    let streams = |acknowledged: u64, queued: u64, published: u64| {
+        let config = json!({"retention": "workqueue", "sources": [{"name": "ORIGIN"}]});
+        let mut queue = configured_stream("JOBS", "+", config);
+        set_messages(&mut queue, acknowledged + 1, queued, 0);
+        queue.consumers.push(consumer("worker", "+", acknowledged));
+        let mut origin = stream("ORIGIN", "+");
+        set_messages(&mut origin, 1, published, 0);
+        vec![queue, origin]
+    };
+    assert_eq!(regressions(streams(10, 100, 100), streams(100, 100, 100)), [""; 0]);
+    assert_eq!(regressions(streams(10, 60, 100), streams(100, 150, 150)), [""; 0]);
+    assert_eq!(
+        regressions(streams(100, 100, 100), streams(100, 205, 105)),
+        ["JOBS has read at least 100 finished messages from its sources again"]
+    );
+}
+
+#[test]
+fn consumer_that_moved_back_is_a_regression_unless_it_had_only_skipped_filtered_messages() {
+    let before = consumer("mail", "+", 12);
+    assert_eq!(compare_consumers(before.clone(), Some(consumer("mail", "+", 40))), [""; 0]);
+    assert!(compare_consumers(before.clone(), Some(consumer("mail", "+", 0)))[0].contains("0 instead of 12"));
+    let mut skipped = before.clone();
+    skipped.progress = skipped.progress.map(|progress| ConsumerProgress {
+        delivered_seq: 99,
+        ack_floor_seq: 99,
+        ..progress
+    });
+    assert_eq!(compare_consumers(skipped, Some(before)), [""; 0]);
+}
+
+#[test]
+fn missing_consumer_is_a_regression_unless_it_is_transient_or_can_have_expired() {
+    let is_reported = |durable, inactive_threshold_ms, is_ordered: bool| {
+        let mut before = consumer("mail", "+", 12);
+        before.settings = before.settings.map(|settings| ConsumerSettings {
+            durable,
+            inactive_threshold_ms,
+            memory_storage: is_ordered,
+            expects_acks: !is_ordered,
+            ..settings
+        });
+        compare_consumers(before, None) == ["S > mail no longer exists"]
+    };
+    assert!(is_reported(true, None, false));
+    assert!(is_reported(false, Some(3_600_000), false));
+    assert!(!is_reported(true, Some(100_000), false));
+    assert!(!is_reported(false, Some(5000), false));
+    assert!(!is_reported(false, Some(300_000), true));
+}
+
+#[test]
+fn loss_that_the_plan_announced_is_no_regression() {
+    let before = forest("+", vec![configured_stream("S", "+", json!({"storage": "memory"}))]);
+    let plan = DataSafetyPlan::new(&before, &ServerOperation::Restart { nodes: vec!["n1".to_owned()] });
+    assert_eq!(before.regressions_in(&forest("+", Vec::new()), &plan, ELAPSED), []);
+}

@@ -1,0 +1,249 @@
+//! Predicts what an operation on servers does to a forest's streams and consumers, before anything is changed.
+//!
+//! The plan errs on the side of the data. If the inventory does not show that something survives, it is listed as lost.
+
+mod effects;
+#[cfg(test)]
+mod tests;
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use super::{InventoryCompleteness, StreamInventory};
+
+/// An operation that stops, removes or empties servers. Nodes are named by id.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum ServerOperation {
+    /// Removes nodes permanently, whether they are alive or dead.
+    Remove {
+        /// The nodes to remove.
+        nodes: Vec<String>,
+    },
+    /// Restarts servers one at a time, those that are down first.
+    Restart {
+        /// The nodes whose servers restart. It is empty for an operation that only reloads them.
+        nodes: Vec<String>,
+    },
+    /// Adds a new node, and then removes an existing one, whether it is alive or dead.
+    Replace {
+        /// The node to remove.
+        node: String,
+    },
+    /// Starts nodes that have lost their stores with empty ones.
+    Recreate {
+        /// The nodes that have lost their stores.
+        nodes: Vec<String>,
+    },
+    /// Imports the streams of a standalone store. No server of the forest stops.
+    Import {
+        /// The effects on the streams of that store, which the forest's inventory does not list.
+        effects: Vec<PlannedDataEffect>,
+    },
+}
+
+impl ServerOperation {
+    /// Returns the nodes whose servers are stopped, removed or emptied.
+    #[must_use]
+    pub fn nodes(&self) -> &[String] {
+        match self {
+            Self::Remove { nodes } | Self::Restart { nodes } | Self::Recreate { nodes } => nodes,
+            Self::Replace { node } => std::slice::from_ref(node),
+            Self::Import { .. } => &[],
+        }
+    }
+}
+
+/// What an operation does to a stream or a consumer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum DataEffectKind {
+    /// The operation would spread or keep only a diverged replica. No flag allows this.
+    Blocked,
+    /// Its messages or its position are lost, or may be lost. This requires `--accept-data-loss`.
+    Lost,
+    /// It may read finished messages from its sources again. This requires `--accept-data-loss`.
+    Refilled,
+    /// It is left without a majority of running replicas. This requires `--accept-data-loss`.
+    Stranded,
+    /// It does not work for a time, or stays outside the forest, and keeps its data.
+    Unavailable,
+    /// Its configuration changes permanently.
+    Reconfigured,
+    /// It gets fewer replicas, because too few nodes remain.
+    ScaledDown,
+    /// A replica moves to another node or is rebuilt from the others.
+    Moved,
+}
+
+impl DataEffectKind {
+    /// Returns whether the operator must accept this effect with `--accept-data-loss`.
+    #[must_use]
+    pub fn is_loss(self) -> bool {
+        matches!(self, Self::Lost | Self::Refilled | Self::Stranded)
+    }
+
+    fn heading(self) -> &'static str {
+        match self {
+            Self::Blocked => "prevents the operation",
+            Self::Lost => "lost",
+            Self::Refilled => "refilled",
+            Self::Stranded => "unavailable until its replicas return",
+            Self::Unavailable => "unavailable",
+            Self::Reconfigured => "reconfigured",
+            Self::ScaledDown => "scaled down",
+            Self::Moved => "moved",
+        }
+    }
+}
+
+/// The predicted effect of an operation on one stream or consumer.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
+pub struct PlannedDataEffect {
+    /// What happens to the stream or consumer.
+    pub kind: DataEffectKind,
+    /// The stream name.
+    pub stream: String,
+    /// The consumer name, or `null` if the stream itself is affected.
+    pub consumer: Option<String>,
+    /// An explanation for people, which may change in any release.
+    pub detail: String,
+}
+
+impl PlannedDataEffect {
+    fn describe(&self) -> String {
+        format!("{}: {}", format_subject(&self.stream, self.consumer.as_deref()), self.detail)
+    }
+}
+
+/// Formats the name of a stream, or of a consumer as `STREAM > CONSUMER`. Clients choose the names, so control
+/// characters are replaced.
+pub(super) fn format_subject(stream: &str, consumer: Option<&str>) -> String {
+    let name = consumer.map_or_else(|| stream.to_owned(), |consumer| format!("{stream} > {consumer}"));
+    name.replace(char::is_control, "?")
+}
+
+/// The predicted effects of an operation on a forest's streams and consumers.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct DataSafetyPlan {
+    /// The effects, the most severe first. A consumer that shares the fate of its stream is not listed.
+    pub effects: Vec<PlannedDataEffect>,
+    /// Why the effects may be incomplete, or `null` if all affected streams and consumers could be listed.
+    pub unreadable: Option<String>,
+    /// Whether the operation is refused without `--accept-data-loss`.
+    pub requires_accept_data_loss: bool,
+}
+
+/// The refusal of an operation that endangers data. The message names the data and the way to proceed.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct DataAtRiskError(String);
+
+impl DataSafetyPlan {
+    /// Predicts the effects of `operation` on the streams and consumers in `inventory`.
+    #[must_use]
+    pub fn new(inventory: &StreamInventory, operation: &ServerOperation) -> Self {
+        let is_down = |node: &String| {
+            inventory.unread_nodes.iter().any(|unread| unread.node_id == *node && !unread.may_be_running)
+        };
+        let is_read = |node: &String| inventory.has_read(node);
+        let is_listed = match (inventory.completeness, operation) {
+            // A server that is down has nothing left to lose in a restart.
+            (_, ServerOperation::Restart { nodes }) if nodes.iter().all(is_down) => true,
+            (InventoryCompleteness::Unknown, _) => false,
+            // The consumers that the meta leader failed to list matter only if no affected server reported them.
+            _ => inventory.listing_error.is_none() || operation.nodes().iter().all(is_read),
+        };
+        let gaps = || inventory.describe_gaps().unwrap_or_else(|| "no server responded".to_owned());
+        Self::from_effects(effects::predict(inventory, operation), (!is_listed).then(gaps), operation)
+    }
+
+    /// Returns the plan for a forest whose inventory could not be fetched because of `cause`.
+    #[must_use]
+    pub fn without_inventory(cause: String, operation: &ServerOperation) -> Self {
+        Self::from_effects(effects::predict(&StreamInventory::default(), operation), Some(cause), operation)
+    }
+
+    fn from_effects(
+        mut effects: Vec<PlannedDataEffect>,
+        unreadable: Option<String>,
+        operation: &ServerOperation,
+    ) -> Self {
+        effects.sort();
+        let unreadable = unreadable.filter(|_| !operation.nodes().is_empty());
+        let requires_accept_data_loss =
+            unreadable.is_some() || effects.iter().any(|effect| effect.kind.is_loss());
+        Self { effects, unreadable, requires_accept_data_loss }
+    }
+
+    /// Checks that the operation may proceed.
+    ///
+    /// # Errors
+    /// Fails if a diverged replica prevents the operation, or if the plan has losses and `accept_data_loss` is not set.
+    pub fn approve(&self, accept_data_loss: bool) -> Result<(), DataAtRiskError> {
+        let list = |is_selected: fn(DataEffectKind) -> bool| {
+            let selected = self.effects.iter().filter(move |effect| is_selected(effect.kind));
+            selected.map(PlannedDataEffect::describe)
+        };
+        let blockers: Vec<_> = list(|kind| kind == DataEffectKind::Blocked).collect();
+        if !blockers.is_empty() {
+            return Err(DataAtRiskError(format!(
+                "the operation would spread the damage of a diverged replica ({}); nothing was changed; run \
+                 `morpheus verify FOREST --repair` first",
+                blockers.join("; ")
+            )));
+        }
+        if accept_data_loss || !self.requires_accept_data_loss {
+            return Ok(());
+        }
+        let risks: Vec<_> =
+            self.describe_unreadable().into_iter().chain(list(DataEffectKind::is_loss)).collect();
+        Err(DataAtRiskError(format!(
+            "the operation could lose data ({}); nothing was changed; remove the cause, or run the command \
+             again with --accept-data-loss",
+            risks.join("; ")
+        )))
+    }
+
+    /// Returns whether the plan has an effect of this `kind` on the stream, or on its consumer `consumer`.
+    pub(super) fn announces(&self, kind: DataEffectKind, stream: &str, consumer: Option<&str>) -> bool {
+        self.effects.iter().any(|effect| {
+            effect.kind == kind && effect.stream == stream && effect.consumer.as_deref() == consumer
+        })
+    }
+
+    fn describe_unreadable(&self) -> Option<String> {
+        let cause = self.unreadable.as_ref()?;
+        Some(format!("the streams cannot be read, so the effects are unknown: {cause}"))
+    }
+
+    /// Returns whether the operation is known to affect no stream or consumer.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.effects.is_empty() && self.unreadable.is_none()
+    }
+
+    /// Renders the plan as lines of text, with one heading for each kind of effect.
+    #[must_use]
+    pub fn render(&self) -> String {
+        if self.is_empty() {
+            return "no stream or consumer is affected".to_owned();
+        }
+        let mut lines: Vec<String> = self.describe_unreadable().into_iter().collect();
+        for effects in self.effects.chunk_by(|first, second| first.kind == second.kind) {
+            lines.push(format!("{}:", effects[0].kind.heading()));
+            lines.extend(effects.iter().map(|effect| format!("  {}", effect.describe())));
+        }
+        lines.join("\n")
+    }
+
+    /// Renders the output of `--dry-run`: the plan, and whether the operation would proceed.
+    #[must_use]
+    pub fn render_dry_run(&self) -> String {
+        let verdict = match (self.approve(true), self.requires_accept_data_loss) {
+            (Err(_), _) => "; the operation would be refused",
+            (Ok(()), true) => "; the operation requires --accept-data-loss",
+            (Ok(()), false) => "",
+        };
+        format!("{}\ndry run: nothing was changed{verdict}", self.render())
+    }
+}

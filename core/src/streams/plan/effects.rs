@@ -1,0 +1,313 @@
+//! The rules that predict the effect of an operation on each stream and consumer.
+//!
+//! They assume what the agents do: replicas and consumers move off a running node before it leaves, and data that only
+//! one server has in memory moves before that server restarts.
+
+use super::{DataEffectKind, PlannedDataEffect, ServerOperation};
+use crate::streams::{
+    ConsumerSettings, InventoryReplica, InventoryStream, ReplicationState, StreamInventory, format_count,
+};
+
+/// The effect on the replicas of one stream or consumer, with its explanation.
+type GroupEffect = (DataEffectKind, String);
+
+/// Returns the effects of `operation`, in no particular order.
+pub(super) fn predict(inventory: &StreamInventory, operation: &ServerOperation) -> Vec<PlannedDataEffect> {
+    match operation {
+        ServerOperation::Import { effects } => effects.clone(),
+        _ if operation.nodes().is_empty() => Vec::new(),
+        _ => {
+            let planner = EffectPlanner { inventory, operation };
+            inventory.streams.iter().flat_map(|stream| planner.stream_effects(stream)).collect()
+        }
+    }
+}
+
+struct EffectPlanner<'a> {
+    inventory: &'a StreamInventory,
+    operation: &'a ServerOperation,
+}
+
+impl EffectPlanner<'_> {
+    fn is_affected(&self, node: &str) -> bool {
+        self.operation.nodes().iter().any(|affected| affected == node)
+    }
+
+    fn is_restart(&self) -> bool {
+        matches!(self.operation, ServerOperation::Restart { .. })
+    }
+
+    /// Returns the number of empty nodes that take the place of the affected ones.
+    fn new_node_count(&self) -> usize {
+        match self.operation {
+            ServerOperation::Replace { .. } | ServerOperation::Recreate { .. } => {
+                self.operation.nodes().len()
+            }
+            _ => 0,
+        }
+    }
+
+    /// Splits the replicas into those on affected nodes and those on other nodes. The witness is not a node, and its
+    /// replicas are about to be moved, so they do not count.
+    fn split<'r>(
+        &self,
+        group: &'r ReplicationState,
+    ) -> (Vec<&'r InventoryReplica>, Vec<&'r InventoryReplica>) {
+        let is_relevant = |replica: &&InventoryReplica| {
+            self.is_affected(&replica.node_id)
+                || self.inventory.node_ids().any(|node| node == replica.node_id)
+        };
+        group.replicas.iter().filter(is_relevant).partition(|replica| self.is_affected(&replica.node_id))
+    }
+
+    fn stream_effects(&self, stream: &InventoryStream) -> Vec<PlannedDataEffect> {
+        let to_effect = |consumer: Option<&String>, (kind, detail): GroupEffect| PlannedDataEffect {
+            kind,
+            stream: stream.name.clone(),
+            consumer: consumer.cloned(),
+            detail,
+        };
+        let in_memory = stream.settings.as_ref().is_some_and(|settings| settings.storage == "memory");
+        let has_anything =
+            stream.contents.is_some_and(|contents| contents.last_seq > 0) || !stream.consumers.is_empty();
+        // The meta group recreates a memory stream that has never been used.
+        let must_stay_in_memory = in_memory && has_anything;
+        let own = self
+            .lack_of_space(stream, in_memory)
+            .or_else(|| self.group_effect(stream, &stream.replication, must_stay_in_memory));
+        let own_kind = own.as_ref().map(|(kind, _)| *kind);
+        if let Some((DataEffectKind::Lost, cause)) = own {
+            let messages =
+                stream.contents.map(|contents| format!("{}, ", format_count(contents.messages, "message")));
+            let consumers = format_count(stream.consumers.len() as u64, "consumer");
+            let detail = format!("{cause} ({}{consumers})", messages.unwrap_or_default());
+            return vec![to_effect(None, (DataEffectKind::Lost, detail))];
+        }
+        let stream_effects =
+            [own, self.divergence(stream, in_memory), self.source_position(stream, own_kind)];
+        let mut effects: Vec<_> =
+            stream_effects.into_iter().flatten().map(|effect| to_effect(None, effect)).collect();
+        for consumer in &stream.consumers {
+            if consumer.settings.is_some_and(ConsumerSettings::is_transient) {
+                continue;
+            }
+            let in_memory = in_memory || consumer.settings.is_some_and(|settings| settings.memory_storage);
+            let follows_stream = |(kind, _): &GroupEffect| {
+                own_kind == Some(*kind)
+                    && consumer.replication.replicas.len() == stream.replication.replicas.len()
+            };
+            let effect = self
+                .group_effect(stream, &consumer.replication, in_memory)
+                .filter(|effect| !follows_stream(effect));
+            effects.extend(effect.map(|effect| to_effect(Some(&consumer.name), effect)));
+        }
+        effects
+    }
+
+    fn group_effect(
+        &self,
+        stream: &InventoryStream,
+        group: &ReplicationState,
+        in_memory: bool,
+    ) -> Option<GroupEffect> {
+        match (group.replicas.is_empty(), self.is_restart()) {
+            (true, _) => self.offline_effect(),
+            (false, true) => self.restart_effect(stream, group, in_memory),
+            (false, false) => self.removal_effect(group),
+        }
+    }
+
+    /// Returns the effect on a stream or consumer that no server reported. Only its own servers know where it is, so it
+    /// may be on any node that was not read. If all were read, one of them has failed to load it.
+    fn offline_effect(&self) -> Option<GroupEffect> {
+        let unread = &self.inventory.unread_nodes;
+        let may_hold_it = |node: &&String| match self.is_restart() {
+            true => unread.iter().any(|unread| unread.node_id == **node && unread.may_be_running),
+            false => unread.is_empty() || !self.inventory.has_read(node),
+        };
+        let nodes: Vec<&str> =
+            self.operation.nodes().iter().filter(may_hold_it).map(String::as_str).collect();
+        let place = if self.is_restart() { "in the memory of" } else { "on" };
+        let detail = format!("it is offline, and its only copy may be {place} {}", nodes.join(" or "));
+        (!nodes.is_empty()).then_some((DataEffectKind::Lost, detail))
+    }
+
+    fn removal_effect(&self, group: &ReplicationState) -> Option<GroupEffect> {
+        let (leaving, staying) = self.split(group);
+        if leaving.is_empty() {
+            return None;
+        }
+        let from = join_nodes(&leaving);
+        let is_remaining = |node: &&str| !self.is_affected(node);
+        let remaining = self.inventory.node_ids().filter(is_remaining).count() + self.new_node_count();
+        let has_target = self.new_node_count() > 0
+            || self.inventory.stores.iter().any(|store| !self.is_affected(&store.node_id));
+        let is_evacuated = leaving.iter().any(|replica| replica.is_running());
+        let (running, stopped): (Vec<&InventoryReplica>, Vec<&InventoryReplica>) =
+            staying.iter().partition(|replica| replica.is_running());
+        let size = group.replicas.len();
+        let desired = group.desired_replicas.unwrap_or(size);
+        let target = desired.min(remaining);
+        let effect = if staying.is_empty() && (!has_target || !is_evacuated) {
+            (DataEffectKind::Lost, format!("it is only on {from}, and cannot move to a running node"))
+        } else if group.leader.is_none() && staying.len() + majority(size) <= size {
+            // An acknowledged message is on a majority of the replicas, and there is a majority among those that leave.
+            (DataEffectKind::Lost, format!("it has no leader, and its newest data may be only on {from}"))
+        } else if is_evacuated && !stopped.is_empty() && running.len() < majority(target) {
+            let detail = format!("too few replicas would run, because none runs on {}", join_nodes(&stopped));
+            (DataEffectKind::Stranded, detail)
+        } else if is_evacuated && group.leader.is_none() {
+            (DataEffectKind::Stranded, format!("it has no leader, so it cannot move off {from}"))
+        } else if group.leader.is_none() && running.len() < majority(staying.len()) {
+            (DataEffectKind::Unavailable, format!("it has no leader until {} returns", join_nodes(&stopped)))
+        } else if target < desired {
+            (
+                DataEffectKind::ScaledDown,
+                format!("from {desired} to {}", format_count(target as u64, "replica")),
+            )
+        } else if is_evacuated {
+            (DataEffectKind::Moved, format!("moves off {from}"))
+        } else {
+            (DataEffectKind::Moved, format!("the replica of {from} is rebuilt from the others"))
+        };
+        Some(effect)
+    }
+
+    fn restart_effect(
+        &self,
+        stream: &InventoryStream,
+        group: &ReplicationState,
+        in_memory: bool,
+    ) -> Option<GroupEffect> {
+        let (restarting, others) = self.split(group);
+        let running: Vec<_> = restarting.iter().copied().filter(|replica| replica.is_running()).collect();
+        if running.is_empty() {
+            return None;
+        }
+        let nodes = join_nodes(&running);
+        let size = group.replicas.len();
+        // Servers that are down restart first, but a replica that a running server failed to load may stay stopped.
+        let is_back =
+            |replica: &&&InventoryReplica| replica.is_running() || !self.inventory.has_read(&replica.node_id);
+        let working = restarting.iter().filter(is_back).count()
+            + others.iter().filter(|replica| replica.is_running()).count();
+        let keeps_majority = working > majority(size);
+        let effect = match (in_memory, size) {
+            (_, 1) if in_memory || stream.must_move_before_restart_of(&nodes) => {
+                match self.obstacle_to_move(stream, &nodes) {
+                    None => (DataEffectKind::Moved, format!("moves off {nodes} before the restart")),
+                    Some(obstacle) if in_memory => {
+                        (DataEffectKind::Lost, format!("it is only in the memory of {nodes}, and {obstacle}"))
+                    }
+                    Some(_) => (DataEffectKind::Unavailable, format!("while {nodes} restarts")),
+                }
+            }
+            // Replicas that have come back empty would be a majority, and could elect one of them.
+            (true, _) if working < size && !keeps_majority => (
+                DataEffectKind::Lost,
+                format!("it is in memory, and too few replicas keep it while {nodes} restarts"),
+            ),
+            _ if keeps_majority => return None,
+            _ => (DataEffectKind::Unavailable, format!("while {nodes} restarts")),
+        };
+        Some(effect)
+    }
+
+    /// Returns why the memory state of `stream` cannot move off `node` before it restarts.
+    fn obstacle_to_move(&self, stream: &InventoryStream, node: &str) -> Option<String> {
+        let mut tags = stream.settings.iter().flat_map(|settings| &settings.placement_tags);
+        if self.inventory.node_ids().all(|other| other == node) {
+            return Some("there is no other node".to_owned());
+        }
+        if stream.must_move_before_restart_of(node) && tags.any(|tag| tag.starts_with("node:")) {
+            return Some("a placement tag ties the stream to that node".to_owned());
+        }
+        let down = self.inventory.unread_nodes.iter().find(|unread| !self.is_affected(&unread.node_id))?;
+        Some(format!("it cannot move while {} is down", down.node_id))
+    }
+
+    /// Returns the loss of a stream whose only replica fits on none of the nodes to which it could move.
+    fn lack_of_space(&self, stream: &InventoryStream, in_memory: bool) -> Option<GroupEffect> {
+        let [replica] = &stream.replication.replicas[..] else { return None };
+        let must_move = self.is_affected(&replica.node_id) && (in_memory || !self.is_restart());
+        let targets = self.inventory.stores.iter().filter(|store| match self.is_restart() {
+            true => store.node_id != replica.node_id,
+            false => !self.is_affected(&store.node_id),
+        });
+        let stores = targets.map(|store| if in_memory { store.memory } else { store.file });
+        let most_free = stores.map(|store| store.limit_bytes.saturating_sub(store.used_bytes)).max()?;
+        let is_too_large = must_move && self.new_node_count() == 0 && stream.contents?.bytes > most_free;
+        let detail = format!("it is only on {}, and no other node has room for it", replica.node_id);
+        is_too_large.then_some((DataEffectKind::Lost, detail))
+    }
+
+    /// Returns the effect of a diverged replica. The server copies a new replica from the leader, gaps included.
+    fn divergence(&self, stream: &InventoryStream, in_memory: bool) -> Option<GroupEffect> {
+        let (affected, staying) = self.split(&stream.replication);
+        let is_intact = |replica: &&InventoryReplica| replica.suspicion.is_none();
+        let is_copied = match self.is_restart() {
+            true => in_memory,
+            false => {
+                let remaining = self.inventory.node_ids().filter(|node| !self.is_affected(node)).count();
+                remaining + self.new_node_count() > staying.len()
+            }
+        };
+        if affected.is_empty() {
+            return None;
+        }
+        if let Some(leader) = stream.suspect_leader().filter(|_| is_copied) {
+            let detail = format!("a new replica would be copied from the diverged one on {leader}");
+            return Some((DataEffectKind::Blocked, detail));
+        }
+        if self.is_restart() || staying.is_empty() || staying.iter().any(is_intact) {
+            return None;
+        }
+        // The stream can be repaired first only while an intact replica runs.
+        let is_repairable = affected.iter().any(|replica| replica.is_running() && is_intact(replica));
+        let kind = if is_repairable { DataEffectKind::Blocked } else { DataEffectKind::Lost };
+        Some((kind, format!("only the diverged replicas on {} would remain", join_nodes(&staying))))
+    }
+
+    /// Returns the effect on the position that a work queue or an interest stream has in its sources.
+    ///
+    /// Such a stream resumes after the newest message that it still has, so it repeats the newer ones that were
+    /// finished. If it is empty, it starts from the beginning when it moves or its leader changes, but not when its only
+    /// server restarts (measured with 2.12.8 and 2.15.1). The agents prevent that with a start time.
+    fn source_position(&self, stream: &InventoryStream, own: Option<DataEffectKind>) -> Option<GroupEffect> {
+        let settings = stream.settings.as_ref().filter(|settings| settings.retention != "limits")?;
+        let contents = stream.contents?;
+        let (affected, _) = self.split(&stream.replication);
+        let is_disturbed = affected.iter().any(|replica| replica.is_running());
+        if settings.sources.is_empty() || contents.messages == contents.last_seq || !is_disturbed {
+            return None;
+        }
+        let is_empty = |origin: &&String| {
+            let contents = self.inventory.stream(origin).and_then(|origin| origin.contents);
+            contents.is_some_and(|contents| contents.messages == 0)
+        };
+        let origins: Vec<&str> =
+            settings.sources.iter().filter(|origin| !is_empty(origin)).map(String::as_str).collect();
+        // Without gaps, the stream's messages are the newest that it has received.
+        let has_gaps = contents.messages > 0 && contents.first_seq + contents.messages <= contents.last_seq;
+        if has_gaps && !origins.is_empty() {
+            let detail = format!(
+                "it holds older messages than some that are finished, and may read those from {} again",
+                origins.join(", ")
+            );
+            return Some((DataEffectKind::Refilled, detail));
+        }
+        let stays_in_place =
+            stream.replication.replicas.len() == 1 && own == Some(DataEffectKind::Unavailable);
+        let detail = "its sources get an opt_start_time, so that it does not read finished messages again";
+        (!stays_in_place).then(|| (DataEffectKind::Reconfigured, detail.to_owned()))
+    }
+}
+
+/// Returns the number of replicas that a Raft group of `size` members needs for a quorum.
+fn majority(size: usize) -> usize {
+    size / 2 + 1
+}
+
+fn join_nodes(replicas: &[&InventoryReplica]) -> String {
+    replicas.iter().map(|replica| replica.node_id.as_str()).collect::<Vec<_>>().join(", ")
+}

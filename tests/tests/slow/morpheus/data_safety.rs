@@ -1,0 +1,212 @@
+//! Operations name what they would lose and refuse it without `--accept-data-loss`, and report what they lost anyway.
+
+use std::fs;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use async_nats::jetstream::{consumer, stream};
+use forest_tests::client::{
+    BackgroundPublisher, BlockingJetStreamTestClient, create_stream_with_retry, get_stream_with_retry,
+    publish_with_retry,
+};
+use forest_tests::nats;
+use forest_tests::wait::{wait_for_value, wait_until};
+use futures::StreamExt as _;
+use serde_json::{Value, json};
+
+use crate::common::cli_host::{LocalForestCliFixture, kill_matching};
+use crate::common::schema::assert_matches_schema;
+use crate::common::streams::{create_orders_stream, replicated_stream_config};
+
+const JOB_COUNT: u64 = 5;
+
+/// Plants `nodes` nodes that run `engine`, and connects to them.
+fn plant(nodes: &str, engine: PathBuf) -> (LocalForestCliFixture, BlockingJetStreamTestClient) {
+    let mut cli = LocalForestCliFixture::new();
+    cli.engine = engine;
+    cli.run_ok(&["plant", "local", "--nodes", nodes, "--name", "grove"]);
+    wait_until("the forest is healthy", || (cli.run(&["status", "grove"]).0 == Some(0)).then_some(()));
+    let client = BlockingJetStreamTestClient::connect(&cli.addresses("grove", 4222));
+    (cli, client)
+}
+
+/// Returns the directory of a node's replica of `stream`.
+fn stream_dir(cli: &LocalForestCliFixture, node: &str, stream: &str) -> PathBuf {
+    let node_dir = cli.state.path().join("morpheus/local/forests/grove").join(node);
+    node_dir.join("data/jetstream/$G/streams").join(stream)
+}
+
+/// Returns the effects that the dry run of a command predicts, as `[kind, stream]`.
+#[track_caller]
+fn planned_effects(cli: &LocalForestCliFixture, args: &[&str]) -> Vec<Value> {
+    let plan = cli.run_ok(&[args, &["--dry-run"]].concat());
+    assert_matches_schema("data-plan", &plan);
+    plan["effects"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .map(|effect| json!([effect["kind"], effect["stream"]]))
+        .collect()
+}
+
+/// Asserts that a command fails with `reason` although it has `--yes`, and that its message contains `expected`.
+#[track_caller]
+fn assert_fails(cli: &LocalForestCliFixture, args: &[&str], reason: &str, expected: &str) {
+    let (code, result) = cli.run(args);
+    assert_eq!(json!([code, result["error"]["reason"]]), json!([1, reason]), "{result:#}");
+    assert!(result["error"]["message"].as_str().unwrap().contains(expected), "{result:#}");
+}
+
+fn last_seq(client: &BlockingJetStreamTestClient, stream: &str) -> u64 {
+    client.run(async |js| get_stream_with_retry(&js, stream).await.cached_info().state.last_sequence)
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn forced_shrink_of_a_dead_node_loses_its_one_replica_stream_only_if_that_is_accepted() {
+    let (cli, client) = plant("3", nats::server());
+    cli.wait_for_members("grove");
+    create_orders_stream(&client);
+    let placement = stream::Placement { cluster: None, tags: vec!["node:grove-node-3".to_owned()] };
+    let logs = stream::Config { placement: Some(placement), ..replicated_stream_config("logs", 1) };
+    client.run(async |js| {
+        create_stream_with_retry(&js, logs).await;
+        publish_with_retry(&js, "logs.new", "1").await;
+    });
+    let shrink = ["shrink", "grove", "grove-node-3", "--force"];
+
+    kill_matching(&cli, "grove-node-3");
+    assert_fails(&cli, &shrink, "data_at_risk", "logs");
+    cli.run_ok(&["repair", "grove"]);
+    cli.wait_until_healthy("grove", 3);
+    assert_eq!(last_seq(&client, "logs"), 1);
+
+    kill_matching(&cli, "grove-node-3");
+    assert_eq!(planned_effects(&cli, &shrink), [json!(["lost", "logs"]), json!(["scaled_down", "orders"])]);
+    let result = cli.run_ok(&[&shrink[..], &["--accept-data-loss"]].concat());
+    assert_matches_schema("action", &result);
+    assert_eq!(result["data_safety"]["plan"]["effects"][0]["stream"], "logs", "{result:#}");
+    assert_eq!(result["data_safety"]["regressions"], json!([]), "{result:#}");
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn shrink_of_a_healthy_node_is_refused_while_the_replica_of_another_node_is_not_running() {
+    let (cli, client) = plant("3", nats::server());
+    cli.wait_for_members("grove");
+    create_orders_stream(&client);
+    let dir = stream_dir(&cli, "grove-node-2", "orders");
+    wait_until("the replica exists", || dir.exists().then_some(()));
+    kill_matching(&cli, "grove-node-2");
+    // The server cannot create the replica while a file has the name of its directory.
+    fs::remove_dir_all(&dir).unwrap();
+    fs::write(&dir, "").unwrap();
+    cli.run_ok(&["repair", "grove"]);
+    let replication = || cli.run(&["streams", "grove"]).1["streams"][0]["replication"].clone();
+    wait_for_value("only that replica is stopped", replication, |replication| {
+        replication["availability"] == "under_replicated" && replication["replicas"][1]["state"] == "stopped"
+    });
+
+    assert_fails(
+        &cli,
+        &["shrink", "grove", "grove-node-3"],
+        "data_at_risk",
+        "orders: too few replicas would run",
+    );
+
+    let replication = replication();
+    assert_eq!(
+        json!([replication["desired_replicas"], replication["replicas"][2]["state"]]),
+        json!([3, "current"])
+    );
+}
+
+/// Creates a work queue that sources all jobs from `origin`, and finishes them except for the first `pending` ones.
+fn create_work_queue(client: &BlockingJetStreamTestClient, name: &str, pending: u64) {
+    client.run(async |js| {
+        let config = stream::Config {
+            name: name.to_owned(),
+            num_replicas: 3,
+            retention: stream::RetentionPolicy::WorkQueue,
+            sources: Some(vec![stream::Source { name: "origin".to_owned(), ..Default::default() }]),
+            ..stream::Config::default()
+        };
+        let queue = create_stream_with_retry(&js, config).await;
+        let worker = consumer::pull::Config {
+            durable_name: Some("worker".to_owned()),
+            ack_wait: Duration::from_hours(1),
+            ..Default::default()
+        };
+        let mut jobs = queue.create_consumer(worker).await.unwrap().messages().await.unwrap();
+        for number in 0..JOB_COUNT {
+            let job = jobs.next().await.unwrap().unwrap();
+            if number >= pending {
+                job.double_ack().await.unwrap();
+            }
+        }
+    });
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn work_queue_with_sources_is_protected_from_a_refill_or_named_in_the_refusal() {
+    let (cli, client) = plant("3", nats::oldest_supported());
+    cli.wait_for_members("grove");
+    client.run(async |js| {
+        create_stream_with_retry(&js, replicated_stream_config("origin", 3)).await;
+        for number in 0..JOB_COUNT {
+            publish_with_retry(&js, "origin.new", &number.to_string()).await;
+        }
+    });
+    create_work_queue(&client, "finished", 0);
+    create_work_queue(&client, "unfinished", 1);
+    let newest = nats::server();
+    let upgrade = ["upgrade", "grove", "--engine-binary", newest.to_str().unwrap()];
+    let shrink = ["shrink", "grove", "grove-node-2", "grove-node-3"];
+
+    for command in [&upgrade, &shrink] {
+        let expected = [json!(["refilled", "unfinished"]), json!(["reconfigured", "finished"])];
+        wait_for_value(
+            "the plan names both queues",
+            || planned_effects(&cli, command),
+            |effects| effects.starts_with(&expected),
+        );
+        assert_fails(&cli, command, "data_at_risk", "unfinished");
+    }
+
+    client.run(async |js| js.delete_stream("unfinished").await.unwrap());
+    cli.run_ok(&upgrade);
+    cli.run_ok(&shrink);
+    // Sources deliver in order, so a repeated job would come before the new one.
+    client.run(async |js| publish_with_retry(&js, "origin.new", "new").await);
+    let received =
+        wait_for_value("the new job arrives", || last_seq(&client, "finished"), |seq| *seq > JOB_COUNT);
+    assert_eq!(received, JOB_COUNT + 1);
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn unannounced_loss_fails_an_upgrade_although_a_publisher_refills_the_stream() {
+    let (cli, client) = plant("1", nats::oldest_supported());
+    client.run(async |js| drop(create_stream_with_retry(&js, replicated_stream_config("orders", 1)).await));
+    let publisher = BackgroundPublisher::start(cli.addresses("grove", 4222), "orders.new");
+    wait_until("messages are stored", || (publisher.acknowledged_count() > 0).then_some(()));
+    // The new server finds the stream's messages deleted.
+    let engine = cli.state.path().join("forgetful-server");
+    let messages = stream_dir(&cli, "grove-node-1", "orders").join("msgs");
+    let script = format!(
+        "#!/bin/sh\ncase \" $* \" in *' -t '* | *witness* | *' -v '* | *--version*) ;; *) rm -rf '{}' ;; esac\nexec {} \"$@\"\n",
+        messages.display(),
+        nats::server().display()
+    );
+    forest_tests::executables::write_script(&engine, &script);
+
+    assert_fails(
+        &cli,
+        &["upgrade", "grove", "--engine-binary", engine.to_str().unwrap()],
+        "data_regression",
+        "orders",
+    );
+
+    let _ = publisher.stop();
+}

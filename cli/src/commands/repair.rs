@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use clap::Args;
 use forest_core::health::HealthStatus;
-use forest_core::id::{ForestId, NodeId};
+use forest_core::id::ForestId;
 use forest_core::reason::Reason;
 use forest_core::registry::Registry;
 use forest_core::streams::ServerOperation;
@@ -58,13 +58,11 @@ impl ExistingForestCommand for RepairForestArgs {
         cx: &CliCommandContext<'_>,
     ) -> Result<CliCommandResult, CliError> {
         let forest = ForestWithNodeAddresses::locate_live(provider, &record.id).await?;
-        forest.nodes.hosts.as_ref().map_err(Clone::clone)?;
+        let mut emptied = provider.nodes_without_store(&forest, &self.binaries.machines).await?;
         // A node that never registered has had no data.
         let entries = registry.entries(&record.id);
-        let is_emptied = |node: &&NodeId| {
-            entries.iter().any(|entry| entry.id == node.as_str()) && provider.has_lost_store(&forest, node)
-        };
-        let nodes = node_names(forest.record.members.iter().filter(is_emptied));
+        emptied.retain(|node| entries.iter().any(|entry| entry.id == node.as_str()));
+        let nodes = node_names(&emptied);
         let guard = forest.guard_data(ServerOperation::Recreate { nodes }, self.safety, cx.ui).await;
         if let Some(dry_run) = guard.approve(cx.ui)? {
             return Ok(dry_run);

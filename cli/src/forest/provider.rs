@@ -303,17 +303,20 @@ pub(crate) trait ArtifactDelivery: ForestAccess {
     fn delete_unused_artifacts(&self, _: &Registry, _: &ForestId, _: &[ShareArtifactRef]) {}
 }
 
-/// Features that only some providers have.
+/// Features in which the providers differ, most of which only some have.
 pub(crate) trait ProviderExtras: ForestAccess {
     /// Returns the current cost of the provider's resources, or `None` if there is no cost or it is unknown.
     async fn cost(&self) -> Option<MonthlyCost> {
         None
     }
 
-    /// Returns whether `node` has lost its store, so that a repair would start it with an empty one.
-    fn has_lost_store(&self, _forest: &ForestWithNodeAddresses<'_, Self>, _node: &NodeId) -> bool {
-        false
-    }
+    /// Returns the members that a repair would start with an empty store, without changing anything. `machines` are the
+    /// values of `--machine`.
+    async fn nodes_without_store(
+        &self,
+        forest: &ForestWithNodeAddresses<'_, Self>,
+        machines: &[String],
+    ) -> Result<Vec<NodeId>, CliError>;
 
     /// Configures the nodes to pass these stored environment variables to their engines, and returns a message that
     /// explains when they take effect. By default the message asks the operator to configure the nodes.

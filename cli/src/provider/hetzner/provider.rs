@@ -356,8 +356,13 @@ impl MachineRemoval for HetznerProvider {
 }
 
 impl ProviderExtras for HetznerProvider {
-    fn has_lost_store(&self, forest: &ForestWithNodeAddresses<'_, Self>, node: &NodeId) -> bool {
-        forest.nodes.hosts.as_ref().is_ok_and(|hosts| hosts.get(node).is_none())
+    async fn nodes_without_store(
+        &self,
+        forest: &ForestWithNodeAddresses<'_, Self>,
+        _: &[String],
+    ) -> Result<Vec<NodeId>, CliError> {
+        let hosts = forest.nodes.hosts.as_ref().map_err(Clone::clone)?;
+        Ok(forest.record.members.iter().filter(|node| hosts.get(node).is_none()).cloned().collect())
     }
 
     async fn cost(&self) -> Option<MonthlyCost> {

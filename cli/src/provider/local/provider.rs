@@ -282,8 +282,13 @@ impl MachineRemoval for LocalForestProvider {
 }
 
 impl ProviderExtras for LocalForestProvider {
-    fn has_lost_store(&self, forest: &ForestWithNodeAddresses<'_, Self>, node: &NodeId) -> bool {
-        !self.nodes_with_directory(&forest.record.id).contains(node)
+    async fn nodes_without_store(
+        &self,
+        forest: &ForestWithNodeAddresses<'_, Self>,
+        _: &[String],
+    ) -> Result<Vec<NodeId>, CliError> {
+        let directories = self.nodes_with_directory(&forest.record.id);
+        Ok(forest.record.members.iter().filter(|node| !directories.contains(node)).cloned().collect())
     }
 
     async fn set_env(

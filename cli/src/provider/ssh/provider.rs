@@ -23,8 +23,8 @@ use crate::forest::discovery::{ForestWithNodeAddresses, NodeDiscoveryResult, orp
 use crate::forest::hosts::{ProviderReportedAddress, ProviderReportedAddresses};
 use crate::forest::probe::{NodeProbeAddress, NodeProbeHttpClient};
 use crate::forest::provider::{
-    ArtifactDelivery, ForestAccess, MachineRemoval, MachineTeardownOptions, ProviderExtras, TunnelUse,
-    UpgradeBinaryPaths, UpgradeRestartOptions,
+    ArtifactDelivery, ForestAccess, MachineRemoval, MachineTeardownOptions, TunnelUse, UpgradeBinaryPaths,
+    UpgradeRestartOptions,
 };
 use crate::forest::report::NodeWithoutAddress;
 use crate::forest::teardown::NodeOutcome;
@@ -213,8 +213,6 @@ impl ArtifactDelivery for SshProvider {
         forest.run_agent_upgrade(node, &binaries, restart, progress).await
     }
 }
-
-impl ProviderExtras for SshProvider {}
 
 impl SshProvider {
     /// Copies the changed binaries to a node's machine unless it has them. Returns each as the name of its

@@ -22,7 +22,7 @@ use crate::forest::discovery::ForestWithNodeAddresses;
 use crate::forest::launch_options::{EngineEnvAndFiles, StoredEngineLaunchOptions};
 use crate::forest::plant_preview::{PlannedMachineInstall, PlannedStoreUse};
 use crate::forest::probe::NodeProbeAddress;
-use crate::forest::provider::MachineProvisioning;
+use crate::forest::provider::{MachineProvisioning, ProviderExtras};
 use crate::forest::record::NewForestSettings;
 use crate::forest::server_download::NatsServerDownloader;
 use crate::forest::upgrade_check;
@@ -252,6 +252,29 @@ impl MachineProvisioning for SshProvider {
             });
         }
         Ok(installs)
+    }
+}
+
+impl ProviderExtras for SshProvider {
+    async fn nodes_without_store(
+        &self,
+        forest: &ForestWithNodeAddresses<'_, Self>,
+        named: &[String],
+    ) -> Result<Vec<NodeId>, CliError> {
+        let record = &forest.record;
+        let running = self.find_running_nodes(&self.registry_client.read()?, record, false).await?;
+        if record.members.iter().all(|node| running.contains_key(node)) {
+            return Ok(Vec::new());
+        }
+        let scope =
+            SurveyScope { record: Some(record), is_repair: true, new_nodes: 0, named, running: &running };
+        let survey = self.survey(&scope).await?;
+        // A machine that cannot be inspected is not repaired either.
+        let starts_empty = |node: &&NodeId| {
+            let plan = survey.members.get(*node).and_then(|plan| plan.as_ref().ok());
+            plan.is_some_and(|plan| !plan.is_running && plan.store != PlannedStoreUse::Reuse)
+        };
+        Ok(record.members.iter().filter(starts_empty).cloned().collect())
     }
 }
 

@@ -92,10 +92,10 @@ pub enum AgentCliSubcommand {
     /// Switch the share to another account, read from standard input as JSON (source, username, password)
     #[command(after_help = "Examples:\n  forest-agent remount < account.json")]
     Remount(CommonArgs),
-    /// Restart the engine with the current configuration, draining its clients first (lame duck mode)
+    /// Restart the engine with the current configuration, after moving its memory streams and draining its clients
     #[command(after_help = "Examples:\n  forest-agent restart\n  forest-agent restart --wait 5m")]
     Restart {
-        /// Maximum time to wait for the engine to become healthy
+        /// Maximum time to wait for each stage: moving memory streams, starting the engine, and catching up
         #[arg(long, value_name = "DURATION", value_parser = time::parse_duration, default_value = "180s")]
         wait: Duration,
         /// Allow an older server version, if it can read all streams
@@ -222,7 +222,7 @@ pub struct UpgradeArgs {
     /// Options of the safety check. A dry run also fetches and checks the binaries.
     #[command(flatten)]
     pub safety: DataSafetyArgs,
-    /// Maximum time to wait for the engine to become healthy
+    /// Maximum time to wait for each stage: moving memory streams, starting the engine, and catching up
     #[arg(long, value_name = "DURATION", value_parser = time::parse_duration, default_value = "180s")]
     pub wait: Duration,
 }

@@ -41,6 +41,8 @@ pub enum StateFileKind {
     LeaveRequest,
     /// Request to restart the engine. If it is lost, the request is dropped.
     RestartRequest,
+    /// Replica counts that were raised for a move before a restart. If it is lost, they stay raised.
+    TemporaryScaleUps,
     /// Journal of a store import. If it is lost during an import, the operator must intervene.
     StoreImport,
     /// Hash of the configuration that the engine was started with, kept until reboot. If it is lost, the process is
@@ -66,6 +68,7 @@ impl StateFileKind {
             Self::RemovalMarker => state_dir.join("removed"),
             Self::LeaveRequest => state_dir.join("leave.json"),
             Self::RestartRequest => state_dir.join("restart.json"),
+            Self::TemporaryScaleUps => state_dir.join("scale-ups.json"),
             Self::StoreImport => state_dir.join("store-import.json"),
             Self::LaunchDigest => runtime_dir.join("launch-digest.json"),
             Self::PendingRoutes => runtime_dir.join("pending-routes.json"),

@@ -227,7 +227,8 @@ reasons! {
     EngineHung = "engine_hung",
         "wait for the restart; if this happens again, check the engine's log and its disk";
     /// The engine's configuration has changed in a way that requires a restart.
-    EngineRestartNeeded = "engine_restart_needed", "run forest-agent restart when convenient";
+    EngineRestartNeeded = "engine_restart_needed",
+        "run morpheus restart FOREST, or forest-agent restart on the node, when convenient";
     /// The engine is logging at an excessive rate.
     EngineLogFlood = "engine_log_flood",
         "check the engine's log; its size is limited, so the oldest lines have been dropped";

@@ -15,6 +15,7 @@
 //! - [`membership`] plans membership changes, and [`join_marker`] records how this node joined.
 //! - [`store_identity`] verifies that the store belongs to this node.
 //! - [`reload`] makes a running server load a new list of peers.
+//! - [`planned_restart`] moves memory streams before a restart, and waits for the replicas afterwards.
 //! - [`restart_order`] decides when an engine may be restarted to recover its store.
 //! - [`health_fanout`] collects the health of all agents.
 //! - [`leave`] removes a node without data loss, and [`rescue`] restores a quorum that was lost with dead nodes.
@@ -35,6 +36,7 @@ pub mod leader_transfer;
 pub mod leave;
 pub mod membership;
 pub mod observe;
+pub mod planned_restart;
 pub mod reload;
 pub mod replica_restore;
 pub mod rescue;

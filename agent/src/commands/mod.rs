@@ -174,7 +174,11 @@ pub fn run(cli: &AgentCli, environment: &ProcessEnv) -> ExitCode {
         AgentCliSubcommand::Restart { wait, downgrade, safety, common, .. } => restart::run(
             &settings,
             common,
-            ControlRequest::Restart { timeout: *wait, downgrade: *downgrade },
+            ControlRequest::Restart {
+                timeout: *wait,
+                downgrade: *downgrade,
+                accept_data_loss: safety.accept_data_loss,
+            },
             *safety,
         ),
         AgentCliSubcommand::Promote { wait, common } => promote::run(&settings, common, *wait),

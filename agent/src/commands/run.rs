@@ -19,6 +19,7 @@ use super::{AgentCliCommandError, CommandResult, ProcessEnv};
 use crate::atomic_file::{allow_traversal, create_trusted_dir};
 use crate::cli::CommonArgs;
 use crate::cluster::health_fanout::NatsHealthReportExchange;
+use crate::cluster::planned_restart::PlannedRestartCoordinator;
 use crate::cluster::replica_restore::ReplicaCountRestorer;
 use crate::cluster::{client_gate, store_identity, witness};
 use crate::config::AgentSettings;
@@ -165,19 +166,7 @@ async fn serve(
     let (snapshots, snapshot_rx) = watch::channel(Arc::new(initial_snapshot(&settings)));
     let proxy = start_client_proxy(&settings, &snapshot_rx, &stop)?;
     let versions = BinaryVersionCache::default();
-    let mut engine_hook = store_identity::engine_pre_start_hook(&settings, &versions);
-    if let Some(proxy) = &proxy {
-        // The new engine may need to listen on the proxy's port itself.
-        let release = proxy.release_handle();
-        engine_hook = engine_hook.preceded_by(move || release.release_blocking());
-    }
-    let supervise = |name, hook| factory.supervise_with_hook(Some(hook), name, SupervisorLimits::default());
-    let children = ChildSupervisors {
-        engine: supervise("engine", engine_hook),
-        witness: supervise("witness", downgrade_guard::witness_downgrade_hook(&settings, &versions)),
-        admin_server: supervise("admin-server", versions.supported_version_hook()),
-        ingress: supervise("ingress", versions.supported_version_hook()),
-    };
+    let children = start_supervisors(&settings, &factory, &versions, proxy.as_ref());
     let cache = RegistryCache::new(&settings);
     let (failover_tx, failover_rx) = watch::channel(NimsforestFailoverStatus::default());
     let mut observed =
@@ -193,6 +182,9 @@ async fn serve(
     let health_responder_task = tokio::spawn(health_fanout.clone().serve_requests());
     let (events, background_events) = mpsc::unbounded_channel();
     let (streams, stream_health, stream_task) = watch_streams(&settings, &observed_rx, &snapshot_rx, events);
+    let restarts =
+        PlannedRestartCoordinator::new(Arc::clone(&settings), observed_rx.clone(), streams.clone());
+    let scale_up_task = tokio::spawn(restarts.clone().restore_replica_counts());
     let server = HealthServer::start(
         settings.listen.health,
         snapshot_rx.clone(),
@@ -219,7 +211,8 @@ async fn serve(
         RegistryWatcher::start(&settings).map_err(|err| AgentCliCommandError::new(Reason::NoThread, err))?;
     let (desired_tx, desired_runs) = mpsc::unbounded_channel();
     let step_deps = environment.step_deps(cache, &versions);
-    let (steps, registrar) = steps::for_daemon(&settings, step_deps, &desired_tx, streams.clone());
+    let (steps, registrar) =
+        steps::for_daemon(&settings, step_deps, &desired_tx, streams.clone(), restarts.clone());
     let client_gate_task =
         tokio::spawn(client_gate::run_client_gate(Arc::clone(&settings), shared_observed_rx.clone()));
     let failover = controller::run_failover_controller(
@@ -238,6 +231,7 @@ async fn serve(
         signal_requests: weak_signal_tx,
         registrar: registrar.clone(),
         forest_health: Arc::new(health_fanout),
+        restarts,
     }));
     let reload_check = reload_check(common.config.clone(), environment.executable.clone());
     let shutdown_requests = ShutdownRequests::new(signal_requests, reload_check);
@@ -259,6 +253,7 @@ async fn serve(
     failover_task.abort();
     health_responder_task.abort();
     stream_task.abort();
+    scale_up_task.abort();
     stop.cancel();
     server.wait_until_stopped().await;
     // The task exits by itself after the cancellation.
@@ -294,6 +289,28 @@ fn watch_streams(
     };
     let task = tokio::spawn(futures::future::join(monitor, restorer.run()).map(drop));
     (gatherer, health_rx, task)
+}
+
+/// Starts the supervisors of the child processes, each with its checks before a start.
+fn start_supervisors(
+    settings: &Arc<AgentSettings>,
+    factory: &SupervisorFactory,
+    versions: &BinaryVersionCache,
+    proxy: Option<&NimsforestClientTcpProxy>,
+) -> ChildSupervisors {
+    let mut engine_hook = store_identity::engine_pre_start_hook(settings, versions);
+    if let Some(proxy) = proxy {
+        // The new engine may need to listen on the proxy's port itself.
+        let release = proxy.release_handle();
+        engine_hook = engine_hook.preceded_by(move || release.release_blocking());
+    }
+    let supervise = |name, hook| factory.supervise_with_hook(Some(hook), name, SupervisorLimits::default());
+    ChildSupervisors {
+        engine: supervise("engine", engine_hook),
+        witness: supervise("witness", downgrade_guard::witness_downgrade_hook(settings, versions)),
+        admin_server: supervise("admin-server", versions.supported_version_hook()),
+        ingress: supervise("ingress", versions.supported_version_hook()),
+    }
 }
 
 /// Starts the client proxy if the engine does not listen on `listen.client` itself.

@@ -148,7 +148,12 @@ impl NodeBinariesUpgradeCommand<'_> {
             self.reload_or_roll_back(replaced.as_ref()).await?;
         }
         let engine = engine.map(|engine| engine.sha256);
-        let request = ControlRequest::FinishUpgrade { engine, timeout: args.wait, downgrade: args.downgrade };
+        let request = ControlRequest::FinishUpgrade {
+            engine,
+            timeout: args.wait,
+            downgrade: args.downgrade,
+            accept_data_loss: args.safety.accept_data_loss,
+        };
         Ok(call_daemon(self.settings, request).await?.into_report()?)
     }
 

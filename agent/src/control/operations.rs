@@ -22,6 +22,7 @@ use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::{Instant, sleep_until};
 
 use super::protocol::{ControlProgress, ControlReply, ControlRequest};
+use crate::cluster::planned_restart::PlannedRestartCoordinator;
 use crate::config::AgentSettings;
 use crate::fault::Fault;
 use crate::health::{ForestHealthSource, HttpCallerTrustLevel, build_report};
@@ -30,6 +31,7 @@ use crate::signals::StopOrReloadSignal;
 use crate::steps::{NodeRegistrar, run_blocking};
 
 pub use leave::already_left;
+use restart::EngineRestartOptions;
 
 /// Remedy for an operation that timed out waiting for the node.
 const STATUS_REMEDY: &str = "run `forest-agent status` for details";
@@ -48,6 +50,7 @@ pub struct DaemonHandles {
     /// The reconciler's registry client, so that the daemon's registry updates share one queue.
     pub registrar: NodeRegistrar,
     pub forest_health: Arc<dyn ForestHealthSource>,
+    pub restarts: PlannedRestartCoordinator,
 }
 
 /// The work for one request.
@@ -79,17 +82,20 @@ impl ControlOperation {
             ControlRequest::Leave { force } => self.leave(force).await,
             ControlRequest::AwaitLeave { request_id } => self.wait_for_leave(&request_id).await,
             ControlRequest::Rejoin { is_resumed } => self.rejoin(is_resumed).await,
-            ControlRequest::Restart { timeout, downgrade } => {
-                self.restart(timeout, downgrade).await.map(Into::into)
-            }
+            ControlRequest::Restart { timeout, downgrade, accept_data_loss } => self
+                .restart(EngineRestartOptions { timeout, downgrade, accept_data_loss })
+                .await
+                .map(Into::into),
             ControlRequest::AwaitHealthyEngine { timeout, must_be_active } => {
-                self.wait_for_healthy_engine(Instant::now() + timeout, must_be_active).await.map(Into::into)
+                self.finish_restart(timeout, must_be_active).await.map(Into::into)
             }
             ControlRequest::AcceptEmptyStore { timeout } => self.accept_empty_store(timeout).await,
             ControlRequest::MarkStoreLossReported => self.mark_store_loss_reported().await,
             ControlRequest::AcceptDowngrade { binary } => self.accept_downgrade(binary).await,
-            ControlRequest::FinishUpgrade { engine: Some(sha256), timeout, downgrade } => {
-                self.switch_engine(sha256, timeout, downgrade).await.map(Into::into)
+            ControlRequest::FinishUpgrade { engine: Some(sha256), timeout, downgrade, accept_data_loss } => {
+                self.switch_engine(sha256, EngineRestartOptions { timeout, downgrade, accept_data_loss })
+                    .await
+                    .map(Into::into)
             }
             ControlRequest::FinishUpgrade { engine: None, .. } => {
                 Ok(self.wait_for_engine_adoption().await.into())

@@ -46,10 +46,16 @@ pub enum ControlRequest {
     /// Readmits this node after it has left or was removed. `is_resumed` is set if an earlier daemon found the node
     /// removed and may have readmitted it already.
     Rejoin { is_resumed: bool },
-    /// Restarts the engine, and returns the health report once the new process is healthy.
-    Restart { timeout: Duration, downgrade: bool },
-    /// Waits until no restart is pending and the engine is healthy. With `must_be_active`, it must be NimsForest
-    /// rather than a standby server.
+    /// Restarts the engine, and returns the health report once the new process is healthy and its replicas have caught
+    /// up. With `accept_data_loss`, it restarts even if memory streams cannot be moved or other replicas are behind.
+    Restart {
+        timeout: Duration,
+        downgrade: bool,
+        #[serde(default)]
+        accept_data_loss: bool,
+    },
+    /// Waits until no restart is pending, the engine is healthy and its replicas have caught up. With `must_be_active`,
+    /// it must be NimsForest rather than a standby server.
     AwaitHealthyEngine { timeout: Duration, must_be_active: bool },
     /// Accepts the loss of this node's store, and starts the engine with an empty one.
     AcceptEmptyStore { timeout: Duration },
@@ -58,7 +64,13 @@ pub enum ControlRequest {
     /// Allows the older server `binary` to run on this node's store, if it can read every stream.
     AcceptDowngrade { binary: PathBuf },
     /// Puts the engine binary with the digest `engine` into service, if there is one, and returns the health report.
-    FinishUpgrade { engine: Option<Sha256>, timeout: Duration, downgrade: bool },
+    FinishUpgrade {
+        engine: Option<Sha256>,
+        timeout: Duration,
+        downgrade: bool,
+        #[serde(default)]
+        accept_data_loss: bool,
+    },
     /// Moves NimsForest to this node.
     Promote { timeout: Duration },
     /// Waits until this node can receive imported streams, after `import-store` has moved the old store aside.

@@ -20,13 +20,15 @@ use tokio::task::JoinHandle;
 use super::protocol::{ControlConnection, ControlProgress, DaemonMessage};
 use super::*;
 use crate::cluster::leave::request::{LeaveRequestFile, NodeLeaveRequest, NodeLeaveStatus};
+use crate::cluster::planned_restart::PlannedRestartCoordinator;
 use crate::config::AgentSettings;
 use crate::fault::Fault;
 use crate::health::{ForestHealthSource, NodeHealth, test_snapshot};
-use crate::node::NodeStatusSnapshot;
+use crate::node::{NodeStatusSnapshot, ObservedNodeState};
 use crate::removal_marker::RemovalMarker;
 use crate::signals::StopOrReloadSignal;
 use crate::steps::NodeRegistrar;
+use crate::stream_inventory::StreamInventoryGatherer;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// A request that waits for the socket to appear. The test snapshot is healthy, so it returns at once.
@@ -52,6 +54,9 @@ impl TestDaemon {
     async fn start(settings: &Arc<AgentSettings>) -> Self {
         let (snapshots, snapshot_rx) = watch::channel(Arc::new(test_snapshot(std::time::Instant::now())));
         let signals = mpsc::unbounded_channel();
+        let observed = watch::channel(ObservedNodeState::default()).1;
+        let streams =
+            StreamInventoryGatherer::new(Arc::clone(settings), observed.clone(), snapshot_rx.clone());
         let handles = DaemonHandles {
             settings: Arc::clone(settings),
             process_id: rand::random::<u64>().to_string().leak(),
@@ -60,6 +65,7 @@ impl TestDaemon {
             signal_requests: signals.0.downgrade(),
             registrar: NodeRegistrar::new(Arc::clone(settings), RegistryTimeouts::default()),
             forest_health: Arc::new(EmptyForest),
+            restarts: PlannedRestartCoordinator::new(Arc::clone(settings), observed, streams),
         };
         let server = tokio::spawn(serve(handles.clone()));
         request(settings, AWAIT_DAEMON).await.unwrap();
@@ -255,6 +261,7 @@ async fn restart_of_a_removed_node_fails_without_waiting_for_an_engine() {
     let (_dir, settings) = node_settings();
     let _daemon = TestDaemon::start(&settings).await;
     RemovalMarker::new(&settings).record("2026-11-22T20:16:55Z").unwrap();
-    let restart = ControlRequest::Restart { timeout: 10 * TIMEOUT, downgrade: false };
+    let restart =
+        ControlRequest::Restart { timeout: 10 * TIMEOUT, downgrade: false, accept_data_loss: false };
     assert_eq!(request(&settings, restart).await.unwrap_err().reason, Reason::Removed);
 }

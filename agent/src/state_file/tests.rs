@@ -71,6 +71,10 @@ fn agent_state_files_round_trip_through_the_json_of_the_current_format_version()
         r#"{"forest_id":"grove","node_id":"grove-node-1","request":"fcdca58d18917963","force":false,"state":"refused","reason":"leave_last_node","message":"grove-node-1 is the forest's only node","pinned":{},"moved":[],"scaled_down":[],"lost":[],"evacuated":false}"#,
     );
     assert_round_trip::<EngineRestartRequest>("restart.json", r#"{"engine":750,"witness":null}"#);
+    assert_round_trip::<crate::cluster::planned_restart::TemporaryScaleUps>(
+        "scale-ups.json",
+        r#"{"entries":[{"stream":"CACHE","consumer":null,"original":1,"raised_to":2}]}"#,
+    );
     assert_round_trip::<StoreImportJournal>(
         "store-import.json",
         r#"{"forest_id":"grove","node_id":"grove-node-1","started_at":"2026-11-22T20:16:55Z","finished_at":null,"stage":"reading","old_store_path":"","streams":[],"left_behind":["old"]}"#,

@@ -12,6 +12,7 @@ use super::blocking::run_blocking;
 use super::secrets::SecretsStore;
 use super::server_binary::AuxiliaryServerBinary;
 use crate::cluster::join_marker::JoinMarkerFile;
+use crate::cluster::planned_restart::PlannedRestartCoordinator;
 use crate::config::AgentSettings;
 use crate::engine::certificate::NodeCertificateIssuer;
 use crate::engine::nimsforest::standby::EmbeddedNatsVersionResolver;
@@ -54,6 +55,8 @@ pub struct EngineReconcileStep {
     supervisor_tx: DesiredRunSender,
     downgrade_guard: StoreDowngradeGuard,
     versions: BinaryVersionCache,
+    /// `None` in a command that only checks.
+    restarts: Option<PlannedRestartCoordinator>,
     state: Arc<Mutex<EngineReconcileState>>,
 }
 
@@ -79,7 +82,19 @@ impl EngineReconcileStep {
             supervisor_tx,
             downgrade_guard,
             versions,
+            restarts: None,
             state: Arc::default(),
+        }
+    }
+
+    /// Makes the step protect streams and consumers during the restarts that it decides on itself.
+    pub fn with_restart_coordinator(self, restarts: Option<PlannedRestartCoordinator>) -> Self {
+        Self { restarts, ..self }
+    }
+
+    async fn prepare_restart(&self) {
+        if let Some(restarts) = &self.restarts {
+            restarts.prepare_unattended().await;
         }
     }
 

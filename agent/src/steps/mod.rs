@@ -25,6 +25,7 @@ use std::sync::Arc;
 use forest_core::registry::RegistryTimeouts;
 use sha2::{Digest, Sha256};
 
+use crate::cluster::planned_restart::PlannedRestartCoordinator;
 use crate::config::AgentSettings;
 use crate::engine::certificate::NodeCertificateIssuer;
 use crate::engine::configured_engine;
@@ -75,9 +76,18 @@ pub fn for_daemon(
     deps: ReconcileStepDeps<'_>,
     supervisor_tx: &DesiredRunSender,
     streams: StreamInventoryGatherer,
+    restarts: PlannedRestartCoordinator,
 ) -> (OrderedSteps, NodeRegistrar) {
     let address = NodeAddressSelectionStep::new(settings, deps.registry_cache.registry().as_deref());
-    build_steps(settings, deps, supervisor_tx, address, BinaryDownloadStep::new(settings), Some(streams))
+    build_steps(
+        settings,
+        deps,
+        supervisor_tx,
+        address,
+        BinaryDownloadStep::new(settings),
+        Some(streams),
+        Some(restarts),
+    )
 }
 
 /// Builds all reconcile steps for a command that checks only once. These steps do not wait, and assume that the share
@@ -85,15 +95,8 @@ pub fn for_daemon(
 pub fn for_one_shot_check(settings: &Arc<AgentSettings>, deps: ReconcileStepDeps<'_>) -> OrderedSteps {
     let address = NodeAddressSelectionStep::one_shot(settings, deps.registry_cache.registry().as_deref());
     let closed_tx = tokio::sync::mpsc::unbounded_channel().0;
-    build_steps(
-        settings,
-        deps,
-        &closed_tx,
-        address,
-        BinaryDownloadStep::new(settings).assume_share_mounted(),
-        None,
-    )
-    .0
+    let binaries = BinaryDownloadStep::new(settings).assume_share_mounted();
+    build_steps(settings, deps, &closed_tx, address, binaries, None, None).0
 }
 
 fn build_steps(
@@ -103,6 +106,7 @@ fn build_steps(
     address: NodeAddressSelectionStep,
     binaries: BinaryDownloadStep,
     streams: Option<StreamInventoryGatherer>,
+    restarts: Option<PlannedRestartCoordinator>,
 ) -> (OrderedSteps, NodeRegistrar) {
     let ReconcileStepDeps { timeouts, registry_cache, search_path, versions, share_socket } = deps;
     let registrar = NodeRegistrar::new(Arc::clone(settings), timeouts);
@@ -129,7 +133,8 @@ fn build_steps(
         stores(),
         supervisor_tx.clone(),
         versions,
-    );
+    )
+    .with_restart_coordinator(restarts);
     let ingress = IngressServerReconcileStep::new(
         Arc::clone(settings),
         auxiliary_binary,

@@ -107,7 +107,7 @@ impl StreamInventoryGatherer {
     }
 
     /// Connects to the local server as a client of the forest's own account.
-    pub(super) async fn connect(&self) -> Result<NatsClient, NatsServerRequestError> {
+    pub async fn connect(&self) -> Result<NatsClient, NatsServerRequestError> {
         // NimsForest listens on a random port.
         let address =
             self.snapshots.borrow().proxy_target.map_or(self.settings.listen.client, |target| target.address);

@@ -15,6 +15,7 @@ mod open;
 mod plant;
 mod promote;
 mod repair;
+mod restart;
 mod rotate;
 pub mod schema;
 mod shrink;
@@ -67,6 +68,8 @@ pub enum Command {
     Repair(repair::RepairForestArgs),
     /// Permanently remove nodes from a forest, after moving their stream replicas to other nodes
     Shrink(shrink::ShrinkForestArgs),
+    /// Restart the engines of a forest, one node at a time and without losing data
+    Restart(restart::RestartEnginesArgs),
     /// Upgrade forest-agent or nats-server, one node at a time
     Upgrade(upgrade::UpgradeArgs),
     /// List or set the environment variables of a forest's engines
@@ -140,6 +143,7 @@ pub async fn run(cli: Cli, env: &EnvironmentVariables, ui: &Ui) -> Result<CliCom
             Err(CliError::usage(message))
         }
         Command::Upgrade(args) => run_on_forest(&args.forest, &args, cx).await,
+        Command::Restart(args) => run_on_forest(&args.forest, &args, cx).await,
         Command::RotateSecrets(args) => run_on_forest(&args.forest, &args, cx).await,
         Command::Env(args) => run_on_forest(&args.forest, &args, cx).await,
         Command::Shrink(args) => run_on_forest(&args.forest, &args, cx).await,

@@ -38,7 +38,7 @@ pub struct RepairForestArgs {
     /// Average CPU load, in percent, above which the final report calls the load high
     #[arg(long, value_name = "PERCENT", default_value_t = DEFAULT_CPU_THRESHOLD, value_parser = parse_percent)]
     pub threshold: f64,
-    /// How long to wait until no node fails its health checks
+    /// How long to wait until no node fails its health checks, and then until the replicas have caught up
     #[command(flatten)]
     pub timeout: TimeoutArg,
     /// Binaries for recreated nodes, if the forest's own are no longer available
@@ -83,7 +83,10 @@ impl ExistingForestCommand for RepairForestArgs {
             // The original failure is more useful than the failure to probe the forest afterwards.
             Some(error) => operation.probe_load().await.map_err(|_| error.clone())?,
         };
-        let error = error.or_else(|| unhealthy_node_error(&report));
+        let error = match error.or_else(|| unhealthy_node_error(&report)) {
+            None => wait_for_replicas(&operation, &report).await.err(),
+            error => error,
+        };
         let data_safety = match error {
             None => guard.compare(&forest, cx.ui).await,
             Some(_) => guard.report_without_comparison(),
@@ -138,6 +141,28 @@ async fn wait_for_recovery<P: MachineProvisioning + ProviderExtras>(
             _ => return Ok(report),
         }
         poller.pause().await;
+    }
+}
+
+/// Waits until the replicas on the responding nodes have caught up, because the forest does not survive the next
+/// failure before that. If the streams cannot be read, as without ssh access, the repair is still complete.
+async fn wait_for_replicas<P: NodeAccess + MachineProvisioning + ProviderExtras>(
+    operation: &GrowOrRepairContext<'_, P>,
+    report: &GrowCommandReport,
+) -> Result<(), CliError> {
+    let forest = ForestWithNodeAddresses::locate_live(operation.provider, operation.forest).await?;
+    let responding = report.nodes.iter().filter(|node| node.health.is_some());
+    let nodes: Vec<NodeId> = responding.filter_map(|node| node.node_id.parse().ok()).collect();
+    let mut progress = operation.progress(resume_command(operation.forest));
+    let timeout = operation.timeout.unwrap_or(P::RESTART_TIMEOUT);
+    match forest.wait_for_replicas(&nodes, timeout, &mut progress).await {
+        Err(error) if error.reason != Reason::ReplicasBehind => {
+            operation
+                .ui
+                .print_info(&format!("could not check that the replicas have caught up: {}", error.message));
+            Ok(())
+        }
+        result => result,
     }
 }
 

@@ -44,7 +44,7 @@ const CONFIG_FILE_SCHEMAS: &[NamedSchema] = &[
 const OUTPUT_SCHEMAS: &[NamedSchema] = &[
     output::<MultiNodeCommandReport>(
         "action",
-        "morpheus plant, shrink, replace, upgrade, promote, rotate-secrets, teardown",
+        "morpheus plant, shrink, replace, restart, upgrade, promote, rotate-secrets, teardown",
     ),
     output::<CompletionsOutput>("completions", "morpheus completions, forest-agent completions"),
     output::<config::ConfigValueOutput<'_>>("config-get", "morpheus config get"),

@@ -115,6 +115,10 @@ impl UpgradeArgs {
             if matches!(error.reason, Reason::DataAtRisk | Reason::DataRegression) {
                 return Some(CliError::new(error.reason, format!("{}; {remaining} not upgraded", error.message)));
             }
+            if matches!(error.reason, Reason::MemoryStateNotMoved | Reason::ReplicasBehind) {
+                let message = format!("{}; {remaining} not upgraded\nnext: {}", error.message, error.reason.remedy());
+                return Some(CliError::new(error.reason, message));
+            }
             if error.reason == Reason::StateFormat {
                 // The node is still running. It was skipped by the initial check, or its state changed afterwards.
                 let message = format!(

@@ -75,8 +75,7 @@ pub fn restart_instructions(
 ) -> String {
     let unknown = values.iter().filter(|(name, _)| !launch_options.secrets.contains(name));
     let unknown: Vec<&str> = unknown.map(|(name, _)| name.as_str()).collect();
-    let advice =
-        "the new values take effect when an engine restarts; run `forest-agent restart` on each node";
+    let advice = "the new values take effect when an engine restarts; run `morpheus restart`";
     if unknown.is_empty() {
         return advice.to_owned();
     }

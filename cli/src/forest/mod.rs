@@ -2,6 +2,7 @@
 
 pub mod agent_exec;
 pub mod artifacts;
+mod catch_up;
 pub mod cost;
 pub(crate) mod data_guard;
 pub(crate) mod discovery;
@@ -22,6 +23,7 @@ pub mod readiness;
 pub mod record;
 pub(crate) mod remote_shell;
 pub mod report;
+mod restart;
 pub mod rotation;
 pub(crate) mod server_download;
 pub(crate) mod shrink;

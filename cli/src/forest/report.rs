@@ -153,7 +153,7 @@ pub(super) fn unreachable_node_remedy(forest: &str, node: &str) -> String {
 #[derive(Debug, Clone, PartialEq, Serialize, JsonSchema)]
 pub struct MultiNodeCommandReport {
     pub forest_id: String,
-    #[schemars(extend("enum" = ["plant", "shrink", "replace", "upgrade", "promote", "rotate-secrets", "teardown"]))]
+    #[schemars(extend("enum" = ["plant", "shrink", "replace", "restart", "upgrade", "promote", "rotate-secrets", "teardown"]))]
     pub action: &'static str,
     /// The nodes that the command acted on.
     pub nodes: Vec<PerNodeCommandResult>,

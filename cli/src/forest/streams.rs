@@ -16,6 +16,7 @@ use super::probe::{NodeProbeAddress, NodeProbeHttpClient, NodeProbeResult};
 use super::provider::NodeAccess;
 use crate::error::CliError;
 use crate::ui::Ui;
+use crate::ui::progress::ProgressReporter;
 
 /// Timeout for one agent command, including the ssh connection.
 const AGENT_COMMAND_TIMEOUT: Duration = Duration::from_secs(20);
@@ -42,7 +43,7 @@ impl<P: NodeAccess> ForestWithNodeAddresses<'_, P> {
         let (node, health) = StreamHealthReport::select(reports(probes))?;
         if health.problems.iter().any(|problem| !problem.is_notice() && problem.names.is_empty())
             && let Ok(node) = node.parse()
-            && let Ok(report) = self.query_agent::<HealthReport>(&node, "status", ui).await
+            && let Ok(report) = self.query_agent::<HealthReport>(&node, "status", &mut ui.progress()).await
             && let Some(named) = report.jetstream.and_then(|usage| usage.stream_health)
         {
             return Some(named);
@@ -59,20 +60,21 @@ impl<P: NodeAccess> ForestWithNodeAddresses<'_, P> {
         probes: &[NodeProbeResult],
         ui: &Ui,
     ) -> Result<StreamInventory, CliError> {
-        let fetch = async |target: &NodeProbeAddress| self.query_agent(&target.node, "streams", ui).await;
+        let fetch = async |target: &NodeProbeAddress| {
+            self.query_agent(&target.node, "streams", &mut ui.progress()).await
+        };
         best_inventory(self.record.id.as_str(), probes, fetch).await
     }
 
-    async fn query_agent<T: DeserializeOwned>(
+    /// Runs a read-only agent command on `node`, with a timeout.
+    pub(super) async fn query_agent<T: DeserializeOwned>(
         &self,
         node: &NodeId,
         command: &str,
-        ui: &Ui,
+        progress: &mut ProgressReporter,
     ) -> Result<T, CliError> {
-        let mut progress = ui.progress();
         let result =
-            tokio::time::timeout(AGENT_COMMAND_TIMEOUT, self.exec(node, &[command], node, &mut progress))
-                .await;
+            tokio::time::timeout(AGENT_COMMAND_TIMEOUT, self.exec(node, &[command], node, progress)).await;
         result.unwrap_or_else(|_| {
             let message = format!(
                 "`forest-agent {command}` on {node} timed out after {} s; run `morpheus logs {} {node}`",

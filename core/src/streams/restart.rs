@@ -40,7 +40,7 @@ impl InventoryConsumer {
     /// key-value watcher, tracks the position itself and creates a new consumer after a restart.
     #[must_use]
     pub fn has_position_to_keep(&self) -> bool {
-        self.settings.is_some_and(|settings| settings.durable || settings.expects_acks)
+        self.settings.is_some_and(|settings| !settings.is_transient())
     }
 }
 
@@ -117,7 +117,7 @@ impl ReplicaCatchUpTracker {
         for stream in &inventory.streams {
             pending.extend(self.observe_group(&stream.name, &stream.replication));
             for consumer in &stream.consumers {
-                let name = format!("{} > {}", stream.name, consumer.name);
+                let name = group_name(&stream.name, Some(&consumer.name));
                 pending.extend(self.observe_group(&name, &consumer.replication));
             }
         }
@@ -129,6 +129,12 @@ impl ReplicaCatchUpTracker {
         });
         pending.extend(unread.map(|unread| format!("all on {} ({})", unread.node_id, unread.error)));
         pending
+    }
+
+    /// Returns whether the awaited replica of `stream`, or of its `consumer`, on `node` has caught up.
+    #[must_use]
+    pub fn has_caught_up(&self, stream: &str, consumer: Option<&str>, node: &str) -> bool {
+        self.caught_up.contains(&(group_name(stream, consumer), node.to_owned()))
     }
 
     fn is_awaited_node(&self, node: &str) -> bool {
@@ -176,6 +182,11 @@ impl ReplicaCatchUpTracker {
         }
         pending
     }
+}
+
+/// Names a stream or a consumer as nats-server does in its log.
+fn group_name(stream: &str, consumer: Option<&str>) -> String {
+    consumer.map_or_else(|| stream.to_owned(), |consumer| format!("{stream} > {consumer}"))
 }
 
 impl InventoryReplica {

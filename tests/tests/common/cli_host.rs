@@ -33,7 +33,7 @@ impl LocalForestCliFixture {
         }
         // The default timeout of one minute is too short under load. Only a hang reaches this one.
         let has_timeout_flag =
-            ["plant", "grow", "repair", "replace", "rotate-secrets", "upgrade"].contains(&args[0]);
+            ["plant", "grow", "repair", "restart", "replace", "rotate-secrets", "upgrade"].contains(&args[0]);
         if has_timeout_flag && !args.contains(&"--timeout") {
             command.args(["--timeout", "5m"]);
         }

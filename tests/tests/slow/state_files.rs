@@ -44,6 +44,7 @@ const DAMAGE_CASES: &[(&[&str], ExpectedDamagedFileRecovery)] = &[
     (&["state/leave.json"], Tolerated),
     (&["state/store-import.json"], Tolerated),
     (&["state/restart.json"], Tolerated),
+    (&["state/scale-ups.json"], Tolerated),
     (&["state/events.json"], Tolerated),
     (&["state/log/engine.log"], Tolerated),
     (&["state/log/engine.position"], Tolerated),

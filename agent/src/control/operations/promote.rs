@@ -46,7 +46,19 @@ impl ControlOperation {
         if nodes < MIN_NODES_FOR_FAILOVER && report.role != NimsforestRole::Active {
             return Err(too_few_nodes_fault());
         }
-        let lease_stream = self.wait_until_promotable(start + CATCH_UP_TIMEOUT.min(timeout)).await?;
+        let (lease_stream, holder) =
+            self.wait_until_promotable(start + CATCH_UP_TIMEOUT.min(timeout)).await?;
+        if let Some(holder) = holder {
+            // The switchover restarts the holder's server. The `engine` step prepares the restart of this node's.
+            self.prepare_restart(&holder, timeout).await.map_err(|fault| {
+                fault.with_remedy(
+                    "fix the reported cause, or run `forest-agent restart --accept-data-loss` on that node",
+                )
+            })?;
+            self.note(format!(
+                "waiting for {holder} to finish its work in progress and release the leader lease"
+            ));
+        }
         let mut request = NimsforestSwitchoverRequest::new(&lease_stream, settings.node.as_str());
         let mut cause = None;
         loop {
@@ -67,17 +79,13 @@ impl ControlOperation {
     }
 
     /// Repeats [`check_promotable`] until it succeeds, can never succeed, or `deadline` has passed.
-    async fn wait_until_promotable(&mut self, deadline: Instant) -> Result<LeaderLeaseStreamClient, Fault> {
+    async fn wait_until_promotable(
+        &mut self,
+        deadline: Instant,
+    ) -> Result<(LeaderLeaseStreamClient, Option<String>), Fault> {
         loop {
             match check_promotable(&self.daemon.settings).await {
-                Ok((lease_stream, holder)) => {
-                    if let Some(holder) = holder {
-                        self.note(format!(
-                            "waiting for {holder} to finish its work in progress and release the leader lease"
-                        ));
-                    }
-                    return Ok(lease_stream);
-                }
+                Ok(promotable) => return Ok(promotable),
                 Err(fault) => {
                     if fault.reason == Reason::NotSupported || !self.wait_for_snapshot(deadline).await {
                         return Err(fault);

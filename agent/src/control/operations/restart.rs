@@ -1,5 +1,6 @@
-//! `Restart`: persists the request to restart the engine with the current configuration, and waits until the new
-//! process is healthy. The `engine` step drains the clients first. This is how a new engine binary is put into service.
+//! `Restart`: moves memory streams to other nodes, persists the request to restart the engine with the current
+//! configuration, and waits until the new process is healthy and its replicas have caught up. The `engine` step drains
+//! the clients first. This is how a new engine binary is put into service.
 
 use std::time::Duration;
 
@@ -18,13 +19,21 @@ use crate::fault::Fault;
 use crate::removal_marker::{RemovalMarker, removed_fault};
 use crate::steps;
 
+/// How an engine is restarted at the operator's request.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct EngineRestartOptions {
+    /// The limit of each stage: the preparation, the restart itself and the catch-up.
+    pub(super) timeout: Duration,
+    /// Whether the new server may be older than the one that wrote the store.
+    pub(super) downgrade: bool,
+    /// Whether the engine is restarted even if the preparation fails.
+    pub(super) accept_data_loss: bool,
+}
+
 impl ControlOperation {
     /// Restarts the engine, or follows the restart that is already pending.
-    pub(super) async fn restart(
-        &mut self,
-        timeout: Duration,
-        downgrade: bool,
-    ) -> Result<HealthReport, Fault> {
+    pub(super) async fn restart(&mut self, options: EngineRestartOptions) -> Result<HealthReport, Fault> {
+        let EngineRestartOptions { timeout, downgrade, accept_data_loss } = options;
         let deadline = Instant::now() + timeout;
         let removed_at = self.run_blocking(|settings| Ok(RemovalMarker::new(settings).removed_at())).await?;
         if let Some(removed_at) = removed_at {
@@ -36,12 +45,18 @@ impl ControlOperation {
         if !self.is_restart_pending().await? {
             let not_running =
                 || Fault::new(Reason::EngineStarting, "cannot restart the engine: it is not running");
-            let pid = previous.engine.pid.ok_or_else(not_running)?;
+            previous.engine.pid.ok_or_else(not_running)?;
             self.check_engine_can_start(downgrade).await?;
+            match self.prepare_restart(&previous.node_id, timeout).await {
+                Err(fault) if accept_data_loss => self.note(format!("restarting anyway: {}", fault.message)),
+                result => result?,
+            }
             if must_be_active && self.switch_over(timeout).await {
                 // The switchover started a new server here with the current configuration, which serves as the restart.
                 must_be_active = false;
             } else {
+                // The engine may have been replaced during the preparation.
+                let pid = self.report().engine.pid.ok_or_else(not_running)?;
                 let request = EngineRestartRequest { engine: pid, witness: None };
                 self.run_blocking(move |settings| RestartRequestFile::new(settings).write(&request)).await?;
                 self.wake_reconciler();
@@ -49,7 +64,25 @@ impl ControlOperation {
             }
         }
         self.acknowledge(ControlRequest::AwaitHealthyEngine { timeout, must_be_active });
-        self.wait_for_healthy_engine(deadline, must_be_active).await
+        self.finish_restart(timeout, must_be_active).await
+    }
+
+    /// Moves the memory streams and consumers off `node`, and waits until the other replicas have caught up.
+    pub(super) async fn prepare_restart(&mut self, node: &str, timeout: Duration) -> Result<(), Fault> {
+        let restarts = self.daemon.restarts.clone();
+        restarts.prepare(node, timeout, |note| self.note(note)).await
+    }
+
+    /// Waits until the restarted engine is healthy, and then until its replicas have caught up.
+    pub(super) async fn finish_restart(
+        &mut self,
+        timeout: Duration,
+        must_be_active: bool,
+    ) -> Result<HealthReport, Fault> {
+        let report = self.wait_for_healthy_engine(Instant::now() + timeout, must_be_active).await?;
+        let restarts = self.daemon.restarts.clone();
+        restarts.wait_for_replicas(timeout, |note| self.note(note)).await?;
+        Ok(report)
     }
 
     async fn is_restart_pending(&self) -> Result<bool, Fault> {

@@ -9,7 +9,7 @@ use forest_core::health::{HealthCheckName, HealthReport, NimsforestRole};
 use forest_core::reason::Reason;
 use tokio::time::Instant;
 
-use super::ControlOperation;
+use super::{ControlOperation, EngineRestartOptions};
 use crate::control::protocol::{ControlReply, ControlRequest, RELOAD_TIMEOUT};
 use crate::engine::binary::{BinaryInspectionResult, BinaryInspector};
 use crate::engine::store::downgrade_guard::StoreDowngradeGuard;
@@ -75,20 +75,18 @@ impl ControlOperation {
     pub(super) async fn switch_engine(
         &mut self,
         sha256: Sha256,
-        timeout: Duration,
-        downgrade: bool,
+        options: EngineRestartOptions,
     ) -> Result<HealthReport, Fault> {
-        let deadline = Instant::now() + timeout;
-        self.wait_for_engine_binary(sha256, timeout).await?;
+        self.wait_for_engine_binary(sha256, options.timeout).await?;
         let report = self.wait_for_engine_adoption().await;
         let running_binary = report.engine.pid.and_then(|pid| fs::read_link(format!("/proc/{pid}/exe")).ok());
         let is_new_binary_running = running_binary.is_some()
             && running_binary == self.daemon.settings.engine.binary.canonicalize().ok();
         // A standby node does not run the NimsForest binary until it becomes active.
         if is_new_binary_running || report.role == NimsforestRole::Standby {
-            return self.wait_for_healthy_engine(deadline, report.role == NimsforestRole::Active).await;
+            return self.finish_restart(options.timeout, report.role == NimsforestRole::Active).await;
         }
-        self.restart(timeout, downgrade).await
+        self.restart(options).await
     }
 
     async fn wait_for_engine_binary(&mut self, sha256: Sha256, timeout: Duration) -> Result<(), Fault> {

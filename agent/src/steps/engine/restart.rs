@@ -30,6 +30,8 @@ const WRITE_TEST_BYTES: usize = 1 << 20;
 /// Maximum wait for the restarted engine to become ready, before other nodes may restart theirs. It is longer than an
 /// election.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(45);
+/// Maximum wait for the restarted engine's replicas. The whole restart must end before its join slot expires.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -173,9 +175,21 @@ impl EngineReconcileStep {
         let use_lame_duck =
             matches!(hang_kind, NatsServerHangKind::StoreFailed | NatsServerHangKind::ApiUnreachable)
                 && observed.engine.runs_generated_config(&self.settings);
+        if hang_kind != NatsServerHangKind::ApiUnreachable {
+            self.prepare_restart().await;
+        }
         self.stop_process(pid, use_lame_duck).await;
         self.wait_until_restarted(pid, observed.cluster.view.reported_leader.is_some()).await;
         if holds_slot {
+            // The next node restarts as soon as the slot is free.
+            if let Some(restarts) = &self.restarts
+                && let Err(fault) = restarts.wait_for_replicas(CATCH_UP_TIMEOUT, drop).await
+            {
+                tracing::warn!(
+                    cause = fault.message,
+                    "releasing the restart slot before all replicas have caught up"
+                );
+            }
             let node = self.settings.node.clone();
             self.update_secrets(&observed.share, move |secrets| secrets.release_join_slot(&node)).await?;
         }

@@ -153,6 +153,7 @@ impl EngineReconcileStep {
             spec.write()
         })
         .await?;
+        self.prepare_restart().await;
         let to_fault =
             |err: NatsServerRequestError| Fault::new(Reason::NimsforestPreparingStore, err.to_string());
         let client =

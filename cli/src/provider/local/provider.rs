@@ -323,11 +323,7 @@ impl ProviderExtras for LocalForestProvider {
             }
         }
         let change = if has_no_new_names { "the changed values" } else { "the new variables" };
-        let first = record.members.first().map(|node| self.layout.node(forest, node));
-        let restart_hint = first.map_or_else(String::new, |node| {
-            format!(": {} restart --config {}", node.agent().display(), node.config().display())
-        });
-        Ok(format!("restart each engine to apply {change}{restart_hint}"))
+        Ok(format!("run `morpheus restart {forest}` to apply {change}"))
     }
 }
 

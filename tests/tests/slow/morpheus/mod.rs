@@ -7,6 +7,7 @@ mod every_object;
 mod interrupted;
 mod registry;
 mod replace;
+mod restart;
 mod rotation;
 mod route_tls;
 mod scenarios;

@@ -1,0 +1,129 @@
+//! Raises replica counts for a move and restores them. The original count is on disk before the request that changes
+//! it, and stays there until the server has accepted it again.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use forest_core::streams::scale_down::configured_replicas;
+use serde::{Deserialize, Serialize};
+
+use super::request_fault;
+use crate::config::AgentSettings;
+use crate::fault::Fault;
+use crate::nats::client::NatsClient;
+use crate::nats::error::{NatsApiErrorKind, NatsServerRequestError};
+use crate::state_file::{AgentStateFile, AgentStateFileContents, StateFileKind};
+
+/// The streams and consumers whose replica counts the agent has raised.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TemporaryScaleUps {
+    /// In the order of the first requests, so that a stream precedes its consumers.
+    entries: Vec<TemporaryScaleUp>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+struct TemporaryScaleUp {
+    stream: String,
+    /// `None` if the stream itself was scaled up.
+    consumer: Option<String>,
+    /// `num_replicas` as the user configured it: 1, or 0 for a consumer with the default.
+    original: usize,
+    /// The highest count that the agent requested.
+    raised_to: usize,
+}
+
+impl AgentStateFileContents for TemporaryScaleUps {
+    const KIND: StateFileKind = StateFileKind::TemporaryScaleUps;
+}
+
+/// The state file of temporary replica counts, and the requests that it records.
+#[derive(Debug)]
+pub(super) struct ScaleUpJournal {
+    file: AgentStateFile<TemporaryScaleUps>,
+    contents: TemporaryScaleUps,
+}
+
+impl ScaleUpJournal {
+    pub(super) fn new(settings: &AgentSettings) -> Self {
+        let file = AgentStateFile::<TemporaryScaleUps>::new(settings);
+        Self { contents: file.read().unwrap_or_default(), file }
+    }
+
+    /// Returns the streams for which a count must be restored, each with the consumers concerned. `None` stands for the
+    /// stream itself.
+    pub(super) fn streams(&self) -> BTreeMap<String, BTreeSet<Option<String>>> {
+        let mut streams = BTreeMap::<_, BTreeSet<_>>::new();
+        for entry in &self.contents.entries {
+            streams.entry(entry.stream.clone()).or_default().insert(entry.consumer.clone());
+        }
+        streams
+    }
+
+    /// Raises the replica count of `stream`, or of its `consumer`, to `count`.
+    pub(super) async fn scale_up(
+        &mut self,
+        nats: &NatsClient,
+        stream: &str,
+        consumer: Option<&str>,
+        count: usize,
+    ) -> Result<(), Fault> {
+        let mut config = nats.fetch_config(stream, consumer).await.map_err(|err| request_fault(&err))?;
+        let original = configured_replicas(&config);
+        let entries = &mut self.contents.entries;
+        match entries.iter_mut().find(|entry| entry.stream == stream && entry.consumer.as_deref() == consumer)
+        {
+            Some(entry) => entry.raised_to = entry.raised_to.max(count),
+            // The count has changed since the inventory was read.
+            None if original > 1 => return Ok(()),
+            None => entries.push(TemporaryScaleUp {
+                stream: stream.to_owned(),
+                consumer: consumer.map(str::to_owned),
+                original,
+                raised_to: count,
+            }),
+        }
+        self.save()?;
+        config["num_replicas"] = count.into();
+        nats.update_config(stream, consumer, &config).await.map_err(|err| request_fault(&err))
+    }
+
+    /// Restores the replica counts of `stream` and its consumers. A scale-down keeps the leader's replica.
+    ///
+    /// The stream comes first, which takes its consumers along. In the other order, a consumer could be left on a node
+    /// that the stream then leaves, and 2.12.8 would copy its position without the unacknowledged messages.
+    pub(super) async fn restore(&mut self, nats: &NatsClient, stream: &str) -> Result<(), Fault> {
+        for entry in &self.contents.entries {
+            if entry.stream == stream {
+                entry.restore(nats).await.map_err(|err| request_fault(&err))?;
+            }
+        }
+        self.contents.entries.retain(|entry| entry.stream != stream);
+        self.save()
+    }
+
+    /// Writes the file. This blocks, because a write on another thread could outlive a cancelled move and overtake the
+    /// next one.
+    fn save(&self) -> Result<(), Fault> {
+        if self.contents.entries.is_empty() { self.file.remove() } else { self.file.write(&self.contents) }
+    }
+}
+
+impl TemporaryScaleUp {
+    async fn restore(&self, nats: &NatsClient) -> Result<(), NatsServerRequestError> {
+        let consumer = self.consumer.as_deref();
+        let mut config = match nats.fetch_config(&self.stream, consumer).await {
+            Err(err)
+                if err.is(NatsApiErrorKind::StreamNotFound) || err.is(NatsApiErrorKind::ConsumerNotFound) =>
+            {
+                return Ok(());
+            }
+            result => result?,
+        };
+        // A higher count is a later decision of the user. The original one is sent even if the configuration has it,
+        // because the request that raises it may still be on its way.
+        if configured_replicas(&config) > self.raised_to {
+            return Ok(());
+        }
+        config["num_replicas"] = self.original.into();
+        nats.update_config(&self.stream, consumer, &config).await
+    }
+}

@@ -1,0 +1,270 @@
+//! Rolling restarts and upgrades keep memory streams, and continue only when the replicas have caught up.
+
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+
+use async_nats::jetstream::response::Response;
+use async_nats::jetstream::{consumer, stream};
+use forest_tests::client::{
+    BackgroundPublisher, BlockingJetStreamTestClient, create_stream_with_retry, publish_with_retry,
+};
+use forest_tests::wait::{wait_for_value, wait_until};
+use forest_tests::{http, nats};
+use futures::StreamExt as _;
+use serde_json::{Value, json};
+
+use crate::common::cli_host::{LocalForestCliFixture, kill_matching};
+use crate::common::schema::assert_matches_schema;
+use crate::common::streams::{assert_none_lost, create_orders_stream, replicated_stream_config};
+
+const MESSAGES: u64 = 20;
+/// The consumers of each stream that [`create_stream_with_consumers`] creates.
+const CONSUMERS: [&str; 2] = ["durable", "named"];
+
+fn plant(engine: PathBuf) -> (LocalForestCliFixture, BlockingJetStreamTestClient) {
+    let mut cli = LocalForestCliFixture::new();
+    cli.engine = engine;
+    cli.run_ok(&["plant", "local", "medium", "--name", "grove"]);
+    cli.wait_for_members("grove");
+    let client = BlockingJetStreamTestClient::connect(&cli.addresses("grove", 4222));
+    (cli, client)
+}
+
+fn memory_stream(name: &str, replicas: usize) -> stream::Config {
+    stream::Config { storage: stream::StorageType::Memory, ..replicated_stream_config(name, replicas) }
+}
+
+/// Sends a JetStream API request until it succeeds.
+fn request(client: &BlockingJetStreamTestClient, subject: &str, body: &Value) -> Value {
+    wait_until(&format!("{subject} succeeds"), || {
+        client.run(async |js| match js.request::<_, _, Response<Value>>(subject.to_owned(), body).await {
+            Ok(Response::Ok(response)) if response["error"].is_null() => Some(response),
+            _ => None,
+        })
+    })
+}
+
+/// Creates a stream with two one-replica memory consumers. Each has received seven messages, and has acknowledged all
+/// but the fifth.
+fn create_stream_with_consumers(client: &BlockingJetStreamTestClient, config: stream::Config) {
+    let name = config.name.clone();
+    let stream = client.run(async |js| {
+        let stream = create_stream_with_retry(&js, config).await;
+        for number in 0..MESSAGES {
+            publish_with_retry(&js, &format!("{name}.{}", CONSUMERS[usize::from(number % 2 == 0)]), "job")
+                .await;
+        }
+        stream
+    });
+    for consumer in CONSUMERS {
+        let mut config = json!({
+            "name": consumer, "filter_subject": format!("{name}.{consumer}"), "mem_storage": true,
+            "ack_policy": "explicit", "ack_wait": 3_600_000_000_000_u64, "inactive_threshold": 3_600_000_000_000_u64,
+        });
+        if consumer == "durable" {
+            config["durable_name"] = consumer.into();
+            config["num_replicas"] = 1.into();
+        }
+        request(
+            client,
+            &format!("CONSUMER.CREATE.{name}.{consumer}"),
+            &json!({"stream_name": name, "config": config}),
+        );
+        client.run(async |_| {
+            let consumer: consumer::PullConsumer = stream.get_consumer(consumer).await.unwrap();
+            let mut messages = consumer.batch().max_messages(7).messages().await.unwrap();
+            for number in 1..=7 {
+                let message = messages.next().await.unwrap().unwrap();
+                if number != 5 {
+                    message.double_ack().await.unwrap();
+                }
+            }
+        });
+    }
+}
+
+/// Returns a configuration without the annotations and empty defaults that depend on the server's version.
+fn user_config(info: &Value) -> Value {
+    let mut config = info["config"].as_object().unwrap().clone();
+    config.retain(|key, value| key != "metadata" && *value != json!(false) && *value != json!({}));
+    config.into()
+}
+
+/// Returns the configuration and the contents of a stream, and the configurations and positions of its consumers.
+fn describe(client: &BlockingJetStreamTestClient, name: &str) -> Value {
+    let consumers = CONSUMERS.map(|consumer| {
+        let info = request(client, &format!("CONSUMER.INFO.{name}.{consumer}"), &json!({}));
+        json!([
+            user_config(&info),
+            info["delivered"]["consumer_seq"],
+            info["ack_floor"]["consumer_seq"],
+            info["num_ack_pending"],
+            info["num_pending"]
+        ])
+    });
+    let info = request(client, &format!("STREAM.INFO.{name}"), &json!({}));
+    json!([user_config(&info), info["state"]["messages"], info["state"]["last_seq"], consumers])
+}
+
+/// Switches a forest from the server `old` to `new`, which restarts every engine.
+fn assert_memory_state_survives_upgrade(old: PathBuf, new: &Path, extra_args: &[&str]) {
+    let (cli, client) = plant(old);
+    let queue = stream::Config { retention: stream::RetentionPolicy::WorkQueue, ..memory_stream("queue", 1) };
+    let configs = [
+        memory_stream("cache", 1),
+        queue,
+        replicated_stream_config("single", 1),
+        replicated_stream_config("triple", 3),
+    ];
+    let names = configs.clone().map(|config| config.name);
+    for config in configs {
+        create_stream_with_consumers(&client, config);
+    }
+    let describe_all = || names.iter().map(|name| describe(&client, name)).collect::<Vec<_>>();
+    let before = describe_all();
+    let engines = cli.engine_pids();
+
+    cli.run_ok(&[&["upgrade", "grove", "--engine-binary", new.to_str().unwrap()][..], extra_args].concat());
+
+    assert!(cli.engine_pids().iter().all(|pid| !engines.contains(pid)), "an engine was not restarted");
+    assert_eq!(describe_all(), before);
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn upgrade_keeps_one_replica_memory_streams_and_consumers() {
+    assert_memory_state_survives_upgrade(nats::oldest_supported(), &nats::server(), &[]);
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn downgrade_keeps_one_replica_memory_streams_and_consumers() {
+    assert_memory_state_survives_upgrade(nats::server(), &nats::oldest_supported(), &["--downgrade"]);
+}
+
+/// Returns the last sequence number of the only stream according to one server, or `None` if the server is down.
+fn own_last_sequence(monitor: SocketAddr) -> Option<u64> {
+    let jsz = http::get(monitor, "/jsz?streams=true").ok()?.json();
+    Some(jsz["account_details"][0]["stream_detail"][0]["state"]["last_seq"].as_u64().unwrap_or_default())
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn upgrade_restarts_the_next_node_only_after_a_large_memory_stream_has_caught_up() {
+    // Many small messages take longer to copy than a few large ones.
+    const BATCHES: u64 = 300;
+    const BATCH_SIZE: u64 = 1000;
+    let (cli, client) = plant(nats::oldest_supported());
+    client.run(async |js| {
+        create_stream_with_retry(&js, memory_stream("large", 3)).await;
+        for _ in 0..BATCHES {
+            for _ in 1..BATCH_SIZE {
+                js.client().publish("large.new", vec![b'x'; 200].into()).await.unwrap();
+            }
+            publish_with_retry(&js, "large.new", "end of a batch").await;
+        }
+    });
+    let monitors = cli.addresses("grove", 8222);
+    let sequences = || monitors.iter().copied().map(own_last_sequence).collect::<Vec<_>>();
+    let is_complete =
+        |all: &Vec<Option<u64>>| all.iter().all(|own| *own == all[0] && *own > Some(BATCH_SIZE));
+    let full = wait_for_value("all replicas are complete", sequences, is_complete)[0];
+
+    let new = nats::server();
+    std::thread::scope(|scope| {
+        let upgrade =
+            scope.spawn(|| cli.run(&["upgrade", "grove", "--engine-binary", new.to_str().unwrap()]));
+        let mut was_behind = [false; 3];
+        while !upgrade.is_finished() {
+            // Reading backwards, an earlier node can be behind together with a later one only if both really are.
+            let mut behind: Vec<_> =
+                (0..3).rev().filter(|node| own_last_sequence(monitors[*node]) != full).collect();
+            behind.retain(|node| own_last_sequence(monitors[*node]) != full);
+            assert!(behind.len() <= 1, "the replicas of nodes {behind:?} were incomplete at the same time");
+            for node in behind {
+                was_behind[node] = true;
+            }
+            forest_tests::wait::sleep_poll_interval();
+        }
+        let (code, result) = upgrade.join().unwrap();
+        assert_eq!((code, was_behind), (Some(0), [true; 3]), "{result:#}");
+    });
+    assert_eq!(sequences(), [full; 3], "the upgrade returned before the last node had caught up");
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn restart_under_a_steady_publisher_loses_nothing_and_restarts_the_meta_leader_last() {
+    let (cli, client) = plant(nats::server());
+    client.run(async |js| drop(create_stream_with_retry(&js, memory_stream("orders", 1)).await));
+    let publisher = BackgroundPublisher::start(cli.addresses("grove", 4222), "orders.new");
+    wait_until("a message is acknowledged", || (publisher.acknowledged_count() > 0).then_some(()));
+    let engines = cli.engine_pids();
+    let leader = cli.run_ok(&["status", "grove"])["nodes"][0]["health"]["leader"].clone();
+    cli.run_ok(&["restart", "grove", "--dry-run"]);
+    assert_eq!(cli.run(&["restart", "grove", "grove-node-9"]).0, Some(3));
+    cli.assert_engines_not_restarted(&engines);
+
+    let result = cli.run_ok(&["restart", "grove"]);
+
+    assert_matches_schema("action", &result);
+    assert_eq!(result["nodes"][2]["node_id"], leader, "{result:#}");
+    let restarted = cli.engine_pids();
+    assert!(restarted.iter().all(|pid| !engines.contains(pid)), "an engine was not restarted");
+    cli.run_ok(&["restart", "grove", "grove-node-2"]);
+    let is_unchanged: Vec<_> = cli.engine_pids().iter().map(|pid| restarted.contains(pid)).collect();
+    assert_eq!(is_unchanged, [true, false, true]);
+    assert_none_lost(&client, &publisher.stop().acknowledged);
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn replica_count_is_restored_after_the_agent_is_killed_in_the_middle_of_a_move() {
+    let (cli, client) = plant(nats::server());
+    create_stream_with_consumers(&client, memory_stream("cache", 1));
+    let before = describe(&client, "cache");
+    let stream_info = || request(&client, "STREAM.INFO.cache", &json!({}));
+    let node = stream_info()["cluster"]["leader"].as_str().unwrap().to_owned();
+    let mut restart = cli.start(&["restart", "grove", &node]);
+    wait_until("the stream is scaled up", || (stream_info()["config"]["num_replicas"] == 2).then_some(()));
+
+    restart.kill();
+    kill_matching(&cli, &format!("{node}/agent.yaml"));
+    assert_eq!(stream_info()["config"]["num_replicas"], 2, "the move finished before the agent was killed");
+    cli.run_ok(&["repair", "grove"]);
+
+    wait_for_value(
+        "the configurations are restored",
+        || describe(&client, "cache"),
+        |after| *after == before,
+    );
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn restart_is_refused_if_it_would_empty_a_stream_or_cost_the_quorum() {
+    let (cli, client) = plant(nats::server());
+    create_orders_stream(&client);
+    let placement = stream::Placement { cluster: None, tags: vec!["node:grove-node-1".to_owned()] };
+    create_stream_with_consumers(
+        &client,
+        stream::Config { placement: Some(placement), ..memory_stream("pinned", 1) },
+    );
+    let before = describe(&client, "pinned");
+    let engines = cli.engine_pids();
+
+    let (code, result) = cli.run(&["restart", "grove", "grove-node-1"]);
+    assert_eq!(code, Some(1), "{result:#}");
+    assert!(result["error"]["message"].as_str().unwrap().contains("pinned"), "{result:#}");
+    cli.assert_engines_not_restarted(&engines);
+    assert_eq!(describe(&client, "pinned"), before);
+
+    cli.run_ok(&["restart", "grove", "grove-node-1", "--accept-data-loss"]);
+    assert_ne!(cli.engine_pids()[0], engines[0]);
+
+    kill_matching(&cli, "grove-node-3");
+    let (code, result) =
+        cli.run(&["restart", "grove", "grove-node-2", "--accept-data-loss", "--timeout", "3s"]);
+    assert_eq!(code, Some(4), "{result:#}");
+    assert!(result["error"]["message"].as_str().unwrap().contains("no quorum"), "{result:#}");
+}

@@ -15,6 +15,7 @@ mod open;
 mod plant;
 mod promote;
 mod repair;
+mod replace;
 mod restart;
 mod rotate;
 pub mod schema;
@@ -70,6 +71,8 @@ pub enum Command {
     Shrink(shrink::ShrinkForestArgs),
     /// Restart the engines of a forest, one node at a time and without losing data
     Restart(restart::RestartEnginesArgs),
+    /// Replace a running or dead node: add a new node, move or rebuild the replicas, then remove the old node
+    Replace(replace::ReplaceNodeArgs),
     /// Upgrade forest-agent or nats-server, one node at a time
     Upgrade(upgrade::UpgradeArgs),
     /// List or set the environment variables of a forest's engines
@@ -147,6 +150,7 @@ pub async fn run(cli: Cli, env: &EnvironmentVariables, ui: &Ui) -> Result<CliCom
         Command::RotateSecrets(args) => run_on_forest(&args.forest, &args, cx).await,
         Command::Env(args) => run_on_forest(&args.forest, &args, cx).await,
         Command::Shrink(args) => run_on_forest(&args.forest, &args, cx).await,
+        Command::Replace(args) => run_on_forest(&args.forest, &args, cx).await,
         Command::Teardown(args) => run_on_forest(&args.forest, &args, cx).await,
         Command::List => list::run(cx),
         Command::Use(args) => use_forest::run(&args, cx),

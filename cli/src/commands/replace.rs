@@ -1,0 +1,268 @@
+//! `morpheus replace`: adds a node, and then removes another one, whether it is running or dead.
+//!
+//! The command is a `grow` by one node followed by a `shrink`. The forest never has fewer nodes than before, so no
+//! stream is scaled down. The registry records which node replaces which, so that the same command resumes after an
+//! interruption and never adds a second node.
+
+use std::time::Duration;
+
+use clap::Args;
+use forest_core::health::{HealthCheckName, HealthStatus};
+use forest_core::id::NodeId;
+use forest_core::reason::Reason;
+use forest_core::registry::Registry;
+use forest_core::streams::ServerOperation;
+use forest_core::wait::Poller;
+
+use super::grow::{DEFAULT_CPU_THRESHOLD, GrowOrRepairContext};
+use crate::args::{self, DataSafetyArgs, TimeoutArg};
+use crate::error::CliError;
+use crate::forest::data_guard;
+use crate::forest::discovery::ForestWithNodeAddresses;
+use crate::forest::ingress::refresh_client_contexts;
+use crate::forest::probe::{NodeProbeAddress, NodeProbeResult};
+use crate::forest::provider::{
+    ForestAccess, MachineProvisioning, MachineRemoval, NodeAccess, ProviderExtras,
+};
+use crate::forest::provision::update_record;
+use crate::forest::record::{self, ForestRegistryRecord, RegistryChangeAuthor};
+use crate::forest::report::{MultiNodeCommandReport, PerNodeCommandResult, node_actions};
+use crate::forest::shrink::ShrinkOptions;
+use crate::provider::{CliCommandContext, ExistingForestCommand};
+use crate::shell_quote;
+use crate::ui::CliCommandResult;
+use crate::ui::progress::ProgressReporter;
+
+/// Maximum wait for a meta leader. An election after the death of a node takes up to nine seconds.
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Default wait for the rebuilt replicas to catch up.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_mins(15);
+
+/// Arguments of `morpheus replace`.
+#[derive(Debug, Args)]
+#[command(after_help = "Examples:
+  morpheus replace grove grove-node-3
+  morpheus replace grove grove-node-3 --dry-run
+  morpheus replace grove grove-node-3 --machine root@d")]
+pub struct ReplaceNodeArgs {
+    /// Name of the forest
+    pub forest: String,
+    /// Node to replace; it may be running or dead
+    pub node: String,
+    /// The check of the forest's data
+    #[command(flatten)]
+    pub safety: DataSafetyArgs,
+    /// How long to wait for the new node, and again for its replicas
+    #[command(flatten)]
+    pub timeout: TimeoutArg,
+    /// The binaries and the machine for the new node
+    #[command(flatten)]
+    pub binaries: args::NodeBinaryAndMachineArgs,
+}
+
+impl ExistingForestCommand for ReplaceNodeArgs {
+    async fn run<P: NodeAccess + MachineProvisioning + MachineRemoval + ProviderExtras>(
+        &self,
+        provider: &P,
+        _: Registry,
+        record: ForestRegistryRecord<P::Binaries>,
+        cx: &CliCommandContext<'_>,
+    ) -> Result<CliCommandResult, CliError> {
+        let id = &record.id;
+        let operation = GrowOrRepairContext {
+            provider,
+            forest: id,
+            binaries: &self.binaries,
+            timeout: self.timeout,
+            threshold: DEFAULT_CPU_THRESHOLD,
+            ui: cx.ui,
+            env: cx.env,
+        };
+        let _lock = provider.lock(id)?;
+        let (registry, record) = operation.read_record()?;
+        let mut replacements = registry.replacements(id);
+        let old = resolve_node(&self.node, &record.members, replacements.keys())?;
+        let recorded_successor = replacements.remove(&old);
+        let forest = ForestWithNodeAddresses::locate(provider, &registry, record).await;
+        if !self.safety.dry_run {
+            check_replaceable(&forest, &old).await?;
+        }
+        let server_operation = match &recorded_successor {
+            Some(new) if !forest.record.is_pending(new) => ServerOperation::Remove {
+                nodes: forest.nodes_with_data(&registry, std::slice::from_ref(&old), false),
+            },
+            _ => ServerOperation::Replace { node: old.to_string() },
+        };
+        let guard = forest.guard_data(server_operation, self.safety, cx.ui).await;
+        if let Some(dry_run) = guard.approve(cx.ui)? {
+            return Ok(dry_run);
+        }
+        let successor = recorded_successor.as_ref().map_or("a new node", NodeId::as_str);
+        let prompt =
+            format!("{old} will be replaced by {successor} and permanently removed from forest {id}");
+        cx.ui.confirm(&prompt, id.as_str())?;
+        let new = self.add_successor(&operation, &old).await?;
+
+        let forest = ForestWithNodeAddresses::locate_live(provider, id).await?;
+        let mut progress = operation.progress(self.resume_command());
+        let options = ShrinkOptions { force: is_dead(&forest, &old).await, safety: self.safety };
+        let outcomes = forest.shrink(std::slice::from_ref(&old), options, &mut progress).await;
+        let forest = ForestWithNodeAddresses::locate_live(provider, id).await?;
+        let (data, failure) = match outcomes.iter().find_map(|(_, _, result)| result.clone().err()) {
+            Some(error) => (guard.report_without_comparison(), Some(error)),
+            None => {
+                // The comparison comes first, because it waits for the leaders with which replicas can be compared.
+                let data = guard.compare(&forest, cx.ui).await;
+                (data, self.wait_for_rebuild(&forest, &mut progress).await.err())
+            }
+        };
+        drop(progress);
+        refresh_client_contexts(provider, id, cx.env, cx.ui).await;
+        let problem =
+            data_guard::regression_error(&data).or_else(|| Some(self.with_resume_advice(&failure?)));
+
+        let ip = forest.target(new.as_str()).map(|target| target.ip.to_string()).unwrap_or_default();
+        let mut nodes = vec![PerNodeCommandResult { node_id: new.into(), ip, status: "pass".to_owned() }];
+        nodes.extend(node_actions(&outcomes, "removed"));
+        let mut report = MultiNodeCommandReport::new(id, "replace", nodes, problem.as_ref());
+        let mut text = report.render_table();
+        text.push_str(&data.render());
+        report.data_safety = Some(data);
+        let report = report.with_cost(provider.cost().await, &mut text);
+        Ok(CliCommandResult::new(&report, text).with_error(problem))
+    }
+}
+
+impl ReplaceNodeArgs {
+    /// Adds the node that replaces `old`, or finishes adding it, and returns its id once it is healthy.
+    async fn add_successor<P: MachineProvisioning + ProviderExtras>(
+        &self,
+        operation: &GrowOrRepairContext<'_, P>,
+        old: &NodeId,
+    ) -> Result<NodeId, CliError> {
+        let GrowOrRepairContext { provider, forest, .. } = *operation;
+        let change =
+            |registry: &Registry| record::replace(registry, forest, old, &RegistryChangeAuthor::current());
+        let (registry, record) = operation.read_record()?;
+        let (_, updated, nodes) = change(&registry)?;
+        if !nodes.is_empty() {
+            let additional_nodes = updated.members.len() - record.members.len();
+            let prepared = operation.prepare(&registry, &record, additional_nodes).await?;
+            provider.check_available(&updated, &nodes).await?;
+            // Register the resume hint first, because the recorded node outlasts an interruption.
+            let progress = operation.progress(self.resume_command());
+            let recorded = update_record(provider.registry_client(), change)?;
+            if let Some(error) =
+                operation.provision(recorded, &prepared, progress).await.to_error(&self.resume_command())
+            {
+                return Err(error);
+            }
+        }
+        provider.registry_client().read()?.replacements(forest).remove(old).ok_or_else(|| {
+            let message = format!("the node that was to replace {old} has been removed by another command");
+            self.with_resume_advice(&CliError::new(Reason::NodeUnknown, message))
+        })
+    }
+
+    /// Waits until the replicas on all running nodes have caught up. Other nodes than the replaced one may be dead too.
+    async fn wait_for_rebuild<P: NodeAccess>(
+        &self,
+        forest: &ForestWithNodeAddresses<'_, P>,
+        progress: &mut ProgressReporter,
+    ) -> Result<(), CliError> {
+        let probes = forest.provider.http().probe_all(&forest.nodes.targets).await.into_iter();
+        let running = probes.filter(|probe| passes(probe, HealthCheckName::NatsServer));
+        let running: Vec<NodeId> = running.map(|probe| probe.target.node).collect();
+        forest.wait_for_replicas(&running, self.timeout.unwrap_or(CATCH_UP_TIMEOUT), progress).await
+    }
+
+    /// Returns the command that resumes this one.
+    fn resume_command(&self) -> String {
+        let mut command = format!("morpheus replace {} {}", self.forest, self.node);
+        let machines =
+            self.binaries.machines.iter().map(|machine| format!("--machine {}", shell_quote::quote(machine)));
+        for argument in machines.chain(self.safety.agent_flag().map(str::to_owned)) {
+            command.push(' ');
+            command.push_str(&argument);
+        }
+        command
+    }
+
+    fn with_resume_advice(&self, error: &CliError) -> CliError {
+        CliError::new(
+            error.reason,
+            format!("{}\nnext: resume with `{}`", error.message, self.resume_command()),
+        )
+    }
+}
+
+/// Resolves the name of the node to replace: a member, or a node whose replacement has begun.
+fn resolve_node<'a>(
+    name: &str,
+    members: &'a [NodeId],
+    replaced: impl Iterator<Item = &'a NodeId>,
+) -> Result<NodeId, CliError> {
+    members.iter().chain(replaced).find(|node| node.as_str() == name).cloned().ok_or_else(|| {
+        let known: Vec<String> = members.iter().map(ToString::to_string).collect();
+        CliError::not_found(Reason::NodeUnknown, name, &known)
+    })
+}
+
+/// Fails if a new node could not join, or if `old` could not be removed afterwards, so that no machine is created in
+/// vain.
+async fn check_replaceable<P: ForestAccess>(
+    forest: &ForestWithNodeAddresses<'_, P>,
+    old: &NodeId,
+) -> Result<(), CliError> {
+    forest.nodes.hosts.as_ref().map_err(Clone::clone)?;
+    let poller = Poller::new(ELECTION_TIMEOUT, POLL_INTERVAL);
+    loop {
+        let probes = forest.provider.http().probe_all(&forest.nodes.targets).await;
+        let Some(obstacle) = find_obstacle(forest.record.id.as_str(), old, &probes) else { return Ok(()) };
+        poller.pause_or(obstacle).await?;
+    }
+}
+
+/// Returns the reason why `old` cannot be replaced while the nodes respond like this.
+fn find_obstacle(forest: &str, old: &NodeId, probes: &[NodeProbeResult]) -> Option<CliError> {
+    let is_unsupervised = |probe: &NodeProbeResult| {
+        probe.target.node == *old
+            && probe.health.is_err()
+            && probe.varz.as_ref().is_ok_and(|varz| varz.server_name == old.as_str())
+    };
+    if probes.iter().any(is_unsupervised) {
+        let message = format!(
+            "the NATS server of {old} is running, but its agent, which moves the replicas, does not respond; \
+             nothing was changed; run `morpheus repair {forest}`, or shut the machine down"
+        );
+        return Some(CliError::new(Reason::AgentUnreachable, message));
+    }
+    if probes.iter().any(|probe| passes(probe, HealthCheckName::NatsJetstream)) {
+        return None;
+    }
+    let message = format!(
+        "a new node cannot join {forest}, because no node reports a meta leader; nothing was changed; bring the \
+         missing nodes back with `morpheus repair {forest}`; if {old} is permanently lost and another node is \
+         running, run `forest-agent forget {old} --rescue` on that node, and then `morpheus grow {forest} --nodes 1`"
+    );
+    Some(CliError::new(Reason::QuorumLost, message))
+}
+
+/// Returns whether the node's agent responds and the check does not fail.
+fn passes(probe: &NodeProbeResult, check: HealthCheckName) -> bool {
+    probe.health.as_ref().is_ok_and(|health| health.report.checks[check].status != HealthStatus::Fail)
+}
+
+/// Returns whether `node` cannot hand over its replicas, so that they must be rebuilt from the other nodes.
+async fn is_dead<P: ForestAccess>(forest: &ForestWithNodeAddresses<'_, P>, node: &NodeId) -> bool {
+    let machine = forest.host(node).map(|host| NodeProbeAddress::with_default_ports(node.clone(), host.ip()));
+    let Ok(target) = forest.target(node.as_str()).or(machine) else { return true };
+    let http = forest.provider.http();
+    if !http.filter_unreachable(vec![target.clone()]).await.is_empty() {
+        return true;
+    }
+    // Any node can forge the tombstone that stops a server, so the agent of a removed node must confirm its leave.
+    forest.record.members.contains(node)
+        && !http.probe_all(&[target]).await.iter().any(|probe| passes(probe, HealthCheckName::NatsServer))
+}

@@ -126,8 +126,11 @@ pub(super) fn plan_replica_restore(
     for stream in inventory.streams.iter().filter(|stream| is_scalable(stream, limits)) {
         let change = |consumer: Option<&String>, replication: &ReplicationState, target: Option<usize>| {
             let from = replication.desired_replicas.filter(|_| is_in_sync(replication))?;
-            // A consumer gets its record before its stream is scaled down, while it has more replicas than nodes.
-            let is_obsolete = replication.has_obsolete_scale_down_record && from <= nodes;
+            // A consumer gets its record before its stream is scaled down, while it has more replicas than nodes. After a
+            // peer-remove it even keeps that count, and the server rejects every update until the stream is restored.
+            let is_obsolete = replication.has_obsolete_scale_down_record
+                && from <= nodes
+                && stream.replication.scaled_down_from.is_none();
             let to = target.filter(|to| *to > from).or(is_obsolete.then_some(from))?;
             Some(ReplicaCountChange { stream: stream.name.clone(), consumer: consumer.cloned(), from, to })
         };

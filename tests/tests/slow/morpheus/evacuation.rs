@@ -109,7 +109,7 @@ fn assert_replicas_return_after_a_forced_shrink(engine: PathBuf) {
 
     kill_matching(&cli, "grove-node-3");
     cli.run_ok(&["shrink", "grove", "grove-node-3", "--force"]);
-    cli.run_ok(&["grow", "grove"]);
+    cli.run_ok(&["grow", "grove", "--nodes", "1"]);
 
     for subject in [
         "STREAM.INFO.orders",

@@ -215,7 +215,7 @@ impl StreamVerifier {
         }
         // A stream name cannot contain a slash, so this one is qualified by its account.
         if name.contains('/') {
-            *replicas = self.stream(name)?.judge_by_counts();
+            *replicas = self.confirm_counts(name).await?;
             return skipped("only message counts were compared, because it belongs to another account");
         }
         // Every request would only time out. The inventory may be old, so it is renewed before giving up.
@@ -226,23 +226,21 @@ impl StreamVerifier {
         let info = self.wait_for_replicas(name).await?;
         let stream = self.stream(name)?.clone();
         let is_readable = info.config.has_limits_retention();
-        *replicas = if is_readable { self.compare(&stream, &info).await? } else { stream.judge_by_counts() };
+        *replicas = if is_readable { self.compare(&stream, &info).await? } else { Vec::new() };
         // The inventory finds unequal counts by itself, and a replica that was not compared keeps its record.
         let mut failed = failed_replicas(&info.config.metadata);
         let unread = stream.replication.replicas.iter().filter(|replica| replica.contents.is_none());
         let unread: Vec<_> = unread.map(|replica| replica.node_id.as_str()).collect();
         failed.retain(|node| unread.contains(node));
-        let damaged = replicas.iter().filter(|replica| is_readable && replica.is_damaged());
+        let damaged = replicas.iter().filter(|replica| replica.is_damaged());
         failed.extend(damaged.map(|replica| replica.node_id.as_str()));
         if failed != failed_replicas(&info.config.metadata) {
             self.record_failed_replicas(name, &failed).await?;
         }
-        // A replica can miscount although it delivers every message. The agents report that, so it must be repairable.
-        if has_damage(&stream.judge_by_counts()) && is_readable && !has_damage(replicas) {
-            Poller::without_timeout(INVENTORY_MAX_AGE).pause().await;
-            self.inventory = client::fetch_streams(self.agent).await?;
-            let counted = self.stream(name)?.judge_by_counts();
-            if has_damage(&counted) {
+        if !has_damage(replicas) {
+            let counted = self.confirm_counts(name).await?;
+            // A replica can miscount although it delivers every message. The agents report that, so it counts too.
+            if has_damage(&counted) || !is_readable {
                 *replicas = counted;
             }
         }
@@ -254,6 +252,15 @@ impl StreamVerifier {
             true => Ok(None),
             false => skipped("only message counts were compared, because reading would consume its messages"),
         }
+    }
+
+    /// Judges the replicas by their message counts. A difference must still be there in a later inventory.
+    async fn confirm_counts(&mut self, name: &str) -> Result<Vec<ReplicaVerification>, StreamVerifyError> {
+        if has_damage(&self.stream(name)?.judge_by_counts()) {
+            Poller::without_timeout(INVENTORY_MAX_AGE).pause().await;
+            self.inventory = client::fetch_streams(self.agent).await?;
+        }
+        Ok(self.stream(name)?.judge_by_counts())
     }
 
     /// Compares the running replicas up to the leader's last message in `info`.

@@ -3,6 +3,7 @@
 
 use clap::Args;
 use forest_core::health::HealthStatus;
+use forest_core::output::ReportedError;
 use forest_core::reason::Reason;
 use forest_core::registry::Registry;
 use forest_core::streams::verification::{StreamVerification, VerificationReport};
@@ -43,6 +44,8 @@ pub(super) struct VerifyOutput<'a> {
     forest_id: &'a str,
     #[serde(flatten)]
     report: &'a VerificationReport,
+    /// The reason why the command failed, or `null` if it succeeded.
+    error: Option<ReportedError>,
 }
 
 impl ExistingForestCommand for VerifyStreamsArgs {
@@ -97,6 +100,7 @@ impl VerifyStreamsArgs {
             };
             CliError::new(reason, format!("{}; next: {next}", sanitize::line(&message)))
         });
-        CliCommandResult::new(&VerifyOutput { forest_id: forest, report }, text).with_error(problem)
+        let error = problem.as_ref().map(CliError::to_reported);
+        CliCommandResult::new(&VerifyOutput { forest_id: forest, report, error }, text).with_error(problem)
     }
 }

@@ -44,6 +44,7 @@ pub struct StreamInventoryGatherer {
 
 #[derive(Debug)]
 struct CachedInventory {
+    started_at: Instant,
     finished_at: Instant,
     inventory: Arc<StreamInventory>,
 }
@@ -60,21 +61,22 @@ impl StreamInventoryGatherer {
     /// Returns an inventory that was finished at most a second ago. It takes at most four seconds, and records in the
     /// inventory whatever could not be read.
     pub async fn gather(&self) -> Arc<StreamInventory> {
-        self.gather_within(CACHE_TTL).await
+        self.gather_unless(|cached| cached.finished_at.elapsed() < CACHE_TTL).await
     }
 
-    /// Returns an inventory that is finished after this call, because an operation must not be planned from an older
-    /// one. Concurrent callers still share one reading.
+    /// Returns an inventory whose reading starts after this call, because an operation must not be planned from an older
+    /// one. Callers that wait at the same time still share one reading.
     pub async fn gather_current(&self) -> Arc<StreamInventory> {
-        self.gather_within(Duration::ZERO).await
+        let requested_at = Instant::now();
+        self.gather_unless(move |cached| cached.started_at >= requested_at).await
     }
 
-    async fn gather_within(&self, max_age: Duration) -> Arc<StreamInventory> {
-        let requested_at = Instant::now();
+    async fn gather_unless(&self, is_reusable: impl Fn(&CachedInventory) -> bool) -> Arc<StreamInventory> {
         let mut latest = self.latest.lock().await;
-        if let Some(cached) = latest.as_ref().filter(|cached| cached.finished_at + max_age > requested_at) {
+        if let Some(cached) = latest.as_ref().filter(|cached| is_reusable(cached)) {
             return Arc::clone(&cached.inventory);
         }
+        let started_at = Instant::now();
         let (responses, names) =
             tokio::join!(self.read_servers(PHASE_TIMEOUT), within_timeout(self.list_streams()));
         let listing = async {
@@ -89,7 +91,11 @@ impl StreamInventoryGatherer {
             inventory.mark_unequal_counts(&responses, &later);
         }
         let inventory = Arc::new(inventory);
-        *latest = Some(CachedInventory { finished_at: Instant::now(), inventory: Arc::clone(&inventory) });
+        *latest = Some(CachedInventory {
+            started_at,
+            finished_at: Instant::now(),
+            inventory: Arc::clone(&inventory),
+        });
         inventory
     }
 

@@ -5,6 +5,7 @@
 //! - A server's `/jsz` lists only the streams and consumers that it runs. Only the meta leader knows the others.
 //! - A follower reports the other followers as not current, and keeps naming a leader that has died.
 //! - The leader of an idle stream still reports a follower as current ten seconds after it has died (2.15.1).
+//! - A server whose Raft snapshot of a stream is damaged still lists the stream, and claims to lead it (2.15.1).
 //!
 //! A server therefore leads only if it says so itself, and a replica runs only if its own server lists it.
 
@@ -154,7 +155,7 @@ impl StreamServerResponses {
         reports: &ReportsByNode<'_, StreamDetail>,
         assigned: &[String],
     ) -> InventoryStream {
-        let mut ranked: Vec<_> = reports.iter().map(|(node, report)| (*node, *report)).collect();
+        let mut ranked = running_reports(reports, |report| report.cluster.as_ref());
         ranked.sort_by_key(|(node, report)| {
             std::cmp::Reverse((
                 leads(node, report.cluster.as_ref()),
@@ -199,7 +200,7 @@ impl StreamServerResponses {
         reports: &ReportsByNode<'_, ConsumerInfo>,
         stream: Option<&StreamDetail>,
     ) -> InventoryConsumer {
-        let mut ranked: Vec<_> = reports.iter().map(|(node, report)| (*node, *report)).collect();
+        let mut ranked = running_reports(reports, |report| report.cluster.as_ref());
         ranked.sort_by_key(|(node, report)| {
             std::cmp::Reverse((leads(node, report.cluster.as_ref()), report.delivered.stream_seq))
         });
@@ -306,6 +307,26 @@ impl From<StreamState> for StreamMessageTimes {
         let known = |time: Option<Timestamp>| time.filter(|time| *time > Timestamp::UNIX_EPOCH);
         Self { first: known(state.first_ts), last: known(state.last_ts) }
     }
+}
+
+/// Returns the reports of the servers that run their replica. A server that failed to start the replica's Raft node
+/// reports itself as the leader of a group without peers, while the other servers still list it as one of theirs.
+fn running_reports<'a, T>(
+    reports: &ReportsByNode<'a, T>,
+    view_of: impl Fn(&'a T) -> Option<&'a RaftGroup>,
+) -> Vec<(&'a str, &'a T)> {
+    let all = || reports.iter().map(|(node, report)| (*node, *report));
+    let is_peer_of_others = |node: &str| {
+        all()
+            .filter_map(|(_, report)| view_of(report))
+            .flat_map(|view| &view.replicas)
+            .any(|peer| peer.name == node)
+    };
+    let is_detached = |node: &str, report: &'a T| {
+        view_of(report).is_some_and(|view| view.leader == node && view.replicas.is_empty())
+            && is_peer_of_others(node)
+    };
+    all().filter(|(node, report)| !is_detached(node, *report)).collect()
 }
 
 /// Returns whether `node` claims to lead the group. A standalone server reports no group and always leads.

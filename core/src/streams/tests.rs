@@ -98,6 +98,20 @@ fn replica_is_not_running_unless_its_own_server_lists_it_whatever_the_leader_rep
 }
 
 #[test]
+fn replica_without_a_raft_node_is_stopped_although_its_server_claims_to_lead() {
+    let servers = [
+        ("n1", Some(orders(3, "n1", &[]))),
+        ("n2", Some(orders(3, "n2", &[("n1", false), ("n3", true)]))),
+        ("n3", Some(orders(3, "n2", &[("n1", false), ("n2", true)]))),
+    ];
+    let inventory = StreamInventory::build(&responses(&servers, &[]), &listed(&[]));
+    assert_eq!(
+        replica_states(&inventory),
+        [ReplicaState::Stopped, ReplicaState::Current, ReplicaState::Current]
+    );
+}
+
+#[test]
 fn failed_read_of_a_server_that_may_be_running_raises_no_problem() {
     let view = |leader| Some(orders(3, leader, &[("n2", true), ("n3", true)]));
     for report in [None, view("n1"), view("n2")] {

@@ -244,7 +244,6 @@ impl EffectPlanner<'_> {
     /// Returns the effect of a diverged replica. The server copies a new replica from the leader, gaps included.
     fn divergence(&self, stream: &InventoryStream, in_memory: bool) -> Option<GroupEffect> {
         let (affected, staying) = self.split(&stream.replication);
-        let is_intact = |replica: &&InventoryReplica| replica.suspicion.is_none();
         let is_copied = match self.is_restart() {
             true => in_memory,
             false => {
@@ -259,13 +258,18 @@ impl EffectPlanner<'_> {
             let detail = format!("a new replica would be copied from the diverged one on {leader}");
             return Some((DataEffectKind::Blocked, detail));
         }
-        if self.is_restart() || staying.is_empty() || staying.iter().any(is_intact) {
+        let suspects: Vec<_> =
+            staying.iter().copied().filter(|replica| replica.suspicion.is_some()).collect();
+        if self.is_restart() || suspects.is_empty() {
             return None;
         }
-        // The stream can be repaired first only while an intact replica runs.
-        let is_repairable = affected.iter().any(|replica| replica.is_running() && is_intact(replica));
-        let kind = if is_repairable { DataEffectKind::Blocked } else { DataEffectKind::Lost };
-        Some((kind, format!("only the diverged replicas on {} would remain", join_nodes(&staying))))
+        let nodes = join_nodes(&suspects);
+        // The leader changes while a replica is evacuated, and a suspect one could take over.
+        if affected.iter().any(|replica| replica.is_running()) {
+            return Some((DataEffectKind::Blocked, format!("the replica on {nodes} has diverged")));
+        }
+        let detail = format!("only the diverged replicas on {nodes} remain");
+        (suspects.len() == staying.len()).then_some((DataEffectKind::Lost, detail))
     }
 
     /// Returns the effect on the position that a work queue or an interest stream has in its sources.

@@ -9,9 +9,10 @@ use forest_tests::client::{
     BackgroundPublisher, BlockingJetStreamTestClient, create_stream_with_retry, get_stream_with_retry,
     publish_with_retry,
 };
-use forest_tests::nats;
 use forest_tests::wait::{wait_for_value, wait_until};
+use forest_tests::{nats, process};
 use futures::StreamExt as _;
+use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use crate::common::cli_host::{LocalForestCliFixture, kill_matching};
@@ -30,10 +31,21 @@ fn plant(nodes: &str, engine: PathBuf) -> (LocalForestCliFixture, BlockingJetStr
     (cli, client)
 }
 
-/// Returns the directory of a node's replica of `stream`.
-fn stream_dir(cli: &LocalForestCliFixture, node: &str, stream: &str) -> PathBuf {
-    let node_dir = cli.state.path().join("morpheus/local/forests/grove").join(node);
-    node_dir.join("data/jetstream/$G/streams").join(stream)
+fn store_dir(cli: &LocalForestCliFixture, node: &str) -> PathBuf {
+    cli.state.path().join("morpheus/local/forests/grove").join(node).join("data/jetstream")
+}
+
+/// Stops `node`, which writes the Raft snapshot of its only stream, and damages that snapshot.
+fn damage_raft_snapshot(cli: &LocalForestCliFixture, node: &str) {
+    let processes = || cli.processes().into_iter().filter(|(_, line)| line.contains(node));
+    processes().for_each(|(pid, _)| process::signal(pid, Signal::TERM));
+    wait_until("the node has stopped", || processes().next().is_none().then_some(()));
+    let entries = |dir: PathBuf| fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
+    let group = entries(store_dir(cli, node).join("$SYS/_js_")).find(|dir| !dir.ends_with("_meta_")).unwrap();
+    let snapshot = entries(group.join("snapshots")).next().expect("the server should write a snapshot");
+    let mut contents = fs::read(&snapshot).unwrap();
+    *contents.last_mut().unwrap() ^= 1;
+    fs::write(&snapshot, contents).unwrap();
 }
 
 /// Returns the effects that the dry run of a command predicts, as `[kind, stream]`.
@@ -95,14 +107,13 @@ fn shrink_of_a_healthy_node_is_refused_while_the_replica_of_another_node_is_not_
     let (cli, client) = plant("3", nats::server());
     cli.wait_for_members("grove");
     create_orders_stream(&client);
-    let dir = stream_dir(&cli, "grove-node-2", "orders");
-    wait_until("the replica exists", || dir.exists().then_some(()));
-    kill_matching(&cli, "grove-node-2");
-    // The server cannot create the replica while a file has the name of its directory.
-    fs::remove_dir_all(&dir).unwrap();
-    fs::write(&dir, "").unwrap();
-    cli.run_ok(&["repair", "grove"]);
+    client.run(async |js| publish_with_retry(&js, "orders.new", "1").await);
     let replication = || cli.run(&["streams", "grove"]).1["streams"][0]["replication"].clone();
+    wait_for_value("node 2 has the message", replication, |replication| {
+        replication["replicas"][1]["contents"]["messages"] == 1
+    });
+    damage_raft_snapshot(&cli, "grove-node-2");
+    cli.run_ok(&["repair", "grove"]);
     wait_for_value("only that replica is stopped", replication, |replication| {
         replication["availability"] == "under_replicated" && replication["replicas"][1]["state"] == "stopped"
     });
@@ -193,7 +204,7 @@ fn unannounced_loss_fails_an_upgrade_although_a_publisher_refills_the_stream() {
     wait_until("messages are stored", || (publisher.acknowledged_count() > 0).then_some(()));
     // The new server finds the stream's messages deleted.
     let engine = cli.state.path().join("forgetful-server");
-    let messages = stream_dir(&cli, "grove-node-1", "orders").join("msgs");
+    let messages = store_dir(&cli, "grove-node-1").join("$G/streams/orders/msgs");
     let script = format!(
         "#!/bin/sh\ncase \" $* \" in *' -t '* | *witness* | *' -v '* | *--version*) ;; *) rm -rf '{}' ;; esac\nexec {} \"$@\"\n",
         messages.display(),

@@ -121,12 +121,35 @@ impl StreamVerifier {
                 let _ = self.nats.evacuate_replica(name, node).await;
             }
             let group = self.wait_for_size(name, count).await?;
+            self.wait_for_consumers_to_follow(name, count).await?;
             let mut nodes = group.replicas.iter().map(|peer| &peer.name).chain([&group.leader]);
             if !nodes.any(|node| plan.discarded.contains(node.as_str())) {
                 return Ok(self.record_failed_replicas(name, &[].into()).await?);
             }
         }
         Err(StreamVerifyError::Unavailable("still on a bad replica"))
+    }
+
+    /// Waits until no consumer has more than `count` replicas. 2.12.8 scales them down only after their stream.
+    async fn wait_for_consumers_to_follow(&self, name: &str, count: usize) -> Result<(), StreamVerifyError> {
+        let has_followed = |consumer: &ConsumerInfo| {
+            let is_settled = |group: &RaftGroup| (1..=count).any(|size| has_settled(group, size));
+            consumer.config.num_replicas <= count && consumer.cluster.as_ref().is_some_and(is_settled)
+        };
+        let poller = Poller::new(STALL_TIMEOUT, POLL_INTERVAL);
+        loop {
+            // The list omits a consumer that is electing a leader.
+            let names: Vec<String> = self.nats.fetch_all_pages(&format!("CONSUMER.NAMES.{name}")).await?;
+            let listed = self.nats.fetch_all_pages::<ConsumerInfo>(&format!("CONSUMER.LIST.{name}")).await;
+            if listed
+                .is_ok_and(|consumers| consumers.len() == names.len() && consumers.iter().all(has_followed))
+            {
+                return Ok(());
+            }
+            poller
+                .pause_or(StreamVerifyError::Stalled("the consumers have been scaled down".to_owned()))
+                .await?;
+        }
     }
 
     /// Gives a consumer the replica count with which it keeps its position while its stream is scaled.

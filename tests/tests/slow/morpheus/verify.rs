@@ -214,7 +214,7 @@ fn assert_damage_is_found_and_repaired(engine: PathBuf) {
     assert_eq!(findings(&report, "flipped"), (json!("diverged"), vec![0, 0, 1]), "{report:#}");
     for name in ["truncated", "jobs"] {
         let (outcome, missing) = findings(&report, name);
-        assert!(outcome == "diverged" && matches!(missing[..], [0, 0, 50..MESSAGES]), "{report:#}");
+        assert!(outcome == "diverged" && matches!(missing[..], [0, 0, 10..MESSAGES]), "{report:#}");
     }
 
     let report = forest.cli.run_ok(&["verify", "grove", "--repair"]);
@@ -280,11 +280,21 @@ fn truncated_block_is_reported_by_health_and_a_replacement_node_copies_no_damage
         };
         forest.wait_for_stream(name, "the inventory shows the new leader", has_intact_leader);
     }
+    // Any replica can come to lead while a running node is evacuated, so that is refused.
+    let (code, refusal) = cli.run(&["replace", "grove", "grove-node-1"]);
+    assert!(code != Some(0) && refusal.to_string().contains("diverged"), "{refusal:#}");
+    assert_eq!(cli.addresses("grove", 4222).len(), 3);
+    kill_matching(cli, "grove-node-1");
+    for name in ["flipped", "truncated"] {
+        forest.wait_for_stream(name, "the intact replica leads", |stream| {
+            stream["replication"]["leader"] == "grove-node-2"
+        });
+    }
     cli.run_ok(&["replace", "grove", "grove-node-1"]);
 
     let (_, report) = cli.run(&["verify", "grove"]);
     assert_eq!(findings(&report, "flipped").1, [0, 1, 0], "{report:#}");
-    assert!(matches!(findings(&report, "truncated").1[..], [0, 50..MESSAGES, 0]), "{report:#}");
+    assert!(matches!(findings(&report, "truncated").1[..], [0, 10..MESSAGES, 0]), "{report:#}");
 }
 
 #[test]

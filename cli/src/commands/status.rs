@@ -21,7 +21,7 @@ use crate::forest::discovery::ForestWithNodeAddresses;
 use crate::forest::liveness;
 use crate::forest::probe::{NodeProbeAddress, NodeProbeError, NodeProbeHttpClient, NodeProbeResult};
 use crate::forest::provider::NodeAccess;
-use crate::forest::readiness::describe_root_cause;
+use crate::forest::readiness::{clock_skew_check, describe_root_cause};
 use crate::forest::record::{self, ForestRegistryRecord};
 use crate::forest::report::{self, OrphanedResource, StatusReport};
 use crate::forest::streams::{reported_stream_health, unmanaged_stream_inventory};
@@ -97,7 +97,9 @@ impl ExistingForestCommand for StatusArgs {
             }
             true => match probes.iter().find(|probe| probe.health.is_err()) {
                 Some(NodeProbeResult { target, .. }) => liveness::remedy(name, target.node.as_str(), &probes),
-                None if has_stream_problem => format!("run `morpheus doctor {name}`"),
+                None if has_stream_problem || probes.iter().any(reports_clock_skew) => {
+                    format!("run `morpheus doctor {name}`")
+                }
                 None => format!("run `morpheus logs {name}` or `morpheus connect {name}` to investigate"),
             },
             false if has_stream_problem => format!("run `morpheus doctor {name}`"),
@@ -140,6 +142,10 @@ impl ExistingForestCommand for StatusArgs {
             details,
         ))
     }
+}
+
+fn reports_clock_skew(probe: &NodeProbeResult) -> bool {
+    probe.health.as_ref().is_ok_and(|health| clock_skew_check(&health.report).is_some())
 }
 
 /// Returns the addresses to probe for the nodes of a forest from its registry entries alone. Entries with an invalid ID

@@ -142,7 +142,7 @@ fn failing_check_of_step(report: &HealthReport) -> Option<(HealthCheckName, &Rep
 }
 
 /// Returns the check that reports a wrong clock, if there is one.
-pub(super) fn clock_skew_check(report: &HealthReport) -> Option<&ReportedHealthCheckResult> {
+pub fn clock_skew_check(report: &HealthReport) -> Option<&ReportedHealthCheckResult> {
     Some(&report.checks[HealthCheckName::PeersReachable]).filter(|check| check.has_reason(Reason::ClockSkew))
 }
 

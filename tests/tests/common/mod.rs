@@ -5,6 +5,7 @@ pub(crate) mod cli_host;
 pub(crate) mod cloud;
 pub(crate) mod cluster;
 pub(crate) mod consumer_positions;
+pub(crate) mod debian_package;
 pub(crate) mod faulty_engine;
 pub(crate) mod incompatible;
 pub(crate) mod meta_snapshot;

@@ -2,15 +2,13 @@
 
 use std::fs;
 
-use forest_tests::cloud::CapturedCommandOutput;
 use forest_tests::cloud::cli_host::run_command;
-use forest_tests::fake_clock;
+use forest_tests::cloud::{CapturedCommandOutput, CloudServerSimulationMode};
 use forest_tests::wait::wait_for_value;
+use forest_tests::{fake_clock, nats};
 
-use crate::common::cloud::healthy_cloud;
-use crate::common::ssh::{
-    machines_with_share, morpheus_command, retry_until_success, run_morpheus, run_plant,
-};
+use crate::common::cloud::{cloud_with_backing, healthy_cloud};
+use crate::common::ssh::{machines_with_share, retry_until_success, run_morpheus, run_plant};
 
 #[track_caller]
 fn assert_names_clock(output: &CapturedCommandOutput, description: &str) {
@@ -23,23 +21,13 @@ fn assert_names_clock(output: &CapturedCommandOutput, description: &str) {
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn wrong_clock_of_the_operators_machine_or_of_a_node_is_named_as_the_cause() {
+fn wrong_clock_of_a_node_is_named_as_the_cause() {
     let machines = machines_with_share(3);
     let _ = run_plant(&machines, "plant ssh root@m1 root@m2 root@m3 --name grove --yes").assert_exit_code(0);
     let _ = retry_until_success(&machines, "status grove");
     let clock = machines.path("clock");
 
-    let with_fake_clock =
-        |line: &str| run_command(morpheus_command(&machines, line).envs(fake_clock::environment(&clock)));
-    for (offset, local, remote) in
-        [("-3d", "3 days behind", "3 days ahead of"), ("+100d", "100 days ahead", "100 days behind")]
-    {
-        fs::write(&clock, offset).unwrap();
-        assert_names_clock(&with_fake_clock("doctor grove"), &format!("this machine's clock is {local}"));
-        for command in ["status grove", "grow grove"] {
-            assert_names_clock(&with_fake_clock(command), remote);
-        }
-    }
+    fs::write(&clock, "+100d").unwrap();
 
     // Restart the third node with a clock that is ahead, so that it issues a certificate from the future.
     let unit = machines.disk_path(3, "etc/systemd/system/forest-agent.service");
@@ -54,12 +42,45 @@ fn wrong_clock_of_the_operators_machine_or_of_a_node_is_named_as_the_cause() {
         |status| status.stdout.contains("whose clock is"),
     );
     assert_names_clock(&peer_status, "grove-node-3, whose clock is 100 days ahead of this node's");
-    assert_names_clock(&run_morpheus(&machines, "status grove").assert_exit_code(4), "100 days ahead");
+    // The health checks of the restarted node take a moment to settle.
+    let status = wait_for_value(
+        "the third node names the clock too",
+        || run_morpheus(&machines, "status grove").assert_exit_code(4),
+        |status| status.stdout.contains("100 days behind this node's"),
+    );
+    assert_names_clock(&status, "100 days ahead");
     let doctor = run_morpheus(&machines, "doctor grove").assert_exit_code(4);
     assert_names_clock(&doctor, "1. grove-node-3: the clock is 100 days ahead of this machine's");
 
     fs::write(&clock, "+0").unwrap();
     let _ = retry_until_success(&machines, "status grove");
+}
+
+/// This needs a cloud forest, because morpheus queries the nodes of an SSH forest through ssh if TLS fails.
+#[test]
+#[ignore = "slow: make test-full"]
+fn wrong_clock_of_the_operators_machine_is_named_as_the_cause() {
+    let (_cloud, cli) = cloud_with_backing(CloudServerSimulationMode::Machine);
+    let plant = ["medium", "--name", "grove", "--yes"];
+    run_command(&mut cli.plant_command(&nats::server(), &plant)).assert_exit_code(0);
+    wait_for_value(
+        "the forest is healthy",
+        || cli.run(&["status", "grove"]),
+        |status| status.code == Some(0),
+    );
+    let clock = cli.path("clock");
+
+    let with_fake_clock =
+        |command: &str| run_command(cli.command(&[command, "grove"]).envs(fake_clock::environment(&clock)));
+    for (offset, local, remote) in
+        [("-3d", "3 days behind", "3 days ahead of"), ("+100d", "100 days ahead", "100 days behind")]
+    {
+        fs::write(&clock, offset).unwrap();
+        assert_names_clock(&with_fake_clock("doctor"), &format!("this machine's clock is {local}"));
+        for command in ["status", "grow"] {
+            assert_names_clock(&with_fake_clock(command), remote);
+        }
+    }
 }
 
 #[test]

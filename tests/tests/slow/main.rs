@@ -5,6 +5,7 @@
 
 mod clock_skew;
 mod cluster;
+mod debian_package;
 mod engine_faults;
 mod flood;
 mod hetzner_cloud;

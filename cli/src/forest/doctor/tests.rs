@@ -71,8 +71,8 @@ fn mark_unreachable_on_peers(probes: &mut [NodeProbeResult], n: usize) {
         set_check(probe, HealthCheckName::PeersReachable, Warn, Reason::PeerUnreachable);
         let peer =
             json!({"node_id": down_node, "address": null, "tcp": false, "route": false, "error": "refused"});
-        report_mut(probe).checks[HealthCheckName::PeersReachable].peers =
-            serde_json::from_value(json!([peer])).unwrap();
+        let peers = report_mut(probe).checks[HealthCheckName::PeersReachable].peers.get_or_insert_default();
+        peers.push(serde_json::from_value(peer).unwrap());
         set_check(probe, NatsJetstream, Warn, Reason::MemberNotCurrent);
         report_mut(probe).checks[NatsJetstream].not_current = vec![down_node.clone()];
     }

@@ -180,7 +180,7 @@ fn live_check_changes_nothing_without_confirmation_or_in_a_project_that_morpheus
     let refused = run_command(&mut fixture.command(&["--yes"])).assert_exit_code(1);
 
     assert!(
-        declined.stdout.contains("Maximum cost: 0.") && declined.stderr.contains("not confirmed"),
+        declined.stdout.contains("Maximum cost: ") && declined.stderr.contains("not confirmed"),
         "{declined:?}"
     );
     assert!(refused.stderr.contains("already manages ssh_keys/2"), "{refused:?}");

@@ -439,6 +439,7 @@ fn plan_witness(
         ) => QuorumWitnessPlan::Wait(wait.clone()),
         _ if inputs.witness.has_store
             || is_bootstrapping_founder(inputs, record)
+            || is_only_node_with_its_store(inputs)
             || (inputs.is_fresh && has_leader && active.is_none()) =>
         {
             QuorumWitnessPlan::Run(assignment)
@@ -450,6 +451,14 @@ fn plan_witness(
             None => QuorumWitnessPlan::Wait(ClusterJoinWaitReason::WitnessStoreLost(assignment.name)),
         },
     }
+}
+
+/// Returns whether this is the forest's only node and still has its store, as after a reinstall that kept the data
+/// volume. Its engine was part of every quorum, so an empty witness cannot help elect a server that lacks an entry.
+fn is_only_node_with_its_store(inputs: &MembershipPlanInputs<'_>) -> bool {
+    inputs.is_fresh
+        && inputs.store == JetStreamStoreContentKind::Clustered
+        && inputs.nodes.iter().eq([inputs.local_node])
 }
 
 /// Returns a previous witness that the meta group still counts as a voter.

@@ -387,6 +387,21 @@ fn missing_quorum_witness_store_with_stale_cluster_state_is_an_error_only_withou
 }
 
 #[test]
+fn lost_quorum_witness_store_is_recreated_without_a_leader_only_in_a_forest_of_one_node() {
+    let plan = |node_count| {
+        let scenario = MembershipPlannerTestInputs {
+            witness: LocalQuorumWitnessState::default(),
+            local_reports_leader: false,
+            group: None,
+            ..MembershipPlannerTestInputs::healthy_with_witness(node_count)
+        };
+        scenario.plan().witness
+    };
+    assert!(matches!(plan(1), QuorumWitnessPlan::Run(_)));
+    assert!(matches!(plan(2), QuorumWitnessPlan::Wait(ClusterJoinWaitReason::WitnessStoreLost(_))));
+}
+
+#[test]
 fn orphaned_quorum_witness_is_peer_removed_only_by_the_meta_leaders_node() {
     let mut with_orphan = group(3, &["w-n2-1"]);
     with_orphan.members[3].current = false;
@@ -489,7 +504,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(2000))]
 
     #[test]
-    fn server_starts_on_an_empty_store_only_to_bootstrap_or_when_a_meta_leader_exists(mut scenario in scenarios()) {
+    fn server_starts_on_an_empty_store_only_to_bootstrap_with_a_meta_leader_or_next_to_the_only_store(mut scenario in scenarios()) {
         scenario.engine_running = false;
         scenario.store = JetStreamStoreContentKind::Empty;
         let plan = scenario.plan();
@@ -561,7 +576,10 @@ proptest! {
         scenario.witness = LocalQuorumWitnessState::default();
         if let QuorumWitnessPlan::Run(_) = scenario.plan().witness {
             let is_bootstrapping = scenario.marker == marker("f1", MetaGroupJoinPhase::Bootstrapping);
-            prop_assert!(is_bootstrapping || scenario.peer_reports_leader || scenario.local_reports_leader);
+            let has_only_store =
+                scenario.is_fresh && scenario.nodes == names(1) && scenario.store == JetStreamStoreContentKind::Clustered;
+            let has_leader = scenario.peer_reports_leader || scenario.local_reports_leader;
+            prop_assert!(is_bootstrapping || has_leader || has_only_store);
         }
     }
 }

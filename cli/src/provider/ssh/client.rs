@@ -121,6 +121,18 @@ impl SshClient {
         result
     }
 
+    /// Returns an open connection to `destination` at any address, so that an address that failed is not tried again.
+    fn find_open_connection(&self, destination: &str) -> Option<Arc<SshConnection>> {
+        self.with_cache(|cache| {
+            let mut logins = cache.logins.iter().filter(|(target, _)| target.destination == destination);
+            logins.find_map(|(_, last_login)| {
+                let last_login = last_login.try_lock().ok()?;
+                let (_, result) = last_login.as_ref()?;
+                result.as_ref().ok().filter(|connection| connection.is_open()).cloned()
+            })
+        })
+    }
+
     /// Connects to wherever the machine of `node` is now, without checking that it is still the same installation.
     ///
     /// If the destination names an address that the machine had, and that address fails, DHCP may have assigned another.
@@ -131,6 +143,9 @@ impl SshClient {
         node: &NodeId,
         machine: &SshMachine,
     ) -> Result<Arc<SshConnection>, CliError> {
+        if let Some(connection) = self.find_open_connection(&machine.destination) {
+            return Ok(connection);
+        }
         let error = match self.connect_at(&machine.destination, machine.moved_to).await {
             Ok(connection) => return Ok(connection),
             Err(error) => error,

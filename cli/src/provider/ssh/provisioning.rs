@@ -63,7 +63,7 @@ impl MachineProvisioning for SshProvider {
         let new_nodes = if interrupted.is_some() { 0 } else { new_nodes };
         let known = record.or(interrupted.as_ref());
         let running = match known {
-            Some(record) => self.find_running_nodes(registry, record, false).await?,
+            Some(record) => self.find_running_nodes(registry, record, is_repair).await?,
             None => BTreeMap::new(),
         };
         let scope = SurveyScope {

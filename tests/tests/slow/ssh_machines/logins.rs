@@ -91,6 +91,7 @@ fn unusable_machine_is_refused_with_the_cause_and_a_dry_run_changes_nothing() {
     let same = format!("plant ssh root@m1 root@{} --name grove", machines.network.address(2));
     assert!(run_plant(&machines, &same).assert_exit_code(2).stderr.contains("are the same machine"));
 
+    machines.network.add_default_route(2).unwrap();
     let address = machines.network.address(3);
     let line = format!("plant ssh root@m1 root@m2,address={address} --name grove --dry-run");
     let text = run_plant(&machines, &line).assert_exit_code(0).stdout;

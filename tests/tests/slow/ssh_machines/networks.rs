@@ -109,6 +109,7 @@ ip addr add 10.0.2.15/24 dev nat; ip route add default via 10.0.2.2";
 
     // An address that morpheus selected follows the machine.
     let moved = change_address(&machines, 3);
+    machines.prepend_ssh_config(&format!("Host m3\n  HostName {moved}\n  HostKeyAlias {}", expected[2]));
     let _ = run_morpheus(&machines, "repair grove").assert_exit_code(0);
     assert!(read_agent_yaml(&machines, 3).contains(&moved.to_string()));
     let _ = retry_until_success(&machines, "status grove");

@@ -23,7 +23,9 @@ impl NatsClient {
             if configured_replicas(&consumer) > count {
                 // The count itself stays, because a consumer of a work queue must have that of its stream.
                 let mut recorded = config_scaled_to(ScalableObjectKind::Consumer, &consumer, count);
-                recorded["num_replicas"] = consumer["num_replicas"].clone();
+                // After a peer-remove it can exceed that of the stream, which the server refuses in an update.
+                recorded["num_replicas"] =
+                    configured_replicas(&consumer).min(configured_replicas(config)).into();
                 let name =
                     consumer["name"].as_str().or(consumer["durable_name"].as_str()).unwrap_or_default();
                 self.update_config(stream, Some(name), &recorded).await?;

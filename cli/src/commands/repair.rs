@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use clap::Args;
 use forest_core::health::HealthStatus;
-use forest_core::id::ForestId;
+use forest_core::id::{ForestId, NodeId};
 use forest_core::reason::Reason;
 use forest_core::registry::Registry;
 use forest_core::streams::ServerOperation;

@@ -15,7 +15,7 @@ use sha2::{Digest, Sha256};
 use super::failover::{
     HOSTS, kill_host, wait_for_active_host, wait_for_meta_leadership_after_scale_up, wait_until_replicated,
 };
-use crate::common::consumer_positions::{consumer_states, create_one_replica_consumers};
+use crate::common::consumer_positions::{api, consumer_states, create_one_replica_consumers};
 use crate::common::schema;
 
 /// Runs `forest-agent` on host `n`. Returns whether it succeeded, and its JSON output.
@@ -93,6 +93,14 @@ fn forest_grows_shrinks_to_one_node_and_grows_again_without_data_loss() {
     });
     assert_eq!(wait_for_active_host(&forest, &[first, last]), first);
     wait_for_more_acks(&publisher);
+
+    assert_eq!(all_consumer_states(forest.client(last)), consumers_before);
+
+    // NimsForest moves by restarting two servers, which resets a consumer whose only replica is in their memory.
+    for (name, _) in OTHER_STREAMS {
+        api(&forest.client(last), &format!("CONSUMER.DELETE.{name}.memory"), &serde_json::json!({}));
+    }
+    let consumers_before = all_consumer_states(forest.client(last));
 
     // The active node leaves. It runs NimsForest and holds all of the data.
     let (succeeded, result) = run(&forest, first, &["leave", "--json"]);

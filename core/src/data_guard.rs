@@ -36,8 +36,8 @@ pub struct DataGuard {
 }
 
 impl DataGuard {
-    /// Plans `operation` from the inventory that `read` returns. If the plan has losses that an election or a slow server
-    /// could explain, the reading is repeated for up to 15 seconds.
+    /// Plans `operation` from the inventory that `read` returns. If the plan has losses that an election or a slow
+    /// server could explain, the reading is repeated for up to 15 seconds.
     pub async fn check<E: Display>(
         operation: &ServerOperation,
         read: impl AsyncFn() -> Result<StreamInventory, E>,

@@ -28,7 +28,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The plan of an agent command, with the state of the streams before it.
 pub(super) struct NodeDataGuard {
     guard: DataGuard,
-    /// The health ports of the local agent and then its peers. They are kept, because a node that has left has no peers.
+    /// The health ports of the local agent and then its peers. A node that has left could not look them up.
     agents: Vec<SocketAddr>,
 }
 

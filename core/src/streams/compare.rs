@@ -261,8 +261,8 @@ fn changed_consumer(consumer: &InventoryConsumer, current: &InventoryConsumer) -
     has_moved_back(before, after).then_some((DataRegressionKind::Lost, detail))
 }
 
-/// A leader skips messages that the consumer's filter excludes without telling its followers, so a new leader can report
-/// lower stream sequences. That is harmless unless deliveries or acknowledgements were forgotten too.
+/// A leader skips messages that the consumer's filter excludes without telling its followers, so a new leader can
+/// report lower stream sequences. That is harmless unless deliveries or acknowledgements were forgotten too.
 fn has_moved_back(before: ConsumerProgress, after: ConsumerProgress) -> bool {
     let has_lower_floor = after.ack_floor_seq < before.ack_floor_seq;
     let forgot_deliveries = after.deliveries < before.deliveries

@@ -27,8 +27,8 @@ fn numbered(states: &str) -> impl Iterator<Item = (String, char)> {
     states.chars().zip(1..).map(|(state, number): (char, u32)| (format!("n{number}"), state))
 }
 
-/// Returns a group whose replicas are running (`+`), diverged (`!`), stopped (`-`), on a dead node (`x`) or absent (`.`).
-/// The first running replica leads if a majority is running.
+/// Returns a group whose replicas are running (`+`), diverged (`!`), stopped (`-`), on a dead node (`x`) or absent
+/// (`.`). The first running replica leads if a majority is running.
 fn replication(states: &str) -> ReplicationState {
     let replica = |(node_id, state)| InventoryReplica {
         node_id,
@@ -87,7 +87,7 @@ pub(crate) fn stream(name: &str, replicas: &str) -> InventoryStream {
     configured_stream(name, replicas, serde_json::json!({"storage": "file"}))
 }
 
-/// Fills a stream with the messages `first_seq` to `last_seq`. Each was stored `epoch` seconds after its sequence number.
+/// Fills a stream with the messages `first_seq` to `last_seq`. Each has the Unix time `epoch` plus its sequence.
 pub(crate) fn set_messages(stream: &mut InventoryStream, first_seq: u64, last_seq: u64, epoch: u64) {
     let messages = last_seq + 1 - first_seq;
     let time = |seq: u64| Timestamp::from_second(i64::try_from(epoch + seq).unwrap()).ok();

@@ -44,7 +44,11 @@ fn removing_config() -> impl Strategy<Value = Value> {
 
 proptest! {
     #[test]
-    fn traffic_and_limits_are_no_regression(config in removing_config(), published in 1..500_u64, removed in 0..600_u64) {
+    fn traffic_and_limits_are_no_regression(
+        config in removing_config(),
+        published in 1..500_u64,
+        removed in 0..600_u64,
+    ) {
         let last_seq = 100 + published;
         prop_assert_eq!(compare_messages(&config, 1 + removed.min(last_seq), last_seq, 0), [""; 0]);
         prop_assert_eq!(compare_messages(&json!({}), 1, last_seq, 0), [""; 0]);

@@ -275,8 +275,8 @@ impl EffectPlanner<'_> {
     /// Returns the effect on the position that a work queue or an interest stream has in its sources.
     ///
     /// Such a stream resumes after the newest message that it still has, so it repeats the newer ones that were
-    /// finished. If it is empty, it starts from the beginning when it moves or its leader changes, but not when its only
-    /// server restarts (measured with 2.12.8 and 2.15.1). The agents prevent that with a start time.
+    /// finished. If it is empty, it starts from the beginning when it moves or its leader changes, but not when its
+    /// only server restarts (measured with 2.12.8 and 2.15.1). The agents prevent that with a start time.
     fn source_position(&self, stream: &InventoryStream, own: Option<DataEffectKind>) -> Option<GroupEffect> {
         let settings = stream.settings.as_ref().filter(|settings| settings.retention != "limits")?;
         let contents = stream.contents?;

@@ -206,7 +206,8 @@ fn unannounced_loss_fails_an_upgrade_although_a_publisher_refills_the_stream() {
     let engine = cli.state.path().join("forgetful-server");
     let messages = store_dir(&cli, "grove-node-1").join("$G/streams/orders/msgs");
     let script = format!(
-        "#!/bin/sh\ncase \" $* \" in *' -t '* | *witness* | *' -v '* | *--version*) ;; *) rm -rf '{}' ;; esac\nexec {} \"$@\"\n",
+        "#!/bin/sh\ncase \" $* \" in *' -t '* | *witness* | *' -v '* | *--version*) ;; *) rm -rf '{}' ;; esac\n\
+         exec {} \"$@\"\n",
         messages.display(),
         nats::server().display()
     );

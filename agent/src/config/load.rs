@@ -58,7 +58,9 @@ fn parse_valid_keys(mut root: YamlNode) -> Option<AgentSettings> {
 /// Removes the dotted key `name`, or the innermost section that should contain it. Returns whether anything was removed.
 fn remove_key(node: &mut YamlNode, name: &str) -> bool {
     let YamlValue::Map(entries) = &mut node.kind else { return false };
-    let (first, rest) = name.split_once('.').unwrap_or((name, ""));
+    // An unknown key may itself contain a dot, as `firewall.manage` does when it is written without nesting.
+    let is_literal = entries.iter().any(|(key, _)| key.name == name);
+    let (first, rest) = name.split_once('.').filter(|_| !is_literal).unwrap_or((name, ""));
     let Some(index) = entries.iter().position(|(key, _)| key.name == first) else { return false };
     if !remove_key(&mut entries[index].1, rest) {
         entries.remove(index);
@@ -80,7 +82,8 @@ mod tests {
     fn salvaged_config_keeps_its_valid_keys_and_has_defaults_for_the_rest() {
         let settings = salvage(
             "forest_id: grove\nnode_id: n1\ncolour: green\nstate_dir: /srv/state\npoll_interval: never\n\
-             share: { source: //h/s, username: u, mountpoint: /srv/share, size: 1 }\nwitness: { download: {} }\n",
+             share: { source: //h/s, username: u, mountpoint: /srv/share, size: 1 }\nwitness: { download: {} }\n\
+             firewall.manage: false\n",
         );
         assert_eq!(settings.state_dir, Path::new("/srv/state"));
         assert_eq!(settings.share.unwrap().mountpoint, Path::new("/srv/share"));

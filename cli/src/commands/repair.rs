@@ -125,8 +125,8 @@ async fn restore_missing_nodes<P: MachineProvisioning + ProviderExtras>(
     Ok(Some(operation.provision(recorded, &prepared, progress).await))
 }
 
-/// Probes the nodes until no node reports `fail` or the timeout expires, because a repaired node needs a few seconds to
-/// recover.
+/// Probes the nodes until all of them respond and none reports `fail`, or until the timeout expires, because a repaired
+/// node needs a few seconds to recover.
 async fn wait_for_recovery<P: MachineProvisioning + ProviderExtras>(
     operation: &GrowOrRepairContext<'_, P>,
 ) -> Result<GrowCommandReport, CliError> {
@@ -171,19 +171,27 @@ fn resume_command(forest: &ForestId) -> String {
     format!("morpheus repair {forest}")
 }
 
-/// Returns the first node that responds with the health status `fail`.
+/// Returns the first node that reports the health status `fail` or does not respond. A node without an address is
+/// skipped, because another command is still creating it.
 fn first_failing_node(report: &GrowCommandReport) -> Option<&GrowCommandNodeEntry> {
-    report.nodes.iter().find(|node| node.health == Some(HealthStatus::Fail))
+    report
+        .nodes
+        .iter()
+        .find(|node| node.health.map_or(!node.ip.is_empty(), |health| health == HealthStatus::Fail))
 }
 
-/// Returns an error for a node that is still unhealthy although its machine and agent are running.
+/// Returns an error for a node that is still unreachable or unhealthy.
 fn unhealthy_node_error(report: &GrowCommandReport) -> Option<CliError> {
     let node = first_failing_node(report)?;
     let cause = node.error.as_deref().unwrap_or("a health check fails");
-    let message = format!(
-        "{0} is still unhealthy although its machine and agent are running: {cause}\n\
-         next: morpheus logs {1} {0}",
-        node.node_id, report.forest_id
-    );
+    let name = &node.node_id;
+    let forest = &report.forest_id;
+    let message = match node.reachable {
+        true => format!(
+            "{name} is still unhealthy although its machine and agent are running: {cause}\n\
+             next: morpheus logs {forest} {name}"
+        ),
+        false => format!("{name} is still unreachable: {cause}\nnext: morpheus doctor {forest}"),
+    };
     Some(CliError::new(Reason::NotHealthy, message))
 }

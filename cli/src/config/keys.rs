@@ -14,7 +14,7 @@ pub static CONFIG_KEYS: LazyLock<ConfigKeySchema> = LazyLock::new(ConfigYaml::ke
 
 /// The default image has glibc 2.41, so it runs binaries that were built on Debian 13, Ubuntu 24.04 or anything older.
 pub(crate) const DEFAULT_IMAGE: &str = "debian-13";
-pub(super) const DEFAULT_LOCATION: &str = "fsn1";
+pub(crate) const DEFAULT_LOCATION: &str = "fsn1";
 
 forest_core::config_sections! {
     /// The configuration of morpheus, config.yaml.

@@ -14,7 +14,7 @@ use super::api::types::{
     CloudServer, DatacenterLocation, DeprecationNotice, HetznerServerType, OsImage, PriceAmount,
 };
 use super::api::{HetznerApiError, HetznerClient};
-use crate::config::{CloudMachineConfig, DEFAULT_IMAGE};
+use crate::config::{CloudMachineConfig, DEFAULT_IMAGE, DEFAULT_LOCATION};
 use crate::error::CliError;
 
 /// Minimum cores and GB of memory if no Hetzner server type is configured. The cheapest type that meets them is
@@ -85,8 +85,9 @@ impl HetznerServerCatalogue {
     }
 
     /// Returns the settings for more nodes in a forest that already has `server`, which may have been planted with
-    /// options that `config` does not have. The nodes stay in the server's network zone. Unless `config` names a type,
-    /// they get the server's type, or else one that is at least as large.
+    /// options that `config` does not have. The nodes prefer the server's location, unless `config` has another one in
+    /// the same network zone that is not the default. Unless `config` names a type, they get the server's type, or else
+    /// one that is at least as large.
     pub fn config_for_forest(
         &self,
         config: &CloudMachineConfig,
@@ -95,7 +96,9 @@ impl HetznerServerCatalogue {
     ) -> CloudMachineConfig {
         let mut config = config.clone();
         let nearby = candidate_locations(&config, self);
-        if nearby.is_ok_and(|nearby| !nearby.contains(&server.location.name.as_str())) {
+        let is_other_zone = nearby.is_ok_and(|nearby| !nearby.contains(&server.location.name.as_str()));
+        let is_known = self.locations.iter().any(|location| location.name == server.location.name);
+        if is_known && (is_other_zone || config.location == DEFAULT_LOCATION) {
             config.location.clone_from(&server.location.name);
         }
         let current = self.types.iter().find(|server_type| server_type.name == server.server_type.name);

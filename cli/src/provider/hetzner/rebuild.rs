@@ -12,7 +12,7 @@ use forest_core::reason::Reason;
 use forest_core::registry::Registry;
 use futures::future::join_all;
 
-use super::api::types::{CloudServer, HetznerAction};
+use super::api::types::{CloudServer, CloudServerStatus, HetznerAction};
 use super::context::HetznerProvider;
 use super::create::CloudInitUserDataGenerator;
 use super::hosts::{probe_target, server_host};
@@ -28,16 +28,23 @@ use crate::ui::progress::ProgressReporter;
 const SCRIPT_TIMEOUT: Duration = Duration::from_secs(120);
 /// Timeout for a rebuild, far longer than creating a server takes.
 const REBUILD_TIMEOUT: Duration = Duration::from_secs(900);
-/// Prints `no-store` if the directory of the stores has no file. It also holds the stores that were moved aside. A
-/// machine on which the operator has set `data_dir` counts as having a store, and so does an unreadable directory.
-const FIND_STORE_SCRIPT: &str = "grep -qs data_dir /etc/morpheus/agent.yaml && exit 0; \
+/// Prints `no-store` if no server has ever started on the machine and the directory of the stores has no file. That
+/// directory also holds the stores that were moved aside.
+///
+/// The script fails without agent.yaml, because Hetzner's rescue system accepts the same login and has no store either.
+/// The agent's `store.json` reveals a store on a volume that is not mounted. A machine on which the operator has set
+/// `data_dir` counts as having a store, and so does an unreadable directory.
+const FIND_STORE_SCRIPT: &str = "[ -e /etc/morpheus/agent.yaml ] || \
+    { echo 'it has no /etc/morpheus/agent.yaml, so it may be running a rescue system' >&2; exit 1; }; \
+    [ -e /var/lib/forest-agent/store.json ] && exit 0; \
+    grep -qs data_dir /etc/morpheus/agent.yaml && exit 0; \
     [ -e /var/lib/nimsforest ] && find -L /var/lib/nimsforest ! -type d 2>&1 | grep -q . && exit 0; \
     echo no-store";
 
 impl HetznerProvider {
-    /// Examines the members that have a server but do not respond or have never registered. Starts the agent where a
-    /// store exists, and returns each node whose server [`Self::rebuild_servers`] rebuilds, or an error for a node that
-    /// cannot be helped.
+    /// Examines the members that have a server but do not respond or have never registered. Powers on the servers that
+    /// are off, and starts the agent where a store exists. Returns each node whose server [`Self::rebuild_servers`]
+    /// rebuilds, or an error for a node that cannot be helped.
     pub(super) async fn find_failed_boots(
         &self,
         registry: &Registry,
@@ -54,6 +61,9 @@ impl HetznerProvider {
                 || record.is_being_created(&node, &RegistryChangeAuthor::current())
             {
                 return None;
+            }
+            if server.status == CloudServerStatus::Off {
+                return self.power_on(server, ui).await.err().map(Err);
             }
             let responds = self.http.filter_unreachable(vec![target]).await.is_empty();
             if responds && entries.iter().any(|entry| entry.id == node.as_str()) {
@@ -119,6 +129,13 @@ impl HetznerProvider {
                 return Err(failure.into());
             }
         }
+        Ok(())
+    }
+
+    /// Powers a server on, without waiting for it to boot.
+    async fn power_on(&self, server: &CloudServer, ui: &Ui) -> Result<(), CliError> {
+        self.api()?.power_on(server.id).await?;
+        ui.print_info(&format!("note: powered on the server of {}", server.name));
         Ok(())
     }
 

@@ -101,9 +101,23 @@ fn repair_rebuilds_a_server_whose_first_boot_failed_only_if_it_reports_no_store(
     fs::write(store.join("1.blk"), "messages").unwrap();
     let with_store = cli.run(&["repair", "grove"]).assert_exit_code(4);
     assert!(with_store.stderr.contains("not rebuilt, because it holds a store"), "{with_store:?}");
+    fs::remove_file(store.join("1.blk")).unwrap();
+
+    // The agent's record of its store is all that remains of a volume that is not mounted.
+    let store_record = disk.join("var-lib/forest-agent/store.json");
+    fs::create_dir_all(store_record.parent().unwrap()).unwrap();
+    fs::write(&store_record, "{}").unwrap();
+    let unmounted = cli.run(&["repair", "grove"]).assert_exit_code(4);
+    assert!(unmounted.stderr.contains("not rebuilt, because it holds a store"), "{unmounted:?}");
+    fs::remove_file(&store_record).unwrap();
+
+    let config = disk.join("etc/morpheus/agent.yaml");
+    fs::rename(&config, disk.join("agent.yaml")).unwrap();
+    let in_rescue = cli.run(&["repair", "grove"]).assert_exit_code(4);
+    assert!(in_rescue.stderr.contains("may be running a rescue system"), "{in_rescue:?}");
+    fs::rename(disk.join("agent.yaml"), &config).unwrap();
     assert_eq!(rebuilds(), 0);
 
-    fs::remove_file(store.join("1.blk")).unwrap();
     cli.run(&["repair", "grove"]).assert_exit_code(0);
     assert_eq!((rebuilds(), values(&cloud, "servers", "/id")), (1, server_ids.clone()));
     assert_eq!(values(&cloud, "subaccounts", "/username"), ["u12345-sub2"]);

@@ -62,6 +62,20 @@ fn repair_recreates_missing_cloud_servers_and_removes_orphaned_servers_and_regis
 
 #[test]
 #[ignore = "slow: make test-full"]
+fn repair_powers_on_a_cloud_server_and_fails_if_its_node_stays_unreachable() {
+    let (cloud, cli) = plant_forest("1");
+    cloud.crash_machine("grove-node-1");
+    let id = *cloud.api.project().table("servers").keys().next().unwrap();
+    cloud.api.project().table("servers").get_mut(&id).unwrap()["status"] = json!("off");
+
+    let failed = cli.run(&["repair", "grove", "--timeout", "1"]).assert_exit_code(4);
+
+    assert!(failed.stderr.contains("grove-node-1 is still unreachable"), "{failed:?}");
+    assert_eq!(cloud.api.project().count_requests("POST", &format!("/servers/{id}/actions/poweron")), 1);
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
 fn failed_repair_creates_no_additional_nodes_and_can_be_rerun() {
     let (cloud, cli) = plant_forest("2");
     cloud.delete_out_of_band("grove-node-2");

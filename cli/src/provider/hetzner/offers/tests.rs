@@ -162,6 +162,13 @@ fn new_nodes_stay_in_the_zone_of_their_forest_and_are_no_smaller_than_its_server
 }
 
 #[test]
+fn new_nodes_prefer_the_location_of_their_forest_to_the_default_one() {
+    let server = json!({"id": 1, "name": "n", "server_type": {"name": "cx23"}, "location": {"name": "hel1"}});
+    let server = serde_json::from_value(server).unwrap();
+    assert_eq!(catalogue().config_for_forest(&machine(None, &[]), &server, now()).location, "hel1");
+}
+
+#[test]
 fn deprecated_image_is_reported_in_both_formats_of_the_api() {
     let mut catalogue = catalogue();
     let offer = rank_offers(&machine(None, &[]), &catalogue, now()).unwrap().remove(0);

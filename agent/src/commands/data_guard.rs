@@ -85,7 +85,7 @@ impl NodeDataGuard {
         require_no_regression(&self.guard.compare(async || read_streams(&self.agents).await).await)
     }
 
-    /// Compares the streams and consumers as the other nodes see them, for a node whose server is stopping for good.
+    /// Compares the streams and consumers as the other nodes see them, for a node whose server is stopping permanently.
     pub(super) async fn compare_through_peers(&self) -> DataSafetyReport {
         self.guard.compare(async || read_streams(&self.agents[1..]).await).await
     }

@@ -186,7 +186,8 @@ impl ReplicaCountRestorer {
                 connection.insert(NatsClient::connect(self.settings.listen.client, CONNECT_TIMEOUT).await?)
             }
         };
-        let (stream, consumer) = (change.stream.as_str(), change.consumer.as_deref());
+        let stream = change.stream.as_str();
+        let consumer = change.consumer.as_deref();
         let mut info = nats.fetch_info(stream, consumer).await?;
         if consumer.is_none() && info["config"]["sources"].is_array() && change.lowered_count().is_none() {
             match nats.pin_source_positions(stream).await? {

@@ -172,7 +172,7 @@ impl ReplaceNodeArgs {
         progress: &mut ProgressReporter,
     ) -> Result<(), CliError> {
         let probes = forest.provider.http().probe_all(&forest.nodes.targets).await.into_iter();
-        let running = probes.filter(|probe| passes(probe, HealthCheckName::NatsServer));
+        let running = probes.filter(is_serving);
         let running: Vec<NodeId> = running.map(|probe| probe.target.node).collect();
         forest.wait_for_replicas(&running, self.timeout.unwrap_or(CATCH_UP_TIMEOUT), progress).await
     }
@@ -238,7 +238,7 @@ fn find_obstacle(forest: &str, old: &NodeId, probes: &[NodeProbeResult]) -> Opti
         );
         return Some(CliError::new(Reason::AgentUnreachable, message));
     }
-    if probes.iter().any(|probe| passes(probe, HealthCheckName::NatsJetstream)) {
+    if probes.iter().any(has_meta_leader) {
         return None;
     }
     let message = format!(
@@ -249,8 +249,17 @@ fn find_obstacle(forest: &str, old: &NodeId, probes: &[NodeProbeResult]) -> Opti
     Some(CliError::new(Reason::QuorumLost, message))
 }
 
-/// Returns whether the node's agent responds and the check does not fail.
-fn passes(probe: &NodeProbeResult, check: HealthCheckName) -> bool {
+/// Returns whether the node reports a meta leader that responds. A lost quorum is only a warning in its health checks.
+fn has_meta_leader(probe: &NodeProbeResult) -> bool {
+    probe.health.as_ref().is_ok_and(|health| {
+        let jetstream = &health.report.checks[HealthCheckName::NatsJetstream];
+        health.report.leader.is_some() && !jetstream.has_reason(Reason::JetstreamApiUnreachable)
+    })
+}
+
+/// Returns whether the node's agent responds and reports a working server.
+fn is_serving(probe: &NodeProbeResult) -> bool {
+    let check = HealthCheckName::NatsServer;
     probe.health.as_ref().is_ok_and(|health| health.report.checks[check].status != HealthStatus::Fail)
 }
 
@@ -263,6 +272,5 @@ async fn is_dead<P: ForestAccess>(forest: &ForestWithNodeAddresses<'_, P>, node:
         return true;
     }
     // Any node can forge the tombstone that stops a server, so the agent of a removed node must confirm its leave.
-    forest.record.members.contains(node)
-        && !http.probe_all(&[target]).await.iter().any(|probe| passes(probe, HealthCheckName::NatsServer))
+    forest.record.members.contains(node) && !http.probe_all(&[target]).await.iter().any(is_serving)
 }

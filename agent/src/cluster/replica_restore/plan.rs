@@ -48,7 +48,8 @@ impl ReplicaCountChange {
 
     /// Describes the change after it was made.
     pub(super) fn describe(&self) -> String {
-        let (subject, Self { from, to, .. }) = (self.subject(), self);
+        let subject = self.subject();
+        let Self { from, to, .. } = self;
         if from == to {
             format!(
                 "{subject} has been reconfigured since it was scaled down, and keeps its replica count of {to}"
@@ -222,7 +223,8 @@ mod tests {
 
     #[test]
     fn stream_gets_one_replica_for_each_node_up_to_its_original_count_and_its_consumers_follow() {
-        let (one, three) = (scaled_down_config(1), json!({"num_replicas": 3}));
+        let one = scaled_down_config(1);
+        let three = json!({"num_replicas": 3});
         let plan = |nodes, stream| planned(&inventory(nodes, stream, &one), &ReplicaRestoreLimits::default());
         assert_eq!(plan(1, &one), []);
         assert_eq!(plan(2, &one), [("stream ORDERS".to_owned(), 2)]);

@@ -62,7 +62,6 @@ pub(super) fn run(
 ) -> anyhow::Result<()> {
     // Start from a Storage Box that has never had a forest.
     fixture.lab.storage.reset()?;
-    fs::remove_dir_all(fixture.lab.storage.forest_dir())?;
     // The mount is private to this process, and makes the Storage Box's name resolve as it does in the VM.
     let hosts = fixture.dir.join("ssh-hosts");
     fs::write(&hosts, format!("127.0.0.1 localhost\n::1 localhost\n{STORAGE_BOX_IP} box.test\n"))?;

@@ -504,7 +504,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(2000))]
 
     #[test]
-    fn server_starts_on_an_empty_store_only_to_bootstrap_with_a_meta_leader_or_next_to_the_only_store(mut scenario in scenarios()) {
+    fn server_starts_on_an_empty_store_only_to_bootstrap_or_when_a_meta_leader_exists(mut scenario in scenarios()) {
         scenario.engine_running = false;
         scenario.store = JetStreamStoreContentKind::Empty;
         let plan = scenario.plan();
@@ -572,7 +572,7 @@ proptest! {
     }
 
     #[test]
-    fn quorum_witness_starts_on_an_empty_store_only_to_bootstrap_or_when_a_meta_leader_exists(mut scenario in scenarios()) {
+    fn quorum_witness_starts_on_an_empty_store_only_to_bootstrap_with_a_meta_leader_or_next_to_the_only_store(mut scenario in scenarios()) {
         scenario.witness = LocalQuorumWitnessState::default();
         if let QuorumWitnessPlan::Run(_) = scenario.plan().witness {
             let is_bootstrapping = scenario.marker == marker("f1", MetaGroupJoinPhase::Bootstrapping);

@@ -145,6 +145,12 @@ impl SshConnection {
         Err(CliError::new(Reason::NotSupported, message))
     }
 
+    /// Returns whether systemd reports the agent's unit as active.
+    pub(super) async fn is_agent_active(&self) -> Result<bool, CliError> {
+        let script = "! systemctl is-active --quiet forest-agent || echo active";
+        Ok(!self.run_script(script, &[], b"").await?.is_empty())
+    }
+
     pub(super) async fn read_store(&self, data_dir: &Path) -> Result<FoundStore, CliError> {
         let text = self.run_script(READ_STORE_SCRIPT, &[&data_dir.display().to_string()], b"").await?;
         Ok(match text.strip_prefix("exists") {

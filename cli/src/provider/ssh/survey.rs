@@ -195,6 +195,9 @@ impl SshProvider {
             );
             return Err(CliError::new(Reason::IdConflict, message));
         }
+        // Health was queried at the recorded destination, which says nothing about an agent at a new one.
+        let is_running =
+            is_running || is_other_destination && config.is_some() && connection.is_agent_active().await?;
         let requested_dir = spec.and_then(|spec| spec.data_dir.clone());
         let data_dir = match config.map(InstalledAgentConfig::data_dir) {
             Some(installed) if requested_dir.is_some() && requested_dir != installed => {

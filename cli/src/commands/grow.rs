@@ -152,7 +152,7 @@ impl<P: MachineProvisioning + ProviderExtras> GrowOrRepairContext<'_, P> {
             refresh_client_contexts(self.provider, self.forest, self.env, self.ui).await;
         }
         let mut text = render_report(&report);
-        if let Some(remedy) = &report.unreachable_remedy {
+        if let Some(remedy) = &report.problems.unreachable_remedy {
             text.push_str(&format!("\nnext: {remedy}"));
         }
         let current_cost = if outcomes.is_empty() { None } else { self.provider.cost().await };

@@ -113,11 +113,16 @@ pub struct GrowCommandReport {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "DataSafetyReport")]
     pub data_safety: Option<DataSafetyReport>,
-    /// Descriptions of the unhealthy nodes, which are included in the reasons that `grow` prints.
     #[serde(skip)]
+    pub problems: NodeProblemDescriptions,
+}
+
+/// The text about unhealthy and unreachable nodes from which `grow` builds its messages.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct NodeProblemDescriptions {
+    /// Descriptions of the unhealthy nodes, which are included in the reasons that `grow` prints.
     unhealthy_nodes: Vec<String>,
     /// The next step for the first node whose agent does not respond.
-    #[serde(skip)]
     pub unreachable_remedy: Option<String>,
 }
 
@@ -306,11 +311,13 @@ pub fn grow_report(forest: &str, probes: &[NodeProbeResult], threshold: f64) -> 
         reasons: Vec::new(),
         error: None,
         data_safety: None,
-        unhealthy_nodes: probes.iter().filter_map(describe_unhealthy_node).collect(),
-        unreachable_remedy: probes
-            .iter()
-            .find(|probe| probe.health.is_err())
-            .map(|probe| super::liveness::remedy(forest, probe.target.node.as_str(), probes)),
+        problems: NodeProblemDescriptions {
+            unhealthy_nodes: probes.iter().filter_map(describe_unhealthy_node).collect(),
+            unreachable_remedy: probes
+                .iter()
+                .find(|probe| probe.health.is_err())
+                .map(|probe| super::liveness::remedy(forest, probe.target.node.as_str(), probes)),
+        },
     }
     .with_reasons()
 }
@@ -320,7 +327,7 @@ impl GrowCommandReport {
     pub fn with_absent(mut self, absent: Vec<NodeWithoutAddress>) -> Self {
         self.total_nodes += absent.len();
         if !absent.is_empty() {
-            self.unreachable_remedy = Some(format!("run `morpheus repair {}`", self.forest_id));
+            self.problems.unreachable_remedy = Some(format!("run `morpheus repair {}`", self.forest_id));
         }
         self.nodes.extend(absent.into_iter().map(|node| GrowCommandNodeEntry {
             node_id: node.node_id,
@@ -352,7 +359,7 @@ impl GrowCommandReport {
         if !unreachable.is_empty() {
             reasons.push(format!("unreachable nodes: {}", unreachable.join(", ")));
         }
-        reasons.extend(self.unhealthy_nodes.iter().cloned());
+        reasons.extend(self.problems.unhealthy_nodes.iter().cloned());
         self.reasons = reasons;
         self
     }

@@ -81,7 +81,8 @@ impl DataGuard {
     }
 
     /// Compares the inventory that `read` returns with the one before the operation. It waits up to 45 seconds for
-    /// streams and consumers that have no leader.
+    /// streams and consumers that have no leader or cannot be read. A stream that could be read before and that no
+    /// reading shows afterwards counts as a regression.
     pub async fn compare<E: Display>(
         &self,
         read: impl AsyncFn() -> Result<StreamInventory, E>,
@@ -96,6 +97,8 @@ impl DataGuard {
         };
         let poller = Poller::new(RECOVERY_TIMEOUT, POLL_INTERVAL);
         let mut tracker = RegressionTracker::default();
+        let mut unchecked =
+            self.baseline().map(|before| before.streams_to_compare(&self.plan)).unwrap_or_default();
         let mut failed_readings = 0;
         loop {
             let reading = read().await.map_err(|err| err.to_string());
@@ -103,16 +106,25 @@ impl DataGuard {
             let gap = match reading {
                 Ok(after) => {
                     tracker.observe(before.regressions_in(&after, &self.plan, self.read_at.elapsed()));
+                    unchecked.retain(|stream| !after.covers(stream) || tracker.is_pending(&stream.name));
                     after.describe_gaps().filter(|_| has_unread_data(&after))
                 }
                 Err(cause) => Some(cause),
             };
             let is_finished = gap.is_none() && tracker.pending.is_empty();
-            if is_finished || failed_readings >= MAX_FAILED_READINGS || !poller.pause().await {
+            let has_given_up = failed_readings >= MAX_FAILED_READINGS && unchecked.is_empty();
+            if is_finished || has_given_up || !poller.pause().await {
                 report.regressions = tracker.confirmed;
                 if failed_readings == 0 {
                     report.regressions.extend(tracker.pending.into_iter().map(|(regression, _)| regression));
                 }
+                unchecked.retain(|stream| report.regressions.iter().all(|other| other.stream != stream.name));
+                report.regressions.extend(unchecked.iter().map(|stream| DataRegression {
+                    stream: stream.name.clone(),
+                    consumer: None,
+                    kind: DataRegressionKind::Unreadable,
+                    detail: "can no longer be read".to_owned(),
+                }));
                 report.comparison_error = report.comparison_error.or(gap);
                 return report;
             }
@@ -152,6 +164,10 @@ struct RegressionTracker {
 }
 
 impl RegressionTracker {
+    fn is_pending(&self, stream: &str) -> bool {
+        self.pending.iter().any(|(regression, _)| regression.stream == stream)
+    }
+
     fn observe(&mut self, regressions: Vec<DataRegression>) {
         let previous = std::mem::take(&mut self.pending);
         for regression in regressions {
@@ -227,5 +243,18 @@ mod tests {
         assert_eq!(report.regressions[0].kind, DataRegressionKind::Unavailable);
         let report = guard.compare(async || Err::<StreamInventory, _>("no agent responds")).await;
         assert_eq!(report.comparison_error.as_deref(), Some("no agent responds"));
+        assert!(report.describe_regressions().unwrap().contains("ORDERS"));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn comparison_fails_only_if_streams_that_were_readable_stay_unreadable() {
+        let guard = DataGuard::check(&restart(), readings(healthy(), 1, healthy())).await;
+        let no_quorum = StreamInventory { listing_error: Some("timed out".to_owned()), ..Default::default() };
+        assert_eq!(guard.compare(readings(no_quorum.clone(), 40, healthy())).await.regressions, []);
+        let report = guard.compare(readings(no_quorum.clone(), usize::MAX, healthy())).await;
+        assert_eq!(report.regressions[0].kind, DataRegressionKind::Unreadable);
+
+        let blind = DataGuard::check(&restart(), readings(no_quorum.clone(), usize::MAX, healthy())).await;
+        assert_eq!(blind.compare(readings(no_quorum, usize::MAX, healthy())).await.regressions, []);
     }
 }

@@ -69,6 +69,12 @@ impl NodeDataGuard {
         ExitCode::SUCCESS
     }
 
+    /// Checks that the remaining nodes can take the streams of the node that leaves.
+    pub(super) fn require_movable(&self) -> Result<(), AgentCliCommandError> {
+        let result = self.guard.plan().require_movable();
+        result.map_err(|err| AgentCliCommandError::new(Reason::LeaveStreams, anyhow!(err)))
+    }
+
     /// Checks that the command may proceed, and shows the plan if it does.
     pub(super) fn approve(&self, args: DataSafetyArgs) -> Result<(), AgentCliCommandError> {
         let plan = self.guard.plan();

@@ -40,6 +40,9 @@ pub(super) fn run(
     if safety.dry_run {
         return Ok(guard.print_dry_run(common.json));
     }
+    if !(force && safety.accept_data_loss) {
+        guard.require_movable()?;
+    }
     // The daemon refuses to let the last node leave without force, and has the better remedy for that.
     if force || !guard.is_only_node() {
         guard.approve(safety)?;

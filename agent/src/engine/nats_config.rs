@@ -11,11 +11,12 @@ use std::path::{Path, PathBuf};
 
 use forest_core::cluster_record::{Credentials, ExternalNatsUser, InboxPrefix, NatsSubject};
 use forest_core::secret::Secret;
+use forest_core::streams::NODE_TAG_PREFIX;
 
 use crate::engine::certificate::TlsFiles;
 use crate::engine::nats_server::CLIENT_GATE_FILE_NAME;
 use crate::engine::store::options::JetStreamStoreOptions;
-use crate::nats::jetstream::{NODE_TAG_PREFIX, node_tag};
+use crate::nats::jetstream::node_tag;
 
 /// Name of the file with the engine's sync policy and store limits, next to its configuration file.
 pub const STORE_OPTIONS_FILE_NAME: &str = "store-options.conf";

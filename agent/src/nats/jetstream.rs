@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use forest_core::nats_monitor::JetStreamListPage;
+use forest_core::streams::NODE_TAG_PREFIX;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
@@ -14,9 +15,6 @@ use crate::nats::hedge::hedge_request;
 /// Timeout for one JetStream API request. It allows for list requests, where the servers wait for each other's partial
 /// results.
 pub(super) const API_REQUEST_TIMEOUT: Duration = Duration::from_secs(8);
-
-/// Prefix of the server tag that every node has and the witness lacks. Streams are placed with one replica per tag.
-pub(crate) const NODE_TAG_PREFIX: &str = "node:";
 
 /// Returns the server tag of the node `name`. A stream whose placement has this tag is placed on that node.
 pub fn node_tag(name: &str) -> String {

@@ -95,6 +95,7 @@ impl ExistingForestCommand for ReplaceNodeArgs {
             _ => ServerOperation::Replace { node: old.to_string() },
         };
         let guard = forest.guard_data(server_operation, self.safety, cx.ui).await;
+        guard.require_movable()?;
         if let Some(dry_run) = guard.approve(cx.ui)? {
             return Ok(dry_run);
         }

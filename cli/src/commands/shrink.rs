@@ -64,6 +64,9 @@ impl ExistingForestCommand for ShrinkForestArgs {
             forest.require_machines(&nodes).await?;
         }
         let guard = forest.guard_data(ServerOperation::Remove { nodes }, self.safety, cx.ui).await;
+        if !(force && self.safety.accept_data_loss) {
+            guard.require_movable()?;
+        }
         if let Some(dry_run) = guard.approve(cx.ui)? {
             return Ok(dry_run);
         }

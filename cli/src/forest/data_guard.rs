@@ -66,6 +66,20 @@ impl CommandDataGuard {
         Ok(None)
     }
 
+    /// Checks that the nodes to remove can be evacuated, except in a dry run.
+    ///
+    /// # Errors
+    /// Fails with `leave_streams` if no remaining node matches the placement of a stream or has room for it.
+    pub(crate) fn require_movable(&self) -> Result<(), CliError> {
+        if self.args.dry_run {
+            return Ok(());
+        }
+        self.guard
+            .plan()
+            .require_movable()
+            .map_err(|err| CliError::new(Reason::LeaveStreams, err.to_string()))
+    }
+
     /// Returns the streams before the command, unless they could not all be listed.
     pub(crate) fn baseline(&self) -> Option<&StreamInventory> {
         self.guard.baseline()

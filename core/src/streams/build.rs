@@ -344,6 +344,7 @@ pub(super) fn stream_settings(stream: &StreamDetail) -> StreamSettings {
         subjects: config.subjects.clone(),
         removes_messages: config.removes_messages(),
         expires_messages: config.expires_messages(),
+        max_bytes: u64::try_from(config.max_bytes).ok().filter(|bytes| *bytes > 0),
         placement_cluster: Some(placement.cluster).filter(|cluster| !cluster.is_empty()),
         placement_tags: placement.tags,
         mirror: config.mirror.as_ref().map(|origin| origin.name.clone()),

@@ -16,6 +16,7 @@ use super::plan::format_subject;
 use super::{
     ConsumerProgress, DataAvailability, DataEffectKind, DataSafetyPlan, InventoryCompleteness,
     InventoryConsumer, InventoryStream, ReplicationState, StreamContents, StreamInventory, format_count,
+    format_name_list,
 };
 
 /// A stream or a consumer that is worse off after an operation, although the plan did not announce it.
@@ -41,6 +42,8 @@ pub enum DataRegressionKind {
     Refilled,
     /// It had a leader and has none now, so its data cannot be compared.
     Unavailable,
+    /// It could be read before the operation but not afterwards, so nothing is known about its data.
+    Unreadable,
 }
 
 /// The plan of an operation, and the result of comparing the streams and consumers afterwards.
@@ -62,13 +65,27 @@ impl DataSafetyReport {
             let subject = format_subject(&regression.stream, regression.consumer.as_deref());
             format!("{subject} {}", regression.detail)
         };
-        let regressions: Vec<_> = self.regressions.iter().map(describe).collect();
-        (!regressions.is_empty()).then(|| {
-            format!(
+        let is_unreadable = |regression: &&DataRegression| regression.kind == DataRegressionKind::Unreadable;
+        let (unreadable, others): (Vec<&DataRegression>, Vec<&DataRegression>) =
+            self.regressions.iter().partition(is_unreadable);
+        let mut sentences = Vec::new();
+        if !others.is_empty() {
+            let details: Vec<_> = others.into_iter().map(describe).collect();
+            sentences.push(format!(
                 "streams or consumers are worse off than before the operation: {}",
-                regressions.join("; ")
-            )
-        })
+                details.join("; ")
+            ));
+        }
+        if !unreadable.is_empty() {
+            let names: Vec<_> =
+                unreadable.iter().map(|regression| format_subject(&regression.stream, None)).collect();
+            sentences.push(format!(
+                "the operation has finished, but these streams can no longer be read, so a loss cannot be ruled \
+                 out: {}",
+                format_name_list(&names)
+            ));
+        }
+        (!sentences.is_empty()).then(|| sentences.join("; "))
     }
 
     /// Renders the accepted losses and any gap in the comparison. Each line starts with a newline, so that the text can
@@ -99,6 +116,36 @@ impl StreamInventory {
                 || consumers.any(|settings| settings.required_api_level > level)
         };
         self.streams.iter().filter(is_above).map(|stream| stream.name.as_str()).collect()
+    }
+
+    /// Returns the streams that work now and that `plan` expects to survive, so that they must be compared afterwards.
+    pub(crate) fn streams_to_compare(&self, plan: &DataSafetyPlan) -> Vec<&InventoryStream> {
+        let is_expected = |stream: &&InventoryStream| {
+            stream.replication.leader.is_some()
+                && !plan.announces(DataEffectKind::Lost, &stream.name, None)
+                && !plan.announces(DataEffectKind::Stranded, &stream.name, None)
+        };
+        self.streams.iter().filter(is_expected).collect()
+    }
+
+    /// Returns whether this inventory shows what has become of `earlier` and of its working consumers.
+    pub(crate) fn covers(&self, earlier: &InventoryStream) -> bool {
+        let is_known = |group: &ReplicationState| {
+            group.leader.is_some() || group.availability != DataAvailability::Unknown
+        };
+        let has_worked = |name: &str| {
+            earlier
+                .consumers
+                .iter()
+                .any(|consumer| consumer.name == name && consumer.replication.leader.is_some())
+        };
+        self.completeness != InventoryCompleteness::Unknown
+            && self.stream(&earlier.name).is_none_or(|stream| {
+                let mut consumers = stream.consumers.iter();
+                is_known(&stream.replication)
+                    && consumers
+                        .all(|consumer| is_known(&consumer.replication) || !has_worked(&consumer.name))
+            })
     }
 
     /// Returns the regressions in `after`, which was read `elapsed` later, except those that `plan` announces. What was

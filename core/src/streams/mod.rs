@@ -29,6 +29,9 @@ pub use plan::{DataAtRiskError, DataEffectKind, DataSafetyPlan, PlannedDataEffec
 pub use problems::{StreamHealthReport, StreamProblem, StreamProblemTracker};
 pub use restart::{CatchUpScope, ReplicaCatchUpTracker, format_name_list};
 
+/// Prefix of the server tag that every node has and the witness lacks. Streams are placed with one replica per tag.
+pub const NODE_TAG_PREFIX: &str = "node:";
+
 /// Formats a count with a regular noun, such as `1 stream` or `2 streams`.
 #[must_use]
 pub fn format_count(count: u64, noun: &str) -> String {
@@ -146,6 +149,8 @@ pub struct StreamSettings {
     pub removes_messages: bool,
     /// Whether messages are removed when they reach an age.
     pub expires_messages: bool,
+    /// The size limit in bytes, which each replica reserves in its store, or `null` if there is none.
+    pub max_bytes: Option<u64>,
     /// The cluster to which the stream is restricted, if any.
     pub placement_cluster: Option<String>,
     /// The tags that a server needs to host a replica.

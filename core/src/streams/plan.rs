@@ -3,6 +3,7 @@
 //! The plan errs on the side of the data. If the inventory does not show that something survives, it is listed as lost.
 
 mod effects;
+mod placement;
 #[cfg(test)]
 mod tests;
 
@@ -59,6 +60,9 @@ impl ServerOperation {
 pub enum DataEffectKind {
     /// The operation would spread or keep only a diverged replica. No flag allows this.
     Blocked,
+    /// No remaining node matches its placement or has room for it. Only a forced removal with `--accept-data-loss`
+    /// proceeds, and abandons the replica.
+    Unmovable,
     /// Its messages or its position are lost, or may be lost. This requires `--accept-data-loss`.
     Lost,
     /// It may read finished messages from its sources again. This requires `--accept-data-loss`.
@@ -85,6 +89,7 @@ impl DataEffectKind {
     fn heading(self) -> &'static str {
         match self {
             Self::Blocked => "prevents the operation",
+            Self::Unmovable => "cannot move",
             Self::Lost => "lost",
             Self::Refilled => "refilled",
             Self::Stranded => "unavailable until its replicas return",
@@ -204,6 +209,23 @@ impl DataSafetyPlan {
         )))
     }
 
+    /// Checks that the nodes can be evacuated. A removal that is forced and accepts data loss skips this.
+    ///
+    /// # Errors
+    /// Fails if no remaining node matches the placement of a stream or has room for it.
+    pub fn require_movable(&self) -> Result<(), DataAtRiskError> {
+        let unmovable = self.effects.iter().filter(|effect| effect.kind == DataEffectKind::Unmovable);
+        let unmovable: Vec<_> = unmovable.map(PlannedDataEffect::describe).collect();
+        if unmovable.is_empty() {
+            return Ok(());
+        }
+        Err(DataAtRiskError(format!(
+            "these streams cannot be moved to a remaining node ({}); nothing was changed; change their placement \
+             or max_bytes, make room or add a node, and run the command again",
+            unmovable.join("; ")
+        )))
+    }
+
     /// Returns whether the plan has an effect of this `kind` on the stream, or on its consumer `consumer`.
     pub(super) fn announces(&self, kind: DataEffectKind, stream: &str, consumer: Option<&str>) -> bool {
         self.effects.iter().any(|effect| {
@@ -239,7 +261,7 @@ impl DataSafetyPlan {
     /// Renders the output of `--dry-run`: the plan, and whether the operation would proceed.
     #[must_use]
     pub fn render_dry_run(&self) -> String {
-        let verdict = match (self.approve(true), self.requires_accept_data_loss) {
+        let verdict = match (self.approve(true).and(self.require_movable()), self.requires_accept_data_loss) {
             (Err(_), _) => "; the operation would be refused",
             (Ok(()), true) => "; the operation requires --accept-data-loss",
             (Ok(()), false) => "",

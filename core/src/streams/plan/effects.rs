@@ -3,7 +3,9 @@
 //! They assume what the agents do: replicas and consumers move off a running node before it leaves, and data that only
 //! one server has in memory moves before that server restarts.
 
-use super::{DataEffectKind, PlannedDataEffect, ServerOperation};
+use std::collections::BTreeMap;
+
+use super::{DataEffectKind, PlannedDataEffect, ServerOperation, placement};
 use crate::streams::{
     ConsumerSettings, InventoryReplica, InventoryStream, ReplicationState, StreamInventory, format_count,
 };
@@ -17,7 +19,8 @@ pub(super) fn predict(inventory: &StreamInventory, operation: &ServerOperation) 
         ServerOperation::Import { effects } => effects.clone(),
         _ if operation.nodes().is_empty() => Vec::new(),
         _ => {
-            let planner = EffectPlanner { inventory, operation };
+            let unmovable = placement::find_unmovable(inventory, operation);
+            let planner = EffectPlanner { inventory, operation, unmovable };
             inventory.streams.iter().flat_map(|stream| planner.stream_effects(stream)).collect()
         }
     }
@@ -26,6 +29,8 @@ pub(super) fn predict(inventory: &StreamInventory, operation: &ServerOperation) 
 struct EffectPlanner<'a> {
     inventory: &'a StreamInventory,
     operation: &'a ServerOperation,
+    /// The streams that no other node can take, each with the cause.
+    unmovable: BTreeMap<&'a str, &'static str>,
 }
 
 impl EffectPlanner<'_> {
@@ -72,19 +77,26 @@ impl EffectPlanner<'_> {
             stream.contents.is_some_and(|contents| contents.last_seq > 0) || !stream.consumers.is_empty();
         // The meta group recreates a memory stream that has never been used.
         let must_stay_in_memory = in_memory && has_anything;
-        let own = self
-            .lack_of_space(stream, in_memory)
-            .or_else(|| self.group_effect(stream, &stream.replication, must_stay_in_memory));
+        let obstacle = self.unmovable.get(stream.name.as_str()).filter(|_| !self.is_restart());
+        let unmovable = obstacle.map(|cause| (DataEffectKind::Unmovable, (*cause).to_owned()));
+        let own = match (obstacle, &stream.replication.replicas[..]) {
+            (Some(cause), [only]) => {
+                Some((DataEffectKind::Lost, format!("it is only on {}, and {cause}", only.node_id)))
+            }
+            _ => self.group_effect(stream, &stream.replication, must_stay_in_memory),
+        };
         let own_kind = own.as_ref().map(|(kind, _)| *kind);
         if let Some((DataEffectKind::Lost, cause)) = own {
             let messages =
                 stream.contents.map(|contents| format!("{}, ", format_count(contents.messages, "message")));
             let consumers = format_count(stream.consumers.len() as u64, "consumer");
             let detail = format!("{cause} ({}{consumers})", messages.unwrap_or_default());
-            return vec![to_effect(None, (DataEffectKind::Lost, detail))];
+            let effects = unmovable.into_iter().chain([(DataEffectKind::Lost, detail)]);
+            return effects.map(|effect| to_effect(None, effect)).collect();
         }
+        let own = own.filter(|(kind, _)| unmovable.is_none() || *kind != DataEffectKind::Moved);
         let stream_effects =
-            [own, self.divergence(stream, in_memory), self.source_position(stream, own_kind)];
+            [own, unmovable, self.divergence(stream, in_memory), self.source_position(stream, own_kind)];
         let mut effects: Vec<_> =
             stream_effects.into_iter().flatten().map(|effect| to_effect(None, effect)).collect();
         for consumer in &stream.consumers {
@@ -215,30 +227,14 @@ impl EffectPlanner<'_> {
 
     /// Returns why the memory state of `stream` cannot move off `node` before it restarts.
     fn obstacle_to_move(&self, stream: &InventoryStream, node: &str) -> Option<String> {
-        let mut tags = stream.settings.iter().flat_map(|settings| &settings.placement_tags);
         if self.inventory.node_ids().all(|other| other == node) {
             return Some("there is no other node".to_owned());
         }
-        if stream.must_move_before_restart_of(node) && tags.any(|tag| tag.starts_with("node:")) {
-            return Some("a placement tag ties the stream to that node".to_owned());
+        if let Some(cause) = self.unmovable.get(stream.name.as_str()) {
+            return Some((*cause).to_owned());
         }
         let down = self.inventory.unread_nodes.iter().find(|unread| !self.is_affected(&unread.node_id))?;
         Some(format!("it cannot move while {} is down", down.node_id))
-    }
-
-    /// Returns the loss of a stream whose only replica fits on none of the nodes to which it could move.
-    fn lack_of_space(&self, stream: &InventoryStream, in_memory: bool) -> Option<GroupEffect> {
-        let [replica] = &stream.replication.replicas[..] else { return None };
-        let must_move = self.is_affected(&replica.node_id) && (in_memory || !self.is_restart());
-        let targets = self.inventory.stores.iter().filter(|store| match self.is_restart() {
-            true => store.node_id != replica.node_id,
-            false => !self.is_affected(&store.node_id),
-        });
-        let stores = targets.map(|store| if in_memory { store.memory } else { store.file });
-        let most_free = stores.map(|store| store.limit_bytes.saturating_sub(store.used_bytes)).max()?;
-        let is_too_large = must_move && self.new_node_count() == 0 && stream.contents?.bytes > most_free;
-        let detail = format!("it is only on {}, and no other node has room for it", replica.node_id);
-        is_too_large.then_some((DataEffectKind::Lost, detail))
     }
 
     /// Returns the effect of a diverged replica. The server copies a new replica from the leader, gaps included.

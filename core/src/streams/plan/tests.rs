@@ -2,7 +2,7 @@ use proptest::prelude::*;
 use serde_json::json;
 
 use super::DataEffectKind::{
-    Blocked, Lost, Moved, Reconfigured, Refilled, ScaledDown, Stranded, Unavailable,
+    Blocked, Lost, Moved, Reconfigured, Refilled, ScaledDown, Stranded, Unavailable, Unmovable,
 };
 use super::*;
 use crate::streams::test_inventory::{configured_stream, consumer, forest, set_messages, stream};
@@ -88,6 +88,45 @@ fn stream_that_fits_on_no_remaining_node_is_lost_unless_a_node_is_added() {
     inventory.stores[0].file.limit_bytes = 999;
     assert!(DataSafetyPlan::new(&inventory, &remove(&[2])).render().contains("no other node has room"));
     assert_eq!(DataSafetyPlan::new(&inventory, &replace("n2")).approve(false), Ok(()));
+}
+
+#[test]
+fn stream_whose_placement_matches_no_remaining_node_is_refused_even_if_a_node_is_added() {
+    let placed = |replicas: &str, tag: &str| {
+        configured_stream("S", replicas, json!({"storage": "file", "placement": {"tags": [tag]}}))
+    };
+    assert_eq!(kinds("+++", placed("..+", "node:n3"), &remove(&[2, 3])), [Unmovable, Lost]);
+    assert_eq!(kinds("+++", placed("..+", "node:n3"), &replace("n3")), [Unmovable, Lost]);
+    assert_eq!(kinds("+++", placed(".++", "!node:n1"), &remove(&[3])), [Unmovable]);
+    assert_eq!(kinds("+++", placed(".++", "!node:n1"), &replace("n3")), [Moved]);
+    assert_eq!(kinds("+++", placed("..+", "NODE:N1"), &remove(&[3])), [Moved]);
+    let plan = DataSafetyPlan::new(&forest("++", vec![placed(".+", "node:n2")]), &remove(&[2]));
+    assert!(plan.require_movable().unwrap_err().to_string().contains("S: its placement tags"));
+    assert!(plan.render_dry_run().ends_with("would be refused"));
+}
+
+#[test]
+fn reservations_count_against_the_room_for_all_moves_together() {
+    let reserving = |name: &str, replicas: &str, storage: &str| {
+        configured_stream(name, replicas, json!({"storage": storage, "max_bytes": 600_000}))
+    };
+    let plan = |nodes: &str, storage: &str, [first, second]: [&str; 2], operation: ServerOperation| {
+        let streams = vec![reserving("A", first, storage), reserving("B", second, storage)];
+        DataSafetyPlan::new(&forest(nodes, streams), &operation)
+    };
+    for (nodes, replicas, operation, fits) in [
+        ("++", ["+.", ".+"], remove(&[2]), false),
+        ("++", ["+.", ".+"], replace("n2"), true),
+        ("+++", [".+.", "..+"], remove(&[3]), true),
+        ("+++", [".+.", "..+"], remove(&[2, 3]), false),
+        ("++++", ["+++.", "...+"], remove(&[3]), false),
+        ("+++", ["+++", "+++"], remove(&[3]), true),
+    ] {
+        let plan = plan(nodes, "file", replicas, operation);
+        assert_eq!(plan.require_movable().is_ok(), fits, "{nodes} {replicas:?} {plan:?}");
+    }
+    assert!(plan("++", "memory", ["+.", ".+"], restart(&[1])).requires_accept_data_loss);
+    assert!(!plan("+++", "memory", ["+..", ".+."], restart(&[1, 2, 3])).requires_accept_data_loss);
 }
 
 #[test]

@@ -69,6 +69,8 @@ enum StreamVerifyError {
     Refused(#[from] ReplicaRepairRefusal),
     #[error("the stream is {0}")]
     Unavailable(&'static str),
+    #[error("the stream has been deleted")]
+    Deleted,
     #[error("timed out waiting until {0}")]
     Stalled(String),
 }
@@ -157,6 +159,9 @@ impl StreamVerifier {
             return result;
         }
         let repair = async {
+            if name.contains('/') {
+                return Err(StreamVerifyError::Unavailable("in another account, whose users must scale it"));
+            }
             let assigned = self.stream(name)?.replication.replicas.len();
             let plan = ReplicaRepairPlan::new(&result.replicas, assigned, options.accept_data_loss)?;
             self.rebuild(name, &plan).await
@@ -189,8 +194,9 @@ impl StreamVerifier {
         let limitation = match self.examine(name, &mut result.replicas).await {
             Ok(limitation) => limitation,
             Err(StreamVerifyError::Request(err)) if err.is(NatsApiErrorKind::StreamNotFound) => {
-                Some((VerificationOutcome::Skipped, "the stream has been deleted".to_owned()))
+                Some((VerificationOutcome::Skipped, StreamVerifyError::Deleted.to_string()))
             }
+            Err(err @ StreamVerifyError::Deleted) => Some((VerificationOutcome::Skipped, err.to_string())),
             Err(err) => Some((VerificationOutcome::Failed, err.to_string())),
         };
         if let Some((outcome, detail)) = limitation {
@@ -210,7 +216,10 @@ impl StreamVerifier {
         replicas: &mut Vec<ReplicaVerification>,
     ) -> Result<Option<(VerificationOutcome, String)>, StreamVerifyError> {
         let skipped = |reason: &str| Ok(Some((VerificationOutcome::Skipped, reason.to_owned())));
-        if self.stream(name)?.replication.desired_replicas == Some(1) {
+        let replication = &self.stream(name)?.replication;
+        // After a peer removal, a stream can have one replica although more are configured.
+        let is_alone = replication.leader.is_some() && replication.replicas.len() == 1;
+        if is_alone || replication.desired_replicas == Some(1) {
             return skipped("it has only one replica");
         }
         // A stream name cannot contain a slash, so this one is qualified by its account.
@@ -386,6 +395,10 @@ impl StreamVerifier {
         match self.inventory.stream(name) {
             Some(stream) if stream.settings.is_some() => Ok(stream),
             Some(_) => Err(StreamVerifyError::Unavailable("offline")),
+            // The meta leader lists every stream of the default account, whether or not a server runs it.
+            None if self.inventory.completeness != InventoryCompleteness::Unknown && !name.contains('/') => {
+                Err(StreamVerifyError::Deleted)
+            }
             None => Err(StreamVerifyError::Unavailable("not listed")),
         }
     }

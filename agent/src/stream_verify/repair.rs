@@ -13,7 +13,9 @@
 use std::time::Duration;
 
 use forest_core::nats_monitor::{ConsumerInfo, RaftGroup, RaftPeer, StreamInfo};
-use forest_core::streams::scale_down::{ScalableObjectKind, config_scaled_to, configured_replicas};
+use forest_core::streams::scale_down::{
+    ScalableObjectKind, ScaleDownRecord, config_scaled_to, configured_replicas,
+};
 use forest_core::streams::verification::ReplicaRepairPlan;
 use forest_core::wait::Poller;
 use serde_json::Value;
@@ -204,23 +206,24 @@ impl StreamVerifier {
         plan: &ReplicaRepairPlan<'_>,
     ) -> Result<(), StreamVerifyError> {
         let name = original.config.name.as_str();
-        let count = original.config.num_replicas;
         self.elect_source(name, plan).await?;
-        let config =
-            config_scaled_to(ScalableObjectKind::Stream, &self.nats.fetch_config(name, None).await?, count);
+        let config = self.nats.fetch_config(name, None).await?;
+        let count = count_after_repair(&config, original.config.num_replicas);
+        let config = config_scaled_to(ScalableObjectKind::Stream, &config, count);
         self.nats.update_config(name, None, &config).await?;
         self.wait_for_size(name, count).await?;
         for consumer in consumers {
             let original = &consumer["config"];
             let consumer = consumer["name"].as_str();
+            let consumer_count = configured_replicas(original).min(count);
             let restore = || async {
                 let mut config = self.nats.fetch_config(name, consumer).await?;
-                if configured_replicas(&config) == configured_replicas(original)
+                if configured_replicas(&config) == consumer_count
                     && config["metadata"] == original["metadata"]
                 {
                     return Ok(());
                 }
-                config["num_replicas"] = configured_replicas(original).into();
+                config["num_replicas"] = consumer_count.into();
                 config["metadata"] = original["metadata"].clone();
                 self.nats.update_config(name, consumer, &config).await
             };
@@ -252,6 +255,15 @@ impl StreamVerifier {
     }
 }
 
+/// Returns the replica count that a stream with the JSON configuration `config` should have after its repair. That is
+/// the `original` one, unless the user has set another since the scale-down.
+fn count_after_repair(config: &Value, original: usize) -> usize {
+    let configured = configured_replicas(config);
+    let record = ScaleDownRecord::from_config(config);
+    let desired = record.and_then(|record| record.count_to_restore(ScalableObjectKind::Stream, configured));
+    desired.map_or(configured, |desired| desired.min(original))
+}
+
 /// Returns whether `group` has exactly `count` members, all of them current, and no change in progress.
 fn has_settled(group: &RaftGroup, count: usize) -> bool {
     !group.leader.is_empty()
@@ -265,5 +277,21 @@ fn ignore_deleted<T>(result: Result<T, NatsServerRequestError>) -> Result<Option
     match result {
         Err(err) if err.is(NatsApiErrorKind::ConsumerNotFound) => Ok(None),
         result => result.map(Some),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn repair_restores_the_original_count_unless_the_user_has_set_another() {
+        let mut config = config_scaled_to(ScalableObjectKind::Stream, &json!({"num_replicas": 5}), 2);
+        assert_eq!([count_after_repair(&config, 5), count_after_repair(&config, 3)], [5, 3]);
+        config["num_replicas"] = 1.into();
+        assert_eq!(count_after_repair(&config, 5), 1);
+        assert_eq!(count_after_repair(&json!({"num_replicas": 2}), 5), 2);
     }
 }

@@ -35,6 +35,7 @@ pub(crate) fn run() -> anyhow::Result<()> {
         for (build, times) in builds.iter().zip(&mut results) {
             let elapsed = measure_shrink(&build.new_cli_env()?)
                 .with_context(|| format!("failed with build `{}`", build.name))?;
+            println!("  {}: {elapsed:.1?}", build.name);
             times.push(elapsed);
         }
     }
@@ -88,11 +89,14 @@ async fn create_stream(jetstream: &Context, name: String) -> anyhow::Result<()> 
 
 async fn check_stream(jetstream: &Context, name: String) -> anyhow::Result<()> {
     for consumer in CONSUMERS {
-        let info = request(jetstream, &format!("CONSUMER.INFO.{name}.{consumer}"), &json!({})).await?;
-        ensure!(
-            info["num_pending"].as_u64() >= Some(1),
-            "consumer {consumer} of {name} has no message: {info}"
-        );
+        let subject = format!("CONSUMER.INFO.{name}.{consumer}");
+        // A consumer that is still taking over can report nothing pending.
+        let has_message = || async {
+            let info = request(jetstream, &subject, &json!({})).await?;
+            ensure!(info["num_pending"].as_u64() >= Some(1), "{subject} shows no message: {info}");
+            anyhow::Ok(())
+        };
+        Poller::new(WAIT_TIMEOUT, RETRY_INTERVAL).until(has_message).await?;
     }
     Ok(())
 }

@@ -16,8 +16,8 @@ const PAIRS: usize = 3;
 const STREAM: &str = "large";
 const MESSAGES: usize = 250_000;
 const MESSAGE_BYTES: usize = 4000;
-/// Number of messages that are published before their acknowledgements are awaited.
-const PUBLISH_BATCH: usize = 500;
+/// Number of messages whose acknowledgements are awaited at once.
+const PUBLISH_CONCURRENCY: usize = 500;
 /// Interval between two readings of the verifier's peak memory, which disappears with the process.
 const MEMORY_SAMPLE_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -30,9 +30,10 @@ pub(crate) fn run() -> anyhow::Result<()> {
     cli.run_morpheus(&["plant", "local", "medium", "--name", "bench", "--engine-binary", &server])?;
     let first_node = *cli.node_addresses("bench")?.first().context("the forest has no node")?;
     let client = BlockingJetStreamTestClient::connect(&[SocketAddr::new(first_node, 4222)]);
-    client.run(fill_stream)?;
+    client.run(fill_stream);
     // This also waits until the followers have stored everything, so that neither side competes with them.
-    time_verify(&cli)?;
+    // It can fail while they are still busy.
+    time_verify(&cli).or_else(|_| time_verify(&cli))?;
     let mut times = Vec::new();
     let mut baseline_times = Vec::new();
     let mut peak_memory = 0;
@@ -42,7 +43,9 @@ pub(crate) fn run() -> anyhow::Result<()> {
         peak_memory = peak_memory.max(memory);
         let started_at = Instant::now();
         (0..3).try_for_each(|_| client.run(read_stream))?;
-        baseline_times.push(started_at.elapsed());
+        let baseline = started_at.elapsed();
+        println!("  verify {elapsed:.1?} in {} MB, baseline {baseline:.1?}", memory / 1_000_000);
+        baseline_times.push(baseline);
     }
     print_latency_row("morpheus verify", &mut times);
     print_latency_row("one consumer, three times", &mut baseline_times);
@@ -54,21 +57,15 @@ pub(crate) fn run() -> anyhow::Result<()> {
     cli.run_morpheus(&["teardown", "bench"]).map(drop)
 }
 
-async fn fill_stream(jetstream: Context) -> anyhow::Result<()> {
+/// Each message is repeated until it is acknowledged, because the servers can stall while they write several gigabytes.
+async fn fill_stream(jetstream: Context) {
     let config = stream::Config { name: STREAM.to_owned(), num_replicas: 3, ..Default::default() };
     create_stream_with_retry(&jetstream, config).await;
     let payload = "x".repeat(MESSAGE_BYTES);
     publish_with_retry(&jetstream, STREAM, &payload).await;
-    for first in (1..MESSAGES).step_by(PUBLISH_BATCH) {
-        let mut acknowledgements = Vec::new();
-        for _ in first..MESSAGES.min(first + PUBLISH_BATCH) {
-            acknowledgements.push(jetstream.publish(STREAM, payload.clone().into()).await?);
-        }
-        for acknowledgement in acknowledgements {
-            acknowledgement.await.context("failed to fill the stream")?;
-        }
-    }
-    Ok(())
+    futures::stream::iter(1..MESSAGES)
+        .for_each_concurrent(PUBLISH_CONCURRENCY, |_| publish_with_retry(&jetstream, STREAM, &payload))
+        .await;
 }
 
 /// Reads the whole stream with the client library's default batches and without acknowledgements.

@@ -242,3 +242,18 @@ fn stream_requires_the_highest_api_level_of_itself_and_its_consumers() {
     assert_eq!(inventory.streams_above_api_level(0), ["ORDERS"]);
     assert_eq!(inventory.streams_above_api_level(1), [""; 0]);
 }
+
+#[test]
+fn observer_is_transient_only_on_the_work_queue_of_nimsforest() {
+    let is_transient = |stream_name: &str| {
+        let mut stream = orders(1, "n1", &[]);
+        stream["name"] = json!(stream_name);
+        stream["consumer_detail"] = json!([{
+            "name": "observer-17", "cluster": {"leader": "n1"}, "config": {"durable_name": "observer-17"},
+        }]);
+        let inventory = single_server(stream);
+        inventory.stream(stream_name).unwrap().consumers[0].settings.unwrap().is_transient()
+    };
+    assert!(is_transient(RIVER));
+    assert!(!is_transient("ORDERS"));
+}

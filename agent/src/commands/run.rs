@@ -171,6 +171,7 @@ async fn serve(
     let (failover_tx, failover_rx) = watch::channel(NimsforestFailoverStatus::default());
     let mut observed =
         ObservedNodeState { share: restore_cached_share(&settings, &cache), ..ObservedNodeState::default() };
+    observed.network.firewall_start_blocker = steps::initial_firewall_start_blocker(&settings);
     observed.nimsforest.failover_status = FailoverStatusReceiver(failover_rx);
     let (observed_tx, observed_rx) = watch::channel(observed);
     let event_writer =

@@ -56,10 +56,12 @@ pub struct FirewallDiff {
     pub is_protected: bool,
     ufw: ufw::UfwPlan,
     ufw_rules: usize,
+    /// The reason why ufw's rules could not be read. The table protects the ports without them.
+    pub ufw_fault: Option<Fault>,
 }
 
 impl FirewallDiff {
-    /// Returns whether both the nftables table and ufw are in sync with the policy.
+    /// Returns whether both the nftables table and ufw, if it is readable, are in sync with the policy.
     pub fn is_in_sync(&self) -> bool {
         self.table_in_sync && self.ufw.is_empty()
     }
@@ -123,12 +125,13 @@ impl NftablesAndUfwRuleManager {
         let table_in_sync = observed.as_ref().is_some_and(same);
         let is_protected =
             table_in_sync || observed.as_ref().is_some_and(|table| table.filters_restricted_ports(policy));
-        let (ufw, ufw_rules) = match self.read_ufw()? {
-            (true, actual) => (actual.plan(&ufw::desired_rules(policy)), actual.managed.len()),
+        let (ufw, ufw_rules, ufw_fault) = match self.read_ufw() {
+            Ok((true, actual)) => (actual.plan(&ufw::desired_rules(policy)), actual.managed.len(), None),
             // An inactive ufw drops nothing. Its rules are compared again once it is active.
-            (false, _) => (ufw::UfwPlan::default(), 0),
+            Ok((false, _)) => (ufw::UfwPlan::default(), 0, None),
+            Err(fault) => (ufw::UfwPlan::default(), 0, Some(fault)),
         };
-        Ok(FirewallDiff { desired, observed, table_in_sync, is_protected, ufw, ufw_rules })
+        Ok(FirewallDiff { desired, observed, table_in_sync, is_protected, ufw, ufw_rules, ufw_fault })
     }
 
     /// Applies `policy` where the firewall rules have drifted, and returns a one-line summary.

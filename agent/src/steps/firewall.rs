@@ -95,7 +95,10 @@ impl FirewallReconcileStep {
             return ReconcileStepCheckOutcome::new(Ok(ReconcileStepSyncStatus::Drifted(fault)), updates);
         }
         let status = format!("{} firewall rules installed as {}", comparison.rule_count(), self.sync.tag());
-        let result = self.sync.check_conflicts(policy, own_ip).await;
+        let result = match comparison.ufw_fault {
+            Some(fault) => Err(fault),
+            None => self.sync.check_conflicts(policy, own_ip).await,
+        };
         let updates = vec![rule_count, start_blocker(None)];
         ReconcileStepCheckOutcome::new(result.map(|()| ReconcileStepSyncStatus::InSync(status)), updates)
     }
@@ -137,6 +140,12 @@ impl FirewallReconcileStep {
 /// Returns the update that blocks the start of servers because of `cause`, or allows it if there is none.
 fn start_blocker(cause: Option<&Fault>) -> ObservedStateUpdate {
     ObservedStateUpdate::FirewallStartBlocker(cause.map(unprotected_start_fault))
+}
+
+/// Returns the fault that blocks the start of servers until a check has finished. One that times out reports nothing.
+pub fn initial_firewall_start_blocker(settings: &AgentSettings) -> Option<Fault> {
+    let cause = Fault::new(Reason::FirewallDrifted, "the rules have not been checked yet");
+    settings.firewall.manage.then(|| unprotected_start_fault(&cause))
 }
 
 /// Explains that no server is started because of the firewall fault `cause`, whose reason and remedy are kept.

@@ -38,7 +38,10 @@ pub use address::NodeAddressSelectionStep;
 pub use binaries::BinaryDownloadStep;
 pub use blocking::{ensure_dir_creatable, run_blocking};
 pub use engine::EngineReconcileStep;
-pub use firewall::{FirewallReconcileStep, remove_rules as remove_firewall_rules, unprotected_start_fault};
+pub use firewall::{
+    FirewallReconcileStep, initial_firewall_start_blocker, remove_rules as remove_firewall_rules,
+    unprotected_start_fault,
+};
 pub use ingress::IngressServerReconcileStep;
 pub use leave::NodeLeaveReconcileStep;
 pub use local_files::{DataDirReconcileStep, NodeInfoFileReconcileStep};

@@ -19,6 +19,7 @@ struct FakeFirewallState {
     table: Option<(String, Vec<Value>)>,
     foreign_objects: Vec<Value>,
     ufw: Option<(bool, Vec<String>)>,
+    is_ufw_unreadable: bool,
     error: Option<&'static str>,
     /// Whether `nft` lists the rules in a different form than they were written in.
     reformats_rules: bool,
@@ -103,6 +104,9 @@ impl FirewallSystemOperations for FakeFirewall {
     }
 
     fn read_ufw_state(&self) -> Result<Option<(bool, String)>, Fault> {
+        if self.change(|state| state.is_ufw_unreadable) {
+            return Err(Fault::new(Reason::FirewallFailed, "failed to read user.rules"));
+        }
         Ok(self.change(|state| state.ufw.as_ref().map(|(active, lines)| (*active, lines.join("\n")))))
     }
 }
@@ -287,4 +291,21 @@ async fn servers_may_start_only_while_the_managed_firewall_filters_their_ports()
     fixture.fake.change(|state| state.error = Some("Protocol not supported"));
     assert_eq!(blocker(&mut fixture).await, Some(Reason::NftUnsupported));
     assert_eq!(blocker(&mut fixture.with_settings("firewall: { manage: false }\n")).await, None);
+}
+
+#[tokio::test]
+async fn unreadable_ufw_rules_are_reported_but_keep_neither_the_table_nor_the_servers_from_starting() {
+    let mut fixture = FirewallFixture::new("");
+    fixture.fake.change(|state| state.is_ufw_unreadable = true);
+    assert!(matches!(fixture.check().await, Ok(ReconcileStepSyncStatus::Drifted(_))));
+    assert!(fixture.observed.network.firewall_start_blocker.is_some());
+    fixture.step.apply_with(&fixture.observed).await.unwrap();
+    assert_eq!(fixture.check().await.unwrap_err().message, "failed to read user.rules");
+    assert_eq!(fixture.observed.network.firewall_start_blocker, None);
+}
+
+#[test]
+fn servers_may_start_before_the_first_check_only_if_the_firewall_is_not_managed() {
+    assert!(initial_firewall_start_blocker(&settings("")).is_some());
+    assert_eq!(initial_firewall_start_blocker(&settings("firewall: { manage: false }\n")), None);
 }

@@ -78,7 +78,7 @@ if [ -e "$config" ]; then
     [ ! -x "$agent" ] || "$agent" uninstall $2 >&2
 fi
 rm -rf /opt/nimsforest/binaries
-rm -f /etc/morpheus/storagebox.password /etc/morpheus/node-info.json "$config" "$agent"
+rm -f /etc/morpheus/storagebox.password /etc/morpheus/node-info.json "$config" "$agent" "$agent.before"
 rmdir /opt/nimsforest/bin /opt/nimsforest /etc/morpheus 2>/dev/null || true"#;
 
 impl SshConnection {

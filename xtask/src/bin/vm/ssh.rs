@@ -101,7 +101,7 @@ pub(super) fn run(
 
     operator.run(&["teardown", FOREST], &[])?;
     let leftovers = guest.sh(
-        "ls -d /usr/local/bin/forest-agent /etc/morpheus/* /opt/nimsforest /etc/systemd/system/forest-*.service \
+        "ls -d /usr/local/bin/forest-agent* /etc/morpheus/* /opt/nimsforest /etc/systemd/system/forest-*.service \
          2>/dev/null; pgrep -lx 'nats-server|forest-agent'; grep ' cifs ' /proc/self/mounts; true",
     )?;
     ensure!(leftovers.is_empty(), "teardown left: {leftovers}");

@@ -190,9 +190,14 @@ impl HetznerApiError {
     }
 
     /// Returns whether the error is transient and the request certainly had no effect.
+    ///
+    /// A 503 counts only if the API itself refused the request. A gateway may send one after it has passed the request on.
     pub(super) fn is_transient_without_effect(&self) -> bool {
-        matches!(self, Self::Rejected { status: 503, .. })
-            || matches!(self.code(), Some(HetznerErrorCode::Conflict | HetznerErrorCode::RateLimit))
+        match self {
+            Self::Rejected { status: 503, code: HetznerErrorCode::Maintenance, .. } => true,
+            Self::Rejected { status: 503, code: HetznerErrorCode::Other(code), .. } => code == "unavailable",
+            _ => matches!(self.code(), Some(HetznerErrorCode::Conflict | HetznerErrorCode::RateLimit)),
+        }
     }
 
     pub fn reason(&self) -> Reason {
@@ -337,6 +342,15 @@ mod tests {
             assert_eq!((err.is_transient(), err.reason()), (is_transient, reason), "{status}");
             assert!(!err.to_string().contains("oh no"), "{err}");
         }
+    }
+
+    #[test]
+    fn order_is_repeated_after_a_503_only_if_the_api_itself_refused_it() {
+        for (code, is_repeated) in [("unavailable", true), ("maintenance", true), ("timeout", false)] {
+            let err = error_from_response(503, &format!(r#"{{"error":{{"code":"{code}"}}}}"#));
+            assert_eq!(err.is_transient_without_effect(), is_repeated, "{code}");
+        }
+        assert!(!error_from_response(503, "<html>upstream reset</html>").is_transient_without_effect());
     }
 
     #[test]

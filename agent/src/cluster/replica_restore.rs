@@ -148,10 +148,10 @@ impl ReplicaCountRestorer {
                 continue;
             };
             match self.apply(&mut connection, &change).await {
-                Ok(false) => {}
-                Ok(true) => {
+                Ok(None) => {}
+                Ok(Some(applied)) => {
                     is_progressing = true;
-                    self.record_event(change.describe());
+                    self.record_event(applied.describe());
                 }
                 Err(err) => {
                     if *state == PendingChangeState::Planned {
@@ -174,12 +174,13 @@ impl ReplicaCountRestorer {
         let _ = self.events.send(message);
     }
 
-    /// Applies `change`, unless the configuration has changed since it was planned. Returns whether it did.
+    /// Applies `change`, unless the configuration has changed since it was planned. Returns the change that it made,
+    /// which may be only the first step of a scale-up.
     async fn apply(
         &self,
         connection: &mut Option<NatsClient>,
         change: &ReplicaCountChange,
-    ) -> Result<bool, NatsServerRequestError> {
+    ) -> Result<Option<ReplicaCountChange>, NatsServerRequestError> {
         let nats = match connection {
             Some(nats) => nats,
             None => {
@@ -200,12 +201,15 @@ impl ReplicaCountRestorer {
             }
         }
         let Some(config) = change.updated_config(&info["config"]).filter(|_| change.fits_group(&info)) else {
-            return Ok(false);
+            return Ok(None);
         };
-        match (consumer, change.lowered_count()) {
-            (None, Some(count)) => nats.scale_down_stream(&info["config"], count).await?,
+        match (consumer, change.lowered_count(), change.raised_count()) {
+            (None, Some(count), _) => nats.scale_down_stream(&info["config"], count).await?,
+            (None, _, Some(count)) => {
+                return Ok(Some(change.with_count(nats.scale_up_stream(&info["config"], count).await?)));
+            }
             _ => nats.update_config(stream, consumer, &config).await?,
         }
-        Ok(true)
+        Ok(Some(change.clone()))
     }
 }

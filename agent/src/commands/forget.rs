@@ -14,7 +14,7 @@ use forest_core::id::NodeId;
 use forest_core::output::{ForgetOutcome, ForgetOutput};
 use forest_core::reason::Reason;
 use forest_core::registry::{Registry, RegistryNodeEntry};
-use forest_core::streams::ServerOperation;
+use forest_core::streams::{ServerOperation, format_name_list};
 use forest_core::wait::Poller;
 use jiff::Timestamp;
 use tokio::time::Instant;
@@ -32,6 +32,7 @@ use crate::fault::Fault;
 use crate::health::client;
 use crate::nats::client::NatsClient;
 use crate::nats::error::NatsServerRequestError;
+use crate::nats::evacuation::single_consumers::{MIN_ENDANGERED_REPLICAS, WidenedSingleConsumers};
 use crate::nats::jetstream::StreamListing;
 use crate::nats::monitor::MonitoringClient;
 use crate::share::ShareDir;
@@ -166,18 +167,54 @@ impl ForgetDeadNodeCommand<'_> {
         if rescued {
             rescue::restore_quorum(self.settings, &record).await?;
         }
+        let widened = self.widen_single_consumers(&registry).await?;
         let node = self.node.clone();
         self.cluster_records
             .update(&dir, move |secrets| Ok(secrets.mark_dead(&node, Timestamp::now())))
             .await?;
         let scaled_down = self.wait_for_removal(&dir).await?;
+        let restored = match widened {
+            Some((nats, widened)) => restore_single_consumers(&nats, widened).await,
+            None => Ok(()),
+        };
         guard.verify().await?;
+        restored?;
         Ok(ControlFlow::Continue(ForgetDeadNodeOutput {
             already_removed: false,
             rescued,
             scaled_down,
             leaderless_streams: self.list_leaderless_streams().await,
         }))
+    }
+
+    /// Copies the one-replica consumers that the peer-remove could reset to other nodes. Returns them with the
+    /// connection, or `None` if the server's version or the size of the forest rules a reset out.
+    async fn widen_single_consumers(
+        &self,
+        registry: &Registry,
+    ) -> Result<Option<(NatsClient, WidenedSingleConsumers)>, Fault> {
+        let entries = registry.entries(&self.settings.forest);
+        if entries.iter().filter(|entry| entry.id != self.node.as_str()).count() < MIN_ENDANGERED_REPLICAS {
+            return Ok(None);
+        }
+        let to_fault = |err: NatsServerRequestError| {
+            let message =
+                format!("{} was not removed, because one-replica consumers could be reset: {err}", self.node);
+            Fault::new(Reason::DataAtRisk, message)
+        };
+        let nats = match NatsClient::connect(self.settings.listen.client, REQUEST_TIMEOUT).await {
+            Ok(nats) if nats.may_elect_empty_consumer_replica() => nats,
+            Err(err) if !self.safety.accept_data_loss => return Err(to_fault(err)),
+            _ => return Ok(None),
+        };
+        let mut widened = WidenedSingleConsumers::default();
+        match widened.widen(&nats, self.node.as_str()).await {
+            Err(err) if !self.safety.accept_data_loss => {
+                restore_single_consumers(&nats, widened).await?;
+                Err(to_fault(err))
+            }
+            _ => Ok(Some((nats, widened))),
+        }
     }
 
     async fn read_cluster_state(
@@ -351,4 +388,17 @@ impl ForgetDeadNodeCommand<'_> {
         }
         Ok(has_pending_streams)
     }
+}
+
+async fn restore_single_consumers(nats: &NatsClient, widened: WidenedSingleConsumers) -> Result<(), Fault> {
+    let streams = widened.restore(nats).await;
+    if streams.is_empty() {
+        return Ok(());
+    }
+    let message = format!(
+        "failed to restore the replica count of the one-replica consumers of these streams: {}",
+        format_name_list(&streams)
+    );
+    Err(Fault::new(Reason::LeaveStreams, message)
+        .with_remedy("find them with `morpheus streams`, and set their `num_replicas` to 1"))
 }

@@ -3,6 +3,7 @@
 
 pub mod mover;
 pub mod plan;
+pub mod single_consumers;
 
 use forest_core::nats_monitor::{RaftGroup, StreamInfo};
 use forest_core::streams::scale_down::configured_replicas;

@@ -11,6 +11,7 @@ pub mod monitor;
 pub mod peer_remove;
 pub mod quirks;
 mod scale_down;
+mod scale_up;
 pub mod source_position;
 pub mod system;
 pub mod witness_replicas;

@@ -23,6 +23,12 @@ pub fn has_evacuation_api(version: NatsVersion) -> bool {
     version >= NatsVersion::new(2, 15, 0)
 }
 
+/// Returns whether a server of this version lets the empty replicas that it adds to a consumer elect one of themselves
+/// when the consumer's stream is scaled up or loses a peer.
+pub fn may_elect_empty_consumer_replica(version: NatsVersion) -> bool {
+    version < NatsVersion::new(2, 15, 0)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

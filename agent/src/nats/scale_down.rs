@@ -35,7 +35,10 @@ impl NatsClient {
     }
 
     /// Returns the JSON configurations of the consumers of `stream` that have a leader.
-    async fn list_consumer_configs(&self, stream: &str) -> Result<Vec<Value>, NatsServerRequestError> {
+    pub(super) async fn list_consumer_configs(
+        &self,
+        stream: &str,
+    ) -> Result<Vec<Value>, NatsServerRequestError> {
         let mut consumers: Vec<Value> = self.fetch_all_pages(&format!("CONSUMER.LIST.{stream}")).await?;
         Ok(consumers.iter_mut().filter_map(|consumer| consumer.get_mut("config").map(Value::take)).collect())
     }

@@ -13,9 +13,7 @@
 use std::time::Duration;
 
 use forest_core::nats_monitor::{ConsumerInfo, RaftGroup, RaftPeer, StreamInfo};
-use forest_core::streams::scale_down::{
-    ScalableObjectKind, ScaleDownRecord, config_scaled_to, configured_replicas,
-};
+use forest_core::streams::scale_down::{ScalableObjectKind, ScaleDownRecord, configured_replicas};
 use forest_core::streams::verification::ReplicaRepairPlan;
 use forest_core::wait::Poller;
 use serde_json::Value;
@@ -209,8 +207,12 @@ impl StreamVerifier {
         self.elect_source(name, plan).await?;
         let config = self.nats.fetch_config(name, None).await?;
         let count = count_after_repair(&config, original.config.num_replicas);
-        let config = config_scaled_to(ScalableObjectKind::Stream, &config, count);
-        self.nats.update_config(name, None, &config).await?;
+        let first_step = self.nats.scale_up_stream(&config, count).await?;
+        if first_step < count {
+            self.wait_for_size(name, first_step).await?;
+            self.wait_for_consumers_to_follow(name, first_step).await?;
+            self.nats.scale_up_stream(&self.nats.fetch_config(name, None).await?, count).await?;
+        }
         self.wait_for_size(name, count).await?;
         for consumer in consumers {
             let original = &consumer["config"];
@@ -282,6 +284,7 @@ fn ignore_deleted<T>(result: Result<T, NatsServerRequestError>) -> Result<Option
 
 #[cfg(test)]
 mod tests {
+    use forest_core::streams::scale_down::config_scaled_to;
     use serde_json::json;
 
     use super::*;

@@ -27,6 +27,7 @@ use crate::engine::EngineProperties;
 use crate::fault::Fault;
 use crate::nats::client::{CachedNatsClient, NatsClient};
 use crate::nats::error::NatsServerRequestError;
+use crate::nats::monitor::MonitoringClient;
 use crate::nats::quirks::has_evacuation_api;
 use crate::nats::system::{self, MetaGroup};
 use crate::node::{ObservedClusterMember, SystemAccountEndpoint};
@@ -47,6 +48,8 @@ const FORCED_PREREQUISITE_TIMEOUT: Duration = Duration::from_secs(90);
 const OBSTACLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time without progress after which a stream counts as unmovable, or the inventory as unreadable.
 const STALL_TIMEOUT: Duration = Duration::from_secs(120);
+/// Maximum wait for the local server to delete the replicas that have moved. It may keep one that is not assigned to it.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The progress of moving all streams off a leaving node.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -83,6 +86,8 @@ struct EvacuationAttempt {
     server_evacuated_at: Option<Instant>,
     /// Whether the previous round found nothing to do.
     was_idle: bool,
+    /// The time at which the inventory first showed no replica on this node.
+    emptied_at: Option<Instant>,
 }
 
 /// Moves streams off a leaving node, and keeps its progress between reconciler runs.
@@ -327,6 +332,9 @@ impl EvacuationAttempt {
         // A stream that was created just before the tag was dropped may not have been listed yet, so look twice.
         let was_idle = std::mem::replace(&mut self.was_idle, self.pending.is_empty());
         Ok(match (self.pending.is_empty(), was_idle) {
+            (true, true) if self.awaits_release(sender.settings).await => StreamEvacuationProgress::Pending(
+                "waiting for the server to delete the replicas that have moved".to_owned(),
+            ),
             (true, true) => StreamEvacuationProgress::Complete,
             (true, false) => {
                 StreamEvacuationProgress::Pending("confirming that no stream is left".to_owned())
@@ -336,6 +344,18 @@ impl EvacuationAttempt {
                 format_list(self.pending.keys().cloned())
             )),
         })
+    }
+
+    /// Returns whether the local server still has replicas that the meta group may not have reassigned yet.
+    ///
+    /// A stream's leader stops listing a peer before the meta group has recorded the move. A peer-remove in between would
+    /// reassign the stream's consumers once more, without their state.
+    async fn awaits_release(&mut self, settings: &AgentSettings) -> bool {
+        if self.emptied_at.get_or_insert_with(Instant::now).elapsed() >= RELEASE_TIMEOUT {
+            return false;
+        }
+        let Ok(monitor) = MonitoringClient::new(REQUEST_TIMEOUT) else { return false };
+        !monitor.jsz(settings.listen.monitor).await.is_ok_and(|jsz| jsz.streams == 0)
     }
 
     /// Returns the progress to report if obstacles still prevent the first request.

@@ -68,6 +68,16 @@ impl ReplicaCountChange {
         (self.to < self.from).then_some(self.to)
     }
 
+    /// Returns whether the change raises the replica count, and to what.
+    pub(super) fn raised_count(&self) -> Option<usize> {
+        (self.to > self.from).then_some(self.to)
+    }
+
+    /// Returns the same change with `count` as the new replica count.
+    pub(super) fn with_count(&self, count: usize) -> Self {
+        Self { to: count, ..self.clone() }
+    }
+
     /// Returns whether the `STREAM.INFO` or `CONSUMER.INFO` response `info` allows the change. A group lacks replicas
     /// for a good reason while 2.15 is adding them.
     pub(super) fn fits_group(&self, info: &Value) -> bool {
@@ -148,7 +158,12 @@ pub(super) fn plan_replica_restore(
         }
         let target = stream.replication.scaled_down_from.and_then(reachable_count);
         if let Some(change) = change(None, &stream.replication, target) {
-            changes.push(change);
+            // A further empty replica could win the election of a consumer that has just got its second one.
+            let is_electing = stream
+                .consumers
+                .iter()
+                .any(|consumer| consumer.replication.availability == DataAvailability::Leaderless);
+            changes.extend((change.from == 1 || !is_electing).then_some(change));
             continue;
         }
         changes.extend(stream.consumers.iter().filter_map(|consumer| {
@@ -232,6 +247,15 @@ mod tests {
         assert_eq!(plan(5, &three), [("consumer ORDERS > mail".to_owned(), 3)]);
         assert!(may_have_records(&inventory(3, &three, &one)));
         assert!(!may_have_records(&inventory(3, &three, &three)));
+    }
+
+    #[test]
+    fn stream_gets_no_third_replica_while_a_consumer_elects_its_leader() {
+        let two = config_scaled_to(ScalableObjectKind::Stream, &json!({"num_replicas": 3}), 2);
+        let mut inventory = inventory(3, &two, &json!({"num_replicas": 2}));
+        assert_eq!(planned(&inventory, &ReplicaRestoreLimits::default()), [("stream ORDERS".to_owned(), 3)]);
+        inventory.streams[0].consumers[0].replication.availability = DataAvailability::Leaderless;
+        assert_eq!(planned(&inventory, &ReplicaRestoreLimits::default()), []);
     }
 
     #[test]

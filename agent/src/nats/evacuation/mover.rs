@@ -149,7 +149,7 @@ impl StreamMover {
 }
 
 /// Lists the consumers of `stream` whose state must be preserved, including those without a leader.
-async fn list_consumers(
+pub(super) async fn list_consumers(
     nats: &NatsClient,
     stream: &str,
 ) -> Result<Vec<ConsumerStatus>, NatsServerRequestError> {
@@ -178,7 +178,7 @@ async fn update_consumers(
 }
 
 /// Returns a JSON configuration with another replica count, and without a record of that change.
-fn with_replicas(config: &Value, count: usize) -> Value {
+pub(super) fn with_replicas(config: &Value, count: usize) -> Value {
     let mut fields = config.as_object().cloned().unwrap_or_default();
     fields.insert("num_replicas".to_owned(), count.into());
     fields.into()

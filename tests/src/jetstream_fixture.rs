@@ -48,7 +48,7 @@ pub fn create_every_kind_of_object(client: &BlockingJetStreamTestClient) -> JetS
     let mut previous = None;
     let read_twice = || {
         let snapshot = JetStreamSnapshot::take(client);
-        (std::mem::replace(&mut previous, Some(snapshot.clone())), snapshot)
+        (previous.replace(snapshot.clone()), snapshot)
     };
     let is_settled = |(previous, snapshot): &(Option<JetStreamSnapshot>, JetStreamSnapshot)| {
         let count = |stream: &str| snapshot.facts.get(&format!("{stream}: messages"));

@@ -188,7 +188,8 @@ impl NodeBinariesUpgradeCommand<'_> {
         display_url: String,
         args: &UpgradeArgs,
     ) -> Result<(), AgentCliCommandError> {
-        let (downgrade, dry_run) = (args.downgrade, args.safety.dry_run);
+        let downgrade = args.downgrade;
+        let dry_run = args.safety.dry_run;
         if downgrade && !dry_run {
             call_daemon(self.settings, ControlRequest::AcceptDowngrade { binary: candidate.clone() }).await?;
         }

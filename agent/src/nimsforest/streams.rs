@@ -9,6 +9,7 @@
 use std::time::Duration;
 
 use forest_core::nats_monitor::{ConsumerInfo, JetStreamListPage};
+use forest_core::streams::is_observer_name;
 use forest_core::wait::Poller;
 use serde_json::{Value, json};
 use tokio::time::timeout;
@@ -62,14 +63,6 @@ impl NimsforestStreamAndConsumerState {
     pub fn stream(&self, name: &str) -> Option<&StreamStatus> {
         self.streams.iter().find(|stream| stream.name == name)
     }
-}
-
-/// Returns whether `name` has the form that NimsForest uses for its consumers on `RIVER`: `observer-` followed by
-/// digits.
-#[must_use]
-pub fn is_observer_name(name: &str) -> bool {
-    let digits = name.strip_prefix("observer-");
-    digits.is_some_and(|digits| !digits.is_empty() && digits.bytes().all(|byte| byte.is_ascii_digit()))
 }
 
 /// Returns whether `node` has a current replica of `stream`.

@@ -39,7 +39,7 @@ impl SuspectLeaderGuard {
         for (stream, successor) in std::mem::take(&mut self.transfers) {
             match transfer(gatherer, &stream, &successor).await {
                 Ok(true) => {
-                    tracing::warn!(?stream, "asked {successor} to take over from a suspect stream leader")
+                    tracing::warn!(?stream, "asked {successor} to take over from a suspect stream leader");
                 }
                 Ok(false) => {}
                 // The other monitoring node may have been faster.

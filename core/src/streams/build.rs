@@ -17,8 +17,8 @@ use super::divergence::{ReplicaSuspicion, failed_replicas};
 use super::scale_down::{ScalableObjectKind, ScaleDownRecord};
 use super::{
     ConsumerProgress, ConsumerSettings, DataAvailability, InventoryCompleteness, InventoryConsumer,
-    InventoryReplica, InventoryStream, NodeStoreUsage, ReplicaState, ReplicationState, StoreUsage,
-    StreamContents, StreamInventory, StreamMessageTimes, StreamSettings, UnreadNode,
+    InventoryReplica, InventoryStream, NodeStoreUsage, RIVER, ReplicaState, ReplicationState, StoreUsage,
+    StreamContents, StreamInventory, StreamMessageTimes, StreamSettings, UnreadNode, is_observer_name,
 };
 use crate::nats_monitor::{ConsumerInfo, JetStreamMetadata, Jsz, RaftGroup, StreamDetail, StreamState};
 
@@ -227,6 +227,8 @@ impl StreamServerResponses {
                 paused: best.paused,
                 max_ack_pending: u64::try_from(best.config.max_ack_pending).ok().filter(|limit| *limit > 0),
                 required_api_level: best.config.metadata.required_api_level(),
+                nimsforest_observer: is_observer_name(name)
+                    && stream.is_some_and(|stream| stream.name == RIVER),
             }),
             progress: best.map(|best| ConsumerProgress {
                 delivered_seq: best.delivered.stream_seq,
@@ -326,7 +328,7 @@ fn running_reports<'a, T>(
         view_of(report).is_some_and(|view| view.leader == node && view.replicas.is_empty())
             && is_peer_of_others(node)
     };
-    all().filter(|(node, report)| !is_detached(node, *report)).collect()
+    all().filter(|(node, report)| !is_detached(node, report)).collect()
 }
 
 /// Returns whether `node` claims to lead the group. A standalone server reports no group and always leads.

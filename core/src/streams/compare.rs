@@ -238,7 +238,8 @@ fn lost_leader(before: &ReplicationState, after: &ReplicationState) -> Option<Fi
 fn lost_messages(stream: &InventoryStream, current: &InventoryStream) -> Option<Finding> {
     // Without a leader, the contents may be those of a replica that is behind.
     current.replication.leader.as_ref()?;
-    let (before, after) = (stream.contents?, current.contents?);
+    let before = stream.contents?;
+    let after = current.contents?;
     let detail = if after.last_seq < before.last_seq {
         format!("has the last sequence {} instead of at least {}", after.last_seq, before.last_seq)
     } else if has_reused_sequences(stream, current) {
@@ -300,7 +301,8 @@ fn changed_consumer(consumer: &InventoryConsumer, current: &InventoryConsumer) -
     if current.replication.leader.is_none() {
         return lost_leader(&consumer.replication, &current.replication);
     }
-    let (before, after) = (consumer.progress?, current.progress?);
+    let before = consumer.progress?;
+    let after = current.progress?;
     let detail = format!(
         "has moved back: it has acknowledged up to sequence {} instead of {}, and delivered up to {} instead of {}",
         after.ack_floor_seq, before.ack_floor_seq, after.delivered_seq, before.delivered_seq

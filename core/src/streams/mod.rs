@@ -32,6 +32,17 @@ pub use restart::{CatchUpScope, ReplicaCatchUpTracker, format_name_list};
 /// Prefix of the server tag that every node has and the witness lacks. Streams are placed with one replica per tag.
 pub const NODE_TAG_PREFIX: &str = "node:";
 
+/// The work queue stream that NimsForest's input processors ("trees") consume.
+pub const RIVER: &str = "RIVER";
+
+/// Returns whether `name` has the form that NimsForest uses for its consumers on [`RIVER`]: `observer-` followed by
+/// digits.
+#[must_use]
+pub fn is_observer_name(name: &str) -> bool {
+    let digits = name.strip_prefix("observer-");
+    digits.is_some_and(|digits| !digits.is_empty() && digits.bytes().all(|byte| byte.is_ascii_digit()))
+}
+
 /// Formats a count with a regular noun, such as `1 stream` or `2 streams`.
 #[must_use]
 pub fn format_count(count: u64, noun: &str) -> String {
@@ -219,18 +230,21 @@ pub struct ConsumerSettings {
     pub max_ack_pending: Option<u64>,
     /// The JetStream API level that a server needs to load the consumer.
     pub required_api_level: u32,
+    /// Whether this is one of the consumers on `RIVER` that NimsForest replaces at every start.
+    #[serde(default)]
+    pub nimsforest_observer: bool,
 }
 
 impl ConsumerSettings {
     /// Inactive threshold below which a consumer without a durable name is not meant to outlive its client.
     const MIN_LASTING_THRESHOLD_MS: u64 = 60_000;
 
-    /// Returns whether the consumer belongs to one client, which replaces it at will. Such are ephemeral consumers, and
-    /// the ordered consumers with which clients read a stream or watch a bucket.
+    /// Returns whether the consumer belongs to one client, which replaces it at will. Such are ephemeral consumers, the
+    /// ordered consumers with which clients read a stream or watch a bucket, and NimsForest's observers.
     #[must_use]
     pub fn is_transient(self) -> bool {
         let expires_soon = self.inactive_threshold_ms.is_some_and(|ms| ms < Self::MIN_LASTING_THRESHOLD_MS);
-        !self.durable && (!self.expects_acks || expires_soon)
+        self.nimsforest_observer || (!self.durable && (!self.expects_acks || expires_soon))
     }
 }
 

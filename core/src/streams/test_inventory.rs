@@ -108,6 +108,7 @@ pub(crate) fn consumer(name: &str, replicas: &str, acknowledged: u64) -> Invento
         paused: false,
         max_ack_pending: None,
         required_api_level: 0,
+        nimsforest_observer: false,
     };
     let progress = ConsumerProgress {
         delivered_seq: acknowledged,

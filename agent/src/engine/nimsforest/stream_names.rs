@@ -1,9 +1,9 @@
 //! Names of the JetStream streams that a NimsForest forest depends on.
 
+pub use forest_core::streams::RIVER;
+
 /// Name of the JetStream stream that stores NimsForest's leader lease.
 pub const LEASE_STREAM: &str = "FOREST_AGENTS";
-/// The work queue stream that NimsForest's input processors ("trees") consume.
-pub const RIVER: &str = "RIVER";
 /// The stream that NimsForest's `decomposer` consumer reads.
 pub const HUMUS: &str = "HUMUS";
 /// The key-value bucket that holds NimsForest's state.

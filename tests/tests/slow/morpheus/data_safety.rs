@@ -113,7 +113,9 @@ fn shrink_of_a_healthy_node_is_refused_while_the_replica_of_another_node_is_not_
         replication["replicas"][1]["contents"]["messages"] == 1
     });
     damage_raft_snapshot(&cli, "grove-node-2");
-    cli.run_ok(&["repair", "grove"]);
+    // `repair` starts the node, and then waits in vain for the damaged replica.
+    let (code, repair) = cli.run(&["repair", "grove", "--timeout", "30s"]);
+    assert_eq!(json!([code, repair["error"]["reason"]]), json!([4, "replicas_behind"]), "{repair:#}");
     wait_for_value("only that replica is stopped", replication, |replication| {
         replication["availability"] == "under_replicated" && replication["replicas"][1]["state"] == "stopped"
     });

@@ -91,7 +91,7 @@ impl StreamModel {
             NextStreamEvacuationAction::WidenConsumers(names) => {
                 let count = self.configured;
                 names.iter().for_each(|name| {
-                    self.update_consumer(name, |config| config["num_replicas"] = count.into())
+                    self.update_consumer(name, |config| config["num_replicas"] = count.into());
                 });
             }
             NextStreamEvacuationAction::RestoreConsumers(configs) => {
@@ -100,7 +100,7 @@ impl StreamModel {
                     .for_each(|(name, new)| self.update_consumer(name, |config| config.clone_from(new)));
             }
             NextStreamEvacuationAction::TransferLeader(node) => {
-                self.replicas.sort_by_key(|(name, _)| name != node)
+                self.replicas.sort_by_key(|(name, _)| name != node);
             }
             NextStreamEvacuationAction::ScaleUp(count)
             | NextStreamEvacuationAction::ScaleDown(count)

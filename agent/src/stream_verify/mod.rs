@@ -44,6 +44,8 @@ const CONFIRMATION_DELAYS: [Duration; 2] = [Duration::from_secs(1), Duration::fr
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time after which the agent's inventory shows a change. It reuses one for a second, and gathering it takes time too.
 const INVENTORY_MAX_AGE: Duration = Duration::from_secs(3);
+/// Number of consecutive attempts to read the replicas that may fail without comparing a single message.
+const MAX_FRUITLESS_ATTEMPTS: u32 = 3;
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Minimum interval between two progress reports about the same step.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
@@ -312,6 +314,9 @@ impl StreamVerifier {
 
     /// Reads `sequences` from the replicas side by side, and adds the messages of each to its count in `replicas`.
     /// Returns the last sequence number that was covered, which is lower than requested if `comparison` is full.
+    ///
+    /// A dropped connection or route loses deliveries, and the server does not repeat them. After a failed read, new
+    /// readers therefore continue at the first message that has not been compared.
     async fn scan(
         &mut self,
         name: &str,
@@ -319,37 +324,54 @@ impl StreamVerifier {
         sequences: RangeInclusive<u64>,
         comparison: &mut ReplicaComparison,
     ) -> Result<u64, NatsServerRequestError> {
-        let (first_seq, last_seq) = sequences.into_inner();
+        let (mut next_seq, last_seq) = sequences.into_inner();
         let nodes: Vec<_> = replicas.iter().map(|(node, _)| *node).collect();
-        let mut consumers = TemporaryConsumers::new(&self.nats, name);
-        let progress = &mut self.progress;
-        let pass = async {
-            let mut readers = consumers.open_readers(&nodes, first_seq).await?;
-            let mut digests = Vec::new();
-            loop {
-                try_join_all(readers.iter_mut().map(|reader| reader.fill(last_seq))).await?;
-                while readers.iter().all(ReplicaReader::is_ready) {
-                    let Some(seq) = readers.iter().filter_map(ReplicaReader::next_seq).min() else {
-                        return Ok(last_seq);
-                    };
-                    digests.clear();
-                    digests.extend(readers.iter_mut().map(|reader| reader.take(seq)));
-                    for ((_, count), digest) in replicas.iter_mut().zip(&digests) {
-                        *count += u64::from(digest.is_some());
-                    }
-                    comparison.record(seq, &digests);
-                    if comparison.is_full() {
-                        return Ok(seq);
-                    }
-                    if !readers.iter().all(ReplicaReader::is_ready) {
-                        progress.update(&format!("at sequence {seq} of {last_seq}"));
+        let mut fruitless_attempts = 0;
+        loop {
+            let first_seq = next_seq;
+            let mut consumers = TemporaryConsumers::new(&self.nats, name);
+            let mut readers = match consumers.open_readers(&nodes, first_seq).await {
+                Ok(readers) => readers,
+                Err(err) => {
+                    consumers.delete().await;
+                    return Err(err);
+                }
+            };
+            let progress = &mut self.progress;
+            let pass = async {
+                let mut digests = Vec::new();
+                loop {
+                    try_join_all(readers.iter_mut().map(|reader| reader.fill(last_seq))).await?;
+                    while readers.iter().all(ReplicaReader::is_ready) {
+                        let Some(seq) = readers.iter().filter_map(ReplicaReader::next_seq).min() else {
+                            return Ok(last_seq);
+                        };
+                        digests.clear();
+                        digests.extend(readers.iter_mut().map(|reader| reader.take(seq)));
+                        for ((_, count), digest) in replicas.iter_mut().zip(&digests) {
+                            *count += u64::from(digest.is_some());
+                        }
+                        comparison.record(seq, &digests);
+                        if comparison.is_full() {
+                            return Ok(seq);
+                        }
+                        next_seq = seq + 1;
+                        if !readers.iter().all(ReplicaReader::is_ready) {
+                            progress.update(&format!("at sequence {seq} of {last_seq}"));
+                        }
                     }
                 }
+            };
+            let result: Result<u64, NatsServerRequestError> = pass.await;
+            consumers.delete().await;
+            fruitless_attempts = if next_seq == first_seq { fruitless_attempts + 1 } else { 0 };
+            match result {
+                Err(err) if fruitless_attempts < MAX_FRUITLESS_ATTEMPTS => {
+                    self.progress.announce(&format!("{err}; resuming at sequence {next_seq}"));
+                }
+                result => return result,
             }
-        };
-        let result = pass.await;
-        consumers.delete().await;
-        result
+        }
     }
 
     /// Waits until every running replica has all messages that the leader has now, and returns the leader's report.

@@ -22,6 +22,11 @@ use crate::nats::error::{NatsRequestErrorCause, NatsServerRequestError};
 const BATCH_MESSAGES: usize = 4096;
 /// Maximum size of the response to one pull request, unless a single message is larger. It bounds the memory in use.
 const BATCH_BYTES: usize = 4 << 20;
+/// Size of the first response, and the smallest that is requested.
+const MIN_BATCH_BYTES: usize = 256 << 10;
+/// Time that reading one batch should take at most. The server disconnects a client as a slow consumer unless it reads
+/// everything that is pending within `write_deadline`, which is ten seconds by default (`flushOutbound` in `client.go`).
+const BATCH_DURATION: Duration = Duration::from_secs(1);
 /// A batch size that exceeds the largest message that a server can be configured to accept.
 const MAX_BATCH_BYTES: usize = 128 << 20;
 /// Time after which the server deletes an unused consumer, in case this process is killed.
@@ -149,7 +154,7 @@ impl ReplicaReader {
             inbox,
             requests: 0,
             received: 0,
-            batch_bytes: BATCH_BYTES,
+            batch_bytes: MIN_BATCH_BYTES,
             pulled_at: Instant::now(),
             digests: VecDeque::new(),
             is_exhausted: false,
@@ -178,6 +183,7 @@ impl ReplicaReader {
             _ if self.pulled_at.elapsed() >= KEEPALIVE_INTERVAL => 1,
             _ => return Ok(()),
         };
+        let received = self.received;
         let poller = Poller::new(DELIVERY_TIMEOUT, RETRY_INTERVAL);
         let result = loop {
             match self.pull(batch, last_seq).await {
@@ -185,6 +191,9 @@ impl ReplicaReader {
                 result => break result,
             }
         };
+        if batch == BATCH_MESSAGES && self.received > received {
+            self.batch_bytes = next_batch_bytes(self.batch_bytes, self.pulled_at.elapsed());
+        }
         result.map_err(|cause| {
             NatsServerRequestError::new(format!("reading the replica on {}", self.node), cause)
         })
@@ -243,6 +252,17 @@ impl ReplicaReader {
     }
 }
 
+/// Returns the size of the batch that follows one of `bytes` that took `elapsed` to read.
+fn next_batch_bytes(bytes: usize, elapsed: Duration) -> usize {
+    if elapsed > BATCH_DURATION {
+        (bytes / 2).max(MIN_BATCH_BYTES)
+    } else if elapsed < BATCH_DURATION / 2 && bytes < BATCH_BYTES {
+        bytes * 2
+    } else {
+        bytes
+    }
+}
+
 /// Returns the stream and consumer sequence numbers in the acknowledgement subject of a delivery. Both versions of that
 /// subject continue with `.<deliveries>.<stream sequence>.<consumer sequence>` after the consumer's name.
 fn parse_sequences(ack_subject: &str, consumer: &str) -> Option<(u64, u64)> {
@@ -294,6 +314,15 @@ mod tests {
             digest_of("a", &[("K", "1"), ("L", "2")], "y"),
         ]);
         assert_eq!(variants.len(), 4);
+    }
+
+    #[test]
+    fn batch_size_follows_the_reading_speed_within_its_limits() {
+        let sizes = [MIN_BATCH_BYTES, BATCH_BYTES, MAX_BATCH_BYTES];
+        let after = |elapsed| sizes.map(|bytes| next_batch_bytes(bytes, elapsed));
+        assert_eq!(after(Duration::ZERO), [MIN_BATCH_BYTES * 2, BATCH_BYTES, MAX_BATCH_BYTES]);
+        assert_eq!(after(BATCH_DURATION), sizes);
+        assert_eq!(after(BATCH_DURATION * 2), [MIN_BATCH_BYTES, BATCH_BYTES / 2, MAX_BATCH_BYTES / 2]);
     }
 
     #[test]

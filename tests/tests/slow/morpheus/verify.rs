@@ -268,7 +268,8 @@ fn truncated_block_is_reported_by_health_and_a_replacement_node_copies_no_damage
         |metrics| metrics.contains("forest_agent_stream_problems{reason=\"stream_diverged\"} 1"),
     );
 
-    assert_eq!(cli.run(&["verify", "grove", "--stream", "flipped"]).0, Some(4));
+    let (code, report) = cli.run(&["verify", "grove", "--stream", "flipped"]);
+    assert_eq!(code, Some(4), "{report:#}");
     for name in ["flipped", "truncated"] {
         forest.make_leader(name, "grove-node-3");
         wait_until("the agents replace the suspect leader", || {
@@ -383,7 +384,8 @@ fn busy_bucket_and_expiring_stream_raise_no_alarm_and_queues_are_not_consumed() 
         assert_eq!(forest.request(&format!("CONSUMER.NAMES.{name}"), &json!({}))["total"], 0, "{name}");
     }
     assert_eq!(forest.request("STREAM.INFO.jobs", &json!({}))["state"]["messages"], 1);
-    assert_eq!(cli.run(&["verify", "grove", "--stream", "absent"]).0, Some(3));
+    let (code, refusal) = cli.run(&["verify", "grove", "--stream", "absent"]);
+    assert_eq!(code, Some(3), "{refusal:#}");
 
     kill_matching(cli, "grove-node-3");
     let names_the_node = |(code, report): &(Option<i32>, Value)| {

@@ -77,6 +77,7 @@ fn all_agent_json_output_matches_its_schema() {
 fn json_schema_of_the_livez_endpoint_rejects_invalid_responses() {
     let good = json!({
         "status": "pass", "forest_id": "grove", "node_id": "grove-node-1", "instance": "i", "process": "p", "caller": "::1",
+        "time": "2026-01-01T00:00:00Z",
     });
     assert_matches_schema("livez", &good);
     let with = |key: &str, value: &str| {

@@ -113,7 +113,7 @@ impl<P: MachineProvisioning> NodeProvisioner<'_, P> {
         outcome.addresses =
             created.iter().map(|awaited| (awaited.target.node.clone(), awaited.target.ip)).collect();
         let peers = expected_member_count(record, &outcome.nodes).saturating_sub(1);
-        let unreachable_peers = self.unreachable_peers(&record.id, &outcome.nodes).await?;
+        let unreachable_peers = self.unreachable_peers(record, &outcome.nodes).await?;
         let criteria = NodeReadinessCriteria { peers, unreachable_peers };
         let waiter = HealthWaiter { http: provider.http(), timeout, unreachable_hint: P::unreachable_hint };
         outcome.wait_outcomes = waiter.wait_until_ready(created, &criteria, progress).await;
@@ -129,16 +129,25 @@ impl<P: MachineProvisioning> NodeProvisioner<'_, P> {
     /// Returns the existing nodes that are unreachable. The new nodes are not expected to reach them either.
     async fn unreachable_peers(
         &self,
-        forest: &ForestId,
+        record: &ForestRegistryRecord<P::Binaries>,
         new_nodes: &[NodeId],
     ) -> Result<Vec<NodeId>, CliError> {
+        let forest = &record.id;
         let registry = self.provider.registry_client().read()?;
         let entries = registry.entries(forest);
-        // Without local IPv6 connectivity, a failed probe of an IPv6 node does not mean that it is down.
-        let should_probe =
-            |other: &NodeProbeAddress| !new_nodes.contains(&other.node) && (other.ip.is_ipv4() || has_ipv6());
-        let mut others: Vec<_> =
-            entries.iter().filter_map(NodeProbeAddress::from_entry).filter(should_probe).collect();
+        let is_existing = |other: &NodeProbeAddress| !new_nodes.contains(&other.node);
+        let (mut others, without_route): (Vec<_>, Vec<_>) = entries
+            .iter()
+            .filter_map(NodeProbeAddress::from_entry)
+            .filter(is_existing)
+            .partition(|other| other.ip.is_ipv4() || has_ipv6());
+        // Without local IPv6 connectivity, a failed probe of an IPv6 address does not mean that the node is down. The
+        // provider knows how this machine does reach the node, for example through ssh or a private network.
+        if !without_route.is_empty() {
+            let located = self.provider.locate(&registry, record).await.targets.into_iter();
+            others
+                .extend(located.filter(|target| without_route.iter().any(|other| other.node == target.node)));
+        }
         attach_ca_to_targets(self.provider.registry_client(), &registry, forest, &mut others);
         let unreachable = self.provider.http().filter_unreachable(others).await;
         Ok(unreachable.into_iter().map(|other| other.node).collect())

@@ -17,7 +17,7 @@ use crate::node::NodeStatusSnapshot;
 
 /// Number of nodes of a forest that monitor its streams.
 const MONITORING_NODES: usize = 2;
-/// Minimum interval between two inventories. It applies while a problem is new or the forest is changing.
+/// Minimum interval between two inventories. It applies while a problem is new or a failure, or the forest is changing.
 const MIN_GATHER_INTERVAL: Duration = Duration::from_secs(2);
 /// Minimum ratio of the pause after an inventory to its duration, which limits the load on a large or slow forest.
 const PAUSE_FACTOR: u32 = 10;
@@ -82,6 +82,10 @@ pub async fn run_stream_monitor(
             None
         };
         let pause = pause_after(started_at.elapsed());
+        // A failure makes `doctor` fail, so its end must be noticed soon, however long it has lasted.
+        let has_failure = report
+            .as_ref()
+            .is_some_and(|report| report.problems.iter().any(|problem| problem.status == HealthStatus::Fail));
         if *health.borrow() != report {
             health.send_replace(report);
         }
@@ -89,7 +93,7 @@ pub async fn run_stream_monitor(
             suspects.transfer_leadership(&gatherer).await;
             sleep(pause).await;
         }
-        if !tracker.has_recent_problem(Instant::now()) {
+        if !has_failure && !tracker.has_recent_problem(Instant::now()) {
             let change =
                 snapshots.wait_for(|snapshot| StreamChangeIndicators::from_snapshot(snapshot) != indicators);
             let is_stopping =

@@ -46,12 +46,13 @@ impl ExistingForestCommand for RestartEnginesArgs {
         let _lock = provider.lock(&record.id)?;
         let forest = ForestWithNodeAddresses::locate_live(provider, &record.id).await?;
         let order = forest.restart_order(&self.select_targets(&forest)?).await;
+        let timeout = self.timeout.unwrap_or(P::RESTART_TIMEOUT);
+        forest.require_restartable(&order, timeout).await?;
         let nodes = data_guard::node_names(order.iter().map(|target| &target.node));
         let guard = forest.guard_data(ServerOperation::Restart { nodes }, self.safety, cx.ui).await;
         if let Some(dry_run) = guard.approve(cx.ui)? {
             return Ok(dry_run);
         }
-        let timeout = self.timeout.unwrap_or(P::RESTART_TIMEOUT);
         let outcomes = forest.restart(&order, timeout, self.safety, &mut cx.ui.progress()).await;
         let failure = outcomes.iter().enumerate().find_map(|(position, (node, _, result))| {
             let error = result.as_ref().err()?;

@@ -60,7 +60,7 @@ impl ExistingForestCommand for ShrinkForestArgs {
         .await;
         let leaving_nodes = forest.resolve_leaving_nodes(&self.nodes)?;
         let nodes = forest.nodes_with_data(&registry, &leaving_nodes, force);
-        if !force && !self.safety.dry_run {
+        if !force {
             forest.require_machines(&nodes).await?;
         }
         let guard = forest.guard_data(ServerOperation::Remove { nodes }, self.safety, cx.ui).await;

@@ -27,6 +27,8 @@ const SSH_CONNECT_FAILED_EXIT_CODE: i32 = 255;
 /// Maximum number of bytes read from the stdout or stderr of an agent command, because a compromised node could send
 /// output without end.
 const MAX_OUTPUT_BYTES: u64 = 16 << 20;
+/// The line of stderr with which an agent command introduces its data safety plan.
+const AGENT_PLAN_HEADING: &str = "forest-agent: plan:";
 
 /// Returns whether the binary at `path` is a forest-agent that runs on this machine.
 pub async fn is_agent(path: &Path) -> bool {
@@ -97,9 +99,15 @@ pub async fn run<T: DeserializeOwned>(
     let read_stderr = async {
         let Some(stderr) = stderr else { return };
         let mut lines = BufReader::new(stderr.take(MAX_OUTPUT_BYTES)).split(b'\n');
+        let mut is_in_plan = false;
         while let Ok(Some(line)) = lines.next_segment().await {
             let line = String::from_utf8_lossy(&line).trim_end().to_owned();
-            progress.set_status(node, &line);
+            // The agent's plan is its part of the one that morpheus has shown: headings, each with indented effects.
+            is_in_plan =
+                line == AGENT_PLAN_HEADING || (is_in_plan && (line.ends_with(':') || line.starts_with("  ")));
+            if !is_in_plan {
+                progress.set_status(node, &line);
+            }
             last_stderr_line = line;
         }
     };

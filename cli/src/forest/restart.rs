@@ -60,6 +60,25 @@ impl<P: NodeAccess> ForestWithNodeAddresses<'_, P> {
         probes.into_iter().map(|probe| probe.target).collect()
     }
 
+    /// Checks that a restart of `order` can begin. Later nodes depend on the earlier restarts, so their effect on the
+    /// quorum is checked when their turn comes.
+    ///
+    /// # Errors
+    /// Returns a [`CliError`] if a node is missing or not running, or if the first restart would cost the quorum.
+    pub(crate) async fn require_restartable(
+        &self,
+        order: &[NodeProbeAddress],
+        timeout: Duration,
+    ) -> Result<(), CliError> {
+        for target in order {
+            self.host(&target.node)?;
+        }
+        match order.first() {
+            Some(first) => self.require_quorum_without(&first.node, timeout).await,
+            None => Ok(()),
+        }
+    }
+
     /// Restarts the engines of `order`, and returns the result for each node processed. Stops at the first failure.
     /// `timeout` limits each stage of a node's restart.
     pub(crate) async fn restart(

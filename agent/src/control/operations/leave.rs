@@ -39,7 +39,9 @@ impl ControlOperation {
             let report = self.report();
             let check = &report.checks[HealthCheckName::NatsJetstream];
             if check.has_reason(Reason::Leaving) {
-                self.note(&check.output);
+                // The remedy tells the operator to wait, which this command is already doing.
+                let remedy = format!("; {}", Reason::Leaving.remedy());
+                self.note(check.output.replace(remedy.as_str(), ""));
             }
             self.next_snapshot().await;
         }

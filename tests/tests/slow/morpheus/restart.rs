@@ -267,4 +267,7 @@ fn restart_is_refused_if_it_would_empty_a_stream_or_cost_the_quorum() {
         cli.run(&["restart", "grove", "grove-node-2", "--accept-data-loss", "--timeout", "3s"]);
     assert_eq!(code, Some(4), "{result:#}");
     assert!(result["error"]["message"].as_str().unwrap().contains("no quorum"), "{result:#}");
+    let (code, dry_run) = cli.run(&["restart", "grove", "grove-node-2", "--dry-run", "--timeout", "3s"]);
+    assert_eq!(code, Some(4), "{dry_run:#}");
+    assert!(dry_run["error"]["message"].as_str().unwrap().contains("no quorum"), "{dry_run:#}");
 }

@@ -43,9 +43,11 @@ fn doctor_command_reports_the_root_cause_and_redacts_secrets_in_the_support_bund
         (&findings[0]["nodes"][0], &findings[0]["reason"]),
         (&"grove-node-2".into(), &"agent_unreachable".into())
     );
-    assert!(
-        findings[0]["next"].as_str().unwrap().starts_with("run `morpheus repair grove`"),
-        "{findings:#?}"
+    // Until the peers have noticed that the node is down, the advice starts with the network of this machine.
+    wait_for_value(
+        "doctor advises a repair",
+        || wait_for_findings(&cli, 1),
+        |findings| findings[0]["next"].as_str().unwrap().starts_with("run `morpheus repair grove`"),
     );
 
     // Simulate a log into which the passwords have leaked.

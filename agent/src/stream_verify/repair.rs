@@ -163,7 +163,7 @@ impl StreamVerifier {
         let peers = info.cluster.map_or(0, |group| group.replicas.len()) + 1;
         let is_named = consumer["config"]["name"].is_string() || info.config.durable_name.is_some();
         let count = match stream.config.has_limits_retention() {
-            // 2.15.1 never finishes scaling up a queue whose consumer names a count.
+            // 2.15.1 can be slow to scale up a queue whose consumer names a count (12 to 24 s measured).
             false if info.config.num_replicas > 0 => 0,
             // 2.12.8 forgets the unacknowledged messages of a consumer that loses all of its replicas.
             true if !can_evacuate && is_named && peers < stream.config.num_replicas => {

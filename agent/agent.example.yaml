@@ -21,6 +21,10 @@ hung_after: 60s
 # renewed after two thirds of the period, without closing any route.
 certificate_lifetime: 2160h
 
+# The operators whose signed document this node follows; `forest-agent pin` writes this section. Without it, the node
+# accepts no external users and no variables from the share.
+# operator: { keys: [OPERATOR_KEY], instance: 5f0c1e9a7b3d2468, min_counter: 1 }
+
 # The CIFS share to mount. Omit this section if `registry` is in a local directory.
 share:
   source: //u12345.your-storagebox.de/backup/morpheus
@@ -71,9 +75,9 @@ engine:
 
 listen: { client: "127.0.0.1:4222", cluster: "[::]:6222", monitor: "[::]:8222", health: "[::]:8223" }
 
-# Listen addresses of the ingress server: a small nats-server that accepts external clients over TLS, each with its own
-# key. It runs once a user exists (morpheus user add). Defaults to these ports on the host of listen.cluster.
-# ingress: { client: "[::]:4224", cluster: "[::]:6224" }
+# The ingress server: a small nats-server that accepts external clients over TLS, each with its own key. It runs once a
+# user exists (morpheus user add). The addresses default to these ports on the host of listen.cluster.
+# ingress: { client: "[::]:4224", cluster: "[::]:6224", user: forest-ingress, max_connections: 4096, max_pending: 16MiB }
 
 # The agent manages these rules with nftables, and with ufw if that is active. It does not touch any other port.
 # - Cluster ports are open only to the forest's other nodes.
@@ -83,7 +87,7 @@ listen: { client: "127.0.0.1:4222", cluster: "[::]:6222", monitor: "[::]:8222", 
 #   exposes many details. /health then stays open to any source, and gives untrusted callers a redacted report.
 # - The cloud metadata service is reachable only by root, and not from containers.
 # `manage: false` removes these rules.
-firewall: { manage: true, monitoring_from: [any] }
+firewall: { manage: true, monitoring_from: [peers] }
 
 state_dir: /var/lib/forest-agent
 runtime_dir: /run/forest-agent

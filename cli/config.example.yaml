@@ -27,10 +27,6 @@ machine:
 # Add `,address=IP` to set the address at which the other nodes reach a machine.
 # machines: [root@a, root@b, root@c]
 
-# The API token of the Hetzner Cloud project: console.hetzner.cloud, the project, Security, API tokens, Read & Write.
-# Order of precedence: the HCLOUD_TOKEN variable, this setting, the HETZNER_API_TOKEN variable.
-# secrets: { hetzner_api_token: "${HETZNER_API_TOKEN}" }
-
 # The share through which cloud nodes discover each other: a Storage Box (console.hetzner.com, Storage Boxes) with
 # WebDAV, SMB and external reachability enabled. Use a dedicated subaccount, because every node may be given its
 # password. The CLI uses WebDAV and nodes use SMB to access the same directory, which `morpheus plant` creates.
@@ -54,3 +50,8 @@ machine:
 # sync: `always` syncs each message to disk before it is acknowledged. An interval such as 2m is faster, but a power
 # failure can then lose acknowledged messages. A limit is a size or a percentage. NimsForest accepts only `sync: 2m`.
 # jetstream: { sync: always, max_file_store: 75%, max_memory_store: 1GiB }
+
+# The `secrets` section has two keys.
+# operator_key: signs the users and credentials of your forests. morpheus creates it. Keep a copy in a safe place.
+# hetzner_api_token: the API token of the Hetzner Cloud project (console.hetzner.cloud, the project, Security, API
+# tokens, Read & Write). Order of precedence: the HCLOUD_TOKEN variable, this setting, the HETZNER_API_TOKEN variable.

@@ -48,7 +48,7 @@ fn fuzz_cluster_record(bytes: &[u8]) {
     let (_, node) = ids();
     let now = jiff::Timestamp::UNIX_EPOCH;
     for next in
-        [document.assign_witness(&node), document.begin_rotation(None, now), document.begin_leave(&node, now)]
+        [document.assign_witness(&node), Some(document.for_signed_forest()), document.begin_leave(&node, now)]
     {
         // Every change must yield a valid record.
         assert!(next.is_none_or(|next| next.record().is_some()));

@@ -8,6 +8,7 @@ use clap::{Args, Parser, Subcommand};
 use clap_complete::Shell;
 use forest_core::binary::Sha256;
 use forest_core::id::NodeId;
+use forest_core::signed_document::OperatorPublicKey;
 use forest_core::time;
 use url::Url;
 
@@ -88,10 +89,35 @@ pub enum AgentCliSubcommand {
     },
     /// Rejoin the forest with an empty store, after this node left or was removed
     #[command(after_help = "Examples:\n  forest-agent rejoin && forest-agent status --wait 6m")]
-    Rejoin(CommonArgs),
+    Rejoin {
+        /// Keep the store, because the removal was forged and the node never left the meta group
+        #[arg(long)]
+        keep_store: bool,
+        /// Options shared by all commands.
+        #[command(flatten)]
+        common: CommonArgs,
+    },
+    /// Print what this node knows about itself and its routes, as JSON; `morpheus revoke` runs this
+    #[command(hide = true)]
+    #[command(after_help = "Examples:\n  forest-agent self-report")]
+    SelfReport(CommonArgs),
     /// Switch the share to another account, read from standard input as JSON (source, username, password)
     #[command(after_help = "Examples:\n  forest-agent remount < account.json")]
     Remount(CommonArgs),
+    /// Show the operator keys that this node pins, or replace them
+    #[command(after_help = "Examples:\n  forest-agent pin\n  forest-agent pin --json")]
+    Pin {
+        /// The new pins.
+        #[command(flatten)]
+        args: PinArgs,
+        /// Options shared by all commands.
+        #[command(flatten)]
+        common: CommonArgs,
+    },
+    /// Print the signed document that this node follows, including its secrets; morpheus restores it from there
+    #[command(hide = true)]
+    #[command(after_help = "Examples:\n  forest-agent export-document")]
+    ExportDocument(CommonArgs),
     /// Restart the engine with the current configuration, after moving its memory streams and draining its clients
     #[command(after_help = "Examples:\n  forest-agent restart\n  forest-agent restart --wait 5m")]
     Restart {
@@ -131,6 +157,9 @@ pub enum AgentCliSubcommand {
         /// Restore the quorum that was lost with the node; use only if the node will never return
         #[arg(long)]
         rescue: bool,
+        /// Remove the node even if it responds or has no registry entry, because it is compromised
+        #[arg(long)]
+        compromised: bool,
         /// Options of the safety check.
         #[command(flatten)]
         safety: DataSafetyArgs,
@@ -199,6 +228,20 @@ pub enum AgentCliSubcommand {
         #[command(flatten)]
         common: CommonArgs,
     },
+}
+
+/// Arguments of `pin`.
+#[derive(Debug, Args)]
+pub struct PinArgs {
+    /// Public key of an operator; can be repeated, and replaces all pinned keys
+    #[arg(long, value_name = "KEY")]
+    pub key: Vec<OperatorPublicKey>,
+    /// Instance that the signed document must name, as `morpheus operator list` prints it
+    #[arg(long, value_name = "ID", requires = "key")]
+    pub instance: Option<String>,
+    /// Lowest version of the signed document to accept
+    #[arg(long, value_name = "NUMBER", requires = "key", default_value_t = 1)]
+    pub min_counter: u64,
 }
 
 /// Arguments of `upgrade`.
@@ -307,14 +350,17 @@ impl AgentCliSubcommand {
             Self::Run(common)
             | Self::Install(common)
             | Self::Mount(common)
+            | Self::ExportDocument(common)
+            | Self::Pin { common, .. }
             | Self::Check(common)
-            | Self::Rejoin(common)
+            | Self::SelfReport(common)
             | Self::Streams(common)
             | Self::Remount(common) => common,
             Self::Register { common, .. }
             | Self::CheckState { common, .. }
             | Self::Uninstall { common, .. }
             | Self::Leave { common, .. }
+            | Self::Rejoin { common, .. }
             | Self::Restart { common, .. }
             | Self::Promote { common, .. }
             | Self::Verify { common, .. }

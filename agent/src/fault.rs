@@ -2,6 +2,7 @@
 
 pub use forest_core::error::{format_chain, root_cause_message};
 use forest_core::reason::Reason;
+use forest_core::redact::mask_url_passwords;
 use forest_core::version::UnsupportedNatsVersion;
 
 /// Remedy for errors caused by missing privileges.
@@ -23,8 +24,10 @@ pub struct Fault {
 }
 
 impl Fault {
+    /// Creates a fault. Passwords in URLs are masked, because a message may quote a server's log or its configuration.
     pub fn new(reason: Reason, message: impl Into<String>) -> Self {
-        Self { reason, message: message.into(), remedy_override: None, public_override: None }
+        let message = mask_url_passwords(&message.into());
+        Self { reason, message, remedy_override: None, public_override: None }
     }
 
     /// Sets a remedy specific to this fault.

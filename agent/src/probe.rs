@@ -2,8 +2,11 @@
 //! nothing.
 
 pub(crate) mod engine;
+mod local_routes;
+mod nimsforest;
 mod schedule;
 mod source_mismatch;
+mod unreachable_peers;
 
 use std::collections::BTreeSet;
 use std::io;
@@ -37,6 +40,7 @@ use crate::stream_inventory::StreamHealthReceiver;
 use crate::supervisor::ChildProcessStatus;
 use engine::{EngineHealthProber, EngineProbeAddresses};
 use schedule::{ClusterMembershipFingerprint, MIN_PROBE_INTERVAL, fast_probe_interval};
+use unreachable_peers::UnreachablePeerCache;
 
 /// Timeout of a single request in a health probe.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
@@ -70,18 +74,18 @@ pub async fn run(
     let mut previous_trigger = ClusterMembershipFingerprint::default();
     // Peers that had a route at the previous probe.
     let mut routed_peers: BTreeSet<String> = BTreeSet::new();
+    let mut unreachable_peers = UnreachablePeerCache::default();
     loop {
         let started_at = Instant::now();
         let pid = *engine_pid.borrow_and_update();
         status.mark_unchanged();
         let state = observed.borrow().clone();
-        let targets = state.share.peers().peers.clone();
+        let targets = unreachable_peers.peers_to_probe(&state.share.peers().peers, pid, started_at);
         let system_endpoint = SystemAccountEndpoint::select(&settings, &state.cluster_member());
-        let startup = state.nimsforest.runs.startup().filter(|_| state.nimsforest.runs.pid() == pid);
         probe.set_pid(pid);
         let servers = async {
             let engine = if pid.is_some() { Some(probe.run(&target).await) } else { None };
-            let view = observe::observe_cluster(
+            let mut view = observe::observe_cluster(
                 &mut client,
                 &monitor,
                 engine.as_ref().zip(pid),
@@ -89,17 +93,13 @@ pub async fn run(
                 &targets,
             )
             .await;
+            view.foreign_routes =
+                local_routes::find_foreign_routes(&settings, &state, &mut client, engine.as_ref()).await;
             (engine, view)
         };
         let peer_connects =
             targets.iter().map(|peer| check_peer_reachable(peer, routed_peers.contains(peer.id.as_str())));
-        let api_address = startup.and_then(|startup| startup.api_address);
-        let nimsforest_probe = async {
-            match api_address {
-                Some(address) => Some(monitor.check_nimsforest_health(address).await),
-                None => None,
-            }
-        };
+        let nimsforest_probe = nimsforest::probe_application(&state.nimsforest.runs, pid, started_at);
         let probes = async { tokio::join!(servers, join_all(peer_connects), nimsforest_probe) };
         let ((engine, view), peer_connects, nimsforest_health) = tokio::select! {
             outputs = probes => outputs,
@@ -116,6 +116,7 @@ pub async fn run(
             }));
         let witness = probe_witness(&settings, &state.share, state.witness.pid, engine.as_ref(), &view);
         let (peers, witness) = tokio::join!(peers, witness);
+        let peers = unreachable_peers.complete(peers);
         let latest_stream_health = stream_health.borrow_and_update().clone();
         let jetstream =
             engine.as_ref().and_then(|engine| engine.jetstream_usage(latest_stream_health)).map(Arc::new);
@@ -136,6 +137,9 @@ pub async fn run(
         let is_engine_ok = result.is_engine_healthy()
             && result.is_jetstream_healthy()
             && state.nimsforest.is_ready_if_active(&settings, &state.share, started_at);
+        if is_engine_ok && EngineProperties::of(&settings).has_standby_server {
+            unreachable_peers.healthy_pid = pid;
+        }
         let trigger = ClusterMembershipFingerprint::from_observed(&state);
         // Probe faster during transitions that finish within seconds, because something is waiting for them.
         let is_transitioning =

@@ -18,7 +18,7 @@ use std::sync::mpsc::{self as thread_mpsc, RecvTimeoutError};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use forest_core::cluster_record;
+use forest_core::{cluster_record, signed_document};
 use notify::{Config, Event, PollWatcher, RecursiveMode, Watcher};
 use tokio::sync::{mpsc, watch};
 
@@ -63,7 +63,7 @@ pub struct RegistryWatcher {
     _stop_on_drop: thread_mpsc::Sender<()>,
 }
 
-/// Receiver of notifications that the registry or the secrets file changed.
+/// Receiver of notifications that the registry or the secrets files changed.
 #[derive(Debug)]
 pub struct RegistryChangeReceiver {
     notifications: mpsc::Receiver<()>,
@@ -72,7 +72,7 @@ pub struct RegistryChangeReceiver {
 }
 
 impl RegistryChangeReceiver {
-    /// Waits for a change to the registry or the secrets file. Returns `None` if the watcher has stopped. Cancel safe.
+    /// Waits for a change to the registry or the secrets files. Returns `None` if the watcher has stopped. Cancel safe.
     pub async fn next(&mut self) -> Option<()> {
         self.notifications.recv().await
     }
@@ -89,8 +89,11 @@ impl RegistryWatcher {
     /// identify the file that changed.
     pub fn start(settings: &AgentSettings) -> io::Result<(Self, RegistryChangeReceiver)> {
         let dir = settings.registry.parent().unwrap_or(Path::new("/"));
-        let files =
-            [settings.registry.clone(), dir.join(cluster_record::document_paths(&settings.forest).file)];
+        let files = [
+            settings.registry.clone(),
+            dir.join(cluster_record::document_paths(&settings.forest).file),
+            dir.join(signed_document::document_paths(&settings.forest).file),
+        ];
         Self::for_paths(
             dir.to_owned(),
             files,
@@ -100,7 +103,7 @@ impl RegistryWatcher {
 
     fn for_paths(
         dir: PathBuf,
-        files: [PathBuf; 2],
+        files: [PathBuf; 3],
         intervals: RegistryPollIntervals,
     ) -> io::Result<(Self, RegistryChangeReceiver)> {
         let (notify_tx, notifications) = mpsc::channel(1);
@@ -114,7 +117,7 @@ impl RegistryWatcher {
 
 fn run_watch_loop(
     dir: &Path,
-    files: [PathBuf; 2],
+    files: [PathBuf; 3],
     intervals: RegistryPollIntervals,
     notify_tx: &mpsc::Sender<()>,
     deadline_tx: &watch::Sender<Instant>,
@@ -153,11 +156,11 @@ fn run_watch_loop(
     }
 }
 
-/// The watched paths of the registry and the secrets file. Each is watched only while it is a regular file.
+/// The watched paths of the registry and the secrets files. Each is watched only while it is a regular file.
 struct WatchedRegistryFiles {
-    files: [PathBuf; 2],
-    /// Identities (device, inode, ctime) of the registry and the secrets file at the last poll.
-    identities: [Option<FileIdentity>; 2],
+    files: [PathBuf; 3],
+    /// Identities (device, inode, ctime) of the registry and the secrets files at the last poll.
+    identities: [Option<FileIdentity>; 3],
     /// Paths reported by the file watcher's initial scan. A file that is missing at that moment is not watched.
     watched_paths: Arc<Mutex<BTreeSet<PathBuf>>>,
     change_tx: thread_mpsc::Sender<()>,
@@ -165,7 +168,7 @@ struct WatchedRegistryFiles {
 }
 
 impl WatchedRegistryFiles {
-    fn new(files: [PathBuf; 2], change_tx: thread_mpsc::Sender<()>) -> Option<Self> {
+    fn new(files: [PathBuf; 3], change_tx: thread_mpsc::Sender<()>) -> Option<Self> {
         let watched_paths = Arc::<Mutex<BTreeSet<PathBuf>>>::default();
         let scanned_paths = Arc::clone(&watched_paths);
         let event_tx = change_tx.clone();
@@ -181,7 +184,7 @@ impl WatchedRegistryFiles {
             Config::default().with_manual_polling(),
             on_initial_scan,
         ) {
-            Ok(watcher) => Some(Self { files, identities: [None; 2], watched_paths, change_tx, watcher }),
+            Ok(watcher) => Some(Self { files, identities: [None; 3], watched_paths, change_tx, watcher }),
             Err(err) => {
                 tracing::warn!(%err, "failed to start the registry watcher; reading the registry in every reconcile pass instead");
                 None
@@ -189,7 +192,7 @@ impl WatchedRegistryFiles {
         }
     }
 
-    /// Polls the registry and the secrets file. Creation, deletion and a change of file type are detected here, because
+    /// Polls the registry and the secrets files. Creation, deletion and a change of file type are detected here, because
     /// `PollWatcher` would list a directory and cannot watch a missing path.
     fn poll(&mut self) {
         let mut is_any_watched = false;
@@ -247,7 +250,7 @@ mod tests {
     #[tokio::test]
     async fn registry_file_watcher_detects_creation_modification_and_replacement() {
         let dir = tempfile::tempdir().unwrap();
-        let files = ["registry.json", "secrets.json"].map(|name| dir.path().join(name));
+        let files = ["registry.json", "secrets.json", "signed.json"].map(|name| dir.path().join(name));
         let (_watcher, mut changes) =
             RegistryWatcher::for_paths(dir.path().to_owned(), files.clone(), LOCAL_DISK_INTERVALS).unwrap();
         for file in &files {
@@ -276,7 +279,7 @@ mod tests {
     #[tokio::test]
     async fn registry_file_watcher_is_reported_unreliable_while_its_directory_is_missing() {
         let dir = tempfile::tempdir().unwrap();
-        let files = ["registry.json", "secrets.json"].map(|name| dir.path().join(name));
+        let files = ["registry.json", "secrets.json", "signed.json"].map(|name| dir.path().join(name));
         let (_watcher, mut changes) =
             RegistryWatcher::for_paths(dir.path().join("gone"), files.clone(), LOCAL_DISK_INTERVALS).unwrap();
         repeat_until_detected(&mut changes, |text| fs::write(&files[0], text).unwrap()).await;

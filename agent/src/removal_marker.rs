@@ -1,5 +1,5 @@
 //! Removal marker: records in `state_dir` that the node was removed on purpose, so that the agent knows this after a
-//! reboot even if the share is unavailable.
+//! reboot even if the share is unavailable. A removed node also deletes its copies of the forest's credentials.
 
 use forest_core::reason::Reason;
 use serde::{Deserialize, Serialize};
@@ -36,6 +36,27 @@ impl RemovalMarker {
         let (forest_id, node_id) = self.owner_ids();
         self.write(&NodeRemovedMarkerFile { forest_id, node_id, time: removed_at.to_owned() })
     }
+}
+
+/// The files in `state_dir` that hold the forest's passwords, CA key and variables.
+const CREDENTIAL_CACHE_FILES: [&str; 2] = ["secrets.json", "signed-document.json"];
+/// The server configurations in `runtime_dir`, which hold the route password.
+const SERVER_CONFIG_FILES: [&str; 4] =
+    ["nats-server.conf", "witness.conf", "ingress.conf", "admin-server.conf"];
+
+/// Deletes a removed node's copies of the forest's credentials. A node that rejoins reads them from the share again.
+///
+/// # Errors
+/// Fails with `state_dir` if a file cannot be deleted.
+pub fn delete_credentials(settings: &AgentSettings) -> Result<(), Fault> {
+    let caches = CREDENTIAL_CACHE_FILES.map(|name| settings.state_dir.join(name));
+    let configs = SERVER_CONFIG_FILES.map(|name| settings.runtime_dir.join(name));
+    caches.iter().chain(&configs).try_for_each(|path| match std::fs::remove_file(path) {
+        Err(err) if err.kind() != std::io::ErrorKind::NotFound => {
+            Err(Fault::new(Reason::StateDir, format!("failed to delete {}: {err}", path.display())))
+        }
+        _ => Ok(()),
+    })
 }
 
 /// Returns the fault that a removed node reports.

@@ -1,30 +1,23 @@
 //! The service user: the account that the servers run as when it differs from the agent's. This module finds the user
 //! in `/etc/passwd`, transfers ownership of the store to it, and checks that it can reach the paths it needs.
-//!
-//! The store is traversed by file descriptor, never by path. The service user controls its contents and must not be
-//! able to gain ownership of another user's file through a link.
 
 use std::fs::Metadata;
-use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use forest_core::reason::Reason;
-use rustix::fs::{AtFlags, CWD, Dir, FileType, Mode, OFlags, Stat};
-use rustix::fs::{Gid, Uid};
-use rustix::io::Errno;
 
+use crate::engine_dir::{EngineOwnedDir, FileOwner};
 use crate::fault::Fault;
 
 /// Name of the service user that `install` creates.
 pub const SERVICE_USER_NAME: &str = "nimsforest";
+/// Name of the user that `install` creates for the ingress server.
+pub const INGRESS_USER_NAME: &str = "forest-ingress";
 
 /// Subdirectory that a server creates inside its configured store directory.
 const STORE_SUBDIR: &str = "jetstream";
 const PASSWD_PATH: &str = "/etc/passwd";
-const OPEN_DIR_FLAGS: OFlags = OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::CLOEXEC);
-/// Recursion limit for changing the owner of a JetStream store, far deeper than any real store.
-const MAX_CHOWN_DEPTH: u32 = 32;
 
 /// A local user account, as listed in `/etc/passwd`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -52,7 +45,9 @@ impl ServiceUser {
             true => Ok(None),
             false if current_uid == 0 => Ok(Some(user)),
             false => Err(fault(format!("cannot start servers as user {name}: the agent is not root"))
-                .with_remedy("run the agent as root, or remove engine.user from agent.yaml")),
+                .with_remedy(
+                    "run the agent as root, or remove engine.user and ingress.user from agent.yaml",
+                )),
         }
     }
 
@@ -91,70 +86,24 @@ impl ServiceUser {
     /// # Errors
     /// Fails with `engine_user` if ownership cannot be changed.
     pub fn chown_store(&self, dir: &Path) -> Result<(), Fault> {
-        let result = rustix::fs::openat(CWD, dir, OPEN_DIR_FLAGS, Mode::empty()).and_then(|top_dir| {
-            let stat = rustix::fs::fstat(&top_dir)?;
-            // The user cannot have planted links in a directory that it does not own yet. The top directory changes
-            // owner last, so that an interrupted run is repeated under the same assumption.
-            let is_first_chown = stat.st_uid != self.uid;
-            let flags = if is_first_chown { OPEN_DIR_FLAGS } else { OPEN_DIR_FLAGS | OFlags::NOFOLLOW };
-            match rustix::fs::openat(&top_dir, STORE_SUBDIR, flags, Mode::empty()) {
-                Ok(store) => {
-                    self.chown_recursive(&store, is_first_chown, MAX_CHOWN_DEPTH)?;
-                    self.chown_entry(&store, &rustix::fs::fstat(&store)?)?;
-                }
-                // There is no store yet, or it is a symlink, which is followed only on the first run.
-                Err(Errno::NOENT | Errno::NOTDIR | Errno::LOOP) => {}
-                Err(err) => return Err(err),
+        let owner = FileOwner { uid: self.uid, gid: self.gid };
+        let result = EngineOwnedDir::open(dir).and_then(|top_dir| {
+            // There may be no store yet. Any other reason why it cannot be opened is reported when it is classified.
+            if let Ok(store) = top_dir.subdir(STORE_SUBDIR) {
+                // A user who owns the top directory can also choose which directory is the store.
+                let previous_uid = match top_dir.owner()?.uid {
+                    0 => store.owner()?.uid,
+                    uid => uid,
+                };
+                store.chown_tree(owner, previous_uid)?;
             }
-            self.chown_entry(&top_dir, &stat)
+            top_dir.chown(owner)
         });
         result.map_err(|err| {
             let message =
                 format!("failed to change the owner of {} to user {}: {err}", dir.display(), self.name);
             Fault::new(Reason::EngineUser, message)
         })
-    }
-
-    fn chown_recursive(&self, dir: &OwnedFd, is_first_chown: bool, depth: u32) -> Result<(), Errno> {
-        if depth == 0 {
-            return Err(Errno::LOOP);
-        }
-        for entry in Dir::read_from(dir)? {
-            let entry = entry?;
-            let name = entry.file_name();
-            if matches!(name.to_bytes(), b"." | b"..") {
-                continue;
-            }
-            // Open the entry before inspecting it, so that it cannot be swapped between the check and the chown.
-            let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-            let fd = match rustix::fs::openat(dir, name, flags, Mode::empty()) {
-                Err(Errno::NOENT) => continue,
-                fd => fd?,
-            };
-            let stat = rustix::fs::fstat(&fd)?;
-            match FileType::from_raw_mode(stat.st_mode) {
-                FileType::Directory => {
-                    let inner = rustix::fs::openat(&fd, ".", OPEN_DIR_FLAGS, Mode::empty())?;
-                    self.chown_recursive(&inner, is_first_chown, depth - 1)?;
-                    self.chown_entry(&fd, &stat)?;
-                }
-                // A file with several links may be a hard link that the user made to someone else's file.
-                FileType::RegularFile if is_first_chown || stat.st_nlink == 1 => {
-                    self.chown_entry(&fd, &stat)?;
-                }
-                _ => {}
-            }
-        }
-        Ok(())
-    }
-
-    fn chown_entry(&self, fd: impl AsFd, stat: &Stat) -> Result<(), Errno> {
-        if (stat.st_uid, stat.st_gid) == (self.uid, self.gid) {
-            return Ok(());
-        }
-        let owner = Uid::from_raw(self.uid);
-        let group = Gid::from_raw(self.gid);
-        rustix::fs::chownat(fd, "", Some(owner), Some(group), AtFlags::EMPTY_PATH)
     }
 }
 
@@ -252,5 +201,13 @@ mod tests {
         user.chown_store(&store).unwrap();
         assert_eq!(owner(&store.join("jetstream/restored")), 54_321);
         assert_eq!(owner(&secret), 0, "a hard-linked file must keep its owner");
+
+        // The links of the previous user stay harmless when `engine.user` changes.
+        test_user(54_322).chown_store(&store).unwrap();
+        assert_eq!((owner(&block), owner(&secret)), (54_322, 0));
+        fs::rename(store.join("jetstream"), store.join("moved")).unwrap();
+        symlink(dir.path(), store.join("jetstream")).unwrap();
+        user.chown_store(&store).unwrap();
+        assert_eq!(owner(&secret), 0, "a store that is a symlink must not be followed");
     }
 }

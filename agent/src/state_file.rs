@@ -35,6 +35,12 @@ pub enum StateFileKind {
     NimsforestVersion,
     /// The node's certificate. If it is lost, a new one is issued.
     Certificate,
+    /// The newest signed document that the node has accepted. If it is lost, the one on the share is verified against
+    /// agent.yaml alone.
+    SignedDocument,
+    /// Version of the signed document that a removed node deleted. If it is lost, the document on the share is verified
+    /// against agent.yaml alone.
+    DeletedDocumentVersion,
     /// Marker that this node was removed from its forest. If it is lost, the tombstone in the registry is used.
     RemovalMarker,
     /// Request for this node to leave the forest. If it is lost, the request is dropped.
@@ -65,6 +71,8 @@ impl StateFileKind {
             Self::EngineVersion => state_dir.join("engine-version.json"),
             Self::NimsforestVersion => state_dir.join("nimsforest-version.json"),
             Self::Certificate => state_dir.join("certificate.json"),
+            Self::SignedDocument => state_dir.join("signed-document.json"),
+            Self::DeletedDocumentVersion => state_dir.join("signed-document.version.json"),
             Self::RemovalMarker => state_dir.join("removed"),
             Self::LeaveRequest => state_dir.join("leave.json"),
             Self::RestartRequest => state_dir.join("restart.json"),

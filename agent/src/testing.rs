@@ -72,7 +72,7 @@ pub mod nimsforest {
     }
     pub mod streams {
         pub use crate::nimsforest::streams::{
-            DECOMPOSER, HUMUS, NIMSFOREST_STREAMS, NimsforestStreamAndConsumerState, RIVER, SOIL,
+            DECOMPOSER, HELD, HUMUS, NIMSFOREST_STREAMS, NimsforestStreamAndConsumerState, RIVER, SOIL,
             StreamChange, apply_change, create_streams, delete_observers, fetch_state, fetch_stream,
             has_current_replica_on, transfer_decomposer_leader, transfer_meta_leader,
         };

@@ -1,9 +1,10 @@
 //! Command-line arguments that several commands share. Arguments of a single command are in that command's file.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
+use forest_core::binary::EngineKind;
 use forest_core::id::{ForestId, NodeId};
 use forest_core::time;
 use serde::{Deserialize, Serialize};
@@ -51,8 +52,10 @@ pub struct GlobalArgs {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum MonitoringPortAccess {
-    /// Reachable from any address
+    /// Reachable from the forest's own nodes, and from the address from which the forest was planted
     #[default]
+    Operator,
+    /// Reachable from any address
     Open,
     /// Reachable only from the forest's own nodes
     Closed,
@@ -69,8 +72,8 @@ pub struct EngineEnvAndFileArgs {
     /// to other users
     #[arg(long, value_name = "FILE")]
     pub env_file: Option<PathBuf>,
-    /// Copy this file to the nodes for NimsForest: its forest.yaml, and each file that forest.yaml refers to;
-    /// repeatable
+    /// Copy this file to the nodes for NimsForest. A forest.yaml brings along the scripts and prompts that it
+    /// refers to; repeatable
     #[arg(long = "file", value_name = "FILE")]
     pub files: Vec<PathBuf>,
 }
@@ -172,6 +175,10 @@ pub struct NodeBinaryAndMachineArgs {
     /// Path of NimsForest, to run instead of nats-server; a local forest is then limited to one node
     #[arg(long, value_name = "FILE")]
     pub forest_binary: Option<PathBuf>,
+    /// Path of the nats-server that stands by for NimsForest, with the minor version that NimsForest embeds
+    /// (default: the first such server in PATH; otherwise morpheus offers to download it)
+    #[arg(long, value_name = "FILE", conflicts_with = "engine_binary")]
+    pub standby_binary: Option<PathBuf>,
     /// An existing machine, for a forest created with `plant ssh`, as USER@HOST:PORT,address=IP,data_dir=PATH. Only
     /// HOST is required. With `repair`, the new location of a node's machine; add ,node=NAME if the machine is empty.
     /// Repeatable (default: the machines in the configuration)
@@ -183,7 +190,23 @@ impl NodeBinaryAndMachineArgs {
     /// Returns whether any binary was named on the command line.
     #[must_use]
     pub fn has_binary_path(&self) -> bool {
-        self.agent_binary.is_some() || self.engine_binary.is_some() || self.forest_binary.is_some()
+        self.agent_binary.is_some() || self.standby_binary.is_some() || self.named_engine().is_some()
+    }
+
+    /// Returns the engine binary that the command line names, and its kind according to the option.
+    #[must_use]
+    pub fn named_engine(&self) -> Option<(EngineKind, &Path)> {
+        let nimsforest = self.forest_binary.as_deref().map(|path| (EngineKind::Nimsforest, path));
+        nimsforest.or(self.engine_binary.as_deref().map(|path| (EngineKind::NatsServer, path)))
+    }
+}
+
+/// Returns the option that names an engine binary of this kind.
+#[must_use]
+pub fn engine_option(kind: EngineKind) -> &'static str {
+    match kind {
+        EngineKind::NatsServer => "--engine-binary",
+        EngineKind::Nimsforest => "--forest-binary",
     }
 }
 

@@ -3,6 +3,7 @@
 use std::io;
 use std::path::Path;
 
+use forest_core::binary::WrongEngineKindError;
 use forest_core::output::{ErrorOutput, ReportedError};
 use forest_core::reason::Reason;
 use forest_core::time::InvalidDurationError;
@@ -43,6 +44,13 @@ pub struct CliError {
 impl From<UnsupportedNatsVersion> for CliError {
     fn from(error: UnsupportedNatsVersion) -> Self {
         let reason = Reason::EngineUnsupported;
+        Self::new(reason, format!("{error}; {}", reason.remedy()))
+    }
+}
+
+impl From<WrongEngineKindError> for CliError {
+    fn from(error: WrongEngineKindError) -> Self {
+        let reason = Reason::BinaryKind;
         Self::new(reason, format!("{error}; {}", reason.remedy()))
     }
 }
@@ -117,6 +125,7 @@ impl CliError {
             }
             Reason::NotHealthy
             | Reason::ReplicasBehind
+            | Reason::RevocationUnfinished
             | Reason::RotationUnfinished
             | Reason::StreamDiverged => CliExitCode::Unhealthy,
             Reason::ConfigInvalid | Reason::ConfigUnreadable => CliExitCode::Config,

@@ -27,7 +27,6 @@ pub mod nats_release;
 mod provider;
 mod registry_client;
 mod runtime;
-mod sanitize;
 mod shell_quote;
 #[doc(hidden)]
 pub mod testing;
@@ -39,6 +38,7 @@ use std::process::ExitCode;
 
 use commands::completions;
 use environment::EnvironmentVariables;
+use forest_core::sanitize;
 use provider::local::launch;
 
 /// Parses the command line, runs the command, prints its outcome and returns the exit code.

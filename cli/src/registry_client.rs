@@ -1,6 +1,9 @@
 //! The registry client of the commands. It reads and updates the registry and the secrets on any backend, with the same
 //! update algorithm as every other writer.
 
+mod rebuild;
+mod signed;
+
 use std::path::Path;
 use std::str::FromStr as _;
 use std::sync::Arc;
@@ -15,9 +18,10 @@ use forest_core::registry::{
     RegistryBackendErrorKind, RegistryTimeouts, RegistryUpdateQueue, SharedDocument, SharedDocumentPaths,
     SystemClock, edit_forest, read, repair_from_last_good, update,
 };
-use forest_core::secret::Secret;
+use forest_core::signed_document;
 use serde_json::{Map, Value};
 
+use self::signed::OperatorProfile;
 use crate::atomic_file;
 use crate::config::RegistryConfig;
 use crate::error::{CliError, format_error_chain};
@@ -28,6 +32,7 @@ use crate::webdav::{WebDavBackend, WebDavClient, dirs};
 const TRIAL_LEASE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A client for the directory that holds the registry and the secrets.
+#[derive(Clone)]
 pub struct RegistryClient {
     backend: Arc<dyn RegistryBackend>,
     /// The same backend, if it is a WebDAV server. Only there does morpheus create the share's directory.
@@ -35,6 +40,8 @@ pub struct RegistryClient {
     files: SharedDocumentPaths,
     /// The copies of the registry that local nodes have cached.
     node_caches: Vec<Registry>,
+    /// Where this machine keeps its operator key and its copies of signed documents.
+    operator: OperatorProfile,
 }
 
 impl RegistryClient {
@@ -59,7 +66,13 @@ impl RegistryClient {
                 let client = WebDavClient::new(&webdav_location, credentials)?;
                 let files = SharedDocumentPaths::new(webdav_location.file());
                 let backend = Arc::new(WebDavBackend::new(webdav_location, Box::new(client)));
-                Ok(Self { webdav: Some(Arc::clone(&backend)), backend, files, node_caches: Vec::new() })
+                Ok(Self {
+                    webdav: Some(Arc::clone(&backend)),
+                    backend,
+                    files,
+                    node_caches: Vec::new(),
+                    operator: OperatorProfile::default(),
+                })
             }
         }
     }
@@ -73,6 +86,7 @@ impl RegistryClient {
             webdav: None,
             files: SharedDocumentPaths::new(&name),
             node_caches: Vec::new(),
+            operator: OperatorProfile::default(),
         })
     }
 
@@ -164,7 +178,7 @@ impl RegistryClient {
         })
     }
 
-    /// Reads the secrets of `forest`.
+    /// Reads the cluster record of `forest`. Every node can write it, so use it only for the state of the membership.
     ///
     /// # Errors
     /// Returns a [`CliError`] if they are missing or unreadable.
@@ -191,34 +205,6 @@ impl RegistryClient {
         }
     }
 
-    /// Updates the secrets of `forest`, which must already exist.
-    pub fn update_secrets(
-        &self,
-        forest: &ForestId,
-        change: impl FnMut(&ClusterRecordDocument) -> Result<Option<ClusterRecordDocument>, CliError>,
-    ) -> Result<(), CliError> {
-        self.update_document(
-            &DocumentUpdateOptions {
-                files: cluster_record::document_paths(forest),
-                ..DocumentUpdateOptions::default()
-            },
-            change,
-        )
-    }
-
-    /// Stores environment variables for the engines of `forest`, creating its secrets file if needed.
-    pub fn set_variables(&self, forest: &ForestId, values: &[(String, Secret)]) -> Result<(), CliError> {
-        self.ensure_directory(cluster_record::RECORD_DIR)?;
-        let to_update = |(name, value): &(String, Secret)| (name.clone(), Some(value.clone()));
-        let values: Vec<_> = values.iter().map(to_update).collect();
-        let options = DocumentUpdateOptions {
-            create_missing: true,
-            files: cluster_record::document_paths(forest),
-            intent: None,
-        };
-        self.update_document(&options, |current: &ClusterRecordDocument| Ok(current.with_env_vars(&values)))
-    }
-
     fn update_document<D: SharedDocument>(
         &self,
         options: &DocumentUpdateOptions,
@@ -227,13 +213,14 @@ impl RegistryClient {
         run_update(&*self.backend, &RegistryTimeouts::default(), options, change)
     }
 
-    /// Deletes the secrets of `forest`, including backup and quarantined copies. Missing secrets are not an error.
+    /// Deletes the cluster record and the signed document of `forest`, including all copies. Missing files are not an
+    /// error.
     ///
     /// # Errors
     /// Returns a [`CliError`] that names the file that could not be deleted.
     pub fn delete_secrets(&self, forest: &ForestId) -> Result<(), CliError> {
-        let files = cluster_record::document_paths(forest);
-        let quarantine_prefix = format!("{}.corrupt-", files.file);
+        self.delete_own_copy(forest)?;
+        let documents = [cluster_record::document_paths(forest), signed_document::document_paths(forest)];
         let names = match self.backend.list(cluster_record::RECORD_DIR) {
             Ok(names) => names,
             Err(err) if err.kind == RegistryBackendErrorKind::NotFound => return Ok(()),
@@ -241,7 +228,9 @@ impl RegistryClient {
         };
         let paths = names.into_iter().map(|name| format!("{}/{name}", cluster_record::RECORD_DIR));
         let belongs_to_forest = |path: &String| {
-            *path == files.file || *path == files.last_good || path.starts_with(&quarantine_prefix)
+            let names = documents.iter().flat_map(|files| [&files.file, &files.last_good]);
+            let mut suffixes = names.filter_map(|name| path.strip_prefix(name.as_str()));
+            suffixes.any(|suffix| suffix.is_empty() || suffix.starts_with(".corrupt-"))
         };
         for path in paths.filter(belongs_to_forest) {
             match self.backend.remove(&path) {

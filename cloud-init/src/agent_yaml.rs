@@ -12,8 +12,8 @@ pub(crate) fn render(inputs: &CloudInitInputs) -> Result<String, YamlWriteError>
     let engine = EngineSection { download: inputs.engine.download.clone(), ..engine };
     let share = ShareSection::new(inputs.share.source.clone(), inputs.share.username.clone());
     let node = AgentYaml::new(inputs.forest.clone(), inputs.node.clone());
-    AgentYaml { share: Some(share), ..node }
-        .with_binaries(engine, inputs.witness.clone(), inputs.monitoring_peers_only)
+    AgentYaml { operator: inputs.operator.clone(), share: Some(share), ..node }
+        .with_binaries(engine, inputs.witness.clone(), inputs.is_monitoring_open)
         .with_jetstream(inputs.jetstream)
         .to_yaml()
 }

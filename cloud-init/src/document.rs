@@ -4,7 +4,7 @@ use forest_core::agent_yaml::DEFAULT_SHARE_PASSWORD_FILE;
 use forest_core::secret::Secret;
 use forest_core::yaml::to_yaml;
 use serde::Serialize;
-use serde_saphyr::{DoubleQuoted, LitStr};
+use serde_saphyr::{DoubleQuoted, FlowMap, LitStr};
 
 use crate::plan::{CloudInitInputs, CloudInitRenderError};
 use crate::script::{CURL_CONFIG_PATH, SCRIPT_PATH};
@@ -17,6 +17,14 @@ const HEADER: &str =
 #[derive(Serialize)]
 struct CloudInitConfigDocument<'a> {
     write_files: [CloudInitWriteFile<'a>; 4],
+    #[serde(skip_serializing_if = "Option::is_none")]
+    ssh_keys: Option<FlowMap<CloudInitSshHostKeys<'a>>>,
+}
+
+/// Host keys that replace those that cloud-init would generate. It derives the public key itself (`cc_ssh.py`).
+#[derive(Serialize)]
+struct CloudInitSshHostKeys<'a> {
+    ed25519_private: DoubleQuoted<&'a str>,
 }
 
 #[derive(Serialize)]
@@ -52,6 +60,10 @@ pub(crate) fn render(inputs: &CloudInitInputs) -> Result<Secret, CloudInitRender
             file(CURL_CONFIG_PATH, lines(curl.expose())),
             CloudInitWriteFile { permissions: DoubleQuoted("0700"), ..file(SCRIPT_PATH, lines(&script)) },
         ],
+        ssh_keys: inputs
+            .ssh_host_key
+            .as_ref()
+            .map(|key| FlowMap(CloudInitSshHostKeys { ed25519_private: DoubleQuoted(key.expose()) })),
     };
     Ok([HEADER, Secret::from(to_yaml(&config)?).expose()].concat().into())
 }

@@ -1,7 +1,7 @@
 //! The inputs of a node's user data. They are validated, so that a new machine never receives a value that it cannot
 //! use.
 
-use forest_core::agent_yaml::EngineFileEntry;
+use forest_core::agent_yaml::{EngineFileEntry, OperatorSection};
 use forest_core::binary::{BinaryDownloadUrlAndDigest, EngineKind};
 use forest_core::id::{ForestId, NodeId};
 use forest_core::jetstream_config::JetStreamSection;
@@ -23,6 +23,8 @@ pub struct CloudInitInputs {
     pub forest: ForestId,
     /// The node id.
     pub node: NodeId,
+    /// The operator keys that the node pins.
+    pub operator: Option<OperatorSection>,
     /// The share that contains the registry.
     pub share: ShareSourceAndCredentials,
     /// Download source of the agent.
@@ -35,8 +37,10 @@ pub struct CloudInitInputs {
     pub launch_options: EngineSecretAndFileRefs,
     /// Durability and size limits of the JetStream store.
     pub jetstream: JetStreamSection,
-    /// Whether only the forest's nodes may reach the engine's monitoring port.
-    pub monitoring_peers_only: bool,
+    /// Whether any address may reach the engine's monitoring port.
+    pub is_monitoring_open: bool,
+    /// The machine's private Ed25519 SSH host key in OpenSSH's format, or `None` if the machine generates its keys.
+    pub ssh_host_key: Option<Secret>,
 }
 
 /// The CIFS share, as the agent mounts it.

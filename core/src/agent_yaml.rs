@@ -12,6 +12,7 @@ use serde_saphyr::FlowMap;
 use crate::binary::{BinaryDownloadUrlAndDigest, EngineKind, Sha256};
 use crate::id::{ForestId, NodeId};
 use crate::jetstream_config::JetStreamSection;
+use crate::signed_document::OperatorPins;
 use crate::yaml::{ConfigFile, YamlWriteError, to_yaml};
 
 /// Default path of the file that contains the share's password.
@@ -36,11 +37,11 @@ const PASSWORD_KEY_REMEDY: &str =
     "write the password to a separate file with mode 0600, and set share.password_file to it";
 
 #[expect(clippy::ref_option, reason = "serde passes the field by reference")]
-fn serialize_flow_map<S: Serializer>(
-    download: &Option<BinaryDownloadUrlAndDigest>,
+fn serialize_flow_map<T: Serialize + Clone, S: Serializer>(
+    section: &Option<T>,
     serializer: S,
 ) -> Result<S::Ok, S::Error> {
-    download.clone().map(FlowMap).serialize(serializer)
+    section.clone().map(FlowMap).serialize(serializer)
 }
 
 #[expect(clippy::ref_option, reason = "serde passes the field by reference")]
@@ -70,6 +71,9 @@ crate::config_sections! {
         hung_after: Option<&'static str> as "duration" = "60s",
         /// Validity of the node's TLS certificate, `1m` to `8760h`.
         certificate_lifetime: Option<&'static str> as "duration" = "2160h",
+        /// The operators whose signed document this node follows. Without this section, it accepts no external users.
+        #[serde(serialize_with = "serialize_flow_map")]
+        operator: Option<OperatorSection>,
         /// The CIFS share to mount. Omit it if the registry is in a local or already mounted directory.
         share: Option<ShareSection>,
         /// The process that provides the NATS server.
@@ -80,8 +84,8 @@ crate::config_sections! {
         witness: Option<WitnessSection>,
         /// The node's listen addresses.
         listen: Option<ListenSection>,
-        /// Listen addresses of the ingress server, which accepts external clients over TLS.
-        ingress: Option<AuxServerListenAddresses>,
+        /// The ingress server, which accepts external clients over TLS.
+        ingress: Option<IngressSection>,
         /// Host firewall settings.
         firewall: Option<FirewallSection>,
         /// Directory for state that survives a reboot.
@@ -90,6 +94,16 @@ crate::config_sections! {
         runtime_dir: Option<PathBuf> as "path" = "/run/forest-agent",
         /// File to which the agent writes both IDs.
         node_info: Option<PathBuf> as "path" = "/etc/morpheus/node-info.json",
+    }
+
+    /// The `operator` section of agent.yaml.
+    OperatorSection {
+        /// Public keys of the operators, as `morpheus operator list` prints them.
+        keys: Vec<String>,
+        /// Instance that the signed document must name. Default: that of the first accepted document.
+        instance: Option<String>,
+        /// Lowest version of the signed document to accept.
+        min_counter: Option<u64> = 1,
     }
 
     /// The `share` section of agent.yaml.
@@ -121,14 +135,14 @@ crate::config_sections! {
         server: Option<StandbyServerSection>,
         /// JetStream store directory.
         data_dir: Option<PathBuf> as "path" = "/var/lib/nimsforest/jetstream",
-        /// User that runs the servers and owns `data_dir`.
+        /// User that runs the engine and the witness, and owns `data_dir`.
         /// Default: `nimsforest` under systemd, and otherwise the agent's own user.
         user: Option<String>,
         /// Environment variables for the engine.
         env: Option<BTreeMap<String, String>> = {},
         /// File with more environment variables as `NAME=value` lines, mode 0600.
         env_file: Option<PathBuf> as "path",
-        /// Environment variables to take from the forest's secrets (`plant --env`).
+        /// Environment variables to take from the forest's signed document (`plant --env`).
         secrets: Option<Vec<String>> = [],
         /// Command-line arguments, which all local users can read.
         args: Option<Vec<String>> = [],
@@ -139,7 +153,7 @@ crate::config_sections! {
 
     /// An item of `engine.files`: a configuration file that the agent copies for NimsForest. The digest is mandatory.
     EngineFileEntry {
-        /// Destination, relative to the directory of `forest.yaml`.
+        /// Destination below the directory of the files, such as `forest.yaml` or `config/forest.yaml`.
         path: PathBuf as "relative path",
         /// File to copy.
         source: PathBuf as "path",
@@ -165,6 +179,22 @@ crate::config_sections! {
         download: Option<BinaryDownloadUrlAndDigest>,
         /// Listen addresses of the witness.
         listen: Option<AuxServerListenAddresses>,
+    }
+
+    /// The `ingress` section of agent.yaml.
+    IngressSection {
+        /// Address for external NATS clients. Default: port 4224 on the host of `listen.cluster`.
+        client: Option<SocketAddr> as "address",
+        /// Address for the ingress server's routes. Default: port 6224 on the host of `listen.cluster`.
+        cluster: Option<SocketAddr> as "address",
+        /// User that runs the ingress server.
+        /// Default: `forest-ingress` if the agent is root and has an `engine.user`, and otherwise the agent's own user.
+        user: Option<String>,
+        /// Maximum number of client connections, including those that have not authenticated yet.
+        max_connections: Option<u32> = 4096,
+        /// Maximum size of the data that waits to be sent to one client, at least `1MiB`. A slower client is disconnected.
+        #[schemars(extend("type" = ["string", "integer"]))]
+        max_pending: Option<&'static str> as "size" = "16MiB",
     }
 
     /// Listen addresses of an auxiliary server: the witness (`witness.listen`) or the ingress server.
@@ -193,7 +223,18 @@ crate::config_sections! {
         /// Whether the agent manages nftables, and ufw if it is active. `false` removes the rules.
         manage: Option<bool> = true,
         /// Sources that may reach the monitoring and health ports: `any`, `peers`, IP addresses or networks.
-        monitoring_from: Option<Vec<String>> = ["any"],
+        monitoring_from: Option<Vec<String>> = ["peers"],
+    }
+}
+
+/// The file name of NimsForest's main configuration file, which references all its other files.
+pub const FOREST_YAML: &str = "forest.yaml";
+
+impl EngineFileEntry {
+    /// Returns whether the file is a [`FOREST_YAML`]. NimsForest is given the first one in `engine.files`.
+    #[must_use]
+    pub fn is_forest_yaml(&self) -> bool {
+        self.path.ends_with(FOREST_YAML)
     }
 }
 
@@ -218,6 +259,7 @@ impl AgentYaml {
             poll_interval: None,
             hung_after: None,
             certificate_lifetime: None,
+            operator: None,
             share: None,
             engine: None,
             jetstream: None,
@@ -231,19 +273,19 @@ impl AgentYaml {
         }
     }
 
-    /// Sets the engine and the witness download. If `peers_only` is true, only peers may reach the engine's monitoring
-    /// port.
+    /// Sets the engine and the witness download. If `is_monitoring_open` is true, any address may reach the engine's
+    /// monitoring port.
     #[must_use]
     pub fn with_binaries(
         self,
         engine: EngineSection,
         witness: Option<BinaryDownloadUrlAndDigest>,
-        peers_only: bool,
+        is_monitoring_open: bool,
     ) -> Self {
         let witness =
             witness.map(|download| WitnessSection { binary: None, download: Some(download), listen: None });
-        let peers = || FirewallSection { manage: None, monitoring_from: Some(vec!["peers".to_owned()]) };
-        Self { engine: Some(engine), witness, firewall: peers_only.then(peers), ..self }
+        let open = || FirewallSection { manage: None, monitoring_from: Some(vec!["any".to_owned()]) };
+        Self { engine: Some(engine), witness, firewall: is_monitoring_open.then(open), ..self }
     }
 
     /// Sets the `jetstream` section. An empty one is omitted.
@@ -252,12 +294,28 @@ impl AgentYaml {
         Self { jetstream: (!jetstream.is_empty()).then_some(jetstream), ..self }
     }
 
+    /// Sets the `operator` section.
+    #[must_use]
+    pub fn with_operator(self, pins: &OperatorPins) -> Self {
+        Self { operator: Some(pins.to_section()), ..self }
+    }
+
     /// Serializes the configuration as YAML.
     ///
     /// # Errors
     /// Returns [`YamlWriteError`] if a path is not valid UTF-8.
     pub fn to_yaml(&self) -> Result<String, YamlWriteError> {
         to_yaml(self)
+    }
+}
+
+impl OperatorSection {
+    /// Returns the section as one line of agent.yaml, with its line break.
+    ///
+    /// # Errors
+    /// Returns [`YamlWriteError`] if a value cannot be represented in YAML.
+    pub fn to_yaml_line(&self) -> Result<String, YamlWriteError> {
+        to_yaml(&BTreeMap::from([("operator", FlowMap(self.clone()))]))
     }
 }
 

@@ -4,10 +4,16 @@ use std::fmt;
 use std::io::{self, Read};
 use std::str::FromStr;
 
+use memchr::memmem;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256 as Hasher};
 use url::Url;
+
+/// The variable from which NimsForest reads the path of node-info.json. The agent cannot start a NimsForest that lacks
+/// it, and no nats-server contains it.
+const NIMSFOREST_MARKER: &[u8] = b"NATS_CLUSTER_NODE_INFO";
+const ELF_MAGIC: &[u8] = b"\x7fELF";
 
 /// The program that provides a node's NATS server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -37,6 +43,41 @@ impl EngineKind {
     pub fn from_name(name: &str) -> Option<Self> {
         [Self::NatsServer, Self::Nimsforest].into_iter().find(|kind| kind.as_str() == name)
     }
+
+    /// Returns the engine's name for messages.
+    #[must_use]
+    pub const fn display_name(self) -> &'static str {
+        match self {
+            Self::NatsServer => "nats-server",
+            Self::Nimsforest => "NimsForest",
+        }
+    }
+
+    /// Checks that `contents` can be a binary of this engine, without executing it. A wrapper script passes, because
+    /// the program that it runs is unknown. `binary` is the path or URL that the error names.
+    ///
+    /// # Errors
+    /// Returns [`WrongEngineKindError`] if the binary is another program.
+    pub fn require_matching_binary(self, binary: &str, contents: &[u8]) -> Result<(), WrongEngineKindError> {
+        let has_marker = memmem::find(contents, NIMSFOREST_MARKER).is_some();
+        let is_match = match self {
+            Self::NatsServer => !has_marker,
+            Self::Nimsforest => has_marker || !contents.starts_with(ELF_MAGIC),
+        };
+        is_match
+            .then_some(())
+            .ok_or_else(|| WrongEngineKindError { binary: binary.to_owned(), expected: self })
+    }
+}
+
+/// A binary is not the engine that it is meant to be.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{binary} is not a {} binary", .expected.display_name())]
+pub struct WrongEngineKindError {
+    /// The path or URL of the binary.
+    pub binary: String,
+    /// The engine that the binary should have been.
+    pub expected: EngineKind,
 }
 
 /// Download source of an uncompressed binary. The digest is mandatory, because the file will be executed.
@@ -175,5 +216,16 @@ mod tests {
             assert_eq!(serde_json::to_value(kind).unwrap(), name);
         }
         assert_eq!(EngineKind::from_name("nats"), None);
+    }
+
+    #[test]
+    fn engine_binary_of_the_other_kind_is_refused_and_a_wrapper_script_passes() {
+        let accepted = |contents: &[u8]| {
+            [EngineKind::NatsServer, EngineKind::Nimsforest]
+                .map(|kind| kind.require_matching_binary("/bin/engine", contents).is_ok())
+        };
+        assert_eq!(accepted(b"\x7fELF path\tgithub.com/nats-io/nats-server/v2"), [true, false]);
+        assert_eq!(accepted(b"\x7fELF JETSTREAM_DIRNATS_CLUSTER_NODE_INFO"), [false, true]);
+        assert_eq!(accepted(b"#!/bin/sh\nexec engine\n"), [true, true]);
     }
 }

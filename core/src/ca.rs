@@ -25,10 +25,6 @@ const CA_CERTIFICATE_TTL: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 /// Default validity period of a server certificate.
 pub const DEFAULT_CERTIFICATE_TTL: Duration = Duration::from_secs(90 * 24 * 3600);
 
-/// The advice for an operation that needs a CA in a forest that has none.
-pub const NO_CA_REMEDY: &str = "a forest that was created with NimsForest has no CA and cannot get one: plant a new forest \
-                                with nats-server and restore a backup into it";
-
 /// Returns whether a clock that is off by `skew` can make a machine reject certificates with this `lifetime`, or issue
 /// ones that others reject. Certificates are backdated, and are renewed when a third of their lifetime remains.
 #[must_use]
@@ -143,7 +139,7 @@ impl CertificateAuthority {
         Ok(ServerCertificate { certificate, key: key.serialize_pem().into(), validity })
     }
 
-    /// Returns the CA's JSON form that is stored in the cluster record.
+    /// Returns the CA's JSON form that is stored on the share.
     pub(crate) fn to_json(&self) -> Value {
         json!({"certificate": self.certificate, "key": self.key.expose()})
     }

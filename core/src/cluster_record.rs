@@ -1,12 +1,14 @@
-//! The cluster record, `secrets/<forest_id>.json`: a forest's founder, its witness assignment, and the credentials with
-//! which its servers authenticate each other. It is updated with the same algorithm and under the same lease as the
-//! registry.
+//! The cluster record, `secrets/<forest_id>.json`: a forest's founder, its witness assignment and the other membership
+//! state that nodes write. It is updated with the same algorithm and under the same lease as the registry.
+//!
+//! The record grants no authority. A forest's credentials are in its [signed document](crate::signed_document). Only a
+//! forest without one keeps credentials here, which its founder generated and which never change.
 //!
 //! Unknown keys are preserved. Neither `Debug` output nor errors contain passwords. [`LeavingNode`] records a node that
-//! is leaving, [`ClusterJoinSlot`] the join slots, [`rotation`] a credential rotation, and [`ExternalClientSettings`] the external
-//! clients.
+//! is leaving, and [`ClusterJoinSlot`] the join slots.
 
 use std::fmt;
+use std::sync::LazyLock;
 
 use jiff::Timestamp;
 use serde_json::{Map, Value, json};
@@ -23,22 +25,34 @@ use crate::time::rfc3339;
 pub use join_slots::{ClusterJoinSlot, may_join};
 pub use leave::{LeavingNode, NodeLeaveStage};
 pub use rotation::{
-    ActiveRouteAndSystemCredentials, CredentialRotation, CredentialRotationProgress, TrustedCas,
+    ActiveRouteAndSystemCredentials, CredentialRotation, CredentialRotationProgress, ForestCredentials,
+    TrustedCas,
 };
+pub use system_nkey::SystemAccountNkey;
 pub use users::{
     ExternalClientSettings, ExternalNatsUser, InboxPrefix, InvalidUserField, NatsSubject, NatsUserName,
     PublicNkey, SubjectAllowLists, UserPermissions, UserPermissionsListing,
 };
 
 mod bootstrap_pair;
-mod env;
 mod join_slots;
 mod leave;
+mod rebuild;
 pub mod rotation;
+mod system_nkey;
 mod users;
 
 /// The directory of the cluster records (each forest's credentials and membership state), next to the registry.
 pub const RECORD_DIR: &str = "secrets";
+/// The key that is `true` if the forest's credentials are in its signed document.
+const SIGNED_KEY: &str = "signed";
+/// The keys that hold the credentials of a forest without a signed document.
+const CREDENTIAL_KEYS: [&str; 3] = ["route", "sys", "ca"];
+/// The keys of a signed document that never take effect in a cluster record.
+const OPERATOR_KEYS: [&str; 4] = ["rotation", "rotations", "clients", "env"];
+
+/// Stands in for credentials that are in the signed document. No other process knows these, so they admit nobody.
+static UNKNOWN_CREDENTIALS: LazyLock<ForestCredentials> = LazyLock::new(|| ForestCredentials::generate(None));
 
 /// Returns the paths of a forest's cluster record, relative to the registry's directory.
 #[must_use]
@@ -105,18 +119,9 @@ pub struct SharedClusterRecord {
     pub join_slots: Vec<ClusterJoinSlot>,
     /// The node that is leaving permanently. Only one node leaves at a time.
     pub leaving: Option<LeavingNode>,
-    /// The credentials for routes.
-    pub route: Credentials,
-    /// The CA that issues the servers' certificates, or `None` if routes are unencrypted.
-    pub ca: Option<CertificateAuthority>,
-    /// The user of the system account.
-    pub sys: Credentials,
-    /// The number of completed credential rotations.
-    pub rotations: u64,
-    /// The new credentials of a credential rotation in progress.
-    pub rotation: Option<CredentialRotation>,
-    /// Whether a credential rotation has started and is not yet recorded as finished on all nodes.
-    pub is_rotating: bool,
+    /// The forest's credentials. In a forest with a signed document, they are meaningful only after
+    /// [`ClusterRecordDocument::with_signed_credentials`].
+    pub credentials: ForestCredentials,
 }
 
 /// The cluster record (a forest's credentials and membership state) as a file on the share. It has no typed content
@@ -140,32 +145,58 @@ impl ClusterRecordDocument {
         self.record.as_ref()
     }
 
-    /// Returns all passwords, keys and environment values in the cluster record, at any depth and including those under
-    /// unknown keys.
+    /// Returns all passwords and keys in the cluster record, at any depth and including those under unknown keys.
     #[must_use]
     pub fn secret_values(&self) -> Vec<Secret> {
-        fn collect_secrets(value: &Value, is_secret: bool, secrets: &mut Vec<Secret>) {
-            match value {
-                // Each line of a PEM key is secret on its own.
-                Value::String(text) if is_secret => {
-                    secrets.extend(text.lines().filter(|line| !line.starts_with("-----")).map(Secret::from));
-                }
-                Value::Array(items) => {
-                    items.iter().for_each(|item| collect_secrets(item, is_secret, secrets));
-                }
-                Value::Object(keys) => keys.iter().for_each(|(key, value)| {
-                    collect_secrets(
-                        value,
-                        is_secret || ["password", "key", env::ENV_KEY].contains(&key.as_str()),
-                        secrets,
-                    );
-                }),
-                _ => {}
+        secret_values(&self.json)
+    }
+
+    /// Returns whether the record says that the forest's credentials are in its signed document.
+    #[must_use]
+    pub fn is_signed_forest(&self) -> bool {
+        is_signed_forest(&self.json)
+    }
+
+    /// Returns the keys that only a signed document may set. `is_signed` says whether the forest has one, in which case
+    /// they include the credentials.
+    #[must_use]
+    pub fn unsigned_keys(&self, is_signed: bool) -> Vec<&'static str> {
+        let keys = CREDENTIAL_KEYS.into_iter().filter(|_| is_signed).chain(OPERATOR_KEYS);
+        keys.filter(|key| self.json.get(*key).is_some_and(|value| !value.is_null())).collect()
+    }
+
+    /// Returns the record of a forest that has a signed document: marked as such, and without any
+    /// [unsigned key](Self::unsigned_keys).
+    #[must_use]
+    pub fn for_signed_forest(&self) -> Self {
+        let mut json = self.json.clone();
+        json.retain(|key, _| {
+            !CREDENTIAL_KEYS.contains(&key.as_str()) && !OPERATOR_KEYS.contains(&key.as_str())
+        });
+        json.insert(SIGNED_KEY.to_owned(), true.into());
+        Self { json, ..self.clone() }.with_signed_credentials(&UNKNOWN_CREDENTIALS)
+    }
+
+    /// Puts the signed document's credentials into the typed content. They are never rendered.
+    #[must_use]
+    pub fn with_signed_credentials(mut self, credentials: &ForestCredentials) -> Self {
+        if let Some(record) = &mut self.record {
+            record.credentials = credentials.clone();
+        }
+        self
+    }
+
+    /// Returns the record with the credentials of `earlier`, which is a record of a forest without a signed document.
+    #[must_use]
+    pub fn with_credentials_of(&self, earlier: &Self) -> Option<Self> {
+        let mut json = self.json.clone();
+        for key in CREDENTIAL_KEYS.into_iter().chain([SIGNED_KEY]) {
+            match earlier.json.get(key) {
+                Some(value) => _ = json.insert(key.to_owned(), value.clone()),
+                None => _ = json.shift_remove(key),
             }
         }
-        let mut secrets = Vec::new();
-        self.json.iter().for_each(|(key, value)| collect_secrets(value, key == env::ENV_KEY, &mut secrets));
-        secrets
+        Self::from_json(json).ok()
     }
 
     /// Records the bootstrap of the forest by `node`, which also runs the first witness. `node` must already have
@@ -277,18 +308,7 @@ impl ClusterRecordDocument {
 
 impl SharedDocument for ClusterRecordDocument {
     fn parse(bytes: &[u8]) -> Result<Self, CorruptDocumentError> {
-        check_size(bytes)?;
-        // Report only the position, so that the error never contains a value from the file.
-        let value = serde_json::from_slice(bytes).map_err(|err| {
-            CorruptDocumentError(format!("invalid JSON at line {} column {}", err.line(), err.column()))
-        })?;
-        let Value::Object(json) = value else {
-            return Err(CorruptDocumentError(format!(
-                "expected a JSON object, found {}",
-                json_type_name(&value)
-            )));
-        };
-        Self::from_json(json)
+        Self::from_json(parse_object(bytes)?)
     }
 
     fn render(&self) -> String {
@@ -305,7 +325,8 @@ impl SharedDocument for ClusterRecordDocument {
     }
 
     /// Replaces the whole cluster record with `copy` if that is newer and has the same bootstrap id, or if the document
-    /// is not bootstrapped. Otherwise restores only a missing CA, because a CA is never removed deliberately.
+    /// is not bootstrapped. Otherwise restores only a missing CA, which is removed only when the forest gets a signed
+    /// document.
     fn repaired_from(&self, copy: &Self) -> Option<Self> {
         let cached = copy.record()?;
         let is_lost = match self.record() {
@@ -318,14 +339,57 @@ impl SharedDocument for ClusterRecordDocument {
                 }
             }
         };
-        match &cached.ca {
+        let lacks_ca = |record: &SharedClusterRecord| {
+            record.bootstrap_id == cached.bootstrap_id && record.credentials.ca.is_none()
+        };
+        match &cached.credentials.ca {
             _ if is_lost => Some(copy.clone()),
-            Some(ca) if self.record()?.bootstrap_id == cached.bootstrap_id && self.record()?.ca.is_none() => {
+            Some(ca) if !self.is_signed_forest() && !copy.is_signed_forest() && lacks_ca(self.record()?) => {
                 self.with_ca(ca)
             }
             _ => None,
         }
     }
+}
+
+/// Parses a JSON object that contains secrets.
+pub(crate) fn parse_object(bytes: &[u8]) -> Result<Map<String, Value>, CorruptDocumentError> {
+    check_size(bytes)?;
+    // Report only the position, so that the error never contains a value from the file.
+    let value = serde_json::from_slice(bytes).map_err(|err| {
+        CorruptDocumentError(format!("invalid JSON at line {} column {}", err.line(), err.column()))
+    })?;
+    let Value::Object(json) = value else {
+        return Err(CorruptDocumentError(format!(
+            "expected a JSON object, found {}",
+            json_type_name(&value)
+        )));
+    };
+    Ok(json)
+}
+
+/// Returns the passwords, keys and environment values in `json`, at any depth.
+pub(crate) fn secret_values(json: &Map<String, Value>) -> Vec<Secret> {
+    fn collect(value: &Value, is_secret: bool, secrets: &mut Vec<Secret>) {
+        match value {
+            // Each line of a PEM key is secret on its own.
+            Value::String(text) if is_secret => {
+                secrets.extend(text.lines().filter(|line| !line.starts_with("-----")).map(Secret::from));
+            }
+            Value::Array(items) => items.iter().for_each(|item| collect(item, is_secret, secrets)),
+            Value::Object(keys) => keys.iter().for_each(|(key, value)| {
+                collect(value, is_secret || ["password", "key"].contains(&key.as_str()), secrets);
+            }),
+            _ => {}
+        }
+    }
+    let mut secrets = Vec::new();
+    json.iter().for_each(|(key, value)| collect(value, key == "env", &mut secrets));
+    secrets
+}
+
+fn is_signed_forest(json: &Map<String, Value>) -> bool {
+    json.get(SIGNED_KEY) == Some(&Value::Bool(true))
 }
 
 fn witness_to_json(assignment: Option<&QuorumWitnessAssignment>) -> Value {
@@ -343,12 +407,8 @@ fn parse_record(json: &Map<String, Value>) -> Result<SharedClusterRecord, Corrup
         None | Some(Value::Null) => None,
         Some(assignment) => Some(parse_witness(assignment)?),
     };
-    let (rotations, rotation, is_rotating) = rotation::parse_rotation(json)?;
     let join_slots = join_slots::parse_slots(json)?;
     Ok(SharedClusterRecord {
-        rotations,
-        rotation,
-        is_rotating,
         founder: parse_url_safe(json.get("founder"), "founder")?,
         bootstrap_id: parse_url_safe(json.get("bootstrap_id"), "bootstrap_id")?,
         bootstrapped_at: json.get("bootstrapped_at").and_then(|time| time.as_str()?.parse().ok()),
@@ -359,9 +419,10 @@ fn parse_record(json: &Map<String, Value>) -> Result<SharedClusterRecord, Corrup
             None | Some(Value::Null) => None,
             Some(leaving) => Some(LeavingNode::from_json(leaving)?),
         },
-        route: parse_credentials(json.get("route"), "route")?,
-        ca: parse_ca(json.get("ca"), "ca")?,
-        sys: parse_credentials(json.get("sys"), "sys")?,
+        credentials: match is_signed_forest(json) {
+            true => UNKNOWN_CREDENTIALS.clone(),
+            false => ForestCredentials::parse_initial(json)?,
+        },
     })
 }
 

@@ -19,6 +19,7 @@ use serde_json::Value;
 use crate::cluster_record::CredentialRotationProgress;
 use crate::id::{ForestId, NodeId};
 use crate::reason::{Reason, ReceivedReasonCode};
+use crate::signed_document::SignedDocumentVersion;
 use crate::time::Rfc3339Schema;
 
 pub use aggregate::{forest_status, role_labels};
@@ -98,7 +99,7 @@ pub struct HealthReport {
     /// The node id.
     #[schemars(with = "NodeId")]
     pub node_id: String,
-    /// The node's canonical address, or `null` while it is unknown.
+    /// The node's canonical address. It is `null` while it is unknown, and for callers that are neither local nor peers.
     pub address: Option<String>,
     /// Seconds since the agent process started or last re-executed itself.
     pub uptime_seconds: u64,
@@ -108,6 +109,9 @@ pub struct HealthReport {
     pub engine: EngineProcessStatusReport,
     /// The node's NimsForest role.
     pub role: NimsforestRole,
+    /// Age in seconds of the oldest message that waits in the stream `HELD` until NimsForest can process it. `null` if
+    /// no message waits, if the stream cannot be read, and in forests without NimsForest.
+    pub oldest_held_message_seconds: Option<u64>,
     /// The load that the engine reports.
     pub load: EngineLoad,
     /// The engine's peak CPU load in each minute of the last hour, in percent of one core. At most 60 values, oldest
@@ -115,8 +119,10 @@ pub struct HealthReport {
     #[schemars(length(max = 60))]
     pub cpu_history: Vec<u16>,
     /// The credential rotation stage that this node has completed. `null` while the node is behind the stage in the
-    /// cluster record, and in NimsForest forests.
+    /// signed document, and in NimsForest forests.
     pub rotation: Option<CredentialRotationProgress>,
+    /// The version of the signed document that this node follows, or `null` if it has accepted none.
+    pub signed_document: Option<SignedDocumentVersion>,
     /// Whether the server's routes use TLS.
     pub routes_encrypted: bool,
     /// The meta leader according to this node's server, or `null` if there is none.

@@ -252,6 +252,9 @@ reasons! {
          --leave-behind STREAM; then run forest-agent import-store again";
     /// The engine's store is full or unreadable, or belongs to another server.
     EngineStore = "engine_store", "check the free space and permissions of engine.data_dir";
+    /// The engine has logged a store error that no probe confirms, so the agent does not restart it.
+    StoreErrorLogged = "store_error_logged",
+        "check the engine's log and its disk; if a stream accepts no messages, run forest-agent restart";
     /// The engine does not start, because its snapshot of the JetStream meta group is damaged. The streams' files
     /// are intact, but the repair needs another server's snapshot.
     MetaSnapshotDamaged = "meta_snapshot_damaged",
@@ -266,6 +269,25 @@ reasons! {
     /// The cluster record is missing from the share while other nodes still use its credentials.
     SecretsLost = "secrets_lost",
         "start the agent on a node that has a cached copy, or restore secrets/FOREST.json";
+    /// The share holds users, credentials or variables that no trusted operator key has signed. They are ignored.
+    UnsignedChange = "unsigned_change",
+        "run morpheus operator sign FOREST to restore the signed document; if no operator made the change, a \
+         client of the share is compromised (docs/operators.md)";
+    /// The signed document on the share is older than one that was already accepted. It is ignored.
+    DocumentOutdated = "document_outdated",
+        "run morpheus operator sign FOREST; unless the share was restored from a backup, a client of the share is \
+         compromised (docs/operators.md)";
+    /// The signed document on the share belongs to another forest, or to another instance of this one. It is ignored.
+    DocumentForeign = "document_foreign",
+        "run morpheus operator sign FOREST; after a recovery, pin the new instance on this node \
+         (docs/operators.md)";
+    /// The forest's signed document is not on the share.
+    DocumentMissing = "document_missing",
+        "run morpheus operator sign FOREST, or morpheus operator init FOREST for nodes that were set up by hand";
+    /// This machine has no operator key, or the forest does not list its key.
+    OperatorKey = "operator_key",
+        "copy secrets.operator_key from the machine that planted the forest, have an operator run morpheus \
+         operator add, or run morpheus operator recover FOREST if the key is lost";
     /// The store is empty, and the meta group that the node must join has no leader yet.
     WaitsForFounder = "waits_for_founder", "wait for a meta leader, or start the forest's existing nodes";
     /// This node bootstrapped the forest, its store is empty, and no member reports a meta leader. Waiting
@@ -316,6 +338,8 @@ reasons! {
     /// A credential rotation is waiting for nodes that have not completed its current stage.
     RotationUnfinished = "rotation_unfinished",
         "fix what morpheus doctor FOREST reports for the listed nodes, then run morpheus rotate-secrets again";
+    /// A compromised node has not been locked out completely yet.
+    RevocationUnfinished = "revocation_unfinished", "fix the reported problem, then run morpheus revoke again";
     /// The node to be removed as dead is still running.
     NodeAlive = "node_alive", "run forest-agent leave on that node instead";
     /// The ingress server on this node is not accepting external clients.
@@ -350,6 +374,11 @@ reasons! {
     /// unreachable or has just joined.
     NimsforestUnderReplicated = "nimsforest_under_replicated",
         "start the unreachable node; the streams are then scaled up automatically";
+    /// A message has waited in the holding stream for more than a minute. No NimsForest is operational, or the
+    /// agent on its node is stopped or behind.
+    NimsforestMessagesHeld = "nimsforest_messages_held",
+        "check that NimsForest and its agent run on the active node (morpheus status); the messages are kept \
+         until then";
     /// NimsForest failed to start, because consumers from its previous run still exist on its work queue
     /// stream.
     NimsforestWorkQueue = "nimsforest_work_queue",
@@ -364,9 +393,21 @@ reasons! {
     /// NimsForest found only loopback addresses.
     NimsforestNoAddress = "nimsforest_no_address", "give this machine an IPv6 address";
 
-    /// NimsForest is running, but the components defined in its forest.yaml are not.
+    /// NimsForest is running, but components defined in its forest.yaml are missing or fail.
     NimsforestRuntime = "nimsforest_runtime",
         "fix the reported error in forest.yaml or a file that it references, then run forest-agent restart";
+    /// Another process uses the port for NimsForest's webhooks or its management API.
+    NimsforestPortTaken = "nimsforest_port_taken",
+        "stop that process, or set NIMSFOREST_WEBHOOK_ADDR or NIMSFOREST_API to a free port, then run \
+         forest-agent restart";
+    /// NimsForest cannot decode a message in one of its streams, and receives it again without end.
+    NimsforestUndecodableMessage = "nimsforest_undecodable_message",
+        "find the message with nats stream view RIVER (or HUMUS) and delete it with nats stream rmm; the \
+         warning ends a minute later";
+    /// NimsForest is not the version that the agent was tested with.
+    NimsforestUntestedVersion = "nimsforest_untested_version",
+        "test restarts and failover with this version before you rely on them, or install a build of the \
+         tested commit with morpheus upgrade";
     /// NimsForest has no API key for an AI service, and falls back to simple rules.
     NimsforestNoKey = "nimsforest_no_key",
         "set ANTHROPIC_API_KEY or OPENAI_API_KEY (in engine.env_file, or with morpheus env FOREST \
@@ -442,6 +483,10 @@ reasons! {
         "set `address` in agent.yaml to the address that the peers see; there is NAT between the two nodes";
     /// A peer is reachable, but no route to it is established.
     PeerNoRoute = "peer_no_route", "check that both servers use the same cluster name and credentials";
+    /// A server on this node has a route to a server that belongs to no member of the forest, and that can read all messages.
+    RouteToNonMember = "route_to_non_member",
+        "stop that server if it is yours; otherwise the forest's credentials have leaked, so run morpheus revoke FOREST \
+         NODE for the node that they were taken from";
     /// The clocks of two machines differ. A large difference makes them reject each other's TLS certificates.
     ClockSkew = "clock_skew",
         "compare `date -u` on the machines, and run `timedatectl set-ntp true` where it is wrong; the nodes then \
@@ -495,6 +540,10 @@ reasons! {
     Busy = "busy", "wait for the other command to finish";
     /// A required binary was not found.
     BinaryMissing = "binary_missing", "install it, or specify its path";
+    /// A binary is not the engine that the forest runs, such as a nats-server in place of NimsForest.
+    BinaryKind = "binary_kind",
+        "pass NimsForest with --forest-binary and nats-server with --engine-binary, or correct engine.kind; a \
+         forest cannot change its engine";
     /// A port that a node needs is in use.
     PortTaken = "port_taken", "stop the process that uses the port";
     /// An agent could not be started.

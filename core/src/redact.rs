@@ -1,8 +1,9 @@
-//! Redacts secret values from log output.
+//! Redacts secrets from text. The agent and morpheus pass every log line that they show through a [`Redactor`], which
+//! knows the forest's secret values and also masks the passwords of URLs, including those of earlier rotations.
 
 use std::sync::{Arc, PoisonError, RwLock};
 
-use crate::secret::Secret;
+use crate::secret::{Secret, URL_SAFE_CHARS};
 
 /// Minimum length of a redacted value, in bytes. Shorter values would match unrelated text.
 const MIN_REDACTED_LEN: usize = 6;
@@ -16,33 +17,89 @@ impl Redactor {
     /// process may still use them.
     pub fn add_secrets<'a>(&self, values: impl IntoIterator<Item = &'a Secret>) {
         let mut secrets = self.0.write().unwrap_or_else(PoisonError::into_inner);
-        for value in values {
-            if value.expose().len() >= MIN_REDACTED_LEN && !secrets.contains(value) {
-                secrets.push(value.clone());
+        // A value with several lines appears in a log one line at a time.
+        for value in values.into_iter().flat_map(|value| value.expose().lines()).map(Secret::from) {
+            if value.expose().len() >= MIN_REDACTED_LEN && !secrets.contains(&value) {
+                secrets.push(value);
             }
         }
         // Replace the longest first, because one value may be a prefix of another.
         secrets.sort_by_key(|value| std::cmp::Reverse(value.expose().len()));
     }
 
-    /// Returns `line` with every secret replaced by `***`, or `None` if it contains no secret.
+    /// Returns `line` with every secret and every password in a URL replaced by `***`, or `None` if it contains no secret.
     #[must_use]
     pub fn redact(&self, line: &[u8]) -> Option<String> {
         let secrets = self.0.read().unwrap_or_else(PoisonError::into_inner);
-        if secrets.is_empty() {
-            return None;
-        }
-        let text = String::from_utf8_lossy(line);
-        let matching = secrets.iter().filter(|value| text.contains(value.expose()));
-        let mut matching = matching.peekable();
-        matching.peek()?;
-        Some(matching.fold(text.clone().into_owned(), |text, value| text.replace(value.expose(), "***")))
+        let original = String::from_utf8_lossy(line);
+        let matching = secrets.iter().filter(|value| original.contains(value.expose()));
+        let text = matching.fold(original.to_string(), |text, value| text.replace(value.expose(), "***"));
+        Some(mask_url_passwords(&text)).filter(|text| *text != original)
     }
+}
+
+/// Replaces the password in every `scheme://user:password@host` with `***`. nats-server logs route URLs with their
+/// credentials.
+#[must_use]
+pub fn mask_url_passwords(text: &str) -> String {
+    const SCHEME_END: &str = "://";
+    let mut output = String::with_capacity(text.len());
+    let mut rest = text;
+    while let Some(at) = rest.find(SCHEME_END) {
+        let (before, url) = rest.split_at(at + SCHEME_END.len());
+        output.push_str(before);
+        let authority = url.find(|char: char| char.is_whitespace() || "/\"'<>,".contains(char));
+        let authority = &url[..authority.unwrap_or(url.len())];
+        let (login, has_password) = match authority.rfind('@') {
+            Some(at) => (&authority[..at], true),
+            // A line that was truncated before the host may end with part of a password.
+            None => (authority, authority.len() == url.len()),
+        };
+        match login.split_once(':') {
+            Some((user, rest)) if has_password && (login != authority || is_partial_password(rest)) => {
+                output.push_str(user);
+                output.push_str(":***");
+            }
+            _ => output.push_str(login),
+        }
+        rest = &url[login.len()..];
+    }
+    output.push_str(rest);
+    output
+}
+
+/// Returns whether the text after a colon could be the start of a generated password, and is not a port.
+fn is_partial_password(text: &str) -> bool {
+    text.bytes().all(|byte| URL_SAFE_CHARS.contains(&byte)) && !text.bytes().all(|byte| byte.is_ascii_digit())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn log_redaction_masks_passwords_in_urls_and_leaves_other_text_unchanged() {
+        for (line, output) in [
+            (
+                "Removed route nats://forest:s3cret@[fd00::1]:6222",
+                "Removed route nats://forest:***@[fd00::1]:6222",
+            ),
+            ("\"nats://a:b@h:1\", \"nats://c:d:e@h:2\"", "\"nats://a:***@h:1\", \"nats://c:***@h:2\""),
+            ("nats://user@host:1 http://[::1]:8222/varz", "nats://user@host:1 http://[::1]:8222/varz"),
+            ("nats://127.0.0.1:4222", "nats://127.0.0.1:4222"),
+            ("cut off: nats://forest:s3cr", "cut off: nats://forest:***"),
+            ("12:30 :// a:b@c", "12:30 :// a:b@c"),
+        ] {
+            assert_eq!(Redactor::default().redact(line.as_bytes()).as_deref().unwrap_or(line), output);
+        }
+    }
+
+    #[test]
+    fn each_line_of_a_multi_line_secret_is_redacted() {
+        let redactor = Redactor::default();
+        redactor.add_secrets(&["canary-one\ncanary-two".into()]);
+        assert_eq!(redactor.redact(b"key canary-two").as_deref(), Some("key ***"));
+    }
 
     #[test]
     fn known_secret_is_redacted_anywhere_in_a_log_line() {

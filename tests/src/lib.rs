@@ -32,6 +32,7 @@ pub mod readers;
 pub mod rogue_server;
 pub mod screen;
 pub mod secret_scan;
+pub mod signed;
 pub mod ssh;
 pub mod stream_contents;
 pub mod terminal;

@@ -8,6 +8,8 @@ use crate::executables;
 pub const NEWEST_VERSION: &str = "2.15.1";
 /// The version of the oldest supported nats-server in the tests, [`oldest_supported`].
 pub const OLDEST_SUPPORTED_VERSION: &str = "2.12.8";
+/// The version of the nats-server that the tested NimsForest embeds, [`nimsforest_embedded`].
+pub const NIMSFOREST_EMBEDDED_VERSION: &str = "2.12.3";
 /// The version of the old, unsupported nats-server in the tests, [`legacy`].
 pub const LEGACY_VERSION: &str = "2.9.10";
 /// The nats-server version that [`write_unsupported`] prints. It is the last release below the supported range.
@@ -30,6 +32,16 @@ pub fn server() -> PathBuf {
 #[must_use]
 pub fn oldest_supported() -> PathBuf {
     pinned_binary(OLDEST_SUPPORTED_VERSION, "make test")
+}
+
+/// Returns the path of the nats-server that the fake NimsForest runs. As in a real forest, its patch version differs
+/// from that of the standby servers.
+///
+/// # Panics
+/// Panics if the binary is not installed.
+#[must_use]
+pub fn nimsforest_embedded() -> PathBuf {
+    pinned_binary(NIMSFOREST_EMBEDDED_VERSION, "make test")
 }
 
 /// Returns the path of an unsupported nats-server. Its only use is to write a store for the test of importing an

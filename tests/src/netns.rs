@@ -186,12 +186,36 @@ impl SimulatedHostsBridgeNetwork {
         run_ip(&["-n", &self.switch_namespace(), "link", "set", &format!("p{n}"), "down"]).map(drop)
     }
 
-    /// Reconnects simulated host `n` to the test network.
+    /// Makes simulated host `n` silent, like a dead machine behind a router: packets to and from it vanish, and no host
+    /// gets an error.
+    ///
+    /// # Errors
+    /// Fails if an `ip` command fails.
+    pub fn silence(&self, n: usize) -> anyhow::Result<()> {
+        // A failed neighbor lookup would end connection attempts with "No route to host" after three seconds.
+        for other in (1..=self.host_count.load(Ordering::Relaxed)).filter(|other| *other != n) {
+            self.pin_neighbor(other, n)?;
+            self.pin_neighbor(n, other)?;
+        }
+        run_ip(&["-n", &self.switch_namespace(), "link", "set", &format!("p{n}"), "nomaster"]).map(drop)
+    }
+
+    /// Gives `host` a permanent entry for the link-layer address of `neighbor`.
+    fn pin_neighbor(&self, host: usize, neighbor: usize) -> anyhow::Result<()> {
+        let link = run_ip(&["-n", &self.namespace(neighbor), "-brief", "link", "show", "eth0"])?;
+        let mac = link.split_whitespace().nth(2).context("`ip link` printed no link-layer address")?;
+        let address = self.address(neighbor).to_string();
+        let entry = [&*address, "lladdr", mac, "dev", "eth0", "nud", "permanent"];
+        run_ip(&[&["-n", &*self.namespace(host), "neigh", "replace"], &entry[..]].concat()).map(drop)
+    }
+
+    /// Reconnects simulated host `n` after [`Self::disconnect`] or [`Self::silence`].
     ///
     /// # Errors
     /// Fails if the `ip` command fails.
     pub fn reconnect(&self, n: usize) -> anyhow::Result<()> {
-        run_ip(&["-n", &self.switch_namespace(), "link", "set", &format!("p{n}"), "up"]).map(drop)
+        let port = format!("p{n}");
+        run_ip(&["-n", &self.switch_namespace(), "link", "set", &port, "master", "br0", "up"]).map(drop)
     }
 }
 

@@ -55,7 +55,7 @@ pub fn tls_config(server_cert: &ServerCertificate, trusted_ca: &CertificateAutho
 /// Panics if [`tls_config`] does, or if the forest has no CA.
 #[must_use]
 pub fn trusted_tls_config(record: &SharedClusterRecord, ip: IpAddr, dir: &Path) -> String {
-    let ca = record.ca.as_ref().expect("the cluster record has no CA");
+    let ca = record.credentials.ca.as_ref().expect("the cluster record has no CA");
     tls_config(&issue_certificate(ca, ip, Timestamp::now(), DEFAULT_CERTIFICATE_TTL), ca, dir)
 }
 
@@ -77,7 +77,7 @@ pub fn connect_to_cluster_port(
 ) -> io::Result<Box<dyn DuplexByteStream>> {
     let stream = TcpStream::connect(address)?;
     stream.set_read_timeout(Some(read_timeout))?;
-    let Some(ca) = &record.ca else { return Ok(Box::new(stream)) };
+    let Some(ca) = &record.credentials.ca else { return Ok(Box::new(stream)) };
     let server_cert = issue_certificate(ca, address.ip(), Timestamp::now(), DEFAULT_CERTIFICATE_TTL);
     let pem = |text: &str| CertificateDer::from_pem_slice(text.as_bytes()).expect("invalid PEM certificate");
     let mut roots = RootCertStore::empty();

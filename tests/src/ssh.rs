@@ -237,6 +237,7 @@ printf 'Defaults !fqdn, use_pty\\nops ALL=(ALL) NOPASSWD: ALL\\n' >/etc/sudoers;
         command.arg(format!("PATH={}:/usr/sbin:/usr/bin:/sbin:/bin", self.path("bin").display()));
         command.arg(binary).env_clear().current_dir(self.home.path()).stdin(Stdio::null());
         command.env("HOME", self.home.path()).env("MORPHEUS_CONFIG", "config.yaml");
+        command.env("MORPHEUS_OPERATOR_KEY", crate::signed::OPERATOR_KEY.seed().expose());
         command.env("PATH", "/usr/sbin:/usr/bin:/sbin:/bin");
         command
     }

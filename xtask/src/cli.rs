@@ -48,7 +48,7 @@ impl XtaskSubcommand {
 }
 
 fn install_servers() -> anyhow::Result<()> {
-    for server in [PinnedNatsServerVersion::Newest, PinnedNatsServerVersion::OldestSupported] {
+    for server in PinnedNatsServerVersion::SUPPORTED {
         println!("{}", nats_server::install(server)?.display());
     }
     Ok(())

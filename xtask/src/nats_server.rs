@@ -42,15 +42,21 @@ pub(crate) enum PinnedNatsServerVersion {
     Newest,
     /// The oldest supported nats-server minor version, which is also the one that NimsForest embeds.
     OldestSupported,
+    /// The exact version that the tested NimsForest embeds. The fake NimsForest runs it.
+    NimsforestEmbedded,
     /// An unsupported old nats-server version. It only writes the store for the import test.
     Legacy,
 }
 
 impl PinnedNatsServerVersion {
+    /// The versions that `make test` needs.
+    pub(crate) const SUPPORTED: [Self; 3] = [Self::Newest, Self::OldestSupported, Self::NimsforestEmbedded];
+
     fn version(self) -> NatsVersion {
         match self {
             Self::Newest => nats_release::DEFAULT_VERSION,
             Self::OldestSupported => nats_release::NIMSFOREST_VERSION,
+            Self::NimsforestEmbedded => NatsVersion::new(2, 12, 3),
             Self::Legacy => NatsVersion::new(2, 9, 10),
         }
     }

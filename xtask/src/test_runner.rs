@@ -90,8 +90,9 @@ fn prepare(tier: TestTier, with_vms: bool) -> anyhow::Result<()> {
         !tier.needs_root() || rustix::process::geteuid().is_root(),
         "these tests create namespaces and mounts, so they need root; `make test` runs without it"
     );
-    nats_server::install(PinnedNatsServerVersion::Newest)?;
-    nats_server::install(PinnedNatsServerVersion::OldestSupported)?;
+    for server in PinnedNatsServerVersion::SUPPORTED {
+        nats_server::install(server)?;
+    }
     if !tier.needs_root() {
         return Ok(());
     }

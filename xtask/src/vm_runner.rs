@@ -37,8 +37,9 @@ pub(crate) fn build_image() -> anyhow::Result<()> {
 pub(crate) fn run(scenarios: &[String]) -> anyhow::Result<()> {
     ensure!(IS_SUPPORTED, "the virtual machines need User-Mode Linux, which exists only for x86-64");
     system_packages::install(PACKAGES)?;
-    nats_server::install(PinnedNatsServerVersion::Newest)?;
-    nats_server::install(PinnedNatsServerVersion::OldestSupported)?;
+    for server in PinnedNatsServerVersion::SUPPORTED {
+        nats_server::install(server)?;
+    }
     workspace::run("cargo", &["build", "--locked", "--workspace", "--bins", "--tests", "--all-features"])?;
     let scenarios: Vec<&str> = scenarios.iter().map(String::as_str).collect();
     workspace::run("tools/vm.sh", &scenarios)

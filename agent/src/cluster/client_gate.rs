@@ -146,7 +146,7 @@ async fn open_when_caught_up(
                         >= catch_up_timeout(peer_count, count_routed_peers(&monitor, addr).await))
             {
                 let result = match gate.write_file(GATE_OPEN_CONFIG) {
-                    Ok(()) if !is_open => reload_server(pid, &log).await,
+                    Ok(()) if !is_open => reload_server(pid, &log, Some(addr)).await,
                     result => result,
                 };
                 match result {
@@ -179,7 +179,10 @@ fn catch_up_timeout(peer_count: usize, routed_peers: usize) -> Duration {
 
 /// Fetches `/varz` only once the server is listening, because the server caches the client port from its first
 /// response.
-async fn varz_once_listening(monitor: &MonitoringClient, settings: &AgentSettings) -> Option<Varz> {
+pub(crate) async fn varz_once_listening(
+    monitor: &MonitoringClient,
+    settings: &AgentSettings,
+) -> Option<Varz> {
     let health = monitor.healthz(settings.listen.monitor).await.ok()?;
     if health.is_starting() {
         return None;

@@ -1,6 +1,7 @@
 //! The ingress server: a nats-server without JetStream that accepts external clients over TLS, each with its own key.
 //!
-//! It is an ordinary member of the cluster. The engine is unchanged and still accepts only local clients.
+//! It is an ordinary member of the cluster. The engine is unchanged and still accepts only local clients. Anyone can
+//! reach this server, so it runs as a user that cannot read the store, and what clients can make it allocate is limited.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -19,6 +20,9 @@ use crate::engine::{nats_server, routes};
 
 /// Name of the configuration file, in `runtime_dir`, of the ingress nats-server for external clients.
 const CONFIG_FILE_NAME: &str = "ingress.conf";
+/// Names of the ingress server's copies of the TLS files. Its user cannot read those of the other servers.
+const CERT_FILE_NAME: &str = "ingress.pem";
+const CA_FILE_NAME: &str = "ingress.ca.pem";
 
 /// Returns the server name of a node's ingress server, the nats-server that accepts external clients.
 pub fn ingress_server_name(node: &NodeId) -> String {
@@ -41,13 +45,14 @@ pub struct IngressServerLaunchInputs<'a> {
 impl IngressServerLaunchInputs<'_> {
     pub fn launch_spec(&self) -> EngineOrWitnessLaunchSpec {
         let Self { settings, users, tls, .. } = *self;
+        let tls = &tls.clone().with_file_names(CERT_FILE_NAME, CA_FILE_NAME);
         let listen = settings.ingress_listen();
         let credentials = self.record.active_credentials();
         let dial = routes::witness_dial_credentials(self.record);
         let name = ingress_server_name(&settings.node);
         let config = NatsServerConfigInputs {
             name: &name,
-            role: NatsServerRole::Ingress { users, tls },
+            role: NatsServerRole::Ingress { users, tls, limits: settings.ingress.limits },
             client_listen: listen.client,
             store_dir: &settings.state_dir,
             store_options: StoreOptionsSource::WITHOUT_STREAMS,
@@ -66,7 +71,7 @@ impl IngressServerLaunchInputs<'_> {
         let config_path = settings.runtime_dir.join(CONFIG_FILE_NAME);
         // The ingress server has no store and needs no writable directory.
         let command = nats_server::command(self.binary, &config_path, Path::new("/"));
-        let command = command.run_as(settings.engine.user.as_deref(), None);
+        let command = command.run_as(settings.ingress.user.as_deref(), None);
         EngineOrWitnessLaunchSpec { command, config: config.render(), config_path, extra_files: tls.files() }
     }
 }

@@ -57,6 +57,7 @@ pub async fn observe_cluster(
         peer_reported_leader,
         meta_group,
         witness_replicas,
+        ..ProbedClusterState::default()
     }
 }
 

@@ -1,7 +1,7 @@
 //! Restores a quorum that is permanently lost.
 //!
 //! This runs only at the request of an operator who knows that the other nodes are dead. Two halves of a meta group
-//! that are rescued separately can never merge again.
+//! that are rescued separately can never merge again. The exception is a rescue that provably loses nothing.
 
 use std::time::Duration;
 
@@ -90,17 +90,30 @@ async fn leader_from_jsz(settings: &AgentSettings) -> Result<Option<String>, Fau
     Ok(jsz.meta_cluster.map(|meta| meta.leader).filter(|leader| !leader.is_empty()))
 }
 
-/// Sends a rescue request that lowers the meta group's quorum so that the local server continues alone, and waits for a
-/// meta leader.
+/// Returns whether a quorum of `quorum_needed` servers overlaps every majority of the local server's meta group. A leader
+/// that such a quorum elects has every committed entry, and the other servers are too few to elect one of their own.
+pub async fn is_lossless_quorum(settings: &AgentSettings, quorum_needed: u64) -> bool {
+    let Ok(monitor) = MonitoringClient::new(REQUEST_TIMEOUT) else { return false };
+    let meta = monitor.jsz(settings.listen.monitor).await.ok().and_then(|jsz| jsz.meta_cluster);
+    meta.is_some_and(|meta| meta.cluster_size > 0 && quorum_needed * 2 >= meta.cluster_size)
+}
+
+/// Sends a rescue request that lowers the meta group's quorum to `quorum_needed` on every connected server, and waits for
+/// a meta leader.
 ///
 /// # Errors
 /// Fails if the server is older than 2.15, if it refuses, or if no leader is elected in time.
-pub async fn restore_quorum(settings: &AgentSettings, record: &SharedClusterRecord) -> Result<(), Fault> {
+pub async fn restore_quorum(
+    settings: &AgentSettings,
+    record: &SharedClusterRecord,
+    quorum_needed: u64,
+) -> Result<(), Fault> {
     let nats = system_client(settings, record).await?;
     let subject = "$JS.API.META.RESCUE";
     let to_fault = |cause: String| Fault::new(Reason::QuorumLost, format!("{subject} failed: {cause}"));
-    let response =
-        nats.try_request(subject, json!({"quorum_needed": 1}).to_string().into(), REQUEST_TIMEOUT).await;
+    let response = nats
+        .try_request(subject, json!({"quorum_needed": quorum_needed}).to_string().into(), REQUEST_TIMEOUT)
+        .await;
     let unsupported = || {
         let message =
             "this nats-server cannot restore a lost quorum, because that needs version 2.15 or newer";

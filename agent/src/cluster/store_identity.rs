@@ -8,18 +8,16 @@
 //! a mount point. Device numbers change on reboot and are never compared with earlier ones. The check uses only whether
 //! the store is on a separate file system.
 
-use std::fs::{self, File, OpenOptions};
-use std::io::{self, Read};
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::io;
 use std::path::{Path, PathBuf};
 
 use forest_core::id::{ForestId, NodeId};
 use forest_core::reason::Reason;
+use forest_core::registry::safe_open::FileReadRefusalReason;
 use jiff::Timestamp;
-use rustix::fs::OFlags;
 use serde::{Deserialize, Serialize};
 
-use crate::atomic_file;
+use crate::atomic_file::device_and_inode;
 use crate::cluster::client_gate::ClientAdmissionGate;
 use crate::cluster::join_marker::{JoinMarkerFile, MetaGroupJoinPhase};
 use crate::config::AgentSettings;
@@ -29,6 +27,7 @@ use crate::engine::store::options_file::StoreOptionsFile;
 use crate::engine::store::{self, JetStreamStoreContentKind};
 use crate::engine::version::BinaryVersionCache;
 use crate::engine::{EngineProperties, configured_engine};
+use crate::engine_dir::{self, EngineOwnedDir, if_exists};
 use crate::fault::{Fault, format_chain};
 use crate::nats::quirks::needs_client_gate;
 use crate::nats::system::peer_id;
@@ -45,8 +44,6 @@ use verify::{NodeStoreIdentityEvidence, verify_store};
 const STORE_MARKER_FILE: &str = "forest-store.json";
 /// Path of the meta group's peer list, relative to a `store_dir`.
 const META_PEERS_PATH: &str = "jetstream/$SYS/_js_/_meta_/peers.idx";
-/// Maximum size of the store's identity marker file in bytes.
-const MAX_MARKER_BYTES: u64 = 64 << 10;
 
 /// The file inside a JetStream store that says which node the store belongs to.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -214,7 +211,7 @@ impl NodeStoreIdentityChecker {
             loss_accepted_at: record.and_then(|record| record.loss_accepted_at),
         };
         // Write the marker first, because `store.json` without it would indicate a missing store.
-        write_marker_file(&self.data_dir.join(STORE_MARKER_FILE), &marker)?;
+        write_marker_file(&self.data_dir, &marker)?;
         self.record_file.write(&record)
     }
 
@@ -260,7 +257,7 @@ impl NodeStoreIdentityChecker {
 
     fn read_marker(&self) -> Result<Option<NodeStoreIdentityMarker>, Fault> {
         let path = self.data_dir.join(STORE_MARKER_FILE);
-        read_marker_file(&path)
+        read_marker_file(&self.data_dir)
             .map_err(|err| Fault::new(Reason::DataDir, format!("failed to read {}: {err}", path.display())))
     }
 
@@ -270,7 +267,8 @@ impl NodeStoreIdentityChecker {
 
     /// Returns whether the store's meta group lists this node. Returns `true` if that cannot be determined.
     fn is_listed_in_meta_group(&self) -> bool {
-        let Ok(peers) = fs::read(self.data_dir.join(META_PEERS_PATH)) else { return true };
+        let peers = EngineOwnedDir::open(&self.data_dir).and_then(|dir| dir.read(META_PEERS_PATH));
+        let Ok(peers) = peers else { return true };
         // The file has the expected and actual peer counts, 4 bytes each, followed by the peer ids.
         let ids = peers.get(8..).unwrap_or_default().chunks_exact(8);
         !self.is_named_after_node
@@ -341,40 +339,31 @@ fn new_store_id() -> String {
     format!("{:016x}", rand::random::<u64>())
 }
 
-fn write_marker_file(path: &Path, marker: &NodeStoreIdentityMarker) -> Result<(), Fault> {
+fn write_marker_file(dir: &Path, marker: &NodeStoreIdentityMarker) -> Result<(), Fault> {
     let to_fault = |err: &dyn std::error::Error| Fault::new(Reason::DataDir, format_chain(err));
     let text = serde_json::to_string(marker).map_err(|err| to_fault(&err))?;
-    atomic_file::write_atomic(path, text.as_bytes(), 0o600).map_err(|err| to_fault(&err))
+    engine_dir::replace_file(dir, STORE_MARKER_FILE, text.as_bytes()).map_err(|err| to_fault(&err))
 }
 
-/// Reads the store's identity marker file, or returns `None` if it is missing or damaged. The engine's user can write
-/// to the directory, so this neither follows symlinks nor blocks on special files.
-fn read_marker_file(path: &Path) -> io::Result<Option<NodeStoreIdentityMarker>> {
-    let flags = (OFlags::NOFOLLOW | OFlags::NONBLOCK).bits().cast_signed();
-    let file: File = match OpenOptions::new().read(true).custom_flags(flags).open(path) {
-        Ok(file) => file,
-        Err(err) if matches!(err.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {
-            return Ok(None);
-        }
-        Err(err) if err.raw_os_error() == Some(rustix::io::Errno::LOOP.raw_os_error()) => return Ok(None),
-        Err(err) => return Err(err),
-    };
-    if !file.metadata()?.is_file() {
-        return Ok(None);
+/// Reads the identity marker file of the store in `dir`. Returns `None` if it is missing, damaged or not a small
+/// regular file.
+fn read_marker_file(dir: &Path) -> io::Result<Option<NodeStoreIdentityMarker>> {
+    match if_exists(EngineOwnedDir::open(dir).and_then(|dir| dir.read(STORE_MARKER_FILE))) {
+        Ok(text) => Ok(text.and_then(|text| serde_json::from_slice(&text).ok())),
+        Err(err) if FileReadRefusalReason::from_io_error(&err).is_some() => Ok(None),
+        Err(err) if err.kind() == io::ErrorKind::FileTooLarge => Ok(None),
+        Err(err) => Err(err),
     }
-    let mut text = Vec::new();
-    file.take(MAX_MARKER_BYTES).read_to_end(&mut text)?;
-    Ok(serde_json::from_slice(&text).ok())
 }
 
 /// Returns the file system that contains or would contain `dir`, unless it is the root file system.
 fn separate_volume(dir: &Path) -> Option<StoreFilesystemMount> {
     let existing_ancestor = dir.ancestors().find_map(|path| path.canonicalize().ok())?;
-    let device = |path: &Path| fs::metadata(path).map(|metadata| metadata.dev()).ok();
+    let device = |path: &Path| device_and_inode(path).map(|(device, _)| device);
     if device(&existing_ancestor) == device(Path::new("/")) {
         return None;
     }
-    let mounts = mountinfo::parse(&fs::read("/proc/self/mountinfo").unwrap_or_default());
+    let mounts = mountinfo::parse(&std::fs::read("/proc/self/mountinfo").unwrap_or_default());
     let mount = existing_ancestor.ancestors().find_map(|path| mountinfo::topmost(&mounts, path));
     Some(mount.map_or_else(
         || StoreFilesystemMount {

@@ -17,6 +17,7 @@ use crate::engine::nats_config::{
 };
 use crate::engine::store::downgrade_guard::witness_stores_dir;
 use crate::engine::{nats_server, routes};
+use crate::engine_dir::{if_exists, remove_path};
 use crate::fault::{Fault, format_chain};
 
 pub mod loaded_config;
@@ -41,10 +42,8 @@ pub fn has_local_files(settings: &AgentSettings) -> bool {
 pub fn delete_stores(settings: &AgentSettings) -> Result<(), Fault> {
     let root = witness_stores_dir(settings);
     let file = config_path(settings);
-    for (path, result) in [(&root, std::fs::remove_dir_all(&root)), (&file, std::fs::remove_file(&file))] {
-        if let Err(err) = result
-            && err.kind() != std::io::ErrorKind::NotFound
-        {
+    for path in [&root, &file] {
+        if let Err(err) = if_exists(remove_path(path)) {
             return Err(Fault::new(Reason::StateDir, format!("failed to delete {}: {err}", path.display())));
         }
     }
@@ -107,6 +106,11 @@ impl QuorumWitnessLaunchInputs<'_> {
         let command = nats_server::command(self.binary, &config_path, &store_dir)
             .run_as(self.settings.engine.user.as_deref(), Some(&store_dir));
         let extra_files = self.tls.map(TlsFiles::files).unwrap_or_default();
-        EngineOrWitnessLaunchSpec { command, config: config.render(), config_path, extra_files }
+        EngineOrWitnessLaunchSpec {
+            command,
+            config: config.render().with_subject_mapping(EngineProperties::of(self.settings).subject_mapping),
+            config_path,
+            extra_files,
+        }
     }
 }

@@ -8,8 +8,9 @@ use comfy_table::{Cell, Color, Table};
 use forest_core::health::{HealthCheckName, HealthReport, HealthStatus, ReportedHealthCheckResult};
 use forest_core::output::{CheckOutput, DryRunStepOutcome, DryRunStepPrediction};
 use forest_core::reason::Reason;
+use forest_core::sanitize;
 
-use super::output::{print, print_json, should_use_colour};
+use super::output::{print_json, print_sanitized, should_use_colour};
 use super::preflight;
 use super::{CommandResult, ProcessEnv, block_on, call_daemon};
 use crate::cli::CommonArgs;
@@ -101,7 +102,7 @@ pub(super) fn run(
     if common.json {
         print_json(&CheckOutput { status: worst, steps: lines });
     } else {
-        print(&render(&lines, should_use_colour(environment)));
+        print_sanitized(&render(&lines, should_use_colour(environment)));
     }
     Ok(if worst == DryRunStepOutcome::WouldFail { ExitCode::FAILURE } else { ExitCode::SUCCESS })
 }
@@ -329,7 +330,7 @@ fn render(lines: &[DryRunStepPrediction], colour: bool) -> String {
         table.add_row([
             Cell::new(label).fg(status_colour),
             Cell::new(&line.name),
-            Cell::new(format!("{reason}{}", line.detail)),
+            Cell::new(sanitize::text(&format!("{reason}{}", line.detail))),
         ]);
     }
     table.trim_fmt()

@@ -1,6 +1,6 @@
 //! `forest-agent forget NODE`: records that a node is permanently dead. The agents of the remaining nodes then
 //! peer-remove it from the meta group and delete it from the registry. With `--rescue`, the command first restores the
-//! quorum that was lost with the node.
+//! quorum that was lost with the node. With `--compromised`, nothing that the node says or has written counts.
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
@@ -48,18 +48,26 @@ const REMOVAL_TIMEOUT: Duration = Duration::from_secs(300);
 const STREAM_SCALE_DOWN_TIMEOUT: Duration = Duration::from_secs(20);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// The options of `forest-agent forget`.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct ForgetOptions {
+    pub(super) rescue: bool,
+    pub(super) compromised: bool,
+    pub(super) safety: DataSafetyArgs,
+}
+
 pub(super) fn run(
     settings: &Arc<AgentSettings>,
     common: &CommonArgs,
     environment: &ProcessEnv,
     node: &NodeId,
-    rescue: bool,
-    safety: DataSafetyArgs,
+    ForgetOptions { rescue, compromised, safety }: ForgetOptions,
 ) -> CommandResult {
     create_trusted_dir(&settings.runtime_dir)?;
     let registrar = NodeRegistrar::new(Arc::clone(settings), environment.registry_timeouts.clone());
     let cluster_records = SecretsStore::new(registrar.clone());
-    let command = ForgetDeadNodeCommand { settings, registrar, cluster_records, node, rescue, safety };
+    let command =
+        ForgetDeadNodeCommand { settings, registrar, cluster_records, node, rescue, compromised, safety };
     let output = match block_on(command.run())?? {
         ControlFlow::Continue(output) => output,
         ControlFlow::Break(guard) => return Ok(guard.print_dry_run(common.json)),
@@ -78,6 +86,7 @@ struct ForgetDeadNodeCommand<'a> {
     cluster_records: SecretsStore,
     node: &'a NodeId,
     rescue: bool,
+    compromised: bool,
     safety: DataSafetyArgs,
 }
 
@@ -135,14 +144,27 @@ impl ForgetDeadNodeCommand<'_> {
     async fn run(self) -> Result<ControlFlow<NodeDataGuard, ForgetDeadNodeOutput>, AgentCliCommandError> {
         let dir = self.registrar.open_dir().await.map_err(register::to_command_error)?;
         let (registry, record) = self.read_cluster_state(&dir).await?;
-        if self.is_removed(&registry, &record) {
+        // A compromised node may have written its own tombstone and still be in the meta group.
+        if !self.compromised && self.is_removed(&registry, &record) {
             let output = ForgetDeadNodeOutput { already_removed: true, ..ForgetDeadNodeOutput::default() };
             return Ok(ControlFlow::Continue(output));
         }
         self.check_removable(&registry, &record).await?;
         // The daemon must be running, because it takes part in the removal.
         call_daemon(self.settings, ControlRequest::REPORT).await?;
-        let leader = rescue::wait_for_meta_leader(self.settings, &record, self.node.as_str()).await?;
+        let quorum_needed = self.rescue_quorum(&registry);
+        let mut leader = rescue::wait_for_meta_leader(self.settings, &record, self.node.as_str()).await?;
+        // A compromised node can have taken the witness's vote as well as its own, which leaves exactly half of them.
+        if leader.is_none()
+            && self.compromised
+            && !self.safety.dry_run
+            && rescue::is_lossless_quorum(self.settings, quorum_needed).await
+        {
+            if let Err(fault) = rescue::restore_quorum(self.settings, &record, quorum_needed).await {
+                tracing::debug!(%fault, "failed to lower the quorum to the remaining nodes");
+            }
+            leader = rescue::wait_for_meta_leader(self.settings, &record, self.node.as_str()).await?;
+        }
         if leader.is_none() && !self.rescue && !self.safety.dry_run {
             let message = format!("cannot peer-remove {}: the meta group has no leader", self.node);
             let engine = EngineProperties::of(self.settings);
@@ -165,7 +187,7 @@ impl ForgetDeadNodeCommand<'_> {
         // The rescue comes first. If it fails, the node must remain a member so that the operator can bring it back.
         let rescued = leader.is_none();
         if rescued {
-            rescue::restore_quorum(self.settings, &record).await?;
+            rescue::restore_quorum(self.settings, &record, quorum_needed).await?;
         }
         let widened = self.widen_single_consumers(&registry).await?;
         let node = self.node.clone();
@@ -185,6 +207,14 @@ impl ForgetDeadNodeCommand<'_> {
             scaled_down,
             leaderless_streams: self.list_leaderless_streams().await,
         }))
+    }
+
+    /// Returns the quorum that a rescue sets. Other nodes may be dead along with a dead one, so the local server must be
+    /// able to continue alone. Next to a compromised node they run, and only a majority of them rules out a split.
+    fn rescue_quorum(&self, registry: &Registry) -> u64 {
+        let entries = registry.entries(&self.settings.forest);
+        let remaining = entries.iter().filter(|entry| entry.id != self.node.as_str()).count();
+        if self.compromised { u64::try_from(remaining / 2 + 1).unwrap_or(1) } else { 1 }
     }
 
     /// Copies the one-replica consumers that the peer-remove could reset to other nodes. Returns them with the
@@ -262,6 +292,9 @@ impl ForgetDeadNodeCommand<'_> {
                 leaving.node
             );
             return Err(AgentCliCommandError::new(Reason::Busy, error));
+        }
+        if self.compromised {
+            return Ok(());
         }
         let Some(entry) = self.registry_entry(registry) else {
             if record.leaving.is_some() {

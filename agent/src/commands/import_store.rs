@@ -6,8 +6,6 @@
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
-use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -29,6 +27,7 @@ use crate::config::AgentSettings;
 use crate::control::ControlRequest;
 use crate::engine::EngineProperties;
 use crate::engine::store;
+use crate::engine_dir::{EngineOwnedDir, if_exists};
 use crate::fault::{Fault, format_chain};
 use crate::nats::client::NatsClient;
 use crate::nats::error::NatsServerRequestError;
@@ -138,8 +137,14 @@ struct ImportStoreCommand<'a> {
 }
 
 impl ImportStoreCommand<'_> {
-    fn snapshot_dir(&self) -> PathBuf {
-        self.settings.engine.data_dir.join(SNAPSHOT_DIR_NAME)
+    fn open_snapshot_dir(&self) -> Result<EngineOwnedDir, Fault> {
+        let dir = &self.settings.engine.data_dir;
+        EngineOwnedDir::open(dir).and_then(|dir| dir.subdir(SNAPSHOT_DIR_NAME)).map_err(|err| {
+            Fault::new(
+                Reason::DataDir,
+                format!("failed to open {}: {err}", dir.join(SNAPSHOT_DIR_NAME).display()),
+            )
+        })
     }
 
     /// Runs the import of a standalone server's store to completion. Returns `None` if there is nothing to import.
@@ -158,8 +163,7 @@ impl ImportStoreCommand<'_> {
             let inputs = StoreImportInputs {
                 journal: journal.as_ref(),
                 store: store::classify(&self.settings.engine.data_dir)?,
-                old_store_path_exists: old_store
-                    .is_some_and(|old_store| !old_store.as_os_str().is_empty() && old_store.exists()),
+                old_store_path_exists: old_store.is_some_and(|old_store| store::has_moved_to(old_store)),
                 streams: forest.as_ref().map(|(_, streams)| streams),
             };
             let action = next_import_action(&inputs);
@@ -301,7 +305,8 @@ impl ImportStoreCommand<'_> {
                 Fault::new(Reason::StoreImportFailed, message).with_remedy(remedy)
             }
         };
-        let old_store = journal.map(|journal| &journal.old_store_path).filter(|old_store| old_store.exists());
+        let old_store =
+            journal.map(|journal| &journal.old_store_path).filter(|old_store| store::has_moved_to(old_store));
         match old_store {
             Some(old_store) => {
                 let message = format!("{}; the old store is kept at {}", fault.message, old_store.display());
@@ -313,7 +318,7 @@ impl ImportStoreCommand<'_> {
 
     fn sync_data_dir(&self) -> Result<(), AgentCliCommandError> {
         let dir = &self.settings.engine.data_dir;
-        let result = fs::File::open(dir).and_then(|dir| Ok(rustix::fs::syncfs(dir)?));
+        let result = EngineOwnedDir::open(dir).and_then(|dir| dir.sync_file_system());
         result.map_err(|err| {
             Fault::new(Reason::DataDir, format!("failed to sync the file system of {}: {err}", dir.display()))
                 .into()
@@ -322,10 +327,8 @@ impl ImportStoreCommand<'_> {
 
     /// Deletes the stream snapshots that were taken for the store import.
     fn delete_snapshots(&self) {
-        let dir = self.snapshot_dir();
-        if let Err(err) = fs::remove_dir_all(&dir)
-            && err.kind() != std::io::ErrorKind::NotFound
-        {
+        let dir = &self.settings.engine.data_dir;
+        if let Err(err) = if_exists(EngineOwnedDir::open(dir).and_then(|dir| dir.remove(SNAPSHOT_DIR_NAME))) {
             print_diagnostic(&format!("failed to delete the snapshots in {}: {err}", dir.display()));
         }
     }
@@ -390,7 +393,7 @@ impl ImportStoreCommand<'_> {
         let Some(stream) = journal.streams.iter().find(|stream| stream.name == name) else { return Ok(None) };
         print_diagnostic(&format!("restoring stream {name}: {} messages", stream.range.messages));
         let config = stream.request_config(self.settings.node.as_str());
-        let restored = snapshot::restore_stream(nats, stream, &config, &self.snapshot_dir()).await?;
+        let restored = snapshot::restore_stream(nats, stream, &config, &self.open_snapshot_dir()?).await?;
         verify_restored_range(stream, &restored).map_err(AgentCliCommandError::from)?;
         self.verify_consumers(nats, journal, name).await?;
         Ok(Some((name.to_owned(), ObservedStream::Present { range: restored, consumers: BTreeSet::new() })))

@@ -11,6 +11,7 @@ mod install;
 mod leave;
 mod mount;
 mod output;
+mod pin;
 mod preflight;
 mod promote;
 mod register;
@@ -18,6 +19,7 @@ mod rejoin;
 mod remount;
 mod restart;
 mod run;
+mod self_report;
 mod status;
 mod streams;
 mod uninstall;
@@ -145,6 +147,9 @@ pub fn run(cli: &AgentCli, environment: &ProcessEnv) -> ExitCode {
         Err(err) => return report_config_error(&err, common.json),
     };
     settings.engine.user = settings.engine.user.or_else(|| environment.engine_user.clone());
+    if settings.engine.user.is_some() && rustix::process::geteuid().is_root() {
+        settings.ingress.user.get_or_insert_with(|| crate::service_user::INGRESS_USER_NAME.to_owned());
+    }
     if cli.command.needs_readable_state()
         && let Err(failure) = require_readable_state(&settings.state_dir)
     {
@@ -157,7 +162,8 @@ pub fn run(cli: &AgentCli, environment: &ProcessEnv) -> ExitCode {
         AgentCliSubcommand::Uninstall { data, common } => {
             uninstall::run(&settings, common, environment, *data)
         }
-        AgentCliSubcommand::Rejoin(common) => rejoin::run(&settings, common),
+        AgentCliSubcommand::Rejoin { keep_store, common } => rejoin::run(&settings, common, *keep_store),
+        AgentCliSubcommand::SelfReport(_) => self_report::run(&settings),
         // These commands were handled above, before the settings were loaded.
         AgentCliSubcommand::Completions { .. } | AgentCliSubcommand::Mount(_) => Ok(ExitCode::SUCCESS),
         AgentCliSubcommand::Register { dry_run, common } => {
@@ -165,8 +171,10 @@ pub fn run(cli: &AgentCli, environment: &ProcessEnv) -> ExitCode {
         }
         AgentCliSubcommand::Check(common) => check::run(&settings, common, environment),
         AgentCliSubcommand::CheckState { common, .. } => check_state::run(&settings.state_dir, common.json),
-        AgentCliSubcommand::Forget { node, rescue, safety, common } => {
-            forget::run(&settings, common, environment, node, *rescue, *safety)
+        AgentCliSubcommand::Forget { node, rescue, compromised, safety, common } => {
+            let options =
+                forget::ForgetOptions { rescue: *rescue, compromised: *compromised, safety: *safety };
+            forget::run(&settings, common, environment, node, options)
         }
         AgentCliSubcommand::Restart { wait, accept_empty_store: true, safety, common, .. } => {
             restart::accept_empty_store(&settings, common, *wait, *safety)
@@ -182,6 +190,8 @@ pub fn run(cli: &AgentCli, environment: &ProcessEnv) -> ExitCode {
             *safety,
         ),
         AgentCliSubcommand::Promote { wait, common } => promote::run(&settings, common, *wait),
+        AgentCliSubcommand::Pin { args, common } => pin::run(&settings, common, args),
+        AgentCliSubcommand::ExportDocument(_) => Ok(pin::export_document(&settings)),
         AgentCliSubcommand::Remount(common) => remount::run(&settings, common),
         AgentCliSubcommand::Leave { force, safety, common } => leave::run(&settings, common, *force, *safety),
         AgentCliSubcommand::ImportStore { leave_behind, safety, common } => {

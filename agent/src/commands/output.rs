@@ -1,10 +1,11 @@
 //! All command output: results go to stdout and diagnostics to stderr. A closed pipe (as with `| head`) is not an
-//! error.
+//! error. Control characters are escaped, because logs, stream names and the registry contain text from others.
 
 use std::io::{self, IsTerminal, Write};
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use forest_core::sanitize;
 use serde::Serialize;
 
 use super::ProcessEnv;
@@ -14,6 +15,11 @@ static STDOUT_FAILED: AtomicBool = AtomicBool::new(false);
 
 /// Prints a command's result as text, followed by a newline.
 pub(super) fn print(text: &str) {
+    print_sanitized(&sanitize::text(text));
+}
+
+/// Prints text that may contain colour codes, followed by a newline. The caller must have sanitized everything else in it.
+pub(super) fn print_sanitized(text: &str) {
     let mut out = io::stdout().lock();
     record_write_result(writeln!(out, "{text}").and_then(|()| out.flush()));
 }
@@ -37,13 +43,13 @@ pub(super) fn final_exit_code(code: ExitCode) -> ExitCode {
 /// Prints a command's result as pretty-printed JSON.
 pub(super) fn print_json(value: &impl Serialize) {
     match serde_json::to_string_pretty(value) {
-        Ok(text) => print(&text),
+        Ok(text) => print_sanitized(&sanitize::json(&text)),
         Err(err) => record_write_result(Err(err.into())),
     }
 }
 
 pub(super) fn print_diagnostic(text: &str) {
-    let _ = writeln!(io::stderr().lock(), "forest-agent: {text}");
+    let _ = writeln!(io::stderr().lock(), "forest-agent: {}", sanitize::text(text));
 }
 
 /// Returns whether to use colours: stdout is a terminal and `NO_COLOR` is not set.

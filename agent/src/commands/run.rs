@@ -26,16 +26,19 @@ use crate::config::AgentSettings;
 use crate::control::{self, DaemonHandles};
 use crate::engine::EngineProperties;
 use crate::engine::version::BinaryVersionCache;
-use crate::engine::{certificate, diagnose, launch_options, store::downgrade_guard};
+use crate::engine::{diagnose, launch_options, store::downgrade_guard};
 use crate::event_log;
 use crate::fault::{Fault, SUDO_REMEDY, format_chain};
-use crate::health::HealthServer;
+use crate::health::{HealthServer, TlsAcceptorCache};
 use crate::nimsforest::controller;
-use crate::nimsforest::proxy::NimsforestClientTcpProxy;
+use crate::nimsforest::holding::relay;
+use crate::nimsforest::proxy::{NimsforestClientTcpProxy, ProxyPortReleaseHandle};
+use crate::nimsforest::shutdown::ShutdownHandover;
+use crate::nimsforest::webhooks::NimsforestWebhookRelay;
 use crate::node::{
     AgentInstanceInfo, CheckResults, ClusterStatusSnapshot, EngineStatusSnapshot, FailoverStatusReceiver,
     HealthCheckResult, NimsforestFailoverStatus, NodeStatusSnapshot, ObservedNetwork, ObservedNodeState,
-    ObservedShare, ReconcileStatsByStep, RegistrySnapshot, SecretsSnapshot,
+    ObservedShare, ReconcileStatsByStep, RegistrySnapshot,
 };
 use crate::poll_schedule::idle_poll_interval;
 use crate::reconciler::{
@@ -74,7 +77,7 @@ pub(super) fn run(
     logging::init(&environment.log);
     for dir in [&settings.state_dir, &settings.runtime_dir] {
         create_trusted_dir(dir)?;
-        if settings.engine.user.is_some() {
+        if settings.engine.user.is_some() || settings.ingress.user.is_some() {
             allow_traversal(dir)?;
         }
     }
@@ -166,14 +169,13 @@ async fn serve(
     let (snapshots, snapshot_rx) = watch::channel(Arc::new(initial_snapshot(&settings)));
     let proxy = start_client_proxy(&settings, &snapshot_rx, &stop)?;
     let versions = BinaryVersionCache::default();
-    let children = start_supervisors(&settings, &factory, &versions, proxy.as_ref());
+    let (webhooks, webhook_port) = NimsforestWebhookRelay::new();
+    let children = start_supervisors(&settings, &factory, &versions, proxy.as_ref(), webhook_port);
     let cache = RegistryCache::new(&settings);
     let (failover_tx, failover_rx) = watch::channel(NimsforestFailoverStatus::default());
-    let mut observed =
-        ObservedNodeState { share: restore_cached_share(&settings, &cache), ..ObservedNodeState::default() };
-    observed.network.firewall_start_blocker = steps::initial_firewall_start_blocker(&settings);
-    observed.nimsforest.failover_status = FailoverStatusReceiver(failover_rx);
+    let observed = initial_observed_state(&settings, &cache, failover_rx, &webhooks);
     let (observed_tx, observed_rx) = watch::channel(observed);
+    tokio::spawn(webhooks.run(Arc::clone(&settings), observed_rx.clone(), snapshot_rx.clone()));
     let event_writer =
         event_log::run_event_writer(settings.state_dir.clone(), snapshot_rx.clone(), stop.clone());
     let event_log_task = tokio::spawn(event_writer);
@@ -191,7 +193,7 @@ async fn serve(
         snapshot_rx.clone(),
         Arc::new(health_fanout.clone()),
         streams.clone(),
-        certificate::cert_path(&settings),
+        health_port_tls(&settings, observed_rx.clone()),
         stop.clone(),
     );
     let (engine_pid_tx, engine_pid_rx) = watch::channel(None);
@@ -216,11 +218,13 @@ async fn serve(
         steps::for_daemon(&settings, step_deps, &desired_tx, streams.clone(), restarts.clone());
     let client_gate_task =
         tokio::spawn(client_gate::run_client_gate(Arc::clone(&settings), shared_observed_rx.clone()));
+    let handover = ShutdownHandover::new(&settings);
     let failover = controller::run_failover_controller(
         Arc::clone(&settings),
-        shared_observed_rx,
+        shared_observed_rx.clone(),
         desired_tx,
         failover_tx,
+        handover.clone(),
     );
     let failover_task = tokio::spawn(failover);
     let reconcile_requests = Arc::new(Notify::new());
@@ -228,6 +232,7 @@ async fn serve(
         settings: Arc::clone(&settings),
         process_id: crate::instance_id::process_instance_id(),
         snapshots: snapshot_rx,
+        observed: shared_observed_rx,
         reconcile_requests: Arc::clone(&reconcile_requests),
         signal_requests: weak_signal_tx,
         registrar: registrar.clone(),
@@ -235,7 +240,8 @@ async fn serve(
         restarts,
     }));
     let reload_check = reload_check(common.config.clone(), environment.executable.clone());
-    let shutdown_requests = ShutdownRequests::new(signal_requests, reload_check);
+    let shutdown_requests = ShutdownRequests::new(signal_requests, reload_check)
+        .with_stop_preparation(prepare_stop(handover, observed_tx.subscribe()));
     let inbox = ReconcilerInbox {
         probe_results,
         registry_changes,
@@ -269,8 +275,17 @@ async fn serve(
     Ok(shutdown_mode)
 }
 
-/// Starts the task that monitors the forest's streams and restores their replica counts. Returns its gatherer, its
-/// results and the task.
+/// Hands NimsForest over to another node, or else lets it finish its work, before the agent stops.
+async fn prepare_stop(handover: ShutdownHandover, observed: watch::Receiver<ObservedNodeState>) {
+    handover.run().await;
+    let nimsforest = observed.borrow().nimsforest.clone();
+    if let Some(pid) = nimsforest.runs.pid() {
+        nimsforest.relay.drain(pid).await;
+    }
+}
+
+/// Starts the task that monitors the forest's streams, restores their replica counts and relays held messages. Returns
+/// its gatherer, its results and the task.
 fn watch_streams(
     settings: &Arc<AgentSettings>,
     observed_rx: &watch::Receiver<ObservedNodeState>,
@@ -281,6 +296,8 @@ fn watch_streams(
         StreamInventoryGatherer::new(Arc::clone(settings), observed_rx.clone(), snapshot_rx.clone());
     let (health_tx, health_rx) = watch::channel(None);
     let monitor = run_stream_monitor(gatherer.clone(), snapshot_rx.clone(), health_tx);
+    let relay =
+        relay::run_relay(Arc::clone(settings), observed_rx.clone(), snapshot_rx.clone(), events.clone());
     let restorer = ReplicaCountRestorer {
         settings: Arc::clone(settings),
         observed: observed_rx.clone(),
@@ -288,7 +305,7 @@ fn watch_streams(
         gatherer: gatherer.clone(),
         events,
     };
-    let task = tokio::spawn(futures::future::join(monitor, restorer.run()).map(drop));
+    let task = tokio::spawn(futures::future::join3(monitor, restorer.run(), relay).map(drop));
     (gatherer, health_rx, task)
 }
 
@@ -298,8 +315,10 @@ fn start_supervisors(
     factory: &SupervisorFactory,
     versions: &BinaryVersionCache,
     proxy: Option<&NimsforestClientTcpProxy>,
+    webhook_port: ProxyPortReleaseHandle,
 ) -> ChildSupervisors {
-    let mut engine_hook = store_identity::engine_pre_start_hook(settings, versions);
+    let mut engine_hook = store_identity::engine_pre_start_hook(settings, versions)
+        .preceded_by(move || webhook_port.release_blocking());
     if let Some(proxy) = proxy {
         // The new engine may need to listen on the proxy's port itself.
         let release = proxy.release_handle();
@@ -312,6 +331,21 @@ fn start_supervisors(
         admin_server: supervise("admin-server", versions.supported_version_hook()),
         ingress: supervise("ingress", versions.supported_version_hook()),
     }
+}
+
+/// Returns the state from which the reconciler starts: what the previous run cached, and the channels of other tasks.
+fn initial_observed_state(
+    settings: &AgentSettings,
+    cache: &RegistryCache,
+    failover_status: watch::Receiver<NimsforestFailoverStatus>,
+    webhooks: &NimsforestWebhookRelay,
+) -> ObservedNodeState {
+    let mut observed =
+        ObservedNodeState { share: restore_cached_share(settings, cache), ..ObservedNodeState::default() };
+    observed.network.firewall_start_blocker = steps::initial_firewall_start_blocker(settings);
+    observed.nimsforest.failover_status = FailoverStatusReceiver(failover_status);
+    observed.nimsforest.webhook_fault = Some(webhooks.fault());
+    observed
 }
 
 /// Starts the client proxy if the engine does not listen on `listen.client` itself.
@@ -331,10 +365,14 @@ fn start_client_proxy(
 /// engine are hidden too.
 fn build_log_filter(settings: &AgentSettings) -> ChildLogFilter {
     let redactor = Redactor::default();
-    let secrets = steps::cached_secrets(&settings.state_dir);
+    let secrets = steps::cached_secrets(settings);
     // An error here is reported later, when the engine is started.
-    let variables = launch_options::resolve_env(settings, secrets.as_ref()).unwrap_or_default();
+    let variables =
+        launch_options::resolve_env(settings, secrets.as_ref().map(|cached| &cached.env)).unwrap_or_default();
     redactor.add_secrets(variables.iter().map(|(_, value)| value));
+    redactor.add_secrets(&secrets.map(|cached| cached.secrets.secret_values()).unwrap_or_default());
+    let document = steps::accepted_document(settings);
+    redactor.add_secrets(&document.map(|document| document.content().secret_values()).unwrap_or_default());
     ChildLogFilter { redactor, classify: diagnose::classify_line }
 }
 
@@ -345,8 +383,7 @@ fn restore_cached_share(settings: &AgentSettings, cache: &RegistryCache) -> Obse
         registry: cache
             .registry()
             .map(|registry| Arc::new(RegistrySnapshot::new(settings, (*registry).clone(), None))),
-        secrets: steps::cached_secrets(&settings.state_dir)
-            .map(|secrets| Arc::new(SecretsSnapshot { secrets, read_at: None, is_cached: true })),
+        secrets: steps::cached_secrets(settings).map(Arc::new),
         removed_at: cache.cached_removal_time().map(Into::into),
         ..ObservedShare::default()
     }
@@ -424,4 +461,16 @@ async fn run_version_command(executable: &Path) -> std::io::Result<std::process:
             result => return result,
         }
     }
+}
+
+/// Returns the TLS settings of the health port, which follow the CA in the observed state.
+fn health_port_tls(
+    settings: &Arc<AgentSettings>,
+    observed: watch::Receiver<ObservedNodeState>,
+) -> TlsAcceptorCache {
+    let current_issuer = move || {
+        let observed = observed.borrow();
+        Some(observed.share.cluster_record()?.trusted_cas()?.issuer.clone())
+    };
+    TlsAcceptorCache::new(Arc::clone(settings), current_issuer)
 }

@@ -8,9 +8,10 @@ use comfy_table::{Attribute, Cell, Color, Table};
 use forest_core::health::{
     CertificateReport, HealthReport, HealthStatus, NimsforestRole, ReportedHealthCheckResult,
 };
+use forest_core::sanitize;
 use serde_json::Value;
 
-use super::output::{print, print_json, should_use_colour};
+use super::output::{print_json, print_sanitized, should_use_colour};
 use super::{CommandResult, ProcessEnv, block_on, call_daemon};
 use crate::cli::CommonArgs;
 use crate::config::AgentSettings;
@@ -27,13 +28,13 @@ pub(super) fn run(
     if common.json {
         print_json(&report);
     } else {
-        print(&render(&report, should_use_colour(environment)));
+        print_sanitized(&render(&report, should_use_colour(environment)));
     }
     Ok(if report.status == HealthStatus::Fail { ExitCode::FAILURE } else { ExitCode::SUCCESS })
 }
 
 /// Formats the health report as a headline and a table of checks, followed by the engine's log tail if the node is not
-/// healthy.
+/// healthy. The only control sequences in the result are the table's colours.
 fn render(report: &HealthReport, colour: bool) -> String {
     let mut table = Table::new();
     table.load_preset(NOTHING).set_width(terminal_width());
@@ -49,11 +50,17 @@ fn render(report: &HealthReport, colour: bool) -> String {
         table.add_row([
             status,
             Cell::new(name),
-            Cell::new(format_observed_value(check)),
-            Cell::new(format_check_output(check)),
+            Cell::new(sanitize::text(&format_observed_value(check))),
+            Cell::new(sanitize::text(&format_check_output(check))),
         ]);
     }
-    let mut text = format!("{}\n\n{}\n{}", headline(report), engine_line(report), table.trim_fmt());
+    let summary = format!("{}\n\n{}", headline(report), engine_line(report));
+    format!("{}\n{}{}", sanitize::text(&summary), table.trim_fmt(), sanitize::text(&details(report)))
+}
+
+/// Returns the paragraphs that follow the table of checks.
+fn details(report: &HealthReport) -> String {
+    let mut text = String::new();
     if let Some(certificate) = &report.certificate {
         let CertificateReport { fingerprint, ca_fingerprint, not_after } = certificate;
         text.push_str(&format!(
@@ -68,8 +75,7 @@ fn render(report: &HealthReport, colour: bool) -> String {
     }
     let stream_health = report.jetstream.iter().filter_map(|usage| usage.stream_health.as_ref());
     for problem in stream_health.flat_map(|health| &health.problems) {
-        // Clients choose the names, so control characters must not reach the terminal.
-        let description = problem.describe_with_nodes().replace(char::is_control, "?");
+        let description = sanitize::line(&problem.describe_with_nodes());
         text.push_str(&format!(
             "\n\nstreams: [{}] {description}; {}",
             problem.reason,
@@ -169,4 +175,32 @@ fn format_duration(seconds: u64) -> String {
 
 fn terminal_width() -> u16 {
     rustix::termios::tcgetwinsize(std::io::stdout()).map_or(120, |size| size.ws_col.max(60))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Instant;
+
+    use forest_core::health::HealthCheckName;
+    use jiff::Timestamp;
+
+    use super::*;
+    use crate::health::{HttpCallerTrustLevel, build_report, test_snapshot};
+
+    #[test]
+    fn agent_status_prints_no_control_characters_from_the_health_report() {
+        let now = Instant::now();
+        let healthy = build_report(&test_snapshot(now), HttpCallerTrustLevel::Trusted, now, Timestamp::now());
+        let canary = "canary\u{7}\u{1b}c\u{9b}\u{202e}";
+        let mut json = serde_json::to_value(healthy).unwrap();
+        json["status"] = "warn".into();
+        json["engine"]["version"] = canary.into();
+        json["checks"][HealthCheckName::PeersReachable.as_str()][0]["output"] = canary.into();
+        let mut report: HealthReport = serde_json::from_value(json).unwrap();
+        report.engine.log_tail = vec![canary.to_owned()];
+
+        let text = render(&report, false);
+        assert_eq!(text.matches("canary").count(), 3, "{text}");
+        assert!(!text.contains(['\u{7}', '\u{1b}', '\u{9b}', '\u{202e}']), "{text:?}");
+    }
 }

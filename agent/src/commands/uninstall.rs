@@ -1,5 +1,6 @@
 //! `forest-agent uninstall`: reverts the changes that `install` and the agent made to this machine. The node's data is
-//! kept for a later `install` unless `--data` is given. If the command is interrupted, it can be run again.
+//! kept for a later `install` unless `--data` is given, but the forest's credentials never are. If the command is
+//! interrupted, it can be run again.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -19,8 +20,10 @@ use super::output::{print, print_diagnostic, print_json};
 use super::{AgentCliCommandError, CommandResult, ProcessEnv, block_on};
 use crate::cli::CommonArgs;
 use crate::config::{AgentSettings, ConfigError};
+use crate::engine_dir::{EngineOwnedDir, remove_path};
 use crate::fault::{Fault, SUDO_REMEDY, format_chain};
 use crate::firewall::tools::SystemFirewallTools;
+use crate::removal_marker::RemovalMarker;
 use crate::share::ShareMountStep;
 use crate::steps::remove_firewall_rules;
 use crate::supervisor::{SupervisorFactory, SupervisorLimits};
@@ -30,26 +33,26 @@ use crate::supervisor::{SupervisorFactory, SupervisorLimits};
 /// directories that `agent.yaml` names.
 const STATE_DIR_FILES: &[&str] = &[
     "agent",
-    "certificate",
     "cluster",
     "engine-version",
     "events",
-    "files",
     "format",
     "instance",
     "leave",
-    "log",
     "memory-streams",
     "nimsforest-version",
     "registry",
     "removed",
     "restart",
-    "secrets",
+    "scale-ups",
     "store",
     "store-import",
     "upgrade",
     "witness",
 ];
+/// The other files in `state_dir`, which hold secrets and are therefore always deleted. A server's log contains the
+/// route password, and whatever the engine printed of its variables.
+const SECRET_STATE_DIR_FILES: &[&str] = &["certificate", "files", "log", "secrets", "signed-document"];
 const RUNTIME_DIR_FILES: &[&str] = &[
     "admin-server",
     "children",
@@ -108,13 +111,15 @@ pub(super) fn run(
     delete_data: bool,
 ) -> CommandResult {
     for dir in [&settings.state_dir, &settings.runtime_dir, &settings.engine.data_dir] {
-        if fs::read_dir(dir).is_err_and(|err| err.kind() == ErrorKind::PermissionDenied) {
+        if EngineOwnedDir::open(dir).is_err_and(|err| err.kind() == ErrorKind::PermissionDenied) {
             let message = format!("failed to read {}: permission denied; nothing was removed", dir.display());
             return Err(Fault::new(Reason::StateDir, message).with_remedy(SUDO_REMEDY).into());
         }
     }
     let mut report = UninstallReport { config: common.config.clone(), ..UninstallReport::default() };
     remove_units(&mut report).map_err(|err| AgentCliCommandError::new(Reason::UninstallFailed, err))?;
+    let log_dir = settings.state_dir.join("log");
+    let had_logs = log_dir.exists();
     let _lock = block_on(stop_orphaned_children(settings, environment))??;
     let tools = Arc::new(SystemFirewallTools::new(environment.search_path()));
     let firewall = block_on(remove_firewall_rules(settings, tools))?;
@@ -127,7 +132,20 @@ pub(super) fn run(
         );
     }
     delete_downloaded_binaries(settings, &mut report);
+    // An interrupted `remount` leaves this file behind.
+    report.delete(&settings.runtime_dir.join("share.trial.password"));
     report.delete_agent_files(&settings.runtime_dir, RUNTIME_DIR_FILES);
+    if !had_logs {
+        // The search for orphaned children has created empty logs, which are not worth reporting.
+        let _ = remove_path(&log_dir);
+    }
+    report.delete_agent_files(&settings.state_dir, SECRET_STATE_DIR_FILES);
+    // The password belongs to the operator's configuration, which is kept as long as the node may return.
+    if let Some(share) =
+        settings.share.as_ref().filter(|_| RemovalMarker::new(settings).removed_at().is_some())
+    {
+        report.delete(&share.password_file);
+    }
     if delete_data {
         report.delete_agent_files(&settings.engine.data_dir, DATA_DIR_FILES);
         report.delete_agent_files(&settings.state_dir, STATE_DIR_FILES);
@@ -209,12 +227,7 @@ impl UninstallReport {
 
     /// Deletes a file, or a directory recursively.
     fn delete(&mut self, path: &Path) {
-        let result = match fs::symlink_metadata(path) {
-            Ok(metadata) if metadata.is_dir() => fs::remove_dir_all(path),
-            Ok(_) => fs::remove_file(path),
-            Err(err) => Err(err),
-        };
-        match result {
+        match remove_path(path) {
             Ok(()) => self.removed.push(path.display().to_string()),
             Err(err) if matches!(err.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => return,
             Err(err) => return self.failed.push(format!("failed to delete {}: {err}", path.display())),
@@ -237,7 +250,8 @@ impl UninstallReport {
                     .iter()
                     .any(|stem| name == *stem || stem.ends_with('-') && name.starts_with(stem))
         };
-        let entries = fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
+        let names = EngineOwnedDir::open(dir).and_then(|dir| dir.list()).unwrap_or_default();
+        let entries = names.iter().map(|name| dir.join(name));
         let paths: Vec<_> = entries.filter(is_agent_file).collect();
         paths.iter().for_each(|path| self.delete(path));
         let _ = fs::remove_dir(dir);

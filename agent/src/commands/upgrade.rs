@@ -30,6 +30,7 @@ use crate::config::{AgentSettings, BinaryDownloadUrlAndDigest};
 use crate::control::ControlRequest;
 use crate::engine::binary::{BinaryInspectionResult, BinaryInspector};
 use crate::engine::download::{DownloadLimits, copy, fetch_http, file_path};
+use crate::engine::require_configured_engine;
 use crate::engine::store::downgrade_guard::StoreDowngradeGuard;
 use crate::engine::version::BinaryVersionCache;
 use crate::fault::{Fault, SUDO_REMEDY, format_chain};
@@ -180,14 +181,16 @@ impl NodeBinariesUpgradeCommand<'_> {
         result
     }
 
-    /// Checks the version of the engine binary `candidate`. The daemon records an accepted downgrade, because it owns
-    /// the store's version file.
+    /// Checks the kind and the version of the engine binary `candidate`. The daemon records an accepted downgrade,
+    /// because it owns the store's version file.
     async fn check_engine_candidate(
         &self,
         candidate: PathBuf,
         display_url: String,
         args: &UpgradeArgs,
     ) -> Result<(), AgentCliCommandError> {
+        let contents = fs::read(&candidate).map_err(|err| file_error("read", &candidate, &err))?;
+        require_configured_engine(self.settings, &display_url, &contents)?;
         let downgrade = args.downgrade;
         let dry_run = args.safety.dry_run;
         if downgrade && !dry_run {

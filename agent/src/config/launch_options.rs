@@ -1,8 +1,9 @@
 //! Validates the launch options in the `engine` section: environment variables, arguments and files. Errors never show
 //! a value.
 
-use std::path::{Component, Path, PathBuf};
+use std::path::{Component, PathBuf};
 
+use forest_core::agent_yaml::FOREST_YAML;
 use forest_core::env_var;
 use forest_core::secret::Secret;
 use forest_core::yaml::{ConfigField, ConfigProblem, KeyCheckedYamlMapping};
@@ -10,8 +11,6 @@ use forest_core::yaml::{ConfigField, ConfigProblem, KeyCheckedYamlMapping};
 use super::value;
 use super::{EngineFileEntry, EngineLaunchSettings};
 
-/// NimsForest's main configuration file, which references all its other files.
-pub(super) const FOREST_YAML: &str = "forest.yaml";
 /// The variable that gives NimsForest the path of forest.yaml.
 const FOREST_CONFIG_VAR: &str = "FOREST_CONFIG";
 /// The arguments allowed for nats-server. Everything else is set in the configuration file that the agent writes.
@@ -97,7 +96,7 @@ fn parse_files(field: &ConfigField<'_>) -> Result<Vec<EngineFileEntry>, ConfigPr
         }
         files.push(file);
     }
-    match files.is_empty() || files.iter().any(|file| file.path == Path::new(FOREST_YAML)) {
+    match files.is_empty() || files.iter().any(EngineFileEntry::is_forest_yaml) {
         true => Ok(files),
         false => Err(field.problem(
             "the list does not include forest.yaml, which NimsForest needs to find the other files",

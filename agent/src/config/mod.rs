@@ -21,6 +21,7 @@ use forest_core::binary::EngineKind;
 use forest_core::id::{ForestId, NodeId};
 use forest_core::jetstream_config::JetStreamSection;
 use forest_core::secret::Secret;
+use forest_core::signed_document::OperatorPins;
 use ipnet::IpNet;
 
 pub use forest_core::agent_yaml::{AuxServerListenAddresses, EngineFileEntry};
@@ -44,6 +45,8 @@ pub struct AgentSettings {
     pub hung_after: Duration,
     /// Validity period of the certificate of this node's servers. It is renewed after two thirds of the period.
     pub certificate_lifetime: Duration,
+    /// What the node requires of the forest's signed document. Without keys, it accepts no users and no variables.
+    pub operator: OperatorPins,
     /// The share to mount, or `None` if the registry is in a plain directory.
     pub share: Option<ShareSettings>,
     /// The child process that provides the NATS server.
@@ -52,8 +55,8 @@ pub struct AgentSettings {
     pub witness: QuorumWitnessSettings,
     /// Addresses on which the node's NATS server and agent listen.
     pub listen: ListenAddresses,
-    /// Listen addresses of the ingress server for external clients, or `None` for the default ports.
-    pub ingress: Option<AuxServerListenAddresses>,
+    /// The server for external clients.
+    pub ingress: IngressServerSettings,
     /// Host firewall settings.
     pub firewall: FirewallSettings,
     /// Directory for state that survives a reboot.
@@ -99,11 +102,33 @@ impl AgentSettings {
     #[must_use]
     pub fn ingress_listen(&self) -> AuxServerListenAddresses {
         let address_with_port = |port| SocketAddr::new(self.listen.cluster.ip(), port);
-        self.ingress.unwrap_or(AuxServerListenAddresses {
-            client: address_with_port(4224),
-            cluster: address_with_port(6224),
-        })
+        AuxServerListenAddresses {
+            client: self.ingress.client.unwrap_or(address_with_port(4224)),
+            cluster: self.ingress.cluster.unwrap_or(address_with_port(6224)),
+        }
     }
+}
+
+/// `ingress:` of agent.yaml.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct IngressServerSettings {
+    /// Listen address for external clients, or `None` for the default.
+    pub client: Option<SocketAddr>,
+    /// Listen address for routes, or `None` for the default.
+    pub cluster: Option<SocketAddr>,
+    /// The user that runs the server, or `None` for the agent's own user.
+    pub user: Option<String>,
+    /// The limits on external clients.
+    pub limits: IngressClientLimits,
+}
+
+/// Limits on the resources that external clients can use on the ingress server.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct IngressClientLimits {
+    /// Maximum number of client connections.
+    pub max_connections: u32,
+    /// Maximum number of bytes that wait to be sent to one client.
+    pub max_pending_bytes: u64,
 }
 
 /// `address:` of agent.yaml.
@@ -163,7 +188,7 @@ pub struct EngineLaunchSettings {
     pub env: Vec<(String, Secret)>,
     /// `env_file`: a file with more environment variables for the engine, mode 0600.
     pub env_file: Option<PathBuf>,
-    /// `secrets`: names of environment variables whose values come from the forest's secrets.
+    /// `secrets`: names of environment variables whose values come from the forest's signed document.
     pub secrets: Vec<String>,
     /// `args`: command-line arguments for the engine. Every user on the machine can read them.
     pub args: Vec<String>,

@@ -5,14 +5,15 @@ use std::path::Path;
 
 use forest_core::agent_yaml::AgentYaml;
 use forest_core::binary::EngineKind;
-use forest_core::jetstream_config::JetStreamSection;
+use forest_core::jetstream_config::{JetStreamSection, StoreSizeLimit};
+use forest_core::signed_document::{InvalidOperatorKey, OperatorPins};
 use forest_core::yaml::raw::YamlNode;
 use forest_core::yaml::{ConfigField, ConfigFile, ConfigProblem, KeyCheckedYamlMapping};
 
 use super::{
     AgentSettings, AuxServerListenAddresses, BinaryDownloadUrlAndDigest, BinaryPathAndDownloadSource,
-    EngineSettings, FirewallAllowedSources, FirewallSettings, ListenAddresses, NodeAddressSetting,
-    QuorumWitnessSettings, ShareSettings,
+    EngineSettings, FirewallAllowedSources, FirewallSettings, IngressClientLimits, IngressServerSettings,
+    ListenAddresses, NodeAddressSetting, QuorumWitnessSettings, ShareSettings,
 };
 use super::{launch_options, reserved_ports, share, value};
 
@@ -35,11 +36,12 @@ pub(super) fn parse_settings(node: &YamlNode) -> Result<AgentSettings, ConfigPro
         certificate_lifetime: value::parse_certificate_lifetime(
             &root.get_or_default("certificate_lifetime"),
         )?,
+        operator: root.get("operator").map(parse_operator).transpose()?.unwrap_or_default(),
         share,
         engine: parse_engine(&root.section("engine")?, parse_jetstream(&root.section("jetstream")?)?)?,
         witness: parse_witness(&root.section("witness")?)?,
         listen: parse_listen(&root.section("listen")?)?,
-        ingress: root.get("ingress").map(parse_aux_addresses).transpose()?,
+        ingress: parse_ingress(&root.section("ingress")?)?,
         firewall: parse_firewall(&root.section("firewall")?)?,
         state_dir: path("state_dir")?,
         runtime_dir: path("runtime_dir")?,
@@ -67,6 +69,24 @@ fn parse_address(field: &ConfigField<'_>) -> Result<NodeAddressSetting, ConfigPr
         "auto" => Ok(NodeAddressSetting::Auto),
         _ => field.parse("use an IP address of this machine, or `auto`").map(NodeAddressSetting::Explicit),
     }
+}
+
+fn parse_operator(field: ConfigField<'_>) -> Result<OperatorPins, ConfigProblem> {
+    const KEY_REMEDY: &str = "list the keys that `morpheus operator list FOREST` prints";
+    let table = field.table()?;
+    let keys_field = table.require("keys", "[OPERATOR_KEY]")?;
+    // The generic error for a value would repeat it, and it may be a seed that was pasted by mistake.
+    let keys = keys_field.parse_list(|key| {
+        key.text()?.parse().map_err(|err: InvalidOperatorKey| key.problem(err.to_string(), KEY_REMEDY))
+    })?;
+    if keys.is_empty() {
+        return Err(keys_field.problem("is empty", KEY_REMEDY));
+    }
+    Ok(OperatorPins {
+        keys,
+        instance: table.get("instance").map(|field| field.text().map(str::to_owned)).transpose()?,
+        min_counter: table.get_or_default("min_counter").parse("use a whole number")?,
+    })
 }
 
 /// Parses the `engine` section of agent.yaml. The default binary depends on the kind.
@@ -223,6 +243,26 @@ fn parse_aux_addresses(field: ConfigField<'_>) -> Result<AuxServerListenAddresse
     })
 }
 
+fn parse_ingress(table: &KeyCheckedYamlMapping<'_>) -> Result<IngressServerSettings, ConfigProblem> {
+    let address = |key| table.get(key).map(|field| value::parse_listen_address(&field)).transpose();
+    let max_connections = table.get_or_default("max_connections");
+    let count = max_connections.text()?.parse().ok().filter(|count| (1..=1_000_000).contains(count));
+    let count = count.ok_or_else(|| {
+        max_connections.problem("the value is not a connection limit", "use a number from 1 to 1000000")
+    })?;
+    // nats-server refuses a limit below its maximum payload of 1 MiB, which is also the smallest store limit.
+    let max_pending = table.get_or_default("max_pending");
+    let Ok(StoreSizeLimit::Bytes(max_pending_bytes)) = max_pending.text()?.parse::<StoreSizeLimit>() else {
+        return Err(max_pending.problem("the value is not a valid size", "use at least 1MiB, such as 64MiB"));
+    };
+    Ok(IngressServerSettings {
+        client: address("client")?,
+        cluster: address("cluster")?,
+        user: table.get("user").map(|field| parse_user(&field)).transpose()?,
+        limits: IngressClientLimits { max_connections: count, max_pending_bytes },
+    })
+}
+
 fn parse_listen(table: &KeyCheckedYamlMapping<'_>) -> Result<ListenAddresses, ConfigProblem> {
     let get = |key| value::parse_listen_address(&table.get_or_default(key));
     Ok(ListenAddresses {
@@ -258,9 +298,9 @@ fn check_port_conflicts(
 ) -> Result<(), ConfigProblem> {
     let ListenAddresses { client, cluster, monitor, health } = settings.listen;
     let witness = settings.witness_listen();
-    let ingress = settings
-        .ingress
-        .map(|ingress| [("ingress.client", ingress.client), ("ingress.cluster", ingress.cluster)]);
+    let ingress = settings.ingress_listen();
+    let ingress = (settings.ingress.client.is_some() || settings.ingress.cluster.is_some())
+        .then_some([("ingress.client", ingress.client), ("ingress.cluster", ingress.cluster)]);
     let node_addresses = [
         ("listen.client", client),
         ("listen.cluster", cluster),
@@ -306,6 +346,7 @@ fn check_paths(root: &KeyCheckedYamlMapping<'_>, settings: &AgentSettings) -> Re
             "use different directories",
         ));
     }
+    check_outside_data_dir(root, settings)?;
     let Some(ShareSettings { mountpoint, password_file, .. }) = &settings.share else {
         return Ok(());
     };
@@ -331,6 +372,36 @@ fn check_paths(root: &KeyCheckedYamlMapping<'_>, settings: &AgentSettings) -> Re
         Some((key, path)) => {
             let message = format!("`{}` is on the share, which every node can write to", path.display());
             Err(root.problem(key, message, "use a path on a local disk"))
+        }
+        None => Ok(()),
+    }
+}
+
+/// Checks that no file that the agent trusts is inside `engine.data_dir`, where the engine's user could replace it.
+fn check_outside_data_dir(
+    root: &KeyCheckedYamlMapping<'_>,
+    settings: &AgentSettings,
+) -> Result<(), ConfigProblem> {
+    let engine = &settings.engine;
+    let trusted_paths = [
+        ("state_dir", Some(&settings.state_dir)),
+        ("runtime_dir", Some(&settings.runtime_dir)),
+        ("node_info", Some(&settings.node_info)),
+        ("registry", Some(&settings.registry)),
+        ("engine.binary", Some(&engine.binary)),
+        ("engine.server", engine.server.as_ref().map(|server| &server.path)),
+        ("engine.env_file", engine.launch_options.env_file.as_ref()),
+        ("witness.binary", settings.witness.binary.as_ref()),
+        ("share.password_file", settings.share.as_ref().map(|share| &share.password_file)),
+    ];
+    let is_inside = |path: &Path| path.starts_with(&engine.data_dir);
+    match trusted_paths.into_iter().find(|(_, path)| path.is_some_and(|path| is_inside(path))) {
+        Some((key, _)) => {
+            let message = format!(
+                "`{}` contains {key}, which the engine's user must not control",
+                engine.data_dir.display()
+            );
+            Err(root.problem("engine.data_dir", message, "give the store a directory of its own"))
         }
         None => Ok(()),
     }

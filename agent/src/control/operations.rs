@@ -8,6 +8,7 @@ mod promote;
 mod rejoin;
 mod reset_store;
 mod restart;
+mod self_report;
 mod status;
 mod switchover;
 mod upgrade;
@@ -26,7 +27,7 @@ use crate::cluster::planned_restart::PlannedRestartCoordinator;
 use crate::config::AgentSettings;
 use crate::fault::Fault;
 use crate::health::{ForestHealthSource, HttpCallerTrustLevel, build_report};
-use crate::node::NodeStatusSnapshot;
+use crate::node::{NodeStatusSnapshot, ObservedNodeState};
 use crate::signals::StopOrReloadSignal;
 use crate::steps::{NodeRegistrar, run_blocking};
 
@@ -43,6 +44,7 @@ pub struct DaemonHandles {
     /// Distinguishes this daemon from its successor, which has the same pid after an exec.
     pub process_id: &'static str,
     pub snapshots: watch::Receiver<Arc<NodeStatusSnapshot>>,
+    pub observed: watch::Receiver<ObservedNodeState>,
     /// Makes the reconciler start a pass.
     pub reconcile_requests: Arc<Notify>,
     /// Reaches the reconciler like a signal. It is weak, because the reconciler stops once signals cannot reach it.
@@ -81,7 +83,8 @@ impl ControlOperation {
             }
             ControlRequest::Leave { force } => self.leave(force).await,
             ControlRequest::AwaitLeave { request_id } => self.wait_for_leave(&request_id).await,
-            ControlRequest::Rejoin { is_resumed } => self.rejoin(is_resumed).await,
+            ControlRequest::Rejoin { is_resumed, keep_store } => self.rejoin(is_resumed, keep_store).await,
+            ControlRequest::SelfReport => self.self_report().await,
             ControlRequest::Restart { timeout, downgrade, accept_data_loss } => self
                 .restart(EngineRestartOptions { timeout, downgrade, accept_data_loss })
                 .await

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use forest_core::binary::Sha256;
 use forest_core::health::HealthReport;
+use forest_core::output::SelfReportOutput;
 use forest_core::reason::{Reason, ReceivedReasonCode};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -44,8 +45,14 @@ pub enum ControlRequest {
     /// Waits for the result of an accepted `Leave`.
     AwaitLeave { request_id: String },
     /// Readmits this node after it has left or was removed. `is_resumed` is set if an earlier daemon found the node
-    /// removed and may have readmitted it already.
-    Rejoin { is_resumed: bool },
+    /// removed and may have readmitted it already. With `keep_store`, the removal was forged and is only undone.
+    Rejoin {
+        is_resumed: bool,
+        #[serde(default)]
+        keep_store: bool,
+    },
+    /// Returns what the node knows about itself, without reading the share.
+    SelfReport,
     /// Restarts the engine, and returns the health report once the new process is healthy and its replicas have caught
     /// up. With `accept_data_loss`, it restarts even if memory streams cannot be moved or other replicas are behind.
     Restart {
@@ -129,6 +136,7 @@ pub(super) enum ControlProgress {
 pub enum ControlReply {
     Done,
     Report(Box<HealthReport>),
+    SelfReport(Box<SelfReportOutput>),
     /// The finished request to leave: the node has left, or the request was refused.
     Leave(Box<NodeLeaveRequest>),
     /// `was_removed` is `false` if the node was still a member.

@@ -61,6 +61,7 @@ impl TestDaemon {
             settings: Arc::clone(settings),
             process_id: rand::random::<u64>().to_string().leak(),
             snapshots: snapshot_rx,
+            observed: observed.clone(),
             reconcile_requests: Arc::default(),
             signal_requests: signals.0.downgrade(),
             registrar: NodeRegistrar::new(Arc::clone(settings), RegistryTimeouts::default()),

@@ -27,11 +27,6 @@ use crate::state_file::{AgentStateFile, AgentStateFileContents, StateFileKind};
 const CERT_FILE_NAME: &str = "routes.pem";
 const CA_FILE_NAME: &str = "routes-ca.pem";
 
-/// Returns the path of the PEM file that holds the certificate and its key.
-pub fn cert_path(settings: &AgentSettings) -> PathBuf {
-    settings.runtime_dir.join(CERT_FILE_NAME)
-}
-
 /// The node's persisted TLS certificate, with its key and metadata.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoredCertificate {
@@ -79,6 +74,14 @@ pub struct TlsFiles {
 }
 
 impl TlsFiles {
+    /// Returns the same contents under other file names, for a server that runs as another user.
+    #[must_use]
+    pub fn with_file_names(mut self, cert_and_key: &str, ca_bundle: &str) -> Self {
+        self.cert_and_key.0.set_file_name(cert_and_key);
+        self.ca_bundle.0.set_file_name(ca_bundle);
+        self
+    }
+
     /// Returns the path and contents of the certificate file and the CA bundle.
     pub fn files(&self) -> Vec<(PathBuf, Secret)> {
         vec![self.cert_and_key.clone(), self.ca_bundle.clone()]
@@ -300,7 +303,10 @@ mod tests {
         let wider = digest(Some(&["192.0.2.1", "fd00::1"]));
         assert_ne!(wider, first);
         assert_eq!([digest(None), digest(Some(&[]))], [wider.clone(), wider]);
-        assert_eq!(certificates.report().unwrap().ca_fingerprint, record.ca.unwrap().fingerprint());
+        assert_eq!(
+            certificates.report().unwrap().ca_fingerprint,
+            record.credentials.ca.unwrap().fingerprint()
+        );
     }
 
     #[test]
@@ -309,20 +315,16 @@ mod tests {
         let settings = Arc::new(crate::state_file::tests::settings(dir.path()));
         let [old, new] =
             [1, 2].map(|_| CertificateAuthority::generate(&settings.forest, Timestamp::now()).unwrap());
-        let bootstrapped = ClusterRecordDocument::empty()
-            .bootstrap(&"n1".parse().unwrap(), "f1", Timestamp::UNIX_EPOCH)
-            .unwrap();
-        let mut secrets = bootstrapped.with_ca(&old).unwrap();
+        let mut record = record_with_ca(&old);
         let certificates = NodeCertificateIssuer::new(settings);
         let mut stages = Vec::new();
-        secrets = secrets.begin_rotation(Some(&new), Timestamp::UNIX_EPOCH).unwrap();
+        record.credentials = record.credentials.begin_rotation(Some(&new)).unwrap();
         for _ in 0..3 {
-            let record = secrets.record().unwrap().clone();
             let tls = certificates.current(&record, "fd00::1".parse().unwrap()).unwrap().unwrap();
             let trusted = [&old, &new].map(|ca| tls.ca_bundle.1.expose().contains(&ca.certificate));
             let issuer = certificates.cached.lock().unwrap().clone().unwrap().ca_fingerprint;
             stages.push((issuer == new.fingerprint(), trusted, tls.digest));
-            secrets = secrets.advance_rotation(record.rotation_progress()).unwrap();
+            record.credentials = record.credentials.advance_rotation(record.rotation_progress()).unwrap();
         }
         let steps: Vec<_> = stages.iter().map(|(by_new, trusted, _)| (*by_new, *trusted)).collect();
         assert_eq!(steps, [(false, [true, true]), (true, [true, true]), (true, [false, true])]);
@@ -336,7 +338,8 @@ mod tests {
         let with_ca =
             record_with_ca(&CertificateAuthority::generate(&settings.forest, Timestamp::now()).unwrap());
         let address = "fd00::1".parse().unwrap();
-        let without_ca = SharedClusterRecord { ca: None, ..with_ca.clone() };
+        let mut without_ca = with_ca.clone();
+        without_ca.credentials.ca = None;
         let tls_for = |settings: &AgentSettings, record| {
             NodeCertificateIssuer::new(Arc::new(settings.clone())).current(record, address)
         };

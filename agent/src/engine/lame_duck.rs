@@ -12,6 +12,7 @@ use forest_core::wait::Poller;
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::engine::log_cursor::LogCursor;
+use crate::log_line::{has_message, strip_message};
 
 /// Maximum wait for a nats-server in lame duck mode to exit. Closing a large store takes time.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(45);
@@ -19,11 +20,11 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Interval for resending the lame duck signal. A server that is still starting ignores it (measured on 2.15.1).
 const SIGNAL_RESEND_INTERVAL: Duration = Duration::from_millis(500);
 /// Log line that confirms receipt of the lame duck signal.
-const LAME_DUCK_LOG_LINE: &str = "Entering lame duck mode";
+const LAME_DUCK_LOG_LINE: &str = "[INF] Entering lame duck mode";
 /// Log lines at the start and end of closing the JetStream store. A server that was a leader starts closing it a second
 /// later.
-const SHUTDOWN_STARTED_LOG_LINE: &str = "Initiating JetStream Shutdown";
-const SHUTDOWN_DONE_LOG_LINE: &str = "JetStream Shutdown\n";
+const SHUTDOWN_STARTED_LOG_LINE: &str = "[INF] Initiating JetStream Shutdown";
+const SHUTDOWN_DONE_LOG_LINE: &str = "[INF] JetStream Shutdown";
 /// Maximum wait for the JetStream shutdown lines in the server's log. The lines never appear if JetStream is disabled
 /// or the log is on a full disk.
 const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_millis(1500);
@@ -49,7 +50,7 @@ pub async fn shut_down(pid: u32, log: &Path) -> bool {
             Some(_) => {}
         }
         let log_output = if is_stopping { String::new() } else { cursor.read_lines().await };
-        if log_output.contains(LAME_DUCK_LOG_LINE) {
+        if has_message(&log_output, LAME_DUCK_LOG_LINE) {
             confirmed_at.get_or_insert_with(Instant::now);
         }
         let signal = match confirmed_at {
@@ -86,8 +87,8 @@ pub async fn shut_down(pid: u32, log: &Path) -> bool {
 /// Returns whether the server has transferred its leaderships, given its log output and the time spent in lame
 /// duck mode.
 fn has_transferred_leadership(log_output: &str, elapsed: Duration) -> bool {
-    log_output.contains(SHUTDOWN_DONE_LOG_LINE)
-        || (elapsed >= LEADER_TRANSFER_TIMEOUT && !log_output.contains(SHUTDOWN_STARTED_LOG_LINE))
+    log_output.lines().any(|line| strip_message(line, SHUTDOWN_DONE_LOG_LINE) == Some(""))
+        || (elapsed >= LEADER_TRANSFER_TIMEOUT && !has_message(log_output, SHUTDOWN_STARTED_LOG_LINE))
 }
 
 /// Sends SIGTERM to the process `pid`. This is for processes that no supervisor manages. A supervisor would also kill a

@@ -1,9 +1,9 @@
 //! Launch options of the engine: extra arguments, the location of its files, and environment variables from
 //! `agent.yaml`, the env file and the forest's secrets.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-use forest_core::cluster_record::ClusterRecordDocument;
 use forest_core::env_var;
 use forest_core::reason::Reason;
 use forest_core::secret::Secret;
@@ -15,8 +15,6 @@ use crate::supervisor::{ChildCommand, OperatorChildProcessOptions};
 
 /// Maximum size of the engine's environment variable file, in bytes.
 const MAX_ENV_FILE_BYTES: usize = 64 << 10;
-/// NimsForest's main config file, through which it finds its other files.
-const FOREST_YAML: &str = "forest.yaml";
 
 /// Returns the directory that holds the engine's files.
 pub fn files_dir(settings: &AgentSettings) -> PathBuf {
@@ -30,7 +28,7 @@ pub fn files_dir(settings: &AgentSettings) -> PathBuf {
 pub fn apply_launch_options(
     command: ChildCommand,
     settings: &AgentSettings,
-    secrets: Option<&ClusterRecordDocument>,
+    secrets: Option<&BTreeMap<String, Secret>>,
 ) -> Result<ChildCommand, Fault> {
     let options = &settings.engine.launch_options;
     let file_digests = options.files.iter().map(|file| file.sha256).collect();
@@ -38,9 +36,9 @@ pub fn apply_launch_options(
         env: resolve_env(settings, secrets)?,
         file_digests,
     });
-    Ok(match options.files.is_empty() {
-        true => command,
-        false => command.env("FOREST_CONFIG", files_dir(settings).join(FOREST_YAML)),
+    Ok(match options.files.iter().find(|file| file.is_forest_yaml()) {
+        Some(file) => command.env("FOREST_CONFIG", files_dir(settings).join(&file.path)),
+        None => command,
     })
 }
 
@@ -52,7 +50,7 @@ pub fn apply_launch_options(
 /// others.
 pub fn resolve_env(
     settings: &AgentSettings,
-    secrets: Option<&ClusterRecordDocument>,
+    secrets: Option<&BTreeMap<String, Secret>>,
 ) -> Result<Vec<(String, Secret)>, Fault> {
     let options = &settings.engine.launch_options;
     let mut env: Vec<(String, Secret)> = Vec::new();
@@ -61,7 +59,7 @@ pub fn resolve_env(
         env.push((name.to_owned(), value));
     };
     for name in &options.secrets {
-        let value = secrets.and_then(|secrets| secrets.env_var(name));
+        let value = secrets.and_then(|secrets| secrets.get(name).cloned());
         set(name, value.ok_or_else(|| missing_secret_fault(settings, name))?);
     }
     if let Some(path) = &options.env_file {
@@ -82,8 +80,14 @@ pub fn resolve_env(
 
 fn missing_secret_fault(settings: &AgentSettings, name: &str) -> Fault {
     let message = format!("{name} is listed in engine.secrets but is not set in the forest's secrets");
+    let first_step = match settings.operator.keys.is_empty() {
+        true => {
+            "pin an operator key with `forest-agent pin`, because only signed variables take effect; then, "
+        }
+        false => "",
+    };
     let remedy = format!(
-        "on the machine with the CLI, export {name} and run: morpheus env {} {name}",
+        "{first_step}on the machine with the CLI, export {name} and run: morpheus env {} {name}",
         settings.forest
     );
     Fault::new(Reason::EngineEnv, message).with_remedy(remedy)
@@ -93,8 +97,6 @@ fn missing_secret_fault(settings: &AgentSettings, name: &str) -> Fault {
 mod tests {
     use std::os::unix::fs::PermissionsExt as _;
     use std::path::Path;
-
-    use forest_core::registry::SharedDocument as _;
 
     use super::*;
 
@@ -111,8 +113,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("env");
         let shared = [("A", "shared-a"), ("B", "shared-b"), ("C", "shared-c")];
-        let shared = shared.map(|(name, value)| (name.to_owned(), Some(value.into())));
-        let secrets = ClusterRecordDocument::empty().with_env_vars(&shared).unwrap();
+        let secrets = BTreeMap::from(shared.map(|(name, value)| (name.to_owned(), Secret::from(value))));
         let settings = settings(
             dir.path(),
             &format!("secrets: [A, B], env_file: {}, env: {{ A: own-a }}", file.display()),
@@ -149,5 +150,16 @@ mod tests {
         let config = dir.path().join("state/files/forest.yaml");
         assert_eq!(command.env, [("FOREST_CONFIG".into(), config.into())]);
         assert_ne!(command.launch_options.digest(), command_with_digest("2").launch_options.digest());
+    }
+
+    #[test]
+    fn forest_yaml_may_be_in_a_subdirectory_so_that_it_can_refer_to_its_parent() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = |path: &str| format!("{{ path: {path}, source: /x, sha256: '{}' }}", "1".repeat(64));
+        let files = format!("files: [{}, {}]", file("scripts/a.lua"), file("config/forest.yaml"));
+        let command =
+            apply_launch_options(ChildCommand::new("/x"), &settings(dir.path(), &files), None).unwrap();
+        let config = dir.path().join("state/files/config/forest.yaml");
+        assert_eq!(command.env, [("FOREST_CONFIG".into(), config.into())]);
     }
 }

@@ -4,6 +4,7 @@
 use std::io::{self, SeekFrom};
 use std::path::{Path, PathBuf};
 
+use forest_core::registry::safe_open;
 use tokio::fs::File;
 use tokio::io::{AsyncReadExt, AsyncSeekExt};
 
@@ -31,7 +32,8 @@ impl LogCursor {
     /// from the start. Returns an empty string if the log cannot be read.
     pub async fn read_lines(&self) -> String {
         let read = async {
-            let mut file = File::open(&self.log).await?;
+            // The server chooses what its stdout refers to, and opening a pipe would block.
+            let mut file = File::from_std(safe_open::open_configured(&self.log)?);
             let from = if file.metadata().await?.len() < self.offset { 0 } else { self.offset };
             file.seek(SeekFrom::Start(from)).await?;
             let mut bytes = Vec::new();

@@ -36,6 +36,7 @@ use std::path::Path;
 
 use forest_core::address::NodeAddress;
 use forest_core::binary::EngineKind;
+use forest_core::reason::Reason;
 use forest_core::registry::RegisteredNode;
 use forest_core::version::NatsVersion;
 
@@ -124,4 +125,19 @@ pub trait Engine: fmt::Debug + Sync {
     /// Returns the most severe problem that this program has logged without exiting. `retained_lines` are the lines of
     /// its current run that `diagnose::classify_line` marks as significant.
     fn find_warning(&self, retained_lines: &[String]) -> Option<Fault>;
+}
+
+/// Checks that `contents` can be a binary of the engine that agent.yaml selects. The error calls it `display_name`.
+///
+/// # Errors
+/// Fails with `binary_kind` if it is another program.
+pub fn require_configured_engine(
+    settings: &AgentSettings,
+    display_name: &str,
+    contents: &[u8],
+) -> Result<(), Fault> {
+    settings.engine.kind.require_matching_binary(display_name, contents).map_err(|err| {
+        Fault::new(Reason::BinaryKind, err.to_string())
+            .with_remedy("pass a binary of the engine that engine.kind in agent.yaml selects")
+    })
 }

@@ -13,6 +13,7 @@ use forest_core::cluster_record::{Credentials, ExternalNatsUser, InboxPrefix, Na
 use forest_core::secret::Secret;
 use forest_core::streams::NODE_TAG_PREFIX;
 
+use crate::config::IngressClientLimits;
 use crate::engine::certificate::TlsFiles;
 use crate::engine::nats_server::CLIENT_GATE_FILE_NAME;
 use crate::engine::store::options::JetStreamStoreOptions;
@@ -69,7 +70,7 @@ pub enum NatsServerRole<'a> {
     Admin,
     /// The ingress server, which has no JetStream. It accepts only the external users in `users` and presents the `tls`
     /// certificate.
-    Ingress { users: &'a [ExternalNatsUser], tls: &'a TlsFiles },
+    Ingress { users: &'a [ExternalNatsUser], tls: &'a TlsFiles, limits: IngressClientLimits },
 }
 
 /// Credentials with which a server connects to its peers.
@@ -99,7 +100,7 @@ pub struct NatsClusterConfig<'a> {
     pub route_auth: Option<&'a Credentials>,
     /// Credentials for outgoing routes, with one URL per entry and peer. If empty, routes connect anonymously.
     pub dial_credentials: &'a [RouteDialCredentials<'a>],
-    /// Credentials of the system account user.
+    /// Credentials of the system account user. The configuration gets only the public nkey derived from them.
     pub system_user: &'a Credentials,
     /// TLS files for routes, or `None` for unencrypted routes.
     pub tls: Option<&'a TlsFiles>,
@@ -128,6 +129,18 @@ impl RenderedNatsConfig {
         let (before, after) = &self.without_routes;
         let route = |route: &RouteUrl| format!("    {}\n", quote(route.url.as_bytes()));
         [before.clone(), self.routes.iter().map(route).collect(), after.clone()].concat()
+    }
+
+    /// Adds a mapping from the first subject to the second in the default account, if one is given.
+    pub fn with_subject_mapping(mut self, mapping: Option<(&str, &str)>) -> Self {
+        if let Some((source, destination)) = mapping {
+            let mut text = NatsConfigTextBuilder::default();
+            text.block("mappings", |block| {
+                block.value(&quote(source.as_bytes()), &quote(destination.as_bytes()));
+            });
+            self.without_routes.1.push_str(&text.text);
+        }
+        self
     }
 
     /// Returns the text of the config file without the routes.
@@ -181,11 +194,14 @@ impl NatsServerConfigInputs<'_> {
             });
         }
         if let Some(cluster) = &self.cluster {
-            let is_ingress = if let NatsServerRole::Ingress { users, tls } = self.role {
+            let is_ingress = if let NatsServerRole::Ingress { users, tls, limits } = self.role {
+                text.value("max_connections", &limits.max_connections.to_string());
+                text.value("max_pending", &limits.max_pending_bytes.to_string());
                 render_external_clients(&mut text, users, tls);
                 true
             } else {
-                let sys = format!("[{{{}}}]", render_credentials(cluster.system_user));
+                let nkey = cluster.system_user.system_nkey(self.client_listen.port());
+                let sys = format!("[{{nkey: {}}}]", quote(nkey.public_key.as_bytes()));
                 text.block("accounts", |block| block.block("\"$SYS\"", |block| block.value("users", &sys)));
                 false
             };

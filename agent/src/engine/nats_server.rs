@@ -22,6 +22,7 @@ use crate::engine::launch_spec::{EngineOrWitnessLaunchSpec, SingleNodeClusterPor
 use crate::engine::version::BinaryVersionCache;
 use crate::engine::{Engine, EngineProperties};
 use crate::fault::Fault;
+use crate::log_line::has_message;
 use crate::service_user::ServiceUser;
 use crate::supervisor::ChildCommand;
 
@@ -52,6 +53,7 @@ const PROPERTIES: EngineProperties = EngineProperties {
     supports_store_import: true,
     stabilization_delay: Duration::ZERO,
     self_managed_streams: &[],
+    subject_mapping: None,
 };
 
 /// nats-server itself. It is also the program of the witness, the standby server and the other auxiliary servers.
@@ -110,7 +112,7 @@ impl Engine for NatsServerEngine {
     }
 
     fn find_run_start(&self, log_tail: &[String]) -> Option<usize> {
-        log_tail.iter().rposition(|line| line.contains(START_LOG_PATTERN))
+        log_tail.iter().rposition(|line| has_message(line, START_LOG_PATTERN))
     }
 
     fn diagnosis_rules(&self) -> &'static [&'static [EngineLogDiagnosisRule]] {
@@ -148,11 +150,14 @@ pub async fn check_config(command: &ChildCommand, path: &Path) -> Result<(), Fau
         Ok(Err(err)) => return Err(spawn_fault(binary, &err)),
         Err(_) => {
             let seconds = CONFIG_CHECK_TIMEOUT.as_secs();
-            return rejected(format!(
+            let message = format!(
                 "config check `{} -t -c {}` timed out after {seconds} s",
                 binary.display(),
                 path.display()
-            ));
+            );
+            return Err(Fault::new(Reason::EngineConfigRefused, message)
+                .with_public_message("the check of the engine's configuration timed out")
+                .with_remedy("check the machine's load; the agent tries again"));
         }
     };
     if output.status.success() {

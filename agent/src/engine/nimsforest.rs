@@ -6,9 +6,10 @@
 //! entries that would crash NimsForest.
 
 pub mod client_port;
-pub(super) mod log_patterns;
+pub mod log_patterns;
 pub mod standby;
 pub mod stream_names;
+pub mod watched_subjects;
 
 use std::ffi::OsStr;
 use std::fs::File;
@@ -37,6 +38,8 @@ use crate::supervisor::ChildCommand;
 
 /// Name of the file in `runtime_dir` that lists this node and its peers for NimsForest.
 const REGISTRY_VIEW_FILE_NAME: &str = "registry.json";
+/// The environment variable that names NimsForest's store directory.
+pub const STORE_VARIABLE: &str = "JETSTREAM_DIR";
 
 const PROPERTIES: EngineProperties = EngineProperties {
     name: EngineKind::Nimsforest.as_str(),
@@ -53,6 +56,7 @@ const PROPERTIES: EngineProperties = EngineProperties {
     // The server responds before the application has started, and that startup can still fail.
     stabilization_delay: Duration::from_secs(3),
     self_managed_streams: &stream_names::HOLDER_MANAGED_STREAMS,
+    subject_mapping: Some(stream_names::HELD_MAPPING),
 };
 
 /// NimsForest, an application that embeds a NATS server and configures it itself.
@@ -175,7 +179,7 @@ pub fn command(paths: NimsforestPaths<'_>) -> ChildCommand {
     let env = [
         ("NATS_CLUSTER_NODE_INFO", paths.node_info),
         ("NATS_CLUSTER_REGISTRY", paths.registry_view),
-        ("JETSTREAM_DIR", paths.data_dir),
+        (STORE_VARIABLE, paths.data_dir),
     ];
     let command = ChildCommand::new(paths.binary).args(["run"]).cwd(paths.data_dir);
     env.into_iter().fold(command, |command, (name, path)| command.env(name, path))

@@ -58,7 +58,7 @@ pub fn listen_addresses(pid: u32) -> Vec<SocketAddr> {
 }
 
 /// Returns the address and inode of every listening TCP socket.
-fn listeners() -> impl Iterator<Item = (SocketAddr, u64)> {
+pub fn listeners() -> impl Iterator<Item = (SocketAddr, u64)> {
     let all_sockets = [procfs::net::tcp(), procfs::net::tcp6()].into_iter().flatten().flatten();
     let all_sockets = all_sockets.filter(|socket| socket.state == TcpState::Listen);
     all_sockets.map(|socket| {

@@ -33,19 +33,22 @@ pub fn engine_dial_credentials(
     new_password_only: bool,
 ) -> Vec<RouteDialCredentials<'_>> {
     let dial = |credentials, url_suffix| RouteDialCredentials { credentials, url_suffix };
-    let Some(rotation) = &record.rotation else { return vec![dial(&record.route, "")] };
+    let Some(rotation) = &record.credentials.rotation else {
+        return vec![dial(&record.credentials.route, "")];
+    };
     let accepted = record.active_credentials().accept == &rotation.route;
     if accepted && new_password_only {
         return vec![dial(&rotation.route, "")];
     }
-    vec![dial(&record.route, ""), dial(&rotation.route, NEW_URL_SUFFIX)]
+    vec![dial(&record.credentials.route, ""), dial(&rotation.route, NEW_URL_SUFFIX)]
 }
 
 /// Returns the credentials for a witness's routes. A witness is restarted when the password changes, and retries if its
 /// peers are not ready yet.
 pub fn witness_dial_credentials(record: &SharedClusterRecord) -> Vec<RouteDialCredentials<'_>> {
     let accept = record.active_credentials().accept;
-    let offered = record.rotation.as_ref().map(|rotation| &rotation.route).filter(|new| *new != accept);
+    let offered =
+        record.credentials.rotation.as_ref().map(|rotation| &rotation.route).filter(|new| *new != accept);
     let both = std::iter::once(accept).chain(offered);
     both.map(|credentials| RouteDialCredentials { credentials, url_suffix: "" }).collect()
 }

@@ -7,16 +7,16 @@ pub mod options;
 pub mod options_file;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
 use forest_core::reason::Reason;
 
+use crate::engine_dir::{EngineOwnedDir, if_exists};
 use crate::fault::Fault;
 
 /// Subdirectory that a nats-server creates in its `store_dir`.
-const STORE_SUBDIR: &str = "jetstream";
+pub const STORE_SUBDIR: &str = "jetstream";
 /// Location of the meta group's data, relative to `store_dir`.
 const META_GROUP_SUBDIR: &str = "jetstream/$SYS/_js_/_meta_";
 
@@ -39,10 +39,9 @@ pub enum JetStreamStoreContentKind {
 /// # Errors
 /// Fails with `data_dir` if the store cannot be read, because it must not be mistaken for an empty one.
 pub fn classify(dir: &Path) -> Result<JetStreamStoreContentKind, Fault> {
-    let root = dir.join(STORE_SUBDIR);
-    let meta = dir.join(META_GROUP_SUBDIR);
-    if fs::exists(&meta).map_err(|err| unreadable_fault(&root, &err))? {
-        let joined = has_raft_data(&meta.join("msgs"))? || has_raft_data(&meta.join("snapshots"))?;
+    if let Some(meta) = open_subdir(dir, META_GROUP_SUBDIR)? {
+        let has_data = |subdir| has_raft_data(&meta, subdir).map_err(|err| unreadable_fault(dir, &err));
+        let joined = has_data("msgs")? || has_data("snapshots")?;
         return Ok(if joined {
             JetStreamStoreContentKind::Clustered
         } else {
@@ -59,7 +58,7 @@ pub fn classify(dir: &Path) -> Result<JetStreamStoreContentKind, Fault> {
 /// Renames the store of a stopped server to an unused name that contains `label`. Returns the new path, or `None` if
 /// there was nothing to move.
 pub fn move_aside(dir: &Path, label: &str) -> Result<Option<PathBuf>, Fault> {
-    if list_dir(&dir.join(STORE_SUBDIR))?.is_empty() {
+    if list_subdir(dir, STORE_SUBDIR)?.is_empty() {
         return Ok(None);
     }
     let destination = unused_path(dir, label);
@@ -69,30 +68,37 @@ pub fn move_aside(dir: &Path, label: &str) -> Result<Option<PathBuf>, Fault> {
 
 /// Returns an unused path to which a JetStream store can be moved.
 pub fn unused_path(dir: &Path, label: &str) -> PathBuf {
-    let names = (0..).map(|n| dir.join(format!("{STORE_SUBDIR}.{label}-{n}")));
-    names.into_iter().find(|path| !path.exists()).unwrap_or_default()
+    let mut names = (0..).map(|n| format!("{STORE_SUBDIR}.{label}-{n}"));
+    let top_dir = EngineOwnedDir::open(dir).ok();
+    let is_unused = |name: &String| top_dir.as_ref().is_none_or(|top_dir| !top_dir.contains(name));
+    dir.join(names.find(is_unused).unwrap_or_default())
+}
+
+/// Returns whether a store has been moved to `path`, which [`unused_path`] returned.
+pub fn has_moved_to(path: &Path) -> bool {
+    let top_dir = path.parent().and_then(|dir| EngineOwnedDir::open(dir).ok());
+    top_dir.zip(path.file_name()).is_some_and(|(top_dir, name)| top_dir.contains(&name.to_string_lossy()))
 }
 
 /// Durably renames the store of a stopped server to `destination`, which must be in the same directory.
 pub fn move_to(dir: &Path, destination: &Path) -> Result<(), Fault> {
-    let root = dir.join(STORE_SUBDIR);
-    let to_fault = |err: io::Error| {
+    let name = destination.file_name().unwrap_or_default().to_string_lossy();
+    let result = EngineOwnedDir::open(dir)
+        .and_then(|top_dir| top_dir.rename(STORE_SUBDIR, &top_dir, &name).and_then(|()| top_dir.sync()));
+    result.map_err(|err| {
+        let root = dir.join(STORE_SUBDIR);
         let message = format!("failed to move {} to {}: {err}", root.display(), destination.display());
         Fault::new(Reason::DataDir, message)
-    };
-    fs::rename(&root, destination).map_err(to_fault)?;
-    fs::File::open(dir).and_then(|dir| dir.sync_all()).map_err(to_fault)
+    })
 }
 
 /// Returns the names of the streams in a store, by account. The system account `$SYS` is excluded.
 pub fn streams_by_account(dir: &Path) -> Result<BTreeMap<String, BTreeSet<String>>, Fault> {
-    let name = |path: &Path| path.file_name().unwrap_or_default().to_string_lossy().into_owned();
     let mut by_account = BTreeMap::new();
-    for account in list_dir(&dir.join(STORE_SUBDIR))? {
-        let streams: BTreeSet<String> =
-            list_dir(&account.join("streams"))?.iter().map(|stream| name(stream)).collect();
-        if name(&account) != "$SYS" && !streams.is_empty() {
-            by_account.insert(name(&account), streams);
+    for account in list_subdir(dir, STORE_SUBDIR)? {
+        let streams = list_subdir(dir, &format!("{STORE_SUBDIR}/{account}/streams"))?;
+        if account != "$SYS" && !streams.is_empty() {
+            by_account.insert(account, streams.into_iter().collect());
         }
     }
     Ok(by_account)
@@ -120,30 +126,24 @@ fn file_system_stats(dir: &Path) -> Result<rustix::fs::StatVfs, Fault> {
     })
 }
 
-/// Returns whether `dir` contains a non-empty Raft log block or snapshot.
-fn has_raft_data(dir: &Path) -> Result<bool, Fault> {
-    for path in list_dir(dir)? {
-        let is_raft_file =
-            path.extension().is_some_and(|extension| extension == "blk") || dir.ends_with("snapshots");
-        // Ignore a file that has been deleted since the directory was listed.
-        if is_raft_file && fs::metadata(&path).is_ok_and(|metadata| metadata.len() > 0) {
-            return Ok(true);
-        }
-    }
-    Ok(false)
+/// Returns whether the directory `subdir` of a Raft group contains a non-empty log block or snapshot.
+fn has_raft_data(group: &EngineOwnedDir, subdir: &str) -> io::Result<bool> {
+    let Some(files) = if_exists(group.subdir(subdir))? else { return Ok(false) };
+    let is_raft_file = |name: &&String| subdir == "snapshots" || name.ends_with(".blk");
+    // Ignore a file that has been deleted since the directory was listed.
+    Ok(files.list()?.iter().filter(is_raft_file).any(|name| files.size_of(name).is_ok_and(|size| size > 0)))
 }
 
-fn list_dir(dir: &Path) -> Result<Vec<PathBuf>, Fault> {
-    match fs::read_dir(dir) {
-        Ok(entries) => {
-            let paths = entries.map(|entry| entry.map(|entry| entry.path()));
-            paths.collect::<Result<_, _>>().map_err(|err| unreadable_fault(dir, &err))
-        }
-        Err(err) if matches!(err.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {
-            Ok(Vec::new())
-        }
-        Err(err) => Err(unreadable_fault(dir, &err)),
-    }
+/// Opens the directory at `path` inside the `store_dir` `dir`. Returns `None` if it does not exist.
+fn open_subdir(dir: &Path, path: &str) -> Result<Option<EngineOwnedDir>, Fault> {
+    let subdir = EngineOwnedDir::open(dir).and_then(|top_dir| top_dir.subdir(path));
+    if_exists(subdir).map_err(|err| unreadable_fault(&dir.join(path), &err))
+}
+
+/// Lists the directory at `path` inside the `store_dir` `dir`. A missing directory counts as empty.
+fn list_subdir(dir: &Path, path: &str) -> Result<Vec<String>, Fault> {
+    let names = open_subdir(dir, path)?.map_or(Ok(Vec::new()), |subdir| subdir.list());
+    names.map_err(|err| unreadable_fault(&dir.join(path), &err))
 }
 
 fn unreadable_fault(path: &Path, err: &io::Error) -> Fault {
@@ -152,7 +152,21 @@ fn unreadable_fault(path: &Path, err: &io::Error) -> Fault {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
+
+    #[test]
+    fn store_behind_a_symbolic_link_is_an_error_and_not_an_empty_store() {
+        for link in ["jetstream", "jetstream/$G", "jetstream/$G/streams"] {
+            let dir = tempfile::tempdir().unwrap();
+            let link = dir.path().join(link);
+            fs::create_dir_all(link.parent().unwrap()).unwrap();
+            std::os::unix::fs::symlink(dir.path(), link).unwrap();
+            let fault = classify(dir.path()).unwrap_err();
+            assert!(fault.message.contains("is a symbolic link"), "{fault}");
+        }
+    }
 
     #[test]
     fn jetstream_store_is_classified_as_empty_standalone_never_joined_or_clustered() {

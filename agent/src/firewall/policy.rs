@@ -7,12 +7,15 @@ use std::net::{IpAddr, SocketAddr};
 use forest_core::registry::{PeerSet, Registry};
 use ipnet::IpNet;
 
+use super::random_port::ClosedPortRange;
 use crate::config::{AgentSettings, AuxServerListenAddresses, FirewallAllowedSources};
 use crate::engine::EngineProperties;
 
 /// Maximum total number of additional peer addresses, beyond each node's primary address. The limit exists because
 /// anyone with access to the share can add addresses.
 const MAX_EXTRA_PEER_ADDRESSES: usize = 1024;
+/// Name of the rule for the engine's monitoring port.
+const MONITORING_RULE: &str = "monitoring";
 
 /// The sources that may connect to a port. Loopback is always allowed.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -38,6 +41,8 @@ pub struct FirewallPolicy {
     pub rules: Vec<FirewallPortRule>,
     /// All source addresses that the forest's other nodes may use.
     pub peers: BTreeSet<IpAddr>,
+    /// Ports that are closed unless a rule covers them, because the engine may pick any of them.
+    pub closed_range: Option<ClosedPortRange>,
 }
 
 impl FirewallPolicy {
@@ -70,7 +75,7 @@ impl FirewallPolicy {
                 [listen.cluster, witness.cluster].iter().map(port).collect(),
                 PortAllowedSources::PeersAndNetworks(Vec::new()),
             ),
-            ("monitoring", ports(&monitoring_addrs), monitoring_sources),
+            (MONITORING_RULE, ports(&monitoring_addrs), monitoring_sources),
             // If the monitoring rule above includes the health port, that rule takes precedence.
             ("health", ports(&[listen.health]), PortAllowedSources::Any),
             ("clients", ports(&closed), PortAllowedSources::LoopbackOnly),
@@ -81,7 +86,36 @@ impl FirewallPolicy {
             peers: registry
                 .map(|registry| peer_addresses(&registry.peer_set(&settings.forest, &settings.node)))
                 .unwrap_or_default(),
+            closed_range: None,
         }
+    }
+
+    /// Closes the ports of `range` that no rule covers. Call this after all rules have been added.
+    pub fn with_closed_range(mut self, mut range: ClosedPortRange) -> Self {
+        let open_rules = self.rules.iter().filter(|rule| rule.sources == PortAllowedSources::Any);
+        range
+            .exceptions
+            .extend(open_rules.flat_map(|rule| &rule.ports).filter(|port| range.ports.contains(port)));
+        // The range closes NimsForest's port already. A rule for it would change the table at every start and stop.
+        for rule in self.rules.iter_mut().filter(|rule| rule.sources == PortAllowedSources::LoopbackOnly) {
+            range.exceptions.retain(|port| !rule.ports.contains(port));
+            rule.ports.retain(|port| !range.ports.contains(port));
+        }
+        self.rules.retain(|rule| !rule.ports.is_empty());
+        self.closed_range = Some(range);
+        self
+    }
+
+    /// Opens the engine's monitoring port to the `networks` that the operator has signed. They are ignored if agent.yaml
+    /// has its own complete list, which is one without `peers`.
+    pub fn with_signed_monitoring_networks(mut self, settings: &AgentSettings, networks: &[String]) -> Self {
+        let rule = self.rules.iter_mut().find(|rule| rule.name == MONITORING_RULE);
+        if let (FirewallAllowedSources::Peers(_), Some(PortAllowedSources::PeersAndNetworks(allowed))) =
+            (&settings.firewall.monitoring_from, rule.map(|rule| &mut rule.sources))
+        {
+            allowed.extend(networks.iter().filter_map(|network| network.parse::<IpNet>().ok()));
+        }
+        self
     }
 
     /// Adds the ports of the ingress server to the firewall policy. External clients may connect from the networks in
@@ -160,7 +194,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn default_firewall_opens_routes_to_peers_and_monitoring_to_all_and_closes_client_ports() {
+    fn default_firewall_opens_routes_and_monitoring_only_to_peers_and_closes_client_ports() {
         let registry =
             registry(&[("grove-node-1", "fd00::1"), ("grove-node-2", "FD00::02"), ("x", "garbage")]);
         let policy = FirewallPolicy::for_node(&settings(""), Some(&registry), Some(4222));
@@ -168,7 +202,8 @@ pub(crate) mod tests {
         assert_eq!(policy.ports(), BTreeSet::from([4222, 4223, 6222, 6223, 8222, 8223]));
         for (ports, sources) in [
             ([6222, 6223], PortAllowedSources::PeersAndNetworks(Vec::new())),
-            ([8222, 8223], PortAllowedSources::Any),
+            ([8222, 8222], PortAllowedSources::PeersAndNetworks(Vec::new())),
+            ([8223, 8223], PortAllowedSources::Any),
             ([4222, 4223], PortAllowedSources::LoopbackOnly),
         ] {
             assert_eq!(ports.map(|port| sources_for_port(&policy, port)), [sources.clone(), sources]);
@@ -208,7 +243,22 @@ pub(crate) mod tests {
             [PortAllowedSources::PeersAndNetworks(Vec::new()), PortAllowedSources::Any]
         );
         assert_eq!(sources_with("peers, 10.0.0.0/8"), [net.clone(), PortAllowedSources::Any]);
+        assert_eq!(sources_with("any"), [PortAllowedSources::Any, PortAllowedSources::Any]);
         assert_eq!(sources_with("10.0.0.0/8"), [net.clone(), net]);
+    }
+
+    #[test]
+    fn signed_networks_may_reach_the_monitoring_port_unless_agent_yaml_has_a_complete_list() {
+        let sources_with = |extra: &str| {
+            let settings = settings(extra);
+            let policy = FirewallPolicy::for_node(&settings, None, None)
+                .with_signed_monitoring_networks(&settings, &["2001:db8::/64".to_owned()]);
+            [8222, 6222].map(|port| sources_for_port(&policy, port))
+        };
+        let peers = PortAllowedSources::PeersAndNetworks(Vec::new());
+        let operator = PortAllowedSources::PeersAndNetworks(vec!["2001:db8::/64".parse().unwrap()]);
+        assert_eq!(sources_with(""), [operator, peers.clone()]);
+        assert_eq!(sources_with("firewall: { monitoring_from: [] }\n"), [peers.clone(), peers]);
     }
 
     #[test]

@@ -10,6 +10,7 @@ use ipnet::IpNet;
 use serde_json::{Value, json};
 
 use super::policy::{FirewallPolicy, FirewallPortRule, PortAllowedSources};
+use super::random_port::ClosedPortRange;
 use super::simulate::{NftRuleset, SimulatedPacket};
 
 /// The address family of the agent's nftables table: both IPv4 and IPv6.
@@ -42,6 +43,7 @@ impl NftTable {
         for port_rule in &policy.rules {
             objects.extend(render_port_rule(name, port_rule));
         }
+        objects.extend(policy.closed_range.iter().flat_map(|range| render_closed_range(name, range)));
         for (protocol, address) in METADATA_ADDRESSES {
             let metadata = vec![
                 match_expr("==", &payload(protocol, "daddr"), &json!(address)),
@@ -86,7 +88,12 @@ impl NftTable {
             ruleset.input_chains().iter().any(|chain| ruleset.evaluate(chain, &packet).dropped)
         };
         let restricted = policy.rules.iter().filter(|rule| rule.sources != PortAllowedSources::Any);
+        let closes_range = |range: &ClosedPortRange| {
+            let mut closed = range.ports.clone().filter(|port| !range.exceptions.contains(port));
+            [closed.next(), closed.next_back()].iter().flatten().all(is_filtered)
+        };
         restricted.flat_map(|rule| &rule.ports).all(is_filtered)
+            && policy.closed_range.iter().all(closes_range)
     }
 
     /// Returns the addresses in the nftables table's peer sets.
@@ -148,6 +155,23 @@ fn render_port_rule(table: &str, port_rule: &FirewallPortRule) -> Vec<Value> {
     let mut rules: Vec<_> = accepted.map(|source| rule(Some(source), "accept")).collect();
     rules.push(rule(None, "drop"));
     rules
+}
+
+/// Returns the nftables rules that drop new connections to a range of ports. Outgoing connections have their local
+/// ports in the same range, so their replies must pass.
+///
+/// The rules test one TCP flag each. That needs no connection tracking, and no mask, which nft versions list
+/// differently.
+fn render_closed_range(table: &str, range: &ClosedPortRange) -> Vec<Value> {
+    let ports = |ports: Value| match_expr("==", &payload("tcp", "dport"), &ports);
+    let in_range = || ports(json!({"range": [range.ports.start(), range.ports.end()]}));
+    let has_flag = |flag: &str| match_expr("in", &payload("tcp", "flags"), &json!(flag));
+    let rule = |conditions, verdict| rule(table, "input", "random client port", conditions, verdict);
+    let exceptions =
+        (!range.exceptions.is_empty()).then(|| rule(vec![ports(json!({"set": range.exceptions}))], "accept"));
+    let closing =
+        [rule(vec![in_range(), has_flag("ack")], "accept"), rule(vec![in_range(), has_flag("syn")], "drop")];
+    exceptions.into_iter().chain(closing).collect()
 }
 
 fn match_source_network(net: &IpNet) -> Value {

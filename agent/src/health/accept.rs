@@ -60,7 +60,7 @@ impl HealthListenerLimits {
 }
 
 /// Listens on `address` with a large backlog, because a client that finds the backlog full retries only after a second.
-pub(super) fn listen(address: SocketAddr) -> io::Result<TcpListener> {
+pub fn listen(address: SocketAddr) -> io::Result<TcpListener> {
     let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
     // Connections of the previous agent may still be in `TIME_WAIT`.
     socket.set_reuseaddr(true)?;
@@ -68,15 +68,21 @@ pub(super) fn listen(address: SocketAddr) -> io::Result<TcpListener> {
     socket.listen(LISTEN_BACKLOG)
 }
 
+/// Serves `app` on another port with the health port's limits and timeouts, but without TLS. Dropping the future closes
+/// all connections.
+pub async fn serve_plain_http(listener: TcpListener, app: Router) -> Infallible {
+    accept(listener, app, None::<TlsAcceptorCache>, HealthListenerLimits::for_process()).await
+}
+
 /// Serves `app` forever. Dropping the future closes all connections.
 #[expect(clippy::disallowed_methods, reason = "the delay backs off after a failed accept")]
 pub(super) async fn accept(
     listener: TcpListener,
     app: Router,
-    tls: TlsAcceptorCache,
+    tls: impl Into<Option<TlsAcceptorCache>>,
     limits: HealthListenerLimits,
 ) -> Infallible {
-    let mut connections = HealthConnectionTasks::new(limits, app, tls);
+    let mut connections = HealthConnectionTasks::new(limits, app, tls.into());
     loop {
         tokio::select! {
             accepted = listener.accept() => match accepted {
@@ -105,11 +111,11 @@ struct HealthConnectionTasks {
     tasks: JoinSet<()>,
     limits: HealthListenerLimits,
     app: Router,
-    tls: TlsAcceptorCache,
+    tls: Option<TlsAcceptorCache>,
 }
 
 impl HealthConnectionTasks {
-    fn new(limits: HealthListenerLimits, app: Router, tls: TlsAcceptorCache) -> Self {
+    fn new(limits: HealthListenerLimits, app: Router, tls: Option<TlsAcceptorCache>) -> Self {
         let limiter = ConnLimiter::new(limits.connections);
         Self { limiter, handles: HashMap::new(), tasks: JoinSet::new(), limits, app, tls }
     }
@@ -155,7 +161,7 @@ async fn serve_connection(
     stream: TcpStream,
     peer: SocketAddr,
     app: Router,
-    tls: TlsAcceptorCache,
+    tls: Option<TlsAcceptorCache>,
     timeouts: ConnTimeouts,
 ) {
     let mut first_byte = [0];
@@ -168,7 +174,7 @@ async fn serve_connection(
     if first_byte != [TLS_HANDSHAKE_BYTE] {
         return serve_http(stream, peer, app).await;
     }
-    let Some(acceptor) = tls.current_acceptor() else { return };
+    let Some(acceptor) = tls.and_then(|tls| tls.current_acceptor()) else { return };
     match acceptor.accept(stream).await {
         Ok(stream) => serve_http(stream, peer, app).await,
         Err(err) => tracing::trace!(peer = %peer, %err, "TLS handshake failed on the health port"),

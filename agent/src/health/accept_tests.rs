@@ -1,14 +1,16 @@
 use std::net::Ipv4Addr;
-use std::path::PathBuf;
+use std::sync::Arc;
 
 use axum::routing::get;
-use forest_core::ca::{CertificateAuthority, DEFAULT_CERTIFICATE_TTL};
+use forest_core::ca::CertificateAuthority;
 use forest_core::http::{self, ProxyPolicy, TrustRoots};
 use jiff::Timestamp;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::sync::watch;
 use tokio::time::timeout;
 
 use super::*;
+use crate::config::AgentSettings;
 
 /// A timeout that only a hung test reaches.
 const TEST_TIMEOUT: Duration = Duration::from_secs(60);
@@ -22,15 +24,15 @@ struct HealthPortTestServer {
 
 impl HealthPortTestServer {
     async fn new(max_total: usize, max_per_address: usize, timeouts: ConnTimeouts) -> Self {
-        Self::with_certificate(max_total, max_per_address, timeouts, "/nowhere".into()).await
+        Self::with_ca(max_total, max_per_address, timeouts, watch::channel(None).1).await
     }
 
-    /// Starts a test HTTP server that uses the certificate in the given file.
-    async fn with_certificate(
+    /// Starts a test HTTP server for the node `n1`, which issues its certificate from `ca`.
+    async fn with_ca(
         max_total: usize,
         max_per_address: usize,
         timeouts: ConnTimeouts,
-        certificate: PathBuf,
+        ca: watch::Receiver<Option<CertificateAuthority>>,
     ) -> Self {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
         let address = listener.local_addr().unwrap();
@@ -38,10 +40,10 @@ impl HealthPortTestServer {
             .route("/", get(async |ConnectInfo(from): ConnectInfo<SocketAddr>| from.to_string()));
         let limits =
             HealthListenerLimits { connections: ConnLimits { max_total, max_per_address }, timeouts };
-        Self {
-            address,
-            task: tokio::spawn(accept(listener, app, TlsAcceptorCache::new(certificate), limits)),
-        }
+        let settings =
+            AgentSettings::parse("{forest_id: grove, node_id: n1}", "agent.yaml".as_ref()).unwrap();
+        let tls = TlsAcceptorCache::new(Arc::new(settings), move || ca.borrow().clone());
+        Self { address, task: tokio::spawn(accept(listener, app, tls, limits)) }
     }
 
     async fn connect_from(&self, last_octet: u8) -> TcpStream {
@@ -91,18 +93,13 @@ async fn health_port_connection_serves_multiple_requests_and_exposes_the_client_
 
 #[tokio::test]
 async fn health_port_serves_both_plain_http_and_tls_with_the_node_certificate() {
-    let dir = tempfile::tempdir().unwrap();
-    let file = dir.path().join("routes.pem");
+    let (ca, ca_receiver) = watch::channel(None);
     let forest = "grove".parse().unwrap();
     let now = Timestamp::now();
     let [forest_ca, foreign_ca] = [1, 2].map(|_| CertificateAuthority::generate(&forest, now).unwrap());
-    let server = HealthPortTestServer::with_certificate(
-        9,
-        9,
-        connection_timeouts(TEST_TIMEOUT, TEST_TIMEOUT),
-        file.clone(),
-    )
-    .await;
+    let server =
+        HealthPortTestServer::with_ca(9, 9, connection_timeouts(TEST_TIMEOUT, TEST_TIMEOUT), ca_receiver)
+            .await;
     let get_with_ca = async |ca: &CertificateAuthority| {
         let root = reqwest::Certificate::from_pem(ca.certificate.as_bytes()).unwrap();
         let client = http::client_builder(ProxyPolicy::Direct, TrustRoots::Only(vec![root]))
@@ -110,10 +107,11 @@ async fn health_port_serves_both_plain_http_and_tls_with_the_node_certificate() 
         client.build().unwrap().get(format!("https://n1:{}/", server.address.port())).send().await
     };
     get_with_ca(&forest_ca).await.expect_err("TLS should fail before a certificate exists");
-    let issued = forest_ca.issue(&forest, &"n1".parse().unwrap(), &[], now, DEFAULT_CERTIFICATE_TTL).unwrap();
-    std::fs::write(&file, issued.certificate + issued.key.expose()).unwrap();
+    ca.send_replace(Some(forest_ca.clone()));
     assert!(get_with_ca(&forest_ca).await.unwrap().text().await.unwrap().starts_with("127.0.0.1:"));
     get_with_ca(&foreign_ca).await.expect_err("another forest's CA should reject the certificate");
+    ca.send_replace(Some(foreign_ca.clone()));
+    get_with_ca(&foreign_ca).await.expect("the certificate should follow a rotation of the CA");
     assert!(
         send_request(&mut server.connect_from(7).await).await.contains("200"),
         "plain HTTP should still work"

@@ -13,9 +13,11 @@ mod server;
 mod timeout;
 mod tls;
 
+pub use accept::{listen, serve_plain_http};
 pub use forest_cache::NodeHealth;
 pub use report::{HttpCallerTrustLevel, build_report, redact_peer_report};
 pub use server::{ForestHealthSource, HealthServer};
+pub use tls::TlsAcceptorCache;
 
 #[cfg(test)]
 pub(crate) use report::tests::healthy_snapshot as test_snapshot;

@@ -29,7 +29,7 @@ pub enum HttpCallerTrustLevel {
     /// The caller is this host or a peer, and sees the full health report.
     Trusted,
     /// A caller that is neither this host nor a peer. It sees no log lines, pids, paths or hosts, and only the names of
-    /// other nodes.
+    /// the nodes.
     Untrusted,
 }
 
@@ -65,9 +65,14 @@ pub fn build_report(
         step: snapshot.step.to_owned(),
         engine: build_engine_report(snapshot),
         role: snapshot.role,
+        oldest_held_message_seconds: snapshot
+            .cluster
+            .oldest_held_at
+            .map(|stored_at| now.saturating_duration_since(stored_at).as_secs()),
         load: snapshot.engine.load,
         cpu_history: snapshot.engine.cpu_history.peaks(),
         rotation: snapshot.cluster.rotation,
+        signed_document: snapshot.cluster.signed_document.clone(),
         routes_encrypted: snapshot.network.routes_encrypted == Some(true),
         leader: snapshot.cluster.leader.clone(),
         founder: snapshot.cluster.is_founder,
@@ -118,8 +123,10 @@ pub fn redact_peer_report(report: HealthReport, trust: HttpCallerTrustLevel) -> 
     report
 }
 
-/// Removes log lines, pids, stream names and the addresses of other nodes from a health report.
+/// Removes log lines, pids, stream names and addresses from a health report. The node's own address is removed too,
+/// because it may be a private one that the caller did not use.
 fn strip_private_fields(mut report: HealthReport) -> HealthReport {
+    report.address = None;
     report.engine.log_tail.clear();
     report.engine.pid = None;
     report.checks[HealthCheckName::EngineProcess].observed_value = Value::Null;

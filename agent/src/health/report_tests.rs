@@ -179,6 +179,17 @@ fn health_report_hides_log_lines_and_peer_addresses_from_untrusted_callers() {
 }
 
 #[test]
+fn reports_for_untrusted_callers_contain_no_address_of_any_node() {
+    let now = Instant::now();
+    let report_for = |trust| build_report(&healthy_snapshot(now), trust, now, wall_clock());
+    let has_address = |report: &HealthReport| serde_json::to_string(report).unwrap().contains("fd00:");
+    let full = report_for(HttpCallerTrustLevel::Trusted);
+    assert!(has_address(&full));
+    assert!(!has_address(&report_for(HttpCallerTrustLevel::Untrusted)));
+    assert!(!has_address(&redact_peer_report(full, HttpCallerTrustLevel::Untrusted)));
+}
+
+#[test]
 fn health_report_hides_paths_hosts_users_and_pids_from_untrusted_callers() {
     let now = Instant::now();
     let mut snapshot = healthy_snapshot(now);

@@ -4,7 +4,6 @@
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -82,12 +81,12 @@ impl HealthServer {
         snapshots: SnapshotReceiver,
         forest: Arc<dyn ForestHealthSource>,
         streams: StreamInventoryGatherer,
-        certificate: PathBuf,
+        tls: TlsAcceptorCache,
         stop: CancellationToken,
     ) -> Self {
         let task = tokio::spawn(async move {
             tokio::select! {
-                () = serve(address, router(snapshots, forest, streams), TlsAcceptorCache::new(certificate)) => {}
+                () = serve(address, router(snapshots, forest, streams), tls) => {}
                 () = stop.cancelled() => {}
             }
         });

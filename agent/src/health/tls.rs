@@ -1,59 +1,74 @@
-//! Optional TLS on the health port, for clients that start with a TLS handshake. It uses the node's route certificate.
+//! TLS on the health port, for clients that start with a TLS handshake.
+//!
+//! The agent issues its own certificate as soon as it knows the forest's CA, whatever the engine is and whether or not
+//! it runs. The certificate exists only in memory. Anyone can fetch it, so it has the node's name and no address.
 
-use std::fs;
-use std::os::unix::fs::MetadataExt as _;
-use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use forest_core::secret::Secret;
+use forest_core::ca::{CertificateAuthority, ServerCertificate, ValidityPeriod};
+use jiff::Timestamp;
 use rustls::ServerConfig;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio_rustls::TlsAcceptor;
 
+use crate::config::AgentSettings;
+
 /// First byte of a TLS handshake. No HTTP request starts with it.
 pub(super) const TLS_HANDSHAKE_BYTE: u8 = 0x16;
 
-/// Identifies a version of the certificate file: inode, and ctime in seconds and nanoseconds.
-type FileVersion = (u64, i64, i64);
-
-/// Source of TLS acceptors. Reloads the certificate when its file changes.
+/// Source of TLS acceptors. It replaces the certificate when the CA changes or a renewal is due.
 #[derive(Clone)]
-pub(super) struct TlsAcceptorCache {
-    /// PEM file with the certificate and key. It may not exist yet.
-    file: PathBuf,
-    cached: Arc<Mutex<Option<(FileVersion, TlsAcceptor)>>>,
+pub struct TlsAcceptorCache {
+    settings: Arc<AgentSettings>,
+    current_issuer: Arc<dyn Fn() -> Option<CertificateAuthority> + Send + Sync>,
+    cached: Arc<Mutex<Option<CachedTlsAcceptor>>>,
+}
+
+struct CachedTlsAcceptor {
+    issuer: CertificateAuthority,
+    validity: ValidityPeriod,
+    acceptor: TlsAcceptor,
 }
 
 impl TlsAcceptorCache {
-    pub(super) fn new(file: PathBuf) -> Self {
-        Self { file, cached: Arc::default() }
+    /// Creates an empty cache. `current_issuer` returns the forest's CA once it is known, and must not block.
+    pub fn new(
+        settings: Arc<AgentSettings>,
+        current_issuer: impl Fn() -> Option<CertificateAuthority> + Send + Sync + 'static,
+    ) -> Self {
+        Self { settings, current_issuer: Arc::new(current_issuer), cached: Arc::default() }
     }
 
-    /// Returns an acceptor for the current certificate, or `None` if the node has no usable one.
+    /// Returns an acceptor with a valid certificate, or `None` if the node has never known a usable CA.
     pub(super) fn current_acceptor(&self) -> Option<TlsAcceptor> {
-        let metadata = fs::metadata(&self.file).ok()?;
-        let version = (metadata.ino(), metadata.ctime(), metadata.ctime_nsec());
+        let now = Timestamp::now();
         let mut cached = self.cached.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some((cached_version, acceptor)) = cached.as_ref()
-            && *cached_version == version
-        {
-            return Some(acceptor.clone());
+        let is_outdated = |issuer: &CertificateAuthority| {
+            cached
+                .as_ref()
+                .is_none_or(|cached| cached.issuer != *issuer || cached.validity.needs_renewal(now))
+        };
+        if let Some(issuer) = (self.current_issuer)().filter(is_outdated) {
+            match self.issue(issuer, now) {
+                Ok(issued) => *cached = Some(issued),
+                // Any caller can trigger this, so it must not fill the log.
+                Err(err) => tracing::debug!(%err, "failed to issue the certificate of the health port"),
+            }
         }
-        let text: Secret = fs::read_to_string(&self.file).ok()?.into();
-        let acceptor = build_acceptor(text.expose());
-        let acceptor = acceptor.inspect_err(|err| tracing::warn!(%err, "failed to load the certificate; the health port serves only plain HTTP")).ok()?;
-        *cached = Some((version, acceptor.clone()));
-        Some(acceptor)
+        cached.as_ref().map(|cached| cached.acceptor.clone())
     }
-}
 
-fn build_acceptor(pem: &str) -> anyhow::Result<TlsAcceptor> {
-    let certificate = CertificateDer::from_pem_slice(pem.as_bytes())?;
-    let key = PrivateKeyDer::from_pem_slice(pem.as_bytes())?;
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let config = ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
-    let mut config = config.with_no_client_auth().with_single_cert(vec![certificate], key)?;
-    config.alpn_protocols = vec![b"http/1.1".to_vec()];
-    Ok(TlsAcceptor::from(Arc::new(config)))
+    fn issue(&self, issuer: CertificateAuthority, now: Timestamp) -> anyhow::Result<CachedTlsAcceptor> {
+        let settings = &self.settings;
+        let ServerCertificate { certificate, key, validity } =
+            issuer.issue(&settings.forest, &settings.node, &[], now, settings.certificate_lifetime)?;
+        let certificate = CertificateDer::from_pem_slice(certificate.as_bytes())?;
+        let key = PrivateKeyDer::from_pem_slice(key.expose().as_bytes())?;
+        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let config = ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
+        let mut config = config.with_no_client_auth().with_single_cert(vec![certificate], key)?;
+        config.alpn_protocols = vec![b"http/1.1".to_vec()];
+        Ok(CachedTlsAcceptor { issuer, validity, acceptor: TlsAcceptor::from(Arc::new(config)) })
+    }
 }

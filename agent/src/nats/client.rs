@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use async_nats::client::RequestErrorKind;
 use async_nats::connection::State;
-use async_nats::{Client, ConnectOptions};
+use async_nats::{Client, ConnectOptions, HeaderMap, Request};
 use bytes::Bytes;
 use forest_core::cluster_record::Credentials;
 use forest_core::wait::Poller;
@@ -57,13 +57,36 @@ impl NatsClient {
         Self::connect_as(addr, None, request_timeout).await
     }
 
-    /// Connects to the client port at `addr`, authenticating as `user` if one is given.
+    /// Connects to the client port at `addr`, authenticating as the system account's `user` if one is given. Only a
+    /// signature is sent, because any local process can listen on the port while the server is down.
     ///
     /// # Errors
     /// Fails if the server cannot be reached within `request_timeout` or rejects the credentials.
     pub async fn connect_as(
         addr: SocketAddr,
         user: Option<&Credentials>,
+        request_timeout: Duration,
+    ) -> Result<Self, NatsServerRequestError> {
+        let options = user.map_or_else(ConnectOptions::new, |user| {
+            ConnectOptions::with_nkey(user.system_nkey(addr.port()).seed.expose().to_owned())
+        });
+        Self::connect_with_options(addr, options, request_timeout).await
+    }
+
+    /// Connects to the client port at `addr` with a password, which any listener on that port receives. This is only for
+    /// passwords that are of no use elsewhere.
+    pub async fn connect_with_password(
+        addr: SocketAddr,
+        Credentials { user, password }: &Credentials,
+        request_timeout: Duration,
+    ) -> Result<Self, NatsServerRequestError> {
+        let options = ConnectOptions::with_user_and_password(user.clone(), password.expose().to_owned());
+        Self::connect_with_options(addr, options, request_timeout).await
+    }
+
+    async fn connect_with_options(
+        addr: SocketAddr,
+        options: ConnectOptions,
         request_timeout: Duration,
     ) -> Result<Self, NatsServerRequestError> {
         let addr = dial_address(addr);
@@ -75,12 +98,6 @@ impl NatsClient {
             0 => ABANDONED_RECONNECT_DELAY,
             _ if is_first.swap(false, Ordering::Relaxed) => Duration::ZERO,
             _ => RECONNECT_DELAY,
-        };
-        let options = match user {
-            Some(Credentials { user, password }) => {
-                ConnectOptions::with_user_and_password(user.clone(), password.expose().to_owned())
-            }
-            None => ConnectOptions::new(),
         };
         let options = options
             .name("forest-agent")
@@ -128,7 +145,20 @@ impl NatsClient {
         payload: Bytes,
         request_timeout: Duration,
     ) -> Result<Value, NatsServerRequestError> {
-        let reply = self.request_allowing_api_error(subject, payload, request_timeout).await?;
+        self.request_with_headers(subject, HeaderMap::new(), payload, request_timeout).await
+    }
+
+    /// Sends a request like [`Self::request`], with `headers` unless they are empty.
+    pub async fn request_with_headers(
+        &self,
+        subject: &str,
+        headers: HeaderMap,
+        payload: Bytes,
+        request_timeout: Duration,
+    ) -> Result<Value, NatsServerRequestError> {
+        let request = Request::new().payload(payload);
+        let request = if headers.is_empty() { request } else { request.headers(headers) };
+        let reply = self.send(subject, request, request_timeout).await?;
         match NatsApiError::from_response(&reply) {
             Some(error) => Err(self.request_error(subject, error)),
             None => Ok(reply),
@@ -162,18 +192,28 @@ impl NatsClient {
         payload: Bytes,
         request_timeout: Duration,
     ) -> Result<Value, NatsServerRequestError> {
+        self.send(subject, Request::new().payload(payload), request_timeout).await
+    }
+
+    async fn send(
+        &self,
+        subject: &str,
+        request: Request,
+        request_timeout: Duration,
+    ) -> Result<Value, NatsServerRequestError> {
         let to_error = |cause| self.request_error(subject, cause);
-        let message = match timeout(request_timeout, self.client.request(subject.to_owned(), payload)).await {
-            Err(_) => {
-                self.had_timeout.store(true, Ordering::Relaxed);
-                return Err(to_error(NatsRequestErrorCause::TimedOut(request_timeout)));
-            }
-            Ok(Err(err)) if err.kind() == RequestErrorKind::NoResponders => {
-                return Err(to_error(NatsRequestErrorCause::NoResponders));
-            }
-            Ok(Err(err)) => return Err(to_error(NatsRequestErrorCause::other(err))),
-            Ok(Ok(message)) => message,
-        };
+        let message =
+            match timeout(request_timeout, self.client.send_request(subject.to_owned(), request)).await {
+                Err(_) => {
+                    self.had_timeout.store(true, Ordering::Relaxed);
+                    return Err(to_error(NatsRequestErrorCause::TimedOut(request_timeout)));
+                }
+                Ok(Err(err)) if err.kind() == RequestErrorKind::NoResponders => {
+                    return Err(to_error(NatsRequestErrorCause::NoResponders));
+                }
+                Ok(Err(err)) => return Err(to_error(NatsRequestErrorCause::other(err))),
+                Ok(Ok(message)) => message,
+            };
         // The server acknowledges a chunk of a larger transfer with an empty response.
         if message.payload.is_empty() {
             return Ok(Value::Null);
@@ -283,5 +323,31 @@ async fn time_inbox_echo(client: &Client) -> Result<Duration, NatsRequestErrorCa
     match replies.next().await {
         Some(_) => Ok(started_at.elapsed()),
         None => Err("the subscription closed before the message arrived".into()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn process_that_occupies_the_client_port_receives_a_signature_and_no_secret() {
+        use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
+
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let addr = listener.local_addr().unwrap();
+        let user = Credentials { user: "agent".to_owned(), password: "canary-secret".into() };
+        let read_login = async {
+            let (mut stream, _) = listener.accept().await.unwrap();
+            stream.write_all(b"INFO {\"auth_required\":true,\"nonce\":\"abc\"}\r\n").await.unwrap();
+            BufReader::new(stream).lines().next_line().await.unwrap().unwrap()
+        };
+
+        let (login, _) =
+            tokio::join!(read_login, NatsClient::connect_as(addr, Some(&user), Duration::from_secs(60)));
+
+        let nkey = user.system_nkey(addr.port());
+        assert!(login.contains(&nkey.public_key), "{login}");
+        assert!(!login.contains("canary-secret") && !login.contains(nkey.seed.expose()), "{login}");
     }
 }

@@ -87,11 +87,14 @@ impl NatsApiError {
 
     pub fn kind(&self) -> NatsApiErrorKind {
         let mentions = |text| self.description.as_ref().is_some_and(|description| description.contains(text));
-        // These two codes cover every placement error and every restore error. Only the description tells them apart.
+        // These codes cover every placement, restore and deletion error. Only the description tells them apart.
         match self.err_code {
             ErrorCode::CLUSTER_NO_PEERS if mentions("is already leader") => NatsApiErrorKind::AlreadyLeader,
             ErrorCode::STREAM_RESTORE if mentions("invalid tar header") => {
                 NatsApiErrorKind::UnknownSnapshotFormat
+            }
+            ErrorCode::STREAM_MESSAGE_DELETE_FAILED if mentions("/streams/") => {
+                NatsApiErrorKind::StoreFileError
             }
             err_code => err_code.into(),
         }
@@ -118,6 +121,8 @@ pub enum NatsApiErrorKind {
     /// The account has no JetStream. nats-server 2.12 also answers a request of the system account in this way if it
     /// does not know the subject. See `findings/nats-server-blames-the-account-for-an-unknown-request.sh`.
     NotEnabledForAccount,
+    /// A message could not be deleted, because an operation on one of the stream's files failed, now or earlier.
+    StoreFileError,
     Other,
 }
 
@@ -147,6 +152,12 @@ mod tests {
     #[test]
     fn api_error_is_classified_by_its_code_and_by_its_description_only_if_the_code_is_generic() {
         for (err_code, description, kind) in [
+            (
+                10057,
+                "write /js/$G/streams/S/msgs/1.blk: no space left on device",
+                NatsApiErrorKind::StoreFileError,
+            ),
+            (10057, "stream store EOF", NatsApiErrorKind::Other),
             (10071, "reworded", NatsApiErrorKind::WrongLastSequence),
             (10164, "reworded", NatsApiErrorKind::WrongLastSequence),
             (10202, "reworded", NatsApiErrorKind::MemberChangeInProgress),

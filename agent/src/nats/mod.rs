@@ -4,7 +4,7 @@
 pub mod client;
 pub mod error;
 pub mod evacuation;
-mod hedge;
+pub(crate) mod hedge;
 pub mod jetstream;
 pub mod liveness;
 pub mod monitor;

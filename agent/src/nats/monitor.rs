@@ -25,6 +25,7 @@ const MAX_HEALTHZ_ATTEMPTS: usize = 5;
 const ROUTEZ_PATH: &str = "/routez";
 const JSZ_STREAMS_WITH_CONFIG_PATH: &str = "/jsz?accounts=true&streams=true&config=true";
 const JSZ_CONSUMERS_PATH: &str = "/jsz?accounts=true&streams=true&consumers=true&config=true";
+const HEALTHZ_DETAILS_PATH: &str = "/healthz?details=true";
 /// Maximum size in bytes of a `/jsz` response with consumers. Each stream and each consumer takes about 1 kB.
 const MAX_CONSUMERS_RESPONSE_BYTES: usize = 32 << 20;
 
@@ -111,6 +112,14 @@ impl MonitoringClient {
         }
     }
 
+    /// Returns whether the full `/healthz` of the server at `addr` reports a write error of the meta group, a consumer
+    /// or a stream. Names cannot imitate that text, because they contain no spaces.
+    pub async fn has_write_error(&self, addr: SocketAddr) -> Result<bool, NatsServerRequestError> {
+        let response: serde_json::Value = self.get_json(addr, HEALTHZ_DETAILS_PATH).await?;
+        let errors = response["errors"].as_array().into_iter().flatten();
+        Ok(errors.filter_map(|error| error["error"].as_str()).any(|error| error.contains(" write error: ")))
+    }
+
     /// Fetches `/jsz` from the server at `addr`.
     pub async fn jsz(&self, addr: SocketAddr) -> Result<Jsz, NatsServerRequestError> {
         self.get_json(addr, "/jsz").await
@@ -134,15 +143,6 @@ impl MonitoringClient {
         self.get_json(addr, ROUTEZ_PATH).await
     }
 
-    /// Checks that NimsForest's own `/health` endpoint at `addr` returns a success status.
-    pub async fn check_nimsforest_health(&self, addr: SocketAddr) -> Result<(), NatsServerRequestError> {
-        let url = format!("http://{}/health", dial_address(addr));
-        match self.get_bytes(&url, MAX_PEER_RESPONSE_BYTES).await? {
-            (status, _) if status.is_success() => Ok(()),
-            (status, _) => Err(NatsServerRequestError::new(url, format!("HTTP status {status}"))),
-        }
-    }
-
     async fn get_json<T: DeserializeOwned>(
         &self,
         addr: SocketAddr,
@@ -151,7 +151,7 @@ impl MonitoringClient {
         let url = format!("http://{}{path}", dial_address(addr));
         let max_bytes = match path {
             JSZ_CONSUMERS_PATH => MAX_CONSUMERS_RESPONSE_BYTES,
-            ROUTEZ_PATH | JSZ_STREAMS_WITH_CONFIG_PATH => MAX_LOCAL_RESPONSE_BYTES,
+            ROUTEZ_PATH | JSZ_STREAMS_WITH_CONFIG_PATH | HEALTHZ_DETAILS_PATH => MAX_LOCAL_RESPONSE_BYTES,
             _ => MAX_PEER_RESPONSE_BYTES,
         };
         let (status, body) = self.get_bytes(&url, max_bytes).await?;

@@ -4,8 +4,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use forest_core::nats_monitor::Jsz;
-use forest_core::nats_monitor::ServerPingInfo;
+use forest_core::nats_monitor::{Jsz, Routez, ServerPingInfo};
 use serde::Serialize;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
@@ -98,7 +97,8 @@ pub async fn fetch_server_info(
     request_timeout: Duration,
 ) -> Result<ServerPingInfo, NatsServerRequestError> {
     let subject = "$SYS.REQ.SERVER.PING";
-    let request = json!({"server_name": name}).to_string();
+    // Without `exact_match`, the name `node-1` would also select `node-10`.
+    let request = json!({"server_name": name, "exact_match": true}).to_string();
     let to_error = |cause| nats.request_error(&format!("{subject} for server {name}"), cause);
     let mut reply = nats
         .request_allowing_api_error(subject, request.into(), request_timeout)
@@ -106,6 +106,17 @@ pub async fn fetch_server_info(
         .map_err(|err| to_error(err.cause))?;
     let server = reply.get_mut("server").map(Value::take).unwrap_or_default();
     serde_json::from_value(server).map_err(|err| to_error(err.to_string().into()))
+}
+
+/// Fetches the routes of the server with the id `server_id`.
+pub async fn fetch_routes(
+    nats: &NatsClient,
+    server_id: &str,
+    request_timeout: Duration,
+) -> Result<Routez, NatsServerRequestError> {
+    let subject = format!("$SYS.REQ.SERVER.{server_id}.ROUTEZ");
+    let mut reply = nats.request(&subject, "".into(), request_timeout).await?;
+    nats.parse_response(&subject, reply.get_mut("data").map(Value::take).unwrap_or_default())
 }
 
 /// Asks the meta leader to step down.

@@ -1,53 +1,51 @@
-//! The failover controller: maintains the leader lease on each node of a forest that has or had three nodes, and
+//! The failover controller: follows the leader lease on each node of a forest that has or had three nodes, and
 //! performs the actions that [`plan`](super::plan) chooses until NimsForest can replace the standby server. The
 //! engine step makes that swap, based on the [`DesiredNimsforestRole`].
+//!
+//! Lease renewal, the fence and port discovery run beside the controller's loop, so a slow action delays none of them.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::path::PathBuf;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use forest_core::cluster_record::{NodeLeaveStage, SharedClusterRecord};
-use forest_core::nats_monitor::Jsz;
-use forest_core::registry::{Clock, RegisteredNode, SystemClock};
+use forest_core::registry::{Clock, SystemClock};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
+use super::down_nodes::DownNodeDetector;
 use super::fence::{self, KILL_DELAY, nimsforest_pid, stop_nimsforest};
+use super::leader_announcement::run_leader_announcement;
+use super::lease::keeper::LeaderLeaseKeeper;
 use super::lease::stream::LeaderLeaseStreamClient;
-use super::lease::{
-    HeldNimsforestLeaderLease, LEASE_RENEWAL_INTERVAL, LeaderLease, LeaderLeaseState, LeaderLeaseTracker,
-};
+use super::lease::{LEASE_TTL, LeaderLease, LeaderLeaseState, LeaderLeaseTracker};
 use super::pending_leaders::PendingMetaLeaderTransfers;
 use super::plan::{
     FailoverInputs, FailoverWaitReason, MIN_NODES_FOR_FAILOVER, NimsforestFailoverAction,
     NimsforestStopReason, RaftGroupId, RunningEngineKind, next_failover_action,
 };
+use super::port_discovery::run_port_discovery;
+use super::shutdown::ShutdownHandover;
 use super::streams::{self, NimsforestStreamAndConsumerState, StreamChange};
-use crate::atomic_file;
 use crate::config::AgentSettings;
 use crate::engine::EngineProperties;
 use crate::nats::client::{CachedNatsClient, NatsClient};
 use crate::nats::error::NatsServerRequestError;
 use crate::nats::evacuation::StreamStatus;
 use crate::nats::monitor::{MonitoringClient, check_all_caught_up};
-use crate::nats::system::MetaGroup;
+use crate::nats::system::{self, MetaGroup};
 use crate::node::{
     DesiredNimsforestRole, DesiredRunSender, NimsforestFailoverStatus, ObservedNodeState, ProbedClusterState,
 };
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Poll interval while another node holds the lease. The lease runs out that much later if a renewal is seen late.
+const STANDBY_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Poll interval while this node prepares to start NimsForest, when the next failover action may be due immediately.
 const FAST_POLL_INTERVAL: Duration = Duration::from_millis(100);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-/// Timeout of one failover action. A slower one continues in the next iteration, so that it does not delay lease
-/// renewals.
+/// Timeout of one failover action. A slower one continues in the next iteration, with a new decision.
 const ACTION_TIMEOUT: Duration = Duration::from_secs(3);
-/// Time after which a server that is not current in the meta group is presumed down. A restart takes less.
-const NODE_DOWN_TIMEOUT: Duration = Duration::from_secs(5);
-/// Time between deleting NimsForest's consumers and a planned stop, in which it finishes the messages that it has
-/// received.
-const DRAIN_DELAY: Duration = Duration::from_secs(1);
 /// Time that NimsForest gets to close its store if it will restart on this node.
 const STORE_CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum wait for meta leadership to move off a server that is about to stop.
@@ -55,29 +53,21 @@ const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Age at which an operator's request to move NimsForest to another node expires. A waiting command repeats its
 /// request, so an older one was left by a killed command.
 const PROMOTE_REQUEST_TTL: Duration = Duration::from_secs(20);
-/// File in `runtime_dir` that persists the NimsForest leader lease that this node holds, for a later run of the agent
-/// during the same boot.
-const HELD_LEASE_FILE_NAME: &str = "lease.json";
 
 struct NimsforestFailoverController {
     settings: Arc<AgentSettings>,
     supervisor_tx: DesiredRunSender,
     role_tx: watch::Sender<NimsforestFailoverStatus>,
-    /// Sends the leader lease's expiry time to the task that stops NimsForest if the lease is not renewed.
-    lease_expiry_tx: watch::Sender<Option<Duration>>,
-    tracker: LeaderLeaseTracker,
+    keeper: Arc<LeaderLeaseKeeper>,
+    shutdown: ShutdownHandover,
     cached_client: CachedNatsClient,
     cached_system_client: CachedNatsClient,
-    last_renewal: Duration,
-    /// Nodes that are down, each with the time since when and whether the local routes to it have been closed.
-    down_nodes: BTreeMap<String, (Duration, bool)>,
+    down_nodes: DownNodeDetector,
     /// Sequence number of the last request to move NimsForest to another node, and the time at which it was first seen.
     last_promote_request: Option<(u64, Duration)>,
     /// Nodes that must become meta leader once, so that they snapshot the meta group's state. See
     /// [`LeaderLease::requested_meta_leader`].
     pending_leaders: PendingMetaLeaderTransfers,
-    /// Whether every stream had three or more replicas at the last check.
-    is_fully_replicated: bool,
     monitor: Option<MonitoringClient>,
     /// Time since which a planned stop of NimsForest has been waiting for meta leadership to move away.
     leader_transfer_since: Option<Duration>,
@@ -120,57 +110,64 @@ impl ForestMembers {
     }
 }
 
-/// Runs the failover controller, and the task that stops NimsForest when its lease expires, for the lifetime of the
-/// agent. Returns immediately unless the engine has a standby server.
+/// Runs the failover controller, lease renewal, the fence and port discovery for the lifetime of the agent. Returns
+/// immediately unless the engine has a standby server.
 #[expect(clippy::disallowed_methods, reason = "the controller is a periodic task")]
 pub async fn run_failover_controller(
     settings: Arc<AgentSettings>,
     observed: watch::Receiver<ObservedNodeState>,
     supervisor_tx: DesiredRunSender,
     role_tx: watch::Sender<NimsforestFailoverStatus>,
+    shutdown: ShutdownHandover,
 ) {
     if !EngineProperties::of(&settings).has_standby_server {
         return;
     }
-    let held = std::fs::read(settings.runtime_dir.join(HELD_LEASE_FILE_NAME)).ok();
-    let held: Option<(String, HeldNimsforestLeaderLease)> =
-        held.and_then(|bytes| serde_json::from_slice(&bytes).ok());
-    let held = held.filter(|(boot, _)| *boot == boot_id()).map(|(_, held)| held);
-    let tracker = LeaderLeaseTracker::new(settings.node.as_str(), held);
-    let monitor = MonitoringClient::new(CONNECT_TIMEOUT).ok();
-    let (lease_expiry_tx, lease_expiry_rx) = watch::channel(None);
-    let fence = fence::run_fence(lease_expiry_rx, observed.clone(), supervisor_tx.clone());
+    let keeper = Arc::new(LeaderLeaseKeeper::load(&settings));
+    let renewal = keeper.run_renewal(&settings, observed.clone());
+    let fence = fence::run_fence(keeper.subscribe(), observed.clone(), supervisor_tx.clone());
+    let port_discovery = run_port_discovery(&settings, observed.clone(), role_tx.clone());
+    let announcement = run_leader_announcement(&settings, keeper.subscribe());
+    let handover = shutdown.supervise(keeper.subscribe(), observed.clone());
     let mut controller = NimsforestFailoverController {
-        settings,
+        settings: Arc::clone(&settings),
         supervisor_tx,
         role_tx,
-        lease_expiry_tx,
-        tracker,
+        keeper: Arc::clone(&keeper),
+        shutdown: shutdown.clone(),
         cached_client: CachedNatsClient::default(),
         cached_system_client: CachedNatsClient::default(),
-        last_renewal: Duration::ZERO,
-        down_nodes: BTreeMap::new(),
+        down_nodes: DownNodeDetector::default(),
         last_promote_request: None,
         pending_leaders: PendingMetaLeaderTransfers::default(),
-        is_fully_replicated: false,
-        monitor,
+        monitor: MonitoringClient::new(CONNECT_TIMEOUT).ok(),
         leader_transfer_since: None,
         last_action: None,
     };
     let control_loop = async {
         loop {
-            controller.publish_lease_expiry();
             let current = observed.borrow().clone();
+            let previous_action = controller.last_action.clone();
             tokio::select! {
                 () = controller.reconcile(&current, &observed) => {}
                 // Abandon the iteration if the engine exits, because each remaining request would time out.
                 () = wait_for_engine_change(observed.clone(), current.engine.pid()) => {}
             }
-            let is_preparing = controller.role_tx.borrow().role == DesiredNimsforestRole::Preparing;
-            sleep(if is_preparing { FAST_POLL_INTERVAL } else { POLL_INTERVAL }).await;
+            // These actions lie between a lease's expiry and the start, and have taken effect when they return.
+            let is_next_action_due = matches!(
+                controller.last_action,
+                Some(
+                    NimsforestFailoverAction::AcquireLease
+                        | NimsforestFailoverAction::DeleteOldConsumers
+                        | NimsforestFailoverAction::ScaleDown(_)
+                )
+            );
+            if !is_next_action_due || controller.last_action == previous_action {
+                sleep(controller.poll_delay()).await;
+            }
         }
     };
-    tokio::join!(fence, control_loop);
+    tokio::join!(renewal, fence, port_discovery, announcement, handover, control_loop);
 }
 
 /// Waits until the engine's pid differs from `pid`.
@@ -179,10 +176,6 @@ async fn wait_for_engine_change(mut observed: watch::Receiver<ObservedNodeState>
         // The agent is shutting down.
         std::future::pending::<()>().await;
     }
-}
-
-fn boot_id() -> String {
-    std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default()
 }
 
 fn running_process(settings: &AgentSettings, observed: &ObservedNodeState) -> RunningEngineKind {
@@ -198,13 +191,18 @@ fn running_process(settings: &AgentSettings, observed: &ObservedNodeState) -> Ru
 }
 
 impl NimsforestFailoverController {
-    fn publish_lease_expiry(&self) {
-        self.lease_expiry_tx.send_replace(
-            self.tracker
-                .held()
-                .filter(|held| !held.failover_disabled)
-                .map(HeldNimsforestLeaderLease::expires_at),
-        );
+    /// Returns the delay before the next iteration, which ends no later than another node's lease.
+    fn poll_delay(&self) -> Duration {
+        if self.role_tx.borrow().role == DesiredNimsforestRole::Preparing || self.shutdown.is_requested() {
+            return FAST_POLL_INTERVAL;
+        }
+        let (tracker, now) = (self.keeper.tracker(), SystemClock.boottime());
+        match tracker.state(now, false) {
+            LeaderLeaseState::HeldByOther(_) => {
+                STANDBY_POLL_INTERVAL.min(LEASE_TTL.saturating_sub(tracker.lease_age(now)))
+            }
+            _ => POLL_INTERVAL,
+        }
     }
 
     async fn reconcile(&mut self, observed: &ObservedNodeState, latest: &watch::Receiver<ObservedNodeState>) {
@@ -214,44 +212,47 @@ impl NimsforestFailoverController {
         let record = observed.share.cluster_record();
         let local_node = self.settings.node.to_string();
         let nodes = ForestMembers::new(&self.settings, observed.share.peers().node_ids(), record);
-        let lease_exists = self.tracker.held().is_some() || self.tracker.last_lease().is_some();
+        let tracker = self.keeper.tracker();
+        let lease_exists = tracker.held().is_some() || tracker.last_lease().is_some();
         if nodes.remaining.len() < 2 && nodes.founder_runs_by_default && !lease_exists {
             return self.publish_role(DesiredNimsforestRole::Founder);
         }
         let Some(record) = record else { return };
-        let Ok(nats) =
-            self.cached_client.get_or_connect(self.settings.listen.client, None, CONNECT_TIMEOUT).await
-        else {
-            return self.decide_role(observed, &nodes, None, None);
+        self.keeper.set_failover_disabled(nodes.failover_disabled);
+        self.down_nodes.update(&self.settings, observed, &tracker, self.shutdown.is_requested()).await;
+        let nats = match observed.nimsforest.client_address(&self.settings, &observed.engine) {
+            Some(address) => self.cached_client.get_or_connect(address, None, CONNECT_TIMEOUT).await.ok(),
+            None => None,
+        };
+        let Some(nats) = nats else {
+            return self.decide_role(observed, &self.keeper.tracker(), &nodes, None, None);
         };
         let lease_stream = LeaderLeaseStreamClient::new(nats.clone());
-        self.renew_lease(&lease_stream, nodes.failover_disabled).await;
-        if let Ok(stored) = lease_stream.read_lease().await {
-            self.tracker.record_read(stored, SystemClock.boottime());
-        }
-        let lease_state = self.tracker.state(SystemClock.boottime(), false);
+        self.keeper.read(&lease_stream).await;
+        let tracker = self.keeper.tracker();
+        self.down_nodes.note_release(&local_node, &tracker);
+        let nimsforest_running = nimsforest_pid(observed).is_some();
+        let lease_state = tracker.state(SystemClock.boottime(), nimsforest_running);
         if nodes.founder_runs_by_default
-            && self.tracker.last_lease().is_none()
-            && lease_state == LeaderLeaseState::Available
+            && tracker.last_lease().is_none()
+            && tracker.state(SystemClock.boottime(), false) == LeaderLeaseState::Available
         {
             return self.publish_role(DesiredNimsforestRole::Founder);
         }
-        let nimsforest_running = nimsforest_pid(observed).is_some();
-        let holds_lease =
-            self.tracker.state(SystemClock.boottime(), nimsforest_running) == LeaderLeaseState::Held;
-        let contents = match holds_lease {
+        let holds_lease = lease_state == LeaderLeaseState::Held;
+        let is_holder_down = match &lease_state {
+            LeaderLeaseState::HeldByOther(holder) => self.down_nodes.names().contains(holder),
+            _ => false,
+        };
+        let contents = match holds_lease || is_holder_down {
             true => timeout(ACTION_TIMEOUT, streams::fetch_state(&nats, &streams::HOLDER_MANAGED_STREAMS))
                 .await
                 .ok()
                 .and_then(Result::ok),
             false => None,
         };
-        let is_fully_replicated = |contents: &NimsforestStreamAndConsumerState| {
-            contents.streams.iter().all(|stream| stream.replicas >= MIN_NODES_FOR_FAILOVER)
-        };
-        self.is_fully_replicated = contents.as_ref().is_some_and(is_fully_replicated);
         // The first lease goes to the founder, which may already be running NimsForest.
-        let no_lease_yet = self.tracker.last_lease().is_none() && self.tracker.held().is_none();
+        let no_lease_yet = tracker.last_lease().is_none() && tracker.held().is_none();
         let first_holder = no_lease_yet.then(|| record.founder.clone());
         let promote_target = match first_holder {
             Some(founder) => Some(founder),
@@ -260,35 +261,53 @@ impl NimsforestFailoverController {
         if promote_target.as_deref() == Some(&local_node)
             && holds_lease
             && nimsforest_running
-            && self.tracker.last_lease().is_some()
+            && tracker.last_lease().is_some()
         {
             // The promote request is fulfilled, so withdraw it.
             let _ = lease_stream.publish_promote_request("").await;
         }
-        self.close_routes_to_dead_holders(observed).await;
         match &contents {
-            Some(contents) => self.publish_under_replicated(&nodes.remaining, contents),
             // Only the lease holder reports under-replicated streams.
-            None if !holds_lease => {
+            _ if !holds_lease => {
                 self.publish_under_replicated(&nodes.remaining, &NimsforestStreamAndConsumerState::default());
             }
+            Some(contents) => self.publish_under_replicated(&nodes.remaining, contents),
             None => {}
         }
-        // Refresh the observed state, because the requests above may have been slow.
+        // Refresh the observed state and the lease, because the requests above may have been slow.
         let mut observed = latest.borrow().clone();
-        self.refresh_meta_leader(&mut observed).await;
+        self.refresh_meta_group(&mut observed, &tracker).await;
         let observed = &observed;
-        self.decide_role(observed, &nodes, contents.as_ref(), promote_target.as_deref());
-        if let Some(action) = self.last_action.clone()
-            && let Ok(Err(err)) = timeout(
-                ACTION_TIMEOUT,
-                self.apply_action(observed, &nats, &lease_stream, &action, nodes.failover_disabled),
-            )
-            .await
-        {
+        let tracker = self.keeper.tracker();
+        self.decide_role(observed, &tracker, &nodes, contents.as_ref(), promote_target.as_deref());
+        self.request_meta_leader(contents.as_ref());
+        let Some(action) = self.last_action.clone() else { return };
+        let result = match &action {
+            NimsforestFailoverAction::AcquireLease => {
+                timeout(ACTION_TIMEOUT, self.keeper.acquire(&lease_stream, &tracker, nodes.failover_disabled))
+                    .await
+            }
+            NimsforestFailoverAction::ReleaseLease(successor) => {
+                let is_shutting_down = self.shutdown.is_requested();
+                timeout(ACTION_TIMEOUT, self.keeper.release(&lease_stream, successor, is_shutting_down)).await
+            }
+            _ => timeout(ACTION_TIMEOUT, self.apply_action(observed, &nats, &action)).await,
+        };
+        if let Ok(Err(err)) = result {
             tracing::info!(?action, %err, "failover action failed; retrying");
         }
-        self.persist_held_lease();
+    }
+
+    /// Names in the lease the node that should become meta leader next. None is named while a start is being prepared,
+    /// when this server must not lead anything.
+    fn request_meta_leader(&self, contents: Option<&NimsforestStreamAndConsumerState>) {
+        let is_fully_replicated = contents.is_some_and(|contents| {
+            contents.streams.iter().all(|stream| stream.replicas >= MIN_NODES_FOR_FAILOVER)
+        });
+        let is_idle = is_fully_replicated && self.last_action == Some(NimsforestFailoverAction::Idle);
+        self.keeper.set_requested_meta_leader(
+            self.pending_leaders.next_leader().filter(|_| is_idle).unwrap_or_default(),
+        );
     }
 
     /// Returns the node named in an unexpired request to move NimsForest to another node. The lease holder withdraws an
@@ -316,21 +335,46 @@ impl NimsforestFailoverController {
         None
     }
 
-    /// Refreshes the meta leader in `observed` if the next failover decision depends on it. The observed value may be a
-    /// poll interval old.
-    async fn refresh_meta_leader(&self, observed: &mut ObservedNodeState) {
-        let (Some(group), Some(monitor)) = (&observed.cluster.view.meta_group, &self.monitor) else { return };
-        let lease = self.tracker.last_lease().map(|stored| &stored.lease);
-        let depends_on_leader =
-            |lease: &LeaderLease| lease.holder == group.leader || !lease.requested_meta_leader.is_empty();
-        if (lease.is_some_and(depends_on_leader) || !self.pending_leaders.is_empty())
-            && let Ok(Jsz { meta_cluster: Some(meta), .. }) = monitor.jsz(self.settings.listen.monitor).await
-            && !meta.leader.is_empty()
-        {
-            let meta_group = Some(MetaGroup { leader: meta.leader, ..group.clone() });
+    /// Refreshes the meta group in `observed` if the next failover decision depends on it. The observed value may be a
+    /// poll interval old, and older while the probes wait for a node that is down.
+    async fn refresh_meta_group(&mut self, observed: &mut ObservedNodeState, tracker: &LeaderLeaseTracker) {
+        let is_standby = running_process(&self.settings, observed) == RunningEngineKind::Standby;
+        let meta_group = if is_standby && !self.down_nodes.names().is_empty() {
+            self.fetch_meta_group(observed).await
+        } else {
+            self.fetch_meta_leader(observed, tracker).await
+        };
+        if meta_group.is_some() {
             observed.cluster.view =
                 Arc::new(ProbedClusterState { meta_group, ..(*observed.cluster.view).clone() });
         }
+    }
+
+    /// Fetches the meta group from its leader, through the standby server.
+    async fn fetch_meta_group(&mut self, observed: &ObservedNodeState) -> Option<MetaGroup> {
+        let user = observed.share.cluster_record()?.active_credentials().sys;
+        let address = self.settings.listen.client;
+        let sys =
+            self.cached_system_client.get_or_connect(address, Some(user), CONNECT_TIMEOUT).await.ok()?;
+        let group = system::fetch_meta_group(&sys, CONNECT_TIMEOUT).await.ok()??;
+        Some(group.resolve_names(&observed.share.known_server_names()))
+    }
+
+    /// Returns the observed meta group with the leader that the local server reports now, if the leader matters.
+    async fn fetch_meta_leader(
+        &self,
+        observed: &ObservedNodeState,
+        tracker: &LeaderLeaseTracker,
+    ) -> Option<MetaGroup> {
+        let group = observed.cluster.view.meta_group.as_ref()?;
+        let lease = tracker.last_lease().map(|stored| &stored.lease);
+        let depends_on_leader =
+            |lease: &LeaderLease| lease.holder == group.leader || !lease.requested_meta_leader.is_empty();
+        if !lease.is_some_and(depends_on_leader) && self.pending_leaders.is_empty() {
+            return None;
+        }
+        let meta = self.monitor.as_ref()?.jsz(self.settings.listen.monitor).await.ok()?.meta_cluster?;
+        (!meta.leader.is_empty()).then(|| MetaGroup { leader: meta.leader, ..group.clone() })
     }
 
     /// Decides the next failover action and signals to the reconciler whether to run NimsForest or the standby server. Also
@@ -338,18 +382,19 @@ impl NimsforestFailoverController {
     fn decide_role(
         &mut self,
         observed: &ObservedNodeState,
+        tracker: &LeaderLeaseTracker,
         nodes: &ForestMembers,
         contents: Option<&NimsforestStreamAndConsumerState>,
         promote_target: Option<&str>,
     ) {
         let process = running_process(&self.settings, observed);
         let nimsforest_running = process == RunningEngineKind::Nimsforest;
-        let lease_state = self.tracker.state(SystemClock.boottime(), nimsforest_running);
+        let lease_state = tracker.state(SystemClock.boottime(), nimsforest_running);
         if let Some(group) = &observed.cluster.view.meta_group {
             self.pending_leaders.observe(group, &nodes.remaining);
         }
-        let lease = self.tracker.last_lease().map(|stored| &stored.lease);
-        if lease_state == LeaderLeaseState::Unknown && lease.is_none() && self.tracker.held().is_none() {
+        let lease = tracker.last_lease().map(|stored| &stored.lease);
+        if lease_state == LeaderLeaseState::Unknown && lease.is_none() && tracker.held().is_none() {
             // It is not known yet whether a lease exists.
             self.last_action = None;
             if process != RunningEngineKind::Nimsforest {
@@ -364,17 +409,22 @@ impl NimsforestFailoverController {
             process,
             lease_state: &lease_state,
             lease,
+            lease_age: tracker.lease_age(SystemClock.boottime()),
             promote_target,
             group: observed.cluster.view.meta_group.as_ref(),
+            down_nodes: &self.down_nodes.names(),
             contents,
             failed_starts: observed.nimsforest.runs.failures,
             previous_holder_disconnected: lease
-                .and_then(|lease| self.down_nodes.get(&lease.previous_holder))
-                .is_some_and(|(_, routes_closed)| *routes_closed),
+                .is_some_and(|lease| self.down_nodes.are_routes_closed(&lease.previous_holder)),
             awaits_leader_transfer: self
                 .leader_transfer_since
                 .is_none_or(|since| SystemClock.boottime().saturating_sub(since) < LEADER_TRANSFER_TIMEOUT),
+            is_shutting_down: self.shutdown.is_requested(),
         });
+        if action == NimsforestFailoverAction::FinishShutdown {
+            self.shutdown.finish();
+        }
         self.leader_transfer_since = match action {
             NimsforestFailoverAction::Wait(FailoverWaitReason::MetaLeaderTransfer) => {
                 self.leader_transfer_since.or(Some(SystemClock.boottime()))
@@ -404,7 +454,9 @@ impl NimsforestFailoverController {
             // Keep the role while one process replaces the other.
             (_, RunningEngineKind::Nothing) if lease_state == LeaderLeaseState::Held => previous_role,
             (
-                NimsforestFailoverAction::AcquireLease | NimsforestFailoverAction::Wait(_),
+                NimsforestFailoverAction::AcquireLease
+                | NimsforestFailoverAction::Wait(_)
+                | NimsforestFailoverAction::FinishShutdown,
                 RunningEngineKind::Nimsforest,
             ) => previous_role,
             (_, RunningEngineKind::Standby) if lease_state == LeaderLeaseState::Held => {
@@ -412,6 +464,8 @@ impl NimsforestFailoverController {
             }
             _ => DesiredNimsforestRole::Standby,
         };
+        let is_operational = observed.nimsforest.runs.startup().is_some_and(|startup| startup.operational);
+        self.keeper.set_starting(matches!(role, DesiredNimsforestRole::Active(_)) && !is_operational);
         self.publish_role(role);
         if self.last_action.as_ref() != Some(&action) {
             tracing::info!(?action, ?role, "next NimsForest failover action");
@@ -446,14 +500,11 @@ impl NimsforestFailoverController {
         });
     }
 
-    #[expect(clippy::disallowed_methods, reason = "the delay lets NimsForest finish its messages")]
     async fn apply_action(
         &mut self,
         observed: &ObservedNodeState,
         nats: &NatsClient,
-        lease_stream: &LeaderLeaseStreamClient,
         action: &NimsforestFailoverAction,
-        failover_disabled: bool,
     ) -> Result<(), NatsServerRequestError> {
         if let Some((stream, change)) = action.stream_change() {
             if matches!(change, StreamChange::ScaleUp(_)) {
@@ -472,36 +523,19 @@ impl NimsforestFailoverController {
             return streams::apply_change(nats, stream, change).await;
         }
         match action {
-            NimsforestFailoverAction::AcquireLease => {
-                if self.tracker.last_lease().is_none() {
-                    lease_stream
-                        .ensure_exists(if failover_disabled { 1 } else { MIN_NODES_FOR_FAILOVER })
-                        .await?;
-                }
-                let lease_write = self.tracker.prepare_acquire(failover_disabled);
-                self.write_lease(lease_stream, lease_write).await
-            }
-            NimsforestFailoverAction::ReleaseLease(successor) => {
-                match self.tracker.prepare_release(successor) {
-                    Some(lease_write) => self.write_lease(lease_stream, lease_write).await,
-                    None => Ok(()),
-                }
-            }
             NimsforestFailoverAction::Stop(
                 NimsforestStopReason::Switchover(_) | NimsforestStopReason::ReplicaRemoval,
             ) => {
                 if let Some(pid) = nimsforest_pid(observed) {
-                    // Stop NimsForest whatever the result, because without its consumers it would keep running but read
-                    // nothing.
-                    let _ = timeout(DRAIN_DELAY, streams::delete_observers(nats)).await;
-                    sleep(DRAIN_DELAY).await;
                     // No other node is waiting for the lease, so the server gets more time to flush its state.
                     let restarts_here =
                         *action == NimsforestFailoverAction::Stop(NimsforestStopReason::ReplicaRemoval);
-                    stop_nimsforest(
+                    let kill_delay = if restarts_here { STORE_CLOSE_TIMEOUT } else { KILL_DELAY };
+                    fence::stop_nimsforest_when_idle(
                         &self.supervisor_tx,
+                        &observed.nimsforest.relay,
                         pid,
-                        if restarts_here { STORE_CLOSE_TIMEOUT } else { KILL_DELAY },
+                        kill_delay,
                     );
                 }
                 Ok(())
@@ -526,115 +560,5 @@ impl NimsforestFailoverController {
             }
             _ => Ok(()),
         }
-    }
-
-    async fn renew_lease(&mut self, lease_stream: &LeaderLeaseStreamClient, failover_disabled: bool) {
-        let now = SystemClock.boottime();
-        // Do not request a leader change while preparing a start, when this server must not lead anything.
-        let is_idle = self.is_fully_replicated && self.last_action == Some(NimsforestFailoverAction::Idle);
-        let requested_meta_leader =
-            self.pending_leaders.next_leader().filter(|_| is_idle).unwrap_or_default().to_owned();
-        if self
-            .tracker
-            .last_lease()
-            .is_some_and(|stored| stored.lease.requested_meta_leader != requested_meta_leader)
-        {
-            self.last_renewal = Duration::ZERO;
-        }
-        if self.tracker.state(now, true) == LeaderLeaseState::Held
-            && now.saturating_sub(self.last_renewal) >= LEASE_RENEWAL_INTERVAL
-            && let Some((lease, expected_sequence)) = self.tracker.prepare_renewal(failover_disabled, now)
-        {
-            // A failed renewal is retried in the next iteration.
-            let _ = self
-                .write_lease(
-                    lease_stream,
-                    (LeaderLease { requested_meta_leader, ..lease }, expected_sequence),
-                )
-                .await;
-        }
-    }
-
-    async fn write_lease(
-        &mut self,
-        lease_stream: &LeaderLeaseStreamClient,
-        (lease, expected_sequence): (LeaderLease, u64),
-    ) -> Result<(), NatsServerRequestError> {
-        let sent_at = SystemClock.boottime();
-        let sequence = lease_stream.write_lease(&lease, expected_sequence).await?;
-        self.tracker.record_write(&lease, sequence, sent_at);
-        self.last_renewal = sent_at;
-        self.publish_lease_expiry();
-        Ok(())
-    }
-
-    /// Closes leftover routes to the current or previous holder of NimsForest's leader lease if that node is down. They
-    /// would keep it from reconnecting, and would keep its consumer bound for more than a minute.
-    async fn close_routes_to_dead_holders(&mut self, observed: &ObservedNodeState) {
-        let (Some(stored), Some(group)) = (self.tracker.last_lease(), &observed.cluster.view.meta_group)
-        else {
-            return;
-        };
-        let lease = &stored.lease;
-        let is_recent_holder = |node: &&RegisteredNode| {
-            [&lease.holder, &lease.previous_holder].iter().any(|name| **name == node.id.as_str())
-        };
-        for node in observed.share.peers().peers.iter().filter(is_recent_holder) {
-            if group.has_current_member(node.id.as_str()) {
-                self.down_nodes.remove(node.id.as_str());
-                continue;
-            }
-            let now = SystemClock.boottime();
-            let (since, routes_closed) = self.down_nodes.entry(node.id.to_string()).or_insert((now, false));
-            if !*routes_closed && now.saturating_sub(*since) >= NODE_DOWN_TIMEOUT {
-                *routes_closed = true;
-                close_routes(node, self.settings.listen.cluster.port()).await;
-            }
-        }
-    }
-
-    fn persist_held_lease(&self) {
-        let path: PathBuf = self.settings.runtime_dir.join(HELD_LEASE_FILE_NAME);
-        let Some(held) = self.tracker.held() else {
-            let _ = std::fs::remove_file(&path);
-            return;
-        };
-        let result = serde_json::to_vec(&(boot_id(), held))
-            .map_err(anyhow::Error::from)
-            .and_then(|text| Ok(atomic_file::write_atomic(&path, &text, 0o600)?));
-        if let Err(err) = result {
-            tracing::warn!(path = %path.display(), %err, "failed to persist the leader lease");
-        }
-    }
-}
-
-/// Closes the route connections between this host and the node `node` with `ss -K`. `local_port` is the local cluster
-/// port.
-async fn close_routes(node: &RegisteredNode, local_port: u16) {
-    // Without brackets, `ss` takes the end of an IPv6 address for a port.
-    let ip = node.address.ip();
-    let remote_port = format!(":{}", node.ports.cluster);
-    let remote_ip = if ip.is_ipv6() { format!("[{ip}]") } else { ip.to_string() };
-    let local_port = format!(":{local_port}");
-    let args = [
-        "-K",
-        "dst",
-        &remote_ip,
-        "and",
-        "(",
-        "dport",
-        "=",
-        &remote_port,
-        "or",
-        "sport",
-        "=",
-        &local_port,
-        ")",
-    ];
-    let output = tokio::process::Command::new("ss").args(args).kill_on_drop(true).output();
-    match timeout(ACTION_TIMEOUT, output).await {
-        Ok(Ok(_)) => tracing::info!(node = %node.id, "closed stale routes to unreachable node"),
-        Ok(Err(err)) => tracing::warn!(node = %node.id, %err, "failed to run ss to close stale routes"),
-        Err(_) => tracing::warn!(node = %node.id, "timed out closing stale routes"),
     }
 }

@@ -8,7 +8,8 @@ use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-use crate::node::{ChildProcessName, DesiredRunSender, ObservedNodeState};
+use super::lease::LeaderLeaseTracker;
+use crate::node::{ChildProcessName, DesiredRunSender, HeldMessageRelayHandle, ObservedNodeState};
 use crate::supervisor::ChildProcessControlRequest;
 
 /// Interval for checking whether NimsForest's leader lease has expired, far shorter than the lease's safety margin. The
@@ -17,17 +18,17 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Delay between SIGTERM and SIGKILL when NimsForest has lost its leader lease, shorter than the lease's safety margin.
 pub(super) const KILL_DELAY: Duration = Duration::from_secs(2);
 
-/// Stops NimsForest whenever its leader lease expires. Runs indefinitely. `lease_expiry` carries the time since boot at
-/// which NimsForest must stop, if there is one.
+/// Stops NimsForest whenever its leader lease expires. Runs indefinitely.
 #[expect(clippy::disallowed_methods, reason = "the fence is a periodic task")]
 pub(super) async fn run_fence(
-    lease_expiry: watch::Receiver<Option<Duration>>,
+    tracker: watch::Receiver<LeaderLeaseTracker>,
     observed: watch::Receiver<ObservedNodeState>,
     supervisor_tx: DesiredRunSender,
 ) {
     let mut stopped_pid = None;
     loop {
-        let is_expired = lease_expiry.borrow().is_some_and(|expiry| SystemClock.boottime() >= expiry);
+        let is_expired =
+            tracker.borrow().fence_deadline().is_some_and(|expiry| SystemClock.boottime() >= expiry);
         let pid = nimsforest_pid(&observed.borrow()).filter(|pid| is_expired && stopped_pid != Some(*pid));
         if let Some(pid) = pid {
             tracing::warn!(pid, "leader lease was not renewed in time; stopping NimsForest");
@@ -58,5 +59,25 @@ pub(super) fn stop_nimsforest(supervisor_tx: &DesiredRunSender, pid: u32, kill_d
             // An error means that the process has already exited.
             let _ = pidfd_send_signal(&process, Signal::KILL);
         }
+    });
+}
+
+/// Stops the NimsForest process `pid` like [`stop_nimsforest`] once it has finished its work. Returns immediately, and
+/// does nothing if such a stop is under way.
+pub(super) fn stop_nimsforest_when_idle(
+    supervisor_tx: &DesiredRunSender,
+    relay: &HeldMessageRelayHandle,
+    pid: u32,
+    kill_delay: Duration,
+) {
+    if !relay.request_drain(pid) {
+        return;
+    }
+    let supervisor_tx = supervisor_tx.clone();
+    let relay = relay.clone();
+    // The stop follows even if its cause has passed, because a drained NimsForest receives no more messages.
+    tokio::spawn(async move {
+        relay.drain(pid).await;
+        stop_nimsforest(&supervisor_tx, pid, kill_delay);
     });
 }

@@ -11,12 +11,13 @@
 //! NimsForest five seconds before another node may start it. That margin is needed because NimsForest itself is unaware
 //! of the lease.
 //!
-//! [`LeaderLeaseTracker`] does no I/O. [`stream`] reads and writes the stream.
+//! [`LeaderLeaseTracker`] does no I/O. [`stream`] reads and writes the stream, and `keeper` renews the lease.
 
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+pub(super) mod keeper;
 pub mod stream;
 
 /// Duration of NimsForest's leader lease: the time without a renewal after which another node may acquire the lease.
@@ -42,6 +43,13 @@ pub struct LeaderLease {
     /// The node that should acquire NimsForest's leader lease after its release.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub successor: String,
+    /// Whether the holder is replacing its standby server with NimsForest, which is not operational yet.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_starting: bool,
+    /// Whether the lease was released because the previous holder is shutting down. The successor must not rely on that
+    /// node's server, although it still responds.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub released_for_shutdown: bool,
     /// Disables NimsForest failover: the leader lease does not expire while the holder is a node of the forest. It is
     /// set with fewer than three nodes, because they cannot distinguish a dead holder from a network partition.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
@@ -121,6 +129,25 @@ impl LeaderLeaseTracker {
     #[must_use]
     pub fn last_lease(&self) -> Option<&StoredLeaderLease> {
         self.last_read.as_ref()?.0.as_ref()
+    }
+
+    /// Returns for how long the stored lease has been unchanged at `now`, or zero if it has never been read.
+    #[must_use]
+    pub fn lease_age(&self, now: Duration) -> Duration {
+        self.last_read.as_ref().map_or(Duration::ZERO, |(_, since, _)| now.saturating_sub(*since))
+    }
+
+    /// Returns the time since boot at which this node must stop NimsForest. Returns `None` if it holds no lease or one
+    /// that does not expire.
+    #[must_use]
+    pub fn fence_deadline(&self) -> Option<Duration> {
+        self.held().filter(|held| !held.failover_disabled).map(HeldNimsforestLeaderLease::expires_at)
+    }
+
+    /// Returns whether this node holds a valid lease that it must renew at `now`.
+    #[must_use]
+    pub fn is_renewal_due(&self, now: Duration) -> bool {
+        self.held().is_some_and(|held| held.is_valid_at(now) && now >= held.sent_at + LEASE_RENEWAL_INTERVAL)
     }
 
     /// Records the leader lease that was read at `now`, or `None` if none has been written. The value may be stale,
@@ -227,9 +254,12 @@ impl LeaderLeaseTracker {
 
     /// Returns the leader lease to write in order to release it to the given successor, and the expected last sequence
     /// number. NimsForest must already have stopped.
+    ///
+    /// This node no longer holds the lease from now on, because the write may take effect without being acknowledged.
+    /// If it does not take effect, the node can acquire its own lease again.
     #[must_use]
-    pub fn prepare_release(&self, successor: &str) -> Option<(LeaderLease, u64)> {
-        let held = self.held.as_ref()?;
+    pub fn prepare_release(&mut self, successor: &str) -> Option<(LeaderLease, u64)> {
+        let held = self.held.take()?;
         let term = held.term;
         let previous_holder = self.local_node.clone();
         let successor = successor.to_owned();

@@ -9,12 +9,20 @@
 //! Every node runs a standby server on its store. On the node that holds the leader lease ([`lease`]), NimsForest
 //! replaces that server once [`plan`] allows it. By then the consumers of previous runs are deleted, nothing is
 //! bound to `decomposer`, and the standby server has transferred its leaderships ([`streams`]). Whenever NimsForest
-//! exits, the standby server returns and the cycle repeats.
+//! exits, the standby server returns and the cycle repeats. Messages wait in the [`holding`] stream until NimsForest
+//! can process them.
 
 pub mod controller;
+mod down_nodes;
 mod fence;
+pub mod holding;
+mod leader_announcement;
 pub mod lease;
 mod pending_leaders;
 pub mod plan;
+mod port_discovery;
 pub(crate) mod proxy;
+pub(crate) mod shutdown;
+mod stale_routes;
 pub mod streams;
+pub(crate) mod webhooks;

@@ -6,25 +6,32 @@
 //!      └── release the lease ◄──────────┴──── NimsForest exited or must stop ◄─────┘
 //! ```
 //!
+//! While the lease of a dead holder runs out, one standby node already transfers its leaderships, so that it can start
+//! NimsForest as soon as it has the lease. A holder whose agent shuts down releases the lease to that same node.
+//!
 //! The rules prevent the conditions under which NimsForest crashes or loses messages:
 //!
 //! - It never starts while another instance runs, or on a node that is not a current member of the meta group.
 //! - It starts only after its old consumers have been deleted and the standby server has transferred its leaderships.
+//! - Only the lease holder deletes consumers or changes replicas.
 //! - `RIVER` never loses a replica while it is being read.
 //! - `decomposer` is never deleted, and no server is peer-removed.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use crate::nats::evacuation::StreamStatus;
 use crate::nats::system::MetaGroup;
 use crate::nimsforest::lease::stream::LEASE_STREAM;
-use crate::nimsforest::lease::{LeaderLease, LeaderLeaseState};
+use crate::nimsforest::lease::{LEASE_TTL, LeaderLease, LeaderLeaseState};
 use crate::nimsforest::streams::{NIMSFOREST_STREAMS, NimsforestStreamAndConsumerState, RIVER, StreamChange};
 
 /// Minimum number of nodes for automatic failover.
 pub const MIN_NODES_FOR_FAILOVER: usize = 3;
 /// Number of failed starts of NimsForest after which another node takes over.
 pub const MAX_FAILED_STARTS: u32 = 6;
+/// Time after a lease's expiry during which only the preferred successor, which has prepared for it, acquires it.
+const SUCCESSOR_GRACE_PERIOD: Duration = Duration::from_secs(2);
 
 /// Which process serves the node's JetStream store: NimsForest, the standby nats-server, or none.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -52,11 +59,17 @@ pub struct FailoverInputs<'a> {
     pub lease_state: &'a LeaderLeaseState,
     /// NimsForest's leader lease as it was last read.
     pub lease: Option<&'a LeaderLease>,
+    /// Time for which the lease has been unchanged.
+    pub lease_age: Duration,
     /// The node to which the operator has asked to move NimsForest.
     pub promote_target: Option<&'a str>,
     /// The meta group, as reported by its leader.
     pub group: Option<&'a MetaGroup>,
-    /// NimsForest's streams and consumers, and the leader lease stream. Only the lease holder queries them.
+    /// Nodes that this agent has found to be down or shutting down. They do not count as current, whatever `group` says,
+    /// because the meta leader reports a silent server as current for more than ten seconds.
+    pub down_nodes: &'a BTreeSet<String>,
+    /// NimsForest's streams and consumers, and the leader lease stream. Other nodes than the lease holder query them
+    /// only while the holder is down.
     pub contents: Option<&'a NimsforestStreamAndConsumerState>,
     /// Number of consecutive failed runs of NimsForest on this node.
     pub failed_starts: u32,
@@ -64,6 +77,8 @@ pub struct FailoverInputs<'a> {
     pub previous_holder_disconnected: bool,
     /// Whether a planned stop of NimsForest should still wait for meta leadership to move away.
     pub awaits_leader_transfer: bool,
+    /// Whether this node's agent has been asked to stop.
+    pub is_shutting_down: bool,
 }
 
 /// The next NimsForest failover action on this node.
@@ -96,6 +111,8 @@ pub enum NimsforestFailoverAction {
     PeerRemove(String, String),
     /// Replace the standby nats-server on this node with NimsForest.
     Start,
+    /// Let the agent finish its shutdown, because there is no lease that it can hand over.
+    FinishShutdown,
 }
 
 /// A Raft group whose leadership can be transferred.
@@ -155,7 +172,20 @@ pub enum NimsforestStopReason {
 /// Returns the next NimsForest failover action for this node.
 #[must_use]
 pub fn next_failover_action(inputs: &FailoverInputs<'_>) -> NimsforestFailoverAction {
-    let action = plan_for_lease_state(inputs);
+    let mut group = inputs.group.cloned();
+    for member in group.iter_mut().flat_map(|group| &mut group.members) {
+        member.current &= !inputs.down_nodes.contains(&member.name);
+    }
+    let inputs = &FailoverInputs { group: group.as_ref(), ..*inputs };
+    let action = match plan_for_lease_state(inputs) {
+        stop @ NimsforestFailoverAction::Stop(
+            NimsforestStopReason::LeaseExpired
+            | NimsforestStopReason::LeaseNotHeld
+            | NimsforestStopReason::LeaseHeldByOther(_),
+        ) => stop,
+        _ if inputs.is_shutting_down => plan_shutdown(inputs),
+        action => action,
+    };
     let is_leader = inputs.group.is_some_and(|group| group.leader == inputs.local_node)
         && current_peers(inputs).next().is_some();
     match action {
@@ -168,10 +198,48 @@ pub fn next_failover_action(inputs: &FailoverInputs<'_>) -> NimsforestFailoverAc
     }
 }
 
+/// Returns the action of a node whose agent is shutting down. The holder switches over if the other nodes have a quorum
+/// without it. It releases the lease through its standby server, which runs only after NimsForest has exited.
+fn plan_shutdown(inputs: &FailoverInputs<'_>) -> NimsforestFailoverAction {
+    let is_held = *inputs.lease_state == LeaderLeaseState::Held;
+    // The lease still names this node after a release that failed.
+    let is_own = *inputs.lease_state == LeaderLeaseState::Available
+        && inputs.lease.is_some_and(|lease| lease.holder == inputs.local_node);
+    let is_quorum = |count: usize| count * 2 > inputs.nodes.len();
+    let is_live_peer = |node: &&String| *node != inputs.local_node && !inputs.down_nodes.contains(*node);
+    if !(is_held || is_own) || !is_quorum(inputs.nodes.iter().filter(is_live_peer).count()) {
+        return NimsforestFailoverAction::FinishShutdown;
+    }
+    let successor = preferred_successor(inputs, inputs.local_node)
+        .filter(|_| is_quorum(current_peers(inputs).count()))
+        .cloned();
+    match (inputs.process, successor) {
+        (RunningEngineKind::Nimsforest, Some(successor)) if is_held => {
+            NimsforestFailoverAction::Stop(NimsforestStopReason::Switchover(successor))
+        }
+        (RunningEngineKind::Nimsforest, _) => NimsforestFailoverAction::FinishShutdown,
+        (RunningEngineKind::Nothing, _) => {
+            NimsforestFailoverAction::Wait(FailoverWaitReason::StandbyStarting)
+        }
+        (RunningEngineKind::Standby, None) => NimsforestFailoverAction::Wait(FailoverWaitReason::MetaGroup),
+        (RunningEngineKind::Standby, Some(successor)) if is_held => {
+            NimsforestFailoverAction::ReleaseLease(successor)
+        }
+        (RunningEngineKind::Standby, Some(_)) => NimsforestFailoverAction::AcquireLease,
+    }
+}
+
+/// Returns the node that should succeed `holder`. It is the last current node, because the first standby node usually
+/// leads the meta group and would have to transfer that leadership.
+fn preferred_successor<'a>(inputs: &FailoverInputs<'a>, holder: &str) -> Option<&'a String> {
+    let group = inputs.group?;
+    inputs.nodes.iter().rfind(|node| *node != holder && group.has_current_member(node))
+}
+
 fn plan_for_lease_state(inputs: &FailoverInputs<'_>) -> NimsforestFailoverAction {
     let nimsforest_running = inputs.process == RunningEngineKind::Nimsforest;
     match inputs.lease_state {
-        LeaderLeaseState::Held => plan_as_holder(inputs, nimsforest_running),
+        LeaderLeaseState::Held => plan_as_holder(inputs),
         LeaderLeaseState::Expired => NimsforestFailoverAction::Stop(NimsforestStopReason::LeaseExpired),
         // With fewer than three nodes there is no failover, so no second instance can start.
         LeaderLeaseState::Unknown if nimsforest_running && inputs.nodes.len() >= MIN_NODES_FOR_FAILOVER => {
@@ -182,6 +250,9 @@ fn plan_for_lease_state(inputs: &FailoverInputs<'_>) -> NimsforestFailoverAction
             if nimsforest_running =>
         {
             NimsforestFailoverAction::Stop(NimsforestStopReason::LeaseHeldByOther(node.clone()))
+        }
+        LeaderLeaseState::HeldByOther(node) if inputs.down_nodes.contains(node) => {
+            plan_succession(inputs, node)
         }
         LeaderLeaseState::HeldByOther(node) => plan_standby(inputs, node),
         // A leaving holder releases the lease itself. A dead one stops counting as leaving once the operator declares
@@ -211,6 +282,17 @@ fn plan_for_lease_state(inputs: &FailoverInputs<'_>) -> NimsforestFailoverAction
         LeaderLeaseState::Available | LeaderLeaseState::HolderUnresponsive(_) => check_may_acquire(inputs)
             .map_or_else(NimsforestFailoverAction::Wait, |()| NimsforestFailoverAction::AcquireLease),
     }
+}
+
+/// Returns the action of a standby node while the lease of `holder`, which is down, runs out. The preferred successor
+/// transfers its leaderships. That is harmless even if NimsForest still runs on the holder.
+fn plan_succession(inputs: &FailoverInputs<'_>, holder: &str) -> NimsforestFailoverAction {
+    let is_successor = inputs.process == RunningEngineKind::Standby
+        && preferred_successor(inputs, holder).is_some_and(|node| node == inputs.local_node);
+    let state = inputs.group.zip(inputs.contents).filter(|_| is_successor);
+    state.and_then(|(group, contents)| transfer_leaderships(inputs, group, contents).err()).unwrap_or_else(
+        || NimsforestFailoverAction::Wait(FailoverWaitReason::ActiveElsewhere(holder.to_owned())),
+    )
 }
 
 /// Returns the action of a standby node. The first current node other than `holder` manages meta leadership. It moves
@@ -263,6 +345,16 @@ fn check_may_acquire(inputs: &FailoverInputs<'_>) -> Result<(), FailoverWaitReas
     if let Some(founder) = founder.filter(|founder| group.has_current_member(founder)) {
         return Err(FailoverWaitReason::PreferredNode(founder.to_owned()));
     }
+    let expired_holder = inputs.lease.map(|lease| lease.holder.as_str()).filter(|holder| {
+        !holder.is_empty()
+            && *holder != inputs.local_node
+            && inputs.promote_target.is_none()
+            && inputs.lease_age < LEASE_TTL + SUCCESSOR_GRACE_PERIOD
+    });
+    let successor = expired_holder.and_then(|holder| preferred_successor(inputs, holder));
+    if let Some(successor) = successor.filter(|successor| *successor != inputs.local_node) {
+        return Err(FailoverWaitReason::PreferredNode(successor.clone()));
+    }
     let other = match inputs.promote_target {
         Some(promote_target) if promote_target != inputs.local_node => {
             current_peers(inputs).find(|node| *node == promote_target)
@@ -297,18 +389,18 @@ fn choose_successor(inputs: &FailoverInputs<'_>) -> Option<String> {
     promote_target.or_else(|| current_peers(inputs).next().filter(|_| is_unsuitable)).cloned()
 }
 
-fn plan_as_holder(inputs: &FailoverInputs<'_>, nimsforest_running: bool) -> NimsforestFailoverAction {
-    if let Some(successor) = choose_successor(inputs) {
-        return if nimsforest_running {
+fn plan_as_holder(inputs: &FailoverInputs<'_>) -> NimsforestFailoverAction {
+    match (inputs.process, choose_successor(inputs)) {
+        // NimsForest may be about to start, or may not have exited yet.
+        (RunningEngineKind::Nothing, _) => {
+            NimsforestFailoverAction::Wait(FailoverWaitReason::StandbyStarting)
+        }
+        (RunningEngineKind::Nimsforest, Some(successor)) => {
             NimsforestFailoverAction::Stop(NimsforestStopReason::Switchover(successor))
-        } else {
-            NimsforestFailoverAction::ReleaseLease(successor)
-        };
-    }
-    match inputs.process {
-        RunningEngineKind::Nothing => NimsforestFailoverAction::Wait(FailoverWaitReason::StandbyStarting),
-        RunningEngineKind::Nimsforest => plan_while_running(inputs),
-        RunningEngineKind::Standby => plan_start(inputs).unwrap_or_else(|action| action),
+        }
+        (RunningEngineKind::Nimsforest, None) => plan_while_running(inputs),
+        (RunningEngineKind::Standby, Some(successor)) => NimsforestFailoverAction::ReleaseLease(successor),
+        (RunningEngineKind::Standby, None) => plan_start(inputs).unwrap_or_else(|action| action),
     }
 }
 
@@ -429,7 +521,8 @@ fn plan_start(inputs: &FailoverInputs<'_>) -> Result<NimsforestFailoverAction, N
     {
         return Err(action);
     }
-    transfer_leaderships(inputs, group, contents)?;
+    let target = transfer_leaderships(inputs, group, contents)?;
+    scale_down_degraded_river(group, contents, target)?;
     Ok(NimsforestFailoverAction::Start)
 }
 
@@ -488,21 +581,21 @@ fn move_off_leaving_node(
     })
 }
 
-/// Transfers all leaderships off this server, which is about to stop briefly. If a node with a `RIVER` replica is down,
-/// `RIVER` is scaled down to the new leader's replica, so that creating a consumer needs no election. `Err` holds the
-/// next action.
-fn transfer_leaderships(
-    inputs: &FailoverInputs<'_>,
+/// Returns the nodes that have a replica of `stream`.
+fn replica_nodes(stream: &StreamStatus) -> impl Iterator<Item = &String> {
+    stream.leader.iter().chain(stream.followers.iter().map(|(node, _)| node))
+}
+
+/// Transfers all leaderships off this server, which is about to stop briefly. Returns the node that receives them.
+/// `Err` holds the next action.
+fn transfer_leaderships<'a>(
+    inputs: &'a FailoverInputs<'_>,
     group: &MetaGroup,
     contents: &NimsforestStreamAndConsumerState,
-) -> Result<(), NimsforestFailoverAction> {
-    let holders = |stream: &StreamStatus| {
-        let others = stream.followers.iter().map(|(node, _)| node.clone());
-        stream.leader.iter().cloned().chain(others).collect::<BTreeSet<String>>()
-    };
-    let river = contents.stream(RIVER).map(holders).unwrap_or_default();
+) -> Result<&'a str, NimsforestFailoverAction> {
+    let river: BTreeSet<&String> = contents.stream(RIVER).into_iter().flat_map(replica_nodes).collect();
     let Some(target) =
-        current_peers(inputs).find(|node| river.contains(*node)).or_else(|| current_peers(inputs).next())
+        current_peers(inputs).find(|node| river.contains(node)).or_else(|| current_peers(inputs).next())
     else {
         return Err(NimsforestFailoverAction::Wait(FailoverWaitReason::NoPeerAvailable));
     };
@@ -530,14 +623,26 @@ fn transfer_leaderships(
     if is_replicated && contents.decomposer.as_ref().is_some_and(is_leader) {
         return transfer(RaftGroupId::Decomposer);
     }
-    let Some(stream) = contents.stream(RIVER).filter(|stream| stream.replicas > 1) else { return Ok(()) };
-    if river.iter().all(|node| group.has_current_member(node)) {
+    Ok(target.as_str())
+}
+
+/// Scales `RIVER` down to its replica on `target` if a node with a replica is down, so that creating a consumer needs no
+/// election. `Err` holds the next action.
+fn scale_down_degraded_river(
+    group: &MetaGroup,
+    contents: &NimsforestStreamAndConsumerState,
+    target: &str,
+) -> Result<(), NimsforestFailoverAction> {
+    let Some(river) = contents.stream(RIVER).filter(|stream| stream.replicas > 1) else { return Ok(()) };
+    if replica_nodes(river).all(|node| group.has_current_member(node)) {
         return Ok(());
     }
-    match stream.leader.as_deref() == Some(target) {
-        true => Err(NimsforestFailoverAction::ScaleDown(RIVER.to_owned())),
-        false => transfer(RaftGroupId::Stream(RIVER.to_owned())),
-    }
+    Err(match river.leader.as_deref() == Some(target) {
+        true => NimsforestFailoverAction::ScaleDown(RIVER.to_owned()),
+        false => {
+            NimsforestFailoverAction::TransferLeader(RaftGroupId::Stream(RIVER.to_owned()), target.to_owned())
+        }
+    })
 }
 
 impl NimsforestFailoverAction {

@@ -14,13 +14,14 @@ use forest_core::wait::Poller;
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
-pub use crate::engine::nimsforest::stream_names::{HOLDER_MANAGED_STREAMS, HUMUS, RIVER, SOIL};
+pub use crate::engine::nimsforest::stream_names::{HELD, HOLDER_MANAGED_STREAMS, HUMUS, RIVER, SOIL};
 use crate::nats::client::NatsClient;
 use crate::nats::error::{NatsApiErrorKind, NatsServerRequestError};
 use crate::nats::evacuation::StreamStatus;
+use crate::nats::hedge::hedge_request;
 
-/// The streams that NimsForest creates itself if they are missing.
-pub const NIMSFOREST_STREAMS: [&str; 3] = [RIVER, HUMUS, SOIL];
+/// The streams that must exist before NimsForest starts: its own three, and the agents' holding stream.
+pub const NIMSFOREST_STREAMS: [&str; 4] = [RIVER, HUMUS, SOIL, HELD];
 /// The only consumer that is kept across runs of NimsForest.
 pub const DECOMPOSER: &str = "decomposer";
 
@@ -80,9 +81,13 @@ pub async fn fetch_state(
     nats: &NatsClient,
     names: &[&str],
 ) -> Result<NimsforestStreamAndConsumerState, NatsServerRequestError> {
-    let streams = futures::future::try_join_all(names.iter().map(|name| fetch_stream(nats, name)));
-    let (streams, observers, decomposer) =
-        tokio::try_join!(streams, fetch_observer_names(nats), fetch_decomposer(nats))?;
+    // This often follows a change of a leader or a replica count, during which the servers drop requests.
+    let streams = names.iter().map(|name| hedge_request(move || fetch_stream(nats, name)));
+    let (streams, observers, decomposer) = tokio::try_join!(
+        futures::future::try_join_all(streams),
+        hedge_request(|| fetch_observer_names(nats)),
+        hedge_request(|| fetch_decomposer(nats))
+    )?;
     Ok(NimsforestStreamAndConsumerState {
         streams: streams.into_iter().flatten().collect(),
         observers,
@@ -287,8 +292,8 @@ async fn transfer_leader(
     }
 }
 
-/// Creates NimsForest's streams with the configuration that it would use itself, but with `replicas` replicas. Existing
-/// streams are not changed.
+/// Creates NimsForest's streams with the configuration that it would use itself, and the holding stream, each with
+/// `replicas` replicas. Existing streams are not changed.
 ///
 /// # Errors
 /// Fails if a request times out or is rejected.
@@ -302,7 +307,7 @@ pub async fn create_streams(nats: &NatsClient, replicas: usize) -> Result<(), Na
     Ok(())
 }
 
-fn stream_configs(replicas: usize) -> [(&'static str, Value); 3] {
+fn stream_configs(replicas: usize) -> [(&'static str, Value); 4] {
     let nanoseconds = |hours: u64| hours * 3_600_000_000_000;
     let river = json!({
         "name": RIVER, "subjects": ["river.>"], "retention": "workqueue", "storage": "file", "discard": "old",
@@ -318,7 +323,7 @@ fn stream_configs(replicas: usize) -> [(&'static str, Value); 3] {
         "retention": "limits", "storage": "file", "discard": "new", "max_msgs_per_subject": 10,
         "allow_direct": true, "deny_delete": true, "allow_rollup_hdrs": true, "num_replicas": replicas,
     });
-    [(RIVER, river), (HUMUS, humus), (SOIL, soil)]
+    [(RIVER, river), (HUMUS, humus), (SOIL, soil), (HELD, super::holding::stream_config(replicas))]
 }
 
 /// Sends a JetStream API request. Returns `None` if the server responds with the error `not_found`.

@@ -30,6 +30,8 @@ pub struct ObservedCluster {
     pub missing_route_probes: Option<(u32, Instant)>,
     /// Whether this node's server has a route to every peer.
     pub has_all_routes: bool,
+    /// Time since which every probe has found a route to a non-member.
+    pub foreign_routes_since: Option<Instant>,
 }
 
 impl ObservedCluster {
@@ -44,6 +46,9 @@ impl ObservedCluster {
             Some((count, at)) if probe.finished_at < at + ROUTE_REDIAL_INTERVAL => (count, at),
             previous => (previous.map_or(1, |(count, _)| count.saturating_add(1)), probe.finished_at),
         });
+        let has_foreign_routes = !probe.view.foreign_routes.servers.is_empty();
+        self.foreign_routes_since =
+            has_foreign_routes.then(|| self.foreign_routes_since.unwrap_or(probe.finished_at));
         if probe.view.reported_leader.is_some() {
             self.last_pid_with_leader = probe.pid;
         }

@@ -11,7 +11,7 @@ use crate::engine::EngineProperties;
 use crate::engine::store::options::ReportedJetStreamStore;
 use crate::nats::system::MetaGroup;
 use crate::nats::witness_replicas::StreamReplicaOnQuorumWitness;
-use crate::node::ObservedClusterMember;
+use crate::node::{ForeignRoutes, ObservedClusterMember};
 
 /// The state of the cluster as one health probe of the servers observed it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -37,6 +37,8 @@ pub struct ProbedClusterState {
     /// Streams with a replica on the local witness. They are queried only with NimsForest, which may place replicas
     /// there.
     pub witness_replicas: Vec<StreamReplicaOnQuorumWitness>,
+    /// The routes of this node's servers that lead to no member.
+    pub foreign_routes: ForeignRoutes,
 }
 
 /// Endpoint and credentials for system account requests.

@@ -8,6 +8,7 @@ mod cluster;
 mod cluster_view;
 mod cpu_history;
 mod events;
+mod foreign_routes;
 mod hang;
 mod join_slots;
 pub mod nats_checks;
@@ -24,13 +25,17 @@ pub use cluster::ObservedCluster;
 pub use cluster_view::{ProbedClusterState, SystemAccountEndpoint};
 pub use cpu_history::CpuHistory;
 pub use events::AgentEventLog;
+pub use foreign_routes::ForeignRoutes;
 pub use hang::{DetectedServerHang, NatsServerHangKind};
 pub use join_slots::ClusterJoinSlotTracker;
 pub use network::{NodeAddresses, ObservedNetwork};
 pub use nimsforest::ObservedNimsforest;
+pub use nimsforest::relay::{HeldMessageRelayHandle, NIMSFOREST_DRAIN_TIMEOUT};
 pub use nimsforest::role::{DesiredNimsforestRole, FailoverStatusReceiver, NimsforestFailoverStatus};
-pub use nimsforest::runs::NimsforestRunHistory;
-pub use nimsforest::startup::NimsforestStartupState;
+pub use nimsforest::runs::{
+    MAX_PARTIAL_START_RETRIES, NimsforestApplicationProbeResult, NimsforestRunHistory,
+};
+pub use nimsforest::startup::{NimsforestStartupState, parse_go_listen_address};
 pub use observed::{ObservedClusterMember, ObservedNodeState, ObservedStateUpdate};
 pub use probe_result::{EngineProbeResult, MAX_PROBE_DURATION, NodeHealthProbeResult};
 pub use share::{ObservedShare, RegistrySnapshot, SecretsSnapshot};

@@ -1,15 +1,21 @@
 //! The observed state of the NimsForest application on this node: its role, startup progress and past runs.
 
+pub(super) mod relay;
 pub(super) mod role;
 pub(super) mod runs;
 pub(super) mod startup;
 
+use std::net::SocketAddr;
 use std::time::Instant;
+
+use tokio::sync::watch;
 
 use crate::config::AgentSettings;
 use crate::engine::EngineProperties;
+use crate::fault::Fault;
 use crate::node::{
-    DesiredNimsforestRole, FailoverStatusReceiver, NimsforestRunHistory, NodeHealthProbeResult, ObservedShare,
+    DesiredNimsforestRole, FailoverStatusReceiver, HeldMessageRelayHandle, NimsforestRunHistory,
+    NodeHealthProbeResult, ObservedEngine, ObservedShare,
 };
 
 /// The role and the runs of NimsForest on this node. Both stay empty on a node with another engine.
@@ -19,6 +25,10 @@ pub struct ObservedNimsforest {
     pub failover_status: FailoverStatusReceiver,
     /// Run history of NimsForest on this node.
     pub runs: NimsforestRunHistory,
+    /// Handle of the task that releases held messages to NimsForest and drains it before a planned stop.
+    pub relay: HeldMessageRelayHandle,
+    /// Receiver of the reason why this standby node cannot accept webhooks.
+    pub webhook_fault: Option<watch::Receiver<Option<Fault>>>,
 }
 
 impl ObservedNimsforest {
@@ -32,9 +42,19 @@ impl ObservedNimsforest {
     ) -> bool {
         let now = Instant::now();
         if let Some((pid, result)) = probe.pid.zip(probe.nimsforest_health.clone()) {
-            self.runs.record_health(pid, result, now);
+            self.runs.record_probe(pid, result, now);
         }
         self.is_ready_if_active(settings, share, now)
+    }
+
+    /// Returns the address at which the agent reaches the engine's server without the client proxy. Returns `None` while
+    /// NimsForest runs but its server does not listen yet.
+    #[must_use]
+    pub fn client_address(&self, settings: &AgentSettings, engine: &ObservedEngine) -> Option<SocketAddr> {
+        let Some(pid) = self.runs.pid().filter(|pid| engine.pid() == Some(*pid)) else {
+            return Some(settings.listen.client);
+        };
+        self.failover_status.client_target().filter(|target| target.pid == pid).map(|target| target.address)
     }
 
     /// Returns whether this is the active NimsForest node, as opposed to a standby node.

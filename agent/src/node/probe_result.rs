@@ -1,6 +1,5 @@
 //! The result of one probe of the engine and the peers.
 
-use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -12,9 +11,8 @@ use forest_core::streams::StreamHealthReport;
 use crate::nats::client::PubSubRoundTripResult;
 use crate::nats::error::NatsServerRequestError;
 use crate::nats::liveness::{LivenessProbeResult, PortProbeResult};
-use crate::nats::monitor::dial_address;
 use crate::node::nats_checks::{check_jetstream, check_server};
-use crate::node::{PeerReachabilityResult, ProbedClusterState};
+use crate::node::{NimsforestApplicationProbeResult, PeerReachabilityResult, ProbedClusterState};
 
 /// Maximum duration of a health probe of the local servers: five sequential requests that each take almost their full
 /// timeout.
@@ -28,8 +26,8 @@ pub struct NodeHealthProbeResult {
     /// Pid and liveness of the witness, if it runs on this node.
     pub witness: Option<(u32, LivenessProbeResult)>,
     pub peers: Vec<PeerReachabilityResult>,
-    /// Result of NimsForest's own `/health`, if it has one.
-    pub nimsforest_health: Option<Result<(), NatsServerRequestError>>,
+    /// Result of probing the NimsForest application, if there was anything to probe.
+    pub nimsforest_health: Option<NimsforestApplicationProbeResult>,
     pub view: ProbedClusterState,
     /// JetStream usage on this node.
     pub jetstream: Option<Arc<JetStreamUsageReport>>,
@@ -67,14 +65,6 @@ impl NodeHealthProbeResult {
         let engine = self.engine.as_ref()?;
         let varz = engine.varz.as_ref().ok().filter(|varz| varz.server_name == engine.node.as_str())?;
         (varz.port != 0).then_some(varz.port)
-    }
-
-    /// Returns the address at which local clients can reach the server.
-    pub fn client_address(&self) -> Option<SocketAddr> {
-        let port = self.client_port()?;
-        let engine = self.engine.as_ref()?;
-        let host = engine.varz.as_ref().ok()?.host.parse().unwrap_or(Ipv4Addr::LOCALHOST.into());
-        Some(dial_address(SocketAddr::new(host, port)))
     }
 
     pub fn is_jetstream_healthy(&self) -> bool {

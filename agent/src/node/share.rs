@@ -1,15 +1,19 @@
 //! The observed state of the share, and the registry and secrets that were last read from it.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use forest_core::cluster_record::{
-    ClusterJoinSlot, ClusterRecordDocument, CredentialRotationProgress, SharedClusterRecord,
+    ClusterJoinSlot, ClusterRecordDocument, CredentialRotationProgress, ExternalClientSettings,
+    SharedClusterRecord,
 };
 use forest_core::registry::{PeerSet, Registry};
+use forest_core::secret::Secret;
+use forest_core::signed_document::SignedDocumentVersion;
 
 use crate::config::AgentSettings;
+use crate::fault::Fault;
 use crate::share::ShareDir;
 
 /// Limit on the number of witness names to generate, because the witness count is written by other nodes.
@@ -58,7 +62,7 @@ impl ObservedShare {
     }
 
     /// Returns the names of all servers that this forest may have had, including witnesses.
-    pub(super) fn known_server_names(&self) -> BTreeSet<String> {
+    pub(crate) fn known_server_names(&self) -> BTreeSet<String> {
         let Some(secrets) = self.secrets.as_ref().map(|snapshot| &snapshot.secrets) else {
             return BTreeSet::new();
         };
@@ -108,13 +112,23 @@ impl RegistrySnapshot {
     }
 }
 
-/// Successfully read secrets, which also hold the cluster's bootstrap record.
+/// The cluster record and the signed document, as far as this node trusts them.
 #[derive(Debug, Clone)]
 pub struct SecretsSnapshot {
-    /// The contents of the secrets file.
+    /// The cluster record, with the credentials that are in effect.
     pub secrets: ClusterRecordDocument,
+    /// The version of the signed document that is in effect.
+    pub version: Option<SignedDocumentVersion>,
+    /// The external users. There are none unless a pinned key has signed them.
+    pub clients: ExternalClientSettings,
+    /// The networks that may reach the monitoring port. There are none unless a pinned key has signed them.
+    pub monitoring_from: Vec<String>,
+    /// The engine's variables, by name. There are none unless a pinned key has signed them.
+    pub env: BTreeMap<String, Secret>,
+    /// Describes what the node has found on the share and ignores.
+    pub ignored_change: Option<Fault>,
     /// Time at which the forest's secrets were read from the share, or `None` for the cached copy in `state_dir`.
     pub read_at: Option<Instant>,
-    /// Whether the cached copy of the forest's secrets in `state_dir` is up to date.
+    /// Whether the cached copies in `state_dir` are up to date.
     pub is_cached: bool,
 }

@@ -11,6 +11,7 @@ use forest_core::health::{
 };
 use forest_core::id::{ForestId, NodeId};
 use forest_core::reason::Reason;
+use forest_core::signed_document::SignedDocumentVersion;
 
 use crate::engine::EngineProperties;
 use crate::fault::Fault;
@@ -29,7 +30,8 @@ pub struct NodeStatusSnapshot {
     pub cluster: ClusterStatusSnapshot,
     /// This node's NimsForest role.
     pub role: NimsforestRole,
-    /// Target of the client proxy. It is `None` if the engine listens on the client port itself or is not running.
+    /// Target of the client proxy. It is `None` if the engine listens on the client port itself, is not running, or
+    /// cannot process messages yet.
     pub proxy_target: Option<ClientProxyTarget>,
     /// Results of the seven health checks.
     pub checks: CheckResults,
@@ -69,6 +71,10 @@ pub struct ClusterStatusSnapshot {
     pub jetstream: Option<Arc<JetStreamUsageReport>>,
     /// Stage of the credential rotation that this node has applied, or `None` if it lags behind the secrets.
     pub rotation: Option<CredentialRotationProgress>,
+    /// Time at which the oldest message that waits for NimsForest was stored.
+    pub oldest_held_at: Option<Instant>,
+    /// Version of the signed document that this node follows.
+    pub signed_document: Option<SignedDocumentVersion>,
 }
 
 /// NimsForest process and port to which the client proxy relays clients.

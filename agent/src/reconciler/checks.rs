@@ -122,7 +122,11 @@ fn engine_process_fault(inputs: &HealthCheckInputs<'_>) -> Option<Fault> {
         return Some(Fault::new(Reason::EngineIgnoresTerm, message));
     }
     if status.pid().is_some() {
-        if status.log_flood {
+        let log_warning = configured_engine(inputs.settings).find_warning(&status.significant_lines);
+        // A message that is redelivered without end can cause the flood, and is then the better explanation.
+        let is_redelivering =
+            log_warning.as_ref().is_some_and(|fault| fault.reason == Reason::NimsforestUndecodableMessage);
+        if status.log_flood && !is_redelivering {
             let message = "the engine is flooding its log; the oldest output is dropped";
             return Some(Fault::new(Reason::EngineLogFlood, message));
         }
@@ -136,9 +140,13 @@ fn engine_process_fault(inputs: &HealthCheckInputs<'_>) -> Option<Fault> {
         ];
         let dependency_fault = || steps.into_iter().find_map(|step| failed_step_fault(inputs, step));
         let warning = || {
-            configured_engine(inputs.settings)
-                .find_warning(&status.significant_lines)
+            let nimsforest = &inputs.observed.nimsforest;
+            nimsforest
+                .runs
+                .unrecognized_version_fault()
+                .or(log_warning)
                 .or_else(|| nimsforest::no_failover_fault(inputs))
+                .or_else(|| nimsforest.webhook_fault.as_ref()?.borrow().clone())
         };
         return hang_fault(inputs)
             .or_else(|| inputs.log_error.cloned())
@@ -255,7 +263,8 @@ fn check_nats_jetstream(inputs: &HealthCheckInputs<'_>) -> HealthCheckResult {
             .or_else(|| nimsforest::under_replicated_fault(&inputs.observed.nimsforest))
             .or_else(|| not_member_fault(inputs))
             .or_else(|| lagging_members_fault(&inputs.observed.cluster.view))
-            .or_else(|| witness_fault(inputs)),
+            .or_else(|| witness_fault(inputs))
+            .or_else(|| nimsforest::held_messages_fault(&inputs.observed.nimsforest, inputs.now)),
         Some(_) => None,
     };
     // Use the leader's member count, because a stale follower may still count removed members.
@@ -446,7 +455,12 @@ fn check_peers(inputs: &HealthCheckInputs<'_>) -> HealthCheckResult {
         Some(format!("no route to {}, whose clock is {} this node's", peer.node, peer.clock_skew?))
     };
     let skewed: Vec<_> = peers.iter().filter_map(describe_skew).collect();
-    let result = if !skewed.is_empty() {
+    let foreign_route_fault = inputs.observed.cluster.foreign_routes_since.and_then(|since| {
+        probe.view.foreign_routes.fault(probe.finished_at.saturating_duration_since(since))
+    });
+    let result = if let Some(fault) = foreign_route_fault {
+        HealthCheckResult::from_fault(HealthStatus::Warn, &fault, observed_value, probe.finished_at)
+    } else if !skewed.is_empty() {
         warn(Reason::ClockSkew, skewed.join("; "))
     } else if !unreachable.is_empty() {
         warn(Reason::PeerUnreachable, format!("unreachable peers: {unreachable}{ignored_note}"))
@@ -498,6 +512,11 @@ fn check_registry(inputs: &HealthCheckInputs<'_>) -> HealthCheckResult {
         return HealthCheckResult::starting();
     };
     let at = record.checked_at.unwrap_or(inputs.now);
+    // It is reported first, because whoever made the change could also cause the other faults in order to hide it.
+    if let Some(fault) = inputs.observed.share.secrets.as_ref().and_then(|read| read.ignored_change.as_ref())
+    {
+        return HealthCheckResult::from_fault(HealthStatus::Warn, fault, observed_value, at);
+    }
     match &record.state {
         ReconcileStepState::Unknown => HealthCheckResult::starting(),
         ReconcileStepState::InSync(_) if !inputs.observed.share.quarantined_files.is_empty() => {

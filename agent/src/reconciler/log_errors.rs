@@ -1,5 +1,5 @@
-//! Tracks store errors in the running engine's log and expires them. A store that was briefly full works again, but the
-//! error stays in the log tail. This module does no I/O.
+//! Tracks store errors in a running server's log and expires them. They are hints: this module says when to probe the
+//! store, and what to report until a probe has confirmed the error. It does no I/O.
 
 use std::time::{Duration, Instant};
 
@@ -8,54 +8,106 @@ use forest_core::reason::Reason;
 use crate::engine::Engine;
 use crate::engine::diagnose::find_store_error;
 use crate::fault::Fault;
+use crate::log_line::has_message;
 
-/// Time for which an error line in the engine's log stays relevant after it was first seen. The line's own timestamp is
+/// Time for which an error line in a server's log stays relevant after it was first seen. The line's own timestamp is
 /// not used, because it has no time zone.
 const LOG_ERROR_TTL: Duration = Duration::from_secs(300);
+/// Minimum interval between probes of a store, so that a stream of log lines cannot keep the disk busy.
+const MIN_PROBE_INTERVAL: Duration = Duration::from_secs(5);
+/// Beginnings of the messages in which a nats-server reports on its own store. Other lines may quote a client.
+const STORE_MESSAGES: [&str; 7] = [
+    "[ERR] Filestore [",
+    "[WRN] Filestore [",
+    "[ERR] RAFT [",
+    "[ERR] JetStream failed to store",
+    "[ERR] JetStream stream '",
+    "[ERR] JetStream out of",
+    "[WRN] Detected orphaned stream",
+];
 
-/// The most recent error in the engine's log, and whether the store's file system is full.
+/// The most recent store error in the log of one server process.
 #[derive(Debug, Default)]
-pub(super) struct EngineLogErrorTracker {
-    latest: Option<LoggedEngineStoreError>,
-    is_store_full: bool,
+pub(super) struct StoreErrorHintTracker {
+    pid: Option<u32>,
+    latest: Option<LoggedStoreError>,
+    /// The last error line of any process. The tail still shows it until the next process has logged its start.
+    last_line: Option<String>,
+    /// The error that a probe has confirmed. It lasts until the process is replaced.
+    confirmed: Option<Fault>,
+    last_probe: Option<Instant>,
 }
 
 #[derive(Debug)]
-struct LoggedEngineStoreError {
+struct LoggedStoreError {
     line: String,
     first_seen: Instant,
     fault: Fault,
 }
 
-impl EngineLogErrorTracker {
-    /// Updates the latest error from the engine's log tail. A line that was already seen keeps its original time.
-    pub(super) fn update(&mut self, program: &dyn Engine, tail: &[String], now: Instant) {
-        self.latest = find_store_error(program, tail).map(|(fault, line)| match self.latest.take() {
-            Some(previous) if previous.line == line => previous,
-            _ => LoggedEngineStoreError { line: line.to_owned(), first_seen: now, fault },
-        });
-    }
-
-    /// Records whether the store's file system is nearly full.
-    pub(super) fn set_store_full(&mut self, full: bool) {
-        self.is_store_full = full;
-    }
-
-    /// Returns the error to report at `now`. A store error does not expire while the file system is full.
-    pub(super) fn fault(&self, now: Instant) -> Option<&Fault> {
-        let LoggedEngineStoreError { first_seen, fault, .. } = self.latest.as_ref()?;
-        let persists = self.is_store_full && fault.reason == Reason::EngineStore;
-        (persists || now.saturating_duration_since(*first_seen) < LOG_ERROR_TTL).then_some(fault)
-    }
+/// A log line that suggests that the process `pid` failed to write to its store.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct StoreWriteErrorHint {
+    pub(super) pid: u32,
+    pub(super) line: String,
+    pub(super) fault: Fault,
+    /// Whether the store may be probed now. The free space may always be consulted.
+    pub(super) is_probe_due: bool,
 }
 
-/// Returns the line in `tail` that reports a store failure, unless that line is about a read error.
-pub(super) fn store_write_error_line<'a>(program: &dyn Engine, tail: &'a [String]) -> Option<&'a str> {
-    let is_write_error = |fault: &Fault, line: &str| {
+impl StoreErrorHintTracker {
+    /// Updates the latest error from the log tail of the process `pid`. A line that was already seen keeps its original
+    /// time, and a line that has left the tail is remembered.
+    pub(super) fn update(&mut self, pid: Option<u32>, program: &dyn Engine, tail: &[String], now: Instant) {
+        if self.pid != pid {
+            *self = Self { pid, last_line: self.last_line.take(), ..Self::default() };
+        }
+        let Some((fault, line)) = find_store_error(program, tail) else { return };
+        if self.last_line.as_deref() != Some(line) {
+            self.last_line = Some(line.to_owned());
+            self.latest = Some(LoggedStoreError { line: line.to_owned(), first_seen: now, fault });
+        }
+    }
+
+    /// Returns the write error that still needs confirmation at `now`, and notes the probe if one is due.
+    pub(super) fn next_hint(&mut self, now: Instant) -> Option<StoreWriteErrorHint> {
+        let LoggedStoreError { line, fault, .. } = self.recent(now).filter(|_| self.confirmed.is_none())?;
         // A restart does not fix an unreadable block.
-        fault.reason == Reason::EngineStore && !line.contains("Error reading") && !line.contains(": read ")
-    };
-    find_store_error(program, tail).filter(|(fault, line)| is_write_error(fault, line)).map(|(_, line)| line)
+        if fault.reason != Reason::EngineStore || line.contains("Error reading") || line.contains(": read ") {
+            return None;
+        }
+        let is_probe_due =
+            self.last_probe.is_none_or(|last| now.saturating_duration_since(last) >= MIN_PROBE_INTERVAL);
+        let hint =
+            StoreWriteErrorHint { pid: self.pid?, line: line.clone(), fault: fault.clone(), is_probe_due };
+        if is_probe_due {
+            self.last_probe = Some(now);
+        }
+        Some(hint)
+    }
+
+    /// Records that a probe has confirmed `hint`.
+    pub(super) fn confirm(&mut self, hint: StoreWriteErrorHint) {
+        if self.pid == Some(hint.pid) {
+            self.confirmed = Some(hint.fault);
+        }
+    }
+
+    /// Returns the error that a probe has confirmed for the running process.
+    pub(super) fn confirmed_fault(&self) -> Option<&Fault> {
+        self.confirmed.as_ref()
+    }
+
+    /// Returns a warning if the server itself has recently reported a store error, whether or not it is confirmed.
+    pub(super) fn warning(&self, now: Instant) -> Option<Fault> {
+        let LoggedStoreError { line, fault, .. } = self.recent(now)?;
+        let is_about_store = STORE_MESSAGES.iter().any(|message| has_message(line, message));
+        is_about_store.then(|| Fault::new(Reason::StoreErrorLogged, fault.message.clone()))
+    }
+
+    fn recent(&self, now: Instant) -> Option<&LoggedStoreError> {
+        self.latest.as_ref().filter(|latest| now.saturating_duration_since(latest.first_seen) < LOG_ERROR_TTL)
+    }
 }
 
 #[cfg(test)]
@@ -63,25 +115,62 @@ mod tests {
     use super::*;
     use crate::engine::nats_server::NatsServerEngine;
 
+    const PID: Option<u32> = Some(7);
+    const WRITE_ERROR: &str =
+        "[7] 2026/11/22 20:00:00.000000 [ERR] Filestore [S] Critical write error: no space left on device";
+
+    fn tracker_after(line: &str, now: Instant) -> StoreErrorHintTracker {
+        let mut tracker = StoreErrorHintTracker::default();
+        tracker.update(PID, &NatsServerEngine, &[line.to_owned()], now);
+        tracker
+    }
+
     #[test]
-    fn disk_write_error_in_the_server_log_stops_being_reported_unless_the_store_is_still_full() {
+    fn unconfirmed_store_error_is_a_warning_that_expires_unless_a_new_line_renews_it() {
         let start = Instant::now();
-        let tail = vec!["[7] 2026/11/22 20:00:00.000000 [ERR] write: no space left on device".to_owned()];
-        let mut errors = EngineLogErrorTracker::default();
-        errors.update(&NatsServerEngine, &tail, start);
-        assert_eq!(store_write_error_line(&NatsServerEngine, &tail), Some(tail[0].as_str()));
-        assert_eq!(errors.fault(start).unwrap().reason, Reason::EngineStore);
-        // Seeing the same line again does not renew the error, but a full store keeps it active.
-        errors.update(&NatsServerEngine, &tail, start + LOG_ERROR_TTL);
-        assert_eq!(errors.fault(start + LOG_ERROR_TTL), None);
-        errors.set_store_full(true);
-        assert!(errors.fault(start + LOG_ERROR_TTL).is_some());
-        errors.set_store_full(false);
-        // A different line is a new error.
-        let new_tail = vec![tail[0].replace("20:00", "20:30")];
-        errors.update(&NatsServerEngine, &new_tail, start + LOG_ERROR_TTL);
-        assert!(errors.fault(start + LOG_ERROR_TTL).is_some());
-        errors.update(&NatsServerEngine, &[], start + LOG_ERROR_TTL);
-        assert_eq!(errors.fault(start + LOG_ERROR_TTL), None);
+        let expiry = start + LOG_ERROR_TTL;
+        let mut tracker = tracker_after(WRITE_ERROR, start);
+        assert_eq!(tracker.warning(start).unwrap().reason, Reason::StoreErrorLogged);
+        assert_eq!(tracker.confirmed_fault(), None);
+        tracker.update(PID, &NatsServerEngine, &[WRITE_ERROR.to_owned()], expiry);
+        assert_eq!((tracker.warning(expiry), tracker.next_hint(expiry)), (None, None));
+        tracker.update(PID, &NatsServerEngine, &[WRITE_ERROR.replace("20:00", "20:30")], expiry);
+        assert!(tracker.warning(expiry).is_some());
+    }
+
+    #[test]
+    fn store_error_phrase_in_quoted_client_text_is_not_reported() {
+        let now = Instant::now();
+        let tracker =
+            tracker_after("[7] [WRN] 127.0.0.1:5 - cid:9 - \"canary: no space left on device\"", now);
+        assert_eq!((tracker.warning(now), tracker.confirmed_fault()), (None, None));
+    }
+
+    #[test]
+    fn write_error_is_probed_at_intervals_until_it_is_confirmed_for_the_life_of_the_process() {
+        let start = Instant::now();
+        let mut tracker = tracker_after(WRITE_ERROR, start);
+        // Other output pushes the line out of the tail.
+        tracker.update(PID, &NatsServerEngine, &[], start);
+        assert!(tracker.next_hint(start).unwrap().is_probe_due);
+        assert!(!tracker.next_hint(start).unwrap().is_probe_due);
+        let hint = tracker.next_hint(start + MIN_PROBE_INTERVAL).unwrap();
+        assert!(hint.is_probe_due);
+        tracker.confirm(hint.clone());
+        assert_eq!(tracker.confirmed_fault().unwrap().reason, Reason::EngineStore);
+        assert_eq!(tracker.next_hint(start + MIN_PROBE_INTERVAL), None);
+
+        tracker.update(Some(8), &NatsServerEngine, &[WRITE_ERROR.to_owned()], start);
+        tracker.confirm(hint);
+        assert_eq!((tracker.confirmed_fault(), tracker.warning(start)), (None, None));
+    }
+
+    #[test]
+    fn read_error_is_reported_but_never_leads_to_a_restart() {
+        let now = Instant::now();
+        let mut tracker =
+            tracker_after("[7] [WRN] Filestore [S] loadBlock error: read 1.blk: input/output error", now);
+        assert!(tracker.warning(now).is_some());
+        assert_eq!(tracker.next_hint(now), None);
     }
 }

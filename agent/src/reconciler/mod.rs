@@ -19,6 +19,7 @@ mod server_monitor;
 mod shutdown;
 pub mod state_machine;
 mod step_runner;
+mod store_probe;
 mod task;
 mod watchdog;
 

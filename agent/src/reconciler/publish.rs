@@ -98,7 +98,9 @@ impl NodeStatusPublisher {
                 cpu_history,
             },
             role: nimsforest_role(inputs),
-            proxy_target: proxy_target(inputs),
+            // A starting NimsForest would acknowledge messages and lose them.
+            proxy_target: proxy_target(inputs)
+                .filter(|target| inputs.observed.nimsforest.runs.serving_pid() == Some(target.pid)),
             checks,
             cluster: ClusterStatusSnapshot {
                 peer_ips: peer_addresses(&inputs.observed.share.peers()).into_iter().collect(),
@@ -107,6 +109,8 @@ impl NodeStatusPublisher {
                 runs_witness: inputs.observed.witness.pid.is_some(),
                 jetstream: inputs.probe.and_then(|probe| probe.jetstream.clone()),
                 rotation: inputs.observed.applied_rotation(),
+                oldest_held_at: inputs.observed.nimsforest.relay.oldest_held_at(),
+                signed_document: inputs.observed.share.secrets.as_ref().and_then(|read| read.version.clone()),
             },
             events,
             ..(*previous).clone()
@@ -174,10 +178,8 @@ fn current_step(inputs: &HealthCheckInputs<'_>, checks: &CheckResults) -> &'stat
 /// Returns the proxy target: the random client port of a running NimsForest. Returns `None` for a standby server, which
 /// listens on the configured port.
 fn proxy_target(inputs: &HealthCheckInputs<'_>) -> Option<ClientProxyTarget> {
-    let pid = inputs.engine.pid().filter(|_| !EngineProperties::of(inputs.settings).has_fixed_client_port)?;
-    let probe = inputs.probe.filter(|probe| probe.pid == Some(pid))?;
-    let address = probe.client_address()?;
-    (address.port() != inputs.settings.listen.client.port()).then_some(ClientProxyTarget { pid, address })
+    let target = inputs.observed.nimsforest.failover_status.client_target();
+    target.filter(|target| inputs.engine.pid() == Some(target.pid))
 }
 
 /// Returns this node's NimsForest role. A node that runs NimsForest is active, even if a newly started agent has not

@@ -1,6 +1,8 @@
 //! Watches the running engine and witness for hangs and store errors. It feeds their status, their probes and the free
-//! disk space to a [watchdog](super::watchdog) for each.
+//! disk space to a [watchdog](super::watchdog) for each. A store error in a log reaches the watchdog only after a
+//! [probe](super::store_probe) has confirmed it.
 
+use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Instant;
@@ -15,7 +17,8 @@ use crate::engine::nats_server::NatsServerEngine;
 use crate::fault::Fault;
 use crate::node::{NodeHealthProbeResult, ObservedChildProcess};
 use crate::reconciler::children::ChildStatusReceivers;
-use crate::reconciler::log_errors::{EngineLogErrorTracker, store_write_error_line};
+use crate::reconciler::log_errors::{StoreErrorHintTracker, StoreWriteErrorHint};
+use crate::reconciler::store_probe::{is_disk_unwritable, server_reports_write_error};
 use crate::reconciler::watchdog::{FreeDiskSpaceLevel, ServerHangWatchdog};
 
 /// Free bytes below which JetStream's next writes are likely to fail.
@@ -26,9 +29,12 @@ pub(super) struct RunningServerMonitor {
     settings: Arc<AgentSettings>,
     engine: ServerHangWatchdog,
     witness: ServerHangWatchdog,
-    log_errors: EngineLogErrorTracker,
+    engine_hints: StoreErrorHintTracker,
+    witness_hints: StoreErrorHintTracker,
+    /// The engine's client address, according to the last probe.
+    client_address: Option<SocketAddr>,
     /// The disk check in progress. Only one runs at a time, because a disk may hang.
-    disk_check: Option<JoinHandle<DiskCheckResult>>,
+    disk_check: Option<JoinHandle<(DiskCheckResult, ConfirmedStoreErrors)>>,
     last_disk_check: DiskCheckResult,
 }
 
@@ -43,12 +49,21 @@ struct DiskCheckResult {
     store_inode: Option<(u64, u64)>,
 }
 
+/// The errors in the logs of the engine and the witness that a disk check has confirmed.
+#[derive(Debug, Default)]
+struct ConfirmedStoreErrors {
+    engine: Option<StoreWriteErrorHint>,
+    witness: Option<StoreWriteErrorHint>,
+}
+
 impl RunningServerMonitor {
     pub(super) fn new(settings: Arc<AgentSettings>) -> Self {
         Self {
             engine: ServerHangWatchdog::new(settings.hung_after),
             witness: ServerHangWatchdog::new(settings.hung_after),
-            log_errors: EngineLogErrorTracker::default(),
+            engine_hints: StoreErrorHintTracker::default(),
+            witness_hints: StoreErrorHintTracker::default(),
+            client_address: None,
             disk_check: None,
             last_disk_check: DiskCheckResult::default(),
             settings,
@@ -61,15 +76,36 @@ impl RunningServerMonitor {
             return false;
         }
         let settings = Arc::clone(&self.settings);
-        self.disk_check = Some(spawn_blocking(move || {
-            let store = &settings.engine.data_dir;
-            let state = &settings.state_dir;
-            DiskCheckResult {
-                engine: disk_space(store),
-                witness: disk_space(state),
-                log_and_store_full: has_no_free_blocks(store) && has_no_free_blocks(state),
-                store_inode: device_and_inode(store),
+        let now = Instant::now();
+        let engine_hint = self.engine_hints.next_hint(now);
+        let witness_hint = self.witness_hints.next_hint(now);
+        let previous = self.last_disk_check;
+        let client_address = self.client_address;
+        self.disk_check = Some(tokio::spawn(async move {
+            let check_settings = Arc::clone(&settings);
+            let current = spawn_blocking(move || check_disks(&check_settings)).await.unwrap_or(previous);
+            let mut confirmed = ConfirmedStoreErrors::default();
+            // A line is read a moment after it was written, so the previous check counts too.
+            if let Some(hint) = engine_hint
+                && ([previous.engine, current.engine].contains(&FreeDiskSpaceLevel::Full)
+                    || (hint.is_probe_due
+                        && (is_disk_unwritable(settings.engine.data_dir.clone()).await
+                            || server_reports_write_error(
+                                settings.listen.monitor,
+                                client_address,
+                                &hint.line,
+                            )
+                            .await)))
+            {
+                confirmed.engine = Some(hint);
             }
+            if let Some(hint) = witness_hint
+                && ([previous.witness, current.witness].contains(&FreeDiskSpaceLevel::Full)
+                    || (hint.is_probe_due && is_disk_unwritable(settings.state_dir.clone()).await))
+            {
+                confirmed.witness = Some(hint);
+            }
+            (current, confirmed)
         }));
         true
     }
@@ -78,15 +114,22 @@ impl RunningServerMonitor {
     /// replaced, or `None` if no check is running. Cancel safe.
     pub(super) async fn finish_disk_check(&mut self) -> Option<bool> {
         let store_inode = self.last_disk_check.store_inode;
-        let fallback = DiskCheckResult { store_inode, ..DiskCheckResult::default() };
-        let result = self.disk_check.as_mut()?.await.unwrap_or(fallback);
+        let fallback = (self.last_disk_check, ConfirmedStoreErrors::default());
+        let (result, confirmed) = self.disk_check.as_mut()?.await.unwrap_or(fallback);
         self.disk_check = None;
         self.last_disk_check = result;
         let now = Instant::now();
-        if result.log_and_store_full {
-            self.engine.record_unlogged_write_error(now);
+        if let Some(pid) = self.engine.pid().filter(|_| result.log_and_store_full) {
+            self.engine.record_write_failure(pid, now);
         }
-        self.log_errors.set_store_full(result.engine == FreeDiskSpaceLevel::Full);
+        if let Some(hint) = confirmed.engine {
+            self.engine.record_write_failure(hint.pid, now);
+            self.engine_hints.confirm(hint);
+        }
+        if let Some(hint) = confirmed.witness {
+            self.witness.record_write_failure(hint.pid, now);
+            self.witness_hints.confirm(hint);
+        }
         self.engine.record_disk_space(result.engine, now);
         self.witness.record_disk_space(result.witness, now);
         Some(result.store_inode != store_inode)
@@ -97,14 +140,15 @@ impl RunningServerMonitor {
         let engine = status.engine.borrow().clone();
         let witness = status.witness.borrow().clone();
         let now = Instant::now();
-        self.log_errors.update(program, &engine.log_tail, now);
         self.engine.set_process(engine.pid(), engine.adopted);
-        self.engine.record_write_error(store_write_error_line(program, &engine.log_tail), now);
+        self.engine_hints.update(engine.pid(), program, &engine.log_tail, now);
         self.witness.set_process(witness.pid(), witness.adopted);
-        self.witness.record_write_error(store_write_error_line(&NatsServerEngine, &witness.log_tail), now);
+        self.witness_hints.update(witness.pid(), &NatsServerEngine, &witness.log_tail, now);
     }
 
-    pub(super) fn record_probe(&mut self, probe: &NodeHealthProbeResult) {
+    /// Records a probe, and the address at which the engine's server accepts clients.
+    pub(super) fn record_probe(&mut self, probe: &NodeHealthProbeResult, client_address: Option<SocketAddr>) {
+        self.client_address = client_address;
         if let Some((pid, engine)) = probe.pid.zip(probe.engine.as_ref()) {
             self.engine.record_probe(pid, engine.liveness(), probe.finished_at);
             self.engine.record_api_reachable(pid, !probe.is_api_unreachable(), probe.finished_at);
@@ -137,13 +181,26 @@ impl RunningServerMonitor {
     /// Returns the running engine's current error. It also reports a full disk that may have kept the engine from
     /// logging.
     pub(super) fn engine_error(&self) -> Option<Fault> {
-        let logged = self.log_errors.fault(Instant::now()).cloned();
-        logged.or_else(|| {
+        let full_disk_fault = || {
             let message =
                 "the disk is full, so JetStream cannot write to its store; it recovers once space is freed";
             let is_stuck = self.last_disk_check.log_and_store_full || self.engine.is_stuck_on_full_disk();
             is_stuck.then(|| Fault::new(Reason::EngineStore, message).mark_public())
-        })
+        };
+        let confirmed = self.engine_hints.confirmed_fault().cloned();
+        confirmed.or_else(full_disk_fault).or_else(|| self.engine_hints.warning(Instant::now()))
+    }
+}
+
+/// Measures the disks of the engine's store and of the state directory, which holds the logs and the witness's store.
+fn check_disks(settings: &AgentSettings) -> DiskCheckResult {
+    let store = &settings.engine.data_dir;
+    let state = &settings.state_dir;
+    DiskCheckResult {
+        engine: disk_space(store),
+        witness: disk_space(state),
+        log_and_store_full: has_no_free_blocks(store) && has_no_free_blocks(state),
+        store_inode: device_and_inode(store),
     }
 }
 

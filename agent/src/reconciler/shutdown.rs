@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use futures::FutureExt;
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt};
 use tokio::sync::mpsc;
@@ -27,12 +28,26 @@ pub struct ShutdownRequests {
     reload_check: Arc<ReloadCheck>,
     /// The checks run in the background, because the new binary may be slow.
     running_checks: FuturesUnordered<BoxFuture<'static, anyhow::Result<()>>>,
+    /// Work that must finish before the agent stops. The reconciler keeps running in the meantime.
+    stop_preparation: BoxFuture<'static, ()>,
+    is_stop_requested: bool,
 }
 
 impl ShutdownRequests {
     /// Takes requests from `signals`. `reload_check` must pass before the agent reloads by re-executing itself.
     pub fn new(signals: mpsc::UnboundedReceiver<StopOrReloadSignal>, reload_check: Arc<ReloadCheck>) -> Self {
-        Self { signals, reload_check, running_checks: FuturesUnordered::new() }
+        Self {
+            signals,
+            reload_check,
+            running_checks: FuturesUnordered::new(),
+            stop_preparation: std::future::ready(()).boxed(),
+            is_stop_requested: false,
+        }
+    }
+
+    /// Delays a stop until `preparation` has finished. It starts when the stop is requested.
+    pub fn with_stop_preparation(self, preparation: impl Future<Output = ()> + Send + 'static) -> Self {
+        Self { stop_preparation: preparation.boxed(), ..self }
     }
 
     /// Waits until the agent must exit. Cancel safe.
@@ -40,6 +55,15 @@ impl ShutdownRequests {
     /// # Errors
     /// Fails with the reason if a reload was refused. The agent then keeps running.
     pub(super) async fn next(&mut self) -> anyhow::Result<AgentStopOrReload> {
+        if !self.is_stop_requested && self.next_request().await? == AgentStopOrReload::Reload {
+            return Ok(AgentStopOrReload::Reload);
+        }
+        self.is_stop_requested = true;
+        (&mut self.stop_preparation).await;
+        Ok(AgentStopOrReload::Stop)
+    }
+
+    async fn next_request(&mut self) -> anyhow::Result<AgentStopOrReload> {
         loop {
             tokio::select! {
                 signal = self.signals.recv() => match signal {
@@ -62,7 +86,6 @@ impl ShutdownRequests {
 #[cfg(test)]
 mod tests {
     use anyhow::Context as _;
-    use futures::FutureExt;
 
     use super::*;
 

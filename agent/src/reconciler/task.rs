@@ -244,7 +244,7 @@ impl Reconciler {
             self.publisher.publish_observed(&self.observed);
         }
         self.publisher.publish_engine_pid(pid);
-        if has_changed {
+        if has_changed || have_runs_changed {
             self.reconcile_now();
         }
         self.monitor.record_status(program, &self.status);
@@ -284,7 +284,8 @@ impl Reconciler {
         let leaving = share.cluster_record().and_then(|record| record.leaving.as_ref());
         let is_staying = leaving.is_none_or(|leaving| leaving.node != self.settings.node.as_str());
         self.children.engine.report_health(is_healthy && is_staying);
-        self.monitor.record_probe(&probe);
+        let client_address = self.observed.nimsforest.client_address(&self.settings, &self.observed.engine);
+        self.monitor.record_probe(&probe, client_address);
         self.update_hangs();
         // Steps wait for changes such as a new leader or a member becoming current.
         if self.observed.merge_probe(&probe) {

@@ -99,7 +99,7 @@ struct HangMonitoredServerState {
     /// Probes of the JetStream API, which must reach the meta leader.
     api: ProbeFailureStreak,
     disk_was_full: bool,
-    /// Time at which the server first logged a failed store write.
+    /// Time at which a failed store write was first confirmed.
     write_failed_at: Option<Instant>,
 }
 
@@ -109,10 +109,6 @@ pub(super) struct ServerHangWatchdog {
     /// Time for which a server may be unresponsive before it counts as hung (the `hung_after` setting).
     timeout: Duration,
     process: Option<HangMonitoredServerState>,
-    /// Most recent write error in the log, kept so that a line from a previous process is not attributed to a new one.
-    last_write_error: Option<String>,
-    /// Whether the server's log has been read before. Lines found on the first read predate this agent.
-    has_read_log: bool,
     space_available_since: Option<Instant>,
     /// Number of consecutive restarts for store or JetStream failures.
     restarts: u32,
@@ -164,21 +160,16 @@ impl ServerHangWatchdog {
         }
     }
 
-    /// Records the most recent log line that reports a failed write, if there is one.
-    pub(super) fn record_write_error(&mut self, line: Option<&str>, now: Instant) {
-        let is_first = !std::mem::replace(&mut self.has_read_log, true);
-        let Some(line) = line.filter(|line| self.last_write_error.as_deref() != Some(*line)) else { return };
-        self.last_write_error = Some(line.to_owned());
-        if let Some(process) = self.process.as_mut().filter(|process| !(is_first && process.adopted)) {
+    /// Records that the disk or the process `pid` itself has shown a failed store write. A log line is not enough.
+    pub(super) fn record_write_failure(&mut self, pid: u32, now: Instant) {
+        if let Some(process) = self.process.as_mut().filter(|process| process.pid == pid) {
             process.write_failed_at.get_or_insert(now);
         }
     }
 
-    /// Records a store write failure that the server cannot log, because the log's disk is full too.
-    pub(super) fn record_unlogged_write_error(&mut self, now: Instant) {
-        if let Some(process) = &mut self.process {
-            process.write_failed_at.get_or_insert(now);
-        }
+    /// Returns the pid of the watched process.
+    pub(super) fn pid(&self) -> Option<u32> {
+        self.process.as_ref().map(|process| process.pid)
     }
 
     /// Notes whether the store's disk is full at `now`, so that the watchdog knows since when it has had space again.

@@ -13,11 +13,14 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 
 use crate::config::AgentSettings;
+use crate::engine::EngineProperties;
 use crate::fault::Fault;
 use crate::firewall::policy::FirewallPolicy;
+use crate::firewall::random_port::ClosedPortRange;
 use crate::firewall::sync::NftablesAndUfwRuleManager;
 use crate::firewall::tools::FirewallSystemOperations;
 use crate::node::{ObservedNetwork, ObservedNodeState, ObservedShare, ObservedStateUpdate};
+use crate::steps::blocking::run_blocking;
 use crate::steps::{ReconcileStep, ReconcileStepCheckOutcome, ReconcileStepSyncStatus};
 
 #[derive(Clone)]
@@ -53,11 +56,22 @@ impl FirewallReconcileStep {
         }
         let registry = share.registry.as_ref().map(|last_read| &last_read.registry);
         let policy = FirewallPolicy::for_node(&self.settings, registry, network.client_port);
-        let clients = share.secrets.as_ref().map(|last_read| last_read.secrets.clients());
+        let monitoring_from = share.secrets.as_ref().map_or(&[][..], |last_read| &last_read.monitoring_from);
+        let policy = policy.with_signed_monitoring_networks(&self.settings, monitoring_from);
+        let clients = share.secrets.as_ref().map(|last_read| &last_read.clients);
         DesiredFirewall::Rules(match clients.filter(|clients| !clients.users.is_empty()) {
             Some(clients) => policy.with_ingress(self.settings.ingress_listen(), clients.from.as_deref()),
             None => policy,
         })
+    }
+
+    /// Adds the range from which the engine picks its client port to `policy`, unless that port is fixed.
+    async fn cover_random_port(&self, policy: FirewallPolicy) -> Result<FirewallPolicy, Fault> {
+        if EngineProperties::of(&self.settings).has_fixed_client_port {
+            return Ok(policy);
+        }
+        let data_dir = self.settings.engine.data_dir.clone();
+        run_blocking(move || Ok(policy.with_closed_range(ClosedPortRange::for_nimsforest(&data_dir)))).await
     }
 
     async fn run_check(self, network: ObservedNetwork, share: ObservedShare) -> ReconcileStepCheckOutcome {
@@ -65,7 +79,10 @@ impl FirewallReconcileStep {
             DesiredFirewall::Rules(policy) => {
                 self.rules_absent.store(false, Ordering::Relaxed);
                 let own_ip = network.address().map(NodeAddress::ip);
-                self.check_rules(&policy, own_ip).await
+                match self.cover_random_port(policy).await {
+                    Ok(policy) => self.check_rules(&policy, own_ip).await,
+                    Err(fault) => ReconcileStepCheckOutcome::new(Err(fault), Vec::new()),
+                }
             }
             DesiredFirewall::NoRules(cause) => ReconcileStepCheckOutcome::new(
                 self.check_no_rules(cause).await,
@@ -128,7 +145,7 @@ impl FirewallReconcileStep {
 
     async fn run_apply(self, network: ObservedNetwork, share: ObservedShare) -> Result<String, Fault> {
         match self.desired_state(&network, &share) {
-            DesiredFirewall::Rules(policy) => self.sync.apply(&policy).await,
+            DesiredFirewall::Rules(policy) => self.sync.apply(&self.cover_random_port(policy).await?).await,
             DesiredFirewall::NoRules(_) => {
                 self.sync.remove_rules().await?;
                 Ok(format!("removed the firewall rules installed as {}", self.sync.tag()))
@@ -188,7 +205,11 @@ impl ReconcileStep for FirewallReconcileStep {
     type Inputs = (ObservedNetwork, ObservedShare);
 
     fn select_inputs(observed: &ObservedNodeState) -> Self::Inputs {
-        (observed.network.clone(), observed.share.clone())
+        let mut network = observed.network.clone();
+        // A client that reaches a starting NimsForest directly would bypass the holding stream.
+        network.client_port =
+            network.client_port.filter(|_| observed.nimsforest.runs.serving_pid().is_some());
+        (network, observed.share.clone())
     }
 
     fn check(&self, (network, share): Self::Inputs) -> BoxFuture<'static, ReconcileStepCheckOutcome> {

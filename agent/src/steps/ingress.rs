@@ -6,7 +6,6 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use forest_core::ca::NO_CA_REMEDY;
 use forest_core::cluster_record::ExternalClientSettings;
 use forest_core::health::IngressServerReport;
 use forest_core::reason::Reason;
@@ -121,10 +120,10 @@ impl IngressServerReconcileStep {
 
     /// Computes the ingress server's desired state from the observed state. Blocks, but writes nothing.
     fn desired_state(&self, observed: &IngressStepInputs) -> Result<DesiredIngressServer, Fault> {
-        let Some(secrets) = observed.share.secrets.as_ref().map(|last_read| &last_read.secrets) else {
+        let Some(last_read) = &observed.share.secrets else {
             return Ok(DesiredIngressServer::Unknown);
         };
-        let clients = secrets.clients();
+        let clients = last_read.clients.clone();
         if observed.share.removed_at.is_some() {
             return Ok(DesiredIngressServer::Stopped("the node was removed from the forest"));
         }
@@ -145,7 +144,7 @@ impl IngressServerReconcileStep {
         if let (Some(fault), None) = (&observed.firewall_start_blocker, observed.ingress.pid) {
             return Err(fault.clone());
         }
-        let (Some(record), Some(addresses)) = (secrets.record(), observed.addresses.clone()) else {
+        let (Some(record), Some(addresses)) = (last_read.secrets.record(), observed.addresses.clone()) else {
             return Err(ingress_fault(
                 "cannot start the ingress server: the forest is not bootstrapped yet, or the node's \
                  address is unknown",
@@ -154,10 +153,9 @@ impl IngressServerReconcileStep {
         let Some(tls) =
             self.certificates.for_clients(record, addresses.address, &addresses.source_addresses)?
         else {
-            let fault = ingress_fault(
+            return Err(ingress_fault(
                 "cannot start the ingress server: the forest has no CA to issue its TLS certificate",
-            );
-            return Err(fault.with_remedy(NO_CA_REMEDY));
+            ));
         };
         let inputs = IngressServerLaunchInputs {
             settings: &self.settings,
@@ -265,9 +263,7 @@ impl IngressServerReconcileStep {
                 let report = probe_result
                     .is_ok()
                     .then(|| IngressServerReport { port, users_digest: clients.digest() });
-                let result = probe_result
-                    .and_then(|()| validate_users(&clients))
-                    .map(|()| ReconcileStepSyncStatus::InSync(detail));
+                let result = probe_result.map(|()| ReconcileStepSyncStatus::InSync(detail));
                 (result, report)
             }
             Ok((_, decision)) => (decision.into(), None),
@@ -367,7 +363,7 @@ impl IngressServerReconcileStep {
         self.request_run(ChildProcessControlRequest::Run(spec.command.clone()));
         match (method, observed.ingress.pid) {
             (ServerConfigUpdateMethod::Reload, Some(pid)) => {
-                reload_server(pid, &self.settings.state_dir.join("log/ingress.log")).await?;
+                reload_server(pid, &self.settings.state_dir.join("log/ingress.log"), None).await?;
             }
             (ServerConfigUpdateMethod::Restart, Some(pid)) => {
                 // These are one-off requests, so they are not remembered as the desired state. The next process starts
@@ -390,19 +386,6 @@ impl IngressServerReconcileStep {
 
 fn ingress_fault(message: &str) -> Fault {
     Fault::new(Reason::IngressUnavailable, message)
-}
-
-/// Fails with the names of any external user entries that could not be parsed.
-fn validate_users(clients: &ExternalClientSettings) -> Result<(), Fault> {
-    if clients.invalid_entries.is_empty() {
-        return Ok(());
-    }
-    let names = clients.invalid_entries.join(", ");
-    let fault =
-        ingress_fault(&format!("these external users have invalid entries and cannot connect: {names}"));
-    Err(fault.with_remedy(
-        "run `morpheus user remove FOREST NAME`, then add the user again with `morpheus user add`",
-    ))
 }
 
 /// Returns the last error or fatal message in a server log.

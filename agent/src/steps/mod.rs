@@ -48,7 +48,7 @@ pub use local_files::{DataDirReconcileStep, NodeInfoFileReconcileStep};
 pub use registry::cache::RegistryCache;
 pub use registry::queue_lock::lock_path as queue_lock_path;
 pub use registry::{NodeRegistrar, RegistryEntryReconcileStep, read_fault};
-pub use secrets::{SecretsReconcileStep, SecretsStore, read_cached_secrets as cached_secrets};
+pub use secrets::{SecretsReconcileStep, SecretsStore, accepted_document, cached_secrets};
 pub use server_binary::AuxiliaryServerBinary;
 pub use step::{
     ErasedReconcileStep, ReconcileDecision, ReconcileStep, ReconcileStepCheckOutcome, ReconcileStepName,

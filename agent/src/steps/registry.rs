@@ -23,10 +23,10 @@ use jiff::Timestamp;
 use serde_json::Value;
 
 use super::registry::cache::RegistryCache;
-use super::secrets::read_cached_secrets;
+use super::secrets::read_cached_record;
 use super::share::hung_fault;
 use crate::config::AgentSettings;
-use crate::engine::{certificate, store::downgrade_guard};
+use crate::engine::store::downgrade_guard;
 use crate::fault::{Fault, SUDO_REMEDY, format_chain};
 use crate::node::{NodeAddresses, ObservedNodeState, ObservedShare, ObservedStateUpdate, RegistrySnapshot};
 use crate::removal_marker;
@@ -281,10 +281,6 @@ impl NodeRegistrar {
                 cluster: listen.cluster.port(),
                 monitor: listen.monitor.port(),
                 health: listen.health.port(),
-                // Report this together with the version, so that a new node's entry is updated once instead of twice.
-                https: version_record
-                    .map(|_| certificate::cert_path(&self.settings).exists())
-                    .filter(|exists| *exists),
             },
             engine_version: version_record.map(|record| record.newest),
             accepted_downgrade: version_record.and_then(|record| record.accepted),
@@ -306,7 +302,7 @@ fn is_forest_directory(
         |secrets: &ClusterRecordDocument| secrets.record().map(|record| record.bootstrap_id.clone());
     let shared = registry::read::<ClusterRecordDocument>(backend, &SystemClock, timeouts, &files);
     let shared = shared.ok().and_then(|snapshot| bootstrap_id(&snapshot.doc));
-    shared.is_some() && shared == read_cached_secrets(&settings.state_dir).as_ref().and_then(bootstrap_id)
+    shared.is_some() && shared == read_cached_record(&settings.state_dir).as_ref().and_then(bootstrap_id)
 }
 
 fn repair_summary(outcome: &DocumentUpdateOutcome) -> Option<String> {

@@ -1,8 +1,10 @@
-//! Step `secrets`: bootstraps the forest exactly once and ensures that its credentials are on the share. They are
-//! cached locally, and restored from the cache if the share loses them.
+//! Step `secrets`: bootstraps the forest exactly once, and reads its cluster record and its signed document. Both are
+//! cached locally, and restored from the cache if the share loses them. `trust` decides what takes effect.
 
-use std::path::{Path, PathBuf};
-use std::sync::Arc;
+mod trust;
+
+use std::path::Path;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Instant;
 
 use forest_core::ca::CertificateAuthority;
@@ -11,38 +13,83 @@ use forest_core::reason::Reason;
 use forest_core::registry::{
     self, DirectoryStorage as _, DocumentReadError, DocumentUpdateError, DocumentUpdateOptions,
     DocumentUpdateOutcome, FsRegistryBackend, ProcessIdentity, Registry, RegistryBackendErrorKind,
-    SharedDocument, SystemClock,
+    SharedDocument, SharedDocumentPaths, SystemClock,
 };
 use forest_core::secret::Secret;
+use forest_core::signed_document::{
+    self, DocumentRejection, SignedDocumentVersion, SignedForestDocument, TrustedDocument,
+};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use jiff::Timestamp;
+use serde::{Deserialize, Serialize};
 
+use self::trust::{AcceptedDocument, CachedSecrets, TrustDecision};
 use super::blocking::run_blocking;
 use super::registry::{NodeRegistrar, READ_TIMEOUT};
 use super::share::hung_fault;
 use crate::atomic_file::write_atomic;
 use crate::cluster::join_marker::{JoinMarkerFile, MetaGroupJoinPhase};
 use crate::cluster::membership::{ClusterRecordSetupAction, MIN_NODES_WITHOUT_WITNESS, plan_cluster_record};
+use crate::config::AgentSettings;
 use crate::engine::EngineProperties;
 use crate::fault::{Fault, format_chain};
 use crate::node::{
     ObservedClusterMember, ObservedNodeState, ObservedShare, ObservedStateUpdate, SecretsSnapshot,
 };
+use crate::removal_marker::delete_credentials;
 use crate::share::ShareDir;
+use crate::state_file::{AgentStateFile, AgentStateFileContents, StateFileKind};
 use crate::steps::{ReconcileStep, ReconcileStepCheckOutcome, ReconcileStepSyncStatus};
+
+/// Name of the cached cluster record in `state_dir`.
+const RECORD_CACHE_FILE: &str = "secrets.json";
+
+/// The state file that holds the accepted signed document.
+#[derive(Serialize, Deserialize)]
+struct StoredSignedDocument {
+    forest_id: String,
+    node_id: String,
+    /// Whether a pinned key had signed the document when it was accepted.
+    pinned: bool,
+    file: SignedForestDocument,
+}
+
+impl AgentStateFileContents for StoredSignedDocument {
+    const KIND: StateFileKind = StateFileKind::SignedDocument;
+
+    fn owner_ids(&self) -> Option<(&str, &str)> {
+        Some((&self.forest_id, &self.node_id))
+    }
+}
+
+/// The state file that holds the version of the signed document that a removed node deleted. It contains no secret.
+#[derive(Serialize, Deserialize)]
+struct StoredDocumentVersion {
+    forest_id: String,
+    node_id: String,
+    version: SignedDocumentVersion,
+}
+
+impl AgentStateFileContents for StoredDocumentVersion {
+    const KIND: StateFileKind = StateFileKind::DeletedDocumentVersion;
+
+    fn owner_ids(&self) -> Option<(&str, &str)> {
+        Some((&self.forest_id, &self.node_id))
+    }
+}
 
 /// One node's access to the forest's secrets, on the share and in the local cache.
 #[derive(Debug, Clone)]
 pub struct SecretsStore {
     pub(super) registrar: NodeRegistrar,
-    cache_path: PathBuf,
+    /// The document that this process accepted last. It prevents a replay even while the cache cannot be written.
+    accepted: Arc<Mutex<Option<AcceptedDocument>>>,
 }
 
 impl SecretsStore {
     pub fn new(registrar: NodeRegistrar) -> Self {
-        let cache_path = registrar.settings.state_dir.join("secrets.json");
-        Self { registrar, cache_path }
+        Self { registrar, accepted: Arc::default() }
     }
 
     /// Returns a fault if another live machine holds this node's registry entry. See [`NodeRegistrar::id_conflict`].
@@ -62,7 +109,8 @@ impl SecretsStore {
     /// or if they cannot be written.
     pub async fn ensure_bootstrapped(&self, dir: &ShareDir) -> Result<bool, Fault> {
         let settings = Arc::clone(&self.registrar.settings);
-        let cached = read_cached_secrets(&settings.state_dir);
+        let cached = read_cached_record(&settings.state_dir);
+        let is_signed_forest = !settings.operator.keys.is_empty() || self.read_signed(dir).await?.is_ok();
         let marker = JoinMarkerFile::new(&settings);
         let repair_source = cached.clone();
         let backend = self.registrar.backend(dir)?;
@@ -110,8 +158,8 @@ impl SecretsStore {
                     } else {
                         bootstrapped
                     };
-                    if !engine.secures_routes {
-                        return Ok(bootstrapped);
+                    if is_signed_forest {
+                        return Ok(bootstrapped.map(|bootstrapped| bootstrapped.for_signed_forest()));
                     }
                     let ca = CertificateAuthority::generate(&settings.forest, now)
                         .map_err(|err| Fault::new(Reason::SecretsMissing, err.to_string()))?;
@@ -119,7 +167,7 @@ impl SecretsStore {
                 }
             }
         };
-        self.update_with_cached(dir, repair_source, change).await
+        self.update_file(dir, self.record_paths(), repair_source, change).await
     }
 
     /// Applies `change` to the forest's secrets on the share, under their write lease. Returns whether they were
@@ -134,21 +182,37 @@ impl SecretsStore {
         + Send
         + 'static,
     ) -> Result<bool, Fault> {
-        self.update_with_cached(dir, None, change).await
+        self.update_file(dir, self.record_paths(), None, change).await
     }
 
-    async fn update_with_cached(
+    /// Writes this node's copy of the signed document to the share if the share has none. Returns whether it did.
+    async fn restore_signed_document(&self, dir: &ShareDir) -> Result<bool, Fault> {
+        let settings = &self.registrar.settings;
+        let accepted = read_accepted(settings).filter(|accepted| accepted.is_pinned);
+        let (Some(accepted), Err(DocumentRejection::Missing)) = (accepted, self.read_signed(dir).await?)
+        else {
+            return Ok(false);
+        };
+        let change = move |shared: &SignedForestDocument| {
+            Ok((*shared == SignedForestDocument::empty()).then(|| accepted.document.file().clone()))
+        };
+        self.update_file(dir, signed_document::document_paths(&settings.forest), None, change).await
+    }
+
+    fn record_paths(&self) -> SharedDocumentPaths {
+        cluster_record::document_paths(&self.registrar.settings.forest)
+    }
+
+    async fn update_file<D: SharedDocument + Send + 'static>(
         &self,
         dir: &ShareDir,
-        cached: Option<ClusterRecordDocument>,
-        change: impl FnMut(&ClusterRecordDocument) -> Result<Option<ClusterRecordDocument>, Fault>
-        + Send
-        + 'static,
+        files: SharedDocumentPaths,
+        cached: Option<D>,
+        change: impl FnMut(&D) -> Result<Option<D>, Fault> + Send + 'static,
     ) -> Result<bool, Fault> {
         let registrar = &self.registrar;
         let backend = registrar.backend(dir)?;
         let timeouts = registrar.timeouts.clone();
-        let files = cluster_record::document_paths(&registrar.settings.forest);
         let owner = ProcessIdentity::current(&format!("forest-agent {}", registrar.settings.node));
         let operation = format!("updating {}", dir.path().join(&files.file).display());
         let job_timeout = timeouts.overall + timeouts.overall / 2;
@@ -170,28 +234,96 @@ impl SecretsStore {
         Ok(matches!(outcome, DocumentUpdateOutcome::Committed { .. }))
     }
 
-    /// Reads the secrets from the share.
+    /// Reads the cluster record from the share, and returns it with the credentials that are in effect.
     pub async fn read_current(&self, dir: &ShareDir) -> Result<ClusterRecordDocument, Fault> {
-        self.read(dir).await.map_err(|result| match result {
+        let record = self.read(dir).await.map_err(|result| match result {
             Ok(ReconcileStepSyncStatus::Drifted(fault)) | Err(fault) => fault,
             Ok(ReconcileStepSyncStatus::InSync(detail)) => Fault::new(Reason::SecretsMissing, detail),
-        })
+        })?;
+        let (_, decision) = self.decide(dir, record).await?;
+        Ok(decision.snapshot.secrets)
+    }
+
+    /// Reads the signed document from the share without verifying it. The outer error means that the share hangs.
+    async fn read_signed(
+        &self,
+        dir: &ShareDir,
+    ) -> Result<Result<SignedForestDocument, DocumentRejection>, Fault> {
+        let registrar = &self.registrar;
+        let backend = registrar.backend(dir)?;
+        let timeouts = registrar.timeouts.clone();
+        let files = signed_document::document_paths(&registrar.settings.forest);
+        let operation = format!("reading {}", dir.path().join(&files.file).display());
+        let read = move || registry::read::<SignedForestDocument>(&backend, &SystemClock, &timeouts, &files);
+        let read = registrar.read_worker.run(&operation, READ_TIMEOUT, read).await;
+        Ok(read.map_err(|err| hung_fault(&err))?.map(|snapshot| snapshot.doc).map_err(|err| match err {
+            DocumentReadError::Missing(_) => DocumentRejection::Missing,
+            _ => DocumentRejection::Unreadable,
+        }))
+    }
+
+    /// Decides what takes effect, given the share's cluster `record`. Also returns the cached copies that it used.
+    async fn decide(
+        &self,
+        dir: &ShareDir,
+        record: ClusterRecordDocument,
+    ) -> Result<(CachedSecrets, TrustDecision), Fault> {
+        let settings = Arc::clone(&self.registrar.settings);
+        // The cache is read first. Otherwise it could be newer than the file, which would look like a replay.
+        let cached = run_blocking(move || Ok(read_cache(&settings))).await?;
+        let offered = self.read_signed(dir).await?;
+        let mut accepted = self.accepted.lock().unwrap_or_else(PoisonError::into_inner);
+        let known = CachedSecrets {
+            record: cached.record.clone(),
+            accepted: accepted.clone().or(cached.accepted.clone()),
+            deleted_version: cached.deleted_version.clone(),
+        };
+        let decision = trust::decide(&self.registrar.settings, &known, record, offered)?;
+        accepted.clone_from(&decision.accepted);
+        Ok((cached, decision))
     }
 
     async fn run_check(self, share: ObservedShare) -> ReconcileStepCheckOutcome {
         let settings = &self.registrar.settings;
         if let Some(since) = &share.removed_at {
             let message = format!("{} was removed from the forest at {since}", settings.node);
-            return Err(Fault::new(Reason::Removed, message)).into();
+            let settings = Arc::clone(settings);
+            return ReconcileStepCheckOutcome::from(Err(Fault::new(Reason::Removed, message)))
+                .with_persist(move || delete_cache(&settings).map(|()| Vec::new()));
         }
         let Some(dir) = &share.dir else {
             return Err(Fault::new(Reason::SecretsMissing, "the share directory is not available yet"))
                 .into();
         };
-        match self.read(dir).await {
-            Ok(secrets) if secrets.record().is_some() => self.check_against_cache(secrets).await,
-            Ok(_) => self.missing_check().into(),
-            Err(result) => result.into(),
+        let cached = {
+            let settings = Arc::clone(settings);
+            run_blocking(move || Ok(read_cached_record(&settings.state_dir))).await.unwrap_or_default()
+        };
+        let problem = match self.read(dir).await {
+            Ok(record) if record.record().is_none() => self.missing_check(),
+            Ok(record) if cached.as_ref().is_some_and(|cached| record.repaired_from(cached).is_some()) => {
+                let message = format!(
+                    "{} is older than this node's cached copy: an old version was restored on the share",
+                    self.record_paths().file
+                );
+                Ok(ReconcileStepSyncStatus::Drifted(Fault::new(Reason::RegistryRolledBack, message)))
+            }
+            Ok(record) => {
+                return match self.decide(dir, record).await {
+                    Ok((cached, decision)) => self.adopt(&cached, decision, None),
+                    Err(fault) => Err(fault).into(),
+                };
+            }
+            Err(Err(fault)) if fault.reason != Reason::ShareFormat => return Err(fault).into(),
+            Err(problem) => problem,
+        };
+        // A new signed document still takes effect, so that a damaged cluster record cannot hold up a revocation.
+        let Some(record) = cached else { return problem.into() };
+        match self.decide(dir, record).await {
+            Ok((cached, decision)) if decision.accepted != cached.accepted => {
+                self.adopt(&cached, decision, Some(problem))
+            }
+            _ => problem.into(),
         }
     }
 
@@ -225,43 +357,39 @@ impl SecretsStore {
         )))
     }
 
-    async fn check_against_cache(&self, secrets: ClusterRecordDocument) -> ReconcileStepCheckOutcome {
-        let path = self.cache_path.clone();
-        let cached_bytes =
-            run_blocking(move || Ok(std::fs::read(path).unwrap_or_default())).await.unwrap_or_default();
-        let cache_path = self.cache_path.clone();
-        let text = secrets.render();
-        let is_cached = cached_bytes == text.as_bytes();
-        if !is_cached
-            && ClusterRecordDocument::parse(&cached_bytes)
-                .is_ok_and(|cached| secrets.repaired_from(&cached).is_some())
-        {
-            let file = cluster_record::document_paths(&self.registrar.settings.forest).file;
-            let message = format!(
-                "{file} is older than this node's cached copy: an old version was restored on the share"
-            );
-            return Ok(ReconcileStepSyncStatus::Drifted(Fault::new(Reason::RegistryRolledBack, message)))
-                .into();
-        }
-        let founder = secrets.record().map_or(String::new(), |record| record.founder.clone());
-        let snapshot = SecretsSnapshot { secrets, read_at: Some(Instant::now()), is_cached };
-        let in_sync = ReconcileStepSyncStatus::InSync(format!("the forest was bootstrapped by {founder}"));
-        let outcome = ReconcileStepCheckOutcome::new(
-            Ok(in_sync),
-            vec![ObservedStateUpdate::Secrets(Arc::new(snapshot.clone()))],
-        );
-        if is_cached {
+    /// Publishes `decision` and caches what has changed. `record_problem` is the check's result if the share's cluster
+    /// record was unusable.
+    fn adopt(
+        &self,
+        cached: &CachedSecrets,
+        decision: TrustDecision,
+        record_problem: Option<Result<ReconcileStepSyncStatus, Fault>>,
+    ) -> ReconcileStepCheckOutcome {
+        let settings = Arc::clone(&self.registrar.settings);
+        let TrustDecision { mut snapshot, accepted, restores_document } = decision;
+        snapshot.read_at = record_problem.is_none().then(Instant::now);
+        let founder = snapshot.secrets.record().map_or("", |record| record.founder.as_str());
+        let result = record_problem.unwrap_or_else(|| match restores_document {
+            true => Ok(ReconcileStepSyncStatus::Drifted(Fault::new(
+                Reason::DocumentMissing,
+                "the signed document is not on the share",
+            ))),
+            false => Ok(ReconcileStepSyncStatus::InSync(format!("the forest was bootstrapped by {founder}"))),
+        });
+        let text = snapshot.secrets.render();
+        let new_record = cached.record.as_ref().is_none_or(|cached| cached.render() != text).then_some(text);
+        let new_document = accepted.filter(|accepted| cached.accepted.as_ref() != Some(accepted));
+        snapshot.is_cached = new_record.is_none() && new_document.is_none();
+        let update = |snapshot| vec![ObservedStateUpdate::Secrets(Arc::new(snapshot))];
+        let outcome = ReconcileStepCheckOutcome::new(result, update(snapshot.clone()));
+        if snapshot.is_cached {
             return outcome;
         }
-        outcome.with_persist(move || match write_atomic(&cache_path, text.as_bytes(), 0o600) {
-            Ok(()) => Ok(vec![ObservedStateUpdate::Secrets(Arc::new(SecretsSnapshot {
-                is_cached: true,
-                ..snapshot
-            }))]),
-            Err(err) => {
+        outcome.with_persist(move || match write_cache(&settings, new_record, new_document) {
+            Ok(()) => Ok(update(SecretsSnapshot { is_cached: true, ..snapshot })),
+            Err(fault) => {
                 tracing::warn!(
-                    "failed to cache the secrets, so a boot without the share would have no credentials: {}",
-                    format_chain(&err)
+                    "failed to cache the secrets, so a boot without the share would have no credentials: {fault}"
                 );
                 Ok(Vec::new())
             }
@@ -269,10 +397,74 @@ impl SecretsStore {
     }
 }
 
-/// Returns the locally cached secrets, if they contain a cluster record.
-pub fn read_cached_secrets(state_dir: &Path) -> Option<ClusterRecordDocument> {
-    let secrets = ClusterRecordDocument::parse(&std::fs::read(state_dir.join("secrets.json")).ok()?).ok()?;
+/// Returns what was in effect when the agent last read the share, or `None` if it has no usable credentials.
+pub fn cached_secrets(settings: &AgentSettings) -> Option<SecretsSnapshot> {
+    let CachedSecrets { record, accepted, .. } = read_cache(settings);
+    let snapshot = trust::snapshot(settings, record?, accepted.as_ref())?;
+    Some(SecretsSnapshot { is_cached: true, ..snapshot })
+}
+
+/// Returns the newest signed document that this node has accepted.
+pub fn accepted_document(settings: &AgentSettings) -> Option<TrustedDocument> {
+    read_accepted(settings).map(|accepted| accepted.document)
+}
+
+/// Returns the locally cached cluster record of a bootstrapped forest.
+pub(super) fn read_cached_record(state_dir: &Path) -> Option<ClusterRecordDocument> {
+    let secrets =
+        ClusterRecordDocument::parse(&std::fs::read(state_dir.join(RECORD_CACHE_FILE)).ok()?).ok()?;
     secrets.record().is_some().then_some(secrets)
+}
+
+fn read_accepted(settings: &AgentSettings) -> Option<AcceptedDocument> {
+    let stored = AgentStateFile::<StoredSignedDocument>::new(settings).read()?;
+    Some(AcceptedDocument {
+        document: TrustedDocument::from_own_copy(stored.file).ok()?,
+        is_pinned: stored.pinned,
+    })
+}
+
+fn read_cache(settings: &AgentSettings) -> CachedSecrets {
+    let deleted = AgentStateFile::<StoredDocumentVersion>::new(settings).read();
+    CachedSecrets {
+        record: read_cached_record(&settings.state_dir),
+        accepted: read_accepted(settings),
+        deleted_version: deleted.map(|stored| stored.version),
+    }
+}
+
+/// Deletes a removed node's credentials. It keeps the version of the signed document, because a client of the share can
+/// forge a removal and then offer an older document.
+fn delete_cache(settings: &AgentSettings) -> Result<(), Fault> {
+    let saved = read_accepted(settings).filter(|accepted| accepted.is_pinned).map_or(Ok(()), |accepted| {
+        AgentStateFile::new(settings).write(&StoredDocumentVersion {
+            forest_id: settings.forest.to_string(),
+            node_id: settings.node.to_string(),
+            version: accepted.document.content().version(),
+        })
+    });
+    // A full disk must not keep the credentials on a removed machine.
+    delete_credentials(settings)?;
+    saved
+}
+
+/// Caches the document first, because the record of a signed forest is unusable without it.
+fn write_cache(
+    settings: &AgentSettings,
+    record: Option<String>,
+    accepted: Option<AcceptedDocument>,
+) -> Result<(), Fault> {
+    if let Some(accepted) = accepted {
+        AgentStateFile::new(settings).write(&StoredSignedDocument {
+            forest_id: settings.forest.to_string(),
+            node_id: settings.node.to_string(),
+            pinned: accepted.is_pinned,
+            file: accepted.document.file().clone(),
+        })?;
+    }
+    let Some(record) = record else { return Ok(()) };
+    write_atomic(&settings.state_dir.join(RECORD_CACHE_FILE), record.as_bytes(), 0o600)
+        .map_err(|err| Fault::new(Reason::StateDir, format_chain(&err)))
 }
 
 fn create_secrets_dir(backend: &FsRegistryBackend) -> Result<(), Fault> {
@@ -309,7 +501,8 @@ impl ReconcileStep for SecretsReconcileStep {
             let Some(dir) = &share.dir else {
                 return Err(Fault::new(Reason::SecretsMissing, "the share directory is no longer available"));
             };
-            Ok(match store.ensure_bootstrapped(dir).await? {
+            let has_restored_document = store.restore_signed_document(dir).await?;
+            Ok(match store.ensure_bootstrapped(dir).await? || has_restored_document {
                 true => "wrote the forest's secrets".to_owned(),
                 false => "the forest's secrets already exist".to_owned(),
             })

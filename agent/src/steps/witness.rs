@@ -338,7 +338,7 @@ impl QuorumWitnessReconcileStep {
             return false;
         }
         let log = self.settings.state_dir.join("log/witness.log");
-        match reload_server(pid, &log)
+        match reload_server(pid, &log, None)
             .await
             .and_then(|()| loaded_config.record_reload(&witness::config_path(&self.settings)))
         {

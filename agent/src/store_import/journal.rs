@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::config::AgentSettings;
+use crate::engine_dir::EngineOwnedDir;
 use crate::fault::Fault;
 use crate::state_file::{AgentStateFile, AgentStateFileContents, StateFileKind};
 use crate::store_import::restore_plan::{self, RestoreAdjustment};
@@ -236,6 +237,11 @@ impl StoreImportJournalFile {
         }
     }
 
+    /// Deletes the journal. A missing file is not an error.
+    pub fn remove(&self) -> Result<(), Fault> {
+        self.file.remove()
+    }
+
     /// Reads the store import's progress journal. Returns `None` if it is missing, belongs to a node that previously
     /// used this `state_dir`, or is damaged while no import is in progress.
     ///
@@ -243,7 +249,9 @@ impl StoreImportJournalFile {
     /// Fails with `state_dir` if the file cannot be read, or is damaged during an import.
     pub fn read(&self) -> Result<Option<StoreImportJournal>, Fault> {
         // The snapshot directory exists from before the first change until the import is done.
-        if self.file.is_damaged() && self.data_dir.join(SNAPSHOT_DIR_NAME).exists() {
+        if self.file.is_damaged()
+            && EngineOwnedDir::open(&self.data_dir).is_ok_and(|dir| dir.contains(SNAPSHOT_DIR_NAME))
+        {
             let path = self.path().display();
             let dir = self.data_dir.display();
             let message = format!("{path} is corrupt while a store import is in progress");

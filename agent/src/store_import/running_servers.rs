@@ -2,8 +2,14 @@
 //! snapshots.
 
 use std::fs;
+use std::io::Read as _;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
+
+use forest_core::registry::safe_open;
+
+/// Number of bytes of a server's configuration that are searched.
+const MAX_CONFIG_BYTES: u64 = 1 << 20;
 
 /// A process that uses a JetStream store directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -57,7 +63,10 @@ fn read_server_config(proc: &Path, arguments: &[&[u8]]) -> Option<Vec<u8>> {
         arguments.iter().position(|argument| [&b"-c"[..], b"--config", b"-config"].contains(argument))?;
     let file = Path::new(std::ffi::OsStr::from_bytes(arguments.get(flag + 1)?));
     let cwd = fs::read_link(proc.join("cwd")).unwrap_or_default();
-    fs::read(cwd.join(file)).ok()
+    // Any user can start a process with these arguments, so the file may be a pipe or endless.
+    let mut text = Vec::new();
+    safe_open::open_configured(&cwd.join(file)).ok()?.take(MAX_CONFIG_BYTES).read_to_end(&mut text).ok()?;
+    Some(text)
 }
 
 /// Returns whether `text` contains `path` as a whole path. For example, `/srv/nats` does not match `/srv/nats-2`.

@@ -1,7 +1,6 @@
 //! Lists streams, snapshots them to files and restores them, using only the public JetStream API.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -10,9 +9,10 @@ use forest_core::reason::Reason;
 use futures::StreamExt as _;
 use serde::Deserialize as _;
 use serde_json::{Value, json};
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::io::AsyncWriteExt as _;
 use tokio::time::timeout;
 
+use crate::engine_dir::EngineOwnedDir;
 use crate::fault::Fault;
 use crate::nats::client::NatsClient;
 use crate::nats::error::{NatsApiErrorKind, NatsServerRequestError};
@@ -21,8 +21,9 @@ use crate::store_import::journal::{
 };
 use crate::store_import::plan::ObservedStream;
 use crate::store_import::preflight::ImportCandidateStream;
+use crate::store_import::restore_chunks::RestoreChunkReader;
 
-/// Chunk size for stream snapshots and restores, in bytes. It fits the smallest common `max_payload`.
+/// Chunk size for stream snapshots, in bytes. It fits the smallest common `max_payload`.
 const CHUNK_BYTES: usize = 128 << 10;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(8);
 /// Timeout for the next snapshot chunk, or for the acknowledgement of a restore chunk.
@@ -78,7 +79,7 @@ fn durable_position(consumer: ConsumerInfo) -> Option<ImportedConsumerPosition> 
 pub async fn snapshot_stream(
     nats: &NatsClient,
     stream: &Value,
-    dir: &Path,
+    dir: &EngineOwnedDir,
     file: &str,
 ) -> Result<StreamBeingImported, Fault> {
     let name = reported_stream(stream).name;
@@ -94,11 +95,11 @@ pub async fn snapshot_stream(
         .jetstream_request(&format!("STREAM.SNAPSHOT.{name}"), &request)
         .await
         .map_err(|err| snapshot_fault(err.to_string()))?;
-    let path = dir.join(file);
+    let path = dir.untrusted_path().join(file);
     let write_fault = |err: std::io::Error| {
         Fault::new(Reason::DataDir, format!("failed to write {}: {err}", path.display()))
     };
-    let mut out = tokio::fs::File::create(&path).await.map_err(write_fault)?;
+    let mut out = tokio::fs::File::from_std(dir.create_file(file).map_err(write_fault)?);
     loop {
         let chunk = timeout(CHUNK_TIMEOUT, chunks.next()).await;
         let chunk = chunk.map_err(|_| {
@@ -147,7 +148,7 @@ pub async fn restore_stream(
     nats: &NatsClient,
     stream: &StreamBeingImported,
     config: &Value,
-    dir: &Path,
+    dir: &EngineOwnedDir,
 ) -> Result<MessageRange, Fault> {
     let restore_fault = |err: NatsServerRequestError| {
         let fault =
@@ -167,14 +168,13 @@ pub async fn restore_stream(
         .await
         .map_err(restore_fault)?;
     let subject = reply.get("deliver_subject").and_then(Value::as_str).unwrap_or_default().to_owned();
-    let path = dir.join(&stream.snapshot);
+    let path = dir.untrusted_path().join(&stream.snapshot);
     let read_fault = |err: std::io::Error| {
         Fault::new(Reason::DataDir, format!("failed to read {}: {err}", path.display()))
     };
-    let mut file = tokio::fs::File::open(&path).await.map_err(read_fault)?;
+    let mut chunks = RestoreChunkReader::new(dir.open_file(&stream.snapshot).map_err(read_fault)?);
     loop {
-        let mut chunk = Vec::with_capacity(CHUNK_BYTES);
-        (&mut file).take(CHUNK_BYTES as u64).read_to_end(&mut chunk).await.map_err(read_fault)?;
+        let chunk = chunks.next_chunk().map_err(read_fault)?;
         let is_last = chunk.is_empty();
         let request_timeout = if is_last { RESTORE_COMPLETION_TIMEOUT } else { CHUNK_TIMEOUT };
         let reply = nats

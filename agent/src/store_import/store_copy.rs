@@ -5,13 +5,14 @@
 //! stopped.
 
 use std::collections::BTreeMap;
-use std::fs;
 use std::io;
-use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use forest_core::reason::Reason;
 use serde_json::Value;
 
+use crate::engine::store::STORE_SUBDIR;
+use crate::engine_dir::{EngineOwnedDir, if_exists};
 use crate::fault::Fault;
 use crate::store_import::preflight::IMPORTABLE_ACCOUNT;
 
@@ -24,7 +25,10 @@ const SOURCE_RECORD_VERSION: u8 = 1;
 pub struct IsolatedStream {
     /// The account that holds only this stream.
     pub account: String,
-    dir: PathBuf,
+    /// The copy's `store_dir`.
+    copy: Arc<EngineOwnedDir>,
+    /// The stream's directory, relative to the copy.
+    path: String,
     /// Whether it is an interest stream that other streams read. See [`remove_sourcing_consumers`].
     pub is_sourced_interest_stream: bool,
 }
@@ -34,21 +38,25 @@ pub struct IsolatedStream {
 /// # Errors
 /// Fails with `data_dir` if a directory cannot be moved.
 pub fn isolate_streams<'a>(
-    copy: &Path,
+    copy: &Arc<EngineOwnedDir>,
     names: impl Iterator<Item = &'a String>,
 ) -> Result<BTreeMap<String, IsolatedStream>, Fault> {
-    let streams_dir = |account: &str| copy.join("jetstream").join(account).join("streams");
+    let move_stream = |name: &str, account: &str| {
+        let accounts = copy.subdir(STORE_SUBDIR)?;
+        let target = accounts.create_subdir(account)?.create_subdir("streams")?;
+        accounts.subdir(&format!("{IMPORTABLE_ACCOUNT}/streams"))?.rename(name, &target, name)?;
+        if_exists(target.subdir(name))?.map_or(Ok(false), |dir| remove_sourcing_consumers(&dir))
+    };
     let mut streams = BTreeMap::new();
     for (index, name) in names.enumerate() {
         let account = format!("store-import-{index}");
-        let dir = streams_dir(&account).join(name);
-        let is_sourced_interest_stream = fs::create_dir_all(streams_dir(&account))
-            .and_then(|()| fs::rename(streams_dir(IMPORTABLE_ACCOUNT).join(name), &dir))
-            .and_then(|()| remove_sourcing_consumers(&dir))
-            .map_err(|err| {
-                Fault::new(Reason::DataDir, format!("failed to prepare {}: {err}", dir.display()))
-            })?;
-        streams.insert(name.clone(), IsolatedStream { account, dir, is_sourced_interest_stream });
+        let path = format!("{STORE_SUBDIR}/{account}/streams/{name}");
+        let is_sourced_interest_stream = move_stream(name, &account).map_err(|err| {
+            let dir = copy.untrusted_path().join(&path);
+            Fault::new(Reason::DataDir, format!("failed to prepare {}: {err}", dir.display()))
+        })?;
+        let stream = IsolatedStream { account, copy: Arc::clone(copy), path, is_sourced_interest_stream };
+        streams.insert(name.clone(), stream);
     }
     Ok(streams)
 }
@@ -58,18 +66,19 @@ pub fn isolate_streams<'a>(
 ///
 /// When a standalone nats-server 2.15.1 loads such a consumer, it deletes the messages that this consumer has
 /// acknowledged, although consumers that it loads later still need them. The forest creates these consumers again.
-fn remove_sourcing_consumers(stream_dir: &Path) -> io::Result<bool> {
-    let metadata = |dir: &Path| -> Value {
-        serde_json::from_slice(&fs::read(dir.join("meta.inf")).unwrap_or_default()).unwrap_or_default()
+fn remove_sourcing_consumers(stream_dir: &EngineOwnedDir) -> io::Result<bool> {
+    let metadata = |path: &str| -> Value {
+        serde_json::from_slice(&stream_dir.read(path).unwrap_or_default()).unwrap_or_default()
     };
-    if metadata(stream_dir)["retention"] != "interest" {
+    if metadata("meta.inf")["retention"] != "interest" {
         return Ok(false);
     }
-    let consumers = fs::read_dir(stream_dir.join("obs")).into_iter().flatten().flatten();
-    let (sourcing, ordinary): (Vec<PathBuf>, Vec<PathBuf>) =
-        consumers.map(|entry| entry.path()).partition(|dir| metadata(dir)["sourcing"] == true);
+    let Some(consumers) = if_exists(stream_dir.subdir("obs"))? else { return Ok(false) };
+    let is_sourcing = |name: &String| metadata(&format!("obs/{name}/meta.inf"))["sourcing"] == true;
+    let (sourcing, ordinary): (Vec<String>, Vec<String>) =
+        consumers.list()?.into_iter().partition(is_sourcing);
     if !ordinary.is_empty() {
-        sourcing.iter().try_for_each(fs::remove_dir_all)?;
+        sourcing.iter().try_for_each(|name| consumers.remove(name))?;
     }
     Ok(!sourcing.is_empty())
 }
@@ -81,12 +90,13 @@ impl IsolatedStream {
     /// # Errors
     /// Fails with `store_import_refused` if the record exists and cannot be read.
     pub fn read_source_record(&self) -> Result<BTreeMap<String, u64>, Fault> {
-        let path = self.dir.join(SOURCE_RECORD_FILE_NAME);
+        let file = format!("{}/{SOURCE_RECORD_FILE_NAME}", self.path);
+        let path = self.copy.untrusted_path().join(&file);
         let refusal = |cause: String| {
             let message = format!("failed to read the source positions in {}: {cause}", path.display());
             Fault::new(Reason::StoreImportRefused, message)
         };
-        match fs::read(&path) {
+        match self.copy.read(&file) {
             Ok(bytes) => parse_source_record(&bytes).ok_or_else(|| refusal("unknown format".to_owned())),
             Err(err) if err.kind() == io::ErrorKind::NotFound => Ok(BTreeMap::new()),
             Err(err) => Err(refusal(err.to_string())),

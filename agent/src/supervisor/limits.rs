@@ -68,7 +68,7 @@ pub struct ChildLogLimits {
     pub lines_per_second: u32,
     /// Bytes per second above which a child process's log output counts as a flood.
     pub flood_bytes_per_second: u64,
-    /// How long a log flood stays reported in the health report.
+    /// How long a log flood or a recurring log line stays reported in the health report.
     pub flood_hold_time: Duration,
     /// Maximum backlog of unread log output in bytes. A larger backlog is skipped, except for its end.
     pub max_backlog_bytes: u64,

@@ -113,7 +113,7 @@ fn unknown_config_keys_are_reported_with_their_position_and_a_suggestion() {
     insta::assert_snapshot!(parse_error_with_ids("data_dir: /x\n"), @"3:1: data_dir: unknown key; `data_dir` belongs under `engine`");
     insta::assert_snapshot!(parse_error_with_ids("listen: { gossip: \"[::]:1\" }\n"), @"3:11: listen.gossip: unknown key; valid keys: client, cluster, monitor, health");
     insta::assert_snapshot!(parse_error_with_ids("firewall:\n  witness: 1\n"), @"4:3: firewall.witness: unknown key; `witness` belongs at the top level");
-    insta::assert_snapshot!(parse_error_with_ids("? \"hunter2 and more\"\n: 1\n"), @"3:3: invalid key; valid keys: forest_id, node_id, address, registry, poll_interval, hung_after, certificate_lifetime, share, engine, jetstream, witness, listen, ingress, firewall, state_dir, runtime_dir, node_info");
+    insta::assert_snapshot!(parse_error_with_ids("? \"hunter2 and more\"\n: 1\n"), @"3:3: invalid key; valid keys: forest_id, node_id, address, registry, poll_interval, hung_after, certificate_lifetime, operator, share, engine, jetstream, witness, listen, ingress, firewall, state_dir, runtime_dir, node_info");
 }
 
 #[test]
@@ -241,6 +241,14 @@ fn agent_config_validates_server_env_args_and_files_without_showing_their_values
 }
 
 #[test]
+fn agent_config_rejects_ingress_limits_that_nats_server_would_refuse_or_ignore() {
+    for limit in ["max_connections: 0", "max_connections: many", "max_pending: 1000", "max_pending: 5%"] {
+        let error = parse_error_with_ids(&format!("ingress:\n  {limit}\n"));
+        assert!(error.contains("ingress.max_"), "{error}");
+    }
+}
+
+#[test]
 fn agent_config_rejects_invalid_firewall_and_quorum_witness_settings_and_wrong_value_types() {
     insta::assert_snapshot!(parse_error_with_ids("firewall: { monitoring_from: [10.0.0.0/33] }\n"), @"3:31: firewall.monitoring_from: `10.0.0.0/33` needs a prefix length from 0 to 32; use `any`, `peers`, an IP address, or a network such as 10.0.0.0/8");
     insta::assert_snapshot!(parse_error_with_ids("firewall: { monitoring_from: [all] }\n"), @"3:31: firewall.monitoring_from: `all` is not an IP address; use `any`, `peers`, an IP address, or a network such as 10.0.0.0/8");
@@ -332,4 +340,10 @@ proptest! {
         fs::write(file.path(), &bytes).expect("written");
         prop_assert!(AgentSettings::load(file.path()).is_err());
     }
+}
+
+#[test]
+fn data_dir_that_contains_a_trusted_path_is_rejected() {
+    let error = parse_error_with_ids("state_dir: /srv/js/state\nengine:\n  data_dir: /srv/js\n");
+    assert!(error.contains("engine.data_dir: `/srv/js` contains state_dir"), "{error}");
 }

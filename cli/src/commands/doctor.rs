@@ -22,12 +22,13 @@ use super::status::{format_stream_problem, targets_from_entries};
 use crate::error::CliError;
 use crate::forest::discovery::ForestWithNodeAddresses;
 use crate::forest::doctor::{DoctorFinding, ObservedForestState};
-use crate::forest::logs::LogLine;
+use crate::forest::logs::{LogLine, read_redactor, stream_redacted_logs};
 use crate::forest::probe::{NodeProbeAddress, NodeProbeHttpClient, NodeProbeResult};
 use crate::forest::provider::{LogQuery, NodeAccess};
 use crate::forest::record::{self, ForestRegistryRecord};
 use crate::forest::streams::reported_stream_health;
-use crate::provider::{CliCommandContext, ExistingForestCommand};
+use crate::provider::{CliCommandContext, ExistingForestCommand, open_configured_registry};
+use crate::registry_client::RegistryClient;
 use crate::ui::{CliCommandResult, pluralize};
 
 /// Arguments of `morpheus doctor`.
@@ -89,20 +90,8 @@ impl ExistingForestCommand for DoctorArgs {
         let Some(path) = &self.bundle else {
             return Ok(self.build_output(&findings, &stream_problems, probes.len()));
         };
-        let redactor = Redactor::default();
-        match provider.registry_client().read_secrets(&forest.record.id) {
-            Ok(secrets) => redactor.add_secrets(&secrets.secret_values()),
-            // The forest was never bootstrapped, so there are no secrets to redact.
-            Err(err) if err.reason == Reason::SecretsMissing => {}
-            Err(err) => {
-                let message = format!(
-                    "cannot write a support bundle, because the secrets to redact could not be read: {}",
-                    err.message
-                );
-                return Err(CliError::new(err.reason, message));
-            }
-        }
-        let logs = collect_logs(provider, &forest).await;
+        let redactor = bundle_redactor(provider.registry_client(), &forest.record.id)?;
+        let logs = collect_logs(&forest).await;
         self.write_bundle(path, &findings, &probes, provider.http(), logs, &redactor).await?;
         Ok(self.build_output(&findings, &stream_problems, probes.len()))
     }
@@ -111,16 +100,15 @@ impl ExistingForestCommand for DoctorArgs {
         &self,
         registry: &Registry,
         forest: &ForestId,
-        _: &CliCommandContext<'_>,
+        cx: &CliCommandContext<'_>,
     ) -> Result<CliCommandResult, CliError> {
         let (targets, orphans) = targets_from_entries(registry, forest);
-        let http = NodeProbeHttpClient::new()?;
+        let http = cx.unmanaged_probe_client(forest)?;
         let probes = http.probe_all(&targets).await;
-        let forest = forest.as_str();
         let now = Timestamp::now();
         let stream_problems = reported_stream_health(&probes).unwrap_or_default().problems;
         let snapshot = ObservedForestState {
-            forest,
+            forest: forest.as_str(),
             probes: &probes,
             absent: &[],
             orphans: &orphans,
@@ -130,14 +118,27 @@ impl ExistingForestCommand for DoctorArgs {
         };
         let findings = snapshot.findings();
         if let Some(path) = &self.bundle {
-            self.write_bundle(path, &findings, &probes, &http, Vec::new(), &Redactor::default()).await?;
+            let redactor = open_configured_registry(cx)?.map(|client| bundle_redactor(&client, forest));
+            let redactor = redactor.transpose()?.unwrap_or_default();
+            self.write_bundle(path, &findings, &probes, &http, Vec::new(), &redactor).await?;
         }
         Ok(self.build_output(&findings, &stream_problems, probes.len()))
     }
 }
 
+/// Returns the redactor for a support bundle. A bundle is meant to be shared, so none is written without the secrets.
+fn bundle_redactor(registry_client: &RegistryClient, forest: &ForestId) -> Result<Redactor, CliError> {
+    read_redactor(registry_client, forest).map_err(|err| {
+        let message = format!(
+            "cannot write a support bundle, because the secrets to redact could not be read: {}",
+            err.message
+        );
+        CliError::new(err.reason, message)
+    })
+}
+
 /// Collects the recent log lines of all nodes. A failure to read them is appended as an `error` entry.
-async fn collect_logs<P: NodeAccess>(provider: &P, forest: &ForestWithNodeAddresses<'_, P>) -> Vec<Value> {
+async fn collect_logs<P: NodeAccess>(forest: &ForestWithNodeAddresses<'_, P>) -> Vec<Value> {
     let nodes = forest.nodes.targets.iter().map(|target| target.node.clone()).collect();
     let from = Timestamp::now().checked_sub(MAX_BUNDLE_LOG_AGE).ok();
     let mut lines = Vec::new();
@@ -146,7 +147,7 @@ async fn collect_logs<P: NodeAccess>(provider: &P, forest: &ForestWithNodeAddres
         Ok(true)
     };
     if let Err(err) =
-        provider.stream_logs(forest, nodes, LogQuery { from, follow: false, tail: None }, &mut on_line).await
+        stream_redacted_logs(forest, nodes, LogQuery { from, follow: false, tail: None }, &mut on_line).await
     {
         lines.push(json!({"error": err.message}));
     }

@@ -8,8 +8,9 @@ use schemars::JsonSchema;
 use serde::Serialize;
 
 use crate::error::CliError;
+use crate::forest::discovery::ForestWithNodeAddresses;
 use crate::forest::launch_options::read_variables;
-use crate::forest::provider::ProviderExtras;
+use crate::forest::provider::{NodeAccess, ProviderExtras};
 use crate::forest::record::ForestRegistryRecord;
 use crate::provider::{CliCommandContext, ExistingForestCommand};
 use crate::ui::CliCommandResult;
@@ -41,7 +42,7 @@ pub(super) struct EnvOutput<'a> {
 }
 
 impl ExistingForestCommand for EngineEnvArgs {
-    async fn run<P: ProviderExtras>(
+    async fn run<P: NodeAccess + ProviderExtras>(
         &self,
         provider: &P,
         _: Registry,
@@ -52,13 +53,18 @@ impl ExistingForestCommand for EngineEnvArgs {
         let mut advice = String::new();
         if !values.is_empty() {
             let _lock = provider.lock(&record.id)?;
-            record = ForestRegistryRecord::require_live(&provider.registry_client().read()?, &record.id)?;
-            provider.registry_client().set_variables(&record.id, &values)?;
+            let forest = ForestWithNodeAddresses::locate_live(provider, &record.id).await?;
+            forest.refresh_signed_document().await?;
+            record = forest.record;
+            provider.registry_client().update_signed(&record.id, |document| {
+                document.env.extend(values.iter().cloned());
+                Ok(())
+            })?;
             advice = format!("\n{}", provider.set_env(&record, &values, &mut cx.ui.progress()).await?);
         }
         let forest = &record.id;
-        let secrets = provider.registry_client().read_secrets(&record.id)?;
-        let names: Vec<&str> = secrets.env_var_names().collect();
+        let document = provider.registry_client().read_signed(&record.id)?;
+        let names: Vec<&str> = document.env.keys().map(String::as_str).collect();
         let changed: Vec<&str> = values.iter().map(|(name, _)| name.as_str()).collect();
         let listing = if names.is_empty() { "none".to_owned() } else { names.join(", ") };
         let text = format!("engine environment variables of {forest}: {listing}{advice}");

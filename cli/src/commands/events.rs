@@ -73,9 +73,11 @@ impl ExistingForestCommand for EventsArgs {
         &self,
         registry: &Registry,
         forest: &ForestId,
-        _: &CliCommandContext<'_>,
+        cx: &CliCommandContext<'_>,
     ) -> Result<CliCommandResult, CliError> {
-        Ok(self.fetch_events(&NodeProbeHttpClient::new()?, &targets_from_entries(registry, forest).0).await)
+        Ok(self
+            .fetch_events(&cx.unmanaged_probe_client(forest)?, &targets_from_entries(registry, forest).0)
+            .await)
     }
 }
 

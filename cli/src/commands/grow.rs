@@ -16,8 +16,7 @@ use crate::forest::discovery::ForestWithNodeAddresses;
 use crate::forest::ingress::refresh_client_contexts;
 use crate::forest::launch_options::EngineEnvAndFiles;
 use crate::forest::plant_preview::render_machine_installs;
-use crate::forest::probe::NodeProbeHttpClient;
-use crate::forest::provider::{MachineProvisioning, ProviderExtras};
+use crate::forest::provider::{MachineProvisioning, NodeAccess, ProviderExtras};
 use crate::forest::provision::{NodeProvisioner, ProvisionOutcome, update_record};
 use crate::forest::record::{self, ForestRegistryRecord, RegistryChangeAuthor};
 use crate::forest::report::{self, GrowCommandReport, cooldown_remaining, should_add_node};
@@ -60,7 +59,7 @@ pub struct GrowForestArgs {
     /// How long to wait until all nodes are healthy
     #[command(flatten)]
     pub timeout: TimeoutArg,
-    /// Binaries for new nodes, if the forest's own are no longer on the share
+    /// Binaries for new nodes, if the forest's own are no longer available
     #[command(flatten)]
     pub binaries: args::NodeBinaryAndMachineArgs,
 }
@@ -77,7 +76,7 @@ fn parse_seconds(text: &str) -> Result<u32, CliError> {
 }
 
 impl ExistingForestCommand for GrowForestArgs {
-    async fn run<P: MachineProvisioning + ProviderExtras>(
+    async fn run<P: NodeAccess + MachineProvisioning + ProviderExtras>(
         &self,
         provider: &P,
         _: Registry,
@@ -113,12 +112,13 @@ impl ExistingForestCommand for GrowForestArgs {
         &self,
         registry: &Registry,
         forest: &ForestId,
-        _: &CliCommandContext<'_>,
+        cx: &CliCommandContext<'_>,
     ) -> Result<CliCommandResult, CliError> {
         if self.nodes.is_some() || self.auto {
             return Err(crate::provider::unmanaged_forest_error(forest));
         }
-        let probes = NodeProbeHttpClient::new()?.probe_all(&targets_from_entries(registry, forest).0).await;
+        let probes =
+            cx.unmanaged_probe_client(forest)?.probe_all(&targets_from_entries(registry, forest).0).await;
         let report = report::grow_report(forest.as_str(), &probes, self.threshold);
         Ok(CliCommandResult::new(&report, render_report(&report)))
     }
@@ -207,7 +207,10 @@ impl<P: MachineProvisioning + ProviderExtras> GrowOrRepairContext<'_, P> {
         args: &GrowForestArgs,
         outcomes: &mut Vec<ProvisionOutcome>,
         reasons: &mut Vec<String>,
-    ) -> Result<u8, CliError> {
+    ) -> Result<u8, CliError>
+    where
+        P: NodeAccess,
+    {
         let last_grown_at = self.read_record()?.1.grown_at;
         let count = self.count_nodes_to_add(args, reasons).await?;
         if count == 0 {
@@ -220,6 +223,11 @@ impl<P: MachineProvisioning + ProviderExtras> GrowOrRepairContext<'_, P> {
         let (_, updated, nodes) =
             record::grow(&registry, self.forest, count, &RegistryChangeAuthor::current())?;
         self.provider.check_available(&updated, &nodes).await?;
+        // New nodes pin what the signed document says, so it must be the newest one.
+        ForestWithNodeAddresses::locate(self.provider, &registry, record)
+            .await
+            .refresh_signed_document()
+            .await?;
         // Register the resume hint first, because the recorded nodes outlast an interruption.
         let progress = self.progress(resume_command(self.forest, count));
         let recorded = update_record(self.provider.registry_client(), |registry| {

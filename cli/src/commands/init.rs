@@ -8,7 +8,9 @@ use forest_core::secret::Secret;
 
 use super::config::{ConfigPathOutput, absolute_path, prompt_for_value};
 use crate::atomic_file;
-use crate::config::{self, CliConfig, edit, load_api_token, load_machine_config, locate_config};
+use crate::config::{
+    self, CliConfig, edit, load_api_token, load_machine_config, locate_config, operator_key,
+};
 use crate::error::CliError;
 use crate::provider::{CliCommandContext, ProvisionedShare};
 use crate::ui::CliCommandResult;
@@ -52,20 +54,46 @@ pub(super) async fn run(
     }
 }
 
-/// Writes the configuration template. Fails if a configuration file already exists.
+/// Writes the configuration template with an operator key. Fails if a configuration file already exists, unless it
+/// holds only the key that a first `plant` created.
 fn write_template(cx: &CliCommandContext<'_>) -> Result<CliCommandResult, CliError> {
     let search = locate_config(cx.config_path, cx.env);
-    if let Some(path) = search.path.as_ref().filter(|path| path.exists()) {
+    if let Some(path) = search.path.as_ref().filter(|path| path.exists() && !has_only_operator_key(path)) {
         let message = format!("{} already exists; view it with `morpheus config list`", path.display());
         return Err(CliError::new(Reason::NameTaken, message));
     }
-    let path = search.path_for_new_file;
-    write_config(&path, config::TEMPLATE)?;
+    let path = search.path.unwrap_or(search.path_for_new_file);
+    let existing = if path.exists() { config::read_config_file(&path)? } else { String::new() };
+    write_config(&path, &with_operator_key(config::TEMPLATE, &existing, &path, cx)?)?;
     let text = format!(
         "wrote {}; next: run `morpheus plant local`, or `morpheus init cloud` to set up Hetzner Cloud",
         path.display()
     );
     Ok(CliCommandResult::new(&ConfigPathOutput::new(&path), text))
+}
+
+fn has_only_operator_key(path: &Path) -> bool {
+    let root = config::read_config_file(path).ok().and_then(|text| config::legacy::parse_config(&text).ok());
+    root.is_some_and(
+        |root| matches!(&config::display_values(&root)[..], [only] if only.name == operator_key::CONFIG_KEY),
+    )
+}
+
+/// Returns `text` with the operator key of the `existing` configuration text. If that has none, a new key is added,
+/// unless the environment supplies one.
+fn with_operator_key(
+    text: &str,
+    existing: &str,
+    path: &Path,
+    cx: &CliCommandContext<'_>,
+) -> Result<String, CliError> {
+    let root = config::legacy::parse_config(existing).ok();
+    let seed = match root.as_ref().and_then(|root| root.find(operator_key::CONFIG_KEY)?.text()) {
+        Some(seed) => Secret::from(seed),
+        None if cx.env.get(operator_key::ENV_VAR).is_some() => return Ok(text.to_owned()),
+        None => operator_key::generate()?.seed().clone(),
+    };
+    with_values(text, path, &[(operator_key::CONFIG_KEY, seed.expose())])
 }
 
 fn write_config(path: &Path, text: &str) -> Result<(), CliError> {
@@ -87,6 +115,7 @@ impl InitConfigArgs {
                 format!("{} already configures a registry; verify it with `morpheus check`", path.display());
             return Err(CliError::new(Reason::NameTaken, message));
         }
+        let original = with_operator_key(&original, &original, &path, cx)?;
         let configured_token = if exists { load_api_token(&path, cx.env)? } else { None };
         let env_token = ["HCLOUD_TOKEN", "HETZNER_API_TOKEN"].iter().find_map(|name| cx.env.get(name));
         let token = match configured_token.or(env_token.map(Secret::from)) {

@@ -6,7 +6,7 @@ use jiff::Timestamp;
 
 use crate::error::CliError;
 use crate::forest::discovery::ForestWithNodeAddresses;
-use crate::forest::logs::{LogLine, parse_since};
+use crate::forest::logs::{LogLine, parse_since, stream_redacted_logs};
 use crate::forest::provider::{LogQuery, NodeAccess};
 use crate::forest::record::ForestRegistryRecord;
 use crate::provider::{CliCommandContext, ExistingForestCommand};
@@ -59,7 +59,7 @@ impl ExistingForestCommand for LogsArgs {
             cx.ui.print_stream_item(&line, &format!("{node} {source} | {}", sanitize::line(text)))
         };
         let query = LogQuery { from, follow: self.follow, tail: self.tail };
-        provider.stream_logs(&forest, nodes, query, &mut on_line).await?;
+        stream_redacted_logs(&forest, nodes, query, &mut on_line).await?;
         Ok(CliCommandResult::streamed())
     }
 }

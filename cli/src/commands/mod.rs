@@ -12,11 +12,13 @@ mod init;
 mod list;
 mod logs;
 mod open;
+mod operator;
 mod plant;
 mod promote;
 mod repair;
 mod replace;
 mod restart;
+mod revoke;
 mod rotate;
 pub mod schema;
 mod shrink;
@@ -81,6 +83,8 @@ pub enum Command {
     Promote(promote::PromoteStandbyNodeArgs),
     /// Rotate the route and system account passwords of a forest without disrupting clients
     RotateSecrets(rotate::RotateSecretsArgs),
+    /// Lock a compromised node out: cut it off, remove it, replace all credentials and restart the servers
+    Revoke(revoke::RevokeNodeArgs),
     /// Destroy a forest, including its machines or processes and its data
     Teardown(teardown::TeardownArgs),
     /// List all forests
@@ -109,6 +113,9 @@ pub enum Command {
     /// Manage the users of external clients, which connect with TLS and an nkey
     #[command(subcommand)]
     User(user::UserCommand),
+    /// Manage the operator keys, which sign a forest's users and credentials
+    #[command(subcommand)]
+    Operator(operator::OperatorCommand),
     /// Check this machine's setup for remote forests, and suggest fixes
     Check(check::CheckSetupArgs),
     /// Write a configuration template, or set up Hetzner Cloud from an API token
@@ -148,6 +155,7 @@ pub async fn run(cli: Cli, env: &EnvironmentVariables, ui: &Ui) -> Result<CliCom
         Command::Upgrade(args) => run_on_forest(&args.forest, &args, cx).await,
         Command::Restart(args) => run_on_forest(&args.forest, &args, cx).await,
         Command::RotateSecrets(args) => run_on_forest(&args.forest, &args, cx).await,
+        Command::Revoke(args) => revoke::run(&args, cx).await,
         Command::Env(args) => run_on_forest(&args.forest, &args, cx).await,
         Command::Shrink(args) => run_on_forest(&args.forest, &args, cx).await,
         Command::Replace(args) => run_on_forest(&args.forest, &args, cx).await,
@@ -165,6 +173,7 @@ pub async fn run(cli: Cli, env: &EnvironmentVariables, ui: &Ui) -> Result<CliCom
         Command::Promote(args) => run_on_forest(&args.forest, &args, cx).await,
         Command::Connect(args) => run_on_forest(&args.forest, &args, cx).await,
         Command::User(args) => run_on_forest(args.forest(), &args, cx).await,
+        Command::Operator(args) => operator::run(&args, cx).await,
         Command::Check(args) => Ok(check::run(&args, config_path, env).await),
         Command::Init(args) => init::run(&args, cx).await,
         Command::Config(args) => config::run(&args, config_path, env),

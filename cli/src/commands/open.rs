@@ -57,10 +57,14 @@ impl ExistingForestCommand for OpenStatusPageArgs {
         &self,
         registry: &Registry,
         forest: &ForestId,
-        _: &CliCommandContext<'_>,
+        cx: &CliCommandContext<'_>,
     ) -> Result<CliCommandResult, CliError> {
-        self.show_status_page(&NodeProbeHttpClient::new()?, &targets_from_entries(registry, forest).0, false)
-            .await
+        self.show_status_page(
+            &cx.unmanaged_probe_client(forest)?,
+            &targets_from_entries(registry, forest).0,
+            false,
+        )
+        .await
     }
 }
 

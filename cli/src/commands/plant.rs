@@ -16,7 +16,7 @@ use crate::forest::launch_options::EngineEnvAndFiles;
 use crate::forest::plant_preview::render_machine_installs;
 use crate::forest::probe::NodeProbeAddress;
 use crate::forest::provider::{MachineProvisioning, ProviderExtras};
-use crate::forest::provision::{NodeProvisioner, ProvisionOutcome, update_record};
+use crate::forest::provision::{NodeProvisioner, ProvisionOutcome, sign_new_forest, update_record};
 use crate::forest::record::{self, ForestRegistryRecord, NewForestSettings, RegistryChangeAuthor};
 use crate::forest::report::{MultiNodeCommandReport, PerNodeCommandResult, client_urls};
 use crate::forest::server_download::NatsServerDownloader;
@@ -86,14 +86,17 @@ pub struct PlantForestArgs {
     /// Name of the forest (default: a generated name)
     #[arg(long, value_name = "NAME", value_parser = args::parse_forest_name)]
     pub name: Option<ForestId>,
-    /// Access to the unauthenticated NATS monitoring port (8222) of remote machines: open to any address
-    /// (default), or closed to all but the forest's nodes
-    #[arg(long, value_name = "open|closed", hide_possible_values = true)]
+    /// Access to the unauthenticated NATS monitoring port (8222) of remote machines: for the forest's nodes and
+    /// your current address (operator, the default), for any address (open), or only for the nodes (closed)
+    #[arg(long, value_name = "operator|open|closed", hide_possible_values = true)]
     pub monitoring: Option<MonitoringPortAccess>,
     /// When the servers sync messages to disk: always, before each acknowledgement (default), or at an interval
     /// such as 2m, which is faster but can lose acknowledged messages in a power failure
     #[arg(long, value_name = "always|DURATION")]
     pub sync: Option<JetStreamSyncPolicy>,
+    /// Plant a local NimsForest although it accepts NATS clients from the whole network without a password
+    #[arg(long)]
+    pub accept_exposure: bool,
     /// Type and location of cloud servers
     #[command(flatten)]
     pub cloud_servers: args::CloudServerArgs,
@@ -119,6 +122,11 @@ const MISSING_TARGET_MESSAGE: &str = "specify a target: local, ssh or cloud
 ssh and cloud need a configuration file; create it with `morpheus init`";
 /// The error message for when a size is given together with a list of machines.
 const SIZE_WITH_MACHINES_MESSAGE: &str = "each listed machine becomes one node, so omit the size and --nodes";
+/// The error message for a local NimsForest forest whose open ports the operator has not accepted.
+const EXPOSURE_MESSAGE: &str = "NimsForest listens on all of this machine's addresses without a password, so anyone who can \
+    reach the machine could read, change and delete its data, and a local forest cannot close those ports. Add \
+    --accept-exposure if this machine's firewall blocks incoming connections or you trust its network, or use \
+    `morpheus plant ssh` or `morpheus plant cloud`, whose nodes close the ports";
 
 pub(super) async fn run(
     args: &PlantForestArgs,
@@ -238,6 +246,7 @@ impl PlantForestCommand for PlantForestOperation<'_> {
             cx.ui.print_info(&format!("note: {note}"));
         }
         let _lock = provider.lock(&forest)?;
+        super::operator::ensure_key(cx).await?;
         provider.prepare_share(&forest)?;
         let mut progress = cx.ui.progress();
         let sync_arg = args.sync.map(|sync| format!(" --sync {sync}")).unwrap_or_default();
@@ -257,6 +266,9 @@ impl PlantForestCommand for PlantForestOperation<'_> {
         });
         let recorded = update_record(provider.registry_client(), |registry| {
             record::plant(registry, &forest, &request(registry)?, &RegistryChangeAuthor::current())
+        })?;
+        sign_new_forest(provider.registry_client(), &recorded.0, &launch_inputs).map_err(|err| {
+            CliError::new(err.reason, format!("{}\nnext: resume with `{resume_command}`", err.message))
         })?;
         let timeout = args.timeout.unwrap_or(P::PROVISION_TIMEOUT);
         let provisioner =
@@ -316,6 +328,11 @@ impl PlantForestOperation<'_> {
                 record.id,
                 record.jetstream.sync_policy()
             )
+        } else if record.network.is_some()
+            && record.binaries.engine_kind() == Some(EngineKind::Nimsforest)
+            && !self.args.accept_exposure
+        {
+            EXPOSURE_MESSAGE.to_owned()
         } else {
             return Ok(());
         };

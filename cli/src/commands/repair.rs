@@ -16,6 +16,7 @@ use crate::args::{self, DataSafetyArgs, TimeoutArg};
 use crate::error::CliError;
 use crate::forest::data_guard::{node_names, regression_error};
 use crate::forest::discovery::ForestWithNodeAddresses;
+use crate::forest::plant_preview::{PlannedMachineInstall, PlannedStoreUse};
 use crate::forest::provider::{MachineProvisioning, NodeAccess, ProviderExtras};
 use crate::forest::provision::{ProvisionOutcome, update_record};
 use crate::forest::record::{self, ForestRegistryRecord, RegistryChangeAuthor};
@@ -59,14 +60,13 @@ impl ExistingForestCommand for RepairForestArgs {
     ) -> Result<CliCommandResult, CliError> {
         let forest = ForestWithNodeAddresses::locate_live(provider, &record.id).await?;
         let mut emptied = provider.nodes_without_store(&forest, &self.binaries.machines).await?;
-        // A node that never registered has had no data.
-        let entries = registry.entries(&record.id);
-        emptied.retain(|node| entries.iter().any(|entry| entry.id == node.as_str()));
+        emptied.retain(|node| may_have_had_data(&registry, &record.id, node));
         let nodes = node_names(&emptied);
         let guard = forest.guard_data(ServerOperation::Recreate { nodes }, self.safety, cx.ui).await;
         if let Some(dry_run) = guard.approve(cx.ui)? {
             return Ok(dry_run);
         }
+        forest.refresh_signed_document().await?;
         let operation = GrowOrRepairContext {
             provider,
             forest: &record.id,
@@ -76,7 +76,7 @@ impl ExistingForestCommand for RepairForestArgs {
             ui: cx.ui,
             env: cx.env,
         };
-        let outcome = restore_missing_nodes(&operation).await?;
+        let outcome = restore_missing_nodes(&operation, &emptied).await?;
         let error = outcome.as_ref().and_then(|outcome| outcome.to_error(&resume_command(&record.id)));
         let mut report = match &error {
             None => wait_for_recovery(&operation).await?,
@@ -105,9 +105,10 @@ impl ExistingForestCommand for RepairForestArgs {
 }
 
 /// Repairs provider resources that have drifted from the forest record, and recreates or restarts the nodes that are
-/// missing. Returns `None` if none is missing.
+/// missing. Returns `None` if none is missing. `emptied` holds the nodes that the approved plan starts without a store.
 async fn restore_missing_nodes<P: MachineProvisioning + ProviderExtras>(
     operation: &GrowOrRepairContext<'_, P>,
+    emptied: &[NodeId],
 ) -> Result<Option<ProvisionOutcome>, CliError> {
     let provider = operation.provider;
     let forest = operation.forest;
@@ -118,11 +119,30 @@ async fn restore_missing_nodes<P: MachineProvisioning + ProviderExtras>(
     }
     let (registry, record) = operation.read_record()?;
     let prepared = operation.prepare(&registry, &record, 0).await?;
+    // A machine that could not be inspected for the plan may have become reachable since.
+    let unplanned = provider.describe_machines(&record, &missing, &prepared)?.into_iter().find(|install| {
+        install.store != PlannedStoreUse::Reuse
+            && !emptied.contains(&install.node_id)
+            && may_have_had_data(&registry, forest, &install.node_id)
+    });
+    if let Some(PlannedMachineInstall { node_id, destination, .. }) = unplanned {
+        let message = format!(
+            "{destination} does not hold the store of {node_id}, which was not known when the plan was made; no \
+             node was started; run `{}` again",
+            resume_command(forest)
+        );
+        return Err(CliError::new(Reason::StoreMissing, message));
+    }
     let progress = operation.progress(resume_command(forest));
     let recorded = update_record(provider.registry_client(), |registry| {
         record::mark_for_recreation(registry, forest, &missing, &RegistryChangeAuthor::current())
     })?;
     Ok(Some(operation.provision(recorded, &prepared, progress).await))
+}
+
+/// Returns whether `node` has ever registered. If not, it has had no data.
+fn may_have_had_data(registry: &Registry, forest: &ForestId, node: &NodeId) -> bool {
+    registry.entries(forest).iter().any(|entry| entry.id == node.as_str())
 }
 
 /// Probes the nodes until all of them respond and none reports `fail`, or until the timeout expires, because a repaired

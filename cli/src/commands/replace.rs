@@ -85,9 +85,7 @@ impl ExistingForestCommand for ReplaceNodeArgs {
         let old = resolve_node(&self.node, &record.members, replacements.keys())?;
         let recorded_successor = replacements.remove(&old);
         let forest = ForestWithNodeAddresses::locate(provider, &registry, record).await;
-        if !self.safety.dry_run {
-            check_replaceable(&forest, &old).await?;
-        }
+        check_replaceable(&forest, &old).await?;
         let server_operation = match &recorded_successor {
             Some(new) if !forest.record.is_pending(new) => ServerOperation::Remove {
                 nodes: forest.nodes_with_data(&registry, std::slice::from_ref(&old), false),
@@ -103,6 +101,7 @@ impl ExistingForestCommand for ReplaceNodeArgs {
         let prompt =
             format!("{old} will be replaced by {successor} and permanently removed from forest {id}");
         cx.ui.confirm(&prompt, id.as_str())?;
+        forest.refresh_signed_document().await?;
         let new = self.add_successor(&operation, &old).await?;
 
         let forest = ForestWithNodeAddresses::locate_live(provider, id).await?;

@@ -63,6 +63,7 @@ impl ExistingForestCommand for RotateSecretsArgs {
         if self.share {
             return rotate_share_accounts(&forest, cx).await;
         }
+        forest.refresh_signed_document().await?;
         let targets = || {
             let registry = provider.registry_client().read()?;
             // Reuse the addresses found at the start, but do not wait for a node that has left since.
@@ -74,10 +75,7 @@ impl ExistingForestCommand for RotateSecretsArgs {
         let http = provider.http();
         let rotate_ca = self.ca;
         // A resumed rotation that includes a new CA still replaces the CA, even without `--ca`.
-        let current_rotation = registry_client
-            .read_secrets(id)?
-            .record()
-            .and_then(|cluster_record| cluster_record.rotation.clone());
+        let current_rotation = registry_client.read_signed(id)?.credentials.rotation;
         let replaces_ca = rotate_ca || current_rotation.is_some_and(|rotation| rotation.ca.is_some());
         let rotator = SecretRotator { forest: id, registry_client, http, targets: &targets, rotate_ca };
         let mut progress = cx.ui.progress().with_resume_hint(InterruptedCommandHint {
@@ -88,7 +86,7 @@ impl ExistingForestCommand for RotateSecretsArgs {
         });
         let timeout = self.timeout.unwrap_or(P::PROVISION_TIMEOUT);
         let (rotation_targets, result) = rotator.run(timeout, &mut progress).await?;
-        let has_users = !registry_client.read_secrets(id)?.clients().users.is_empty();
+        let has_users = !registry_client.read_signed(id)?.clients.users.is_empty();
         if result.is_ok() && replaces_ca && has_users {
             refresh_client_contexts(provider, id, cx.env, cx.ui).await;
             let ca = ClientCredentialStore::for_forest(id, cx.env)?.ca_path();

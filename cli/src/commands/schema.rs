@@ -16,7 +16,10 @@ use schemars::{JsonSchema, Schema};
 use serde::Serialize;
 
 use super::user::output::{UserAddOutput, UserFromOutput, UserListOutput, UserRemoveOutput, UserShowOutput};
-use super::{VersionOutput, config, connect, doctor, env, events, list, open, streams, use_forest, verify};
+use super::{
+    VersionOutput, config, connect, doctor, env, events, list, open, operator, revoke, streams, use_forest,
+    verify,
+};
 use crate::config::ConfigYaml;
 use crate::error::CliError;
 use crate::forest::logs::LogLine;
@@ -62,6 +65,9 @@ const OUTPUT_SCHEMAS: &[NamedSchema] = &[
     output::<list::ListOutput>("list", "morpheus list"),
     output::<LogLine>("logs", "one line of morpheus logs"),
     output::<open::OpenOutput<'_>>("open", "morpheus open"),
+    output::<operator::OperatorListOutput>("operator", "morpheus operator, except for key"),
+    output::<operator::OperatorKeyOutput>("operator-key", "morpheus operator key"),
+    output::<revoke::RevokeOutput>("revoke", "morpheus revoke"),
     output::<SchemaListOutput>("schema", "morpheus schema"),
     output::<SetupCheckOutput>("setup-check", "morpheus check"),
     output::<StatusReport>("status", "morpheus status"),
@@ -77,15 +83,18 @@ const OUTPUT_SCHEMAS: &[NamedSchema] = &[
     output::<events::NodeEventOutput<'_>>("watch", "one line of morpheus watch"),
     output::<agent::CheckOutput>("check", "forest-agent check"),
     output::<agent::CheckStateOutput>("check-state", "forest-agent check-state"),
+    output::<agent::ExportDocumentOutput>("export-document", "forest-agent export-document"),
     output::<agent::ForgetOutput>("forget", "forest-agent forget"),
     output::<agent::ImportStoreOutput>("import-store", "forest-agent import-store"),
     output::<agent::InstallOutput>("install", "forest-agent install"),
     output::<agent::LeaveOutput>("leave", "forest-agent leave"),
+    output::<agent::PinOutput>("pin", "forest-agent pin"),
     output::<agent::PromoteOutput>("promote", "forest-agent promote"),
     output::<agent::RegisterOutput>("register", "forest-agent register"),
     output::<agent::RejoinOutput>("rejoin", "forest-agent rejoin"),
     output::<agent::RemountOutput>("remount", "forest-agent remount"),
     output::<agent::RestartOutput>("restart", "forest-agent restart"),
+    output::<agent::SelfReportOutput>("self-report", "forest-agent self-report"),
     output::<agent::UninstallOutput>("uninstall", "forest-agent uninstall"),
     output::<agent::UpgradeOutput>("upgrade", "forest-agent upgrade"),
     output::<VerificationReport>("verification-report", "forest-agent verify"),

@@ -19,7 +19,7 @@ use super::plant::format_client_hint;
 use crate::error::CliError;
 use crate::forest::discovery::ForestWithNodeAddresses;
 use crate::forest::liveness;
-use crate::forest::probe::{NodeProbeAddress, NodeProbeError, NodeProbeHttpClient, NodeProbeResult};
+use crate::forest::probe::{NodeProbeAddress, NodeProbeResult};
 use crate::forest::provider::NodeAccess;
 use crate::forest::readiness::{clock_skew_check, describe_root_cause};
 use crate::forest::record::{self, ForestRegistryRecord};
@@ -122,7 +122,7 @@ impl ExistingForestCommand for StatusArgs {
     ) -> Result<CliCommandResult, CliError> {
         let (targets, orphans) = targets_from_entries(registry, forest);
         let provider = registry.forest(forest).and_then(|record| record.get("provider")?.as_str());
-        let http = NodeProbeHttpClient::new()?;
+        let http = cx.unmanaged_probe_client(forest)?;
         let probes = http.probe_all(&targets).await;
         let details = match cx.ui.is_wide() {
             true => Some(wide::render_tables(
@@ -251,9 +251,7 @@ fn collect_notes(probes: &[NodeProbeResult]) -> BTreeSet<String> {
 /// Returns a short health status for a node, and the reason for it.
 pub(super) fn node_health_summary(probe: &NodeProbeResult) -> (&'static str, String) {
     match &probe.health {
-        Err(error @ (NodeProbeError::ClockSkew(_) | NodeProbeError::TlsRejected { .. })) => {
-            ("unknown", error.to_string())
-        }
+        Err(error) if error.is_unauthenticated_response() => ("unknown", error.to_string()),
         Err(_) if probe.varz.is_ok() => {
             ("no agent", "the agent is unreachable, but the NATS server is still running".to_owned())
         }

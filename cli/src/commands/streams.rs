@@ -11,7 +11,6 @@ use serde::Serialize;
 use super::status::targets_from_entries;
 use crate::error::CliError;
 use crate::forest::discovery::ForestWithNodeAddresses;
-use crate::forest::probe::NodeProbeHttpClient;
 use crate::forest::provider::NodeAccess;
 use crate::forest::record::ForestRegistryRecord;
 use crate::forest::streams::unmanaged_stream_inventory;
@@ -64,7 +63,7 @@ impl ExistingForestCommand for ListStreamsArgs {
         forest: &ForestId,
         cx: &CliCommandContext<'_>,
     ) -> Result<CliCommandResult, CliError> {
-        let http = NodeProbeHttpClient::new()?;
+        let http = cx.unmanaged_probe_client(forest)?;
         let probes = http.probe_all(&targets_from_entries(registry, forest).0).await;
         let inventory = unmanaged_stream_inventory(&http, forest.as_str(), &probes).await?;
         Ok(self.build_output(&inventory, cx.ui.is_wide()))

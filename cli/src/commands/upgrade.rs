@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use clap::Args;
+use forest_core::binary::EngineKind;
 use forest_core::reason::Reason;
 use forest_core::registry::Registry;
 use forest_core::streams::{DataSafetyReport, ServerOperation};
@@ -11,10 +12,11 @@ use crate::args::{DataSafetyArgs, TimeoutArg};
 use crate::error::CliError;
 use crate::forest::data_guard::{node_names, regression_error};
 use crate::forest::discovery::ForestWithNodeAddresses;
+use crate::forest::engine_binary::{StandbyServerRequirement, read_binary};
 use crate::forest::provider::{
     ArtifactDelivery, ForestAccess, NodeAccess, UpgradeBinaryPaths, UpgradeRestartOptions,
 };
-use crate::forest::record::ForestRegistryRecord;
+use crate::forest::record::{ForestBinariesSpec as _, ForestRegistryRecord};
 use crate::forest::report::{MultiNodeCommandReport, node_actions};
 use crate::forest::teardown::NodeOutcome;
 use crate::forest::upgrade_check::{self, PreUpgradeForestState, ServerVersionChange};
@@ -33,8 +35,8 @@ pub struct UpgradeArgs {
     /// Path of the new forest-agent binary
     #[arg(long, value_name = "FILE")]
     pub agent_binary: Option<PathBuf>,
-    /// Path of the new nats-server binary
-    #[arg(long, value_name = "FILE")]
+    /// Path of the new engine binary: nats-server or NimsForest, whichever the forest runs
+    #[arg(long, visible_alias = "forest-binary", value_name = "FILE")]
     pub engine_binary: Option<PathBuf>,
     /// Allow an older nats-server, provided that it can read all streams
     #[arg(long, requires = "engine_binary")]
@@ -72,10 +74,16 @@ impl ExistingForestCommand for UpgradeArgs {
             Some(engine) => {
                 let versions =
                     PreUpgradeForestState::capture(provider.http(), &targets, &registry, &id).await;
-                if let Some(new_version) = upgrade_check::query_binary_version(engine).await {
-                    versions.check_target_version(new_version, self.downgrade, guard.baseline())?;
+                if forest.record.binaries.engine_kind() == Some(EngineKind::Nimsforest) {
+                    versions.check_standby_servers(StandbyServerRequirement::of(&read_binary(engine)?))?;
+                    // A node's server version shows only whether it is active, so no change is reported.
+                    None
+                } else {
+                    if let Some(new_version) = upgrade_check::query_binary_version(engine).await {
+                        versions.check_target_version(new_version, self.downgrade, guard.baseline())?;
+                    }
+                    Some(versions)
                 }
-                Some(versions)
             }
             None => None,
         };

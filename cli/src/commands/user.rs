@@ -1,6 +1,6 @@
 //! `morpheus user`: manages the users that external clients connect as.
 //!
-//! Each user has an nkey. The public key is stored in the forest's secrets, which all agents watch. The seed stays on
+//! Each user has an nkey. The public key is stored in the forest's signed document, which all agents watch. The seed stays on
 //! the operator's machine.
 
 pub(super) mod output;
@@ -10,9 +10,8 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use forest_core::ca::NO_CA_REMEDY;
 use forest_core::cluster_record::{
-    ClusterRecordDocument, ExternalNatsUser as UserEntry, NatsUserName, PublicNkey,
+    ExternalClientSettings, ExternalNatsUser as UserEntry, NatsUserName, PublicNkey,
 };
 use forest_core::health::{HealthCheckName, HealthReport};
 use forest_core::id::ForestId;
@@ -31,7 +30,7 @@ use self::permissions::UserPermissionArgs;
 use crate::error::CliError;
 use crate::forest::discovery::ForestWithNodeAddresses;
 use crate::forest::keyring::ClientCredentialStore;
-use crate::forest::provider::{ForestAccess, ProviderExtras};
+use crate::forest::provider::{ForestAccess, NodeAccess, ProviderExtras};
 use crate::forest::readiness::describe_worst_check;
 use crate::forest::record::ForestRegistryRecord;
 use crate::provider::{CliCommandContext, ExistingForestCommand};
@@ -138,7 +137,7 @@ impl UserCommand {
 }
 
 impl ExistingForestCommand for UserCommand {
-    async fn run<P: ProviderExtras>(
+    async fn run<P: NodeAccess + ProviderExtras>(
         &self,
         provider: &P,
         _: Registry,
@@ -147,14 +146,14 @@ impl ExistingForestCommand for UserCommand {
     ) -> Result<CliCommandResult, CliError> {
         match self {
             Self::List { .. } => {
-                Ok(list_users(&record.id, &provider.registry_client().read_secrets(&record.id)?))
+                Ok(list_users(&record.id, &provider.registry_client().read_signed(&record.id)?.clients))
             }
             Self::Show { user, .. } => {
-                show_user(&record.id, &provider.registry_client().read_secrets(&record.id)?, user)
+                show_user(&record.id, &provider.registry_client().read_signed(&record.id)?.clients, user)
             }
             Self::Add(add) => {
                 let _lock = provider.lock(&record.id)?;
-                let forest = ForestWithNodeAddresses::locate_live(provider, &record.id).await?;
+                let forest = locate_for_change(provider, &record.id).await?;
                 add.run(
                     &forest,
                     &ClientCredentialStore::for_forest(&record.id, cx.env)?,
@@ -164,7 +163,7 @@ impl ExistingForestCommand for UserCommand {
             }
             Self::Remove { user, .. } => {
                 let _lock = provider.lock(&record.id)?;
-                let forest = ForestWithNodeAddresses::locate_live(provider, &record.id).await?;
+                let forest = locate_for_change(provider, &record.id).await?;
                 remove_user(
                     &forest,
                     &ClientCredentialStore::for_forest(&record.id, cx.env)?,
@@ -176,37 +175,24 @@ impl ExistingForestCommand for UserCommand {
             Self::From { networks, .. } => {
                 let networks = allowed_networks(networks)?;
                 let _lock = provider.lock(&record.id)?;
-                set_allowed_networks(
-                    &ForestWithNodeAddresses::locate_live(provider, &record.id).await?,
-                    networks,
-                )
-                .await
+                set_allowed_networks(&locate_for_change(provider, &record.id).await?, networks).await
             }
         }
     }
 }
 
-/// Returns the user called `name`, or `None` if the forest has no entry for it.
-///
-/// An invalid entry is an error. Treating it as absent would let `user add` replace a limited user with an unrestricted one.
-fn find_user(
+/// Locates the nodes of a forest whose users are about to change, and brings its signed document up to date.
+async fn locate_for_change<'a, P: NodeAccess>(
+    provider: &'a P,
     forest: &ForestId,
-    secrets: &ClusterRecordDocument,
-    name: &NatsUserName,
-) -> Result<Option<UserEntry>, CliError> {
-    let user = secrets.clients().users.into_iter().find(|user| user.name == *name);
-    if user.is_none() && secrets.has_user_entry(name) {
-        let message = format!(
-            "the stored entry of user {name} is invalid, so its permissions are unknown and it cannot connect; run `morpheus \
-             user remove {forest} {name}`, then add it again with the permissions that it needs"
-        );
-        return Err(CliError::new(Reason::NameTaken, message));
-    }
-    Ok(user)
+) -> Result<ForestWithNodeAddresses<'a, P>, CliError> {
+    let forest = ForestWithNodeAddresses::locate_live(provider, forest).await?;
+    forest.refresh_signed_document().await?;
+    Ok(forest)
 }
 
 impl UserAddArgs {
-    /// Returns the user entry to store, given the forest's current `secrets`. `existed` says whether the user existed
+    /// Returns the user entry to store, given the forest's current `clients`. `existed` says whether the user existed
     /// when `key` was chosen.
     ///
     /// This runs under the registry's write lease, so it never undoes a change that another operator made in the
@@ -214,20 +200,20 @@ impl UserAddArgs {
     fn updated_user(
         &self,
         forest: &ForestId,
-        secrets: &ClusterRecordDocument,
+        clients: &ExternalClientSettings,
         key: &PublicNkey,
         existed: bool,
     ) -> Result<UserEntry, CliError> {
         let name = &self.user;
-        let current = find_user(forest, secrets, name)?;
-        if current.as_ref().map_or(existed, |user| user.key != *key) {
+        let current = clients.user(name.as_str());
+        if current.map_or(existed, |user| user.key != *key) {
             let message = format!(
                 "another command removed or replaced user {name} while this one ran, so its permissions were not changed; \
                  check with: morpheus user show {forest} {name}"
             );
             return Err(CliError::new(Reason::Busy, message));
         }
-        let permissions = self.permissions.apply(current.as_ref().map(|user| &user.permissions))?;
+        let permissions = self.permissions.apply(current.map(|user| &user.permissions))?;
         Ok(UserEntry { name: name.clone(), key: key.clone(), permissions })
     }
 
@@ -240,9 +226,8 @@ impl UserAddArgs {
         let id = &forest.record.id;
         let name = &self.user;
         let registry_client = forest.provider.registry_client();
-        let secrets = registry_client.read_secrets(id)?;
-        require_ingress_support(forest, &secrets).await?;
-        let existing = find_user(id, &secrets, name)?;
+        require_ingress_support(forest).await?;
+        let existing = registry_client.read_signed(id)?.clients.user(name.as_str()).cloned();
         let key = match (keyring.read_public_key(name)?, &existing) {
             // A removed user always gets a new key, because the old one may have been stolen.
             (_, None) => keyring.generate_key(name)?,
@@ -250,14 +235,15 @@ impl UserAddArgs {
             (_, Some(existing)) => return Err(missing_seed_error(id, existing)),
         };
         let existed = existing.is_some();
-        registry_client.update_secrets(id, |secrets| {
-            Ok(secrets.with_user(&self.updated_user(id, secrets, &key, existed)?))
+        let updated = registry_client.update_signed(id, |document| {
+            let user = self.updated_user(id, &document.clients, &key, existed)?;
+            document.clients.set_user(user);
+            Ok(())
         })?;
-        let secrets = registry_client.read_secrets(id)?;
-        let user = require_user(id, &secrets, name)?;
+        let user = require_user(&updated.clients, name)?;
         // An unreachable node keeps the old permissions, so a command that may withdraw some needs every node to confirm.
         let revoked = (existed && self.permissions.changes_any_list()).then_some(name.as_str());
-        let problem = wait_for_user_reload(forest, &secrets, revoked, progress).await;
+        let problem = wait_for_user_reload(forest, &updated.clients, revoked, progress).await;
         if let Some(unreachable) =
             problem.as_ref().filter(|problem| problem.reason == Reason::AgentUnreachable)
         {
@@ -330,10 +316,9 @@ fn missing_seed_error(forest: &ForestId, user: &UserEntry) -> CliError {
     CliError::new(Reason::NameTaken, message)
 }
 
-/// Checks that the forest can accept external clients: every reachable node runs nats-server, and there is a CA.
+/// Checks that the forest can accept external clients: every reachable node runs nats-server.
 async fn require_ingress_support<P: ForestAccess>(
     forest: &ForestWithNodeAddresses<'_, P>,
-    secrets: &ClusterRecordDocument,
 ) -> Result<(), CliError> {
     let id = &forest.record.id;
     let refuse =
@@ -347,21 +332,7 @@ async fn require_ingress_support<P: ForestAccess>(
             return refuse(format!("{message}; use an SSH tunnel instead (`morpheus connect {id}`)"));
         }
     }
-    missing_ca_message(id, secrets).map_or(Ok(()), refuse)
-}
-
-/// Explains why the forest has no CA that clients could trust. Returns `None` if it has one.
-fn missing_ca_message(id: &ForestId, secrets: &ClusterRecordDocument) -> Option<String> {
-    match secrets.record() {
-        None => {
-            Some(format!("{id} has no certificate authority yet; wait until `morpheus status {id}` passes"))
-        }
-        // The CA is created together with the record or never.
-        Some(record) if record.trusted_cas().is_none() => Some(format!(
-            "{id} has no certificate authority, which external clients need; {NO_CA_REMEDY}, or use `morpheus connect {id}`"
-        )),
-        Some(_) => None,
-    }
+    Ok(())
 }
 
 /// Waits until every node has applied the current list of users, and returns the failure if one has not.
@@ -370,11 +341,10 @@ fn missing_ca_message(id: &ForestId, secrets: &ClusterRecordDocument) -> Option<
 /// if the user `revoked` may have lost access or permissions.
 async fn wait_for_user_reload<P: ForestAccess>(
     forest: &ForestWithNodeAddresses<'_, P>,
-    secrets: &ClusterRecordDocument,
+    clients: &ExternalClientSettings,
     revoked: Option<&str>,
     progress: &mut ProgressReporter,
 ) -> Option<CliError> {
-    let clients = secrets.clients();
     let expected_digest = (!clients.users.is_empty()).then(|| clients.digest());
     let poller = Poller::new(USER_RELOAD_TIMEOUT, POLL_INTERVAL);
     loop {
@@ -430,17 +400,18 @@ async fn remove_user<P: ForestAccess>(
 ) -> Result<CliCommandResult, CliError> {
     let id = &forest.record.id;
     let registry_client = forest.provider.registry_client();
-    let clients = registry_client.read_secrets(id)?.clients();
-    let valid = clients.users.iter().map(|user| user.name.to_string());
-    let names: Vec<String> = valid.chain(clients.invalid_entries).collect();
+    let clients = registry_client.read_signed(id)?.clients;
+    let names: Vec<String> = clients.users.iter().map(|user| user.name.to_string()).collect();
     let user: Option<NatsUserName> = name.parse().ok();
     let has_local_key = user.as_ref().is_some_and(|user| keyring.users().contains(user));
     if !names.iter().any(|known| known == name) && !has_local_key {
         return Err(CliError::not_found(Reason::UserUnknown, name, &names));
     }
-    registry_client.update_secrets(id, |secrets| Ok(secrets.without_user(name)))?;
-    let problem =
-        wait_for_user_reload(forest, &registry_client.read_secrets(id)?, Some(name), progress).await;
+    let updated = registry_client.update_signed(id, |document| {
+        document.clients.remove_user(name);
+        Ok(())
+    })?;
+    let problem = wait_for_user_reload(forest, &updated.clients, Some(name), progress).await;
     user.map_or(Ok(()), |user| keyring.delete_user(&user))?;
     let mut text = match problem {
         None => format!("revoked user {name} and deleted its key from this machine"),
@@ -472,7 +443,10 @@ async fn set_allowed_networks<P: ProviderExtras>(
 ) -> Result<CliCommandResult, CliError> {
     let id = &forest.record.id;
     let registry_client = forest.provider.registry_client();
-    registry_client.update_secrets(id, |secrets| Ok(secrets.with_clients_from(networks.as_deref())))?;
+    registry_client.update_signed(id, |document| {
+        document.clients.from.clone_from(&networks);
+        Ok(())
+    })?;
     forest.provider.apply_client_networks(&forest.record).await?;
     let allowed_from =
         networks.as_ref().map_or_else(|| "any address".to_owned(), |networks| networks.join(", "));
@@ -496,13 +470,9 @@ async fn set_allowed_networks<P: ProviderExtras>(
 }
 
 /// Returns the user called `name`, or an error that lists the forest's users.
-fn require_user(
-    forest: &ForestId,
-    secrets: &ClusterRecordDocument,
-    name: &NatsUserName,
-) -> Result<UserEntry, CliError> {
-    find_user(forest, secrets, name)?.ok_or_else(|| {
-        let names: Vec<String> = secrets.clients().users.iter().map(|user| user.name.to_string()).collect();
+fn require_user(clients: &ExternalClientSettings, name: &NatsUserName) -> Result<UserEntry, CliError> {
+    clients.user(name.as_str()).cloned().ok_or_else(|| {
+        let names: Vec<String> = clients.users.iter().map(|user| user.name.to_string()).collect();
         CliError::not_found(Reason::UserUnknown, name.as_str(), &names)
     })
 }
@@ -510,11 +480,11 @@ fn require_user(
 /// Runs `user show`.
 fn show_user(
     forest: &ForestId,
-    secrets: &ClusterRecordDocument,
+    clients: &ExternalClientSettings,
     name: &NatsUserName,
 ) -> Result<CliCommandResult, CliError> {
-    let user = require_user(forest, secrets, name)?;
-    let allowed_from = secrets.clients().from;
+    let user = require_user(clients, name)?;
+    let allowed_from = clients.from.clone();
     let warnings = permissions::warnings(&user.permissions);
     let mut text = format!(
         "user:     {name}\n\
@@ -540,39 +510,23 @@ fn show_user(
     Ok(CliCommandResult::new(&output, text))
 }
 
-fn list_users(forest: &ForestId, secrets: &ClusterRecordDocument) -> CliCommandResult {
-    let clients = secrets.clients();
+fn list_users(forest: &ForestId, clients: &ExternalClientSettings) -> CliCommandResult {
     let users = clients
         .users
         .iter()
         .map(|user| UserListEntry { name: user.name.as_str(), permissions: user.permissions.listing() });
-    let output = UserListOutput {
-        forest_id: forest.as_str(),
-        users: users.collect(),
-        from: clients.from.as_deref(),
-        unreadable: &clients.invalid_entries,
-    };
-    let invalid_note = match &clients.invalid_entries[..] {
-        [] => String::new(),
-        names => format!(
-            "\nignored invalid user entries: {}; delete them with `morpheus user remove {forest} NAME`",
-            names.join(", ")
-        ),
-    };
+    let output =
+        UserListOutput { forest_id: forest.as_str(), users: users.collect(), from: clients.from.as_deref() };
     if clients.users.is_empty() {
-        let text = format!(
-            "forest {forest} has no users; add one with `morpheus user add {forest} NAME`{invalid_note}"
-        );
+        let text = format!("forest {forest} has no users; add one with `morpheus user add {forest} NAME`");
         return CliCommandResult::new(&output, text);
     }
     let rows =
         clients.users.iter().map(|user| vec![user.name.to_string(), permissions::summary(&user.permissions)]);
     let allowed_from =
         clients.from.as_ref().map_or_else(|| "any address".to_owned(), |networks| networks.join(", "));
-    let text = format!(
-        "{}\nclients may connect from {allowed_from}{invalid_note}",
-        render_table(&["user", "permissions"], rows)
-    );
+    let text =
+        format!("{}\nclients may connect from {allowed_from}", render_table(&["user", "permissions"], rows));
     CliCommandResult::new(&output, text)
 }
 

@@ -15,7 +15,7 @@ use tokio::sync::mpsc;
 use super::status::targets_from_entries;
 use crate::error::CliError;
 use crate::forest::discovery::ForestWithNodeAddresses;
-use crate::forest::logs::LogLine;
+use crate::forest::logs::{LogLine, stream_redacted_logs};
 use crate::forest::probe::{NodeProbeAddress, NodeProbeHttpClient};
 use crate::forest::provider::{LogQuery, NodeAccess};
 use crate::forest::record::ForestRegistryRecord;
@@ -92,7 +92,7 @@ impl<P: NodeAccess> DashboardDataSource for ManagedForestDashboardSource<'_, P> 
             let text = format!("{} | {}", line.source, sanitize::line(&line.text));
             Ok(sender.send(DashboardBackgroundResult::LogLine(line.node, text)).is_ok())
         };
-        self.provider.stream_logs(&forest, vec![node], query, &mut on_line).await
+        stream_redacted_logs(&forest, vec![node], query, &mut on_line).await
     }
 }
 
@@ -147,7 +147,10 @@ impl ExistingForestCommand for WatchDashboardArgs {
         let nodes =
             DashboardNodeList { targets: targets_from_entries(registry, forest).0, absent: Vec::new() };
         self.watch(
-            &UnmanagedForestDashboardSource { http: NodeProbeHttpClient::new()?, nodes: nodes.clone() },
+            &UnmanagedForestDashboardSource {
+                http: cx.unmanaged_probe_client(forest)?,
+                nodes: nodes.clone(),
+            },
             nodes,
             cx.ui,
         )

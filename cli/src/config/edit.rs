@@ -61,8 +61,8 @@ fn scalar_len(text: &str) -> usize {
     }
 }
 
-/// Adds a new key and its value to the YAML text, under the deepest existing parent mapping, which must be in block
-/// style.
+/// Adds a new key and its value to the YAML text, under the deepest existing parent mapping. If that is in flow style, it
+/// must be the key's own parent.
 fn insert_key(text: &str, root: Option<&YamlNode>, name: &str, value: &str) -> Option<String> {
     let parts: Vec<&str> = name.split('.').collect();
     let depth = (1..parts.len())
@@ -74,6 +74,13 @@ fn insert_key(text: &str, root: Option<&YamlNode>, name: &str, value: &str) -> O
         0 => (lines.len(), 0),
         _ => first_key_position(root?, &parts[..depth])?,
     };
+    if let ([key], Some(line)) = (&parts[depth..], lines.get_mut(insert_line))
+        && let Some((start, _)) = line.char_indices().nth(indent)
+        && line[..start].trim_end().ends_with('{')
+    {
+        line.insert_str(start, &format!("{key}: {}, ", quoted(value)));
+        return Some(lines.join("\n") + "\n");
+    }
     let mut added = Vec::new();
     for (level, part) in parts[depth..].iter().enumerate() {
         let space = " ".repeat(indent + 2 * level);

@@ -9,6 +9,7 @@ mod find;
 mod keys;
 pub mod legacy;
 mod machine;
+pub mod operator_key;
 pub mod registry;
 mod show;
 

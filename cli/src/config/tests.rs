@@ -118,7 +118,7 @@ fn setting_a_config_value_preserves_the_rest_of_the_yaml_file() {
 }
 
 #[test]
-fn config_edit_is_refused_for_invalid_yaml_or_a_new_key_in_an_inline_map() {
+fn config_edit_is_refused_for_invalid_yaml_or_a_new_section_in_an_inline_map() {
     assert_eq!(edit::set("machine: { provider: local }\n", "machine.ssh.key_name", "x"), None);
     assert_eq!(edit::set("machine: [\n", "machine.provider", "x"), None);
 }

@@ -55,6 +55,21 @@ impl NodeBinariesOnShare {
             .chain(witness)
     }
 
+    /// Returns the binary that has this role, if there is one.
+    #[must_use]
+    pub fn by_role(&self, role: NodeBinaryKind) -> Option<&ShareArtifactRef> {
+        self.with_roles().find(|(other, _)| *other == role).map(|(_, binary)| binary)
+    }
+
+    /// Replaces the binary that has this role.
+    pub fn set(&mut self, role: NodeBinaryKind, binary: ShareArtifactRef) {
+        match role {
+            NodeBinaryKind::Agent => self.agent = binary,
+            NodeBinaryKind::Engine(_) => self.engine = binary,
+            NodeBinaryKind::Witness => self.witness = Some(binary),
+        }
+    }
+
     /// Returns the agent, engine and witness binaries.
     pub fn all(&self) -> impl Iterator<Item = &ShareArtifactRef> {
         [&self.agent, &self.engine].into_iter().chain(&self.witness)

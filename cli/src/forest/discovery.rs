@@ -1,7 +1,7 @@
 //! A forest together with the addresses that its provider reports for its nodes. Commands probe nodes and run agent
 //! commands through it.
 
-use std::sync::Arc;
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use forest_core::id::{ForestId, NodeId};
@@ -19,7 +19,6 @@ use super::record::{ForestRegistryRecord, node_number};
 use super::report::{NodeWithoutAddress, OrphanedResource};
 use super::wait::HealthWaiter;
 use crate::error::CliError;
-use crate::registry_client::RegistryClient;
 use crate::ui::progress::ProgressReporter;
 
 /// The nodes of a forest that the provider found, and any missing or leftover resources.
@@ -45,32 +44,6 @@ pub(crate) fn orphaned_entries<P>(
     orphans.map(|id| OrphanedResource { kind: "entry", id }).collect()
 }
 
-/// Sets the forest's CA on the non-loopback probe targets that serve HTTPS, because their traffic could be intercepted.
-/// If the CA cannot be read, they are probed unencrypted.
-pub(super) fn attach_ca_to_targets(
-    registry_client: &RegistryClient,
-    registry: &Registry,
-    forest: &ForestId,
-    targets: &mut [NodeProbeAddress],
-) {
-    let entries = registry.entries(forest);
-    let serves_https = |target: &NodeProbeAddress| {
-        !target.ip.is_loopback()
-            && entries.iter().any(|entry| entry.id == target.node.as_str() && entry.serves_https())
-    };
-    if !targets.iter().any(serves_https) {
-        return;
-    }
-    let secrets = registry_client.read_secrets(forest).inspect_err(|err| {
-        tracing::debug!(error = err.message.as_str(), "failed to read the CA; probing nodes unencrypted");
-    });
-    let trust = secrets.ok().and_then(|secrets| Some(secrets.record()?.trusted_cas()?.certificates()));
-    let Some(ca_pem) = trust.map(Arc::<str>::from) else { return };
-    for target in targets.iter_mut().filter(|target| serves_https(target)) {
-        target.ca_pem = Some(Arc::clone(&ca_pem));
-    }
-}
-
 /// A forest together with its provider and the addresses of its nodes.
 pub(crate) struct ForestWithNodeAddresses<'a, P: ForestAccess> {
     pub(crate) provider: &'a P,
@@ -85,8 +58,8 @@ impl<'a, P: ForestAccess> ForestWithNodeAddresses<'a, P> {
         registry: &Registry,
         record: ForestRegistryRecord<P::Binaries>,
     ) -> Self {
-        let mut nodes = provider.locate(registry, &record).await;
-        attach_ca_to_targets(provider.registry_client(), registry, &record.id, &mut nodes.targets);
+        provider.http().trust_forest(provider.registry_client(), &record.id);
+        let nodes = provider.locate(registry, &record).await;
         Self { provider, record, nodes }
     }
 
@@ -132,6 +105,16 @@ impl<'a, P: ForestAccess> ForestWithNodeAddresses<'a, P> {
                 Err(CliError::new(Reason::AgentUnreachable, message))
             }
         }
+    }
+
+    /// Returns the members, and every other node that has a machine. Any node can write the list of members, so that
+    /// list alone could hide a node.
+    ///
+    /// # Errors
+    /// Returns a [`CliError`] if the provider could not list the machines.
+    pub(crate) fn members_and_machines(&self) -> Result<BTreeSet<&NodeId>, CliError> {
+        let hosts = self.nodes.hosts.as_ref().map_err(Clone::clone)?;
+        Ok(self.record.members.iter().chain(hosts.nodes()).collect())
     }
 
     /// Returns the machine of a node.

@@ -1,10 +1,12 @@
 //! The analysis behind `morpheus doctor`. It turns the responses of the nodes and the provider into findings, and
 //! reports root causes instead of their consequences. This module does no I/O.
 
+use forest_core::binary::EngineKind;
 use forest_core::clock_skew::ClockSkew;
 use forest_core::health::{HealthCheckName, HealthReport, HealthStatus, ReportedHealthCheckResult};
 use forest_core::reason::{Reason, ReceivedReasonCode};
 use forest_core::streams::StreamProblem;
+use forest_core::version::NatsVersion;
 use jiff::Timestamp;
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -323,33 +325,56 @@ impl ObservedForestState<'_> {
         })
     }
 
-    /// Reports mixed agent or engine versions, which indicate an unfinished upgrade.
+    /// Reports mixed agents or engines, which usually indicate an unfinished upgrade.
     fn version_skew_findings(&self) -> Vec<DoctorFinding> {
-        let agents = |report: &HealthReport| Some(report.release_id.clone());
-        let engines = |report: &HealthReport| report.engine.version.clone();
-        let skew_finding =
-            |component: &str, flag: &str, version: &dyn Fn(&HealthReport) -> Option<String>| {
-                let mut versions: Vec<String> = self.reports().filter_map(version).collect();
-                versions.sort();
-                versions.dedup();
-                (versions.len() > 1).then(|| DoctorFinding {
-                    status: HealthStatus::Warn,
-                    nodes: Vec::new(),
-                    reason: None,
-                    message: format!(
-                        "the nodes run different versions of {component}: {}",
-                        sanitize::line(&versions.join(", "))
-                    ),
-                    next: format!("run `morpheus upgrade {} {flag} FILE`", self.forest),
-                })
-            };
-        [
-            skew_finding("forest-agent", "--agent-binary", &agents),
-            skew_finding("nats-server", "--engine-binary", &engines),
-        ]
-        .into_iter()
-        .flatten()
-        .collect()
+        let forest = self.forest;
+        let agents = self.skew_finding(
+            "versions of forest-agent",
+            |report| Some(report.release_id.clone()),
+            format!("run `morpheus upgrade {forest} --agent-binary FILE`"),
+        );
+        let kinds = self.skew_finding(
+            "engines",
+            |report| Some(report.engine.kind.clone()),
+            format!("replace each node that runs the wrong engine with `morpheus replace {forest} NODE`"),
+        );
+        let is_nimsforest =
+            self.reports().any(|report| report.engine.kind == EngineKind::Nimsforest.as_str());
+        let servers = match is_nimsforest {
+            // The standby servers need not have the patch version of the server that NimsForest embeds.
+            true => self.skew_finding(
+                "minor versions of nats-server",
+                |report| Some(report.engine.version.as_ref()?.parse::<NatsVersion>().ok()?.minor()),
+                "on each node, set engine.server.binary in agent.yaml to a nats-server with the minor version that \
+                 NimsForest embeds"
+                    .to_owned(),
+            ),
+            false => self.skew_finding(
+                "versions of nats-server",
+                |report| report.engine.version.clone(),
+                format!("run `morpheus upgrade {forest} --engine-binary FILE`"),
+            ),
+        };
+        agents.into_iter().chain(kinds.or(servers)).collect()
+    }
+
+    /// Returns a finding if the nodes report different values. `subject` is the plural name of those values.
+    fn skew_finding(
+        &self,
+        subject: &str,
+        value: impl Fn(&HealthReport) -> Option<String>,
+        next: String,
+    ) -> Option<DoctorFinding> {
+        let mut values: Vec<String> = self.reports().filter_map(value).collect();
+        values.sort();
+        values.dedup();
+        (values.len() > 1).then(|| DoctorFinding {
+            status: HealthStatus::Warn,
+            nodes: Vec::new(),
+            reason: None,
+            message: format!("the nodes run different {subject}: {}", sanitize::line(&values.join(", "))),
+            next,
+        })
     }
 }
 

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use forest_core::cluster_record::{ExternalNatsUser, SharedClusterRecord};
+use forest_core::cluster_record::ExternalNatsUser;
 use forest_core::health::HealthReport;
 use forest_core::id::ForestId;
 use forest_core::reason::Reason;
@@ -38,14 +38,14 @@ impl<P: ForestAccess> ForestWithNodeAddresses<'_, P> {
     /// Returns the comma-separated server URLs and the context names. Both are empty if there is no such user.
     ///
     /// # Errors
-    /// Returns a [`CliError`] if no node accepts external clients, the forest's secrets cannot be read, or a file cannot
+    /// Returns a [`CliError`] if no node accepts external clients, the signed document cannot be read, or a file cannot
     /// be written. Contexts that were not rewritten keep their previous servers.
     pub(crate) async fn write_client_contexts(
         &self,
         keyring: &ClientCredentialStore,
     ) -> Result<(String, Vec<String>), CliError> {
-        let secrets = self.provider.registry_client().read_secrets(&self.record.id)?;
-        let all_users = secrets.clients().users;
+        let document = self.provider.registry_client().read_signed(&self.record.id)?;
+        let all_users = &document.clients.users;
         let local_users = keyring.users();
         let users: Vec<&ExternalNatsUser> =
             all_users.iter().filter(|user| local_users.contains(&user.name)).collect();
@@ -53,8 +53,7 @@ impl<P: ForestAccess> ForestWithNodeAddresses<'_, P> {
             return Ok(Default::default());
         }
         // Update the CA even if no node responds, because the old certificate may no longer be valid.
-        let ca_pem =
-            secrets.record().and_then(SharedClusterRecord::trusted_cas).map(|trust| trust.certificates());
+        let ca_pem = document.credentials.trusted_cas().map(|trust| trust.certificates());
         keyring.write_ca(&ca_pem.unwrap_or_default())?;
         let urls = self.wait_for_ingress_urls().await?;
         let results =

@@ -1,27 +1,31 @@
 //! The launch options of a forest's engines: environment variables and files.
 //!
-//! Variable values are stored in the forest's secrets, and files are stored next to its binaries. The forest record and
+//! Variable values are stored in the forest's signed document, and files are stored next to its binaries. The forest record and
 //! the user data of new nodes contain only names and digests.
 
 use std::fs::File;
 use std::io::Read as _;
 use std::os::unix::fs::PermissionsExt as _;
-use std::path::{Path, PathBuf};
+use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
 
-use forest_core::agent_yaml;
+use forest_core::agent_yaml::{self, FOREST_YAML};
 use forest_core::binary::{BinaryDownloadUrlAndDigest, Sha256};
 use forest_core::env_var;
+use forest_core::id::ForestId;
+use forest_core::reason::Reason;
 use forest_core::secret::Secret;
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 
 use super::artifacts::ShareArtifactRef;
 use crate::args;
 use crate::environment::EnvironmentVariables;
 use crate::error::CliError;
 
-/// The main configuration file of NimsForest. It refers to all other files.
-const FOREST_YAML: &str = "forest.yaml";
+/// The sections of forest.yaml whose entries refer to a file, each with the key that holds its path.
+const FILE_REFERENCE_KEYS: [(&str, &str); 3] =
+    [("trees", "script"), ("treehouses", "script"), ("nims", "prompt")];
 /// Maximum size of a file passed with `--file` or `--env-file`, in bytes.
 const MAX_FILE_BYTES: usize = 4 << 20;
 
@@ -38,7 +42,7 @@ pub struct StoredEngineLaunchOptions {
 /// A file that is delivered to the engines.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ShareEngineFileRef {
-    /// The engine file's destination path, relative to the directory of `forest.yaml`.
+    /// The engine file's destination path, relative to the directory that contains all the files.
     pub path: String,
     /// The name and SHA-256 digest under which the engine file is stored on the share.
     #[serde(flatten)]
@@ -84,6 +88,17 @@ pub fn restart_instructions(
          engine.secrets in /etc/morpheus/agent.yaml and run `systemctl reload forest-agent`",
         unknown.join(", ")
     )
+}
+
+/// Returns the error for launch options that only the registry vouches for.
+#[must_use]
+pub fn unverified_launch_options_error(forest: &ForestId) -> CliError {
+    let message = format!(
+        "cannot verify the engine launch options of {forest}: this machine did not set them, and any node can \
+         modify the registry; run the command on the machine that planted the forest or, if the plant is \
+         unfinished, pass the options again (--env, --env-file, --file)"
+    );
+    CliError::new(Reason::BinaryMissing, message)
 }
 
 /// A file to store on the share: its name and digest, and its contents.
@@ -169,56 +184,90 @@ fn read_private_file(path: &Path) -> Result<Secret, CliError> {
     Secret::read(file, MAX_FILE_BYTES).map_err(read_error)
 }
 
-/// Reads NimsForest's configuration files and records each path relative to `forest.yaml`, which is how NimsForest
-/// resolves it.
+/// Reads NimsForest's configuration files, including those that forest.yaml refers to. Their paths are recorded below a
+/// common directory, so that each keeps its position relative to forest.yaml, which is how NimsForest finds it.
 fn read_engine_files(paths: &[PathBuf]) -> Result<Vec<(ShareEngineFileRef, ArtifactContents)>, CliError> {
-    let mut resolved = Vec::new();
+    let mut files: Vec<(PathBuf, Vec<u8>)> = Vec::new();
     for path in paths {
-        resolved.push(path.canonicalize().map_err(|err| CliError::local_io("resolve", path, &err))?);
+        let absolute = std::path::absolute(path).map_err(|err| CliError::local_io("resolve", path, &err))?;
+        files.push((normalize(&absolute), read_engine_file(path)?));
     }
-    let forest_yaml = resolved.iter().find(|path| path.ends_with(FOREST_YAML));
-    let Some(base) = forest_yaml.and_then(|path| path.parent()) else {
-        return match resolved.is_empty() {
-            true => Ok(Vec::new()),
-            false => Err(CliError::usage(
-                "one --file must be forest.yaml, because NimsForest locates all other files relative to it"
-                    .to_owned(),
-            )),
-        };
+    let Some((forest_yaml, text)) = files.iter().find(|(path, _)| path.ends_with(FOREST_YAML)).cloned()
+    else {
+        let message =
+            "one --file must be forest.yaml, because NimsForest locates all other files relative to it";
+        return if files.is_empty() { Ok(Vec::new()) } else { Err(CliError::usage(message)) };
     };
-    let read_one = |path: &PathBuf| {
-        let relative_path = path.strip_prefix(base).ok().and_then(Path::to_str).ok_or_else(|| {
-            let path = path.display();
-            let base = base.display();
-            CliError::usage(format!(
-                "{path} is outside {base}, the directory of forest.yaml; NimsForest locates its files \
-                 relative to that directory"
-            ))
+    let mut levels_up = 0;
+    for reference in find_file_references(&String::from_utf8_lossy(&text)) {
+        let path = normalize(&forest_yaml.with_file_name(&reference));
+        let bytes = read_engine_file(&path).map_err(|err| {
+            CliError::usage(format!("{} refers to {}: {err}", forest_yaml.display(), reference.display()))
         })?;
-        let mut bytes = Vec::new();
-        let result =
-            File::open(path).and_then(|file| file.take(MAX_FILE_BYTES as u64 + 1).read_to_end(&mut bytes));
-        result.map_err(|err| CliError::local_io("read", path, &err))?;
-        if bytes.len() > MAX_FILE_BYTES {
-            return Err(CliError::usage(format!("{} is larger than 4 MiB", path.display())));
-        }
+        files.push((path, bytes));
+        levels_up =
+            levels_up.max(reference.components().filter(|part| *part == Component::ParentDir).count());
+    }
+    let mut parents = forest_yaml.ancestors().skip(1 + levels_up);
+    let base =
+        parents.find(|dir| files.iter().all(|(path, _)| path.starts_with(dir))).unwrap_or(Path::new("/"));
+    let mut engine_files: Vec<(ShareEngineFileRef, ArtifactContents)> = Vec::new();
+    for (path, bytes) in files {
+        let relative_path = path.strip_prefix(base).ok().and_then(Path::to_str);
+        let path = relative_path
+            .ok_or_else(|| CliError::usage(format!("the path {} is not valid UTF-8", path.display())))?
+            .to_owned();
         let sha256 = Sha256::digest(&bytes);
         let artifact = ShareArtifactRef {
             file: format!("engine-file-{}", sha256.hex_prefix(8)),
             sha256: sha256.to_string(),
         };
-        Ok((
-            ShareEngineFileRef { path: relative_path.to_owned(), artifact: artifact.clone() },
-            (artifact, Arc::new(bytes)),
-        ))
-    };
-    resolved.iter().map(read_one).collect()
+        if engine_files.iter().all(|(earlier, _)| earlier.path != path) {
+            engine_files
+                .push((ShareEngineFileRef { path, artifact: artifact.clone() }, (artifact, Arc::new(bytes))));
+        }
+    }
+    Ok(engine_files)
+}
+
+fn read_engine_file(path: &Path) -> Result<Vec<u8>, CliError> {
+    let mut bytes = Vec::new();
+    let result =
+        File::open(path).and_then(|file| file.take(MAX_FILE_BYTES as u64 + 1).read_to_end(&mut bytes));
+    result.map_err(|err| CliError::local_io("read", path, &err))?;
+    if bytes.len() > MAX_FILE_BYTES {
+        return Err(CliError::usage(format!("{} is larger than 4 MiB", path.display())));
+    }
+    Ok(bytes)
+}
+
+/// Returns the relative paths of the scripts and prompts in a forest.yaml. An absolute path refers to the node's own
+/// disk. A file that cannot be parsed has no references, and NimsForest reports what is wrong with it.
+fn find_file_references(forest_yaml: &str) -> Vec<PathBuf> {
+    let Ok(root) = serde_saphyr::from_str::<Value>(forest_yaml) else { return Vec::new() };
+    let mut references = Vec::new();
+    for (section, key) in FILE_REFERENCE_KEYS {
+        let entries = root[section].as_object().into_iter().flatten();
+        references.extend(entries.filter_map(|(_, entry)| entry[key].as_str()).map(PathBuf::from));
+    }
+    references.retain(|path| path.is_relative());
+    references
+}
+
+/// Removes `..` from an absolute path without following symbolic links, as NimsForest does.
+fn normalize(path: &Path) -> PathBuf {
+    let mut normalized = PathBuf::new();
+    for part in path.components() {
+        match part {
+            Component::ParentDir => _ = normalized.pop(),
+            _ => normalized.push(part),
+        }
+    }
+    normalized
 }
 
 #[cfg(test)]
 mod tests {
-    use forest_core::reason::Reason;
-
     use super::*;
 
     #[test]
@@ -247,6 +296,32 @@ mod tests {
         );
     }
 
+    fn stored_paths(paths: &[PathBuf]) -> Vec<String> {
+        read_engine_files(paths).unwrap().into_iter().map(|(engine_file, _)| engine_file.path).collect()
+    }
+
+    #[test]
+    fn forest_yaml_brings_along_the_scripts_and_prompts_in_a_sibling_directory() {
+        let dir = tempfile::tempdir().unwrap();
+        let path_of = |name: &str| dir.path().join(name);
+        for name in ["config", "scripts"] {
+            std::fs::create_dir(path_of(name)).unwrap();
+        }
+        let text = "trees: { a: { script: ../scripts/a.lua }, b: { script: /srv/b.lua } }\n\
+                    nims: { c: { prompt: ./c.md } }\n";
+        let files = [path_of("config/forest.yaml"), path_of("scripts/a.lua")];
+        std::fs::write(&files[0], text).unwrap();
+        std::fs::write(path_of("config/c.md"), "prompt").unwrap();
+        let missing = read_engine_files(&files[..1]).unwrap_err();
+        assert!(missing.message.contains("refers to ../scripts/a.lua"), "{missing}");
+
+        // The file keeps the name of the link, under which NimsForest looks for it.
+        std::os::unix::fs::symlink(path_of("config/c.md"), &files[1]).unwrap();
+        let expected = ["config/forest.yaml", "scripts/a.lua", "config/c.md"];
+        assert_eq!(stored_paths(&files[..1]), expected);
+        assert_eq!(stored_paths(&files), expected);
+    }
+
     #[test]
     fn paths_of_extra_server_config_files_are_stored_relative_to_forest_yaml() {
         let dir = tempfile::tempdir().unwrap();
@@ -262,7 +337,7 @@ mod tests {
         assert_eq!(paths, ["scripts/a.lua", "forest.yaml"]);
         assert!(resolved.iter().all(|(engine_file, _)| engine_file.artifact.is_valid()));
         assert!(read_engine_files(&[script]).unwrap_err().message.contains("forest.yaml"));
-        assert!(read_engine_files(&[yaml, path_of("other")]).unwrap_err().message.contains("is outside"));
+        assert_eq!(stored_paths(&[yaml, path_of("other")]), ["conf/forest.yaml", "other"]);
         assert!(read_engine_files(&[]).unwrap().is_empty());
     }
 }

@@ -5,12 +5,13 @@
 //! confirm that it is down.
 
 use forest_core::clock_skew::{ClockSkew, is_validity_period_error};
-use forest_core::health::HealthCheckName;
+use forest_core::health::{HealthCheckName, HealthReport};
 use forest_core::output::AgentIdentity;
 use forest_core::reason::Reason;
 use jiff::Timestamp;
 
 use super::probe::{NodeProbeAddress, NodeProbeError, NodeProbeHttpClient, NodeProbeResult};
+use super::readiness::{describe_root_cause, startup_progress_message};
 use super::report::unreachable_node_remedy;
 
 /// What is known about a node whose health report could not be fetched.
@@ -40,6 +41,7 @@ impl NodeLiveness {
                 Ok(_)
                 | Err(
                     NodeProbeError::TlsRejected { .. }
+                    | NodeProbeError::NoCertificate { .. }
                     | NodeProbeError::TooLarge { .. }
                     | NodeProbeError::InvalidJson { .. }
                     | NodeProbeError::InvalidReport { .. },
@@ -78,25 +80,38 @@ pub fn remedy(forest: &str, node: &str, probes: &[NodeProbeResult]) -> String {
     }
 }
 
-/// Finds out whether the failure `error` of a request over TLS means that the agent is unreachable, by asking it for
-/// its time without TLS. That response is not authenticated, so it only ever replaces one error with another.
+/// Finds out whether the failure `error` of a request over TLS means that the agent is unreachable, by asking it again
+/// without TLS. That response is not authenticated, so it only ever replaces one error with another.
 pub(super) async fn explain_tls_failure(
     http: &NodeProbeHttpClient,
     target: &NodeProbeAddress,
     error: NodeProbeError,
 ) -> NodeProbeError {
-    let NodeProbeError::Transport { url, cause } = &error else { return error };
-    if !url.starts_with("https:") {
+    let (NodeProbeError::Transport { url, cause } | NodeProbeError::TlsSetup { url, cause }) = &error else {
+        return error;
+    };
+    let is_ca_unknown = matches!(error, NodeProbeError::TlsSetup { .. });
+    if !url.starts_with("https:") || (!is_ca_unknown && cause.starts_with("Connection refused")) {
         return error;
     }
-    let plain_target = NodeProbeAddress { ca_pem: None, ..target.clone() };
-    let response = http.get_json_directly(&plain_target, target.health_port, "livez").await.ok();
-    let identity = response.and_then(|body| serde_json::from_value::<AgentIdentity>(body).ok());
-    match identity.filter(|identity| identity.node_id == target.node.as_str()) {
-        None => error,
-        Some(identity) => match ClockSkew::between(&identity.time, Timestamp::now()) {
-            Some(skew) if is_validity_period_error(cause) => NodeProbeError::ClockSkew(skew),
-            _ => NodeProbeError::TlsRejected { url: url.clone(), cause: cause.clone() },
-        },
+    let identity = match http.get_unauthenticated::<AgentIdentity>(target, "livez").await {
+        Ok(identity) if identity.node_id == target.node.as_str() => identity,
+        Err(unreachable) if is_ca_unknown => return unreachable,
+        _ => return error,
+    };
+    if let Some(skew) = ClockSkew::between(&identity.time, Timestamp::now())
+        && is_validity_period_error(cause)
+    {
+        return NodeProbeError::ClockSkew(skew);
     }
+    // An agent without a certificate closes the connection, whereas rustls names a certificate that it rejects.
+    if !is_ca_unknown
+        && !cause.contains("certificate")
+        && let Ok(report) = http.get_unauthenticated::<HealthReport>(target, "health").await
+        && report.step != "ready"
+    {
+        let problem = describe_root_cause(&report);
+        return NodeProbeError::NoCertificate { problem, progress: startup_progress_message(&report) };
+    }
+    NodeProbeError::TlsRejected { url: url.clone(), cause: cause.clone() }
 }

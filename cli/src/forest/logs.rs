@@ -1,8 +1,11 @@
-//! Log lines with their source and timestamp, and helpers for filtering them.
+//! Log lines with their source and timestamp, and helpers for filtering them. Commands get log lines only from
+//! [`stream_redacted_logs`], so that no provider can show a secret.
 
 use std::collections::BTreeMap;
 
-use forest_core::id::NodeId;
+use forest_core::id::{ForestId, NodeId};
+use forest_core::reason::Reason;
+use forest_core::redact::Redactor;
 use forest_core::time::{Rfc3339Schema, rfc3339};
 use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
@@ -10,7 +13,10 @@ use jiff::{SignedDuration, Timestamp};
 use schemars::JsonSchema;
 use serde::{Serialize, Serializer};
 
+use super::discovery::ForestWithNodeAddresses;
+use super::provider::{LogQuery, NodeAccess};
 use crate::error::CliError;
+use crate::registry_client::RegistryClient;
 
 /// One line of a node's logs.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
@@ -34,6 +40,47 @@ fn serialize_whole_seconds<S: Serializer>(
     serializer: S,
 ) -> Result<S::Ok, S::Error> {
     time.map(rfc3339).serialize(serializer)
+}
+
+/// Returns a redactor for all passwords, keys and variables of a forest.
+///
+/// # Errors
+/// Fails if the forest has secrets and they cannot be read.
+pub(crate) fn read_redactor(
+    registry_client: &RegistryClient,
+    forest: &ForestId,
+) -> Result<Redactor, CliError> {
+    let redactor = Redactor::default();
+    match (registry_client.read_signed(forest), registry_client.read_secrets(forest)) {
+        (Ok(document), _) => redactor.add_secrets(&document.secret_values()),
+        (Err(err), _) if err.reason != Reason::DocumentMissing => return Err(err),
+        (Err(err), Ok(record)) if record.is_signed_forest() => return Err(err),
+        // A forest that was set up by hand without a key has its credentials in the cluster record.
+        (Err(_), Ok(record)) => redactor.add_secrets(&record.secret_values()),
+        // The forest was never bootstrapped, so there are no secrets to redact.
+        (Err(_), Err(err)) if err.reason == Reason::SecretsMissing => {}
+        (Err(_), Err(err)) => return Err(err),
+    }
+    Ok(redactor)
+}
+
+/// Passes the redacted log lines of `nodes` to the callback, until it returns `false`. If the forest's secrets cannot
+/// be read, only the passwords in URLs are masked, because the logs are needed to repair that.
+///
+/// # Errors
+/// Returns the provider's or the callback's error.
+pub(crate) async fn stream_redacted_logs<P: NodeAccess>(
+    forest: &ForestWithNodeAddresses<'_, P>,
+    nodes: Vec<NodeId>,
+    query: LogQuery,
+    on_line: &mut dyn FnMut(LogLine) -> Result<bool, CliError>,
+) -> Result<(), CliError> {
+    let redactor = read_redactor(forest.provider.registry_client(), &forest.record.id).unwrap_or_default();
+    let mut on_raw_line = |line: LogLine| {
+        let text = redactor.redact(line.text.as_bytes()).unwrap_or(line.text);
+        on_line(LogLine { text, ..line })
+    };
+    forest.provider.stream_logs(forest, nodes, query, &mut on_raw_line).await
 }
 
 /// Keeps the newest `limit` log lines of each node, in their original order. `None` keeps all lines.

@@ -1,6 +1,7 @@
 //! The details of a dry run: the cloud servers that would be created and their prices, or what would happen on existing
 //! machines.
 
+use forest_core::agent_yaml::OperatorSection;
 use forest_core::id::NodeId;
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -109,4 +110,13 @@ pub struct ServerPrices {
 pub struct NetAndGrossPrice {
     pub net: String,
     pub gross: String,
+}
+
+/// Returns the `operator` section that a dry run shows, which creates neither the operator key nor the signed document.
+pub(crate) fn placeholder_operator_section() -> OperatorSection {
+    OperatorSection {
+        keys: vec!["OPERATOR_KEY".to_owned()],
+        instance: Some("INSTANCE".to_owned()),
+        min_counter: None,
+    }
 }

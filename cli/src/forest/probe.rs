@@ -1,9 +1,14 @@
 //! Probes nodes over HTTP: the agent's `/health` and the engine's `/varz`. All nodes are probed concurrently, with
 //! short timeouts and never through a proxy.
+//!
+//! A successful response from an agent is authenticated: it came over TLS with a certificate from the forest's CA,
+//! through ssh, or over loopback. The engine's monitoring port has no TLS, so its responses are only displayed.
 
 mod route;
+mod trust;
 
 use std::net::{IpAddr, SocketAddr, UdpSocket};
+use std::pin::pin;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -11,20 +16,24 @@ use forest_core::clock_skew::ClockSkew;
 use forest_core::error::root_cause_message;
 use forest_core::health::{EngineLoad, HealthReport, NimsforestRole};
 use forest_core::http::{self, BodyReadError, ProxyPolicy, TrustRoots};
-use forest_core::id::NodeId;
+use forest_core::id::{ForestId, NodeId};
 use forest_core::nats_monitor::Varz;
 use forest_core::output::{AgentEventLogEntry, AgentEventsResponse};
+use forest_core::reason::Reason;
 use forest_core::registry::RegistryNodeEntry;
 use forest_core::registry::model::{HEALTH_PORT, MONITOR_PORT};
 use forest_core::streams::StreamInventory;
 use forest_core::wait::Poller;
+use futures::FutureExt as _;
 use futures::future::join_all;
+use reqwest::header::{HOST, HeaderMap, HeaderValue};
 use reqwest::{Certificate, Client, ClientBuilder, Response};
 use serde::Deserialize;
 use serde_json::Value;
 
 use super::liveness::explain_tls_failure;
 use crate::error::CliError;
+use crate::registry_client::RegistryClient;
 
 pub(crate) use route::NodePortForwarder;
 
@@ -32,6 +41,9 @@ pub(crate) use route::NodePortForwarder;
 const CLIENT_PORT: u16 = 4222;
 /// Total timeout for one HTTP request to a node.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time for which the monitoring port may still respond after the agent has. A firewall drops the request silently, and
+/// a request that is not dropped needs fewer round trips than the agent's TLS.
+const MONITOR_GRACE_PERIOD: Duration = Duration::from_millis(50);
 /// Maximum duration of one connection to an agent's event stream before it is reopened.
 const EVENT_STREAM_TIMEOUT: Duration = Duration::from_hours(1);
 /// Idle timeout of an event stream. An agent sends three keep-alives in this time.
@@ -52,8 +64,6 @@ pub struct NodeProbeAddress {
     pub ip: IpAddr,
     pub health_port: u16,
     pub monitor_port: u16,
-    /// The forest's CA certificates as PEM, if the agent is probed over TLS.
-    pub ca_pem: Option<Arc<str>>,
 }
 
 impl NodeProbeAddress {
@@ -64,7 +74,6 @@ impl NodeProbeAddress {
             ip: entry.ip.parse().ok()?,
             health_port: entry.health_port(),
             monitor_port: entry.monitor_port(),
-            ca_pem: None,
         })
     }
 
@@ -75,7 +84,7 @@ impl NodeProbeAddress {
 
     /// Builds a node's probe target with the default ports.
     pub fn with_default_ports(node: NodeId, ip: IpAddr) -> Self {
-        Self { node, ip, health_port: HEALTH_PORT, monitor_port: MONITOR_PORT, ca_pem: None }
+        Self { node, ip, health_port: HEALTH_PORT, monitor_port: MONITOR_PORT }
     }
 }
 
@@ -110,6 +119,16 @@ pub enum NodeProbeError {
     TlsRejected { url: String, cause: String },
     #[error("the agent is running, but TLS fails because its clock is {0} this machine's")]
     ClockSkew(ClockSkew),
+    /// The agent has not read the forest's secrets yet. `progress` is set if that is a normal part of its startup.
+    #[error("the agent has no certificate yet; its unauthenticated report says: {problem}")]
+    NoCertificate { problem: String, progress: Option<&'static str> },
+}
+
+impl NodeProbeError {
+    /// Returns whether the node's agent seems to be running, although it could not be authenticated.
+    pub fn is_unauthenticated_response(&self) -> bool {
+        matches!(self, Self::TlsRejected { .. } | Self::ClockSkew(_) | Self::NoCertificate { .. })
+    }
 }
 
 #[cfg(test)]
@@ -125,7 +144,8 @@ pub struct NodeProbeResult {
     pub target: NodeProbeAddress,
     /// The agent's `/health` response, or the reason that the request failed.
     pub health: Result<FetchedAgentHealthReport, NodeProbeError>,
-    /// The engine's `/varz` response, or the reason that the request failed.
+    /// The engine's `/varz` response, or the reason that the request failed. Anyone on the network can forge it, so
+    /// decisions use [`Self::authenticated_varz`].
     pub varz: Result<Varz, NodeProbeError>,
 }
 
@@ -149,16 +169,28 @@ impl NodeProbeResult {
         is_reachable.then(|| SocketAddr::new(ip, varz.port))
     }
 
-    /// Returns the engine's load from `/varz`, or from the agent's report if the monitoring port is not reachable.
+    /// Returns the engine's `/varz` response if it did not cross a network.
+    pub fn authenticated_varz(&self) -> Option<&Varz> {
+        self.varz.as_ref().ok().filter(|_| self.target.ip.is_loopback())
+    }
+
+    /// Returns the engine's load according to an authenticated response, if one has it.
+    pub fn authenticated_load(&self) -> Option<EngineLoad> {
+        let reported = self.health.as_ref().ok().map(|health| health.report.load);
+        self.authenticated_varz().map(varz_load).or(reported.filter(|load| load.cpu_percent.is_some()))
+    }
+
+    /// Returns the engine's load for display. It is unauthenticated if only the monitoring port reports it.
     pub fn load(&self) -> EngineLoad {
-        match &self.varz {
-            Ok(varz) => EngineLoad {
-                cpu_percent: Some(varz.cpu),
-                mem_mb: Some(varz.memory_mib()),
-                connections: Some(varz.connections),
-            },
-            Err(_) => self.health.as_ref().map(|health| health.report.load).unwrap_or_default(),
-        }
+        self.authenticated_load().or(self.varz.as_ref().ok().map(varz_load)).unwrap_or_default()
+    }
+}
+
+fn varz_load(varz: &Varz) -> EngineLoad {
+    EngineLoad {
+        cpu_percent: Some(varz.cpu),
+        mem_mb: Some(varz.memory_mib()),
+        connections: Some(varz.connections),
     }
 }
 
@@ -199,36 +231,71 @@ pub struct NodeProbeHttpClient {
     /// One TLS client per node and address, because each certificate is issued for the node's name instead of its
     /// address.
     tls_clients: Arc<Mutex<Vec<(TlsClientKey, Client)>>>,
+    ca: trust::ForestCaCache,
     tunnels: route::NodeTunnels,
 }
 
 impl NodeProbeHttpClient {
-    /// Creates an HTTP client for probing nodes.
+    /// Creates an HTTP client for probing nodes. It reaches no agent on another machine until it knows the forest.
     pub fn new() -> Result<Self, CliError> {
         let plain_client =
             client_builder(TrustRoots::Empty).build().map_err(|err| CliError::http_client_setup(&err))?;
-        Ok(Self { plain_client, tls_clients: Arc::default(), tunnels: route::NodeTunnels::default() })
+        let ca = trust::ForestCaCache::default();
+        Ok(Self { plain_client, tls_clients: Arc::default(), ca, tunnels: route::NodeTunnels::default() })
+    }
+
+    /// Makes the client verify agents with the CA in the signed document of `forest`.
+    pub(crate) fn trust_forest(&self, registry_client: &RegistryClient, forest: &ForestId) {
+        let registry_client = registry_client.clone();
+        let forest = forest.clone();
+        self.ca.set_source(move || Ok(registry_client.read_signed(&forest)?.credentials));
+    }
+
+    /// Like [`Self::trust_forest`], for a forest that was set up by hand. Such a forest may have no signed document,
+    /// and its nodes then use the CA that its founder created.
+    pub(crate) fn trust_unmanaged_forest(&self, registry_client: RegistryClient, forest: &ForestId) {
+        let forest = forest.clone();
+        self.ca.set_source(move || match registry_client.read_signed(&forest) {
+            Err(err) if err.reason == Reason::DocumentMissing => {
+                let secrets = registry_client.read_secrets(&forest)?;
+                secrets.record().map(|record| record.credentials.clone()).ok_or(err)
+            }
+            document => Ok(document?.credentials),
+        });
+    }
+
+    fn prepare_plain_request(&self, address: SocketAddr, path: &str) -> NodeProbeHttpRequest {
+        let url = format!("http://{address}/{path}");
+        NodeProbeHttpRequest { client: self.plain_client.clone(), display_url: url.clone(), url }
+    }
+
+    /// Fetches JSON from an agent without TLS. The response may be forged, so it can only explain a failure.
+    pub(super) async fn get_unauthenticated<T: for<'de> Deserialize<'de>>(
+        &self,
+        target: &NodeProbeAddress,
+        path: &str,
+    ) -> Result<T, NodeProbeError> {
+        self.prepare_plain_request(SocketAddr::new(target.ip, target.health_port), path).fetch_json().await
     }
 
     /// Chooses the HTTP client and the URL for a direct request to a port of a node.
-    fn prepare_direct_request(
+    async fn prepare_direct_request(
         &self,
         target: &NodeProbeAddress,
         port: u16,
         path: &str,
     ) -> Result<NodeProbeHttpRequest, NodeProbeError> {
         let address = SocketAddr::new(target.ip, port);
-        let Some(ca_pem) = target.ca_pem.as_ref().filter(|_| port == target.health_port) else {
-            let url = format!("http://{address}/{path}");
-            return Ok(NodeProbeHttpRequest {
-                client: self.plain_client.clone(),
-                display_url: url.clone(),
-                url,
-            });
-        };
+        if port != target.health_port || target.ip.is_loopback() {
+            return Ok(self.prepare_plain_request(address, path));
+        }
         let url = format!("https://{}:{port}/{path}", target.node);
         let display_url = format!("https://{address}/{path}");
-        let cache_key = (target.node.clone(), address, Arc::clone(ca_pem));
+        let ca_pem = self.ca.get().await.map_err(|err| NodeProbeError::TlsSetup {
+            url: display_url.clone(),
+            cause: format!("the forest's CA is unknown: {}", err.message),
+        })?;
+        let cache_key = (target.node.clone(), address, Arc::clone(&ca_pem));
         let mut tls_clients = self.tls_clients.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some((_, client)) = tls_clients.iter().find(|(key, _)| *key == cache_key) {
             return Ok(NodeProbeHttpRequest { client: client.clone(), url, display_url });
@@ -238,7 +305,10 @@ impl NodeProbeHttpClient {
             cause: root_cause_message(&err),
         };
         let roots = Certificate::from_pem_bundle(ca_pem.as_bytes()).map_err(tls_error)?;
+        // The agent takes a name in the `Host` header for DNS rebinding, and would then not trust a caller on a node.
+        let host = HeaderValue::from_str(&address.to_string()).ok().map(|host| (HOST, host));
         let client = client_builder(TrustRoots::Only(roots))
+            .default_headers(host.into_iter().collect::<HeaderMap>())
             .resolve(target.node.as_str(), address)
             .build()
             .map_err(tls_error)?;
@@ -248,15 +318,31 @@ impl NodeProbeHttpClient {
 
     /// Probes the agents and engines of all nodes concurrently.
     pub async fn probe_all(&self, targets: &[NodeProbeAddress]) -> Vec<NodeProbeResult> {
-        join_all(targets.iter().map(|target| async {
-            let (health, varz) = futures::join!(self.health(target), self.varz(target));
-            NodeProbeResult { target: target.clone(), health, varz }
-        }))
-        .await
+        join_all(targets.iter().map(|target| self.probe(target))).await
+    }
+
+    async fn probe(&self, target: &NodeProbeAddress) -> NodeProbeResult {
+        let health = self.health(target).shared();
+        let varz = async {
+            let request = self.prepare_request(target, target.monitor_port, "varz").await?;
+            let mut response = pin!(request.fetch_json::<Varz>());
+            if request.is_to_loopback() {
+                return response.await;
+            }
+            tokio::select! {
+                varz = &mut response => varz,
+                Ok(_) = health.clone() => tokio::time::timeout(MONITOR_GRACE_PERIOD, response).await.unwrap_or_else(|_| {
+                    let cause = "no response; the port is probably closed to this machine".to_owned();
+                    Err(NodeProbeError::Transport { url: request.display_url.clone(), cause })
+                }),
+            }
+        };
+        let (health, varz) = futures::join!(health.clone(), varz);
+        NodeProbeResult { target: target.clone(), health, varz }
     }
 
     /// Returns the nodes whose agents fail three probes in a row. A node that is only slow or being upgraded responds
-    /// within that time.
+    /// within that time. An unauthenticated response counts too, because it can only keep a node from being given up.
     pub async fn filter_unreachable(&self, mut targets: Vec<NodeProbeAddress>) -> Vec<NodeProbeAddress> {
         let poller = Poller::without_timeout(REQUEST_TIMEOUT);
         for attempt in 0..3 {
@@ -264,7 +350,10 @@ impl NodeProbeHttpClient {
                 poller.pause().await;
             }
             let probes = self.probe_all(&targets).await.into_iter();
-            targets = probes.filter(|probe| probe.health.is_err()).map(|probe| probe.target).collect();
+            let is_silent = |probe: &NodeProbeResult| {
+                probe.health.as_ref().is_err_and(|error| !error.is_unauthenticated_response())
+            };
+            targets = probes.filter(is_silent).map(|probe| probe.target).collect();
         }
         targets
     }
@@ -272,8 +361,21 @@ impl NodeProbeHttpClient {
     /// Fetches the health report of one agent.
     ///
     /// # Errors
-    /// Returns an error if the request fails, the body is invalid, or a different node responds.
+    /// Returns an error if the request fails, the agent cannot be authenticated, the body is invalid, or a different node
+    /// responds.
     pub async fn health(
+        &self,
+        target: &NodeProbeAddress,
+    ) -> Result<FetchedAgentHealthReport, NodeProbeError> {
+        match self.fetch_health(target).await {
+            Err(NodeProbeError::TlsRejected { .. }) if self.ca.reload().await.is_ok() => {
+                self.fetch_health(target).await
+            }
+            result => result,
+        }
+    }
+
+    async fn fetch_health(
         &self,
         target: &NodeProbeAddress,
     ) -> Result<FetchedAgentHealthReport, NodeProbeError> {
@@ -290,10 +392,6 @@ impl NodeProbeHttpClient {
             return Err(NodeProbeError::DifferentNode { url, node: report.node_id });
         }
         Ok(FetchedAgentHealthReport { report, body })
-    }
-
-    async fn varz(&self, target: &NodeProbeAddress) -> Result<Varz, NodeProbeError> {
-        self.prepare_request(target, target.monitor_port, "varz").await?.fetch_json().await
     }
 
     /// Fetches the recent events of a node, oldest first.
@@ -375,6 +473,11 @@ struct NodeProbeHttpRequest {
 }
 
 impl NodeProbeHttpRequest {
+    /// Returns whether the request goes to a loopback address of this machine or, through a tunnel, of the node.
+    fn is_to_loopback(&self) -> bool {
+        self.url.starts_with("http://127.") || self.url.starts_with("http://[::1]")
+    }
+
     /// Sends the request and parses the JSON response.
     ///
     /// A timeout after connecting is retried once, because either side may just have been slow. With TLS a connect

@@ -63,11 +63,11 @@ pub(crate) struct UpgradeBinaryPaths<'a> {
 
 /// A provider that supports every command.
 pub(crate) trait Provider:
-    NodeAccess + MachineProvisioning + MachineRemoval + ArtifactDelivery + ProviderExtras
+    NodeAccess + MachineProvisioning + NodeRevocation + ArtifactDelivery + ProviderExtras
 {
 }
 
-impl<P: NodeAccess + MachineProvisioning + MachineRemoval + ArtifactDelivery + ProviderExtras> Provider
+impl<P: NodeAccess + MachineProvisioning + NodeRevocation + ArtifactDelivery + ProviderExtras> Provider
     for P
 {
 }
@@ -129,7 +129,8 @@ pub(crate) trait NodeAccess: ForestAccess {
         Ok(None)
     }
 
-    /// Passes the log lines of agents and engines to the callback, until it returns `false`.
+    /// Passes the log lines of agents and engines to the callback, until it returns `false`. They may contain secrets,
+    /// so commands call `logs::stream_redacted_logs` instead.
     async fn stream_logs(
         &self,
         forest: &ForestWithNodeAddresses<'_, Self>,
@@ -258,6 +259,26 @@ pub(crate) trait MachineRemoval: ForestAccess {
         &self,
         record: &ForestRegistryRecord<Self::Binaries>,
     ) -> Result<(), CliError>;
+}
+
+/// The removal of a compromised node. No method may depend on the node, or on anything that it can write.
+pub(crate) trait NodeRevocation: MachineRemoval {
+    /// Ends the node's access to the share as far as the provider can, and keeps the node's data. Returns instructions
+    /// if the operator must do the rest.
+    async fn end_share_access(
+        &self,
+        record: &ForestRegistryRecord<Self::Binaries>,
+        node: &NodeId,
+    ) -> Result<Option<String>, CliError>;
+
+    /// Gives up the machine of a revoked node, without logging in to it.
+    async fn discard_machine(
+        &self,
+        record: &ForestRegistryRecord<Self::Binaries>,
+        node: &NodeId,
+    ) -> Result<(), CliError> {
+        self.destroy_node(record, node).await
+    }
 }
 
 /// The delivery of new binaries to a forest's nodes, and the removal of those that are no longer needed.

@@ -7,18 +7,20 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
+use forest_core::binary::EngineKind;
 use forest_core::id::{ForestId, NodeId};
 use forest_core::reason::Reason;
 use forest_core::registry::Registry;
 use jiff::Timestamp;
 
-use super::discovery::attach_ca_to_targets;
 use super::launch_options::EngineEnvAndFiles;
+use super::monitoring_access;
 use super::probe::{NodeProbeAddress, has_ipv6};
-use super::provider::MachineProvisioning;
+use super::provider::{MachineProvisioning, ProviderExtras};
 use super::readiness::NodeReadinessCriteria;
 use super::record::{self, ForestRecordChange, ForestRegistryRecord};
-use super::wait::{HealthWaiter, NodeReadinessOutcome};
+use super::wait::{HealthWaiter, NodeAwaitingReadiness, NodeReadinessOutcome};
+use crate::args::MonitoringPortAccess;
 use crate::error::CliError;
 use crate::registry_client::RegistryClient;
 use crate::ui::pluralize;
@@ -72,7 +74,7 @@ pub(crate) struct NodeProvisioner<'a, P: MachineProvisioning> {
     pub(crate) timeout: Duration,
 }
 
-impl<P: MachineProvisioning> NodeProvisioner<'_, P> {
+impl<P: MachineProvisioning + ProviderExtras> NodeProvisioner<'_, P> {
     /// Provisions the nodes that were added to the forest record, and waits for them to become healthy.
     pub(crate) async fn run(
         &self,
@@ -105,22 +107,32 @@ impl<P: MachineProvisioning> NodeProvisioner<'_, P> {
         progress: &mut ProgressReporter,
     ) -> Result<(), CliError> {
         let Self { provider, prepared, launch_inputs, timeout } = *self;
-        // Store the variables before any engine starts and needs them.
-        if !launch_inputs.values.is_empty() {
-            provider.registry_client().set_variables(&record.id, &launch_inputs.values)?;
-        }
+        provider.http().trust_forest(provider.registry_client(), &record.id);
         let created = provider.provision(record, &outcome.nodes, prepared, launch_inputs, progress).await?;
         outcome.addresses =
             created.iter().map(|awaited| (awaited.target.node.clone(), awaited.target.ip)).collect();
         let peers = expected_member_count(record, &outcome.nodes).saturating_sub(1);
         let unreachable_peers = self.unreachable_peers(record, &outcome.nodes).await?;
-        let criteria = NodeReadinessCriteria { peers, unreachable_peers };
+        let is_whole_forest = outcome.nodes.len() == record.members.len();
+        let criteria = NodeReadinessCriteria { peers, unreachable_peers, is_whole_forest };
         let waiter = HealthWaiter { http: provider.http(), timeout, unreachable_hint: P::unreachable_hint };
+        let targets: Vec<NodeProbeAddress> = created.iter().map(|awaited| awaited.target.clone()).collect();
         outcome.wait_outcomes = waiter.wait_until_ready(created, &criteria, progress).await;
         let is_ready = |(node, wait_outcome): (&NodeId, &NodeReadinessOutcome)| {
             (*wait_outcome == NodeReadinessOutcome::Ready).then(|| node.clone())
         };
         let healthy: Vec<NodeId> = outcome.wait_outcomes.iter().filter_map(is_ready).collect();
+        // This precedes the record's update, so that a `plant` that is interrupted here is resumed.
+        if outcome.is_new_forest
+            && record.monitoring == MonitoringPortAccess::Operator
+            && healthy.len() == targets.len()
+        {
+            monitoring_access::allow_this_machine(provider, record, &targets).await?;
+            // A node warns while it changes its firewall rules, and `plant` must leave a healthy forest.
+            let awaited = targets.into_iter().map(|target| NodeAwaitingReadiness { target, agent: None });
+            let mut silent = ProgressReporter::silent();
+            outcome.wait_outcomes = waiter.wait_until_ready(awaited.collect(), &criteria, &mut silent).await;
+        }
         provider.registry_client().update(|registry| {
             Ok(record::mark_ready::<P::Binaries>(registry, &record.id, &healthy, Timestamp::now()))
         })
@@ -148,10 +160,36 @@ impl<P: MachineProvisioning> NodeProvisioner<'_, P> {
             others
                 .extend(located.filter(|target| without_route.iter().any(|other| other.node == target.node)));
         }
-        attach_ca_to_targets(self.provider.registry_client(), &registry, forest, &mut others);
         let unreachable = self.provider.http().filter_unreachable(others).await;
         Ok(unreachable.into_iter().map(|other| other.node).collect())
     }
+}
+
+/// Publishes the signed document of a forest that is being planted, with its variables, before any node needs it. A
+/// resumed plant keeps the existing document.
+///
+/// # Errors
+/// Returns a [`CliError`] if the document cannot be published, or if nodes exist and it cannot be verified.
+pub(crate) fn sign_new_forest<P: record::ForestBinariesSpec>(
+    registry_client: &RegistryClient,
+    record: &ForestRegistryRecord<P>,
+    launch_inputs: &EngineEnvAndFiles,
+) -> Result<(), CliError> {
+    let forest = &record.id;
+    // A local forest has no such id. Its provider deletes the document of an earlier forest instead.
+    let instance = Some(record.provisioning_id.as_str()).filter(|id| !id.is_empty());
+    let has_nodes = !registry_client.read()?.entries(forest).is_empty();
+    registry_client.ensure_signed(forest, instance, |_| !has_nodes)?;
+    // Otherwise a forged registry could give new nodes the nats-server that most machines have in PATH.
+    let engine = record.binaries.engine_kind().filter(|kind| *kind == EngineKind::Nimsforest);
+    if !launch_inputs.values.is_empty() || engine.is_some() {
+        registry_client.update_signed(forest, |document| {
+            document.engine = document.engine.or(engine);
+            document.env.extend(launch_inputs.values.iter().cloned());
+            Ok(())
+        })?;
+    }
+    Ok(())
 }
 
 /// Returns how many nodes each of `nodes` must know, including itself. Nodes that another command is still creating do

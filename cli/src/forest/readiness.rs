@@ -1,7 +1,9 @@
 //! Decides from a health report whether a node is ready, and explains why if it is not. This module does no I/O.
 
+use forest_core::binary::EngineKind;
 use forest_core::health::{
-    HealthCheckName, HealthReport, HealthStatus, PeerConnectivityReport, ReportedHealthCheckResult,
+    HealthCheckName, HealthReport, HealthStatus, NimsforestRole, PeerConnectivityReport,
+    ReportedHealthCheckResult,
 };
 use forest_core::id::NodeId;
 use forest_core::reason::Reason;
@@ -16,9 +18,22 @@ pub struct NodeReadinessCriteria {
     /// Peers that were already unreachable before the node was added. Failing to reach them does not count against the
     /// new node.
     pub unreachable_peers: Vec<NodeId>,
+    /// Whether the awaited nodes are the whole forest. NimsForest must then be operational on one of them.
+    pub is_whole_forest: bool,
 }
 
 impl NodeReadinessCriteria {
+    /// Returns whether the nodes with these reports still have to start NimsForest. A standby node is healthy on its
+    /// own, so all nodes can be healthy while none runs it.
+    pub(super) fn awaits_nimsforest(&self, reports: &[&HealthReport]) -> bool {
+        let is_nimsforest = |report: &&HealthReport| report.engine.kind == EngineKind::Nimsforest.as_str();
+        let is_operational = |report: &&HealthReport| {
+            report.role == NimsforestRole::Active
+                && report.checks[HealthCheckName::EngineProcess].status != HealthStatus::Fail
+        };
+        self.is_whole_forest && reports.iter().any(is_nimsforest) && !reports.iter().any(is_operational)
+    }
+
     pub(super) fn is_met(&self, report: &HealthReport) -> bool {
         // At step `engine`, the server may not have loaded its current configuration yet.
         let is_healthy = report.is_settled() && report.step != "engine" && !self.has_unneeded_witness(report);
@@ -194,5 +209,20 @@ mod tests {
     fn node_with_passing_health_checks_is_not_ready_until_its_agent_finishes_startup() {
         assert_eq!(NodeReadinessCriteria::default().describe_stage(&passing_report("engine")), "step engine");
         assert!(NodeReadinessCriteria::default().is_met(&passing_report("ready")));
+    }
+
+    #[test]
+    fn forest_of_healthy_standby_nodes_is_not_ready_until_nimsforest_is_operational() {
+        let whole_forest =
+            NodeReadinessCriteria { is_whole_forest: true, ..NodeReadinessCriteria::default() };
+        let mut standby = passing_report("ready");
+        assert!(!whole_forest.awaits_nimsforest(&[&standby]), "nats-server has no active node");
+        (standby.engine.kind, standby.role) = ("nimsforest".to_owned(), NimsforestRole::Standby);
+        assert!(whole_forest.awaits_nimsforest(&[&standby]));
+        assert!(!NodeReadinessCriteria::default().awaits_nimsforest(&[&standby]), "added nodes stand by");
+        let mut active = HealthReport { role: NimsforestRole::Active, ..standby.clone() };
+        assert!(!whole_forest.awaits_nimsforest(&[&standby, &active]));
+        active.checks[HealthCheckName::EngineProcess].status = HealthStatus::Fail;
+        assert!(whole_forest.awaits_nimsforest(&[&standby, &active]));
     }
 }

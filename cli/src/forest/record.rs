@@ -11,6 +11,7 @@
 //! add their own nodes, and the next command resumes any nodes that were abandoned.
 
 mod change;
+mod rebuild;
 #[cfg(test)]
 mod tests;
 
@@ -106,7 +107,7 @@ pub struct ForestRegistryRecord<P> {
 
 /// Returns whether `monitoring` is the default, which the forest record omits.
 fn is_default_monitoring(monitoring: &MonitoringPortAccess) -> bool {
-    *monitoring == MonitoringPortAccess::Open
+    *monitoring == MonitoringPortAccess::default()
 }
 
 /// The lifecycle status of a forest.

@@ -88,11 +88,11 @@ pub struct GrowCommandReport {
     pub total_nodes: usize,
     /// Number of nodes whose agent responds.
     pub reachable_nodes: usize,
-    /// Total client connections of the engines that reported their load.
+    /// Total client connections of the engines whose load is authenticated.
     pub total_connections: u64,
-    /// Average CPU load of the responding engines, in percent of one core.
+    /// Average CPU load of the engines whose load is authenticated, in percent of one core.
     pub avg_cpu_percent: f64,
-    /// Average resident memory of the responding engines, in MiB.
+    /// Average resident memory of the engines whose load is authenticated, in MiB.
     pub avg_mem_mb: f64,
     /// Whether the average CPU load is above the threshold.
     pub cpu_high: bool,
@@ -139,6 +139,8 @@ pub struct GrowCommandNodeEntry {
     pub mem_mb: Option<f64>,
     /// Number of client connections.
     pub connections: Option<u64>,
+    /// Whether the load is known from an authenticated response. Other figures do not count towards the forest's load.
+    pub load_authenticated: bool,
     /// The health status that the agent reports.
     pub health: Option<HealthStatus>,
     pub error: Option<String>,
@@ -289,7 +291,7 @@ pub fn client_urls(probes: &[NodeProbeResult]) -> Vec<String> {
 
 /// Builds the `grow` report from probe results, with no added nodes.
 pub fn grow_report(forest: &str, probes: &[NodeProbeResult], threshold: f64) -> GrowCommandReport {
-    let loads: Vec<_> = probes.iter().map(NodeProbeResult::load).collect();
+    let loads: Vec<_> = probes.iter().filter_map(NodeProbeResult::authenticated_load).collect();
     let average = |values: Vec<f64>| match values.len() {
         0 => 0.0,
         #[expect(clippy::cast_precision_loss, reason = "node counts are small")]
@@ -336,6 +338,7 @@ impl GrowCommandReport {
             cpu_percent: None,
             mem_mb: None,
             connections: None,
+            load_authenticated: false,
             health: None,
             error: Some(node.error),
         }));
@@ -345,15 +348,27 @@ impl GrowCommandReport {
 
     fn with_reasons(mut self) -> Self {
         let comparison = if self.cpu_high { "above" } else { "not above" };
-        let mut reasons = vec![match self.nodes.iter().any(|node| node.cpu_percent.is_some()) {
+        let unauthenticated =
+            self.nodes.iter().filter(|node| node.cpu_percent.is_some() && !node.load_authenticated);
+        let unauthenticated: Vec<&str> = unauthenticated.map(|node| node.node_id.as_str()).collect();
+        let mut reasons = vec![match self.nodes.iter().any(|node| node.load_authenticated) {
             true => {
                 format!(
                     "the average CPU load of {} % is {comparison} the threshold of {} %",
                     self.avg_cpu_percent, self.threshold
                 )
             }
-            false => "the load is unknown because no NATS server is reachable".to_owned(),
+            false if unauthenticated.is_empty() => {
+                "the load is unknown because no NATS server is reachable".to_owned()
+            }
+            false => "the load is unknown because no agent reports it".to_owned(),
         }];
+        if !unauthenticated.is_empty() {
+            let nodes = unauthenticated.join(", ");
+            reasons.push(format!(
+                "the figures of {nodes} do not count, because the monitoring port is not authenticated"
+            ));
+        }
         let unreachable: Vec<&str> =
             self.nodes.iter().filter(|node| !node.reachable).map(|node| node.node_id.as_str()).collect();
         if !unreachable.is_empty() {
@@ -421,6 +436,7 @@ fn node_load(probe: &NodeProbeResult) -> GrowCommandNodeEntry {
         cpu_percent: load.cpu_percent,
         mem_mb: load.mem_mb.map(round_to_tenths),
         connections: load.connections,
+        load_authenticated: probe.authenticated_load().is_some(),
         health: health.map(|health| health.report.status),
         error: probe.health.as_ref().err().or(varz_error).map(ToString::to_string),
     }
@@ -518,6 +534,16 @@ mod tests {
         let node = &report.nodes[0];
         assert_eq!((node.cpu_percent, node.mem_mb, node.connections), (Some(91.0), Some(20.5), Some(4)));
         assert_eq!((node.error.as_deref(), report.cpu_high), (None, true));
+    }
+
+    #[test]
+    fn load_from_the_monitoring_port_of_a_remote_node_is_shown_but_adds_no_node() {
+        let mut remote = fake_probe(1, Some(99.0));
+        remote.target.ip = "fd00::1".parse().unwrap();
+        let report = grow_report("grove", &[remote], 80.0);
+        assert_eq!((report.nodes[0].cpu_percent, report.nodes[0].load_authenticated), (Some(99.0), false));
+        assert!(!should_add_node(&report, 10));
+        assert!(report.reasons[1].contains("n1 do not count"), "{:?}", report.reasons);
     }
 
     #[test]

@@ -88,9 +88,6 @@ impl<P: NodeAccess> ForestWithNodeAddresses<'_, P> {
         safety: DataSafetyArgs,
         progress: &mut ProgressReporter,
     ) -> Vec<NodeOutcome> {
-        let wait = format!("{}s", timeout.as_secs());
-        let mut args = vec!["restart", "--wait", &wait];
-        args.extend(safety.agent_flag());
         let mut outcomes = Vec::new();
         for (position, target) in order.iter().enumerate() {
             let node = &target.node;
@@ -99,10 +96,7 @@ impl<P: NodeAccess> ForestWithNodeAddresses<'_, P> {
                 resume_command: self.restart_command(&order[position..]),
                 undo_command: None,
             });
-            let result = match self.require_quorum_without(node, timeout).await {
-                Ok(()) => self.exec::<IgnoredOutput>(node, &args, node, progress).await.map(drop),
-                refusal => refusal,
-            };
+            let result = self.restart_node(node, timeout, safety, progress).await;
             let failed = result.is_err();
             progress.finish(node.as_str(), if failed { "failed" } else { "restarted" });
             outcomes.push((node.clone(), target.ip.to_string(), result));
@@ -111,6 +105,21 @@ impl<P: NodeAccess> ForestWithNodeAddresses<'_, P> {
             }
         }
         outcomes
+    }
+
+    /// Restarts the engine of `node`, unless that would cost the quorum while other nodes are down.
+    pub(super) async fn restart_node(
+        &self,
+        node: &NodeId,
+        timeout: Duration,
+        safety: DataSafetyArgs,
+        progress: &mut ProgressReporter,
+    ) -> Result<(), CliError> {
+        self.require_quorum_without(node, timeout).await?;
+        let wait = format!("{}s", timeout.as_secs());
+        let mut args = vec!["restart", "--wait", &wait];
+        args.extend(safety.agent_flag());
+        self.exec::<IgnoredOutput>(node, &args, node, progress).await.map(drop)
     }
 
     /// Returns the command that restarts `targets`.

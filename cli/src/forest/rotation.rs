@@ -1,13 +1,13 @@
 //! Rotates a forest's route password and its system account user.
 //!
-//! The rotation is recorded in the forest's secrets (`forest_core::cluster_record::rotation`). Agents apply it and report
+//! The rotation is recorded in the signed document (`forest_core::cluster_record::rotation`). Agents apply it and report
 //! their progress in `/health`. This module starts a rotation, advances it once every node has completed the current
 //! stage, and waits for the last stage. If the command is killed, running it again resumes the same rotation.
 
 use std::time::Duration;
 
-use forest_core::ca::{CertificateAuthority, NO_CA_REMEDY};
-use forest_core::cluster_record::{ClusterRecordDocument, CredentialRotationProgress, SharedClusterRecord};
+use forest_core::ca::CertificateAuthority;
+use forest_core::cluster_record::{CredentialRotationProgress, ForestCredentials};
 use forest_core::health::{HealthCheckName, HealthReport, HealthStatus};
 use forest_core::id::{ForestId, NodeId};
 use forest_core::reason::Reason;
@@ -54,12 +54,12 @@ enum SecretRotationAction {
 /// Decides the next action of a credential rotation. `has_started` means that this command has started or resumed a
 /// rotation.
 fn next_action(
-    record: &SharedClusterRecord,
+    credentials: &ForestCredentials,
     node_health: &[NodeHealth],
     has_started: bool,
 ) -> SecretRotationAction {
-    let progress = record.rotation_progress();
-    if !record.is_rotating {
+    let progress = credentials.rotation_progress();
+    if !credentials.is_rotating {
         return if has_started { SecretRotationAction::Done } else { SecretRotationAction::Begin };
     }
     // An unreachable node makes the others unhealthy, so report only the unreachable ones.
@@ -169,24 +169,22 @@ impl SecretRotator<'_> {
     ) -> Result<(Vec<NodeProbeAddress>, Result<(), CliError>), CliError> {
         let poller = Poller::new(timeout, POLL_INTERVAL);
         let health_poller = Poller::new(timeout.min(HEALTH_WAIT_TIMEOUT), POLL_INTERVAL);
-        let mut secrets = self.registry_client.read_secrets(self.forest)?;
+        let mut credentials = self.read_credentials()?;
         let mut targets = (self.targets)()?;
-        let current = self.require_record(&secrets)?;
         // If a new CA is requested, a running rotation without one is finished first, and then another is started.
-        let replaces_ca = current.rotation.is_some_and(|rotation| rotation.ca.is_some());
-        let mut has_started = current.is_rotating && (replaces_ca || !self.rotate_ca);
+        let replaces_ca = credentials.rotation.as_ref().is_some_and(|rotation| rotation.ca.is_some());
+        let mut has_started = credentials.is_rotating && (replaces_ca || !self.rotate_ca);
         let mut probe_count = 0;
         loop {
-            let record = self.require_record(&secrets)?;
             let node_health = self.probe_nodes(&targets).await;
-            match next_action(&record, &node_health, has_started) {
+            match next_action(&credentials, &node_health, has_started) {
                 SecretRotationAction::Done => {
                     targets.iter().for_each(|target| progress.finish(target.node.as_str(), "rotated"));
                     return Ok((targets, Ok(())));
                 }
                 SecretRotationAction::Begin => {
                     if let Some(blocker) =
-                        start_blocker(self.forest, &node_health, record.rotation_progress())
+                        start_blocker(self.forest, &node_health, credentials.rotation_progress())
                     {
                         // Wait for nodes that are still settling, but fail immediately for unreachable ones.
                         if blocker.reason != Reason::NotHealthy || health_poller.has_timed_out() {
@@ -197,24 +195,22 @@ impl SecretRotator<'_> {
                         health_poller.pause().await;
                         continue;
                     }
-                    secrets = self.begin(record.rotation_progress())?;
+                    credentials = self.begin(credentials.rotation_progress())?;
                     has_started = true;
                 }
                 SecretRotationAction::Advance(from) => {
-                    self.registry_client
-                        .update_secrets(self.forest, |secrets| Ok(secrets.advance_rotation(from)))?;
-                    secrets = self.registry_client.read_secrets(self.forest)?;
+                    credentials = self.update_credentials(|current| current.advance_rotation(from))?;
                 }
                 SecretRotationAction::Wait(lagging) => {
                     for (node, cause) in &lagging {
                         progress.set_status(node.as_str(), cause);
                     }
                     if !poller.pause().await {
-                        return Ok((targets, Err(self.timeout_error(&record, &lagging))));
+                        return Ok((targets, Err(self.timeout_error(&credentials, &lagging))));
                     }
                     probe_count += 1;
                     if probe_count % PROBES_PER_READ == 0 {
-                        secrets = self.registry_client.read_secrets(self.forest)?;
+                        credentials = self.read_credentials()?;
                         targets = (self.targets)()?;
                     }
                 }
@@ -222,14 +218,22 @@ impl SecretRotator<'_> {
         }
     }
 
-    fn require_record(&self, secrets: &ClusterRecordDocument) -> Result<SharedClusterRecord, CliError> {
-        secrets.record().cloned().ok_or_else(|| {
-            let message = format!(
-                "forest {} is not bootstrapped yet; wait until its first node is healthy",
-                self.forest
-            );
-            CliError::new(Reason::SecretsMissing, message)
-        })
+    fn read_credentials(&self) -> Result<ForestCredentials, CliError> {
+        Ok(self.registry_client.read_signed(self.forest)?.credentials)
+    }
+
+    /// Signs the credentials that `change` returns, if any, and returns the current ones.
+    fn update_credentials(
+        &self,
+        change: impl Fn(&ForestCredentials) -> Option<ForestCredentials>,
+    ) -> Result<ForestCredentials, CliError> {
+        let updated = self.registry_client.update_signed(self.forest, |document| {
+            if let Some(next) = change(&document.credentials) {
+                document.credentials = next;
+            }
+            Ok(())
+        });
+        Ok(updated?.credentials)
     }
 
     async fn probe_nodes(&self, targets: &[NodeProbeAddress]) -> Vec<NodeHealth> {
@@ -246,40 +250,29 @@ impl SecretRotator<'_> {
         .await
     }
 
-    /// Records the start of a credential rotation in the cluster record, unless another command has started one first.
-    fn begin(&self, observed: CredentialRotationProgress) -> Result<ClusterRecordDocument, CliError> {
-        self.registry_client.update_secrets(self.forest, |secrets| {
-            let record = self.require_record(secrets)?;
-            if record.rotation_progress() != observed {
-                return Ok(None);
-            }
-            if self.rotate_ca && record.ca.is_none() {
+    /// Signs the start of a credential rotation, unless another command has started one first.
+    fn begin(&self, observed: CredentialRotationProgress) -> Result<ForestCredentials, CliError> {
+        if let Some(record) = self.registry_client.read_secrets(self.forest)?.record() {
+            let leaving = record.leaving.as_ref().map(|leaving| format!("{} is leaving", leaving.node));
+            if let Some(blocker) =
+                leaving.or(record.join_slots.first().map(|slot| format!("{} is joining", slot.node)))
+            {
                 let message = format!(
-                    "{} has no certificate authority to replace; {NO_CA_REMEDY}{UNCHANGED_SUFFIX}",
-                    self.forest
+                    "cannot start a rotation while {blocker} the forest; try again later{UNCHANGED_SUFFIX}"
                 );
-                return Err(CliError::new(Reason::NotSupported, message));
+                return Err(CliError::new(Reason::Busy, message));
             }
-            let now = Timestamp::now();
-            let new_ca = self.rotate_ca.then(|| CertificateAuthority::generate(self.forest, now)).transpose();
-            let new_ca = new_ca.map_err(|err| CliError::new(Reason::SecretsMissing, err.to_string()))?;
-            let started = secrets.begin_rotation(new_ca.as_ref(), now);
-            let blocker = record.leaving.map(|leaving| format!("{} is leaving the forest", leaving.node));
-            let blocker = blocker
-                .or(record.join_slots.first().map(|slot| format!("{} is joining the forest", slot.node)));
-            started.map(Some).ok_or_else(|| {
-                let detail = blocker.unwrap_or_else(|| "another operation is in progress".to_owned());
-                CliError::new(
-                    Reason::Busy,
-                    format!("cannot start a rotation while {detail}; try again later; nothing was changed"),
-                )
-            })
-        })?;
-        self.registry_client.read_secrets(self.forest)
+        }
+        let new_ca =
+            self.rotate_ca.then(|| CertificateAuthority::generate(self.forest, Timestamp::now())).transpose();
+        let new_ca = new_ca.map_err(|err| CliError::new(Reason::SecretsMissing, err.to_string()))?;
+        self.update_credentials(|current| {
+            current.begin_rotation(new_ca.as_ref()).filter(|_| current.rotation_progress() == observed)
+        })
     }
 
-    fn timeout_error(&self, record: &SharedClusterRecord, lagging: &[(NodeId, String)]) -> CliError {
-        let CredentialRotationProgress { epoch, stage } = record.rotation_progress();
+    fn timeout_error(&self, credentials: &ForestCredentials, lagging: &[(NodeId, String)]) -> CliError {
+        let CredentialRotationProgress { epoch, stage } = credentials.rotation_progress();
         let details: Vec<_> = lagging.iter().map(|(node, cause)| format!("{node}: {cause}")).collect();
         let name = self.forest;
         let message = format!(

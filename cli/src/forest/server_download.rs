@@ -30,7 +30,7 @@ pub(crate) struct NatsServerDownloader<'a> {
 /// A nats-server binary in the cache, or in a dry run the URL from which it would be downloaded.
 #[derive(Debug)]
 pub(crate) enum NatsServerDownloadOutcome {
-    /// The path of a verified nats-server binary in the cache.
+    /// The path of a verified nats-server binary on this machine.
     Cached(PathBuf),
     /// The nats-server release URL that a real run would download. Only a dry run returns this.
     Planned(Url),

@@ -18,6 +18,7 @@ use serde::Serialize;
 use tokio::process::Command;
 
 use crate::error::CliError;
+use crate::forest::engine_binary::StandbyServerRequirement;
 use crate::forest::probe::{NodeProbeAddress, NodeProbeHttpClient};
 
 /// Maximum time for `nats-server --version`.
@@ -207,6 +208,29 @@ impl PreUpgradeForestState {
         Ok(())
     }
 
+    /// Checks that a new NimsForest with this `requirement` can run next to the forest's servers, because an upgrade
+    /// does not replace the standby servers.
+    ///
+    /// # Errors
+    /// Fails with `nimsforest_no_server` if it embeds another minor version than a node runs.
+    pub(crate) fn check_standby_servers(
+        &self,
+        requirement: StandbyServerRequirement,
+    ) -> Result<(), CliError> {
+        for (node, running) in &self.running_versions {
+            if let Some(embedded) = requirement.conflict_with(*running) {
+                let message = format!(
+                    "the new NimsForest embeds NATS server {embedded}, but {node} runs {running}, and NimsForest \
+                     cannot restart in a cluster with another minor version; use a build that embeds {}, or plant \
+                     a new forest; nothing was changed",
+                    running.minor()
+                );
+                return Err(CliError::new(Reason::NimsforestNoServer, message));
+            }
+        }
+        Ok(())
+    }
+
     /// Returns the version of each node before the upgrade and now.
     pub async fn version_changes(
         &self,
@@ -236,7 +260,7 @@ async fn fetch_versions(
     targets: &[NodeProbeAddress],
 ) -> BTreeMap<NodeId, Option<NatsVersion>> {
     let responses = http.probe_all(targets).await.into_iter().filter_map(|probe| {
-        let varz = probe.varz.ok().map(|varz| varz.version);
+        let varz = probe.authenticated_varz().map(|varz| varz.version.clone());
         let reported = match probe.health {
             Ok(health) => health.report.engine.version.or(varz),
             Err(_) => Some(varz?),
@@ -322,5 +346,15 @@ mod tests {
             Reason::AgentUnreachable
         );
         assert!(baseline("2.15.1").check_target_version("2.14.6".parse().unwrap(), true, None).is_err());
+    }
+
+    #[test]
+    fn nimsforest_upgrade_must_keep_the_minor_version_of_the_standby_servers() {
+        let check = |embedded: &str| {
+            let binary = format!("dep\tgithub.com/nats-io/nats-server/v2\t{embedded}\t");
+            baseline("2.12.8").check_standby_servers(StandbyServerRequirement::of(binary.as_bytes()))
+        };
+        assert_eq!((check("v2.12.3"), check("(devel)")), (Ok(()), Ok(())));
+        assert_eq!(check("v2.14.0").unwrap_err().reason, Reason::NimsforestNoServer);
     }
 }

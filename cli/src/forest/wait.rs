@@ -109,6 +109,7 @@ impl HealthWaiter<'_> {
     ) -> Result<(), CliError> {
         let criteria = NodeReadinessCriteria {
             peers: targets.len().saturating_sub(1),
+            is_whole_forest: true,
             ..NodeReadinessCriteria::default()
         };
         let to_awaited =
@@ -159,11 +160,17 @@ impl HealthWaiter<'_> {
         loop {
             let timed_out = poller.has_timed_out();
             let responses = join_all(nodes.iter().map(|node| self.http.health(&node.target))).await;
+            let reports: Vec<_> = responses.iter().flatten().map(|health| &health.report).collect();
+            let awaits_nimsforest = criteria.awaits_nimsforest(&reports);
             let mut outcomes = BTreeMap::new();
             for (node, response) in nodes.iter_mut().zip(responses) {
                 let response = response.map(|health| health.report);
                 let id = &node.target.node;
-                let description = describe_stage(&node.target, &response, criteria);
+                let is_healthy = response.as_ref().is_ok_and(|report| criteria.is_met(report));
+                let description = match is_healthy && awaits_nimsforest {
+                    true => "waiting for NimsForest to become operational".to_owned(),
+                    false => describe_stage(&node.target, &response, criteria),
+                };
                 let stage = stages.entry(id.clone()).or_insert_with(|| ObservedNodeStartupStage {
                     description: String::new(),
                     since: Instant::now(),
@@ -172,13 +179,13 @@ impl HealthWaiter<'_> {
                     *stage = ObservedNodeStartupStage { description, since: Instant::now() };
                 }
                 let time_in_stage = stage.since.elapsed();
-                let outcome = match (&response, node.agent.as_mut().and_then(agent_exit_message)) {
-                    (_, Some(exit_message)) => Some(NodeReadinessOutcome::Exited(exit_message)),
-                    (Ok(report), None) if criteria.is_met(report) => Some(NodeReadinessOutcome::Ready),
-                    _ if timed_out => {
+                let outcome = match node.agent.as_mut().and_then(agent_exit_message) {
+                    Some(exit_message) => Some(NodeReadinessOutcome::Exited(exit_message)),
+                    None if is_healthy && !awaits_nimsforest => Some(NodeReadinessOutcome::Ready),
+                    None if timed_out => {
                         Some(self.timeout_outcome(&node.target, &response, &stage.description, time_in_stage))
                     }
-                    _ => None,
+                    None => None,
                 };
                 let line = outcome.as_ref().map_or_else(
                     || progress_line(&response, &stage.description, time_in_stage),
@@ -230,7 +237,7 @@ fn describe_stage(
     criteria: &NodeReadinessCriteria,
 ) -> String {
     match response {
-        Err(error @ (NodeProbeError::ClockSkew(_) | NodeProbeError::TlsRejected { .. })) => error.to_string(),
+        Err(error) if error.is_unauthenticated_response() => error.to_string(),
         Err(_) if target.ip.is_loopback() => "starting the agent".to_owned(),
         Err(_) => "waiting for the agent: the machine is booting or downloading it".to_owned(),
         Ok(report) => criteria.describe_stage(report),
@@ -245,7 +252,11 @@ fn progress_line(
 ) -> String {
     let notice_delay = if response.is_err() { BOOT_NOTICE_DELAY } else { STALL_NOTICE_DELAY };
     if time_in_stage < notice_delay {
-        let short_message = response.as_ref().ok().and_then(startup_progress_message);
+        let short_message = match response {
+            Ok(report) => startup_progress_message(report),
+            Err(NodeProbeError::NoCertificate { progress, .. }) => *progress,
+            Err(_) => None,
+        };
         return short_message.map_or_else(|| description.to_owned(), str::to_owned);
     }
     format!("{description} (for {})", format_coarse_duration(time_in_stage))

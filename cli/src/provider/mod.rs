@@ -11,7 +11,7 @@ use std::path::Path;
 
 use forest_core::id::{ForestId, NodeId};
 use forest_core::reason::Reason;
-use forest_core::registry::Registry;
+use forest_core::registry::{Registry, SharedDocument as _};
 use forest_core::secret::Secret;
 use serde_json::Value;
 
@@ -19,7 +19,8 @@ use crate::args::CloudServerArgs;
 use crate::config::{self, EngineBinarySelectionConfig, locate_config, registry};
 use crate::environment::EnvironmentVariables;
 use crate::error::CliError;
-use crate::forest::provider::Provider;
+use crate::forest::probe::NodeProbeHttpClient;
+use crate::forest::provider::{ForestAccess as _, Provider};
 use crate::forest::record::ForestRegistryRecord;
 use crate::forest::report::ForestListing;
 use crate::registry_client::RegistryClient;
@@ -41,6 +42,17 @@ pub(crate) struct CliCommandContext<'a> {
     pub(crate) config_path: Option<&'a Path>,
     pub(crate) env: &'a EnvironmentVariables,
     pub(crate) ui: &'a Ui,
+}
+
+impl CliCommandContext<'_> {
+    /// Returns a client for the nodes of a forest in the configured registry that morpheus did not plant.
+    pub(crate) fn unmanaged_probe_client(&self, forest: &ForestId) -> Result<NodeProbeHttpClient, CliError> {
+        let http = NodeProbeHttpClient::new()?;
+        if let Some(registry_client) = open_configured_registry(self)? {
+            http.trust_unmanaged_forest(registry_client, forest);
+        }
+        Ok(http)
+    }
 }
 
 /// A command that operates on an existing forest. An implementation narrows `P` to the traits that it uses.
@@ -173,7 +185,7 @@ pub(crate) async fn run_on_forest(
 ) -> Result<CliCommandResult, CliError> {
     let mut known_names = Vec::new();
     let id = name.parse::<ForestId>().ok();
-    if let Some(local) = open_local_provider(cx.env)? {
+    if let Some(local) = open_local_provider(cx.config_path, cx.env)? {
         let registry = local.registry_client.read()?;
         if let Some(record) = id.as_ref().and_then(|id| local::LocalForestRecord::find(&registry, id)) {
             return command.run(&local, registry, record, cx).await;
@@ -184,11 +196,15 @@ pub(crate) async fn run_on_forest(
         let registry = registry_client.read()?;
         if let Some(id) = id.filter(|id| registry.forest(id).is_some() || !registry.entries(id).is_empty()) {
             if let Some(record) = ssh::find_record(&registry, &id) {
-                return command.run(&SshProvider::open(cx.config_path, cx.env)?, registry, record, cx).await;
+                let provider = SshProvider::open(cx.config_path, cx.env)?;
+                provider.http().trust_forest(provider.registry_client(), &id);
+                return command.run(&provider, registry, record, cx).await;
             }
             return match hetzner::record::find_record(&registry, &id) {
                 Some(record) => {
-                    command.run(&HetznerProvider::open(cx.config_path, cx.env)?, registry, record, cx).await
+                    let provider = HetznerProvider::open(cx.config_path, cx.env)?;
+                    provider.http().trust_forest(provider.registry_client(), &id);
+                    command.run(&provider, registry, record, cx).await
                 }
                 None => command.run_on_unmanaged(&registry, &id, cx).await,
             };
@@ -196,6 +212,50 @@ pub(crate) async fn run_on_forest(
         known_names.extend(registry.forest_names());
     }
     Err(CliError::not_found(Reason::ForestUnknown, name, &known_names))
+}
+
+/// Runs a command on the forest `name` as its provider knows it, because the registry may be forged or unreadable. The
+/// record that the command gets has the provider's machines as its members, and default settings.
+///
+/// # Errors
+/// Returns the command's error, or a [`CliError`] if no provider has machines of that forest.
+pub(crate) async fn run_on_provider_machines(
+    name: &str,
+    command: &impl ExistingForestCommand,
+    cx: &CliCommandContext<'_>,
+) -> Result<CliCommandResult, CliError> {
+    let read = |client: &RegistryClient| client.read().unwrap_or_else(|_| Registry::empty());
+    let mut known_names = local_forest_names(cx.env).unwrap_or_default();
+    let Ok(id) = name.parse::<ForestId>() else {
+        return Err(CliError::not_found(Reason::ForestUnknown, name, &known_names));
+    };
+    if let Some(local) = open_local_provider(cx.config_path, cx.env)? {
+        let registry = read(&local.registry_client);
+        if let Some(record) = local.record_from_directories(&registry, &id)? {
+            return command.run(&local, registry, record, cx).await;
+        }
+    }
+    let Some(registry) = open_configured_registry(cx)?.as_ref().map(read) else {
+        return Err(CliError::not_found(Reason::ForestUnknown, name, &known_names));
+    };
+    if let Some(record) = ssh::record_from_inventory(cx.env, &registry, &id)? {
+        return command.run(&SshProvider::open(cx.config_path, cx.env)?, registry, record, cx).await;
+    }
+    let cloud = HetznerProvider::open(cx.config_path, cx.env).ok().filter(|cloud| cloud.api().is_ok());
+    if let Some(cloud) = cloud
+        && let Some(record) = cloud.record_from_servers(&registry, &id).await?
+    {
+        return command.run(&cloud, registry, record, cx).await;
+    }
+    if registry.forest(&id).is_none() && registry.entries(&id).is_empty() {
+        known_names.extend(registry.forest_names());
+        return Err(CliError::not_found(Reason::ForestUnknown, name, &known_names));
+    }
+    let message = format!(
+        "found no machines of forest {id}, neither in this machine's SSH inventory nor with the configured API token; \
+         run the command where the forest was planted, or follow the manual steps in docs/revoke.md"
+    );
+    Err(CliError::new(Reason::NotSupported, message))
 }
 
 /// A command that creates a forest.
@@ -223,7 +283,9 @@ pub(crate) async fn run_with_provider(
 ) -> Result<CliCommandResult, CliError> {
     match provider_kind {
         config::MachineProviderKind::Local => {
-            command.run(&LocalForestProvider::open(cx.env)?.with_engine(engine), &[], cx).await
+            command
+                .run(&LocalForestProvider::open(cx.config_path, cx.env)?.with_engine(engine), &[], cx)
+                .await
         }
         config::MachineProviderKind::Hetzner => {
             let mut provider = HetznerProvider::open(cx.config_path, cx.env)?;
@@ -250,7 +312,7 @@ pub(crate) async fn run_with_provider(
 pub(crate) fn list_forests(
     cx: &CliCommandContext<'_>,
 ) -> Result<(Vec<ForestListing>, Option<CliError>), CliError> {
-    let local = open_local_provider(cx.env)?;
+    let local = open_local_provider(cx.config_path, cx.env)?;
     let mut forests = match &local {
         Some(local) => summarize_forests(&local.registry_client.read()?),
         None => Vec::new(),
@@ -307,13 +369,16 @@ pub(crate) fn sole_local_forest(env: &EnvironmentVariables) -> Option<String> {
 
 /// Returns the names of the local forests.
 fn local_forest_names(env: &EnvironmentVariables) -> Result<Vec<String>, CliError> {
-    let registry = open_local_provider(env)?.map(|local| local.registry_client.read()).transpose()?;
+    let registry = open_local_provider(None, env)?.map(|local| local.registry_client.read()).transpose()?;
     Ok(registry.map(|registry| registry.forest_names()).unwrap_or_default())
 }
 
 /// Opens the local provider. Returns `None` if this host does not support local forests.
-fn open_local_provider(env: &EnvironmentVariables) -> Result<Option<LocalForestProvider>, CliError> {
-    match LocalForestProvider::open(env) {
+fn open_local_provider(
+    config_path: Option<&Path>,
+    env: &EnvironmentVariables,
+) -> Result<Option<LocalForestProvider>, CliError> {
+    match LocalForestProvider::open(config_path, env) {
         Ok(local) => Ok(Some(local)),
         Err(err) if err.reason == Reason::NotSupported => Ok(None),
         Err(err) => Err(err),
@@ -321,9 +386,12 @@ fn open_local_provider(env: &EnvironmentVariables) -> Result<Option<LocalForestP
 }
 
 /// Opens the configured registry. Returns `None` if only the local registry exists.
-fn open_configured_registry(cx: &CliCommandContext<'_>) -> Result<Option<RegistryClient>, CliError> {
+pub(crate) fn open_configured_registry(
+    cx: &CliCommandContext<'_>,
+) -> Result<Option<RegistryClient>, CliError> {
     let Some(path) = locate_config(cx.config_path, cx.env).path else {
         return Ok(None);
     };
-    registry::load(&path, cx.env)?.map(RegistryClient::open_configured).transpose()
+    let registry_client = registry::load(&path, cx.env)?.map(RegistryClient::open_configured).transpose()?;
+    Ok(registry_client.map(|client| client.with_operator(Some(&path), cx.env)))
 }

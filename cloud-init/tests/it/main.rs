@@ -21,6 +21,11 @@ fn example_inputs() -> CloudInitInputs {
     CloudInitInputs {
         forest: "grove".parse().expect("a valid id"),
         node: "grove-node-1".parse().expect("a valid id"),
+        operator: Some(forest_core::agent_yaml::OperatorSection {
+            keys: vec!["OCF4LGJ6RCZ7TFNQ3QVBXAE5HFMUNBP2YWKJDT6EXAMPLEPUBLICKEY2".to_owned()],
+            instance: Some("c0ffee0123456789".to_owned()),
+            min_counter: None,
+        }),
         share: ShareSourceAndCredentials {
             source: "//u12345.your-storagebox.de/backup/morpheus".into(),
             username: "u12345".into(),
@@ -37,7 +42,8 @@ fn example_inputs() -> CloudInitInputs {
         witness: Some(download("file:///mnt/forest/bin/nats-server")),
         launch_options: forest_cloud_init::EngineSecretAndFileRefs::default(),
         jetstream: forest_core::jetstream_config::JetStreamSection::default(),
-        monitoring_peers_only: false,
+        is_monitoring_open: false,
+        ssh_host_key: None,
     }
 }
 

@@ -20,12 +20,16 @@ fn cloud_init_user_data_with_minimal_options_matches_its_snapshot() {
     };
     inputs.engine = EngineInstallSource { kind: EngineKind::NatsServer, download: None };
     inputs.witness = None;
+    inputs.operator = None;
     insta::assert_snapshot!(render(&inputs));
 }
 
 #[test]
 fn cloud_init_user_data_stays_within_40_lines_and_3_kib() {
-    let text = render(&example_inputs());
+    // A host key has this size and these line breaks.
+    let host_key = Secret::from(format!("{}\n", "k".repeat(56)).repeat(7));
+    let text = render(&CloudInitInputs { ssh_host_key: Some(host_key), ..example_inputs() });
+    assert!(text.contains("\nssh_keys: {ed25519_private: \"kkk"), "{text}");
     assert!(text.lines().count() <= 40, "{} lines", text.lines().count());
     assert!(text.len() <= 3 * 1024, "{} bytes", text.len());
 }

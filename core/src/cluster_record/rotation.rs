@@ -1,4 +1,4 @@
-//! Credential rotation: the recorded stages, and the credentials that are active in each. The module is pure.
+//! A forest's credentials and their rotation: the stages, and the credentials that are active in each. The module is pure.
 //!
 //! ```text
 //!   (none) ──begin──► offered ──► accepted ──► done ──begin──► offered, of the next epoch
@@ -13,7 +13,7 @@
 //! both passwords can connect to a server at either stage, even if it is one stage behind and has only a cached record.
 //! The next stage is therefore recorded only after every node has completed the current one.
 //!
-//! At `done` the record no longer has the old credentials. It stays marked as rotating until all nodes have finished,
+//! At `done` the signed document no longer has the old credentials. It stays marked as rotating until all nodes have finished,
 //! so that no other rotation can start. Only a node's own agent uses the system account, so both credentials can change
 //! together and a running server needs only one reload.
 //!
@@ -21,15 +21,13 @@
 //! `accepted` they present certificates from the new CA and still trust the old one. At `done` they trust only the new
 //! one.
 
-use jiff::Timestamp;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
-use super::{ClusterRecordDocument, Credentials, SharedClusterRecord, parse_ca, parse_credentials};
+use super::{Credentials, SharedClusterRecord, parse_ca, parse_credentials};
 use crate::ca::CertificateAuthority;
 use crate::registry::CorruptDocumentError;
-use crate::time::rfc3339;
 
 /// The stage of a credential rotation. Stages only advance.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, JsonSchema)]
@@ -39,7 +37,7 @@ pub enum CredentialRotationStage {
     Offered,
     /// Servers accept routes only with the new password, and the system account has only the new credentials.
     Accepted,
-    /// The old credentials have been removed from the cluster record.
+    /// The old credentials have been removed from the signed document.
     Done,
 }
 
@@ -122,7 +120,52 @@ impl TrustedCas<'_> {
     }
 }
 
+/// The credentials with which a forest's servers and agents authenticate each other.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ForestCredentials {
+    /// The credentials for routes.
+    pub route: Credentials,
+    /// The user of the system account.
+    pub sys: Credentials,
+    /// The CA that issues the servers' certificates, or `None` if routes are unencrypted.
+    pub ca: Option<CertificateAuthority>,
+    /// The number of completed credential rotations.
+    pub rotations: u64,
+    /// The new credentials of a credential rotation in progress.
+    pub rotation: Option<CredentialRotation>,
+    /// Whether a credential rotation has started and is not yet recorded as finished on all nodes.
+    pub is_rotating: bool,
+}
+
 impl SharedClusterRecord {
+    /// Returns the active CAs, or `None` if routes are unencrypted.
+    #[must_use]
+    pub fn trusted_cas(&self) -> Option<TrustedCas<'_>> {
+        self.credentials.trusted_cas()
+    }
+
+    /// Returns the progress of the latest credential rotation.
+    #[must_use]
+    pub fn rotation_progress(&self) -> CredentialRotationProgress {
+        self.credentials.rotation_progress()
+    }
+
+    /// Returns the currently active credentials.
+    #[must_use]
+    pub fn active_credentials(&self) -> ActiveRouteAndSystemCredentials<'_> {
+        self.credentials.active_credentials()
+    }
+}
+
+impl ForestCredentials {
+    /// Creates the credentials of a new forest, with random passwords.
+    #[must_use]
+    pub fn generate(ca: Option<CertificateAuthority>) -> Self {
+        let route = Credentials::generate("route");
+        let sys = Credentials::generate("agent");
+        Self { route, sys, ca, rotations: 0, rotation: None, is_rotating: false }
+    }
+
     /// Returns the active CAs, or `None` if routes are unencrypted.
     #[must_use]
     pub fn trusted_cas(&self) -> Option<TrustedCas<'_>> {
@@ -164,74 +207,87 @@ impl SharedClusterRecord {
             },
         }
     }
-}
 
-impl ClusterRecordDocument {
     /// Starts a credential rotation, which also replaces the CA if `ca` is given. Returns `None` if a rotation is in
-    /// progress, a node is leaving or joining, or the forest is not bootstrapped.
+    /// progress.
     #[must_use]
-    pub fn begin_rotation(&self, ca: Option<&CertificateAuthority>, now: Timestamp) -> Option<Self> {
-        let record = self.record()?;
-        if record.is_rotating || record.leaving.is_some() || !record.join_slots.is_empty() {
-            return None;
-        }
-        let epoch = record.rotations.saturating_add(1);
-        let route = Credentials::generate("route");
-        let sys = Credentials::generate("agent");
-        let mut json = self.json.clone();
-        json.insert(
-            "rotation".to_owned(),
-            json!({
-                "epoch": epoch,
-                "stage": CredentialRotationStage::Offered.as_str(),
-                "since": rfc3339(now),
-                "route": route.to_json(),
-                "sys": sys.to_json(),
-                "ca": ca.map(CertificateAuthority::to_json),
-            }),
-        );
-        Self::from_json(json).ok()
+    pub fn begin_rotation(&self, ca: Option<&CertificateAuthority>) -> Option<Self> {
+        let epoch = self.rotations.saturating_add(1);
+        let progress = CredentialRotationProgress { epoch, stage: CredentialRotationStage::Offered };
+        let Self { route, sys, ca, .. } = Self::generate(ca.cloned());
+        let rotation = Some(CredentialRotation { progress, route, sys, ca });
+        (!self.is_rotating).then(|| Self { rotation, is_rotating: true, ..self.clone() })
     }
 
     /// Advances or finishes the credential rotation after all nodes have completed `from`. Returns `None` if the
-    /// cluster record is no longer at `from`.
+    /// rotation is no longer at `from`.
     #[must_use]
     pub fn advance_rotation(&self, from: CredentialRotationProgress) -> Option<Self> {
-        let record =
-            self.record().filter(|record| record.is_rotating && record.rotation_progress() == from)?;
-        let mut json = self.json.clone();
-        let Some(stage) = from.stage.next() else {
-            json.insert("rotation".to_owned(), Value::Null);
-            return Self::from_json(json).ok();
+        if !self.is_rotating || self.rotation_progress() != from {
+            return None;
+        }
+        let mut next = self.clone();
+        match next.rotation.take() {
+            None => next.is_rotating = false,
+            Some(mut rotation) if from.stage == CredentialRotationStage::Offered => {
+                rotation.progress.stage = CredentialRotationStage::Accepted;
+                next.rotation = Some(rotation);
+            }
+            Some(CredentialRotation { route, sys, ca, .. }) => {
+                next = Self { route, sys, ca: ca.or(next.ca), rotations: from.epoch, ..next };
+            }
+        }
+        Some(next)
+    }
+
+    /// Returns credentials that have nothing in common with these, as the completed rotation of the next epoch. A
+    /// rotation in progress is dropped. Servers that have not switched yet cannot open routes to those that have.
+    #[must_use]
+    pub fn replaced(&self, ca: CertificateAuthority) -> Self {
+        Self { rotations: self.rotation_progress().epoch.saturating_add(1), ..Self::generate(Some(ca)) }
+    }
+
+    /// Parses the passwords and the CA, and ignores any rotation.
+    pub(super) fn parse_initial(json: &Map<String, Value>) -> Result<Self, CorruptDocumentError> {
+        Ok(Self {
+            route: parse_credentials(json.get("route"), "route")?,
+            sys: parse_credentials(json.get("sys"), "sys")?,
+            ca: parse_ca(json.get("ca"), "ca")?,
+            rotations: 0,
+            rotation: None,
+            is_rotating: false,
+        })
+    }
+
+    /// Parses the form that [`Self::to_json`] writes.
+    pub(crate) fn from_json(json: &Map<String, Value>) -> Result<Self, CorruptDocumentError> {
+        let (rotations, rotation, is_rotating) = parse_rotation(json)?;
+        Ok(Self { rotations, rotation, is_rotating, ..Self::parse_initial(json)? })
+    }
+
+    /// Returns the form that is stored in the signed document.
+    pub(crate) fn to_json(&self) -> Value {
+        let rotation = match &self.rotation {
+            Some(CredentialRotation { progress, route, sys, ca }) => json!({
+                "epoch": progress.epoch,
+                "stage": progress.stage,
+                "route": route.to_json(),
+                "sys": sys.to_json(),
+                "ca": ca.as_ref().map(CertificateAuthority::to_json),
+            }),
+            None => json!(self.is_rotating.then(|| self.rotation_progress())),
         };
-        if let (CredentialRotationStage::Done, Some(rotation)) = (stage, &record.rotation) {
-            for (key, value) in [("route", &rotation.route), ("sys", &rotation.sys)] {
-                replace_credentials(&mut json, key, value);
-            }
-            if let Some(ca) = &rotation.ca {
-                json.insert("ca".to_owned(), ca.to_json());
-            }
-            json.insert("rotations".to_owned(), from.epoch.into());
-        }
-        let rotation = json.get_mut("rotation").and_then(Value::as_object_mut)?;
-        rotation.insert("stage".to_owned(), stage.as_str().into());
-        if stage == CredentialRotationStage::Done {
-            rotation.retain(|key, _| !["route", "sys", "ca"].contains(&key.as_str()));
-        }
-        Self::from_json(json).ok()
+        json!({
+            "route": self.route.to_json(),
+            "sys": self.sys.to_json(),
+            "ca": self.ca.as_ref().map(CertificateAuthority::to_json),
+            "rotations": self.rotations,
+            "rotation": rotation,
+        })
     }
 }
 
-/// Replaces the user and password at `key` of the cluster record, and preserves any other keys there.
-fn replace_credentials(json: &mut Map<String, Value>, key: &str, credentials: &Credentials) {
-    match (json.get_mut(key).and_then(Value::as_object_mut), credentials.to_json()) {
-        (Some(old), Value::Object(new)) => old.extend(new),
-        (None, new) => _ = json.insert(key.to_owned(), new),
-        _ => {}
-    }
-}
-
-pub(super) fn parse_rotation(
+fn parse_rotation(
     json: &Map<String, Value>,
 ) -> Result<(u64, Option<CredentialRotation>, bool), CorruptDocumentError> {
     let number = |value: Option<&Value>, key_path: &str| match value {

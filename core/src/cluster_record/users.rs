@@ -8,10 +8,8 @@ use schemars::JsonSchema;
 use serde::Serialize;
 use serde_json::{Map, Value, json};
 
-use super::ClusterRecordDocument;
 use crate::binary::Sha256;
 
-const CLIENTS_KEY: &str = "clients";
 /// The first character of a user's public nkey.
 const USER_NKEY_PREFIX: char = 'U';
 /// Maximum length of a user name, which becomes part of file names.
@@ -245,8 +243,6 @@ pub struct ExternalClientSettings {
     pub users: Vec<ExternalNatsUser>,
     /// The networks from which external clients may connect, or `None` to allow any source.
     pub from: Option<Vec<String>>,
-    /// The names of stored user entries that are invalid.
-    pub invalid_entries: Vec<String>,
 }
 
 impl ExternalClientSettings {
@@ -255,96 +251,41 @@ impl ExternalClientSettings {
     pub fn digest(&self) -> String {
         Sha256::digest(users_to_json(&self.users).to_string()).hex_prefix(8)
     }
-}
 
-impl ClusterRecordDocument {
-    /// Returns the users and allowed networks of external NATS clients. Any client of the share can write this data, so
-    /// a malformed entry grants no access.
+    /// Returns the user called `name`.
     #[must_use]
-    pub fn clients(&self) -> ExternalClientSettings {
-        let field = |key: &str| self.json.get(CLIENTS_KEY).and_then(|clients| clients.get(key));
-        let mut users = Vec::<ExternalNatsUser>::new();
-        let mut invalid_entries = Vec::new();
-        match field("users") {
-            Some(Value::Object(entries)) => {
-                for entry in entries {
-                    // A server identifies a user by its key, so a duplicate key is invalid.
-                    match parse_user(entry)
-                        .filter(|user| users.iter().all(|existing| existing.key != user.key))
-                    {
-                        Some(user) => users.push(user),
-                        None => invalid_entries.push(entry.0.clone()),
-                    }
-                }
-            }
-            None if self.json.get(CLIENTS_KEY).is_none_or(Value::is_object) => {}
-            _ => invalid_entries.push(CLIENTS_KEY.to_owned()),
+    pub fn user(&self, name: &str) -> Option<&ExternalNatsUser> {
+        self.users.iter().find(|user| user.name.as_str() == name)
+    }
+
+    /// Adds `user`, replacing any user with the same name.
+    pub fn set_user(&mut self, user: ExternalNatsUser) {
+        self.remove_user(user.name.as_str());
+        self.users.push(user);
+        self.users.sort_by(|one, other| one.name.cmp(&other.name));
+    }
+
+    /// Removes the user called `name`, if there is one.
+    pub fn remove_user(&mut self, name: &str) {
+        self.users.retain(|user| user.name.as_str() != name);
+    }
+
+    /// Parses the form that [`Self::to_json`] writes. Returns `None` if any part is invalid.
+    pub(crate) fn from_json(json: &Value) -> Option<Self> {
+        let from = if json["from"].is_null() { None } else { Some(parse_list(&json["from"])?) };
+        let mut clients = Self { users: Vec::new(), from };
+        for entry in json["users"].as_object()? {
+            // A server identifies a user by its key, so a duplicate key is invalid.
+            let user =
+                parse_user(entry).filter(|user| clients.users.iter().all(|other| other.key != user.key))?;
+            clients.set_user(user);
         }
-        users.sort_by(|one, other| one.name.cmp(&other.name));
-        let to_string = |value: &Value| value.as_str().map(str::to_owned);
-        let from = field("from").filter(|from| !from.is_null());
-        if from.is_some_and(|from| !from.is_array()) {
-            invalid_entries.push("from".to_owned());
-        }
-        let from = from.map(|from| from.as_array().into_iter().flatten().filter_map(to_string).collect());
-        ExternalClientSettings { users, from, invalid_entries }
+        Some(clients)
     }
 
-    /// Returns whether an external user's entry is stored under `name`, even one that [`Self::clients`] rejects as
-    /// invalid.
-    #[must_use]
-    pub fn has_user_entry(&self, name: &NatsUserName) -> bool {
-        self.json.get(CLIENTS_KEY).is_some_and(|clients| clients["users"].get(name.as_str()).is_some())
-    }
-
-    /// Adds the external user to the cluster record, replacing any user with the same name. Returns `None` if nothing
-    /// changes.
-    #[must_use]
-    pub fn with_user(&self, user: &ExternalNatsUser) -> Option<Self> {
-        self.update_clients(|clients| {
-            let users = ensure_object(clients.entry("users").or_insert(Value::Null));
-            users.insert(user.name.to_string(), user_to_json(user));
-        })
-    }
-
-    /// Removes the external user `name`, even if its entry is invalid. Returns `None` if there is no such entry.
-    #[must_use]
-    pub fn without_user(&self, name: &str) -> Option<Self> {
-        self.update_clients(|clients| {
-            if let Some(users) = clients.get_mut("users").and_then(Value::as_object_mut) {
-                users.shift_remove(name);
-            }
-        })
-    }
-
-    /// Restricts all external clients to these source networks, or lifts the restriction for `None`. Returns `None` if
-    /// nothing changes.
-    #[must_use]
-    pub fn with_clients_from(&self, networks: Option<&[String]>) -> Option<Self> {
-        self.update_clients(|clients| match networks {
-            Some(networks) => _ = clients.insert("from".to_owned(), networks.into()),
-            None => _ = clients.shift_remove("from"),
-        })
-    }
-
-    fn update_clients(&self, change: impl FnOnce(&mut Map<String, Value>)) -> Option<Self> {
-        let mut json = self.json.clone();
-        change(ensure_object(json.entry(CLIENTS_KEY).or_insert(Value::Null)));
-        if json.get(CLIENTS_KEY).and_then(Value::as_object).is_some_and(Map::is_empty) {
-            json.shift_remove(CLIENTS_KEY);
-        }
-        (json != self.json).then(|| Self::from_json(json).ok()).flatten()
-    }
-}
-
-/// Returns `value` as an object, replacing any other value with an empty object.
-fn ensure_object(value: &mut Value) -> &mut Map<String, Value> {
-    if !value.is_object() {
-        *value = Value::Object(Map::new());
-    }
-    match value {
-        Value::Object(object) => object,
-        _ => unreachable!("the value was just replaced with an object"),
+    /// Returns the form that is stored in the signed document.
+    pub(crate) fn to_json(&self) -> Value {
+        json!({"users": users_to_json(&self.users), "from": self.from})
     }
 }
 
@@ -369,11 +310,9 @@ fn parse_user((name, value): (&String, &Value)) -> Option<ExternalNatsUser> {
 
 #[cfg(test)]
 mod tests {
-    use jiff::Timestamp;
     use proptest::prelude::*;
 
     use super::*;
-    use crate::registry::SharedDocument as _;
 
     const NKEY: &str = "UDXU4RCSJNZOIQHZNWXHXORDPRTGNJAHAHFRGZNEEJCPQTT2M7NLCNF4";
 
@@ -388,52 +327,29 @@ mod tests {
         ExternalNatsUser { name: name.parse().unwrap(), key: NKEY.parse().unwrap(), permissions }
     }
 
-    fn bootstrapped() -> ClusterRecordDocument {
-        ClusterRecordDocument::empty().bootstrap(&"n1".parse().unwrap(), "f1", Timestamp::UNIX_EPOCH).unwrap()
-    }
-
     #[test]
-    fn adding_and_removing_nats_users_leaves_the_rest_of_the_cluster_record_unchanged() {
-        let before = bootstrapped();
+    fn nats_users_are_added_replaced_and_removed_and_survive_a_round_trip_through_json() {
         let shop = ExternalNatsUser { key: key().parse().unwrap(), ..user("shop", &["orders.>"]) };
         let app = user("app", &[]);
-        let updated = before.with_user(&shop).unwrap().with_user(&app).unwrap();
-        assert_eq!(updated.with_user(&app), None);
-        let parsed = ClusterRecordDocument::parse(updated.render().as_bytes()).unwrap();
-        assert_eq!(parsed.clients().users, [app.clone(), shop.clone()]);
-        assert_eq!(parsed.record(), before.record());
-        let other = updated.with_user(&user("app", &["a"])).unwrap();
-        assert_ne!(other.clients().digest(), updated.clients().digest());
-        let removed = updated.without_user("app").unwrap();
-        assert_eq!(removed.without_user("app"), None);
-        assert_eq!(removed.clients().users, [shop]);
+        let mut clients =
+            ExternalClientSettings { users: Vec::new(), from: Some(vec!["10.0.0.0/8".to_owned()]) };
+        clients.set_user(shop.clone());
+        clients.set_user(app.clone());
+        assert_eq!(clients.users, [app, shop.clone()]);
+        assert_eq!(ExternalClientSettings::from_json(&clients.to_json()), Some(clients.clone()));
+        let digest = clients.digest();
+        clients.set_user(user("app", &["a"]));
+        assert_ne!(clients.digest(), digest);
+        clients.remove_user("app");
+        assert_eq!(clients.users, [shop]);
     }
 
     #[test]
-    fn networks_that_nats_clients_may_connect_from_can_be_set_and_cleared() {
-        let nets = ["10.0.0.0/8".to_owned()];
-        let updated = bootstrapped().with_clients_from(Some(&nets)).unwrap();
-        assert_eq!(updated.clients().from.as_deref(), Some(&nets[..]));
-        assert_eq!(updated.with_clients_from(None), Some(without_clients(&updated)));
-        assert_eq!(bootstrapped().with_clients_from(None), None);
-    }
-
-    /// Returns the cluster record without its `clients` key.
-    fn without_clients(document: &ClusterRecordDocument) -> ClusterRecordDocument {
-        let mut json = document.json.clone();
-        json.shift_remove(CLIENTS_KEY);
-        ClusterRecordDocument::from_json(json).unwrap()
-    }
-
-    #[test]
-    fn malformed_nats_user_or_allowed_network_settings_grant_no_access() {
-        let users = |users: Value| {
-            let text = json!({"clients": {"users": users, "from": "everywhere"}}).to_string();
-            ClusterRecordDocument::parse(text.as_bytes()).unwrap().clients()
-        };
+    fn malformed_nats_user_or_allowed_network_settings_are_rejected() {
+        let parse = |users: &Value| ExternalClientSettings::from_json(&json!({"users": users}));
         let valid = json!({"nkey": NKEY});
-        assert_eq!(users(json!({"app": valid})).users, [user("app", &[])]);
-        assert_eq!(users(json!({"app": valid})).from, Some(Vec::new()), "an invalid list allows no source");
+        assert_eq!(parse(&json!({"app": valid})).unwrap().users, [user("app", &[])]);
+        assert_eq!(ExternalClientSettings::from_json(&json!({"users": {}, "from": "everywhere"})), None);
         for invalid in [
             json!({"a b": valid}),
             json!({"app": {"nkey": "SU"}}),
@@ -444,13 +360,11 @@ mod tests {
             json!({"app": {"nkey": NKEY, "respond": ["$JS.API"]}}),
             json!({"app": {"nkey": NKEY, "unrestricted": "false"}}),
             json!({"app": {"nkey": NKEY, "unrestricted": true, "publish": ["a"]}}),
+            json!({"app": valid, "copy": valid}),
             json!(["app"]),
         ] {
-            let clients = users(invalid.clone());
-            assert!(clients.users.is_empty() && clients.invalid_entries.len() == 2, "{invalid}: {clients:?}");
+            assert_eq!(parse(&invalid), None, "{invalid}");
         }
-        let duplicated = users(json!({"app": valid, "copy": valid, "shop": {"nkey": key()}}));
-        assert_eq!((duplicated.users.len(), &*duplicated.invalid_entries[0]), (2, "copy"));
     }
 
     #[test]

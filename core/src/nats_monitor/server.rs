@@ -95,6 +95,8 @@ pub struct RoutezEntry {
     pub remote_id: String,
     /// The peer's `server_name`.
     pub remote_name: String,
+    /// The IP address of the connection's other end.
+    pub ip: String,
     /// The route's round-trip time in Go's duration format, such as `1.234ms`.
     pub rtt: String,
 }

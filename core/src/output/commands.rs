@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::ReportedError;
+use crate::cluster_record::CredentialRotationProgress;
 use crate::health::HealthReport;
 use crate::id::{ForestId, NodeId};
 use crate::reason::ReceivedReasonCode;
@@ -261,6 +262,48 @@ pub enum RejoinOutcome {
     Joining,
     /// The node had not been removed.
     Member,
+}
+
+/// The operator keys that a node pins.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct PinOutput {
+    /// The node id.
+    pub node_id: NodeId,
+    /// The public keys that may sign the forest's document.
+    pub keys: Vec<String>,
+    /// The instance that the document must name, or `null` for that of the first accepted document.
+    pub instance: Option<String>,
+    /// The lowest version of the document that the node accepts.
+    pub min_counter: u64,
+}
+
+/// The signed document that a node follows.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct ExportDocumentOutput {
+    /// The document, which contains the forest's secrets, or `null` if the node has accepted none.
+    #[schemars(with = "Option<serde_json::Map<String, serde_json::Value>>")]
+    pub document: Option<crate::signed_document::SignedForestDocument>,
+}
+
+/// A description of a node and its servers by the node itself. `morpheus revoke` rebuilds the share from it.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct SelfReportOutput {
+    /// The registry entry that the node would write into an empty registry.
+    #[schemars(with = "serde_json::Map<String, Value>")]
+    pub entry: Value,
+    /// The bootstrap id of the forest that the node's store belongs to, or `null` if it never joined one.
+    pub bootstrap_id: Option<String>,
+    /// Whether the node was removed and has no store, as after `forest-agent leave`.
+    pub has_left: bool,
+    /// The credentials that all of the node's servers have loaded, or `null` while they are changing.
+    pub rotation: Option<CredentialRotationProgress>,
+    /// The server names of the meta group's members. Empty if there is no meta leader.
+    pub voters: Vec<String>,
+    /// The routes of the node's servers that lead to no member, or `null` if there are none so far but a server has not
+    /// responded.
+    pub foreign_routes: Option<Vec<String>>,
+    /// Whether certificates or the agent's firewall rules keep other servers off the node's route ports.
+    pub are_routes_protected: bool,
 }
 
 /// The result of mounting the share with another account.

@@ -7,7 +7,7 @@
 //! - [`backend`] defines the storage backend trait, and [`fs`] implements it for a file system. The WebDAV backend is
 //!   in morpheus, because this crate has no HTTP.
 //! - [`update()`] changes a document under the lease, including the changes of waiting updaters. [`read()`] reads a
-//!   document without the lease.
+//!   document without the lease. [`rebuild`] makes a share usable again after an attacker has written to it.
 //! - [`clock`], [`owner`] and [`RegistryTimeouts`] provide time, process identity and timeouts.
 //!
 //! Only the file system backend, safe file opening, file locks, process identity and the clock access the operating
@@ -31,6 +31,7 @@ pub mod owner;
 pub mod peers;
 mod quarantine;
 pub mod read;
+pub mod rebuild;
 pub mod register;
 mod repair;
 pub(crate) mod revision;

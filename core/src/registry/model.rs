@@ -28,8 +28,6 @@ pub const HEALTH_PORT: u16 = 8223;
 
 /// Key of the nats-server version, in a registry entry's metadata and in a forest record.
 pub(super) const ENGINE_VERSION_KEY: &str = "engine_version";
-/// Registry metadata key that indicates that the agent's port also serves TLS.
-pub(super) const HTTPS_KEY: &str = "https";
 /// Registry metadata key for the engine version that the operator accepted for a downgrade.
 pub(super) const ENGINE_ACCEPTED_KEY: &str = "engine_accepted";
 /// Registry metadata key in which a clone of the node records its address.
@@ -73,12 +71,6 @@ impl RegistryNodeEntry {
     #[must_use]
     pub fn health_port(&self) -> u16 {
         self.port("health_port", HEALTH_PORT)
-    }
-
-    /// Returns whether the agent's port also serves TLS, with the node's certificate.
-    #[must_use]
-    pub fn serves_https(&self) -> bool {
-        self.metadata.get(HTTPS_KEY).is_some_and(|value| value == "true")
     }
 
     /// Returns the minimum nats-server version for the node's engine: the downgrade that the operator accepted, or else

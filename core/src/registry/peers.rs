@@ -64,7 +64,6 @@ impl RegisteredNode {
             cluster: port("cluster_port", CLUSTER_PORT)?,
             monitor: port("monitor_port", MONITOR_PORT)?,
             health: port("health_port", HEALTH_PORT)?,
-            https: Some(entry.serves_https()),
         };
         let mut addresses = entry.addresses().into_iter();
         let address = addresses.next().ok_or(InvalidEntryFieldError("ip"))?;

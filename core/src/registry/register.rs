@@ -13,8 +13,8 @@ use serde_json::{Map, Value};
 
 use super::change::{ComputedNodeRegistration, RegistryEntryAction, build_change};
 use super::model::{
-    CLONE_ADDRESS_KEY, CLUSTER_PORT, ENGINE_ACCEPTED_KEY, ENGINE_VERSION_KEY, HEALTH_PORT, HTTPS_KEY,
-    MONITOR_PORT, Registry, RegistryNodeEntry, ensure_object,
+    CLONE_ADDRESS_KEY, CLUSTER_PORT, ENGINE_ACCEPTED_KEY, ENGINE_VERSION_KEY, HEALTH_PORT, MONITOR_PORT,
+    Registry, RegistryNodeEntry, ensure_object,
 };
 use super::source_addresses;
 use crate::address::NodeAddress;
@@ -63,13 +63,11 @@ pub struct NodePorts {
     pub monitor: u16,
     /// The port of the agent's HTTP server.
     pub health: u16,
-    /// Whether the agent's port also serves TLS. If `None` (unknown), the registry entry keeps its value.
-    pub https: Option<bool>,
 }
 
 impl Default for NodePorts {
     fn default() -> Self {
-        Self { cluster: CLUSTER_PORT, monitor: MONITOR_PORT, health: HEALTH_PORT, https: None }
+        Self { cluster: CLUSTER_PORT, monitor: MONITOR_PORT, health: HEALTH_PORT }
     }
 }
 
@@ -335,12 +333,7 @@ fn build_entry(existing: Option<&Map<String, Value>>, registration: &NodeRegistr
         }
         None => drop(metadata.shift_remove(source_addresses::ADDRESSES_KEY)),
     }
-    let NodePorts { cluster, monitor, health, https } = registration.ports;
-    match https {
-        Some(true) => drop(metadata.insert(HTTPS_KEY.to_owned(), "true".into())),
-        Some(false) => drop(metadata.shift_remove(HTTPS_KEY)),
-        None => {}
-    }
+    let NodePorts { cluster, monitor, health } = registration.ports;
     for (key, port, default) in [
         ("cluster_port", cluster, CLUSTER_PORT),
         ("monitor_port", monitor, MONITOR_PORT),

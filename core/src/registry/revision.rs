@@ -1,5 +1,5 @@
 //! Document revisions, which identify the newer of two copies. Every update increments the revision, because the clocks
-//! of different machines are not comparable. The module is pure.
+//! of different machines are not comparable.
 //!
 //! The key `revision` has the form `<lineage>.<count>`. The first part identifies the lineage, and differs for a
 //! document that was recreated from scratch. A program that drops unknown keys drops this one too, which reveals the
@@ -44,6 +44,11 @@ pub(crate) fn increment_revision(next: &mut Map<String, Value>, previous: &Map<S
         |current| DocumentRevision { count: current.count.saturating_add(1), ..current },
     );
     next.insert(REVISION_KEY.to_owned(), format!("{}.{}", revision.lineage, revision.count).into());
+}
+
+/// Gives a shared document a lineage of its own, so that no cached copy counts as newer and is merged back into it.
+pub(crate) fn start_new_lineage(root: &mut Map<String, Value>) {
+    root.insert(REVISION_KEY.to_owned(), format!("{:08x}.1", rand::random::<u32>()).into());
 }
 
 /// Derives the id of a shared document's history (lineage) from its initial content, which is unique because it

@@ -283,7 +283,10 @@ fn min_message_count(
             .map(|progress| progress.map(|progress| (progress.deliveries, progress.ack_pending)))
             .collect()
     };
-    let was_consumed = settings.retention != "limits" && positions(stream) != positions(current);
+    // The agents empty their holding stream without a consumer.
+    let was_consumed = settings.retention != "limits"
+        && (positions(stream) != positions(current)
+            || (stream.name == super::HELD && stream.consumers.is_empty()));
     let is_idle =
         published == 0 && !was_consumed && !settings.expires_messages && old_settings.removes_messages;
     if is_idle { before.messages } else { 0 }

@@ -34,6 +34,8 @@ pub const NODE_TAG_PREFIX: &str = "node:";
 
 /// The work queue stream that NimsForest's input processors ("trees") consume.
 pub const RIVER: &str = "RIVER";
+/// The work queue stream in which the agents keep messages for [`RIVER`] until NimsForest can process them.
+pub const HELD: &str = "HELD";
 
 /// Returns whether `name` has the form that NimsForest uses for its consumers on [`RIVER`]: `observer-` followed by
 /// digits.

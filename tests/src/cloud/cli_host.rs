@@ -156,6 +156,7 @@ impl OperatorMachineFixture {
         command.env_clear().current_dir(self.home.path()).stdin(Stdio::null());
         let bin_dir = self.path("bin");
         command.env("HOME", self.home.path()).env("MORPHEUS_CONFIG", "config.yaml");
+        command.env("MORPHEUS_OPERATOR_KEY", crate::signed::OPERATOR_KEY.seed().expose());
         command.env("PATH", format!("{}:/usr/sbin:/usr/bin:/sbin:/bin", bin_dir.display()));
         command.env("HCLOUD_ENDPOINT", &self.endpoint).env("HETZNER_ENDPOINT", &self.endpoint);
         command.env("HCLOUD_POLL_INTERVAL", "10ms");

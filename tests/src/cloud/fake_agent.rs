@@ -1,15 +1,25 @@
-//! A fake agent and engine that serve canned `/health` and `/varz` responses.
+//! A fake agent and engine that serve canned `/health` and `/varz` responses. Like a real agent, it accepts TLS with
+//! a certificate from the forest's CA.
 
-use std::io::{BufRead as _, BufReader, Write as _};
-use std::net::{Ipv6Addr, TcpListener, TcpStream};
+use std::io::{self, BufRead as _, BufReader, Read, Write};
+use std::net::{IpAddr, Ipv6Addr, TcpListener, TcpStream};
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use forest_core::ca::DEFAULT_CERTIFICATE_TTL;
+use jiff::Timestamp;
+use rustls::pki_types::pem::PemObject as _;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::{ServerConfig, ServerConnection, StreamOwned};
 use serde_json::{Value, json};
 
 use crate::netns::SimulatedHostsBridgeNetwork;
+
+/// First byte of a TLS handshake.
+const TLS_HANDSHAKE_BYTE: u8 = 0x16;
 
 /// Builds a node's health report from its name and address.
 pub type HealthReportFn = Arc<dyn Fn(&str, Ipv6Addr) -> Value + Send + Sync>;
@@ -21,13 +31,17 @@ pub struct FakeAgentResponses {
     pub build_health: HealthReportFn,
     /// The engine's CPU usage, in percent.
     pub cpu: f64,
+    /// The CPU usage that responses without TLS claim instead, as if an attacker had changed them.
+    pub forged_cpu: Option<f64>,
+    /// Whether TLS handshakes succeed.
+    pub accepts_tls: bool,
 }
 
 impl FakeAgentResponses {
     /// Returns the canned health and monitoring responses of a healthy node.
     #[must_use]
     pub fn healthy() -> Self {
-        Self { build_health: Arc::new(|node, ip| health_report(node, ip, "ready", &[])), cpu: 1.0 }
+        Self::at_step("ready", &[])
     }
 
     /// Returns the canned health responses of a node whose agent is at the reconcile step `step`. `failing_checks`
@@ -37,6 +51,8 @@ impl FakeAgentResponses {
         Self {
             build_health: Arc::new(move |node, ip| health_report(node, ip, step, failing_checks)),
             cpu: 1.0,
+            forged_cpu: None,
+            accepts_tls: true,
         }
     }
 
@@ -59,7 +75,8 @@ pub fn health_report(node: &str, ip: Ipv6Addr, step: &str, failing_checks: &[[&s
         "forest_id": node.rsplit_once("-node-").map_or("", |(forest, _)| forest), "node_id": node,
         "address": ip.to_string(), "uptime_seconds": 12, "step": step,
         "engine": {"kind": "nats-server", "version": "2.15.1", "pid": 4711, "restarts": 0, "last_exit": null, "log_tail": []},
-        "rotation": null, "leader": null, "jetstream": null, "certificate": null, "ingress": null,
+        "rotation": null, "signed_document": null, "leader": null, "jetstream": null, "certificate": null, "ingress": null,
+        "oldest_held_message_seconds": null,
         "checks": {},
     });
     let keys = [
@@ -99,19 +116,22 @@ impl FakeAgent {
         ip: Ipv6Addr,
         node: &str,
         responses: &FakeAgentResponses,
+        share: &Path,
     ) -> Self {
-        let report = (responses.build_health)(node, ip).to_string();
-        let varz = json!({"host": "127.0.0.1", "port": 4222, "cpu": responses.cpu, "mem": 12_000_000, "connections": 3});
+        let server = Arc::new(FakeAgentHttpServer {
+            node: node.to_owned(),
+            report: (responses.build_health)(node, ip),
+            responses: responses.clone(),
+            tls: tls_config(share, node).filter(|_| responses.accepts_tls),
+        });
         let stop = Arc::new(AtomicBool::new(false));
-        let threads = [(8223, report), (8222, varz.to_string())]
-            .into_iter()
-            .map(|(port, body)| {
-                let listener = network.listen(host, (ip, port));
-                let stop = Arc::clone(&stop);
-                std::thread::spawn(move || accept_loop(&listener, &body, &stop))
-            })
-            .collect();
-        Self { stop, threads }
+        let threads = [8223, 8222].map(|port| {
+            let listener = network.listen(host, (ip, port));
+            let server = Arc::clone(&server);
+            let stop = Arc::clone(&stop);
+            std::thread::spawn(move || server.accept_loop(&listener, &stop))
+        });
+        Self { stop, threads: threads.into() }
     }
 }
 
@@ -124,30 +144,77 @@ impl Drop for FakeAgent {
     }
 }
 
-fn accept_loop(listener: &TcpListener, body: &str, stop: &AtomicBool) {
-    listener.set_nonblocking(true).expect("failed to make the listener non-blocking");
-    while !stop.load(Ordering::SeqCst) {
-        match listener.accept() {
-            Ok((stream, _)) => {
-                // A write error only means that the client disconnected.
-                let _ = reply(stream, body);
-            }
-            Err(_) => crate::wait::sleep_poll_interval(),
-        }
-    }
+/// Issues a certificate for `node`. Returns `None` if its forest has been torn down in the meantime.
+fn tls_config(share: &Path, node: &str) -> Option<Arc<ServerConfig>> {
+    let forest = node.rsplit_once("-node-")?.0;
+    let ca = crate::signed::try_read_document(share, forest)?.credentials.ca?;
+    let issued = ca
+        .issue(&forest.parse().ok()?, &node.parse().ok()?, &[], Timestamp::now(), DEFAULT_CERTIFICATE_TTL)
+        .ok()?;
+    let certificate = CertificateDer::from_pem_slice(issued.certificate.as_bytes()).ok()?;
+    let key = PrivateKeyDer::from_pem_slice(issued.key.expose().as_bytes()).ok()?;
+    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let config = ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions().ok()?;
+    config.with_no_client_auth().with_single_cert(vec![certificate], key).ok().map(Arc::new)
 }
 
-fn reply(mut stream: TcpStream, body: &str) -> std::io::Result<()> {
-    stream.set_nonblocking(false)?;
-    stream.set_read_timeout(Some(Duration::from_secs(5)))?;
-    let mut lines = BufReader::new(stream.try_clone()?);
-    let mut line = String::new();
-    while lines.read_line(&mut line)? > 2 {
-        line.clear();
+/// The state from which both ports of a fake agent respond.
+struct FakeAgentHttpServer {
+    node: String,
+    report: Value,
+    responses: FakeAgentResponses,
+    tls: Option<Arc<ServerConfig>>,
+}
+
+impl FakeAgentHttpServer {
+    fn accept_loop(&self, listener: &TcpListener, stop: &AtomicBool) {
+        listener.set_nonblocking(true).expect("failed to make the listener non-blocking");
+        while !stop.load(Ordering::SeqCst) {
+            match listener.accept() {
+                Ok((stream, _)) => {
+                    // An error only means that the client disconnected.
+                    let _ = self.serve(stream);
+                }
+                Err(_) => crate::wait::sleep_poll_interval(),
+            }
+        }
     }
-    let length = body.len();
-    write!(
-        stream,
-        "HTTP/1.1 200 OK\r\nContent-Type: application/json\r\nContent-Length: {length}\r\nConnection: close\r\n\r\n{body}"
-    )
+
+    fn serve(&self, stream: TcpStream) -> io::Result<()> {
+        stream.set_nonblocking(false)?;
+        stream.set_nodelay(true)?;
+        stream.set_read_timeout(Some(Duration::from_secs(5)))?;
+        let caller = stream.peer_addr()?.ip();
+        let mut first_byte = [0];
+        stream.peek(&mut first_byte)?;
+        if first_byte != [TLS_HANDSHAKE_BYTE] {
+            return self.reply(stream, caller, self.responses.forged_cpu.unwrap_or(self.responses.cpu));
+        }
+        let Some(config) = &self.tls else { return Ok(()) };
+        let connection = ServerConnection::new(Arc::clone(config)).map_err(io::Error::other)?;
+        self.reply(StreamOwned::new(connection, stream), caller, self.responses.cpu)
+    }
+
+    fn reply(&self, mut stream: impl Read + Write, caller: IpAddr, cpu: f64) -> io::Result<()> {
+        let lines = BufReader::new(&mut stream).lines().map_while(Result::ok);
+        let head: Vec<String> = lines.take_while(|line| !line.is_empty()).collect();
+        let body = match head.first().and_then(|line| line.split(' ').nth(1)) {
+            Some("/varz") => {
+                json!({"host": "127.0.0.1", "port": 4222, "cpu": cpu, "mem": 12_000_000, "connections": 3})
+            }
+            Some("/livez") => json!({
+                "status": "pass", "forest_id": self.report["forest_id"], "node_id": self.node, "instance": "i",
+                "process": "p", "caller": caller,
+            }),
+            _ => {
+                let mut report = self.report.clone();
+                report["load"] = json!({"cpu_percent": cpu, "mem_mb": 11.4, "connections": 3});
+                report
+            }
+        };
+        let body = body.to_string();
+        let head = format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\nConnection: close", body.len());
+        stream.write_all(format!("{head}\r\nContent-Type: application/json\r\n\r\n{body}").as_bytes())?;
+        stream.flush()
+    }
 }

@@ -32,7 +32,7 @@ use crate::netns::SimulatedHostsBridgeNetwork;
 use crate::wait::wait_until;
 
 /// The index of the operator's host in the simulated network.
-const CLI_HOST: usize = 1;
+pub const CLI_HOST: usize = 1;
 /// The index of the Storage Box's host in the simulated network.
 const STORAGE_BOX_HOST: usize = 2;
 /// Prefix length of the network that contains all simulated hosts. Each machine has a /64 in it.
@@ -226,6 +226,32 @@ impl SimulatedCloud {
         std::fs::write(file, format!("{registry:#}\n")).expect("failed to write registry.json");
     }
 
+    /// Returns the network of all simulated hosts.
+    #[must_use]
+    pub fn network(&self) -> &SimulatedHostsBridgeNetwork {
+        &self.servers.network
+    }
+
+    /// Adds a host that is neither a node nor in the operator's network, and returns its index.
+    ///
+    /// # Panics
+    /// Panics if the host cannot be created.
+    #[must_use]
+    pub fn add_outside_host(&self) -> usize {
+        let host = self.network().add_host().expect("failed to add a simulated host");
+        self.network()
+            .add_address(host, host_address(u16::MAX, host), PREFIX_LEN)
+            .expect("failed to add an address");
+        host
+    }
+
+    /// Returns the host index and the public address of each server, in the order of their creation.
+    #[must_use]
+    pub fn server_hosts(&self) -> Vec<(usize, Ipv6Addr)> {
+        let running = self.servers.running();
+        running.iter().map(|(id, (host, _))| (*host, host_address(subnet_number(*id), 1))).collect()
+    }
+
     /// Removes the default IPv6 route of the operator's host.
     ///
     /// # Errors
@@ -312,7 +338,8 @@ impl SimulatedCloudMachinePool {
         let running = match backing {
             CloudServerSimulationMode::NeverBoots => RunningServerSimulation::NeverBoots,
             CloudServerSimulationMode::FakeAgent(responses) => {
-                let agent = fake_agent::FakeAgent::start(&self.network, host, ip, &name, &responses);
+                let agent =
+                    fake_agent::FakeAgent::start(&self.network, host, ip, &name, &responses, &self.share);
                 RunningServerSimulation::FakeAgent { _agent: agent }
             }
             CloudServerSimulationMode::Machine => RunningServerSimulation::Machine(SimulatedMachine::boot(

@@ -135,6 +135,7 @@ fn dispatch(
             Ok((200, json!({"server": project.get("servers", number(id))?})))
         }
         ("DELETE", ["servers", id]) => servers::delete(shared, number(id)),
+        ("POST", ["servers", id, "actions", "poweroff"]) => servers::power_off(shared, number(id)),
         ("POST", ["servers", id, "actions", "poweron"]) => {
             servers::power_on(&mut shared.project(), number(id))
         }

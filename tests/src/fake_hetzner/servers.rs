@@ -1,4 +1,4 @@
-//! The fake API's endpoints for creating, rebuilding, powering on and deleting servers.
+//! The fake API's endpoints for creating, rebuilding, powering on and off, and deleting servers.
 
 use std::sync::Arc;
 
@@ -184,4 +184,16 @@ pub(super) fn delete(shared: &Arc<FakeHetznerHandlerState>, server_id: u64) -> H
 pub(super) fn power_on(project: &mut FakeHetznerProject, server_id: u64) -> HandlerResult {
     let server_id = resource_id(project.get("servers", server_id)?);
     Ok((201, json!({"action": project.start_action("start_server", "server", server_id)})))
+}
+
+/// Stops a server's simulated machine, which does not start again.
+pub(super) fn power_off(shared: &Arc<FakeHetznerHandlerState>, server_id: u64) -> HandlerResult {
+    let action = {
+        let mut project = shared.project();
+        project.get("servers", server_id)?;
+        project.start_action("stop_server", "server", server_id)
+    };
+    let on_deleted = Arc::clone(&shared.hooks.on_server_deleted);
+    tokio::task::spawn_blocking(move || on_deleted(server_id));
+    Ok((201, json!({"action": action})))
 }

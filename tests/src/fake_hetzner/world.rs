@@ -252,6 +252,7 @@ impl FakeHetznerProject {
             // A server whose creation failed stays unusable, even if a later action succeeds.
             ("create_server", Some(_)) => "unknown",
             ("create_server", None) => "starting",
+            ("stop_server", None) => "off",
             ("start_server", None) if previous_status != "unknown" => "running",
             _ => return,
         };

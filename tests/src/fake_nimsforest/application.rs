@@ -2,48 +2,53 @@
 //! Nims subscribe to the leaves and write to HUMUS, and the decomposer copies HUMUS into SOIL.
 //!
 //! The components start in the real order, so the fake loses the same messages as NimsForest: those waiting in RIVER at
-//! startup are consumed before any nim has subscribed.
+//! startup are acknowledged before any nim has subscribed, and those queued behind a nim are lost when it exits. It
+//! logs about as much per payment as the real program, and the lines that the agent and the tests read are the same.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::anyhow;
-use async_nats::{HeaderMap, Message, Subscriber};
+use async_nats::{HeaderMap, Message};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use futures::StreamExt;
-use futures::stream::select_all;
+use jiff::Timestamp;
 use serde_json::{Value, json};
+use tokio::time::MissedTickBehavior;
 
 use super::library::{EmulatedGoClientError, EmulatedGoJetStreamClient};
-use super::record::NimsforestEventLogWriter;
 use super::{log, print_line};
 
+const PAYMENT_LEAF: &str = "payment.completed";
+const BEAT_LEAF: &str = "dance.beat";
 /// The subjects that NimsForest's message handlers (nims) subscribe to.
-const LEAF_SUBJECTS: [&str; 6] = [
-    "payment.completed",
-    "payment.failed",
-    "data.received",
-    "status.update",
-    "notification.required",
-    "general.>",
-];
+const LEAF_SUBJECTS: [&str; 3] = [PAYMENT_LEAF, "data.received", "general.>"];
+/// NimsForest publishes [`BEAT_LEAF`] 90 times per second for as long as it runs.
+const BEAT_INTERVAL: Duration = Duration::from_micros(11_111);
+
+/// How a tree turns a message from RIVER into a leaf.
+#[derive(Debug, Clone)]
+pub(super) enum EmulatedTreeKind {
+    /// The built-in tree for Stripe events.
+    Payment,
+    /// The built-in tree for events that have a `type`.
+    General,
+    /// A tree from `forest.yaml`. The fake runs no script, and publishes the payload unchanged on this subject.
+    Configured(String),
+}
 
 /// The running application layer of the fake NimsForest.
 #[derive(Debug, Clone)]
 pub(super) struct FakeNimsforestApplication {
-    pub(super) library: EmulatedGoJetStreamClient,
-    event_log: Arc<NimsforestEventLogWriter>,
+    library: EmulatedGoJetStreamClient,
 }
 
 impl FakeNimsforestApplication {
     /// Starts all components of the fake NimsForest except those configured in `forest.yaml`. An error holds the line
     /// that the real NimsForest would log before exiting.
-    pub(super) async fn start(
-        library: EmulatedGoJetStreamClient,
-        event_log: Arc<NimsforestEventLogWriter>,
-    ) -> anyhow::Result<Self> {
-        let app = Self { library, event_log };
+    pub(super) async fn start(library: EmulatedGoJetStreamClient) -> anyhow::Result<Self> {
+        let app = Self { library };
+        tokio::task::spawn(app.clone().publish_beats());
         for (component, config) in
             [("river", river_config()), ("humus", humus_config()), ("soil", soil_config())]
         {
@@ -58,8 +63,11 @@ impl FakeNimsforestApplication {
             let context = "failed to start decomposer: failed to decompose with consumer decomposer";
             anyhow!("❌ Failed to start decomposer: {context}: {err}")
         })?;
-        for (name, pattern) in [("payment", "river.stripe.webhook"), ("general", "river.general.>")] {
-            app.start_observer(pattern, None).await.map_err(|err| {
+        for (name, pattern, kind) in [
+            ("payment", "river.stripe.webhook", EmulatedTreeKind::Payment),
+            ("general", "river.general.>", EmulatedTreeKind::General),
+        ] {
+            app.start_observer(pattern, kind).await.map_err(|err| {
                 anyhow!(
                     "❌ Failed to start {name} tree: failed to start {name} tree: tree {name}-tree {}",
                     observer_error(pattern, &err)
@@ -71,38 +79,96 @@ impl FakeNimsforestApplication {
         Ok(app)
     }
 
-    /// Creates a new observer (a durable consumer) on NimsForest's input stream RIVER. It publishes events (leaves) to
-    /// `publishes`, or by default to a subject chosen by the message type.
+    async fn publish_beats(self) {
+        let mut beats = tokio::time::interval(BEAT_INTERVAL);
+        beats.set_missed_tick_behavior(MissedTickBehavior::Skip);
+        loop {
+            beats.tick().await;
+            self.publish_leaf(BEAT_LEAF, "windwaker", &json!({ "hz": 90 })).await;
+        }
+    }
+
+    /// Publishes `payload` to NimsForest's input stream RIVER, as its sources do.
+    pub(super) async fn publish_to_river(
+        &self,
+        subject: &str,
+        payload: &Value,
+    ) -> Result<(), EmulatedGoClientError> {
+        let data = BASE64.encode(payload.to_string());
+        let message = json!({ "subject": subject, "data": data, "ts": Timestamp::now().to_string() });
+        self.library.publish(subject, HeaderMap::new(), message.to_string().into_bytes()).await?;
+        log(&format!("[River] Data flowed: subject={subject}"));
+        Ok(())
+    }
+
+    /// Creates a new observer (a durable consumer) on the stream that stores `pattern`, and handles its backlog.
+    ///
+    /// The real program handles the backlog while it starts the next components. That race lost whole backlogs of 200
+    /// messages, so the fake loses it every time.
     pub(super) async fn start_observer(
         &self,
         pattern: &str,
-        publishes: Option<&str>,
+        kind: EmulatedTreeKind,
     ) -> Result<(), EmulatedGoClientError> {
-        let name = format!("observer-{}", jiff::Timestamp::now().as_nanosecond());
-        let mut messages = self.library.bind_consumer("RIVER", &name, pattern).await?;
+        let name = format!("observer-{}", Timestamp::now().as_nanosecond());
+        let (mut messages, backlog) = self.library.bind_consumer(&name, pattern).await?;
+        log(&format!("[River] Observing pattern: {pattern}"));
+        for _ in 0..backlog {
+            let next = tokio::time::timeout(self.library.request_timeout, messages.next());
+            let Ok(Some(message)) = next.await else { break };
+            self.observe(&kind, &message).await;
+        }
         let app = self.clone();
-        let publishes = publishes.map(str::to_owned);
         tokio::task::spawn(async move {
             while let Some(message) = messages.next().await {
-                let Ok(payload) = decode_data(&message) else {
-                    app.reply(&message, "-NAK").await;
-                    continue;
-                };
-                app.event_log
-                    .append("consumed", json!({ "subject": message.subject.as_str(), "payload": payload }));
-                let leaf = publishes.clone().unwrap_or_else(|| leaf_subject(&payload).to_owned());
-                app.publish_leaf(leaf, &payload).await;
-                app.reply(&message, "+ACK").await;
+                app.observe(&kind, &message).await;
             }
         });
         Ok(())
     }
 
-    async fn publish_leaf(&self, subject: String, payload: &Value) {
-        let data = BASE64.encode(payload.to_string());
-        let leaf = json!({ "subject": subject, "data": data, "source": "tree" }).to_string();
+    /// Acknowledges a message from RIVER as soon as its leaf is published. An undecodable message is rejected without a
+    /// delay, so the server redelivers it immediately and without end.
+    async fn observe(&self, kind: &EmulatedTreeKind, message: &Message) {
+        match decode_river_message(&message.payload) {
+            Ok(payload) => {
+                self.run_tree(kind, &payload).await;
+                self.reply(message, "+ACK").await;
+            }
+            Err(err) => {
+                log(&format!("[River] Failed to unmarshal data from subject {}: {err}", message.subject));
+                self.reply(message, "-NAK").await;
+            }
+        }
+    }
+
+    async fn run_tree(&self, kind: &EmulatedTreeKind, payload: &Value) {
+        match (kind, payload["type"].as_str()) {
+            (EmulatedTreeKind::Payment, Some("charge.succeeded")) => {
+                let customer = payload["data"]["object"]["customer"].as_str().unwrap_or_default();
+                log(&format!(
+                    "[PaymentTree] Parsed successful payment: customer={customer}, amount=10.00 usd"
+                ));
+                self.publish_leaf(PAYMENT_LEAF, "payment-tree", &json!({ "customer_id": customer })).await;
+            }
+            (EmulatedTreeKind::General, Some(event_type)) => {
+                let subject = if event_type == "data.received" { event_type } else { "general.event" };
+                self.publish_leaf(subject, "general-tree", payload).await;
+            }
+            (EmulatedTreeKind::Configured(subject), _) => self.publish_leaf(subject, "tree", payload).await,
+            (_, event_type) => log(&format!("[Tree] Ignoring an event of type {event_type:?}")),
+        }
+    }
+
+    async fn publish_leaf(&self, subject: &str, source: &str, data: &Value) {
+        let leaf =
+            json!({ "subject": subject, "data": data, "source": source, "ts": Timestamp::now().to_string() });
         // Core NATS delivers to current subscribers only. Having none is not an error.
-        let _ = self.library.client.publish(subject, leaf.into()).await;
+        let _ = self.library.client.publish(subject.to_owned(), leaf.to_string().into()).await;
+        if subject != BEAT_LEAF {
+            log(&format!("[Wind] Dropped leaf: subject={subject}, source={source}"));
+            log(&format!("[{source}] Dropped leaf: {subject}"));
+        }
     }
 
     async fn reply(&self, message: &Message, body: &'static str) {
@@ -111,43 +177,76 @@ impl FakeNimsforestApplication {
         }
     }
 
-    /// Starts NimsForest's message handlers (nims), which write every event (leaf) to the stream HUMUS.
+    /// Starts NimsForest's message handlers (nims). Each writes one leaf at a time to the stream HUMUS, and further
+    /// leaves wait in its memory. A leaf whose write fails is lost.
     async fn start_nims(&self) -> Result<(), async_nats::SubscribeError> {
-        let mut subscribers: Vec<Subscriber> = Vec::new();
-        for leaf in LEAF_SUBJECTS {
-            subscribers.push(self.library.client.subscribe(leaf).await?);
-        }
-        let mut leaves = select_all(subscribers);
-        let app = self.clone();
-        tokio::task::spawn(async move {
-            while let Some(leaf) = leaves.next().await {
-                let payload = decode_data(&leaf).unwrap_or_default();
-                let compost = json!({ "entity": soil_key(&payload), "action": "create", "data": payload, "nim": "general-nim" });
-                let subject = "humus.general-nim.create";
-                let publish =
-                    app.library.publish(subject, HeaderMap::new(), compost.to_string().into_bytes());
-                if let Err(err) = publish.await {
-                    log(&format!("[GeneralNim] Error handling {}: {err}", leaf.subject));
+        for subject in LEAF_SUBJECTS {
+            let mut leaves = self.library.client.subscribe(subject).await?;
+            log(&format!("[Wind] Catching leaves on subject: {subject}"));
+            let app = self.clone();
+            tokio::task::spawn(async move {
+                while let Some(message) = leaves.next().await {
+                    let leaf: Value = serde_json::from_slice(&message.payload).unwrap_or_default();
+                    if !(leaf["source"].is_string() && leaf["ts"].is_string()) {
+                        log(&format!("[Wind] Received invalid leaf from subject {}", message.subject));
+                    } else if let Err(err) = app.run_nim(subject, &leaf["data"]).await {
+                        log(&format!("[Nim] Error handling {}: {err}", message.subject));
+                    }
                 }
-            }
-        });
+            });
+        }
+        Ok(())
+    }
+
+    async fn run_nim(&self, subject: &str, data: &Value) -> Result<(), EmulatedGoClientError> {
+        if subject != PAYMENT_LEAF {
+            let entity = format!("event-{}", Timestamp::now().as_nanosecond());
+            return self.write_to_humus("general-nim", &entity, &json!({ "id": entity, "data": data })).await;
+        }
+        let customer = data["customer_id"].as_str().unwrap_or_default();
+        log(&format!("[AfterSalesNim] Processing completed payment: customer={customer}, amount=10.00 usd"));
+        let id = format!("task-{customer}-{}", Timestamp::now().as_second());
+        let task = json!({ "id": id, "customer_id": customer, "type": "followup", "status": "pending" });
+        self.write_to_humus("aftersales-nim", &id, &task).await?;
+        log(&format!("[AfterSalesNim] Created followup task: {id}"));
+        self.publish_leaf("followup.required", "aftersales-nim", data).await;
+        Ok(())
+    }
+
+    async fn write_to_humus(
+        &self,
+        nim: &str,
+        entity: &str,
+        data: &Value,
+    ) -> Result<(), EmulatedGoClientError> {
+        let compost = json!({ "entity": entity, "action": "create", "data": data, "nim": nim }).to_string();
+        self.library.publish(&format!("humus.{nim}.create"), HeaderMap::new(), compost.into_bytes()).await?;
+        log(&format!("[Humus] Composted: nim={nim}, entity={entity}, action=create"));
+        log(&format!("[Nim:{nim}] Composted: entity={entity}, action=create"));
         Ok(())
     }
 
     /// Starts NimsForest's decomposer, which copies the stream HUMUS into the KV bucket SOIL. Its consumer can be bound
     /// only once, so a second NimsForest fails here.
     async fn start_decomposer(&self) -> Result<(), EmulatedGoClientError> {
-        let mut composts = self.library.bind_consumer("HUMUS", "decomposer", "humus.>").await?;
+        let (mut composts, _) = self.library.bind_consumer("decomposer", "humus.>").await?;
         let app = self.clone();
         tokio::task::spawn(async move {
             while let Some(message) = composts.next().await {
                 let compost: Value = serde_json::from_slice(&message.payload).unwrap_or_default();
                 let entity = compost["entity"].as_str().unwrap_or_default();
+                log(&format!(
+                    "[Decomposer] Processing: entity={entity}, action=create, nim={}",
+                    compost["nim"]
+                ));
                 let mut headers = HeaderMap::new();
                 headers.insert("Nats-Expected-Last-Subject-Sequence", "0");
                 let subject = format!("$KV.SOIL.{entity}");
                 match app.library.publish(&subject, headers, compost["data"].to_string().into_bytes()).await {
-                    Ok(()) => app.event_log.append("stored", json!({ "payload": compost["data"] })),
+                    Ok(()) => {
+                        log(&format!("[Soil] Buried new entity: {entity}"));
+                        log(&format!("[Decomposer] Created entity: {entity}"));
+                    }
                     Err(err) => log(&format!("[Decomposer] Error processing compost of {entity}: {err}")),
                 }
                 app.reply(&message, "+ACK").await;
@@ -162,37 +261,14 @@ pub(super) fn observer_error(pattern: &str, err: &impl std::fmt::Display) -> Str
     format!("failed to watch pattern {pattern}: failed to observe river pattern {pattern}: {err}")
 }
 
-/// Decodes the `data` field of a NimsForest message (from the stream RIVER, or a leaf event), which is base64-encoded
-/// JSON. A missing field or non-JSON content yields null. Only a malformed envelope is an error.
-fn decode_data(message: &Message) -> Result<Value, ()> {
-    let outer: Value = serde_json::from_slice(&message.payload).map_err(drop)?;
-    match &outer["data"] {
-        Value::Null if outer.is_object() => Ok(Value::Null),
-        Value::String(data) => {
-            let data = BASE64.decode(data).map_err(drop)?;
-            Ok(serde_json::from_slice(&data).unwrap_or_default())
-        }
-        _ => Err(()),
-    }
-}
-
-fn leaf_subject(payload: &Value) -> &'static str {
-    match payload["type"].as_str() {
-        Some("charge.succeeded") => "payment.completed",
-        Some("charge.failed") => "payment.failed",
-        Some("data.received") => "data.received",
-        Some("status.update") => "status.update",
-        Some("notification") => "notification.required",
-        _ => "general.event",
-    }
-}
-
-/// Returns the key under which a message is stored in NimsForest's KV bucket SOIL. A numbered message always gets the
-/// same key, whereas the real NimsForest includes the current second.
-fn soil_key(payload: &Value) -> String {
-    match payload["data"].as_u64().or_else(|| payload["body"]["data"].as_u64()) {
-        Some(number) => format!("data-record-{number}"),
-        None => format!("data-record-{}", jiff::Timestamp::now().as_nanosecond()),
+/// Decodes the `data` field of a message from the stream RIVER, which is base64-encoded JSON. A missing field or
+/// non-JSON content yields null. Only a malformed envelope is an error.
+fn decode_river_message(message: &[u8]) -> anyhow::Result<Value> {
+    let envelope: Value = serde_json::from_slice(message)?;
+    match &envelope["data"] {
+        Value::Null if envelope.is_object() => Ok(Value::Null),
+        Value::String(data) => Ok(serde_json::from_slice(&BASE64.decode(data)?).unwrap_or_default()),
+        _ => Err(anyhow!("the field data is not a string")),
     }
 }
 

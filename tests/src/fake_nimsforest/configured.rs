@@ -1,21 +1,21 @@
-//! Emulates the components that `forest.yaml` configures: trees with their own observers, webhooks and NimsForest's
-//! HTTP API. A failure here is only a warning, and the process continues without them.
+//! Emulates the components that `forest.yaml` configures: trees with their own observers, webhooks, timed sources
+//! and NimsForest's HTTP API. A failure here is only a warning, and the process continues without them.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use anyhow::anyhow;
-use async_nats::HeaderMap;
 use axum::Router;
-use axum::http::StatusCode;
+use axum::extract::Request;
+use axum::http::{HeaderMap, StatusCode};
+use axum::middleware::{self, Next};
 use axum::routing::{get, post};
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD as BASE64;
+use ring::hmac;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::task::JoinHandle;
 
-use super::application::{FakeNimsforestApplication, observer_error};
+use super::application::{EmulatedTreeKind, FakeNimsforestApplication, observer_error};
 use super::fault::InjectedNimsforestFault;
 use super::settings::FakeNimsforestConfig;
 use super::{log, print_line};
@@ -37,6 +37,10 @@ struct NimsforestDataSourceConfig {
     r#type: String,
     publishes: String,
     path: String,
+    /// The key of a webhook's signature, or `${NAME}` for the value of an environment variable.
+    secret: String,
+    /// The interval of a timed source, such as `30s`.
+    interval: String,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -82,6 +86,7 @@ pub(super) async fn start(settings: &FakeNimsforestConfig, application: &FakeNim
         webhooks.iter().for_each(JoinHandle::abort);
         return log(&format!("⚠️  Failed to start runtime forest: {err}"));
     }
+    start_timed_sources(&config, application);
     let houses = config.treehouses.len();
     let nims = config.nims.len();
     print_line(&format!("   ✅ Runtime started with {houses} TreeHouses and {nims} Nims"));
@@ -125,10 +130,10 @@ async fn start_trees(
 ) -> anyhow::Result<()> {
     for (name, tree) in &config.trees {
         let script = config_dir.join(&tree.script);
-        if !script.is_file() {
+        if let Err(err) = load_script(&script) {
+            let script = script.display();
             log(&format!(
-                "[Forest] Warning: failed to create tree {name}: failed to load script {}",
-                script.display()
+                "[Forest] Warning: failed to create tree {name}: failed to load script {script}: {err}"
             ));
             continue;
         }
@@ -136,15 +141,55 @@ async fn start_trees(
             anyhow!("failed to start tree {name}: {}", observer_error(&tree.watches, &err.to_string()))
         };
         if settings.fault == Some(InjectedNimsforestFault::HalfStart) {
-            tokio::time::sleep(settings.timeout / 2).await;
+            tokio::time::sleep(settings.request_timeout).await;
             return Err(start_error(&"context deadline exceeded"));
         }
         application
-            .start_observer(&tree.watches, Some(&tree.publishes))
+            .start_observer(&tree.watches, EmulatedTreeKind::Configured(tree.publishes.clone()))
             .await
             .map_err(|err| start_error(&err))?;
     }
     Ok(())
+}
+
+/// Reads a Lua script. The fake has no interpreter, and takes unbalanced parentheses as a syntax error.
+fn load_script(path: &Path) -> anyhow::Result<()> {
+    let text = std::fs::read_to_string(path).map_err(|err| anyhow!("failed to read script: {err}"))?;
+    anyhow::ensure!(text.matches('(').count() == text.matches(')').count(), "syntax error");
+    Ok(())
+}
+
+/// Starts the sources that publish to RIVER at an interval. Unless a tree watches their subject, RIVER is never empty.
+fn start_timed_sources(config: &NimsforestConfigFile, application: &FakeNimsforestApplication) {
+    for (name, source) in config.sources.iter().filter(|(_, source)| source.r#type == "ceremony") {
+        let interval = source.interval.parse::<jiff::SignedDuration>().ok();
+        let Some(interval) = interval.filter(jiff::SignedDuration::is_positive) else {
+            log(&format!("[Forest] Warning: failed to create source {name}: invalid interval"));
+            continue;
+        };
+        let application = application.clone();
+        let subject = source.publishes.clone();
+        let payload = json!({ "source": name });
+        tokio::task::spawn(async move {
+            let mut ticks = tokio::time::interval(interval.unsigned_abs());
+            ticks.tick().await;
+            loop {
+                ticks.tick().await;
+                if let Err(err) = application.publish_to_river(&subject, &payload).await {
+                    log(&format!("[CeremonySource] Failed to flow data: {err}"));
+                }
+            }
+        });
+    }
+}
+
+/// Returns whether a webhook request has the HMAC-SHA256 signature that `secret` requires. An empty secret requires
+/// none.
+fn has_valid_signature(secret: &str, headers: &HeaderMap, body: &str) -> bool {
+    let signature = headers.get("X-Signature-256").and_then(|value| value.to_str().ok()).unwrap_or_default();
+    let signature = const_hex::decode(signature.trim_start_matches("sha256=")).unwrap_or_default();
+    let key = hmac::Key::new(hmac::HMAC_SHA256, secret.as_bytes());
+    secret.is_empty() || hmac::verify(&key, body.as_bytes(), &signature).is_ok()
 }
 
 /// Starts the webhook server. A webhook publishes the request body to NimsForest's input stream RIVER, and its status
@@ -161,25 +206,38 @@ async fn start_webhooks(
     }
     let mut router = Router::new().route("/health", get(OK_BODY));
     for (name, source) in sources {
-        let library = application.library.clone();
+        let application = application.clone();
         let publishes = source.publishes.clone();
         let name = name.clone();
-        let handler = move |body: String| async move {
+        let secret = match source.secret.strip_prefix("${").and_then(|rest| rest.strip_suffix('}')) {
+            Some(variable) => std::env::var(variable).unwrap_or_default(),
+            None => source.secret.clone(),
+        };
+        let handler = move |headers: HeaderMap, body: String| async move {
+            if !has_valid_signature(&secret, &headers, &body) {
+                return (StatusCode::UNAUTHORIZED, "Invalid signature");
+            }
             let body: Value = serde_json::from_str(&body).unwrap_or_default();
-            let payload = BASE64.encode(json!({ "body": body, "source": name }).to_string());
-            let data = json!({ "subject": publishes, "data": payload }).to_string();
-            match library.publish(&publishes, HeaderMap::new(), data.into_bytes()).await {
+            match application.publish_to_river(&publishes, &json!({ "body": body, "source": name })).await {
                 Ok(()) => (StatusCode::OK, OK_BODY),
                 Err(_) => (StatusCode::INTERNAL_SERVER_ERROR, "Failed to process webhook"),
             }
         };
         router = router.route(&source.path, post(handler));
     }
+    log(&format!("[WebhookServer] Listening on {}", settings.webhook_address));
     serve("WebhookServer", &settings.webhook_address, router).await
 }
 
-/// Serves `router` at `address`. A failure to bind is only logged.
-async fn serve(name: &str, address: &str, router: Router) -> Option<JoinHandle<()>> {
+/// Serves `router` at `address` and logs every request. A failure to bind is only logged.
+async fn serve(name: &'static str, address: &str, router: Router) -> Option<JoinHandle<()>> {
+    let router = router.layer(middleware::from_fn(move |request: Request, next: Next| {
+        // Go's HTTP server answers `OPTIONS *` itself, so NimsForest never sees it.
+        if request.uri().path() != "*" {
+            log(&format!("[{name}] {} {}", request.method(), request.uri().path()));
+        }
+        next.run(request)
+    }));
     match tokio::net::TcpListener::bind(address).await {
         Ok(listener) => Some(tokio::task::spawn(async move {
             let _ = axum::serve(listener, router).await;

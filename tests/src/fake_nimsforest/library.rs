@@ -6,10 +6,7 @@ use std::time::Duration;
 
 use async_nats::{Client, HeaderMap, Message, RequestErrorKind, Subscriber};
 use serde_json::{Value, json};
-use tokio::time::Instant;
 
-/// Timeout for one JetStream API request.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// The (retry delay, number of attempts) for a publish that has no responders.
 const NO_RESPONDERS_RETRY: (Duration, usize) = (Duration::from_millis(250), 3);
 /// The JetStream error code for a consumer that does not exist.
@@ -41,9 +38,8 @@ impl fmt::Display for EmulatedGoClientError {
 #[derive(Debug, Clone)]
 pub(super) struct EmulatedGoJetStreamClient {
     pub(super) client: Client,
-    /// Total timeout for all attempts of one request. It is normally [`REQUEST_TIMEOUT`], and is raised only for loaded
-    /// machines.
-    pub(super) total_timeout: Duration,
+    /// Timeout of a request. A request that fails or times out is never repeated.
+    pub(super) request_timeout: Duration,
 }
 
 impl EmulatedGoJetStreamClient {
@@ -51,20 +47,23 @@ impl EmulatedGoJetStreamClient {
     /// whether it created the stream.
     pub(super) async fn ensure_stream(&self, config: Value) -> Result<bool, EmulatedGoClientError> {
         let name = config["name"].as_str().unwrap_or_default().to_owned();
-        let timeout = self.total_timeout.min(REQUEST_TIMEOUT);
-        if self.request_once(&format!("STREAM.INFO.{name}"), &Value::Null, timeout).await.is_ok() {
+        if self.request(&format!("STREAM.INFO.{name}"), &Value::Null).await.is_ok() {
             return Ok(false);
         }
         self.request(&format!("STREAM.CREATE.{name}"), &config).await.map(|_| true)
     }
 
-    /// Binds a durable push consumer. An existing consumer is used unchanged, with its previous inbox.
+    /// Binds a durable push consumer on the stream that stores `filter`. An existing consumer is used unchanged, with
+    /// its previous inbox. Also returns the number of messages that wait for a new consumer.
     pub(super) async fn bind_consumer(
         &self,
-        stream: &str,
         durable: &str,
         filter: &str,
-    ) -> Result<Subscriber, EmulatedGoClientError> {
+    ) -> Result<(Subscriber, u64), EmulatedGoClientError> {
+        let names = self.request("STREAM.NAMES", &json!({ "subject": filter })).await?;
+        let stream = names["streams"][0]
+            .as_str()
+            .ok_or_else(|| EmulatedGoClientError::Other("no stream matches subject".to_owned()))?;
         let existing_inbox = match self.deliver_subject(stream, durable).await {
             Err(EmulatedGoClientError::Api { code: CONSUMER_NOT_FOUND, .. }) => None,
             result => Some(result?),
@@ -72,7 +71,7 @@ impl EmulatedGoJetStreamClient {
         let inbox = existing_inbox.clone().unwrap_or_else(|| self.client.new_inbox());
         let messages = self.subscribe(inbox.clone()).await?;
         if existing_inbox.is_some() {
-            return Ok(messages);
+            return Ok((messages, 0));
         }
         let config = json!({
             "durable_name": durable, "filter_subject": filter, "deliver_subject": inbox, "deliver_policy": "all",
@@ -80,10 +79,14 @@ impl EmulatedGoJetStreamClient {
         });
         let request = json!({ "stream_name": stream, "config": config });
         match self.request(&format!("CONSUMER.DURABLE.CREATE.{stream}.{durable}"), &request).await {
-            Ok(_) => Ok(messages),
+            Ok(info) => {
+                let counts =
+                    ["num_pending", "num_ack_pending"].map(|key| info[key].as_u64().unwrap_or_default());
+                Ok((messages, counts.iter().sum()))
+            }
             // Another client created the consumer first.
             Err(EmulatedGoClientError::Api { code, .. }) if CONSUMER_EXISTS_CODES.contains(&code) => {
-                self.subscribe(self.deliver_subject(stream, durable).await?).await
+                Ok((self.subscribe(self.deliver_subject(stream, durable).await?).await?, 0))
             }
             Err(err) => Err(err),
         }
@@ -115,7 +118,7 @@ impl EmulatedGoJetStreamClient {
         let mut attempts_left = NO_RESPONDERS_RETRY.1;
         loop {
             let request = async_nats::Request::new().headers(headers.clone()).payload(payload.clone().into());
-            let request = request.timeout(Some(REQUEST_TIMEOUT));
+            let request = request.timeout(Some(self.request_timeout));
             let response = self.client.send_request(subject.to_owned(), request).await;
             attempts_left -= 1;
             match response
@@ -130,33 +133,9 @@ impl EmulatedGoJetStreamClient {
         }
     }
 
-    #[expect(clippy::disallowed_methods, reason = "the delay imitates the Go client's retries")]
     async fn request(&self, api_subject: &str, body: &Value) -> Result<Value, EmulatedGoClientError> {
-        let deadline = Instant::now() + self.total_timeout;
-        loop {
-            let remaining = deadline.saturating_duration_since(Instant::now());
-            match self.request_once(api_subject, body, remaining.min(REQUEST_TIMEOUT)).await {
-                Err(EmulatedGoClientError::TimedOut) if Instant::now() < deadline => {}
-                // After ten seconds without a leader, the server returns this error immediately instead of not
-                // responding.
-                Err(EmulatedGoClientError::Api { code: 10008, .. })
-                    if Instant::now() + NO_RESPONDERS_RETRY.0 < deadline =>
-                {
-                    tokio::time::sleep(NO_RESPONDERS_RETRY.0).await;
-                }
-                response => return response,
-            }
-        }
-    }
-
-    async fn request_once(
-        &self,
-        api_subject: &str,
-        body: &Value,
-        timeout: Duration,
-    ) -> Result<Value, EmulatedGoClientError> {
         let body = if body.is_null() { String::new() } else { body.to_string() };
-        let request = async_nats::Request::new().payload(body.into()).timeout(Some(timeout));
+        let request = async_nats::Request::new().payload(body.into()).timeout(Some(self.request_timeout));
         let response = self.client.send_request(format!("$JS.API.{api_subject}"), request).await;
         parse_response(&response.map_err(|err| to_client_error(err.kind(), &err))?)
     }

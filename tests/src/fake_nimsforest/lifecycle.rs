@@ -3,12 +3,10 @@
 use std::io::{self, Write};
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::process::ExitCode;
-use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow};
 use rustix::process::Signal;
-use serde_json::json;
 use tokio::process::Child;
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -18,10 +16,12 @@ use super::library::EmulatedGoJetStreamClient;
 use super::record::NimsforestEventLogWriter;
 use super::registry::{self, ForestAndNodeIds};
 use super::settings::FakeNimsforestConfig;
-use super::{configured, fail, print_line, server};
+use super::{OPERATIONAL_LINE, configured, fail, print_line, server};
 
 /// Delay between starting the fake NimsForest's last component and reporting that the process is operational.
 const OPERATIONAL_DELAY: Duration = Duration::from_millis(500);
+/// The number of lines that NimsForest prints after its version. They fill the agent's whole log tail.
+const USAGE_HINT_LINES: usize = 36;
 const FLOOD_BYTES: usize = 100 << 20;
 /// The error that NimsForest logs when it times out waiting for an embedded server that cannot start.
 const SERVER_TIMEOUT_MESSAGE: &str =
@@ -38,13 +38,13 @@ pub(super) async fn run(settings: &FakeNimsforestConfig) -> ExitCode {
         Err(err) => return fail(&format!("❌ Failed to watch signals: {err}")),
     };
     match start(settings) {
-        Ok((server, event_log)) => supervise(settings, server, signals, event_log).await,
+        Ok((server, event_log)) => supervise(settings, server, signals, &event_log).await,
         Err(line) => fail(&line.to_string()),
     }
 }
 
 /// Loads the cluster configuration and spawns the embedded nats-server. An error holds the line to log before exiting.
-fn start(settings: &FakeNimsforestConfig) -> anyhow::Result<(Child, Arc<NimsforestEventLogWriter>)> {
+fn start(settings: &FakeNimsforestConfig) -> anyhow::Result<(Child, NimsforestEventLogWriter)> {
     print_line("Loading cluster configuration...");
     let text = std::fs::read_to_string(&settings.node_info).ok();
     let info = registry::parse_node_info(text.as_deref(), &settings.node_info.to_string_lossy())?;
@@ -64,7 +64,7 @@ fn start(settings: &FakeNimsforestConfig) -> anyhow::Result<(Child, Arc<Nimsfore
     let child = spawn(settings, &info, own_ip, &peers)?;
     let event_log = NimsforestEventLogWriter::start_run(&settings.event_log, &info.node);
     let event_log = event_log.map_err(|err| anyhow!("{}: {err}", settings.event_log.display()))?;
-    Ok((child, Arc::new(event_log)))
+    Ok((child, event_log))
 }
 
 fn spawn(
@@ -88,8 +88,7 @@ struct UnixSignalListeners {
     term: tokio::signal::unix::Signal,
     int: tokio::signal::unix::Signal,
     lame_duck: tokio::signal::unix::Signal,
-    /// Held only so that SIGHUP is ignored.
-    _hup: tokio::signal::unix::Signal,
+    reload: tokio::signal::unix::Signal,
 }
 
 fn install_signal_handlers() -> io::Result<UnixSignalListeners> {
@@ -97,7 +96,7 @@ fn install_signal_handlers() -> io::Result<UnixSignalListeners> {
         term: signal(SignalKind::terminate())?,
         int: signal(SignalKind::interrupt())?,
         lame_duck: signal(SignalKind::user_defined2())?,
-        _hup: signal(SignalKind::hangup())?,
+        reload: signal(SignalKind::hangup())?,
     })
 }
 
@@ -105,13 +104,13 @@ async fn supervise(
     settings: &FakeNimsforestConfig,
     mut server: Child,
     mut signals: UnixSignalListeners,
-    event_log: Arc<NimsforestEventLogWriter>,
+    event_log: &NimsforestEventLogWriter,
 ) -> ExitCode {
     let stoppable = settings.fault != Some(InjectedNimsforestFault::IgnoreTerm);
     let mut server_running = true;
-    let application = run_application(settings, server.id().unwrap_or_default(), &event_log);
+    let application = run_application(settings, server.id().unwrap_or_default(), event_log);
     tokio::pin!(application);
-    let exit_code = loop {
+    loop {
         tokio::select! {
             line = &mut application => {
                 // NimsForest exits abruptly on a fatal error, which also kills its embedded server.
@@ -127,10 +126,9 @@ async fn supervise(
             _ = signals.term.recv(), if stoppable => break shut_down(server).await,
             _ = signals.int.recv(), if stoppable => break shut_down(server).await,
             _ = signals.lame_duck.recv() => server::signal(&server, Signal::USR2),
+            _ = signals.reload.recv() => print_line("[ERR] Failed to reload server configuration"),
         }
-    };
-    event_log.append("exited", json!({}));
-    exit_code
+    }
 }
 
 /// Starts and runs the fake NimsForest application on top of its embedded nats-server. Returns only on a fatal error,
@@ -139,19 +137,20 @@ async fn supervise(
 async fn run_application(
     settings: &FakeNimsforestConfig,
     server: u32,
-    event_log: &Arc<NimsforestEventLogWriter>,
+    event_log: &NimsforestEventLogWriter,
 ) -> String {
     // Keep waiting while the server process runs, because it may only be slow on a loaded machine.
     let start = tokio::time::Instant::now();
     let port = loop {
-        match tokio::time::timeout(settings.timeout, server::client_port(settings, server)).await {
+        match tokio::time::timeout(settings.request_timeout * 2, server::client_port(settings, server)).await
+        {
             Ok(port) => break port,
             Err(_) if crate::process::is_running(server) && start.elapsed() < Duration::from_secs(30) => {}
             Err(_) => return SERVER_TIMEOUT_MESSAGE.to_owned(),
         }
     };
     if settings.fault == Some(InjectedNimsforestFault::ServerOnly) {
-        return report_operational(event_log).await;
+        return report_operational(settings, event_log).await;
     }
     if let Some(line) = apply_startup_fault(settings).await {
         return line;
@@ -163,8 +162,8 @@ async fn run_application(
         Err(err) => return format!("❌ Failed to connect to embedded NATS: {err}"),
     };
     print_line("Initializing core components...");
-    let library = EmulatedGoJetStreamClient { client, total_timeout: settings.timeout / 2 };
-    let application = match FakeNimsforestApplication::start(library, Arc::clone(event_log)).await {
+    let library = EmulatedGoJetStreamClient { client, request_timeout: settings.request_timeout };
+    let application = match FakeNimsforestApplication::start(library).await {
         Ok(application) => application,
         Err(line) => return line.to_string(),
     };
@@ -173,12 +172,15 @@ async fn run_application(
         std::thread::spawn(flood_stdout);
     }
     tokio::time::sleep(OPERATIONAL_DELAY).await;
-    report_operational(event_log).await
+    report_operational(settings, event_log).await
 }
 
-async fn report_operational(event_log: &NimsforestEventLogWriter) -> String {
-    event_log.append("operational", json!({}));
-    print_line("\n🌲 NimsForest is fully operational!");
+async fn report_operational(settings: &FakeNimsforestConfig, event_log: &NimsforestEventLogWriter) -> String {
+    event_log.record_operational();
+    print_line(&format!("\n🌲 {OPERATIONAL_LINE}\n   Version: {}", settings.version));
+    for line in 1..=USAGE_HINT_LINES {
+        print_line(&format!("   • Usage hint {line}"));
+    }
     std::future::pending().await
 }
 
@@ -187,7 +189,7 @@ async fn report_operational(event_log: &NimsforestEventLogWriter) -> String {
 async fn apply_startup_fault(settings: &FakeNimsforestConfig) -> Option<String> {
     match settings.fault? {
         InjectedNimsforestFault::NoRoute => {
-            tokio::time::sleep(settings.timeout).await;
+            tokio::time::sleep(settings.request_timeout * 2).await;
             Some(
                 "❌ Failed to create river: failed to create stream RIVER: context deadline exceeded"
                     .to_owned(),
@@ -198,7 +200,7 @@ async fn apply_startup_fault(settings: &FakeNimsforestConfig) -> Option<String> 
             Some(format!("❌ Failed to start decomposer: failed to start decomposer: {cause}"))
         }
         InjectedNimsforestFault::ObserverTimeout => {
-            tokio::time::sleep(settings.timeout / 2).await;
+            tokio::time::sleep(settings.request_timeout).await;
             let cause = observer_error("river.stripe.webhook", &"context deadline exceeded");
             Some(format!("❌ Failed to start payment tree: tree payment-tree {cause}"))
         }

@@ -6,18 +6,19 @@
 //! A failure in one of the first three exits with code 1.
 //!
 //! - It looks up the streams RIVER, HUMUS and KV_SOIL, and creates each with one replica if the lookup fails for any
-//!   reason. Without a meta leader, this fails after ten seconds.
+//!   reason. Each request is sent once, with a timeout of five seconds.
 //! - It binds the durable consumer `decomposer` on HUMUS. This fails while another instance has it bound, so a second
 //!   NimsForest never runs beside the first.
 //! - It creates a consumer `observer-<nanoseconds>` on RIVER for each tree. These are new on every start and are never
-//!   deleted, so it cannot start again on the same store until they are removed.
+//!   deleted, so it cannot start again on the same store until they are removed. The trees acknowledge the messages
+//!   that wait in RIVER before the nims subscribe, so those never become tasks in HUMUS.
 //! - It starts what `forest.yaml` configures (from `FOREST_CONFIG`, or else the working directory): more trees,
-//!   webhooks, and its own `/health` at `NIMSFOREST_API`, which does not exist without that file. A failure here is
-//!   only a warning.
+//!   webhooks, timed sources, and its own `/health` at `NIMSFOREST_API`, which does not exist without that file.
+//!   A failure here is only a warning.
 //! - Half a second later it prints `NimsForest is fully operational!`.
 //!
-//! SIGTERM and SIGINT stop it with exit code 0, SIGHUP is ignored, and SIGUSR2 starts lame duck mode. Its nats-server
-//! always exits with it. It writes an event log, which [`crate::nimsforest::FakeNimsforestEventLog`] reads.
+//! SIGTERM and SIGINT stop it with exit code 0, SIGHUP is only logged, and SIGUSR2 starts lame duck mode. Its nats-server
+//! always exits with it. It writes an event log, which [`crate::nimsforest::NimsforestEventLog`] reads.
 //!
 //! Besides NimsForest's own variables, it reads the `FAKE_NIMSFOREST_` variables of the `settings` module, including
 //! the ones that select a fault from the `fault` module.
@@ -27,6 +28,7 @@ mod configured;
 mod fault;
 mod library;
 mod lifecycle;
+pub(crate) mod real_program;
 mod record;
 mod registry;
 mod server;
@@ -34,21 +36,36 @@ mod settings;
 
 use std::ffi::OsString;
 use std::io::{self, Write};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use settings::FakeNimsforestConfig;
 
+/// The line of the real program's Go build information from which morpheus and the agent read the server's version.
+const GO_BUILD_INFO: &str = "\ndep\tgithub.com/nats-io/nats-server/v2\tv2.12.3\th1:\n";
+const OPERATIONAL_LINE: &str = "NimsForest is fully operational!";
+
 /// Runs the fake NimsForest with `args`, which exclude the binary's name.
 #[must_use]
 pub fn main(args: &[OsString]) -> ExitCode {
+    // Keep the linker from dropping the string.
+    std::hint::black_box(GO_BUILD_INFO);
     let texts: Vec<_> = args.iter().map(|arg| arg.to_str().unwrap_or_default()).collect();
     match texts[..] {
         [] | ["run" | "start"] => {}
         [server::EXEC_SERVER_ARG, parent, binary, config] => {
             return server::exec_server(parent, binary, config);
         }
-        _ => return fail("usage: fake-nimsforest [run|start]"),
+        ["version" | "--version" | "-v"] => {
+            print_line(&format!("forest version {}", settings::version(|name| std::env::var(name).ok())));
+            return ExitCode::SUCCESS;
+        }
+        [real_program::EXEC_REAL_ARG, binary, ref args @ ..] => return real_program::exec(binary, args),
+        [real_program::WATCH_LOG_ARG, node, pid, offset, event_log] => {
+            let watched = real_program::watch_log(node, pid, offset, Path::new(event_log));
+            return watched.map_or_else(|err| fail(&err.to_string()), |()| ExitCode::SUCCESS);
+        }
+        _ => return fail("usage: fake-nimsforest [run|start|version]"),
     }
     let settings = match FakeNimsforestConfig::from_env(|name| std::env::var(name).ok()) {
         Ok(settings) => settings,
@@ -71,7 +88,8 @@ fn print_line(line: &str) {
 /// Prints a timestamped line to stderr, like Go's `log` package.
 fn log(line: &str) {
     let stamp = jiff::Timestamp::now().strftime("%Y/%m/%d %H:%M:%S");
-    let _ = writeln!(io::stderr(), "{stamp} {line}");
+    // One write per line keeps it whole, because the embedded server writes to the same file.
+    let _ = io::stderr().write_all(format!("{stamp} {line}\n").as_bytes());
 }
 
 /// Logs a final line and returns exit code 1.

@@ -1,5 +1,5 @@
-//! Writes the fake's event log: JSON lines that record when each run started and stopped, and which messages the
-//! application received. All nodes of a forest can append to one file. [`crate::nimsforest::FakeNimsforestEventLog`] reads it.
+//! Writes the event log: JSON lines that record when each run of NimsForest started and became operational. All nodes
+//! of a forest can append to one file. [`crate::nimsforest::NimsforestEventLog`] reads it.
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -9,24 +9,28 @@ use serde_json::{Value, json};
 
 use crate::process;
 
-/// Writes the events of one fake NimsForest process to the log that tests inspect.
+/// Writes the events of one NimsForest process to the log that tests inspect.
 #[derive(Debug)]
 pub(super) struct NimsforestEventLogWriter {
     file: File,
     node: String,
+    pid: u32,
 }
 
 impl NimsforestEventLogWriter {
-    /// Logs the start of a fake NimsForest process, and an overlap event for every other one that is still running on
-    /// any node.
+    /// Opens the event log for the NimsForest process `pid` on `node`.
+    pub(super) fn open(path: &Path, node: &str, pid: u32) -> std::io::Result<Self> {
+        Ok(Self { file: File::options().create(true).append(true).open(path)?, node: node.to_owned(), pid })
+    }
+
+    /// Logs the start of this process, and an overlap event for every other NimsForest that is still running on any
+    /// node.
     pub(super) fn start_run(path: &Path, node: &str) -> std::io::Result<Self> {
-        let file = File::options().create(true).append(true).open(path)?;
-        let writer = Self { file, node: node.to_owned() };
         let own_pid = std::process::id();
+        let writer = Self::open(path, node, own_pid)?;
         writer.append("started", json!({ "start": process::start_time(own_pid) }));
         // Each run writes its line before it reads, so of two runs that start together at least one sees the other.
         let text = fs::read_to_string(path).unwrap_or_default();
-        // Filter before parsing, because most lines are message events and there are thousands of them.
         let start_events = text.lines().filter(|line| line.contains(r#""started""#));
         for event in start_events.filter_map(|line| serde_json::from_str::<Value>(line).ok()) {
             let pid = event["pid"].as_u64().and_then(|pid| u32::try_from(pid).ok()).unwrap_or_default();
@@ -40,11 +44,15 @@ impl NimsforestEventLogWriter {
         Ok(writer)
     }
 
-    /// Appends an event of the given kind to the fake NimsForest's event log, with the entries of the JSON object
-    /// `fields`.
-    pub(super) fn append(&self, kind: &str, fields: Value) {
+    /// Logs that the process has reported itself as fully operational.
+    pub(super) fn record_operational(&self) {
+        self.append("operational", json!({}));
+    }
+
+    /// Appends an event of the given kind, with the entries of the JSON object `fields`.
+    fn append(&self, kind: &str, fields: Value) {
         let time = jiff::Timestamp::now().as_millisecond();
-        let mut line = json!({ "time": time, "node": self.node, "pid": std::process::id(), "event": kind });
+        let mut line = json!({ "time": time, "node": self.node, "pid": self.pid, "event": kind });
         if let (Value::Object(line), Value::Object(fields)) = (&mut line, fields) {
             line.extend(fields);
         }

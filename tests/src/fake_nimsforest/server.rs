@@ -64,7 +64,7 @@ fn config_text(
     let listen_address = |port| SocketAddr::new(listen, port).to_string();
     let mut text = format!(
         "server_name: {:?}\nlisten: \"{client}:-1\"\nhttp: \"{}\"\njetstream {{ store_dir: {:?} }}\n\
-         ports_file_dir: {:?}\n",
+         ports_file_dir: {:?}\nlogtime: false\n",
         info.node,
         listen_address(settings.monitor_port),
         settings.jetstream_dir,

@@ -35,10 +35,12 @@ pub(super) struct FakeNimsforestConfig {
     /// `FAKE_NIMSFOREST_ADDRESS`: the node's address, and the only one that it listens on. By default, like the real
     /// NimsForest, it uses the machine's first IPv6 address and listens on all addresses.
     pub(super) address: Option<IpAddr>,
-    /// `FAKE_NIMSFOREST_TIMEOUT`: the JetStream timeout in milliseconds. Defaults to 10000, because the real NimsForest
-    /// makes two requests of five seconds each. With a higher value the fake keeps retrying, which helps on a loaded
-    /// machine.
-    pub(super) timeout: Duration,
+    /// `FAKE_NIMSFOREST_REQUEST_TIMEOUT`: the timeout of a JetStream request in milliseconds. Defaults to the real
+    /// NimsForest's 5000. Tests of timeouts shorten it.
+    pub(super) request_timeout: Duration,
+    /// `FAKE_NIMSFOREST_VERSION`: the version that the fake reports. Defaults to `dev`, like a build of the tested
+    /// commit.
+    pub(super) version: String,
     /// `FAKE_NIMSFOREST_EVENT_LOG`: the path of the event log. Defaults to `fake-nimsforest.jsonl` in `JETSTREAM_DIR`.
     pub(super) event_log: PathBuf,
     /// The fault to inject: the first line of the file named by `FAKE_NIMSFOREST_FAULTS`, which is consumed, or else
@@ -70,16 +72,21 @@ impl FakeNimsforestConfig {
             monitor_port: parse("FAKE_NIMSFOREST_MONITOR", &text("FAKE_NIMSFOREST_MONITOR", "8222"))?,
             cluster_port: parse("FAKE_NIMSFOREST_CLUSTER", &text("FAKE_NIMSFOREST_CLUSTER", "6222"))?,
             address: parse_optional("FAKE_NIMSFOREST_ADDRESS", var)?,
-            timeout: Duration::from_millis(parse(
-                "FAKE_NIMSFOREST_TIMEOUT",
-                &text("FAKE_NIMSFOREST_TIMEOUT", "10000"),
-            )?),
+            request_timeout: Duration::from_millis(
+                parse_optional("FAKE_NIMSFOREST_REQUEST_TIMEOUT", var)?.unwrap_or(5000),
+            ),
+            version: version(var),
             event_log: var("FAKE_NIMSFOREST_EVENT_LOG")
                 .map_or(jetstream_dir.join("fake-nimsforest.jsonl"), PathBuf::from),
             fault,
             jetstream_dir,
         })
     }
+}
+
+/// Returns the version that the fake reports.
+pub(super) fn version(var: impl Fn(&str) -> Option<String>) -> String {
+    var("FAKE_NIMSFOREST_VERSION").unwrap_or_else(|| "dev".to_owned())
 }
 
 fn parse_optional<T: FromStr>(name: &str, var: impl Fn(&str) -> Option<String>) -> anyhow::Result<Option<T>>
@@ -111,6 +118,6 @@ mod tests {
             (&*settings.api_address, &*settings.webhook_address),
             ("127.0.0.1:8080", "127.0.0.1:8081")
         );
-        assert_eq!(settings.timeout, Duration::from_secs(10));
+        assert_eq!(settings.request_timeout, Duration::from_secs(5));
     }
 }

@@ -1,6 +1,5 @@
-//! A publisher that sends numbered messages to the RIVER stream and records which ones were acknowledged.
+//! A publisher that sends numbered payments to NimsForest and records which ones were acknowledged.
 
-use std::collections::HashSet;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -12,16 +11,20 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use serde_json::{Value, json};
 
-use crate::client::BlockingJetStreamTestClient;
 use crate::http;
 use crate::netns::SimulatedHostsBridgeNetwork;
+use crate::wait::wait_until;
 
-/// The subject on which tests publish messages to NimsForest.
-pub const SUBJECT: &str = "river.general.test";
-/// Timeout for one publish attempt. A message is resent with the same id until it is acknowledged.
+/// The subject on which NimsForest expects payments.
+pub const PAYMENT_SUBJECT: &str = "river.stripe.webhook";
+/// The prefix of a test payment's customer id. The payment's number follows it.
+pub(super) const CUSTOMER_PREFIX: &str = "cus_";
+/// The fixed client port of every node.
+const CLIENT_PORT: u16 = 4222;
+/// Timeout for one publish attempt. A message is resent until it is acknowledged.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
-/// Delay between published test messages.
-const PUBLISH_INTERVAL: Duration = Duration::from_millis(10);
+/// Delay before a payment that was not acknowledged is resent.
+const RETRY_DELAY: Duration = Duration::from_millis(10);
 /// The first message number of the next test publisher. Each publisher gets its own range.
 static NEXT_RANGE_START: AtomicU64 = AtomicU64::new(1_000_000);
 
@@ -34,8 +37,26 @@ pub struct NimsforestTestPublisherStats {
     pub longest_gap: Duration,
 }
 
-/// A background publisher of test messages on one simulated host. It connects to whichever nats-server currently runs
-/// there, on its current client port.
+/// How a [`NimsforestLoadPublisher`] publishes.
+#[derive(Debug, Clone, Copy)]
+pub struct PaymentPublisherOptions {
+    /// Whether each payment has a `Nats-Msg-Id` header. Without it, a resent payment may be stored twice.
+    pub message_ids: bool,
+    /// The delay after each acknowledged payment.
+    pub interval: Duration,
+    /// The number of payments after which the publisher stops by itself.
+    pub limit: Option<usize>,
+    /// Whether to connect to NimsForest's own random port instead of the node's fixed client port.
+    pub embedded_port: bool,
+}
+
+impl Default for PaymentPublisherOptions {
+    fn default() -> Self {
+        Self { message_ids: true, interval: Duration::from_millis(10), limit: None, embedded_port: false }
+    }
+}
+
+/// A background publisher of payments on one simulated host. It connects to whichever server currently runs there.
 #[derive(Debug)]
 pub struct NimsforestLoadPublisher {
     stop: Arc<AtomicBool>,
@@ -44,12 +65,48 @@ pub struct NimsforestLoadPublisher {
 }
 
 impl NimsforestLoadPublisher {
-    /// Starts publishing to `river.general.test` on host `n`.
+    /// Starts publishing on host `n` with the default options.
     ///
     /// # Panics
     /// Panics if the host does not exist.
     #[must_use]
     pub fn start(network: &SimulatedHostsBridgeNetwork, n: usize) -> Self {
+        Self::start_with(network, n, PaymentPublisherOptions::default())
+    }
+
+    /// Publishes `count` payments on host `n` without a delay, and returns once all are acknowledged.
+    ///
+    /// # Panics
+    /// Panics if they are not acknowledged before the timeout.
+    #[must_use]
+    #[track_caller]
+    pub fn publish_backlog(
+        network: &SimulatedHostsBridgeNetwork,
+        n: usize,
+        count: usize,
+        message_ids: bool,
+    ) -> NimsforestTestPublisherStats {
+        let options = PaymentPublisherOptions {
+            message_ids,
+            interval: Duration::ZERO,
+            limit: Some(count),
+            embedded_port: false,
+        };
+        let publisher = Self::start_with(network, n, options);
+        wait_until("the backlog is acknowledged", || (publisher.acknowledged_count() >= count).then_some(()));
+        publisher.stop()
+    }
+
+    /// Starts publishing on host `n`.
+    ///
+    /// # Panics
+    /// Panics if the host does not exist.
+    #[must_use]
+    pub fn start_with(
+        network: &SimulatedHostsBridgeNetwork,
+        n: usize,
+        options: PaymentPublisherOptions,
+    ) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let acknowledged_count = Arc::new(AtomicUsize::new(0));
         let stop_flag = Arc::clone(&stop);
@@ -58,7 +115,7 @@ impl NimsforestLoadPublisher {
         let thread = network.in_namespace(n, || {
             std::thread::spawn(move || {
                 let runtime = tokio::runtime::Runtime::new().expect("failed to create a tokio runtime");
-                runtime.block_on(publish_loop(&stop_flag, &counter))
+                runtime.block_on(publish_loop(options, &stop_flag, &counter))
             })
         });
         Self { stop, acknowledged_count, thread }
@@ -82,22 +139,28 @@ impl NimsforestLoadPublisher {
 }
 
 #[expect(clippy::disallowed_methods, reason = "the delay limits the message rate")]
-async fn publish_loop(stop: &AtomicBool, count: &AtomicUsize) -> NimsforestTestPublisherStats {
+async fn publish_loop(
+    options: PaymentPublisherOptions,
+    stop: &AtomicBool,
+    count: &AtomicUsize,
+) -> NimsforestTestPublisherStats {
     let mut stats = NimsforestTestPublisherStats::default();
     let mut connection = None;
     let mut last_ack = Instant::now();
     let first = NEXT_RANGE_START.fetch_add(1_000_000, Ordering::Relaxed);
     let id = format!("{:016x}", rand::random::<u64>());
-    'messages: for number in first.. {
-        let message = river_message(number);
+    'messages: for number in (first..).take(options.limit.unwrap_or(usize::MAX)) {
+        let message = payment_message(number);
         let mut headers = HeaderMap::new();
-        headers.insert("Nats-Msg-Id", format!("{id}-{number}").as_str());
+        if options.message_ids {
+            headers.insert("Nats-Msg-Id", format!("{id}-{number}").as_str());
+        }
         loop {
             if stop.load(Ordering::Relaxed) {
                 break 'messages;
             }
             if connection.is_none() {
-                connection = connect().await;
+                connection = connect(options.embedded_port).await;
             }
             if let Some(client) = &connection
                 && try_publish(client, &headers, &message).await
@@ -106,26 +169,30 @@ async fn publish_loop(stop: &AtomicBool, count: &AtomicUsize) -> NimsforestTestP
             }
             // Reconnect, because the server may have been replaced by one on a different port.
             connection = None;
-            tokio::time::sleep(PUBLISH_INTERVAL).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         }
         stats.acknowledged.push(number);
         stats.longest_gap = stats.longest_gap.max(last_ack.elapsed());
         last_ack = Instant::now();
         count.store(stats.acknowledged.len(), Ordering::Relaxed);
-        tokio::time::sleep(PUBLISH_INTERVAL).await;
+        tokio::time::sleep(options.interval).await;
     }
     stats
 }
 
-/// Builds the test message with this number, in the format that NimsForest expects on [`SUBJECT`].
+/// Builds the payment with this number, in the format that NimsForest expects on [`PAYMENT_SUBJECT`].
 #[must_use]
-pub fn river_message(number: u64) -> String {
-    let payload = json!({ "type": "data.received", "source": "test", "data": number }).to_string();
-    json!({ "subject": SUBJECT, "data": BASE64.encode(payload) }).to_string()
+pub fn payment_message(number: u64) -> String {
+    let charge = json!({
+        "id": format!("ch_{number}"), "amount": 1000, "currency": "usd", "customer": format!("{CUSTOMER_PREFIX}{number}"),
+    });
+    let payload = json!({ "type": "charge.succeeded", "data": { "object": charge } }).to_string();
+    json!({ "subject": PAYMENT_SUBJECT, "data": BASE64.encode(payload) }).to_string()
 }
 
-async fn connect() -> Option<Connection> {
-    let port = tokio::task::spawn_blocking(client_port).await.ok()??;
+async fn connect(embedded_port: bool) -> Option<Connection> {
+    let port =
+        if embedded_port { tokio::task::spawn_blocking(client_port).await.ok()?? } else { CLIENT_PORT };
     let options = async_nats::ConnectOptions::new().ignore_discovered_servers().max_reconnects(1);
     let connecting = options.connect(format!("nats://127.0.0.1:{port}"));
     tokio::time::timeout(ATTEMPT_TIMEOUT, connecting).await.ok()?.ok()
@@ -142,40 +209,12 @@ pub(super) fn client_port() -> Option<u16> {
     get_ok("/healthz?js-server-only=true")?;
     let varz: Value = serde_json::from_str(&get_ok("/varz")?.body).ok()?;
     let port = varz["port"].as_u64().and_then(|port| u16::try_from(port).ok())?;
-    Some(if port == 0 { 4222 } else { port })
+    Some(if port == 0 { CLIENT_PORT } else { port })
 }
 
 async fn try_publish(client: &Connection, headers: &HeaderMap, message: &str) -> bool {
     let request = Request::new().headers(headers.clone()).payload(message.to_owned().into());
-    let response = client.send_request(SUBJECT, request.timeout(Some(ATTEMPT_TIMEOUT))).await;
+    let response = client.send_request(PAYMENT_SUBJECT, request.timeout(Some(ATTEMPT_TIMEOUT))).await;
     let response = response.ok().and_then(|response| serde_json::from_slice::<Value>(&response.payload).ok());
-    response.is_some_and(|response| response["stream"] == "RIVER" && response["error"].is_null())
-}
-
-/// Returns the numbers of the test messages stored in NimsForest's input stream RIVER, or `None` if the stream cannot
-/// be read.
-#[must_use]
-pub fn stored_river_numbers(client: &BlockingJetStreamTestClient) -> Option<HashSet<u64>> {
-    client.run(async |jetstream| {
-        let mut numbers = HashSet::new();
-        let mut next = 1;
-        loop {
-            let request = json!({ "seq": next, "next_by_subj": "river.>" });
-            let response: Value = jetstream.request("STREAM.MSG.GET.RIVER", &request).await.ok()?;
-            if response["error"]["err_code"] == 10037 {
-                return Some(numbers);
-            }
-            let message = &response["message"];
-            next = message["seq"].as_u64()? + 1;
-            numbers.extend(message_number(message));
-        }
-    })
-}
-
-/// Extracts the test's sequence number from a stored message, which is base64-encoded JSON that contains base64-encoded
-/// JSON.
-fn message_number(message: &Value) -> Option<u64> {
-    let decode =
-        |data: &Value| -> Option<Value> { serde_json::from_slice(&BASE64.decode(data.as_str()?).ok()?).ok() };
-    decode(&decode(&message["data"])?["data"])?["data"].as_u64()
+    response.is_some_and(|response| response["stream"].is_string() && response["error"].is_null())
 }

@@ -1,47 +1,86 @@
-//! Test forests whose engine is the fake NimsForest. Each node has its own host, because NimsForest binds the standard
-//! ports on all addresses.
+//! Test forests whose engine is NimsForest. Each node has its own host, because NimsForest binds the standard ports on
+//! all addresses.
 //!
-//! A publisher records which messages were acknowledged. The fake's event log shows which messages the application
-//! received, and whether two instances ever ran at the same time.
+//! The engine is the fake NimsForest, or the binary that `FOREST_TEST_NIMSFOREST` names. Everything here works with
+//! both, except for injected faults. A publisher records which payments were acknowledged, the tasks in HUMUS show which
+//! were processed, and the event log shows whether two instances ever ran at the same time.
 
+mod failover;
 mod feed;
 mod record;
+mod tasks;
 
+use std::collections::HashSet;
 use std::fmt::Write as _;
 use std::fs;
+use std::io::Write as _;
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 
 use serde_json::Value;
 
+pub use failover::{SilentHostFailoverForest, SilentHostFailoverOutcome};
 pub use feed::{
-    NimsforestLoadPublisher, NimsforestTestPublisherStats, SUBJECT, river_message, stored_river_numbers,
+    NimsforestLoadPublisher, NimsforestTestPublisherStats, PAYMENT_SUBJECT, PaymentPublisherOptions,
+    payment_message,
 };
-pub use record::{FakeNimsforestEventLog, RecordedNimsforestProcessLifetime};
+pub use record::{NimsforestEventLog, RecordedNimsforestProcessLifetime};
+pub use tasks::HumusTaskCounter;
 
 use crate::client::BlockingJetStreamTestClient;
+use crate::fake_nimsforest::real_program::EXEC_REAL_ARG;
 use crate::netns::SimulatedHostsBridgeNetwork;
 use crate::node::{Node, TestNodeBuilder, node_builder};
 use crate::wait::{wait_for_value, wait_until};
 use crate::{executables, fake_nimsforest, nats};
 
-/// Writes a wrapper script that runs the fake NimsForest with `variables`, because the agent does not pass on its own
-/// environment.
-///
-/// By default the fake uses the nats-server version that NimsForest embeds. It also waits longer for JetStream than the
-/// real NimsForest, which would have to start twice on a loaded machine. `variables` can override both defaults.
+/// The environment variable that names a real NimsForest binary to test instead of the fake.
+const REAL_BINARY_VARIABLE: &str = "FOREST_TEST_NIMSFOREST";
+
+fn real_binary() -> Option<PathBuf> {
+    let path = PathBuf::from(std::env::var_os(REAL_BINARY_VARIABLE).filter(|path| !path.is_empty())?);
+    assert!(
+        path.is_absolute() && path.is_file(),
+        "{REAL_BINARY_VARIABLE} must be the absolute path of a NimsForest binary, but is {}",
+        path.display()
+    );
+    Some(path)
+}
+
+/// Returns the NimsForest binary under test: the one that `FOREST_TEST_NIMSFOREST` names, or else the fake.
+#[must_use]
+pub fn binary() -> PathBuf {
+    real_binary().unwrap_or_else(fake_nimsforest::binary)
+}
+
+/// Returns whether the calling test must return because it injects faults and the real NimsForest is under test. If so,
+/// it prints that the test is skipped.
+#[must_use]
+pub fn skip_unless_fake() -> bool {
+    let is_real = real_binary().is_some();
+    if is_real {
+        let thread = std::thread::current();
+        let test = thread.name().unwrap_or("a test");
+        // The test harness would capture the output of `eprintln!`.
+        let _ = writeln!(std::io::stderr(), "SKIPPED {test}: it needs the fake NimsForest");
+    }
+    is_real
+}
+
+/// Writes a wrapper script that runs the NimsForest under test with `variables`, because the agent does not pass on its
+/// own environment. The fake runs the nats-server version that NimsForest embeds.
 pub fn write_wrapper_script(path: &Path, variables: &[(&str, &str)]) {
-    let server = nats::oldest_supported().display().to_string();
-    let defaults = [("FAKE_NIMSFOREST_NATS_SERVER", &*server), ("FAKE_NIMSFOREST_TIMEOUT", "100000")];
+    let server = nats::nimsforest_embedded().display().to_string();
     let mut text = "#!/bin/sh\n".to_owned();
-    for (name, value) in defaults.iter().chain(variables) {
+    for (name, value) in [("FAKE_NIMSFOREST_NATS_SERVER", &*server)].iter().chain(variables) {
         let _ = writeln!(text, "export {name}='{value}'");
     }
-    let _ = writeln!(text, "exec '{}' \"$@\"", fake_nimsforest::binary().display());
+    let real = real_binary().map(|real| format!(" {EXEC_REAL_ARG} '{}'", real.display())).unwrap_or_default();
+    let _ = writeln!(text, "exec '{}'{real} \"$@\"", fake_nimsforest::binary().display());
     executables::write_script(path, &text);
 }
 
-/// A test forest of fake NimsForest engines, whose nodes run on simulated hosts and use one share.
+/// A test forest of NimsForest engines, whose nodes run on simulated hosts and use one share.
 #[derive(Debug)]
 pub struct NimsforestFixture {
     // Declared first so that it is dropped first, which stops the processes on the hosts.
@@ -49,11 +88,10 @@ pub struct NimsforestFixture {
     pub nodes: Vec<Node>,
     /// The network of simulated hosts that the nodes run on.
     pub network: SimulatedHostsBridgeNetwork,
-    /// The directory that holds the registry directory `share`, the wrapper script `forest` and the fake NimsForest's
-    /// event log.
+    /// The directory that holds the registry directory `share`, the wrapper script `forest` and the event log.
     pub dir: tempfile::TempDir,
-    /// The standalone nats-server binary for nodes that are added from now on. It defaults to the version that
-    /// NimsForest embeds.
+    /// The standalone nats-server binary for nodes that are added from now on. It defaults to another patch release
+    /// of the version that NimsForest embeds.
     pub server: PathBuf,
 }
 
@@ -67,7 +105,7 @@ impl NimsforestFixture {
         Self::with_env(hosts, &[])
     }
 
-    /// Creates a forest like [`Self::new`], with extra environment variables for the fake NimsForest on every node.
+    /// Creates a forest like [`Self::new`], with extra environment variables for NimsForest on every node.
     ///
     /// # Panics
     /// Panics if the hosts cannot be created.
@@ -84,7 +122,7 @@ impl NimsforestFixture {
         forest
     }
 
-    /// Writes a wrapper script `name` that runs the fake NimsForest with this forest's event log and fault file, and
+    /// Writes a wrapper script `name` that runs NimsForest with this forest's event log and fault file, and
     /// returns its path.
     pub fn write_wrapper_script(&self, name: &str, variables: &[(&str, &str)]) -> PathBuf {
         let [event_log, faults] =
@@ -167,34 +205,78 @@ impl NimsforestFixture {
         })
     }
 
-    /// Returns the events that all fake NimsForest processes of this forest have logged so far.
+    /// Returns the events that all NimsForest processes of this forest have logged so far.
     #[must_use]
-    pub fn event_log(&self) -> FakeNimsforestEventLog {
-        FakeNimsforestEventLog::read(&self.path("events.jsonl"))
+    pub fn event_log(&self) -> NimsforestEventLog {
+        NimsforestEventLog::read(&self.path("events.jsonl"))
     }
 
     /// Returns the number of NimsForest runs that became operational.
     #[must_use]
     pub fn operational_count(&self) -> usize {
-        // This is polled and the log has thousands of lines, so count matches instead of parsing each line.
-        let event_log = fs::read_to_string(self.path("events.jsonl")).unwrap_or_default();
-        event_log.matches(r#""event":"operational""#).count()
+        self.event_log().runs().iter().filter(|run| run.operational_at.is_some()).count()
     }
 
-    /// Waits until every acknowledged message has reached NimsForest or is stored in its input stream RIVER, as read
-    /// through host `n`. Then asserts that no two NimsForest runs overlapped.
+    /// Waits until each of the `acknowledged` payments has a task in HUMUS, as read through host `n`. Returns the number
+    /// of duplicate tasks.
+    #[track_caller]
+    pub fn wait_for_tasks(&self, n: usize, acknowledged: &[u64]) -> usize {
+        self.wait_for_tasks_except(n, acknowledged, HashSet::new)
+    }
+
+    #[track_caller]
+    fn wait_for_tasks_except(
+        &self,
+        n: usize,
+        acknowledged: &[u64],
+        excused: impl Fn() -> HashSet<u64>,
+    ) -> usize {
+        let client = self.client(n);
+        let mut counter = HumusTaskCounter::default();
+        wait_for_value(
+            &format!(
+                "HUMUS is readable and none of the {} acknowledged payments lacks a task",
+                acknowledged.len()
+            ),
+            || {
+                let is_read = counter.refresh(&client);
+                let excused = excused();
+                let mut missing = counter.missing(acknowledged);
+                missing.retain(|number| !excused.contains(number));
+                (is_read, missing)
+            },
+            |(is_read, missing)| *is_read && missing.is_empty(),
+        );
+        counter.duplicates(acknowledged)
+    }
+
+    /// Waits until every acknowledged payment has a task in HUMUS, as read through host `n`. Then asserts that no two
+    /// NimsForest runs overlapped.
     #[track_caller]
     pub fn assert_no_messages_lost(&self, n: usize, stats: &NimsforestTestPublisherStats) {
-        let client = self.client(n);
-        wait_for_value(
-            &format!("all {} acknowledged messages are consumed or stored", stats.acknowledged.len()),
-            || {
-                // Read the stream first, because a message leaves it only after the event log has recorded it.
-                let stored = stored_river_numbers(&client);
-                self.event_log().missing_numbers(&stats.acknowledged, &stored)
-            },
-            |missing| missing.as_ref().is_some_and(Vec::is_empty),
-        );
+        self.wait_for_tasks(n, &stats.acknowledged);
+        self.assert_no_overlaps();
+    }
+
+    /// Like [`Self::assert_no_messages_lost`], for a NimsForest that was killed or cut off under load. It excuses the
+    /// payments that a running nim had received and not yet written to HUMUS.
+    #[track_caller]
+    pub fn assert_only_payments_in_flight_lost(&self, n: usize, stats: &NimsforestTestPublisherStats) {
+        let in_flight =
+            || self.nodes.iter().flat_map(|node| tasks::payments_in_flight(&engine_log(node))).collect();
+        self.wait_for_tasks_except(n, &stats.acknowledged, in_flight);
+        self.assert_no_overlaps();
+    }
+
+    #[track_caller]
+    fn assert_no_overlaps(&self) {
         assert_eq!(self.event_log().overlaps(), [""; 0], "two NimsForest instances ran at the same time");
     }
+}
+
+/// Returns everything that the engines of `node` have logged, including the rotated files.
+#[must_use]
+pub fn engine_log(node: &Node) -> String {
+    let read = |name: &str| fs::read(node.path("state/log").join(name)).unwrap_or_default();
+    String::from_utf8_lossy(&["engine.log.2", "engine.log.1", "engine.log"].map(read).concat()).into_owned()
 }

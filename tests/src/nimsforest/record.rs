@@ -1,6 +1,5 @@
-//! Reads the event log of the fake NimsForest.
+//! Reads the event log that records the runs of the fake or the real NimsForest.
 
-use std::collections::{HashMap, HashSet};
 use std::fs;
 use std::path::Path;
 
@@ -17,19 +16,16 @@ pub struct RecordedNimsforestProcessLifetime {
     pub started_at: i64,
     /// The time at which the NimsForest process reported that it was fully operational.
     pub operational_at: Option<i64>,
-    /// The time at which the NimsForest process exited by itself or on SIGTERM. `None` if it was killed or is still
-    /// running.
-    pub exited_at: Option<i64>,
 }
 
-/// A snapshot of the event log that the fake NimsForest processes write.
+/// A snapshot of the event log of a forest's NimsForest processes.
 #[derive(Debug, Clone, Default)]
-pub struct FakeNimsforestEventLog {
+pub struct NimsforestEventLog {
     events: Vec<Value>,
 }
 
-impl FakeNimsforestEventLog {
-    /// Reads the fake NimsForest's event log at `path`. A missing file counts as empty.
+impl NimsforestEventLog {
+    /// Reads the event log at `path`. A missing file counts as empty.
     #[must_use]
     pub fn read(path: &Path) -> Self {
         let text = fs::read_to_string(path).unwrap_or_default();
@@ -56,16 +52,13 @@ impl FakeNimsforestEventLog {
                     pid,
                     started_at,
                     operational_at: None,
-                    exited_at: None,
                 });
             }
             let Some(run) = runs.iter_mut().rev().find(|run| run.pid == pid && run.node == node) else {
                 continue;
             };
-            match line["event"].as_str() {
-                Some("operational") => run.operational_at = time,
-                Some("exited") => run.exited_at = time,
-                _ => {}
+            if line["event"] == "operational" {
+                run.operational_at = time;
             }
         }
         runs
@@ -83,39 +76,6 @@ impl FakeNimsforestEventLog {
         };
         self.events_of_kind("overlap").map(describe).collect()
     }
-
-    /// Returns how often NimsForest consumed each numbered test message from its input stream RIVER.
-    #[must_use]
-    pub fn consumed_counts(&self) -> HashMap<u64, usize> {
-        let mut consumed = HashMap::new();
-        for number in self.events_of_kind("consumed").filter_map(message_number) {
-            *consumed.entry(number).or_default() += 1;
-        }
-        consumed
-    }
-
-    /// Returns the numbers of the test messages that passed through NimsForest's whole pipeline into its KV bucket
-    /// SOIL.
-    #[must_use]
-    pub fn stored_numbers(&self) -> HashSet<u64> {
-        self.events_of_kind("stored").filter_map(message_number).collect()
-    }
-
-    /// Returns the lost test messages: those of `numbers` that NimsForest did not receive and that are not in its input
-    /// stream RIVER. Returns `None` if the contents of RIVER are unknown.
-    #[must_use]
-    pub fn missing_numbers(&self, numbers: &[u64], in_river: &Option<HashSet<u64>>) -> Option<Vec<u64>> {
-        let consumed = self.consumed_counts();
-        let in_river = in_river.as_ref()?;
-        let is_present = |number: &&u64| consumed.contains_key(number) || in_river.contains(number);
-        Some(numbers.iter().filter(|number| !is_present(number)).copied().collect())
-    }
-}
-
-/// Extracts the test's sequence number from a logged message. A webhook nests it under `body`.
-fn message_number(line: &Value) -> Option<u64> {
-    let payload = &line["payload"];
-    payload["data"].as_u64().or_else(|| payload["body"]["data"].as_u64())
 }
 
 #[cfg(test)]
@@ -123,35 +83,29 @@ mod tests {
     use super::*;
 
     #[test]
-    fn fake_nimsforest_event_log_reveals_process_runs_overlapping_runs_and_lost_messages() {
+    fn event_log_reveals_process_runs_and_overlapping_runs() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("events.jsonl");
         let text = r#"{"time":1,"node":"a","pid":5,"event":"started","start":7}
 {"time":2,"node":"a","pid":5,"event":"operational"}
-{"time":3,"node":"a","pid":5,"event":"consumed","payload":{"data":9}}
 {"time":4,"node":"b","pid":6,"event":"started","start":8}
 {"time":4,"node":"b","pid":6,"event":"overlap","other":"a"}
-{"time":5,"node":"b","pid":6,"event":"exited"}
 {"time":6,"no"#;
         fs::write(&path, text).unwrap();
-        let log = FakeNimsforestEventLog::read(&path);
+        let log = NimsforestEventLog::read(&path);
         let first = RecordedNimsforestProcessLifetime {
             node: "a".to_owned(),
             pid: 5,
             started_at: 1,
             operational_at: Some(2),
-            exited_at: None,
         };
         let second = RecordedNimsforestProcessLifetime {
             node: "b".to_owned(),
             pid: 6,
             started_at: 4,
             operational_at: None,
-            exited_at: Some(5),
         };
         assert_eq!(log.runs(), [first, second]);
         assert_eq!(log.overlaps().len(), 1);
-        assert_eq!(log.missing_numbers(&[8, 9, 10], &Some([10].into())), Some(vec![8]));
-        assert_eq!(log.missing_numbers(&[9], &None), None);
     }
 }

@@ -33,7 +33,8 @@ impl LocalForestCliFixture {
         }
         // The default timeout of one minute is too short under load. Only a hang reaches this one.
         let has_timeout_flag =
-            ["plant", "grow", "repair", "restart", "replace", "rotate-secrets", "upgrade"].contains(&args[0]);
+            ["plant", "grow", "repair", "restart", "replace", "revoke", "rotate-secrets", "upgrade"]
+                .contains(&args[0]);
         if has_timeout_flag && !args.contains(&"--timeout") {
             command.args(["--timeout", "5m"]);
         }
@@ -45,6 +46,8 @@ impl LocalForestCliFixture {
         let mut command = Command::new(built_binary("morpheus"));
         command.args(args).env("XDG_STATE_HOME", self.state.path());
         command.env("XDG_CONFIG_HOME", self.state.path().join("config"));
+        // A plant stores the operator key in the configuration, which must not be the developer's own.
+        command.env("HOME", self.state.path());
         command
     }
 

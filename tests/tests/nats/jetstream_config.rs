@@ -117,7 +117,8 @@ fn new_nodes_get_the_jetstream_settings_that_the_forest_was_planted_with() {
 fn plant_refuses_sync_always_for_nimsforest() {
     let cli = LocalForestCliFixture::new();
     let mut plant = cli.raw_command(&["plant", "local", "--sync", "always", "--dry-run", "--forest-binary"]);
-    let output = command::run_with_timeout(plant.arg(built_binary("fake-nimsforest")));
+    plant.arg(built_binary("fake-nimsforest")).arg("--standby-binary").arg(nats::oldest_supported());
+    let output = command::run_with_timeout(&mut plant);
     let stderr = String::from_utf8_lossy(&output.stderr);
     assert!(!output.status.success() && stderr.contains("jetstream.sync cannot be applied"), "{stderr}");
 }

@@ -7,6 +7,7 @@ use forest_tests::executables;
 use forest_tests::nats;
 use forest_tests::node::{Node, node_builder};
 use forest_tests::secret_scan::files_containing;
+use forest_tests::signed;
 use forest_tests::wait::wait_until;
 
 const CONFIG_CANARY: &str = "canary-of-agent.yaml";
@@ -24,7 +25,10 @@ fn write_private(node: &Node, name: &str, text: &str) {
 
 /// Prepares a node whose engine prints its environment variables at startup.
 fn node_with_env() -> Node {
+    let mut document = signed::new_document("grove");
+    document.env.insert("SHARED".to_owned(), SHARE_CANARY.into());
     let grove = node_builder("grove-node-1", "/replaced".as_ref())
+        .config(document.pins().to_section().to_yaml_line().unwrap().trim_end())
         .engine_config(&format!("env: {{ PLAIN: {CONFIG_CANARY} }}"))
         .engine_config("env_file: /replaced/env")
         .engine_config("secrets: [SHARED]")
@@ -42,11 +46,7 @@ fn node_with_env() -> Node {
     write_private(&grove, "agent.yaml", &config.replace("/replaced", &server.display().to_string()));
     write_private(&grove, "engine.env", &format!("# a comment\nFILE=\"{ENV_FILE_CANARY}\"\n"));
     // morpheus writes this file before the first node starts.
-    write_private(
-        &grove,
-        "share/secrets/grove.json",
-        &format!("{{\"env\": {{\"SHARED\": \"{SHARE_CANARY}\"}}}}"),
-    );
+    signed::write_document(&grove.path("share"), &document, &signed::OPERATOR_KEY);
     grove
 }
 

@@ -58,7 +58,7 @@ fn written_files_have_safe_permissions_regardless_of_umask() {
         ]);
         run_ok(&["rotate-secrets", "grove", "--yes", "--timeout", "10m"]);
 
-        let secrets = fs::read(home.path().join("state/morpheus/local/secrets/grove.json")).unwrap();
+        let secrets = fs::read(home.path().join("state/morpheus/local/secrets/grove.signed.json")).unwrap();
         let mut secrets = passwords(&serde_json::from_slice(&secrets).unwrap());
         assert!(secrets.len() >= 2, "{}", secrets.len());
         secrets.push("t0ken-of-the-cli".to_owned());

@@ -25,7 +25,7 @@ const ROGUE_CASES: [&str; 4] =
 
 /// Returns the TLS lines of the rogue server's `cluster` block for the case `case`.
 fn tls_config_for(case: &str, record: &SharedClusterRecord, ip: IpAddr, dir: &Path) -> String {
-    let ca = record.ca.as_ref().unwrap();
+    let ca = record.credentials.ca.as_ref().unwrap();
     let now = Timestamp::now();
     match case {
         "no certificate" => String::new(),
@@ -50,7 +50,7 @@ fn start_rogue_server(server: &Path, grove: &Node, case: &str, ip: IpAddr) -> Ch
     let record = ClusterRecordDocument::parse(&secrets).unwrap().record().unwrap().clone();
     let user = match case {
         "no password" => String::new(),
-        _ => format!("{}:{}@", record.route.user, record.route.password.expose()),
+        _ => format!("{}:{}@", record.credentials.route.user, record.credentials.route.password.expose()),
     };
     let text = format!(
         "server_name: rogue\nlisten: \"{ip}:4222\"\nhttp: \"{ip}:8222\"\n\

@@ -27,6 +27,47 @@ const ENGINE_IMPLEMENTATIONS: [&str; 3] =
 /// The structs that mirror a configuration file or a wire format, and therefore have as many fields as that has keys.
 const WIDE_FORMAT_STRUCTS: [&str; 2] = ["AgentSettings", "HealthReport"];
 
+/// Path prefixes of the agent's modules that work inside a store, even where they do not name its directory.
+const STORE_MODULES: [&str; 5] = [
+    "agent/src/engine/store",
+    "agent/src/store_import/",
+    "agent/src/commands/import_store",
+    "agent/src/cluster/store_identity",
+    "agent/src/service_user.rs",
+];
+
+/// The calls that open, list, change or delete a file by its path.
+const PATH_BASED_CALLS: [&str; 13] = [
+    "fs::read",
+    "fs::write",
+    "fs::copy",
+    "fs::rename",
+    "fs::remove_",
+    "fs::create_dir",
+    "fs::set_permissions",
+    "fs::chown",
+    "fs::open",
+    "File::open",
+    "File::create",
+    "File::options",
+    "OpenOptions",
+];
+
+/// The path-based calls in code that knows a store's directory, by file. Each concerns `/proc` or a file of root.
+const CALLS_OUTSIDE_STORES: &[(&str, &[&str])] = &[
+    ("firewall/random_port.rs", &["read_to_string(PORT_RANGE_FILE)"]),
+    ("cluster/client_gate.rs", &["fs::read(&self.file)"]),
+    ("cluster/store_identity.rs", &["/proc/self/mountinfo"]),
+    ("commands/uninstall.rs", &["fs::remove_dir(dir)"]),
+    ("engine/nimsforest.rs", &["File::open(binary)"]),
+    ("store/downgrade_guard.rs", &["let files = fs::read_dir", "log_files", "fs::read_dir(root)"]),
+    ("store/options_file.rs", &["fs::read_to_string(path)"]),
+    ("service_user.rs", &["PASSWD_PATH"]),
+    ("steps/local_files.rs", &["fs::read(&self.path)", "fs::create_dir_all(parent)"]),
+    ("store_import/running_servers.rs", &["\"/proc\"", "proc.join(", "fs::read_link("]),
+    ("store_import/temp_server.rs", &["File::create(&log)", "File::open(&self.log)"]),
+];
+
 #[test]
 fn crates_have_no_forbidden_dependencies() {
     for (folder, forbidden) in FORBIDDEN_DEPENDENCIES {
@@ -204,6 +245,33 @@ fn only_one_source_module_uses_the_file_locking_crate() {
     };
     let matches: Vec<_> = lines_with("", "fs2::").into_iter().filter(is_elsewhere).collect();
     assert_eq!(matches, [""; 0], "file locking is allowed only in {FLOCK_MODULE}");
+}
+
+#[test]
+fn agent_accesses_the_engines_directories_only_through_engine_dir() {
+    let mut violations = Vec::new();
+    for file in sources() {
+        let module = file.strip_prefix("agent/src/").and_then(module_of);
+        let text = read(&file);
+        let code = text.split("#[cfg(test)]\nmod tests").next().unwrap_or_default();
+        let knows_store = STORE_MODULES.iter().any(|prefix| file.starts_with(prefix))
+            || ["data_dir", "store_dir", "stores_dir"].iter().any(|name| code.contains(name));
+        if !knows_store || module.is_none_or(|module| module == "engine_dir") {
+            continue;
+        }
+        let allowed = CALLS_OUTSIDE_STORES.iter().filter(|(name, _)| file.ends_with(name));
+        let allowed: Vec<_> = allowed.flat_map(|(_, calls)| *calls).collect();
+        let calls = code.lines().filter(|line| PATH_BASED_CALLS.iter().any(|call| line.contains(call)));
+        let unknown = calls.filter(|line| !allowed.iter().any(|call| line.contains(**call)));
+        violations.extend(unknown.map(|line| format!("{file}: {}", line.trim())));
+    }
+    assert_eq!(violations, [""; 0], "use `EngineOwnedDir`, or list the call if only root controls its path");
+}
+
+#[test]
+fn commands_read_logs_only_through_the_function_that_redacts_them() {
+    let callers = lines_with("cli", ".stream_logs(");
+    assert!(matches!(&callers[..], [caller] if caller.starts_with("cli/src/forest/logs.rs")), "{callers:?}");
 }
 
 /// Package sources belong in each machine's own configuration. `Cargo.lock` is exempt because Cargo generates it.

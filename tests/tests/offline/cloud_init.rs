@@ -23,6 +23,7 @@ fn config_from_user_data(username: &str) -> AgentSettings {
     let inputs = CloudInitInputs {
         forest: "grove".parse().unwrap(),
         node: "grove-node-1".parse().unwrap(),
+        operator: None,
         share: ShareSourceAndCredentials {
             source: "//u12345.your-storagebox.de/backup/morpheus".into(),
             username: username.into(),
@@ -49,7 +50,8 @@ fn config_from_user_data(username: &str) -> AgentSettings {
             sync: Some(JetStreamSyncPolicy::SERVER_DEFAULT),
             ..JetStreamSection::default()
         },
-        monitoring_peers_only: true,
+        is_monitoring_open: false,
+        ssh_host_key: None,
     };
     let text = inputs.render().unwrap();
     let lines = text.expose().lines().skip_while(|line| *line != "- path: /etc/morpheus/agent.yaml");

@@ -80,6 +80,34 @@ fn docs_table_of_contents_lists_every_markdown_page() {
     }
 }
 
+#[test]
+fn every_promise_of_the_threat_model_names_a_test_that_exists() {
+    let sources: Vec<String> =
+        files().iter().filter(|file| file.ends_with(".rs")).map(|file| read(file)).collect();
+    let page = read("docs/security.md");
+    let tables = page.split("| Promise | Tests |\n| --- | --- |\n").skip(1);
+    let rows: Vec<&str> =
+        tables.flat_map(|table| table.lines().take_while(|line| line.starts_with('|'))).collect();
+    assert!(!rows.is_empty(), "docs/security.md has no table of promises");
+    for row in rows {
+        let cell = row.trim_end_matches('|').rsplit('|').next().unwrap();
+        let names: Vec<&str> = cell.split('`').skip(1).step_by(2).collect();
+        assert!(!names.is_empty(), "this promise names no test: {row}");
+        for name in names {
+            assert!(sources.iter().any(|source| defines_test(source, name)), "there is no test named {name}");
+        }
+    }
+}
+
+/// Returns whether `source` has a function `name` with a test attribute.
+fn defines_test(source: &str, name: &str) -> bool {
+    source.match_indices(&format!("fn {name}(")).any(|(position, _)| {
+        let before = source[..position].trim_end().trim_end_matches("async").trim_end();
+        let mut attributes = before.lines().rev().map(str::trim).take_while(|line| line.starts_with("#["));
+        attributes.any(|attribute| attribute == "#[test]" || attribute.starts_with("#[tokio::test"))
+    })
+}
+
 /// Returns whether the Markdown file has a heading for which code hosts generate `anchor`.
 fn has_heading(document: &Path, anchor: &str) -> bool {
     let text = std::fs::read_to_string(document).unwrap();

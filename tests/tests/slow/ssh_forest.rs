@@ -23,6 +23,10 @@ fn ssh_forest_supports_logs_connect_upgrade_and_teardown() {
     let machines = machines_with_share(2);
     let _ = run_plant(&machines, "plant ssh root@m1 root@m2 --name grove --json --yes").assert_exit_code(0);
 
+    let key = forest_tests::signed::OPERATOR_KEY.public_key().to_string();
+    assert!(machines.run(2, "forest-agent pin").assert_exit_code(0).stdout.contains(&key));
+    let _ = run_morpheus(&machines, "operator recover grove --yes").assert_exit_code(0);
+
     let logs = run_morpheus(&machines, "logs grove grove-node-2").assert_exit_code(0).stdout;
     assert!(logs.contains("grove-node-2") && logs.contains("registry"), "{logs}");
 

@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 const RESOURCE_KINDS: [&str; 5] = ["servers", "firewalls", "placement_groups", "ssh_keys", "storage_boxes"];
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 const CLEANUP_TIMEOUT: Duration = Duration::from_mins(15);
-/// Pause between two rounds of the cleanup, which keeps it well below the limit of 3,600 requests per hour.
+/// Pause between two rounds of the cleanup, which saves requests. Hetzner allows 3,600 per hour.
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(5);
 /// Page limit that guards against endless pagination.
 const MAX_PAGES: u32 = 100;

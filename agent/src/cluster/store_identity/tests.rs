@@ -1,3 +1,5 @@
+use std::fs;
+
 use proptest::prelude::*;
 
 use super::*;
@@ -221,5 +223,26 @@ fn meta_group_membership_is_read_from_the_peers_file() {
             listed_in_meta_group,
             "{node}"
         );
+    }
+}
+
+#[test]
+fn pipe_or_huge_file_in_the_store_neither_blocks_the_agent_nor_is_read() {
+    let make_pipe = |path: &Path| {
+        rustix::fs::mknodat(rustix::fs::CWD, path, rustix::fs::FileType::Fifo, rustix::fs::Mode::RUSR, 0)
+            .unwrap();
+    };
+    let make_huge_file = |path: &Path| fs::File::create(path).unwrap().set_len(64 << 20).unwrap();
+    for make in [make_pipe, make_huge_file] {
+        let dir = tempfile::tempdir().unwrap();
+        let data = dir.path().join("data");
+        let stream_files = ["jetstream/$G/streams/S/meta.inf", "jetstream/$G/streams/S/msgs/index.db"];
+        for file in [META_PEERS_PATH, STORE_MARKER_FILE].into_iter().chain(stream_files) {
+            fs::create_dir_all(data.join(file).parent().unwrap()).unwrap();
+            make(&data.join(file));
+        }
+        // A peer list of zeros would not name this node.
+        assert_eq!(NodeStoreIdentityChecker::new(&settings(dir.path(), "n1")).check(), Ok(false));
+        assert_eq!(store::format::min_writer_version(&data), Ok(None));
     }
 }

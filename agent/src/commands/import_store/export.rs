@@ -2,9 +2,9 @@
 //! is changed before the move, and an earlier failure leaves nothing behind.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::Path;
+use std::sync::Arc;
 
 use forest_core::health::HealthCheckName;
 use forest_core::reason::Reason;
@@ -13,7 +13,6 @@ use forest_core::version::NatsVersion;
 
 use super::survey::{LoadedStream, survey_streams};
 use super::{ImportStoreCommand, REQUEST_TIMEOUT};
-use crate::atomic_file::create_private_dir;
 use crate::commands::data_guard::NodeDataGuard;
 use crate::commands::output::print_diagnostic;
 use crate::commands::{AgentCliCommandError, call_daemon};
@@ -24,18 +23,21 @@ use crate::engine::store::options::JetStreamStoreOptions;
 use crate::engine::store::{JetStreamStoreContentKind, free_space};
 use crate::engine::version::BinaryVersionCache;
 use crate::engine::{store, store::format};
-use crate::fault::{Fault, format_chain};
+use crate::engine_dir::EngineOwnedDir;
+use crate::fault::Fault;
 use crate::nats::client::NatsClient;
 use crate::nats::monitor::dial_address;
 use crate::nats::quirks::restarts_sourcing_after_restore;
-use crate::store_import::journal::{StoreImportJournal, StoreImportStage, StreamBeingImported};
+use crate::store_import::journal::{
+    SNAPSHOT_DIR_NAME, StoreImportJournal, StoreImportStage, StreamBeingImported,
+};
 use crate::store_import::preflight::{
     IMPORTABLE_ACCOUNT, StoreImportBlocker, StoreImportPreflightFacts, select_streams,
 };
 use crate::store_import::restore_plan::{RestoreAdjustment, RestoreTarget, plan_restores};
 use crate::store_import::snapshot;
 use crate::store_import::store_copy::{IsolatedStream, isolate_streams};
-use crate::store_import::temp_server::{self, TempStoreImportServer};
+use crate::store_import::temp_server::{self, COPY_DIR_NAME, TempStoreImportServer};
 
 impl ImportStoreCommand<'_> {
     pub(super) async fn export_store(&self) -> Result<StoreImportJournal, AgentCliCommandError> {
@@ -50,7 +52,7 @@ impl ImportStoreCommand<'_> {
             Ok(streams) => journal.streams = streams,
             Err(failure) => {
                 self.delete_snapshots();
-                let _ = fs::remove_file(self.journal_file.path());
+                let _ = self.journal_file.remove();
                 return Err(failure);
             }
         }
@@ -156,25 +158,22 @@ impl ImportStoreCommand<'_> {
         &self,
         node_names: Vec<String>,
     ) -> Result<Vec<StreamBeingImported>, AgentCliCommandError> {
-        let binary = &self.settings.engine.binary;
         let data_dir = &self.settings.engine.data_dir;
         let version = check_engine_can_read_store(self.settings)?;
-        let dir = self.snapshot_dir();
         // Remove any snapshots left by a killed run.
         self.delete_snapshots();
-        create_private_dir(&dir)?;
         // The free space must hold the copy and the snapshots, and later the snapshots and the restored streams.
         let free_bytes = free_space(data_dir)?;
         // Work on a copy, so that the old store stays unchanged and readable by the old server.
-        let copy = dir.join("copy");
         print_diagnostic(&format!("starting a temporary server on a copy of {}", data_dir.display()));
-        let from = data_dir.join("jetstream");
-        let to = copy.join("jetstream");
-        copy_store(from, to).await?;
+        let source = data_dir.clone();
+        let (dir, copy) = tokio::task::spawn_blocking(move || copy_store(&source))
+            .await
+            .map_err(|err| Fault::new(Reason::DataDir, err.to_string()))??;
         let on_disk = store::streams_by_account(data_dir)?;
         let isolated = isolate_streams(&copy, on_disk.get(IMPORTABLE_ACCOUNT).into_iter().flatten())?;
         let accounts: Vec<&str> = isolated.values().map(|stream| stream.account.as_str()).collect();
-        let server = TempStoreImportServer::start(self.settings, binary, &copy, &accounts).await?;
+        let server = TempStoreImportServer::start(self.settings, copy, &accounts).await?;
         let mut streams = list_loaded_streams(&server, isolated).await?;
         let survey = StoreImportPreflightFacts {
             on_disk,
@@ -193,12 +192,12 @@ impl ImportStoreCommand<'_> {
             let file = format!("{index}.snapshot");
             snapshots.insert(name, snapshot::snapshot_stream(&nats, &stream.info, &dir, &file).await?);
         }
-        let sync_fault =
-            |err: io::Error| Fault::new(Reason::DataDir, format!("failed to sync {}: {err}", dir.display()));
-        fs::File::open(&dir).and_then(|dir| dir.sync_all()).map_err(sync_fault)?;
+        dir.sync().map_err(|err| {
+            Fault::new(Reason::DataDir, format!("failed to sync {}: {err}", dir.untrusted_path().display()))
+        })?;
         let facts = survey_streams(server, &streams).await?;
         // Free the space for the restored streams. Anything left is deleted with the snapshots.
-        let _ = fs::remove_dir_all(&copy);
+        let _ = dir.remove(COPY_DIR_NAME);
         let target = RestoreTarget {
             cluster_name: self.settings.forest.to_string(),
             node_names,
@@ -315,27 +314,24 @@ fn check_engine_can_read_store(settings: &AgentSettings) -> Result<Option<NatsVe
     Err(Fault::new(Reason::EngineDowngrade, message).with_remedy(remedy))
 }
 
-async fn copy_store(from: PathBuf, to: PathBuf) -> Result<(), Fault> {
-    let result = tokio::task::spawn_blocking(move || copy_dir_recursive(&from, &to)).await;
-    result.map_err(|err| Fault::new(Reason::DataDir, err.to_string()))?
-}
-
-/// Copies a directory recursively, without using extra space if the file system supports reflinks.
-fn copy_dir_recursive(from: &Path, to: &Path) -> Result<(), Fault> {
-    let to_fault = |err: io::Error| {
-        let message = format!("failed to copy {} to {}: {err}", from.display(), to.display());
-        Fault::new(Reason::DataDir, message)
-            .with_remedy("free up disk space for a copy of the store; nothing was changed")
-    };
-    create_private_dir(to).map_err(|err| Fault::new(Reason::DataDir, format_chain(&err)))?;
-    for entry in fs::read_dir(from).map_err(to_fault)? {
-        let entry = entry.map_err(to_fault)?;
-        let target = to.join(entry.file_name());
-        if entry.file_type().map_err(to_fault)?.is_dir() {
-            copy_dir_recursive(&entry.path(), &target)?;
-        } else {
-            fs::copy(entry.path(), &target).map_err(to_fault)?;
-        }
-    }
-    Ok(())
+/// Creates the directory of the snapshots in `data_dir`, and a copy of the store inside it. Returns both.
+fn copy_store(data_dir: &Path) -> Result<(EngineOwnedDir, Arc<EngineOwnedDir>), Fault> {
+    let result = EngineOwnedDir::open(data_dir).and_then(|top_dir| {
+        let snapshots = top_dir.create_subdir(SNAPSHOT_DIR_NAME)?;
+        // The temporary server may run as another user.
+        snapshots.allow_traversal()?;
+        let copy = snapshots.create_subdir(COPY_DIR_NAME)?;
+        top_dir.subdir(store::STORE_SUBDIR)?.copy_into(&copy.create_subdir(store::STORE_SUBDIR)?)?;
+        Ok((snapshots, Arc::new(copy)))
+    });
+    result.map_err(|err| {
+        let remedy = match err.kind() {
+            io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
+                "free up disk space for a copy of the store; nothing was changed"
+            }
+            _ => "make sure that the store holds only readable directories and regular files; nothing was changed",
+        };
+        Fault::new(Reason::DataDir, format!("failed to copy the store in {}: {err}", data_dir.display()))
+            .with_remedy(remedy)
+    })
 }

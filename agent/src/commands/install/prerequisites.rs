@@ -1,4 +1,4 @@
-//! Prerequisites of the units: the service user, the directories that it must reach, and those that the agent writes
+//! Prerequisites of the units: the service users, the directories that they must reach, and those that the agent writes
 //! to.
 
 use std::path::{Path, PathBuf};
@@ -8,17 +8,18 @@ use anyhow::bail;
 use super::run_tool;
 use crate::atomic_file;
 use crate::config::AgentSettings;
-use crate::service_user::{SERVICE_USER_NAME, ServiceUser};
+use crate::service_user::{INGRESS_USER_NAME, SERVICE_USER_NAME, ServiceUser};
 
-/// Definition of the service user for `systemd-sysusers`.
+/// Definition of the service users for `systemd-sysusers`.
 const SYSUSERS_CONFIG: &str = include_str!("../../../../systemd/nimsforest.conf");
 pub(in super::super) const SYSUSERS_CONFIG_PATH: &str = "/etc/sysusers.d/nimsforest.conf";
 pub(in super::super) const HOME_PARENT_DIR: &str = "/var/lib/nimsforest";
 
-/// Creates the service user and the agent's directories. Existing ones are kept, but their permissions may be adjusted.
+/// Creates the service users and the agent's directories. Existing ones are kept, but their permissions may be adjusted.
 pub(super) fn prepare(settings: &AgentSettings) -> anyhow::Result<()> {
     let name = settings.engine.user.as_deref().unwrap_or(SERVICE_USER_NAME);
-    if name == SERVICE_USER_NAME {
+    let ingress_name = settings.ingress.user.as_deref().unwrap_or(INGRESS_USER_NAME);
+    if name == SERVICE_USER_NAME || ingress_name == INGRESS_USER_NAME {
         atomic_file::create_parent_dirs(Path::new(SYSUSERS_CONFIG_PATH))?;
         atomic_file::write_atomic(Path::new(SYSUSERS_CONFIG_PATH), SYSUSERS_CONFIG.as_bytes(), 0o644)?;
         run_tool("systemd-sysusers", &[SYSUSERS_CONFIG_PATH])?;
@@ -29,6 +30,14 @@ pub(super) fn prepare(settings: &AgentSettings) -> anyhow::Result<()> {
     atomic_file::create_parent_dirs(&engine.data_dir)?;
     for dir in writable_dirs(settings) {
         atomic_file::create_private_dir(&dir)?;
+    }
+    if let Some(ingress_user) = ServiceUser::lookup(Some(ingress_name))? {
+        // Most forests have no external clients, so a binary in a home directory is reported only when it is needed.
+        let dirs =
+            ingress_user.inaccessible_ancestors(settings.witness.binary.as_ref().unwrap_or(&engine.binary));
+        for dir in dirs.iter().filter(|dir| !super::unit::is_hidden_by_protect_home(dir)) {
+            atomic_file::allow_traversal(dir)?;
+        }
     }
     let Some(service_user) = ServiceUser::lookup(Some(name))? else { return Ok(()) };
     let server = engine.server.as_ref().map(|server| &server.path);

@@ -74,6 +74,6 @@ fn confirm_evacuation(settings: &AgentSettings, request: NodeLeaveRequest) -> No
     NodeLeaveRequest { evacuated, ..request }
 }
 
-fn is_store_empty(settings: &AgentSettings) -> bool {
+pub(super) fn is_store_empty(settings: &AgentSettings) -> bool {
     store::classify(&settings.engine.data_dir) == Ok(JetStreamStoreContentKind::Empty)
 }

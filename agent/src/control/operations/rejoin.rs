@@ -1,5 +1,7 @@
 //! `Rejoin`: brings back a node that left its forest or was removed from it. It joins like a new node, with an empty
 //! store, because the meta group no longer knows the old one. The old store is moved aside and kept.
+//!
+//! A node whose removal was forged is still in the meta group, so it keeps its store instead.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,7 +14,7 @@ use serde_json::Value;
 use tokio::time::Instant;
 
 use super::{ControlOperation, STATUS_REMEDY};
-use crate::cluster::leave::request::{LeaveRequestFile, NodeLeaveStatus};
+use crate::cluster::leave::request::{LeaveRequestFile, NodeLeaveRequest, NodeLeaveStatus};
 use crate::cluster::store_identity::NodeStoreIdentityChecker;
 use crate::config::AgentSettings;
 use crate::control::protocol::{ControlReply, ControlRequest};
@@ -26,7 +28,10 @@ use crate::steps::{SecretsStore, read_fault};
 const REJOIN_TIMEOUT: Duration = Duration::from_secs(120);
 
 impl ControlOperation {
-    pub(super) async fn rejoin(&mut self, is_resumed: bool) -> Result<ControlReply, Fault> {
+    pub(super) async fn rejoin(&mut self, is_resumed: bool, keep_store: bool) -> Result<ControlReply, Fault> {
+        if keep_store {
+            self.run_blocking(cancel_leave).await?;
+        }
         let settings = Arc::clone(&self.daemon.settings);
         let registrar = self.daemon.registrar.clone();
         let dir = registrar.open_dir().await?;
@@ -40,10 +45,12 @@ impl ControlOperation {
             let message = format!("cannot rejoin: forest {forest} is being torn down");
             return Err(Fault::new(Reason::Removed, message).with_remedy("plant a new forest"));
         }
-        self.acknowledge(ControlRequest::Rejoin { is_resumed: true });
+        self.acknowledge(ControlRequest::Rejoin { is_resumed: true, keep_store });
         let deadline = Instant::now() + REJOIN_TIMEOUT;
-        self.wait_until_left(&dir, deadline).await?;
-        self.run_blocking(|settings| NodeStoreIdentityChecker::new(settings).retire_store()).await?;
+        if !keep_store {
+            self.wait_until_left(&dir, deadline).await?;
+            self.run_blocking(|settings| NodeStoreIdentityChecker::new(settings).retire_store()).await?;
+        }
         registrar
             .apply_change(&dir, move |registry| remove_tombstone(registry, &forest, &node, Timestamp::now()))
             .await?;
@@ -96,6 +103,21 @@ impl ControlOperation {
             Err(fault) => Err(fault),
         }
     }
+}
+
+/// Ends a leave in progress, which a forged cluster record may have started.
+fn cancel_leave(settings: &AgentSettings) -> Result<(), Fault> {
+    let file = LeaveRequestFile::new(settings);
+    let Some(request) = file.read().filter(|request| request.state == NodeLeaveStatus::Requested) else {
+        return Ok(());
+    };
+    let message = "the leave was cancelled by `forest-agent rejoin --keep-store`".to_owned();
+    file.save(&NodeLeaveRequest {
+        state: NodeLeaveStatus::Refused,
+        reason: Some(Reason::Busy.into()),
+        message,
+        ..request
+    })
 }
 
 /// Returns whether the whole forest is being torn down.

@@ -147,7 +147,9 @@ impl ControlOperation {
     /// Moves meta leadership off an older server, so that an upgraded one leads while versions are mixed. A failed
     /// transfer is only reported.
     async fn move_leadership_to_newest(&mut self) -> Result<(), Fault> {
-        let secrets = self.run_blocking(|settings| Ok(steps::cached_secrets(&settings.state_dir))).await?;
+        let secrets = self
+            .run_blocking(|settings| Ok(steps::cached_secrets(settings).map(|cached| cached.secrets)))
+            .await?;
         match leader_transfer::transfer_from_older_leader(&self.daemon.settings, secrets.as_ref()).await {
             Ok(LeaderTransferOutcome::NotNeeded) => {}
             Ok(LeaderTransferOutcome::TransferredFrom(old_leader)) => {

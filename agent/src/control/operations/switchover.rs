@@ -14,13 +14,14 @@ use crate::config::AgentSettings;
 use crate::nats::client::NatsClient;
 use crate::nimsforest::lease::stream::{LeaderLeaseStreamClient, NimsforestSwitchoverRequest};
 use crate::nimsforest::streams::{self, HOLDER_MANAGED_STREAMS, NimsforestStreamAndConsumerState};
+use crate::node::NIMSFOREST_DRAIN_TIMEOUT;
 
 /// Interval between queries of the successor's health, which this node's snapshot does not show.
 const SUCCESSOR_POLL_INTERVAL: Duration = Duration::from_millis(250);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// Timeout for moving NimsForest to another node, which normally takes five to six seconds. If it fails, NimsForest is
-/// restarted on this node.
-const SWITCHOVER_TIMEOUT: Duration = Duration::from_secs(45);
+/// Timeout for moving NimsForest to another node, which normally takes five to six seconds once NimsForest is idle. If
+/// it fails, NimsForest is restarted on this node.
+const SWITCHOVER_TIMEOUT: Duration = NIMSFOREST_DRAIN_TIMEOUT.saturating_add(Duration::from_secs(45));
 /// Maximum wait for a node that can take over NimsForest. A replica is briefly not current after it has moved or its
 /// server was busy.
 const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(10);

@@ -13,6 +13,7 @@ use crate::engine::nats_server::{self, NatsServerEngine};
 use crate::engine::nimsforest::log_patterns;
 use crate::engine::ports::PortOwner;
 use crate::fault::Fault;
+use crate::log_line::has_message;
 use crate::supervisor::ChildLogLineRetentionClass;
 
 /// Maximum length of a quoted log line, in characters.
@@ -60,8 +61,8 @@ pub fn diagnose(evidence: &EngineExitEvidence<'_>) -> Fault {
         .map_or_else(|| generic_exit_fault(evidence, run), |(fault, _)| fault)
 }
 
-/// Returns a store error from the log of a running engine, together with the log line. Probes miss these errors,
-/// because a server with a full store keeps responding but stores nothing.
+/// Returns a store error from the log of a running engine, together with the log line. It is only a hint,
+/// because the line may quote a client. The regular probes miss these errors: such a server keeps responding.
 pub fn find_store_error<'a>(program: &dyn Engine, tail: &'a [String]) -> Option<(Fault, &'a str)> {
     let is_store_reason = |reason| {
         matches!(reason, Reason::EngineStore | Reason::MetaSnapshotDamaged | Reason::StandaloneStore)
@@ -167,13 +168,10 @@ fn last_run_lines<'a>(program: &dyn Engine, tail: &'a [String]) -> &'a [String] 
 
 /// Classifies a log line of any child process as the start of a run, as relevant for the whole run, or as transient.
 pub fn classify_line(line: &str) -> ChildLogLineRetentionClass {
-    let contains_any = |parts: &[&str]| parts.iter().any(|part| line.contains(part));
-    if contains_any(&[log_patterns::START_PATTERN, nats_server::START_LOG_PATTERN]) {
-        ChildLogLineRetentionClass::RunStart
-    } else if contains_any(&log_patterns::RETAINED_PATTERNS) {
-        ChildLogLineRetentionClass::Significant
-    } else {
-        ChildLogLineRetentionClass::Ordinary
+    match log_patterns::classify_line(line) {
+        Some(class) => class,
+        None if has_message(line, nats_server::START_LOG_PATTERN) => ChildLogLineRetentionClass::RunStart,
+        None => ChildLogLineRetentionClass::Ordinary,
     }
 }
 

@@ -28,9 +28,12 @@ fn render(store_dir: &Path, role: NatsServerRole<'_>, routes: &[SocketAddr]) -> 
             advertise: "[fd00::2]:6222".parse().unwrap(),
             routes,
             expected_voters: 0,
-            route_auth: Some(&record.route),
-            dial_credentials: &[RouteDialCredentials { credentials: &record.route, url_suffix: "" }],
-            system_user: &record.sys,
+            route_auth: Some(&record.credentials.route),
+            dial_credentials: &[RouteDialCredentials {
+                credentials: &record.credentials.route,
+                url_suffix: "",
+            }],
+            system_user: &record.credentials.sys,
             tls: None,
         }),
     }
@@ -65,7 +68,7 @@ fn rendered_nats_server_config_matches_the_snapshot() {
     }
     accounts {
       "$SYS" {
-        users: [{user: "agent", password: "s-ys"}]
+        users: [{nkey: "UCF2QCMPSZ6UBI4BEH2AXEVVGEHKHGOC42ZDF6G3FEWG2IUKWHC64CFU"}]
       }
     }
     cluster {
@@ -132,10 +135,13 @@ fn nats_config_for_external_clients_lists_each_user_with_its_permissions() {
         ca_bundle: file("/run/ca.pem"),
         digest: "c0ffee".to_owned(),
     };
-    insta::assert_snapshot!(render(Path::new("/x"), NatsServerRole::Ingress { users: &users, tls: &tls }, &[]), @r#"
+    let limits = IngressClientLimits { max_connections: 100, max_pending_bytes: 2 << 20 };
+    insta::assert_snapshot!(render(Path::new("/x"), NatsServerRole::Ingress { users: &users, tls: &tls, limits }, &[]), @r#"
     # written by forest-agent; changes are overwritten
     server_name: "grove-node-1"
     listen: "127.0.0.1:4222"
+    max_connections: 100
+    max_pending: 2097152
     authorization {
       users: [
         {nkey: "UDXU4RCSJNZOIQHZNWXHXORDPRTGNJAHAHFRGZNEEJCPQTT2M7NLCNF4"}
@@ -173,7 +179,7 @@ fn loopback_client_port_is_not_advertised_in_a_nimsforest_cluster() {
             expected_voters: 0,
             route_auth: None,
             dial_credentials: &[],
-            system_user: &record.sys,
+            system_user: &record.credentials.sys,
             tls: None,
         };
         let store_options = StoreOptionsSource::WITHOUT_STREAMS;

@@ -4,7 +4,8 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use futures::future::join_all;
+use futures::future::ready;
+use futures::stream::{FuturesUnordered, StreamExt as _};
 use serde_json::Value;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader};
 use tokio::net::TcpStream;
@@ -17,7 +18,7 @@ use crate::nats::monitor::dial_address;
 const MAX_INFO_BYTES: u64 = 64 << 10;
 
 /// Returns the client port of the server `name`, which runs as the process `pid` or one of its children. The port
-/// `monitor` is skipped. The call takes the full `time_limit` if one of the process's ports sends no greeting.
+/// `monitor` is skipped. `time_limit` bounds the wait for a greeting, which the process's HTTP ports never send.
 pub async fn find_for_process(pid: u32, name: &str, monitor: u16, time_limit: Duration) -> Option<u16> {
     let listen_addrs = tokio::task::spawn_blocking(move || ports::listen_addresses(pid)).await.ok()?;
     let candidates = listen_addrs.into_iter().filter(|address| address.port() != monitor);
@@ -25,7 +26,7 @@ pub async fn find_for_process(pid: u32, name: &str, monitor: u16, time_limit: Du
         let greeting = timeout(time_limit, read_client_greeting(dial_address(address), name)).await;
         greeting.ok().flatten().map(|()| address.port())
     });
-    join_all(probes).await.into_iter().flatten().next()
+    probes.collect::<FuturesUnordered<_>>().filter_map(ready).next().await
 }
 
 /// Returns whether the server `name` accepts clients at `address`.

@@ -4,14 +4,76 @@ use forest_core::reason::Reason;
 
 use crate::engine::diagnose::{EngineLogDiagnosisRule, quote_log_line, substring_rule};
 use crate::fault::Fault;
+use crate::log_line::has_message;
+use crate::supervisor::ChildLogLineRetentionClass;
+
+/// The commit of NimsForest whose behavior and log lines the agent was tested with.
+const TESTED_COMMIT: &str = "e437216";
+/// The version that a build without version information reports.
+const UNVERSIONED_BUILD: &str = "dev";
 
 /// Prefix with which NimsForest marks non-fatal errors.
 const WARNING_PREFIX: &str = "⚠\u{fe0f}";
 /// Part of the first line that NimsForest logs.
 pub(in crate::engine) const START_PATTERN: &str = "Starting NimsForest";
-/// Parts of the lines that NimsForest logs once but that apply for the whole run.
-pub(in crate::engine) const RETAINED_PATTERNS: [&str; 3] =
-    [WARNING_PREFIX, "NimsForest is fully operational", "Management API at "];
+/// Part of the line with which NimsForest ends its start.
+pub const OPERATIONAL_PATTERN: &str = "NimsForest is fully operational";
+/// Text that precedes the address of NimsForest's management API.
+pub const API_ADDRESS_PATTERN: &str = "Management API at http://";
+/// Start of the message that reports that the management API cannot listen.
+pub const API_ERROR_PREFIX: &str = "[API] Server error:";
+/// Text that precedes the address of NimsForest's webhook server. It is logged before the port is bound.
+pub const WEBHOOK_ADDRESS_PREFIX: &str = "[WebhookServer] Listening on ";
+/// Start of the message that reports that the webhook server cannot listen.
+pub const WEBHOOK_ERROR_PREFIX: &str = "[WebhookServer] Server error:";
+const VERSION_PREFIX: &str = "Version: ";
+/// Start of the message with which NimsForest skips one tree or source, for example because of its script.
+const SKIPPED_COMPONENT_PREFIX: &str = "[Forest] Warning: ";
+/// Start of the message with which NimsForest rejects a message. The server then redelivers it immediately.
+const UNDECODABLE_PREFIXES: [&str; 2] = ["[River] Failed to unmarshal", "[Humus] Failed to unmarshal"];
+
+/// Returns `line` without the timestamp of Go's `log` package, or `None` if it has none.
+fn strip_timestamp(line: &str) -> Option<&str> {
+    const SHAPE: &str = "0000/00/00 00:00:00 ";
+    let (stamp, message) = line.split_at_checked(SHAPE.len())?;
+    let fits = |(byte, shape): (u8, u8)| byte == shape || (shape == b'0' && byte.is_ascii_digit());
+    stamp.bytes().zip(SHAPE.bytes()).all(fits).then_some(message)
+}
+
+/// Returns the message of a log line. Patterns match its start, because the rest can quote what a client has sent.
+fn message_of(line: &str) -> &str {
+    strip_timestamp(line).unwrap_or(line).trim_start()
+}
+
+/// Returns whether `message` reports that a Lua script failed on an event, which NimsForest then drops.
+fn is_script_error(message: &str) -> bool {
+    message.starts_with("[Tree")
+        && message.split_once("] ").is_some_and(|(_, text)| text.starts_with("Error in process()"))
+}
+
+fn is_undecodable(message: &str) -> bool {
+    UNDECODABLE_PREFIXES.iter().any(|prefix| message.starts_with(prefix))
+}
+
+/// Classifies a log line by how long it stays relevant. Returns `None` if no pattern of NimsForest matches.
+pub(in crate::engine) fn classify_line(line: &str) -> Option<ChildLogLineRetentionClass> {
+    let message = message_of(line);
+    let prefixes =
+        [WARNING_PREFIX, VERSION_PREFIX, API_ERROR_PREFIX, WEBHOOK_ADDRESS_PREFIX, WEBHOOK_ERROR_PREFIX];
+    if is_undecodable(message) || is_script_error(message) {
+        Some(ChildLogLineRetentionClass::Recurring)
+    } else if message.starts_with(SKIPPED_COMPONENT_PREFIX) {
+        Some(ChildLogLineRetentionClass::Warning)
+    } else if prefixes.iter().any(|prefix| message.starts_with(prefix))
+        || has_message(line, API_ADDRESS_PATTERN)
+        // A later version may log this line in another format, and would otherwise be restarted without end.
+        || line.contains(OPERATIONAL_PATTERN)
+    {
+        Some(ChildLogLineRetentionClass::Significant)
+    } else {
+        has_message(line, START_PATTERN).then_some(ChildLogLineRetentionClass::RunStart)
+    }
+}
 
 /// Rules for the errors of the application itself.
 pub(super) const APPLICATION_RULES: &[EngineLogDiagnosisRule] = &[
@@ -52,33 +114,65 @@ const NO_ROUTE_SUMMARY: &str = "NimsForest could not reach any peer on the clust
 
 /// Returns the most severe problem of a running NimsForest, given the log lines retained from its run.
 pub(super) fn find_warning(retained_lines: &[String]) -> Option<Fault> {
-    let warning = |parts: &[&str]| {
-        retained_lines
-            .iter()
-            .find(|line| line.contains(WARNING_PREFIX) && parts.iter().any(|part| line.contains(part)))
+    let messages = || retained_lines.iter().map(|line| message_of(line));
+    let find = |reason: Reason, summary: &str, matches: &dyn Fn(&str) -> bool| {
+        let message = messages().find(|message| matches(message))?;
+        let quote = quote_log_line(message.trim_start_matches(WARNING_PREFIX));
+        Some(Fault::new(reason, format!("{summary}: {quote}")).with_public_message(summary))
     };
-    let fault = |reason, summary: &str, line: &String| {
-        let (_, warning) = line.split_once(WARNING_PREFIX).unwrap_or(("", line));
-        Fault::new(reason, format!("{summary}: {}", quote_log_line(warning))).with_public_message(summary)
+    let is_marked = |message: &str, part: &str| message.starts_with(WARNING_PREFIX) && message.contains(part);
+    let untested_version = || {
+        let version = messages().find_map(|message| message.strip_prefix(VERSION_PREFIX))?.trim();
+        let is_tested = version == UNVERSIONED_BUILD || version.contains(TESTED_COMMIT);
+        (!is_tested)
+            .then(|| untested_version_fault(&format!("it reports version {}", quote_log_line(version))))
     };
-    let runtime_fault = warning(&["runtime forest: ", "runtime config: "]).map(|line| {
-        fault(
+    let warnings = [
+        find(
             Reason::NimsforestRuntime,
             "NimsForest is running, but the components in its forest.yaml failed to start",
-            line,
-        )
-    });
-    runtime_fault.or_else(|| {
-        let line = warning(&["no AI API key found"])?;
-        Some(fault(Reason::NimsforestNoKey, "NimsForest has no API key for an AI service", line))
-    })
+            &|message| is_marked(message, "runtime forest: ") || is_marked(message, "runtime config: "),
+        ),
+        find(
+            Reason::NimsforestUndecodableMessage,
+            "NimsForest cannot decode a message, which is redelivered without end",
+            &is_undecodable,
+        ),
+        find(Reason::NimsforestPortTaken, "NimsForest cannot listen for webhooks", &|message| {
+            message.starts_with(WEBHOOK_ERROR_PREFIX)
+        }),
+        find(
+            Reason::NimsforestRuntime,
+            "NimsForest is running without a component of its forest.yaml",
+            &|message| message.starts_with(SKIPPED_COMPONENT_PREFIX),
+        ),
+        find(
+            Reason::NimsforestRuntime,
+            "a NimsForest script fails, and its events are dropped",
+            &is_script_error,
+        ),
+        find(Reason::NimsforestPortTaken, "NimsForest's management API cannot listen", &|message| {
+            message.starts_with(API_ERROR_PREFIX)
+        }),
+        untested_version(),
+        find(Reason::NimsforestNoKey, "NimsForest has no API key for an AI service", &|message| {
+            is_marked(message, "no AI API key found")
+        }),
+    ];
+    warnings.into_iter().flatten().next()
+}
+
+/// Returns the warning for a NimsForest that is not the tested one. `evidence` says how the agent knows.
+pub fn untested_version_fault(evidence: &str) -> Fault {
+    let summary = "this version of NimsForest is untested";
+    let message = format!("{summary}: {evidence}, and the agent was tested only with commit {TESTED_COMMIT}");
+    Fault::new(Reason::NimsforestUntestedVersion, message).with_public_message(summary)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::engine::diagnose::classify_line;
-    use crate::supervisor::ChildLogLineRetentionClass;
 
     const MISSING_KEY_LINE: &str =
         "2026/12/17 20:00:00 ⚠️  Failed to create AI brain: no AI API key found (set ANTHROPIC_API_KEY)";
@@ -103,6 +197,50 @@ mod tests {
     }
 
     #[test]
+    fn problems_that_nimsforest_logs_without_a_warning_sign_are_retained_and_reported() {
+        for (message, reason) in [
+            (
+                "[Forest] Warning: failed to create tree shop: failed to load script a.lua",
+                Reason::NimsforestRuntime,
+            ),
+            ("[Forest] Warning: failed to create source hook: path is required", Reason::NimsforestRuntime),
+            ("[Tree:shop] Error in process(): process function not defined", Reason::NimsforestRuntime),
+            ("[WebhookServer] Server error: listen tcp 127.0.0.1:8081: in use", Reason::NimsforestPortTaken),
+            ("[API] Server error: listen tcp 127.0.0.1:8080: in use", Reason::NimsforestPortTaken),
+            (
+                "[River] Failed to unmarshal data from subject river.a: EOF",
+                Reason::NimsforestUndecodableMessage,
+            ),
+            ("[Humus] Failed to unmarshal compost: EOF", Reason::NimsforestUndecodableMessage),
+        ] {
+            let line = format!("2026/12/17 20:00:00 {message}");
+            assert_ne!(classify_line(&line), ChildLogLineRetentionClass::Ordinary, "{line}");
+            let fault = find_warning(&[MISSING_KEY_LINE.to_owned(), line]).unwrap();
+            assert_eq!(fault.reason, reason, "{fault}");
+            assert!(fault.message.contains(message), "{fault}");
+        }
+    }
+
+    #[test]
+    fn only_a_version_other_than_the_tested_one_is_reported() {
+        let reason =
+            |version: &str| find_warning(&[format!("   Version: {version}")]).map(|fault| fault.reason);
+        assert_eq!(["dev", "v0.1.1.4-69-ge437216"].map(reason), [None; 2]);
+        assert_eq!(reason("v0.83.0"), Some(Reason::NimsforestUntestedVersion));
+        assert_eq!(classify_line("[7] [INF]   Version:  2.12.3"), ChildLogLineRetentionClass::Ordinary);
+    }
+
+    #[test]
+    fn text_that_a_client_sent_neither_starts_a_run_nor_becomes_a_warning() {
+        for text in
+            ["Starting NimsForest", "Starting nats-server", "⚠️ runtime forest: x", "[Forest] Warning: x"]
+        {
+            let line = format!("2026/12/17 20:00:00 [GeneralNim] Processing data from: {text}");
+            assert_eq!(classify_line(&line), ChildLogLineRetentionClass::Ordinary, "{line}");
+        }
+    }
+
+    #[test]
     fn server_log_lines_are_classified_as_run_start_significant_or_ordinary() {
         assert_eq!(classify_line("🌲 Starting NimsForest..."), ChildLogLineRetentionClass::RunStart);
         assert_eq!(
@@ -113,6 +251,10 @@ mod tests {
             [MISSING_KEY_LINE, RUNTIME_FAILURE_LINE].map(classify_line),
             [ChildLogLineRetentionClass::Significant; 2]
         );
+        for canary in ["Starting NimsForest", "[INF] Starting nats-server", RUNTIME_FAILURE_LINE] {
+            let quoting_line = format!("2026/12/17 20:00:02 [Tree] received {canary}");
+            assert_eq!(classify_line(&quoting_line), ChildLogLineRetentionClass::Ordinary);
+        }
         assert_eq!(
             classify_line("  🌳 PaymentTree planted (watches: river.stripe.webhook)"),
             ChildLogLineRetentionClass::Ordinary

@@ -1,6 +1,6 @@
-//! Names of the JetStream streams that a NimsForest forest depends on.
+//! Names and subjects of the JetStream streams that a NimsForest forest depends on.
 
-pub use forest_core::streams::RIVER;
+pub use forest_core::streams::{HELD, RIVER};
 
 /// Name of the JetStream stream that stores NimsForest's leader lease.
 pub const LEASE_STREAM: &str = "FOREST_AGENTS";
@@ -9,4 +9,14 @@ pub const HUMUS: &str = "HUMUS";
 /// The key-value bucket that holds NimsForest's state.
 pub const SOIL: &str = "KV_SOIL";
 /// The streams whose replicas only the holder of NimsForest's leader lease may move.
-pub const HOLDER_MANAGED_STREAMS: [&str; 4] = [LEASE_STREAM, RIVER, HUMUS, SOIL];
+pub const HOLDER_MANAGED_STREAMS: [&str; 5] = [LEASE_STREAM, RIVER, HUMUS, SOIL, HELD];
+
+/// The subjects of [`RIVER`].
+pub const RIVER_SUBJECTS: &str = "river.>";
+/// Prefix of the subjects in [`HELD`] of the messages that were moved out of [`RIVER`].
+pub const HELD_OLD_PREFIX: &str = "held.old.";
+/// Prefix of the subjects in [`HELD`] of the messages that a standby server diverted.
+pub const HELD_NEW_PREFIX: &str = "held.new.";
+/// The subject mapping with which a standby server diverts its clients' messages to [`HELD`]. It covers every subject,
+/// so that it does not depend on `forest.yaml`: nats-server 2.12.8 cannot remove a mapping in a reload.
+pub const HELD_MAPPING: (&str, &str) = (RIVER_SUBJECTS, "held.new.river.>");

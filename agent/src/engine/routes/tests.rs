@@ -12,15 +12,15 @@ use crate::engine::nats_config::{
 
 /// Returns the cluster record at each stage of two route password rotations.
 fn rotation_stages() -> Vec<SharedClusterRecord> {
-    let mut secrets =
+    let secrets =
         ClusterRecordDocument::empty().bootstrap(&"n1".parse().unwrap(), "f", Timestamp::UNIX_EPOCH).unwrap();
-    let mut records = vec![secrets.record().unwrap().clone()];
+    let mut record = secrets.record().unwrap().clone();
+    let mut records = vec![record.clone()];
     while records.len() < 7 {
-        let progress = secrets.record().unwrap().rotation_progress();
-        let next = secrets.advance_rotation(progress);
-        secrets = next.or_else(|| secrets.begin_rotation(None, Timestamp::UNIX_EPOCH)).unwrap();
-        if secrets.record().unwrap().is_rotating {
-            records.push(secrets.record().unwrap().clone());
+        let next = record.credentials.advance_rotation(record.rotation_progress());
+        record.credentials = next.or_else(|| record.credentials.begin_rotation(None)).unwrap();
+        if record.credentials.is_rotating {
+            records.push(record.clone());
         }
     }
     records

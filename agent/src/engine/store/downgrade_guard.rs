@@ -21,9 +21,9 @@ use crate::fault::Fault;
 use crate::state_file::{AgentStateFile, AgentStateFileContents, StateFileKind};
 use crate::supervisor::PreStartHook;
 
-/// Name of a witness's file that records which server version wrote its store. The file is inside the witness's store
-/// and is deleted with it.
-const WITNESS_VERSION_FILE_NAME: &str = "engine-version.json";
+/// Extension of the file that records which server version wrote a witness's store. The file is next to the store,
+/// because the witness's user can write to the store itself.
+const WITNESS_VERSION_FILE_EXTENSION: &str = "engine-version.json";
 
 /// The persisted record of which nats-server versions have written a JetStream store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -111,7 +111,8 @@ impl StoreDowngradeGuard {
     pub fn for_witness(settings: &AgentSettings, dir: &Path, versions: &BinaryVersionCache) -> Self {
         Self {
             dir: dir.to_owned(),
-            version_file: AgentStateFile::new(settings).with_path(dir.join(WITNESS_VERSION_FILE_NAME)),
+            version_file: AgentStateFile::new(settings)
+                .with_path(dir.with_added_extension(WITNESS_VERSION_FILE_EXTENSION)),
             log: settings.state_dir.join("log/witness.log"),
             program: &NatsServerEngine,
             allows_same_minor: false,
@@ -284,10 +285,11 @@ impl StoreDowngradeGuard {
     fn witness_guards(&self, root: &Path) -> Vec<Self> {
         let stores = fs::read_dir(root).into_iter().flatten().flatten().map(|store| store.path());
         let guard_for = |dir: PathBuf| {
-            let version_file = self.version_file.clone().with_path(dir.join(WITNESS_VERSION_FILE_NAME));
+            let version_file =
+                self.version_file.clone().with_path(dir.with_added_extension(WITNESS_VERSION_FILE_EXTENSION));
             Self { version_file, dir, witness_stores_dir: None, ..self.clone() }
         };
-        stores.map(guard_for).collect()
+        stores.filter(|path| path.is_dir()).map(guard_for).collect()
     }
 }
 

@@ -1,14 +1,14 @@
 //! Infers from the files of a JetStream store which server versions wrote it and which can read it. This module only
 //! reads.
 
-use std::fs::{self, File};
 use std::io::Read as _;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use forest_core::version::NatsVersion;
 use serde_json::Value;
 
 use crate::engine::store;
+use crate::engine_dir::EngineOwnedDir;
 use crate::fault::Fault;
 
 /// JSON pointer to the JetStream API level that a stream or consumer requires, in its metadata file.
@@ -16,38 +16,59 @@ const REQUIRED_LEVEL_POINTER: &str = "/metadata/_nats.req.level";
 /// First byte of an unencrypted JetStream index file. The format version follows it (measured up to 2.15.1).
 const INDEX_MAGIC_BYTE: u8 = 11;
 
+/// The facts in the metadata file of a stream or consumer. The file itself is not kept, because it may be large.
+#[derive(Debug, Clone, Copy)]
+struct StoredAssetFacts {
+    /// The required JetStream API level. It is 0 if none is recorded, and the maximum if it is not a number.
+    required_level: u32,
+    /// The bytes that a file stream reserves with `max_bytes`.
+    reserved_bytes: u64,
+}
+
+impl StoredAssetFacts {
+    fn read(asset_dir: &EngineOwnedDir) -> Option<Self> {
+        let metadata: Value = serde_json::from_slice(&asset_dir.read("meta.inf").ok()?).ok()?;
+        let level = metadata.pointer(REQUIRED_LEVEL_POINTER).and_then(Value::as_str);
+        // A consumer's metadata has a `max_bytes` too, which limits a pull request. Only a stream's has `storage`.
+        let max_bytes = metadata["max_bytes"].as_u64().filter(|_| metadata["storage"] == "file");
+        Some(Self {
+            required_level: level.map_or(0, |level| level.parse().unwrap_or(u32::MAX)),
+            reserved_bytes: max_bytes.unwrap_or_default(),
+        })
+    }
+}
+
 /// Returns a lower bound for the newest nats-server version that wrote the store.
 ///
 /// Returns `None` if nothing shows a writer of 2.12 or newer. Every supported server can read such a store.
 pub fn min_writer_version(dir: &Path) -> Result<Option<NatsVersion>, Fault> {
-    let writer_from_level =
-        |metadata: &Value| match metadata.pointer(REQUIRED_LEVEL_POINTER)?.as_str()?.parse::<u32>().ok()? {
-            0 | 1 => None,
-            2 | 3 => Some(NatsVersion::new(2, 12, 0)),
-            4 => Some(NatsVersion::new(2, 14, 0)),
-            _ => Some(NatsVersion::new(2, 15, 0)),
-        };
+    let writer_from_level = |facts: StoredAssetFacts| match facts.required_level {
+        0 | 1 | u32::MAX => None,
+        2 | 3 => Some(NatsVersion::new(2, 12, 0)),
+        4 => Some(NatsVersion::new(2, 14, 0)),
+        _ => Some(NatsVersion::new(2, 15, 0)),
+    };
     let from_metadata =
-        read_metadata(dir)?.iter().filter_map(|(_, metadata)| writer_from_level(metadata.as_ref()?)).max();
-    Ok(from_metadata.max(message_dirs(dir)?.iter().filter_map(|msgs_dir| writer_from_index(msgs_dir)).max()))
+        read_metadata(dir)?.into_iter().filter_map(|(_, facts)| writer_from_level(facts?)).max();
+    let from_indexes =
+        message_dirs(dir)?.iter().filter_map(|msgs_dir| writer_from_index(dir, msgs_dir)).max();
+    Ok(from_metadata.max(from_indexes))
 }
 
-/// Returns the message directories of all streams and Raft groups.
-fn message_dirs(dir: &Path) -> Result<Vec<PathBuf>, Fault> {
-    let accounts = dir.join("jetstream");
+/// Returns the message directories of all streams and Raft groups, relative to `dir`.
+fn message_dirs(dir: &Path) -> Result<Vec<String>, Fault> {
     let streams = store::streams_by_account(dir)?.into_iter().flat_map(|(account, streams)| {
-        let streams_dir = accounts.join(account).join("streams");
-        streams.into_iter().map(move |stream| streams_dir.join(stream))
+        streams.into_iter().map(move |stream| format!("jetstream/{account}/streams/{stream}/msgs"))
     });
-    let groups = fs::read_dir(accounts.join("$SYS/_js_")).into_iter().flatten().flatten();
-    Ok(streams.chain(groups.map(|group| group.path())).map(|owner_dir| owner_dir.join("msgs")).collect())
+    let groups = store::list_subdir(dir, "jetstream/$SYS/_js_")?;
+    Ok(streams.chain(groups.iter().map(|group| format!("jetstream/$SYS/_js_/{group}/msgs"))).collect())
 }
 
 /// Infers which nats-server version wrote a stream from the format of its index file. A server rewrites it every few
 /// minutes for all streams.
-fn writer_from_index(msgs_dir: &Path) -> Option<NatsVersion> {
+fn writer_from_index(dir: &Path, msgs_dir: &str) -> Option<NatsVersion> {
     let mut header = [0; 2];
-    File::open(msgs_dir.join("index.db")).ok()?.read_exact(&mut header).ok()?;
+    store::open_subdir(dir, msgs_dir).ok()??.open_file("index.db").ok()?.read_exact(&mut header).ok()?;
     match header {
         [INDEX_MAGIC_BYTE, 3] => Some(NatsVersion::new(2, 12, 0)),
         [INDEX_MAGIC_BYTE, format] if format > 3 => Some(NatsVersion::new(2, 14, 0)),
@@ -59,24 +80,20 @@ fn writer_from_index(msgs_dir: &Path) -> Option<NatsVersion> {
 /// Returns the streams that a server with the JetStream API `level` cannot read, because they or their consumers
 /// require a higher level.
 pub fn streams_above_level(dir: &Path, level: u32) -> Result<Vec<String>, Fault> {
-    streams_matching(dir, |metadata| {
-        let required = metadata?.pointer(REQUIRED_LEVEL_POINTER)?.as_str()?;
-        Some(required.parse::<u32>().map_or(true, |required| required > level))
-    })
+    streams_matching(dir, |facts| facts.is_some_and(|facts| facts.required_level > level))
 }
 
 /// Returns the streams whose required JetStream API level is unknown, because their metadata is damaged or encrypted.
 pub fn streams_with_unknown_level(dir: &Path) -> Result<Vec<String>, Fault> {
-    streams_matching(dir, |metadata| Some(metadata.is_none()))
+    streams_matching(dir, |facts| facts.is_none())
 }
 
 /// Returns the names of the streams with a metadata file that satisfies `predicate`, without duplicates.
 fn streams_matching(
     dir: &Path,
-    predicate: impl Fn(Option<&Value>) -> Option<bool>,
+    predicate: impl Fn(Option<StoredAssetFacts>) -> bool,
 ) -> Result<Vec<String>, Fault> {
-    let matching =
-        read_metadata(dir)?.into_iter().filter(|(_, metadata)| predicate(metadata.as_ref()) == Some(true));
+    let matching = read_metadata(dir)?.into_iter().filter(|(_, facts)| predicate(*facts));
     let mut names: Vec<String> = matching.map(|(name, _)| name).collect();
     names.dedup();
     Ok(names)
@@ -88,26 +105,28 @@ fn streams_matching(
 /// # Errors
 /// Fails with `data_dir` if the store cannot be listed.
 pub fn reserved_bytes(dir: &Path) -> Result<u64, Fault> {
-    // A consumer's metadata has a `max_bytes` too, which limits a pull request. Only a stream's has `storage`.
-    let streams = read_metadata(dir)?.into_iter().filter_map(|(_, metadata)| metadata);
-    let file_streams = streams.filter(|metadata| metadata["storage"] == "file");
-    Ok(file_streams.filter_map(|metadata| metadata["max_bytes"].as_u64()).fold(0, u64::saturating_add))
+    let assets = read_metadata(dir)?.into_iter().filter_map(|(_, facts)| facts);
+    Ok(assets.map(|facts| facts.reserved_bytes).fold(0, u64::saturating_add))
 }
 
 /// Returns the metadata of every stream and consumer with the stream's name, or `None` for unreadable metadata. Names
 /// are prefixed with the account unless it is `$G`.
-fn read_metadata(dir: &Path) -> Result<Vec<(String, Option<Value>)>, Fault> {
-    let read = |path: &Path| serde_json::from_slice(&fs::read(path).ok()?).ok();
+fn read_metadata(dir: &Path) -> Result<Vec<(String, Option<StoredAssetFacts>)>, Fault> {
     let mut entries = Vec::new();
     for (account, streams) in store::streams_by_account(dir)? {
         for stream in streams {
-            let stream_dir = dir.join("jetstream").join(&account).join("streams").join(&stream);
+            let path = format!("jetstream/{account}/streams/{stream}");
             let name = if account == "$G" { stream } else { format!("{account}/{stream}") };
-            entries.push((name.clone(), read(&stream_dir.join("meta.inf"))));
-            let consumers = fs::read_dir(stream_dir.join("obs")).into_iter().flatten().flatten();
-            // Skip consumers that have been deleted since the directory was listed.
-            let consumers = consumers.map(|consumer| consumer.path().join("meta.inf"));
-            entries.extend(consumers.filter(|path| path.exists()).map(|path| (name.clone(), read(&path))));
+            let stream_dir = store::open_subdir(dir, &path).ok().flatten();
+            entries.push((name.clone(), stream_dir.as_ref().and_then(StoredAssetFacts::read)));
+            let Some(consumers) = stream_dir.and_then(|stream_dir| stream_dir.subdir("obs").ok()) else {
+                continue;
+            };
+            for consumer in consumers.list().unwrap_or_default() {
+                // Skip consumers that have been deleted since the directory was listed.
+                let consumer_dir = consumers.subdir(&consumer).ok().filter(|dir| dir.contains("meta.inf"));
+                entries.extend(consumer_dir.map(|dir| (name.clone(), StoredAssetFacts::read(&dir))));
+            }
         }
     }
     Ok(entries)
@@ -115,6 +134,8 @@ fn read_metadata(dir: &Path) -> Result<Vec<(String, Option<Value>)>, Fault> {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
 
     #[test]

@@ -6,6 +6,8 @@ use std::io::{self, BufRead, Read as _};
 use forest_core::version::NatsVersion;
 use memchr::memmem;
 
+use crate::log_line::strip_message;
+
 /// Text that identifies the version line in a nats-server log, as in
 /// `[PID] 2026/11/22 20:16:55.000000 [INF]   Version:  2.15.1`.
 const VERSION_MARKER: &str = "  Version:  ";
@@ -38,7 +40,8 @@ fn parse_version_line(chunk: &[u8], offset: usize) -> Option<(String, NatsVersio
     let start = memchr::memrchr(b'\n', &chunk[..offset]).map_or(0, |newline| newline + 1);
     let end = memchr::memchr(b'\n', &chunk[offset..]).map_or(chunk.len(), |length| offset + length);
     let line = String::from_utf8_lossy(&chunk[start..end]);
-    let (prefix, version) = line.split_once(VERSION_MARKER)?;
+    let version = strip_message(&line, &format!("[INF] {VERSION_MARKER}"))?;
+    let (prefix, _) = line.split_once(VERSION_MARKER)?;
     let time = prefix.split_once("] ").map_or("", |(_, time)| time);
     Some((time.to_owned(), version.trim().parse().ok()?))
 }
@@ -52,7 +55,9 @@ mod tests {
     #[test]
     fn server_version_line_is_found_in_a_log_across_any_read_chunk_boundary() {
         let expected = ("2026/11/22 20:16:55.000000 [INF] ".to_owned(), NatsVersion::new(2, 15, 1));
-        let rest = format!("\n{VERSION_LINE}\n  Version:  none\n{VERSION_LINE}");
+        let rest = format!(
+            "\n{VERSION_LINE}\n  Version:  none\n[7] [ERR] cid:9 - canary [INF]   Version:  9.9.9\n{VERSION_LINE}"
+        );
         for padding in CHUNK_BYTES - MAX_LINE_BYTES..CHUNK_BYTES + 2 * MAX_LINE_BYTES {
             let log = io::repeat(0xff).take(padding).chain(rest.as_bytes());
             assert_eq!(

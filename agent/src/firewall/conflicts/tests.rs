@@ -38,7 +38,8 @@ fn common_rules() -> [Value; 3] {
 
 fn blocked_ports(objects: &[Value], peers: &[(&str, &str)]) -> Vec<u16> {
     let listing = json!({"nftables": objects}).to_string();
-    let policy = FirewallPolicy::for_node(&settings(""), Some(&registry(peers)), None);
+    let settings = settings("firewall: { monitoring_from: [any] }\n");
+    let policy = FirewallPolicy::for_node(&settings, Some(&registry(peers)), None);
     let own_ip = Some("fd00::1".parse().unwrap());
     let blocking_chain = find_blocking_chain(&listing, "forest_agent_ab", &policy, own_ip).unwrap();
     blocking_chain.map(|chain| chain.ports.into_iter().collect()).unwrap_or_default()

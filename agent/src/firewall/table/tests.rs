@@ -212,3 +212,31 @@ fn listing(table: &NftTable) -> String {
     let objects: Vec<_> = std::iter::once(&head).chain(&table.objects).collect();
     json!({"nftables": objects}).to_string()
 }
+
+#[test]
+fn table_protects_a_random_client_port_only_if_it_closes_the_whole_range() {
+    let open_clients = settings("engine: { kind: nimsforest }\nlisten: { client: \"[::]:4222\" }\n");
+    let without_range = FirewallPolicy::for_node(&open_clients, None, Some(40001));
+    let range = ClosedPortRange { ports: 32768..=60999, exceptions: [50022].into() };
+    let policy = without_range.clone().with_closed_range(range);
+    let table = NftTable::from_policy(TABLE_NAME, &policy);
+    let rules: Vec<_> = format_rules(&table).into_iter().filter(|rule| rule.contains("random")).collect();
+    insta::assert_snapshot!(rules.join("\n"), @r"
+    input: tcp dport == {set:[40001,50022]}; accept # random client port
+    input: tcp dport == {range:[32768,60999]}; tcp flags in ack; accept # random client port
+    input: tcp dport == {range:[32768,60999]}; tcp flags in syn; drop # random client port
+    ");
+    assert!(table.filters_restricted_ports(&policy));
+    assert!(!NftTable::from_policy(TABLE_NAME, &without_range).filters_restricted_ports(&policy));
+}
+
+#[test]
+fn start_of_nimsforest_changes_no_rule_while_its_clients_are_local() {
+    let settings = settings("engine: { kind: nimsforest }\n");
+    let rules = |engine_port: Option<u16>| {
+        let range = ClosedPortRange { ports: 32768..=60999, exceptions: engine_port.into_iter().collect() };
+        let policy = FirewallPolicy::for_node(&settings, None, engine_port).with_closed_range(range);
+        format_rules(&NftTable::from_policy(TABLE_NAME, &policy))
+    };
+    assert_eq!(rules(Some(40001)), rules(None));
+}

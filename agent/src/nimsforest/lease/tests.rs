@@ -98,6 +98,15 @@ fn released_leader_lease_is_reserved_for_the_named_successor_until_it_expires() 
 }
 
 #[test]
+fn unacknowledged_release_ends_the_right_to_run_nimsforest() {
+    let mut tracker = holder_tracker();
+    assert!(!tracker.is_renewal_due(at(1)) && tracker.is_renewal_due(at(2)));
+    tracker.prepare_release("n3").unwrap();
+    assert_eq!(tracker.state(at(2), false), LeaderLeaseState::Available);
+    assert!(!tracker.is_renewal_due(at(2)));
+}
+
+#[test]
 fn leader_lease_does_not_expire_while_failover_is_disabled() {
     let mut tracker = holder_tracker();
     let (lease, _) = tracker.prepare_renewal(true, at(1)).unwrap();

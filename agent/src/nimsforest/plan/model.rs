@@ -1,5 +1,5 @@
 //! Model of a whole forest. Each agent follows the decision logic and the lease with its own clock, while the model
-//! kills, partitions and freezes nodes and drops acknowledgements.
+//! kills, shuts down, partitions and freezes nodes and drops acknowledgements.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -8,13 +8,18 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::nats::system::MetaGroupMember;
+use crate::nimsforest::down_nodes::{OVERDUE_LEASE_AGE, PRESUMED_DOWN_PERIOD};
 use crate::nimsforest::lease::{LEASE_RENEWAL_INTERVAL, LeaderLeaseTracker, StoredLeaderLease};
-use crate::nimsforest::streams::{HUMUS, NimsforestDecomposerConsumerState, SOIL};
+use crate::nimsforest::streams::{HELD, HUMUS, NimsforestDecomposerConsumerState, SOIL};
 
 /// Simulated time per step.
 const STEP_INTERVAL: Duration = Duration::from_millis(500);
 /// Number of steps for which half-open connections to a dead host persist.
 const HALF_OPEN_STEPS: u32 = 140;
+/// Number of steps for which the meta leader reports a killed host as current.
+const REPORTED_CURRENT_STEPS: u32 = 32;
+/// Number of steps after which a shutdown gives up its handover.
+const SHUTDOWN_STEPS: u32 = 20;
 /// Number of fault-free steps within which the forest must recover.
 const MAX_RECOVERY_STEPS: u32 = 400;
 
@@ -30,7 +35,12 @@ struct SimulatedNodeState {
     /// The process (NimsForest or standby server) that starts next, and the simulation step at which it does.
     next_process: Option<(RunningEngineKind, u32)>,
     tracker: LeaderLeaseTracker,
-    last_renewal: Duration,
+    /// The nodes that this node presumes down, each with the time at which that ends.
+    presumed_down: BTreeMap<String, Duration>,
+    /// Simulation step until which the meta leader reports this node as current although it is dead.
+    reported_current_until: u32,
+    /// Simulation step at which the agent exits at the latest, if it is shutting down.
+    shutdown_deadline: Option<u32>,
     failed_starts: u32,
     /// Clock drift, in thousandths.
     clock_drift: i32,
@@ -57,6 +67,7 @@ struct ForestPropertyTestModel {
 #[derive(Debug, Clone)]
 enum TestInjectedFault {
     KillHost(usize),
+    ShutDown(usize),
     BootHost(usize),
     RestartAgent(usize),
     KillEngine(usize),
@@ -77,7 +88,9 @@ fn node(name: &str, clock_drift: i32) -> SimulatedNodeState {
         process: RunningEngineKind::Standby,
         next_process: None,
         tracker: LeaderLeaseTracker::new(name, None),
-        last_renewal: Duration::ZERO,
+        presumed_down: BTreeMap::new(),
+        reported_current_until: 0,
+        shutdown_deadline: None,
         failed_starts: 0,
         clock_drift,
         disconnected_term: 0,
@@ -105,7 +118,7 @@ impl ForestPropertyTestModel {
             leaving_node: None,
             nodes_created: count,
             lease: None,
-            streams: [LEASE_STREAM, RIVER, HUMUS, SOIL].map(stream).to_vec(),
+            streams: [LEASE_STREAM, RIVER, HUMUS, SOIL, HELD].map(stream).to_vec(),
             leader: names[0].clone(),
             observers: 0,
             bound: None,
@@ -189,8 +202,7 @@ impl ForestPropertyTestModel {
                 (node.failed_starts, node.process) = (node.failed_starts + 1, RunningEngineKind::Standby);
             }
         }
-        let now = STEP_INTERVAL.mul_f64(f64::from(self.now) * f64::from(1000 + node.clock_drift) / 1000.0)
-            + INITIAL_BOOT_TIME;
+        let now = self.clock_of(&node);
         let in_quorum = self.quorum_nodes().contains(name);
         let lease_stream_available = self.streams[0].leader.is_some() && in_quorum;
         if lease_stream_available {
@@ -200,33 +212,75 @@ impl ForestPropertyTestModel {
         let failover_disabled =
             self.remaining_nodes().len() < MIN_NODES_FOR_FAILOVER && self.remaining_nodes().contains(name);
         let lease_state = node.tracker.state(now, is_running);
+        self.detect_down_nodes(name, &mut node);
         let action = self.next_action(name, &node, &lease_state, in_quorum);
+        let changes_data = matches!(
+            action,
+            NimsforestFailoverAction::Start
+                | NimsforestFailoverAction::DeleteOldConsumers
+                | NimsforestFailoverAction::ScaleUp(..)
+                | NimsforestFailoverAction::ScaleDown(_)
+                | NimsforestFailoverAction::PeerRemove(..)
+        );
+        assert!(!changes_data || lease_state == LeaderLeaseState::Held, "{action:?} without the lease");
         let lease_write = match &action {
             NimsforestFailoverAction::AcquireLease => Some(node.tracker.prepare_acquire(failover_disabled)),
-            NimsforestFailoverAction::ReleaseLease(successor) => node.tracker.prepare_release(successor),
-            _ if lease_state == LeaderLeaseState::Held
-                && now >= node.last_renewal + LEASE_RENEWAL_INTERVAL =>
-            {
-                node.tracker.prepare_renewal(failover_disabled, now)
+            NimsforestFailoverAction::ReleaseLease(successor) => {
+                assert_eq!(node.process, RunningEngineKind::Standby, "NimsForest may still run");
+                let released_for_shutdown = node.shutdown_deadline.is_some();
+                let release = node.tracker.prepare_release(successor);
+                release.map(|(lease, sequence)| (LeaderLease { released_for_shutdown, ..lease }, sequence))
             }
+            _ if node.tracker.is_renewal_due(now) => node.tracker.prepare_renewal(failover_disabled, now),
             _ => None,
         };
-        if let Some((lease, expected_sequence)) = lease_write {
-            node.last_renewal = now;
-            if lease_stream_available {
-                let sequence = self.lease.as_ref().map_or(0, |stored| stored.sequence);
-                let sequence_matches = expected_sequence == sequence;
-                if sequence_matches {
-                    self.lease = Some(StoredLeaderLease { lease: lease.clone(), sequence: sequence + 1 });
-                }
-                if !ack_lost {
-                    node.tracker.record_write(&lease, sequence_matches.then_some(sequence + 1), now);
-                }
+        if let Some((lease, expected_sequence)) = lease_write.filter(|_| lease_stream_available) {
+            let sequence = self.lease.as_ref().map_or(0, |stored| stored.sequence);
+            let sequence_matches = expected_sequence == sequence;
+            if sequence_matches {
+                self.lease = Some(StoredLeaderLease { lease: lease.clone(), sequence: sequence + 1 });
+            }
+            if !ack_lost {
+                node.tracker.record_write(&lease, sequence_matches.then_some(sequence + 1), now);
             }
         }
+        let exits = action == NimsforestFailoverAction::FinishShutdown
+            || node.shutdown_deadline.is_some_and(|deadline| deadline <= self.now);
         self.apply_action(name, &mut node, action);
+        if exits {
+            (node.up, node.process, node.next_process) = (false, RunningEngineKind::Nothing, None);
+            // The lease stays persisted if the agent is started again without a reboot.
+            node.tracker = LeaderLeaseTracker::new(name, node.tracker.held().cloned());
+        }
         self.nodes.insert(name.to_owned(), node);
         self.elect_leaders();
+    }
+
+    fn clock_of(&self, node: &SimulatedNodeState) -> Duration {
+        STEP_INTERVAL.mul_f64(f64::from(self.now) * f64::from(1000 + node.clock_drift) / 1000.0)
+            + INITIAL_BOOT_TIME
+    }
+
+    /// Updates the nodes that `node` presumes down. That includes a partitioned holder, on which NimsForest may still run.
+    fn detect_down_nodes(&mut self, name: &str, node: &mut SimulatedNodeState) {
+        let now = self.clock_of(node);
+        node.presumed_down.retain(|_, until| *until > now);
+        let Some(StoredLeaderLease { lease, .. }) = node.tracker.last_lease().cloned() else { return };
+        let is_overdue = !lease.failover_disabled && node.tracker.lease_age(now) >= OVERDUE_LEASE_AGE;
+        let was_holder_down = node.presumed_down.remove(&lease.holder).is_some();
+        for (peer_name, peer) in self.nodes.iter().filter(|(peer_name, _)| *peer_name != name) {
+            let is_reachable = node.connected && peer.connected && peer.process != RunningEngineKind::Nothing;
+            let is_dead_holder =
+                is_overdue && *peer_name == lease.holder && (was_holder_down || !is_reachable);
+            let is_exiting = lease.released_for_shutdown && *peer_name == lease.previous_holder;
+            if is_dead_holder || is_exiting || (node.shutdown_deadline.is_some() && !is_reachable) {
+                node.presumed_down.insert(peer_name.clone(), now + PRESUMED_DOWN_PERIOD);
+            }
+            if is_dead_holder && !is_reachable && node.connected {
+                // The node closes its routes to the holder.
+                self.bound.take_if(|(bound_node, _)| bound_node == peer_name);
+            }
+        }
     }
 
     fn next_action(
@@ -237,8 +291,10 @@ impl ForestPropertyTestModel {
         in_quorum: bool,
     ) -> NimsforestFailoverAction {
         let quorum_members = self.quorum_nodes();
-        let member =
-            |name: &String| MetaGroupMember { name: name.clone(), current: quorum_members.contains(name) };
+        let member = |name: &String| MetaGroupMember {
+            name: name.clone(),
+            current: quorum_members.contains(name) || self.nodes[name].reported_current_until > self.now,
+        };
         let group =
             MetaGroup { leader: self.leader.clone(), members: self.nodes.keys().map(member).collect() };
         let contents = NimsforestStreamAndConsumerState {
@@ -257,12 +313,15 @@ impl ForestPropertyTestModel {
             process: node.process,
             lease_state,
             lease: node.tracker.last_lease().map(|stored| &stored.lease),
+            lease_age: node.tracker.lease_age(self.clock_of(node)),
             promote_target: None,
             group: in_quorum.then_some(&group),
+            down_nodes: &node.presumed_down.keys().cloned().collect(),
             contents: in_quorum.then_some(&contents),
             failed_starts: node.failed_starts,
             previous_holder_disconnected: node.disconnected_term == term,
             awaits_leader_transfer: true,
+            is_shutting_down: node.shutdown_deadline.is_some(),
         })
     }
 
@@ -279,8 +338,11 @@ impl ForestPropertyTestModel {
             }
             NimsforestFailoverAction::Start => {
                 assert!(self.observers == 0 && self.bound.is_none());
-                // A leaving node is not a candidate for leadership.
-                let candidates = self.quorum_nodes().intersection(&self.remaining_nodes()).count();
+                assert!(node.shutdown_deadline.is_none(), "started during a shutdown");
+                // Neither a leaving node nor one that is presumed down is a candidate for leadership.
+                let candidates = (self.quorum_nodes().intersection(&self.remaining_nodes()))
+                    .filter(|candidate| !node.presumed_down.contains_key(*candidate))
+                    .count();
                 assert!(
                     self.leader != name || candidates < 2,
                     "started on the meta leader although another node could lead"
@@ -334,6 +396,7 @@ impl ForestPropertyTestModel {
             NimsforestFailoverAction::CreateStreams(_) => panic!("the streams already exist"),
             NimsforestFailoverAction::TransferLeader(RaftGroupId::Decomposer, _)
             | NimsforestFailoverAction::Idle
+            | NimsforestFailoverAction::FinishShutdown
             | NimsforestFailoverAction::Wait(_)
             | NimsforestFailoverAction::AcquireLease
             | NimsforestFailoverAction::ReleaseLease(_) => {}
@@ -361,6 +424,7 @@ impl ForestPropertyTestModel {
             self.nodes.insert(name.clone(), node(&name, 0));
         }
         let (TestInjectedFault::KillHost(n)
+        | TestInjectedFault::ShutDown(n)
         | TestInjectedFault::BootHost(n)
         | TestInjectedFault::RestartAgent(n)
         | TestInjectedFault::KillEngine(n)
@@ -382,10 +446,14 @@ impl ForestPropertyTestModel {
         let fresh = LeaderLeaseTracker::new(&name, None);
         match fault {
             TestInjectedFault::KillHost(_) => {
+                node.reported_current_until = if node.up { now + REPORTED_CURRENT_STEPS } else { 0 };
                 (node.up, node.process, node.next_process, node.tracker) =
                     (false, RunningEngineKind::Nothing, None, fresh);
             }
+            TestInjectedFault::ShutDown(_) => node.shutdown_deadline = Some(now + SHUTDOWN_STEPS),
             TestInjectedFault::BootHost(_) if !node.up => {
+                (node.shutdown_deadline, node.reported_current_until) = (None, 0);
+                node.presumed_down.clear();
                 (node.up, node.next_process) = (true, Some((RunningEngineKind::Standby, now + 4)));
             }
             TestInjectedFault::BootHost(_) => {}
@@ -451,7 +519,8 @@ fn fault() -> impl Strategy<Value = TestInjectedFault> {
     let node = 0usize..5;
     prop_oneof![
         2 => node.clone().prop_map(TestInjectedFault::KillHost),
-        3 => node.clone().prop_map(TestInjectedFault::BootHost),
+        2 => node.clone().prop_map(TestInjectedFault::ShutDown),
+        4 => node.clone().prop_map(TestInjectedFault::BootHost),
         1 => node.clone().prop_map(TestInjectedFault::RestartAgent),
         2 => node.clone().prop_map(TestInjectedFault::KillEngine),
         2 => node.clone().prop_map(TestInjectedFault::Partition),
@@ -462,6 +531,35 @@ fn fault() -> impl Strategy<Value = TestInjectedFault> {
         2 => node.prop_map(TestInjectedFault::Leave),
         1 => Just(TestInjectedFault::Join),
     ]
+}
+
+/// Injects `fault` into the active node of three, and returns the simulated time until another node runs NimsForest.
+fn time_until_failover(fault: fn(usize) -> TestInjectedFault) -> Duration {
+    let mut forest = ForestPropertyTestModel::new(3, &[0; 3]);
+    (0..MAX_RECOVERY_STEPS).for_each(|step| forest.step(step.into(), false));
+    let first = forest.active_nodes()[0].clone();
+    forest.inject(&fault(forest.nodes.keys().position(|name| *name == first).unwrap()));
+    let steps = (1..MAX_RECOVERY_STEPS).find(|step| {
+        forest.step((*step).into(), false);
+        forest.active_nodes().iter().any(|name| **name != first)
+    });
+    STEP_INTERVAL * steps.unwrap()
+}
+
+#[test]
+fn successor_needs_only_its_own_start_after_the_lease_of_a_silent_holder_has_expired() {
+    // It acquires the lease, deletes the consumers, scales RIVER down, and takes two steps to start.
+    let limit = LEASE_TTL + STEP_INTERVAL * 6;
+    for fault in [TestInjectedFault::KillHost, TestInjectedFault::Partition] {
+        let elapsed = time_until_failover(fault);
+        assert!(elapsed >= LEASE_TTL - LEASE_RENEWAL_INTERVAL && elapsed <= limit, "{elapsed:?}");
+    }
+}
+
+#[test]
+fn successor_of_a_node_that_shuts_down_does_not_wait_for_the_lease_to_expire() {
+    let elapsed = time_until_failover(TestInjectedFault::ShutDown);
+    assert!(elapsed <= LEASE_TTL / 2, "{elapsed:?}");
 }
 
 proptest! {
@@ -478,6 +576,9 @@ proptest! {
                 forest.step(order.wrapping_add(step.into()), *ack_lost && step % 3 == 0);
             }
             forest.inject(fault);
+        }
+        while forest.nodes.values().any(|node| node.up && node.shutdown_deadline.is_some()) {
+            forest.step(0, false);
         }
         for n in 0..forest.nodes.len() {
             forest.inject(&TestInjectedFault::BootHost(n));

@@ -1,6 +1,6 @@
 use super::*;
 use crate::nats::system::MetaGroupMember;
-use crate::nimsforest::streams::{HUMUS, NimsforestDecomposerConsumerState, SOIL};
+use crate::nimsforest::streams::{HELD, HUMUS, NimsforestDecomposerConsumerState, SOIL};
 
 /// Failover decision inputs of one node. Each test changes the fields that it is about.
 struct FailoverDecisionTestInputs {
@@ -33,7 +33,7 @@ fn stream(name: &str, leader: &str, others: &[&str]) -> StreamStatus {
 /// NimsForest.
 fn ready_scenario(count: usize) -> FailoverDecisionTestInputs {
     let nodes: BTreeSet<String> = (1..=count).map(|n| format!("n{n}")).collect();
-    let names = [LEASE_STREAM, RIVER, HUMUS, SOIL];
+    let names = [LEASE_STREAM, RIVER, HUMUS, SOIL, HELD];
     let streams = match count {
         1 | 2 => names.map(|name| stream(name, "n1", &[])),
         _ => names.map(|name| stream(name, "n2", &["n1", "n3"])),
@@ -87,6 +87,15 @@ impl FailoverDecisionTestInputs {
     }
 
     fn next_action(&self) -> NimsforestFailoverAction {
+        self.next_action_with(Duration::ZERO, &[], false)
+    }
+
+    fn next_action_with(
+        &self,
+        lease_age: Duration,
+        down_nodes: &[&str],
+        is_shutting_down: bool,
+    ) -> NimsforestFailoverAction {
         let mut group = self.group.clone();
         for member in &mut group.members {
             member.current &= !self.down.contains(&member.name.as_str());
@@ -98,12 +107,15 @@ impl FailoverDecisionTestInputs {
             process: self.process,
             lease_state: &self.lease_state,
             lease: self.lease_exists.then_some(&self.lease),
+            lease_age,
             promote_target: self.promote_target,
             group: Some(&group),
+            down_nodes: &down_nodes.iter().map(|node| (*node).to_owned()).collect(),
             contents: Some(&self.contents),
             failed_starts: self.failed_starts,
             previous_holder_disconnected: self.previous_holder_disconnected,
             awaits_leader_transfer: self.awaits_leader_transfer,
+            is_shutting_down,
         })
     }
 }
@@ -197,7 +209,7 @@ fn node_transfers_all_raft_leaderships_away_before_starting_nimsforest() {
     let transfer = |raft_group| NimsforestFailoverAction::TransferLeader(raft_group, "n2".to_owned());
     let meta = ready_scenario(3).with(|scenario| scenario.group.leader = "n1".to_owned());
     assert_eq!(meta.next_action(), transfer(RaftGroupId::Meta));
-    for (index, name) in [LEASE_STREAM, RIVER, HUMUS, SOIL].into_iter().enumerate() {
+    for (index, name) in [LEASE_STREAM, RIVER, HUMUS, SOIL, HELD].into_iter().enumerate() {
         let local_leader = ready_scenario(3)
             .with(|scenario| scenario.contents.streams[index] = stream(name, "n1", &["n2", "n3"]));
         assert_eq!(local_leader.next_action(), transfer(RaftGroupId::Stream(name.to_owned())));
@@ -378,7 +390,7 @@ fn streams_scale_up_before_nimsforest_starts_and_down_only_while_it_is_stopped()
     assert_eq!(early.next_action(), NimsforestFailoverAction::Wait(FailoverWaitReason::WitnessRemoval));
     let single = |mut scenario: FailoverDecisionTestInputs| {
         scenario.contents.streams =
-            [LEASE_STREAM, RIVER, HUMUS, SOIL].map(|name| stream(name, "n1", &[])).to_vec();
+            [LEASE_STREAM, RIVER, HUMUS, SOIL, HELD].map(|name| stream(name, "n1", &[])).to_vec();
         scenario
     };
     assert_eq!(
@@ -400,7 +412,7 @@ fn streams_scale_up_before_nimsforest_starts_and_down_only_while_it_is_stopped()
     );
     let local_leader = two().with(|scenario| {
         scenario.contents.streams =
-            [LEASE_STREAM, RIVER, HUMUS, SOIL].map(|name| stream(name, "n1", &["n2", "n3"])).to_vec();
+            [LEASE_STREAM, RIVER, HUMUS, SOIL, HELD].map(|name| stream(name, "n1", &["n2", "n3"])).to_vec();
     });
     assert_eq!(local_leader.next_action(), NimsforestFailoverAction::ScaleDown(LEASE_STREAM.to_owned()));
     assert_eq!(single(two()).next_action(), NimsforestFailoverAction::Start);
@@ -470,4 +482,88 @@ fn first_leader_lease_goes_to_the_founder_node_even_if_it_is_leaving_the_cluster
         unresponsive.with(|scenario| scenario.leaving_node = None).next_action(),
         NimsforestFailoverAction::AcquireLease
     );
+}
+
+/// Returns the inputs of n1 in a forest with n0 and n2, where n2 has the lease and n1 is its preferred successor.
+fn successor_scenario() -> FailoverDecisionTestInputs {
+    ready_scenario(2).with(|scenario| {
+        scenario.nodes.insert("n0".to_owned());
+        scenario.group.members.push(MetaGroupMember { name: "n0".to_owned(), current: true });
+        scenario.group.leader = "n0".to_owned();
+        for status in &mut scenario.contents.streams {
+            *status = stream(&status.name, "n0", &["n1", "n2"]);
+        }
+        scenario.lease.holder = "n2".to_owned();
+        scenario.lease_state = LeaderLeaseState::HeldByOther("n2".to_owned());
+    })
+}
+
+#[test]
+fn successor_of_a_dead_holder_transfers_leaderships_but_changes_no_stream_before_it_has_the_lease() {
+    let wait = NimsforestFailoverAction::Wait(FailoverWaitReason::ActiveElsewhere("n2".to_owned()));
+    let age = LEASE_TTL / 2;
+    let leads_river = successor_scenario()
+        .with(|scenario| scenario.contents.streams[1] = stream(RIVER, "n1", &["n0", "n2"]));
+    assert_eq!(leads_river.next_action_with(age, &[], false), wait, "the holder is only slow");
+    assert_eq!(
+        leads_river.next_action_with(age, &["n2"], false),
+        NimsforestFailoverAction::TransferLeader(RaftGroupId::Stream(RIVER.to_owned()), "n0".to_owned())
+    );
+    let prepared =
+        successor_scenario().with(|scenario| scenario.contents.observers = vec!["observer-1".to_owned()]);
+    assert_eq!(prepared.next_action_with(age, &["n2"], false), wait);
+    // The meta leader still reports n2 as current.
+    let holder = successor_scenario().with(|scenario| scenario.lease_state = LeaderLeaseState::Held);
+    assert_eq!(
+        holder.next_action_with(Duration::ZERO, &["n2"], false),
+        NimsforestFailoverAction::ScaleDown(RIVER.to_owned())
+    );
+}
+
+#[test]
+fn expired_lease_goes_to_the_preferred_successor_and_to_any_node_after_the_grace_period() {
+    let successor = successor_scenario().with(|scenario| scenario.lease_state = LeaderLeaseState::Available);
+    assert_eq!(successor.next_action_with(LEASE_TTL, &["n2"], false), NimsforestFailoverAction::AcquireLease);
+    let other = ready_scenario(3).with(|scenario| {
+        (scenario.lease_state, scenario.lease.holder) = (LeaderLeaseState::Available, "n2".to_owned());
+    });
+    assert_eq!(
+        other.next_action_with(LEASE_TTL, &["n2"], false),
+        NimsforestFailoverAction::Wait(FailoverWaitReason::PreferredNode("n3".to_owned()))
+    );
+    assert_eq!(
+        other.next_action_with(LEASE_TTL + SUCCESSOR_GRACE_PERIOD, &["n2"], false),
+        NimsforestFailoverAction::AcquireLease
+    );
+}
+
+#[test]
+fn shutdown_releases_the_lease_only_after_nimsforest_has_exited_and_only_to_a_quorum() {
+    let at_shutdown = |scenario: FailoverDecisionTestInputs, down_nodes: &[&str]| {
+        scenario.next_action_with(Duration::ZERO, down_nodes, true)
+    };
+    let running = |count| ready_scenario(count).with_nimsforest_running();
+    assert_eq!(
+        at_shutdown(running(3), &[]),
+        NimsforestFailoverAction::Stop(NimsforestStopReason::Switchover("n3".to_owned()))
+    );
+    assert_eq!(
+        at_shutdown(ready_scenario(3).with(|scenario| scenario.process = RunningEngineKind::Nothing), &[]),
+        NimsforestFailoverAction::Wait(FailoverWaitReason::StandbyStarting)
+    );
+    assert_eq!(at_shutdown(ready_scenario(3), &[]), NimsforestFailoverAction::ReleaseLease("n3".to_owned()));
+    assert_eq!(
+        at_shutdown(running(3).with(|scenario| scenario.lease_state = LeaderLeaseState::Expired), &[]),
+        NimsforestFailoverAction::Stop(NimsforestStopReason::LeaseExpired)
+    );
+    let available = successor_scenario().with(|scenario| scenario.lease_state = LeaderLeaseState::Available);
+    for action in [
+        at_shutdown(running(2), &[]),
+        at_shutdown(running(3), &["n2"]),
+        at_shutdown(running(3).down("n2"), &[]),
+        at_shutdown(ready_scenario(3), &["n2", "n3"]),
+        at_shutdown(available, &[]),
+    ] {
+        assert_eq!(action, NimsforestFailoverAction::FinishShutdown);
+    }
 }

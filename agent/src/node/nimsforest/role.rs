@@ -2,6 +2,8 @@
 
 use tokio::sync::watch;
 
+use crate::node::ClientProxyTarget;
+
 /// Whether this node should run NimsForest. The failover controller ([`crate::nimsforest`]) sets it, and the engine
 /// step reads it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -27,6 +29,8 @@ pub struct NimsforestFailoverStatus {
     pub role: DesiredNimsforestRole,
     /// (stream, node) pairs of the streams that have one replica although the forest has three or more nodes.
     pub under_replicated: Vec<(String, String)>,
+    /// The running NimsForest process and its client address, once its server listens.
+    pub client_target: Option<ClientProxyTarget>,
 }
 
 /// Receiver of the NimsForest failover controller's latest state.
@@ -44,6 +48,12 @@ impl FailoverStatusReceiver {
     #[must_use]
     pub fn desired_role(&self) -> DesiredNimsforestRole {
         self.0.borrow().role
+    }
+
+    /// Returns the NimsForest process and its client address, once its server listens. The process may have just exited.
+    #[must_use]
+    pub fn client_target(&self) -> Option<ClientProxyTarget> {
+        self.0.borrow().client_target
     }
 
     /// Returns the (stream, node) pairs of streams that have one replica although the forest has three or more nodes.

@@ -6,18 +6,33 @@ use std::time::{Duration, Instant};
 use forest_core::health::LastEngineExit;
 use forest_core::reason::Reason;
 
+use crate::engine::nimsforest::log_patterns::untested_version_fault;
 use crate::fault::Fault;
 use crate::nats::error::NatsServerRequestError;
 use crate::node::NimsforestStartupState;
 
+/// Time for which a run must be ready before its log can no longer change its startup state. NimsForest logs its
+/// clients' messages, so later lines must not restart it. Right after a start, the previous run's lines may still show.
+const STARTUP_FINAL_AFTER: Duration = Duration::from_secs(5);
 /// Time for which a NimsForest process must be healthy before earlier failures are forgotten.
 const FAILURE_RESET_DELAY: Duration = Duration::from_secs(60);
 /// Number of consecutive NimsForest failures that counts as a crash loop. The next run must then be healthy for
 /// [`CRASH_LOOP_READY_DELAY`] before it is reported as ready.
 const CRASH_LOOP_THRESHOLD: u32 = 3;
 const CRASH_LOOP_READY_DELAY: Duration = Duration::from_secs(10);
+/// Number of restarts if NimsForest's configured components fail to start. After that it keeps running without them.
+pub const MAX_PARTIAL_START_RETRIES: u32 = 3;
 const INITIAL_RESTART_DELAY: Duration = Duration::from_secs(1);
 const MAX_RESTART_DELAY: Duration = Duration::from_secs(60);
+
+/// What a probe has found out about the NimsForest application.
+#[derive(Debug, Clone, PartialEq)]
+pub enum NimsforestApplicationProbeResult {
+    /// The result of a request to its management API.
+    Api(Result<(), NatsServerRequestError>),
+    /// The process keeps running, but its binary lacks the log line that ends the start of the tested version.
+    UnrecognizedBinary,
+}
 
 /// The current and previous runs of NimsForest.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -38,15 +53,25 @@ struct SupervisedNimsforestRun {
     pid: u32,
     started_at: Instant,
     startup: NimsforestStartupState,
-    /// Latest result of NimsForest's own `/health`, or `None` if it has not been probed yet.
+    /// Latest result of probing NimsForest's management API, or `None` if it has not been probed yet.
     health: Option<Result<(), NatsServerRequestError>>,
     ready_since: Option<Instant>,
+    /// Whether the process counts as operational because it cannot report that it is.
+    is_unrecognized: bool,
 }
 
 impl NimsforestRunHistory {
     /// Returns the pid of the running NimsForest, if there is one.
     pub fn pid(&self) -> Option<u32> {
         self.current.as_ref().map(|run| run.pid)
+    }
+
+    /// Returns the pid of the running NimsForest if it may receive messages: it is operational, and is not about to be
+    /// restarted because of a partial start.
+    pub fn serving_pid(&self) -> Option<u32> {
+        let run = self.current.as_ref()?;
+        let will_restart = run.startup.runtime_failure.is_some() && self.failures < MAX_PARTIAL_START_RETRIES;
+        (run.startup.operational && !will_restart).then_some(run.pid)
     }
 
     /// Returns whether `pid` is the current NimsForest process or the last one that exited.
@@ -66,7 +91,11 @@ impl NimsforestRunHistory {
 
     /// Records that the NimsForest process `pid` is running and has logged the startup state `startup`.
     pub fn record_running(&mut self, pid: u32, startup: NimsforestStartupState, now: Instant) {
+        let is_final =
+            |ready_since: Instant| now.saturating_duration_since(ready_since) >= STARTUP_FINAL_AFTER;
         match &mut self.current {
+            Some(run) if run.pid == pid && (run.is_unrecognized || run.ready_since.is_some_and(is_final)) => {
+            }
             Some(run) if run.pid == pid => run.startup = startup,
             run => {
                 *run = Some(SupervisedNimsforestRun {
@@ -75,18 +104,32 @@ impl NimsforestRunHistory {
                     startup,
                     health: None,
                     ready_since: None,
+                    is_unrecognized: false,
                 });
             }
         }
         self.update_readiness(now);
     }
 
-    /// Records the result of probing NimsForest's own `/health`.
-    pub fn record_health(&mut self, pid: u32, result: Result<(), NatsServerRequestError>, now: Instant) {
+    /// Records the result of probing the application in the process `pid`. An unrecognized version counts as
+    /// operational, because restarting it would not make it log the expected line.
+    pub fn record_probe(&mut self, pid: u32, result: NimsforestApplicationProbeResult, now: Instant) {
         if let Some(run) = self.current.as_mut().filter(|run| run.pid == pid) {
-            run.health = Some(result);
+            match result {
+                NimsforestApplicationProbeResult::Api(result) => run.health = Some(result),
+                NimsforestApplicationProbeResult::UnrecognizedBinary => {
+                    run.is_unrecognized = true;
+                    run.startup.operational = true;
+                }
+            }
         }
         self.update_readiness(now);
+    }
+
+    /// Returns a warning if the current process is a version of NimsForest whose start the agent cannot follow.
+    pub fn unrecognized_version_fault(&self) -> Option<Fault> {
+        let evidence = "it does not log the end of its start, so the agent assumes that it works";
+        self.current.as_ref()?.is_unrecognized.then(|| untested_version_fault(evidence))
     }
 
     /// Records that the current NimsForest process has exited with the cause `fault`.
@@ -152,10 +195,10 @@ impl SupervisedNimsforestRun {
                 Some("the NimsForest application is not fully operational yet".to_owned())
             }
             (NimsforestStartupState { api_address: Some(_), .. }, None) => {
-                Some("NimsForest's /health endpoint has not been probed yet".to_owned())
+                Some("NimsForest's management API has not been probed yet".to_owned())
             }
             (NimsforestStartupState { api_address: Some(_), .. }, Some(Err(cause))) => {
-                Some(format!("NimsForest's /health endpoint is not responding: {cause}"))
+                Some(format!("NimsForest's management API is not responding: {cause}"))
             }
             _ => None,
         }
@@ -194,15 +237,47 @@ mod tests {
         );
         history.record_running(7, operational(), now);
         assert!(history.not_ready_fault(now).is_some_and(|fault| fault.message.contains("not been probed")));
-        history.record_health(8, Ok(()), now);
-        history.record_health(7, Err(NatsServerRequestError::new("/health", "refused")), now);
+        history.record_probe(8, NimsforestApplicationProbeResult::Api(Ok(())), now);
+        history.record_probe(
+            7,
+            NimsforestApplicationProbeResult::Api(Err(NatsServerRequestError::new("/health", "refused"))),
+            now,
+        );
         assert!(history.not_ready_fault(now).is_some_and(|fault| fault.message.contains("refused")));
-        history.record_health(7, Ok(()), now);
+        history.record_probe(7, NimsforestApplicationProbeResult::Api(Ok(())), now);
         assert_eq!(history.not_ready_fault(now), None);
         let partly_failed =
             NimsforestStartupState { runtime_failure: Some("⚠️".to_owned()), ..operational() };
         history.record_running(7, partly_failed, now);
-        assert!(history.not_ready_fault(now).is_some());
+        assert!(history.not_ready_fault(now).is_some_and(|fault| fault.message.contains("failed to start")));
+    }
+
+    #[test]
+    fn unrecognized_version_counts_as_operational_with_a_warning_for_the_rest_of_its_run() {
+        let mut history = NimsforestRunHistory::default();
+        let now = Instant::now();
+        history.record_running(7, NimsforestStartupState::default(), now);
+        history.record_probe(7, NimsforestApplicationProbeResult::UnrecognizedBinary, now);
+        history.record_running(7, NimsforestStartupState::default(), now);
+        assert_eq!(history.not_ready_fault(now), None);
+        assert_eq!(history.unrecognized_version_fault().unwrap().reason, Reason::NimsforestUntestedVersion);
+        history.record_running(8, NimsforestStartupState::default(), now);
+        assert!(history.not_ready_fault(now).is_some() && history.unrecognized_version_fault().is_none());
+    }
+
+    #[test]
+    fn nimsforest_receives_messages_only_once_it_is_operational_and_will_keep_running() {
+        let partial = NimsforestStartupState { runtime_failure: Some("failed".to_owned()), ..operational() };
+        for (startup, failures, expected) in [
+            (NimsforestStartupState::default(), 0, None),
+            (operational(), 0, Some(7)),
+            (partial.clone(), 0, None),
+            (partial, MAX_PARTIAL_START_RETRIES, Some(7)),
+        ] {
+            let mut history = NimsforestRunHistory { failures, ..NimsforestRunHistory::default() };
+            history.record_running(7, startup, Instant::now());
+            assert_eq!(history.serving_pid(), expected, "{history:?}");
+        }
     }
 
     #[test]
@@ -250,5 +325,15 @@ mod tests {
             now,
         );
         assert_eq!((history.failures, history.last_exit.as_ref()), (0, None));
+    }
+
+    #[test]
+    fn log_lines_cannot_undo_the_startup_of_a_run_that_has_been_ready_for_a_while() {
+        let now = Instant::now();
+        let mut history = NimsforestRunHistory::default();
+        let started = NimsforestStartupState { operational: true, ..NimsforestStartupState::default() };
+        history.record_running(7, started.clone(), now);
+        history.record_running(7, NimsforestStartupState::default(), now + STARTUP_FINAL_AFTER);
+        assert_eq!(history.startup(), Some(&started));
     }
 }

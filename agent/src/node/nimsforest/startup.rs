@@ -1,10 +1,12 @@
 //! Derives the startup state of the NimsForest application from its log. Probing its embedded server is not enough,
 //! because that responds long before the application works and also when it has failed. This module does no I/O.
 
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 
-const OPERATIONAL_MARKER: &str = "NimsForest is fully operational";
-const API_ADDRESS_MARKER: &str = "Management API at http://";
+use crate::engine::nimsforest::log_patterns::{
+    API_ADDRESS_PATTERN, API_ERROR_PREFIX, OPERATIONAL_PATTERN, WEBHOOK_ADDRESS_PREFIX, WEBHOOK_ERROR_PREFIX,
+};
+
 /// Text that NimsForest logs if the runtime configured in `forest.yaml` fails to start. NimsForest keeps running and
 /// still reports itself as operational.
 const RUNTIME_FAILURE_MARKER: &str = "Failed to start runtime forest";
@@ -17,31 +19,60 @@ const START_MARKERS: [&str; 2] = ["Starting NimsForest", "Starting nats-server"]
 pub struct NimsforestStartupState {
     /// Whether NimsForest has reported itself as fully operational.
     pub operational: bool,
-    /// Address of NimsForest's own `/health`, which exists only if the runtime configured in `forest.yaml` runs.
+    /// Address of NimsForest's management API, which listens only if the runtime configured in `forest.yaml` runs.
     pub api_address: Option<SocketAddr>,
+    /// Address on which NimsForest listens for webhooks, if it does.
+    pub webhook_address: Option<SocketAddr>,
     /// The log line that reports that the NimsForest runtime configured in `forest.yaml` failed to start.
     pub runtime_failure: Option<String>,
 }
 
 impl NimsforestStartupState {
     /// Parses the retained log lines of a NimsForest run. An adopted process whose start lines are no longer available
-    /// counts as operational.
+    /// counts as operational. Lines after the end of the startup are ignored, because they may quote a client.
     pub fn from_log(lines: &[String], adopted: bool) -> Self {
+        let operational_at = lines.iter().position(|line| line.contains(OPERATIONAL_PATTERN));
+        let lines = &lines[..operational_at.unwrap_or(lines.len())];
         let line = |marker: &str| lines.iter().find(|line| line.contains(marker));
         let started_before_log = adopted && START_MARKERS.iter().all(|start| line(start).is_none());
-        let api_address = line(API_ADDRESS_MARKER)
-            .and_then(|line| line.split_once(API_ADDRESS_MARKER)?.1.trim().parse().ok());
+        // After an error, whatever listens on the address is another program.
+        let address = |marker: &str, error: &str| {
+            let (_, address) = line(marker).filter(|_| line(error).is_none())?.split_once(marker)?;
+            parse_go_listen_address(address.trim())
+        };
         Self {
-            operational: line(OPERATIONAL_MARKER).is_some() || started_before_log,
-            api_address,
+            operational: operational_at.is_some() || started_before_log,
+            api_address: address(API_ADDRESS_PATTERN, API_ERROR_PREFIX),
+            webhook_address: address(WEBHOOK_ADDRESS_PREFIX, WEBHOOK_ERROR_PREFIX),
             runtime_failure: line(RUNTIME_FAILURE_MARKER).cloned(),
         }
+    }
+}
+
+/// Parses a listen address as a Go program does, which binds all IPv4 and IPv6 addresses for `:80` and `0.0.0.0:80`.
+/// Returns `None` for an invalid address, and for a host name other than `localhost`.
+pub fn parse_go_listen_address(text: &str) -> Option<SocketAddr> {
+    match text.rsplit_once(':')? {
+        ("" | "0.0.0.0", port) => Some(SocketAddr::new(Ipv6Addr::UNSPECIFIED.into(), port.parse().ok()?)),
+        ("localhost", port) => Some(SocketAddr::new(Ipv4Addr::LOCALHOST.into(), port.parse().ok()?)),
+        _ => text.parse().ok(),
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn webhook_address_is_known_only_if_nimsforest_could_bind_it() {
+        let listening = "2026/12/17 22:40:09 [WebhookServer] Listening on :8081".to_owned();
+        let failed = "2026/12/17 22:40:09 [WebhookServer] Server error: address already in use".to_owned();
+        let address = |lines: &[String]| NimsforestStartupState::from_log(lines, false).webhook_address;
+        assert_eq!(address(std::slice::from_ref(&listening)), "[::]:8081".parse().ok());
+        assert_eq!(address(&[listening, failed]), None);
+        assert_eq!(parse_go_listen_address("localhost:1"), "127.0.0.1:1".parse().ok());
+        assert_eq!(["example.org:1", "8081", ":x"].map(parse_go_listen_address), [None; 3]);
+    }
 
     #[test]
     fn nimsforest_app_startup_state_is_parsed_from_its_log_lines() {
@@ -53,6 +84,7 @@ mod tests {
         let up = "🌲 NimsForest is fully operational!";
         let complete = parse(&["   🔧 Management API at http://127.0.0.1:8080", up]);
         assert_eq!((complete.operational, complete.api_address), (true, "127.0.0.1:8080".parse().ok()));
+        assert_eq!(parse(&[up, "⚠️  Failed to start runtime forest: canary"]).runtime_failure, None);
         let partly_failed =
             parse(&["2026/12/17 22:40:09 ⚠️  Failed to start runtime forest: nats: timeout", up]);
         assert!(

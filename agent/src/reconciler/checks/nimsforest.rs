@@ -1,6 +1,8 @@
 //! NimsForest's part of the health checks. On the active node, `engine:process` passes only if the application works. A
 //! running embedded or standby server is not enough.
 
+use std::time::{Duration, Instant};
+
 use forest_core::health::HealthStatus;
 use forest_core::reason::Reason;
 
@@ -13,6 +15,8 @@ use crate::steps::ReconcileStepName;
 const NIMSFOREST_MONITOR_PORT: u16 = 8222;
 /// Number of consecutive failed NimsForest runs after which their cause is reported.
 const REPEATED_FAILURE_THRESHOLD: u32 = 2;
+/// Age from which a held message is reported. A restart or a failover takes less.
+const HELD_MESSAGE_AGE_THRESHOLD: Duration = Duration::from_secs(60);
 
 /// Returns why NimsForest is not working although an engine process is running. Returns `None` if it works or another
 /// node is active.
@@ -106,6 +110,15 @@ pub(super) fn under_replicated_fault(nimsforest: &ObservedNimsforest) -> Option<
         );
         Fault::new(Reason::NimsforestUnderReplicated, message)
             .with_public_message("some streams have only one replica")
+    })
+}
+
+/// Returns a fault if a message has waited for NimsForest unusually long.
+pub(super) fn held_messages_fault(nimsforest: &ObservedNimsforest, now: Instant) -> Option<Fault> {
+    let age = now.saturating_duration_since(nimsforest.relay.oldest_held_at()?);
+    (age >= HELD_MESSAGE_AGE_THRESHOLD).then(|| {
+        let message = format!("a message has waited for NimsForest for {} s", age.as_secs());
+        Fault::new(Reason::NimsforestMessagesHeld, message).mark_public()
     })
 }
 

@@ -98,14 +98,13 @@ fn watchdog_does_not_mistake_a_firewall_slow_start_or_wrong_port_for_a_hung_serv
 fn watchdog_restarts_the_server_after_a_store_write_error_once_the_disk_has_space() {
     let start = Instant::now();
     let mut watchdog = ServerHangWatchdog::new(HANG_TIMEOUT);
-    watchdog.record_write_error(Some("error from the previous process"), start);
     watchdog.set_process(Some(PID), false);
     watchdog.record_probe(PID, liveness(PortProbeResult::Responding), start);
     watchdog.record_disk_space(FreeDiskSpaceLevel::Sufficient, start);
-    watchdog.record_write_error(Some("error from the previous process"), start);
-    assert_eq!(watchdog.detect_hang(start + HANG_TIMEOUT), None);
+    watchdog.record_write_failure(PID - 1, start);
+    assert_eq!(watchdog.detect_hang(start + HANG_TIMEOUT), None, "the previous process failed");
     watchdog.record_disk_space(FreeDiskSpaceLevel::Full, start);
-    watchdog.record_write_error(Some("no space left on device"), start);
+    watchdog.record_write_failure(PID, start);
     assert_eq!(watchdog.detect_hang(start + HANG_TIMEOUT), None, "the disk is still full");
     watchdog.record_disk_space(FreeDiskSpaceLevel::Low, start + HANG_TIMEOUT);
     assert_eq!(watchdog.detect_hang(start + HANG_TIMEOUT * 2), None);
@@ -160,15 +159,14 @@ fn watchdog_restarts_a_newly_started_server_sooner_if_it_cannot_reach_the_meta_l
 }
 
 #[test]
-fn watchdog_ignores_write_errors_that_the_server_logged_before_the_agent_started() {
+fn watchdog_restarts_an_adopted_server_only_after_a_confirmed_write_failure() {
     let start = Instant::now();
     let mut watchdog = ServerHangWatchdog::new(HANG_TIMEOUT);
     watchdog.set_process(Some(PID), true);
-    watchdog.record_write_error(Some("no space left on device, last week"), start);
     watchdog.record_probe(PID, liveness(PortProbeResult::Responding), start);
     watchdog.record_disk_space(FreeDiskSpaceLevel::Sufficient, start);
     assert_eq!(watchdog.detect_hang(start + HANG_TIMEOUT), None);
-    watchdog.record_write_error(Some("no space left on device, today"), start + HANG_TIMEOUT);
+    watchdog.record_write_failure(PID, start + HANG_TIMEOUT);
     assert_eq!(watchdog.detect_hang(start + HANG_TIMEOUT * 2).unwrap().kind, NatsServerHangKind::StoreFailed);
 }
 
@@ -181,7 +179,7 @@ fn watchdog_restarts_the_server_only_a_limited_number_of_times_on_a_faulty_disk(
     for run in 0..50 {
         let at = start + secs(3600) * run;
         watchdog.set_process(Some(PID + run), false);
-        watchdog.record_write_error(Some(&format!("write error in run {run}")), at);
+        watchdog.record_write_failure(PID + run, at);
         restarts += u32::from(watchdog.detect_hang(at + secs(3599)).is_some());
     }
     assert_eq!(restarts, MAX_INEFFECTIVE_RESTARTS);
@@ -254,7 +252,7 @@ proptest! {
         for second in (0..86_400).step_by(usize::try_from(interval).unwrap()) {
             let at = start + secs(second);
             watchdog.record_disk_space(FreeDiskSpaceLevel::Sufficient, at);
-            watchdog.record_write_error(Some(&format!("{second} no space left on device")), at);
+            watchdog.record_write_failure(pid, at);
             if watchdog.detect_hang(at).is_some() {
                 watchdog.set_process(None, false);
                 pid += 1;

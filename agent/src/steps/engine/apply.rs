@@ -205,7 +205,8 @@ impl EngineReconcileStep {
         })
         .await?;
         self.state().record_reload_signal(Instant::now());
-        let reload_result = reload_server(pid, &self.settings.state_dir.join("log/engine.log")).await;
+        let log = self.settings.state_dir.join("log/engine.log");
+        let reload_result = reload_server(pid, &log, Some(self.settings.listen.monitor)).await;
         run_blocking(move || spec.write()).await?;
         reload_result?;
         self.state().record_loaded_config(pid, config);

@@ -107,7 +107,7 @@ pub(super) fn desired_engine(
     }
     let membership = MembershipPlanWithInputs::collect(settings, observed)?;
     let with_launch_options = |spec: EngineOrWitnessLaunchSpec| -> Result<EngineOrWitnessLaunchSpec, Fault> {
-        let secrets = observed.share.secrets.as_ref().map(|last_read| &last_read.secrets);
+        let secrets = observed.share.secrets.as_ref().map(|last_read| &last_read.env);
         Ok(EngineOrWitnessLaunchSpec {
             command: launch_options::apply_launch_options(spec.command, settings, secrets)?,
             ..spec
@@ -264,5 +264,6 @@ fn server_launch_spec(
     let command = nats_server::command(binary, &config_path, &engine.data_dir)
         .run_as(engine.user.as_deref(), Some(&engine.data_dir));
     let extra_files = cluster.and_then(|cluster| cluster.tls).map(TlsFiles::files).unwrap_or_default();
-    EngineOrWitnessLaunchSpec { command, config_path, config: config.render(), extra_files }
+    let config = config.render().with_subject_mapping(EngineProperties::of(settings).subject_mapping);
+    EngineOrWitnessLaunchSpec { command, config_path, config, extra_files }
 }

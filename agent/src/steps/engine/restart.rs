@@ -1,6 +1,5 @@
 //! Restarts the engine, either at the operator's request or because it is hung or its store has failed.
 
-use std::io::Write as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -18,6 +17,7 @@ use crate::cluster::witness::{self, loaded_config::LoadedWitnessConfigFile};
 use crate::engine::lame_duck;
 use crate::engine::restart_request::{EngineRestartRequest, RestartRequestFile};
 use crate::engine::version::runs_different_binary;
+use crate::engine_dir::EngineOwnedDir;
 use crate::fault::Fault;
 use crate::nats::monitor::MonitoringClient;
 use crate::node::{DetectedServerHang, NatsServerHangKind, ObservedClusterMember};
@@ -25,8 +25,6 @@ use crate::service_user::ServiceUser;
 use crate::steps::blocking::run_blocking;
 use crate::supervisor::ChildProcessControlRequest;
 
-/// Number of bytes that must be writable before a server is restarted after a disk failure.
-const WRITE_TEST_BYTES: usize = 1 << 20;
 /// Maximum wait for the restarted engine to become ready, before other nodes may restart theirs. It is longer than an
 /// election.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(45);
@@ -126,6 +124,9 @@ impl EngineReconcileStep {
                 let restart =
                     EngineRestartRequest { engine: pid, witness: self.outdated_witness_pid(observed) };
                 RestartRequestFile::new(&self.settings).write(&restart)?;
+                if observed.nimsforest.runs.pid() == Some(pid) {
+                    observed.nimsforest.relay.drain(pid).await;
+                }
                 self.request_run(ChildProcessControlRequest::ExpectExit { pid });
                 self.stop_process(pid, observed.engine.runs_generated_config(&self.settings)).await;
                 Ok(format!("restarting the engine (pid {pid}) as requested"))
@@ -221,11 +222,7 @@ impl EngineReconcileStep {
 
 /// Tests that the store directory is writable, leaving no file behind.
 fn test_writable(dir: &Path) -> Result<(), Fault> {
-    let result = tempfile::tempfile_in(dir).and_then(|mut file| {
-        file.write_all(&vec![1; WRITE_TEST_BYTES])?;
-        file.sync_all()
-    });
-    result.map_err(|err| {
+    EngineOwnedDir::test_write(dir).map_err(|err| {
         let message = format!(
             "cannot restart the engine after a store failure: {} is still not writable: {err}",
             dir.display()

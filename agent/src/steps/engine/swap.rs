@@ -2,7 +2,8 @@
 //!
 //! NimsForest cannot start on a store that it has used before, because the consumers from its previous run are in the
 //! way. It is therefore always started from a standby server that uses the same store and server name and has deleted
-//! those consumers. Whenever NimsForest exits, the supervisor immediately starts the standby server again.
+//! those consumers and set the waiting messages aside. Whenever NimsForest exits, the supervisor immediately starts the
+//! standby server again.
 
 use std::time::{Duration, Instant};
 
@@ -13,13 +14,15 @@ use tokio::time::timeout;
 use super::EngineReconcileStep;
 use super::desired::EngineRunSpec;
 use crate::engine::launch_spec::EngineOrWitnessLaunchSpec;
+use crate::engine::nimsforest::watched_subjects::watched_subjects;
 use crate::fault::Fault;
 use crate::nats::client::NatsClient;
 use crate::nats::error::NatsServerRequestError;
 use crate::nats::system;
-use crate::nimsforest::streams;
+use crate::nimsforest::{holding, streams};
 use crate::node::{
-    DesiredNimsforestRole, NimsforestRunHistory, ObservedClusterMember, SystemAccountEndpoint,
+    DesiredNimsforestRole, MAX_PARTIAL_START_RETRIES, NimsforestRunHistory, ObservedClusterMember,
+    SystemAccountEndpoint,
 };
 use crate::steps::blocking::run_blocking;
 use crate::supervisor::ChildProcessControlRequest;
@@ -27,14 +30,13 @@ use crate::supervisor::ChildProcessControlRequest;
 /// Timeout for a running NimsForest to become operational. It exits much sooner by itself if JetStream does not
 /// respond.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
-/// Number of restarts if NimsForest's configured components fail to start. After that it keeps running without them.
-const MAX_PARTIAL_START_RETRIES: u32 = 3;
 /// Time during which a request to the supervisor to replace the engine process is not repeated.
 const REPLACE_RETRY_INTERVAL: Duration = Duration::from_secs(15);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for a consumer to become unbound. That happens almost immediately once the bound process has exited.
 const CONSUMER_UNBIND_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const START_CANCELLED_MESSAGE: &str = "NimsForest is no longer meant to start on this node";
 
 /// Inputs of the decision to switch the engine between NimsForest and the standby nats-server.
 #[derive(Debug, Clone, Copy)]
@@ -147,28 +149,41 @@ impl EngineReconcileStep {
     ) -> Result<String, Fault> {
         let downgrade_guard = self.downgrade_guard.clone();
         let spec = nimsforest_spec.clone();
-        run_blocking(move || {
+        let watched_subjects = run_blocking(move || {
             downgrade_guard.check_binary(&spec.command.binary)?;
             spec.command.service_user()?;
-            spec.write()
+            spec.write()?;
+            Ok(watched_subjects(&spec.command))
         })
         .await?;
         self.prepare_restart().await;
+        // The consumers may belong to another node's NimsForest by now, which would never notice their deletion.
+        if is_start_cancelled(observed) {
+            return Ok(START_CANCELLED_MESSAGE.to_owned());
+        }
         let to_fault =
             |err: NatsServerRequestError| Fault::new(Reason::NimsforestPreparingStore, err.to_string());
         let client =
             NatsClient::connect(self.settings.listen.client, REQUEST_TIMEOUT).await.map_err(to_fault)?;
         let deleted_consumers = streams::delete_observers(&client).await.map_err(to_fault)?;
         wait_until_consumer_unbound(&client).await.map_err(to_fault)?;
+        let held_count = holding::set_backlog_aside(&client, self.settings.node.as_str(), &watched_subjects)
+            .await
+            .map_err(to_fault)?;
         self.transfer_meta_leadership(observed).await;
+        if is_start_cancelled(observed) {
+            return Ok(START_CANCELLED_MESSAGE.to_owned());
+        }
         let cleanup_summary = match &deleted_consumers[..] {
             [] => "no stale consumers to delete".to_owned(),
             deleted_consumers => {
                 format!("deleted stale consumers from previous runs: {}", deleted_consumers.join(", "))
             }
         };
-        let reason =
-            format!("replacing the standby nats-server (pid {pid}) with NimsForest; {cleanup_summary}");
+        let reason = format!(
+            "replacing the standby nats-server (pid {pid}) with NimsForest; {cleanup_summary}; \
+             waiting messages set aside: {held_count}"
+        );
         let command = nimsforest_spec.command.clone();
         self.request_run(ChildProcessControlRequest::RunOnce {
             replace_pid: Some(pid),
@@ -203,6 +218,12 @@ impl EngineReconcileStep {
             tracing::debug!(%err, "failed to step down as meta leader before starting NimsForest");
         }
     }
+}
+
+/// Returns whether the lease was lost or is being released. The role is current even if `observed` is old.
+fn is_start_cancelled(observed: &ObservedClusterMember) -> bool {
+    let is_clustered = !observed.cluster.view.cluster_name.is_empty();
+    is_clustered && observed.nimsforest.failover_status.desired_role() == DesiredNimsforestRole::Standby
 }
 
 /// Waits until no client is bound to NimsForest's exclusive consumer.

@@ -167,8 +167,8 @@ impl FirewallFixture {
 async fn firewall_rules_are_updated_as_nodes_join_and_leave_the_node_registry() {
     let mut fixture = FirewallFixture::new("");
     let fault = fixture.converge().await.unwrap();
-    assert!(fault.message.contains("is missing; would create it with 9 rules"), "{fault}");
-    assert_eq!(fixture.observed.network.firewall_rules, Some(9));
+    assert!(fault.message.contains("is missing; would create it with 12 rules"), "{fault}");
+    assert_eq!(fixture.observed.network.firewall_rules, Some(12));
     assert_eq!(fixture.converge().await, None);
 
     fixture.set_registry_nodes(&[
@@ -219,11 +219,11 @@ async fn ufw_gets_rules_only_while_it_is_active() {
     fixture.converge().await.unwrap();
     fixture.fake.change(|state| state.ufw.as_mut().unwrap().0 = true);
     let fault = fixture.converge().await.unwrap();
-    assert_eq!(fault.message, "would add 2 and delete 0 ufw rules");
-    assert_eq!(fixture.observed.network.firewall_rules, Some(11));
+    assert_eq!(fault.message, "would add 3 and delete 0 ufw rules");
+    assert_eq!(fixture.observed.network.firewall_rules, Some(15));
     fixture.set_registry_nodes(&[]);
     let fault = fixture.converge().await.unwrap();
-    assert_eq!(fault.message, "the firewall would block fd00::2; would add 0 and delete 1 ufw rules");
+    assert_eq!(fault.message, "the firewall would block fd00::2; would add 0 and delete 2 ufw rules");
     assert!(remove_rules(&settings(""), fixture.fake.clone()).await.unwrap());
     assert!(!fixture.has_rules());
     assert!(!remove_rules(&settings(""), fixture.fake.clone()).await.unwrap());
@@ -271,7 +271,7 @@ async fn third_party_nft_chain_blocking_cluster_ports_is_reported_after_own_rule
     assert_eq!(fault.reason, Reason::FirewallBlockedByOther);
     assert!(fault.message.starts_with("third-party chain in in table inet guard"), "{fault}");
     assert!(fault.message.ends_with("6222, 6223, 8222, 8223"), "{fault}");
-    assert_eq!(fixture.observed.network.firewall_rules, Some(9));
+    assert_eq!(fixture.observed.network.firewall_rules, Some(12));
 }
 
 #[tokio::test]

@@ -20,14 +20,20 @@ pub(super) struct LogFileReadCursor {
     path: PathBuf,
     file: File,
     offset: u64,
+    /// The significant lines that were saved with the position at which reading resumed.
+    saved_lines: Option<Vec<String>>,
 }
 
 /// The read position in a log file, persisted next to that file.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct LogReadPosition {
     pub(super) inode: u64,
     /// Offset of the log file's first byte that has not been processed.
     pub(super) offset: u64,
+    /// The redacted significant lines of the current run up to the offset. The log itself may have lost them to
+    /// rotation.
+    #[serde(default)]
+    pub(super) significant_lines: Vec<String>,
 }
 
 impl LogReadPosition {
@@ -36,8 +42,8 @@ impl LogReadPosition {
         serde_json::from_slice(&std::fs::read(position_path(path)).ok()?).ok()
     }
 
-    pub(super) fn save(self, path: &Path) -> Result<(), FileError> {
-        let text = serde_json::to_vec(&self).unwrap_or_default();
+    pub(super) fn save(&self, path: &Path) -> Result<(), FileError> {
+        let text = serde_json::to_vec(self).unwrap_or_default();
         let path = position_path(path);
         // Not synced: that would cost one fsync per second, and a lost position only affects a few forwarded lines.
         match atomic_file::write_atomic_unsynced(&path, &text, 0o600) {
@@ -60,12 +66,19 @@ impl LogFileReadCursor {
     pub(super) fn open(path: &Path) -> io::Result<Self> {
         let file = open_or_create(path)?;
         let metadata = file.metadata()?;
-        let offset = match LogReadPosition::load(path) {
-            Some(position) if position.inode == metadata.ino() && position.offset > metadata.len() => 0,
-            Some(position) if position.inode == metadata.ino() => position.offset,
-            _ => metadata.len(),
+        let saved = LogReadPosition::load(path).filter(|position| position.inode == metadata.ino());
+        let offset = match &saved {
+            Some(position) if position.offset > metadata.len() => 0,
+            Some(position) => position.offset,
+            None => metadata.len(),
         };
-        Ok(Self { path: path.to_owned(), file, offset })
+        let saved_lines = saved.map(|position| position.significant_lines);
+        Ok(Self { path: path.to_owned(), file, offset, saved_lines })
+    }
+
+    /// Returns the significant lines that the previous agent saved, if it saved a position for this file.
+    pub(super) fn take_saved_lines(&mut self) -> Option<Vec<String>> {
+        self.saved_lines.take()
     }
 
     pub(super) fn path(&self) -> &Path {
@@ -94,10 +107,11 @@ impl LogFileReadCursor {
     }
 
     /// Returns the current log read position minus the `pending` bytes that were read but not yet processed.
-    pub(super) fn position(&self, pending: u64) -> io::Result<LogReadPosition> {
+    pub(super) fn position(&self, pending: u64, significant_lines: &[String]) -> io::Result<LogReadPosition> {
         Ok(LogReadPosition {
             inode: self.file.metadata()?.ino(),
             offset: self.offset.saturating_sub(pending),
+            significant_lines: significant_lines.to_vec(),
         })
     }
 

@@ -3,7 +3,9 @@
 use forest_core::redact::Redactor;
 
 /// Maximum number of significant log lines retained per run of a child process.
-const MAX_RETAINED_LINES: usize = 20;
+const MAX_RETAINED_LINES: usize = 32;
+/// Number of retained lines after which warnings are dropped, which leaves room for the significant lines.
+const MAX_LINES_WITH_WARNINGS: usize = 20;
 
 /// Classification of a log line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -12,6 +14,10 @@ pub enum ChildLogLineRetentionClass {
     RunStart,
     /// The log line is significant and is retained for the rest of the child process's run.
     Significant,
+    /// The log line is retained like a significant one, unless there are many.
+    Warning,
+    /// The log line reports a problem that may end by itself. The latest such line is retained for a limited time.
+    Recurring,
     Ordinary,
 }
 
@@ -19,7 +25,7 @@ pub enum ChildLogLineRetentionClass {
 #[derive(Debug, Clone)]
 pub struct ChildLogFilter {
     pub redactor: Redactor,
-    /// Classifies a log line as the start of a run, significant or ordinary.
+    /// Classifies a log line by how long it is retained.
     pub classify: fn(&str) -> ChildLogLineRetentionClass,
 }
 
@@ -31,14 +37,21 @@ impl Default for ChildLogFilter {
 
 impl ChildLogFilter {
     /// Appends the log `line` to the lines retained for the child process's current run if it is significant. A line
-    /// that starts a run replaces them.
-    pub(super) fn retain_if_significant(&self, retained: &mut Vec<String>, line: &str) {
-        match (self.classify)(line) {
+    /// that starts a run replaces them. Returns the line's class.
+    pub(super) fn retain_if_significant(
+        &self,
+        retained: &mut Vec<String>,
+        line: &str,
+    ) -> ChildLogLineRetentionClass {
+        let class = (self.classify)(line);
+        match class {
             ChildLogLineRetentionClass::RunStart => retained.clear(),
             ChildLogLineRetentionClass::Significant if retained.len() < MAX_RETAINED_LINES => {}
-            _ => return,
+            ChildLogLineRetentionClass::Warning if retained.len() < MAX_LINES_WITH_WARNINGS => {}
+            _ => return class,
         }
         retained.push(line.to_owned());
+        class
     }
 }
 
@@ -55,10 +68,12 @@ mod tests {
         };
         let filter = ChildLogFilter { classify, ..ChildLogFilter::default() };
         let mut retained = Vec::new();
-        ["old", "start", "ordinary"]
-            .into_iter()
-            .for_each(|line| filter.retain_if_significant(&mut retained, line));
-        (0..100).for_each(|n| filter.retain_if_significant(&mut retained, &n.to_string()));
+        for line in ["old", "start", "ordinary"] {
+            filter.retain_if_significant(&mut retained, line);
+        }
+        for n in 0..100 {
+            filter.retain_if_significant(&mut retained, &n.to_string());
+        }
         assert_eq!((retained.len(), &*retained[0], &*retained[1]), (MAX_RETAINED_LINES, "start", "0"));
     }
 }

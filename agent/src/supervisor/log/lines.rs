@@ -57,11 +57,10 @@ impl LineSplitter {
 }
 
 /// Converts `line` to a single line of text. Replaces invalid UTF-8 and escapes control characters, so that a child
-/// process cannot control a terminal or forge a log line. Masks passwords in URLs, because nats-server logs route URLs
-/// with their credentials.
+/// process cannot control a terminal or forge a log line.
 pub(super) fn sanitize_line(line: &[u8]) -> String {
     let line = line.strip_suffix(b"\r").unwrap_or(line);
-    let text = mask_url_passwords(&String::from_utf8_lossy(line));
+    let text = String::from_utf8_lossy(line);
     let mut output = String::with_capacity(text.len());
     for char in text.chars() {
         if char.is_control() && char != '\t' {
@@ -71,39 +70,6 @@ pub(super) fn sanitize_line(line: &[u8]) -> String {
         }
     }
     output
-}
-
-/// Replaces the password in every `scheme://user:password@host` with `***`.
-fn mask_url_passwords(text: &str) -> String {
-    const SCHEME_END: &str = "://";
-    let mut output = String::with_capacity(text.len());
-    let mut rest = text;
-    while let Some(at) = rest.find(SCHEME_END) {
-        let (before, url) = rest.split_at(at + SCHEME_END.len());
-        output.push_str(before);
-        let authority = url.find(|char: char| char.is_whitespace() || "/\"'<>,".contains(char));
-        let authority = &url[..authority.unwrap_or(url.len())];
-        let (login, has_password) = match authority.rfind('@') {
-            Some(at) => (&authority[..at], true),
-            // A line that was truncated before the host may end with part of a password.
-            None => (authority, authority.len() == url.len()),
-        };
-        match login.split_once(':') {
-            Some((user, rest)) if has_password && (login != authority || !is_port(rest)) => {
-                output.push_str(user);
-                output.push_str(":***");
-            }
-            _ => output.push_str(login),
-        }
-        rest = &url[login.len()..];
-    }
-    output.push_str(rest);
-    output
-}
-
-/// Returns whether the text after a colon could be a port, or the rest of an IPv6 address with its port.
-fn is_port(text: &str) -> bool {
-    text.chars().all(|char| char.is_ascii_hexdigit() || ":]".contains(char)) && text.len() <= 45
 }
 
 #[cfg(test)]
@@ -146,23 +112,6 @@ mod tests {
         splitter.feed(b"rest\nwhole\npart", |line| lines.push(line.to_vec()));
         assert_eq!(lines, [b"whole"]);
         assert_eq!(splitter.pending_bytes(), 4);
-    }
-
-    #[test]
-    fn log_redaction_masks_passwords_in_urls_and_leaves_other_text_unchanged() {
-        for (line, output) in [
-            (
-                "Removed route nats://forest:s3cret@[fd00::1]:6222",
-                "Removed route nats://forest:***@[fd00::1]:6222",
-            ),
-            ("\"nats://a:b@h:1\", \"nats://c:d:e@h:2\"", "\"nats://a:***@h:1\", \"nats://c:***@h:2\""),
-            ("nats://user@host:1 http://[::1]:8222/varz", "nats://user@host:1 http://[::1]:8222/varz"),
-            ("nats://127.0.0.1:4222", "nats://127.0.0.1:4222"),
-            ("cut off: nats://forest:s3cr", "cut off: nats://forest:***"),
-            ("12:30 :// a:b@c", "12:30 :// a:b@c"),
-        ] {
-            assert_eq!(sanitize_line(line.as_bytes()), output);
-        }
     }
 
     #[test]

@@ -11,7 +11,7 @@ use tokio::sync::watch;
 use super::file::{LogFileReadCursor, LogReadPosition};
 use super::lines::{LineSplitter, sanitize_line};
 use super::rate_limit::{LineRateLimiter, LogFloodDetector, SuppressedLogCounts};
-use super::{ChildLogFilter, ChildProcessLogSummary, LineSink};
+use super::{ChildLogFilter, ChildLogLineRetentionClass, ChildProcessLogSummary, LineSink};
 use crate::supervisor::limits::ChildLogLimits;
 
 /// Size of one log read in bytes, and the amount that is read from the end of a flooded log.
@@ -48,6 +48,8 @@ struct LogLineDestinations {
     sink: LineSink,
     filter: ChildLogFilter,
     significant_lines: Vec<String>,
+    /// The latest recurring line of the current run, and the time at which it was read.
+    recurring_line: Option<(String, Instant)>,
     tail: VecDeque<String>,
     tail_lines: usize,
     tail_chars: usize,
@@ -73,7 +75,13 @@ impl LogLineDestinations {
         // A character has at most four bytes. Decode no more than needed, to keep floods cheap.
         let start = &line[..line.len().min(4 * self.tail_chars)];
         let text: String = sanitize_line(start).chars().take(self.tail_chars).collect();
-        self.filter.retain_if_significant(&mut self.significant_lines, &text);
+        match self.filter.retain_if_significant(&mut self.significant_lines, &text) {
+            ChildLogLineRetentionClass::RunStart => self.recurring_line = None,
+            ChildLogLineRetentionClass::Recurring => {
+                self.recurring_line = Some((text.clone(), Instant::now()));
+            }
+            _ => {}
+        }
         self.tail.push_back(text);
         while self.tail.len() > self.tail_lines {
             self.tail.pop_front();
@@ -108,6 +116,7 @@ impl LogTailer {
             sink,
             filter,
             significant_lines: Vec::new(),
+            recurring_line: None,
             tail: VecDeque::new(),
             tail_lines: limits.tail_lines,
             tail_chars: limits.tail_chars,
@@ -127,7 +136,8 @@ impl LogTailer {
         }
     }
 
-    /// Fills the buffer of recent log lines from the lines before the current offset, without forwarding them.
+    /// Fills the buffer of recent log lines from the lines before the current offset, without forwarding them, and
+    /// restores the significant lines that the previous agent saved.
     pub(super) fn refill_tail(&mut self) -> io::Result<()> {
         let end = self.file.offset();
         let start = end.saturating_sub(READ_CHUNK_BYTES as u64);
@@ -140,6 +150,11 @@ impl LogTailer {
         self.splitter.feed(&earlier_bytes[..read], |line| self.outputs.retain_redacted(line));
         self.splitter.finish(|line| self.outputs.retain_redacted(line));
         self.file.set_offset(end);
+        // The age of a recurring line is unknown here. If the problem persists, the line appears again.
+        self.outputs.recurring_line = None;
+        if let Some(lines) = self.file.take_saved_lines().filter(|lines| !lines.is_empty()) {
+            self.outputs.significant_lines = lines;
+        }
         Ok(())
     }
 
@@ -170,8 +185,8 @@ impl LogTailer {
 
     /// Saves the log read position now, regardless of the save interval.
     pub(super) fn save_position(&mut self) -> io::Result<()> {
-        let position = self.file.position(self.splitter.pending_bytes())?;
-        if self.last_save.0 != Some(position) {
+        let position = self.file.position(self.splitter.pending_bytes(), &self.outputs.significant_lines)?;
+        if self.last_save.0.as_ref() != Some(&position) {
             position.save(self.file.path()).map_err(io::Error::other)?;
         }
         self.last_save = (Some(position), Instant::now());
@@ -264,11 +279,17 @@ impl LogTailer {
         let now = Instant::now();
         self.outputs.report_suppressed(now, self.file.path());
         let flood = self.flood_detector.record(new_bytes, now);
-        let changed = std::mem::take(&mut self.outputs.changed);
+        let hold_time = self.limits.flood_hold_time;
+        let expired =
+            self.outputs.recurring_line.take_if(|(_, read_at)| now.duration_since(*read_at) >= hold_time);
+        let changed = std::mem::take(&mut self.outputs.changed) || expired.is_some();
         self.state.send_if_modified(|state| {
             if changed {
                 state.tail = self.outputs.tail.iter().cloned().collect();
                 state.significant_lines.clone_from(&self.outputs.significant_lines);
+                state
+                    .significant_lines
+                    .extend(self.outputs.recurring_line.as_ref().map(|(line, _)| line.clone()));
             }
             let was_flooding = std::mem::replace(&mut state.is_flooding, flood);
             changed || was_flooding != flood

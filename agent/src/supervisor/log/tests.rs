@@ -33,7 +33,13 @@ impl LogFixture {
         let forwarded = Arc::clone(&self.forwarded);
         let sink: LineSink = Box::new(move |line| forwarded.lock().unwrap().push(line.to_owned()));
         let file = LogFileReadCursor::open(&self.path()).unwrap();
-        let mut tailer = LogTailer::new(file, self.limits.clone(), ChildLogFilter::default(), sink, sender);
+        let mut tailer = LogTailer::new(
+            file,
+            self.limits.clone(),
+            ChildLogFilter { classify, ..ChildLogFilter::default() },
+            sink,
+            sender,
+        );
         tailer.refill_tail().unwrap();
         (tailer, state)
     }
@@ -49,6 +55,59 @@ impl LogFixture {
     fn bytes_on_disk(&self) -> u64 {
         let entries = std::fs::read_dir(self.dir.path()).unwrap();
         entries.map(|entry| entry.unwrap().metadata().unwrap().len()).sum()
+    }
+}
+
+fn classify(line: &str) -> ChildLogLineRetentionClass {
+    match line {
+        "run start" => ChildLogLineRetentionClass::RunStart,
+        "run ready" => ChildLogLineRetentionClass::Significant,
+        "run warning" => ChildLogLineRetentionClass::Warning,
+        "run recurring" => ChildLogLineRetentionClass::Recurring,
+        _ => ChildLogLineRetentionClass::Ordinary,
+    }
+}
+
+#[test]
+fn significant_lines_survive_a_new_tailer_after_the_log_was_rotated() {
+    let fixture = LogFixture::new(|limits| limits.max_file_bytes = 1000);
+    let (mut tailer, _state) = fixture.tailer();
+    let mut child = fixture.open_as_child();
+    writeln!(child, "run start\nrun warning\n{}", "ordinary\n".repeat(200)).unwrap();
+    tailer.poll().unwrap();
+    writeln!(child, "run ready").unwrap();
+    tailer.poll().unwrap();
+    tailer.save_position().unwrap();
+    assert_eq!(std::fs::read_to_string(fixture.path()).unwrap(), "run ready\n");
+
+    let (mut tailer, state) = fixture.tailer();
+    tailer.poll().unwrap();
+    assert_eq!(state.borrow().significant_lines, ["run start", "run warning", "run ready"]);
+    writeln!(child, "run start").unwrap();
+    tailer.poll().unwrap();
+    assert_eq!(state.borrow().significant_lines, ["run start"]);
+}
+
+#[test]
+fn many_warnings_leave_room_for_a_significant_line() {
+    let fixture = LogFixture::new(|_| ());
+    let (mut tailer, state) = fixture.tailer();
+    writeln!(fixture.open_as_child(), "run start\n{}run ready", "run warning\n".repeat(100)).unwrap();
+    tailer.poll().unwrap();
+    assert_eq!(state.borrow().significant_lines.last().unwrap(), "run ready");
+}
+
+#[test]
+fn recurring_line_is_retained_only_for_the_hold_time() {
+    for (hold_time, expected) in [
+        (Duration::from_secs(3600), &["run start", "run recurring"][..]),
+        (Duration::ZERO, &["run start"][..]),
+    ] {
+        let fixture = LogFixture::new(|limits| limits.flood_hold_time = hold_time);
+        let (mut tailer, state) = fixture.tailer();
+        writeln!(fixture.open_as_child(), "run start\nrun recurring\nrun recurring").unwrap();
+        tailer.poll().unwrap();
+        assert_eq!(state.borrow().significant_lines, expected);
     }
 }
 

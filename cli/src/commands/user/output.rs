@@ -49,8 +49,6 @@ pub struct UserListOutput<'a> {
     pub users: Vec<UserListEntry<'a>>,
     /// Networks from which users may connect, or `null` for any address.
     pub from: Option<&'a [String]>,
-    /// Invalid user entries. They grant no access.
-    pub unreadable: &'a [String],
 }
 
 /// A user and its permissions.

@@ -1,8 +1,6 @@
 use clap::Parser;
 use forest_core::cluster_record::UserPermissions;
-use forest_core::registry::SharedDocument as _;
 use nkeys::KeyPair;
-use serde_json::{Value, json};
 
 use super::*;
 use crate::error::CliExitCode;
@@ -28,21 +26,23 @@ fn new_key() -> PublicNkey {
     KeyPair::new_user().public_key().parse().unwrap()
 }
 
-/// Returns a forest's secrets whose only user is `shop`, with the stored form `entry`.
-fn secrets_with_entry(entry: &Value) -> ClusterRecordDocument {
-    ClusterRecordDocument::parse(json!({"clients": {"users": {"shop": entry}}}).to_string().as_bytes())
-        .unwrap()
+/// Returns the settings after `user add grove shop FLAGS` has created the user with `key`.
+fn clients_with_user(key: &PublicNkey, flags: &str) -> ExternalClientSettings {
+    let mut clients = ExternalClientSettings::default();
+    let user = parse_add(flags).unwrap().updated_user(&grove(), &clients, key, false).unwrap();
+    clients.set_user(user);
+    clients
 }
 
 /// Applies `user add grove shop FLAGS` once for each item of `runs`, and returns the resulting user.
 fn user_after(runs: &[&str]) -> Result<UserEntry, CliError> {
     let key = new_key();
-    let mut secrets = ClusterRecordDocument::empty();
+    let mut clients = ExternalClientSettings::default();
     for (index, flags) in runs.iter().enumerate() {
-        let user = parse_add(flags).unwrap().updated_user(&grove(), &secrets, &key, index > 0)?;
-        secrets = secrets.with_user(&user).unwrap_or(secrets);
+        let user = parse_add(flags).unwrap().updated_user(&grove(), &clients, &key, index > 0)?;
+        clients.set_user(user);
     }
-    require_user(&grove(), &secrets, &"shop".parse().unwrap())
+    require_user(&clients, &"shop".parse().unwrap())
 }
 
 fn permissions_after(runs: &[&str]) -> String {
@@ -120,24 +120,16 @@ fn user_add_rejects_contradictory_permission_flags_and_unsafe_reply_subject_pref
 }
 
 #[test]
-fn user_add_refuses_to_overwrite_a_malformed_stored_user() {
-    let key = new_key();
-    let secrets = secrets_with_entry(&json!({"nkey": key.as_str(), "publish": "orders.>"}));
-    let error = parse_add("").unwrap().updated_user(&grove(), &secrets, &key, false).unwrap_err();
-    assert!(error.message.contains("morpheus user remove grove shop"), "{error}");
-}
-
-#[test]
 fn user_add_does_not_restore_a_user_that_was_removed_concurrently() {
     let result =
-        parse_add("").unwrap().updated_user(&grove(), &ClusterRecordDocument::empty(), &new_key(), true);
+        parse_add("").unwrap().updated_user(&grove(), &ExternalClientSettings::default(), &new_key(), true);
     assert_eq!(result.unwrap_err().reason, Reason::Busy);
 }
 
 #[test]
 fn user_add_does_not_replace_a_user_that_was_created_concurrently() {
-    let secrets = secrets_with_entry(&json!({"nkey": new_key().as_str(), "publish": ["a"]}));
-    let result = parse_add("").unwrap().updated_user(&grove(), &secrets, &new_key(), false);
+    let clients = clients_with_user(&new_key(), "--publish a");
+    let result = parse_add("").unwrap().updated_user(&grove(), &clients, &new_key(), false);
     assert_eq!(result.unwrap_err().reason, Reason::Busy);
 }
 
@@ -180,9 +172,8 @@ fn user_add_warns_if_the_respond_flag_is_redundant_or_the_user_cannot_receive_re
 #[test]
 fn user_show_prints_the_public_nkey_and_the_permissions() {
     let key = new_key();
-    let secrets =
-        secrets_with_entry(&json!({"nkey": key.as_str(), "subscribe": ["time"], "respond": ["_INBOX"]}));
-    let output = show_user(&grove(), &secrets, &"shop".parse().unwrap()).unwrap();
+    let clients = clients_with_user(&key, "--subscribe time --respond");
+    let output = show_user(&grove(), &clients, &"shop".parse().unwrap()).unwrap();
     let expected = format!(
         "user:     shop\n\
          nkey:     {key}\n\
@@ -195,8 +186,8 @@ fn user_show_prints_the_public_nkey_and_the_permissions() {
 
 #[test]
 fn user_show_lists_the_known_users_when_the_name_is_unknown() {
-    let secrets = secrets_with_entry(&json!({"nkey": new_key().as_str()}));
-    let error = show_user(&grove(), &secrets, &"shoq".parse().unwrap()).unwrap_err();
+    let clients = clients_with_user(&new_key(), "");
+    let error = show_user(&grove(), &clients, &"shoq".parse().unwrap()).unwrap_err();
     assert_eq!(error.exit_kind(), CliExitCode::NotFound);
     assert!(
         error.message.starts_with("user `shoq` not found") && error.message.ends_with("known users: shop"),
@@ -218,18 +209,4 @@ fn allowed_client_source_flag_rejects_the_word_any_combined_with_a_cidr_network(
     assert_eq!(allowed_networks(&[office]), Ok(Some(vec!["192.0.2.0/24".to_owned()])));
     assert_eq!(allowed_networks(&[None]), Ok(None));
     assert_eq!(allowed_networks(&[office, None]).unwrap_err().reason, Reason::Usage);
-}
-
-#[test]
-fn missing_ca_certificate_error_advises_waiting_only_before_the_cluster_is_bootstrapped() {
-    let id: ForestId = "grove".parse().unwrap();
-    let now = jiff::Timestamp::now();
-    let without_ca =
-        ClusterRecordDocument::empty().bootstrap(&"grove-node-1".parse().unwrap(), "id", now).unwrap();
-    let ca = forest_core::ca::CertificateAuthority::generate(&id, now).unwrap();
-
-    assert!(missing_ca_message(&id, &ClusterRecordDocument::empty()).unwrap().contains("wait until"));
-    let message = missing_ca_message(&id, &without_ca).unwrap();
-    assert!(message.contains("plant a new forest") && !message.contains("wait"), "{message}");
-    assert_eq!(missing_ca_message(&id, &without_ca.with_ca(&ca).unwrap()), None);
 }

@@ -406,3 +406,22 @@ fn health_warnings_that_are_normal_during_node_startup_become_short_progress_mes
     assert_eq!(message_for("registry", Some((RegistryEntry, Reason::RegistryHung))), None);
     assert_eq!(message_for("ready", None), None);
 }
+
+#[test]
+fn doctor_command_compares_only_minor_versions_in_a_nimsforest_forest() {
+    let findings_for = |engines: [(&str, &str); 2]| {
+        let mut probes = [1, 2].map(healthy_probe);
+        for (probe, (kind, version)) in probes.iter_mut().zip(engines) {
+            let engine = &mut report_mut(probe).engine;
+            (engine.kind, engine.version) = (kind.to_owned(), Some(version.to_owned()));
+        }
+        findings(&probes)
+    };
+    assert_eq!(findings_for([("nimsforest", "2.12.3"), ("nimsforest", "2.12.8")]), []);
+    let minor = &findings_for([("nimsforest", "2.12.3"), ("nimsforest", "2.15.1")])[0];
+    assert!(minor.message.ends_with("2.12, 2.15") && !minor.next.contains("--engine-binary"), "{minor:?}");
+    let mixed = &findings_for([("nimsforest", "2.12.3"), ("nats-server", "2.12.8")])[0];
+    assert_eq!(mixed.message, "the nodes run different engines: nats-server, nimsforest");
+    let patch = &findings_for([("nats-server", "2.12.3"), ("nats-server", "2.12.8")])[0];
+    assert!(patch.next.contains("--engine-binary"), "{patch:?}");
+}

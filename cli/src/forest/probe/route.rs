@@ -1,8 +1,8 @@
 //! Chooses how requests reach a node that has a tunnel: directly if its agent responds there, and otherwise through the
 //! tunnel.
 //!
-//! A direct request is unencrypted only if the forest's CA is unknown and the tunnel cannot be opened. An address at
-//! which another node responds is not used.
+//! Both routes authenticate the node: the direct one with TLS, and the tunnel with the SSH host key. An address at which
+//! another node responds is not used.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -14,9 +14,9 @@ use std::time::{Duration, Instant};
 use forest_core::error::root_cause_message;
 use forest_core::http::TrustRoots;
 use forest_core::id::NodeId;
+use forest_core::output::AgentIdentity;
 use futures::future::BoxFuture;
 use serde::Deserialize;
-use serde_json::Value;
 
 use super::{NodeProbeAddress, NodeProbeError, NodeProbeHttpClient, NodeProbeHttpRequest, client_builder};
 use crate::error::CliError;
@@ -79,14 +79,15 @@ impl NodeProbeHttpClient {
         self.find_tunnel(&target.node).is_none() || self.check_direct_route(target).await.is_ok()
     }
 
-    /// Like [`Self::get_json`], but never through a tunnel.
-    pub(crate) async fn get_json_directly(
-        &self,
-        target: &NodeProbeAddress,
-        port: u16,
-        path: &str,
-    ) -> Result<Value, NodeProbeError> {
-        self.prepare_direct_request(target, port, path)?.fetch_json().await
+    /// Returns the address from which a node sees this machine connect. The request never goes through a tunnel.
+    pub(crate) async fn address_seen_by(&self, target: &NodeProbeAddress) -> Result<IpAddr, NodeProbeError> {
+        let request = self.prepare_direct_request(target, target.health_port, "livez").await?;
+        request.fetch_json().await.map(|identity: AgentIdentity| identity.caller)
+    }
+
+    /// Returns whether a request to the address of `target` is meant to reach its node without a tunnel.
+    pub(crate) fn may_be_direct(&self, target: &NodeProbeAddress) -> bool {
+        self.find_tunnel(&target.node).is_none_or(|tunnel| tunnel.direct_ip == Some(target.ip))
     }
 
     fn find_tunnel(&self, node: &NodeId) -> Option<NodeTunnel> {
@@ -101,7 +102,10 @@ impl NodeProbeHttpClient {
         path: &str,
     ) -> Result<NodeProbeHttpRequest, NodeProbeError> {
         let Some(tunnel) = self.find_tunnel(&target.node) else {
-            return self.prepare_direct_request(target, port, path);
+            return match self.prepare_direct_request(target, port, path).await {
+                Err(error) => Err(explain_tls_failure(self, target, error).await),
+                request => request,
+            };
         };
         let route = {
             let mut cached = tunnel.route.lock().await;
@@ -114,7 +118,7 @@ impl NodeProbeHttpClient {
         match route.failure {
             // The engine's port may respond although the agent is down.
             Some(failure) if port == target.health_port => Err(failure),
-            _ if route.is_direct => self.prepare_direct_request(target, port, path),
+            _ if route.is_direct => self.prepare_direct_request(target, port, path).await,
             _ => tunnel.prepare_request(port, path).await,
         }
     }
@@ -126,9 +130,8 @@ impl NodeProbeHttpClient {
             expires_at: Instant::now() + if failure.is_some() { FAILED_ROUTE_TTL } else { WORKING_ROUTE_TTL },
             failure,
         };
-        let may_be_direct = tunnel.direct_ip == Some(target.ip);
         let mut direct = None;
-        if may_be_direct && target.ca_pem.is_some() {
+        if self.may_be_direct(target) {
             direct = Some(self.check_direct_route(target).await);
         }
         if matches!(direct, Some(Ok(()))) {
@@ -140,9 +143,6 @@ impl NodeProbeHttpClient {
         };
         // A host reveals that it prohibits forwarding only when the first connection is made.
         let tunnel_refusal = tunnel.prepare_request(target.health_port, "health").await.err();
-        if may_be_direct && direct.is_none() && tunnel_refusal.is_some() {
-            direct = Some(self.check_direct_route(target).await);
-        }
         if let Some(Err(failure)) = &mut direct {
             *failure = explain_tls_failure(self, target, failure.clone()).await;
         }
@@ -165,7 +165,8 @@ impl NodeProbeHttpClient {
     }
 
     async fn check_direct_route(&self, target: &NodeProbeAddress) -> Result<(), NodeProbeError> {
-        check_responding_node(self.prepare_direct_request(target, target.health_port, "health"), target).await
+        check_responding_node(self.prepare_direct_request(target, target.health_port, "health").await, target)
+            .await
     }
 }
 

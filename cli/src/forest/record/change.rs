@@ -50,7 +50,7 @@ impl<P: ForestBinariesSpec> NewForestSettings<P> {
             provisioning_id: format!("{:016x}", rand::random::<u64>()),
             network: None,
             binaries,
-            monitoring: MonitoringPortAccess::Open,
+            monitoring: MonitoringPortAccess::default(),
             launch_options: StoredEngineLaunchOptions::default(),
             jetstream: JetStreamSection::default(),
         }

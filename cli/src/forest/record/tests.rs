@@ -46,7 +46,7 @@ fn request(count: u8) -> NewForestSettings<TestBinaries> {
         provisioning_id: "p1".to_owned(),
         network: None,
         binaries: None,
-        monitoring: MonitoringPortAccess::Open,
+        monitoring: MonitoringPortAccess::Operator,
         launch_options: StoredEngineLaunchOptions::default(),
         jetstream: JetStreamSection::default(),
     }

@@ -1,5 +1,4 @@
 use forest_core::cluster_record::rotation::CredentialRotationStage;
-use forest_core::registry::SharedDocument as _;
 use proptest::prelude::*;
 use serde_json::{Value, json};
 
@@ -42,10 +41,6 @@ fn grove() -> ForestId {
     "grove".parse().unwrap()
 }
 
-fn bootstrapped_secrets() -> ClusterRecordDocument {
-    ClusterRecordDocument::empty().bootstrap(&"n1".parse().unwrap(), "f", Timestamp::UNIX_EPOCH).unwrap()
-}
-
 fn three_reports(rotation: Option<CredentialRotationProgress>) -> [Value; 3] {
     [1, 2, 3].map(|n| report(n, 2, rotation))
 }
@@ -77,10 +72,9 @@ fn secret_rotation_starts_only_when_every_node_is_healthy_and_supports_it() {
 
 #[test]
 fn secret_rotation_advances_only_in_a_healthy_cluster_and_blames_unreachable_nodes_first() {
-    let secrets = bootstrapped_secrets().begin_rotation(None, Timestamp::UNIX_EPOCH).unwrap();
-    let record = secrets.record().unwrap();
-    let mut reports = three_reports(Some(record.rotation_progress()));
-    let names = |reports: &[Value]| match next_action(record, &parse_reports(reports), true) {
+    let credentials = ForestCredentials::generate(None).begin_rotation(None).unwrap();
+    let mut reports = three_reports(Some(credentials.rotation_progress()));
+    let names = |reports: &[Value]| match next_action(&credentials, &parse_reports(reports), true) {
         SecretRotationAction::Wait(lagging) => {
             lagging.into_iter().map(|(node, _)| node.to_string()).collect()
         }
@@ -97,11 +91,11 @@ fn secret_rotation_advances_only_in_a_healthy_cluster_and_blames_unreachable_nod
 
 #[test]
 fn secret_rotation_waits_for_and_names_a_node_that_has_not_reached_the_current_stage() {
-    let secrets = bootstrapped_secrets().begin_rotation(None, Timestamp::UNIX_EPOCH).unwrap();
-    let record = secrets.record().unwrap();
-    let mut reports = three_reports(Some(record.rotation_progress()));
+    let credentials = ForestCredentials::generate(None).begin_rotation(None).unwrap();
+    let mut reports = three_reports(Some(credentials.rotation_progress()));
     reports[2]["rotation"] = json!(CredentialRotationProgress::NONE);
-    let SecretRotationAction::Wait(lagging) = next_action(record, &parse_reports(&reports), true) else {
+    let SecretRotationAction::Wait(lagging) = next_action(&credentials, &parse_reports(&reports), true)
+    else {
         panic!()
     };
     assert_eq!(
@@ -116,23 +110,22 @@ proptest! {
     /// node has completed the previous one.
     #[test]
     fn exactly_one_secret_rotation_completes_despite_slow_nodes_and_restarts_of_the_command(steps in proptest::collection::vec((0usize..3, any::<bool>()), 60)) {
-        let mut secrets = bootstrapped_secrets();
+        let mut credentials = ForestCredentials::generate(None);
         let mut nodes = [CredentialRotationProgress::NONE; 3];
         let mut has_started = false;
         let mut start_count = 0;
         let mut done = false;
         let round_robin = (0..3).cycle().map(|n| (n, false)).take(60);
         for (node, killed) in steps.into_iter().chain(round_robin) {
-            let record = secrets.record().unwrap().clone();
             let reports: Vec<_> = [1, 2, 3].iter().zip(nodes).map(|(n, progress)| report(*n, 2, Some(progress))).collect();
             let node_health = parse_reports(&reports);
             if killed {
-                has_started = record.is_rotating;
+                has_started = credentials.is_rotating;
             }
             if done {
                 break;
             }
-            match next_action(&record, &node_health, has_started) {
+            match next_action(&credentials, &node_health, has_started) {
                 SecretRotationAction::Done => done = true,
                 SecretRotationAction::Begin if start_count == 1 => {
                     // The rotation had completed, so running the command again would start a new one.
@@ -141,17 +134,17 @@ proptest! {
                     done = true;
                 }
                 SecretRotationAction::Begin => {
-                    secrets = secrets.begin_rotation(None, Timestamp::UNIX_EPOCH).unwrap();
+                    credentials = credentials.begin_rotation(None).unwrap();
                     has_started = true;
                     start_count += 1;
                 }
                 SecretRotationAction::Advance(from) => {
                     prop_assert!(nodes.iter().all(|progress| *progress == from));
-                    secrets = secrets.advance_rotation(from).unwrap();
+                    credentials = credentials.advance_rotation(from).unwrap();
                 }
                 SecretRotationAction::Wait(lagging) => prop_assert!(!lagging.is_empty()),
             }
-            nodes[node] = secrets.record().unwrap().rotation_progress();
+            nodes[node] = credentials.rotation_progress();
         }
         prop_assert!(done && start_count == 1);
     }

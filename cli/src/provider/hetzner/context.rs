@@ -8,6 +8,7 @@ use forest_core::reason::Reason;
 
 use super::accounts::StorageBoxSubaccountManager;
 use super::api::storage::StorageBoxClient;
+use super::api::types::CloudServer;
 use super::api::{HetznerApiCredentials, HetznerClient, HetznerErrorCode, credentials};
 use super::artifacts::trust::DeployedBinaryRecordStore;
 use crate::config::registry::{SmbShare, load_storage_box};
@@ -41,6 +42,8 @@ pub struct HetznerProvider {
     pub deployment_records: DeployedBinaryRecordStore,
     /// The nodes whose servers `repair` has selected for a rebuild, until they are provisioned.
     pub(super) failed_boots: RefCell<Vec<NodeId>>,
+    /// The servers that the API listed when the nodes were last located.
+    pub(super) located_servers: RefCell<Vec<CloudServer>>,
     pub(super) env: EnvironmentVariables,
     /// The Hetzner Cloud API client, or the error from creating it.
     api: Result<HetznerClient, CliError>,
@@ -74,10 +77,12 @@ impl HetznerProvider {
             registry_client: RegistryClient::open_configured(RegistryConfig::Storagebox(
                 location.clone(),
                 credentials,
-            ))?,
+            ))?
+            .with_operator(Some(&config_path), env),
             http: NodeProbeHttpClient::new()?,
             deployment_records: DeployedBinaryRecordStore::new(env),
             failed_boots: RefCell::default(),
+            located_servers: RefCell::default(),
             env: env.clone(),
             config_path,
             location,

@@ -38,6 +38,8 @@ pub struct NodeUserDataAndSubaccount {
     pub user_data: Secret,
     /// ID of the node's own Storage Box subaccount, if it has one.
     pub account: Option<u64>,
+    /// The label that publishes the SSH host key in the user data.
+    pub host_key_label: Option<(String, String)>,
 }
 
 /// Source of the user data for new servers. It is called immediately before each attempt to create a server.
@@ -53,7 +55,8 @@ impl<F: Fn(&NodeId) -> Secret> CloudInitUserDataGenerator for F {
         &'a self,
         node: &'a NodeId,
     ) -> LocalBoxFuture<'a, Result<NodeUserDataAndSubaccount, CliError>> {
-        ready(Ok(NodeUserDataAndSubaccount { user_data: self(node), account: None })).boxed_local()
+        ready(Ok(NodeUserDataAndSubaccount { user_data: self(node), account: None, host_key_label: None }))
+            .boxed_local()
     }
 }
 
@@ -310,6 +313,7 @@ impl CloudServerCreation<'_> {
         labels.extend(
             user_data.account.map(|account| (accounts::ACCOUNT_LABEL.to_owned(), account.to_string())),
         );
+        labels.extend(user_data.host_key_label.clone());
         let (firewalls, group, keys) = match step {
             ServerCreationStep::CreateServer { firewall, group, key, .. } => {
                 (vec![CloudFirewallRef { firewall: *firewall }], Some(*group), key.iter().copied().collect())

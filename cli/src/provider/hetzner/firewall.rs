@@ -32,6 +32,8 @@ const UPDATE_TIMEOUT: Duration = Duration::from_secs(300);
 pub struct CloudFirewallPolicy {
     /// Access to the NATS monitoring port.
     pub monitoring: MonitoringPortAccess,
+    /// The operator's networks, which may reach the monitoring port unless it is closed.
+    pub monitoring_networks: Vec<String>,
     /// The networks of external clients, or `None` for any address.
     pub client_networks: Option<Vec<String>>,
     /// Addresses of the nodes that registered themselves and are not servers of the forest.
@@ -39,21 +41,21 @@ pub struct CloudFirewallPolicy {
 }
 
 impl CloudFirewallPolicy {
-    /// Reads a forest's policy from its record, its registry entries and its secrets.
+    /// Reads a forest's policy from its record, its registry entries and its signed document.
     ///
     /// # Errors
     /// Returns a [`CliError`] if the share cannot be read.
     pub fn read(registry_client: &RegistryClient, record: &HetznerForestRecord) -> Result<Self, CliError> {
-        let client_networks = match registry_client.read_secrets(&record.id) {
-            // The first node creates the secrets.
-            Err(err) if err.reason == Reason::SecretsMissing => None,
-            secrets => secrets?.clients().from,
+        let (client_networks, monitoring_networks) = match registry_client.read_signed(&record.id) {
+            // Without a document, no node accepts external clients.
+            Err(err) if err.reason == Reason::DocumentMissing => (None, Vec::new()),
+            document => document.map(|document| (document.clients.from, document.monitoring_from))?,
         };
         let entries = registry_client.read()?.entries(&record.id).into_iter();
         let others = entries.filter(|entry| record.members.iter().all(|node| node.as_str() != entry.id));
         let addresses = others.filter_map(|entry| NodeProbeAddress::from_entry(&entry));
         let other_peers = addresses.map(|address| address.ip.to_string()).collect();
-        Ok(Self { monitoring: record.monitoring, client_networks, other_peers })
+        Ok(Self { monitoring: record.monitoring, monitoring_networks, client_networks, other_peers })
     }
 
     /// Returns the firewall's rules for a forest that has these servers.
@@ -62,8 +64,9 @@ impl CloudFirewallPolicy {
         let peers = parse_networks(addresses.flatten().map(|address| &address.ip).chain(&self.other_peers));
         let any = BTreeSet::from(["0.0.0.0/0".to_owned(), "::/0".to_owned()]);
         let monitoring = match self.monitoring {
-            MonitoringPortAccess::Open => &any,
-            MonitoringPortAccess::Closed => &peers,
+            MonitoringPortAccess::Operator => &parse_networks(self.monitoring_networks.iter()) | &peers,
+            MonitoringPortAccess::Open => any.clone(),
+            MonitoringPortAccess::Closed => peers.clone(),
         };
         let clients = self.client_networks.as_ref().map(|networks| &parse_networks(networks.iter()) | &peers);
         let allowed = [
@@ -72,7 +75,7 @@ impl CloudFirewallPolicy {
             ("tcp", Some("6223"), "NATS witness routes", &peers),
             ("tcp", Some("4224"), "authenticated NATS clients (ingress)", clients.as_ref().unwrap_or(&any)),
             ("tcp", Some("6224"), "NATS ingress server routes", &peers),
-            ("tcp", Some("8222"), "NATS monitoring", monitoring),
+            ("tcp", Some("8222"), "NATS monitoring", &monitoring),
             ("tcp", Some("8223"), "forest-agent health", &any),
             ("icmp", None, "ICMP errors and ping", &any),
         ];
@@ -157,14 +160,22 @@ mod tests {
         let peers = [["192.0.2.1/32", "2001:db8:1::/64"]];
         let any = [["0.0.0.0/0", "::/0"]];
         let default = CloudFirewallPolicy::default();
-        for port in ["6222", "6223", "6224"] {
+        for port in ["6222", "6223", "6224", "8222"] {
             assert_eq!(sources(&default, port), peers);
         }
-        for port in ["22", "4224", "8222", "8223"] {
+        for port in ["22", "4224", "8223"] {
             assert_eq!(sources(&default, port), any);
         }
+        let monitoring_networks = vec!["198.51.100.7/32".to_owned()];
+        let planted = CloudFirewallPolicy { monitoring_networks, ..default.clone() };
+        assert_eq!(sources(&planted, "8222"), [["192.0.2.1/32", "198.51.100.7/32", "2001:db8:1::/64"]]);
+        assert_eq!(
+            sources(&CloudFirewallPolicy { monitoring: MonitoringPortAccess::Open, ..default }, "8222"),
+            any
+        );
         let restricted = CloudFirewallPolicy {
             monitoring: MonitoringPortAccess::Closed,
+            monitoring_networks: planted.monitoring_networks,
             client_networks: Some(vec!["10.1.2.3/8".to_owned(), "nowhere".to_owned()]),
             other_peers: Vec::new(),
         };

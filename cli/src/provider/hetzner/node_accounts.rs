@@ -17,6 +17,7 @@ use super::api::types::CloudServer;
 use super::context::HetznerProvider;
 use super::create::{CloudInitUserDataGenerator, NodeUserDataAndSubaccount};
 use super::destroy::destroy_forest;
+use super::host_key::GeneratedSshHostKey;
 use super::labels::ForestCloudLabels;
 use super::pending_passwords::{PendingSubaccountPasswords, SubaccountDelivery};
 use super::provider::SERVER_DELETE_TIMEOUT;
@@ -43,15 +44,18 @@ impl CloudInitUserDataGenerator for CloudInitDataBuilder<'_> {
         node: &'a NodeId,
     ) -> LocalBoxFuture<'a, Result<NodeUserDataAndSubaccount, CliError>> {
         let future = async move {
+            let GeneratedSshHostKey { private_key, label } = GeneratedSshHostKey::generate()?;
+            let host_key_label = Some(label);
             let Some(accounts) = self.accounts else {
-                let user_data = self.inputs.render(node, &self.provider.share, &self.provider.location)?;
-                return Ok(NodeUserDataAndSubaccount { user_data, account: None });
+                let user_data =
+                    self.inputs.render(node, &self.provider.share, &self.provider.location, private_key)?;
+                return Ok(NodeUserDataAndSubaccount { user_data, account: None, host_key_label });
             };
             let password = PendingSubaccountPasswords::new(&self.provider.env, &self.forest_labels)?
                 .load_or_generate(node, SubaccountDelivery::UserData)?;
             let account = accounts.ensure_node_account(&self.forest_labels, node, &password).await?;
-            let user_data = self.inputs.render(node, &account.share, &account.location)?;
-            Ok(NodeUserDataAndSubaccount { user_data, account: Some(account.id) })
+            let user_data = self.inputs.render(node, &account.share, &account.location, private_key)?;
+            Ok(NodeUserDataAndSubaccount { user_data, account: Some(account.id), host_key_label })
         };
         future.boxed_local()
     }
@@ -171,7 +175,7 @@ impl HetznerProvider {
     }
 
     /// Records the ID of a node's Storage Box subaccount in a label on the node's server.
-    pub(super) async fn label_server_with_account(
+    async fn label_server_with_account(
         &self,
         forest_labels: &ForestCloudLabels,
         node: &NodeId,

@@ -22,6 +22,7 @@ use crate::config::EngineKind;
 use crate::elf::CpuArchitecture;
 use crate::error::CliError;
 use crate::forest::artifacts::{self, NodeBinariesOnShare};
+use crate::forest::engine_binary;
 use crate::forest::probe::has_ipv6;
 use crate::forest::server_download::NatsServerDownloader;
 use crate::provider::remote::binaries::{NodeBinarySet, TargetPlatform};
@@ -116,8 +117,7 @@ impl HetznerProvider {
                 return Err(CliError::new(Reason::ConfigInvalid, message));
             }
         }
-        let existing = recorded_binaries.as_ref().zip(forest_labels.as_ref());
-        let (binaries, binary_set) = self.resolve_binaries(existing, &offers[0], args, downloader).await?;
+        let (binaries, binary_set) = self.resolve_binaries(record, &offers[0], args, downloader).await?;
         let total_nodes = count + record.map_or(0, |record| record.members.len());
         let accounts = self.accounts().await?;
         if let Some(accounts) = &accounts {
@@ -179,24 +179,15 @@ impl HetznerProvider {
         )
     }
 
-    /// Returns the binaries for new nodes, and their sources unless they are already on the share. `existing` holds the
-    /// binaries that the existing nodes run, according to the registry.
+    /// Returns the binaries for new nodes, and their sources unless they are already on the share. `record` is set if
+    /// the forest exists.
     async fn resolve_binaries(
         &self,
-        existing: Option<(&NodeBinariesOnShare, &ForestCloudLabels)>,
+        record: Option<&HetznerForestRecord>,
         offer: &HetznerServerOffer,
         args: &args::NodeBinaryAndMachineArgs,
         downloader: NatsServerDownloader<'_>,
     ) -> Result<(NodeBinariesOnShare, Option<NodeBinarySet>), CliError> {
-        let existing = existing.map(|(recorded, forest_labels)| {
-            (recorded, self.deployment_records.deployed_binaries(forest_labels))
-        });
-        if let Some((recorded, deployed)) = &existing
-            && deployed.contains_all(recorded)
-            && self.share_has_binaries(recorded).await?
-        {
-            return Ok(((*recorded).clone(), None));
-        }
         let architecture = CpuArchitecture::from_api_name(&offer.architecture).ok_or_else(|| {
             let message = format!(
                 "server type {} has an unsupported architecture: {}",
@@ -204,30 +195,59 @@ impl HetznerProvider {
             );
             CliError::new(Reason::ConfigInvalid, message)
         })?;
+        let existing = record.and_then(|record| {
+            let deployed = self.deployment_records.deployed_binaries(&record.forest_labels());
+            Some((&record.id, deployed.correct(record.binaries.as_ref(), architecture.name())?, deployed))
+        });
+        if let Some((forest, recorded, deployed)) = &existing {
+            engine_binary::require_forest_engine(args, forest, recorded.engine_kind)?;
+            if deployed.contains_all(recorded) && self.find_missing_binary(recorded, None).await?.is_none() {
+                return Ok((recorded.clone(), None));
+            }
+        }
         let platform = TargetPlatform { architecture, image: self.machine.image.clone() };
         let search_result = NodeBinarySet::find(args, &self.engine, platform, &self.env, downloader).await;
-        let Some((recorded, deployed)) = existing else {
+        let Some((_, recorded, deployed)) = existing else {
             let binary_set = search_result?;
             return Ok((binary_set.to_record(), Some(binary_set)));
         };
         let local = search_result.as_ref().ok().map(NodeBinarySet::to_record);
-        match (select_trusted_binaries(recorded, &deployed, local.as_ref(), args), search_result) {
+        match (select_trusted_binaries(&recorded, &deployed, local.as_ref(), args), search_result) {
             // If a specified file is invalid, that error is more useful than one about a missing binary.
             (Err(_), Err(err)) if args.has_binary_path() => Err(err),
             // A checksum mismatch must be reported. A download that merely failed must not hide an untrusted binary.
             (Err(_), Err(err)) if err.reason == Reason::DownloadSha256 => Err(err),
             (Err(untrusted), _) => Err(untrusted),
-            (Ok(binaries), search_result) => Ok((binaries, Some(search_result?))),
+            (Ok(binaries), search_result) => {
+                let binary_set = search_result?;
+                match self.find_missing_binary(&binaries, local.as_ref()).await? {
+                    Some(missing) => Err(missing),
+                    None => Ok((binaries, Some(binary_set))),
+                }
+            }
         }
     }
 
-    async fn share_has_binaries(&self, binaries: &NodeBinariesOnShare) -> Result<bool, CliError> {
-        for binary in binaries.all() {
-            if self.artifact_store.size(&format!("{SHARE_BIN_DIR}/{}", binary.file)).await?.is_none() {
-                return Ok(false);
+    /// Returns the error for the first of `binaries` that is neither on the share nor among the `local` ones.
+    async fn find_missing_binary(
+        &self,
+        binaries: &NodeBinariesOnShare,
+        local: Option<&NodeBinariesOnShare>,
+    ) -> Result<Option<CliError>, CliError> {
+        for (role, binary) in binaries.with_roles() {
+            if local.and_then(|local| local.by_role(role)) != Some(binary)
+                && self.artifact_store.size(&format!("{SHARE_BIN_DIR}/{}", binary.file)).await?.is_none()
+            {
+                let message = format!(
+                    "{} is not on the share, and this machine has different binaries; pass the binary that the \
+                     forest runs with {}, or run the command on the machine that planted the forest",
+                    binary.file,
+                    role.cli_option()
+                );
+                return Ok(Some(CliError::new(Reason::BinaryMissing, message)));
             }
         }
-        Ok(true)
+        Ok(None)
     }
 
     /// Checks that no unrelated server in the Hetzner project has the name of one of the given nodes.

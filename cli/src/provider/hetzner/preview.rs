@@ -13,6 +13,7 @@ use crate::config::registry::SmbShare;
 use crate::error::CliError;
 use crate::forest::plant_preview::{
     CloudPlantPreview, CloudServerOffer, NetAndGrossPrice, PlannedCloudServer, ServerPrices,
+    placeholder_operator_section,
 };
 use crate::ui::pluralize;
 use crate::ui::table::render_table;
@@ -28,6 +29,7 @@ pub(super) fn render(
     let monitoring = record.monitoring;
     let inputs = CloudInitDataInputs {
         forest: &record.id,
+        operator: placeholder_operator_section(),
         binaries,
         launch_options,
         monitoring,
@@ -39,7 +41,7 @@ pub(super) fn render(
     let (share, location) = example.unwrap_or_else(configured_account);
     let mut node_user_data = Vec::new();
     for node in &record.members {
-        node_user_data.push((node, inputs.render(node, &share, &location)?.expose().to_owned()));
+        node_user_data.push((node, inputs.render(node, &share, &location, MASK.into())?.expose().to_owned()));
     }
     let offer = &preflight.offers[0];
     let servers = node_user_data.iter().map(|(node, text)| PlannedCloudServer {

@@ -12,7 +12,8 @@ use super::api::types::CloudServer;
 use super::artifacts::SHARE_BIN_DIR;
 use super::context::HetznerProvider;
 use super::destroy::delete_servers;
-use super::hosts::{node_hosts, probe_target, server_host};
+use super::host_key::GeneratedSshHostKey;
+use super::hosts::{node_hosts, probe_target};
 use super::inventory::CloudInventory;
 use super::node_accounts::CloudInitDataBuilder;
 use super::pending_passwords::PendingSubaccountPasswords;
@@ -28,6 +29,7 @@ use crate::error::CliError;
 use crate::forest::artifacts::NodeBinariesOnShare;
 use crate::forest::cost::MonthlyCost;
 use crate::forest::discovery::{ForestWithNodeAddresses, NodeDiscoveryResult};
+use crate::forest::engine_binary::require_signed_engine;
 use crate::forest::hosts::ProviderReportedAddress;
 use crate::forest::launch_options::EngineEnvAndFiles;
 use crate::forest::plant_preview::CloudPlantPreview;
@@ -93,6 +95,9 @@ impl ForestAccess for HetznerProvider {
             }
         }
         let listed_servers = servers.as_deref().unwrap_or_default();
+        if servers.is_ok() {
+            self.located_servers.replace(listed_servers.to_vec());
+        }
         let drift = ForestMembershipDrift::detect(
             registry,
             record,
@@ -118,9 +123,8 @@ impl SshAccess for HetznerProvider {
         node: &NodeId,
         remote_args: &[&str],
     ) -> Result<(String, Command), CliError> {
-        let ssh = self.ssh_client(&forest.record)?;
-        let host = forest.host(node)?;
-        Ok((format!("root@{}", host.ip()), ssh.command(host, &[], remote_args)))
+        let ssh = self.node_ssh_client(forest, node)?;
+        Ok((format!("root@{}", ssh.host.ip()), ssh.command(&[], remote_args)))
     }
 
     async fn forwarding_command(
@@ -130,7 +134,7 @@ impl SshAccess for HetznerProvider {
         options: &[&str],
         _: TunnelUse,
     ) -> Result<Command, CliError> {
-        Ok(self.ssh_client(&forest.record)?.command(forest.host(node)?, &[&["-N"], options].concat(), &[]))
+        Ok(self.node_ssh_client(forest, node)?.command(&[&["-N"], options].concat(), &[]))
     }
 }
 
@@ -169,6 +173,11 @@ impl MachineProvisioning for HetznerProvider {
                 downloader,
             )
             .await?;
+        // A refusal must come before the new nodes are recorded. A plant brings its own launch options.
+        if let Some(record) = record {
+            self.verify_launch_options(record).await?;
+            require_signed_engine(&self.registry_client, forest, &preflight.binaries)?;
+        }
         let is_same_engine = preflight
             .recorded_binaries
             .as_ref()
@@ -228,6 +237,7 @@ impl MachineProvisioning for HetznerProvider {
         let launch_options = self.upload_launch_options(record, launch_inputs).await?;
         let inputs = CloudInitDataInputs {
             forest: &record.id,
+            operator: self.registry_client.read_signed(&record.id)?.pins().to_section(),
             binaries,
             launch_options: &launch_options,
             monitoring: record.monitoring,
@@ -235,7 +245,7 @@ impl MachineProvisioning for HetznerProvider {
         };
         // Detect invalid user data before any server is created.
         for node in nodes {
-            inputs.render(node, &self.share, &self.location)?;
+            inputs.render(node, &self.share, &self.location, GeneratedSshHostKey::generate()?.private_key)?;
         }
         let accounts = preflight.accounts.as_ref();
         let previous_accounts = match accounts {
@@ -302,12 +312,8 @@ impl MachineRemoval for HetznerProvider {
         let account_result = self
             .delete_node_accounts(&forest_labels, &inventory.servers, |other| other == node.as_str())
             .await;
-        let ids: Vec<u64> = servers.clone().map(|server| server.id).collect();
+        let ids: Vec<u64> = servers.map(|server| server.id).collect();
         delete_servers(api, &ids, SERVER_DELETE_TIMEOUT).await.map_err(|err| with_retry_hint(err.into()))?;
-        let ssh = self.ssh_client(record)?;
-        servers
-            .filter_map(|server| server_host(server, has_ipv6()))
-            .for_each(|host| ssh.remove_host_key(host.ip()));
         // Hetzner gives the server's addresses to other customers.
         let firewall_result = self.update_firewall(record).await;
         account_result.and(firewall_result).map_err(|err| {
@@ -390,8 +396,31 @@ impl ProviderExtras for HetznerProvider {
 }
 
 impl HetznerProvider {
-    pub(super) fn ssh_client(&self, record: &HetznerForestRecord) -> Result<CloudSshClient, CliError> {
-        CloudSshClient::new(&self.machine, &record.forest_labels(), &self.env)
+    pub(super) fn ssh_client(
+        &self,
+        record: &HetznerForestRecord,
+        server: &CloudServer,
+    ) -> Result<CloudSshClient, CliError> {
+        CloudSshClient::new(&self.machine, &record.forest_labels(), server, &self.env)
+    }
+
+    fn node_ssh_client(
+        &self,
+        forest: &ForestWithNodeAddresses<'_, Self>,
+        node: &NodeId,
+    ) -> Result<CloudSshClient, CliError> {
+        forest.host(node)?;
+        let forest_labels = forest.record.forest_labels();
+        let servers = self.located_servers.borrow();
+        let server = servers
+            .iter()
+            .find(|server| server.name == node.as_str() && forest_labels.matches(&server.labels));
+        let server = server.ok_or_else(|| {
+            let message =
+                format!("{node} has no server any more; run `morpheus status {}`", forest.record.id);
+            CliError::new(Reason::AgentUnreachable, message)
+        })?;
+        self.ssh_client(&forest.record, server)
     }
 
     /// Lists the forest's servers. A failure is logged at info level, because it only makes a status report less

@@ -12,13 +12,14 @@ use forest_core::reason::Reason;
 use forest_core::registry::Registry;
 use futures::future::join_all;
 
+use super::accounts::ACCOUNT_LABEL;
 use super::api::types::{CloudServer, CloudServerStatus, HetznerAction};
 use super::context::HetznerProvider;
 use super::create::CloudInitUserDataGenerator;
-use super::hosts::{probe_target, server_host};
+use super::host_key::is_host_key_label;
+use super::hosts::probe_target;
 use super::record::HetznerForestRecord;
 use crate::error::CliError;
-use crate::forest::probe::has_ipv6;
 use crate::forest::record::RegistryChangeAuthor;
 use crate::sanitize;
 use crate::ui::Ui;
@@ -31,14 +32,14 @@ const REBUILD_TIMEOUT: Duration = Duration::from_secs(900);
 /// Prints `no-store` if no server has ever started on the machine and the directory of the stores has no file. That
 /// directory also holds the stores that were moved aside.
 ///
-/// The script fails without agent.yaml, because Hetzner's rescue system accepts the same login and has no store either.
+/// The script fails without agent.yaml, because a rescue system that accepts the same login has no store either.
 /// The agent's `store.json` reveals a store on a volume that is not mounted. A machine on which the operator has set
 /// `data_dir` counts as having a store, and so does an unreadable directory.
 const FIND_STORE_SCRIPT: &str = "[ -e /etc/morpheus/agent.yaml ] || \
     { echo 'it has no /etc/morpheus/agent.yaml, so it may be running a rescue system' >&2; exit 1; }; \
     [ -e /var/lib/forest-agent/store.json ] && exit 0; \
     grep -qs data_dir /etc/morpheus/agent.yaml && exit 0; \
-    [ -e /var/lib/nimsforest ] && find -L /var/lib/nimsforest ! -type d 2>&1 | grep -q . && exit 0; \
+    [ -e /var/lib/nimsforest ] && find -H /var/lib/nimsforest ! -type d 2>&1 | grep -q . && exit 0; \
     echo no-store";
 
 impl HetznerProvider {
@@ -115,19 +116,19 @@ impl HetznerProvider {
             }
             progress.set_status(node.as_str(), "rebuilding the server, which holds no store");
             // Label first. If the response to the rebuild is lost, the account that the machine uses must not look
-            // unused.
-            if let Some(account) = inputs.account {
-                self.label_server_with_account(&forest_labels, &node, account).await?;
-            }
+            // unused, and ssh must accept the machine whether or not it was rebuilt.
+            let mut labels = server.labels.clone();
+            labels.extend(inputs.account.map(|account| (ACCOUNT_LABEL.to_owned(), account.to_string())));
+            labels.extend(inputs.host_key_label.clone());
+            api.set_labels(server.id, &labels).await?;
             let action = api.rebuild_server(server.id, image, &inputs.user_data).await?;
-            // The rebuilt machine has a new host key.
-            if let Some(host) = server_host(&server, has_ipv6()) {
-                self.ssh_client(record)?.remove_host_key(host.ip());
-            }
             let finished = api.wait_for_actions([action], REBUILD_TIMEOUT).await?;
             if let Some(failure) = finished.values().find_map(HetznerAction::failure) {
                 return Err(failure.into());
             }
+            labels.retain(|name, _| !is_host_key_label(name));
+            labels.extend(inputs.host_key_label);
+            api.set_labels(server.id, &labels).await?;
         }
         Ok(())
     }
@@ -157,8 +158,7 @@ impl HetznerProvider {
                 format!("a command over ssh failed on {}: {}", server.name, sanitize::line(cause.trim()));
             CliError::new(Reason::SshFailed, message)
         };
-        let host = server_host(server, has_ipv6()).ok_or_else(|| failure("the server has no address"))?;
-        let mut command = self.ssh_client(record)?.command(host, &[], &["sh", "-c", script]);
+        let mut command = self.ssh_client(record, server)?.command(&[], &["sh", "-c", script]);
         let output =
             tokio::time::timeout(SCRIPT_TIMEOUT, command.stdin(Stdio::null()).kill_on_drop(true).output());
         let output =

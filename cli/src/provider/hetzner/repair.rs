@@ -215,7 +215,7 @@ mod tests {
             provisioning_id: "p1".to_owned(),
             network: None,
             binaries: None,
-            monitoring: MonitoringPortAccess::Open,
+            monitoring: MonitoringPortAccess::Operator,
             launch_options: crate::forest::launch_options::StoredEngineLaunchOptions::default(),
             jetstream: forest_core::jetstream_config::JetStreamSection::default(),
         };

@@ -3,6 +3,7 @@
 use forest_cloud_init::{
     AgentDownloadSource, CloudInitInputs, EngineInstallSource, ShareSourceAndCredentials,
 };
+use forest_core::agent_yaml::OperatorSection;
 use forest_core::binary::{BinaryDownloadUrlAndDigest, ParseSha256Error};
 use forest_core::id::{ForestId, NodeId};
 use forest_core::jetstream_config::JetStreamSection;
@@ -27,6 +28,8 @@ const MOUNTPOINT: &str = "/mnt/forest";
 pub struct CloudInitDataInputs<'a> {
     /// ID of the forest.
     pub forest: &'a ForestId,
+    /// The operator keys that the nodes pin.
+    pub operator: OperatorSection,
     /// Binaries that the nodes run.
     pub binaries: &'a NodeBinariesOnShare,
     /// Launch options of the engines.
@@ -39,7 +42,7 @@ pub struct CloudInitDataInputs<'a> {
 
 impl CloudInitDataInputs<'_> {
     /// Renders the user data for a node that mounts `share` and downloads the agent from the WebDAV directory at
-    /// `location`. The result contains the share's password.
+    /// `location`. The result contains the share's password and the private `ssh_host_key`.
     ///
     /// # Errors
     /// Returns a [`CliError`] if a value is not valid in user data.
@@ -48,6 +51,7 @@ impl CloudInitDataInputs<'_> {
         node: &NodeId,
         share: &SmbShare,
         location: &WebDavRegistryUrl,
+        ssh_host_key: Secret,
     ) -> Result<Secret, CliError> {
         let binaries = self.binaries;
         let agent = download_with_digest(
@@ -62,6 +66,7 @@ impl CloudInitDataInputs<'_> {
         let data = CloudInitInputs {
             forest: self.forest.clone(),
             node: node.clone(),
+            operator: Some(self.operator.clone()),
             share: ShareSourceAndCredentials {
                 source: share.source.clone(),
                 username: share.username.clone(),
@@ -75,7 +80,8 @@ impl CloudInitDataInputs<'_> {
             witness: binaries.witness.as_ref().map(download_from_share).transpose()?,
             launch_options,
             jetstream: self.jetstream,
-            monitoring_peers_only: self.monitoring == MonitoringPortAccess::Closed,
+            is_monitoring_open: self.monitoring == MonitoringPortAccess::Open,
+            ssh_host_key: Some(ssh_host_key),
         };
         data.render().map_err(|err| user_data_error(&err.to_string()))
     }

@@ -11,6 +11,7 @@ use crate::args;
 use crate::config::{BinaryDownloadUrlAndDigest, EngineBinarySelectionConfig, EngineKind};
 use crate::environment::EnvironmentVariables;
 use crate::error::CliError;
+use crate::forest::engine_binary::{self, StandbyServerRequirement};
 use crate::forest::server_download::{NatsServerDownloadOutcome, NatsServerDownloader};
 use crate::forest::{record, upgrade_check};
 use crate::nats_release;
@@ -30,6 +31,9 @@ pub struct LocalForestBinaries {
     /// Download URL and checksum of the engine binary.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub download: Option<BinaryDownloadUrlAndDigest>,
+    /// Path of the nats-server that NimsForest needs as its standby server and witness.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub standby: Option<PathBuf>,
 }
 
 impl record::ForestBinariesSpec for LocalForestBinaries {
@@ -51,17 +55,38 @@ pub(crate) async fn find_binaries(
     downloader: NatsServerDownloader<'_>,
 ) -> Result<LocalForestBinaries, CliError> {
     let agent = find_agent_binary(args, env)?;
-    let (kind, binary, download) = if let Some(path) = &args.forest_binary {
-        (EngineKind::Nimsforest, Some(resolve_executable(path, "--forest-binary")?), None)
-    } else if let Some(path) = &args.engine_binary {
-        (EngineKind::NatsServer, Some(resolve_executable(path, "--engine-binary")?), None)
-    } else {
-        configured_engine(engine, env, downloader).await?
+    let (kind, binary, download) = match args.named_engine() {
+        Some((kind, path)) => (kind, Some(resolve_executable(path, args::engine_option(kind))?), None),
+        None => configured_engine(engine, env, downloader).await?,
     };
+    engine_binary::require_standby_applies(args, kind)?;
     if kind == EngineKind::Nimsforest && count > 1 {
         return Err(CliError::new(Reason::NotSupported, SINGLE_NIMSFOREST_NODE_MESSAGE));
     }
-    Ok(LocalForestBinaries { agent, engine: kind, binary, download })
+    Ok(LocalForestBinaries { agent, engine: kind, binary, download, standby: None })
+}
+
+/// Returns the standby server for the NimsForest binary `nimsforest`, whose contents are empty if a dry run has not
+/// downloaded it. A dry run that would have to download the server gets `None`.
+///
+/// # Errors
+/// Returns a [`CliError`] if the named server is unsuitable, or if none is found or downloaded.
+pub(crate) async fn find_standby_server(
+    args: &args::NodeBinaryAndMachineArgs,
+    nimsforest: &[u8],
+    downloader: NatsServerDownloader<'_>,
+) -> Result<Option<PathBuf>, CliError> {
+    let requirement = StandbyServerRequirement::of(nimsforest);
+    if let Some(path) = &args.standby_binary {
+        let path = resolve_executable(path, "--standby-binary")?;
+        requirement.check(&path).await?;
+        return Ok(Some(path));
+    }
+    let candidates = executables_in_path("nats-server", downloader.env).collect();
+    match requirement.find_or_download(candidates, std::env::consts::ARCH, downloader).await? {
+        NatsServerDownloadOutcome::Cached(path) => Ok(Some(path)),
+        NatsServerDownloadOutcome::Planned(_) => Ok(None),
+    }
 }
 
 type EngineChoice = (EngineKind, Option<PathBuf>, Option<BinaryDownloadUrlAndDigest>);

@@ -19,6 +19,7 @@ use crate::args;
 use crate::atomic_file;
 use crate::config::EngineKind;
 use crate::error::CliError;
+use crate::forest::engine_binary::{StandbyServerRequirement, read_binary, require_engine};
 use crate::forest::{agent_exec, fetch, upgrade_check};
 use crate::ui::progress::ProgressReporter;
 
@@ -46,7 +47,8 @@ fn map_binary_paths(
         Some(binary) if binaries.download.is_none() => Some(map_path(binary)?),
         binary => binary.clone(),
     };
-    Ok(LocalForestBinaries { agent: map_path(&binaries.agent)?, binary, ..binaries.clone() })
+    let standby = binaries.standby.as_deref().map(&mut map_path).transpose()?;
+    Ok(LocalForestBinaries { agent: map_path(&binaries.agent)?, binary, standby, ..binaries.clone() })
 }
 
 /// Returns `binaries` with the paths that the local forest's own copies will have, without copying anything.
@@ -106,7 +108,7 @@ fn find_in_other_forest(layout: &LocalForestDirLayout, target: &Path) -> Option<
 pub fn remove_unused(layout: &LocalForestDirLayout, forest: &ForestId, binaries: &LocalForestBinaries) {
     let cache_dir = layout.binaries_dir(forest);
     let is_in_use = |dir: &Path| {
-        [Some(&binaries.agent), binaries.binary.as_ref()]
+        [Some(&binaries.agent), binaries.binary.as_ref(), binaries.standby.as_ref()]
             .into_iter()
             .flatten()
             .any(|path| path.starts_with(dir))
@@ -154,6 +156,12 @@ pub async fn replace_missing_binaries(
             EngineKind::Nimsforest => replacement(binary, &overrides.forest_binary, "--forest-binary")?,
         });
     }
+    if let Some(missing) = binaries.standby.as_ref().filter(|standby| !is_executable(standby)) {
+        let standby = replacement(missing, &overrides.standby_binary, "--standby-binary")?;
+        let nimsforest = updated.binary.as_ref().and_then(|binary| std::fs::read(binary).ok());
+        StandbyServerRequirement::of(&nimsforest.unwrap_or_default()).check(&standby).await?;
+        updated.standby = Some(standby);
+    }
     if updated == *binaries {
         return Ok(None);
     }
@@ -174,40 +182,45 @@ pub async fn verify_binaries(binaries: &LocalForestBinaries) -> Result<(), CliEr
         );
         return Err(CliError::new(Reason::AgentStart, message));
     }
-    match (&binaries.binary, &binaries.download, binaries.engine) {
-        (Some(binary), None, EngineKind::NatsServer) => {
-            let Some(version) = upgrade_check::query_binary_version(binary).await else {
-                let message = format!(
-                    "{0} is not a nats-server binary for this machine: `{0} --version` did not print a \
-                     nats-server version",
-                    binary.display()
-                );
-                return Err(CliError::new(Reason::EngineNotExecutable, message));
-            };
-            Ok(version.require_supported(binary.display())?)
-        }
-        (Some(binary), None, EngineKind::Nimsforest) => upgrade_check::require_supported_file(binary),
-        // `check_download` covers an engine that the nodes download. A dry run may have no binary yet.
-        (_, Some(_), _) | (None, None, _) => Ok(()),
+    // `load_engine` covers an engine that the nodes download. A dry run may have no binary yet.
+    let (Some(binary), None) = (&binaries.binary, &binaries.download) else { return Ok(()) };
+    let source = binary.display().to_string();
+    let contents = read_binary(binary)?;
+    if binaries.engine == EngineKind::Nimsforest {
+        return require_engine(binaries.engine, &source, &contents);
     }
+    binaries.engine.require_matching_binary(&source, &contents)?;
+    let Some(version) = upgrade_check::query_binary_version(binary).await else {
+        let message = format!(
+            "{source} is not a nats-server binary for this machine: `{source} --version` did not print a \
+             nats-server version"
+        );
+        return Err(CliError::new(Reason::EngineNotExecutable, message));
+    };
+    Ok(version.require_supported(source)?)
 }
 
-/// Fetches the engine that the nodes will download, if there is one, and checks that its version is supported.
+/// Returns the contents of the engine binary. An engine that the nodes will download is fetched and checked, except in a
+/// dry run, which gets no contents for it.
 ///
 /// # Errors
-/// `engine_unsupported` if it is too old, and `download_failed` or `download_sha256` if it cannot be fetched intact.
-pub async fn check_download(
+/// `binary_kind` or `engine_unsupported` if a download is unsuitable, and `download_failed` or `download_sha256` if it
+/// cannot be fetched intact.
+pub async fn load_engine(
     binaries: &LocalForestBinaries,
+    dry_run: bool,
     progress: &mut ProgressReporter,
-) -> Result<(), CliError> {
-    let Some(download) = &binaries.download else { return Ok(()) };
-    // An agent downloads nothing if `engine.binary` already has the digest, so the URL need not be reachable then.
+) -> Result<Vec<u8>, CliError> {
     let installed = binaries.binary.as_ref().and_then(|binary| std::fs::read(binary).ok());
+    let Some(download) = &binaries.download else { return Ok(installed.unwrap_or_default()) };
+    // An agent downloads nothing if `engine.binary` already has the digest, so the URL need not be reachable then.
     let contents = match installed.filter(|contents| Sha256::digest(contents) == download.sha256) {
         Some(contents) => contents,
+        None if dry_run => return Ok(Vec::new()),
         None => fetch::download_verified("the engine", download, progress).await?,
     };
-    upgrade_check::require_supported_contents(&redact_url(&download.url), &contents)
+    require_engine(binaries.engine, &redact_url(&download.url), &contents)?;
+    Ok(contents)
 }
 
 #[cfg(test)]
@@ -220,6 +233,7 @@ mod tests {
             engine: EngineKind::NatsServer,
             binary: None,
             download: None,
+            standby: None,
         }
     }
 

@@ -12,13 +12,14 @@ use forest_core::reason::Reason;
 
 use super::binaries::LocalForestBinaries;
 use super::layout::LocalForestNodeDir;
+use crate::config::operator_key;
 use crate::error::CliError;
 use crate::forest::launch_options::StoredEngineLaunchOptions;
 
 /// Environment variables that the agent must not inherit, because they would point it to a service manager or another
-/// configuration.
-const EXCLUDED_ENV_VARS: [&str; 4] =
-    ["JOURNAL_STREAM", "NOTIFY_SOCKET", "WATCHDOG_USEC", "FOREST_AGENT_CONFIG"];
+/// configuration, or give it the operator key.
+const EXCLUDED_ENV_VARS: [&str; 5] =
+    ["JOURNAL_STREAM", "NOTIFY_SOCKET", "WATCHDOG_USEC", "FOREST_AGENT_CONFIG", operator_key::ENV_VAR];
 
 /// Name of the internal subcommand that detaches and executes the remaining arguments.
 const DETACH_SUBCOMMAND: &str = "detach";

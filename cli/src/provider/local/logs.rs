@@ -7,7 +7,6 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use forest_core::id::{ForestId, NodeId};
-use forest_core::redact::Redactor;
 use jiff::Timestamp;
 
 use super::LocalForestProvider;
@@ -25,8 +24,6 @@ const AGENT_SOURCE_NAME: &str = "agent";
 pub struct LocalLogReader {
     nodes: Vec<(NodeId, super::layout::LocalForestNodeDir)>,
     sources: BTreeMap<PathBuf, LogFileCursor>,
-    /// Redacts the secret values passed to the engines, which may log them.
-    redactor: Redactor,
 }
 
 struct LogFileCursor {
@@ -45,17 +42,7 @@ impl LocalForestProvider {
             let dir = self.layout.node(forest, &node);
             (node, dir)
         };
-        let redactor = Redactor::default();
-        // A forest without a secrets file has no values to redact.
-        if let Ok(secrets) = self.registry_client.read_secrets(forest) {
-            let values: Vec<_> = secrets.env_var_names().filter_map(|name| secrets.env_var(name)).collect();
-            redactor.add_secrets(&values);
-        }
-        LocalLogReader {
-            nodes: nodes.into_iter().map(with_dir).collect(),
-            sources: BTreeMap::new(),
-            redactor,
-        }
+        LocalLogReader { nodes: nodes.into_iter().map(with_dir).collect(), sources: BTreeMap::new() }
     }
 }
 
@@ -67,11 +54,6 @@ impl LocalLogReader {
         for (path, source) in &mut self.sources {
             if let Ok(text) = read_from_offset(path, source) {
                 source.append_lines(&text, &mut lines);
-            }
-        }
-        for line in &mut lines {
-            if let Some(redacted) = self.redactor.redact(line.text.as_bytes()) {
-                line.text = redacted;
             }
         }
         // The sort is stable, so lines with the same timestamp stay in order.
@@ -163,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn local_log_files_are_merged_followed_redacted_and_reread_after_truncation() {
+    fn local_log_files_are_merged_followed_and_reread_after_truncation() {
         let dir = tempfile::tempdir().unwrap();
         let node: NodeId = "grove-node-1".parse().unwrap();
         let node_dir =
@@ -173,12 +155,7 @@ mod tests {
         std::fs::write(node_dir.agent_log(), "2026-11-22T20:00:02Z b\n  of b\n2026-11-22T20:00:02Z [1] a child=\"engine\"\n2026-11-22T20:00:04Z d").unwrap();
         std::fs::write(&engine, "2026-11-22T20:00:01Z a\n2026-11-22T20:00:03Z c\n").unwrap();
         std::fs::write(node_dir.child_logs().join("engine.position"), "{}").unwrap();
-        let mut logs = LocalLogReader {
-            nodes: vec![(node, node_dir.clone())],
-            sources: BTreeMap::new(),
-            redactor: Redactor::default(),
-        };
-        logs.redactor.add_secrets(&["s3cret-key".into()]);
+        let mut logs = LocalLogReader { nodes: vec![(node, node_dir.clone())], sources: BTreeMap::new() };
         let mut last_chars = || {
             logs.read_new_lines()
                 .iter()
@@ -191,7 +168,5 @@ mod tests {
         io::Write::write_all(&mut file, b"\n").unwrap();
         assert_eq!(last_chars(), ["d", "e"]);
         assert_eq!(last_chars(), [""; 0]);
-        std::fs::write(&engine, "2026-11-22T20:00:06Z given: s3cret-key\n").unwrap();
-        assert_eq!(last_chars(), ["*"]);
     }
 }

@@ -11,7 +11,8 @@ pub mod node;
 pub mod ports;
 pub mod process;
 mod provider;
-pub mod stop;
+pub mod revocation;
+mod stop;
 #[cfg(test)]
 mod tests;
 
@@ -62,13 +63,13 @@ impl LocalForestProvider {
     /// # Errors
     /// Returns a [`CliError`] if the OS is not Linux, no home directory is known, or the state directory cannot be
     /// created.
-    pub fn open(env: &EnvironmentVariables) -> Result<Self, CliError> {
+    pub fn open(config_path: Option<&std::path::Path>, env: &EnvironmentVariables) -> Result<Self, CliError> {
         if !cfg!(target_os = "linux") {
             let message = "local forests require Linux, because each node needs its own loopback address";
             return Err(CliError::new(Reason::NotSupported, message));
         }
         let layout = layout(env)?;
-        let registry_client = open_registry(&layout)?;
+        let registry_client = open_registry(&layout)?.with_operator(config_path, env);
         Ok(Self {
             layout,
             registry_client,
@@ -155,6 +156,15 @@ impl LocalForestProvider {
         Ok(())
     }
 
+    fn write_node_config(&self, record: &LocalForestRecord, node: &NodeId) -> Result<(), CliError> {
+        node::write_node_config(
+            &self.layout,
+            record,
+            node,
+            &self.registry_client.read_signed(&record.id)?.pins(),
+        )
+    }
+
     /// Starts a node's agent unless it is already running.
     fn ensure_agent_started(
         &self,
@@ -165,7 +175,7 @@ impl LocalForestProvider {
         let agent = if self.is_agent_running(&record.id, node) {
             None
         } else {
-            node::write_node_config(&self.layout, record, node)?;
+            self.write_node_config(record, node)?;
             Some((launch::spawn_agent(&record.binaries, &record.launch_options, &dir)?, dir.agent_log()))
         };
         Ok(NodeAwaitingReadiness { target: probe_target(record, node)?, agent })
@@ -173,7 +183,7 @@ impl LocalForestProvider {
 
     /// Applies the recorded binaries and configuration to a node. The agent is replaced while its servers keep running.
     async fn reconfigure_node(&self, record: &LocalForestRecord, node: &NodeId) -> Result<(), CliError> {
-        node::write_node_config(&self.layout, record, node)?;
+        self.write_node_config(record, node)?;
         self.replace_agent(record, node, &self.layout.node(&record.id, node)).await
     }
 

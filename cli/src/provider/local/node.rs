@@ -1,9 +1,12 @@
 //! Creates a local node's directory and agent configuration.
 
-use forest_core::agent_yaml::{AgentYaml, EngineFileEntry, EngineSection, FirewallSection, ListenSection};
+use forest_core::agent_yaml::{
+    AgentYaml, EngineFileEntry, EngineSection, FirewallSection, ListenSection, WitnessSection,
+};
 use forest_core::binary::ParseSha256Error;
 use forest_core::id::NodeId;
 use forest_core::reason::Reason;
+use forest_core::signed_document::OperatorPins;
 
 use super::binaries::LocalForestBinaries;
 use super::layout::{LocalForestDirLayout, LocalForestNodeDir};
@@ -17,10 +20,11 @@ pub fn write_node_config(
     layout: &LocalForestDirLayout,
     record: &LocalForestRecord,
     node: &NodeId,
+    pins: &OperatorPins,
 ) -> Result<(), CliError> {
     let dir = layout.node(&record.id, node);
     atomic_file::create_private_dir(dir.path())?;
-    atomic_file::replace(&dir.config(), &render_agent_yaml(layout, record, node)?)
+    atomic_file::replace(&dir.config(), &render_agent_yaml(layout, record, node, pins)?)
 }
 
 /// Renders `agent.yaml`: standard ports on the node's own address, no firewall, and all state in the node's directory.
@@ -28,6 +32,7 @@ fn render_agent_yaml(
     layout: &LocalForestDirLayout,
     record: &LocalForestRecord,
     node: &NodeId,
+    pins: &OperatorPins,
 ) -> Result<String, CliError> {
     let forest = &record.id;
     let launch_options = &record.launch_options;
@@ -42,6 +47,11 @@ fn render_agent_yaml(
             &launch_options.secrets,
             &engine_files(launch_options, &layout.engine_files_dir(forest))?,
         )),
+        witness: record.binaries.standby.clone().map(|binary| WitnessSection {
+            binary: Some(binary),
+            download: None,
+            listen: None,
+        }),
         listen: Some(ListenSection {
             client: listen(4222),
             cluster: listen(6222),
@@ -52,7 +62,7 @@ fn render_agent_yaml(
         state_dir: Some(dir.state()),
         runtime_dir: Some(dir.runtime()),
         node_info: Some(dir.node_info()),
-        ..AgentYaml::new(forest.clone(), node.clone()).with_jetstream(record.jetstream)
+        ..AgentYaml::new(forest.clone(), node.clone()).with_jetstream(record.jetstream).with_operator(pins)
     };
     let text = config.to_yaml().map_err(|err| {
         let message = format!("failed to render agent.yaml for {node}: {err}");
@@ -107,12 +117,13 @@ mod tests {
             engine: EngineKind::NatsServer,
             binary: Some("/opt/a \"b\" #c: {d}".into()),
             download: None,
+            standby: None,
         };
         let stored = serde_json::json!({"id": "grove", "status": "active", "next_node": 2, "network": "127.3.2",
             "members": ["grove-node-1"], "binaries": binaries});
         let record: LocalForestRecord = serde_json::from_value(stored).unwrap();
         let layout = LocalForestDirLayout::new(PathBuf::from("/home/me: \\x/state"));
-        let text = render_agent_yaml(&layout, &record, &record.members[0]).unwrap();
+        let text = render_agent_yaml(&layout, &record, &record.members[0], &OperatorPins::default()).unwrap();
         let root = raw::parse(&text).unwrap();
         let find = |name| root.find(name).and_then(raw::YamlNode::text);
         assert_eq!(find("registry"), Some("/home/me: \\x/state/registry.json"));

@@ -1,6 +1,7 @@
 //! The provider traits for local forests.
 
 use std::collections::BTreeSet;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use forest_core::id::{ForestId, NodeId};
@@ -33,7 +34,7 @@ use crate::forest::report::OrphanedResource;
 use crate::forest::server_download::NatsServerDownloader;
 use crate::forest::teardown::{NodeOutcome, known_nodes};
 use crate::forest::wait::NodeAwaitingReadiness;
-use crate::forest::{agent_exec, upgrade_check};
+use crate::forest::{agent_exec, engine_binary, upgrade_check};
 use crate::registry_client::RegistryClient;
 use crate::ui::Ui;
 use crate::ui::progress::ProgressReporter;
@@ -88,7 +89,8 @@ impl ForestAccess for LocalForestProvider {
 }
 
 impl NodeAccess for LocalForestProvider {
-    const RESTART_TIMEOUT: Duration = Duration::from_secs(60);
+    /// Exceeds the 60 seconds that a planned stop of NimsForest may wait for its work to finish.
+    const RESTART_TIMEOUT: Duration = Duration::from_secs(120);
 
     async fn agent_command(
         &self,
@@ -150,14 +152,18 @@ impl MachineProvisioning for LocalForestProvider {
     ) -> Result<LocalForestBinaries, CliError> {
         let Some(record) = record else {
             self.check_no_unrecorded_nodes(registry, forest)?;
-            let binaries =
+            let mut binaries =
                 binaries::find_binaries(binary_args, &self.engine, new_nodes, &self.env, downloader).await?;
             binary_cache::verify_binaries(&binaries).await?;
-            if !downloader.dry_run {
-                binary_cache::check_download(&binaries, &mut downloader.ui.progress()).await?;
+            let engine =
+                binary_cache::load_engine(&binaries, downloader.dry_run, &mut downloader.ui.progress())
+                    .await?;
+            if binaries.engine == EngineKind::Nimsforest {
+                binaries.standby = binaries::find_standby_server(binary_args, &engine, downloader).await?;
             }
             return Ok(binaries);
         };
+        engine_binary::require_forest_engine(binary_args, forest, record.binaries.engine)?;
         let replacements =
             binary_cache::replace_missing_binaries(forest, &record.binaries, binary_args).await?;
         if let Some(new_binaries) = &replacements {
@@ -221,6 +227,7 @@ impl MachineProvisioning for LocalForestProvider {
         ui: &Ui,
     ) -> Result<Vec<NodeId>, CliError> {
         let mut record = LocalForestRecord::require_live(&self.registry_client.read()?, forest)?;
+        engine_binary::require_forest_engine(binary_args, forest, record.binaries.engine)?;
         let (running, stopped): (Vec<NodeId>, Vec<NodeId>) =
             record.members.iter().cloned().partition(|node| self.is_agent_running(forest, node));
         self.check_ports(&record, &stopped).await?;
@@ -350,7 +357,7 @@ impl ArtifactDelivery for LocalForestProvider {
             agent: agent.unwrap_or(current.agent),
             download: current.download.filter(|_| engine.is_none()),
             binary: engine.or(current.binary),
-            engine: current.engine,
+            ..current
         };
         binary_cache::verify_binaries(&new_binaries).await?;
         self.check_state(record, &new_binaries).await?;
@@ -382,9 +389,12 @@ impl ArtifactDelivery for LocalForestProvider {
         progress.set_status(node.as_str(), "switching to the new binaries");
         self.reconfigure_node(record, node).await?;
         let servers = process::find_children(&self.layout.node(&record.id, node));
-        if let Some(binary) = &record.binaries.binary
-            && servers.iter().any(|server| !server.is_running_binary(binary))
-        {
+        let is_outdated = |binary: &PathBuf| match record.binaries.engine {
+            EngineKind::NatsServer => servers.iter().any(|server| !server.is_running_binary(binary)),
+            // The witness of NimsForest runs another binary.
+            EngineKind::Nimsforest => !servers.iter().any(|server| server.is_running_binary(binary)),
+        };
+        if record.binaries.binary.as_ref().is_some_and(is_outdated) {
             let seconds = format!("{}s", restart.timeout.as_secs());
             let mut agent_args = vec!["restart", "--wait", &seconds];
             agent_args.extend(restart.allow_downgrade.then_some("--downgrade"));

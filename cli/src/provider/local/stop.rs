@@ -21,12 +21,17 @@ const KILL_TIMEOUT: Duration = Duration::from_secs(5);
 impl LocalForestProvider {
     /// Stops all processes of a node, then removes its directory.
     pub(super) async fn remove_node(&self, forest: &ForestId, node: &NodeId) -> Result<(), CliError> {
+        self.stop_node(forest, node).await?;
+        atomic_file::remove_dir_if_exists(self.layout.node(forest, node).path())
+    }
+
+    /// Stops all processes of a node.
+    pub(super) async fn stop_node(&self, forest: &ForestId, node: &NodeId) -> Result<(), CliError> {
         let dir = self.layout.node(forest, node);
         stop_processes(|| process::find_agents(&dir), AGENT_STOP_TIMEOUT, node).await?;
         stop_processes(|| process::find_agent_commands(&dir), CHILD_STOP_TIMEOUT, node).await?;
         // Stop the children that a killed agent left behind. A running agent has stopped its own.
-        stop_processes(|| process::find_children(&dir), CHILD_STOP_TIMEOUT, node).await?;
-        atomic_file::remove_dir_if_exists(dir.path())
+        stop_processes(|| process::find_children(&dir), CHILD_STOP_TIMEOUT, node).await
     }
 }
 

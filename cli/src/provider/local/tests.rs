@@ -23,6 +23,7 @@ fn request(count: u8, seed: u64) -> NewForestSettings<LocalForestBinaries> {
         engine: EngineKind::NatsServer,
         binary: Some("/bin/nats-server".into()),
         download: None,
+        standby: None,
     };
     NewForestSettings {
         provider: "local",
@@ -31,7 +32,7 @@ fn request(count: u8, seed: u64) -> NewForestSettings<LocalForestBinaries> {
         provisioning_id: String::new(),
         network: LoopbackNetwork::choose(seed, &BTreeSet::new()),
         binaries,
-        monitoring: MonitoringPortAccess::Open,
+        monitoring: MonitoringPortAccess::Operator,
         launch_options: StoredEngineLaunchOptions::default(),
         jetstream: forest_core::jetstream_config::JetStreamSection::default(),
     }

@@ -7,7 +7,6 @@ use std::sync::Arc;
 
 use forest_core::binary::{Sha256, redact_url};
 use forest_core::reason::Reason;
-use forest_core::version::NatsVersion;
 
 use crate::args;
 use crate::config::{BinaryDownloadUrlAndDigest, EngineBinarySelectionConfig, EngineKind};
@@ -15,6 +14,7 @@ use crate::elf::{self, CpuArchitecture};
 use crate::environment::EnvironmentVariables;
 use crate::error::CliError;
 use crate::forest::artifacts::{NodeBinariesOnShare, NodeBinaryKind, ShareArtifactRef};
+use crate::forest::engine_binary::{self, StandbyServerRequirement, read_binary};
 use crate::forest::provider::UpgradeBinaryPaths;
 use crate::forest::record::ForestRegistryRecord;
 use crate::forest::server_download::{NatsServerDownloadOutcome, NatsServerDownloader};
@@ -64,8 +64,8 @@ pub struct NodeBinarySet {
 
 impl NodeBinarySet {
     /// Finds and validates the agent and engine binaries for new nodes. The command line takes precedence, then the
-    /// configuration, then the directory of morpheus and `PATH`. If that yields no supported nats-server, `downloader`
-    /// provides one.
+    /// configuration, then the directory of morpheus and `PATH`. If that yields no suitable nats-server as the
+    /// engine or as NimsForest's standby server, `downloader` provides one.
     ///
     /// # Errors
     /// Returns a [`CliError`] that names the binary that is missing or cannot run on the target platform.
@@ -76,42 +76,44 @@ impl NodeBinarySet {
         env: &EnvironmentVariables,
         downloader: NatsServerDownloader<'_>,
     ) -> Result<Self, CliError> {
-        let find = |name, specified: Option<(&Path, &str)>| -> Result<BinaryWithSource, CliError> {
-            let path = match specified {
-                Some((path, option)) => resolve_file(path, option)?,
-                None => search_binary(name, &platform, env)?,
-            };
-            BinaryWithSource::from_file(name, path, &platform)
+        let named = |name, path: &Path, option: &str| -> Result<BinaryWithSource, CliError> {
+            BinaryWithSource::from_file(name, resolve_file(path, option)?, &platform)
         };
-        let agent = find("forest-agent", args.agent_binary.as_deref().map(|path| (path, "--agent-binary")))?;
-        let server = |version| find_or_download_server(version, &platform, env, downloader);
-        let (engine_kind, engine_binary) = match (&args.forest_binary, &args.engine_binary) {
-            (Some(path), _) => (EngineKind::Nimsforest, find("forest", Some((path, "--forest-binary")))?),
-            (None, Some(path)) => {
-                (EngineKind::NatsServer, find("nats-server", Some((path, "--engine-binary")))?)
-            }
-            (None, None) => {
-                let kind = infer_engine_kind(engine);
-                let name = engine_binary_name(kind);
-                match (&engine.download, &engine.binary, kind) {
-                    (Some(download), _, _) => (kind, BinaryWithSource::from_url(name, download, &platform)),
-                    (None, Some(path), _) => (kind, find(name, Some((path, "engine.binary")))?),
-                    (None, None, EngineKind::NatsServer) => {
-                        (kind, server(nats_release::DEFAULT_VERSION).await?)
-                    }
-                    (None, None, EngineKind::Nimsforest) => {
-                        let message = "engine.kind is nimsforest but no binary is configured; set \
-                                       engine.binary or engine.download_url, or pass --forest-binary";
-                        return Err(CliError::new(Reason::BinaryMissing, message));
-                    }
-                }
+        let agent = match &args.agent_binary {
+            Some(path) => named("forest-agent", path, "--agent-binary")?,
+            None => {
+                let path = search_binary("forest-agent", &platform, env)?;
+                BinaryWithSource::from_file("forest-agent", path, &platform)?
             }
         };
-        let witness = match engine_kind {
-            EngineKind::NatsServer => None,
-            EngineKind::Nimsforest => Some(server(nats_release::NIMSFOREST_VERSION).await?),
+        let engine_kind = args.named_engine().map_or_else(|| infer_engine_kind(engine), |(kind, _)| kind);
+        engine_binary::require_standby_applies(args, engine_kind)?;
+        let name = engine_binary_name(engine_kind);
+        let mut engine = match (args.named_engine(), &engine.download, &engine.binary) {
+            (Some((_, path)), ..) => named(name, path, args::engine_option(engine_kind))?,
+            (None, Some(download), _) => BinaryWithSource::from_url(name, download, &platform),
+            (None, None, Some(path)) => named(name, path, "engine.binary")?,
+            (None, None, None) if engine_kind == EngineKind::NatsServer => {
+                find_or_download_server(&platform, env, downloader).await?
+            }
+            (None, None, None) => {
+                let message = "engine.kind is nimsforest but no binary is configured; set engine.binary or \
+                               engine.download_url, or pass --forest-binary";
+                return Err(CliError::new(Reason::BinaryMissing, message));
+            }
         };
-        Ok(Self { engine_kind, agent, engine: engine_binary, witness, platform })
+        let mut witness = None;
+        if engine_kind == EngineKind::Nimsforest {
+            // The standby server depends on the contents, so a download cannot wait for the upload.
+            if !downloader.dry_run {
+                engine.bytes = Some(engine.load(&platform, &mut downloader.ui.progress()).await?);
+            }
+            let requirement = engine.bytes.as_ref().map(|bytes| StandbyServerRequirement::of(bytes));
+            witness = Some(
+                find_standby_server(args, requirement.unwrap_or_default(), &platform, downloader).await?,
+            );
+        }
+        Ok(Self { engine_kind, agent, engine, witness, platform })
     }
 
     /// Returns the binaries in the form that the registry stores.
@@ -146,19 +148,7 @@ impl NodeBinarySet {
             );
             return Err(CliError::new(Reason::BinaryMissing, message));
         };
-        match (&binary.bytes, &binary.source) {
-            (Some(bytes), _) => Ok(Arc::clone(bytes)),
-            (None, BinarySource::File(path)) => read_binary(path).map(Arc::new),
-            (None, BinarySource::Share) => {
-                let message = format!("{} is no longer on the share", artifact.file);
-                Err(CliError::new(Reason::BinaryMissing, message))
-            }
-            (None, BinarySource::Url(download)) => {
-                let bytes = fetch::download_verified(binary.name, download, progress).await?;
-                validate_binary(binary.name, &redact_url(&download.url), &bytes, &self.platform)?;
-                Ok(Arc::new(bytes))
-            }
-        }
+        binary.load(&self.platform, progress).await
     }
 }
 
@@ -264,6 +254,42 @@ impl BinaryWithSource {
         Self { artifact, bytes: None, source: BinarySource::Url(download.clone()), name }
     }
 
+    /// Returns a nats-server that was found or downloaded.
+    fn from_download(
+        outcome: NatsServerDownloadOutcome,
+        platform: &TargetPlatform,
+    ) -> Result<Self, CliError> {
+        match outcome {
+            NatsServerDownloadOutcome::Cached(path) => Self::from_file("nats-server", path, platform),
+            // The digest is unknown until the download, so the dry run shows zeros. They match no file.
+            NatsServerDownloadOutcome::Planned(url) => {
+                let download = BinaryDownloadUrlAndDigest { url, sha256: Sha256([0; 32]) };
+                Ok(Self::from_url("nats-server", &download, platform))
+            }
+        }
+    }
+
+    /// Returns the contents of the binary, downloading and validating it if necessary.
+    async fn load(
+        &self,
+        platform: &TargetPlatform,
+        progress: &mut ProgressReporter,
+    ) -> Result<Arc<Vec<u8>>, CliError> {
+        match (&self.bytes, &self.source) {
+            (Some(bytes), _) => Ok(Arc::clone(bytes)),
+            (None, BinarySource::File(path)) => read_binary(path).map(Arc::new),
+            (None, BinarySource::Share) => {
+                let message = format!("{} is no longer on the share", self.artifact.file);
+                Err(CliError::new(Reason::BinaryMissing, message))
+            }
+            (None, BinarySource::Url(download)) => {
+                let bytes = fetch::download_verified(self.name, download, progress).await?;
+                validate_binary(self.name, &redact_url(&download.url), &bytes, platform)?;
+                Ok(Arc::new(bytes))
+            }
+        }
+    }
+
     /// Describes where a binary comes from (file, URL or share), for display.
     pub fn describe_source(&self) -> String {
         match &self.source {
@@ -274,27 +300,36 @@ impl BinaryWithSource {
     }
 }
 
-/// Returns a supported nats-server for the nodes from this machine, or else the official release of `version`.
+/// Returns a supported nats-server for the nodes from this machine, or else the default official release.
 async fn find_or_download_server(
-    version: NatsVersion,
     platform: &TargetPlatform,
     env: &EnvironmentVariables,
     downloader: NatsServerDownloader<'_>,
 ) -> Result<BinaryWithSource, CliError> {
-    let name = "nats-server";
-    let not_found = match search_binary(name, platform, env) {
-        Ok(path) => return BinaryWithSource::from_file(name, path, platform),
-        Err(not_found) => not_found,
+    let outcome = match search_binary("nats-server", platform, env) {
+        Ok(path) => NatsServerDownloadOutcome::Cached(path),
+        Err(not_found) => {
+            downloader.obtain(nats_release::DEFAULT_VERSION, platform.architecture.name(), not_found).await?
+        }
     };
-    match downloader.obtain(version, platform.architecture.name(), not_found).await? {
-        NatsServerDownloadOutcome::Cached(path) => BinaryWithSource::from_file(name, path, platform),
-        // The digest is unknown until the download, so the dry run shows zeros. They match no file.
-        NatsServerDownloadOutcome::Planned(url) => Ok(BinaryWithSource::from_url(
-            name,
-            &BinaryDownloadUrlAndDigest { url, sha256: Sha256([0; 32]) },
-            platform,
-        )),
+    BinaryWithSource::from_download(outcome, platform)
+}
+
+/// Returns the standby server that the operator named, or else one that meets `requirement`.
+async fn find_standby_server(
+    args: &args::NodeBinaryAndMachineArgs,
+    requirement: StandbyServerRequirement,
+    platform: &TargetPlatform,
+    downloader: NatsServerDownloader<'_>,
+) -> Result<BinaryWithSource, CliError> {
+    if let Some(path) = &args.standby_binary {
+        let path = resolve_file(path, "--standby-binary")?;
+        requirement.check(&path).await?;
+        return BinaryWithSource::from_file("nats-server", path, platform);
     }
+    let candidates = candidate_paths("nats-server", platform, downloader.env);
+    let outcome = requirement.find_or_download(candidates, platform.architecture.name(), downloader).await?;
+    BinaryWithSource::from_download(outcome, platform)
 }
 
 /// Returns the configured engine kind, or infers it from the file name of the binary or download.
@@ -342,38 +377,40 @@ fn resolve_file(path: &Path, option: &str) -> Result<PathBuf, CliError> {
     }
 }
 
-/// Searches for a binary in the directory of morpheus, then `PATH`. In each directory a name with the architecture
-/// suffix takes precedence over the plain name. Binaries for other architectures and unsupported nats-server versions
+/// Returns the executables called `name` in the directory of morpheus, then `PATH`. In each directory a name with the
+/// architecture suffix takes precedence over the plain name.
+fn candidate_paths(name: &str, platform: &TargetPlatform, env: &EnvironmentVariables) -> Vec<PathBuf> {
+    let exe_dir = std::env::current_exe().ok().and_then(|exe| exe.parent().map(Path::to_owned));
+    let dirs = exe_dir.into_iter().chain(env.binary_directories());
+    let paths = dirs.flat_map(|dir| [dir.join(format!("{name}-{}", platform.architecture)), dir.join(name)]);
+    let is_executable = |path: &PathBuf| {
+        path.metadata().is_ok_and(|meta| meta.is_file() && meta.permissions().mode() & 0o111 != 0)
+    };
+    paths.filter(is_executable).collect()
+}
+
+/// Returns the first of the [`candidate_paths`]. Binaries for other architectures and unsupported nats-server versions
 /// are skipped.
 fn search_binary(
     name: &str,
     platform: &TargetPlatform,
     env: &EnvironmentVariables,
 ) -> Result<PathBuf, CliError> {
-    let exe_dir = std::env::current_exe().ok().and_then(|exe| exe.parent().map(Path::to_owned));
     let mut rejected = Vec::new();
     let mut unsupported = None;
-    for dir in exe_dir.into_iter().chain(env.binary_directories()) {
-        for file in [format!("{name}-{}", platform.architecture), name.to_owned()] {
-            let path = dir.join(file);
-            let is_executable =
-                path.metadata().is_ok_and(|meta| meta.is_file() && meta.permissions().mode() & 0o111 != 0);
-            if !is_executable {
-                continue;
-            }
-            let contents = read_binary(&path)?;
-            match elf::parse_requirements(&contents) {
-                Ok(requirements) if requirements.architecture == platform.architecture => {
-                    match upgrade_check::require_supported_contents(&path.display().to_string(), &contents) {
-                        Err(too_old) if name == "nats-server" => unsupported = Some(too_old),
-                        _ => return Ok(path),
-                    }
+    for path in candidate_paths(name, platform, env) {
+        let contents = read_binary(&path)?;
+        match elf::parse_requirements(&contents) {
+            Ok(requirements) if requirements.architecture == platform.architecture => {
+                match upgrade_check::require_supported_contents(&path.display().to_string(), &contents) {
+                    Err(too_old) if name == "nats-server" => unsupported = Some(too_old),
+                    _ => return Ok(path),
                 }
-                Ok(requirements) => {
-                    rejected.push(format!("{} is built for {}", path.display(), requirements.architecture));
-                }
-                Err(err) => rejected.push(format!("{} {err}", path.display())),
             }
+            Ok(requirements) => {
+                rejected.push(format!("{} is built for {}", path.display(), requirements.architecture));
+            }
+            Err(err) => rejected.push(format!("{} {err}", path.display())),
         }
     }
     Err(unsupported.unwrap_or_else(|| missing_binary_error(name, platform, &rejected)))
@@ -403,7 +440,8 @@ fn missing_binary_error(name: &str, platform: &TargetPlatform, rejected: &[Strin
     )
 }
 
-/// Checks that the binary can run on the target platform and, for an engine, that its version is supported.
+/// Checks that the binary can run on the target platform and, for an engine, that it has the kind that `name`
+/// stands for and a supported version.
 fn validate_binary(
     name: &str,
     origin: &str,
@@ -421,8 +459,9 @@ fn validate_binary(
         );
         return Err(CliError::new(Reason::BinaryArchitecture, message));
     }
-    if name != "forest-agent" {
-        upgrade_check::require_supported_contents(origin, bytes)?;
+    let engine_kinds = [EngineKind::NatsServer, EngineKind::Nimsforest];
+    if let Some(kind) = engine_kinds.into_iter().find(|kind| engine_binary_name(*kind) == name) {
+        engine_binary::require_engine(kind, origin, bytes)?;
     }
     match (requirements.glibc, elf::image_glibc_version(&platform.image)) {
         (Some(required), Some(available)) if required > available => {
@@ -435,10 +474,6 @@ fn validate_binary(
         }
         _ => Ok(()),
     }
-}
-
-fn read_binary(path: &Path) -> Result<Vec<u8>, CliError> {
-    std::fs::read(path).map_err(|err| CliError::local_io("read", path, &err))
 }
 
 #[cfg(test)]

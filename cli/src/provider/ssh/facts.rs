@@ -41,17 +41,19 @@ const CHECK_DIRS_SCRIPT: &str = r#"for dir; do
     case ,$(findmnt -no OPTIONS -T "$existing" | tail -n 1), in *,noexec,*) echo "noexec $dir" ;; esac
 done"#;
 
-/// Prints `exists` and the store's marker if the data directory `$1` holds a store.
+/// Prints `exists` and the store's marker if the data directory `$1` holds a store. The engine's user controls the
+/// marker, so `dd` reads a limited amount, follows no link and does not wait for a pipe.
 const READ_STORE_SCRIPT: &str = r#"[ -n "$(ls -A "$1/jetstream" 2>/dev/null)" ] || exit 0
 echo exists
-[ ! -f "$1/forest-store.json" ] || head -c 4096 "$1/forest-store.json""#;
+dd if="$1/forest-store.json" iflag=nofollow,nonblock bs=4096 count=1 2>/dev/null || true"#;
 
 /// Prints the data directories that hold a store of node `$2` of forest `$1`, on local volumes other than the root.
 const FIND_STORE_SCRIPT: &str = r#"findmnt -rno TARGET -t ext2,ext3,ext4,xfs,btrfs,zfs,f2fs | grep -vx / | while read -r volume; do
     find "$volume" -xdev -maxdepth 4 -type f -name forest-store.json 2>/dev/null
 done | while read -r marker; do
     dir=$(dirname "$marker")
-    if [ -d "$dir/jetstream" ] && grep -qF "\"forest_id\":\"$1\",\"node_id\":\"$2\"" "$marker"; then echo "$dir"; fi
+    if [ -d "$dir/jetstream" ] && dd if="$marker" iflag=nofollow,nonblock bs=4096 count=1 2>/dev/null |
+        grep -qF "\"forest_id\":\"$1\",\"node_id\":\"$2\""; then echo "$dir"; fi
 done"#;
 
 /// The node that a configuration file or a store belongs to.

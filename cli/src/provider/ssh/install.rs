@@ -44,15 +44,17 @@ chmod "$2" "$new"
 mv "$new" "$1""#;
 
 /// Script that moves a previous node's state and its store in `$1` aside before a node's first installation. Nothing is
-/// deleted, and `uninstall --data` recognizes the new names.
+/// deleted, and `uninstall --data` recognizes the new names. Root takes the directory over first, because the
+/// engine's user could otherwise redirect the moves with links.
 const MOVE_OLD_DATA_ASIDE_SCRIPT: &str = r#"set -e
 [ ! -e /etc/morpheus/agent.yaml ] || exit 0
 data=$1 state=/var/lib/forest-agent
 before=$data/jetstream.before-$(date +%s)
-[ ! -e "$data/jetstream" ] || mv "$data/jetstream" "$before"
-[ ! -e "$data/forest-store.json" ] || mv "$data/forest-store.json" "$before.json"
+[ ! -d "$data" ] || { chown 0 "$data"; chmod go-w "$data"; }
+[ ! -e "$data/jetstream" ] || mv -T "$data/jetstream" "$before"
+[ ! -e "$data/forest-store.json" ] || mv -T "$data/forest-store.json" "$before.json"
 [ -d "$data" ] || before=$state.before-$(date +%s)
-[ ! -e "$state" ] || mv "$state" "$before.state""#;
+[ ! -e "$state" ] || mv -T "$state" "$before.state""#;
 
 /// Prints the reason if the agent `$1` cannot read the machine's state. Fails if the agent does not run at all.
 const CHECK_STATE_SCRIPT: &str = r#"set -e
@@ -69,15 +71,17 @@ mv /usr/local/bin/.forest-agent.new /usr/local/bin/forest-agent
 const RESTART_AGENT_SCRIPT: &str = r#"systemctl is-active --quiet forest-agent || exit 0
 systemctl kill --kill-who=main --signal=KILL forest-agent"#;
 
-/// Uninstalls the node `$1`, and deletes its data if `$2` is `--data`. A machine that hosts a different node is left
-/// unchanged.
+/// Uninstalls the node `$1`, and deletes its data if `$2` is `--data`. The credentials are deleted even if the agent's
+/// binary is gone. A machine that hosts a different node is left unchanged.
 const UNINSTALL_SCRIPT: &str = r#"set -e
 agent=/usr/local/bin/forest-agent config=/etc/morpheus/agent.yaml
 if [ -e "$config" ]; then
     grep -Eq "^node_id: *[\"']?$1[\"']?( |\$)" "$config" || exit 0
     [ ! -x "$agent" ] || "$agent" uninstall $2 >&2
 fi
-rm -rf /opt/nimsforest/binaries
+state=/var/lib/forest-agent
+rm -rf /opt/nimsforest/binaries /run/forest-agent "$state/files" "$state/log"
+rm -f "$state"/secrets.* "$state"/signed-document.* "$state"/certificate.*
 rm -f /etc/morpheus/storagebox.password /etc/morpheus/node-info.json "$config" "$agent" "$agent.before"
 rmdir /opt/nimsforest/bin /opt/nimsforest /etc/morpheus 2>/dev/null || true"#;
 
@@ -214,7 +218,7 @@ impl SshProvider {
         Ok(AgentYaml { address: machine.peer_address.ip(), share, registry, ..node }.with_binaries(
             engine,
             witness,
-            record.monitoring == MonitoringPortAccess::Closed,
+            record.monitoring == MonitoringPortAccess::Open,
         ))
     }
 }
@@ -240,7 +244,7 @@ mod tests {
                 .unwrap();
         let stored = serde_json::json!({
             "id": "grove", "provider": "ssh", "status": "active", "next_node": 2, "members": ["grove-node-1"],
-            "monitoring": "closed",
+            "monitoring": "open",
         });
         let record: SshForestRecord = serde_json::from_value(stored).unwrap();
         let artifact = |file: &str| ShareArtifactRef { file: file.to_owned(), sha256: "a".repeat(64) };
@@ -263,7 +267,7 @@ mod tests {
         for part in [
             "share:\n  source: //u1.example.org/backup/m\n  username: u1\n  password_file: /etc/morpheus/storagebox.password\n",
             "url: file:///opt/nimsforest/binaries/nats,",
-            "monitoring_from:\n  - peers\n",
+            "monitoring_from:\n  - any\n",
         ] {
             assert!(agent_yaml.contains(part), "{agent_yaml}");
         }

@@ -1,12 +1,12 @@
 //! The CLI host's inventory of which machine hosts which node. It has one local file per forest instance, which no node
 //! can write.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
-use forest_core::id::NodeId;
+use forest_core::id::{ForestId, NodeId};
 use forest_core::reason::Reason;
 use serde::{Deserialize, Serialize};
 
@@ -16,6 +16,7 @@ use super::peer_address::PeerAddress;
 use crate::atomic_file;
 use crate::environment::EnvironmentVariables;
 use crate::error::CliError;
+use crate::forest::artifacts::NodeBinariesOnShare;
 use crate::forest::launch_options::StoredEngineLaunchOptions;
 
 /// A machine that hosts a node.
@@ -61,6 +62,9 @@ pub(super) struct SshMachineInventory {
     pub(super) machines: BTreeMap<NodeId, SshMachine>,
     /// Launch options of the engines.
     pub(super) launch_options: StoredEngineLaunchOptions,
+    /// The binaries that this CLI host last gave to the whole forest, if any.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) binaries: Option<NodeBinariesOnShare>,
 }
 
 /// Directory of the files that list each forest's SSH machines.
@@ -74,6 +78,22 @@ impl SshInventoryStore {
 
     pub(super) fn path(&self, record: &SshForestRecord) -> PathBuf {
         self.0.join(format!("{}-{}.json", record.id, record.provisioning_id))
+    }
+
+    /// Returns the directory with the copies of the forest's binaries and engine files.
+    pub(super) fn artifacts_dir(&self, record: &SshForestRecord) -> PathBuf {
+        self.path(record).with_extension("artifacts")
+    }
+
+    /// Returns the instance IDs of the forests with this name that have an inventory.
+    pub(super) fn instances(&self, forest: &ForestId) -> BTreeSet<String> {
+        let files = std::fs::read_dir(&self.0).into_iter().flatten().flatten();
+        let instance_of = |file: std::fs::DirEntry| {
+            let name = file.file_name().into_string().ok()?;
+            let (owner, instance) = name.strip_suffix(".json")?.rsplit_once('-')?;
+            (owner == forest.as_str()).then(|| instance.to_owned())
+        };
+        files.filter_map(instance_of).collect()
     }
 
     fn read(path: &Path) -> io::Result<SshMachineInventory> {
@@ -108,7 +128,8 @@ impl SshInventoryStore {
     }
 
     pub(super) fn delete(&self, record: &SshForestRecord) {
-        // The file may not exist.
+        // Either may not exist.
+        let _ = std::fs::remove_dir_all(self.artifacts_dir(record));
         let _ = std::fs::remove_file(self.path(record));
     }
 

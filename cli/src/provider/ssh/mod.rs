@@ -4,12 +4,13 @@
 //! nodes reach it, and its identity, which is its node ID and its machine-id.
 //!
 //! The mapping from nodes to machines is stored only on the CLI host (`inventory`). Nodes can write to the registry, so
-//! a compromised node could otherwise redirect commands that run as root. Binaries also come from the CLI host, over
-//! SSH.
+//! a compromised node could otherwise redirect commands that run as root. Binaries also come from the CLI host
+//! (`deployment`), over SSH.
 
 pub(super) mod check;
 mod client;
 mod connection;
+mod deployment;
 mod facts;
 mod install;
 mod inventory;
@@ -17,6 +18,7 @@ mod peer_address;
 mod plan;
 mod provider;
 mod provisioning;
+mod revocation;
 mod settings;
 mod spec;
 mod survey;
@@ -29,6 +31,7 @@ use forest_core::registry::Registry;
 
 use self::client::SshClient;
 use self::inventory::SshInventoryStore;
+pub(super) use self::revocation::record_from_inventory;
 use crate::config::registry::{SmbShare, load, load_storage_box};
 use crate::config::{CliConfig, EngineBinarySelectionConfig, RegistryConfig, locate_config};
 use crate::environment::EnvironmentVariables;
@@ -101,7 +104,8 @@ impl SshProvider {
             configured_machines: config.machines,
             engine: config.engine,
             node_access,
-            registry_client: RegistryClient::open_configured(registry_config)?,
+            registry_client: RegistryClient::open_configured(registry_config)?
+                .with_operator(Some(&path), env),
             http: NodeProbeHttpClient::new()?,
             inventories: SshInventoryStore::new(env)?,
             ssh: SshClient::new(env)?,

@@ -198,6 +198,15 @@ impl ArtifactDelivery for SshProvider {
             let downloads = self.copy_upgrade_binaries(&forest.record, node, upgrade, progress).await?;
             forest.check_upgrade(node, &downloads, restart, progress).await?;
         }
+        let mut inventory = self.inventories.load(&forest.record)?;
+        if let Some(deployed) = &mut inventory.binaries {
+            let mut copies = Vec::new();
+            for (role, binary) in &upgrade.changed_binaries {
+                deployed.set(*role, binary.clone());
+                copies.push((binary.clone(), upgrade.binary_set.load_contents(binary, progress).await?));
+            }
+            self.inventories.save_with_artifacts(&forest.record, &inventory, &copies)?;
+        }
         Ok(Some(upgrade.binary_set.to_record()))
     }
 

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
+use forest_core::agent_yaml::{AgentYaml, OperatorSection};
 use forest_core::id::{ForestId, NodeId};
 use forest_core::reason::Reason;
 use forest_core::registry::Registry;
@@ -19,11 +20,12 @@ use crate::args;
 use crate::error::CliError;
 use crate::forest::artifacts::NodeBinariesOnShare;
 use crate::forest::discovery::ForestWithNodeAddresses;
-use crate::forest::launch_options::{EngineEnvAndFiles, StoredEngineLaunchOptions};
-use crate::forest::plant_preview::{PlannedMachineInstall, PlannedStoreUse};
+use crate::forest::engine_binary::require_signed_engine;
+use crate::forest::launch_options::{ArtifactContents, EngineEnvAndFiles, StoredEngineLaunchOptions};
+use crate::forest::plant_preview::{PlannedMachineInstall, PlannedStoreUse, placeholder_operator_section};
 use crate::forest::probe::NodeProbeAddress;
 use crate::forest::provider::{MachineProvisioning, ProviderExtras};
-use crate::forest::record::NewForestSettings;
+use crate::forest::record::{ForestLifecycleStatus, NewForestSettings};
 use crate::forest::server_download::NatsServerDownloader;
 use crate::forest::upgrade_check;
 use crate::forest::wait::NodeAwaitingReadiness;
@@ -37,6 +39,8 @@ pub(crate) struct SshPreflightResult {
     binary_set: Option<NodeBinarySet>,
     /// Whether the operator named the engine binary, which then also replaces that of a repaired node.
     is_engine_named: bool,
+    /// The forest's engine files, if a machine of an existing forest needs them.
+    engine_files: Vec<ArtifactContents>,
     survey: MachineSurvey,
     notes: Vec<String>,
 }
@@ -75,34 +79,36 @@ impl MachineProvisioning for SshProvider {
         };
         let survey = self.survey(&scope).await?;
         let notes = survey.plans().flat_map(MachinePlan::notes).collect();
-        let is_engine_named = binary_args.engine_binary.is_some() || binary_args.forest_binary.is_some();
-        if is_repair && survey.plans().all(|plan| plan.is_running) {
-            return Ok(SshPreflightResult { binary_set: None, is_engine_named, survey, notes });
+        let is_engine_named = binary_args.named_engine().is_some();
+        let mut preflight =
+            SshPreflightResult { binary_set: None, is_engine_named, engine_files: Vec::new(), survey, notes };
+        if is_repair && preflight.survey.plans().all(|plan| plan.is_running) {
+            return Ok(preflight);
         }
-        let recorded_architecture =
-            known.and_then(|known| Some(known.binaries.as_ref()?.architecture.as_str()));
+        let recorded = known.and_then(|known| known.binaries.as_ref());
         let platform = TargetPlatform {
-            architecture: survey.architecture(recorded_architecture)?,
+            architecture: preflight
+                .survey
+                .architecture(recorded.map(|recorded| recorded.architecture.as_str()))?,
             image: String::new(),
         };
-        let binary_set =
-            NodeBinarySet::find(binary_args, &self.engine, platform, &self.env, downloader).await?;
-        let recorded = record.and_then(|record| record.binaries.as_ref());
-        if recorded.is_some_and(|recorded| recorded.engine != binary_set.to_record().engine)
-            && survey.plans().any(|plan| plan.facts.config.is_none())
-        {
-            if !is_engine_named {
-                let message = format!(
-                    "the nodes of {forest} run a different engine binary than the one found on this \
-                     machine; choose the binary for new nodes with --engine-binary FILE"
-                );
-                return Err(CliError::new(Reason::BinaryMissing, message));
+        let has_new_machine = preflight.survey.plans().any(|plan| plan.facts.config.is_none());
+        let binary_set = match known {
+            Some(known) => {
+                self.select_binaries(known, binary_args, platform, has_new_machine, downloader).await?
             }
-            if let Some(server) = &binary_args.engine_binary {
+            None => NodeBinarySet::find(binary_args, &self.engine, platform, &self.env, downloader).await?,
+        };
+        if let Some(record) = record.filter(|_| has_new_machine) {
+            require_signed_engine(&self.registry_client, forest, &binary_set.to_record())?;
+            preflight.engine_files = self.load_engine_files(record)?;
+            let is_other_engine =
+                recorded.is_some_and(|recorded| recorded.engine != binary_set.to_record().engine);
+            if let Some(server) = binary_args.engine_binary.as_ref().filter(|_| is_other_engine) {
                 upgrade_check::check_join_version(registry, forest, server).await?;
             }
         }
-        Ok(SshPreflightResult { binary_set: Some(binary_set), is_engine_named, survey, notes })
+        Ok(SshPreflightResult { binary_set: Some(binary_set), ..preflight })
     }
 
     fn plant_request(
@@ -133,36 +139,45 @@ impl MachineProvisioning for SshProvider {
     ) -> Result<Vec<NodeAwaitingReadiness>, CliError> {
         let record = &*record;
         let mut inventory = self.inventories.load(record)?;
+        let mut files = preflight.engine_files.clone();
         if !launch_inputs.launch_options.is_empty() {
             inventory.launch_options = launch_inputs.launch_options.clone();
+            files = launch_inputs.contents.clone();
+        } else if record.status == ForestLifecycleStatus::Provisioning {
+            // The plant is being resumed without its options.
+            files = self.load_engine_files(record)?;
         }
-        let lacks_files =
-            launch_inputs.launch_options.is_empty() && !inventory.launch_options.files.is_empty();
         let mut errors = Vec::new();
         let mut installs = Vec::new();
         for (node, plan) in preflight.survey.assign(nodes) {
             match plan {
-                Ok(plan) if lacks_files && plan.facts.config.is_none() => {
-                    return Err(engine_files_error(record));
-                }
                 Ok(plan) => {
-                    let config =
-                        self.render_config(record, (node, plan), preflight, &inventory.launch_options)?;
+                    let operator = || Ok(self.registry_client.read_signed(&record.id)?.pins().to_section());
+                    let config = self.render_config(
+                        record,
+                        (node, plan),
+                        preflight,
+                        &inventory.launch_options,
+                        operator,
+                    )?;
                     inventory.machines.insert(node.clone(), plan.machine.clone());
                     installs.push((node, plan, config));
                 }
                 Err(error) => errors.push(error),
             }
         }
-        // Save the inventory before changing any machine.
-        self.inventories.save(record, &inventory)?;
-        let mut files = launch_inputs.contents.clone();
         let binaries = preflight.binaries();
         if let Some((binary_set, binaries)) = preflight.binary_set.as_ref().zip(binaries.as_ref()) {
             for binary in binaries.all() {
                 files.push((binary.clone(), binary_set.load_contents(binary, progress).await?));
             }
+            // Binaries that the operator named for these nodes only do not become the forest's.
+            if record.binaries.as_ref() == Some(binaries) {
+                inventory.binaries = Some(binaries.clone());
+            }
         }
+        // Save the inventory before changing any machine.
+        self.inventories.save_with_artifacts(record, &inventory, &files)?;
         let install = async |(node, plan, config): &(&NodeId, &MachinePlan, String)| {
             let Some(binaries) = binaries.as_ref().filter(|_| !plan.is_running) else {
                 return plan.write_config(config).await;
@@ -237,10 +252,17 @@ impl MachineProvisioning for SshProvider {
         let mut installs = Vec::new();
         for (node, plan) in preflight.survey.assign(nodes) {
             let Ok(plan) = plan else { continue };
+            let operator = || Ok(placeholder_operator_section());
             // An installed agent.yaml is not shown, because the operator may have put secrets into it.
             let agent_yaml = match plan.facts.config {
                 Some(_) => None,
-                None => Some(self.render_config(record, (node, plan), preflight, &record.launch_options)?),
+                None => Some(self.render_config(
+                    record,
+                    (node, plan),
+                    preflight,
+                    &record.launch_options,
+                    operator,
+                )?),
             };
             installs.push(PlannedMachineInstall {
                 node_id: node.clone(),
@@ -310,12 +332,14 @@ impl SshProvider {
         (node, plan): (&NodeId, &MachinePlan),
         preflight: &SshPreflightResult,
         launch_options: &StoredEngineLaunchOptions,
+        operator: impl FnOnce() -> Result<OperatorSection, CliError>,
     ) -> Result<String, CliError> {
         let binaries = preflight.binaries();
         let Some(installed) = &plan.facts.config else {
             let message = format!("internal error: no binaries were selected for {node}");
             let binaries = binaries.ok_or_else(|| CliError::new(Reason::BinaryMissing, message))?;
             let config = self.agent_config(record, (node, &plan.machine), &binaries, launch_options)?;
+            let config = AgentYaml { operator: Some(operator()?), ..config };
             return config.to_yaml().map_err(|err| CliError::new(Reason::ConfigInvalid, err.to_string()));
         };
         let text = with_address(installed, plan.machine.peer_address.ip());
@@ -373,12 +397,4 @@ impl MachinePlan {
 fn combine_errors(errors: &[CliError]) -> Option<CliError> {
     let messages: Vec<&str> = errors.iter().map(|error| error.message.as_str()).collect();
     Some(CliError::new(errors.first()?.reason, messages.join("\n")))
-}
-
-fn engine_files_error(record: &SshForestRecord) -> CliError {
-    let message = format!(
-        "{} was planted with engine files (--file), and copying them to new nodes is not supported yet",
-        record.id
-    );
-    CliError::new(Reason::NotSupported, message)
 }

@@ -80,7 +80,7 @@ impl SshProvider {
         let wanted = scope.new_nodes.max(unassigned);
         let required =
             if scope.is_repair { 0 } else { scope.new_nodes.saturating_sub(resumed).max(unassigned) };
-        let unused = self.survey_unused(&candidates, required..=wanted).await?;
+        let unused = self.survey_unused(scope.record, &candidates, required..=wanted).await?;
         let mut survey = MachineSurvey { members: BTreeMap::new(), unused };
         if let Some(record) = scope.record {
             named
@@ -221,7 +221,7 @@ impl SshProvider {
             (false, true) => {
                 check_member_machine(record, node, &connection, &machine, config.is_some()).await?
             }
-            (false, false) => check_new_machine(&connection, &machine).await?,
+            (false, false) => check_new_machine(Some(record), &connection, &machine).await?,
         };
         let is_running = is_running && config.is_some();
         Ok(MachinePlan { connection, facts, machine, store, is_running })
@@ -230,6 +230,7 @@ impl SshProvider {
     /// Plans the installation on the first of `specs` that are not nodes yet. Their number must be within `count`.
     async fn survey_unused(
         &self,
+        record: Option<&SshForestRecord>,
         specs: &[MachineSpec],
         count: RangeInclusive<usize>,
     ) -> Result<Vec<MachinePlan>, CliError> {
@@ -246,11 +247,16 @@ impl SshProvider {
             );
             return Err(CliError::usage(message));
         }
-        try_join_all(available.into_iter().take(*count.end()).map(|spec| self.plan_unused(spec))).await
+        try_join_all(available.into_iter().take(*count.end()).map(|spec| self.plan_unused(record, spec)))
+            .await
     }
 
     /// Checks that a machine is not a node yet, and plans the installation on it.
-    async fn plan_unused(&self, spec: &MachineSpec) -> Result<MachinePlan, CliError> {
+    async fn plan_unused(
+        &self,
+        record: Option<&SshForestRecord>,
+        spec: &MachineSpec,
+    ) -> Result<MachinePlan, CliError> {
         if spec.node.is_some() {
             return Err(CliError::usage(format!(
                 "{}: node= applies only to an existing node",
@@ -272,7 +278,7 @@ impl SshProvider {
             data_dir: spec.data_dir.clone(),
             ..describe_machine(&connection, &facts)
         };
-        let store = check_new_machine(&connection, &machine).await?;
+        let store = check_new_machine(record, &connection, &machine).await?;
         Ok(MachinePlan { connection, facts, machine, store, is_running: false })
     }
 
@@ -313,13 +319,29 @@ fn describe_machine(connection: &SshConnection, facts: &MachineFacts) -> SshMach
     }
 }
 
-/// Checks the directories of a new node. Any store there is from an earlier forest, even one with the same names.
+/// Checks the directories of a new node. A store there is from an earlier forest, even one with the same names, unless
+/// it names a member that has been created.
 async fn check_new_machine(
+    record: Option<&SshForestRecord>,
     connection: &SshConnection,
     machine: &SshMachine,
 ) -> Result<PlannedStoreUse, CliError> {
     connection.check_install_dirs(Some(machine.data_dir())).await?;
     let found = connection.read_store(machine.data_dir()).await?;
+    if let (Some(record), FoundStore::Owned(owner)) = (record, &found)
+        && let Some(member) = record.members.iter().find(|member| owner.is(&record.id, member))
+        && !record.is_pending(member)
+    {
+        let destination = &machine.destination;
+        let message = format!(
+            "{destination} holds the store of the member {member}; nothing was changed; to bring that node back, \
+             run `morpheus repair {} --machine {destination}`; if the store is from an earlier forest of the same \
+             name, move the contents of {} away",
+            record.id,
+            machine.data_dir().display()
+        );
+        return Err(CliError::new(Reason::StoreMismatch, message));
+    }
     Ok(if found == FoundStore::Missing { PlannedStoreUse::Create } else { PlannedStoreUse::MoveAside })
 }
 

@@ -63,6 +63,16 @@ proptest! {
 }
 
 #[test]
+fn messages_released_from_the_holding_stream_are_no_regression_but_an_emptied_one_is() {
+    let before = configured_stream(crate::streams::HELD, "+", json!({"retention": "workqueue"}));
+    for (first_seq, last_seq, expected_count) in [(101, 100, 0), (1, 0, 1)] {
+        let mut after = before.clone();
+        set_messages(&mut after, first_seq, last_seq, 0);
+        assert_eq!(regressions(vec![before.clone()], vec![after]).len(), expected_count);
+    }
+}
+
+#[test]
 fn missing_messages_are_a_regression_unless_they_can_have_expired() {
     assert_eq!(compare_messages(&json!({}), 33, 400, 0), ["S lacks 32 messages"]);
     assert_eq!(compare_messages(&json!({"max_msgs": 100}), 33, 100, 0), ["S lacks 32 messages"]);

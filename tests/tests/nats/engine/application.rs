@@ -8,7 +8,7 @@ use forest_agent::testing::engine::nimsforest::NimsforestEngine;
 use forest_agent::testing::supervisor::ChildCommand;
 use forest_core::wait::Poller;
 use forest_tests::nats;
-use forest_tests::nimsforest::FakeNimsforestEventLog;
+use forest_tests::nimsforest::{NimsforestEventLog, PAYMENT_SUBJECT, payment_message};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
@@ -32,20 +32,16 @@ async fn consumers(jetstream: &Context, stream: &str) -> Vec<String> {
     serde_json::from_value(names["consumers"].clone()).unwrap()
 }
 
-/// Publishes `{"data":7}` in the format of NimsForest's sources: base64 inside a JSON envelope.
-async fn publish_sample(jetstream: &Context, subject: &'static str) {
-    let message = json!({ "subject": subject, "data": "eyJkYXRhIjo3fQ==" }).to_string();
-    jetstream.publish(subject, message.into()).await.unwrap().await.unwrap();
+fn read_event_log(fixture: &EngineFixture) -> NimsforestEventLog {
+    NimsforestEventLog::read(&fixture.store().join("fake-nimsforest.jsonl"))
 }
 
-fn read_event_log(fixture: &EngineFixture) -> FakeNimsforestEventLog {
-    FakeNimsforestEventLog::read(&fixture.store().join("fake-nimsforest.jsonl"))
-}
-
+/// Waits until one message has passed through the whole pipeline into the KV bucket SOIL.
 async fn wait_until_stored_in_soil(fixture: &EngineFixture) {
+    let jetstream = jetstream(fixture).await;
     let poller = Poller::new(EXIT_TIMEOUT, Duration::from_millis(20));
-    while !read_event_log(fixture).stored_numbers().contains(&7) {
-        assert!(poller.pause().await, "{:?}", read_event_log(fixture));
+    while api_request(&jetstream, "STREAM.INFO.KV_SOIL").await["state"]["messages"] != 1 {
+        assert!(poller.pause().await, "the message did not reach SOIL");
     }
 }
 
@@ -89,9 +85,9 @@ async fn fake_nimsforest_creates_the_same_streams_and_consumers_as_the_real_one(
     ] {
         assert_eq!(decomposer["config"][key], value, "{key}");
     }
-    publish_sample(&jetstream, "river.general.test").await;
+    jetstream.publish(PAYMENT_SUBJECT, payment_message(7).into()).await.unwrap().await.unwrap();
     wait_until_stored_in_soil(&fixture).await;
-    assert_eq!(read_event_log(&fixture).consumed_counts()[&7], 1);
+    assert_eq!(api_request(&jetstream, "STREAM.INFO.HUMUS").await["state"]["messages"], 1);
     assert_eq!(api_request(&jetstream, "STREAM.INFO.RIVER").await["state"]["messages"], 0);
 }
 

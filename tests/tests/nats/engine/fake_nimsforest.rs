@@ -25,9 +25,8 @@ pub(super) async fn wait_for_log_line(running: &mut ChildGuard, part: &str) {
     }
 }
 
-#[tokio::test]
-#[ignore = "needs nats-server: make test"]
-async fn one_of_two_clustered_fake_nimsforests_exits_with_a_jetstream_consumer_conflict() {
+/// Starts two clustered fakes at once, and returns the log of the first one that exits.
+async fn log_of_first_exit_in_a_pair() -> String {
     let fixtures = [EngineFixture::new(), EngineFixture::new()];
     let ips = [fixtures[0].ip.to_string(), fixtures[1].ip.to_string()];
     let mut nodes = Vec::new();
@@ -46,7 +45,19 @@ async fn one_of_two_clustered_fake_nimsforests_exits_with_a_jetstream_consumer_c
         }
         assert!(poller.pause().await, "both processes are still running: {:?}", nodes[0].log_lines());
     };
-    let log = nodes[dead].log_lines().join("\n");
+    nodes[dead].log_lines().join("\n")
+}
+
+#[tokio::test]
+#[ignore = "needs nats-server: make test"]
+async fn one_of_two_clustered_fake_nimsforests_exits_with_a_jetstream_consumer_conflict() {
+    // Like the real program, the fake gives up after five seconds, which a slow leader election can exceed.
+    let mut log = log_of_first_exit_in_a_pair().await;
+    for _ in 0..5 {
+        if log.contains("context deadline exceeded") || log.contains("temporarily unavailable") {
+            log = log_of_first_exit_in_a_pair().await;
+        }
+    }
     // Both start at once. The slower one fails on the decomposer consumer or, if it checked that too early, on the
     // tree's consumer.
     let conflict_errors = ["consumer is already bound", "filtered consumer not unique"];
@@ -69,7 +80,7 @@ async fn fake_nimsforest_runs_without_peers_if_the_registry_is_invalid_and_exits
         if let Some(text) = registry {
             write(&fixture.path("registry.json"), text);
         }
-        let mut running = start(&fixture, &[("FAKE_NIMSFOREST_TIMEOUT", "700")]);
+        let mut running = start(&fixture, &[("FAKE_NIMSFOREST_REQUEST_TIMEOUT", "350")]);
         if outcome == "peers: none" {
             wait_for_log_line(&mut running, outcome).await;
             continue;

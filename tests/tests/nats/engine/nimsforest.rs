@@ -26,9 +26,7 @@ pub(super) fn fake_command(fixture: &EngineFixture, variables: &[(&str, &str)]) 
     let ports = [("FAKE_NIMSFOREST_MONITOR", MONITOR_PORT), ("FAKE_NIMSFOREST_CLUSTER", CLUSTER_PORT)];
     command.env.extend(ports.map(|(name, port)| (name.into(), port.to_string().into())));
     command.env.push(("FAKE_NIMSFOREST_ADDRESS".into(), ip.into()));
-    command.env.push(("FAKE_NIMSFOREST_NATS_SERVER".into(), nats::oldest_supported().into()));
-    // The real NimsForest's timeout of ten seconds is too short under load.
-    command.env.push(("FAKE_NIMSFOREST_TIMEOUT".into(), "60000".into()));
+    command.env.push(("FAKE_NIMSFOREST_NATS_SERVER".into(), nats::nimsforest_embedded().into()));
     command.env.extend(variables.iter().map(|(name, value)| (name.into(), value.into())));
     command
 }
@@ -91,9 +89,11 @@ async fn nimsforest_exit_is_diagnosed_from_its_log_as_bound_consumer_no_route_or
         ("exit:7", Reason::EngineExited),
     ] {
         let fixture = EngineFixture::new();
-        let timeout = if fault == "no_route" { "1000" } else { "60000" };
-        let mut running =
-            start(&fixture, &[("FAKE_NIMSFOREST_FAULT", fault), ("FAKE_NIMSFOREST_TIMEOUT", timeout)]);
+        let timeout = if fault == "no_route" { "500" } else { "5000" };
+        let mut running = start(
+            &fixture,
+            &[("FAKE_NIMSFOREST_FAULT", fault), ("FAKE_NIMSFOREST_REQUEST_TIMEOUT", timeout)],
+        );
         let diagnosis = diagnose_exit(&NimsforestEngine, &mut running).await;
         assert_eq!(diagnosis.reason, reason, "{diagnosis}");
     }
@@ -117,7 +117,7 @@ async fn nimsforest_exit_on_a_monitoring_port_conflict_is_diagnosed() {
     let fixture = EngineFixture::new();
     let _socket = std::net::TcpListener::bind(fixture.address(MONITOR_PORT)).unwrap();
     // The fake waits for its inner server, which has already failed, so shorten the timeout.
-    let mut running = start(&fixture, &[("FAKE_NIMSFOREST_TIMEOUT", "1000")]);
+    let mut running = start(&fixture, &[("FAKE_NIMSFOREST_REQUEST_TIMEOUT", "500")]);
     let fault = diagnose_exit(&NimsforestEngine, &mut running).await;
     assert_eq!(fault.reason, Reason::EnginePortTaken, "{fault}");
 }

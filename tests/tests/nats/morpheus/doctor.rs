@@ -53,13 +53,21 @@ fn doctor_command_reports_the_root_cause_and_redacts_secrets_in_the_support_bund
     // Simulate a log into which the passwords have leaked.
     let local = cli.state.path().join("morpheus/local");
     let secrets: Value =
-        serde_json::from_slice(&fs::read(local.join("secrets/grove.json")).unwrap()).unwrap();
-    let passwords = ["route", "sys"].map(|user| secrets[user]["password"].as_str().unwrap());
+        serde_json::from_slice(&fs::read(local.join("secrets/grove.signed.json")).unwrap()).unwrap();
+    let passwords =
+        ["route", "sys"].map(|user| secrets["document"]["credentials"][user]["password"].as_str().unwrap());
     let log = local.join("forests/grove/grove-node-1/agent.log");
     let mut log = fs::File::options().append(true).open(log).unwrap();
     passwords
         .iter()
         .for_each(|password| writeln!(log, "{}  INFO canary {password}", Timestamp::now()).unwrap());
+
+    writeln!(log, "{}  INFO route nats://route:earlier-canary@127.0.0.1:1", Timestamp::now()).unwrap();
+
+    let logs =
+        String::from_utf8(cli.command(&["logs", "grove", "grove-node-1"]).output().unwrap().stdout).unwrap();
+    assert_eq!(logs.matches("canary ***").count(), passwords.len(), "{logs}");
+    assert!(logs.contains("nats://route:***@127.0.0.1:1"), "{logs}");
 
     let path = cli.state.path().join("bundle.json");
     let args = ["doctor", "grove", "--bundle", path.to_str().unwrap()];

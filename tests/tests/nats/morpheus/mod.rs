@@ -2,6 +2,7 @@
 
 mod doctor;
 mod lifecycle;
+mod operator;
 mod streams;
 mod unsupported;
 mod users;

@@ -206,3 +206,32 @@ fn store_import_does_not_restore_a_stream_whose_subjects_the_forest_already_stor
     forest.wait_until_healthy();
     forest.stop();
 }
+
+/// The server syncs each restored message, and aborts a restore if one block of the snapshot takes five seconds.
+#[test]
+#[ignore = "slow: make test-full"]
+fn store_import_restores_a_stream_of_many_small_messages_with_sync_always() {
+    const MESSAGES: u64 = 60_000;
+    let server = nats::server();
+    let mut forest = TestForest::new(&server);
+    let mut old = node_builder("grove-node-1", &server).registry(forest.registry()).prepare();
+    let running = StandaloneNatsServer::start(&old, &server, "");
+    BlockingJetStreamTestClient::connect(&[old.client_address()]).run(|js| async move {
+        let mut config = default_stream_config("ticks");
+        config.subjects = vec!["t".to_owned()];
+        create_stream_with_retry(&js, config).await;
+        for _ in 1..MESSAGES {
+            js.client().publish("t", "1".into()).await.unwrap();
+        }
+        js.publish("t", "1".into()).await.unwrap().await.unwrap();
+    });
+    running.stop();
+    old.start();
+    old.wait_for_reason("engine:process", "standalone_store");
+
+    let result = import_ok(&old, &[]);
+
+    assert_eq!(result["streams"][0]["messages"], MESSAGES, "{result:#}");
+    forest.nodes.push(old);
+    forest.stop();
+}

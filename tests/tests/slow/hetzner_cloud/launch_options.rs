@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::Command;
 
 use forest_tests::cloud::CloudServerSimulationMode;
-use forest_tests::cloud::cli_host::run_command;
+use forest_tests::cloud::cli_host::{run_command, stripped_agent_binary};
 use forest_tests::wait::wait_for_value;
 use forest_tests::{executables, fake_nimsforest, nats};
 use serde_json::json;
@@ -38,7 +38,7 @@ fn server_env_values_and_files_reach_nodes_via_the_network_share_not_the_cloud_p
     let (cloud, cli) = cloud_with_backing(CloudServerSimulationMode::Machine);
     let path = cli.path("binaries");
     fs::create_dir(&path).unwrap();
-    executables::copy_executable(&nats::server(), &path.join("nats-server"));
+    executables::copy_executable(&nats::oldest_supported(), &path.join("nats-server"));
     fs::write(cli.path("forest.yaml"), FOREST_YAML).unwrap();
     let args = ["small", "--name", "grove", "--env", "KEY", "--file", "forest.yaml"];
     let mut plant = cli.plant_command_with_option("--forest-binary", &fake_nimsforest::binary(), &args);
@@ -87,4 +87,47 @@ fn adding_nodes_is_refused_if_a_file_to_deploy_was_injected_into_the_registry() 
     let refused = cli.run(&["grow", "grove", "--nodes", "1", "--json"]).json();
     assert_eq!(refused["error"]["reason"], "binary_missing", "{refused:#}");
     assert_eq!(cloud.api.project().resources("servers").len(), 2);
+    let members = cloud.registry()["forests"]["grove"]["members"].clone();
+    assert_eq!(members, json!(["grove-node-1", "grove-node-2"]), "a refused grow should record no node");
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn new_cloud_nodes_get_nimsforest_and_its_files_without_options_whatever_the_registry_says() {
+    let (cloud, cli) = healthy_cloud();
+    fs::write(cli.path("forest.yaml"), FOREST_YAML).unwrap();
+    let server = nats::oldest_supported().display().to_string();
+    let args = ["--name", "grove", "--file", "forest.yaml", "--standby-binary", &server];
+    run_command(&mut cli.plant_command_with_option("--forest-binary", &fake_nimsforest::binary(), &args))
+        .assert_exit_code(0);
+    cloud.register_members("grove");
+    let planted = cloud.registry()["forests"]["grove"]["binaries"].clone();
+
+    let refused = cli.run(&["grow", "grove", "--nodes", "1", "--engine-binary", &server, "--json"]).json();
+    assert_eq!(refused["error"]["reason"], "binary_kind", "{refused:#}");
+    assert_eq!(cloud.registry()["forests"]["grove"]["members"], json!(["grove-node-1"]));
+
+    cloud.edit_registry(|registry| {
+        let forest = &mut registry["forests"]["grove"];
+        forest["binaries"]["engine_kind"] = json!("nats-server");
+        forest["binaries"]["engine"] = forest["binaries"]["witness"].take();
+    });
+    // Another CLI host has no record of the binaries, so only the signed document reveals the forgery.
+    let records = cli.path(".local/state/morpheus/binaries");
+    let instance = cloud.registry()["forests"]["grove"]["provisioning"].as_str().unwrap().to_owned();
+    let record = records.join(format!("grove-{instance}.json"));
+    fs::rename(&record, records.join("aside")).unwrap();
+    let mut grow = cli.command(&["grow", "grove", "--nodes", "1", "--json", "--engine-binary", &server]);
+    let refused = run_command(grow.arg("--agent-binary").arg(stripped_agent_binary())).json();
+    assert_eq!(refused["error"]["reason"], "binary_kind", "{refused:#}");
+    fs::rename(records.join("aside"), record).unwrap();
+
+    cli.run(&["grow", "grove", "--nodes", "1"]).assert_exit_code(0);
+    let bodies: Vec<String> =
+        cloud.api.project().request_log.iter().map(|request| request.body.to_string()).collect();
+    let user_data = bodies.iter().find(|body| body.contains("node_id: grove-node-2")).unwrap();
+    for expected in [&planted["engine"]["sha256"], &planted["witness"]["sha256"], &json!("path: forest.yaml")]
+    {
+        assert!(user_data.contains(expected.as_str().unwrap()), "{expected} is missing from {user_data}");
+    }
 }

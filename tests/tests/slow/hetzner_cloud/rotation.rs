@@ -1,10 +1,8 @@
 //! Credential rotation in a cloud forest. morpheus reaches the registry and secrets over WebDAV, and the nodes at their
 //! addresses.
 
-use std::fs;
-
-use forest_core::cluster_record::{ClusterRecordDocument, SharedClusterRecord};
-use forest_core::registry::SharedDocument as _;
+use forest_core::cluster_record::SharedClusterRecord;
+use forest_core::signed_document::OperatorKey;
 use forest_tests::cloud::{CloudServerSimulationMode, SimulatedCloud};
 use forest_tests::nats;
 use forest_tests::secret_scan::files_containing;
@@ -14,8 +12,7 @@ use crate::common::cloud::{assert_no_leftovers, cloud_with_backing, reported_nod
 use crate::common::schema::assert_matches_schema;
 
 fn record(cloud: &SimulatedCloud) -> SharedClusterRecord {
-    let text = fs::read(cloud.share_dir().join("secrets/grove.json")).unwrap();
-    ClusterRecordDocument::parse(&text).unwrap().record().unwrap().clone()
+    forest_tests::signed::read_record(&cloud.share_dir(), "grove")
 }
 
 #[test]
@@ -27,9 +24,16 @@ fn cloud_forest_credentials_are_rotated_over_webdav() {
     wait_until("the forest is healthy", || {
         (cli.run(&["status", "grove", "--json"]).code == Some(0)).then_some(())
     });
+    // The second key reaches the nodes over SSH, and signs the rotation.
+    cloud.grant_ssh_access(&cli);
+    let second = OperatorKey::generate().unwrap();
+    cli.run(&["operator", "add", "grove", &second.public_key().to_string(), "--json"]).assert_exit_code(0);
     let old = record(&cloud);
-    let output = cli.run(&["rotate-secrets", "grove", "--json"]);
-    let old_passwords = [old.route.password.expose(), old.sys.password.expose()];
+    let mut rotate = cli.command(&["rotate-secrets", "grove", "--json"]);
+    let output = forest_tests::cloud::cli_host::run_command(
+        rotate.env("MORPHEUS_OPERATOR_KEY", second.seed().expose()),
+    );
+    let old_passwords = [old.credentials.route.password.expose(), old.credentials.sys.password.expose()];
     for text in [&output.stdout, &output.stderr] {
         assert!(!old_passwords.iter().any(|password| text.contains(password)), "{output:?}");
     }
@@ -37,8 +41,8 @@ fn cloud_forest_credentials_are_rotated_over_webdav() {
     assert_matches_schema("action", &result);
     assert_eq!(reported_node_ids(&result), ["grove-node-1", "grove-node-2", "grove-node-3"]);
     let new = record(&cloud);
-    assert_eq!((new.rotation_progress().epoch, new.is_rotating), (1, false));
-    assert!(new.route != old.route && new.sys != old.sys);
+    assert_eq!((new.rotation_progress().epoch, new.credentials.is_rotating), (1, false));
+    assert!(new.credentials.route != old.credentials.route && new.credentials.sys != old.credentials.sys);
     assert_eq!(
         files_containing(&cloud.share_dir(), &old_passwords),
         [""; 0],

@@ -5,6 +5,7 @@ mod data_safety;
 mod evacuation;
 mod every_object;
 mod interrupted;
+mod operator;
 mod registry;
 mod replace;
 mod restart;

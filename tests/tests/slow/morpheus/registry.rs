@@ -35,7 +35,8 @@ fn deleted_registry_is_restored_from_node_caches_and_recreating_the_cluster_keep
     // Compare only these keys, because the witness may still be leaving, which changes the same file.
     let credentials = || {
         let text: Value = serde_json::from_slice(&fs::read(&secrets).unwrap()).unwrap();
-        ["bootstrap_id", "route", "sys", "ca"].map(|key| text[key].clone())
+        let signed = forest_tests::signed::read_document(&cli.state.path().join("morpheus/local"), "grove");
+        (text["bootstrap_id"].clone(), signed.credentials)
     };
     let credentials_before = credentials();
     cli.registry_files().iter().for_each(|file| fs::remove_file(file).unwrap());

@@ -10,8 +10,7 @@ use std::time::Duration;
 
 use async_nats::jetstream::stream;
 use forest_core::cluster_record::rotation::CredentialRotationStage;
-use forest_core::cluster_record::{ClusterRecordDocument, Credentials, SharedClusterRecord};
-use forest_core::registry::SharedDocument as _;
+use forest_core::cluster_record::{Credentials, SharedClusterRecord};
 use forest_tests::client::{
     BackgroundPublisher, BlockingJetStreamTestClient, PublishStats, create_stream_with_retry,
 };
@@ -37,8 +36,7 @@ impl LocalForestCliFixture {
     }
 
     pub(super) fn record(&self) -> SharedClusterRecord {
-        let file = self.state.path().join("morpheus/local/secrets/grove.json");
-        ClusterRecordDocument::parse(&fs::read(file).unwrap()).unwrap().record().unwrap().clone()
+        forest_tests::signed::read_record(&self.state.path().join("morpheus/local"), "grove")
     }
 
     /// Returns the pids of one node's processes.
@@ -92,8 +90,8 @@ fn try_route(address: SocketAddr, record: &SharedClusterRecord, credentials: &Cr
 fn accepts_client(address: SocketAddr, credentials: &Credentials) -> bool {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     wait_until(&format!("{address} accepts or rejects the client"), || {
-        let Credentials { user, password } = credentials.clone();
-        let options = async_nats::ConnectOptions::with_user_and_password(user, password.expose().to_owned());
+        let seed = credentials.system_nkey(address.port()).seed;
+        let options = async_nats::ConnectOptions::with_nkey(seed.expose().to_owned());
         match runtime.block_on(options.connect(format!("nats://{address}"))) {
             Ok(_) => Some(true),
             Err(err) if err.to_string().contains("authorization violation") => Some(false),
@@ -156,18 +154,30 @@ fn assert_only_new_credentials_work(
 ) {
     let new = cli.record();
     for address in clients {
-        assert!(!accepts_client(*address, &old.sys), "{address} accepts the old system account credentials");
-        assert!(accepts_client(*address, &new.sys), "{address} rejects the new system account credentials");
+        assert!(
+            !accepts_client(*address, &old.credentials.sys),
+            "{address} accepts the old system account credentials"
+        );
+        assert!(
+            accepts_client(*address, &new.credentials.sys),
+            "{address} rejects the new system account credentials"
+        );
     }
     for address in clusters {
-        assert!(!accepts_route(*address, &new, &old.route), "{address} accepts the old route password");
-        assert!(accepts_route(*address, &new, &new.route), "{address} rejects the new route password");
+        assert!(
+            !accepts_route(*address, &new, &old.credentials.route),
+            "{address} accepts the old route password"
+        );
+        assert!(
+            accepts_route(*address, &new, &new.credentials.route),
+            "{address} rejects the new route password"
+        );
     }
     // The old route URLs can appear in a config file for a few milliseconds during a reload.
     wait_until("no file contains the old passwords", || {
-        cli.files_with([&old.route, &old.sys]).is_empty().then_some(())
+        cli.files_with([&old.credentials.route, &old.credentials.sys]).is_empty().then_some(())
     });
-    for file in cli.files_with([&new.route, &new.sys]) {
+    for file in cli.files_with([&new.credentials.route, &new.credentials.sys]) {
         // A temporary file may be gone by now.
         let Ok(metadata) = fs::metadata(&file) else { continue };
         assert_eq!(metadata.permissions().mode() & 0o077, 0, "{file}");
@@ -261,14 +271,14 @@ fn killed_credential_rotation_is_resumed_instead_of_starting_a_new_one() {
         println!(
             "round {round}: killed at {:?}, in progress: {}",
             after_kill.rotation_progress(),
-            after_kill.is_rotating
+            after_kill.credentials.is_rotating
         );
         // Do not rerun a rotation that had already finished.
-        if after_kill.is_rotating || after_kill.rotation_progress().epoch < round {
+        if after_kill.credentials.is_rotating || after_kill.rotation_progress().epoch < round {
             cli.run_ok(&["rotate-secrets", "grove"]);
         }
         let record = cli.record();
-        assert_eq!((record.rotation_progress().epoch, record.is_rotating), (round, false));
+        assert_eq!((record.rotation_progress().epoch, record.credentials.is_rotating), (round, false));
         assert_only_new_credentials_work(&cli, &clients, &clusters, &old);
     }
     cli.wait_until_healthy("grove", 3);
@@ -291,13 +301,13 @@ fn credential_rotation_names_an_unreachable_node_and_completes_once_it_is_back()
     let error = &result["error"];
     assert_eq!((code, &error["reason"]), (Some(1), &"agent_unreachable".into()), "{result:#}");
     assert!(error["message"].as_str().unwrap().contains(node), "{result:#}");
-    assert_eq!(cli.record().route, old.route);
-    assert!(!cli.record().is_rotating);
+    assert_eq!(cli.record().credentials.route, old.credentials.route);
+    assert!(!cli.record().credentials.is_rotating);
     cli.run_ok(&["repair", "grove"]);
     cli.wait_for_members("grove");
     // The node goes down during the rotation.
     let mut command = cli.start(&["rotate-secrets", "grove", "--timeout", "8"]);
-    wait_until("the rotation has started", || cli.record().is_rotating.then_some(()));
+    wait_until("the rotation has started", || cli.record().credentials.is_rotating.then_some(()));
     cli.node_pids(node).iter().for_each(|pid| signal(*pid, Signal::KILL));
     assert_eq!(command.try_wait(), None);
     let output = command.wait_with_output();

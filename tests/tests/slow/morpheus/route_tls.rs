@@ -85,7 +85,8 @@ fn publish_core_canary(cli: &LocalForestCliFixture) -> Option<String> {
 }
 
 fn passwords(record: &SharedClusterRecord) -> [String; 2] {
-    [&record.route, &record.sys].map(|credentials| credentials.password.expose().to_owned())
+    [&record.credentials.route, &record.credentials.sys]
+        .map(|credentials| credentials.password.expose().to_owned())
 }
 
 /// Backdates the node's TLS certificate and waits until the agent has renewed it.
@@ -173,7 +174,8 @@ fn routes_encrypted(cli: &LocalForestCliFixture) -> Vec<bool> {
 
 /// Returns whether the server at `address` (its route port) accepts a certificate signed by `ca`.
 fn accepts_ca(address: SocketAddr, record: &SharedClusterRecord, ca: CertificateAuthority) -> bool {
-    let record = SharedClusterRecord { ca: Some(ca), ..record.clone() };
+    let mut record = record.clone();
+    record.credentials.ca = Some(ca);
     let mut stream = rogue_server::connect_to_cluster_port(address, &record, REQUEST_TIMEOUT).unwrap();
     stream.write_all(b"PING\r\n").is_ok() && stream.read(&mut [0; 64]).is_ok_and(|read| read > 0)
 }
@@ -189,13 +191,13 @@ fn ca_rotation_replaces_the_ca_without_restarting_servers() {
     let pids = cli.engine_pids();
     // An interrupted rotation without `--ca` is completed first.
     let mut command = cli.start(&["rotate-secrets", "grove"]);
-    wait_until("the rotation has started", || cli.record().is_rotating.then_some(()));
+    wait_until("the rotation has started", || cli.record().credentials.is_rotating.then_some(()));
     let _ = command.kill();
     cli.run_ok(&["rotate-secrets", "grove", "--ca"]);
     cli.assert_engines_not_restarted(&pids);
     let new = cli.record();
-    let old_ca = old.ca.unwrap();
-    let new_ca = new.ca.clone().unwrap();
+    let old_ca = old.credentials.ca.unwrap();
+    let new_ca = new.credentials.ca.clone().unwrap();
     for address in cli.addresses("grove", 6222) {
         wait_until(&format!("{address} accepts the new CA"), || {
             accepts_ca(address, &new, new_ca.clone()).then_some(())

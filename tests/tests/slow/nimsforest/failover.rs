@@ -3,7 +3,7 @@
 use std::fs;
 
 use forest_agent::testing::nimsforest::lease::stream::LEASE_STREAM;
-use forest_agent::testing::nimsforest::streams::{HUMUS, RIVER, SOIL};
+use forest_agent::testing::nimsforest::streams::{HELD, HUMUS, RIVER, SOIL};
 use forest_tests::nimsforest::NimsforestFixture;
 use forest_tests::process;
 use forest_tests::wait::{wait_for_value, wait_until};
@@ -27,7 +27,7 @@ pub(super) fn wait_for_active_host(forest: &NimsforestFixture, hosts: &[usize]) 
 #[track_caller]
 pub(super) fn wait_until_replicated(forest: &NimsforestFixture, n: usize) {
     let client = forest.client(n);
-    for name in [LEASE_STREAM, RIVER, HUMUS, SOIL] {
+    for name in [LEASE_STREAM, RIVER, HUMUS, SOIL, HELD] {
         wait_for_value(
             &format!("{name} has three current replicas"),
             || {
@@ -44,9 +44,9 @@ pub(super) fn wait_until_replicated(forest: &NimsforestFixture, n: usize) {
     }
 }
 
-/// Disconnects host `n` and kills all of its processes. Data that they have written but not synced survives.
+/// Silences host `n` and kills all of its processes. Data that they have written but not synced survives.
 pub(super) fn kill_host(forest: &mut NimsforestFixture, n: usize) {
-    forest.network.disconnect(n).unwrap();
+    forest.network.silence(n).unwrap();
     let node = &mut forest.nodes[n - 1];
     node.signal(Signal::KILL);
     node.wait_for_exit();
@@ -60,7 +60,7 @@ pub(super) fn wait_for_meta_leadership_after_scale_up(forest: &NimsforestFixture
     let log = forest.nodes[n - 1].path("state/log/engine.log");
     wait_until("the engine has become meta leader after the scale-up", || {
         let text = fs::read_to_string(&log).unwrap();
-        // KV_SOIL is scaled up last, once HUMUS has a leader. Its own leader election can happen much later.
+        // The other streams are scaled up once HUMUS has a leader. Their own elections can happen much later.
         let scaled_up_at = text.rfind("new stream leader for '$G > HUMUS'")?;
         text[scaled_up_at..].contains("Self is new JetStream cluster metadata leader").then_some(())
     });

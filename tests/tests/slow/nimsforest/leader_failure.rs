@@ -69,7 +69,7 @@ fn nimsforest_fails_over_from_a_dead_node_which_later_returns_as_a_passive_stand
     wait_until("the agent has reloaded", || (reload_count() > before).then_some(()));
     wait_until_standby(&forest, first);
     assert_eq!(wait_for_active_host(&forest, &HOSTS), second);
-    forest.assert_no_messages_lost(second, &publisher.stop());
+    forest.assert_only_payments_in_flight_lost(second, &publisher.stop());
 }
 
 /// The network partition is healed after NimsForest's failover in one round of the test, and before it in the other.
@@ -83,7 +83,7 @@ fn partitioned_node_stops_nimsforest_before_another_node_starts_it() {
         wait_until("messages are acknowledged", || (publisher.acknowledged_count() > 50).then_some(()));
         let pid = forest.nodes[first - 1].engine_pid();
         let started_at = Instant::now();
-        forest.network.disconnect(first).unwrap();
+        forest.network.silence(first).unwrap();
         if heals_late {
             wait_for_active_host(&forest, &others);
             eprintln!("failed over after {:?}", started_at.elapsed());
@@ -97,7 +97,7 @@ fn partitioned_node_stops_nimsforest_before_another_node_starts_it() {
         wait_until_replicated(&forest, active_host);
         HOSTS.into_iter().filter(|n| *n != active_host).for_each(|n| wait_until_standby(&forest, n));
         assert_eq!(wait_for_active_host(&forest, &HOSTS), active_host);
-        forest.assert_no_messages_lost(active_host, &publisher.stop());
+        forest.assert_only_payments_in_flight_lost(active_host, &publisher.stop());
         first = active_host;
     }
 }

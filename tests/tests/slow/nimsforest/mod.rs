@@ -1,8 +1,14 @@
-//! Forests whose engine is the fake NimsForest.
+//! Forests whose engine is the fake NimsForest, or the binary that `FOREST_TEST_NIMSFOREST` names.
 
 mod changes;
 mod chaos;
+mod commands;
+mod conformance;
 mod failover;
+mod health;
 mod leader_failure;
+mod payments;
+mod ports;
 mod restarts;
 mod servers;
+mod silent_host;

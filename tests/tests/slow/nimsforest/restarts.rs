@@ -5,7 +5,9 @@ use std::cell::Cell;
 use std::fs;
 use std::process::Command;
 
-use forest_tests::nimsforest::{NimsforestFixture, NimsforestLoadPublisher};
+use forest_tests::nimsforest::{
+    NimsforestFixture, NimsforestLoadPublisher, NimsforestTestPublisherStats, PaymentPublisherOptions,
+};
 use forest_tests::wait::{round_count, wait_for_value, wait_until};
 use forest_tests::{nats, process};
 use rustix::process::Signal;
@@ -19,14 +21,24 @@ fn single_node_forest() -> NimsforestFixture {
     forest
 }
 
-/// Repeatedly stops NimsForest with `stop` under load, and asserts that it restarts without losing messages.
+/// Repeatedly sends `signal` to NimsForest under load, and asserts that it restarts and loses only what it had in memory.
 #[track_caller]
-fn assert_restarts_after(stop: impl Fn(&NimsforestFixture)) {
-    assert_restarts_repeatedly(single_node_forest(), stop);
+fn assert_restarts_after_signal(signal: Signal) {
+    let stop = |forest: &NimsforestFixture| process::signal(forest.nodes[0].engine_pid(), signal);
+    assert_restarts_repeatedly(
+        single_node_forest(),
+        NimsforestFixture::assert_only_payments_in_flight_lost,
+        stop,
+    );
 }
 
+/// Repeatedly stops NimsForest with `stop` under load, and then checks the payments with `assert_processed`.
 #[track_caller]
-fn assert_restarts_repeatedly(mut forest: NimsforestFixture, stop: impl Fn(&NimsforestFixture)) {
+fn assert_restarts_repeatedly(
+    mut forest: NimsforestFixture,
+    assert_processed: fn(&NimsforestFixture, usize, &NimsforestTestPublisherStats),
+    stop: impl Fn(&NimsforestFixture),
+) {
     let publisher = NimsforestLoadPublisher::start(&forest.network, 1);
     for _ in 0..round_count(3, 20) {
         let run_count = forest.operational_count();
@@ -43,7 +55,7 @@ fn assert_restarts_repeatedly(mut forest: NimsforestFixture, stop: impl Fn(&Nims
         forest.wait_until_healthy(2);
     }
     let sent = publisher.stop();
-    forest.assert_no_messages_lost(1, &sent);
+    assert_processed(&forest, 1, &sent);
     let events = forest.get_json(1, 8223, "/events").to_string();
     assert!(events.contains("observer-"), "the events should name the deleted consumers: {events}");
     assert_eq!(forest.nodes[0].stop(), Some(0));
@@ -53,19 +65,19 @@ fn assert_restarts_repeatedly(mut forest: NimsforestFixture, stop: impl Fn(&Nims
 #[test]
 #[ignore = "slow: make test-full"]
 fn nimsforest_restarts_without_data_loss_after_sigkill() {
-    assert_restarts_after(|forest| process::signal(forest.nodes[0].engine_pid(), Signal::KILL));
+    assert_restarts_after_signal(Signal::KILL);
 }
 
 #[test]
 #[ignore = "slow: make test-full"]
 fn nimsforest_restarts_without_data_loss_after_sigterm() {
-    assert_restarts_after(|forest| process::signal(forest.nodes[0].engine_pid(), Signal::TERM));
+    assert_restarts_after_signal(Signal::TERM);
 }
 
 #[test]
 #[ignore = "slow: make test-full"]
 fn restart_command_waits_for_nimsforest_and_loses_no_messages() {
-    assert_restarts_after(|forest| {
+    assert_restarts_repeatedly(single_node_forest(), NimsforestFixture::assert_no_messages_lost, |forest| {
         let run_count = forest.operational_count();
         let restarted = forest.nodes[0].run(&["restart"]);
         assert!(restarted.status.success(), "{}", String::from_utf8_lossy(&restarted.stderr));
@@ -84,7 +96,7 @@ fn upgrade_command_starts_the_new_nimsforest_and_loses_no_messages() {
     start_node_with_download(&mut forest, &first);
     forest.wait_until_healthy(2);
     let generation = Cell::new(0);
-    assert_restarts_repeatedly(forest, |forest| {
+    assert_restarts_repeatedly(forest, NimsforestFixture::assert_no_messages_lost, |forest| {
         generation.set(generation.get() + 1);
         let name = format!("forest-{}", generation.get());
         let newer = forest.write_wrapper_script(&name, &[("GENERATION", &name)]);
@@ -110,13 +122,16 @@ fn agent_repairs_a_store_on_which_nimsforest_cannot_start() {
         let mut command = Command::new(forest.path("forest"));
         command.arg("run").env("NATS_CLUSTER_NODE_INFO", &info).env("JETSTREAM_DIR", &data);
         command.env("NATS_CLUSTER_REGISTRY", forest.path("none"));
+        command.stdout(fs::File::create(forest.path("output")).unwrap());
         forest.network.in_namespace(1, || command.spawn().unwrap())
     };
     let mut first = start();
     wait_for_value("NimsForest is operational", || forest.operational_count(), |run_count| *run_count == 1);
-    let publisher = NimsforestLoadPublisher::start(&forest.network, 1);
+    let options = PaymentPublisherOptions { embedded_port: true, ..PaymentPublisherOptions::default() };
+    let publisher = NimsforestLoadPublisher::start_with(&forest.network, 1, options);
     wait_until("messages are acknowledged", || (publisher.acknowledged_count() > 20).then_some(()));
     let sent = publisher.stop();
+    forest.wait_for_tasks(1, &sent.acknowledged);
     first.kill().unwrap();
     first.wait().unwrap();
     assert_eq!(

@@ -77,7 +77,9 @@ impl TestCluster {
     async fn system_client(&self) -> NatsClient {
         let user = Credentials { user: "agent".to_owned(), password: "sys".to_owned().into() };
         until("the system account accepts connections", async || {
-            NatsClient::connect_as(self.client_address(1), Some(&user), Duration::from_secs(2)).await.ok()
+            NatsClient::connect_with_password(self.client_address(1), &user, Duration::from_secs(2))
+                .await
+                .ok()
         })
         .await
     }
@@ -111,7 +113,7 @@ async fn wait_for_streams(
 ) -> NimsforestStreamAndConsumerState {
     until(description, async || {
         let observed = streams::fetch_state(api, &NIMSFOREST_STREAMS).await.ok()?;
-        (condition(&observed) && observed.streams.len() == 3).then_some(observed)
+        (condition(&observed) && observed.streams.len() == NIMSFOREST_STREAMS.len()).then_some(observed)
     })
     .await
 }

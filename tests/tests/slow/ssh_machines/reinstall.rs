@@ -59,6 +59,10 @@ fn repair_after_a_reinstall_uses_the_members_own_store_and_never_silently_starts
     let n = create_orders(&machines);
 
     machines.reinstall(n);
+    // Under another destination, the machine looks new.
+    let grow = format!("grow grove --nodes 1 --yes --machine ssh://root@m{n}");
+    let refused = run_plant(&machines, &grow).assert_exit_code(1).stderr;
+    assert!(refused.contains(&format!("holds the store of the member grove-node-{n}")), "{refused}");
     let _ = run_plant(&machines, "repair grove --yes").assert_exit_code(0);
     assert_eq!(count_orders(&machines), MESSAGES);
     assert!(!dir_entry_names(&machines.disk_path(n, DATA_DIR)).concat().contains("before"));

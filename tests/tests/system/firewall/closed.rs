@@ -17,7 +17,7 @@ fn firewalled_monitoring_port_hides_details_but_the_grow_command_still_gets_load
     let fixture = FirewallFixture::new(2);
     fs::write(fixture.registry(), r#"{"version": 1, "forests": {"grove": {"id": "grove"}}, "nodes": {}}"#)
         .unwrap();
-    let mut grove = fixture.node(1).firewall("{ manage: true, monitoring_from: [peers] }").start();
+    let mut grove = fixture.node(1).firewall("{ manage: true }").start();
     grove.wait_until_healthy();
     let engine = grove.engine_pid();
     assert_eq!(

@@ -22,7 +22,6 @@ use crate::common::schema::assert_matches_schema;
 /// A fake ssh that logs its arguments. It prints a journal entry for `journalctl` and denies everything else.
 const FAKE_SSH: &str = r#"#!/bin/sh
 printf '%s\n' "$*" >>"$HOME/ssh.log"
-for word; do case "$word" in UserKnownHostsFile=*) eval "file=${word#*=}"; echo "a host key" >>"$file" ;; esac; done
 case "$*" in
 *journalctl*) printf '%s\n' '{"__REALTIME_TIMESTAMP":"1795377600000000","MESSAGE":"step share: mounted"}' ;;
 *) echo "Permission denied (publickey)." >&2; exit 255 ;;
@@ -95,9 +94,9 @@ fn cloud_dry_run_shows_servers_prices_and_cloud_init_data_and_creates_nothing() 
         "{user_data}"
     );
     assert!(!user_data.contains("monitoring_from"), "{user_data}");
-    let closed = dry_run(&["--monitoring", "closed", "--json"]).json();
-    let closed = closed["plan"]["servers"][1]["user_data"].as_str().unwrap().to_owned();
-    assert!(closed.contains("monitoring_from") && closed.contains("peers"), "{closed}");
+    let open = dry_run(&["--monitoring", "open", "--json"]).json();
+    let open = open["plan"]["servers"][1]["user_data"].as_str().unwrap().to_owned();
+    assert!(open.contains("monitoring_from:\n      - any"), "{open}");
     let text = dry_run(&[]).stdout;
     let mut settings = insta::Settings::clone_current();
     settings.add_filter(r"(agent|server)-x86_64-[0-9a-f]{16}", "$1-x86_64-SHA");
@@ -116,7 +115,13 @@ fn cloud_dry_run_shows_servers_prices_and_cloud_init_data_and_creates_nothing() 
         .iter()
         .rfind(|request| request.method == "POST" && request.body["name"] == "grove-node-2");
     let created = created.unwrap().body["user_data"].as_str().unwrap();
-    let redacted = created.replace(&account.password, "********").replace(&account.username, "u12345-subN");
+    let host_key = &created[created.find("-----BEGIN").unwrap()..created.rfind('"').unwrap()];
+    let document = forest_tests::signed::read_document(&cloud.share_dir(), "grove");
+    let redacted = created
+        .replace(host_key, "********")
+        .replace(&document.operators[0].to_string(), "OPERATOR_KEY")
+        .replace(&document.instance, "INSTANCE");
+    let redacted = redacted.replace(&account.password, "********").replace(&account.username, "u12345-subN");
     // In this simulation, subaccounts have their own port. URLs have lowercase host names.
     assert_eq!(redacted.replace(":8490/", ":8480/").replace("-subN.", "-subn."), user_data);
     assert_eq!(
@@ -174,11 +179,11 @@ fn list_status_connect_and_logs_work_on_a_cloud_forest() {
     assert!(ssh_log.contains("known_hosts/grove-") && ssh_log.contains("--since=@"), "{ssh_log}");
 
     let host_keys = || fs::read_dir(cli.path(".local/state/morpheus/known_hosts")).unwrap().count();
-    assert_eq!(host_keys(), 1, "expected one known_hosts file for the forest");
+    assert_eq!(host_keys(), 1, "expected one known_hosts directory for the forest");
     cli.run(&["teardown", "grove"]).assert_exit_code(2);
     cli.run(&["teardown", "grove", "--yes"]).assert_exit_code(0);
     cli.run(&["status", "grove"]).assert_exit_code(3);
-    assert_eq!(host_keys(), 0, "teardown should delete the host keys, because addresses are reused");
+    assert_eq!(host_keys(), 0, "teardown should delete the host keys");
 }
 
 #[test]

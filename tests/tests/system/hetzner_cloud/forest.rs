@@ -12,7 +12,7 @@ use forest_tests::cloud::cli_host::run_command;
 use forest_tests::cloud::{CloudServerSimulationMode, OperatorMachineFixture, SimulatedCloud};
 use forest_tests::fake_hetzner::TOKEN;
 use forest_tests::wait::{sleep_poll_interval, wait_for_value, wait_until};
-use forest_tests::{executables, fake_nimsforest, nats};
+use forest_tests::{executables, fake_nimsforest, nats, nimsforest};
 use serde_json::Value;
 
 use crate::common::cloud::{assert_no_leftovers, cloud_with_backing, reported_node_ids};
@@ -167,21 +167,10 @@ fn morpheus_promote_command_moves_nimsforest_to_another_node() {
     let path = cli.path("binaries");
     fs::create_dir(&path).unwrap();
     executables::copy_executable(&nats::oldest_supported(), &path.join("nats-server"));
-    let args = [
-        "medium",
-        "--name",
-        "grove",
-        "--env",
-        "FAKE_NIMSFOREST_NATS_SERVER",
-        "--env",
-        "FAKE_NIMSFOREST_TIMEOUT",
-        "--json",
-    ];
-    let mut plant = cli.plant_command_with_option("--forest-binary", &fake_nimsforest::binary(), &args);
+    let args = ["medium", "--name", "grove", "--env", "FAKE_NIMSFOREST_NATS_SERVER", "--json"];
+    let mut plant = cli.plant_command_with_option("--forest-binary", &nimsforest::binary(), &args);
     plant.env("PATH", format!("{}:/usr/bin:/bin", path.display()));
-    plant
-        .env("FAKE_NIMSFOREST_NATS_SERVER", nats::oldest_supported())
-        .env("FAKE_NIMSFOREST_TIMEOUT", "100000");
+    plant.env("FAKE_NIMSFOREST_NATS_SERVER", nats::nimsforest_embedded());
     run_command(&mut plant).assert_exit_code(0);
     cloud.grant_ssh_access(&cli);
     let role = |role: &str| {
@@ -230,8 +219,10 @@ fn is_secret_in_any_argv() -> bool {
 /// it, and that files with the forest's credentials are accessible only to their owner.
 fn assert_secrets_do_not_leak(cloud: &SimulatedCloud, cli: &OperatorMachineFixture) {
     let record: Value =
-        serde_json::from_slice(&fs::read(cloud.share_dir().join("secrets/grove.json")).unwrap()).unwrap();
-    let passwords = ["route", "sys"].map(|user| record[user]["password"].as_str().unwrap().to_owned());
+        serde_json::from_slice(&fs::read(cloud.share_dir().join("secrets/grove.signed.json")).unwrap())
+            .unwrap();
+    let passwords = ["route", "sys"]
+        .map(|user| record["document"]["credentials"][user]["password"].as_str().unwrap().to_owned());
     let mut disks = vec![cli.home.path().to_owned(), cloud.share_dir()];
     cloud.for_each_machine(|machine| {
         assert!(

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use async_nats::jetstream::stream::Config;
 use forest_tests::client::{BlockingJetStreamTestClient, create_stream_with_retry, publish_with_retry};
-use forest_tests::nimsforest::NimsforestFixture;
+use forest_tests::nimsforest::{NimsforestFixture, skip_unless_fake};
 use forest_tests::node::Node;
 use forest_tests::wait::{wait_for_value, wait_until};
 use forest_tests::{executables, process};
@@ -104,6 +104,9 @@ fn make_witness_breakable(forest: &mut NimsforestFixture, broken: &Path) {
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
 fn nodes_join_a_single_node_without_restarting_any_engine() {
+    if skip_unless_fake() {
+        return;
+    }
     // Only one instance of the application can run, and here every node runs NimsForest, so start only its server.
     let mut forest = NimsforestFixture::with_env(3, &[("FAKE_NIMSFOREST_FAULT", "server_only")]);
     let broken = forest.path("broken");
@@ -155,6 +158,12 @@ fn nodes_join_a_single_node_without_restarting_any_engine() {
     let engines = engine_pids(&forest);
     fs::write(&broken, "").unwrap();
     process::signal(find_process(&forest, "witness.conf").unwrap(), Signal::KILL);
+    // The witness may have been the meta leader. The agent stops a joining server with an empty store during an election,
+    // which would count as a restart.
+    for node in &forest.nodes {
+        let is_node = |leader: &Value| leader.as_str().is_some_and(|name| name.starts_with("grove-node-"));
+        wait_for_value("a node is the meta leader", || node.health()["leader"].clone(), is_node);
+    }
     forest.start_node();
     wait_for_value(
         "the cluster record has no witness",

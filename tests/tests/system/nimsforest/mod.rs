@@ -8,15 +8,21 @@ use std::fs;
 use std::path::Path;
 
 use forest_tests::netns::SimulatedHostsBridgeNetwork;
-use forest_tests::nimsforest::{NimsforestFixture, NimsforestLoadPublisher, write_wrapper_script};
+use forest_tests::nimsforest::{
+    NimsforestFixture, NimsforestLoadPublisher, skip_unless_fake, write_wrapper_script,
+};
 use forest_tests::node::{Node, node_builder};
 use forest_tests::ports::{self, ReservedPort};
 use forest_tests::wait::{wait_for_value, wait_until};
 use forest_tests::{nats, process};
 use rustix::process::Signal;
 
-/// Runs `test` in a network namespace that has an IPv6 address, which NimsForest requires and the host may lack.
+/// Runs `test` in a network namespace that has an IPv6 address, which NimsForest requires and the host may lack. These
+/// tests change the fake's ports or inject faults.
 fn on_ipv6_host(test: impl FnOnce() + Send) {
+    if skip_unless_fake() {
+        return;
+    }
     SimulatedHostsBridgeNetwork::new(1).unwrap().in_namespace(1, test);
 }
 
@@ -92,6 +98,9 @@ fn nimsforest_runs_and_is_probed_at_its_random_port() {
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
 fn repeated_failures_are_reported_with_their_cause_until_nimsforest_recovers() {
+    if skip_unless_fake() {
+        return;
+    }
     let mut forest = single_node_forest();
     forest.wait_until_healthy(2);
     forest.set_faults(&["exit:7", "exit:7", "exit:7"]);

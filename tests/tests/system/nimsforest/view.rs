@@ -35,7 +35,7 @@ fn nimsforest_recognizes_its_own_registry_entry_when_the_node_has_an_ipv4_addres
             data_dir: dir.path(),
         };
         let mut command = command(paths);
-        command.env.push(("FAKE_NIMSFOREST_NATS_SERVER".into(), nats::oldest_supported().into()));
+        command.env.push(("FAKE_NIMSFOREST_NATS_SERVER".into(), nats::nimsforest_embedded().into()));
 
         let running = ChildGuard::start(&command, &dir.path().join("log")).unwrap();
 

@@ -61,6 +61,7 @@ impl BenchmarkCliSandbox {
         if self.has_sync_option && args.first() == Some(&"plant") {
             command.args(["--sync", "2m"]);
         }
+        command.env("HOME", self.state_dir.path());
         command.env("XDG_CONFIG_HOME", self.state_dir.path().join("config")).stdin(Stdio::null());
         let output =
             command.output().with_context(|| format!("failed to run {}", self.morpheus.display()))?;

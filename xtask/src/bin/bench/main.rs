@@ -2,6 +2,7 @@
 #![expect(clippy::print_stdout, clippy::print_stderr, reason = "benchmarks print their results")]
 
 mod build;
+mod failover;
 mod flood;
 mod grow;
 mod health;
@@ -50,7 +51,7 @@ type BenchmarkFn = fn() -> anyhow::Result<()>;
 
 /// Runs the named benchmarks, or all of them if `names` is empty.
 fn run(names: &[String]) -> anyhow::Result<()> {
-    let benchmarks: [(&str, BenchmarkFn); 16] = [
+    let benchmarks: [(&str, BenchmarkFn); 17] = [
         ("start", bench_startup),
         ("health", health::run),
         ("flood", flood::run),
@@ -65,6 +66,7 @@ fn run(names: &[String]) -> anyhow::Result<()> {
         ("shrink-streams", shrink_streams::run),
         ("verify", verify::run),
         ("killed", killed::run),
+        ("failover", failover::run),
         ("idle", idle::run),
         ("register", register::run),
     ];

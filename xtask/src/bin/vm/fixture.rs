@@ -76,6 +76,7 @@ impl VmNetworkAndBinariesFixture {
         CloudInitInputs {
             forest: FOREST.parse().expect("invalid ID"),
             node: format!("{FOREST}-node-{n}").parse().expect("invalid ID"),
+            operator: None,
             share: ShareSourceAndCredentials {
                 source: "//box.test/backup/morpheus".into(),
                 username: USER.into(),
@@ -92,7 +93,8 @@ impl VmNetworkAndBinariesFixture {
             witness: None,
             launch_options: forest_cloud_init::EngineSecretAndFileRefs::default(),
             jetstream: forest_core::jetstream_config::JetStreamSection::default(),
-            monitoring_peers_only: false,
+            is_monitoring_open: false,
+            ssh_host_key: None,
         }
     }
 

@@ -10,7 +10,7 @@ use anyhow::{Context, ensure};
 use forest_core::binary::{BinaryDownloadUrlAndDigest, EngineKind, Sha256};
 use forest_tests::client::BlockingJetStreamTestClient;
 use forest_tests::nats;
-use forest_tests::nimsforest::{FakeNimsforestEventLog, SUBJECT, river_message, stored_river_numbers};
+use forest_tests::nimsforest::{HumusTaskCounter, NimsforestEventLog, PAYMENT_SUBJECT, payment_message};
 use forest_tests::wait::wait_for_value;
 
 use crate::fixture::{VmNetworkAndBinariesFixture, env_number, print_observation};
@@ -25,7 +25,7 @@ const EVENT_LOG: &str = "/var/lib/nimsforest/home/events.jsonl";
 /// share is mounted.
 const ENGINE_SCRIPT: &str = "#!/bin/sh
 until [ -e /opt/fake/ready ]; do sleep 0.1; done
-export FAKE_NIMSFOREST_NATS_SERVER=/opt/fake/nats-oldest FAKE_NIMSFOREST_TIMEOUT=100000
+export FAKE_NIMSFOREST_NATS_SERVER=/opt/fake/nats-oldest
 export FAKE_NIMSFOREST_EVENT_LOG=/var/lib/nimsforest/home/events.jsonl
 exec /opt/fake/fake-nimsforest \"$@\"
 ";
@@ -86,14 +86,14 @@ fn publish(guest: &GuestVm, sent: &mut Vec<u64>) -> anyhow::Result<()> {
     let first = sent.len() as u64;
     client.run(async |jetstream| {
         for number in first..first + MESSAGES {
-            jetstream.publish(SUBJECT, river_message(number).into()).await?.await?;
+            jetstream.publish(PAYMENT_SUBJECT, payment_message(number).into()).await?.await?;
             sent.push(number);
         }
         Ok(())
     })
 }
 
-/// Checks that every message has reached the application or is still in the stream.
+/// Checks that every message has become a task in HUMUS.
 fn check_no_message_lost(
     fixture: &VmNetworkAndBinariesFixture,
     guest: &GuestVm,
@@ -101,19 +101,14 @@ fn check_no_message_lost(
 ) -> anyhow::Result<()> {
     let (_tunnel, client) = connect_client(guest)?;
     let path = fixture.dir.join("events.jsonl");
-    let event_log = || -> anyhow::Result<FakeNimsforestEventLog> {
-        fs::write(&path, guest.sh(&format!("cat {EVENT_LOG}"))?)?;
-        Ok(FakeNimsforestEventLog::read(&path))
-    };
+    let mut tasks = HumusTaskCounter::default();
     wait_for_value(
         "none of the acknowledged messages is missing",
-        || {
-            let in_stream = stored_river_numbers(&client);
-            event_log().ok()?.missing_numbers(sent, &in_stream)
-        },
+        || tasks.refresh(&client).then(|| tasks.missing(sent)),
         |missing| missing.as_ref().is_some_and(Vec::is_empty),
     );
-    let event_log = event_log()?;
+    fs::write(&path, guest.sh(&format!("cat {EVENT_LOG}"))?)?;
+    let event_log = NimsforestEventLog::read(&path);
     let overlaps = event_log.overlaps();
     ensure!(overlaps.is_empty(), "NimsForest runs overlapped: {overlaps:?}");
     print_observation("messages acknowledged, and none lost", sent.len());

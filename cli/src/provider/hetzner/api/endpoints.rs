@@ -84,6 +84,13 @@ impl HetznerClient {
         Ok(response.action)
     }
 
+    /// Cuts the power of a Hetzner Cloud server, which its operating system cannot prevent.
+    pub async fn power_off(&self, server: u64) -> Result<HetznerAction, HetznerApiError> {
+        let response: HetznerActionResponse =
+            self.post(format!("/servers/{server}/actions/poweroff"), json!({})).await?;
+        Ok(response.action)
+    }
+
     /// Overwrites a Hetzner Cloud server's disk with the OS image `image`, and boots it with new user data. The server
     /// keeps its addresses.
     pub async fn rebuild_server(

@@ -33,7 +33,7 @@ impl NodeBinaryKind {
     }
 
     /// Returns the command-line option that specifies this binary.
-    fn cli_option(self) -> &'static str {
+    pub(crate) fn cli_option(self) -> &'static str {
         match self {
             Self::Agent => "--agent-binary FILE",
             Self::Engine(EngineKind::NatsServer) => "--engine-binary FILE",
@@ -45,23 +45,9 @@ impl NodeBinaryKind {
         match self {
             Self::Agent => args.agent_binary.is_some(),
             Self::Engine(EngineKind::NatsServer) => args.engine_binary.is_some(),
-            // The witness binary has no option of its own and is found in `PATH`.
+            // The standby server is selected to suit the NimsForest binary.
             Self::Engine(EngineKind::Nimsforest) | Self::Witness => args.forest_binary.is_some(),
         }
-    }
-}
-
-impl NodeBinariesOnShare {
-    fn by_role_mut(&mut self, role: NodeBinaryKind) -> Option<&mut ShareArtifactRef> {
-        match role {
-            NodeBinaryKind::Agent => Some(&mut self.agent),
-            NodeBinaryKind::Engine(_) => Some(&mut self.engine),
-            NodeBinaryKind::Witness => self.witness.as_mut(),
-        }
-    }
-
-    fn by_role(&self, role: NodeBinaryKind) -> Option<&ShareArtifactRef> {
-        self.with_roles().find(|(other, _)| *other == role).map(|(_, binary)| binary)
     }
 }
 
@@ -80,6 +66,35 @@ impl DeployedBinaries {
     #[must_use]
     pub fn contains_all(&self, binaries: &NodeBinariesOnShare) -> bool {
         binaries.with_roles().all(|(role, binary)| self.contains(role, binary))
+    }
+
+    /// Returns the binaries that the nodes run, given those that the registry has `recorded`.
+    ///
+    /// A forest never changes its engine or loses its standby server. If the registry says otherwise, a node has
+    /// changed it, and the binaries that this CLI host deployed for `architecture` apply instead.
+    #[must_use]
+    pub fn correct(
+        &self,
+        recorded: Option<&NodeBinariesOnShare>,
+        architecture: &str,
+    ) -> Option<NodeBinariesOnShare> {
+        let get = |role: NodeBinaryKind| self.0.get(role.key()).cloned();
+        let deployed = [EngineKind::Nimsforest, EngineKind::NatsServer].into_iter().find_map(|engine_kind| {
+            Some(NodeBinariesOnShare {
+                architecture: architecture.to_owned(),
+                agent: get(NodeBinaryKind::Agent)?,
+                engine_kind,
+                engine: get(NodeBinaryKind::Engine(engine_kind))?,
+                witness: get(NodeBinaryKind::Witness),
+            })
+        });
+        let is_plausible = |recorded: &&NodeBinariesOnShare| {
+            deployed.as_ref().is_none_or(|deployed| {
+                recorded.engine_kind == deployed.engine_kind
+                    && recorded.witness.is_some() >= deployed.witness.is_some()
+            })
+        };
+        recorded.filter(is_plausible).cloned().or(deployed)
     }
 }
 
@@ -102,9 +117,9 @@ pub fn select_trusted_binaries(
         if deployed.contains(role, binary) || local_binary == Some(binary) {
             continue;
         }
-        match (local_binary.filter(|_| role.is_specified(args)), trusted.by_role_mut(role)) {
-            (Some(local_binary), Some(binary)) => *binary = local_binary.clone(),
-            _ => untrusted.push((role.cli_option(), binary.file.as_str())),
+        match local_binary.filter(|_| role.is_specified(args)) {
+            Some(local_binary) => trusted.set(role, local_binary.clone()),
+            None => untrusted.push((role.cli_option(), binary.file.as_str())),
         }
     }
     if untrusted.is_empty() {
@@ -284,6 +299,23 @@ mod tests {
             )
             .is_err()
         );
+    }
+
+    #[test]
+    fn registry_cannot_change_the_engine_or_remove_the_standby_server_of_new_nodes() {
+        let nimsforest = NodeBinariesOnShare {
+            engine_kind: EngineKind::Nimsforest,
+            witness: Some(artifact("nats-server", '2')),
+            ..binaries('1', '1')
+        };
+        let deployed = deployed_record(&nimsforest);
+        let without_standby = NodeBinariesOnShare { witness: None, ..nimsforest.clone() };
+        for forged in [None, Some(&binaries('1', '2')), Some(&without_standby)] {
+            assert_eq!(deployed.correct(forged, "x86_64").as_ref(), Some(&nimsforest));
+        }
+        // Another operator may have upgraded the forest, which `select_trusted_binaries` then has to confirm.
+        let upgraded = NodeBinariesOnShare { engine: artifact("forest", '3'), ..nimsforest };
+        assert_eq!(deployed.correct(Some(&upgraded), "x86_64"), Some(upgraded));
     }
 
     #[test]

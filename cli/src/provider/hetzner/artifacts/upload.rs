@@ -12,7 +12,9 @@ use super::SHARE_BIN_DIR;
 use crate::error::CliError;
 use crate::forest::artifacts::{self, NodeBinariesOnShare, ShareArtifactRef};
 use crate::forest::discovery::ForestWithNodeAddresses;
-use crate::forest::launch_options::{EngineEnvAndFiles, StoredEngineLaunchOptions};
+use crate::forest::launch_options::{
+    EngineEnvAndFiles, StoredEngineLaunchOptions, unverified_launch_options_error,
+};
 use crate::forest::provider::{ArtifactDelivery, UpgradeBinaryPaths, UpgradeRestartOptions};
 use crate::forest::record;
 use crate::provider::hetzner::context::HetznerProvider;
@@ -103,27 +105,40 @@ impl HetznerProvider {
         record: &HetznerForestRecord,
         launch_inputs: &EngineEnvAndFiles,
     ) -> Result<StoredEngineLaunchOptions, CliError> {
-        let forest = &record.id;
-        let forest_labels = record.forest_labels();
         if launch_inputs.launch_options.is_empty() {
-            let recorded = self.deployment_records.launch_options(&forest_labels);
-            if recorded == record.launch_options {
-                return Ok(recorded);
-            }
-            let message = format!(
-                "cannot verify the engine launch options of {forest}: this machine did not set them, and \
-                 any node can modify the registry; run the command on the machine that planted the forest \
-                 or, if the plant is unfinished, pass the options again (--env, --env-file, --file)"
-            );
-            return Err(CliError::new(Reason::BinaryMissing, message));
+            return self.verify_launch_options(record).await;
         }
         for (file, bytes) in &launch_inputs.contents {
             if self.artifact_store.size(&format!("{SHARE_BIN_DIR}/{}", file.file)).await?.is_none() {
                 self.artifact_store.upload(SHARE_BIN_DIR, &file.file, bytes, |_| ()).await?;
             }
         }
-        self.deployment_records.record_launch_options(&forest_labels, &launch_inputs.launch_options)?;
+        self.deployment_records
+            .record_launch_options(&record.forest_labels(), &launch_inputs.launch_options)?;
         Ok(launch_inputs.launch_options.clone())
+    }
+
+    /// Returns the forest's launch options, provided that this CLI host set them and their files are on the share.
+    pub(crate) async fn verify_launch_options(
+        &self,
+        record: &HetznerForestRecord,
+    ) -> Result<StoredEngineLaunchOptions, CliError> {
+        let deployed = self.deployment_records.launch_options(&record.forest_labels());
+        if deployed != record.launch_options {
+            return Err(unverified_launch_options_error(&record.id));
+        }
+        for file in &deployed.files {
+            let path = format!("{SHARE_BIN_DIR}/{}", file.artifact.file);
+            if self.artifact_store.size(&path).await?.is_none() {
+                let message = format!(
+                    "the forest's {} is no longer on the share; upload it to {}, and run the command again",
+                    file.path,
+                    self.artifact_store.url(&path)
+                );
+                return Err(CliError::new(Reason::BinaryMissing, message));
+            }
+        }
+        Ok(deployed)
     }
 
     /// Records the binaries for new nodes locally, and in the registry if it names different ones.

@@ -23,6 +23,15 @@ fn write_executable(dir: &TempDir, name: &str, machine: u8) -> PathBuf {
     path
 }
 
+/// Writes an x86 executable with `text` after its header.
+fn write_executable_with(dir: &TempDir, name: &str, text: &str) -> PathBuf {
+    let path = write_executable(dir, name, X86);
+    fs::write(&path, [&executable(X86), text.as_bytes()].concat()).unwrap();
+    path
+}
+
+const NIMSFOREST: &str = "NATS_CLUSTER_NODE_INFO dep\tgithub.com/nats-io/nats-server/v2\tv2.12.3\t";
+
 fn platform(architecture: CpuArchitecture) -> TargetPlatform {
     TargetPlatform { architecture, image: "debian-12".to_owned() }
 }
@@ -108,9 +117,11 @@ fn outdated_nats_server_for_another_cpu_architecture_is_refused_without_running_
 #[test]
 fn deploying_nimsforest_also_ships_a_nats_server_binary_for_the_quorum_witness() {
     let dir = tempfile::tempdir().unwrap();
-    for name in ["forest-agent", "nats-server", "nims"] {
-        write_executable(&dir, name, X86);
-    }
+    write_executable(&dir, "forest-agent", X86);
+    write_executable_with(&dir, "nims", NIMSFOREST);
+    let server = |version: &str| format!("mod\tgithub.com/nats-io/nats-server/v2\t{version}\t");
+    write_executable_with(&dir, "nats-server-x86_64", &server("v2.15.1"));
+    let matching = write_executable_with(&dir, "nats-server", &server("v2.12.8"));
     let engine = EngineBinarySelectionConfig {
         binary: Some(dir.path().join("nims")),
         ..EngineBinarySelectionConfig::default()
@@ -118,7 +129,20 @@ fn deploying_nimsforest_also_ships_a_nats_server_binary_for_the_quorum_witness()
     let binaries = find(&dir, &engine, CpuArchitecture::X86).unwrap().to_record();
     assert_eq!(binaries.engine_kind, EngineKind::Nimsforest);
     assert!(binaries.engine.file.starts_with("forest-x86_64-"), "{binaries:?}");
-    assert!(binaries.witness.unwrap().file.starts_with("nats-server-x86_64-"));
+    let witness = binaries.witness.unwrap();
+    assert!(witness.file.starts_with("nats-server-x86_64-"));
+    assert_eq!(witness.sha256, Sha256::digest(fs::read(matching).unwrap()).to_string());
+}
+
+#[test]
+fn configured_binary_of_the_other_engine_is_refused() {
+    let dir = tempfile::tempdir().unwrap();
+    write_executable(&dir, "forest-agent", X86);
+    for (kind, text) in [(EngineKind::NatsServer, NIMSFOREST), (EngineKind::Nimsforest, "")] {
+        let binary = Some(write_executable_with(&dir, "engine", text));
+        let engine = EngineBinarySelectionConfig { kind: Some(kind), binary, download: None };
+        assert_eq!(find(&dir, &engine, CpuArchitecture::X86).unwrap_err().reason, Reason::BinaryKind);
+    }
 }
 
 #[test]
@@ -174,7 +198,7 @@ fn nats_server_download_for_the_quorum_witness_has_the_minor_version_nimsforest_
     let dir = tempfile::tempdir().unwrap();
     write_executable(&dir, "forest-agent", X86);
     let engine = EngineBinarySelectionConfig {
-        binary: Some(write_executable(&dir, "nims", X86)),
+        binary: Some(write_executable_with(&dir, "nims", NIMSFOREST)),
         ..EngineBinarySelectionConfig::default()
     };
 

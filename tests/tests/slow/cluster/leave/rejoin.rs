@@ -2,7 +2,9 @@
 
 use forest_tests::client::{BlockingJetStreamTestClient, create_stream_with_retry};
 use forest_tests::nats;
+use forest_tests::secret_scan::files_containing;
 use forest_tests::stream_contents::stored_numbers;
+use forest_tests::wait::wait_for_value;
 use serde_json::Value;
 
 use crate::common::cluster::TestForest;
@@ -27,6 +29,16 @@ impl TestForest {
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
         let check = self.nodes[index].wait_for_reason("engine:process", "removed");
         assert!(check["output"].as_str().unwrap().contains("forest-agent rejoin"), "{check:#}");
+        let node = &self.nodes[index];
+        wait_for_value(
+            "the removed node has deleted its copies of the passwords",
+            || {
+                ["state", "run"]
+                    .map(|dir| files_containing(&node.path(dir), &["\"password\":", "password: \""]))
+                    .concat()
+            },
+            Vec::is_empty,
+        );
         assert_eq!(self.run_rejoin(index)["status"], "joining");
     }
 

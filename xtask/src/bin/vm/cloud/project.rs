@@ -31,8 +31,10 @@ const DELETE_TIMEOUT: Duration = Duration::from_secs(60);
 /// without changing the user data.
 ///
 /// The VM kernel does not support the nftables inet family, so an agent that manages the firewall would never become
-/// healthy.
+/// healthy. The lab's image disables cloud-init's `ssh` module, which installs the host key from the user data.
 const VENDOR_DATA: &str = r#"#cloud-config
+cloud_init_modules: [bootcmd, write-files, mounts, set_hostname, update_etc_hosts, ssh]
+users: []
 bootcmd:
 - - sh
   - -c

@@ -1,7 +1,7 @@
 //! Sanitizes untrusted text for display.
 //!
 //! Text from nodes, journals, ssh, servers, providers and the registry can contain control sequences that clear the
-//! terminal, change its title, inject input or reverse the text direction. The printer passes all text through
+//! terminal, change its title, inject input or reverse the text direction. Both programs pass all output through
 //! [`text`], regardless of its source. JSON output preserves these characters as escapes.
 
 use std::borrow::Cow;
@@ -9,7 +9,8 @@ use std::fmt::Write as _;
 
 /// Makes text safe for a terminal. Newlines are kept, tabs become spaces, colour codes are removed, and every other
 /// control character is escaped, like `\u{1b}`.
-pub(crate) fn text(text: &str) -> Cow<'_, str> {
+#[must_use]
+pub fn text(text: &str) -> Cow<'_, str> {
     if !text.contains('\u{1b}') {
         return escape_controls(text);
     }
@@ -42,13 +43,15 @@ fn escape_controls(text: &str) -> Cow<'_, str> {
 }
 
 /// Escapes the unsafe characters in serialized JSON, without changing its value.
-pub(crate) fn json(json: &str) -> Cow<'_, str> {
+#[must_use]
+pub fn json(json: &str) -> Cow<'_, str> {
     // All unsafe characters are below U+10000, and they occur only inside strings.
     replace_unsafe_chars(json, |out, c| _ = write!(out, "\\u{:04x}", u32::from(c)))
 }
 
-/// Joins untrusted text into one line, so that it cannot forge a line of morpheus's own output.
-pub(crate) fn line(text: &str) -> String {
+/// Joins untrusted text into one line, so that it cannot forge a line of the program's own output.
+#[must_use]
+pub fn line(text: &str) -> String {
     let line_breaks = ['\n', '\r', '\u{b}', '\u{c}', '\u{85}', '\u{2028}', '\u{2029}'];
     let parts = text.split(line_breaks).map(str::trim_end).filter(|part| !part.is_empty());
     parts.collect::<Vec<_>>().join(" ")

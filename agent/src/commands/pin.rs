@@ -1,0 +1,133 @@
+//! `forest-agent pin`: shows or replaces the `operator` section of agent.yaml. It needs root on the node and no signature,
+//! which is why root access is enough to recover from a lost operator key. The command is safe to run again.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::Path;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use anyhow::anyhow;
+use forest_core::output::{ExportDocumentOutput, PinOutput};
+use forest_core::reason::Reason;
+use forest_core::signed_document::OperatorPins;
+
+use super::output::{print, print_json};
+use super::{AgentCliCommandError, CommandResult, block_on, call_daemon, upgrade};
+use crate::cli::{CommonArgs, PinArgs};
+use crate::config::AgentSettings;
+use crate::control::ControlRequest;
+use crate::{atomic_file, steps};
+
+/// Maximum wait for another command that edits agent.yaml.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(120);
+
+pub(super) fn run(settings: &AgentSettings, common: &CommonArgs, args: &PinArgs) -> CommandResult {
+    let mut pins = settings.operator.clone();
+    if !args.key.is_empty() {
+        let min_counter = args.min_counter.max(1);
+        pins = OperatorPins { keys: args.key.clone(), instance: args.instance.clone(), min_counter };
+        block_on(apply(settings, &common.config, &pins))??;
+    }
+    let keys = pins.to_section().keys;
+    let node = &settings.node;
+    if common.json {
+        print_json(&PinOutput {
+            node_id: node.clone(),
+            keys,
+            instance: pins.instance,
+            min_counter: pins.min_counter,
+        });
+    } else if keys.is_empty() {
+        print(&format!("{node} pins no operator key, so it accepts no external users"));
+    } else {
+        print(&format!("{node} pins these operator keys:\n{}", keys.join("\n")));
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Runs `forest-agent export-document`.
+pub(super) fn export_document(settings: &AgentSettings) -> ExitCode {
+    let document = steps::accepted_document(settings).map(|document| document.file().clone());
+    print_json(&ExportDocumentOutput { document });
+    ExitCode::SUCCESS
+}
+
+/// Writes `pins` to agent.yaml, and makes a running agent read it.
+async fn apply(
+    settings: &AgentSettings,
+    config: &Path,
+    pins: &OperatorPins,
+) -> Result<(), AgentCliCommandError> {
+    // The lock is in this directory, which does not exist before the agent's first start.
+    atomic_file::create_trusted_dir(&settings.state_dir)?;
+    let _lock = upgrade::acquire_upgrade_lock(settings, LOCK_TIMEOUT).await?;
+    let text = forest_core::yaml::load(config).map_err(|err| AgentCliCommandError::new(err.reason(), err))?;
+    let edited = with_pins(&text, config, pins).ok_or_else(|| {
+        let error = anyhow!(
+            "failed to edit {}, because its top level is not in block style; set `operator` there by hand, and \
+             reload the agent",
+            config.display()
+        );
+        AgentCliCommandError::new(Reason::NotSupported, error)
+    })?;
+    let mode = fs::metadata(config).map_or(0o600, |meta| meta.permissions().mode() & 0o7777);
+    atomic_file::write_atomic(config, edited.as_bytes(), mode)?;
+    match call_daemon(settings, ControlRequest::Reload).await {
+        // A stopped agent reads the file when it starts.
+        Err(fault) if fault.reason != Reason::NoAgent => Err(fault.into()),
+        _ => Ok(()),
+    }
+}
+
+/// Returns the text of agent.yaml with another `operator` section. Returns `None` unless all other settings stay the
+/// same.
+fn with_pins(text: &str, path: &Path, pins: &OperatorPins) -> Option<String> {
+    let mut is_in_section = false;
+    let kept = text.lines().filter(|line| {
+        let is_comment = line.starts_with('#') || line.trim().is_empty();
+        if !is_comment && !line.starts_with(' ') {
+            is_in_section = line.starts_with("operator:");
+        }
+        is_comment || !is_in_section
+    });
+    let edited =
+        kept.flat_map(|line| [line, "\n"]).collect::<String>() + &pins.to_section().to_yaml_line().ok()?;
+    let expected = AgentSettings { operator: pins.clone(), ..AgentSettings::parse(text, path).ok()? };
+    (AgentSettings::parse(&edited, path).ok()? == expected).then_some(edited)
+}
+
+#[cfg(test)]
+mod tests {
+    use forest_core::signed_document::OperatorKey;
+
+    use super::*;
+
+    fn pins(instance: &str) -> OperatorPins {
+        let keys = [1, 2].map(|_| OperatorKey::generate().unwrap().public_key().clone()).into();
+        OperatorPins { keys, instance: Some(instance.to_owned()), min_counter: 7 }
+    }
+
+    #[test]
+    fn pinning_replaces_only_the_operator_section_of_agent_yaml() {
+        let path = Path::new("agent.yaml");
+        let old = pins("old").keys[0].to_string();
+        let text = format!("forest_id: grove\noperator:\n  keys:\n  - {old}\n# mine\nnode_id: n1\n");
+        // An instance is random hexadecimal text, so it can look like a number.
+        for instance in ["0123456789012345", "12345678e9012345", "abcdef0123456789"] {
+            let edited = with_pins(&text, path, &pins(instance)).unwrap();
+            assert!(edited.starts_with("forest_id: grove\n# mine\nnode_id: n1\noperator: {"), "{edited}");
+            assert_eq!(with_pins(&edited, path, &pins("new")).unwrap().lines().count(), 4);
+        }
+        assert_eq!(with_pins("{forest_id: grove, node_id: n1}", path, &pins("new")), None);
+    }
+
+    #[test]
+    fn seed_that_was_pinned_by_mistake_is_rejected_without_being_printed() {
+        let key = OperatorKey::generate().unwrap();
+        let text =
+            format!("{{forest_id: grove, node_id: n1, operator: {{keys: [{}]}}}}", key.seed().expose());
+        let error = AgentSettings::parse(&text, Path::new("agent.yaml")).unwrap_err().to_string();
+        assert!(error.contains("operator.keys") && !error.contains(key.seed().expose()), "{error}");
+    }
+}

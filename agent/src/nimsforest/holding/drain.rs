@@ -1,0 +1,133 @@
+//! Finds out whether NimsForest has finished its work, before a planned stop.
+//!
+//! NimsForest acknowledges a message at once and queues the work in memory, so an empty `RIVER` proves nothing. Its
+//! consumers are therefore paused, and it counts as idle once it has stopped writing to `HUMUS`. After a burst of 3,000
+//! payments, that took 4 to 42 s.
+
+use std::time::Duration;
+
+use forest_core::nats_monitor::ConsumerInfo;
+use jiff::{SignedDuration, Timestamp};
+use serde_json::{Value, json};
+
+use super::request;
+use crate::nats::client::NatsClient;
+use crate::nats::error::NatsServerRequestError;
+use crate::nimsforest::streams::{self, HUMUS, RIVER};
+
+pub(super) const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
+/// Number of consecutive unchanged samples after which NimsForest is idle, which takes at least a second. Counting
+/// samples instead of time keeps a stall of the whole machine from looking like idleness.
+const IDLE_SAMPLE_COUNT: u32 = 10;
+/// Time for which a consumer is paused. It exceeds the longest drain, and ends by itself if the agent is gone.
+const PAUSE_DURATION: SignedDuration = SignedDuration::from_mins(2);
+
+/// The counters that change while NimsForest works.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) struct NimsforestActivitySample {
+    /// Whether all of NimsForest's consumers on `RIVER` were paused already.
+    is_paused: bool,
+    /// Number of messages delivered to this run of NimsForest.
+    deliveries: u64,
+    unacknowledged: u64,
+    humus_last_seq: u64,
+}
+
+/// Decides from consecutive samples whether NimsForest is idle.
+#[derive(Debug, Default)]
+pub(super) struct NimsforestIdleDetector {
+    previous: Option<NimsforestActivitySample>,
+    unchanged_count: u32,
+}
+
+impl NimsforestIdleDetector {
+    /// Records a sample, or `None` if it could not be taken. Returns whether NimsForest is idle.
+    ///
+    /// Unacknowledged messages need not reach zero. They stay in `RIVER`, and NimsForest never acknowledges one that it
+    /// cannot decode.
+    pub(super) fn record(&mut self, sample: Option<NimsforestActivitySample>) -> bool {
+        let sample = sample.filter(|sample| sample.is_paused);
+        self.unchanged_count = if sample == self.previous { self.unchanged_count + 1 } else { 0 };
+        self.previous = sample;
+        sample.is_some_and(|sample| sample.deliveries == 0 || self.unchanged_count >= IDLE_SAMPLE_COUNT)
+    }
+}
+
+/// Pauses those of NimsForest's consumers that still deliver, and samples its activity.
+pub(super) async fn pause_and_sample(
+    nats: &NatsClient,
+) -> Result<NimsforestActivitySample, NatsServerRequestError> {
+    let observers = fetch_observers(nats).await?;
+    let pause = json!({"pause_until": Timestamp::now() + PAUSE_DURATION});
+    for observer in &observers {
+        if !observer.paused {
+            request(nats, &format!("CONSUMER.PAUSE.{RIVER}.{}", observer.name), &pause).await?;
+        }
+    }
+    let humus = streams::fetch_stream(nats, HUMUS).await?;
+    Ok(NimsforestActivitySample {
+        is_paused: observers.iter().all(|observer| observer.paused),
+        deliveries: observers.iter().map(|observer| observer.delivered.consumer_seq).sum(),
+        unacknowledged: observers.iter().map(|observer| observer.num_ack_pending).sum(),
+        humus_last_seq: humus.map_or(0, |stream| stream.last_seq),
+    })
+}
+
+/// Resumes NimsForest's consumers, which a previous run of the agent may have paused for a stop that never came.
+pub(super) async fn resume_observers(nats: &NatsClient) -> Result<(), NatsServerRequestError> {
+    for observer in fetch_observers(nats).await? {
+        if observer.paused {
+            request(nats, &format!("CONSUMER.PAUSE.{RIVER}.{}", observer.name), &Value::Null).await?;
+        }
+    }
+    Ok(())
+}
+
+async fn fetch_observers(nats: &NatsClient) -> Result<Vec<ConsumerInfo>, NatsServerRequestError> {
+    let mut observers = Vec::new();
+    for name in streams::fetch_observer_names(nats).await? {
+        let subject = format!("CONSUMER.INFO.{RIVER}.{name}");
+        observers.push(nats.parse_response(&subject, request(nats, &subject, &Value::Null).await?)?);
+    }
+    Ok(observers)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::iter::repeat_n;
+
+    use super::*;
+
+    const QUIET: NimsforestActivitySample =
+        NimsforestActivitySample { is_paused: true, deliveries: 9, unacknowledged: 1, humus_last_seq: 5 };
+
+    /// Returns the index of the first sample at which NimsForest counts as idle.
+    fn first_idle(samples: impl IntoIterator<Item = Option<NimsforestActivitySample>>) -> Option<usize> {
+        let mut detector = NimsforestIdleDetector::default();
+        samples.into_iter().position(|sample| detector.record(sample))
+    }
+
+    #[test]
+    fn nimsforest_is_idle_only_after_ten_unchanged_samples_with_paused_consumers() {
+        assert_eq!(first_idle(repeat_n(Some(QUIET), 30)), Some(10));
+        let writing =
+            (0..30).map(|humus_last_seq| Some(NimsforestActivitySample { humus_last_seq, ..QUIET }));
+        assert_eq!(first_idle(writing), None);
+        assert_eq!(
+            first_idle(repeat_n(Some(NimsforestActivitySample { is_paused: false, ..QUIET }), 30)),
+            None
+        );
+        assert_eq!(first_idle(repeat_n(None, 30)), None);
+    }
+
+    #[test]
+    fn failed_sample_restarts_the_wait_for_idleness() {
+        let samples = repeat_n(Some(QUIET), 9).chain([None]).chain(repeat_n(Some(QUIET), 30));
+        assert_eq!(first_idle(samples), Some(20));
+    }
+
+    #[test]
+    fn nimsforest_that_has_received_nothing_is_idle_at_once() {
+        assert_eq!(first_idle([Some(NimsforestActivitySample { deliveries: 0, ..QUIET })]), Some(0));
+    }
+}

@@ -1,0 +1,105 @@
+//! The holding stream `HELD`, which keeps messages away from NimsForest until it can process them.
+//!
+//! A starting NimsForest consumes and acknowledges the messages in `RIVER` before the components that handle them are
+//! listening. This module guarantees that no message on a watched subject is in `RIVER` at that time.
+//!
+//! ```text
+//!   clients of a standby server ── subject mapping ──► held.new.river.> ──┐
+//!                                                                         ├── relay, while NimsForest serves ──► RIVER
+//!   RIVER ── before each start of NimsForest ────────► held.old.river.> ──┘
+//! ```
+//!
+//! Clients of NimsForest's own server publish to `RIVER` directly, so the client proxy stays closed during a start. All
+//! state is in the two streams, so another agent can continue at any point.
+
+mod drain;
+pub mod relay;
+mod transfer;
+
+use std::time::Duration;
+
+use forest_core::wait::Poller;
+use serde_json::{Value, json};
+
+use self::transfer::MessageTransfer;
+use super::streams::{self, HELD, RIVER};
+use crate::engine::nimsforest::stream_names::{HELD_NEW_PREFIX, HELD_OLD_PREFIX, RIVER_SUBJECTS};
+use crate::nats::client::NatsClient;
+use crate::nats::error::NatsServerRequestError;
+use crate::nats::jetstream::node_tag;
+
+/// The subjects on which `HELD` announces each message that it has stored. A subscription to the stream's own subjects
+/// would keep publishers from getting `no responders` while the stream is unavailable.
+const STORED_NOTICE_SUBJECTS: &str = "_HELD.>";
+/// Timeout of one request. No response arrives during a leader change, so retrying is faster than waiting.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time for which a failed step is retried before a start is postponed. It covers an election, and the delay with which
+/// the meta leader learns the tags of a new server.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(10);
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+/// Number of messages that are moved out of `RIVER` at a time.
+const SET_ASIDE_BATCH_SIZE: usize = 50;
+
+/// Returns the configuration of `HELD`.
+///
+/// The stream has no limits of its own. It empties only while NimsForest runs, and NimsForest starts only after the
+/// stream has accepted the backlog of `RIVER`, so a full stream would block both.
+pub(super) fn stream_config(replicas: usize) -> Value {
+    let subjects = [HELD_OLD_PREFIX, HELD_NEW_PREFIX].map(|prefix| format!("{prefix}{RIVER_SUBJECTS}"));
+    json!({
+        "name": HELD, "description": "Messages that wait until NimsForest can process them", "subjects": subjects,
+        "retention": "workqueue", "storage": "file", "num_replicas": replicas,
+        "republish": {"src": "held.>", "dest": STORED_NOTICE_SUBJECTS, "headers_only": true},
+    })
+}
+
+/// Moves the messages that match `watched_subjects` from `RIVER` to `HELD`, and returns their number. `nats` must be
+/// connected to the standby server of the node `node`, and NimsForest must not be running anywhere.
+///
+/// # Errors
+/// Fails if a request fails. No message is lost, and the next call continues the work.
+pub async fn set_backlog_aside(
+    nats: &NatsClient,
+    node: &str,
+    watched_subjects: &[String],
+) -> Result<usize, NatsServerRequestError> {
+    Poller::new(RETRY_TIMEOUT, RETRY_INTERVAL).until(|| ensure_stream_on(nats, node)).await?;
+    if streams::fetch_stream(nats, RIVER).await?.is_none() {
+        return Ok(0);
+    }
+    let mut total = 0;
+    for filter in watched_subjects {
+        loop {
+            let move_batch = || MessageTransfer::SetAside.move_batch(nats, filter, SET_ASIDE_BATCH_SIZE);
+            let moved = Poller::new(RETRY_TIMEOUT, RETRY_INTERVAL).until(move_batch).await?;
+            total += moved;
+            if moved < SET_ASIDE_BATCH_SIZE {
+                break;
+            }
+        }
+    }
+    Ok(total)
+}
+
+/// Creates `HELD` on the standby server of `node` unless it exists, so that a forest without a leader lease can start
+/// NimsForest while its other node is down.
+async fn ensure_stream_on(nats: &NatsClient, node: &str) -> Result<(), NatsServerRequestError> {
+    let config = match streams::fetch_stream(nats, HELD).await? {
+        Some(stream) if stream.config["placement"].is_null() => return Ok(()),
+        Some(stream) => stream.config_with("placement", Value::Null),
+        None => {
+            let mut placed = stream_config(1);
+            placed["placement"] = json!({"tags": [node_tag(node)]});
+            request(nats, &format!("STREAM.CREATE.{HELD}"), &placed).await?;
+            stream_config(1)
+        }
+    };
+    // The stream stays where it is. With the placement, it could not be scaled up.
+    request(nats, &format!("STREAM.UPDATE.{HELD}"), &config).await.map(drop)
+}
+
+/// Sends a JetStream API request. A null `body` is sent as an empty payload.
+async fn request(nats: &NatsClient, subject: &str, body: &Value) -> Result<Value, NatsServerRequestError> {
+    let body = if body.is_null() { String::new() } else { body.to_string() };
+    nats.request(&format!("$JS.API.{subject}"), body.into(), REQUEST_TIMEOUT).await
+}

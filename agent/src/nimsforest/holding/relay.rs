@@ -1,0 +1,236 @@
+//! The task that releases held messages to a serving NimsForest, drains it before a planned stop, and measures the age
+//! of the oldest held message on every node.
+//!
+//! It releases messages only through NimsForest's own server, and never after a drain has been requested.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use forest_core::nats_monitor::StreamState;
+use forest_core::wait::Poller;
+use futures::{FutureExt as _, StreamExt as _};
+use jiff::Timestamp;
+use serde::Deserialize;
+use serde_json::Value;
+use tokio::sync::{mpsc, watch};
+use tokio::time::timeout;
+
+use super::drain::{self, NimsforestIdleDetector};
+use super::transfer::MessageTransfer;
+use super::{REQUEST_TIMEOUT, RETRY_INTERVAL, STORED_NOTICE_SUBJECTS, request, stream_config};
+use crate::config::AgentSettings;
+use crate::engine::EngineProperties;
+use crate::engine::nimsforest::stream_names::{HELD, HELD_OLD_PREFIX};
+use crate::nats::client::{CachedNatsClient, NatsClient};
+use crate::nats::error::{NatsApiErrorKind, NatsRequestErrorCause, NatsServerRequestError};
+use crate::node::{
+    ClientProxyTarget, HeldMessageRelayHandle, NIMSFOREST_DRAIN_TIMEOUT, NodeStatusSnapshot,
+    ObservedNodeState,
+};
+
+/// Interval between checks of `HELD` while it announces no message.
+const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// Number of messages that are released at a time. A `kill -9` of NimsForest lost up to 8 messages with batches of 10,
+/// and up to 46 with batches of 50.
+const RELEASE_BATCH_SIZE: usize = 10;
+/// Time without a response after which a drain gives up. An election takes up to nine seconds.
+const UNRESPONSIVE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The part of a response to `$JS.API.STREAM.INFO` that describes the held messages.
+#[derive(Deserialize)]
+struct HeldStreamInfo {
+    state: StreamState,
+    /// The time of the response on the stream leader's clock, which also dated the messages.
+    ts: Timestamp,
+}
+
+/// The reason why NimsForest is stopped although it is not known to be idle.
+#[derive(Debug, thiserror::Error)]
+enum NimsforestDrainError {
+    #[error("it was still working at the limit of {} s", NIMSFOREST_DRAIN_TIMEOUT.as_secs())]
+    StillWorking,
+    #[error("its streams could not be queried for {} s: {}", UNRESPONSIVE_TIMEOUT.as_secs(), .0)]
+    Unresponsive(NatsServerRequestError),
+}
+
+struct HeldMessageRelay {
+    observed: watch::Receiver<ObservedNodeState>,
+    snapshots: watch::Receiver<Arc<NodeStatusSnapshot>>,
+    handle: HeldMessageRelayHandle,
+    cached_client: CachedNatsClient,
+    /// Pid of the last NimsForest process whose consumers are known not to be paused by a previous agent.
+    resumed_pid: Option<u32>,
+}
+
+/// Runs the relay for the lifetime of the agent. Returns immediately unless the engine has a standby server. `events`
+/// receives messages for the event log.
+pub async fn run_relay(
+    settings: Arc<AgentSettings>,
+    observed: watch::Receiver<ObservedNodeState>,
+    snapshots: watch::Receiver<Arc<NodeStatusSnapshot>>,
+    events: mpsc::UnboundedSender<String>,
+) {
+    if !EngineProperties::of(&settings).has_standby_server {
+        return;
+    }
+    let handle = observed.borrow().nimsforest.relay.clone();
+    let mut relay = HeldMessageRelay {
+        observed,
+        snapshots,
+        handle,
+        cached_client: CachedNatsClient::default(),
+        resumed_pid: None,
+    };
+    let retry = Poller::without_timeout(RETRY_INTERVAL);
+    let mut last_error = None;
+    loop {
+        if let Some(pid) = relay.handle.pending_drain() {
+            if let Err(err) = relay.drain(pid).await {
+                let message =
+                    format!("stopping NimsForest (pid {pid}), which may lose work in progress: {err}");
+                tracing::warn!("{message}");
+                // Sending fails only while the agent shuts down.
+                let _ = events.send(message);
+            }
+            relay.handle.complete_drain(pid);
+        } else if let Some(target) = relay.release_target() {
+            if let Err(err) = relay.release_messages(target).await {
+                if last_error.as_ref() != Some(&err) {
+                    tracing::info!(%err, "failed to release held messages; retrying");
+                }
+                last_error = Some(err);
+                retry.pause().await;
+            }
+        } else {
+            relay.observe_while_waiting(settings.listen.client).await;
+        }
+    }
+}
+
+impl HeldMessageRelay {
+    /// Returns the NimsForest process that should receive the held messages now.
+    fn release_target(&self) -> Option<ClientProxyTarget> {
+        let target = self.snapshots.borrow().proxy_target;
+        target.filter(|target| !self.handle.is_drain_requested(target.pid))
+    }
+
+    /// Waits until a drain is pending or the release target differs from `current`.
+    async fn wait_for_change(&self, current: Option<ClientProxyTarget>) {
+        let mut snapshots = self.snapshots.clone();
+        let target_changed = async {
+            while self.release_target() == current {
+                if snapshots.changed().await.is_err() {
+                    // The agent is shutting down.
+                    std::future::pending::<()>().await;
+                }
+            }
+        };
+        tokio::select! {
+            () = target_changed => {}
+            () = self.handle.wait_for_pending_drain() => {}
+        }
+    }
+
+    /// Measures the oldest held message through the server at `address`, and waits until the next measurement is due.
+    async fn observe_while_waiting(&mut self, address: SocketAddr) {
+        let nats = self.cached_client.get_or_connect(address, None, REQUEST_TIMEOUT).await;
+        let observe = async {
+            match &nats {
+                Ok(nats) => drop(self.observe_held(nats).await),
+                Err(_) => self.handle.set_oldest_held_at(None),
+            }
+            Poller::without_timeout(IDLE_POLL_INTERVAL).pause().await;
+        };
+        tokio::select! {
+            () = observe => {}
+            () = self.wait_for_change(None) => {}
+        }
+    }
+
+    /// Publishes the time of the oldest held message, and returns the number of held messages.
+    async fn observe_held(&self, nats: &NatsClient) -> Result<usize, NatsServerRequestError> {
+        let subject = format!("STREAM.INFO.{HELD}");
+        let response = request(nats, &subject, &Value::Null).await;
+        let info = response.and_then(|response| nats.parse_response::<HeldStreamInfo>(&subject, response));
+        let oldest_at = info.as_ref().ok().filter(|info| info.state.messages > 0).and_then(|info| {
+            let age = Duration::try_from(info.ts.duration_since(info.state.first_ts?)).unwrap_or_default();
+            Instant::now().checked_sub(age)
+        });
+        self.handle.set_oldest_held_at(oldest_at);
+        Ok(usize::try_from(info?.state.messages).unwrap_or(usize::MAX))
+    }
+
+    /// Moves held messages to `RIVER` for as long as `target` should receive them. A batch is never interrupted,
+    /// because its messages would then be in both streams.
+    async fn release_messages(&mut self, target: ClientProxyTarget) -> Result<(), NatsServerRequestError> {
+        let nats = self.cached_client.get_or_connect(target.address, None, REQUEST_TIMEOUT).await?;
+        if self.resumed_pid != Some(target.pid) && drain::resume_observers(&nats).await.is_ok() {
+            self.resumed_pid = Some(target.pid);
+        }
+        let notices = nats.client().subscribe(STORED_NOTICE_SUBJECTS).await;
+        let mut notices = notices
+            .map_err(|err| nats.request_error(STORED_NOTICE_SUBJECTS, NatsRequestErrorCause::other(err)))?;
+        // The messages that were set aside are older than the diverted ones, although they were stored later.
+        let old_subjects = format!("{HELD_OLD_PREFIX}>");
+        let mut filter = old_subjects.as_str();
+        while self.release_target() == Some(target) && self.handle.pending_drain().is_none() {
+            while notices.next().now_or_never().flatten().is_some() {}
+            let limit = match self.observe_held(&nats).await {
+                // Without the stream, the standby servers have nowhere to store their clients' messages.
+                Err(err) if err.is(NatsApiErrorKind::StreamNotFound) => {
+                    request(&nats, &format!("STREAM.CREATE.{HELD}"), &stream_config(1)).await?;
+                    0
+                }
+                held_count => held_count?.min(RELEASE_BATCH_SIZE),
+            };
+            let moved = MessageTransfer::Release.move_batch(&nats, filter, limit).await?;
+            if moved == 0 && filter == old_subjects {
+                filter = ">";
+            } else if moved == 0 {
+                tokio::select! {
+                    _ = timeout(IDLE_POLL_INTERVAL, notices.next()) => {}
+                    () = self.wait_for_change(Some(target)) => {}
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Waits until the NimsForest process `pid` is idle or has exited. One that never served has no work to finish.
+    async fn drain(&mut self, pid: u32) -> Result<(), NimsforestDrainError> {
+        let poller = Poller::new(NIMSFOREST_DRAIN_TIMEOUT, drain::SAMPLE_INTERVAL);
+        let mut detector = NimsforestIdleDetector::default();
+        let mut last_response = Instant::now();
+        while self.is_serving(pid) {
+            let sample = match self.connect_to(pid).await {
+                Ok(nats) => drain::pause_and_sample(&nats).await,
+                Err(err) => Err(err),
+            };
+            if detector.record(sample.as_ref().ok().copied()) {
+                break;
+            }
+            match sample {
+                Ok(_) => last_response = Instant::now(),
+                Err(err) if last_response.elapsed() >= UNRESPONSIVE_TIMEOUT => {
+                    return Err(NimsforestDrainError::Unresponsive(err));
+                }
+                Err(_) => {}
+            }
+            poller.pause_or(NimsforestDrainError::StillWorking).await?;
+        }
+        Ok(())
+    }
+
+    fn is_serving(&self, pid: u32) -> bool {
+        let observed = self.observed.borrow();
+        observed.nimsforest.runs.serving_pid() == Some(pid) && observed.engine.pid() == Some(pid)
+    }
+
+    async fn connect_to(&mut self, pid: u32) -> Result<NatsClient, NatsServerRequestError> {
+        let target = self.snapshots.borrow().proxy_target.filter(|target| target.pid == pid);
+        let no_port =
+            || NatsServerRequestError::new("failed to connect to NimsForest", "its port is unknown");
+        self.cached_client.get_or_connect(target.ok_or_else(no_port)?.address, None, REQUEST_TIMEOUT).await
+    }
+}

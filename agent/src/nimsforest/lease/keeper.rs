@@ -1,0 +1,238 @@
+//! The lease keeper: performs all reads and writes of the leader lease, and renews it while this node holds it.
+//!
+//! Renewal has its own loop and its own connection to the local server. It waits for no probe, no failover action and
+//! no client proxy, all of which can be slow exactly when a peer is down.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use forest_core::registry::{Clock, SystemClock};
+use forest_core::wait::Poller;
+use tokio::sync::{Mutex, watch};
+
+use super::stream::LeaderLeaseStreamClient;
+use super::{HeldNimsforestLeaderLease, LeaderLease, LeaderLeaseTracker};
+use crate::atomic_file;
+use crate::config::AgentSettings;
+use crate::nats::client::CachedNatsClient;
+use crate::nats::error::NatsServerRequestError;
+use crate::nimsforest::plan::MIN_NODES_FOR_FAILOVER;
+use crate::node::ObservedNodeState;
+
+/// Interval between checks whether a renewal is due, and between attempts after one has failed.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+/// File in `runtime_dir` that persists the lease that this node holds, for a later run of the agent during the same
+/// boot.
+const HELD_LEASE_FILE_NAME: &str = "lease.json";
+
+/// The fields of the [`LeaderLease`] that the holder may change with a renewal.
+#[derive(Debug, Clone)]
+struct LeaseRenewalFields {
+    failover_disabled: bool,
+    requested_meta_leader: String,
+    is_starting: bool,
+}
+
+/// Owns this node's [`LeaderLeaseTracker`], and keeps it in step with the lease stream and with the persisted copy.
+#[derive(Debug)]
+pub(in crate::nimsforest) struct LeaderLeaseKeeper {
+    tracker: watch::Sender<LeaderLeaseTracker>,
+    renewal_fields: watch::Sender<LeaseRenewalFields>,
+    /// Held from preparing a request until its result is recorded. Otherwise the late acknowledgement of a renewal could
+    /// restore a lease that has been released since.
+    request_lock: Mutex<()>,
+    held_lease_file: PathBuf,
+}
+
+impl LeaderLeaseKeeper {
+    /// Creates the keeper, with the lease that a previous run of the agent held during this boot.
+    pub fn load(settings: &AgentSettings) -> Self {
+        let held_lease_file = settings.runtime_dir.join(HELD_LEASE_FILE_NAME);
+        let persisted: Option<(String, HeldNimsforestLeaderLease)> =
+            std::fs::read(&held_lease_file).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok());
+        let held = persisted.filter(|(boot, _)| *boot == boot_id()).map(|(_, held)| held);
+        let renewal_fields = LeaseRenewalFields {
+            failover_disabled: held.as_ref().is_some_and(|held| held.failover_disabled),
+            requested_meta_leader: String::new(),
+            is_starting: false,
+        };
+        Self {
+            tracker: watch::Sender::new(LeaderLeaseTracker::new(settings.node.as_str(), held)),
+            renewal_fields: watch::Sender::new(renewal_fields),
+            request_lock: Mutex::new(()),
+            held_lease_file,
+        }
+    }
+
+    /// Returns a copy of the tracker.
+    pub fn tracker(&self) -> LeaderLeaseTracker {
+        self.tracker.borrow().clone()
+    }
+
+    /// Returns a receiver that always has the current tracker.
+    pub fn subscribe(&self) -> watch::Receiver<LeaderLeaseTracker> {
+        self.tracker.subscribe()
+    }
+
+    /// Sets [`LeaderLease::failover_disabled`] for the following renewals.
+    pub fn set_failover_disabled(&self, failover_disabled: bool) {
+        self.renewal_fields.send_if_modified(|fields| {
+            std::mem::replace(&mut fields.failover_disabled, failover_disabled) != failover_disabled
+        });
+    }
+
+    /// Sets [`LeaderLease::requested_meta_leader`]. A change makes a renewal due immediately.
+    pub fn set_requested_meta_leader(&self, node: &str) {
+        self.renewal_fields.send_if_modified(|fields| {
+            std::mem::replace(&mut fields.requested_meta_leader, node.to_owned()) != node
+        });
+    }
+
+    /// Sets [`LeaderLease::is_starting`]. A change makes a renewal due immediately.
+    pub fn set_starting(&self, is_starting: bool) {
+        self.renewal_fields.send_if_modified(|fields| {
+            std::mem::replace(&mut fields.is_starting, is_starting) != is_starting
+        });
+    }
+
+    /// Renews the lease whenever a renewal is due. Runs indefinitely.
+    pub async fn run_renewal(&self, settings: &AgentSettings, observed: watch::Receiver<ObservedNodeState>) {
+        let mut cached_client = CachedNatsClient::default();
+        let poller = Poller::without_timeout(POLL_INTERVAL);
+        let mut requests = self.renewal_fields.subscribe();
+        loop {
+            let address = {
+                let observed = observed.borrow();
+                observed.nimsforest.client_address(settings, &observed.engine)
+            };
+            if let Some(address) = address.filter(|_| self.is_renewal_due())
+                && let Ok(nats) = cached_client.get_or_connect(address, None, CONNECT_TIMEOUT).await
+            {
+                let lease_stream = LeaderLeaseStreamClient::new(nats);
+                if !self.renew(&lease_stream).await {
+                    // An earlier renewal may have been written without an acknowledgement.
+                    self.read(&lease_stream).await;
+                }
+            }
+            tokio::select! {
+                _ = poller.pause() => {}
+                _ = requests.changed() => {}
+            }
+        }
+    }
+
+    fn is_renewal_due(&self) -> bool {
+        let (tracker, now) = (self.tracker.borrow(), SystemClock.boottime());
+        let has_new_request = tracker.last_lease().is_some_and(|stored| {
+            let fields = self.renewal_fields.borrow();
+            stored.lease.requested_meta_leader != fields.requested_meta_leader
+                || stored.lease.is_starting != fields.is_starting
+        });
+        tracker.is_renewal_due(now)
+            || (has_new_request && tracker.held().is_some_and(|held| held.is_valid_at(now)))
+    }
+
+    /// Writes a renewal. Returns whether it was acknowledged.
+    async fn renew(&self, lease_stream: &LeaderLeaseStreamClient) -> bool {
+        let _guard = self.request_lock.lock().await;
+        let LeaseRenewalFields { failover_disabled, requested_meta_leader, is_starting } =
+            self.renewal_fields.borrow().clone();
+        let renewal =
+            self.update(|tracker| tracker.prepare_renewal(failover_disabled, SystemClock.boottime()));
+        let Some((lease, expected_sequence)) = renewal else { return false };
+        let lease = LeaderLease { is_starting, requested_meta_leader, ..lease };
+        self.write(lease_stream, &lease, expected_sequence).await.unwrap_or(false)
+    }
+
+    /// Reads the lease. After a failure, the last read stays in effect until it is too old.
+    pub async fn read(&self, lease_stream: &LeaderLeaseStreamClient) {
+        let _guard = self.request_lock.lock().await;
+        if let Ok(stored) = lease_stream.read_lease().await {
+            self.update(|tracker| tracker.record_read(stored, SystemClock.boottime()));
+        }
+    }
+
+    /// Tries to acquire the lease. `decided_on` is the tracker in which the lease was available, so the write is rejected
+    /// if the lease has changed since.
+    ///
+    /// # Errors
+    /// Fails if a request times out or the stream cannot be created. Losing to another node is not an error.
+    pub async fn acquire(
+        &self,
+        lease_stream: &LeaderLeaseStreamClient,
+        decided_on: &LeaderLeaseTracker,
+        failover_disabled: bool,
+    ) -> Result<(), NatsServerRequestError> {
+        if decided_on.last_lease().is_none() {
+            lease_stream.ensure_exists(if failover_disabled { 1 } else { MIN_NODES_FOR_FAILOVER }).await?;
+        }
+        let _guard = self.request_lock.lock().await;
+        let (lease, expected_sequence) = decided_on.prepare_acquire(failover_disabled);
+        self.write(lease_stream, &lease, expected_sequence).await.map(drop)
+    }
+
+    /// Releases the lease to `successor`. NimsForest must already have exited.
+    ///
+    /// # Errors
+    /// Fails if the write times out. This node no longer holds the lease either way.
+    pub async fn release(
+        &self,
+        lease_stream: &LeaderLeaseStreamClient,
+        successor: &str,
+        released_for_shutdown: bool,
+    ) -> Result<(), NatsServerRequestError> {
+        let _guard = self.request_lock.lock().await;
+        let Some((lease, expected_sequence)) = self.update(|tracker| tracker.prepare_release(successor))
+        else {
+            return Ok(());
+        };
+        let lease = LeaderLease { released_for_shutdown, ..lease };
+        if self.write(lease_stream, &lease, expected_sequence).await? {
+            tracing::info!(successor, "released the leader lease");
+        }
+        Ok(())
+    }
+
+    /// Writes `lease` and returns whether the stream accepted it. The caller holds the request lock.
+    async fn write(
+        &self,
+        lease_stream: &LeaderLeaseStreamClient,
+        lease: &LeaderLease,
+        expected_sequence: u64,
+    ) -> Result<bool, NatsServerRequestError> {
+        let sent_at = SystemClock.boottime();
+        let sequence = lease_stream.write_lease(lease, expected_sequence).await?;
+        self.update(|tracker| tracker.record_write(lease, sequence, sent_at));
+        Ok(sequence.is_some())
+    }
+
+    /// Changes the tracker, and persists the held lease if that has changed. The caller holds the request lock.
+    fn update<T>(&self, change: impl FnOnce(&mut LeaderLeaseTracker) -> T) -> T {
+        let mut tracker = self.tracker();
+        let result = change(&mut tracker);
+        let held = tracker.held().cloned();
+        if self.tracker.send_replace(tracker).held() != held.as_ref() {
+            self.persist(held.as_ref());
+        }
+        result
+    }
+
+    fn persist(&self, held: Option<&HeldNimsforestLeaderLease>) {
+        let path = &self.held_lease_file;
+        let Some(held) = held else {
+            let _ = std::fs::remove_file(path);
+            return;
+        };
+        let result = serde_json::to_vec(&(boot_id(), held))
+            .map_err(anyhow::Error::from)
+            .and_then(|text| Ok(atomic_file::write_atomic(path, &text, 0o600)?));
+        if let Err(err) = result {
+            tracing::warn!(path = %path.display(), %err, "failed to persist the leader lease");
+        }
+    }
+}
+
+fn boot_id() -> String {
+    std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default()
+}

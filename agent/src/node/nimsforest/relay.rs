@@ -1,0 +1,79 @@
+//! The state that the relay of held messages shares with the rest of the agent: requests to drain NimsForest before a
+//! planned stop, and the time of the oldest held message.
+
+use std::time::{Duration, Instant};
+
+use tokio::sync::watch;
+
+/// Maximum time that a planned stop waits for NimsForest to become idle. Together with the supervisor's grace period,
+/// it stays below `TimeoutStopSec` of the agent's unit.
+pub const NIMSFOREST_DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
+
+#[derive(Debug, Default)]
+struct HeldMessageRelayState {
+    /// Pid of the last NimsForest process whose drain was requested.
+    drain_requested: Option<u32>,
+    /// Pid of the last NimsForest process whose drain has ended.
+    drained: Option<u32>,
+    oldest_held_at: Option<Instant>,
+}
+
+impl HeldMessageRelayState {
+    fn pending_drain(&self) -> Option<u32> {
+        self.drain_requested.filter(|pid| self.drained != Some(*pid))
+    }
+}
+
+/// Handle of the task that releases held messages to NimsForest. Clones share the state.
+#[derive(Debug, Clone, Default)]
+pub struct HeldMessageRelayHandle(watch::Sender<HeldMessageRelayState>);
+
+impl HeldMessageRelayHandle {
+    /// Stops the flow of messages to the NimsForest process `pid` permanently, so the caller must stop that process
+    /// afterwards. Returns `false` if this was requested before.
+    pub fn request_drain(&self, pid: u32) -> bool {
+        self.0.send_if_modified(|state| state.drain_requested.replace(pid) != Some(pid))
+    }
+
+    /// Requests a drain like [`Self::request_drain`], and waits until the process is idle, has exited, or has reached
+    /// [`NIMSFOREST_DRAIN_TIMEOUT`].
+    pub async fn drain(&self, pid: u32) {
+        self.request_drain(pid);
+        self.wait_until(|state| state.pending_drain() != Some(pid)).await;
+    }
+
+    /// Returns whether a drain of the process `pid` has been requested, even if it has ended.
+    pub fn is_drain_requested(&self, pid: u32) -> bool {
+        self.0.borrow().drain_requested == Some(pid)
+    }
+
+    /// Returns the pid of the process whose drain has been requested and has not ended.
+    pub fn pending_drain(&self) -> Option<u32> {
+        self.0.borrow().pending_drain()
+    }
+
+    /// Waits until [`Self::pending_drain`] returns a pid.
+    pub async fn wait_for_pending_drain(&self) {
+        self.wait_until(|state| state.pending_drain().is_some()).await;
+    }
+
+    /// Records that the drain of the process `pid` has ended.
+    pub fn complete_drain(&self, pid: u32) {
+        self.0.send_modify(|state| state.drained = Some(pid));
+    }
+
+    /// Returns when the oldest held message was stored, or `None` if there is none or the stream cannot be read.
+    pub fn oldest_held_at(&self) -> Option<Instant> {
+        self.0.borrow().oldest_held_at
+    }
+
+    /// Sets the result of [`Self::oldest_held_at`].
+    pub fn set_oldest_held_at(&self, stored_at: Option<Instant>) {
+        self.0.send_modify(|state| state.oldest_held_at = stored_at);
+    }
+
+    async fn wait_until(&self, condition: impl FnMut(&HeldMessageRelayState) -> bool) {
+        // The wait cannot fail, because this handle keeps the channel open.
+        let _ = self.0.subscribe().wait_for(condition).await.map(drop);
+    }
+}

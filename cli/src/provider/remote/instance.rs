@@ -1,0 +1,34 @@
+//! Chooses among forests of the same name that a provider knows.
+
+use std::collections::BTreeSet;
+
+use forest_core::id::ForestId;
+use forest_core::reason::Reason;
+use forest_core::registry::Registry;
+
+use crate::error::CliError;
+
+/// Returns the instance ID of `forest` among those that the provider knows. The registry, which may be forged, decides
+/// only if there are several.
+///
+/// # Errors
+/// Fails if there are several and the registry names none of them. `source` says where they were found.
+pub(crate) fn select_instance(
+    mut instances: BTreeSet<String>,
+    registry: &Registry,
+    forest: &ForestId,
+    source: &str,
+) -> Result<Option<String>, CliError> {
+    if instances.len() <= 1 {
+        return Ok(instances.pop_first());
+    }
+    let recorded = registry.forest(forest).and_then(|record| record.get("provisioning")?.as_str());
+    recorded.and_then(|recorded| instances.take(recorded)).map(Some).ok_or_else(|| {
+        let message = format!(
+            "{source} has several forests named {forest}, with the IDs {}; set forests.{forest}.provisioning in \
+             registry.json to the right one",
+            Vec::from_iter(instances).join(", ")
+        );
+        CliError::new(Reason::NameTaken, message)
+    })
+}

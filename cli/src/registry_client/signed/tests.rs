@@ -1,0 +1,135 @@
+use std::fs;
+
+use serde_json::Value;
+use tempfile::TempDir;
+
+use super::*;
+use crate::config::RegistryConfig;
+
+/// A share in a directory, with the first document of the forest `grove`.
+struct SignedShare {
+    dir: TempDir,
+    key: OperatorKey,
+    first: ForestDocument,
+}
+
+fn grove() -> ForestId {
+    "grove".parse().unwrap()
+}
+
+/// Returns the client of the machine `name`, which has `key` and its own state directory.
+fn machine(dir: &Path, name: &str, key: &OperatorKey) -> RegistryClient {
+    let home = dir.join(name);
+    let env = [("HOME", home.to_str().unwrap()), (operator_key::ENV_VAR, key.seed().expose())];
+    let client =
+        RegistryClient::open_configured(RegistryConfig::Directory(dir.join("registry.json"))).unwrap();
+    client.with_operator(None, &env.into())
+}
+
+fn set_variable(client: &RegistryClient, name: &str) -> Result<ForestDocument, CliError> {
+    client.update_signed(&grove(), |document| {
+        document.env.insert(name.to_owned(), "1".into());
+        Ok(())
+    })
+}
+
+impl SignedShare {
+    fn new() -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        let key = OperatorKey::generate().unwrap();
+        let first =
+            machine(dir.path(), "laptop", &key).ensure_signed(&grove(), Some("first"), |_| true).unwrap();
+        Self { dir, key, first }
+    }
+
+    fn machine(&self, name: &str) -> RegistryClient {
+        machine(self.dir.path(), name, &self.key)
+    }
+
+    fn file(&self) -> PathBuf {
+        self.dir.path().join("secrets/grove.signed.json")
+    }
+}
+
+#[test]
+fn operator_publishes_the_next_version_whatever_an_attacker_did_to_the_file_and_signs_none_of_it() {
+    let share = SignedShare::new();
+    let replayed = fs::read_to_string(share.file()).unwrap();
+    let laptop = share.machine("laptop");
+    let mut expected = set_variable(&laptop, "FIRST").unwrap();
+    let mut forged = expected.clone();
+    forged.env.insert("CANARY".to_owned(), "1".into());
+    forged.counter = u64::MAX;
+    let mut edited: Value = serde_json::from_str(&replayed).unwrap();
+    edited["document"]["counter"] = u64::MAX.into();
+    let signed = |document: &ForestDocument, key| document.sign(key).unwrap().file().render();
+    let attacker = OperatorKey::generate().unwrap();
+    let by_attacker = signed(&forged, &attacker);
+    forged.instance = "earlier".to_owned();
+    let of_earlier_forest = signed(&forged, &share.key);
+    let last_good = share.dir.path().join("secrets/.grove.signed.last-good.json");
+    let write =
+        |text: &str| [&share.file(), &last_good].into_iter().for_each(|path| fs::write(path, text).unwrap());
+    let attacks: [&dyn Fn(); 8] = [
+        &|| write(&replayed),
+        &|| write(&edited.to_string()),
+        &|| write(&by_attacker),
+        &|| write(&of_earlier_forest),
+        &|| write("{"),
+        &|| write(r#"{"format_version": 99}"#),
+        &|| fs::remove_file(share.file()).unwrap(),
+        &|| fs::remove_file(&last_good).and_then(|()| fs::create_dir(&last_good)).unwrap(),
+    ];
+    for (index, attack) in attacks.iter().enumerate() {
+        attack();
+        let name = format!("AFTER_{index}");
+        expected.env.insert(name.clone(), "1".into());
+        expected.counter += 1;
+        assert_eq!(set_variable(&laptop, &name).unwrap(), expected, "attack {index}");
+        assert_eq!(share.machine(&name).read_signed(&grove()).unwrap(), expected, "attack {index}");
+    }
+}
+
+#[test]
+fn machine_without_a_copy_neither_uses_nor_replaces_a_document_of_an_unknown_signer() {
+    let share = SignedShare::new();
+    let colleague = machine(share.dir.path(), "colleague", &OperatorKey::generate().unwrap());
+    assert_eq!(set_variable(&colleague, "A").unwrap_err().reason, Reason::UnsignedChange);
+    assert_eq!(colleague.trust_signed(&grove(), share.key.public_key()).unwrap(), share.first);
+    assert_eq!(set_variable(&colleague, "A").unwrap_err().reason, Reason::OperatorKey);
+    assert_eq!(share.machine("phone").read_signed(&grove()).unwrap(), share.first);
+}
+
+#[test]
+fn copy_from_a_node_corrects_a_replay_to_a_machine_that_had_no_copy() {
+    let share = SignedShare::new();
+    let replayed = fs::read(share.file()).unwrap();
+    let newest = set_variable(&share.machine("laptop"), "A").unwrap();
+    let on_node = SignedForestDocument::parse(&fs::read(share.file()).unwrap()).unwrap();
+    fs::write(share.file(), replayed).unwrap();
+    let phone = share.machine("phone");
+    assert_eq!(phone.read_signed(&grove()).unwrap(), share.first);
+    assert_eq!(phone.import_signed(&grove(), &on_node).unwrap(), Ok(()));
+    assert_eq!(phone.read_signed(&grove()).unwrap(), newest);
+}
+
+#[test]
+fn new_forest_does_not_inherit_the_document_of_an_earlier_one_with_the_same_name() {
+    let share = SignedShare::new();
+    let laptop = share.machine("laptop");
+    assert_eq!(laptop.ensure_signed(&grove(), Some("first"), |_| true).unwrap(), share.first);
+    let second = laptop.ensure_signed(&grove(), Some("second"), |_| true).unwrap();
+    assert_ne!(second.credentials, share.first.credentials);
+    laptop.delete_secrets(&grove()).unwrap();
+    assert_eq!(laptop.read_signed(&grove()).unwrap_err().reason, Reason::DocumentMissing);
+}
+
+#[test]
+fn recovery_keeps_the_content_under_a_new_instance_whose_only_operator_is_the_new_key() {
+    let share = SignedShare::new();
+    let new_key = OperatorKey::generate().unwrap();
+    let recovered = machine(share.dir.path(), "laptop", &new_key).take_over_signed(&grove(), false).unwrap();
+    assert_eq!(recovered.credentials, share.first.credentials);
+    assert_eq!(recovered.operators, [new_key.public_key().clone()]);
+    assert_ne!(recovered.instance, share.first.instance);
+}

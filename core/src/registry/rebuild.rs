@@ -1,0 +1,143 @@
+//! Makes a share usable again after an attacker has had write access to it.
+//!
+//! An ordinary update preserves what it does not understand, and stops at what it cannot read. The functions here do
+//! neither, so they are only for a caller that knows the right content. No document is deleted: it is moved aside.
+
+use jiff::Timestamp;
+use serde_json::{Map, Value};
+
+use super::backend::{RegistryBackend, RegistryBackendError, RegistryBackendErrorKind, ignore_not_found};
+use super::cleanup::remove_recursively;
+use super::document::SharedDocumentPaths;
+use super::format::check_format_version;
+use super::group_commit::INTENT_PREFIX;
+use super::lease::{LEASE_DIR, new_nonce};
+use super::model::Registry;
+use super::revision::start_new_lineage;
+use crate::id::ForestId;
+
+impl Registry {
+    /// Returns the registry with exactly this `record` and these node `entries` for the forest. Agents do not repair
+    /// the result from their caches, which may hold forged data.
+    #[must_use]
+    pub fn with_forest_replaced(
+        &self,
+        forest: &ForestId,
+        record: Map<String, Value>,
+        entries: Vec<Value>,
+        now: Timestamp,
+    ) -> Self {
+        let mut next = self.clone();
+        *next.forest_mut(forest) = record;
+        *next.nodes_mut(forest) = entries;
+        start_new_lineage(next.root_mut());
+        next.touch(now);
+        next
+    }
+}
+
+/// Removes the queued registrations, which the next update would apply, and moves aside anything other than a directory
+/// that is in the place of the lease or of `directory`.
+///
+/// # Errors
+/// Fails if the share is unavailable or refuses a change.
+pub fn clear_update_obstacles(
+    backend: &dyn RegistryBackend,
+    directory: &str,
+) -> Result<(), RegistryBackendError> {
+    for name in backend.list("")? {
+        if name.starts_with(INTENT_PREFIX) {
+            remove_recursively(backend, &name)?;
+        } else if [LEASE_DIR, directory].contains(&name.as_str()) && is_unreadable(backend.list(&name))? {
+            ignore_not_found(backend.move_new(&name, &format!("{name}.corrupt-{}", new_nonce())))?;
+        }
+    }
+    Ok(())
+}
+
+/// Quarantines the document at `files` and its last good copy, each if it is unreadable, declares another format, or has
+/// content that `is_usable` rejects.
+///
+/// # Errors
+/// Fails if the share is unavailable or refuses a change.
+pub fn quarantine_unusable(
+    backend: &dyn RegistryBackend,
+    files: &SharedDocumentPaths,
+    is_usable: impl Fn(&[u8]) -> bool,
+) -> Result<(), RegistryBackendError> {
+    for path in [&files.file, &files.last_good] {
+        let is_unusable = match backend.read_latest(path) {
+            Ok((bytes, _)) => !is_usable(&bytes) || check_format_version(backend, path, &bytes).is_err(),
+            failure => is_unreadable(failure)?,
+        };
+        if is_unusable {
+            let name = format!("{}{}", files.corrupt_prefix(), new_nonce());
+            ignore_not_found(backend.move_new(path, &name))?;
+        }
+    }
+    Ok(())
+}
+
+/// Returns whether a read failed because of what is at its path. A failure of the share as a whole is an error.
+fn is_unreadable<T>(result: Result<T, RegistryBackendError>) -> Result<bool, RegistryBackendError> {
+    use RegistryBackendErrorKind::{Ambiguous, Unauthorized, Unreachable};
+    match ignore_not_found(result) {
+        Ok(_) => Ok(false),
+        Err(err) if matches!(err.kind, Ambiguous | Unauthorized | Unreachable) => Err(err),
+        Err(_) => Ok(true),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use serde_json::json;
+
+    use super::*;
+    use crate::registry::{FsRegistryBackend, SharedDocument as _};
+
+    #[test]
+    fn replaced_forest_is_not_repaired_from_a_cache_with_a_forged_revision() {
+        let parse = |value: Value| Registry::parse(value.to_string().as_bytes()).unwrap();
+        let forged_cache = parse(json!({
+            "revision": "a.900",
+            "forests": {"grove": {"removed": {"n1": "now"}}},
+            "nodes": {"grove": [{"id": "ghost"}]},
+        }));
+        let shared = parse(json!({"revision": "a.2", "forests": {"elm": {"size": "small"}}}));
+        assert!(shared.repaired_from(&forged_cache).is_some());
+
+        let grove = "grove".parse().unwrap();
+        let replaced = shared
+            .with_forest_replaced(&grove, Map::new(), vec![json!({"id": "n1"})], Timestamp::UNIX_EPOCH)
+            .with_next_revision(&shared);
+        assert_eq!(replaced.repaired_from(&forged_cache), None);
+        assert_eq!(replaced.forest_names(), ["elm", "grove"]);
+    }
+
+    #[test]
+    fn files_that_block_updates_are_moved_aside_and_usable_ones_stay() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = |name: &str| dir.path().join(name);
+        let intent = format!("{INTENT_PREFIX}1.registry.json");
+        for name in [LEASE_DIR, "secrets", &intent] {
+            fs::write(path(name), "canary").unwrap();
+        }
+        let files = SharedDocumentPaths::default();
+        fs::write(path(&files.last_good), "{}").unwrap();
+        let backend = FsRegistryBackend::open(dir.path(), None).unwrap();
+
+        clear_update_obstacles(&backend, "secrets").unwrap();
+        assert_eq!([LEASE_DIR, "secrets", &intent].map(|name| path(name).exists()), [false; 3]);
+
+        for content in [Some("{"), Some(r#"{"format_version": 2}"#), None] {
+            match content {
+                Some(text) => fs::write(path(&files.file), text).unwrap(),
+                None => fs::create_dir(path(&files.file)).unwrap(),
+            }
+            quarantine_unusable(&backend, &files, |bytes| Registry::parse(bytes).is_ok()).unwrap();
+            assert!(!path(&files.file).exists() && path(&files.last_good).exists(), "{content:?}");
+        }
+    }
+}

@@ -1,0 +1,126 @@
+use super::*;
+
+fn grove() -> ForestId {
+    "grove".parse().unwrap()
+}
+
+/// Returns an operator's key, and version 5 of a document that lists it.
+fn key_and_document() -> (OperatorKey, ForestDocument) {
+    let key = OperatorKey::generate().unwrap();
+    let credentials = ForestCredentials::generate(None);
+    let mut document =
+        ForestDocument::new(grove(), "first".to_owned(), key.public_key().clone(), credentials);
+    document.counter = 5;
+    document.env.insert("TOKEN".to_owned(), "s3cret".into());
+    (key, document)
+}
+
+fn key_only(key: &OperatorKey) -> OperatorPins {
+    OperatorPins { keys: vec![key.public_key().clone()], ..OperatorPins::default() }
+}
+
+#[test]
+fn signed_document_survives_the_share_with_its_unknown_keys_and_debug_hides_its_secrets() {
+    let (key, mut document) = key_and_document();
+    document.unknown_keys.insert("spec".to_owned(), json!({"nodes": 3}));
+    let text = document.sign(&key).unwrap().file().render();
+    let file = SignedForestDocument::parse(text.as_bytes()).unwrap();
+    let verified = file.verify(&grove(), &document.pins(), None).unwrap();
+    assert_eq!(*verified.content(), document);
+    let secrets = document.secret_values();
+    assert_eq!(secrets.len(), 3);
+    let debug_output = format!("{verified:?} {key:?}");
+    assert!(secrets.iter().chain([key.seed()]).all(|secret| !debug_output.contains(secret.expose())));
+}
+
+#[test]
+fn change_to_any_part_of_a_signed_document_is_rejected() {
+    let (key, document) = key_and_document();
+    let signed = document.sign(&key).unwrap();
+    for pointer in [
+        "/signature",
+        "/document/counter",
+        "/document/operators",
+        "/document/credentials/route/password",
+        "/document/credentials/ca",
+        "/document/credentials/rotation",
+        "/document/clients/users",
+        "/document/env/TOKEN",
+    ] {
+        let mut json = json!(signed.file());
+        *json.pointer_mut(pointer).unwrap() = "canary".into();
+        let file: SignedForestDocument = serde_json::from_value(json).unwrap();
+        let result = file.verify(&grove(), &document.pins(), Some(&signed));
+        assert_eq!(result, Err(DocumentRejection::NotSigned), "{pointer}");
+    }
+}
+
+#[test]
+fn unsigned_key_next_to_a_valid_signature_is_rejected() {
+    let (key, document) = key_and_document();
+    let signed = document.sign(&key).unwrap();
+    let mut file = signed.file().clone();
+    file.0.insert("canary".to_owned(), true.into());
+    for accepted in [None, Some(&signed)] {
+        assert_eq!(file.verify(&grove(), &document.pins(), accepted), Err(DocumentRejection::NotSigned));
+    }
+}
+
+#[test]
+fn document_that_lists_its_own_signer_as_an_operator_is_rejected_unless_that_key_is_pinned() {
+    let (_, genuine) = key_and_document();
+    let (attacker, forged) = key_and_document();
+    let result = forged.sign(&attacker).unwrap().file().verify(&grove(), &genuine.pins(), None);
+    assert_eq!(result, Err(DocumentRejection::UnknownSigner(attacker.public_key().clone())));
+}
+
+#[test]
+fn older_document_is_rejected_by_a_node_that_knows_a_newer_one_and_by_a_new_node() {
+    let (key, current) = key_and_document();
+    let accepted = current.sign(&key).unwrap();
+    let version =
+        |counter| ForestDocument { counter, env: BTreeMap::new(), ..current.clone() }.sign(&key).unwrap();
+    let verify =
+        |document: &TrustedDocument| document.file().verify(&grove(), &key_only(&key), Some(&accepted));
+    assert_eq!(verify(&version(4)), Err(DocumentRejection::Outdated { found: 4, known: 5 }));
+    assert_eq!(verify(&version(5)), Err(DocumentRejection::Outdated { found: 5, known: 5 }));
+    assert!(verify(&accepted).is_ok() && verify(&version(6)).is_ok());
+    let on_new_node = version(4).file().verify(&grove(), &current.pins(), None);
+    assert_eq!(on_new_node, Err(DocumentRejection::Outdated { found: 4, known: 5 }));
+}
+
+#[test]
+fn document_of_another_forest_or_of_an_earlier_forest_with_the_same_name_is_rejected() {
+    let (key, current) = key_and_document();
+    let accepted = current.sign(&key).unwrap();
+    let elm = ForestDocument { forest: "elm".parse().unwrap(), counter: 9, ..current.clone() };
+    let earlier = ForestDocument { instance: "earlier".to_owned(), counter: 9, ..current.clone() };
+    for other in [elm, earlier] {
+        let other = other.sign(&key).unwrap();
+        for (pins, accepted) in [(current.pins(), None), (key_only(&key), Some(&accepted))] {
+            assert_eq!(other.file().verify(&grove(), &pins, accepted), Err(DocumentRejection::OtherForest));
+        }
+    }
+}
+
+#[test]
+fn pinning_a_new_instance_voids_the_highest_counter_that_a_stolen_key_signed() {
+    let (stolen, document) = key_and_document();
+    let accepted = ForestDocument { counter: u64::MAX, ..document }.sign(&stolen).unwrap();
+    let (key, recovered) = key_and_document();
+    let recovered = ForestDocument { instance: "second".to_owned(), ..recovered };
+    assert!(
+        recovered.sign(&key).unwrap().file().verify(&grove(), &recovered.pins(), Some(&accepted)).is_ok()
+    );
+}
+
+#[test]
+fn only_operator_nkeys_parse_as_operator_keys() {
+    let key = OperatorKey::generate().unwrap();
+    assert_eq!(key.seed().expose().parse::<OperatorKey>().unwrap().public_key(), key.public_key());
+    let user = nkeys::KeyPair::new_user();
+    assert_eq!(user.seed().unwrap().parse::<OperatorKey>().unwrap_err(), InvalidOperatorKey::Seed);
+    for text in [user.public_key().as_str(), key.seed().expose(), "O"] {
+        assert_eq!(text.parse::<OperatorPublicKey>(), Err(InvalidOperatorKey::Public));
+    }
+}

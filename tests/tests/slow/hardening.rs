@@ -1,0 +1,175 @@
+//! The agent distrusts the engine's files and log lines, and leaves no credentials in output or on removed machines.
+
+use std::fs::{self, Permissions};
+use std::io::Write as _;
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, lchown, symlink};
+use std::path::Path;
+use std::process::Command;
+
+use async_nats::jetstream::stream::Config;
+use forest_tests::client::{BlockingJetStreamTestClient, create_stream_with_retry, publish_with_retry};
+use forest_tests::executables::{copy_executable, write_script};
+use forest_tests::nats;
+use forest_tests::node::{Node, built_binary, node_builder};
+use forest_tests::secret_scan::files_containing;
+use forest_tests::wait::wait_until;
+use futures::StreamExt as _;
+use rustix::process::{Pid, Resource, Rlimit, prlimit};
+
+use crate::common::cluster::TestForest;
+use crate::common::ssh::{machines_with_share, run_morpheus, run_plant};
+use crate::common::store_import::{
+    SMALL_STORE, assert_store_intact, import_ok, import_refused, node_with_standalone_store,
+};
+
+/// The uid of `nobody`, which exists on every machine.
+const UNPRIVILEGED_UID: u32 = 65534;
+
+fn give_to_unprivileged_user(path: &Path) {
+    lchown(path, Some(UNPRIVILEGED_UID), Some(UNPRIVILEGED_UID)).unwrap();
+    for entry in fs::read_dir(path).into_iter().flatten() {
+        give_to_unprivileged_user(&entry.unwrap().path());
+    }
+}
+
+/// Returns the route password in the server configuration at `path`.
+fn route_password(path: &Path) -> String {
+    let config = fs::read_to_string(path).unwrap();
+    config.split_once("password: \"").unwrap().1.split_once('"').unwrap().0.to_owned()
+}
+
+/// Starts a healthy node with a one-replica stream `orders` that holds one message.
+fn node_with_stream() -> (Node, BlockingJetStreamTestClient) {
+    let node = node_builder("grove-node-1", &nats::server()).start();
+    node.wait_until_healthy();
+    let client = BlockingJetStreamTestClient::connect(&[node.client_address()]);
+    client.run(async |jetstream| {
+        create_stream_with_retry(&jetstream, Config { name: "orders".to_owned(), ..Config::default() }).await;
+        publish_with_retry(&jetstream, "orders", "1").await;
+    });
+    (node, client)
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn store_import_follows_no_link_and_runs_its_server_as_the_owner_of_the_store() {
+    let forest = TestForest::new(&nats::server());
+    let (mut node, before) = node_with_standalone_store(&forest, SMALL_STORE);
+    fs::set_permissions(node.dir.path(), Permissions::from_mode(0o711)).unwrap();
+    // The engine is a script, which creates a file when it runs as the import's server.
+    let witness_file = node.path("jetstream/started-for-import");
+    copy_executable(&forest.server, &node.path("nats-server"));
+    let script = format!(
+        "#!/bin/sh\ncase $2 in *store-import.conf) : >{} ;; esac\nexec {} \"$@\"\n",
+        witness_file.display(),
+        node.path("nats-server").display()
+    );
+    write_script(&node.path("engine"), &script);
+    let config = fs::read_to_string(node.path("agent.yaml")).unwrap();
+    let config = config.replace(forest.server.to_str().unwrap(), node.path("engine").to_str().unwrap());
+    fs::write(node.path("agent.yaml"), config).unwrap();
+    give_to_unprivileged_user(&node.path("jetstream"));
+    fs::write(node.path("canary"), "only root may read this canary").unwrap();
+    let link = node.path("jetstream/jetstream/$G/link");
+    symlink(node.path("canary"), &link).unwrap();
+    node.start();
+    node.wait_for_reason("engine:process", "standalone_store");
+
+    let message = import_refused(&node, &[], "data_dir");
+    assert!(message.contains("$G/link: expected a regular file, found a symbolic link"), "{message}");
+    assert_eq!(files_containing(&node.path("jetstream"), &["may read this canary"]), [""; 0]);
+
+    fs::remove_file(link).unwrap();
+    assert_eq!(import_ok(&node, &[])["status"], "imported");
+    assert_eq!(fs::metadata(witness_file).unwrap().uid(), UNPRIVILEGED_UID);
+    assert_store_intact(&node, &before, SMALL_STORE);
+    assert_eq!(node.stop(), Some(0));
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn disk_error_in_the_log_of_a_healthy_engine_causes_a_warning_and_no_restart() {
+    let (mut node, client) = node_with_stream();
+    let engine = node.engine_pid();
+    let mut log = fs::File::options().append(true).open(node.path("state/log/engine.log")).unwrap();
+    let cause = "write /canary/$G/streams/orders/msgs/1.blk: no space left on device";
+
+    writeln!(log, "[{engine}] [ERR] Filestore [orders] Critical write error: {cause}").unwrap();
+
+    node.wait_for_reason("engine:process", "store_error_logged");
+    // A restart would have come before the fourth probe of the stream.
+    client.run(async |jetstream| {
+        let probes = jetstream.client().subscribe("$JS.API.STREAM.MSG.DELETE.orders").await.unwrap();
+        assert_eq!(probes.take(4).count().await, 4);
+    });
+    assert_eq!(node.engine_pid(), engine);
+    let state = client
+        .run(async |jetstream| jetstream.get_stream("orders").await.unwrap().cached_info().state.clone());
+    assert_eq!(state.messages, 1);
+    assert_eq!(node.stop(), Some(0));
+}
+
+/// A file size limit makes the server's writes fail, although the agent sees a healthy disk.
+#[test]
+#[ignore = "slow: make test-full"]
+fn engine_is_restarted_if_only_its_stream_confirms_a_write_error() {
+    let (mut node, client) = node_with_stream();
+    let engine = node.engine_pid();
+    let limit = Rlimit { current: Some(256 << 10), maximum: None };
+    prlimit(Pid::from_raw(engine.cast_signed()), Resource::Fsize, limit).unwrap();
+
+    client.run(async |jetstream| {
+        let acknowledgement = jetstream.publish("orders", vec![0; 512 << 10].into()).await.unwrap();
+        assert!(acknowledgement.await.is_err());
+    });
+
+    wait_until("a new engine is running", || (node.engine_pid() != engine).then_some(()));
+    node.wait_until_healthy();
+    client.run(async |jetstream| {
+        publish_with_retry(&jetstream, "orders", "2").await;
+    });
+    assert_eq!(node.stop(), Some(0));
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn support_bundle_of_an_unmanaged_forest_is_redacted() {
+    let (mut node, client) = node_with_stream();
+    let password = route_password(&node.path("run/nats-server.conf"));
+    let description = Some(format!("canary {password}"));
+    client.run(async |jetstream| {
+        let config = Config { name: "leaky".to_owned(), description, ..Config::default() };
+        create_stream_with_retry(&jetstream, config).await;
+    });
+    let config = node.path("morpheus.yaml");
+    fs::write(&config, format!("registry:\n  type: local\n  path: {}\n", node.registry.display())).unwrap();
+
+    let mut morpheus = Command::new(built_binary("morpheus"));
+    morpheus.args(["doctor", "grove", "--bundle"]).arg(node.path("bundle.json")).arg("--config").arg(config);
+    morpheus.env("XDG_STATE_HOME", node.path("cli")).env("XDG_CONFIG_HOME", node.path("cli"));
+    let output = morpheus.output().unwrap();
+
+    let bundle =
+        fs::read_to_string(node.path("bundle.json")).unwrap_or_else(|err| panic!("{err}: {output:?}"));
+    assert!(bundle.contains("canary ***") && !bundle.contains(&password), "{bundle}");
+    assert_eq!(node.stop(), Some(0));
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn machines_keep_their_data_but_no_credentials_after_shrink_and_teardown() {
+    let machines = machines_with_share(2);
+    let _ = run_plant(&machines, "plant ssh root@m1 root@m2 --name grove --yes").assert_exit_code(0);
+    let password = route_password(&machines.disk_path(1, "run/forest-agent/nats-server.conf"));
+    let files_with_secrets = |n| {
+        let scan = |dir| files_containing(&machines.disk_path(n, dir), &[&password, "PRIVATE KEY"]);
+        ["var-lib", "run", "etc/morpheus"].map(scan).concat()
+    };
+
+    for (n, command) in [(2, "shrink grove grove-node-2 --yes"), (1, "teardown grove --yes")] {
+        assert_ne!(files_with_secrets(n), [""; 0]);
+        let _ = run_morpheus(&machines, command).assert_exit_code(0);
+        assert_eq!(files_with_secrets(n), [""; 0], "after {command}");
+    }
+    assert!(machines.disk_path(1, "var-lib/nimsforest/jetstream/jetstream").exists());
+}

@@ -1,0 +1,180 @@
+//! The commands of morpheus on a forest that runs NimsForest, on simulated ssh machines and as a local forest.
+
+use std::fs;
+use std::io::Write as _;
+use std::path::Path;
+use std::process::Command;
+
+use forest_tests::cloud::CapturedCommandOutput;
+use forest_tests::cloud::cli_host::{run_command, stripped_agent_binary};
+use forest_tests::netns::SimulatedHostsBridgeNetwork;
+use forest_tests::ssh::SimulatedSshMachines;
+use forest_tests::{executables, nats, nimsforest};
+use serde_json::Value;
+
+use crate::common::cli_host::LocalForestCliFixture;
+use crate::common::ssh::{
+    dir_entry_names, machines_with_share, morpheus_command, read_registry, retry_until_success, run_morpheus,
+};
+
+/// A forest.yaml with the layout of NimsForest's own, whose scripts are in a sibling directory.
+const FOREST_YAML: &str = "trees:
+  orders:
+    watches: river.orders
+    publishes: order.placed
+    script: ../scripts/trees/orders.lua
+";
+const SCRIPT: &str = "function process(input)\n  return input\nend\n";
+
+fn write_config_files(dir: &Path) {
+    for (name, text) in [("app/config/forest.yaml", FOREST_YAML), ("app/scripts/trees/orders.lua", SCRIPT)] {
+        fs::create_dir_all(dir.join(name).parent().unwrap()).unwrap();
+        fs::write(dir.join(name), text).unwrap();
+    }
+}
+
+/// Writes a copy of NimsForest to `name` in `dir`. Each name gives another digest.
+fn write_nimsforest(dir: &Path, name: &str) {
+    let path = dir.join(name);
+    assert!(Command::new("strip").arg("-o").arg(&path).arg(nimsforest::binary()).status().unwrap().success());
+    fs::OpenOptions::new().append(true).open(path).unwrap().write_all(name.as_bytes()).unwrap();
+}
+
+/// Runs `morpheus plant` on the first three machines. The real NimsForest ignores the variable.
+fn plant(machines: &SimulatedSshMachines, options: &str) -> CapturedCommandOutput {
+    let line = format!(
+        "plant ssh root@m1 root@m2 root@m3 --name grove --json --agent-binary {} --env FAKE_NIMSFOREST_NATS_SERVER \
+         --env ANTHROPIC_API_KEY {options}",
+        stripped_agent_binary().display()
+    );
+    let mut command = morpheus_command(machines, &line);
+    command
+        .env("FAKE_NIMSFOREST_NATS_SERVER", nats::nimsforest_embedded())
+        .env("ANTHROPIC_API_KEY", "unused");
+    run_command(&mut command)
+}
+
+#[track_caller]
+fn assert_refused(output: CapturedCommandOutput, reason: &str) {
+    let result = output.assert_exit_code(1).json();
+    assert_eq!(result["error"]["reason"], reason, "{result:#}");
+}
+
+/// Asserts that NimsForest is operational on exactly one node, and returns that node.
+#[track_caller]
+fn active_node(machines: &SimulatedSshMachines) -> String {
+    let status = run_morpheus(machines, "status grove --json").json();
+    let is_active = |node: &&Value| node["health"]["role"] == "active";
+    let active: Vec<&Value> = status["nodes"].as_array().unwrap().iter().filter(is_active).collect();
+    let [node] = active[..] else { panic!("one node should be active: {status:#}") };
+    assert_eq!(node["health"]["checks"]["engine:process"][0]["status"], "pass", "{node:#}");
+    node["node_id"].as_str().unwrap().to_owned()
+}
+
+#[track_caller]
+fn assert_runs_binary(machines: &SimulatedSshMachines, n: usize, name: &str) {
+    let installed = fs::read(machines.disk_path(n, "opt/nimsforest/bin/forest")).unwrap();
+    assert!(installed.ends_with(name.as_bytes()), "machine {n} should have {name}");
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn plant_doctor_grow_upgrade_promote_and_shrink_succeed_on_a_healthy_nimsforest_forest() {
+    let machines = machines_with_share(4);
+    write_config_files(machines.home.path());
+    write_nimsforest(machines.home.path(), "app/forest-1");
+    // The first server in PATH has the wrong minor version.
+    executables::copy_executable(&nats::server(), &machines.path("bin/nats-server-x86_64"));
+    executables::copy_executable(&nats::oldest_supported(), &machines.path("bin/nats-server"));
+    let server = nats::oldest_supported().display().to_string();
+
+    assert_refused(plant(&machines, &format!("--forest-binary {server}")), "binary_kind");
+    assert_refused(plant(&machines, "--engine-binary app/forest-1"), "binary_kind");
+    let wrong_standby = format!("--forest-binary app/forest-1 --standby-binary {}", nats::server().display());
+    assert_refused(plant(&machines, &wrong_standby), "nimsforest_no_server");
+    assert_eq!(
+        dir_entry_names(&machines.disk_path(1, "opt")),
+        [""; 0],
+        "a refused plant should install nothing"
+    );
+
+    let _ =
+        plant(&machines, "--forest-binary app/forest-1 --file app/config/forest.yaml").assert_exit_code(0);
+    active_node(&machines);
+    let _ = run_morpheus(&machines, "doctor grove").assert_exit_code(0);
+
+    // A new node needs none of the operator's original files.
+    fs::remove_dir_all(machines.path("app")).unwrap();
+    fs::remove_file(machines.path("bin/nats-server")).unwrap();
+    let grow = "grow grove --nodes 1 --machine root@m4 --json";
+    assert_refused(run_morpheus(&machines, &format!("{grow} --engine-binary {server}")), "binary_kind");
+    assert_eq!(read_registry(&machines)["forests"]["grove"]["members"].as_array().unwrap().len(), 3);
+    let _ = run_morpheus(&machines, grow).assert_exit_code(0);
+    assert_runs_binary(&machines, 4, "forest-1");
+    let script = machines.disk_path(4, "var-lib/forest-agent/files/scripts/trees/orders.lua");
+    assert_eq!(fs::read_to_string(script).unwrap(), SCRIPT);
+
+    assert_refused(
+        run_morpheus(&machines, &format!("upgrade grove --engine-binary {server} --json")),
+        "binary_kind",
+    );
+    write_nimsforest(machines.home.path(), "forest-2");
+    let upgraded =
+        run_morpheus(&machines, "upgrade grove --forest-binary forest-2 --json").assert_exit_code(0).json();
+    assert_eq!(upgraded["data_safety"]["comparison_error"], Value::Null, "{upgraded:#}");
+    (1..=4).for_each(|n| assert_runs_binary(&machines, n, "forest-2"));
+
+    let target = if active_node(&machines) == "grove-node-4" { "grove-node-3" } else { "grove-node-4" };
+    let _ = run_morpheus(&machines, &format!("promote grove {target}")).assert_exit_code(0);
+    assert_eq!(active_node(&machines), target);
+
+    let _ = run_morpheus(&machines, &format!("shrink grove {target} --yes")).assert_exit_code(0);
+    assert_ne!(active_node(&machines), target);
+    let _ = retry_until_success(&machines, "doctor grove");
+
+    // The next node gets the upgraded binary.
+    fs::remove_file(machines.path("forest-2")).unwrap();
+    let machine = format!("root@m{}", &target["grove-node-".len()..]);
+    let preview = run_morpheus(&machines, &format!("grow grove --nodes 1 --machine {machine} --dry-run"));
+    let engine = read_registry(&machines)["forests"]["grove"]["binaries"]["engine"]["sha256"].clone();
+    assert!(preview.assert_exit_code(0).stdout.contains(engine.as_str().unwrap()));
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn local_nimsforest_forest_keeps_its_standby_server_and_restarts_only_for_a_new_engine() {
+    SimulatedHostsBridgeNetwork::new(1).unwrap().in_namespace(1, || {
+        let cli = LocalForestCliFixture::new();
+        let dir = cli.state.path();
+        write_config_files(dir);
+        write_nimsforest(dir, "forest-1");
+        write_nimsforest(dir, "forest-2");
+        executables::copy_executable(&nats::oldest_supported(), &dir.join("standby"));
+        let run = |line: &str| {
+            let mut command = cli.raw_command(&line.split(' ').collect::<Vec<_>>());
+            command.arg("--json").current_dir(dir).env("ANTHROPIC_API_KEY", "unused");
+            run_command(command.env("FAKE_NIMSFOREST_NATS_SERVER", nats::nimsforest_embedded()))
+        };
+        let engine_pid = || {
+            let status = run("status grove").json();
+            assert_eq!(status["nodes"][0]["health"]["role"], "active", "{status:#}");
+            status["nodes"][0]["health"]["engine"]["pid"].as_u64().unwrap()
+        };
+        let plant = "plant local --name grove --accept-exposure --timeout 5m --file app/config/forest.yaml \
+                     --env ANTHROPIC_API_KEY --env FAKE_NIMSFOREST_NATS_SERVER";
+        assert_refused(run(&format!("{plant} --engine-binary forest-1")), "binary_kind");
+        assert_refused(run(&format!("{plant} --forest-binary standby")), "binary_kind");
+        run(&format!("{plant} --forest-binary forest-1 --standby-binary standby")).assert_exit_code(0);
+        let first_pid = engine_pid();
+        run("doctor grove").assert_exit_code(0);
+
+        assert_refused(run("upgrade grove --engine-binary standby"), "binary_kind");
+        fs::remove_file(dir.join("standby")).unwrap();
+        let agent = stripped_agent_binary().display().to_string();
+        run(&format!("upgrade grove --agent-binary {agent} --timeout 5m")).assert_exit_code(0);
+        assert_eq!(engine_pid(), first_pid, "a new agent should leave NimsForest running");
+        run("upgrade grove --forest-binary forest-2 --timeout 5m").assert_exit_code(0);
+        assert!(fs::read_link(format!("/proc/{}/exe", engine_pid())).unwrap().ends_with("forest-2"));
+        run("teardown grove --yes").assert_exit_code(0);
+    });
+}

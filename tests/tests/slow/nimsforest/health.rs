@@ -1,0 +1,205 @@
+//! Problems of a running NimsForest appear in `/health`, and webhooks work on every node.
+
+use std::fs;
+use std::net::Ipv4Addr;
+
+use forest_tests::client::publish_with_retry;
+use forest_tests::nimsforest::{
+    self, NimsforestFixture, NimsforestLoadPublisher, engine_log, skip_unless_fake,
+};
+use forest_tests::node::Node;
+use forest_tests::wait::{wait_for_value, wait_until};
+use forest_tests::{executables, nats};
+use ring::hmac;
+use rustix::process::Signal;
+use serde_json::{Value, json};
+
+use super::failover::{HOSTS, wait_for_active_host, wait_until_replicated};
+
+const WEBHOOK_SOURCE: &str = "sources: { shop: { type: http_webhook, path: /shop, publishes: river.shop.order, secret: \"${SHOP_SECRET}\" } }\n";
+const TREE: &str =
+    "trees: { shop: { watches: \"river.shop.>\", publishes: general.shop, script: shop.lua } }\n";
+const WEBHOOK_SECRET: &str = "webhook-signing-key";
+
+/// Starts the next node, whose NimsForest reads the fixture's `forest.yaml`. The API key is never used, because no test
+/// configures a nim that needs one.
+fn start_configured_node(forest: &mut NimsforestFixture) {
+    let config = forest.path("forest.yaml");
+    let env = format!(
+        "env: {{ FOREST_CONFIG: {}, ANTHROPIC_API_KEY: unused-canary, SHOP_SECRET: {WEBHOOK_SECRET} }}",
+        config.display()
+    );
+    let node = forest.next_node().engine_config(&env).start();
+    forest.nodes.push(node);
+}
+
+/// Waits until `engine:process` warns with `reason` and a message that contains `text`.
+#[track_caller]
+fn wait_for_warning(node: &Node, reason: &str, text: &str) {
+    wait_for_value(
+        &format!("the check warns with {reason} about {text}"),
+        || node.check("engine:process"),
+        |check| {
+            let has_text = check["output"].as_str().is_some_and(|output| output.contains(text));
+            check["status"] == "warn" && check["reason"] == reason && has_text
+        },
+    );
+}
+
+fn reload(node: &Node) {
+    node.signal(Signal::HUP);
+    wait_until("the agent has reloaded", || {
+        node.log().contains("inherited the instance lock from the previous agent").then_some(())
+    });
+}
+
+fn wait_for_seconds_of_uptime(node: &Node, seconds: u64) {
+    let uptime = || node.health()["uptime_seconds"].as_u64().unwrap_or_default();
+    let before = uptime();
+    wait_until("the agent has kept running", || (uptime() >= before + seconds).then_some(()));
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn missing_and_broken_tree_scripts_are_warnings_that_survive_a_reload_after_much_logging() {
+    let mut forest = NimsforestFixture::new(1);
+    fs::write(forest.path("forest.yaml"), TREE).unwrap();
+    start_configured_node(&mut forest);
+    let node = &forest.nodes[0];
+    wait_for_warning(node, "nimsforest_runtime", "failed to read script");
+
+    let backlog = NimsforestLoadPublisher::publish_backlog(&forest.network, 1, 200, true);
+    forest.wait_for_tasks(1, &backlog.acknowledged);
+    let pid = node.engine_pid();
+    reload(node);
+    wait_for_warning(node, "nimsforest_runtime", "failed to read script");
+    assert_eq!(node.engine_pid(), pid);
+
+    fs::write(forest.path("shop.lua"), "function process(").unwrap();
+    forest_tests::process::signal(pid, Signal::TERM);
+    wait_for_warning(node, "nimsforest_runtime", "syntax error");
+
+    fs::write(forest.path("shop.lua"), "function process(input) return input end").unwrap();
+    forest_tests::process::signal(node.engine_pid(), Signal::TERM);
+    forest.wait_until_healthy(2);
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn occupied_webhook_port_is_a_warning_on_the_active_and_on_a_standby_node() {
+    let mut forest = NimsforestFixture::new(2);
+    fs::write(forest.path("forest.yaml"), WEBHOOK_SOURCE).unwrap();
+    let [_active_port, standby_port] = [1, 2].map(|n| forest.network.listen(n, (Ipv4Addr::LOCALHOST, 8081)));
+    start_configured_node(&mut forest);
+    wait_for_warning(&forest.nodes[0], "nimsforest_port_taken", "127.0.0.1:8081");
+    start_configured_node(&mut forest);
+    wait_for_warning(&forest.nodes[1], "nimsforest_port_taken", "standby node");
+
+    drop(standby_port);
+    let check = || forest.nodes[1].check("engine:process");
+    wait_for_value("the standby node has the port", check, |check| check["status"] == "pass");
+    assert_eq!(post_webhook(&forest, 2, "{}", WEBHOOK_SECRET), "503");
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn polling_logs_nothing_and_an_undecodable_message_is_a_warning_until_it_is_deleted() {
+    let mut forest = NimsforestFixture::new(1);
+    fs::write(forest.path("forest.yaml"), WEBHOOK_SOURCE).unwrap();
+    start_configured_node(&mut forest);
+    forest.wait_until_healthy(2);
+    let node = &forest.nodes[0];
+    wait_for_seconds_of_uptime(node, 3);
+    let log = engine_log(node);
+    assert!(log.contains("Management API at"), "{log}");
+    assert!(!log.contains("[API] GET") && !log.contains("[API] OPTIONS"), "{log}");
+
+    let client = forest.client(1);
+    client.run(async |jetstream| publish_with_retry(&jetstream, "river.general.canary", "not JSON").await);
+    wait_for_warning(node, "nimsforest_undecodable_message", "river.general.canary");
+
+    client.run(async |jetstream| {
+        let stream = jetstream.get_stream("RIVER").await.unwrap();
+        let message = stream.get_last_raw_message_by_subject("river.general.canary").await.unwrap();
+        stream.delete_message(message.sequence).await.unwrap();
+    });
+    forest.wait_until_healthy(2);
+}
+
+/// Posts `body` to the webhook port of host `n` with a signature made with `secret`, and returns the status code.
+fn post_webhook(forest: &NimsforestFixture, n: usize, body: &str, secret: &str) -> String {
+    let signature = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, secret.as_bytes()), body.as_bytes());
+    let header = format!("X-Signature-256: sha256={}", const_hex::encode(signature));
+    let url = "http://127.0.0.1:8081/shop";
+    let curl =
+        ["curl", "-s", "-o", "/dev/null", "-w", "%{http_code}", "-H", &header, "--data-binary", body, url];
+    forest.network.run(n, &curl).unwrap_or_default()
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn webhooks_sent_to_any_node_reach_nimsforest_before_and_after_a_switchover() {
+    let mut forest = NimsforestFixture::new(HOSTS.len());
+    fs::write(forest.path("forest.yaml"), WEBHOOK_SOURCE).unwrap();
+    start_configured_node(&mut forest);
+    wait_for_active_host(&forest, &[1]);
+    HOSTS[1..].iter().for_each(|_| start_configured_node(&mut forest));
+    // No tree watches the webhook's subject, so its messages stay in RIVER.
+    let stored_count = || {
+        let info: Option<Value> = forest
+            .client(1)
+            .run(async |jetstream| jetstream.request("STREAM.INFO.RIVER", &json!({})).await.ok());
+        info.and_then(|info| info["state"]["messages"].as_u64())
+    };
+    let mut accepted_count = 0;
+    for active in [1, 2] {
+        wait_until_replicated(&forest, 1);
+        forest.nodes[active - 1].retry_until_success(&["promote"]);
+        wait_for_active_host(&forest, &[active]);
+        for n in HOSTS {
+            let post = |secret| post_webhook(&forest, n, r#"{ "order": 7 }"#, secret);
+            wait_for_value("the webhook is accepted", || post(WEBHOOK_SECRET), |status| status == "200");
+            wait_for_value("a wrong signature is rejected", || post("wrong"), |status| status == "401");
+            accepted_count += 1;
+        }
+        wait_for_value("RIVER has every webhook", stored_count, |count| *count >= Some(accepted_count));
+    }
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn version_other_than_the_tested_one_is_a_warning() {
+    if skip_unless_fake() {
+        return;
+    }
+    let mut forest = NimsforestFixture::with_env(1, &[("FAKE_NIMSFOREST_VERSION", "v0.83.0")]);
+    forest.start_node();
+    wait_for_warning(&forest.nodes[0], "nimsforest_untested_version", "v0.83.0");
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn version_that_logs_its_start_differently_keeps_running_with_a_warning() {
+    let mut forest = NimsforestFixture::new(1);
+    let mut program = fs::read(nimsforest::binary()).unwrap();
+    let (old, new) = (b"is fully operational", b"is ready for service");
+    for start in memchr::memmem::find_iter(&program, old).collect::<Vec<_>>() {
+        program[start..start + old.len()].copy_from_slice(new);
+    }
+    fs::write(forest.path("patched"), program).unwrap();
+    let later_version = forest.path("later-version");
+    executables::copy_executable(&forest.path("patched"), &later_version);
+    let env = format!("env: {{ FAKE_NIMSFOREST_NATS_SERVER: {} }}", nats::nimsforest_embedded().display());
+    let node = forest.next_node_with_engine(&later_version).engine_config(&env).start();
+    forest.nodes.push(node);
+    let node = &forest.nodes[0];
+
+    wait_for_warning(node, "nimsforest_untested_version", "does not log the end of its start");
+
+    let pid = node.engine_pid();
+    let backlog = NimsforestLoadPublisher::publish_backlog(&forest.network, 1, 20, true);
+    forest.wait_for_tasks(1, &backlog.acknowledged);
+    // A recognized version that is not operational is replaced after 60 seconds.
+    wait_for_seconds_of_uptime(node, 60);
+    assert_eq!(node.engine_pid(), pid);
+}

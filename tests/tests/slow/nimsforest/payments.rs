@@ -1,0 +1,219 @@
+//! Every acknowledged payment becomes a task, although NimsForest loses the messages that it finds when it starts and
+//! the work that it has queued when it stops.
+
+use std::fs;
+use std::io::Write as _;
+
+use forest_tests::client::BackgroundPublisher;
+use forest_tests::nimsforest::{
+    NimsforestFixture, NimsforestLoadPublisher, PaymentPublisherOptions, payment_message,
+};
+use forest_tests::process;
+use forest_tests::wait::{wait_for_value, wait_until};
+use rustix::process::Signal;
+use serde_json::{Value, json};
+
+use super::failover::{HOSTS, three_node_forest, wait_for_active_host, wait_until_replicated};
+
+const RESTART_COUNT: usize = 10;
+const BACKLOG_SIZE: usize = 200;
+/// Number of payments that NimsForest needs several seconds to turn into tasks.
+const BURST_SIZE: usize = 2000;
+
+fn single_node_forest() -> NimsforestFixture {
+    let mut forest = NimsforestFixture::new(1);
+    forest.start_node();
+    forest.wait_until_healthy(2);
+    forest
+}
+
+/// Sends a JetStream API request through host `n` until it succeeds.
+#[track_caller]
+fn request(forest: &NimsforestFixture, n: usize, subject: &str, body: &Value) -> Value {
+    let client = forest.client(n);
+    wait_for_value(
+        &format!("{subject} succeeds"),
+        || {
+            client.run(async |jetstream| {
+                jetstream.request(subject.to_owned(), body).await.unwrap_or(Value::Null)
+            })
+        },
+        |response| response.is_object() && response["error"].is_null(),
+    )
+}
+
+/// Pauses or resumes NimsForest's consumers. While they are paused, new messages wait in RIVER.
+#[track_caller]
+fn set_paused(forest: &NimsforestFixture, n: usize, is_paused: bool) {
+    let body = if is_paused { json!({"pause_until": "2100-01-01T00:00:00Z"}) } else { json!({}) };
+    let names = request(forest, n, "CONSUMER.NAMES.RIVER", &json!({}));
+    for name in names["consumers"].as_array().unwrap() {
+        request(forest, n, &format!("CONSUMER.PAUSE.RIVER.{}", name.as_str().unwrap()), &body);
+    }
+}
+
+#[track_caller]
+fn restart(forest: &NimsforestFixture, n: usize) {
+    let output = forest.nodes[n - 1].run(&["restart"]);
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+}
+
+#[track_caller]
+fn kill_and_wait_for_restart(forest: &NimsforestFixture, n: usize) {
+    let run_count = forest.operational_count();
+    process::signal(forest.nodes[n - 1].engine_pid(), Signal::KILL);
+    wait_until("NimsForest is operational again", || (forest.operational_count() > run_count).then_some(()));
+}
+
+/// Restarts NimsForest repeatedly with a backlog in RIVER and a steady publisher on each of `hosts`. Planned restarts
+/// alternate with kills.
+fn assert_restarts_lose_no_payment(forest: &NimsforestFixture, hosts: &[usize]) {
+    let start_publisher = |n: &usize| {
+        let options = PaymentPublisherOptions {
+            message_ids: n % 2 == 1,
+            interval: std::time::Duration::from_millis(50) * u32::try_from(hosts.len()).unwrap(),
+            ..PaymentPublisherOptions::default()
+        };
+        NimsforestLoadPublisher::start_with(&forest.network, *n, options)
+    };
+    let publishers: Vec<_> = hosts.iter().map(start_publisher).collect();
+    let mut acknowledged = Vec::new();
+    for round in 0..RESTART_COUNT {
+        let active = wait_for_active_host(forest, hosts);
+        if hosts.len() > 1 {
+            wait_until_replicated(forest, active);
+        }
+        set_paused(forest, active, true);
+        let has_ids = round % 4 < 2;
+        let backlog =
+            NimsforestLoadPublisher::publish_backlog(&forest.network, active, BACKLOG_SIZE, has_ids);
+        if round % 2 == 0 {
+            restart(forest, active);
+        } else {
+            kill_and_wait_for_restart(forest, active);
+        }
+        let active = wait_for_active_host(forest, hosts);
+        // A kill loses the work that NimsForest has queued, so the next round waits until the backlog has drained.
+        forest.wait_for_tasks(active, &backlog.acknowledged);
+        let marker = NimsforestLoadPublisher::publish_backlog(&forest.network, active, 1, true).acknowledged;
+        wait_until("no message is held", || {
+            (request(forest, active, "STREAM.INFO.HELD", &json!({}))["state"]["messages"] == 0).then_some(())
+        });
+        forest.wait_for_tasks(active, &marker);
+        acknowledged.extend(backlog.acknowledged.into_iter().chain(marker));
+    }
+    acknowledged.extend(publishers.into_iter().flat_map(|publisher| publisher.stop().acknowledged));
+    let duplicates = forest.wait_for_tasks(wait_for_active_host(forest, hosts), &acknowledged);
+    assert_eq!(forest.event_log().overlaps(), [""; 0]);
+    let nodes = hosts.len();
+    let payments = acknowledged.len();
+    // The test harness would capture the output of `eprintln!`.
+    let _ = writeln!(
+        std::io::stderr(),
+        "nodes: {nodes}, payments with a task: {payments}, duplicates: {duplicates}"
+    );
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn every_payment_becomes_a_task_through_ten_restarts_of_one_node() {
+    assert_restarts_lose_no_payment(&single_node_forest(), &[1]);
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn every_payment_becomes_a_task_through_ten_restarts_in_a_forest_of_three() {
+    assert_restarts_lose_no_payment(&three_node_forest().0, &HOSTS);
+}
+
+/// Hands NimsForest a burst of payments at once, and returns their numbers when its consumer has begun to deliver them.
+fn deliver_burst(forest: &NimsforestFixture) -> Vec<u64> {
+    set_paused(forest, 1, true);
+    let burst = NimsforestLoadPublisher::publish_backlog(&forest.network, 1, BURST_SIZE, true);
+    set_paused(forest, 1, false);
+    wait_until("NimsForest has taken half of the burst", || {
+        let waiting = request(forest, 1, "STREAM.INFO.RIVER", &json!({}))["state"]["messages"].as_u64()?;
+        (usize::try_from(waiting).ok()? < BURST_SIZE / 2).then_some(())
+    });
+    burst.acknowledged
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn restart_command_and_agent_stop_wait_until_nimsforest_has_finished_a_burst() {
+    let mut forest = single_node_forest();
+    let burst = deliver_burst(&forest);
+    restart(&forest, 1);
+    forest.wait_for_tasks(1, &burst);
+
+    let burst = deliver_burst(&forest);
+    assert_eq!(forest.nodes[0].stop(), Some(0));
+    forest.nodes[0].start();
+    forest.wait_until_healthy(2);
+    forest.wait_for_tasks(1, &burst);
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn planned_stop_of_a_nimsforest_that_never_becomes_idle_reports_the_limit() {
+    let forest = single_node_forest();
+    let payment = NimsforestLoadPublisher::publish_backlog(&forest.network, 1, 1, true);
+    forest.wait_for_tasks(1, &payment.acknowledged);
+    let address = (std::net::Ipv4Addr::LOCALHOST, 4222).into();
+    let writer =
+        forest.network.in_namespace(1, || BackgroundPublisher::start(vec![address], "humus.test.busy"));
+    wait_until("HUMUS is being written", || (writer.acknowledged_count() > 0).then_some(()));
+    restart(&forest, 1);
+    drop(writer.stop());
+    let events = forest.get_json(1, 8223, "/events").to_string();
+    assert!(events.contains("still working at the limit of 60 s"), "{events}");
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn health_reports_the_age_of_a_held_message_until_the_active_agent_releases_it() {
+    let mut forest = NimsforestFixture::new(2);
+    forest.start_node();
+    forest.wait_until_healthy(2);
+    forest.start_node();
+    forest.wait_until_healthy(3);
+    // NimsForest keeps running without its agent, but nothing releases the messages of the other node's clients.
+    forest.nodes[0].signal(Signal::KILL);
+    forest.nodes[0].wait_for_exit();
+    let payments = NimsforestLoadPublisher::publish_backlog(&forest.network, 2, 3, false);
+    let age = |forest: &NimsforestFixture| forest.nodes[1].health()["oldest_held_message_seconds"].as_u64();
+    wait_for_value("the held messages are ageing", || age(&forest), |age| *age >= Some(3));
+    forest.nodes[0].start();
+    assert_eq!(forest.wait_for_tasks(2, &payments.acknowledged), 0, "duplicates");
+    wait_for_value("no message is held", || age(&forest), Option::is_none);
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn messages_for_a_tree_in_forest_yaml_are_set_aside_and_unwatched_ones_are_not() {
+    let mut forest = NimsforestFixture::new(1);
+    let config = forest.path("forest.yaml");
+    fs::write(forest.path("chat.lua"), "function process(input) return input end\n").unwrap();
+    fs::write(
+        &config,
+        "trees:\n  chat:\n    watches: river.chat.>\n    publishes: chat.parsed\n    script: chat.lua\n",
+    )
+    .unwrap();
+    let environment = format!("env: {{ FOREST_CONFIG: {}, ANTHROPIC_API_KEY: unused }}", config.display());
+    forest.nodes.push(forest.next_node().engine_config(&environment).start());
+    forest.wait_until_healthy(2);
+    set_paused(&forest, 1, true);
+    forest.client(1).run(async |jetstream| {
+        for subject in ["river.chat.a", "river.chat.b", "river.unwatched"] {
+            jetstream.publish(subject, payment_message(1).into()).await.unwrap().await.unwrap();
+        }
+    });
+    kill_and_wait_for_restart(&forest, 1);
+    let events = forest.get_json(1, 8223, "/events").to_string();
+    assert!(events.contains("waiting messages set aside: 2"), "{events}");
+    wait_for_value(
+        "the tree has consumed the released messages, and the unwatched one remains",
+        || request(&forest, 1, "STREAM.INFO.RIVER", &json!({}))["state"].clone(),
+        |state| state["messages"] == 1 && state["first_seq"] == 3 && state["last_seq"] == 5,
+    );
+}

@@ -1,0 +1,72 @@
+//! The ports that machines open to other hosts, and the confinement of the server behind the most exposed one.
+
+use std::fs;
+use std::io::{BufRead as _, BufReader};
+use std::net::TcpStream;
+
+use forest_tests::wait::{wait_for_value, wait_until};
+
+use crate::common::ssh::{machines_with_share, retry_until_success, run_morpheus, run_plant};
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn ingress_server_runs_as_its_own_user_without_access_to_the_store_and_limits_its_clients() {
+    let machines = machines_with_share(1);
+    let _ = run_plant(&machines, "plant ssh root@m1 --name grove --yes").assert_exit_code(0);
+    let _ = run_morpheus(&machines, "user add grove shop --publish orders").assert_exit_code(0);
+
+    let processes = machines.run(1, "ps -eo user:20,args").assert_exit_code(0).stdout;
+    let user_of = |config: &str| processes.lines().find(|line| line.ends_with(config))?.split(' ').next();
+    assert_eq!(
+        ["/ingress.conf", "/nats-server.conf"].map(user_of),
+        [Some("forest-ingress"), Some("nimsforest")]
+    );
+    let can_read = |user: &str, path: &str| {
+        let command = format!("setpriv --reuid {user} --regid {user} --clear-groups test -r {path}");
+        machines.run(1, &command).code == Some(0)
+    };
+    for path in ["/var/lib/nimsforest/jetstream/jetstream", "/run/forest-agent/nats-server.conf"] {
+        assert!(can_read("nimsforest", path) && !can_read("forest-ingress", path), "{path}");
+    }
+    let ingress_config =
+        || fs::read_to_string(machines.disk_path(1, "run/forest-agent/ingress.conf")).unwrap();
+    assert!(ingress_config().contains("max_connections: 4096\nmax_pending: 16777216\n"));
+
+    // A running nats-server refuses to reload `max_pending`, so the new limits also need a restart.
+    let config = machines.disk_path(1, "etc/morpheus/agent.yaml");
+    let limits = "ingress: { max_connections: 3, max_pending: 2MiB }\n";
+    fs::write(&config, fs::read_to_string(&config).unwrap() + limits).unwrap();
+    let _ = machines.run(1, "systemctl kill forest-agent").assert_exit_code(0);
+    wait_for_value("the new limits are written", ingress_config, |text| {
+        text.contains("max_pending: 2097152")
+    });
+    wait_until("one of four connections is refused", || {
+        let connect = |_| machines.network.in_namespace(2, || TcpStream::connect(("::1", 4224))).ok();
+        let connections: Vec<TcpStream> = (0..4).map(connect).collect::<Option<_>>()?;
+        let mut lines =
+            connections.iter().flat_map(|stream| BufReader::new(stream).lines().map_while(Result::ok));
+        lines.any(|line| line.contains("maximum connections exceeded")).then_some(())
+    });
+    let _ = retry_until_success(&machines, "status grove");
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn morpheus_queries_the_monitoring_port_of_a_default_forest_and_does_without_it_if_it_is_closed() {
+    let machines = machines_with_share(2);
+    let _ = run_plant(&machines, "plant ssh root@m1 --name grove --yes").assert_exit_code(0);
+    let _ =
+        run_plant(&machines, "plant ssh root@m2 --name copse --monitoring closed --yes").assert_exit_code(0);
+
+    let grow =
+        |forest: &str| run_morpheus(&machines, &format!("grow {forest} --json -v")).assert_exit_code(0);
+    wait_for_value(
+        "port 8222 responds",
+        || grow("grove"),
+        |output| output.stderr.contains(":8222/varz: 200"),
+    );
+    let closed = grow("copse");
+    // A request is logged when it has a response or has timed out.
+    assert!(!closed.stderr.contains(":8222/varz"), "grow waited for the closed port: {closed:?}");
+    assert_eq!(closed.json()["nodes"][0]["load_authenticated"], true, "{closed:?}");
+}

@@ -20,6 +20,7 @@ use crate::error::CliError;
 use crate::forest::data_guard;
 use crate::forest::discovery::ForestWithNodeAddresses;
 use crate::forest::ingress::refresh_client_contexts;
+use crate::forest::liveness::{self, NodeLiveness};
 use crate::forest::probe::{NodeProbeAddress, NodeProbeResult};
 use crate::forest::provider::{
     ForestAccess, MachineProvisioning, MachineRemoval, NodeAccess, ProviderExtras,
@@ -33,7 +34,7 @@ use crate::shell_quote;
 use crate::ui::CliCommandResult;
 use crate::ui::progress::ProgressReporter;
 
-/// Maximum wait for a meta leader. An election after the death of a node takes up to nine seconds.
+/// Maximum wait for a meta leader, and for the peers to notice the death of a node. An election takes up to nine seconds.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Default wait for the rebuilt replicas to catch up.
@@ -106,7 +107,8 @@ impl ExistingForestCommand for ReplaceNodeArgs {
 
         let forest = ForestWithNodeAddresses::locate_live(provider, id).await?;
         let mut progress = operation.progress(self.resume_command());
-        let options = ShrinkOptions { force: is_dead(&forest, &old).await, safety: self.safety };
+        let force = is_dead(&forest, &old).await.map_err(|error| self.with_resume_advice(&error))?;
+        let options = ShrinkOptions { force, safety: self.safety };
         let outcomes = forest.shrink(std::slice::from_ref(&old), options, &mut progress).await;
         let forest = ForestWithNodeAddresses::locate_live(provider, id).await?;
         let (data, failure) = match outcomes.iter().find_map(|(_, _, result)| result.clone().err()) {
@@ -216,28 +218,25 @@ async fn check_replaceable<P: ForestAccess>(
     old: &NodeId,
 ) -> Result<(), CliError> {
     forest.nodes.hosts.as_ref().map_err(Clone::clone)?;
+    let id = forest.record.id.as_str();
+    let membership = NodeMembership::read(forest, old)?;
     let poller = Poller::new(ELECTION_TIMEOUT, POLL_INTERVAL);
     loop {
         let probes = forest.provider.http().probe_all(&forest.nodes.targets).await;
-        let Some(obstacle) = find_obstacle(forest.record.id.as_str(), old, &probes) else { return Ok(()) };
+        let unclear_state = needs_forced_removal(id, old, membership, &probes).err();
+        let lost_quorum = find_lost_quorum(id, old, &probes);
+        // The advice for a lost quorum gives the node up, so a sign of life takes precedence.
+        let obstacle = match NodeLiveness::of(old.as_str(), &probes) {
+            NodeLiveness::Unconfirmed => lost_quorum.or(unclear_state),
+            _ => unclear_state.or(lost_quorum),
+        };
+        let Some(obstacle) = obstacle else { return Ok(()) };
         poller.pause_or(obstacle).await?;
     }
 }
 
-/// Returns the reason why `old` cannot be replaced while the nodes respond like this.
-fn find_obstacle(forest: &str, old: &NodeId, probes: &[NodeProbeResult]) -> Option<CliError> {
-    let is_unsupervised = |probe: &NodeProbeResult| {
-        probe.target.node == *old
-            && probe.health.is_err()
-            && probe.varz.as_ref().is_ok_and(|varz| varz.server_name == old.as_str())
-    };
-    if probes.iter().any(is_unsupervised) {
-        let message = format!(
-            "the NATS server of {old} is running, but its agent, which moves the replicas, does not respond; \
-             nothing was changed; run `morpheus repair {forest}`, or shut the machine down"
-        );
-        return Some(CliError::new(Reason::AgentUnreachable, message));
-    }
+/// Returns an error if no node reports a meta leader, without which the successor of `old` cannot join.
+fn find_lost_quorum(forest: &str, old: &NodeId, probes: &[NodeProbeResult]) -> Option<CliError> {
     if probes.iter().any(has_meta_leader) {
         return None;
     }
@@ -264,13 +263,134 @@ fn is_serving(probe: &NodeProbeResult) -> bool {
 }
 
 /// Returns whether `node` cannot hand over its replicas, so that they must be rebuilt from the other nodes.
-async fn is_dead<P: ForestAccess>(forest: &ForestWithNodeAddresses<'_, P>, node: &NodeId) -> bool {
+///
+/// # Errors
+/// Fails if the registry cannot be read, or if the node's state remains unclear.
+async fn is_dead<P: ForestAccess>(
+    forest: &ForestWithNodeAddresses<'_, P>,
+    node: &NodeId,
+) -> Result<bool, CliError> {
     let machine = forest.host(node).map(|host| NodeProbeAddress::with_default_ports(node.clone(), host.ip()));
-    let Ok(target) = forest.target(node.as_str()).or(machine) else { return true };
+    let mut targets: Vec<_> = forest.target(node.as_str()).or(machine).into_iter().collect();
     let http = forest.provider.http();
-    if !http.filter_unreachable(vec![target.clone()]).await.is_empty() {
-        return true;
+    // This gives an agent that is only slow or restarting the time to respond.
+    http.filter_unreachable(targets.clone()).await;
+    targets.extend(forest.nodes.targets.iter().filter(|target| target.node != *node).cloned());
+    let membership = NodeMembership::read(forest, node)?;
+    let poller = Poller::new(ELECTION_TIMEOUT, POLL_INTERVAL);
+    loop {
+        match needs_forced_removal(
+            forest.record.id.as_str(),
+            node,
+            membership,
+            &http.probe_all(&targets).await,
+        ) {
+            Ok(is_dead) => return Ok(is_dead),
+            Err(error) => poller.pause_or(error).await?,
+        }
     }
-    // Any node can forge the tombstone that stops a server, so the agent of a removed node must confirm its leave.
-    forest.record.members.contains(node) && !http.probe_all(&[target]).await.iter().any(is_serving)
+}
+
+/// What the registry says about the node to replace.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum NodeMembership {
+    /// The node has an entry, so its peers report whether they reach it.
+    Registered,
+    /// The node is a member without an entry, as after a failed first boot.
+    Unregistered,
+    /// The node is no longer a member, although its machine may still exist.
+    Removed,
+}
+
+impl NodeMembership {
+    fn read<P: ForestAccess>(
+        forest: &ForestWithNodeAddresses<'_, P>,
+        node: &NodeId,
+    ) -> Result<Self, CliError> {
+        if !forest.record.members.contains(node) {
+            return Ok(Self::Removed);
+        }
+        let entries = forest.provider.registry_client().read()?.entries(&forest.record.id);
+        Ok(if entries.iter().any(|entry| entry.id == node.as_str()) {
+            Self::Registered
+        } else {
+            Self::Unregistered
+        })
+    }
+}
+
+/// Returns whether `node` must be removed without its help. Only an authenticated report, its own or a peer's, can show
+/// that. An unauthenticated response can only keep the node.
+///
+/// # Errors
+/// Fails with `agent_unreachable` if the node has no authenticated report and may still be running.
+fn needs_forced_removal(
+    forest: &str,
+    node: &NodeId,
+    membership: NodeMembership,
+    probes: &[NodeProbeResult],
+) -> Result<bool, CliError> {
+    let own_probe = probes.iter().find(|probe| probe.target.node == *node);
+    let state = match NodeLiveness::of(node.as_str(), probes) {
+        NodeLiveness::Down => return Ok(true),
+        // Peers do not report on a node without an entry.
+        NodeLiveness::Unconfirmed
+            if membership != NodeMembership::Registered && probes.iter().any(has_meta_leader) =>
+        {
+            return Ok(true);
+        }
+        // Any node can forge the tombstone that stops a server, so the agent of a removed node must confirm its leave.
+        _ if membership == NodeMembership::Removed => return Ok(false),
+        _ if own_probe.is_some_and(|probe| probe.health.is_ok()) => {
+            return Ok(!own_probe.is_some_and(is_serving));
+        }
+        NodeLiveness::Responding | NodeLiveness::ClockSkewed => {
+            "its agent responds, but without a verified report"
+        }
+        NodeLiveness::ServerOnly | NodeLiveness::SeenByPeers => {
+            "its NATS server seems to be running, but its agent, which moves the replicas, does not respond"
+        }
+        NodeLiveness::Unconfirmed => "it does not respond, but no peer confirms that it is down",
+    };
+    let cause = own_probe.and_then(|probe| probe.health.as_ref().err()).map(|error| format!(" ({error})"));
+    let remedy = liveness::remedy(forest, node.as_str(), probes);
+    let message = format!("{node} was kept: {state}{}; {remedy}", cause.unwrap_or_default());
+    Err(CliError::new(Reason::AgentUnreachable, message))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::forest::doctor::tests::{healthy_probe, kill_node, report_mut};
+    use crate::forest::probe::NodeProbeError;
+
+    #[test]
+    fn replace_forces_a_removal_only_on_authenticated_evidence() {
+        let decide = |probes: &[NodeProbeResult], membership| {
+            needs_forced_removal("grove", &probes[1].target.node, membership, probes).ok()
+        };
+        let mut probes = [1, 2].map(healthy_probe);
+        report_mut(&mut probes[0]).leader = Some("grove-node-1".to_owned());
+        assert_eq!(decide(&probes, NodeMembership::Registered), Some(false));
+
+        report_mut(&mut probes[1]).checks[HealthCheckName::NatsServer].status = HealthStatus::Fail;
+        assert_eq!(decide(&probes, NodeMembership::Registered), Some(true));
+        assert_eq!(decide(&probes, NodeMembership::Removed), Some(false));
+
+        probes[1].health = Err(NodeProbeError::refused());
+        probes[1].varz = Err(NodeProbeError::refused());
+        assert_eq!(decide(&probes, NodeMembership::Registered), None, "no peer confirms the death");
+        assert_eq!(decide(&probes, NodeMembership::Unregistered), Some(true));
+
+        kill_node(&mut probes, 1);
+        assert_eq!(decide(&probes, NodeMembership::Registered), Some(true));
+
+        probes[1].health = Err(NodeProbeError::TlsRejected { url: String::new(), cause: String::new() });
+        assert_eq!(decide(&probes, NodeMembership::Registered), None, "only TLS fails");
+
+        probes[1].health = Err(NodeProbeError::refused());
+        report_mut(&mut probes[0]).checks[HealthCheckName::PeersReachable].peers.as_mut().unwrap()[0].tcp =
+            true;
+        assert_eq!(decide(&probes, NodeMembership::Registered), None, "a peer reaches the server");
+    }
 }

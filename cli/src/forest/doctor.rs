@@ -396,4 +396,4 @@ fn needs_restart(report: &HealthReport) -> bool {
 }
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;

@@ -15,7 +15,7 @@ fn node(n: u8) -> NodeId {
 }
 
 /// Returns the probe result of a healthy node in a forest of three.
-fn healthy_probe(n: u8) -> NodeProbeResult {
+pub(crate) fn healthy_probe(n: u8) -> NodeProbeResult {
     let check = |name: HealthCheckName| {
         let check = json!({"status": "pass", "time": NOW, "observedValue": 3, "observedUnit": name.unit(), "output": "ok"});
         (name.as_str().to_owned(), json!([check]))
@@ -38,7 +38,7 @@ fn healthy_probe(n: u8) -> NodeProbeResult {
     }
 }
 
-fn report_mut(probe: &mut NodeProbeResult) -> &mut HealthReport {
+pub(crate) fn report_mut(probe: &mut NodeProbeResult) -> &mut HealthReport {
     &mut probe.health.as_mut().unwrap().report
 }
 
@@ -50,7 +50,7 @@ fn set_check(probe: &mut NodeProbeResult, name: HealthCheckName, status: HealthS
 }
 
 /// Simulates the loss of a node's machine, which its peers notice.
-fn kill_node(probes: &mut [NodeProbeResult], n: usize) {
+pub(crate) fn kill_node(probes: &mut [NodeProbeResult], n: usize) {
     probes[n].health = Err(NodeProbeError::refused());
     probes[n].varz = Err(NodeProbeError::refused());
     mark_unreachable_on_peers(probes, n);

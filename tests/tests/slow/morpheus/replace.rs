@@ -173,7 +173,9 @@ fn dead_node_of_two_is_replaced_unless_the_quorum_died_with_it() {
         || cli.run(&["status", "grove"]).1.to_string(),
         |status| status.contains("quorum_lost"),
     );
-    let (_, refused) = cli.run(&["replace", "grove", &dead, "--accept-data-loss"]);
-    assert_eq!(refused["error"]["reason"], "quorum_lost", "{refused:#}");
+    for flag in ["--dry-run", "--accept-data-loss"] {
+        let (_, refused) = cli.run(&["replace", "grove", &dead, flag]);
+        assert_eq!(refused["error"]["reason"], "quorum_lost", "{flag}: {refused:#}");
+    }
     assert_eq!(members(&cli), before);
 }

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use forest_core::reason::Reason;
 
 use crate::engine::Engine;
-use crate::engine::diagnose::find_store_error;
+use crate::engine::diagnose::find_store_errors;
 use crate::fault::Fault;
 use crate::log_line::has_message;
 
@@ -26,16 +26,28 @@ const STORE_MESSAGES: [&str; 7] = [
     "[WRN] Detected orphaned stream",
 ];
 
-/// The most recent store error in the log of one server process.
+/// The most recent store errors in the log of one server process. Each kind is tracked separately, so that neither a
+/// line that quotes a client nor a read error can displace a write error.
 #[derive(Debug, Default)]
 pub(super) struct StoreErrorHintTracker {
     pid: Option<u32>,
-    latest: Option<LoggedStoreError>,
-    /// The last error line of any process. The tail still shows it until the next process has logged its start.
-    last_line: Option<String>,
+    /// The error of any kind in one of the [`STORE_MESSAGES`].
+    own_error: LatestStoreError,
+    /// The write error in one of the [`STORE_MESSAGES`].
+    own_write_error: LatestStoreError,
+    /// The write error in any line. It is probed too, because a server has more messages than those that are listed.
+    any_write_error: LatestStoreError,
     /// The error that a probe has confirmed. It lasts until the process is replaced.
     confirmed: Option<Fault>,
     last_probe: Option<Instant>,
+}
+
+/// The most recent store error of one kind.
+#[derive(Debug, Default)]
+struct LatestStoreError {
+    error: Option<LoggedStoreError>,
+    /// The last error line of any process. The tail still shows it until the next process has logged its start.
+    last_line: Option<String>,
 }
 
 #[derive(Debug)]
@@ -56,26 +68,33 @@ pub(super) struct StoreWriteErrorHint {
 }
 
 impl StoreErrorHintTracker {
-    /// Updates the latest error from the log tail of the process `pid`. A line that was already seen keeps its original
+    /// Updates the latest errors from the log tail of the process `pid`. A line that was already seen keeps its original
     /// time, and a line that has left the tail is remembered.
     pub(super) fn update(&mut self, pid: Option<u32>, program: &dyn Engine, tail: &[String], now: Instant) {
         if self.pid != pid {
-            *self = Self { pid, last_line: self.last_line.take(), ..Self::default() };
+            self.pid = pid;
+            self.confirmed = None;
+            self.last_probe = None;
+            for latest in [&mut self.own_error, &mut self.own_write_error, &mut self.any_write_error] {
+                latest.error = None;
+            }
         }
-        let Some((fault, line)) = find_store_error(program, tail) else { return };
-        if self.last_line.as_deref() != Some(line) {
-            self.last_line = Some(line.to_owned());
-            self.latest = Some(LoggedStoreError { line: line.to_owned(), first_seen: now, fault });
-        }
+        let mut errors = find_store_errors(program, tail);
+        self.own_error.record(errors.iter().rfind(|(_, line)| is_store_message(line)), now);
+        // A restart does not fix an unreadable block.
+        errors.retain(|(fault, line)| {
+            fault.reason == Reason::EngineStore
+                && !line.contains("Error reading")
+                && !line.contains(": read ")
+        });
+        self.own_write_error.record(errors.iter().rfind(|(_, line)| is_store_message(line)), now);
+        self.any_write_error.record(errors.last(), now);
     }
 
     /// Returns the write error that still needs confirmation at `now`, and notes the probe if one is due.
     pub(super) fn next_hint(&mut self, now: Instant) -> Option<StoreWriteErrorHint> {
-        let LoggedStoreError { line, fault, .. } = self.recent(now).filter(|_| self.confirmed.is_none())?;
-        // A restart does not fix an unreadable block.
-        if fault.reason != Reason::EngineStore || line.contains("Error reading") || line.contains(": read ") {
-            return None;
-        }
+        let error = self.own_write_error.recent(now).or(self.any_write_error.recent(now));
+        let LoggedStoreError { line, fault, .. } = error.filter(|_| self.confirmed.is_none())?;
         let is_probe_due =
             self.last_probe.is_none_or(|last| now.saturating_duration_since(last) >= MIN_PROBE_INTERVAL);
         let hint =
@@ -100,14 +119,28 @@ impl StoreErrorHintTracker {
 
     /// Returns a warning if the server itself has recently reported a store error, whether or not it is confirmed.
     pub(super) fn warning(&self, now: Instant) -> Option<Fault> {
-        let LoggedStoreError { line, fault, .. } = self.recent(now)?;
-        let is_about_store = STORE_MESSAGES.iter().any(|message| has_message(line, message));
-        is_about_store.then(|| Fault::new(Reason::StoreErrorLogged, fault.message.clone()))
+        Some(Fault::new(Reason::StoreErrorLogged, self.own_error.recent(now)?.fault.message.clone()))
+    }
+}
+
+impl LatestStoreError {
+    fn record(&mut self, newest: Option<&(Fault, &str)>, now: Instant) {
+        if let Some(&(ref fault, line)) = newest
+            && self.last_line.as_deref() != Some(line)
+        {
+            self.last_line = Some(line.to_owned());
+            self.error =
+                Some(LoggedStoreError { line: line.to_owned(), first_seen: now, fault: fault.clone() });
+        }
     }
 
     fn recent(&self, now: Instant) -> Option<&LoggedStoreError> {
-        self.latest.as_ref().filter(|latest| now.saturating_duration_since(latest.first_seen) < LOG_ERROR_TTL)
+        self.error.as_ref().filter(|error| now.saturating_duration_since(error.first_seen) < LOG_ERROR_TTL)
     }
+}
+
+fn is_store_message(line: &str) -> bool {
+    STORE_MESSAGES.iter().any(|message| has_message(line, message))
 }
 
 #[cfg(test)]
@@ -172,5 +205,23 @@ mod tests {
             tracker_after("[7] [WRN] Filestore [S] loadBlock error: read 1.blk: input/output error", now);
         assert!(tracker.warning(now).is_some());
         assert_eq!(tracker.next_hint(now), None);
+    }
+
+    #[test]
+    fn write_error_is_not_displaced_by_client_text_or_a_read_error() {
+        let now = Instant::now();
+        let write_error = "[7] [ERR] Filestore [S] Critical write error: file too large";
+        for other in [
+            "[7] [ERR] 127.0.0.1:5 - cid:9 - canary: no space left on device",
+            "[7] [ERR] 127.0.0.1:5 - cid:9 - canary: read 1: no space left on device",
+            "[7] [ERR] 127.0.0.1:5 - cid:9 - canary: Detected orphaned stream",
+            "[7] [WRN] Filestore [S] loadBlock error: read 1.blk: input/output error",
+        ] {
+            let mut tracker = StoreErrorHintTracker::default();
+            tracker.update(PID, &NatsServerEngine, &[other, write_error, other].map(str::to_owned), now);
+            tracker.update(PID, &NatsServerEngine, &[other.to_owned()], now);
+            assert_eq!(tracker.next_hint(now).unwrap().line, write_error, "{other}");
+            assert!(tracker.warning(now).is_some(), "{other}");
+        }
     }
 }

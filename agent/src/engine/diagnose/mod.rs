@@ -9,11 +9,10 @@ use forest_core::health::LastEngineExit;
 use forest_core::reason::Reason;
 
 use crate::engine::Engine;
-use crate::engine::nats_server::{self, NatsServerEngine};
+use crate::engine::nats_server::NatsServerEngine;
 use crate::engine::nimsforest::log_patterns;
 use crate::engine::ports::PortOwner;
 use crate::fault::Fault;
-use crate::log_line::has_message;
 use crate::supervisor::ChildLogLineRetentionClass;
 
 /// Maximum length of a quoted log line, in characters.
@@ -57,31 +56,29 @@ pub fn diagnose(evidence: &EngineExitEvidence<'_>) -> Fault {
     if let Some(in_use) = parse_address_in_use(run) {
         return Fault::new(Reason::EnginePortTaken, in_use.describe(evidence.port_owner));
     }
-    match_rules(evidence.program, run, |_| true)
-        .map_or_else(|| generic_exit_fault(evidence, run), |(fault, _)| fault)
+    match_rules(evidence.program, run, |_| true).unwrap_or_else(|| generic_exit_fault(evidence, run))
 }
 
-/// Returns a store error from the log of a running engine, together with the log line. It is only a hint,
-/// because the line may quote a client. The regular probes miss these errors: such a server keeps responding.
-pub fn find_store_error<'a>(program: &dyn Engine, tail: &'a [String]) -> Option<(Fault, &'a str)> {
+/// Returns the store errors in the log of a running engine with their log lines, oldest first. They are only hints,
+/// because a line may quote a client. The regular probes miss these errors: such a server keeps responding.
+pub fn find_store_errors<'a>(program: &dyn Engine, tail: &'a [String]) -> Vec<(Fault, &'a str)> {
     let is_store_reason = |reason| {
         matches!(reason, Reason::EngineStore | Reason::MetaSnapshotDamaged | Reason::StandaloneStore)
     };
-    match_rules(program, last_run_lines(program, tail), is_store_reason)
+    let to_error = |line: &'a String| {
+        Some((match_rules(program, std::slice::from_ref(line), is_store_reason)?, line.as_str()))
+    };
+    last_run_lines(program, tail).iter().filter_map(to_error).collect()
 }
 
 /// Finds the first log diagnosis rule whose reason satisfies `is_relevant` and that matches a line of `run`. Returns
-/// its fault and the latest matching line.
-fn match_rules<'a>(
-    program: &dyn Engine,
-    run: &'a [String],
-    is_relevant: impl Fn(Reason) -> bool,
-) -> Option<(Fault, &'a str)> {
+/// its fault, which quotes the latest matching line.
+fn match_rules(program: &dyn Engine, run: &[String], is_relevant: impl Fn(Reason) -> bool) -> Option<Fault> {
     let rules = program.diagnosis_rules().iter().copied().flatten();
     rules.filter(|rule| is_relevant(rule.reason)).find_map(|rule| {
         let line = run.iter().rev().find(|line| rule.matches(line))?;
         let fault = Fault::new(rule.reason, format!("{}: {}", rule.summary, quote_log_line(line)));
-        Some((fault.with_public_message(rule.summary), line.as_str()))
+        Some(fault.with_public_message(rule.summary))
     })
 }
 
@@ -166,13 +163,9 @@ fn last_run_lines<'a>(program: &dyn Engine, tail: &'a [String]) -> &'a [String] 
     &tail[program.find_run_start(tail).unwrap_or(0)..]
 }
 
-/// Classifies a log line of any child process as the start of a run, as relevant for the whole run, or as transient.
+/// Classifies a log line of any child process as relevant for the whole run or as transient.
 pub fn classify_line(line: &str) -> ChildLogLineRetentionClass {
-    match log_patterns::classify_line(line) {
-        Some(class) => class,
-        None if has_message(line, nats_server::START_LOG_PATTERN) => ChildLogLineRetentionClass::RunStart,
-        None => ChildLogLineRetentionClass::Ordinary,
-    }
+    log_patterns::classify_line(line).unwrap_or(ChildLogLineRetentionClass::Ordinary)
 }
 
 /// An address that the engine could not bind because it is in use.

@@ -116,15 +116,15 @@ fn full_jetstream_disk_is_detected_from_the_log_of_the_running_server() {
     let disk_full_line = "[31181] 2026/11/22 21:33:01.043086 [ERR] Filestore [S] Critical write error: \
                 write /srv/js/jetstream/$G/streams/S/msgs/1.blk: no space left on device";
     let lines = log_tail(&[START_LINE, disk_full_line, "[INF] something else"]);
-    let (fault, line) = find_store_error(&NatsServerEngine, &lines).unwrap();
+    let (fault, line) = find_store_errors(&NatsServerEngine, &lines).pop().unwrap();
     assert_eq!(line, disk_full_line);
     assert_eq!(fault.reason, Reason::EngineStore);
     assert!(fault.message.starts_with("the JetStream store is full"), "{fault}");
     let previous_run = log_tail(&[disk_full_line, START_LINE]);
-    assert_eq!(find_store_error(&NatsServerEngine, &previous_run), None);
+    assert_eq!(find_store_errors(&NatsServerEngine, &previous_run), []);
     assert_eq!(
-        find_store_error(&NatsServerEngine, &log_tail(&[START_LINE, "[FTL] bind: permission denied"])),
-        None
+        find_store_errors(&NatsServerEngine, &log_tail(&[START_LINE, "[FTL] bind: permission denied"])),
+        []
     );
 }
 

@@ -8,9 +8,11 @@
 //!
 //! `tests/tests/offline/architecture.rs` checks that the code that handles these directories uses no other file API.
 
+use std::ffi::{OsStr, OsString};
 use std::fs::File;
 use std::io::{self, Read as _, Write as _};
 use std::os::fd::OwnedFd;
+use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
@@ -23,7 +25,7 @@ use crate::atomic_file::{self, FileError};
 /// Maximum size in bytes of a file that is read into memory. The largest is a stream's configuration, which arrives in
 /// a single message.
 const MAX_FILE_BYTES: u64 = 8 << 20;
-/// Maximum memory for the names in one directory, in bytes. That is enough for a million message blocks.
+/// Maximum memory for the names that one operation collects, in bytes. That is enough for a million message blocks.
 const MAX_LISTING_BYTES: usize = 48 << 20;
 /// Maximum depth of a traversal. A JetStream store has seven levels.
 const MAX_DEPTH: u32 = 32;
@@ -40,6 +42,30 @@ pub struct FileOwner {
 impl FileOwner {
     fn of(stat: &Stat) -> Self {
         Self { uid: stat.st_uid, gid: stat.st_gid }
+    }
+}
+
+/// The bytes that an operation may still use for the names that it collects. An operation that keeps the names of
+/// several directories uses one budget for all of them, because the engine chooses how many directories there are.
+#[derive(Debug)]
+pub struct ListingBudget(pub usize);
+
+impl Default for ListingBudget {
+    fn default() -> Self {
+        Self(MAX_LISTING_BYTES)
+    }
+}
+
+impl ListingBudget {
+    /// Accounts for keeping one copy of `name`.
+    ///
+    /// # Errors
+    /// Fails with [`io::ErrorKind::OutOfMemory`] if the budget is used up.
+    pub fn charge(&mut self, name: &str) -> io::Result<()> {
+        let remaining = self.0.checked_sub(size_of::<String>() + name.len());
+        self.0 = remaining
+            .ok_or_else(|| io::Error::new(io::ErrorKind::OutOfMemory, "there are too many entries"))?;
+        Ok(())
     }
 }
 
@@ -93,20 +119,31 @@ impl EngineOwnedDir {
     /// Opens the directory at the relative `path`. A link on the way is an error, and never counts as missing.
     pub fn subdir(&self, path: &str) -> io::Result<Self> {
         let (name, rest) = path.split_once('/').unwrap_or((path, ""));
+        let dir = self.open_child(name.as_ref())?;
+        if rest.is_empty() { Ok(dir) } else { dir.subdir(rest) }
+    }
+
+    /// Opens the directory `name`, which contains no slash and need not be UTF-8.
+    fn open_child(&self, name: &OsStr) -> io::Result<Self> {
+        if name == ".." {
+            return Err(Errno::XDEV.into());
+        }
         if self.depth >= MAX_DEPTH {
             return Err(io::Error::other(format!(
                 "directories are nested more than {MAX_DEPTH} levels deep"
             )));
         }
-        let fd = safe_open::open_dir(&self.fd, name).map_err(|err| match self.file_type(name) {
-            Ok(FileType::Symlink) => io::Error::other(format!(
-                "{} is a symbolic link, which the agent does not follow; use a bind mount instead",
-                self.path.join(name).display()
-            )),
-            _ => err,
+        let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+        let fd = rustix::fs::openat(&self.fd, name, flags, Mode::empty()).map_err(|err| {
+            match self.file_type(name) {
+                Ok(FileType::Symlink) => io::Error::other(format!(
+                    "{} is a symbolic link, which the agent does not follow; use a bind mount instead",
+                    self.path.join(name).display()
+                )),
+                _ => err.into(),
+            }
         })?;
-        let dir = Self { fd, path: self.path.join(name), depth: self.depth + 1 };
-        if rest.is_empty() { Ok(dir) } else { dir.subdir(rest) }
+        Ok(Self { fd, path: self.path.join(name), depth: self.depth + 1 })
     }
 
     /// Creates the directory `name` with mode 0700, and opens it. It must not exist yet.
@@ -122,19 +159,29 @@ impl EngineOwnedDir {
 
     /// Returns the names of the directory's entries, in no particular order.
     pub fn list(&self) -> io::Result<Vec<String>> {
+        self.list_within(&mut ListingBudget::default())
+    }
+
+    /// Like [`Self::list`], but charges the names to `budget` and fails if that is used up.
+    pub fn list_within(&self, budget: &mut ListingBudget) -> io::Result<Vec<String>> {
         let mut names = Vec::new();
-        let mut bytes = 0;
-        for entry in Dir::read_from(&self.fd)? {
-            let name = entry?.file_name().to_string_lossy().into_owned();
-            bytes += size_of::<String>() + name.len();
-            if bytes > MAX_LISTING_BYTES {
-                return Err(io::Error::other("the directory has too many entries"));
-            }
-            if name != "." && name != ".." {
-                names.push(name);
-            }
+        for name in self.entries()? {
+            let name = name?.to_string_lossy().into_owned();
+            budget.charge(&name)?;
+            names.push(name);
         }
         Ok(names)
+    }
+
+    /// Iterates over the exact names of the directory's entries, in constant memory.
+    fn entries(&self) -> io::Result<impl Iterator<Item = io::Result<OsString>>> {
+        Ok(Dir::read_from(&self.fd)?.filter_map(|entry| match entry {
+            Ok(entry) => {
+                let name = OsStr::from_bytes(entry.file_name().to_bytes());
+                (name != "." && name != "..").then(|| Ok(name.to_owned()))
+            }
+            Err(err) => Some(Err(err.into())),
+        }))
     }
 
     /// Returns whether the directory has an entry `name` of any type.
@@ -185,22 +232,52 @@ impl EngineOwnedDir {
         Ok(rustix::fs::renameat(&self.fd, name, &target.fd, new_name)?)
     }
 
-    /// Deletes the entry `name`, and everything in it if it is a directory.
+    /// Deletes the entry `name`, and everything in it if it is a directory, whatever its size, depth and names are.
     pub fn remove(&self, name: &str) -> io::Result<()> {
         if self.file_type(name)? != FileType::Directory {
             return Ok(rustix::fs::unlinkat(&self.fd, name, AtFlags::empty())?);
         }
-        let dir = self.subdir(name)?;
-        for entry in dir.list()? {
-            if_exists(dir.remove(&entry))?;
+        let root = Self { depth: 0, ..self.subdir(name)? };
+        let mut moved_count = 0;
+        loop {
+            let moved_before = moved_count;
+            root.remove_entries(&root, &mut moved_count)?;
+            if moved_count == moved_before {
+                return Ok(rustix::fs::unlinkat(&self.fd, name, AtFlags::REMOVEDIR)?);
+            }
         }
-        Ok(rustix::fs::unlinkat(&self.fd, name, AtFlags::REMOVEDIR)?)
+    }
+
+    /// Empties the directory. A directory beyond the depth limit moves up into `root` for another pass, so that neither
+    /// the stack nor the number of open descriptors grows with the depth of the tree.
+    fn remove_entries(&self, root: &Self, moved_count: &mut u64) -> io::Result<()> {
+        self.entries()?.try_for_each(|name| if_exists(self.remove_entry(&name?, root, moved_count)).map(drop))
+    }
+
+    fn remove_entry(&self, name: &OsStr, root: &Self, moved_count: &mut u64) -> io::Result<()> {
+        if self.file_type(name)? != FileType::Directory {
+            return Ok(rustix::fs::unlinkat(&self.fd, name, AtFlags::empty())?);
+        }
+        if self.depth < MAX_DEPTH {
+            self.open_child(name)?.remove_entries(root, moved_count)?;
+            return Ok(rustix::fs::unlinkat(&self.fd, name, AtFlags::REMOVEDIR)?);
+        }
+        loop {
+            *moved_count += 1;
+            let new_name = format!("deleting-{moved_count}");
+            if !root.contains(&new_name) {
+                return Ok(rustix::fs::renameat(&self.fd, name, &root.fd, new_name)?);
+            }
+        }
     }
 
     /// Copies the directory's contents into the empty directory `target`, without using extra space if the file system
     /// supports reflinks. Fails at anything but a directory or a regular file, and names it.
     pub fn copy_into(&self, target: &Self) -> io::Result<()> {
-        for name in self.list()? {
+        for name in self.entries()? {
+            let name = name?.into_string().map_err(|name| {
+                io::Error::other(format!("{}: the name is not UTF-8", self.path.join(name).display()))
+            })?;
             if self.file_type(&name)? == FileType::Directory {
                 self.subdir(&name)?.copy_into(&target.create_subdir(&name)?)?;
                 continue;
@@ -224,16 +301,17 @@ impl EngineOwnedDir {
     /// Changes the owner of the directory and of all directories and regular files in it. A file with several links
     /// changes its owner only if it belongs to the user `previous_uid`, because it may be someone else's file.
     pub fn chown_tree(&self, owner: FileOwner, previous_uid: u32) -> io::Result<()> {
-        for name in self.list()? {
+        for name in self.entries()? {
+            let name = name?;
             // Open the entry before inspecting it, so that it cannot be swapped between the check and the change.
             let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-            let fd = match rustix::fs::openat(&self.fd, name.as_str(), flags, Mode::empty()) {
+            let fd = match rustix::fs::openat(&self.fd, &name, flags, Mode::empty()) {
                 Err(Errno::NOENT) => continue,
                 fd => fd?,
             };
             let stat = rustix::fs::fstat(&fd)?;
             match FileType::from_raw_mode(stat.st_mode) {
-                FileType::Directory => self.subdir(&name)?.chown_tree(owner, previous_uid)?,
+                FileType::Directory => self.open_child(&name)?.chown_tree(owner, previous_uid)?,
                 FileType::RegularFile if stat.st_nlink == 1 || stat.st_uid == previous_uid => {
                     chown_if_different(&fd, owner)?;
                 }
@@ -260,11 +338,11 @@ impl EngineOwnedDir {
         file.sync_all()
     }
 
-    fn stat(&self, name: &str) -> io::Result<Stat> {
-        Ok(rustix::fs::statat(&self.fd, name, AtFlags::SYMLINK_NOFOLLOW)?)
+    fn stat(&self, name: impl AsRef<OsStr>) -> io::Result<Stat> {
+        Ok(rustix::fs::statat(&self.fd, name.as_ref(), AtFlags::SYMLINK_NOFOLLOW)?)
     }
 
-    fn file_type(&self, name: &str) -> io::Result<FileType> {
+    fn file_type(&self, name: impl AsRef<OsStr>) -> io::Result<FileType> {
         Ok(FileType::from_raw_mode(self.stat(name)?.st_mode))
     }
 }
@@ -339,7 +417,20 @@ mod tests {
     fn traversal_stops_at_the_depth_limit() {
         let (root, store) = store_with_canary();
         fs::create_dir_all(root.path().join("store").join("deep/".repeat(40))).unwrap();
-        assert!(store.remove("deep").unwrap_err().to_string().contains("nested"));
+        assert!(store.chown_tree(store.owner().unwrap(), 0).unwrap_err().to_string().contains("nested"));
+    }
+
+    #[test]
+    fn removal_deletes_deep_trees_and_names_that_are_not_utf8() {
+        let (root, store) = store_with_canary();
+        let name = OsStr::from_bytes(b"canary-\xff");
+        let deepest = root.path().join("store/inner/deleting-1").join(name).join("deep/".repeat(200));
+        fs::create_dir_all(&deepest).unwrap();
+        symlink(root.path().join("outside"), deepest.join(name)).unwrap();
+
+        store.remove("inner").unwrap();
+
+        assert!(store.list().unwrap().is_empty() && root.path().join("outside/canary").exists());
     }
 
     #[test]

@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 
 use forest_core::reason::Reason;
 
-use crate::engine_dir::{EngineOwnedDir, if_exists};
+use crate::engine_dir::{EngineOwnedDir, ListingBudget, if_exists};
 use crate::fault::Fault;
 
 /// Subdirectory that a nats-server creates in its `store_dir`.
@@ -58,7 +58,7 @@ pub fn classify(dir: &Path) -> Result<JetStreamStoreContentKind, Fault> {
 /// Renames the store of a stopped server to an unused name that contains `label`. Returns the new path, or `None` if
 /// there was nothing to move.
 pub fn move_aside(dir: &Path, label: &str) -> Result<Option<PathBuf>, Fault> {
-    if list_subdir(dir, STORE_SUBDIR)?.is_empty() {
+    if list_subdir(dir, STORE_SUBDIR, &mut ListingBudget::default())?.is_empty() {
         return Ok(None);
     }
     let destination = unused_path(dir, label);
@@ -94,9 +94,13 @@ pub fn move_to(dir: &Path, destination: &Path) -> Result<(), Fault> {
 
 /// Returns the names of the streams in a store, by account. The system account `$SYS` is excluded.
 pub fn streams_by_account(dir: &Path) -> Result<BTreeMap<String, BTreeSet<String>>, Fault> {
+    list_streams(dir, &mut ListingBudget::default())
+}
+
+fn list_streams(dir: &Path, budget: &mut ListingBudget) -> Result<BTreeMap<String, BTreeSet<String>>, Fault> {
     let mut by_account = BTreeMap::new();
-    for account in list_subdir(dir, STORE_SUBDIR)? {
-        let streams = list_subdir(dir, &format!("{STORE_SUBDIR}/{account}/streams"))?;
+    for account in list_subdir(dir, STORE_SUBDIR, budget)? {
+        let streams = list_subdir(dir, &format!("{STORE_SUBDIR}/{account}/streams"), budget)?;
         if account != "$SYS" && !streams.is_empty() {
             by_account.insert(account, streams.into_iter().collect());
         }
@@ -141,8 +145,8 @@ fn open_subdir(dir: &Path, path: &str) -> Result<Option<EngineOwnedDir>, Fault> 
 }
 
 /// Lists the directory at `path` inside the `store_dir` `dir`. A missing directory counts as empty.
-fn list_subdir(dir: &Path, path: &str) -> Result<Vec<String>, Fault> {
-    let names = open_subdir(dir, path)?.map_or(Ok(Vec::new()), |subdir| subdir.list());
+fn list_subdir(dir: &Path, path: &str, budget: &mut ListingBudget) -> Result<Vec<String>, Fault> {
+    let names = open_subdir(dir, path)?.map_or(Ok(Vec::new()), |subdir| subdir.list_within(budget));
     names.map_err(|err| unreadable_fault(&dir.join(path), &err))
 }
 
@@ -185,5 +189,17 @@ mod tests {
         assert_eq!(classify(dir.path()), Ok(JetStreamStoreContentKind::NeverJoined));
         fs::write(log.join("1.blk"), "x").unwrap();
         assert_eq!(classify(dir.path()), Ok(JetStreamStoreContentKind::Clustered));
+    }
+
+    #[test]
+    fn accounts_of_a_store_share_one_listing_budget() {
+        let dir = tempfile::tempdir().unwrap();
+        let add_account_and_list = |account: &str| {
+            fs::create_dir_all(dir.path().join(format!("jetstream/{account}/streams/{}", "S".repeat(200))))
+                .unwrap();
+            list_streams(dir.path(), &mut ListingBudget(400))
+        };
+        assert!(add_account_and_list("A").is_ok());
+        assert!(add_account_and_list("B").unwrap_err().message.contains("too many entries"));
     }
 }

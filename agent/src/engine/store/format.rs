@@ -1,14 +1,14 @@
 //! Infers from the files of a JetStream store which server versions wrote it and which can read it. This module only
 //! reads.
 
-use std::io::Read as _;
+use std::io::{ErrorKind, Read as _};
 use std::path::Path;
 
 use forest_core::version::NatsVersion;
 use serde_json::Value;
 
 use crate::engine::store;
-use crate::engine_dir::EngineOwnedDir;
+use crate::engine_dir::{EngineOwnedDir, ListingBudget};
 use crate::fault::Fault;
 
 /// JSON pointer to the JetStream API level that a stream or consumer requires, in its metadata file.
@@ -50,18 +50,18 @@ pub fn min_writer_version(dir: &Path) -> Result<Option<NatsVersion>, Fault> {
     };
     let from_metadata =
         read_metadata(dir)?.into_iter().filter_map(|(_, facts)| writer_from_level(facts?)).max();
-    let from_indexes =
-        message_dirs(dir)?.iter().filter_map(|msgs_dir| writer_from_index(dir, msgs_dir)).max();
+    let from_indexes = message_dirs(dir)?.filter_map(|msgs_dir| writer_from_index(dir, &msgs_dir)).max();
     Ok(from_metadata.max(from_indexes))
 }
 
 /// Returns the message directories of all streams and Raft groups, relative to `dir`.
-fn message_dirs(dir: &Path) -> Result<Vec<String>, Fault> {
-    let streams = store::streams_by_account(dir)?.into_iter().flat_map(|(account, streams)| {
+fn message_dirs(dir: &Path) -> Result<impl Iterator<Item = String>, Fault> {
+    let mut budget = ListingBudget::default();
+    let streams = store::list_streams(dir, &mut budget)?.into_iter().flat_map(|(account, streams)| {
         streams.into_iter().map(move |stream| format!("jetstream/{account}/streams/{stream}/msgs"))
     });
-    let groups = store::list_subdir(dir, "jetstream/$SYS/_js_")?;
-    Ok(streams.chain(groups.iter().map(|group| format!("jetstream/$SYS/_js_/{group}/msgs"))).collect())
+    let groups = store::list_subdir(dir, "jetstream/$SYS/_js_", &mut budget)?;
+    Ok(streams.chain(groups.into_iter().map(|group| format!("jetstream/$SYS/_js_/{group}/msgs"))))
 }
 
 /// Infers which nats-server version wrote a stream from the format of its index file. A server rewrites it every few
@@ -113,16 +113,24 @@ pub fn reserved_bytes(dir: &Path) -> Result<u64, Fault> {
 /// are prefixed with the account unless it is `$G`.
 fn read_metadata(dir: &Path) -> Result<Vec<(String, Option<StoredAssetFacts>)>, Fault> {
     let mut entries = Vec::new();
-    for (account, streams) in store::streams_by_account(dir)? {
+    let mut budget = ListingBudget::default();
+    let to_fault = |err| store::unreadable_fault(dir, &err);
+    for (account, streams) in store::list_streams(dir, &mut budget)? {
         for stream in streams {
             let path = format!("jetstream/{account}/streams/{stream}");
             let name = if account == "$G" { stream } else { format!("{account}/{stream}") };
             let stream_dir = store::open_subdir(dir, &path).ok().flatten();
+            budget.charge(&name).map_err(to_fault)?;
             entries.push((name.clone(), stream_dir.as_ref().and_then(StoredAssetFacts::read)));
             let Some(consumers) = stream_dir.and_then(|stream_dir| stream_dir.subdir("obs").ok()) else {
                 continue;
             };
-            for consumer in consumers.list().unwrap_or_default() {
+            let consumer_names = match consumers.list_within(&mut budget) {
+                Err(err) if err.kind() == ErrorKind::OutOfMemory => return Err(to_fault(err)),
+                names => names.unwrap_or_default(),
+            };
+            for consumer in consumer_names {
+                budget.charge(&name).map_err(to_fault)?;
                 // Skip consumers that have been deleted since the directory was listed.
                 let consumer_dir = consumers.subdir(&consumer).ok().filter(|dir| dir.contains("meta.inf"));
                 entries.extend(consumer_dir.map(|dir| (name.clone(), StoredAssetFacts::read(&dir))));

@@ -40,14 +40,13 @@ pub fn has_local_files(settings: &AgentSettings) -> bool {
 /// Deletes all witness stores on this node. It also deletes the configuration, whose passwords would no longer be
 /// rotated. No witness may be running.
 pub fn delete_stores(settings: &AgentSettings) -> Result<(), Fault> {
-    let root = witness_stores_dir(settings);
-    let file = config_path(settings);
-    for path in [&root, &file] {
-        if let Err(err) = if_exists(remove_path(path)) {
-            return Err(Fault::new(Reason::StateDir, format!("failed to delete {}: {err}", path.display())));
-        }
-    }
-    Ok(())
+    // Both deletions are attempted, so that a store that cannot be deleted does not keep the passwords on the machine.
+    let [config, stores] = [config_path(settings), witness_stores_dir(settings)].map(|path| {
+        if_exists(remove_path(&path)).map_err(|err| {
+            Fault::new(Reason::StateDir, format!("failed to delete {}: {err}", path.display()))
+        })
+    });
+    config.and(stores).map(drop)
 }
 
 /// Creates the store directory of the witness `name` before its first start.

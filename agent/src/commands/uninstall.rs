@@ -141,10 +141,17 @@ pub(super) fn run(
     }
     report.delete_agent_files(&settings.state_dir, SECRET_STATE_DIR_FILES);
     // The password belongs to the operator's configuration, which is kept as long as the node may return.
-    if let Some(share) =
-        settings.share.as_ref().filter(|_| RemovalMarker::new(settings).removed_at().is_some())
-    {
-        report.delete(&share.password_file);
+    if let Some(share) = &settings.share {
+        if delete_data || RemovalMarker::new(settings).removed_at().is_some() {
+            report.delete(&share.password_file);
+        } else if share.password_file.exists() {
+            let path = share.password_file.display();
+            report.kept.push(path.to_string());
+            print_diagnostic(&format!(
+                "note: the share's password in {path} gives access to the forest's credentials; delete it unless \
+                 this node will return"
+            ));
+        }
     }
     if delete_data {
         report.delete_agent_files(&settings.engine.data_dir, DATA_DIR_FILES);

@@ -2,12 +2,14 @@
 
 use std::fs::{self, Permissions};
 use std::io::Write as _;
+use std::net::TcpStream;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, lchown, symlink};
 use std::path::Path;
 use std::process::Command;
 
 use async_nats::jetstream::stream::Config;
 use forest_tests::client::{BlockingJetStreamTestClient, create_stream_with_retry, publish_with_retry};
+use forest_tests::cloud::cli_host::run_command;
 use forest_tests::executables::{copy_executable, write_script};
 use forest_tests::nats;
 use forest_tests::node::{Node, built_binary, node_builder};
@@ -17,7 +19,7 @@ use futures::StreamExt as _;
 use rustix::process::{Pid, Resource, Rlimit, prlimit};
 
 use crate::common::cluster::TestForest;
-use crate::common::ssh::{machines_with_share, run_morpheus, run_plant};
+use crate::common::ssh::{machines_with_share, plant_command, run_morpheus, run_plant};
 use crate::common::store_import::{
     SMALL_STORE, assert_store_intact, import_ok, import_refused, node_with_standalone_store,
 };
@@ -48,6 +50,16 @@ fn node_with_stream() -> (Node, BlockingJetStreamTestClient) {
         publish_with_retry(&jetstream, "orders", "1").await;
     });
     (node, client)
+}
+
+/// Makes the node's server log `canary`, as the name of a client that it refuses for announcing too large a message.
+fn log_as_client_name(node: &Node, canary: &str) {
+    let mut connection = TcpStream::connect(node.client_address()).unwrap();
+    let options = serde_json::json!({"name": canary});
+    connection.write_all(format!("CONNECT {options}\r\nPUB canary 99999999\r\n").as_bytes()).unwrap();
+    wait_until("the agent has read the client's name in the log", || {
+        node.health()["engine"]["log_tail"].to_string().contains(canary).then_some(())
+    });
 }
 
 #[test]
@@ -94,14 +106,21 @@ fn disk_error_in_the_log_of_a_healthy_engine_causes_a_warning_and_no_restart() {
     let mut log = fs::File::options().append(true).open(node.path("state/log/engine.log")).unwrap();
     let cause = "write /canary/$G/streams/orders/msgs/1.blk: no space left on device";
 
-    writeln!(log, "[{engine}] [ERR] Filestore [orders] Critical write error: {cause}").unwrap();
+    log_as_client_name(&node, cause);
 
+    // A restart would have come before the last of these probes of the stream.
+    let wait_for_probes = |count| {
+        client.run(async |jetstream| {
+            let probes = jetstream.client().subscribe("$JS.API.STREAM.MSG.DELETE.orders").await.unwrap();
+            assert_eq!(probes.take(count).count().await, count);
+        });
+    };
+    wait_for_probes(1);
+    assert_eq!(node.health()["checks"]["engine:process"][0]["status"], "pass");
+    // Only a message of the server's own is reported.
+    writeln!(log, "[{engine}] [ERR] Filestore [orders] Critical write error: {cause}").unwrap();
     node.wait_for_reason("engine:process", "store_error_logged");
-    // A restart would have come before the fourth probe of the stream.
-    client.run(async |jetstream| {
-        let probes = jetstream.client().subscribe("$JS.API.STREAM.MSG.DELETE.orders").await.unwrap();
-        assert_eq!(probes.take(4).count().await, 4);
-    });
+    wait_for_probes(4);
     assert_eq!(node.engine_pid(), engine);
     let state = client
         .run(async |jetstream| jetstream.get_stream("orders").await.unwrap().cached_info().state.clone());
@@ -115,6 +134,7 @@ fn disk_error_in_the_log_of_a_healthy_engine_causes_a_warning_and_no_restart() {
 fn engine_is_restarted_if_only_its_stream_confirms_a_write_error() {
     let (mut node, client) = node_with_stream();
     let engine = node.engine_pid();
+    log_as_client_name(&node, "canary: read 1.blk: no space left on device");
     let limit = Rlimit { current: Some(256 << 10), maximum: None };
     prlimit(Pid::from_raw(engine.cast_signed()), Resource::Fsize, limit).unwrap();
 
@@ -159,17 +179,51 @@ fn support_bundle_of_an_unmanaged_forest_is_redacted() {
 #[ignore = "slow: make test-full"]
 fn machines_keep_their_data_but_no_credentials_after_shrink_and_teardown() {
     let machines = machines_with_share(2);
-    let _ = run_plant(&machines, "plant ssh root@m1 root@m2 --name grove --yes").assert_exit_code(0);
+    let mut plant = plant_command(&machines, "plant ssh root@m1 root@m2 --name grove --env API_KEY --yes");
+    let _ = run_command(plant.env("API_KEY", "variable-canary")).assert_exit_code(0);
     let password = route_password(&machines.disk_path(1, "run/forest-agent/nats-server.conf"));
-    let files_with_secrets = |n| {
-        let scan = |dir| files_containing(&machines.disk_path(n, dir), &[&password, "PRIVATE KEY"]);
-        ["var-lib", "run", "etc/morpheus"].map(scan).concat()
+    let secrets = [password.as_str(), "PRIVATE KEY", "variable-canary", "share-canary"];
+    let files_with = |n, texts: &[&str]| {
+        ["var-lib", "run", "etc/morpheus"]
+            .map(|dir| files_containing(&machines.disk_path(n, dir), texts))
+            .concat()
     };
-
-    for (n, command) in [(2, "shrink grove grove-node-2 --yes"), (1, "teardown grove --yes")] {
-        assert_ne!(files_with_secrets(n), [""; 0]);
-        let _ = run_morpheus(&machines, command).assert_exit_code(0);
-        assert_eq!(files_with_secrets(n), [""; 0], "after {command}");
+    for n in [1, 2] {
+        // The share of these machines is a directory, so `plant` has written no password for it.
+        fs::write(machines.disk_path(n, "etc/morpheus/storagebox.password"), "share-canary").unwrap();
+        for secret in secrets {
+            assert_ne!(files_with(n, &[secret]), [""; 0], "{secret}");
+        }
     }
+
+    let _ = run_morpheus(&machines, "shrink grove grove-node-2 --yes").assert_exit_code(0);
+    assert_eq!(files_with(2, &secrets), [""; 0]);
+
+    // A mount point cannot be deleted, so the first uninstall fails.
+    let obstacle = "/var/lib/forest-agent/log/obstacle";
+    let _ =
+        machines.run(1, &format!("mkdir {obstacle} && mount -t tmpfs none {obstacle}")).assert_exit_code(0);
+    let _ = run_morpheus(&machines, "teardown grove --yes").assert_exit_code(1);
+    assert_eq!(files_with(1, &secrets), [""; 0]);
+    let _ = machines.run(1, &format!("umount {obstacle}")).assert_exit_code(0);
+    let _ = run_morpheus(&machines, "teardown grove --yes").assert_exit_code(0);
+    assert_eq!(files_with(1, &secrets), [""; 0]);
     assert!(machines.disk_path(1, "var-lib/nimsforest/jetstream/jetstream").exists());
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn forced_removal_names_a_machine_that_keeps_credentials_because_it_is_not_in_the_inventory() {
+    let machines = machines_with_share(2);
+    let _ = run_plant(&machines, "plant ssh root@m1 root@m2 --name grove --yes").assert_exit_code(0);
+    let _ = machines.run(2, "forest-agent leave").assert_exit_code(0);
+    fs::remove_dir_all(machines.path(".local/state/morpheus/machines")).unwrap();
+
+    for (n, command) in [(2, "shrink grove grove-node-2"), (1, "teardown grove")] {
+        let stderr = run_morpheus(&machines, &format!("{command} --force --yes")).assert_exit_code(0).stderr;
+        assert!(
+            stderr.contains(&format!("note: grove-node-{n} is not in this machine's SSH inventory")),
+            "{stderr}"
+        );
+    }
 }

@@ -74,6 +74,19 @@ fn uninstall_removes_the_node_and_deletes_its_data_only_on_request() {
     let _ = run("forest-agent uninstall --data").assert_exit_code(0);
     assert_eq!((leftovers(), file_names(&machines.disk_path(1, "var-lib"))), (String::new(), Vec::new()));
     assert_eq!(file_names(&machines.disk_path(1, "etc/morpheus")), ["agent.yaml"]);
+
+    // A node that was not removed keeps the share's password for as long as it keeps its data.
+    let share = "share: { source: //share.invalid/backup, username: u1, mountpoint: /mnt/unused }\n";
+    fs::write(&config, fs::read_to_string(&config).unwrap() + share).unwrap();
+    let password_file = machines.disk_path(1, "etc/morpheus/storagebox.password");
+    fs::write(&password_file, "canary").unwrap();
+    let result = run("forest-agent uninstall --json").assert_exit_code(0).json();
+    assert!(
+        result["kept"].to_string().contains("storagebox.password") && password_file.exists(),
+        "{result:#}"
+    );
+    let _ = run("forest-agent uninstall --data").assert_exit_code(0);
+    assert!(!password_file.exists());
     let _ = run("forest-agent uninstall --data").assert_exit_code(0);
 }
 

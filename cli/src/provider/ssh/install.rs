@@ -72,17 +72,20 @@ const RESTART_AGENT_SCRIPT: &str = r#"systemctl is-active --quiet forest-agent |
 systemctl kill --kill-who=main --signal=KILL forest-agent"#;
 
 /// Uninstalls the node `$1`, and deletes its data if `$2` is `--data`. The credentials are deleted even if the agent's
-/// binary is gone. A machine that hosts a different node is left unchanged.
-const UNINSTALL_SCRIPT: &str = r#"set -e
+/// binary is gone or fails. After a failure, the agent, its configuration and its record of child processes stay for
+/// the next attempt. A machine that hosts a different node is left unchanged.
+const UNINSTALL_SCRIPT: &str = r#"status=0
 agent=/usr/local/bin/forest-agent config=/etc/morpheus/agent.yaml
 if [ -e "$config" ]; then
     grep -Eq "^node_id: *[\"']?$1[\"']?( |\$)" "$config" || exit 0
-    [ ! -x "$agent" ] || "$agent" uninstall $2 >&2
+    [ ! -x "$agent" ] || "$agent" uninstall $2 >&2 || status=1
 fi
-state=/var/lib/forest-agent
-rm -rf /opt/nimsforest/binaries /run/forest-agent "$state/files" "$state/log"
-rm -f "$state"/secrets.* "$state"/signed-document.* "$state"/certificate.*
-rm -f /etc/morpheus/storagebox.password /etc/morpheus/node-info.json "$config" "$agent" "$agent.before"
+state=/var/lib/forest-agent run=/run/forest-agent
+rm -rf /etc/morpheus/storagebox.password "$state"/secrets.* "$state"/signed-document.* "$state"/certificate.* \
+    "$state/files" "$state/log" /opt/nimsforest/binaries || status=1
+[ ! -d "$run" ] || find "$run" -mindepth 1 -maxdepth 1 ! -name 'children*' -exec rm -rf {} + || status=1
+[ $status = 0 ] || exit 1
+rm -rf "$run" /etc/morpheus/node-info.json "$config" "$agent" "$agent.before" || exit 1
 rmdir /opt/nimsforest/bin /opt/nimsforest /etc/morpheus 2>/dev/null || true"#;
 
 impl SshConnection {

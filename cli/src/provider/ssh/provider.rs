@@ -110,7 +110,10 @@ impl MachineRemoval for SshProvider {
     /// engine if it returns.
     async fn destroy_node(&self, record: &SshForestRecord, node: &NodeId) -> Result<(), CliError> {
         let mut inventory = self.inventories.load(record)?;
-        let Some(machine) = inventory.machines.remove(node) else { return Ok(()) };
+        let Some(machine) = inventory.machines.remove(node) else {
+            warn_machine_unknown(node);
+            return Ok(());
+        };
         match self.uninstall(node, &machine, false).await {
             Err(error) if error.reason == Reason::SshFailed => warn_machine_skipped(&machine, &error),
             result => result?,
@@ -138,8 +141,12 @@ impl MachineRemoval for SshProvider {
         };
         let entries = registry.entries(&record.id);
         let hosts = self.locate_machines(registry, record, &machines).await;
-        let untracked = entries.iter().filter(|_| !options.force).filter_map(|entry| {
+        let untracked = entries.iter().filter_map(|entry| {
             let node: NodeId = entry.id.parse().ok().filter(|node| !machines.contains_key(node))?;
+            if options.force {
+                warn_machine_unknown(&node);
+                return None;
+            }
             let CliError { reason, message, .. } = not_in_inventory_error(&node);
             let error = CliError::new(reason, format!("{message}, or pass --force to abandon the node"));
             Some((node, entry.ip.clone(), Err(error)))
@@ -292,6 +299,15 @@ fn warn_machine_skipped(machine: &SshMachine, error: &CliError) {
         ),
         "\n",
     );
+}
+
+/// Tells the operator that `node` was removed without a login to its machine, which this machine does not know.
+fn warn_machine_unknown(node: &NodeId) {
+    let note = format!(
+        "note: {node} is not in this machine's SSH inventory, so its machine may still have the forest's \
+         credentials; unless it was uninstalled before, run as root on that machine: forest-agent uninstall"
+    );
+    print_stderr(&note, "\n");
 }
 
 #[cfg(test)]

@@ -38,7 +38,7 @@ impl ForestCaCache {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(source);
     }
 
-    /// Returns the certificates.
+    /// Returns the certificates. A failed read is repeated after [`MIN_RELOAD_INTERVAL`].
     pub(super) async fn get(&self) -> CaReadResult {
         self.get_not_older_than(Duration::MAX).await
     }
@@ -54,7 +54,9 @@ impl ForestCaCache {
         let ForestCaSource { read, last_read } =
             source.ok_or_else(|| unknown("no forest was selected".to_owned()))?;
         let mut last_read = last_read.lock().await;
-        if let Some((_, result)) = last_read.as_ref().filter(|(read_at, _)| read_at.elapsed() < max_age) {
+        if let Some((read_at, result)) = last_read.as_ref()
+            && read_at.elapsed() < if result.is_ok() { max_age } else { MIN_RELOAD_INTERVAL }
+        {
             return result.clone();
         }
         // Blocking this thread would make the requests in progress time out.
@@ -72,5 +74,30 @@ impl ForestCaCache {
 impl fmt::Debug for ForestCaCache {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.debug_struct("ForestCaCache").finish_non_exhaustive()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicU32, Ordering};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn failed_read_of_the_ca_is_repeated_after_the_reload_interval() {
+        let cache = ForestCaCache::default();
+        let reads = AtomicU32::new(1);
+        cache.set_source(move || {
+            Err(CliError::new(
+                Reason::SecretsMissing,
+                format!("read {}", reads.fetch_add(1, Ordering::Relaxed)),
+            ))
+        });
+        assert_eq!(cache.get().await.unwrap_err().message, "read 1");
+
+        let source = cache.0.lock().unwrap().clone().unwrap();
+        source.last_read.lock().await.as_mut().unwrap().0 -= MIN_RELOAD_INTERVAL;
+
+        assert_eq!(cache.get().await.unwrap_err().message, "read 2");
     }
 }

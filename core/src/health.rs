@@ -135,6 +135,8 @@ pub struct HealthReport {
     pub jetstream: Option<JetStreamUsageReport>,
     /// The certificate of this node's servers, or `null` if they do not use TLS.
     pub certificate: Option<CertificateReport>,
+    /// The port of `listen.client`, or `null` if that is a loopback address, which other machines cannot reach.
+    pub remote_client_port: Option<u16>,
     /// The ingress server for external clients, or `null` if there is none.
     pub ingress: Option<IngressServerReport>,
     /// Informational notes for the operator. They indicate neither a fault nor pending work, and do not affect

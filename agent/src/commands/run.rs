@@ -401,6 +401,7 @@ fn initial_snapshot(settings: &AgentSettings) -> NodeStatusSnapshot {
             started_at: now,
             poll_interval: idle_poll_interval(settings.poll_interval).max(Duration::from_secs(1)),
             certificate_lifetime: settings.certificate_lifetime,
+            client_listen: settings.listen.client,
         },
         last_heartbeat: now,
         network: ObservedNetwork::default(),

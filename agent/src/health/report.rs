@@ -53,6 +53,7 @@ pub fn build_report(
     wall_clock: Timestamp,
 ) -> HealthReport {
     let checks = build_checks(snapshot, trust, now, wall_clock);
+    let client_listen = snapshot.agent.client_listen;
     let report = HealthReport {
         status: checks.overall_status(),
         version: "1".to_owned(),
@@ -79,6 +80,7 @@ pub fn build_report(
         witness: snapshot.cluster.runs_witness,
         jetstream: snapshot.cluster.jetstream.as_deref().cloned(),
         certificate: snapshot.network.certificate.clone(),
+        remote_client_port: (!client_listen.ip().is_loopback()).then_some(client_listen.port()),
         ingress: snapshot.network.ingress_endpoint.clone(),
         notes: build_notes(snapshot),
         checks,

@@ -24,6 +24,7 @@ pub(crate) fn healthy_snapshot(now: Instant) -> NodeStatusSnapshot {
             started_at: now,
             poll_interval: Duration::from_secs(5),
             certificate_lifetime: forest_core::ca::DEFAULT_CERTIFICATE_TTL,
+            client_listen: "127.0.0.1:4222".parse().unwrap(),
         },
         last_heartbeat: now,
         network: ObservedNetwork {
@@ -336,4 +337,15 @@ fn full_store_is_a_settled_warning_and_untrusted_callers_see_no_stream_names() {
     assert!(names_stream(&report));
     assert!(!names_stream(&build_report(&snapshot, HttpCallerTrustLevel::Untrusted, now, wall_clock())));
     assert!(!names_stream(&redact_peer_report(report, HttpCallerTrustLevel::Untrusted)));
+}
+
+#[test]
+fn health_report_names_the_client_port_only_if_other_machines_can_reach_it() {
+    let now = Instant::now();
+    let mut snapshot = healthy_snapshot(now);
+    for (listen, port) in [("127.0.0.1:4222", None), ("[::]:4333", Some(4333))] {
+        snapshot.agent.client_listen = listen.parse().unwrap();
+        let report = build_report(&snapshot, HttpCallerTrustLevel::Untrusted, now, Timestamp::UNIX_EPOCH);
+        assert_eq!(report.remote_client_port, port);
+    }
 }

@@ -54,6 +54,8 @@ pub struct AgentInstanceInfo {
     pub poll_interval: Duration,
     /// Configured lifetime of a certificate.
     pub certificate_lifetime: Duration,
+    /// The configured address for NATS clients.
+    pub client_listen: SocketAddr,
 }
 
 /// This node's part in the cluster, for `/health`.

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 use forest_core::clock_skew::ClockSkew;
 use forest_core::error::root_cause_message;
-use forest_core::health::{EngineLoad, HealthReport, NimsforestRole};
+use forest_core::health::{EngineLoad, HealthCheckName, HealthReport, HealthStatus, NimsforestRole};
 use forest_core::http::{self, BodyReadError, ProxyPolicy, TrustRoots};
 use forest_core::id::{ForestId, NodeId};
 use forest_core::nats_monitor::Varz;
@@ -155,18 +155,19 @@ impl NodeProbeResult {
         self.health.as_ref().map_or(NimsforestRole::None, |health| health.report.role)
     }
 
-    /// Returns the client address of the node, if it is reachable from this machine.
+    /// Returns the client address of the node, if an authenticated response shows that this machine can reach it.
     pub fn client_address(&self) -> Option<SocketAddr> {
-        let varz = self.varz.as_ref().ok()?;
-        let ip = self.target.ip;
-        if self.role() == NimsforestRole::Active {
+        let port = match self.authenticated_varz() {
             // NimsForest uses a different port after each start, so its agent forwards a fixed port to it.
-            return ip.is_loopback().then(|| SocketAddr::new(ip, CLIENT_PORT));
-        }
-        let is_local_only =
-            varz.host == "localhost" || varz.host.parse().is_ok_and(|host: IpAddr| host.is_loopback());
-        let is_reachable = varz.port != 0 && (ip.is_loopback() || !is_local_only);
-        is_reachable.then(|| SocketAddr::new(ip, varz.port))
+            Some(_) if self.role() == NimsforestRole::Active => CLIENT_PORT,
+            Some(varz) => varz.port,
+            None => {
+                let report = &self.health.as_ref().ok()?.report;
+                let is_serving = report.checks[HealthCheckName::NatsServer].status != HealthStatus::Fail;
+                report.remote_client_port.filter(|_| is_serving)?
+            }
+        };
+        (port != 0).then(|| SocketAddr::new(self.target.ip, port))
     }
 
     /// Returns the engine's `/varz` response if it did not cross a network.

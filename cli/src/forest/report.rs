@@ -467,6 +467,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::forest::doctor::tests::{healthy_probe, report_mut};
     use crate::forest::probe::NodeProbeError;
     use crate::forest::probe::{FetchedAgentHealthReport, NodeProbeAddress};
 
@@ -564,6 +565,16 @@ mod tests {
         let mut remote = fake_probe(3, Some(0.0));
         remote.target.ip = "fd00::3".parse().unwrap();
         assert_eq!(client_urls(&[remote]), [""; 0]);
+    }
+
+    #[test]
+    fn client_url_of_a_remote_node_comes_from_its_agent_and_never_from_the_monitoring_port() {
+        let mut probes = [healthy_probe(1)];
+        probes[0].target.ip = "fd00::1".parse().unwrap();
+        probes[0].varz = Ok(Varz { host: "0.0.0.0".to_owned(), port: 9, ..Varz::default() });
+        assert_eq!(client_urls(&probes), [""; 0]);
+        report_mut(&mut probes[0]).remote_client_port = Some(4333);
+        assert_eq!(client_urls(&probes), ["nats://[fd00::1]:4333"]);
     }
 
     proptest! {

@@ -29,7 +29,7 @@ use crate::forest::record::{self, ForestRegistryRecord};
 use crate::forest::streams::reported_stream_health;
 use crate::provider::{CliCommandContext, ExistingForestCommand, open_configured_registry};
 use crate::registry_client::RegistryClient;
-use crate::ui::{CliCommandResult, pluralize};
+use crate::ui::{CliCommandResult, pluralize, print_stderr};
 
 /// Arguments of `morpheus doctor`.
 #[derive(Debug, Args)]
@@ -146,9 +146,9 @@ async fn collect_logs<P: NodeAccess>(forest: &ForestWithNodeAddresses<'_, P>) ->
         lines.push(json!(line));
         Ok(true)
     };
-    if let Err(err) =
-        stream_redacted_logs(forest, nodes, LogQuery { from, follow: false, tail: None }, &mut on_line).await
-    {
+    let query = LogQuery { from, follow: false, tail: None };
+    let on_warning = |warning: &str| print_stderr(warning, "\n");
+    if let Err(err) = stream_redacted_logs(forest, nodes, query, &mut on_line, &on_warning).await {
         lines.push(json!({"error": err.message}));
     }
     lines.split_off(lines.len().saturating_sub(MAX_BUNDLE_LOG_LINES))

@@ -11,7 +11,7 @@ use crate::forest::provider::{LogQuery, NodeAccess};
 use crate::forest::record::ForestRegistryRecord;
 use crate::provider::{CliCommandContext, ExistingForestCommand};
 use crate::sanitize;
-use crate::ui::CliCommandResult;
+use crate::ui::{CliCommandResult, print_stderr};
 
 /// Arguments of `morpheus logs`.
 #[derive(Debug, Args)]
@@ -59,7 +59,8 @@ impl ExistingForestCommand for LogsArgs {
             cx.ui.print_stream_item(&line, &format!("{node} {source} | {}", sanitize::line(text)))
         };
         let query = LogQuery { from, follow: self.follow, tail: self.tail };
-        stream_redacted_logs(&forest, nodes, query, &mut on_line).await?;
+        stream_redacted_logs(&forest, nodes, query, &mut on_line, &|warning| print_stderr(warning, "\n"))
+            .await?;
         Ok(CliCommandResult::streamed())
     }
 }

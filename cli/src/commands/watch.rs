@@ -92,7 +92,10 @@ impl<P: NodeAccess> DashboardDataSource for ManagedForestDashboardSource<'_, P> 
             let text = format!("{} | {}", line.source, sanitize::line(&line.text));
             Ok(sender.send(DashboardBackgroundResult::LogLine(line.node, text)).is_ok())
         };
-        stream_redacted_logs(&forest, vec![node], query, &mut on_line).await
+        let on_warning = |warning: &str| {
+            let _ = sender.send(DashboardBackgroundResult::LogLine(node.clone(), sanitize::line(warning)));
+        };
+        stream_redacted_logs(&forest, vec![node.clone()], query, &mut on_line, &on_warning).await
     }
 }
 

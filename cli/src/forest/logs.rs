@@ -2,6 +2,7 @@
 //! [`stream_redacted_logs`], so that no provider can show a secret.
 
 use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
 
 use forest_core::id::{ForestId, NodeId};
 use forest_core::reason::Reason;
@@ -17,6 +18,10 @@ use super::discovery::ForestWithNodeAddresses;
 use super::provider::{LogQuery, NodeAccess};
 use crate::error::CliError;
 use crate::registry_client::RegistryClient;
+
+/// Maximum age of the secrets with which raw logs are redacted. A provider pauses for longer between two reads of such
+/// logs, so the secrets are always read after the line that might contain them.
+pub(crate) const MAX_SECRETS_AGE: Duration = Duration::from_millis(100);
 
 /// One line of a node's logs.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
@@ -51,6 +56,15 @@ pub(crate) fn read_redactor(
     forest: &ForestId,
 ) -> Result<Redactor, CliError> {
     let redactor = Redactor::default();
+    add_current_secrets(&redactor, registry_client, forest)?;
+    Ok(redactor)
+}
+
+fn add_current_secrets(
+    redactor: &Redactor,
+    registry_client: &RegistryClient,
+    forest: &ForestId,
+) -> Result<(), CliError> {
     match (registry_client.read_signed(forest), registry_client.read_secrets(forest)) {
         (Ok(document), _) => redactor.add_secrets(&document.secret_values()),
         (Err(err), _) if err.reason != Reason::DocumentMissing => return Err(err),
@@ -61,11 +75,11 @@ pub(crate) fn read_redactor(
         (Err(_), Err(err)) if err.reason == Reason::SecretsMissing => {}
         (Err(_), Err(err)) => return Err(err),
     }
-    Ok(redactor)
+    Ok(())
 }
 
-/// Passes the redacted log lines of `nodes` to the callback, until it returns `false`. If the forest's secrets cannot
-/// be read, only the passwords in URLs are masked, because the logs are needed to repair that.
+/// Passes the redacted log lines of `nodes` to `on_line`, until it returns `false`. If the forest's secrets cannot
+/// be read, it calls `on_warning` once and continues, because the logs are needed to repair that.
 ///
 /// # Errors
 /// Returns the provider's or the callback's error.
@@ -74,9 +88,26 @@ pub(crate) async fn stream_redacted_logs<P: NodeAccess>(
     nodes: Vec<NodeId>,
     query: LogQuery,
     on_line: &mut dyn FnMut(LogLine) -> Result<bool, CliError>,
+    on_warning: &dyn Fn(&str),
 ) -> Result<(), CliError> {
-    let redactor = read_redactor(forest.provider.registry_client(), &forest.record.id).unwrap_or_default();
+    let redactor = Redactor::default();
+    let mut has_warned = false;
+    let mut read_secrets = || {
+        if let Err(err) = add_current_secrets(&redactor, forest.provider.registry_client(), &forest.record.id)
+            && !std::mem::replace(&mut has_warned, true)
+        {
+            on_warning(&format!(
+                "warning: the logs may show the forest's secrets, which could not be read: {}",
+                err.message
+            ));
+        }
+        Instant::now()
+    };
+    let mut read_at = (!P::HAS_RAW_LOGS).then(&mut read_secrets);
     let mut on_raw_line = |line: LogLine| {
+        if P::HAS_RAW_LOGS && read_at.is_none_or(|read_at| read_at.elapsed() >= MAX_SECRETS_AGE) {
+            read_at = Some(read_secrets());
+        }
         let text = redactor.redact(line.text.as_bytes()).unwrap_or(line.text);
         on_line(LogLine { text, ..line })
     };

@@ -18,7 +18,7 @@ use tokio::process::Command;
 use super::artifacts::ShareArtifactRef;
 use super::cost::MonthlyCost;
 use super::discovery::{ForestWithNodeAddresses, NodeDiscoveryResult};
-use super::launch_options::{EngineEnvAndFiles, restart_instructions};
+use super::launch_options::{EngineEnvAndFiles, StoredEngineLaunchOptions, restart_instructions};
 use super::logs::LogLine;
 use super::plant_preview::{CloudPlantPreview, PlannedMachineInstall};
 use super::probe::NodeProbeHttpClient;
@@ -109,6 +109,8 @@ pub(crate) trait ForestAccess: Sized {
 pub(crate) trait NodeAccess: ForestAccess {
     /// Default wait for a restarted node to become healthy.
     const RESTART_TIMEOUT: Duration;
+    /// Whether the logs come from the servers' own files, and have therefore not been redacted by an agent.
+    const HAS_RAW_LOGS: bool;
 
     /// Builds the command that runs forest-agent on a node with the given arguments.
     async fn agent_command(
@@ -270,6 +272,14 @@ pub(crate) trait NodeRevocation: MachineRemoval {
         record: &ForestRegistryRecord<Self::Binaries>,
         node: &NodeId,
     ) -> Result<Option<String>, CliError>;
+
+    /// Returns the launch options that this CLI host gave to the forest, or `None` if it has no record of them.
+    fn deployed_launch_options(
+        &self,
+        _: &ForestRegistryRecord<Self::Binaries>,
+    ) -> Option<StoredEngineLaunchOptions> {
+        None
+    }
 
     /// Gives up the machine of a revoked node, without logging in to it.
     async fn discard_machine(

@@ -262,3 +262,27 @@ fn logs_can_be_filtered_by_node_and_time_and_followed() {
     assert!(lines.any(|line| line.ends_with("something new")));
     kill_and_reap(follow);
 }
+
+#[test]
+fn logs_redact_a_variable_that_changes_while_they_are_followed_and_warn_if_the_secrets_are_unreadable() {
+    let home = TempHome::new();
+    let mut plant = home.plant_command(&["--nodes", "1", "--name", "grove", "--env", "API_KEY"]);
+    run_command(plant.env("API_KEY", "first-canary")).assert_exit_code(0);
+    let mut follow = home.command(&["logs", "grove", "-f"]).stdout(Stdio::piped()).spawn().unwrap();
+    let mut lines = BufReader::new(follow.stdout.take().unwrap()).lines().map(Result::unwrap);
+    assert!(lines.any(|line| line.contains("fake agent is up")));
+
+    run_command(home.command(&["env", "grove", "API_KEY"]).env("API_KEY", "second-canary"))
+        .assert_exit_code(0);
+    let log = home.state_dir().join("forests/grove/grove-node-1/agent.log");
+    let mut log = std::fs::File::options().append(true).open(log).unwrap();
+    std::io::Write::write_all(&mut log, b"values: first-canary second-canary\n").unwrap();
+    let line = lines.find(|line| line.contains("values:")).unwrap();
+    kill_and_reap(follow);
+    assert!(line.ends_with("values: *** ***"), "{line}");
+
+    std::fs::write(home.state_dir().join("secrets/grove.signed.json"), "{damaged").unwrap();
+    std::fs::remove_dir_all(home.state_dir().with_file_name("documents")).unwrap();
+    let stderr = home.run(&["logs", "grove"]).assert_exit_code(0).stderr;
+    assert_eq!(stderr.matches("may show the forest's secrets").count(), 1, "{stderr}");
+}

@@ -10,10 +10,10 @@ use forest_core::id::{ForestId, NodeId};
 use jiff::Timestamp;
 
 use super::LocalForestProvider;
-use crate::forest::logs::{LogLine, parse_timestamp};
+use crate::forest::logs::{LogLine, MAX_SECRETS_AGE, parse_timestamp};
 
-/// Poll interval when following logs.
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// Poll interval when following logs. It is long enough for each poll to be redacted with the current secrets.
+const POLL_INTERVAL: Duration = MAX_SECRETS_AGE.saturating_mul(2);
 /// Maximum number of bytes read from a log at once. If there are more, only the end is read.
 const MAX_READ_BYTES: u64 = 16 << 20;
 

@@ -91,6 +91,7 @@ impl ForestAccess for LocalForestProvider {
 impl NodeAccess for LocalForestProvider {
     /// Exceeds the 60 seconds that a planned stop of NimsForest may wait for its work to finish.
     const RESTART_TIMEOUT: Duration = Duration::from_secs(120);
+    const HAS_RAW_LOGS: bool = true;
 
     async fn agent_command(
         &self,

@@ -44,6 +44,7 @@ pub(crate) trait SshAccess: ForestAccess {
 impl<P: SshAccess> NodeAccess for P {
     /// Long enough to download binaries, drain clients and restart a server.
     const RESTART_TIMEOUT: Duration = Duration::from_secs(300);
+    const HAS_RAW_LOGS: bool = false;
 
     async fn agent_command(
         &self,

@@ -42,6 +42,7 @@ use forest_core::version::NatsVersion;
 
 use crate::config::{AgentSettings, BinaryPathAndDownloadSource};
 use crate::fault::Fault;
+use crate::supervisor::RetainedLogLine;
 use diagnose::EngineLogDiagnosisRule;
 use launch_spec::{EngineOrWitnessLaunchSpec, SingleNodeClusterPortMode};
 pub use properties::EngineProperties;
@@ -124,7 +125,7 @@ pub trait Engine: fmt::Debug + Sync {
 
     /// Returns the most severe problem that this program has logged without exiting. `retained_lines` are the lines of
     /// its current run that `diagnose::classify_line` marks as significant.
-    fn find_warning(&self, retained_lines: &[String]) -> Option<Fault>;
+    fn find_warning(&self, retained_lines: &[RetainedLogLine]) -> Option<Fault>;
 }
 
 /// Checks that `contents` can be a binary of the engine that agent.yaml selects. The error calls it `display_name`.

@@ -24,7 +24,7 @@ use crate::engine::{Engine, EngineProperties};
 use crate::fault::Fault;
 use crate::log_line::has_message;
 use crate::service_user::ServiceUser;
-use crate::supervisor::ChildCommand;
+use crate::supervisor::{ChildCommand, RetainedLogLine};
 
 /// Name of nats-server's config file in `runtime_dir`.
 pub const CONFIG_FILE_NAME: &str = "nats-server.conf";
@@ -34,7 +34,7 @@ pub const CONFIG_FILE_NAME: &str = "nats-server.conf";
 pub const CLIENT_GATE_FILE_NAME: &str = "client-gate.conf";
 
 /// Part of the first line that a server logs.
-pub(super) const START_LOG_PATTERN: &str = "[INF] Starting nats-server";
+const START_LOG_PATTERN: &str = "[INF] Starting nats-server";
 
 /// Timeout of `nats-server -t`, which takes milliseconds on a healthy host.
 const CONFIG_CHECK_TIMEOUT: Duration = Duration::from_secs(10);
@@ -119,7 +119,7 @@ impl Engine for NatsServerEngine {
         &[diagnose::SERVER_RULES, diagnose::CRASH_RULES]
     }
 
-    fn find_warning(&self, _: &[String]) -> Option<Fault> {
+    fn find_warning(&self, _: &[RetainedLogLine]) -> Option<Fault> {
         None
     }
 }

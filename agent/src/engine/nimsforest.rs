@@ -34,7 +34,7 @@ use crate::engine::version::BinaryVersionCache;
 use crate::engine::{Engine, EngineProperties};
 use crate::fault::Fault;
 use crate::network::netlink;
-use crate::supervisor::ChildCommand;
+use crate::supervisor::{ChildCommand, RetainedLogLine};
 
 /// Name of the file in `runtime_dir` that lists this node and its peers for NimsForest.
 const REGISTRY_VIEW_FILE_NAME: &str = "registry.json";
@@ -147,7 +147,7 @@ impl Engine for NimsforestEngine {
         ]
     }
 
-    fn find_warning(&self, retained_lines: &[String]) -> Option<Fault> {
+    fn find_warning(&self, retained_lines: &[RetainedLogLine]) -> Option<Fault> {
         log_patterns::find_warning(retained_lines)
     }
 }

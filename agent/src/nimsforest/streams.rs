@@ -307,7 +307,8 @@ pub async fn create_streams(nats: &NatsClient, replicas: usize) -> Result<(), Na
     Ok(())
 }
 
-fn stream_configs(replicas: usize) -> [(&'static str, Value); 4] {
+/// Returns the name and configuration of each of [`NIMSFOREST_STREAMS`].
+pub(super) fn stream_configs(replicas: usize) -> [(&'static str, Value); 4] {
     let nanoseconds = |hours: u64| hours * 3_600_000_000_000;
     let river = json!({
         "name": RIVER, "subjects": ["river.>"], "retention": "workqueue", "storage": "file", "discard": "old",

@@ -32,9 +32,7 @@ pub use network::{NodeAddresses, ObservedNetwork};
 pub use nimsforest::ObservedNimsforest;
 pub use nimsforest::relay::{HeldMessageRelayHandle, NIMSFOREST_DRAIN_TIMEOUT};
 pub use nimsforest::role::{DesiredNimsforestRole, FailoverStatusReceiver, NimsforestFailoverStatus};
-pub use nimsforest::runs::{
-    MAX_PARTIAL_START_RETRIES, NimsforestApplicationProbeResult, NimsforestRunHistory,
-};
+pub use nimsforest::runs::{NimsforestApplicationProbeResult, NimsforestRunHistory};
 pub use nimsforest::startup::{NimsforestStartupState, parse_go_listen_address};
 pub use observed::{ObservedClusterMember, ObservedNodeState, ObservedStateUpdate};
 pub use probe_result::{EngineProbeResult, MAX_PROBE_DURATION, NodeHealthProbeResult};

@@ -122,7 +122,7 @@ fn engine_process_fault(inputs: &HealthCheckInputs<'_>) -> Option<Fault> {
         return Some(Fault::new(Reason::EngineIgnoresTerm, message));
     }
     if status.pid().is_some() {
-        let log_warning = configured_engine(inputs.settings).find_warning(&status.significant_lines);
+        let log_warning = configured_engine(inputs.settings).find_warning(&status.run_log.lines);
         // A message that is redelivered without end can cause the flood, and is then the better explanation.
         let is_redelivering =
             log_warning.as_ref().is_some_and(|fault| fault.reason == Reason::NimsforestUndecodableMessage);

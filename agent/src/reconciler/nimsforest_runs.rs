@@ -32,11 +32,12 @@ pub(super) fn track_runs(
         runs.record_exit(status.last_exit.as_ref(), diagnose_last_exit(configured, status), now);
     }
     if let Some(pid) = nimsforest_pid {
-        runs.record_running(
-            pid,
-            NimsforestStartupState::from_log(&status.significant_lines, status.adopted),
-            now,
-        );
+        let startup = NimsforestStartupState::from_log(&status.run_log, status.adopted);
+        let may_have_served = status.adopted && startup.operational && previous.pid() != Some(pid);
+        runs.record_running(pid, startup, now);
+        if may_have_served {
+            runs.keep_partial_start();
+        }
     }
     *runs != previous
 }

@@ -36,7 +36,7 @@ use forest_core::reason::Reason;
 pub use self::command::{ChildCommand, OperatorChildProcessOptions, inherited_env};
 pub use self::handle::{ChildProcessControlRequest, ChildProcessSupervisorHandle};
 pub use self::limits::SupervisorLimits;
-pub use self::log::{ChildLogFilter, ChildLogLineRetentionClass, Redactor};
+pub use self::log::{ChildLogFilter, ChildLogLineRetentionClass, Redactor, RetainedLogLine, RetainedRunLog};
 pub use self::spawn::{PreStartHook, SpawnError, SpawnErrorKind};
 pub use self::status::{ChildProcessPhase, ChildProcessStatus};
 

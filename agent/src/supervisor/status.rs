@@ -3,6 +3,7 @@
 use forest_core::health::LastEngineExit;
 use jiff::Timestamp;
 
+use super::log::RetainedRunLog;
 use super::spawn::SpawnError;
 
 /// Status of a child process as observed by its supervisor.
@@ -32,9 +33,8 @@ pub struct ChildProcessStatus {
     pub log_tail: Vec<String>,
     /// The last log lines at the time of the child process's most recent exit.
     pub exit_log_tail: Vec<String>,
-    /// Significant log lines of the current or most recent run, beginning with its start line. The log filter selects
-    /// them.
-    pub significant_lines: Vec<String>,
+    /// Significant log lines of the current run. The log filter selects them.
+    pub run_log: RetainedRunLog,
     /// Whether the child process's output exceeds the flood threshold.
     pub log_flood: bool,
 }

@@ -148,6 +148,8 @@ impl SupervisorTask {
         });
         self.save_record(record).await;
         let Some(AdoptedProcess { id, fd, token, command: command_digest }) = adopted else {
+            // The child process may have exited while no agent was running.
+            self.deps.log.drain_after_exit().await;
             return;
         };
         match ChildProcess::new(id, fd) {
@@ -252,6 +254,7 @@ impl SupervisorTask {
         self.spawn_error = Some(SpawnError { kind: SpawnErrorKind::Other, message });
         run_blocking(move || adopt::kill_leftovers(&token)).await;
         self.save_record(None).await;
+        self.deps.log.drain_after_exit().await;
     }
 
     async fn handle_exit(&mut self, exit: ProcessExit) {
@@ -380,7 +383,7 @@ impl SupervisorTask {
             adopted: running.is_some_and(|running| running.adopted),
             pending_change: running.is_some_and(changed),
             log_tail: log.tail.clone(),
-            significant_lines: log.significant_lines.clone(),
+            run_log: log.run_log.clone(),
             exit_log_tail: self.exit_log_tail.clone(),
             log_flood: log.is_flooding,
         };

@@ -8,7 +8,9 @@ use std::time::Duration;
 use jiff::Timestamp;
 use rustix::process::Signal;
 
-use super::{NimsforestFixture, NimsforestLoadPublisher, PaymentPublisherOptions};
+use super::{
+    NimsforestFixture, NimsforestLoadPublisher, NimsforestTestPublisherStats, PaymentPublisherOptions,
+};
 use crate::process;
 use crate::wait::{sleep_random, wait_until};
 
@@ -41,6 +43,8 @@ pub struct SilentHostFailoverForest {
     agent_binary: PathBuf,
     /// The host that the last failover left dead.
     dead_host: Option<usize>,
+    /// The payments that were acknowledged during all failovers so far.
+    payments: NimsforestTestPublisherStats,
 }
 
 impl SilentHostFailoverForest {
@@ -54,7 +58,12 @@ impl SilentHostFailoverForest {
             forest.nodes.push(node);
             wait_until("NimsForest is operational", || (forest.operational_count() > 0).then_some(()));
         }
-        Self { forest, agent_binary: agent_binary.to_owned(), dead_host: None }
+        Self {
+            forest,
+            agent_binary: agent_binary.to_owned(),
+            dead_host: None,
+            payments: NimsforestTestPublisherStats::default(),
+        }
     }
 
     /// Brings back the dead host, waits until the forest is whole, and kills the active host without a sound. Returns
@@ -95,7 +104,7 @@ impl SilentHostFailoverForest {
             let operational_at = runs.last().filter(|run| process::is_running(run.pid))?.operational_at?;
             (now >= operational_at + SURVIVAL_MILLIS).then_some((runs, operational_at))
         });
-        drop(publisher.stop());
+        self.payments.acknowledged.extend(publisher.stop().acknowledged);
         assert_eq!(
             self.forest.event_log().overlaps(),
             [""; 0],
@@ -109,6 +118,16 @@ impl SilentHostFailoverForest {
             first_operational_after: since_death(first_operational_at),
             survivor_operational_after: since_death(survivor_operational_at),
         }
+    }
+
+    /// Waits until every payment that was acknowledged so far has a task, unless a dying NimsForest had it in memory.
+    ///
+    /// # Panics
+    /// Panics if another payment is lost.
+    #[track_caller]
+    pub fn assert_only_payments_in_flight_lost(&self) {
+        let live_host = self.dead_host.unwrap_or_default() % HOSTS.len() + 1;
+        self.forest.assert_only_payments_in_flight_lost(live_host, &self.payments);
     }
 
     /// Returns the active host if all nodes are healthy and every stream has three current replicas.

@@ -5,7 +5,7 @@ use forest_core::reason::Reason;
 use crate::engine::diagnose::{EngineLogDiagnosisRule, quote_log_line, substring_rule};
 use crate::fault::Fault;
 use crate::log_line::has_message;
-use crate::supervisor::ChildLogLineRetentionClass;
+use crate::supervisor::{ChildLogLineRetentionClass, RetainedLogLine};
 
 /// The commit of NimsForest whose behavior and log lines the agent was tested with.
 const TESTED_COMMIT: &str = "e437216";
@@ -71,7 +71,7 @@ pub(in crate::engine) fn classify_line(line: &str) -> Option<ChildLogLineRetenti
     {
         Some(ChildLogLineRetentionClass::Significant)
     } else {
-        has_message(line, START_PATTERN).then_some(ChildLogLineRetentionClass::RunStart)
+        None
     }
 }
 
@@ -113,19 +113,19 @@ pub(super) const TIMEOUT_RULES: &[EngineLogDiagnosisRule] = &[
 const NO_ROUTE_SUMMARY: &str = "NimsForest could not reach any peer on the cluster port";
 
 /// Returns the most severe problem of a running NimsForest, given the log lines retained from its run.
-pub(super) fn find_warning(retained_lines: &[String]) -> Option<Fault> {
-    let messages = || retained_lines.iter().map(|line| message_of(line));
+pub(super) fn find_warning(retained_lines: &[RetainedLogLine]) -> Option<Fault> {
     let find = |reason: Reason, summary: &str, matches: &dyn Fn(&str) -> bool| {
-        let message = messages().find(|message| matches(message))?;
-        let quote = quote_log_line(message.trim_start_matches(WARNING_PREFIX));
+        let line = retained_lines.iter().find(|line| matches(message_of(&line.raw)))?;
+        let quote = quote_log_line(message_of(&line.redacted).trim_start_matches(WARNING_PREFIX));
         Some(Fault::new(reason, format!("{summary}: {quote}")).with_public_message(summary))
     };
     let is_marked = |message: &str, part: &str| message.starts_with(WARNING_PREFIX) && message.contains(part);
     let untested_version = || {
-        let version = messages().find_map(|message| message.strip_prefix(VERSION_PREFIX))?.trim();
+        let line = retained_lines.iter().find(|line| message_of(&line.raw).starts_with(VERSION_PREFIX))?;
+        let [version, shown] = [&line.raw, &line.redacted]
+            .map(|text| message_of(text).trim_start_matches(VERSION_PREFIX).trim());
         let is_tested = version == UNVERSIONED_BUILD || version.contains(TESTED_COMMIT);
-        (!is_tested)
-            .then(|| untested_version_fault(&format!("it reports version {}", quote_log_line(version))))
+        (!is_tested).then(|| untested_version_fault(&format!("it reports version {}", quote_log_line(shown))))
     };
     let warnings = [
         find(
@@ -181,7 +181,7 @@ mod tests {
     #[test]
     fn most_severe_warning_in_the_nimsforest_log_is_reported_with_its_line() {
         let warning_in =
-            |lines: &[&str]| find_warning(&lines.iter().map(|line| (*line).to_owned()).collect::<Vec<_>>());
+            |lines: &[&str]| find_warning(&lines.iter().map(|line| (*line).into()).collect::<Vec<_>>());
         assert_eq!(warning_in(&["🌲 Starting NimsForest...", "🌲 NimsForest is fully operational!"]), None);
         let fault = warning_in(&[MISSING_KEY_LINE]).unwrap();
         assert_eq!(fault.reason, Reason::NimsforestNoKey);
@@ -215,7 +215,7 @@ mod tests {
         ] {
             let line = format!("2026/12/17 20:00:00 {message}");
             assert_ne!(classify_line(&line), ChildLogLineRetentionClass::Ordinary, "{line}");
-            let fault = find_warning(&[MISSING_KEY_LINE.to_owned(), line]).unwrap();
+            let fault = find_warning(&[MISSING_KEY_LINE.into(), line.as_str().into()]).unwrap();
             assert_eq!(fault.reason, reason, "{fault}");
             assert!(fault.message.contains(message), "{fault}");
         }
@@ -223,15 +223,16 @@ mod tests {
 
     #[test]
     fn only_a_version_other_than_the_tested_one_is_reported() {
-        let reason =
-            |version: &str| find_warning(&[format!("   Version: {version}")]).map(|fault| fault.reason);
+        let reason = |version: &str| {
+            find_warning(&[format!("   Version: {version}").as_str().into()]).map(|fault| fault.reason)
+        };
         assert_eq!(["dev", "v0.1.1.4-69-ge437216"].map(reason), [None; 2]);
         assert_eq!(reason("v0.83.0"), Some(Reason::NimsforestUntestedVersion));
         assert_eq!(classify_line("[7] [INF]   Version:  2.12.3"), ChildLogLineRetentionClass::Ordinary);
     }
 
     #[test]
-    fn text_that_a_client_sent_neither_starts_a_run_nor_becomes_a_warning() {
+    fn text_that_a_client_sent_does_not_become_a_warning() {
         for text in
             ["Starting NimsForest", "Starting nats-server", "⚠️ runtime forest: x", "[Forest] Warning: x"]
         {
@@ -241,12 +242,15 @@ mod tests {
     }
 
     #[test]
-    fn server_log_lines_are_classified_as_run_start_significant_or_ordinary() {
-        assert_eq!(classify_line("🌲 Starting NimsForest..."), ChildLogLineRetentionClass::RunStart);
-        assert_eq!(
-            classify_line("[7] 2026/11/22 21:09:51.320897 [INF] Starting nats-server"),
-            ChildLogLineRetentionClass::RunStart
-        );
+    fn warning_is_found_in_the_raw_line_and_quotes_the_redacted_one() {
+        let raw = "[Forest] Warning: canary".to_owned();
+        let fault =
+            find_warning(&[RetainedLogLine { raw, redacted: "[***] Warning: ***".to_owned() }]).unwrap();
+        assert!(fault.message.contains("Warning: ***") && !fault.message.contains("canary"), "{fault}");
+    }
+
+    #[test]
+    fn server_log_lines_are_classified_as_significant_or_ordinary() {
         assert_eq!(
             [MISSING_KEY_LINE, RUNTIME_FAILURE_LINE].map(classify_line),
             [ChildLogLineRetentionClass::Significant; 2]

@@ -15,7 +15,7 @@ use crate::engine_dir::{EngineOwnedDir, if_exists};
 use crate::supervisor::ChildCommand;
 
 /// The subjects of the trees that are compiled into NimsForest.
-const BUILT_IN_SUBJECTS: [&str; 2] = ["river.stripe.webhook", "river.general.>"];
+pub const BUILT_IN_SUBJECTS: [&str; 2] = ["river.stripe.webhook", "river.general.>"];
 /// The variable that names NimsForest's configuration file.
 const CONFIG_VARIABLE: &str = "FOREST_CONFIG";
 /// The files that NimsForest tries next, relative to its working directory (`getConfigPath` in `cmd/forest/main.go`).
@@ -35,16 +35,16 @@ struct ForestYamlTree {
 
 /// Returns the subject filters that NimsForest consumes when it is started with `command`. This call blocks.
 ///
-/// Every subject counts as watched if the configuration file cannot be read. NimsForest may still be able to read it,
-/// because it follows symbolic links in its working directory and the agent does not.
+/// Every subject counts as watched if the configuration file cannot be read or parsed. NimsForest may still be able to
+/// use it, because it has another YAML parser and follows symbolic links in its working directory.
 pub fn watched_subjects(command: &ChildCommand) -> Vec<String> {
     let mut configs = config_paths(command).map(|path| if_exists(read_config(&command.cwd, path)));
-    let Ok(text) = configs.find_map(Result::transpose).transpose() else {
+    let text = configs.find_map(Result::transpose).transpose().map(Option::unwrap_or_default);
+    let Some(configured) = text.ok().and_then(|text| configured_subjects(&text)) else {
         return vec![RIVER_SUBJECTS.to_owned()];
     };
-    let text = text.unwrap_or_default();
     let built_in = BUILT_IN_SUBJECTS.map(str::to_owned);
-    built_in.into_iter().chain(configured_subjects(&text)).collect::<BTreeSet<_>>().into_iter().collect()
+    built_in.into_iter().chain(configured).collect::<BTreeSet<_>>().into_iter().collect()
 }
 
 /// Returns the paths of which NimsForest uses the first that exists.
@@ -67,13 +67,14 @@ fn read_config(working_dir: &Path, path: &Path) -> io::Result<String> {
     io::read_to_string(file.take(MAX_CONFIG_BYTES))
 }
 
-fn configured_subjects(text: &str) -> Vec<String> {
-    let trees = serde_saphyr::from_str::<ForestYamlTrees>(text).ok().and_then(|config| config.trees);
+/// Returns the filters of the trees in a `forest.yaml`, or `None` if it does not parse.
+fn configured_subjects(text: &str) -> Option<Vec<String>> {
+    let trees = serde_saphyr::from_str::<Option<ForestYamlTrees>>(text).ok()?.and_then(|config| config.trees);
     let filters = trees.into_iter().flat_map(BTreeMap::into_values).map(|tree| tree.watches);
     // NimsForest adds the prefix if it is missing.
     let filters =
         filters.map(|filter| if filter.starts_with("river.") { filter } else { format!("river.{filter}") });
-    filters.filter(|filter| is_valid_filter(filter)).collect()
+    Some(filters.filter(|filter| is_valid_filter(filter)).collect())
 }
 
 /// Returns whether a consumer can have this filter. NimsForest reports any other as a failure of its tree.
@@ -94,9 +95,9 @@ mod tests {
     fn watched_subjects_include_the_valid_filters_of_the_trees_in_forest_yaml() {
         let text = "sources: {}\ntrees:\n  a: { watches: river.chat.*, script: a.lua }\n  b: { watches: mail.> }\n  \
                     c: { watches: river..x }\n";
-        assert_eq!(configured_subjects(text), ["river.chat.*", "river.mail.>"]);
-        for without_trees in ["", "trees:\n", "nims: {}\n", "trees: ["] {
-            assert_eq!(configured_subjects(without_trees), [""; 0], "{without_trees}");
+        assert_eq!(configured_subjects(text).unwrap(), ["river.chat.*", "river.mail.>"]);
+        for without_trees in ["", "trees:\n", "nims: {}\n"] {
+            assert_eq!(configured_subjects(without_trees).unwrap(), [""; 0], "{without_trees}");
         }
     }
 
@@ -119,6 +120,13 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join("other.yaml"), "trees: { a: { watches: river.a } }").unwrap();
         std::os::unix::fs::symlink("other.yaml", dir.path().join("forest.yaml")).unwrap();
+        assert_eq!(watched_subjects(&ChildCommand::new("/opt/forest").cwd(dir.path())), [RIVER_SUBJECTS]);
+    }
+
+    #[test]
+    fn every_subject_counts_as_watched_if_forest_yaml_does_not_parse() {
+        let dir = tempfile::tempdir().unwrap();
+        fs::write(dir.path().join("forest.yaml"), "trees: [").unwrap();
         assert_eq!(watched_subjects(&ChildCommand::new("/opt/forest").cwd(dir.path())), [RIVER_SUBJECTS]);
     }
 }

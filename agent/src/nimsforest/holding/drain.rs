@@ -49,7 +49,7 @@ impl NimsforestIdleDetector {
         let sample = sample.filter(|sample| sample.is_paused);
         self.unchanged_count = if sample == self.previous { self.unchanged_count + 1 } else { 0 };
         self.previous = sample;
-        sample.is_some_and(|sample| sample.deliveries == 0 || self.unchanged_count >= IDLE_SAMPLE_COUNT)
+        sample.is_some() && self.unchanged_count >= IDLE_SAMPLE_COUNT
     }
 }
 
@@ -127,7 +127,8 @@ mod tests {
     }
 
     #[test]
-    fn nimsforest_that_has_received_nothing_is_idle_at_once() {
-        assert_eq!(first_idle([Some(NimsforestActivitySample { deliveries: 0, ..QUIET })]), Some(0));
+    fn nimsforest_without_deliveries_is_drained_because_nims_also_take_work_from_core_nats() {
+        let sample = NimsforestActivitySample { deliveries: 0, ..QUIET };
+        assert_eq!(first_idle(repeat_n(Some(sample), 30)), Some(10));
     }
 }

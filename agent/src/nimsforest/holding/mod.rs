@@ -1,7 +1,8 @@
 //! The holding stream `HELD`, which keeps messages away from NimsForest until it can process them.
 //!
 //! A starting NimsForest consumes and acknowledges the messages in `RIVER` before the components that handle them are
-//! listening. This module guarantees that no message on a watched subject is in `RIVER` at that time.
+//! listening. This module keeps the backlog and the messages of NATS clients out of `RIVER` at that time. It cannot hold
+//! back what NimsForest's own sources publish, such as a webhook that is sent to the starting node.
 //!
 //! ```text
 //!   clients of a standby server ── subject mapping ──► held.new.river.> ──┐
@@ -22,10 +23,11 @@ use forest_core::wait::Poller;
 use serde_json::{Value, json};
 
 use self::transfer::MessageTransfer;
-use super::streams::{self, HELD, RIVER};
+use super::streams::{self, HELD};
 use crate::engine::nimsforest::stream_names::{HELD_NEW_PREFIX, HELD_OLD_PREFIX, RIVER_SUBJECTS};
 use crate::nats::client::NatsClient;
 use crate::nats::error::NatsServerRequestError;
+use crate::nats::hedge::hedge_request;
 use crate::nats::jetstream::node_tag;
 
 /// The subjects on which `HELD` announces each message that it has stored. A subscription to the stream's own subjects
@@ -53,8 +55,8 @@ pub(super) fn stream_config(replicas: usize) -> Value {
     })
 }
 
-/// Moves the messages that match `watched_subjects` from `RIVER` to `HELD`, and returns their number. `nats` must be
-/// connected to the standby server of the node `node`, and NimsForest must not be running anywhere.
+/// Creates the missing streams, moves the messages that match `watched_subjects` from `RIVER` to `HELD`, and returns their
+/// number. `nats` must be connected to the standby server of the node `node`, and NimsForest must not be running anywhere.
 ///
 /// # Errors
 /// Fails if a request fails. No message is lost, and the next call continues the work.
@@ -63,9 +65,13 @@ pub async fn set_backlog_aside(
     node: &str,
     watched_subjects: &[String],
 ) -> Result<usize, NatsServerRequestError> {
-    Poller::new(RETRY_TIMEOUT, RETRY_INTERVAL).until(|| ensure_stream_on(nats, node)).await?;
-    if streams::fetch_stream(nats, RIVER).await?.is_none() {
-        return Ok(0);
+    let tags = [node_tag(node)];
+    // NimsForest would create its streams before the meta leader counts its server as online, which puts them on the
+    // witness. It then fails to start while they are being moved.
+    for (name, config) in streams::stream_configs(1) {
+        Poller::new(RETRY_TIMEOUT, RETRY_INTERVAL)
+            .until(|| ensure_stream(nats, name, &config, &tags))
+            .await?;
     }
     let mut total = 0;
     for filter in watched_subjects {
@@ -81,21 +87,26 @@ pub async fn set_backlog_aside(
     Ok(total)
 }
 
-/// Creates `HELD` on the standby server of `node` unless it exists, so that a forest without a leader lease can start
-/// NimsForest while its other node is down.
-async fn ensure_stream_on(nats: &NatsClient, node: &str) -> Result<(), NatsServerRequestError> {
-    let config = match streams::fetch_stream(nats, HELD).await? {
+/// Creates the stream `name` unless it exists. `placement_tags` must select the active node, so that a forest without a
+/// leader lease can start NimsForest while its other node is down.
+async fn ensure_stream(
+    nats: &NatsClient,
+    name: &str,
+    config: &Value,
+    placement_tags: &[String],
+) -> Result<(), NatsServerRequestError> {
+    let config = match hedge_request(|| streams::fetch_stream(nats, name)).await? {
         Some(stream) if stream.config["placement"].is_null() => return Ok(()),
         Some(stream) => stream.config_with("placement", Value::Null),
         None => {
-            let mut placed = stream_config(1);
-            placed["placement"] = json!({"tags": [node_tag(node)]});
-            request(nats, &format!("STREAM.CREATE.{HELD}"), &placed).await?;
-            stream_config(1)
+            let mut placed = config.clone();
+            placed["placement"] = json!({"tags": placement_tags});
+            request(nats, &format!("STREAM.CREATE.{name}"), &placed).await?;
+            config.clone()
         }
     };
     // The stream stays where it is. With the placement, it could not be scaled up.
-    request(nats, &format!("STREAM.UPDATE.{HELD}"), &config).await.map(drop)
+    request(nats, &format!("STREAM.UPDATE.{name}"), &config).await.map(drop)
 }
 
 /// Sends a JetStream API request. A null `body` is sent as an empty payload.

@@ -18,12 +18,14 @@ use tokio::time::timeout;
 
 use super::drain::{self, NimsforestIdleDetector};
 use super::transfer::MessageTransfer;
-use super::{REQUEST_TIMEOUT, RETRY_INTERVAL, STORED_NOTICE_SUBJECTS, request, stream_config};
+use super::{REQUEST_TIMEOUT, RETRY_INTERVAL, STORED_NOTICE_SUBJECTS, ensure_stream, request, stream_config};
 use crate::config::AgentSettings;
 use crate::engine::EngineProperties;
-use crate::engine::nimsforest::stream_names::{HELD, HELD_OLD_PREFIX};
+use crate::engine::nimsforest::stream_names::{HELD, HELD_NEW_PREFIX, HELD_OLD_PREFIX, RIVER_SUBJECTS};
+use crate::engine::nimsforest::watched_subjects::BUILT_IN_SUBJECTS;
 use crate::nats::client::{CachedNatsClient, NatsClient};
-use crate::nats::error::{NatsApiErrorKind, NatsRequestErrorCause, NatsServerRequestError};
+use crate::nats::error::{NatsRequestErrorCause, NatsServerRequestError};
+use crate::nats::jetstream::node_tag;
 use crate::node::{
     ClientProxyTarget, HeldMessageRelayHandle, NIMSFOREST_DRAIN_TIMEOUT, NodeStatusSnapshot,
     ObservedNodeState,
@@ -34,6 +36,8 @@ const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Number of messages that are released at a time. A `kill -9` of NimsForest lost up to 8 messages with batches of 10,
 /// and up to 46 with batches of 50.
 const RELEASE_BATCH_SIZE: usize = 10;
+/// Delay between attempts to resume the consumers. An attempt that times out holds up the release of messages.
+const RESUME_RETRY_DELAY: Duration = Duration::from_secs(5);
 /// Time without a response after which a drain gives up. An election takes up to nine seconds.
 const UNRESPONSIVE_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -54,7 +58,39 @@ enum NimsforestDrainError {
     Unresponsive(NatsServerRequestError),
 }
 
+/// The held messages whose original subjects match one filter.
+struct HeldMessageQueue {
+    subjects: &'static str,
+    /// Whether messages that were set aside may remain. None are added while NimsForest runs.
+    has_old_messages: bool,
+}
+
+impl HeldMessageQueue {
+    fn new(subjects: &'static str) -> Self {
+        Self { subjects, has_old_messages: true }
+    }
+
+    /// Releases up to `limit` of the oldest messages, and returns their number. The messages that were set aside are
+    /// older than the diverted ones, although they were stored later.
+    async fn release_batch(
+        &mut self,
+        nats: &NatsClient,
+        limit: usize,
+    ) -> Result<usize, NatsServerRequestError> {
+        let [old, new] =
+            [HELD_OLD_PREFIX, HELD_NEW_PREFIX].map(|prefix| format!("{prefix}{}", self.subjects));
+        if self.has_old_messages {
+            match MessageTransfer::Release.move_batch(nats, &old, limit).await? {
+                0 => self.has_old_messages = false,
+                moved => return Ok(moved),
+            }
+        }
+        MessageTransfer::Release.move_batch(nats, &new, limit).await
+    }
+}
+
 struct HeldMessageRelay {
+    settings: Arc<AgentSettings>,
     observed: watch::Receiver<ObservedNodeState>,
     snapshots: watch::Receiver<Arc<NodeStatusSnapshot>>,
     handle: HeldMessageRelayHandle,
@@ -76,6 +112,7 @@ pub async fn run_relay(
     }
     let handle = observed.borrow().nimsforest.relay.clone();
     let mut relay = HeldMessageRelay {
+        settings: Arc::clone(&settings),
         observed,
         snapshots,
         handle,
@@ -165,29 +202,35 @@ impl HeldMessageRelay {
     /// because its messages would then be in both streams.
     async fn release_messages(&mut self, target: ClientProxyTarget) -> Result<(), NatsServerRequestError> {
         let nats = self.cached_client.get_or_connect(target.address, None, REQUEST_TIMEOUT).await?;
-        if self.resumed_pid != Some(target.pid) && drain::resume_observers(&nats).await.is_ok() {
-            self.resumed_pid = Some(target.pid);
-        }
+        // Without the stream, the standby servers have nowhere to store their clients' messages.
+        ensure_stream(&nats, HELD, &stream_config(1), &self.tags_excluding_other_nodes()).await?;
         let notices = nats.client().subscribe(STORED_NOTICE_SUBJECTS).await;
         let mut notices = notices
             .map_err(|err| nats.request_error(STORED_NOTICE_SUBJECTS, NatsRequestErrorCause::other(err)))?;
-        // The messages that were set aside are older than the diverted ones, although they were stored later.
-        let old_subjects = format!("{HELD_OLD_PREFIX}>");
-        let mut filter = old_subjects.as_str();
+        let mut built_in_queues = BUILT_IN_SUBJECTS.map(HeldMessageQueue::new);
+        let mut whole_queue = HeldMessageQueue::new(RIVER_SUBJECTS);
+        let mut next_resume_at = Instant::now();
         while self.release_target() == Some(target) && self.handle.pending_drain().is_none() {
+            if self.resumed_pid != Some(target.pid) && Instant::now() >= next_resume_at {
+                self.resumed_pid = drain::resume_observers(&nats).await.is_ok().then_some(target.pid);
+                next_resume_at = Instant::now() + RESUME_RETRY_DELAY;
+            }
             while notices.next().now_or_never().flatten().is_some() {}
-            let limit = match self.observe_held(&nats).await {
-                // Without the stream, the standby servers have nowhere to store their clients' messages.
-                Err(err) if err.is(NatsApiErrorKind::StreamNotFound) => {
-                    request(&nats, &format!("STREAM.CREATE.{HELD}"), &stream_config(1)).await?;
-                    0
+            let held_count = self.observe_held(&nats).await?;
+            let limit = held_count.min(RELEASE_BATCH_SIZE);
+            let is_complete = self.has_started_completely(target.pid);
+            let mut moved = 0;
+            // The built-in subjects get their own turns, so that payments do not wait behind another subject's backlog.
+            if held_count > limit || !is_complete {
+                for queue in &mut built_in_queues {
+                    moved += queue.release_batch(&nats, limit).await?;
                 }
-                held_count => held_count?.min(RELEASE_BATCH_SIZE),
-            };
-            let moved = MessageTransfer::Release.move_batch(&nats, filter, limit).await?;
-            if moved == 0 && filter == old_subjects {
-                filter = ">";
-            } else if moved == 0 {
+            }
+            // After a partial start, the trees of `forest.yaml` stay subscribed but cannot process anything.
+            if is_complete {
+                moved += whole_queue.release_batch(&nats, limit).await?;
+            }
+            if moved == 0 {
                 tokio::select! {
                     _ = timeout(IDLE_POLL_INTERVAL, notices.next()) => {}
                     () = self.wait_for_change(Some(target)) => {}
@@ -220,6 +263,20 @@ impl HeldMessageRelay {
             poller.pause_or(NimsforestDrainError::StillWorking).await?;
         }
         Ok(())
+    }
+
+    /// Returns the placement tags that select NimsForest's own server, which has no tag itself.
+    fn tags_excluding_other_nodes(&self) -> Vec<String> {
+        let nodes = self.observed.borrow().share.peers().node_ids();
+        let others = nodes.iter().filter(|node| node.as_str() != self.settings.node.as_str());
+        others.map(|node| format!("!{}", node_tag(node))).collect()
+    }
+
+    fn has_started_completely(&self, pid: u32) -> bool {
+        let observed = self.observed.borrow();
+        let runs = &observed.nimsforest.runs;
+        runs.serving_pid() == Some(pid)
+            && runs.startup().is_some_and(|startup| startup.runtime_failure.is_none())
     }
 
     fn is_serving(&self, pid: u32) -> bool {

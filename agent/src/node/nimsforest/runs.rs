@@ -11,9 +11,6 @@ use crate::fault::Fault;
 use crate::nats::error::NatsServerRequestError;
 use crate::node::NimsforestStartupState;
 
-/// Time for which a run must be ready before its log can no longer change its startup state. NimsForest logs its
-/// clients' messages, so later lines must not restart it. Right after a start, the previous run's lines may still show.
-const STARTUP_FINAL_AFTER: Duration = Duration::from_secs(5);
 /// Time for which a NimsForest process must be healthy before earlier failures are forgotten.
 const FAILURE_RESET_DELAY: Duration = Duration::from_secs(60);
 /// Number of consecutive NimsForest failures that counts as a crash loop. The next run must then be healthy for
@@ -21,7 +18,7 @@ const FAILURE_RESET_DELAY: Duration = Duration::from_secs(60);
 const CRASH_LOOP_THRESHOLD: u32 = 3;
 const CRASH_LOOP_READY_DELAY: Duration = Duration::from_secs(10);
 /// Number of restarts if NimsForest's configured components fail to start. After that it keeps running without them.
-pub const MAX_PARTIAL_START_RETRIES: u32 = 3;
+const MAX_PARTIAL_START_RETRIES: u32 = 3;
 const INITIAL_RESTART_DELAY: Duration = Duration::from_secs(1);
 const MAX_RESTART_DELAY: Duration = Duration::from_secs(60);
 
@@ -44,6 +41,8 @@ pub struct NimsforestRunHistory {
     /// Number of consecutive failed NimsForest runs, which exited with an error or stopped before becoming ready.
     /// SIGKILL does not count.
     pub failures: u32,
+    /// Number of partial starts that have ended since the last complete start.
+    partial_starts: u32,
     /// Time and cause of NimsForest's last exit.
     pub last_exit: Option<(Instant, Fault)>,
 }
@@ -70,8 +69,20 @@ impl NimsforestRunHistory {
     /// restarted because of a partial start.
     pub fn serving_pid(&self) -> Option<u32> {
         let run = self.current.as_ref()?;
-        let will_restart = run.startup.runtime_failure.is_some() && self.failures < MAX_PARTIAL_START_RETRIES;
-        (run.startup.operational && !will_restart).then_some(run.pid)
+        (run.startup.operational && self.partial_start_to_retry().is_none()).then_some(run.pid)
+    }
+
+    /// Returns the log line that reports a partial start, if the current process should be restarted because of it.
+    pub fn partial_start_to_retry(&self) -> Option<&str> {
+        self.startup()?.runtime_failure.as_deref().filter(|_| self.partial_starts < MAX_PARTIAL_START_RETRIES)
+    }
+
+    /// Ends the retries if the current run is a partial start. A previous agent may have given the process work, which
+    /// a retry would lose.
+    pub fn keep_partial_start(&mut self) {
+        if self.partial_start_to_retry().is_some() {
+            self.partial_starts = MAX_PARTIAL_START_RETRIES;
+        }
     }
 
     /// Returns whether `pid` is the current NimsForest process or the last one that exited.
@@ -91,11 +102,11 @@ impl NimsforestRunHistory {
 
     /// Records that the NimsForest process `pid` is running and has logged the startup state `startup`.
     pub fn record_running(&mut self, pid: u32, startup: NimsforestStartupState, now: Instant) {
-        let is_final =
-            |ready_since: Instant| now.saturating_duration_since(ready_since) >= STARTUP_FINAL_AFTER;
+        if startup.operational && startup.runtime_failure.is_none() {
+            self.partial_starts = 0;
+        }
         match &mut self.current {
-            Some(run) if run.pid == pid && (run.is_unrecognized || run.ready_since.is_some_and(is_final)) => {
-            }
+            Some(run) if run.pid == pid && run.is_unrecognized => {}
             Some(run) if run.pid == pid => run.startup = startup,
             run => {
                 *run = Some(SupervisedNimsforestRun {
@@ -136,6 +147,9 @@ impl NimsforestRunHistory {
     pub fn record_exit(&mut self, exit: Option<&LastEngineExit>, fault: Fault, now: Instant) {
         let Some(run) = self.current.take() else { return };
         self.last_exited_pid = Some(run.pid);
+        if run.startup.runtime_failure.is_some() {
+            self.partial_starts = self.partial_starts.saturating_add(1);
+        }
         let killed = exit.is_some_and(|exit| exit.signal == Some(9));
         let has_failed = exit.is_some_and(|exit| exit.code != Some(0) && !killed);
         if has_failed || (run.ready_since.is_none() && !killed) {
@@ -268,13 +282,13 @@ mod tests {
     #[test]
     fn nimsforest_receives_messages_only_once_it_is_operational_and_will_keep_running() {
         let partial = NimsforestStartupState { runtime_failure: Some("failed".to_owned()), ..operational() };
-        for (startup, failures, expected) in [
+        for (startup, partial_starts, expected) in [
             (NimsforestStartupState::default(), 0, None),
             (operational(), 0, Some(7)),
             (partial.clone(), 0, None),
             (partial, MAX_PARTIAL_START_RETRIES, Some(7)),
         ] {
-            let mut history = NimsforestRunHistory { failures, ..NimsforestRunHistory::default() };
+            let mut history = NimsforestRunHistory { partial_starts, ..NimsforestRunHistory::default() };
             history.record_running(7, startup, Instant::now());
             assert_eq!(history.serving_pid(), expected, "{history:?}");
         }
@@ -328,12 +342,20 @@ mod tests {
     }
 
     #[test]
-    fn log_lines_cannot_undo_the_startup_of_a_run_that_has_been_ready_for_a_while() {
+    fn partial_start_is_retried_after_other_failures_and_after_a_complete_start() {
         let now = Instant::now();
+        let partial = NimsforestStartupState { runtime_failure: Some("failed".to_owned()), ..operational() };
         let mut history = NimsforestRunHistory::default();
-        let started = NimsforestStartupState { operational: true, ..NimsforestStartupState::default() };
-        history.record_running(7, started.clone(), now);
-        history.record_running(7, NimsforestStartupState::default(), now + STARTUP_FINAL_AFTER);
-        assert_eq!(history.startup(), Some(&started));
+        for pid in 0..MAX_PARTIAL_START_RETRIES {
+            history.record_running(pid, NimsforestStartupState::default(), now);
+            history.record_exit(Some(&exit(Some(1), None)), fault(), now);
+        }
+        history.record_running(7, partial.clone(), now);
+        assert_eq!(history.partial_start_to_retry(), Some("failed"));
+        history.keep_partial_start();
+        assert_eq!(history.serving_pid(), Some(7));
+        history.record_running(8, operational(), now);
+        history.record_running(9, partial, now);
+        assert_eq!(history.partial_start_to_retry(), Some("failed"));
     }
 }

@@ -6,13 +6,11 @@ use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use crate::engine::nimsforest::log_patterns::{
     API_ADDRESS_PATTERN, API_ERROR_PREFIX, OPERATIONAL_PATTERN, WEBHOOK_ADDRESS_PREFIX, WEBHOOK_ERROR_PREFIX,
 };
+use crate::supervisor::RetainedRunLog;
 
 /// Text that NimsForest logs if the runtime configured in `forest.yaml` fails to start. NimsForest keeps running and
 /// still reports itself as operational.
 const RUNTIME_FAILURE_MARKER: &str = "Failed to start runtime forest";
-
-/// The first log lines of NimsForest and of its embedded server.
-const START_MARKERS: [&str; 2] = ["Starting NimsForest", "Starting nats-server"];
 
 /// Startup state that NimsForest has logged in its current run.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -23,28 +21,31 @@ pub struct NimsforestStartupState {
     pub api_address: Option<SocketAddr>,
     /// Address on which NimsForest listens for webhooks, if it does.
     pub webhook_address: Option<SocketAddr>,
-    /// The log line that reports that the NimsForest runtime configured in `forest.yaml` failed to start.
+    /// The redacted log line that reports that the NimsForest runtime configured in `forest.yaml` failed to start.
     pub runtime_failure: Option<String>,
 }
 
 impl NimsforestStartupState {
     /// Parses the retained log lines of a NimsForest run. An adopted process whose start lines are no longer available
     /// counts as operational. Lines after the end of the startup are ignored, because they may quote a client.
-    pub fn from_log(lines: &[String], adopted: bool) -> Self {
-        let operational_at = lines.iter().position(|line| line.contains(OPERATIONAL_PATTERN));
-        let lines = &lines[..operational_at.unwrap_or(lines.len())];
-        let line = |marker: &str| lines.iter().find(|line| line.contains(marker));
-        let started_before_log = adopted && START_MARKERS.iter().all(|start| line(start).is_none());
+    /// The result for a process is therefore final once it is operational.
+    pub fn from_log(log: &RetainedRunLog, adopted: bool) -> Self {
+        if adopted && !log.covers_start {
+            return Self { operational: true, ..Self::default() };
+        }
+        let operational_at = log.lines.iter().position(|line| line.raw.contains(OPERATIONAL_PATTERN));
+        let lines = &log.lines[..operational_at.unwrap_or(log.lines.len())];
+        let line = |marker: &str| lines.iter().find(|line| line.raw.contains(marker));
         // After an error, whatever listens on the address is another program.
         let address = |marker: &str, error: &str| {
-            let (_, address) = line(marker).filter(|_| line(error).is_none())?.split_once(marker)?;
+            let (_, address) = line(marker).filter(|_| line(error).is_none())?.raw.split_once(marker)?;
             parse_go_listen_address(address.trim())
         };
         Self {
-            operational: operational_at.is_some() || started_before_log,
+            operational: operational_at.is_some(),
             api_address: address(API_ADDRESS_PATTERN, API_ERROR_PREFIX),
             webhook_address: address(WEBHOOK_ADDRESS_PREFIX, WEBHOOK_ERROR_PREFIX),
-            runtime_failure: line(RUNTIME_FAILURE_MARKER).cloned(),
+            runtime_failure: line(RUNTIME_FAILURE_MARKER).map(|line| line.redacted.clone()),
         }
     }
 }
@@ -63,12 +64,31 @@ pub fn parse_go_listen_address(text: &str) -> Option<SocketAddr> {
 mod tests {
     use super::*;
 
+    fn run_log(lines: &[&str]) -> RetainedRunLog {
+        RetainedRunLog { lines: lines.iter().map(|line| (*line).into()).collect(), covers_start: true }
+    }
+
+    fn parse(lines: &[&str]) -> NimsforestStartupState {
+        NimsforestStartupState::from_log(&run_log(lines), false)
+    }
+
+    #[test]
+    fn redaction_affects_only_the_quoted_failure() {
+        let mut log = run_log(&["Management API at http://:80", RUNTIME_FAILURE_MARKER, OPERATIONAL_PATTERN]);
+        for line in &mut log.lines {
+            line.redacted = "***".into();
+        }
+        let startup = NimsforestStartupState::from_log(&log, false);
+        assert!(startup.operational && startup.api_address.is_some());
+        assert_eq!(startup.runtime_failure.as_deref(), Some("***"));
+    }
+
     #[test]
     fn webhook_address_is_known_only_if_nimsforest_could_bind_it() {
-        let listening = "2026/12/17 22:40:09 [WebhookServer] Listening on :8081".to_owned();
-        let failed = "2026/12/17 22:40:09 [WebhookServer] Server error: address already in use".to_owned();
-        let address = |lines: &[String]| NimsforestStartupState::from_log(lines, false).webhook_address;
-        assert_eq!(address(std::slice::from_ref(&listening)), "[::]:8081".parse().ok());
+        let listening = "2026/12/17 22:40:09 [WebhookServer] Listening on :8081";
+        let failed = "2026/12/17 22:40:09 [WebhookServer] Server error: address already in use";
+        let address = |lines: &[&str]| parse(lines).webhook_address;
+        assert_eq!(address(&[listening]), "[::]:8081".parse().ok());
         assert_eq!(address(&[listening, failed]), None);
         assert_eq!(parse_go_listen_address("localhost:1"), "127.0.0.1:1".parse().ok());
         assert_eq!(["example.org:1", "8081", ":x"].map(parse_go_listen_address), [None; 3]);
@@ -76,10 +96,6 @@ mod tests {
 
     #[test]
     fn nimsforest_app_startup_state_is_parsed_from_its_log_lines() {
-        let parse = |lines: &[&str]| {
-            let lines: Vec<_> = lines.iter().map(|line| (*line).to_owned()).collect();
-            NimsforestStartupState::from_log(&lines, false)
-        };
         assert_eq!(parse(&[]), NimsforestStartupState::default());
         let up = "🌲 NimsForest is fully operational!";
         let complete = parse(&["   🔧 Management API at http://127.0.0.1:8080", up]);
@@ -92,11 +108,9 @@ mod tests {
                 && partly_failed.runtime_failure.is_some_and(|line| line.ends_with("nats: timeout"))
         );
         assert!(
-            NimsforestStartupState::from_log(&[], true).operational,
+            NimsforestStartupState::from_log(&RetainedRunLog::default(), true).operational,
             "an adopted process without start lines"
         );
-        assert!(
-            !NimsforestStartupState::from_log(&["🌲 Starting NimsForest...".to_owned()], true).operational
-        );
+        assert!(!NimsforestStartupState::from_log(&run_log(&[]), true).operational);
     }
 }

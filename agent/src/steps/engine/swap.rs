@@ -21,8 +21,7 @@ use crate::nats::error::NatsServerRequestError;
 use crate::nats::system;
 use crate::nimsforest::{holding, streams};
 use crate::node::{
-    DesiredNimsforestRole, MAX_PARTIAL_START_RETRIES, NimsforestRunHistory, ObservedClusterMember,
-    SystemAccountEndpoint,
+    DesiredNimsforestRole, NimsforestRunHistory, ObservedClusterMember, SystemAccountEndpoint,
 };
 use crate::steps::blocking::run_blocking;
 use crate::supervisor::ChildProcessControlRequest;
@@ -77,15 +76,10 @@ pub(super) fn next_action(
         return NimsforestStandbySwitchAction::DoNothing;
     }
     if runs.pid() == Some(pid) {
+        if let Some(line) = runs.partial_start_to_retry() {
+            return NimsforestStandbySwitchAction::SwitchToStandby(pid, line.to_owned());
+        }
         return match runs.startup() {
-            Some(startup)
-                if startup.runtime_failure.is_some() && runs.failures < MAX_PARTIAL_START_RETRIES =>
-            {
-                NimsforestStandbySwitchAction::SwitchToStandby(
-                    pid,
-                    startup.runtime_failure.clone().unwrap_or_default(),
-                )
-            }
             Some(startup) if !startup.operational && runs.uptime(now) >= STARTUP_TIMEOUT => {
                 NimsforestStandbySwitchAction::SwitchToStandby(
                     pid,
@@ -300,7 +294,7 @@ mod tests {
             ..NimsforestStartupState::default()
         };
         let exit = LastEngineExit { code: Some(0), signal: None, time: String::new() };
-        for _ in 0..MAX_PARTIAL_START_RETRIES {
+        for _ in 0..3 {
             runs.record_running(7, partial_start(), now);
             assert!(matches!(
                 next_action(&inputs(&runs, now), None),

@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
+use super::RetainedRunLog;
 use crate::atomic_file::{self, FileError};
 
 /// An open log file and its read offset.
@@ -21,7 +22,7 @@ pub(super) struct LogFileReadCursor {
     file: File,
     offset: u64,
     /// The significant lines that were saved with the position at which reading resumed.
-    saved_lines: Option<Vec<String>>,
+    saved_lines: Option<RetainedRunLog>,
 }
 
 /// The read position in a log file, persisted next to that file.
@@ -30,10 +31,10 @@ pub(super) struct LogReadPosition {
     pub(super) inode: u64,
     /// Offset of the log file's first byte that has not been processed.
     pub(super) offset: u64,
-    /// The redacted significant lines of the current run up to the offset. The log itself may have lost them to
-    /// rotation.
+    /// The significant lines of the current run up to the offset. The log itself may have lost them to rotation. Like
+    /// the log, they may contain secrets.
     #[serde(default)]
-    pub(super) significant_lines: Vec<String>,
+    pub(super) run_log: RetainedRunLog,
 }
 
 impl LogReadPosition {
@@ -72,12 +73,12 @@ impl LogFileReadCursor {
             Some(position) => position.offset,
             None => metadata.len(),
         };
-        let saved_lines = saved.map(|position| position.significant_lines);
+        let saved_lines = saved.map(|position| position.run_log);
         Ok(Self { path: path.to_owned(), file, offset, saved_lines })
     }
 
     /// Returns the significant lines that the previous agent saved, if it saved a position for this file.
-    pub(super) fn take_saved_lines(&mut self) -> Option<Vec<String>> {
+    pub(super) fn take_saved_lines(&mut self) -> Option<RetainedRunLog> {
         self.saved_lines.take()
     }
 
@@ -107,11 +108,11 @@ impl LogFileReadCursor {
     }
 
     /// Returns the current log read position minus the `pending` bytes that were read but not yet processed.
-    pub(super) fn position(&self, pending: u64, significant_lines: &[String]) -> io::Result<LogReadPosition> {
+    pub(super) fn position(&self, pending: u64, run_log: &RetainedRunLog) -> io::Result<LogReadPosition> {
         Ok(LogReadPosition {
             inode: self.file.metadata()?.ino(),
             offset: self.offset.saturating_sub(pending),
-            significant_lines: significant_lines.to_vec(),
+            run_log: run_log.clone(),
         })
     }
 

@@ -1,6 +1,9 @@
 //! Log filter: redacts a child's log lines and selects those that stay relevant for the whole run.
 
+use std::fmt;
+
 use forest_core::redact::Redactor;
+use serde::{Deserialize, Serialize};
 
 /// Maximum number of significant log lines retained per run of a child process.
 const MAX_RETAINED_LINES: usize = 32;
@@ -10,8 +13,6 @@ const MAX_LINES_WITH_WARNINGS: usize = 20;
 /// Classification of a log line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ChildLogLineRetentionClass {
-    /// The log line starts a new run of the child process. The lines retained from the previous run are discarded.
-    RunStart,
     /// The log line is significant and is retained for the rest of the child process's run.
     Significant,
     /// The log line is retained like a significant one, unless there are many.
@@ -35,45 +36,46 @@ impl Default for ChildLogFilter {
     }
 }
 
-impl ChildLogFilter {
-    /// Appends the log `line` to the lines retained for the child process's current run if it is significant. A line
-    /// that starts a run replaces them. Returns the line's class.
-    pub(super) fn retain_if_significant(
-        &self,
-        retained: &mut Vec<String>,
-        line: &str,
-    ) -> ChildLogLineRetentionClass {
-        let class = (self.classify)(line);
-        match class {
-            ChildLogLineRetentionClass::RunStart => retained.clear(),
-            ChildLogLineRetentionClass::Significant if retained.len() < MAX_RETAINED_LINES => {}
-            ChildLogLineRetentionClass::Warning if retained.len() < MAX_LINES_WITH_WARNINGS => {}
-            _ => return class,
-        }
-        retained.push(line.to_owned());
-        class
+/// A log line in two forms. Redaction can remove any part of a line, because every variable of a child process counts as
+/// a secret, even a listen address.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RetainedLogLine {
+    /// The text to parse, which must never be shown.
+    pub raw: String,
+    /// The text to show.
+    pub redacted: String,
+}
+
+impl fmt::Debug for RetainedLogLine {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.redacted.fmt(formatter)
     }
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
+impl From<&str> for RetainedLogLine {
+    fn from(line: &str) -> Self {
+        Self { raw: line.to_owned(), redacted: line.to_owned() }
+    }
+}
 
-    #[test]
-    fn log_filter_retains_the_first_significant_lines_since_the_latest_process_start() {
-        let classify = |line: &str| match line {
-            "start" => ChildLogLineRetentionClass::RunStart,
-            "ordinary" => ChildLogLineRetentionClass::Ordinary,
-            _ => ChildLogLineRetentionClass::Significant,
-        };
-        let filter = ChildLogFilter { classify, ..ChildLogFilter::default() };
-        let mut retained = Vec::new();
-        for line in ["old", "start", "ordinary"] {
-            filter.retain_if_significant(&mut retained, line);
+/// The significant log lines of one process. Only its exit discards them. No log line does, because a process may log
+/// whatever its clients send.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RetainedRunLog {
+    /// The lines, oldest first.
+    pub lines: Vec<RetainedLogLine>,
+    /// Whether the log has been followed since before the process started.
+    pub covers_start: bool,
+}
+
+impl RetainedRunLog {
+    /// Returns whether another line of this class is retained for the rest of the run.
+    pub(super) fn accepts(&self, class: ChildLogLineRetentionClass) -> bool {
+        match class {
+            ChildLogLineRetentionClass::Significant => self.lines.len() < MAX_RETAINED_LINES,
+            ChildLogLineRetentionClass::Warning => self.lines.len() < MAX_LINES_WITH_WARNINGS,
+            ChildLogLineRetentionClass::Recurring | ChildLogLineRetentionClass::Ordinary => false,
         }
-        for n in 0..100 {
-            filter.retain_if_significant(&mut retained, &n.to_string());
-        }
-        assert_eq!((retained.len(), &*retained[0], &*retained[1]), (MAX_RETAINED_LINES, "start", "0"));
     }
 }

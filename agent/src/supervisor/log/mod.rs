@@ -20,7 +20,7 @@ use std::sync::mpsc;
 use tokio::sync::{oneshot, watch};
 
 pub(super) use self::file::open_or_create;
-pub use self::filter::{ChildLogFilter, ChildLogLineRetentionClass};
+pub use self::filter::{ChildLogFilter, ChildLogLineRetentionClass, RetainedLogLine, RetainedRunLog};
 pub(super) use self::thread::LogThread;
 pub use forest_core::redact::Redactor;
 
@@ -30,8 +30,8 @@ use self::thread::{LogSyncOrCloseRequest, LogTailerThreadCommand};
 pub(super) struct ChildProcessLogSummary {
     /// The last lines of the child process's log, oldest first.
     pub(super) tail: Vec<String>,
-    /// Significant log lines of the child process's current or most recent run, beginning with its start line.
-    pub(super) significant_lines: Vec<String>,
+    /// Significant log lines of the child process's current run.
+    pub(super) run_log: RetainedRunLog,
     /// Whether the child process's output exceeds the flood threshold.
     pub(super) is_flooding: bool,
 }
@@ -87,7 +87,7 @@ impl LogTailerHandle {
     }
 
     /// Waits until all output of a child process that has exited is in the published log state, including an
-    /// unterminated last line.
+    /// unterminated last line, and its significant lines are discarded. Later output belongs to the next process.
     pub(super) async fn drain_after_exit(&self) {
         self.request(LogSyncOrCloseRequest::ChildExited).await;
     }

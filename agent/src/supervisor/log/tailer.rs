@@ -11,7 +11,10 @@ use tokio::sync::watch;
 use super::file::{LogFileReadCursor, LogReadPosition};
 use super::lines::{LineSplitter, sanitize_line};
 use super::rate_limit::{LineRateLimiter, LogFloodDetector, SuppressedLogCounts};
-use super::{ChildLogFilter, ChildLogLineRetentionClass, ChildProcessLogSummary, LineSink};
+use super::{
+    ChildLogFilter, ChildLogLineRetentionClass, ChildProcessLogSummary, LineSink, RetainedLogLine,
+    RetainedRunLog,
+};
 use crate::supervisor::limits::ChildLogLimits;
 
 /// Size of one log read in bytes, and the amount that is read from the end of a flooded log.
@@ -47,9 +50,9 @@ struct LogLineDestinations {
     rate_limiter: LineRateLimiter,
     sink: LineSink,
     filter: ChildLogFilter,
-    significant_lines: Vec<String>,
+    run_log: RetainedRunLog,
     /// The latest recurring line of the current run, and the time at which it was read.
-    recurring_line: Option<(String, Instant)>,
+    recurring_line: Option<(RetainedLogLine, Instant)>,
     tail: VecDeque<String>,
     tail_lines: usize,
     tail_chars: usize,
@@ -59,29 +62,31 @@ struct LogLineDestinations {
 impl LogLineDestinations {
     fn forward(&mut self, line: &[u8]) {
         let redacted = self.filter.redactor.redact(line);
-        let line = redacted.as_ref().map_or(line, String::as_bytes);
-        self.retain(line);
-        if self.rate_limiter.try_pass() {
-            (self.sink)(&sanitize_line(line));
-        }
-    }
-
-    fn retain_redacted(&mut self, line: &[u8]) {
-        let redacted = self.filter.redactor.redact(line);
-        self.retain(redacted.as_ref().map_or(line, String::as_bytes));
-    }
-
-    fn retain(&mut self, line: &[u8]) {
-        // A character has at most four bytes. Decode no more than needed, to keep floods cheap.
-        let start = &line[..line.len().min(4 * self.tail_chars)];
-        let text: String = sanitize_line(start).chars().take(self.tail_chars).collect();
-        match self.filter.retain_if_significant(&mut self.significant_lines, &text) {
-            ChildLogLineRetentionClass::RunStart => self.recurring_line = None,
-            ChildLogLineRetentionClass::Recurring => {
-                self.recurring_line = Some((text.clone(), Instant::now()));
-            }
+        let redacted = redacted.as_ref().map_or(line, String::as_bytes);
+        let retained = RetainedLogLine { raw: self.shorten(line), redacted: self.shorten(redacted) };
+        self.push_to_tail(retained.redacted.clone());
+        match (self.filter.classify)(&retained.raw) {
+            ChildLogLineRetentionClass::Recurring => self.recurring_line = Some((retained, Instant::now())),
+            class if self.run_log.accepts(class) => self.run_log.lines.push(retained),
             _ => {}
         }
+        if self.rate_limiter.try_pass() {
+            (self.sink)(&sanitize_line(redacted));
+        }
+    }
+
+    fn restore_to_tail(&mut self, line: &[u8]) {
+        let redacted = self.filter.redactor.redact(line);
+        self.push_to_tail(self.shorten(redacted.as_ref().map_or(line, String::as_bytes)));
+    }
+
+    fn shorten(&self, line: &[u8]) -> String {
+        // A character has at most four bytes. Decode no more than needed, to keep floods cheap.
+        let start = &line[..line.len().min(4 * self.tail_chars)];
+        sanitize_line(start).chars().take(self.tail_chars).collect()
+    }
+
+    fn push_to_tail(&mut self, text: String) {
         self.tail.push_back(text);
         while self.tail.len() > self.tail_lines {
             self.tail.pop_front();
@@ -115,7 +120,7 @@ impl LogTailer {
             rate_limiter: LineRateLimiter::new(limits.lines_per_second, now),
             sink,
             filter,
-            significant_lines: Vec::new(),
+            run_log: RetainedRunLog::default(),
             recurring_line: None,
             tail: VecDeque::new(),
             tail_lines: limits.tail_lines,
@@ -139,6 +144,7 @@ impl LogTailer {
     /// Fills the buffer of recent log lines from the lines before the current offset, without forwarding them, and
     /// restores the significant lines that the previous agent saved.
     pub(super) fn refill_tail(&mut self) -> io::Result<()> {
+        self.outputs.run_log = self.file.take_saved_lines().unwrap_or_default();
         let end = self.file.offset();
         let start = end.saturating_sub(READ_CHUNK_BYTES as u64);
         self.file.set_offset(start);
@@ -147,14 +153,9 @@ impl LogTailer {
         }
         let mut earlier_bytes = vec![0; usize::try_from(end - start).unwrap_or(READ_CHUNK_BYTES)];
         let read = self.file.read(&mut earlier_bytes)?;
-        self.splitter.feed(&earlier_bytes[..read], |line| self.outputs.retain_redacted(line));
-        self.splitter.finish(|line| self.outputs.retain_redacted(line));
+        self.splitter.feed(&earlier_bytes[..read], |line| self.outputs.restore_to_tail(line));
+        self.splitter.finish(|line| self.outputs.restore_to_tail(line));
         self.file.set_offset(end);
-        // The age of a recurring line is unknown here. If the problem persists, the line appears again.
-        self.outputs.recurring_line = None;
-        if let Some(lines) = self.file.take_saved_lines().filter(|lines| !lines.is_empty()) {
-            self.outputs.significant_lines = lines;
-        }
         Ok(())
     }
 
@@ -176,16 +177,23 @@ impl LogTailer {
         Ok(new_bytes)
     }
 
-    /// Reads the remaining output of a child process that has exited, including an unterminated last line.
+    /// Reads the remaining output of a child process that has exited, including an unterminated last line, and
+    /// discards its significant lines.
     pub(super) fn drain_after_exit(&mut self) -> io::Result<()> {
-        self.poll()?;
+        let polled = self.poll();
         self.splitter.finish(|line| self.outputs.forward(line));
-        self.publish(0)
+        self.outputs.run_log = RetainedRunLog { lines: Vec::new(), covers_start: true };
+        self.outputs.recurring_line = None;
+        self.outputs.changed = true;
+        self.publish(0)?;
+        // Otherwise the next agent could attribute the discarded lines to the next process.
+        self.save_position()?;
+        polled.map(drop)
     }
 
     /// Saves the log read position now, regardless of the save interval.
     pub(super) fn save_position(&mut self) -> io::Result<()> {
-        let position = self.file.position(self.splitter.pending_bytes(), &self.outputs.significant_lines)?;
+        let position = self.file.position(self.splitter.pending_bytes(), &self.outputs.run_log)?;
         if self.last_save.0.as_ref() != Some(&position) {
             position.save(self.file.path()).map_err(io::Error::other)?;
         }
@@ -286,9 +294,10 @@ impl LogTailer {
         self.state.send_if_modified(|state| {
             if changed {
                 state.tail = self.outputs.tail.iter().cloned().collect();
-                state.significant_lines.clone_from(&self.outputs.significant_lines);
+                state.run_log.clone_from(&self.outputs.run_log);
                 state
-                    .significant_lines
+                    .run_log
+                    .lines
                     .extend(self.outputs.recurring_line.as_ref().map(|(line, _)| line.clone()));
             }
             let was_flooding = std::mem::replace(&mut state.is_flooding, flood);

@@ -14,6 +14,7 @@ use crate::supervisor::limits::ChildLogLimits;
 struct LogFixture {
     dir: tempfile::TempDir,
     limits: ChildLogLimits,
+    redactor: Redactor,
     forwarded: Arc<Mutex<Vec<String>>>,
 }
 
@@ -21,7 +22,12 @@ impl LogFixture {
     fn new(change: impl FnOnce(&mut ChildLogLimits)) -> Self {
         let mut limits = ChildLogLimits::default();
         change(&mut limits);
-        Self { dir: tempfile::tempdir().unwrap(), limits, forwarded: Arc::default() }
+        Self {
+            dir: tempfile::tempdir().unwrap(),
+            limits,
+            redactor: Redactor::default(),
+            forwarded: Arc::default(),
+        }
     }
 
     fn path(&self) -> PathBuf {
@@ -36,7 +42,7 @@ impl LogFixture {
         let mut tailer = LogTailer::new(
             file,
             self.limits.clone(),
-            ChildLogFilter { classify, ..ChildLogFilter::default() },
+            ChildLogFilter { classify, redactor: self.redactor.clone() },
             sink,
             sender,
         );
@@ -60,8 +66,7 @@ impl LogFixture {
 
 fn classify(line: &str) -> ChildLogLineRetentionClass {
     match line {
-        "run start" => ChildLogLineRetentionClass::RunStart,
-        "run ready" => ChildLogLineRetentionClass::Significant,
+        "run start" | "run ready" => ChildLogLineRetentionClass::Significant,
         "run warning" => ChildLogLineRetentionClass::Warning,
         "run recurring" => ChildLogLineRetentionClass::Recurring,
         _ => ChildLogLineRetentionClass::Ordinary,
@@ -82,10 +87,40 @@ fn significant_lines_survive_a_new_tailer_after_the_log_was_rotated() {
 
     let (mut tailer, state) = fixture.tailer();
     tailer.poll().unwrap();
-    assert_eq!(state.borrow().significant_lines, ["run start", "run warning", "run ready"]);
-    writeln!(child, "run start").unwrap();
+    assert_eq!(raw_lines(&state), ["run start", "run warning", "run ready"]);
+}
+
+fn raw_lines(state: &watch::Receiver<ChildProcessLogSummary>) -> Vec<String> {
+    state.borrow().run_log.lines.iter().map(|line| line.raw.clone()).collect()
+}
+
+#[test]
+fn first_significant_lines_are_retained_until_the_process_exits() {
+    let fixture = LogFixture::new(|_| ());
+    let (mut tailer, state) = fixture.tailer();
+    write!(fixture.open_as_child(), "run ready\n{}", "run start\n".repeat(100)).unwrap();
     tailer.poll().unwrap();
-    assert_eq!(state.borrow().significant_lines, ["run start"]);
+    assert_eq!((raw_lines(&state).len(), &*raw_lines(&state)[0]), (32, "run ready"));
+
+    tailer.drain_after_exit().unwrap();
+
+    let (mut next_tailer, next_state) = fixture.tailer();
+    next_tailer.poll().unwrap();
+    for state in [state, next_state] {
+        assert_eq!(state.borrow().run_log, RetainedRunLog { lines: Vec::new(), covers_start: true });
+    }
+}
+
+#[test]
+fn line_is_classified_before_redaction_and_shown_after_it() {
+    let fixture = LogFixture::new(|_| ());
+    fixture.redactor.add_secrets(&["warning".into()]);
+    let (mut tailer, state) = fixture.tailer();
+    writeln!(fixture.open_as_child(), "run warning").unwrap();
+    tailer.poll().unwrap();
+    assert_eq!(raw_lines(&state), ["run warning"]);
+    assert_eq!(fixture.forwarded(), ["run ***"]);
+    assert!(!format!("{:?}", *state.borrow()).contains("warning"));
 }
 
 #[test]
@@ -94,7 +129,7 @@ fn many_warnings_leave_room_for_a_significant_line() {
     let (mut tailer, state) = fixture.tailer();
     writeln!(fixture.open_as_child(), "run start\n{}run ready", "run warning\n".repeat(100)).unwrap();
     tailer.poll().unwrap();
-    assert_eq!(state.borrow().significant_lines.last().unwrap(), "run ready");
+    assert_eq!(raw_lines(&state).last().unwrap(), "run ready");
 }
 
 #[test]
@@ -107,7 +142,7 @@ fn recurring_line_is_retained_only_for_the_hold_time() {
         let (mut tailer, state) = fixture.tailer();
         writeln!(fixture.open_as_child(), "run start\nrun recurring\nrun recurring").unwrap();
         tailer.poll().unwrap();
-        assert_eq!(state.borrow().significant_lines, expected);
+        assert_eq!(raw_lines(&state), expected);
     }
 }
 

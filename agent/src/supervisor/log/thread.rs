@@ -38,7 +38,7 @@ pub(super) enum LogTailerThreadCommand {
 pub(super) enum LogSyncOrCloseRequest {
     /// Read everything in the log file into the published log state.
     Sync,
-    /// Read everything in the log file into the published log state, including an unterminated last line.
+    /// Read everything in the log file into the published log state, including an unterminated last line, and end the run.
     ChildExited,
     /// Save the read position and stop tailing the log.
     Close,

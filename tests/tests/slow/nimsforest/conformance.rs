@@ -68,6 +68,11 @@ fn nimsforest_listens_on_all_addresses_and_logs_about_a_kilobyte_per_payment() {
 #[test]
 #[ignore = "slow: make test-full"]
 fn nimsforest_acknowledges_payments_of_a_backlog_before_its_nims_subscribe() {
+    // The loss is a race, which the real program's nims sometimes win on a busy machine.
+    assert!((0..10).any(|_| start_loses_part_of_a_backlog()), "NimsForest no longer loses its backlog");
+}
+
+fn start_loses_part_of_a_backlog() -> bool {
     let forest = NimsforestFixture::new(1);
     let backlog: Vec<u64> = (1..=200).collect();
     {
@@ -88,7 +93,7 @@ fn nimsforest_acknowledges_payments_of_a_backlog_before_its_nims_subscribe() {
     forest.wait_for_tasks(1, &[1000]);
     let mut tasks = HumusTaskCounter::default();
     assert!(tasks.refresh(&client));
-    assert!(!tasks.missing(&backlog).is_empty(), "NimsForest no longer loses its backlog");
+    !tasks.missing(&backlog).is_empty()
 }
 
 #[test]

@@ -22,11 +22,12 @@ const TREE: &str =
 const WEBHOOK_SECRET: &str = "webhook-signing-key";
 
 /// Starts the next node, whose NimsForest reads the fixture's `forest.yaml`. The API key is never used, because no test
-/// configures a nim that needs one.
+/// configures a nim that needs one. The last two variables make the agent redact parts of the lines that it parses.
 fn start_configured_node(forest: &mut NimsforestFixture) {
     let config = forest.path("forest.yaml");
     let env = format!(
-        "env: {{ FOREST_CONFIG: {}, ANTHROPIC_API_KEY: unused-canary, SHOP_SECRET: {WEBHOOK_SECRET} }}",
+        "env: {{ FOREST_CONFIG: {}, ANTHROPIC_API_KEY: unused-canary, SHOP_SECRET: {WEBHOOK_SECRET}, \
+         NIMSFOREST_WEBHOOK_ADDR: '127.0.0.1:8081', APP_NAME: NimsForest }}",
         config.display()
     );
     let node = forest.next_node().engine_config(&env).start();
@@ -46,7 +47,7 @@ fn wait_for_warning(node: &Node, reason: &str, text: &str) {
     );
 }
 
-fn reload(node: &Node) {
+pub(super) fn reload(node: &Node) {
     node.signal(Signal::HUP);
     wait_until("the agent has reloaded", || {
         node.log().contains("inherited the instance lock from the previous agent").then_some(())

@@ -4,16 +4,17 @@
 use std::fs;
 use std::io::Write as _;
 
-use forest_tests::client::BackgroundPublisher;
+use forest_tests::client::publish_with_retry;
 use forest_tests::nimsforest::{
     NimsforestFixture, NimsforestLoadPublisher, PaymentPublisherOptions, payment_message,
 };
 use forest_tests::process;
-use forest_tests::wait::{wait_for_value, wait_until};
+use forest_tests::wait::{sleep_poll_interval, wait_for_value, wait_until};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use super::failover::{HOSTS, three_node_forest, wait_for_active_host, wait_until_replicated};
+use super::health::reload;
 
 const RESTART_COUNT: usize = 10;
 const BACKLOG_SIZE: usize = 200;
@@ -24,6 +25,15 @@ fn single_node_forest() -> NimsforestFixture {
     let mut forest = NimsforestFixture::new(1);
     forest.start_node();
     forest.wait_until_healthy(2);
+    forest
+}
+
+fn two_node_forest() -> NimsforestFixture {
+    let mut forest = NimsforestFixture::new(2);
+    forest.start_node();
+    forest.wait_until_healthy(2);
+    forest.start_node();
+    forest.wait_until_healthy(3);
     forest
 }
 
@@ -96,8 +106,11 @@ fn assert_restarts_lose_no_payment(forest: &NimsforestFixture, hosts: &[usize]) 
         // A kill loses the work that NimsForest has queued, so the next round waits until the backlog has drained.
         forest.wait_for_tasks(active, &backlog.acknowledged);
         let marker = NimsforestLoadPublisher::publish_backlog(&forest.network, active, 1, true).acknowledged;
-        wait_until("no message is held", || {
-            (request(forest, active, "STREAM.INFO.HELD", &json!({}))["state"]["messages"] == 0).then_some(())
+        // On a busy machine, the steady publishers keep HELD from ever being empty.
+        let held = || request(forest, active, "STREAM.INFO.HELD", &json!({}))["state"].take();
+        let last_held = held()["last_seq"].as_u64();
+        wait_for_value("the messages held so far are released", held, |state| {
+            state["messages"] == 0 || state["first_seq"].as_u64() > last_held
         });
         forest.wait_for_tasks(active, &marker);
         acknowledged.extend(backlog.acknowledged.into_iter().chain(marker));
@@ -131,11 +144,13 @@ fn deliver_burst(forest: &NimsforestFixture) -> Vec<u64> {
     set_paused(forest, 1, true);
     let burst = NimsforestLoadPublisher::publish_backlog(&forest.network, 1, BURST_SIZE, true);
     set_paused(forest, 1, false);
+    // In nats-server 2.12.3, a resumed consumer may deliver nothing until another message arrives.
+    let trigger = NimsforestLoadPublisher::publish_backlog(&forest.network, 1, 1, true);
     wait_until("NimsForest has taken half of the burst", || {
         let waiting = request(forest, 1, "STREAM.INFO.RIVER", &json!({}))["state"]["messages"].as_u64()?;
         (usize::try_from(waiting).ok()? < BURST_SIZE / 2).then_some(())
     });
-    burst.acknowledged
+    [burst.acknowledged, trigger.acknowledged].concat()
 }
 
 #[test]
@@ -157,14 +172,19 @@ fn restart_command_and_agent_stop_wait_until_nimsforest_has_finished_a_burst() {
 #[ignore = "slow: make test-full"]
 fn planned_stop_of_a_nimsforest_that_never_becomes_idle_reports_the_limit() {
     let forest = single_node_forest();
-    let payment = NimsforestLoadPublisher::publish_backlog(&forest.network, 1, 1, true);
-    forest.wait_for_tasks(1, &payment.acknowledged);
-    let address = (std::net::Ipv4Addr::LOCALHOST, 4222).into();
-    let writer =
-        forest.network.in_namespace(1, || BackgroundPublisher::start(vec![address], "humus.test.busy"));
-    wait_until("HUMUS is being written", || (writer.acknowledged_count() > 0).then_some(()));
-    restart(&forest, 1);
-    drop(writer.stop());
+    let client = forest.client(1);
+    // NimsForest must be able to decode the message, or it would receive it again without end.
+    let compost = json!({"entity": "busy", "action": "create", "data": {}, "nim": "test"}).to_string();
+    std::thread::scope(|scope| {
+        let restarting = scope.spawn(|| restart(&forest, 1));
+        while !restarting.is_finished() {
+            // Publishing may fail while the server restarts.
+            let _ = client.run(async |jetstream| {
+                jetstream.publish("humus.test.create", compost.clone().into()).await.ok()?.await.ok()
+            });
+            sleep_poll_interval();
+        }
+    });
     let events = forest.get_json(1, 8223, "/events").to_string();
     assert!(events.contains("still working at the limit of 60 s"), "{events}");
 }
@@ -172,11 +192,7 @@ fn planned_stop_of_a_nimsforest_that_never_becomes_idle_reports_the_limit() {
 #[test]
 #[ignore = "slow: make test-full"]
 fn health_reports_the_age_of_a_held_message_until_the_active_agent_releases_it() {
-    let mut forest = NimsforestFixture::new(2);
-    forest.start_node();
-    forest.wait_until_healthy(2);
-    forest.start_node();
-    forest.wait_until_healthy(3);
+    let mut forest = two_node_forest();
     // NimsForest keeps running without its agent, but nothing releases the messages of the other node's clients.
     forest.nodes[0].signal(Signal::KILL);
     forest.nodes[0].wait_for_exit();
@@ -216,4 +232,75 @@ fn messages_for_a_tree_in_forest_yaml_are_set_aside_and_unwatched_ones_are_not()
         || request(&forest, 1, "STREAM.INFO.RIVER", &json!({}))["state"].clone(),
         |state| state["messages"] == 1 && state["first_seq"] == 3 && state["last_seq"] == 5,
     );
+}
+
+/// Stores a message in HELD through host 1 under each of `subjects`.
+fn hold_messages(forest: &NimsforestFixture, subjects: &[&'static str], payment: u64) {
+    forest.client(1).run(async |jetstream| {
+        for subject in subjects {
+            publish_with_retry(&jetstream, subject, &payment_message(payment)).await;
+        }
+    });
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn payment_is_released_ahead_of_the_backlog_of_another_subject() {
+    let mut forest = single_node_forest();
+    forest.nodes[0].signal(Signal::KILL);
+    forest.nodes[0].wait_for_exit();
+    hold_messages(&forest, &["held.old.river.unwatched"; BACKLOG_SIZE], 1);
+    hold_messages(&forest, &["held.new.river.stripe.webhook"], 2);
+
+    forest.nodes[0].start();
+
+    forest.wait_for_tasks(1, &[2]);
+    let first_unwatched = json!({"seq": 1, "next_by_subj": "river.unwatched"});
+    assert_eq!(request(&forest, 1, "STREAM.MSG.GET.RIVER", &first_unwatched)["message"]["seq"], 2);
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn deleted_holding_stream_is_recreated_on_the_active_node() {
+    let forest = two_node_forest();
+    for _ in 0..3 {
+        forest.client(1).run(async |jetstream| jetstream.delete_stream("HELD").await.unwrap());
+        let info = wait_for_value(
+            "HELD exists without a placement",
+            || request(&forest, 1, "STREAM.INFO.HELD", &json!({})),
+            |info| info["config"]["placement"].is_null(),
+        );
+        assert_eq!(info["cluster"]["leader"], "grove-node-1");
+    }
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn kept_partial_start_survives_a_reload_and_receives_only_the_built_in_subjects() {
+    let mut forest = NimsforestFixture::new(1);
+    let config = forest.path("forest.yaml");
+    fs::write(forest.path("chat.lua"), "function process(input) return input end\n").unwrap();
+    // The tree cannot start, because a built-in tree already consumes its subject.
+    fs::write(
+        &config,
+        "trees: { chat: { watches: river.general.chat, publishes: chat.parsed, script: chat.lua } }",
+    )
+    .unwrap();
+    let environment = format!("env: {{ FOREST_CONFIG: {}, ANTHROPIC_API_KEY: unused }}", config.display());
+    forest.nodes.push(forest.next_node().engine_config(&environment).start());
+    // The client port opens only for a partial start that is kept.
+    wait_until("the retries have ended", || {
+        forest.nodes[0].log().contains("proxying clients to NimsForest").then_some(())
+    });
+    let run_count = forest.event_log().runs().len();
+    assert!(run_count > 3 && !forest.nodes[0].log().contains("stream_on_witness"));
+    hold_messages(&forest, &["held.new.river.chat", "held.new.river.stripe.webhook"], 1);
+    forest.wait_for_tasks(1, &[1]);
+
+    reload(&forest.nodes[0]);
+
+    hold_messages(&forest, &["held.new.river.stripe.webhook"], 2);
+    forest.wait_for_tasks(1, &[2]);
+    assert_eq!(forest.event_log().runs().len(), run_count);
+    assert_eq!(request(&forest, 1, "STREAM.INFO.HELD", &json!({}))["state"]["first_seq"], 1);
 }

@@ -6,7 +6,7 @@ use std::net::Ipv6Addr;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use forest_tests::netns::TcpConnectOutcome;
+use forest_tests::netns::{SimulatedHostsBridgeNetwork, TcpConnectOutcome};
 use forest_tests::nimsforest::{self, NimsforestFixture};
 use forest_tests::wait::wait_until;
 use forest_tests::{command, nats, process};
@@ -145,10 +145,12 @@ fn random_port_of_a_node_that_admits_remote_clients_opens_only_once_nimsforest_i
 #[ignore = "slow: make test-full"]
 fn plant_local_refuses_nimsforest_unless_its_exposure_is_accepted() {
     let cli = LocalForestCliFixture::new();
+    // The command checks that NimsForest's fixed ports are free, and other tests use them on this host.
+    let network = SimulatedHostsBridgeNetwork::new(1).unwrap();
     let plant = |extra: &[&str]| {
         let mut plant = cli.raw_command(&["plant", "local", "--dry-run", "--forest-binary"]);
         plant.arg(nimsforest::binary()).arg("--standby-binary").arg(nats::oldest_supported()).args(extra);
-        let output = command::run_with_timeout(&mut plant);
+        let output = network.in_namespace(1, || command::run_with_timeout(&mut plant));
         (output.status.code(), String::from_utf8_lossy(&output.stderr).into_owned())
     };
     let (code, stderr) = plant(&[]);

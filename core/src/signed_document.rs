@@ -97,6 +97,8 @@ pub struct ForestDocument {
     pub clients: ExternalClientSettings,
     /// The networks besides the forest's nodes that may reach the NATS monitoring port, in CIDR notation.
     pub monitoring_from: Vec<String>,
+    /// Whether the forest was planted with its NATS monitoring port open to every address.
+    pub is_monitoring_open: bool,
     /// The environment variables of the engines, by name.
     pub env: BTreeMap<String, Secret>,
     /// The engine that new nodes must run, or `None` if the document does not restrict it.
@@ -122,6 +124,7 @@ impl ForestDocument {
             credentials,
             clients: ExternalClientSettings::default(),
             monitoring_from: Vec::new(),
+            is_monitoring_open: false,
             env: BTreeMap::new(),
             engine: None,
             unknown_keys: Map::new(),
@@ -180,6 +183,7 @@ impl ForestDocument {
         ];
         known
             .into_iter()
+            .chain(self.is_monitoring_open.then_some(("monitoring_open", Value::Bool(true))))
             .chain(self.engine.map(|engine| ("engine", json!(engine))))
             .map(|(key, value)| (key.to_owned(), value))
             .chain(self.unknown_keys.clone())
@@ -199,6 +203,7 @@ impl ForestDocument {
             credentials: ForestCredentials::from_json(take("credentials")?.as_object()?).ok()?,
             clients: ExternalClientSettings::from_json(&take("clients")?)?,
             monitoring_from: serde_json::from_value(take("monitoring_from")?).ok()?,
+            is_monitoring_open: take("monitoring_open") == Some(Value::Bool(true)),
             env: take("env")?.as_object()?.iter().map(variable).collect::<Option<_>>()?,
             engine: take("engine").and_then(|engine| EngineKind::from_name(engine.as_str()?)),
             unknown_keys: json,

@@ -43,4 +43,5 @@ pub mod rescue;
 pub mod restart_order;
 pub mod start_order;
 pub mod store_identity;
+pub mod stray_voters;
 pub mod witness;

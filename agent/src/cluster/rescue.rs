@@ -17,7 +17,7 @@ use crate::fault::{Fault, format_chain};
 use crate::nats::client::NatsClient;
 use crate::nats::error::{NatsApiError, NatsApiErrorKind, NatsServerRequestError};
 use crate::nats::monitor::MonitoringClient;
-use crate::nats::system;
+use crate::nats::system::{self, MetaGroup};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout for the meta leader election after a request to restore a lost quorum, which normally takes seconds.
@@ -27,7 +27,11 @@ const RESCUE_ELECTION_TIMEOUT: Duration = Duration::from_secs(30);
 const NORMAL_ELECTION_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
 
-async fn system_client(settings: &AgentSettings, record: &SharedClusterRecord) -> Result<NatsClient, Fault> {
+/// Connects to the local server as the user of the system account.
+pub(super) async fn system_client(
+    settings: &AgentSettings,
+    record: &SharedClusterRecord,
+) -> Result<NatsClient, Fault> {
     let engine = EngineProperties::of(settings);
     if !engine.has_system_user {
         let message =
@@ -63,6 +67,41 @@ pub async fn wait_for_meta_leader(
         Ok(leader.filter(|leader| leader != dead_node))
     })
     .await
+}
+
+/// Like [`wait_for_meta_leader`], but does not return a leader that is about to step down. A leader stays in office for up
+/// to 20 s after it has lost its quorum, so one without a visible majority counts only if it outlasts the timeout.
+///
+/// # Errors
+/// Fails if the local server does not respond.
+pub async fn wait_for_lasting_meta_leader(
+    settings: &AgentSettings,
+    record: &SharedClusterRecord,
+    dead_node: &str,
+) -> Result<Option<String>, Fault> {
+    if !EngineProperties::of(settings).has_system_user {
+        return wait_for_meta_leader(settings, record, dead_node).await;
+    }
+    let query = async |needs_majority: bool| {
+        let nats = system_client(settings, record).await?;
+        let group =
+            system::fetch_meta_group(&nats, REQUEST_TIMEOUT).await.map_err(|err| unreachable_fault(&err))?;
+        let group = group.filter(|group| !needs_majority || has_majority_without(group, dead_node));
+        Ok(group.map(|group| group.leader).filter(|leader| leader != dead_node))
+    };
+    match poll_for_leader(async || query(true).await).await? {
+        None => query(false).await,
+        leader => Ok(leader),
+    }
+}
+
+/// Returns whether most voters are current, not counting the servers of `dead_node`, which may still appear to be.
+fn has_majority_without(group: &MetaGroup, dead_node: &str) -> bool {
+    let witness_prefix = format!("w-{dead_node}-");
+    let current = group.members.iter().filter(|member| member.current);
+    let others =
+        current.filter(|member| member.name != dead_node && !member.name.starts_with(&witness_prefix));
+    others.count() * 2 > group.members.len()
 }
 
 /// Polls until there is a meta leader or the timeout expires. The local server may be restarting, as it does when
@@ -142,7 +181,7 @@ pub async fn restore_quorum(
     Ok(())
 }
 
-fn unreachable_fault(err: &NatsServerRequestError) -> Fault {
+pub(super) fn unreachable_fault(err: &NatsServerRequestError) -> Fault {
     Fault::new(Reason::NatsUnreachable, err.to_string())
 }
 
@@ -166,5 +205,16 @@ mod tests {
         assert_eq!(wait_on_fake_server(15, 30).await, Ok(true));
         assert_eq!(wait_on_fake_server(0, 30).await, Ok(false));
         assert_eq!(wait_on_fake_server(30, 30).await, Err(Reason::NatsUnreachable));
+    }
+
+    #[test]
+    fn dead_node_and_its_witness_do_not_count_towards_the_leaders_majority() {
+        let has_majority = |names: &[&str]| {
+            let members =
+                names.iter().map(|name| system::MetaGroupMember { name: (*name).to_owned(), current: true });
+            has_majority_without(&MetaGroup { leader: "n1".to_owned(), members: members.collect() }, "n3")
+        };
+        assert!(has_majority(&["n1", "n2", "n3"]));
+        assert!(!has_majority(&["n1", "n2", "n3", "w-n3-7"]));
     }
 }

@@ -24,7 +24,7 @@ use super::output::{print, print_json};
 use super::{AgentCliCommandError, CommandResult, ProcessEnv, block_on, call_daemon, register};
 use crate::atomic_file::create_trusted_dir;
 use crate::cli::{CommonArgs, DataSafetyArgs};
-use crate::cluster::rescue;
+use crate::cluster::{rescue, stray_voters};
 use crate::config::AgentSettings;
 use crate::control::ControlRequest;
 use crate::engine::EngineProperties;
@@ -153,7 +153,8 @@ impl ForgetDeadNodeCommand<'_> {
         // The daemon must be running, because it takes part in the removal.
         call_daemon(self.settings, ControlRequest::REPORT).await?;
         let quorum_needed = self.rescue_quorum(&registry);
-        let mut leader = rescue::wait_for_meta_leader(self.settings, &record, self.node.as_str()).await?;
+        let mut leader =
+            rescue::wait_for_lasting_meta_leader(self.settings, &record, self.node.as_str()).await?;
         // A compromised node can have taken the witness's vote as well as its own, which leaves exactly half of them.
         if leader.is_none()
             && self.compromised
@@ -178,7 +179,9 @@ impl ForgetDeadNodeCommand<'_> {
             };
             return Err(Fault::new(Reason::QuorumLost, message).with_remedy(remedy).into());
         }
-        let operation = ServerOperation::Remove { nodes: vec![self.node.to_string()] };
+        let mut strays = self.find_stray_voters(&registry, &record).await?;
+        let operation =
+            ServerOperation::Remove { nodes: [vec![self.node.to_string()], strays.clone()].concat() };
         let guard = NodeDataGuard::check(self.settings, &operation).await;
         if self.safety.dry_run {
             return Ok(ControlFlow::Break(guard));
@@ -188,7 +191,9 @@ impl ForgetDeadNodeCommand<'_> {
         let rescued = leader.is_none();
         if rescued {
             rescue::restore_quorum(self.settings, &record, quorum_needed).await?;
+            strays = self.find_stray_voters(&registry, &record).await?;
         }
+        stray_voters::remove(self.settings, &record, &strays).await?;
         let widened = self.widen_single_consumers(&registry).await?;
         let node = self.node.clone();
         self.cluster_records
@@ -207,6 +212,20 @@ impl ForgetDeadNodeCommand<'_> {
             scaled_down,
             leaderless_streams: self.list_leaderless_streams().await,
         }))
+    }
+
+    /// Returns the voters that are removed together with a compromised node, because no command can name them.
+    async fn find_stray_voters(
+        &self,
+        registry: &Registry,
+        record: &SharedClusterRecord,
+    ) -> Result<Vec<String>, Fault> {
+        if !self.compromised {
+            return Ok(Vec::new());
+        }
+        let entries = registry.entries(&self.settings.forest).into_iter();
+        let nodes: Vec<_> = entries.map(|entry| entry.id).chain([self.node.to_string()]).collect();
+        stray_voters::find(self.settings, record, &nodes).await
     }
 
     /// Returns the quorum that a rescue sets. Other nodes may be dead along with a dead one, so the local server must be

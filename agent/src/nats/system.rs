@@ -73,6 +73,13 @@ pub fn peer_id(name: &str) -> String {
         .collect()
 }
 
+/// Returns the Raft peer id of the voter that the meta leader lists as `name`. A leader that has had no contact with a
+/// voter lists a placeholder that contains the id.
+pub fn voter_peer_id(name: &str) -> String {
+    let placeholder = name.strip_prefix("Server name unknown at this time (peerID: ");
+    placeholder.and_then(|rest| rest.strip_suffix(')')).map_or_else(|| peer_id(name), str::to_owned)
+}
+
 /// Fetches the meta group from its leader, on whichever node that runs. Returns `None` if no leader responds.
 ///
 /// # Errors
@@ -155,7 +162,7 @@ pub(super) async fn peer_remove(
     name: &str,
     request_timeout: Duration,
 ) -> Result<(), NatsServerRequestError> {
-    let body = json!({"peer": "", "peer_id": peer_id(name)}).to_string();
+    let body = json!({"peer": "", "peer_id": voter_peer_id(name)}).to_string();
     match nats.request("$JS.API.SERVER.REMOVE", body.into(), request_timeout).await {
         Err(err) if err.is(NatsApiErrorKind::ServerNotMember) => Ok(()),
         result => result.map(drop),

@@ -48,7 +48,9 @@ pub use local_files::{DataDirReconcileStep, NodeInfoFileReconcileStep};
 pub use registry::cache::RegistryCache;
 pub use registry::queue_lock::lock_path as queue_lock_path;
 pub use registry::{NodeRegistrar, RegistryEntryReconcileStep, read_fault};
-pub use secrets::{SecretsReconcileStep, SecretsStore, accepted_document, cached_secrets};
+pub use secrets::{
+    SecretsReconcileStep, SecretsStore, accepted_document, cached_secrets, newest_known_version,
+};
 pub use server_binary::AuxiliaryServerBinary;
 pub use step::{
     ErasedReconcileStep, ReconcileDecision, ReconcileStep, ReconcileStepCheckOutcome, ReconcileStepName,

@@ -409,6 +409,16 @@ pub fn accepted_document(settings: &AgentSettings) -> Option<TrustedDocument> {
     read_accepted(settings).map(|accepted| accepted.document)
 }
 
+/// Returns the newest version of the signed document that this node has accepted, deleted or pinned.
+pub fn newest_known_version(settings: &AgentSettings) -> Option<SignedDocumentVersion> {
+    let CachedSecrets { accepted, deleted_version, .. } = read_cache(settings);
+    let accepted = accepted.filter(|accepted| accepted.is_pinned);
+    let seen = accepted.map(|accepted| accepted.document.content().version()).or(deleted_version);
+    let Some(instance) = settings.operator.instance.clone() else { return seen };
+    let counter = seen.filter(|seen| seen.instance == instance).map_or(0, |seen| seen.counter);
+    Some(SignedDocumentVersion { instance, counter: counter.max(settings.operator.min_counter) })
+}
+
 /// Returns the locally cached cluster record of a bootstrapped forest.
 pub(super) fn read_cached_record(state_dir: &Path) -> Option<ClusterRecordDocument> {
     let secrets =

@@ -148,7 +148,13 @@ pub(super) async fn run(
             Ok(CliCommandResult::new(&OperatorKeyOutput { key: key.clone() }, key))
         }
         OperatorCommand::Init { forest } => init(forest, cx).await,
-        OperatorCommand::Forest(command) => provider::run_on_forest(command.forest(), command, cx).await,
+        OperatorCommand::Forest(command) => {
+            // Any node can write the forest record, so it counts only if no provider knows the forest.
+            match provider::try_run_on_provider_machines(command.forest(), command, cx).await? {
+                Some(result) => Ok(result),
+                None => provider::run_on_forest(command.forest(), command, cx).await,
+            }
+        }
     }
 }
 
@@ -256,8 +262,19 @@ impl ExistingForestCommand for ForestOperatorCommand {
             return Ok(report(&self.apply(provider.registry_client(), id, cx).await?, false, None));
         }
         let _lock = provider.lock(id)?;
-        let forest = ForestWithNodeAddresses::locate_live(provider, id).await?;
-        let nodes = forest.members_and_machines()?;
+        // The registry can add nodes, such as those in another operator's SSH inventory, but it cannot hide any.
+        let recorded = provider::forest_members(&registry, id).unwrap_or_default();
+        let nodes: BTreeSet<&NodeId> = record.members.iter().chain(&recorded).collect();
+        if nodes.is_empty() {
+            let message = format!(
+                "found no nodes of forest {id}; run the command where the forest was planted; nothing was changed"
+            );
+            return Err(CliError::new(Reason::AgentUnreachable, message));
+        }
+        let all_nodes =
+            ForestRegistryRecord { members: nodes.iter().copied().cloned().collect(), ..record.clone() };
+        let forest = ForestWithNodeAddresses::locate(provider, &registry, all_nodes.clone()).await;
+        forest.nodes.hosts.as_ref().map_err(Clone::clone)?;
         match self {
             Self::Recover { from_scratch: true, .. } => {}
             Self::Recover { .. } => forest.check_document_for_recovery(&nodes).await?,
@@ -269,7 +286,7 @@ impl ExistingForestCommand for ForestOperatorCommand {
         let problem = match pinned {
             // The document may have another CA, so the nodes are located again.
             Ok(()) => wait_until_accepted(
-                &ForestWithNodeAddresses::locate_live(provider, id).await?,
+                &ForestWithNodeAddresses::locate(provider, &registry, all_nodes).await,
                 nodes,
                 &document,
             )

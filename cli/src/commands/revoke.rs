@@ -10,6 +10,7 @@ use forest_core::id::{ForestId, NodeId};
 use forest_core::output::ReportedError;
 use forest_core::reason::Reason;
 use forest_core::registry::{Registry, SharedDocument as _};
+use forest_core::signed_document::ForestDocument;
 use forest_core::streams::{ServerOperation, format_name_list};
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -22,7 +23,7 @@ use crate::forest::ingress::refresh_client_contexts;
 use crate::forest::keyring::ClientCredentialStore;
 use crate::forest::provider::{ForestAccess, NodeAccess, NodeRevocation};
 use crate::forest::record::{ForestRegistryRecord, removed_nodes};
-use crate::forest::revoke::{MemberSurvey, NodeLockout};
+use crate::forest::revoke::{MemberSurvey, NodeLockout, is_voter_of};
 use crate::provider::{CliCommandContext, ExistingForestCommand, run_on_provider_machines};
 use crate::sanitize;
 use crate::ui::interrupt::InterruptedCommandHint;
@@ -188,10 +189,16 @@ impl ExistingForestCommand for LockOutCommand<'_> {
         let registry_client = provider.registry_client();
         let registry = registry_client.make_usable(id)?;
         let exposed_forests = registry_client.other_forests(&registry, id)?;
-        let forest = locate_others(provider, &registry, &record, node).await;
+        let mut forest = locate_others(provider, &registry, &record, node).await;
         let survey = forest.survey_members().await;
         let unknown_nodes =
             confirm_unknown_nodes(survey.unknown_nodes(&registry.entries(id), node), keep, id, cx.ui)?;
+        let document = forest.newest_document(&survey).await?;
+        let lost_version_step = confirm_lost_version(&survey, &document, cx.ui)?;
+        forest.record.monitoring = forest.record.signed_monitoring(&document);
+        if let Some(deployed) = provider.deployed_launch_options(&record) {
+            forest.record.launch_options = deployed;
+        }
 
         let progress = cx.ui.progress();
         let resume_command = progress.resume_command(&[]);
@@ -225,6 +232,7 @@ impl ExistingForestCommand for LockOutCommand<'_> {
         };
         // A node that a forged tombstone had stopped could not describe its routes in the first survey.
         output.next_steps = output.remaining_work(&forest.survey_members().await, keep);
+        output.next_steps.extend(lost_version_step);
         if !document.clients.users.is_empty() {
             let ca = ClientCredentialStore::for_forest(id, cx.env)?.ca_path();
             output
@@ -233,6 +241,29 @@ impl ExistingForestCommand for LockOutCommand<'_> {
         }
         Ok(CliCommandResult::new(&output, output.render()).with_error(problem))
     }
+}
+
+/// Asks whether to go on if a member knows of a newer version than `document`, and returns what the operator must then
+/// restore.
+fn confirm_lost_version(
+    survey: &MemberSurvey,
+    document: &ForestDocument,
+    ui: &Ui,
+) -> Result<Option<String>, CliError> {
+    let Some(lost) = survey.version_ahead_of(&document.version()) else { return Ok(None) };
+    let forest = &document.forest;
+    let prompt = format!(
+        "the nodes have followed version {} of the signed document, but this machine can only get an earlier one, which \
+         may be a replay\nall users will be removed; to keep them, run the command on the machine that signed last",
+        lost.counter
+    );
+    ui.confirm(&prompt, forest.as_str())?;
+    let users: Vec<_> = document.clients.users.iter().map(|user| user.name.as_str()).collect();
+    Ok(Some(format!(
+        "Add the users that should have access again. All were removed, because the newest signed document was lost (an \
+         earlier one had: {}). Also check the variables, the clients' networks and `morpheus operator list {forest}`.",
+        if users.is_empty() { "none".to_owned() } else { users.join(", ") }
+    )))
 }
 
 /// Lists the `unknown` nodes, by name and address, and asks whether to remove those that are not in `keep`. Returns
@@ -244,11 +275,13 @@ fn confirm_unknown_nodes(
     ui: &Ui,
 ) -> Result<Vec<String>, CliError> {
     if let Some(node) = keep.iter().find(|node| !unknown.contains_key(node.as_str())) {
-        let message =
-            format!("cannot keep {node}: --keep is only for registered nodes that morpheus did not create");
+        let message = format!(
+            "cannot keep {node}: --keep is only for registered nodes that morpheus did not create; if a forged \
+             removal has stopped it, first run `forest-agent rejoin --keep-store` on it"
+        );
         return Err(CliError::usage(message));
     }
-    unknown.retain(|name, _| keep.iter().all(|node| node.as_str() != name));
+    unknown.retain(|name, _| keep.iter().all(|node| !is_voter_of(name, node)));
     if !unknown.is_empty() {
         let describe = |(name, ip): (&String, &String)| {
             let address = if ip.is_empty() { "an unknown address" } else { ip };
@@ -277,13 +310,17 @@ impl RevokeOutput {
         steps.push(format!("Change any secret that was in a message, or in a file on {node}."));
         steps.extend(self.exposed_forests.iter().map(|other| {
             format!(
-                "{node} could read the secrets of forest {other}. Run `morpheus rotate-secrets {other} --ca` and \
-                 `morpheus restart {other}`, and change its variables."
+                "{node} could read the secrets of forest {other}, and write its registry entries. Compare those with your \
+                 machines, and run `morpheus revoke {other} NODE` for any that you do not know. Change its variables. If \
+                 it runs nats-server, run `morpheus rotate-secrets {other} --ca`. If it runs NimsForest, replace its CA \
+                 with `morpheus operator recover {other} --from-scratch`, which discards its users, variables and other \
+                 operators. Then run `morpheus restart {other}`."
             )
         }));
         steps
             .extend(kept.iter().map(|kept| {
-                format!("Run `forest-agent restart` on {kept}, which morpheus does not manage.")
+                format!("On {kept}, which morpheus does not manage, run `forest-agent rejoin --keep-store` in case a forged \
+                 removal has stopped it, and then `forest-agent restart`.")
             }));
         steps.extend(survey.unprotected().map(|member| {
             format!("Block {node} on the route ports of {member}, where neither certificates nor the agent's firewall do.")

@@ -1,7 +1,6 @@
 //! A forest together with the addresses that its provider reports for its nodes. Commands probe nodes and run agent
 //! commands through it.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use forest_core::id::{ForestId, NodeId};
@@ -105,16 +104,6 @@ impl<'a, P: ForestAccess> ForestWithNodeAddresses<'a, P> {
                 Err(CliError::new(Reason::AgentUnreachable, message))
             }
         }
-    }
-
-    /// Returns the members, and every other node that has a machine. Any node can write the list of members, so that
-    /// list alone could hide a node.
-    ///
-    /// # Errors
-    /// Returns a [`CliError`] if the provider could not list the machines.
-    pub(crate) fn members_and_machines(&self) -> Result<BTreeSet<&NodeId>, CliError> {
-        let hosts = self.nodes.hosts.as_ref().map_err(Clone::clone)?;
-        Ok(self.record.members.iter().chain(hosts.nodes()).collect())
     }
 
     /// Returns the machine of a node.

@@ -182,9 +182,12 @@ pub(crate) fn sign_new_forest<P: record::ForestBinariesSpec>(
     registry_client.ensure_signed(forest, instance, |_| !has_nodes)?;
     // Otherwise a forged registry could give new nodes the nats-server that most machines have in PATH.
     let engine = record.binaries.engine_kind().filter(|kind| *kind == EngineKind::Nimsforest);
-    if !launch_inputs.values.is_empty() || engine.is_some() {
+    // Once a node exists, it may have written the record.
+    let opens_monitoring = !has_nodes && record.monitoring == MonitoringPortAccess::Open;
+    if !launch_inputs.values.is_empty() || engine.is_some() || opens_monitoring {
         registry_client.update_signed(forest, |document| {
             document.engine = document.engine.or(engine);
+            document.is_monitoring_open |= opens_monitoring;
             document.env.extend(launch_inputs.values.iter().cloned());
             Ok(())
         })?;

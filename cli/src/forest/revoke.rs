@@ -15,13 +15,14 @@ use std::time::Duration;
 use forest_core::ca::CertificateAuthority;
 use forest_core::cluster_record::CredentialRotationProgress;
 use forest_core::id::NodeId;
-use forest_core::output::SelfReportOutput;
+use forest_core::output::{ExportDocumentOutput, SelfReportOutput};
 use forest_core::reason::Reason;
 use forest_core::registry::{Registry, SharedDocument as _};
+use forest_core::signed_document::ForestDocument;
 use forest_core::wait::Poller;
 use jiff::Timestamp;
 
-pub(crate) use self::survey::MemberSurvey;
+pub(crate) use self::survey::{MemberSurvey, is_voter_of};
 use super::agent_exec::IgnoredOutput;
 use super::discovery::ForestWithNodeAddresses;
 use super::provider::{NodeAccess, NodeRevocation};
@@ -38,6 +39,28 @@ impl<P: NodeAccess> ForestWithNodeAddresses<'_, P> {
     pub(crate) async fn survey_members(&self) -> MemberSurvey {
         let ask = async |node: &NodeId| (node.clone(), self.self_report(node).await);
         MemberSurvey::new(futures::future::join_all(self.record.members.iter().map(ask)).await)
+    }
+
+    /// Returns the newest signed document that this machine, the share or a member in `survey` still has.
+    ///
+    /// # Errors
+    /// Fails if no document can be verified, or if a member that may have a newer one no longer responds.
+    pub(crate) async fn newest_document(&self, survey: &MemberSurvey) -> Result<ForestDocument, CliError> {
+        let Self { provider, record, .. } = self;
+        let registry_client = provider.registry_client();
+        let surveyed = record.replace_in(&Registry::empty(), &survey.entries(&[]), &[], Timestamp::now());
+        Self::locate(*provider, &surveyed, record.clone()).await.refresh_signed_document().await?;
+        // The refresh skips slow nodes, but a version must not count as lost while a member has it.
+        if survey.version_ahead_of(&registry_client.read_signed(&record.id)?.version()).is_some() {
+            for node in survey.responding() {
+                let exported: ExportDocumentOutput =
+                    self.exec(node, &["export-document"], node, &mut ProgressReporter::silent()).await?;
+                if let Some(file) = exported.document {
+                    _ = registry_client.import_signed(&record.id, &file)?;
+                }
+            }
+        }
+        registry_client.read_signed(&record.id)
     }
 
     async fn self_report(&self, node: &NodeId) -> Result<SelfReportOutput, CliError> {
@@ -67,7 +90,7 @@ impl NodeLockout<'_> {
     ) -> Result<(), CliError> {
         let provider = forest.provider;
         progress.set_status(self.node.as_str(), "replacing the CA and the passwords");
-        let rotation = self.replace_credentials(forest).await?;
+        let rotation = self.replace_credentials(forest)?;
         self.rebuild_share(forest)?;
         let forest = &ForestWithNodeAddresses::locate_live(provider, &forest.record.id).await?;
         for member in self.survey.responding() {
@@ -90,7 +113,10 @@ impl NodeLockout<'_> {
             forest.restart_node(&target.node, self.timeout, self.safety, progress).await?;
         }
         // The agents have restarted the witness and the ingress servers by the time that they report the rotation.
-        self.wait_for_members(forest, progress, |report| lockout_gap(report, rotation)).await?;
+        let nodes = [&forest.record.members, self.kept].concat();
+        let gap =
+            |report: &SelfReportOutput| lockout_gap(report, rotation).or_else(|| voter_gap(report, &nodes));
+        self.wait_for_members(forest, progress, gap).await?;
         self.survey
             .responding()
             .for_each(|member| progress.finish(member.as_str(), "restarted and verified"));
@@ -99,22 +125,17 @@ impl NodeLockout<'_> {
     }
 
     /// Signs a new CA and new passwords, and returns the rotation that nodes report once they use them.
-    async fn replace_credentials<P: NodeAccess>(
+    fn replace_credentials<P: NodeAccess>(
         &self,
         forest: &ForestWithNodeAddresses<'_, P>,
     ) -> Result<CredentialRotationProgress, CliError> {
         let ForestWithNodeAddresses { provider, record, .. } = forest;
         let now = Timestamp::now();
-        // The members may have a newer document than this machine and the share.
-        let surveyed = record.replace_in(&Registry::empty(), &self.survey.entries(&[], &[]), &[], now);
-        ForestWithNodeAddresses::locate(*provider, &surveyed, record.clone())
-            .await
-            .refresh_signed_document()
-            .await?;
         let document = provider.registry_client().update_signed(&record.id, |document| {
             let ca = CertificateAuthority::generate(&record.id, now)
                 .map_err(|err| CliError::new(Reason::SecretsMissing, err.to_string()))?;
             document.credentials = document.credentials.replaced(ca);
+            self.survey.supersede_lost_version(document);
             Ok(())
         })?;
         Ok(document.credentials.rotation_progress())
@@ -131,7 +152,7 @@ impl NodeLockout<'_> {
         forest.provider.registry_client().rebuild_forest(
             id,
             |registry: &Registry| {
-                let entries = self.survey.entries(&registry.entries(id), self.kept);
+                let entries = self.survey.entries(self.kept);
                 record.replace_in(registry, &entries, &removed, Timestamp::now())
             },
             |forged| {
@@ -142,7 +163,8 @@ impl NodeLockout<'_> {
         )
     }
 
-    /// Peer-removes the compromised node, and then any other voter that is no member.
+    /// Peer-removes the compromised node, and then any other voter that is no member. The agent itself removes those
+    /// whose names are not node IDs.
     async fn remove_foreign_voters<P: NodeAccess>(
         &self,
         forest: &ForestWithNodeAddresses<'_, P>,
@@ -249,6 +271,12 @@ fn lockout_gap(report: &SelfReportOutput, rotation: CredentialRotationProgress) 
     })
 }
 
+/// Describes a voter in a member's report that belongs to none of `nodes`.
+fn voter_gap(report: &SelfReportOutput, nodes: &[NodeId]) -> Option<String> {
+    let voter = report.voters.iter().find(|name| !nodes.iter().any(|node| is_voter_of(name, node)))?;
+    Some(format!("a non-member has a vote in the meta group: {:.80}", sanitize::line(voter)))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -265,5 +293,14 @@ mod tests {
         assert!(!is_verified(Some(old), Some(Vec::new())));
         assert!(!is_verified(Some(new), None));
         assert!(!is_verified(Some(new), Some(vec!["canary at 192.0.2.9".to_owned()])));
+    }
+
+    #[test]
+    fn voter_that_belongs_to_no_member_is_reported_whatever_its_name() {
+        let is_reported = |voter: &str| {
+            let report = SelfReportOutput { voters: vec![voter.to_owned()], ..SelfReportOutput::default() };
+            voter_gap(&report, &["n1".parse().unwrap()]).is_some()
+        };
+        assert_eq!(["n1", "w-n1-2", "w-n2-1", "Not_An_Id"].map(is_reported), [false, false, true, true]);
     }
 }

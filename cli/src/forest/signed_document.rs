@@ -84,8 +84,9 @@ impl<P: NodeAccess> ForestWithNodeAddresses<'_, P> {
     pub(crate) async fn refresh_signed_document(&self) -> Result<(), CliError> {
         let id = &self.record.id;
         let unverified = self.import_signed_documents().await?;
-        if let Some(rejection) =
-            unverified.first().filter(|_| unverified.len() * 2 > self.nodes.targets.len())
+        if let Some(rejection) = unverified
+            .first()
+            .filter(|_| unverified.len() * 2 > self.nodes.targets.len() + self.unregistered_members().count())
         {
             let message = format!(
                 "most nodes of {id} follow a signed document that this machine cannot accept, because {rejection}; \
@@ -119,9 +120,11 @@ impl<P: NodeAccess> ForestWithNodeAddresses<'_, P> {
                 NodeDocumentState::compare(own.as_ref(), report.signed_document.as_ref())
             })
         });
-        let states: Vec<_> = states.collect();
-        let wanted = self.nodes.targets.iter().zip(&states).filter(|(_, state)| state.needs_fetch(&states));
-        let files = join_all(wanted.map(|(target, _)| self.export_document(&target.node))).await;
+        let states: Vec<_> =
+            states.chain(self.unregistered_members().map(|_| NodeDocumentState::Unknown)).collect();
+        let nodes = self.nodes.targets.iter().map(|target| &target.node).chain(self.unregistered_members());
+        let wanted = nodes.zip(&states).filter(|(_, state)| state.needs_fetch(&states));
+        let files = join_all(wanted.map(|(node, _)| self.export_document(node))).await;
         let mut unverified = Vec::new();
         for file in files.iter().flatten() {
             match registry_client.import_signed(id, file)? {
@@ -130,6 +133,14 @@ impl<P: NodeAccess> ForestWithNodeAddresses<'_, P> {
             }
         }
         Ok(unverified)
+    }
+
+    /// Returns the members that have a machine but cannot be probed. A client of the share may have deleted their entries.
+    fn unregistered_members(&self) -> impl Iterator<Item = &NodeId> {
+        self.record
+            .members
+            .iter()
+            .filter(|node| self.host(node).is_ok() && self.target(node.as_str()).is_err())
     }
 
     /// Fetches the documents of `nodes`, and checks that a recovery would sign the content that they already follow.

@@ -224,29 +224,15 @@ pub(crate) async fn run_on_provider_machines(
     command: &impl ExistingForestCommand,
     cx: &CliCommandContext<'_>,
 ) -> Result<CliCommandResult, CliError> {
-    let read = |client: &RegistryClient| client.read().unwrap_or_else(|_| Registry::empty());
+    if let Some(result) = try_run_on_provider_machines(name, command, cx).await? {
+        return Ok(result);
+    }
     let mut known_names = local_forest_names(cx.env).unwrap_or_default();
     let Ok(id) = name.parse::<ForestId>() else {
         return Err(CliError::not_found(Reason::ForestUnknown, name, &known_names));
     };
-    if let Some(local) = open_local_provider(cx.config_path, cx.env)? {
-        let registry = read(&local.registry_client);
-        if let Some(record) = local.record_from_directories(&registry, &id)? {
-            return command.run(&local, registry, record, cx).await;
-        }
-    }
-    let Some(registry) = open_configured_registry(cx)?.as_ref().map(read) else {
-        return Err(CliError::not_found(Reason::ForestUnknown, name, &known_names));
-    };
-    if let Some(record) = ssh::record_from_inventory(cx.env, &registry, &id)? {
-        return command.run(&SshProvider::open(cx.config_path, cx.env)?, registry, record, cx).await;
-    }
-    let cloud = HetznerProvider::open(cx.config_path, cx.env).ok().filter(|cloud| cloud.api().is_ok());
-    if let Some(cloud) = cloud
-        && let Some(record) = cloud.record_from_servers(&registry, &id).await?
-    {
-        return command.run(&cloud, registry, record, cx).await;
-    }
+    let registry =
+        open_configured_registry(cx)?.and_then(|client| client.read().ok()).unwrap_or_else(Registry::empty);
     if registry.forest(&id).is_none() && registry.entries(&id).is_empty() {
         known_names.extend(registry.forest_names());
         return Err(CliError::not_found(Reason::ForestUnknown, name, &known_names));
@@ -256,6 +242,39 @@ pub(crate) async fn run_on_provider_machines(
          run the command where the forest was planted, or follow the manual steps in docs/revoke.md"
     );
     Err(CliError::new(Reason::NotSupported, message))
+}
+
+/// Like [`run_on_provider_machines`], but returns `None` if no provider has machines of the forest.
+///
+/// # Errors
+/// Returns the command's error, or a [`CliError`] if a provider cannot list its machines.
+pub(crate) async fn try_run_on_provider_machines(
+    name: &str,
+    command: &impl ExistingForestCommand,
+    cx: &CliCommandContext<'_>,
+) -> Result<Option<CliCommandResult>, CliError> {
+    let read = |client: &RegistryClient| client.read().unwrap_or_else(|_| Registry::empty());
+    let Ok(id) = name.parse::<ForestId>() else { return Ok(None) };
+    if let Some(local) = open_local_provider(cx.config_path, cx.env)? {
+        let registry = read(&local.registry_client);
+        if let Some(record) = local.record_from_directories(&registry, &id)? {
+            return command.run(&local, registry, record, cx).await.map(Some);
+        }
+    }
+    let Some(registry) = open_configured_registry(cx)?.as_ref().map(read) else { return Ok(None) };
+    if let Some(record) = ssh::record_from_inventory(cx.env, &registry, &id)? {
+        return command
+            .run(&SshProvider::open(cx.config_path, cx.env)?, registry, record, cx)
+            .await
+            .map(Some);
+    }
+    let cloud = HetznerProvider::open(cx.config_path, cx.env).ok().filter(|cloud| cloud.api().is_ok());
+    if let Some(cloud) = cloud
+        && let Some(record) = cloud.record_from_servers(&registry, &id).await?
+    {
+        return command.run(&cloud, registry, record, cx).await.map(Some);
+    }
+    Ok(None)
 }
 
 /// A command that creates a forest.

@@ -7,18 +7,22 @@ use forest_core::id::ForestId;
 use forest_core::reason::Reason;
 use forest_core::registry::rebuild::{clear_update_obstacles, quarantine_unusable};
 use forest_core::registry::{DocumentUpdateOptions, Registry, SharedDocument, SharedDocumentPaths};
+use forest_core::signed_document::{self, SignedForestDocument};
 
 use super::{RegistryClient, backend_error};
 use crate::error::CliError;
 
 impl RegistryClient {
-    /// Moves aside whatever would make an update of the registry or of the forest's cluster record fail, and returns the registry.
+    /// Moves aside whatever would make an update of the registry or of the forest's documents fail, and returns the registry.
     pub fn make_usable(&self, forest: &ForestId) -> Result<Registry, CliError> {
         clear_update_obstacles(&*self.backend, RECORD_DIR).map_err(|err| backend_error(&err))?;
         self.ensure_directory(RECORD_DIR)?;
         self.quarantine(&self.files, |bytes| Registry::parse(bytes).is_ok())?;
         self.quarantine(&cluster_record::document_paths(forest), |bytes| {
             ClusterRecordDocument::parse(bytes).is_ok()
+        })?;
+        self.quarantine(&signed_document::document_paths(forest), |bytes| {
+            SignedForestDocument::parse(bytes).is_ok()
         })?;
         match self.update(|_| Ok(None)) {
             // This update only repairs the registry from its last good copy, which may be padded beyond the size limit.
@@ -89,5 +93,15 @@ mod tests {
         let registry = client.make_usable(&"grove".parse().unwrap()).unwrap();
         assert_eq!(registry.forest_names(), ["elm"]);
         assert!(!registry.render().contains("canary"));
+    }
+
+    #[test]
+    fn unreadable_signed_document_is_moved_aside() {
+        let dir = tempfile::tempdir().unwrap();
+        let document = dir.path().join("secrets/grove.signed.json");
+        fs::create_dir_all(&document).unwrap();
+        let config = RegistryConfig::Directory(dir.path().join("registry.json"));
+        RegistryClient::open_configured(config).unwrap().make_usable(&"grove".parse().unwrap()).unwrap();
+        assert!(!document.exists());
     }
 }

@@ -314,7 +314,8 @@ impl RegistryClient {
                 format!("this machine's key {} is not an operator key of {forest}", key.public_key());
             return Err(key_error(forest, &problem));
         }
-        next.counter = current.counter.checked_add(1).ok_or_else(|| {
+        // A change raises the counter itself to supersede a version that this machine has never seen.
+        next.counter = current.counter.max(next.counter).checked_add(1).ok_or_else(|| {
             let message = format!(
                 "the signed document of {forest} has the highest possible counter, so an operator key was misused; \
                  run `morpheus operator recover {forest}` with a new key"

@@ -14,6 +14,7 @@ use crate::cluster_record::CredentialRotationProgress;
 use crate::health::HealthReport;
 use crate::id::{ForestId, NodeId};
 use crate::reason::ReceivedReasonCode;
+use crate::signed_document::SignedDocumentVersion;
 use crate::time::Rfc3339Schema;
 
 /// What the agent would do on this node, step by step.
@@ -297,6 +298,10 @@ pub struct SelfReportOutput {
     pub has_left: bool,
     /// The credentials that all of the node's servers have loaded, or `null` while they are changing.
     pub rotation: Option<CredentialRotationProgress>,
+    /// The newest version of the signed document that the node knows of, even if it has deleted its copy.
+    pub signed_document: Option<SignedDocumentVersion>,
+    /// The operator keys that the node pins.
+    pub operator_keys: Vec<String>,
     /// The server names of the meta group's members. Empty if there is no meta leader.
     pub voters: Vec<String>,
     /// The routes of the node's servers that lead to no member, or `null` if there are none so far but a server has not

@@ -233,7 +233,8 @@ pub(super) fn break_lease(
     let (nonces, others): (Vec<&String>, Vec<&String>) = files.iter().partition(|name| is_nonce(name));
     let mut moved_out = Vec::new();
     for name in others.into_iter().chain(nonces) {
-        let target = format!("{MOVED_OUT_PREFIX}{}.{name}", new_nonce());
+        // The target does not include `name`, which may already be as long as the file system allows.
+        let target = format!("{MOVED_OUT_PREFIX}{}", new_nonce());
         if ignore_not_found(backend.move_new(&format!("{LEASE_DIR}/{name}"), &target))?.is_some() {
             moved_out.push(target);
         }

@@ -11,7 +11,7 @@ use super::cleanup::remove_recursively;
 use super::document::SharedDocumentPaths;
 use super::format::check_format_version;
 use super::group_commit::INTENT_PREFIX;
-use super::lease::{LEASE_DIR, new_nonce};
+use super::lease::{LEASE_DIR, is_nonce, new_nonce};
 use super::model::Registry;
 use super::revision::start_new_lineage;
 use crate::id::ForestId;
@@ -36,8 +36,8 @@ impl Registry {
     }
 }
 
-/// Removes the queued registrations, which the next update would apply, and moves aside anything other than a directory
-/// that is in the place of the lease or of `directory`.
+/// Removes the queued registrations, which the next update would apply. Moves aside those that cannot be removed, a lease
+/// that no updater can have written, and anything other than a directory that is in the place of `directory`.
 ///
 /// # Errors
 /// Fails if the share is unavailable or refuses a change.
@@ -46,13 +46,27 @@ pub fn clear_update_obstacles(
     directory: &str,
 ) -> Result<(), RegistryBackendError> {
     for name in backend.list("")? {
-        if name.starts_with(INTENT_PREFIX) {
-            remove_recursively(backend, &name)?;
-        } else if [LEASE_DIR, directory].contains(&name.as_str()) && is_unreadable(backend.list(&name))? {
-            ignore_not_found(backend.move_new(&name, &format!("{name}.corrupt-{}", new_nonce())))?;
+        let is_obstacle = if name.starts_with(INTENT_PREFIX) {
+            remove_recursively(backend, &name).is_err()
+        } else if name == LEASE_DIR {
+            match backend.list(&name) {
+                Ok(files) => !files.iter().all(|file| is_lease_file(file)),
+                failure => is_unreadable(failure)?,
+            }
+        } else {
+            name == directory && is_unreadable(backend.list(&name))?
+        };
+        if is_obstacle {
+            // The new name has a fixed length, because the attacker chose the old one.
+            ignore_not_found(backend.move_new(&name, &format!(".registry.corrupt-{}", new_nonce())))?;
         }
     }
     Ok(())
+}
+
+/// Returns whether `name` is that of a lease's nonce file or of one of its staging files.
+fn is_lease_file(name: &str) -> bool {
+    ["", ".json", ".good"].into_iter().any(|suffix| name.strip_suffix(suffix).is_some_and(is_nonce))
 }
 
 /// Quarantines the document at `files` and its last good copy, each if it is unreadable, declares another format, or has
@@ -139,5 +153,27 @@ mod tests {
             quarantine_unusable(&backend, &files, |bytes| Registry::parse(bytes).is_ok()).unwrap();
             assert!(!path(&files.file).exists() && path(&files.last_good).exists(), "{content:?}");
         }
+    }
+
+    #[test]
+    fn long_names_and_deep_trees_are_moved_aside_and_a_genuine_lease_stays() {
+        let dir = tempfile::tempdir().unwrap();
+        let backend = FsRegistryBackend::open(dir.path(), None).unwrap();
+        let lease = dir.path().join(LEASE_DIR);
+        let intent = dir.path().join(format!("{INTENT_PREFIX:x<255}"));
+        fs::create_dir_all(intent.join("a/b/c/d/e/f")).unwrap();
+        fs::create_dir(&lease).unwrap();
+        fs::write(lease.join(new_nonce()), "{}").unwrap();
+        clear_update_obstacles(&backend, "secrets").unwrap();
+        assert!(lease.exists() && !intent.exists());
+
+        let long_name = "x".repeat(255);
+        fs::write(lease.join(&long_name), "canary").unwrap();
+        clear_update_obstacles(&backend, "secrets").unwrap();
+        assert!(!lease.exists());
+
+        fs::create_dir_all(lease.join(&long_name)).unwrap();
+        crate::registry::lease::break_lease(&backend, &[long_name]).unwrap();
+        assert!(!lease.exists());
     }
 }

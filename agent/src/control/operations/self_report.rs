@@ -10,6 +10,7 @@ use super::leave::is_store_empty;
 use crate::cluster::join_marker::JoinMarkerFile;
 use crate::control::protocol::ControlReply;
 use crate::fault::Fault;
+use crate::steps::newest_known_version;
 
 impl ControlOperation {
     pub(super) async fn self_report(&self) -> Result<ControlReply, Fault> {
@@ -18,9 +19,13 @@ impl ControlOperation {
             return Err(Fault::new(Reason::AddressNone, "the node's address is not known yet"));
         };
         let (registration, _) = self.daemon.registrar.plan(&Registry::empty(), addresses).await?;
-        let (marker, has_no_store) = self
+        let (marker, has_no_store, signed_document) = self
             .run_blocking(|settings| {
-                Ok((JoinMarkerFile::new(settings).try_read()?, is_store_empty(settings)))
+                Ok((
+                    JoinMarkerFile::new(settings).try_read()?,
+                    is_store_empty(settings),
+                    newest_known_version(settings),
+                ))
             })
             .await?;
         let view = &observed.cluster.view;
@@ -32,6 +37,8 @@ impl ControlOperation {
             bootstrap_id: marker.map(|marker| marker.bootstrap_id),
             has_left: observed.share.removed_at.is_some() && has_no_store,
             rotation: observed.applied_rotation(),
+            signed_document,
+            operator_keys: self.daemon.settings.operator.to_section().keys,
             voters: members.map(|member| member.name.clone()).collect(),
             foreign_routes: (has_seen_all_routes || !routes.servers.is_empty())
                 .then(|| routes.servers.clone()),

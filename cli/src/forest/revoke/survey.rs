@@ -6,6 +6,7 @@ use forest_core::id::NodeId;
 use forest_core::output::SelfReportOutput;
 use forest_core::reason::Reason;
 use forest_core::registry::RegistryNodeEntry;
+use forest_core::signed_document::{ForestDocument, SignedDocumentVersion};
 use serde_json::{Value, json};
 
 use crate::error::CliError;
@@ -51,6 +52,34 @@ impl MemberSurvey {
         self.reports.iter().filter(|(_, report)| !report.are_routes_protected).map(|(node, _)| node)
     }
 
+    /// Returns the newest version of the signed document that the members know of, if it supersedes `own`. An interrupted
+    /// recovery leaves members with different instances, and the most common one counts.
+    pub(crate) fn version_ahead_of(&self, own: &SignedDocumentVersion) -> Option<&SignedDocumentVersion> {
+        let versions = self.reports.iter().filter_map(|(_, report)| report.signed_document.as_ref());
+        let newest = versions.clone().max_by_key(|version| {
+            let followers = versions.clone().filter(|other| other.instance == version.instance).count();
+            (followers, version.instance == own.instance, version.counter)
+        });
+        newest.filter(|newest| newest.instance != own.instance || newest.counter > own.counter)
+    }
+
+    /// Prepares `document` to be signed above any newer version that the members know of. That version may have removed
+    /// any user or operator, so no user is kept, and only the operators that its members pin.
+    pub(super) fn supersede_lost_version(&self, document: &mut ForestDocument) {
+        let Some(lost) = self.version_ahead_of(&document.version()) else { return };
+        document.instance.clone_from(&lost.instance);
+        document.counter = lost.counter;
+        document.clients.users.clear();
+        for (_, report) in &self.reports {
+            if report.signed_document.as_ref() == Some(lost) {
+                document.operators.retain(|key| report.operator_keys.contains(&key.to_string()));
+            }
+            // Otherwise a rotation of the lost version could pass for the new one.
+            let next_epoch = report.rotation.map_or(0, |rotation| rotation.epoch.saturating_add(1));
+            document.credentials.rotations = document.credentials.rotations.max(next_epoch);
+        }
+    }
+
     /// Returns the first member that has joined the forest, and the bootstrap id that its store belongs to.
     pub(super) fn bootstrap(&self) -> Result<(&NodeId, &str), CliError> {
         let joined =
@@ -73,40 +102,43 @@ impl MemberSurvey {
     }
 
     /// Returns the nodes in the registry's `entries` or in the meta group that are not on one of the provider's
-    /// machines, each with the address that the registry gives. Witnesses and the `compromised` node are left out.
+    /// machines, each with the address that the registry gives. The `compromised` node and the machines'
+    /// witnesses are left out.
     pub(crate) fn unknown_nodes(
         &self,
         entries: &[RegistryNodeEntry],
         compromised: &NodeId,
     ) -> BTreeMap<String, String> {
-        let voters = self.voters().filter(|name| !name.starts_with("w-") && name.parse::<NodeId>().is_ok());
-        let voters = voters.map(|name| (name.clone(), String::new()));
-        let mut unknown: BTreeMap<_, _> =
-            voters.chain(entries.iter().map(|entry| (entry.id.clone(), entry.ip.clone()))).collect();
         let unreachable = self.unreachable.iter().map(|(node, _)| node);
-        for node in self.responding().chain(unreachable).chain(&self.departed).chain([compromised]) {
-            unknown.remove(node.as_str());
-        }
-        unknown
+        let known: Vec<_> =
+            self.responding().chain(unreachable).chain(&self.departed).chain([compromised]).collect();
+        let voters = self.voters().filter(|name| !known.iter().any(|node| is_voter_of(name, node)));
+        let entries = entries.iter().filter(|entry| known.iter().all(|node| node.as_str() != entry.id));
+        let voters = voters.map(|name| (name.clone(), String::new()));
+        voters.chain(entries.map(|entry| (entry.id.clone(), entry.ip.clone()))).collect()
     }
 
-    /// Returns the forest's new registry entries. The `kept` nodes keep their `stored` ones. An unreachable member gets
-    /// an entry without an address, so that it still counts as a node, and its agent completes the entry when it returns.
-    pub(super) fn entries(&self, stored: &[RegistryNodeEntry], kept: &[NodeId]) -> Vec<Value> {
-        let without_address = |node: &NodeId| json!({"id": node, "ip": ""});
-        let kept = kept.iter().map(|node| match stored.iter().find(|entry| entry.id == node.as_str()) {
-            Some(RegistryNodeEntry { id, ip, forest_id, metadata, .. }) => {
-                json!({"id": id, "ip": ip, "forest_id": forest_id, "metadata": metadata})
-            }
-            None => without_address(node),
-        });
+    /// Returns the forest's new registry entries. The `kept` nodes and the unreachable members get entries without an
+    /// address, because the attacker may have written the stored ones. They still count as nodes, and their agents
+    /// complete the entries.
+    pub(super) fn entries(&self, kept: &[NodeId]) -> Vec<Value> {
+        let unreported = self.unreachable.iter().map(|(node, _)| node).chain(kept);
         let reported = self.reports.iter().map(|(_, report)| report.entry.clone());
-        reported.chain(self.unreachable.iter().map(|(node, _)| without_address(node))).chain(kept).collect()
+        reported.chain(unreported.map(|node| json!({"id": node, "ip": ""}))).collect()
     }
+}
+
+/// Returns whether `server` is the name of the engine or of a witness of `node`.
+pub(crate) fn is_voter_of(server: &str, node: &NodeId) -> bool {
+    let epoch = server.strip_prefix(&format!("w-{node}-"));
+    server == node.as_str() || epoch.is_some_and(|epoch| epoch.parse::<u64>().is_ok())
 }
 
 #[cfg(test)]
 mod tests {
+    use forest_core::cluster_record::ForestCredentials;
+    use forest_core::signed_document::OperatorKey;
+
     use super::*;
 
     #[test]
@@ -114,7 +146,7 @@ mod tests {
         let node = |name: &str| -> NodeId { name.parse().unwrap() };
         let report = SelfReportOutput {
             entry: json!({"id": "n1", "ip": "192.0.2.1"}),
-            voters: ["n1", "n3", "w-n1-1", "unlisted"].map(str::to_owned).into(),
+            voters: ["n1", "n3", "w-n1-1", "unlisted", "Not_An_Id", "w-canary"].map(str::to_owned).into(),
             ..SelfReportOutput::default()
         };
         let survey = MemberSurvey::new(vec![
@@ -129,10 +161,37 @@ mod tests {
         });
 
         let unknown: Vec<_> = survey.unknown_nodes(&stored, &node("n3")).into_keys().collect();
-        assert_eq!(unknown, ["canary", "own", "unlisted"]);
-        let entries = survey.entries(&stored, &[node("own")]);
+        assert_eq!(unknown, ["Not_An_Id", "canary", "own", "unlisted", "w-canary"]);
+        let entries = survey.entries(&[node("own")]);
         let addresses: Vec<_> = entries.iter().map(|entry| json!([entry["id"], entry["ip"]])).collect();
-        assert_eq!(json!(addresses), json!([["n1", "192.0.2.1"], ["n2", ""], ["own", "198.51.100.9"]]));
+        assert_eq!(json!(addresses), json!([["n1", "192.0.2.1"], ["n2", ""], ["own", ""]]));
         assert_eq!(survey.require_complete().unwrap_err().reason, Reason::RevocationUnfinished);
+    }
+
+    #[test]
+    fn document_that_is_behind_a_member_takes_its_version_and_keeps_only_pinned_operators() {
+        let [own, removed] = [1, 2].map(|_| OperatorKey::generate().unwrap().public_key().clone());
+        let credentials = ForestCredentials::generate(None);
+        let mut replayed =
+            ForestDocument::new("grove".parse().unwrap(), "a".to_owned(), own.clone(), credentials);
+        replayed.counter = 5;
+        replayed.operators.push(removed);
+        let supersede = |versions: [(&str, u64); 2]| {
+            let responses = versions.map(|(instance, counter)| {
+                let report = SelfReportOutput {
+                    signed_document: Some(SignedDocumentVersion { instance: instance.to_owned(), counter }),
+                    operator_keys: vec![own.to_string()],
+                    ..SelfReportOutput::default()
+                };
+                ("n1".parse().unwrap(), Ok(report))
+            });
+            let mut document = replayed.clone();
+            MemberSurvey::new(responses.into()).supersede_lost_version(&mut document);
+            (document.instance, document.counter, document.operators.len())
+        };
+        assert_eq!(supersede([("a", 5), ("a", 4)]), ("a".to_owned(), 5, 2));
+        assert_eq!(supersede([("a", 5), ("b", 9)]), ("a".to_owned(), 5, 2));
+        assert_eq!(supersede([("a", 7), ("a", 5)]), ("a".to_owned(), 7, 1));
+        assert_eq!(supersede([("b", 2), ("b", 1)]), ("b".to_owned(), 2, 1));
     }
 }

@@ -46,16 +46,21 @@ impl CloudFirewallPolicy {
     /// # Errors
     /// Returns a [`CliError`] if the share cannot be read.
     pub fn read(registry_client: &RegistryClient, record: &HetznerForestRecord) -> Result<Self, CliError> {
-        let (client_networks, monitoring_networks) = match registry_client.read_signed(&record.id) {
+        let (monitoring, client_networks, monitoring_networks) = match registry_client.read_signed(&record.id)
+        {
             // Without a document, no node accepts external clients.
-            Err(err) if err.reason == Reason::DocumentMissing => (None, Vec::new()),
-            document => document.map(|document| (document.clients.from, document.monitoring_from))?,
+            Err(err) if err.reason == Reason::DocumentMissing => {
+                (MonitoringPortAccess::Closed, None, Vec::new())
+            }
+            document => document.map(|document| {
+                (record.signed_monitoring(&document), document.clients.from, document.monitoring_from)
+            })?,
         };
         let entries = registry_client.read()?.entries(&record.id).into_iter();
         let others = entries.filter(|entry| record.members.iter().all(|node| node.as_str() != entry.id));
         let addresses = others.filter_map(|entry| NodeProbeAddress::from_entry(&entry));
         let other_peers = addresses.map(|address| address.ip.to_string()).collect();
-        Ok(Self { monitoring: record.monitoring, monitoring_networks, client_networks, other_peers })
+        Ok(Self { monitoring, monitoring_networks, client_networks, other_peers })
     }
 
     /// Returns the firewall's rules for a forest that has these servers.

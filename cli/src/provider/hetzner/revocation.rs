@@ -1,4 +1,5 @@
-//! Cuts a compromised cloud server off. Everything here comes from the Hetzner API, and nothing from the share.
+//! Cuts a compromised cloud server off. Everything here comes from the Hetzner API or from this CLI host, and nothing
+//! from the share.
 
 use forest_core::id::{ForestId, NodeId};
 use forest_core::registry::Registry;
@@ -8,12 +9,18 @@ use super::accounts::ACCOUNT_LABEL;
 use super::api::types::{CloudServer, CloudServerStatus, HetznerAction};
 use super::context::HetznerProvider;
 use super::labels::ForestCloudLabels;
-use super::node_accounts::may_have_accounts;
 use super::provider::SERVER_DELETE_TIMEOUT;
 use super::record::{HetznerForestRecord, PROVIDER_NAME};
 use crate::error::CliError;
+use crate::forest::launch_options::StoredEngineLaunchOptions;
 use crate::forest::provider::NodeRevocation;
 use crate::provider::remote::instance::select_instance;
+
+/// What the operator must do about a node that has no server in the forest.
+const NO_SERVER_INSTRUCTIONS: &str = "It is not one of the forest's cloud servers. Power its machine off or disconnect it. \
+    Unless morpheus created a subaccount for it, change the password of the account with which it mounted the share, set \
+    it with `morpheus config set registry.password` if this machine uses the account, and run `forest-agent remount` on \
+    the other nodes that use it.";
 
 impl HetznerProvider {
     /// Returns the record that the labels of the forest's servers imply, or `None` if it has no servers.
@@ -60,9 +67,13 @@ impl NodeRevocation for HetznerProvider {
             self.power_off(server).await?;
         }
         account_result?;
-        let had_own_account = server
-            .map_or_else(|| may_have_accounts(&servers), |server| server.labels.contains_key(ACCOUNT_LABEL));
-        if had_own_account && self.accounts().await?.is_some() {
+        let Some(server) = server else {
+            // Neither the node's name nor a tombstone proves that an earlier run deleted its server.
+            let is_revoked = self.deployment_records.is_revoked(&labels, node);
+            return Ok((!is_revoked).then(|| NO_SERVER_INSTRUCTIONS.to_owned()));
+        };
+        if server.labels.contains_key(ACCOUNT_LABEL) && self.accounts().await?.is_some() {
+            self.deployment_records.record_revoked(&labels, node)?;
             return Ok(None);
         }
         Ok(Some(format!(
@@ -71,5 +82,9 @@ impl NodeRevocation for HetznerProvider {
              uses the account, and run `forest-agent remount` on the other nodes that use it.",
             self.share.username
         )))
+    }
+
+    fn deployed_launch_options(&self, record: &HetznerForestRecord) -> Option<StoredEngineLaunchOptions> {
+        self.deployment_records.launch_options(&record.forest_labels())
     }
 }

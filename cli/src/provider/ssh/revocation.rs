@@ -9,6 +9,7 @@ use super::inventory::SshInventoryStore;
 use super::{NodeRegistryAccessMethod, PROVIDER_NAME, SshForestRecord, SshProvider};
 use crate::environment::EnvironmentVariables;
 use crate::error::CliError;
+use crate::forest::launch_options::StoredEngineLaunchOptions;
 use crate::forest::provider::NodeRevocation;
 use crate::provider::remote::instance::select_instance;
 
@@ -42,6 +43,13 @@ impl NodeRevocation for SshProvider {
             }
         };
         Ok(Some(format!("Power the machine off or disconnect it, and {share_steps}.")))
+    }
+
+    fn deployed_launch_options(&self, record: &SshForestRecord) -> Option<StoredEngineLaunchOptions> {
+        let inventory = self.inventories.load(record).ok()?;
+        // An inventory that only names machines says nothing about what they run.
+        (inventory.binaries.is_some() || !inventory.launch_options.is_empty())
+            .then_some(inventory.launch_options)
     }
 
     async fn discard_machine(&self, record: &SshForestRecord, node: &NodeId) -> Result<(), CliError> {

@@ -75,12 +75,37 @@ impl AttackedShare {
         });
     }
 
+    /// Opens the monitoring port in the forest record, and replaces the engines' launch options.
+    pub(super) fn forge_settings(&self) {
+        self.edit(REGISTRY, |registry| {
+            let record = &mut registry["forests"]["grove"];
+            record["monitoring"] = "open".into();
+            record["launch_options"] = json!({"secrets": ["canary"], "files": []});
+            record["jetstream"] = "canary".into();
+        });
+    }
+
+    /// Leaves queued registrations and a lease that no updater would write.
+    pub(super) fn obstruct_updates(&self) {
+        fs::create_dir_all(self.0.join(".registry.intent.1.registry.json/a/b/c/d/e/f")).unwrap();
+        fs::write(self.0.join(".registry.intent.2.registry.json"), "canary").unwrap();
+        wait_until("the lease has an entry with the longest possible name", || {
+            fs::create_dir_all(self.0.join(".registry.lease").join("x".repeat(255))).ok()
+        });
+    }
+
+    /// Puts back an earlier, validly signed `document`.
+    pub(super) fn replay(&self, document: &Value) {
+        self.edit(SIGNED_DOCUMENT, |file| file.clone_from(document));
+    }
+
     /// Asserts that the share lists exactly `members`, and has nothing forged in it.
     #[track_caller]
     pub(super) fn assert_rebuilt(&self, members: &[&str]) {
         let registry = self.read(REGISTRY);
         let entries = registry["nodes"]["grove"].as_array().unwrap();
         assert_eq!(entries.iter().map(|entry| entry["id"].as_str().unwrap()).collect::<Vec<_>>(), members);
+        assert_eq!(registry["forests"]["grove"]["monitoring"], Value::Null);
         for file in [REGISTRY, CLUSTER_RECORD, SIGNED_DOCUMENT] {
             let text = self.read(file).to_string();
             assert!(
@@ -120,6 +145,17 @@ impl RogueServer {
         credentials: &RogueCredentials<'_>,
         targets: &[SocketAddr],
     ) -> Self {
+        Self::start_with_jetstream(name, host, credentials, targets, false)
+    }
+
+    /// Like [`Self::start`]. With JetStream, the server becomes a voter of the meta group.
+    pub(super) fn start_with_jetstream(
+        name: &str,
+        host: u8,
+        credentials: &RogueCredentials<'_>,
+        targets: &[SocketAddr],
+        has_jetstream: bool,
+    ) -> Self {
         let [a, b, c, _] = targets[0].ip().to_string().parse::<Ipv4Addr>().unwrap().octets();
         let ip = Ipv4Addr::new(a, b, c, host);
         let dir = tempfile::tempdir().unwrap();
@@ -140,7 +176,8 @@ impl RogueServer {
              cluster {{ name: grove, listen: \"{ip}:6222\", {tls}\nroutes: {routes:?} }}\n",
             log_path(dir.path())
         );
-        fs::write(&config, text).unwrap();
+        let jetstream = format!("jetstream {{ store_dir: {:?} }}\n", dir.path());
+        fs::write(&config, if has_jetstream { text + &jetstream } else { text }).unwrap();
         let process =
             Command::new(nats::server()).arg("-c").arg(config).stderr(Stdio::null()).spawn().unwrap();
         Self { process, ip, dir }
@@ -159,7 +196,7 @@ impl RogueServer {
         names
     }
 
-    /// Waits until each of `targets` has refused this server, and asserts that it has no route.
+    /// Waits until each of `targets` has refused this server, and until it has no route.
     #[track_caller]
     pub(super) fn assert_refused_by(&self, targets: &[SocketAddr]) {
         wait_until("every server has refused the rogue server", || {
@@ -170,7 +207,8 @@ impl RogueServer {
             };
             targets.iter().all(has_refused).then_some(())
         });
-        assert_eq!(self.peers(), [""; 0]);
+        // The server keeps dialing, and lists each attempt until its password is rejected. An accepted route would stay.
+        wait_until("the rogue server has no route", || self.peers().is_empty().then_some(()));
     }
 }
 

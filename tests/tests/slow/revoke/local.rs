@@ -207,6 +207,58 @@ fn revoke_restores_the_quorum_if_the_attacker_has_taken_half_of_the_votes() {
 
 #[test]
 #[ignore = "slow: make test-full"]
+fn revoke_signs_no_user_of_a_replayed_document_after_the_nodes_have_deleted_theirs() {
+    let (cli, share) = three_node_forest();
+    add_user(&cli, "former");
+    let replayed = share.read(SIGNED_DOCUMENT);
+    cli.run_ok(&["user", "remove", "grove", "former"]);
+    let lost_counter = forest_tests::signed::read_document(&share.0, "grove").counter;
+    let monitors = cli.addresses("grove", 8222);
+    share.edit(REGISTRY, |registry| {
+        let since = "2026-01-01T00:00:00Z";
+        registry["forests"]["grove"]["removed"] = json!({"grove-node-1": since, "grove-node-2": since});
+    });
+    wait_until("the forged tombstones have stopped both engines", || {
+        monitors[..2].iter().all(|monitor| http::get(*monitor, "/varz").is_err()).then_some(())
+    });
+    share.replay(&replayed);
+    // This is now the machine of an operator who has never seen the removal of the user.
+    fs::remove_dir_all(cli.state.path().join("morpheus/documents")).unwrap();
+
+    let result = cli.run_ok(&REVOKE);
+
+    let document = forest_tests::signed::read_document(&share.0, "grove");
+    assert!(document.clients.users.is_empty() && document.counter > lost_counter);
+    assert!(result["next_steps"].to_string().contains("former"), "{result:#}");
+    cli.wait_until_healthy("grove", 2);
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn revoke_removes_a_voter_whose_name_is_not_a_node_id() {
+    let (cli, share) = three_node_forest();
+    let monitor = cli.addresses("grove", 8222)[0];
+    let wait_for_voters = |count: u64| {
+        wait_until(&format!("the meta group has {count} voters"), || {
+            (http::get(monitor, "/jsz").ok()?.json()["meta_cluster"]["cluster_size"] == count).then_some(())
+        });
+    };
+    let stolen = share.credentials();
+    let routes = cli.addresses("grove", 6222);
+    let rogue =
+        RogueServer::start_with_jetstream("Canary_1", 200, &RogueCredentials::from(&stolen), &routes, true);
+    wait_for_voters(4);
+    drop(rogue);
+
+    cli.run_ok(&REVOKE);
+
+    cli.wait_until_healthy("grove", 2);
+    // These are the two nodes and their witness.
+    wait_for_voters(3);
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
 fn health_check_reports_a_route_to_a_non_member_until_it_closes() {
     let cli = LocalForestCliFixture::new();
     cli.run_ok(&["plant", "local", "small", "--name", "grove"]);

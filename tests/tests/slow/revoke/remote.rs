@@ -1,12 +1,14 @@
 //! On remote machines, the provider ends the node's access to the share, or the operator does.
 
+use forest_core::signed_document::OperatorKey;
 use forest_tests::cloud::CloudServerSimulationMode;
-use forest_tests::cloud::cli_host::run_command;
-use forest_tests::nats;
+use forest_tests::cloud::cli_host::{run_command, stripped_agent_binary};
 use forest_tests::terminal::PtySession;
 use forest_tests::wait::wait_until;
+use forest_tests::{nats, nimsforest};
+use serde_json::json;
 
-use super::attacker::{AttackedShare, FORGED_NODE, REGISTRY};
+use super::attacker::{AttackedShare, FORGED_NODE, REGISTRY, SIGNED_DOCUMENT};
 use crate::common::cloud::{cloud_with_backing, reported_node_ids};
 use crate::common::ssh::{
     machines_with_share, morpheus_command, retry_until_success, run_morpheus, run_plant,
@@ -33,13 +35,25 @@ fn revoke_deletes_the_share_account_and_the_cloud_server_although_the_forest_rec
     let share = AttackedShare(cloud.share_dir());
     share.forge_membership("grove-node-2", "2001:db8:f0e5:ffff::1");
     share.edit(REGISTRY, |registry| registry["forests"]["grove"]["network"] = "canary".into());
+    share.forge_settings();
+    share.obstruct_updates();
 
+    // morpheus cannot end the access of a node that is not one of its servers.
+    let refused = cli.run(&["revoke", "grove", FORGED_NODE, "--yes", "--json"]).assert_exit_code(2).json();
+    assert_eq!(refused["error"]["reason"], "confirmation_needed");
     cli.run(&["revoke", "grove", "grove-node-3", "--yes"]).assert_exit_code(0);
 
     assert_eq!(read_share(), "401");
     assert_eq!(Vec::from_iter(cloud.api.project().names("servers")), SURVIVORS);
     share.assert_rebuilt(&SURVIVORS);
     assert_eq!(reported_node_ids(&healthy_status().json()), SURVIVORS);
+    let firewall = cloud.api.project().resources("firewalls").remove(0);
+    let monitoring =
+        firewall["rules"].as_array().unwrap().iter().find(|rule| rule["port"] == "8222").unwrap();
+    assert!(!monitoring.to_string().contains("::/0"), "{monitoring}");
+
+    // The command can be repeated although the server is gone.
+    cli.run(&["revoke", "grove", "grove-node-3", "--yes"]).assert_exit_code(0);
 }
 
 /// The operator confirms without having disconnected the machine, so its server keeps running and its routes are open.
@@ -55,6 +69,8 @@ fn revoke_waits_for_the_operator_to_end_share_access_and_removes_a_node_that_sti
     // A frozen agent reads nothing from the share, and does not stop its server.
     let _ = machines.run(3, "kill -STOP $(pgrep -x forest-agent)").assert_exit_code(0);
     share.forge_membership("grove-node-2", "192.0.2.99");
+    share.forge_settings();
+    share.obstruct_updates();
 
     let refused =
         run_morpheus(&machines, "revoke grove grove-node-3 --yes --json").assert_exit_code(2).json();
@@ -74,4 +90,80 @@ fn revoke_waits_for_the_operator_to_end_share_access_and_removes_a_node_that_sti
     share.assert_rebuilt(&SURVIVORS);
     let _ = machines.run(3, "pgrep -f nats-server.conf").assert_exit_code(0);
     assert_eq!(reported_node_ids(&retry_until_success(&machines, "status grove --json").json()), SURVIVORS);
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn revoke_locks_the_active_nimsforest_node_out_with_the_firewall() {
+    let machines = machines_with_share(3);
+    let line = format!(
+        "plant ssh root@m1 root@m2 root@m3 --name grove --json --agent-binary {} --forest-binary {} \
+         --standby-binary {} --env FAKE_NIMSFOREST_NATS_SERVER --env ANTHROPIC_API_KEY",
+        stripped_agent_binary().display(),
+        nimsforest::binary().display(),
+        nats::oldest_supported().display()
+    );
+    let mut plant = morpheus_command(&machines, &line);
+    plant.env("FAKE_NIMSFOREST_NATS_SERVER", nats::nimsforest_embedded()).env("ANTHROPIC_API_KEY", "unused");
+    let _ = run_command(&mut plant).assert_exit_code(0);
+    let share = AttackedShare(machines.path("share"));
+    let replayed = share.read(SIGNED_DOCUMENT);
+    let _ = run_morpheus(&machines, "operator sign grove").assert_exit_code(0);
+    let status = retry_until_success(&machines, "status grove --json").json();
+    let mut survivors = status["nodes"].as_array().unwrap().clone();
+    let active = survivors.iter().position(|node| node["health"]["role"] == "active").unwrap();
+    survivors.remove(active);
+    let machine = active + 1;
+    let reachable_route_ports = || {
+        let addresses = survivors.iter().map(|node| node["ip"].as_str().unwrap());
+        let connect = |ip| machines.run(machine, &format!("timeout 5 bash -c ': </dev/tcp/{ip}/6222'"));
+        addresses.map(connect).filter(|output| output.code == Some(0)).count()
+    };
+    assert_eq!(reachable_route_ports(), 2);
+    let launch_options = || share.read(REGISTRY)["forests"]["grove"]["launch_options"].clone();
+    let planted_options = launch_options();
+    // NimsForest keeps running, and keeps dialing the other nodes.
+    let _ = machines.run(machine, "kill -STOP $(pgrep -x forest-agent)").assert_exit_code(0);
+    share.replay(&replayed);
+    share.forge_settings();
+    share.obstruct_updates();
+
+    let revoke = format!("revoke grove grove-node-{machine} --share-access-ended --yes --json");
+    let _ = run_morpheus(&machines, &revoke).assert_exit_code(0);
+
+    share.assert_rebuilt(&survivors.iter().map(|node| node["node_id"].as_str().unwrap()).collect::<Vec<_>>());
+    assert_eq!(launch_options(), planted_options);
+    assert_eq!(reachable_route_ports(), 0);
+    let status = retry_until_success(&machines, "status grove --json").json();
+    assert!(
+        status["nodes"].as_array().unwrap().iter().any(|node| node["health"]["role"] == "active"),
+        "{status:#}"
+    );
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn operator_keys_are_pinned_on_the_providers_machines_although_the_forest_record_is_forged() {
+    let machines = machines_with_share(1);
+    let _ = run_plant(&machines, "plant ssh root@m1 --name grove --json --yes").assert_exit_code(0);
+    let share = AttackedShare(machines.path("share"));
+    let genuine = share.read(REGISTRY)["forests"]["grove"].clone();
+    let key = OperatorKey::generate().unwrap().public_key().to_string();
+    let remove = format!("operator remove grove {key}");
+    let is_pinned = || machines.run(1, "forest-agent pin").assert_exit_code(0).stdout.contains(&key);
+    for (forged, command) in [
+        (json!({"provider": "canary"}), remove.as_str()),
+        (json!({"provisioning": "canary", "members": []}), remove.as_str()),
+        (json!({"status": "removing"}), "operator recover grove --yes"),
+    ] {
+        let _ = run_morpheus(&machines, &format!("operator add grove {key}")).assert_exit_code(0);
+        assert!(is_pinned());
+        share.edit(REGISTRY, |registry| {
+            let record = &mut registry["forests"]["grove"];
+            record.clone_from(&genuine);
+            record.as_object_mut().unwrap().extend(forged.as_object().unwrap().clone());
+        });
+        let _ = run_morpheus(&machines, command).assert_exit_code(0);
+        assert!(!is_pinned(), "{forged}");
+    }
 }

@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
+use forest_core::id::NodeId;
 use forest_core::reason::Reason;
 
 use crate::args;
@@ -183,11 +184,11 @@ impl DeployedBinaryRecordStore {
         Some(self.path(forest_labels)?.with_extension("launch-options.json"))
     }
 
-    /// Returns the engine launch options that this CLI host sent to the nodes of this forest instance.
+    /// Returns the engine launch options that this CLI host sent to the nodes of this forest instance, or `None` if it
+    /// has created none of them.
     #[must_use]
-    pub fn launch_options(&self, forest_labels: &ForestCloudLabels) -> StoredEngineLaunchOptions {
-        let text = self.launch_options_path(forest_labels).and_then(|path| std::fs::read(path).ok());
-        text.and_then(|text| serde_json::from_slice(&text).ok()).unwrap_or_default()
+    pub fn launch_options(&self, forest_labels: &ForestCloudLabels) -> Option<StoredEngineLaunchOptions> {
+        serde_json::from_slice(&std::fs::read(self.launch_options_path(forest_labels)?).ok()?).ok()
     }
 
     /// Records on this CLI host the launch options (variables, arguments, files) of a forest's engines.
@@ -206,8 +207,33 @@ impl DeployedBinaryRecordStore {
         atomic_file::replace(&path, &serde_json::to_string_pretty(launch_options).unwrap_or_default())
     }
 
+    /// Returns the directory that has an empty file for each node whose access to the share this CLI host has ended.
+    fn revoked_dir(&self, forest_labels: &ForestCloudLabels) -> Option<PathBuf> {
+        Some(self.path(forest_labels)?.with_extension("revoked"))
+    }
+
+    /// Returns whether this CLI host has ended the access of `node` to the share.
+    #[must_use]
+    pub fn is_revoked(&self, forest_labels: &ForestCloudLabels, node: &NodeId) -> bool {
+        self.revoked_dir(forest_labels).is_some_and(|dir| dir.join(node.as_str()).exists())
+    }
+
+    /// Records that this CLI host has ended the access of `node` to the share.
+    ///
+    /// # Errors
+    /// Returns a [`CliError`] if the record cannot be written.
+    pub fn record_revoked(&self, forest_labels: &ForestCloudLabels, node: &NodeId) -> Result<(), CliError> {
+        let Some(dir) = self.revoked_dir(forest_labels) else { return Ok(()) };
+        atomic_file::create_private_dir(&dir)?;
+        atomic_file::replace(&dir.join(node.as_str()), "")
+    }
+
     /// Deletes the local deployment records of a forest instance that no longer exists.
     pub fn delete(&self, forest_labels: &ForestCloudLabels) {
+        if let Some(dir) = self.revoked_dir(forest_labels) {
+            // The directory may not exist.
+            let _ = std::fs::remove_dir_all(dir);
+        }
         if let Some(path) = self.launch_options_path(forest_labels) {
             // The file may not exist.
             let _ = std::fs::remove_file(path);

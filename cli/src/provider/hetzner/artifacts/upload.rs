@@ -106,7 +106,10 @@ impl HetznerProvider {
         launch_inputs: &EngineEnvAndFiles,
     ) -> Result<StoredEngineLaunchOptions, CliError> {
         if launch_inputs.launch_options.is_empty() {
-            return self.verify_launch_options(record).await;
+            let verified = self.verify_launch_options(record).await?;
+            // Empty options are recorded too, so that `revoke` can restore them.
+            self.deployment_records.record_launch_options(&record.forest_labels(), &verified)?;
+            return Ok(verified);
         }
         for (file, bytes) in &launch_inputs.contents {
             if self.artifact_store.size(&format!("{SHARE_BIN_DIR}/{}", file.file)).await?.is_none() {
@@ -123,7 +126,7 @@ impl HetznerProvider {
         &self,
         record: &HetznerForestRecord,
     ) -> Result<StoredEngineLaunchOptions, CliError> {
-        let deployed = self.deployment_records.launch_options(&record.forest_labels());
+        let deployed = self.deployment_records.launch_options(&record.forest_labels()).unwrap_or_default();
         if deployed != record.launch_options {
             return Err(unverified_launch_options_error(&record.id));
         }

@@ -105,13 +105,14 @@ fn assert_restarts_lose_no_payment(forest: &NimsforestFixture, hosts: &[usize]) 
         let active = wait_for_active_host(forest, hosts);
         // A kill loses the work that NimsForest has queued, so the next round waits until the backlog has drained.
         forest.wait_for_tasks(active, &backlog.acknowledged);
-        let marker = NimsforestLoadPublisher::publish_backlog(&forest.network, active, 1, true).acknowledged;
         // On a busy machine, the steady publishers keep HELD from ever being empty.
         let held = || request(forest, active, "STREAM.INFO.HELD", &json!({}))["state"].take();
         let last_held = held()["last_seq"].as_u64();
         wait_for_value("the messages held so far are released", held, |state| {
             state["messages"] == 0 || state["first_seq"].as_u64() > last_held
         });
+        // A nim works in order, so the released messages are finished once a later payment has its task.
+        let marker = NimsforestLoadPublisher::publish_backlog(&forest.network, active, 1, true).acknowledged;
         forest.wait_for_tasks(active, &marker);
         acknowledged.extend(backlog.acknowledged.into_iter().chain(marker));
     }

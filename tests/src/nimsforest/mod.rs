@@ -224,6 +224,16 @@ impl NimsforestFixture {
         self.wait_for_tasks_except(n, acknowledged, HashSet::new)
     }
 
+    /// Waits until NimsForest on host `n` has logged a task for every payment that it has ever taken from RIVER.
+    #[track_caller]
+    pub fn wait_until_no_payment_is_in_flight(&self, n: usize) {
+        wait_for_value(
+            "NimsForest has no payment in its queue",
+            || tasks::payments_in_flight(&engine_log(&self.nodes[n - 1])),
+            HashSet::is_empty,
+        );
+    }
+
     #[track_caller]
     fn wait_for_tasks_except(
         &self,

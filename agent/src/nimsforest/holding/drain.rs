@@ -4,7 +4,7 @@
 //! consumers are therefore paused, and it counts as idle once it has stopped writing to `HUMUS`. After a burst of 3,000
 //! payments, that took 4 to 42 s.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use forest_core::nats_monitor::ConsumerInfo;
 use jiff::{SignedDuration, Timestamp};
@@ -19,6 +19,9 @@ pub(super) const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
 /// Number of consecutive unchanged samples after which NimsForest is idle, which takes at least a second. Counting
 /// samples instead of time keeps a stall of the whole machine from looking like idleness.
 const IDLE_SAMPLE_COUNT: u32 = 10;
+/// Time without a write after which a NimsForest that had queued work is idle. A nim waits up to 5 s for each write to
+/// `HUMUS`, so a slow disk or a lost response stalls its whole queue for that long.
+const STALLED_WRITE_TIMEOUT: Duration = Duration::from_secs(6);
 /// Time for which a consumer is paused. It exceeds the longest drain, and ends by itself if the agent is gone.
 const PAUSE_DURATION: SignedDuration = SignedDuration::from_mins(2);
 
@@ -38,18 +41,28 @@ pub(super) struct NimsforestActivitySample {
 pub(super) struct NimsforestIdleDetector {
     previous: Option<NimsforestActivitySample>,
     unchanged_count: u32,
+    /// The last sequence of `HUMUS` in the newest sample with paused consumers.
+    humus_last_seq: Option<u64>,
+    /// The last time at which `HUMUS` had grown although the consumers were paused, which shows queued work.
+    last_queued_write_at: Option<Instant>,
 }
 
 impl NimsforestIdleDetector {
-    /// Records a sample, or `None` if it could not be taken. Returns whether NimsForest is idle.
+    /// Records the sample taken at `now`, or `None` if it could not be taken. Returns whether NimsForest is idle.
     ///
     /// Unacknowledged messages need not reach zero. They stay in `RIVER`, and NimsForest never acknowledges one that it
     /// cannot decode.
-    pub(super) fn record(&mut self, sample: Option<NimsforestActivitySample>) -> bool {
+    pub(super) fn record(&mut self, sample: Option<NimsforestActivitySample>, now: Instant) -> bool {
         let sample = sample.filter(|sample| sample.is_paused);
         self.unchanged_count = if sample == self.previous { self.unchanged_count + 1 } else { 0 };
         self.previous = sample;
-        sample.is_some() && self.unchanged_count >= IDLE_SAMPLE_COUNT
+        let Some(sample) = sample else { return false };
+        if self.humus_last_seq.replace(sample.humus_last_seq).is_some_and(|seq| seq != sample.humus_last_seq)
+        {
+            self.last_queued_write_at = Some(now);
+        }
+        let may_be_stalled = self.last_queued_write_at.is_some_and(|time| now < time + STALLED_WRITE_TIMEOUT);
+        self.unchanged_count >= IDLE_SAMPLE_COUNT && !may_be_stalled
     }
 }
 
@@ -104,7 +117,18 @@ mod tests {
     /// Returns the index of the first sample at which NimsForest counts as idle.
     fn first_idle(samples: impl IntoIterator<Item = Option<NimsforestActivitySample>>) -> Option<usize> {
         let mut detector = NimsforestIdleDetector::default();
-        samples.into_iter().position(|sample| detector.record(sample))
+        let start = Instant::now();
+        samples
+            .into_iter()
+            .zip(0_u32..)
+            .position(|(sample, index)| detector.record(sample, start + SAMPLE_INTERVAL * index))
+    }
+
+    #[test]
+    fn nimsforest_with_queued_work_is_not_idle_while_a_write_stalls_for_five_seconds() {
+        let at = |humus_last_seq| Some(NimsforestActivitySample { humus_last_seq, ..QUIET });
+        let samples = [at(1)].into_iter().chain(repeat_n(at(2), 50)).chain(repeat_n(at(3), 100));
+        assert_eq!(first_idle(samples), Some(111));
     }
 
     #[test]

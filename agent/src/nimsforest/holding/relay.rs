@@ -250,7 +250,7 @@ impl HeldMessageRelay {
                 Ok(nats) => drain::pause_and_sample(&nats).await,
                 Err(err) => Err(err),
             };
-            if detector.record(sample.as_ref().ok().copied()) {
+            if detector.record(sample.as_ref().ok().copied(), Instant::now()) {
                 break;
             }
             match sample {

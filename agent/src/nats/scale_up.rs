@@ -8,7 +8,7 @@
 
 use std::time::Duration;
 
-use forest_core::streams::scale_down::{ScalableObjectKind, config_scaled_to, configured_replicas};
+use forest_core::streams::scale_down::configured_replicas;
 use forest_core::wait::Poller;
 use serde_json::Value;
 
@@ -45,8 +45,7 @@ impl NatsClient {
             for consumer in &held {
                 self.replace_consumer_count(stream, consumer, 0, 1).await?;
             }
-            let scaled = config_scaled_to(ScalableObjectKind::Stream, config, count);
-            self.update_config(stream, None, &scaled).await
+            self.set_stream_replicas(config, count).await
         };
         let mut result = update.await;
         let poller = Poller::new(RELEASE_TIMEOUT, POLL_INTERVAL);

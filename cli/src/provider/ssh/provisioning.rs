@@ -252,7 +252,12 @@ impl MachineProvisioning for SshProvider {
         let mut installs = Vec::new();
         for (node, plan) in preflight.survey.assign(nodes) {
             let Ok(plan) = plan else { continue };
-            let operator = || Ok(placeholder_operator_section());
+            // A forest that has not been planted has no signed document.
+            let operator = || {
+                let document = self.registry_client.read_signed(&record.id);
+                Ok(document
+                    .map_or_else(|_| placeholder_operator_section(), |document| document.pins().to_section()))
+            };
             // An installed agent.yaml is not shown, because the operator may have put secrets into it.
             let agent_yaml = match plan.facts.config {
                 Some(_) => None,

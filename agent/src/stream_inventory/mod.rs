@@ -3,6 +3,7 @@
 
 mod gather;
 mod monitor;
+pub mod stalled_origins;
 mod suspect_leaders;
 
 pub use gather::StreamInventoryGatherer;

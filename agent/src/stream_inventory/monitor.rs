@@ -12,6 +12,7 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use super::StreamInventoryGatherer;
+use super::stalled_origins::StalledOriginGuard;
 use super::suspect_leaders::SuspectLeaderGuard;
 use crate::node::NodeStatusSnapshot;
 
@@ -69,12 +70,14 @@ pub async fn run_stream_monitor(
 ) {
     let mut tracker = StreamProblemTracker::default();
     let mut suspects = SuspectLeaderGuard::default();
+    let mut stalls = StalledOriginGuard::default();
     loop {
         let indicators = StreamChangeIndicators::from_snapshot(&snapshots.borrow());
         let started_at = Instant::now();
         let report = if indicators.is_monitoring_node {
             let inventory = gatherer.gather().await;
             suspects.observe(&inventory);
+            stalls.observe(&inventory);
             Some(tracker.observe(&inventory, Instant::now()))
         } else {
             // Nothing is known about the time in between, so no problem can count as having lasted through it.
@@ -91,6 +94,7 @@ pub async fn run_stream_monitor(
         }
         if indicators.is_monitoring_node {
             suspects.transfer_leadership(&gatherer).await;
+            stalls.restart_stalled(&gatherer).await;
             sleep(pause).await;
         }
         if !has_failure && !tracker.has_recent_problem(Instant::now()) {

@@ -199,6 +199,44 @@ fn work_queue_with_sources_is_protected_from_a_refill_or_named_in_the_refusal() 
 
 #[test]
 #[ignore = "slow: make test-full"]
+fn busy_source_and_mirror_keep_reading_after_a_shrink_to_one_node_and_a_grow() {
+    let (cli, client) = plant("2", nats::server());
+    client.run(async |js| {
+        let origin = stream::Source { name: "origin".to_owned(), ..Default::default() };
+        let copy =
+            |name: &str| stream::Config { name: name.to_owned(), num_replicas: 2, ..Default::default() };
+        for config in [
+            replicated_stream_config("origin", 2),
+            stream::Config { sources: Some(vec![origin.clone()]), ..copy("sourced") },
+            stream::Config { mirror: Some(origin), ..copy("mirrored") },
+        ] {
+            create_stream_with_retry(&js, config).await;
+        }
+    });
+
+    for (command, replicas) in
+        [(&["shrink", "grove", "grove-node-2"][..], 1), (&["grow", "grove", "--nodes", "1"], 2)]
+    {
+        let publisher = BackgroundPublisher::start(cli.addresses("grove", 4222), "origin.new");
+        cli.run_ok(command);
+        let is_scaled =
+            |stream: &Value| stream["replication"]["replicas"][replicas - 1]["state"] == "current";
+        wait_for_value(
+            "the streams are scaled",
+            || cli.run(&["streams", "grove"]).1,
+            |report| report["streams"].as_array().is_some_and(|streams| streams.iter().all(is_scaled)),
+        );
+        let _ = publisher.stop();
+        wait_for_value(
+            "both copies have every message",
+            || ["origin", "sourced", "mirrored"].map(|name| last_seq(&client, name)),
+            |seqs| seqs[0] > 0 && *seqs == [seqs[0]; 3],
+        );
+    }
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
 fn unannounced_loss_fails_an_upgrade_although_a_publisher_refills_the_stream() {
     let (cli, client) = plant("1", nats::oldest_supported());
     client.run(async |js| drop(create_stream_with_retry(&js, replicated_stream_config("orders", 1)).await));

@@ -7,7 +7,9 @@
 //! 3. Each of those is then scaled down to the replicas that it has left. A scale-down alone could drop another node's
 //!    replica, which would then have to be copied back.
 //!
-//! Otherwise, a [`StreamMover`] takes each stream through its steps.
+//! Otherwise, a [`StreamMover`] takes each stream through its steps. It also does so if one node remains and a stream
+//! has sources or is a mirror, because step 3 can make a stream with a single replica left stop reading for good (2.15.1,
+//! see `findings/nats-server-stops-sourcing-when-a-stream-is-scaled.sh`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -34,6 +36,7 @@ use crate::nats::monitor::check_all_caught_up;
 use crate::nats::source_position::SourcePinOutcome;
 use crate::nats::system;
 use crate::node::ObservedClusterMember;
+use crate::stream_inventory::stalled_origins::origins;
 
 /// Number of streams for which requests are in flight at once.
 const MAX_CONCURRENT_STREAMS: usize = 32;
@@ -144,9 +147,13 @@ impl EvacuationRequestSender<'_> {
             stream.replication.leader.is_some()
                 && (are_moves_accepted || !self.is_too_wide(stream) || state.requests.accepted_at.is_some())
         });
+        let could_stall_origins = self.remaining.len() == 1
+            && inventory.streams.iter().any(|stream| origins(stream).next().is_some());
         // Temporary changes may date from before the last server was upgraded, and only the mover undoes them.
-        let Some(system) =
-            self.system.as_ref().filter(|_| self.has_evacuation_api && request.pinned.is_empty())
+        let Some(system) = self
+            .system
+            .as_ref()
+            .filter(|_| self.has_evacuation_api && request.pinned.is_empty() && !could_stall_origins)
         else {
             return self.send_mover_steps(streams, inventory, file, request).await;
         };

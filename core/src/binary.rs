@@ -13,6 +13,8 @@ use url::Url;
 /// The variable from which NimsForest reads the path of node-info.json. The agent cannot start a NimsForest that lacks
 /// it, and no nats-server contains it.
 const NIMSFOREST_MARKER: &[u8] = b"NATS_CLUSTER_NODE_INFO";
+/// A reason code that identifies forest-agent and morpheus, which contain [`NIMSFOREST_MARKER`] too.
+const OWN_PROGRAM_MARKER: &[u8] = b"nimsforest_untested_version";
 const ELF_MAGIC: &[u8] = b"\x7fELF";
 
 /// The program that provides a node's NATS server.
@@ -62,7 +64,8 @@ impl EngineKind {
         let has_marker = memmem::find(contents, NIMSFOREST_MARKER).is_some();
         let is_match = match self {
             Self::NatsServer => !has_marker,
-            Self::Nimsforest => has_marker || !contents.starts_with(ELF_MAGIC),
+            Self::Nimsforest if !contents.starts_with(ELF_MAGIC) => true,
+            Self::Nimsforest => has_marker && memmem::find(contents, OWN_PROGRAM_MARKER).is_none(),
         };
         is_match
             .then_some(())

@@ -9,6 +9,7 @@ mod cloud;
 mod cloud_init;
 mod config_reference;
 mod docs;
+mod engine_kind;
 mod hetzner;
 mod install_script;
 mod repository;

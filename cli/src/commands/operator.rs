@@ -174,7 +174,7 @@ async fn init(forest: &ForestId, cx: &CliCommandContext<'_>) -> Result<CliComman
     let may_create = |rejection: &DocumentRejection| !has_nodes || *rejection == DocumentRejection::Missing;
     let document = registry_client.ensure_signed(forest, None, may_create)?;
     registry_client.remove_unsigned_changes(forest)?;
-    Ok(report(&document, true, None))
+    Ok(report(&document, true, None, cx))
 }
 
 fn require_registry(cx: &CliCommandContext<'_>) -> Result<RegistryClient, CliError> {
@@ -224,10 +224,19 @@ impl ForestOperatorCommand {
                         "{key} is this machine's own key; run this command on the machine of another operator"
                     )));
                 }
-                registry_client.update_signed(forest, |document| {
+                let mut was_listed = false;
+                let document = registry_client.update_signed(forest, |document| {
+                    was_listed = document.operators.contains(key);
                     document.operators.retain(|operator| operator != key);
                     Ok(())
-                })?
+                })?;
+                // This is not an error, because an interrupted removal must still reach the nodes.
+                if !was_listed {
+                    cx.ui.print_info(&format!(
+                        "note: {key} was not listed as an operator of {forest}, so the list is unchanged"
+                    ));
+                }
+                document
             }
             Self::Recover { from_scratch, .. } => {
                 let loss = if *from_scratch {
@@ -259,7 +268,7 @@ impl ExistingForestCommand for ForestOperatorCommand {
     ) -> Result<CliCommandResult, CliError> {
         let id = &record.id;
         if matches!(self, Self::List { .. } | Self::Trust { .. }) {
-            return Ok(report(&self.apply(provider.registry_client(), id, cx).await?, false, None));
+            return Ok(report(&self.apply(provider.registry_client(), id, cx).await?, false, None, cx));
         }
         let _lock = provider.lock(id)?;
         // The registry can add nodes, such as those in another operator's SSH inventory, but it cannot hide any.
@@ -296,7 +305,7 @@ impl ExistingForestCommand for ForestOperatorCommand {
         };
         let is_member = |node: &str| record.members.iter().any(|member| member.as_str() == node);
         let has_other_nodes = registry.entries(id).iter().any(|entry| !is_member(&entry.id));
-        Ok(report(&document, self.changes_keys() && (has_other_nodes || problem.is_some()), problem))
+        Ok(report(&document, self.changes_keys() && (has_other_nodes || problem.is_some()), problem, cx))
     }
 
     async fn run_on_unmanaged(
@@ -305,7 +314,7 @@ impl ExistingForestCommand for ForestOperatorCommand {
         forest: &ForestId,
         cx: &CliCommandContext<'_>,
     ) -> Result<CliCommandResult, CliError> {
-        Ok(report(&self.apply(&require_registry(cx)?, forest, cx).await?, self.changes_keys(), None))
+        Ok(report(&self.apply(&require_registry(cx)?, forest, cx).await?, self.changes_keys(), None, cx))
     }
 }
 
@@ -370,7 +379,12 @@ async fn wait_until_accepted<P: NodeAccess>(
 }
 
 /// Lists the operators of `document`. `needs_pinning` says whether the operator must pin them on some nodes.
-fn report(document: &ForestDocument, needs_pinning: bool, problem: Option<CliError>) -> CliCommandResult {
+fn report(
+    document: &ForestDocument,
+    needs_pinning: bool,
+    problem: Option<CliError>,
+    cx: &CliCommandContext<'_>,
+) -> CliCommandResult {
     let arguments = pin_arguments(document);
     let output = OperatorListOutput {
         forest_id: document.forest.to_string(),
@@ -380,7 +394,11 @@ fn report(document: &ForestDocument, needs_pinning: bool, problem: Option<CliErr
         pin_command: format!("forest-agent {}", arguments.join(" ")),
         error: problem.as_ref().map(CliError::to_reported),
     };
-    let mut text: String = output.keys.iter().flat_map(|key| ["operator: ", key, "\n"]).collect();
+    // The keys of a local forest can be listed without a valid configuration.
+    let own_key =
+        operator_key::load(cx.config_path, cx.env).ok().flatten().map(|key| key.public_key().to_string());
+    let mark = |key: &String| if own_key.as_ref() == Some(key) { " (this machine)" } else { "" };
+    let mut text: String = output.keys.iter().flat_map(|key| ["operator: ", key, mark(key), "\n"]).collect();
     text.push_str(&format!("instance: {}\nversion:  {}", output.instance, output.counter));
     if needs_pinning {
         text.push_str(&format!(

@@ -27,6 +27,7 @@ use crate::atomic_file;
 use crate::config::operator_key;
 use crate::environment::EnvironmentVariables;
 use crate::error::CliError;
+use crate::ui::print_stderr;
 
 /// Directory of this machine's copies of signed documents, relative to the state directory.
 const COPIES_DIR: &str = "documents";
@@ -221,9 +222,14 @@ impl RegistryClient {
     ) -> Result<ForestDocument, CliError> {
         let files = signed_document::document_paths(forest);
         self.ensure_directory(cluster_record::RECORD_DIR)?;
+        // The copy is read first, so that a concurrent change on this machine does not look like a replay.
+        let copy = self.read_own_copy_of_instance(forest, instance);
         let offered = self.read_offered(forest)?;
         // A change that must fail does so before anything on the share is discarded.
         let mut published = decide(self.newest(forest, offered.clone(), instance)?)?;
+        if let Some(copy) = &copy {
+            self.warn_if_tampered(&offered, copy);
+        }
         // The update would restore a damaged file from the share's backup copy, which any node can have written.
         if offered.is_err() {
             self.discard(&files.file)?;
@@ -241,6 +247,28 @@ impl RegistryClient {
         })?;
         self.save_own_copy(&published)?;
         Ok(published.content().clone())
+    }
+
+    /// Warns if the share's file is not a valid successor of `copy`. Replacing the file ends the nodes' own warnings, so
+    /// this one is printed in every output mode.
+    fn warn_if_tampered(
+        &self,
+        offered: &Result<SignedForestDocument, DocumentRejection>,
+        copy: &TrustedDocument,
+    ) {
+        let forest = &copy.content().forest;
+        let rejection = match offered {
+            Ok(file) => self.verify(forest, file, Some(copy), None).ok().and_then(Result::err),
+            Err(rejection) => Some(rejection.clone()),
+        };
+        if let Some(rejection) = rejection.filter(|rejection| *rejection != DocumentRejection::Missing) {
+            let warning = format!(
+                "warning: replacing the signed document of {forest} on the share, because {rejection}; `morpheus doctor` \
+                 will no longer report this. Unless an operator changed or restored that file, a node or another client \
+                 of the share may be compromised; see docs/revoke.md"
+            );
+            print_stderr(&warning, "\n");
+        }
     }
 
     /// Deletes `path` from the share, or moves it aside if it cannot be deleted, as is the case for a directory.
@@ -277,8 +305,7 @@ impl RegistryClient {
         offered: Result<SignedForestDocument, DocumentRejection>,
         instance: Option<&str>,
     ) -> Result<VerifiedOrRejected, CliError> {
-        let is_of_instance = |copy: &TrustedDocument| instance.is_none_or(|id| copy.content().instance == id);
-        let copy = self.read_own_copy(forest).filter(is_of_instance);
+        let copy = self.read_own_copy_of_instance(forest, instance);
         let verified = match offered {
             Ok(file) => self.verify(forest, &file, copy.as_ref(), instance)?,
             Err(rejection) => Err(rejection),
@@ -366,6 +393,14 @@ impl RegistryClient {
     fn read_own_copy(&self, forest: &ForestId) -> Option<TrustedDocument> {
         let bytes = std::fs::read(self.own_copy_path(forest)?).ok()?;
         TrustedDocument::from_own_copy(SignedForestDocument::parse(&bytes).ok()?).ok()
+    }
+
+    fn read_own_copy_of_instance(
+        &self,
+        forest: &ForestId,
+        instance: Option<&str>,
+    ) -> Option<TrustedDocument> {
+        self.read_own_copy(forest).filter(|copy| instance.is_none_or(|id| copy.content().instance == id))
     }
 
     fn save_own_copy(&self, document: &TrustedDocument) -> Result<(), CliError> {

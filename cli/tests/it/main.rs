@@ -7,6 +7,7 @@ mod configuration;
 mod interrupted;
 mod kit;
 mod local;
+mod operator;
 mod output;
 mod release_server;
 mod reports;

@@ -6,6 +6,7 @@ use forest_core::id::ForestId;
 use forest_core::registry::Registry;
 use forest_core::time;
 use jiff::Timestamp;
+use serde_json::json;
 
 use super::status::targets_from_entries;
 use crate::args::{self, TimeoutArg};
@@ -190,6 +191,7 @@ impl<P: MachineProvisioning + ProviderExtras> GrowOrRepairContext<'_, P> {
                 record::grow(&registry, self.forest, count, &RegistryChangeAuthor::current())?;
             self.provider.check_available(&updated, &nodes).await?;
             report.reasons.extend_from_slice(self.provider.notes(&prepared));
+            report.reasons.extend(describe_registry_settings(&record));
             report.machines = self.provider.describe_machines(&updated, &nodes, &prepared)?;
             added = nodes.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
         }
@@ -317,6 +319,17 @@ impl<P: MachineProvisioning + ProviderExtras> GrowOrRepairContext<'_, P> {
     }
 }
 
+/// Describes the settings for new nodes that the registry holds, so that the operator can check them after a compromise.
+fn describe_registry_settings<P: record::ForestBinariesSpec>(
+    record: &ForestRegistryRecord<P>,
+) -> [String; 3] {
+    let stored = json!(record);
+    ["binaries", "jetstream", "launch_options"].map(|key| match stored.get(key) {
+        Some(value) => format!("registry setting {key}: {value}"),
+        None => format!("registry setting {key}: not set"),
+    })
+}
+
 /// Returns the command that resumes an interrupted `grow` once `count` nodes have been recorded.
 fn resume_command(forest: &ForestId, count: u8) -> String {
     format!("morpheus grow {forest} --nodes {count}")
@@ -394,7 +407,6 @@ fn render_report(report: &GrowCommandReport) -> String {
 #[cfg(test)]
 mod tests {
     use clap::Parser as _;
-    use serde_json::json;
 
     use super::*;
     use crate::commands::{Cli, Command};

@@ -325,6 +325,10 @@ impl RevokeOutput {
         steps.extend(survey.unprotected().map(|member| {
             format!("Block {node} on the route ports of {member}, where neither certificates nor the agent's firewall do.")
         }));
+        steps.push(format!(
+            "Replace {node}: check the registry settings that `morpheus grow {forest} --nodes 1 --dry-run` shows, because \
+             the node could change them, and then run that command without --dry-run."
+        ));
         steps
     }
 

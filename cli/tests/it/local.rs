@@ -286,3 +286,13 @@ fn logs_redact_a_variable_that_changes_while_they_are_followed_and_warn_if_the_s
     let stderr = home.run(&["logs", "grove"]).assert_exit_code(0).stderr;
     assert_eq!(stderr.matches("may show the forest's secrets").count(), 1, "{stderr}");
 }
+
+#[test]
+fn grow_dry_run_shows_the_settings_in_the_registry() {
+    let home = TempHome::new();
+    home.run_plant(&["--name", "grove", "--sync", "2m"]).assert_exit_code(0);
+    let output = home.run(&["grow", "grove", "--nodes", "1", "--dry-run"]).assert_exit_code(0);
+    for key in ["binaries", "jetstream"] {
+        assert!(output.stdout.contains(&format!("registry setting {key}: {{")), "{output:?}");
+    }
+}

@@ -395,11 +395,12 @@ reasons! {
 
     /// NimsForest is running, but components defined in its forest.yaml are missing or fail.
     NimsforestRuntime = "nimsforest_runtime",
-        "fix the reported error in forest.yaml or a file that it references, then run forest-agent restart";
+        "fix the reported error in forest.yaml or a file that it references, then run \
+         morpheus restart FOREST, or forest-agent restart on the node";
     /// Another process uses the port for NimsForest's webhooks or its management API.
     NimsforestPortTaken = "nimsforest_port_taken",
         "stop that process, or set NIMSFOREST_WEBHOOK_ADDR or NIMSFOREST_API to a free port, then run \
-         forest-agent restart";
+         morpheus restart FOREST, or forest-agent restart on the node";
     /// NimsForest cannot decode a message in one of its streams, and receives it again without end.
     NimsforestUndecodableMessage = "nimsforest_undecodable_message",
         "find the message with nats stream view RIVER (or HUMUS) and delete it with nats stream rmm; the \
@@ -411,7 +412,7 @@ reasons! {
     /// NimsForest has no API key for an AI service, and falls back to simple rules.
     NimsforestNoKey = "nimsforest_no_key",
         "set ANTHROPIC_API_KEY or OPENAI_API_KEY (in engine.env_file, or with morpheus env FOREST \
-         ANTHROPIC_API_KEY), then run forest-agent restart";
+         ANTHROPIC_API_KEY), then run morpheus restart FOREST, or forest-agent restart on the node";
 
     section "NATS and JetStream";
     /// The NATS monitoring port does not respond.
@@ -542,8 +543,8 @@ reasons! {
     BinaryMissing = "binary_missing", "install it, or specify its path";
     /// A binary is not the engine that the forest runs, such as a nats-server in place of NimsForest.
     BinaryKind = "binary_kind",
-        "pass NimsForest with --forest-binary and nats-server with --engine-binary, or correct engine.kind; a \
-         forest cannot change its engine";
+        "pass a binary of the forest's engine, which cannot change; when you plant a forest, --forest-binary selects \
+         NimsForest, and --engine-binary selects nats-server; without either, engine.kind decides";
     /// A port that a node needs is in use.
     PortTaken = "port_taken", "stop the process that uses the port";
     /// An agent could not be started.

@@ -153,7 +153,7 @@ fn set(
             return Err(CliError::usage(message));
         }
         Some(value) => value.into(),
-        None => prompt_for_value(key, key)?,
+        None => prompt_for_value(key, key, "as an argument")?,
     };
     if let Some((problem, remedy)) = config::find_disallowed_variable(input.expose()) {
         return Err(CliError::usage(format!("{key}: {problem}; {remedy}")));
@@ -199,8 +199,8 @@ pub(super) fn absolute_path(path: &Path) -> Result<PathBuf, CliError> {
 }
 
 /// Reads the value of the configuration key `key` as one line from standard input. On a terminal it shows a prompt, and
-/// hides the input of a secret.
-pub(super) fn prompt_for_value(key: &str, prompt: &str) -> Result<Secret, CliError> {
+/// hides the input of a secret. The error for an empty line names `alternative` as the other way to pass the value.
+pub(super) fn prompt_for_value(key: &str, prompt: &str, alternative: &str) -> Result<Secret, CliError> {
     let saved_termios = (is_secret(key) && stdin().is_terminal()).then(|| tcgetattr(stdin()).ok()).flatten();
     if stdin().is_terminal() {
         print_stderr(&format!("{prompt}: "), "");
@@ -220,9 +220,7 @@ pub(super) fn prompt_for_value(key: &str, prompt: &str) -> Result<Secret, CliErr
     }
     result.map_err(|err| stdin_error(key, &err))?;
     match Secret::from(line).expose().trim_end_matches(['\r', '\n']) {
-        "" => {
-            Err(CliError::usage(format!("no value for {key}; pass it as an argument or on standard input")))
-        }
+        "" => Err(CliError::usage(format!("no value for {key}; pass it {alternative} or on standard input"))),
         value => Ok(value.into()),
     }
 }

@@ -120,7 +120,11 @@ impl InitConfigArgs {
         let env_token = ["HCLOUD_TOKEN", "HETZNER_API_TOKEN"].iter().find_map(|name| cx.env.get(name));
         let token = match configured_token.or(env_token.map(Secret::from)) {
             Some(token) => token,
-            None => prompt_for_value("secrets.hetzner_api_token", TOKEN_PROMPT)?,
+            None => prompt_for_value(
+                "secrets.hetzner_api_token",
+                TOKEN_PROMPT,
+                "in the environment variable HCLOUD_TOKEN",
+            )?,
         };
         let default_location =
             if exists { load_machine_config(&path, cx.env)? } else { config::CloudMachineConfig::default() }

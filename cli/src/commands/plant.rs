@@ -3,6 +3,7 @@
 use std::ffi::OsStr;
 
 use clap::builder::{EnumValueParser, PossibleValue, TypedValueParser};
+use clap::error::{ContextKind, ContextValue};
 use clap::{Arg, Args, ValueEnum};
 use forest_core::id::{ForestId, NodeId};
 use forest_core::jetstream_config::{JetStreamSection, JetStreamSyncPolicy};
@@ -60,7 +61,14 @@ impl TypedValueParser for PlantTargetOrSizeParser {
     ) -> Result<PlantCommandPositionalArg, clap::Error> {
         match value.to_str().filter(|text| text.contains('@')) {
             Some(machine) => Ok(PlantCommandPositionalArg::Machine(machine.to_owned())),
-            None => EnumValueParser::<PlantCommandPositionalArg>::new().parse_ref(command, arg, value),
+            None => EnumValueParser::<PlantCommandPositionalArg>::new()
+                .parse_ref(command, arg, value)
+                .map_err(|mut err| {
+                    // The value may be a host name, for which a similar target or size would be bad advice.
+                    err.remove(ContextKind::SuggestedValue);
+                    err.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![MACHINE_TIP.into()]));
+                    err
+                }),
         }
     }
 
@@ -119,7 +127,9 @@ const MISSING_TARGET_MESSAGE: &str = "specify a target: local, ssh or cloud
   morpheus plant local                       on this machine; needs only nats-server
   morpheus plant ssh root@a root@b root@c    on existing machines
   morpheus plant cloud                       on new machines at a cloud provider
-ssh and cloud need a configuration file; create it with `morpheus init`";
+ssh and cloud need a configuration file; create it with `morpheus init` or `morpheus init cloud`";
+/// The tip for a positional argument that is not a target, a size or an SSH destination.
+const MACHINE_TIP: &str = "to name a machine for `plant ssh`, write USER@HOST or --machine HOST";
 /// The error message for when a size is given together with a list of machines.
 const SIZE_WITH_MACHINES_MESSAGE: &str = "each listed machine becomes one node, so omit the size and --nodes";
 /// The error message for a local NimsForest forest whose open ports the operator has not accepted.

@@ -65,7 +65,8 @@ impl ConfigFileSearchResult {
                 false => "",
             };
             let message = format!(
-                "no configuration file found (searched {}); run `morpheus init` to create one{cwd_hint}",
+                "no configuration file found (searched {}); run `morpheus init` to create one, or \
+                 `morpheus init cloud` to set up Hetzner Cloud{cwd_hint}",
                 searched.join(", ")
             );
             CliError::new(Reason::ConfigUnreadable, message)

@@ -25,12 +25,13 @@ fn creating_a_cloud_cluster_reports_each_missing_config_setting() {
         (error["reason"].as_str().unwrap().to_owned(), error["message"].as_str().unwrap().to_owned())
     };
     let (reason_code, message) = plant_error(78);
-    assert!(reason_code == "config_unreadable" && message.contains("morpheus init"), "{message}");
+    assert!(reason_code == "config_unreadable" && message.contains("morpheus init cloud"), "{message}");
     let config = home.path().join(".morpheus/config.yaml");
     std::fs::create_dir(home.path().join(".morpheus")).unwrap();
     std::fs::write(&config, "machine: { provider: hetzner }\n").unwrap();
     let (reason_code, message) = plant_error(78);
     assert!(reason_code == "config_invalid" && message.contains("registry.type"), "{message}");
+    assert!(message.contains("morpheus init cloud"), "{message}");
     let storage =
         "{ type: storagebox, url: \"https://127.0.0.1:9/registry.json\", username: u, password: p }";
     std::fs::write(&config, format!("machine: {{ provider: hetzner }}\nregistry: {storage}\n")).unwrap();
@@ -190,4 +191,16 @@ fn version_command_matches_the_version_flag() {
         home.run(&["--version"]).assert_exit_code(0).stdout
     );
     assert_matches_schema("version", &home.run(&["version", "--json"]).assert_exit_code(0).json());
+}
+
+#[test]
+fn init_cloud_without_a_token_names_the_environment_variable() {
+    let output = TempHome::new().run(&["init", "cloud"]).assert_exit_code(2);
+    assert!(output.stderr.contains("HCLOUD_TOKEN") && !output.stderr.contains("argument"), "{output:?}");
+}
+
+#[test]
+fn plant_command_explains_how_to_name_a_host_without_a_user() {
+    let output = TempHome::new().run(&["plant", "ssh", "localhost"]).assert_exit_code(2);
+    assert!(output.stderr.contains("--machine HOST") && !output.stderr.contains("similar"), "{output:?}");
 }

@@ -62,8 +62,8 @@ impl HetznerProvider {
         let machine = load_machine_config(&config_path, env)?;
         let Some((location, credentials, share)) = load_storage_box(&config_path, env)? else {
             let message = format!(
-                "{}: cloud forests need a share that both the CLI and the nodes can reach; set \
-                 registry.type to storagebox, with url, username and password",
+                "{}: cloud forests need a share that both the CLI and the nodes can reach; run \
+                 `morpheus init cloud`, or set registry.type to storagebox, with url, username and password",
                 config_path.display()
             );
             return Err(CliError::new(Reason::ConfigInvalid, message));

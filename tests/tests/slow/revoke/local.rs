@@ -108,11 +108,13 @@ fn revoke_locks_out_an_attacker_who_rewrote_the_share_and_no_acknowledged_messag
     let stolen = share.credentials();
     let stolen_system_seed = stolen.sys.system_nkey(4222).seed;
     assert!(accepts_nkey(clients[0], stolen_system_seed.expose(), None));
-    let rogue = RogueServer::start(FORGED_NODE, 200, &RogueCredentials::from(&stolen), &route_ports);
+    // Any of the three engines may lead the stream, and requests travel over one route only.
+    let all_route_ports = [6222, 6224].map(|port| cli.addresses("grove", port)).concat();
+    let rogue = RogueServer::start(FORGED_NODE, 200, &RogueCredentials::from(&stolen), &all_route_ports);
     wait_for_value(
-        "the rogue server is routed to both engines and ingress servers",
+        "the rogue server is routed to all engines and ingress servers",
         || rogue.peers(),
-        |peers| peers.len() >= 4,
+        |peers| peers.len() >= all_route_ports.len(),
     );
     assert!(orders_message_count(&BlockingJetStreamTestClient::connect(&[(rogue.ip, 4222).into()])) > 0);
     forge_operator_changes(&share, &attacker_user);

@@ -23,7 +23,9 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::cluster::reload::reload_server;
+use crate::cluster::stale_raft_logs::RaftLogsAtStart;
 use crate::config::AgentSettings;
+use crate::engine::EngineProperties;
 use crate::engine::launch_spec::{is_written_for_user, write_for_user};
 use crate::engine::nats_server::CLIENT_GATE_FILE_NAME;
 use crate::engine::store::{self, JetStreamStoreContentKind};
@@ -130,6 +132,8 @@ async fn open_when_caught_up(
     let gate = ClientAdmissionGate::new(settings);
     let addr = settings.listen.monitor;
     let log = settings.state_dir.join("log/engine.log");
+    let is_standby = EngineProperties::of(settings).has_standby_server;
+    let raft_logs = is_standby.then(|| RaftLogsAtStart::list(&settings.engine.data_dir));
     let mut first_response_at = None;
     let poller = Poller::without_timeout(POLL_INTERVAL);
     loop {
@@ -138,9 +142,16 @@ async fn open_when_caught_up(
             let is_open = varz.max_connections >= 0;
             // Without peers, no other server can be the real leader of one of its streams.
             let peer_count = observed.borrow().share.peers().peers.len();
-            if is_open
-                || peer_count == 0
-                || monitor.check_caught_up(addr).await.is_ok()
+            let must_wait = !is_open && peer_count > 0;
+            let has_caught_up = must_wait && monitor.check_caught_up(addr).await.is_ok();
+            if has_caught_up
+                && let Some(raft_logs) = &raft_logs
+                && let Err(fault) = raft_logs.delete_stale(&monitor, addr).await
+            {
+                tracing::warn!(%fault, "failed to delete stale Raft logs");
+            }
+            if !must_wait
+                || has_caught_up
                 || (since.elapsed() >= NO_QUORUM_CATCH_UP_TIMEOUT
                     && since.elapsed()
                         >= catch_up_timeout(peer_count, count_routed_peers(&monitor, addr).await))

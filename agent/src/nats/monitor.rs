@@ -25,24 +25,25 @@ const MAX_HEALTHZ_ATTEMPTS: usize = 5;
 const ROUTEZ_PATH: &str = "/routez";
 const JSZ_STREAMS_WITH_CONFIG_PATH: &str = "/jsz?accounts=true&streams=true&config=true";
 const JSZ_CONSUMERS_PATH: &str = "/jsz?accounts=true&streams=true&consumers=true&config=true";
+const JSZ_RAFT_GROUPS_PATH: &str = "/jsz?accounts=true&streams=true&raft=true";
 const HEALTHZ_DETAILS_PATH: &str = "/healthz?details=true";
 /// Maximum size in bytes of a `/jsz` response with consumers. Each stream and each consumer takes about 1 kB.
 const MAX_CONSUMERS_RESPONSE_BYTES: usize = 32 << 20;
 
-/// Checks that the servers at these monitoring addresses have all caught up with the meta group. Call this before
-/// scaling a stream up.
+/// Checks that the servers at these monitoring addresses have all caught up with the meta group and admit clients.
+/// Call this before scaling a stream up.
 ///
 /// The leader reports a returning server as current as soon as it makes contact. That server may still have the Raft
 /// log of a replica that was removed while it was down. Because the Raft group keeps its name, the server reuses that
-/// log and refuses its vote. If one more server then goes down, the stream has no leader (measured with 2.12.8). This
-/// check covers the common case only: some servers keep such a log after they have caught up (see `docs/limits.md`).
+/// log and refuses its vote. If one more server then goes down, the stream has no leader (measured with 2.12.8). Some
+/// servers keep such a log after they have caught up. The agent of a standby server deletes it before it admits clients.
 ///
 /// # Errors
 /// Fails with the address of a server that has not caught up or does not respond.
 pub async fn check_all_caught_up(servers: Vec<SocketAddr>) -> Result<(), NatsServerRequestError> {
     let to_error = |err: reqwest::Error| NatsServerRequestError::new("/healthz", format_chain(&err));
     let monitor = MonitoringClient::new(REQUEST_TIMEOUT).map_err(to_error)?;
-    try_join_all(servers.into_iter().map(|addr| monitor.check_caught_up(addr))).await.map(drop)
+    try_join_all(servers.into_iter().map(|addr| monitor.check_caught_up_and_open(addr))).await.map(drop)
 }
 
 /// HTTP client for the monitoring port of any server. It keeps connections open between probes.
@@ -110,6 +111,20 @@ impl MonitoringClient {
         } else {
             Err(NatsServerRequestError::new(request(), response.error))
         }
+    }
+
+    async fn check_caught_up_and_open(&self, addr: SocketAddr) -> Result<(), NatsServerRequestError> {
+        self.check_caught_up(addr).await?;
+        if self.varz(addr).await?.max_connections < 0 {
+            let url = format!("http://{}/varz", dial_address(addr));
+            return Err(NatsServerRequestError::new(url, "the server does not admit clients yet"));
+        }
+        Ok(())
+    }
+
+    /// Fetches `/jsz` with the name of each stream's Raft group from the server at `addr`.
+    pub async fn jsz_with_raft_groups(&self, addr: SocketAddr) -> Result<Jsz, NatsServerRequestError> {
+        self.get_json(addr, JSZ_RAFT_GROUPS_PATH).await
     }
 
     /// Returns whether the full `/healthz` of the server at `addr` reports a write error of the meta group, a consumer

@@ -1,6 +1,6 @@
 //! Finds streams that have stopped reading their sources or the stream that they mirror, and restarts them if it is safe.
 //!
-//! nats-server can stop reading for good when the replica count of a stream that runs on one server changes (see
+//! nats-server can stop reading permanently when the replica count of a stream that runs on one server changes (see
 //! `findings/nats-server-stops-sourcing-when-a-stream-is-scaled.sh`). A new leader resumes.
 //! Both 2.12.8 and 2.15.1 are affected.
 
@@ -90,7 +90,8 @@ fn is_stalled(info: &Value) -> bool {
 
 /// Returns a follower that would resume at the same position. It finds that of a source in the stored messages.
 fn safe_successor(info: &Value) -> Option<&str> {
-    let (config, state) = (&info["config"], &info["state"]);
+    let config = &info["config"];
+    let state = &info["state"];
     let keeps_position = config["mirror"].is_object()
         || state["messages"] == state["last_seq"]
         || (config["retention"] == "limits" && state["messages"] != 0);

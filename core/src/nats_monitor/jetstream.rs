@@ -163,6 +163,8 @@ pub struct StreamDetail {
     pub cluster: Option<RaftGroup>,
     /// Empty unless the request has `consumers=true`.
     pub consumer_detail: Vec<ConsumerInfo>,
+    /// The name of the stream's Raft group. `None` unless the request has `raft=true`.
+    pub stream_raft_group: Option<String>,
 }
 
 /// The response to `STREAM.INFO`, or an item of `STREAM.LIST`. It comes from the stream leader.

@@ -12,7 +12,8 @@ use super::failover::{HOSTS, three_node_forest, wait_for_active_host, wait_until
 #[ignore = "slow: make test-full"]
 fn first_instance_on_the_successor_of_a_silent_host_keeps_running() {
     let mut forest = SilentHostFailoverForest::start(&agent_binary());
-    for round in 1..=round_count(3, 10) {
+    // The host that dies in the third round returns with a stale Raft log of RIVER, and the fourth needs it to recover.
+    for round in 1..=round_count(4, 10) {
         let outcome = forest.fail_over();
         eprintln!("failover {round}: {outcome:?}");
         assert_eq!(outcome.starts, 1, "failover {round}: {outcome:?}");

@@ -8,7 +8,7 @@
 //!    replica, which would then have to be copied back.
 //!
 //! Otherwise, a [`StreamMover`] takes each stream through its steps. It also does so if one node remains and a stream
-//! has sources or is a mirror, because step 3 can make a stream with a single replica left stop reading for good (2.15.1,
+//! has sources or is a mirror, because step 3 can make a stream with a single replica left stop reading permanently (2.15.1,
 //! see `findings/nats-server-stops-sourcing-when-a-stream-is-scaled.sh`).
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -95,10 +95,11 @@ impl LocalForestCliFixture {
     /// Returns the node ids from `status`, after waiting until every server's meta group has one peer per node.
     pub(crate) fn wait_for_members(&self, forest: &str) -> Vec<String> {
         // A node that just joined may still be catching up.
-        let status = wait_until("the forest is healthy", || {
-            let (code, status) = self.run(&["status", forest]);
-            (code == Some(0)).then_some(status)
-        });
+        let (_, status) = wait_for_value(
+            "the forest is healthy",
+            || self.run(&["status", forest]),
+            |(code, _)| *code == Some(0),
+        );
         let nodes = status["nodes"].as_array().unwrap();
         for node in nodes {
             let jsz = format!("{}:8222", node["ip"].as_str().unwrap()).parse().unwrap();

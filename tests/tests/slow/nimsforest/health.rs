@@ -92,7 +92,7 @@ fn occupied_webhook_port_is_a_warning_on_the_active_and_on_a_standby_node() {
     fs::write(forest.path("forest.yaml"), WEBHOOK_SOURCE).unwrap();
     let [_active_port, standby_port] = [1, 2].map(|n| forest.network.listen(n, (Ipv4Addr::LOCALHOST, 8081)));
     start_configured_node(&mut forest);
-    wait_for_warning(&forest.nodes[0], "nimsforest_port_taken", "127.0.0.1:8081");
+    wait_for_warning(&forest.nodes[0], "nimsforest_port_taken", "cannot listen for webhooks");
     start_configured_node(&mut forest);
     wait_for_warning(&forest.nodes[1], "nimsforest_port_taken", "standby node");
 

@@ -34,6 +34,7 @@ pub mod sanitize;
 pub mod secret;
 pub mod signed_document;
 pub mod size;
+pub mod spec;
 pub mod storage_box;
 pub mod streams;
 pub mod suggest;

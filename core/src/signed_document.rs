@@ -26,6 +26,7 @@ use crate::id::ForestId;
 use crate::reason::Reason;
 use crate::registry::{CorruptDocumentError, SharedDocument, SharedDocumentPaths};
 use crate::secret::Secret;
+use crate::spec::ForestSpec;
 
 pub use key::{InvalidOperatorKey, OperatorKey, OperatorPublicKey};
 
@@ -93,6 +94,8 @@ pub struct ForestDocument {
     pub operators: Vec<OperatorPublicKey>,
     /// The passwords, the CA, and any rotation of them.
     pub credentials: ForestCredentials,
+    /// The desired state of the forest.
+    pub spec: ForestSpec,
     /// The external users and the networks that they may connect from.
     pub clients: ExternalClientSettings,
     /// The networks besides the forest's nodes that may reach the NATS monitoring port, in CIDR notation.
@@ -117,6 +120,7 @@ impl ForestDocument {
         credentials: ForestCredentials,
     ) -> Self {
         Self {
+            spec: ForestSpec::new(forest.clone()),
             forest,
             instance,
             counter: 1,
@@ -177,6 +181,7 @@ impl ForestDocument {
             ("counter", json!(self.counter)),
             ("operators", self.operators.iter().map(ToString::to_string).collect()),
             ("credentials", self.credentials.to_json()),
+            ("spec", json!(self.spec)),
             ("clients", self.clients.to_json()),
             ("monitoring_from", json!(self.monitoring_from)),
             ("env", json!(env)),
@@ -201,6 +206,7 @@ impl ForestDocument {
             counter: take("counter")?.as_u64()?,
             operators: take("operators")?.as_array()?.iter().map(operator).collect::<Option<_>>()?,
             credentials: ForestCredentials::from_json(take("credentials")?.as_object()?).ok()?,
+            spec: serde_json::from_value(take("spec")?).ok()?,
             clients: ExternalClientSettings::from_json(&take("clients")?)?,
             monitoring_from: serde_json::from_value(take("monitoring_from")?).ok()?,
             is_monitoring_open: take("monitoring_open") == Some(Value::Bool(true)),

@@ -5,6 +5,7 @@ use std::sync::LazyLock;
 
 use forest_core::binary::{EngineKind, Sha256};
 use forest_core::jetstream_config::JetStreamSection;
+pub use forest_core::spec::MachineProviderKind;
 use forest_core::yaml::{ConfigFile, ConfigKeySchema};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -114,18 +115,6 @@ forest_core::config_sections! {
 
 impl ConfigFile for ConfigYaml {
     const EMPTY_FILE_REMEDY: &'static str = "add at least `machine: { provider: local }`";
-}
-
-/// The kind of provider that supplies machines for nodes, as set by `machine.provider`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[serde(rename_all = "lowercase")]
-pub enum MachineProviderKind {
-    /// Nodes run on Hetzner Cloud servers.
-    Hetzner,
-    /// Nodes run on the local machine.
-    Local,
-    /// Nodes run on existing machines, reached over SSH.
-    Ssh,
 }
 
 /// The kind of storage that holds the registry, as set by `registry.type`.

@@ -10,6 +10,9 @@ use serde_json::Value;
 
 use super::raw::YamlNode;
 
+/// Stands for the name of a section that the operator chooses, as in the dotted key `users.NAME.publish`.
+pub(super) const NAME_PLACEHOLDER: &str = "NAME";
+
 /// Defines the structs for the mappings of a configuration file. A `None` field is omitted when the file is written.
 ///
 /// A key is written as `name: Type as "type name" = default`. The optional type name replaces the JSON type in the
@@ -131,7 +134,11 @@ fn keys_below(section: &str, schema: &Value) -> Vec<ConfigKey> {
         schema: schema.clone(),
         default: YamlNode::from_json(&schema["default"]),
     };
-    let keys: Vec<_> = mapping["properties"].as_object().into_iter().flatten().map(to_key).collect();
+    let mut keys: Vec<_> = mapping["properties"].as_object().into_iter().flatten().map(to_key).collect();
+    let named_section = &mapping["additionalProperties"];
+    if named_section.get("properties").is_some() {
+        keys.push(to_key((&NAME_PLACEHOLDER.to_owned(), named_section)));
+    }
     let nested: Vec<_> = keys.iter().flat_map(|key| keys_below(&key.name, &key.schema)).collect();
     keys.into_iter().chain(nested).collect()
 }

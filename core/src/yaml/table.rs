@@ -6,7 +6,7 @@ use std::str::FromStr;
 
 use super::error::{ConfigProblem, YamlLineAndColumn};
 use super::raw::{self, YamlKey, YamlNode, YamlValue};
-use super::schema::{ConfigKey, ConfigKeySchema, join};
+use super::schema::{ConfigKey, ConfigKeySchema, NAME_PLACEHOLDER, join};
 use crate::env_var::is_valid_name;
 use crate::suggest::closest_match;
 
@@ -209,6 +209,37 @@ impl<'a> ConfigField<'a> {
             (key.name.as_str(), Self { schema: self.schema, path, node })
         };
         Ok(entries.iter().map(value).collect())
+    }
+
+    /// Converts a mapping from names that the operator chooses to sections with known keys, in file order.
+    ///
+    /// # Errors
+    /// Returns [`ConfigProblem`] if the value is not a mapping, a name is invalid, or `parse` rejects a section.
+    pub fn parse_named_sections<N, T>(
+        &self,
+        parse: impl Fn(&KeyCheckedYamlMapping<'a>) -> Result<T, ConfigProblem>,
+    ) -> Result<Vec<(N, T)>, ConfigProblem>
+    where
+        N: FromStr,
+        N::Err: Display,
+    {
+        let YamlValue::Map(entries) = &self.node.kind else {
+            return Err(self.type_mismatch("a mapping of `NAME: { key: value }` lines"));
+        };
+        let mut sections = Vec::new();
+        for (key, node) in entries {
+            let name = key.name.parse::<N>().map_err(|err| ConfigProblem {
+                position: key.position,
+                ..self.problem("invalid name", err.to_string())
+            })?;
+            let field = Self { schema: self.schema, path: join(&self.path, NAME_PLACEHOLDER), node };
+            let section = field.table().and_then(|table| parse(&table)).map_err(|problem| ConfigProblem {
+                key: problem.key.replacen(NAME_PLACEHOLDER, &key.name, 1),
+                ..problem
+            })?;
+            sections.push((name, section));
+        }
+        Ok(sections)
     }
 
     /// Returns the configuration value as a mapping with known keys.

@@ -1,0 +1,30 @@
+//! The `hetzner` section of the forest spec.
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use super::{is_default, list, optional, parse_text};
+use crate::yaml::{ConfigProblem, KeyCheckedYamlMapping};
+
+/// The servers of a forest on Hetzner Cloud.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(deny_unknown_fields)]
+pub struct HetznerSpec {
+    /// Type of the servers, such as `cx23`. Nodes of another type are replaced, one at a time. Default: existing nodes
+    /// keep their type, and a new forest follows config.yaml.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub server_type: Option<String>,
+    /// Locations for new servers, in order of preference, such as `[fsn1, nbg1]`. Existing servers are not moved.
+    /// Default: the forest's current location, and for a new forest that of config.yaml.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub locations: Vec<String>,
+}
+
+impl HetznerSpec {
+    pub(super) fn parse(table: &KeyCheckedYamlMapping<'_>) -> Result<Self, ConfigProblem> {
+        Ok(Self {
+            server_type: optional(table, "server_type", parse_text)?,
+            locations: list(table, "locations", parse_text)?,
+        })
+    }
+}

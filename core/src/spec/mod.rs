@@ -1,0 +1,211 @@
+//! The forest spec: one description of a forest, which the operator writes as YAML and applies with `morpheus apply`.
+//! The module is pure.
+//!
+//! ```text
+//!   forest.yaml ──ForestSpec::parse──► ForestSpec ──serde──► the signed document ──► every agent
+//! ```
+//!
+//! Each section has its own file with its type and its parser. The parsers report the line and column of a problem.
+//! `Deserialize` reads only what morpheus has stored, and ignores unknown keys so that an older agent can follow a newer
+//! spec. Doc comments of keys are shown to operators, in the JSON schema and on the reference page.
+
+mod backup;
+mod clients;
+mod engine;
+mod hetzner;
+mod machines;
+mod networks;
+mod server;
+mod users;
+
+use std::collections::BTreeMap;
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use crate::cluster_record::NatsUserName;
+use crate::id::ForestId;
+use crate::jetstream_config::JetStreamSection;
+use crate::suggest::closest_match;
+use crate::yaml::{ConfigField, ConfigFile, ConfigKey, ConfigProblem, KeyCheckedYamlMapping, raw};
+
+pub use backup::BackupSpec;
+pub use clients::ClientsSpec;
+pub use engine::EngineSpec;
+pub use hetzner::HetznerSpec;
+pub use networks::ANY_NETWORK;
+pub use server::ServerOptions;
+pub use users::UserSpec;
+
+/// Maximum length of a forest name. It leaves room for `<forest>-node-<n>` to be a valid node ID.
+pub const MAX_FOREST_NAME_LEN: usize = 40;
+/// Maximum number of nodes in a forest.
+pub const MAX_NODES: u8 = 100;
+
+/// The description of a forest, for `morpheus apply`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(deny_unknown_fields)]
+pub struct ForestSpec {
+    /// Name of the forest, with at most 40 characters.
+    #[schemars(extend("x-type" = "ID"))]
+    pub name: ForestId,
+    /// Where the nodes run. It cannot be changed later. Default: `machine.provider` of config.yaml, or else `local`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub provider: Option<MachineProviderKind>,
+    /// Number of nodes. Default: the number of `machines`, or else the current number, which is 1 for a new forest.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(range(min = 1, max = 100))]
+    pub nodes: Option<u8>,
+    /// The servers of a forest with the provider `hetzner`.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub hetzner: HetznerSpec,
+    /// The machines of a forest with the provider `ssh`, each as `USER@HOST:PORT,address=IP,data_dir=PATH`. Only `HOST`
+    /// is required. Default: the current machines, and for new nodes the `machines` of config.yaml.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub machines: Vec<String>,
+    /// The program that provides each node's NATS server.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub engine: EngineSpec,
+    /// Durability and size limits of the JetStream stores.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub jetstream: JetStreamSection,
+    /// Options that are passed to nats-server.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub server: ServerOptions,
+    /// How clients outside the forest connect.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub clients: ClientsSpec,
+    /// The users of external clients, by name.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    #[schemars(with = "BTreeMap<String, UserSpec>")]
+    pub users: BTreeMap<NatsUserName, UserSpec>,
+    /// Networks besides the forest's nodes that may reach the NATS monitoring port, which has no authentication. `[]`
+    /// closes the port, and `[any]` opens it to everyone. Default: the current networks, and for a new forest the
+    /// address that it is planted from.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("x-type" = "list of networks"))]
+    pub monitoring_from: Option<Vec<String>>,
+    /// Scheduled backups.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub backup: Option<BackupSpec>,
+}
+
+/// The kind of provider that supplies machines for nodes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum MachineProviderKind {
+    /// Nodes run on Hetzner Cloud servers.
+    Hetzner,
+    /// Nodes run on the local machine.
+    Local,
+    /// Nodes run on existing machines, reached over SSH.
+    Ssh,
+}
+
+impl ConfigFile for ForestSpec {
+    const EMPTY_FILE_REMEDY: &'static str = "add at least a line such as `name: grove`";
+}
+
+impl ForestSpec {
+    /// Returns the spec that sets nothing but the forest's name.
+    #[must_use]
+    pub fn new(name: ForestId) -> Self {
+        Self {
+            name,
+            provider: None,
+            nodes: None,
+            hetzner: HetznerSpec::default(),
+            machines: Vec::new(),
+            engine: EngineSpec::default(),
+            jetstream: JetStreamSection::default(),
+            server: ServerOptions::default(),
+            clients: ClientsSpec::default(),
+            users: BTreeMap::new(),
+            monitoring_from: None,
+            backup: None,
+        }
+    }
+
+    /// Parses and validates the text of a spec file.
+    ///
+    /// # Errors
+    /// Returns [`ConfigProblem`] for the first unknown key, invalid value or contradiction between keys.
+    pub fn parse(text: &str) -> Result<Self, ConfigProblem> {
+        let document = raw::parse(text)?;
+        let schema = Self::key_schema();
+        let root = KeyCheckedYamlMapping::root(&document, &schema)?;
+        let spec = Self {
+            name: parse_name(&root.require("name", "grove")?)?,
+            provider: optional(&root, "provider", parse_variant)?,
+            nodes: optional(&root, "nodes", parse_node_count)?,
+            hetzner: HetznerSpec::parse(&root.section("hetzner")?)?,
+            machines: optional(&root, "machines", machines::parse)?.unwrap_or_default(),
+            engine: EngineSpec::parse(&root.section("engine")?)?,
+            jetstream: JetStreamSection::parse(&root.section("jetstream")?, parse_text)?,
+            server: optional(&root, "server", ServerOptions::parse)?.unwrap_or_default(),
+            clients: ClientsSpec::parse(&root.section("clients")?)?,
+            users: optional(&root, "users", users::parse)?.unwrap_or_default(),
+            monitoring_from: optional(&root, "monitoring_from", networks::parse)?,
+            backup: root.get("backup").map(|field| BackupSpec::parse(&field.table()?)).transpose()?,
+        };
+        Ok(spec)
+    }
+}
+
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
+}
+
+/// Converts the value of `key` with `parse`, if the key is present.
+fn optional<'a, T>(
+    table: &KeyCheckedYamlMapping<'a>,
+    key: &str,
+    parse: impl FnOnce(&ConfigField<'a>) -> Result<T, ConfigProblem>,
+) -> Result<Option<T>, ConfigProblem> {
+    table.get(key).map(|field| parse(&field)).transpose()
+}
+
+/// Converts each item of the list at `key` with `parse`. An absent list is empty.
+fn list<'a, T>(
+    table: &KeyCheckedYamlMapping<'a>,
+    key: &str,
+    parse: impl Fn(&ConfigField<'a>) -> Result<T, ConfigProblem>,
+) -> Result<Vec<T>, ConfigProblem> {
+    Ok(optional(table, key, |field| field.parse_list(parse))?.unwrap_or_default())
+}
+
+/// Returns the boolean at `key`. An absent key is `false`.
+fn flag(table: &KeyCheckedYamlMapping<'_>, key: &str) -> Result<bool, ConfigProblem> {
+    Ok(optional(table, key, ConfigField::as_bool)?.unwrap_or_default())
+}
+
+fn parse_text(field: &ConfigField<'_>) -> Result<String, ConfigProblem> {
+    field.text().map(str::to_owned)
+}
+
+/// Parses the name of an enum's variant, and suggests the closest name if it is unknown.
+fn parse_variant<T: serde::de::DeserializeOwned>(field: &ConfigField<'_>) -> Result<T, ConfigProblem> {
+    let text = field.text()?;
+    serde_json::from_value(text.into()).map_err(|_| {
+        let allowed = field.key().map(ConfigKey::allowed_values).unwrap_or_default();
+        let remedy = match closest_match(text, allowed.iter().copied()) {
+            Some(suggestion) => format!("did you mean `{suggestion}`?"),
+            None => format!("valid values: {}", allowed.join(", ")),
+        };
+        field.problem("unknown value", remedy)
+    })
+}
+
+fn parse_name(field: &ConfigField<'_>) -> Result<ForestId, ConfigProblem> {
+    if field.text()?.len() > MAX_FOREST_NAME_LEN {
+        return Err(field.problem("is too long", format!("use at most {MAX_FOREST_NAME_LEN} characters")));
+    }
+    field.parse("")
+}
+
+fn parse_node_count(field: &ConfigField<'_>) -> Result<u8, ConfigProblem> {
+    let count = field.text()?.parse::<u8>().ok().filter(|count| (1..=MAX_NODES).contains(count));
+    count.ok_or_else(|| {
+        field.problem("is not a valid number of nodes", format!("use a whole number from 1 to {MAX_NODES}"))
+    })
+}

@@ -6,8 +6,8 @@ use std::time::Duration;
 use clap::{Args, ValueEnum};
 use forest_core::binary::EngineKind;
 use forest_core::id::{ForestId, NodeId};
+use forest_core::spec::{ANY_NETWORK, MAX_FOREST_NAME_LEN};
 use forest_core::time;
-use serde::{Deserialize, Serialize};
 
 use crate::error::CliError;
 
@@ -49,8 +49,7 @@ pub struct GlobalArgs {
 }
 
 /// The access policy for the NATS monitoring port (8222) of new machines.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, ValueEnum)]
 pub enum MonitoringPortAccess {
     /// Reachable from the forest's own nodes, and from the address from which the forest was planted
     #[default]
@@ -59,6 +58,18 @@ pub enum MonitoringPortAccess {
     Open,
     /// Reachable only from the forest's own nodes
     Closed,
+}
+
+impl MonitoringPortAccess {
+    /// Returns the value of the spec's `monitoring_from`. The operator's address is known only once the nodes run.
+    #[must_use]
+    pub fn networks(self) -> Option<Vec<String>> {
+        match self {
+            Self::Operator => None,
+            Self::Open => Some(vec![ANY_NETWORK.to_owned()]),
+            Self::Closed => Some(Vec::new()),
+        }
+    }
 }
 
 /// Environment variables and files for the engines. Values are never passed as arguments, because every local
@@ -209,9 +220,6 @@ pub fn engine_option(kind: EngineKind) -> &'static str {
         EngineKind::Nimsforest => "--forest-binary",
     }
 }
-
-/// Maximum length of a forest name. It leaves room for `<forest>-node-<n>` to be a valid node ID.
-const MAX_FOREST_NAME_LEN: usize = 40;
 
 /// Parses a forest name and enforces the length limit.
 pub(crate) fn parse_forest_name(text: &str) -> Result<ForestId, CliError> {

@@ -13,7 +13,7 @@ pub(crate) fn render(inputs: &CloudInitInputs) -> Result<String, YamlWriteError>
     let share = ShareSection::new(inputs.share.source.clone(), inputs.share.username.clone());
     let node = AgentYaml::new(inputs.forest.clone(), inputs.node.clone());
     AgentYaml { operator: inputs.operator.clone(), share: Some(share), ..node }
-        .with_binaries(engine, inputs.witness.clone(), inputs.is_monitoring_open)
+        .with_binaries(engine, inputs.witness.clone())
         .with_jetstream(inputs.jetstream)
         .to_yaml()
 }

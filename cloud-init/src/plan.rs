@@ -37,8 +37,6 @@ pub struct CloudInitInputs {
     pub launch_options: EngineSecretAndFileRefs,
     /// Durability and size limits of the JetStream store.
     pub jetstream: JetStreamSection,
-    /// Whether any address may reach the engine's monitoring port.
-    pub is_monitoring_open: bool,
     /// The machine's private Ed25519 SSH host key in OpenSSH's format, or `None` if the machine generates its keys.
     pub ssh_host_key: Option<Secret>,
 }

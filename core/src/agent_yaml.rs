@@ -273,19 +273,12 @@ impl AgentYaml {
         }
     }
 
-    /// Sets the engine and the witness download. If `is_monitoring_open` is true, any address may reach the engine's
-    /// monitoring port.
+    /// Sets the engine and the witness download.
     #[must_use]
-    pub fn with_binaries(
-        self,
-        engine: EngineSection,
-        witness: Option<BinaryDownloadUrlAndDigest>,
-        is_monitoring_open: bool,
-    ) -> Self {
+    pub fn with_binaries(self, engine: EngineSection, witness: Option<BinaryDownloadUrlAndDigest>) -> Self {
         let witness =
             witness.map(|download| WitnessSection { binary: None, download: Some(download), listen: None });
-        let open = || FirewallSection { manage: None, monitoring_from: Some(vec!["any".to_owned()]) };
-        Self { engine: Some(engine), witness, firewall: is_monitoring_open.then(open), ..self }
+        Self { engine: Some(engine), witness, ..self }
     }
 
     /// Sets the `jetstream` section. An empty one is omitted.

@@ -11,6 +11,7 @@
 //! signature covers the compact JSON form of the `document` key, with the keys of every object sorted.
 
 mod key;
+mod users;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -20,8 +21,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
 use crate::agent_yaml::OperatorSection;
-use crate::binary::EngineKind;
-use crate::cluster_record::{self, ExternalClientSettings, ForestCredentials, RECORD_DIR};
+use crate::cluster_record::{self, ForestCredentials, NatsUserName, RECORD_DIR};
 use crate::id::ForestId;
 use crate::reason::Reason;
 use crate::registry::{CorruptDocumentError, SharedDocument, SharedDocumentPaths};
@@ -29,6 +29,7 @@ use crate::secret::Secret;
 use crate::spec::ForestSpec;
 
 pub use key::{InvalidOperatorKey, OperatorKey, OperatorPublicKey};
+pub use users::UserCredentials;
 
 /// Precedes the signed bytes, so that a signature that the key made for another purpose is not valid here.
 const SIGNATURE_CONTEXT: &str = "forest signed document 1\n";
@@ -96,16 +97,10 @@ pub struct ForestDocument {
     pub credentials: ForestCredentials,
     /// The desired state of the forest.
     pub spec: ForestSpec,
-    /// The external users and the networks that they may connect from.
-    pub clients: ExternalClientSettings,
-    /// The networks besides the forest's nodes that may reach the NATS monitoring port, in CIDR notation.
-    pub monitoring_from: Vec<String>,
-    /// Whether the forest was planted with its NATS monitoring port open to every address.
-    pub is_monitoring_open: bool,
+    /// The public credentials of exactly the users in the spec.
+    pub user_credentials: BTreeMap<NatsUserName, UserCredentials>,
     /// The environment variables of the engines, by name.
     pub env: BTreeMap<String, Secret>,
-    /// The engine that new nodes must run, or `None` if the document does not restrict it.
-    pub engine: Option<EngineKind>,
     /// The keys that this version does not know. They are signed again unchanged.
     unknown_keys: Map<String, Value>,
 }
@@ -126,11 +121,8 @@ impl ForestDocument {
             counter: 1,
             operators: vec![operator],
             credentials,
-            clients: ExternalClientSettings::default(),
-            monitoring_from: Vec::new(),
-            is_monitoring_open: false,
+            user_credentials: BTreeMap::new(),
             env: BTreeMap::new(),
-            engine: None,
             unknown_keys: Map::new(),
         }
     }
@@ -182,14 +174,11 @@ impl ForestDocument {
             ("operators", self.operators.iter().map(ToString::to_string).collect()),
             ("credentials", self.credentials.to_json()),
             ("spec", json!(self.spec)),
-            ("clients", self.clients.to_json()),
-            ("monitoring_from", json!(self.monitoring_from)),
+            ("user_credentials", json!(self.user_credentials)),
             ("env", json!(env)),
         ];
         known
             .into_iter()
-            .chain(self.is_monitoring_open.then_some(("monitoring_open", Value::Bool(true))))
-            .chain(self.engine.map(|engine| ("engine", json!(engine))))
             .map(|(key, value)| (key.to_owned(), value))
             .chain(self.unknown_keys.clone())
             .collect()
@@ -207,13 +196,11 @@ impl ForestDocument {
             operators: take("operators")?.as_array()?.iter().map(operator).collect::<Option<_>>()?,
             credentials: ForestCredentials::from_json(take("credentials")?.as_object()?).ok()?,
             spec: serde_json::from_value(take("spec")?).ok()?,
-            clients: ExternalClientSettings::from_json(&take("clients")?)?,
-            monitoring_from: serde_json::from_value(take("monitoring_from")?).ok()?,
-            is_monitoring_open: take("monitoring_open") == Some(Value::Bool(true)),
+            user_credentials: serde_json::from_value(take("user_credentials")?).ok()?,
             env: take("env")?.as_object()?.iter().map(variable).collect::<Option<_>>()?,
-            engine: take("engine").and_then(|engine| EngineKind::from_name(engine.as_str()?)),
             unknown_keys: json,
         })
+        .filter(Self::has_valid_users)
     }
 }
 

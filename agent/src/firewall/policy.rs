@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
 use forest_core::registry::{PeerSet, Registry};
+use forest_core::spec::ANY_NETWORK;
 use ipnet::IpNet;
 
 use super::random_port::ClosedPortRange;
@@ -110,10 +111,12 @@ impl FirewallPolicy {
     /// has its own complete list, which is one without `peers`.
     pub fn with_signed_monitoring_networks(mut self, settings: &AgentSettings, networks: &[String]) -> Self {
         let rule = self.rules.iter_mut().find(|rule| rule.name == MONITORING_RULE);
-        if let (FirewallAllowedSources::Peers(_), Some(PortAllowedSources::PeersAndNetworks(allowed))) =
-            (&settings.firewall.monitoring_from, rule.map(|rule| &mut rule.sources))
-        {
-            allowed.extend(networks.iter().filter_map(|network| network.parse::<IpNet>().ok()));
+        if let (FirewallAllowedSources::Peers(_), Some(rule)) = (&settings.firewall.monitoring_from, rule) {
+            if networks == [ANY_NETWORK] {
+                rule.sources = PortAllowedSources::Any;
+            } else if let PortAllowedSources::PeersAndNetworks(allowed) = &mut rule.sources {
+                allowed.extend(networks.iter().filter_map(|network| network.parse::<IpNet>().ok()));
+            }
         }
         self
     }

@@ -234,11 +234,9 @@ impl PlantForestCommand for PlantForestOperation<'_> {
         let launch_inputs = EngineEnvAndFiles::read(&args.launch_options, cx.env)?;
         let request = |registry: &Registry| {
             let request = provider.plant_request(registry, &forest, &prepared)?;
-            let monitoring = args.monitoring.unwrap_or_default();
             let launch_options = launch_inputs.launch_options.clone();
             Ok::<_, CliError>(NewForestSettings {
                 count: self.node_count,
-                monitoring,
                 launch_options,
                 jetstream: self.jetstream,
                 ..request
@@ -277,7 +275,13 @@ impl PlantForestCommand for PlantForestOperation<'_> {
         let recorded = update_record(provider.registry_client(), |registry| {
             record::plant(registry, &forest, &request(registry)?, &RegistryChangeAuthor::current())
         })?;
-        sign_new_forest(provider.registry_client(), &recorded.0, &launch_inputs).map_err(|err| {
+        sign_new_forest(
+            provider.registry_client(),
+            &recorded.0,
+            &launch_inputs,
+            args.monitoring.unwrap_or_default(),
+        )
+        .map_err(|err| {
             CliError::new(err.reason, format!("{}\nnext: resume with `{resume_command}`", err.message))
         })?;
         let timeout = args.timeout.unwrap_or(P::PROVISION_TIMEOUT);
@@ -318,12 +322,6 @@ impl PlantForestOperation<'_> {
             "--file applies only to NimsForest; nats-server reads no additional files".to_owned()
         } else if self.args.monitoring.is_some() && record.network.is_some() {
             "--monitoring applies only to remote machines; local nodes listen on loopback".to_owned()
-        } else if self.args.monitoring.is_some_and(|requested| requested != record.monitoring) {
-            format!(
-                "the unfinished plant of forest {} used a different --monitoring value; resume without \
-                 --monitoring, or tear the forest down and plant it again",
-                record.id
-            )
         } else if record.binaries.engine_kind() == Some(EngineKind::Nimsforest)
             && let Some(key) = self.jetstream.key_ignored_by_embedded_server()
         {

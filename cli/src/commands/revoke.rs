@@ -195,7 +195,6 @@ impl ExistingForestCommand for LockOutCommand<'_> {
             confirm_unknown_nodes(survey.unknown_nodes(&registry.entries(id), node), keep, id, cx.ui)?;
         let document = forest.newest_document(&survey).await?;
         let lost_version_step = confirm_lost_version(&survey, &document, cx.ui)?;
-        forest.record.monitoring = forest.record.signed_monitoring(&document);
         if let Some(deployed) = provider.deployed_launch_options(&record) {
             forest.record.launch_options = deployed;
         }
@@ -233,7 +232,7 @@ impl ExistingForestCommand for LockOutCommand<'_> {
         // A node that a forged tombstone had stopped could not describe its routes in the first survey.
         output.next_steps = output.remaining_work(&forest.survey_members().await, keep);
         output.next_steps.extend(lost_version_step);
-        if !document.clients.users.is_empty() {
+        if !document.spec.users.is_empty() {
             let ca = ClientCredentialStore::for_forest(id, cx.env)?.ca_path();
             output
                 .next_steps
@@ -258,7 +257,7 @@ fn confirm_lost_version(
         lost.counter
     );
     ui.confirm(&prompt, forest.as_str())?;
-    let users: Vec<_> = document.clients.users.iter().map(|user| user.name.as_str()).collect();
+    let users: Vec<_> = document.spec.users.keys().map(ToString::to_string).collect();
     Ok(Some(format!(
         "Add the users that should have access again. All were removed, because the newest signed document was lost (an \
          earlier one had: {}). Also check the variables, the clients' networks and `morpheus operator list {forest}`.",

@@ -86,7 +86,7 @@ impl ExistingForestCommand for RotateSecretsArgs {
         });
         let timeout = self.timeout.unwrap_or(P::PROVISION_TIMEOUT);
         let (rotation_targets, result) = rotator.run(timeout, &mut progress).await?;
-        let has_users = !registry_client.read_signed(id)?.clients.users.is_empty();
+        let has_users = !registry_client.read_signed(id)?.spec.users.is_empty();
         if result.is_ok() && replaces_ca && has_users {
             refresh_client_contexts(provider, id, cx.env, cx.ui).await;
             let ca = ClientCredentialStore::for_forest(id, cx.env)?.ca_path();

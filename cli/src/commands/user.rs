@@ -146,10 +146,10 @@ impl ExistingForestCommand for UserCommand {
     ) -> Result<CliCommandResult, CliError> {
         match self {
             Self::List { .. } => {
-                Ok(list_users(&record.id, &provider.registry_client().read_signed(&record.id)?.clients))
+                Ok(list_users(&record.id, &provider.registry_client().read_signed(&record.id)?.clients()))
             }
             Self::Show { user, .. } => {
-                show_user(&record.id, &provider.registry_client().read_signed(&record.id)?.clients, user)
+                show_user(&record.id, &provider.registry_client().read_signed(&record.id)?.clients(), user)
             }
             Self::Add(add) => {
                 let _lock = provider.lock(&record.id)?;
@@ -227,7 +227,7 @@ impl UserAddArgs {
         let name = &self.user;
         let registry_client = forest.provider.registry_client();
         require_ingress_support(forest).await?;
-        let existing = registry_client.read_signed(id)?.clients.user(name.as_str()).cloned();
+        let existing = registry_client.read_signed(id)?.clients().user(name.as_str()).cloned();
         let key = match (keyring.read_public_key(name)?, &existing) {
             // A removed user always gets a new key, because the old one may have been stolen.
             (_, None) => keyring.generate_key(name)?,
@@ -236,14 +236,14 @@ impl UserAddArgs {
         };
         let existed = existing.is_some();
         let updated = registry_client.update_signed(id, |document| {
-            let user = self.updated_user(id, &document.clients, &key, existed)?;
-            document.clients.set_user(user);
+            let user = self.updated_user(id, &document.clients(), &key, existed)?;
+            document.set_user(user);
             Ok(())
         })?;
-        let user = require_user(&updated.clients, name)?;
+        let user = require_user(&updated.clients(), name)?;
         // An unreachable node keeps the old permissions, so a command that may withdraw some needs every node to confirm.
         let revoked = (existed && self.permissions.changes_any_list()).then_some(name.as_str());
-        let problem = wait_for_user_reload(forest, &updated.clients, revoked, progress).await;
+        let problem = wait_for_user_reload(forest, &updated.clients(), revoked, progress).await;
         if let Some(unreachable) =
             problem.as_ref().filter(|problem| problem.reason == Reason::AgentUnreachable)
         {
@@ -400,7 +400,7 @@ async fn remove_user<P: ForestAccess>(
 ) -> Result<CliCommandResult, CliError> {
     let id = &forest.record.id;
     let registry_client = forest.provider.registry_client();
-    let clients = registry_client.read_signed(id)?.clients;
+    let clients = registry_client.read_signed(id)?.clients();
     let names: Vec<String> = clients.users.iter().map(|user| user.name.to_string()).collect();
     let user: Option<NatsUserName> = name.parse().ok();
     let has_local_key = user.as_ref().is_some_and(|user| keyring.users().contains(user));
@@ -408,10 +408,10 @@ async fn remove_user<P: ForestAccess>(
         return Err(CliError::not_found(Reason::UserUnknown, name, &names));
     }
     let updated = registry_client.update_signed(id, |document| {
-        document.clients.remove_user(name);
+        document.retain_users(|user| user.as_str() != name);
         Ok(())
     })?;
-    let problem = wait_for_user_reload(forest, &updated.clients, Some(name), progress).await;
+    let problem = wait_for_user_reload(forest, &updated.clients(), Some(name), progress).await;
     user.map_or(Ok(()), |user| keyring.delete_user(&user))?;
     let mut text = match problem {
         None => format!("revoked user {name} and deleted its key from this machine"),
@@ -444,7 +444,7 @@ async fn set_allowed_networks<P: ProviderExtras>(
     let id = &forest.record.id;
     let registry_client = forest.provider.registry_client();
     registry_client.update_signed(id, |document| {
-        document.clients.from.clone_from(&networks);
+        document.spec.clients.from.clone_from(&networks);
         Ok(())
     })?;
     forest.provider.apply_client_networks(&forest.record).await?;

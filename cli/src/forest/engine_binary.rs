@@ -74,7 +74,7 @@ pub(crate) fn require_signed_engine(
     forest: &ForestId,
     binaries: &NodeBinariesOnShare,
 ) -> Result<(), CliError> {
-    let Some(kind) = registry_client.read_signed(forest)?.engine else { return Ok(()) };
+    let Some(kind) = registry_client.read_signed(forest)?.spec.engine.kind else { return Ok(()) };
     if binaries.engine_kind == kind && binaries.witness.is_some() == (kind == EngineKind::Nimsforest) {
         return Ok(());
     }

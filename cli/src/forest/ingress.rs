@@ -45,7 +45,7 @@ impl<P: ForestAccess> ForestWithNodeAddresses<'_, P> {
         keyring: &ClientCredentialStore,
     ) -> Result<(String, Vec<String>), CliError> {
         let document = self.provider.registry_client().read_signed(&self.record.id)?;
-        let all_users = &document.clients.users;
+        let all_users = document.clients().users;
         let local_users = keyring.users();
         let users: Vec<&ExternalNatsUser> =
             all_users.iter().filter(|user| local_users.contains(&user.name)).collect();

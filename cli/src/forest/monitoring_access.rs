@@ -44,7 +44,7 @@ pub(super) async fn allow_this_machine<P: ProviderExtras>(
         return Ok(());
     }
     provider.registry_client().update_signed(&record.id, |document| {
-        document.monitoring_from = networks.iter().cloned().collect();
+        document.spec.monitoring_from = Some(networks.iter().cloned().collect());
         Ok(())
     })?;
     provider.apply_client_networks(record).await?;

@@ -124,7 +124,7 @@ impl<P: MachineProvisioning + ProviderExtras> NodeProvisioner<'_, P> {
         let healthy: Vec<NodeId> = outcome.wait_outcomes.iter().filter_map(is_ready).collect();
         // This precedes the record's update, so that a `plant` that is interrupted here is resumed.
         if outcome.is_new_forest
-            && record.monitoring == MonitoringPortAccess::Operator
+            && provider.registry_client().read_signed(&record.id)?.spec.monitoring_from.is_none()
             && healthy.len() == targets.len()
         {
             monitoring_access::allow_this_machine(provider, record, &targets).await?;
@@ -174,6 +174,7 @@ pub(crate) fn sign_new_forest<P: record::ForestBinariesSpec>(
     registry_client: &RegistryClient,
     record: &ForestRegistryRecord<P>,
     launch_inputs: &EngineEnvAndFiles,
+    monitoring: MonitoringPortAccess,
 ) -> Result<(), CliError> {
     let forest = &record.id;
     // A local forest has no such id. Its provider deletes the document of an earlier forest instead.
@@ -182,12 +183,11 @@ pub(crate) fn sign_new_forest<P: record::ForestBinariesSpec>(
     registry_client.ensure_signed(forest, instance, |_| !has_nodes)?;
     // Otherwise a forged registry could give new nodes the nats-server that most machines have in PATH.
     let engine = record.binaries.engine_kind().filter(|kind| *kind == EngineKind::Nimsforest);
-    // Once a node exists, it may have written the record.
-    let opens_monitoring = !has_nodes && record.monitoring == MonitoringPortAccess::Open;
-    if !launch_inputs.values.is_empty() || engine.is_some() || opens_monitoring {
+    let monitoring_from = monitoring.networks();
+    if !launch_inputs.values.is_empty() || engine.is_some() || monitoring_from.is_some() {
         registry_client.update_signed(forest, |document| {
-            document.engine = document.engine.or(engine);
-            document.is_monitoring_open |= opens_monitoring;
+            document.spec.engine.kind = document.spec.engine.kind.or(engine);
+            document.spec.monitoring_from = monitoring_from.clone().or(document.spec.monitoring_from.take());
             document.env.extend(launch_inputs.values.iter().cloned());
             Ok(())
         })?;

@@ -30,7 +30,7 @@ use serde_json::{Map, Value, json};
 use super::artifacts::{ShareArtifactRef, is_safe_file_name};
 use super::launch_options::StoredEngineLaunchOptions;
 use super::loopback::LoopbackNetwork;
-use crate::args::{MonitoringPortAccess, nth_node_id};
+use crate::args::nth_node_id;
 use crate::config::EngineKind;
 use crate::error::CliError;
 
@@ -91,9 +91,6 @@ pub struct ForestRegistryRecord<P> {
     /// Binaries from before an upgrade that some nodes may still run.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub previous: Vec<ShareArtifactRef>,
-    /// The access policy for the engines' monitoring port.
-    #[serde(default, skip_serializing_if = "is_default_monitoring")]
-    pub monitoring: MonitoringPortAccess,
     /// The environment variables and files of the engines.
     #[serde(default, skip_serializing_if = "StoredEngineLaunchOptions::is_empty")]
     pub launch_options: StoredEngineLaunchOptions,
@@ -103,11 +100,6 @@ pub struct ForestRegistryRecord<P> {
     /// The time at which nodes were last added.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub grown_at: Option<Timestamp>,
-}
-
-/// Returns whether `monitoring` is the default, which the forest record omits.
-fn is_default_monitoring(monitoring: &MonitoringPortAccess) -> bool {
-    *monitoring == MonitoringPortAccess::default()
 }
 
 /// The lifecycle status of a forest.

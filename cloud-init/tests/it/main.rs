@@ -42,7 +42,6 @@ fn example_inputs() -> CloudInitInputs {
         witness: Some(download("file:///mnt/forest/bin/nats-server")),
         launch_options: forest_cloud_init::EngineSecretAndFileRefs::default(),
         jetstream: forest_core::jetstream_config::JetStreamSection::default(),
-        is_monitoring_open: false,
         ssh_host_key: None,
     }
 }

@@ -189,7 +189,7 @@ impl UserPermissions {
         }
     }
 
-    /// Returns the form of the permissions that is stored on the share and printed by `morpheus user`.
+    /// Returns the form of the permissions that is printed by `morpheus user`.
     #[must_use]
     pub fn listing(&self) -> UserPermissionsListing {
         let lists = self.allow_lists().cloned().unwrap_or_default();
@@ -200,29 +200,6 @@ impl UserPermissions {
             respond: lists.respond.iter().map(|inbox| inbox.as_str().to_owned()).collect(),
         }
     }
-
-    /// Parses a user's permissions in the form of [`Self::listing`]. A missing key grants nothing, so a damaged entry
-    /// never gains permissions.
-    fn from_json(entry: &Value) -> Option<Self> {
-        let lists = SubjectAllowLists {
-            publish: parse_list(&entry["publish"])?,
-            subscribe: parse_list(&entry["subscribe"])?,
-            respond: parse_list(&entry["respond"])?,
-        };
-        match entry["unrestricted"] {
-            Value::Null | Value::Bool(false) => Some(Self::Limited(lists)),
-            Value::Bool(true) if lists == SubjectAllowLists::default() => Some(Self::Unrestricted),
-            _ => None,
-        }
-    }
-}
-
-/// Parses an array of strings. Null is an empty list, and any invalid item makes the result `None`.
-fn parse_list<T: FromStr>(list: &Value) -> Option<Vec<T>> {
-    if list.is_null() {
-        return Some(Vec::new());
-    }
-    list.as_array()?.iter().map(|item| item.as_str()?.parse().ok()).collect()
 }
 
 /// The NATS user of a client outside the forest.
@@ -269,36 +246,6 @@ impl ExternalClientSettings {
     pub fn user(&self, name: &str) -> Option<&ExternalNatsUser> {
         self.users.iter().find(|user| user.name.as_str() == name)
     }
-
-    /// Adds `user`, replacing any user with the same name.
-    pub fn set_user(&mut self, user: ExternalNatsUser) {
-        self.remove_user(user.name.as_str());
-        self.users.push(user);
-        self.users.sort_by(|one, other| one.name.cmp(&other.name));
-    }
-
-    /// Removes the user called `name`, if there is one.
-    pub fn remove_user(&mut self, name: &str) {
-        self.users.retain(|user| user.name.as_str() != name);
-    }
-
-    /// Parses the form that [`Self::to_json`] writes. Returns `None` if any part is invalid.
-    pub(crate) fn from_json(json: &Value) -> Option<Self> {
-        let from = if json["from"].is_null() { None } else { Some(parse_list(&json["from"])?) };
-        let mut clients = Self { users: Vec::new(), from };
-        for entry in json["users"].as_object()? {
-            // A server identifies a user by its key, so a duplicate key is invalid.
-            let user =
-                parse_user(entry).filter(|user| clients.users.iter().all(|other| other.key != user.key))?;
-            clients.set_user(user);
-        }
-        Some(clients)
-    }
-
-    /// Returns the form that is stored in the signed document.
-    pub(crate) fn to_json(&self) -> Value {
-        json!({"users": users_to_json(&self.users), "from": self.from})
-    }
 }
 
 fn user_to_json(user: &ExternalNatsUser) -> Value {
@@ -311,92 +258,11 @@ fn users_to_json(users: &[ExternalNatsUser]) -> Value {
     users.iter().map(|user| (user.name.to_string(), user_to_json(user))).collect::<Map<_, _>>().into()
 }
 
-fn parse_user((name, value): (&String, &Value)) -> Option<ExternalNatsUser> {
-    let permissions = UserPermissions::from_json(value)?;
-    Some(ExternalNatsUser {
-        name: name.parse().ok()?,
-        key: value.get("nkey")?.as_str()?.parse().ok()?,
-        permissions,
-    })
-}
-
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
 
     use super::*;
-
-    const NKEY: &str = "UDXU4RCSJNZOIQHZNWXHXORDPRTGNJAHAHFRGZNEEJCPQTT2M7NLCNF4";
-
-    fn key() -> String {
-        nkeys::KeyPair::new_user().public_key()
-    }
-
-    fn user(name: &str, publish: &[&str]) -> ExternalNatsUser {
-        let publish = publish.iter().map(|subject| subject.parse().unwrap()).collect();
-        let permissions =
-            UserPermissions::Limited(SubjectAllowLists { publish, ..SubjectAllowLists::default() });
-        ExternalNatsUser { name: name.parse().unwrap(), key: NKEY.parse().unwrap(), permissions }
-    }
-
-    #[test]
-    fn nats_users_are_added_replaced_and_removed_and_survive_a_round_trip_through_json() {
-        let shop = ExternalNatsUser { key: key().parse().unwrap(), ..user("shop", &["orders.>"]) };
-        let app = user("app", &[]);
-        let mut clients =
-            ExternalClientSettings { users: Vec::new(), from: Some(vec!["10.0.0.0/8".to_owned()]) };
-        clients.set_user(shop.clone());
-        clients.set_user(app.clone());
-        assert_eq!(clients.users, [app, shop.clone()]);
-        assert_eq!(ExternalClientSettings::from_json(&clients.to_json()), Some(clients.clone()));
-        let digest = clients.digest();
-        clients.set_user(user("app", &["a"]));
-        assert_ne!(clients.digest(), digest);
-        clients.remove_user("app");
-        assert_eq!(clients.users, [shop]);
-    }
-
-    #[test]
-    fn malformed_nats_user_or_allowed_network_settings_are_rejected() {
-        let parse = |users: &Value| ExternalClientSettings::from_json(&json!({"users": users}));
-        let valid = json!({"nkey": NKEY});
-        assert_eq!(parse(&json!({"app": valid})).unwrap().users, [user("app", &[])]);
-        assert_eq!(ExternalClientSettings::from_json(&json!({"users": {}, "from": "everywhere"})), None);
-        for invalid in [
-            json!({"a b": valid}),
-            json!({"app": {"nkey": "SU"}}),
-            json!({"app": {"nkey": NKEY.replace("UDX", "UDY")}}),
-            json!({"app": {"nkey": NKEY, "publish": ["a b"]}}),
-            json!({"app": {"nkey": NKEY, "subscribe": "all"}}),
-            json!({"app": {"nkey": NKEY, "publish": ["a.>.b"]}}),
-            json!({"app": {"nkey": NKEY, "respond": ["$JS.API"]}}),
-            json!({"app": {"nkey": NKEY, "unrestricted": "false"}}),
-            json!({"app": {"nkey": NKEY, "unrestricted": true, "publish": ["a"]}}),
-            json!({"app": valid, "copy": valid}),
-            json!(["app"]),
-        ] {
-            assert_eq!(parse(&invalid), None, "{invalid}");
-        }
-    }
-
-    #[test]
-    fn nats_user_permissions_survive_a_round_trip_through_json() {
-        let responder =
-            SubjectAllowLists { respond: vec!["_INBOX".parse().unwrap()], ..SubjectAllowLists::default() };
-        for permissions in [
-            UserPermissions::Unrestricted,
-            UserPermissions::Limited(SubjectAllowLists::default()),
-            UserPermissions::Limited(responder),
-        ] {
-            assert_eq!(UserPermissions::from_json(&json!(permissions.listing())), Some(permissions));
-        }
-    }
-
-    #[test]
-    fn nats_user_with_a_misspelled_publish_key_gets_no_permissions() {
-        let permissions = UserPermissions::from_json(&json!({"nkey": NKEY, "pubilsh": ["orders.>"]}));
-        assert_eq!(permissions, Some(UserPermissions::Limited(SubjectAllowLists::default())));
-    }
 
     #[test]
     fn reply_inbox_prefix_parser_accepts_inbox_subjects() {

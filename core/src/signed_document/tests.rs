@@ -22,7 +22,7 @@ fn key_only(key: &OperatorKey) -> OperatorPins {
 #[test]
 fn signed_document_survives_the_share_with_its_unknown_keys_and_debug_hides_its_secrets() {
     let (key, mut document) = key_and_document();
-    document.unknown_keys.insert("spec".to_owned(), json!({"nodes": 3}));
+    document.unknown_keys.insert("future".to_owned(), json!({"nodes": 3}));
     let text = document.sign(&key).unwrap().file().render();
     let file = SignedForestDocument::parse(text.as_bytes()).unwrap();
     let verified = file.verify(&grove(), &document.pins(), None).unwrap();
@@ -44,7 +44,8 @@ fn change_to_any_part_of_a_signed_document_is_rejected() {
         "/document/credentials/route/password",
         "/document/credentials/ca",
         "/document/credentials/rotation",
-        "/document/clients/users",
+        "/document/spec/name",
+        "/document/user_credentials",
         "/document/env/TOKEN",
     ] {
         let mut json = json!(signed.file());
@@ -123,4 +124,23 @@ fn only_operator_nkeys_parse_as_operator_keys() {
     for text in [user.public_key().as_str(), key.seed().expose(), "O"] {
         assert_eq!(text.parse::<OperatorPublicKey>(), Err(InvalidOperatorKey::Public));
     }
+}
+
+#[test]
+fn document_is_signed_only_if_every_user_has_a_key_of_its_own() {
+    let (key, mut document) = key_and_document();
+    let credentials = || -> UserCredentials {
+        serde_json::from_value(json!({"nkey": nkeys::KeyPair::new_user().public_key()})).unwrap()
+    };
+    let [app, shop]: [NatsUserName; 2] = ["app", "shop"].map(|name| name.parse().unwrap());
+    document.spec = ForestSpec::parse("name: grove\nusers: { app: {}, shop: { publish: [a] } }").unwrap();
+    document.user_credentials.insert(app.clone(), credentials());
+    assert_eq!(document.sign(&key), Err(DocumentRejection::Unreadable), "shop has no key");
+
+    document.user_credentials.insert(shop.clone(), document.user_credentials[&app].clone());
+    assert_eq!(document.sign(&key), Err(DocumentRejection::Unreadable), "both have the same key");
+
+    document.user_credentials.insert(shop, credentials());
+    assert_eq!(*document.sign(&key).unwrap().content(), document);
+    assert_eq!(document.clients().users.len(), 2);
 }

@@ -50,7 +50,6 @@ fn config_from_user_data(username: &str) -> AgentSettings {
             sync: Some(JetStreamSyncPolicy::SERVER_DEFAULT),
             ..JetStreamSection::default()
         },
-        is_monitoring_open: false,
         ssh_host_key: None,
     };
     let text = inputs.render().unwrap();

@@ -160,8 +160,10 @@ pub(super) fn snapshot(
             None => record,
         },
         version: content.map(signed_document::ForestDocument::version),
-        monitoring_from: authorized.map(|content| content.monitoring_from.clone()).unwrap_or_default(),
-        clients: authorized.map(|content| content.clients.clone()).unwrap_or_default(),
+        monitoring_from: authorized
+            .and_then(|content| content.spec.monitoring_from.clone())
+            .unwrap_or_default(),
+        clients: authorized.map(signed_document::ForestDocument::clients).unwrap_or_default(),
         env: authorized.map(|content| content.env.clone()).unwrap_or_default(),
         ignored_change: None,
         read_at: None,

@@ -30,7 +30,7 @@ fn new_key() -> PublicNkey {
 fn clients_with_user(key: &PublicNkey, flags: &str) -> ExternalClientSettings {
     let mut clients = ExternalClientSettings::default();
     let user = parse_add(flags).unwrap().updated_user(&grove(), &clients, key, false).unwrap();
-    clients.set_user(user);
+    clients.users = vec![user];
     clients
 }
 
@@ -40,7 +40,7 @@ fn user_after(runs: &[&str]) -> Result<UserEntry, CliError> {
     let mut clients = ExternalClientSettings::default();
     for (index, flags) in runs.iter().enumerate() {
         let user = parse_add(flags).unwrap().updated_user(&grove(), &clients, &key, index > 0)?;
-        clients.set_user(user);
+        clients.users = vec![user];
     }
     require_user(&clients, &"shop".parse().unwrap())
 }

@@ -11,8 +11,8 @@ use jiff::Timestamp;
 use serde_json::json;
 
 use super::{
-    ForestBinariesSpec, ForestLifecycleStatus, ForestRegistryRecord, LoopbackNetwork, MonitoringPortAccess,
-    RegistryChangeAuthor, StoredEngineLaunchOptions, name_taken_error, size_name,
+    ForestBinariesSpec, ForestLifecycleStatus, ForestRegistryRecord, LoopbackNetwork, RegistryChangeAuthor,
+    StoredEngineLaunchOptions, name_taken_error, size_name,
 };
 use crate::error::CliError;
 
@@ -32,8 +32,6 @@ pub struct NewForestSettings<P> {
     pub network: Option<LoopbackNetwork>,
     /// The binaries that the nodes will run.
     pub binaries: P,
-    /// The access policy for the engines' monitoring port.
-    pub monitoring: MonitoringPortAccess,
     /// The environment variables and files of the engines.
     pub launch_options: StoredEngineLaunchOptions,
     /// Durability and size limits of the nodes' JetStream stores.
@@ -50,7 +48,6 @@ impl<P: ForestBinariesSpec> NewForestSettings<P> {
             provisioning_id: format!("{:016x}", rand::random::<u64>()),
             network: None,
             binaries,
-            monitoring: MonitoringPortAccess::default(),
             launch_options: StoredEngineLaunchOptions::default(),
             jetstream: JetStreamSection::default(),
         }
@@ -70,7 +67,6 @@ impl<P: ForestBinariesSpec> NewForestSettings<P> {
             binaries: self.binaries.clone(),
             upgrading: None,
             previous: Vec::new(),
-            monitoring: self.monitoring,
             launch_options: self.launch_options.clone(),
             jetstream: self.jetstream,
             grown_at: None,

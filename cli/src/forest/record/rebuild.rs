@@ -5,13 +5,11 @@
 
 use forest_core::id::{ForestId, NodeId};
 use forest_core::registry::{Registry, SharedDocument as _, edit_forest};
-use forest_core::signed_document::ForestDocument;
 use forest_core::time::rfc3339;
 use jiff::Timestamp;
 use serde_json::{Map, Value, json};
 
 use super::{ForestBinariesSpec, ForestRegistryRecord, node_number, removed_nodes};
-use crate::args::MonitoringPortAccess;
 
 /// The keys of a forest record that are never taken from the registry.
 const IDENTITY_KEYS: [&str; 8] =
@@ -60,18 +58,6 @@ impl<P: ForestBinariesSpec> ForestRegistryRecord<P> {
             stored.get("next_node").and_then(Value::as_u64).filter(|next| plausible.contains(next));
         record.next_node = next_node.unwrap_or(self.next_node);
         record
-    }
-
-    /// Returns the access to the monitoring port that the signed `document` grants. The record only chooses between
-    /// modes that admit the same addresses.
-    pub fn signed_monitoring(&self, document: &ForestDocument) -> MonitoringPortAccess {
-        if document.is_monitoring_open {
-            MonitoringPortAccess::Open
-        } else if document.monitoring_from.is_empty() && self.monitoring == MonitoringPortAccess::Closed {
-            MonitoringPortAccess::Closed
-        } else {
-            MonitoringPortAccess::Operator
-        }
     }
 
     /// Returns the registry in which the forest has exactly this record and these `entries`. The nodes in `removed` get

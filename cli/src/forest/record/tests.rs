@@ -46,7 +46,6 @@ fn request(count: u8) -> NewForestSettings<TestBinaries> {
         provisioning_id: "p1".to_owned(),
         network: None,
         binaries: None,
-        monitoring: MonitoringPortAccess::Operator,
         launch_options: StoredEngineLaunchOptions::default(),
         jetstream: JetStreamSection::default(),
     }
@@ -84,17 +83,6 @@ fn resumed_cluster_creation_keeps_its_instance_id_and_a_conflicting_creation_is_
         plant(&local, &grove(), &request(2), &writer_on("a", NOW)).unwrap_err().reason,
         Reason::NameTaken
     );
-}
-
-#[test]
-fn registry_stores_a_closed_monitoring_port_setting_and_omits_the_open_default() {
-    let closed = NewForestSettings { monitoring: MonitoringPortAccess::Closed, ..request(1) };
-    let registry = plant(&Registry::empty(), &grove(), &closed, &writer_on("a", NOW)).unwrap().0.unwrap();
-    let registry = mark_ready(&registry, &["grove-node-1".parse().unwrap()]).unwrap();
-    let (grown, record, _) = grow(&registry, 1, &writer_on("b", NOW));
-    assert_eq!(record.monitoring, MonitoringPortAccess::Closed);
-    assert_eq!(grown.unwrap().forest(&grove()).unwrap()["monitoring"], "closed");
-    assert!(!provisioning_registry(1).render().contains("monitoring"), "the default is omitted");
 }
 
 #[test]
@@ -202,10 +190,9 @@ fn cluster_state_stored_in_the_registry_matches_the_golden_file() {
         ShareEngineFileRef { path: "forest.yaml".to_owned(), artifact: artifact("engine-file-a") };
     let launch_options =
         StoredEngineLaunchOptions { secrets: vec!["KEY".to_owned()], files: vec![engine_file] };
-    let plant_request =
-        NewForestSettings { monitoring: MonitoringPortAccess::Closed, launch_options, ..plant_request };
+    let plant_request = NewForestSettings { launch_options, ..plant_request };
     let next = plant(&registry, &"elm".parse().unwrap(), &plant_request, &writer).unwrap().0;
-    record_step("second forest with closed monitoring and launch options", &mut registry, next);
+    record_step("second forest with launch options", &mut registry, next);
     let next = mark_removing(&registry);
     record_step("partly torn down", &mut registry, next);
     crate::golden::assert_matches_golden_file("hetzner.txt", &states);

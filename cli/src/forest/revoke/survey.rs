@@ -69,7 +69,7 @@ impl MemberSurvey {
         let Some(lost) = self.version_ahead_of(&document.version()) else { return };
         document.instance.clone_from(&lost.instance);
         document.counter = lost.counter;
-        document.clients.users.clear();
+        document.retain_users(|_| false);
         for (_, report) in &self.reports {
             if report.signed_document.as_ref() == Some(lost) {
                 document.operators.retain(|key| report.operator_keys.contains(&key.to_string()));

@@ -9,13 +9,13 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use forest_core::reason::Reason;
+use forest_core::spec::ANY_NETWORK;
 use ipnet::IpNet;
 
 use super::api::types::{CloudServer, FirewallRule, HetznerAction};
 use super::context::HetznerProvider;
 use super::inventory::CloudInventory;
 use super::record::HetznerForestRecord;
-use crate::args::MonitoringPortAccess;
 use crate::error::CliError;
 use crate::forest::probe::NodeProbeAddress;
 use crate::registry_client::RegistryClient;
@@ -30,9 +30,7 @@ const UPDATE_TIMEOUT: Duration = Duration::from_secs(300);
 /// The sources that may reach a forest's ports in addition to its own servers.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct CloudFirewallPolicy {
-    /// Access to the NATS monitoring port.
-    pub monitoring: MonitoringPortAccess,
-    /// The operator's networks, which may reach the monitoring port unless it is closed.
+    /// The networks that may reach the NATS monitoring port, or `any`.
     pub monitoring_networks: Vec<String>,
     /// The networks of external clients, or `None` for any address.
     pub client_networks: Option<Vec<String>>,
@@ -46,21 +44,18 @@ impl CloudFirewallPolicy {
     /// # Errors
     /// Returns a [`CliError`] if the share cannot be read.
     pub fn read(registry_client: &RegistryClient, record: &HetznerForestRecord) -> Result<Self, CliError> {
-        let (monitoring, client_networks, monitoring_networks) = match registry_client.read_signed(&record.id)
-        {
+        let (client_networks, monitoring_networks) = match registry_client.read_signed(&record.id) {
             // Without a document, no node accepts external clients.
-            Err(err) if err.reason == Reason::DocumentMissing => {
-                (MonitoringPortAccess::Closed, None, Vec::new())
-            }
+            Err(err) if err.reason == Reason::DocumentMissing => (None, Vec::new()),
             document => document.map(|document| {
-                (record.signed_monitoring(&document), document.clients.from, document.monitoring_from)
+                (document.clients().from, document.spec.monitoring_from.unwrap_or_default())
             })?,
         };
         let entries = registry_client.read()?.entries(&record.id).into_iter();
         let others = entries.filter(|entry| record.members.iter().all(|node| node.as_str() != entry.id));
         let addresses = others.filter_map(|entry| NodeProbeAddress::from_entry(&entry));
         let other_peers = addresses.map(|address| address.ip.to_string()).collect();
-        Ok(Self { monitoring, monitoring_networks, client_networks, other_peers })
+        Ok(Self { monitoring_networks, client_networks, other_peers })
     }
 
     /// Returns the firewall's rules for a forest that has these servers.
@@ -68,10 +63,9 @@ impl CloudFirewallPolicy {
         let addresses = servers.iter().flat_map(|server| [&server.public_net.ipv6, &server.public_net.ipv4]);
         let peers = parse_networks(addresses.flatten().map(|address| &address.ip).chain(&self.other_peers));
         let any = BTreeSet::from(["0.0.0.0/0".to_owned(), "::/0".to_owned()]);
-        let monitoring = match self.monitoring {
-            MonitoringPortAccess::Operator => &parse_networks(self.monitoring_networks.iter()) | &peers,
-            MonitoringPortAccess::Open => any.clone(),
-            MonitoringPortAccess::Closed => peers.clone(),
+        let monitoring = match self.monitoring_networks == [ANY_NETWORK] {
+            true => any.clone(),
+            false => &parse_networks(self.monitoring_networks.iter()) | &peers,
         };
         let clients = self.client_networks.as_ref().map(|networks| &parse_networks(networks.iter()) | &peers);
         let allowed = [
@@ -175,12 +169,14 @@ mod tests {
         let planted = CloudFirewallPolicy { monitoring_networks, ..default.clone() };
         assert_eq!(sources(&planted, "8222"), [["192.0.2.1/32", "198.51.100.7/32", "2001:db8:1::/64"]]);
         assert_eq!(
-            sources(&CloudFirewallPolicy { monitoring: MonitoringPortAccess::Open, ..default }, "8222"),
+            sources(
+                &CloudFirewallPolicy { monitoring_networks: vec![ANY_NETWORK.to_owned()], ..default },
+                "8222"
+            ),
             any
         );
         let restricted = CloudFirewallPolicy {
-            monitoring: MonitoringPortAccess::Closed,
-            monitoring_networks: planted.monitoring_networks,
+            monitoring_networks: Vec::new(),
             client_networks: Some(vec!["10.1.2.3/8".to_owned(), "nowhere".to_owned()]),
             other_peers: Vec::new(),
         };

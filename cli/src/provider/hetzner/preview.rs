@@ -26,13 +26,11 @@ pub(super) fn render(
 ) -> Result<(CloudPlantPreview, String), CliError> {
     let binaries = &preflight.binaries;
     let launch_options = &record.launch_options;
-    let monitoring = record.monitoring;
     let inputs = CloudInitDataInputs {
         forest: &record.id,
         operator: placeholder_operator_section(),
         binaries,
         launch_options,
-        monitoring,
         jetstream: record.jetstream,
     };
     let example = preflight.accounts.as_ref().and_then(|accounts| accounts.placeholder_account(MASK.into()));

@@ -240,7 +240,6 @@ impl MachineProvisioning for HetznerProvider {
             operator: self.registry_client.read_signed(&record.id)?.pins().to_section(),
             binaries,
             launch_options: &launch_options,
-            monitoring: record.monitoring,
             jetstream: record.jetstream,
         };
         // Detect invalid user data before any server is created.

@@ -183,7 +183,6 @@ mod tests {
     use jiff::Timestamp;
     use serde_json::json;
 
-    use crate::args::MonitoringPortAccess;
     use crate::forest::artifacts::NodeBinariesOnShare;
 
     use super::*;
@@ -215,7 +214,6 @@ mod tests {
             provisioning_id: "p1".to_owned(),
             network: None,
             binaries: None,
-            monitoring: MonitoringPortAccess::Operator,
             launch_options: crate::forest::launch_options::StoredEngineLaunchOptions::default(),
             jetstream: forest_core::jetstream_config::JetStreamSection::default(),
         };

@@ -12,7 +12,6 @@ use forest_core::secret::Secret;
 use url::Url;
 
 use super::artifacts::SHARE_BIN_DIR;
-use crate::args::MonitoringPortAccess;
 use crate::config::registry::SmbShare;
 use crate::error::CliError;
 use crate::forest::artifacts::{NodeBinariesOnShare, ShareArtifactRef};
@@ -34,8 +33,6 @@ pub struct CloudInitDataInputs<'a> {
     pub binaries: &'a NodeBinariesOnShare,
     /// Launch options of the engines.
     pub launch_options: &'a StoredEngineLaunchOptions,
-    /// Access policy for the engines' NATS monitoring port.
-    pub monitoring: MonitoringPortAccess,
     /// Durability and size limits of the JetStream stores.
     pub jetstream: JetStreamSection,
 }
@@ -80,7 +77,6 @@ impl CloudInitDataInputs<'_> {
             witness: binaries.witness.as_ref().map(download_from_share).transpose()?,
             launch_options,
             jetstream: self.jetstream,
-            is_monitoring_open: self.monitoring == MonitoringPortAccess::Open,
             ssh_host_key: Some(ssh_host_key),
         };
         data.render().map_err(|err| user_data_error(&err.to_string()))

@@ -3,7 +3,6 @@ use jiff::Timestamp;
 use proptest::prelude::*;
 
 use super::*;
-use crate::args::MonitoringPortAccess;
 use crate::forest::artifacts::ShareArtifactRef;
 use crate::forest::launch_options::{ShareEngineFileRef, StoredEngineLaunchOptions};
 use crate::forest::record::{
@@ -32,7 +31,6 @@ fn request(count: u8, seed: u64) -> NewForestSettings<LocalForestBinaries> {
         provisioning_id: String::new(),
         network: LoopbackNetwork::choose(seed, &BTreeSet::new()),
         binaries,
-        monitoring: MonitoringPortAccess::Operator,
         launch_options: StoredEngineLaunchOptions::default(),
         jetstream: forest_core::jetstream_config::JetStreamSection::default(),
     }

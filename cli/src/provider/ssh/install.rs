@@ -10,7 +10,6 @@ use super::connection::SshConnection;
 use super::inventory::SshMachine;
 use super::survey::MachinePlan;
 use super::{NodeRegistryAccessMethod, SshForestRecord, SshProvider};
-use crate::args::MonitoringPortAccess;
 use crate::error::CliError;
 use crate::forest::artifacts::{NodeBinariesOnShare, ShareArtifactRef};
 use crate::forest::launch_options::StoredEngineLaunchOptions;
@@ -218,11 +217,8 @@ impl SshProvider {
             NodeRegistryAccessMethod::MountedPath(path) => (None, Some(path.clone())),
         };
         let node = AgentYaml::new(record.id.clone(), node.clone()).with_jetstream(record.jetstream);
-        Ok(AgentYaml { address: machine.peer_address.ip(), share, registry, ..node }.with_binaries(
-            engine,
-            witness,
-            record.monitoring == MonitoringPortAccess::Open,
-        ))
+        Ok(AgentYaml { address: machine.peer_address.ip(), share, registry, ..node }
+            .with_binaries(engine, witness))
     }
 }
 
@@ -233,7 +229,7 @@ mod tests {
     use crate::environment::EnvironmentVariables;
 
     #[test]
-    fn agent_config_for_an_ssh_host_names_the_shared_storage_binaries_and_monitoring_access() {
+    fn agent_config_for_an_ssh_host_names_the_shared_storage_and_binaries() {
         let home = tempfile::tempdir().unwrap();
         let config = home.path().join("config.yaml");
         let text = "registry: { type: storagebox, url: 'https://u1.example.org/m/registry.json', username: u1, \
@@ -247,7 +243,6 @@ mod tests {
                 .unwrap();
         let stored = serde_json::json!({
             "id": "grove", "provider": "ssh", "status": "active", "next_node": 2, "members": ["grove-node-1"],
-            "monitoring": "open",
         });
         let record: SshForestRecord = serde_json::from_value(stored).unwrap();
         let artifact = |file: &str| ShareArtifactRef { file: file.to_owned(), sha256: "a".repeat(64) };
@@ -270,7 +265,6 @@ mod tests {
         for part in [
             "share:\n  source: //u1.example.org/backup/m\n  username: u1\n  password_file: /etc/morpheus/storagebox.password\n",
             "url: file:///opt/nimsforest/binaries/nats,",
-            "monitoring_from:\n  - any\n",
         ] {
             assert!(agent_yaml.contains(part), "{agent_yaml}");
         }

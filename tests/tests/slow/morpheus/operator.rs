@@ -149,7 +149,7 @@ fn nodes_that_were_set_up_by_hand_run_without_a_key_and_accept_users_once_they_p
     let keyless = node_builder("grove-node-2", &nats::server()).registry(&first.registry).start();
     wait_for_value("the node without a key has joined", || keyless.health(), uses_signed_ca);
     document.counter += 1;
-    document.clients.set_user(ExternalNatsUser {
+    document.set_user(ExternalNatsUser {
         name: "app".parse().unwrap(),
         key: USER_KEY.parse().unwrap(),
         permissions: UserPermissions::Unrestricted,

@@ -72,7 +72,8 @@ fn wait_for_more_acknowledgements(publisher: &BackgroundPublisher) {
 fn forge_operator_changes(share: &AttackedShare, attacker: &Value) {
     let clients = json!({"users": {"app": attacker, "canary": attacker}, "from": []});
     share.edit(SIGNED_DOCUMENT, |file| {
-        file["document"]["clients"] = clients.clone();
+        file["document"]["user_credentials"] = clients["users"].clone();
+        file["document"]["spec"]["users"]["canary"] = json!({"unrestricted": true});
         file["document"]["env"]["API_KEY"] = "canary".into();
         file["document"]["credentials"]["route"]["password"] = "canary".into();
         file["document"]["counter"] = u64::MAX.into();
@@ -94,7 +95,7 @@ fn revoke_locks_out_an_attacker_who_rewrote_the_share_and_no_acknowledged_messag
     let app_seed = add_user(&cli, "app");
     // A removed user provides a key pair that the forest does not know.
     let attacker_seed = add_user(&cli, "spare");
-    let attacker_user = share.read(SIGNED_DOCUMENT)["document"]["clients"]["users"]["spare"].clone();
+    let attacker_user = share.read(SIGNED_DOCUMENT)["document"]["user_credentials"]["spare"].clone();
     cli.run_ok(&["user", "remove", "grove", "spare"]);
     let [clients, ingresses, engine_routes, ingress_routes] =
         [4222, 4224, 6222, 6224].map(|port| cli.addresses("grove", port)[..2].to_vec());
@@ -230,7 +231,7 @@ fn revoke_signs_no_user_of_a_replayed_document_after_the_nodes_have_deleted_thei
     let result = cli.run_ok(&REVOKE);
 
     let document = forest_tests::signed::read_document(&share.0, "grove");
-    assert!(document.clients.users.is_empty() && document.counter > lost_counter);
+    assert!(document.spec.users.is_empty() && document.counter > lost_counter);
     assert!(result["next_steps"].to_string().contains("former"), "{result:#}");
     cli.wait_until_healthy("grove", 2);
 }

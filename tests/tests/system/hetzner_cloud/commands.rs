@@ -94,9 +94,6 @@ fn cloud_dry_run_shows_servers_prices_and_cloud_init_data_and_creates_nothing() 
         "{user_data}"
     );
     assert!(!user_data.contains("monitoring_from"), "{user_data}");
-    let open = dry_run(&["--monitoring", "open", "--json"]).json();
-    let open = open["plan"]["servers"][1]["user_data"].as_str().unwrap().to_owned();
-    assert!(open.contains("monitoring_from:\n      - any"), "{open}");
     let text = dry_run(&[]).stdout;
     let mut settings = insta::Settings::clone_current();
     settings.add_filter(r"(agent|server)-x86_64-[0-9a-f]{16}", "$1-x86_64-SHA");

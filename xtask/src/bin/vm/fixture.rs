@@ -93,7 +93,6 @@ impl VmNetworkAndBinariesFixture {
             witness: None,
             launch_options: forest_cloud_init::EngineSecretAndFileRefs::default(),
             jetstream: forest_core::jetstream_config::JetStreamSection::default(),
-            is_monitoring_open: false,
             ssh_host_key: None,
         }
     }

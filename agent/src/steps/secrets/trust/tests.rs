@@ -48,7 +48,7 @@ fn operator() -> (OperatorKey, ForestDocument) {
         credentials,
     );
     document.env.insert("TOKEN".to_owned(), "signed".into());
-    document.clients.set_user(ExternalNatsUser {
+    document.set_user(ExternalNatsUser {
         name: "shop".parse().unwrap(),
         key: USER_KEY.parse().unwrap(),
         permissions: UserPermissions::Unrestricted,
@@ -97,7 +97,7 @@ fn credentials_users_rotations_and_variables_in_the_cluster_record_are_ignored_a
     for record in records {
         let snapshot = SimulatedNode::new(document.pins()).read(&record, Some((&document, &key))).unwrap();
         assert_eq!(*credentials(&snapshot), document.credentials);
-        assert_eq!((&snapshot.clients, &snapshot.env), (&document.clients, &document.env));
+        assert_eq!((&snapshot.clients, &snapshot.env), (&document.clients(), &document.env));
         assert_eq!(warning(&snapshot), Some(Reason::UnsignedChange));
     }
 }
@@ -170,7 +170,7 @@ fn node_restores_a_deleted_document_and_keeps_following_it() {
     let decision =
         decide(&node.settings, &node.cached, signed_record(), Err(DocumentRejection::Missing)).unwrap();
     assert!(decision.restores_document);
-    assert_eq!(decision.snapshot.clients, document.clients);
+    assert_eq!(decision.snapshot.clients, document.clients());
 }
 
 #[test]
@@ -198,7 +198,7 @@ fn pinning_a_key_does_not_authorize_a_document_that_was_accepted_without_one() {
     let (key, document) = operator();
     node.settings.operator = document.pins();
     assert!(node.read(&signed_record(), Some((&forged, &attacker))).unwrap().clients.users.is_empty());
-    assert_eq!(node.read(&signed_record(), Some((&document, &key))).unwrap().clients, document.clients);
+    assert_eq!(node.read(&signed_record(), Some((&document, &key))).unwrap().clients, document.clients());
 }
 
 #[test]

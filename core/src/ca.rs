@@ -32,6 +32,27 @@ pub fn skew_invalidates_certificates(skew: ClockSkew, lifetime: Duration) -> boo
     skew.0.unsigned_abs() >= BACKDATE_MARGIN.min(lifetime / 3)
 }
 
+/// Returns the name that the certificates of all nodes of `forest` carry. A client can verify it in place of the address
+/// that it connects to. The top-level domain `internal` is reserved for private use.
+#[must_use]
+pub fn common_server_name(forest: &ForestId) -> String {
+    format!("{forest}.forest.internal")
+}
+
+/// The operator's own certificate, which the ingress servers present to external clients.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SuppliedCertificate {
+    /// The certificate and its intermediates, as PEM.
+    pub chain: String,
+    /// The private key, as PEM.
+    #[serde(with = "crate::secret::exposed")]
+    pub key: Secret,
+    /// The issuing CA as PEM, or `None` if operating systems trust it.
+    pub ca: Option<String>,
+    /// Time at which the certificate expires.
+    pub not_after: Timestamp,
+}
+
 /// Error returned when a certificate cannot be generated.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("failed to generate a certificate: {0}")]
@@ -110,7 +131,8 @@ impl CertificateAuthority {
         Ok(Self { certificate, key: key.serialize_pem().into() })
     }
 
-    /// Issues a certificate for the servers of `node`, valid for the node id and `addresses`.
+    /// Issues a certificate for the servers of `node`, valid for the node id and for `hosts`, each of which is a DNS
+    /// name or an IP address.
     ///
     /// # Errors
     /// Fails if the CA's key is invalid.
@@ -118,7 +140,7 @@ impl CertificateAuthority {
         &self,
         forest: &ForestId,
         node: &NodeId,
-        addresses: &[IpAddr],
+        hosts: &[String],
         now: Timestamp,
         lifetime: Duration,
     ) -> Result<ServerCertificate, CertificateError> {
@@ -129,7 +151,12 @@ impl CertificateAuthority {
         let key = KeyPair::generate()?;
         let mut params = certificate_params(node.as_str(), validity);
         params.subject_alt_names = vec![SanType::DnsName(node.as_str().try_into()?)];
-        params.subject_alt_names.extend(addresses.iter().copied().map(SanType::IpAddress));
+        for host in hosts {
+            params.subject_alt_names.push(match host.parse::<IpAddr>() {
+                Ok(address) => SanType::IpAddress(address),
+                Err(_) => SanType::DnsName(host.as_str().try_into()?),
+            });
+        }
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         // A server also acts as a TLS client when it opens routes.
         params.extended_key_usages =
@@ -188,7 +215,7 @@ mod tests {
         let node = "grove-node-1".parse().unwrap();
         let now = Timestamp::from_second(1_790_000_000).unwrap();
         let ca = CertificateAuthority::generate(&forest, now).unwrap();
-        let address = ["fd00::1".parse().unwrap()];
+        let address = ["fd00::1".to_owned()];
         let issued = ca.issue(&forest, &node, &address, now, DEFAULT_CERTIFICATE_TTL).unwrap();
         assert!(issued.certificate.starts_with("-----BEGIN CERTIFICATE-----"));
         assert!(issued.key.expose().contains("PRIVATE KEY"));

@@ -164,8 +164,10 @@ pub struct IngressServerReport {
     /// The port on which the ingress server accepts external NATS clients.
     #[schemars(range(min = 1))]
     pub port: u16,
-    /// Hash of the set of users that the ingress server for external clients accepts.
+    /// Hash of the users, host names, protocols and supplied certificate that the ingress server has loaded.
     pub users_digest: String,
+    /// Time at which the certificate of `clients.certificate` expires, in RFC 3339 format, or `null` without one.
+    pub supplied_certificate_not_after: Option<String>,
 }
 
 /// An informational note in the health report about a permanent property of the node.

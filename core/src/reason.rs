@@ -347,6 +347,9 @@ reasons! {
     /// This node's server certificate expires soon and has not been renewed.
     CertificateExpiring = "certificate_expiring",
         "check this machine's clock and the agent's log, then run forest-agent restart";
+    /// The certificate that the operator supplied for external clients expires soon, or has expired.
+    SuppliedCertificateExpiring = "supplied_certificate_expiring",
+        "renew the files of clients.certificate, then run morpheus apply";
     /// A stream has a replica on the witness, which must not hold data.
     StreamOnWitness = "stream_on_witness", "wait for the agent to move the replica";
     /// The engine rejected its new configuration on reload.

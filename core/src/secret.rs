@@ -65,6 +65,29 @@ impl fmt::Debug for Secret {
     }
 }
 
+/// Functions for `#[serde(with)]` that store a secret in plain text, in a file that is itself kept secret.
+pub mod exposed {
+    use serde::{Deserialize, Deserializer, Serializer};
+
+    use super::Secret;
+
+    /// Writes the secret as a string.
+    ///
+    /// # Errors
+    /// Returns the error of the serializer.
+    pub fn serialize<S: Serializer>(secret: &Secret, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(secret.expose())
+    }
+
+    /// Reads a secret from a string.
+    ///
+    /// # Errors
+    /// Fails if the value is not a string.
+    pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Secret, D::Error> {
+        String::deserialize(deserializer).map(Secret::from)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -21,6 +21,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
 use crate::agent_yaml::OperatorSection;
+use crate::ca::SuppliedCertificate;
 use crate::cluster_record::{self, ForestCredentials, NatsUserName, RECORD_DIR};
 use crate::id::ForestId;
 use crate::reason::Reason;
@@ -99,6 +100,8 @@ pub struct ForestDocument {
     pub spec: ForestSpec,
     /// The public credentials of exactly the users in the spec.
     pub user_credentials: BTreeMap<NatsUserName, UserCredentials>,
+    /// The contents of the files that `clients.certificate` of the spec names.
+    pub supplied_certificate: Option<SuppliedCertificate>,
     /// The environment variables of the engines, by name.
     pub env: BTreeMap<String, Secret>,
     /// The keys that this version does not know. They are signed again unchanged.
@@ -122,6 +125,7 @@ impl ForestDocument {
             operators: vec![operator],
             credentials,
             user_credentials: BTreeMap::new(),
+            supplied_certificate: None,
             env: BTreeMap::new(),
             unknown_keys: Map::new(),
         }
@@ -175,6 +179,7 @@ impl ForestDocument {
             ("credentials", self.credentials.to_json()),
             ("spec", json!(self.spec)),
             ("user_credentials", json!(self.user_credentials)),
+            ("supplied_certificate", json!(self.supplied_certificate)),
             ("env", json!(env)),
         ];
         known
@@ -197,6 +202,8 @@ impl ForestDocument {
             credentials: ForestCredentials::from_json(take("credentials")?.as_object()?).ok()?,
             spec: serde_json::from_value(take("spec")?).ok()?,
             user_credentials: serde_json::from_value(take("user_credentials")?).ok()?,
+            supplied_certificate: serde_json::from_value(take("supplied_certificate").unwrap_or_default())
+                .ok()?,
             env: take("env")?.as_object()?.iter().map(variable).collect::<Option<_>>()?,
             unknown_keys: json,
         })

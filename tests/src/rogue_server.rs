@@ -31,7 +31,7 @@ pub fn issue_certificate(
 ) -> ServerCertificate {
     let forest = &"grove".parse().expect("invalid forest id");
     let node = &ROGUE_NODE_NAME.parse().expect("invalid node id");
-    ca.issue(forest, node, &[ip], not_before, lifetime).expect("failed to issue a certificate")
+    ca.issue(forest, node, &[ip.to_string()], not_before, lifetime).expect("failed to issue a certificate")
 }
 
 /// Returns the `tls` block for a nats-server's `cluster` section, and writes its certificate files to `dir`.

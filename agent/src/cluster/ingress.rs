@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 use std::path::Path;
 
 use forest_core::address::NodeAddress;
-use forest_core::cluster_record::{ExternalNatsUser, SharedClusterRecord};
+use forest_core::cluster_record::{ExternalClientSettings, SharedClusterRecord};
 use forest_core::id::NodeId;
 
 use crate::config::AgentSettings;
@@ -23,6 +23,8 @@ const CONFIG_FILE_NAME: &str = "ingress.conf";
 /// Names of the ingress server's copies of the TLS files. Its user cannot read those of the other servers.
 const CERT_FILE_NAME: &str = "ingress.pem";
 const CA_FILE_NAME: &str = "ingress.ca.pem";
+/// Name of the file with the operator's own certificate and key. Routes never use it.
+const SUPPLIED_CERT_FILE_NAME: &str = "ingress.supplied.pem";
 
 /// Returns the server name of a node's ingress server, the nats-server that accepts external clients.
 pub fn ingress_server_name(node: &NodeId) -> String {
@@ -38,21 +40,31 @@ pub struct IngressServerLaunchInputs<'a> {
     pub address: NodeAddress,
     /// Route addresses of the engines on all nodes.
     pub routes: &'a [SocketAddr],
-    pub users: &'a [ExternalNatsUser],
+    pub clients: &'a ExternalClientSettings,
     pub tls: &'a TlsFiles,
 }
 
 impl IngressServerLaunchInputs<'_> {
     pub fn launch_spec(&self) -> EngineOrWitnessLaunchSpec {
-        let Self { settings, users, tls, .. } = *self;
+        let Self { settings, clients, tls, .. } = *self;
         let tls = &tls.clone().with_file_names(CERT_FILE_NAME, CA_FILE_NAME);
+        let supplied_tls = clients
+            .certificate
+            .as_ref()
+            .map(|certificate| tls.clone().with_supplied_certificate(certificate, SUPPLIED_CERT_FILE_NAME));
+        let mut extra_files = tls.files();
+        extra_files.extend(supplied_tls.as_ref().map(|supplied| supplied.cert_and_key.clone()));
         let listen = settings.ingress_listen();
         let credentials = self.record.active_credentials();
         let dial = routes::witness_dial_credentials(self.record);
         let name = ingress_server_name(&settings.node);
         let config = NatsServerConfigInputs {
             name: &name,
-            role: NatsServerRole::Ingress { users, tls, limits: settings.ingress.limits },
+            role: NatsServerRole::Ingress {
+                clients,
+                tls: supplied_tls.as_ref().unwrap_or(tls),
+                limits: settings.ingress.limits,
+            },
             client_listen: listen.client,
             store_dir: &settings.state_dir,
             store_options: StoreOptionsSource::WITHOUT_STREAMS,
@@ -72,6 +84,6 @@ impl IngressServerLaunchInputs<'_> {
         // The ingress server has no store and needs no writable directory.
         let command = nats_server::command(self.binary, &config_path, Path::new("/"));
         let command = command.run_as(settings.ingress.user.as_deref(), None);
-        EngineOrWitnessLaunchSpec { command, config: config.render(), config_path, extra_files: tls.files() }
+        EngineOrWitnessLaunchSpec { command, config: config.render(), config_path, extra_files }
     }
 }

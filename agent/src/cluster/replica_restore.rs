@@ -3,7 +3,7 @@
 //! One agent does this: the first by node id among those whose servers are connected. It keeps no state, because the
 //! streams and consumers carry [their own records](forest_core::streams::scale_down). It sends no request while a node
 //! is joining or leaving. While nothing is scaled down, it reads the streams only when the membership changes, and
-//! every two minutes.
+//! every two minutes. The same agent keeps [the state of MQTT clients](crate::nats::mqtt) replicated.
 
 mod plan;
 
@@ -12,8 +12,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use forest_core::health::HealthCheckName;
+use forest_core::spec::ClientProtocol;
 use forest_core::streams::StreamInventory;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::{sleep, timeout};
 
 use crate::config::AgentSettings;
@@ -32,6 +33,8 @@ const SETTLE_DELAY: Duration = Duration::from_secs(2);
 const SCALED_DOWN_INTERVAL: Duration = Duration::from_secs(30);
 /// Interval between two passes while nothing is scaled down.
 const IDLE_INTERVAL: Duration = Duration::from_mins(2);
+/// Interval between two checks of the streams and consumers of MQTT.
+const MQTT_INTERVAL: Duration = Duration::from_secs(10);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The task that restores replica counts.
@@ -64,11 +67,47 @@ enum PendingChangeState {
 
 impl ReplicaCountRestorer {
     /// Restores replica counts until the task is aborted.
+    pub async fn run(self) {
+        let new_records = Notify::new();
+        tokio::select! {
+            () = self.restore_continuously(&new_records) => {}
+            () = self.replicate_mqtt_state(&new_records) => {}
+        }
+    }
+
+    /// Keeps the state of MQTT clients replicated, and notifies `new_records` when a stream is to be scaled up.
+    #[expect(clippy::disallowed_methods, reason = "the delay is the interval of a periodic check")]
+    async fn replicate_mqtt_state(&self, new_records: &Notify) {
+        loop {
+            sleep(MQTT_INTERVAL).await;
+            let Some(membership) = self.membership_if_mqtt_is_enabled() else { continue };
+            let nodes =
+                (membership.routed_peers.len() + 1).saturating_sub(membership.limits.replaced_nodes.len());
+            let pass = async {
+                let nats = NatsClient::connect(self.settings.listen.client, CONNECT_TIMEOUT).await?;
+                nats.make_mqtt_retained_feeds_durable().await?;
+                nats.request_mqtt_stream_replicas(nodes).await
+            };
+            match pass.await {
+                Ok(true) => new_records.notify_one(),
+                Ok(false) => {}
+                // This is normal before the first MQTT client connects, and during an election.
+                Err(err) => tracing::debug!(%err, "failed to check the replicas of the MQTT streams"),
+            }
+        }
+    }
+
+    fn membership_if_mqtt_is_enabled(&self) -> Option<SettledMembership> {
+        let is_enabled = self.observed.borrow().share.secrets.as_ref()?.clients.accepts(ClientProtocol::Mqtt);
+        let snapshot = is_enabled.then(|| Arc::clone(&self.snapshots.borrow()))?;
+        self.membership(&snapshot)
+    }
+
     #[expect(
         clippy::disallowed_methods,
         reason = "the delay lets the membership and the last changes settle"
     )]
-    pub async fn run(self) {
+    async fn restore_continuously(&self, new_records: &Notify) {
         let mut snapshots = self.snapshots.clone();
         let mut pending = PendingChanges::new();
         let mut backoff = SETTLE_DELAY;
@@ -88,7 +127,13 @@ impl ReplicaCountRestorer {
                 }
             }
             let change = snapshots.wait_for(|snapshot| self.membership(snapshot) != membership);
-            match timeout(interval, change).await.map(|change| change.is_ok()) {
+            let is_woken = async {
+                tokio::select! {
+                    change = change => change.is_ok(),
+                    () = new_records.notified() => true,
+                }
+            };
+            match timeout(interval, is_woken).await {
                 Ok(true) => backoff = SETTLE_DELAY,
                 Ok(false) => return,
                 Err(_) => {}

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use forest_core::address::NodeAddress;
 use forest_core::binary::Sha256;
-use forest_core::ca::{CertificateAuthority, ValidityPeriod};
+use forest_core::ca::{CertificateAuthority, SuppliedCertificate, ValidityPeriod, common_server_name};
 use forest_core::cluster_record::{SharedClusterRecord, TrustedCas};
 use forest_core::health::CertificateReport;
 use forest_core::reason::Reason;
@@ -34,31 +34,36 @@ pub struct StoredCertificate {
     ca_fingerprint: String,
     /// The node address for which the certificate was issued.
     address: IpAddr,
-    /// Additional addresses at which external clients may reach the node.
-    extra_addresses: Vec<IpAddr>,
+    #[serde(flatten)]
+    client_names: ClientFacingNames,
     #[serde(flatten)]
     validity: ValidityPeriod,
     certificate: String,
-    #[serde(with = "exposed")]
+    #[serde(with = "forest_core::secret::exposed")]
     key: Secret,
+}
+
+/// The additional names under which external clients may reach the node.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+struct ClientFacingNames {
+    /// The node's other addresses.
+    extra_addresses: Vec<IpAddr>,
+    /// The DNS names and addresses that all nodes have in common.
+    #[serde(default)]
+    common_hosts: Vec<String>,
+}
+
+impl ClientFacingNames {
+    /// Returns whether a certificate with these names serves for `desired`. An address that the node has lost is no
+    /// reason for a new certificate, but a name that the operator has removed is.
+    fn covers(&self, desired: &Self) -> bool {
+        self.common_hosts == desired.common_hosts
+            && desired.extra_addresses.iter().all(|ip| self.extra_addresses.contains(ip))
+    }
 }
 
 impl AgentStateFileContents for StoredCertificate {
     const KIND: StateFileKind = StateFileKind::Certificate;
-}
-
-/// Serializes a secret in plain text, for a file that only its owner can read.
-mod exposed {
-    use forest_core::secret::Secret;
-    use serde::{Deserialize, Deserializer, Serializer};
-
-    pub(super) fn serialize<S: Serializer>(secret: &Secret, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.serialize_str(secret.expose())
-    }
-
-    pub(super) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Secret, D::Error> {
-        String::deserialize(deserializer).map(Secret::from)
-    }
 }
 
 /// TLS files for a server, each as a path and its contents.
@@ -79,6 +84,15 @@ impl TlsFiles {
     pub fn with_file_names(mut self, cert_and_key: &str, ca_bundle: &str) -> Self {
         self.cert_and_key.0.set_file_name(cert_and_key);
         self.ca_bundle.0.set_file_name(ca_bundle);
+        self
+    }
+
+    /// Returns the files with the operator's `certificate`, in the file `file_name`, in place of the node's own.
+    #[must_use]
+    pub fn with_supplied_certificate(mut self, certificate: &SuppliedCertificate, file_name: &str) -> Self {
+        self.cert_and_key.0.set_file_name(file_name);
+        self.cert_and_key.1 = format!("{}\n{}", certificate.chain, certificate.key.expose()).into();
+        self.digest = Sha256::digest(&certificate.chain).hex_prefix(8);
         self
     }
 
@@ -116,16 +130,29 @@ impl NodeCertificateIssuer {
     }
 
     /// Returns the TLS files like `current`, with a certificate that covers every address at which clients may reach
-    /// this node.
+    /// this node, the forest's common name, and `hostnames`.
     pub fn for_clients(
         &self,
         record: &SharedClusterRecord,
         address: NodeAddress,
         source_addresses: &[NodeAddress],
+        hostnames: &[String],
     ) -> Result<Option<TlsFiles>, Fault> {
         let extra_addresses =
             source_addresses.iter().map(|source| source.ip()).filter(|ip| *ip != address.ip());
-        self.ensure_valid(record, address, Some(extra_addresses.take(MAX_SOURCE_ADDRESSES).collect()))
+        let names = ClientFacingNames {
+            extra_addresses: extra_addresses.take(MAX_SOURCE_ADDRESSES).collect(),
+            common_hosts: self.common_hosts(hostnames),
+        };
+        self.ensure_valid(record, address, Some(names))
+    }
+
+    /// Returns the names that all nodes' certificates carry, given the `hostnames` of the spec.
+    fn common_hosts(&self, hostnames: &[String]) -> Vec<String> {
+        // The official Node.js clients verify the name `localhost` if the URL has an IP address (measured with `nats`
+        // 2.29.3 and `@nats-io/transport-node` 3.4.0). The CA signs only this forest's nodes, so any name proves as much.
+        let fixed_names = [common_server_name(&self.settings.forest), "localhost".to_owned()];
+        [&fixed_names[..], hostnames].concat()
     }
 
     /// Returns the certificate details for `/health`.
@@ -138,13 +165,13 @@ impl NodeCertificateIssuer {
         })
     }
 
-    /// Returns the TLS files for `address` and `extra_addresses`. With `None`, the previous certificate's
-    /// additional addresses are kept.
+    /// Returns the TLS files for `address` and `client_names`. With `None`, the previous certificate's
+    /// additional names are kept.
     fn ensure_valid(
         &self,
         record: &SharedClusterRecord,
         address: NodeAddress,
-        extra_addresses: Option<Vec<IpAddr>>,
+        client_names: Option<ClientFacingNames>,
     ) -> Result<Option<TlsFiles>, Fault> {
         let Some(trust) = record.trusted_cas() else { return Ok(None) };
         if !EngineProperties::of(&self.settings).secures_routes {
@@ -154,13 +181,12 @@ impl NodeCertificateIssuer {
         let is_reusable = |stored: &StoredCertificate| {
             let matches_node =
                 stored.ca_fingerprint == trust.issuer.fingerprint() && stored.address == address.ip();
-            let is_covered = |ip: &IpAddr| stored.extra_addresses.contains(ip);
             // Replace the certificate at once if its lifetime exceeds the configured one.
             let is_within_lifetime =
                 stored.validity.duration().unsigned_abs() <= self.settings.certificate_lifetime;
             matches_node
                 && is_within_lifetime
-                && extra_addresses.iter().flatten().all(is_covered)
+                && client_names.as_ref().is_none_or(|names| stored.client_names.covers(names))
                 && !stored.validity.needs_renewal(now)
         };
         let mut cached = self.cached.lock().unwrap_or_else(PoisonError::into_inner);
@@ -169,9 +195,13 @@ impl NodeCertificateIssuer {
         let stored = match previous {
             Some(stored) if is_reusable(&stored) => stored,
             previous => {
-                let extra_addresses =
-                    extra_addresses.or(previous.map(|previous| previous.extra_addresses)).unwrap_or_default();
-                self.issue(trust.issuer, address.ip(), extra_addresses, now)?
+                let client_names = client_names
+                    .or(previous.map(|previous| previous.client_names))
+                    .unwrap_or_else(|| ClientFacingNames {
+                        extra_addresses: Vec::new(),
+                        common_hosts: self.common_hosts(&[]),
+                    });
+                self.issue(trust.issuer, address.ip(), client_names, now)?
             }
         };
         let tls = self.tls_files(trust, &stored);
@@ -189,17 +219,19 @@ impl NodeCertificateIssuer {
         &self,
         ca: &CertificateAuthority,
         address: IpAddr,
-        extra_addresses: Vec<IpAddr>,
+        client_names: ClientFacingNames,
         now: Timestamp,
     ) -> Result<StoredCertificate, Fault> {
         // The servers on one node connect to each other over loopback.
         let loopback: [IpAddr; 2] = [Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()];
-        let addresses: Vec<_> =
-            [address].into_iter().chain(loopback).chain(extra_addresses.iter().copied()).collect();
+        let addresses =
+            [address].into_iter().chain(loopback).chain(client_names.extra_addresses.iter().copied());
+        let hosts: Vec<_> =
+            addresses.map(|ip| ip.to_string()).chain(client_names.common_hosts.clone()).collect();
         let forest = &self.settings.forest;
         let node = &self.settings.node;
         let lifetime = self.settings.certificate_lifetime;
-        let issued = ca.issue(forest, node, &addresses, now, lifetime).map_err(|err| {
+        let issued = ca.issue(forest, node, &hosts, now, lifetime).map_err(|err| {
             Fault::new(
                 Reason::SecretsMissing,
                 format!("failed to issue the node certificate because the forest's CA is invalid: {err}"),
@@ -209,7 +241,7 @@ impl NodeCertificateIssuer {
         let certificate = issued.certificate;
         let key = issued.key;
         let ca_fingerprint = ca.fingerprint();
-        Ok(StoredCertificate { ca_fingerprint, address, extra_addresses, validity, certificate, key })
+        Ok(StoredCertificate { ca_fingerprint, address, client_names, validity, certificate, key })
     }
 
     fn tls_files(&self, trust: TrustedCas<'_>, stored: &StoredCertificate) -> TlsFiles {
@@ -293,7 +325,7 @@ mod tests {
         let sources = |others: &[&str]| others.iter().map(|other| other.parse().unwrap()).collect::<Vec<_>>();
         let digest = |others: Option<&[&str]>| {
             let tls = match others {
-                Some(others) => certificates.for_clients(&record, address, &sources(others)),
+                Some(others) => certificates.for_clients(&record, address, &sources(others), &[]),
                 None => certificates.current(&record, address),
             };
             tls.unwrap().unwrap().digest

@@ -4,12 +4,16 @@
 //! ASCII is written as is. Quotes, backslashes and all other bytes are written as hex escapes, which nats-server reads
 //! back as the same byte. nats-server expands `$` only outside quotes.
 
+mod protocols;
+
 use std::fmt::Write as _;
 use std::net::{IpAddr, SocketAddr};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
-use forest_core::cluster_record::{Credentials, ExternalNatsUser, InboxPrefix, NatsSubject};
+use forest_core::cluster_record::{
+    Credentials, ExternalClientSettings, ExternalNatsUser, InboxPrefix, NatsSubject,
+};
 use forest_core::secret::Secret;
 use forest_core::streams::NODE_TAG_PREFIX;
 
@@ -68,9 +72,9 @@ pub enum NatsServerRole<'a> {
     Witness,
     /// The admin server, which has no JetStream and only relays administrative requests.
     Admin,
-    /// The ingress server, which has no JetStream. It accepts only the external users in `users` and presents the `tls`
+    /// The ingress server, which has no JetStream. It accepts only the external users in `clients` and presents the `tls`
     /// certificate.
-    Ingress { users: &'a [ExternalNatsUser], tls: &'a TlsFiles, limits: IngressClientLimits },
+    Ingress { clients: &'a ExternalClientSettings, tls: &'a TlsFiles, limits: IngressClientLimits },
 }
 
 /// Credentials with which a server connects to its peers.
@@ -194,10 +198,11 @@ impl NatsServerConfigInputs<'_> {
             });
         }
         if let Some(cluster) = &self.cluster {
-            let is_ingress = if let NatsServerRole::Ingress { users, tls, limits } = self.role {
+            let is_ingress = if let NatsServerRole::Ingress { clients, tls, limits } = self.role {
                 text.value("max_connections", &limits.max_connections.to_string());
                 text.value("max_pending", &limits.max_pending_bytes.to_string());
-                render_external_clients(&mut text, users, tls);
+                render_external_clients(&mut text, clients, tls);
+                protocols::render_listeners(&mut text, clients, self.client_listen.ip(), tls, cluster);
                 true
             } else {
                 let nkey = cluster.system_user.system_nkey(self.client_listen.port());
@@ -297,12 +302,19 @@ fn quoted_path((path, _): &(PathBuf, Secret)) -> String {
 
 /// Renders the users and TLS settings for external clients. There are no other users, because nothing else sends
 /// requests to the ingress server.
-fn render_external_clients(text: &mut NatsConfigTextBuilder, users: &[ExternalNatsUser], tls: &TlsFiles) {
+fn render_external_clients(
+    text: &mut NatsConfigTextBuilder,
+    clients: &ExternalClientSettings,
+    tls: &TlsFiles,
+) {
     text.block("authorization", |block| {
         block.line("users: [");
-        for user in users {
+        for user in &clients.users {
             let key = quote(user.key.as_str().as_bytes());
             block.line(&format!("  {{nkey: {key}{}}}", render_permissions(user)));
+            if let Some(login) = protocols::render_mqtt_login(clients, user) {
+                block.line(&format!("  {login}"));
+            }
         }
         block.line("]");
     });

@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
+use forest_core::cluster_record::ExternalClientSettings;
 use forest_core::registry::{PeerSet, Registry};
 use forest_core::spec::ANY_NETWORK;
 use ipnet::IpNet;
@@ -122,20 +123,25 @@ impl FirewallPolicy {
     }
 
     /// Adds the ports of the ingress server to the firewall policy. External clients may connect from the networks in
-    /// `from`, or from anywhere if it is `None`.
-    pub fn with_ingress(mut self, ingress: AuxServerListenAddresses, from: Option<&[String]>) -> Self {
+    /// `clients.from`, whichever protocol they use.
+    pub fn with_ingress(
+        mut self,
+        ingress: AuxServerListenAddresses,
+        clients: &ExternalClientSettings,
+    ) -> Self {
         let network =
             |text: &String| text.parse().ok().or_else(|| Some(IpNet::from(text.parse::<IpAddr>().ok()?)));
-        let sources = from.map_or(PortAllowedSources::Any, |from| {
+        let sources = clients.from.as_ref().map_or(PortAllowedSources::Any, |from| {
             PortAllowedSources::PeersAndNetworks(from.iter().filter_map(network).collect())
         });
         let rules = [
-            ("routes", ingress.cluster, PortAllowedSources::PeersAndNetworks(Vec::new())),
-            ("clients", ingress.client, sources),
+            ("routes", ingress.cluster.port(), PortAllowedSources::PeersAndNetworks(Vec::new())),
+            ("clients", ingress.client.port(), sources.clone()),
         ];
-        for (name, addr, sources) in rules {
-            if !self.rules.iter().any(|rule| rule.ports.contains(&addr.port())) {
-                self.rules.push(FirewallPortRule { name, ports: [addr.port()].into(), sources });
+        let listeners = clients.listeners.values().map(|port| ("clients", *port, sources.clone()));
+        for (name, port, sources) in rules.into_iter().chain(listeners) {
+            if !self.rules.iter().any(|rule| rule.ports.contains(&port)) {
+                self.rules.push(FirewallPortRule { name, ports: [port].into(), sources });
             }
         }
         self
@@ -279,10 +285,20 @@ pub(crate) mod tests {
     fn firewall_opens_the_external_client_server_to_listed_networks_and_its_routes_to_peers() {
         let settings = settings("");
         let nets = ["10.0.0.0/8", "192.0.2.1", "nowhere"].map(str::to_owned);
-        let policy = |from| {
-            FirewallPolicy::for_node(&settings, None, None).with_ingress(settings.ingress_listen(), from)
+        let policy = |from: Option<&[String]>| {
+            let clients = ExternalClientSettings {
+                from: from.map(<[String]>::to_vec),
+                listeners: [(forest_core::spec::ClientProtocol::Mqtt, 8883)].into(),
+                ..ExternalClientSettings::default()
+            };
+            FirewallPolicy::for_node(&settings, None, None).with_ingress(settings.ingress_listen(), &clients)
         };
         assert_eq!(sources_for_port(&policy(None), 4224), PortAllowedSources::Any);
+        assert_eq!(
+            sources_for_port(&policy(Some(&nets)), 8883),
+            sources_for_port(&policy(Some(&nets)), 4224)
+        );
+        assert!(!policy(None).ports().contains(&8443), "WebSocket is not enabled");
         let networks = ["10.0.0.0/8", "192.0.2.1/32"].map(|net| net.parse().unwrap());
         assert_eq!(
             sources_for_port(&policy(Some(&nets)), 4224),

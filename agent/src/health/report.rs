@@ -188,6 +188,17 @@ fn build_checks(
                 Reason::CertificateExpiring.remedy()
             );
         }
+        if name == HealthCheckName::PeersReachable
+            && check.status == HealthStatus::Pass
+            && let Some(not_after) = expiring_supplied_certificate(snapshot, wall_clock)
+        {
+            check.status = HealthStatus::Warn;
+            check.reason = Some(Reason::SuppliedCertificateExpiring.into());
+            check.output = format!(
+                "the certificate for external clients is not valid after {not_after}; {}",
+                Reason::SuppliedCertificateExpiring.remedy()
+            );
+        }
         if name == HealthCheckName::NatsJetstream
             && check.status == HealthStatus::Pass
             && let Some(store) = full_store(snapshot)
@@ -224,6 +235,13 @@ fn days_until_expiry(snapshot: &NodeStatusSnapshot, wall_clock: Timestamp) -> Op
     let sixth = SignedDuration::try_from(snapshot.agent.certificate_lifetime / 6)
         .unwrap_or(CERTIFICATE_EXPIRY_THRESHOLD);
     (remaining < CERTIFICATE_EXPIRY_THRESHOLD.min(sixth)).then(|| remaining.as_hours() / 24)
+}
+
+/// Returns the time at which the operator's own certificate expires, if that is soon or in the past.
+fn expiring_supplied_certificate(snapshot: &NodeStatusSnapshot, wall_clock: Timestamp) -> Option<Timestamp> {
+    let ingress = snapshot.network.ingress_endpoint.as_ref()?;
+    let not_after: Timestamp = ingress.supplied_certificate_not_after.as_ref()?.parse().ok()?;
+    (not_after.duration_since(wall_clock) < CERTIFICATE_EXPIRY_THRESHOLD).then_some(not_after)
 }
 
 fn observed_to_json(observed: HealthCheckMeasurement, now: Instant) -> Value {

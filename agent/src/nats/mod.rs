@@ -8,6 +8,7 @@ pub(crate) mod hedge;
 pub mod jetstream;
 pub mod liveness;
 pub mod monitor;
+pub mod mqtt;
 pub mod peer_remove;
 pub mod quirks;
 mod scale_down;

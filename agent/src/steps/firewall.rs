@@ -60,7 +60,7 @@ impl FirewallReconcileStep {
         let policy = policy.with_signed_monitoring_networks(&self.settings, monitoring_from);
         let clients = share.secrets.as_ref().map(|last_read| &last_read.clients);
         DesiredFirewall::Rules(match clients.filter(|clients| !clients.users.is_empty()) {
-            Some(clients) => policy.with_ingress(self.settings.ingress_listen(), clients.from.as_deref()),
+            Some(clients) => policy.with_ingress(self.settings.ingress_listen(), clients),
             None => policy,
         })
     }

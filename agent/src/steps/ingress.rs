@@ -1,5 +1,7 @@
 //! Step `ingress`: runs the ingress server while any external client has a key, and stops it otherwise.
 
+mod listeners;
+
 use std::fs::File;
 use std::io::{Read as _, Seek as _, SeekFrom};
 use std::path::Path;
@@ -9,6 +11,7 @@ use std::time::{Duration, Instant};
 use forest_core::cluster_record::ExternalClientSettings;
 use forest_core::health::IngressServerReport;
 use forest_core::reason::Reason;
+use forest_core::time::rfc3339;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 
@@ -62,6 +65,8 @@ struct IngressServerReconcileState {
     last_request: Option<ChildProcessControlRequest>,
     /// The configuration that the running ingress server has loaded, or that it will load at its start.
     loaded_config: Option<RenderedNatsConfig>,
+    /// The client settings from which `loaded_config` was rendered.
+    loaded_clients: Option<ExternalClientSettings>,
     /// Pid of an unresponsive ingress server, and the time of its first failed probe.
     unresponsive_since: Option<(u32, Instant)>,
     /// An ingress server configuration that requires a restart, and the time since which it has been pending.
@@ -83,7 +88,7 @@ enum DesiredIngressServer {
     Unknown,
     /// No ingress server should run, for this reason.
     Stopped(&'static str),
-    Run(Box<EngineOrWitnessLaunchSpec>, ExternalClientSettings),
+    Run(Box<EngineOrWitnessLaunchSpec>, Box<ExternalClientSettings>),
 }
 
 /// The action to apply to the ingress server.
@@ -150,8 +155,12 @@ impl IngressServerReconcileStep {
                  address is unknown",
             ));
         };
-        let Some(tls) =
-            self.certificates.for_clients(record, addresses.address, &addresses.source_addresses)?
+        let Some(tls) = self.certificates.for_clients(
+            record,
+            addresses.address,
+            &addresses.source_addresses,
+            &clients.hostnames,
+        )?
         else {
             return Err(ingress_fault(
                 "cannot start the ingress server: the forest has no CA to issue its TLS certificate",
@@ -163,10 +172,10 @@ impl IngressServerReconcileStep {
             record,
             address: addresses.address,
             routes: &route_addresses(&self.settings, Some(addresses.address), &observed.share.peers().peers),
-            users: &clients.users,
+            clients: &clients,
             tls: &tls,
         };
-        Ok(DesiredIngressServer::Run(Box::new(inputs.launch_spec()), clients))
+        Ok(DesiredIngressServer::Run(Box::new(inputs.launch_spec()), Box::new(clients)))
     }
 
     /// Compares the ingress server's actual state with its desired state. Blocks, but writes nothing.
@@ -186,7 +195,7 @@ impl IngressServerReconcileStep {
             }
             DesiredIngressServer::Run(spec, clients) => {
                 let binary_problem = self.binary.pending_download(&observed.share)?;
-                let method = self.update_method(spec, observed.ingress.pid)?;
+                let method = self.update_method(spec, clients, observed.ingress.pid)?;
                 let is_requested = self.state().last_request.as_ref()
                     == Some(&ChildProcessControlRequest::Run(spec.command.clone()));
                 let is_configured = binary_problem.is_none()
@@ -212,6 +221,7 @@ impl IngressServerReconcileStep {
     fn update_method(
         &self,
         spec: &EngineOrWitnessLaunchSpec,
+        clients: &ExternalClientSettings,
         pid: Option<u32>,
     ) -> Result<ServerConfigUpdateMethod, Fault> {
         let binary = &spec.command.binary;
@@ -233,6 +243,12 @@ impl IngressServerReconcileStep {
         let loaded_by_previous_agent = is_first_check && spec.is_written() && !spec.has_draft();
         if loaded_by_previous_agent || loaded.as_ref() == Some(&spec.config) {
             return Ok(ServerConfigUpdateMethod::None);
+        }
+        if let Some(loaded) = &self.state().loaded_clients
+            && listeners::requires_restart(loaded, clients)
+        {
+            listeners::require_new_ports_free(loaded, clients, self.settings.ingress_listen().client.ip())?;
+            return Ok(ServerConfigUpdateMethod::Restart);
         }
         let keeps_routes = loaded.is_some_and(|loaded| routes::reload_keeps_routes(&loaded, &spec.config));
         Ok(if keeps_routes { ServerConfigUpdateMethod::Reload } else { ServerConfigUpdateMethod::Restart })
@@ -260,9 +276,14 @@ impl IngressServerReconcileStep {
             Ok((DesiredIngressServer::Run(_, clients), ReconcileDecision::InSync(detail))) => {
                 let probe_result = self.probe_client_port(observed.ingress).await;
                 let port = self.settings.ingress_listen().client.port();
-                let report = probe_result
-                    .is_ok()
-                    .then(|| IngressServerReport { port, users_digest: clients.digest() });
+                let report = probe_result.is_ok().then(|| IngressServerReport {
+                    port,
+                    users_digest: clients.digest(),
+                    supplied_certificate_not_after: clients
+                        .certificate
+                        .as_ref()
+                        .map(|certificate| rfc3339(certificate.not_after)),
+                });
                 let result = probe_result.map(|()| ReconcileStepSyncStatus::InSync(detail));
                 (result, report)
             }
@@ -348,8 +369,9 @@ impl IngressServerReconcileStep {
         self.binary.download_if_needed(&observed.share).await?;
         let step = self.clone();
         let blocking_spec = spec.clone();
+        let blocking_clients = clients.clone();
         let pid = observed.ingress.pid;
-        let method = run_blocking(move || step.update_method(&blocking_spec, pid)).await?;
+        let method = run_blocking(move || step.update_method(&blocking_spec, &blocking_clients, pid)).await?;
         let step = self.clone();
         let spec_to_write = spec.clone();
         let draft = run_blocking(move || {
@@ -380,6 +402,7 @@ impl IngressServerReconcileStep {
         // Delete the draft last. If the agent dies before this, the leftover draft marks the update as incomplete.
         drop(draft);
         self.state().loaded_config = Some(spec.config);
+        self.state().loaded_clients = Some(clients.clone());
         Ok(format!("configured the ingress server for {}", format_user_count(clients.users.len())))
     }
 }

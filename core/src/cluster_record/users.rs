@@ -1,6 +1,7 @@
 //! External clients: the users that may connect, and the networks that they may connect from. A user is identified by a
 //! public nkey. The seed stays with the user and is never stored here.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;
 
@@ -9,6 +10,8 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::{Map, Value, json};
 
 use crate::binary::Sha256;
+use crate::ca::SuppliedCertificate;
+use crate::spec::ClientProtocol;
 
 /// The first character of a user's public nkey.
 const USER_NKEY_PREFIX: char = 'U';
@@ -232,13 +235,30 @@ pub struct ExternalClientSettings {
     pub users: Vec<ExternalNatsUser>,
     /// The networks from which external clients may connect, or `None` to allow any source.
     pub from: Option<Vec<String>>,
+    /// The DNS names and addresses under which clients reach the forest. If empty, they use the nodes' addresses.
+    pub hostnames: Vec<String>,
+    /// The port of each protocol that is accepted in addition to NATS over TLS.
+    pub listeners: BTreeMap<ClientProtocol, u16>,
+    /// The bcrypt hashes of the users' MQTT passwords. It is empty unless MQTT is enabled.
+    pub mqtt_password_hashes: BTreeMap<NatsUserName, String>,
+    /// The certificate that clients see, or `None` for those of the forest's CA.
+    pub certificate: Option<SuppliedCertificate>,
 }
 
 impl ExternalClientSettings {
-    /// Returns a short digest of the users, including their keys and permissions.
+    /// Returns a short digest of what an ingress server loads: the users, the listeners and the certificate.
     #[must_use]
     pub fn digest(&self) -> String {
-        Sha256::digest(users_to_json(&self.users).to_string()).hex_prefix(8)
+        let chain = self.certificate.as_ref().map(|certificate| &certificate.chain);
+        let users = users_to_json(&self.users);
+        let loaded = json!([users, self.mqtt_password_hashes, self.hostnames, self.listeners, chain]);
+        Sha256::digest(loaded.to_string()).hex_prefix(8)
+    }
+
+    /// Returns whether `protocol` is enabled.
+    #[must_use]
+    pub fn accepts(&self, protocol: ClientProtocol) -> bool {
+        self.listeners.contains_key(&protocol)
     }
 
     /// Returns the user called `name`.

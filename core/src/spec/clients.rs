@@ -1,41 +1,288 @@
-//! The `clients` section of the forest spec.
+//! The `clients` section of the forest spec: the names, the certificate and the protocols of the ingress servers.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::path::PathBuf;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 
-use super::{flag, is_default, list, networks, optional, parse_text};
-use crate::yaml::{ConfigProblem, KeyCheckedYamlMapping};
+use super::{is_default, list, networks, optional};
+use crate::yaml::{ConfigField, ConfigProblem, KeyCheckedYamlMapping};
+
+/// The ports that a node uses by default for its clients, routes, monitoring and health.
+const NODE_PORTS: [u16; 8] = [4222, 4223, 4224, 6222, 6223, 6224, 8222, 8223];
+/// The lowest port that the unprivileged user of the ingress server can listen on.
+const MIN_LISTENER_PORT: u16 = 1024;
+/// Maximum length of a host name, from RFC 1035.
+const MAX_HOST_NAME_LEN: usize = 253;
+/// Maximum length of one label of a host name, from RFC 1035.
+const MAX_LABEL_LEN: usize = 63;
 
 /// How clients outside the forest connect.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(deny_unknown_fields)]
 pub struct ClientsSpec {
-    /// Host names and addresses under which clients reach the forest.
+    /// DNS names and public addresses under which clients reach the forest. Every node's certificate carries them, and
+    /// morpheus prints them in place of the nodes' addresses.
     #[serde(default, skip_serializing_if = "is_default")]
     pub hostnames: Vec<String>,
     /// Networks that clients may connect from, or `[any]`. Default: the current networks, and `[any]` for a new forest.
     #[serde(default, skip_serializing_if = "is_default")]
     #[schemars(extend("x-type" = "list of networks"))]
     pub from: Option<Vec<String>>,
-    /// Whether clients can connect over WebSocket.
+    /// Accepts NATS clients over WebSocket with TLS: `true` for port 8443, or another port.
     #[serde(default, skip_serializing_if = "is_default")]
-    pub websocket: bool,
-    /// Whether clients can connect over MQTT.
+    #[schemars(with = "bool", extend("type" = ["boolean", "integer"], "x-type" = "boolean or port"))]
+    pub websocket: ListenerSetting,
+    /// Accepts MQTT 3.1.1 clients over TLS: `true` for port 8883, or another port.
     #[serde(default, skip_serializing_if = "is_default")]
-    pub mqtt: bool,
-    /// Whether leaf nodes can connect.
+    #[schemars(with = "bool", extend("type" = ["boolean", "integer"], "x-type" = "boolean or port"))]
+    pub mqtt: ListenerSetting,
+    /// Accepts leaf nodes over TLS: `true` for port 7422, or another port.
     #[serde(default, skip_serializing_if = "is_default")]
-    pub leafnodes: bool,
+    #[schemars(with = "bool", extend("type" = ["boolean", "integer"], "x-type" = "boolean or port"))]
+    pub leafnodes: ListenerSetting,
+    /// Your own certificate for `hostnames`. Default: certificates from the forest's CA.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub certificate: Option<CertificateFilesSpec>,
+}
+
+/// The PEM files of the certificate that external clients see. Paths are relative to the spec file.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(deny_unknown_fields)]
+pub struct CertificateFilesSpec {
+    /// The certificate, followed by any intermediate certificates.
+    #[schemars(extend("x-type" = "path"))]
+    pub cert_file: PathBuf,
+    /// The certificate's private key, without a passphrase.
+    #[schemars(extend("x-type" = "path"))]
+    pub key_file: PathBuf,
+    /// The CA that issued the certificate. Default: the CAs that the operating system trusts.
+    #[serde(default, skip_serializing_if = "is_default")]
+    #[schemars(extend("x-type" = "path"))]
+    pub ca_file: Option<PathBuf>,
+}
+
+/// A protocol that the ingress servers can accept in addition to NATS over TLS.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+pub enum ClientProtocol {
+    /// NATS over WebSocket.
+    WebSocket,
+    /// MQTT 3.1.1.
+    Mqtt,
+    /// The protocol with which another nats-server extends the forest.
+    LeafNodes,
+}
+
+impl ClientProtocol {
+    /// Returns the protocol's key, which is the same in the spec and in the configuration of nats-server.
+    #[must_use]
+    pub fn key(self) -> &'static str {
+        match self {
+            Self::WebSocket => "websocket",
+            Self::Mqtt => "mqtt",
+            Self::LeafNodes => "leafnodes",
+        }
+    }
+
+    fn default_port(self) -> u16 {
+        match self {
+            Self::WebSocket => 8443,
+            Self::Mqtt => 8883,
+            Self::LeafNodes => 7422,
+        }
+    }
+}
+
+/// Whether a protocol is accepted, and on which port. It is written as `false`, `true` or the port.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(try_from = "Value", into = "Value")]
+pub enum ListenerSetting {
+    /// The protocol is not accepted.
+    #[default]
+    Disabled,
+    /// The protocol is accepted on its usual port.
+    DefaultPort,
+    /// The protocol is accepted on this port.
+    Port(u16),
+}
+
+impl ListenerSetting {
+    fn parse(field: &ConfigField<'_>) -> Result<Self, ConfigProblem> {
+        match field.text()? {
+            "false" => Ok(Self::Disabled),
+            "true" => Ok(Self::DefaultPort),
+            text => {
+                text.parse::<u16>().ok().filter(|port| *port >= MIN_LISTENER_PORT).map(Self::Port).ok_or_else(
+                    || {
+                        field.problem(
+                            "is neither a boolean nor an unprivileged port",
+                            format!("write true, false or a port from {MIN_LISTENER_PORT} to 65535"),
+                        )
+                    },
+                )
+            }
+        }
+    }
+}
+
+impl From<ListenerSetting> for Value {
+    fn from(setting: ListenerSetting) -> Self {
+        match setting {
+            ListenerSetting::Disabled => false.into(),
+            ListenerSetting::DefaultPort => true.into(),
+            ListenerSetting::Port(port) => port.into(),
+        }
+    }
+}
+
+impl TryFrom<Value> for ListenerSetting {
+    type Error = serde_json::Error;
+
+    fn try_from(value: Value) -> Result<Self, Self::Error> {
+        match value {
+            Value::Bool(false) => Ok(Self::Disabled),
+            Value::Bool(true) => Ok(Self::DefaultPort),
+            port => serde_json::from_value(port).map(Self::Port),
+        }
+    }
 }
 
 impl ClientsSpec {
+    /// Returns the port of each enabled protocol.
+    #[must_use]
+    pub fn listeners(&self) -> BTreeMap<ClientProtocol, u16> {
+        let settings = [
+            (ClientProtocol::WebSocket, self.websocket),
+            (ClientProtocol::Mqtt, self.mqtt),
+            (ClientProtocol::LeafNodes, self.leafnodes),
+        ];
+        let ports = settings.into_iter().filter_map(|(protocol, setting)| match setting {
+            ListenerSetting::Disabled => None,
+            ListenerSetting::DefaultPort => Some((protocol, protocol.default_port())),
+            ListenerSetting::Port(port) => Some((protocol, port)),
+        });
+        ports.collect()
+    }
+
+    /// Returns the first key of the section that has no effect without an ingress server.
+    #[must_use]
+    pub fn key_that_needs_ingress(&self) -> Option<&'static str> {
+        let protocol = self.listeners().into_keys().next().map(ClientProtocol::key);
+        protocol.or((!self.hostnames.is_empty()).then_some("hostnames"))
+    }
+
     pub(super) fn parse(table: &KeyCheckedYamlMapping<'_>) -> Result<Self, ConfigProblem> {
-        Ok(Self {
-            hostnames: list(table, "hostnames", parse_text)?,
+        let listener =
+            |key: &str| optional(table, key, ListenerSetting::parse).map(Option::unwrap_or_default);
+        let certificate = table.get("certificate").map(|field| CertificateFilesSpec::parse(&field.table()?));
+        let spec = Self {
+            hostnames: list(table, "hostnames", parse_host)?,
             from: optional(table, "from", networks::parse)?,
-            websocket: flag(table, "websocket")?,
-            mqtt: flag(table, "mqtt")?,
-            leafnodes: flag(table, "leafnodes")?,
+            websocket: listener("websocket")?,
+            mqtt: listener("mqtt")?,
+            leafnodes: listener("leafnodes")?,
+            certificate: certificate.transpose()?,
+        };
+        if let Some(field) = table.get("certificate").filter(|_| spec.hostnames.is_empty()) {
+            return Err(field.problem("needs `clients.hostnames`", "list the names that clients connect to"));
+        }
+        let mut used_ports = NODE_PORTS.to_vec();
+        for (protocol, port) in spec.listeners() {
+            if let Some(field) = table.get(protocol.key()).filter(|_| used_ports.contains(&port)) {
+                return Err(
+                    field.problem(format!("the forest already uses port {port}"), "choose another port")
+                );
+            }
+            used_ports.push(port);
+        }
+        Ok(spec)
+    }
+}
+
+impl CertificateFilesSpec {
+    fn parse(table: &KeyCheckedYamlMapping<'_>) -> Result<Self, ConfigProblem> {
+        Ok(Self {
+            cert_file: parse_pem_path(&table.require("cert_file", "fullchain.pem")?)?,
+            key_file: parse_pem_path(&table.require("key_file", "privkey.pem")?)?,
+            ca_file: optional(table, "ca_file", parse_pem_path)?,
         })
+    }
+}
+
+/// Parses the path of a PEM file. The file's contents are rejected here, because a later error would print the "path".
+fn parse_pem_path(field: &ConfigField<'_>) -> Result<PathBuf, ConfigProblem> {
+    let text = field.text()?;
+    if text.contains("-----BEGIN") {
+        return Err(field.problem("contains PEM text", "save the text in a file, and write the file's path"));
+    }
+    Ok(text.into())
+}
+
+/// Parses a DNS name or an IP address, and returns its canonical spelling.
+fn parse_host(field: &ConfigField<'_>) -> Result<String, ConfigProblem> {
+    let text = field.text()?;
+    if let Ok(address) = text.parse::<IpAddr>() {
+        return Ok(address.to_string());
+    }
+    let is_label = |label: &str| {
+        (1..=MAX_LABEL_LEN).contains(&label.len())
+            && label.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
+            && label.trim_matches('-') == label
+    };
+    // A name that ends in a number is a mistyped address.
+    let ends_in_number = text.rsplit('.').take(1).flat_map(str::bytes).all(|byte| byte.is_ascii_digit());
+    if text.len() > MAX_HOST_NAME_LEN || ends_in_number || !text.split('.').all(is_label) {
+        return Err(field.problem(
+            "is neither a host name nor an IP address",
+            "write a name such as nats.example.org, without a scheme, a port or a wildcard",
+        ));
+    }
+    Ok(text.to_ascii_lowercase())
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::spec::ForestSpec;
+
+    fn parse(section: &str) -> Result<ClientsSpec, ConfigProblem> {
+        ForestSpec::parse(&format!("name: grove\nclients: {{ {section} }}\n")).map(|spec| spec.clients)
+    }
+
+    #[test]
+    fn protocol_gets_its_usual_port_or_the_given_one_and_is_stored_as_written() {
+        let spec = parse("websocket: 9443, mqtt: true, leafnodes: false").unwrap();
+        let expected = BTreeMap::from([(ClientProtocol::WebSocket, 9443), (ClientProtocol::Mqtt, 8883)]);
+        assert_eq!(spec.listeners(), expected);
+        assert_eq!(json!(spec), json!({"websocket": 9443, "mqtt": true}));
+        assert_eq!(serde_json::from_value::<ClientsSpec>(json!(spec)).unwrap(), spec);
+    }
+
+    #[test]
+    fn host_names_and_addresses_get_their_canonical_spelling() {
+        let spec = parse("hostnames: [NATS.example.org, '2001:DB8::01', 192.0.2.1]").unwrap();
+        assert_eq!(spec.hostnames, ["nats.example.org", "2001:db8::1", "192.0.2.1"]);
+    }
+
+    #[test]
+    fn unusable_ports_names_and_certificates_are_rejected() {
+        for (section, expected) in [
+            ("websocket: 443", "unprivileged port"),
+            ("mqtt: 4224", "already uses port 4224"),
+            ("websocket: 8883, mqtt: true", "already uses port 8883"),
+            ("hostnames: ['example.org:4224']", "neither a host name"),
+            ("hostnames: ['*.example.org']", "neither a host name"),
+            ("hostnames: [192.0.2.256]", "neither a host name"),
+            ("certificate: { cert_file: a, key_file: b }", "needs `clients.hostnames`"),
+            ("hostnames: [a], certificate: { cert_file: a, key_file: '-----BEGIN x' }", "contains PEM"),
+        ] {
+            let problem = format!("{:?}", parse(section).unwrap_err());
+            assert!(problem.contains(expected), "{section}: {problem}");
+        }
     }
 }

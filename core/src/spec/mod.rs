@@ -30,7 +30,7 @@ use crate::suggest::closest_match;
 use crate::yaml::{ConfigField, ConfigFile, ConfigKey, ConfigProblem, KeyCheckedYamlMapping, raw};
 
 pub use backup::BackupSpec;
-pub use clients::ClientsSpec;
+pub use clients::{CertificateFilesSpec, ClientProtocol, ClientsSpec, ListenerSetting};
 pub use engine::EngineSpec;
 pub use hetzner::HetznerSpec;
 pub use networks::ANY_NETWORK;

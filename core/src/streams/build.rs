@@ -227,6 +227,8 @@ impl StreamServerResponses {
                 paused: best.paused,
                 max_ack_pending: u64::try_from(best.config.max_ack_pending).ok().filter(|limit| *limit > 0),
                 required_api_level: best.config.metadata.required_api_level(),
+                mqtt_retained_feed: stream
+                    .is_some_and(|stream| super::is_mqtt_retained_feed(&stream.name, name)),
                 nimsforest_observer: is_observer_name(name)
                     && stream.is_some_and(|stream| stream.name == RIVER),
             }),

@@ -235,6 +235,18 @@ pub struct ConsumerSettings {
     /// Whether this is one of the consumers on `RIVER` that NimsForest replaces at every start.
     #[serde(default)]
     pub nimsforest_observer: bool,
+    /// Whether a server reads retained MQTT messages through this consumer. It gets a new one at every start.
+    #[serde(default)]
+    pub mqtt_retained_feed: bool,
+}
+
+/// The stream in which nats-server keeps retained MQTT messages.
+pub const MQTT_RETAINED_STREAM: &str = "$MQTT_rmsgs";
+
+/// Returns whether `consumer` is one through which a server reads retained MQTT messages.
+#[must_use]
+pub fn is_mqtt_retained_feed(stream: &str, consumer: &str) -> bool {
+    stream == MQTT_RETAINED_STREAM && consumer.starts_with(MQTT_RETAINED_STREAM)
 }
 
 impl ConsumerSettings {
@@ -246,7 +258,9 @@ impl ConsumerSettings {
     #[must_use]
     pub fn is_transient(self) -> bool {
         let expires_soon = self.inactive_threshold_ms.is_some_and(|ms| ms < Self::MIN_LASTING_THRESHOLD_MS);
-        self.nimsforest_observer || (!self.durable && (!self.expects_acks || expires_soon))
+        self.nimsforest_observer
+            || self.mqtt_retained_feed
+            || (!self.durable && (!self.expects_acks || expires_soon))
     }
 }
 

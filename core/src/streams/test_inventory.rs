@@ -109,6 +109,7 @@ pub(crate) fn consumer(name: &str, replicas: &str, acknowledged: u64) -> Invento
         max_ack_pending: None,
         required_api_level: 0,
         nimsforest_observer: false,
+        mqtt_retained_feed: false,
     };
     let progress = ConsumerProgress {
         delivered_seq: acknowledged,

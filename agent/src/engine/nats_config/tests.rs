@@ -135,8 +135,9 @@ fn nats_config_for_external_clients_lists_each_user_with_its_permissions() {
         ca_bundle: file("/run/ca.pem"),
         digest: "c0ffee".to_owned(),
     };
+    let clients = ExternalClientSettings { users: users.to_vec(), ..ExternalClientSettings::default() };
     let limits = IngressClientLimits { max_connections: 100, max_pending_bytes: 2 << 20 };
-    insta::assert_snapshot!(render(Path::new("/x"), NatsServerRole::Ingress { users: &users, tls: &tls, limits }, &[]), @r#"
+    insta::assert_snapshot!(render(Path::new("/x"), NatsServerRole::Ingress { clients: &clients, tls: &tls, limits }, &[]), @r#"
     # written by forest-agent; changes are overwritten
     server_name: "grove-node-1"
     listen: "127.0.0.1:4222"

@@ -4,12 +4,13 @@
 //! Nodes have no API token. The rules therefore change only when morpheus creates or removes a server, repairs the
 //! forest or sets the networks of its clients.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
+use forest_core::cluster_record::ExternalClientSettings;
 use forest_core::reason::Reason;
-use forest_core::spec::ANY_NETWORK;
+use forest_core::spec::{ANY_NETWORK, ClientProtocol};
 use ipnet::IpNet;
 
 use super::api::types::{CloudServer, FirewallRule, HetznerAction};
@@ -34,6 +35,8 @@ pub struct CloudFirewallPolicy {
     pub monitoring_networks: Vec<String>,
     /// The networks of external clients, or `None` for any address.
     pub client_networks: Option<Vec<String>>,
+    /// The port of each additional protocol that external clients may use.
+    pub client_listeners: BTreeMap<ClientProtocol, u16>,
     /// Addresses of the nodes that registered themselves and are not servers of the forest.
     pub other_peers: Vec<String>,
 }
@@ -44,18 +47,24 @@ impl CloudFirewallPolicy {
     /// # Errors
     /// Returns a [`CliError`] if the share cannot be read.
     pub fn read(registry_client: &RegistryClient, record: &HetznerForestRecord) -> Result<Self, CliError> {
-        let (client_networks, monitoring_networks) = match registry_client.read_signed(&record.id) {
+        let (clients, monitoring_networks) = match registry_client.read_signed(&record.id) {
             // Without a document, no node accepts external clients.
-            Err(err) if err.reason == Reason::DocumentMissing => (None, Vec::new()),
-            document => document.map(|document| {
-                (document.clients().from, document.spec.monitoring_from.unwrap_or_default())
-            })?,
+            Err(err) if err.reason == Reason::DocumentMissing => {
+                (ExternalClientSettings::default(), Vec::new())
+            }
+            document => document
+                .map(|document| (document.clients(), document.spec.monitoring_from.unwrap_or_default()))?,
         };
         let entries = registry_client.read()?.entries(&record.id).into_iter();
         let others = entries.filter(|entry| record.members.iter().all(|node| node.as_str() != entry.id));
         let addresses = others.filter_map(|entry| NodeProbeAddress::from_entry(&entry));
         let other_peers = addresses.map(|address| address.ip.to_string()).collect();
-        Ok(Self { monitoring_networks, client_networks, other_peers })
+        Ok(Self {
+            monitoring_networks,
+            client_networks: clients.from,
+            client_listeners: clients.listeners,
+            other_peers,
+        })
     }
 
     /// Returns the firewall's rules for a forest that has these servers.
@@ -78,8 +87,13 @@ impl CloudFirewallPolicy {
             ("tcp", Some("8223"), "forest-agent health", &any),
             ("icmp", None, "ICMP errors and ping", &any),
         ];
+        let listeners: Vec<_> =
+            self.client_listeners.iter().map(|(protocol, port)| (protocol.key(), port.to_string())).collect();
+        let listeners = listeners
+            .iter()
+            .map(|(name, port)| ("tcp", Some(port.as_str()), *name, clients.as_ref().unwrap_or(&any)));
         let mut rules = Vec::new();
-        for (protocol, port, description, sources) in allowed {
+        for (protocol, port, description, sources) in allowed.into_iter().chain(listeners) {
             let sources: Vec<String> = sources.iter().cloned().collect();
             rules.extend(sources.chunks(MAX_SOURCES_PER_RULE).map(|sources| FirewallRule {
                 direction: "in".to_owned(),
@@ -178,8 +192,11 @@ mod tests {
         let restricted = CloudFirewallPolicy {
             monitoring_networks: Vec::new(),
             client_networks: Some(vec!["10.1.2.3/8".to_owned(), "nowhere".to_owned()]),
+            client_listeners: [(ClientProtocol::Mqtt, 8883)].into(),
             other_peers: Vec::new(),
         };
+        assert_eq!(sources(&restricted, "8883"), sources(&restricted, "4224"));
+        assert!(sources(&restricted, "8443").is_empty(), "WebSocket is not enabled");
         assert_eq!(sources(&restricted, "8222"), peers);
         assert_eq!(sources(&restricted, "8223"), any);
         assert_eq!(sources(&restricted, "4224"), [["10.0.0.0/8", "192.0.2.1/32", "2001:db8:1::/64"]]);

@@ -101,6 +101,7 @@ fn prepare(tier: TestTier, with_vms: bool) -> anyhow::Result<()> {
     nats_server::install(PinnedNatsServerVersion::Legacy)?;
     if tier == TestTier::Full {
         workspace::run("tools/install.sh", &["webdav"])?;
+        workspace::run("tools/install.sh", &["clients"])?;
     }
     if with_vms {
         vm_runner::build_image()?;

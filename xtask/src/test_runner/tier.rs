@@ -27,6 +27,7 @@ const SYSTEM_TEST_PACKAGES: &[&str] = &[
 ];
 const WEBDAV_SERVER_PACKAGES: &[&str] =
     &["libnginx-mod-http-dav-ext", "lighttpd-mod-webdav", "nginx", "python3-pip", "rclone"];
+const REAL_CLIENT_PACKAGES: &[&str] = &["mosquitto-clients", "python3-nacl"];
 
 /// The set of tests behind one `make` target.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
@@ -68,6 +69,11 @@ impl TestTier {
         }
         if self == Self::Full {
             packages.extend(WEBDAV_SERVER_PACKAGES);
+            packages.extend(REAL_CLIENT_PACKAGES);
+            // Other builds of Node.js include npm, and conflict with Debian's package.
+            if Command::new("npm").arg("--version").output().is_err() {
+                packages.push("npm");
+            }
         }
         packages
     }

@@ -115,9 +115,11 @@ impl DataGuard {
             let has_given_up = failed_readings >= MAX_FAILED_READINGS && unchecked.is_empty();
             if is_finished || has_given_up || !poller.pause().await {
                 report.regressions = tracker.confirmed;
-                if failed_readings == 0 {
-                    report.regressions.extend(tracker.pending.into_iter().map(|(regression, _)| regression));
-                }
+                // A loss in the last successful reading says more than that the stream can no longer be read.
+                let pending = tracker.pending.into_iter().map(|(regression, _)| regression);
+                report.regressions.extend(pending.filter(|regression| {
+                    failed_readings == 0 || regression.kind != DataRegressionKind::Unavailable
+                }));
                 unchecked.retain(|stream| report.regressions.iter().all(|other| other.stream != stream.name));
                 report.regressions.extend(unchecked.iter().map(|stream| DataRegression {
                     stream: stream.name.clone(),
@@ -232,6 +234,14 @@ mod tests {
         emptied.streams[0].contents = Some(crate::streams::StreamContents::default());
         assert_eq!(guard.compare(readings(emptied.clone(), 2, healthy())).await.regressions, []);
         assert_eq!(guard.compare(readings(emptied, 20, healthy())).await.regressions.len(), 1);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn comparison_names_a_loss_that_it_saw_before_the_readings_failed() {
+        let guard = DataGuard::check(&restart(), readings(healthy(), 1, healthy())).await;
+        let only_reading = Cell::new(Some(forest("+++", Vec::new())));
+        let report = guard.compare(async || only_reading.take().ok_or("forbidden")).await;
+        assert_eq!(report.regressions[0].kind, DataRegressionKind::Lost);
     }
 
     #[tokio::test(start_paused = true)]

@@ -453,6 +453,10 @@ reasons! {
     /// A replica of a stream lacks messages that another one has, or has other contents.
     StreamDiverged = "stream_diverged",
         "run morpheus verify FOREST --repair before you add, remove or replace a node";
+    /// A stream has stopped reading a source or the stream that it mirrors, although that stream works.
+    StreamSourceStalled = "stream_source_stalled",
+        "if the stream has several replicas, run nats stream cluster step-down STREAM, after which a work queue may \
+         repeat finished jobs; if it has one, restart its node with morpheus restart FOREST NODE";
     /// A stream has fewer than three replicas in a forest of three or more nodes. This is only a notice.
     StreamNotFaultTolerant = "stream_not_fault_tolerant",
         "to keep a stream available when a node fails, run nats stream edit STREAM --replicas 3";

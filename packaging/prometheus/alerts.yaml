@@ -67,6 +67,13 @@ groups:
         annotations:
           summary: "streams whose replicas differ in {{ $labels.forest_id }}: {{ $value }}"
           next: "morpheus verify {{ $labels.forest_id }} --repair"
+      - alert: ForestStreamSourceStalled
+        expr: max by (forest_id) (forest_agent_stream_problems{reason="stream_source_stalled"} * on (instance, job) group_left (forest_id) forest_agent_node_info) > 0
+        for: 3m
+        labels: { severity: warning }
+        annotations:
+          summary: "streams that have stopped reading a source in {{ $labels.forest_id }}: {{ $value }}"
+          next: "morpheus doctor {{ $labels.forest_id }}"
       - alert: ForestStreamReplicaBehind
         expr: max by (forest_id) (forest_agent_stream_replicas_behind * on (instance, job) group_left (forest_id) forest_agent_node_info) > 0
         for: 10m

@@ -19,10 +19,11 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use forest_core::cluster_record::NodeLeaveStage;
 use forest_core::reason::Reason;
 use forest_core::streams::{
-    AssignedStreams, CatchUpScope, ReplicaCatchUpTracker, StreamInventory, StreamServerResponses,
-    format_name_list,
+    AssignedStreams, CatchUpScope, InventoryStream, ReplicaCatchUpTracker, StreamInventory,
+    StreamServerResponses, format_name_list,
 };
 use forest_core::wait::Poller;
 use serde_json::json;
@@ -56,6 +57,10 @@ const REPEAT_REQUEST_DELAY: Duration = Duration::from_secs(3);
 const MAX_FAILED_ATTEMPTS: u32 = 5;
 /// Time that the agent allows for moves before a restart that it decided on itself.
 const UNATTENDED_MOVE_TIMEOUT: Duration = Duration::from_secs(30);
+/// The same time while a running node leaves, when no failure makes the restart urgent.
+const LEAVE_MOVE_TIMEOUT: Duration = Duration::from_secs(120);
+/// Maximum wait for the witness of a leaving node to be replaced.
+const WITNESS_MOVE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Interval between attempts to restore replica counts.
 const RESTORE_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -188,7 +193,8 @@ impl PlannedRestartCoordinator {
     }
 
     /// Prepares a restart of the local server that the agent decided on itself, and that must not wait for long. It
-    /// takes no time unless a stream or consumer is only in the server's memory. A failure is logged.
+    /// takes no time unless a stream or consumer is only in the server's memory, or the server leads a work queue with
+    /// sources while a node is being removed. A failure is logged.
     pub async fn prepare_unattended(&self) {
         let node = self.settings.node.as_str();
         let Ok(monitor) = MonitoringClient::new(REQUEST_TIMEOUT) else { return };
@@ -198,10 +204,35 @@ impl PlannedRestartCoordinator {
             ..StreamServerResponses::default()
         };
         let local = StreamInventory::build(&responses, &AssignedStreams::Listed(BTreeMap::new()));
-        if local.streams.iter().any(|stream| stream.has_memory_state_on(node))
-            && let Err(fault) = self.prepare(node, UNATTENDED_MOVE_TIMEOUT, drop).await
+        let leaving = self.observed.borrow().share.cluster_record().and_then(|record| record.leaving.clone());
+        let could_refill = leaving.is_some() && !plan::queues_with_sources(&local, node).is_empty();
+        let timeout = match leaving.map(|leaving| leaving.stage) {
+            Some(NodeLeaveStage::Moving) => LEAVE_MOVE_TIMEOUT,
+            _ => UNATTENDED_MOVE_TIMEOUT,
+        };
+        if (could_refill || local.streams.iter().any(|stream| stream.has_memory_state_on(node)))
+            && let Err(fault) = self.prepare(node, timeout, drop).await
         {
             tracing::warn!(cause = fault.message, "restarting the engine although its preparation failed");
+        }
+    }
+
+    /// Waits for up to a minute until a leaving node no longer hosts a witness, if memory state may have to move. Without
+    /// placement tags, a move can put a replica on that witness, and its peer-remove would delete consumers.
+    pub async fn wait_for_witness_move(&self) {
+        let is_witness_leaving = || {
+            self.observed.borrow().share.cluster_record().is_some_and(|record| {
+                record.leaving.as_ref().is_some_and(|leaving| {
+                    leaving.witness.is_some()
+                        || record.witness.as_ref().is_some_and(|witness| witness.node == leaving.node)
+                })
+            })
+        };
+        if is_witness_leaving()
+            && self.streams.gather().await.streams.iter().any(InventoryStream::has_memory_state)
+        {
+            let poller = Poller::new(WITNESS_MOVE_TIMEOUT, POLL_INTERVAL);
+            while is_witness_leaving() && poller.pause().await {}
         }
     }
 

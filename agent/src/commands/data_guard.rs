@@ -60,6 +60,15 @@ impl NodeDataGuard {
         self.guard.baseline().is_some_and(|inventory| inventory.node_ids().count() == 1)
     }
 
+    /// Returns the node on which `operation` stops NimsForest, if a stream or consumer is only in its memory.
+    pub(super) fn nimsforest_node_to_prepare(&self, operation: &ServerOperation) -> Option<String> {
+        let inventory = self.guard.baseline()?;
+        inventory.nimsforest_node.clone().filter(|node| {
+            inventory.nimsforest_restarts(operation).contains(&node.as_str())
+                && inventory.streams.iter().any(|stream| stream.has_memory_state_on(node))
+        })
+    }
+
     /// Prints the plan as the result of a dry run.
     pub(super) fn print_dry_run(&self, json: bool) -> ExitCode {
         match json {

@@ -21,6 +21,8 @@ use crate::fault::Fault;
 
 /// Interval at which the leave request is read, to notice the end of the evacuation.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Timeout for moving memory streams and consumers off the node that runs NimsForest.
+const MEMORY_MOVE_TIMEOUT: Duration = Duration::from_secs(300);
 
 pub(super) fn run(
     settings: &AgentSettings,
@@ -34,9 +36,12 @@ pub(super) fn run(
     }
     // Without a daemon the streams cannot be read either, and this error says what to do about it.
     block_on(call_daemon(settings, ControlRequest::REPORT))??;
-    let is_evacuated = LeaveRequestFile::new(settings).read().is_some_and(|request| is_departing(&request));
+    let in_progress =
+        LeaveRequestFile::new(settings).read().filter(|request| request.state == NodeLeaveStatus::Requested);
+    let is_evacuated = in_progress.as_ref().is_some_and(is_departing);
     let nodes = if is_evacuated { Vec::new() } else { vec![settings.node.to_string()] };
-    let guard = block_on(NodeDataGuard::check(settings, &ServerOperation::Remove { nodes }))?;
+    let operation = ServerOperation::Remove { nodes };
+    let guard = block_on(NodeDataGuard::check(settings, &operation))?;
     if safety.dry_run {
         return Ok(guard.print_dry_run(common.json));
     }
@@ -46,6 +51,16 @@ pub(super) fn run(
     // The daemon refuses to let the last node leave without force, and has the better remedy for that.
     if force || !guard.is_only_node() {
         guard.approve(safety)?;
+    }
+    // Once the leave has begun, NimsForest stops even if a move fails. Until then, a failure can still prevent the loss.
+    if let Some(node) = guard.nimsforest_node_to_prepare(&operation).filter(|_| in_progress.is_none()) {
+        let request = ControlRequest::PrepareRestart { node, timeout: MEMORY_MOVE_TIMEOUT };
+        if let Err(fault) = block_on(call_daemon(settings, request))? {
+            if !safety.accept_data_loss {
+                return Err(fault.into());
+            }
+            print_diagnostic(&format!("leaving anyway: {}", fault.message));
+        }
     }
     // A forced daemon abandons whatever it fails to move, which no plan can rule out.
     let force = force && (safety.accept_data_loss || guard.affects_no_data());
@@ -66,7 +81,7 @@ fn is_departing(request: &NodeLeaveRequest) -> bool {
 }
 
 /// Asks the daemon to leave, and compares the streams unless it refuses. The comparison starts as soon as the node is
-/// evacuated, because the other agents reveal no stream names to a node that has left.
+/// evacuated and delays its removal, because the other agents reveal no stream names to a node that has left.
 async fn leave_and_compare(
     settings: &AgentSettings,
     force: bool,
@@ -93,7 +108,15 @@ async fn leave_and_compare(
         }
         Some(guard.compare_through_peers().await)
     };
-    match tokio::join!(leave, compare) {
+    let compare_before_removal = async {
+        let mut compare = std::pin::pin!(compare);
+        tokio::select! {
+            comparison = &mut compare => comparison,
+            // This request ends only if the daemon fails, which the leave request reports.
+            _ = call_daemon(settings, ControlRequest::DelayRemoval) => compare.await,
+        }
+    };
+    match tokio::join!(leave, compare_before_removal) {
         (Ok(ControlReply::Leave(request)), comparison) => Ok((request, comparison)),
         (Ok(_), _) => Err(unexpected_reply_fault()),
         (Err(fault), _) => Err(fault),

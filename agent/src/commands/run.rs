@@ -214,8 +214,7 @@ async fn serve(
         RegistryWatcher::start(&settings).map_err(|err| AgentCliCommandError::new(Reason::NoThread, err))?;
     let (desired_tx, desired_runs) = mpsc::unbounded_channel();
     let step_deps = environment.step_deps(cache, &versions);
-    let (steps, registrar) =
-        steps::for_daemon(&settings, step_deps, &desired_tx, streams.clone(), restarts.clone());
+    let (steps, registrar) = steps::for_daemon(&settings, step_deps, &desired_tx, streams, restarts.clone());
     let client_gate_task =
         tokio::spawn(client_gate::run_client_gate(Arc::clone(&settings), shared_observed_rx.clone()));
     let handover = ShutdownHandover::new(&settings);
@@ -225,6 +224,7 @@ async fn serve(
         desired_tx,
         failover_tx,
         handover.clone(),
+        restarts.clone(),
     );
     let failover_task = tokio::spawn(failover);
     let reconcile_requests = Arc::new(Notify::new());

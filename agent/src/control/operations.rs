@@ -83,6 +83,10 @@ impl ControlOperation {
             }
             ControlRequest::Leave { force } => self.leave(force).await,
             ControlRequest::AwaitLeave { request_id } => self.wait_for_leave(&request_id).await,
+            ControlRequest::DelayRemoval => self.daemon.registrar.removal_delay.hold().await,
+            ControlRequest::PrepareRestart { node, timeout } => {
+                self.prepare_restart(&node, timeout).await.map(|()| ControlReply::Done)
+            }
             ControlRequest::Rejoin { is_resumed, keep_store } => self.rejoin(is_resumed, keep_store).await,
             ControlRequest::SelfReport => self.self_report().await,
             ControlRequest::Restart { timeout, downgrade, accept_data_loss } => self

@@ -44,6 +44,10 @@ pub enum ControlRequest {
     Leave { force: bool },
     /// Waits for the result of an accepted `Leave`.
     AwaitLeave { request_id: String },
+    /// Keeps this node registered at the end of a leave until the connection is closed. It has no reply.
+    DelayRemoval,
+    /// Moves the streams and consumers that are only in the memory of `node` to other nodes.
+    PrepareRestart { node: String, timeout: Duration },
     /// Readmits this node after it has left or was removed. `is_resumed` is set if an earlier daemon found the node
     /// removed and may have readmitted it already. With `keep_store`, the removal was forged and is only undone.
     Rejoin {
@@ -97,6 +101,7 @@ impl ControlRequest {
             | Self::AwaitHealthyEngine { timeout, .. }
             | Self::AcceptEmptyStore { timeout }
             | Self::FinishUpgrade { timeout, .. }
+            | Self::PrepareRestart { timeout, .. }
             | Self::Promote { timeout }
             | Self::AwaitImportTarget { timeout } => *timeout,
             _ => Duration::ZERO,

@@ -7,7 +7,7 @@ use std::time::Duration;
 use forest_core::error::root_cause_message;
 use forest_core::health::HealthReport;
 use forest_core::http::{self, BodyReadError};
-use forest_core::output::{AgentEventLogEntry, AgentEventsResponse, AgentIdentity};
+use forest_core::output::{AgentEventLogEntry, AgentEventsResponse, AgentIdentity, ErrorOutput};
 use forest_core::streams::StreamInventory;
 
 /// Timeout of an HTTP request to an agent. It is short because the agent responds from memory.
@@ -118,7 +118,14 @@ async fn get_once<T: serde::de::DeserializeOwned>(
         BodyReadError::Transport(err) => to_error(&err),
         BodyReadError::TooLarge { .. } => foreign_response(format!("larger than {} MiB", max_bytes >> 20)),
     })?;
-    serde_json::from_slice(&body).map_err(|err| foreign_response(err.to_string()))
+    serde_json::from_slice(&body).map_err(|err| match serde_json::from_slice::<ErrorOutput>(&body) {
+        Ok(refusal) => AgentRequestError {
+            url: url.clone(),
+            cause: refusal.error.message.replace(char::is_control, "?"),
+            is_timeout: false,
+        },
+        Err(_) => foreign_response(err.to_string()),
+    })
 }
 
 /// Returns only the innermost cause, because reqwest's outer errors repeat the URL.

@@ -375,6 +375,7 @@ mod tests {
             settings: None,
             contents: None,
             message_times: forest_core::streams::StreamMessageTimes::default(),
+            silent_origins: Vec::new(),
             consumers: Vec::new(),
         }
     }

@@ -12,12 +12,14 @@ use serde_json::json;
 
 use crate::fault::Fault;
 use crate::nats::client::NatsClient;
-use crate::nats::error::NatsServerRequestError;
+use crate::nats::error::{NatsApiErrorKind, NatsServerRequestError};
 use crate::nats::evacuation::mover::StreamMover;
 use crate::nats::evacuation::plan::{
     NextStreamEvacuationAction, OriginalReplicaCounts, ReplicaReplacementMethod, StreamEvacuationContext,
 };
 
+/// Metadata key of a stream that an agent has scaled up in order to move it before a restart.
+pub const MOVING_METADATA_KEY: &str = "forest.moving";
 /// Timeout for moving one stream off the witness.
 const MOVE_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -82,6 +84,17 @@ pub async fn move_off_witness(
         running_nodes: nodes,
         method: ReplicaReplacementMethod::PeerRemove,
     };
+    // A move before a restart removes its extra replicas itself. The wait is limited, because its agent may have died.
+    let other_move = Poller::new(MOVE_TIMEOUT, POLL_INTERVAL);
+    loop {
+        let may_be_moving = match nats.fetch_config(stream, None).await {
+            Ok(config) => config["metadata"][MOVING_METADATA_KEY].is_string(),
+            Err(err) => !err.is(NatsApiErrorKind::StreamNotFound),
+        };
+        if !may_be_moving || !other_move.pause().await {
+            break;
+        }
+    }
     // The witness is too small to keep the replica, so the move goes ahead even if this fails.
     if let Err(err) = nats.pin_source_positions(stream).await {
         tracing::info!(stream, %err, "failed to store the position of the stream's sources");

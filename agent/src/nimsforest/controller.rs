@@ -26,7 +26,9 @@ use super::plan::{
 };
 use super::port_discovery::run_port_discovery;
 use super::shutdown::ShutdownHandover;
+use super::stop_preparation::NimsforestStopPreparation;
 use super::streams::{self, NimsforestStreamAndConsumerState, StreamChange};
+use crate::cluster::planned_restart::PlannedRestartCoordinator;
 use crate::config::AgentSettings;
 use crate::engine::EngineProperties;
 use crate::nats::client::{CachedNatsClient, NatsClient};
@@ -60,6 +62,7 @@ struct NimsforestFailoverController {
     role_tx: watch::Sender<NimsforestFailoverStatus>,
     keeper: Arc<LeaderLeaseKeeper>,
     shutdown: ShutdownHandover,
+    stop_preparation: NimsforestStopPreparation,
     cached_client: CachedNatsClient,
     cached_system_client: CachedNatsClient,
     down_nodes: DownNodeDetector,
@@ -119,6 +122,7 @@ pub async fn run_failover_controller(
     supervisor_tx: DesiredRunSender,
     role_tx: watch::Sender<NimsforestFailoverStatus>,
     shutdown: ShutdownHandover,
+    restarts: PlannedRestartCoordinator,
 ) {
     if !EngineProperties::of(&settings).has_standby_server {
         return;
@@ -135,6 +139,7 @@ pub async fn run_failover_controller(
         role_tx,
         keeper: Arc::clone(&keeper),
         shutdown: shutdown.clone(),
+        stop_preparation: NimsforestStopPreparation::new(restarts),
         cached_client: CachedNatsClient::default(),
         cached_system_client: CachedNatsClient::default(),
         down_nodes: DownNodeDetector::default(),
@@ -231,6 +236,7 @@ impl NimsforestFailoverController {
         self.keeper.read(&lease_stream).await;
         let tracker = self.keeper.tracker();
         self.down_nodes.note_release(&local_node, &tracker);
+        self.publish_lease_holder(&tracker);
         let nimsforest_running = nimsforest_pid(observed).is_some();
         let lease_state = tracker.state(SystemClock.boottime(), nimsforest_running);
         if nodes.founder_runs_by_default
@@ -440,6 +446,10 @@ impl NimsforestFailoverController {
         let action = if is_stale { NimsforestFailoverAction::Idle } else { action };
         let previous_role = self.role_tx.borrow().role;
         let pid = observed.engine.pid().unwrap_or_default();
+        if contents.is_some() && action == NimsforestFailoverAction::Idle {
+            self.stop_preparation.reset();
+        }
+        let action = self.defer_unprepared_stop(action, nodes, pid);
         let role = match (&action, process) {
             (NimsforestFailoverAction::Stop(NimsforestStopReason::ReplicaRemoval), _) => {
                 DesiredNimsforestRole::Preparing
@@ -476,6 +486,36 @@ impl NimsforestFailoverController {
             stop_nimsforest(&self.supervisor_tx, pid, KILL_DELAY);
         }
         self.last_action = Some(action);
+    }
+
+    /// Turns a stop for the removal of a node into a wait until the memory state has moved. The commands that request a
+    /// switchover move it themselves, and a shutdown has no time for it.
+    fn defer_unprepared_stop(
+        &mut self,
+        action: NimsforestFailoverAction,
+        nodes: &ForestMembers,
+        pid: u32,
+    ) -> NimsforestFailoverAction {
+        let is_for_removal = match &action {
+            NimsforestFailoverAction::Stop(NimsforestStopReason::ReplicaRemoval) => true,
+            NimsforestFailoverAction::Stop(NimsforestStopReason::Switchover(_)) => {
+                !nodes.remaining.contains(self.settings.node.as_str())
+            }
+            _ => false,
+        };
+        if is_for_removal && !self.shutdown.is_requested() && !self.stop_preparation.poll(pid) {
+            return NimsforestFailoverAction::Wait(FailoverWaitReason::MemoryStateMove);
+        }
+        action
+    }
+
+    fn publish_lease_holder(&self, tracker: &LeaderLeaseTracker) {
+        let holder = tracker.last_lease().map(|stored| &stored.lease.holder);
+        if let Some(holder) = holder.filter(|holder| !holder.is_empty()) {
+            self.role_tx.send_if_modified(|published| {
+                published.lease_holder.replace(holder.clone()).as_ref() != Some(holder)
+            });
+        }
     }
 
     fn publish_role(&self, role: DesiredNimsforestRole) {

@@ -24,5 +24,6 @@ mod port_discovery;
 pub(crate) mod proxy;
 pub(crate) mod shutdown;
 mod stale_routes;
+mod stop_preparation;
 pub mod streams;
 pub(crate) mod webhooks;

@@ -20,14 +20,14 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+pub use forest_core::streams::MIN_NODES_FOR_FAILOVER;
+
 use crate::nats::evacuation::StreamStatus;
 use crate::nats::system::MetaGroup;
 use crate::nimsforest::lease::stream::LEASE_STREAM;
 use crate::nimsforest::lease::{LEASE_TTL, LeaderLease, LeaderLeaseState};
 use crate::nimsforest::streams::{NIMSFOREST_STREAMS, NimsforestStreamAndConsumerState, RIVER, StreamChange};
 
-/// Minimum number of nodes for automatic failover.
-pub const MIN_NODES_FOR_FAILOVER: usize = 3;
 /// Number of failed starts of NimsForest after which another node takes over.
 pub const MAX_FAILED_STARTS: u32 = 6;
 /// Time after a lease's expiry during which only the preferred successor, which has prepared for it, acquires it.
@@ -144,6 +144,8 @@ pub enum FailoverWaitReason {
     PreferredNode(String),
     /// Meta leadership must move to another server before this one stops.
     MetaLeaderTransfer,
+    /// Streams and consumers that are only in this server's memory must move before it stops.
+    MemoryStateMove,
     /// The named stream has no leader, has a lagging replica, or is being changed.
     StreamUnsettled(String),
     /// A subscriber is still bound to NimsForest's `decomposer` consumer.

@@ -9,21 +9,19 @@
 use std::time::Duration;
 
 use forest_core::nats_monitor::{ConsumerInfo, JetStreamListPage};
+pub use forest_core::streams::NIMSFOREST_STREAMS;
 use forest_core::streams::is_observer_name;
 use forest_core::wait::Poller;
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
-pub use crate::engine::nimsforest::stream_names::{HELD, HOLDER_MANAGED_STREAMS, HUMUS, RIVER, SOIL};
+pub use crate::engine::nimsforest::stream_names::{
+    DECOMPOSER, HELD, HOLDER_MANAGED_STREAMS, HUMUS, RIVER, SOIL,
+};
 use crate::nats::client::NatsClient;
 use crate::nats::error::{NatsApiErrorKind, NatsServerRequestError};
 use crate::nats::evacuation::StreamStatus;
 use crate::nats::hedge::hedge_request;
-
-/// The streams that must exist before NimsForest starts: its own three, and the agents' holding stream.
-pub const NIMSFOREST_STREAMS: [&str; 4] = [RIVER, HUMUS, SOIL, HELD];
-/// The only consumer that is kept across runs of NimsForest.
-pub const DECOMPOSER: &str = "decomposer";
 
 /// Timeout of a JetStream query about NimsForest's streams. No response arrives during a leader change, so retrying is
 /// faster than waiting.

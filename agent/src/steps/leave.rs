@@ -222,6 +222,7 @@ impl NodeLeaveReconcileStep {
             }
             NodeLeaveAction::Evacuate => self.evacuate(&observed, request, &record).await,
             NodeLeaveAction::RecordStopped => {
+                self.registrar.removal_delay.wait().await;
                 self.update_secrets(&observed.share, move |secrets| {
                     secrets.advance_leave(&node, NodeLeaveStage::Stopped)
                 })

@@ -25,6 +25,7 @@ use serde_json::Value;
 use super::registry::cache::RegistryCache;
 use super::secrets::read_cached_record;
 use super::share::hung_fault;
+use crate::cluster::leave::removal_delay::NodeRemovalDelay;
 use crate::config::AgentSettings;
 use crate::engine::store::downgrade_guard;
 use crate::fault::{Fault, SUDO_REMEDY, format_chain};
@@ -48,6 +49,8 @@ const MAX_PROBE_ROUNDS: usize = 4;
 /// register`.
 #[derive(Debug, Clone)]
 pub struct NodeRegistrar {
+    /// Lets a command keep this node registered at the end of a leave.
+    pub removal_delay: NodeRemovalDelay,
     pub(super) settings: Arc<AgentSettings>,
     instance: Arc<str>,
     pub(super) timeouts: RegistryTimeouts,
@@ -78,6 +81,7 @@ impl NodeRegistrar {
         let duplicate_detector = Arc::default();
         let was_in_sync = Arc::default();
         Self {
+            removal_delay: NodeRemovalDelay::default(),
             settings,
             instance,
             timeouts,

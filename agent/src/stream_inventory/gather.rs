@@ -87,6 +87,10 @@ impl StreamInventoryGatherer {
         };
         let (assigned, later) = tokio::join!(listing, self.read_again_if_counts_differ(&responses));
         let mut inventory = StreamInventory::build(&responses, &assigned);
+        inventory.nimsforest_node = {
+            let observed = self.observed.borrow();
+            observed.nimsforest.active_node(&self.settings, &observed.share)
+        };
         if let Some(later) = later {
             inventory.mark_unequal_counts(&responses, &later);
         }

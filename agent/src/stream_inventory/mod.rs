@@ -1,5 +1,5 @@
 //! Gathers the forest's stream inventory ([`forest_core::streams`]) and monitors it for problems. It changes only
-//! streams whose leader is a suspect replica, and every request has a timeout.
+//! streams whose leader is a suspect replica or has stopped reading its origins, and every request has a timeout.
 
 mod gather;
 mod monitor;

@@ -4,9 +4,6 @@
 //! `findings/nats-server-stops-sourcing-when-a-stream-is-scaled.sh`). A new leader resumes.
 //! Both 2.12.8 and 2.15.1 are affected.
 
-use std::collections::BTreeSet;
-use std::time::Duration;
-
 use forest_core::streams::{InventoryStream, StreamInventory};
 use serde_json::Value;
 
@@ -14,78 +11,56 @@ use super::StreamInventoryGatherer;
 use crate::nats::client::NatsClient;
 use crate::nats::error::NatsServerRequestError;
 
-/// Silence after which an origin counts as stalled. A working server reconnects after at most 20 seconds.
-const STALL_THRESHOLD: Duration = Duration::from_secs(30);
-
-/// Replaces the leaders of stalled streams, and logs a warning for those where that is impossible or unsafe.
+/// Replaces the leaders of stalled streams where that is possible and safe. Health reports the others as
+/// `stream_source_stalled`.
 #[derive(Debug, Default)]
 pub(super) struct StalledOriginGuard {
-    /// The streams whose origins were all available in the last inventory.
-    candidates: Vec<String>,
-    /// The streams whose present stall has been logged.
-    reported: BTreeSet<String>,
+    /// The replicated streams that were stalled in the last inventory, each with its leader.
+    stalled: Vec<(String, String)>,
 }
 
 impl StalledOriginGuard {
     pub(super) fn observe(&mut self, inventory: &StreamInventory) {
-        let has_leader =
-            |name: &String| inventory.stream(name).is_some_and(|stream| stream.replication.leader.is_some());
         // The agent is no client of other accounts, whose streams are named `ACCOUNT/STREAM`.
-        let is_candidate = |stream: &&InventoryStream| {
+        let stalled = inventory.streams.iter().filter(|stream| {
             !stream.name.contains('/')
-                && has_leader(&stream.name)
+                && stream.replication.replicas.len() > 1
                 && stream.suspect_replicas().is_empty()
-                && origins(stream).next().is_some()
-                && origins(stream).all(has_leader)
-        };
-        self.candidates =
-            inventory.streams.iter().filter(is_candidate).map(|stream| stream.name.clone()).collect();
-        self.reported.retain(|name| self.candidates.contains(name));
+                && inventory.has_stalled_origin(stream)
+        });
+        self.stalled = stalled
+            .filter_map(|stream| Some((stream.name.clone(), stream.replication.leader.clone()?)))
+            .collect();
     }
 
-    /// Checks the candidates of the last inventory. A failure ends the pass, so that timeouts cannot add up.
+    /// Restarts the stalled streams of the last inventory. A failure ends the pass, so that timeouts cannot add up.
     pub(super) async fn restart_stalled(&mut self, gatherer: &StreamInventoryGatherer) {
-        if self.candidates.is_empty() {
+        if self.stalled.is_empty() {
             return;
         }
         let Ok(nats) = gatherer.connect().await else { return };
-        for stream in std::mem::take(&mut self.candidates) {
-            if let Err(err) = self.check(&nats, &stream).await {
-                tracing::debug!(?stream, "failed to check or restart the origins of a stream: {err}");
+        for (stream, leader) in std::mem::take(&mut self.stalled) {
+            if let Err(err) = replace_leader(&nats, &stream, &leader).await {
+                tracing::debug!(?stream, "failed to restart the origins of a stream: {err}");
                 return;
             }
         }
     }
+}
 
-    async fn check(&mut self, nats: &NatsClient, stream: &str) -> Result<(), NatsServerRequestError> {
-        let info = nats.fetch_info(stream, None).await?;
-        if !is_stalled(&info) {
-            self.reported.remove(stream);
-        } else if let Some(successor) = safe_successor(&info) {
-            nats.transfer_stream_leadership(stream, successor).await?;
-            tracing::warn!(
-                ?stream,
-                "asked {successor} to lead a stream that has stopped reading its origins"
-            );
-        } else if self.reported.insert(stream.to_owned()) {
-            tracing::warn!(?stream, "the stream has stopped reading its origins; see docs/limits.md");
-        }
-        Ok(())
+/// Transfers the leadership of `stream` if that is safe, unless the other monitoring node has replaced `leader` already.
+async fn replace_leader(nats: &NatsClient, stream: &str, leader: &str) -> Result<(), NatsServerRequestError> {
+    let info = nats.fetch_info(stream, None).await?;
+    if let Some(successor) = safe_successor(&info).filter(|_| info["cluster"]["leader"] == leader) {
+        nats.transfer_stream_leadership(stream, successor).await?;
+        tracing::warn!(?stream, "asked {successor} to lead a stream that has stopped reading its origins");
     }
+    Ok(())
 }
 
 /// Returns the names of the streams that `stream` mirrors or sources from.
 pub fn origins(stream: &InventoryStream) -> impl Iterator<Item = &String> {
     stream.settings.iter().flat_map(|settings| settings.sources.iter().chain(&settings.mirror))
-}
-
-/// Returns whether the `STREAM.INFO` response `info` shows a local origin that is silent without an error.
-fn is_stalled(info: &Value) -> bool {
-    info["sources"].as_array().into_iter().flatten().chain([&info["mirror"]]).any(|origin| {
-        origin["error"].is_null()
-            && origin["external"].is_null()
-            && origin["active"].as_u64().map(Duration::from_nanos) > Some(STALL_THRESHOLD)
-    })
 }
 
 /// Returns a follower that would resume at the same position. It finds that of a source in the stored messages.
@@ -106,16 +81,6 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-
-    #[test]
-    fn only_a_long_unexplained_silence_is_a_stall() {
-        let minute = 60_000_000_000_u64;
-        assert!(is_stalled(&json!({"mirror": {"active": minute}})));
-        assert!(is_stalled(&json!({"sources": [{"active": minute}]})));
-        assert!(!is_stalled(&json!({"sources": [{"active": 5}, {"active": -1}]})));
-        assert!(!is_stalled(&json!({"mirror": {"active": minute, "error": {}}})));
-        assert!(!is_stalled(&json!({"mirror": {"active": minute, "external": {}}})));
-    }
 
     #[test]
     fn work_queue_with_finished_jobs_keeps_its_leader() {

@@ -165,6 +165,24 @@ pub struct StreamDetail {
     pub consumer_detail: Vec<ConsumerInfo>,
     /// The name of the stream's Raft group. `None` unless the request has `raft=true`.
     pub stream_raft_group: Option<String>,
+    /// The state of the connection to the mirrored stream. Only the leader's is meaningful.
+    pub mirror: Option<StreamOriginState>,
+    /// The state of the connection to each source. Only the leader's is meaningful.
+    pub sources: Vec<StreamOriginState>,
+}
+
+/// A stream's connection to one of its sources, or to the stream that it mirrors.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
+#[serde(default)]
+pub struct StreamOriginState {
+    /// The name of the origin.
+    pub name: String,
+    /// Nanoseconds since the last message or heartbeat, or -1 if there has been none.
+    pub active: i64,
+    /// The API error with which the connection failed.
+    pub error: Option<Value>,
+    /// The API prefix of an origin in another account or domain.
+    pub external: Option<Value>,
 }
 
 /// The response to `STREAM.INFO`, or an item of `STREAM.LIST`. It comes from the stream leader.

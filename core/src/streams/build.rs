@@ -10,6 +10,7 @@
 //! A server therefore leads only if it says so itself, and a replica runs only if its own server lists it.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use jiff::Timestamp;
 
@@ -21,6 +22,9 @@ use super::{
     StreamContents, StreamInventory, StreamMessageTimes, StreamSettings, UnreadNode, is_observer_name,
 };
 use crate::nats_monitor::{ConsumerInfo, JetStreamMetadata, Jsz, RaftGroup, StreamDetail, StreamState};
+
+/// Silence after which an origin counts as stalled. A working server reconnects after at most 20 seconds.
+const ORIGIN_SILENCE_THRESHOLD: Duration = Duration::from_secs(30);
 
 /// The responses from which a stream inventory is built. Every node of the forest is either in `servers` or in
 /// `unread_nodes`.
@@ -190,6 +194,11 @@ impl StreamServerResponses {
             settings: best.map(stream_settings),
             contents: best.map(|best| best.state.into()),
             message_times: best.map(|best| best.state.into()).unwrap_or_default(),
+            silent_origins: ranked
+                .first()
+                .filter(|(node, report)| leads(node, report.cluster.as_ref()))
+                .map(|(_, report)| silent_origins(report))
+                .unwrap_or_default(),
             consumers: consumers.iter().map(|(name, reports)| self.consumer(name, reports, best)).collect(),
         }
     }
@@ -277,6 +286,7 @@ impl StreamInventory {
             unread_nodes: responses.unread_nodes.clone(),
             stores: stores.collect(),
             streams: streams.collect(),
+            nimsforest_node: None,
         }
     }
 }
@@ -336,6 +346,15 @@ fn running_reports<'a, T>(
 /// Returns whether `node` claims to lead the group. A standalone server reports no group and always leads.
 fn leads(node: &str, view: Option<&RaftGroup>) -> bool {
     view.is_none_or(|view| view.leader == node)
+}
+
+/// Returns the local origins that have long been silent without an error, according to the stream's `leader`.
+fn silent_origins(leader: &StreamDetail) -> Vec<String> {
+    let silent = leader.sources.iter().chain(&leader.mirror).filter(|origin| {
+        let silence = u64::try_from(origin.active).map_or(Duration::ZERO, Duration::from_nanos);
+        origin.error.is_none() && origin.external.is_none() && silence > ORIGIN_SILENCE_THRESHOLD
+    });
+    silent.map(|origin| origin.name.clone()).collect()
 }
 
 pub(super) fn stream_settings(stream: &StreamDetail) -> StreamSettings {

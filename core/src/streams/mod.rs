@@ -36,6 +36,14 @@ pub const NODE_TAG_PREFIX: &str = "node:";
 pub const RIVER: &str = "RIVER";
 /// The work queue stream in which the agents keep messages for [`RIVER`] until NimsForest can process them.
 pub const HELD: &str = "HELD";
+/// The stream that NimsForest's `decomposer` consumer reads.
+pub const HUMUS: &str = "HUMUS";
+/// The key-value bucket that holds NimsForest's state.
+pub const SOIL: &str = "KV_SOIL";
+/// The streams that must exist before NimsForest starts: its own three, and the agents' holding stream.
+pub const NIMSFOREST_STREAMS: [&str; 4] = [RIVER, HUMUS, SOIL, HELD];
+/// Minimum number of nodes for automatic failover of NimsForest.
+pub const MIN_NODES_FOR_FAILOVER: usize = 3;
 
 /// Returns whether `name` has the form that NimsForest uses for its consumers on [`RIVER`]: `observer-` followed by
 /// digits.
@@ -64,6 +72,8 @@ pub struct StreamInventory {
     pub stores: Vec<NodeStoreUsage>,
     /// The streams, sorted by name.
     pub streams: Vec<InventoryStream>,
+    /// The node that runs NimsForest, or `null` if the forest has another engine.
+    pub nimsforest_node: Option<String>,
 }
 
 /// How much of a forest a stream inventory covers.
@@ -143,6 +153,10 @@ pub struct InventoryStream {
     pub contents: Option<StreamContents>,
     /// When the first and the last of those messages were stored.
     pub message_times: StreamMessageTimes,
+    /// The sources, or the mirrored stream, from which the leader has heard nothing for 30 seconds although it reports no
+    /// error. Origins in another account or domain are not listed.
+    #[serde(default)]
+    pub silent_origins: Vec<String>,
     /// The stream's consumers, sorted by name.
     pub consumers: Vec<InventoryConsumer>,
 }
@@ -418,6 +432,16 @@ impl StreamInventory {
     #[must_use]
     pub fn stream(&self, name: &str) -> Option<&InventoryStream> {
         self.streams.iter().find(|stream| stream.name == name)
+    }
+
+    /// Returns whether `stream` has stopped reading a source or the stream that it mirrors, although that origin works.
+    #[must_use]
+    pub fn has_stalled_origin(&self, stream: &InventoryStream) -> bool {
+        let account_prefix = stream.name.find('/').map_or("", |slash| &stream.name[..=slash]);
+        stream.silent_origins.iter().any(|origin| {
+            self.stream(&format!("{account_prefix}{origin}"))
+                .is_some_and(|origin| origin.replication.leader.is_some())
+        })
     }
 
     /// Returns the ids of all nodes, whether or not their servers responded.

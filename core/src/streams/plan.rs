@@ -3,6 +3,7 @@
 //! The plan errs on the side of the data. If the inventory does not show that something survives, it is listed as lost.
 
 mod effects;
+mod nimsforest;
 mod placement;
 #[cfg(test)]
 mod tests;
@@ -159,7 +160,9 @@ impl DataSafetyPlan {
             _ => inventory.listing_error.is_none() || operation.nodes().iter().all(is_read),
         };
         let gaps = || inventory.describe_gaps().unwrap_or_else(|| "no server responded".to_owned());
-        Self::from_effects(effects::predict(inventory, operation), (!is_listed).then(gaps), operation)
+        let mut effects = effects::predict(inventory, operation);
+        nimsforest::add_restart_effects(inventory, operation, &mut effects);
+        Self::from_effects(effects, (!is_listed).then(gaps), operation)
     }
 
     /// Returns the plan for a forest whose inventory could not be fetched because of `cause`.

@@ -22,6 +22,8 @@ const CONSUMER_GRACE_PERIOD: Duration = Duration::from_secs(20);
 /// Time for which a consumer must stay at `max_ack_pending` without progress. It is twice the default `ack_wait`, so
 /// the messages have been redelivered in vain.
 const STUCK_CONSUMER_GRACE_PERIOD: Duration = Duration::from_secs(60);
+/// Time for which an origin must work and yet stay silent. A stream needs up to 20 seconds to notice that one is back.
+const STALLED_SOURCE_GRACE_PERIOD: Duration = Duration::from_secs(20);
 /// Age up to which a problem is expected to change soon.
 const RECENT_PROBLEM_AGE: Duration = Duration::from_secs(300);
 /// Maximum number of names in one problem, which keeps `/health` small.
@@ -60,13 +62,14 @@ pub struct StreamProblem {
 
 impl StreamHealthReport {
     /// The reason codes of stream problems with their severities, the most urgent first.
-    pub const REASONS: [(Reason, HealthStatus); 10] = [
+    pub const REASONS: [(Reason, HealthStatus); 11] = [
         // A full store comes first, because it makes its replicated streams leaderless.
         (Reason::StoreFull, HealthStatus::Fail),
         (Reason::StreamOffline, HealthStatus::Fail),
         (Reason::StreamLeaderless, HealthStatus::Fail),
         (Reason::ConsumerUnavailable, HealthStatus::Fail),
         (Reason::StreamDiverged, HealthStatus::Warn),
+        (Reason::StreamSourceStalled, HealthStatus::Warn),
         (Reason::StreamReplicaDown, HealthStatus::Warn),
         (Reason::StreamUnderReplicated, HealthStatus::Warn),
         (Reason::StoreNearlyFull, HealthStatus::Warn),
@@ -111,6 +114,9 @@ impl StreamProblem {
                 ("stream", format!("{has} no leader and cannot accept messages"))
             }
             Some(Reason::StreamDiverged) => ("stream", format!("{has} replicas that differ")),
+            Some(Reason::StreamSourceStalled) => {
+                ("stream", format!("{has} stopped reading a source or a mirrored stream"))
+            }
             Some(Reason::StreamReplicaDown) => ("stream", format!("{has} a replica that is not running")),
             Some(Reason::StreamUnderReplicated) => {
                 ("stream", format!("{has} fewer replicas than configured"))
@@ -248,6 +254,7 @@ fn grace_period(reason: Reason) -> Duration {
     match reason {
         Reason::StoreFull | Reason::StoreNearlyFull | Reason::StreamNotFaultTolerant => Duration::ZERO,
         Reason::ConsumerUnavailable => CONSUMER_GRACE_PERIOD,
+        Reason::StreamSourceStalled => STALLED_SOURCE_GRACE_PERIOD,
         Reason::ConsumerStuck => STUCK_CONSUMER_GRACE_PERIOD,
         _ => STREAM_GRACE_PERIOD,
     }
@@ -271,6 +278,10 @@ fn find_problems(inventory: &StreamInventory) -> Vec<ProblemSighting> {
         let suspects: Vec<_> = stream.suspect_replicas().into_iter().map(str::to_owned).collect();
         if !suspects.is_empty() {
             found.push(ProblemSighting::new(Reason::StreamDiverged, stream.name.clone(), suspects));
+        }
+        if inventory.has_stalled_origin(stream) {
+            let leader = Vec::from_iter(replication.leader.clone());
+            found.push(ProblemSighting::new(Reason::StreamSourceStalled, stream.name.clone(), leader));
         }
         let has_few_replicas =
             replication.desired_replicas.is_some_and(|count| count < FAULT_TOLERANT_REPLICAS);

@@ -49,6 +49,14 @@ impl InventoryStream {
         self.settings.as_ref().is_some_and(|settings| settings.storage == "memory")
     }
 
+    /// Returns whether the stream's messages or a consumer's position are in memory, on however many nodes.
+    #[must_use]
+    pub fn has_memory_state(&self) -> bool {
+        let mut consumers = self.consumers.iter().filter_map(|consumer| consumer.settings);
+        self.uses_memory_storage()
+            || consumers.any(|settings| settings.memory_storage && !settings.is_transient())
+    }
+
     /// Returns the consumers whose positions are only in the memory of `node`.
     pub fn memory_consumers_on<'a>(&'a self, node: &'a str) -> impl Iterator<Item = &'a InventoryConsumer> {
         self.consumers.iter().filter(move |consumer| {

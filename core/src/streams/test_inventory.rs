@@ -74,6 +74,7 @@ pub(crate) fn configured_stream(name: &str, replicas: &str, config: serde_json::
         settings: is_online.then(|| build::stream_settings(&detail)),
         contents: None,
         message_times: StreamMessageTimes::default(),
+        silent_origins: Vec::new(),
         consumers: Vec::new(),
     };
     if is_online {

@@ -257,3 +257,27 @@ fn observer_is_transient_only_on_the_work_queue_of_nimsforest() {
     assert!(is_transient(RIVER));
     assert!(!is_transient("ORDERS"));
 }
+
+#[test]
+fn only_a_long_unexplained_silence_of_a_working_origin_is_reported_as_a_stall() {
+    let problems = |key: &str, state: Value| {
+        let mut report = orders(1, "n1", &[]);
+        report[key] = state;
+        let mut inventory = single_server(report);
+        inventory.streams.push(test_inventory::stream("IN", "+"));
+        lasting_problems(&inventory)
+    };
+    let minute = 60_000_000_000_u64;
+    let stalled = ["n1: 1 stream has stopped reading a source or a mirrored stream: ORDERS"];
+    assert_eq!(problems("mirror", json!({"name": "IN", "active": minute})), stalled);
+    assert_eq!(problems("sources", json!([{"name": "IN", "active": minute}])), stalled);
+    for state in [
+        json!({"name": "IN", "active": 5}),
+        json!({"name": "IN", "active": -1}),
+        json!({"name": "IN", "active": minute, "error": {}}),
+        json!({"name": "IN", "active": minute, "external": {}}),
+        json!({"name": "DELETED", "active": minute}),
+    ] {
+        assert_eq!(problems("mirror", state.clone()), [""; 0], "{state}");
+    }
+}

@@ -17,13 +17,14 @@ use std::time::{Duration, Instant};
 
 use forest_core::cluster_record::Credentials;
 use forest_core::reason::Reason;
-use forest_core::streams::{InventoryCompleteness, StreamInventory, format_name_list};
+use forest_core::streams::{InventoryCompleteness, InventoryStream, StreamInventory, format_name_list};
 use forest_core::wait::Poller;
 
 use super::assess::{self, StreamMoveProgress};
 use crate::cluster::leave::request::{LeaveRequestFile, NodeLeaveRequest};
 use crate::config::AgentSettings;
 use crate::engine::EngineProperties;
+use crate::engine::nimsforest::stream_names::{DECOMPOSER, HUMUS};
 use crate::fault::Fault;
 use crate::nats::client::{CachedNatsClient, NatsClient};
 use crate::nats::error::NatsServerRequestError;
@@ -44,6 +45,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const PREREQUISITE_TIMEOUT: Duration = Duration::from_secs(300);
 /// The same timeout for a forced leave.
 const FORCED_PREREQUISITE_TIMEOUT: Duration = Duration::from_secs(90);
+/// Maximum wait for NimsForest to run again. A NimsForest that cannot start must not keep a node from leaving.
+const NIMSFOREST_RESTART_TIMEOUT: Duration = Duration::from_secs(180);
 /// Time for which obstacles may delay the first request. It covers several elections.
 const OBSTACLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time without progress after which a stream counts as unmovable, or the inventory as unreadable.
@@ -76,6 +79,8 @@ struct PendingStream {
 struct EvacuationAttempt {
     /// The time since which the prerequisites have been unmet or the inventory unreadable.
     waiting_since: Option<Instant>,
+    /// The time at which the wait for the restart of NimsForest began.
+    nimsforest_awaited_since: Option<Instant>,
     /// The time at which the check for obstacles began.
     checking_since: Option<Instant>,
     has_passed_check: bool,
@@ -315,6 +320,11 @@ impl EvacuationAttempt {
         request: &mut NodeLeaveRequest,
     ) -> Result<StreamEvacuationProgress, Fault> {
         let node = sender.settings.node.as_str();
+        if self.awaits_nimsforest(sender, inventory).await {
+            return Ok(StreamEvacuationProgress::Pending(
+                "waiting for NimsForest to run without this node".to_owned(),
+            ));
+        }
         if let Some(progress) = self.check_obstacles(sender, inventory, request.force) {
             return Ok(progress);
         }
@@ -344,6 +354,38 @@ impl EvacuationAttempt {
                 format_list(self.pending.keys().cloned())
             )),
         })
+    }
+
+    /// Returns whether NimsForest has yet to restart a remaining server, in a forest that has state in memory. That
+    /// server's agent moves such state away first, possibly to this node, so the evacuation must come afterwards.
+    async fn awaits_nimsforest(
+        &mut self,
+        sender: &EvacuationRequestSender<'_>,
+        inventory: &StreamInventory,
+    ) -> bool {
+        if self.checking_since.is_some()
+            || self.has_passed_check
+            || inventory.nimsforest_node.is_none()
+            || self.nimsforest_awaited_since.get_or_insert_with(Instant::now).elapsed()
+                >= NIMSFOREST_RESTART_TIMEOUT
+        {
+            return false;
+        }
+        // The settings of a stream or consumer are unknown while its only server restarts.
+        let may_have_memory_state = |stream: &InventoryStream| {
+            stream.has_memory_state()
+                || stream.settings.is_none()
+                || stream.consumers.iter().any(|consumer| consumer.settings.is_none())
+        };
+        if !inventory.streams.iter().any(may_have_memory_state) {
+            return false;
+        }
+        if inventory.streams.iter().any(|stream| sender.is_self_managed(stream) && sender.is_affected(stream))
+        {
+            return true;
+        }
+        // NimsForest's streams lose replicas only while it is stopped, so a subscriber now belongs to its next run.
+        !sender.nats.fetch_info(HUMUS, Some(DECOMPOSER)).await.is_ok_and(|info| info["push_bound"] == true)
     }
 
     /// Returns whether the local server still has replicas that the meta group may not have reassigned yet.

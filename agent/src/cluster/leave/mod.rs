@@ -17,4 +17,5 @@
 mod assess;
 pub mod evacuate;
 pub mod plan;
+pub mod removal_delay;
 pub mod request;

@@ -8,9 +8,11 @@ use serde::{Deserialize, Serialize};
 
 use super::request_fault;
 use crate::config::AgentSettings;
+use crate::engine::EngineProperties;
 use crate::fault::Fault;
 use crate::nats::client::NatsClient;
 use crate::nats::error::{NatsApiErrorKind, NatsServerRequestError};
+use crate::nats::witness_replicas::MOVING_METADATA_KEY;
 use crate::state_file::{AgentStateFile, AgentStateFileContents, StateFileKind};
 
 /// The streams and consumers whose replica counts the agent has raised.
@@ -40,12 +42,18 @@ impl AgentStateFileContents for TemporaryScaleUps {
 pub(super) struct ScaleUpJournal {
     file: AgentStateFile<TemporaryScaleUps>,
     contents: TemporaryScaleUps,
+    /// Whether a new replica can be placed on a witness.
+    may_use_witness: bool,
 }
 
 impl ScaleUpJournal {
     pub(super) fn new(settings: &AgentSettings) -> Self {
         let file = AgentStateFile::<TemporaryScaleUps>::new(settings);
-        Self { contents: file.read().unwrap_or_default(), file }
+        Self {
+            contents: file.read().unwrap_or_default(),
+            file,
+            may_use_witness: !EngineProperties::of(settings).has_placement_tags,
+        }
     }
 
     /// Returns the streams for which a count must be restored, each with the consumers concerned. `None` stands for the
@@ -83,6 +91,9 @@ impl ScaleUpJournal {
         }
         self.save()?;
         config["num_replicas"] = count.into();
+        if self.may_use_witness && consumer.is_none() {
+            config["metadata"][MOVING_METADATA_KEY] = "true".into();
+        }
         nats.update_config(stream, consumer, &config).await.map_err(|err| request_fault(&err))
     }
 
@@ -124,6 +135,9 @@ impl TemporaryScaleUp {
             return Ok(());
         }
         config["num_replicas"] = self.original.into();
+        if let Some(metadata) = config.get_mut("metadata").and_then(serde_json::Value::as_object_mut) {
+            metadata.remove(MOVING_METADATA_KEY);
+        }
         nats.update_config(&self.stream, consumer, &config).await
     }
 }

@@ -1,13 +1,11 @@
 //! Names and subjects of the JetStream streams that a NimsForest forest depends on.
 
-pub use forest_core::streams::{HELD, RIVER};
+pub use forest_core::streams::{HELD, HUMUS, RIVER, SOIL};
 
 /// Name of the JetStream stream that stores NimsForest's leader lease.
 pub const LEASE_STREAM: &str = "FOREST_AGENTS";
-/// The stream that NimsForest's `decomposer` consumer reads.
-pub const HUMUS: &str = "HUMUS";
-/// The key-value bucket that holds NimsForest's state.
-pub const SOIL: &str = "KV_SOIL";
+/// The only consumer that is kept across runs of NimsForest.
+pub const DECOMPOSER: &str = "decomposer";
 /// The streams whose replicas only the holder of NimsForest's leader lease may move.
 pub const HOLDER_MANAGED_STREAMS: [&str; 5] = [LEASE_STREAM, RIVER, HUMUS, SOIL, HELD];
 

@@ -27,6 +27,8 @@ pub enum DesiredNimsforestRole {
 pub struct NimsforestFailoverStatus {
     /// Whether this node should run NimsForest or a standby nats-server.
     pub role: DesiredNimsforestRole,
+    /// The last known holder of the leader lease.
+    pub lease_holder: Option<String>,
     /// (stream, node) pairs of the streams that have one replica although the forest has three or more nodes.
     pub under_replicated: Vec<(String, String)>,
     /// The running NimsForest process and its client address, once its server listens.

@@ -10,9 +10,9 @@ use super::ServerOperation;
 use crate::streams::{InventoryStream, NODE_TAG_PREFIX, StoreUsage, StreamInventory};
 
 /// Stands for the node that a replacement adds. No placement tag names it.
-const NEW_NODE: &str = "(new)";
+pub(super) const NEW_NODE: &str = "(new)";
 /// The store of a node that could not be read or does not exist yet.
-const UNKNOWN_STORE: StoreUsage = StoreUsage { used_bytes: 0, limit_bytes: u64::MAX };
+pub(super) const UNKNOWN_STORE: StoreUsage = StoreUsage { used_bytes: 0, limit_bytes: u64::MAX };
 
 /// The space that one replica takes, or that all replicas in a store take.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]

@@ -258,3 +258,30 @@ proptest! {
         prop_assert_eq!(DataSafetyPlan::new(&inventory, &restart(&affected)).approve(false), Ok(()));
     }
 }
+
+#[test]
+fn restarts_for_nimsforest_are_planned_on_the_active_node_and_its_successor() {
+    // The columns are the nodes, the replicas of RIVER and those of a memory stream. NimsForest runs on n1.
+    let cases: [(&str, &str, &str, ServerOperation, &[DataEffectKind]); 12] = [
+        ("+++", "+++", "+..", remove(&[3]), &[Moved]),
+        ("+++", "+++", ".+.", remove(&[3]), &[]),
+        ("+++", "+++", ".+.", remove(&[1]), &[Moved]),
+        ("+++", "+++", "+..", remove(&[1]), &[Moved]),
+        ("++x", "++x", "+..", remove(&[3]), &[Lost]),
+        ("++x", "++x", "+..", replace("n3"), &[]),
+        ("++++", "+++.", "+...", remove(&[3]), &[Moved]),
+        ("++++", "+++.", "+...", remove(&[4]), &[]),
+        ("++", "+.", "+.", remove(&[2]), &[]),
+        ("+", "+", "+", replace("n1"), &[Moved]),
+        ("+++", "+++", "..+", restart(&[1]), &[Moved]),
+        ("+++", "+++", "..+", restart(&[2]), &[]),
+    ];
+    for (nodes, river, replicas, operation, expected) in cases {
+        let mut inventory = forest(nodes, vec![stream("RIVER", river), memory_stream(replicas)]);
+        inventory.nimsforest_node = Some("n1".to_owned());
+        let effects = DataSafetyPlan::new(&inventory, &operation).effects;
+        let kinds: Vec<_> =
+            effects.iter().filter(|effect| effect.stream == "S").map(|effect| effect.kind).collect();
+        assert_eq!(kinds, expected, "{nodes} {replicas} {operation:?}");
+    }
+}

@@ -12,6 +12,7 @@ mod restart;
 mod rotation;
 mod route_tls;
 mod scenarios;
+mod stalled_sources;
 mod streams;
 mod tty;
 mod verify;

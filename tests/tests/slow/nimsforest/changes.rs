@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::Path;
 
-use async_nats::jetstream::stream::Config;
+use async_nats::jetstream::stream::{Config, StorageType};
 use forest_tests::client::{BlockingJetStreamTestClient, create_stream_with_retry, publish_with_retry};
 use forest_tests::nimsforest::{NimsforestFixture, NimsforestLoadPublisher};
 use forest_tests::process;
@@ -15,7 +15,7 @@ use sha2::{Digest, Sha256};
 use super::failover::{
     HOSTS, kill_host, wait_for_active_host, wait_for_meta_leadership_after_scale_up, wait_until_replicated,
 };
-use crate::common::consumer_positions::{api, consumer_states, create_one_replica_consumers};
+use crate::common::consumer_positions::{consumer_states, create_one_replica_consumers};
 use crate::common::schema;
 
 /// Runs `forest-agent` on host `n`. Returns whether it succeeded, and its JSON output.
@@ -26,14 +26,17 @@ fn run(forest: &NimsforestFixture, n: usize, args: &[&str]) -> (bool, Value) {
     (output.status.success(), result)
 }
 
-/// `(name, replicas)` of streams that belong to other applications. The servers choose their placement.
+/// `(name, replicas)` of streams that belong to other applications. The servers choose their placement. `C` is in
+/// memory.
 const OTHER_STREAMS: [(&str, usize); 4] = [("A", 1), ("B", 1), ("C", 1), ("D", 3)];
 
 fn create_other_streams(client: &BlockingJetStreamTestClient) {
     client.run(async |jetstream| {
         for (name, num_replicas) in OTHER_STREAMS {
             let subjects = vec![format!("{name}.>")];
-            let config = Config { name: name.to_owned(), subjects, num_replicas, ..Config::default() };
+            let storage = if name == "C" { StorageType::Memory } else { StorageType::File };
+            let config =
+                Config { name: name.to_owned(), subjects, storage, num_replicas, ..Config::default() };
             create_stream_with_retry(&jetstream, config).await;
             publish_with_retry(&jetstream, &format!("{name}.1"), "payload").await;
         }
@@ -70,14 +73,22 @@ fn forest_grows_shrinks_to_one_node_and_grows_again_without_data_loss() {
     let leaving_host = others[0];
     let last = others[1];
     create_other_streams(&forest.client(last));
-    for (name, _) in OTHER_STREAMS {
-        create_one_replica_consumers(&forest.client(last), name, None, 1);
+    for (name, replicas) in OTHER_STREAMS {
+        // The server of the active node restarts during each leave.
+        let node = (replicas == HOSTS.len()).then(|| forest.nodes[first - 1].id.as_str());
+        create_one_replica_consumers(&forest.client(last), name, node, 1);
     }
     let all_consumer_states =
         |client: BlockingJetStreamTestClient| OTHER_STREAMS.map(|(name, _)| consumer_states(&client, name));
     let consumers_before = all_consumer_states(forest.client(last));
     let publisher = NimsforestLoadPublisher::start(&forest.network, last);
     wait_for_more_acks(&publisher);
+
+    let (_, plan) = run(&forest, leaving_host, &["leave", "--dry-run", "--json"]);
+    let is_announced = |effect: &Value| {
+        effect["kind"] == "moved" && effect["stream"] == "D" && effect["consumer"] == "memory"
+    };
+    assert!(plan["effects"].as_array().unwrap().iter().any(is_announced), "{plan:#}");
 
     // A standby node leaves, and its agent re-executes itself during the leave.
     std::thread::scope(|scope| {
@@ -96,13 +107,7 @@ fn forest_grows_shrinks_to_one_node_and_grows_again_without_data_loss() {
 
     assert_eq!(all_consumer_states(forest.client(last)), consumers_before);
 
-    // NimsForest moves by restarting two servers, which resets a consumer whose only replica is in their memory.
-    for (name, _) in OTHER_STREAMS {
-        api(&forest.client(last), &format!("CONSUMER.DELETE.{name}.memory"), &serde_json::json!({}));
-    }
-    let consumers_before = all_consumer_states(forest.client(last));
-
-    // The active node leaves. It runs NimsForest and holds all of the data.
+    // The active node leaves. NimsForest moves, which restarts both servers.
     let (succeeded, result) = run(&forest, first, &["leave", "--json"]);
     assert!(succeeded && result["status"] == "left", "{result:#}");
     assert_eq!(wait_for_active_host(&forest, &[last]), last);

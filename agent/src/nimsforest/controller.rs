@@ -540,6 +540,21 @@ impl NimsforestFailoverController {
         });
     }
 
+    /// Returns whether the local replica of `stream` has all messages that its leader had a moment ago.
+    ///
+    /// The leader calls a new replica current while it is still being copied. A step-down interrupts the copy, and the
+    /// old leader is elected again, so repeated requests keep the copy from ever finishing (seen with 2.12.8).
+    async fn has_copied(&self, nats: &NatsClient, stream: &str) -> Result<bool, NatsServerRequestError> {
+        let Some(monitor) = &self.monitor else { return Ok(true) };
+        let Some(leader) = streams::fetch_stream(nats, stream).await? else { return Ok(false) };
+        let jsz = monitor.jsz_with_raft_groups(self.settings.listen.monitor).await?;
+        Ok(jsz.account_details.iter().any(|account| {
+            account.stream_detail.iter().any(|local| {
+                account.qualified_name(local) == stream && local.state.last_seq >= leader.last_seq
+            })
+        }))
+    }
+
     async fn apply_action(
         &mut self,
         observed: &ObservedNodeState,
@@ -559,6 +574,11 @@ impl NimsforestFailoverController {
                     .and_then(|stream| stream.leader)
                     .into_iter()
                     .for_each(|node| self.pending_leaders.add(node));
+            }
+            if change == StreamChange::TransferLeader(self.settings.node.as_str())
+                && !self.has_copied(nats, stream).await?
+            {
+                return Ok(());
             }
             return streams::apply_change(nats, stream, change).await;
         }

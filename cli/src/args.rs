@@ -6,8 +6,9 @@ use std::time::Duration;
 use clap::{Args, ValueEnum};
 use forest_core::binary::EngineKind;
 use forest_core::id::{ForestId, NodeId};
-use forest_core::spec::{ANY_NETWORK, MAX_FOREST_NAME_LEN};
+use forest_core::spec::{ANY_NETWORK, HetznerSpec, MAX_FOREST_NAME_LEN};
 use forest_core::time;
+use forest_core::version::NatsVersion;
 
 use crate::error::CliError;
 
@@ -130,7 +131,7 @@ impl CloudServerArgs {
 }
 
 /// The `--timeout` option, which limits the wait for nodes to become healthy.
-#[derive(Debug, Clone, Copy, Args)]
+#[derive(Debug, Clone, Copy, Default, Args)]
 pub struct TimeoutArg {
     /// Maximum wait for the nodes to become healthy (default: 60s; on remote machines, 15m for new nodes and
     /// 5m for each upgraded node)
@@ -195,6 +196,12 @@ pub struct NodeBinaryAndMachineArgs {
     /// Repeatable (default: the machines in the configuration)
     #[arg(long = "machine", value_name = "USER@HOST")]
     pub machines: Vec<String>,
+    /// The release of nats-server that a spec asks for, instead of a path.
+    #[arg(skip)]
+    pub engine_version: Option<NatsVersion>,
+    /// The cloud servers that a spec asks for. They take precedence over the stored spec and the configuration.
+    #[arg(skip)]
+    pub hetzner: HetznerSpec,
 }
 
 impl NodeBinaryAndMachineArgs {

@@ -15,6 +15,7 @@ mod atomic_file;
 mod command_line;
 mod commands;
 mod config;
+mod converge;
 mod download;
 mod elf;
 mod environment;

@@ -9,24 +9,21 @@ use jiff::Timestamp;
 use serde_json::json;
 
 use super::status::targets_from_entries;
-use crate::args::{self, TimeoutArg};
+use crate::args::{self, DataSafetyArgs, TimeoutArg};
 use crate::config::EngineKind;
-use crate::environment::EnvironmentVariables;
+use crate::converge::StepContext;
+use crate::converge::add_nodes::AddNodesStep;
 use crate::error::CliError;
 use crate::forest::discovery::ForestWithNodeAddresses;
 use crate::forest::ingress::refresh_client_contexts;
-use crate::forest::launch_options::EngineEnvAndFiles;
 use crate::forest::plant_preview::render_machine_installs;
 use crate::forest::provider::{MachineProvisioning, NodeAccess, ProviderExtras};
-use crate::forest::provision::{NodeProvisioner, ProvisionOutcome, update_record};
-use crate::forest::record::{self, ForestRegistryRecord, RegistryChangeAuthor};
+use crate::forest::provision::ProvisionOutcome;
+use crate::forest::record::{self, ForestRegistryRecord};
 use crate::forest::report::{self, GrowCommandReport, cooldown_remaining, should_add_node};
-use crate::forest::server_download::NatsServerDownloader;
 use crate::provider::{CliCommandContext, ExistingForestCommand};
-use crate::ui::interrupt::InterruptedCommandHint;
-use crate::ui::progress::ProgressReporter;
 use crate::ui::table::{or_dash, render_table};
-use crate::ui::{CliCommandResult, Ui, pluralize};
+use crate::ui::{CliCommandResult, pluralize};
 
 /// Default average CPU load, in percent, above which a forest counts as highly loaded.
 pub(super) const DEFAULT_CPU_THRESHOLD: f64 = 80.0;
@@ -84,27 +81,25 @@ impl ExistingForestCommand for GrowForestArgs {
         record: ForestRegistryRecord<P::Binaries>,
         cx: &CliCommandContext<'_>,
     ) -> Result<CliCommandResult, CliError> {
-        let operation = GrowOrRepairContext {
-            provider,
-            forest: &record.id,
-            binaries: &self.binaries,
+        let steps = StepContext {
+            binaries: self.binaries.clone(),
             timeout: self.timeout,
-            threshold: self.threshold,
-            ui: cx.ui,
-            env: cx.env,
+            safety: DataSafetyArgs { dry_run: self.dry_run, accept_data_loss: false },
+            // Without --nodes, at most one node is added.
+            resume_command: format!("morpheus grow {} --nodes {}", record.id, self.nodes.unwrap_or(1)),
+            ..StepContext::new(provider, &record.id, cx)
         };
+        let operation = GrowOrRepairContext { steps, threshold: self.threshold };
         if self.dry_run {
             return Ok(operation.preview(self).await?.with_always_json(self.auto));
         }
-        let mut outcomes = Vec::new();
         let mut reasons = Vec::new();
-        let count = operation.add_nodes(self, &mut outcomes, &mut reasons).await?;
-        let resume = resume_command(&record.id, count);
-        let problem = outcomes.iter().find_map(|outcome| outcome.to_error(&resume));
+        let outcome = operation.add_nodes(self, &mut reasons).await?;
+        let problem = outcome.as_ref().and_then(|outcome| outcome.to_error(&operation.steps.resume_command));
         // The original failure is more useful than the failure to probe the forest afterwards.
         let mut report = operation.probe_load().await.map_err(|err| problem.clone().unwrap_or(err))?;
         report.reasons.append(&mut reasons);
-        let output = operation.build_output(report, &outcomes, problem).await;
+        let output = operation.build_output(report, outcome.as_slice(), problem).await;
         Ok(output.with_always_json(self.auto))
     }
 
@@ -125,17 +120,11 @@ impl ExistingForestCommand for GrowForestArgs {
     }
 }
 
-/// The context and the steps that `grow` and `repair` share. Both provision nodes and then report the forest's load.
+/// The context that `grow` and `repair` share. Both provision nodes and then report the forest's load.
 pub(super) struct GrowOrRepairContext<'a, P> {
-    pub(super) provider: &'a P,
-    pub(super) forest: &'a ForestId,
-    /// The binaries and machines that the command line names for new nodes.
-    pub(super) binaries: &'a args::NodeBinaryAndMachineArgs,
-    pub(super) timeout: TimeoutArg,
+    pub(super) steps: StepContext<'a, P>,
     /// The average CPU load, in percent, above which the load report calls the load high.
     pub(super) threshold: f64,
-    pub(super) ui: &'a Ui,
-    pub(super) env: &'a EnvironmentVariables,
 }
 
 impl<P: MachineProvisioning + ProviderExtras> GrowOrRepairContext<'_, P> {
@@ -150,30 +139,29 @@ impl<P: MachineProvisioning + ProviderExtras> GrowOrRepairContext<'_, P> {
             outcomes.iter().flat_map(ProvisionOutcome::ready_nodes).map(ToString::to_string).collect();
         report.error = problem.as_ref().map(CliError::to_reported);
         if !report.added.is_empty() {
-            refresh_client_contexts(self.provider, self.forest, self.env, self.ui).await;
+            refresh_client_contexts(
+                self.steps.provider,
+                self.steps.forest,
+                self.steps.cx.env,
+                self.steps.cx.ui,
+            )
+            .await;
         }
         let mut text = render_report(&report);
         if let Some(remedy) = &report.problems.unreachable_remedy {
             text.push_str(&format!("\nnext: {remedy}"));
         }
-        let current_cost = if outcomes.is_empty() { None } else { self.provider.cost().await };
+        let current_cost = if outcomes.is_empty() { None } else { self.steps.provider.cost().await };
         if let Some(line) = current_cost.and_then(|cost| cost.summary()) {
             text.push_str(&format!("\n{line}"));
         }
         CliCommandResult::new(&report, text).with_error(problem)
     }
 
-    /// Reads the registry and the forest's current record in it. Fails if the forest is being torn down.
-    pub(super) fn read_record(&self) -> Result<(Registry, ForestRegistryRecord<P::Binaries>), CliError> {
-        let registry = self.provider.registry_client().read()?;
-        let record = ForestRegistryRecord::require_live(&registry, self.forest)?;
-        Ok((registry, record))
-    }
-
     /// Runs all checks of `grow` and reports what it would add, without changing anything.
     async fn preview(&self, args: &GrowForestArgs) -> Result<CliCommandResult, CliError> {
         let mut report = self.probe_load().await?;
-        let (registry, record) = self.read_record()?;
+        let record = self.steps.read_record()?.1;
         let mut count = args.nodes.unwrap_or_default();
         if args.auto {
             let (should_add, explanation) = decide_auto_grow(&report, &record, args, Timestamp::now());
@@ -182,17 +170,11 @@ impl<P: MachineProvisioning + ProviderExtras> GrowOrRepairContext<'_, P> {
         }
         let mut added = "no node".to_owned();
         if count > 0 {
-            let downloader = NatsServerDownloader { ui: self.ui, env: self.env, dry_run: true };
-            let prepared = self
-                .provider
-                .prepare(&registry, self.forest, Some(&record), usize::from(count), self.binaries, downloader)
-                .await?;
-            let (_, updated, nodes) =
-                record::grow(&registry, self.forest, count, &RegistryChangeAuthor::current())?;
-            self.provider.check_available(&updated, &nodes).await?;
-            report.reasons.extend_from_slice(self.provider.notes(&prepared));
+            let AddNodesStep { record: updated, nodes, prepared } =
+                AddNodesStep::plan(&self.steps, count).await?;
+            report.reasons.extend_from_slice(self.steps.provider.notes(&prepared));
             report.reasons.extend(describe_registry_settings(&record));
-            report.machines = self.provider.describe_machines(&updated, &nodes, &prepared)?;
+            report.machines = self.steps.provider.describe_machines(&updated, &nodes, &prepared)?;
             added = nodes.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
         }
         report.reasons.push(format!("would add {added}; nothing was changed"));
@@ -203,86 +185,31 @@ impl<P: MachineProvisioning + ProviderExtras> GrowOrRepairContext<'_, P> {
         Ok(CliCommandResult::new(&report, text))
     }
 
-    /// Adds the requested number of nodes, and returns that number.
+    /// Adds the requested number of nodes. Returns `None` if that number is zero.
     async fn add_nodes(
         &self,
         args: &GrowForestArgs,
-        outcomes: &mut Vec<ProvisionOutcome>,
         reasons: &mut Vec<String>,
-    ) -> Result<u8, CliError>
+    ) -> Result<Option<ProvisionOutcome>, CliError>
     where
         P: NodeAccess,
     {
-        let last_grown_at = self.read_record()?.1.grown_at;
+        let last_grown_at = self.steps.read_record()?.1.grown_at;
         let count = self.count_nodes_to_add(args, reasons).await?;
         if count == 0 {
-            return Ok(0);
+            return Ok(None);
         }
-        let _lock = self.provider.lock(self.forest)?;
-        let (registry, record) = self.read_record()?;
-        let prepared = self.prepare(&registry, &record, usize::from(count)).await?;
-        // Check the names before recording them, because a node whose name is taken would never get a machine.
-        let (_, updated, nodes) =
-            record::grow(&registry, self.forest, count, &RegistryChangeAuthor::current())?;
-        self.provider.check_available(&updated, &nodes).await?;
-        // New nodes pin what the signed document says, so it must be the newest one.
-        ForestWithNodeAddresses::locate(self.provider, &registry, record)
-            .await
-            .refresh_signed_document()
-            .await?;
-        // Register the resume hint first, because the recorded nodes outlast an interruption.
-        let progress = self.progress(resume_command(self.forest, count));
-        let recorded = update_record(self.provider.registry_client(), |registry| {
-            let record = ForestRegistryRecord::require_live(registry, self.forest)?;
-            // If two `--auto` runs see high load at the same time, only one of them adds a node.
-            match args.auto && record.grown_at != last_grown_at {
-                true => Ok((None, record, Vec::new())),
-                false => record::grow(registry, self.forest, count, &RegistryChangeAuthor::current()),
-            }
-        })?;
-        outcomes.push(self.provision(recorded, &prepared, progress).await);
-        Ok(count)
-    }
-
-    /// Provisions the nodes that were added to the forest record, and waits until they are healthy.
-    pub(super) async fn provision(
-        &self,
-        recorded: (ForestRegistryRecord<P::Binaries>, Vec<forest_core::id::NodeId>),
-        prepared: &P::Preflight,
-        mut progress: ProgressReporter,
-    ) -> ProvisionOutcome {
-        let launch_inputs = &EngineEnvAndFiles::default();
-        let timeout = self.timeout.unwrap_or(P::PROVISION_TIMEOUT);
-        NodeProvisioner { provider: self.provider, prepared, launch_inputs, timeout }
-            .run(recorded, &mut progress)
-            .await
-    }
-
-    /// Runs the provider's preflight checks for the given number of additional nodes, and prints the provider's notes
-    /// for the operator.
-    pub(super) async fn prepare(
-        &self,
-        registry: &Registry,
-        record: &ForestRegistryRecord<P::Binaries>,
-        additional_nodes: usize,
-    ) -> Result<P::Preflight, CliError> {
-        let binaries = self.binaries;
-        let downloader = NatsServerDownloader { ui: self.ui, env: self.env, dry_run: false };
-        let prepared = self
-            .provider
-            .prepare(registry, self.forest, Some(record), additional_nodes, binaries, downloader)
-            .await?;
-        for note in self.provider.notes(&prepared) {
-            self.ui.print_info(&format!("note: {note}"));
-        }
-        Ok(prepared)
+        let _lock = self.steps.provider.lock(self.steps.forest)?;
+        let step = AddNodesStep::plan(&self.steps, count).await?;
+        // If two `--auto` runs see high load at the same time, only one of them adds a node.
+        step.run(&self.steps, |record| !args.auto || record.grown_at == last_grown_at).await.map(Some)
     }
 
     /// Probes all nodes and returns their load and health.
     pub(super) async fn probe_load(&self) -> Result<GrowCommandReport, CliError> {
-        let nodes = ForestWithNodeAddresses::locate_live(self.provider, self.forest).await?.nodes;
-        let probes = self.provider.http().probe_all(&nodes.targets).await;
-        Ok(report::grow_report(self.forest.as_str(), &probes, self.threshold).with_absent(nodes.absent))
+        let nodes = ForestWithNodeAddresses::locate_live(self.steps.provider, self.steps.forest).await?.nodes;
+        let probes = self.steps.provider.http().probe_all(&nodes.targets).await;
+        Ok(report::grow_report(self.steps.forest.as_str(), &probes, self.threshold).with_absent(nodes.absent))
     }
 
     /// Decides how many nodes to add. With `grow --auto`, it appends the explanation to `reasons`.
@@ -292,30 +219,21 @@ impl<P: MachineProvisioning + ProviderExtras> GrowOrRepairContext<'_, P> {
         reasons: &mut Vec<String>,
     ) -> Result<u8, CliError> {
         let GrowForestArgs { nodes, auto, max_nodes, .. } = *args;
-        if nodes.is_some() || !auto && !self.ui.can_prompt() {
+        if nodes.is_some() || !auto && !self.steps.cx.ui.can_prompt() {
             return Ok(nodes.unwrap_or_default());
         }
         let report = self.probe_load().await?;
-        let record = self.read_record()?.1;
+        let record = self.steps.read_record()?.1;
         if !auto {
             let can_grow = should_add_node(&report, max_nodes) && !is_single_node_only(&record);
-            return Ok(u8::from(can_grow && self.ui.ask_yes_no(&add_node_prompt(&report))));
+            return Ok(u8::from(can_grow && self.steps.cx.ui.ask_yes_no(&add_node_prompt(&report))));
         }
         let (should_add, explanation) = decide_auto_grow(&report, &record, args, Timestamp::now());
         if report.cpu_high && !should_add {
-            self.ui.print_info(&explanation);
+            self.steps.cx.ui.print_info(&explanation);
         }
         reasons.push(explanation);
         Ok(u8::from(should_add))
-    }
-
-    /// Returns a progress display that suggests the command `resume` after an interruption.
-    pub(super) fn progress(&self, resume: String) -> ProgressReporter {
-        self.ui.progress().with_resume_hint(InterruptedCommandHint {
-            notice: P::interrupt_notice(self.forest),
-            resume_command: resume,
-            undo_command: None,
-        })
     }
 }
 
@@ -328,11 +246,6 @@ fn describe_registry_settings<P: record::ForestBinariesSpec>(
         Some(value) => format!("registry setting {key}: {value}"),
         None => format!("registry setting {key}: not set"),
     })
-}
-
-/// Returns the command that resumes an interrupted `grow` once `count` nodes have been recorded.
-fn resume_command(forest: &ForestId, count: u8) -> String {
-    format!("morpheus grow {forest} --nodes {count}")
 }
 
 /// Returns whether the forest is limited to one node. That applies to a local NimsForest, whose monitoring port is

@@ -1,5 +1,6 @@
 //! The subcommands of morpheus. Each has its own file, which also defines its arguments.
 
+mod apply;
 mod check;
 pub mod completions;
 mod config;
@@ -7,6 +8,7 @@ mod connect;
 mod doctor;
 mod env;
 mod events;
+mod export;
 mod grow;
 mod init;
 mod list;
@@ -65,6 +67,10 @@ pub struct Cli {
 pub enum Command {
     /// Create a forest (a NATS cluster) on this machine, over SSH or in the cloud
     Plant(plant::PlantForestArgs),
+    /// Create or change a forest so that it matches a spec file
+    Apply(apply::ApplySpecArgs),
+    /// Print the spec of a forest, for `morpheus apply`
+    Export(export::ExportSpecArgs),
     /// Show the load of a forest, or add nodes
     Grow(grow::GrowForestArgs),
     /// Restart stopped agents (for example after a reboot), recreate missing machines and clean up leftovers
@@ -146,6 +152,8 @@ pub async fn run(cli: Cli, env: &EnvironmentVariables, ui: &Ui) -> Result<CliCom
     let cx = &CliCommandContext { config_path, env, ui };
     match cli.command {
         Command::Plant(args) => plant::run(&args, cx).await,
+        Command::Apply(args) => apply::run(&args, cx).await,
+        Command::Export(args) => run_on_forest(&args.forest, &args, cx).await,
         Command::Grow(args) => run_on_forest(&args.forest, &args, cx).await,
         Command::Repair(args) => run_on_forest(&args.forest, &args, cx).await,
         Command::Upgrade(args) if args.agent_binary.is_none() && args.engine_binary.is_none() => {

@@ -5,26 +5,24 @@ use std::ffi::OsStr;
 use clap::builder::{EnumValueParser, PossibleValue, TypedValueParser};
 use clap::error::{ContextKind, ContextValue};
 use clap::{Arg, Args, ValueEnum};
-use forest_core::id::{ForestId, NodeId};
+use forest_core::id::ForestId;
 use forest_core::jetstream_config::{JetStreamSection, JetStreamSyncPolicy};
 use forest_core::reason::Reason;
 use forest_core::registry::Registry;
+use forest_core::spec::{ForestSpec, HetznerSpec};
 
-use crate::args::{self, MonitoringPortAccess, TimeoutArg};
-use crate::config::{CliConfig, EngineKind, MachineProviderKind, locate_config};
+use crate::args::{self, DataSafetyArgs, MonitoringPortAccess, TimeoutArg};
+use crate::config::{CliConfig, MachineProviderKind, locate_config};
+use crate::converge::StepContext;
+use crate::converge::add_nodes::AddNodesStep;
+use crate::converge::plant::{PlantStep, unfinished_document};
 use crate::error::CliError;
-use crate::forest::launch_options::EngineEnvAndFiles;
 use crate::forest::plant_preview::render_machine_installs;
-use crate::forest::probe::NodeProbeAddress;
 use crate::forest::provider::{MachineProvisioning, ProviderExtras};
-use crate::forest::provision::{NodeProvisioner, ProvisionOutcome, sign_new_forest, update_record};
-use crate::forest::record::{self, ForestRegistryRecord, NewForestSettings, RegistryChangeAuthor};
-use crate::forest::report::{MultiNodeCommandReport, PerNodeCommandResult, client_urls};
-use crate::forest::server_download::NatsServerDownloader;
+use crate::forest::report::{MultiNodeCommandReport, PerNodeCommandResult};
 use crate::name_generator;
 use crate::provider::{self, CliCommandContext, PlantForestCommand};
 use crate::ui::CliCommandResult;
-use crate::ui::interrupt::InterruptedCommandHint;
 
 /// A positional argument of `plant`: a target, a size or an SSH destination.
 #[derive(Debug, Clone, PartialEq, Eq, ValueEnum)]
@@ -132,20 +130,12 @@ ssh and cloud need a configuration file; create it with `morpheus init` or `morp
 const MACHINE_TIP: &str = "to name a machine for `plant ssh`, write USER@HOST or --machine HOST";
 /// The error message for when a size is given together with a list of machines.
 const SIZE_WITH_MACHINES_MESSAGE: &str = "each listed machine becomes one node, so omit the size and --nodes";
-/// The error message for a local NimsForest forest whose open ports the operator has not accepted.
-const EXPOSURE_MESSAGE: &str = "NimsForest listens on all of this machine's addresses without a password, so anyone who can \
-    reach the machine could read, change and delete its data, and a local forest cannot close those ports. Add \
-    --accept-exposure if this machine's firewall blocks incoming connections or you trust its network, or use \
-    `morpheus plant ssh` or `morpheus plant cloud`, whose nodes close the ports";
 
 pub(super) async fn run(
     args: &PlantForestArgs,
     cx: &CliCommandContext<'_>,
 ) -> Result<CliCommandResult, CliError> {
-    let config = match locate_config(cx.config_path, cx.env).path {
-        Some(path) => CliConfig::load(&path, cx.env)?,
-        None => CliConfig::default(),
-    };
+    let config = load_config(cx)?;
     let (target, size) = parse_target_and_size(&args.positionals)?;
     let mut binaries = args.binaries.clone();
     binaries.machines.extend(args.positionals.iter().filter_map(|positional| match positional {
@@ -166,15 +156,31 @@ pub(super) async fn run(
     if target != MachineProviderKind::Hetzner && !args.cloud_servers.to_command_line().is_empty() {
         return Err(CliError::usage("--server-type and --location apply only to `morpheus plant cloud`"));
     }
+    if target == MachineProviderKind::Local && args.monitoring.is_some() {
+        return Err(CliError::usage(
+            "--monitoring applies only to remote machines; local nodes listen on loopback",
+        ));
+    }
+    binaries.hetzner = HetznerSpec {
+        server_type: args.cloud_servers.server_type.clone(),
+        locations: Vec::from_iter(args.cloud_servers.location.clone()),
+    };
     let jetstream = JetStreamSection { sync: args.sync.or(config.jetstream.sync), ..config.jetstream };
     provider::run_with_provider(
         target,
         config.engine,
-        &args.cloud_servers,
         &PlantForestOperation { args, binaries, node_count, jetstream },
         cx,
     )
     .await
+}
+
+/// Loads the configuration file, which a local forest does not need.
+pub(super) fn load_config(cx: &CliCommandContext<'_>) -> Result<CliConfig, CliError> {
+    match locate_config(cx.config_path, cx.env).path {
+        Some(path) => Ok(CliConfig::load(&path, cx.env)?),
+        None => Ok(CliConfig::default()),
+    }
 }
 
 fn parse_target_and_size(
@@ -227,36 +233,6 @@ impl PlantForestCommand for PlantForestOperation<'_> {
         let args = self.args;
         let registry = provider.registry_client().read_or_empty()?;
         let forest = self.choose_name(&registry, taken_names)?;
-        let downloader = NatsServerDownloader { ui: cx.ui, env: cx.env, dry_run: args.dry_run };
-        let prepared = provider
-            .prepare(&registry, &forest, None, usize::from(self.node_count), &self.binaries, downloader)
-            .await?;
-        let launch_inputs = EngineEnvAndFiles::read(&args.launch_options, cx.env)?;
-        let request = |registry: &Registry| {
-            let request = provider.plant_request(registry, &forest, &prepared)?;
-            let launch_options = launch_inputs.launch_options.clone();
-            Ok::<_, CliError>(NewForestSettings {
-                count: self.node_count,
-                launch_options,
-                jetstream: self.jetstream,
-                ..request
-            })
-        };
-        // Compute the record without storing it, so that a name conflict is found before anything costs money.
-        let (_, record, nodes) =
-            record::plant(&registry, &forest, &request(&registry)?, &RegistryChangeAuthor::current())?;
-        self.validate_options(&record, &launch_inputs)?;
-        provider.check_available(&record, &nodes).await?;
-        if args.dry_run {
-            return dry_run_output(provider, (&record, &nodes), &prepared);
-        }
-        for note in provider.notes(&prepared) {
-            cx.ui.print_info(&format!("note: {note}"));
-        }
-        let _lock = provider.lock(&forest)?;
-        super::operator::ensure_key(cx).await?;
-        provider.prepare_share(&forest)?;
-        let mut progress = cx.ui.progress();
         let sync_arg = args.sync.map(|sync| format!(" --sync {sync}")).unwrap_or_default();
         let resume_args = format!(
             "--nodes {} --name {forest}{sync_arg}{}{}",
@@ -264,31 +240,24 @@ impl PlantForestCommand for PlantForestOperation<'_> {
             args.cloud_servers.to_command_line(),
             args.launch_options.to_command_line()
         );
-        let resume_command =
-            P::resume_command(progress.resume_command(&[("--name", forest.as_str())]), &resume_args);
-        let undo_command = Some(format!("morpheus teardown {forest}"));
-        progress.set_resume_hint(InterruptedCommandHint {
-            notice: P::interrupt_notice(&forest),
-            resume_command: resume_command.clone(),
-            undo_command,
-        });
-        let recorded = update_record(provider.registry_client(), |registry| {
-            record::plant(registry, &forest, &request(registry)?, &RegistryChangeAuthor::current())
-        })?;
-        sign_new_forest(
-            provider.registry_client(),
-            &recorded.0,
-            &launch_inputs,
-            args.monitoring.unwrap_or_default(),
-        )
-        .map_err(|err| {
-            CliError::new(err.reason, format!("{}\nnext: resume with `{resume_command}`", err.message))
-        })?;
-        let timeout = args.timeout.unwrap_or(P::PROVISION_TIMEOUT);
-        let provisioner =
-            NodeProvisioner { provider, prepared: &prepared, launch_inputs: &launch_inputs, timeout };
-        let outcome = provisioner.run(recorded, &mut progress).await;
-        Ok(build_output(provider, &forest, &outcome, &resume_command).await)
+        let command_line = cx.ui.progress().resume_command(&[("--name", forest.as_str())]);
+        let context = StepContext {
+            binaries: self.binaries.clone(),
+            timeout: args.timeout,
+            safety: DataSafetyArgs { dry_run: args.dry_run, accept_data_loss: false },
+            resume_command: P::resume_command(command_line, &resume_args),
+            ..StepContext::new(provider, &forest, cx)
+        };
+        let unfinished = unfinished_document(&context, &registry).map(|document| document.spec);
+        let spec = self.to_spec(&forest, unfinished)?;
+        let step =
+            PlantStep::plan(&context, &registry, spec, &args.launch_options, args.accept_exposure).await?;
+        if args.dry_run {
+            return dry_run_output(provider, &step.founders);
+        }
+        let _lock = provider.lock(&forest)?;
+        super::operator::ensure_key(cx).await?;
+        step.run(&context).await
     }
 }
 
@@ -309,50 +278,38 @@ impl PlantForestOperation<'_> {
         Ok(name.clone())
     }
 
-    /// Rejects options that do not apply to this kind of forest, or that contradict the interrupted plant being
-    /// resumed.
-    fn validate_options<P: record::ForestBinariesSpec>(
-        &self,
-        record: &ForestRegistryRecord<P>,
-        launch_inputs: &EngineEnvAndFiles,
-    ) -> Result<(), CliError> {
-        let message = if record.binaries.engine_kind() == Some(EngineKind::NatsServer)
-            && !launch_inputs.contents.is_empty()
+    /// Returns the spec that the command line describes. A plant that is resumed starts from its `unfinished` spec.
+    fn to_spec(&self, forest: &ForestId, unfinished: Option<ForestSpec>) -> Result<ForestSpec, CliError> {
+        let base = unfinished
+            .unwrap_or_else(|| ForestSpec { jetstream: self.jetstream, ..ForestSpec::new(forest.clone()) });
+        if self.args.sync.is_some_and(|requested| requested != base.jetstream.sync_policy()) {
+            return Err(CliError::usage(format!(
+                "the unfinished plant of forest {forest} used --sync {}; resume without --sync, or tear the forest \
+                 down and plant it again",
+                base.jetstream.sync_policy()
+            )));
+        }
+        if self.args.monitoring == Some(MonitoringPortAccess::Operator)
+            && base.monitoring_from == MonitoringPortAccess::Open.networks()
         {
-            "--file applies only to NimsForest; nats-server reads no additional files".to_owned()
-        } else if self.args.monitoring.is_some() && record.network.is_some() {
-            "--monitoring applies only to remote machines; local nodes listen on loopback".to_owned()
-        } else if record.binaries.engine_kind() == Some(EngineKind::Nimsforest)
-            && let Some(key) = self.jetstream.key_ignored_by_embedded_server()
-        {
-            format!(
-                "{key} cannot be applied, because NimsForest's embedded server syncs every 2m and chooses its own \
-                 limits; plant without --sync and without the `jetstream` section of config.yaml, or use nats-server"
-            )
-        } else if self.args.sync.is_some_and(|requested| requested != record.jetstream.sync_policy()) {
-            format!(
-                "the unfinished plant of forest {} used --sync {}; resume without --sync, or tear the forest down \
-                 and plant it again",
-                record.id,
-                record.jetstream.sync_policy()
-            )
-        } else if record.network.is_some()
-            && record.binaries.engine_kind() == Some(EngineKind::Nimsforest)
-            && !self.args.accept_exposure
-        {
-            EXPOSURE_MESSAGE.to_owned()
-        } else {
-            return Ok(());
-        };
-        Err(CliError::usage(message))
+            return Err(CliError::usage(format!(
+                "the unfinished plant of forest {forest} used --monitoring open; resume with --monitoring closed, and \
+                 then set monitoring_from with `morpheus apply`"
+            )));
+        }
+        Ok(ForestSpec {
+            nodes: Some(self.node_count),
+            hetzner: self.binaries.hetzner.clone(),
+            monitoring_from: self.args.monitoring.and_then(MonitoringPortAccess::networks),
+            ..base
+        })
     }
 }
 
 /// Returns the output of `plant --dry-run`.
 fn dry_run_output<P: MachineProvisioning>(
     provider: &P,
-    (record, nodes_to_create): (&ForestRegistryRecord<P::Binaries>, &[NodeId]),
-    prepared: &P::Preflight,
+    AddNodesStep { record, nodes: nodes_to_create, prepared }: &AddNodesStep<P>,
 ) -> Result<CliCommandResult, CliError> {
     let nodes = record.members.iter().map(|node| PerNodeCommandResult {
         node_id: node.to_string(),
@@ -372,52 +329,6 @@ fn dry_run_output<P: MachineProvisioning>(
         None => format!("would plant forest {}:\n{}", record.id, report.render_table()),
     };
     Ok(CliCommandResult::new(&report, text))
-}
-
-/// Builds the output of `plant`. `resume_command` is the command that resumes an unfinished plant.
-async fn build_output<P: MachineProvisioning + ProviderExtras>(
-    provider: &P,
-    forest: &ForestId,
-    outcome: &ProvisionOutcome,
-    resume_command: &str,
-) -> CliCommandResult {
-    let nodes = outcome.nodes.iter().map(|node| PerNodeCommandResult {
-        node_id: node.to_string(),
-        ip: outcome.addresses.get(node).map(ToString::to_string).unwrap_or_default(),
-        status: outcome
-            .wait_outcomes
-            .get(node)
-            .map_or("planned", |wait_outcome| wait_outcome.status_label())
-            .to_owned(),
-    });
-    let problem = outcome.to_error(resume_command);
-    let report = MultiNodeCommandReport::new(forest, "plant", nodes.collect(), problem.as_ref());
-    let mut text = report.render_table();
-    if problem.is_none() {
-        // Only local nodes accept clients directly. Remote nodes need a tunnel.
-        let local = outcome.addresses.iter().filter(|(_, ip)| ip.is_loopback());
-        let local: Vec<NodeProbeAddress> =
-            local.map(|(node, ip)| NodeProbeAddress::with_default_ports(node.clone(), *ip)).collect();
-        let client_hint = match format_client_hint(&client_urls(&provider.http().probe_all(&local).await)) {
-            client_hint if client_hint.is_empty() => {
-                format!("\n\nclients:  morpheus connect {forest}\nhealth:   morpheus status {forest}")
-            }
-            client_hint => client_hint,
-        };
-        text = format!("{forest} is ready\n{text}{client_hint}");
-    }
-    let report = report.with_cost(provider.cost().await, &mut text);
-    CliCommandResult::new(&report, text).with_error(problem)
-}
-
-/// Returns the client URLs and a sample `nats` command, or an empty string if there is no URL.
-pub(super) fn format_client_hint(urls: &[String]) -> String {
-    match urls.first() {
-        None => String::new(),
-        Some(first) => {
-            format!("\n\nclients:  {}\ntry:      nats --server {first} pub hello world", urls.join(","))
-        }
-    }
 }
 
 #[cfg(test)]

@@ -13,6 +13,7 @@ use forest_core::wait::Poller;
 
 use super::grow::{DEFAULT_CPU_THRESHOLD, GrowOrRepairContext, parse_percent};
 use crate::args::{self, DataSafetyArgs, TimeoutArg};
+use crate::converge::StepContext;
 use crate::error::CliError;
 use crate::forest::data_guard::{node_names, regression_error};
 use crate::forest::discovery::ForestWithNodeAddresses;
@@ -67,15 +68,13 @@ impl ExistingForestCommand for RepairForestArgs {
             return Ok(dry_run);
         }
         forest.refresh_signed_document().await?;
-        let operation = GrowOrRepairContext {
-            provider,
-            forest: &record.id,
-            binaries: &self.binaries,
+        let steps = StepContext {
+            binaries: self.binaries.clone(),
             timeout: self.timeout,
-            threshold: self.threshold,
-            ui: cx.ui,
-            env: cx.env,
+            resume_command: resume_command(&record.id),
+            ..StepContext::new(provider, &record.id, cx)
         };
+        let operation = GrowOrRepairContext { steps, threshold: self.threshold };
         let outcome = restore_missing_nodes(&operation, &emptied).await?;
         let error = outcome.as_ref().and_then(|outcome| outcome.to_error(&resume_command(&record.id)));
         let mut report = match &error {
@@ -110,15 +109,15 @@ async fn restore_missing_nodes<P: MachineProvisioning + ProviderExtras>(
     operation: &GrowOrRepairContext<'_, P>,
     emptied: &[NodeId],
 ) -> Result<Option<ProvisionOutcome>, CliError> {
-    let provider = operation.provider;
-    let forest = operation.forest;
+    let provider = operation.steps.provider;
+    let forest = operation.steps.forest;
     let _lock = provider.lock(forest)?;
-    let missing = provider.repair(forest, operation.binaries, operation.ui).await?;
+    let missing = provider.repair(forest, &operation.steps.binaries, operation.steps.cx.ui).await?;
     if missing.is_empty() {
         return Ok(None);
     }
-    let (registry, record) = operation.read_record()?;
-    let prepared = operation.prepare(&registry, &record, 0).await?;
+    let (registry, record) = operation.steps.read_record()?;
+    let prepared = operation.steps.prepare(&registry, &record, 0).await?;
     // A machine that could not be inspected for the plan may have become reachable since.
     let unplanned = provider.describe_machines(&record, &missing, &prepared)?.into_iter().find(|install| {
         install.store != PlannedStoreUse::Reuse
@@ -133,11 +132,13 @@ async fn restore_missing_nodes<P: MachineProvisioning + ProviderExtras>(
         );
         return Err(CliError::new(Reason::StoreMissing, message));
     }
-    let progress = operation.progress(resume_command(forest));
+    let progress = operation.steps.progress();
     let recorded = update_record(provider.registry_client(), |registry| {
         record::mark_for_recreation(registry, forest, &missing, &RegistryChangeAuthor::current())
     })?;
-    Ok(Some(operation.provision(recorded, &prepared, progress).await))
+    let outcome = operation.steps.provision(recorded, &prepared, progress).await;
+    operation.steps.record_nodes();
+    Ok(Some(outcome))
 }
 
 /// Returns whether `node` has ever registered. If not, it has had no data.
@@ -150,8 +151,8 @@ fn may_have_had_data(registry: &Registry, forest: &ForestId, node: &NodeId) -> b
 async fn wait_for_recovery<P: MachineProvisioning + ProviderExtras>(
     operation: &GrowOrRepairContext<'_, P>,
 ) -> Result<GrowCommandReport, CliError> {
-    let poller = Poller::new(operation.timeout.unwrap_or(RECOVERY_TIMEOUT), POLL_INTERVAL);
-    let mut progress = operation.progress(resume_command(operation.forest));
+    let poller = Poller::new(operation.steps.timeout.unwrap_or(RECOVERY_TIMEOUT), POLL_INTERVAL);
+    let mut progress = operation.steps.progress();
     loop {
         let report = operation.probe_load().await?;
         match first_failing_node(&report) {
@@ -170,14 +171,17 @@ async fn wait_for_replicas<P: NodeAccess + MachineProvisioning + ProviderExtras>
     operation: &GrowOrRepairContext<'_, P>,
     report: &GrowCommandReport,
 ) -> Result<(), CliError> {
-    let forest = ForestWithNodeAddresses::locate_live(operation.provider, operation.forest).await?;
+    let forest =
+        ForestWithNodeAddresses::locate_live(operation.steps.provider, operation.steps.forest).await?;
     let responding = report.nodes.iter().filter(|node| node.health.is_some());
     let nodes: Vec<NodeId> = responding.filter_map(|node| node.node_id.parse().ok()).collect();
-    let mut progress = operation.progress(resume_command(operation.forest));
-    let timeout = operation.timeout.unwrap_or(P::RESTART_TIMEOUT);
+    let mut progress = operation.steps.progress();
+    let timeout = operation.steps.timeout.unwrap_or(P::RESTART_TIMEOUT);
     match forest.wait_for_replicas(&nodes, timeout, &mut progress).await {
         Err(error) if error.reason != Reason::ReplicasBehind => {
             operation
+                .steps
+                .cx
                 .ui
                 .print_info(&format!("could not check that the replicas have caught up: {}", error.message));
             Ok(())

@@ -16,12 +16,13 @@ use schemars::JsonSchema;
 use serde::Serialize;
 
 use crate::args::{DataSafetyArgs, TimeoutArg};
+use crate::converge::StepContext;
 use crate::error::CliError;
 use crate::forest::data_guard::node_names;
 use crate::forest::discovery::ForestWithNodeAddresses;
 use crate::forest::ingress::refresh_client_contexts;
 use crate::forest::keyring::ClientCredentialStore;
-use crate::forest::provider::{ForestAccess, NodeAccess, NodeRevocation};
+use crate::forest::provider::{ForestAccess, NodeAccess, NodeRevocation, ProviderExtras};
 use crate::forest::record::{ForestRegistryRecord, removed_nodes};
 use crate::forest::revoke::{MemberSurvey, NodeLockout, is_voter_of};
 use crate::provider::{CliCommandContext, ExistingForestCommand, run_on_provider_machines};
@@ -176,7 +177,7 @@ fn wait_for_operator(node: &NodeId, instructions: &str, ui: &Ui) -> Result<(), C
 struct LockOutCommand<'a>(&'a RevokeNodeArgs);
 
 impl ExistingForestCommand for LockOutCommand<'_> {
-    async fn run<P: NodeAccess + NodeRevocation>(
+    async fn run<P: NodeAccess + NodeRevocation + ProviderExtras>(
         &self,
         provider: &P,
         _: Registry,
@@ -216,6 +217,9 @@ impl ExistingForestCommand for LockOutCommand<'_> {
             CliError::new(error.reason, message)
         });
         progress.clear();
+        if problem.is_none() {
+            StepContext::new(provider, id, cx).record_nodes();
+        }
         refresh_client_contexts(provider, id, cx.env, cx.ui).await;
 
         let document = registry_client.read_signed(id)?;

@@ -6,6 +6,7 @@ use clap::Args;
 use forest_core::agent_yaml::AgentYaml;
 use forest_core::health::HealthReport;
 use forest_core::output::{self as agent, CompletionsOutput, ErrorOutput};
+use forest_core::spec::ForestSpec;
 use forest_core::streams::verification::VerificationReport;
 use forest_core::streams::{DataSafetyPlan, StreamInventory};
 use forest_core::suggest::closest_match;
@@ -17,8 +18,8 @@ use serde::Serialize;
 
 use super::user::output::{UserAddOutput, UserFromOutput, UserListOutput, UserRemoveOutput, UserShowOutput};
 use super::{
-    VersionOutput, config, connect, doctor, env, events, list, open, operator, revoke, streams, use_forest,
-    verify,
+    VersionOutput, apply, config, connect, doctor, env, events, list, open, operator, revoke, streams,
+    use_forest, verify,
 };
 use crate::config::ConfigYaml;
 use crate::error::CliError;
@@ -39,6 +40,7 @@ pub struct SchemaArgs {
 }
 
 const CONFIG_FILE_SCHEMAS: &[NamedSchema] = &[
+    NamedSchema { name: "spec", title: "a forest spec, morpheus export", generate: ForestSpec::file_schema },
     NamedSchema { name: "config", title: "config.yaml", generate: ConfigYaml::file_schema },
     NamedSchema { name: "agent-config", title: "agent.yaml", generate: AgentYaml::file_schema },
 ];
@@ -49,6 +51,7 @@ const OUTPUT_SCHEMAS: &[NamedSchema] = &[
         "action",
         "morpheus plant, shrink, replace, restart, upgrade, promote, rotate-secrets, teardown",
     ),
+    output::<apply::ApplyOutput<'_>>("apply", "morpheus apply"),
     output::<CompletionsOutput>("completions", "morpheus completions, forest-agent completions"),
     output::<config::ConfigValueOutput<'_>>("config-get", "morpheus config get"),
     output::<config::ConfigListOutput<'_>>("config-list", "morpheus config list"),

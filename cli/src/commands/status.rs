@@ -15,7 +15,7 @@ use forest_core::registry::Registry;
 use forest_core::streams::{InventoryCompleteness, StreamHealthReport, StreamProblem};
 use jiff::Timestamp;
 
-use super::plant::format_client_hint;
+use crate::converge::plant::format_client_hint;
 use crate::error::CliError;
 use crate::forest::discovery::ForestWithNodeAddresses;
 use crate::forest::liveness;

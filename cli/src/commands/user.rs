@@ -10,14 +10,13 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use forest_core::cluster_record::{
-    ExternalClientSettings, ExternalNatsUser as UserEntry, NatsUserName, PublicNkey,
-};
+use forest_core::cluster_record::{ExternalClientSettings, ExternalNatsUser as UserEntry, NatsUserName};
 use forest_core::health::{HealthCheckName, HealthReport};
 use forest_core::id::ForestId;
 use forest_core::reason::Reason;
 use forest_core::registry::Registry;
-use forest_core::wait::Poller;
+use forest_core::signed_document::ForestDocument;
+use forest_core::spec::{ANY_NETWORK, ForestSpec, UserSpec};
 use futures::future::join_all;
 use ipnet::IpNet;
 use tokio::net::TcpStream;
@@ -27,26 +26,19 @@ use self::output::{
     UserAddOutput, UserFromOutput, UserListEntry, UserListOutput, UserRemoveOutput, UserShowOutput,
 };
 use self::permissions::UserPermissionArgs;
+use crate::converge::StepContext;
+use crate::converge::settings::{SettingsOutcome, SettingsStep};
 use crate::error::CliError;
 use crate::forest::discovery::ForestWithNodeAddresses;
 use crate::forest::keyring::ClientCredentialStore;
 use crate::forest::provider::{ForestAccess, NodeAccess, ProviderExtras};
-use crate::forest::readiness::describe_worst_check;
 use crate::forest::record::ForestRegistryRecord;
 use crate::provider::{CliCommandContext, ExistingForestCommand};
 use crate::ui::CliCommandResult;
-use crate::ui::progress::ProgressReporter;
 use crate::ui::table::render_table;
 
-/// Maximum wait for the nodes to apply a change of users. It normally takes a second or two.
-const USER_RELOAD_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout for a TCP connection to a node's server for external clients.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// Time after which an agent that does not respond is reported as unreachable.
-const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Interval between health probes.
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
-
 /// Arguments of `morpheus user`.
 #[derive(Debug, Subcommand)]
 #[command(after_help = "Examples:
@@ -153,97 +145,81 @@ impl ExistingForestCommand for UserCommand {
             }
             Self::Add(add) => {
                 let _lock = provider.lock(&record.id)?;
-                let forest = locate_for_change(provider, &record.id).await?;
-                add.run(
-                    &forest,
-                    &ClientCredentialStore::for_forest(&record.id, cx.env)?,
-                    &mut cx.ui.progress(),
-                )
-                .await
+                add.run(&UserEditor::open(provider, &record.id, cx).await?).await
             }
             Self::Remove { user, .. } => {
                 let _lock = provider.lock(&record.id)?;
-                let forest = locate_for_change(provider, &record.id).await?;
-                remove_user(
-                    &forest,
-                    &ClientCredentialStore::for_forest(&record.id, cx.env)?,
-                    user,
-                    &mut cx.ui.progress(),
-                )
-                .await
+                remove_user(&UserEditor::open(provider, &record.id, cx).await?, user).await
             }
             Self::From { networks, .. } => {
                 let networks = allowed_networks(networks)?;
                 let _lock = provider.lock(&record.id)?;
-                set_allowed_networks(&locate_for_change(provider, &record.id).await?, networks).await
+                set_allowed_networks(&UserEditor::open(provider, &record.id, cx).await?, networks).await
             }
         }
     }
 }
 
-/// Locates the nodes of a forest whose users are about to change, and brings its signed document up to date.
-async fn locate_for_change<'a, P: NodeAccess>(
-    provider: &'a P,
-    forest: &ForestId,
-) -> Result<ForestWithNodeAddresses<'a, P>, CliError> {
-    let forest = ForestWithNodeAddresses::locate_live(provider, forest).await?;
-    forest.refresh_signed_document().await?;
-    Ok(forest)
+/// A forest whose users are about to change, with its newest signed document.
+struct UserEditor<'a, P: ForestAccess> {
+    context: StepContext<'a, P>,
+    forest: ForestWithNodeAddresses<'a, P>,
+    document: ForestDocument,
+    keyring: ClientCredentialStore,
+}
+
+impl<'a, P: NodeAccess + ProviderExtras> UserEditor<'a, P> {
+    async fn open(
+        provider: &'a P,
+        id: &'a ForestId,
+        cx: &'a CliCommandContext<'a>,
+    ) -> Result<Self, CliError> {
+        let forest = ForestWithNodeAddresses::locate_live(provider, id).await?;
+        forest.refresh_signed_document().await?;
+        Ok(Self {
+            context: StepContext::new(provider, id, cx),
+            forest,
+            document: provider.registry_client().read_signed(id)?,
+            keyring: ClientCredentialStore::for_forest(id, cx.env)?,
+        })
+    }
+
+    /// Edits the stored spec and applies the result. `revoked` is a user that may lose access. It is named even if the
+    /// spec does not change, so that a repeated command fails until every node has confirmed.
+    async fn apply(
+        &self,
+        revoked: Option<&str>,
+        edit: impl FnOnce(&mut ForestSpec),
+    ) -> Result<SettingsOutcome, CliError> {
+        let mut spec = self.document.spec.clone();
+        edit(&mut spec);
+        // Without the nodes' reports, the step does not resume the work of other commands.
+        let mut step = SettingsStep::plan(&self.context, &self.forest, &self.document, &[], spec).await?;
+        step.revoked_user = revoked.map(str::to_owned);
+        step.run(&self.context, &self.forest).await
+    }
 }
 
 impl UserAddArgs {
-    /// Returns the user entry to store, given the forest's current `clients`. `existed` says whether the user existed
-    /// when `key` was chosen.
-    ///
-    /// This runs under the registry's write lease, so it never undoes a change that another operator made in the
-    /// meantime.
-    fn updated_user(
+    async fn run<P: NodeAccess + ProviderExtras>(
         &self,
-        forest: &ForestId,
-        clients: &ExternalClientSettings,
-        key: &PublicNkey,
-        existed: bool,
-    ) -> Result<UserEntry, CliError> {
-        let name = &self.user;
-        let current = clients.user(name.as_str());
-        if current.map_or(existed, |user| user.key != *key) {
-            let message = format!(
-                "another command removed or replaced user {name} while this one ran, so its permissions were not changed; \
-                 check with: morpheus user show {forest} {name}"
-            );
-            return Err(CliError::new(Reason::Busy, message));
-        }
-        let permissions = self.permissions.apply(current.map(|user| &user.permissions))?;
-        Ok(UserEntry { name: name.clone(), key: key.clone(), permissions })
-    }
-
-    async fn run<P: ForestAccess>(
-        &self,
-        forest: &ForestWithNodeAddresses<'_, P>,
-        keyring: &ClientCredentialStore,
-        progress: &mut ProgressReporter,
+        editor: &UserEditor<'_, P>,
     ) -> Result<CliCommandResult, CliError> {
+        let UserEditor { forest, keyring, document, .. } = editor;
         let id = &forest.record.id;
         let name = &self.user;
-        let registry_client = forest.provider.registry_client();
-        require_ingress_support(forest).await?;
-        let existing = registry_client.read_signed(id)?.clients().user(name.as_str()).cloned();
-        let key = match (keyring.read_public_key(name)?, &existing) {
-            // A removed user always gets a new key, because the old one may have been stolen.
-            (_, None) => keyring.generate_key(name)?,
-            (Some(key), Some(existing)) if key == existing.key => key,
-            (_, Some(existing)) => return Err(missing_seed_error(id, existing)),
+        let existing = document.clients().user(name.as_str()).cloned();
+        let local_key = keyring.read_public_key(name)?;
+        if let Some(existing) = existing.as_ref().filter(|user| local_key.as_ref() != Some(&user.key)) {
+            return Err(missing_seed_error(id, existing));
+        }
+        let permissions = self.permissions.apply(existing.as_ref().map(|user| &user.permissions))?;
+        let revoked = (existing.is_some() && self.permissions.changes_any_list()).then_some(name.as_str());
+        let set_user = |spec: &mut ForestSpec| {
+            spec.users.insert(name.clone(), UserSpec::from(&permissions));
         };
-        let existed = existing.is_some();
-        let updated = registry_client.update_signed(id, |document| {
-            let user = self.updated_user(id, &document.clients(), &key, existed)?;
-            document.set_user(user);
-            Ok(())
-        })?;
+        let SettingsOutcome { document: updated, problem } = editor.apply(revoked, set_user).await?;
         let user = require_user(&updated.clients(), name)?;
-        // An unreachable node keeps the old permissions, so a command that may withdraw some needs every node to confirm.
-        let revoked = (existed && self.permissions.changes_any_list()).then_some(name.as_str());
-        let problem = wait_for_user_reload(forest, &updated.clients(), revoked, progress).await;
         if let Some(unreachable) =
             problem.as_ref().filter(|problem| problem.reason == Reason::AgentUnreachable)
         {
@@ -316,102 +292,22 @@ fn missing_seed_error(forest: &ForestId, user: &UserEntry) -> CliError {
     CliError::new(Reason::NameTaken, message)
 }
 
-/// Checks that the forest can accept external clients: every reachable node runs nats-server.
-async fn require_ingress_support<P: ForestAccess>(
-    forest: &ForestWithNodeAddresses<'_, P>,
-) -> Result<(), CliError> {
-    let id = &forest.record.id;
-    let refuse =
-        |message: String| Err(CliError::new(Reason::NotSupported, format!("{message}; nothing was changed")));
-    let probes = forest.provider.http().probe_all(&forest.nodes.targets).await;
-    for probe in &probes {
-        let (node, Ok(health)) = (&probe.target.node, &probe.health) else { continue };
-        if health.report.engine.kind != "nats-server" {
-            let message =
-                format!("{node} runs {}, which does not accept external clients", health.report.engine.kind);
-            return refuse(format!("{message}; use an SSH tunnel instead (`morpheus connect {id}`)"));
-        }
-    }
-    Ok(())
-}
-
-/// Waits until every node has applied the current list of users, and returns the failure if one has not.
-///
-/// An unreachable node applies the list when it comes back. That is reported as a failure only if no node responds, or
-/// if the user `revoked` may have lost access or permissions.
-async fn wait_for_user_reload<P: ForestAccess>(
-    forest: &ForestWithNodeAddresses<'_, P>,
-    clients: &ExternalClientSettings,
-    revoked: Option<&str>,
-    progress: &mut ProgressReporter,
-) -> Option<CliError> {
-    let expected_digest = (!clients.users.is_empty()).then(|| clients.digest());
-    let poller = Poller::new(USER_RELOAD_TIMEOUT, POLL_INTERVAL);
-    loop {
-        let mut pending = Vec::new();
-        let mut unreachable = Vec::new();
-        let mut last_error = String::new();
-        for (target, report) in forest.nodes.targets.iter().zip(forest.health_reports().await) {
-            let report = match report {
-                Ok(report) => report,
-                Err(err) => {
-                    unreachable.push(target.node.to_string());
-                    last_error = err.to_string();
-                    continue;
-                }
-            };
-            if report.ingress.as_ref().map(|ingress| &ingress.users_digest) != expected_digest.as_ref() {
-                pending.push(format!("{}: {}", target.node, describe_worst_check(&report)));
-                progress.set_status(target.node.as_str(), "reloading users");
-            }
-        }
-        let any_reachable = unreachable.len() < forest.nodes.targets.len();
-        if pending.is_empty() && (unreachable.is_empty() || revoked.is_none() && any_reachable) {
-            return None;
-        }
-        if pending.is_empty() && poller.elapsed() > UNREACHABLE_TIMEOUT {
-            let id = &forest.record.id;
-            let nodes = unreachable.join(", ");
-            let message = match revoked {
-                Some(user) => format!(
-                    "the agent on {nodes} is unreachable, so user {user} may keep its previous access \
-                     there; run `morpheus repair {id}`"
-                ),
-                None => format!(
-                    "all agents of forest {id} are unreachable: {last_error}; the change is saved and takes \
-                     effect when they are back; run `morpheus repair {id}`, then this command again"
-                ),
-            };
-            return Some(CliError::new(Reason::AgentUnreachable, message));
-        }
-        if !poller.pause().await {
-            let message =
-                format!("timed out waiting for all nodes to reload their users: {}", pending.join("; "));
-            return Some(CliError::new(Reason::NotHealthy, message));
-        }
-    }
-}
-
-async fn remove_user<P: ForestAccess>(
-    forest: &ForestWithNodeAddresses<'_, P>,
-    keyring: &ClientCredentialStore,
+async fn remove_user<P: NodeAccess + ProviderExtras>(
+    editor: &UserEditor<'_, P>,
     name: &str,
-    progress: &mut ProgressReporter,
 ) -> Result<CliCommandResult, CliError> {
+    let UserEditor { forest, keyring, document, .. } = editor;
     let id = &forest.record.id;
-    let registry_client = forest.provider.registry_client();
-    let clients = registry_client.read_signed(id)?.clients();
+    let clients = document.clients();
     let names: Vec<String> = clients.users.iter().map(|user| user.name.to_string()).collect();
     let user: Option<NatsUserName> = name.parse().ok();
     let has_local_key = user.as_ref().is_some_and(|user| keyring.users().contains(user));
     if !names.iter().any(|known| known == name) && !has_local_key {
         return Err(CliError::not_found(Reason::UserUnknown, name, &names));
     }
-    let updated = registry_client.update_signed(id, |document| {
-        document.retain_users(|user| user.as_str() != name);
-        Ok(())
-    })?;
-    let problem = wait_for_user_reload(forest, &updated.clients(), Some(name), progress).await;
+    let problem =
+        editor.apply(Some(name), |spec| spec.users.retain(|user, _| user.as_str() != name)).await?.problem;
+    // The key is still on this machine if another machine removed the user.
     user.map_or(Ok(()), |user| keyring.delete_user(&user))?;
     let mut text = match problem {
         None => format!("revoked user {name} and deleted its key from this machine"),
@@ -434,19 +330,17 @@ fn allowed_networks(sources: &[ClientNetwork]) -> Result<Option<Vec<String>>, Cl
             "`any` allows every address and cannot be combined with networks; pass one or the other";
         return Err(CliError::usage(message));
     }
-    Ok(sources.iter().map(|source| source.map(|network| network.to_string())).collect())
+    Ok(sources.iter().map(|source| source.map(|network| network.trunc().to_string())).collect())
 }
 
-async fn set_allowed_networks<P: ProviderExtras>(
-    forest: &ForestWithNodeAddresses<'_, P>,
+async fn set_allowed_networks<P: NodeAccess + ProviderExtras>(
+    editor: &UserEditor<'_, P>,
     networks: Option<Vec<String>>,
 ) -> Result<CliCommandResult, CliError> {
+    let forest = &editor.forest;
     let id = &forest.record.id;
-    let registry_client = forest.provider.registry_client();
-    registry_client.update_signed(id, |document| {
-        document.spec.clients.from.clone_from(&networks);
-        Ok(())
-    })?;
+    let from = networks.clone().unwrap_or_else(|| vec![ANY_NETWORK.to_owned()]);
+    let problem = editor.apply(None, |spec| spec.clients.from = Some(from)).await?.problem;
     forest.provider.apply_client_networks(&forest.record).await?;
     let allowed_from =
         networks.as_ref().map_or_else(|| "any address".to_owned(), |networks| networks.join(", "));
@@ -466,7 +360,7 @@ async fn set_allowed_networks<P: ProviderExtras>(
         ));
     }
     let output = UserFromOutput { forest_id: id.as_str(), from: networks, no_firewall: without_firewall };
-    Ok(CliCommandResult::new(&output, text))
+    Ok(CliCommandResult::new(&output, text).with_error(problem))
 }
 
 /// Returns the user called `name`, or an error that lists the forest's users.

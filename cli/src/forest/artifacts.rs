@@ -1,11 +1,14 @@
 //! The binaries and other artifacts that nodes fetch from the share, as listed in forest records.
 
+use std::path::Path;
+
 use forest_core::binary::{BinaryDownloadUrlAndDigest, ParseSha256Error, Sha256};
 use forest_core::reason::Reason;
 use forest_core::registry::Registry;
 use serde::{Deserialize, Serialize};
 use url::Url;
 
+use super::engine_binary::read_binary;
 use super::record::{self, ForestRegistryRecord};
 use crate::config::EngineKind;
 use crate::error::CliError;
@@ -92,6 +95,15 @@ impl record::ForestBinariesSpec for Option<NodeBinariesOnShare> {
 
     fn engine_kind(&self) -> Option<EngineKind> {
         self.as_ref().map(|binaries| binaries.engine_kind)
+    }
+
+    fn architecture(&self) -> Option<&str> {
+        self.as_ref().map(|binaries| binaries.architecture.as_str())
+    }
+
+    fn is_same_engine(&self, path: &Path) -> Result<bool, CliError> {
+        let digest = Sha256::digest(read_binary(path)?).to_string();
+        Ok(self.as_ref().is_some_and(|binaries| binaries.engine.sha256 == digest))
     }
 }
 

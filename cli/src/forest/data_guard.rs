@@ -7,7 +7,7 @@
 use forest_core::data_guard::DataGuard;
 use forest_core::id::NodeId;
 use forest_core::reason::Reason;
-use forest_core::streams::{DataSafetyReport, ServerOperation, StreamInventory};
+use forest_core::streams::{DataSafetyPlan, DataSafetyReport, ServerOperation, StreamInventory};
 
 use super::discovery::ForestWithNodeAddresses;
 use super::provider::NodeAccess;
@@ -78,6 +78,11 @@ impl CommandDataGuard {
             .plan()
             .require_movable()
             .map_err(|err| CliError::new(Reason::LeaveStreams, err.to_string()))
+    }
+
+    /// Returns the predicted effects on the streams and consumers.
+    pub(crate) fn plan(&self) -> &DataSafetyPlan {
+        self.guard.plan()
     }
 
     /// Returns the streams before the command, unless they could not all be listed.

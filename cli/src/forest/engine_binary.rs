@@ -185,6 +185,30 @@ impl StandbyServerRequirement {
     }
 }
 
+/// Returns nats-server `version` for `architecture`: one in `PATH`, or else the official release from `downloader`.
+///
+/// # Errors
+/// Fails with `binary_missing` if there is no such server and the download is declined, or if the download fails.
+pub(crate) async fn find_or_download_release(
+    version: NatsVersion,
+    architecture: &str,
+    downloader: NatsServerDownloader<'_>,
+) -> Result<NatsServerDownloadOutcome, CliError> {
+    for path in downloader.env.binary_directories().into_iter().map(|dir| dir.join("nats-server")) {
+        let Ok(contents) = read_binary(&path) else { continue };
+        let is_other_architecture = elf::parse_requirements(&contents)
+            .is_ok_and(|requirements| requirements.architecture.name() != architecture);
+        if !is_other_architecture && server_version(&path, &contents).await == Some(version) {
+            return Ok(NatsServerDownloadOutcome::Cached(path));
+        }
+    }
+    let message = format!(
+        "nats-server {version} for {architecture} is not in PATH. Put it there, or set engine.binary instead of \
+         engine.version"
+    );
+    downloader.obtain(version, architecture, CliError::new(Reason::BinaryMissing, message)).await
+}
+
 /// Returns the version of a nats-server. Builds from a source archive reveal it only when they run.
 async fn server_version(path: &Path, contents: &[u8]) -> Option<NatsVersion> {
     match NatsVersion::from_go_build_info(contents) {

@@ -4,6 +4,7 @@
 //! Each trait covers one subject and extends [`ForestAccess`]. Code is generic over the traits that it calls, and only
 //! the dispatch of commands needs a complete [`Provider`]. A method with a default is optional.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::Path;
 use std::time::Duration;
@@ -59,6 +60,17 @@ pub(crate) struct UpgradeBinaryPaths<'a> {
     pub(crate) agent: Option<&'a Path>,
     /// The new engine binary.
     pub(crate) engine: Option<&'a Path>,
+}
+
+/// The machine of a node, in the terms of the forest spec.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum NodeMachine {
+    /// A directory on this machine.
+    Local,
+    /// An existing machine, as an item of the spec's `machines`.
+    Ssh(String),
+    /// A cloud server of this type.
+    Cloud(String),
 }
 
 /// A provider that supports every command.
@@ -341,6 +353,13 @@ pub(crate) trait ProviderExtras: ForestAccess {
         None
     }
 
+    /// Returns the forest's machines, including those of nodes that have left. It makes no request to a cloud, whose
+    /// servers are those that [`ForestAccess::locate`] last found.
+    fn node_machines(
+        &self,
+        record: &ForestRegistryRecord<Self::Binaries>,
+    ) -> Result<BTreeMap<NodeId, NodeMachine>, CliError>;
+
     /// Returns the members that a repair would start with an empty store, without changing anything. `machines` are the
     /// values of `--machine`.
     async fn nodes_without_store(
@@ -360,7 +379,7 @@ pub(crate) trait ProviderExtras: ForestAccess {
         Ok(restart_instructions(&record.launch_options, values))
     }
 
-    /// Applies the stored networks of external clients to the provider's own firewall. By default there is none.
+    /// Applies the spec's networks for clients and monitoring to the provider's own firewall. By default there is none.
     async fn apply_client_networks(&self, _: &ForestRegistryRecord<Self::Binaries>) -> Result<(), CliError> {
         Ok(())
     }

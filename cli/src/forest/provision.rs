@@ -7,7 +7,6 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use forest_core::binary::EngineKind;
 use forest_core::id::{ForestId, NodeId};
 use forest_core::reason::Reason;
 use forest_core::registry::Registry;
@@ -20,7 +19,6 @@ use super::provider::{MachineProvisioning, ProviderExtras};
 use super::readiness::NodeReadinessCriteria;
 use super::record::{self, ForestRecordChange, ForestRegistryRecord};
 use super::wait::{HealthWaiter, NodeAwaitingReadiness, NodeReadinessOutcome};
-use crate::args::MonitoringPortAccess;
 use crate::error::CliError;
 use crate::registry_client::RegistryClient;
 use crate::ui::pluralize;
@@ -163,36 +161,6 @@ impl<P: MachineProvisioning + ProviderExtras> NodeProvisioner<'_, P> {
         let unreachable = self.provider.http().filter_unreachable(others).await;
         Ok(unreachable.into_iter().map(|other| other.node).collect())
     }
-}
-
-/// Publishes the signed document of a forest that is being planted, with its variables, before any node needs it. A
-/// resumed plant keeps the existing document.
-///
-/// # Errors
-/// Returns a [`CliError`] if the document cannot be published, or if nodes exist and it cannot be verified.
-pub(crate) fn sign_new_forest<P: record::ForestBinariesSpec>(
-    registry_client: &RegistryClient,
-    record: &ForestRegistryRecord<P>,
-    launch_inputs: &EngineEnvAndFiles,
-    monitoring: MonitoringPortAccess,
-) -> Result<(), CliError> {
-    let forest = &record.id;
-    // A local forest has no such id. Its provider deletes the document of an earlier forest instead.
-    let instance = Some(record.provisioning_id.as_str()).filter(|id| !id.is_empty());
-    let has_nodes = !registry_client.read()?.entries(forest).is_empty();
-    registry_client.ensure_signed(forest, instance, |_| !has_nodes)?;
-    // Otherwise a forged registry could give new nodes the nats-server that most machines have in PATH.
-    let engine = record.binaries.engine_kind().filter(|kind| *kind == EngineKind::Nimsforest);
-    let monitoring_from = monitoring.networks();
-    if !launch_inputs.values.is_empty() || engine.is_some() || monitoring_from.is_some() {
-        registry_client.update_signed(forest, |document| {
-            document.spec.engine.kind = document.spec.engine.kind.or(engine);
-            document.spec.monitoring_from = monitoring_from.clone().or(document.spec.monitoring_from.take());
-            document.env.extend(launch_inputs.values.iter().cloned());
-            Ok(())
-        })?;
-    }
-    Ok(())
 }
 
 /// Returns how many nodes each of `nodes` must know, including itself. Nodes that another command is still creating do

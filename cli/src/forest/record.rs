@@ -16,6 +16,7 @@ mod rebuild;
 mod tests;
 
 use std::net::Ipv4Addr;
+use std::path::Path;
 
 use forest_core::id::{ForestId, NodeId};
 use forest_core::jetstream_config::JetStreamSection;
@@ -62,6 +63,15 @@ pub trait ForestBinariesSpec: Clone + PartialEq + Serialize + DeserializeOwned {
 
     /// Returns the kind of engine, if it is known.
     fn engine_kind(&self) -> Option<EngineKind>;
+
+    /// Returns the CPU architecture of the binaries, such as `x86_64`, if it is known.
+    fn architecture(&self) -> Option<&str>;
+
+    /// Returns whether the file at `path` has the contents of the engine's binary.
+    ///
+    /// # Errors
+    /// Fails with `local_state` if the file cannot be read.
+    fn is_same_engine(&self, path: &Path) -> Result<bool, CliError>;
 }
 
 /// The desired state of a forest: the part of its registry record that morpheus owns.

@@ -36,6 +36,16 @@ pub(crate) enum NatsServerDownloadOutcome {
     Planned(Url),
 }
 
+impl NatsServerDownloadOutcome {
+    /// Returns the path of the binary, or `None` if a dry run has not downloaded it.
+    pub(crate) fn into_path(self) -> Option<PathBuf> {
+        match self {
+            Self::Cached(path) => Some(path),
+            Self::Planned(_) => None,
+        }
+    }
+}
+
 impl NatsServerDownloader<'_> {
     /// Returns nats-server `version` for Linux on `architecture` (`x86_64` or `aarch64`).
     ///

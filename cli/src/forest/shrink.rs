@@ -22,7 +22,6 @@ use super::record::{self, removed_nodes};
 use super::teardown::NodeOutcome;
 use crate::args::DataSafetyArgs;
 use crate::error::CliError;
-use crate::ui::interrupt::InterruptedCommandHint;
 use crate::ui::progress::ProgressReporter;
 
 /// The operator's options for removing nodes.
@@ -255,18 +254,10 @@ fn select_nodes(forest: &ForestId, members: &[NodeId], nodes: &[String]) -> Resu
     Ok(leaving_nodes)
 }
 
-/// Returns the message and the command with which the operator resumes an interrupted shrink.
-pub(crate) fn resume_hint(
-    forest: &ForestId,
-    nodes: &[String],
-    options: ShrinkOptions,
-) -> InterruptedCommandHint {
+/// Returns the command with which the operator resumes an interrupted shrink.
+pub(crate) fn resume_command(forest: &ForestId, nodes: &[String], options: ShrinkOptions) -> String {
     let arguments: Vec<String> = nodes.iter().cloned().chain(options.flags().map(str::to_owned)).collect();
-    InterruptedCommandHint {
-        notice: "a node that has started to leave continues in the background".to_owned(),
-        resume_command: format!("morpheus shrink {forest} {}", arguments.join(" ")),
-        undo_command: None,
-    }
+    format!("morpheus shrink {forest} {}", arguments.join(" "))
 }
 
 #[cfg(test)]

@@ -7,6 +7,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use forest_core::health::HealthReport;
 use forest_core::id::NodeId;
 use forest_core::output::ExportDocumentOutput;
 use forest_core::reason::Reason;
@@ -104,6 +105,27 @@ impl<P: NodeAccess> ForestWithNodeAddresses<'_, P> {
             tracing::warn!(error = err.message.as_str(), "failed to remove unsigned changes from the share");
         }
         Ok(())
+    }
+
+    /// Returns the newest verified document, and the reports of the nodes that respond. It writes nothing to the share,
+    /// and runs no command on a node unless one reports a newer document.
+    ///
+    /// # Errors
+    /// Returns a [`CliError`] if no document can be verified.
+    pub(crate) async fn read_newest_document(&self) -> Result<(ForestDocument, Vec<HealthReport>), CliError> {
+        let registry_client = self.provider.registry_client();
+        let reports: Vec<HealthReport> = self.health_reports().await.into_iter().flatten().collect();
+        let mut document = registry_client.read_signed(&self.record.id);
+        let own = document.as_ref().ok().map(ForestDocument::version);
+        let is_ahead = |report: &HealthReport| {
+            NodeDocumentState::compare(own.as_ref(), report.signed_document.as_ref())
+                == NodeDocumentState::Newer
+        };
+        if reports.iter().any(is_ahead) {
+            self.import_signed_documents().await?;
+            document = registry_client.read_signed(&self.record.id);
+        }
+        Ok((document?, reports))
     }
 
     /// Makes the newest verified document of any node this machine's copy. Returns one rejection for each node whose

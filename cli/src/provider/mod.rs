@@ -15,7 +15,6 @@ use forest_core::registry::{Registry, SharedDocument as _};
 use forest_core::secret::Secret;
 use serde_json::Value;
 
-use crate::args::CloudServerArgs;
 use crate::config::{self, EngineBinarySelectionConfig, locate_config, registry};
 use crate::environment::EnvironmentVariables;
 use crate::error::CliError;
@@ -289,14 +288,13 @@ pub(crate) trait PlantForestCommand {
 }
 
 /// Runs a command that creates a forest at the provider `provider_kind`. `engine` is the default engine for a local
-/// forest. `cloud_servers` overrides the configuration of a cloud forest.
+/// forest.
 ///
 /// # Errors
 /// Returns the command's error, or a [`CliError`] if the provider is not configured.
 pub(crate) async fn run_with_provider(
     provider_kind: config::MachineProviderKind,
     engine: EngineBinarySelectionConfig,
-    cloud_servers: &CloudServerArgs,
     command: &impl PlantForestCommand,
     cx: &CliCommandContext<'_>,
 ) -> Result<CliCommandResult, CliError> {
@@ -307,13 +305,8 @@ pub(crate) async fn run_with_provider(
                 .await
         }
         config::MachineProviderKind::Hetzner => {
-            let mut provider = HetznerProvider::open(cx.config_path, cx.env)?;
+            let provider = HetznerProvider::open(cx.config_path, cx.env)?;
             provider.api()?;
-            let machine = &mut provider.machine;
-            machine.server_type = cloud_servers.server_type.clone().or(machine.server_type.take());
-            if let Some(location) = &cloud_servers.location {
-                machine.location.clone_from(location);
-            }
             command.run(&provider, &local_forest_names(cx.env)?, cx).await
         }
         config::MachineProviderKind::Ssh => {
@@ -347,6 +340,27 @@ pub(crate) fn list_forests(
         Err(error) => return Ok((forests, Some(error))),
     }
     Ok((forests, None))
+}
+
+/// Returns the forest `id` that [`run_on_forest`] would find, or `None` if the name is free.
+///
+/// # Errors
+/// Returns a [`CliError`] if a registry exists and cannot be read.
+pub(crate) fn find_forest(
+    id: &ForestId,
+    cx: &CliCommandContext<'_>,
+) -> Result<Option<ForestListing>, CliError> {
+    let find = |registry: &Registry| {
+        (registry.forest(id).is_some() || !registry.entries(id).is_empty())
+            .then(|| summarize_forest(registry, id))
+    };
+    if let Some(local) = open_local_provider(cx.config_path, cx.env)?
+        && let Some(forest) = find(&local.registry_client.read()?)
+    {
+        return Ok(Some(forest));
+    }
+    let registry = open_configured_registry(cx)?.map(|client| client.read_or_empty()).transpose()?;
+    Ok(registry.as_ref().and_then(find))
 }
 
 fn summarize_forests(registry: &Registry) -> Vec<ForestListing> {

@@ -14,7 +14,8 @@ pub struct HetznerSpec {
     /// keep their type, and a new forest follows config.yaml.
     #[serde(default, skip_serializing_if = "is_default")]
     pub server_type: Option<String>,
-    /// Locations for new servers, in order of preference, such as `[fsn1, nbg1]`. Existing servers are not moved.
+    /// Locations for new servers, in order of preference, such as `[fsn1, nbg1]`. If all are sold out, the others in the
+    /// first one's network zone are tried. Existing servers are not moved.
     /// Default: the forest's current location, and for a new forest that of config.yaml.
     #[serde(default, skip_serializing_if = "is_default")]
     pub locations: Vec<String>,

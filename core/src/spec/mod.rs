@@ -11,14 +11,19 @@
 
 mod backup;
 mod clients;
+mod diff;
 mod engine;
 mod hetzner;
 mod machines;
 mod networks;
 mod server;
+#[cfg(test)]
+mod tests;
 mod users;
+mod validate;
 
 use std::collections::BTreeMap;
+use std::path::Path;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -31,6 +36,7 @@ use crate::yaml::{ConfigField, ConfigFile, ConfigKey, ConfigProblem, KeyCheckedY
 
 pub use backup::BackupSpec;
 pub use clients::{CertificateFilesSpec, ClientProtocol, ClientsSpec, ListenerSetting};
+pub use diff::SpecDifference;
 pub use engine::EngineSpec;
 pub use hetzner::HetznerSpec;
 pub use networks::ANY_NETWORK;
@@ -49,7 +55,8 @@ pub struct ForestSpec {
     /// Name of the forest, with at most 40 characters.
     #[schemars(extend("x-type" = "ID"))]
     pub name: ForestId,
-    /// Where the nodes run. It cannot be changed later. Default: `machine.provider` of config.yaml, or else `local`.
+    /// Where the nodes run. It cannot be changed later. Default: the provider that `machines` or `hetzner` implies, or
+    /// else `machine.provider` of config.yaml, or else `local`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub provider: Option<MachineProviderKind>,
     /// Number of nodes. Default: the number of `machines`, or else the current number, which is 1 for a new forest.
@@ -102,6 +109,24 @@ pub enum MachineProviderKind {
     Ssh,
 }
 
+impl MachineProviderKind {
+    /// Returns the provider's name in specs, configuration files and forest records.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Hetzner => "hetzner",
+            Self::Local => "local",
+            Self::Ssh => "ssh",
+        }
+    }
+
+    /// Returns the provider with this name, if there is one.
+    #[must_use]
+    pub fn from_name(name: &str) -> Option<Self> {
+        [Self::Hetzner, Self::Local, Self::Ssh].into_iter().find(|kind| kind.as_str() == name)
+    }
+}
+
 impl ConfigFile for ForestSpec {
     const EMPTY_FILE_REMEDY: &'static str = "add at least a line such as `name: grove`";
 }
@@ -134,7 +159,7 @@ impl ForestSpec {
         let document = raw::parse(text)?;
         let schema = Self::key_schema();
         let root = KeyCheckedYamlMapping::root(&document, &schema)?;
-        let spec = Self {
+        let mut spec = Self {
             name: parse_name(&root.require("name", "grove")?)?,
             provider: optional(&root, "provider", parse_variant)?,
             nodes: optional(&root, "nodes", parse_node_count)?,
@@ -148,7 +173,42 @@ impl ForestSpec {
             monitoring_from: optional(&root, "monitoring_from", networks::parse)?,
             backup: root.get("backup").map(|field| BackupSpec::parse(&field.table()?)).transpose()?,
         };
+        spec.provider = spec.provider.or(spec.implied_provider());
+        validate::check_combinations(&spec, &root)?;
         Ok(spec)
+    }
+
+    fn implied_provider(&self) -> Option<MachineProviderKind> {
+        let ssh = (!self.machines.is_empty()).then_some(MachineProviderKind::Ssh);
+        ssh.or((!is_default(&self.hetzner)).then_some(MachineProviderKind::Hetzner))
+    }
+
+    /// Returns the number of nodes that the spec asks for, or `None` if it leaves the number open.
+    #[must_use]
+    pub fn node_count(&self) -> Option<u8> {
+        self.nodes.or(u8::try_from(self.machines.len()).ok().filter(|count| *count > 0))
+    }
+
+    /// Makes the spec's relative paths relative to `dir`, which is the directory of its file.
+    pub fn resolve_paths(&mut self, dir: &Path) {
+        let EngineSpec { binary, standby_binary, files, .. } = &mut self.engine;
+        for path in binary.iter_mut().chain(standby_binary).chain(files) {
+            *path = dir.join(&path);
+        }
+    }
+
+    /// Fills in the keys that keep their `current` value if a file omits them. These describe machines, binaries and
+    /// open ports, which an omission should neither remove nor open. Every other omitted key returns to its default.
+    pub fn inherit_from(&mut self, current: &Self) {
+        let current = current.clone();
+        self.provider = self.provider.or(current.provider);
+        self.engine.kind = self.engine.kind.or(current.engine.kind);
+        self.clients.from = self.clients.from.take().or(current.clients.from);
+        self.monitoring_from = self.monitoring_from.take().or(current.monitoring_from);
+        self.hetzner.server_type = self.hetzner.server_type.take().or(current.hetzner.server_type);
+        if self.hetzner.locations.is_empty() {
+            self.hetzner.locations = current.hetzner.locations;
+        }
     }
 }
 

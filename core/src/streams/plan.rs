@@ -183,6 +183,23 @@ impl DataSafetyPlan {
         Self { effects, unreadable, requires_accept_data_loss }
     }
 
+    /// Adds the effects of another operation of the same command.
+    pub fn merge(&mut self, other: &Self) {
+        self.effects.extend_from_slice(&other.effects);
+        self.effects.sort();
+        self.effects.dedup();
+        self.unreadable = self.unreadable.take().or_else(|| other.unreadable.clone());
+        self.requires_accept_data_loss |= other.requires_accept_data_loss;
+    }
+
+    /// Returns whether this plan names every loss of `later`, which was made after the forest had changed.
+    #[must_use]
+    pub fn covers_losses_of(&self, later: &Self) -> bool {
+        let mut losses = later.effects.iter().filter(|effect| effect.kind.is_loss());
+        (later.unreadable.is_none() || self.unreadable.is_some())
+            && losses.all(|loss| self.announces(loss.kind, &loss.stream, loss.consumer.as_deref()))
+    }
+
     /// Checks that the operation may proceed.
     ///
     /// # Errors

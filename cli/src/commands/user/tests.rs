@@ -1,5 +1,5 @@
 use clap::Parser;
-use forest_core::cluster_record::UserPermissions;
+use forest_core::cluster_record::{PublicNkey, UserPermissions};
 use nkeys::KeyPair;
 
 use super::*;
@@ -28,21 +28,17 @@ fn new_key() -> PublicNkey {
 
 /// Returns the settings after `user add grove shop FLAGS` has created the user with `key`.
 fn clients_with_user(key: &PublicNkey, flags: &str) -> ExternalClientSettings {
-    let mut clients = ExternalClientSettings::default();
-    let user = parse_add(flags).unwrap().updated_user(&grove(), &clients, key, false).unwrap();
-    clients.users = vec![user];
-    clients
+    let user = UserEntry { key: key.clone(), ..user_after(&[flags]).unwrap() };
+    ExternalClientSettings { users: vec![user], ..ExternalClientSettings::default() }
 }
 
 /// Applies `user add grove shop FLAGS` once for each item of `runs`, and returns the resulting user.
 fn user_after(runs: &[&str]) -> Result<UserEntry, CliError> {
-    let key = new_key();
-    let mut clients = ExternalClientSettings::default();
-    for (index, flags) in runs.iter().enumerate() {
-        let user = parse_add(flags).unwrap().updated_user(&grove(), &clients, &key, index > 0)?;
-        clients.users = vec![user];
+    let mut permissions = None;
+    for flags in runs {
+        permissions = Some(parse_add(flags).unwrap().permissions.apply(permissions.as_ref())?);
     }
-    require_user(&clients, &"shop".parse().unwrap())
+    Ok(UserEntry { name: "shop".parse().unwrap(), key: new_key(), permissions: permissions.unwrap() })
 }
 
 fn permissions_after(runs: &[&str]) -> String {
@@ -117,20 +113,6 @@ fn user_add_rejects_contradictory_permission_flags_and_unsafe_reply_subject_pref
     ] {
         assert!(parse_add(flags).is_err(), "{flags}");
     }
-}
-
-#[test]
-fn user_add_does_not_restore_a_user_that_was_removed_concurrently() {
-    let result =
-        parse_add("").unwrap().updated_user(&grove(), &ExternalClientSettings::default(), &new_key(), true);
-    assert_eq!(result.unwrap_err().reason, Reason::Busy);
-}
-
-#[test]
-fn user_add_does_not_replace_a_user_that_was_created_concurrently() {
-    let clients = clients_with_user(&new_key(), "--publish a");
-    let result = parse_add("").unwrap().updated_user(&grove(), &clients, &new_key(), false);
-    assert_eq!(result.unwrap_err().reason, Reason::Busy);
 }
 
 #[test]

@@ -6,6 +6,7 @@
 //! of price, because a whole family of types is often sold out in every location.
 
 use forest_core::reason::Reason;
+use forest_core::spec::HetznerSpec;
 use forest_core::suggest::closest_match;
 use futures::try_join;
 use jiff::Timestamp;
@@ -153,6 +154,45 @@ pub fn rank_offers(
     Ok(offers)
 }
 
+/// Like [`rank_offers`], but `spec` takes precedence over `config`. Its server type has no fallback, because the next
+/// `apply` would replace a server of another type.
+///
+/// # Errors
+/// Fails like [`rank_offers`], and if a location of the spec is not in the network zone of its first one.
+pub(super) fn rank_offers_for_spec(
+    mut config: CloudMachineConfig,
+    spec: &HetznerSpec,
+    catalogue: &HetznerServerCatalogue,
+    now: Timestamp,
+) -> Result<Vec<HetznerServerOffer>, CliError> {
+    let require_known = |key: &str, name: &str, known: Vec<&str>| match known.contains(&name) {
+        true => Ok(()),
+        false => Err(unknown_value_error(key, name, known.into_iter())),
+    };
+    if let Some(name) = &spec.server_type {
+        let known = catalogue.types.iter().map(|server_type| server_type.name.as_str());
+        require_known("hetzner.server_type", name, known.collect())?;
+        config.server_type = Some(name.clone());
+        config.fallback_types.clear();
+    }
+    if let Some((first, others)) = spec.locations.split_first() {
+        let known = catalogue.locations.iter().map(|location| location.name.as_str());
+        require_known("hetzner.locations", first, known.collect())?;
+        config.location.clone_from(first);
+        for other in others {
+            let key = format!("hetzner.locations in the network zone of {first}");
+            require_known(&key, other, candidate_locations(&config, catalogue)?)?;
+        }
+    }
+    let mut offers = rank_offers(&config, catalogue, now)?;
+    for same_type in offers.chunk_by_mut(|one, other| one.server_type == other.server_type) {
+        same_type.sort_by_key(|offer| {
+            spec.locations.iter().position(|location| *location == offer.location).unwrap_or(usize::MAX)
+        });
+    }
+    Ok(offers)
+}
+
 /// Returns the preferred Hetzner location, followed by the others in its network zone.
 fn candidate_locations<'a>(
     config: &CloudMachineConfig,
@@ -160,7 +200,7 @@ fn candidate_locations<'a>(
 ) -> Result<Vec<&'a str>, CliError> {
     let location_names = || catalogue.locations.iter().map(|location| location.name.as_str());
     let Some(preferred) = catalogue.locations.iter().find(|location| location.name == config.location) else {
-        return Err(unknown_value_error("location", &config.location, location_names()));
+        return Err(unknown_value_error("machine.hetzner.location", &config.location, location_names()));
     };
     let is_nearby = |location: &&DatacenterLocation| {
         location.name != preferred.name
@@ -191,7 +231,7 @@ fn candidate_types<'a>(
     {
         let Some(server_type) = catalogue.types.iter().find(|server_type| server_type.name == *name) else {
             let type_names = catalogue.types.iter().map(|server_type| server_type.name.as_str());
-            return Err(unknown_value_error(key, name, type_names));
+            return Err(unknown_value_error(&format!("machine.hetzner.{key}"), name, type_names));
         };
         if !is_retired(server_type.deprecation.as_ref(), now) && !candidates.contains(&server_type) {
             candidates.push(server_type);
@@ -283,7 +323,7 @@ fn unknown_value_error<'a>(key: &str, name: &str, known: impl Iterator<Item = &'
     let suggestion =
         closest_match(name, known.iter().copied()).map(|suggestion| format!(" (did you mean {suggestion}?)"));
     invalid_config_error(format!(
-        "machine.hetzner.{key}: unknown value `{}`{}; valid values: {}",
+        "{key}: unknown value `{}`{}; valid values: {}",
         name.escape_default(),
         suggestion.unwrap_or_default(),
         known.join(", ")

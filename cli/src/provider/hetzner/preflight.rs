@@ -4,6 +4,7 @@
 use forest_core::id::NodeId;
 use forest_core::reason::Reason;
 use forest_core::registry::Registry;
+use forest_core::spec::HetznerSpec;
 use jiff::Timestamp;
 
 use super::accounts::StorageBoxSubaccountManager;
@@ -13,7 +14,7 @@ use super::artifacts::trust::select_trusted_binaries;
 use super::context::{HetznerProvider, MAX_SHARE_CONNECTIONS};
 use super::create::plan::SshPublicKey;
 use super::labels::ForestCloudLabels;
-use super::offers::{HetznerServerCatalogue, HetznerServerOffer, rank_offers};
+use super::offers::{HetznerServerCatalogue, HetznerServerOffer, rank_offers_for_spec};
 use super::record::HetznerForestRecord;
 use super::ssh_key;
 use super::storage_box::require_unlocked;
@@ -91,7 +92,7 @@ impl HetznerProvider {
     ) -> Result<HetznerPreflightResult, CliError> {
         let catalogue = HetznerServerCatalogue::fetch(self.api()?, &self.machine.image).await?;
         let forest_labels = record.map(HetznerForestRecord::forest_labels);
-        let mut offers = self.find_offers(&catalogue, forest_labels.as_ref()).await?;
+        let mut offers = self.find_offers(&catalogue, forest_labels.as_ref(), &args.hetzner).await?;
         if !has_ipv6() && !self.machine.ipv4 {
             let message = format!(
                 "this machine has no IPv6 connectivity, and the nodes are IPv6-only; {}",
@@ -147,16 +148,29 @@ impl HetznerProvider {
         &self,
         catalogue: &HetznerServerCatalogue,
         forest_labels: Option<&ForestCloudLabels>,
+        requested: &HetznerSpec,
     ) -> Result<Vec<HetznerServerOffer>, CliError> {
         let now = Timestamp::now();
         let mut machine = self.machine.clone();
+        let mut spec = requested.clone();
         if let Some(forest_labels) = forest_labels {
-            let servers = self.api()?.servers(&forest_labels.forest_selector()).await?;
-            if let Some(server) = servers.iter().find(|server| forest_labels.matches(&server.labels)) {
+            let mut servers = self.api()?.servers(&forest_labels.forest_selector()).await?;
+            servers.retain(|server| forest_labels.matches(&server.labels));
+            // A plant may have been interrupted before it signed the document.
+            let document = self.registry_client.read_signed(&forest_labels.forest);
+            let stored = document.map(|document| document.spec.hetzner).unwrap_or_default();
+            let has_stored_type =
+                |server: &&CloudServer| Some(&server.server_type.name) == stored.server_type.as_ref();
+            if let Some(server) = servers.iter().find(has_stored_type).or(servers.first()) {
                 machine = catalogue.config_for_forest(&machine, server, now);
             }
+            // The stored type keeps its fallbacks, so that a sold-out type cannot prevent a repair.
+            machine.server_type = stored.server_type.or(machine.server_type);
+            if spec.locations.is_empty() {
+                spec.locations = stored.locations;
+            }
         }
-        rank_offers(&machine, catalogue, now)
+        rank_offers_for_spec(machine, &spec, catalogue, now)
     }
 
     /// Renames the SSH key if the project has another key under the configured name. A derived name is unique already.

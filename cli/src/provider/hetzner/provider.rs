@@ -1,5 +1,6 @@
 //! The provider traits for Hetzner Cloud servers. `artifacts` delivers their binaries.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -35,7 +36,8 @@ use crate::forest::launch_options::EngineEnvAndFiles;
 use crate::forest::plant_preview::CloudPlantPreview;
 use crate::forest::probe::{NodeProbeAddress, NodeProbeHttpClient, has_ipv6};
 use crate::forest::provider::{
-    ForestAccess, MachineProvisioning, MachineRemoval, MachineTeardownOptions, ProviderExtras, TunnelUse,
+    ForestAccess, MachineProvisioning, MachineRemoval, MachineTeardownOptions, NodeMachine, ProviderExtras,
+    TunnelUse,
 };
 use crate::forest::record::{NewForestSettings, RegistryChangeAuthor};
 use crate::forest::report::{NodeWithoutAddress, OrphanedResource};
@@ -361,6 +363,19 @@ impl MachineRemoval for HetznerProvider {
 }
 
 impl ProviderExtras for HetznerProvider {
+    fn node_machines(&self, record: &HetznerForestRecord) -> Result<BTreeMap<NodeId, NodeMachine>, CliError> {
+        let forest_labels = record.forest_labels();
+        let servers = self.located_servers.borrow();
+        let machine = |server: &CloudServer| {
+            Some((server.name.parse().ok()?, NodeMachine::Cloud(server.server_type.name.clone())))
+        };
+        Ok(servers
+            .iter()
+            .filter(|server| forest_labels.matches(&server.labels))
+            .filter_map(machine)
+            .collect())
+    }
+
     async fn nodes_without_store(
         &self,
         forest: &ForestWithNodeAddresses<'_, Self>,

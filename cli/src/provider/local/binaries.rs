@@ -3,6 +3,7 @@
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
+use forest_core::binary::Sha256;
 use forest_core::reason::Reason;
 
 use serde::{Deserialize, Serialize};
@@ -12,7 +13,7 @@ use crate::config::{BinaryDownloadUrlAndDigest, EngineBinarySelectionConfig, Eng
 use crate::environment::EnvironmentVariables;
 use crate::error::CliError;
 use crate::forest::engine_binary::{self, StandbyServerRequirement};
-use crate::forest::server_download::{NatsServerDownloadOutcome, NatsServerDownloader};
+use crate::forest::server_download::NatsServerDownloader;
 use crate::forest::{record, upgrade_check};
 use crate::nats_release;
 
@@ -40,6 +41,18 @@ impl record::ForestBinariesSpec for LocalForestBinaries {
     fn engine_kind(&self) -> Option<EngineKind> {
         Some(self.engine)
     }
+
+    fn architecture(&self) -> Option<&str> {
+        Some(std::env::consts::ARCH)
+    }
+
+    fn is_same_engine(&self, path: &Path) -> Result<bool, CliError> {
+        match (&self.download, &self.binary) {
+            (Some(download), _) => Ok(download.sha256 == Sha256::digest(engine_binary::read_binary(path)?)),
+            (None, Some(copy)) => super::binary_cache::is_copy_of(copy, path),
+            (None, None) => Ok(false),
+        }
+    }
 }
 
 /// Finds the binaries for a new forest of `count` nodes. The command line takes precedence, then the configuration,
@@ -55,9 +68,13 @@ pub(crate) async fn find_binaries(
     downloader: NatsServerDownloader<'_>,
 ) -> Result<LocalForestBinaries, CliError> {
     let agent = find_agent_binary(args, env)?;
-    let (kind, binary, download) = match args.named_engine() {
-        Some((kind, path)) => (kind, Some(resolve_executable(path, args::engine_option(kind))?), None),
-        None => configured_engine(engine, env, downloader).await?,
+    let (kind, binary, download) = match (args.named_engine(), args.engine_version) {
+        (Some((kind, path)), _) => (kind, Some(resolve_executable(path, args::engine_option(kind))?), None),
+        (None, Some(version)) => {
+            let server = engine_binary::find_or_download_release(version, std::env::consts::ARCH, downloader);
+            (EngineKind::NatsServer, server.await?.into_path(), None)
+        }
+        (None, None) => configured_engine(engine, env, downloader).await?,
     };
     engine_binary::require_standby_applies(args, kind)?;
     if kind == EngineKind::Nimsforest && count > 1 {
@@ -83,10 +100,7 @@ pub(crate) async fn find_standby_server(
         return Ok(Some(path));
     }
     let candidates = executables_in_path("nats-server", downloader.env).collect();
-    match requirement.find_or_download(candidates, std::env::consts::ARCH, downloader).await? {
-        NatsServerDownloadOutcome::Cached(path) => Ok(Some(path)),
-        NatsServerDownloadOutcome::Planned(_) => Ok(None),
-    }
+    Ok(requirement.find_or_download(candidates, std::env::consts::ARCH, downloader).await?.into_path())
 }
 
 type EngineChoice = (EngineKind, Option<PathBuf>, Option<BinaryDownloadUrlAndDigest>);
@@ -131,10 +145,7 @@ async fn find_or_download_server(
         }
     }
     not_found.message.push_str(". Put a current release in PATH, or pass its path with --engine-binary");
-    match downloader.obtain(nats_release::DEFAULT_VERSION, std::env::consts::ARCH, not_found).await? {
-        NatsServerDownloadOutcome::Cached(path) => Ok(Some(path)),
-        NatsServerDownloadOutcome::Planned(_) => Ok(None),
-    }
+    Ok(downloader.obtain(nats_release::DEFAULT_VERSION, std::env::consts::ARCH, not_found).await?.into_path())
 }
 
 fn find_agent_binary(

@@ -30,11 +30,21 @@ fn cache_path(layout: &LocalForestDirLayout, forest: &ForestId, source: &Path) -
     if source.starts_with(&cache_dir) {
         return Ok(source.to_owned());
     }
+    Ok(cache_dir.join(relative_cache_path(source)?))
+}
+
+fn relative_cache_path(source: &Path) -> Result<PathBuf, CliError> {
     let metadata = source.metadata().map_err(|err| CliError::local_io("read", source, &err))?;
     let time = metadata.mtime();
     let nanos = metadata.mtime_nsec();
     let identity = format!("{} {} {} {time} {nanos}", metadata.dev(), metadata.ino(), metadata.len());
-    Ok(cache_dir.join(Sha256::digest(identity).hex_prefix(6)).join(source.file_name().unwrap_or_default()))
+    Ok(PathBuf::from(Sha256::digest(identity).hex_prefix(6)).join(source.file_name().unwrap_or_default()))
+}
+
+/// Returns whether a forest's `copy` has the contents of `source`. The files are read only if `source` is not the
+/// unchanged file that the copy was made from.
+pub(super) fn is_copy_of(copy: &Path, source: &Path) -> Result<bool, CliError> {
+    Ok(copy.ends_with(relative_cache_path(source)?) || read_binary(copy).ok() == Some(read_binary(source)?))
 }
 
 /// Applies a function to the paths of a forest's binaries that are local files. An engine that each node downloads is

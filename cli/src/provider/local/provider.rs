@@ -1,6 +1,6 @@
 //! The provider traits for local forests.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -27,7 +27,7 @@ use crate::forest::logs::{LogLine, keep_newest};
 use crate::forest::probe::NodeProbeHttpClient;
 use crate::forest::provider::{
     ArtifactDelivery, ForestAccess, LogQuery, MachineProvisioning, MachineRemoval, MachineTeardownOptions,
-    NodeAccess, ProviderExtras, UpgradeBinaryPaths, UpgradeRestartOptions,
+    NodeAccess, NodeMachine, ProviderExtras, UpgradeBinaryPaths, UpgradeRestartOptions,
 };
 use crate::forest::record::{self, NewForestSettings};
 use crate::forest::report::OrphanedResource;
@@ -290,6 +290,10 @@ impl MachineRemoval for LocalForestProvider {
 }
 
 impl ProviderExtras for LocalForestProvider {
+    fn node_machines(&self, record: &LocalForestRecord) -> Result<BTreeMap<NodeId, NodeMachine>, CliError> {
+        Ok(self.nodes_with_directory(&record.id).into_iter().map(|node| (node, NodeMachine::Local)).collect())
+    }
+
     async fn nodes_without_store(
         &self,
         forest: &ForestWithNodeAddresses<'_, Self>,

@@ -86,11 +86,21 @@ impl NodeBinarySet {
                 BinaryWithSource::from_file("forest-agent", path, &platform)?
             }
         };
-        let engine_kind = args.named_engine().map_or_else(|| infer_engine_kind(engine), |(kind, _)| kind);
+        let engine_kind = match (args.named_engine(), args.engine_version) {
+            (Some((kind, _)), _) => kind,
+            (None, Some(_)) => EngineKind::NatsServer,
+            (None, None) => infer_engine_kind(engine),
+        };
         engine_binary::require_standby_applies(args, engine_kind)?;
         let name = engine_binary_name(engine_kind);
         let mut engine = match (args.named_engine(), &engine.download, &engine.binary) {
             (Some((_, path)), ..) => named(name, path, args::engine_option(engine_kind))?,
+            (None, ..) if let Some(version) = args.engine_version => {
+                let architecture = platform.architecture.name();
+                let server =
+                    engine_binary::find_or_download_release(version, architecture, downloader).await?;
+                BinaryWithSource::from_download(server, &platform)?
+            }
             (None, Some(download), _) => BinaryWithSource::from_url(name, download, &platform),
             (None, None, Some(path)) => named(name, path, "engine.binary")?,
             (None, None, None) if engine_kind == EngineKind::NatsServer => {

@@ -24,7 +24,7 @@ use crate::forest::engine_binary::require_signed_engine;
 use crate::forest::launch_options::{ArtifactContents, EngineEnvAndFiles, StoredEngineLaunchOptions};
 use crate::forest::plant_preview::{PlannedMachineInstall, PlannedStoreUse, placeholder_operator_section};
 use crate::forest::probe::NodeProbeAddress;
-use crate::forest::provider::{MachineProvisioning, ProviderExtras};
+use crate::forest::provider::{MachineProvisioning, NodeMachine, ProviderExtras};
 use crate::forest::record::{ForestLifecycleStatus, NewForestSettings};
 use crate::forest::server_download::NatsServerDownloader;
 use crate::forest::upgrade_check;
@@ -283,6 +283,11 @@ impl MachineProvisioning for SshProvider {
 }
 
 impl ProviderExtras for SshProvider {
+    fn node_machines(&self, record: &SshForestRecord) -> Result<BTreeMap<NodeId, NodeMachine>, CliError> {
+        let machines = self.inventories.load(record)?.machines.into_iter();
+        Ok(machines.map(|(node, machine)| (node, NodeMachine::Ssh(spec_item(&machine)))).collect())
+    }
+
     async fn nodes_without_store(
         &self,
         forest: &ForestWithNodeAddresses<'_, Self>,
@@ -402,4 +407,16 @@ impl MachinePlan {
 fn combine_errors(errors: &[CliError]) -> Option<CliError> {
     let messages: Vec<&str> = errors.iter().map(|error| error.message.as_str()).collect();
     Some(CliError::new(errors.first()?.reason, messages.join("\n")))
+}
+
+/// Returns the item of the spec's `machines` that describes `machine`, with the options that the operator chose.
+fn spec_item(machine: &SshMachine) -> String {
+    let mut item = machine.destination.clone();
+    if let PeerAddress::Configured(address) = machine.peer_address {
+        item.push_str(&format!(",address={address}"));
+    }
+    if let Some(data_dir) = &machine.data_dir {
+        item.push_str(&format!(",data_dir={}", data_dir.display()));
+    }
+    item
 }

@@ -1,0 +1,132 @@
+//! The plan that `morpheus apply` shows, as text and as JSON. The module is pure.
+
+use forest_core::streams::DataSafetyPlan;
+use schemars::JsonSchema;
+use serde::Serialize;
+
+use crate::forest::plant_preview::CloudServerOffer;
+use crate::ui::pluralize;
+use crate::ui::table::render_table;
+
+/// The kind of a planned change.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum ChangeAction {
+    /// A node or a user is added.
+    Add,
+    /// A key of the spec is set, changed or reset to its default.
+    Change,
+    /// A node or a user is removed.
+    Remove,
+    /// A new node takes over the replicas of this one, which is then removed.
+    Replace,
+    /// Servers reload their configuration.
+    Reload,
+    /// Servers restart, one node at a time.
+    Restart,
+}
+
+impl ChangeAction {
+    fn as_str(self) -> &'static str {
+        match self {
+            Self::Add => "add",
+            Self::Change => "change",
+            Self::Remove => "remove",
+            Self::Replace => "replace",
+            Self::Reload => "reload",
+            Self::Restart => "restart",
+        }
+    }
+}
+
+/// One line of a plan.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
+pub(crate) struct PlannedChange {
+    pub(crate) action: ChangeAction,
+    /// A node's ID, a dotted key of the spec, or the servers that reload or restart.
+    pub(crate) subject: String,
+    /// An explanation for people, which may change in any release.
+    pub(crate) detail: String,
+    /// Whether the plan is refused without `--prune` because of this change.
+    pub(crate) requires_prune: bool,
+}
+
+impl PlannedChange {
+    /// Creates a change, which requires `--prune` if it is a removal.
+    pub(crate) fn new(action: ChangeAction, subject: impl Into<String>, detail: impl Into<String>) -> Self {
+        let requires_prune = action == ChangeAction::Remove;
+        Self { action, subject: subject.into(), detail: detail.into(), requires_prune }
+    }
+}
+
+/// The cloud servers that a plan orders.
+#[derive(Debug, Clone, PartialEq, Serialize, JsonSchema)]
+pub(crate) struct PlannedServerOrder {
+    pub(crate) count: usize,
+    /// The currency of the prices, such as `EUR`.
+    pub(crate) currency: String,
+    /// The type, location and price of each server.
+    pub(crate) each: CloudServerOffer,
+}
+
+impl PlannedServerOrder {
+    fn render(&self) -> String {
+        let Self { count, currency, each } = self;
+        let servers = pluralize(*count, "new server");
+        let Ok(price) = each.prices.monthly.net.parse::<f64>() else {
+            return format!("price:    unknown for {servers}");
+        };
+        let total: f64 = std::iter::repeat_n(price, *count).sum();
+        format!(
+            "price:    {total:.2} {currency} per month for {servers} ({price:.2} each), excluding tax, traffic and \
+             IPv4 addresses"
+        )
+    }
+}
+
+/// Everything that an `apply` does.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, JsonSchema)]
+pub(crate) struct PlanSummary {
+    /// The changes. The list is empty if the forest matches the spec.
+    pub(crate) changes: Vec<PlannedChange>,
+    /// The cloud servers that are ordered, or `null` if there are none.
+    pub(crate) new_servers: Option<PlannedServerOrder>,
+    /// The effects on streams and consumers, or `null` if no server is stopped or removed.
+    pub(crate) streams: Option<DataSafetyPlan>,
+    /// Remarks for people, which may change in any release.
+    pub(crate) notes: Vec<String>,
+}
+
+impl PlanSummary {
+    /// Adds the effects of a step that stops or removes servers.
+    pub(crate) fn add_stream_effects(&mut self, effects: &DataSafetyPlan) {
+        self.streams.get_or_insert_default().merge(effects);
+    }
+
+    /// Returns the nodes and users that only `--prune` may remove.
+    pub(crate) fn pruned_subjects(&self) -> Vec<&str> {
+        self.changes
+            .iter()
+            .filter(|change| change.requires_prune)
+            .map(|change| change.subject.as_str())
+            .collect()
+    }
+
+    /// Renders the plan for the forest with this name.
+    pub(crate) fn render(&self, forest: &str) -> String {
+        let row = |change: &PlannedChange| {
+            vec![change.action.as_str().to_owned(), change.subject.clone(), change.detail.clone()]
+        };
+        let mut lines = vec![match self.changes.is_empty() {
+            true => format!("no changes: forest {forest} matches the spec"),
+            false => {
+                let table = render_table(&["action", "subject", "detail"], self.changes.iter().map(row));
+                format!("plan for forest {forest}:\n{table}")
+            }
+        }];
+        lines.extend(self.new_servers.as_ref().map(PlannedServerOrder::render));
+        lines.extend(self.streams.as_ref().map(DataSafetyPlan::render));
+        lines.extend(self.notes.iter().map(|note| format!("note:     {note}")));
+        lines.join("\n")
+    }
+}

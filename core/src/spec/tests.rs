@@ -1,0 +1,84 @@
+use serde_json::json;
+
+use super::*;
+use crate::yaml::to_yaml;
+
+fn parse(keys: &str) -> ForestSpec {
+    ForestSpec::parse(&format!("name: grove\n{keys}")).unwrap()
+}
+
+#[test]
+fn spec_needs_only_a_name() {
+    assert_eq!(json!(parse("")), json!({"name": "grove"}));
+    assert_eq!(parse("users:\nclients:\n"), parse(""));
+    let error = ForestSpec::parse("nodes: 3").unwrap_err().to_string();
+    assert_eq!(error, ":1:1: name: missing; add a line `name: grove` at the top level");
+}
+
+#[test]
+fn spec_survives_the_signed_document_and_an_export() {
+    let spec = parse(
+        "nodes: 3
+hetzner: { server_type: cx23, locations: [fsn1, nbg1] }
+engine: { kind: nats-server, version: 2.15.1 }
+jetstream: { sync: always, max_file_store: 80% }
+server: { max_payload: 8MB, max_connections: 100 }
+clients: { hostnames: [nats.example.org], from: ['::/0'], websocket: true }
+users: { shop: { publish: ['>'], subscribe: ['*.status'] }, '007': {}, ops: { unrestricted: true } }
+monitoring_from: []",
+    );
+    assert_eq!(spec.provider, Some(MachineProviderKind::Hetzner));
+    assert_eq!(serde_json::from_value::<ForestSpec>(json!(spec)).unwrap(), spec);
+    assert_eq!(ForestSpec::parse(&to_yaml(&spec).unwrap()).unwrap(), spec);
+}
+
+#[test]
+fn spec_error_has_a_line_a_column_and_a_suggestion() {
+    for (keys, expected) in [
+        ("node: 3", ":2:1: node: unknown key; did you mean `nodes`?"),
+        ("nodes: 0", ":2:8: nodes: is not a valid number of nodes; use a whole number from 1 to 100"),
+        ("provider: hetzer", ":2:11: provider: unknown value; did you mean `hetzner`?"),
+        ("sync: 2m", ":2:1: sync: unknown key; `sync` belongs under `jetstream`"),
+        ("users:\n  a-b: { pubilsh: [a] }", ":3:10: users.a-b.pubilsh: unknown key; did you mean `publish`?"),
+        ("users:\n  a b: {}", ":3:3: users: invalid name; a user name must be"),
+        ("users:\n  a: { publish: [a..b] }", ":3:18: users.a.publish: a subject must be"),
+        ("users:\n  a: { publish: [a], unrestricted: true }", ":3:17: users.a.publish: has no effect"),
+        ("monitoring_from: [office]", ":2:19: monitoring_from: is not a network; use an address"),
+        ("monitoring_from: [any, 10.0.0.1]", ":2:18: monitoring_from: `any` already includes"),
+        ("provider: local\nmachines: [a]", ":3:11: machines: applies only to the provider ssh"),
+        ("nodes: 3\nmachines: [a]", ":2:8: nodes: differs from the number of machines, which is 1"),
+        ("engine: { version: 2.9.0 }", ":2:20: engine.version: is too old; use 2.12.0 or newer"),
+        ("engine: { version: 2.15.1, binary: a }", ":2:20: engine.version: conflicts with engine.binary"),
+        ("engine: { kind: nimsforest }\nusers: { a: {} }", ":3:8: users: NimsForest does not accept"),
+    ] {
+        let error = ForestSpec::parse(&format!("name: grove\n{keys}")).unwrap_err().to_string();
+        assert!(error.starts_with(expected), "{keys}: {error}");
+    }
+}
+
+#[test]
+fn spec_error_does_not_repeat_the_value_of_a_variable() {
+    let error = ForestSpec::parse("name: grove\nengine: { env: [TOKEN=s3cret] }").unwrap_err();
+    assert!(error.key == "engine.env" && !error.to_string().contains("s3cret"), "{error}");
+}
+
+#[test]
+fn omitted_networks_are_kept_and_omitted_settings_are_reset() {
+    let networks = "clients: { from: [10.0.0.0/8] }\nmonitoring_from: [10.1.2.3]";
+    let mut spec = parse("");
+    spec.inherit_from(&parse(&format!("{networks}\njetstream: {{ sync: 2m }}")));
+    assert_eq!(spec, parse(networks));
+
+    let mut closed = parse("monitoring_from: []");
+    closed.inherit_from(&spec);
+    assert_eq!(closed.monitoring_from, Some(Vec::new()));
+}
+
+#[test]
+fn differences_name_nested_keys_and_whole_users() {
+    let before = parse("jetstream: { sync: 2m }\nusers: { app: {}, ops: {}, shop: { publish: [a] } }");
+    let after = parse("monitoring_from: []\nusers: { ops: {}, shop: { publish: [b] } }");
+    let keys: Vec<_> = before.differences(&after).into_iter().map(|difference| difference.key).collect();
+    assert_eq!(keys, ["jetstream.sync", "monitoring_from", "users.app", "users.shop"]);
+    assert_eq!(before.differences(&before), []);
+}

@@ -2,7 +2,8 @@
 //! nothing.
 
 pub(crate) mod engine;
-mod local_routes;
+mod local_clients;
+mod local_servers;
 mod nimsforest;
 mod schedule;
 mod source_mismatch;
@@ -32,13 +33,14 @@ use crate::nats::liveness::{LivenessProbeResult, PortProbeResult, probe_client_p
 use crate::nats::monitor::{MonitoringClient, dial_address};
 use crate::nimsforest::proxy::ProxyErrorReceiver;
 use crate::node::{
-    EngineProbeResult, NodeHealthProbeResult, ObservedNodeState, ObservedShare, PeerReachabilityResult,
-    ProbedClusterState, SystemAccountEndpoint,
+    ClientCounts, EngineProbeResult, NodeHealthProbeResult, ObservedNodeState, ObservedShare,
+    PeerReachabilityResult, ProbedClusterState, SystemAccountEndpoint,
 };
 use crate::poll_schedule::idle_poll_interval;
 use crate::stream_inventory::StreamHealthReceiver;
 use crate::supervisor::ChildProcessStatus;
 use engine::{EngineHealthProber, EngineProbeAddresses};
+use local_clients::EngineClientCounter;
 use schedule::{ClusterMembershipFingerprint, MIN_PROBE_INTERVAL, fast_probe_interval};
 use unreachable_peers::UnreachablePeerCache;
 
@@ -60,16 +62,13 @@ pub async fn run(
     proxy_errors: Option<ProxyErrorReceiver>,
     mut stream_health: StreamHealthReceiver,
 ) {
-    let (mut probe, monitor) =
-        match (EngineHealthProber::new(REQUEST_TIMEOUT), MonitoringClient::new(REQUEST_TIMEOUT)) {
-            (Ok(probe), Ok(monitor)) => (probe, monitor),
-            (Err(err), _) | (_, Err(err)) => {
-                tracing::error!(%err, "failed to create the probe client; the engine will not be probed");
-                return;
-            }
-        };
-    let target = engine_target(&settings);
-    let mut client = CachedNatsClient::default();
+    let mut server_prober = match NodeServerProber::new() {
+        Ok(prober) => prober,
+        Err(err) => {
+            tracing::error!(%err, "failed to create the probe client; the engine will not be probed");
+            return;
+        }
+    };
     let mut fast_probes = 0;
     let mut previous_trigger = ClusterMembershipFingerprint::default();
     // Peers that had a route at the previous probe.
@@ -81,27 +80,12 @@ pub async fn run(
         status.mark_unchanged();
         let state = observed.borrow().clone();
         let targets = unreachable_peers.peers_to_probe(&state.share.peers().peers, pid, started_at);
-        let system_endpoint = SystemAccountEndpoint::select(&settings, &state.cluster_member());
-        probe.set_pid(pid);
-        let servers = async {
-            let engine = if pid.is_some() { Some(probe.run(&target).await) } else { None };
-            let mut view = observe::observe_cluster(
-                &mut client,
-                &monitor,
-                engine.as_ref().zip(pid),
-                system_endpoint,
-                &targets,
-            )
-            .await;
-            view.foreign_routes =
-                local_routes::find_foreign_routes(&settings, &state, &mut client, engine.as_ref()).await;
-            (engine, view)
-        };
+        let servers = server_prober.run(&settings, &state, pid, &targets);
         let peer_connects =
             targets.iter().map(|peer| check_peer_reachable(peer, routed_peers.contains(peer.id.as_str())));
         let nimsforest_probe = nimsforest::probe_application(&state.nimsforest.runs, pid, started_at);
         let probes = async { tokio::join!(servers, join_all(peer_connects), nimsforest_probe) };
-        let ((engine, view), peer_connects, nimsforest_health) = tokio::select! {
+        let ((engine, view, clients), peer_connects, nimsforest_health) = tokio::select! {
             outputs = probes => outputs,
             // The engine process changed. The old one will not respond, so start again with the new one.
             Ok(()) = engine_pid.changed() => continue,
@@ -131,6 +115,7 @@ pub async fn run(
             nimsforest_health,
             view,
             jetstream,
+            clients,
             proxy_error,
             finished_at,
         };
@@ -172,6 +157,47 @@ pub async fn run(
             // An unhealthy engine may log endlessly and is already probed often enough.
             () = wait_for_log_line(&mut status), if is_healthy => {}
         }
+    }
+}
+
+/// Probes the servers on this node, and keeps its connections between probes.
+struct NodeServerProber {
+    engine: EngineHealthProber,
+    monitor: MonitoringClient,
+    system_client: CachedNatsClient,
+    client_counter: EngineClientCounter,
+}
+
+impl NodeServerProber {
+    fn new() -> Result<Self, reqwest::Error> {
+        Ok(Self {
+            engine: EngineHealthProber::new(REQUEST_TIMEOUT)?,
+            monitor: MonitoringClient::new(REQUEST_TIMEOUT)?,
+            system_client: CachedNatsClient::default(),
+            client_counter: EngineClientCounter::default(),
+        })
+    }
+
+    /// Returns the responses of the engine `pid`, the servers' view of the cluster, and their clients. Cancel safe.
+    async fn run(
+        &mut self,
+        settings: &AgentSettings,
+        state: &ObservedNodeState,
+        pid: Option<u32>,
+        peers: &[RegisteredNode],
+    ) -> (Option<EngineProbeResult>, ProbedClusterState, ClientCounts) {
+        self.engine.set_pid(pid);
+        let engine = if pid.is_some() { Some(self.engine.run(&engine_target(settings)).await) } else { None };
+        let process = engine.as_ref().zip(pid);
+        let system_endpoint = SystemAccountEndpoint::select(settings, &state.cluster_member());
+        let (mut view, local) = tokio::join!(
+            observe::observe_cluster(&mut self.system_client, &self.monitor, process, system_endpoint, peers),
+            self.client_counter.count(&self.monitor, settings.listen.monitor, process),
+        );
+        let servers = local_servers::probe(settings, state, &mut self.system_client, engine.as_ref()).await;
+        view.foreign_routes = servers.foreign_routes;
+        view.unsolicited_targets = servers.unsolicited_targets;
+        (engine, view, ClientCounts { local, external: servers.external_clients })
     }
 }
 

@@ -198,7 +198,7 @@ pub struct EngineProcessStatusReport {
     pub log_tail: Vec<String>,
 }
 
-/// The engine's load. The fields are `null` while the engine does not respond.
+/// The engine's load and the node's clients. The fields are `null` while the engine does not respond.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct EngineLoad {
     /// CPU usage in percent of one core.
@@ -207,8 +207,11 @@ pub struct EngineLoad {
     /// Resident memory in megabytes.
     #[schemars(range(min = 0))]
     pub mem_mb: Option<f64>,
-    /// Number of client connections.
+    /// Number of local and external clients on the node. The agents' own connections are not counted.
     pub connections: Option<u64>,
+    /// Number of those clients that are connected to the ingress server.
+    #[serde(default)]
+    pub external_connections: Option<u64>,
 }
 
 /// The engine's most recent exit. For a process that an earlier agent started, only the time may be known.

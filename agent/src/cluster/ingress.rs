@@ -1,6 +1,6 @@
 //! The ingress server: a nats-server without JetStream that accepts external clients over TLS, each with its own key.
 //!
-//! It is an ordinary member of the cluster. The engine is unchanged and still accepts only local clients. Anyone can
+//! It is an ordinary member of the cluster. The engine still accepts only local clients. Anyone can
 //! reach this server, so it runs as a user that cannot read the store, and what clients can make it allocate is limited.
 
 use std::net::SocketAddr;
@@ -10,6 +10,7 @@ use forest_core::address::NodeAddress;
 use forest_core::cluster_record::{ExternalClientSettings, SharedClusterRecord};
 use forest_core::id::NodeId;
 
+use crate::cluster::route_mesh::RouteMesh;
 use crate::config::AgentSettings;
 use crate::engine::certificate::TlsFiles;
 use crate::engine::launch_spec::EngineOrWitnessLaunchSpec;
@@ -32,7 +33,7 @@ pub fn ingress_server_name(node: &NodeId) -> String {
 }
 
 /// Inputs for the command line and configuration of the ingress nats-server, which accepts external clients.
-#[derive(Debug, Clone, Copy)]
+#[derive(Clone, Copy)]
 pub struct IngressServerLaunchInputs<'a> {
     pub settings: &'a AgentSettings,
     pub binary: &'a Path,
@@ -40,6 +41,8 @@ pub struct IngressServerLaunchInputs<'a> {
     pub address: NodeAddress,
     /// Route addresses of the engines on all nodes.
     pub routes: &'a [SocketAddr],
+    /// The forest's other servers, which the ingress server dials too.
+    pub mesh: &'a RouteMesh,
     pub clients: &'a ExternalClientSettings,
     pub tls: &'a TlsFiles,
 }
@@ -56,7 +59,7 @@ impl IngressServerLaunchInputs<'_> {
         extra_files.extend(supplied_tls.as_ref().map(|supplied| supplied.cert_and_key.clone()));
         let listen = settings.ingress_listen();
         let credentials = self.record.active_credentials();
-        let dial = routes::witness_dial_credentials(self.record);
+        let dial = routes::engine_dial_credentials(self.record, true);
         let name = ingress_server_name(&settings.node);
         let config = NatsServerConfigInputs {
             name: &name,
@@ -84,6 +87,8 @@ impl IngressServerLaunchInputs<'_> {
         // The ingress server has no store and needs no writable directory.
         let command = nats_server::command(self.binary, &config_path, Path::new("/"));
         let command = command.run_as(settings.ingress.user.as_deref(), None);
-        EngineOrWitnessLaunchSpec { command, config: config.render(), config_path, extra_files }
+        let mut config = config.render();
+        config.add_routes(self.mesh.auxiliary_addresses(), &dial);
+        EngineOrWitnessLaunchSpec { command, config, config_path, extra_files }
     }
 }

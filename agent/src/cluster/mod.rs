@@ -41,6 +41,7 @@ pub mod reload;
 pub mod replica_restore;
 pub mod rescue;
 pub mod restart_order;
+pub mod route_mesh;
 mod stale_raft_logs;
 pub mod start_order;
 pub mod store_identity;

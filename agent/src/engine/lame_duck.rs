@@ -84,6 +84,22 @@ pub async fn shut_down(pid: u32, log: &Path) -> bool {
     false
 }
 
+/// Drains the server `pid`, which has no JetStream: it refuses new clients, tells the connected ones to move, and serves
+/// them for `timeout` before it is told to exit. A server without clients exits at once.
+pub async fn drain(pid: u32, timeout: Duration) {
+    let Some(target) = i32::try_from(pid).ok().and_then(Pid::from_raw) else { return };
+    let signal = |signal| {
+        if let Err(err) = kill_process(target, signal) {
+            tracing::warn!(pid, %err, "failed to signal the server while draining it");
+        }
+    };
+    signal(Signal::USR2);
+    if !Poller::new(timeout, POLL_INTERVAL).until_true(|| async { !is_alive(pid) }).await {
+        // A server in lame duck mode ignores SIGTERM.
+        signal(Signal::INT);
+    }
+}
+
 /// Returns whether the server has transferred its leaderships, given its log output and the time spent in lame
 /// duck mode.
 fn has_transferred_leadership(log_output: &str, elapsed: Duration) -> bool {

@@ -5,6 +5,7 @@
 //! back as the same byte. nats-server expands `$` only outside quotes.
 
 mod protocols;
+mod system_users;
 
 use std::fmt::Write as _;
 use std::net::{IpAddr, SocketAddr};
@@ -147,6 +148,15 @@ impl RenderedNatsConfig {
         self
     }
 
+    /// Adds routes to `targets`, which are servers other than engines. The config must have a cluster.
+    pub fn add_routes(
+        &mut self,
+        targets: impl IntoIterator<Item = SocketAddr>,
+        dial_credentials: &[RouteDialCredentials<'_>],
+    ) {
+        self.routes.extend(targets.into_iter().flat_map(|target| route_urls(target, dial_credentials)));
+    }
+
     /// Returns the text of the config file without the routes.
     pub fn without_routes(&self) -> String {
         [&*self.without_routes.0, &self.without_routes.1].concat()
@@ -246,17 +256,7 @@ impl NatsClusterConfig<'_> {
     }
 
     fn routes(&self) -> Vec<RouteUrl> {
-        let urls = |target: &SocketAddr| {
-            let url = |RouteDialCredentials { credentials: Credentials { user, password }, url_suffix }: &RouteDialCredentials<'_>| {
-                format!("nats://{user}:{}@{target}{url_suffix}", password.expose())
-            };
-            let urls = if self.dial_credentials.is_empty() {
-                vec![format!("nats://{target}")]
-            } else {
-                self.dial_credentials.iter().map(url).collect()
-            };
-            urls.into_iter().map(|url| RouteUrl { target: *target, url }).collect::<Vec<_>>()
-        };
+        let urls = |target: &SocketAddr| route_urls(*target, self.dial_credentials);
         let mut routes: Vec<_> = self.routes.iter().flat_map(urls).collect();
         // Pad the list to the expected size with the server's own address. The server drops these routes once it
         // detects that they lead to itself.
@@ -269,6 +269,18 @@ impl NatsClusterConfig<'_> {
         routes.extend(own_route.into_iter().cycle().take(missing).enumerate().map(numbered_copy));
         routes
     }
+}
+
+/// Returns one URL for `target` per entry of `dial_credentials`, or one anonymous URL if there is no entry.
+fn route_urls(target: SocketAddr, dial_credentials: &[RouteDialCredentials<'_>]) -> Vec<RouteUrl> {
+    if dial_credentials.is_empty() {
+        return vec![RouteUrl { target, url: format!("nats://{target}") }];
+    }
+    let route = |dial: &RouteDialCredentials<'_>| {
+        let Credentials { user, password } = dial.credentials;
+        RouteUrl { target, url: format!("nats://{user}:{}@{target}{}", password.expose(), dial.url_suffix) }
+    };
+    dial_credentials.iter().map(route).collect()
 }
 
 /// Returns the lines of the `jetstream` block that set `options`.
@@ -307,9 +319,13 @@ fn render_external_clients(
     clients: &ExternalClientSettings,
     tls: &TlsFiles,
 ) {
+    let (system_users, users): (Vec<_>, Vec<_>) =
+        clients.users.iter().partition(|user| user.permissions.is_system());
+    system_users::render_system_account(text, &system_users);
+    // This block is needed even if it is empty. A server that has only system users would admit anonymous clients.
     text.block("authorization", |block| {
         block.line("users: [");
-        for user in &clients.users {
+        for user in users {
             let key = quote(user.key.as_str().as_bytes());
             block.line(&format!("  {{nkey: {key}{}}}", render_permissions(user)));
             if let Some(login) = protocols::render_mqtt_login(clients, user) {

@@ -87,13 +87,28 @@ pub fn transitional_config(
     RenderedNatsConfig { routes: retained_routes.chain(others).cloned().collect(), ..desired.clone() }
 }
 
-/// Returns whether a reload from `loaded` to `desired` keeps all routes to the remaining nodes.
-pub fn reload_keeps_routes(loaded: &RenderedNatsConfig, desired: &RenderedNatsConfig) -> bool {
-    let desired_targets = route_targets(desired);
-    loaded
-        .routes
-        .iter()
-        .all(|route| desired.routes.contains(route) || !desired_targets.contains(&route.target))
+/// Returns `loaded` without its outdated URLs for the `unsolicited` targets, to which the server has dialed no route.
+///
+/// No route depends on these URLs, and their password no longer works. Given the result, [`needs_reload`] and
+/// [`transitional_config`] replace them and leave all other routes open.
+pub fn without_unused_urls(
+    loaded: &RenderedNatsConfig,
+    desired: &RenderedNatsConfig,
+    unsolicited: &BTreeSet<SocketAddr>,
+) -> RenderedNatsConfig {
+    let unused_targets = &route_targets(desired) & unsolicited;
+    let mut config = loaded.clone();
+    config.routes.retain(|route| desired.routes.contains(route) || !unused_targets.contains(&route.target));
+    config
+}
+
+/// Returns whether `desired` dials with a password that `previous` has too. Consecutive stages of a rotation do, whereas
+/// a revocation replaces the password in one step.
+pub fn shares_password(previous: &RenderedNatsConfig, desired: &RenderedNatsConfig) -> bool {
+    let is_known = |route: &RouteUrl| {
+        previous.routes.iter().any(|known| known.url.trim_end_matches(NEW_URL_SUFFIX) == route.url)
+    };
+    desired.routes.iter().any(is_known)
 }
 
 /// Returns a digest of the route and system credentials that a witness accepts, for change detection.

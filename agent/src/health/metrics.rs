@@ -166,7 +166,7 @@ fn register_engine_metrics(registry: &mut Registry, report: &HealthReport, up: b
     restarts.inc_by(engine.restarts);
     let help = "Engine restarts since the agent started";
     registry.register("engine_restarts", help, restarts);
-    let EngineLoad { cpu_percent, mem_mb, connections } = report.load;
+    let EngineLoad { cpu_percent, mem_mb, connections, external_connections } = report.load;
     register_gauge(
         registry,
         "engine_cpu_percent",
@@ -177,9 +177,15 @@ fn register_engine_metrics(registry: &mut Registry, report: &HealthReport, up: b
     register_gauge(registry, "engine_memory_bytes", "Resident memory of the engine", bytes);
     register_gauge(
         registry,
-        "engine_connections",
-        "Client connections to the engine",
+        "client_connections",
+        "Local and external clients, without the agents' own connections",
         connections.map(count_to_f64),
+    );
+    register_gauge(
+        registry,
+        "external_client_connections",
+        "Clients of the ingress server",
+        external_connections.map(count_to_f64),
     );
     let rtt = observed_value(report, HealthCheckName::NatsServer).map(|ms| ms / 1e3);
     register_seconds_gauge(registry, "nats_rtt", "Client round-trip time to the local NATS server", rtt);

@@ -20,6 +20,8 @@ use tokio::time::timeout;
 use crate::nats::error::{NatsApiError, NatsRequestErrorCause, NatsServerRequestError};
 use crate::nats::monitor::dial_address;
 
+/// The name of every connection that an agent opens, by which it is told apart from those of applications.
+pub const AGENT_CLIENT_NAME: &str = "forest-agent";
 const RECONNECT_DELAY: Duration = Duration::from_millis(250);
 /// Reconnect delay that in effect stops reconnecting. The library keeps retrying a connection after its last owner has
 /// dropped it, even if every attempt is refused.
@@ -100,7 +102,7 @@ impl NatsClient {
             _ => RECONNECT_DELAY,
         };
         let options = options
-            .name("forest-agent")
+            .name(AGENT_CLIENT_NAME)
             .connection_timeout(request_timeout)
             // Each request has its own timeout. The library's is ten seconds and excludes the time spent connecting.
             .request_timeout(None)

@@ -4,7 +4,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
 use forest_core::http::{self, BodyReadError};
-use forest_core::nats_monitor::{Healthz, Jsz, Routez, StreamDetail, Varz};
+use forest_core::nats_monitor::{Connz, Healthz, Jsz, Routez, StreamDetail, Varz};
 use futures::future::try_join_all;
 use reqwest::{Client, StatusCode};
 use serde::de::DeserializeOwned;
@@ -22,6 +22,7 @@ const MAX_LOCAL_RESPONSE_BYTES: usize = 4 << 20;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of `/healthz` requests while the response is inconclusive.
 const MAX_HEALTHZ_ATTEMPTS: usize = 5;
+const CONNZ_PATH: &str = "/connz?limit=256";
 const ROUTEZ_PATH: &str = "/routez";
 const JSZ_STREAMS_WITH_CONFIG_PATH: &str = "/jsz?accounts=true&streams=true&config=true";
 const JSZ_CONSUMERS_PATH: &str = "/jsz?accounts=true&streams=true&consumers=true&config=true";
@@ -153,6 +154,11 @@ impl MonitoringClient {
         self.get_json(addr, JSZ_CONSUMERS_PATH).await
     }
 
+    /// Fetches `/connz` with the 256 oldest connections from the server at `addr`.
+    pub async fn connz(&self, addr: SocketAddr) -> Result<Connz, NatsServerRequestError> {
+        self.get_json(addr, CONNZ_PATH).await
+    }
+
     /// Fetches `/routez` from the server at `addr`.
     pub async fn routez(&self, addr: SocketAddr) -> Result<Routez, NatsServerRequestError> {
         self.get_json(addr, ROUTEZ_PATH).await
@@ -166,7 +172,9 @@ impl MonitoringClient {
         let url = format!("http://{}{path}", dial_address(addr));
         let max_bytes = match path {
             JSZ_CONSUMERS_PATH => MAX_CONSUMERS_RESPONSE_BYTES,
-            ROUTEZ_PATH | JSZ_STREAMS_WITH_CONFIG_PATH | HEALTHZ_DETAILS_PATH => MAX_LOCAL_RESPONSE_BYTES,
+            CONNZ_PATH | ROUTEZ_PATH | JSZ_STREAMS_WITH_CONFIG_PATH | HEALTHZ_DETAILS_PATH => {
+                MAX_LOCAL_RESPONSE_BYTES
+            }
             _ => MAX_PEER_RESPONSE_BYTES,
         };
         let (status, body) = self.get_bytes(&url, max_bytes).await?;

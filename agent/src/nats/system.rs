@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use forest_core::nats_monitor::{Jsz, Routez, ServerPingInfo};
+use forest_core::nats_monitor::{Connz, Jsz, Routez, ServerPingInfo};
 use serde::Serialize;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
@@ -123,6 +123,19 @@ pub async fn fetch_routes(
 ) -> Result<Routez, NatsServerRequestError> {
     let subject = format!("$SYS.REQ.SERVER.{server_id}.ROUTEZ");
     let mut reply = nats.request(&subject, "".into(), request_timeout).await?;
+    nats.parse_response(&subject, reply.get_mut("data").map(Value::take).unwrap_or_default())
+}
+
+/// Fetches the number of client connections of the server with the id `server_id`, and the newest `limit` of them.
+pub async fn fetch_newest_connections(
+    nats: &NatsClient,
+    server_id: &str,
+    limit: usize,
+    request_timeout: Duration,
+) -> Result<Connz, NatsServerRequestError> {
+    let subject = format!("$SYS.REQ.SERVER.{server_id}.CONNZ");
+    let request = json!({"sort": "uptime", "limit": limit, "auth": true}).to_string();
+    let mut reply = nats.request(&subject, request.into(), request_timeout).await?;
     nats.parse_response(&subject, reply.get_mut("data").map(Value::take).unwrap_or_default())
 }
 

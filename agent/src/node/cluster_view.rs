@@ -1,5 +1,6 @@
 //! The cluster as the servers report it, and the endpoint for system account requests.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
 use forest_core::cluster_record::Credentials;
@@ -39,6 +40,16 @@ pub struct ProbedClusterState {
     pub witness_replicas: Vec<StreamReplicaOnQuorumWitness>,
     /// The routes of this node's servers that lead to no member.
     pub foreign_routes: ForeignRoutes,
+    /// The servers to which this node's servers have dialed no route.
+    pub unsolicited_targets: UnsolicitedRouteTargets,
+}
+
+/// For the engine and the ingress server, the route addresses of the servers to which it has no route, or only one that
+/// the other end has dialed. A set is empty if the server's routes are unknown.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct UnsolicitedRouteTargets {
+    pub engine: BTreeSet<SocketAddr>,
+    pub ingress: BTreeSet<SocketAddr>,
 }
 
 /// Endpoint and credentials for system account requests.

@@ -22,7 +22,7 @@ mod step_stats;
 
 pub use child_process::{ChildProcessName, DesiredRunSender, ObservedChildProcess, ObservedEngine};
 pub use cluster::ObservedCluster;
-pub use cluster_view::{ProbedClusterState, SystemAccountEndpoint};
+pub use cluster_view::{ProbedClusterState, SystemAccountEndpoint, UnsolicitedRouteTargets};
 pub use cpu_history::CpuHistory;
 pub use events::AgentEventLog;
 pub use foreign_routes::ForeignRoutes;
@@ -35,7 +35,7 @@ pub use nimsforest::role::{DesiredNimsforestRole, FailoverStatusReceiver, Nimsfo
 pub use nimsforest::runs::{NimsforestApplicationProbeResult, NimsforestRunHistory};
 pub use nimsforest::startup::{NimsforestStartupState, parse_go_listen_address};
 pub use observed::{ObservedClusterMember, ObservedNodeState, ObservedStateUpdate};
-pub use probe_result::{EngineProbeResult, MAX_PROBE_DURATION, NodeHealthProbeResult};
+pub use probe_result::{ClientCounts, EngineProbeResult, MAX_PROBE_DURATION, NodeHealthProbeResult};
 pub use share::{ObservedShare, RegistrySnapshot, SecretsSnapshot};
 pub use snapshot::{
     AgentInstanceInfo, CheckResults, ClientProxyTarget, ClusterStatusSnapshot, EngineStatusSnapshot,

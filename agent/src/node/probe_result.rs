@@ -18,6 +18,15 @@ use crate::node::{NimsforestApplicationProbeResult, PeerReachabilityResult, Prob
 /// timeout.
 pub const MAX_PROBE_DURATION: Duration = Duration::from_secs(10);
 
+/// The numbers of clients on this node, without the agents' own connections. `None` means that a number is unknown.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct ClientCounts {
+    /// The clients of the engine.
+    pub local: Option<u64>,
+    /// The clients of the ingress server.
+    pub external: Option<u64>,
+}
+
 #[derive(Debug, Clone)]
 pub struct NodeHealthProbeResult {
     /// Pid of the engine when the probe began.
@@ -31,6 +40,7 @@ pub struct NodeHealthProbeResult {
     pub view: ProbedClusterState,
     /// JetStream usage on this node.
     pub jetstream: Option<Arc<JetStreamUsageReport>>,
+    pub clients: ClientCounts,
     /// The reason why the client proxy in front of NimsForest cannot accept clients although the engine can.
     pub proxy_error: Option<Arc<str>>,
     /// Time at which the probe finished.
@@ -44,7 +54,7 @@ impl NodeHealthProbeResult {
         (varz.server_name == self.engine.as_ref()?.node.as_str()).then(|| varz.version.clone())
     }
 
-    /// Returns the CPU, memory and connection figures from `/varz`. They are empty unless the expected server
+    /// Returns the engine's CPU and memory usage and the node's clients. They are empty unless the expected server
     /// responded.
     pub fn load(&self) -> EngineLoad {
         let engine = self.engine.as_ref();
@@ -54,7 +64,12 @@ impl NodeHealthProbeResult {
                 cpu_percent: Some(varz.cpu),
                 // One decimal place is enough for a report.
                 mem_mb: Some((varz.memory_mib() * 10.0).round() / 10.0),
-                connections: Some(varz.connections),
+                connections: self
+                    .clients
+                    .local
+                    .zip(self.clients.external)
+                    .map(|(local, external)| local.saturating_add(external)),
+                external_connections: self.clients.external,
             },
             None => EngineLoad::default(),
         }

@@ -1,20 +1,27 @@
 //! Step `ingress`: runs the ingress server while any external client has a key, and stops it otherwise.
 
 mod listeners;
+mod restart;
+mod route_urls;
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{Read as _, Seek as _, SeekFrom};
+use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use forest_core::cluster_record::ExternalClientSettings;
+use forest_core::cluster_record::rotation::CredentialRotationStage;
 use forest_core::health::IngressServerReport;
 use forest_core::reason::Reason;
 use forest_core::time::rfc3339;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 
+use self::restart::PendingIngressRestart;
+use self::route_urls::LoadedRouteUrls;
 use super::blocking::run_blocking;
 use super::secrets::SecretsStore;
 use super::server_binary::AuxiliaryServerBinary;
@@ -22,6 +29,7 @@ use crate::cluster;
 use crate::cluster::ingress::IngressServerLaunchInputs;
 use crate::cluster::inputs::route_addresses;
 use crate::cluster::reload::reload_server;
+use crate::cluster::route_mesh::RouteMesh;
 use crate::config::AgentSettings;
 use crate::engine::EngineProperties;
 use crate::engine::certificate::NodeCertificateIssuer;
@@ -54,8 +62,8 @@ pub struct IngressServerReconcileStep {
 
 /// Timeout for the ingress server's `INFO` greeting. It takes milliseconds on a healthy machine.
 const GREETING_TIMEOUT: Duration = Duration::from_secs(2);
-/// Delay between the restarts on consecutive nodes, so that clients can move to another ingress server.
-const RESTART_STAGGER_DELAY: Duration = Duration::from_secs(3);
+/// Time within which all other servers have dialed a new ingress server. They retry once a second.
+const PEER_DIAL_DELAY: Duration = Duration::from_secs(2);
 /// Number of bytes at the end of the ingress server's log that are searched for the last error.
 const LOG_TAIL_BYTES: u64 = 8192;
 
@@ -69,17 +77,24 @@ struct IngressServerReconcileState {
     loaded_clients: Option<ExternalClientSettings>,
     /// Pid of an unresponsive ingress server, and the time of its first failed probe.
     unresponsive_since: Option<(u32, Instant)>,
-    /// An ingress server configuration that requires a restart, and the time since which it has been pending.
-    pending_restart: Option<(RenderedNatsConfig, Instant)>,
+    /// The difference between `loaded_config` and the route URLs that the running server uses.
+    route_urls: LoadedRouteUrls,
+    pending_restart: Option<PendingIngressRestart>,
+    /// Pid of the ingress server, and the time of its first successful probe.
+    responding_since: Option<(u32, Instant)>,
 }
 
 /// The way to apply a new configuration to the running ingress server.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(PartialEq, Eq)]
 enum ServerConfigUpdateMethod {
     /// No update is needed, because the ingress server already has the configuration or none is running.
     None,
-    Reload,
+    /// Reload this configuration, which keeps the URLs of the open routes.
+    Reload(RenderedNatsConfig),
+    /// Wait for this node's turn, drain the server and restart it.
     Restart,
+    /// Restart the server without waiting or draining, because it is hung or its credentials were revoked.
+    RestartNow,
 }
 
 /// The ingress server's desired state.
@@ -172,6 +187,7 @@ impl IngressServerReconcileStep {
             record,
             address: addresses.address,
             routes: &route_addresses(&self.settings, Some(addresses.address), &observed.share.peers().peers),
+            mesh: &RouteMesh::new(&self.settings, addresses.address, &observed.share),
             clients: &clients,
             tls: &tls,
         };
@@ -195,16 +211,14 @@ impl IngressServerReconcileStep {
             }
             DesiredIngressServer::Run(spec, clients) => {
                 let binary_problem = self.binary.pending_download(&observed.share)?;
-                let method = self.update_method(spec, clients, observed.ingress.pid)?;
+                let method = self.update_method(spec, clients, observed)?;
                 let is_requested = self.state().last_request.as_ref()
                     == Some(&ChildProcessControlRequest::Run(spec.command.clone()));
                 let is_configured = binary_problem.is_none()
                     && is_requested
                     && method == ServerConfigUpdateMethod::None
                     && spec.is_written();
-                if method == ServerConfigUpdateMethod::Restart
-                    && !self.has_stagger_elapsed(spec, &observed.share)
-                {
+                if self.waits_for_turn(&method) {
                     ReconcileDecision::Waiting(ingress_fault(
                         "the ingress server restart is delayed so that the preceding nodes restart theirs \
                          first",
@@ -217,16 +231,16 @@ impl IngressServerReconcileStep {
         Ok((desired, decision))
     }
 
-    /// Returns how to apply the desired configuration to the ingress server process `pid`.
+    /// Returns how to apply the desired configuration to the running ingress server.
     fn update_method(
         &self,
         spec: &EngineOrWitnessLaunchSpec,
         clients: &ExternalClientSettings,
-        pid: Option<u32>,
+        observed: &IngressStepInputs,
     ) -> Result<ServerConfigUpdateMethod, Fault> {
         let binary = &spec.command.binary;
         self.versions.require_supported(binary, &NatsServerEngine)?;
-        let Some(pid) = pid else { return Ok(ServerConfigUpdateMethod::None) };
+        let Some(pid) = observed.ingress.pid else { return Ok(ServerConfigUpdateMethod::None) };
         let (unresponsive, is_first_check, loaded) = {
             let state = self.state();
             (state.unresponsive_since, state.last_request.is_none(), state.loaded_config.clone())
@@ -235,14 +249,26 @@ impl IngressServerReconcileStep {
         let is_hung = |(unresponsive_pid, since): (u32, Instant)| {
             unresponsive_pid == pid && !hang_timeout.is_zero() && since.elapsed() >= hang_timeout
         };
-        if unresponsive.is_some_and(is_hung) || runs_different_binary(pid, binary) {
+        if unresponsive.is_some_and(is_hung) {
+            return Ok(ServerConfigUpdateMethod::RestartNow);
+        }
+        if runs_different_binary(pid, binary) {
             return Ok(ServerConfigUpdateMethod::Restart);
         }
         // A server started by a previous agent run has loaded the file, unless a leftover draft shows that the agent
         // died during a reload.
         let loaded_by_previous_agent = is_first_check && spec.is_written() && !spec.has_draft();
+        let reload_if_needed = |file: &RenderedNatsConfig| {
+            let config = self.state().route_urls.config_to_reload(
+                pid,
+                file,
+                &spec.config,
+                &observed.unsolicited_targets,
+            );
+            config.map_or(ServerConfigUpdateMethod::None, ServerConfigUpdateMethod::Reload)
+        };
         if loaded_by_previous_agent || loaded.as_ref() == Some(&spec.config) {
-            return Ok(ServerConfigUpdateMethod::None);
+            return Ok(reload_if_needed(&spec.config));
         }
         if let Some(loaded) = &self.state().loaded_clients
             && listeners::requires_restart(loaded, clients)
@@ -250,22 +276,26 @@ impl IngressServerReconcileStep {
             listeners::require_new_ports_free(loaded, clients, self.settings.ingress_listen().client.ip())?;
             return Ok(ServerConfigUpdateMethod::Restart);
         }
-        let keeps_routes = loaded.is_some_and(|loaded| routes::reload_keeps_routes(&loaded, &spec.config));
-        Ok(if keeps_routes { ServerConfigUpdateMethod::Reload } else { ServerConfigUpdateMethod::Restart })
+        Ok(match loaded {
+            Some(loaded) if routes::shares_password(&loaded, &spec.config) => reload_if_needed(&loaded),
+            // After a revocation, only a restart closes the routes of the compromised node.
+            Some(_) => ServerConfigUpdateMethod::RestartNow,
+            None => ServerConfigUpdateMethod::Restart,
+        })
     }
 
-    /// Returns whether this node may restart its ingress server now. Restarts are staggered, so it first waits for the
-    /// nodes that precede it.
-    fn has_stagger_elapsed(&self, spec: &EngineOrWitnessLaunchSpec, share: &ObservedShare) -> bool {
+    /// Records whether a restart is pending, and returns whether it must wait for other nodes.
+    fn waits_for_turn(&self, method: &ServerConfigUpdateMethod) -> bool {
         let mut state = self.state();
-        if state.pending_restart.as_ref().is_none_or(|(config, _)| *config != spec.config) {
-            state.pending_restart = Some((spec.config.clone(), Instant::now()));
-        }
-        let names = share.peers().node_ids();
-        let preceding_nodes =
-            names.iter().take_while(|name| name.as_str() < self.settings.node.as_str()).count();
-        let delay = RESTART_STAGGER_DELAY * u32::try_from(preceding_nodes).unwrap_or(u32::MAX);
-        state.pending_restart.as_ref().is_some_and(|(_, since)| since.elapsed() >= delay)
+        let pending =
+            state.pending_restart.unwrap_or(PendingIngressRestart { since: Instant::now(), has_turn: false });
+        state.pending_restart = (*method == ServerConfigUpdateMethod::Restart).then_some(pending);
+        state.pending_restart.is_some_and(|pending| !pending.has_turn)
+    }
+
+    /// Returns whether the server is so new that a change of the password would close routes to it ([`RouteMesh`]).
+    fn waits_for_peers_to_dial(&self) -> bool {
+        self.state().responding_since.is_some_and(|(_, since)| since.elapsed() < PEER_DIAL_DELAY)
     }
 
     async fn run_check(self, observed: IngressStepInputs) -> ReconcileStepCheckOutcome {
@@ -287,13 +317,28 @@ impl IngressServerReconcileStep {
                 let result = probe_result.map(|()| ReconcileStepSyncStatus::InSync(detail));
                 (result, report)
             }
+            Ok((DesiredIngressServer::Run(_, clients), ReconcileDecision::Waiting(fault))) => {
+                if self.try_take_turn(&observed.share, &clients).await {
+                    (
+                        Ok(ReconcileStepSyncStatus::Drifted(ingress_fault(
+                            "the ingress server is restarting",
+                        ))),
+                        None,
+                    )
+                } else {
+                    (ReconcileDecision::<IngressServerAction>::Waiting(fault).into(), None)
+                }
+            }
             Ok((_, decision)) => (decision.into(), None),
             Err(fault) => (Err(fault), None),
         };
         let rotation_progress = observed
             .share
             .rotation_progress()
-            .filter(|_| matches!(result, Ok(ReconcileStepSyncStatus::InSync(_))));
+            .filter(|_| matches!(result, Ok(ReconcileStepSyncStatus::InSync(_))))
+            .filter(|progress| {
+                progress.stage != CredentialRotationStage::Offered || !self.waits_for_peers_to_dial()
+            });
         ReconcileStepCheckOutcome::new(
             result,
             vec![
@@ -317,6 +362,9 @@ impl IngressServerReconcileStep {
         };
         state.unresponsive_since = child.pid.filter(|_| !is_responding).map(since);
         if is_responding {
+            if state.responding_since.map(|(pid, _)| pid) != child.pid {
+                state.responding_since = child.pid.map(|pid| (pid, Instant::now()));
+            }
             return Ok(());
         }
         let log = self.settings.state_dir.join("log/ingress.log");
@@ -370,8 +418,9 @@ impl IngressServerReconcileStep {
         let step = self.clone();
         let blocking_spec = spec.clone();
         let blocking_clients = clients.clone();
-        let pid = observed.ingress.pid;
-        let method = run_blocking(move || step.update_method(&blocking_spec, &blocking_clients, pid)).await?;
+        let snapshot = observed.clone();
+        let method =
+            run_blocking(move || step.update_method(&blocking_spec, &blocking_clients, &snapshot)).await?;
         let step = self.clone();
         let spec_to_write = spec.clone();
         let draft = run_blocking(move || {
@@ -384,18 +433,16 @@ impl IngressServerReconcileStep {
         run_blocking(move || spec_to_write.write()).await?;
         self.request_run(ChildProcessControlRequest::Run(spec.command.clone()));
         match (method, observed.ingress.pid) {
-            (ServerConfigUpdateMethod::Reload, Some(pid)) => {
-                reload_server(pid, &self.settings.state_dir.join("log/ingress.log"), None).await?;
-            }
+            (ServerConfigUpdateMethod::Reload(config), Some(pid)) => self.reload(pid, config, &spec).await?,
             (ServerConfigUpdateMethod::Restart, Some(pid)) => {
-                // These are one-off requests, so they are not remembered as the desired state. The next process starts
-                // immediately.
-                for request in [
-                    ChildProcessControlRequest::ExpectExit { pid },
-                    ChildProcessControlRequest::Replace { pid },
-                ] {
-                    let _ = self.supervisor_tx.send((ChildProcessName::Ingress, request));
-                }
+                // The clients of a single node have nowhere to go, so a drain would only prolong their outage.
+                let has_peers = !observed.share.peers().peers.is_empty();
+                self.restart(pid, has_peers).await;
+            }
+            (ServerConfigUpdateMethod::RestartNow, Some(pid)) => self.restart(pid, false).await,
+            (ServerConfigUpdateMethod::None, Some(pid)) => {
+                let file = self.state().loaded_config.clone();
+                self.state().route_urls.record_skipped_reload(pid, file);
             }
             _ => {}
         }
@@ -404,6 +451,23 @@ impl IngressServerReconcileStep {
         self.state().loaded_config = Some(spec.config);
         self.state().loaded_clients = Some(clients.clone());
         Ok(format!("configured the ingress server for {}", format_user_count(clients.users.len())))
+    }
+
+    /// Reloads the server `pid` with `config`, and then writes the configuration in `spec` for its next start.
+    async fn reload(
+        &self,
+        pid: u32,
+        config: RenderedNatsConfig,
+        spec: &EngineOrWitnessLaunchSpec,
+    ) -> Result<(), Fault> {
+        let transitional = EngineOrWitnessLaunchSpec { config: config.clone(), ..spec.clone() };
+        run_blocking(move || transitional.write()).await?;
+        let result = reload_server(pid, &self.settings.state_dir.join("log/ingress.log"), None).await;
+        let spec = spec.clone();
+        run_blocking(move || spec.write()).await?;
+        result?;
+        self.state().route_urls = LoadedRouteUrls::Known(pid, config);
+        Ok(())
     }
 }
 
@@ -466,6 +530,8 @@ pub struct IngressStepInputs {
     addresses: Option<NodeAddresses>,
     share: ObservedShare,
     ingress: ObservedChildProcess,
+    /// The route addresses of the servers to which the ingress server has dialed no route.
+    unsolicited_targets: BTreeSet<SocketAddr>,
     /// Needed only to detect a duplicate node id.
     engine: ObservedEngine,
 }
@@ -479,6 +545,7 @@ impl ReconcileStep for IngressServerReconcileStep {
             addresses: observed.network.addresses.clone(),
             share: observed.share.clone(),
             ingress: observed.ingress,
+            unsolicited_targets: observed.cluster.view.unsolicited_targets.ingress.clone(),
             engine: observed.engine,
         }
     }

@@ -299,7 +299,7 @@ fn render_report(report: &GrowCommandReport) -> String {
     });
     let table = render_table(&["node", "address", "health", "cpu %", "mem MB", "clients", ""], rows);
     let mut text = format!(
-        "{table}\n\n{} of {} reachable; {} (including the agents' connections); average memory {} MB",
+        "{table}\n\n{} of {} reachable; {}; average memory {} MB",
         report.reachable_nodes,
         pluralize(report.total_nodes, "node"),
         pluralize(usize::try_from(report.total_connections).unwrap_or(usize::MAX), "client"),

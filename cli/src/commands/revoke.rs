@@ -15,13 +15,13 @@ use forest_core::streams::{ServerOperation, format_name_list};
 use schemars::JsonSchema;
 use serde::Serialize;
 
+use super::rotate::ca;
 use crate::args::{DataSafetyArgs, TimeoutArg};
 use crate::converge::StepContext;
 use crate::error::CliError;
 use crate::forest::data_guard::node_names;
 use crate::forest::discovery::ForestWithNodeAddresses;
 use crate::forest::ingress::refresh_client_contexts;
-use crate::forest::keyring::ClientCredentialStore;
 use crate::forest::provider::{ForestAccess, NodeAccess, NodeRevocation, ProviderExtras};
 use crate::forest::record::{ForestRegistryRecord, removed_nodes};
 use crate::forest::revoke::{MemberSurvey, NodeLockout, is_voter_of};
@@ -116,7 +116,9 @@ impl ExistingForestCommand for EndShareAccessCommand<'_> {
             return Ok(plan.unwrap_or_else(CliCommandResult::streamed));
         }
         let prompt = format!(
-            "{node} will be permanently removed from forest {id}, the forest gets a new CA, and the servers restart on {}",
+            "{node} will be permanently removed from forest {id}, the forest gets a new CA, and the servers restart on {}\n\
+             the CA changes at once, because {node} knows its key: external clients that use it are locked out until they \
+             get the new ca.pem",
             format_node_list(&others.record.members)
         );
         cx.ui.confirm(&prompt, id.as_str())?;
@@ -236,11 +238,12 @@ impl ExistingForestCommand for LockOutCommand<'_> {
         // A node that a forged tombstone had stopped could not describe its routes in the first survey.
         output.next_steps = output.remaining_work(&forest.survey_members().await, keep);
         output.next_steps.extend(lost_version_step);
-        if !document.spec.users.is_empty() {
-            let ca = ClientCredentialStore::for_forest(id, cx.env)?.ca_path();
+        if ca::is_used_by_clients(&document) {
+            let ca = ca::write_bundle(&document, cx)?.ca_file;
             output
                 .next_steps
-                .push(format!("Give the external clients the new CA certificate {}.", ca.display()));
+                .push(format!("Give the external clients the new CA certificate {ca}. They are locked out until then, because \
+                 a revocation has no period in which both CAs are valid."));
         }
         Ok(CliCommandResult::new(&output, output.render()).with_error(problem))
     }
@@ -315,7 +318,8 @@ impl RevokeOutput {
             format!(
                 "{node} could read the secrets of forest {other}, and write its registry entries. Compare those with your \
                  machines, and run `morpheus revoke {other} NODE` for any that you do not know. Change its variables. If \
-                 it runs nats-server, run `morpheus rotate-secrets {other} --ca`. If it runs NimsForest, replace its CA \
+                 it runs nats-server, run `morpheus rotate-secrets {other} --ca`, and `--switch-ca` if it says so. \
+                 If it runs NimsForest, replace its CA \
                  with `morpheus operator recover {other} --from-scratch`, which discards its users, variables and other \
                  operators. Then run `morpheus restart {other}`."
             )

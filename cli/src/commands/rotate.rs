@@ -1,5 +1,7 @@
 //! `morpheus rotate-secrets`: rotates a forest's internal passwords, its CA, or the share accounts of its nodes.
 
+pub(super) mod ca;
+
 use clap::Args;
 use forest_core::id::ForestId;
 use forest_core::registry::Registry;
@@ -9,8 +11,6 @@ use crate::args::{DataSafetyArgs, TimeoutArg};
 use crate::error::CliError;
 use crate::forest::data_guard::regression_error;
 use crate::forest::discovery::ForestWithNodeAddresses;
-use crate::forest::ingress::refresh_client_contexts;
-use crate::forest::keyring::ClientCredentialStore;
 use crate::forest::probe::NodeProbeAddress;
 use crate::forest::provider::{NodeAccess, ProviderExtras};
 use crate::forest::record::ForestRegistryRecord;
@@ -24,13 +24,17 @@ use crate::ui::interrupt::InterruptedCommandHint;
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
   morpheus rotate-secrets grove
-  morpheus rotate-secrets grove --ca")]
+  morpheus rotate-secrets grove --ca
+  morpheus rotate-secrets grove --switch-ca")]
 pub struct RotateSecretsArgs {
     /// Name of the forest; optional if there is a default (see `morpheus use`)
     pub forest: String,
-    /// Also replace the certificate authority (CA)
+    /// Also replace the certificate authority (CA); if external clients use it, only publish a bundle with both CAs
     #[arg(long)]
     pub ca: bool,
+    /// Switch to the CA that --ca has published, once every external client has the bundle
+    #[arg(long, conflicts_with_all = ["ca", "share"])]
+    pub switch_ca: bool,
     /// Rotate the share credentials instead: give each node a new Storage Box account and revoke its old one
     #[arg(long, conflicts_with_all = ["ca", "limit"])]
     pub share: bool,
@@ -73,27 +77,46 @@ impl ExistingForestCommand for RotateSecretsArgs {
         };
         let registry_client = provider.registry_client();
         let http = provider.http();
-        let rotate_ca = self.ca;
-        // A resumed rotation that includes a new CA still replaces the CA, even without `--ca`.
-        let current_rotation = registry_client.read_signed(id)?.credentials.rotation;
-        let replaces_ca = rotate_ca || current_rotation.is_some_and(|rotation| rotation.ca.is_some());
+        let document = registry_client.read_signed(id)?;
+        let credentials = &document.credentials;
+        // A resumed rotation that includes a new CA still replaces the CA, whatever the flags.
+        let is_switching = credentials.rotation.as_ref().is_some_and(|rotation| rotation.ca.is_some());
+        // At its last stage, a rotation no longer records whether it has replaced the CA.
+        let is_finishing =
+            credentials.is_rotating && credentials.rotation.is_none() && credentials.prepared_ca.is_none();
+        let starts_switch = self.switch_ca && !is_switching && !is_finishing;
+        if self.ca && !is_switching && ca::is_used_by_clients(&document) {
+            return ca::prepare(registry_client, id, cx);
+        }
+        if starts_switch {
+            ca::confirm_switch(&document, cx.ui)?;
+        }
+        let rotate_ca = self.ca || starts_switch;
+        let resume_flag = match (self.ca && !is_switching, self.switch_ca) {
+            (true, _) => " --ca",
+            (_, true) => " --switch-ca",
+            _ => "",
+        };
         let rotator = SecretRotator { forest: id, registry_client, http, targets: &targets, rotate_ca };
         let mut progress = cx.ui.progress().with_resume_hint(InterruptedCommandHint {
             notice: "the cluster keeps working, and its nodes accept both the old and the new passwords"
                 .to_owned(),
-            resume_command: format!("morpheus rotate-secrets {id}{}", if replaces_ca { " --ca" } else { "" }),
+            resume_command: format!("morpheus rotate-secrets {id}{resume_flag}"),
             undo_command: None,
         });
         let timeout = self.timeout.unwrap_or(P::PROVISION_TIMEOUT);
         let (rotation_targets, result) = rotator.run(timeout, &mut progress).await?;
-        let has_users = !registry_client.read_signed(id)?.spec.users.is_empty();
-        if result.is_ok() && replaces_ca && has_users {
-            refresh_client_contexts(provider, id, cx.env, cx.ui).await;
-            let ca = ClientCredentialStore::for_forest(id, cx.env)?.ca_path();
+        let document = registry_client.read_signed(id)?;
+        let replaces_ca = self.switch_ca || is_switching;
+        let mut ca_bundle = None;
+        if result.is_ok() && ca::is_used_by_clients(&document) {
+            // The file is always written, because this run may have finished a switch that another one began.
+            ca_bundle = Some(ca::write_bundle(&document, cx)?).filter(|_| replaces_ca);
+        }
+        if let Some(bundle) = &ca_bundle {
             cx.ui.print_info(&format!(
-                "external clients need the new CA certificate {}; the nats contexts on this machine \
-                 already use it",
-                ca.display()
+                "{} now has only the new CA; give it to the external clients, so that they stop trusting the old one",
+                bundle.ca_file
             ));
         }
         let nodes = rotation_targets.iter().map(|target| node_result(target, result.is_ok())).collect();
@@ -104,6 +127,7 @@ impl ExistingForestCommand for RotateSecretsArgs {
         let problem = result.err().or_else(|| regression_error(&data_safety));
         let mut report = MultiNodeCommandReport::new(id, "rotate-secrets", nodes, problem.as_ref());
         let text = report.render_table() + &data_safety.render();
+        report.ca_bundle = ca_bundle;
         report.data_safety = Some(data_safety);
         Ok(CliCommandResult::new(&report, text).with_error(problem))
     }

@@ -202,6 +202,9 @@ fn render_status(
     for orphan in &report.orphans {
         text.push_str(&format!("\norphaned: {} {}", orphan.kind, sanitize::line(&orphan.id)));
     }
+    if let Some(connections) = connection_summary(probes) {
+        text.push_str(&format!("\n{connections}"));
+    }
     if let Some(sync) = sync::summary(probes) {
         text.push_str(&format!("\n{sync}"));
     }
@@ -221,6 +224,15 @@ fn render_status(
 pub(super) fn format_stream_problem(problem: &StreamProblem, forest: &str) -> String {
     let label = if problem.is_notice() { "note" } else { problem.status.as_str() };
     sanitize::line(&format!("{label}: {}; {}", problem.describe_with_nodes(), problem.remedy(forest)))
+}
+
+/// Returns a line with the number of clients that the agents report, or `None` if they report none.
+fn connection_summary(probes: &[NodeProbeResult]) -> Option<String> {
+    let loads =
+        || probes.iter().filter_map(|probe| probe.health.as_ref().ok()).map(|health| health.report.load);
+    let total = loads().filter_map(|load| load.connections).fold(0, u64::saturating_add);
+    let external = loads().filter_map(|load| load.external_connections).fold(0, u64::saturating_add);
+    (total > 0).then(|| format!("client connections: {total} ({external} external)"))
 }
 
 /// Returns a line with the CA and the shortest remaining certificate lifetime of the nodes that encrypt their routes.

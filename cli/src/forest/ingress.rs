@@ -53,8 +53,7 @@ impl<P: ForestAccess> ForestWithNodeAddresses<'_, P> {
             return Ok(Default::default());
         }
         // Update the CA even if no node responds, because the old certificate may no longer be valid.
-        let ca_pem = document.credentials.trusted_cas().map(|trust| trust.certificates());
-        keyring.write_ca(&ca_pem.unwrap_or_default())?;
+        keyring.write_ca(&document.credentials.client_ca_bundle())?;
         let urls = self.wait_for_ingress_urls().await?;
         let results =
             users.iter().map(|user| keyring.write_user_context(&user.name, user.inbox().as_str(), &urls));

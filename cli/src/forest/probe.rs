@@ -178,7 +178,14 @@ impl NodeProbeResult {
     /// Returns the engine's load according to an authenticated response, if one has it.
     pub fn authenticated_load(&self) -> Option<EngineLoad> {
         let reported = self.health.as_ref().ok().map(|health| health.report.load);
-        self.authenticated_varz().map(varz_load).or(reported.filter(|load| load.cpu_percent.is_some()))
+        let reported = reported.filter(|load| load.cpu_percent.is_some());
+        match (self.authenticated_varz().map(varz_load), reported) {
+            // `/varz` is more recent, but it counts the agent's connections and no external clients.
+            (Some(EngineLoad { cpu_percent, mem_mb, .. }), Some(reported)) => {
+                Some(EngineLoad { cpu_percent, mem_mb, ..reported })
+            }
+            (measured, reported) => measured.or(reported),
+        }
     }
 
     /// Returns the engine's load for display. It is unauthenticated if only the monitoring port reports it.
@@ -192,6 +199,7 @@ fn varz_load(varz: &Varz) -> EngineLoad {
         cpu_percent: Some(varz.cpu),
         mem_mb: Some(varz.memory_mib()),
         connections: Some(varz.connections),
+        external_connections: None,
     }
 }
 

@@ -88,7 +88,7 @@ pub struct GrowCommandReport {
     pub total_nodes: usize,
     /// Number of nodes whose agent responds.
     pub reachable_nodes: usize,
-    /// Total client connections of the engines whose load is authenticated.
+    /// Total number of local and external clients on the nodes whose load is authenticated.
     pub total_connections: u64,
     /// Average CPU load of the engines whose load is authenticated, in percent of one core.
     pub avg_cpu_percent: f64,
@@ -137,7 +137,7 @@ pub struct GrowCommandNodeEntry {
     pub cpu_percent: Option<f64>,
     /// Resident memory of the engine, in MiB.
     pub mem_mb: Option<f64>,
-    /// Number of client connections.
+    /// Number of local and external clients, without the agents' own connections.
     pub connections: Option<u64>,
     /// Whether the load is known from an authenticated response. Other figures do not count towards the forest's load.
     pub load_authenticated: bool,
@@ -180,6 +180,10 @@ pub struct MultiNodeCommandReport {
     /// Only for `promote`: its duration in seconds, or `null` if NimsForest was already running on the node.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub seconds: Option<Option<f64>>,
+    /// Only for `rotate-secrets`, if it prepares or replaces a CA that external clients use.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "ClientCaBundleReport")]
+    pub ca_bundle: Option<ClientCaBundleReport>,
     /// Only for `upgrade`: the server version of each node before and after an engine upgrade.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "Vec<ServerVersionChange>")]
@@ -199,6 +203,15 @@ pub struct PerNodeCommandResult {
     pub status: String,
 }
 
+/// The CA certificates that external clients need.
+#[derive(Debug, Serialize, JsonSchema)]
+pub struct ClientCaBundleReport {
+    /// Path of the PEM file on this machine.
+    pub ca_file: String,
+    /// Whether the servers keep their current CA until `rotate-secrets --switch-ca` is run.
+    pub switch_pending: bool,
+}
+
 impl MultiNodeCommandReport {
     /// Creates a command's report from the nodes' results and the overall error.
     pub fn new(
@@ -216,6 +229,7 @@ impl MultiNodeCommandReport {
             machines: Vec::new(),
             cost: None,
             seconds: None,
+            ca_bundle: None,
             engines: None,
             data_safety: None,
         }

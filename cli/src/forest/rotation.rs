@@ -144,6 +144,15 @@ fn start_blocker(
     reports.filter_map(blocker_of).map(|(reason, cause)| refuse(reason, cause)).next()
 }
 
+/// Generates a new CA for `forest`.
+///
+/// # Errors
+/// Fails if no randomness is available.
+pub(crate) fn generate_ca(forest: &ForestId) -> Result<CertificateAuthority, CliError> {
+    CertificateAuthority::generate(forest, Timestamp::now())
+        .map_err(|err| CliError::new(Reason::SecretsMissing, err.to_string()))
+}
+
 /// Drives the credential rotation of one forest.
 pub struct SecretRotator<'a> {
     pub forest: &'a ForestId,
@@ -152,7 +161,7 @@ pub struct SecretRotator<'a> {
     pub http: &'a NodeProbeHttpClient,
     /// Returns the forest's current nodes. It is called repeatedly during a credential rotation.
     pub targets: &'a dyn Fn() -> Result<Vec<NodeProbeAddress>, CliError>,
-    /// Whether the credential rotation also replaces the forest's CA.
+    /// Whether the credential rotation also replaces the forest's CA, with the prepared one if there is one.
     pub rotate_ca: bool,
 }
 
@@ -263,11 +272,10 @@ impl SecretRotator<'_> {
                 return Err(CliError::new(Reason::Busy, message));
             }
         }
-        let new_ca =
-            self.rotate_ca.then(|| CertificateAuthority::generate(self.forest, Timestamp::now())).transpose();
-        let new_ca = new_ca.map_err(|err| CliError::new(Reason::SecretsMissing, err.to_string()))?;
+        let generated_ca = generate_ca(self.forest)?;
         self.update_credentials(|current| {
-            current.begin_rotation(new_ca.as_ref()).filter(|_| current.rotation_progress() == observed)
+            let new_ca = self.rotate_ca.then(|| current.prepared_ca.as_ref().unwrap_or(&generated_ca));
+            current.begin_rotation(new_ca).filter(|_| current.rotation_progress() == observed)
         })
     }
 

@@ -52,10 +52,7 @@ fn human_readable_cli_output_shows_tables_and_a_nats_client_url() {
     assert!(home.run(&["list"]).assert_exit_code(0).stdout.contains("grove   local"));
     assert!(home.run(&["status", "grove"]).assert_exit_code(0).stdout.starts_with("grove: pass\n"));
     assert!(
-        home.run(&["grow", "grove"])
-            .assert_exit_code(0)
-            .stdout
-            .contains("1 of 1 node reachable; 2 clients (including the agents' connections)")
+        home.run(&["grow", "grove"]).assert_exit_code(0).stdout.contains("1 of 1 node reachable; 2 clients")
     );
     let unconfirmed = home.run(&["teardown", "grove"]).assert_exit_code(2);
     assert!(unconfirmed.stderr.contains("--yes"), "{unconfirmed:?}");

@@ -19,7 +19,7 @@
 //!
 //! A new CA, if requested, is introduced in the same stages. From `offered`, servers that start also trust it. At
 //! `accepted` they present certificates from the new CA and still trust the old one. At `done` they trust only the new
-//! one.
+//! one. External clients must trust the new CA before all this, so it can be prepared any time in advance.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -129,6 +129,8 @@ pub struct ForestCredentials {
     pub sys: Credentials,
     /// The CA that issues the servers' certificates, or `None` if routes are unencrypted.
     pub ca: Option<CertificateAuthority>,
+    /// A CA that external clients are being given ahead of a rotation. No server uses or trusts it yet.
+    pub prepared_ca: Option<CertificateAuthority>,
     /// The number of completed credential rotations.
     pub rotations: u64,
     /// The new credentials of a credential rotation in progress.
@@ -163,7 +165,7 @@ impl ForestCredentials {
     pub fn generate(ca: Option<CertificateAuthority>) -> Self {
         let route = Credentials::generate("route");
         let sys = Credentials::generate("agent");
-        Self { route, sys, ca, rotations: 0, rotation: None, is_rotating: false }
+        Self { route, sys, ca, prepared_ca: None, rotations: 0, rotation: None, is_rotating: false }
     }
 
     /// Returns the active CAs, or `None` if routes are unencrypted.
@@ -208,6 +210,13 @@ impl ForestCredentials {
         }
     }
 
+    /// Returns the concatenated PEM certificates that external clients should trust: the active CAs and a prepared one.
+    #[must_use]
+    pub fn client_ca_bundle(&self) -> String {
+        let active = self.trusted_cas().map(|trust| trust.certificates()).unwrap_or_default();
+        active + self.prepared_ca.as_ref().map_or("", |ca| ca.certificate.as_str())
+    }
+
     /// Starts a credential rotation, which also replaces the CA if `ca` is given. Returns `None` if a rotation is in
     /// progress.
     #[must_use]
@@ -215,8 +224,9 @@ impl ForestCredentials {
         let epoch = self.rotations.saturating_add(1);
         let progress = CredentialRotationProgress { epoch, stage: CredentialRotationStage::Offered };
         let Self { route, sys, ca, .. } = Self::generate(ca.cloned());
+        let prepared_ca = self.prepared_ca.clone().filter(|_| ca.is_none());
         let rotation = Some(CredentialRotation { progress, route, sys, ca });
-        (!self.is_rotating).then(|| Self { rotation, is_rotating: true, ..self.clone() })
+        (!self.is_rotating).then(|| Self { prepared_ca, rotation, is_rotating: true, ..self.clone() })
     }
 
     /// Advances or finishes the credential rotation after all nodes have completed `from`. Returns `None` if the
@@ -253,6 +263,7 @@ impl ForestCredentials {
             route: parse_credentials(json.get("route"), "route")?,
             sys: parse_credentials(json.get("sys"), "sys")?,
             ca: parse_ca(json.get("ca"), "ca")?,
+            prepared_ca: None,
             rotations: 0,
             rotation: None,
             is_rotating: false,
@@ -262,7 +273,8 @@ impl ForestCredentials {
     /// Parses the form that [`Self::to_json`] writes.
     pub(crate) fn from_json(json: &Map<String, Value>) -> Result<Self, CorruptDocumentError> {
         let (rotations, rotation, is_rotating) = parse_rotation(json)?;
-        Ok(Self { rotations, rotation, is_rotating, ..Self::parse_initial(json)? })
+        let prepared_ca = parse_ca(json.get("prepared_ca"), "prepared_ca")?;
+        Ok(Self { prepared_ca, rotations, rotation, is_rotating, ..Self::parse_initial(json)? })
     }
 
     /// Returns the form that is stored in the signed document.
@@ -281,6 +293,7 @@ impl ForestCredentials {
             "route": self.route.to_json(),
             "sys": self.sys.to_json(),
             "ca": self.ca.as_ref().map(CertificateAuthority::to_json),
+            "prepared_ca": self.prepared_ca.as_ref().map(CertificateAuthority::to_json),
             "rotations": self.rotations,
             "rotation": rotation,
         })

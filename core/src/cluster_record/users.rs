@@ -156,6 +156,8 @@ pub enum UserPermissions {
     Unrestricted,
     /// The user may use only the listed subjects and its own inbox ([`ExternalNatsUser::inbox`]).
     Limited(SubjectAllowLists),
+    /// The user belongs to the system account and may monitor the servers. It cannot use the applications' subjects.
+    System,
 }
 
 /// The subjects that a NATS user with limited permissions may use. An empty list allows nothing.
@@ -174,6 +176,8 @@ pub struct SubjectAllowLists {
 pub struct UserPermissionsListing {
     /// If `true`, the user may use every subject and the lists are empty. If `false`, an empty list allows nothing.
     unrestricted: bool,
+    /// If `true`, the user may only monitor the servers through the system account, and the lists are empty.
+    system: bool,
     /// Subjects that the user may publish to.
     publish: Vec<String>,
     /// Subjects that the user may subscribe to, in addition to its own inbox.
@@ -183,11 +187,17 @@ pub struct UserPermissionsListing {
 }
 
 impl UserPermissions {
-    /// Returns the user's subject allow lists, or `None` for an unrestricted user.
+    /// Returns whether the user belongs to the system account.
+    #[must_use]
+    pub fn is_system(&self) -> bool {
+        *self == Self::System
+    }
+
+    /// Returns the user's subject allow lists, or `None` for an unrestricted user or a system user.
     #[must_use]
     pub fn allow_lists(&self) -> Option<&SubjectAllowLists> {
         match self {
-            Self::Unrestricted => None,
+            Self::Unrestricted | Self::System => None,
             Self::Limited(lists) => Some(lists),
         }
     }
@@ -198,6 +208,7 @@ impl UserPermissions {
         let lists = self.allow_lists().cloned().unwrap_or_default();
         UserPermissionsListing {
             unrestricted: *self == Self::Unrestricted,
+            system: self.is_system(),
             publish: lists.publish.iter().map(|subject| subject.as_str().to_owned()).collect(),
             subscribe: lists.subscribe.iter().map(|subject| subject.as_str().to_owned()).collect(),
             respond: lists.respond.iter().map(|inbox| inbox.as_str().to_owned()).collect(),
@@ -222,7 +233,7 @@ impl ExternalNatsUser {
     #[must_use]
     pub fn inbox(&self) -> InboxPrefix {
         match self.permissions {
-            UserPermissions::Unrestricted => InboxPrefix(DEFAULT_INBOX.to_owned()),
+            UserPermissions::Unrestricted | UserPermissions::System => InboxPrefix(DEFAULT_INBOX.to_owned()),
             UserPermissions::Limited(_) => InboxPrefix(format!("{DEFAULT_INBOX}_{}", self.name)),
         }
     }

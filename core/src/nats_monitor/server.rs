@@ -28,6 +28,8 @@ pub struct Varz {
     pub mem: u64,
     /// Number of connected clients.
     pub connections: u64,
+    /// Number of client connections that the server has accepted since it started.
+    pub total_connections: u64,
     /// Maximum number of client connections. A negative value means that no clients are accepted.
     pub max_connections: i64,
     /// Total number of messages that the server has received.
@@ -79,6 +81,35 @@ impl Healthz {
     }
 }
 
+/// The `/connz` response: one page of the open client connections.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
+#[serde(default)]
+pub struct Connz {
+    /// Number of connections on all pages.
+    pub total: u64,
+    /// The connections on this page.
+    pub connections: Vec<ConnzEntry>,
+}
+
+impl Connz {
+    /// Returns the number of connections, less those on this page for which `is_excluded` returns `true`.
+    #[must_use]
+    pub fn count_except(&self, is_excluded: impl Fn(&ConnzEntry) -> bool) -> u64 {
+        let excluded = self.connections.iter().map(|connection| u64::from(is_excluded(connection))).sum();
+        self.total.saturating_sub(excluded)
+    }
+}
+
+/// One client connection.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
+#[serde(default)]
+pub struct ConnzEntry {
+    /// The name that the client has given itself.
+    pub name: String,
+    /// The client's user name or public nkey. It is empty before the login, and unless the request has set `auth`.
+    pub authorized_user: String,
+}
+
 /// The `/routez` response.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
@@ -97,6 +128,8 @@ pub struct RoutezEntry {
     pub remote_name: String,
     /// The IP address of the connection's other end.
     pub ip: String,
+    /// Whether this server has dialed the peer. It is `true` at both ends if both have.
+    pub did_solicit: bool,
     /// The route's round-trip time in Go's duration format, such as `1.234ms`.
     pub rtt: String,
 }

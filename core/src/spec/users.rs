@@ -28,12 +28,18 @@ pub struct UserSpec {
     /// Whether the user may use every subject, including the JetStream API.
     #[serde(default, skip_serializing_if = "is_default")]
     pub unrestricted: bool,
+    /// Whether the user belongs to the system account, for `nats server report`. It has no other permissions.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub system: bool,
 }
 
 impl UserSpec {
     /// Returns the permissions that the servers enforce.
     #[must_use]
     pub fn permissions(&self) -> UserPermissions {
+        if self.system {
+            return UserPermissions::System;
+        }
         if self.unrestricted {
             return UserPermissions::Unrestricted;
         }
@@ -50,7 +56,17 @@ impl UserSpec {
             subscribe: list(table, "subscribe", |field| field.parse(""))?,
             respond: list(table, "respond", |field| field.parse(""))?,
             unrestricted: flag(table, "unrestricted")?,
+            system: flag(table, "system")?,
         };
+        if let Some(field) = table.get("system")
+            && user.system
+            && user != Self::from(&UserPermissions::System)
+        {
+            return Err(field.problem(
+                "cannot be combined with other permissions",
+                "use one user for monitoring and another for the application",
+            ));
+        }
         match ["publish", "subscribe", "respond"].into_iter().find_map(|key| table.get(key)) {
             Some(field) if user.unrestricted => {
                 Err(field
@@ -65,7 +81,13 @@ impl From<&UserPermissions> for UserSpec {
     fn from(permissions: &UserPermissions) -> Self {
         let SubjectAllowLists { publish, subscribe, respond } =
             permissions.allow_lists().cloned().unwrap_or_default();
-        Self { publish, subscribe, respond, unrestricted: *permissions == UserPermissions::Unrestricted }
+        Self {
+            publish,
+            subscribe,
+            respond,
+            unrestricted: *permissions == UserPermissions::Unrestricted,
+            system: permissions.is_system(),
+        }
     }
 }
 

@@ -179,3 +179,26 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn outdated_url_is_replaced_only_for_a_target_without_a_solicited_route() {
+    let stages = rotation_stages();
+    let loaded = config(&stages[0], false, 3);
+    let desired = config(&stages[3], false, 3);
+    assert!(!needs_reload(&without_unused_urls(&loaded, &desired, &BTreeSet::new()), &desired, true));
+
+    let restarted = desired.routes[1].target;
+    let in_use = without_unused_urls(&loaded, &desired, &[restarted].into());
+    assert!(needs_reload(&in_use, &desired, true));
+    let next = transitional_config(&in_use, &desired, true);
+    assert_eq!(next.routes.len(), desired.routes.len());
+    assert!(next.routes.iter().all(|route| desired.routes.contains(route) == (route.target == restarted)));
+    assert!(!needs_reload(&without_unused_urls(&next, &desired, &[restarted].into()), &desired, true));
+}
+
+#[test]
+fn consecutive_rotation_stages_share_a_password_and_a_replacement_in_one_step_does_not() {
+    let configs: Vec<_> = rotation_stages().iter().map(|record| config(record, true, 3)).collect();
+    assert!(configs.windows(2).all(|pair| shares_password(&pair[0], &pair[1])));
+    assert!(!shares_password(&configs[0], &configs[3]));
+}

@@ -53,6 +53,7 @@ impl HealthCheckFixture {
             nimsforest_health: None,
             view: ProbedClusterState::default(),
             jetstream: None,
+            clients: crate::node::ClientCounts::default(),
             proxy_error: None,
             finished_at: fixture.now,
         });

@@ -77,6 +77,7 @@ impl EngineReconcileStep {
             version: view.version.filter(|_| responding_pid.is_some()),
             config_loaded_at: view.config_loaded_at,
             all_routes_up: has_all_routes(&observed.cluster),
+            unsolicited_targets: view.unsolicited_targets.engine.clone(),
             is_api_unreachable: observed.cluster.api_failures >= API_FAILURE_THRESHOLD,
             actual: if let DesiredEngine::Run(run) = desired {
                 self.actual_state(run, observed)?

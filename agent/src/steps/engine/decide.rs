@@ -4,6 +4,8 @@
 //! not reloaded if it is known to have the configuration already, or only to change the URLs of established routes
 //! ([`routes`]).
 
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use forest_core::reason::Reason;
@@ -112,6 +114,8 @@ pub(super) struct EngineReconcileInputs<'a> {
     pub(super) config_loaded_at: Option<Timestamp>,
     /// Whether the server has a route to every reachable node.
     pub(super) all_routes_up: bool,
+    /// The route addresses of the servers to which the server has dialed no route.
+    pub(super) unsolicited_targets: BTreeSet<SocketAddr>,
     /// Whether the server follows a meta leader but its JetStream API is unreachable.
     pub(super) is_api_unreachable: bool,
     /// Further observed state that matters only if the engine should run.
@@ -374,7 +378,10 @@ fn decide_reload(
     };
     let config = state.loaded_config(pid).map_or_else(
         || spec.config.clone(),
-        |loaded| routes::transitional_config(loaded, &spec.config, inputs.all_routes_up),
+        |loaded| {
+            let in_use = routes::without_unused_urls(loaded, &spec.config, &inputs.unsolicited_targets);
+            routes::transitional_config(&in_use, &spec.config, inputs.all_routes_up)
+        },
     );
     Some(ReconcileDecision::Pending(fault, EngineProcessAction::Reload(pid, config)))
 }
@@ -402,7 +409,8 @@ fn is_config_stale(
             current.or(previous).filter(was_loaded).map(|(config, _)| (pid, config.clone()));
     }
     let Some(loaded) = state.loaded_config(pid) else { return true };
-    let needs_reload = routes::needs_reload(loaded, &spec.config, inputs.all_routes_up);
+    let in_use = routes::without_unused_urls(loaded, &spec.config, &inputs.unsolicited_targets);
+    let needs_reload = routes::needs_reload(&in_use, &spec.config, inputs.all_routes_up);
     if !needs_reload && *loaded != spec.config {
         updates.push(EngineFactToPersist::PendingRoutes(pid, spec.config.clone()));
     }

@@ -10,6 +10,7 @@ use forest_core::reason::Reason;
 use crate::cluster::inputs::MembershipPlanWithInputs;
 use crate::cluster::join_marker::MetaGroupJoinPhase;
 use crate::cluster::membership::{ClusterJoinWaitReason, NextClusterJoinAction, expected_voter_count};
+use crate::cluster::route_mesh::RouteMesh;
 use crate::config::AgentSettings;
 use crate::engine::certificate::{NodeCertificateIssuer, TlsFiles};
 use crate::engine::launch_spec::{EngineOrWitnessLaunchSpec, SingleNodeClusterPortMode};
@@ -169,7 +170,8 @@ pub(super) fn desired_engine(
         (NextClusterJoinAction::Run, Some(record)) => {
             let join_marker = membership.plan.phase.map(|phase| (record.bootstrap_id.clone(), phase));
             let tls = certificates.current(record, address)?;
-            let routes = RouteConfigInputs { address, new_password_only, tls: tls.as_ref() };
+            let mesh = &RouteMesh::new(settings, address, &observed.share);
+            let routes = RouteConfigInputs { address, new_password_only, tls: tls.as_ref(), mesh };
             let spec = member_spec(settings, server, &membership, record, routes);
             // The launch options apply to the engine only, and not to a standby server.
             let is_engine = !engine.properties().has_standby_server;
@@ -205,6 +207,7 @@ struct RouteConfigInputs<'a> {
     /// Whether route URLs carry only the new password of a rotation. See [`routes::engine_dial_credentials`].
     new_password_only: bool,
     tls: Option<&'a TlsFiles>,
+    mesh: &'a RouteMesh,
 }
 
 /// Returns the launch spec of a cluster member. Its routes have no password if the engine cannot send one.
@@ -213,7 +216,7 @@ fn member_spec(
     server: NatsServerBinary<'_>,
     membership: &MembershipPlanWithInputs,
     record: &SharedClusterRecord,
-    RouteConfigInputs { address, new_password_only, tls }: RouteConfigInputs<'_>,
+    RouteConfigInputs { address, new_password_only, tls, mesh }: RouteConfigInputs<'_>,
 ) -> EngineOrWitnessLaunchSpec {
     let credentials = record.active_credentials();
     let listen = settings.listen;
@@ -236,7 +239,12 @@ fn member_spec(
         system_user: credentials.sys,
         tls,
     };
-    server_launch_spec(settings, server, accepts_streams, Some(cluster))
+    let mut spec = server_launch_spec(settings, server, accepts_streams, Some(cluster));
+    // A server that starts on an empty store expects a voter for each URL, and ingress servers do not vote.
+    if !membership.has_empty_store() && !membership.plan.is_bootstrapping {
+        spec.config.add_routes(mesh.ingress_addresses(), &dial_credentials);
+    }
+    spec
 }
 
 fn server_launch_spec(

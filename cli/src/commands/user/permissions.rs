@@ -36,6 +36,9 @@ pub(super) struct UserPermissionArgs {
     /// Remove all of the user's limits: allow every subject, including the JetStream API
     #[arg(long, conflicts_with_all = ["publish", "subscribe", "respond", "no_publish", "no_subscribe", "no_respond"])]
     unrestricted: bool,
+    /// Create a monitoring login to the system account, for `nats server report`; it cannot use your subjects
+    #[arg(long, conflicts_with_all = ["publish", "subscribe", "respond", "no_publish", "no_subscribe", "no_respond", "unrestricted"])]
+    system: bool,
 }
 
 impl UserPermissionArgs {
@@ -70,12 +73,25 @@ impl UserPermissionArgs {
     /// a new user.
     ///
     /// # Errors
-    /// A usage error if `--no-respond` would have no effect because an unrestricted user keeps its publish permission.
+    /// A usage error if `--no-respond` would have no effect because an unrestricted user keeps its publish permission,
+    /// or if the flags would move an existing user into or out of the system account.
     pub(super) fn apply(&self, current: Option<&UserPermissions>) -> Result<UserPermissions, CliError> {
+        let changes_account = match current {
+            Some(UserPermissions::System) => self.unrestricted || self.changes_any_list(),
+            Some(_) => self.system,
+            None => false,
+        };
+        if changes_account {
+            let message = "an existing user cannot be moved into or out of the system account, because its clients would \
+                           stop working; choose another name, or run `morpheus user remove` first";
+            return Err(CliError::usage(message));
+        }
         if self.unrestricted {
             return Ok(UserPermissions::Unrestricted);
         }
         let mut lists = match current {
+            None if self.system => return Ok(UserPermissions::System),
+            Some(UserPermissions::System) => return Ok(UserPermissions::System),
             None if !self.changes_any_list() => return Ok(UserPermissions::Unrestricted),
             None => SubjectAllowLists::default(),
             Some(UserPermissions::Limited(lists)) => lists.clone(),
@@ -108,6 +124,9 @@ impl UserPermissionArgs {
 
 /// Describes `permissions` in one line, such as `publish orders.>; subscribe (none); respond _INBOX.>`.
 pub(super) fn summary(permissions: &UserPermissions) -> String {
+    if permissions.is_system() {
+        return "system account (monitoring only)".to_owned();
+    }
     let Some(lists) = permissions.allow_lists() else {
         return "unrestricted (every subject, including the JetStream API)".to_owned();
     };
@@ -158,6 +177,7 @@ pub(super) fn add_command(forest: &ForestId, user: &ExternalNatsUser) -> String 
     // Subjects come from the share, which nodes can write, so they are quoted before an operator pastes them.
     let flag = |name: &str, value: &str| format!("--{name}={}", shell_quote::quote(value));
     match &user.permissions {
+        UserPermissions::System => args.push("--system".to_owned()),
         UserPermissions::Unrestricted => args.push("--unrestricted".to_owned()),
         UserPermissions::Limited(lists) if *lists == SubjectAllowLists::default() => {
             args.push("--no-publish".to_owned());

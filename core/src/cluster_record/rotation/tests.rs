@@ -156,3 +156,21 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn prepared_ca_is_given_only_to_clients_and_survives_a_plain_rotation_but_no_revocation() {
+    let [old, prepared, other] = [(); 3]
+        .map(|()| CertificateAuthority::generate(&"grove".parse().unwrap(), jiff::Timestamp::now()).unwrap());
+    let mut credentials = ForestCredentials::generate(Some(old.clone()));
+    credentials.prepared_ca = Some(prepared.clone());
+    let both = format!("{}{}", old.certificate, prepared.certificate);
+
+    assert_eq!(
+        ForestCredentials::from_json(credentials.to_json().as_object().unwrap()).unwrap(),
+        credentials
+    );
+    assert_eq!(credentials.trusted_cas().unwrap().certificates(), old.certificate);
+    assert_eq!(credentials.begin_rotation(None).unwrap().client_ca_bundle(), both);
+    assert_eq!(credentials.begin_rotation(Some(&prepared)).unwrap().client_ca_bundle(), both);
+    assert_eq!(credentials.replaced(other.clone()).client_ca_bundle(), other.certificate);
+}

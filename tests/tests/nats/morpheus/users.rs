@@ -156,8 +156,7 @@ fn adding_an_existing_nats_user_again_without_flags_keeps_its_key_and_permission
 
     let added = add_user(&cli, "shop", &[]);
 
-    let expected =
-        json!({"unrestricted": false, "publish": ["orders.>"], "subscribe": [], "respond": ["_INBOX"]});
+    let expected = json!({"unrestricted": false, "system": false, "publish": ["orders.>"], "subscribe": [], "respond": ["_INBOX"]});
     assert_eq!(added["permissions"], expected);
     assert_eq!(cli.run_ok(&["user", "show", "grove", "shop"]), before);
     assert_eq!(NatsCliContextFile::load(&cli, "grove.shop").text("inbox_prefix"), "_INBOX_shop");

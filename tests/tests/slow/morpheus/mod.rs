@@ -4,6 +4,7 @@ mod binary_cache;
 mod data_safety;
 mod evacuation;
 mod every_object;
+mod external_clients;
 mod interrupted;
 mod operator;
 mod registry;

@@ -76,6 +76,7 @@ impl EngineReconcileSimulation {
             version: None,
             config_loaded_at: responding.map(|server| server.loaded_at),
             all_routes_up: self.all_routes_up,
+            unsolicited_targets: BTreeSet::new(),
             is_api_unreachable: false,
             actual: ObservedEngineState {
                 config_written_at: current.map(|(_, at)| *at),
@@ -268,6 +269,7 @@ fn decide_with(
         version: None,
         config_loaded_at: None,
         all_routes_up: true,
+        unsolicited_targets: BTreeSet::new(),
         is_api_unreachable: false,
         actual,
     };
@@ -286,6 +288,7 @@ fn reported_version_is_persisted_as_the_embedded_version_only_if_no_nats_server_
             version: Some(NatsVersion::new(2, 12, 3)),
             config_loaded_at: None,
             all_routes_up: true,
+            unsolicited_targets: BTreeSet::new(),
             is_api_unreachable: false,
             actual: ObservedEngineState::default(),
         };

@@ -1,0 +1,103 @@
+//! Inspects the routes of all servers on this node, and counts the clients of the ingress server.
+//!
+//! The witness and the ingress server have no monitoring port, so they are asked through the system account.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use forest_core::nats_monitor::Routez;
+
+use crate::cluster::ingress::ingress_server_name;
+use crate::cluster::membership::witness_assignment_for;
+use crate::cluster::route_mesh::RouteMesh;
+use crate::config::AgentSettings;
+use crate::nats::client::{CachedNatsClient, NatsClient};
+use crate::nats::system;
+use crate::node::{
+    EngineProbeResult, ForeignRoutes, ObservedNodeState, SystemAccountEndpoint, UnsolicitedRouteTargets,
+};
+
+/// Timeout for a request to a server on this node. It is short, because a hung server must not delay the probe.
+const REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
+/// Number of the ingress server's newest connections that are checked for a login. The agent's port probe has none.
+const MAX_INSPECTED_CONNECTIONS: usize = 16;
+
+/// The result of one probe of the servers on this node.
+#[derive(Default)]
+pub(super) struct LocalServersProbeResult {
+    pub(super) foreign_routes: ForeignRoutes,
+    pub(super) unsolicited_targets: UnsolicitedRouteTargets,
+    /// Number of clients of the ingress server, or `None` if it is unknown.
+    pub(super) external_clients: Option<u64>,
+}
+
+/// Probes the servers on this node. `engine` is the current probe of the engine.
+pub(super) async fn probe(
+    settings: &AgentSettings,
+    observed: &ObservedNodeState,
+    client: &mut CachedNatsClient,
+    engine: Option<&EngineProbeResult>,
+) -> LocalServersProbeResult {
+    let Some(engine_routes) = engine.and_then(|engine| engine.routez.as_ref().ok()) else {
+        return LocalServersProbeResult::default();
+    };
+    let witness = observed.witness.pid.and_then(|_| {
+        Some(witness_assignment_for(observed.share.cluster_record()?, settings.node.as_str())?.name.clone())
+    });
+    let ingress = observed.ingress.pid.map(|_| ingress_server_name(&settings.node));
+    let witness_id = witness.as_ref().and_then(|name| server_id(engine_routes, name));
+    let ingress_id = ingress.as_ref().and_then(|name| server_id(engine_routes, name));
+    // Without a meta group the engine may be starting, and a connection attempt would only delay the probe.
+    let should_ask = observed.cluster.view.meta_group.is_some() && witness_id.or(ingress_id).is_some();
+    let nats = match SystemAccountEndpoint::select(settings, &observed.cluster_member())
+        .filter(|_| should_ask)
+    {
+        Some(sys) => client.get_or_connect(sys.address, Some(&sys.credentials), REQUEST_TIMEOUT).await.ok(),
+        None => None,
+    };
+    let (witness_routes, ingress_routes, ingress_clients) = tokio::join!(
+        list_routes(nats.as_ref(), witness_id),
+        list_routes(nats.as_ref(), ingress_id),
+        count_clients(nats.as_ref(), ingress_id),
+    );
+
+    let mut unsolicited_targets = UnsolicitedRouteTargets::default();
+    if let Some(own) = &observed.network.addresses {
+        let mesh = RouteMesh::new(settings, own.address, &observed.share);
+        unsolicited_targets.engine = mesh.unsolicited_targets(settings.node.as_str(), engine_routes);
+        if let (Some(name), Some(routez)) = (&ingress, &ingress_routes) {
+            unsolicited_targets.ingress = mesh.unsolicited_targets(name, routez);
+        } else if ingress.is_some() && ingress_id.is_none() {
+            // The ingress server cannot be asked about its other routes until the one to this engine is back.
+            unsolicited_targets
+                .ingress
+                .insert(SocketAddr::new(own.address.ip(), settings.listen.cluster.port()));
+        }
+    }
+    let is_complete =
+        witness.is_some() == witness_routes.is_some() && ingress.is_some() == ingress_routes.is_some();
+    let mut routes = engine_routes.routes.clone();
+    routes.extend(witness_routes.into_iter().chain(ingress_routes).flat_map(|routez| routez.routes));
+    LocalServersProbeResult {
+        foreign_routes: ForeignRoutes::find(settings, observed, &routes, is_complete),
+        unsolicited_targets,
+        external_clients: if ingress.is_some() { ingress_clients } else { Some(0) },
+    }
+}
+
+/// Returns the id of the server `name`, if the engine has a route to it.
+fn server_id<'a>(engine_routes: &'a Routez, name: &str) -> Option<&'a str> {
+    let route = engine_routes.routes.iter().find(|route| route.remote_name == name)?;
+    // The id becomes part of a subject.
+    Some(route.remote_id.as_str()).filter(|id| id.bytes().all(|byte| byte.is_ascii_alphanumeric()))
+}
+
+async fn list_routes(nats: Option<&NatsClient>, server_id: Option<&str>) -> Option<Routez> {
+    system::fetch_routes(nats?, server_id?, REQUEST_TIMEOUT).await.ok()
+}
+
+async fn count_clients(nats: Option<&NatsClient>, server_id: Option<&str>) -> Option<u64> {
+    let connz =
+        system::fetch_newest_connections(nats?, server_id?, MAX_INSPECTED_CONNECTIONS, REQUEST_TIMEOUT).await;
+    Some(connz.ok()?.count_except(|connection| connection.authorized_user.is_empty()))
+}

@@ -204,7 +204,7 @@ pub struct PerNodeCommandResult {
 }
 
 /// The CA certificates that external clients need.
-#[derive(Debug, Serialize, JsonSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct ClientCaBundleReport {
     /// Path of the PEM file on this machine.
     pub ca_file: String,

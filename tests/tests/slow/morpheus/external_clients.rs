@@ -232,7 +232,7 @@ fn reports_count_local_and_external_clients_and_not_the_agents_connections() {
         wait_for_value(text, || http::get(agent, path).unwrap().body, |body| body.contains(text));
     };
     let wait_for_total = |total: u64| {
-        let grow = || cli.run(&["grow", "grove", "--auto", "--dry-run"]).1;
+        let grow = || cli.run(&["grow", "grove", "--auto", "--max-nodes", "1"]).1;
         wait_for_value("grow counts the clients", grow, |report| {
             report["total_connections"] == total && report["nodes"][0]["connections"] == total
         });

@@ -22,8 +22,8 @@ use std::time::{Duration, Instant};
 use forest_core::cluster_record::NodeLeaveStage;
 use forest_core::reason::Reason;
 use forest_core::streams::{
-    AssignedStreams, CatchUpScope, InventoryStream, ReplicaCatchUpTracker, StreamInventory,
-    StreamServerResponses, format_name_list,
+    AssignedStreams, CatchUpScope, ReplicaCatchUpTracker, StreamInventory, StreamServerResponses,
+    format_name_list,
 };
 use forest_core::wait::Poller;
 use serde_json::json;
@@ -59,8 +59,6 @@ const MAX_FAILED_ATTEMPTS: u32 = 5;
 const UNATTENDED_MOVE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The same time while a running node leaves, when no failure makes the restart urgent.
 const LEAVE_MOVE_TIMEOUT: Duration = Duration::from_secs(120);
-/// Maximum wait for the witness of a leaving node to be replaced.
-const WITNESS_MOVE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Interval between attempts to restore replica counts.
 const RESTORE_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -214,25 +212,6 @@ impl PlannedRestartCoordinator {
             && let Err(fault) = self.prepare(node, timeout, drop).await
         {
             tracing::warn!(cause = fault.message, "restarting the engine although its preparation failed");
-        }
-    }
-
-    /// Waits for up to a minute until a leaving node no longer hosts a witness, if memory state may have to move. Without
-    /// placement tags, a move can put a replica on that witness, and its peer-remove would delete consumers.
-    pub async fn wait_for_witness_move(&self) {
-        let is_witness_leaving = || {
-            self.observed.borrow().share.cluster_record().is_some_and(|record| {
-                record.leaving.as_ref().is_some_and(|leaving| {
-                    leaving.witness.is_some()
-                        || record.witness.as_ref().is_some_and(|witness| witness.node == leaving.node)
-                })
-            })
-        };
-        if is_witness_leaving()
-            && self.streams.gather().await.streams.iter().any(InventoryStream::has_memory_state)
-        {
-            let poller = Poller::new(WITNESS_MOVE_TIMEOUT, POLL_INTERVAL);
-            while is_witness_leaving() && poller.pause().await {}
         }
     }
 

@@ -52,6 +52,8 @@ const ACTION_TIMEOUT: Duration = Duration::from_secs(3);
 const STORE_CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum wait for meta leadership to move off a server that is about to stop.
 const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum wait for the witness of a leaving node to be replaced, which normally takes three seconds.
+const WITNESS_MOVE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Age at which an operator's request to move NimsForest to another node expires. A waiting command repeats its
 /// request, so an older one was left by a killed command.
 const PROMOTE_REQUEST_TTL: Duration = Duration::from_secs(20);
@@ -74,6 +76,8 @@ struct NimsforestFailoverController {
     monitor: Option<MonitoringClient>,
     /// Time since which a planned stop of NimsForest has been waiting for meta leadership to move away.
     leader_transfer_since: Option<Duration>,
+    /// Time since which the start of NimsForest has been waiting for the witness of a leaving node.
+    witness_awaited_since: Option<Duration>,
     last_action: Option<NimsforestFailoverAction>,
 }
 
@@ -147,6 +151,7 @@ pub async fn run_failover_controller(
         pending_leaders: PendingMetaLeaderTransfers::default(),
         monitor: MonitoringClient::new(CONNECT_TIMEOUT).ok(),
         leader_transfer_since: None,
+        witness_awaited_since: None,
         last_action: None,
     };
     let control_loop = async {
@@ -450,6 +455,7 @@ impl NimsforestFailoverController {
             self.stop_preparation.reset();
         }
         let action = self.defer_unprepared_stop(action, nodes, pid);
+        let action = self.defer_start_for_witness(action, observed.share.cluster_record());
         let role = match (&action, process) {
             (NimsforestFailoverAction::Stop(NimsforestStopReason::ReplicaRemoval), _) => {
                 DesiredNimsforestRole::Preparing
@@ -505,6 +511,29 @@ impl NimsforestFailoverController {
         };
         if is_for_removal && !self.shutdown.is_requested() && !self.stop_preparation.poll(pid) {
             return NimsforestFailoverAction::Wait(FailoverWaitReason::MemoryStateMove);
+        }
+        action
+    }
+
+    /// Turns a start into a wait while a leaving node still hosts a witness. The start moves memory streams, which could
+    /// put replicas on that witness, and its peer-remove would then delete consumers.
+    fn defer_start_for_witness(
+        &mut self,
+        action: NimsforestFailoverAction,
+        record: Option<&SharedClusterRecord>,
+    ) -> NimsforestFailoverAction {
+        let witness = record.and_then(|record| record.witness.as_ref());
+        let is_witness_leaving = record.and_then(|record| record.leaving.as_ref()).is_some_and(|leaving| {
+            leaving.stage == NodeLeaveStage::Moving
+                && (leaving.witness.is_some() || witness.is_some_and(|witness| witness.node == leaving.node))
+        });
+        let now = SystemClock.boottime();
+        if !is_witness_leaving {
+            self.witness_awaited_since = None;
+        } else if action == NimsforestFailoverAction::Start
+            && now.saturating_sub(*self.witness_awaited_since.get_or_insert(now)) < WITNESS_MOVE_TIMEOUT
+        {
+            return NimsforestFailoverAction::Wait(FailoverWaitReason::WitnessRemoval);
         }
         action
     }

@@ -25,7 +25,6 @@ impl NimsforestStopPreparation {
         let restarts = self.restarts.clone();
         let mut task = JoinSet::new();
         task.spawn(async move {
-            restarts.wait_for_witness_move().await;
             restarts.prepare_unattended().await;
         });
         self.current = Some((pid, task));

@@ -84,7 +84,7 @@ pub struct ForestSpec {
     pub clients: ClientsSpec,
     /// The users of external clients, by name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    #[schemars(with = "BTreeMap<String, UserSpec>")]
+    #[schemars(with = "BTreeMap<String, UserSpec>", extend("x-type" = "map of users"))]
     pub users: BTreeMap<NatsUserName, UserSpec>,
     /// Networks besides the forest's nodes that may reach the NATS monitoring port, which has no authentication. `[]`
     /// closes the port, and `[any]` opens it to everyone. Default: the current networks, and for a new forest the

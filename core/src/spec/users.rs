@@ -27,6 +27,7 @@ pub struct UserSpec {
     pub respond: Vec<InboxPrefix>,
     /// Whether the user may use every subject, including the JetStream API.
     #[serde(default, skip_serializing_if = "is_default")]
+    #[schemars(extend("default" = false))]
     pub unrestricted: bool,
     /// Whether the user belongs to the system account, for `nats server report`. It has no other permissions.
     #[serde(default, skip_serializing_if = "is_default")]

@@ -77,6 +77,30 @@ impl LocalForestCliFixture {
         value
     }
 
+    /// Writes `spec` to a file, and builds the `apply` command for it. The fixture's nats-server is first in `PATH`.
+    pub(crate) fn apply_command(&self, spec: &str, flags: &[&str]) -> Command {
+        let file = self.state.path().join("spec.yaml");
+        std::fs::write(&file, spec).unwrap();
+        let bin = self.state.path().join("bin");
+        if std::fs::create_dir(&bin).is_ok() {
+            std::os::unix::fs::symlink(&self.engine, bin.join("nats-server")).unwrap();
+        }
+        let mut command = self.command(&["apply", "--timeout", "5m"]);
+        command.arg("-f").arg(file).args(flags).env("PATH", format!("{}:/usr/bin:/bin", bin.display()));
+        command
+    }
+
+    /// Applies `spec`, asserts that the output has this `result`, and returns the output.
+    #[track_caller]
+    pub(crate) fn apply_expecting(&self, result: &str, spec: &str, flags: &[&str]) -> Value {
+        let output = command::run_with_timeout(&mut self.apply_command(spec, flags));
+        let json: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
+        assert_eq!(json["result"], result, "{json:#}\n{output:?}");
+        assert_eq!(output.status.success(), json["error"].is_null(), "{json:#}");
+        super::schema::assert_matches_schema("apply", &json);
+        json
+    }
+
     pub(crate) fn start(&self, args: &[&str]) -> RunningCommand {
         RunningCommand::new(&mut self.command(args))
     }
@@ -211,4 +235,10 @@ pub(crate) fn kill_matching(cli: &LocalForestCliFixture, part: &str) {
         remaining.iter().for_each(|(pid, _)| signal(*pid, Signal::KILL));
         remaining.is_empty().then_some(())
     });
+}
+
+/// Returns the subjects of the changes with this `action` in the output of `apply`.
+pub(crate) fn planned_subjects<'a>(output: &'a Value, action: &str) -> Vec<&'a str> {
+    let changes = output["changes"].as_array().unwrap().iter().filter(|change| change["action"] == action);
+    changes.map(|change| change["subject"].as_str().unwrap()).collect()
 }

@@ -1,12 +1,13 @@
 //! Generates the key tables of the configuration reference, and checks the example files against the JSON schemas.
 
 use forest_core::agent_yaml::AgentYaml;
+use forest_core::spec::ForestSpec;
 use forest_core::yaml::{ConfigFile, ConfigKey, ConfigKeySchema};
 use morpheus::testing::config::ConfigYaml;
 use morpheus::testing::find_schema;
 use serde_json::{Value, json};
 
-use crate::repository::{assert_generated, read};
+use crate::repository::{assert_generated, files, read};
 
 #[test]
 fn config_reference_tables_match_the_definitions_of_the_files() {
@@ -27,6 +28,30 @@ fn example_config_files_match_their_schemas_unless_a_key_or_value_is_wrong() {
             example["engine"] = engine;
             assert!(!validator.is_valid(&example), "{example}");
         }
+    }
+}
+
+#[test]
+fn spec_reference_tables_match_the_definition_of_the_spec() {
+    let page = fill_key_tables(&read("docs/spec.md"), "the spec", &ForestSpec::key_schema());
+    assert_generated("docs/spec.md", &page, "config_reference");
+}
+
+#[test]
+fn example_specs_parse_and_match_the_schema_unless_a_key_is_wrong() {
+    let validator = jsonschema::validator_for(find_schema("spec").unwrap().as_value()).unwrap();
+    let mut examples = files();
+    examples.retain(|file| file.starts_with("examples/") && file.ends_with(".yaml"));
+    assert!(!examples.is_empty());
+    for file in examples {
+        let exported =
+            json!(ForestSpec::parse(&read(&file)).unwrap_or_else(|problem| panic!("{file}{problem}")));
+        let mut example: Value = serde_saphyr::from_str(&read(&file)).unwrap();
+        for spec in [&example, &exported] {
+            assert_eq!(validator.validate(spec).map_err(|err| err.to_string()), Ok(()), "{file}");
+        }
+        example["users"] = json!({"shop": {"pubilsh": ["orders"]}});
+        assert!(!validator.is_valid(&example), "{file}");
     }
 }
 

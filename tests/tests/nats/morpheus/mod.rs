@@ -1,5 +1,6 @@
 //! morpheus with real agents and real nats-servers.
 
+mod apply;
 mod doctor;
 mod lifecycle;
 mod operator;

@@ -144,6 +144,27 @@ fn monitoring_open_allows_any_address_on_the_node_and_in_the_cloud_firewall() {
 
 #[test]
 #[ignore = "slow: make test-full"]
+fn applied_monitoring_from_closes_and_opens_the_port_on_the_node_and_in_the_cloud_firewall() {
+    let (cloud, cli) = cloud_with_backing(CloudServerSimulationMode::Machine);
+    plant(&cli, &["small", "--monitoring", "open"]).assert_exit_code(0);
+    let (_, ip) = cloud.server_hosts()[0];
+    let outside = cloud.add_outside_host();
+    for (network, sources, is_open) in
+        [("192.0.2.0/24", &["192.0.2.0/24"][..], false), ("any", &["0.0.0.0/0", "::/0"], true)]
+    {
+        fs::write(cli.path("spec.yaml"), format!("name: grove\nmonitoring_from: [{network}]")).unwrap();
+        cli.run(&["apply", "-f", "spec.yaml", "--yes"]).assert_exit_code(0);
+        assert_eq!(other_monitoring_sources(&cloud), sources);
+        wait_for_value(
+            "the node's firewall follows the spec",
+            || cloud.network().try_connect(outside, (ip, 8222)),
+            |outcome| (*outcome == TcpConnectOutcome::Open) == is_open,
+        );
+    }
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
 fn forged_load_without_tls_makes_auto_grow_add_no_node() {
     let responses = FakeAgentResponses { forged_cpu: Some(99.0), ..FakeAgentResponses::healthy() };
     let (cloud, cli) = cloud_with_backing(CloudServerSimulationMode::FakeAgent(responses));

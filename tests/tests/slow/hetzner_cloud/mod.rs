@@ -1,5 +1,6 @@
 //! morpheus against the fake Hetzner API, with Apache as the Storage Box and simulated machines behind the servers.
 
+mod apply;
 mod exposure;
 mod first_run;
 mod killed;

@@ -1,5 +1,6 @@
 //! morpheus with real agents and real nats-servers.
 
+mod apply;
 mod binary_cache;
 mod data_safety;
 mod evacuation;

@@ -1,5 +1,6 @@
 //! The ssh provider on the machines that people have: unusual logins, networks and reinstalled systems.
 
+mod apply;
 mod exposure;
 mod logins;
 mod networks;

@@ -1,6 +1,7 @@
 //! The benchmarks of `make bench`. Each is measured alternately with its baseline in the same run.
 #![expect(clippy::print_stdout, clippy::print_stderr, reason = "benchmarks print their results")]
 
+mod apply;
 mod build;
 mod failover;
 mod flood;
@@ -51,7 +52,7 @@ type BenchmarkFn = fn() -> anyhow::Result<()>;
 
 /// Runs the named benchmarks, or all of them if `names` is empty.
 fn run(names: &[String]) -> anyhow::Result<()> {
-    let benchmarks: [(&str, BenchmarkFn); 17] = [
+    let benchmarks: [(&str, BenchmarkFn); _] = [
         ("start", bench_startup),
         ("health", health::run),
         ("flood", flood::run),
@@ -60,6 +61,7 @@ fn run(names: &[String]) -> anyhow::Result<()> {
         ("concurrent-register", webdav::bench_concurrent_register),
         ("plant", plant::run),
         ("bootstrap", plant::bench_bootstrap),
+        ("apply", apply::run),
         ("routes", routes::run),
         ("grow", grow::run),
         ("lifecycle", lifecycle::run),

@@ -1,0 +1,20 @@
+# NimsForest on three Hetzner Cloud servers, which are billed until `morpheus teardown nims`.
+#
+# Run `morpheus init cloud` first, put NimsForest and its configuration next to this file, and export the variable.
+# To see the price: morpheus apply -f hetzner-nimsforest.yaml --dry-run
+name: nims
+provider: hetzner
+nodes: 3
+
+hetzner:
+  server_type: cx23
+  locations: [fsn1, nbg1]
+
+engine:
+  kind: nimsforest
+  binary: forest
+  files: [config/forest.yaml]
+  env: [ANTHROPIC_API_KEY]
+
+# Only the nodes may reach the NATS monitoring port.
+monitoring_from: []

@@ -1,0 +1,99 @@
+//! `morpheus apply` changes the nodes and the binaries of a local forest, and resumes after it was killed.
+
+use std::fs;
+
+use forest_tests::client::{BackgroundPublisher, BlockingJetStreamTestClient, create_stream_with_retry};
+use forest_tests::command::{RunningCommand, run_with_timeout};
+use forest_tests::wait::wait_until;
+use forest_tests::{nats, signed};
+use serde_json::Value;
+
+use crate::common::cli_host::{LocalForestCliFixture, kill_matching, numbered_node_ids, planned_subjects};
+use crate::common::streams::{assert_none_lost, create_orders_stream, replicated_stream_config};
+
+/// Starts to apply `spec`, and kills the command once the forest's record in the registry meets `condition`.
+fn kill_apply_when(cli: &LocalForestCliFixture, spec: &str, condition: impl Fn(&Value) -> bool) {
+    let mut apply = RunningCommand::new(&mut cli.apply_command(spec, &[]));
+    wait_until("the command has begun its work", || {
+        let text = fs::read(cli.state.path().join("morpheus/local/registry.json")).ok()?;
+        condition(&serde_json::from_slice::<Value>(&text).ok()?["forests"]["grove"]).then_some(())
+    });
+    assert!(!apply.kill().success());
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn killed_apply_resumes_a_plant_a_grow_and_an_upgrade_without_losing_messages() {
+    let cli = LocalForestCliFixture::new();
+    let stored_spec = || signed::read_document(&cli.state.path().join("morpheus/local"), "grove").spec;
+    let old = format!("name: grove\nnodes: 3\nengine: {{ binary: {} }}", nats::oldest_supported().display());
+    kill_apply_when(&cli, &old, |record| record["status"] == "provisioning");
+    cli.apply_expecting("applied", &old, &[]);
+    cli.wait_for_members("grove");
+    cli.apply_expecting("unchanged", &old, &[]);
+    let addresses = cli.addresses("grove", 4222);
+    create_orders_stream(&BlockingJetStreamTestClient::connect(&addresses));
+    let publisher = BackgroundPublisher::start(addresses.clone(), "orders.new");
+
+    let printed = run_with_timeout(std::process::Command::new(&cli.engine).arg("--version")).stdout;
+    let version = String::from_utf8(printed).unwrap().trim().rsplit('v').next().unwrap().to_owned();
+    let new = format!("name: grove\nnodes: 4\nengine: {{ version: {version} }}");
+    kill_apply_when(&cli, &new, |record| record["pending"][0] == "grove-node-4");
+    kill_apply_when(&cli, &new, |record| record["upgrading"] == "grove-node-2");
+    cli.apply_expecting("applied", &new, &[]);
+    assert_eq!(cli.wait_for_members("grove"), numbered_node_ids("grove", 1..=4));
+    assert_eq!(cli.engine_versions("grove"), [version.as_str(); 4]);
+    assert_eq!((stored_spec().nodes, stored_spec().engine.version), (Some(4), version.parse().ok()));
+    cli.apply_expecting("unchanged", &new, &[]);
+
+    // The outdated file undoes neither the upgrade nor the new node.
+    let downgrade = run_with_timeout(&mut cli.apply_command(&old, &["--prune"]));
+    assert!(String::from_utf8_lossy(&downgrade.stdout).contains("engine_downgrade"), "{downgrade:?}");
+    let three = "name: grove\nnodes: 3";
+    assert_eq!(planned_subjects(&cli.apply_expecting("refused", three, &[]), "remove"), ["grove-node-4"]);
+    cli.apply_expecting("applied", three, &["--prune"]);
+    assert_eq!(cli.wait_for_members("grove"), numbered_node_ids("grove", 1..=3));
+    assert_eq!(stored_spec().nodes, Some(3));
+
+    let acknowledged = publisher.stop().acknowledged;
+    assert!(!acknowledged.is_empty());
+    assert_none_lost(&BlockingJetStreamTestClient::connect(&addresses), &acknowledged);
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn prune_of_a_dead_node_names_the_lost_stream_and_needs_accept_data_loss() {
+    let cli = LocalForestCliFixture::new();
+    cli.apply_expecting("applied", include_str!("../../../../examples/minimal.yaml"), &[]);
+    cli.run_ok(&["grow", "grove", "--nodes", "1"]);
+    cli.wait_for_members("grove");
+    let host = BlockingJetStreamTestClient::connect(&cli.addresses("grove", 4222)).run(async |jetstream| {
+        create_stream_with_retry(&jetstream, replicated_stream_config("single", 1)).await;
+        jetstream.get_stream("single").await.unwrap().cached_info().cluster.clone().unwrap().leader.unwrap()
+    });
+    kill_matching(&cli, &host);
+    let spec = "name: grove\nnodes: 3";
+
+    wait_until("the plan names the stream", || {
+        let refusal = cli.apply_expecting("refused", spec, &["--prune", "--force"]);
+        assert_eq!(planned_subjects(&refusal, "remove"), [host.as_str()]);
+        assert_eq!(refusal["error"]["reason"], "data_at_risk");
+        (refusal["streams"]["effects"][0]["stream"] == "single").then_some(())
+    });
+
+    cli.apply_expecting("applied", spec, &["--prune", "--force", "--accept-data-loss"]);
+    cli.apply_expecting("unchanged", spec, &["--prune"]);
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn large_messages_example_stores_a_message_of_seven_megabytes() {
+    let cli = LocalForestCliFixture::new();
+    let spec = include_str!("../../../../examples/large-messages.yaml");
+    cli.apply_expecting("applied", spec, &[]);
+    cli.apply_expecting("unchanged", spec, &[]);
+    BlockingJetStreamTestClient::connect(&cli.addresses("archive", 4222)).run(async |jetstream| {
+        create_stream_with_retry(&jetstream, replicated_stream_config("documents", 1)).await;
+        jetstream.publish("documents.scan", vec![0_u8; 7 << 20].into()).await.unwrap().await.unwrap();
+    });
+}

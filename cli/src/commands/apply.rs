@@ -272,6 +272,9 @@ impl ApplyOperation<'_> {
             return Err(CliError::new(Reason::ConfirmationNeeded, message));
         }
         let Some(streams) = &summary.streams else { return Ok(()) };
+        if !(self.args.force && self.args.accept_data_loss) {
+            streams.require_movable().map_err(|err| CliError::new(Reason::LeaveStreams, err.to_string()))?;
+        }
         streams
             .approve(self.args.accept_data_loss)
             .map_err(|err| CliError::new(Reason::DataAtRisk, err.to_string()))

@@ -532,6 +532,8 @@ reasons! {
     Usage = "usage", "see the command's --help";
     /// This version does not support the operation.
     NotSupported = "not_supported", "use one of the supported alternatives";
+    /// A user could not log in at any of the URLs for external clients.
+    ConnectionTestFailed = "connection_test_failed", "check clients.hostnames and the firewalls, or pass --no-test";
     /// A forest with the requested name already exists.
     NameTaken = "name_taken", "choose another name";
     /// The forest has no such node.

@@ -271,7 +271,7 @@ impl IngressServerReconcileStep {
             return Ok(reload_if_needed(&spec.config));
         }
         if let Some(loaded) = &self.state().loaded_clients
-            && listeners::requires_restart(loaded, clients)
+            && loaded.requires_restart_for(clients)
         {
             listeners::require_new_ports_free(loaded, clients, self.settings.ingress_listen().client.ip())?;
             return Ok(ServerConfigUpdateMethod::Restart);

@@ -304,6 +304,11 @@ impl ApplyOperation<'_> {
                 ));
             }
         }
+        if summary.changes.iter().any(|change| change.subject.starts_with("clients.")) {
+            text.push_str(&format!(
+                "\nclients:  `morpheus user add {forest} NAME` prints and tests the URLs for a user"
+            ));
+        }
         self.output(ApplyResult::Applied, summary, text, None)
     }
 

@@ -3,25 +3,25 @@
 //! Each user has an nkey. The public key is stored in the forest's signed document, which all agents watch. The seed stays on
 //! the operator's machine.
 
+mod connection;
 pub(super) mod output;
 mod permissions;
 
 use std::net::IpAddr;
-use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use forest_core::cluster_record::{ExternalClientSettings, ExternalNatsUser as UserEntry, NatsUserName};
+use forest_core::cluster_record::{
+    ExternalClientSettings, ExternalNatsUser as UserEntry, NatsUserName, UserPermissions,
+};
 use forest_core::health::{HealthCheckName, HealthReport};
 use forest_core::id::ForestId;
 use forest_core::reason::Reason;
 use forest_core::registry::Registry;
 use forest_core::signed_document::ForestDocument;
 use forest_core::spec::{ANY_NETWORK, ForestSpec, UserSpec};
-use futures::future::join_all;
 use ipnet::IpNet;
-use tokio::net::TcpStream;
-use tokio::time::timeout;
 
+use self::connection::{ConnectionDetails, ConnectionTestResults};
 use self::output::{
     UserAddOutput, UserFromOutput, UserListEntry, UserListOutput, UserRemoveOutput, UserShowOutput,
 };
@@ -34,11 +34,9 @@ use crate::forest::keyring::ClientCredentialStore;
 use crate::forest::provider::{ForestAccess, NodeAccess, ProviderExtras};
 use crate::forest::record::ForestRegistryRecord;
 use crate::provider::{CliCommandContext, ExistingForestCommand};
-use crate::ui::CliCommandResult;
 use crate::ui::table::render_table;
+use crate::ui::{CliCommandResult, pluralize};
 
-/// Timeout for a TCP connection to a node's server for external clients.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Arguments of `morpheus user`.
 #[derive(Debug, Subcommand)]
 #[command(after_help = "Examples:
@@ -100,6 +98,9 @@ pub struct UserAddArgs {
     pub user: NatsUserName,
     #[command(flatten)]
     permissions: UserPermissionArgs,
+    /// Do not log in as the user to test the connection
+    #[arg(long)]
+    no_test: bool,
 }
 
 /// A network that clients may connect from. `None` means any address.
@@ -225,60 +226,53 @@ impl UserAddArgs {
         {
             return Err(unreachable.clone());
         }
-        let (urls, contexts) = match (forest.write_client_contexts(keyring).await, &problem) {
+        let (endpoints, contexts) = match (forest.write_client_contexts(keyring).await, &problem) {
             (Err(_), Some(problem)) => return Err(problem.clone()),
             (result, _) => result?,
         };
         let context = contexts.into_iter().find(|context| *context == keyring.context_name(name));
-        let seed = keyring.seed_path(name);
-        let ca = keyring.ca_path();
-        let mut text = format!(
-            "{name} can connect to {id} as an external client\n\
-             servers:  {urls}\n\
-             key:      {} (secret; give it only to {name})\n\
-             ca:       {}\n\
-             access:   {}",
-            seed.display(),
-            ca.display(),
-            permissions::summary(&user.permissions)
-        );
+        let clients = updated.clients();
+        let connection = ConnectionDetails::new(id, &clients, &user, &endpoints, keyring);
+        let test = match self.no_test {
+            true => ConnectionTestResults::default(),
+            false => connection.test(&keyring.read_seed(name)?).await,
+        };
+        let tested_servers = test.working_urls();
+        let headline = match tested_servers.is_empty() {
+            true => format!("{name} is a user of {id}, but its connection is not confirmed"),
+            false => format!("{name} can connect to {id} as an external client"),
+        };
+        let access = permissions::summary(&user.permissions);
+        let mut text = format!("{headline}\n{}\naccess:   {access}", connection.render(name));
         if user.permissions.allow_lists().is_some() {
             text.push_str(&format!("\ninbox:    {} (set this as the client's inbox prefix)", user.inbox()));
         }
-        let warnings = self.permissions.warnings(&user.permissions);
+        let warnings = [self.permissions.warnings(&user.permissions), test.failures()].concat();
         text.extend(warnings.iter().map(|warning| format!("\nwarning:  {warning}")));
-        if !is_any_server_reachable(&urls).await {
-            text.push_str(&format!(
-                "\nnote:     none of the servers is reachable from this machine; if the provider's \
-                 firewall blocks them, run `morpheus repair {id}`"
-            ));
+        if !self.no_test {
+            let urls = pluralize(endpoints.nats_urls().len(), "URL");
+            text.push_str(&format!("\ntested:   logged in at {} of {urls}", tested_servers.len()));
         }
         if let Some(context) = &context {
-            let example = if user.permissions.allow_lists().is_some() { "rtt" } else { "pub hello world" };
+            let example = match user.permissions {
+                UserPermissions::Unrestricted => "pub hello world",
+                UserPermissions::Limited(_) => "rtt",
+                UserPermissions::System => "server report jetstream",
+            };
             text.push_str(&format!("\ntry:      nats --context {context} {example}"));
         }
         let output = UserAddOutput {
             forest_id: id.as_str(),
             user: name.as_str(),
-            servers: urls,
-            key_file: seed.display().to_string(),
-            ca_file: ca.display().to_string(),
+            connection,
+            tested_servers,
             context,
             inbox_prefix: user.inbox().as_str().to_owned(),
             permissions: user.permissions.listing(),
             warnings,
         };
-        Ok(CliCommandResult::new(&output, text).with_error(problem))
+        Ok(CliCommandResult::new(&output, text).with_error(problem.or_else(|| test.error(id, &clients))))
     }
-}
-
-/// Returns whether any of the comma-separated servers accepts a TCP connection from this machine.
-async fn is_any_server_reachable(urls: &str) -> bool {
-    let attempts = urls.split(',').map(|url| async move {
-        let address = url.trim_start_matches("tls://").to_owned();
-        timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await.is_ok_and(|connection| connection.is_ok())
-    });
-    join_all(attempts).await.contains(&true)
 }
 
 /// Reports that the user's key was created on another machine.

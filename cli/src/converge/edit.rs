@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use forest_core::binary::EngineKind;
+use forest_core::ca::SuppliedCertificate;
 use forest_core::cluster_record::NatsUserName;
 use forest_core::reason::Reason;
 use forest_core::signed_document::{ForestDocument, UserCredentials};
@@ -12,6 +13,7 @@ use serde_json::Value;
 use super::report::{ChangeAction, PlannedChange};
 use crate::error::CliError;
 use crate::forest::keyring::ClientCredentialStore;
+use crate::forest::supplied_certificate::load_supplied_certificate;
 use crate::provider::CliCommandContext;
 
 /// The keys of a spec that a plan shows as changes to nodes.
@@ -24,6 +26,8 @@ pub(crate) struct SpecEdit {
     pub(super) before: ForestSpec,
     /// The spec to store.
     pub(super) after: ForestSpec,
+    /// The contents of the files that `clients.certificate` names.
+    certificate: Option<SuppliedCertificate>,
     /// The credentials of the added users, once [`Self::create_user_keys`] has run.
     new_credentials: BTreeMap<NatsUserName, UserCredentials>,
 }
@@ -44,7 +48,9 @@ impl SpecEdit {
         desired.inherit_from(&before);
         desired.engine = desired.engine.without_local_inputs();
         require_supported_change(&before, &desired)?;
-        Ok(Self { before, after: desired, new_credentials: BTreeMap::new() })
+        let certificate = load_supplied_certificate(&desired.clients, current)?;
+        desired.clients.certificate = desired.clients.certificate.map(|files| files.without_directories());
+        Ok(Self { before, after: desired, certificate, new_credentials: BTreeMap::new() })
     }
 
     /// Returns one line of the plan for each changed key.
@@ -70,10 +76,7 @@ impl SpecEdit {
         let mut credentials = BTreeMap::new();
         for name in self.added_users() {
             let keyring = ClientCredentialStore::for_forest(&self.after.name, cx.env)?;
-            credentials.insert(
-                name.clone(),
-                UserCredentials { key: keyring.generate_key(name)?, mqtt_password_hash: None },
-            );
+            credentials.insert(name.clone(), keyring.generate_credentials(name)?);
         }
         self.new_credentials = credentials;
         Ok(())
@@ -88,6 +91,7 @@ impl SpecEdit {
             return Err(changed_concurrently_error(&self.after));
         }
         document.retain_users(|name| self.after.users.contains_key(name));
+        document.supplied_certificate.clone_from(&self.certificate);
         document.user_credentials.extend(self.new_credentials.clone());
         document.spec = self.after.clone();
         Ok(())
@@ -110,7 +114,9 @@ fn require_supported_change(before: &ForestSpec, after: &ForestSpec) -> Result<(
             "forest {forest} runs {}, and engine.kind cannot be changed; plant a new forest",
             kind.as_str()
         )
-    } else if after.engine.kind == Some(EngineKind::Nimsforest) && !after.users.is_empty() {
+    } else if after.engine.kind == Some(EngineKind::Nimsforest)
+        && (!after.users.is_empty() || after.clients.key_that_needs_ingress().is_some())
+    {
         format!(
             "forest {forest} runs nimsforest, which does not accept external clients; use an SSH tunnel instead \
              (`morpheus connect {forest}`)"
@@ -197,7 +203,7 @@ mod tests {
 
     #[test]
     fn nimsforest_forest_refuses_another_engine_and_users() {
-        for after in ["engine: { kind: nats-server }", "users: { shop: {} }"] {
+        for after in ["engine: { kind: nats-server }", "users: { shop: {} }", "clients: { mqtt: true }"] {
             assert_eq!(
                 prepare("engine: { kind: nimsforest }", after).unwrap_err().reason,
                 Reason::NotSupported

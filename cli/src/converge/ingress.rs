@@ -1,20 +1,26 @@
-//! Waits until the nodes have read a signed document, and their ingress servers have its users.
+//! Plans a change to the ingress servers, and waits until they follow the signed document.
 
 use std::time::Duration;
 
 use forest_core::health::HealthReport;
 use forest_core::reason::Reason;
 use forest_core::signed_document::ForestDocument;
+use forest_core::spec::ClientsSpec;
 use forest_core::wait::Poller;
 
+use super::edit::SpecEdit;
+use super::report::{ChangeAction, PlanSummary, PlannedChange};
 use crate::error::CliError;
 use crate::forest::discovery::ForestWithNodeAddresses;
 use crate::forest::provider::ForestAccess;
 use crate::forest::readiness::describe_worst_check;
+use crate::forest::supplied_certificate::has_local_files;
 use crate::ui::progress::ProgressReporter;
 
 /// Maximum wait for the nodes to apply a change of users. It normally takes a second or two.
 const USER_RELOAD_TIMEOUT: Duration = Duration::from_secs(60);
+/// Additional wait for each node, because ingress servers that must restart do so one at a time.
+const RESTART_TIMEOUT_PER_NODE: Duration = Duration::from_secs(10);
 /// Time after which an agent that does not respond is reported as unreachable.
 const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval between health probes.
@@ -27,6 +33,60 @@ pub(super) fn has_loaded_clients(report: &HealthReport, document: &ForestDocumen
     report.ingress.as_ref().map(|ingress| &ingress.users_digest) == expected_digest.as_ref()
 }
 
+/// Returns the effects of `edit` on the ingress servers and their clients. `desired` is the section as the operator
+/// wrote it, and `reports` show whether an interrupted command has left a server behind.
+pub(super) fn plan(
+    document: &ForestDocument,
+    edit: &SpecEdit,
+    desired: &ClientsSpec,
+    reports: &[HealthReport],
+) -> Result<PlanSummary, CliError> {
+    let mut edited = document.clone();
+    edit.write(&mut edited)?;
+    let before = document.clients();
+    let after = edited.clients();
+    let has_users = !edit.after.users.is_empty();
+    let mut plan = PlanSummary::default();
+    if let Some(certificate) = after.certificate.as_ref().filter(|_| before.certificate != after.certificate)
+    {
+        let detail = format!("a new certificate, valid until {}", certificate.not_after);
+        plan.changes.push(PlannedChange::new(ChangeAction::Change, "clients.certificate", detail));
+    }
+    if has_users && !before.users.is_empty() && before.requires_restart_for(&after) {
+        plan.changes.push(PlannedChange::new(
+            ChangeAction::Restart,
+            "ingress servers",
+            "external clients reconnect",
+        ));
+    } else if edit.before.users != edit.after.users
+        || has_users && before.digest() != after.digest()
+        || reports.iter().any(|report| !has_loaded_clients(report, document))
+    {
+        plan.changes.push(PlannedChange::new(
+            ChangeAction::Reload,
+            "ingress servers",
+            "to load the users and certificates",
+        ));
+    }
+    let changes_ca =
+        before.certificate.map(|supplied| supplied.ca) != after.certificate.map(|supplied| supplied.ca);
+    if changes_ca && !before.users.is_empty() {
+        plan.notes.push(
+            "external clients can reconnect only if they trust the CA of the new certificate".to_owned(),
+        );
+    }
+    if let Some(files) = desired.certificate.as_ref().filter(|files| !has_local_files(files)) {
+        plan.notes.push(format!(
+            "{} does not exist, so the forest keeps its certificate",
+            files.cert_file.display()
+        ));
+    }
+    if let Some(key) = desired.key_that_needs_ingress().filter(|_| !has_users) {
+        plan.notes.push(format!("clients.{key} has no effect until the forest has a user"));
+    }
+    Ok(plan)
+}
+
 /// Waits until every node has read `document` and applied its list of users, and returns the failure if one has not.
 ///
 /// An unreachable node applies the list when it comes back. That is reported as a failure only if no node responds, or
@@ -37,7 +97,8 @@ pub(super) async fn wait_for_nodes<P: ForestAccess>(
     revoked: Option<&str>,
     progress: &mut ProgressReporter,
 ) -> Option<CliError> {
-    let poller = Poller::new(USER_RELOAD_TIMEOUT, POLL_INTERVAL);
+    let restarts: Duration = forest.nodes.targets.iter().map(|_| RESTART_TIMEOUT_PER_NODE).sum();
+    let poller = Poller::new(USER_RELOAD_TIMEOUT + restarts, POLL_INTERVAL);
     loop {
         let mut pending = Vec::new();
         let mut unreachable = Vec::new();

@@ -6,7 +6,7 @@ use forest_core::signed_document::ForestDocument;
 use forest_core::spec::ForestSpec;
 
 use super::edit::SpecEdit;
-use super::report::{ChangeAction, PlanSummary, PlannedChange};
+use super::report::PlanSummary;
 use super::{StepContext, ingress};
 use crate::error::CliError;
 use crate::forest::discovery::ForestWithNodeAddresses;
@@ -16,8 +16,8 @@ use crate::forest::provider::{NodeAccess, ProviderExtras};
 /// A checked change to everything in the spec that needs no new machine or binary.
 pub(crate) struct SettingsStep {
     pub(super) edit: SpecEdit,
-    /// Whether an ingress server has not loaded the stored spec yet, as after an interrupted command.
-    is_unfinished: bool,
+    /// The part of the plan that concerns the ingress servers.
+    ingress_plan: PlanSummary,
     /// A user that may lose access. An unreachable node keeps granting it, so every node must then confirm the change.
     pub(crate) revoked_user: Option<String>,
 }
@@ -47,23 +47,19 @@ impl SettingsStep {
         desired.machines.clone_from(&stored.machines);
         desired.engine.version = stored.engine.version;
         let changed_user = stored.users.iter().find(|(name, user)| desired.users.get(*name) != Some(*user));
+        let edit = SpecEdit::prepare(Some(document), desired.clone(), context.cx)?;
         Ok(Self {
             revoked_user: changed_user.map(|(name, _)| name.to_string()),
-            is_unfinished: reports.iter().any(|report| !ingress::has_loaded_clients(report, document)),
-            edit: SpecEdit::prepare(Some(document), desired, context.cx)?,
+            ingress_plan: ingress::plan(document, &edit, &desired.clients, reports)?,
+            edit,
         })
     }
 
     /// Adds this step to the plan. It adds no change if the step has nothing to do.
     pub(super) fn describe(&self, summary: &mut PlanSummary) {
         summary.changes.extend(self.edit.changes());
-        if self.edit.before.users != self.edit.after.users || self.is_unfinished {
-            summary.changes.push(PlannedChange::new(
-                ChangeAction::Reload,
-                "ingress servers",
-                "to load the users",
-            ));
-        }
+        summary.changes.extend(self.ingress_plan.changes.iter().cloned());
+        summary.notes.extend(self.ingress_plan.notes.iter().cloned());
     }
 
     /// Signs the new spec, and waits until the nodes follow it.

@@ -1,6 +1,5 @@
 //! Finds the ingress addresses of a forest, and keeps the client contexts on the operator's machine up to date.
 
-use std::net::SocketAddr;
 use std::time::Duration;
 
 use forest_core::cluster_record::ExternalNatsUser;
@@ -10,6 +9,7 @@ use forest_core::reason::Reason;
 use forest_core::wait::Poller;
 use futures::future::join_all;
 
+use super::client_endpoints::ClientEndpoints;
 use super::discovery::ForestWithNodeAddresses;
 use super::keyring::ClientCredentialStore;
 use super::probe::{NodeProbeAddress, NodeProbeError};
@@ -32,10 +32,10 @@ impl<P: ForestAccess> ForestWithNodeAddresses<'_, P> {
         join_all(responses).await.into_iter().map(|response| response.map(|health| health.report)).collect()
     }
 
-    /// Writes the CA certificate, and a `nats` context with the current server addresses for each user whose seed is on
-    /// this machine.
+    /// Writes the CA certificate, and for each user whose seed is on this machine a `nats` context and the files for
+    /// the other protocols, with the current server addresses.
     ///
-    /// Returns the comma-separated server URLs and the context names. Both are empty if there is no such user.
+    /// Returns the endpoints and the context names. Both are empty if there is no such user.
     ///
     /// # Errors
     /// Returns a [`CliError`] if no node accepts external clients, the signed document cannot be read, or a file cannot
@@ -43,28 +43,38 @@ impl<P: ForestAccess> ForestWithNodeAddresses<'_, P> {
     pub(crate) async fn write_client_contexts(
         &self,
         keyring: &ClientCredentialStore,
-    ) -> Result<(String, Vec<String>), CliError> {
+    ) -> Result<(ClientEndpoints, Vec<String>), CliError> {
         let document = self.provider.registry_client().read_signed(&self.record.id)?;
-        let all_users = document.clients().users;
+        let clients = document.clients();
         let local_users = keyring.users();
         let users: Vec<&ExternalNatsUser> =
-            all_users.iter().filter(|user| local_users.contains(&user.name)).collect();
+            clients.users.iter().filter(|user| local_users.contains(&user.name)).collect();
         if users.is_empty() {
             return Ok(Default::default());
         }
         // Update the CA even if no node responds, because the old certificate may no longer be valid.
         keyring.write_ca(&document.credentials.client_ca_bundle())?;
-        let urls = self.wait_for_ingress_urls().await?;
-        let results =
-            users.iter().map(|user| keyring.write_user_context(&user.name, user.inbox().as_str(), &urls));
-        let contexts = results.collect::<Result<Vec<_>, _>>()?;
-        Ok((urls, contexts.into_iter().flatten().collect()))
+        keyring.write_supplied_ca(&clients)?;
+        let endpoints = self.wait_for_endpoints(&clients.hostnames).await?;
+        let urls = endpoints.nats_urls().join(",");
+        let ca_file = keyring.trusted_ca_path(&clients);
+        let mut contexts = Vec::new();
+        for user in users {
+            keyring.write_protocol_files(user, &clients, &endpoints)?;
+            contexts.extend(keyring.write_user_context(
+                &user.name,
+                user.inbox().as_str(),
+                &urls,
+                ca_file.as_deref(),
+            )?);
+        }
+        Ok((endpoints, contexts))
     }
 
-    async fn wait_for_ingress_urls(&self) -> Result<String, CliError> {
+    async fn wait_for_endpoints(&self, hostnames: &[String]) -> Result<ClientEndpoints, CliError> {
         let fetch_urls = || async {
             let reports = self.health_reports().await;
-            ingress_urls(&self.nodes.targets, &reports)
+            client_endpoints(hostnames, &self.nodes.targets, &reports)
                 .ok_or_else(|| no_ingress_error(self.record.id.as_str(), &reports))
         };
         Poller::new(INGRESS_TIMEOUT, POLL_INTERVAL).until(fetch_urls).await
@@ -112,17 +122,21 @@ fn no_ingress_error(forest: &str, reports: &[Result<HealthReport, NodeProbeError
     }
 }
 
-/// Returns the comma-separated URLs of the ingress servers, which accept external clients, or `None` if no node reports
-/// one. An unreachable node is listed with the port of the others, because it may come back.
-fn ingress_urls(
+/// Returns the endpoints of `hostnames`, or of the nodes if there are none, or `None` if no node reports an ingress
+/// server. An unreachable node is listed with the port of the others, because it may come back.
+fn client_endpoints(
+    hostnames: &[String],
     targets: &[NodeProbeAddress],
     reports: &[Result<HealthReport, NodeProbeError>],
-) -> Option<String> {
+) -> Option<ClientEndpoints> {
     let port =
         |report: &Result<HealthReport, NodeProbeError>| Some(report.as_ref().ok()?.ingress.as_ref()?.port);
     let default_port = reports.iter().find_map(port)?;
-    let urls = targets.iter().zip(reports).map(|(target, report)| {
-        format!("tls://{}", SocketAddr::new(target.ip, port(report).unwrap_or(default_port)))
-    });
-    Some(urls.collect::<Vec<_>>().join(","))
+    if !hostnames.is_empty() {
+        return Some(ClientEndpoints(hostnames.iter().map(|host| (host.clone(), default_port)).collect()));
+    }
+    let nodes = targets.iter().zip(reports);
+    Some(ClientEndpoints(
+        nodes.map(|(target, report)| (target.ip.to_string(), port(report).unwrap_or(default_port))).collect(),
+    ))
 }

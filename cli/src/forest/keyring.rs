@@ -1,22 +1,33 @@
 //! The credentials of a forest's external clients on the operator's machine: each user's nkey seed, the forest's CA
-//! certificate, and a `nats` CLI context per user. All files have mode 0600.
+//! certificate, and the files that are derived from a seed: a `nats` CLI context, an MQTT password and the configuration
+//! of a leaf node. All files have mode 0600.
 
 use std::fs;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
-use forest_core::cluster_record::{NatsUserName, PublicNkey};
+use forest_core::binary::Sha256;
+use forest_core::cluster_record::{ExternalClientSettings, ExternalNatsUser, NatsUserName, PublicNkey};
 use forest_core::id::ForestId;
 use forest_core::reason::Reason;
+use forest_core::secret::Secret;
+use forest_core::signed_document::UserCredentials;
+use forest_core::spec::ClientProtocol;
 use nkeys::KeyPair;
 use serde_json::{Value, json};
 
+use super::client_endpoints::{ClientEndpoints, render_leaf_config};
 use crate::atomic_file;
 use crate::environment::EnvironmentVariables;
 use crate::error::CliError;
 
 /// The name prefix of temporary files.
 const TEMP_FILE_PREFIX: &str = ".new.";
+/// Number of bytes in an MQTT password, which is written in hexadecimal.
+const MQTT_PASSWORD_BYTES: usize = 16;
+/// The lowest cost that bcrypt allows. A random password cannot be guessed at any cost, and a higher one would let
+/// anyone keep a server busy with failed logins.
+const MQTT_PASSWORD_HASH_COST: u32 = 4;
 
 /// The client credentials of one forest on this machine: nkey seeds, the CA certificate and `nats` CLI contexts.
 pub(crate) struct ClientCredentialStore {
@@ -52,6 +63,28 @@ impl ClientCredentialStore {
     /// Returns the path of the forest's CA certificate.
     pub(crate) fn ca_path(&self) -> PathBuf {
         self.dir.join("ca.pem")
+    }
+
+    /// Returns the path of the CA certificate that clients need, or `None` if operating systems trust the servers.
+    pub(crate) fn trusted_ca_path(&self, clients: &ExternalClientSettings) -> Option<PathBuf> {
+        match &clients.certificate {
+            Some(supplied) => supplied.ca.as_ref().map(|_| self.supplied_ca_path()),
+            None => Some(self.ca_path()),
+        }
+    }
+
+    fn supplied_ca_path(&self) -> PathBuf {
+        self.dir.join("supplied-ca.pem")
+    }
+
+    /// Returns the path of a user's MQTT password.
+    pub(crate) fn mqtt_password_path(&self, name: &NatsUserName) -> PathBuf {
+        self.dir.join(format!("{name}.mqtt-password"))
+    }
+
+    /// Returns the path of the nats-server configuration with which a leaf node connects as a user.
+    pub(crate) fn leaf_config_path(&self, name: &NatsUserName) -> PathBuf {
+        self.dir.join(format!("{name}.leaf.conf"))
     }
 
     /// Returns the name of a user's `nats` CLI context, `FOREST.USER`. It is unambiguous because neither part contains
@@ -105,6 +138,50 @@ impl ClientCredentialStore {
         public_key_of(&key)
     }
 
+    /// Generates a user's key, and returns what the servers need in order to authenticate the user. That includes the
+    /// hash of the MQTT password, so that a machine without the seed can enable MQTT later.
+    pub(crate) fn generate_credentials(&self, name: &NatsUserName) -> Result<UserCredentials, CliError> {
+        let key = self.generate_key(name)?;
+        let password = mqtt_password(&self.read_seed(name)?);
+        let hash = bcrypt::hash(password.expose(), MQTT_PASSWORD_HASH_COST).map_err(|err| {
+            CliError::new(Reason::LocalState, format!("failed to hash the MQTT password of {name}: {err}"))
+        })?;
+        Ok(UserCredentials { key, mqtt_password_hash: Some(hash) })
+    }
+
+    /// Reads a user's nkey seed.
+    pub(crate) fn read_seed(&self, name: &NatsUserName) -> Result<Secret, CliError> {
+        let path = self.seed_path(name);
+        let text = fs::read_to_string(&path).map_err(|err| CliError::local_io("read", &path, &err))?;
+        Ok(Secret::from(text).expose().trim().into())
+    }
+
+    /// Writes the files that `user` needs for the enabled protocols.
+    pub(crate) fn write_protocol_files(
+        &self,
+        user: &ExternalNatsUser,
+        clients: &ExternalClientSettings,
+        endpoints: &ClientEndpoints,
+    ) -> Result<(), CliError> {
+        let seed = self.read_seed(&user.name)?;
+        if clients.admits(user, ClientProtocol::Mqtt) {
+            atomic_file::replace(&self.mqtt_password_path(&user.name), mqtt_password(&seed).expose())?;
+        }
+        if clients.admits(user, ClientProtocol::LeafNodes)
+            && let Some(urls) = endpoints.urls(clients, ClientProtocol::LeafNodes)
+        {
+            let config = render_leaf_config(&urls, &seed, self.trusted_ca_path(clients).as_deref());
+            atomic_file::replace(&self.leaf_config_path(&user.name), config.expose())?;
+        }
+        Ok(())
+    }
+
+    /// Writes the CA of the operator's own certificate, if there is one.
+    pub(crate) fn write_supplied_ca(&self, clients: &ExternalClientSettings) -> Result<(), CliError> {
+        let ca_pem = clients.certificate.as_ref().and_then(|supplied| supplied.ca.as_deref());
+        ca_pem.map_or(Ok(()), |ca_pem| atomic_file::replace(&self.supplied_ca_path(), ca_pem))
+    }
+
     /// Writes the CA certificates with which clients verify the forest's servers.
     pub(crate) fn write_ca(&self, ca_pem: &str) -> Result<(), CliError> {
         atomic_file::create_private_dir(&self.dir)?;
@@ -118,12 +195,13 @@ impl ClientCredentialStore {
         name: &NatsUserName,
         inbox: &str,
         servers: &str,
+        ca_file: Option<&Path>,
     ) -> Result<Option<String>, CliError> {
         let text = json!({
             "description": self.description(Some(name)),
             "url": servers,
             "nkey": self.seed_path(name),
-            "ca": self.ca_path(),
+            "ca": ca_file,
             "inbox_prefix": inbox,
         });
         self.write_context(self.context_name(name), &text)
@@ -145,14 +223,14 @@ impl ClientCredentialStore {
         Ok(Some(context))
     }
 
-    /// Deletes a user's nkey seed and `nats` CLI context. Deleting the last user also removes the forest's key
+    /// Deletes a user's nkey seed and the files derived from it. Deleting the last user also removes the forest's key
     /// directory.
     pub(crate) fn delete_user(&self, name: &NatsUserName) -> Result<(), CliError> {
         let context = Some(self.context_path(&self.context_name(name)))
             .filter(|path| has_description(path, &self.description(Some(name))));
-        [Some(self.seed_path(name)), context]
+        [self.mqtt_password_path(name), self.leaf_config_path(name), self.seed_path(name)]
             .into_iter()
-            .flatten()
+            .chain(context)
             .try_for_each(|path| remove_file_if_exists(&path))?;
         if self.users().is_empty() { atomic_file::remove_dir_if_exists(&self.dir) } else { Ok(()) }
     }
@@ -178,6 +256,12 @@ impl ClientCredentialStore {
     fn context_path(&self, context: &str) -> PathBuf {
         self.contexts_dir.join(format!("{context}.json"))
     }
+}
+
+/// Derives a user's MQTT password from its nkey seed. The password does not reveal the seed.
+fn mqtt_password(seed: &Secret) -> Secret {
+    let input = Secret::from(format!("forest mqtt password 1\n{}", seed.expose()));
+    Sha256::digest(input.expose()).hex_prefix(MQTT_PASSWORD_BYTES).into()
 }
 
 fn remove_file_if_exists(path: &Path) -> Result<(), CliError> {
@@ -219,7 +303,7 @@ mod tests {
         keyring.generate_key(&shop).unwrap();
         keyring.write_ca("PEM").unwrap();
         assert_eq!(
-            keyring.write_user_context(&app, "_INBOX", "tls://192.0.2.1:4224").unwrap().as_deref(),
+            keyring.write_user_context(&app, "_INBOX", "tls://192.0.2.1:4224", None).unwrap().as_deref(),
             Some("grove.app")
         );
         let context = home.path().join("nats/context/grove.app.json");
@@ -230,7 +314,7 @@ mod tests {
         );
         let operator_context = home.path().join("nats/context/grove.shop.json");
         fs::write(&operator_context, r#"{"description":"mine"}"#).unwrap();
-        assert_eq!(keyring.write_user_context(&shop, "_INBOX", "tls://192.0.2.1:4224").unwrap(), None);
+        assert_eq!(keyring.write_user_context(&shop, "_INBOX", "tls://192.0.2.1:4224", None).unwrap(), None);
         keyring.delete_user(&app).unwrap();
         assert!(!context.exists() && keyring.ca_path().exists());
         keyring.delete_all().unwrap();

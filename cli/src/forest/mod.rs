@@ -3,6 +3,7 @@
 pub mod agent_exec;
 pub mod artifacts;
 mod catch_up;
+pub(crate) mod client_endpoints;
 pub mod cost;
 pub(crate) mod data_guard;
 pub(crate) mod discovery;
@@ -32,6 +33,7 @@ pub(crate) mod server_download;
 pub(crate) mod shrink;
 mod signed_document;
 pub(crate) mod streams;
+pub(crate) mod supplied_certificate;
 pub mod teardown;
 mod upgrade;
 pub mod upgrade_check;

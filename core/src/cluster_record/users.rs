@@ -272,6 +272,30 @@ impl ExternalClientSettings {
         self.listeners.contains_key(&protocol)
     }
 
+    /// Returns whether `user` can log in over `protocol`.
+    #[must_use]
+    pub fn admits(&self, user: &ExternalNatsUser, protocol: ClientProtocol) -> bool {
+        let is_application = !user.permissions.is_system();
+        let has_login = match protocol {
+            ClientProtocol::WebSocket => true,
+            ClientProtocol::Mqtt => is_application && self.mqtt_password_hashes.contains_key(&user.name),
+            ClientProtocol::LeafNodes => is_application,
+        };
+        has_login && self.accepts(protocol)
+    }
+
+    /// Returns whether an ingress server that has loaded these settings must restart in order to enforce `desired`.
+    ///
+    /// A reload cannot add, move or remove a listener. It also authorizes only clients again, so a connected leaf node
+    /// would keep the access that its user has lost (measured with 2.12.8 and 2.15.1).
+    #[must_use]
+    pub fn requires_restart_for(&self, desired: &Self) -> bool {
+        let is_changed_leaf_user = |user: &ExternalNatsUser| {
+            self.admits(user, ClientProtocol::LeafNodes) && !desired.users.contains(user)
+        };
+        self.listeners != desired.listeners || self.users.iter().any(is_changed_leaf_user)
+    }
+
     /// Returns the user called `name`.
     #[must_use]
     pub fn user(&self, name: &str) -> Option<&ExternalNatsUser> {

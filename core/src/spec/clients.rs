@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -203,6 +203,20 @@ impl ClientsSpec {
 }
 
 impl CertificateFilesSpec {
+    /// Returns the form that is stored. It has only file names, because directories differ between machines.
+    #[must_use]
+    pub fn without_directories(&self) -> Self {
+        self.map_paths(|path| path.file_name().unwrap_or_default().into())
+    }
+
+    pub(super) fn map_paths(&self, convert: impl Fn(&Path) -> PathBuf) -> Self {
+        Self {
+            cert_file: convert(&self.cert_file),
+            key_file: convert(&self.key_file),
+            ca_file: self.ca_file.as_deref().map(convert),
+        }
+    }
+
     fn parse(table: &KeyCheckedYamlMapping<'_>) -> Result<Self, ConfigProblem> {
         Ok(Self {
             cert_file: parse_pem_path(&table.require("cert_file", "fullchain.pem")?)?,

@@ -195,6 +195,9 @@ impl ForestSpec {
         for path in binary.iter_mut().chain(standby_binary).chain(files) {
             *path = dir.join(&path);
         }
+        if let Some(files) = &mut self.clients.certificate {
+            *files = files.map_paths(|path| dir.join(path));
+        }
     }
 
     /// Fills in the keys that keep their `current` value if a file omits them. These describe machines, binaries and

@@ -57,6 +57,14 @@ fn check_engine(spec: &ForestSpec, root: &KeyCheckedYamlMapping<'_>) -> Result<(
         let message = "NimsForest's embedded server syncs every 2m and chooses its own limits";
         return Err(root.problem(key, message, "remove the key, or use nats-server"));
     }
+    if let Some(key) = spec.clients.key_that_needs_ingress() {
+        let remedy = "remove the key, or use nats-server";
+        return Err(root.problem(
+            &format!("clients.{key}"),
+            "NimsForest does not accept external clients",
+            remedy,
+        ));
+    }
     if !spec.users.is_empty() {
         let remedy = "remove the users, and connect with `morpheus connect`";
         return Err(root.problem("users", "NimsForest does not accept external clients", remedy));

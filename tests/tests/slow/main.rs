@@ -12,6 +12,7 @@ mod hardening;
 mod hetzner_cloud;
 mod morpheus;
 mod nimsforest;
+mod real_clients;
 mod register;
 mod revoke;
 mod ssh_forest;

@@ -1,21 +1,11 @@
-//! Decides how a change of the client settings reaches the WebSocket, MQTT and leaf node listeners.
+//! Checks the WebSocket, MQTT and leaf node listeners before the ingress server restarts to open them.
 
 use std::net::{IpAddr, SocketAddr, TcpListener};
 
 use forest_core::cluster_record::ExternalClientSettings;
-use forest_core::spec::ClientProtocol;
 
 use super::ingress_fault;
 use crate::fault::Fault;
-
-/// Returns whether an ingress server that has loaded `loaded` must restart in order to enforce `desired`.
-///
-/// A reload cannot add, move or remove a listener. It also authorizes only clients again, so a connected leaf node would
-/// keep the access that its user has lost (measured with 2.12.8 and 2.15.1).
-pub(super) fn requires_restart(loaded: &ExternalClientSettings, desired: &ExternalClientSettings) -> bool {
-    let is_any_user_changed = loaded.users.iter().any(|user| !desired.users.contains(user));
-    loaded.listeners != desired.listeners || loaded.accepts(ClientProtocol::LeafNodes) && is_any_user_changed
-}
 
 /// Checks that the ports that `desired` adds are free at `host`. A server that cannot open one of them exits, which
 /// would also lock out the clients of all other ports.
@@ -43,6 +33,7 @@ pub(super) fn require_new_ports_free(
 #[cfg(test)]
 mod tests {
     use forest_core::cluster_record::{ExternalNatsUser, UserPermissions};
+    use forest_core::spec::ClientProtocol;
 
     use super::*;
 
@@ -61,6 +52,7 @@ mod tests {
 
     #[test]
     fn ingress_server_restarts_for_a_new_listener_and_to_disconnect_the_leaf_nodes_of_a_removed_user() {
+        let requires_restart = ExternalClientSettings::requires_restart_for;
         let mqtt = [(ClientProtocol::Mqtt, 8883)];
         let leaf = [(ClientProtocol::LeafNodes, 7422)];
         assert!(requires_restart(&settings(&[], &["a"]), &settings(&mqtt, &["a"])));

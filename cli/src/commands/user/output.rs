@@ -4,24 +4,23 @@ use forest_core::cluster_record::UserPermissionsListing;
 use schemars::JsonSchema;
 use serde::Serialize;
 
+use super::connection::ConnectionDetails;
+
 /// What a client needs in order to connect as a user.
 #[derive(Debug, Serialize, JsonSchema)]
 pub struct UserAddOutput<'a> {
     pub forest_id: &'a str,
     pub user: &'a str,
-    /// Comma-separated URLs of all nodes.
-    #[schemars(pattern("^tls://"))]
-    pub servers: String,
-    /// Path of the file that contains the user's nkey seed. This is the only copy of the seed.
-    pub key_file: String,
-    /// Path of the CA certificate with which clients verify the forest's servers.
-    pub ca_file: String,
+    #[serde(flatten)]
+    pub connection: ConnectionDetails,
+    /// The URLs of `servers` at which morpheus has logged in as the user.
+    pub tested_servers: Vec<String>,
     /// Name of the `nats` CLI context, or `null` if a context with that name already existed.
     pub context: Option<String>,
     /// Prefix of the subjects on which the user receives replies.
     pub inbox_prefix: String,
     pub permissions: UserPermissionsListing,
-    /// Warnings about permissions that allow more than they appear to.
+    /// Warnings about permissions that allow more than they appear to, and about URLs at which the login failed.
     pub warnings: Vec<String>,
 }
 

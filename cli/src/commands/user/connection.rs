@@ -1,0 +1,184 @@
+//! The connection details that `morpheus user add` prints, and its test of them.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use async_nats::ConnectOptions;
+use forest_core::ca::common_server_name;
+use forest_core::cluster_record::{ExternalClientSettings, ExternalNatsUser, NatsUserName};
+use forest_core::id::ForestId;
+use forest_core::reason::Reason;
+use forest_core::secret::Secret;
+use forest_core::spec::ClientProtocol;
+use futures::future::join_all;
+use schemars::JsonSchema;
+use serde::Serialize;
+use tokio::net::TcpStream;
+use tokio::time::timeout;
+
+use crate::error::CliError;
+use crate::forest::client_endpoints::ClientEndpoints;
+use crate::forest::keyring::ClientCredentialStore;
+
+/// Timeout for a TCP connection to an ingress server.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeout for the TLS handshake and the login.
+const LOGIN_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// The URLs and files with which a user connects.
+#[derive(Debug, Serialize, JsonSchema)]
+pub struct ConnectionDetails {
+    /// Comma-separated URLs for NATS over TLS: those of `clients.hostnames`, or else those of all nodes.
+    #[schemars(pattern("^tls://"))]
+    servers: String,
+    /// Path of the file that contains the user's nkey seed. Only this machine has the seed.
+    key_file: PathBuf,
+    /// Path of the CA certificate with which clients verify the servers, or `null` if operating systems trust them.
+    ca_file: Option<PathBuf>,
+    /// A name that every server's certificate carries, for clients that connect to any other name or address.
+    tls_name: String,
+    /// Comma-separated URLs for NATS over WebSocket, or `null` if that is not enabled.
+    websocket_servers: Option<String>,
+    /// Comma-separated URLs for MQTT, or `null` if the user cannot use it.
+    mqtt_servers: Option<String>,
+    /// Path of the file that contains the user's MQTT password, or `null` if the user cannot use MQTT.
+    mqtt_password_file: Option<PathBuf>,
+    /// Path of a nats-server configuration for a leaf node, or `null` if the user cannot connect one.
+    leaf_config_file: Option<PathBuf>,
+}
+
+impl ConnectionDetails {
+    pub(super) fn new(
+        forest: &ForestId,
+        clients: &ExternalClientSettings,
+        user: &ExternalNatsUser,
+        endpoints: &ClientEndpoints,
+        keyring: &ClientCredentialStore,
+    ) -> Self {
+        let name = &user.name;
+        let admits = |protocol| clients.admits(user, protocol);
+        let urls = |protocol| Some(endpoints.urls(clients, protocol).filter(|_| admits(protocol))?.join(","));
+        let supplied_name = clients.certificate.as_ref().and(clients.hostnames.first());
+        Self {
+            servers: endpoints.nats_urls().join(","),
+            key_file: keyring.seed_path(name),
+            ca_file: keyring.trusted_ca_path(clients),
+            tls_name: supplied_name.cloned().unwrap_or_else(|| common_server_name(forest)),
+            websocket_servers: urls(ClientProtocol::WebSocket),
+            mqtt_servers: urls(ClientProtocol::Mqtt),
+            mqtt_password_file: admits(ClientProtocol::Mqtt).then(|| keyring.mqtt_password_path(name)),
+            leaf_config_file: admits(ClientProtocol::LeafNodes).then(|| keyring.leaf_config_path(name)),
+        }
+    }
+
+    /// Renders the details of the user `name`, one on each line.
+    pub(super) fn render(&self, name: &NatsUserName) -> String {
+        let mut lines = vec![
+            format!("servers:  {}", self.servers),
+            format!("key:      {} (secret; give it only to {name})", self.key_file.display()),
+        ];
+        lines.extend(self.ca_file.as_ref().map(|path| format!("ca:       {}", path.display())));
+        lines.push(format!("tls name: {} (needed only with other addresses than these)", self.tls_name));
+        lines.extend(self.websocket_servers.as_ref().map(|urls| format!("wss:      {urls}")));
+        lines.extend(self.mqtt_servers.as_ref().map(|urls| format!("mqtt:     {urls}")));
+        if let Some(path) = &self.mqtt_password_file {
+            lines.push(format!("password: {} (secret; for MQTT, with the user name {name})", path.display()));
+        }
+        if let Some(path) = &self.leaf_config_file {
+            lines.push(format!("leaf:     nats-server -c {} (secret; contains the key)", path.display()));
+        }
+        lines.join("\n")
+    }
+
+    /// Logs in at each of the servers with `seed`, as a client with these details would.
+    pub(super) async fn test(&self, seed: &Secret) -> ConnectionTestResults {
+        forest_core::http::install_crypto_provider();
+        let attempts =
+            self.servers.split(',').map(|url| async move { (url.to_owned(), self.log_in(url, seed).await) });
+        ConnectionTestResults(join_all(attempts).await)
+    }
+
+    async fn log_in(&self, url: &str, seed: &Secret) -> Result<(), LoginFailure> {
+        // async-nats reports a rejected certificate as an I/O error too, so a plain connection tells the two apart.
+        match timeout(CONNECT_TIMEOUT, TcpStream::connect(url.trim_start_matches("tls://"))).await {
+            Ok(Ok(_)) => {}
+            Ok(Err(err)) => return Err(LoginFailure::Unreachable(err)),
+            Err(elapsed) => return Err(LoginFailure::Unreachable(elapsed.into())),
+        }
+        let mut options = ConnectOptions::with_nkey(seed.expose().to_owned())
+            .name("morpheus connection test")
+            .connection_timeout(LOGIN_TIMEOUT)
+            .require_tls(true);
+        if let Some(ca_file) = &self.ca_file {
+            options = options.add_root_certificates(ca_file.clone());
+        }
+        match timeout(LOGIN_TIMEOUT, options.connect(url)).await {
+            Ok(result) => result.map(drop).map_err(LoginFailure::Rejected),
+            Err(elapsed) => Err(LoginFailure::Unreachable(elapsed.into())),
+        }
+    }
+}
+
+#[derive(Debug, thiserror::Error)]
+enum LoginFailure {
+    #[error("is unreachable from this machine: {0}")]
+    Unreachable(std::io::Error),
+    #[error("is reachable, but the login failed: {0}")]
+    Rejected(async_nats::ConnectError),
+}
+
+/// The result of the login at each URL. It is empty if the test was skipped.
+#[derive(Debug, Default)]
+pub(super) struct ConnectionTestResults(Vec<(String, Result<(), LoginFailure>)>);
+
+impl ConnectionTestResults {
+    /// Returns the URLs at which the login succeeded.
+    pub(super) fn working_urls(&self) -> Vec<String> {
+        self.0.iter().filter(|(_, result)| result.is_ok()).map(|(url, _)| url.clone()).collect()
+    }
+
+    /// Describes each failed login.
+    pub(super) fn failures(&self) -> Vec<String> {
+        self.0.iter().filter_map(|(url, result)| Some(format!("{url} {}", result.as_ref().err()?))).collect()
+    }
+
+    /// Returns an error if no login succeeded, unless `clients.from` may be what keeps this machine out.
+    pub(super) fn error(&self, forest: &ForestId, clients: &ExternalClientSettings) -> Option<CliError> {
+        let is_rejected = self.0.iter().any(|(_, result)| matches!(result, Err(LoginFailure::Rejected(_))));
+        if !self.working_urls().is_empty() || !is_rejected && clients.from.is_some() {
+            return None;
+        }
+        let failure = self.failures().into_iter().next()?;
+        let repair = if is_rejected {
+            String::new()
+        } else {
+            format!("if a firewall blocks the port, run `morpheus repair {forest}`; ")
+        };
+        let message = format!(
+            "the user is saved, but cannot connect: {failure}; {repair}if clients use a DNS name or a NAT address, check \
+             clients.hostnames in the spec; pass --no-test if only other machines can connect"
+        );
+        Some(CliError::new(Reason::ConnectionTestFailed, message))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn connection_test_fails_without_a_login_unless_the_allowed_networks_explain_it() {
+        let unreachable = || Err(LoginFailure::Unreachable(std::io::ErrorKind::TimedOut.into()));
+        let rejected = Err(LoginFailure::Rejected(async_nats::ConnectErrorKind::Tls.into()));
+        let fails = |results: Vec<Result<(), LoginFailure>>, is_limited: bool| {
+            let clients = ExternalClientSettings { from: is_limited.then(Vec::new), ..Default::default() };
+            let results = results.into_iter().map(|result| ("tls://a:4224".to_owned(), result)).collect();
+            ConnectionTestResults(results).error(&"grove".parse().unwrap(), &clients).is_some()
+        };
+        assert!(fails(vec![unreachable()], false));
+        assert!(fails(vec![rejected], true));
+        assert!(!fails(vec![unreachable()], true));
+        assert!(!fails(vec![unreachable(), Ok(())], false));
+        assert!(!fails(Vec::new(), false), "the test was skipped");
+    }
+}

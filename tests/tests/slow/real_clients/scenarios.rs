@@ -1,0 +1,291 @@
+//! Failover, permissions and certificates, as real clients experience them.
+
+use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::{fs, io, thread};
+
+use async_nats::jetstream::stream;
+use forest_core::ca::{CertificateAuthority, DEFAULT_CERTIFICATE_TTL};
+use forest_tests::client::{
+    BlockingJetStreamTestClient, create_stream_with_retry, get_stream_with_retry, publish_with_retry,
+};
+use forest_tests::wait::wait_for_value;
+use forest_tests::{http, nats};
+use jiff::Timestamp;
+use serde_json::{Value, json};
+
+use super::programs::{PrintedLogin, RunningClient};
+use crate::common::cli_host::{LocalForestCliFixture, kill_matching};
+
+const ALL_PROTOCOLS: &str = "websocket: true, mqtt: true, leafnodes: true";
+/// The lines with which the mosquitto clients log an acknowledged publish and a granted subscription with QoS 1.
+const PUBLISHED: &str = "received PUBACK";
+const SUBSCRIBED: &str = "Subscribed (mid: 1): 1";
+
+/// Applies a spec for the forest `grove` that has these keys in its `clients` section.
+#[track_caller]
+fn apply(cli: &LocalForestCliFixture, nodes: u8, clients: &str) -> Value {
+    let spec = format!(
+        "name: grove\nprovider: local\nnodes: {nodes}\nengine: {{ binary: {} }}\nclients: {{ {clients} }}\n\
+         users:\n  app: {{ unrestricted: true }}\n  \
+         sensor: {{ publish: ['sensors.>', orders.sensor], subscribe: ['sensors.>'] }}\n",
+        cli.engine.display()
+    );
+    let path = cli.state.path().join("grove.yaml");
+    fs::write(&path, spec).unwrap();
+    cli.run_ok(&["apply", "-f", path.to_str().unwrap(), "--timeout", "5m"])
+}
+
+fn create_orders_stream(client: &BlockingJetStreamTestClient, num_replicas: usize) {
+    let subjects = vec!["orders.>".to_owned()];
+    let config = stream::Config { name: "ORDERS".into(), subjects, num_replicas, ..<_>::default() };
+    client.run(async |jetstream| drop(create_stream_with_retry(&jetstream, config).await));
+}
+
+/// Waits until `stream` has a message, and returns the subject of its first one.
+fn first_subject(client: &BlockingJetStreamTestClient, stream: &str) -> String {
+    let read = || {
+        client.run(async |jetstream| {
+            let message = get_stream_with_retry(&jetstream, stream).await.get_raw_message(1).await;
+            message.map(|message| message.subject.to_string())
+        })
+    };
+    wait_for_value("the stream has a message", read, Result::is_ok).unwrap()
+}
+
+/// Waits until each of three nodes has a replica of MQTT's five streams, and of `feeds` feeds of retained messages.
+fn wait_for_replicated_mqtt_state(cli: &LocalForestCliFixture, feeds: usize) {
+    for monitor in cli.addresses("grove", 8222) {
+        let count = || {
+            let jsz = http::get(monitor, "/jsz?consumers=true").ok()?.json();
+            let streams = jsz["account_details"][0]["stream_detail"].as_array()?;
+            let consumers =
+                streams.iter().filter_map(|stream| stream["consumer_detail"].as_array()).flatten();
+            let is_replicated = |object: &&Value| {
+                object["name"].as_str().is_some_and(|name| name.starts_with("$MQTT_"))
+                    && object["cluster"]["leader"].is_string()
+                    && object["cluster"]["replicas"].as_array().is_some_and(|others| others.len() >= 2)
+            };
+            Some((streams.iter().filter(is_replicated).count(), consumers.filter(is_replicated).count()))
+        };
+        wait_for_value("the state of MQTT is replicated", count, |counts| *counts == Some((5, feeds)));
+    }
+}
+
+/// Publishes a retained message through the first of `servers` until a later subscriber gets it from the second.
+fn assert_message_is_retained(sensor: &PrintedLogin, servers: [usize; 2], topic: &str) {
+    let exchange = || {
+        sensor.run_mosquitto(servers[0], &format!("mosquitto_pub -q 1 -r -t {topic} -m kept"));
+        sensor.run_mosquitto(servers[1], &format!("mosquitto_sub -t {topic} -C 1 -W 5"))
+    };
+    wait_for_value("the retained message arrives", exchange, |output| output == "kept\n");
+}
+
+/// Starts the Node.js client over TLS and over WebSocket, and nats-py, and waits until each has stored a message.
+fn start_publishers(app: &PrintedLogin) -> [RunningClient; 3] {
+    let publishers = [
+        app.start_node_js(app.text("servers"), "orders.tls"),
+        app.start_node_js(app.text("websocket_servers"), "orders.websocket"),
+        app.start_python("orders.python"),
+    ];
+    for publisher in &publishers {
+        publisher.wait_for_output(&["stored through i-grove-node-1"]);
+    }
+    publishers
+}
+
+/// Forwards `port` of the address `public` to `private` until the tests end, as 1:1 NAT does.
+fn forward(public: &str, private: SocketAddr, port: u16) {
+    let listener = TcpListener::bind((public, port)).unwrap();
+    thread::spawn(move || {
+        for client in listener.incoming().flatten() {
+            let Ok(server) = TcpStream::connect((private.ip(), port)) else { continue };
+            let upstream = (client.try_clone().unwrap(), server.try_clone().unwrap());
+            for (mut from, mut to) in [upstream, (server, client)] {
+                thread::spawn(move || {
+                    let _ = io::copy(&mut from, &mut to);
+                    let _ = to.shutdown(std::net::Shutdown::Both);
+                });
+            }
+        }
+    });
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn every_client_continues_after_the_loss_of_the_node_that_it_was_connected_to() {
+    let cli = LocalForestCliFixture::new();
+    apply(&cli, 3, ALL_PROTOCOLS);
+    let app = PrintedLogin::of(&cli, "app");
+    let sensor = PrintedLogin::of(&cli, "sensor");
+    let leaf = app.start_leaf(|config| config.replace("urls:", "no_randomize: true\nurls:"));
+    let leaf_client = BlockingJetStreamTestClient::connect(&[leaf.leaf_address()]);
+    create_orders_stream(&leaf_client, 3);
+    let publishers = start_publishers(&app);
+    let session = "mosquitto_sub -c -i display -q 1 -t sensors/door";
+    sensor.expect_mosquitto(0, &format!("{session} -d -E"), SUBSCRIBED);
+    sensor.expect_mosquitto(0, "mosquitto_pub -d -q 1 -t sensors/door -m open", PUBLISHED);
+    assert_message_is_retained(&sensor, [1, 2], "sensors/before");
+    let subscriber = sensor.start_mosquitto(2, "mosquitto_sub -v -t sensors/#");
+    subscriber.wait_for_output(&["sensors/before kept"]);
+    wait_for_replicated_mqtt_state(&cli, 3);
+
+    kill_matching(&cli, "grove-node-1");
+
+    for publisher in &publishers {
+        publisher.wait_for_output(&["stored through i-grove-node-2", "stored through i-grove-node-3"]);
+    }
+    leaf.wait_for_output(&["Leafnode connection closed"]);
+    leaf_client.run(async |jetstream| publish_with_retry(&jetstream, "orders.leaf", "hello").await);
+    sensor.expect_mosquitto(1, &format!("{session} -C 1 -W 10"), "open\n");
+    assert_message_is_retained(&sensor, [1, 2], "sensors/after");
+    subscriber.wait_for_output(&["sensors/after kept"]);
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn permissions_and_the_removal_of_a_user_apply_to_mqtt_clients_and_leaf_nodes() {
+    let cli = LocalForestCliFixture::new();
+    apply(&cli, 1, "");
+    let engines = cli.engine_pids();
+    apply(&cli, 1, ALL_PROTOCOLS);
+    let sensor = PrintedLogin::of(&cli, "sensor");
+    let client = BlockingJetStreamTestClient::connect(&cli.addresses("grove", 4222));
+    create_orders_stream(&client, 1);
+
+    sensor.expect_mosquitto(0, "mosquitto_sub -t orders/# -W 5", "denied");
+    sensor.expect_mosquitto(0, "mosquitto_pub -P wrong -t sensors/a -m x", "not authorised");
+    sensor.expect_mosquitto(0, "mosquitto_pub -d -t orders/forbidden -m x", "sending PUBLISH");
+    let leaf = sensor.start_leaf(|config| config);
+    let leaf_client = BlockingJetStreamTestClient::connect(&[leaf.leaf_address()]);
+    let publish_both = || {
+        for subject in ["orders.forbidden", "orders.sensor"] {
+            leaf_client.run(async |jetstream| jetstream.client().publish(subject, "x".into()).await.unwrap());
+        }
+        client.run(async |jetstream| {
+            get_stream_with_retry(&jetstream, "ORDERS").await.cached_info().state.messages
+        })
+    };
+    wait_for_value("the leaf node forwards a message", publish_both, |count| *count > 0);
+    assert_eq!(first_subject(&client, "ORDERS"), "orders.sensor");
+
+    let subscriber = sensor.start_mosquitto(0, "mosquitto_sub -d -q 1 -t sensors/a");
+    subscriber.wait_for_output(&[SUBSCRIBED]);
+    cli.run_ok(&["user", "remove", "grove", "sensor"]);
+    leaf.wait_for_output(&["Authorization Violation"]);
+    subscriber.wait_for_output(&["not authorised"]);
+    for key in ["mqtt_password_file", "leaf_config_file"] {
+        assert!(!fs::exists(sensor.text(key)).unwrap(), "{key}");
+    }
+    cli.assert_engines_not_restarted(&engines);
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn leaf_node_with_its_own_jetstream_mirrors_a_stream_of_the_forest() {
+    let cli = LocalForestCliFixture::new();
+    apply(&cli, 1, "leafnodes: true");
+    let client = BlockingJetStreamTestClient::connect(&cli.addresses("grove", 4222));
+    create_orders_stream(&client, 1);
+    client.run(async |jetstream| publish_with_retry(&jetstream, "orders.new", "hello").await);
+    let store =
+        format!("jetstream {{ domain: edge, store_dir: {} }} #", json!(cli.state.path().join("edge")));
+    // The new user makes the ingress server reload, which must keep its subject mappings.
+    let leaf =
+        PrintedLogin::of(&cli, "edge").start_leaf(|config| config.replace("default_js_domain", &store));
+    let leaf_client = BlockingJetStreamTestClient::connect(&[leaf.leaf_address()]);
+
+    let origin = stream::Source { name: "ORDERS".into(), domain: Some("grove".into()), ..<_>::default() };
+    let config = stream::Config { name: "COPY".into(), mirror: Some(origin), ..<_>::default() };
+    leaf_client.run(async |jetstream| drop(create_stream_with_retry(&jetstream, config).await));
+
+    assert_eq!(first_subject(&leaf_client, "COPY"), "orders.new");
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn mqtt_state_gets_three_replicas_when_the_forest_grows_and_outlives_the_first_node() {
+    for engine in [nats::server(), nats::oldest_supported()] {
+        let mut cli = LocalForestCliFixture::new();
+        cli.engine = engine;
+        apply(&cli, 1, "mqtt: true");
+        let sensor = PrintedLogin::of(&cli, "sensor");
+        let session = "mosquitto_sub -c -i display -q 1 -t sensors/door";
+        sensor.expect_mosquitto(0, &format!("{session} -d -E"), SUBSCRIBED);
+        sensor.expect_mosquitto(0, "mosquitto_pub -d -q 1 -t sensors/door -m open", PUBLISHED);
+
+        apply(&cli, 3, "mqtt: true");
+        let sensor = PrintedLogin::of(&cli, "sensor");
+        assert_message_is_retained(&sensor, [1, 2], "sensors/before");
+        wait_for_replicated_mqtt_state(&cli, 3);
+        cli.wait_until_healthy("grove", 3);
+        cli.run_ok(&["replace", "grove", "grove-node-1"]);
+
+        sensor.expect_mosquitto(1, &format!("{session} -C 1 -W 10"), "open\n");
+        assert_message_is_retained(&sensor, [1, 2], "sensors/after");
+    }
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn clients_connect_through_nat_with_the_certificate_of_the_forest_and_then_with_a_supplied_one() {
+    let cli = LocalForestCliFixture::new();
+    let public = format!("127.0.{}.{}", rand::random_range(2..=254), rand::random_range(2..=254));
+    let clients = format!("{ALL_PROTOCOLS}, hostnames: [{public}]");
+    apply(&cli, 1, &clients);
+    let (code, unreachable) = cli.run(&["user", "add", "grove", "app"]);
+    assert_eq!((code, &unreachable["tested_servers"]), (Some(1), &json!([])), "{unreachable}");
+    cli.run_ok(&["user", "add", "grove", "app", "--no-test"]);
+    let private = cli.addresses("grove", 4222)[0];
+    for port in [4224, 7422, 8443, 8883] {
+        forward(&public, private, port);
+    }
+    let assert_clients_connect = || {
+        let app = PrintedLogin::of(&cli, "app");
+        assert_eq!(app.text("servers"), format!("tls://{public}:4224"));
+        let leaf = app.start_leaf(|config| config);
+        create_orders_stream(&BlockingJetStreamTestClient::connect(&[leaf.leaf_address()]), 1);
+        start_publishers(&app);
+        app.expect_mosquitto(0, "mosquitto_pub -d -q 1 -t orders/mqtt -m x", PUBLISHED);
+        app
+    };
+    assert_clients_connect();
+
+    apply(&cli, 1, &format!("{ALL_PROTOCOLS}, hostnames: [{public}, nats.example.org]"));
+    let ca_file = cli.state.path().join("config/morpheus/clients/grove/ca.pem");
+    for (name, is_valid) in
+        [("nats.example.org", true), ("grove.forest.internal", true), ("example.org", false)]
+    {
+        let mut openssl = std::process::Command::new("openssl");
+        openssl.args(["s_client", "-verify_return_error", "-verify_hostname", name, "-connect"]);
+        openssl.arg(format!("{public}:8443")).arg("-CAfile").arg(&ca_file);
+        assert_eq!(
+            forest_tests::command::run_with_timeout(&mut openssl).status.success(),
+            is_valid,
+            "{name}"
+        );
+    }
+
+    let company = "company".parse().unwrap();
+    let ca = CertificateAuthority::generate(&company, Timestamp::now()).unwrap();
+    let file = |name: &str| cli.state.path().join(name);
+    let write_certificate = |lifetime| {
+        let name = "localhost".parse().unwrap();
+        let issued =
+            ca.issue(&company, &name, std::slice::from_ref(&public), Timestamp::now(), lifetime).unwrap();
+        fs::write(file("own.pem"), issued.certificate + issued.key.expose()).unwrap();
+    };
+    fs::write(file("company.pem"), &ca.certificate).unwrap();
+    write_certificate(DEFAULT_CERTIFICATE_TTL / 30);
+    let clients =
+        format!("{clients}, certificate: {{ cert_file: own.pem, key_file: own.pem, ca_file: company.pem }}");
+    apply(&cli, 1, &clients);
+    assert_eq!(fs::read_to_string(assert_clients_connect().text("ca_file")).unwrap(), ca.certificate);
+
+    let warns = || cli.run(&["status", "grove"]).1.to_string().contains("supplied_certificate_expiring");
+    wait_for_value("the node warns about the expiry", warns, |warns| *warns);
+    write_certificate(DEFAULT_CERTIFICATE_TTL);
+    assert_eq!(apply(&cli, 1, &clients)["result"], "applied");
+    assert!(!warns());
+    fs::remove_file(file("own.pem")).unwrap();
+    assert_eq!(apply(&cli, 1, &clients)["result"], "unchanged", "other machines do not need the files");
+}
